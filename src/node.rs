@@ -242,17 +242,7 @@ pub fn run(config: &Config, restore: Restore, ready: fn(&str)) -> Result<(), Sta
     let config = &with_possible_addresses(memory::with_fitting_workers(config));
     let setup = Setup::load(config)?;
     if let Some(cluster) = &config.cluster {
-        if restore == Restore::Previous {
-            return Err(StartError::Refused(
-                "`--restore previous` is only for a single node: start without it. If the snapshot \
-                 of this node is damaged, remove the node with `tollkeeper cluster remove`, and \
-                 add it again with an empty data directory and a new --node-id"
-                    .to_owned(),
-            ));
-        }
-        config.data.as_deref().map(cluster::removal::delete_if_removed).transpose()?;
-        config.data.as_deref().map(|data| upgrade(data, None)).transpose()?;
-        return cluster::run(&setup, cluster, ready);
+        return run_in_cluster(&setup, cluster, restore, ready);
     }
     if let Some(data) = &config.data {
         upgrade(data, config.policy.as_deref())?;
@@ -279,6 +269,10 @@ pub fn run(config: &Config, restore: Restore, ready: fn(&str)) -> Result<(), Sta
     let restored = home.as_mut().map(|home| restore::restore(home, restore, &policy, &state, wall));
     let mut restored = restored.transpose()?.unwrap_or_default();
     let clock = Clock::resume(restored.now(), started);
+    if config.is_for_tests {
+        tracing::warn!("this server is for tests: clients may reset it, and move its clock");
+        clock.leave_to_tests();
+    }
     let loaded = LoadedPolicy::new(policy, origin, wall);
     let (id, connections_max) = (identity.id, setup.open_files.connections_max);
     let service = Service::with_state(state, connections_max, id, clock, loaded)
@@ -299,6 +293,27 @@ pub fn run(config: &Config, restore: Restore, ready: fn(&str)) -> Result<(), Sta
     let home = home.map(|home| (home, restored));
     applied.connect(&service);
     runtime.block_on(serve(&setup, service, home, Some(applied), None, shutdown, ready))
+}
+
+fn run_in_cluster(
+    setup: &Setup<'_>,
+    cluster: &config::ClusterConfig,
+    restore: Restore,
+    ready: fn(&str),
+) -> Result<(), StartError> {
+    if restore == Restore::Previous {
+        return Err(StartError::Refused(
+            "`--restore previous` is only for a single node: start without it. If the snapshot of \
+             this node is damaged, remove the node with `tollkeeper cluster remove`, and add it \
+             again with an empty data directory and a new --node-id"
+                .to_owned(),
+        ));
+    }
+    if let Some(data) = &setup.config.data {
+        cluster::removal::delete_if_removed(data)?;
+        upgrade(data, None)?;
+    }
+    cluster::run(setup, cluster, ready)
 }
 
 /// `[::]` stands for all addresses of both families, also on a kernel without IPv6.

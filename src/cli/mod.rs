@@ -60,6 +60,8 @@ mod cert;
 
 mod chart;
 
+mod init;
+
 mod log;
 
 mod manual;
@@ -86,6 +88,8 @@ struct Cli {
 enum CliCommand {
     #[command(about = "Run the server")]
     Serve(Box<serve::Serve>),
+    #[command(about = "Write a first policy, with comments and tests")]
+    Init(init::Init),
     #[command(about = "Ask whether a request may pass, and charge it if allowed")]
     Check(check::Check),
     #[command(about = "Ask whether a request may pass, without charging it")]
@@ -167,6 +171,7 @@ pub(crate) fn run() -> ExitCode {
     };
     match cli.command {
         CliCommand::Serve(serve) => serve.run(old_names),
+        CliCommand::Init(init) => init.run(),
         CliCommand::Check(check) => check.run(),
         CliCommand::Peek(peek) => peek.run(),
         CliCommand::Report(report) => report.run(),

@@ -8,7 +8,7 @@ use std::process::ExitCode;
 use clap::{Args, ValueEnum};
 use tollkeeper_protocol::client::text_file;
 
-use crate::config::{self, Config, RawSettings};
+use crate::config::{Config, RawSettings};
 use crate::node::{self, Restore};
 
 use super::fail;
@@ -30,7 +30,7 @@ use super::legacy::{OldNames, warn_of_log_levels};
 /// is silent by default: the node itself logs who leads and which nodes answer.
 #[derive(Args)]
 pub(super) struct Serve {
-    /// TOML file with any of the settings below except --restore, named with underscores: max_keys
+    /// TOML file with any of the settings below except --restore and --for-tests, named with underscores: max_keys
     /// = 1000. Flags and environment variables override it
     #[arg(long, value_name = "FILE", env = "TOLLKEEPER_CONFIG")]
     config: Option<PathBuf>,
@@ -135,6 +135,10 @@ pub(super) struct Serve {
     /// Snapshot from which a single node starts. A cluster node refuses `previous`
     #[arg(long, value_name = "WHICH", value_enum, default_value_t = Which::Latest)]
     restore: Which,
+    /// Let clients reset this server and move its clock, for the tests of an application. It needs
+    /// loopback addresses, and no --data
+    #[arg(long)]
+    for_tests: bool,
     /// Maximum memory of this node: 512MB, 2GiB. Near it, new keys are refused and known ones are
     /// still counted. In a cluster the smallest holds for all [default: a safe part of what the
     /// cgroup, ulimit and the machine allow]
@@ -284,7 +288,9 @@ impl Serve {
             write_off: self.write_off.clone(),
             self_replace: self.self_replace.then_some(true),
         };
-        config::Config::resolve(flags, file).map_err(|error| error.to_string())
+        let config = Config::resolve(flags, file);
+        let config = if self.for_tests { config.and_then(Config::for_tests) } else { config };
+        config.map_err(|error| error.to_string())
     }
 }
 

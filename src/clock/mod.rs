@@ -14,11 +14,11 @@ mod pause_detector;
 mod stamp;
 mod watchdog;
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use crate::engine::table::Stamp;
-use crate::engine::time::{Now, SECOND, Timestamp, UtcTime};
+use crate::engine::time::{Nanos, Now, SECOND, Timestamp, UtcTime};
 
 pub use alone::{ClockStep, WALL_NANOS_MAX};
 use alone::{MachineClock, at_wall};
@@ -40,6 +40,8 @@ pub struct Clock {
     last_jump: Mutex<Option<(Now, Timestamp)>>,
     machine: Mutex<MachineClock>,
     pauses: PauseDetector,
+    /// Whether tests may move it. Then it ignores the machine's wall clock.
+    is_for_tests: AtomicBool,
 }
 
 /// One thread's copy of a [`Clock`]. Reading it takes a lock only after the clock was slewed or
@@ -65,8 +67,29 @@ impl Clock {
     /// earlier than the saved one, windows stay ahead of it.
     pub fn resume(saved: Now, ClockReading { raw, wall }: ClockReading) -> Arc<Self> {
         let base = Mutex::new(TimeBase::at(at_wall(saved, UtcTime::from_nanos(wall)), raw));
-        let (changes, last_entry, last_jump, machine, pauses) = Default::default();
-        Arc::new(Self { base, changes, last_entry, last_jump, machine, pauses })
+        let (changes, last_entry, last_jump, machine, pauses, is_for_tests) = Default::default();
+        Arc::new(Self { base, changes, last_entry, last_jump, machine, pauses, is_for_tests })
+    }
+
+    /// Leaves the time to tests from now on.
+    pub fn leave_to_tests(&self) {
+        self.is_for_tests.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether tests may move the time.
+    pub fn is_for_tests(&self) -> bool {
+        self.is_for_tests.load(Ordering::Relaxed)
+    }
+
+    /// Skips some time, as if it had passed. Returns the new time.
+    pub fn advance(&self, span: Nanos) -> Now {
+        let mut base = self.base.lock().unwrap_or_else(PoisonError::into_inner);
+        let raw = SystemClock::raw();
+        let (before, now) = (base.now(raw), base.now(raw).after(span));
+        *self.last_jump.lock().unwrap_or_else(PoisonError::into_inner) = Some((before, now.time));
+        *base = TimeBase::at(now, raw);
+        self.changes.fetch_add(1, Ordering::Release);
+        now
     }
 
     /// Follows a step of the system's wall clock, or a suspend, and returns it. A node that runs
@@ -97,6 +120,9 @@ impl Clock {
     /// Slews wall time towards the operating system's wall clock. Must be called about once a
     /// second. Returns how far the system's clock is ahead of this one, in nanoseconds.
     pub fn slew(&self) -> i64 {
+        if self.is_for_tests() {
+            return 0;
+        }
         let mut base = self.base.lock().unwrap_or_else(PoisonError::into_inner);
         if self.last_entry().is_some() {
             // In a cluster the leader slews wall time. This only measures the offset.

@@ -91,6 +91,8 @@ pub struct Config {
     pub drain_grace: Duration,
     /// Settings for the cluster. `None`: the node runs alone.
     pub cluster: Option<ClusterConfig>,
+    /// Whether clients may reset the node and move its clock.
+    pub is_for_tests: bool,
 }
 
 /// The settings of a cluster's node.
@@ -126,6 +128,19 @@ pub enum WriteOff {
     AfterSilence,
     /// Only when the node starts again or is removed.
     OnRestart,
+}
+
+impl WriteOff {
+    fn parse(text: Option<&str>) -> Result<Self, ConfigError> {
+        match text {
+            None | Some("after-silence") => Ok(Self::AfterSilence),
+            Some("on-restart") => Ok(Self::OnRestart),
+            Some(found) => {
+                let allowed = "after-silence or on-restart";
+                Err(raw::error(&format!("`write-off` must be {allowed}, but is `{found}`")))
+            }
+        }
+    }
 }
 
 /// Whether the nodes of a cluster speak TLS with each other.
@@ -211,16 +226,7 @@ impl ClusterConfig {
         let election_timeout = text(&flags.election_timeout, &file.election_timeout);
         let election_timeout =
             election_timeout.as_deref().map_or(Ok(ELECTION_TIMEOUT), raw::election_timeout)?;
-        let write_off = match text(&flags.write_off, &file.write_off).as_deref() {
-            None | Some("after-silence") => WriteOff::AfterSilence,
-            Some("on-restart") => WriteOff::OnRestart,
-            Some(found) => {
-                let allowed = "after-silence or on-restart";
-                return Err(raw::error(&format!(
-                    "`write-off` must be {allowed}, but is `{found}`"
-                )));
-            }
-        };
+        let write_off = WriteOff::parse(text(&flags.write_off, &file.write_off).as_deref())?;
         Ok(Some(Self {
             name,
             node_id,
@@ -304,9 +310,21 @@ impl Config {
             connections_max,
             drain_grace: DRAIN_GRACE,
             cluster,
+            is_for_tests: false,
         };
         config.check_ports()?;
         Ok(config)
+    }
+
+    /// The same for a server that tests may reset.
+    ///
+    /// # Errors
+    /// It could be one that serves real clients.
+    pub fn for_tests(self) -> Result<Self, ConfigError> {
+        if self.data.is_some() || self.ports().any(|port| !port.address.ip().is_loopback()) {
+            return Err(raw::error("`--for-tests` needs loopback addresses, and no `data`"));
+        }
+        Ok(Self { is_for_tests: true, ..self })
     }
 }
 

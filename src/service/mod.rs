@@ -76,6 +76,7 @@ pub use operator::change_queue::{
     ChangeBatch, ChangeLock, ChangeQueue, NotSaved, PendingSave, QueueFull,
 };
 pub use operator::emergency::Emergencies;
+pub use operator::for_tests::ForTestsError;
 pub use operator::operator_changes::{ChangeError, OperatorState, PreparedPolicy, Reloads};
 pub use operator::rows::{
     HashedIdentity, IdentityName, IdentityValue, Layers, ROWS_MAX, Row, RowEffect, RowReport,

@@ -235,7 +235,7 @@ fn the_page_describes_the_admin_port_of_a_single_node() {
         let found = ask(&page, daemon.admin, &method, path, &example(&page, operation));
         let needs_cluster = operation["tags"][0] == "cluster"
             && !["/v1/cluster/clock", "/v1/cluster/forgive", "/v1/policy"].contains(&path);
-        let expected = if needs_cluster { 409 } else { 200 };
+        let expected = if needs_cluster || operation["tags"][0] == "tests" { 409 } else { 200 };
         assert_eq!(found.status, expected, "{method} {path}: {found:?}");
     }
 }

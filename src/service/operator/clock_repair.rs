@@ -24,14 +24,18 @@ static REPAIRING: Mutex<()> = Mutex::new(());
 impl Service {
     /// Makes a single node follow a step of its machine's clock, and returns the step.
     pub fn follow_system_clock(&self) -> Option<ClockStep> {
-        if self.is_in_cluster() { None } else { self.clock.follow_system() }
+        self.follows_own_machine().then(|| self.clock.follow_system())?
+    }
+
+    fn follows_own_machine(&self) -> bool {
+        !self.is_in_cluster() && !self.clock.is_for_tests()
     }
 
     /// What is wrong with the time of a node without a cluster, and what to do.
     pub fn clock_alarm(&self) -> Option<String> {
         let (now, wall) = (self.now(), wall_now());
         let (ahead, behind) = ((now.aligned() - wall).get(), (wall - now.utc).get());
-        if self.is_in_cluster() || ahead.max(behind) <= LEAD_NANOS_MIN {
+        if !self.follows_own_machine() || ahead.max(behind) <= LEAD_NANOS_MIN {
             return None;
         }
         if behind > ahead {

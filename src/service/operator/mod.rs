@@ -34,6 +34,8 @@ pub(super) mod write_offs;
 
 mod erasure;
 
+pub(super) mod for_tests;
+
 pub(super) mod snapshots;
 
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};

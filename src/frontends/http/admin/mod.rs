@@ -34,6 +34,8 @@ mod console;
 
 mod figures;
 
+mod for_tests;
+
 mod vitals;
 
 #[cfg(any(test, fuzzing))]
@@ -171,6 +173,8 @@ impl Port for AdminPort {
         HttpRoute::change("/v1/cluster/clock", &cluster::repair_clock),
         HttpRoute::change("/v1/cluster/emergency", &cluster::set_emergency),
         HttpRoute::change("/v1/cluster/forgive", &cluster::forgive),
+        HttpRoute::change("/v1/test/reset", &for_tests::reset),
+        HttpRoute::change("/v1/test/advance", &for_tests::advance),
         HttpRoute::get("/v1/policy", &cluster::policy).needs(Rights::ADMIN),
         HttpRoute::change("/v1/policy", &cluster::set_policy)
             .with_body_bytes_max(POLICY_BODY_BYTES_MAX),

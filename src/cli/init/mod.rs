@@ -1,0 +1,82 @@
+//! `tollkeeper init`: writes a first policy, with comments and tests.
+
+use std::fs::File;
+use std::io::{ErrorKind, Write};
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use clap::{Args, ValueEnum};
+
+use crate::policy::{Policy, Source};
+
+use super::policy::ANY_SEED;
+use super::{fail, succeed};
+
+/// The name of the API in the files beside this one.
+const API: &str = "shop";
+
+/// Writes a first policy, with comments and tests. It never overwrites a file. Exits 0, or 2 on an error.
+#[derive(Args)]
+#[command(after_help = "Examples:
+  tollkeeper init
+  tollkeeper init keys --api search --output search.toml")]
+pub(super) struct Init {
+    /// What the policy counts
+    #[arg(value_enum, default_value_t = Case::Address)]
+    case: Case,
+    /// Name of the API
+    #[arg(long, value_name = "NAME", default_value = API)]
+    api: String,
+    /// The file to write; `-` is standard output
+    #[arg(long, value_name = "FILE", default_value = "policy.toml")]
+    output: PathBuf,
+}
+
+#[derive(Clone, Copy, ValueEnum)]
+enum Case {
+    /// Requests of each client address
+    Address,
+    /// Requests of each account, with API keys, tiers and a monthly plan
+    Keys,
+    /// Requests and tokens of a language model
+    Tokens,
+}
+
+impl Case {
+    fn policy(self, api: &str) -> String {
+        let text = match self {
+            Self::Address => include_str!("address.toml"),
+            Self::Keys => include_str!("keys.toml"),
+            Self::Tokens => include_str!("tokens.toml"),
+        };
+        text.replace(API, api)
+    }
+}
+
+impl Init {
+    pub(super) fn run(self) -> ExitCode {
+        let (text, name) = (self.case.policy(&self.api), self.output.display().to_string());
+        let is_name =
+            self.api.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte));
+        if !is_name || Policy::compile(&[Source { name: &name, text: &text }], &ANY_SEED).is_err() {
+            return fail(&format!(
+                "--api must have up to 64 letters, digits, `_` and `-`, begin with a letter or `_`, and \
+                 not be `inline`, but is `{}`",
+                self.api
+            ));
+        }
+        if name == "-" {
+            return succeed(&text);
+        }
+        match File::create_new(&self.output).and_then(|mut file| file.write_all(text.as_bytes())) {
+            Ok(()) => succeed(&format!(
+                "wrote {name}; change its numbers, and then run\n  tollkeeper policy test {name}\n  \
+                 tollkeeper serve --policy {name}"
+            )),
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => fail(&format!(
+                "{name} exists already, and is left as it is; name another with --output"
+            )),
+            Err(error) => fail(&format!("cannot write {name}: {error}")),
+        }
+    }
+}

@@ -1,0 +1,54 @@
+//! What the tests of an application may do to a server that was started with `--for-tests`.
+
+use crate::clock::WALL_NANOS_MAX;
+use crate::engine::time::{Nanos, SECOND, UtcTime};
+use crate::policy::OperatorRecords;
+use crate::service::Service;
+use crate::service::room::keep_totals;
+
+const MINUTE: u64 = 60 * SECOND;
+
+/// Why a test cannot do what it asks for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ForTestsError {
+    /// This is an ordinary server.
+    #[error("only a server that was started with --for-tests allows this")]
+    Forbidden,
+    /// Calendar windows would end.
+    #[error("the clock cannot go past the year 2099")]
+    TooLate,
+}
+
+impl Service {
+    /// Moves the clock forward, and returns the new time.
+    ///
+    /// # Errors
+    /// See [`ForTestsError`].
+    pub fn advance_for_tests(&self, span: Nanos) -> Result<UtcTime, ForTestsError> {
+        if !self.clock.is_for_tests() {
+            return Err(ForTestsError::Forbidden);
+        }
+        if self.now().utc.after(span).as_nanos() > WALL_NANOS_MAX {
+            return Err(ForTestsError::TooLate);
+        }
+        Ok(self.clock.advance(span).utc)
+    }
+
+    /// Forgets all counters and records. The clock goes to the start of the next minute, so that no test
+    /// meets the end of a window by chance. Returns that time.
+    ///
+    /// # Errors
+    /// See [`ForTestsError`].
+    pub fn reset_for_tests(&self) -> Result<UtcTime, ForTestsError> {
+        let now =
+            self.advance_for_tests(Nanos::new(MINUTE - self.now().utc.as_nanos() % MINUTE))?;
+        let mut empty = self.state.empty();
+        // Clients may still have permits and sessions. New ones must get other numbers.
+        let unused = self.now().time.as_nanos();
+        (empty.saved.next_permit, empty.saved.sessions_opened) = (unused, unused);
+        self.state.restore(empty);
+        keep_totals(&self.state, &self.loaded().policy, now, |_| false);
+        self.restore_operator_state(OperatorRecords::default());
+        Ok(now)
+    }
+}
