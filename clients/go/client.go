@@ -78,6 +78,7 @@ type Limit struct {
 
 // Client asks a server or a cluster about one API. It is safe for concurrent use.
 type Client struct {
+	isOff    bool // Whether its middleware lets every request pass.
 	config   Config
 	nodes    []*node
 	life     context.Context
@@ -107,15 +108,21 @@ func New(config Config) (*Client, error) {
 	if err != nil {
 		return nil, fmt.Errorf("tollkeeper: %w", err)
 	}
+	isOff, err := isSwitchedOff()
+	if err != nil {
+		return nil, fmt.Errorf("tollkeeper: %w", err)
+	}
 	api, _, _ := strings.Cut(config.API, "/")
-	c := &Client{config: config, log: warnings{logger: config.Logger, api: config.API}, secrets: secrets}
+	c := &Client{config: config, isOff: isOff, log: warnings{logger: config.Logger, api: config.API}, secrets: secrets}
 	c.target = strings.Join(config.Servers, ",") + " " + api
 	secrets.log = &c.log
 	c.life, c.end = context.WithCancelCause(context.Background())
 	for _, address := range config.Servers {
 		c.nodes = append(c.nodes, &node{address: address})
 	}
-	c.refresh()
+	if !isOff {
+		c.refresh()
+	}
 	return c, nil
 }
 

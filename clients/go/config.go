@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"net"
 	"net/http"
+	"os"
 	"strconv"
 	"strings"
 	"time"
@@ -79,6 +80,10 @@ func (c *Config) complete() error {
 			return fmt.Errorf("a server must be HOST:PORT, but is %q", server)
 		}
 	}
+	// The server of a test takes the place of all others, and needs no credentials.
+	if forTests := os.Getenv("TOLLKEEPER_TEST_SERVER"); forTests != "" {
+		c.Servers, c.Token, c.TokenFile, c.Certs, c.TLS = []string{forTests}, "", "", "", nil
+	}
 	if len(c.Servers) == 0 {
 		c.Servers = []string{"127.0.0.1:7440"}
 	}
@@ -86,6 +91,18 @@ func (c *Config) complete() error {
 		c.Timeout = 2 * time.Second
 	}
 	return nil
+}
+
+// isSwitchedOff reports whether a variable tells the middleware to let every request pass.
+func isSwitchedOff() (bool, error) {
+	switch value := os.Getenv("TOLLKEEPER_OFF"); value {
+	case "1", "true":
+		return true, nil
+	case "", "0", "false":
+		return false, nil
+	default:
+		return false, fmt.Errorf("TOLLKEEPER_OFF must be 1, true, 0 or false, but is %q", value)
+	}
 }
 
 func isName(name string) bool {

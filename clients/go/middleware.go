@@ -21,6 +21,10 @@ var errLeaseEnded = errors.New("its lease has ended")
 // Middleware limits the requests to next. It answers denied requests as the policy says, and adds
 // the policy's headers to the others. It also waits out delays, holds permits and sends reports.
 func (c *Client) Middleware(next http.Handler) http.Handler {
+	if c.isOff {
+		c.log.log().Warn("tollkeeper: TOLLKEEPER_OFF is set, so every request passes without a check", "api", c.config.API)
+		return next
+	}
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		attributes, costs, err := c.describe(r)
 		if errors.Is(err, errTooLarge) {

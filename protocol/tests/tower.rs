@@ -547,3 +547,27 @@ async fn one_call_more_than_the_maximum_gets_no_decision_at_once() {
     assert_eq!(finished(), 1);
     assert!(mock.lines()[0].ends_with("10000 calls are waiting"));
 }
+
+/// A test cannot set variables of its own process, so it runs again in another one.
+#[tokio::test]
+async fn variables_switch_the_layer_off_or_send_it_to_the_server_of_a_test() {
+    const NAME: &str = "variables_switch_the_layer_off_or_send_it_to_the_server_of_a_test";
+    if std::env::var_os("IS_SECOND_PROCESS").is_some() {
+        let limiter = Limiter::builder("shop").servers(["127.0.0.1:1"]).build().unwrap();
+        return assert!(text(get(&limiter, "/")).await.starts_with("401"));
+    }
+    let run = |name: &str, value: &str| {
+        let mut command = std::process::Command::new(std::env::current_exe().unwrap());
+        command.args([NAME, "--nocapture"]).env("IS_SECOND_PROCESS", "").env(name, value);
+        tokio::task::spawn_blocking(move || format!("{:?}", command.output().unwrap()))
+    };
+    let off = run("TOLLKEEPER_OFF", "1").await.unwrap();
+    assert!(off.contains("1 passed") && off.contains("TOLLKEEPER_OFF is set"), "{off}");
+    assert!(!off.contains("no decision"), "{off}");
+    assert!(run("TOLLKEEPER_OFF", "no").await.unwrap().contains("must be 1, true"));
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let asking = run("TOLLKEEPER_TEST_SERVER", &listener.local_addr().unwrap().to_string());
+    tokio::time::timeout(Duration::from_secs(60), listener.accept()).await.unwrap().unwrap();
+    drop(listener);
+    asking.await.unwrap();
+}

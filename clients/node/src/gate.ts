@@ -59,6 +59,7 @@ export class Gate<Request extends object> {
   private readonly costs: From<Request, Amounts> | undefined;
   private readonly delays = new Delays();
   private readonly target: string;
+  private readonly isOff: boolean;
   private delayed = 0;
 
   constructor(
@@ -68,6 +69,12 @@ export class Gate<Request extends object> {
     for (const [name, given] of Object.entries({ attributes, costs })) {
       demand(given === undefined || typeof given === "function", `${name} must be a function`);
     }
+    const off = process.env.TOLLKEEPER_OFF ?? "";
+    this.isOff = ["1", "true"].includes(off);
+    demand(
+      this.isOff || ["", "0", "false"].includes(off),
+      "TOLLKEEPER_OFF must be 1, true, 0 or false",
+    );
     this.ownsClient = !("client" in rest);
     demand(this.ownsClient || Object.keys(rest).length === 1, "a client has its own settings");
     const client = "client" in rest ? rest.client : new Client(rest);
@@ -77,10 +84,13 @@ export class Gate<Request extends object> {
     this.costs = costs;
     const { servers, api } = this.calls.settings;
     this.target = `${servers.map(({ text }) => text).join()} ${api}`;
+    if (this.isOff)
+      this.calls.log.once("off", "TOLLKEEPER_OFF is set, so every request passes without a check");
   }
 
   /** Decides a request. It rejects only if a function of the application fails. */
   async admit(request: Request, exchange: Exchange | undefined): Promise<Pass | Refusal> {
+    if (this.isOff) return unchecked();
     // Node forgets the address when the caller leaves, unless somebody has asked for it before.
     const socket = exchange?.request.socket;
     const address = socket?.remoteAddress;
@@ -113,9 +123,7 @@ export class Gate<Request extends object> {
 
     const question = [this.calls.settings.className, lookup("method"), path, attributes, costs];
     const asked: Asked = { target: this.target, question, verdict: undefined };
-    if (this.isRepeated(request, asked)) {
-      return { allowed: true, headers: [], release: undefined, report: undefined };
-    }
+    if (this.isRepeated(request, asked)) return unchecked();
 
     const asText = dotsAsText(path);
     if (asText && !(await this.isUnmatched((name) => (name === "path" ? asText : lookup(name))))) {
@@ -278,6 +286,10 @@ export function besideOwnBody({ headers }: Refusal): Header[] {
 
 export function demandFunction(onDenied: unknown): void {
   demand(onDenied === undefined || typeof onDenied === "function", "onDenied must be a function");
+}
+
+function unchecked(): Pass {
+  return { allowed: true, headers: [], release: undefined, report: undefined };
 }
 
 function plain(status: number, headers: Header[], text?: string): Rendered {

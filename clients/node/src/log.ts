@@ -20,7 +20,7 @@ export class Log {
   /** For each kind that was written in the last 10 seconds, what has been held back since. */
   private readonly quiet = new Map<Kind, { count: number; message: string }>();
   /** The mistakes of the setup that were written. They would recur with each request. */
-  readonly toldOnce = new Set<"proxy" | "twice">();
+  readonly toldOnce = new Set<"proxy" | "twice" | "off">();
   private hasToldOutage = false;
   private hasDecisions = true;
 
@@ -49,7 +49,7 @@ export class Log {
     }, QUIET_MS).unref();
   }
 
-  once(kind: "proxy" | "twice", message: string): void {
+  once(kind: "proxy" | "twice" | "off", message: string): void {
     if (!this.toldOnce.has(kind)) this.write(message);
     this.toldOnce.add(kind);
   }

@@ -78,12 +78,17 @@ export function settle(options: ClientOptions): Settings {
   const isTls = ["undefined", "string", "object"].includes(typeof tls);
   demand(isTls, "tls must be a directory, or options for tls.connect");
 
+  const addresses = list.map(address);
+  // The server of a test takes the place of all others, and needs no credentials.
+  const forTests = process.env.TOLLKEEPER_TEST_SERVER;
   return {
     api,
     className,
-    servers: list.map(address),
+    servers: forTests ? [address(forTests)] : addresses,
     timeoutMs,
-    credentials: new Credentials(tls, token, tokenFile),
+    credentials: forTests
+      ? new Credentials(undefined, undefined, undefined)
+      : new Credentials(tls, token, tokenFile),
     allowsWhenUnavailable: unavailable === "allow",
     log,
   };

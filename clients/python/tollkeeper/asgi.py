@@ -73,10 +73,10 @@ class ASGIMiddleware:
                 await receive()
                 await send({"type": "lifespan.startup.failed", "message": f"tollkeeper: {self._wrong_settings}"})
             raise self._wrong_settings.with_traceback(None)
+        if self._gate.is_off or scope["type"] not in ("http", "websocket", "lifespan"):
+            return await self.app(scope, receive, send)
         if scope["type"] == "lifespan":
             return await self._lifespan(scope, receive, send)
-        if scope["type"] not in ("http", "websocket"):
-            return await self.app(scope, receive, send)
 
         given: Any = None
         costs = None

@@ -49,6 +49,7 @@ from .requests import (
     Request,
     RequestId,
 )
+from .switches import server_for_tests
 
 WAITING_MAX = 10_000
 # One connection takes requests. The others only wait for late answers.
@@ -151,6 +152,8 @@ class AsyncClient:
         log: logging.Logger | None = None,
         token_file: File | None = None,
     ) -> None:
+        if for_tests := server_for_tests():
+            servers, tls, token, token_file = for_tests, None, None, None
         addresses = [_address(server.strip()) for server in servers.split(",")]
         self._addresses, self._nodes = itertools.cycle(addresses), len(addresses)
         # A node that does not answer must leave time for the next one.

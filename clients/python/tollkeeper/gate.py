@@ -37,6 +37,7 @@ from .credentials import Credentials, File, certificates
 from .incoming import HTTPRequest, add_parts, dots_as_text, is_from_untrusted_proxy, sendable_path
 from .log import PERIOD, UNDECIDED, Log
 from .requests import CAN_WAIT, Amounts, Attributes, Request
+from .switches import OFF, is_off, server_for_tests
 
 NAME_BYTES_MAX, TOKEN_BYTES_MAX = 64, credentials.TOKEN_BYTES_MAX
 # While Tollkeeper is down, the client of a new event loop looks for it for this many seconds.
@@ -144,7 +145,7 @@ class Check:
     attributes: dict[str, Any]
     costs: Amounts
     asked: dict[str, Any]  # The attributes before parts were added or a path was chosen.
-    is_repeated: bool = False  # The request has passed the same check before.
+    is_repeated: bool = False  # The request has passed the same check before, or needs none.
     verdict: Verdict | None = None
 
     def close(self) -> None:
@@ -208,11 +209,16 @@ class Gate:
         for name, function in functions.items():
             if function is not None and not callable(function):
                 raise TypeError(f"`{name}` must be a function of a request, but is {function!r}")
+        if for_tests := server_for_tests():
+            servers, tls, token, token_file = for_tests, None, None, None
         self.api, self._allows_unknown = api, when_unavailable == "allow"
         self._servers = servers if isinstance(servers, str) else ",".join(servers)
         context = tls if tls is None or isinstance(tls, ssl.SSLContext) else certificates(os.fspath(tls))
         self._credentials = Credentials(context, token, token_file)
         self._timeout, self._log = timeout, Log(log)
+        self.is_off = is_off()
+        if self.is_off:
+            self._log.once("off", f"{OFF} is set, so every request to `{api}` passes without a check")
         # Why the last request without a decision found Tollkeeper down, and since when probes were short.
         self._down: Exception | None = None
         self._glances_since = 0.0
@@ -231,6 +237,8 @@ class Gate:
 
     def begin(self, request: HTTPRequest, given: Attributes | None, costs: Amounts | None) -> Check:
         """Takes what the application's functions have returned, and looks for earlier checks of the request."""
+        if self.is_off:
+            return Check(self, request, {}, {}, {}, is_repeated=True)
         attributes = request.attributes()
         if given:
             merge(attributes, given)

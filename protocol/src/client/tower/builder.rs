@@ -199,11 +199,24 @@ impl Builder {
     pub fn build(mut self) -> io::Result<Limiter> {
         let wrong = |why| io::Error::new(io::ErrorKind::InvalidInput, format!("tollkeeper: {why}"));
         self.validate().map_err(wrong)?;
+        let off = std::env::var_os("TOLLKEEPER_OFF").unwrap_or_default();
+        let is_off = off == "1" || off == "true";
+        if !is_off && !["", "0", "false"].iter().any(|on| off == *on) {
+            return Err(wrong("TOLLKEEPER_OFF must be 1, true, 0 or false".into()));
+        }
+        // The server of a test takes the place of all others, and needs no credentials.
+        let for_tests = std::env::var("TOLLKEEPER_TEST_SERVER").unwrap_or_default();
+        if !for_tests.is_empty() {
+            (self.servers, self.options.token) = (alloc::vec![for_tests], None);
+            #[cfg(feature = "tls")]
+            drop(self.options.tls.take());
+            return Ok(Limiter::new(self, SecretFiles::default(), is_off));
+        }
         let files = self.token_file.iter().fold(SecretFiles::default(), SecretFiles::token);
         #[cfg(feature = "tls")]
         let files = self.certs.iter().fold(files, SecretFiles::certs);
         files.read_into(&mut self.options)?;
-        Ok(Limiter::new(self, files))
+        Ok(Limiter::new(self, files, is_off))
     }
 
     pub(super) fn api_and_class(&self) -> (&str, Option<&str>) {

@@ -43,6 +43,8 @@ pub struct Limiter {
 pub(super) struct Shared {
     pub(super) settings: Builder,
     files: SecretFiles,
+    /// Whether the layer lets every request pass.
+    pub(super) is_off: bool,
     pub(super) health: Health,
     /// Whether the log has each of these mistakes of the setup, which would recur with each request.
     pub(super) has_told_proxy: AtomicBool,
@@ -64,13 +66,14 @@ impl Limiter {
         Builder::new(api.into())
     }
 
-    pub(super) fn new(mut settings: Builder, files: SecretFiles) -> Self {
+    pub(super) fn new(mut settings: Builder, files: SecretFiles, is_off: bool) -> Self {
         let shared = Arc::new_cyclic(|shared: &Weak<Shared>| Shared {
             settings: {
                 settings.options.on_event = Some(log_events(shared.clone()));
                 settings
             },
             files,
+            is_off,
             has_told_proxy: AtomicBool::new(false),
             has_told_twice: AtomicBool::new(false),
             health: Health::new(),
@@ -82,7 +85,11 @@ impl Limiter {
             log: Mutex::default(),
         });
         let limiter = Self { shared, tasks: Arc::default() };
-        if tokio::runtime::Handle::try_current().is_ok() {
+        if is_off {
+            let api = &limiter.shared.settings.api;
+            let text = "TOLLKEEPER_OFF is set, so every request passes without a check";
+            limiter.shared.write([format!("tollkeeper: `{api}`: {text}")]);
+        } else if tokio::runtime::Handle::try_current().is_ok() {
             limiter.start();
         }
         limiter

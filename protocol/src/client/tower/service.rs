@@ -66,6 +66,9 @@ where
         let (mut hand_over, mut permit) = oneshot::channel();
         let shared = limiter.shared.clone();
         let work = async move {
+            if limiter.shared.is_off {
+                return Ok(inner.call(request).await?.map(ResponseBody::of_service));
+            }
             let (mut head, body) = request.into_parts();
             let facts = Facts::of(&head, &limiter.shared.settings).map(Arc::new);
             let place = limiter.shared.delayed.try_acquire();

@@ -1,0 +1,110 @@
+"""A real server for the tests of an application. docs/testing.md in Tollkeeper's manual has examples."""
+
+from __future__ import annotations
+
+import atexit
+import http.client
+import importlib
+import json
+import os
+import re
+import shutil
+import subprocess
+import sysconfig
+import tempfile
+import threading
+from contextlib import closing
+from datetime import timedelta
+from typing import Any
+
+from .switches import TEST_SERVER
+
+# The longest wait for the server, in seconds.
+PATIENCE = 60.0
+
+
+class ServerError(Exception):
+    """The server did not start, or refused a request."""
+
+
+class Server:
+    """Starts a server with a policy. Clients and middleware that are made from now on use it."""
+
+    def __init__(self, policy: str | os.PathLike[str]) -> None:
+        ports = ["--listen=127.0.0.1:0", "--admin=127.0.0.1:0"]
+        command = [_program(), "serve", "--for-tests", f"--policy={os.fspath(policy)}", *ports]
+        # The developer's own settings, such as a data directory, are not for this server.
+        environment = {name: value for name, value in os.environ.items() if not name.startswith("TOLLKEEPER_")}
+        with tempfile.TemporaryFile() as log:
+            self._process = subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, stderr=log)
+            assert self._process.stdout
+            timer = threading.Timer(PATIENCE, self._process.kill)
+            timer.start()
+            with self._process.stdout as output:
+                ready = re.search(rb"binary (\S+) .*?admin http://(\S+)", output.readline())
+            timer.cancel()
+            if not ready:
+                self._process.kill()
+                self._process.wait()
+                log.seek(0)
+                raise ServerError(f"the server did not start: {log.read().decode(errors='replace')}")
+        self.address: str = ready[1].decode()
+        self.admin: str = ready[2].decode()
+        self._outer = os.environ.get(TEST_SERVER, "")
+        os.environ[TEST_SERVER] = self.address
+        atexit.register(self.close)
+
+    def reset(self) -> None:
+        """Forgets all counters, identities and overrides. The clock goes to the start of the next minute."""
+        self.post("/v1/test/reset", {})
+
+    def advance(self, time: float | timedelta) -> None:
+        """Moves the clock forward, by seconds or by a `timedelta`."""
+        seconds = time.total_seconds() if isinstance(time, timedelta) else time
+        self.post("/v1/test/advance", {"by": f"{round(seconds * 1000)}ms"})
+
+    def post(self, path: str, body: dict[str, Any]) -> Any:
+        """Calls a route of the admin port, such as `/v1/identities`, and returns its answer."""
+        with closing(http.client.HTTPConnection(self.admin, timeout=PATIENCE)) as connection:
+            connection.request("POST", path, json.dumps(body), {"Content-Type": "application/json"})
+            response = connection.getresponse()
+            answer = json.load(response)
+        if response.status != 200:
+            raise ServerError(answer["error"]["message"])
+        return answer
+
+    def close(self) -> None:
+        atexit.unregister(self.close)
+        self._process.kill()
+        self._process.wait()
+        if os.environ.get(TEST_SERVER) == self.address:
+            os.environ[TEST_SERVER] = self._outer
+
+    def __enter__(self) -> Server:  # noqa: PYI034, `Self` needs Python 3.11.
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+def fixture(policy: str | os.PathLike[str]) -> Any:
+    """Starts a server, and returns a fixture of pytest that resets it before each test.
+
+    Call it in `conftest.py`, before the application is imported.
+    """
+    server = Server(policy)
+
+    def reset() -> Server:
+        server.reset()
+        return server
+
+    return importlib.import_module("pytest").fixture(autouse=True)(reset)
+
+
+def _program() -> str:
+    # An environment that is not activated has the package's program, but not on the PATH.
+    path = os.pathsep.join([sysconfig.get_path("scripts"), os.environ.get("PATH", "")])
+    program = os.environ.get("TOLLKEEPER_PROGRAM") or shutil.which("tollkeeper", path=path)
+    if not program:
+        raise ServerError("there is no program `tollkeeper`: install tollkeeper-server, or set TOLLKEEPER_PROGRAM")
+    return program
