@@ -32,10 +32,7 @@ jobs:
         with: {persist-credentials: false}
       - run: |
           mkdir release && cd release
-          ../deploy/debian/build
-          tar -czf "tollkeeper-$GITHUB_REF_NAME-linux-x86_64.tar.gz" \
-              -C .. LICENSE-APACHE LICENSE-MIT -C target/release tollkeeper
           ../.ci/sbom >tollkeeper.cdx.json
-          sha256sum tollkeeper* >SHA256SUMS
+          ../deploy/package
       - uses: actions/upload-artifact@v5
         with: {name: tollkeeper, path: release}

@@ -1,0 +1,2 @@
+// The path of the program. npm installs only the package for this platform.
+module.exports = require.resolve(`tollkeeper-server-${process.platform}-${process.arch}/tollkeeper`);
