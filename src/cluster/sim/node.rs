@@ -265,6 +265,12 @@ impl RunningNode {
         self.running.proposals.applied().now_at(self.clocks.read().raw)
     }
 
+    /// Asks the node something that depends on Raft's clock. Outside its runtime, that is the real one.
+    pub(super) fn ask<T>(&self, question: impl FnOnce(&ClusterNode<FaultyDisk>) -> T) -> T {
+        let _inside = self.runtime.enter();
+        question(&self.running)
+    }
+
     pub(super) fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
         self.runtime.spawn(work);
     }

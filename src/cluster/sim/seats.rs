@@ -14,7 +14,7 @@ use tokio::sync::oneshot::{Receiver, error::TryRecvError};
 
 use crate::cluster::host::Host;
 use crate::cluster::types::{Membership, NodeId, SEATS, seat_of};
-use crate::cluster::{Invitation, Newcomer, StateMachine, keep_seats};
+use crate::cluster::{ClusterNode, Invitation, Newcomer, StateMachine, keep_seats};
 use crate::disk::faulty::FaultyDisk;
 use crate::engine::dose::dose;
 use crate::engine::group::{AppliedGroup, Command, Group, Undecided};
@@ -44,7 +44,9 @@ enum Step {
     Learning,
     /// The first of the two entries that swap the votes is proposed.
     Joint,
-    /// The second one is.
+    /// The other nodes have that entry too.
+    JointKnown,
+    /// The second entry is proposed.
     Swapped,
 }
 
@@ -184,7 +186,14 @@ impl Seats {
             self.run(1);
             holds(self)
         });
-        assert!(is_reached, "{what} never came: {:?}", [0, 1, 2].map(|node| self.members(node)));
+        let state = |node: usize| {
+            let up = self.cluster.nodes[node].up.as_ref();
+            (
+                up.map(|up| (up.ask(ClusterNode::readiness), up.running.peers.flaws())),
+                self.members(node),
+            )
+        };
+        assert!(is_reached, "{what} never came: {:?}", [0, 1, 2].map(state));
     }
 
     fn members(&self, node: usize) -> Option<Membership> {
@@ -195,7 +204,7 @@ impl Seats {
     fn leader(&self) -> Option<usize> {
         (0..3).find(|node| {
             let up = self.cluster.nodes[*node].up.as_ref();
-            up.is_some_and(|up| up.running.leader() == Some(up.running.proposals.node()))
+            up.is_some_and(|up| up.ask(ClusterNode::leader) == Some(up.running.proposals.node()))
         })
     }
 
@@ -215,6 +224,9 @@ impl Seats {
             Step::Invited => !self.taken.is_empty(),
             Step::Learning => applied(lost).is_some(),
             Step::Joint => members.get_joint_config().len() > 1,
+            Step::JointKnown => (0..3).all(|node| {
+                self.members(node).is_some_and(|members| members.get_joint_config().len() > 1)
+            }),
             Step::Swapped => members.get_node(&id(lost)).is_none(),
         }
     }
@@ -244,7 +256,7 @@ impl Seats {
             self.members(node).is_some_and(|members| {
                 *members.get_joint_config() == [numbers.clone()]
                     && members.nodes().count() == 3
-                    && self.cluster.up(node).running.readiness().is_ok()
+                    && self.cluster.up(node).ask(ClusterNode::readiness).is_ok()
             })
         })
     }
@@ -286,13 +298,13 @@ fn comes_back(seed: u64, step: Step, fault: Fault) {
     seats.require_all_charges();
 }
 
-/// Runs seeds. Any 30 in a row have each fault at each step.
+/// Runs seeds. Any 35 in a row have each fault at each step.
 pub(super) fn run_seeds(seeds: Range<u64>) {
     use {Fault::*, Step::*};
-    let steps = [Proposed, Committed, Invited, Learning, Joint, Swapped];
+    let steps = [Proposed, Committed, Invited, Learning, Joint, JointKnown, Swapped];
     let faults = [LeaderCrashes, LeaderIsCutOff, NewcomerCrashes, NewcomerLosesDisk, AllCrash];
     for seed in seeds {
-        let (step, fault) = (steps[seed as usize % 6], faults[seed as usize % 5]);
+        let (step, fault) = (steps[seed as usize % 7], faults[seed as usize % 5]);
         let run = std::thread::spawn(move || comes_back(seed, step, fault));
         assert!(run.join().is_ok(), "seed {seed}: {fault:?} at {step:?}");
     }
@@ -301,7 +313,7 @@ pub(super) fn run_seeds(seeds: Range<u64>) {
 #[test]
 fn an_empty_node_comes_back_after_a_fault_at_any_step() {
     // The fourth has the leader die between the two entries of the swap.
-    run_seeds(7..7 + dose(6, 300));
+    run_seeds(37..37 + dose(7, 350));
 }
 
 /// The leader took the last status of a node that it had just removed for the return of its old data, and
