@@ -31,9 +31,11 @@ impl PauseDetector {
         if last != 0 && raw.saturating_sub(last) > SILENCE_NANOS {
             if !self.interrupts_catching_up(last..raw) {
                 self.stopped.store(last, Ordering::Relaxed);
-                self.resumed.store(raw, Ordering::Relaxed);
+                // This store and the next pair with their loads: whoever sees the end of a pause
+                // sees its start.
+                self.resumed.store(raw, Ordering::Release);
             }
-            self.caught_up.store(raw + CATCH_UP_NANOS, Ordering::Relaxed);
+            self.caught_up.store(raw + CATCH_UP_NANOS, Ordering::Release);
         }
         // Pairs with the load in `waited_nanos`: whoever sees this beat sees the pause before it.
         self.last.store(raw, Ordering::Release);
@@ -51,7 +53,7 @@ impl PauseDetector {
         if is_silent && !self.interrupts_catching_up(last..raw) {
             return since_last;
         }
-        if is_silent || raw < self.caught_up.load(Ordering::Relaxed) {
+        if is_silent || raw < self.caught_up.load(Ordering::Acquire) {
             return raw.saturating_sub(self.stopped.load(Ordering::Relaxed));
         }
         0
@@ -62,7 +64,7 @@ impl PauseDetector {
     /// that pauses all the time would find every request too late.
     fn interrupts_catching_up(&self, pause: Range<u64>) -> bool {
         let [stopped, resumed, caught_up] =
-            [&self.stopped, &self.resumed, &self.caught_up].map(|at| at.load(Ordering::Relaxed));
+            [&self.stopped, &self.resumed, &self.caught_up].map(|at| at.load(Ordering::Acquire));
         pause.start < caught_up
             && pause.end.saturating_sub(resumed) < resumed.saturating_sub(stopped)
     }

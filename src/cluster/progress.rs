@@ -18,7 +18,8 @@ pub(super) struct Progress {
 impl Progress {
     pub(super) fn note_wait(&self, since: Option<u64>, has_leader: bool) {
         self.is_leaderless.store(!has_leader, Ordering::Relaxed);
-        self.waits_since.store(since.map_or(0, |since| since + 1), Ordering::Relaxed);
+        // Pairs with the load in `outlook`: whoever sees a wait sees its reason.
+        self.waits_since.store(since.map_or(0, |since| since + 1), Ordering::Release);
     }
 
     pub(super) fn note_caught_up(&self) {
@@ -38,7 +39,7 @@ impl Progress {
         within: Option<Nanos>,
         timing: Timing,
     ) -> Outlook {
-        let Some(since) = self.waits_since.load(Ordering::Relaxed).checked_sub(1) else {
+        let Some(since) = self.waits_since.load(Ordering::Acquire).checked_sub(1) else {
             return Outlook::Well;
         };
         let waited = raw().saturating_sub(since);

@@ -86,7 +86,7 @@ impl<'t> Pinned<'t> {
             while let Some(link) = found {
                 // This reads without a lock. If the share still has the record afterwards, that was
                 // its own. A record only moves to lower numbers, so the loop ends.
-                let expires_at = self.table.shares.expires_at(link);
+                let expires_at = self.table.shares.expires_at_unlocked(link);
                 found = self.find_share(key);
                 if found == Some(link) {
                     return expires_at > now.time;

@@ -9,7 +9,7 @@
 
 use crate::key::Key;
 use crate::permit::Serial;
-use crate::sync::{AtomicU64, Ordering};
+use crate::sync::{AtomicU64, Ordering, fence};
 use crate::time::{Nanos, Timestamp};
 
 use super::pool::{Piece, Pool, Shrinkable};
@@ -105,6 +105,8 @@ impl Shares {
     /// Takes a record for a share. It is in no heap yet.
     pub(super) fn take(&self, share: &Share) -> Link {
         let link = self.0.take() + 1;
+        // Pairs with `expires_at_unlocked`.
+        fence(Ordering::Release);
         let words = [
             share.counter.high,
             share.counter.low,
@@ -144,6 +146,8 @@ impl Shares {
         publish: impl FnOnce(Link) -> bool,
     ) -> Option<Link> {
         let copy = |piece| {
+            // Pairs with `expires_at_unlocked`.
+            fence(Ordering::Release);
             (0..WORDS).for_each(|word| self.store(piece + 1, word, self.load(link, word)));
             publish(piece + 1)
         };
@@ -181,6 +185,15 @@ impl Shares {
     /// another share.
     pub(super) fn expires_at(&self, link: Link) -> Timestamp {
         Timestamp::from_nanos(self.load(link, LAPSES_AT))
+    }
+
+    /// Like [`Self::expires_at`], for a thread that looks the share up again afterwards. If it has read
+    /// the time of a later share, it then sees that the earlier one has lost the record. The fence
+    /// pairs with those where a record is taken.
+    pub(super) fn expires_at_unlocked(&self, link: Link) -> Timestamp {
+        let expires_at = self.expires_at(link);
+        fence(Ordering::Acquire);
+        expires_at
     }
 
     /// The snapshot for which this share was saved, or during which it was given.
