@@ -16,6 +16,8 @@ pub use tollkeeper_policy as policy;
 
 pub mod clock;
 
+mod macos;
+
 pub mod redis;
 
 pub mod disk;

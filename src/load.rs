@@ -11,6 +11,7 @@ mod pacer;
 mod schedule;
 #[cfg(test)]
 mod tests;
+mod timer;
 
 use std::cell::RefCell;
 use std::io;
@@ -32,8 +33,9 @@ use tollkeeper_protocol::client::tls::{self, ClientConfig};
 use self::binary::BinaryChecks;
 use self::connection::LoadConnection;
 pub use self::connection::{KEY_DIGITS, KEYS_MAX, LoadAnswer, LoadProtocol};
-use self::pacer::{Pacer, PreciseTimer};
+use self::pacer::Pacer;
 use self::schedule::Schedule;
+use self::timer::PreciseTimer;
 use crate::tls::{Encrypted, Plain, Stream};
 
 /// The highest rate: more checks a second than one thread can send.

@@ -216,14 +216,11 @@ pub fn read_text(path: &Path) -> io::Result<String> {
 /// # Errors
 /// If it cannot provide them.
 pub fn random_bytes() -> Result<[u8; 16], StartError> {
-    let mut bytes = [0; 16];
-    let mut filled = 0;
-    while filled < bytes.len() {
-        let flags = rustix::rand::GetRandomFlags::empty();
-        filled += rustix::rand::getrandom(&mut bytes[filled..], flags)
-            .map_err(|error| StartError::System { what: "random bytes", source: error.into() })?;
-    }
-    Ok(bytes)
+    let random = ring::rand::generate(&ring::rand::SystemRandom::new());
+    random.map(ring::rand::Random::expose).map_err(|_| StartError::System {
+        what: "random bytes",
+        source: io::Error::last_os_error(),
+    })
 }
 
 /// Runs a node until a signal ends it. With a data directory it continues from a snapshot. Calls
@@ -239,6 +236,9 @@ pub fn run(config: &Config, restore: Restore, ready: fn(&str)) -> Result<(), Sta
         &config.webhook_secret_file,
     ];
     secrets.into_iter().flatten().for_each(|path| warn_if_exposed(path));
+    if cfg!(target_os = "macos") {
+        tracing::warn!("{}", crate::macos::NOT_PROMISED);
+    }
     let config = &with_possible_addresses(memory::with_fitting_workers(config));
     let setup = Setup::load(config)?;
     if let Some(cluster) = &config.cluster {

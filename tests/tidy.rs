@@ -35,15 +35,19 @@ const ARROWS: &[(&str, &str)] = &[
     // In addition, no frontend may import another.
     ("src/frontends", "frontends service redis policy engine clock metrics::cells tls"),
     ("src/frontends/http", "frontends service policy engine clock metrics"),
-    ("src/disk", "disk policy engine clock metrics::cells"),
+    ("src/macos.rs", "macos"),
+    ("src/disk", "macos disk policy engine clock metrics::cells"),
     ("src/cluster", "cluster disk redis policy engine clock metrics::cells tls"),
     // The simulation runs the product's host, and its service for local answers.
     ("src/cluster/sim", "cluster disk service redis policy engine clock metrics::cells tls"),
     ("src/cluster/sim/host.rs", "cluster disk service policy engine node::cluster::host"),
-    ("src/node.rs", "node cluster disk frontends service policy engine clock metrics config tls"),
+    (
+        "src/node.rs",
+        "node macos cluster disk frontends service policy engine clock metrics config tls",
+    ),
     (
         "src/node",
-        "node cluster disk frontends service policy engine clock metrics::cells config tls",
+        "node macos cluster disk frontends service policy engine clock metrics::cells config tls",
     ),
     // Has one line for each fuzz target. What a target checks is in the module that it tests.
     ("src/fuzzing", "fuzzing access_log engine policy redis disk cluster frontends"),
@@ -118,6 +122,7 @@ const CRATES: &[(&str, &str)] = &[
     ("metrics_exporter_prometheus", "src/metrics/export.rs"),
     ("mio", "benches/peers/echo.rs"),
     ("mlua_sys", "src/redis/lua/machine.rs"),
+    ("nix", "src/clock/os.rs"),
     ("openraft", "src/cluster"),
     ("percent_encoding", "src/frontends/http src/cli/pages.rs src/cli/redis/mod.rs"),
     ("pin_project_lite", "protocol/src/client/tower/body.rs"),
@@ -125,17 +130,17 @@ const CRATES: &[(&str, &str)] = &[
     ("proptest", "src protocol"),
     ("prost", "src/frontends/envoy"),
     ("raft_log", "src/disk/log/oracle.rs"),
-    // The kernel's clocks, files and memory; random numbers and priorities for the whole process.
+    // The kernel's clocks, files and memory; limits and priorities for the whole process.
     (
         "rustix",
-        "src/clock/os.rs src/disk/files.rs src/engine/table/pool.rs src/node src/load/pacer.rs \
+        "src/clock/os.rs src/disk/files.rs src/engine/table/pool.rs src/node src/load/timer.rs \
          src/redis/slow.rs",
     ),
     ("rusqlite", "src/node/history"),
     ("rcgen", "src/tls/issue.rs"),
     // The client only names the module of rustls that has the same name.
     // Redis clients name scripts by their SHA-1.
-    ("ring", "src/node/webhook.rs src/redis/lua protocol/src/client/tls.rs"),
+    ("ring", "src/node.rs src/node/webhook.rs src/redis/lua protocol/src/client/tls.rs"),
     ("rustls_native_certs", "src/node/webhook.rs src/tls"),
     ("saphyr_parser", "src/policy/import/yaml.rs"),
     // The config file, JSON, messages between peers, and reports for operators. Templates of bodies

@@ -1,8 +1,43 @@
 //! Reads the operating system's clocks. No other file does.
 
-use rustix::time::{ClockId, clock_gettime};
-
+use self::system::{AWAKE, ClockId, RAW, SINCE_BOOT, THREAD, WALL, seconds_and_nanos};
 use super::stamp::ClockReading;
+
+#[cfg(not(target_os = "macos"))]
+mod system {
+    pub(super) use rustix::time::ClockId;
+
+    pub(super) const RAW: ClockId = ClockId::MonotonicRaw;
+    pub(super) const SINCE_BOOT: ClockId = ClockId::Boottime;
+    /// Runs at the rate of `SINCE_BOOT`, but stands still while the machine is suspended.
+    pub(super) const AWAKE: ClockId = ClockId::Monotonic;
+    pub(super) const WALL: ClockId = ClockId::Realtime;
+    pub(super) const THREAD: ClockId = ClockId::ThreadCPUTime;
+
+    #[inline]
+    pub(super) fn seconds_and_nanos(clock: ClockId) -> (i64, i64) {
+        let time = rustix::time::clock_gettime(clock);
+        (time.tv_sec, time.tv_nsec)
+    }
+}
+
+/// Here CLOCK_MONOTONIC_RAW goes on while the machine sleeps, and CLOCK_UPTIME_RAW does not.
+#[cfg(target_os = "macos")]
+mod system {
+    pub(super) use nix::time::ClockId;
+
+    pub(super) const RAW: ClockId = ClockId::from_raw(nix::libc::CLOCK_UPTIME_RAW);
+    pub(super) const SINCE_BOOT: ClockId = ClockId::from_raw(nix::libc::CLOCK_MONOTONIC_RAW);
+    pub(super) const AWAKE: ClockId = RAW;
+    pub(super) const WALL: ClockId = ClockId::CLOCK_REALTIME;
+    pub(super) const THREAD: ClockId = ClockId::CLOCK_THREAD_CPUTIME_ID;
+
+    #[inline]
+    pub(super) fn seconds_and_nanos(clock: ClockId) -> (i64, i64) {
+        let time = clock.now().expect("macOS has had these clocks since 10.12");
+        (time.tv_sec(), time.tv_nsec())
+    }
+}
 
 /// A reading that takes longer was interrupted, and is taken again.
 const READING_NANOS_MAX: u64 = 10_000;
@@ -24,13 +59,13 @@ impl SystemClock {
         if let Some(raw) = SIMULATED_RAW.get() {
             return raw;
         }
-        nanos(ClockId::MonotonicRaw)
+        nanos(RAW)
     }
 
     /// For how many nanoseconds this thread has run on a processor. Unlike [`Self::raw`], this takes a
     /// system call.
     pub fn worked() -> u64 {
-        nanos(ClockId::ThreadCPUTime)
+        nanos(THREAD)
     }
 
     /// Makes [`Self::raw`] stand still at this reading on this thread, for the simulation.
@@ -42,17 +77,17 @@ impl SystemClock {
     /// CLOCK_BOOTTIME, in nanoseconds. It goes on while the machine is suspended.
     #[inline]
     pub fn since_boot() -> u64 {
-        nanos(ClockId::Boottime)
+        nanos(SINCE_BOOT)
     }
 
     /// How long the machine has been suspended since it booted, in nanoseconds.
     pub fn suspended() -> u64 {
-        Self::since_boot().saturating_sub(nanos(ClockId::Monotonic))
+        Self::since_boot().saturating_sub(nanos(AWAKE))
     }
 
     /// Reads both clocks, one right after the other.
     pub fn read() -> ClockReading {
-        ClockReading { raw: Self::raw(), wall: nanos(ClockId::Realtime) }
+        ClockReading { raw: Self::raw(), wall: nanos(WALL) }
     }
 
     /// Like [`Self::read`], but tries again if the process was paused between the two clocks. The
@@ -63,22 +98,22 @@ impl SystemClock {
 }
 
 fn read_together(mut nanos: impl FnMut(ClockId) -> u64) -> ClockReading {
-    let mut raw = nanos(ClockId::MonotonicRaw);
+    let mut raw = nanos(RAW);
     for _ in 1..READING_TRIES_MAX {
-        let (wall, after) = (nanos(ClockId::Realtime), nanos(ClockId::MonotonicRaw));
+        let (wall, after) = (nanos(WALL), nanos(RAW));
         if after.saturating_sub(raw) <= READING_NANOS_MAX {
             return ClockReading { raw, wall };
         }
         raw = after;
     }
-    ClockReading { raw, wall: nanos(ClockId::Realtime) }
+    ClockReading { raw, wall: nanos(WALL) }
 }
 
 #[inline]
 fn nanos(clock: ClockId) -> u64 {
-    let time = clock_gettime(clock);
+    let (seconds, nanos) = seconds_and_nanos(clock);
     // A time before 1970 counts as 1970.
-    (time.tv_sec.max(0) as u64).saturating_mul(1_000_000_000).saturating_add(time.tv_nsec as u64)
+    (seconds.max(0) as u64).saturating_mul(1_000_000_000).saturating_add(nanos as u64)
 }
 
 #[cfg(test)]
@@ -94,7 +129,7 @@ mod tests {
             let reading = read_together(|clock| {
                 now += u64::from(left & 1) * (READING_NANOS_MAX + 1);
                 left >>= 1;
-                now + if clock == ClockId::Realtime { BOOTED } else { 0 }
+                now + if clock == WALL { BOOTED } else { 0 }
             });
             assert_eq!(reading.wall - reading.raw, BOOTED, "{pauses:b}");
         }

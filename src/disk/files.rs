@@ -120,7 +120,7 @@ impl File for fs::File {
     fn allocate(&self, bytes: u64) -> io::Result<()> {
         match fallocate(self, FallocateFlags::empty(), 0, bytes) {
             // Some file systems cannot reserve space. A full disk then shows only at a write.
-            Err(Errno::OPNOTSUPP) => self.set_len(bytes),
+            Err(why) if [Errno::OPNOTSUPP, Errno::NOTSUP].contains(&why) => self.set_len(bytes),
             allocated => Ok(allocated?),
         }
     }
@@ -161,7 +161,10 @@ impl DiskSpace {
 /// # Errors
 /// The operating system's.
 pub fn boot_id() -> io::Result<[u8; 16]> {
-    let text = fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
+    let text = match cfg!(target_os = "macos") {
+        true => crate::macos::sysctl("kern.bootsessionuuid")?,
+        false => fs::read_to_string("/proc/sys/kernel/random/boot_id")?,
+    };
     let digits: String = text.trim().chars().filter(|digit| *digit != '-').collect();
     match u128::from_str_radix(&digits, 16) {
         Ok(id) if digits.len() == 32 => Ok(id.to_be_bytes()),

@@ -4,12 +4,6 @@ use std::cell::Cell;
 use std::io;
 use std::time::Duration;
 
-use rustix::time::{
-    Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create,
-    timerfd_settime,
-};
-use tokio::io::AsyncReadExt;
-use tokio::net::unix::pipe::Receiver;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
@@ -91,27 +85,5 @@ impl Pacer {
             self.due.close();
         }
         Ok(())
-    }
-}
-
-/// A timer of the kernel. Tokio's own rounds up to a millisecond, which would count as latency.
-pub(super) struct PreciseTimer(Receiver);
-
-impl PreciseTimer {
-    pub(super) fn new() -> io::Result<Self> {
-        let flags = TimerfdFlags::NONBLOCK | TimerfdFlags::CLOEXEC;
-        let timer = timerfd_create(TimerfdClockId::Monotonic, flags)?;
-        // It is read like a pipe. Tokio's `AsyncFd` cannot be made in safe code.
-        Receiver::from_owned_fd_unchecked(timer).map(Self)
-    }
-
-    pub(super) async fn sleep(&mut self, span: Duration) -> io::Result<()> {
-        // A time of zero would switch the timer off.
-        let span = span.max(Duration::from_nanos(1));
-        let it_value = Timespec::try_from(span).map_err(io::Error::other)?;
-        let once = Itimerspec { it_interval: Timespec::default(), it_value };
-        timerfd_settime(&self.0, TimerfdTimerFlags::empty(), &once)?;
-        // The timer has 8 bytes to read. A short read tells tokio not to try another one.
-        self.0.read(&mut [0; 16]).await.map(drop)
     }
 }

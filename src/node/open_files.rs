@@ -94,7 +94,9 @@ impl OpenFiles {
 /// Returns the limit that holds afterwards.
 fn raise_limit() -> usize {
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
-    if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }) {
+    // The hard limit of macOS is usually none, but its kernel has a maximum of its own.
+    let current = maximum.into_iter().chain(crate::macos::number("kern.maxfilesperproc")).min();
+    if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current, maximum }) {
         tracing::warn!(%error, "cannot raise the limit of open files");
     }
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX).min(LIMIT_MAX as u64) as usize

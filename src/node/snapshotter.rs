@@ -100,9 +100,11 @@ fn activity(service: &Service) -> u64 {
 
 impl SnapshotSaver {
     fn run(mut self, interval: Duration, received: &Receiver<SnapshotRequest>) -> bool {
-        // Applies to this thread only. If the system refuses, the thread just runs at normal
-        // priority.
-        let _ = rustix::process::nice(NICE);
+        // Only on Linux does it apply to one thread. If the system refuses, the thread just runs at
+        // normal priority.
+        if cfg!(target_os = "linux") {
+            let _ = rustix::process::nice(NICE);
+        }
         loop {
             match received.recv_timeout(interval) {
                 Ok(SnapshotRequest::Now(reply)) => _ = reply.send(self.take()),

@@ -378,7 +378,7 @@ mod memory {
     use core::alloc::Layout;
     use core::ptr;
 
-    use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap_anonymous, munmap};
+    use rustix::mm::{MapFlags, ProtFlags, mmap_anonymous, munmap};
 
     use super::Piece;
 
@@ -415,7 +415,8 @@ mod memory {
             let block = mapped.byte_add(before);
             let _ = munmap(mapped, before);
             let _ = munmap(block.byte_add(length), spare - before);
-            let _ = madvise(block, length, Advice::LinuxHugepage);
+            #[cfg(target_os = "linux")]
+            let _ = rustix::mm::madvise(block, length, rustix::mm::Advice::LinuxHugepage);
             block.cast()
         }
     }
