@@ -132,7 +132,7 @@ groups:
         expr: max by (job) (tollkeeper_cluster_write_offs_total) > max by (job) (max_over_time(tollkeeper_cluster_write_offs_total[1h] offset 15m))
         labels: {severity: warning}
         annotations:
-          summary: A node of {{ $labels.job }} that answered from memory was gone without a last report, so its shares count as spent. The log names it.
+          summary: A node of {{ $labels.job }} that answered from memory was gone without a last flush, so its shares count as spent. The log names it.
           runbook_url: docs/memory.md
       - alert: TollkeeperLimitIsFull
         expr: sum by (job, api, limit) (increase(tollkeeper_refused_keys_total[5m])) > 0

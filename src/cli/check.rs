@@ -34,8 +34,8 @@ const LONG_RUN: u64 = 10_000;
 
 /// Asks a server whether a request may pass, and charges it if allowed.
 ///
-/// Prints the limit that denied the request, or else the one with the smallest share left. Exits 0
-/// if allowed, 1 if denied (with --count, if any check was denied), and 2 on an error or if the
+/// Prints the limit that denied the request, or else the one with the smallest fraction left. Exits
+/// 0 if allowed, 1 if denied (with --count, if any check was denied), and 2 on an error or if the
 /// server could not decide.
 #[derive(Args)]
 #[command(after_help = "Examples:

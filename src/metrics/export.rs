@@ -532,12 +532,12 @@ const CLUSTER_FROM_MEMORY: Metric = gauge(
 );
 const CLUSTER_WRITE_OFFS: Metric = counter(
     "tollkeeper_cluster_write_offs_total",
-    "Holders that were gone without a last report, so that their shares counted as spent. Every \
+    "Holders that were gone without a last flush, so that their shares counted as spent. Every \
      node counts all of them, since the cluster began. The log says which node it was.",
 );
 const CLUSTER_RECALLS: Metric = counter(
     "tollkeeper_cluster_recalls_total",
-    "How often this node has waited for the reports of the holders: for requests near a limit, and \
+    "How often this node has waited for the flushes of the holders: for requests near a limit, and \
      for changes by operators.",
 );
 const CLUSTER_WAITING: Metric = gauge(

@@ -90,8 +90,8 @@ pub(super) struct Replay {
         conflicts_with = "policy"
     )]
     per: Vec<String>,
-    /// Exit with 1 if a larger share of the requests is denied, such as 0.5%. With --against, only new
-    /// denials count
+    /// Exit with 1 if a larger percentage of the requests is denied, such as 0.5%. With --against, only
+    /// new denials count
     #[arg(long, value_name = "PERCENT", value_parser = percent)]
     max_denied: Option<f64>,
     /// What the log calls an attribute, a meter, `time`, `end`, `duration` or `duration_ms`. A meter may be

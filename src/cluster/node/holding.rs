@@ -188,7 +188,7 @@ fn log_write_offs(ledger: &Ledger, known: &mut Option<u64>) {
     for (node, _) in ledger.losses().iter().rev().take(new as usize) {
         tracing::warn!(
             node,
-            "a node that answered from memory is gone without a last report: each counter of its \
+            "a node that answered from memory is gone without a last flush: each counter of its \
              limits counts one share as spent"
         );
     }

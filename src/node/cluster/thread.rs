@@ -117,7 +117,7 @@ impl ClusterThread {
         let node = Arc::clone(&self.node);
         let given_up = self.runtime.spawn(async move { node.give_up_shares().await });
         if tokio::time::timeout(LAST_REPORT_TIME_MAX, given_up).await.is_err() {
-            tracing::warn!("no majority took the last report in time: shares may be written off");
+            tracing::warn!("no majority took the last flush in time: shares may be written off");
         }
     }
 
