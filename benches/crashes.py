@@ -3,7 +3,7 @@
 
 Kills one of three nodes every 5 s for SECONDS (600), each in turn, and then all of them ten times.
 Prints the most that write-offs took from a customer of each tier who sends nothing. It exits 1 if
-that exceeds the bound of docs/memory.md, or if the tier without a share has lost anything.
+that exceeds the bound of docs/operating/answers-from-memory.md, or if the tier without a share has lost anything.
 """
 
 import contextlib

@@ -4,7 +4,7 @@
 //! and its benches can use them, and any version may change them. To ask a server from Rust, use the
 //! crate `tollkeeper-protocol`.
 //!
-#![doc = include_str!("../docs/architecture.md")]
+#![doc = include_str!("../docs/internals/architecture.md")]
 // Fuzz builds include the helpers of unit tests, but use only some of them.
 #![cfg_attr(all(fuzzing, not(test)), allow(dead_code, unused_imports, unused_macros))]
 

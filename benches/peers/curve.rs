@@ -45,7 +45,10 @@ pub(crate) fn points(it: &Measured<'_>) -> Vec<(u64, [f64; 2])> {
 }
 
 pub(crate) fn print(figures: &Figures<'_>) {
-    print_rows("docs/performance.md: Latency against rate", &figures.rows().collect::<Vec<_>>());
+    print_rows(
+        "docs/reference/performance.md: Latency against rate",
+        &figures.rows().collect::<Vec<_>>(),
+    );
     if figures.against().next().is_some() {
         print_rows("--against", &figures.against().collect::<Vec<_>>());
     }

@@ -1,5 +1,5 @@
 //! Measures Tollkeeper beside Valkey or Redis as a rate limiter, alone and replicated, and prints
-//! the tables of the README and `docs/performance.md` as Markdown.
+//! the tables of the README and `docs/reference/performance.md` as Markdown.
 //!
 //! | part | load | rows |
 //! | --- | --- | --- |

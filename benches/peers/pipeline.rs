@@ -38,7 +38,7 @@ pub(crate) fn measure(row: &Row<'_>, span: Duration) -> Sample {
 }
 
 pub(crate) fn print(figures: &Figures<'_>) {
-    figures.print_medians("docs/performance.md: With 128 in flight", &[CPU]);
-    figures.print_ratios("docs/performance.md: With 128 in flight, second table", RATIOS);
+    figures.print_medians("docs/reference/performance.md: With 128 in flight", &[CPU]);
+    figures.print_ratios("docs/reference/performance.md: With 128 in flight, second table", RATIOS);
     figures.print_against(&[CPU]);
 }

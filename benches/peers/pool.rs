@@ -101,7 +101,7 @@ pub(crate) fn print(figures: &Figures<'_>) {
     let losses = ["a failover can lose", "a power failure of all can lose"];
     print_table("README.md: How fast it is", &[&headline[..], &losses].concat(), lines);
     let light = [ONE_CPU, STEADY_CPU, STEADY_P50, STEADY_P99, IDLE_CPU];
-    figures.print_ratios("docs/performance.md: Under full load", RATIOS);
-    figures.print_medians("docs/performance.md: Under light load", &light);
+    figures.print_ratios("docs/reference/performance.md: Under full load", RATIOS);
+    figures.print_medians("docs/reference/performance.md: Under light load", &light);
     figures.print_against(&[&headline[..], &light].concat());
 }

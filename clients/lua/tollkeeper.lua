@@ -394,7 +394,7 @@ local function whole_part(part)
   return #part <= PART_BYTES_MAX and part or "(unreadable value)"
 end
 
--- The segments of a path in the server's normal form (docs/policy.md, "Routes").
+-- The segments of a path in the server's normal form (docs/reference/policy.md, "Routes").
 ---@param path string
 ---@return string[]
 local function normal_segments(path)

@@ -1,4 +1,4 @@
-# docs/kubernetes.md explains these values.
+# docs/operating/kubernetes.md explains these values.
 
 # Required, with its tag. Build it from ../Containerfile, and push it to your registry.
 image: ""

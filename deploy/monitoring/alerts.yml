@@ -8,69 +8,69 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Prometheus knows no node. The name of the job must contain "tollkeeper".
-          runbook_url: docs/metrics.md#alerts
+          runbook_url: docs/operating/alerts.md
       - alert: TollkeeperNodeDown
         expr: up{job=~".*tollkeeper.*"} == 0
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} does not answer. Read its log, and start it again."
-          runbook_url: docs/cluster.md#something-is-wrong
+          runbook_url: docs/operating/troubleshooting.md#something-is-wrong
       - alert: TollkeeperNoLeader
         expr: sum by (job) (tollkeeper_cluster_leader) == 0
         for: 10s
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.job }} has no leader, so it makes no exact decisions."
-          runbook_url: docs/cluster.md#when-a-majority-is-lost
+          runbook_url: docs/operating/troubleshooting.md#when-a-majority-is-lost
       - alert: TollkeeperCannotDecide
         expr: tollkeeper_cluster_in_contact == 0
         for: 10s
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} cannot decide through the log. `tollkeeper cluster status` says why."
-          runbook_url: docs/cluster.md#something-is-wrong
+          runbook_url: docs/operating/troubleshooting.md#something-is-wrong
       - alert: TollkeeperChecksUndecided
         expr: sum by (job, api) (rate(tollkeeper_checks_total{decision="unavailable"}[2m])) > 0
         for: 3m
         labels: {severity: critical}
         annotations:
           summary: Checks of {{ $labels.api }} get no exact decision. Look for a lost majority, a slow disk or a full table.
-          runbook_url: docs/cluster.md#something-is-wrong
+          runbook_url: docs/operating/troubleshooting.md#something-is-wrong
       - alert: TollkeeperAnswersLocally
         expr: sum without (decision) (rate(tollkeeper_local_answers_total[2m])) > 0
         for: 3m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} decides checks by itself, so limits may admit more than their quotas. `tollkeeper top` says why."
-          runbook_url: docs/metrics.md#local-answers
+          runbook_url: docs/reference/metrics.md#local-answers
       - alert: TollkeeperPrivateCountersDropped
         expr: increase(tollkeeper_private_counters_dropped_total[5m]) > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has no room for all keys that it decides by itself, so some get their quota again."
-          runbook_url: docs/metrics.md#local-answers
+          runbook_url: docs/reference/metrics.md#local-answers
       - alert: TollkeeperCommitsSlow
         expr: tollkeeper_cluster_alarm{alarm="slow_commits"} == 1
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: Requests at {{ $labels.instance }} wait so long for the log that gateways give up. Check the disks, the network and the load.
-          runbook_url: docs/cluster.md#alarms
+          runbook_url: docs/operating/troubleshooting.md#alarms
       - alert: TollkeeperRequestsMatchNoLimit
         expr: max by (job, api) (tollkeeper_api_alarm{alarm="unmatched"}) == 1
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: Requests to {{ $labels.api }} match no limit, so they all pass. Compare the gateway's paths with the policy's routes.
-          runbook_url: docs/metrics.md#limits-that-deny-nothing
+          runbook_url: docs/operating/troubleshooting.md#limits-that-deny-nothing
       - alert: TollkeeperApiSwitchedOff
         expr: max by (job, api) (tollkeeper_api_alarm{alarm="switched_off"}) == 1
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: Overrides have switched off all limits of {{ $labels.api }}. `tollkeeper override list` shows them.
-          runbook_url: docs/metrics.md#limits-that-deny-nothing
+          runbook_url: docs/operating/troubleshooting.md#limits-that-deny-nothing
       # A gateway may send its checks to one node and its reports to another.
       - alert: TollkeeperReportsMissing
         expr: >-
@@ -80,131 +80,131 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A limit of {{ $labels.api }} counts only reports and gets none, so it denies nothing. Have the gateway send them.
-          runbook_url: docs/metrics.md#limits-that-deny-nothing
+          runbook_url: docs/operating/troubleshooting.md#limits-that-deny-nothing
       - alert: TollkeeperSevereAlarm
         expr: tollkeeper_cluster_alarm{alarm=~"log_full|diverged"} == 1
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} has raised the alarm {{ $labels.alarm }}."
-          runbook_url: docs/cluster.md#alarms
+          runbook_url: docs/operating/troubleshooting.md#alarms
       - alert: TollkeeperWriteOffsAtBound
         expr: max by (job) (tollkeeper_cluster_alarm{alarm="write_offs"}) == 1
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: After many crashes, a limit of {{ $labels.job }} uses the log and no longer memory. `tollkeeper cluster status` names it.
-          runbook_url: docs/memory.md#the-most-that-crashes-cost
+          runbook_url: docs/operating/answers-from-memory.md#the-most-that-crashes-cost
       - alert: TollkeeperAlarm
         expr: tollkeeper_cluster_alarm{alarm!~"log_full|diverged|slow_commits|write_offs"} == 1
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has raised the alarm {{ $labels.alarm }}."
-          runbook_url: docs/cluster.md#alarms
+          runbook_url: docs/operating/troubleshooting.md#alarms
       - alert: TollkeeperManyElections
         expr: max by (job) (changes(tollkeeper_cluster_term[10m])) > 3
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }} keeps electing leaders. Check the network, the load and the disks."
-          runbook_url: docs/cluster.md#status
+          runbook_url: docs/operating/cluster.md#status
       - alert: TollkeeperNodeLags
         expr: max by (job, peer) (tollkeeper_cluster_peer_lag_entries) > 10000
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: Node {{ $labels.peer }} of {{ $labels.job }} does not keep up with the log.
-          runbook_url: docs/cluster.md#status
+          runbook_url: docs/operating/cluster.md#status
       - alert: TollkeeperClocksDiffer
         expr: max by (job) (abs(tollkeeper_cluster_peer_clock_offset_seconds)) > 1
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: The clocks of {{ $labels.job }} differ by more than a second. Check NTP.
-          runbook_url: docs/cluster.md#clocks
+          runbook_url: docs/operating/cluster.md#clocks
       - alert: TollkeeperClockRunsFast
         expr: increase(tollkeeper_cluster_clock_handovers_total[1h]) > 0
         labels: {severity: warning}
         annotations:
           summary: The clock of {{ $labels.instance }} runs fast. Check its hardware.
-          runbook_url: docs/cluster.md#clocks
+          runbook_url: docs/operating/cluster.md#clocks
       # The count is the cluster's. A node that starts counts up to it again, which increase() would take for news.
       - alert: TollkeeperSharesWrittenOff
         expr: max by (job) (tollkeeper_cluster_write_offs_total) > max by (job) (max_over_time(tollkeeper_cluster_write_offs_total[1h] offset 15m))
         labels: {severity: warning}
         annotations:
           summary: A node of {{ $labels.job }} that answered from memory was gone without a last flush, so its shares count as spent. The log names it.
-          runbook_url: docs/memory.md
+          runbook_url: docs/operating/answers-from-memory.md
       - alert: TollkeeperLimitIsFull
         expr: sum by (job, api, limit) (increase(tollkeeper_refused_keys_total[5m])) > 0
         labels: {severity: critical}
         annotations:
           summary: The limit {{ $labels.api }}.{{ $labels.limit }} has no room for new keys, so its `when_unavailable` answers for them.
-          runbook_url: docs/node.md#counters
+          runbook_url: docs/operating/memory.md#counters
       - alert: TollkeeperHistoryFails
         expr: max by (job, store) (tollkeeper_history_failing) == 1
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: Some {{ $labels.store }} are not kept in {{ $labels.job }}. The console says why.
-          runbook_url: docs/history.md
+          runbook_url: docs/guides/history.md
       - alert: TollkeeperMemoryFillsUp
         expr: max by (job) (tollkeeper_memory_state_bytes / tollkeeper_memory_state_bytes_max) > 0.875
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: Memory is nearly full in {{ $labels.job }}, and new keys get no exact decision once it is. Raise --max-memory.
-          runbook_url: docs/node.md#the-budget
+          runbook_url: docs/operating/memory.md#the-budget
       - alert: TollkeeperTableFillsUp
         expr: sum without (api, limit) (tollkeeper_keys) / tollkeeper_keys_max > 0.7
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: The table of {{ $labels.instance }} is over 70 % full, and one limit may take 80 %. Raise --max-keys.
-          runbook_url: docs/node.md#counters
+          runbook_url: docs/operating/memory.md#counters
       - alert: TollkeeperReservationsFillUp
         expr: max by (job) (tollkeeper_reservations_fill_ratio) > 0.7
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: Reservations take over 70 % of their room in {{ $labels.job }}. Look for clients that do not settle.
-          runbook_url: docs/node.md#reservations
+          runbook_url: docs/operating/memory.md#reservations
       - alert: TollkeeperRedisKeysFillUp
         expr: max by (job) (tollkeeper_redis_bytes / tollkeeper_redis_bytes_max) > 0.7
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: Keys of Redis clients take over 70 % of their room in {{ $labels.job }}, and new ones fail from 87.5 %. Raise --resp-max-bytes or --max-memory.
-          runbook_url: docs/node.md#counters-of-redis-clients
+          runbook_url: docs/operating/memory.md#counters-of-redis-clients
       - alert: TollkeeperSnapshotFailed
         expr: increase(tollkeeper_snapshots_total{outcome="failed"}[15m]) > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} could not save its counters. Its log says why."
-          runbook_url: docs/node.md#a-full-disk
+          runbook_url: docs/operating/node.md#a-full-disk
       - alert: TollkeeperPolicyRefused
         expr: increase(tollkeeper_policy_reload_total{result="failure"}[15m]) > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has refused a new policy. `tollkeeper status` says why."
-          runbook_url: docs/policy.md#errors
+          runbook_url: docs/reference/policy-errors.md#errors
       - alert: TollkeeperNoticesFail
         expr: increase(tollkeeper_notices_total{outcome!="delivered"}[15m]) > 5
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} cannot deliver notices. `tollkeeper top` says why."
-          runbook_url: docs/policy.md#notices
+          runbook_url: docs/guides/notices.md
       - alert: TollkeeperCertificateExpires
         expr: tollkeeper_certificate_expiration_timestamp_seconds - time() < 14 * 86400
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.file }} of {{ $labels.instance }} expires within two weeks. Renew it."
-          runbook_url: docs/node.md#certificates
+          runbook_url: docs/operating/access.md#certificates
       - alert: TollkeeperHandshakesFail
         expr: increase(tollkeeper_tls_handshake_failures_total[1h]) > 100
         labels: {severity: warning}
         annotations:
           summary: Many TLS handshakes fail at {{ $labels.instance }}. Its log says why.
-          runbook_url: docs/node.md#certificates
+          runbook_url: docs/operating/access.md#certificates
       - alert: TollkeeperCallersGiveUp
         # A gateway also leaves when its own client does. So a few such callers are normal.
         expr: >-
@@ -214,7 +214,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Callers of {{ $labels.job }} leave before their answer over {{ $labels.protocol }}, so gateways may let requests pass. Look for slow commits, or raise their timeout.
-          runbook_url: docs/node.md#callers-that-get-no-decision
+          runbook_url: docs/operating/troubleshooting.md#callers-that-get-no-decision
       - alert: TollkeeperCallersUnserved
         # Some Redis clients and monitors try a command and do without it. So unknown commands count
         # only above one a second, or above a twentieth of the port's requests.
@@ -226,4 +226,4 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Callers of {{ $labels.job }} get no decision over {{ $labels.protocol }} ({{ $labels.cause }}), so gateways may let requests pass. The log says what helps.
-          runbook_url: docs/node.md#callers-that-get-no-decision
+          runbook_url: docs/operating/troubleshooting.md#callers-that-get-no-decision

@@ -1,5 +1,5 @@
 //! Reads the access logs of gateways, and gives their requests in the order in which they began.
-//! `docs/replay.md` lists the formats.
+//! `docs/guides/replay.md` lists the formats.
 //!
 //! | files | what they do |
 //! | --- | --- |

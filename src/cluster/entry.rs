@@ -1,5 +1,5 @@
 //! The binary layout of log entries, and of the groups of commands in them. Pure.
-//! `docs/formats/cluster.md` describes the layout by byte offset.
+//! `docs/internals/formats/cluster.md` describes the layout by byte offset.
 //!
 //! Every node reads an entry, perhaps years after it was written. So the layout depends on no
 //! library, and the meaning of a byte changes only with the format number.

@@ -47,8 +47,8 @@ pub trait Host: Send + Sync + 'static {
         None
     }
 
-    /// The number of the rules that a change needs, see `docs/formats/cluster.md`. Older nodes do
-    /// not know it.
+    /// The number of the rules that a change needs, see `docs/internals/formats/cluster.md`. Older
+    /// nodes do not know it.
     fn rules_of(&self, change: &[u8]) -> u8;
 
     /// Makes a change of the policy, of overrides or of identities. It must come to the same on

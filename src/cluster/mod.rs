@@ -36,8 +36,8 @@
 //! `versions` has what each version of a node knows. `membership` adds and removes nodes, `replay`
 //! reads the log of a node that is down, `capture` takes and restores snapshots, and `sim` tests
 //! all of it on a simulated network, clock and disk.
-//! `docs/cluster.md` says how to run a cluster, and `docs/formats/cluster.md` how entries are laid
-//! out.
+//! `docs/operating/cluster.md` says how to run a cluster, and `docs/internals/formats/cluster.md`
+//! how entries are laid out.
 //!
 //! # Faults of openraft
 //!

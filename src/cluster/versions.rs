@@ -1,5 +1,5 @@
 //! What each version of a node knows: rules for log entries, protocol between peers, and policy
-//! language. Pure. `docs/formats/cluster.md` says how nodes of two versions share a log.
+//! language. Pure. `docs/internals/formats/cluster.md` says how nodes of two versions share a log.
 //!
 //! Whatever older nodes could not apply gets a new row in `VERSIONS`, unless the last row was
 //! never released. The leader writes each entry with the lowest rules that describe it, so that old

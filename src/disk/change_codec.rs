@@ -1,5 +1,5 @@
-//! Encodes and decodes operator changes. `docs/formats/disk.md` describes the bytes by offset.
-//! Pure.
+//! Encodes and decodes operator changes. `docs/internals/formats/disk.md` describes the bytes by
+//! offset. Pure.
 //!
 //! The file of operator changes uses this, and so do the log entries of a cluster.
 

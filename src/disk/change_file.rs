@@ -1,5 +1,5 @@
 //! The file of operator changes: overrides, identities, and counters that an operator has set.
-//! `docs/formats/disk.md` describes it by byte offset.
+//! `docs/internals/formats/disk.md` describes it by byte offset.
 //!
 //! [`ChangeFile`] appends changes and syncs them before the operator gets an answer. Now and then
 //! it rewrites the file with only the changes that still matter. [`VerifiedChanges`] reads the

@@ -193,7 +193,7 @@ impl MappedFile {
         // part. It does write into segments of the log, but it maps them only while it opens the
         // log, and unmaps them before it writes. The directory's lock keeps other processes of ours
         // from writing. Other programs must not write to the directory, and its mode keeps other
-        // users away: see `docs/formats/disk.md`. No kind of mapping could replace this rule,
+        // users away: see `docs/internals/formats/disk.md`. No kind of mapping could replace this rule,
         // because even a private one shows later changes of its file. If somebody shortens the file
         // all the same, a signal ends this process.
         let mapped = unsafe { Mmap::map(&file)? };

@@ -1,5 +1,5 @@
-//! The bytes of a snapshot: encodes and decodes them. `docs/formats/disk.md` describes them by byte
-//! offset.
+//! The bytes of a snapshot: encodes and decodes them. `docs/internals/formats/disk.md` describes
+//! them by byte offset.
 //!
 //! This file has the header, the kinds of sections and the totals. `sections` writes and reads
 //! sections, `records` what is in them. All of it is pure. Decoding uses a length or a count only

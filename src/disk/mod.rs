@@ -1,7 +1,7 @@
 //! Everything that survives a restart: snapshots of the table, operator changes, the identity of
 //! the instance, and the log of a cluster's node.
 //!
-//! This module owns the file formats (`docs/formats/disk.md` describes them by byte offset)
+//! This module owns the file formats (`docs/internals/formats/disk.md` describes them by byte offset)
 //! and the order in which files are written, synced and renamed. It makes no decisions about
 //! requests and knows no frontend; `node` and `cluster` call it. Bytes from a disk never cause a
 //! panic, and no field is used before the checksum that covers it was compared.

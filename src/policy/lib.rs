@@ -16,7 +16,8 @@
 //! and `compile/` may import both, but never the other way round; `tests/tidy.rs` checks it.
 //!
 //! This folder is pure. It reads no file, clock or random number, logs nothing and awaits nothing.
-//! No text, request or decision makes it panic. `docs/policy.md` is the reference of the language.
+//! No text, request or decision makes it panic. `docs/reference/policy.md` is the reference of the
+//! language.
 //!
 //! This crate is a part of the program `tollkeeper`, and no public API.
 

@@ -1,8 +1,8 @@
 //! Puts the methods and paths of requests into normal form, in which they are compared with routes.
 //!
 //! Servers read many spellings of one path alike. Somebody who wants to evade a limit tries them,
-//! so they must all become the same path here. `docs/policy.md` lists the rules and what they leave
-//! open.
+//! so they must all become the same path here. `docs/reference/policy.md` lists the rules and what
+//! they leave open.
 
 /// The methods that most requests have.
 pub(crate) const METHODS: [&str; 7] = ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"];
@@ -19,7 +19,7 @@ pub(crate) fn normalize_method(method: &[u8]) -> &[u8] {
     }
 }
 
-/// The normal form of the path in a request's target. `docs/policy.md` says what it is, under
+/// The normal form of the path in a request's target. `docs/reference/policy.md` says what it is, under
 /// "Routes".
 ///
 /// A path that is normal already is not copied. Any other is written to `scratch`.

@@ -1,4 +1,4 @@
-//! Runs the recipes in `docs/plans.md`, and the rules that it states about chains and accounts.
+//! Runs the recipes in `docs/guides/plans.md`, and the rules that it states about chains and accounts.
 
 use crate::engine::decision::Verdict;
 use crate::engine::group::{Command, Details, Operands, Outcome};
@@ -8,7 +8,7 @@ use crate::engine::time::{Now, Timestamp, UtcTime};
 use super::testing::{SEED, compile_text};
 use super::*;
 
-const PAGE: &str = include_str!("../../docs/plans.md");
+const PAGE: &str = include_str!("../../docs/guides/plans.md");
 
 fn recipes() -> Vec<&'static str> {
     PAGE.split("```toml\n").skip(1).map(|rest| rest.split_once("```").unwrap().0).collect()

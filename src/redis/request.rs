@@ -1,5 +1,5 @@
 //! A request to the store and its answer, as bytes. In a cluster a request is forwarded to the leader,
-//! and its answer comes back in the log. `docs/formats/cluster.md` describes both.
+//! and its answer comes back in the log. `docs/internals/formats/cluster.md` describes both.
 //!
 //! A request is a row of *units*: single commands and transactions, each of which is atomic. An answer
 //! is a row of *notes*, with one reply for each of the first units. The others must be sent again.

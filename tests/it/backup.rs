@@ -1,5 +1,5 @@
 //! Backups, and clusters that begin again: from a backup, or from the only node that is left. These
-//! tests run the commands of `docs/backups.md` and `docs/cluster.md`.
+//! tests run the commands of `docs/operating/backups.md` and `docs/operating/cluster.md`.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -58,7 +58,7 @@ fn permit(daemon: &Daemon) -> (String, u64) {
     (id, word & ((1 << 56) - 1))
 }
 
-/// Fields in the header of a snapshot, at their offsets in `docs/formats/disk.md`.
+/// Fields in the header of a snapshot, at their offsets in `docs/internals/formats/disk.md`.
 #[derive(Debug)]
 struct Header {
     instance: [u8; 16],

@@ -31,7 +31,7 @@ fn each_broken_policy_is_refused_with_the_expected_message() {
 /// have a broken policy here.
 #[test]
 fn every_error_code_has_a_broken_policy() {
-    let reference = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/policy.md");
+    let reference = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/reference/policy-errors.md");
     let reference = std::fs::read_to_string(reference).unwrap();
     let (_, errors) = reference.split_once("\n## Errors\n").unwrap();
     let (errors, _) = errors.split_once("\n## ").unwrap();

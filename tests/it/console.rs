@@ -1,7 +1,7 @@
 //! The console in a real browser: the tasks that operators come for, at three nodes under load.
 //!
 //! With `TOLLKEEPER_TEST_PICTURES=DIR`, the tests named `operators_…` also take the pictures of
-//! `docs/console.md`.
+//! `docs/operating/console.md`.
 
 mod figures;
 mod history;

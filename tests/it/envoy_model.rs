@@ -1,6 +1,6 @@
 //! Random rules of envoyproxy/ratelimit are imported and served, and random calls get the answers of
-//! a plain model of its documented matching. As `docs/envoy.md` says, the model charges a call only
-//! if it passes, and a rate of 0 denies whatever the cost.
+//! a plain model of its documented matching. As `docs/guides/envoy-migration.md` says, the model
+//! charges a call only if it passes, and a rate of 0 denies whatever the cost.
 
 use std::collections::HashMap;
 

@@ -16,9 +16,9 @@ use crate::support::{Directory, command, run};
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 
-const SETTINGS: &str = include_str!("../../docs/settings.md");
+const SETTINGS: &str = include_str!("../../docs/reference/settings.md");
 
-const METRICS: &str = include_str!("../../docs/metrics.md");
+const METRICS: &str = include_str!("../../docs/reference/metrics.md");
 
 type Names = BTreeSet<String>;
 
@@ -188,7 +188,8 @@ fn the_manual_has_the_alerts() {
     let alert = |rule: &str| {
         format!("{} {}", rule.lines().next().unwrap(), between(rule, "severity: ", &['}'])[0])
     };
-    let documented = rows(METRICS, "alert").into_iter().map(|row| row[..2].join(" "));
+    let page = include_str!("../../docs/operating/alerts.md");
+    let documented = rows(page, "alert").into_iter().map(|row| row[..2].join(" "));
     assert_same(&documented.collect(), &rules.map(alert).collect());
 }
 
@@ -246,7 +247,7 @@ fn links(page: &str) -> Vec<String> {
     all.filter(|target| !target.contains(':')).map(str::to_owned).collect()
 }
 
-/// The pages that a text names by their path, such as `docs/node.md#probes`.
+/// The pages that a text names by their path, such as `docs/operating/node.md#probes`.
 fn named_pages(text: &str) -> Vec<&str> {
     let words = text.split(|it: char| !it.is_alphanumeric() && !"/.-_#:".contains(it));
     let paths = words.filter(|word| !word.contains("://"));
@@ -284,14 +285,45 @@ fn every_link_leads_somewhere() {
 }
 
 #[test]
+fn the_first_page_leads_to_all_others_and_none_for_users_is_long() {
+    const WORDS_MAX: usize = 3500;
+    let files = text_files();
+    let linked = links(&files["docs/README.md"]);
+    let linked: Names = linked.iter().map(|link| link.split('#').next().unwrap().into()).collect();
+    let pages = files.iter().filter_map(|(file, text)| Some((file.strip_prefix("docs/")?, text)));
+    let pages: Vec<_> =
+        pages.filter(|(page, _)| page.contains('/') && page.ends_with(".md")).collect();
+    assert!(pages.len() > 30, "the test has not found the manual");
+    for (page, text) in pages {
+        assert!(linked.contains(page), "docs/README.md does not lead to {page}");
+        let words = text.split_whitespace().count();
+        assert!(words <= WORDS_MAX || page.starts_with("internals/"), "{page} has {words} words");
+    }
+}
+
+/// The alerts, messages and packages of 4a8c29b have these links.
+#[test]
+fn the_links_of_releases_still_lead_somewhere() {
+    let links = "cluster.md#alarms cluster.md#clocks cluster.md#something-is-wrong cluster.md#status \
+        cluster.md#when-a-majority-is-lost deploy.md memory.md metrics.md#alerts node.md#a-full-disk \
+        node.md#callers-that-get-no-decision node.md#certificates node.md#counters \
+        node.md#counters-of-redis-clients node.md#reservations node.md#the-budget openapi.json \
+        policy.md#errors policy.md#notices policy.md#reports redis-commands.md redis-scripts.md \
+        reservations.md";
+    for link in links.split(' ') {
+        assert!(leads_somewhere("docs/README.md", link), "{link}");
+    }
+}
+
+#[test]
 fn the_check_of_links_finds_broken_ones() {
     let page = "# A `b`: c\n[one\ntwo](x.md#y) `[no](code)` [web](https://example.com)\n\
                 ```\n# no\n[no](code)\n```\n## A b c\n[three]: z.md";
     assert_eq!(links(page), ["x.md#y", "z.md"]);
     assert_eq!(anchors(page), ["a-b-c", "a-b-c-1"].map(str::to_owned).into());
     assert_eq!(named_pages("see `docs/a.md#b`, or docs/c.md."), ["docs/a.md#b", "docs/c.md"]);
-    assert!(leads_somewhere("docs/cluster.md", "node.md#probes"));
-    for link in ["nowhere.md", "node.md#nowhere", "#probes", "docs/node.md"] {
-        assert!(!leads_somewhere("docs/cluster.md", link), "{link}");
+    assert!(leads_somewhere("docs/operating/cluster.md", "node.md#probes"));
+    for link in ["nowhere.md", "node.md#nowhere", "#probes", "docs/operating/node.md"] {
+        assert!(!leads_somewhere("docs/operating/cluster.md", link), "{link}");
     }
 }

@@ -1,4 +1,4 @@
-//! Runs the commands of `docs/cluster.md` and `docs/backups.md` as they stand there, with other
+//! Runs the commands of the manual's pages on clusters and backups as they stand there, with other
 //! addresses and paths.
 
 use std::collections::BTreeSet;
@@ -7,8 +7,11 @@ use crate::fleet::{Fleet, SMALL_LOG};
 use crate::support::{Daemon, Output, Starting, command, run, until};
 use crate::traffic::{POLICY, used};
 
-const PAGE: &str =
-    concat!(include_str!("../../docs/cluster.md"), include_str!("../../docs/backups.md"));
+const PAGE: &str = concat!(
+    include_str!("../../docs/operating/cluster.md"),
+    include_str!("../../docs/operating/troubleshooting.md"),
+    include_str!("../../docs/operating/backups.md")
+);
 
 struct Runbook {
     fleet: Fleet,

@@ -1,4 +1,4 @@
-"""A real server for the tests of an application. docs/testing.md in Tollkeeper's manual has examples."""
+"""A real server for the tests of an application. docs/guides/testing.md in Tollkeeper's manual has examples."""
 
 from __future__ import annotations
 

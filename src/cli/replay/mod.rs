@@ -1,4 +1,5 @@
-//! `replay`: decides the requests of access logs by a policy, without a server. See `docs/replay.md`.
+//! `replay`: decides the requests of access logs by a policy, without a server. See
+//! `docs/guides/replay.md`.
 //!
 //! | files | what they do |
 //! | --- | --- |

@@ -1,5 +1,5 @@
 //! Alarms: what an operator must act on. The log, `cluster status` and the metrics all take them
-//! from here, and `docs/cluster.md` has a row for each.
+//! from here, and `docs/operating/troubleshooting.md` has a row for each.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! The names and the bytes of the log's files: encodes and decodes them. `docs/formats/disk.md`
-//! describes them by byte offset. Pure.
+//! The names and the bytes of the log's files: encodes and decodes them.
+//! `docs/internals/formats/disk.md` describes them by byte offset. Pure.
 //!
 //! | on disk | here |
 //! | --- | --- |

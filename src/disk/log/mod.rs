@@ -17,7 +17,7 @@
 //! | --- | --- |
 //! | `record` | votes, entries, and the records that change the log |
 //! | `state` | the state of a log after its records: the vote, and which entries there are |
-//! | `layout` | names and bytes of the files, see `docs/formats/disk.md` |
+//! | `layout` | names and bytes of the files, see `docs/internals/formats/disk.md` |
 //! | `replay` | reads segments, and tells an unfinished write from lost data |
 //! | `files` | lists, reads and creates the files |
 //! | `read_only` | a log that no node is using |

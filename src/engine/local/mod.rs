@@ -1,5 +1,5 @@
-//! Local answers: a node that gets no exact decision decides by itself. `docs/outages.md` explains
-//! this to users.
+//! Local answers: a node that gets no exact decision decides by itself. `docs/operating/outages.md`
+//! explains this to users.
 //!
 //! | word | meaning |
 //! | --- | --- |

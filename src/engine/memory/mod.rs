@@ -1,5 +1,5 @@
 //! Answers from memory: a node of a cluster admits a few units of a counter at once, and tells the
-//! log afterwards. `docs/memory.md` explains this to users.
+//! log afterwards. `docs/operating/answers-from-memory.md` explains this to users.
 //!
 //! | word | meaning |
 //! | --- | --- |

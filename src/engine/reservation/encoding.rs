@@ -1,6 +1,6 @@
-//! Steps and reservations as 64-bit words, for logs and snapshots. `docs/formats/cluster.md` and
-//! `docs/formats/disk.md` describe them. Readers return `None` if words are missing, or if a tag,
-//! length, cost or quota is invalid.
+//! Steps and reservations as 64-bit words, for logs and snapshots.
+//! `docs/internals/formats/cluster.md` and `docs/internals/formats/disk.md` describe them. Readers
+//! return `None` if words are missing, or if a tag, length, cost or quota is invalid.
 
 use alloc::vec::Vec;
 

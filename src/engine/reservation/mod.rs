@@ -1,5 +1,5 @@
 //! Reservations: units that are charged by an estimate, and corrected once the cost is known.
-//! `docs/reservations.md` explains them to users.
+//! `docs/guides/reservations.md` explains them to users.
 //!
 //! Reserved units are ordinary charges in the table, so checks know nothing about reservations.
 //! This module remembers who was charged what and when. The table decides how much of that still

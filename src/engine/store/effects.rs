@@ -1,5 +1,5 @@
 //! Effects: what commands and scripts have changed, as bytes. The log carries them, so that no node
-//! but the leader runs a client's code. `docs/formats/cluster.md` describes the layout.
+//! but the leader runs a client's code. `docs/internals/formats/cluster.md` describes the layout.
 //!
 //! Effects are true only of the state on which they were evaluated. So each record has a number,
 //! its *link*, and names the link of the record before it. The store refuses any other order.

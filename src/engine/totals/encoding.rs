@@ -1,5 +1,6 @@
-//! Totals as bytes, for logs and snapshots. `docs/formats/cluster.md` and `docs/formats/disk.md` describe
-//! them. Readers take a record from the front of their bytes, and return `None` if it is not valid.
+//! Totals as bytes, for logs and snapshots. `docs/internals/formats/cluster.md` and
+//! `docs/internals/formats/disk.md` describe them. Readers take a record from the front of their
+//! bytes, and return `None` if it is not valid.
 
 use alloc::string::String;
 use alloc::vec::Vec;

@@ -1,5 +1,5 @@
 //! Totals: what the log has charged each key of a kept limit in each calendar window.
-//! `docs/history.md` explains them to users.
+//! `docs/guides/history.md` explains them to users.
 //!
 //! They are rows of their own, and are never derived from counters. So a reset does not change them,
 //! and they outlive the limit. This module has the data, and `state/totals.rs` says which commands

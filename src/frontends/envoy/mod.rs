@@ -1,6 +1,6 @@
 //! The frontend for Envoy, Istio and other proxies: Envoy's rate limit service v3, over gRPC. The
 //! domain of a call is an API of the policy, and each descriptor is one request. All descriptors of
-//! a call are one check. `docs/envoy.md` is for users who come from another rate
+//! a call are one check. `docs/guides/envoy-migration.md` is for users who come from another rate
 //! limit service.
 //!
 //! | method | replies |

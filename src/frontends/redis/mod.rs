@@ -1,5 +1,6 @@
 //! The frontend for Redis clients. They bring their own limiter, use redis-cell's `CL.THROTTLE`, or
-//! check the policy with `TOLL.CHECK`. `docs/redis-commands.md` describes all commands for users.
+//! check the policy with `TOLL.CHECK`. `docs/reference/redis-commands.md` describes all commands
+//! for users.
 //!
 //! | file | does |
 //! | --- | --- |

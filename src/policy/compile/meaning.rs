@@ -129,7 +129,7 @@ steps = [
     );
 }
 
-/// `docs/policy.md` recommends these conditions for servers that read paths in another way.
+/// `docs/reference/policy.md` recommends these conditions for servers that read paths in another way.
 #[test]
 fn a_policy_can_name_paths_that_only_some_servers_read_alike() {
     passes(
@@ -546,7 +546,7 @@ steps = [
     );
 }
 
-/// Every preset sends the headers that `docs/policy.md` lists, byte for byte.
+/// Every preset sends the headers that `docs/reference/replies.md` lists, byte for byte.
 #[test]
 fn presets_send_their_headers() {
     let policy = |preset: &str, headers: &str| {

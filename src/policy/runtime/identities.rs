@@ -110,7 +110,7 @@ pub struct IdentityHasher {
     shelf: u64,
 }
 
-/// The first byte of each hash. `docs/formats/disk.md` describes the rest.
+/// The first byte of each hash. `docs/internals/formats/disk.md` describes the rest.
 const HASH_MARK: u8 = 0xFF;
 
 const HASH_BYTES: usize = 17;

@@ -402,7 +402,7 @@ mod tests {
         assert_eq!(matched(&["/prompt/*", "/prompt/:id"], "GET", "/prompts"), [0usize; 0]);
     }
 
-    /// The rule for one route, as `docs/policy.md` has it.
+    /// The rule for one route, as `docs/reference/policy.md` has it.
     fn naive(route: &Route, method: &str, path: &str) -> bool {
         let also = if method == "HEAD" { "GET" } else { method };
         if route.method.as_ref().is_some_and(|wanted| wanted != method && wanted != also) {

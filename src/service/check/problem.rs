@@ -87,7 +87,7 @@ impl Problem {
                     unsent.map(|how| format!("; if the request has no `{identity}`, {how}"));
                 format!(
                     "{text}: record it with `tollkeeper identity put`, or answer unknown keys with \
-                     a rule (docs/policy.md#unknown-keys){}",
+                     a rule (docs/guides/api-keys.md#unknown-keys){}",
                     unsent.unwrap_or_default()
                 )
             }

@@ -146,7 +146,7 @@ impl UnservedCause {
             (Self::GivenUp, _) => "if this is frequent, raise the gateway's `timeout`",
             (Self::UnknownCommand, _) => {
                 "a limiter that needs this command may let all requests pass, so check that it \
-                 still denies; docs/redis-commands.md lists the commands"
+                 still denies; docs/reference/redis-commands.md lists the commands"
             }
             (Self::RefusedScript, _) => {
                 "its limiter may let all requests pass, so allow or correct the script"

@@ -1,4 +1,4 @@
-//! The ledger and the commands of holders as 64-bit words. `docs/formats` describes them.
+//! The ledger and the commands of holders as 64-bit words. `docs/internals/formats` describes them.
 
 use alloc::vec::Vec;
 

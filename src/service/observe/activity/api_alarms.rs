@@ -158,7 +158,7 @@ impl ApiAlarms {
                 sentences.push(format!(
                     "the limit `{}.{}` {needs} reports, but at this node its API has had checks \
                      and no report: unless other nodes get them, it {harm}; have the gateway \
-                     report each answered request with its status (docs/policy.md#reports)",
+                     report each answered request with its status (docs/guides/reports.md)",
                     api.api(),
                     limit.name
                 ));

@@ -1,4 +1,4 @@
-//! Who was denied when, and by what. `docs/history.md` explains it to users.
+//! Who was denied when, and by what. `docs/guides/history.md` explains it to users.
 //!
 //! Most denials never reach the log, so each node keeps its own. Threads count them in tallies
 //! (`tally.rs`). A thread of `node` collects those into a [`Pending`], writes that to its store, and

@@ -1,4 +1,5 @@
-//! The console: pages for operators, at `/` of the admin address. `docs/console.md` shows them.
+//! The console: pages for operators, at `/` of the admin address. `docs/operating/console.md` shows
+//! them.
 //!
 //! The browser loads an empty page, which is the same for everybody. Every two seconds,
 //! `console.js` gets the content as HTML from `POST /v1/console`, and updates what has changed.
