@@ -20,19 +20,58 @@ jobs:
         run: sudo apt-get update && sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: .ci/run
 
-  release:
-    if: github.ref_type == 'tag'
-    needs: check
-    runs-on: ubuntu-24.04
-    # A binary that is built with this older glibc runs on more systems.
-    container: rust:1.95-bookworm
+  platform:
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          # A binary that is built with this older glibc runs on more systems.
+          - {name: linux-x86_64, runner: ubuntu-24.04, container: "rust:1.95-bookworm"}
+          - {name: linux-aarch64, runner: ubuntu-24.04-arm, container: "rust:1.95-bookworm"}
+          - {name: macos-x86_64, runner: macos-15-intel}
+          - {name: macos-arm64, runner: macos-15}
+    runs-on: ${{ matrix.runner }}
+    container: ${{ matrix.container }}
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@v5
         with: {persist-credentials: false}
+      - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
+      - if: matrix.container
+        run: apt-get update && apt-get install -y python3-venv
+      - uses: actions/setup-node@v5
+        with: {node-version: 22}
+      # Threads race here on the real processor.
+      - run: cargo test --locked --package tollkeeper-engine --package tollkeeper-policy
+      - run: cargo build --release --locked
+      - run: tests/transcript target/release/tollkeeper tests/smoke.md docs/start/tutorial.md
+      - run: deploy/tests/first-steps target/release/tollkeeper
+      # A .deb is made where its program runs.
+      - if: matrix.container
+        run: cd target/release && ../../deploy/debian/build tollkeeper
+      - uses: actions/upload-artifact@v5
+        with:
+          name: program-${{ matrix.name }}
+          path: |
+            target/release/tollkeeper
+            target/release/*.deb
+
+  release:
+    if: github.ref_type == 'tag'
+    needs: [check, platform]
+    runs-on: ubuntu-24.04
+    container: rust:1.95-bookworm
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+        with: {persist-credentials: false}
+      - uses: actions/download-artifact@v5
+        with: {pattern: program-*, path: programs}
       - run: |
+          chmod +x programs/*/tollkeeper
           mkdir release && cd release
+          cp ../programs/*/*.deb .
           ../.ci/sbom >tollkeeper.cdx.json
-          ../deploy/package
+          ../deploy/package ../programs/*/tollkeeper
       - uses: actions/upload-artifact@v5
         with: {name: tollkeeper, path: release}
