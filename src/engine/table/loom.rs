@@ -434,18 +434,18 @@ fn a_release_of_a_expired_permit_frees_no_other() {
 
 /// The new permit gets the record of the expired one. x86 keeps loads in order, so only other
 /// processors could show the new expiry together with the old slot.
-fn holds_and_expiry() -> Result<(), String> {
+fn holds_and_expiry() -> Result<(), &'static str> {
     let table = table(8);
     let permit = acquire(&table, 1, || moment(1)).unwrap();
     let (other, expired) = (Arc::clone(&table), 1 + SECOND);
     let thread = thread::spawn(move || other.pin().holds(permit, moment(expired)));
     assert!(acquire(&table, 1, || moment(expired)).is_some());
-    if thread.join().unwrap() { Err("an expired permit is held".into()) } else { Ok(()) }
+    if thread.join().unwrap() { Err("an expired permit is held") } else { Ok(()) }
 }
 
 #[test]
 fn an_expired_permit_does_not_get_the_lease_of_the_next() {
-    check_law("holds/expiry", holds_and_expiry);
+    explore("holds/expiry", || holds_and_expiry().unwrap());
 }
 
 /// Either the permit is renewed and the other thread gets none, or it has expired and cannot be
