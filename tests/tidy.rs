@@ -111,6 +111,7 @@ const CRATES: &[(&str, &str)] = &[
     ("indicatif", "src/cli"),
     // Calendars of policies, and times in logs.
     ("jiff", "src/policy/datetime.rs src/access_log/time.rs"),
+    ("libc", "src/disk/removal.rs"),
     ("libmimalloc_sys", "src/node/allocator.rs"),
     // `sync` replaces atomics in loom's models. The models also start loom's threads.
     ("loom", "src/engine/sync.rs src/engine/table/loom.rs src/engine/table/loom"),
@@ -133,8 +134,8 @@ const CRATES: &[(&str, &str)] = &[
     // The kernel's clocks, files and memory; limits and priorities for the whole process.
     (
         "rustix",
-        "src/clock/os.rs src/disk/files.rs src/engine/table/pool.rs src/node src/load/timer.rs \
-         src/redis/slow.rs",
+        "src/clock/os.rs src/disk/files.rs src/disk/removal.rs src/engine/table/pool.rs src/node \
+         src/load/timer.rs src/redis/slow.rs",
     ),
     ("rusqlite", "src/node/history"),
     ("rcgen", "src/tls/issue.rs"),
@@ -163,7 +164,7 @@ const CRATES: &[(&str, &str)] = &[
     ),
     ("siphasher", "src/engine/sip.rs"),
     ("strsim", "src/policy/text/error.rs"),
-    ("tempfile", "src/access_log/sorted.rs"),
+    ("tempfile", "src/access_log/sorted.rs src/disk/removal.rs"),
     // Errors have types everywhere.
     ("thiserror", "src"),
     // All code that waits for a socket or for another thread.

@@ -3,13 +3,14 @@
 use std::fs::{self, OpenOptions, TryLockError};
 use std::io::{self, Write};
 use std::ops::Deref;
-use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use memmap2::{Advice, Mmap};
 use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
 
+use super::removal;
 use super::storage::{File, Storage};
 
 /// A process that uses the directory holds a lock on this file.
@@ -99,7 +100,7 @@ impl Storage for Directory {
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        fs::remove_file(self.path.join(name))
+        removal::remove_file(&self.path.join(name))
     }
 
     fn sync_names(&self) -> io::Result<()> {
@@ -143,7 +144,7 @@ impl File for fs::File {
 pub struct DiskSpace {
     /// All bytes.
     pub total: u64,
-    /// Those that are left.
+    /// Those that are left, or that removed files are about to leave.
     pub free: u64,
 }
 
@@ -152,7 +153,11 @@ impl DiskSpace {
     pub fn of(path: &Path) -> Option<Self> {
         let found = rustix::fs::statvfs(path).ok().filter(|found| found.f_blocks > 0)?;
         let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
-        Some(Self { total: bytes(found.f_blocks), free: bytes(found.f_bavail) })
+        let soon = fs::metadata(path).map_or(0, |metadata| removal::waiting_bytes(metadata.dev()));
+        Some(Self {
+            total: bytes(found.f_blocks),
+            free: bytes(found.f_bavail).saturating_add(soon),
+        })
     }
 }
 
@@ -175,8 +180,13 @@ pub fn boot_id() -> io::Result<[u8; 16]> {
     }
 }
 
-/// The content of a file, mapped into memory. An empty file has no mapping.
-pub struct MappedFile(Option<Mmap>);
+/// The content of a file, mapped into memory.
+pub struct MappedFile {
+    /// An empty file has none.
+    mapped: Option<Mmap>,
+    /// Tells `removal` that the file is in use. On an overlay file system, a mapping alone does not.
+    _file: fs::File,
+}
 
 impl MappedFile {
     /// Maps a whole file for reading.
@@ -186,21 +196,22 @@ impl MappedFile {
     pub fn open(path: &Path) -> io::Result<Self> {
         let file = fs::File::open(path)?;
         if file.metadata()?.len() == 0 {
-            return Ok(Self(None));
+            return Ok(Self { mapped: None, _file: file });
         }
         // Safety: nobody changes the mapped bytes. This process writes a file under another name
         // first. After that, it only appends to it, and the mapping does not cover the appended
         // part. It does write into segments of the log, but it maps them only while it opens the
-        // log, and unmaps them before it writes. The directory's lock keeps other processes of ours
-        // from writing. Other programs must not write to the directory, and its mode keeps other
-        // users away: see `docs/internals/formats/disk.md`. No kind of mapping could replace this rule,
-        // because even a private one shows later changes of its file. If somebody shortens the file
-        // all the same, a signal ends this process.
+        // log, and unmaps them before it writes. It shortens a removed file only if nobody has it
+        // open. The directory's lock keeps other processes of ours from writing. Other programs must
+        // not write to the directory, and its mode keeps other users away: see
+        // `docs/internals/formats/disk.md`. No kind of mapping could replace this rule, because even a
+        // private one shows later changes of its file. If somebody shortens the file all the same, a
+        // signal ends this process.
         let mapped = unsafe { Mmap::map(&file)? };
         // Hints to read ahead. Without them, a file that is not cached is read page by page.
         let _ = mapped.advise(Advice::Sequential);
         let _ = mapped.advise(Advice::WillNeed);
-        Ok(Self(Some(mapped)))
+        Ok(Self { mapped: Some(mapped), _file: file })
     }
 }
 
@@ -208,6 +219,6 @@ impl Deref for MappedFile {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
-        self.0.as_deref().unwrap_or_default()
+        self.mapped.as_deref().unwrap_or_default()
     }
 }

@@ -10,10 +10,12 @@
 //! file system, with two implementations: `files` for real files, and in tests `faulty`, a disk
 //! that loses, tears and refuses data.
 
-// Mapping a file needs unsafe code. `files` explains why it is sound.
+// Mapping a file and asking for a lease need unsafe code. `files` and `removal` explain why it is sound.
 #![allow(unsafe_code)]
 
 mod storage;
+
+mod removal;
 
 mod files;
 

@@ -1,0 +1,165 @@
+//! Removes files, and frees the space of large ones a little at a time.
+//!
+//! A file system that is mounted with `discard` tells the disk about each block that it frees, and all
+//! syncs on that disk wait meanwhile. For a few segments of the log, that takes longer than a gateway
+//! waits for an answer. So a large file loses its name at once, and a thread then shortens it in steps.
+//! If the process ends before that, the system frees the rest.
+
+use std::collections::VecDeque;
+use std::fs::{self, File, OpenOptions};
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+/// One step frees this much, which delays a sync by a few milliseconds.
+const STEP_BYTES: u64 = 2 << 20;
+
+/// The pause after a step. With it, space is freed several times as fast as a log can grow.
+const PAUSE: Duration = Duration::from_millis(10);
+
+/// The most files that wait. Further ones are freed at once.
+const FILES_MAX: usize = 32;
+
+/// Files wait only while their disk has this many times their size free, so no write fails for them.
+const ROOM_FACTOR: u64 = 8;
+
+/// Files without a name. While there are any, a thread shortens the first.
+static WAITING: Mutex<VecDeque<Arc<File>>> = Mutex::new(VecDeque::new());
+
+fn waiting() -> MutexGuard<'static, VecDeque<Arc<File>>> {
+    WAITING.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Removes a file. Whoever has it open, or has another name for it, can still read all of it.
+pub(super) fn remove_file(path: &Path) -> io::Result<()> {
+    let is_large = fs::symlink_metadata(path)?.len() > STEP_BYTES;
+    let opened = is_large.then(|| OpenOptions::new().write(true).open(path));
+    fs::remove_file(path)?;
+    if let Some(Ok(file)) = opened
+        && file.metadata().is_ok_and(|metadata| metadata.nlink() == 0)
+        && is_only_use(&file)
+    {
+        free_later(file);
+    }
+    Ok(())
+}
+
+/// The bytes on this device that will be free in a moment.
+pub(super) fn waiting_bytes(device: u64) -> u64 {
+    let waiting = waiting();
+    let files = waiting.iter().filter_map(|file| file.metadata().ok());
+    files.filter(|metadata| metadata.dev() == device).map(|metadata| metadata.len()).sum()
+}
+
+/// If the file cannot wait, it is closed, which frees all of it.
+fn free_later(file: File) {
+    if !has_room(&file) {
+        return;
+    }
+    let mut waiting = waiting();
+    let thread = || std::thread::Builder::new().name("removal".to_owned()).spawn(free_all);
+    if waiting.len() < FILES_MAX && (!waiting.is_empty() || thread().is_ok()) {
+        waiting.push_back(Arc::new(file));
+    }
+}
+
+fn free_all() {
+    let mut first = waiting().front().cloned();
+    while let Some(file) = first {
+        let mut left = file.metadata().map_or(0, |metadata| metadata.len());
+        while left > 0 && has_room(&file) {
+            left = left.saturating_sub(STEP_BYTES);
+            if file.set_len(left).is_err() {
+                break;
+            }
+            std::thread::sleep(PAUSE);
+        }
+        let mut waiting = waiting();
+        waiting.pop_front();
+        first = waiting.front().cloned();
+    }
+}
+
+fn has_room(file: &File) -> bool {
+    let (Ok(metadata), Ok(disk)) = (file.metadata(), rustix::fs::fstatvfs(file)) else {
+        return false;
+    };
+    let bytes = metadata.len().max(waiting_bytes(metadata.dev()));
+    disk.f_bavail.saturating_mul(disk.f_frsize) / ROOM_FACTOR >= bytes
+}
+
+/// Whether nobody else has this file open, in any process. Linux grants a lease only then.
+#[cfg(target_os = "linux")]
+fn is_only_use(file: &File) -> bool {
+    const F_SETSIG: libc::c_int = 10;
+    let descriptor = std::os::fd::AsRawFd::as_raw_fd(file);
+    // Safety: the descriptor is open, and these commands take a number and touch no memory.
+    let set = |command, value: libc::c_int| unsafe { libc::fcntl(descriptor, command, value) } == 0;
+    // If somebody opens the file during the lease, a signal comes. The usual one would end the process.
+    set(F_SETSIG, libc::SIGURG)
+        && set(libc::F_SETLEASE, libc::F_WRLCK)
+        && set(libc::F_SETLEASE, libc::F_UNLCK)
+}
+
+#[cfg(not(target_os = "linux"))]
+fn is_only_use(_: &File) -> bool {
+    false
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Read;
+
+    use super::*;
+    use crate::disk::MappedFile;
+
+    const BYTES: usize = 5 * STEP_BYTES as usize + 1;
+
+    fn wait_until_all_is_free() {
+        for _ in 0..6_000 {
+            if waiting().is_empty() {
+                return;
+            }
+            std::thread::sleep(PAUSE);
+        }
+        panic!("files still wait");
+    }
+
+    #[test]
+    fn a_removed_file_stays_whole_for_all_who_still_use_it() {
+        let directory = tempfile::tempdir().unwrap();
+        let paths = ["open", "mapped", "linked", "unused"].map(|name| directory.path().join(name));
+        let content = vec![7; BYTES];
+        paths.iter().for_each(|path| fs::write(path, &content).unwrap());
+        let mut open = File::open(&paths[0]).unwrap();
+        let mapped = MappedFile::open(&paths[1]).unwrap();
+        let [link, pointer] = ["link", "pointer"].map(|name| directory.path().join(name));
+        fs::hard_link(&paths[2], &link).unwrap();
+        std::os::unix::fs::symlink(&link, &pointer).unwrap();
+
+        paths.iter().chain([&pointer]).for_each(|path| remove_file(path).unwrap());
+        assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
+        wait_until_all_is_free();
+        let mut read = Vec::new();
+        open.read_to_end(&mut read).unwrap();
+        assert!(read == content && *mapped == content && fs::read(link).unwrap() == content);
+        assert_eq!(remove_file(&paths[3]).unwrap_err().kind(), io::ErrorKind::NotFound);
+    }
+
+    /// Regression: segments were freed at once, and a healthy cluster then gave local answers.
+    #[test]
+    fn an_unused_file_is_shortened_until_it_is_empty() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("segment");
+        File::create(&path).unwrap().set_len(BYTES as u64).unwrap();
+        // Such a descriptor only shows the file's size, and is no use of it.
+        let flags = rustix::fs::OFlags::PATH;
+        let watched =
+            File::from(rustix::fs::open(&path, flags, rustix::fs::Mode::empty()).unwrap());
+        remove_file(&path).unwrap();
+        wait_until_all_is_free();
+        assert_eq!(watched.metadata().unwrap().len(), 0);
+    }
+}
