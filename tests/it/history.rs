@@ -22,7 +22,7 @@ plan = { on = "/buy", per = ["user"], calendar = "5/month", keep = "400day", whe
 days = { on = "/see", per = ["user"], calendar = "unlimited/day", keep = "35day", answer = "memory" }
 once = { on = "/once", per = ["user"], bucket = "1/day" }
 next = { on = "/see", per = ["user"], bucket = "1/day burst 2", mode = "shadow" }
-all = { on = "/buy", per = [], bucket = "1000/s" }
+all = { on = "/buy", per = [], bucket = "1000000/s" }
 "#;
 
 fn serve(directory: &Directory, flags: &[&str]) -> Daemon {
