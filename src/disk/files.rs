@@ -92,7 +92,10 @@ impl Storage for Directory {
     }
 
     fn read(&self, name: &str) -> io::Result<MappedFile> {
-        MappedFile::open(&self.path.join(name))
+        let path = self.path.join(name);
+        let mapped = MappedFile::open(&path)?;
+        // If the file was removed while it was being opened, `removal` may have taken it for unused.
+        fs::symlink_metadata(path).map(|_| mapped)
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
@@ -100,7 +103,7 @@ impl Storage for Directory {
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        removal::remove_file(&self.path.join(name))
+        removal::remove_file(&self.path, name)
     }
 
     fn sync_names(&self) -> io::Result<()> {

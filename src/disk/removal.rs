@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -19,29 +19,40 @@ const STEP_BYTES: u64 = 2 << 20;
 /// The pause after a step. With it, space is freed several times as fast as a log can grow.
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// The most files that wait. Further ones are freed at once.
-const FILES_MAX: usize = 32;
+/// The most files that wait. Further ones are freed at once. The descriptors that a node keeps for
+/// segments beyond the log's budget are enough for these.
+const FILES_MAX: usize = 16;
 
 /// Files wait only while their disk has this many times their size free, so no write fails for them.
 const ROOM_FACTOR: u64 = 8;
 
-/// Files without a name. While there are any, a thread shortens the first.
-static WAITING: Mutex<VecDeque<Arc<File>>> = Mutex::new(VecDeque::new());
+/// While there are any, a thread shortens the first.
+static WAITING: Mutex<VecDeque<Arc<RemovedFile>>> = Mutex::new(VecDeque::new());
 
-fn waiting() -> MutexGuard<'static, VecDeque<Arc<File>>> {
+/// A file without a name. Closing it frees all that is left of it.
+struct RemovedFile {
+    file: File,
+    /// Where its name was.
+    directory: PathBuf,
+}
+
+fn waiting() -> MutexGuard<'static, VecDeque<Arc<RemovedFile>>> {
     WAITING.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Removes a file. Whoever has it open, or has another name for it, can still read all of it.
-pub(super) fn remove_file(path: &Path) -> io::Result<()> {
-    let is_large = fs::symlink_metadata(path)?.len() > STEP_BYTES;
-    let opened = is_large.then(|| OpenOptions::new().write(true).open(path));
-    fs::remove_file(path)?;
-    if let Some(Ok(file)) = opened
-        && file.metadata().is_ok_and(|metadata| metadata.nlink() == 0)
-        && is_only_use(&file)
-    {
-        free_later(file);
+pub(super) fn remove_file(directory: &Path, name: &str) -> io::Result<()> {
+    let path = directory.join(name);
+    let is_large = fs::symlink_metadata(&path)?.len() > STEP_BYTES;
+    let opened = is_large.then(|| OpenOptions::new().write(true).open(&path));
+    fs::remove_file(&path)?;
+    let Some(Ok(file)) = opened else { return Ok(()) };
+    if file.metadata().is_ok_and(|metadata| metadata.nlink() == 0) && may_shorten(&file) {
+        let mut waiting = waiting();
+        let thread = || std::thread::Builder::new().name("removal".to_owned()).spawn(free_all);
+        if waiting.len() < FILES_MAX && (!waiting.is_empty() || thread().is_ok()) {
+            waiting.push_back(Arc::new(RemovedFile { file, directory: directory.to_owned() }));
+        }
     }
     Ok(())
 }
@@ -49,37 +60,35 @@ pub(super) fn remove_file(path: &Path) -> io::Result<()> {
 /// The bytes on this device that will be free in a moment.
 pub(super) fn waiting_bytes(device: u64) -> u64 {
     let waiting = waiting();
-    let files = waiting.iter().filter_map(|file| file.metadata().ok());
+    let files = waiting.iter().filter_map(|removed| removed.file.metadata().ok());
     files.filter(|metadata| metadata.dev() == device).map(|metadata| metadata.len()).sum()
-}
-
-/// If the file cannot wait, it is closed, which frees all of it.
-fn free_later(file: File) {
-    if !has_room(&file) {
-        return;
-    }
-    let mut waiting = waiting();
-    let thread = || std::thread::Builder::new().name("removal".to_owned()).spawn(free_all);
-    if waiting.len() < FILES_MAX && (!waiting.is_empty() || thread().is_ok()) {
-        waiting.push_back(Arc::new(file));
-    }
 }
 
 fn free_all() {
     let mut first = waiting().front().cloned();
-    while let Some(file) = first {
-        let mut left = file.metadata().map_or(0, |metadata| metadata.len());
-        while left > 0 && has_room(&file) {
-            left = left.saturating_sub(STEP_BYTES);
-            if file.set_len(left).is_err() {
-                break;
-            }
-            std::thread::sleep(PAUSE);
-        }
+    while let Some(removed) = first {
+        // After an error, the rest is freed at once.
+        let _ = shorten(&removed);
         let mut waiting = waiting();
         waiting.pop_front();
         first = waiting.front().cloned();
     }
+}
+
+fn shorten(removed: &RemovedFile) -> io::Result<()> {
+    // Otherwise a power failure could bring back the name, with only a part of the content.
+    File::open(&removed.directory)?.sync_all()?;
+    let mut left = removed.file.metadata()?.len();
+    while left > 0 && may_shorten(&removed.file) {
+        left = left.saturating_sub(STEP_BYTES);
+        removed.file.set_len(left)?;
+        std::thread::sleep(PAUSE);
+    }
+    Ok(())
+}
+
+fn may_shorten(file: &File) -> bool {
+    has_room(file) && is_only_use(file)
 }
 
 fn has_room(file: &File) -> bool {
@@ -109,8 +118,9 @@ fn is_only_use(_: &File) -> bool {
 }
 
 #[cfg(test)]
+#[cfg(target_os = "linux")]
 mod tests {
-    use std::io::Read;
+    use std::io::{Read, Write};
 
     use super::*;
     use crate::disk::MappedFile;
@@ -130,7 +140,8 @@ mod tests {
     #[test]
     fn a_removed_file_stays_whole_for_all_who_still_use_it() {
         let directory = tempfile::tempdir().unwrap();
-        let paths = ["open", "mapped", "linked", "unused"].map(|name| directory.path().join(name));
+        let names = ["open", "mapped", "linked", "unused"];
+        let paths = names.map(|name| directory.path().join(name));
         let content = vec![7; BYTES];
         paths.iter().for_each(|path| fs::write(path, &content).unwrap());
         let mut open = File::open(&paths[0]).unwrap();
@@ -139,13 +150,14 @@ mod tests {
         fs::hard_link(&paths[2], &link).unwrap();
         std::os::unix::fs::symlink(&link, &pointer).unwrap();
 
-        paths.iter().chain([&pointer]).for_each(|path| remove_file(path).unwrap());
+        let remove = |name| remove_file(directory.path(), name);
+        names.into_iter().chain(["pointer"]).for_each(|name| remove(name).unwrap());
         assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
         wait_until_all_is_free();
         let mut read = Vec::new();
         open.read_to_end(&mut read).unwrap();
         assert!(read == content && *mapped == content && fs::read(link).unwrap() == content);
-        assert_eq!(remove_file(&paths[3]).unwrap_err().kind(), io::ErrorKind::NotFound);
+        assert_eq!(remove("unused").unwrap_err().kind(), io::ErrorKind::NotFound);
     }
 
     /// Regression: segments were freed at once, and a healthy cluster then gave local answers.
@@ -153,12 +165,19 @@ mod tests {
     fn an_unused_file_is_shortened_until_it_is_empty() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("segment");
-        File::create(&path).unwrap().set_len(BYTES as u64).unwrap();
+        let file = File::create(&path).unwrap();
+        file.set_len(4 * BYTES as u64).unwrap();
+        if !may_shorten(&file) {
+            let why = "the temporary directory has too little room, or grants no leases";
+            return writeln!(io::stderr(), "SKIPPED shortening a removed file: {why}").unwrap();
+        }
+        file.set_len(BYTES as u64).unwrap();
+        drop(file);
         // Such a descriptor only shows the file's size, and is no use of it.
         let flags = rustix::fs::OFlags::PATH;
         let watched =
             File::from(rustix::fs::open(&path, flags, rustix::fs::Mode::empty()).unwrap());
-        remove_file(&path).unwrap();
+        remove_file(directory.path(), "segment").unwrap();
         wait_until_all_is_free();
         assert_eq!(watched.metadata().unwrap().len(), 0);
     }
