@@ -15,7 +15,7 @@ use crate::clock::SystemClock;
 /// The steps of a first try. A step is about one instruction of Lua, or 10 ns.
 const QUICK_STEPS: u64 = 20_000;
 
-/// The time of a first try. Builds for tests have no limit, so that each of their runs is the same.
+/// The time of a first try. Debug builds have no limit, so that each of their runs is the same.
 const QUICK_NANOS: u64 = if cfg!(debug_assertions) { u64::MAX } else { 250_000 };
 
 /// The memory of a script's first try.
@@ -24,7 +24,7 @@ const QUICK_BYTES: usize = 256 << 10;
 /// The most steps of a command.
 pub const STEPS_MAX: u64 = 20_000_000;
 
-/// The most time of a command, in nanoseconds. Builds for tests are slower, and get more.
+/// The most time of a command, in nanoseconds. Debug builds are slower, and get more.
 pub const NANOS_MAX: u64 = if cfg!(debug_assertions) { 5_000_000_000 } else { 300_000_000 };
 
 /// The most that a command may write.

@@ -152,7 +152,8 @@ impl Campaign {
             let seed = first.split(':').next().unwrap_or_default().trim_start_matches("seed ");
             panic!(
                 "{} of {count} broke, the first one found: {first}\n\
-                 TOLLKEEPER_SIM_SEED={seed} cargo test --lib cluster::sim::tests::{test} -- --nocapture",
+                 TOLLKEEPER_SIM_SEED={seed} cargo test --config profile.test.package.validit.debug-assertions=true \
+                 --lib cluster::sim::tests::{test} -- --nocapture",
                 broken.len()
             );
         }
