@@ -160,6 +160,13 @@ impl Daemon {
         value.unwrap_or_else(|| panic!("no {name}: {page}")).parse::<f64>().unwrap() as u64
     }
 
+    /// The sum of a metric over all its labels.
+    pub(crate) fn metric_sum(&self, name: &str) -> u64 {
+        let page = http::get(self.admin, "/metrics").body;
+        let series = page.lines().filter_map(|line| line.strip_prefix(name)?.strip_prefix('{'));
+        series.map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap()).sum()
+    }
+
     /// All that the server has logged so far.
     pub(crate) fn log(&self) -> String {
         self.log.as_ref().unwrap().so_far()

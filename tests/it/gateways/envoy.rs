@@ -125,7 +125,8 @@ fn missing_descriptors(gateway: &Gateway, program: &Path) {
                 all = { on = \"POST /nowhere\", per = [], fixed = \"60/day\", align = \"first\" }\n";
     let path = policy(gateway, "missing", text);
     let daemon = daemon(&path);
-    let asked = || daemon.metric("tollkeeper_requests_total{protocol=\"envoy\"}");
+    // Not the requests, which include Envoy's health checks.
+    let asked = || daemon.metric_sum("tollkeeper_checks_total");
     let ask_without =
         |front: &Front| ask(front.address, "/v1/images", &["host: api.example"]).unwrap().status;
     for (changes, case) in [

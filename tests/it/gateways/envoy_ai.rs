@@ -53,7 +53,8 @@ fn tokens_are_charged_when_the_stream_ends_and_deny_until_the_window_ends() {
     let directory = Directory::new("envoy-ai");
     let daemon = daemon(&directory.write("p.toml", &policy().replace("/min\"", &window)));
     let front = front(&ENVOY_AI, &program, &daemon, model());
-    let calls = || daemon.metric("tollkeeper_requests_total{protocol=\"envoy\"}");
+    // Not the requests, which include Envoy's health checks.
+    let calls = || daemon.metric_sum("tollkeeper_checks_total");
     // The tokens that were left when the request began, or `None` if it is denied.
     let chat = |tenant: &str| {
         let before = calls();
