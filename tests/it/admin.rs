@@ -10,6 +10,7 @@ use tollkeeper_protocol::client::{CheckArgs, Client};
 use tollkeeper_protocol::request::{Form, InlineLimit, InlineQuota};
 use tollkeeper_protocol::status::Retry;
 
+use crate::drain::never_read;
 use crate::http::{self, Response};
 use crate::support::{Daemon, Directory, command, patient, run};
 
@@ -337,10 +338,8 @@ fn a_stopping_server_is_unready_before_it_closes_connections() {
     let verbose = daemon.get("/readyz?verbose").body;
     assert!(verbose.contains("[+] policy ok: built-in example \"media\""), "{verbose}");
 
-    // The server waits for this client before it exits.
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let connected = Client::connect(daemon.address.to_string(), patient());
-    let _client = runtime.block_on(connected).unwrap();
+    // The server waits for this client as long as it may. For an idle one it waits only 100 ms.
+    let stuck = never_read(&daemon);
     let mut probe = TcpStream::connect(daemon.admin).unwrap();
     probe.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
     daemon.terminate();
@@ -358,6 +357,7 @@ fn a_stopping_server_is_unready_before_it_closes_connections() {
     };
     assert_eq!(refused.status, 503);
     assert!(refused.body.contains("[-] serving failed: the node is draining"), "{}", refused.body);
+    drop(stuck);
     let admin = daemon.admin;
     assert!(daemon.wait().0.success());
     assert!(began_at.elapsed() < Duration::from_secs(4));

@@ -167,6 +167,7 @@ fn three_nodes_enforce_limits_together() {
 /// Charges that were answered survive a kill of the leader, and a kill of all nodes.
 #[test]
 fn answered_charges_survive_kills() {
+    let _turn = turn();
     let mut fleet = Fleet::begin("cluster-kill", POLICY, 3, 0);
     let (mut charged, mut unknown) = (0, 0);
     for round in 0..2 {
@@ -406,7 +407,7 @@ fn throttle(address: &str, key: &str) -> Vec<i64> {
 /// nothing.
 #[test]
 fn a_check_with_no_forward_is_told_who_leads() {
-    let fleet = Fleet::begin("cluster-no-forward", POLICY, 3, 0);
+    let fleet = Fleet::begin_patient("cluster-no-forward", POLICY, 0);
     let leader = fleet.leader();
     run(async {
         for node in fleet.running() {

@@ -147,7 +147,7 @@ fn a_check_that_waited_while_the_server_stood_still_is_not_charged() {
 }
 
 /// Sends requests without reading answers, until the server stops reading too.
-fn never_read(daemon: &Daemon) -> TcpStream {
+pub(crate) fn never_read(daemon: &Daemon) -> TcpStream {
     let mut stream = connect(daemon);
     let mut bytes = Vec::new();
     stream.write_all(&hello()).unwrap();
@@ -192,6 +192,7 @@ fn never_read(daemon: &Daemon) -> TcpStream {
 
 #[test]
 fn a_client_that_never_reads_does_not_delay_the_exit() {
+    let _turn = turn();
     let daemon = Daemon::start();
     let stuck = never_read(&daemon);
     let signalled_at = Instant::now();

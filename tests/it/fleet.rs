@@ -57,6 +57,14 @@ impl Fleet {
         fleet
     }
 
+    /// Like [`Fleet::begin`], for tests that need the same leader throughout, also if the machine stalls.
+    pub(crate) fn begin_patient(name: &str, policy: &str, spare: usize) -> Self {
+        let mut fleet = Self::plan(name, policy, 3 + spare);
+        fleet.flags = vec!["--election-timeout".to_owned(), "1s".to_owned()];
+        fleet.init(3);
+        fleet
+    }
+
     /// Reserves the addresses of `count` nodes and starts none.
     pub(crate) fn plan(name: &str, policy: &str, count: usize) -> Self {
         let directory = Directory::new(name);

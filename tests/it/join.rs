@@ -36,7 +36,7 @@ fn role(fleet: &Fleet, at: usize, node: usize) -> Option<String> {
 /// then had to wait for that node.
 #[test]
 fn a_node_votes_only_once_it_has_caught_up() {
-    let mut fleet = Fleet::begin("join-late", POLICY, 3, 1);
+    let mut fleet = Fleet::begin_patient("join-late", POLICY, 1);
     let leader = fleet.leader();
     let starting = fleet.start(3);
     add_learner(fleet.seats[leader], 3, fleet.seats[3]);

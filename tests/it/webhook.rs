@@ -61,8 +61,12 @@ fn notices_are_signed_and_survive_failures_and_a_crash() {
         (Daemon::start_with(&[&flags[..], &["--webhook-secret-file", &secret]].concat()), listener)
     };
     let (daemon, listener) = start();
-    daemon.ask(&["check", "llm", "/", "team=red", "api_key=s3cret", "--count", "30"]);
+    let check =
+        |count| daemon.ask(&["check", "llm", "/", "team=red", "api_key=s3cret", "--count", count]);
+    // One notice at a time, because of a backlog the newest goes first.
+    check("8");
     let first = receive(&listener, 503);
+    check("22");
     assert!(daemon.wait_for_log("notices are not delivered").contains("503"));
     let saved = || std::fs::read_to_string(data.join("notices.jsonl")).unwrap().lines().count();
     eventually(|| (saved() == 2).then_some(()).ok_or("not saved"));
