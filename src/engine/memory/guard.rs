@@ -180,6 +180,11 @@ impl Ledger {
 }
 
 impl Passage {
+    /// Whether the command may go on as if there were no holders.
+    pub(crate) fn is_free(&self) -> bool {
+        self.recall.is_none() && self.aside.is_empty()
+    }
+
     /// Calls `perform` while the counters contain the units that are set aside. So it decides, grants
     /// and reads as if they were used. Nothing else may change these counters meanwhile.
     pub(crate) fn with_units_aside<R>(

@@ -2,7 +2,7 @@
 
 use alloc::vec::Vec;
 
-use crate::charge::{Charge, LimitId, PastCharge};
+use crate::charge::{CHARGES_MAX, Charge, ChargeOn, LimitId, PastCharge};
 use crate::decision::{Decision, Reading, Refusal, Verdict, binding};
 use crate::kinds::CounterStorage;
 use crate::quota::Quota;
@@ -112,6 +112,21 @@ impl Margins {
     /// Whether one of the charges is on a limit with a write-off.
     pub fn has_write_off(&self, charges: &[Charge]) -> bool {
         charges.iter().filter_map(|charge| self.of(charge)).any(|it| !it.write_offs.is_empty())
+    }
+
+    /// Whether a plain check surely leaves all margins, so that the holders do not concern it. Write-offs
+    /// are not looked at.
+    #[inline]
+    pub(crate) fn are_left_by(&self, charges: &[Charge], pinned: &Pinned<'_>, now: Now) -> bool {
+        let leaves = |(index, charge): (usize, &Charge)| {
+            let wanted = |margin: &Margin| charge.cost.saturating_add(margin.units);
+            charge.on == ChargeOn::Allow
+                && charges[..index].iter().all(|other| other.key != charge.key)
+                && pinned.read(charge, now).is_ok_and(|fill| {
+                    charge.quota.remaining(fill) >= self.of(charge).map_or(0, wanted)
+                })
+        };
+        charges.len() <= CHARGES_MAX && charges.iter().enumerate().all(leaves)
     }
 
     /// Charges a bucket what it owes.

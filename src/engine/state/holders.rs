@@ -210,9 +210,37 @@ impl State {
         pinned.peek(charges, stamp, readings)
     }
 
-    /// Applies a command for which [`Holders::is_concerned`] holds.
+    /// Applies a command for which [`Holders::is_concerned`] holds. An overloaded cluster sends the log
+    /// many checks that are far from their limits, so those take a short way.
     #[inline(never)]
     pub(super) fn apply_beside_holders(
+        &self,
+        kind: Command,
+        operands: Operands<'_>,
+        pinned: &Pinned<'_>,
+        time: &mut dyn FnMut() -> Now,
+        details: &mut Details,
+    ) -> Outcome {
+        let (command, charges) = ((kind, operands), operands.charges);
+        if let Command::Check { id: None, .. } = kind
+            && let margins = self.holders.margins.load()
+            && !margins.has_write_off(charges)
+            && details.waits.next(None, false).is_none()
+            && let now = time()
+            && margins.are_left_by(charges, pinned, now)
+        {
+            debug_assert!(
+                lock(&self.holders.ledger)
+                    .guard_charges((charges, false), (&margins, pinned), now, &mut Vec::new())
+                    .is_ok_and(|passage| passage.is_free())
+            );
+            return self.apply_directly(command, pinned, &mut Stamp::at(now), details);
+        }
+        self.apply_guarded(command, pinned, time, details)
+    }
+
+    #[inline(never)]
+    fn apply_guarded(
         &self,
         command @ (kind, Operands { charges, step, .. }): (Command, Operands<'_>),
         pinned: &Pinned<'_>,

@@ -223,7 +223,14 @@ impl State {
         details: &mut Details,
     ) -> Outcome {
         if self.holders.is_concerned(&command) {
-            return self.apply_beside_holders(command, pinned, &mut || stamp.renew(), details);
+            let (kind, operands) = command;
+            return self.apply_beside_holders(
+                kind,
+                operands,
+                pinned,
+                &mut || stamp.renew(),
+                details,
+            );
         }
         self.apply_directly(command, pinned, stamp, details)
     }
