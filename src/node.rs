@@ -408,6 +408,7 @@ async fn serve(
         .collect();
     vitals.is_serving.store(true, Ordering::Relaxed);
     start_pulse(&service);
+    tokio::spawn(Service::keep_correcting(Arc::downgrade(&service)));
     let upkeep = tokio::spawn(upkeep(Arc::clone(&service), vitals));
     let sweeper = tokio::spawn(sweeper::run(Arc::clone(&service)));
     let memory = tokio::spawn(memory::run(Arc::clone(&service), memory::budgets_file(config)));

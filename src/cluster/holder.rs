@@ -6,6 +6,10 @@
 //! | a frontend's thread | allows a check by the grant; submits a group, behind a report if that concerns it |
 //! | the state machine, after each entry | frees reported units, renews the grant, confirms closings |
 //! | the task in `node/holding.rs` | joins, reports in time, and writes off other holders |
+//!
+//! The last two run on the thread that keeps up heartbeats. A frontend's thread can lose its processor
+//! while it has its journal or the holder locked, and a busy machine gives it back only after an election
+//! timeout. So they look at these locks first, and if one is taken, they do their part on another thread.
 
 mod tenure;
 
@@ -119,6 +123,11 @@ impl LocalHolder {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Whether no other thread is stuck with a lock that the task needs.
+    pub(super) fn is_free(&self) -> bool {
+        self.pending.get().is_none_or(Pending::is_free) && self.inner.try_lock().is_ok()
+    }
+
     pub(super) fn lease_of(timing: Timing) -> Lease {
         Lease(Nanos::new(timing.scale(LEASE).as_nanos() as u64))
     }
@@ -153,6 +162,8 @@ impl LocalHolder {
         if self.report_nanos.load(Ordering::Relaxed) > period
             && self.report_nanos.fetch_min(period, Ordering::Relaxed) > period
         {
+            // The task may take this thread's processor, and it needs the journal.
+            drop(journal);
             self.wake.notify_one();
         }
         Some(decision)
@@ -256,10 +267,28 @@ impl LocalHolder {
         }
     }
 
-    /// Notes that this node has applied an entry with this time, or a snapshot.
+    /// Notes that this node has applied an entry with this time, or a snapshot. Returns `false` if it would
+    /// have to wait for another thread. Then [`LocalHolder::note_applied`] must follow before the next entry.
+    pub(super) fn try_note_applied(&self, applied: Now) -> bool {
+        // A simulation has no other threads, but it must see both cases.
+        let seems_taken = cfg!(test) && applied.time.as_nanos().count_ones().is_multiple_of(3);
+        let may_collect = |pending: &Pending| !seems_taken && pending.is_free();
+        self.inner.try_lock().is_ok_and(|mut inner| self.catch_up(&mut inner, applied, may_collect))
+    }
+
+    /// The same, but it waits for other threads.
     pub(super) fn note_applied(&self, applied: Now) {
-        let (mut inner, log) = (self.lock(), self.log());
-        let inner = &mut *inner;
+        self.catch_up(&mut self.lock(), applied, |_| true);
+    }
+
+    /// Returns `false` if it needs the journals and may not collect them. A second call does the rest.
+    fn catch_up(
+        &self,
+        inner: &mut Inner,
+        applied: Now,
+        may_collect: impl Fn(&Pending) -> bool,
+    ) -> bool {
+        let log = self.log();
         let is_bounded = self.host.state().margins().bound().is_some();
         let is_new_bound = core::mem::replace(&mut inner.is_bounded, is_bounded) != is_bounded;
         let is_new_policy = inner.policy.0 != log.policy || is_new_bound;
@@ -271,9 +300,8 @@ impl LocalHolder {
             inner.tenure.iter_mut().for_each(|tenure| tenure.is_outdated |= is_new_bound);
         }
         let had_tenure = inner.tenure.is_some();
-        if let Some(pending) = self.pending.get() {
-            self.follow(inner, pending, applied, log);
-        }
+        let follow = |pending| self.follow(inner, pending, applied, log, || may_collect(pending));
+        let is_done = self.pending.get().is_none_or(follow);
         self.submit_waiting(inner, applied);
         if is_new_policy
             || had_tenure && inner.tenure.is_none()
@@ -281,11 +309,19 @@ impl LocalHolder {
         {
             self.wake.notify_one();
         }
+        is_done
     }
 
-    /// Brings the tenure and the grant up to the ledger.
-    fn follow(&self, inner: &mut Inner, pending: &Pending, applied: Now, log: Log<'_>) {
-        let Some(tenure) = &mut inner.tenure else { return };
+    /// Brings the tenure and the grant up to the ledger. Returns whether that is done.
+    fn follow(
+        &self,
+        inner: &mut Inner,
+        pending: &Pending,
+        applied: Now,
+        log: Log<'_>,
+        may_collect: impl Fn() -> bool,
+    ) -> bool {
+        let Some(tenure) = &mut inner.tenure else { return true };
         let ledger = self.host.state().ledger();
         let holder = ledger.holders().iter().find(|holder| holder.id == tenure.id);
         let number = holder.map(|holder| holder.number);
@@ -297,16 +333,17 @@ impl LocalHolder {
             (ledger.last_closing(), ledger.is_dismissed(applied.time));
         drop(ledger);
         tenure.note_applied(number.unwrap_or_default(), pending, log);
-        let Some(reported_at) = tenure.reported_at() else { return };
+        let Some(reported_at) = tenure.reported_at() else { return true };
         let is_outdated = tenure.is_outdated || tenure.shares != inner.policy.1;
         if number.is_none() || inner.is_stopping || is_dismissed || is_outdated {
             // First, so that nothing is admitted after the journals were emptied.
             self.grant.store(None);
             match number {
+                _ if !may_collect() => return false,
                 Some(_) => tenure.leave(pending, log),
                 None => inner.tenure.take().into_iter().for_each(|it| it.end(pending)),
             }
-            return;
+            return true;
         }
         let window_end =
             self.lease().window_end().max(Nanos::new(REPORT_NANOS + 2 * tenure.round_trip()));
@@ -316,12 +353,13 @@ impl LocalHolder {
         let ends_at = reported_at.saturating_add(self.lease().0.get());
         let leased = LeasedGrant { grant, policy: log.policy, ends_at };
         self.grant.store((!tenure.is_leaving()).then(|| Arc::new(leased)));
-        tenure.confirm(last_closing, pending, log);
-    }
-
-    /// Whether the policy has limits with shares.
-    pub(super) fn has_shares_to_ask(&self) -> bool {
-        !self.lock().policy.1.is_empty()
+        if tenure.must_confirm(last_closing) {
+            if !may_collect() {
+                return false;
+            }
+            tenure.confirm(last_closing, pending, log);
+        }
+        true
     }
 
     /// Whether this node is no holder, and could get a share.
@@ -367,8 +405,9 @@ impl LocalHolder {
         }
     }
 
-    /// Does what is due. Returns how long until it must be called again, unless the task is woken.
-    pub(super) fn tend(&self) -> Option<Duration> {
+    /// Does what is due. Returns how long until it must be called again, unless the task is woken. That
+    /// is at most `every` while there are shares or holders.
+    pub(super) fn tend(&self, every: Duration) -> Option<Duration> {
         let (mut inner, log) = (self.lock(), self.log());
         let inner = &mut *inner;
         let applied = self.proposals.applied();
@@ -402,7 +441,9 @@ impl LocalHolder {
                 tenure.renew(|at| next_after(at, self.lease().renewal().get()), pending, log);
             next = [next, inner.report_at, Some(renews_at)].into_iter().flatten().min();
         }
-        inner.is_idle = next.is_none() && self.host.state().ledger().holders().is_empty();
-        next.map(|at| Duration::from_nanos(at.saturating_sub(log.now)))
+        let has_holders = !self.host.state().ledger().holders().is_empty();
+        inner.is_idle = next.is_none() && !has_holders;
+        let next = next.map(|at| Duration::from_nanos(at.saturating_sub(log.now)));
+        next.into_iter().chain((has_holders || !inner.policy.1.is_empty()).then_some(every)).min()
     }
 }

@@ -6,6 +6,8 @@ use std::sync::Arc;
 
 use openraft::EntryPayload;
 
+use futures_util::FutureExt;
+
 use crate::disk::log::{Entry, Position, ReadOnlyLog};
 use crate::engine::time::Now;
 
@@ -119,7 +121,8 @@ pub fn replay<S: Disk>(plan: ReplayInput<S>) -> io::Result<ReplayReport> {
             return Ok(());
         }
         replayed.note(&entry)?;
-        machine.apply_entry(from_disk(entry)?)?;
+        let applied = machine.apply_entry(from_disk(entry)?).now_or_never();
+        applied.ok_or_else(|| io::Error::other("the replay of an entry has stalled"))??;
         if let Some(checksum) = counts.checksum().filter(|(at, _)| *at == index) {
             push(&mut replayed.hashes, checksum);
         }

@@ -26,7 +26,9 @@ use super::batcher::begun_rules;
 use super::blocking::{run_blocking, start_blocking};
 use super::capture::{LoadedSnapshot, SnapshotPoint, capture};
 use super::counts::{DamagedFile, NodeCounts, OwnSnapshot};
-use super::entry::{Action, EntryData, Malformed, TOO_NEW, decode_group, has_groups};
+use super::entry::{
+    Action, EntryData, Malformed, ProposedGroup, TOO_NEW, decode_group, has_groups,
+};
 use super::holder::LocalHolder;
 use super::host::{Clocks, Disk, Host};
 use super::proposals::{Proposals, refusal_at};
@@ -41,8 +43,9 @@ use super::wire;
 /// How often a node that must set the clock looks whether its snapshot is finished.
 const COPY_RETRY: Duration = Duration::from_millis(100);
 
-/// After it has applied so many bytes of entries, the state machine lets heartbeats have the thread.
-const TURN_BYTES_MAX: usize = 64 << 10;
+/// After it has applied so many bytes, the state machine lets heartbeats have the thread, also between the
+/// groups of an entry. They take about a millisecond. The simulation must see that with its small entries.
+const TURN_BYTES_MAX: usize = if cfg!(test) { 512 } else { 64 << 10 };
 
 /// A node's snapshots. They are shared by the tasks that write, send and receive them.
 pub type SharedHome<S> = Arc<Mutex<DataDirectory<S>>>;
@@ -63,6 +66,8 @@ pub struct StateMachine<S: Disk> {
     removed: Arc<RemovedNodes>,
     /// `None` while a log is replayed.
     holder: Option<Arc<LocalHolder>>,
+    /// Whether the holder could not take note of the last entry without waiting.
+    is_holder_behind: bool,
     /// The snapshot from which the node starts.
     first: Option<(SnapshotMeta, SnapshotFile)>,
     applied: Option<LogId>,
@@ -72,6 +77,8 @@ pub struct StateMachine<S: Disk> {
     now: Now,
     /// The table for the next entry, which sets the clock.
     next_table: Option<Box<Table>>,
+    /// The bytes that it has applied since other tasks last had the thread.
+    turn_bytes: usize,
     group: Group,
     details: Details,
 }
@@ -96,12 +103,14 @@ impl<S: Disk> StateMachine<S> {
             home,
             removed,
             holder: None,
+            is_holder_behind: false,
             first: None,
             applied: None,
             membership: Membership::default(),
             bound: None,
             now: Now::default(),
             next_table: None,
+            turn_bytes: 0,
             group: Group::default(),
             details: Details::default(),
         }
@@ -132,16 +141,16 @@ impl<S: Disk> StateMachine<S> {
         &self.membership
     }
 
-    /// Applies the next entry.
+    /// Applies the next entry. In a replay it never waits.
     ///
     /// # Errors
     /// Another version wrote the entry. The node cannot go on, because it would differ from nodes
     /// that know what the entry means.
-    pub(super) fn apply_entry(&mut self, entry: LogEntry) -> io::Result<()> {
+    pub(super) async fn apply_entry(&mut self, entry: LogEntry) -> io::Result<()> {
         let log_id = entry.log_id;
         let now = match entry.payload {
             EntryPayload::Blank => None,
-            EntryPayload::Normal(EncodedEntry(bytes)) => self.apply_data(log_id, bytes)?,
+            EntryPayload::Normal(EncodedEntry(bytes)) => self.apply_data(log_id, bytes).await?,
             EntryPayload::Membership(membership) => {
                 self.note_removed(&membership);
                 self.membership = Membership::new(Some(log_id), membership);
@@ -198,7 +207,22 @@ impl<S: Disk> StateMachine<S> {
         self.removed.send_replace(removed);
         self.note_time();
         self.proposals.note_snapshot(self.applied, self.now);
-        self.holder.iter().for_each(|holder| holder.note_applied(self.now));
+        self.tell_holder();
+        Ok(())
+    }
+
+    fn tell_holder(&mut self) {
+        self.is_holder_behind =
+            self.holder.as_ref().is_some_and(|holder| !holder.try_note_applied(self.now));
+    }
+
+    /// Waits until the holder has taken note of the last entry. Raft goes on meanwhile.
+    async fn await_holder(&mut self) -> io::Result<()> {
+        if core::mem::take(&mut self.is_holder_behind)
+            && let (Some(holder), now) = (self.holder.clone(), self.now)
+        {
+            run_blocking(move || holder.note_applied(now)).await?;
+        }
         Ok(())
     }
 
@@ -226,7 +250,7 @@ impl<S: Disk> StateMachine<S> {
 
     /// Applies an entry that a leader made, and returns its time. Skips what is malformed. All nodes
     /// have the same bytes, so they all skip the same, also when they start again.
-    fn apply_data(&mut self, log_id: LogId, bytes: Bytes) -> io::Result<Option<Now>> {
+    async fn apply_data(&mut self, log_id: LogId, bytes: Bytes) -> io::Result<Option<Now>> {
         let data = match EntryData::decode(bytes) {
             Ok(data) => data,
             Err(other @ Malformed::OtherVersion { .. }) => {
@@ -251,46 +275,7 @@ impl<S: Disk> StateMachine<S> {
             state.expire(&mut Stamp::at(now));
         }
         match data.action {
-            Action::Groups(groups) => {
-                let version = host.policy_version();
-                let mut position = 0;
-                for proposed in groups {
-                    if proposed.policy == TOO_NEW {
-                        self.proposals.answer_group(&proposed.id, Err(Undecided::OlderNode));
-                        continue;
-                    }
-                    if proposed.policy != version && proposed.policy != ANY_POLICY {
-                        self.proposals.answer_stale(&proposed.id, version);
-                        continue;
-                    }
-                    if let Err(malformed) = decode_group(proposed.body, &mut self.group) {
-                        self.log_skipped(log_id, malformed);
-                        self.proposals.answer_group(&proposed.id, Err(Undecided::Overloaded));
-                        continue;
-                    }
-                    let audit = host.audit();
-                    let needs_outcomes = audit.is_some() || self.proposals.is_awaited(&proposed.id);
-                    let mut outcomes = needs_outcomes.then(Outcomes::default);
-                    let refused = |place| refusal_at(&proposed.refused, place);
-                    state.apply_group(
-                        &self.group,
-                        now,
-                        refused,
-                        outcomes.as_mut(),
-                        &mut self.details,
-                    );
-                    note_sets(&*host, &self.group);
-                    if let Some(outcomes) = outcomes {
-                        let performed = AppliedGroup { outcomes, index: log_id.index, position };
-                        if let Some(audit) = audit {
-                            audit.performed(&proposed.id, &self.group, &performed);
-                        }
-                        self.proposals.answer_group(&proposed.id, Ok(performed));
-                    }
-                    position += self.group.commands.len() as u32;
-                }
-                self.counts.applied_commands(position.into());
-            }
+            Action::Groups(groups) => self.apply_groups(log_id, groups).await,
             Action::Fence => {}
             Action::Lead(seconds) => self.now = now.with_lead(seconds),
             Action::SetClock(to) => {
@@ -339,12 +324,57 @@ impl<S: Disk> StateMachine<S> {
             }
         }
         self.note_time();
-        if let Some(holder) =
-            self.holder.as_ref().filter(|_| concerns_holder || state.has_margins())
-        {
-            holder.note_applied(self.now);
+        if concerns_holder || state.has_margins() {
+            self.tell_holder();
         }
         Ok(Some(self.now))
+    }
+
+    /// Comes before so many bytes are applied. It lets other tasks go first if it is their turn.
+    async fn take_turn(&mut self, bytes: usize) {
+        if self.turn_bytes > TURN_BYTES_MAX && self.holder.is_some() {
+            tokio::task::yield_now().await;
+            self.turn_bytes = 0;
+        }
+        self.turn_bytes += bytes;
+    }
+
+    async fn apply_groups(&mut self, log_id: LogId, groups: Vec<ProposedGroup>) {
+        let (host, now) = (Arc::clone(&self.host), self.now);
+        let state = host.state();
+        let version = host.policy_version();
+        let mut position = 0;
+        for proposed in groups {
+            self.take_turn(proposed.bytes()).await;
+            if proposed.policy == TOO_NEW {
+                self.proposals.answer_group(&proposed.id, Err(Undecided::OlderNode));
+                continue;
+            }
+            if proposed.policy != version && proposed.policy != ANY_POLICY {
+                self.proposals.answer_stale(&proposed.id, version);
+                continue;
+            }
+            if let Err(malformed) = decode_group(proposed.body, &mut self.group) {
+                self.log_skipped(log_id, malformed);
+                self.proposals.answer_group(&proposed.id, Err(Undecided::Overloaded));
+                continue;
+            }
+            let audit = host.audit();
+            let needs_outcomes = audit.is_some() || self.proposals.is_awaited(&proposed.id);
+            let mut outcomes = needs_outcomes.then(Outcomes::default);
+            let refused = |place| refusal_at(&proposed.refused, place);
+            state.apply_group(&self.group, now, refused, outcomes.as_mut(), &mut self.details);
+            note_sets(&*host, &self.group);
+            if let Some(outcomes) = outcomes {
+                let performed = AppliedGroup { outcomes, index: log_id.index, position };
+                if let Some(audit) = audit {
+                    audit.performed(&proposed.id, &self.group, &performed);
+                }
+                self.proposals.answer_group(&proposed.id, Ok(performed));
+            }
+            position += self.group.commands.len() as u32;
+        }
+        self.counts.applied_commands(position.into());
     }
 
     /// Does the slow part of an entry on another thread, so that Raft goes on meanwhile.
@@ -400,24 +430,20 @@ impl<S: Disk> RaftStateMachine<TypeConfig> for StateMachine<S> {
     where
         Strm: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
-        let mut turn_bytes = 0;
+        self.turn_bytes = 0;
         while let Some((entry, responder)) = entries.try_next().await? {
-            if turn_bytes > TURN_BYTES_MAX {
-                tokio::task::yield_now().await;
-                turn_bytes = 0;
+            if let EntryPayload::Normal(EncodedEntry(bytes)) = &entry.payload
+                && !has_groups(bytes)
+                && let Ok(data) = EntryData::decode(bytes.clone())
+            {
+                self.take_turn(bytes.len()).await;
+                self.prepare(entry.log_id.index, data).await?;
             }
-            if let EntryPayload::Normal(EncodedEntry(bytes)) = &entry.payload {
-                turn_bytes += bytes.len();
-                if !has_groups(bytes)
-                    && let Ok(data) = EntryData::decode(bytes.clone())
-                {
-                    self.prepare(entry.log_id.index, data).await?;
-                }
-            }
-            self.apply_entry(entry)?;
+            self.apply_entry(entry).await?;
             if let Some(responder) = responder {
                 responder.send(ApplyResponse);
             }
+            self.await_holder().await?;
         }
         Ok(())
     }
@@ -451,7 +477,8 @@ impl<S: Disk> RaftStateMachine<TypeConfig> for StateMachine<S> {
         let (home, host) = (Arc::clone(&self.home), Arc::clone(&self.host));
         let load = move || load_snapshot(&home, &*host, snapshot.number);
         let loaded = run_blocking(load).await??;
-        self.replace_state(meta, loaded)
+        self.replace_state(meta, loaded)?;
+        self.await_holder().await
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {

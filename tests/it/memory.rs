@@ -7,6 +7,7 @@ mod bound;
 mod changes;
 mod crashes;
 mod frontends;
+mod overload;
 mod quota;
 mod stops;
 

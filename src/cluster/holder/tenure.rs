@@ -3,13 +3,14 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 
 use crate::cluster::proposals::Proposals;
 use crate::engine::charge::{CHARGES_MAX, Charge};
-use crate::engine::group::{AppliedGroup, Command, Group, Operands, Undecided};
+use crate::engine::group::{AppliedGroup, Command, Group, Operands, Outcome, Undecided};
 use crate::engine::memory::{Admitted, HolderId, HolderStep, Pending, Share};
 
 /// The most commands and charges in one group. It stays below the most bytes of a group.
@@ -20,6 +21,9 @@ const UNAPPLIED_MAX: usize = 1024;
 
 /// How often to look whether unapplied commands must be sent again, in nanoseconds.
 const RESEND_NANOS: u64 = 50_000_000;
+
+/// A report that takes longer is late, with the default election timeout.
+const LATE_AFTER: Duration = Duration::from_millis(200);
 
 /// Where commands go, and when.
 #[derive(Clone, Copy)]
@@ -127,12 +131,15 @@ impl Tenure {
         true
     }
 
-    /// Confirms the closings up to this one, unless that is done.
+    /// Whether it has yet to confirm this closing, and can.
+    pub(super) fn must_confirm(&self, closing: u64) -> bool {
+        closing > self.seen && self.may_report()
+    }
+
+    /// Confirms the closings up to this one.
     pub(super) fn confirm(&mut self, closing: u64, pending: &Pending, log: Log<'_>) {
-        if closing > self.seen && self.may_report() {
-            self.seen = closing;
-            self.send(&[], pending.collect(), HolderStep::Report { seen: closing }, log);
-        }
+        self.seen = closing;
+        self.send(&[], pending.collect(), HolderStep::Report { seen: closing }, log);
     }
 
     /// Sends a report if one is due, or again what got lost. `next_after` says when a report is due after
@@ -181,7 +188,10 @@ impl Tenure {
     pub(super) fn note_applied(&mut self, number: u64, pending: &Pending, log: Log<'_>) {
         while let Some(batch) = self.unapplied.pop_front_if(|batch| batch.number <= number) {
             pending.free(&batch.admitted);
-            self.applied = Some((batch.sent_at, log.now.saturating_sub(batch.sent_at)));
+            let took = log.now.saturating_sub(batch.sent_at);
+            let is_late = Duration::from_nanos(took) > log.proposals.timing().scale(LATE_AFTER);
+            pending.note_report(&batch.admitted, is_late);
+            self.applied = Some((batch.sent_at, took));
         }
         if number > 0 {
             self.send_again(log);
@@ -189,9 +199,14 @@ impl Tenure {
     }
 
     fn send_again(&mut self, log: Log<'_>) {
-        let answer = self.unapplied.front_mut().and_then(|batch| batch.answer.as_mut());
-        if answer.is_some_and(|answer| !matches!(answer.try_recv(), Err(TryRecvError::Empty))) {
-            self.unapplied.iter_mut().for_each(|batch| batch.send(log));
+        let Some(first) = self.unapplied.front_mut() else { return };
+        match first.answer.as_mut().map(oneshot::Receiver::try_recv) {
+            None | Some(Err(TryRecvError::Empty)) => {}
+            // The state machine is about to say so.
+            Some(Ok(Ok(applied))) if applied.outcomes.list.last() == Some(&Outcome::Held(true)) => {
+                first.answer = None;
+            }
+            Some(_) => self.unapplied.iter_mut().for_each(|batch| batch.send(log)),
         }
     }
 

@@ -8,6 +8,7 @@ use tokio::time::{sleep, sleep_until, timeout};
 
 use crate::cluster::batcher::Links;
 use crate::cluster::beat::{Beat, after};
+use crate::cluster::blocking::run_blocking;
 use crate::cluster::holder::LocalHolder;
 use crate::cluster::host::Disk;
 use crate::cluster::types::NodeId;
@@ -40,25 +41,12 @@ struct Watch {
 pub(super) async fn keep_holding<S: Disk>(node: Weak<ClusterNode<S>>, incarnation: u64) {
     let mut watch = Watch::default();
     while let Some(node) = node.upgrade() {
-        let (holder, now) = (Arc::clone(&node.holder), node.clocks.since_boot());
-        let wants_to_join = holder.wants_to_join();
-        let every = if wants_to_join { Beat::FAST } else { Beat::SLOW };
-        let passed = Duration::from_nanos(now.saturating_sub(watch.looked_at));
-        if passed >= every || wants_to_join {
-            watch.looked_at = now;
-            if node.readiness().is_ok() {
-                node.write_off_others(&mut watch, passed.min(2 * every));
-                holder.ask_again();
-                if wants_to_join && node.may_join() {
-                    watch.joins += 1;
-                    holder.join(HolderId(incarnation.wrapping_add(watch.joins)));
-                }
-            }
-        }
-        let is_watching =
-            holder.has_shares_to_ask() || !node.host.state().ledger().holders().is_empty();
-        let next = holder.tend().into_iter().chain(is_watching.then_some(every)).min();
-        drop(node);
+        let holder = Arc::clone(&node.holder);
+        let look = move || (node.tend_shares(&mut watch, incarnation), watch);
+        let looked = if holder.is_free() { Ok(look()) } else { run_blocking(look).await };
+        // That fails only while the node stops.
+        let Ok((next, kept)) = looked else { return };
+        watch = kept;
         select! {
             () = holder.wake.notified() => {}
             () = sleep_until(after(next.unwrap_or_default())), if next.is_some() => {}
@@ -67,6 +55,26 @@ pub(super) async fn keep_holding<S: Disk>(node: Weak<ClusterNode<S>>, incarnatio
 }
 
 impl<S: Disk> ClusterNode<S> {
+    /// Does what is due. Returns how long until it must be called again, unless the task is woken.
+    fn tend_shares(&self, watch: &mut Watch, incarnation: u64) -> Option<Duration> {
+        let (holder, now) = (&self.holder, self.clocks.since_boot());
+        let wants_to_join = holder.wants_to_join();
+        let every = if wants_to_join { Beat::FAST } else { Beat::SLOW };
+        let passed = Duration::from_nanos(now.saturating_sub(watch.looked_at));
+        if passed >= every || wants_to_join {
+            watch.looked_at = now;
+            if self.readiness().is_ok() {
+                self.write_off_others(watch, passed.min(2 * every));
+                holder.ask_again();
+                if wants_to_join && self.may_join() {
+                    watch.joins += 1;
+                    holder.join(HolderId(incarnation.wrapping_add(watch.joins)));
+                }
+            }
+        }
+        holder.tend(every)
+    }
+
     fn has_bound(&self) -> bool {
         self.host.state().margins().bound().is_some()
     }

@@ -190,3 +190,28 @@ fn a_snapshot_does_not_shorten_a_purge_that_waits() {
     cluster.require_decisions();
     assert_eq!(running.raft_status().purged, status.snapshot);
 }
+
+/// A node applied each entry at once. On a busy machine a large one took longer than an election timeout.
+#[test]
+fn other_tasks_run_while_a_large_entry_is_applied() {
+    const GROUPS: u64 = 16;
+    let mut cluster = Majority::start_with(1, &[false; 3]);
+    let checks = |first| (first..first + 32).map(|key| charge(Plan::Fixed, key, 1)).collect();
+    let submit = |number| {
+        let group = group(CHECK, checks(32 * number));
+        cluster.up(0).running.proposals.perform(&group, FIRST_POLICY, None)
+    };
+    let answers: Vec<_> = (0..GROUPS).map(submit).collect();
+    let seen = Arc::new(Mutex::new(Vec::new()));
+    let (notes, proposals) = (Arc::clone(&seen), Arc::clone(&cluster.up(0).running.proposals));
+    cluster.up(0).spawn(async move {
+        for answer in answers {
+            let index = answer.await.unwrap().unwrap().index;
+            notes.lock().unwrap().push((index, proposals.waiting() as u64));
+        }
+    });
+    cluster.run(WORK_TICKS);
+    let seen = seen.lock().unwrap();
+    let one_by_one: Vec<_> = (0..GROUPS).rev().map(|waiting| (seen[0].0, waiting)).collect();
+    assert_eq!(*seen, one_by_one);
+}

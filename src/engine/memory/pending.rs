@@ -15,7 +15,7 @@ use alloc::vec::Vec;
 
 use crate::charge::Charge;
 use crate::key::Key;
-use crate::sync::{AtomicU64, Mutex, MutexGuard, Ordering, PoisonError};
+use crate::sync::{AtomicU64, Mutex, MutexGuard, Ordering, PoisonError, SpinWait};
 
 use super::share::SHARE_MAX;
 
@@ -29,6 +29,9 @@ const JOURNALS: usize = if cfg!(table_model) { 2 } else { 64 };
 /// The most charges in a journal and in the reports that are not applied yet. Beyond that a thread uses
 /// the log, so its callers wait. Otherwise they could make more work than the nodes can apply.
 const JOURNAL_CHARGES_MAX: usize = if cfg!(table_model) { 4 } else { 16_384 };
+
+/// That number at first, and the least that it shrinks to while reports are late.
+const JOURNAL_CHARGES_MIN: usize = if cfg!(table_model) { 4 } else { 1024 };
 
 /// A report is urgent once one of so many parts of a share, or of any other maximum, is taken. Otherwise
 /// a burst would find less room than with prompt reports.
@@ -48,6 +51,8 @@ pub struct Pending {
     new_keys: AtomicU64,
     /// How many charges were collected and are not freed yet. Relaxed: no bound depends on it.
     reported: AtomicU64,
+    /// How many charges a journal and those reports may have now. Relaxed too.
+    charges_max: AtomicU64,
 }
 
 /// Keeps the locks of two threads out of one cache line.
@@ -61,6 +66,8 @@ pub struct Admitted {
     /// Their charges.
     pub charges: Vec<Charge>,
     new_keys: u64,
+    /// How many charges there were before those of each counter were added up.
+    collected: u64,
 }
 
 /// The locked journal of a thread.
@@ -84,6 +91,7 @@ impl Default for Pending {
             journals: (0..JOURNALS).map(|_| Padded::default()).collect(),
             new_keys: AtomicU64::new(0),
             reported: AtomicU64::new(0),
+            charges_max: AtomicU64::new(JOURNAL_CHARGES_MIN as u64),
         }
     }
 }
@@ -122,6 +130,20 @@ impl Pending {
         if is_own { cell & UNITS } else { 0 }
     }
 
+    /// Whether [`Pending::collect`] would hardly wait now: no thread is stuck with its journal locked.
+    pub fn is_free(&self) -> bool {
+        self.journals.iter().all(|journal| {
+            let mut spin = SpinWait::new();
+            while journal.0.try_lock().is_err() {
+                if spin.is_long() {
+                    return false;
+                }
+                spin.wait();
+            }
+            true
+        })
+    }
+
     /// Empties all journals, and adds up the charges of each counter. Waits for checks under way.
     pub fn collect(&self) -> Admitted {
         let mut all = Admitted::default();
@@ -130,6 +152,7 @@ impl Pending {
             all.charges.append(&mut admitted.charges);
             all.new_keys += core::mem::take(&mut admitted.new_keys);
         }
+        all.collected = all.charges.len() as u64;
         all.charges.sort_unstable_by_key(|charge| (charge.limit, charge.key));
         all.charges.dedup_by(|next, first| {
             let is_same = (next.key, next.quota) == (first.key, first.quota);
@@ -144,6 +167,15 @@ impl Pending {
     pub fn free(&self, admitted: &Admitted) {
         self.subtract(&admitted.charges, admitted.new_keys);
         self.reported.fetch_sub(admitted.charges.len() as u64, Ordering::Relaxed);
+    }
+
+    /// Notes that a report with these admissions was applied. If that was late, checks that use the log
+    /// wait behind such reports, so half as many charges are admitted. Each one in time makes room again.
+    pub fn note_report(&self, admitted: &Admitted, is_late: bool) {
+        let most = self.charges_max.load(Ordering::Relaxed);
+        let most = if is_late { most / 2 } else { most + admitted.collected };
+        let most = most.clamp(JOURNAL_CHARGES_MIN as u64, JOURNAL_CHARGES_MAX as u64);
+        self.charges_max.store(most, Ordering::Relaxed);
     }
 
     fn subtract(&self, charges: &[Charge], new_keys: u64) {
@@ -184,7 +216,8 @@ impl Journal<'_> {
     pub(super) fn add(&mut self, charge: &Charge, share: u64) -> Option<u64> {
         let charges = &mut self.admitted.charges;
         let reported = self.pending.reported.load(Ordering::Relaxed) as usize;
-        if charges.len() + reported >= JOURNAL_CHARGES_MAX || charge.cost > share {
+        let charges_max = self.pending.charges_max.load(Ordering::Relaxed) as usize;
+        if charges.len() + reported >= charges_max || charge.cost > share {
             return None;
         }
         let tag = charge.key.short() & !(MIXED | UNITS);
@@ -202,7 +235,7 @@ impl Journal<'_> {
         );
         let cell = with_cost(cell.ok()?);
         self.is_urgent |= (cell & UNITS) * URGENT_PARTS > share
-            || charges.len() + reported > JOURNAL_CHARGES_MAX / URGENT_PARTS as usize;
+            || charges.len() + reported > charges_max / URGENT_PARTS as usize;
         if charge.cost > 0 {
             // Only a thread's first admission allocates.
             charges.reserve_exact(JOURNAL_CHARGES_MAX - charges.len());
@@ -227,23 +260,56 @@ mod tests {
     use crate::charge::LimitId;
     use crate::quota::Quota;
 
+    /// Tries to admit a unit on each of the keys. Returns how many fit.
+    fn admit(pending: &Pending, keys: impl Iterator<Item = u64>) -> usize {
+        let charge =
+            |key| Charge::new(Key::from_words([key, key]), Quota::level(9).unwrap(), 1, LimitId(1));
+        keys.filter(|key| pending.journal(0).add(&charge(*key), SHARE_MAX).is_some()).count()
+    }
+
+    /// Fills the journal, and applies its report. Returns how many charges it took.
+    fn fill_and_apply(pending: &Pending, keys: u64, is_late: bool) -> usize {
+        let count = admit(pending, (0..keys).cycle().take(2 * JOURNAL_CHARGES_MAX));
+        let admitted = pending.collect();
+        pending.free(&admitted);
+        pending.note_report(&admitted, is_late);
+        count
+    }
+
     /// Regression: a holder admitted more than the nodes could apply, and their heartbeats starved.
     #[test]
     fn nothing_is_admitted_while_too_many_reported_counters_are_not_applied() {
         let (pending, mut keys) = (Pending::default(), 0..);
-        let mut admitted = |most| {
-            let charge = |key| {
-                Charge::new(Key::from_words([key, key]), Quota::level(9).unwrap(), 1, LimitId(1))
-            };
-            let fits = |key: &u64| pending.journal(0).add(&charge(*key), SHARE_MAX).is_some();
-            keys.by_ref().take(most).filter(fits).count()
-        };
-        assert_eq!(admitted(1000), 1000);
+        let mut admitted = |most| admit(&pending, keys.by_ref().take(most));
+        assert_eq!(admitted(100), 100);
         let first = pending.collect();
-        assert_eq!(admitted(JOURNAL_CHARGES_MAX), JOURNAL_CHARGES_MAX - 1000);
+        assert_eq!(admitted(JOURNAL_CHARGES_MAX), JOURNAL_CHARGES_MIN - 100);
         pending.collect();
         assert_eq!(admitted(10), 0);
         pending.free(&first);
-        assert_eq!(admitted(JOURNAL_CHARGES_MAX), 1000);
+        assert_eq!(admitted(JOURNAL_CHARGES_MAX), 100);
+    }
+
+    /// Regression: checks waited behind the largest reports until their node took the log for stalled.
+    #[test]
+    fn less_is_admitted_while_reports_are_late() {
+        for keys in [20, 100_000] {
+            let pending = Pending::default();
+            let in_time = [(); 6].map(|()| fill_and_apply(&pending, keys, false));
+            assert_eq!(in_time, [1024, 2048, 4096, 8192, 16_384, 16_384]);
+            let late = [(); 6].map(|()| fill_and_apply(&pending, keys, true));
+            assert_eq!(late, [16_384, 8192, 4096, 2048, 1024, 1024]);
+        }
+    }
+
+    #[test]
+    fn looking_at_the_journals_never_waits_for_one() {
+        let pending = Pending::default();
+        for thread in [0, 1, JOURNALS - 1] {
+            let journal = pending.journal(thread);
+            assert!(!pending.is_free());
+            drop(journal);
+            assert!(pending.is_free());
+        }
     }
 }

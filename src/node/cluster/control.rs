@@ -45,7 +45,6 @@ pub(super) fn connect(
     let host = Arc::clone(host);
     let link = ClusterLink { node, service: Arc::clone(service), host, runtime, self_replaces };
     service.join(Arc::new(link));
-    thread.runtime.spawn(Service::keep_correcting(Arc::downgrade(service)));
     service.save_snapshots_with(snapshots);
 }
 

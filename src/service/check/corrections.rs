@@ -146,7 +146,8 @@ impl Service {
         self.check.local.wake.notify_one();
     }
 
-    /// Sends corrections to the log whenever it takes them, until the service is dropped.
+    /// Sends corrections to the log whenever it takes them, until the service is dropped. It waits for a
+    /// lock that frontends hold for each local answer, so it must not share a thread with Raft.
     pub async fn keep_correcting(service: Weak<Self>) {
         while let Some(service) = service.upgrade() {
             let Some(log) = service.log() else { return };
