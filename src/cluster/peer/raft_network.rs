@@ -524,7 +524,14 @@ impl NetSnapshot<TypeConfig> for PeerNetwork {
             dialer.connect(environment, peer).await?;
             let DialState::Up(connection) = &mut dialer.state else { return Err(closed_by_peer()) };
             let Snapshot { meta, snapshot: file } = snapshot;
-            let answer = snapshots::send(environment, connection, vote, meta, file).await?;
+            // A machine that loses power closes no connection, and a receiver may be silent for long.
+            let node = peer.map_or(0, |peer| peer.node);
+            let restarted = environment.runs.replaced(node, connection.incarnation);
+            let answer = tokio::select! {
+                biased;
+                answer = snapshots::send(environment, connection, vote, meta, file) => answer?,
+                () = restarted => return Err(io::Error::other("the peer has started again")),
+            };
             check_answer(&vote, &answer).map(|()| answer)
         };
         let sent = select! {

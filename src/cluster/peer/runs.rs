@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
+use crate::cluster::beat::Beat;
 use crate::cluster::types::{Flaw, NodeId, Vote};
 use crate::cluster::wire::Introduction;
 
@@ -124,6 +125,16 @@ impl Runs {
             let successor = known.rival.take_if(|rival| !rival.is_clone());
             known.is_older |= successor.is_some_and(|successor| successor.is_older);
         });
+    }
+
+    /// Returns once the link has come to lead to another run than this one.
+    pub(super) async fn replaced(&self, node: NodeId, incarnation: Option<u64>) {
+        let linked = || lock(&self.0).get(&node).and_then(|known| known.linked);
+        // At first, the link may still lead to an earlier run.
+        let known = [None, incarnation, linked()];
+        while known.contains(&linked()) {
+            tokio::time::sleep(Beat::SLOW).await;
+        }
     }
 
     /// Notes the status of a peer: its run, and a committed entry that it has on disk.

@@ -215,3 +215,41 @@ fn other_tasks_run_while_a_large_entry_is_applied() {
     let one_by_one: Vec<_> = (0..GROUPS).rev().map(|waiting| (seen[0].0, waiting)).collect();
     assert_eq!(*seen, one_by_one);
 }
+
+/// A follower lost power before it could say that it had a snapshot. It was back at once, but the leader
+/// sent it nothing until it had waited ten seconds for that answer.
+#[test]
+fn a_follower_that_starts_again_during_a_snapshot_soon_gets_entries() {
+    let mut cluster = Majority::start_with(1, &[false; 3]);
+    let leader = (0..3).find(|node| cluster.up(*node).running.raft.is_leader()).unwrap();
+    let (running, follower) = (Arc::clone(&cluster.up(leader).running), (leader + 1) % 3);
+    let add_entry = |cluster: &mut Majority| {
+        let check = group(CHECK, vec![charge(Plan::GivenBack, 1, 1)]);
+        drop(running.proposals.perform(&check, FIRST_POLICY, None));
+        cluster.run(20);
+    };
+    let stop = |cluster: &mut Majority, is_silent| {
+        cluster.network.crash(follower, is_silent);
+        cluster.nodes[follower].up = None;
+    };
+    // Runs until the follower has applied what the leader has now, for at most three seconds.
+    let catches_up = |cluster: &mut Majority| {
+        let wanted = running.proposals.applied().log_id;
+        (0..START_TICKS).any(|_| {
+            cluster.run(1);
+            cluster.up(follower).running.proposals.applied().log_id >= wanted
+        })
+    };
+    stop(&mut cluster, false);
+    (0..100).for_each(|_| add_entry(&mut cluster));
+    let compacted = Arc::clone(&running);
+    cluster.up(leader).spawn(async move { compacted.compact().await.unwrap() });
+    cluster.run(WORK_TICKS);
+    assert_eq!(running.raft_status().purged, running.raft_status().snapshot);
+    cluster.start_node(follower);
+    assert!(catches_up(&mut cluster));
+    stop(&mut cluster, true);
+    cluster.start_node(follower);
+    add_entry(&mut cluster);
+    assert!(catches_up(&mut cluster));
+}
