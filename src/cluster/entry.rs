@@ -383,7 +383,7 @@ pub(super) const WITH_ID: u8 = 0x80;
 /// key. And many charges share few *templates*: a template is a charge without its key and cost.
 pub fn encode_group(group: &Group, out: &mut BytesMut) {
     let mut templates: Vec<[u8; TEMPLATE_BYTES]> = Vec::new();
-    let mut body = BytesMut::with_capacity(group.commands.len() * 8 + group.charges.len() * 32);
+    let mut body = Vec::with_capacity(group.commands.len() * 8 + group.charges.len() * 32);
     let mut records = 0_u32;
     // Where the last check without a request id begins in `body`, and its count.
     let mut last: Option<(usize, u16)> = None;
@@ -430,7 +430,7 @@ fn encode_command(
     command: &Command,
     charges: &[Charge],
     templates: &mut Vec<[u8; TEMPLATE_BYTES]>,
-    out: &mut BytesMut,
+    out: &mut Vec<u8>,
 ) {
     let (op, id) = match *command {
         Command::Check { id, .. } => (OP_CHECK, id),
@@ -447,8 +447,7 @@ fn encode_command(
         Command::Notes { .. } => (OP_NOTES, None),
     };
     let flag = if id.is_some() { WITH_ID } else { 0 };
-    out.put_slice(&[op | flag, charges.len() as u8]);
-    out.put_u16_le(1);
+    out.extend_from_slice(&[op | flag, charges.len() as u8, 1, 0]);
     if let Some(RequestId { session, sequence }) = id {
         out.put_u64_le(session);
         out.put_u64_le(sequence);
@@ -496,10 +495,10 @@ fn encode_command(
             templates.len() - 1
         });
         let [high, low] = charge.key.words();
-        out.put_u64_le(high);
-        out.put_u64_le(low);
-        out.put_u64_le(charge.cost);
-        out.put_u16_le(place as u16);
+        let mut record = [0; CHARGE_BYTES];
+        record[..24].copy_from_slice([high, low, charge.cost].map(u64::to_le_bytes).as_flattened());
+        record[24..].copy_from_slice(&(place as u16).to_le_bytes());
+        out.extend_from_slice(&record);
     }
 }
 
@@ -581,7 +580,17 @@ pub fn decode_group(bytes: Bytes, group: &mut Group) -> Result<(), Malformed> {
         .map(|_| decode_template(borrow(&mut bytes, TEMPLATE_BYTES)?))
         .collect::<Result<_, _>>()?;
     for _ in 0..records {
-        decode_command(&mut bytes, &templates, group)?;
+        match *bytes {
+            // Every node decodes every check, and nearly all are single ones without an id.
+            [OP_CHECK, charges, 1, 0, ref rest @ ..]
+                if usize::from(charges) <= CHARGES_MAX && group.commands.len() < COMMANDS_MAX =>
+            {
+                bytes = rest;
+                decode_charges(&mut bytes, charges.into(), &templates, &mut group.charges)?;
+                group.commands.push(Command::Check { charges: charges.into(), id: None });
+            }
+            _ => decode_command(&mut bytes, &templates, group)?,
+        }
     }
     if newer != u16::from(mark_of(group)) {
         return Err(malformed("the mark for newer rules", newer));
@@ -657,17 +666,7 @@ fn decode_command(
         return Err(malformed("the count of a command", count));
     }
     let begin = group.charges.len();
-    for _ in 0..command.charges() {
-        let mut charge = borrow(bytes, CHARGE_BYTES)?;
-        let key = Key::from_words([charge.get_u64_le(), charge.get_u64_le()]);
-        let (cost, place) = (charge.get_u64_le(), charge.get_u16_le());
-        if cost > UNITS_MAX {
-            return Err(malformed("a cost", cost));
-        }
-        let template = templates.get(usize::from(place));
-        let template = template.ok_or_else(|| malformed("the template of a charge", place))?;
-        group.charges.push(Charge { key, cost, ..*template });
-    }
+    decode_charges(bytes, command.charges(), templates, &mut group.charges)?;
     if let Command::Reservation { .. } = command {
         let step = Step::read(&mut || bytes.try_get_u64_le().ok(), command.charges());
         let place = group.commands.len() as u64;
@@ -678,6 +677,26 @@ fn decode_command(
     for _ in 1..count {
         group.commands.push(command);
         group.charges.extend_from_within(begin..end);
+    }
+    Ok(())
+}
+
+#[inline(always)]
+fn decode_charges(
+    bytes: &mut &[u8],
+    count: usize,
+    templates: &[Charge],
+    charges: &mut Vec<Charge>,
+) -> Result<(), Malformed> {
+    for mut charge in borrow(bytes, count * CHARGE_BYTES)?.chunks_exact(CHARGE_BYTES) {
+        let key = Key::from_words([charge.get_u64_le(), charge.get_u64_le()]);
+        let (cost, place) = (charge.get_u64_le(), charge.get_u16_le());
+        if cost > UNITS_MAX {
+            return Err(malformed("a cost", cost));
+        }
+        let template = templates.get(usize::from(place));
+        let template = template.ok_or_else(|| malformed("the template of a charge", place))?;
+        charges.push(Charge { key, cost, ..*template });
     }
     Ok(())
 }
