@@ -38,7 +38,7 @@ pub trait Host: Send + Sync + 'static {
     /// Sets the time of the cluster: that of the entry or snapshot that is applied.
     fn set_time(&self, now: Now);
 
-    /// Notes that the log has set these counters, which ends what this node has counted by itself.
+    /// Notes that the log has set or cleared these counters, which ends what this node has counted by itself.
     fn note_set(&self, charges: &[Charge]);
 
     /// The slow part of a change, if it has one, such as compiling a policy. A running node does it

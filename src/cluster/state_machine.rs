@@ -13,7 +13,7 @@ use openraft::{EntryPayload, OptionalSend};
 
 use crate::clock::SystemClock;
 use crate::disk::{DataDirectory, PendingSnapshot, Totals, WriteError, pacer};
-use crate::engine::charge::Amend;
+use crate::engine::charge::{Amend, ChargeOn};
 use crate::engine::group::{
     ANY_POLICY, AppliedGroup, Command, Details, Group, Outcomes, Undecided,
 };
@@ -507,13 +507,17 @@ impl<S: Disk> RaftStateMachine<TypeConfig> for StateMachine<S> {
     }
 }
 
-/// Tells the host which counters a group has set.
+/// Tells the host which counters a group has set or cleared.
 #[inline]
 fn note_sets(host: &dyn Host, group: &Group) {
-    let is_set = |command: &Command| matches!(command, Command::Amend { amend: Amend::Set(_), .. });
-    if group.commands.iter().any(is_set) {
-        let sets = group.iter().filter(|(command, _)| is_set(command));
-        sets.for_each(|(_, operands)| host.note_set(operands.charges));
+    if !group.commands.iter().any(|command| matches!(command, Command::Amend { .. })) {
+        return;
+    }
+    for (command, operands) in group.iter() {
+        let is_set = matches!(command, Command::Amend { amend: Amend::Set(_), .. });
+        let emptied =
+            operands.charges.iter().filter(|charge| is_set || charge.on == ChargeOn::Clear);
+        emptied.for_each(|charge| host.note_set(core::slice::from_ref(charge)));
     }
 }
 

@@ -51,6 +51,20 @@ fn a_flood_at_a_single_node_switches_off_no_other_limit() {
     flood_and_count(&Daemon::start_with(&["--policy", &policy, "--max-keys", "200"]));
 }
 
+/// Regression: good logins of a user who had only a private counter added up to a lockout.
+#[test]
+fn a_good_login_clears_a_private_counter() {
+    let directory = Directory::new("full-table-login");
+    let policy = "schema = 1\n[api.login.limit]\n\
+        user = { per = ['user'], sliding = '3/hour', max_keys = 1, clear = { status = '2*' } }";
+    let daemon = Daemon::start_with(&["--policy", &directory.write("policy.toml", policy)]);
+    let passed = |user| allowed(&daemon, "login", (0..5).map(|_| json!({ "user": user })));
+    assert_eq!([passed("first"), passed("ada")], [3, 3]);
+    assert_eq!(daemon.metric("tollkeeper_local_answers_total{decision=\"allow\"}"), 3);
+    daemon.ask(&["report", "login", "GET /", "user=ada", "status=200"]).ok();
+    assert_eq!([passed("first"), passed("ada")], [0, 3]);
+}
+
 #[test]
 fn a_flood_at_a_follower_switches_off_no_other_limit() {
     let _turn = crate::machine::turn();

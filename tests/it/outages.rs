@@ -13,6 +13,7 @@ const POLICY: &str = r#"schema = 1
 calls = { on = "/calls", per = ["user"], calendar = "3/year" }
 open = { on = "/open", per = ["user"], calendar = "3/year", when_unavailable = "allow" }
 closed = { on = "/closed", per = ["user"], calendar = "3/year", when_unavailable = "deny" }
+login = { on = "/login", per = ["user"], sliding = "3/hour", block = "2hour", clear = { status = "2*" } }
 "#;
 
 /// Asks for a path as a user. Returns whether that is allowed, and whether it is marked as not exact.
@@ -77,6 +78,18 @@ fn pair(name: &str, more: &[&str]) -> Fleet {
     fleet
 }
 
+/// Kills the second node, and returns the first once it answers at once.
+fn leave_alone(fleet: &mut Fleet) -> &Daemon {
+    fleet.kill(1);
+    let node = fleet.node(0);
+    until("the node answers at once", || {
+        by_json(node, "/open", "probe");
+        node.metric("tollkeeper_cluster_in_contact") == 0
+            && node.metric("tollkeeper_cluster_waiting") == 0
+    });
+    node
+}
+
 fn await_no_debts(node: &Daemon) {
     until("all units are charged", || node.metric("tollkeeper_local_units_open") == 0);
 }
@@ -88,13 +101,7 @@ fn a_node_that_is_alone_goes_on_from_its_counters_and_charges_afterwards() {
     for (user, ask) in FRONTENDS {
         assert_eq!(ask(fleet.node(0), "/calls", user), (true, false), "{user}");
     }
-    fleet.kill(1);
-    let node = fleet.node(0);
-    until("the node answers at once", || {
-        by_json(node, "/open", "probe");
-        node.metric("tollkeeper_cluster_in_contact") == 0
-            && node.metric("tollkeeper_cluster_waiting") == 0
-    });
+    let node = leave_alone(&mut fleet);
     for (user, ask) in FRONTENDS {
         let answers = [(); 4].map(|()| ask(node, "/calls", user));
         assert_eq!(answers, [(true, true), (true, true), (false, false), (false, false)], "{user}");
@@ -103,6 +110,8 @@ fn a_node_that_is_alone_goes_on_from_its_counters_and_charges_afterwards() {
     }
     assert_eq!(json_of(node, "/v1/check", "/calls", "json")["local"], true);
     assert_eq!(by_json(node, "/calls", "modest"), (true, true));
+    let status = node.admin_command(&["status"]).ok().stdout;
+    assert!(status.contains("alarm        gets no exact decisions"), "{status}");
 
     node.admin_command(&["cluster", "emergency", "shop", "allow", "--for", "10min"]).ok();
     assert_eq!(by_json(node, "/calls", "json"), (true, true));
@@ -113,6 +122,34 @@ fn a_node_that_is_alone_goes_on_from_its_counters_and_charges_afterwards() {
     fleet.await_caught_up(1, 0);
     assert_eq!(FRONTENDS.map(|(user, _)| remaining(fleet.node(1), user)), [0; 5]);
     assert_eq!(remaining(fleet.node(1), "modest"), 2);
+}
+
+/// Regression: a good login cleared only the counter that got its report, the log's or the private one.
+#[test]
+fn a_good_login_clears_what_was_counted_before_and_in_an_outage() {
+    let mut fleet = pair("outages-login", &["--election-timeout=1s"]);
+    let passed = |node: &Daemon, user| (0..5).filter(|_| by_json(node, "/login", user).0).count();
+    let report_good = |node: &Daemon, user: &str| {
+        let attributes = json!({"user": user, "status": "200"});
+        let report =
+            json!({"api": "shop", "method": "GET", "path": "/login", "attributes": attributes});
+        assert_eq!(http::post(node.serves("http"), "/v1/report", &report.to_string()).status, 200);
+    };
+    assert_eq!(passed(fleet.node(0), "ada"), 3);
+    let node = leave_alone(&mut fleet);
+    report_good(node, "ada");
+    assert_eq!(passed(node, "bob"), 3);
+
+    fleet.restart(&[1]);
+    fleet.await_ready();
+    let peek = || json_of(fleet.node(1), "/v1/peek", "/login", "ada");
+    until("the log has cleared the counter", || peek()["decision"] == "allow");
+    report_good(fleet.node(1), "bob");
+    // An exact answer shows that the node has applied the report.
+    let mut users = (0..).map(|number| format!("other-{number}"));
+    until("an exact answer", || !by_json(fleet.node(0), "/calls", &users.next().unwrap()).1);
+    let node = leave_alone(&mut fleet);
+    assert_eq!([passed(node, "ada"), passed(node, "bob")], [3, 3]);
 }
 
 /// Regression: with a slow log all callers gave up. Here no wait for the log ends before the test's own.

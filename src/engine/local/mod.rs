@@ -109,7 +109,7 @@ pub struct LocalTime {
 /// What one request has added to private counters.
 #[derive(Clone, Debug)]
 pub struct Admission {
-    /// One for each counter. Its cost is what was added.
+    /// One for each counter. Its cost is what was added, or else it has cleared the counter.
     charges: Vec<Charge>,
     at: Now,
     /// Counters that were made after this admission have none of its units.
@@ -171,6 +171,9 @@ impl Local {
         };
         let early: Option<Vec<Part>> = time.is_early.then(|| parts.iter().map(fresh).collect());
         let parts = early.as_deref().unwrap_or(parts);
+        let clears = |charge: &Charge| counting == Counting::Report && charge.on == ChargeOn::Clear;
+        let charges: Vec<Charge> = parts.iter().map(|part| part.charge).filter(clears).collect();
+        self.reset(&charges);
         readings.clear();
         for part @ Part { charge, known, .. } in parts {
             let fill = if is_counted(part) { self.counters.read(part, time) } else { known.fill };
@@ -182,7 +185,7 @@ impl Local {
         let turns = parts.iter().zip(&*readings).filter(|(part, _)| passes && !part.is_waived);
         let delay = turns.map(|(_, reading)| reading.turn()).max().unwrap_or_default();
         self.serial += 1;
-        let mut admission = Admission { charges: Vec::new(), at: time.now, serial: self.serial };
+        let mut admission = Admission { charges, at: time.now, serial: self.serial };
         for (index, part) in parts.iter().enumerate().filter(|(_, part)| is_counted(part)) {
             let is_same =
                 |other: &Part| CounterId::of(&other.charge) == CounterId::of(&part.charge);
@@ -239,6 +242,10 @@ impl Local {
         let mut owed = Vec::new();
         for charge in charges {
             match fate {
+                Fate::Owed(_) if charge.on == ChargeOn::Clear => {
+                    self.correct(Correction::Clear(charge));
+                }
+                _ if charge.on == ChargeOn::Clear => {}
                 Fate::Denied(_) if !charge.counts_denials() => owed.push(charge),
                 Fate::Owed(_) => owed.push(charge),
                 Fate::Charged | Fate::Denied(_) => {
@@ -361,7 +368,7 @@ impl Local {
         correction.give_up(reason, &mut self.books);
     }
 
-    /// Forgets the units of counters that an operator has set.
+    /// Forgets the units of counters that an operator has set, or a report has cleared.
     pub fn reset(&mut self, charges: &[Charge]) {
         for id in charges.iter().map(CounterId::of) {
             self.counters.remove(id);

@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::engine::charge::{Amend, Charge, Effect, LimitId};
+use crate::engine::charge::{Amend, Charge, ChargeOn, Effect, LimitId};
 use crate::engine::decision::{Decision, Reading, Refusal, Verdict};
 use crate::engine::group::{self, Details, Undecided};
 use crate::engine::key::Key;
@@ -409,6 +409,10 @@ impl Decider {
         };
         for charge in charges {
             self.cells.limit(charge.limit.0).units.add(charge.cost);
+            // A single node has no log that does this.
+            if charge.on == ChargeOn::Clear {
+                self.service.reset_private(core::slice::from_ref(charge));
+            }
         }
         let Some(handle) = requests.handle(loaded, index) else { return };
         self.cells.reports(handle.api_number()).add(1);

@@ -3,11 +3,12 @@
 //! `corrections.rs` makes the log agree afterwards.
 
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use tokio::sync::Notify;
 
-use crate::engine::charge::{Amend, Charge, ChargeOn};
+use crate::engine::charge::{Amend, Charge};
 use crate::engine::decision::{Decision, Reading, Refusal, Verdict};
 use crate::engine::group::{Outcome, Undecided};
 use crate::engine::local::{
@@ -24,9 +25,15 @@ use super::request::{Attempt, ItemStage, Operation, Requests, ServiceView};
 /// The memory for local answers on a node without a budget.
 const BYTES_MAX: u64 = 8 << 20;
 
+/// The most resets that are left to whoever takes the lock next.
+const RESETS_MAX: usize = 256;
+
 /// What the service keeps for local answers.
 pub(super) struct LocalPart {
     local: Mutex<Local>,
+    /// Raft's thread leaves resets here, because a thread with the lock may have lost its processor.
+    reset: SyncSender<Charge>,
+    resets: Mutex<Receiver<Charge>>,
     /// The latest time that a single node has used for them. Relaxed: the lock orders its uses.
     latest: AtomicU64,
     /// Wakes the task that sends corrections.
@@ -38,8 +45,11 @@ pub(super) struct LocalPart {
 impl LocalPart {
     pub(super) fn new() -> Self {
         let local = Mutex::new(Local::new(BYTES_MAX));
+        let (reset, resets) = sync_channel(RESETS_MAX);
         Self {
             local,
+            reset,
+            resets: Mutex::new(resets),
             latest: AtomicU64::new(0),
             wake: Arc::default(),
             answer_within: OnceLock::new(),
@@ -47,7 +57,9 @@ impl LocalPart {
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, Local> {
-        lock(&self.local)
+        let mut local = lock(&self.local);
+        lock(&self.resets).try_iter().take(RESETS_MAX).for_each(|charge| local.reset(&[charge]));
+        local
     }
 }
 
@@ -85,9 +97,14 @@ impl Service {
         self.check.local.lock().figures()
     }
 
-    /// Forgets the private units of counters that were set.
+    /// Forgets the private units of counters that were set or cleared.
     pub fn reset_private(&self, charges: &[Charge]) {
-        self.check.local.lock().reset(charges);
+        let part = &self.check.local;
+        for &charge in charges {
+            if part.reset.try_send(charge).is_err() {
+                part.lock().reset(&[charge]);
+            }
+        }
     }
 
     /// Frees private counters in which nothing counts any more. Call it about once a second.
@@ -190,8 +207,6 @@ impl Service {
             () => Counting::Check,
         };
         let charges = requests.operands(index).charges;
-        let clears = |charge: &&Charge| charge.on == ChargeOn::Clear && !is_repeated;
-        charges.iter().filter(clears).for_each(|charge| local.reset(core::slice::from_ref(charge)));
         let (mut parts, time, now) = self.read_parts(charges, view, now)?;
         for part in &mut parts {
             let word = requests.when_unavailable(view.loaded, index, &part.charge);
