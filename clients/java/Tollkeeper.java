@@ -70,23 +70,32 @@ public final class Tollkeeper {
         JSON.valueToTree(Map.of("decision", decision, "status", status)), null, Map.of());
   }
 
-  /** Tries the next node only if this one has not got the request, so nothing counts twice. */
+  /**
+   * Asks for a node that is ready, and then for any. It tries the next node only if this one has
+   * not taken the request, so nothing counts twice.
+   */
   private HttpResponse<byte[]> post(String route, Map<String, Object> body) throws IOException {
     int first = current;
     for (int tried = 1; ; tried++) {
+      boolean ifReady = tried <= nodes.size();
+      URI node = nodes.get((first + tried - 1) % nodes.size());
       HttpRequest request =
-          HttpRequest.newBuilder(nodes.get((first + tried - 1) % nodes.size()).resolve(route))
+          HttpRequest.newBuilder(node.resolve(ifReady ? route + "?if_ready" : route))
               .timeout(TIMEOUT)
               .header("Content-Type", "application/json")
               .POST(HttpRequest.BodyPublishers.ofByteArray(JSON.writeValueAsBytes(body)))
               .build();
       try {
-        return http.send(request, HttpResponse.BodyHandlers.ofByteArray());
+        HttpResponse<byte[]> response = http.send(request, HttpResponse.BodyHandlers.ofByteArray());
+        if (!ifReady || !isNotReady(response)) {
+          return response;
+        }
+        current = (first + tried) % nodes.size();
       } catch (IOException error) {
         current = (first + tried) % nodes.size();
         boolean unsent =
             error instanceof ConnectException || error instanceof HttpConnectTimeoutException;
-        if (!unsent || tried == nodes.size()) {
+        if (!unsent || tried == 2 * nodes.size()) {
           throw error;
         }
       } catch (InterruptedException error) {
@@ -94,6 +103,11 @@ public final class Tollkeeper {
         throw new IOException(error);
       }
     }
+  }
+
+  private static boolean isNotReady(HttpResponse<byte[]> response) throws IOException {
+    return response.statusCode() == 503
+        && JSON.readTree(response.body()).at("/error/code").asText().equals("NOT_READY");
   }
 
   private void tell(String route, Map<String, Object> body) {

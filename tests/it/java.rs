@@ -1,6 +1,6 @@
 //! The example of `clients/java` against a real server.
 
-use std::io::{BufRead, BufReader, Write};
+use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -29,6 +29,32 @@ impl Drop for Application {
     }
 }
 
+/// Starts a node that is not ready. It denies the first request that insists with 418, and then ends.
+fn sick_node() -> SocketAddr {
+    // No other test listens on this address, so none takes the port afterwards.
+    let listener = TcpListener::bind("127.0.0.78:0").unwrap();
+    let address = listener.local_addr().unwrap();
+    std::thread::spawn(move || {
+        for mut stream in listener.incoming().flatten() {
+            let mut request = BufReader::new(&stream);
+            let lines = request.by_ref().lines().map(|line| line.unwrap().to_lowercase());
+            let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
+            let length = head.iter().find_map(|line| line.strip_prefix("content-length: "));
+            request.read_exact(&mut vec![0; length.unwrap().parse().unwrap()]).unwrap();
+            let (status, body) = match head[0].contains("?if_ready") {
+                true => (503, r#"{"error": {"code": "NOT_READY"}}"#),
+                false => (200, r#"{"decision": "deny", "status": 418}"#),
+            };
+            let fields = format!("connection: close\r\ncontent-length: {}", body.len());
+            write!(stream, "HTTP/1.1 {status} \r\n{fields}\r\n\r\n{body}").unwrap();
+            if status == 200 {
+                break;
+            }
+        }
+    });
+    address
+}
+
 #[test]
 fn the_java_example_checks_renews_reports_and_releases() {
     let jars = ["databind", "core", "annotations"];
@@ -52,7 +78,7 @@ fn the_java_example_checks_renews_reports_and_releases() {
     let daemon = serve_policy(&directory.write("shop.toml", POLICY), &[]);
     // No test listens on this address, so the first node is down.
     let dead = TcpListener::bind("127.0.0.77:0").unwrap().local_addr().unwrap();
-    let nodes = [dead, daemon.serves("http")].map(|node| format!("http://{node}"));
+    let nodes = [dead, sick_node(), daemon.serves("http")].map(|node| format!("http://{node}"));
     let mut java = Command::new("java");
     java.args(["-Dtollkeeper.ms=60000", "-cp", &path, "Shop", "0"])
         .args(nodes)
@@ -92,5 +118,6 @@ fn the_java_example_checks_renews_reports_and_releases() {
     until("the permit is released", || lease_left().is_none());
 
     daemon.kill();
+    until("a node that is not ready decides", || ask("/search", "ada").status == 418);
     until("requests pass without a server", || ask("/search", "ada").status == 200);
 }
