@@ -139,8 +139,8 @@ pub(super) struct Serve {
     /// loopback addresses, and no --data
     #[arg(long)]
     for_tests: bool,
-    /// Maximum memory of this node: 512MB, 2GiB. Near it, new keys are refused and known ones are
-    /// still counted. In a cluster the smallest holds for all [default: a safe part of what the
+    /// Maximum memory of this node: 512MB, 2GiB. Near it, `when_unavailable` answers for new keys, and
+    /// known ones are still counted. In a cluster the smallest holds for all [default: a safe part of what the
     /// cgroup, ulimit and the machine allow]
     #[arg(long, value_name = "SIZE", env = "TOLLKEEPER_MAX_MEMORY")]
     max_memory: Option<String>,

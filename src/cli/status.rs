@@ -8,6 +8,7 @@ use crate::frontends::http::admin::{
     CertificateStatus, CountAndRate, LimitStatus, MissingAttribute, Status, Used,
 };
 use crate::frontends::http::words::bytes;
+use crate::policy::printable;
 use crate::tls::EXPIRY_NOTICE;
 
 use super::http::AdminClient;
@@ -81,7 +82,7 @@ fn as_text(status: &Status) -> String {
         text += &format!("memory       {now} of {max}{node} · budget {budget}, by {source}\n");
     }
     text.extend(status.certificates.iter().map(expiry));
-    text.extend(status.alarms.iter().map(|alarm| format!("alarm        {alarm}\n")));
+    text.extend(status.alarms.iter().map(|alarm| format!("alarm        {}\n", printable(alarm))));
     let mut rows =
         vec![["api", "limit", "kind", "mode", "keys", "most", "denials"].map(str::to_owned)];
     rows.extend(status.limits.iter().map(row));

@@ -355,7 +355,7 @@ const MEMORY_BYTES: [Metric; 4] = [
     ),
     gauge(
         "tollkeeper_memory_state_bytes_max",
-        "From this value of tollkeeper_memory_state_bytes on, new keys are refused. In a cluster it \
+        "From this value of tollkeeper_memory_state_bytes on, there is no room for new keys. In a cluster it \
          follows the member with the least memory.",
     ),
     gauge(

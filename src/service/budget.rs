@@ -264,7 +264,7 @@ impl Service {
         is_near.then(|| {
             format!(
                 "memory is nearly full: counters and other state take {} of {}, and at that new \
-                 keys are refused: find out who makes up keys, or raise {}",
+                 keys get no exact decision: find out who makes up keys, or raise {}",
                 megabytes(used),
                 megabytes(figures.max),
                 figures.setting()

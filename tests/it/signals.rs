@@ -28,6 +28,9 @@ limit.burst = { on = "/orders", per = ["user"], bucket = "1000/s" }
 limit.trial = { on = "/orders", per = ["user"], bucket = "1/s", mode = "shadow" }
 [api.login.limit]
 tries = { on = "/orders", per = ["user"], bucket = "1000/s" }
+[api.paid.limit]
+plan = { per = ["user"], calendar = "3/month", otherwise = "overage" }
+overage = { per = ["user"], calendar = "2/month" }
 [api.queue.limit]
 turns = { per = ["user"], bucket = "1/2s", delay = "10min" }
 "#;
@@ -234,17 +237,36 @@ fn a_log_that_stays_slow_raises_an_alarm() {
 fn an_api_whose_requests_match_no_limit_has_an_alarm_until_one_does() {
     let directory = Directory::new("signals-unmatched");
     let daemon = serve_policy(&directory.write("policy.toml", POLICY), &[]);
+    daemon.admin_command(&["override", "set", "paid.*", "*", "off", "--reason", "a test"]).ok();
     for _ in 0..50 {
+        check(&daemon, "paid", "/orders");
         check(&daemon, "login", "/about");
         check(&daemon, "login", "/orders");
         check(&daemon, "shop", "/prefix/orders");
         check(&daemon, "shop", "/health");
     }
     assert_told(&daemon, "requests to `shop` match no limit");
-    assert_eq!(["shop", "login"].map(|api| api_alarm(&daemon, api, "unmatched")), [1, 0]);
+    let alarms = ["shop", "login", "paid"].map(|api| api_alarm(&daemon, api, "unmatched"));
+    assert_eq!(alarms, [1, 0, 0]);
+    let status = daemon.admin_command(&["status"]).ok().stdout;
+    assert!(status.contains("requests to `shop` match no limit"), "{status}");
+    daemon.admin_command(&["override", "remove", "paid.*", "*"]).ok();
     check(&daemon, "shop", "/orders");
     until("the alarm ends", || api_alarm(&daemon, "shop", "unmatched") == 0);
     assert_eq!(trouble(&daemon), "[]");
+}
+
+#[test]
+fn a_chain_is_switched_off_with_its_first_limit() {
+    let directory = Directory::new("signals-chain");
+    let daemon = serve_policy(&directory.write("policy.toml", POLICY), &[]);
+    let alarm = || api_alarm(&daemon, "paid", "switched_off");
+    for to in ["unlimited", "shadow", "off"] {
+        daemon.admin_command(&["override", "set", "paid.plan", "*", to, "--reason", "a test"]).ok();
+        until("the alarm is raised", || alarm() == 1);
+        daemon.admin_command(&["override", "remove", "paid.plan", "*"]).ok();
+        until("the alarm ends", || alarm() == 0);
+    }
 }
 
 #[test]

@@ -103,8 +103,12 @@ impl Screen {
     fn trouble(&self, width: usize) -> Vec<String> {
         let old = self.failure.iter().map(|why| format!("these figures are old: {why}"));
         let all = old.chain(self.report.trouble.clone());
-        let lines = all.flat_map(|text| wrap(&printable(&text), width)).take(TROUBLE_LINES_MAX);
-        let lines: Vec<_> = lines.map(|line| style(line).red().to_string()).collect();
+        let mut lines: Vec<_> = all.flat_map(|text| wrap(&printable(&text), width)).collect();
+        if lines.len() > TROUBLE_LINES_MAX {
+            let more = lines.drain(TROUBLE_LINES_MAX - 1..).len();
+            lines.push(format!("{more} more lines: `tollkeeper top | cat` shows all"));
+        }
+        let lines: Vec<_> = lines.into_iter().map(|line| style(line).red().to_string()).collect();
         if lines.is_empty() { vec![style("nothing is wrong").green().to_string()] } else { lines }
     }
 
@@ -239,6 +243,16 @@ mod tests {
             assert_eq!(screen.as_text().lines().nth(2), Some(&*line));
             assert!(screen.lines(80, 24).contains(&line));
         }
+    }
+
+    #[test]
+    fn problems_that_do_not_fit_are_announced() {
+        let mut screen = Screen::default();
+        screen.report.trouble = (1..=TROUBLE_LINES_MAX).map(|at| format!("problem {at}")).collect();
+        assert!(screen.trouble(80)[5].contains("problem 6"));
+        screen.report.trouble.push("problem 7".to_owned());
+        assert!(screen.trouble(80)[5].contains("2 more lines"));
+        assert!(screen.as_text().contains("problem 7"));
     }
 
     #[test]

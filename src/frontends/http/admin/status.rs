@@ -59,7 +59,7 @@ pub struct MemoryStatus {
     pub budget_bytes: u64,
     /// The setting or the limit of the system from which it comes.
     pub source: String,
-    /// What counters and other state count, and from where on new keys are refused.
+    /// What counters and other state count, and from where on there is no room for new keys.
     pub state_bytes: Used,
     /// What removed counters have left, for others of their kind.
     pub idle_bytes: u64,
@@ -220,13 +220,7 @@ impl Status {
             checks,
             denials,
             missing: missing.collect(),
-            alarms: service
-                .full_limits()
-                .into_iter()
-                .map(|(_, alarm)| alarm)
-                .chain(service.memory_alarm())
-                .chain(service.clock_alarm())
-                .collect(),
+            alarms: service.alarms(),
             wrong_tokens: service.cells().sum(|worker| &worker.wrong_tokens),
             connections: Used { now: binary.open(), max: binary.max() },
             certificates: vitals

@@ -88,8 +88,8 @@ impl ApiAlarms {
         let (before, mut due) = (core::mem::take(&mut self.raised), Vec::new());
         let loaded = service.policy.load();
         for api in loaded.policy.handles().iter().filter(|handle| handle.class().is_none()) {
-            let unmatched = self.unmatched(service.cells(), api, now);
             let off = switched_off(api, loaded.overrides().compiled(), service.now().utc);
+            let unmatched = self.unmatched(service.cells(), api, off.is_some(), now);
             let unreported = self.unreported(service, api, now);
             let found = [Vec::from_iter(unmatched), Vec::from_iter(off), unreported];
             for (alarm, sentences) in ApiAlarm::ALL.into_iter().zip(found) {
@@ -115,7 +115,7 @@ impl ApiAlarms {
         self.raised.values().flat_map(BTreeMap::keys).cloned()
     }
 
-    fn unmatched(&mut self, cells: &Cells, api: &Handle, now: u64) -> Option<String> {
+    fn unmatched(&mut self, cells: &Cells, api: &Handle, is_off: bool, now: u64) -> Option<String> {
         let checks = cells.checks(api.api_number(), OutcomeLabel::Unmatched);
         if checks == 0 || api.limits().is_empty() {
             return None;
@@ -127,6 +127,10 @@ impl ApiAlarms {
                 + cells.sum(|worker| &worker.limit(*id).shadow_deny)
         });
         let run = self.unmatched.entry(api.api_number()).or_default();
+        if is_off {
+            // A limit that is off matches nothing, which is not the gateway's fault.
+            *run = Run { signs: run.signs, checks_before: checks, checks, ..Run::default() };
+        }
         run.is_too_long(checks, matches.sum(), now).then(|| {
             format!(
                 "requests to `{}` match no limit, so they all pass: give `tollkeeper explain` the \
@@ -195,8 +199,10 @@ fn switched_off(api: &Handle, overrides: &Overrides, now: UtcTime) -> Option<Str
         let is_unlimited = quota.or(limit.common_quota()).is_some_and(|is| is.limit() == UNLIMITED);
         mode.unwrap_or(limit.mode) == Mode::Enforce && !is_unlimited
     };
-    let is_off = api.limits().iter().any(|limit| can_deny(limit, None))
-        && !api.limits().iter().any(|limit| can_deny(limit, overrides.find_for_all(limit.id, now)));
+    // A request reaches the later links of a chain only if the first would deny it.
+    let limits = || api.limits().iter().filter(|limit| !limit.is_fallback);
+    let is_off = limits().any(|limit| can_deny(limit, None))
+        && !limits().any(|limit| can_deny(limit, overrides.find_for_all(limit.id, now)));
     is_off.then(|| {
         format!(
             "overrides have switched off all limits of `{}`, so they deny nothing: `tollkeeper \

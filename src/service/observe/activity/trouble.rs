@@ -16,6 +16,21 @@ const FULL_PERCENT: u64 = 90;
 
 /// The node's problems, the worst first. Each has the number of affected requests, or 0.
 pub(super) fn trouble(service: &Service) -> Vec<(String, u64)> {
+    let refused = service.reloads().last_failure();
+    let refused =
+        refused.map(|(why, _)| format!("a new policy was refused, the old one stays: {why}"));
+    let all = conditions(service).into_iter().chain(refused).map(|sentence| (sentence, 0));
+    all.chain(missing_attributes(service)).chain(unserved(service)).collect()
+}
+
+impl Service {
+    /// The node's problems, except for a refused policy and missing attributes. Its status has figures of those.
+    pub fn alarms(&self) -> Vec<String> {
+        conditions(self).into_iter().chain(unserved(self).map(|(sentence, _)| sentence)).collect()
+    }
+}
+
+fn conditions(service: &Service) -> Vec<String> {
     let mut all = Vec::new();
     let (loaded, table) = (service.policy.load(), service.state.table());
     all.extend(service.peers().problem().map(|why| format!("gets no exact decisions: {why}")));
@@ -59,19 +74,11 @@ pub(super) fn trouble(service: &Service) -> Vec<(String, u64)> {
             ));
         }
     }
-    let refused = service.reloads().last_failure();
-    all.extend(
-        refused.map(|(why, _)| format!("a new policy was refused, the old one stays: {why}")),
-    );
     let notifies = loaded.policy.handles().iter().any(|handle| handle.notifies());
     let failure = service.notices().failure().filter(|_| notifies);
     all.extend(failure.map(|why| format!("notices are not delivered: {why}")));
     all.extend(lock(&activity.api_alarms).sentences());
-    all.into_iter()
-        .map(|sentence| (sentence, 0))
-        .chain(missing_attributes(service))
-        .chain(unserved(service))
-        .collect()
+    all
 }
 
 fn unserved(service: &Service) -> impl Iterator<Item = (String, u64)> {
