@@ -124,9 +124,9 @@ fn a_node_that_is_alone_goes_on_from_its_counters_and_charges_afterwards() {
     assert_eq!(remaining(fleet.node(1), "modest"), 2);
 }
 
-/// Regression: a good login cleared only the counter that got its report, the log's or the private one.
+/// Regression: the log's counter was cleared, but the private one locked the user out in the next outage.
 #[test]
-fn a_good_login_clears_what_was_counted_before_and_in_an_outage() {
+fn a_good_login_clears_private_counters_at_all_nodes() {
     let mut fleet = pair("outages-login", &["--election-timeout=1s"]);
     let passed = |node: &Daemon, user| (0..5).filter(|_| by_json(node, "/login", user).0).count();
     let report_good = |node: &Daemon, user: &str| {
@@ -135,21 +135,20 @@ fn a_good_login_clears_what_was_counted_before_and_in_an_outage() {
             json!({"api": "shop", "method": "GET", "path": "/login", "attributes": attributes});
         assert_eq!(http::post(node.serves("http"), "/v1/report", &report.to_string()).status, 200);
     };
-    assert_eq!(passed(fleet.node(0), "ada"), 3);
+    until("the node has caught up", || by_json(fleet.node(0), "/open", "probe") == (true, false));
+    assert_eq!(by_json(fleet.node(0), "/login", "bob"), (true, false));
     let node = leave_alone(&mut fleet);
+    assert_eq!(["ada", "bob", "eve"].map(|user| passed(node, user)), [3, 2, 3]);
     report_good(node, "ada");
-    assert_eq!(passed(node, "bob"), 3);
+    assert_eq!(passed(node, "ada"), 3);
 
     fleet.restart(&[1]);
-    fleet.await_ready();
-    let peek = || json_of(fleet.node(1), "/v1/peek", "/login", "ada");
-    until("the log has cleared the counter", || peek()["decision"] == "allow");
-    report_good(fleet.node(1), "bob");
-    // An exact answer shows that the node has applied the report.
-    let mut users = (0..).map(|number| format!("other-{number}"));
-    until("an exact answer", || !by_json(fleet.node(0), "/calls", &users.next().unwrap()).1);
+    until("the first node has applied a report to the other", || {
+        report_good(fleet.node(1), "bob");
+        json_of(fleet.node(0), "/v1/peek", "/login", "bob")["limits"][0]["remaining"] == 3
+    });
     let node = leave_alone(&mut fleet);
-    assert_eq!([passed(node, "ada"), passed(node, "bob")], [3, 3]);
+    assert_eq!(["bob", "eve"].map(|user| passed(node, user)), [3, 0]);
 }
 
 /// Regression: with a slow log all callers gave up. Here no wait for the log ends before the test's own.

@@ -23,8 +23,6 @@ pub enum Correction {
     Charge(Admission, Option<RequestId>),
     /// Refunds what the log charged at this time for a request that the node has denied.
     Refund(Charge, Timestamp),
-    /// Empties a counter for a report that only the node has taken.
-    Clear(Charge),
     /// Releases a permit that nobody was told of.
     Release(PermitId),
     /// Cancels such a reservation.
@@ -46,7 +44,6 @@ impl Correction {
             Self::Refund(charge, charged_at) => {
                 (amend(&[charge], Amend::Refund { units: charge.cost, charged_at }, None), None)
             }
-            Self::Clear(charge) => (amend(&[charge], Amend::AddCost, None), None),
             Self::Release(permit) => (Command::Release(permit), None),
             Self::Cancel(id) => {
                 (Command::Reservation { charges: 0, id: None }, Some(Step::Cancel(id)))
@@ -58,14 +55,14 @@ impl Correction {
     fn charges(&self) -> &[Charge] {
         match self {
             Self::Charge(admission, _) => &admission.charges,
-            Self::Refund(charge, _) | Self::Clear(charge) => core::slice::from_ref(charge),
+            Self::Refund(charge, _) => core::slice::from_ref(charge),
             Self::Release(_) | Self::Cancel(_) => &[],
         }
     }
 
     /// Whether it takes effect once, however often the log performs it.
     pub(super) fn may_repeat(&self) -> bool {
-        !matches!(self, Self::Charge(_, None) | Self::Refund(..) | Self::Clear(_))
+        !matches!(self, Self::Charge(_, None) | Self::Refund(..))
     }
 
     pub(super) fn into_admission(self) -> Option<Admission> {
@@ -84,8 +81,6 @@ impl Correction {
                     books.note_gap(&[charge], window.ends_at.saturating_sub(1));
                 }
             }
-            // The next good report empties the counter.
-            Self::Clear(_) => {}
             // They end with their leases.
             Self::Release(_) | Self::Cancel(_) => {}
         }

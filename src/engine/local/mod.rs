@@ -109,7 +109,7 @@ pub struct LocalTime {
 /// What one request has added to private counters.
 #[derive(Clone, Debug)]
 pub struct Admission {
-    /// One for each counter. Its cost is what was added, or else it has cleared the counter.
+    /// One for each counter. Its cost is what was added.
     charges: Vec<Charge>,
     at: Now,
     /// Counters that were made after this admission have none of its units.
@@ -172,8 +172,12 @@ impl Local {
         let early: Option<Vec<Part>> = time.is_early.then(|| parts.iter().map(fresh).collect());
         let parts = early.as_deref().unwrap_or(parts);
         let clears = |charge: &Charge| counting == Counting::Report && charge.on == ChargeOn::Clear;
-        let charges: Vec<Charge> = parts.iter().map(|part| part.charge).filter(clears).collect();
-        self.reset(&charges);
+        // The log never gets this afterwards. It would also erase the attempts that came later.
+        parts
+            .iter()
+            .map(|part| part.charge)
+            .filter(clears)
+            .for_each(|charge| self.reset(&[charge]));
         readings.clear();
         for part @ Part { charge, known, .. } in parts {
             let fill = if is_counted(part) { self.counters.read(part, time) } else { known.fill };
@@ -185,7 +189,7 @@ impl Local {
         let turns = parts.iter().zip(&*readings).filter(|(part, _)| passes && !part.is_waived);
         let delay = turns.map(|(_, reading)| reading.turn()).max().unwrap_or_default();
         self.serial += 1;
-        let mut admission = Admission { charges, at: time.now, serial: self.serial };
+        let mut admission = Admission { charges: Vec::new(), at: time.now, serial: self.serial };
         for (index, part) in parts.iter().enumerate().filter(|(_, part)| is_counted(part)) {
             let is_same =
                 |other: &Part| CounterId::of(&other.charge) == CounterId::of(&part.charge);
@@ -242,10 +246,6 @@ impl Local {
         let mut owed = Vec::new();
         for charge in charges {
             match fate {
-                Fate::Owed(_) if charge.on == ChargeOn::Clear => {
-                    self.correct(Correction::Clear(charge));
-                }
-                _ if charge.on == ChargeOn::Clear => {}
                 Fate::Denied(_) if !charge.counts_denials() => owed.push(charge),
                 Fate::Owed(_) => owed.push(charge),
                 Fate::Charged | Fate::Denied(_) => {

@@ -9,8 +9,7 @@
 //! | denied | allowed | a refund |
 //! | either | never says | nothing more is charged, unless a request id makes that safe |
 //!
-//! A permit or a reservation that the log gave is always ended, because nobody was told of it. A report that
-//! clears a counter is sent afterwards if the log has not performed it.
+//! A permit or a reservation that the log gave is always ended, because nobody was told of it.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;

@@ -409,8 +409,11 @@ impl Decider {
         };
         for charge in charges {
             self.cells.limit(charge.limit.0).units.add(charge.cost);
-            // A single node has no log that does this.
-            if charge.on == ChargeOn::Clear {
+            // A local answer has done this already, and so has a cluster's log.
+            if charge.on == ChargeOn::Clear
+                && requests.items[index].local.is_none()
+                && !self.service.is_in_cluster()
+            {
                 self.service.reset_private(core::slice::from_ref(charge));
             }
         }
