@@ -268,6 +268,7 @@ function Client:unavailable(api, why)
   local answer = { allowed = not denies, headers = {}, failed = why }
   answer.status = denies and (handle and handle.denied_status or 503) or 200
   if denies and handle then answer.headers = handle.static end
+  answer.report = not denies and handle ~= nil and handle.counts_reports
   return answer
 end
 
@@ -496,8 +497,8 @@ function Client:at_any_node(attempt)
     local index = (first + step - 1) % #nodes + 1
     local result, why, again = attempt(nodes[index], index)
     -- An older node that is cut off from the others fails open. That request may have been charged,
-    -- so only later ones go to the next node.
-    local failed = not result or (type(result) == "table" and result.failed_open)
+    -- so only later ones go to the next node. After a local answer, that one would grant the limit again.
+    local failed = not result or (type(result) == "table" and result.failed_open and not result.is_local)
     if failed and self.current == index then self.current = index % #nodes + 1 end
     if result then return result end
     reasons[#reasons + 1] = (self.nodes and nodes[index].host .. ": " or "") .. tostring(why)

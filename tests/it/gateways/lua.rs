@@ -3,11 +3,11 @@
 use std::net::{SocketAddr, TcpListener};
 
 use super::front::{ask, front_with, installed};
-use super::nodes::daemon;
+use super::nodes::{certificates, daemon};
 use super::upstream::upstream;
 use super::{Gateway, HAPROXY, NGINX_LUA};
 use crate::machine::turn;
-use crate::support::Directory;
+use crate::support::{Daemon, Directory, until};
 
 const POLICY: &str = r#"
 schema = 1
@@ -18,18 +18,19 @@ pages = { on = "POST /pages/*", per = ["path"], bucket = "1/day burst 2" }
 
 /// Runs a test against each host of the client, with changes to its config.
 fn in_each_host(changes: &[(&str, &str)], test: impl Fn(SocketAddr)) {
-    let run = |gateway: &Gateway| {
-        let Some(program) = installed(gateway) else { return };
-        let _turn = turn();
-        println!("in {}", gateway.folder);
-        let name = std::thread::current().name().unwrap().replace(':', "-");
-        let directory = Directory::new(&format!("{name}-policy"));
-        let daemon = daemon(&directory.write("policy.toml", POLICY));
-        let front = front_with(gateway, &program, &daemon, upstream(), changes);
-        test(front.address);
-    };
-    run(&NGINX_LUA);
-    run(&HAPROXY);
+    in_host(&NGINX_LUA, changes, &test);
+    in_host(&HAPROXY, changes, &test);
+}
+
+fn in_host(gateway: &Gateway, changes: &[(&str, &str)], test: impl Fn(SocketAddr)) {
+    let Some(program) = installed(gateway) else { return };
+    let _turn = turn();
+    println!("in {}", gateway.folder);
+    let name = std::thread::current().name().unwrap().replace(':', "-");
+    let directory = Directory::new(&format!("{name}-policy"));
+    let daemon = daemon(&directory.write("policy.toml", POLICY));
+    let front = front_with(gateway, &program, &daemon, upstream(), changes);
+    test(front.address);
 }
 
 fn status(front: SocketAddr, path: &str, team: &str) -> u16 {
@@ -84,6 +85,40 @@ fn a_node_that_never_answers_is_passed_over() {
     let nodes = format!("nodes = {{ {{ host = \"127.0.0.1\", port = {port} }},");
     in_each_host(&[("nodes = {", &nodes)], |front| {
         assert_eq!([(); 3].map(|()| status(front, "/calls", "t")), [200, 200, 429]);
+    });
+}
+
+/// Starts a node with this limit. Returns it, and the start of a list of nodes that has it first.
+fn first_node(directory: &Directory, limit: &str) -> (Daemon, String) {
+    let policy = format!("schema = 1\napi.media.limit.own = {{ per = ['team'], {limit} }}");
+    let node = daemon(&directory.write("policy.toml", &policy));
+    let nodes = format!("nodes = {{ {{ host = \"127.0.0.1\", port = {} }},", node.address.port());
+    (node, nodes)
+}
+
+/// Regression: it went on to the next node after each local allow, and got the limit again there.
+#[test]
+fn the_client_stays_with_a_node_that_has_no_room() {
+    let directory = Directory::new("lua-no-room");
+    let (_node, nodes) = first_node(&directory, "bucket = '1/day burst 2', max_keys = 1");
+    // The request that waits for the gateway takes the only counter.
+    in_host(&NGINX_LUA, &[("nodes = {", &nodes)], |front| {
+        assert_eq!([(); 3].map(|()| status(front, "/calls", "t")), [200, 200, 429]);
+    });
+}
+
+/// Regression: a failed login went uncounted if its check had got no answer.
+#[test]
+fn a_request_that_passed_without_an_answer_is_reported() {
+    let directory = Directory::new("lua-unanswered");
+    let (node, nodes) = first_node(&directory, "bucket = '1/day', charge = 'reported'");
+    let unanswered =
+        "(function(api) client:warm(api) return client:unavailable(api, 'a test') end)(";
+    in_host(&NGINX_LUA, &[("nodes = {", &nodes), ("client:check(", unanswered)], |front| {
+        assert_eq!(status(front, "/calls", "t"), 200);
+        let peek = ["peek", "media", "POST /calls", "team=t"];
+        let tls = ["--tls", &certificates("gateway")];
+        until("the report is counted", || node.ask(&[&peek[..], &tls].concat()).code == 1);
     });
 }
 
