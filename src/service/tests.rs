@@ -65,6 +65,11 @@ impl Log {
         self.state.lock().unwrap().is_paused = true;
     }
 
+    /// Lets the node never hear what comes of the groups that wait.
+    pub(crate) fn lose_replies(&self) {
+        self.state.lock().unwrap().waiting.iter_mut().for_each(|waiting| waiting.reply = None);
+    }
+
     /// Performs all groups that wait, and from now on each new one at once.
     pub(crate) fn resume(&self) {
         let mut state = self.state.lock().unwrap();

@@ -7,6 +7,7 @@ use crate::clock::Clock;
 use crate::engine::charge::{Amend, CHARGES_MAX, Charge, LimitId};
 use crate::engine::decision::{Refusal, Verdict};
 use crate::engine::key::Seed;
+use crate::engine::local::Uncharged;
 use crate::engine::quota::Quota;
 use crate::engine::table::Stamp;
 use crate::engine::time::{Nanos, Now, UtcTime};
@@ -88,6 +89,30 @@ fn outcomes_stay_while_another_batch_is_decided() {
     assert_eq!(rendered.status(), 429);
     one.render(first[0], &mut rendered).unwrap();
     assert_eq!(rendered.status(), 200);
+}
+
+/// The log performs a request that the node has answered by itself, and the node never hears of that.
+#[tokio::test(start_paused = true)]
+async fn a_request_whose_outcome_never_comes_is_not_charged_again() {
+    let service = service_of(&POLICY.replace("bucket = '3/min'", "calendar = '3/day'"));
+    let (log, decider) = (Log::decides_for(&service), decider(&service));
+    tokio::spawn(Service::keep_correcting(Arc::downgrade(&service)));
+    log.pause();
+    let mut batch = Batch::new(&decider);
+    let index = check(&mut batch, b"t", None, Intent::Charge);
+    batch.answer_before(decider.now().after(Nanos::from_millis(20)));
+    batch.decide().await;
+    assert_eq!((verdict(&batch, index), service.local_figures().allowed), (Verdict::Allow, 1));
+
+    log.lose_replies();
+    log.resume();
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let mut batch = Batch::new(&decider);
+    let index = check(&mut batch, b"t", None, Intent::Peek);
+    batch.decide().await;
+    let ItemOutcome::Decided { readings: [reading], .. } = batch.outcome(index) else { panic!() };
+    assert_eq!((reading.fill.used(), log.groups()), (Some(1), 1));
+    assert_eq!(service.local_figures().uncharged[Uncharged::UnknownOutcome as usize], 1);
 }
 
 #[test]
