@@ -58,7 +58,7 @@ restore:
   file: ""
 
 maxKeys: 1000000
-# A node keeps to three quarters of its limit of memory, and takes no new keys before it gets there.
+# A node keeps to three quarters of its limit of memory, and stops making new counters before it gets there.
 # This is enough for a million counters of sliding windows.
 resources:
   requests: {cpu: 500m, memory: 1Gi}
