@@ -36,6 +36,7 @@ use crate::tls::{Plain, Stream, StreamExt, Tls, begins_with_tls, explain};
 use super::access::{Access, Client};
 use super::connection_slots::ConnectionSlots;
 use super::descriptors::Descriptors;
+use super::head_end::HeadEnd;
 use super::reporter::{NO_MEMORY, Reporter};
 
 /// The most connections that wait for one thread to take them.
@@ -63,7 +64,7 @@ const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(5);
 /// How often a connection that has done its handshake looks for room.
 const ROOM_PAUSE: Duration = Duration::from_millis(10);
 
-/// How long a client that is turned away has to read why.
+/// How long a client that is turned away has to read why, and before that to send a head of HTTP/1.
 const REFUSAL_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Runs until a connection has ended.
@@ -420,11 +421,21 @@ struct Entered {
 /// Tells a client why it is turned away, and closes the connection. Calls `report` if the client has
 /// sent anything. One that only connects is a probe.
 async fn refuse<T>(mut stream: Stream, message: &[u8], report: impl FnOnce()) -> Option<T> {
+    let (mut head_end, mut has_sent) = (HeadEnd::default(), false);
+    let hear = async {
+        let mut bytes = [0; 1024];
+        while message.starts_with(b"HTTP/1") && !head_end.has_arrived() {
+            let Ok(count @ 1..) = stream.read(&mut bytes).await else { break };
+            head_end.scan(&bytes[..count]);
+            has_sent = true;
+        }
+    };
+    let _ = timeout(REFUSAL_TIME_MAX, hear).await;
     let tell = async {
         // A client that has left may still have sent something.
         let _ = stream.write_all(message).await;
         let _ = stream.shutdown().await;
-        if stream.read(&mut [0; 1]).await? > 0 {
+        if has_sent || stream.read(&mut [0; 1]).await? > 0 {
             report();
         }
         // If bytes of the client were left unread, it would only see a reset connection.

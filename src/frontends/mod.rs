@@ -56,6 +56,8 @@ mod socket;
 
 mod frame_scanner;
 
+mod head_end;
+
 mod wakes;
 
 pub use access::Client;

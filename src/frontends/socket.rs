@@ -16,6 +16,7 @@ use crate::service::UnservedCause;
 use crate::tls::Stream;
 
 use super::frame_scanner::FrameScanner;
+use super::head_end::HeadEnd;
 use super::reporter::{HTTP2_PREFACE, Loan, Reporter};
 
 /// HTTP/2's error codes for a stream that ends in the ordinary way, or that nobody needs any more.
@@ -27,6 +28,9 @@ const REFUSED_STREAM: u32 = 7;
 
 /// The most bytes that a socket reads and discards before it closes.
 const LINGER_BYTES_MAX: usize = 64 << 20;
+
+/// How the library's answer to an oversized head of HTTP/1 begins. The connection ends with it.
+const HEAD_REFUSAL: &[u8] = b"HTTP/1.1 431";
 
 /// The most that the library keeps of the buffer in which it has read a long head of HTTP/1.
 const KEPT_BYTES_MAX: usize = 256 << 10;
@@ -44,6 +48,8 @@ pub(super) struct Socket<S> {
     /// Scans what the server sends. `None`: the client does not speak HTTP/2.
     sent: Option<FrameScanner>,
     linger: Option<Linger>,
+    /// Scans what a client of HTTP/1 has sent since the last answer.
+    head_end: HeadEnd,
     /// What has arrived since the server last sent anything. The library may still have all of it.
     unanswered: usize,
     /// What it keeps of earlier requests.
@@ -51,25 +57,26 @@ pub(super) struct Socket<S> {
     loan: Loan,
 }
 
-/// Reads what a client still sends after its last answer. To close with unread bytes would reset the
-/// connection, and the client might never see that answer.
+/// Reads the rest of a refused request. To close with unread bytes would reset the connection, and the
+/// client might never see the answer.
 struct Linger {
     time_max: Duration,
     is_wanted: Arc<AtomicBool>,
     bytes_left: usize,
-    /// Runs once the server's side is shut down.
+    /// Runs from the first byte that is discarded.
     end: Option<Pin<Box<Sleep>>>,
+    /// Whether the server's side is shut down.
+    is_shut: bool,
 }
 
 impl Linger {
-    fn poll_shutdown(
+    /// Discards bytes until `is_last` says so of some, the client closes, or a maximum is reached.
+    fn poll_discard(
         &mut self,
         stream: &mut Stream,
         context: &mut Context<'_>,
-    ) -> Poll<io::Result<()>> {
-        if self.end.is_none() {
-            ready!(Pin::new(&mut *stream).poll_shutdown(context))?;
-        }
+        mut is_last: impl FnMut(&[u8]) -> bool,
+    ) -> Poll<()> {
         let end = self.end.get_or_insert_with(|| Box::pin(sleep(self.time_max)));
         let mut bytes = [0; 8192];
         // Relaxed: the connection's own task sets the flag.
@@ -79,12 +86,24 @@ impl Linger {
         {
             let mut buffer = ReadBuf::new(&mut bytes);
             let read = ready!(Pin::new(&mut *stream).poll_read(context, &mut buffer));
-            if read.is_err() || buffer.filled().is_empty() {
+            if read.is_err() || buffer.filled().is_empty() || is_last(buffer.filled()) {
                 break;
             }
             self.bytes_left = self.bytes_left.saturating_sub(buffer.filled().len());
         }
-        Poll::Ready(Ok(()))
+        Poll::Ready(())
+    }
+
+    fn poll_shutdown(
+        &mut self,
+        stream: &mut Stream,
+        context: &mut Context<'_>,
+    ) -> Poll<io::Result<()>> {
+        if !self.is_shut {
+            ready!(Pin::new(&mut *stream).poll_shutdown(context))?;
+            (self.is_shut, self.end) = (true, None);
+        }
+        self.poll_discard(stream, context, |_| false).map(Ok)
     }
 }
 
@@ -104,13 +123,15 @@ impl<S: FnMut(&[u8]) + Unpin> Socket<S> {
             is_greeted: false,
             sent,
             linger: None,
+            head_end: HeadEnd::default(),
         }
     }
 
-    /// Makes a shutdown wait until the client has closed too: for at most `time_max`, and only while
-    /// `is_wanted` holds.
+    /// Makes the refusal of a head wait for its end, and a shutdown until the client has closed too:
+    /// each for at most `time_max`, and only while `is_wanted` holds.
     pub(super) fn lingering(self, time_max: Duration, is_wanted: Arc<AtomicBool>) -> Self {
-        let linger = Linger { time_max, is_wanted, bytes_left: LINGER_BYTES_MAX, end: None };
+        let linger =
+            Linger { time_max, is_wanted, bytes_left: LINGER_BYTES_MAX, end: None, is_shut: false };
         Self { linger: Some(linger), ..self }
     }
 
@@ -120,12 +141,29 @@ impl<S: FnMut(&[u8]) + Unpin> Socket<S> {
             self.reporter.check_greeting(bytes);
             self.sent.take_if(|_| bytes.iter().zip(HTTP2_PREFACE).any(|(is, must)| is != must));
         }
+        if self.sent.is_none() {
+            self.head_end.scan(bytes);
+        }
         (self.on_read)(bytes);
+    }
+
+    /// Waits for the end of the head if `answer` refuses it. [`HeadEnd`] says why.
+    fn poll_head_end(&mut self, answer: &[u8], context: &mut Context<'_>) -> Poll<()> {
+        let Self { stream, linger, head_end, .. } = self;
+        match linger {
+            Some(linger) if !head_end.has_arrived() && answer.starts_with(HEAD_REFUSAL) => linger
+                .poll_discard(stream, context, |bytes| {
+                    head_end.scan(bytes);
+                    head_end.has_arrived()
+                }),
+            _ => Poll::Ready(()),
+        }
     }
 
     fn note_sent(&mut self, bytes: &[u8]) {
         let answered = std::mem::take(&mut self.unanswered);
         if self.sent.is_none() {
+            self.head_end = HeadEnd::default();
             self.kept = self.kept.max(answered).min(KEPT_BYTES_MAX);
         }
         self.loan.note(self.kept);
@@ -185,6 +223,7 @@ impl<S: FnMut(&[u8]) + Unpin> AsyncWrite for Socket<S> {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
+        ready!(self.poll_head_end(bytes, context));
         let polled = Pin::new(&mut self.stream).poll_write(context, bytes);
         if let Poll::Ready(Ok(written)) = polled {
             self.note_sent(&bytes[..written]);
@@ -210,6 +249,7 @@ impl<S: FnMut(&[u8]) + Unpin> AsyncWrite for Socket<S> {
         context: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        ready!(self.poll_head_end(slices.first().map_or(&[], |first| first), context));
         let polled = Pin::new(&mut self.stream).poll_write_vectored(context, slices);
         if let Poll::Ready(Ok(mut written)) = polled {
             for slice in slices {

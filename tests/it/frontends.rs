@@ -287,6 +287,29 @@ fn a_proxy_can_send_all_of_an_oversized_request_and_then_read_the_refusal() {
     }
 }
 
+/// Regression: behind Traefik, requests over their quota passed if they had huge headers. It had dropped
+/// a refusal that came while it was still sending. These heads never end, so the server's patience does.
+#[test]
+fn a_refusal_waits_for_the_end_of_the_head() {
+    let daemon = serve(&["--max-connections", "1"]);
+    let connections = || daemon.metric("tollkeeper_connections{protocol=\"http\"}");
+    let assert_waits = |headers: &str, expected: &str| {
+        let began = Instant::now();
+        let (mut stream, mut answer) = (TcpStream::connect(daemon.http()).unwrap(), [0; 12]);
+        write!(stream, "GET /v1/authorize/media HTTP/1.1\r\nhost: x\r\n{headers}").unwrap();
+        stream.read_exact(&mut answer).unwrap();
+        assert_eq!(answer, expected.as_bytes());
+        assert!(began.elapsed() >= Duration::from_secs(1), "{expected}");
+    };
+    for headers in [format!("h: {}\r\n", "x".repeat(300_000)), "h: x\r\n".repeat(2000)] {
+        assert_waits(&headers, "HTTP/1.1 431");
+        until("the connection has ended", || connections() == 0);
+    }
+    let _held = TcpStream::connect(daemon.http()).unwrap();
+    until("the server is full", || connections() == 1);
+    assert_waits("", "HTTP/1.1 503");
+}
+
 #[test]
 fn an_oversized_head_over_http2_gets_431_and_its_connection_goes_on() {
     let daemon = serve(&[]);
