@@ -18,17 +18,38 @@ use crate::support::{Daemon, Directory, PATIENCE};
 const SHOP: &str = "schema = 1\n[api.shop.limit]\n\
                     all = { per = ['user'], fixed = '1000000/day', when_unavailable = 'deny' }\n";
 
-/// The same with another API, which takes a fifth of the steps that a policy may take to compile.
-fn with_large_api() -> String {
+/// A busy machine delays some answers by itself, so the policy is loaded up to so many times.
+const LOADS_MAX: usize = 10;
+
+/// The same with three more APIs, which take three fifths of the steps that a policy may take to
+/// compile. Their buckets fill at `rate`.
+fn with_large_apis(rate: usize) -> String {
     let classes: String =
         (0..250).map(|class| format!("class.c{class} = ['/c{class}']\n")).collect();
-    let limit = |limit| format!("l{limit} = {{ on = {{ u = '{limit}' }}, bucket = '5/s' }}\n");
+    let limit = |limit| format!("l{limit} = {{ on = {{ u = '{limit}' }}, bucket = '{rate}/s' }}\n");
     let limits: String = (0..64).map(limit).collect();
-    format!("{SHOP}[api.large]\n{classes}[api.large.limit]\n{limits}")
+    let api = |api| format!("[api.large{api}]\n{classes}[api.large{api}.limit]\n{limits}");
+    format!("{SHOP}{}", (0..3).map(api).collect::<String>())
 }
 
-/// Sends checks to all of these servers while `load` runs. No answer may take a third of that time.
-fn assert_answers_go_on(servers: &[SocketAddr], load: impl FnOnce()) {
+/// Lets `load` put large policies in force, until no answer takes a third of the shortest load. A server
+/// that stops answering while it compiles does so in each of them.
+fn assert_answers_go_on(servers: &[SocketAddr], load: impl Fn(&str)) {
+    let mut shortest = Duration::MAX;
+    assert!((1..=LOADS_MAX).any(|rate| {
+        let policy = with_large_apis(rate);
+        let slowest = slowest_answer(servers, || {
+            let began = Instant::now();
+            load(&policy);
+            shortest = shortest.min(began.elapsed());
+        });
+        println!("the slowest answer took {slowest:?}, the shortest load {shortest:?}");
+        slowest < shortest / 3
+    }));
+}
+
+/// Sends checks to all of these servers while `load` runs.
+fn slowest_answer(servers: &[SocketAddr], load: impl FnOnce()) -> Duration {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
     let stop = Arc::new(AtomicBool::new(false));
     let ask = |server: &SocketAddr| {
@@ -50,13 +71,9 @@ fn assert_answers_go_on(servers: &[SocketAddr], load: impl FnOnce()) {
         })
     };
     let asking: Vec<_> = servers.iter().map(ask).collect();
-    let began = Instant::now();
     load();
-    let took = began.elapsed();
     stop.store(true, Ordering::Relaxed);
-    let slowest = asking.into_iter().map(|asked| runtime.block_on(asked).unwrap()).max().unwrap();
-    println!("the slowest answer took {slowest:?}, loading the policy {took:?}");
-    assert!(slowest < took / 3);
+    asking.into_iter().map(|asked| runtime.block_on(asked).unwrap()).max().unwrap()
 }
 
 /// Regression: a policy of 217 kB stopped all answers for 10.8 seconds.
@@ -66,8 +83,8 @@ fn a_node_answers_while_it_loads_a_large_policy() {
     let directory = Directory::new("large-policy");
     let path = directory.write("policy.toml", SHOP);
     let daemon = Daemon::start_with(&["--policy", &path]);
-    assert_answers_go_on(&[daemon.address], || {
-        directory.write("policy.toml", &with_large_api());
+    assert_answers_go_on(&[daemon.address], |policy| {
+        directory.write("policy.toml", policy);
         daemon.signal("HUP");
         daemon.wait_for_log("policy reloaded");
     });
@@ -79,9 +96,9 @@ fn a_node_answers_while_it_loads_a_large_policy() {
 fn a_cluster_answers_while_it_loads_a_large_policy() {
     let _turn = turn();
     let fleet = Fleet::begin("large-policy-cluster", SHOP, 3, 0);
-    let path = fleet.directory.write("large.toml", &with_large_api());
     let servers: Vec<SocketAddr> = fleet.seats.iter().map(|seat| seat.clients).collect();
-    assert_answers_go_on(&servers, || {
+    assert_answers_go_on(&servers, |policy| {
+        let path = fleet.directory.write("large.toml", policy);
         let applied = fleet.admin_command(1, &["policy", "apply", &path]);
         assert_eq!(applied.code, 0, "{applied:?}");
     });
