@@ -64,7 +64,8 @@ const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(5);
 /// How often a connection that has done its handshake looks for room.
 const ROOM_PAUSE: Duration = Duration::from_millis(10);
 
-/// How long a client that is turned away has to read why, and before that to send a head of HTTP/1.
+/// How long a client that is turned away has to read why. One of HTTP/1 has as long to begin its
+/// request, and then to end its head.
 const REFUSAL_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Runs until a connection has ended.
@@ -421,16 +422,7 @@ struct Entered {
 /// Tells a client why it is turned away, and closes the connection. Calls `report` if the client has
 /// sent anything. One that only connects is a probe.
 async fn refuse<T>(mut stream: Stream, message: &[u8], report: impl FnOnce()) -> Option<T> {
-    let (mut head_end, mut has_sent) = (HeadEnd::default(), false);
-    let hear = async {
-        let mut bytes = [0; 1024];
-        while message.starts_with(b"HTTP/1") && !head_end.has_arrived() {
-            let Ok(count @ 1..) = stream.read(&mut bytes).await else { break };
-            head_end.scan(&bytes[..count]);
-            has_sent = true;
-        }
-    };
-    let _ = timeout(REFUSAL_TIME_MAX, hear).await;
+    let has_sent = message.starts_with(b"HTTP/1") && discard_head(&mut stream).await;
     let tell = async {
         // A client that has left may still have sent something.
         let _ = stream.write_all(message).await;
@@ -444,6 +436,23 @@ async fn refuse<T>(mut stream: Stream, message: &[u8], report: impl FnOnce()) ->
     };
     let _ = timeout(REFUSAL_TIME_MAX, tell).await;
     None
+}
+
+/// Waits for a head of HTTP/1, see [`HeadEnd`]. Returns whether the client has sent anything.
+async fn discard_head(stream: &mut Stream) -> bool {
+    let (mut head_end, mut bytes) = (HeadEnd::default(), [0; 1024]);
+    let first = timeout(REFUSAL_TIME_MAX, stream.read(&mut bytes)).await;
+    let Ok(Ok(count @ 1..)) = first else { return false };
+    head_end.scan(&bytes[..count]);
+    let rest = async {
+        while !head_end.has_arrived()
+            && let Ok(count @ 1..) = stream.read(&mut bytes).await
+        {
+            head_end.scan(&bytes[..count]);
+        }
+    };
+    let _ = timeout(REFUSAL_TIME_MAX, rest).await;
+    true
 }
 
 /// Serves the connections of one thread until the frontend shuts down and `grace` has passed.

@@ -79,11 +79,7 @@ impl Linger {
     ) -> Poll<()> {
         let end = self.end.get_or_insert_with(|| Box::pin(sleep(self.time_max)));
         let mut bytes = [0; 8192];
-        // Relaxed: the connection's own task sets the flag.
-        while self.is_wanted.load(Ordering::Relaxed)
-            && self.bytes_left > 0
-            && end.as_mut().poll(context).is_pending()
-        {
+        while self.bytes_left > 0 && end.as_mut().poll(context).is_pending() {
             let mut buffer = ReadBuf::new(&mut bytes);
             let read = ready!(Pin::new(&mut *stream).poll_read(context, &mut buffer));
             if read.is_err() || buffer.filled().is_empty() || is_last(buffer.filled()) {
@@ -103,7 +99,11 @@ impl Linger {
             ready!(Pin::new(&mut *stream).poll_shutdown(context))?;
             (self.is_shut, self.end) = (true, None);
         }
-        self.poll_discard(stream, context, |_| false).map(Ok)
+        // Relaxed: the connection's own task sets the flag.
+        if self.is_wanted.load(Ordering::Relaxed) {
+            ready!(self.poll_discard(stream, context, |_| false));
+        }
+        Poll::Ready(Ok(()))
     }
 }
 
@@ -127,8 +127,8 @@ impl<S: FnMut(&[u8]) + Unpin> Socket<S> {
         }
     }
 
-    /// Makes the refusal of a head wait for its end, and a shutdown until the client has closed too:
-    /// each for at most `time_max`, and only while `is_wanted` holds.
+    /// Makes the refusal of a head wait for its end. While `is_wanted` holds, a shutdown waits until
+    /// the client has closed too. Each waits for at most `time_max`.
     pub(super) fn lingering(self, time_max: Duration, is_wanted: Arc<AtomicBool>) -> Self {
         let linger =
             Linger { time_max, is_wanted, bytes_left: LINGER_BYTES_MAX, end: None, is_shut: false };

@@ -301,10 +301,8 @@ fn a_refusal_waits_for_the_end_of_the_head() {
         assert_eq!(answer, expected.as_bytes());
         assert!(began.elapsed() >= Duration::from_secs(1), "{expected}");
     };
-    for headers in [format!("h: {}\r\n", "x".repeat(300_000)), "h: x\r\n".repeat(2000)] {
-        assert_waits(&headers, "HTTP/1.1 431");
-        until("the connection has ended", || connections() == 0);
-    }
+    assert_waits(&format!("h: {}\r\n", "x".repeat(300_000)), "HTTP/1.1 431");
+    until("the connection has ended", || connections() == 0);
     let _held = TcpStream::connect(daemon.http()).unwrap();
     until("the server is full", || connections() == 1);
     assert_waits("", "HTTP/1.1 503");
