@@ -54,9 +54,9 @@ fn slowest_answer(servers: &[SocketAddr], load: impl FnOnce()) -> Duration {
     let stop = Arc::new(AtomicBool::new(false));
     let ask = |server: &SocketAddr| {
         let (server, stop) = (*server, Arc::clone(&stop));
+        let client = runtime.block_on(connect(server, PATIENCE));
+        let handle = runtime.block_on(client.prepare("shop", None)).unwrap();
         runtime.spawn(async move {
-            let client = connect(server, PATIENCE).await;
-            let handle = client.prepare("shop", None).await.unwrap();
             let request = CheckArgs::new().value("method", "GET").value("path", "/");
             let request = request.value("user", "u");
             let mut slowest = Duration::ZERO;
