@@ -28,12 +28,21 @@ const ASK_VALKEY: &str = r#"access_by_lua_block {
     if allowed == 0 then return ngx.exit(429) end
 }"#;
 
+/// A quota for each team that allows all requests, as limitador writes it.
+const LIMITADOR_LIMITS: &str = "[{ namespace: media, max_value: 1000000, seconds: 60, \
+                                conditions: [], variables: ['descriptors[0].team'] }]";
+
+/// All that limitador needs from Envoy.
+const ONLY_TEAM: &str = "rate_limits: [{ actions: [{ request_headers: \
+                         { header_name: x-team, descriptor_key: team } }] }]";
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Gateway {
     Nginx,
     NginxLua,
     NginxRedis,
     Envoy,
+    EnvoyLimitador,
 }
 
 pub(crate) struct Ports {
@@ -83,7 +92,9 @@ impl Gateway {
             modules.collect::<String>() + &with_one_server(&server)
         };
         let config = match self {
-            Self::Envoy => return start_envoy(is_limited, folder, ports),
+            Self::Envoy | Self::EnvoyLimitador => {
+                return start_envoy(&self.envoy_config(is_limited), folder, ports);
+            }
             Self::Nginx if !is_limited => plain(""),
             Self::Nginx => without(NGINX, &["proxy_ssl_"]).replace("https://", "http://"),
             Self::NginxLua => without(NGINX_LUA, &["lua_ssl_", "tls = "]),
@@ -100,6 +111,38 @@ impl Gateway {
             ports.put_into(&config).replace(PROXY_PASS, kept).replace("\nhttp {", &upstream);
         start_nginx(&folder.join("front"), &config, ports.front)
     }
+
+    fn envoy_config(self, is_limited: bool) -> String {
+        let limiting = [
+            "typed_per_filter_config:",
+            "- name: envoy.filters.http.ratelimit",
+            "- name: tollkeeper",
+            "- name: ready_nodes",
+            "- name: live_nodes",
+        ];
+        let config = without(ENVOY, if is_limited { &["transport_socket:"] } else { &limiting });
+        match self {
+            // It has no health checks over gRPC.
+            Self::EnvoyLimitador => without(&config, &["health_checks:", "- grpc_health_check:"])
+                .replace("rate_limits: *rate_limits", ONLY_TEAM),
+            _ => config,
+        }
+    }
+}
+
+pub(crate) fn start_limitador(
+    program: &str,
+    valkey: SocketAddr,
+    folder: &Path,
+    ports: &Ports,
+) -> Server {
+    let (rls, http) = (ports.rls[0].port(), ports.http[0].port());
+    let flags = format!("-b 127.0.0.1 -p {rls} -B 127.0.0.1 -P {http} -H DRAFT_VERSION_03");
+    // It watches the folder of this file, so nothing else may be written there.
+    let limits = write(&folder.join("limitador"), "limits.yaml", LIMITADOR_LIMITS);
+    let storage = format!("redis://{valkey}");
+    let command = [program].into_iter().chain(flags.split(' '));
+    Server::start(command.chain([limits.as_str(), "redis", &storage]), ports.rls[0])
 }
 
 pub(crate) fn start_upstream(folder: &Path, ports: &Ports) -> Server {
@@ -153,16 +196,8 @@ fn start_nginx(folder: &Path, config: &str, address: SocketAddr) -> Server {
     )
 }
 
-fn start_envoy(is_limited: bool, folder: &Path, ports: &Ports) -> Server {
-    let limiting = [
-        "typed_per_filter_config:",
-        "- name: envoy.filters.http.ratelimit",
-        "- name: tollkeeper",
-        "- name: ready_nodes",
-        "- name: live_nodes",
-    ];
-    let config = without(ENVOY, if is_limited { &["transport_socket:"] } else { &limiting });
-    let file = write(folder, "envoy.yaml", &ports.put_into(&config));
+fn start_envoy(config: &str, folder: &Path, ports: &Ports) -> Server {
+    let file = write(folder, "envoy.yaml", &ports.put_into(config));
     let flags = ["--use-dynamic-base-id", "--log-level", "error", "--concurrency", "1"];
     Server::start([&["envoy", "-c", &file][..], &flags].concat(), ports.front)
 }

@@ -3,11 +3,12 @@
 //!
 //! The gateways run the configs of `examples/gateways` without TLS, and with kept connections to the
 //! upstream server. The peer in nginx is lua-resty-redis, with a script on Valkey and two replicas.
-//! Envoy cannot ask Valkey itself, so its baseline is a floor: what one node of Tollkeeper adds, which
-//! stands for the gRPC service, and what Valkey costs behind nginx.
+//! The peer in Envoy is limitador on the same Valkey, and Envoy sends it only the team. Without
+//! limitador, the ratios in Envoy are left out.
 //!
 //! ```text
 //! cargo bench --bench gateways [-- --rate 1000] [--seconds 3] [--rounds 3] [--server BINARY] [--valkey PROGRAM]
+//!     [--limitador PROGRAM]
 //! ```
 //! It needs `envoy`, `valkey-server` or `redis-server`, and Debian's `nginx`, `libnginx-mod-http-lua`
 //! and `lua-nginx-redis`. These three may be unpacked into any one folder.
@@ -42,12 +43,13 @@ const KEYS: u64 = 100_000;
 enum Limiter {
     None,
     Valkey,
+    Limitador,
     OneNode,
     /// Three nodes, with this word for `answer`.
     Cluster(&'static str),
 }
 
-const ROWS: [(&str, Gateway, Limiter); 10] = [
+const ROWS: [(&str, Gateway, Limiter); 11] = [
     ("nginx", Gateway::Nginx, Limiter::None),
     ("nginx, lua-resty-redis", Gateway::NginxRedis, Limiter::Valkey),
     ("nginx, Lua, from memory", Gateway::NginxLua, Limiter::Cluster("memory")),
@@ -55,16 +57,15 @@ const ROWS: [(&str, Gateway, Limiter); 10] = [
     ("nginx, forward-auth, from memory", Gateway::Nginx, Limiter::Cluster("memory")),
     ("nginx, forward-auth, log", Gateway::Nginx, Limiter::Cluster("log")),
     ("Envoy", Gateway::Envoy, Limiter::None),
+    ("Envoy, limitador", Gateway::EnvoyLimitador, Limiter::Limitador),
     ("Envoy, one node", Gateway::Envoy, Limiter::OneNode),
     ("Envoy, from memory", Gateway::Envoy, Limiter::Cluster("memory")),
     ("Envoy, log", Gateway::Envoy, Limiter::Cluster("log")),
 ];
 
-/// Places in [`ROWS`].
+/// Where each gateway's rows begin in [`ROWS`]: with the gateway alone, and then with the peer.
 const NGINX: usize = 0;
-const PEER: usize = 1;
 const ENVOY: usize = 6;
-const ENVOY_ONE_NODE: usize = 7;
 
 /// Microseconds for one request: CPU of the gateway, CPU of the limiter, median, 99th percentile.
 type Sample = [f64; 4];
@@ -72,6 +73,7 @@ type Sample = [f64; 4];
 struct Bench<'a> {
     binary: &'a str,
     valkey: Valkey,
+    limitador: Option<&'a str>,
     load: LoadPlan,
 }
 
@@ -84,13 +86,17 @@ fn main() {
     println!("{rate} requests a second, {seconds} s, {rounds} rounds, {}\n", valkey.name);
     let (rate, until) = (NonZeroU64::new(rate), Until::Elapsed(Duration::from_secs(seconds)));
     let load = LoadPlan { is_zipf: true, rate, until, ..common::checks(&[], 1, KEYS) };
-    let bench = Bench { binary: arguments.binaries().pop().expect("a binary"), valkey, load };
+    let binary = arguments.binaries().pop().expect("a binary");
+    let bench = Bench { binary, valkey, limitador: arguments.after("--limitador"), load };
     let round = |_| ROWS.map(|(_, gateway, limiter)| bench.measure(gateway, limiter));
     print(&(0..rounds).map(round).collect::<Vec<_>>());
 }
 
 impl Bench<'_> {
     fn measure(&self, gateway: Gateway, limiter: Limiter) -> Sample {
+        if limiter == Limiter::Limitador && self.limitador.is_none() {
+            return [f64::NAN; 4];
+        }
         let (directory, mut ports) = (Directory::new(), Ports::free());
         let folder = directory.0.clone();
         let (limiters, _directory) = self.start(limiter, directory, &mut ports);
@@ -137,6 +143,13 @@ impl Bench<'_> {
                 ports.binary = [servers[0].address; 3];
                 servers
             }
+            Limiter::Limitador => {
+                let mut servers = self.valkey.start(2, &[], &directory.0);
+                let (program, valkey) = (self.limitador.expect("a program"), servers[0].address);
+                servers.push(configs::start_limitador(program, valkey, &directory.0, ports));
+                ports.rls = [ports.rls[0]; 3];
+                servers
+            }
             Limiter::OneNode => {
                 ports.rls = [ports.rls[0]; 3];
                 let serve = [self.binary, "serve", "--listen=127.0.0.1:0", "--admin=127.0.0.1:0"];
@@ -156,8 +169,9 @@ impl Bench<'_> {
 
 /// Each difference and ratio is taken within a round, and then the median of the rounds.
 fn print(rounds: &[[Sample; ROWS.len()]]) {
+    let alone = |row: usize| if row < ENVOY { NGINX } else { ENVOY };
     let added = |round: &[Sample], row: usize| -> Sample {
-        let bare = round[if row < ENVOY { NGINX } else { ENVOY }];
+        let bare = round[alone(row)];
         [0, 1, 2, 3].map(|column| round[row][column] - bare[column])
     };
     let cpu = |round: &[Sample], row: usize| added(round, row)[..2].iter().sum::<f64>();
@@ -173,14 +187,13 @@ fn print(rounds: &[[Sample; ROWS.len()]]) {
             println!("| ({name} alone takes) | {own:.0} | {own:.0} | | {p50:.0} | {p99:.0} |");
             continue;
         }
-        let peer = |round: &[Sample]| match row < ENVOY {
-            true => cpu(round, PEER),
-            false => cpu(round, ENVOY_ONE_NODE) + round[PEER][1],
-        };
         let [own, _, p50, p99] =
             [0, 1, 2, 3].map(|column| median(&|round| added(round, row)[column]));
-        let (all, ratio) =
-            (median(&|round| cpu(round, row)), median(&|round| cpu(round, row) / peer(round)));
-        println!("| {name} | {all:.0} | {own:.0} | {ratio:.2} | {p50:.0} | {p99:.0} |");
+        let all = median(&|round| cpu(round, row));
+        let ratio = median(&|round| cpu(round, row) / cpu(round, alone(row) + 1));
+        let ratio = if ratio.is_nan() { String::new() } else { format!("{ratio:.2}") };
+        if !all.is_nan() {
+            println!("| {name} | {all:.0} | {own:.0} | {ratio} | {p50:.0} | {p99:.0} |");
+        }
     }
 }

@@ -15,16 +15,18 @@ pub(crate) const ROWS: &[&str] = &["bucket", "fixed", "sliding", "node", "ping",
 const KEYS: u64 = 1_000_000;
 const IN_FLIGHT: usize = 128;
 
-/// So many checks create 95 % of the counters.
-const WARM_UP: Until = Until::Requests(3 * KEYS);
+/// So many checks create 98 % of the counters. What they cost is the figure of a fresh server.
+const WARM_UP: Until = Until::Requests(4 * KEYS);
 
 /// Valkey's script would take most of a minute for as many.
 const WARM_UP_OF_VALKEY: Until = Until::Elapsed(Duration::from_secs(1));
 
 const CPU: &str = "ns of CPU a check";
+const FRESH: &str = "the same on a fresh server";
 
 const RATIOS: &[Ratio] = &[
     ("one bucket, against `PING`", CPU, "bucket", "ping"),
+    ("the same on a fresh server", FRESH, "bucket", "ping"),
     ("two fixed windows, against one bucket", CPU, "fixed", "bucket"),
     ("one sliding window, against one bucket", CPU, "sliding", "bucket"),
 ];
@@ -32,13 +34,15 @@ const RATIOS: &[Ratio] = &[
 pub(crate) fn measure(row: &Row<'_>, span: Duration) -> Sample {
     let running = Running::start(&row.setup, &["--workers", "1"]).pin(0);
     let load = |until: Until| LoadPlan { until, ..common::checks(&[], IN_FLIGHT, KEYS) };
-    running.send(load(if row.is_ours() { WARM_UP } else { WARM_UP_OF_VALKEY }));
+    let is_quick = row.is_ours() || row.id == "ping";
+    let (_, fresh) = running.send(load(if is_quick { WARM_UP } else { WARM_UP_OF_VALKEY }));
     let (_, micros) = running.send(load(Until::Elapsed(span)));
-    vec![(CPU.into(), micros * 1e3)]
+    let fresh = is_quick.then(|| (FRESH.into(), fresh * 1e3));
+    [(CPU.into(), micros * 1e3)].into_iter().chain(fresh).collect()
 }
 
 pub(crate) fn print(figures: &Figures<'_>) {
-    figures.print_medians("docs/reference/performance.md: With 128 in flight", &[CPU]);
+    figures.print_medians("docs/reference/performance.md: With 128 in flight", &[CPU, FRESH]);
     figures.print_ratios("docs/reference/performance.md: With 128 in flight, second table", RATIOS);
-    figures.print_against(&[CPU]);
+    figures.print_against(&[CPU, FRESH]);
 }
