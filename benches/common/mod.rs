@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 use std::{fs, io};
@@ -165,10 +166,17 @@ fn thread_nanos(servers: &[Server]) -> BTreeMap<PathBuf, u64> {
 /// Free addresses on loopback, in groups. If another process takes one first, the server exits.
 pub(crate) fn free_addresses<const GROUPS: usize, const COUNT: usize>()
 -> [[SocketAddr; COUNT]; GROUPS] {
-    let bind = |()| TcpListener::bind("127.0.0.1:0").expect("a free port");
-    // All stay bound until the last one is found, so that none is found twice.
-    let held = [[(); COUNT]; GROUPS].map(|group| group.map(bind));
-    held.map(|group| group.map(|listener| listener.local_addr().expect("its address")))
+    // The system gives ports from 32768 on to any socket, and the tests use those below 30000.
+    const FIRST_PORT: u16 = 30_000;
+    const PORTS: u16 = 2048;
+    // A port stays free until its server starts, so each call goes on after the last one.
+    static TRIED: AtomicU16 = AtomicU16::new(0);
+    let try_next = |_| {
+        let port = FIRST_PORT + TRIED.fetch_add(1, Ordering::Relaxed) % PORTS;
+        TcpListener::bind(("127.0.0.1", port)).and_then(|listener| listener.local_addr()).ok()
+    };
+    [[(); COUNT]; GROUPS]
+        .map(|group| group.map(|()| (0..PORTS).find_map(try_next).expect("a port")))
 }
 
 pub(crate) fn wait_until(what: &str, mut is_so: impl FnMut() -> bool) {
