@@ -233,6 +233,9 @@ pub fn null(out: &mut Vec<u8>, version: Version) {
 }
 
 fn head(out: &mut Vec<u8>, kind: u8, length: usize) {
+    if let Ok(digit @ 0..10) = u8::try_from(length) {
+        return out.extend_from_slice(&[kind, b'0' + digit, b'\r', b'\n']);
+    }
     out.push(kind);
     out.extend_from_slice(&Decimal::of(length as i64));
     out.extend_from_slice(b"\r\n");
