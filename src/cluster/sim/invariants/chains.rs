@@ -107,7 +107,10 @@ impl Chains {
         for (charge, reading) in charges.iter().zip(readings) {
             let (day, used) = *self.counter(charge, now);
             let waits = payer.is_none() && !reading.is_on_standby();
-            let ends_the_day = matches!(reading.retry(), Retry::After(span) if now.calendar().after(span).as_nanos() / 1_000_000_000 / u64::from(DAY) == u64::from(day) + 1);
+            // The wait is in wall time. After the clocks went back, the calendar stands still for most of it.
+            let day_after = |span| seconds_of(now.utc.after(span)) / DAY;
+            let ends_the_day =
+                matches!(reading.retry(), Retry::After(span) if day_after(span) == day + 1);
             if reading.fill.used() != Some(used) || waits && !ends_the_day {
                 return Err(WrongPayer(format!(
                     "day {day} has {used} units, but at {now:?} {reading:?}"

@@ -46,7 +46,7 @@ fn day_of(time: UtcTime) -> u32 {
 }
 
 /// The day in which a charge was resolved. A node whose time is ahead may find a later day than the
-/// leader's stamp has, and then the quota of that day counts it.
+/// leader's stamp has, or than its own local answer after a correction. Then that day's quota counts it.
 fn resolved_day(charge: &Charge) -> u32 {
     Window::first(charge).unwrap().opens_at / DAY
 }
@@ -111,7 +111,9 @@ impl Billed {
                     (Command::Holder { .. }, Outcome::Held(true)) => (resolved_day(charge), cost),
                     (Command::Amend { amend, .. }, Outcome::Amended(_)) => match amend {
                         Amend::Add(units) => (today, units as i64),
-                        Amend::Late(admitted) => (day_of(admitted.calendar), cost),
+                        Amend::Late(admitted) => {
+                            (day_of(admitted.calendar).max(resolved_day(charge)), cost)
+                        }
                         Amend::Refund { units, charged_at } => {
                             (self.days[&charged_at], -(units as i64))
                         }

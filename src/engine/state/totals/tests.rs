@@ -111,6 +111,22 @@ fn a_refund_of_a_charge_just_after_a_skip_goes_to_the_new_day() {
     assert_eq!(node.days(0), [(100, true), (4, true)]);
 }
 
+/// The node's time went back over midnight while the request waited for the log.
+#[test]
+fn a_local_answer_is_billed_in_the_day_whose_quota_it_uses() {
+    let mut node = Node::at_noon();
+    node.check(0, 100);
+    node.pass(DAY / 2 - 1);
+    let amend = Amend::Late(node.now.into());
+    node.pass(2);
+    node.apply(Command::Amend { charges: 1, amend, id: None }, node.charge(0, 7), None);
+    assert_eq!(node.days(0), [(100, true), (7, true)]);
+    // The day's quota is 1000, so only the second fits.
+    node.check(0, 994);
+    node.check(0, 993);
+    assert_eq!(node.days(0), [(100, true), (1000, true)]);
+}
+
 #[test]
 fn a_reservation_that_expires_after_midnight_leaves_its_first_day() {
     let mut node = Node::at_noon();
