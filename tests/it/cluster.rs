@@ -339,7 +339,7 @@ fn all_nodes_switch_policy_at_the_same_log_entry() {
              when_unavailable = 'deny' }}\n"
         )
     };
-    let fleet = Fleet::begin("cluster-policies", &policy(1_000_000), 3, 0);
+    let fleet = Fleet::begin_patient("cluster-policies", &policy(1_000_000), 0);
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
     let stop = Arc::new(AtomicBool::new(false));
     let highest = Arc::new(AtomicU64::new(0));
@@ -434,7 +434,7 @@ fn a_check_with_no_forward_is_told_who_leads() {
 fn redis_and_http_share_counters_across_the_cluster() {
     let mut fleet = Fleet::plan("cluster-frontends", POLICY, 3);
     fleet.flags = ["--resp", "127.0.0.1:0", "--http", "127.0.0.1:0"].map(str::to_owned).to_vec();
-    fleet.init(3);
+    fleet.init_patient();
     let frontends: Vec<(String, String)> = (0..3)
         .map(|node| {
             let ready = &fleet.node(node).ready;
@@ -488,7 +488,7 @@ fn redis_and_http_share_counters_across_the_cluster() {
 /// Adds a fourth node, which must vote after it has caught up, and removes one of the others.
 #[test]
 fn nodes_can_be_added_and_removed() {
-    let mut fleet = Fleet::begin("cluster-grow", POLICY, 3, 1);
+    let mut fleet = Fleet::begin_patient("cluster-grow", POLICY, 1);
     run(async {
         let (client, handle) = prepared(&fleet, 1).await;
         for _ in 0..10 {

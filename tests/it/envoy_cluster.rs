@@ -50,7 +50,7 @@ impl Connection {
 fn three_nodes_count_envoys_calls_together() {
     let mut fleet = Fleet::plan("cluster-rls", POLICY, 3);
     fleet.flags = ["--rls", "127.0.0.1:0"].map(str::to_owned).to_vec();
-    fleet.init(3);
+    fleet.init_patient();
     crate::cluster::run(async {
         let mut nodes = Vec::new();
         for node in 0..3 {

@@ -60,9 +60,14 @@ impl Fleet {
     /// Like [`Fleet::begin`], for tests that need the same leader throughout, also if the machine stalls.
     pub(crate) fn begin_patient(name: &str, policy: &str, spare: usize) -> Self {
         let mut fleet = Self::plan(name, policy, 3 + spare);
-        fleet.flags = vec!["--election-timeout".to_owned(), "1s".to_owned()];
-        fleet.init(3);
+        fleet.init_patient();
         fleet
+    }
+
+    /// The same for a fleet that is planned.
+    pub(crate) fn init_patient(&mut self) {
+        self.flags.push("--election-timeout=1s".to_owned());
+        self.init(3);
     }
 
     /// Reserves the addresses of `count` nodes and starts none.

@@ -70,6 +70,6 @@ fn a_flood_at_a_follower_switches_off_no_other_limit() {
     let _turn = crate::machine::turn();
     let mut fleet = Fleet::plan("full-tables", POLICY, 3);
     fleet.flags = ["--max-keys", "200"].map(str::to_owned).to_vec();
-    fleet.init(3);
+    fleet.init_patient();
     flood_and_count(fleet.node((fleet.leader() + 1) % 3));
 }

@@ -36,6 +36,8 @@ pub(super) fn daemon(policy: &str) -> Daemon {
 /// Starts a cluster. `policy` is a text.
 pub(super) fn cluster(name: &str, policy: &str) -> Fleet {
     let mut fleet = plan(name, policy);
+    // The counts are exact only while there is a leader, which a stall of the machine must not depose.
+    fleet.flags.push("--election-timeout=500ms".to_owned());
     fleet.init(3);
     fleet
 }
