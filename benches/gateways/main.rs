@@ -99,7 +99,8 @@ impl Bench<'_> {
         }
         let (directory, mut ports) = (Directory::new(), Ports::free());
         let folder = directory.0.clone();
-        let (limiters, _directory) = self.start(limiter, directory, &mut ports);
+        // In this order the servers end first. Otherwise one could make its files again.
+        let (_directory, limiters) = self.start(limiter, directory, &mut ports);
         let _upstream = configs::start_upstream(&folder, &ports);
         let front = [gateway.start(limiter != Limiter::None, &folder, &ports)];
         let send = |until, must_be_limited| {
@@ -123,7 +124,7 @@ impl Bench<'_> {
         limiter: Limiter,
         directory: Directory,
         ports: &mut Ports,
-    ) -> (Vec<Server>, Directory) {
+    ) -> (Directory, Vec<Server>) {
         let answer = if let Limiter::Cluster(answer) = limiter { answer } else { "log" };
         let policy = directory.write_policy(&format!(
             "schema = 1\n[api.media]\nanswer = '{answer}'\nheaders.preset = 'x-ratelimit'\n\
@@ -160,10 +161,10 @@ impl Bench<'_> {
                 let cluster =
                     Cluster::start_in(directory, self.binary, flags, |peer: SocketAddr| peer);
                 ports.binary = cluster.addresses;
-                return (cluster.nodes.into(), cluster.directory);
+                return (cluster.directory, cluster.nodes.into());
             }
         };
-        (servers, directory)
+        (directory, servers)
     }
 }
 
