@@ -3,6 +3,8 @@
 //! Traefik before 3.7.6 drops an answer that comes while it still sends the head, if it may retry. It
 //! then makes up an empty 200, which forward-auth takes for an allowed request.
 
+use std::io::BufRead;
+
 /// Scans received bytes for the first empty line.
 #[derive(Default)]
 pub(super) struct HeadEnd {
@@ -21,13 +23,13 @@ impl HeadEnd {
     pub(super) fn scan(&mut self, mut bytes: &[u8]) {
         self.has_arrived |= bytes.ends_with(b"\r\n\r\n");
         while !self.has_arrived {
-            let Some(at) = memchr::memchr(b'\n', bytes) else {
-                self.line_bytes = self.line_bytes.saturating_add(bytes.len());
-                return;
-            };
-            // An empty line may have a carriage return. No valid line is as short.
-            self.has_arrived = std::mem::take(&mut self.line_bytes).saturating_add(at) <= 1;
-            bytes = &bytes[at + 1..];
+            let line = bytes;
+            let Ok(count @ 1..) = bytes.skip_until(b'\n') else { return };
+            self.line_bytes = self.line_bytes.saturating_add(count);
+            if line[..count].ends_with(b"\n") {
+                // An empty line may have a carriage return too. No other valid line is as short.
+                self.has_arrived = std::mem::take(&mut self.line_bytes) <= 2;
+            }
         }
     }
 }
