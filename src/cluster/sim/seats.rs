@@ -312,8 +312,27 @@ pub(super) fn run_seeds(seeds: Range<u64>) {
 
 #[test]
 fn an_empty_node_comes_back_after_a_fault_at_any_step() {
-    // The fourth has the leader die between the two entries of the swap.
     run_seeds(37..37 + dose(7, 350));
+}
+
+#[test]
+fn a_swap_is_ended_if_its_leader_dies_between_the_two_entries() {
+    let mut seats = Seats::start(5);
+    let leader = seats.leader().unwrap();
+    let (lost, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    seats.lose_disk(lost);
+    seats.until("the first entry", |seats| seats.has_reached(Step::Joint, lost));
+    // So the leader never learns that the first entry is committed.
+    seats.cluster.network.cut(other, leader);
+    let is_joint = |seats: &Seats| seats.members(other).unwrap().get_joint_config().len() > 1;
+    seats.until("the first entry at a follower", is_joint);
+    seats.crash(leader);
+    seats.cluster.network.heal();
+    seats.start_node(leader);
+    seats.until("the next leader", |seats| seats.leader().is_some());
+    assert!(is_joint(&seats));
+    seats.until("the new voter", Seats::is_whole);
+    seats.require_all_charges();
 }
 
 /// The leader took the last status of a node that it had just removed for the return of its old data, and

@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 
+use crate::cluster::holder::LocalHolder;
 use crate::cluster::host::Host;
 use crate::cluster::peer::SnapshotStore;
 use crate::cluster::snapshots::HomeSnapshots;
@@ -14,6 +15,7 @@ use crate::engine::group::{Command, Group, Outcome, Outcomes};
 use crate::engine::quota::{Align, Quota};
 use crate::engine::time::{Nanos, Now, SECOND, Timestamp};
 
+use super::clock::TICK_NANOS;
 use super::limits::FIRST_POLICY;
 use super::plans::{FLOODED_KEYS_MAX, Plan};
 use super::strangers::Majority;
@@ -252,4 +254,25 @@ fn a_follower_that_starts_again_during_a_snapshot_soon_gets_entries() {
     cluster.start_node(follower);
     add_entry(&mut cluster);
     assert!(catches_up(&mut cluster));
+}
+
+/// The others write off a holder that they do not hear, so it must have stopped by then.
+#[test]
+fn a_holder_that_is_cut_off_answers_from_memory_only_during_its_lease() {
+    let mut cluster = Majority::start_with(1, &[false; 3]);
+    cluster.oracle.lock().unwrap().has_shares = true;
+    cluster.restart_after(0, 3);
+    let answers_after = |cluster: &mut Majority, ticks| {
+        cluster.run(ticks);
+        let (running, charges) = (&cluster.up(0).running, [charge(Plan::Total, 0, 1)]);
+        let now = running.proposals.applied().now;
+        running.holder.allow((&charges, FIRST_POLICY), now, &mut Vec::new()).is_some()
+    };
+    let links = [(0, 1), (1, 0), (0, 2), (2, 0)];
+    links.iter().for_each(|&(from, to)| cluster.network.cut(from, to));
+    let lease = LocalHolder::lease_of(cluster.nodes[0].timing).0.get() / TICK_NANOS;
+    assert_eq!([0, lease].map(|ticks| answers_after(&mut cluster, ticks)), [true, false]);
+    links.iter().for_each(|&(from, to)| cluster.network.mend(from, to));
+    assert!(answers_after(&mut cluster, START_TICKS));
+    assert_eq!(cluster.oracle.lock().unwrap().violation, None);
 }

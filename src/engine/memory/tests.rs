@@ -112,6 +112,16 @@ impl Cluster {
         readings[0].remaining()
     }
 
+    /// Whether a holder allows a check at its own time `now`. If so, whether its report is urgent.
+    fn admit(&self, cost: u64, applied: Now, now: Now) -> Option<bool> {
+        let (margins, window_end) = (self.state.margins(), Nanos::from_millis(25));
+        let shares = [Share::of(LIMIT, [&self.quota]).unwrap()].into();
+        let (grant, pending) = (Grant { applied, margins, shares, window_end }, Pending::default());
+        let (mut journal, table) = (pending.journal(0), self.state.table());
+        grant.admit(&[self.charge(1, cost)], (&mut journal, &table.pin()), now, &mut Vec::new())?;
+        Some(journal.is_urgent())
+    }
+
     /// Writes off node 3, and lets the others leave.
     fn lose_one(&mut self, millis: u64) {
         assert!(self.step((3, 0), HolderStep::Ended, &[], millis));
@@ -319,17 +329,19 @@ fn a_report_is_urgent_for_a_filling_share_a_near_limit_and_a_short_or_ending_win
     ] {
         let mut cluster = Cluster::new(fixed(seconds));
         assert_eq!(cluster.check(1, used, 0), Some(Verdict::Allow));
-        let (margins, window_end) = (cluster.state.margins(), Nanos::from_millis(25));
-        let shares = [Share::of(LIMIT, [&cluster.quota]).unwrap()].into();
-        let (grant, pending) =
-            (Grant { applied: at(0), margins, shares, window_end }, Pending::default());
-        let (mut journal, table) = (pending.journal(0), cluster.state.table());
-        let charges = [cluster.charge(1, cost)];
-        assert!(
-            grant
-                .admit(&charges, (&mut journal, &table.pin()), at(millis), &mut Vec::new())
-                .is_some()
-        );
-        assert_eq!(journal.is_urgent(), is_urgent, "{seconds} s, {used} + {cost} at {millis}");
+        let found = cluster.admit(cost, at(0), at(millis));
+        assert_eq!(found, Some(is_urgent), "{seconds} s, {used} + {cost} at {millis}");
     }
+}
+
+/// The log may use up a closed counter in entries that the holder has not applied yet.
+#[test]
+fn a_counter_opens_by_the_time_of_the_log_and_not_by_the_clock_of_a_holder() {
+    let mut cluster = Cluster::new(Quota::sliding(60, MINUTE).unwrap());
+    assert!(cluster.admit(1, at(0), at(0)).is_some());
+    assert_eq!(cluster.check(1, 58, 1), None);
+    assert_eq!(
+        [1, 2000, 2001].map(|applied| cluster.admit(1, at(applied), at(2500)).is_some()),
+        [false, false, true]
+    );
 }
