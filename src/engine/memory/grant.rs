@@ -41,10 +41,10 @@ pub struct Grant {
 }
 
 impl Grant {
-    /// Begins to load the marks that [`Grant::admit`] will read for these charges.
+    /// Begins to load the mark that [`Grant::admit`] will read for this charge.
     #[inline]
-    pub fn prefetch(charges: &[Charge], pinned: &Pinned<'_>) {
-        charges.iter().for_each(|charge| pinned.prefetch(Mark::Closed.key_for(charge.key)));
+    pub fn prefetch(charge: &Charge, pinned: &Pinned<'_>) {
+        pinned.prefetch(Mark::Closed.key_for(charge.key));
     }
 
     /// Allows a check at the node's time `now`, and records it in the journal. `readings` becomes one

@@ -21,7 +21,6 @@ use crate::engine::decision::{Refusal, Verdict};
 use crate::engine::group::{
     COMMANDS_MAX, Command, Details, Group, Operands, Outcome, Outlook, Undecided,
 };
-use crate::engine::memory::Grant;
 use crate::engine::quota::Quota;
 use crate::engine::session::RequestId;
 use crate::engine::table::Stamp;
@@ -300,9 +299,6 @@ fn submit<F: FnMut() -> Now>(
     let (mut denied, mut group_deadline) = (0, None);
     let (mut names, totals) = (Vec::new(), service.state.totals());
     requests.has_more = false;
-    if service.state.has_margin(&requests.charges) {
-        Grant::prefetch(&requests.charges, &pinned);
-    }
     for index in 0..requests.len() {
         if !matches!(requests.items[index].progress, ItemStage::New) {
             continue;

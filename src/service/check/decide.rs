@@ -12,6 +12,7 @@ use crate::engine::charge::{Amend, Charge, ChargeOn, Effect, LimitId};
 use crate::engine::decision::{Decision, Reading, Refusal, Verdict};
 use crate::engine::group::{self, Details, Undecided};
 use crate::engine::key::Key;
+use crate::engine::memory::Grant;
 use crate::engine::table::Stamp;
 use crate::engine::time::Now;
 use crate::metrics::cells::{self, Protocol, Worker};
@@ -91,7 +92,24 @@ impl Decider {
         view: ServiceView<'_>,
     ) -> Result<(), Problem> {
         let service = &self.service;
-        requests.resolve(index, view, &mut self.scratch, || service.now())
+        requests.resolve(index, view, &mut self.scratch, || service.now())?;
+        self.prefetch(requests, index, view);
+        Ok(())
+    }
+
+    /// Starts to load an item's counters, and their marks if it may be answered from memory. Each load
+    /// is a chain of cache misses, so the processor should see them together.
+    #[inline]
+    pub fn prefetch(&self, requests: &Requests, index: usize, view: ServiceView<'_>) {
+        let Some(item) = requests.items.get(index) else { return };
+        let charges = &requests.charges[item.charges.clone()];
+        let has_marks = self.service.state.has_margin(charges);
+        for charge in charges {
+            view.pinned.prefetch(charge.key);
+            if has_marks {
+                Grant::prefetch(charge, view.pinned);
+            }
+        }
     }
 
     /// Hands in the offenders and denials that were counted. Call it when the requests of a read are decided.

@@ -125,10 +125,10 @@ impl<'w, F: FnMut() -> Now> Context<'w, F> {
         let value = values.value(usize::from(one.slot))?;
         let key = one.key(value);
         if self.stores_requests {
-            self.view.pinned.prefetch(key);
             // The request keeps its value: the policy may change while it waits for the cluster.
-            let at = queue.requests.check_one(usable.handle, one, key, value) as u32;
-            return Some(ReplySource::Request { at, form: Form::TERSE, silent: false });
+            let at = queue.requests.check_one(usable.handle, one, key, value);
+            self.decider.prefetch(&queue.requests, at, self.view);
+            return Some(ReplySource::Request { at: at as u32, form: Form::TERSE, silent: false });
         }
         Some(self.direct(number, queue.direct.add_one(one, key), message.body))
     }

@@ -25,7 +25,7 @@ pub struct ServiceView<'a> {
 }
 
 impl Requests {
-    /// Finds an item's charges, and starts to load their counters into the processor's cache.
+    /// Finds an item's charges.
     ///
     /// # Errors
     /// If the request does not fit the policy. The item also stores the error.
@@ -41,10 +41,7 @@ impl Requests {
             Operation::Check { ref parts, .. } => (parts.clone(), None),
             Operation::Amend { part, limit, .. } => (part..part + 1, limit),
             // These came with their charges, or have none.
-            _ => {
-                self.prefetch(index, view);
-                return Ok(());
-            }
+            _ => return Ok(()),
         };
         let number = self.parts.get(parts.start).map(|part| part.handle);
         let handle = number.and_then(|number| view.loaded.policy.handle(number));
@@ -94,7 +91,6 @@ impl Requests {
                 return Err(problem);
             }
         }
-        self.prefetch(index, view);
         Ok(())
     }
 
@@ -129,12 +125,6 @@ impl Requests {
             }
         }
         Ok(found)
-    }
-
-    fn prefetch(&self, index: usize, view: ServiceView<'_>) {
-        for charge in &self.charges[self.items[index].charges.clone()] {
-            view.pinned.prefetch(charge.key);
-        }
     }
 
     /// Resolves the parts of an item one after the other, so that their charges lie side by side.
