@@ -3,13 +3,11 @@
 //! Traefik before 3.7.6 drops an answer that comes while it still sends the head, if it may retry. It
 //! then makes up an empty 200, which forward-auth takes for an allowed request.
 
-use std::io::BufRead;
-
 /// Scans received bytes for the first empty line.
 #[derive(Default)]
 pub(super) struct HeadEnd {
-    /// The bytes since the last line feed.
-    line_bytes: usize,
+    /// The last bytes so far. An end may begin in them.
+    last: [u8; 2],
     has_arrived: bool,
 }
 
@@ -20,17 +18,22 @@ impl HeadEnd {
     }
 
     /// Takes the next bytes.
-    pub(super) fn scan(&mut self, mut bytes: &[u8]) {
+    pub(super) fn scan(&mut self, bytes: &[u8]) {
         self.has_arrived |= bytes.ends_with(b"\r\n\r\n");
-        while !self.has_arrived {
-            let line = bytes;
-            let Ok(count @ 1..) = bytes.skip_until(b'\n') else { return };
-            self.line_bytes = self.line_bytes.saturating_add(count);
-            if line[..count].ends_with(b"\n") {
-                // An empty line may have a carriage return too. No other valid line is as short.
-                self.has_arrived = std::mem::take(&mut self.line_bytes) <= 2;
-            }
+        if self.has_arrived {
+            return;
         }
+        // An empty line may have a carriage return too. No other valid line is as short.
+        let is_end = |[first, second, third]: [u8; 3]| {
+            (third == b'\n') & ((second == b'\n') | (first == b'\n'))
+        };
+        for byte in bytes.iter().take(2) {
+            self.has_arrived |= is_end([self.last[0], self.last[1], *byte]);
+            self.last = [self.last[1], *byte];
+        }
+        // Without an early exit, the compiler checks many bytes at once.
+        self.has_arrived |= bytes.array_windows().fold(false, |any, three| any | is_end(*three));
+        self.last = bytes.last_chunk().copied().unwrap_or(self.last);
     }
 }
 
@@ -40,7 +43,7 @@ mod tests {
 
     #[test]
     fn the_end_arrives_with_the_last_byte_of_the_head_however_the_bytes_are_cut() {
-        for head in ["GET / HTTP/1.1\r\na: b\r\nc:\r\n\r\n", "GET / HTTP/1.1\na: b\n\n"] {
+        for head in ["GET / HTTP/1.1\r\na: b\r\nc:\r\n\r\n", "\r\nGET / HTTP/1.1\na: b\n\n"] {
             let request = format!("{head}a body\n");
             for size in 1..=request.len() {
                 let (mut end, mut received) = (HeadEnd::default(), 0);

@@ -3,6 +3,7 @@
 //! also reports what the library keeps to itself: a client of another protocol, and reset streams.
 
 use std::io;
+use std::mem::MaybeUninit;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -34,6 +35,10 @@ const HEAD_REFUSAL: &[u8] = b"HTTP/1.1 431";
 
 /// The most that the library keeps of the buffer in which it has read a long head of HTTP/1.
 const KEPT_BYTES_MAX: usize = 256 << 10;
+
+/// An answer up to this length is written in one piece. A copy costs less than the kernel's longer way
+/// for several pieces.
+const JOINED_BYTES_MAX: usize = 2048;
 
 /// A socket that passes all received bytes to `S`.
 pub(super) struct Socket<S> {
@@ -249,6 +254,17 @@ impl<S: FnMut(&[u8]) + Unpin> AsyncWrite for Socket<S> {
         context: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        let mut room = [MaybeUninit::uninit(); JOINED_BYTES_MAX];
+        match slices {
+            [only] => return self.poll_write(context, only),
+            [head, body] if head.len() + body.len() <= JOINED_BYTES_MAX => {
+                let mut joined = ReadBuf::uninit(&mut room);
+                joined.put_slice(head);
+                joined.put_slice(body);
+                return self.poll_write(context, joined.filled());
+            }
+            _ => {}
+        }
         ready!(self.poll_head_end(slices.first().map_or(&[], |first| first), context));
         let polled = Pin::new(&mut self.stream).poll_write_vectored(context, slices);
         if let Poll::Ready(Ok(mut written)) = polled {

@@ -1,4 +1,4 @@
-//! Saves polls of a connection's task. A task does not learn which of its futures has woken it, so
+//! Saves polls and timers of a connection's task. A task does not learn which of its futures has woken it, so
 //! it polls all of them, and a future that wakes its own task is polled once more for nothing.
 
 use std::future::poll_fn;
@@ -6,6 +6,10 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
+use std::time::Duration;
+
+use tokio::time::error::Elapsed;
+use tokio::time::timeout;
 
 /// A waker for one of a task's futures, which knows whether that future needs a poll. It must stay
 /// in the task that made it.
@@ -55,6 +59,15 @@ pub(super) async fn when_woken<F: Future>(future: F) -> F::Output {
     let (waker, mut future) = (OwnWaker::new().await, pin!(future));
     poll_fn(|_| waker.take_due().map_or(Poll::Pending, |mut due| future.as_mut().poll(&mut due)))
         .await
+}
+
+/// Like [`timeout`], but a future that is ready at its first poll costs no timer.
+pub(super) async fn within<F: Future>(time_max: Duration, future: F) -> Result<F::Output, Elapsed> {
+    let mut future = pin!(future);
+    match poll_fn(|context| Poll::Ready(future.as_mut().poll(context))).await {
+        Poll::Ready(output) => Ok(output),
+        Poll::Pending => timeout(time_max, future).await,
+    }
 }
 
 #[cfg(test)]

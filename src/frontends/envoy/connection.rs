@@ -31,7 +31,7 @@ use crate::frontends::frame_scanner::FrameScanner;
 use crate::frontends::listener::{AcceptedConnection, ConnectionHandler};
 use crate::frontends::reporter::{Loan, NO_MEMORY};
 use crate::frontends::socket::Socket;
-use crate::frontends::wakes::{OwnWaker, when_woken};
+use crate::frontends::wakes::{OwnWaker, when_woken, within};
 use crate::policy::Rights;
 use crate::service::{SharedDecider, UnservedCause};
 use crate::tls::Stream;
@@ -411,7 +411,7 @@ async fn watch(state: &Rc<ConnectionState>, body: RecvStream, mut responder: Sen
 
 /// Reads the body of a call. The error is `None` if the client has given the call up.
 async fn read_body_in_time(body: RecvStream, loan: &mut Loan) -> Result<Bytes, Option<CallError>> {
-    match timeout(BODY_TIME_MAX, read_body(body, loan)).await {
+    match within(BODY_TIME_MAX, read_body(body, loan)).await {
         Ok(Ok(body)) => Ok(body),
         Ok(Err(BodyError::GivenUp)) => Err(None),
         Ok(Err(BodyError::NoMemory)) => Err(Some(CallError::new(Code::Unavailable, NO_MEMORY))),

@@ -32,16 +32,16 @@ pub(super) trait Decides {
 }
 
 /// Decides a check, and charges it.
-pub(super) async fn check<P: Decides>(port: &P, request: HttpRequest) -> HttpResult {
-    decide(port, &request, Intent::Charge).await
+pub(super) async fn check<P: Decides>(port: &P, mut request: HttpRequest) -> HttpResult {
+    decide(port, &mut request, Intent::Charge).await
 }
 
 /// Decides a check, and charges nothing.
-pub(super) async fn peek<P: Decides>(port: &P, request: HttpRequest) -> HttpResult {
-    decide(port, &request, Intent::Peek).await
+pub(super) async fn peek<P: Decides>(port: &P, mut request: HttpRequest) -> HttpResult {
+    decide(port, &mut request, Intent::Peek).await
 }
 
-async fn decide(port: &impl Decides, request: &HttpRequest, intent: Intent) -> HttpResult {
+async fn decide(port: &impl Decides, request: &mut HttpRequest, intent: Intent) -> HttpResult {
     check_ready(port, request)?;
     let (check, can_wait) = parse(&request.body)?;
     let mut batch = Batch::new(port.decider());
@@ -53,7 +53,7 @@ async fn decide(port: &impl Decides, request: &HttpRequest, intent: Intent) -> H
     let mut report = CheckReport::new(&batch, index)?;
     // An answer that was held has no delay left.
     report.delay_ms.take_if(|_| !can_wait);
-    let mut response = respond_written(StatusCode::OK, report.to_json());
+    let mut response = respond_written(request.take_header_map(), StatusCode::OK, report.to_json());
     if intent == Intent::Charge {
         ask_for_report(&mut response, batch.handle(index));
     }

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 
 use http_body_util::Full;
 use hyper::body::Bytes;
-use hyper::header::{self, HeaderValue};
+use hyper::header::{self, HeaderMap, HeaderValue};
 use hyper::{Response, StatusCode};
 use serde::Serialize;
 
@@ -27,11 +27,20 @@ pub(super) fn respond(
     content_type: &'static str,
     body: impl Into<Bytes>,
 ) -> HttpResponse {
-    let mut response = Response::new(Full::new(body.into()));
+    respond_in(HeaderMap::new(), status, content_type, body.into())
+}
+
+fn respond_in(
+    mut headers: HeaderMap,
+    status: StatusCode,
+    content_type: &'static str,
+    body: Bytes,
+) -> HttpResponse {
+    let mut response = Response::new(Full::new(body));
     *response.status_mut() = status;
-    let headers = response.headers_mut();
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    *response.headers_mut() = headers;
     response
 }
 
@@ -42,16 +51,20 @@ pub(super) fn respond_json(value: &impl Serialize) -> HttpResponse {
 
 fn json_with_status(status: StatusCode, value: &impl Serialize) -> HttpResponse {
     // Only text, numbers and lists of them are ever written, and those cannot fail.
-    respond_written(status, serde_json::to_string(value).unwrap_or_default())
+    respond_written(HeaderMap::new(), status, serde_json::to_string(value).unwrap_or_default())
 }
 
-/// An answer whose JSON is written already.
-pub(super) fn respond_written(status: StatusCode, mut json: String) -> HttpResponse {
+/// An answer whose JSON is written already. Its own headers are added to `headers`.
+pub(super) fn respond_written(
+    headers: HeaderMap,
+    status: StatusCode,
+    mut json: String,
+) -> HttpResponse {
     // People read it in a terminal, too. The escapes do not change its value.
     if let Cow::Owned(escaped) = printable(&json) {
         json = escaped;
     }
-    respond(status, "application/json", json)
+    respond_in(headers, status, "application/json", json.into())
 }
 
 /// Why a request failed: a status, and a code and message for the client.

@@ -13,13 +13,13 @@ use hyper::body::{Body, Buf, Bytes};
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 use hyper::http::request;
 use hyper::{Method, Request, StatusCode, Version};
-use tokio::time::timeout;
 
 use crate::frontends::Client;
 use crate::frontends::access::{self, Access, WRONG_TOKEN, bearer_token};
 use crate::frontends::connection_slots::ConnectionSlot;
 use crate::frontends::listener::ConnectionRefusal;
 use crate::frontends::reporter::{Loan, NO_MEMORY};
+use crate::frontends::wakes::within;
 use crate::policy::{Handle, Principals, Rights};
 use crate::service::{Author, Changed, Service, ShownToken, UnservedCause};
 
@@ -41,6 +41,9 @@ const STREAM_BYTES: usize = 4096;
 
 /// The same for a change. What it stores must fit into a record of 256 KiB.
 const CHANGE_BYTES_MAX: usize = 240 * 1024;
+
+/// A connection keeps no room for more headers than this, because no loan counts that memory.
+const KEPT_HEADERS_MAX: usize = 48;
 
 /// How long a request's body may take.
 pub(super) const BODY_TIME_MAX: Duration = Duration::from_secs(5);
@@ -90,6 +93,17 @@ impl HttpRequest {
     /// Checks that the client may do this with the API of a handle.
     pub(super) fn may(&self, needed: Rights, handle: &Handle) -> Result<(), HttpError> {
         self.access.check(needed, handle).map_err(HttpError::forbidden)
+    }
+
+    /// Takes the headers away, and returns an empty map for those of the answer. hyper keeps an answer's
+    /// map for the next request of HTTP/1, so one map can serve the whole connection.
+    pub(super) fn take_header_map(&mut self) -> HeaderMap {
+        let mut headers = std::mem::take(&mut self.head.headers);
+        if self.head.version == Version::HTTP_2 || headers.capacity() > KEPT_HEADERS_MAX {
+            return HeaderMap::new();
+        }
+        headers.clear();
+        headers
     }
 
     /// Who makes the changes that the request asks for.
@@ -487,7 +501,7 @@ where
         }
         Ok::<_, Box<dyn Error + Send + Sync>>(None)
     };
-    match timeout(BODY_TIME_MAX, read).await {
+    match within(BODY_TIME_MAX, read).await {
         Ok(Ok(Some(body))) => Ok(body.into()),
         Ok(Ok(None)) => {
             Err(HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "OVERLOADED", NO_MEMORY.to_owned()))
@@ -507,4 +521,21 @@ where
 /// Decodes `%XX`, and `+` as a space. A `%` without two hex digits after it stays as it is.
 fn percent_decoded(text: &str) -> Vec<u8> {
     percent_encoding::percent_decode_str(&text.replace('+', " ")).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Regression: after one request with a thousand headers, an idle connection kept room for them.
+    #[test]
+    fn an_answer_gets_the_empty_map_of_its_request_unless_that_is_large() {
+        for (count, is_reused) in [(20, true), (1000, false)] {
+            let named = |request: request::Builder, number| request.header(format!("h{number}"), 1);
+            let head = (0..count).fold(Request::builder(), named).body(()).unwrap().into_parts().0;
+            let (body, peer) = (Bytes::new(), ([127, 0, 0, 1], 1).into());
+            let map = HttpRequest { head, body, peer, access: Arc::default() }.take_header_map();
+            assert_eq!((map.len(), map.capacity() >= count), (0, is_reused));
+        }
+    }
 }

@@ -17,6 +17,7 @@ use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use crate::frontends::departure::report_if_left;
 use crate::frontends::listener::{AcceptedConnection, ConnectionHandler};
 use crate::frontends::reporter::{Loan, NO_MEMORY, WAITING_BYTES_PER_BYTE};
+use crate::frontends::wakes::when_woken;
 use crate::service::{Batch, Service, SharedDecider};
 use crate::tls::{Stream, StreamExt};
 
@@ -101,7 +102,7 @@ pub(super) fn serve(decider: Arc<SharedDecider>, service: Arc<Service>) -> Conne
             let mut stopped = stopped;
             // A socket error ends the connection like a close: no client is left to tell.
             let stop = async move { drop(stopped.wait_for(|stop| *stop).await) };
-            let ended = connection.run(stop).await;
+            let ended = connection.run(when_woken(stop)).await;
             if connection.has_just_decided {
                 let Connection { stream, session, .. } = &mut connection;
                 report_if_left(stream, ended, &session.client.reporter).await;

@@ -36,7 +36,7 @@ pub(super) struct ForwardedRequest<'p, 'r> {
     pub(super) error: Option<HttpError>,
 }
 
-pub(super) async fn authorize(port: &ApiPort, request: HttpRequest) -> HttpResult {
+pub(super) async fn authorize(port: &ApiPort, mut request: HttpRequest) -> HttpResult {
     check_ready(port, &request)?;
     let mut batch = Batch::new(&port.decider);
     let loaded = Arc::clone(batch.loaded());
@@ -82,9 +82,7 @@ pub(super) async fn authorize(port: &ApiPort, request: HttpRequest) -> HttpResul
     let status = status.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     *response.status_mut() = status_for_proxy(&request, status, decision);
     let headers = response.headers_mut();
-    // hyper keeps the answer's map for the next request, so one map serves the whole connection.
-    *headers = request.head.headers;
-    headers.clear();
+    *headers = request.take_header_map();
     append_headers(headers, handle, &rendered);
     if let Some(content_type) = rendered.content_type() {
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
