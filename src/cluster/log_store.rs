@@ -189,6 +189,7 @@ where
         }
         let proposals = Arc::clone(&self.proposals);
         let done: log::Done = Box::new(move |outcome| {
+            // A later batch may have told openraft already. It then ignores this one.
             callback.io_completed(outcome);
             proposals.note_written();
         });

@@ -195,19 +195,23 @@ impl<S: Storage> Log<S> {
         self.shared.lock().is_left
     }
 
-    /// Writes the next batch on this thread, and runs its callbacks. If the log's thread is at work, it
-    /// gets this batch too.
-    pub fn write_here(&self) {
+    /// Writes the next batch on this thread, and returns what runs its remaining callbacks. The caller
+    /// must call that. Neither later batches nor [`Log::close`] wait for it. If the log's thread is at
+    /// work, it gets this batch too.
+    #[must_use]
+    pub fn write_here(&self) -> Option<impl FnOnce() + use<S>> {
         let writer = self.writer.as_ref().and_then(|writer| writer.try_lock().ok());
         let mut shared = self.shared.lock();
         if !core::mem::take(&mut shared.is_left) {
-            return;
+            return None;
         }
         drop(shared);
+        let mut written = None;
         match writer.filter(|writer| !writer.needs_thread()) {
-            Some(mut writer) => writer.write_timed(),
+            Some(mut writer) => writer.write_timed(|callbacks| written = Some(callbacks)),
             None => self.shared.notify_writer(),
         }
+        written.map(|callbacks| || callbacks.run())
     }
 
     /// Saves a vote. The log calls `done` once the vote and everything before it is durable, see

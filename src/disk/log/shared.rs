@@ -24,8 +24,8 @@ pub type Done = Box<dyn FnOnce(io::Result<()>) + Send>;
 pub(super) struct QueueItem {
     /// What to write, if anything.
     pub(super) record: Option<Record>,
-    /// Why the request was refused. A refusal goes through the queue too, so that callbacks keep
-    /// their order.
+    /// Why the request was refused. A refusal goes through the queue too, so that it comes only
+    /// after earlier items are written.
     pub(super) refused: Option<io::Error>,
     /// The callback, if the caller waits for this item.
     pub(super) done: Option<Done>,

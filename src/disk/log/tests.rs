@@ -877,7 +877,7 @@ fn a_caller_and_the_thread_write_in_turns() {
             log.shared.lock().quick_until = if number % 3 == 0 { 0 } else { u64::MAX };
             log.append(vec![entry], Box::new(move |done| sender.send((number, done)).unwrap()));
             left += usize::from(log.is_left_to_caller());
-            log.write_here();
+            log.write_here().into_iter().for_each(|call_back| call_back());
             assert!(matches!(receiver.recv().unwrap(), (done, Ok(())) if done == number));
         }
         assert!(left > 0);

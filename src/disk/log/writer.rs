@@ -83,7 +83,7 @@ impl<S: Storage> Writer<S> {
         let (shared, mut timeout) = (Arc::clone(&lock().shared), IDLE_MAX);
         while shared.wait_for_work(timeout) == Wakeup::Work {
             let mut writer = lock();
-            writer.write_timed();
+            writer.write_timed(Callbacks::run);
             if writer.sync_at.is_some_and(|at| at <= SystemClock::raw()) {
                 writer.sync();
                 writer.sync_at = None;
@@ -107,9 +107,9 @@ impl<S: Storage> Writer<S> {
     }
 
     /// Writes the next batch, and notes by its time whether the next one can be left to the caller.
-    pub(super) fn write_timed(&mut self) {
+    pub(super) fn write_timed(&mut self, take: impl FnOnce(Callbacks)) {
         let began = SystemClock::raw();
-        self.write_batch();
+        self.write_batch_for(take);
         let ended = SystemClock::raw();
         self.batch_nanos = (self.batch_nanos * 15 + ended.saturating_sub(began)) / 16;
         let is_quick = self.batch_nanos < QUICK_NANOS_MAX;
@@ -121,6 +121,11 @@ impl<S: Storage> Writer<S> {
     /// The callbacks of a batch run from the last to the first. After the first error the writer
     /// writes nothing more, and all later callers get that error too.
     pub fn write_batch(&mut self) {
+        self.write_batch_for(Callbacks::run);
+    }
+
+    /// The same, but `take` gets the callbacks, unless the batch has a purge.
+    fn write_batch_for(&mut self, take: impl FnOnce(Callbacks)) {
         let mut items = Vec::new();
         let (had_room, failure) = {
             let mut state = self.shared.lock();
@@ -132,15 +137,16 @@ impl<S: Storage> Writer<S> {
             self.shared.notify_callers();
         }
         if let Some(failure) = failure {
-            return call_back(items, &Err(failure));
+            return take(Callbacks { items, outcome: Err(failure) });
         }
         let outcome = self.write_items(&items).map_err(|error| self.fail(&error));
         let has_purge = items.iter().any(|item| matches!(item.record, Some(Record::Purge(_))));
-        call_back(items, &outcome);
-        if has_purge
-            && outcome.is_ok()
-            && let Err(error) = self.remove_purged_segments()
-        {
+        if !has_purge || outcome.is_err() {
+            return take(Callbacks { items, outcome });
+        }
+        // Nobody should wait for the removal.
+        Callbacks { items, outcome }.run();
+        if let Err(error) = self.remove_purged_segments() {
             self.fail(&error);
         }
     }
@@ -337,15 +343,23 @@ impl<S: Storage> Writer<S> {
     }
 }
 
-/// Runs the callbacks of a batch, the last one first. So a caller that tracks how far the log is
-/// synced learns the newest position at once.
-fn call_back(items: Vec<QueueItem>, outcome: &Result<(), WriteFailure>) {
-    for QueueItem { refused, done, .. } in items.into_iter().rev() {
-        let Some(done) = done else { continue };
-        done(match (outcome, refused) {
-            (Err(failure), _) => Err(failure.to_error()),
-            (Ok(()), Some(refused)) => Err(refused),
-            (Ok(()), None) => Ok(()),
-        });
+/// The callbacks of a batch that is written, or has failed.
+pub(super) struct Callbacks {
+    items: Vec<QueueItem>,
+    outcome: Result<(), WriteFailure>,
+}
+
+impl Callbacks {
+    /// Runs the last one first. So a caller that tracks how far the log is synced learns the newest
+    /// position at once.
+    pub(super) fn run(self) {
+        for QueueItem { refused, done, .. } in self.items.into_iter().rev() {
+            let Some(done) = done else { continue };
+            done(match (&self.outcome, refused) {
+                (Err(failure), _) => Err(failure.to_error()),
+                (Ok(()), Some(refused)) => Err(refused),
+                (Ok(()), None) => Ok(()),
+            });
+        }
     }
 }

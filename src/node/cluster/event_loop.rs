@@ -8,12 +8,12 @@
 use std::io;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
 
 use tokio::runtime::{Builder, Handle, Runtime};
-use tokio::sync::{Notify, watch};
+use tokio::sync::Notify;
 
 /// How often the second thread looks at the first. It takes over a write that it finds twice.
 const LOOK_EVERY: Duration = Duration::from_millis(5);
@@ -25,13 +25,16 @@ pub(super) struct EventLoop<W> {
     is_due: Arc<Notify>,
     write: W,
     /// Counts the starts and the ends of writes, so it is odd during one.
-    edges: watch::Sender<u64>,
+    edges: AtomicU64,
+    /// Notified at the end of each write.
+    has_written: Notify,
     /// Whether the second thread waits to be unparked, because there were no writes.
     is_asleep: AtomicBool,
 }
 
-impl<W: Fn() + Sync> EventLoop<W> {
-    /// A loop that calls `write` in a pause if `has_write` says so.
+impl<W: Fn() -> Option<C> + Sync, C: FnOnce()> EventLoop<W> {
+    /// A loop that calls `write` in a pause if `has_write` says so. What that returns is called inside
+    /// the loop, where it wakes tasks without a system call.
     pub(super) fn new(
         has_write: impl Fn() -> bool + Send + Sync + 'static,
         write: W,
@@ -45,8 +48,8 @@ impl<W: Fn() + Sync> EventLoop<W> {
         };
         let runtime =
             Builder::new_current_thread().enable_all().on_thread_park(before_pause).build()?;
-        let (edges, is_asleep) = Default::default();
-        Ok(Self { runtime, is_due, write, edges, is_asleep })
+        let (edges, has_written, is_asleep) = Default::default();
+        Ok(Self { runtime, is_due, write, edges, has_written, is_asleep })
     }
 
     /// For spawning tasks on the loop.
@@ -63,20 +66,24 @@ impl<W: Fn() + Sync> EventLoop<W> {
         let ran = thread::scope(|scope| {
             let standby = thread::Builder::new().name("standby".to_owned());
             let standby = standby.spawn_scoped(scope, || self.stand_by(&has_ended))?;
-            let mut work = pin!(work);
+            let (mut work, mut call_back) = (pin!(work), None::<C>);
             while self.runtime.block_on(async {
+                if let Some(call_back) = call_back.take() {
+                    call_back();
+                }
                 tokio::select! {
                     biased;
                     () = self.is_due.notified() => true,
                     () = &mut work => false,
                 }
             }) {
-                self.edges.send_modify(|edges| *edges += 1);
+                self.edges.fetch_add(1, Ordering::SeqCst);
                 if self.is_asleep.swap(false, Ordering::SeqCst) {
                     standby.thread().unpark();
                 }
-                (self.write)();
-                self.edges.send_modify(|edges| *edges += 1);
+                call_back = (self.write)();
+                self.edges.fetch_add(1, Ordering::SeqCst);
+                self.has_written.notify_one();
             }
             has_ended.store(true, Ordering::SeqCst);
             standby.thread().unpark();
@@ -87,18 +94,19 @@ impl<W: Fn() + Sync> EventLoop<W> {
     }
 
     fn stand_by(&self, has_ended: &AtomicBool) {
-        let mut edges = self.edges.subscribe();
+        let edges = || self.edges.load(Ordering::SeqCst);
         while !has_ended.load(Ordering::SeqCst) {
-            let seen = *edges.borrow();
+            let seen = edges();
             thread::sleep(LOOK_EVERY);
             if seen % 2 == 1 {
-                if *edges.borrow() == seen {
-                    self.runtime.block_on(async { _ = edges.wait_for(|now| *now != seen).await });
+                // The notification may be that of an earlier write.
+                while edges() == seen {
+                    self.runtime.block_on(self.has_written.notified());
                 }
-            } else if *edges.borrow() == seen {
+            } else if edges() == seen {
                 // The flag before the second look: a write that begins later sees it.
                 self.is_asleep.store(true, Ordering::SeqCst);
-                if *edges.borrow() == seen {
+                if edges() == seen {
                     thread::park();
                 }
             }
@@ -119,13 +127,19 @@ mod tests {
         let (began, mut writes) = tokio::sync::mpsc::unbounded_channel();
         let (end, ends) = mpsc::channel();
         let (ends, asked, left) = (Mutex::new(ends), has_write.clone(), has_write.clone());
+        let called_back = Arc::new(Notify::new());
         let write = || {
-            if left.swap(false, Ordering::SeqCst) {
+            left.swap(false, Ordering::SeqCst).then(|| {
                 began.send(()).unwrap();
-                ends.lock().unwrap().recv_timeout(Duration::from_secs(60)).unwrap()
-            }
+                ends.lock().unwrap().recv_timeout(Duration::from_secs(60)).unwrap();
+                || {
+                    assert!(Handle::try_current().is_ok(), "it runs outside the loop");
+                    called_back.notify_one();
+                }
+            })
         };
         let event_loop = EventLoop::new(move || asked.load(Ordering::SeqCst), write).unwrap();
+        let callbacks = Arc::clone(&called_back);
         let task = event_loop.handle().spawn(async move {
             // The second thread is awake for some writes, and asleep before others.
             for pause in [0, 0, 4, 1, 4] {
@@ -134,6 +148,7 @@ mod tests {
                 writes.recv().await.unwrap();
                 tokio::time::sleep(LOOK_EVERY).await;
                 end.send(()).unwrap();
+                callbacks.notified().await;
             }
         });
         event_loop.run(async { task.await.unwrap() }).unwrap();
