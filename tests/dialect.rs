@@ -43,7 +43,7 @@ const HABITS: [Habit; 4] = [
     Habit {
         what: "functions of more than 70 lines",
         instead: "move a step into a function of its own",
-        count: 71,
+        count: 70,
         find: long_functions,
     },
 ];
