@@ -26,6 +26,7 @@ use crate::engine::group::{AppliedGroup, Command, Group, Outcome, Undecided};
 use crate::engine::memory::{
     Grant, HolderId, HolderStep, Lease, Pending, REPORT_DELAY_MAX, Recall, Share,
 };
+use crate::engine::table::Pinned;
 use crate::engine::time::{Nanos, Now};
 
 use super::host::{Clocks, Host};
@@ -141,6 +142,14 @@ impl LocalHolder {
             proposals: &self.proposals,
             policy: self.host.policy_version(),
             now: self.clocks.since_boot(),
+        }
+    }
+
+    /// Begins to load what [`LocalHolder::allow`] will read besides the counters.
+    #[inline]
+    pub fn prefetch(&self, charges: &[Charge], pinned: &Pinned<'_>) {
+        if let Some(pending) = self.pending.get() {
+            charges.iter().for_each(|charge| Grant::prefetch(charge, pending, pinned));
         }
     }
 

@@ -19,6 +19,7 @@ use crate::engine::charge::Charge;
 use crate::engine::decision::{Decision, Reading};
 use crate::engine::group::{AppliedGroup, Group, Outlook, Undecided};
 use crate::engine::memory::Recall;
+use crate::engine::table::Pinned;
 use crate::engine::time::{Nanos, Now};
 use crate::metrics::cells::ClusterFigures;
 use crate::policy::{ChangeResult, OperatorChange};
@@ -192,6 +193,9 @@ pub trait Consensus: Peers {
         now: Now,
         readings: &mut Vec<Reading>,
     ) -> Option<Decision>;
+
+    /// Begins to load what [`Consensus::allow`] will read besides the counters.
+    fn prefetch(&self, _: &[Charge], _: &Pinned<'_>) {}
 
     /// Sends a group to the log. Nobody needs its outcomes.
     fn perform_without_reply(&self, group: &Group, policy: u64);

@@ -3,6 +3,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::sync::oneshot;
@@ -12,6 +13,7 @@ use crate::cluster::proposals::Proposals;
 use crate::engine::charge::{CHARGES_MAX, Charge};
 use crate::engine::group::{AppliedGroup, Command, Group, Operands, Outcome, Undecided};
 use crate::engine::memory::{Admitted, HolderId, HolderStep, Pending, Share};
+use crate::engine::time::Nanos;
 
 /// The most commands and charges in one group. It stays below the most bytes of a group.
 const GROUP_PARTS_MAX: usize = 2048;
@@ -189,8 +191,15 @@ impl Tenure {
         while let Some(batch) = self.unapplied.pop_front_if(|batch| batch.number <= number) {
             pending.free(&batch.admitted);
             let took = log.now.saturating_sub(batch.sent_at);
-            let is_late = Duration::from_nanos(took) > log.proposals.timing().scale(LATE_AFTER);
-            pending.note_report(&batch.admitted, is_late);
+            let late_after = log.proposals.timing().scale(LATE_AFTER).as_nanos() as u64;
+            if took > late_after {
+                pending.note_late_report();
+            } else {
+                let since_last = batch.sent_at.saturating_sub(self.reported_at().unwrap_or(0));
+                let [since_last, late_after] = [since_last, late_after].map(Nanos::new);
+                let queue_bytes = log.proposals.pending_bytes_max.load(Ordering::Relaxed) as u64;
+                pending.note_timely_report(&batch.admitted, since_last, late_after, queue_bytes);
+            }
             self.applied = Some((batch.sent_at, took));
         }
         if number > 0 {

@@ -12,7 +12,7 @@ use crate::time::{Nanos, Now};
 
 use super::margins::Margins;
 use super::marks::Mark;
-use super::pending::Journal;
+use super::pending::{Journal, Pending};
 use super::share::Share;
 
 /// A holder may have this part of a limit's most counters pending as new ones.
@@ -41,9 +41,10 @@ pub struct Grant {
 }
 
 impl Grant {
-    /// Begins to load the mark that [`Grant::admit`] will read for this charge.
+    /// Begins to load the cell and the mark that [`Grant::admit`] will read for this charge.
     #[inline]
-    pub fn prefetch(charge: &Charge, pinned: &Pinned<'_>) {
+    pub fn prefetch(charge: &Charge, pending: &Pending, pinned: &Pinned<'_>) {
+        pending.prefetch(charge.key);
         pinned.prefetch(Mark::Closed.key_for(charge.key));
     }
 

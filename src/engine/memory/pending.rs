@@ -16,6 +16,8 @@ use alloc::vec::Vec;
 use crate::charge::Charge;
 use crate::key::Key;
 use crate::sync::{AtomicU64, Mutex, MutexGuard, Ordering, PoisonError, SpinWait};
+use crate::table::prefetch;
+use crate::time::Nanos;
 
 use super::share::SHARE_MAX;
 
@@ -26,12 +28,23 @@ const CELLS: usize = if cfg!(table_model) { 2 } else { 1 << 16 };
 /// With more threads than this, some share a journal.
 const JOURNALS: usize = if cfg!(table_model) { 2 } else { 64 };
 
-/// The most charges in a journal and in the reports that are not applied yet. Beyond that a thread uses
-/// the log, so its callers wait. Otherwise they could make more work than the nodes can apply.
+/// The most charges in a journal.
 const JOURNAL_CHARGES_MAX: usize = if cfg!(table_model) { 4 } else { 16_384 };
 
-/// That number at first, and the least that it shrinks to while reports are late.
-const JOURNAL_CHARGES_MIN: usize = if cfg!(table_model) { 4 } else { 1024 };
+/// The *backlog* is the charges in a thread's journal and in the reports that are not applied yet. Beyond its
+/// limit a thread uses the log, so its callers wait. Otherwise they could make more work than the nodes can
+/// apply. This is that limit at first. Nodes apply so many in time even with little CPU.
+const BACKLOG_USUAL: u64 = JOURNAL_CHARGES_MAX as u64;
+
+/// The least that the limit shrinks to while reports are late.
+const BACKLOG_MIN: u64 = BACKLOG_USUAL / 16;
+
+/// The most that it grows to while the nodes show that they apply more.
+const BACKLOG_MAX: u64 = BACKLOG_USUAL * 4;
+
+/// The limit grows only as far as the node's queue has so many bytes for each charge, which is about the memory
+/// that one takes until it is applied. So small nodes keep the usual limit.
+const BACKLOG_CHARGE_BYTES: u64 = 256;
 
 /// A report is urgent once one of so many parts of a share, or of any other maximum, is taken. Otherwise
 /// a burst would find less room than with prompt reports.
@@ -51,8 +64,8 @@ pub struct Pending {
     new_keys: AtomicU64,
     /// How many charges were collected and are not freed yet. Relaxed: no bound depends on it.
     reported: AtomicU64,
-    /// How many charges a journal and those reports may have now. Relaxed too.
-    charges_max: AtomicU64,
+    /// The limit of the backlog now. Relaxed too.
+    backlog_limit: AtomicU64,
 }
 
 /// Keeps the locks of two threads out of one cache line.
@@ -91,7 +104,7 @@ impl Default for Pending {
             journals: (0..JOURNALS).map(|_| Padded::default()).collect(),
             new_keys: AtomicU64::new(0),
             reported: AtomicU64::new(0),
-            charges_max: AtomicU64::new(JOURNAL_CHARGES_MIN as u64),
+            backlog_limit: AtomicU64::new(BACKLOG_USUAL),
         }
     }
 }
@@ -106,6 +119,12 @@ impl Pending {
     #[inline]
     fn cell(&self, key: Key) -> &AtomicU64 {
         &self.cells[key.short() as usize % CELLS]
+    }
+
+    /// Begins to load the cell of a counter.
+    #[inline]
+    pub(super) fn prefetch(&self, key: Key) {
+        prefetch(self.cell(key));
     }
 
     /// Locks the journal of the thread with this number. Only a report ever waits for that lock.
@@ -169,13 +188,32 @@ impl Pending {
         self.reported.fetch_sub(admitted.charges.len() as u64, Ordering::Relaxed);
     }
 
-    /// Notes that a report with these admissions was applied. If that was late, checks that use the log
-    /// wait behind such reports, so half as many charges are admitted. Each one in time makes room again.
-    pub fn note_report(&self, admitted: &Admitted, is_late: bool) {
-        let most = self.charges_max.load(Ordering::Relaxed);
-        let most = if is_late { most / 2 } else { most + admitted.collected };
-        let most = most.clamp(JOURNAL_CHARGES_MIN as u64, JOURNAL_CHARGES_MAX as u64);
-        self.charges_max.store(most, Ordering::Relaxed);
+    /// Notes that a report was late. Checks that use the log wait behind such reports, so this halves the
+    /// limit of the backlog.
+    pub fn note_late_report(&self) {
+        let limit = self.backlog_limit.load(Ordering::Relaxed);
+        self.backlog_limit.store((limit / 2).max(BACKLOG_MIN), Ordering::Relaxed);
+    }
+
+    /// Notes that a report was applied within `late_after`. It was sent `since_last` after the one before, to a
+    /// queue of `queue_bytes`.
+    ///
+    /// Up to the usual limit of the backlog, each admission raises it. Above that only counters do, and they
+    /// fade with time. So that part is about what the nodes have lately applied within `late_after`.
+    pub fn note_timely_report(
+        &self,
+        admitted: &Admitted,
+        since_last: Nanos,
+        late_after: Nanos,
+        queue_bytes: u64,
+    ) {
+        let limit = self.backlog_limit.load(Ordering::Relaxed);
+        let recovered = (limit + admitted.collected).min(BACKLOG_USUAL);
+        let above = limit.saturating_sub(BACKLOG_USUAL);
+        let faded = (above * since_last.min(late_after).get()).div_ceil(late_after.get().max(1));
+        let earned = limit - faded + admitted.charges.len() as u64;
+        let most = (queue_bytes / BACKLOG_CHARGE_BYTES).clamp(BACKLOG_USUAL, BACKLOG_MAX);
+        self.backlog_limit.store(earned.clamp(recovered, most), Ordering::Relaxed);
     }
 
     fn subtract(&self, charges: &[Charge], new_keys: u64) {
@@ -215,9 +253,9 @@ impl Journal<'_> {
     #[inline]
     pub(super) fn add(&mut self, charge: &Charge, share: u64) -> Option<u64> {
         let charges = &mut self.admitted.charges;
-        let reported = self.pending.reported.load(Ordering::Relaxed) as usize;
-        let charges_max = self.pending.charges_max.load(Ordering::Relaxed) as usize;
-        if charges.len() + reported >= charges_max || charge.cost > share {
+        let backlog = charges.len() as u64 + self.pending.reported.load(Ordering::Relaxed);
+        let limit = self.pending.backlog_limit.load(Ordering::Relaxed);
+        if backlog >= limit || charges.len() == JOURNAL_CHARGES_MAX || charge.cost > share {
             return None;
         }
         let tag = charge.key.short() & !(MIXED | UNITS);
@@ -235,7 +273,7 @@ impl Journal<'_> {
         );
         let cell = with_cost(cell.ok()?);
         self.is_urgent |= (cell & UNITS) * URGENT_PARTS > share
-            || charges.len() + reported > charges_max / URGENT_PARTS as usize;
+            || backlog * URGENT_PARTS > limit.min(BACKLOG_USUAL);
         if charge.cost > 0 {
             // Only a thread's first admission allocates.
             charges.reserve_exact(JOURNAL_CHARGES_MAX - charges.len());
@@ -267,13 +305,43 @@ mod tests {
         keys.filter(|key| pending.journal(0).add(&charge(*key), SHARE_MAX).is_some()).count()
     }
 
-    /// Fills the journal, and applies its report. Returns how many charges it took.
-    fn fill_and_apply(pending: &Pending, keys: u64, is_late: bool) -> usize {
-        let count = admit(pending, (0..keys).cycle().take(2 * JOURNAL_CHARGES_MAX));
-        let admitted = pending.collect();
-        pending.free(&admitted);
-        pending.note_report(&admitted, is_late);
-        count
+    const LATE_AFTER: Nanos = Nanos::from_millis(200);
+
+    /// Fills and collects the journal until nothing fits. Returns how many charges fit, and frees them.
+    fn backlog_limit(pending: &Pending) -> u64 {
+        let (mut keys, mut reports) = (0.., Vec::new());
+        while let count @ 1.. = admit(pending, keys.by_ref().take(2 * JOURNAL_CHARGES_MAX)) {
+            assert!(count <= JOURNAL_CHARGES_MAX);
+            reports.push(pending.collect());
+        }
+        reports.iter().for_each(|report| pending.free(report));
+        reports.iter().map(|report| report.collected).sum()
+    }
+
+    /// Checks whose reports are applied in time.
+    struct Load {
+        per_milli: u64,
+        keys: u64,
+        report_millis: u64,
+        queue_bytes: u64,
+    }
+
+    const BUSY: Load =
+        Load { per_milli: 400, keys: u64::MAX, report_millis: 10, queue_bytes: 64 << 20 };
+
+    impl Load {
+        /// Returns the limit of the backlog after so many milliseconds.
+        fn run(&self, pending: &Pending, millis: u64) -> u64 {
+            let since_last = Nanos::from_millis(self.report_millis);
+            for _ in 0..millis / self.report_millis {
+                let checks = 0..self.report_millis * self.per_milli;
+                admit(pending, checks.map(|check| check % self.keys));
+                let admitted = pending.collect();
+                pending.free(&admitted);
+                pending.note_timely_report(&admitted, since_last, LATE_AFTER, self.queue_bytes);
+            }
+            backlog_limit(pending)
+        }
     }
 
     /// Regression: a holder admitted more than the nodes could apply, and their heartbeats starved.
@@ -283,7 +351,7 @@ mod tests {
         let mut admitted = |most| admit(&pending, keys.by_ref().take(most));
         assert_eq!(admitted(100), 100);
         let first = pending.collect();
-        assert_eq!(admitted(JOURNAL_CHARGES_MAX), JOURNAL_CHARGES_MIN - 100);
+        assert_eq!(admitted(JOURNAL_CHARGES_MAX), 16_384 - 100);
         pending.collect();
         assert_eq!(admitted(10), 0);
         pending.free(&first);
@@ -293,13 +361,38 @@ mod tests {
     /// Regression: checks waited behind the largest reports until their node took the log for stalled.
     #[test]
     fn less_is_admitted_while_reports_are_late() {
-        for keys in [20, 100_000] {
+        let pending = Pending::default();
+        let late = [(); 5].map(|()| {
+            pending.note_late_report();
+            backlog_limit(&pending)
+        });
+        assert_eq!(late, [8192, 4096, 2048, 1024, 1024]);
+        let hot = Load { per_milli: 1000, keys: 20, ..BUSY };
+        assert_eq!([(); 4].map(|()| hot.run(&pending, 10)), [2048, 4096, 8192, 16_384]);
+    }
+
+    /// Regression: at a rate that the nodes could apply, checks used the log and waited behind reports.
+    #[test]
+    fn the_backlog_may_grow_by_what_was_lately_applied_in_time() {
+        for report_millis in [1, 10, 50] {
             let pending = Pending::default();
-            let in_time = [(); 6].map(|()| fill_and_apply(&pending, keys, false));
-            assert_eq!(in_time, [1024, 2048, 4096, 8192, 16_384, 16_384]);
-            let late = [(); 6].map(|()| fill_and_apply(&pending, keys, true));
-            assert_eq!(late, [16_384, 8192, 4096, 2048, 1024, 1024]);
+            for per_milli in [100, 0, 200, 5, 320, 0] {
+                let limit = Load { per_milli, report_millis, ..BUSY }.run(&pending, 2000);
+                let wanted = (16_384 + 200 * per_milli).min(65_536);
+                assert!(limit.abs_diff(wanted) <= 200, "{report_millis} {per_milli} {limit}");
+            }
         }
+    }
+
+    #[test]
+    fn hot_keys_small_queues_and_pauses_leave_little_more_than_the_usual_backlog() {
+        let pending = Pending::default();
+        assert!(Load { keys: 20, ..BUSY }.run(&pending, 1000) <= 16_384 + 400);
+        for (queue_bytes, limit) in [(2 << 20, 16_384), (8 << 20, 32_768), (64 << 20, 65_536)] {
+            assert_eq!(Load { queue_bytes, ..BUSY }.run(&pending, 1000), limit);
+        }
+        let day = 86_400_000;
+        assert_eq!(Load { per_milli: 0, report_millis: day, ..BUSY }.run(&pending, day), 16_384);
     }
 
     #[test]

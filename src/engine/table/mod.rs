@@ -115,6 +115,7 @@ pub use footprint::Footprint;
 pub use load::InvalidCounter;
 pub use load::Loader;
 pub use prefetch::Lookahead;
+pub(crate) use prefetch::prefetch;
 pub use snapshot::{
     Counter, CounterState, FoundIn, PermitShare, PreparedSnapshot, Snapshot, TooManyChanges,
     WalkProgress,

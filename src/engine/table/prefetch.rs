@@ -3,7 +3,8 @@
 //!
 //! To find a slot takes three loads, one after the other, and then the address of its page. The
 //! processor overlaps these waits only for counters that are prefetched in one short loop. So a
-//! batch is prefetched in steps of several counters, not one counter with each request.
+//! batch is prefetched in steps of several counters. Requests that are stored first, as in a cluster, have
+//! no batch yet, and are prefetched one by one.
 
 use crate::charge::Charge;
 use crate::key::Key;
@@ -92,7 +93,7 @@ impl Pinned<'_> {
 /// Begins to load the cache line with this address.
 #[inline(always)]
 #[cfg_attr(any(not(target_arch = "x86_64"), table_model), allow(unused_variables))]
-pub(super) fn prefetch<T>(address: *const T) {
+pub(crate) fn prefetch<T>(address: *const T) {
     #[cfg(all(target_arch = "x86_64", not(table_model)))]
     {
         use core::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};

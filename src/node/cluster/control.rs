@@ -18,6 +18,7 @@ use crate::engine::charge::Charge;
 use crate::engine::decision::{Decision, Reading};
 use crate::engine::group::{Group, Outlook, Undecided};
 use crate::engine::memory::Recall;
+use crate::engine::table::Pinned;
 use crate::engine::time::{Nanos, Now};
 use crate::metrics::cells::{ClusterFigures, PeerFigures};
 use crate::policy::{ChangeResult, OperatorChange, format_time, version_text};
@@ -76,6 +77,10 @@ impl Consensus for ClusterLink {
         readings: &mut Vec<Reading>,
     ) -> Option<Decision> {
         self.node.holder.allow((charges, policy), now, readings)
+    }
+
+    fn prefetch(&self, charges: &[Charge], pinned: &Pinned<'_>) {
+        self.node.holder.prefetch(charges, pinned);
     }
 
     fn perform_without_reply(&self, group: &Group, policy: u64) {

@@ -12,7 +12,6 @@ use crate::engine::charge::{Amend, Charge, ChargeOn, Effect, LimitId};
 use crate::engine::decision::{Decision, Reading, Refusal, Verdict};
 use crate::engine::group::{self, Details, Undecided};
 use crate::engine::key::Key;
-use crate::engine::memory::Grant;
 use crate::engine::table::Stamp;
 use crate::engine::time::Now;
 use crate::metrics::cells::{self, Protocol, Worker};
@@ -97,18 +96,17 @@ impl Decider {
         Ok(())
     }
 
-    /// Starts to load an item's counters, and their marks if it may be answered from memory. Each load
+    /// Starts to load an item's counters, and what else an answer from memory reads. Each load
     /// is a chain of cache misses, so the processor should see them together.
     #[inline]
     pub fn prefetch(&self, requests: &Requests, index: usize, view: ServiceView<'_>) {
         let Some(item) = requests.items.get(index) else { return };
         let charges = &requests.charges[item.charges.clone()];
-        let has_marks = self.service.state.has_margin(charges);
-        for charge in charges {
-            view.pinned.prefetch(charge.key);
-            if has_marks {
-                Grant::prefetch(charge, view.pinned);
-            }
+        charges.iter().for_each(|charge| view.pinned.prefetch(charge.key));
+        if self.service.state.has_margin(charges)
+            && let Some(log) = self.service.log()
+        {
+            log.prefetch(charges, view.pinned);
         }
     }
 
