@@ -684,11 +684,14 @@ fn a_node_that_missed_deleted_log_entries_gets_a_snapshot() {
     let at = applied(&fleet, leader);
     fleet.kill(behind);
     mark(&fleet, leader);
-    let began = Instant::now();
-    // More entries than a leader keeps after a snapshot.
-    while applied(&fleet, leader) < at + 60_000 {
+    // More entries than a leader keeps after a snapshot. That takes minutes, and longer on a busy machine.
+    while let before = applied(&fleet, leader)
+        && before < at + 60_000
+    {
         load(at_leader, "1", "1000", "5");
-        assert!(began.elapsed() < 3 * PATIENCE);
+        let made = applied(&fleet, leader) - before;
+        println!("{made} entries in 5 s");
+        assert!(made >= 500, "the log stands nearly still");
     }
     for node in (0..3).filter(|&node| node != behind) {
         let taken = fleet.admin_command(node, &["cluster", "snapshot"]);
