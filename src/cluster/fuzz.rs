@@ -79,7 +79,7 @@ fn body(bytes: &Bytes) {
         assert_eq!(wire::decode_stored_membership(&again).ok(), Some(stored));
     }
     let _ = wire::read_append_answer(bytes);
-    let _ = wire::read_vote(bytes);
+    let _ = wire::read_vote(bytes, super::types::Vote::new(0, 0));
     let _ = wire::read_vote_answer(bytes);
     let _ = wire::read_transfer(bytes);
     let _ = wire::read_transfer_answer(bytes);

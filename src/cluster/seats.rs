@@ -77,7 +77,8 @@ impl<S: Disk> ClusterNode<S> {
             let no_ticket = || SeatError::NoTicket(address.clone());
             self.peers.add_peer(node, &member).map_err(|_| no_ticket())?;
             let ticket = ask_ticket(&self.peers, node, within).await.ok_or_else(no_ticket)?;
-            let dropped = members.membership().learner_ids().filter(|old| seat_of(*old) == seat);
+            let dropped =
+                members.membership().non_write_voter_ids().filter(|old| seat_of(*old) == seat);
             let change = ChangeMembers::Batch(vec![
                 ChangeMembers::RemoveNodes(dropped.collect()),
                 ChangeMembers::AddNodes([(node, member)].into()),

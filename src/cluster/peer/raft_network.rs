@@ -20,8 +20,8 @@ use openraft::network::{
     RaftNetworkFactory,
 };
 use openraft::raft::{
-    AppendEntriesRequest, SnapshotResponse, StreamAppendError, StreamAppendResult,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, StreamAppendError,
+    StreamAppendResult, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use tokio::time::{Sleep, sleep};
 
@@ -235,7 +235,7 @@ impl NetStreamAppend<TypeConfig> for PeerNetwork {
     }
 }
 
-type Appended = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
+type Appended = Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>;
 
 /// A stream of AppendEntries requests to one peer. Many are in flight, and the answers come in
 /// order.
@@ -283,7 +283,7 @@ where
             Ok(Some(answer)) => {
                 // After an error, openraft ends the stream. It does not need the other answers.
                 this.is_over = answer.is_err();
-                Poll::Ready(Some(Ok(answer)))
+                Poll::Ready(Some(Ok(answer.map_err(AppendError::from))))
             }
             Ok(None) => {
                 this.is_over = true;

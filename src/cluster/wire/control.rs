@@ -28,13 +28,18 @@ pub(in crate::cluster) fn put_vote(
     request: &VoteRequest<TypeConfig>,
     out: &mut BytesMut,
 ) -> Result<(), WireError> {
-    let VoteRequest { vote, last_log_id, leadership_transfer, .. } = *request;
-    let body = VoteBody { vote, last: last_log_id, is_transfer: leadership_transfer };
+    let VoteRequest { vote, last_log_id, leadership_transfer_from } = *request;
+    let body =
+        VoteBody { vote, last: last_log_id, is_transfer: leadership_transfer_from.is_some() };
     put_frame(out, kind, |out| encode::<ANSWER_BYTES_MAX>("a vote", &(number, body), out))
 }
 
+/// `own` is the receiver's vote. A candidate does not say which leader transferred to it, only that
+/// one did. That leader had the term before the candidate's, so the transfer ends the lease of `own`
+/// unless `own` is from a later term.
 pub(in crate::cluster) fn read_vote(
     body: &[u8],
+    own: Vote,
 ) -> Result<(u64, VoteRequest<TypeConfig>), WireError> {
     let (number, body) = decode::<ANSWER_BYTES_MAX, (u64, VoteBody)>("a vote", body)?;
     if body.vote.committed {
@@ -42,7 +47,8 @@ pub(in crate::cluster) fn read_vote(
     }
     bounded("a vote", body.last)?;
     let mut request = VoteRequest::new(body.vote, body.last);
-    request.leadership_transfer = body.is_transfer;
+    let ends_lease = body.is_transfer && own.leader_id.term < body.vote.leader_id.term;
+    request.leadership_transfer_from = ends_lease.then_some(own);
     Ok((number, request))
 }
 

@@ -151,9 +151,14 @@ proptest! {
         prop_assert_eq!(read_vote_answer(&read).unwrap(), (number, answer));
 
         let mut request = VoteRequest::new(Vote { committed: false, ..vote }, last);
-        request.leadership_transfer = flag;
+        let term = vote.leader_id.term;
+        let former = vote_of(term.saturating_sub(1), session, true);
+        request.leadership_transfer_from = (flag && term > 0).then_some(former);
         let read = body(|out| put_vote(FrameKind::PreVote, number, &request, out));
-        prop_assert_eq!(read_vote(&read).unwrap(), (number, request));
+        prop_assert_eq!(read_vote(&read, former).unwrap(), (number, request));
+        // A late transfer does not end the lease of a leader that came after it.
+        let (_, late) = read_vote(&read, vote_of(term, session, true)).unwrap();
+        prop_assert_eq!(late.leadership_transfer_from, None);
 
         let request = TransferLeaderRequest::new(Vote { committed: true, ..vote }, session, last);
         let read = body(|out| put_transfer(number, &request, out));
@@ -217,7 +222,7 @@ proptest! {
         let bytes = Bytes::from(bytes);
         let _ = read_append(&bytes);
         let _ = read_append_answer(&bytes);
-        let _ = read_vote(&bytes);
+        let _ = read_vote(&bytes, vote_of(1, 1, true));
         let _ = read_vote_answer(&bytes);
         let _ = read_transfer(&bytes);
         let _ = read_transfer_answer(&bytes);
@@ -323,7 +328,7 @@ fn requests_that_raft_could_not_handle_are_refused() {
     assert!(refused(leader, Some(log_id(3, 1, 4)), &[]), "a later leader before it");
     assert!(refused(leader, Some(log_id(1, 1, u64::MAX)), &[]), "no index is left after it");
     let committed = body(|out| put_vote(FrameKind::Vote, 1, &VoteRequest::new(leader, None), out));
-    assert!(read_vote(&committed).is_err());
+    assert!(read_vote(&committed, leader).is_err());
     // A voter that is not a member. openraft refuses to create one, so change the bytes.
     let good = encode_membership(&members([1, 2])).unwrap();
     let at = good.windows(8).position(|word| word == 2u64.to_le_bytes());
@@ -390,7 +395,7 @@ fn encoded_bytes_never_change() {
         hex(&out)
     };
     let mut candidate = VoteRequest::new(vote_of(6, 3, false), Some(at));
-    candidate.leadership_transfer = true;
+    candidate.leadership_transfer_from = Some(vote);
     let granted = VoteResponse::new(vote, Some(at), true);
     let transfer = TransferLeaderRequest::new(vote, 3, Some(at));
     let begin = SnapshotBegin { vote, length: 300, meta: meta.clone() };

@@ -10,9 +10,7 @@ use futures_util::stream::{StreamExt, poll_fn};
 use openraft::EntryPayload;
 use openraft::base::BoxStream;
 use openraft::errors::Fatal;
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, StreamAppendError, StreamAppendResult,
-};
+use openraft::raft::{AppendEntriesRequest, AppendResult, StreamAppendError, StreamAppendResult};
 use openraft::storage::RaftStateMachine;
 use tokio::sync::mpsc;
 
@@ -171,8 +169,8 @@ where
         let stalled = if flushed == stall.0 { stall.1 } else { 0 };
         let stalled_max = self.environment.timing.stall_beats(STALLED_HEARTBEATS_MAX, Beat::FAST);
         let may_hurry = request.entries.is_empty() && stalled < stalled_max;
-        let (vote, prev) = (request.vote, request.prev_log_id);
-        let last = wire::last_of(prev, &request.entries);
+        let vote = request.vote;
+        let last = wire::last_of(request.prev_log_id, &request.entries);
         let follows = async {
             tokio::time::sleep(FLUSH_WAIT).await;
             self.local_raft_state().await.is_ok_and(|local| local.vote == vote)
@@ -182,16 +180,7 @@ where
             answer = raft.append_entries(request) => answer.map_err(io::Error::other)?,
             true = follows, if may_hurry => return Ok((Ok(last), (flushed, stalled + 1))),
         };
-        let result = match (answer, prev) {
-            (AppendEntriesResponse::Success, _) => Ok(last),
-            (AppendEntriesResponse::PartialSuccess(matched), _) => Ok(matched),
-            (AppendEntriesResponse::HigherVote(vote), _) => {
-                Err(StreamAppendError::HigherVote(vote))
-            }
-            (AppendEntriesResponse::Conflict, Some(prev)) => Err(StreamAppendError::Conflict(prev)),
-            _ => return Err(io::Error::other("a conflict with the log's beginning")),
-        };
-        Ok((result, Stall::default()))
+        Ok((answer.map_err(StreamAppendError::from), Stall::default()))
     }
 
     /// Waits until the log has room for the requests of clients in `append`. Other entries are few,
@@ -261,7 +250,7 @@ impl Append {
     }
 }
 
-type Answers = BoxStream<'static, Result<StreamAppendResult<TypeConfig>, Fatal<TypeConfig>>>;
+type Answers = BoxStream<'static, Result<AppendResult<TypeConfig>, Fatal<TypeConfig>>>;
 
 /// The requests of one session. They are answered in order, up to the first error.
 #[derive(Default)]
@@ -319,14 +308,14 @@ impl AppendSession {
     /// Sends an answer of Raft to the leader.
     fn answer(
         &mut self,
-        answer: Option<Result<StreamAppendResult<TypeConfig>, Fatal<TypeConfig>>>,
+        answer: Option<Result<AppendResult<TypeConfig>, Fatal<TypeConfig>>>,
         connection: &mut PeerConnection,
     ) -> io::Result<()> {
         let Some(answer) = answer else {
             self.end();
             return Ok(());
         };
-        let result = answer.map_err(io::Error::other)?;
+        let result = answer.map_err(io::Error::other)?.map_err(StreamAppendError::from);
         let Some((sequence, bytes, has_entries)) = self.pending.pop_front() else {
             return Err(io::Error::other("an answer to no append"));
         };

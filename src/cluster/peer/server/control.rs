@@ -75,7 +75,7 @@ where
         let raft = self.raft()?;
         Ok(match frame.kind {
             kind @ (FrameKind::Vote | FrameKind::PreVote) => {
-                let (number, request) = wire::read_vote(&frame.body)?;
+                let (number, request) = wire::read_vote(&frame.body, local.vote)?;
                 local.check_vote(peer, &request.vote)?;
                 // A node without a vote and entries may have lost them. It helps only to begin a cluster.
                 let is_empty =
