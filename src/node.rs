@@ -286,13 +286,13 @@ pub fn run(config: &Config, restore: Restore, ready: fn(&str)) -> Result<(), Sta
         .enable_all()
         .build()
         .map_err(|source| StartError::System { what: "event loop", source })?;
-    let shutdown = {
+    let mut shutdown = {
         let _inside = runtime.enter();
         ShutdownSignals::listen()?
     };
     let home = home.map(|home| (home, restored));
     applied.connect(&service);
-    runtime.block_on(serve(&setup, service, home, Some(applied), None, shutdown, ready))
+    runtime.block_on(serve(&setup, service, home, Some(applied), None, &mut shutdown, ready))
 }
 
 fn run_in_cluster(
@@ -310,7 +310,8 @@ fn run_in_cluster(
         ));
     }
     if let Some(data) = &setup.config.data {
-        cluster::removal::delete_if_removed(data)?;
+        cluster::retirement::clear_if_retired(data)?;
+        cluster::recover::finish_recovery(data)?;
         upgrade(data, None)?;
     }
     cluster::run(setup, cluster, ready)
@@ -328,7 +329,7 @@ async fn serve(
     home: Option<(DataDirectory<Directory>, Restored)>,
     applied: Option<Arc<AppliedPolicy>>,
     cluster: Option<cluster::Starting>,
-    mut shutdown: ShutdownSignals,
+    shutdown: &mut ShutdownSignals,
     ready: fn(&str),
 ) -> Result<(), StartError> {
     let listen = |frontend, address| move |source| StartError::Listen { frontend, address, source };

@@ -25,7 +25,7 @@ const HABITS: [Habit; 4] = [
     Habit {
         what: "closure parameters called `of` or `it`",
         instead: "name a parameter for what it is",
-        count: 569,
+        count: 568,
         find: vague_parameters,
     },
     Habit {
@@ -37,13 +37,13 @@ const HABITS: [Habit; 4] = [
     Habit {
         what: "results whose error is a `String`",
         instead: "give the error a type",
-        count: 278,
+        count: 276,
         find: text_errors,
     },
     Habit {
         what: "functions of more than 70 lines",
         instead: "move a step into a function of its own",
-        count: 70,
+        count: 69,
         find: long_functions,
     },
 ];

@@ -111,7 +111,7 @@ const CRATES: &[(&str, &str)] = &[
     ("indicatif", "src/cli"),
     // Calendars of policies, and times in logs.
     ("jiff", "src/policy/datetime.rs src/access_log/time.rs"),
-    ("libc", "src/disk/removal.rs"),
+    ("libc", "src/disk/removal.rs src/node/signals.rs"),
     ("libmimalloc_sys", "src/node/allocator.rs"),
     // `sync` replaces atomics in loom's models. The models also start loom's threads.
     ("loom", "src/engine/sync.rs src/engine/table/loom.rs src/engine/table/loom"),
@@ -219,8 +219,8 @@ const WORDS: &[(&str, &str, &str, &str)] = &[
     (
         "unsafe unsafe_code",
         "src protocol tests benches",
-        "src/engine/table src/disk src/node/allocator.rs src/redis/lua/machine.rs \
-         protocol/src/lib.rs tests/tidy.rs",
+        "src/engine/table src/disk src/node/allocator.rs src/node/signals.rs \
+         src/redis/lua/machine.rs protocol/src/lib.rs tests/tidy.rs",
         "write safe code, or a safe function in engine/table or disk",
     ),
     ("async await", "src/engine src/policy", "", "return a value, and let the caller wait"),

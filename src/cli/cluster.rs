@@ -35,7 +35,7 @@ enum ClusterAction {
     /// Create a cluster from nodes that wait to join
     ///
     /// First start each node with `serve --cluster NAME --node-id N --data DIR` and an empty DIR.
-    /// Then run this command once, against any of them. If it fails, run it again at the same node. The
+    /// Then run this command once, against any of them. If it fails, nothing has changed. The
     /// cluster starts with the policy of its first leader, which is usually that node.
     #[command(after_help = "Examples:
   tollkeeper cluster init --admin 127.0.0.1:7442 \\
@@ -205,19 +205,29 @@ impl Recover {
     }
 }
 
+impl Init {
+    fn run(self) -> ExitCode {
+        let Self { members, ask } = self;
+        let mut body = bodies::Init { members: Default::default() };
+        for (node, peer) in members {
+            if body.members.insert(node, peer.clone()).is_some_and(|first| first != peer) {
+                return fail(&format!("--member gives node {node} two addresses"));
+            }
+        }
+        let answer = ask.post_within("/v1/cluster/init", &body, TIME_MAX);
+        if answer.is_ok() {
+            await_leader(&ask);
+        }
+        ask.show(answer, |new: NewCluster| {
+            format!("created cluster {}, id {}", new.cluster, new.id)
+        })
+    }
+}
+
 impl ClusterCommand {
     pub(super) fn run(self) -> ExitCode {
         match self.action {
-            ClusterAction::Init(Init { members, ask }) => {
-                let body = bodies::Init { members: members.into_iter().collect() };
-                let answer = ask.post_within("/v1/cluster/init", &body, TIME_MAX);
-                if answer.is_ok() {
-                    await_leader(&ask);
-                }
-                ask.show(answer, |it: NewCluster| {
-                    format!("created cluster {}, id {}", it.cluster, it.id)
-                })
-            }
+            ClusterAction::Init(init) => init.run(),
             ClusterAction::Status(ask) => {
                 ask.show(ask.get("/v1/cluster"), |status| as_text(&status, &ask.admin))
             }

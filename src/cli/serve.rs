@@ -205,9 +205,13 @@ pub(super) struct Serve {
     write_off: Option<String>,
     /// Let a node that starts with an empty --data come back by itself, with the same --node-id, while
     /// the others have a majority. A node that is removed deletes its data, and waits to be added
-    /// again. Set it at all nodes
+    /// again. One whose log is damaged sets it aside, and comes back too. Set it at all nodes
     #[arg(long, env = "TOLLKEEPER_SELF_REPLACE", help_heading = "Cluster")]
     self_replace: bool,
+    /// The name of the client's certificate that may run `cluster init` at this node while it is empty.
+    /// The admin token always may [default: any certificate of the CA, unless there is an admin token]
+    #[arg(long, value_name = "NAME", env = "TOLLKEEPER_INIT_BY", help_heading = "Cluster")]
+    init_by: Option<String>,
 }
 
 /// The snapshot to start from.
@@ -287,6 +291,7 @@ impl Serve {
             election_timeout: self.election_timeout.clone(),
             write_off: self.write_off.clone(),
             self_replace: self.self_replace.then_some(true),
+            init_by: self.init_by.clone(),
         };
         let config = Config::resolve(flags, file);
         let config = if self.for_tests { config.and_then(Config::for_tests) } else { config };

@@ -2,7 +2,7 @@
 //! each other about clocks and checksums.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use hdrhistogram::Histogram;
 use tokio::sync::watch;
@@ -12,6 +12,7 @@ use crate::disk::Totals;
 use crate::engine::time::SECOND;
 
 use super::entry::{Action, EntryData};
+use super::host::Clocks;
 use super::pace::Pace;
 use super::slow_commits::SlowCommits;
 use super::types::{Flaw, NodeId};
@@ -136,6 +137,33 @@ impl Durations {
         let histogram = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let values = quantiles.iter().map(|quantile| histogram.value_at_quantile(*quantile));
         (values.collect(), histogram.len())
+    }
+}
+
+/// For how long a leader tries again to read a damaged entry. Then Raft gets the error, and the node ends.
+const DAMAGE_NANOS_MAX: u64 = 60 * SECOND;
+
+/// Raises the alarm about a damaged entry that a leader reads for a follower.
+#[derive(Clone)]
+pub(super) struct DamageReporter {
+    counts: Arc<NodeCounts>,
+    clocks: Arc<dyn Clocks>,
+    /// The index from which reads fail, and the raw time of the first failure.
+    failing: Option<(u64, u64)>,
+}
+
+impl DamageReporter {
+    pub(super) fn new(counts: Arc<NodeCounts>, clocks: Arc<dyn Clocks>) -> Self {
+        Self { counts, clocks, failing: None }
+    }
+
+    /// Reports that a read from `index` on has found damage. Returns whether the node may still mend it.
+    pub(super) fn report(&mut self, index: u64, what: String) -> bool {
+        let found_at = self.clocks.read().raw;
+        self.counts.damage.send_replace(Some(DamagedFile { snapshot: None, what, found_at }));
+        self.failing.take_if(|(failing, _)| *failing != index);
+        let (_, since) = *self.failing.get_or_insert((index, found_at));
+        found_at.saturating_sub(since) < DAMAGE_NANOS_MAX
     }
 }
 

@@ -14,6 +14,7 @@ use crate::disk::Storage;
 use crate::disk::log::{self, Log, Position};
 
 use super::blocking::run_blocking;
+use super::counts::DamageReporter;
 use super::proposals::Proposals;
 use super::types::{EncodedEntry, LeaderId, LogEntry, LogId, TypeConfig, Vote};
 use super::wire;
@@ -30,11 +31,16 @@ const MEMBERSHIP: u8 = 2;
 pub(super) struct LogStore<S: Storage> {
     log: Arc<Log<S>>,
     proposals: Arc<Proposals>,
+    damage: Option<DamageReporter>,
 }
 
 impl<S: Storage> Clone for LogStore<S> {
     fn clone(&self) -> Self {
-        Self { log: Arc::clone(&self.log), proposals: Arc::clone(&self.proposals) }
+        Self {
+            log: Arc::clone(&self.log),
+            proposals: Arc::clone(&self.proposals),
+            damage: self.damage.clone(),
+        }
     }
 }
 
@@ -45,7 +51,12 @@ where
 {
     /// Wraps a log. `proposals` hear when entries arrive.
     pub(super) fn new(log: Arc<Log<S>>, proposals: Arc<Proposals>) -> Self {
-        Self { log, proposals }
+        Self { log, proposals, damage: None }
+    }
+
+    /// The same log, which survives a damaged entry that it reads for a follower.
+    pub(super) fn reporting_damage(self, damage: DamageReporter) -> Self {
+        Self { damage: Some(damage), ..self }
     }
 
     /// Runs work on the log that may wait for the disk.
@@ -110,7 +121,16 @@ where
         start: u64,
         end: u64,
     ) -> Result<Vec<LogEntry>, io::Error> {
-        self.read_some(start, end, READ_BYTES_MAX).await
+        let read = self.read_some(start, end, READ_BYTES_MAX).await;
+        // An error would end Raft, although the state is in memory. Without entries it tries again, and
+        // meanwhile `node/damage.rs` puts a snapshot in their place.
+        if let (Err(error), Some(damage)) = (&read, &mut self.damage)
+            && error.kind() == io::ErrorKind::InvalidData
+            && damage.report(start, error.to_string())
+        {
+            return Ok(Vec::new());
+        }
+        read
     }
 
     async fn entries_stream<R>(

@@ -110,8 +110,11 @@ impl<S: Disk> ClusterNode<S> {
         membership.get_node(&node).filter(|_| !votes).cloned()
     }
 
-    /// Fails unless this node leads. The error names the leader.
-    pub(super) fn must_lead(&self) -> Result<(), String> {
+    /// Fails unless this node leads.
+    ///
+    /// # Errors
+    /// The text names the leader.
+    pub fn must_lead(&self) -> Result<(), String> {
         if self.leader() == Some(self.proposals.node()) { Ok(()) } else { Err(self.ask_leader()) }
     }
 

@@ -139,7 +139,7 @@ pub use holder::LocalHolder;
 pub use host::{Audit, Clocks, Host, LoadedRecords, SavedRecords, SystemClocks};
 pub use log_budget::{DiskUse, LogBudget};
 pub use membership::{CAUGHT_UP_ENTRIES, CatchUp};
-pub use node::{ClusterNode, INVITATION, NodeParts, NodeStatus, RaftStatus, ask_hosts};
+pub use node::{ClusterNode, NodeParts, NodeStatus, RaftStatus, ask_hosts};
 pub use proposals::{AppliedState, Proposals};
 pub use replay::{EntryCounts, ReplayInput, ReplayReport, Term, replay};
 pub use seats::{SeatError, keep_seats};
@@ -147,4 +147,6 @@ pub use section::saved_lead;
 pub use state_machine::{SharedHome, StateMachine};
 pub use timing::Timing;
 pub use types::{Flaw, Member, NodeId, SnapshotFile, SnapshotMeta, seat_of};
-pub use waiting::{ACCEPTED, Invitation, Newcomer, Waiting};
+pub use waiting::{
+    Founding, Invitation, Newcomer, Refusal, Waiting, WaitingState, confirm, invite,
+};

@@ -40,7 +40,7 @@ use crate::engine::group::{Group, Outlook, Undecided};
 use super::batcher::{
     Batcher, Inbox, Links, begun_rules, find_member, has_quorum, lacks_change, lacks_rules,
 };
-use super::counts::{NodeCounts, OwnSnapshot};
+use super::counts::{DamageReporter, NodeCounts, OwnSnapshot};
 use super::holder::LocalHolder;
 use super::host::{Clocks, Disk, Host};
 use super::log_budget::{BudgetedLog, LogBudget, LogRoom};
@@ -63,7 +63,10 @@ use status::ASK_FULL_STATUS;
 
 pub use messages::ask_hosts;
 pub use raft_status::RaftStatus;
-pub use status::{INVITATION, NodeStatus};
+pub use status::NodeStatus;
+
+pub(super) use alarms::WITHOUT_MAJORITY;
+pub(super) use status::{ASK_STATUS, INVITATION};
 
 /// The longest time for installing a snapshot, in milliseconds.
 const INSTALL_MILLIS: u64 = 120_000;
@@ -170,7 +173,8 @@ impl<S: Disk> ClusterNode<S> {
         .for_node(Arc::clone(&holder), first_snapshot(&home, &log, node)?);
         let config = Arc::new(config(timing).map_err(io::Error::other)?);
         let log = Arc::new(BudgetedLog::new(log, log_budget));
-        let store = LogStore::new(Arc::clone(&log.log), Arc::clone(&proposals));
+        let store = LogStore::new(Arc::clone(&log.log), Arc::clone(&proposals))
+            .reporting_damage(DamageReporter::new(Arc::clone(&counts), Arc::clone(&clocks)));
         let inbox: Arc<Inbox> = Arc::default();
         let connections: Arc<Mutex<HashMap<NodeId, u64>>> = Arc::default();
         let handler = MessageHandler {
@@ -453,7 +457,7 @@ impl<S: Disk> ClusterNode<S> {
         }
     }
 
-    /// Waits until a peer refuses this node because it was removed. Returns that peer.
+    /// Waits until a leader refuses this node because it was removed. Returns that leader.
     pub async fn removed(&self) -> NodeId {
         let mut told_by = self.peers.local().removal_told_by.subscribe();
         // The sender lives as long as this node.

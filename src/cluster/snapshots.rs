@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::disk::log::Log;
-use crate::disk::{File, how_to_replace};
+use crate::disk::{DiskError, File};
 
 use super::capture::LoadedSnapshot;
 use super::host::{Disk, Host};
@@ -48,8 +48,7 @@ pub(super) fn first_snapshot<S: Disk>(
     if covered < purged || !unusable.is_empty() && last <= covered {
         let what =
             unusable.first().map_or("a snapshot is missing".to_owned(), |(_, why)| why.to_string());
-        let why = format!("{what}, and the log cannot make up for it; {}", how_to_replace(node));
-        return Err(io::Error::other(why));
+        return Err(io::Error::other(DiskError::StateLost { what, node }));
     }
     for (number, error) in unusable {
         tracing::error!(%error, "a snapshot is set aside, and the log replays it: check the disk");

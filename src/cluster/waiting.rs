@@ -1,19 +1,29 @@
-//! What a node with an empty data directory answers to other nodes. It has no Raft, so it never votes. It
-//! waits for an invitation, or for a new number on its seat (`seats.rs`).
+//! Connects a node with an empty data directory to other nodes. It has no Raft, so it never votes. It
+//! waits for an invitation, or for a new number on its seat (`seats.rs`). `states` decides what each
+//! message does, and this file reads and writes their bytes.
+
+mod states;
 
 use std::io;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
+use futures_util::future::join_all;
 use tokio::sync::oneshot;
 
 use crate::disk::{InstanceIdentity, how_to_replace};
 
-use super::node::INVITATION;
-use super::peer::{self, BoxFuture, LinkDirection, LocalNode, NO_CLUSTER, Net, Peers};
+use super::host::Clocks;
+use super::node::{ASK_STATUS, INVITATION, WITHOUT_MAJORITY};
+use super::peer::{self, BoxFuture, Caller, LinkDirection, LocalNode, NO_CLUSTER, Net, Peers};
 use super::timing::Timing;
-use super::types::{NodeId, SnapshotFile, SnapshotMeta, seat_of};
+use super::types::{NodeId, SnapshotFile, SnapshotMeta};
+use super::wire::read_text;
+
+use states::{EmptyNode, Message, Outcome, Sender};
+
+pub use states::{Invitation, Refusal};
 
 /// The question for a ticket. The answer has 8 bytes.
 const ASK_TICKET: u8 = 4;
@@ -22,7 +32,7 @@ const ASK_TICKET: u8 = 4;
 const SUCCESSION: u8 = 5;
 
 /// The answer to an invitation that the node follows.
-pub const ACCEPTED: &[u8] = b"ok";
+pub(super) const ACCEPTED: &[u8] = b"ok";
 
 /// A node that is about to wait.
 pub struct Newcomer {
@@ -32,26 +42,33 @@ pub struct Newcomer {
     pub name: String,
     /// A random number from which its tickets count. `None`: it takes no new number.
     pub first_ticket: Option<u64>,
+    /// Its clocks.
+    pub clocks: Arc<dyn Clocks>,
 }
 
 /// A node that waits.
 pub struct Waiting {
     /// Its transport, which must [serve questions](Peers::serve_questions).
     pub peers: Peers,
-    /// Why it takes no part, once a peer has taken it for a member.
-    pub problem: Arc<OnceLock<String>>,
-    /// Resolves at the first invitation.
+    /// Its state.
+    pub state: Arc<WaitingState>,
+    /// Resolves when it joins the cluster of another node.
     pub invited: oneshot::Receiver<Invitation>,
 }
 
-/// As what a node joins.
-#[derive(Clone, Copy, Debug)]
-pub struct Invitation {
-    /// Its number.
-    pub node: NodeId,
-    /// The id and the seed of the cluster.
-    pub identity: InstanceIdentity,
+/// The state of a node that waits, which its peers and its operator share.
+pub struct WaitingState {
+    seat: NodeId,
+    takes_new_number: bool,
+    clocks: Arc<dyn Clocks>,
+    node: Mutex<EmptyNode>,
+    join: Mutex<Option<oneshot::Sender<Invitation>>>,
+    /// Why it takes no part, once a peer has taken it for a member.
+    pub problem: Arc<OnceLock<String>>,
 }
+
+/// A `cluster init` that runs at this node. If this is dropped before its end, the node is empty again.
+pub struct Founding<'s>(&'s WaitingState);
 
 impl Newcomer {
     /// Makes the transport on which the node waits.
@@ -59,15 +76,49 @@ impl Newcomer {
     /// # Errors
     /// The cluster's name is too long.
     pub fn wait(self, net: Arc<dyn Net>, timing: Timing) -> io::Result<Waiting> {
-        let Self { seat, name, first_ticket } = self;
+        let Self { seat, name, first_ticket, clocks } = self;
         let mut local = LocalNode::new(seat, NO_CLUSTER, name)?;
         local.is_waiting = true;
-        let ((join, invited), problem) = (oneshot::channel(), Arc::default());
-        let door = Mutex::new(Door { ticket: first_ticket, join: Some(join) });
-        let inbox = Arc::new(Inbox { seat, door, problem: Arc::clone(&problem) });
-        let peers = Peers::new(net, local, Arc::new(NoSnapshots), inbox, timing);
-        Ok(Waiting { peers, problem, invited })
+
+        let (join, invited) = oneshot::channel();
+        let state = Arc::new(WaitingState {
+            seat,
+            takes_new_number: first_ticket.is_some(),
+            clocks,
+            node: Mutex::new(EmptyNode::new(seat, first_ticket)),
+            join: Mutex::new(Some(join)),
+            problem: Arc::default(),
+        });
+        let handler = Arc::clone(&state);
+        let peers = Peers::new(net, local, Arc::new(NoSnapshots), handler, timing);
+        Ok(Waiting { peers, state, invited })
     }
+}
+
+/// Invites these nodes, all at the same time. Returns for each whether it accepts, or why not. A node
+/// saves nothing until [`confirm`], or another question for a member, reaches it.
+pub async fn invite(
+    peers: &Peers,
+    nodes: &[NodeId],
+    identity: InstanceIdentity,
+) -> Vec<io::Result<()>> {
+    join_all(nodes.iter().map(|node| invite_one(peers, *node, identity))).await
+}
+
+async fn invite_one(peers: &Peers, node: NodeId, identity: InstanceIdentity) -> io::Result<()> {
+    let question = [&[INVITATION][..], &identity.encode()].concat();
+    match peers.ask(node, question.into()).await? {
+        answer if answer == ACCEPTED => Ok(()),
+        answer if answer.is_empty() => Err(io::Error::other("it does not take the invitation")),
+        answer => Err(io::Error::other(read_text(&answer))),
+    }
+}
+
+/// Tells nodes that were invited that they are members now. If this is lost, the next question for their
+/// status does the same.
+pub async fn confirm(peers: &Peers, nodes: &[NodeId]) {
+    let question = Bytes::from_static(&[ASK_STATUS]);
+    join_all(nodes.iter().map(|node| peers.ask(*node, question.clone()))).await;
 }
 
 /// Takes a ticket from the waiting node that answers as `node`.
@@ -82,51 +133,103 @@ pub(super) fn succession(ticket: u64, node: NodeId, identity: InstanceIdentity) 
     [&[SUCCESSION][..], &ticket, &node, &identity.encode()].concat().into()
 }
 
-struct Inbox {
-    seat: NodeId,
-    door: Mutex<Door>,
-    problem: Arc<OnceLock<String>>,
+/// Reads a question. Returns `None` if it is malformed.
+fn read_message(question: &[u8]) -> Option<Message> {
+    let (&kind, mut rest) = question.split_first()?;
+    Some(match kind {
+        INVITATION => Message::Invite(InstanceIdentity::decode(rest).ok()?),
+        ASK_TICKET => Message::AskTicket,
+        SUCCESSION => {
+            let ticket = rest.try_get_u64_le().ok()?;
+            let node = rest.try_get_u64_le().ok()?;
+            let identity = InstanceIdentity::decode(rest).ok()?;
+            Message::Succeed { ticket, invitation: Invitation { node, identity } }
+        }
+        _ => Message::AskMember,
+    })
 }
 
-struct Door {
-    /// The only ticket that is valid.
-    ticket: Option<u64>,
-    /// `None` once the node is invited.
-    join: Option<oneshot::Sender<Invitation>>,
-}
+impl WaitingState {
+    /// Begins a `cluster init` at this node.
+    ///
+    /// # Errors
+    /// Why the node creates no cluster now.
+    pub fn begin_founding(&self) -> Result<Founding<'_>, Refusal> {
+        self.lock().begin_founding(self.now())?;
+        Ok(Founding(self))
+    }
 
-impl Inbox {
-    /// Notes that a peer takes this node for a member. So it has lost its data.
-    fn note_member(&self, peer: NodeId, takes_new_number: bool) {
+    /// From now on, the node neither joins nor creates a cluster.
+    pub fn close(&self) {
+        self.lock().close();
+    }
+
+    fn now(&self) -> Duration {
+        Duration::from_nanos(self.clocks.read().raw)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, EmptyNode> {
+        self.node.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Says, once, that a peer takes this node for a member.
+    fn note_lost(&self, peer: NodeId) {
         let node = self.seat;
         self.problem.get_or_init(|| {
-            let remedy = match takes_new_number {
-                true => "a leader with --self-replace gives it a new number, while the other nodes \
-                         have a majority"
-                    .to_owned(),
+            let remedy = match self.takes_new_number {
+                true => "a leader with --self-replace gives it a new number by itself".to_owned(),
                 false => how_to_replace(node),
             };
             let problem = format!(
                 "node {peer} knows node {node} as a member, but this data directory is empty, so the \
-                 node takes no part; {remedy}"
+                 node takes no part; {remedy}. {WITHOUT_MAJORITY}"
             );
             tracing::error!("{problem}");
             problem
         });
     }
 
-    /// The number in an invitation that is valid, and the bytes after it.
-    fn number_in<'q>(&self, question: &'q [u8], door: &Door) -> Option<(NodeId, &'q [u8])> {
-        let (&kind, mut rest) = question.split_first()?;
-        if kind == INVITATION {
-            return Some((self.seat, rest));
-        }
-        let (ticket, node) = (rest.try_get_u64_le().ok()?, rest.try_get_u64_le().ok()?);
-        (door.ticket == Some(ticket) && seat_of(node) == self.seat).then_some((node, rest))
+    fn join(&self, peer: NodeId, invitation: Invitation) {
+        tracing::info!(peer, node = invitation.node, "joins a cluster");
+        let join = self.join.lock().unwrap_or_else(PoisonError::into_inner).take();
+        // Nobody listens if the node is stopping.
+        let _ = join.map(|join| join.send(invitation));
     }
 }
 
-impl peer::PeerHandler for Inbox {
+impl Founding<'_> {
+    /// Checks that the node may go on.
+    ///
+    /// # Errors
+    /// A peer has taken it for a member meanwhile, or it stops.
+    pub fn check(&self) -> Result<(), Refusal> {
+        self.0.lock().expect_founding()
+    }
+
+    /// Creates the cluster with `save`, unless the node may no longer. No message is handled meanwhile.
+    ///
+    /// # Errors
+    /// Those of [`Founding::check`] and of `save`.
+    pub fn finish<E: From<Refusal>>(
+        self,
+        cluster: [u8; 16],
+        save: impl FnOnce() -> Result<(), E>,
+    ) -> Result<(), E> {
+        let mut node = self.0.lock();
+        node.expect_founding()?;
+        save()?;
+        node.end_founding(Some(cluster));
+        Ok(())
+    }
+}
+
+impl Drop for Founding<'_> {
+    fn drop(&mut self) {
+        self.0.lock().end_founding(None);
+    }
+}
+
+impl peer::PeerHandler for WaitingState {
     fn on_frame(&self, _: NodeId, _: u64, _: Bytes) -> Option<BoxFuture<'static, ()>> {
         None
     }
@@ -135,36 +238,25 @@ impl peer::PeerHandler for Inbox {
 
     fn on_link_down(&self, _: NodeId, _: LinkDirection, _: u64) {}
 
-    fn answer_question(&self, from: NodeId, question: Bytes) -> Bytes {
-        let mut door = self.door.lock().unwrap_or_else(PoisonError::into_inner);
-        match question.first() {
-            Some(&INVITATION | &SUCCESSION) => {
-                let Some((node, rest)) = self.number_in(&question, &door) else {
-                    return Bytes::new();
-                };
-                let Ok(identity) = InstanceIdentity::decode(rest) else { return Bytes::new() };
-                if let Some(join) = door.join.take() {
-                    tracing::info!(peer = from, node, "joins a cluster");
-                    let _ = join.send(Invitation { node, identity });
-                }
-                door.ticket = None;
+    fn answer_question(&self, from: Caller, question: Bytes) -> Bytes {
+        let Some(message) = read_message(&question) else { return Bytes::new() };
+        let sender = Sender { cluster: from.cluster, node: from.node, at: self.now() };
+        let outcome = self.lock().handle(sender, message);
+        match outcome {
+            Ok(Outcome::Joins(invitation)) => self.join(from.node, invitation),
+            Ok(Outcome::Lost) => self.note_lost(from.node),
+            _ => {}
+        }
+
+        match (message, outcome) {
+            (_, Ok(Outcome::Accepted)) | (Message::Succeed { .. }, Ok(Outcome::Joins(_))) => {
                 Bytes::from_static(ACCEPTED)
             }
-            Some(&ASK_TICKET) => {
-                door.ticket = door.ticket.map(|ticket| ticket.wrapping_add(1));
-                door.ticket.iter().flat_map(|ticket| ticket.to_le_bytes()).collect()
-            }
-            _ => {
-                if door.join.is_some() {
-                    self.note_member(from, door.ticket.is_some());
-                }
-                Bytes::new()
-            }
+            (_, Ok(Outcome::Ticket(ticket))) => Bytes::copy_from_slice(&ticket.to_le_bytes()),
+            // The other askers would take a text for a ticket, or for a status.
+            (Message::Invite(_), Err(refusal)) => refusal.to_string().into(),
+            _ => Bytes::new(),
         }
-    }
-
-    fn on_join(&self, _cluster: [u8; 16], _from: NodeId) -> io::Result<()> {
-        Ok(())
     }
 }
 
@@ -177,29 +269,5 @@ impl peer::SnapshotStore for NoSnapshots {
 
     fn receive(&self, _: &SnapshotMeta, _: u64) -> io::Result<Box<dyn peer::IncomingSnapshot>> {
         Err(io::Error::other("the node has not joined"))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::cluster::peer::PeerHandler;
-    use crate::cluster::types::SEATS;
-    use crate::engine::time::UtcTime;
-
-    #[test]
-    fn only_the_last_ticket_gives_a_number_and_only_once() {
-        let (join, mut invited) = oneshot::channel();
-        let door = Mutex::new(Door { ticket: Some(u64::MAX), join: Some(join) });
-        let inbox = Inbox { seat: 3, door, problem: Arc::default() };
-        let ticket = || inbox.answer_question(1, [ASK_TICKET][..].into()).try_get_u64_le().ok();
-        let identity = InstanceIdentity { id: [1; 16], seed: [2; 16], made_at: UtcTime::default() };
-        let takes =
-            |ticket, node| inbox.answer_question(1, succession(ticket, node, identity)) == ACCEPTED;
-        let (first, second) = (ticket().unwrap(), ticket().unwrap());
-        assert!(!takes(first, SEATS + 3) && !takes(second, SEATS + 2));
-        assert!(takes(second, 2 * SEATS + 3));
-        assert!(!takes(second, 3 * SEATS + 3) && ticket().is_none());
-        assert_eq!(invited.try_recv().unwrap().node, 2 * SEATS + 3);
     }
 }

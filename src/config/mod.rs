@@ -118,6 +118,8 @@ pub struct ClusterConfig {
     pub write_off: WriteOff,
     /// Whether a node that has lost its data comes back by itself.
     pub self_replaces: bool,
+    /// The name of the certificate that may create a cluster on the node while it is empty.
+    pub init_by: Option<String>,
 }
 
 /// When the share that a silent node may have admitted from memory counts as spent.
@@ -238,6 +240,7 @@ impl ClusterConfig {
             election_timeout,
             write_off,
             self_replaces: flags.self_replace.or(file.self_replace).unwrap_or_default(),
+            init_by: text(&flags.init_by, &file.init_by).map(raw::init_by).transpose()?,
         }))
     }
 }

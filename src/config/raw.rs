@@ -8,7 +8,9 @@ use serde::Deserialize;
 use toml::de::{DeTable, Deserializer};
 
 use crate::engine::time::Nanos;
-use crate::policy::{AllowedScripts, format_duration, parse_amount, parse_duration};
+use crate::policy::{
+    ANONYMOUS, AllowedScripts, Principal, Rights, format_duration, parse_amount, parse_duration,
+};
 
 use super::defaults::{
     ELECTION_TIMEOUT, ELECTION_TIMEOUT_MAX, LOG_BYTES_MAX_LOWEST, SNAPSHOT_INTERVAL_MAX,
@@ -101,6 +103,8 @@ pub struct RawSettings {
     pub write_off: Option<String>,
     /// Whether a node that has lost its data comes back by itself.
     pub self_replace: Option<bool>,
+    /// The name of the certificate that may create a cluster on an empty node.
+    pub init_by: Option<String>,
 }
 
 impl RawSettings {
@@ -139,6 +143,19 @@ pub struct ConfigError(String);
 pub(super) fn snapshot_interval(text: &str) -> Result<Duration, ConfigError> {
     let allowed = (SNAPSHOT_INTERVAL_MIN, SNAPSHOT_INTERVAL_MAX);
     duration("`snapshot-interval` must be a duration", &legacy::snapshot_interval(text), allowed)
+}
+
+/// Checks the name of the certificate that may create a cluster.
+pub(super) fn init_by(name: String) -> Result<String, ConfigError> {
+    let principal =
+        Principal { name: name.as_str().into(), token: None, rights: Rights::ALL, apis: [].into() };
+    let wrong =
+        |why: &str| error(&format!("`init-by` must name a certificate, but is `{name}`: {why}"));
+    principal.check().map_err(|why| wrong(&why))?;
+    if name == ANONYMOUS {
+        return Err(wrong("that name stands for all clients"));
+    }
+    Ok(name)
 }
 
 /// Parses a setting that says how long an answer may wait.

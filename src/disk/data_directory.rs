@@ -15,14 +15,15 @@ use super::error::DiskError;
 use super::files::{self, Directory, OpenError};
 use super::instance::{self, InstanceFile, InstanceIdentity};
 use super::layout::{Damage, SnapshotHeader, read_outline};
-use super::relocate::UNFINISHED_FOLDER;
+use super::own_files::{EMPTIED, is_state, is_unfinished, own_files};
+use super::relocate::remove_unfinished;
 use super::snapshot::{PendingSnapshot, VerifiedSnapshot, WriteError, WrittenSnapshot, write};
 use super::storage::{File, Storage, number_in};
 
 /// Ending of the names of snapshots.
 pub(super) const ENDING: &str = ".snap";
 
-/// Ending of the names of unfinished files. A node removes them when it starts.
+/// Ending of the names of unfinished files. A node removes its own when it starts.
 const UNFINISHED: &str = ".tmp";
 
 /// Ending of the names of snapshots that `--restore previous` has skipped.
@@ -102,9 +103,15 @@ pub fn lock(path: &Path) -> Result<Directory, DiskError> {
 pub fn lock_empty(path: &Path) -> Result<Directory, DiskError> {
     let directory = lock(path)?;
     // If this fails, the folder is found below.
-    let _ = std::fs::remove_dir_all(path.join(UNFINISHED_FOLDER));
+    let _ = remove_unfinished(path);
+    let list = DiskError::io("list", path.display());
+    let names = if path.join(EMPTIED).exists() {
+        let own = own_files(path).map_err(list)?;
+        own.iter().map(|file| file.display().to_string()).collect()
+    } else {
+        directory.names().map_err(list)?
+    };
     let path = path.display().to_string();
-    let names = directory.names().map_err(DiskError::io("list", &path))?;
     let is_file = |name: &String| !EMPTY.contains(&&**name) && !name.ends_with(UNFINISHED);
     match names.into_iter().find(is_file) {
         Some(found) => Err(DiskError::NotEmpty { path, found }),
@@ -126,10 +133,13 @@ impl<S: Storage> DataDirectory<S> {
         let failed = |doing, name: &str| DiskError::io(doing, format!("{path}/{name}"));
         let mut names = storage.names().map_err(DiskError::io("list", &path))?;
         names.sort_unstable();
-        for name in names.iter().filter(|name| name.ends_with(UNFINISHED)) {
+        for name in names.iter().filter(|name| is_unfinished(name)) {
             storage.remove(name).map_err(failed("remove", name))?;
         }
         names.retain(|name| !name.ends_with(UNFINISHED) && !HARMLESS.contains(&&**name));
+        if names.iter().any(|name| name == EMPTIED) {
+            names.retain(|name| is_state(name));
+        }
         let identity = if names.iter().any(|name| name == instance::FILE_NAME) {
             let bytes = storage.read(instance::FILE_NAME);
             let bytes = bytes.map_err(failed("read", instance::FILE_NAME))?;

@@ -105,6 +105,14 @@ pub enum DiskError {
         /// Why the file should be there.
         what: String,
     },
+    /// Operator: the snapshots and the log of a cluster's node together lack entries that it has had.
+    #[error("{what}, and the log cannot make up for it; {}", how_to_replace(.node))]
+    StateLost {
+        /// What is wrong with the last snapshot.
+        what: String,
+        /// The node's number.
+        node: u64,
+    },
     /// Operator: another version of the program wrote the file.
     #[error(
         "{path} has format version {found}, but this program reads {supported}; start the \
@@ -138,15 +146,33 @@ const LOST: &str = "The log has lost records that this node had acknowledged, so
 pub fn how_to_replace(node: impl fmt::Display) -> String {
     format!(
         "replace this node: start it with an empty --data and a --node-id NEW that was never used, and \
-         run `tollkeeper cluster replace {node} NEW` at the leader"
+         run `tollkeeper cluster replace {node} NEW` at the leader. With --self-replace, only empty its \
+         --data and start it again"
     )
 }
 
 impl DiskError {
-    /// What is wrong with a snapshot, without the remedies, which are for a node that runs alone.
+    /// Whether a node of a cluster has lost a part of its state for good, and must be replaced.
+    pub fn is_lost_state(&self) -> bool {
+        matches!(
+            self,
+            Self::Identity { .. }
+                | Self::LogDamaged { .. }
+                | Self::LogGone { .. }
+                | Self::StateLost { .. }
+        )
+    }
+
+    /// What is wrong, for a node that has a remedy of its own.
     pub fn without_remedy(&self) -> String {
         match self {
             Self::Damaged { path, damage, .. } => format!("{path} is damaged: {damage}"),
+            Self::Identity { path, what } => format!("{path} is damaged: {what}"),
+            Self::LogDamaged { path, offset, what } => {
+                format!("{path} is damaged at offset {offset}: {what}")
+            }
+            Self::LogGone { path, what } => format!("{path} is missing: {what}"),
+            Self::StateLost { what, .. } => format!("{what}, and the log cannot make up for it"),
             other => other.to_string(),
         }
     }

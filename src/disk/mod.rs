@@ -39,6 +39,8 @@ mod error;
 
 mod relocate;
 
+mod own_files;
+
 mod data_directory;
 
 mod legacy;
@@ -67,8 +69,9 @@ pub use layout::{
     Damage, LimitName, Outline, Section, SectionKind, SnapshotHeader, Totals, VERSION, verify,
 };
 pub use legacy::format_2::{OLD_FOLDER, Upgrade, UpgradedFiles, finish_upgrade};
+pub use own_files::{NODE, delete_own_files, mark_emptied, move_own_files};
 pub use pieces::Pieces;
-pub use relocate::{UNFINISHED_FOLDER, has_instance, move_in, move_out};
+pub use relocate::{UNFINISHED_FOLDER, has_instance, move_in, remove_unfinished, sync};
 pub use snapshot::{
     LoadCounts, PendingSnapshot, VerifiedSnapshot, WriteError, WrittenSnapshot, pacer,
 };

@@ -1,8 +1,7 @@
-//! Moves all files of a data directory into a subfolder, or out of one.
+//! Moves the files of a new data directory out of the subfolder in which they were prepared.
 //!
-//! No node starts from a directory that has files but no `instance`. So `instance` is moved out
-//! first and moved in last. After a power failure in between, no node can start with only a part of
-//! its state.
+//! No node starts from a directory that has files but no `instance`. So `instance` is moved in
+//! last. After a power failure in between, no node can start with only a part of its state.
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -19,21 +18,17 @@ pub fn has_instance(data: &Path) -> bool {
     data.join(INSTANCE).exists()
 }
 
-/// Moves the files of a data directory to the new folder `old`. The lock, `lost+found` and a
-/// directory that is being prepared stay.
+/// Removes what an interrupted attempt has left in [`UNFINISHED_FOLDER`]. A folder of that name that has
+/// files, but no lock, is somebody else's.
 ///
 /// # Errors
-/// The operating system's, also if `old` exists already.
-pub fn move_out(data: &Path, old: &Path) -> io::Result<()> {
-    let stay = [LOCK, "lost+found", UNFINISHED_FOLDER].map(OsString::from);
-    let names = names(data)?;
-    fs::create_dir(old)?;
-    fs::rename(data.join(INSTANCE), old.join(INSTANCE))?;
-    sync(data)?;
-    for name in names.iter().filter(|name| *name != INSTANCE && !stay.contains(name)) {
-        fs::rename(data.join(name), old.join(name))?;
+/// The operating system's, also for such a folder.
+pub fn remove_unfinished(data: &Path) -> io::Result<()> {
+    let folder = data.join(UNFINISHED_FOLDER);
+    if !folder.exists() {
+        return Ok(());
     }
-    sync(old)
+    if folder.join(LOCK).exists() { fs::remove_dir_all(folder) } else { fs::remove_dir(folder) }
 }
 
 /// Moves a data directory that was prepared in [`UNFINISHED_FOLDER`] to its place.
@@ -58,6 +53,10 @@ pub(super) fn names(directory: &Path) -> io::Result<Vec<OsString>> {
     fs::read_dir(directory)?.map(|entry| entry.map(|entry| entry.file_name())).collect()
 }
 
-pub(super) fn sync(directory: &Path) -> io::Result<()> {
+/// Makes the names in a directory durable.
+///
+/// # Errors
+/// The operating system's.
+pub fn sync(directory: &Path) -> io::Result<()> {
     fs::File::open(directory)?.sync_all()
 }

@@ -1,13 +1,19 @@
 //! Starts a node of a cluster.
 //!
 //! A node that has not joined a cluster yet waits until `tollkeeper cluster init` or `cluster add`
-//! names it (`join.rs`), and then remembers its cluster in the data directory (`node_file.rs`). It
+//! names it (`join.rs`, `founding.rs`), and then remembers its cluster in the data directory (`node_file.rs`). It
 //! opens its log, and starts Raft on a thread of its own (`thread.rs`). From then on the service
-//! decides through the log (`control.rs`), and the log changes the service (`host.rs`).
+//! decides through the log (`control.rs`), and the log changes the service (`host.rs`). With
+//! `--self-replace` it can become empty again (`retirement.rs`). `docs/internals/lifecycle.md` has all
+//! these states.
 
 mod node_file;
 
 mod address_file;
+
+mod inviting;
+
+mod founding;
 
 mod join;
 
@@ -25,7 +31,7 @@ pub(super) mod recover;
 
 mod control;
 
-pub(super) mod removal;
+pub(super) mod retirement;
 
 use std::io;
 use std::path::Path;
@@ -33,6 +39,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use tokio::signal::unix::SignalKind;
 use tokio::sync::oneshot;
 
 use crate::clock::SystemClock;
@@ -50,14 +57,16 @@ use crate::disk::{
 use crate::engine::group::Undecided;
 use crate::engine::key::Seed;
 use crate::policy::ChangeResult;
+use crate::service::Service;
 
 use super::certificates::Setup;
-use super::signals::ShutdownSignals;
+use super::signals::{ShutdownSignals, signals_of};
 use super::{EXIT_LOG_FAILED, StartError, load_policy, random_bytes, serve};
 
 use host::{PolicySources, ServiceHost, for_language};
 use join::join;
 use node_file::NodeFile;
+use retirement::{Retirement, start_again, until_retired};
 
 pub(super) use thread::ClusterThread;
 
@@ -125,26 +134,64 @@ pub(super) fn run(
              certificates, restart it without --peer-tls accept"
         );
     }
-    let mut shutdown = {
-        let _inside = runtime.enter();
-        ShutdownSignals::listen()?
+    let _inside = runtime.enter();
+    let mut shutdown = ShutdownSignals::listen()?;
+    // Otherwise this signal would end a node that waits or replays.
+    let _hang_up = signals_of(SignalKind::hangup())?;
+
+    let retired = runtime.block_on(run_until_retired(setup, cluster, data, &mut shutdown, ready));
+    let retirement = match retired {
+        Ok(None) => return Ok(()),
+        Ok(Some(retirement)) => retirement,
+        Err(StartError::Data(error)) if cluster.self_replaces && error.is_lost_state() => {
+            Retirement::Damaged(error)
+        }
+        Err(error) => return Err(error),
     };
+    retirement.record(data).map_err(system("data directory"))?;
+    if runtime.block_on(shutdown.leave_to_next_program()) { start_again() } else { Ok(()) }
+}
+
+/// Returns why the node must give up its number, or `None` if a signal has ended it.
+async fn run_until_retired(
+    setup: &Setup<'_>,
+    cluster: &ClusterConfig,
+    data: &Path,
+    shutdown: &mut ShutdownSignals,
+    ready: fn(&str),
+) -> Result<Option<Retirement>, StartError> {
     let joined = match NodeFile::read_for(data, cluster)? {
-        Some(joined) => joined,
+        Some(joined) => Some(joined),
         None => {
             expect_unused(data, cluster)?;
             // A cluster that began with a wrong policy would never be ready.
-            load_policy(config.policy.as_deref(), &Seed::new([0; 16]))?;
-            match runtime.block_on(join(setup, cluster, data, &mut shutdown))? {
-                Some(joined) => {
-                    joined.write(data).map_err(system("data directory"))?;
-                    joined
-                }
-                None => return Ok(()),
-            }
+            load_policy(setup.config.policy.as_deref(), &Seed::new([0; 16]))?;
+            join(setup, cluster, data, shutdown).await?
         }
     };
+    let Some(joined) = joined else { return Ok(None) };
+
+    let (retire, retired) = oneshot::channel();
+    let (service, starting) = start_member(setup, cluster, data, joined, retire)?;
+    tokio::select! {
+        served = serve(setup, service, None, None, Some(starting), shutdown, ready) => {
+            served.map(|()| None)
+        }
+        Ok(retirement) = retired => Ok(Some(retirement)),
+    }
+}
+
+/// Begins to replay the log of a node that has joined.
+fn start_member(
+    setup: &Setup<'_>,
+    cluster: &ClusterConfig,
+    data: &Path,
+    joined: NodeFile,
+    retire: oneshot::Sender<Retirement>,
+) -> Result<(Arc<Service>, Starting), StartError> {
+    let config = setup.config;
     let home = DataDirectory::open(data, joined.identity).map_err(|error| match error {
+        DiskError::Identity { .. } if cluster.self_replaces => error.into(),
         DiskError::Identity { .. } | DiskError::Foreign { .. } => {
             StartError::Refused(format!("{error}. Or {}", how_to_replace(joined.node)))
         }
@@ -161,7 +208,7 @@ pub(super) fn run(
     policy.to_change().map_err(StartError::Policy)?;
     let addresses = Arc::new(address_file::open(data));
     let net = Arc::new(Tcp { addresses, ..setup.peer_network(cluster) });
-    let (data, cluster, served) = (data.clone(), cluster.clone(), Arc::clone(&service));
+    let (data, cluster, served) = (data.to_owned(), cluster.clone(), Arc::clone(&service));
     let start = move || {
         let bytes_max = log_bytes_max(&data, &cluster);
         let (home, volume) = (SharedHome::new(Mutex::new(home)), data.clone());
@@ -186,7 +233,8 @@ pub(super) fn run(
         control::connect(&service, &thread, &host, home, cluster.self_replaces);
         if cluster.self_replaces {
             thread.runtime.spawn(keep_seats(Arc::downgrade(&thread.node), identity));
-            thread.runtime.spawn(removal::start_again_when_removed(Arc::clone(&thread.node), data));
+            let retired = until_retired(Arc::clone(&thread.node));
+            thread.runtime.spawn(async { drop(retire.send(retired.await)) });
         }
         thread.runtime.spawn(propose_first_policy(Arc::clone(&thread.node), host, policy));
         Ok(thread)
@@ -195,7 +243,7 @@ pub(super) fn run(
     let (started, starting) = oneshot::channel();
     let replay = std::thread::Builder::new().name("replay".to_owned());
     replay.spawn(|| drop(started.send(start()))).map_err(system("thread for the replay"))?;
-    runtime.block_on(serve(setup, served, None, None, Some(starting), shutdown, ready))
+    Ok((served, starting))
 }
 
 const _: () = assert!(ELECTION_TIMEOUT.as_nanos() == Timing::DEFAULT.election.as_nanos());

@@ -43,6 +43,7 @@ mod hostile;
 mod java;
 mod join;
 mod large_policy;
+mod lifecycle;
 mod links;
 mod log;
 mod manual;

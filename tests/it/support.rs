@@ -282,9 +282,19 @@ impl Starting {
 
     /// Sends SIGTERM, and waits until the server ends.
     pub(crate) fn terminate(mut self) -> ExitStatus {
-        let child = self.child.as_mut().unwrap();
-        signal(child, "TERM");
-        child.wait().unwrap()
+        signal(self.child.as_ref().unwrap(), "TERM");
+        until("the server ends after SIGTERM", || self.has_ended());
+        self.child.as_mut().unwrap().wait().unwrap()
+    }
+
+    /// Whether the server has ended.
+    pub(crate) fn has_ended(&mut self) -> bool {
+        self.child.as_mut().unwrap().try_wait().unwrap().is_some()
+    }
+
+    /// All that the server has logged so far.
+    pub(crate) fn log(&self) -> String {
+        self.log.as_ref().unwrap().so_far()
     }
 
     /// Waits until the server is ready.

@@ -13,6 +13,11 @@ use crate::engine::time::SECOND;
 
 use super::ClusterNode;
 
+/// What to do if no leader can replace a node.
+pub(in crate::cluster) const WITHOUT_MAJORITY: &str = "That needs a majority of the nodes, with their \
+    data. If most have lost it for good, stop all nodes, and run `tollkeeper cluster recover` at one \
+    that has its data";
+
 impl<S: Disk> ClusterNode<S> {
     /// Returns the name of each alarm. A raised alarm also has a text that says what is wrong and
     /// what to do.
@@ -57,7 +62,7 @@ impl<S: Disk> ClusterNode<S> {
             ("slow_commits", slow_commits),
             ("write_offs", self.write_off_alarm()),
             ("damaged_file", self.damage_alarm()),
-            ("replace_node", self.flaws().find_map(lost_data)),
+            ("replace_node", self.flaws().find_map(|flawed| self.lost_data(flawed))),
             ("cloned_node", self.flaws().find_map(cloned)),
         ]
     }
@@ -76,6 +81,24 @@ impl<S: Disk> ClusterNode<S> {
         let members = self.raft_status().members;
         let flawed = self.peers.flaws().into_iter().map(|(node, flaw)| FlawedNode { node, flaw });
         flawed.filter(move |flawed| members.iter().any(|(member, ..)| *member == flawed.node))
+    }
+
+    fn lost_data(&self, FlawedNode { node, flaw }: FlawedNode) -> Option<String> {
+        let what = match flaw {
+            Flaw::Empty => "has an empty data directory",
+            Flaw::Older => "has started from an older copy of its data",
+            Flaw::Cloned(_) => return None,
+        };
+        let self_replaces = self.peers.local().reuses_seats.load(Ordering::Relaxed);
+        let remedy = match flaw {
+            Flaw::Empty if self_replaces => {
+                "the leader gives it a new number by itself, if it runs with --self-replace"
+                    .to_owned()
+            }
+            _ => how_to_replace(node),
+        };
+        let text = format!("node {node} {what}, and takes no part any more; {remedy}");
+        Some(if self.leader().is_some() { text } else { format!("{text}. {WITHOUT_MAJORITY}") })
     }
 
     fn clock_alarm(&self) -> Option<String> {
@@ -99,15 +122,6 @@ impl<S: Disk> ClusterNode<S> {
 struct FlawedNode {
     node: NodeId,
     flaw: Flaw,
-}
-
-fn lost_data(FlawedNode { node, flaw }: FlawedNode) -> Option<String> {
-    let what = match flaw {
-        Flaw::Empty => "has an empty data directory",
-        Flaw::Older => "has started from an older copy of its data",
-        Flaw::Cloned(_) => return None,
-    };
-    Some(format!("node {node} {what}, and takes no part any more; {}", how_to_replace(node)))
 }
 
 fn cloned(FlawedNode { node, flaw }: FlawedNode) -> Option<String> {

@@ -25,9 +25,6 @@ const PAUSE_FACTOR: u32 = 200;
 /// The pause after a mend. If the disk damages each new snapshot too, it is not kept busy.
 const MEND_PAUSE: Duration = Duration::from_secs(5);
 
-/// How much of the log is read in one step.
-const STEP_BYTES: usize = 256 << 10;
-
 /// For how long the alarm stays after the last damage was found, in nanoseconds.
 const ALARM_NANOS: u64 = 3600 * SECOND;
 
@@ -73,15 +70,16 @@ fn find<S: Disk>(home: &SharedHome<S>, log: &Log<S>, found_at: u64) -> Option<Da
             });
         }
     }
-    let (mut next, end) = (log.first()?, log.last()?.index + 1);
-    while !log.is_in_memory(next) {
-        match log.read(next..end, STEP_BYTES) {
-            Ok(entries) => next = entries.last()?.position.index + 1,
-            Err(_) if log.first() > Some(next) => break,
+    let mut next = log.first()?;
+    let last = log.last()?.index;
+    while next <= last {
+        next = match log.verify_from(next) {
+            Ok(next) => next?,
+            Err(_) if log.first().is_none_or(|first| first > next) => break,
             Err(error) => {
                 return Some(DamagedFile { snapshot: None, what: error.to_string(), found_at });
             }
-        }
+        };
         pace();
     }
     None
@@ -91,11 +89,28 @@ impl<S: Disk> ClusterNode<S> {
     /// Writes a new snapshot, and removes the damaged one or the entries that it covers. A failure has an
     /// alarm of its own, and the next round finds the damage again.
     async fn mend(&self, damage: DamagedFile, home: &SharedHome<S>) {
-        let Some(number) = damage.snapshot else { return drop(self.compact().await) };
+        let Some(number) = damage.snapshot else { return self.mend_log().await };
         if self.snapshot_at(self.status().applied).await.is_ok() {
             let home = Arc::clone(home);
             let _ = run_blocking(move || lock(&home).remove(number)).await;
         }
+    }
+
+    /// Gets rid of all segments that the log has now. The next start would read their damage, even in an
+    /// entry that is purged.
+    async fn mend_log(&self) {
+        let damaged_until = self.log.log.last().map(|last| last.index);
+        if self.disk_use().log_max.is_some() {
+            self.log.log.end_segment();
+        }
+        let _ = self.compact().await;
+        if self.raft_status().purged < damaged_until && self.must_lead().is_ok() {
+            // A leader keeps the entries that a follower waits for, and cannot send this one.
+            let error = self.transfer(None).await.err();
+            tracing::warn!(error, "this node's log is damaged, and it transfers the leadership");
+        }
+        // The segment may have got more entries before it ended.
+        let _ = self.compact().await;
     }
 
     /// The alarm about a damaged file.

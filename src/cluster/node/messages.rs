@@ -2,7 +2,6 @@
 //! proposals go out.
 
 use std::collections::HashMap;
-use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -16,7 +15,7 @@ use crate::cluster::counts::NodeCounts;
 use crate::cluster::entry::{ENTRY_BYTES_MAX, EntryData};
 use crate::cluster::host::{Clocks, Host};
 use crate::cluster::log_budget::LogRoom;
-use crate::cluster::peer::{self, BoxFuture, LinkDirection, Peers};
+use crate::cluster::peer::{self, BoxFuture, Caller, LinkDirection, Peers};
 use crate::cluster::proposals::{PENDING_BYTES_MAX, Proposals};
 use crate::cluster::types::{Flaw, NodeId};
 use crate::cluster::wire;
@@ -109,7 +108,7 @@ impl peer::PeerHandler for MessageHandler {
         }
     }
 
-    fn answer_question(&self, _from: NodeId, question: Bytes) -> Bytes {
+    fn answer_question(&self, _from: Caller, question: Bytes) -> Bytes {
         match question.first() {
             Some(&ASK_STATUS) => {
                 NodeStatus::of(&self.proposals, &self.counts, &*self.host, &*self.clocks)
@@ -144,10 +143,6 @@ impl peer::PeerHandler for MessageHandler {
 
     fn on_heartbeat(&self, committed: u64) {
         self.inbox.note_heartbeat(self.clocks.read().raw, committed);
-    }
-
-    fn on_join(&self, _cluster: [u8; 16], _from: NodeId) -> io::Result<()> {
-        Err(io::Error::other("the node already belongs to a cluster"))
     }
 }
 

@@ -25,7 +25,7 @@ use crate::cluster::beat::Beat;
 use crate::cluster::counts::NodeCounts;
 use crate::cluster::host::Disk;
 use crate::cluster::log_budget::LogRoom;
-use crate::cluster::types::{NodeId, TypeConfig};
+use crate::cluster::types::{NodeId, TypeConfig, seat_of};
 
 use super::ClusterNode;
 use super::handover::successor;
@@ -91,6 +91,7 @@ impl<S: Disk> ClusterNode<S> {
         let is_linked = |node: &NodeId| *node == self.proposals.node() || self.links.is_up(*node);
         let has_links = voters.iter().copied().filter(is_linked).count() > voters.len() / 2;
         self.counts.can_lead.store(has_links && self.log.has_room_for(0), Ordering::Relaxed);
+        self.peers.local().leads.store(self.must_lead().is_ok(), Ordering::Relaxed);
         let cannot_forward = self.leader().is_some_and(|leader| !is_linked(&leader));
         self.counts.cannot_forward.store(cannot_forward, Ordering::Relaxed);
         let flushed = self.raft.watch_log_progress().get().and_then(|point| point.last_log_id);
@@ -157,7 +158,9 @@ pub(super) async fn monitor<S: Disk>(running: Weak<ClusterNode<S>>, beat: Beat) 
         let metrics = running.raft.metrics().borrow_watched().clone();
         let membership = metrics.membership_config.membership();
         let voters: Vec<NodeId> = membership.voter_ids().collect();
-        let others = membership.nodes().map(|(node, _)| *node).filter(|node| *node != metrics.id);
+        // Another number on this node's seat has this node's address.
+        let is_other = |node: &NodeId| seat_of(*node) != seat_of(metrics.id);
+        let others = membership.nodes().map(|(node, _)| *node).filter(is_other);
         let others: Vec<NodeId> = others.collect();
         running.note_own(&voters);
         let next_round = beat.next(STATUS_INTERVAL);

@@ -37,13 +37,13 @@ pub struct NodeStatus {
 }
 
 /// First byte of the question that asks a node for its status.
-pub(super) const ASK_STATUS: u8 = 1;
+pub(in crate::cluster) const ASK_STATUS: u8 = 1;
 
 /// The whole question. Older versions send only the first byte, and take only the first six numbers.
 pub(super) const ASK_FULL_STATUS: &[u8] = &[ASK_STATUS, 1];
 
 /// First byte of an invitation to join a cluster. The id and the seed of the cluster follow.
-pub const INVITATION: u8 = 2;
+pub(in crate::cluster) const INVITATION: u8 = 2;
 
 impl NodeStatus {
     /// This node's status now.

@@ -69,7 +69,8 @@ impl StatusLogger {
                 outage.is_told = true;
                 tracing::warn!(
                     why,
-                    "this node gets no exact decisions: requests get the answer of `when_unavailable`"
+                    "this node gets no exact decisions: requests get the answer of `when_unavailable`. \
+                     Only if most nodes are lost for good, see `tollkeeper cluster recover`"
                 );
             }
             (Err(_), Some(_)) => {}

@@ -44,6 +44,8 @@ pub(super) struct PeerConnection {
     has_read: bool,
     /// The highest version of the protocol that both nodes speak; 0 until the handshake is done.
     pub(super) version: u16,
+    /// The id of the cluster in whose name it was opened; zeros until the handshake is done.
+    pub(super) cluster: [u8; 16],
     /// The run of the other end, if it has said.
     pub(super) incarnation: Option<u64>,
 }
@@ -64,6 +66,7 @@ impl PeerConnection {
             counts,
             has_read: false,
             version: 0,
+            cluster: [0; 16],
             incarnation: None,
         }
     }

@@ -11,7 +11,6 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use tokio::sync::watch;
 
-use crate::cluster::blocking::run_blocking;
 use crate::cluster::types::{NodeId, RemovedNodes, seat_of};
 use crate::cluster::versions::{INTRODUCTION_PROTOCOL, PROTOCOL_MAX, PROTOCOL_MIN};
 use crate::cluster::wire::{
@@ -24,8 +23,7 @@ use super::net::within;
 use super::runs::Unfit;
 use super::{Environment, Identity, Peer, lock};
 
-/// The cluster id of a node that belongs to no cluster yet. Such a node connects to nobody. It
-/// joins the cluster of the first node that connects to it.
+/// The cluster id of a node that belongs to no cluster yet. Such a node connects to nobody.
 pub const NO_CLUSTER: [u8; 16] = [0; 16];
 
 /// This node, as its peers see it.
@@ -42,16 +40,16 @@ pub struct LocalNode {
     cluster: RwLock<[u8; 16]>,
     /// The nodes whose connections it refuses.
     pub(in crate::cluster) removed: Arc<RemovedNodes>,
-    /// A peer that has refused this node because it was removed.
+    /// A leader that has refused this node because it was removed.
     pub(in crate::cluster) removal_told_by: watch::Sender<Option<NodeId>>,
+    /// Whether it leads, with a majority. Only then does it confirm a removal.
+    pub(in crate::cluster) leads: AtomicBool,
     /// Whether it lets a seat be used again. If not, the certificate of a removed node holds only for
     /// numbers among the `members`.
     pub(in crate::cluster) reuses_seats: AtomicBool,
     pub(in crate::cluster) members: Mutex<BTreeSet<NodeId>>,
-    /// Whether it has no data yet. Then it answers for every number on its seat.
+    /// Whether it has no data yet. Then it answers every cluster of its name, for every number on its seat.
     pub(in crate::cluster) is_waiting: bool,
-    /// Locked while this node joins a cluster, so that it joins only one.
-    joining: tokio::sync::Mutex<()>,
 }
 
 impl LocalNode {
@@ -74,10 +72,10 @@ impl LocalNode {
             cluster: RwLock::new(cluster),
             removed: Arc::default(),
             removal_told_by: watch::Sender::default(),
+            leads: AtomicBool::new(false),
             reuses_seats: AtomicBool::new(false),
             members: Mutex::default(),
             is_waiting: false,
-            joining: tokio::sync::Mutex::default(),
         })
     }
 
@@ -86,7 +84,7 @@ impl LocalNode {
         *self.cluster.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Makes this node a member of a new cluster. Called once, by the node that begins the cluster.
+    /// Sets the id under which a node that waits would create a cluster.
     pub fn set_cluster(&self, cluster: [u8; 16]) {
         *self.cluster.write().unwrap_or_else(PoisonError::into_inner) = cluster;
     }
@@ -155,6 +153,11 @@ pub(super) async fn connect(
             "this node belongs to no cluster yet, so it cannot connect to peers",
         ));
     }
+    if seat_of(node) == seat_of(local.node) {
+        return Err(io::Error::other(
+            "that number is on this node's own seat, and has its address",
+        ));
+    }
     let greet = async {
         let about = environment.runs.about(node);
         let stream = net.connect(node, &address).await?;
@@ -177,13 +180,14 @@ pub(super) async fn connect(
         let answer = connection.expect_frame().await?;
         if answer.kind == FrameKind::Refusal {
             let refusal = wire::read_refusal(&answer.body)?;
-            if refusal.reason == Reason::Removed {
+            if refusal.is_confirmed_removal() {
                 local.removal_told_by.send_replace(Some(node));
             }
             return Err(io::Error::new(io::ErrorKind::ConnectionRefused, refusal));
         }
         let welcome = wire::read_welcome(&answer.body)?;
         connection.version = check_welcome(&welcome, &hello, &address)?;
+        connection.cluster = cluster;
         if connection.version >= INTRODUCTION_PROTOCOL {
             let theirs = hear_introduction(&mut connection).await?;
             let own = introduce(&mut connection, environment, about).await?;
@@ -273,10 +277,7 @@ pub(super) async fn accept(
             let text = format!("it has no certificate of node {}", hello.from);
             return Err(io::Error::new(io::ErrorKind::PermissionDenied, text));
         }
-        let mut checked = check_hello(&hello, local);
-        if checked.is_ok() && local.cluster() == NO_CLUSTER {
-            checked = join(&hello, environment).await;
-        }
+        let checked = check_hello(&hello, local);
         if hello.used_by == UsedBy::Acceptor
             && !environment.callbacks.awaits(hello.from, hello.purpose)
         {
@@ -287,6 +288,7 @@ pub(super) async fn accept(
                 let welcome = Welcome { version, cluster: hello.cluster, from: hello.to };
                 connection.put(|out| wire::put_welcome(&welcome, out))?;
                 connection.version = version;
+                connection.cluster = hello.cluster;
                 if version >= INTRODUCTION_PROTOCOL {
                     let about = environment.runs.about(hello.from);
                     let own = introduce(connection, environment, about).await?;
@@ -311,23 +313,6 @@ pub(super) async fn accept(
     hear.await
 }
 
-/// Joins the cluster of the node that connected, unless this node has joined one meanwhile.
-async fn join(hello: &Hello, environment: &Environment) -> Result<u16, HandshakeRefusal> {
-    let Environment { local, handler, .. } = environment;
-    let _only = local.joining.lock().await;
-    if local.cluster() == NO_CLUSTER {
-        let (cluster, from, handler) = (hello.cluster, hello.from, Arc::clone(handler));
-        let noted = run_blocking(move || handler.on_join(cluster, from)).await.flatten();
-        noted.map_err(|error| HandshakeRefusal {
-            reason: Reason::Unready,
-            detail: format!("node {} cannot save to which cluster it belongs: {error}", local.node),
-        })?;
-        tracing::info!(peer = from, cluster = id_text(cluster), "joined a cluster");
-        local.set_cluster(cluster);
-    }
-    check_hello(hello, local)
-}
-
 /// Returns the protocol version to speak, or why to refuse.
 pub(super) fn check_hello(hello: &Hello, local: &LocalNode) -> Result<u16, HandshakeRefusal> {
     let refuse = |reason, detail| Err(HandshakeRefusal { reason, detail });
@@ -340,7 +325,9 @@ pub(super) fn check_hello(hello: &Hello, local: &LocalNode) -> Result<u16, Hands
         );
         return refuse(Reason::Name, detail);
     }
-    if cluster == NO_CLUSTER || (own != NO_CLUSTER && own != cluster) {
+    // A connection that this node will use itself must lead to its own cluster.
+    let takes_any_cluster = local.is_waiting && hello.used_by == UsedBy::Dialer;
+    if cluster == NO_CLUSTER || (cluster != own && !takes_any_cluster) {
         return Err(other_cluster(hello, own));
     }
     if local.node != if local.is_waiting { seat_of(to) } else { to } {
@@ -352,11 +339,7 @@ pub(super) fn check_hello(hello: &Hello, local: &LocalNode) -> Result<u16, Hands
         return refuse(Reason::Itself, detail);
     }
     if local.removed.borrow().contains(&from) {
-        let detail = format!(
-            "node {from} was removed from the cluster; start it with an empty --data and a \
-             --node-id that was never used"
-        );
-        return refuse(Reason::Removed, detail);
+        return Err(removed(from, local));
     }
     if local.removed.borrow().contains(&seat_of(from))
         && !local.reuses_seats.load(Relaxed)
@@ -380,6 +363,19 @@ pub(super) fn check_hello(hello: &Hello, local: &LocalNode) -> Result<u16, Hands
         return refuse(Reason::Version, detail);
     }
     Ok(version_max.min(own_max))
+}
+
+fn removed(node: NodeId, local: &LocalNode) -> HandshakeRefusal {
+    let remedy = match local.reuses_seats.load(Relaxed) {
+        true => {
+            "with --self-replace it deletes its data once it reaches the leader. If it knows no node \
+             that leads, empty its --data"
+        }
+        false => "start it with an empty --data and a --node-id that was never used",
+    };
+    let detail = format!("node {node} was removed from the cluster; {remedy}");
+    let refusal = HandshakeRefusal { reason: Reason::Removed, detail };
+    if local.leads.load(Relaxed) { refusal.confirmed() } else { refusal }
 }
 
 fn other_cluster(hello: &Hello, own: [u8; 16]) -> HandshakeRefusal {

@@ -68,6 +68,15 @@ use runs::{HAS_NO_LOG, Runs};
 /// The most peers that a node knows.
 pub const PEERS_MAX: usize = 32;
 
+/// A node that asks a question.
+#[derive(Clone, Copy, Debug)]
+pub struct Caller {
+    /// The id of its cluster. Only a node that waits to join hears from other clusters than its own.
+    pub cluster: [u8; 16],
+    /// Its number there.
+    pub node: NodeId,
+}
+
 /// Handles what the peers send. The event loop calls these functions, so they must not block.
 pub trait PeerHandler: Send + Sync + 'static {
     /// A frame arrived over the link from `from`. The frames of one connection arrive in the order
@@ -89,7 +98,7 @@ pub trait PeerHandler: Send + Sync + 'static {
     fn on_link_down(&self, peer: NodeId, way: LinkDirection, connection: u64);
 
     /// Answers a question. The reply has at most 16 KiB.
-    fn answer_question(&self, from: NodeId, question: Bytes) -> Bytes;
+    fn answer_question(&self, from: Caller, question: Bytes) -> Bytes;
 
     /// Begins to answer a question that takes a while. `None`: it is not one of those.
     fn answer_later(&self, _question: &[u8]) -> Option<BoxFuture<'static, Bytes>> {
@@ -119,13 +128,6 @@ pub trait PeerHandler: Send + Sync + 'static {
 
     /// Raft accepted a heartbeat of the leader, which has committed its log up to this index.
     fn on_heartbeat(&self, _committed: u64) {}
-
-    /// A node of this cluster connected, while this node belongs to no cluster. So this node joins,
-    /// and must save the cluster's id on disk. This function may block.
-    ///
-    /// # Errors
-    /// The id could not be saved. Then this node does not join.
-    fn on_join(&self, cluster: [u8; 16], from: NodeId) -> io::Result<()>;
 }
 
 /// The transport of one node. All clones share it. Dropping the last one closes the connections

@@ -14,7 +14,7 @@ use tokio::sync::oneshot::{Receiver, error::TryRecvError};
 
 use crate::cluster::host::Host;
 use crate::cluster::types::{Membership, NodeId, SEATS, seat_of};
-use crate::cluster::{ClusterNode, Invitation, Newcomer, StateMachine, keep_seats};
+use crate::cluster::{ClusterNode, Invitation, Newcomer, StateMachine, SystemClocks, keep_seats};
 use crate::disk::faulty::FaultyDisk;
 use crate::engine::dose::dose;
 use crate::engine::group::{AppliedGroup, Command, Group, Undecided};
@@ -98,7 +98,8 @@ impl Seats {
         let mut builder = tokio::runtime::Builder::new_current_thread();
         let runtime = builder.enable_time().start_paused(true).build().unwrap();
         let first_ticket = Some(self.random.next());
-        let newcomer = Newcomer { seat: id(node), name: "sim".to_owned(), first_ticket };
+        let clocks = Arc::new(SystemClocks);
+        let newcomer = Newcomer { seat: id(node), name: "sim".to_owned(), first_ticket, clocks };
         let (net, timing) = (self.cluster.network.of(node), self.cluster.nodes[node].timing);
         let listener = runtime.block_on(net.listen(&address(node))).unwrap();
         let waiting = runtime.block_on(async { newcomer.wait(net, timing) }).unwrap();

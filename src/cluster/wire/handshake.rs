@@ -126,7 +126,7 @@ pub enum Reason {
     WrongNode = 4,
     /// Both ends have the same node id.
     Itself = 5,
-    /// The node could not join the cluster, because it could not save the cluster's id.
+    /// The node could not save the cluster's id. Only nodes before 0.4.0 know this reason.
     Unready = 7,
     /// The node that connects was removed from the cluster.
     Removed = 8,
@@ -152,6 +152,23 @@ pub struct HandshakeRefusal {
     /// What was found and what was expected, for people. It stays in the log of the node that
     /// refuses.
     pub detail: String,
+}
+
+/// The end of the text with which a leader refuses a removed node. It is no reason of its own, because
+/// nodes before 0.4.0 would not understand that.
+const CONFIRMED: &str = " (confirmed by the leader)";
+
+impl HandshakeRefusal {
+    /// The same refusal, with a leader's word for it.
+    pub(in crate::cluster) fn confirmed(mut self) -> Self {
+        self.detail.push_str(CONFIRMED);
+        self
+    }
+
+    /// Whether a leader says that the node that connects was removed.
+    pub(in crate::cluster) fn is_confirmed_removal(&self) -> bool {
+        self.reason == Reason::Removed && self.detail.ends_with(CONFIRMED)
+    }
 }
 
 pub(in crate::cluster) fn put_hello(hello: &Hello, out: &mut BytesMut) -> Result<(), WireError> {

@@ -93,6 +93,8 @@ pub(super) struct SparseIndex {
     /// Whether the next entry needs a point, because it does not follow the entries after the last
     /// point.
     needs_point: bool,
+    /// The index after the last written entry.
+    end: u64,
 }
 
 impl SparseIndex {
@@ -102,6 +104,7 @@ impl SparseIndex {
             last.location.segment == location.segment
                 && location.offset - last.location.offset < INDEX_STEP_BYTES
         });
+        self.end = index.saturating_add(1);
         if !is_near || self.needs_point {
             self.points.push_back(IndexPoint { index, location });
             self.needs_point = false;
@@ -113,6 +116,7 @@ impl SparseIndex {
         while self.points.back().is_some_and(|point| point.index >= next) {
             self.points.pop_back();
         }
+        self.end = self.end.min(next);
         self.needs_point = true;
     }
 
@@ -128,6 +132,11 @@ impl SparseIndex {
     pub(super) fn clear(&mut self) {
         self.points.clear();
         self.needs_point = true;
+    }
+
+    /// The index after the last written entry.
+    pub(super) fn end(&self) -> u64 {
+        self.end
     }
 
     /// Returns the last point at or before this index, and the index of the next point.

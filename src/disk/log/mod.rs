@@ -353,6 +353,20 @@ impl<S: Storage> Log<S> {
         read::read_entries(&self.shared, &self.path, indices, bytes_max)
     }
 
+    /// Verifies some entries from this index on in their file, even if they are in memory. Returns the
+    /// index at which to go on, or `None` if that entry is not written.
+    ///
+    /// # Errors
+    /// See [`Log::read`].
+    pub fn verify_from(&self, index: u64) -> io::Result<Option<u64>> {
+        read::verify_from(&self.shared, &self.path, index)
+    }
+
+    /// Lets the next batch begin a new segment, so that a purge can remove the present one.
+    pub fn end_segment(&self) {
+        self.shared.lock().ends_segment = true;
+    }
+
     /// Returns the position of the entry with this index. Also works for the last purged entry.
     ///
     /// # Errors

@@ -81,6 +81,25 @@ pub(super) fn read_entries<F: File>(
     }
 }
 
+/// See [`super::Log::verify_from`].
+pub(super) fn verify_from<F: File>(
+    shared: &SharedLog<F>,
+    path: &str,
+    index: u64,
+) -> io::Result<Option<u64>> {
+    let state = shared.lock();
+    let Some((point, next_point)) = state.index.find(index) else { return Ok(None) };
+    let until = next_point.min(state.index.end());
+    let segment = state.segments.get(&point.location.segment).map(Arc::clone);
+    drop(state);
+
+    let Some(segment) = segment.filter(|_| index < until) else { return Ok(None) };
+    let mut batch = Batch { entries: Vec::new(), bytes: 0, bytes_max: 0 };
+    // This range is empty, so the scan verifies the records and keeps no entry.
+    read_from_segment(&segment, path, point, until..until, &mut batch)?;
+    Ok(Some(until))
+}
+
 /// Scans a segment from an index point, and adds the entries with these indices to the batch.
 /// Returns `false` if the batch is full.
 fn read_from_segment<F: File>(

@@ -5,13 +5,14 @@ use std::io;
 use std::sync::Arc;
 
 use crate::disk::error::DiskError;
+use crate::disk::own_files::is_unfinished_in_log;
 use crate::disk::storage::{File, Storage};
 
 use super::files::{
     Segment, create_segment, read_mark, read_segments, segment_numbers, take_current,
 };
 use super::index::{RecentEntries, SparseIndex};
-use super::layout::{Location, Mark, SegmentHeader, Tail, UNFINISHED, segment_name};
+use super::layout::{Location, Mark, SegmentHeader, Tail, segment_name};
 use super::record::Record;
 use super::replay::{Replayed, UnfinishedEnd, replay};
 use super::settings::{Durability, SEGMENT_BYTES_MIN, Settings};
@@ -43,7 +44,7 @@ pub(super) fn recover<S: Storage>(
     let failed = |doing, name: &str| DiskError::io(doing, format!("{path}/{name}"));
     let segment_bytes = settings.segment_bytes.max(SEGMENT_BYTES_MIN);
     let names = storage.names().map_err(DiskError::io("list", &path))?;
-    for name in names.iter().filter(|name| name.ends_with(UNFINISHED)) {
+    for name in names.iter().filter(|name| is_unfinished_in_log(name)) {
         storage.remove(name).map_err(failed("remove", name))?;
     }
     let old_mark = read_mark(&storage, &names, &path, settings.id)?;

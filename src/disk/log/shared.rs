@@ -91,6 +91,8 @@ pub(super) struct SharedState<F> {
     pub(super) caller_writes: bool,
     /// Whether a batch is left to the caller now.
     pub(super) is_left: bool,
+    /// Whether the next batch begins a new segment.
+    pub(super) ends_segment: bool,
     /// Whether the writer should write what is left, and then end.
     pub(super) is_closing: bool,
     /// Whether the log takes no more records.
@@ -137,6 +139,7 @@ impl<F> SharedState<F> {
             quick_until: 0,
             caller_writes: false,
             is_left: false,
+            ends_segment: false,
             is_closing: false,
             is_closed: false,
         }

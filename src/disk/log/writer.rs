@@ -127,11 +127,11 @@ impl<S: Storage> Writer<S> {
     /// The same, but `take` gets the callbacks, unless the batch has a purge.
     fn write_batch_for(&mut self, take: impl FnOnce(Callbacks)) {
         let mut items = Vec::new();
-        let (had_room, failure) = {
+        let (had_room, failure, ends_segment) = {
             let mut state = self.shared.lock();
             let had_room = state.has_room();
             state.take_batch(&mut items);
-            (had_room, state.failure.clone())
+            (had_room, state.failure.clone(), std::mem::take(&mut state.ends_segment))
         };
         if !had_room {
             self.shared.notify_callers();
@@ -139,7 +139,9 @@ impl<S: Storage> Writer<S> {
         if let Some(failure) = failure {
             return take(Callbacks { items, outcome: Err(failure) });
         }
-        let outcome = self.write_items(&items).map_err(|error| self.fail(&error));
+        let begun = if ends_segment { self.start_segment() } else { Ok(()) };
+        let outcome =
+            begun.and_then(|()| self.write_items(&items)).map_err(|error| self.fail(&error));
         let has_purge = items.iter().any(|item| matches!(item.record, Some(Record::Purge(_))));
         if !has_purge || outcome.is_err() {
             return take(Callbacks { items, outcome });

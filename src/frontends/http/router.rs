@@ -67,6 +67,11 @@ pub(super) trait Port: Sized + 'static {
     /// The names by which clients may address the port.
     fn hosts(&self) -> &Hosts;
 
+    /// Who has the right `admin`, if other settings than principals say so.
+    fn who_may_change(&self) -> Option<&'static str> {
+        None
+    }
+
     /// Checks that the port can answer more than probes.
     fn check_started(&self) -> Result<(), HttpError> {
         Ok(())
@@ -402,6 +407,9 @@ async fn identify<P: Port>(
     let client = client.borrow();
     if !client.is_stranger() && access.may(route.needs) {
         return Ok(access);
+    }
+    if let Some(who) = port.who_may_change().filter(|_| !client.is_stranger()) {
+        return Err(HttpError::forbidden(who));
     }
     if !access.is_anonymous() {
         return Err(HttpError::forbidden(access.lacks(route.needs)));

@@ -11,7 +11,7 @@ use crate::clock::SystemClock;
 use crate::cluster::versions::BATCH_RULES;
 use crate::cluster::{
     CAUGHT_UP_ENTRIES, CatchUp, Member, NodeId, NodeStatus, OwnSnapshot, SharedHome, ask_hosts,
-    seat_of,
+    confirm, seat_of,
 };
 use crate::disk::{Directory, encode_change};
 use crate::engine::charge::Charge;
@@ -30,7 +30,7 @@ use crate::service::{
 };
 
 use super::host::{OPERATOR_CHANGE, PolicySources, ServiceHost};
-use super::join::{expect_memory, invite};
+use super::inviting::{self, InviteError, expect_memory, invite_all};
 use super::{ClusterThread, Node, put_in_force};
 
 /// Makes the service decide, change and save its state through the cluster.
@@ -247,6 +247,7 @@ impl ClusterControl for ClusterLink {
         let self_replaces = self.self_replaces;
         let (identity, used) = (self.host.identity(), self.host.service.memory_figures().used);
         self.on_cluster_thread(|running| async move {
+            running.must_lead()?;
             if running.is_voter(node) {
                 return Err(format!(
                     "node {node} is a member already, and node ids cannot be used again; choose \
@@ -279,13 +280,16 @@ impl ClusterControl for ClusterLink {
                     ));
                 }
                 None => {
-                    let member = Member { peer, clients: String::new() };
+                    let failed = |error: InviteError| error.to_string();
+                    let member = inviting::member(node, &peer).map_err(failed)?;
                     let joins = async {
-                        invite(&running.peers, node, &member, identity).await?;
-                        expect_memory(&running.peers, node, used).await?;
+                        let invited = [(node, member.clone())].into();
+                        invite_all(&running.peers, &invited, identity).await.map_err(failed)?;
+                        expect_memory(&running.peers, node, used).await.map_err(failed)?;
                         running.add_learner(node, member.clone()).await
                     };
                     running.while_joining(node, joins).await?;
+                    confirm(&running.peers, &[node]).await;
                 }
             }
             Ok(node)

@@ -7,11 +7,8 @@ use std::path::Path;
 
 use crate::cluster::{Member, NodeId, seat_of};
 use crate::config::ClusterConfig;
-use crate::disk::{InstanceIdentity, how_to_replace};
+use crate::disk::{InstanceIdentity, NODE, how_to_replace};
 use crate::node::StartError;
-
-/// The name of the file.
-pub(super) const NODE: &str = "node";
 
 /// The contents of the file.
 pub(super) struct NodeFile {
@@ -25,8 +22,16 @@ pub(super) struct NodeFile {
 impl NodeFile {
     /// Reads the file. Returns `None` if there is none, because the node has not joined a cluster.
     pub(super) fn read(data: &Path) -> Result<Option<Self>, StartError> {
-        let path = data.join(NODE);
-        let text = match std::fs::read_to_string(&path) {
+        Self::read_at(&data.join(NODE))
+    }
+
+    /// Whether the file at this path is such a file, under whatever name.
+    pub(super) fn is_at(path: &Path) -> bool {
+        path.is_file() && matches!(Self::read_at(path), Ok(Some(_)))
+    }
+
+    fn read_at(path: &Path) -> Result<Option<Self>, StartError> {
+        let text = match std::fs::read_to_string(path) {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(source) => return Err(StartError::System { what: "the file `node`", source }),
@@ -34,7 +39,7 @@ impl NodeFile {
         let mut lines = text.lines();
         let mut next = || lines.next().unwrap_or_default().to_owned();
         let (node, name, bytes) = (next(), next(), next());
-        let damaged = |why| wrong(data, format!("{why}; {}", how_to_replace("OLD")));
+        let damaged = |why| wrong(path, format!("{why}; {}", how_to_replace("OLD")));
         let node = node
             .parse()
             .map_err(|_| damaged(format!("the first line must be a node id, but is {node:?}")))?;
@@ -65,7 +70,7 @@ impl NodeFile {
                  {:?}",
                 cluster.node_id, cluster.name
             );
-            return Err(wrong(data, why));
+            return Err(wrong(&data.join(NODE), why));
         }
         Ok(Some(joined))
     }
@@ -93,7 +98,7 @@ impl NodeFile {
 }
 
 /// An error about the file `node`.
-fn wrong(data: &Path, why: String) -> StartError {
-    let source = io::Error::other(format!("{}: {why}", data.join(NODE).display()));
+fn wrong(path: &Path, why: String) -> StartError {
+    let source = io::Error::other(format!("{}: {why}", path.display()));
     StartError::System { what: "data directory", source }
 }

@@ -14,8 +14,9 @@ use std::sync::Arc;
 use crate::clock;
 use crate::cluster::{Host, LoadedSnapshot, ReplayInput, SnapshotPoint, capture, replay, seat_of};
 use crate::disk::{
-    ChangeRecord, ChangeStamp, DataDirectory, InstanceIdentity, MappedFile, SnapshotHeader,
-    UNFINISHED_FOLDER, VerifiedSnapshot, format_id, lock_empty, move_in, move_out,
+    self, ChangeRecord, ChangeStamp, DataDirectory, InstanceIdentity, MappedFile, SnapshotHeader,
+    UNFINISHED_FOLDER, VerifiedSnapshot, format_id, has_instance, lock, lock_empty, move_in,
+    move_own_files, remove_unfinished,
 };
 use crate::engine::key::Seed;
 use crate::engine::time::{Lead, Now, UtcTime};
@@ -178,8 +179,12 @@ fn prepare_without_policy(
 /// The node's log or a snapshot is damaged, or `lost` does not name all other nodes. The text says
 /// what the node lacks, and which nodes must be named.
 pub fn recover(data: &Path, lost: &[u64], before: Option<u64>) -> Result<NewInstance, StartError> {
+    if finish_recovery(data)? {
+        let why = "an earlier recovery was interrupted, and is finished now: start the node";
+        return Err(StartError::Refused(why.to_owned()));
+    }
     let old = data.join(OLD_FOLDER);
-    if old.exists() {
+    if has_instance(&old) || old.join(disk::NODE).exists() {
         let why = format!("{} is left from an earlier recovery; move it away", old.display());
         return Err(StartError::Refused(why));
     }
@@ -229,8 +234,38 @@ pub fn recover(data: &Path, lost: &[u64], before: Option<u64>) -> Result<NewInst
     let successor = Successor::Cluster { name, node, peer };
     let (now, wall) = (replayed.now, replayed.now.utc);
     let new = prepare(data, &successor, &LoadedState { host, now, wall })?;
-    move_out(data, &old).and_then(|()| move_in(data)).map_err(system("data directory"))?;
+    swap_files(data).map_err(system("data directory"))?;
     Ok(new)
+}
+
+/// Finishes a recovery that was interrupted while it moved files. Returns whether there was one.
+pub(in crate::node) fn finish_recovery(data: &Path) -> Result<bool, StartError> {
+    let is_interrupted = || {
+        let folders = [OLD_FOLDER, UNFINISHED_FOLDER];
+        !has_instance(data) && folders.iter().all(|folder| has_instance(&data.join(folder)))
+    };
+    if !is_interrupted() {
+        return Ok(false);
+    }
+    let _lock = lock(data)?;
+    // The command may have been at work until this process got the lock.
+    if is_interrupted() {
+        swap_files(data).map_err(system("data directory"))?;
+    }
+    Ok(true)
+}
+
+/// Moves the old files out and the new ones in. This can be repeated after a crash, because `node` is
+/// the last of the old files to go.
+fn swap_files(data: &Path) -> io::Result<()> {
+    let old = data.join(OLD_FOLDER);
+    if !old.join(disk::NODE).exists() {
+        move_own_files(data, &old)?;
+    }
+    if data.join(disk::OLD_FOLDER).exists() {
+        std::fs::rename(data.join(disk::OLD_FOLDER), old.join(disk::OLD_FOLDER))?;
+    }
+    move_in(data)
 }
 
 /// Writes the data directory of a new instance to [`UNFINISHED_FOLDER`].
@@ -241,10 +276,7 @@ fn prepare(
 ) -> Result<NewInstance, StartError> {
     let LoadedState { host, now, wall } = state;
     let folder = data.join(UNFINISHED_FOLDER);
-    if folder.exists() {
-        // An earlier attempt was interrupted.
-        std::fs::remove_dir_all(&folder).map_err(system("data directory"))?;
-    }
+    remove_unfinished(data).map_err(system("the folder `unfinished`"))?;
     let (today, seed) = (clock::wall_now(), host.identity().seed);
     let identity = InstanceIdentity { id: random_bytes()?, seed, made_at: today };
     let mut home = DataDirectory::open(&folder, identity)?;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use crate::cluster::{ClusterNode, Flaw, Host, Member, NodeId, NodeParts};
-use crate::disk::{Directory, how_to_replace};
+use crate::disk::{Directory, DiskError, how_to_replace};
 use crate::node::{EXIT_RAFT_ENDED, EXIT_REPLACE, StartError};
 
 use super::event_loop::EventLoop;
@@ -87,7 +87,10 @@ impl ClusterThread {
         });
         thread.map_err(system("thread of the cluster"))?;
         let node = start.recv().map_err(|_| io::Error::other("the thread has panicked")).flatten();
-        let node = node.map_err(system("node of the cluster"))?;
+        let node = node.map_err(|error| match error.downcast::<DiskError>() {
+            Ok(error) => StartError::Data(error),
+            Err(error) => system("node of the cluster")(error),
+        })?;
         Ok(Self { node, runtime: handle, host, stop, ended })
     }
 

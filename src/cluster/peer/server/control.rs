@@ -7,6 +7,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use openraft::raft::{TransferLeaderResponse, VoteResponse};
 use openraft::storage::RaftStateMachine;
 
+use crate::cluster::peer::Caller;
 use crate::cluster::peer::claims::LocalRaftState;
 use crate::cluster::peer::connection::{KeepAlive, PeerConnection};
 use crate::cluster::peer::net::BoxFuture;
@@ -39,30 +40,31 @@ where
         let mut answering = FuturesUnordered::new();
         loop {
             select! {
-                frame = connection.frame_if(answering.len() < CALLS_MAX) => {
-                    let frame = frame?;
-                    match frame.kind {
-                        FrameKind::Ask => {
-                            let (number, question) = wire::read_numbered(frame.body)?;
-                            let handler = &self.environment.handler;
-                            if let Some(reply) = handler.answer_later(&question) {
-                                let answer = async move { Answer::Reply(number, reply.await) };
-                                answering.push(Box::pin(answer) as BoxFuture<'_, Answer>);
-                            } else {
-                                let reply = handler.answer_question(peer, question);
-                                put_reply(connection, number, &reply)?;
-                            }
-                        }
-                        FrameKind::Ping => {}
-                        _ => {
-                            let local = self.local_raft_state().await?;
-                            answering.push(self.answer(peer, &local, frame)?);
-                        }
-                    }
-                }
-                Some(answer) = answering.next() => answer.put(connection)?,
-                () = keep_alive.due() => keep_alive.ping(connection)?,
-            }
+                           frame = connection.frame_if(answering.len() < CALLS_MAX) => {
+                               let frame = frame?;
+                               match frame.kind {
+                                   FrameKind::Ask => {
+                                       let (number, question) = wire::read_numbered(frame.body)?;
+                                       let handler = &self.environment.handler;
+                                       if let Some(reply) = handler.answer_later(&question) {
+                                           let answer = async move { Answer::Reply(number, reply.await) };
+                                           answering.push(Box::pin(answer) as BoxFuture<'_, Answer>);
+                                       } else {
+                                           let caller = Caller { cluster: connection.cluster, node: peer };
+            let reply = handler.answer_question(caller, question);
+                                           put_reply(connection, number, &reply)?;
+                                       }
+                                   }
+                                   FrameKind::Ping => {}
+                                   _ => {
+                                       let local = self.local_raft_state().await?;
+                                       answering.push(self.answer(peer, &local, frame)?);
+                                   }
+                               }
+                           }
+                           Some(answer) = answering.next() => answer.put(connection)?,
+                           () = keep_alive.due() => keep_alive.ping(connection)?,
+                       }
         }
     }
 

@@ -83,23 +83,15 @@ async fn a_refused_node_learns_nothing() {
 }
 
 #[tokio::test]
-async fn a_new_node_joins_the_first_cluster_once_the_id_is_saved() {
+async fn a_node_that_waits_is_bound_to_no_cluster_that_connects() {
     let node = Node::start(1, NO_CLUSTER, "test").await;
-    node.inbox.refuses.store(true, Relaxed);
-    let (_, frame) = connect(&node, &hello()).await;
-    assert_eq!(wire::read_refusal(&frame.body).unwrap().reason, Reason::Unready);
-    assert_eq!(node.peers.local().cluster(), NO_CLUSTER);
-    node.inbox.refuses.store(false, Relaxed);
     let wrong = Hello { to: 3, ..hello() };
     assert_eq!(connect(&node, &wrong).await.1.kind, FrameKind::Refusal);
+    for cluster in [CLUSTER, [9; 16], CLUSTER] {
+        let (_, frame) = connect(&node, &Hello { cluster, ..hello() }).await;
+        assert_eq!(wire::read_welcome(&frame.body).unwrap().cluster, cluster);
+    }
     assert_eq!(node.peers.local().cluster(), NO_CLUSTER);
-    let (own, other) = (hello(), Hello { cluster: [9; 16], ..hello() });
-    let (first, second) = tokio::join!(connect(&node, &own), async {
-        until("the id is saved", || node.inbox.joined.lock().unwrap().is_some()).await;
-        connect(&node, &other).await
-    });
-    assert_eq!((first.1.kind, second.1.kind), (FrameKind::Welcome, FrameKind::Refusal));
-    assert_eq!(*node.inbox.joined.lock().unwrap(), Some(CLUSTER));
     node.stop().await;
 }
 

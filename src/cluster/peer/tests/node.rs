@@ -113,11 +113,9 @@ pub(super) enum InboxEvent {
 #[derive(Default)]
 pub(super) struct TestInbox {
     pub(super) events: Mutex<Vec<InboxEvent>>,
-    pub(super) joined: Mutex<Option<[u8; 16]>>,
     /// While set, the inbox takes one frame and no more.
     pub(super) is_full: AtomicBool,
     pub(super) room: Arc<Notify>,
-    pub(super) refuses: AtomicBool,
 }
 
 impl TestInbox {
@@ -163,18 +161,10 @@ impl PeerHandler for TestInbox {
         self.events.lock().unwrap().push(InboxEvent::Down(peer, way, connection));
     }
 
-    fn answer_question(&self, from: NodeId, question: Bytes) -> Bytes {
+    fn answer_question(&self, from: crate::cluster::peer::Caller, question: Bytes) -> Bytes {
         let mut reply = question.to_vec();
-        reply.extend_from_slice(&from.to_le_bytes());
+        reply.extend_from_slice(&from.node.to_le_bytes());
         reply.into()
-    }
-
-    fn on_join(&self, cluster: [u8; 16], _: NodeId) -> io::Result<()> {
-        if self.refuses.load(Relaxed) {
-            return Err(io::ErrorKind::StorageFull.into());
-        }
-        *self.joined.lock().unwrap() = Some(cluster);
-        Ok(())
     }
 }
 
@@ -194,7 +184,8 @@ impl Node {
     pub(super) async fn start(id: NodeId, cluster: [u8; 16], name: &str) -> Self {
         let net = Arc::new(Cuttable::default());
         let (machine, inbox) = (StateMachine::default(), Arc::new(TestInbox::default()));
-        let local = LocalNode::new(id, cluster, name).unwrap();
+        let mut local = LocalNode::new(id, cluster, name).unwrap();
+        local.is_waiting = cluster == crate::cluster::peer::NO_CLUSTER;
         let snapshots = Arc::new(machine.clone());
         let handler = Arc::clone(&inbox);
         let peers = Peers::new(

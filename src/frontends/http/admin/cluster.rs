@@ -81,8 +81,8 @@ pub(super) async fn status(port: &AdminPort, _: HttpRequest) -> HttpResult {
 
 pub(super) async fn init(port: &AdminPort, _: HttpRequest) -> HttpResult {
     port.service.cluster_control()?;
-    let message = "the node belongs to a cluster already; if `cluster init` has failed before, run it \
-                   again at the node where it failed";
+    let message =
+        "the node belongs to a cluster already; `tollkeeper cluster status` shows its members";
     Err(HttpError::new(StatusCode::CONFLICT, "ALREADY", message))
 }
 

@@ -23,13 +23,17 @@ use super::{MAXIMA, cluster, health};
 const TOKEN_PAUSE: Duration = Duration::from_secs(1);
 
 /// What the handlers share.
-pub(super) struct JoiningPort {
-    pub(super) node: u64,
+pub struct JoiningPort {
+    /// The node's seat.
+    pub node: u64,
     /// Why the node cannot join, once it knows.
-    pub(super) problem: Arc<OnceLock<String>>,
-    pub(super) initialize: InitCluster,
-    pub(super) principals: Arc<Principals>,
-    pub(super) hosts: Hosts,
+    pub problem: Arc<OnceLock<String>>,
+    /// Creates a cluster.
+    pub initialize: InitCluster,
+    /// Those that `--init-by` makes. The cluster has the others.
+    pub principals: Arc<Principals>,
+    /// The names by which clients may address the port.
+    pub hosts: Hosts,
 }
 
 impl Port for JoiningPort {
@@ -45,13 +49,19 @@ impl Port for JoiningPort {
 
     const MAXIMA: Maxima = MAXIMA;
 
-    /// None: the cluster has them.
     fn principals(&self) -> Arc<Principals> {
         Arc::clone(&self.principals)
     }
 
     fn token_pause(&self, _client: IpAddr, _token: ShownToken) -> Duration {
         TOKEN_PAUSE
+    }
+
+    fn who_may_change(&self) -> Option<&'static str> {
+        (!self.principals.is_empty()).then_some(
+            "only the certificate that the node's --init-by names, or its admin token, has the right to \
+             create a cluster on it",
+        )
     }
 
     fn hosts(&self) -> &Hosts {
@@ -63,15 +73,22 @@ impl Port for JoiningPort {
 }
 
 /// Why the node can do nothing else yet.
-const NOT_JOINED: &str = "the node has not joined a cluster yet: begin one with `tollkeeper cluster \
-                          init`, or add the node to one with `tollkeeper cluster add`";
+const NOT_JOINED: &str = "the node has not joined a cluster yet: if the cluster is new, create it with \
+                          `tollkeeper cluster init`. Otherwise add the node with `tollkeeper cluster \
+                          add`, unless it replaces itself";
 
-async fn not_joined(_: &JoiningPort, _: HttpRequest) -> HttpResult {
-    Err(HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "NOT_JOINED", NOT_JOINED))
+impl JoiningPort {
+    fn why_not_joined(&self) -> String {
+        self.problem.get().map_or(NOT_JOINED, |why| why).to_owned()
+    }
+}
+
+async fn not_joined(port: &JoiningPort, _: HttpRequest) -> HttpResult {
+    Err(HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "NOT_JOINED", port.why_not_joined()))
 }
 
 async fn not_ready(port: &JoiningPort, request: HttpRequest) -> HttpResult {
-    let checks = [("cluster", Err(port.problem.get().map_or(NOT_JOINED, |why| why).to_owned()))];
+    let checks = [("cluster", Err(port.why_not_joined()))];
     Ok(health::report("readyz", &checks, &request))
 }
 

@@ -44,8 +44,8 @@ pub(crate) mod fuzz;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroUsize;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use hyper::body::Bytes;
@@ -55,10 +55,11 @@ use crate::frontends::listener::{ConnectionRefusal, Frontend, Listener, PortAcce
 use crate::metrics::cells::Protocol;
 use crate::metrics::export;
 use crate::policy::{Principals, Rights};
-use crate::service::{Connections, InitCluster, Service, SharedDecider, ShownToken, TakenSnapshot};
+use crate::service::{Connections, Service, SharedDecider, ShownToken, TakenSnapshot};
 
 use aside::Aside;
 pub use console::{Bar, STYLE, bars, figure, prose};
+pub use joining::JoiningPort;
 
 use super::checks::{self, Decides};
 use super::connection::{Maxima, refuse, serve};
@@ -248,13 +249,8 @@ pub fn open(
 pub fn open_joining(
     address: SocketAddr,
     port_access: Arc<PortAccess>,
-    node: u64,
-    problem: Arc<OnceLock<String>>,
-    initialize: InitCluster,
-    hosts: Hosts,
+    port: JoiningPort,
 ) -> io::Result<Listener> {
-    let port =
-        joining::JoiningPort { node, problem, initialize, principals: Arc::default(), hosts };
     let connections = Connections::new(CONNECTIONS_MAX.min(port_access.descriptors.max()));
     listen(address, port_access, port, connections)
 }

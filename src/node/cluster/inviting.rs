@@ -1,0 +1,119 @@
+//! Invites empty nodes to a cluster, for `cluster init` and `cluster add`.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::time::Duration;
+
+use tokio::time::{sleep, timeout};
+
+use crate::clock::SystemClock;
+use crate::cluster::peer::Peers;
+use crate::cluster::{Member, NodeId, ask_hosts, invite, seat_of};
+use crate::disk::InstanceIdentity;
+use crate::service::budget::{STATE_BYTES_MIN, megabytes};
+use crate::service::observe::activity::{Answer, Question};
+
+/// How long an invited node may take to accept. Another cluster holds it for less time.
+pub(super) const JOIN_TIME_MAX: Duration = Duration::from_secs(10);
+
+/// How often an invitation is repeated until then.
+pub(super) const JOIN_RETRY: Duration = Duration::from_millis(200);
+
+/// Why a node did not join.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum InviteError {
+    #[error("name the node by its --node-id, which is {0}")]
+    NotASeat(NodeId),
+    #[error("the address of node {node} must be HOST:PORT, but is {address:?}")]
+    Address { node: NodeId, address: String },
+    #[error(
+        "node {node} at {address} did not join: {why}; check that it runs with the same --cluster and \
+         with this --node-id, and that it has joined no cluster yet. Then run the same command again"
+    )]
+    NotAccepted { node: NodeId, address: String, why: io::Error },
+    #[error(
+        "node {node} has {} for the cluster's state, which takes {}: start it again with a higher \
+         --max-memory, and run the same command again",
+        megabytes(*.planned),
+        megabytes(*.used)
+    )]
+    Memory { node: NodeId, planned: u64, used: u64 },
+}
+
+/// Checks the number and the address that an operator gives for a new member.
+pub(super) fn member(node: NodeId, address: &str) -> Result<Member, InviteError> {
+    if node != seat_of(node) {
+        return Err(InviteError::NotASeat(seat_of(node)));
+    }
+    let has_port = address
+        .rsplit_once(':')
+        .is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok());
+    if !has_port || address.contains(char::is_whitespace) {
+        return Err(InviteError::Address { node, address: address.to_owned() });
+    }
+    Ok(Member { peer: address.to_owned(), clients: String::new() })
+}
+
+/// Invites these nodes until all accept in the same round. A node that starts again forgets its
+/// invitation, so an earlier round does not count.
+pub(super) async fn invite_all(
+    peers: &Peers,
+    members: &BTreeMap<NodeId, Member>,
+    identity: InstanceIdentity,
+) -> Result<(), InviteError> {
+    let not_accepted = |node: NodeId, why: io::Error| {
+        let address = members[&node].peer.clone();
+        InviteError::NotAccepted { node, address, why }
+    };
+    for (node, member) in members {
+        peers.add_peer(*node, member).map_err(|why| not_accepted(*node, why))?;
+    }
+
+    let nodes: Vec<NodeId> = members.keys().copied().collect();
+    let deadline = SystemClock::raw() + JOIN_TIME_MAX.as_nanos() as u64;
+    let mut reasons = BTreeMap::new();
+    loop {
+        let answers = invite(peers, &nodes, identity).await;
+        for (node, answer) in nodes.iter().zip(answers) {
+            match answer {
+                Ok(()) => _ = reasons.remove(node),
+                // Questions also time out between two attempts to connect. That must not hide why
+                // these fail.
+                Err(why) if why.kind() == io::ErrorKind::TimedOut => {
+                    reasons.entry(*node).or_insert(why);
+                }
+                Err(why) => _ = reasons.insert(*node, why),
+            }
+        }
+        if reasons.is_empty() || SystemClock::raw() >= deadline {
+            return reasons.pop_first().map_or(Ok(()), |(node, why)| Err(not_accepted(node, why)));
+        }
+        sleep(JOIN_RETRY).await;
+    }
+}
+
+/// Checks that a node which was just invited has memory for a state of `used` bytes. The question makes
+/// it join. One of an older release does not tell, and is taken as it is.
+pub(super) async fn expect_memory(
+    peers: &Peers,
+    node: NodeId,
+    used: u64,
+) -> Result<(), InviteError> {
+    if used <= STATE_BYTES_MIN {
+        return Ok(());
+    }
+    let asking = async {
+        loop {
+            if let [(_, Some(Answer::Budget(budget)))] =
+                ask_hosts(peers, vec![node], &Question::Budget, None).await[..]
+            {
+                return budget.planned;
+            }
+            sleep(JOIN_RETRY).await;
+        }
+    };
+    match timeout(JOIN_TIME_MAX / 3, asking).await {
+        Ok(planned) if planned < used => Err(InviteError::Memory { node, planned, used }),
+        _ => Ok(()),
+    }
+}

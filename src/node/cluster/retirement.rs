@@ -1,0 +1,142 @@
+//! With `--self-replace`, a node gives up its number and becomes empty again: when the leader says that
+//! it was removed, and when its files are damaged. So its seat can be used again.
+//!
+//! The node renames its file `node`, which decides the matter, and starts its program again. That start
+//! clears the directory, and a crash at any step only makes the next start go on. It touches only
+//! files that a node writes.
+
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use std::{env, fs, io, process};
+
+use tokio::time::sleep;
+
+use crate::cluster::seat_of;
+use crate::disk::{DiskError, NODE, delete_own_files, lock, mark_emptied, move_own_files, sync};
+use crate::node::{EXIT_REPLACE, StartError};
+
+use super::node_file::NodeFile;
+use super::{Node, system};
+
+/// The file `node` has this name from a removal until the data is deleted.
+const REMOVED: &str = "removed";
+
+/// The file `node` has this name from the finding of damage until the data is set aside.
+const SETTING_ASIDE: &str = "setting-aside";
+
+/// The folder with the files of the last run that found them damaged.
+const DAMAGED: &str = "damaged";
+
+/// A node that has a new number, but nothing of the log after this long, was dropped before it knew any peer.
+const FIRST_ENTRY_TIME_MAX: Duration = Duration::from_secs(600);
+
+/// Why a node gives up its number.
+pub(super) enum Retirement {
+    /// This leader has refused it as removed.
+    Removed { by: u64 },
+    /// It has never had any state.
+    Forgotten,
+    /// It cannot start from its files.
+    Damaged(DiskError),
+}
+
+/// Waits until a running node must give up its number.
+pub(super) async fn until_retired(node: Arc<Node>) -> Retirement {
+    let is_forgotten = async {
+        sleep(FIRST_ENTRY_TIME_MAX).await;
+        let status = node.raft_status();
+        status.node != seat_of(status.node) && status.members.is_empty()
+    };
+    tokio::select! {
+        by = node.removed() => Retirement::Removed { by },
+        true = is_forgotten => Retirement::Forgotten,
+    }
+}
+
+impl Retirement {
+    /// Notes on disk that the next start must clear the directory.
+    pub(super) fn record(&self, data: &Path) -> io::Result<()> {
+        let marker = match self {
+            Self::Removed { by } => {
+                tracing::warn!(
+                    "node {by}, which leads, says that this node was removed: it deletes its data, \
+                     and waits"
+                );
+                REMOVED
+            }
+            Self::Forgotten => {
+                tracing::warn!(
+                    "no leader has sent this node its log: it gives up its number, and waits"
+                );
+                REMOVED
+            }
+            Self::Damaged(error) => {
+                tracing::error!(
+                    "{}. The node moves its files to {}, and comes back as an empty node: check its \
+                     disk, and delete that folder once the node is ready",
+                    error.without_remedy(),
+                    data.join(DAMAGED).display()
+                );
+                SETTING_ASIDE
+            }
+        };
+        // A leader has taken the node in since the last damage, so the cluster has all that was set aside.
+        delete_set_aside(data)?;
+        fs::rename(data.join(NODE), data.join(marker))?;
+        sync(data)
+    }
+}
+
+/// Replaces this process by a new run of the program.
+pub(super) fn start_again() -> ! {
+    let mut arguments = env::args_os();
+    let name = arguments.next().unwrap_or_default();
+    let error = match env::current_exe() {
+        Ok(program) => process::Command::new(program).arg0(name).args(arguments).exec(),
+        Err(error) => error,
+    };
+    tracing::error!(%error, "this node cannot start itself again, and stops: start it as before");
+    process::exit(EXIT_REPLACE.into());
+}
+
+/// Clears the directory of a node that has given up its number.
+pub(in crate::node) fn clear_if_retired(data: &Path) -> Result<(), StartError> {
+    // Somebody else's file may have such a name.
+    let is_marker = |name: &&str| NodeFile::is_at(&data.join(name));
+    let marker = [REMOVED, SETTING_ASIDE].into_iter().find(is_marker);
+    let Some(marker) = marker.filter(|_| !data.join(NODE).exists()) else { return Ok(()) };
+    let _lock = lock(data)?;
+    clear(data, marker).map_err(system("the files of this node's last number"))
+}
+
+/// The folder with the damaged files of this node, if it has one.
+pub(super) fn set_aside_folder(data: &Path) -> Option<PathBuf> {
+    let folder = data.join(DAMAGED);
+    NodeFile::is_at(&folder.join(NODE)).then_some(folder)
+}
+
+fn clear(data: &Path, marker: &str) -> io::Result<()> {
+    // If the file `node` came back after a loss of power, the node would go on without its log.
+    sync(data)?;
+    let damaged = data.join(DAMAGED);
+    if marker == REMOVED {
+        delete_own_files(data)?;
+        mark_emptied(data)?;
+        fs::remove_file(data.join(marker))?;
+    } else {
+        move_own_files(data, &damaged)?;
+        mark_emptied(data)?;
+        fs::rename(data.join(marker), damaged.join(NODE))?;
+    }
+    sync(data)
+}
+
+fn delete_set_aside(data: &Path) -> io::Result<()> {
+    let Some(folder) = set_aside_folder(data) else { return Ok(()) };
+    delete_own_files(&folder)?;
+    // It stays if it has somebody else's files.
+    let _ = fs::remove_dir(folder);
+    Ok(())
+}
