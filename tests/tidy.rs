@@ -125,7 +125,7 @@ const CRATES: &[(&str, &str)] = &[
     ("mlua_sys", "src/redis/lua/machine.rs"),
     ("nix", "src/clock/os.rs"),
     ("openraft", "src/cluster"),
-    ("percent_encoding", "src/frontends/http src/cli/pages.rs src/cli/redis/mod.rs"),
+    ("percent_encoding", "src/frontends/http src/cli/pages.rs src/cli/redis/address.rs"),
     ("pin_project_lite", "protocol/src/client/tower/body.rs"),
     // Unit tests everywhere test properties.
     ("proptest", "src protocol"),

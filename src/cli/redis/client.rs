@@ -3,6 +3,7 @@
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
+use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,12 +11,18 @@ use tollkeeper_protocol::client::tls::ClientConfig;
 
 use crate::tls::{blocking, explain};
 
+use super::address::Endpoint;
+use super::error::Error;
+
 /// The longest wait for a connection, and for the next bytes of a reply.
-const TIME_MAX: Duration = Duration::from_secs(30);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The longest line of a reply, and how deep its arrays may be nested.
 const LINE_BYTES_MAX: u64 = 4096;
 const DEPTH_MAX: usize = 4;
+
+/// The most memory that the replies to one call take.
+pub(super) const REPLIES_BYTES_MAX: usize = 1 << 30;
 
 /// The words of a command.
 pub(super) type Command<'a> = Vec<&'a [u8]>;
@@ -27,6 +34,8 @@ pub(super) enum Reply {
     Error(String),
     Array(Vec<Reply>),
     Null,
+    /// It was skipped, because it did not fit into [`REPLIES_BYTES_MAX`].
+    TooLarge,
 }
 
 impl Reply {
@@ -35,17 +44,39 @@ impl Reply {
         match self {
             Self::Error(text) => Some(text),
             Self::Array(all) => all.iter().find_map(Self::error),
-            Self::Text(_) | Self::Null => None,
+            Self::Text(_) | Self::Null | Self::TooLarge => None,
         }
     }
 
     /// All texts in it, in their order.
-    pub(super) fn texts(&self) -> Vec<&[u8]> {
+    pub(super) fn into_texts(self) -> Vec<Vec<u8>> {
         match self {
             Self::Text(text) => vec![text],
-            Self::Array(all) => all.iter().flat_map(Self::texts).collect(),
-            Self::Error(_) | Self::Null => Vec::new(),
+            Self::Array(all) => all.into_iter().flat_map(Self::into_texts).collect(),
+            Self::Error(_) | Self::Null | Self::TooLarge => Vec::new(),
         }
+    }
+
+    /// The same, for texts that are not keys or values.
+    pub(super) fn into_strings(self) -> Vec<String> {
+        let texts = self.into_texts();
+        texts.iter().map(|text| String::from_utf8_lossy(text).into_owned()).collect()
+    }
+}
+
+/// How to reach a server.
+#[derive(Clone, PartialEq, Eq)]
+pub(super) struct Route {
+    pub(super) endpoint: Endpoint,
+    /// The name that its certificate must have, if it speaks TLS.
+    pub(super) tls_name: String,
+    pub(super) timeout: Duration,
+}
+
+impl Route {
+    /// To a server that the user has named.
+    pub(super) fn to(endpoint: &Endpoint) -> Self {
+        Self { endpoint: endpoint.clone(), tls_name: endpoint.host().to_owned(), timeout: TIMEOUT }
     }
 }
 
@@ -54,66 +85,129 @@ trait Wire: Read + Write {}
 impl<T: Read + Write> Wire for T {}
 
 pub(super) struct Client {
-    /// For messages.
-    address: String,
+    pub(super) route: Route,
     stream: BufReader<Box<dyn Wire>>,
+    database: u32,
 }
 
 impl Client {
-    /// Connects to `HOST:PORT`.
-    pub(super) fn connect(address: &str, tls: Option<Arc<ClientConfig>>) -> io::Result<Self> {
-        let connect = || -> io::Result<Box<dyn Wire>> {
-            let mut tried = Err(io::ErrorKind::NotFound.into());
-            for found in address.to_socket_addrs()? {
-                tried = tried.or_else(|_| TcpStream::connect_timeout(&found, TIME_MAX));
+    pub(super) fn connect(route: &Route, tls: Option<Arc<ClientConfig>>) -> Result<Self, Error> {
+        match open(route, tls) {
+            Ok(stream) => {
+                Ok(Self { route: route.clone(), stream: BufReader::new(stream), database: 0 })
             }
-            let stream = tried?;
-            stream.set_read_timeout(Some(TIME_MAX))?;
-            stream.set_write_timeout(Some(TIME_MAX))?;
-            let Some(tls) = tls else { return Ok(Box::new(stream)) };
-            let host =
-                address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
-            Ok(Box::new(blocking::wrap(stream, tls, host)?))
-        };
-        let stream = connect()
-            .map_err(|error| io::Error::other(format!("cannot connect to {address}: {error}")))?;
-        Ok(Self { address: address.to_owned(), stream: BufReader::new(stream) })
+            Err(cause) => Err(Error::Connect { server: route.endpoint.clone(), cause }),
+        }
     }
 
-    /// Sends commands, and returns their replies. These must be short, or the commands few: it reads
-    /// nothing before all are sent.
-    pub(super) fn call_all(&mut self, commands: &[Command<'_>]) -> io::Result<Vec<Reply>> {
+    /// Sends commands, and returns a reply for each. These must be short, or the commands few: it
+    /// reads nothing before all are sent.
+    pub(super) fn call_all(&mut self, commands: &[Command<'_>]) -> Result<Vec<Reply>, Error> {
+        self.exchange(commands).map_err(|cause| {
+            let cause = match cause.kind() {
+                io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => {
+                    let why = format!("no reply within {} s", self.route.timeout.as_secs());
+                    io::Error::new(io::ErrorKind::TimedOut, why)
+                }
+                _ => explain(cause),
+            };
+            Error::Connection { server: self.route.endpoint.clone(), cause }
+        })
+    }
+
+    /// Sends a command that must succeed.
+    pub(super) fn call(&mut self, words: &[&[u8]]) -> Result<Reply, Error> {
+        let mut reply = match self.call_all(&[words.to_vec()])?.pop().unwrap_or(Reply::Null) {
+            Reply::Error(text) => text,
+            Reply::TooLarge => format!("its reply has more than {REPLIES_BYTES_MAX} bytes"),
+            reply => return Ok(reply),
+        };
+        // A server that does not know a command quotes its arguments.
+        if words[0] == b"AUTH" {
+            reply.truncate(reply.find(['\'', '`', '"']).unwrap_or(reply.len()));
+        }
+        let command = words[0].escape_ascii().to_string();
+        Err(Error::Refused { server: self.route.endpoint.clone(), command, reply })
+    }
+
+    /// Sends `SELECT` only if it must, because a Redis Cluster refuses the command.
+    pub(super) fn select(&mut self, database: u32) -> Result<(), Error> {
+        if database != self.database {
+            self.call(&[b"SELECT", database.to_string().as_bytes()])?;
+            self.database = database;
+        }
+        Ok(())
+    }
+
+    /// The error that this server is not what the import needs.
+    pub(super) fn unfit(&self, why: &str) -> Error {
+        Error::Unfit { server: self.route.endpoint.clone(), why: why.to_owned() }
+    }
+
+    fn exchange(&mut self, commands: &[Command<'_>]) -> io::Result<Vec<Reply>> {
         let mut out = Vec::new();
         for words in commands {
             write!(out, "*{}\r\n", words.len())?;
             for word in words {
                 write!(out, "${}\r\n", word.len())?;
-                out.extend([word, &b"\r\n"[..]].concat());
+                out.extend_from_slice(word);
+                out.extend_from_slice(b"\r\n");
             }
         }
-        let stream = &mut self.stream;
-        let sent = stream.get_mut().write_all(&out).and_then(|()| stream.get_mut().flush());
-        let replies = sent.and_then(|()| commands.iter().map(|_| read_reply(stream, 0)).collect());
-        replies.map_err(|error| self.failure(&explain(error).to_string()))
-    }
-
-    /// Sends a command that must succeed.
-    pub(super) fn call(&mut self, words: &[&[u8]]) -> io::Result<Reply> {
-        match self.call_all(&[words.to_vec()])?.pop().unwrap_or(Reply::Null) {
-            Reply::Error(text) => {
-                Err(self.failure(&format!("{} failed: {text}", words[0].escape_ascii())))
-            }
-            reply => Ok(reply),
-        }
-    }
-
-    /// An error about this server.
-    pub(super) fn failure(&self, what: &str) -> io::Error {
-        io::Error::other(format!("{}: {what}", self.address))
+        self.stream.get_mut().write_all(&out)?;
+        self.stream.get_mut().flush()?;
+        read_replies(&mut self.stream, commands.len(), REPLIES_BYTES_MAX)
     }
 }
 
-fn read_reply(input: &mut impl BufRead, depth: usize) -> io::Result<Reply> {
+fn open(route: &Route, tls: Option<Arc<ClientConfig>>) -> io::Result<Box<dyn Wire>> {
+    let timeout = route.timeout;
+    match &route.endpoint {
+        Endpoint::Unix(_) if tls.is_some() => Err(io::Error::other("a Unix socket has no TLS")),
+        Endpoint::Unix(path) => {
+            let stream = UnixStream::connect(path)?;
+            stream.set_read_timeout(Some(timeout))?;
+            stream.set_write_timeout(Some(timeout))?;
+            Ok(Box::new(stream))
+        }
+        Endpoint::Tcp { host, port } => {
+            let mut tried = Err(io::ErrorKind::NotFound.into());
+            for found in (host.as_str(), *port).to_socket_addrs()? {
+                tried = tried.or_else(|_| TcpStream::connect_timeout(&found, timeout));
+            }
+            let stream = tried?;
+            stream.set_read_timeout(Some(timeout))?;
+            stream.set_write_timeout(Some(timeout))?;
+            stream.set_nodelay(true)?;
+            let Some(tls) = tls else { return Ok(Box::new(stream)) };
+            Ok(Box::new(blocking::wrap(stream, tls, &route.tls_name)?))
+        }
+    }
+}
+
+/// Reads replies, and keeps those that fit into `bytes_max` together.
+fn read_replies(
+    input: &mut impl BufRead,
+    count: usize,
+    bytes_max: usize,
+) -> io::Result<Vec<Reply>> {
+    let mut replies = Vec::new();
+    let mut bytes_left = bytes_max;
+    for _ in 0..count {
+        let mut budget = Some(bytes_left);
+        let reply = read_reply(input, 0, &mut budget)?;
+        replies.push(if budget.is_some() { reply } else { Reply::TooLarge });
+        bytes_left = budget.unwrap_or(bytes_left);
+    }
+    Ok(replies)
+}
+
+/// Once the budget is spent it is `None`, and the rest of the reply is skipped.
+fn read_reply(
+    input: &mut impl BufRead,
+    depth: usize,
+    budget: &mut Option<usize>,
+) -> io::Result<Reply> {
     let invalid = || io::Error::other("it does not speak the protocol of Redis");
     let mut line = Vec::new();
     if input.take(LINE_BYTES_MAX).read_until(b'\n', &mut line)? == 0 {
@@ -122,18 +216,34 @@ fn read_reply(input: &mut impl BufRead, depth: usize) -> io::Result<Reply> {
     let (kind, text) =
         line.strip_suffix(b"\r\n").and_then(<[u8]>::split_first).ok_or_else(invalid)?;
     let count = str::from_utf8(text).ok().and_then(|text| text.parse::<u32>().ok());
+
+    let bytes = count.filter(|_| *kind == b'$').map_or(text.len(), |length| length as usize);
+    *budget = budget.and_then(|left| left.checked_sub(size_of::<Reply>() + bytes));
+
     Ok(match (kind, count) {
         (b'+' | b':', _) => Reply::Text(text.to_vec()),
         (b'-', _) => Reply::Error(String::from_utf8_lossy(text).into_owned()),
         (b'$' | b'*', None) if text == b"-1" => Reply::Null,
         (b'$', Some(length)) => {
             let mut bytes = Vec::new();
-            input.take(length.into()).read_to_end(&mut bytes)?;
-            input.read_exact(&mut [0; 2]).map(|()| Reply::Text(bytes))?
+            if budget.is_some() {
+                input.take(length.into()).read_to_end(&mut bytes)?;
+            } else {
+                io::copy(&mut input.take(length.into()), &mut io::sink())?;
+            }
+            input.read_exact(&mut [0; 2])?;
+            Reply::Text(bytes)
         }
-        (b'*', Some(count)) if depth < DEPTH_MAX => Reply::Array(
-            (0..count).map(|_| read_reply(input, depth + 1)).collect::<Result<_, _>>()?,
-        ),
+        (b'*', Some(count)) if depth < DEPTH_MAX => {
+            let mut elements = Vec::new();
+            for _ in 0..count {
+                let element = read_reply(input, depth + 1, budget)?;
+                if budget.is_some() {
+                    elements.push(element);
+                }
+            }
+            Reply::Array(elements)
+        }
         _ => return Err(invalid()),
     })
 }
@@ -142,14 +252,26 @@ fn read_reply(input: &mut impl BufRead, depth: usize) -> io::Result<Reply> {
 mod tests {
     use super::*;
 
+    fn read(mut bytes: &[u8]) -> io::Result<Reply> {
+        Ok(read_replies(&mut bytes, 1, REPLIES_BYTES_MAX)?.remove(0))
+    }
+
     #[test]
     fn a_reply_is_read_whole_or_not_at_all() {
         let bytes = b"*3\r\n:5\r\n*2\r\n$4\r\na\r\nb\r\n$-1\r\n-ERR no\r\n";
-        let reply = read_reply(&mut &bytes[..], 0).unwrap();
-        assert_eq!((reply.texts(), reply.error()), (vec![&b"5"[..], b"a\r\nb"], Some("ERR no")));
-        assert!((0..bytes.len()).all(|end| read_reply(&mut &bytes[..end], 0).is_err()));
+        let reply = read(bytes).unwrap();
+        assert_eq!(reply.error(), Some("ERR no"));
+        assert_eq!(reply.into_strings(), ["5", "a\r\nb"]);
+        assert!((0..bytes.len()).all(|end| read(&bytes[..end]).is_err()));
         for wrong in ["HTTP/1.1 400 Bad Request\r\n", "$4294967295\r\nx", &"*1\r\n".repeat(99)] {
-            assert!(read_reply(&mut wrong.as_bytes(), 0).is_err(), "{wrong}");
+            assert!(read(wrong.as_bytes()).is_err(), "{wrong}");
         }
+    }
+
+    #[test]
+    fn a_reply_that_is_too_large_is_skipped_and_the_next_one_is_read() {
+        let bytes = format!(":1\r\n*2\r\n$900\r\n{}\r\n:2\r\n:3\r\n", "x".repeat(900));
+        let replies = read_replies(&mut bytes.as_bytes(), 3, 500).unwrap();
+        assert_eq!(replies, [Reply::Text("1".into()), Reply::TooLarge, Reply::Text("3".into())]);
     }
 }

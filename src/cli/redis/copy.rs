@@ -1,214 +1,306 @@
-//! Copies keys from Redis, with their expiry. Each is read in one transaction, so it is whole although
-//! limiters go on changing it.
+//! Scans one server, and copies the keys that it finds.
 
-use std::io;
-use std::time::Instant;
+use std::collections::hash_map::Entry;
+use std::collections::{BTreeMap, HashMap};
+use std::thread;
+use std::time::Duration;
 
-use super::client::{Client, Command, Reply};
+use indicatif::ProgressBar;
 
-/// One command writes at most so many words, and ends once they have so many bytes.
-const PART_WORDS_MAX: usize = 1000;
-const PART_BYTES: usize = 32 << 10;
+use crate::cli::text::count;
 
-/// The longest element or string. With its key and one part it still fits a command.
-const ELEMENT_BYTES_MAX: usize = 128 << 10;
+use super::error::Error;
+use super::layout::Layout;
+use super::read::{Miss, Reading, Redirection, Value, read_keys};
+use super::server::{Dialer, Server};
+use super::tally::{Key, Outcome, Tally};
+use super::target::{self, NAME_BYTES_MAX, Refusal, Target};
 
-/// The most keys that are named when they are not copied.
-const NAMED_MAX: usize = 20;
+/// How many keys one `SCAN` looks at, and the most that are read together.
+const SCAN_COUNT: usize = 200;
 
-/// How a type of Redis is read and written.
-struct KeyType {
-    name: &'static [u8],
-    /// The command that reads it, and the words after the key.
-    read: (&'static [u8], &'static [&'static [u8]]),
-    write: &'static [u8],
-}
+/// How often a key is read again after a redirection or a temporary error.
+const RETRIES_MAX: u32 = 8;
 
-const TYPES: [KeyType; 5] = [
-    KeyType { name: b"string", read: (b"GET", &[]), write: b"SET" },
-    KeyType { name: b"list", read: (b"LRANGE", &[b"0", b"-1"]), write: b"RPUSH" },
-    KeyType { name: b"set", read: (b"SMEMBERS", &[]), write: b"SADD" },
-    KeyType { name: b"hash", read: (b"HGETALL", &[]), write: b"HSET" },
-    KeyType { name: b"zset", read: (b"ZRANGE", &[b"0", b"-1", b"WITHSCORES"]), write: b"ZADD" },
-];
+/// Two redirections are usual for a slot that migrates. After more, the nodes need time to agree.
+const RETRIES_WITHOUT_PAUSE: u32 = 3;
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
-/// What has become of the keys so far.
-#[derive(Default)]
-pub(super) struct Tally {
-    /// Keys that were copied, or would be.
-    pub(super) copied: u64,
-    /// Those of them that the server had already.
-    pub(super) replaced: u64,
-    /// Keys that the server had, and has kept.
-    pub(super) kept: u64,
-    /// Keys that expired or were deleted meanwhile.
-    pub(super) gone: u64,
-    /// Keys that could not be copied.
-    pub(super) failed: u64,
-    /// The first of these, each with the reason.
-    pub(super) failures: Vec<String>,
-}
+/// The most keys of a slot among which a stranded key is searched.
+const SLOT_KEYS_MAX: &[u8] = b"100000";
 
-impl Tally {
-    fn fail(&mut self, key: &[u8], why: &str) {
-        self.failed += 1;
-        if self.failures.len() < NAMED_MAX {
-            self.failures.push(format!("{}: {why}", key[..key.len().min(200)].escape_ascii()));
-        }
-    }
+/// What the user wants copied, and how.
+pub(super) struct Choice {
+    pub(super) database: Option<u32>,
+    pub(super) pattern: String,
+    pub(super) is_dry_run: bool,
+    pub(super) keeps_existing: bool,
 }
 
 pub(super) struct Copier {
-    pub(super) from: Client,
-    pub(super) to: Client,
-    pub(super) is_dry_run: bool,
-    pub(super) keeps_existing: bool,
+    pub(super) choice: Choice,
+    pub(super) dialer: Dialer,
+    pub(super) target: Target,
     pub(super) tally: Tally,
+    pub(super) bar: ProgressBar,
 }
 
 /// A key that is to be copied.
+#[derive(Clone, Copy)]
 struct Wanted<'a> {
-    name: &'a [u8],
-    key_type: &'static KeyType,
+    key: Key<'a>,
+    /// Whether the target has it.
     exists: bool,
 }
 
-/// The same with what it held.
-struct Found<'a> {
-    key: &'a Wanted<'a>,
-    words: Vec<&'a [u8]>,
-    /// Its time to live, in milliseconds.
-    millis: Option<u64>,
+/// Where the keys of one page of a scan are read.
+struct Sources<'a> {
+    scanned: &'a mut Server,
+    /// Without it, redirections are not followed.
+    layout: Option<&'a Layout>,
+    /// The nodes that redirections have named, by host and port.
+    others: HashMap<(String, u16), Server>,
 }
 
 impl Copier {
-    /// Copies some keys of the selected database.
-    pub(super) fn copy(&mut self, names: &[&[u8]]) -> io::Result<()> {
-        let wanted = self.choose(names)?;
-        if self.is_dry_run {
-            wanted.iter().for_each(|key| self.count(key));
-            return Ok(());
+    /// Copies the keys of a server that are not finished yet.
+    pub(super) fn copy_server(
+        &mut self,
+        server: &mut Server,
+        layout: Option<&Layout>,
+    ) -> Result<(), Error> {
+        let endpoint = server.client.route.endpoint.to_string();
+        let listed = server.info.databases();
+        if listed.is_none() && self.choice.database.is_none() {
+            self.tally.gaps.insert(format!(
+                "{endpoint} does not list its databases, so only database 0 was read; name the \
+                 database in the address"
+            ));
         }
-        let mut commands: Vec<Command<'_>> = Vec::new();
-        for Wanted { name, key_type: KeyType { read: (command, rest), .. }, .. } in &wanted {
-            let read = [&[*command, name], *rest].concat();
-            commands.extend([vec![&b"MULTI"[..]], vec![b"PTTL", name], read, vec![b"EXEC"]]);
+
+        let mut databases = listed.unwrap_or_default();
+        let mut left_out = BTreeMap::new();
+        if let Some(only) = self.choice.database {
+            let keys = databases.remove(&only).unwrap_or(0);
+            left_out = std::mem::replace(&mut databases, BTreeMap::from([(only, keys)]));
+            left_out.retain(|_, keys| *keys > 0);
         }
-        let replies = self.from.call_all(&commands)?;
-        let (read_at, mut small) = (Instant::now(), Vec::new());
-        for (key, replies) in wanted.iter().zip(replies.chunks(4)) {
-            let Some(found) = self.found(key, replies) else { continue };
-            match found.parts().len() {
-                1 => small.push(found),
-                _ => self.write(&[found], read_at)?,
-            }
+        // A server that is still loading lists no keys, and only the scan says why.
+        if databases.is_empty() {
+            databases.insert(0, 0);
         }
-        self.write(&small, read_at)
+        self.tally.servers.insert(endpoint, left_out);
+
+        for (database, keys) in databases {
+            self.bar.set_position(0);
+            self.bar.set_length(keys);
+            self.copy_database(server, layout, database)?;
+        }
+        Ok(())
     }
 
-    /// Finds the types of some keys, and whether the server has them. Counts those that are not wanted.
-    fn choose<'a>(&mut self, names: &[&'a [u8]]) -> io::Result<Vec<Wanted<'a>>> {
-        let each = |command: &'static [u8]| {
-            names.iter().map(|name| vec![command, name]).collect::<Vec<_>>()
-        };
-        let (types, existing) =
-            (self.from.call_all(&each(b"TYPE"))?, self.to.call_all(&each(b"EXISTS"))?);
-        let mut wanted = Vec::new();
-        for ((name, its_type), exists) in names.iter().zip(types).zip(existing) {
-            let type_name = its_type.texts().concat();
-            let key_type = TYPES.iter().find(|known| known.name == type_name);
-            match (its_type.error().or(exists.error()), key_type, exists.texts() == [b"1"]) {
-                (Some(error), ..) => self.tally.fail(name, error),
-                (None, None, _) if type_name == b"none" => self.tally.gone += 1,
-                (None, None, _) => {
-                    self.tally
-                        .fail(name, &format!("there is no type {} here", type_name.escape_ascii()));
+    fn copy_database(
+        &mut self,
+        server: &mut Server,
+        layout: Option<&Layout>,
+        database: u32,
+    ) -> Result<(), Error> {
+        server.client.select(database)?;
+        let scan_count = SCAN_COUNT.to_string();
+        let mut cursor = b"0".to_vec();
+        loop {
+            self.tally.check_capacity()?;
+            let pattern = self.choice.pattern.as_bytes();
+            let scan = [b"SCAN", &cursor[..], b"MATCH", pattern, b"COUNT", scan_count.as_bytes()];
+            let mut page = server.client.call(&scan)?.into_texts().into_iter();
+            cursor =
+                page.next().ok_or_else(|| server.client.unfit("its reply to SCAN is empty"))?;
+
+            let mut names: Vec<Vec<u8>> = page.collect();
+            // With a pattern, Redis does not say how many keys it has looked at.
+            self.bar.inc(if pattern == b"*" { names.len() } else { SCAN_COUNT } as u64);
+            names.sort_unstable();
+            names.dedup();
+            let mut keys: Vec<Key<'_>> = names.iter().map(|name| Key { database, name }).collect();
+            keys.retain(|key| !self.tally.is_finished(*key));
+
+            let mut sources = Sources { scanned: server, layout, others: HashMap::new() };
+            let copied =
+                keys.chunks(SCAN_COUNT).try_for_each(|some| self.copy_keys(&mut sources, some));
+            if let Err(error) = copied {
+                keys.retain(|key| !self.tally.is_finished(*key));
+                let why = match error {
+                    Error::Target(_) => format!("{error}; the server may have a part of the key"),
+                    _ => error.to_string(),
+                };
+                for key in keys {
+                    self.tally.record(key, Outcome::Failed(why.clone()));
                 }
-                (None, _, true) if self.keeps_existing => self.tally.kept += 1,
-                (None, Some(key_type), exists) => wanted.push(Wanted { name, key_type, exists }),
+                return Err(error);
+            }
+
+            self.bar.set_message(count(self.tally.copied, "key"));
+            if cursor == b"0" {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Records an outcome for each key, unless a connection fails.
+    fn copy_keys(&mut self, sources: &mut Sources<'_>, keys: &[Key<'_>]) -> Result<(), Error> {
+        let wanted = self.choose(keys)?;
+        let names: Vec<&[u8]> = wanted.iter().map(|wanted| wanted.key.name).collect();
+        let readings = read_keys(sources.scanned, &names, false)?;
+        assert_eq!(readings.len(), wanted.len(), "each key has a reading");
+
+        let mut values = Vec::new();
+        let mut misses = Vec::new();
+        for (wanted, reading) in wanted.into_iter().zip(readings) {
+            match reading {
+                Ok(value) => values.push((wanted, value)),
+                Err(miss) => misses.push((wanted, miss)),
+            }
+        }
+        self.write(values)?;
+
+        for (wanted, miss) in misses {
+            let outcome = match self.read_again(sources, wanted.key, miss)? {
+                Ok(value) => {
+                    self.write(vec![(wanted, value)])?;
+                    continue;
+                }
+                Err(Miss::Gone) => Outcome::Gone,
+                Err(Miss::Temporary(why) | Miss::Failed(why)) => Outcome::Failed(why),
+                Err(Miss::Redirected(Redirection { slot, host, port, .. })) => {
+                    Outcome::Failed(format!("its slot {slot} has moved to {host}:{port}"))
+                }
+            };
+            self.tally.record(wanted.key, outcome);
+        }
+        Ok(())
+    }
+
+    /// Asks the target about keys of one database, and records those that need not be read.
+    fn choose<'a>(&mut self, keys: &[Key<'a>]) -> Result<Vec<Wanted<'a>>, Error> {
+        let (keys, too_long): (Vec<Key<'a>>, Vec<Key<'a>>) =
+            keys.iter().partition(|key| key.name.len() <= NAME_BYTES_MAX);
+        for key in too_long {
+            let why = format!("its name has more than {NAME_BYTES_MAX} bytes");
+            self.tally.record(key, Outcome::Failed(why));
+        }
+        let Some(first) = keys.first() else { return Ok(Vec::new()) };
+
+        let names: Vec<&[u8]> = keys.iter().map(|key| key.name).collect();
+        let answers = self.target.has(first.database, &names)?;
+        let mut wanted = Vec::new();
+        for (key, answer) in keys.into_iter().zip(answers) {
+            match answer {
+                Err(Refusal(why)) => self.tally.record(key, Outcome::Failed(why)),
+                Ok(true) if self.choice.keeps_existing => self.tally.record(key, Outcome::Kept),
+                Ok(exists) => wanted.push(Wanted { key, exists }),
             }
         }
         Ok(wanted)
     }
 
-    /// What a key holds by the replies to its transaction. Counts it if it cannot be written.
-    fn found<'a>(&mut self, key: &'a Wanted<'a>, replies: &'a [Reply]) -> Option<Found<'a>> {
-        let mut words = replies.last()?.texts();
-        if let Some(error) = replies.iter().find_map(Reply::error) {
-            self.tally.fail(key.name, error);
-        } else if words.len() < 2 {
-            self.tally.gone += 1;
-        } else if words.iter().any(|word| word.len() > ELEMENT_BYTES_MAX) {
-            self.tally.fail(
-                key.name,
-                &format!("it has an element of more than {ELEMENT_BYTES_MAX} bytes"),
-            );
-        } else {
-            // A key without an expiry says -1.
-            let millis = str::from_utf8(words.remove(0)).ok().and_then(|text| text.parse().ok());
-            if key.key_type.name == b"zset" {
-                words.chunks_mut(2).for_each(<[_]>::reverse);
+    /// Follows the redirections of one key, and reads it again after temporary errors.
+    fn read_again(
+        &mut self,
+        sources: &mut Sources<'_>,
+        key: Key<'_>,
+        mut miss: Miss,
+    ) -> Result<Reading, Error> {
+        let moved_slot = match &miss {
+            Miss::Redirected(redirection) if !redirection.is_ask => Some(redirection.slot),
+            _ => None,
+        };
+        for retry in 0..RETRIES_MAX {
+            if retry >= RETRIES_WITHOUT_PAUSE && !matches!(miss, Miss::Gone | Miss::Failed(_)) {
+                thread::sleep(RETRY_PAUSE);
             }
-            return Some(Found { key, words, millis });
+            let reading = match (&miss, sources.layout) {
+                (Miss::Temporary(_), _) => {
+                    read_keys(sources.scanned, &[key.name], false)?.remove(0)
+                }
+                (Miss::Redirected(redirection), Some(layout)) => {
+                    let followed = self.follow(&mut sources.others, layout, key, redirection);
+                    followed.unwrap_or_else(|error| {
+                        sources.others.clear();
+                        Err(Miss::Failed(error.to_string()))
+                    })
+                }
+                _ => break,
+            };
+            miss = match reading {
+                Ok(value) => return Ok(Ok(value)),
+                Err(miss) => miss,
+            };
         }
-        None
+
+        if let (Miss::Gone, Some(slot)) = (&miss, moved_slot)
+            && is_stranded(sources.scanned, slot, key)?
+        {
+            let node = &sources.scanned.client.route.endpoint;
+            miss = Miss::Failed(format!("it lies on {node}, which does not serve its slot {slot}"));
+        }
+        Ok(Err(miss))
     }
 
-    /// Writes keys. A small one is replaced in one transaction. A large one grows in parts, each of which
-    /// sets its expiry, so that none stays for ever if the import is stopped.
-    fn write(&mut self, all: &[Found<'_>], read_at: Instant) -> io::Result<()> {
-        let passed = read_at.elapsed().as_millis() as u64;
-        let left = |found: &Found<'_>| {
-            found.millis.map(|millis| millis.saturating_sub(passed).max(1).to_string())
+    fn follow(
+        &mut self,
+        others: &mut HashMap<(String, u16), Server>,
+        layout: &Layout,
+        key: Key<'_>,
+        redirection: &Redirection,
+    ) -> Result<Reading, Error> {
+        let Redirection { host, port, is_ask, .. } = redirection;
+        let server = match others.entry((host.clone(), *port)) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => {
+                let routes = layout.routes_to(host, *port, &self.dialer);
+                entry.insert(self.dialer.open(&routes)?)
+            }
         };
-        let (expiries, mut commands): (Vec<_>, _) = (all.iter().map(left).collect(), Vec::new());
-        let mut ends = Vec::new();
-        for (found, millis) in all.iter().zip(&expiries) {
-            let Wanted { name, key_type, .. } = *found.key;
-            for (number, part) in found.parts().into_iter().enumerate() {
-                commands.push(vec![&b"MULTI"[..]]);
-                commands.extend((number == 0).then(|| vec![&b"DEL"[..], name]));
-                commands.push([&[key_type.write, name], part].concat());
-                commands.extend(
-                    millis.as_ref().map(|millis| vec![&b"PEXPIRE"[..], name, millis.as_bytes()]),
-                );
-                commands.push(vec![b"EXEC"]);
+        server.client.select(key.database)?;
+        Ok(read_keys(server, &[key.name], *is_ask)?.remove(0))
+    }
+
+    fn write(&mut self, values: Vec<(Wanted<'_>, Value)>) -> Result<(), Error> {
+        let mut small = Vec::new();
+        for (wanted, value) in values {
+            let refusal = target::too_large(wanted.key.name, &value);
+            if refusal.is_some() || self.choice.is_dry_run {
+                self.record_write(wanted, refusal);
+            } else if target::is_small(&value) {
+                small.push((wanted, value));
+            } else {
+                let refusal = self.target.write_large(wanted.key.name, &value)?;
+                self.record_write(wanted, refusal);
             }
-            ends.push(commands.len());
         }
-        let mut replies = Vec::new();
-        for some in commands.chunks(PART_WORDS_MAX) {
-            replies.extend(self.to.call_all(some)?);
-        }
-        let mut start = 0;
-        for (found, end) in all.iter().zip(ends) {
-            match replies[core::mem::replace(&mut start, end)..end].iter().find_map(Reply::error) {
-                Some(error) => self.tally.fail(found.key.name, error),
-                None => self.count(found.key),
-            }
+
+        let keys: Vec<_> = small.iter().map(|(wanted, value)| (wanted.key.name, value)).collect();
+        let refusals = self.target.write_small(&keys)?;
+        for ((wanted, _), refusal) in small.iter().zip(refusals) {
+            self.record_write(*wanted, refusal);
         }
         Ok(())
     }
 
-    fn count(&mut self, key: &Wanted<'_>) {
-        self.tally.copied += 1;
-        self.tally.replaced += u64::from(key.exists);
+    fn record_write(&mut self, wanted: Wanted<'_>, refusal: Option<Refusal>) {
+        let outcome = match refusal {
+            Some(Refusal(why)) => Outcome::Failed(why),
+            None => Outcome::Copied { has_replaced: wanted.exists },
+        };
+        self.tally.record(wanted.key, outcome);
     }
 }
 
-impl Found<'_> {
-    /// Its words, in parts that each fit a command. A part keeps pairs together.
-    fn parts(&self) -> Vec<&[&[u8]]> {
-        let (mut parts, mut start, mut bytes) = (Vec::new(), 0, 0);
-        let width = if matches!(self.key.key_type.name, b"hash" | b"zset") { 2 } else { 1 };
-        for (end, word) in (1..).zip(&self.words) {
-            bytes += word.len();
-            let is_full = bytes >= PART_BYTES || end - start >= PART_WORDS_MAX;
-            if end == self.words.len() || is_full && end % width == 0 {
-                parts.push(&self.words[start..end]);
-                (start, bytes) = (end, 0);
-            }
-        }
-        parts
-    }
+/// Whether a node still has a key that the slot's master lacks. An abandoned migration leaves such
+/// keys. They have not expired, but no command can read them.
+fn is_stranded(server: &mut Server, slot: u16, key: Key<'_>) -> Result<bool, Error> {
+    let slot = slot.to_string();
+    let reply =
+        server.client.call(&[b"CLUSTER", b"GETKEYSINSLOT", slot.as_bytes(), SLOT_KEYS_MAX])?;
+    Ok(reply.into_texts().iter().any(|name| name == key.name))
 }

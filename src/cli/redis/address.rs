@@ -1,0 +1,359 @@
+//! Reads the address of Redis as its clients write it.
+//!
+//! Each part of an address is understood, known to be harmless, or refused. An error never repeats the
+//! address, because any part of a mistyped one may be a password.
+
+mod options;
+#[cfg(test)]
+mod tests;
+
+use std::fmt;
+use std::net::Ipv6Addr;
+use std::path::PathBuf;
+
+use percent_encoding::percent_decode_str;
+
+use options::Meaning;
+
+pub(super) const REDIS_PORT: u16 = 6379;
+const SENTINEL_PORT: u16 = 26379;
+
+/// The longest address. It bounds the number of hosts and of options.
+const ADDRESS_BYTES_MAX: usize = 32 << 10;
+
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum AddressError {
+    #[error("the address must have 1 to {ADDRESS_BYTES_MAX} bytes")]
+    Length,
+    #[error(
+        "the address has the scheme `{0}`; known are redis, rediss, valkey, valkeys, unix and \
+         sentinel, and combinations such as redis+sentinel"
+    )]
+    Scheme(String),
+    #[error("the address must be HOST[:PORT], or redis://[USER:PASSWORD@]HOST[:PORT][/DATABASE]")]
+    Host,
+    #[error("the port in the address must be a number between 1 and 65535")]
+    Port,
+    #[error("the address of a Unix socket needs an absolute path, and cannot have TLS")]
+    Socket,
+    #[error("the database in the address must be one number, as in redis://HOST/2")]
+    Database,
+    #[error("the address gives different values for {0}")]
+    Conflict(&'static str),
+    #[error(
+        "the address has the option `{0}`, which is unknown and may change which keys are meant; \
+         remove it, and choose keys with --pattern"
+    )]
+    UnknownOption(String),
+    #[error("each option in the address must be NAME=VALUE; in a password, write & as %26")]
+    MalformedOption,
+    #[error("the option `{0}` in the address must be true or false")]
+    NotBoolean(String),
+}
+
+/// Where a server listens.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Endpoint {
+    Tcp { host: String, port: u16 },
+    Unix(PathBuf),
+}
+
+impl Endpoint {
+    /// Reads `HOST[:PORT]`. No host means this machine.
+    pub(super) fn parse(text: &str, default_port: u16) -> Result<Self, AddressError> {
+        let is_ipv6 = |host: &str| {
+            let without_zone = host.split('%').next().unwrap_or(host);
+            without_zone.parse::<Ipv6Addr>().is_ok()
+        };
+        let (host, port) = match text.rsplit_once(':') {
+            Some(_) if text.ends_with(']') => (text, ""),
+            Some((host, _)) if is_ipv6(text) && !is_ipv6(host) => (text, ""),
+            Some(parts) => parts,
+            None => (text, ""),
+        };
+
+        let in_brackets = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
+        let host = in_brackets.unwrap_or(host).replace("%25", "%");
+        if !is_ipv6(&host) && !is_word(&host) {
+            return Err(AddressError::Host);
+        }
+        let host = if host.is_empty() { "localhost".to_owned() } else { host };
+
+        let port = match port.parse() {
+            _ if port.is_empty() => default_port,
+            Ok(0) | Err(_) => return Err(AddressError::Port),
+            Ok(port) => port,
+        };
+        Ok(Self::Tcp { host, port })
+    }
+
+    pub(super) fn host(&self) -> &str {
+        match self {
+            Self::Tcp { host, .. } => host,
+            Self::Unix(_) => "localhost",
+        }
+    }
+}
+
+impl fmt::Display for Endpoint {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Tcp { host, port } if host.contains(':') => write!(out, "[{host}]:{port}"),
+            Self::Tcp { host, port } => write!(out, "{host}:{port}"),
+            Self::Unix(path) => write!(out, "{}", path.display()),
+        }
+    }
+}
+
+/// A user and a password. Either may be missing.
+#[derive(Clone, Default, PartialEq, Eq)]
+#[cfg_attr(test, derive(Debug))]
+pub(super) struct Login {
+    pub(super) user: Option<Vec<u8>>,
+    pub(super) password: Option<Vec<u8>>,
+}
+
+/// What an address says.
+#[derive(Clone, Default, PartialEq, Eq)]
+#[cfg_attr(test, derive(Debug))]
+pub(super) struct Address {
+    /// One server, or several Sentinels or nodes of a cluster.
+    pub(super) endpoints: Vec<Endpoint>,
+    pub(super) has_tls: bool,
+    /// The first option that names a file for TLS.
+    pub(super) tls_file_option: Option<String>,
+    pub(super) database: Option<u32>,
+    /// What stands before the `@`. A single word is kept as the user, but may be a password.
+    pub(super) login: Login,
+    /// The options `username` and `password`.
+    pub(super) option_login: Login,
+    pub(super) sentinel_login: Login,
+    pub(super) has_sentinel_scheme: bool,
+    /// The name by which a Sentinel knows the master.
+    pub(super) master: Option<String>,
+}
+
+impl Address {
+    pub(super) fn parse(text: &str) -> Result<Self, AddressError> {
+        if text.is_empty() || text.len() > ADDRESS_BYTES_MAX {
+            return Err(AddressError::Length);
+        }
+        let Some((scheme, rest)) = split_scheme(text) else {
+            return Self::parse_without_scheme(text);
+        };
+
+        // Celery lists whole URLs, with semicolons between them.
+        let separator = format!(";{scheme}://");
+        let mut urls = rest.trim_end_matches(';').split(&separator);
+        let mut address = Self::parse_url(scheme, urls.next().unwrap_or_default())?;
+        for url in urls {
+            address.merge(Self::parse_url(scheme, url)?)?;
+        }
+        Ok(address)
+    }
+
+    /// Whether the address must lead to a Sentinel.
+    pub(super) fn needs_sentinel(&self) -> bool {
+        self.has_sentinel_scheme || self.master.is_some() || self.sentinel_login != Login::default()
+    }
+
+    pub(super) fn set_master(&mut self, name: String) -> Result<(), AddressError> {
+        set_once(&mut self.master, name, "the name of the master")
+    }
+
+    fn parse_without_scheme(text: &str) -> Result<Self, AddressError> {
+        if let Some(rest) = text.strip_prefix("//") {
+            return Self::parse_url("redis", rest);
+        }
+        let path = text.strip_prefix("unix:").unwrap_or(text);
+        if path.starts_with('/') {
+            return Self::parse_url("unix", path);
+        }
+        // In a connection string of .NET, the end of a password with an @ would pass for a host.
+        if text.to_ascii_lowercase().contains(",password=") {
+            return Err(AddressError::Host);
+        }
+        if text.parse::<u16>().is_ok() {
+            return Self::parse_url("redis", &format!(":{text}"));
+        }
+        Self::parse_url("redis", text)
+    }
+
+    /// Reads what follows `SCHEME://`.
+    fn parse_url(scheme: &str, text: &str) -> Result<Self, AddressError> {
+        let mut address = Self::default();
+        let mut is_socket = false;
+        for word in scheme.to_ascii_lowercase().split(['+', '-']) {
+            match word {
+                "redis" | "valkey" | "tcp" | "cluster" | "async" => {}
+                "rediss" | "valkeys" | "ssl" | "tls" => address.has_tls = true,
+                "sentinel" => address.has_sentinel_scheme = true,
+                "unix" | "socket" => is_socket = true,
+                _ => return Err(AddressError::Scheme(scheme.to_owned())),
+            }
+        }
+
+        let (login, text) = split_login(text, is_socket);
+        let (user, password) = login.split_once(':').unwrap_or((login, ""));
+        address.login.user = Some(decode(user)).filter(|user| !user.is_empty());
+        address.login.password = Some(decode(password)).filter(|password| !password.is_empty());
+
+        let (text, fragment) = text.split_once('#').unwrap_or((text, ""));
+        let (location, query) = text.split_once('?').unwrap_or((text, ""));
+        if is_socket {
+            address.endpoints.push(Endpoint::Unix(decode_text(location).into()));
+        } else {
+            address.read_location(location)?;
+        }
+        for option in query.split('&').filter(|option| !option.is_empty()) {
+            address.read_option(option)?;
+        }
+        if !fragment.is_empty() {
+            address.set_master(decode_text(fragment))?;
+        }
+
+        if is_socket && (address.has_tls || !location.starts_with('/')) {
+            return Err(AddressError::Socket);
+        }
+        Ok(address)
+    }
+
+    /// Reads `HOST[,HOST…][/PATH]`. After a Sentinel, the path may also name the master.
+    fn read_location(&mut self, location: &str) -> Result<(), AddressError> {
+        let (hosts, path) = location.split_once('/').unwrap_or((location, ""));
+        for host in hosts.trim_end_matches(',').split(',') {
+            self.add_host(host)?;
+        }
+        for segment in path.split('/').filter(|segment| !segment.is_empty()) {
+            let segment = decode_text(segment);
+            if self.has_sentinel_scheme && segment.parse::<i64>().is_err() {
+                self.set_master(segment)?;
+            } else {
+                self.set_database(&segment)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn read_option(&mut self, option: &str) -> Result<(), AddressError> {
+        let (name, value) = option.split_once('=').ok_or(AddressError::MalformedOption)?;
+        let bytes = decode(&value.replace('+', " "));
+        let text = String::from_utf8_lossy(&bytes).into_owned();
+        let meaning = match options::meaning(name) {
+            Some(meaning) => meaning,
+            None if is_word(name) => return Err(AddressError::UnknownOption(name.to_owned())),
+            None => return Err(AddressError::MalformedOption),
+        };
+        if bytes.is_empty() {
+            return Ok(());
+        }
+
+        match meaning {
+            Meaning::Database => self.set_database(&text)?,
+            Meaning::Host => self.add_host(&text)?,
+            Meaning::Master => self.set_master(text)?,
+            Meaning::User => set_once(&mut self.option_login.user, bytes, "the user")?,
+            Meaning::Password => set_once(&mut self.option_login.password, bytes, "the password")?,
+            Meaning::SentinelUser => {
+                set_once(&mut self.sentinel_login.user, bytes, "the Sentinel's user")?;
+            }
+            Meaning::SentinelPassword => {
+                set_once(&mut self.sentinel_login.password, bytes, "the Sentinel's password")?;
+            }
+            Meaning::Tls => match text.to_ascii_lowercase().as_str() {
+                "true" | "yes" | "1" => self.has_tls = true,
+                "false" | "no" | "0" if self.has_tls => return Err(AddressError::Conflict("TLS")),
+                "false" | "no" | "0" => {}
+                _ => return Err(AddressError::NotBoolean(name.to_owned())),
+            },
+            Meaning::TlsFile => {
+                self.tls_file_option.get_or_insert_with(|| name.to_owned());
+            }
+            Meaning::Harmless => {}
+        }
+        Ok(())
+    }
+
+    fn add_host(&mut self, text: &str) -> Result<(), AddressError> {
+        let default_port = if self.has_sentinel_scheme { SENTINEL_PORT } else { REDIS_PORT };
+        self.endpoints.push(Endpoint::parse(text, default_port)?);
+        Ok(())
+    }
+
+    /// Clients disagree on whether the path or an option wins, so the two must not differ.
+    fn set_database(&mut self, text: &str) -> Result<(), AddressError> {
+        let number = text.parse().map_err(|_| AddressError::Database)?;
+        set_once(&mut self.database, number, "the database")
+    }
+
+    /// Adds the hosts of another URL. It may leave out the database and the login, or repeat them.
+    fn merge(&mut self, mut other: Self) -> Result<(), AddressError> {
+        self.endpoints.append(&mut other.endpoints);
+        if let Some(number) = other.database {
+            set_once(&mut self.database, number, "the database")?;
+        }
+        other.database = self.database;
+        other.endpoints.clone_from(&self.endpoints);
+        if other.login == Login::default() {
+            other.login = self.login.clone();
+        }
+        if other != *self {
+            return Err(AddressError::Conflict("the logins or the options of its URLs"));
+        }
+        Ok(())
+    }
+}
+
+fn split_scheme(text: &str) -> Option<(&str, &str)> {
+    let (scheme, rest) = text.split_once("://")?;
+    is_word(&scheme.replace('+', "-")).then_some((scheme, rest))
+}
+
+/// Splits at the `@` that ends the login. People often leave passwords unescaped, so these may have
+/// any character. The value of an option may have an `@` too.
+fn split_login(text: &str, is_socket: bool) -> (&str, &str) {
+    let end = if !is_socket {
+        text[..start_of_options(text)].rfind('@')
+    } else if text.starts_with('/') {
+        None
+    } else {
+        text.find("@/")
+    };
+    end.map_or(("", text), |end| (&text[..end], &text[end + 1..]))
+}
+
+/// Finds the first known option. Without one, it returns the end of the text.
+fn start_of_options(text: &str) -> usize {
+    let Some(first) = text.find('?') else { return text.len() };
+    let mut starts = text[first..].match_indices(['?', '&']).map(|(start, _)| first + start);
+    let known = starts.find(|start| {
+        let option = text[start + 1..].split_once('=');
+        option.is_some_and(|(name, _)| is_word(name) && options::meaning(name).is_some())
+    });
+    known.unwrap_or(text.len())
+}
+
+/// Whether a text has only the characters of a host name.
+fn is_word(text: &str) -> bool {
+    text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte))
+}
+
+fn decode(text: &str) -> Vec<u8> {
+    percent_decode_str(text).collect()
+}
+
+fn decode_text(text: &str) -> String {
+    percent_decode_str(text).decode_utf8_lossy().into_owned()
+}
+
+fn set_once<T: PartialEq>(
+    place: &mut Option<T>,
+    value: T,
+    what: &'static str,
+) -> Result<(), AddressError> {
+    if place.as_ref().is_some_and(|earlier| *earlier != value) {
+        return Err(AddressError::Conflict(what));
+    }
+    *place = Some(value);
+    Ok(())
+}

@@ -1,0 +1,73 @@
+//! The options that clients of Redis take in the query of a URL.
+
+#[derive(Clone, Copy)]
+pub(super) enum Meaning {
+    Database,
+    /// One more Sentinel, or node of a cluster.
+    Host,
+    Master,
+    User,
+    Password,
+    SentinelUser,
+    SentinelPassword,
+    Tls,
+    /// A certificate or a key, for which the import has `--from-tls`.
+    TlsFile,
+    /// It cannot change which keys are read.
+    Harmless,
+}
+
+/// Names are compared without case and underscores, so `client_name` is also `clientName`.
+const OPTIONS: &[(Meaning, &str)] = &[
+    (Meaning::Database, "db database virtual_host"),
+    (Meaning::Host, "addr"),
+    (Meaning::Master, "master_name sentinel_master_id service_name"),
+    (Meaning::User, "username"),
+    (Meaning::Password, "password"),
+    (Meaning::SentinelUser, "sentinel_username"),
+    (Meaning::SentinelPassword, "sentinel_password"),
+    (Meaning::Tls, "ssl tls"),
+    (Meaning::TlsFile, "ssl_ca_certs ssl_ca_path ssl_ca_data ssl_certfile ssl_keyfile"),
+    // How a client names itself, and how it reads replies.
+    (
+        Meaning::Harmless,
+        "protocol unstable_resp3 legacy_responses client_name connection_name identity_suffix \
+         disable_identity disable_client_info lib_name lib_version library_name library_version \
+         decode_responses encoding encoding_errors charset string_numbers \
+         show_friendly_error_stack",
+    ),
+    // Timeouts and retries.
+    (
+        Meaning::Harmless,
+        "timeout socket_timeout socket_connect_timeout connect_timeout command_timeout \
+         dial_timeout read_timeout write_timeout read_write_timeout disconnect_timeout \
+         context_timeout_enabled failing_timeout_seconds retry_on_timeout retry_on_error \
+         max_retries max_retries_per_request min_retry_backoff max_retry_backoff dialer_retries \
+         dialer_retry_timeout max_redirects health_check_interval ping_interval",
+    ),
+    // Sockets, pools and queues.
+    (
+        Meaning::Harmless,
+        "family no_delay keep_alive socket_keepalive socket_read_size read_buffer_size \
+         write_buffer_size max_connections pool_size pool_fifo pool_timeout min_idle_conns \
+         max_idle_conns max_active_conns max_concurrent_dials conn_max_idle_time conn_max_lifetime \
+         conn_max_lifetime_jitter idle_timeout idle_check_frequency max_conn_age lazy_connect \
+         enable_ready_check enable_offline_queue enable_auto_pipelining auto_resubscribe \
+         auto_resend_unfulfilled_commands persistent",
+    ),
+    // Whether a client reads from replicas. The import reads the masters, which have the same keys.
+    (
+        Meaning::Harmless,
+        "read_only replica_only route_by_latency route_randomly use_disconnected_replicas \
+         read_from_replicas",
+    ),
+    // How strict TLS is. The import always checks the server's certificate.
+    (Meaning::Harmless, "ssl_cert_reqs ssl_check_hostname ssl_min_version skip_verify verify_peer"),
+];
+
+pub(super) fn meaning(name: &str) -> Option<Meaning> {
+    let wanted = name.replace('_', "");
+    let is_wanted = |known: &str| known.replace('_', "").eq_ignore_ascii_case(&wanted);
+    let row = OPTIONS.iter().find(|(_, names)| names.split(' ').any(is_wanted));
+    row.map(|(meaning, _)| *meaning)
+}

@@ -1,0 +1,235 @@
+//! Finds the masters of a cluster, and their slots.
+//!
+//! Each master is asked about itself. What it says about others may be old, and only tells where
+//! they are.
+
+use std::collections::{HashSet, VecDeque};
+use std::ops::RangeInclusive;
+
+use super::client::{Client, Route};
+use super::error::Error;
+use super::server::Dialer;
+
+pub(super) const SLOTS: usize = 16384;
+
+/// The most nodes that are asked. No more can have a slot.
+const NODES_MAX: usize = SLOTS;
+
+/// A line of `CLUSTER NODES`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Node {
+    pub(super) id: String,
+    ip: String,
+    hostname: String,
+    port: u16,
+    is_myself: bool,
+    is_master: bool,
+    has_failed: bool,
+    epoch: u64,
+    slots: Vec<RangeInclusive<usize>>,
+    /// The slots that it gives away or takes over, each with the id of the other node.
+    migrations: Vec<(usize, String)>,
+}
+
+impl Node {
+    fn parse(line: &str) -> Option<Self> {
+        let words: Vec<&str> = line.split_whitespace().collect();
+        let [id, address, flags, _, _, _, epoch, _, slots @ ..] = &words[..] else { return None };
+        let has_flag = |wanted: &str| flags.split(',').any(|flag| flag == wanted);
+
+        // IP:PORT@BUS_PORT[,HOSTNAME[,NAME=VALUE…]]
+        let mut names = address.split(',');
+        let (ip, port) = names.next()?.split('@').next()?.rsplit_once(':')?;
+        let mut node = Self {
+            id: (*id).to_owned(),
+            ip: ip.to_owned(),
+            hostname: names.next().unwrap_or_default().to_owned(),
+            port: port.parse().ok()?,
+            is_myself: has_flag("myself"),
+            is_master: has_flag("master") || has_flag("primary"),
+            has_failed: has_flag("fail") || has_flag("noaddr"),
+            epoch: epoch.parse().ok()?,
+            ..Self::default()
+        };
+
+        let slot = |text: &str| text.parse().ok().filter(|slot| *slot < SLOTS);
+        for word in slots {
+            if let Some(migration) = word.strip_prefix('[') {
+                let migration = migration.strip_suffix(']')?;
+                let (number, other) = migration.split_once("->-").or(migration.split_once("-<-"))?;
+                node.migrations.push((slot(number)?, other.to_owned()));
+            } else {
+                let (first, last) = word.split_once('-').unwrap_or((word, word));
+                node.slots.push(slot(first)?..=slot(last)?);
+            }
+        }
+        Some(node)
+    }
+}
+
+/// A master that has answered.
+pub(super) struct Master {
+    pub(super) node: Node,
+    pub(super) route: Route,
+}
+
+/// A master's word that it may have keys of a slot.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Claim {
+    pub(super) node: String,
+    /// A master raises its epoch when it takes a slot over. So a slot that has left and come back
+    /// has another claim.
+    epoch: u64,
+    /// The other node of a migration. `None`: the master owns the slot.
+    partner: Option<String>,
+}
+
+/// The cluster at one time.
+pub(super) struct Layout {
+    pub(super) masters: Vec<Master>,
+    /// The claims on each slot, sorted.
+    pub(super) claims: Vec<Vec<Claim>>,
+    /// Why other masters could not be asked.
+    pub(super) errors: Vec<Error>,
+    /// The node that the user has named. It keeps its route, which may be a tunnel.
+    first: Contact,
+}
+
+/// A node that is to be asked.
+#[derive(Clone)]
+struct Contact {
+    id: String,
+    routes: Vec<Route>,
+}
+
+impl Layout {
+    /// Begins at the node that the user has named.
+    pub(super) fn read(client: &mut Client, dialer: &mut Dialer) -> Result<Self, Error> {
+        let (myself, others) = read_nodes(client)?;
+        let first = Contact { id: myself.id, routes: vec![client.route.clone()] };
+        let others = to_ask(others, dialer);
+        Ok(Self::explore(first, others, dialer))
+    }
+
+    /// Reads the layout again, beginning at the masters of this one.
+    pub(super) fn refresh(&self, dialer: &mut Dialer) -> Self {
+        let known = self.masters.iter().map(|Master { node, route }| Contact {
+            id: node.id.clone(),
+            routes: vec![route.clone()],
+        });
+        Self::explore(self.first.clone(), known.collect(), dialer)
+    }
+
+    /// Whether each node that may have keys of the slot has answered.
+    pub(super) fn covers(&self, slot: usize) -> bool {
+        let claims = &self.claims[slot];
+        let has_answered = |id: &String| self.masters.iter().any(|master| master.node.id == *id);
+        claims.iter().any(|claim| claim.partner.is_none())
+            && claims.iter().filter_map(|claim| claim.partner.as_ref()).all(has_answered)
+    }
+
+    /// The routes to the node that a redirection names.
+    pub(super) fn routes_to(&self, host: &str, port: u16, dialer: &Dialer) -> Vec<Route> {
+        let known = self.masters.iter().find(|Master { node, .. }| {
+            node.port == port && !host.is_empty() && (node.ip == host || node.hostname == host)
+        });
+        known.map_or_else(|| dialer.routes(&[host], port), |master| vec![master.route.clone()])
+    }
+
+    fn explore(first: Contact, others: Vec<Contact>, dialer: &mut Dialer) -> Self {
+        let mut known = HashSet::new();
+        let mut is_new =
+            |contact: &Contact| known.len() < NODES_MAX && known.insert(contact.id.clone());
+        let mut queue = VecDeque::from([first.clone()]);
+        queue.extend(others);
+        queue.retain(&mut is_new);
+
+        let claims = vec![Vec::new(); SLOTS];
+        let mut layout = Self { masters: Vec::new(), claims, errors: Vec::new(), first };
+        while let Some(Contact { id, routes }) = queue.pop_front() {
+            match ask(&id, &routes, dialer) {
+                Ok((asked, others)) => {
+                    queue.extend(to_ask(others, dialer).into_iter().filter(&mut is_new));
+                    if asked.node.is_master {
+                        layout.add(asked);
+                    }
+                }
+                Err(error) => layout.errors.push(error),
+            }
+        }
+
+        for claims in &mut layout.claims {
+            claims.sort();
+        }
+        layout
+    }
+
+    fn add(&mut self, master: Master) {
+        let node = &master.node;
+        let claim = |partner| Claim { node: node.id.clone(), epoch: node.epoch, partner };
+        for slot in node.slots.iter().cloned().flatten() {
+            self.claims[slot].push(claim(None));
+        }
+        for (slot, partner) in &node.migrations {
+            self.claims[*slot].push(claim(Some(partner.clone())));
+        }
+        self.masters.push(master);
+    }
+}
+
+/// The masters among some nodes, without those that a replica has replaced.
+fn to_ask(mut nodes: Vec<Node>, dialer: &Dialer) -> Vec<Contact> {
+    nodes.retain(|node| node.is_master && !(node.has_failed && node.slots.is_empty()));
+    let with_routes = nodes.into_iter().map(|node| {
+        let routes = dialer.routes(&[&node.hostname, &node.ip], node.port);
+        Contact { id: node.id, routes }
+    });
+    with_routes.collect()
+}
+
+/// Asks the node with this id about itself and the others.
+fn ask(id: &str, routes: &[Route], dialer: &mut Dialer) -> Result<(Master, Vec<Node>), Error> {
+    let mut client = dialer.open(routes)?.client;
+    let (node, others) = read_nodes(&mut client)?;
+    if node.id != id {
+        return Err(client.unfit(&format!("the node {id} should be here, but another one is")));
+    }
+    Ok((Master { node, route: client.route }, others))
+}
+
+/// Returns the node itself, and the others.
+fn read_nodes(client: &mut Client) -> Result<(Node, Vec<Node>), Error> {
+    let text = client.call(&[b"CLUSTER", b"NODES"])?.into_strings().concat();
+    let unclear = || client.unfit("its reply to CLUSTER NODES cannot be understood");
+    let lines = text.lines().filter(|line| !line.is_empty());
+    let mut nodes = lines.map(Node::parse).collect::<Option<Vec<_>>>().ok_or_else(unclear)?;
+    let myself = nodes.iter().position(|node| node.is_myself).ok_or_else(unclear)?;
+    Ok((nodes.remove(myself), nodes))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_is_read_with_its_names_and_slots_or_not_at_all() {
+        let line = "a fd00::1:7000@17000,a.example,shard-id=s myself,master - 0 0 3 connected \
+                    0-5 9 [9->-b] [16383-<-c]";
+        let expected = Node {
+            id: "a".into(),
+            ip: "fd00::1".into(),
+            hostname: "a.example".into(),
+            port: 7000,
+            is_myself: true,
+            is_master: true,
+            has_failed: false,
+            epoch: 3,
+            slots: vec![0..=5, 9..=9],
+            migrations: vec![(9, "b".into()), (16383, "c".into())],
+        };
+        assert_eq!(Node::parse(line), Some(expected));
+        for (right, wrong) in [("16383", "16384"), ("0-5", "0-x"), (":7000", ":"), ("b]", "b")] {
+            assert_eq!(Node::parse(&line.replace(right, wrong)), None, "{wrong}");
+        }
+    }
+}

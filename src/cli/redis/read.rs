@@ -1,0 +1,218 @@
+//! Reads keys from Redis, with their expiry. Each is read in one transaction, so it is whole although
+//! limiters go on changing it.
+
+use std::time::{Duration, Instant};
+
+use super::client::{Command, REPLIES_BYTES_MAX, Reply};
+use super::error::Error;
+use super::server::Server;
+
+/// How a type of Redis is read and written.
+pub(super) struct KeyType {
+    name: &'static str,
+    /// The command that reads it, and the words after the key.
+    read: (&'static [u8], &'static [&'static [u8]]),
+    pub(super) write: &'static [u8],
+    /// How many words an element has.
+    pub(super) width: usize,
+}
+
+static TYPES: [KeyType; 5] = [
+    KeyType { name: "string", read: (b"GET", &[]), write: b"SET", width: 1 },
+    KeyType { name: "list", read: (b"LRANGE", &[b"0", b"-1"]), write: b"RPUSH", width: 1 },
+    KeyType { name: "set", read: (b"SMEMBERS", &[]), write: b"SADD", width: 1 },
+    KeyType { name: "hash", read: (b"HGETALL", &[]), write: b"HSET", width: 2 },
+    KeyType {
+        name: "zset",
+        read: (b"ZRANGE", &[b"0", b"-1", b"WITHSCORES"]),
+        write: b"ZADD",
+        width: 2,
+    },
+];
+
+/// The most fields whose expiry one command asks for.
+const FIELDS_MAX: usize = 1000;
+
+/// What a key held.
+pub(super) struct Value {
+    pub(super) key_type: &'static KeyType,
+    /// The arguments of the command that writes it.
+    pub(super) words: Vec<Vec<u8>>,
+    time_to_live: Option<Duration>,
+    read_at: Instant,
+}
+
+impl Value {
+    pub(super) fn time_left(&self) -> Option<Duration> {
+        Some(self.time_to_live?.saturating_sub(self.read_at.elapsed()))
+    }
+}
+
+/// A reply `MOVED` or `ASK`.
+pub(super) struct Redirection {
+    pub(super) is_ask: bool,
+    pub(super) slot: u16,
+    pub(super) host: String,
+    pub(super) port: u16,
+}
+
+impl Redirection {
+    fn parse(error: &str) -> Option<Self> {
+        let words: Vec<&str> = error.split(' ').collect();
+        let [kind @ ("MOVED" | "ASK"), slot, address] = words[..] else { return None };
+        let (host, port) = address.rsplit_once(':')?;
+        Some(Self {
+            is_ask: kind == "ASK",
+            slot: slot.parse().ok()?,
+            host: host.trim_matches(['[', ']']).to_owned(),
+            port: port.parse().ok()?,
+        })
+    }
+}
+
+/// Why a key was not read.
+pub(super) enum Miss {
+    /// It has expired, or was deleted.
+    Gone,
+    Redirected(Redirection),
+    /// Another attempt for this key alone may succeed.
+    Temporary(String),
+    Failed(String),
+}
+
+impl Miss {
+    fn of_error(error: &str) -> Self {
+        match Redirection::parse(error) {
+            Some(redirection) => Self::Redirected(redirection),
+            // The key has got another type since it was asked for that.
+            None if error.starts_with("WRONGTYPE") => Self::Temporary(error.to_owned()),
+            None if error.starts_with("TRYAGAIN") => Self::Temporary(error.to_owned()),
+            None => Self::Failed(error.to_owned()),
+        }
+    }
+}
+
+pub(super) type Reading = Result<Value, Miss>;
+
+/// Reads keys of the selected database, and returns a reading for each. `is_asked`: a reply `ASK`
+/// has named this server.
+pub(super) fn read_keys(
+    server: &mut Server,
+    names: &[&[u8]],
+    is_asked: bool,
+) -> Result<Vec<Reading>, Error> {
+    let asking: &[Command<'_>] = if is_asked { &[vec![b"ASKING"]] } else { &[] };
+
+    let mut commands = Vec::new();
+    for name in names {
+        commands.extend_from_slice(asking);
+        commands.push(vec![b"TYPE", name]);
+    }
+    let mut replies = server.client.call_all(&commands)?.into_iter();
+    let mut types = Vec::new();
+    for _ in names {
+        types.push(last_of(replies.by_ref().take(asking.len() + 1)).and_then(key_type));
+    }
+
+    commands.clear();
+    for (name, key_type) in names.iter().zip(&types) {
+        let Ok(KeyType { read: (command, rest), .. }) = key_type else { continue };
+        commands.extend_from_slice(asking);
+        commands.push(vec![b"MULTI"]);
+        commands.push(vec![b"PTTL", name]);
+        commands.push([&[*command, name], *rest].concat());
+        commands.push(vec![b"EXEC"]);
+    }
+    let mut replies = server.client.call_all(&commands)?.into_iter();
+    let read_at = Instant::now();
+
+    let mut readings = Vec::new();
+    for (name, key_type) in names.iter().zip(types) {
+        let mut reading =
+            key_type.and_then(|key_type| match last_of(replies.by_ref().take(asking.len() + 4))? {
+                Reply::TooLarge => Err(too_large(names.len())),
+                reply => value(key_type, reply, read_at),
+            });
+        if let Ok(value) = &reading
+            && let Some(miss) = expiring_fields(server, name, value, asking)?
+        {
+            reading = Err(miss);
+        }
+        readings.push(reading);
+    }
+    Ok(readings)
+}
+
+/// Takes the replies for one key, and returns the last, unless one of them is an error.
+fn last_of(replies: impl Iterator<Item = Reply>) -> Result<Reply, Miss> {
+    let mut replies: Vec<Reply> = replies.collect();
+    match replies.iter().find_map(Reply::error) {
+        Some(error) => Err(Miss::of_error(error)),
+        None => Ok(replies.pop().unwrap_or(Reply::Null)),
+    }
+}
+
+fn key_type(reply: Reply) -> Result<&'static KeyType, Miss> {
+    let name = reply.into_strings().concat();
+    match TYPES.iter().find(|known| known.name == name) {
+        Some(key_type) => Ok(key_type),
+        None if name == "none" => Err(Miss::Gone),
+        None => Err(Miss::Failed(format!("there is no type {name} here"))),
+    }
+}
+
+/// Keys that were read together have shared the memory, so each may still fit alone.
+fn too_large(keys_read: usize) -> Miss {
+    let why = format!("it takes more than {REPLIES_BYTES_MAX} bytes");
+    if keys_read == 1 { Miss::Failed(why) } else { Miss::Temporary(why) }
+}
+
+/// What a key holds, by the reply to its transaction.
+fn value(key_type: &'static KeyType, reply: Reply, read_at: Instant) -> Reading {
+    let unclear = || Miss::Failed("the reply to its transaction cannot be understood".to_owned());
+    let mut texts = reply.into_texts().into_iter();
+    let millis = texts.next().and_then(|text| String::from_utf8(text).ok()?.parse::<i64>().ok());
+    let mut words: Vec<Vec<u8>> = texts.collect();
+
+    let time_to_live = match millis.ok_or_else(unclear)? {
+        _ if words.is_empty() => return Err(Miss::Gone),
+        -2 => return Err(Miss::Gone),
+        -1 => None,
+        millis => Some(Duration::from_millis(millis.try_into().map_err(|_| unclear())?)),
+    };
+    if !words.len().is_multiple_of(key_type.width) {
+        return Err(unclear());
+    }
+    if key_type.name == "zset" {
+        words.chunks_mut(2).for_each(<[_]>::reverse);
+    }
+    Ok(Value { key_type, words, time_to_live, read_at })
+}
+
+/// Refuses a hash whose fields expire one by one. In a copy they would count for ever.
+fn expiring_fields(
+    server: &mut Server,
+    name: &[u8],
+    value: &Value,
+    asking: &[Command<'_>],
+) -> Result<Option<Miss>, Error> {
+    if value.key_type.name != "hash" || !server.info.has_expiring_fields {
+        return Ok(None);
+    }
+    for pairs in value.words.chunks(2 * FIELDS_MAX) {
+        let count = (pairs.len() / 2).to_string();
+        let mut command = vec![b"HPTTL", name, b"FIELDS", count.as_bytes()];
+        command.extend(pairs.iter().step_by(2).map(Vec::as_slice));
+
+        let replies = server.client.call_all(&[asking, &[command]].concat())?;
+        let times = match last_of(replies.into_iter()) {
+            Ok(reply) => reply.into_texts(),
+            Err(miss) => return Ok(Some(miss)),
+        };
+        if times.iter().any(|millis| !millis.starts_with(b"-")) {
+            let why = "its fields have an expiry of their own, which no hash has here";
+            return Ok(Some(Miss::Failed(why.to_owned())));
+        }
+    }
+    Ok(None)
+}

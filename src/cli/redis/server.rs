@@ -1,0 +1,250 @@
+//! Connects to the servers of Redis, logs in, and asks what they are.
+
+use std::collections::{BTreeMap, HashSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tollkeeper_protocol::client::tls::ClientConfig;
+
+use super::address::{Address, Endpoint, Login};
+use super::client::{Client, Route};
+use super::error::Error;
+
+/// The timeout for a server that another one has named. By default, a cluster gives up on a node
+/// after the same time.
+const ANNOUNCED_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The reply to `INFO`.
+pub(super) struct Info {
+    text: String,
+    /// Whether fields of some hashes have an expiry of their own.
+    pub(super) has_expiring_fields: bool,
+}
+
+impl Info {
+    pub(super) fn read(client: &mut Client) -> Result<Self, Error> {
+        let text = client.call(&[b"INFO"])?.into_strings().concat();
+        let databases = text.lines().filter(|line| line.starts_with("db"));
+        let mut counts = databases.flat_map(|line| line.split(','));
+        let has_expiring_fields = counts.any(|count| match count.split_once('=') {
+            Some(("subexpiry" | "keys_with_volatile_items", hashes)) => hashes != "0",
+            _ => false,
+        });
+        Ok(Self { text, has_expiring_fields })
+    }
+
+    pub(super) fn is_tollkeeper(&self) -> bool {
+        self.field("server_name") == Some("tollkeeper")
+    }
+
+    pub(super) fn is_sentinel(&self) -> bool {
+        self.mode() == Some("sentinel")
+    }
+
+    /// Whether other nodes may have other keys. In a cluster of Tollkeeper, each node has all.
+    pub(super) fn is_sharded(&self) -> bool {
+        let is_cluster =
+            self.mode() == Some("cluster") || self.field("cluster_enabled") == Some("1");
+        is_cluster && !self.is_tollkeeper()
+    }
+
+    pub(super) fn is_replica(&self) -> bool {
+        matches!(self.field("role"), Some("slave" | "replica"))
+    }
+
+    pub(super) fn has_lost_its_master(&self) -> bool {
+        self.is_replica() && self.field("master_link_status") == Some("down")
+    }
+
+    /// How many keys each database has. `None`: the server does not say, as some proxies do not.
+    pub(super) fn databases(&self) -> Option<BTreeMap<u32, u64>> {
+        let databases = self.text.lines().filter_map(|line| {
+            let (number, rest) = line.strip_prefix("db")?.split_once(":keys=")?;
+            Some((number.parse().ok()?, rest.split(',').next()?.parse().ok()?))
+        });
+        let databases: BTreeMap<u32, u64> = databases.collect();
+        (!databases.is_empty() || self.text.contains("# Keyspace")).then_some(databases)
+    }
+
+    /// Valkey has a name of its own for the field.
+    fn mode(&self) -> Option<&str> {
+        self.field("redis_mode").or_else(|| self.field("server_mode"))
+    }
+
+    fn field(&self, name: &str) -> Option<&str> {
+        self.text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
+    }
+}
+
+/// A connection that is logged in.
+pub(super) struct Server {
+    pub(super) client: Client,
+    pub(super) info: Info,
+}
+
+/// The arguments of one `AUTH`.
+type Credentials = Vec<Vec<u8>>;
+
+/// Has what all servers of one import share: TLS and the logins.
+pub(super) struct Dialer {
+    tls: Option<Arc<ClientConfig>>,
+    /// They are tried in this order.
+    credentials: Vec<Credentials>,
+    sentinel_credentials: Vec<Credentials>,
+    /// Whether a Sentinel has named the master. A password may then be meant for only one of the two.
+    pub(super) is_behind_sentinel: bool,
+    /// The host that the user has named, and that has answered.
+    first_host: String,
+    /// The servers that have let a timeout pass. The import waits for none of them twice.
+    silent: HashSet<Endpoint>,
+}
+
+impl Dialer {
+    pub(super) fn new(
+        address: &Address,
+        tls: Option<Arc<ClientConfig>>,
+        password_variable: Option<Vec<u8>>,
+    ) -> Self {
+        Self {
+            tls,
+            credentials: credentials(address, password_variable),
+            sentinel_credentials: words_of(&address.sentinel_login).into_iter().collect(),
+            is_behind_sentinel: false,
+            first_host: String::new(),
+            silent: HashSet::new(),
+        }
+    }
+
+    /// Connects to a server that the user has named.
+    pub(super) fn open_first(&mut self, endpoint: &Endpoint) -> Result<Server, Error> {
+        endpoint.host().clone_into(&mut self.first_host);
+        let credentials = [&self.sentinel_credentials[..], &self.credentials].concat();
+        self.log_in(&Route::to(endpoint), &credentials).map_err(|mut error| {
+            if let Error::Refused { reply, .. } = &mut error
+                && (reply.starts_with("NOAUTH") || reply.starts_with("WRONGPASS"))
+            {
+                reply.push_str(
+                    " (give the password in the address or in REDISCLI_AUTH, and a Sentinel's own \
+                     with --sentinel-password-file)",
+                );
+            }
+            error
+        })
+    }
+
+    /// Takes the first route that leads to a server.
+    pub(super) fn open(&mut self, routes: &[Route]) -> Result<Server, Error> {
+        let mut errors: Vec<Error> = Vec::new();
+        for route in routes {
+            let opened = if self.silent.contains(&route.endpoint) {
+                let why = format!("no reply within {} s", route.timeout.as_secs());
+                Err(Error::Unfit { server: route.endpoint.clone(), why })
+            } else {
+                self.log_in(route, &self.credentials)
+            };
+            let error = match opened {
+                Ok(server) => return Ok(server),
+                Err(error) => error,
+            };
+            if error.is_timeout() {
+                self.silent.insert(route.endpoint.clone());
+            }
+            if errors.iter().all(|earlier| earlier.to_string() != error.to_string()) {
+                errors.push(error);
+            }
+        }
+        Err(Error::Several(errors))
+    }
+
+    /// The routes to a server that another one has announced by these hosts. Its certificate may be
+    /// for any of them, or for the host that the user has named: managed services announce addresses,
+    /// but have one certificate for all nodes.
+    pub(super) fn routes(&self, hosts: &[&str], port: u16) -> Vec<Route> {
+        let mut hosts: Vec<&str> = hosts.iter().copied().filter(|host| !host.is_empty()).collect();
+        if hosts.is_empty() {
+            hosts.push(&self.first_host);
+        }
+
+        let mut routes = Vec::new();
+        for host in &hosts {
+            let mut tls_names = vec![*host];
+            if self.tls.is_some() {
+                tls_names.extend(&hosts);
+                tls_names.push(&self.first_host);
+            }
+            for tls_name in tls_names {
+                let route = Route {
+                    endpoint: Endpoint::Tcp { host: (*host).to_owned(), port },
+                    tls_name: tls_name.to_owned(),
+                    timeout: ANNOUNCED_TIMEOUT,
+                };
+                if !routes.contains(&route) {
+                    routes.push(route);
+                }
+            }
+        }
+        routes
+    }
+
+    fn log_in(&self, route: &Route, credentials: &[Credentials]) -> Result<Server, Error> {
+        let mut client = Client::connect(route, self.tls.clone())?;
+
+        let mut refusal = None;
+        for words in credentials {
+            let mut command = vec![&b"AUTH"[..]];
+            command.extend(words.iter().map(Vec::as_slice));
+            match client.call(&command) {
+                Ok(_) => {
+                    refusal = None;
+                    break;
+                }
+                Err(error @ Error::Refused { .. }) => refusal = refusal.or(Some(error)),
+                Err(error) => return Err(refusal.unwrap_or(error)),
+            }
+        }
+
+        match (Info::read(&mut client), refusal) {
+            (Ok(info), None) => Ok(Server { client, info }),
+            (Ok(info), Some(_)) if info.is_sentinel() || self.is_behind_sentinel => {
+                Ok(Server { client, info })
+            }
+            (_, Some(error)) | (Err(error), None) => Err(error),
+        }
+    }
+}
+
+/// The ways in which clients would log in with this address.
+fn credentials(address: &Address, password_variable: Option<Vec<u8>>) -> Vec<Credentials> {
+    let Address { login, option_login, .. } = address;
+    let user = option_login.user.clone().or_else(|| login.user.clone());
+    let with = |password: Vec<u8>| Login { user: user.clone(), password: Some(password) };
+
+    let mut logins = Vec::new();
+    logins.extend(option_login.password.clone().map(with));
+    // For go-redis, the login before the @ is the Sentinel's, and the options have the master's.
+    logins.push(option_login.clone());
+    logins.extend(login.password.clone().map(with));
+    logins.push(login.clone());
+    // For Lettuce and redis-cli, a single word before the @ is a password. For others it is a user.
+    if login.password.is_none() {
+        logins.push(Login { user: None, password: login.user.clone() });
+    }
+    logins.extend(password_variable.map(with));
+    // A user may need no password.
+    if user.is_some() && login.password.is_none() && option_login.password.is_none() {
+        logins.push(with(Vec::new()));
+    }
+
+    let mut all = Vec::new();
+    for words in logins.iter().filter_map(words_of) {
+        if !all.contains(&words) {
+            all.push(words);
+        }
+    }
+    all
+}
+
+fn words_of(login: &Login) -> Option<Credentials> {
+    let password = login.password.clone()?;
+    Some(login.user.iter().cloned().chain([password]).collect())
+}

@@ -1,0 +1,106 @@
+//! Copies all shards of a cluster.
+//!
+//! A scan of each master misses a key that moves from a master that comes later to one that is done.
+//! So the layout is read before and after each pass over the masters, and a slot is done only if
+//! the two agree on it. Later passes scan the masters of the other slots again.
+//!
+//! A slot whose migration stays open needs two such passes. Its keys move in one direction, so a key
+//! that has escaped the first pass lies still during the second.
+
+use std::collections::{HashMap, HashSet};
+use std::slice;
+use std::thread;
+use std::time::Duration;
+
+use super::copy::Copier;
+use super::error::Error;
+use super::layout::{Layout, SLOTS};
+
+const PASSES_MAX: usize = 20;
+
+/// Gives a migration or a failover time to end.
+const PASS_PAUSE: Duration = Duration::from_millis(250);
+
+pub(super) fn copy_cluster(copier: &mut Copier, mut layout: Layout) -> Result<(), Error> {
+    // The slots that are not done, each with the number of passes in a row in which it lay still.
+    let mut open: Vec<(usize, u8)> = (0..SLOTS).map(|slot| (slot, 0)).collect();
+    let mut broken = HashMap::new();
+
+    for pass in 0..PASSES_MAX {
+        if pass > 0 {
+            thread::sleep(PASS_PAUSE);
+        }
+        let claims = open.iter().flat_map(|(slot, _)| &layout.claims[*slot]);
+        let claimants: HashSet<&str> = claims.map(|claim| claim.node.as_str()).collect();
+        broken = scan(copier, &layout, |id| pass == 0 || claimants.contains(id))?;
+
+        let after = layout.refresh(&mut copier.dialer);
+        let mut uncovered = Vec::new();
+        open.retain_mut(|(slot, still_passes)| {
+            let claims = &layout.claims[*slot];
+            let is_scanned = claims.iter().all(|claim| !broken.contains_key(&claim.node));
+            let is_still = is_scanned && *claims == after.claims[*slot];
+            *still_passes = if is_still { *still_passes + 1 } else { 0 };
+
+            let is_covered = layout.covers(*slot);
+            let passes_needed = if is_covered && claims.len() == 1 { 1 } else { 2 };
+            let is_done = *still_passes >= passes_needed;
+            if is_done && !is_covered {
+                uncovered.push(*slot);
+            }
+            !is_done
+        });
+
+        if !uncovered.is_empty() {
+            let gaps = &mut copier.tally.gaps;
+            gaps.insert(format!("no master answers for the slots {}", ranges(&uncovered)));
+            gaps.extend(after.errors.iter().map(ToString::to_string));
+        }
+        if open.is_empty() {
+            return Ok(());
+        }
+        layout = after;
+    }
+
+    let slots: Vec<usize> = open.iter().map(|(slot, _)| *slot).collect();
+    copier.tally.gaps.extend(broken.values().map(ToString::to_string));
+    copier.tally.gaps.insert(format!(
+        "in {PASSES_MAX} scans, the slots {} kept moving or their masters failed; import again \
+         when the cluster is at rest",
+        ranges(&slots)
+    ));
+    Ok(())
+}
+
+/// Scans the masters whose id is wanted. Returns the ids of those that should be scanned again, with
+/// their errors.
+fn scan(
+    copier: &mut Copier,
+    layout: &Layout,
+    is_wanted: impl Fn(&str) -> bool,
+) -> Result<HashMap<String, Error>, Error> {
+    let mut broken = HashMap::new();
+    for master in layout.masters.iter().filter(|master| is_wanted(&master.node.id)) {
+        let server = copier.dialer.open(slice::from_ref(&master.route));
+        match server.and_then(|mut server| copier.copy_server(&mut server, Some(layout))) {
+            Ok(()) => {}
+            Err(error) if error.ends_the_import() => return Err(error),
+            Err(error @ Error::Refused { .. }) => {
+                copier.tally.gaps.insert(error.to_string());
+            }
+            Err(error) => {
+                broken.insert(master.node.id.clone(), error);
+            }
+        }
+    }
+    Ok(broken)
+}
+
+/// Writes ascending numbers as in `0-5, 9`.
+fn ranges(slots: &[usize]) -> String {
+    let runs = slots.chunk_by(|slot, next| slot + 1 == *next).map(|run| match run {
+        [first, .., last] => format!("{first}-{last}"),
+        _ => run[0].to_string(),
+    });
+    runs.collect::<Vec<_>>().join(", ")
+}
