@@ -37,7 +37,7 @@ const HABITS: [Habit; 4] = [
     Habit {
         what: "results whose error is a `String`",
         instead: "give the error a type",
-        count: 276,
+        count: 274,
         find: text_errors,
     },
     Habit {

@@ -28,7 +28,6 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
-use bytes::Bytes;
 use openraft::Raft;
 use openraft::errors::ClientWriteError;
 use openraft::impls::ProgressResponder;
@@ -36,17 +35,18 @@ use openraft::storage::RaftStateMachine;
 use tokio::time::sleep;
 
 use crate::clock::Stamper;
-use crate::engine::group::ANY_POLICY;
 use crate::engine::time::Nanos;
 
 use super::beat::{Beat, after};
+use super::common_rules::{CommonRules, begun_rules};
 use super::counts::NodeCounts;
-use super::entry::{Action, EntryData, ProposedGroup, TOO_NEW};
+use super::entry::{Action, EntryData};
 use super::host::{Clocks, Host};
+use super::links::Links;
 use super::log_budget::LogRoom;
 use super::proposals::Proposals;
 use super::types::{EncodedEntry, LeaderId, NodeId, TypeConfig, since_quorum_ack};
-use super::versions::{CLOCK_RULES, SKIPS_RULES, UNITS_RULES, is_batch};
+use super::versions::{CLOCK_RULES, UNITS_RULES};
 
 #[cfg(any(test, fuzzing))]
 pub(super) use forwarding::forwarded_groups;
@@ -71,21 +71,6 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// How long a leader waits before it proposes an entry again that Raft did not append.
 const RETRY_AFTER: Duration = Duration::from_millis(5);
-
-/// Sends frames to other nodes, in order.
-pub trait Links: Send + Sync + 'static {
-    /// Queues a frame. Returns `false` if the link is down or its queue is full.
-    fn send(&self, to: NodeId, frame: Bytes) -> bool;
-
-    /// Whether the link is up.
-    fn is_up(&self, to: NodeId) -> bool;
-
-    /// The highest rules for log entries that a node knows. Without a link they are the oldest.
-    fn rules(&self, node: NodeId) -> u8;
-
-    /// The rules that a node knew when it was last connected, if it ever was.
-    fn last_rules(&self, node: NodeId) -> Option<u8>;
-}
 
 /// This node's role, as far as the batcher needs to know it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -296,7 +281,8 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
 
     /// Asks for an entry once the last member is upgraded. By its rules all nodes learn of that.
     fn announce_rules(&self) {
-        if least_rules(&self.raft, &*self.links, &*self.host) > begun_rules(&*self.host) {
+        let common = CommonRules::new(&self.raft, &*self.links, &*self.host);
+        if common.of_every_entry() > begun_rules(&*self.host) {
             self.counts.fence_due.store(true, Ordering::Relaxed);
         }
     }
@@ -307,8 +293,9 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
             return false;
         };
         let now = self.proposals.applied().now.advanced_to(leading.stamper.now(raw));
-        let are_all_new = least_rules(&self.raft, &*self.links, &*self.host) >= UNITS_RULES
-            || self.host.state().store().links().0 > 0;
+        let common = CommonRules::new(&self.raft, &*self.links, &*self.host);
+        let are_all_new =
+            common.require(UNITS_RULES).is_ok() || self.host.state().store().links().0 > 0;
         let node = (&self.host, &self.proposals);
         let clocks = Arc::clone(&self.clocks);
         let clock = move || now.after(Nanos::new(clocks.read().raw.saturating_sub(raw)));
@@ -328,11 +315,12 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
             return;
         }
         let (applied, raw) = (self.proposals.applied().now, self.clocks.read().raw);
+        let common = CommonRules::new(&self.raft, &*self.links, &*self.host);
         // If there is a lead, the log has such an entry already.
         if let Some(entry) = clock::correct(&mut leading.stamper, applied, &self.counts, raw)
             && (matches!(entry, Action::Fence)
                 || applied.lead.seconds > 0
-                || lacks_rules(&self.raft, &*self.links, CLOCK_RULES).is_none())
+                || common.require(CLOCK_RULES).is_ok())
         {
             leading.clock_entry = Some(entry);
         }
@@ -457,20 +445,18 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
             let Some(mut action) = action else { return Ok(()) };
             let proposed_at = self.clocks.read().raw;
             let now = leading.stamper.stamp(proposed_at);
-            let rules = match &mut action {
+            let common = CommonRules::new(&self.raft, &*self.links, &*self.host);
+            let needed = match &mut action {
                 Action::Change { change, .. } => {
                     let needed = self.host.rules_of(change);
-                    if lacks_change(&self.raft, &*self.links, change, needed).is_some() {
-                        1
-                    } else {
-                        needed
-                    }
+                    // With lower rules than it needs, all nodes refuse the change.
+                    common.require(needed).map_or(1, |()| needed)
                 }
-                Action::Groups(groups) => rules_for(groups, &self.raft, &*self.links),
+                Action::Groups(groups) => common.of_groups(groups),
                 Action::Fence | Action::Checksum => 1,
                 Action::Lead(_) | Action::SetClock(_) => CLOCK_RULES,
             };
-            let rules = rules.max(least_rules(&self.raft, &*self.links, &*self.host));
+            let rules = leading.keep_rules(needed.max(common.of_every_entry()));
             let data = EntryData { now, rules, action };
             let bytes = data.encode();
             self.counts.proposed(&data, bytes.len());
@@ -514,83 +500,4 @@ pub(super) fn has_quorum<SM: RaftStateMachine<TypeConfig>>(
 ) -> bool {
     // After a restart, a former leader still has its vote, but leads only once it is elected again.
     since_ack.is_some_and(|since| since < span) || raft.voter_ids().count() == 1 && raft.is_leader()
-}
-
-/// Returns a member that may not know these rules: it runs an older version, or is not connected.
-pub(super) fn lacks_rules<SM: RaftStateMachine<TypeConfig>>(
-    raft: &Raft<TypeConfig, SM>,
-    links: &dyn Links,
-    rules: u8,
-) -> Option<NodeId> {
-    find_member(raft, |node| links.rules(node) < rules)
-}
-
-/// The same for a change that needs these rules. Identities and overrides must be changeable while
-/// a member is down, so for them it counts as it was last seen.
-pub(super) fn lacks_change<SM: RaftStateMachine<TypeConfig>>(
-    raft: &Raft<TypeConfig, SM>,
-    links: &dyn Links,
-    change: &[u8],
-    rules: u8,
-) -> Option<NodeId> {
-    match is_batch(change) {
-        true => find_member(raft, |node| links.last_rules(node).is_some_and(|last| last < rules)),
-        false => lacks_rules(raft, links, rules),
-    }
-}
-
-pub(super) fn find_member<SM: RaftStateMachine<TypeConfig>>(
-    raft: &Raft<TypeConfig, SM>,
-    is_meant: impl Fn(NodeId) -> bool,
-) -> Option<NodeId> {
-    let metrics = raft.metrics();
-    let metrics = openraft::async_runtime::watch::WatchReceiver::borrow_watched(&metrics);
-    let members = metrics.membership_config.membership().nodes();
-    members.map(|(node, _)| *node).find(|node| is_meant(*node))
-}
-
-/// The rules that every entry has. [`UNITS_RULES`] and [`SKIPS_RULES`] each begin when all members are
-/// connected and know them. They go on while a member is down.
-fn least_rules<SM: RaftStateMachine<TypeConfig>>(
-    raft: &Raft<TypeConfig, SM>,
-    links: &dyn Links,
-    host: &dyn Host,
-) -> u8 {
-    let begun = begun_rules(host);
-    let lacks = |node: NodeId, rules: u8| match begun >= rules {
-        true => links.last_rules(node).is_some_and(|last| last < rules),
-        false => links.rules(node) < rules,
-    };
-    let all_know = |rules: &u8| find_member(raft, |node| lacks(node, *rules)).is_none();
-    [SKIPS_RULES, UNITS_RULES].into_iter().find(all_know).unwrap_or(1)
-}
-
-/// The [`least_rules`] as of the last applied entry.
-pub(super) fn begun_rules(host: &dyn Host) -> u8 {
-    match host.state().skips().all() {
-        [_, ..] => SKIPS_RULES,
-        [] if host.state().table().keeps_units() => UNITS_RULES,
-        [] => 1,
-    }
-}
-
-/// The rules for an entry with these groups. Those that a member cannot read are marked, and
-/// all nodes skip them. A member that is down counts as it was last seen, so requests go on without it.
-fn rules_for<SM: RaftStateMachine<TypeConfig>>(
-    groups: &mut [ProposedGroup],
-    raft: &Raft<TypeConfig, SM>,
-    links: &dyn Links,
-) -> u8 {
-    let needed = groups.iter().map(ProposedGroup::rules).max().unwrap_or(1);
-    if needed == 1 {
-        return 1;
-    }
-    let metrics = raft.metrics();
-    let metrics = openraft::async_runtime::watch::WatchReceiver::borrow_watched(&metrics);
-    let members = metrics.membership_config.membership().nodes();
-    let known = members.filter_map(|(node, _)| links.last_rules(*node)).min().unwrap_or(needed);
-    let too_new =
-        groups.iter_mut().filter(|group| group.rules() > known && group.policy != ANY_POLICY);
-    too_new.for_each(|group| group.policy = TOO_NEW);
-    groups.iter().map(ProposedGroup::rules).max().unwrap_or(1)
 }

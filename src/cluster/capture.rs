@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Deref;
 
-use crate::disk::{PendingSnapshot, VerifiedSnapshot};
+use crate::disk::{Format, PendingSnapshot, VerifiedSnapshot};
 use crate::engine::state::Contents;
 use crate::engine::time::{Nanos, Now, UtcTime};
 
@@ -70,6 +70,8 @@ pub struct LoadedSnapshot {
     records: LoadedRecords,
     pub(super) meta: SnapshotMeta,
     pub(super) removed: BTreeSet<NodeId>,
+    /// Whether it is marked with format 4 or a later one. Then no member runs the release of format 3.
+    pub(super) needs_format_4: bool,
     now: Now,
 }
 
@@ -89,7 +91,8 @@ impl LoadedSnapshot {
         let (contents, _) = loaded.map_err(|damage| io::Error::other(damage.to_string()))?;
         let records = host.load_records(records).map_err(io::Error::other)?;
         let now = Now { time: header.time, utc: header.utc, lead };
-        Ok(Self { contents, records, meta, removed, now })
+        let needs_format_4 = Format::marked_in(verified.cluster()) >= Some(Format::Four.number());
+        Ok(Self { contents, records, meta, removed, needs_format_4, now })
     }
 
     /// Replaces the state and the records of `host`. Returns the time of the snapshot.

@@ -33,7 +33,8 @@
 //! A limit with `answer = "memory"` skips all of this while it is far from its quota: see `holder`.
 //!
 //! `node` puts the parts together, and keeps the log within its `log_budget`.
-//! `versions` has what each version of a node knows. `membership` adds and removes nodes, `replay`
+//! `versions` has what each version of a node knows, and `common_rules` what all members do.
+//! `membership` adds and removes nodes, `replay`
 //! reads the log of a node that is down, `capture` takes and restores snapshots, and `sim` tests
 //! all of it on a simulated network, clock and disk.
 //! `docs/operating/cluster.md` says how to run a cluster, and `docs/internals/formats/cluster.md`
@@ -93,6 +94,10 @@ pub mod entry;
 
 pub mod versions;
 
+mod links;
+
+mod common_rules;
+
 mod log_store;
 
 mod log_budget;
@@ -131,12 +136,14 @@ mod sim;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fuzz;
 
-pub use batcher::{Batcher, Inbox, Links};
+pub use batcher::{Batcher, Inbox};
 pub use capture::{LoadedSnapshot, SnapshotPoint, capture};
+pub use common_rules::OlderMember;
 pub use counts::{Durations, NodeCounts, OwnSnapshot};
 pub use entry::ProposalId;
 pub use holder::LocalHolder;
 pub use host::{Audit, Clocks, Host, LoadedRecords, SavedRecords, SystemClocks};
+pub use links::Links;
 pub use log_budget::{DiskUse, LogBudget};
 pub use membership::{CAUGHT_UP_ENTRIES, CatchUp};
 pub use node::{ClusterNode, NodeParts, NodeStatus, RaftStatus, ask_hosts};

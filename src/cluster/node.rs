@@ -37,12 +37,12 @@ use tokio::time::timeout;
 use crate::clock::ClockReport;
 use crate::engine::group::{Group, Outlook, Undecided};
 
-use super::batcher::{
-    Batcher, Inbox, Links, begun_rules, find_member, has_quorum, lacks_change, lacks_rules,
-};
+use super::batcher::{Batcher, Inbox, has_quorum};
+use super::common_rules::{CommonRules, OlderMember, begun_rules};
 use super::counts::{DamageReporter, NodeCounts, OwnSnapshot};
 use super::holder::LocalHolder;
 use super::host::{Clocks, Disk, Host};
+use super::links::Links;
 use super::log_budget::{BudgetedLog, LogBudget, LogRoom};
 use super::log_store::LogStore;
 use super::peer::{LocalNode, Net, Peers};
@@ -353,9 +353,15 @@ impl<S: Disk> ClusterNode<S> {
     /// # Errors
     /// Which node must be upgraded or started first, for people.
     pub fn is_known_to_all(&self, change: &[u8]) -> Result<(), String> {
-        let rules = self.host.rules_of(change);
-        let lacking = lacks_change(&self.raft, &*self.links, change, rules);
-        lacking.map_or(Ok(()), |_| self.all_know(rules))
+        self.all_know(self.host.rules_of(change)).map_err(|older| older.to_string())
+    }
+
+    /// Checks that all members know these rules.
+    ///
+    /// # Errors
+    /// A member that may not.
+    pub fn all_know(&self, rules: u8) -> Result<(), OlderMember> {
+        CommonRules::new(&self.raft, &*self.links, &*self.host).require(rules)
     }
 
     /// Whether the log has said that all members know how to charge local answers afterwards.
@@ -364,23 +370,9 @@ impl<S: Disk> ClusterNode<S> {
     }
 
     /// A member for whose rules `is_meant` holds. They are those that it knew when this node last
-    /// saw it, or `None` if this node never has.
+    /// saw it, unless the log shows later ones, or `None` if this node never has.
     pub fn member_with_rules(&self, is_meant: impl Fn(Option<u8>) -> bool) -> Option<NodeId> {
-        find_member(&self.raft, |node| is_meant(self.links.last_rules(node)))
-    }
-
-    fn all_know(&self, rules: u8) -> Result<(), String> {
-        match lacks_rules(&self.raft, &*self.links, rules) {
-            None => Ok(()),
-            Some(node) if self.links.is_up(node) => Err(format!(
-                "node {node} runs an older version, which does not know this change; upgrade it \
-                 first"
-            )),
-            Some(node) => Err(format!(
-                "node {node} is not connected, and may run an older version, which does not know \
-                 this change; start it first, or remove it from the cluster"
-            )),
-        }
+        CommonRules::new(&self.raft, &*self.links, &*self.host).member_last_seen(is_meant)
     }
 
     /// Asks another node for its status. Returns `None` if it does not answer.

@@ -12,7 +12,7 @@ use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
 
 use crate::clock::SystemClock;
-use crate::disk::{DataDirectory, PendingSnapshot, Totals, WriteError, pacer};
+use crate::disk::{DataDirectory, Format, PendingSnapshot, Totals, WriteError, pacer};
 use crate::engine::charge::{Amend, ChargeOn};
 use crate::engine::group::{
     ANY_POLICY, AppliedGroup, Command, Details, Group, Outcomes, Undecided,
@@ -22,9 +22,9 @@ use crate::engine::table::{Stamp, Table};
 use crate::engine::time::{Now, SECOND, UtcTime};
 use crate::policy::ChangeResult;
 
-use super::batcher::begun_rules;
 use super::blocking::{run_blocking, start_blocking};
 use super::capture::{LoadedSnapshot, SnapshotPoint, capture};
+use super::common_rules::begun_rules;
 use super::counts::{DamagedFile, NodeCounts, OwnSnapshot};
 use super::entry::{
     Action, EntryData, Malformed, ProposedGroup, TOO_NEW, decode_group, has_groups,
@@ -197,10 +197,11 @@ impl<S: Disk> StateMachine<S> {
 
     fn replace_state(&mut self, meta: &SnapshotMeta, loaded: LoadedSnapshot) -> io::Result<()> {
         let removed = loaded.removed.clone();
+        let needs_format_4 = loaded.needs_format_4;
         self.now = loaded.restore(&*self.host)?;
         // Each entry sets this. Until the next one, it tells a leader that the members were upgraded.
         let table = self.host.state().table();
-        table.set_keeps_units(table.has_loaded_rates());
+        table.set_keeps_units(needs_format_4 || table.has_loaded_rates());
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
         self.set_bound(begun_rules(&*self.host) >= SKIPS_RULES);
@@ -464,7 +465,12 @@ impl<S: Disk> RaftStateMachine<TypeConfig> for StateMachine<S> {
             meta: meta.clone(),
             removed: self.removed.borrow().clone(),
         };
-        let pending = Some(capture(&*self.host, || (point, ())));
+        // Its format lets the snapshot show that these rules have begun, whatever else is in it.
+        let format = Format::four_if(begun_rules(&*self.host) >= UNITS_RULES);
+        let pending = Some(capture(&*self.host, || (point, ())).map(|pending| PendingSnapshot {
+            cluster: pending.cluster.at_least(format),
+            ..pending
+        }));
         let (home, counts) = (Arc::clone(&self.home), Arc::clone(&self.counts));
         SnapshotWriter { pending, meta, home, counts }
     }

@@ -101,6 +101,9 @@ pub(super) const CALLBACK_PROTOCOL: u16 = 3;
 /// From this protocol version on, both ends of a connection say how much of the log they have.
 pub(super) const INTRODUCTION_PROTOCOL: u16 = 8;
 
+/// The rules of the release of format 3, which is the oldest that can be a member beside this one.
+pub(super) const OLDEST_RELEASED_RULES: u8 = 4;
+
 /// The rules that entries need which set the clock or its lead.
 pub(super) const CLOCK_RULES: u8 = 3;
 
@@ -116,8 +119,12 @@ pub(super) const SKIPS_RULES: u8 = 7;
 /// The rules that a batch of operator changes needs.
 pub const BATCH_RULES: u8 = 6;
 
+/// The rules that an override needs which is on top of another, or for a network. The bytes of a change do
+/// not show the second, because it depends on the policy. So the node that is asked must check it.
+pub const OVERRIDE_RULES: u8 = 7;
+
 /// Whether an encoded change is a batch of operator changes.
-pub(super) fn is_batch(change: &[u8]) -> bool {
+fn is_batch(change: &[u8]) -> bool {
     change.starts_with(&[2, 8, 0])
 }
 

@@ -59,7 +59,7 @@ impl Format {
     }
 
     /// Format 4 if something is new, else format 3.
-    pub(super) const fn four_if(is_new: bool) -> Self {
+    pub const fn four_if(is_new: bool) -> Self {
         if is_new { Self::Four } else { Self::Three }
     }
 

@@ -37,6 +37,13 @@ impl Pieces {
         Self { format: Some(Box::new(format)), ..self }
     }
 
+    /// These pieces, which need this format or a later one, if they end with operators' records.
+    #[must_use]
+    pub fn at_least(self, least: Format) -> Self {
+        let Self { make, format: Some(format) } = self else { return self };
+        Self { make, format: Some(Box::new(move || format().max(least))) }
+    }
+
     /// The format of a snapshot with these bytes, whose other sections need `least`. Also the bytes,
     /// followed by the [mark](Format::mark) of that format if they end with operators' records.
     pub(super) fn marked(self, least: Format) -> (Self, Format) {

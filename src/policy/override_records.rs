@@ -68,13 +68,13 @@ impl OverrideRecord {
         layer_id(override_id(&self.api, &self.limit, self.key.as_deref()), self.layer)
     }
 
-    /// Whether releases up to format 4 would refuse it, because it is for a network and its limit counts
-    /// only the first bits of addresses.
-    pub fn is_only_for_networks(&self, policy: &Policy) -> bool {
+    /// Whether it is for the addresses of a network. Releases up to format 4 refuse such an override, or
+    /// take it and apply it to none of them.
+    pub fn is_for_network(&self, policy: &Policy) -> bool {
         self.key.iter().flatten().any(|(_, value)| value.contains('/'))
             && self
                 .targets(policy)
-                .is_ok_and(|all| all.iter().all(|target| target.network.is_some()))
+                .is_ok_and(|all| all.iter().any(|target| target.network.is_some()))
     }
 
     /// What its author probably does not mean: a `*` in a value that requests bring.

@@ -270,7 +270,7 @@ fn the_narrowest_network_counts_for_each_of_its_addresses() {
             set(key, quota);
         }
         shop.book.remove(removed.id(), &shop.policy);
-        assert_eq!(narrow.is_only_for_networks(&shop.policy), per == "'ip/64'");
+        assert!(narrow.is_for_network(&shop.policy), "{per}");
         for (address, units) in [
             ("11.0.0.1", 1),
             ("10.9.9.9", 2),

@@ -102,6 +102,15 @@ pub type ChangeReply = ClusterFuture<Result<ChangeResult, String>, Undecided>;
 /// Resolves to the outcomes of a group once this node has performed it.
 pub type GroupReply = oneshot::Receiver<Result<AppliedGroup, Undecided>>;
 
+/// The kinds of operator changes that some releases do not know.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NewerChange {
+    /// Several changes at once.
+    Batch,
+    /// An override on top of another, or for a network.
+    Override,
+}
+
 /// What a node knows about itself and the other nodes. The provided methods answer for a single node.
 pub trait Peers: Send + Sync {
     /// The number of this node. A single node has number 0.
@@ -137,8 +146,8 @@ pub trait Peers: Send + Sync {
         None
     }
 
-    /// A member that this node has not seen since it started.
-    fn unseen_member(&self) -> Option<u64> {
+    /// Which member must be upgraded or started before the cluster takes such changes, for people.
+    fn obstacle_to(&self, _: NewerChange) -> Option<String> {
         None
     }
 

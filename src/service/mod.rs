@@ -60,7 +60,7 @@ pub use check::round::Round;
 pub use check::wrong_tokens::{ShownToken, client_number};
 pub use cluster::{
     ChangeReply, ClusterControl, ClusterError, ClusterFuture, Consensus, GroupReply, InitCluster,
-    NewCluster, Peers, Promotion,
+    NewCluster, NewerChange, Peers, Promotion,
 };
 pub use loaded_policy::LoadedPolicy;
 pub use observe::audit::{AuditLog, Author, Changed};

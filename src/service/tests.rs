@@ -28,6 +28,7 @@ struct State {
     waiting: Vec<Waiting>,
     groups: usize,
     commands: usize,
+    has_format_4_member: bool,
 }
 
 struct Waiting {
@@ -48,6 +49,11 @@ impl Log {
         });
         service.join_log(Arc::clone(&log) as Arc<dyn Consensus>);
         log
+    }
+
+    /// Says whether a member runs the release of format 4.
+    pub(crate) fn set_format_4_member(&self, is_member: bool) {
+        self.state.lock().unwrap().has_format_4_member = is_member;
     }
 
     /// The number of groups that were submitted.
@@ -116,7 +122,13 @@ impl Log {
 }
 
 /// It is node 0, so its answer to HELLO equals that of a node that runs alone.
-impl Peers for Log {}
+impl Peers for Log {
+    fn obstacle_to(&self, change: crate::service::NewerChange) -> Option<String> {
+        let is_unknown = change == crate::service::NewerChange::Override
+            && self.state.lock().unwrap().has_format_4_member;
+        is_unknown.then(|| "a member is older".to_owned())
+    }
+}
 
 impl Consensus for Log {
     fn has_jumping_time(&self) -> bool {

@@ -5,6 +5,7 @@ use tollkeeper::engine::dose;
 
 mod browser;
 mod families;
+mod features;
 mod first_steps;
 mod fleet;
 mod grpc;

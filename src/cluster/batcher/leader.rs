@@ -17,6 +17,7 @@ use crate::cluster::entry::{
 use crate::cluster::host::Host;
 use crate::cluster::pace::{GATHER_NANOS_MAX, Gathering, Pace};
 use crate::cluster::types::{LeaderId, NodeId};
+use crate::cluster::versions::UNITS_RULES;
 use crate::engine::charge::Charge;
 use crate::engine::decision::Refusal;
 use crate::engine::group::{
@@ -57,6 +58,8 @@ pub(super) struct LeaderState {
     pub(super) gathering: Gathering,
     /// Until which raw time reports wait for those of other holders.
     pub(super) reports_until: Option<u64>,
+    /// The rules that its entries have begun. They may not be applied yet.
+    begun_rules: u8,
     /// The groups in the last entry, until that wait begins.
     last_groups: usize,
     /// The memory that the last entries may take once they are applied, the newest first.
@@ -86,10 +89,21 @@ impl LeaderState {
             awaits_clock: false,
             gathering: Gathering::default(),
             reports_until: None,
+            begun_rules: 1,
             last_groups: 0,
             demands: Default::default(),
             checked: Group::default(),
         }
+    }
+
+    /// The rules for the next entry, which needs these. Rules that have begun never end, even if a member
+    /// goes down while the first entry with them is on its way.
+    pub(super) fn keep_rules(&mut self, needed: u8) -> u8 {
+        let rules = needed.max(self.begun_rules);
+        if rules >= UNITS_RULES {
+            self.begun_rules = rules;
+        }
+        rules
     }
 
     /// Queues a proposal that this leader has not had before.

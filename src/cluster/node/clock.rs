@@ -53,7 +53,7 @@ impl<S: Disk> ClusterNode<S> {
             return Ok(());
         }
         if now.lead.seconds == 0 {
-            self.all_know(CLOCK_RULES)?;
+            self.all_know(CLOCK_RULES).map_err(|older| older.to_string())?;
         }
         self.counts.clock_repair_due.store(true, Ordering::Relaxed);
         let (mut waited, mut applied) = (Duration::ZERO, None);

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use tokio::time::{sleep, sleep_until, timeout};
 
-use crate::cluster::batcher::Links;
 use crate::cluster::beat::{Beat, after};
 use crate::cluster::blocking::run_blocking;
 use crate::cluster::holder::LocalHolder;
 use crate::cluster::host::Disk;
+use crate::cluster::links::Links;
 use crate::cluster::types::NodeId;
 use crate::engine::memory::{HOLDERS_MAX, Holder, HolderId, HolderStep, Ledger, Shortage};
 use crate::engine::time::{Nanos, Timestamp};

@@ -10,10 +10,12 @@ use futures_util::future::join_all;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::cluster::batcher::{Inbox, Links};
+use crate::cluster::batcher::Inbox;
+use crate::cluster::common_rules::begun_rules;
 use crate::cluster::counts::NodeCounts;
 use crate::cluster::entry::{ENTRY_BYTES_MAX, EntryData};
 use crate::cluster::host::{Clocks, Host};
+use crate::cluster::links::Links;
 use crate::cluster::log_budget::LogRoom;
 use crate::cluster::peer::{self, BoxFuture, Caller, LinkDirection, Peers};
 use crate::cluster::proposals::{PENDING_BYTES_MAX, Proposals};
@@ -129,6 +131,10 @@ impl peer::PeerHandler for MessageHandler {
         EntryData::check_version(data).map_err(|other| other.to_string())
     }
 
+    fn begun_rules(&self) -> u8 {
+        begun_rules(&*self.host)
+    }
+
     fn has_room_for(&self, bytes: usize) -> bool {
         bytes <= queue_bytes_max(&*self.host) && self.log.has_room_for(bytes)
     }
@@ -164,9 +170,8 @@ impl Links for PeerLinks {
         self.connections.lock().unwrap_or_else(PoisonError::into_inner).contains_key(&to)
     }
 
-    fn rules(&self, node: NodeId) -> u8 {
-        let is_known = node == self.peers.local().node || self.is_up(node);
-        self.last_rules(node).filter(|_| is_known).unwrap_or(1)
+    fn is_present(&self, node: NodeId) -> bool {
+        node == self.peers.local().node || self.is_up(node)
     }
 
     fn last_rules(&self, node: NodeId) -> Option<u8> {

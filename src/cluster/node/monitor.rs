@@ -20,10 +20,10 @@ use openraft::{RaftMetrics, ServerState};
 use tokio::time::sleep_until;
 
 use crate::clock::Watchdog;
-use crate::cluster::batcher::Links;
 use crate::cluster::beat::Beat;
 use crate::cluster::counts::NodeCounts;
 use crate::cluster::host::Disk;
+use crate::cluster::links::Links;
 use crate::cluster::log_budget::LogRoom;
 use crate::cluster::types::{NodeId, TypeConfig, seat_of};
 

@@ -12,7 +12,9 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use tokio::sync::watch;
 
 use crate::cluster::types::{NodeId, RemovedNodes, seat_of};
-use crate::cluster::versions::{INTRODUCTION_PROTOCOL, PROTOCOL_MAX, PROTOCOL_MIN};
+use crate::cluster::versions::{
+    INTRODUCTION_PROTOCOL, PROTOCOL_MAX, PROTOCOL_MIN, rules_of_protocol,
+};
 use crate::cluster::wire::{
     self, FrameKind, HandshakeRefusal, Hello, Introduction, Purpose, Reason, UsedBy, Welcome,
 };
@@ -188,6 +190,7 @@ pub(super) async fn connect(
         let welcome = wire::read_welcome(&answer.body)?;
         connection.version = check_welcome(&welcome, &hello, &address)?;
         connection.cluster = cluster;
+        check_release(environment, node, connection.version).map_err(io::Error::other)?;
         if connection.version >= INTRODUCTION_PROTOCOL {
             let theirs = hear_introduction(&mut connection).await?;
             let own = introduce(&mut connection, environment, about).await?;
@@ -278,6 +281,8 @@ pub(super) async fn accept(
             return Err(io::Error::new(io::ErrorKind::PermissionDenied, text));
         }
         let checked = check_hello(&hello, local);
+        let is_of_cluster = checked.is_ok();
+        let checked = checked.and_then(|version| check_release(environment, hello.from, version));
         if hello.used_by == UsedBy::Acceptor
             && !environment.callbacks.awaits(hello.from, hello.purpose)
         {
@@ -301,6 +306,7 @@ pub(super) async fn accept(
                 // Only a node that knows the cluster's name and id can have been removed.
                 let detail = match refusal.reason {
                     Reason::Removed => refusal.detail.clone(),
+                    Reason::Version if is_of_cluster => refusal.detail.clone(),
                     _ => TOLD.to_owned(),
                 };
                 let told = HandshakeRefusal { reason: refusal.reason.told(), detail };
@@ -376,6 +382,24 @@ fn removed(node: NodeId, local: &LocalNode) -> HandshakeRefusal {
     let detail = format!("node {node} was removed from the cluster; {remedy}");
     let refusal = HandshakeRefusal { reason: Reason::Removed, detail };
     if local.leads.load(Relaxed) { refusal.confirmed() } else { refusal }
+}
+
+/// Returns the protocol version of a peer, unless that peer could not apply the log.
+fn check_release(
+    environment: &Environment,
+    node: NodeId,
+    version: u16,
+) -> Result<u16, HandshakeRefusal> {
+    let known = rules_of_protocol(version);
+    let needed = environment.handler.begun_rules();
+    if known >= needed {
+        return Ok(version);
+    }
+    let detail = format!(
+        "node {node} runs an older version, but all members have been upgraded: the log needs rules \
+         {needed}, and that node knows only rules {known}. Start it with the version of the others"
+    );
+    Err(HandshakeRefusal { reason: Reason::Version, detail })
 }
 
 fn other_cluster(hello: &Hello, own: [u8; 16]) -> HandshakeRefusal {

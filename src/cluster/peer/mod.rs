@@ -113,6 +113,11 @@ pub trait PeerHandler: Send + Sync + 'static {
         Ok(())
     }
 
+    /// The rules that every entry of the log has by now. A node that does not know them is refused.
+    fn begun_rules(&self) -> u8 {
+        1
+    }
+
     /// Whether the log can take entries with requests, after `bytes` more.
     fn has_room_for(&self, _bytes: usize) -> bool {
         true

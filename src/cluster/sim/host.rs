@@ -32,8 +32,13 @@ use super::plans::{self, FLOODED_KEYS_MAX, Plan};
 /// The most counters. So few that the leader has to look for room at every request.
 const KEYS_MAX: u64 = 2000;
 
-/// Policies from this version on need newer rules, which old nodes do not know.
-pub(super) const NEW_POLICIES: u64 = 1 << 32;
+/// Policies from this version on need the rules in the lowest byte of their version.
+const NEW_POLICIES: u64 = 1 << 32;
+
+/// The version of a policy that needs these rules. It rises with `serial`.
+pub(super) fn policy_needing(rules: u8, serial: u64) -> u64 {
+    NEW_POLICIES + (serial << 8) + u64::from(rules)
+}
 
 pub(super) struct SimHost {
     node: usize,
@@ -144,7 +149,10 @@ impl Host for SimHost {
     }
 
     fn rules_of(&self, mut change: &[u8]) -> u8 {
-        if change.try_get_u64_le().is_ok_and(|version| version >= NEW_POLICIES) { 2 } else { 1 }
+        match change.try_get_u64_le() {
+            Ok(version) if version >= NEW_POLICIES => version.to_le_bytes()[0],
+            _ => 1,
+        }
     }
 
     fn change(&self, mut change: &[u8], now: Now) -> Result<ChangeResult, String> {

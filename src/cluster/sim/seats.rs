@@ -81,7 +81,11 @@ struct Seats {
 
 impl Seats {
     fn start(seed: u64) -> Self {
-        let (cluster, random) = (Majority::start_with(seed, &[false; 3]), Random::new(seed));
+        Self::of_cluster(Majority::start_with(seed, &[false; 3]), seed)
+    }
+
+    fn of_cluster(cluster: Majority, seed: u64) -> Self {
+        let random = Random::new(seed);
         let (waiting, taken, asked) = Default::default();
         let mut seats = Self { cluster, random, waiting, taken, asked, sent: 0, acknowledged: 0 };
         (0..3).for_each(|node| seats.keep_seats(node));
@@ -390,12 +394,11 @@ fn a_node_whose_old_disk_is_back_keeps_its_number() {
 /// An older member would refuse the seat's certificate for the new number.
 #[test]
 fn no_number_is_given_while_a_member_knows_no_seats() {
-    let mut seats = Seats::start(3);
-    let (leader, old) = seats.leader().map(|leader| (leader, (leader + 1) % 3)).unwrap();
-    seats.cluster.nodes[old].protocol = Some(7);
-    seats.restart(&[old], 1);
-    seats.run(1000);
-    seats.lose_disk((leader + 2) % 3);
+    let old = 2;
+    let mut seats = Seats::of_cluster(Majority::start_beside(3, old, 7), 3);
+    let leader = seats.leader().unwrap();
+    assert_ne!(leader, old);
+    seats.lose_disk(1 - leader);
     seats.run(6000);
     assert_eq!((seats.leader(), seats.taken.len()), (Some(leader), 0));
     seats.cluster.nodes[old].protocol = None;

@@ -78,7 +78,7 @@ impl Majority {
     }
 
     /// All nodes take a snapshot and lose power. So many seconds later, the first `count` start again.
-    fn restart_after(&mut self, seconds: u64, count: usize) {
+    pub(super) fn restart_after(&mut self, seconds: u64, count: usize) {
         for node in 0..self.nodes.len() {
             if self.nodes[node].up.is_some() {
                 self.take_snapshot(node);
@@ -114,8 +114,8 @@ fn a_refund_stays_in_its_window_however_long_all_nodes_were_down() {
 
 /// A node of protocol version 7 keeps no skips, and could not read a snapshot that has any.
 #[test]
-fn skips_are_kept_only_while_all_members_know_their_rules() {
-    let mut cluster = Majority::start_with(1, &[false; 3]);
+fn skips_are_kept_only_once_all_members_know_their_rules() {
+    let mut cluster = Majority::start_beside(1, 2, 7);
     for (protocol, skips) in [(Some(7), 0), (None, 1)] {
         cluster.nodes[2].protocol = protocol;
         cluster.restart_after(if skips == 0 { WINDOW_SECONDS } else { 0 }, 3);

@@ -56,18 +56,28 @@ impl Majority {
 
     /// Starts one node for each element, which says whether the node runs the old version.
     pub(super) fn start_with(seed: u64, old: &[bool]) -> Self {
+        Self::start_prepared(seed, old.len(), |node| node.is_old = old[node.number])
+    }
+
+    /// Starts three nodes, of which one speaks only this protocol version.
+    pub(super) fn start_beside(seed: u64, older: usize, protocol: u16) -> Self {
+        let prepare = |node: &mut Node| node.protocol = (node.number == older).then_some(protocol);
+        Self::start_prepared(seed, 3, prepare)
+    }
+
+    fn start_prepared(seed: u64, count: usize, prepare: impl Fn(&mut Node)) -> Self {
         super::runtime::begin(seed);
         let mut random = Random::new(seed);
         let network = Network::new(3, random.fork());
         let oracle = Arc::new(Mutex::new(Oracle::new(3, false)));
-        let node = |(number, &is_old)| {
+        let node = |number| {
             let mut node = Node::new(number, random.fork(), 0);
-            node.is_old = is_old;
+            prepare(&mut node);
             node
         };
-        let nodes = old.iter().enumerate().map(node).collect();
+        let nodes = (0..count).map(node).collect();
         let mut all = Self { tick: 0, now: Arc::default(), oracle, network, nodes };
-        (0..old.len()).for_each(|node| all.start_node(node));
+        (0..count).for_each(|node| all.start_node(node));
         let members: BTreeMap<_, _> = (0..3).map(|node| (id(node), member(node))).collect();
         let running = Arc::clone(&all.up(0).running);
         all.up(0).spawn(async move { running.initialize(members).await.unwrap() });

@@ -1,12 +1,16 @@
 //! Nodes of two versions in one cluster, upgraded one after the other.
 
+use std::ops::RangeFrom;
+
+use crate::cluster::common_rules::begun_rules;
 use crate::cluster::host::Host;
+use crate::cluster::versions::{PROTOCOL_MAX, RULES_MAX, rules_of_protocol};
 use crate::engine::dose::dose;
 use crate::engine::group::{Command, Group, Undecided};
 use crate::engine::reservation::{ReservationId, Step};
 
 use super::clients::policy_change;
-use super::host::NEW_POLICIES;
+use super::host::policy_needing;
 use super::random::Random;
 use super::strangers::Majority;
 
@@ -19,7 +23,7 @@ fn an_old_node_never_gets_a_change_that_it_does_not_know() {
     for seed in 1..=dose(4, 200) {
         let mut random = Random::new(seed);
         let mut cluster = Majority::start_with(seed, &[true; 3]);
-        let mut versions = NEW_POLICIES..;
+        let mut versions = (0..).map(|serial| policy_needing(RULES_MAX, serial));
         let mut offer = |cluster: &mut Majority, node: usize| {
             let running = &cluster.up(node).running;
             let change = policy_change(versions.next().unwrap());
@@ -48,7 +52,8 @@ fn an_old_node_never_gets_a_change_that_it_does_not_know() {
         let (known, answer) = offer(&mut cluster, random.below(3) as usize);
         assert_eq!((known, answer.unwrap().unwrap().is_ok()), (Ok(()), true));
         let policy = |node: usize| cluster.up(node).host.policy_version();
-        assert!(policy(0) >= NEW_POLICIES && policy(0) == policy(1) && policy(1) == policy(2));
+        assert!(policy(0) >= policy_needing(RULES_MAX, 0));
+        assert_eq!([policy(1), policy(2)], [policy(0); 2]);
         assert_eq!(cluster.oracle.lock().unwrap().violation, None);
     }
 }
@@ -78,4 +83,87 @@ fn an_old_node_never_gets_a_reservation() {
     assert_eq!(ask(&mut cluster), Ok(()));
     cluster.nodes[2].crash(&cluster.network);
     assert_eq!(ask(&mut cluster), Ok(()));
+}
+
+/// The place of the node that is older, or down.
+const THIRD: usize = 2;
+
+/// The protocol versions of the releases of formats 3 and 4, and that of this one.
+const PROTOCOLS: [u16; 3] = [5, 7, PROTOCOL_MAX];
+
+/// The highest rules for which the first two nodes take a change. Each node must foresee what the log does.
+fn highest_taken(cluster: &mut Majority, serials: &mut RangeFrom<u64>) -> u8 {
+    let mut taken = Vec::new();
+    for rules in 1..=RULES_MAX {
+        let change = policy_change(policy_needing(rules, serials.next().unwrap()));
+        let foreseen = [0, 1].map(|node| cluster.up(node).running.is_known_to_all(&change));
+        let mut answer = cluster.up(usize::from(rules % 2)).running.proposals.change(change);
+        cluster.run(ANSWER_TICKS / 4);
+        let is_made = answer.try_recv().unwrap().unwrap().is_ok();
+        for known in foreseen {
+            assert_eq!(known.is_ok(), is_made, "rules {rules}");
+            assert!(known.err().is_none_or(|why| why.starts_with("node 3 ")));
+        }
+        taken.push(is_made);
+    }
+    let highest = taken.iter().take_while(|is_made| **is_made).count();
+    assert!(!taken[highest..].contains(&true), "{taken:?}");
+    highest as u8
+}
+
+/// Whatever is down or has restarted, a cluster takes all that its oldest member knows, and nothing else.
+#[test]
+fn a_node_that_is_down_counts_with_the_rules_that_it_knows() {
+    for protocol in PROTOCOLS {
+        let known = rules_of_protocol(protocol);
+        let mut serials = 0..;
+        let mut cluster = Majority::start_beside(1, THIRD, protocol);
+        cluster.nodes[THIRD].crash(&cluster.network);
+        cluster.run(3 * ANSWER_TICKS);
+        assert_eq!(highest_taken(&mut cluster, &mut serials), known, "it is down");
+
+        // Now only the snapshots know, and no node has met the third.
+        cluster.restart_after(0, 2);
+        assert_eq!(highest_taken(&mut cluster, &mut serials), known, "all have restarted");
+
+        cluster.start_node(THIRD);
+        cluster.run(3 * ANSWER_TICKS);
+        assert_eq!(highest_taken(&mut cluster, &mut serials), known, "it is back");
+        assert_eq!(cluster.up(THIRD).host.policy_version(), cluster.up(0).host.policy_version());
+        assert_eq!(cluster.oracle.lock().unwrap().violation, None);
+    }
+}
+
+/// The last node is upgraded, and is down before the log has told it so. The log does not follow it back.
+#[test]
+fn a_node_that_goes_back_too_late_is_kept_out() {
+    for [older, newer] in PROTOCOLS.array_windows() {
+        let mut cluster = Majority::start_beside(1, THIRD, *older);
+        let restart = |cluster: &mut Majority, protocol: u16| {
+            cluster.nodes[THIRD].crash(&cluster.network);
+            cluster.nodes[THIRD].protocol = Some(protocol);
+            cluster.start_node(THIRD);
+        };
+        let begun = |cluster: &Majority, node: usize| begun_rules(&*cluster.up(node).host);
+        let rules = rules_of_protocol(*newer);
+        restart(&mut cluster, *newer);
+        for _ in 0..10 * ANSWER_TICKS {
+            if begun(&cluster, 0).max(begun(&cluster, 1)) < rules {
+                cluster.run(1);
+            }
+        }
+        restart(&mut cluster, *older);
+        cluster.run(3 * ANSWER_TICKS);
+        let before = cluster.up(THIRD).host.policy_version();
+
+        assert_eq!(highest_taken(&mut cluster, &mut (0..)), rules);
+        assert_eq!([begun(&cluster, 0), begun(&cluster, 1)], [rules; 2]);
+        assert_eq!(cluster.up(THIRD).host.policy_version(), before);
+        assert!(cluster.up(THIRD).running.readiness().is_err());
+
+        restart(&mut cluster, *newer);
+        cluster.require_decisions();
+        assert_eq!(cluster.up(THIRD).host.policy_version(), cluster.up(0).host.policy_version());
+        assert_eq!(cluster.oracle.lock().unwrap().violation, None);
+    }
 }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 
 use crate::clock::SystemClock;
-use crate::cluster::versions::BATCH_RULES;
+use crate::cluster::versions::{BATCH_RULES, OVERRIDE_RULES};
 use crate::cluster::{
     CAUGHT_UP_ENTRIES, CatchUp, Member, NodeId, NodeStatus, OwnSnapshot, SharedHome, ask_hosts,
     confirm, seat_of,
@@ -25,7 +25,7 @@ use crate::policy::{ChangeResult, OperatorChange, format_time, version_text};
 use crate::service::observe::activity::{Answer, DiskReport, HISTORY_TIME_MAX, Question};
 use crate::service::{
     ChangeReply, ClusterControl, ClusterCounts, ClusterError, ClusterFuture, ClusterStatus,
-    Consensus, GroupReply, MemberStatus, Peers, Promotion, RequestSnapshot, Service,
+    Consensus, GroupReply, MemberStatus, NewerChange, Peers, Promotion, RequestSnapshot, Service,
     SnapshotReport, TakenSnapshot,
 };
 
@@ -152,8 +152,12 @@ impl Peers for ClusterLink {
         self.node.member_with_rules(|rules| rules.is_some_and(|rules| rules < BATCH_RULES))
     }
 
-    fn unseen_member(&self) -> Option<u64> {
-        self.node.member_with_rules(|rules| rules.is_none())
+    fn obstacle_to(&self, change: NewerChange) -> Option<String> {
+        let rules = match change {
+            NewerChange::Batch => BATCH_RULES,
+            NewerChange::Override => OVERRIDE_RULES,
+        };
+        self.node.all_know(rules).err().map(|older| older.to_string())
     }
 
     fn figures(&self) -> Option<ClusterFigures> {

@@ -27,7 +27,6 @@ use crate::runtime::handle::{Rule, Tier};
 use crate::runtime::limit::Limit;
 use crate::runtime::matcher::Matcher;
 use crate::script::compile::Lines;
-use crate::text::attribute::{AttributeText, Origin};
 use crate::text::code::ErrorCode;
 use crate::text::document::{ApiText, Document, LimitText, MatchText, TierText};
 use crate::text::error::{Errors, LoadErrors, Span};
@@ -139,8 +138,7 @@ fn needs_language_4(api: &ApiText) -> bool {
 
 fn needs_language_6(api: &ApiText) -> bool {
     let mut limits = api.limits.iter();
-    let is_new = |text: &AttributeText| text.origin == Some(Origin::Bearer) || text.is_of_account;
-    api.attributes.iter().any(is_new)
+    api.attributes.iter().any(|attribute| attribute.needs_language_6)
         || api.headers.preset.is_some_and(|preset| preset.name == "ietf-12")
         || limits.any(|limit| {
             limit.when_unavailable == Some(WhenUnavailable::Local)

@@ -48,6 +48,8 @@ pub(crate) struct AttributeText {
     pub(crate) is_of_account: bool,
     /// Its value for accounts that have none.
     pub(crate) default: Option<Text>,
+    /// Whether it has a key that is new in version 6 of the language, whatever its value is.
+    pub(crate) needs_language_6: bool,
 }
 
 /// Where in a request an attribute is.
@@ -175,12 +177,14 @@ fn attribute(entry: &TomlEntry, errors: &mut Errors) -> Option<AttributeText> {
         }
         (_, false) => {}
     }
+    let is_newer = |entry: &TomlEntry| matches!(&*entry.key.value, "bearer" | "account");
     Some(AttributeText {
         name: name.clone(),
         origin: origins.pop(),
         ignores_case,
         is_of_account,
         default,
+        needs_language_6: table.entries.iter().any(is_newer),
     })
 }
 

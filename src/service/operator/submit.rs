@@ -13,7 +13,7 @@ use std::sync::Arc;
 use crate::engine::group::Undecided;
 use crate::policy::{ChangeResult, OperatorChange, StoredOverride, batches};
 use crate::service::observe::audit::{Author, Changed};
-use crate::service::{LoadedPolicy, Service};
+use crate::service::{LoadedPolicy, NewerChange, Service};
 
 use super::audit_text::{describe, label, perhaps};
 use super::change_queue::{NotSaved, PendingSave};
@@ -71,10 +71,14 @@ impl Service {
     /// There are more than [`ROWS_MAX`], or the cluster could not carry them out.
     pub async fn check_rows(self: &Arc<Self>, rows: Vec<Row>) -> Result<RowsReport, RowsError> {
         // An export begins without rows, and also works beside older nodes.
-        if !rows.is_empty() || self.all_know_batches().is_ok() {
+        if !rows.is_empty() || self.peers().obstacle_to(NewerChange::Batch).is_none() {
             self.catch_up().await?;
         }
-        self.plan(rows).await.map(|(report, _)| report)
+        let (report, changes) = self.plan(rows).await?;
+        if report.is_valid() {
+            self.check_for_members(&changes)?;
+        }
+        Ok(report)
     }
 
     /// Checks rows, and carries them out if all are valid.
@@ -107,7 +111,7 @@ impl Service {
     /// Waits until this node has all that its cluster has answered. Otherwise a row that makes a
     /// difference could be skipped.
     async fn catch_up(&self) -> Result<(), RowsError> {
-        self.all_know_batches().map_err(invalid)?;
+        self.require_of_members(NewerChange::Batch)?;
         if self.cluster_control().is_ok() {
             drop(self.submit(OperatorChange::Batch(Vec::new())).await?);
         }
@@ -169,25 +173,26 @@ impl Service {
         let _ = self.catch_up().await;
         let loaded = self.policy.load();
         let mut plan = Plan::new(&loaded, Keep::All);
-        let is_plain = !self.all_know_layers()
+        let is_plain = self.peers().obstacle_to(NewerChange::Override).is_some()
             && plan.add(Row::SetOverride(record.clone(), Layers::All)).is_ok()
             && plan.displaced.is_empty();
         Row::SetOverride(record, if is_plain { Layers::All } else { Layers::Top })
     }
 
-    /// Whether all members know overrides on top, and those for networks. They keep skips since then.
-    fn all_know_layers(&self) -> bool {
-        !self.is_in_cluster() || !self.state.skips().all().is_empty()
+    /// Checks that all members know such changes.
+    fn require_of_members(&self, change: NewerChange) -> Result<(), RowsError> {
+        self.peers().obstacle_to(change).map_or(Ok(()), |why| Err(invalid(why)))
     }
 
     /// Refuses overrides that older members would not apply.
     fn check_for_members(&self, changes: &Weighed) -> Result<(), RowsError> {
+        let Err(refusal) = self.require_of_members(NewerChange::Override) else { return Ok(()) };
         let policy = &self.policy.load().policy;
-        let is_new = |(change, _): &(OperatorChange, usize)| matches!(change, OperatorChange::SetOverride(record) if record.layer > 0 || record.is_only_for_networks(policy));
-        match !self.all_know_layers() && changes.iter().any(is_new) {
-            true => Err(RowsError::Undecided(Undecided::OlderNode)),
-            false => Ok(()),
-        }
+        let is_newer = |change: &OperatorChange| match change {
+            OperatorChange::SetOverride(record) if record.is_for_network(policy) => true,
+            change => change.has_layer(),
+        };
+        if changes.iter().any(|(change, _)| is_newer(change)) { Err(refusal) } else { Ok(()) }
     }
 
     /// The changes of a row in a form that all nodes know, and the [note](RowMade::note).
@@ -205,7 +210,7 @@ impl Service {
         if check(&changes, OTHERS_MAX).is_ok() {
             return Ok((changes, None));
         }
-        let Err(older) = self.all_know_batches() else {
+        let Some(older) = self.peers().obstacle_to(NewerChange::Batch) else {
             return Ok((vec![OperatorChange::Batch(changes)], None));
         };
         let mut note = None;
@@ -243,24 +248,6 @@ impl Service {
         };
         let made = cluster.apply_change(&change).await.map_err(RowsError::Undecided)?;
         Ok((made.map_err(invalid)?, PendingSave::default()))
-    }
-
-    /// Checks that all members can apply batches. One that this node has never seen may run an older
-    /// version, unless the log shows that all were upgraded.
-    fn all_know_batches(&self) -> Result<(), String> {
-        let has_accounts = self.policy.load().identities.accounts() > 0;
-        let were_upgraded = has_accounts || self.state.table().keeps_units();
-        let unseen = self.peers().unseen_member().filter(|_| !were_upgraded);
-        match (self.peers().older_member(), unseen) {
-            (Some(node), _) => Err(format!(
-                "node {node} runs an older version, which does not know this change; upgrade it first"
-            )),
-            (None, Some(node)) => Err(format!(
-                "node {node} is not connected, and may run an older version, which does not know \
-                 this change; start it first, or remove it from the cluster"
-            )),
-            (None, None) => Ok(()),
-        }
     }
 }
 

@@ -11,8 +11,8 @@ use crate::engine::key::Seed;
 use crate::engine::time::{Nanos, Now};
 use crate::policy::maxima::{FORMAT_3_OVERRIDES_MAX, OVERRIDES_MAX};
 use crate::policy::{OperatorRecords, Request, Scratch, Source};
-use crate::service::tests::moment;
-use crate::service::{Author, PreparedPolicy, Service};
+use crate::service::tests::{Log, moment, reload};
+use crate::service::{Author, ChangeError, PreparedPolicy, RowsError, Service};
 
 const POLICY: &str = "schema = 1
 [api.a]
@@ -261,5 +261,32 @@ proptest! {
         let bytes = service.record_bytes();
         service.replace(prepared, String::new(), moment().utc, service.numbers()).unwrap();
         prop_assert_eq!((found(), service.record_bytes()), (expected, bytes));
+    }
+}
+
+/// Regression: only a limit that counts the first bits of addresses made the cluster wait.
+#[tokio::test]
+async fn an_override_for_a_network_waits_for_all_members_however_its_limit_counts() {
+    for (per, name) in [("ip", "ip"), ("ip/24/56", "ip"), ("client", "client")] {
+        let service = service(7);
+        let limit = format!("l = {{ per = ['{per}'], fixed = '1/min' }}");
+        reload(&service, &format!("schema = 1\n[api.a.limit]\n{limit}"));
+        let log = Log::decides_for(&service);
+        for (has_older, value) in [
+            (true, "10.0.0.0/8"),
+            (true, "2001:db8::/32"),
+            (true, "10.1.2.3"),
+            (false, "10.0.0.0/8"),
+        ] {
+            log.set_format_4_member(has_older);
+            let key = Some(vec![(name.to_owned(), value.to_owned())]);
+            let row = set(OverrideRecord { key, ..record("l", "", "block") });
+            let refusal = RowsError::Refused(ChangeError::Invalid("a member is older".to_owned()));
+            let expected = (has_older && value.contains('/')).then_some(refusal);
+            assert_eq!(service.check_rows(vec![row.clone()]).await.err(), expected);
+            assert_eq!(service.apply_rows(by(), vec![row.clone()]).await.err(), expected);
+            assert_eq!(service.apply_row(by(), row).await.err(), expected, "{per} {value}");
+        }
+        assert_eq!(service.loaded().overrides().records().count(), 2);
     }
 }
