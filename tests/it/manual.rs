@@ -301,7 +301,7 @@ fn the_first_page_leads_to_all_others_and_none_for_users_is_long() {
     }
 }
 
-/// The alerts, messages and packages of 4a8c29b have these links.
+/// The alerts, messages and packages of 4a8c29b have these links, and those of 7aae892 the listed ones.
 #[test]
 fn the_links_of_releases_still_lead_somewhere() {
     let links = "cluster.md#alarms cluster.md#clocks cluster.md#something-is-wrong cluster.md#status \
@@ -310,7 +310,8 @@ fn the_links_of_releases_still_lead_somewhere() {
         node.md#counters-of-redis-clients node.md#reservations node.md#the-budget openapi.json \
         policy.md#errors policy.md#notices policy.md#reports redis-commands.md redis-scripts.md \
         reservations.md";
-    for link in links.split(' ') {
+    let listed = include_str!("../fixtures/releases/7aae892/links.txt");
+    for link in links.split(' ').chain(listed.lines()) {
         assert!(leads_somewhere("docs/README.md", link), "{link}");
     }
 }

@@ -1,7 +1,9 @@
 //! What a release has stored opens, whole. `tests/fixtures/releases` has data directories and
-//! backups of each release. `scenario` and `format_4` say what is in them, and `record` how they are made.
+//! backups of each release. `scenario`, `format_4` and `format_5` say what is in them, and `record` how
+//! they are made.
 
 mod format_4;
+mod format_5;
 mod history;
 mod record;
 mod scenario;
@@ -15,7 +17,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::fleet::Fleet;
 use crate::support::{
@@ -29,10 +31,11 @@ const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/rele
 const FIRST: &str = "4ba7ea8";
 const SECOND: &str = "406ee3e";
 const THIRD: &str = "4a8c29b";
+const FOURTH: &str = "7aae892";
 const RESP: [&str; 2] = ["--resp", "127.0.0.1:0"];
 
 /// Each release, and its data format.
-pub(crate) const RELEASES: [(&str, u8); 3] = [(FIRST, 2), (SECOND, 3), (THIRD, 4)];
+pub(crate) const RELEASES: [(&str, u8); 4] = [(FIRST, 2), (SECOND, 3), (THIRD, 4), (FOURTH, 5)];
 
 /// The binary of the release that has this data format. `TOLLKEEPER_TEST_FORMAT_3` is the path of that
 /// of format 3, and so on. Without the variable, this prints that the test is skipped.
@@ -91,6 +94,9 @@ impl Stored {
         if self.format > 3 {
             format_4::assert_values(daemon, &self.given[place]);
         }
+        if self.format > 4 {
+            format_5::assert_values(daemon, &self.given[place]);
+        }
     }
 
     /// Compares what the permits and reservations of a place give back. That ends them.
@@ -98,6 +104,18 @@ impl Stored {
         if self.format > 3 {
             format_4::assert_ends(daemon, &self.given[place]);
         }
+        if self.format > 4 {
+            format_5::assert_ends(daemon, &self.given[place]);
+        }
+    }
+
+    /// Restores a backup of a place as a single node, and compares all of its values.
+    fn assert_backup(&self, file: &str, place: &str) {
+        let restore = ["restore", &self.path(file), "--data", &self.path("new")];
+        run(&mut command_of(&self.server, restore)).ok();
+        let daemon = self.serve("new");
+        self.assert_values(&daemon, place);
+        self.assert_ends(&daemon, place);
     }
 
     /// Starts the single node, and compares all of its values.
@@ -108,6 +126,10 @@ impl Stored {
         assert_eq!(scenario::left(&daemon, &["PUT /files", "user=late"])["storage"], 58);
         if self.format > 3 {
             format_4::assert_late_values(&daemon);
+        }
+        if self.format > 4 {
+            format_5::assert_once(&daemon, "values late");
+            format_5::assert_rounds(&daemon, "values of the directory", &self.given["single"]);
         }
         daemon
     }
@@ -124,6 +146,9 @@ impl Stored {
             let to = replayed["to"].to_string();
             assert_eq!(inspect(&fleet.data(2), &["--to", &to])["state_hash"], replayed["hash"]);
         }
+        if self.format > 4 {
+            fleet.flags.extend(["--self-replace", "--election-timeout=1s"].map(str::to_owned));
+        }
         fleet.restart(&[0, 1, 2]);
         fleet.await_ready();
         if self.format > 3 {
@@ -132,6 +157,12 @@ impl Stored {
             (0..3).for_each(|node| fleet.await_caught_up(node, fleet.leader()));
         }
         (0..3).for_each(|node| self.assert_values(fleet.node(node), "cluster"));
+        if self.format > 4 {
+            let given = &self.given["cluster"];
+            assert_eq!(members(&fleet), given["members"]);
+            format_5::assert_rounds(fleet.node(2), "values of the directory", given);
+            format_5::assert_once(fleet.node(2), "values of the cluster");
+        }
         self.assert_ends(fleet.node(1), "cluster");
         let leader = fleet.leader();
         let to = fleet.status(leader).unwrap()["applied"].to_string();
@@ -200,6 +231,13 @@ fn fleet_of(name: &str, format: u8) -> (Fleet, UdpSocket) {
     (fleet, lock)
 }
 
+/// The number and the role of each member.
+fn members(fleet: &Fleet) -> Value {
+    let status = fleet.status(0).unwrap();
+    let nodes = status["nodes"].as_array().unwrap();
+    nodes.iter().map(|member| json!([member["node"], member["role"]])).collect()
+}
+
 /// Gives a server a webhook, and returns its receiver. The file `secret` goes to the directory.
 fn add_webhook(serve: &mut Command, directory: &Directory) -> TcpListener {
     let receiver = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -239,27 +277,28 @@ fn backups_and_snapshots_of_each_release_are_restored() {
         (SECOND, "cluster.backup", "cluster"),
         (THIRD, "single.backup", "single"),
         (THIRD, "cluster.backup", "cluster"),
+        (FOURTH, "single.backup", "single"),
+        (FOURTH, "cluster.backup", "cluster"),
     ];
     for (release, file, place) in files {
         let stored = Stored::of(release, "restore");
         let report = run(&mut command(["snapshot", "inspect", &stored.path(file), "--json"])).ok();
         assert_eq!(report.json()[0]["sessions"], 2);
-        run(&mut command(["restore", &stored.path(file), "--data", &stored.path("new")])).ok();
-        let daemon = stored.serve("new");
-        stored.assert_values(&daemon, place);
-        stored.assert_ends(&daemon, place);
+        stored.assert_backup(file, place);
     }
 }
 
 #[test]
 fn the_notices_that_a_release_could_not_deliver_are_delivered() {
-    let stored = Stored::of(THIRD, "notices");
-    let mut serve = stored.serve_command("single");
-    let receiver = add_webhook(&mut serve, &stored.directory);
-    let _daemon = Starting::of(&mut serve).ready();
-    for _ in ROUNDS {
-        let notice = webhook::receive(&receiver, 200);
-        assert_eq!([&notice["data"]["percent"], &notice["data"]["remaining"]], [80, 15]);
+    for release in [THIRD, FOURTH] {
+        let stored = Stored::of(release, "notices");
+        let mut serve = stored.serve_command("single");
+        let receiver = add_webhook(&mut serve, &stored.directory);
+        let _daemon = Starting::of(&mut serve).ready();
+        for _ in ROUNDS {
+            let notice = webhook::receive(&receiver, 200);
+            assert_eq!([&notice["data"]["percent"], &notice["data"]["remaining"]], [80, 15]);
+        }
     }
 }
 

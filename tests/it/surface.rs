@@ -22,6 +22,7 @@
 //! | `metrics …` | `name:counter`, `name{label}` and `name{label=value}` |
 //! | `starts with`, `variables of all clients` | values and variables that only a run shows |
 
+mod chart;
 mod declared;
 mod scenario;
 

@@ -1,4 +1,4 @@
--- A program that was written against the Lua client of 4a8c29b. `.ci/clients-of-release` runs it in nginx.
+-- A program that was written against the Lua clients of 4a8c29b and 7aae892. `.ci/clients-of-release` runs it in nginx.
 -- PORT is that of a server with policy.toml, and CUSTOMER is a name that has no counters yet.
 
 local tollkeeper = require "tollkeeper"
@@ -32,7 +32,14 @@ local function with_a_server()
 
   assert(client:check("shop", get("/tokens"), { tokens = 100 }).allowed)
   assert(not client:check("shop", get("/tokens"), { tokens = 1 }).allowed)
-  assert(#client:check("shop", get("/jobs")).permit == 16)
+  local permit = client:check("shop", get("/jobs")).permit
+  assert(#permit == 16)
+  -- The client of 4a8c29b cannot release.
+  if client.release then
+    assert(not client:check("shop", get("/jobs")).allowed)
+    assert(client:release(permit))
+    assert(client:check("shop", get("/jobs")).allowed)
+  end
   assert(client:check("shop", get("/other")).unmatched)
   answer = client:check("shop", { method = "GET", path = "/calls" })
   assert(answer.status == 400 and answer.failed:find("user"))

@@ -62,7 +62,7 @@ pub(super) fn store_round(client: &str, daemon: &Daemon, round: &str, session: u
     // A cluster answers the first cost from memory. The second needs the log, so the node reports.
     charge_fast_limits(daemon, round, 30);
     charge_fast_limits(daemon, round, SHARE + 1);
-    Steps { client, daemon, round }.run("store", &json!({}))
+    Steps { format: 4, client, daemon, round }.run("store", &json!({}))
 }
 
 pub(super) fn charge_fast_limits(daemon: &Daemon, user: &str, cost: u64) {
@@ -87,7 +87,7 @@ fn left(daemon: &Daemon, api: &str, path: &str, user: &str) -> u64 {
 /// Compares all values, and changes none. `given` has the rounds of a place.
 pub(super) fn assert_values(daemon: &Daemon, given: &Value) {
     for round in ROUNDS {
-        Steps { client: BINARY, daemon, round }.run("values", &given[round]["more"]);
+        Steps { format: 4, client: BINARY, daemon, round }.run("values", &given[round]["more"]);
         let key = format!("inline-{round}");
         let inline = INLINE_QUOTAS.map(|quota| InlineLimit { cost: 1, quota, key: key.as_bytes() });
         let peeked =
@@ -112,12 +112,12 @@ pub(super) fn assert_values(daemon: &Daemon, given: &Value) {
 
 /// Compares what a single node has only in its file of changes.
 pub(super) fn assert_late_values(daemon: &Daemon) {
-    Steps { client: BINARY, daemon, round: "" }.run("values late", &json!({}));
+    Steps { format: 4, client: BINARY, daemon, round: "" }.run("values late", &json!({}));
 }
 
 /// Ends the permits and the reservations, and compares what they give back.
 pub(super) fn assert_ends(daemon: &Daemon, given: &Value) {
     for round in ROUNDS {
-        Steps { client: BINARY, daemon, round }.run("end", &given[round]["more"]);
+        Steps { format: 4, client: BINARY, daemon, round }.run("end", &given[round]["more"]);
     }
 }

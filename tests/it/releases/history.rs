@@ -1,6 +1,7 @@
-//! What a release of data format 4 goes through after the rounds, so that its data has what only time
+//! What a release from data format 4 on goes through after the rounds, so that its data has what only time
 //! and trouble bring. This takes a minute, so only the recording of fixtures does it.
 
+use std::fs;
 use std::path::Path;
 
 use serde_json::Value;
@@ -56,6 +57,36 @@ pub(super) fn live_through(fleet: &mut Fleet, ahead: i64) -> u64 {
     fleet.node(0).metric(WRITE_OFFS)
 }
 
+/// Gives a cluster of format 5 late charges, a node with the second number of its seat, and forgiven
+/// write-offs. Returns the number of all write-offs.
+pub(super) fn live_through_outage(fleet: &mut Fleet) -> u64 {
+    fleet.stop(1);
+    fleet.stop(2);
+    fleet.until("the node knows that it is alone", |fleet| {
+        (fleet.node(0).metric("tollkeeper_cluster_in_contact") == 0).then_some(())
+    });
+    let check = ["check", "paid", "/local", "account=outage", "--cost", "9", "--json"];
+    let answer = fleet.node(0).ask(&check).json().remove(0);
+    assert!(answer["decision"] == "allow" && answer["error"].is_object(), "{answer}");
+    fleet.restart(&[1, 2]);
+    fleet.await_ready();
+    fleet.until("the log has the local answer", |fleet| {
+        (fleet.node(0).metric("tollkeeper_local_units_open") == 0).then_some(())
+    });
+
+    fleet.stop(2);
+    fs::remove_dir_all(fleet.data(2)).unwrap();
+    fleet.restart(&[2]);
+    fleet.await_ready();
+    fleet.until("the old number is gone", |fleet| {
+        let nodes = fleet.status(0)?["nodes"].take();
+        (nodes.as_array()?.len() == 3 && nodes[2]["node"] != 3).then_some(())
+    });
+    await_holders(fleet);
+    fleet.at_leader(&["cluster", "forgive", "swift.forgiven"]).ok();
+    fleet.node(0).metric(WRITE_OFFS)
+}
+
 /// Sets the clocks, and waits until the calendar stands still.
 fn set_clocks_back(fleet: &Fleet, ahead: i64) {
     let await_alarms = |holds: fn(&Value) -> bool| {
@@ -81,7 +112,7 @@ pub(super) fn back_up_under_load(binary: &str, daemon: &Daemon, to: &Path) {
         }
         let (file, admin) = (to.to_str().unwrap(), daemon.admin.to_string());
         eventually(|| {
-            let _ = std::fs::remove_file(to);
+            let _ = fs::remove_file(to);
             run(&mut command_of(binary, ["backup", file, "--admin", &admin])).ok();
             let inspected = run(&mut command_of(binary, ["snapshot", "inspect", "--json", file]));
             let counters = inspected.ok().json()[0]["counters"].take();

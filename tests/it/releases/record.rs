@@ -2,7 +2,7 @@
 //! [`super::RELEASES`], name its binary by its data format, and run:
 //!
 //! ```sh
-//! TOLLKEEPER_TEST_FORMAT_4=BINARY TOLLKEEPER_TEST_RECORD=COMMIT cargo test --test it releases::record::what_a_release
+//! TOLLKEEPER_TEST_FORMAT_5=BINARY TOLLKEEPER_TEST_RECORD=COMMIT cargo test --test it releases::record::what_a_release
 //! ```
 //!
 //! Fixtures are recorded with a clock that is decades ahead. No time passes for a server whose clock
@@ -18,14 +18,19 @@ use crate::http;
 use crate::support::{BINARY, Daemon, Directory, Starting, command_of, run, until};
 
 use super::format_4::{self, SHARE};
+use super::format_5;
 use super::scenario::{ROUNDS, Release, policy};
 use super::steps::Steps;
 use super::{
     FIXTURES, RESP, Stored, add_webhook, binary_of_format, files, fleet_of, format_of, history,
+    members,
 };
 
 /// By how many seconds the clock is ahead while fixtures are recorded.
 const AHEAD: i64 = 20_000 * 86_400;
+
+/// The same before wall time skips, which it does from data format 5 on.
+const AHEAD_BEFORE_SKIP: i64 = AHEAD - 3 * 86_400;
 
 /// The units that the counter `busy` has before its load begins.
 const BUSY: u64 = 1_000_000;
@@ -33,7 +38,7 @@ const BUSY: u64 = 1_000_000;
 #[test]
 fn what_a_release_stores_today_opens_whole() {
     let fixture = std::env::var("TOLLKEEPER_TEST_RECORD").ok();
-    for format in fixture.as_deref().map_or(vec![3, 4], |release| vec![format_of(release)]) {
+    for format in fixture.as_deref().map_or(vec![3, 4, 5], |release| vec![format_of(release)]) {
         let Some(binary) = binary_of_format(format) else { continue };
         let recording = Recording::new(Release { binary, format }, "recorded");
         let recording = Recording { is_fixture: fixture.is_some(), ..recording };
@@ -50,11 +55,32 @@ fn what_a_release_stores_today_opens_whole() {
 
 #[test]
 fn a_single_node_goes_back_to_format_4_with_every_kind_of_state() {
-    let Some(old) = binary_of_format(4) else { return };
-    let recording = Recording::new(Release { binary: BINARY.to_owned(), format: 4 }, "going-back");
+    go_back(4);
+}
+
+#[test]
+fn a_single_node_goes_back_to_format_5_with_every_kind_of_state() {
+    go_back(5);
+}
+
+/// This build stores all that a release knows. The release opens the directory, and restores the backup.
+fn go_back(format: u8) {
+    let Some(old) = binary_of_format(format) else { return };
+    let release = Release { binary: BINARY.to_owned(), format };
+    let recording = Recording::new(release, &format!("going-back-{format}"));
     recording.finish(&json!({ "single": recording.single_node() }));
-    let stored = Stored { server: old, ..Stored::copy(&recording.out.0, 4, "gone-back") };
+    let stored = Stored::copy(&recording.out.0, format, &format!("gone-back-{format}"));
+    let stored = Stored { server: old, ..stored };
     stored.assert_ends(&stored.assert_single_node(), "single");
+    stored.assert_backup("single.backup", "single");
+}
+
+/// Puts a policy in force, under a name that has no path of this machine.
+fn apply(daemon: &Daemon, text: &str) {
+    let file = json!({ "name": "policy.toml", "text": text });
+    let body = json!({ "origin": "policy.toml", "files": [file] });
+    let response = http::post(daemon.admin, "/v1/policy", &body.to_string());
+    assert_eq!(response.status, 200, "{}", response.body);
 }
 
 fn keep(from: &Path, to: &Path) {
@@ -90,20 +116,41 @@ impl Recording {
         policy(self.release.format).split_once("[api.retired]").unwrap().0.to_owned()
     }
 
+    fn has_skip(&self) -> bool {
+        self.is_fixture && self.release.format > 4
+    }
+
+    /// By how many seconds the clock is ahead at the start.
+    fn first_ahead(&self) -> i64 {
+        if self.has_skip() { AHEAD_BEFORE_SKIP } else { AHEAD }
+    }
+
     fn single_node(&self) -> Value {
         let Self { release, out, .. } = self;
         out.write("policy.toml", &policy(release.format));
         let mut serve = command_of(&release.binary, ["serve", "--listen", "127.0.0.1:0"]);
         // The paths are relative, because the data has that of the policy.
         serve.args(["--data", "single", "--policy", "policy.toml"]).args(RESP).current_dir(&out.0);
+        let clocks = Directory::new(&format!("{}-clock", out.0.file_name().unwrap().display()));
+        let set_clock = |ahead: i64| {
+            fs::rename(clocks.write("next", &format!("{ahead:+}")), clocks.0.join("clock"))
+                .unwrap();
+        };
         if self.is_fixture {
+            set_clock(self.first_ahead());
             serve.envs([("LD_PRELOAD", FAKETIME), ("FAKETIME_DONT_FAKE_MONOTONIC", "1")]);
-            serve.env("FAKETIME", format!("{AHEAD:+}"));
+            serve.env("FAKETIME_CACHE_DURATION", "1");
+            serve.env("FAKETIME_TIMESTAMP_FILE", clocks.0.join("clock"));
         }
         // This receiver never answers.
         let _receiver = (release.format > 3).then(|| add_webhook(&mut serve, out));
         let daemon = Starting::of(&mut serve).ready();
         let mut given = json!({});
+        if self.has_skip() {
+            given["before_skip"] = format_5::store_before_skip(&daemon);
+            set_clock(AHEAD);
+            format_5::store_after_skip(&daemon, &given["before_skip"]);
+        }
         for round in ROUNDS {
             given[round] = release.store_round(&daemon, round);
             release.operate(&daemon, &["snapshot", "now"]);
@@ -130,12 +177,27 @@ impl Recording {
             }
             false => self.back_up(daemon, "single.backup"),
         }
-        Steps { client: &release.binary, daemon, round: "" }.run("store late", &json!({}));
+        let steps = Steps { format: 4, client: &release.binary, daemon, round: "" };
+        steps.run("store late", &json!({}));
+        if release.format > 4 {
+            format_5::store_late(&release.binary, daemon);
+            self.apply_policy(daemon);
+        }
         until("the notices are saved", || {
             let notices = fs::read_to_string(out.0.join("single/notices.jsonl"));
             notices.is_ok_and(|notices| notices.lines().count() == ROUNDS.len())
         });
         fs::remove_file(out.0.join("secret")).unwrap();
+    }
+
+    /// An applied policy lasts while the node's files stay as they are. So they first become those
+    /// with which the directory is opened.
+    fn apply_policy(&self, daemon: &Daemon) {
+        let own = policy(self.release.format);
+        self.out.write("policy.toml", &own);
+        daemon.signal("HUP");
+        until("the API is back", || daemon.ask(&["peek", "retired", "/", "user=u"]).code == 0);
+        apply(daemon, &(own + format_5::APPLIED_API));
     }
 
     /// After a write-off, these charges leave a bucket that has paid it, and closed counters.
@@ -154,7 +216,7 @@ impl Recording {
         fleet.binaries.fill(self.release.binary.clone());
         if self.is_fixture {
             assert!(fleet.fake_clocks());
-            (0..fleet.seats.len()).for_each(|node| _ = fleet.set_clock(node, AHEAD));
+            (0..fleet.seats.len()).for_each(|node| _ = fleet.set_clock(node, self.first_ahead()));
         }
         (fleet, lock)
     }
@@ -167,11 +229,18 @@ impl Recording {
             // A holder that stalls would be written off.
             fleet.flags.extend(["--election-timeout", "500ms"].map(str::to_owned));
         }
-        fleet.init(3);
+        if release.format > 4 {
+            fleet.flags.push("--self-replace".to_owned());
+        }
+        let mut given = json!({});
+        if self.has_skip() {
+            given["before_skip"] = self.init_with_downtime(&mut fleet);
+        } else {
+            fleet.init(3);
+        }
         if release.format > 3 {
             history::await_holders(&fleet);
         }
-        let mut given = json!({});
         for (node, round) in ROUNDS.into_iter().enumerate() {
             // The log of the first release also has the policies that it refused.
             let wrong = json!({ "origin": "wrong.toml", "files": [{ "name": "wrong.toml", "text": "schema = 0" }] });
@@ -187,6 +256,7 @@ impl Recording {
         }
         self.back_up(fleet.node(1), "cluster.backup");
         (0..3).for_each(|node| fleet.await_caught_up(node, 1));
+        given["members"] = members(&fleet);
         (0..3).for_each(|node| fleet.kill(node));
         for node in 0..3 {
             keep(fleet.data(node).as_ref(), &out.0.join(format!("node-{}", node + 1)));
@@ -200,11 +270,29 @@ impl Recording {
         given
     }
 
+    /// Creates the cluster, and keeps it down for three days. Returns the times of the charges before that.
+    fn init_with_downtime(&self, fleet: &mut Fleet) -> Value {
+        let whole = policy(self.release.format);
+        // The downtime would write off all holders.
+        fleet.directory.write("policy.toml", &whole.replace("answer = \"memory\"", ""));
+        fleet.init(3);
+        let before = format_5::store_before_skip(fleet.node(0));
+        fleet.stop_all();
+        (0..fleet.seats.len()).for_each(|node| _ = fleet.set_clock(node, AHEAD));
+        fleet.restart(&[0, 1, 2]);
+        fleet.await_ready();
+        format_5::store_after_skip(fleet.node(0), &before);
+        apply(fleet.node(0), &whole);
+        before
+    }
+
     fn end_cluster(&self, fleet: &mut Fleet, given: &mut Value) {
-        let file = json!({ "name": "policy.toml", "text": self.last_policy() });
-        let last = json!({ "origin": "policy.toml", "files": [file] });
-        assert_eq!(http::post(fleet.seats[1].admin, "/v1/policy", &last.to_string()).status, 200);
-        let write_offs = if self.is_fixture { history::live_through(fleet, AHEAD) } else { 0 };
+        apply(fleet.node(1), &self.last_policy());
+        let mut write_offs = if self.is_fixture { history::live_through(fleet, AHEAD) } else { 0 };
+        if self.is_fixture && self.release.format > 4 {
+            write_offs = history::live_through_outage(fleet);
+            given["had_outage"] = json!(true);
+        }
         history::await_holders(fleet);
         // The three holders are written off at the next start.
         given["lost_shares"] = json!(write_offs + 3);

@@ -13,7 +13,7 @@ use tollkeeper_protocol::request::RequestId;
 use crate::fleet::connect;
 use crate::support::{Daemon, PATIENCE, command_of, run};
 
-use super::format_4;
+use super::{format_4, format_5};
 
 const POLICY: &str = include_str!("../../fixtures/releases/policy.toml");
 pub(super) const ROUNDS: [&str; 2] = ["ada", "bob"];
@@ -29,7 +29,11 @@ pub(super) struct Release {
 
 /// The policy for the releases of a data format.
 pub(super) fn policy(format: u8) -> String {
-    [POLICY, if format < 4 { "" } else { format_4::POLICY }].concat()
+    match format {
+        ..=3 => POLICY.to_owned(),
+        4 => [POLICY, format_4::POLICY].concat(),
+        _ => [POLICY, format_5::POLICY, format_4::POLICY, format_5::RETIRED_LIMIT].concat(),
+    }
 }
 
 impl Release {
@@ -87,6 +91,9 @@ impl Release {
         }
         if self.format > 3 {
             given["more"] = format_4::store_round(&self.binary, daemon, round, session);
+        }
+        if self.format > 4 {
+            given["paid"] = format_5::store_round(&self.binary, daemon, round, session);
         }
         given
     }

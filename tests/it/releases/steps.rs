@@ -1,10 +1,11 @@
-//! Runs the steps of `format_4.txt`. A line is a verb and its words, and perhaps `=>` and what must
-//! come of it. Apostrophes enclose a word with spaces.
+//! Runs the steps of `format_4.txt` and `format_5.txt`. A line is a verb and its words, and perhaps `=>`
+//! and what must come of it. Apostrophes enclose a word with spaces.
 //!
 //! | verb | sends | after `=>` |
 //! | --- | --- | --- |
 //! | `ask` | a command that uses the binary protocol | `NAME=VALUE` or `NAME=LEAST..MOST`, for a field of the answer, what is left of a limit, or `LIMIT/FIELD` |
 //! | `operate` | a command that uses the admin port | texts that its JSON has, or with `!` lacks |
+//! | `rows` | fields with commas between them, and such a command that prints a line for each row | those fields of all rows, sorted, or `none` |
 //! | `post` | a path and a body to the admin port | |
 //! | `redis` | commands with `;` between them, on one connection | the values of all replies |
 //!
@@ -19,6 +20,8 @@ use crate::support::{Daemon, command_of, run};
 
 /// Runs steps against one server.
 pub(super) struct Steps<'a> {
+    /// The data format whose file has the steps.
+    pub(super) format: u8,
     /// The program that sends the commands.
     pub(super) client: &'a str,
     pub(super) daemon: &'a Daemon,
@@ -28,7 +31,8 @@ pub(super) struct Steps<'a> {
 impl Steps<'_> {
     /// Runs the steps below a heading. Returns `kept` with the fields that they have kept.
     pub(super) fn run(&self, heading: &str, kept: &Value) -> Value {
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/releases/format_4.txt");
+        let path =
+            format!("{}/tests/it/releases/format_{}.txt", env!("CARGO_MANIFEST_DIR"), self.format);
         let text = std::fs::read_to_string(path).unwrap();
         let (_, rest) = text.split_once(&format!("\n[{heading}]\n")).unwrap();
         let lines = rest.lines().take_while(|line| !line.starts_with('['));
@@ -69,6 +73,7 @@ impl Steps<'_> {
         match verb {
             "ask" => command("--server", self.daemon.address.to_string()),
             "operate" => command("--admin", self.daemon.admin.to_string()),
+            "rows" => json!({ "reply": self.rows(words[0], &words[1..]) }),
             "post" => {
                 let response = http::post(self.daemon.admin, words[0], words[1]);
                 assert_eq!(response.status, 200, "{words:?}: {}", response.body);
@@ -80,6 +85,26 @@ impl Steps<'_> {
             }
             _ => panic!("`{verb}` is no verb"),
         }
+    }
+
+    fn rows(&self, fields: &str, words: &[&str]) -> String {
+        let mut command = command_of(self.client, words);
+        let output = run(command.args(["--json", "--admin", &self.daemon.admin.to_string()])).ok();
+        let mut rows = Vec::new();
+        for row in output.json() {
+            let cells: Vec<String> = fields.split(',').map(|field| cell(&row, field)).collect();
+            rows.push(cells.join(","));
+        }
+        rows.sort();
+        if rows.is_empty() { "none".to_owned() } else { rows.join(" ") }
+    }
+}
+
+fn cell(row: &Value, field: &str) -> String {
+    match row.pointer(&format!("/{field}")) {
+        Some(Value::String(text)) => text.clone(),
+        Some(value) => value.to_string(),
+        None => format!("no {field}"),
     }
 }
 
@@ -98,7 +123,7 @@ fn is_as_expected(verb: &str, answer: &Value, expected: &str) -> bool {
     let has_text = |text: &str| answer.to_string().contains(text);
     match verb {
         _ if expected.is_empty() => answer["decision"] != "deny",
-        "redis" => answer["reply"] == expected,
+        "redis" | "rows" => answer["reply"] == expected,
         "ask" => words(expected).iter().all(|pair| has_value(answer, pair)),
         _ => words(expected).iter().all(|text| match text.strip_prefix('!') {
             Some(text) => !has_text(text),

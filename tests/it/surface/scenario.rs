@@ -1,4 +1,4 @@
-//! Uses a node and two small clusters, and notes the routes, the JSON fields and the metrics that show.
+//! Uses nodes and small clusters, and notes the routes, the JSON fields and the metrics that show.
 //! Most of the steps are in `steps.txt`.
 
 use std::collections::BTreeSet;
@@ -24,7 +24,7 @@ const TIMED: &str = "alarms clock_lead_seconds forecast hashes state_hash state_
                      committed purged purged_index problem";
 
 /// Fields whose values are words that programs compare.
-const ENUMERATED: &str = "change code counters decision kind mode retry role what";
+const ENUMERATED: &str = "by change code counters decision kind mode retry role what";
 
 /// Labels whose values are not the program's own words.
 const FREE_LABELS: &str = "api attribute le limit node origin peer rule version";
@@ -45,11 +45,12 @@ pub(super) fn observe(binary: &str, known: &Surface) -> (Surface, String) {
     directory.write("keys.csv", "api_key,account,tier\nk9,a9,pro\n");
     directory.write("overrides.csv", "limit,account,quota\nshop.orders,a9,50/day\n");
     directory.write("wrong.csv", "limit,account,api_key\n,,k\n");
-    let newer = file("policy.toml") + &file("format-4.toml");
-    let check = ["policy", "check", &directory.write("format-4.toml", &newer)];
+    directory.write("foreign.csv", "api_key,customer,note\nk10,a10,new\n,a11,no key\n");
+    directory.write("access.csv", &file("access.csv"));
+    let format = write_newest_policy(binary, &directory);
     let mut user = User {
         binary,
-        has_format_4: run(&mut command_of(binary, check)).code == 0,
+        format,
         directory: directory.0.clone(),
         place: "",
         ports: Vec::new(),
@@ -58,17 +59,40 @@ pub(super) fn observe(binary: &str, known: &Surface) -> (Surface, String) {
         refusals: String::new(),
     };
     user.steps(&section("offline"));
+    if format > 4 {
+        user.steps(&section("offline 5"));
+    }
     user.try_settings();
     user.use_node(known);
     user.use_cluster_of_one();
     user.change_members();
+    if format > 4 {
+        user.lose_nodes();
+    }
     (user.found, user.refusals)
+}
+
+/// Writes `newest.toml`, with all parts that the program takes. Returns the data format of the last one.
+fn write_newest_policy(binary: &str, directory: &Directory) -> u8 {
+    let mut policy = file("policy.toml");
+    let mut format = 3;
+    for next in [4, 5] {
+        let longer = policy.clone() + &file(&format!("format-{next}.toml"));
+        let check = ["policy", "check", &directory.write("newest.toml", &longer)];
+        if run(&mut command_of(binary, check)).code != 0 {
+            break;
+        }
+        policy = longer;
+        format = next;
+    }
+    directory.write("newest.toml", &policy);
+    format
 }
 
 struct User<'a> {
     binary: &'a str,
-    /// Whether the program takes `format-4.toml`.
-    has_format_4: bool,
+    /// The last data format whose policy the program takes.
+    format: u8,
     directory: PathBuf,
     /// What headings say about the server.
     place: &'static str,
@@ -106,8 +130,11 @@ impl User<'_> {
         {
             serve += " --tls node";
         }
-        let policy = if self.has_format_4 { "format-4.toml" } else { "policy.toml" };
-        std::fs::copy(self.directory.join(policy), self.directory.join("live.toml")).unwrap();
+        if self.format > 4 {
+            serve += " --http-trusted 127.0.0.1";
+        }
+        std::fs::copy(self.directory.join("newest.toml"), self.directory.join("live.toml"))
+            .unwrap();
         let node = Starting::of(&mut self.command(&serve)).ready();
         self.ports =
             vec![("binary", node.address), ("admin", node.admin), ("http", node.serves("http"))];
@@ -121,6 +148,11 @@ impl User<'_> {
             self.try_routes(port, known);
         }
         self.steps(&section("node"));
+        if self.format > 4 {
+            self.steps(&section("plans"));
+            self.steps(&section("node 5"));
+            self.use_node_for_tests(node.serves("resp"));
+        }
         self.try_token_variable();
         self.inspect_snapshots();
 
@@ -132,6 +164,17 @@ impl User<'_> {
         self.steps("status |");
         self.read_metrics();
         self.steps(&section("principals"));
+    }
+
+    /// Uses a second node, which imports the keys from the first one's Redis port.
+    fn use_node_for_tests(&mut self, redis: SocketAddr) {
+        let serve = "serve --for-tests --policy policy.toml --admin-token-file token --workers 1 \
+                     --listen 127.0.0.1:0 --resp 127.0.0.1:0";
+        let node = Starting::of(&mut self.command(serve)).ready();
+        let ports = std::mem::replace(&mut self.ports, vec![("admin", node.admin)]);
+        let steps = section("for tests").replace("$redis", &redis.to_string());
+        self.steps(&steps.replace("$own", &node.serves("resp").to_string()));
+        self.ports = ports;
     }
 
     /// Waits for these parts of `top`, which a node collects once a second.
@@ -197,7 +240,7 @@ impl User<'_> {
         self.steps(&section("changes"));
         self.steps(&section("cluster"));
         self.await_top(&["/history/0", "/nodes/0/checks", "/nodes/0/disk"]);
-        if self.has_format_4 {
+        if self.format > 3 {
             self.answer_from_memory();
         }
         fleet.stop(0);
@@ -206,12 +249,15 @@ impl User<'_> {
     }
 
     fn answer_from_memory(&mut self) {
-        self.step("policy apply | format-4.toml").unwrap();
+        self.step("policy apply | newest.toml").unwrap();
         let check = r#"admin POST /v1/check {"api":"fast","method":"GET","path":"/","attributes":{"user":"ann"}}"#;
         for step in [check, "check | fast / user=ann"] {
             self.await_answer(step, |answer| answer["from_memory"] == true);
         }
         self.steps(&section("memory"));
+        if self.format > 4 {
+            self.steps(&section("plans"));
+        }
         self.await_top(&["/history/0", "/nodes/0/checks", "/nodes/0/disk", "/memory/percent"]);
         self.read_metrics();
     }
@@ -246,6 +292,32 @@ impl User<'_> {
                 self.step(&step.replace("$other", &(2 - node).to_string()))
             });
         }
+    }
+
+    /// A node is lost and replaced. Then all but one are lost, and that one decides by itself.
+    fn lose_nodes(&mut self) {
+        let mut fleet = self.plan("surface-three", 4);
+        let starting = [0, 1, 2, 3].map(|node| fleet.start(node));
+        let members = [0, 1, 2].map(|node| format!("--member {}", fleet.member(node)));
+        self.turn_to(&fleet, 0);
+        self.await_answer(&format!("cluster init | {}", members.join(" ")), |_| true);
+        let [first, second, third, spare] = starting;
+        fleet.nodes = vec![Some(first.ready()), Some(second.ready()), Some(third.ready()), None];
+        fleet.await_ready();
+
+        fleet.kill(2);
+        eventually(|| {
+            self.turn_to(&fleet, fleet.leader());
+            self.step(&format!("cluster replace | 3 {}", fleet.member(3)))
+        });
+        drop(spare);
+        fleet.kill(1);
+        self.turn_to(&fleet, 0);
+        let check = r#"admin POST /v1/check {"api":"shop","class":"search","attributes":{"account":"a1","region":"eu"}}"#;
+        self.await_answer(check, |answer| {
+            answer["local"] == true && answer["error"]["code"] == "NO_QUORUM"
+        });
+        self.steps(&section("alone"));
     }
 
     fn plan(&self, name: &str, count: usize) -> Fleet {
