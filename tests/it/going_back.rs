@@ -1,5 +1,5 @@
 //! A release opens whole a directory of this build, or refuses it by its version and changes nothing.
-//! 406ee3e reads data format 3, and 4a8c29b format 4.
+//! 406ee3e reads data format 3, 4a8c29b format 4, and 7aae892 format 5.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -156,9 +156,19 @@ fn format_3_takes_backups_and_opens_all_or_refuses_by_the_version() {
 
 #[test]
 fn format_4_takes_backups_restores_them_and_opens_all() {
-    let Some(old) = binary_of_format(4) else { return };
+    assert_opens_all(4);
+}
+
+#[test]
+fn format_5_takes_backups_restores_them_and_opens_all() {
+    assert_opens_all(5);
+}
+
+fn assert_opens_all(format: u8) {
+    let Some(old) = binary_of_format(format) else { return };
+    let name = format!("going-back-format-{format}");
     for (case, _) in CASES {
-        let Stored { directory, data, backup } = store("going-back-format-4", case, &old);
+        let Stored { directory, data, backup } = store(&name, case, &old);
         let restored = directory.0.join("restored").display().to_string();
         run(&mut command_of(&old, ["restore", &backup, "--data", &restored])).ok();
         for data in [data, restored.clone()] {

@@ -39,6 +39,11 @@ fn a_single_node_keeps_the_counts_of_format_4() {
 }
 
 #[test]
+fn a_single_node_keeps_the_counts_of_format_5() {
+    upgrade_single_node(5);
+}
+
+#[test]
 fn a_cluster_of_format_3_keeps_its_counts_and_switches_with_its_last_node() {
     upgrade_cluster(3);
 }
@@ -46,6 +51,11 @@ fn a_cluster_of_format_3_keeps_its_counts_and_switches_with_its_last_node() {
 #[test]
 fn a_cluster_of_format_4_keeps_its_counts_and_runs_lua_throughout() {
     upgrade_cluster(4);
+}
+
+#[test]
+fn a_cluster_of_format_5_keeps_its_counts_and_runs_lua_throughout() {
+    upgrade_cluster(5);
 }
 
 fn upgrade_single_node(format: u8) {
@@ -108,7 +118,7 @@ fn upgrade_cluster(format: u8) {
             }
         });
         counts.add(address(&fleet, node));
-        if format == 4 {
+        if format > 3 {
             assert_eq!(decided(&fleet, (node + 2) % 3, NEW_COMMANDS[2]), ":1");
         }
         if node == 1 {

@@ -1,6 +1,7 @@
 //! A release and this build in one cluster.
 
 mod load;
+mod plans;
 
 use serde_json::Value;
 
@@ -8,7 +9,7 @@ use crate::fleet::Fleet;
 use crate::grpc::{Client, OK, OVER_LIMIT, descriptor};
 use crate::releases::binary_of_format;
 use crate::support::{BINARY, command, command_of, run};
-use crate::traffic::{POLICY, Traffic};
+use crate::traffic::{POLICY, Traffic, used};
 use crate::years::{BUCKETS, call};
 
 use load::{Load, RedisPorts};
@@ -23,21 +24,32 @@ fn a_cluster_of_format_4_is_upgraded_node_by_node_and_back() {
     upgrade_and_go_back(4);
 }
 
+#[test]
+fn a_cluster_of_format_5_is_upgraded_node_by_node_and_back() {
+    upgrade_and_go_back(5);
+}
+
 /// Under load, two nodes are upgraded and go back, and then all three are upgraded. Both builds lead,
 /// and read each other's snapshots and logs. Buckets change their quota meanwhile: with a node of format
-/// 3, all nodes convert them by the old rule.
+/// 3, all nodes convert them by the old rule. From format 5 on, the traffic is billed by [`plans`], and
+/// operators change them at each step.
 fn upgrade_and_go_back(format: u8) {
     let Some(old) = binary_of_format(format) else { return };
-    let more = if format == 3 { "" } else { load::POLICY };
-    let mut fleet =
-        Fleet::plan(&format!("upgrade-{format}"), &format!("{POLICY}{BUCKETS}{more}"), 3);
+    let plans = if format > 4 { plans::POLICY } else { "" };
+    let policy = format!("{POLICY}{plans}{BUCKETS}{}", load::policy(format));
+    let mut fleet = Fleet::plan(&format!("upgrade-{format}"), &policy, 3);
     let redis = RedisPorts::open(&mut fleet);
     fleet.binaries.fill(old.clone());
+    if format > 3 {
+        // An election that nobody asked for would turn an exact answer into a local one.
+        fleet.flags.push("--election-timeout=1s".to_owned());
+    }
     fleet.init(3);
     let traffic = Traffic::start(&fleet);
-    let load = (format > 3).then(|| Load::start(&fleet, &redis));
+    let load = (format > 3).then(|| Load::start(&fleet, &redis, format));
     let converted = if format == 3 { (false, 0) } else { (true, 4880) };
     let mut users = (0..).map(|number| format!("u{number}"));
+    let mut steps = 0;
     for (binary, nodes) in [(BINARY, 2), (&old, 2), (BINARY, 3)] {
         for node in 0..nodes {
             fleet.admin_command(node, &["cluster", "snapshot"]).ok();
@@ -50,6 +62,10 @@ fn upgrade_and_go_back(format: u8) {
             assert_eq!(call(fleet.node(node), &user, "free", 20), (true, 0));
             if node < 2 {
                 assert_eq!(call(fleet.node(2), &user, "pro", 100), converted);
+            }
+            if format > 4 {
+                steps += 1;
+                plans::change(&fleet, steps, &policy);
             }
             load.iter().for_each(|load| load.await_more(&fleet));
             if (node, nodes) == (1, 3) {
@@ -64,6 +80,19 @@ fn upgrade_and_go_back(format: u8) {
     });
     fleet.assert_tables_are_equal();
     traffic.finish(&fleet);
+    if format > 4 {
+        plans::assert_totals(&fleet);
+    }
+}
+
+#[test]
+fn a_cluster_that_mixes_format_4_with_this_build_has_equal_hashes_under_load() {
+    compare_hashes(4);
+}
+
+#[test]
+fn a_cluster_that_mixes_format_5_with_this_build_has_equal_hashes_under_load() {
+    compare_hashes(5);
 }
 
 /// Each build leads while the nodes compare their hashes. Before that all nodes are killed, so that shares
@@ -71,15 +100,15 @@ fn upgrade_and_go_back(format: u8) {
 ///
 /// A short window forgets a difference before the next hash. So at the end both builds replay the whole
 /// log, and each command must have the same outcome.
-#[test]
-fn a_cluster_that_mixes_format_4_with_this_build_has_equal_hashes_under_load() {
-    let Some(old) = binary_of_format(4) else { return };
-    let mut fleet = Fleet::plan("upgrade-mixed", &format!("{POLICY}{}", load::POLICY), 3);
+fn compare_hashes(format: u8) {
+    let Some(old) = binary_of_format(format) else { return };
+    let policy = format!("{POLICY}{}", load::policy(format));
+    let mut fleet = Fleet::plan(&format!("upgrade-mixed-{format}"), &policy, 3);
     let redis = RedisPorts::open(&mut fleet);
     fleet.flags = ["--keep-log", "--election-timeout", "500ms"].map(str::to_owned).to_vec();
     fleet.binaries[0].clone_from(&old);
     fleet.init(3);
-    let load = Load::start(&fleet, &redis);
+    let load = Load::start(&fleet, &redis, format);
     load.await_more(&fleet);
     (0..3).for_each(|node| fleet.kill(node));
     fleet.restart(&[0, 1, 2]);
@@ -111,6 +140,29 @@ fn a_cluster_that_mixes_format_4_with_this_build_has_equal_hashes_under_load() {
     let totals: &Value = &by_new.last().unwrap()["commands"];
     for kind in ["allowed", "denied", "amended", "released", "renewed", "redis", "reports"] {
         assert!(totals[kind].as_u64() > Some(0), "{kind}: {totals}");
+    }
+}
+
+/// A pod may lose its volume during an upgrade. The empty node runs one build, and the leader the other.
+#[test]
+fn an_empty_node_replaces_itself_in_a_cluster_that_mixes_format_5_with_this_build() {
+    let Some(old) = binary_of_format(5) else { return };
+    for [others, empty] in [[&old, BINARY], [BINARY, &old]] {
+        let mut fleet = Fleet::plan("upgrade-seats", POLICY, 3);
+        fleet.binaries = [others, others, empty].map(str::to_owned).to_vec();
+        fleet.flags.push("--self-replace".to_owned());
+        fleet.init_patient();
+        fleet.node(0).ask(&["check", "shop", "POST /buy", "user=u", "--cost", "7"]).ok();
+        fleet.kill(2);
+        std::fs::remove_dir_all(fleet.data(2)).unwrap();
+        fleet.restart(&[2]);
+        fleet.until("a new number votes in place of the old one", |fleet| {
+            let nodes = fleet.status(2)?["nodes"].take();
+            let is_new = nodes[2]["node"] != 3 && nodes[2]["role"] == "voter";
+            (nodes.as_array()?.len() == 3 && is_new).then_some(())
+        });
+        fleet.await_ready();
+        assert_eq!(used(&fleet, 2), 7);
     }
 }
 

@@ -9,7 +9,9 @@ use std::time::Duration;
 
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
-use tollkeeper_protocol::client::{CheckArgs, Cluster, Handle};
+use tollkeeper_protocol::client::{
+    CheckArgs, Client as NodeClient, ClientError, Cluster, Handle, Options,
+};
 use tollkeeper_protocol::reservation::Total;
 use tollkeeper_protocol::status::Code;
 
@@ -19,7 +21,7 @@ use crate::redis_upgrade::ask_all;
 use crate::support::patient;
 
 /// The APIs of the load. They need data format 4.
-pub(super) const POLICY: &str = r#"
+const POLICY: &str = r#"
 [api.kinds.limit]
 bucket   = { on = "/bucket", per = ["user"], bucket = "20/s burst 40" }
 delay    = { on = "/delay", per = ["user"], bucket = "2/s burst 5", delay = "5s" }
@@ -42,6 +44,26 @@ sliding  = { on = "/sliding", per = ["user"], sliding = "160/5s" }
 fixed    = { on = "/fixed", per = ["user"], fixed = "160/5s" }
 calendar = { on = "/calendar", per = ["user"], calendar = "1000000/day" }
 "#;
+
+/// What needs data format 5. The chain's first link is soon used up, and its second one now and then.
+const PLANS: &str = r#"
+[api.plans]
+log_attrs = ["user"]
+[api.plans.limit]
+plan  = { on = "/plan", per = ["user"], calendar = "30/day", keep = "35day", otherwise = "floor" }
+floor = { per = ["user"], bucket = "5/s burst 10", otherwise = "pool" }
+pool  = { calendar = "1000000000/year", keep = "400day" }
+login = { on = "/login", per = ["user"], sliding = "3/2s", block = "1s", clear = { status = "2*" } }
+"#;
+
+/// The APIs of the load, with all that a data format has. From format 5 on, calendars keep totals.
+pub(super) fn policy(format: u8) -> String {
+    match format {
+        ..=3 => String::new(),
+        4 => POLICY.to_owned(),
+        _ => POLICY.replace(", calendar =", ", keep = '400day', calendar =") + PLANS,
+    }
+}
 
 const PATHS: [&str; 10] = [
     "bucket", "delay", "debt", "sliding", "always", "block", "fixed", "first", "calendar", "level",
@@ -73,10 +95,12 @@ enum Work {
     Reservations,
     Memory,
     Scripts,
+    /// This needs data format 5.
+    Plans,
 }
 
 /// The clients go to the nodes in turns, so each node gets checks to answer from memory.
-const CLIENTS: [Work; 8] = [
+const CLIENTS: [Work; 9] = [
     Work::Memory,
     Work::Memory,
     Work::Memory,
@@ -85,6 +109,7 @@ const CLIENTS: [Work; 8] = [
     Work::Permits,
     Work::Reservations,
     Work::Scripts,
+    Work::Plans,
 ];
 
 /// The addresses of the nodes' Redis ports, which stay when a node restarts.
@@ -117,17 +142,20 @@ pub(super) struct Load {
 }
 
 impl Load {
-    pub(super) fn start(fleet: &Fleet, redis: &RedisPorts) -> Self {
+    pub(super) fn start(fleet: &Fleet, redis: &RedisPorts, format: u8) -> Self {
         let runtime = Runtime::new().unwrap();
         let start = |place: usize| {
             let work = CLIENTS[place];
             let seats = fleet.seats.iter().cycle().skip(place).take(fleet.seats.len());
             let addresses = seats.map(|seat| seat.clients.to_string());
             let cluster = runtime.block_on(Cluster::connect(addresses, patient())).unwrap();
-            let [kinds, fast] =
-                ["kinds", "fast"].map(|api| runtime.block_on(cluster.prepare(api, None)).unwrap());
+            let prepare = |api| runtime.block_on(cluster.prepare(api, None)).unwrap();
+            let [kinds, fast] = ["kinds", "fast"].map(prepare);
+            let plans = (format > 4).then(|| prepare("plans"));
             let (redis, late) = (redis.clone(), VecDeque::new());
-            let mut client = Client { cluster, kinds, fast, redis, turn: 0, late };
+            let first_node = fleet.seats[0].clients;
+            let mut client =
+                Client { cluster, kinds, fast, plans, first_node, redis, turn: 0, late };
             let done: Arc<AtomicU64> = Arc::default();
             let count = Arc::clone(&done);
             let task = runtime.spawn(async move {
@@ -138,7 +166,8 @@ impl Load {
             });
             Running { work, done, task }
         };
-        let clients = (0..CLIENTS.len()).map(start).collect();
+        let is_known = |place: &usize| format > 4 || !matches!(CLIENTS[*place], Work::Plans);
+        let clients = (0..CLIENTS.len()).filter(is_known).map(start).collect();
         Self { clients, _runtime: runtime }
     }
 
@@ -159,6 +188,8 @@ struct Client {
     cluster: Cluster,
     kinds: Handle,
     fast: Handle,
+    plans: Option<Handle>,
+    first_node: SocketAddr,
     redis: RedisPorts,
     turn: usize,
     /// Refunds that are not sent yet, the oldest first.
@@ -176,6 +207,7 @@ impl Client {
             Work::Reservations => self.reserve().await,
             Work::Memory => self.check_from_memory().await,
             Work::Scripts => self.run_script().await,
+            Work::Plans => self.use_plans().await,
         }
     }
 
@@ -252,6 +284,32 @@ impl Client {
             self.cluster.adjust(&self.fast, &args, None, -1).await.unwrap();
         }
         answer.is_from_memory()
+    }
+
+    /// A chain pays for a check and for a reservation, and now and then a good login ends a lockout.
+    async fn use_plans(&self) -> bool {
+        let plans = self.plans.as_ref().unwrap();
+        let login = self.request(&["login"], 1);
+        self.cluster.check(plans, &login).await.unwrap();
+        if self.turn.is_multiple_of(11) {
+            // The node may be down.
+            let _ = self.report(&login.value("status", "200")).await;
+        }
+
+        let args = self.request(&["plan"], 1 + self.turn as u64 % 3);
+        let answer = self.cluster.check(plans, &args).await.unwrap();
+        if let (_, Some(mut reservation)) = self.cluster.reserve(plans, &args).await.unwrap() {
+            reservation.note("requests", self.turn as u64 % 5);
+            reservation.settle().await.unwrap();
+        }
+        answer.is_allowed() && !answer.failed_open
+    }
+
+    /// Only the client of one node can report.
+    async fn report(&self, args: &CheckArgs) -> Result<(), ClientError> {
+        let node = NodeClient::connect(self.first_node.to_string(), Options::default()).await?;
+        node.report(&node.prepare("plans", None).await?, args, None).await?;
+        Ok(())
     }
 
     async fn run_script(&self) -> bool {
