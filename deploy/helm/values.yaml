@@ -11,11 +11,17 @@ nodes: [1, 2, 3]
 # Whether the install creates the cluster. With Argo CD, set this to false after the first sync.
 createCluster: true
 
+# A name in the certificate that may run `cluster init` at an empty pod. With `createCluster`, the chart's
+# job must have it, and the default is a name that only the nodes' certificate has. Without `createCluster`,
+# the default is that any certificate of the CA may.
+initBy: ""
+
 # Whether a pod that has lost its volume comes back by itself, while the others have a majority.
 selfReplace: true
 
 # The text of the policy: --set-file policy=shop.toml. Without it, a new cluster has the built-in
-# example. An upgrade or a rollback puts it in force if this value changes.
+# example. An install puts it in force, also over kept volumes. An upgrade or a rollback does so if this
+# value changes.
 policy: ""
 
 # Frontends beside the binary protocol, and their ports: {http: 7443, rls: 8081, resp: 6379}.
@@ -66,6 +72,10 @@ resources:
 
 # Each pod needs a machine of its own, unless this is true. That is for trying the chart out.
 shareMachines: false
+
+# Whether the pods name no user and no group, so that OpenShift can choose them. Otherwise volumes belong
+# to the group 65532.
+openshift: false
 
 # For the log (1 GiB by default) and three snapshots.
 storage: 4Gi

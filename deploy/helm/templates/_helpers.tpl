@@ -1,5 +1,11 @@
 {{- define "tollkeeper.name" -}}
-{{ .Release.Name }}{{ if not (contains "tollkeeper" .Release.Name) }}-tollkeeper{{ end }}
+{{- $suffix := contains "tollkeeper" .Release.Name | ternary "" "-tollkeeper" -}}
+{{- /* Each pod gets a label with this name and 11 more characters, and a label has at most 63. */ -}}
+{{- $lengthMax := sub 52 (len $suffix) -}}
+{{- if gt (len .Release.Name) $lengthMax -}}
+{{- fail (printf "the release name is too long: it has %d characters, but Kubernetes makes pods for at most %d. Choose a shorter name" (len .Release.Name) $lengthMax) -}}
+{{- end -}}
+{{ .Release.Name }}{{ $suffix }}
 {{- end }}
 
 {{- define "tollkeeper.labels" -}}
@@ -35,7 +41,7 @@
 {{- end }}
 
 {{- /*
-The values that the chart of 4a8c29b lacked, as YAML. `--reuse-values` takes the defaults of the installed
+The values that the chart of 0.2.0 lacked, as YAML. `--reuse-values` takes the defaults of the installed
 chart, so these may be missing.
 */ -}}
 {{- define "tollkeeper.values" -}}
@@ -61,9 +67,52 @@ clients: {{ dig "tls" "clients" (list "gateway") $given | toJson }}
 days: {{ dig "tls" "days" 3650 $given | int }}
 renewal: {{ dig "tls" "renewal" "" $given | quote }}
 createCluster: {{ dig "createCluster" true $given }}
+initBy: {{ dig "initBy" "" $given | quote }}
+openshift: {{ dig "openshift" false $given }}
 selfReplace: {{ dig "selfReplace" true $given }}
 backup: {{ mergeOverwrite (dict "claim" "" "schedule" "17 * * * *" "keep" 48) (dig "backup" dict $given) | toJson }}
 restore: {{ mergeOverwrite (dict "claim" "" "file" "") (dig "restore" dict $given) | toJson }}
+{{- end }}
+
+{{- /*
+What earlier attempts have left, as YAML. Without `lookup`, only `isInstall` can be true.
+
+isInstall:    this is an install, or the upgrade that repeats one which failed at its hook and made nothing.
+hasVolumes:   the install finds volumes on which pods of this release may have run.
+owesPolicy:   the install has found volumes, which may hold another policy, and no revision has succeeded since.
+*/ -}}
+{{- define "tollkeeper.attempt" -}}
+{{- $name := include "tollkeeper.name" . -}}
+{{- $namespace := .Release.Namespace -}}
+{{- $isInstall := .Release.IsInstall -}}
+{{- $hasVolumes := false -}}
+{{- $owesPolicy := false -}}
+{{- if not $isInstall -}}
+  {{- $history := lookup "v1" "ConfigMap" $namespace (printf "%s-history" $name) -}}
+  {{- $marks := $history.data | default dict -}}
+  {{- if and $history (not (hasKey $marks "installed-before")) (not (lookup "v1" "ConfigMap" $namespace $name)) -}}
+    {{- /* Helm deletes the hook's job when it succeeds. */ -}}
+    {{- $hook := lookup "batch/v1" "Job" $namespace (printf "%s-prepare" $name) -}}
+    {{- $isInstall = and (not (empty $hook)) (empty (lookup "apps/v1" "StatefulSet" $namespace $name)) -}}
+  {{- end -}}
+  {{- if hasKey $marks "owes-policy" -}}
+    {{- $record := printf "sh.helm.release.v1.%s.v%d" .Release.Name (sub .Release.Revision 1) -}}
+    {{- $owesPolicy = lookup "v1" "Secret" $namespace $record | dig "metadata" "labels" "status" "" | eq "failed" -}}
+  {{- end -}}
+{{- end -}}
+{{- if $isInstall -}}
+  {{- range $pod, $_ := .Values.nodes -}}
+    {{- $claim := lookup "v1" "PersistentVolumeClaim" $namespace (printf "data-%s-%d" $name $pod) -}}
+    {{- if and $claim (dig "status" "phase" "" $claim | ne "Pending") -}}
+      {{- $owesPolicy = true -}}
+      {{- /* A claim that somebody has prepared for the install lacks the StatefulSet's label. */ -}}
+      {{- $hasVolumes = or $hasVolumes (dig "metadata" "labels" "app.kubernetes.io/name" "" $claim | eq "tollkeeper") -}}
+    {{- end -}}
+  {{- end -}}
+{{- end -}}
+isInstall: {{ $isInstall }}
+hasVolumes: {{ $hasVolumes }}
+owesPolicy: {{ $owesPolicy }}
 {{- end }}
 
 {{- /* The data of the ConfigMap. `tollkeeper chart` reads it too. */ -}}
@@ -83,7 +132,9 @@ enableServiceLinks: false
 imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
 securityContext:
   runAsNonRoot: true
+  {{- if not (include "tollkeeper.values" . | fromYaml).openshift }}
   fsGroup: 65532
+  {{- end }}
   fsGroupChangePolicy: OnRootMismatch
   seccompProfile: {type: RuntimeDefault}
 {{- end }}
@@ -101,6 +152,7 @@ securityContext:
 {{- /*
 The pod of a job. It takes `root`, the chart's context, and `args`. `volumes` is a dictionary of volume
 sources, each of which is mounted at /NAME. With `besideFirstPod`, it runs on that pod's machine.
+`env` is a dictionary of variables. They hold the options that the image of 0.3.0 would refuse as arguments.
 */ -}}
 {{- define "tollkeeper.jobPod" -}}
 {{- $name := include "tollkeeper.name" .root -}}
@@ -134,6 +186,9 @@ spec:
         {{- if $token }}
         - {name: TOLLKEEPER_TOKEN_FILE, value: /token/token}
         {{- end }}
+        {{- range $variable, $value := .env }}
+        - {name: {{ $variable }}, value: {{ quote $value }}}
+        {{- end }}
       resources:
         requests: {cpu: 10m, memory: 64Mi}
         limits: {{ dig "resources" "limits" dict .root.Values.AsMap | toJson }}
@@ -151,6 +206,12 @@ spec:
 {{- define "tollkeeper.releaseArgs" -}}
 {{- $name := include "tollkeeper.name" . -}}
 --name={{ $name }} --service={{ $name }}-nodes.{{ .Release.Namespace }}.svc --cluster-domain={{ .Values.clusterDomain }} --installed=/installed
+{{- end }}
+
+{{- /* The variables that `tollkeeper chart` gets in each job, as JSON. */ -}}
+{{- define "tollkeeper.releaseEnv" -}}
+{{- $values := include "tollkeeper.values" . | fromYaml -}}
+{{- dict "TOLLKEEPER_CHART_RELEASE" .Release.Name "TOLLKEEPER_CHART_CREATES" (not (empty $values.createCluster)) | toJson -}}
 {{- end }}
 
 {{- /* The commands that make the secret of one pod. It takes a list of the chart's context and the pod's index. */ -}}

@@ -1,29 +1,41 @@
 {{- /* An ordinary job, because `helm --wait` runs later hooks only once the pods are ready. */ -}}
 {{- $name := include "tollkeeper.name" . -}}
 {{- $values := include "tollkeeper.values" . | fromYaml -}}
-{{- $restores := and .Release.IsInstall $values.restore.claim -}}
+{{- $attempt := include "tollkeeper.attempt" . | fromYaml -}}
+{{- $restores := and $attempt.isInstall $values.restore.claim -}}
 {{- if and $restores (lookup "v1" "PersistentVolumeClaim" .Release.Namespace (printf "data-%s-0" $name)) -}}
 {{- fail (printf "a restore needs new volumes, but the claim data-%s-0 exists: delete the claims of all pods first" $name) -}}
 {{- end -}}
 {{- if gt (len .Values.nodes) 1 -}}
 {{- $args := printf "chart members %s" (include "tollkeeper.releaseArgs" .) | splitList " " -}}
 {{- $volumes := dict "installed" (dict "configMap" (dict "name" $name)) -}}
-{{- if and .Release.IsInstall $values.createCluster -}}
-{{- $args = concat $args (list "--create" "--unless=/next/installed-before") -}}
-{{- $_ := set $volumes "next" (dict "configMap" (dict "name" (printf "%s-next" $name) "optional" true)) -}}
+{{- $env := include "tollkeeper.releaseEnv" . | fromJson -}}
+{{- if $attempt.isInstall -}}
+{{- $args = append $args "--unless=/history/installed-before" -}}
+{{- $_ := set $volumes "history" (dict "configMap" (dict "name" (printf "%s-history" $name) "optional" true)) -}}
+{{- if not $restores -}}
+{{- /* Argo CD renders each sync as an install. Its later syncs are those without `createCluster`. */ -}}
+{{- $_ := set $env "TOLLKEEPER_CHART_POLICY" (empty $values.createCluster | ternary "unless-applied" "always") -}}
+{{- end -}}
+{{- end -}}
+{{- /* If volumes of an earlier install are empty, they may have lost their data. */ -}}
+{{- if and $attempt.isInstall $values.createCluster (not $attempt.hasVolumes) -}}
+{{- $args = append $args "--create" -}}
 {{- if $restores -}}
 {{- $args = concat $args (list (printf "--backup=/backup/%s" $values.restore.file) "--data=/volume/data") -}}
 {{- $_ := set $volumes "backup" (dict "persistentVolumeClaim" (dict "claimName" $values.restore.claim "readOnly" true)) -}}
 {{- $_ := set $volumes "volume" (dict "persistentVolumeClaim" (dict "claimName" (printf "data-%s-0" $name))) -}}
 {{- end -}}
 {{- end -}}
-{{- $pod := include "tollkeeper.jobPod" (dict "root" . "args" $args "volumes" $volumes "isHook" false "besideFirstPod" (hasKey $volumes "volume")) -}}
+{{- $pod := include "tollkeeper.jobPod" (dict "root" . "args" $args "env" $env "volumes" $volumes "isHook" false "besideFirstPod" (hasKey $volumes "volume")) -}}
 apiVersion: batch/v1
 kind: Job
 metadata:
   # A job cannot change, and runs once. Argo CD has no revisions, so the name has a hash too.
   name: {{ trunc 46 $name }}-members-{{ print .Release.Revision .Values.nodes $pod | sha256sum | trunc 8 }}
   labels: {{ include "tollkeeper.labels" . }}
+  # Flux would bring back a job that is gone, with its permission to create a cluster.
+  annotations: {helm.toolkit.fluxcd.io/driftDetection: disabled}
 spec:
   backoffLimit: 8
   {{- if hasKey $volumes "volume" }}

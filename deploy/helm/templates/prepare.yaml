@@ -1,24 +1,39 @@
-{{- /* The hook that runs before Helm changes anything, and the ConfigMap from which it learns what comes. */ -}}
+{{- /* The hook that runs before Helm changes anything, and the ConfigMaps that tell the jobs what comes and what was. */ -}}
 {{- $name := include "tollkeeper.name" . -}}
 {{- $labels := include "tollkeeper.labels" . -}}
-{{- range $hooks := list "pre-rollback" "pre-install,pre-upgrade" }}
+{{- $attempt := include "tollkeeper.attempt" . | fromYaml -}}
 apiVersion: v1
 kind: ConfigMap
 metadata:
   name: {{ $name }}-next
   labels: {{ $labels }}
   annotations:
-    helm.sh/hook: {{ $hooks }}
+    helm.sh/hook: pre-install,pre-upgrade,pre-rollback
     helm.sh/hook-weight: "-1"
     helm.sh/hook-delete-policy: before-hook-creation
 data:
-  {{- include "tollkeeper.config" $ | nindent 2 }}
-  {{- if or (eq $hooks "pre-rollback") (not $.Release.IsInstall) }}
-  # A rollback to the first revision brings back the job of the install. This forbids it to create a cluster.
+  {{- include "tollkeeper.config" . | nindent 2 }}
+  {{- if not $attempt.isInstall }}
+  # The job of an install by the chart of 0.3.0 looks here, when a rollback without hooks brings it back.
   installed-before: ""
   {{- end }}
 ---
-{{- end }}
+# A rollback to the first revision brings back the job of the install. It leaves this ConfigMap as the last
+# upgrade wrote it, so `installed-before` forbids that job to create a cluster.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ $name }}-history
+  labels: {{ $labels }}
+  annotations:
+    helm.sh/hook: pre-install,pre-upgrade
+    helm.sh/hook-weight: "-1"
+    helm.sh/hook-delete-policy: before-hook-creation
+{{- $marks := dict }}
+{{- if not $attempt.isInstall }}{{ $_ := set $marks "installed-before" "" }}{{ end }}
+{{- if $attempt.owesPolicy }}{{ $_ := set $marks "owes-policy" "" }}{{ end }}
+data: {{ toJson $marks }}
+---
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -33,6 +48,9 @@ spec:
   activeDeadlineSeconds: 280
   template:
     {{- $args := printf "chart prepare %s --next=/next" (include "tollkeeper.releaseArgs" .) | splitList " " }}
-    {{- $installed := dict "configMap" (dict "name" $name "optional" true) }}
-    {{- $volumes := dict "installed" $installed "next" (dict "configMap" (dict "name" (printf "%s-next" $name))) }}
-    {{- include "tollkeeper.jobPod" (dict "root" . "args" $args "volumes" $volumes "isHook" true) | nindent 4 }}
+    {{- $env := include "tollkeeper.releaseEnv" . | fromJson }}
+    {{- $_ := set $env "TOLLKEEPER_CHART_UNLESS" "/history/installed-before" }}
+    {{- $volumes := dict "next" (dict "configMap" (dict "name" (printf "%s-next" $name))) }}
+    {{- $_ := set $volumes "installed" (dict "configMap" (dict "name" $name "optional" true)) }}
+    {{- $_ := set $volumes "history" (dict "configMap" (dict "name" (printf "%s-history" $name) "optional" true)) }}
+    {{- include "tollkeeper.jobPod" (dict "root" . "args" $args "env" $env "volumes" $volumes "isHook" true) | nindent 4 }}

@@ -4,6 +4,9 @@
 {{- $values := include "tollkeeper.values" . | fromYaml -}}
 {{- $isCluster := gt (len .Values.nodes) 1 -}}
 {{- $restores := and (not $isCluster) $values.restore.claim -}}
+{{- /* The job shows the certificate of the first pod. Whatever its source, it is for that pod's address. */ -}}
+{{- $firstPod := printf "%s-0.%s-nodes.%s.svc.%s" $name $name .Release.Namespace .Values.clusterDomain -}}
+{{- $initBy := or $values.initBy (and $values.createCluster $firstPod) -}}
 metadata:
   labels: {{ $labels }}
   # A node reads its number at the start, so it must restart if that changes.
@@ -46,6 +49,10 @@ spec:
         - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
         # Commands in `kubectl exec` use this too.
         - {name: TOLLKEEPER_TLS, value: /tls{{ if eq $values.source "pods" }}/$(POD){{ end }}}
+        {{- if and $isCluster $initBy }}
+        # A variable, because an image before 0.4.0 would refuse the argument.
+        - {name: TOLLKEEPER_INIT_BY, value: {{ quote $initBy }}}
+        {{- end }}
       args:
         - serve
         - --config=/etc/tollkeeper/$(POD).toml

@@ -1,11 +1,11 @@
 //! `tollkeeper chart members`: the job that runs beside the pods of each revision, until each is a voter.
 //! Only the job of the install may create a cluster, because lost volumes look like a first start.
+//! If it finds a cluster on the volumes instead, it puts the install's policy in force there.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use clap::Args;
+use clap::{Args, ValueEnum};
 use serde_json::json;
 
 use crate::cli::backup::newest_in;
@@ -14,11 +14,17 @@ use crate::disk::has_instance;
 use crate::frontends::http::admin::bodies::ClusterStatus;
 use crate::node::{self, Successor, seat_of};
 
-use super::pods::{Pod, Release, Revision};
-use super::{ChartError, within};
+use super::pods::{Pod, Release, Revision, WAITING};
+use super::{ChartError, policy, within};
 
 /// How long the pods have to start and catch up.
 const TIME_MAX: Duration = Duration::from_secs(1800);
+
+/// The same for a hook. Kubernetes ends it after 280 s, and deletes its log.
+const HOOK_TIME_MAX: Duration = Duration::from_secs(240);
+
+/// How long a cluster whose pods are all ready may refuse the policy.
+const POLICY_TIME_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Args)]
 pub(super) struct Members {
@@ -30,7 +36,7 @@ pub(super) struct Members {
     /// Create the cluster if all pods are empty, and no node knows them
     #[arg(long)]
     create: bool,
-    /// Create nothing if this file exists. A rollback to the first revision brings its job back
+    /// Ignore --create and --policy if this file exists. A rollback to the first revision brings its job back
     #[arg(long, value_name = "FILE")]
     unless: Option<PathBuf>,
     /// Create it from this backup, or from the newest one in this directory
@@ -39,6 +45,27 @@ pub(super) struct Members {
     /// The data directory of the first pod, for --backup
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
+    /// Put the policy in force, if the volumes hold a cluster
+    #[arg(long, value_name = "WHEN", env = "TOLLKEEPER_CHART_POLICY")]
+    policy: Option<PolicyMode>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum PolicyMode {
+    /// In place of any other
+    Always,
+    /// Unless the cluster was running already, with a policy of `policy apply`
+    UnlessApplied,
+    /// In place of any other, and do nothing else
+    Only,
+}
+
+/// What a job may still do, and what it has still to do.
+struct Duties {
+    may_create: bool,
+    owes_policy: bool,
+    /// Whether a policy of `policy apply` stays.
+    keeps_applied: bool,
 }
 
 #[derive(Args)]
@@ -60,34 +87,76 @@ impl RestoreAlone {
 
 impl Members {
     pub(super) fn run(self) -> Result<(), ChartError> {
-        let may_create = self.create && !self.unless.as_deref().is_some_and(Path::exists);
-        within(TIME_MAX, || {
-            let revision = self.release.read(&self.installed)?;
-            if revision.pods.is_empty() {
-                return Err(ChartError::Refused("the ConfigMap names no pods".to_owned()));
+        let is_install = !self.unless.as_deref().is_some_and(Path::exists);
+        // An install starts the pods together with this job. So if one is ready, it ran before.
+        let keeps_applied = self.policy == Some(PolicyMode::UnlessApplied)
+            && self.release.read(&self.installed)?.pods.iter().any(Pod::is_ready);
+        let mut duties = Duties {
+            may_create: is_install && self.create,
+            owes_policy: is_install && self.policy.is_some(),
+            keeps_applied,
+        };
+        let time_max = if self.is_hook() { HOOK_TIME_MAX } else { TIME_MAX };
+        within(time_max, || self.step(&mut duties))
+    }
+
+    fn is_hook(&self) -> bool {
+        self.policy == Some(PolicyMode::Only)
+    }
+
+    fn step(&self, duties: &mut Duties) -> Result<(), ChartError> {
+        let revision = self.release.read(&self.installed)?;
+        if revision.pods.is_empty() {
+            return Err(ChartError::Refused("the ConfigMap names no pods".to_owned()));
+        }
+        let added = match revision.leader() {
+            Ok(_) if self.is_hook() => Ok(()),
+            Ok((leader, status)) => add_missing(&revision, leader, &status),
+            // With principals, this job may not be allowed to ask for the leader.
+            Err(_) if revision.pods.iter().all(|pod| pod.status().is_err() && pod.is_ready()) => {
+                Ok(())
             }
-            match revision.leader() {
-                Ok((leader, status)) => add_missing(&revision, leader, &status),
-                // With principals, this job may not be allowed to ask for the leader.
-                Err(_)
-                    if revision.pods.iter().all(|pod| pod.status().is_err() && pod.is_ready()) =>
-                {
-                    Ok(())
-                }
-                Err(_) if may_create => self.create_cluster(&revision),
-                Err(why) => Err(ChartError::NotYet(format!(
-                    "{why}. If most volumes are lost, restore a backup or recover the cluster"
-                ))),
-            }
-        })
+            Err(why) => return self.step_without_leader(&revision, duties, &why),
+        };
+
+        // There is a cluster. If its pods are empty later, they have lost their volumes.
+        duties.may_create = false;
+        if duties.owes_policy {
+            settle_policy(&revision, duties.keeps_applied)?;
+            duties.owes_policy = false;
+        }
+        added
+    }
+
+    fn step_without_leader(
+        &self,
+        revision: &Revision,
+        duties: &mut Duties,
+        why: &ChartError,
+    ) -> Result<(), ChartError> {
+        let is_blank = revision.is_blank();
+        if is_blank {
+            // A new cluster begins with the pods' file.
+            duties.owes_policy = false;
+        }
+        if duties.may_create {
+            return self.create_cluster(revision);
+        }
+        if is_blank && self.release.chart_creates {
+            return Err(ChartError::Refused(self.release.all_blank(revision)));
+        }
+        if is_blank && self.is_hook() {
+            return Ok(());
+        }
+        Err(ChartError::NotYet(format!("{why}. {}", self.release.advice(revision))))
     }
 
     fn create_cluster(&self, revision: &Revision) -> Result<(), ChartError> {
         for (index, pod) in revision.pods.iter().enumerate() {
             let status = pod.status()?;
             // An earlier try may have invited some pods. They have no log yet.
-            let is_invited = index > 0 && status.state != "waiting" && status.nodes.is_empty();
-            if !is_invited && (status.state != "waiting" || status.problem.is_some()) {
+            let is_invited = index > 0 && status.state != WAITING && status.nodes.is_empty();
+            if !is_invited && (status.state != WAITING || status.problem.is_some()) {
                 let why = format!("{} belongs to a cluster, which has no leader yet", pod.name);
                 return Err(ChartError::NotYet(why));
             }
@@ -99,13 +168,25 @@ impl Members {
                 restore(backup, data, &Successor::Cluster { name, node, peer })?;
             }
         } else {
-            let members = revision.pods.iter().filter_map(|pod| Some((pod.seat?, &pod.peer)));
-            let members: BTreeMap<u64, &String> = members.collect();
-            first.post("/v1/cluster/init", &json!({ "members": members }))?;
+            first.post("/v1/cluster/init", &json!({ "members": revision.members() }))?;
             succeed("created the cluster");
         }
         Err(ChartError::NotYet("the new cluster elects its leader".to_owned()))
     }
+}
+
+/// Puts the policy in force. While a pod is missing that may be the cause, so no failure is final.
+fn settle_policy(revision: &Revision, keeps_applied: bool) -> Result<(), ChartError> {
+    let replace = || policy::replace(revision, keeps_applied);
+    if !revision.pods.iter().all(Pod::is_ready) {
+        return replace();
+    }
+    within(POLICY_TIME_MAX, replace).map_err(|why| {
+        ChartError::Refused(format!(
+            "the volumes hold a cluster, and the value `policy` cannot be put in force there: {why}. If \
+             it has principals, set `adminTokenSecret`. To keep its policy, leave `policy` empty"
+        ))
+    })
 }
 
 fn restore(backup: &Path, data: &Path, successor: &Successor) -> Result<(), ChartError> {

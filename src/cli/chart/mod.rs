@@ -1,8 +1,12 @@
 //! `tollkeeper chart`: what the jobs of the Helm chart do. The image has no shell, so their steps are
 //! here. They read the chart's ConfigMap from a directory, and ask the pods at their admin ports.
+//!
+//! The chart must run older images too, which refuse unknown arguments. So it passes newer options as
+//! variables.
 
 mod members;
 mod pods;
+mod policy;
 mod prepare;
 
 use std::io;
@@ -31,7 +35,8 @@ enum Step {
     /// Before an install, upgrade or rollback: refuse what would cost the majority, close the seats
     /// of pods that go, and apply a policy that has changed
     Prepare(prepare::Prepare),
-    /// Make each pod a member. Only at the install, create the cluster first
+    /// Make each pod a member. Only at the install, create the cluster first, or put the policy in
+    /// force in the one that the volumes hold
     Members(members::Members),
     /// Restore a backup for a single node, unless it has data
     Restore(members::RestoreAlone),

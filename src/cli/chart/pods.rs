@@ -1,18 +1,22 @@
 //! One revision of the chart as its ConfigMap has it, and how to ask its pods.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use clap::Args;
+use clap::{ArgAction, Args};
 use serde_json::Value;
 
 use crate::cli::connection::{TlsArgs, TokenArgs};
 use crate::cli::http::{AdminClient, AdminError};
 use crate::cli::members::TIME_MAX;
 use crate::config::{ADMIN, PEER_LISTEN, RawSettings};
-use crate::frontends::http::admin::bodies::ClusterStatus;
+use crate::frontends::http::admin::bodies::{ClusterStatus, PolicyFiles};
 
 use super::ChartError;
+
+/// The state of a node whose volume is empty.
+pub(super) const WAITING: &str = "waiting";
 
 /// How to reach the pods of a release.
 #[derive(Args)]
@@ -26,6 +30,13 @@ pub(super) struct Release {
     /// DNS domain of the Kubernetes cluster
     #[arg(long, value_name = "DOMAIN")]
     cluster_domain: String,
+    /// Name of Helm's release, for the commands in messages [default: --name]
+    #[arg(long = "release", value_name = "NAME", env = "TOLLKEEPER_CHART_RELEASE")]
+    helm_name: Option<String>,
+    /// Whether the chart's install creates the cluster. Otherwise empty pods wait for a person
+    #[arg(long, value_name = "BOOL", env = "TOLLKEEPER_CHART_CREATES")]
+    #[arg(action = ArgAction::Set, default_value_t = false)]
+    pub(super) chart_creates: bool,
     #[command(flatten)]
     tls: TlsArgs,
     #[command(flatten)]
@@ -64,6 +75,42 @@ impl Release {
             revision.pods.push(Pod { name, seat, peer, admin });
         }
     }
+
+    /// What a person can do when no pod is known to hold a cluster. The command that deletes volumes
+    /// is named only if each pod has said that its volume is empty.
+    pub(super) fn advice(&self, revision: &Revision) -> String {
+        let namespace = self.service.split('.').nth(1).unwrap_or("default");
+        let release = self.helm_name.as_ref().unwrap_or(&self.name);
+        let uninstall = format!("helm -n {namespace} uninstall {release}");
+        let if_lost = "If most volumes are lost, restore a backup or recover the cluster";
+        if !revision.is_blank() {
+            return format!(
+                "{if_lost}. If the first install failed, run `{uninstall}`, which keeps the volumes, \
+                 and install again"
+            );
+        }
+
+        let name = &self.name;
+        let mut init = format!("kubectl -n {namespace} exec {name}-0 -- tollkeeper cluster init");
+        for (seat, peer) in revision.members() {
+            init += &format!(" --member {seat}={peer}");
+        }
+        let labels =
+            format!("app.kubernetes.io/name=tollkeeper,app.kubernetes.io/instance={release}");
+        format!(
+            "{if_lost}. If there never was a cluster, create it with `{init}`. Or run `{uninstall}` and \
+             `kubectl -n {namespace} delete pvc -l {labels}`, and install again"
+        )
+    }
+
+    /// The message for pods that all have empty volumes, when this is not the time to create a cluster.
+    pub(super) fn all_blank(&self, revision: &Revision) -> String {
+        format!(
+            "all pods are empty, so there is no majority. Lost volumes look like a first install that \
+             failed, so the chart creates no cluster. {}",
+            self.advice(revision)
+        )
+    }
 }
 
 impl Revision {
@@ -74,6 +121,25 @@ impl Revision {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             read => read.map(Some).map_err(|source| ChartError::Unreadable { path, source }),
         }
+    }
+
+    /// The address of each seat.
+    pub(super) fn members(&self) -> BTreeMap<u64, &str> {
+        self.pods.iter().filter_map(|pod| Some((pod.seat?, pod.peer.as_str()))).collect()
+    }
+
+    /// Whether each pod answers, and has an empty volume.
+    pub(super) fn is_blank(&self) -> bool {
+        self.pods.iter().all(|pod| pod.status().is_ok_and(|status| status.state == WAITING))
+    }
+
+    /// Whether some pod answers as a member of a cluster.
+    pub(super) fn has_member(&self) -> bool {
+        self.pods.iter().any(|pod| match pod.status() {
+            Ok(status) => status.state != WAITING,
+            // With principals, a job may not be allowed to ask.
+            Err(_) => pod.is_ready(),
+        })
     }
 
     /// The pod that leads, and what it says of the cluster.
@@ -98,6 +164,11 @@ impl Pod {
 
     pub(super) fn status(&self) -> Result<ClusterStatus, ChartError> {
         self.admin.get("/v1/cluster").map(|(status, _)| status).map_err(|error| self.failed(error))
+    }
+
+    /// The policy in force.
+    pub(super) fn policy(&self) -> Result<PolicyFiles, ChartError> {
+        self.admin.get("/v1/policy").map(|(policy, _)| policy).map_err(|error| self.failed(error))
     }
 
     pub(super) fn post(&self, path: &str, body: &Value) -> Result<Value, ChartError> {

@@ -1,21 +1,17 @@
 //! `tollkeeper chart prepare`: the hook that runs before Helm changes anything. It compares the ConfigMap
 //! that is installed with the next one, so it works alike for upgrades and rollbacks.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
 use serde_json::json;
 
-use crate::cli::policy::{ANY_SEED, load_with_files};
 use crate::cli::succeed;
 use crate::node::seat_of;
 
 use super::pods::{Pod, Release, Revision};
-use super::{ChartError, within};
-
-/// The key of the policy.
-const POLICY: &str = "policy.toml";
+use super::{ChartError, policy, within};
 
 /// The key of a hash of the pods' template. Pods restart when it changes.
 const TEMPLATE: &str = "template";
@@ -36,51 +32,91 @@ pub(super) struct Prepare {
     /// Directory with the ConfigMap that takes its place
     #[arg(long, value_name = "DIR")]
     next: PathBuf,
+    /// The file that exists if this is no install, and forbids the next job to create a cluster
+    #[arg(long, value_name = "FILE", env = "TOLLKEEPER_CHART_UNLESS")]
+    unless: Option<PathBuf>,
 }
 
 impl Prepare {
     pub(super) fn run(self) -> Result<(), ChartError> {
-        let (old, new) = (self.release.read(&self.installed)?, self.release.read(&self.next)?);
-        let policy = new.file(POLICY)?.filter(|text| !text.is_empty());
-        let installed_policy = old.file(POLICY)?;
-        let policy = policy.filter(|text| Some(text) != installed_policy.as_ref());
+        let old = self.release.read(&self.installed)?;
+        let new = self.release.read(&self.next)?;
+        let installed_policy = policy::text(&old)?;
+        let policy = policy::text(&new)?.filter(|text| Some(text) != installed_policy.as_ref());
         if policy.is_some() {
-            check_policy(&new)?;
+            policy::check(&new)?;
         }
         if old.pods.is_empty() {
-            return Ok(());
+            return self.expect_install(&new);
         }
+
         let is_alone = old.pods.len() == 1;
         if is_alone != (new.pods.len() == 1) {
             let why = "a single node cannot become a cluster, nor the reverse: restore a backup";
             return Err(ChartError::Refused(why.to_owned()));
         }
-        let restarts = old.file(TEMPLATE)? != new.file(TEMPLATE)?;
-        let is_closed = |seat: &u64| new.pods.iter().all(|pod| pod.seat != Some(*seat));
-        let closed: Vec<u64> =
-            old.pods.iter().filter_map(|pod| pod.seat).filter(is_closed).collect();
-        if !is_alone && (restarts || !closed.is_empty()) {
-            within(READY_TIME_MAX, || check_majority(&old, &new, restarts))?;
+        if is_alone {
+            return change(&old, &new, policy);
         }
-        // A single node that restarts reads its file.
-        if let Some(text) = policy.filter(|_| !(is_alone && restarts)) {
-            within(CHANGE_TIME_MAX, || apply(&old, &text))?;
+
+        within(READY_TIME_MAX, || self.expect_cluster(&old))?;
+        change(&old, &new, policy).map_err(|error| match old.has_member() {
+            true => error,
+            false => ChartError::Refused(format!("{error}. {}", self.release.advice(&old))),
+        })
+    }
+
+    fn is_install(&self) -> bool {
+        !self.unless.as_deref().is_some_and(Path::exists)
+    }
+
+    /// Nothing is installed. After an upgrade, the pods would wait for a cluster that nobody creates.
+    fn expect_install(&self, new: &Revision) -> Result<(), ChartError> {
+        let needs_cluster = self.release.chart_creates && new.pods.len() > 1;
+        if self.is_install() || !needs_cluster || new.has_member() {
+            return Ok(());
         }
-        for seat in &closed {
-            within(CHANGE_TIME_MAX, || close(&old, *seat, &closed))?;
+        Err(ChartError::Refused(format!(
+            "this is an upgrade, but nothing is installed, and only an install creates a cluster. {}",
+            self.release.advice(new)
+        )))
+    }
+
+    /// Something is installed. The job that follows must neither wait in vain, nor create a second
+    /// cluster. It could if it is that of an install, as in a rollback to the first revision.
+    fn expect_cluster(&self, old: &Revision) -> Result<(), ChartError> {
+        if !self.release.chart_creates || old.has_member() {
+            return Ok(());
+        }
+        if old.is_blank() {
+            return Err(ChartError::NotYet(self.release.all_blank(old)));
+        }
+        if self.is_install() {
+            return Err(ChartError::NotYet(format!(
+                "no pod answers as a member, so there is no majority, and the job of the install \
+                 could create a second cluster. {}",
+                self.release.advice(old)
+            )));
         }
         Ok(())
     }
 }
 
-fn check_policy(new: &Revision) -> Result<(), ChartError> {
-    let refused = |why: &str| ChartError::Refused(format!("the value `policy` {why}"));
-    let (policy, _) = load_with_files(&new.directory.join(POLICY), &ANY_SEED).map_err(|error| {
-        let _ = error.print();
-        refused("is not valid")
-    })?;
-    if policy.run_tests().tests.iter().any(|test| !test.failures.is_empty()) {
-        return Err(refused("fails its tests; `tollkeeper policy test` shows which"));
+/// Makes the running pods ready for the next revision. `policy` is its policy, if that is another.
+fn change(old: &Revision, new: &Revision, policy: Option<String>) -> Result<(), ChartError> {
+    let is_alone = old.pods.len() == 1;
+    let restarts = old.file(TEMPLATE)? != new.file(TEMPLATE)?;
+    let is_closed = |seat: &u64| new.pods.iter().all(|pod| pod.seat != Some(*seat));
+    let closed: Vec<u64> = old.pods.iter().filter_map(|pod| pod.seat).filter(is_closed).collect();
+    if !is_alone && (restarts || !closed.is_empty()) {
+        within(READY_TIME_MAX, || check_majority(old, new, restarts))?;
+    }
+    // A single node that restarts reads its file.
+    if let Some(text) = policy.filter(|_| !(is_alone && restarts)) {
+        within(CHANGE_TIME_MAX, || policy::apply(old, &text))?;
+    }
+    for seat in &closed {
+        within(CHANGE_TIME_MAX, || close(old, *seat, &closed))?;
     }
     Ok(())
 }
@@ -110,15 +146,6 @@ fn keeps_majority(ready: &[bool], staying: usize, restarts: bool) -> bool {
     let others = |pod: usize| count(&ready[..pod]) + ready.len() - pod - 1;
     let mut restarted = (0..ready.len()).filter(|pod| restarts && ready[*pod]);
     count(ready) > staying / 2 && restarted.all(|pod| others(pod) > ready.len() / 2)
-}
-
-fn apply(old: &Revision, text: &str) -> Result<(), ChartError> {
-    let nobody = || ChartError::NotYet("no pod is ready to take the policy".to_owned());
-    let pod = old.pods.iter().find(|pod| pod.is_ready()).ok_or_else(nobody)?;
-    let body = json!({ "origin": "Helm's values", "files": [{ "name": POLICY, "text": text }] });
-    pod.post("/v1/policy", &body)?;
-    succeed("the policy is in force");
-    Ok(())
 }
 
 /// Removes the nodes on one of the `closed` seats.

@@ -1,0 +1,76 @@
+//! The value `policy` of the chart: how the jobs check it, and put it in force.
+
+use serde_json::json;
+
+use crate::cli::policy::{ANY_SEED, load_with_files};
+use crate::cli::{succeed, warn};
+
+use super::ChartError;
+use super::pods::{Pod, Revision};
+
+/// Its key in the ConfigMap.
+const KEY: &str = "policy.toml";
+
+/// The origin of a policy that a job has applied.
+const ORIGIN: &str = "Helm's values";
+
+/// How the origin of any policy begins that came from the values. The first policy of a cluster is the
+/// pods' file, or the example.
+const ORIGINS_OF_VALUES: [&str; 3] = [ORIGIN, "/etc/tollkeeper/policy.toml", "built-in example"];
+
+/// The text of a revision's policy, unless it is empty.
+pub(super) fn text(revision: &Revision) -> Result<Option<String>, ChartError> {
+    Ok(revision.file(KEY)?.filter(|text| !text.is_empty()))
+}
+
+/// Checks that a revision's policy loads, and passes its tests.
+pub(super) fn check(revision: &Revision) -> Result<(), ChartError> {
+    let refused = |why: &str| ChartError::Refused(format!("the value `policy` {why}"));
+    let path = revision.directory.join(KEY);
+    let (policy, _) = load_with_files(&path, &ANY_SEED).map_err(|error| {
+        let _ = error.print();
+        refused("is not valid")
+    })?;
+    if policy.run_tests().tests.iter().any(|test| !test.failures.is_empty()) {
+        return Err(refused("fails its tests; `tollkeeper policy test` shows which"));
+    }
+    Ok(())
+}
+
+/// Puts a policy in force at the pods of this revision.
+pub(super) fn apply(revision: &Revision, text: &str) -> Result<(), ChartError> {
+    let body = json!({ "origin": ORIGIN, "files": [{ "name": KEY, "text": text }] });
+    ready_pod(revision)?.post("/v1/policy", &body)?;
+    succeed("the policy is in force");
+    Ok(())
+}
+
+/// Puts a revision's policy in force in the cluster that its volumes hold. With `keeps_applied`, a
+/// policy stays if it may have come from `policy apply`.
+pub(super) fn replace(revision: &Revision, keeps_applied: bool) -> Result<(), ChartError> {
+    let Some(text) = text(revision)? else { return Ok(()) };
+    let pod = ready_pod(revision)?;
+    let in_force = match pod.policy() {
+        Ok(in_force) => in_force,
+        Err(error) if keeps_applied && pod.is_ready() => {
+            warn(&format!("the policy in force stays, because this job cannot read it: {error}"));
+            return Ok(());
+        }
+        Err(error) => return Err(error),
+    };
+    if matches!(&in_force.files[..], [file] if file.text == text) {
+        return Ok(());
+    }
+
+    let origin = in_force.origin;
+    if keeps_applied && !ORIGINS_OF_VALUES.iter().any(|start| origin.starts_with(start)) {
+        warn(&format!("the policy from {origin} stays in force until the value `policy` changes"));
+        return Ok(());
+    }
+    apply(revision, &text)
+}
+
+fn ready_pod(revision: &Revision) -> Result<&Pod, ChartError> {
+    let nobody = || ChartError::NotYet("no pod is ready to take the policy".to_owned());
+    revision.pods.iter().find(|pod| pod.is_ready()).ok_or_else(nobody)
+}
