@@ -28,6 +28,19 @@
 {{- end -}}
 {{- end -}}
 {{- $pod := include "tollkeeper.jobPod" (dict "root" . "args" $args "env" $env "volumes" $volumes "isHook" false "besideFirstPod" (hasKey $volumes "volume")) -}}
+{{- /*
+After a refused upgrade, an uninstall leaves the job of the first install running. It must not create a
+cluster where this install would not.
+*/ -}}
+{{- if and $attempt.isInstall (or $restores (not (has "--create" $args))) -}}
+{{- range (lookup "batch/v1" "Job" .Release.Namespace "").items -}}
+{{- $theirs := (first .spec.template.spec.containers).args | default list -}}
+{{- $hasEnded := regexMatch `"type":"(Complete|Failed)"` (toJson .status) -}}
+{{- if and (has (printf "--name=%s" $name) $theirs) (has "--create" $theirs) (not $hasEnded) -}}
+{{- fail (printf "the job of an earlier install still runs, and could create a cluster. Run `kubectl -n %s delete job %s --cascade=foreground`, and install again" $.Release.Namespace .metadata.name) -}}
+{{- end -}}
+{{- end -}}
+{{- end -}}
 apiVersion: batch/v1
 kind: Job
 metadata:
