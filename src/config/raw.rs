@@ -147,11 +147,14 @@ pub(super) fn snapshot_interval(text: &str) -> Result<Duration, ConfigError> {
 
 /// Checks the name of the certificate that may create a cluster.
 pub(super) fn init_by(name: String) -> Result<String, ConfigError> {
-    let principal =
-        Principal { name: name.as_str().into(), token: None, rights: Rights::ALL, apis: [].into() };
     let wrong =
         |why: &str| error(&format!("`init-by` must name a certificate, but is `{name}`: {why}"));
-    principal.check().map_err(|why| wrong(&why))?;
+    // A DNS name, such as that of a pod, can be longer than a principal's name. Its labels cannot.
+    for label in name.split('.') {
+        let principal =
+            Principal { name: label.into(), token: None, rights: Rights::ALL, apis: [].into() };
+        principal.check().map_err(|why| wrong(&why))?;
+    }
     if name == ANONYMOUS {
         return Err(wrong("that name stands for all clients"));
     }
