@@ -14,7 +14,7 @@ use crate::disk::has_instance;
 use crate::frontends::http::admin::bodies::ClusterStatus;
 use crate::node::{self, Successor, seat_of};
 
-use super::pods::{Pod, Release, Revision, WAITING};
+use super::pods::{IF_LOST, Pod, Release, Revision, WAITING};
 use super::{ChartError, policy, within};
 
 /// How long the pods have to start and catch up.
@@ -147,6 +147,9 @@ impl Members {
         }
         if is_blank && self.is_hook() {
             return Ok(());
+        }
+        if revision.has_member() {
+            return Err(ChartError::NotYet(format!("{why}. {IF_LOST}")));
         }
         Err(ChartError::NotYet(format!("{why}. {}", self.release.advice(revision))))
     }

@@ -18,6 +18,10 @@ use super::ChartError;
 /// The state of a node whose volume is empty.
 pub(super) const WAITING: &str = "waiting";
 
+/// The way out when no majority comes back.
+pub(super) const IF_LOST: &str =
+    "If most volumes are lost, restore a backup or recover the cluster";
+
 /// How to reach the pods of a release.
 #[derive(Args)]
 pub(super) struct Release {
@@ -82,10 +86,9 @@ impl Release {
         let namespace = self.service.split('.').nth(1).unwrap_or("default");
         let release = self.helm_name.as_ref().unwrap_or(&self.name);
         let uninstall = format!("helm -n {namespace} uninstall {release}");
-        let if_lost = "If most volumes are lost, restore a backup or recover the cluster";
         if !revision.is_blank() {
             return format!(
-                "{if_lost}. If the first install failed, run `{uninstall}`, which keeps the volumes, \
+                "{IF_LOST}. If the first install failed, run `{uninstall}`, which keeps the volumes, \
                  and install again"
             );
         }
@@ -98,7 +101,7 @@ impl Release {
         let labels =
             format!("app.kubernetes.io/name=tollkeeper,app.kubernetes.io/instance={release}");
         format!(
-            "{if_lost}. If there never was a cluster, create it with `{init}`. Or run `{uninstall}` and \
+            "{IF_LOST}. If there never was a cluster, create it with `{init}`. Or run `{uninstall}` and \
              `kubectl -n {namespace} delete pvc -l {labels}`, and install again"
         )
     }
