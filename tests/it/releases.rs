@@ -146,8 +146,10 @@ impl Stored {
             let to = replayed["to"].to_string();
             assert_eq!(inspect(&fleet.data(2), &["--to", &to])["state_hash"], replayed["hash"]);
         }
+        // A peek fails during an election, which a busy machine could cause.
+        fleet.flags.push("--election-timeout=1s".to_owned());
         if self.format > 4 {
-            fleet.flags.extend(["--self-replace", "--election-timeout=1s"].map(str::to_owned));
+            fleet.flags.push("--self-replace".to_owned());
         }
         fleet.restart(&[0, 1, 2]);
         fleet.await_ready();
