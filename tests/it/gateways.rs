@@ -10,6 +10,7 @@ mod carried;
 mod envoy;
 mod envoy_ai;
 mod front;
+mod logged;
 mod lua;
 mod nginx;
 mod nodes;

@@ -1,0 +1,63 @@
+//! The access log of each nginx example has the status that the client got.
+
+use super::front::{ask, front_with, installed};
+use super::nodes::daemon;
+use super::upstream::upstream;
+use super::{Gateway, NGINX, NGINX_LUA, NGINX_NJS};
+use crate::support::{Directory, eventually};
+
+/// These make the gateway send nothing after a request, a report, and a release.
+const LIMITS: [&str; 3] = [
+    "",
+    "logins = { per = ['team'], charge = { status = '401' }, sliding = '9/day' }",
+    "running = { per = ['team'], concurrent = 9, lease = '1min' }",
+];
+
+fn try_out(gateway: &Gateway, directive: &str) {
+    let Some(program) = installed(gateway) else { return };
+    for limit in LIMITS {
+        let directory = Directory::new(&format!("logged-{}", gateway.folder));
+        let policy = format!(
+            "schema = 1\n[api.media.limit]\n\
+             once = {{ on = '/once', per = ['team'], bucket = '1/day' }}\n{limit}\n"
+        );
+        let daemon = daemon(&directory.write("policy.toml", &policy));
+        let changes = [("access_log off;", directive)];
+        let front = front_with(gateway, &program, &daemon, upstream(), &changes);
+
+        let mut lines = Vec::new();
+        let mut send = |path: &str, headers: &[&str]| {
+            let response = ask(front.address, path, headers).unwrap();
+            lines.push(format!("\"POST {path} HTTP/1.1\" {} ", response.status));
+            response.status
+        };
+        let paths = ["/once?first", "/once", "/login", "/crash"];
+        assert_eq!(paths.map(|path| send(path, &["x-team: t1"])), [200, 429, 401, 502]);
+        assert_eq!(send("/once?nobody", &[]), 400);
+        drop(daemon);
+        assert!(gateway.statuses_without_server.contains(&send("/alone", &["x-team: t1"])));
+
+        eventually(|| {
+            let log = front.file("access.log");
+            let is_whole = lines.iter().all(|line| log.matches(line).count() == 1);
+            if is_whole { Ok(()) } else { Err(format!("{limit}: {lines:?} in {log}")) }
+        });
+        assert!(!front.file("error.log").contains("uninitialized"));
+    }
+}
+
+/// It logged 204, the status of the report.
+#[test]
+fn nginx_logs_the_status_of_the_client() {
+    try_out(&NGINX, "access_log access.log client;");
+}
+
+#[test]
+fn nginx_lua_logs_the_status_of_the_client() {
+    try_out(&NGINX_LUA, "access_log access.log;");
+}
+
+#[test]
+fn nginx_njs_logs_the_status_of_the_client() {
+    try_out(&NGINX_NJS, "access_log access.log;");
+}
