@@ -1,14 +1,14 @@
 //! A customer's own limits, which two frontends show: HTTP and the binary protocol.
 //!
 //! The answer has nothing that the caller should not see: no limit that is in shadow mode or off, none
-//! that all callers share, and no attribute, rule or override.
+//! that other customers may share, and no attribute, rule or override.
 
 use serde::Serialize;
 
 use crate::engine::charge::{Charge, Effect};
 use crate::engine::kinds::UNLIMITED;
 use crate::engine::time::SECOND;
-use crate::policy::{CounterUsage, Handle, Request, Scratch, SlotUse, window_secs};
+use crate::policy::{CounterUsage, Handle, Request, window_secs};
 use crate::service::{LoadedPolicy, Service};
 
 /// One counter of the caller.
@@ -47,16 +47,11 @@ pub(super) fn own_limits(
     handle: &Handle,
     values: &[Option<&[u8]>],
 ) -> OwnLimits {
-    let (now, slots) = (service.now(), handle.slots().iter().zip(values));
-    let values: Vec<_> =
-        slots.map(|(slot, value)| value.filter(|_| slot.slot_use != SlotUse::Route)).collect();
-    let asked = Request { values: &values, costs: &[] };
+    let now = service.now();
+    let asked = Request { values, costs: &[] };
     let own = |found: CounterUsage| {
         let limit = &handle.limits()[usize::from(found.limit)];
-        let charge = found
-            .charge
-            .ok()
-            .filter(|charge| charge.effect == Effect::Enforce && limit.counts_callers_apart())?;
+        let charge = found.charge.ok().filter(|charge| charge.effect == Effect::Enforce)?;
         let reading = service.read_counter(Charge { cost: 0, ..charge }, now)?;
         let quota = Some(reading.limit()).filter(|units| *units != UNLIMITED);
         Some(OwnLimit {
@@ -70,6 +65,6 @@ pub(super) fn own_limits(
             reset: reading.full_after().map(|span| now.utc.after(span).as_nanos().div_ceil(SECOND)),
         })
     };
-    let uses = handle.usage(&asked, &loaded.context(now), &mut Scratch::default()).uses;
+    let uses = handle.own_usage(&asked, &loaded.context(now));
     OwnLimits { limits: uses.into_iter().filter_map(own).collect() }
 }

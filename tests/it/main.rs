@@ -54,6 +54,7 @@ mod old_names;
 mod openapi;
 mod operate;
 mod outages;
+mod own_usage;
 mod peer_tls;
 mod permits;
 mod plans;

@@ -34,6 +34,7 @@ use crate::text::words::AnswerFrom;
 
 use super::budget::{ENTRY_STEPS, KEY_STEPS};
 use super::chains::Role;
+use super::customers::Customers;
 use super::handles::RouteNeeds;
 use super::values::ResolvedTree;
 use super::{ApiLimit, Compiler, TIER};
@@ -53,7 +54,12 @@ struct LimitWindow {
 
 impl<'a> Compiler<'a> {
     /// Compiles the limit with this place in [`Compiler::limit_texts`].
-    pub(super) fn read_limit(&mut self, number: usize, policy: &mut Policy) {
+    pub(super) fn read_limit(
+        &mut self,
+        number: usize,
+        customers: &Customers<'_>,
+        policy: &mut Policy,
+    ) {
         let (text, _) = self.limit_texts[number];
         let name = text.name.value.as_str();
         let on = text.on.as_ref().map(|on| self.read_matches(on));
@@ -167,6 +173,7 @@ impl<'a> Compiler<'a> {
                 retry_after: text.retry_after,
                 delay: text.delay,
                 per: per.clone(),
+                customer_parts: customers.parts(text, &per),
                 per_fingerprint: Fingerprint::new().part(per_text.as_bytes()).finish(),
                 key_group: key_group as u16,
                 per_names: text.per.iter().map(|name| name.value.as_str().into()).collect(),

@@ -6,6 +6,7 @@
 mod attributes;
 mod budget;
 mod chains;
+mod customers;
 mod envoy;
 mod handles;
 mod limits;
@@ -37,6 +38,7 @@ use crate::{script, text};
 
 use budget::Budget;
 use chains::Role;
+use customers::Customers;
 use handles::RouteNeeds;
 use routes::RouteSets;
 
@@ -375,8 +377,9 @@ impl<'a> Compiler<'a> {
     /// Compiles all limits. Returns `false` if there are too many to go on.
     fn read_limits(&mut self, policy: &mut Policy) -> bool {
         let text = self.text;
+        let customers = Customers::of(text);
         for number in 0..self.limit_texts.len() {
-            self.read_limit(number, policy);
+            self.read_limit(number, &customers, policy);
             if self.budget.is_spent() || self.errors.is_full() {
                 return false;
             }

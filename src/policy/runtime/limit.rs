@@ -80,6 +80,8 @@ pub struct Limit {
     pub delay: Option<Nanos>,
     /// What makes the key.
     pub(crate) per: Box<[KeyPart]>,
+    /// The positions in `per` of the parts that name a customer. Empty if customers may share a counter.
+    pub(crate) customer_parts: Box<[usize]>,
     /// Limits of one handle with the same `key_group` have the same `per`, so they share one hash.
     pub(crate) key_group: u16,
     /// The entries of `per`, as the policy names them.
@@ -212,11 +214,6 @@ impl Limit {
     /// The entries of `per`, as the policy names them.
     pub fn per(&self) -> &[Box<str>] {
         &self.per_names
-    }
-
-    /// Whether its key has an attribute of the caller, so that callers do not share its counters.
-    pub fn counts_callers_apart(&self) -> bool {
-        self.per.iter().any(|part| part.slot().is_some() && !matches!(part, KeyPart::Tier { .. }))
     }
 
     /// The parts of its key that are entries of tables.

@@ -11,7 +11,7 @@ use crate::text::words::Mode;
 
 use super::bytes::lossy_text;
 use super::charge::{ChargeError, Context, RequestCache};
-use super::handle::Handle;
+use super::handle::{Handle, SlotUse};
 use super::key::{KeyPart, write_endpoint};
 use super::limit::Limit;
 use super::matcher::Matcher;
@@ -87,6 +87,29 @@ impl Handle {
         scratch: &mut Scratch,
     ) -> Usage {
         self.with_attributes(request, |request| self.usage_by_values(request, context, scratch))
+    }
+
+    /// Those of the counters that no other customer shares, on all routes. Of the request's method
+    /// and path only the query counts.
+    pub fn own_usage(&self, request: &Request<'_>, context: &Context<'_>) -> Vec<CounterUsage> {
+        let usage = self.with_attributes(request, |request| {
+            let mut values = request.values.to_vec();
+            for (value, slot) in values.iter_mut().zip(&self.slots) {
+                if slot.slot_use == SlotUse::Route {
+                    *value = None;
+                }
+            }
+            let request = Request { values: &values, costs: &[] };
+            self.usage_by_values(&request, context, &mut Scratch::default())
+        });
+
+        // Everybody who sends an empty value has the same counter.
+        let is_own = |counter: &CounterUsage| {
+            let positions = &self.limits[usize::from(counter.limit)].customer_parts;
+            let mut parts = positions.iter().filter_map(|position| counter.key.get(*position));
+            counter.charge.is_ok() && parts.any(|(_, value)| !value.is_empty())
+        };
+        usage.uses.into_iter().filter(is_own).collect()
     }
 
     fn usage_by_values(

@@ -131,6 +131,20 @@ impl Forwarded {
         })
     }
 
+    /// The request's URI, where a proxy need not send one.
+    pub(super) fn uri<'h>(
+        &self,
+        handle: &Handle,
+        headers: &'h HeaderMap,
+    ) -> Result<Option<&'h [u8]>, HttpError> {
+        let is_sent = match &self.uri {
+            Some(name) => headers.contains_key(name),
+            None => URI.iter().any(|name| headers.contains_key(name)),
+        };
+        let same = |a: &[u8], b: &[u8]| is_same_target(handle, a, b);
+        is_sent.then(|| self.needed("uri", headers, &self.uri, &URI, same)).transpose()
+    }
+
     /// All lines of the header with the cookies, the host or the token. The policy decides whether
     /// they agree.
     fn carrier<'h>(&self, name: &str, headers: &'h HeaderMap) -> Value<'h> {

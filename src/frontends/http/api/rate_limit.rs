@@ -15,11 +15,24 @@ pub(super) async fn rate_limit(port: &ApiPort, request: HttpRequest) -> HttpResu
     let ForwardedRequest { handle, values, error, .. } =
         read(port, &request, &loaded.policy, parameters(&request), None, false)?;
     if let Some(error) = error {
-        let message = "a header that describes the caller is repeated or not valid";
-        return Err(HttpError::bad_request(&error.report.code, message));
+        return Err(refusal(error));
     }
-    let values: Vec<_> = values.iter().map(Option::as_deref).collect();
+    let mut values: Vec<_> = values.iter().map(Option::as_deref).collect();
+    if let Some(slot) = handle.slot("@query") {
+        // A proxy passes on the customer's query in a header, or as that of its own request. If the
+        // two give an attribute different values, it is unclear, and its counters are left out.
+        values[slot] = request.head.uri.query().map(str::as_bytes);
+        if let Some(path) = handle.slot("path") {
+            values[path] = port.forwarded.uri(handle, &request.head.headers).map_err(refusal)?;
+        }
+    }
     let mut response = respond_json(&own_limits(&service, &loaded, handle, &values));
     response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     Ok(response)
+}
+
+/// The proxy passes an error on to the customer, so it must have no advice for the operator.
+fn refusal(error: HttpError) -> HttpError {
+    let message = "a header that describes the caller is repeated or not valid";
+    HttpError::bad_request(&error.report.code, message)
 }

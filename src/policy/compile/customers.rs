@@ -1,0 +1,148 @@
+//! Finds the parts of keys that name a customer. Customers are shown only counters with such a part.
+//!
+//! `per = ["user"]` and `per = ["region"]` have the same form, so the policy's words must tell them
+//! apart. An attribute names a customer in these cases, and in no other:
+//!
+//! | the attribute | if |
+//! | --- | --- |
+//! | one of `subject.account`, the bearer token, or one of [`CUSTOMERS`] or [`CREDENTIALS`] | always |
+//! | one of [`GROUPS`] | the API has no other customers than groups, and each key with a credential or a group has it |
+//! | any other | the API has none of the above, and the key has all attributes that it counts by |
+//!
+//! Many customers share a host, a network and an attribute of accounts, whatever these are called.
+
+use std::collections::BTreeSet;
+
+use crate::runtime::entries::ENTRY;
+use crate::runtime::key::KeyPart;
+use crate::text::attribute::{AttributeText, Origin};
+use crate::text::document::{ApiText, LimitText};
+use crate::text::tree::Text;
+
+/// Usual words for a customer.
+const CUSTOMERS: [&str; 6] = ["account", "caller", "customer", "sub", "user", "username"];
+
+/// Usual words for a secret that only one customer has.
+const CREDENTIALS: [&str; 6] = ["accesstoken", "apikey", "key", "session", "sid", "token"];
+
+/// Usual words for a customer that has several credentials, and also for a pool that customers share.
+const GROUPS: [&str; 4] = ["org", "organization", "team", "tenant"];
+
+/// Entries of `per` that describe the request or the plan.
+const NOT_ATTRIBUTES: [&str; 6] = ["class", "endpoint", "method", "path", "route", "tier"];
+
+/// One customer usually has all IPv6 addresses with so many equal bits.
+const OWN_IPV6_BITS: u8 = 64;
+
+/// The attributes by which an API tells its customers apart.
+pub(super) enum Customers<'a> {
+    /// Each of these names a customer.
+    Any(BTreeSet<&'a str>),
+    /// Nothing says which of these does, so only all of them together are sure to.
+    All(BTreeSet<&'a str>),
+}
+
+impl<'a> Customers<'a> {
+    pub(super) fn of(api: &'a ApiText) -> Self {
+        let keys: Vec<BTreeSet<&str>> =
+            api.limits.iter().map(|limit| attributes_in_key(api, limit)).collect();
+        let counted: BTreeSet<&str> = keys.iter().flatten().copied().collect();
+        let callers: BTreeSet<&str> =
+            counted.iter().copied().filter(|name| is_caller(api, name)).collect();
+        let groups: BTreeSet<&str> =
+            counted.iter().copied().filter(|name| is_called(api, name, &GROUPS)).collect();
+        if callers.is_empty() && groups.is_empty() && api.identities.is_empty() {
+            return Self::All(counted);
+        }
+
+        let has_other_customers = !api.identities.is_empty()
+            || callers.iter().any(|name| is_called(api, name, &CUSTOMERS));
+        if has_other_customers {
+            return Self::Any(callers);
+        }
+
+        let mut containing = groups.clone();
+        for key in &keys {
+            if !key.is_disjoint(&callers) || !key.is_disjoint(&groups) {
+                containing.retain(|group| key.contains(group));
+            }
+        }
+        Self::Any(&callers | &containing)
+    }
+
+    /// The positions of the parts that name a customer. `per` is the compiled key of `limit`.
+    pub(super) fn parts(&self, limit: &LimitText, per: &[KeyPart]) -> Box<[usize]> {
+        let (Self::Any(names) | Self::All(names)) = self;
+        let mut positions = Vec::new();
+        let mut found = BTreeSet::new();
+        for (position, (text, part)) in limit.per.iter().zip(per).enumerate() {
+            let name = attribute_of(text).filter(|name| names.contains(name) && !is_network(part));
+            if let Some(name) = name {
+                positions.push(position);
+                found.insert(name);
+            }
+        }
+        match self {
+            Self::All(_) if found.len() < names.len() => Box::default(),
+            _ => positions.into(),
+        }
+    }
+}
+
+/// The attributes in a key, except those that customers are known to share.
+fn attributes_in_key<'a>(api: &ApiText, limit: &'a LimitText) -> BTreeSet<&'a str> {
+    let is_shared = |name: &str| {
+        declaration(api, name).is_some_and(|declared| {
+            let is_host = declared.origin == Some(Origin::Host);
+            declared.is_of_account || (is_host && !is_only_identity(api, name))
+        })
+    };
+    limit.per.iter().filter_map(attribute_of).filter(|name| !is_shared(name)).collect()
+}
+
+/// The attribute whose value is in an entry of `per`: `ip` for `ip/64`.
+fn attribute_of(part: &Text) -> Option<&str> {
+    let name = match part.value.split_once('/') {
+        Some((_, ENTRY)) => return None,
+        Some((name, _bits)) => name,
+        None => part.value.as_str(),
+    };
+    (!name.starts_with(':') && !NOT_ATTRIBUTES.contains(&name)).then_some(name)
+}
+
+fn is_network(part: &KeyPart) -> bool {
+    matches!(part, KeyPart::Address { bits, .. } if bits.v4 < 32 || bits.v6 < OWN_IPV6_BITS)
+}
+
+fn is_caller(api: &ApiText, name: &str) -> bool {
+    // Beside another identity, requests from one address may belong to several accounts.
+    if name == "ip" {
+        return is_only_identity(api, name);
+    }
+    let origin = declaration(api, name).and_then(|declared| declared.origin.as_ref());
+    api.identities.iter().any(|identity| identity.value == name)
+        || origin == Some(&Origin::Bearer)
+        || is_called(api, name, &CUSTOMERS)
+        || is_called(api, name, &CREDENTIALS)
+}
+
+fn is_only_identity(api: &ApiText, name: &str) -> bool {
+    matches!(&api.identities[..], [only] if only.value == name)
+}
+
+/// Whether an attribute, or its parameter, cookie or claim, is called by one of these words. Case,
+/// separators and `id` at the end make no difference.
+fn is_called(api: &ApiText, name: &str, words: &[&str]) -> bool {
+    let source = match declaration(api, name).and_then(|declared| declared.origin.as_ref()) {
+        Some(Origin::Query(source) | Origin::Cookie(source) | Origin::Claim(source)) => &**source,
+        _ => name,
+    };
+    [name, source].into_iter().any(|text| {
+        let word = text.replace(['_', '-', '.'], "").to_ascii_lowercase();
+        words.contains(&&*word) || word.strip_suffix("id").is_some_and(|stem| words.contains(&stem))
+    })
+}
+
+fn declaration<'a>(api: &'a ApiText, name: &str) -> Option<&'a AttributeText> {
+    api.attributes.iter().find(|declared| declared.name.value == name)
+}
