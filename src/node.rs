@@ -62,7 +62,7 @@ pub use cluster::recover::{NewInstance, Successor, records_of_backup, recover, r
 use applied_policy::AppliedPolicy;
 use certificates::Setup;
 use change_writer::ChangeWriter;
-use cluster::legacy::format_2::upgrade;
+use cluster::legacy::format_2::{upgrade, upgrade_if_room};
 use history::History;
 use restore::Restored;
 use signals::{ShutdownSignals, signals_of};
@@ -245,7 +245,7 @@ pub fn run(config: &Config, restore: Restore, ready: fn(&str)) -> Result<(), Sta
         return run_in_cluster(&setup, cluster, restore, ready);
     }
     if let Some(data) = &config.data {
-        upgrade(data, config.policy.as_deref())?;
+        upgrade_if_room(data, config.policy.as_deref())?;
         cluster::expect_alone(data)?;
     }
     // Both times go on from this reading. Otherwise wall time would skip the time of the restore.
@@ -258,7 +258,8 @@ pub fn run(config: &Config, restore: Restore, ready: fn(&str)) -> Result<(), Sta
         );
     }
     let fresh = InstanceIdentity { id: random_bytes()?, seed: random_bytes()?, made_at: wall };
-    let mut home = config.data.as_ref().map(|path| DataDirectory::open(path, fresh)).transpose()?;
+    let home = config.data.as_ref().map(|path| DataDirectory::open_even_if_full(path, fresh));
+    let mut home = home.transpose()?;
     let identity = home.as_ref().map_or(fresh, DataDirectory::identity);
     let seed = Seed::new(identity.seed);
     let mut own = load_policy(config.policy.as_deref(), &seed)?;
@@ -387,19 +388,9 @@ async fn serve(
         }
     }
 
-    let savers = match home {
-        None => None,
-        Some((home, Restored { last, sets, .. })) => {
-            // Started before the frontends answer, so that the first change is already saved.
-            let writer = ChangeWriter::start(home.change_file(), &service, last, sets);
-            let snapshotter = Snapshotter::start(home, &service, config.snapshot_interval);
-            let failed = |what| move |source| StartError::System { what, source };
-            Some((
-                snapshotter.map_err(failed("thread for snapshots"))?,
-                writer.map_err(failed("file of operator changes"))?,
-            ))
-        }
-    };
+    // Started before the frontends answer, so that the first change is already saved.
+    let savers = home.map(|(home, restored)| start_savers(config, &service, home, restored));
+    let savers = savers.transpose()?;
 
     let (stop_binary, stopped) = watch::channel(false);
     let binary = tokio::spawn(binary.serve(stopping(stopped)));
@@ -460,6 +451,28 @@ async fn serve(
     }
     log::log_changes(&service);
     Ok(())
+}
+
+/// Starts the threads that write snapshots and operator changes to the data directory.
+fn start_savers(
+    config: &Config,
+    service: &Arc<Service>,
+    home: DataDirectory<Directory>,
+    restored: Restored,
+) -> Result<(Snapshotter, ChangeWriter), StartError> {
+    let failed = |what| move |source| StartError::System { what, source };
+    let data = config.data.clone();
+    let on_room = Box::new(move || data.iter().for_each(|data| history::note_running(data)));
+    let writer =
+        ChangeWriter::start(home.change_file(), service, restored.last, restored.sets, on_room)
+            .map_err(failed("file of operator changes"))?;
+    let snapshotter = Snapshotter::start(home, service, config.snapshot_interval)
+        .map_err(failed("thread for snapshots"))?;
+    if service.change_queue().waits_for_room() {
+        // Its failure shows in the metrics, also while no request arrives.
+        drop(service.request_snapshot());
+    }
+    Ok((snapshotter, writer))
 }
 
 /// Saves what is left, and ends the threads that write to the data directory.

@@ -335,11 +335,26 @@ impl<S: Storage> ChangeFile<S> {
         records: impl Iterator<Item = ChangeRecord>,
     ) -> io::Result<()> {
         self.open = None;
+        self.instance.prepare()?;
         // An earlier attempt may have left a file.
         match self.storage.remove(UNFINISHED) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
+        let open = self.replace(stamp, records).inspect_err(|_| {
+            // The part that was written must not keep the last room of a full disk. If this fails, the
+            // next attempt removes it.
+            let _ = self.storage.remove(UNFINISHED);
+        })?;
+        self.open = Some(open);
+        Ok(())
+    }
+
+    fn replace(
+        &self,
+        stamp: ChangeStamp,
+        records: impl Iterator<Item = ChangeRecord>,
+    ) -> io::Result<OpenFile<S::File>> {
         let mut open = OpenFile::new(self.storage.create(UNFINISHED)?, self.instance.identity().id);
         for record in records {
             self.instance.raise_to(Format::of_change(&record.change))?;
@@ -354,8 +369,7 @@ impl<S: Storage> ChangeFile<S> {
         open.rewritten = open.bytes;
         self.storage.rename(UNFINISHED, FILE_NAME)?;
         self.storage.sync_names()?;
-        self.open = Some(open);
-        Ok(())
+        Ok(open)
     }
 }
 

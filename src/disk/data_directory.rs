@@ -15,6 +15,7 @@ use super::error::DiskError;
 use super::files::{self, Directory, OpenError};
 use super::instance::{self, InstanceFile, InstanceIdentity};
 use super::layout::{Damage, SnapshotHeader, read_outline};
+use super::legacy::format_2;
 use super::own_files::{EMPTIED, is_state, is_unfinished, own_files};
 use super::relocate::remove_unfinished;
 use super::snapshot::{PendingSnapshot, VerifiedSnapshot, WriteError, WrittenSnapshot, write};
@@ -69,6 +70,7 @@ pub struct DataDirectory<S: Storage> {
     last_number: u64,
     /// The log index of the last snapshot that a cluster's node has kept since it started.
     last_index: u64,
+    is_format_2: bool,
 }
 
 impl DataDirectory<Directory> {
@@ -78,6 +80,44 @@ impl DataDirectory<Directory> {
     /// See [`DiskError`].
     pub fn open(path: &Path, fresh: InstanceIdentity) -> Result<Self, DiskError> {
         Self::open_storage(lock(path)?, path.display().to_string(), fresh)
+    }
+
+    /// Opens the directory of a single node, also if the disk has no room for the lock, for a new
+    /// instance, or for the upgrade from format 2. These are made up for before the first write.
+    ///
+    /// # Errors
+    /// See [`DiskError`].
+    pub fn open_even_if_full(data: &Path, fresh: InstanceIdentity) -> Result<Self, DiskError> {
+        let directory = match lock(data) {
+            Err(error) if error.is_full() => Directory::unlocked(data),
+            locked => locked?,
+        };
+        let path = data.display().to_string();
+        let names = own_names(&directory, &path)?;
+        if let Some(identity) = format_2::identity_in(data)? {
+            let mut home = Self::new(directory.clone(), path, &names, identity);
+            let data = data.to_owned();
+            home.is_format_2 = true;
+            home.instance.put_off(Box::new(move || format_2::upgrade_in_use(&data, &directory)));
+            return Ok(home);
+        }
+        if let Some(identity) = read_identity(&directory, &path, &names)? {
+            return Ok(Self::new(directory, path, &names, identity));
+        }
+
+        let home = Self::new(directory.clone(), path, &names, fresh);
+        home.instance.put_off(Box::new(move || instance::write(&directory, &fresh.encode())));
+        match home.instance.prepare() {
+            Err(error) if !files::is_full(&error) => {
+                Err(DiskError::io("write", format!("{}/{}", home.path, instance::FILE_NAME))(error))
+            }
+            _ => Ok(home),
+        }
+    }
+
+    /// Whether it had format 2 when it was opened, so that its changes have identities in plain text.
+    pub fn is_format_2(&self) -> bool {
+        self.is_format_2
     }
 }
 
@@ -130,33 +170,16 @@ impl<S: Storage> DataDirectory<S> {
         path: String,
         fresh: InstanceIdentity,
     ) -> Result<Self, DiskError> {
-        let failed = |doing, name: &str| DiskError::io(doing, format!("{path}/{name}"));
-        let mut names = storage.names().map_err(DiskError::io("list", &path))?;
-        names.sort_unstable();
-        for name in names.iter().filter(|name| is_unfinished(name)) {
-            storage.remove(name).map_err(failed("remove", name))?;
+        let names = own_names(&storage, &path)?;
+        if let Some(identity) = read_identity(&storage, &path, &names)? {
+            return Ok(Self::new(storage, path, &names, identity));
         }
-        names.retain(|name| !name.ends_with(UNFINISHED) && !HARMLESS.contains(&&**name));
-        if names.iter().any(|name| name == EMPTIED) {
-            names.retain(|name| is_state(name));
-        }
-        let identity = if names.iter().any(|name| name == instance::FILE_NAME) {
-            let bytes = storage.read(instance::FILE_NAME);
-            let bytes = bytes.map_err(failed("read", instance::FILE_NAME))?;
-            let path = || format!("{path}/{}", instance::FILE_NAME);
-            if let Some(found) = instance::other_version(&bytes) {
-                let supported = instance::VERSION_MAX;
-                return Err(DiskError::OtherVersion { path: path(), found, supported });
-            }
-            InstanceIdentity::decode(&bytes)
-                .map_err(|what| DiskError::Identity { path: path(), what })?
-        } else if let Some(found) = names.first() {
-            return Err(DiskError::Foreign { path, found: found.clone() });
-        } else {
-            instance::write(&storage, &fresh.encode())
-                .map_err(failed("write", instance::FILE_NAME))?;
-            fresh
-        };
+        instance::write(&storage, &fresh.encode())
+            .map_err(DiskError::io("write", format!("{path}/{}", instance::FILE_NAME)))?;
+        Ok(Self::new(storage, path, &names, fresh))
+    }
+
+    fn new(storage: S, path: String, names: &[String], identity: InstanceIdentity) -> Self {
         let mut numbers: Vec<u64> =
             names.iter().filter_map(|name| number_in(name, ENDING)).collect();
         numbers.sort_unstable();
@@ -164,7 +187,7 @@ impl<S: Storage> DataDirectory<S> {
         let last_number = numbers.iter().copied().chain(set_aside).max().unwrap_or_default();
         let storage = Arc::new(storage);
         let instance = Arc::new(InstanceFile::new(Arc::clone(&storage), identity));
-        Ok(Self { storage, path, instance, numbers, last_number, last_index: 0 })
+        Self { storage, path, instance, numbers, last_number, last_index: 0, is_format_2: false }
     }
 
     /// Reads and verifies the file of operator changes. Returns `None` if there is no file yet.
@@ -453,6 +476,7 @@ impl<S: Storage> Draft<S> {
         snapshot: PendingSnapshot,
         pace: &mut dyn FnMut(),
     ) -> Result<WrittenSnapshot, WriteError> {
+        self.instance.prepare()?;
         let (name, whose) = (self.name(), (self.instance.identity(), self.number));
         let written = write(&*self.storage, &name, whose, snapshot, pace).and_then(|written| {
             verify_file(&*self.storage, &name, pace)?;
@@ -465,6 +489,38 @@ impl<S: Storage> Draft<S> {
         }
         written
     }
+}
+
+/// Removes unfinished files, and returns the sorted names of those that belong to an instance.
+fn own_names<S: Storage>(storage: &S, path: &str) -> Result<Vec<String>, DiskError> {
+    let mut names = storage.names().map_err(DiskError::io("list", path))?;
+    names.sort_unstable();
+    for name in names.iter().filter(|name| is_unfinished(name)) {
+        storage.remove(name).map_err(DiskError::io("remove", format!("{path}/{name}")))?;
+    }
+    names.retain(|name| !name.ends_with(UNFINISHED) && !HARMLESS.contains(&&**name));
+    if names.iter().any(|name| name == EMPTIED) {
+        names.retain(|name| is_state(name));
+    }
+    Ok(names)
+}
+
+/// Reads the identity of the instance in a directory with these names. `None` if there are no names.
+fn read_identity<S: Storage>(
+    storage: &S,
+    path: &str,
+    names: &[String],
+) -> Result<Option<InstanceIdentity>, DiskError> {
+    let Some(first) = names.first() else { return Ok(None) };
+    if !names.iter().any(|name| name == instance::FILE_NAME) {
+        return Err(DiskError::Foreign { path: path.to_owned(), found: first.clone() });
+    }
+    let path = format!("{path}/{}", instance::FILE_NAME);
+    let bytes = storage.read(instance::FILE_NAME).map_err(DiskError::io("read", &path))?;
+    if let Some(found) = instance::other_version(&bytes) {
+        return Err(DiskError::OtherVersion { path, found, supported: instance::VERSION_MAX });
+    }
+    InstanceIdentity::decode(&bytes).map(Some).map_err(|what| DiskError::Identity { path, what })
 }
 
 fn verify_file<S: Storage>(

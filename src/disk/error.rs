@@ -4,6 +4,7 @@ use core::fmt;
 use std::io;
 
 use super::change_file::ChangeFileDamage;
+use super::files::is_full;
 use super::instance::{FILE_NAME, format_id};
 use super::layout::Damage;
 
@@ -152,6 +153,11 @@ pub fn how_to_replace(node: impl fmt::Display) -> String {
 }
 
 impl DiskError {
+    /// Whether it has failed only because the disk has no room.
+    pub fn is_full(&self) -> bool {
+        matches!(self, Self::Io { source, .. } if is_full(source))
+    }
+
     /// Whether a node of a cluster has lost a part of its state for good, and must be replaced.
     pub fn is_lost_state(&self) -> bool {
         matches!(

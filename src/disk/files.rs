@@ -5,6 +5,7 @@ use std::io::{self, Write};
 use std::ops::Deref;
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use memmap2::{Advice, Mmap};
 use rustix::fs::{FallocateFlags, fallocate};
@@ -16,11 +17,18 @@ use super::storage::{File, Storage};
 /// A process that uses the directory holds a lock on this file.
 pub(super) const LOCK: &str = "lock";
 
-/// A directory that this process has locked. Dropping it releases the lock.
+/// A directory that this process has locked. Dropping it and its clones releases the lock.
+#[derive(Clone)]
 pub struct Directory {
     path: PathBuf,
-    /// Holds the lock as long as it is open.
-    _lock: fs::File,
+    /// Holds the lock as long as it is open. `None` while the disk has no room for this file.
+    lock: Arc<Mutex<Option<fs::File>>>,
+}
+
+/// Whether an error says that there is no room: no blocks, no inodes, or a quota is used up.
+pub fn is_full(error: &io::Error) -> bool {
+    use io::ErrorKind::{FileTooLarge, QuotaExceeded, StorageFull};
+    matches!(error.kind(), StorageFull | QuotaExceeded | FileTooLarge)
 }
 
 /// Why a directory cannot be opened.
@@ -44,10 +52,42 @@ impl Directory {
         let lock = options().create(true).write(true).truncate(false).open(path.join(LOCK));
         let lock = lock.map_err(OpenError::Io)?;
         match lock.try_lock() {
-            Ok(()) => Ok(Self { path: path.to_owned(), _lock: lock }),
+            Ok(()) => Ok(Self { path: path.to_owned(), lock: Arc::new(Mutex::new(Some(lock))) }),
             Err(TryLockError::WouldBlock) => Err(OpenError::Locked),
             Err(TryLockError::Error(error)) => Err(OpenError::Io(error)),
         }
+    }
+
+    /// A directory for whose lock the disk has no room. It may not exist yet. It can be read, and
+    /// takes the lock before its first change.
+    pub(super) fn unlocked(path: &Path) -> Self {
+        Self { path: path.to_owned(), lock: Arc::default() }
+    }
+
+    /// Takes the lock, unless this process has it.
+    pub(super) fn ensure_locked(&self) -> io::Result<()> {
+        let mut lock = self.lock.lock().unwrap_or_else(PoisonError::into_inner);
+        if lock.is_some() {
+            return Ok(());
+        }
+        if !self.path.exists() {
+            create_directory(&self.path)?;
+        }
+        // If another process has made the file, what this one has read may be out of date.
+        let file = match options().create_new(true).write(true).open(self.path.join(LOCK)) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+                let why = "another process has opened the data directory since this node started";
+                return Err(io::Error::other(why));
+            }
+            created => created?,
+        };
+        file.try_lock()?;
+        *lock = Some(file);
+        Ok(())
+    }
+
+    fn is_locked(&self) -> bool {
+        self.lock.lock().unwrap_or_else(PoisonError::into_inner).is_some()
     }
 }
 
@@ -73,6 +113,9 @@ impl Storage for Directory {
 
     fn names(&self) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
+        if !self.is_locked() && !self.path.exists() {
+            return Ok(names);
+        }
         for entry in fs::read_dir(&self.path)? {
             names.push(entry?.file_name().to_string_lossy().into_owned());
         }
@@ -80,14 +123,17 @@ impl Storage for Directory {
     }
 
     fn create(&self, name: &str) -> io::Result<fs::File> {
+        self.ensure_locked()?;
         options().read(true).write(true).create_new(true).open(self.path.join(name))
     }
 
     fn append(&self, name: &str) -> io::Result<fs::File> {
+        self.ensure_locked()?;
         options().append(true).open(self.path.join(name))
     }
 
     fn open(&self, name: &str) -> io::Result<fs::File> {
+        self.ensure_locked()?;
         options().read(true).write(true).open(self.path.join(name))
     }
 
@@ -99,11 +145,16 @@ impl Storage for Directory {
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
+        self.ensure_locked()?;
         fs::rename(self.path.join(from), self.path.join(to))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        removal::remove_file(&self.path, name)
+        match self.ensure_locked() {
+            Err(error) if !is_full(&error) => Err(error),
+            // Without room for the lock, no other process has it either.
+            _ => removal::remove_file(&self.path, name),
+        }
     }
 
     fn sync_names(&self) -> io::Result<()> {

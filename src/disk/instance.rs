@@ -58,17 +58,40 @@ pub(super) fn other_version(bytes: &[u8]) -> Option<u32> {
     is_instance.then(|| u32_at(bytes, 8)).filter(|version| !known.contains(version))
 }
 
+/// Work that a full disk has put off, and that gives the directory its file `instance`.
+pub(super) type Preparation = Box<dyn Fn() -> io::Result<()> + Send>;
+
 /// Writes the file. The writers of snapshots and of operator changes share it.
 pub(super) struct InstanceFile<S> {
     storage: Arc<S>,
     identity: InstanceIdentity,
     /// The file has at least this format, also after a power failure. Locked while it is written.
     synced: Mutex<Format>,
+    preparation: Mutex<Option<Preparation>>,
 }
 
 impl<S: Storage> InstanceFile<S> {
     pub(super) fn new(storage: Arc<S>, identity: InstanceIdentity) -> Self {
-        Self { storage, identity, synced: Mutex::default() }
+        Self { storage, identity, synced: Mutex::default(), preparation: Mutex::default() }
+    }
+
+    /// Leaves work to [`InstanceFile::prepare`].
+    pub(super) fn put_off(&self, preparation: Preparation) {
+        *self.preparation.lock().unwrap_or_else(PoisonError::into_inner) = Some(preparation);
+    }
+
+    /// Does the work that was put off, if there is any. This must succeed before a snapshot or a change
+    /// is written, because no start could read them otherwise.
+    ///
+    /// # Errors
+    /// The operating system's. The next call tries again.
+    pub(super) fn prepare(&self) -> io::Result<()> {
+        let mut preparation = self.preparation.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(prepare) = &*preparation {
+            prepare()?;
+            *preparation = None;
+        }
+        Ok(())
     }
 
     pub(super) fn identity(&self) -> InstanceIdentity {

@@ -62,7 +62,7 @@ pub use change_file::{
 };
 pub use data_directory::{DataDirectory, Draft, Restore, SNAPSHOTS_KEPT, lock, lock_empty};
 pub use error::{DiskError, how_to_replace};
-pub use files::{Directory, DiskSpace, MappedFile, boot_id};
+pub use files::{Directory, DiskSpace, MappedFile, boot_id, is_full};
 pub use format::Format;
 pub use instance::{InstanceIdentity, format_id};
 pub use layout::{

@@ -58,7 +58,9 @@ fn is_own(folder: &str, name: &str) -> bool {
                 || number_in(name, ".log").is_some()
                 || is_unfinished_in_log(name)
         }
-        "history" => ["running", "denials.sqlite", "denials.sqlite-journal"].contains(&name),
+        "history" => {
+            ["running", "stopped", "denials.sqlite", "denials.sqlite-journal"].contains(&name)
+        }
         _ => is_state(name) || is_unfinished(name),
     }
 }

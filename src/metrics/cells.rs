@@ -5,7 +5,7 @@
 //! and a store, without an atomic addition. The totals over all threads are computed when somebody
 //! asks for them.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 /// The most APIs that have counts of their own. Any further ones share the last.
@@ -227,6 +227,8 @@ pub struct SnapshotCells {
     pub written: AtomicU64,
     /// Snapshots that could not be written.
     pub failed: AtomicU64,
+    /// Whether the last attempt has failed.
+    pub is_failing: AtomicBool,
     /// Time of the last snapshot, written or restored, in nanoseconds since 1970.
     pub taken_at: AtomicU64,
     /// How long the last one took, in nanoseconds.

@@ -11,7 +11,7 @@ use crate::clock;
 use crate::engine::group::Undecided;
 use crate::engine::key::Seed;
 use crate::policy::{ChangeResult, LoadErrors, OutOfNumbers, Policy};
-use crate::service::{Service, lock};
+use crate::service::{NoRoom, Service, lock};
 
 use super::StartError;
 use super::cluster::host::PolicySources;
@@ -60,6 +60,8 @@ pub(super) enum NotApplied {
     Numbers(#[from] OutOfNumbers),
     #[error("cannot change {FILE_NAME} in the data directory: {0}")]
     Disk(#[from] io::Error),
+    #[error("{0}")]
+    NoRoom(NoRoom),
 }
 
 impl AppliedPolicy {
@@ -116,6 +118,9 @@ impl AppliedPolicy {
         origin: String,
         files: Vec<(String, String)>,
     ) -> Result<u64, NotApplied> {
+        if service.change_queue().waits_for_room() {
+            return Err(NotApplied::NoRoom(NoRoom::OnDisk));
+        }
         let mut own = lock(&self.own);
         let policy = service.compile_policy(&files).map_err(NotApplied::Invalid)?;
         let (version, origin) = (policy.version(), format!("{origin}, by `policy apply`"));

@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 use crate::clock;
-use crate::disk::{ChangeFile, ChangeRecord, ChangeStamp, Directory};
+use crate::disk::{ChangeFile, ChangeRecord, ChangeStamp, Directory, is_full};
 use crate::policy::OperatorChange;
 use crate::service::{ChangeBatch, NotSaved, OperatorState, Service, SnapshotReply};
 
@@ -32,15 +32,17 @@ pub(super) struct ChangeWriter {
 
 impl ChangeWriter {
     /// Rewrites the file with the restored changes, and starts the thread. The next change gets the
-    /// number after `last`.
+    /// number after `last`. If the disk is full, changes are refused until the thread has written the
+    /// file, and it then calls `on_room`.
     ///
     /// # Errors
-    /// If the file cannot be written, or the thread cannot be started.
+    /// If the file cannot be written for another reason, or the thread cannot be started.
     pub(super) fn start(
         file: ChangeFile<Directory>,
         service: &Arc<Service>,
         last: u64,
         sets: impl IntoIterator<Item = ChangeRecord>,
+        on_room: Box<dyn FnOnce() + Send>,
     ) -> std::io::Result<Self> {
         service.change_queue().start_saving(last);
         let service = Arc::clone(service);
@@ -49,12 +51,23 @@ impl ChangeWriter {
             service: Arc::clone(&service),
             sets: VecDeque::new(),
             counters: 0,
-            has_failed: false,
+            on_room: None,
             snapshot: None,
         };
         writer.remember(sets);
         let (rewritten, _) = writer.rewrite(ChangeBatch::default());
-        rewritten?;
+        match rewritten {
+            Err(error) if is_full(&error) => {
+                tracing::error!(
+                    %error,
+                    "the disk of the data directory is full: the node decides from what it has \
+                     stored, but refuses operator changes, and cannot save new charges; make room"
+                );
+                service.change_queue().wait_for_room();
+                writer.on_room = Some(on_room);
+            }
+            rewritten => rewritten?,
+        }
         let thread = std::thread::Builder::new().name("changes".to_owned());
         let thread = thread.spawn(move || writer.run())?;
         Ok(Self { service, thread })
@@ -79,8 +92,8 @@ struct ChangeSaver {
     sets: VecDeque<ChangeRecord>,
     /// The number of counters in `sets`.
     counters: usize,
-    /// Whether the last write has failed.
-    has_failed: bool,
+    /// It is there from a start on a full disk until the file is written.
+    on_room: Option<Box<dyn FnOnce() + Send>>,
     /// Receives the result of the snapshot that was requested last.
     snapshot: Option<SnapshotReply>,
 }
@@ -131,21 +144,30 @@ impl ChangeSaver {
     /// Rewrites the whole file, and replies.
     fn rewrite_and_reply(&mut self, batch: ChangeBatch) {
         let (rewritten, mut batch) = self.rewrite(batch);
+        let has_failed = self.service.change_queue().is_failing();
         match &rewritten {
-            Err(error) if !self.has_failed => {
+            Err(error) if !has_failed => {
                 tracing::error!(
                     %error,
                     "operator changes cannot be written to disk: a restart forgets them; see \
                      whether the disk is full"
                 );
             }
-            Ok(()) if self.has_failed => {
+            Ok(()) if has_failed => {
                 tracing::info!("operator changes are written to disk again")
             }
             _ => {}
         }
-        self.has_failed = rewritten.is_err();
-        batch.reply(rewritten.map_err(|_| NotSaved));
+        let saved = rewritten.map_err(|_| NotSaved);
+        if saved.is_ok() && has_failed {
+            if let Some(on_room) = self.on_room.take() {
+                on_room();
+            }
+            // The snapshots have probably failed too.
+            drop(self.service.request_snapshot());
+        }
+        self.service.change_queue().note_write(saved);
+        batch.reply(saved);
     }
 
     /// Remembers changes that set counters, until the snapshots contain them. Other changes need not

@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use crate::clock::SystemClock;
 use crate::config::Config;
+use crate::disk::has_instance;
 use crate::engine::time::SECOND;
 use crate::engine::totals::seconds_of;
 use crate::service::Service;
@@ -32,6 +33,9 @@ const FOLDER: &str = "history";
 
 /// This file is there while a single node runs. If it is there at the start, the node has crashed.
 const RUNNING: &str = "running";
+
+/// The name of that file after a clean stop. To rename it takes no room on a full disk.
+const STOPPED: &str = "stopped";
 
 /// How often the thread looks for tallies that are filling up.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
@@ -61,18 +65,31 @@ struct Keeper {
 }
 
 fn make_folder(folder: &Path) -> std::io::Result<()> {
+    // No node starts from a directory that has this folder and no instance.
+    if !folder.parent().is_some_and(has_instance) {
+        return Err(std::io::Error::other("the data directory has no file `instance` yet"));
+    }
     fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)
 }
 
 /// Notes that a single node runs. If it has not stopped cleanly, its totals lack what it charged after
 /// its last snapshot.
 pub(super) fn note_start(data: &Path, service: &Service) {
-    let (folder, running) = (data.join(FOLDER), data.join(FOLDER).join(RUNNING));
-    if running.exists() {
+    if data.join(FOLDER).join(RUNNING).exists() {
         service.state().totals().note_loss(service.now());
     }
-    let made = make_folder(&folder).and_then(|()| fs::File::create(running));
-    if let Err(error) = made.and_then(|_| fs::File::open(&folder)?.sync_all()) {
+    note_running(data);
+}
+
+/// Leaves the file by which the next start can tell a crash.
+pub(super) fn note_running(data: &Path) {
+    let folder = data.join(FOLDER);
+    let running = folder.join(RUNNING);
+    let made = fs::rename(folder.join(STOPPED), &running).or_else(|_| {
+        make_folder(&folder)?;
+        fs::File::create(&running).map(drop)
+    });
+    if let Err(error) = made.and_then(|()| fs::File::open(&folder)?.sync_all()) {
         tracing::warn!(%error, "cannot write to {}: a crash would not show in totals", folder.display());
     }
 }
@@ -80,7 +97,9 @@ pub(super) fn note_start(data: &Path, service: &Service) {
 /// Notes that a single node has written its last snapshot.
 pub(super) fn note_clean_stop(data: &Path) {
     // If the file stays, some totals count as incomplete although they are not.
-    let _ = fs::remove_file(data.join(FOLDER).join(RUNNING));
+    let folder = data.join(FOLDER);
+    let running = folder.join(RUNNING);
+    let _ = fs::rename(&running, folder.join(STOPPED)).or_else(|_| fs::remove_file(&running));
 }
 
 impl History {

@@ -6,6 +6,7 @@ use crate::cluster::saved_lead;
 use crate::disk::{ChangeRecord, DataDirectory, Directory, LimitName, Restore};
 use crate::engine::charge::{Amend, Charge};
 use crate::engine::group::{Command, Details, Operands, Outcome};
+use crate::engine::key::Seed;
 use crate::engine::state::{Contents, State};
 use crate::engine::time::{Nanos, Now, Timestamp, UtcTime};
 use crate::policy::{LimitInfo, OperatorChange, OperatorRecords, Policy, SetCounters};
@@ -135,7 +136,11 @@ fn restore_changes(
         changed.time = last.time.after(downtime(changed.saved, last.wall, wall));
     }
     let (mut set, mut refused) = (0, 0);
-    for record in read.records() {
+    let seed = Seed::new(home.identity().seed);
+    for mut record in read.records() {
+        if home.is_format_2() {
+            record.change = record.change.with_hashed_identity(&seed);
+        }
         match record.change {
             OperatorChange::SetCounters(ref counters) => {
                 if record.number > after {

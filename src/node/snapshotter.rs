@@ -109,7 +109,10 @@ impl SnapshotSaver {
             match received.recv_timeout(interval) {
                 Ok(SnapshotRequest::Now(reply)) => _ = reply.send(self.take()),
                 Err(RecvTimeoutError::Timeout) => {
-                    if activity(&self.service) != self.saved_activity || self.is_damaged() {
+                    if activity(&self.service) != self.saved_activity
+                        || self.service.cells().snapshots.is_failing.load(Ordering::Relaxed)
+                        || self.is_damaged()
+                    {
                         let _ = self.save(&mut pacer());
                     }
                 }
@@ -153,6 +156,10 @@ impl SnapshotSaver {
         let written = self.write(pace);
         let duration = SystemClock::raw().saturating_sub(began);
         let cells = &self.service.cells().snapshots;
+        let was_failing = cells.is_failing.swap(written.is_err(), Ordering::Relaxed);
+        if was_failing && written.is_ok() {
+            tracing::info!("snapshots are written again");
+        }
         match written {
             Ok((report, now, before_images)) => {
                 self.saved_activity = saved_activity;

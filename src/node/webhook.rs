@@ -24,6 +24,7 @@ use ureq::tls::{Certificate, RootCerts, TlsConfig};
 
 use crate::clock::{self, SystemClock};
 use crate::config::Config;
+use crate::disk::has_instance;
 use crate::engine::time::{Nanos, SECOND};
 use crate::policy::{Policy, format_time, parse_time};
 use crate::service::{Notice, Service};
@@ -109,6 +110,8 @@ struct Courier {
     file: Option<PathBuf>,
     outbox: Outbox,
     is_saved: bool,
+    /// What was reported when the file first could not be written.
+    save_failure: Option<String>,
     /// The file is not written again before this time.
     save_at: u64,
     /// How many notices were dropped for each reason and are not in the log yet, and the last id.
@@ -135,6 +138,7 @@ impl Courier {
             file,
             outbox,
             is_saved,
+            save_failure: None,
             save_at,
             unlogged,
             log_at,
@@ -245,17 +249,36 @@ impl Courier {
         if now >= self.release_at {
             self.release_displaced();
         }
-        if now >= self.save_at && !core::mem::replace(&mut self.is_saved, true) {
-            if let Err(error) = self.save() {
-                report(&self.service, Some(format!("cannot write {OUTBOX}: {error}")));
-            }
-            self.save_at = SystemClock::raw() + SAVES_APART_NANOS;
+        if now >= self.save_at && !self.is_saved {
+            self.save_and_report();
+        }
+    }
+
+    /// Saves the outbox. After a failure it stays unsaved, so it is tried again.
+    fn save_and_report(&mut self) {
+        let failure = self.save().err().map(|error| format!("cannot write {OUTBOX}: {error}"));
+        let pause = if failure.is_some() { SECOND } else { SAVES_APART_NANOS };
+        self.save_at = SystemClock::raw() + pause;
+        self.is_saved = failure.is_none();
+
+        // A failure to deliver, which is reported in the same place, stays.
+        let is_over = self.is_saved && self.service.notices().failure() == self.save_failure;
+        let is_new = !self.is_saved && self.save_failure.is_none();
+        if is_new || is_over {
+            report(&self.service, failure.clone());
+        }
+        if is_new || self.is_saved {
+            self.save_failure = failure;
         }
     }
 
     /// Replaces the file.
     fn save(&self) -> io::Result<()> {
         let Some(path) = &self.file else { return Ok(()) };
+        // No node starts from a directory that has this file and no instance.
+        if !path.parent().is_some_and(has_instance) {
+            return Err(io::Error::other("the data directory has no file `instance` yet"));
+        }
         let text: String = self.outbox.messages().flat_map(|it| [&*it.text, "\n"]).collect();
         let new = path.with_extension("tmp");
         let mut file = std::fs::File::options()
@@ -264,8 +287,9 @@ impl Courier {
             .truncate(true)
             .mode(0o600)
             .open(&new)?;
-        file.write_all(text.as_bytes())?;
-        file.sync_data()?;
+        let written = file.write_all(text.as_bytes()).and_then(|()| file.sync_data());
+        // The part that was written must not keep the last room of a full disk.
+        written.inspect_err(|_| _ = std::fs::remove_file(&new))?;
         std::fs::rename(new, path)
     }
 }

@@ -73,7 +73,7 @@ pub use observe::unserved::{LEFT_EARLY, Unserved, UnservedCause, UnservedLine};
 pub use operator::admission::Growth;
 pub use operator::audit_text::perhaps;
 pub use operator::change_queue::{
-    ChangeBatch, ChangeLock, ChangeQueue, NotSaved, PendingSave, QueueFull,
+    ChangeBatch, ChangeLock, ChangeQueue, NoRoom, NotSaved, PendingSave,
 };
 pub use operator::emergency::Emergencies;
 pub use operator::for_tests::ForTestsError;

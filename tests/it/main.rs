@@ -36,6 +36,7 @@ mod envoy_cluster;
 mod envoy_maxima;
 mod envoy_model;
 mod frontends;
+mod full_disk;
 mod full_table;
 mod gateways;
 mod going_back;

@@ -54,21 +54,15 @@ impl Upgrade {
     /// # Errors
     /// See [`DiskError`].
     pub fn begin(data: &Path) -> Result<Option<Self>, DiskError> {
-        // Whoever opens the directory next reports why the file cannot be read.
-        let read = || {
-            let bytes = fs::read(data.join(INSTANCE)).ok()?;
-            (instance::other_version(&bytes) == Some(instance::FORMAT_2)).then_some(bytes)
-        };
-        if read().is_none() {
+        if read_instance(data).is_none() {
             return Ok(None);
         }
-        let old = lock(data)?;
+        Self::begin_locked(data, lock(data)?)
+    }
+
+    fn begin_locked(data: &Path, old: Directory) -> Result<Option<Self>, DiskError> {
         // Another process may have upgraded the directory before this one got the lock.
-        let Some(bytes) = read() else { return Ok(None) };
-        let identity = InstanceIdentity::decode(&bytes).map_err(|what| DiskError::Identity {
-            path: data.join(INSTANCE).display().to_string(),
-            what,
-        })?;
+        let Some(identity) = identity_in(data)? else { return Ok(None) };
         let upgrade = Self { data: data.to_owned(), old, identity, is_decided: false };
         let new = upgrade.folder();
         if new.exists() {
@@ -171,18 +165,52 @@ impl Drop for Upgrade {
 /// # Errors
 /// See [`DiskError`].
 pub fn finish_upgrade(data: &Path) -> Result<bool, DiskError> {
-    let has_instance = |folder: &str| data.join(folder).join(INSTANCE).exists();
-    let is_interrupted =
-        || !has_instance("") && has_instance(NEW_FOLDER) && has_instance(OLD_FOLDER);
-    if !is_interrupted() {
+    if !is_interrupted(data) {
         return Ok(false);
     }
     let _lock = lock(data)?;
     // Another process may have been at work until this one got the lock.
-    if is_interrupted() {
+    if is_interrupted(data) {
         swap(data).map_err(failed("finish the upgrade of", data))?;
     }
     Ok(true)
+}
+
+/// Upgrades the directory of a single node that runs already, because the disk was full at its start.
+pub(in crate::disk) fn upgrade_in_use(data: &Path, directory: &Directory) -> io::Result<()> {
+    directory.ensure_locked()?;
+    if is_interrupted(data) {
+        return swap(data);
+    }
+    let run = || -> Result<(), DiskError> {
+        let Some(upgrade) = Upgrade::begin_locked(data, directory.clone())? else { return Ok(()) };
+        // The snapshots of a single node have an empty section of the cluster.
+        upgrade.convert(|section| Ok(section.to_vec()))?;
+        upgrade.commit()
+    };
+    run().map_err(|error| {
+        let kind = if error.is_full() { io::ErrorKind::StorageFull } else { io::ErrorKind::Other };
+        io::Error::new(kind, error)
+    })
+}
+
+/// The identity of the instance, if the directory is of format 2.
+pub(in crate::disk) fn identity_in(data: &Path) -> Result<Option<InstanceIdentity>, DiskError> {
+    let Some(bytes) = read_instance(data) else { return Ok(None) };
+    let path = data.join(INSTANCE).display().to_string();
+    InstanceIdentity::decode(&bytes).map(Some).map_err(|what| DiskError::Identity { path, what })
+}
+
+/// The file `instance`, if it is of format 2. Whoever opens the directory next reports why it cannot be
+/// read.
+fn read_instance(data: &Path) -> Option<Vec<u8>> {
+    let bytes = fs::read(data.join(INSTANCE)).ok()?;
+    (instance::other_version(&bytes) == Some(instance::FORMAT_2)).then_some(bytes)
+}
+
+fn is_interrupted(data: &Path) -> bool {
+    let has_instance = |folder: &str| data.join(folder).join(INSTANCE).exists();
+    !has_instance("") && has_instance(NEW_FOLDER) && has_instance(OLD_FOLDER)
 }
 
 /// Moves the old files out and the new ones in. As long as a new file is in its folder, a file of

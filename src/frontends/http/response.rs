@@ -127,6 +127,9 @@ impl From<ChangeError> for HttpError {
             ChangeError::TooMany(message) => {
                 Self::new(StatusCode::CONFLICT, "TOO_MANY_ITEMS", message)
             }
+            ChangeError::DiskFull(message) => {
+                Self::new(StatusCode::INSUFFICIENT_STORAGE, "NO_ROOM", message)
+            }
         }
     }
 }

@@ -461,7 +461,9 @@ impl Host for ServiceHost {
                 // The change is in the log, so there is no need to wait until it is saved.
                 self.service.apply_change(change).map(|(made, _)| made).map_err(|failure| {
                     match failure {
-                        ChangeError::Invalid(why) | ChangeError::TooMany(why) => why,
+                        ChangeError::Invalid(why)
+                        | ChangeError::TooMany(why)
+                        | ChangeError::DiskFull(why) => why,
                     }
                 })
             }

@@ -4,7 +4,7 @@ use crate::engine::decision::Refusal;
 use crate::engine::group::Undecided;
 use crate::engine::session::SessionError;
 use crate::policy::{Handle, ResolveError};
-use crate::service::operator::change_queue::{NotSaved, QueueFull};
+use crate::service::operator::change_queue::{NoRoom, NotSaved};
 
 /// Why a request got no decision. Nothing was charged, unless the cluster did not answer in time
 /// ([`Undecided::Unknown`]). The word before a colon says who must act: the caller, the operator,
@@ -33,9 +33,9 @@ pub enum Problem {
     /// Caller: the session of the request id is unknown, or the id is too old.
     #[error(transparent)]
     BadId(SessionError),
-    /// Operator: counters are set faster than they can be written to disk.
+    /// Operator: counters are set faster than they can be written to disk, or the disk is full.
     #[error(transparent)]
-    TooManyChanges(QueueFull),
+    TooManyChanges(NoRoom),
     /// Operator: the counter was set, but could not be written to disk.
     #[error(transparent)]
     NotSaved(NotSaved),

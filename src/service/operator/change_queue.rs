@@ -26,6 +26,10 @@ pub struct ChangeQueue {
     filled: Condvar,
     /// Whether there is a thread that writes changes to disk.
     is_saving: AtomicBool,
+    /// Whether the last write has failed.
+    is_failing: AtomicBool,
+    /// Whether the node has started on a full disk, and has not been able to write since.
+    waits_for_room: AtomicBool,
     /// Whether so many counters were set since the last snapshots that no more may be set.
     refuses_counters: AtomicBool,
     /// Every snapshot that a restart may load contains the counters set by changes up to this
@@ -50,14 +54,23 @@ struct Queue {
 )]
 pub struct NotSaved;
 
-/// Operator: too many changes wait for the disk, or too many counters were set since the last
-/// snapshots.
+/// Why a change was not made.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "operator changes arrive faster than they can be written to disk; this one was not \
-     made: try again later"
-)]
-pub struct QueueFull;
+pub enum NoRoom {
+    /// Operator: too many changes wait for the disk, or too many counters were set since the last
+    /// snapshots.
+    #[error(
+        "operator changes arrive faster than they can be written to disk; this one was not \
+         made: try again later"
+    )]
+    InQueue,
+    /// Operator: the node has started on a full disk.
+    #[error(
+        "the disk of the data directory has been full since the server started, so the change was \
+         not made: make room, and try again"
+    )]
+    OnDisk,
+}
 
 /// Resolves once a change is on disk, or once writing it has failed.
 #[derive(Debug, Default)]
@@ -118,6 +131,30 @@ impl ChangeQueue {
         self.is_saving.store(true, Ordering::Release);
     }
 
+    /// Refuses all changes until a write succeeds.
+    pub fn wait_for_room(&self) {
+        self.is_failing.store(true, Ordering::Relaxed);
+        self.waits_for_room.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether the node has started on a full disk, and has not been able to write since.
+    pub fn waits_for_room(&self) -> bool {
+        self.waits_for_room.load(Ordering::Relaxed)
+    }
+
+    /// Notes what came of writing the whole file.
+    pub fn note_write(&self, saved: Result<(), NotSaved>) {
+        if saved.is_ok() {
+            self.waits_for_room.store(false, Ordering::Relaxed);
+        }
+        self.is_failing.store(saved.is_err(), Ordering::Relaxed);
+    }
+
+    /// Whether the last write has failed.
+    pub fn is_failing(&self) -> bool {
+        self.is_failing.load(Ordering::Relaxed)
+    }
+
     /// Locks the queue to make a change. Returns `None` if changes are not saved. The lock is never
     /// held for longer than it takes to change a few counters.
     pub fn lock(&self) -> Option<ChangeLock<'_>> {
@@ -130,10 +167,11 @@ impl ChangeQueue {
     /// Tests whether one more change may be made now.
     ///
     /// # Errors
-    /// If too many wait.
-    pub fn has_room(&self) -> Result<(), QueueFull> {
+    /// See [`NoRoom`].
+    pub fn has_room(&self) -> Result<(), NoRoom> {
         match self.lock() {
-            Some(lock) if lock.queue.waiting.len() >= WAITING_MAX => Err(QueueFull),
+            Some(_) if self.waits_for_room() => Err(NoRoom::OnDisk),
+            Some(lock) if lock.queue.waiting.len() >= WAITING_MAX => Err(NoRoom::InQueue),
             _ => Ok(()),
         }
     }
@@ -147,11 +185,12 @@ impl ChangeQueue {
     /// As [`ChangeQueue::lock`], to set counters.
     ///
     /// # Errors
-    /// If too many changes wait, or too many counters were set since the last snapshots.
-    pub fn lock_to_set_counters(&self) -> Result<Option<ChangeLock<'_>>, QueueFull> {
+    /// See [`NoRoom`].
+    pub fn lock_to_set_counters(&self) -> Result<Option<ChangeLock<'_>>, NoRoom> {
         match self.lock() {
-            Some(_) if self.refuses_counters.load(Ordering::Relaxed) => Err(QueueFull),
-            Some(lock) if lock.queue.waiting.len() >= WAITING_MAX => Err(QueueFull),
+            Some(_) if self.waits_for_room() => Err(NoRoom::OnDisk),
+            Some(_) if self.refuses_counters.load(Ordering::Relaxed) => Err(NoRoom::InQueue),
+            Some(lock) if lock.queue.waiting.len() >= WAITING_MAX => Err(NoRoom::InQueue),
             lock => Ok(lock),
         }
     }
@@ -259,12 +298,12 @@ mod tests {
         let changes = ChangeQueue::default();
         changes.start_saving(0);
         changes.refuse_counters(true);
-        assert_eq!(changes.lock_to_set_counters().err(), Some(QueueFull));
+        assert_eq!(changes.lock_to_set_counters().err(), Some(NoRoom::InQueue));
         changes.refuse_counters(false);
         for _ in 0..WAITING_MAX {
             drop(changes.lock_to_set_counters().unwrap().unwrap().push(change(1)));
         }
-        assert_eq!(changes.has_room(), Err(QueueFull));
-        assert_eq!(changes.lock_to_set_counters().err(), Some(QueueFull));
+        assert_eq!(changes.has_room(), Err(NoRoom::InQueue));
+        assert_eq!(changes.lock_to_set_counters().err(), Some(NoRoom::InQueue));
     }
 }

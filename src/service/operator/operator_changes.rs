@@ -19,7 +19,7 @@ use crate::policy::{
 };
 use crate::service::{LoadedPolicy, Service, cap_limits, keep_totals, lock};
 
-use super::change_queue::{ChangeBatch, PendingSave, QueueFull};
+use super::change_queue::{ChangeBatch, NoRoom, PendingSave};
 use super::record_rules::{api_named, check_for_older_nodes, check_identity, check_override};
 
 /// Overrides that have ended are removed in steps of about so many counters.
@@ -89,11 +89,16 @@ pub enum ChangeError {
     Invalid(String),
     /// Operator: a maximum is reached; the text says which.
     TooMany(String),
+    /// Operator: the node has started on a full disk.
+    DiskFull(String),
 }
 
-impl From<QueueFull> for ChangeError {
-    fn from(full: QueueFull) -> Self {
-        Self::TooMany(full.to_string())
+impl From<NoRoom> for ChangeError {
+    fn from(no_room: NoRoom) -> Self {
+        match no_room {
+            NoRoom::InQueue => Self::TooMany(no_room.to_string()),
+            NoRoom::OnDisk => Self::DiskFull(no_room.to_string()),
+        }
     }
 }
 

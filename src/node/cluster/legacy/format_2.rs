@@ -12,7 +12,7 @@ use crate::config::LOG_BYTES_MAX_LOWEST;
 use crate::disk::log::{self, ReadOnlyLog, SEGMENT_BYTES, Settings};
 use crate::disk::{
     DataDirectory, OLD_FOLDER, Restore, Upgrade, UpgradedFiles, boot_id, encode_change,
-    finish_upgrade, lock,
+    finish_upgrade, has_instance, lock,
 };
 use crate::engine::key::Seed;
 use crate::node::cluster::host::{
@@ -50,6 +50,25 @@ pub(in crate::node) fn upgrade(data: &Path, policy: Option<&Path>) -> Result<(),
          plain text, so remove them once you will not go back"
     );
     Ok(())
+}
+
+/// The same for a single node. On a full disk it starts from the old files, and upgrades them later.
+pub(in crate::node) fn upgrade_if_room(
+    data: &Path,
+    policy: Option<&Path>,
+) -> Result<(), StartError> {
+    match upgrade(data, policy) {
+        Err(StartError::Data(error)) if error.is_full() && has_instance(data) => {
+            tracing::warn!(
+                %error,
+                old_files = data.join(OLD_FOLDER).display().to_string(),
+                "the data directory is upgraded from format 2 once there is room for a copy of it; \
+                 the old files have API keys in plain text, so remove them once you will not go back"
+            );
+            Ok(())
+        }
+        upgraded => upgraded,
+    }
 }
 
 /// Writes the new files of a directory of format 2, and changes no old one.

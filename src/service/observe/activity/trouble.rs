@@ -1,5 +1,7 @@
 //! What is wrong with a node right now, in sentences that say what to do.
 
+use std::sync::atomic::Ordering;
+
 use crate::engine::store::bytes_for_new_keys;
 use crate::engine::time::{Nanos, SECOND};
 use crate::metrics::cells::Protocol;
@@ -30,6 +32,27 @@ impl Service {
     }
 }
 
+/// What a single node cannot save.
+fn disk_alarm(service: &Service) -> Option<&'static str> {
+    let changes = service.change_queue();
+    if changes.waits_for_room() {
+        Some(
+            "the disk of the data directory is full, so operator changes are refused, and a restart \
+             forgets new charges: make room",
+        )
+    } else if changes.is_failing() {
+        Some(
+            "operator changes cannot be saved, so a restart forgets them: see whether the disk is full",
+        )
+    } else if service.cells().snapshots.is_failing.load(Ordering::Relaxed) {
+        Some(
+            "no snapshot can be saved, so a restart forgets new charges: see whether the disk is full",
+        )
+    } else {
+        None
+    }
+}
+
 fn conditions(service: &Service) -> Vec<String> {
     let mut all = Vec::new();
     let (loaded, table) = (service.policy.load(), service.state.table());
@@ -39,6 +62,7 @@ fn conditions(service: &Service) -> Vec<String> {
     all.extend(service.peers().alarms());
     all.extend(service.clock_alarm());
     all.extend(service.memory_alarm());
+    all.extend(disk_alarm(service).map(str::to_owned));
     all.extend(service.episodes().failure());
     if service.lacks_room_for_totals() {
         all.push("there is no memory for the totals of new customers, so their windows are incomplete: raise `--max-memory`".to_owned());
