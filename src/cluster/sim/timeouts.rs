@@ -80,10 +80,12 @@ impl Cluster {
     /// Waits until all running nodes are ready under one running leader. Returns it, and its term.
     fn settle(&mut self) -> (usize, u64) {
         self.wait_for("a leader", |cluster| {
-            let running = || cluster.nodes.iter().flat_map(|node| &node.up).map(|up| &up.running);
-            let leader = running().find(|node| node.raft.is_leader())?.raft_status();
+            let running = || cluster.nodes.iter().flat_map(|node| &node.up);
+            let leader = running().find(|up| up.running.raft.is_leader())?.running.raft_status();
             running()
-                .all(|node| node.readiness().is_ok() && node.leader() == Some(leader.node))
+                .all(|up| {
+                    up.ask(|node| node.readiness().is_ok() && node.leader() == Some(leader.node))
+                })
                 .then_some((leader.node as usize - 1, leader.term))
         })
     }
@@ -125,7 +127,7 @@ fn nodes_that_are_far_apart_decide_and_replace_their_leader() {
         let (leader, term) = cluster.settle();
         for _ in 0..3000 {
             cluster.step(None);
-            assert!((0..3).all(|node| cluster.up(node).running.readiness().is_ok()));
+            assert!((0..3).all(|node| cluster.up(node).ask(|node| node.readiness().is_ok())));
         }
         for node in 0..3 {
             cluster.decide(node);
