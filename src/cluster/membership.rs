@@ -32,6 +32,7 @@ impl<S: Disk> ClusterNode<S> {
     /// # Errors
     /// Why not. If this node does not lead, the text names the leader.
     pub async fn add_learner(&self, node: NodeId, member: Member) -> Result<(), String> {
+        self.await_first_commit().await;
         let added = self.raft.add_learner(node, member, false).await;
         added.map(drop).map_err(|error| self.refused(error))
     }
@@ -64,6 +65,7 @@ impl<S: Disk> ClusterNode<S> {
             ChangeMembers::AddVoterIds([node].into()),
             ChangeMembers::RemoveVoters(old.into_iter().collect()),
         ]);
+        self.await_first_commit().await;
         let changed = self.raft.change_membership(change, false).await;
         changed.map_err(|error| self.refused(error))?;
         tracing::info!(node, in_place_of = old, "a node has caught up, and votes");
@@ -87,6 +89,7 @@ impl<S: Disk> ClusterNode<S> {
         };
         self.must_lead()?;
         self.take_shares_back(node).await;
+        self.await_first_commit().await;
         let changed = self.raft.change_membership(change, false).await;
         changed.map(drop).map_err(|error| self.refused(error))
     }
@@ -116,6 +119,17 @@ impl<S: Disk> ClusterNode<S> {
     /// The text names the leader.
     pub fn must_lead(&self) -> Result<(), String> {
         if self.leader() == Some(self.proposals.node()) { Ok(()) } else { Err(self.ask_leader()) }
+    }
+
+    /// Raft refuses to change the members until a new leader has committed an entry. This waits for
+    /// that, so that a command right after an election works. If the time runs out, Raft says why.
+    pub(super) async fn await_first_commit(&self) {
+        let is_over = |metrics: &RaftMetrics<TypeConfig>| {
+            let committed_by = metrics.cluster_committed.map(|log_id| log_id.leader_id);
+            !metrics.state.is_leader() || committed_by == Some(metrics.vote.leader_id)
+        };
+        let wait = self.raft.wait(Some(self.timing.forwarded()));
+        let _ = wait.metrics(is_over, "the leader has committed an entry").await;
     }
 
     /// Transfers the leadership to a voter: to `to`, or to the one that is best prepared. Returns the

@@ -40,24 +40,20 @@
 //! `docs/operating/cluster.md` says how to run a cluster, and `docs/internals/formats/cluster.md`
 //! how entries are laid out.
 //!
-//! # Faults of openraft
+//! # What openraft leaves to us
 //!
-//! openraft 0.10.2 mends these faults of our version. It needs a release of `openraft-rt` that
-//! cargo does not find.
-//!
-//! | fault | here |
+//! | openraft | here |
 //! | --- | --- |
-//! | A snapshot that Raft does not need is acknowledged before the log is flushed. | The snapshot is synced and kept before Raft sees it, so the node has what it acknowledges. |
-//! | A snapshot that ends inside the log keeps the later entries from being applied. | Guarded in `peer::server`. |
-//! | The answer to a heartbeat waits for the log to be flushed. | Guarded in `peer::server`, for up to a second without a flush. |
-//! | A purge removes entries that the leader is reading for a follower. | The request then has a gap. The follower hangs up, and the leader begins again. |
-//! | A stream of appends goes on after it was abandoned. | Both ends drop the requests of a stream together with its answers. |
-//! | A deposed leader passes on the commit of its successor. | A follower takes only commits of the sender's own term. |
-//! | A leader whose transfer fails never stands for election. | It stops its heartbeats and goes on replicating, so another node wins. |
-//! | A snapshot moves back a purge that waits for a follower. | The node asks for the purge again. |
-//! | A restart or a late transfer cuts a leader's lease short. | It costs an election. Only the log admits a request, never a lease. |
-//! | Members change before the leader has committed an entry. | Voters change only by joint consensus, which is safe then too. |
-//! | A changed address, or a follower that lost its log, confuses replication. | Neither is allowed: such a node is replaced. |
+//! | It trusts what its peers say. | `peer::claims` checks votes and entries first. A follower takes only commits of the sender's own term. |
+//! | It answers heartbeats while its disk is dead. | `peer::server` falls silent after about a second without a flush, so the node counts as away. |
+//! | It waits for every answer, even in a stream that it has given up. | Each request has a time limit in `peer::raft_network`. |
+//! | It refuses to change the members until a new leader has committed an entry. | `membership` waits for that entry. |
+//! | It can send hints with a conflict, and name the leader that transferred to a candidate. | Our frames have neither, so that all releases understand them. The leader searches for the end of a follower's log, and `wire` works out the transfer from the terms. |
+//! | It stops replicating to a follower that has lost its log. | `peer::runs` tells that node, which must be replaced. |
+//!
+//! Releases up to 0.3.0 have an alpha version of openraft, and may be peers during an upgrade. As a
+//! leader, such a peer can pass on the commit of its successor, which the follower ignores. It can
+//! also send entries with a gap. The follower then hangs up, and the leader begins again.
 
 /// `tokio::select!`, which polls its branches in random order. Test builds poll them in the order
 /// of the source, so that a simulation can be repeated from its seed.

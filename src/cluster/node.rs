@@ -430,7 +430,7 @@ impl<S: Disk> ClusterNode<S> {
     /// the log or of the state machine. The node is of no use then.
     pub async fn ended(&self) -> String {
         // These change rarely, and end with Raft's task.
-        let mut changes = self.raft.server_metrics();
+        let mut changes = self.raft.watch_vote_progress();
         while changes.changed().await.is_ok() {}
         let state = self.raft.metrics().borrow_watched().running_state.clone();
         state.map_or_else(|why| why.to_string(), |()| "its task ended".to_owned())
@@ -469,8 +469,9 @@ fn config(timing: Timing) -> Result<Config, openraft::ConfigError> {
     let millis = |wait: Duration| wait.as_millis() as u64;
     let config = Config {
         cluster_name: "tollkeeper".to_owned(),
-        // Only the time limit of a heartbeat. `heartbeats` sends them.
+        // Only the time after which a heartbeat counts as late. `heartbeats` sends them.
         heartbeat_interval: millis(timing.heartbeat()),
+        enable_tick: false,
         election_timeout_min: millis(timing.election),
         election_timeout_max: millis(timing.election_max()),
         install_snapshot_timeout: INSTALL_MILLIS,
@@ -479,8 +480,8 @@ fn config(timing: Timing) -> Result<Config, openraft::ConfigError> {
         // Only `compaction` deletes entries. Raft's own rule could ask for less than that already has.
         max_in_snapshot_log_to_keep: u64::MAX,
         enable_pre_vote: Some(true),
-        // A restarted leader has lost its cluster time and its proposals, so it must win an
-        // election first.
+        // A restarted leader would stand for election at once, without a pre-vote. Its higher term
+        // could depose its successor.
         enable_leader_restore: Some(false),
         quorum_loss_probe_interval: Some(millis(timing.quorum_loss())),
         ..Config::default()

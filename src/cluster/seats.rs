@@ -118,6 +118,7 @@ impl<S: Disk> ClusterNode<S> {
     ) -> Result<(), SeatError> {
         let unchanged =
             Precondition::LastMembershipLogId { last_membership_log_id: *from.log_id() };
+        self.await_first_commit().await;
         let changed = self.raft.change_membership_if(change, false, [unchanged]).await;
         changed.map(drop).map_err(|error| SeatError::Refused(error.to_string()))
     }

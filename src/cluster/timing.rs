@@ -41,13 +41,13 @@ impl Timing {
         self.election.saturating_mul(2)
     }
 
-    /// How long the leader waits for the answer to a heartbeat. It must be longer than a round trip,
-    /// and openraft wants it shorter than an election timeout.
+    /// After this long, the answer to a heartbeat is late, though it still counts. openraft wants it
+    /// shorter than an election timeout.
     pub const fn heartbeat(self) -> Duration {
         self.election.saturating_sub(Duration::from_millis(100))
     }
 
-    /// A leader that no majority has answered during its lease sends no heartbeats for this long, so
+    /// A leader that no majority has answered during its lease sends nothing for this long, so
     /// that the others can elect a new one. Then it tries again for as long.
     pub const fn quorum_loss(self) -> Duration {
         self.scale(Duration::from_secs(1))

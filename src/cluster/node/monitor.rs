@@ -15,7 +15,9 @@ use std::sync::{PoisonError, Weak};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use openraft::async_runtime::watch::WatchReceiver;
+use openraft::async_runtime::watch::{RecvError, WatchReceiver};
+use openraft::metrics::RaftServerMetrics;
+use openraft::type_config::alias::WatchReceiverOf;
 use openraft::{RaftMetrics, ServerState};
 use tokio::time::sleep_until;
 
@@ -132,9 +134,36 @@ impl<S: Disk> ClusterNode<S> {
     }
 }
 
+type Role = RaftServerMetrics<TypeConfig>;
+
+/// The changes of a node's vote, role, leader and members. Raft also reports each message of the
+/// leader, which is no reason to check anything.
+struct RoleChanges {
+    reports: WatchReceiverOf<TypeConfig, Role>,
+    seen: Option<Role>,
+}
+
+impl RoleChanges {
+    fn of<S: Disk>(node: &ClusterNode<S>) -> Self {
+        Self { reports: node.raft.server_metrics(), seen: None }
+    }
+
+    /// Waits for the next change. It fails once Raft has stopped.
+    async fn changed(&mut self) -> Result<(), RecvError> {
+        loop {
+            self.reports.changed().await?;
+            let role = Role { last_leader_contact: None, ..self.reports.borrow_watched().clone() };
+            if self.seen.as_ref() != Some(&role) {
+                self.seen = Some(role);
+                return Ok(());
+            }
+        }
+    }
+}
+
 /// Runs the checks until the node is dropped.
 pub(super) async fn monitor<S: Disk>(running: Weak<ClusterNode<S>>, beat: Beat) {
-    let Some(mut changes) = running.upgrade().map(|node| node.raft.server_metrics()) else {
+    let Some(mut changes) = running.upgrade().map(|node| RoleChanges::of(&node)) else {
         return;
     };
     let (mut round_at, mut rounds, mut unserved_rounds) = (beat.next(STATUS_INTERVAL), 0_u64, 0);

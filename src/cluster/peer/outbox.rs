@@ -16,7 +16,6 @@
 //! and is no longer spare. If the others fail, one entry takes [`DELAY`] longer.
 
 use core::pin::{Pin, pin};
-use std::collections::VecDeque;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -43,9 +42,8 @@ pub(super) struct Outbox<S> {
     /// `None` once it has ended.
     input: Option<S>,
     follower: NodeId,
-    /// One request that waits. If the next one does not continue it, both, and neither waits.
-    held: VecDeque<Request>,
-    has_gap: bool,
+    /// The requests that wait, merged into one. Each request of a stream continues the one before it.
+    held: Option<Request>,
     held_bytes: usize,
     /// Ends the wait. `None` until a request has waited.
     timer: Option<Pin<Box<Sleep>>>,
@@ -68,8 +66,7 @@ impl<S> Outbox<S> {
         Self {
             input: Some(input),
             follower,
-            held: VecDeque::new(),
-            has_gap: false,
+            held: None,
             held_bytes: 0,
             timer: None,
             due_at: now,
@@ -114,22 +111,14 @@ impl<S> Outbox<S> {
             self.is_busy = now < self.close_until;
             self.close_until = now + DELAY;
         }
-        let next = request.prev_log_id.map_or(0, |log_id| log_id.index + 1);
-        let continues = |held: &Request| {
-            last_of(held.prev_log_id, &held.entries) == request.prev_log_id
-                && request.entries.first().is_none_or(|first| first.log_id.index == next)
-        };
-        match self.held.back_mut() {
-            Some(held) if continues(held) => {
+        match &mut self.held {
+            Some(held) => {
+                debug_assert_eq!(last_of(held.prev_log_id, &held.entries), request.prev_log_id);
                 held.entries.append(&mut request.entries);
                 held.leader_commit = request.leader_commit;
             }
-            Some(_) => {
-                self.held.push_back(request);
-                self.has_gap = true;
-            }
             None => {
-                self.held.push_back(request);
+                self.held = Some(request);
                 self.due_at = now + DELAY;
             }
         }
@@ -137,11 +126,11 @@ impl<S> Outbox<S> {
             && self.is_unconcerned()
             && self.held_bytes <= HELD_BYTES_MAX
             && now + DELAY / 5 < self.due_at;
-        self.told.is_some() && !self.has_gap && (!has_entries || entries_may_wait)
+        self.told.is_some() && (!has_entries || entries_may_wait)
     }
 
     fn release(&mut self) -> Option<Request> {
-        let request = self.held.pop_front()?;
+        let request = self.held.take()?;
         self.told = Some(request.leader_commit.map_or(0, |log_id| log_id.index));
         self.held_bytes = 0;
         Some(request)
@@ -153,10 +142,7 @@ impl<S: Stream<Item = Request> + Unpin> Stream for Outbox<S> {
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Request>> {
         let this = self.get_mut();
-        if core::mem::take(&mut this.has_gap) {
-            return Poll::Ready(this.release());
-        }
-        let has_waited = !this.held.is_empty();
+        let has_waited = this.held.is_some();
         while let Some(input) = &mut this.input {
             match Pin::new(input).poll_next(cx) {
                 Poll::Ready(Some(request)) => {
@@ -165,7 +151,7 @@ impl<S: Stream<Item = Request> + Unpin> Stream for Outbox<S> {
                     }
                 }
                 Poll::Ready(None) => this.input = None,
-                Poll::Pending if this.held.is_empty() => return Poll::Pending,
+                Poll::Pending if this.held.is_none() => return Poll::Pending,
                 Poll::Pending if this.is_unconcerned() => {
                     let timer = this.timer.get_or_insert_with(|| Box::pin(sleep(DELAY)));
                     timer.as_mut().reset(this.due_at);

@@ -168,8 +168,7 @@ impl Dialer {
                         return Poll::Ready(Err(error));
                     }
                 },
-                // openraft tries again at once after an error. Without this wait, it would do so in
-                // a tight loop for as long as the peer is away.
+                // Without this wait, each heartbeat would dial a peer that is away.
                 DialState::Waiting(wait) => {
                     ready!(wait.as_mut().poll(cx));
                     self.state = DialState::Down;

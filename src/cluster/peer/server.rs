@@ -11,14 +11,12 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use openraft::errors::RaftError;
-use openraft::raft::{AppendEntriesRequest, SnapshotResponse};
 use openraft::storage::RaftStateMachine;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use crate::cluster::types::{NodeId, Snapshot, SnapshotFile, TypeConfig, Vote};
+use crate::cluster::types::{NodeId, SnapshotFile, TypeConfig};
 use crate::cluster::versions::CALLBACK_PROTOCOL;
 use crate::cluster::wire::{self, FrameKind, HandshakeRefusal, Purpose, SnapshotBegin, UsedBy};
 
@@ -67,6 +65,7 @@ impl Peers {
             raft,
             incoming: Mutex::default(),
             receiving: Semaphore::new(RECEIVING_MAX),
+            unanswered: Arc::default(),
             connections: Semaphore::new(CONNECTIONS_MAX),
         });
         // The newest connections. One that is dropped from here gives up, unless its handshake is
@@ -119,6 +118,7 @@ where
     raft: Option<Raft<M>>,
     incoming: Mutex<BTreeMap<(NodeId, Purpose), Incoming>>,
     receiving: Semaphore,
+    unanswered: append_entries::Unanswered,
     connections: Semaphore,
 }
 
@@ -318,7 +318,7 @@ where
         // This node may have committed more meanwhile.
         begin.meta = snapshot.meta.clone();
         self.check_snapshot(peer, &begin).await?;
-        let install = install(self.raft()?, begin.vote, snapshot);
+        let install = self.raft()?.install_full_snapshot(begin.vote, snapshot);
         let answer = snapshots::working(connection, install).await?.map_err(io::Error::other)?;
         connection.put(|out| wire::put_snapshot_done(answer.vote, out))?;
         within(snapshots::CHUNK_TIME_MAX, connection.flush()).await
@@ -371,25 +371,4 @@ where
             }
         }
     }
-}
-
-/// Installs a snapshot. If it ends inside the log, openraft would forget that it has the later
-/// entries, and not apply them. So the log is committed up to there first, and Raft then ignores
-/// the snapshot.
-async fn install<M>(
-    raft: &Raft<M>,
-    vote: Vote,
-    snapshot: Snapshot,
-) -> Result<SnapshotResponse<TypeConfig>, RaftError<TypeConfig>>
-where
-    M: RaftStateMachine<TypeConfig, SnapshotData = SnapshotFile>,
-{
-    let last = snapshot.meta.last_log_id;
-    let own = raft.with_raft_state(move |state| state.log_ids.get(last?.index)).await?;
-    if own == last {
-        let commit =
-            AppendEntriesRequest { vote, prev_log_id: last, entries: vec![], leader_commit: last };
-        raft.append_entries(commit).await?;
-    }
-    Ok(raft.install_full_snapshot(vote, snapshot).await?)
 }

@@ -193,6 +193,28 @@ fn a_snapshot_does_not_shorten_a_purge_that_waits() {
     assert_eq!(running.raft_status().purged, status.snapshot);
 }
 
+/// Raft refuses a change of the members until a new leader has committed an entry.
+#[test]
+fn a_leader_changes_the_members_right_after_its_election() {
+    for seed in 1..=3 {
+        let mut cluster = Majority::start_with(seed, &[false; 3]);
+        let leader = (0..3).find(|node| cluster.up(*node).running.raft.is_leader()).unwrap();
+        let heir = (leader + 1) % 3;
+        let old = Arc::clone(&cluster.up(leader).running);
+        let new = Arc::clone(&cluster.up(heir).running);
+        let old_id = old.proposals.node();
+        let new_id = new.proposals.node();
+        cluster.up(heir).spawn(async move {
+            new.raft.wait(None).current_leader(new_id, "it leads").await.unwrap();
+            new.add_learner(old_id, super::node::member(leader)).await.unwrap();
+            new.remove(old_id).await.unwrap();
+        });
+        cluster.up(leader).spawn(async move { _ = old.transfer(Some(new_id)).await.unwrap() });
+        cluster.run(3 * WORK_TICKS);
+        assert!(!cluster.up(heir).running.is_voter(old_id), "seed {seed}");
+    }
+}
+
 /// A node applied each entry at once. On a busy machine a large one took longer than an election timeout.
 #[test]
 fn other_tasks_run_while_a_large_entry_is_applied() {
@@ -246,7 +268,8 @@ fn a_follower_that_starts_again_during_a_snapshot_soon_gets_entries() {
     (0..100).for_each(|_| add_entry(&mut cluster));
     let compacted = Arc::clone(&running);
     cluster.up(leader).spawn(async move { compacted.compact().await.unwrap() });
-    cluster.run(WORK_TICKS);
+    // The purge waits until the leader's next attempt to reach the follower has failed.
+    cluster.run(3 * WORK_TICKS);
     assert_eq!(running.raft_status().purged, running.raft_status().snapshot);
     cluster.start_node(follower);
     assert!(catches_up(&mut cluster));

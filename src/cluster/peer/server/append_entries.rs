@@ -3,6 +3,7 @@
 
 use std::collections::VecDeque;
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -34,15 +35,16 @@ const ROOM_INTERVAL: Duration = Duration::from_millis(5);
 /// How long it does so. Then it hangs up, because the leader cannot delete entries that it is sending.
 const ROOM_TIME_MAX: Duration = Duration::from_millis(500);
 
-/// How long the answer to a heartbeat waits for the log to be flushed.
-const FLUSH_WAIT: Duration = Duration::from_millis(10);
 /// The most heartbeats that are answered while the log flushes nothing. They come within about a
 /// second. Then the node falls silent, so that it counts as away. A long election timeout raises
 /// the number.
 const STALLED_HEARTBEATS_MAX: u32 = 16;
 
-/// The last flushed entry, and how many heartbeats have not waited for the next flush.
+/// The last flushed entry, and how many heartbeats in a row have found appends waiting behind it.
 type Stall = (Option<LogId>, u32);
+
+/// Each append that Raft has yet to answer holds a clone of the server's token.
+pub(super) type Unanswered = Arc<()>;
 
 const _: () = assert!(APPENDS_BYTES_MAX >= wire::APPEND_BYTES_MAX);
 
@@ -68,7 +70,7 @@ where
                 && let Some(first) = next.take()
             {
                 session = AppendSession::begin(self.raft()?, first.sequence.session);
-                session.append(first)?;
+                session.append(first, &self.unanswered)?;
             }
             let reads = next.is_none()
                 && session.has_room()
@@ -86,7 +88,7 @@ where
                     self.check(peer, &mut append.request, &mut local).await?;
                     self.await_room(&append).await?;
                     if append.sequence.session == session.number && session.has_begun {
-                        session.append(append)?;
+                        session.append(append, &self.unanswered)?;
                     } else {
                         session.input = None;
                         next = Some(append);
@@ -156,31 +158,30 @@ impl<M> Server<M>
 where
     M: RaftStateMachine<TypeConfig, SnapshotData = SnapshotFile>,
 {
-    /// Passes a heartbeat to Raft, which answers only once all earlier entries are flushed. A slow
-    /// disk would thus end the leader's lease. So if Raft has taken the vote, the answer does not
-    /// wait: the leader learns nothing about the log from it.
+    /// Passes a heartbeat to Raft, which answers it whether the disk works or not. A leader would thus
+    /// count on a node that can store nothing. So the answer waits once the log has stalled for long.
     async fn heartbeat(
         &self,
         request: AppendEntriesRequest<TypeConfig>,
-        stall: Stall,
+        (last_flushed, beats): Stall,
     ) -> io::Result<(StreamAppendResult<TypeConfig>, Stall)> {
         let raft = self.raft()?;
-        let flushed = raft.watch_log_progress().get().and_then(|point| point.last_log_id);
-        let stalled = if flushed == stall.0 { stall.1 } else { 0 };
-        let stalled_max = self.environment.timing.stall_beats(STALLED_HEARTBEATS_MAX, Beat::FAST);
-        let may_hurry = request.entries.is_empty() && stalled < stalled_max;
-        let vote = request.vote;
-        let last = wire::last_of(request.prev_log_id, &request.entries);
-        let follows = async {
-            tokio::time::sleep(FLUSH_WAIT).await;
-            self.local_raft_state().await.is_ok_and(|local| local.vote == vote)
-        };
-        let answer = tokio::select! {
-            biased;
-            answer = raft.append_entries(request) => answer.map_err(io::Error::other)?,
-            true = follows, if may_hurry => return Ok((Ok(last), (flushed, stalled + 1))),
-        };
-        Ok((answer.map_err(StreamAppendError::from), Stall::default()))
+        let answer = raft.append_entries(request).await.map_err(io::Error::other)?;
+        let answer = answer.map_err(StreamAppendError::from);
+        let progress = raft.watch_log_progress();
+        let flushed = || progress.get().and_then(|point| point.last_log_id);
+        let is_stalled = || Arc::strong_count(&self.unanswered) > 1 && flushed() == last_flushed;
+        if !is_stalled() {
+            return Ok((answer, (flushed(), 0)));
+        }
+        let beats_max = self.environment.timing.stall_beats(STALLED_HEARTBEATS_MAX, Beat::FAST);
+        if beats < beats_max || answer.is_err() {
+            return Ok((answer, (last_flushed, beats.saturating_add(1))));
+        }
+        while is_stalled() {
+            tokio::time::sleep(Beat::FAST).await;
+        }
+        Ok((answer, (flushed(), 0)))
     }
 
     /// Waits until the log has room for the requests of clients in `append`. Other entries are few,
@@ -221,7 +222,8 @@ where
         local.check_log(&request.vote, request.prev_log_id, &request.entries)?;
         // openraft takes the smaller one of this and the last entry that it has, and compares their
         // leaders first. So an old leader with a high index would name an entry that does not
-        // exist. Nothing is lost: a leader commits older entries together with its own first one.
+        // exist. And a deposed leader of release 0.3.0 or earlier may pass on its successor's commit.
+        // Nothing is lost: a leader commits older entries together with its own first one.
         request.leader_commit = request.leader_commit.filter(|commit| commit.leader_id == leader);
         for entry in &request.entries {
             if let EntryPayload::Normal(EncodedEntry(data)) = &entry.payload {
@@ -262,7 +264,7 @@ struct AppendSession {
     /// `None` once no more answers come.
     answers: Option<Answers>,
     /// Each with its bytes, and whether it has entries.
-    pending: VecDeque<(Sequence, usize, bool)>,
+    pending: VecDeque<(Sequence, usize, bool, Unanswered)>,
     pending_bytes: usize,
     /// The answer to a request that only brought a commit. The leader does not wait for it, so it goes
     /// with the next answer or ping.
@@ -286,14 +288,19 @@ impl AppendSession {
     }
 
     /// Passes a request to Raft. After an error, it is ignored.
-    fn append(&mut self, append: Append) -> io::Result<()> {
+    fn append(&mut self, append: Append, token: &Unanswered) -> io::Result<()> {
         let Some(input) = self.input.as_ref().filter(|_| self.answers.is_some()) else {
             return Ok(());
         };
         let has_entries = !append.request.entries.is_empty();
         match input.try_send(append.request) {
             Ok(()) => {
-                self.pending.push_back((append.sequence, append.bytes, has_entries));
+                self.pending.push_back((
+                    append.sequence,
+                    append.bytes,
+                    has_entries,
+                    Arc::clone(token),
+                ));
                 self.pending_bytes += append.bytes;
                 Ok(())
             }
@@ -316,7 +323,7 @@ impl AppendSession {
             return Ok(());
         };
         let result = answer.map_err(io::Error::other)?.map_err(StreamAppendError::from);
-        let Some((sequence, bytes, has_entries)) = self.pending.pop_front() else {
+        let Some((sequence, bytes, has_entries, _)) = self.pending.pop_front() else {
             return Err(io::Error::other("an answer to no append"));
         };
         self.pending_bytes -= bytes;

@@ -148,9 +148,11 @@ async fn a_transfer_to_a_dead_node_ends_in_an_election() {
     let dead = nodes.remove(2);
     let to = dead.id;
     dead.stop().await;
+    let old = *nodes[0].raft.as_leader().unwrap().leader_id();
     nodes[0].raft.trigger().transfer_leader(to).await.unwrap();
-    until("the third node leads", || nodes[1].raft.is_leader()).await;
-    write(&nodes[1], 10..20).await;
+    let is_elected = |node: &Node| node.raft.as_leader().is_ok_and(|new| *new.leader_id() > old);
+    until("a node is elected", || nodes.iter().any(is_elected)).await;
+    write(nodes.iter().find(|node| is_elected(node)).unwrap(), 10..20).await;
     stop(nodes).await;
 }
 

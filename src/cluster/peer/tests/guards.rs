@@ -1,5 +1,5 @@
-//! The guards against faults of openraft, which the page of `cluster` lists. The test is node 2, and
-//! leads node 1.
+//! What a follower does with a stalled disk, and with a snapshot that it hardly needs. The test is
+//! node 2, and leads node 1.
 
 use std::time::Duration;
 
