@@ -51,7 +51,9 @@ fn headers_of(customer: &str) -> Vec<String> {
         format!("cookie: theme=dark; sid={customer}"),
         format!("authorization: Bearer {customer}"),
     ];
-    for name in ["account", "user-id", "merchant", "api-key"] {
+    for name in
+        ["account", "user-id", "merchant", "api-key", "member", "email", "client-id", "x-api-key"]
+    {
         headers.push(format!("x-toll-{name}: {customer}"));
     }
     for name in ["region", "team", "org"] {
@@ -160,6 +162,9 @@ fn the_policy_says_who_the_customer_is() {
         ("", "org api_key", "l1"),
         ("", "org team", ""),
         ("", "team team,user_id", "l1"),
+        ("", "org org,member", "l1"),
+        ("", "email ip x_api_key", "l0 l2"),
+        ("", "client_id client_id,region region", "l0 l1"),
         (accounts, "region", ""),
         (accounts, "account api_key team", "l0 l1"),
         (recorded, "org account", "l1"),

@@ -20,10 +20,12 @@ use crate::text::document::{ApiText, LimitText};
 use crate::text::tree::Text;
 
 /// Usual words for a customer.
-const CUSTOMERS: [&str; 6] = ["account", "caller", "customer", "sub", "user", "username"];
+const CUSTOMERS: [&str; 9] =
+    ["account", "caller", "clientid", "customer", "email", "member", "sub", "user", "username"];
 
 /// Usual words for a secret that only one customer has.
-const CREDENTIALS: [&str; 6] = ["accesstoken", "apikey", "key", "session", "sid", "token"];
+const CREDENTIALS: [&str; 7] =
+    ["accesstoken", "apikey", "key", "session", "sid", "token", "xapikey"];
 
 /// Usual words for a customer that has several credentials, and also for a pool that customers share.
 const GROUPS: [&str; 4] = ["org", "organization", "team", "tenant"];
