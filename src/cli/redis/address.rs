@@ -42,7 +42,7 @@ pub(super) enum AddressError {
     Conflict(&'static str),
     #[error(
         "the address has the option `{0}`, which is unknown and may change which keys are meant; \
-         remove it, and choose keys with --pattern"
+         remove it. A password goes before the host, and --pattern chooses keys"
     )]
     UnknownOption(String),
     #[error("each option in the address must be NAME=VALUE; in a password, write & as %26")]
