@@ -69,7 +69,7 @@ pub use layout::{
     Damage, LimitName, Outline, Section, SectionKind, SnapshotHeader, Totals, VERSION, verify,
 };
 pub use legacy::format_2::{OLD_FOLDER, Upgrade, UpgradedFiles, finish_upgrade};
-pub use own_files::{NODE, delete_own_files, mark_emptied, move_own_files};
+pub use own_files::{NODE, delete_own_files, has_log, mark_emptied, move_own_files};
 pub use pieces::Pieces;
 pub use relocate::{UNFINISHED_FOLDER, has_instance, move_in, remove_unfinished, sync};
 pub use snapshot::{

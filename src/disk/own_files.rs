@@ -85,6 +85,11 @@ pub(super) fn own_files(data: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(files)
 }
 
+/// Whether a node has ever opened its log in this directory.
+pub fn has_log(data: &Path) -> bool {
+    data.join("log").join("mark").exists()
+}
+
 /// Deletes a node's files, and its folders if they are empty then.
 ///
 /// # Errors

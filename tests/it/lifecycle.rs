@@ -130,6 +130,10 @@ fn a_start_finishes_a_recovery_that_was_interrupted() {
     let data = site.data(0);
     run(&mut command(["cluster", "recover", "--data", &site.fleet.data(0), "--lost", "2,3"])).ok();
 
+    // It advised moving the old files away, and then took the missing log for damage.
+    let again = run(&mut command(["cluster", "recover", "--data", &site.fleet.data(0)]));
+    assert!(again.code == 2 && again.stderr.contains("start the node"), "{again:?}");
+
     fs::create_dir(data.join("unfinished")).unwrap();
     for name in ["instance", "node", "000000000001.snap"] {
         fs::rename(data.join(name), data.join("unfinished").join(name)).unwrap();

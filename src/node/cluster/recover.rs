@@ -15,8 +15,8 @@ use crate::clock;
 use crate::cluster::{Host, LoadedSnapshot, ReplayInput, SnapshotPoint, capture, replay, seat_of};
 use crate::disk::{
     self, ChangeRecord, ChangeStamp, DataDirectory, InstanceIdentity, MappedFile, SnapshotHeader,
-    UNFINISHED_FOLDER, VerifiedSnapshot, format_id, has_instance, lock, lock_empty, move_in,
-    move_own_files, remove_unfinished,
+    UNFINISHED_FOLDER, VerifiedSnapshot, format_id, has_instance, has_log, lock, lock_empty,
+    move_in, move_own_files, remove_unfinished,
 };
 use crate::engine::key::Seed;
 use crate::engine::time::{Lead, Now, UtcTime};
@@ -179,11 +179,13 @@ fn prepare_without_policy(
 /// The node's log or a snapshot is damaged, or `lost` does not name all other nodes. The text says
 /// what the node lacks, and which nodes must be named.
 pub fn recover(data: &Path, lost: &[u64], before: Option<u64>) -> Result<NewInstance, StartError> {
-    if finish_recovery(data)? {
-        let why = "an earlier recovery was interrupted, and is finished now: start the node";
-        return Err(StartError::Refused(why.to_owned()));
-    }
+    finish_recovery(data)?;
     let old = data.join(OLD_FOLDER);
+    // A recovered node gets its log when it starts.
+    if has_instance(&old) && has_instance(data) && !has_log(data) {
+        let why = format!("{} is recovered already: start the node", data.display());
+        return Err(StartError::Refused(why));
+    }
     if has_instance(&old) || old.join(disk::NODE).exists() {
         let why = format!("{} is left from an earlier recovery; move it away", old.display());
         return Err(StartError::Refused(why));
@@ -238,21 +240,21 @@ pub fn recover(data: &Path, lost: &[u64], before: Option<u64>) -> Result<NewInst
     Ok(new)
 }
 
-/// Finishes a recovery that was interrupted while it moved files. Returns whether there was one.
-pub(in crate::node) fn finish_recovery(data: &Path) -> Result<bool, StartError> {
+/// Finishes a recovery that was interrupted while it moved files, if there is one.
+pub(in crate::node) fn finish_recovery(data: &Path) -> Result<(), StartError> {
     let is_interrupted = || {
         let folders = [OLD_FOLDER, UNFINISHED_FOLDER];
         !has_instance(data) && folders.iter().all(|folder| has_instance(&data.join(folder)))
     };
     if !is_interrupted() {
-        return Ok(false);
+        return Ok(());
     }
     let _lock = lock(data)?;
     // The command may have been at work until this process got the lock.
     if is_interrupted() {
         swap_files(data).map_err(system("data directory"))?;
     }
-    Ok(true)
+    Ok(())
 }
 
 /// Moves the old files out and the new ones in. This can be repeated after a crash, because `node` is

@@ -179,7 +179,7 @@ impl Trial {
         let mut words = ["cluster", "recover", "--data", &data].map(String::from).to_vec();
         for _ in 0..4 {
             let output = run(&mut command(&words));
-            if output.code == 0 || output.stderr.contains("is finished now") {
+            if output.code == 0 || output.stderr.contains("is recovered already: start the node") {
                 return self.site.start(self.keeper);
             } else if output.stderr.contains("move it away") {
                 fs::remove_dir_all(format!("{data}/before-recovery")).unwrap();
