@@ -257,6 +257,7 @@ impl User<'_> {
         self.steps(&section("memory"));
         if self.format > 4 {
             self.steps(&section("plans"));
+            self.await_top(&["/denied/0"]);
         }
         self.await_top(&["/history/0", "/nodes/0/checks", "/nodes/0/disk", "/memory/percent"]);
         self.read_metrics();
