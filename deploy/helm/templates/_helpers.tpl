@@ -5,6 +5,9 @@
 {{- if gt (len .Release.Name) $lengthMax -}}
 {{- fail (printf "the release name is too long: it has %d characters, but Kubernetes makes pods for at most %d. Choose a shorter name" (len .Release.Name) $lengthMax) -}}
 {{- end -}}
+{{- if contains "." .Release.Name -}}
+{{- fail "the release name has a dot, but the name of a service cannot have one. Choose another name" -}}
+{{- end -}}
 {{ .Release.Name }}{{ $suffix }}
 {{- end }}
 
