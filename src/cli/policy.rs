@@ -509,7 +509,7 @@ fn apply(path: &Path, is_strict: bool, node: &AdminClient) -> ExitCode {
     let files = files.into_iter().map(|(name, text)| PolicyFile { name, text }).collect();
     let body = PolicyFiles { origin: path.display().to_string(), files };
     node.show(node.post_within("/v1/policy", &body, APPLY_TIME_MAX), |PolicyApplied { version }| {
-        format!("policy {version} is in force at all nodes")
+        format!("policy {version} is in force at all nodes that the leader can reach")
     })
 }
 
