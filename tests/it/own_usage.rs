@@ -151,7 +151,11 @@ fn the_policy_says_who_the_customer_is() {
     let cases = [
         ("", "merchant", "l0"),
         ("", "merchant site merchant,site", "l0 l2"),
-        ("", "merchant region merchant,region", "l2"),
+        ("", "merchant region merchant,region", "l0 l2"),
+        ("", "merchant theme merchant,theme", "l2"),
+        ("", "region", ""),
+        ("", "language region language,region", ""),
+        ("subject.account = ['region']", "region", "l0"),
         ("subject.account = ['merchant']", "merchant region", "l0"),
         ("", "site", ""),
         ("subject.account = ['site']", "site", "l0"),

@@ -10,6 +10,7 @@
 //! | any other | the API has none of the above, and the key has all attributes that it counts by |
 //!
 //! Many customers share a host, a network and an attribute of accounts, whatever these are called.
+//! They also share one of [`SHARED`], unless `subject.account` lists it.
 
 use std::collections::BTreeSet;
 
@@ -29,6 +30,24 @@ const CREDENTIALS: [&str; 7] =
 
 /// Usual words for a customer that has several credentials, and also for a pool that customers share.
 const GROUPS: [&str; 4] = ["org", "organization", "team", "tenant"];
+
+/// Usual words for something that many customers have in common.
+const SHARED: [&str; 14] = [
+    "backend",
+    "country",
+    "datacenter",
+    "env",
+    "environment",
+    "language",
+    "locale",
+    "model",
+    "plan",
+    "provider",
+    "region",
+    "upstream",
+    "version",
+    "zone",
+];
 
 /// Entries of `per` that describe the request or the plan.
 const NOT_ATTRIBUTES: [&str; 6] = ["class", "endpoint", "method", "path", "route", "tier"];
@@ -54,7 +73,8 @@ impl<'a> Customers<'a> {
         let groups: BTreeSet<&str> =
             counted.iter().copied().filter(|name| is_called(api, name, &GROUPS)).collect();
         if callers.is_empty() && groups.is_empty() && api.identities.is_empty() {
-            return Self::All(counted);
+            let unknown = counted.into_iter().filter(|name| !is_called(api, name, &SHARED));
+            return Self::All(unknown.collect());
         }
 
         let has_other_customers = !api.identities.is_empty()
