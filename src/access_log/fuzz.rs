@@ -2,6 +2,7 @@
 
 use std::io::Read;
 
+use super::sorted::Sorter;
 use super::{Options, ReadError, Reader, Survey, Wanted};
 
 /// A request as a test sees it: its start, its duration and its values.
@@ -20,7 +21,8 @@ pub(super) fn read(
     logs: Vec<impl Read>,
     options: &Options,
 ) -> Result<(Vec<Seen>, Survey), ReadError> {
-    let mut reader = Reader::new(options);
+    // With small runs, even a short log is sorted in a file.
+    let mut reader = Reader { sorter: Sorter::new(2 << 10), ..Reader::new(options) };
     logs.into_iter().try_for_each(|log| reader.read(log))?;
     let ((sorted, survey), mut all) = (reader.finish()?, Vec::new());
     let mut entries = sorted.entries()?;

@@ -40,7 +40,7 @@ pub use time::{UnknownZone, Zone};
 use fields::Fields;
 use formats::{Format, Found};
 use lines::{LINE_BYTES_MAX, Lines, RATIO_MAX};
-use sorted::Sorter;
+use sorted::{RUN_BYTES, Sorter};
 use time::TimeReader;
 
 /// So many unreadable lines are kept, to show them.
@@ -185,7 +185,7 @@ impl<'o> Reader<'o> {
         Self {
             options,
             fields: Fields::new(options),
-            sorter: Sorter::default(),
+            sorter: Sorter::new(RUN_BYTES),
             survey,
             sources: 0,
         }

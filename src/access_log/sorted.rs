@@ -8,8 +8,8 @@ use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
-/// The bytes of a run. Unit tests have many small ones.
-const RUN_BYTES: usize = if cfg!(any(test, fuzzing)) { 2 << 10 } else { 16 << 20 };
+/// The usual bytes of a run.
+pub(super) const RUN_BYTES: usize = 16 << 20;
 
 /// The most runs. They hold about two billion requests.
 const RUNS_MAX: usize = 8192;
@@ -62,8 +62,8 @@ impl<'a> Entry<'a> {
     }
 }
 
-#[derive(Default)]
 pub(super) struct Sorter {
+    run_bytes: usize,
     records: Vec<u8>,
     /// The start of each record, and where it lies.
     index: Vec<(u64, Range<u32>)>,
@@ -80,6 +80,11 @@ pub struct Sorted {
 }
 
 impl Sorter {
+    /// It sorts so many bytes in memory, and then writes them to a file as one run.
+    pub(super) fn new(run_bytes: usize) -> Self {
+        Self { run_bytes, records: Vec::new(), index: Vec::new(), sorted: Sorted::default() }
+    }
+
     /// A value is cut to 65,535 bytes, which is more than a key may have.
     pub(super) fn push<'v>(
         &mut self,
@@ -105,7 +110,7 @@ impl Sorter {
         let end = records.len();
         records[at..at + 4].copy_from_slice(&((end - at - 4) as u32).to_le_bytes());
         self.index.push((entry.start, at as u32..end as u32));
-        if end >= RUN_BYTES { self.spill() } else { Ok(()) }
+        if end >= self.run_bytes { self.spill() } else { Ok(()) }
     }
 
     fn write_run(&mut self, out: &mut impl Write) -> io::Result<()> {

@@ -1,5 +1,7 @@
 //! Reads the operating system's clocks. No other file does.
 
+use core::cell::Cell;
+
 use self::system::{AWAKE, ClockId, RAW, SINCE_BOOT, THREAD, WALL, seconds_and_nanos};
 use super::stamp::ClockReading;
 
@@ -44,8 +46,7 @@ const READING_NANOS_MAX: u64 = 10_000;
 /// The last try counts, however long it takes.
 const READING_TRIES_MAX: usize = 4;
 
-#[cfg(test)]
-thread_local!(static SIMULATED_RAW: core::cell::Cell<Option<u64>> = const { core::cell::Cell::new(None) });
+thread_local!(static SIMULATED_RAW: Cell<Option<u64>> = const { Cell::new(None) });
 
 /// The operating system's clocks.
 pub struct SystemClock;
@@ -55,11 +56,7 @@ impl SystemClock {
     /// CLOCK_MONOTONIC by up to 8 %.
     #[inline]
     pub fn raw() -> u64 {
-        #[cfg(test)]
-        if let Some(raw) = SIMULATED_RAW.get() {
-            return raw;
-        }
-        nanos(RAW)
+        SIMULATED_RAW.get().unwrap_or_else(|| nanos(RAW))
     }
 
     /// For how many nanoseconds this thread has run on a processor. Unlike [`Self::raw`], this takes a
@@ -69,8 +66,7 @@ impl SystemClock {
     }
 
     /// Makes [`Self::raw`] stand still at this reading on this thread, for the simulation.
-    #[cfg(test)]
-    pub(crate) fn simulate_raw(raw: u64) {
+    pub fn simulate_raw(raw: u64) {
         SIMULATED_RAW.set(Some(raw));
     }
 

@@ -266,7 +266,8 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         let clocks = (reading, self.clocks.first_time());
         let stamper = clock::start(&applied, &self.counts, clocks, self.elected.1, timing);
         self.forwarding = None;
-        self.leading = stamper.map(|stamper| LeaderState::new(leader, stamper));
+        let tuning = self.proposals.tuning();
+        self.leading = stamper.map(|stamper| LeaderState::new(leader, stamper, tuning));
         self.proposals.requeue(leader.term);
         self.correct_clock();
     }

@@ -2,13 +2,14 @@
 
 use std::io;
 
-/// Runs `work` on a thread for blocking work and returns its result. A simulation runs it in place:
-/// with threads, two runs with the same seed could differ.
+use super::runtime::is_repeatable;
+
+/// Runs `work` on a thread for blocking work and returns its result. A repeatable thread runs it in
+/// place: with other threads, two runs with the same seed could differ.
 pub(super) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<T> {
-    #[cfg(test)]
-    if super::sim::is_running() {
+    if is_repeatable() {
         return Ok(work());
     }
     tokio::task::spawn_blocking(work).await.map_err(io::Error::other)
@@ -16,8 +17,7 @@ pub(super) async fn run_blocking<T: Send + 'static>(
 
 /// Like [`start_blocking`], on the thread for long scripts.
 pub(super) fn start_slow(work: impl FnOnce() + Send + 'static) {
-    #[cfg(test)]
-    if super::sim::is_running() {
+    if is_repeatable() {
         return work();
     }
     crate::redis::slow::start(work);
@@ -25,8 +25,7 @@ pub(super) fn start_slow(work: impl FnOnce() + Send + 'static) {
 
 /// Like [`run_blocking`], for work that nobody waits for.
 pub(super) fn start_blocking(work: impl FnOnce() + Send + 'static) {
-    #[cfg(test)]
-    if super::sim::is_running() {
+    if is_repeatable() {
         return work();
     }
     tokio::task::spawn_blocking(work);

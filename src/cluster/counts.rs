@@ -15,6 +15,7 @@ use super::entry::{Action, EntryData};
 use super::host::Clocks;
 use super::pace::Pace;
 use super::slow_commits::SlowCommits;
+use super::tuning::Tuning;
 use super::types::{Flaw, NodeId};
 
 /// Longer durations count as this one, a minute.
@@ -168,6 +169,10 @@ impl DamageReporter {
 }
 
 impl NodeCounts {
+    pub(super) fn new(tuning: &Tuning) -> Self {
+        Self { pace: Mutex::new(Pace::new(tuning)), ..Self::default() }
+    }
+
     pub(super) fn majority_clock(&self) -> MutexGuard<'_, MajorityClock> {
         self.majority_clock.lock().unwrap_or_else(PoisonError::into_inner)
     }

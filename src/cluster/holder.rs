@@ -32,11 +32,8 @@ use crate::engine::time::{Nanos, Now};
 use super::host::{Clocks, Host};
 use super::proposals::{PENDING_MAX, Proposals};
 use super::timing::Timing;
+use super::tuning::Tuning;
 use tenure::{Log, Tenure};
-
-/// The lease with the default election timeout. A simulation is too short for holders to be written off
-/// with the real one.
-const LEASE: Duration = Duration::from_millis(if cfg!(test) { 250 } else { 1000 });
 
 /// While there are urgent units, a report is sent this often, in nanoseconds.
 const REPORT_NANOS: u64 = 10_000_000;
@@ -129,12 +126,12 @@ impl LocalHolder {
         self.pending.get().is_none_or(Pending::is_free) && self.inner.try_lock().is_ok()
     }
 
-    pub(super) fn lease_of(timing: Timing) -> Lease {
-        Lease(Nanos::new(timing.scale(LEASE).as_nanos() as u64))
+    pub(super) fn lease_of(timing: Timing, tuning: &Tuning) -> Lease {
+        Lease(Nanos::new(timing.scale(tuning.lease).as_nanos() as u64))
     }
 
     fn lease(&self) -> Lease {
-        Self::lease_of(self.timing)
+        Self::lease_of(self.timing, self.proposals.tuning())
     }
 
     fn log(&self) -> Log<'_> {
@@ -279,8 +276,7 @@ impl LocalHolder {
     /// Notes that this node has applied an entry with this time, or a snapshot. Returns `false` if it would
     /// have to wait for another thread. Then [`LocalHolder::note_applied`] must follow before the next entry.
     pub(super) fn try_note_applied(&self, applied: Now) -> bool {
-        // A simulation has no other threads, but it must see both cases.
-        let seems_taken = cfg!(test) && applied.time.as_nanos().count_ones().is_multiple_of(3);
+        let seems_taken = (self.proposals.tuning().seems_contended)(applied);
         let may_collect = |pending: &Pending| !seems_taken && pending.is_free();
         self.inner.try_lock().is_ok_and(|mut inner| self.catch_up(&mut inner, applied, may_collect))
     }

@@ -55,17 +55,20 @@
 //! leader, such a peer can pass on the commit of its successor, which the follower ignores. It can
 //! also send entries with a gap. The follower then hangs up, and the leader begins again.
 
-/// `tokio::select!`, which polls its branches in random order. Test builds poll them in the order
-/// of the source, so that a simulation can be repeated from its seed.
-#[cfg(not(test))]
+/// `tokio::select!`, which polls its branches in random order, so that none starves. Tokio's random
+/// numbers cannot be seeded, so a [repeatable](runtime::make_repeatable) thread polls them in the order
+/// of the source.
 macro_rules! select {
-    ($($branches:tt)*) => { tokio::select! { $($branches)* } };
+    ($($branches:tt)*) => {
+        if $crate::cluster::runtime::is_repeatable() {
+            tokio::select! { biased; $($branches)* }
+        } else {
+            tokio::select! { $($branches)* }
+        }
+    };
 }
 
-#[cfg(test)]
-macro_rules! select {
-    ($($branches:tt)*) => { tokio::select! { biased; $($branches)* } };
-}
+pub mod runtime;
 
 pub mod types;
 
@@ -74,6 +77,8 @@ mod host;
 mod beat;
 
 mod timing;
+
+mod tuning;
 
 mod pace;
 
@@ -149,6 +154,7 @@ pub use seats::{SeatError, keep_seats};
 pub use section::saved_lead;
 pub use state_machine::{SharedHome, StateMachine};
 pub use timing::Timing;
+pub use tuning::Tuning;
 pub use types::{Flaw, Member, NodeId, SnapshotFile, SnapshotMeta, seat_of};
 pub use waiting::{
     Founding, Invitation, Newcomer, Refusal, Waiting, WaitingState, confirm, invite,

@@ -50,6 +50,7 @@ use super::proposals::Proposals;
 use super::snapshots::{HomeSnapshots, first_snapshot};
 use super::state_machine::{SharedHome, StateMachine};
 use super::timing::Timing;
+use super::tuning::Tuning;
 use super::types::{Flaw, Member, NodeId, TypeConfig, seat_of, since_quorum_ack};
 use super::versions::SKIPS_RULES;
 
@@ -105,6 +106,8 @@ pub struct NodeParts<S: Disk> {
     pub incarnation: u64,
     /// How long it waits for other nodes.
     pub timing: Timing,
+    /// Its thresholds.
+    pub tuning: Tuning,
 }
 
 /// A running node.
@@ -150,11 +153,13 @@ impl<S: Disk> ClusterNode<S> {
             net,
             incarnation,
             timing,
+            tuning,
         } = parts;
         let node = local.node;
         local.incarnation = incarnation;
-        let counts: Arc<NodeCounts> = Arc::default();
-        let proposals = Arc::new(Proposals::new(node, incarnation, Arc::clone(&clocks), timing));
+        let counts = Arc::new(NodeCounts::new(&tuning));
+        let proposals =
+            Arc::new(Proposals::new(node, incarnation, Arc::clone(&clocks), timing, tuning));
         let holder = LocalHolder::new(
             Arc::clone(&host),
             Arc::clone(&proposals),

@@ -8,26 +8,35 @@
 //! connections then always wait for the entry of the others, and each request takes two entries' time.
 //! It is quicker and cheaper to wait until those that were just answered are back: see [`Gathering`].
 
+use super::tuning::Tuning;
+
 /// So many bytes of proposals are worth an entry of their own, so they never wait.
 const ENOUGH_BYTES: usize = 8 << 10;
 
-/// A cluster is quick if an entry can take less than this, in nanoseconds. The simulation's network and
-/// disks are slower than real ones, and it must see both cases.
-const QUICK_NANOS_MAX: u64 = if cfg!(test) { 8_000_000 } else { 2_000_000 };
-
 /// The times that recent entries took, in nanoseconds.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug)]
 pub(super) struct Pace {
+    quick_nanos_max: u64,
     /// An average would not do: it grows with the load, so a busy cluster would look slow, and be given
     /// more entries.
     shortest: u64,
     longest: Option<u64>,
 }
 
+impl Default for Pace {
+    fn default() -> Self {
+        Self::new(&Tuning::DEFAULT)
+    }
+}
+
 impl Pace {
+    pub(super) fn new(tuning: &Tuning) -> Self {
+        Self { quick_nanos_max: tuning.quick_nanos_max, shortest: 0, longest: None }
+    }
+
     /// Notes the time of an entry. An earlier, shorter one is forgotten within some hundred entries.
     pub(super) fn note(&mut self, nanos: u64) {
-        self.shortest = nanos.min(self.shortest + QUICK_NANOS_MAX / 256);
+        self.shortest = nanos.min(self.shortest + self.quick_nanos_max / 256);
         self.longest = self.longest.max(Some(nanos));
     }
 
@@ -38,15 +47,12 @@ impl Pace {
 
     /// Whether proposals with so many bytes should wait for the entry that is on its way.
     pub(super) fn holds_back(self, bytes: usize) -> bool {
-        self.shortest < QUICK_NANOS_MAX && bytes < ENOUGH_BYTES
+        self.shortest < self.quick_nanos_max && bytes < ENOUGH_BYTES
     }
 }
 
 /// The longest wait for the callers that an entry has answered, in nanoseconds.
 pub(super) const GATHER_NANOS_MAX: u64 = 2_000_000;
-
-/// A leader does not wait for fewer callers than this.
-const CALLERS_MIN: usize = if cfg!(test) { 4 } else { 20 };
 
 /// How many entries in a row a leader delays to find out whether that pays.
 const TRIES_MAX: u32 = 3;
@@ -64,8 +70,9 @@ pub(super) fn were_all_in_entry(waiting: usize, answered: usize) -> bool {
 ///
 /// That pays only if no other requests come meanwhile. The leader finds out by trying. If requests
 /// arrive at their own rate, it soon tries so rarely that few of them notice.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Gathering {
+    callers_min: usize,
     /// How many proposals it waits for, and until which raw time.
     wait: Option<(usize, u64)>,
     /// Whether the callers came back in time at the last wait.
@@ -77,9 +84,14 @@ pub(super) struct Gathering {
 }
 
 impl Gathering {
+    /// It does not wait for fewer callers than `callers_min`.
+    pub(super) fn new(callers_min: usize) -> Self {
+        Self { callers_min, wait: None, were_back: false, tries: 0, pause: 0, pause_left: 0 }
+    }
+
     /// Notes that an entry has answered some proposals, while others are waiting.
     pub(super) fn begin(&mut self, waiting: usize, answered: usize, raw: u64) {
-        if self.pause_left > 0 || waiting + answered < CALLERS_MIN {
+        if self.pause_left > 0 || waiting + answered < self.callers_min {
             self.pause_left = self.pause_left.saturating_sub(1);
             return;
         }
@@ -90,7 +102,7 @@ impl Gathering {
         self.wait = Some((waiting + answered - answered / 16, raw + GATHER_NANOS_MAX));
         if self.tries > TRIES_MAX {
             let pause = (2 * self.pause).clamp(PAUSES.0, PAUSES.1);
-            *self = Self { pause, pause_left: pause, ..Self::default() };
+            *self = Self { pause, pause_left: pause, ..Self::new(self.callers_min) };
         }
     }
 
@@ -114,10 +126,13 @@ impl Gathering {
 mod tests {
     use super::*;
 
+    const QUICK_NANOS_MAX: u64 = Tuning::DEFAULT.quick_nanos_max;
+    const CALLERS_MIN: usize = Tuning::DEFAULT.callers_min;
+
     #[test]
     fn busy_pools_end_up_in_one_entry() {
         for (connections, first) in [(50, 25), (50, 17), (20, 1), (70, 60)] {
-            let (mut gathering, mut in_entry) = (Gathering::default(), first);
+            let (mut gathering, mut in_entry) = (Gathering::new(CALLERS_MIN), first);
             for _ in 0..100 {
                 let mut waiting = connections - in_entry;
                 gathering.begin(waiting, in_entry, 0);
@@ -133,7 +148,8 @@ mod tests {
     #[test]
     fn requests_with_a_rate_of_their_own_are_rarely_delayed() {
         for (per_entry, nanos_apart) in [(10, 50_000), (30, 10_000), (20, 90_000), (12, 900_000)] {
-            let (mut gathering, mut in_entry, mut delayed) = (Gathering::default(), per_entry, 0);
+            let (mut gathering, mut in_entry, mut delayed) =
+                (Gathering::new(CALLERS_MIN), per_entry, 0);
             for _ in 0..20_000 {
                 gathering.begin(per_entry, in_entry, 0);
                 let waited = |waiting: usize| (waiting - per_entry) as u64 * nanos_apart;

@@ -44,6 +44,7 @@ use super::host::Clocks;
 use super::pace::{GATHER_NANOS_MAX, Pace, were_all_in_entry};
 use super::progress::Progress;
 use super::timing::Timing;
+use super::tuning::Tuning;
 use super::types::{LeaderId, LogId};
 
 /// While there is a leader, an operator's change waits this many times as long for its outcome as a
@@ -55,9 +56,6 @@ pub(super) const PENDING_MAX: usize = 16_384;
 
 /// The most bytes of proposals that wait at one node.
 pub(super) const PENDING_BYTES_MAX: usize = 64 << 20;
-
-/// If an entry answers this many proposals, and hardly any are left, the next ones wait for each other.
-const GATHERED_MIN: usize = if cfg!(test) { 2 } else { 8 };
 
 /// How far this node has applied the log.
 #[derive(Clone, Copy, Debug)]
@@ -191,6 +189,7 @@ pub struct Proposals {
     pub(super) pending_bytes_max: AtomicUsize,
     clocks: Arc<dyn Clocks>,
     timing: Timing,
+    tuning: Tuning,
     state: Mutex<ProposalsState>,
     progress: Progress,
     /// Wakes the batcher, when there may be something to forward or to propose.
@@ -205,7 +204,13 @@ impl Proposals {
 
     /// Starts without proposals. `incarnation` distinguishes this run of the node from earlier
     /// ones.
-    pub fn new(node: u64, incarnation: u64, clocks: Arc<dyn Clocks>, timing: Timing) -> Self {
+    pub fn new(
+        node: u64,
+        incarnation: u64,
+        clocks: Arc<dyn Clocks>,
+        timing: Timing,
+        tuning: Tuning,
+    ) -> Self {
         let state = ProposalsState {
             next_sequence: 1,
             pending: BTreeMap::new(),
@@ -213,7 +218,7 @@ impl Proposals {
             watched_from: 0,
             unsent: VecDeque::new(),
             held_bytes: 0,
-            pace: Pace::default(),
+            pace: Pace::new(&tuning),
             answered: (0, None),
             gathers: None,
             applied: AppliedState { log_id: None, now: Now::default(), raw: 0 },
@@ -231,6 +236,7 @@ impl Proposals {
             pending_bytes_max,
             clocks,
             timing,
+            tuning,
             state,
             progress: Progress::default(),
             wake,
@@ -249,6 +255,11 @@ impl Proposals {
     /// How long this node waits for others.
     pub(super) fn timing(&self) -> Timing {
         self.timing
+    }
+
+    /// The thresholds of this node.
+    pub(super) fn tuning(&self) -> &Tuning {
+        &self.tuning
     }
 
     /// How far this node has applied the log.
@@ -617,8 +628,9 @@ impl Proposals {
             state.pace.note(raw.saturating_sub(forwarded_at));
         }
         let pending = state.pending.len();
-        state.gathers = (answered >= GATHERED_MIN && were_all_in_entry(pending, answered))
-            .then_some((pending + answered, raw + GATHER_NANOS_MAX / 2));
+        state.gathers = (answered >= self.tuning.gathered_min
+            && were_all_in_entry(pending, answered))
+        .then_some((pending + answered, raw + GATHER_NANOS_MAX / 2));
         if let Some(now) = now {
             let received = state.received.filter(|(received, _)| *received == log_id);
             (state.applied.now, state.applied.raw) = (now, received.map_or(raw, |(_, raw)| raw));

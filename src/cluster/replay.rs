@@ -18,6 +18,7 @@ use super::log_store::from_disk;
 use super::proposals::Proposals;
 use super::state_machine::{SharedHome, StateMachine, lock, meta_of};
 use super::timing::Timing;
+use super::tuning::Tuning;
 use super::types::{self, LogEntry, NodeId};
 
 /// A report lists at most this many terms and hashes, the last ones.
@@ -96,7 +97,8 @@ pub fn replay<S: Disk>(plan: ReplayInput<S>) -> io::Result<ReplayReport> {
     let clocks = Arc::new(SystemClocks);
     let counts: Arc<NodeCounts> = Arc::default();
     // No caller waits for these proposals.
-    let proposals = Arc::new(Proposals::new(node, 0, clocks.clone(), Timing::DEFAULT));
+    let proposals =
+        Arc::new(Proposals::new(node, 0, clocks.clone(), Timing::DEFAULT, Tuning::DEFAULT));
     let mut machine = StateMachine::new(
         Arc::clone(&host),
         proposals,

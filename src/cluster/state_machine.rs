@@ -43,10 +43,6 @@ use super::wire;
 /// How often a node that must set the clock looks whether its snapshot is finished.
 const COPY_RETRY: Duration = Duration::from_millis(100);
 
-/// After it has applied so many bytes, the state machine lets heartbeats have the thread, also between the
-/// groups of an entry. They take about a millisecond. The simulation must see that with its small entries.
-const TURN_BYTES_MAX: usize = if cfg!(test) { 512 } else { 64 << 10 };
-
 /// A node's snapshots. They are shared by the tasks that write, send and receive them.
 pub type SharedHome<S> = Arc<Mutex<DataDirectory<S>>>;
 
@@ -333,7 +329,7 @@ impl<S: Disk> StateMachine<S> {
 
     /// Comes before so many bytes are applied. It lets other tasks go first if it is their turn.
     async fn take_turn(&mut self, bytes: usize) {
-        if self.turn_bytes > TURN_BYTES_MAX && self.holder.is_some() {
+        if self.turn_bytes > self.proposals.tuning().turn_bytes_max && self.holder.is_some() {
             tokio::task::yield_now().await;
             self.turn_bytes = 0;
         }

@@ -8,6 +8,8 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::runtime::Runtime;
+
 /// The number of a node in its cluster. A number is never used again, even after the node is
 /// removed.
 pub type NodeId = u64;
@@ -30,14 +32,6 @@ openraft::declare_raft_types!(
         Node = Member,
         AsyncRuntime = Runtime,
 );
-
-/// The async runtime on which Raft runs.
-#[cfg(not(test))]
-#[allow(deprecated, reason = "its other name is that of a crate we would have to depend on for it")]
-pub type Runtime = openraft::impls::TokioRuntime;
-
-#[cfg(test)]
-pub use super::sim::Runtime;
 
 /// The data of a log entry, encoded by `entry`. Clones share the bytes.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -44,7 +44,9 @@ use tokio::sync::oneshot;
 
 use crate::clock::SystemClock;
 use crate::cluster::peer::{LocalNode, Tcp};
-use crate::cluster::{ClusterNode, Host, LogBudget, NodeParts, SharedHome, SystemClocks, Timing};
+use crate::cluster::{
+    ClusterNode, Host, LogBudget, NodeParts, SharedHome, SystemClocks, Timing, Tuning,
+};
 use crate::cluster::{keep_seats, seat_of};
 use crate::config::{
     ClusterConfig, ELECTION_TIMEOUT, Fsync, LOG_BYTES_MAX, LOG_BYTES_MAX_LOWEST, PeerTls, WriteOff,
@@ -228,6 +230,7 @@ fn start_member(
             net,
             incarnation: u64::from_le_bytes(first_half(random_bytes()?)),
             timing: timing(&cluster),
+            tuning: Tuning::DEFAULT,
         };
         let thread = ClusterThread::start(parts, joined.members)?;
         control::connect(&service, &thread, &host, home, cluster.self_replaces);

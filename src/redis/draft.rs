@@ -20,6 +20,7 @@ use crate::engine::time::Now;
 use super::ahead::Ahead;
 use super::budget::{BYTES_MAX, Budget, Exceeded, LARGE_KEY_BYTES};
 use super::legacy::format_3_keys;
+use super::sizes::Sizes;
 use super::stored;
 
 /// The most bytes of the items of one key.
@@ -28,9 +29,7 @@ pub const VALUE_BYTES_MAX: usize = 256 << 20;
 /// To copy so many bytes counts as one step.
 pub const BYTES_PER_STEP: usize = 32;
 
-/// A splice that is applied after its key has expired is refused, with all effects behind it. So a key
-/// that expires this soon is logged whole, if it has at most so many bytes.
-const SOON_MILLIS: i64 = if cfg!(test) { 3 } else { 100 };
+/// A key that expires [soon](Sizes::soon_millis) is logged whole if it has at most so many bytes.
 const SOON_BYTES_MAX: usize = 32 << 10;
 
 /// If `TIME` is so many microseconds ahead of the clock, that has been set back.
@@ -98,6 +97,7 @@ pub struct Draft<'a> {
     clock: &'a dyn Fn() -> Now,
     /// The most bytes of all texts of scripts.
     pub(super) script_bytes_max: u64,
+    pub(super) sizes: Sizes,
     /// The database in which it opens keys.
     pub database: u8,
     /// The project under which operators see the keys that it changes. With 0 they keep theirs.
@@ -132,6 +132,7 @@ impl<'a> Draft<'a> {
             now,
             clock,
             script_bytes_max: 0,
+            sizes: Sizes::DEFAULT,
             database: 0,
             project: 0,
             budget,
@@ -206,7 +207,8 @@ impl<'a> Draft<'a> {
             self.note_large(key, name);
         }
         if let Some((old, entry)) = old {
-            self.convert(key, &entry, format_3_keys::convert(&entry, &old, self.now));
+            let converted = format_3_keys::convert(&entry, &old, self.now, self.sizes.slots);
+            self.convert(key, &entry, converted);
         } else if before.is_none()
             && let Some(holder) = stored::holder_of(name)
             && self.peek(database, &holder).is_some_and(|entry| format_3_keys::has_two_keys(&entry))
@@ -446,7 +448,8 @@ impl<'a> Draft<'a> {
             if self.project != 0 {
                 value.label.project = self.project;
             }
-            let ends_soon = before.is_some_and(|(_, at)| at < millis(self.now.time) + SOON_MILLIS);
+            let soon = millis(self.now.time) + self.sizes.soon_millis;
+            let ends_soon = before.is_some_and(|(_, at)| at < soon);
             let whole_max = if ends_soon { SOON_BYTES_MAX } else { 0 };
             let splices = splices.filter(|of| value.items.size() > of.len().max(whole_max));
             let entry = StoreEntry::new(database, &names[name], value, head);
@@ -466,6 +469,7 @@ pub(super) fn with_draft<T>(state: &State, now: Now, run: impl FnOnce(&mut Draft
     let (ahead, mut buffers, mut changes) = (Ahead::default(), Buffers::default(), Vec::new());
     let clock = || now;
     let mut draft = Draft::new((state, &ahead), &mut buffers, (now, &clock), Budget::full());
+    draft.sizes = Sizes::SMALL;
     let result = run(&mut draft);
     draft.finish(&mut changes);
     let mut store = state.store_mut();

@@ -11,6 +11,7 @@ use super::budget::{BYTES_MAX, Budget, Exceeded};
 use super::draft::{Buffers, Change, Draft, VALUE_BYTES_MAX};
 use super::known;
 use super::request::Unit;
+use super::sizes::Sizes;
 use super::watches::Watches;
 use super::{scripts, unit};
 
@@ -57,19 +58,34 @@ pub struct Evaluator {
     buffers: Buffers,
     changes: Vec<Change>,
     latest: Timestamp,
+    sizes: Sizes,
 }
 
 impl Evaluator {
     /// For a node without a cluster.
     pub fn alone() -> Self {
         let (chain, ahead, buffers, changes, latest) = Default::default();
-        Self { chain, ahead, watches: Watches::new(0), buffers, changes, latest }
+        Self {
+            chain,
+            ahead,
+            watches: Watches::new(0),
+            buffers,
+            changes,
+            latest,
+            sizes: Sizes::DEFAULT,
+        }
     }
 
     /// For a leader that has applied all entries of earlier terms.
     pub fn leading(term: u64) -> Self {
         let chain = Chain { last: 0, next: 0, first: 0, effects: Vec::new(), valid_until: NEVER };
         Self { chain: Some(chain), watches: Watches::new(term), ..Self::alone() }
+    }
+
+    /// The same with other thresholds.
+    #[must_use]
+    pub fn with_sizes(self, sizes: Sizes) -> Self {
+        Self { sizes, ..self }
     }
 
     /// Evaluates the first units of a request. New keys are refused once the store nears `bytes_max`.
@@ -127,6 +143,7 @@ impl Evaluator {
             let mut draft =
                 Draft::new((state, &self.ahead), &mut self.buffers, (now, clock), budget);
             draft.script_bytes_max = scripts::bytes_max(bytes_max);
+            draft.sizes = self.sizes;
             let from = answer.len();
             unit::run(&unit, &mut draft, &mut self.watches, answer);
             steps += draft.budget.spent();

@@ -21,6 +21,9 @@ pub mod reply;
 
 pub mod budget;
 
+mod sizes;
+pub use sizes::Sizes;
+
 pub mod request;
 
 mod ahead;

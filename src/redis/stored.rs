@@ -3,17 +3,13 @@
 /// Microseconds in a second.
 pub(super) const SECOND: i64 = 1_000_000;
 
-/// The slots of a moving window. If it has more requests, all of one slot get the time of the last,
-/// and count a little longer. So a converted key, at 26 bytes a time, fits one entry of the log.
-pub(super) const SLOTS: usize = if cfg!(test) { 200 } else { 12_000 };
-
 /// How the names of Spring's two keys end. Data format 3 has only the first.
 const TOKENS: &[u8] = b"tokens";
 const TIMESTAMP: &[u8] = b"timestamp";
 
-/// Where the slot of a time begins. All three are microseconds.
-pub(super) fn slot_of(at: i64, window: i64) -> i64 {
-    at.saturating_sub(at.rem_euclid((window / SLOTS as i64).max(1)))
+/// Where the slot of a time begins, in a window with so many slots. Times are microseconds.
+pub(super) fn slot_of(at: i64, window: i64, slots: usize) -> i64 {
+    at.saturating_sub(at.rem_euclid((window / slots as i64).max(1)))
 }
 
 /// The name of the key for the time of one of Spring's buckets.

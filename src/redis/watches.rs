@@ -12,9 +12,6 @@ use super::draft::Draft;
 /// The bytes that `EXEC` carries for each key: its place and its version.
 pub const WATCH_BYTES: usize = 16;
 
-/// A watch is forgotten after at least so many keys were watched since.
-const GENERATION_MAX: usize = if cfg!(test) { 8 } else { 14_000 };
-
 #[derive(Clone, Copy)]
 struct Watch {
     version: u64,
@@ -46,7 +43,7 @@ impl Watches {
             database: value.map(|_| draft.database),
             expires_at: value.map_or(NEVER, |value| value.expires_at),
         };
-        if self.generations[0].len() >= GENERATION_MAX {
+        if self.generations[0].len() >= draft.sizes.watches_min {
             self.generations.swap(0, 1);
             self.generations[0].clear();
         }

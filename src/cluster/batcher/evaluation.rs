@@ -15,6 +15,7 @@ use crate::cluster::types::NodeId;
 use crate::engine::group::{Command, Group};
 use crate::engine::state::State;
 use crate::engine::time::{Now, Timestamp};
+use crate::redis::Sizes;
 use crate::redis::evaluator::{ANSWER_STEPS, Effort, Evaluator};
 
 use super::QUEUE_MAX;
@@ -33,8 +34,8 @@ pub(super) struct Evaluation {
 }
 
 impl Evaluation {
-    pub(super) fn new(term: u64) -> Self {
-        let evaluator = Some(Box::new(Evaluator::leading(term)));
+    pub(super) fn new(term: u64, sizes: Sizes) -> Self {
+        let evaluator = Some(Box::new(Evaluator::leading(term).with_sizes(sizes)));
         Self { waiting: VecDeque::new(), evaluator, back: None }
     }
 

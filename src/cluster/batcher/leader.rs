@@ -16,6 +16,7 @@ use crate::cluster::entry::{
 };
 use crate::cluster::host::Host;
 use crate::cluster::pace::{GATHER_NANOS_MAX, Gathering, Pace};
+use crate::cluster::tuning::Tuning;
 use crate::cluster::types::{LeaderId, NodeId};
 use crate::cluster::versions::UNITS_RULES;
 use crate::engine::charge::Charge;
@@ -76,18 +77,18 @@ struct Received {
 }
 
 impl LeaderState {
-    pub(super) fn new(leader: LeaderId, stamper: Stamper) -> Self {
+    pub(super) fn new(leader: LeaderId, stamper: Stamper, tuning: &Tuning) -> Self {
         Self {
             leader,
             stamper,
             queue: VecDeque::new(),
-            evaluation: Evaluation::new(leader.term),
+            evaluation: Evaluation::new(leader.term, tuning.redis),
             received: AHashMap::new(),
             unapplied: Arc::default(),
             rejected: Arc::default(),
             clock_entry: Some(Action::Fence),
             awaits_clock: false,
-            gathering: Gathering::default(),
+            gathering: Gathering::new(tuning.callers_min),
             reports_until: None,
             begun_rules: 1,
             last_groups: 0,

@@ -18,6 +18,7 @@ use crate::cluster::types::{
     ApplyResponse, EncodedEntry, LeaderId, LogEntry, LogId, Membership, Snapshot, SnapshotFile,
     SnapshotMeta, TypeConfig, Vote,
 };
+use crate::cluster::{Proposals, Timing, Tuning};
 use crate::disk::Directory;
 use crate::disk::log::{Log, Settings};
 
@@ -45,7 +46,7 @@ fn open(recent_bytes: usize) -> (TempDirectory, LogStore<Directory>) {
     };
     let (log, _) = Log::open(storage, settings).unwrap();
     let clocks = Arc::new(crate::cluster::SystemClocks);
-    let proposals = crate::cluster::Proposals::new(1, 1, clocks, crate::cluster::Timing::DEFAULT);
+    let proposals = Proposals::new(1, 1, clocks, Timing::DEFAULT, Tuning::DEFAULT);
     (directory, LogStore::new(Arc::new(log), Arc::new(proposals)))
 }
 

@@ -31,10 +31,6 @@ const MEASURE_INTERVAL: Duration = Beat::FAST;
 /// larger.
 const STEP_BYTES: u64 = 64 << 20;
 
-/// The most entries that the log keeps that a snapshot already covers. A node that was away for a moment
-/// can then catch up without a snapshot.
-const LOG_ENTRIES_KEPT: u64 = if cfg!(test) { 50 } else { 20_000 };
-
 /// The size of a usual counter in a snapshot.
 const COUNTER_BYTES: u64 = 32;
 
@@ -121,7 +117,8 @@ pub(super) async fn keep_budget<S: Disk>(
         }
         let allowed = disk.room().min(disk.log_max.unwrap_or(u64::MAX));
         let purge = if is_full || disk.log >= allowed / 4 * 3 { last } else { previous };
-        let purge = purge.max(last.and_then(|last| last.checked_sub(LOG_ENTRIES_KEPT)));
+        let kept = node.proposals.tuning().log_entries_kept;
+        let purge = purge.max(last.and_then(|last| last.checked_sub(kept)));
         if let Some(index) = purge.filter(|_| disk.log_max.is_some() && purge > raft.purged) {
             let _ = node.raft.trigger().purge_log(index).await;
         }

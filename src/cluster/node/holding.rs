@@ -18,9 +18,8 @@ use crate::policy::format_time;
 
 use super::ClusterNode;
 
-/// In a cluster without a bound, a node does not join while it has been written off [`LOSSES_MAX`] times
-/// within this time. So a node that crashes again and again uses up its customers' quotas more slowly.
-const LOSSES_COUNT_FOR: Nanos = Nanos::from_secs(if cfg!(test) { 1 } else { 60 });
+/// In a cluster without a bound, a node does not join while it has lately been written off so many
+/// times. So a node that crashes again and again uses up its customers' quotas more slowly.
 const LOSSES_MAX: usize = 2;
 
 /// How often a stopping node looks whether the holders have left.
@@ -82,8 +81,8 @@ impl<S: Disk> ClusterNode<S> {
     fn may_join(&self) -> bool {
         let now = self.proposals.applied().now_at(self.clocks.read().raw).unwrap_or_default().time;
         let (ledger, node) = (self.host.state().ledger(), self.proposals.node());
-        let is_recent =
-            |(of, at): &&(u64, Timestamp)| *of == node && now.since(*at) < LOSSES_COUNT_FOR;
+        let count_for = self.proposals.tuning().losses_count_for;
+        let is_recent = |(of, at): &&(u64, Timestamp)| *of == node && now.since(*at) < count_for;
         ledger.holders().len() < HOLDERS_MAX
             && ledger.holders().iter().all(|holder| holder.node != node)
             && (self.has_bound() || ledger.losses().iter().filter(is_recent).count() < LOSSES_MAX)
@@ -155,7 +154,7 @@ impl<S: Disk> ClusterNode<S> {
                 sleep(LEAVE_INTERVAL).await;
             }
         };
-        let dismissal = LocalHolder::lease_of(self.timing).dismissal();
+        let dismissal = LocalHolder::lease_of(self.timing, self.proposals.tuning()).dismissal();
         if timeout(Duration::from_nanos(dismissal.get() / 4 * 3), left).await.is_err() {
             tracing::warn!(
                 node,

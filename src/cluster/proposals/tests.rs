@@ -28,7 +28,16 @@ impl Clocks for ManualClock {
 
 fn new_proposals() -> (Proposals, Arc<ManualClock>) {
     let clock: Arc<ManualClock> = Arc::default();
-    (Proposals::new(7, 1, Arc::clone(&clock) as Arc<dyn Clocks>, Timing::DEFAULT), clock)
+    (
+        Proposals::new(
+            7,
+            1,
+            Arc::clone(&clock) as Arc<dyn Clocks>,
+            Timing::DEFAULT,
+            Tuning::DEFAULT,
+        ),
+        clock,
+    )
 }
 
 fn group() -> Group {

@@ -50,17 +50,12 @@ mod payers;
 mod plans;
 mod random;
 mod redis;
-mod runtime;
 mod seats;
 mod situations;
 mod strangers;
 mod streams;
 mod tests;
 mod timeouts;
+mod tuning;
 mod versions;
-mod watch;
 mod world;
-
-pub use runtime::Runtime;
-
-pub(super) use runtime::is_running;

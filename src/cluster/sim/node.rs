@@ -27,6 +27,7 @@ use super::limits::{CLUSTER, IDENTITY};
 use super::link::Link;
 use super::network::{Network, address};
 use super::random::Random;
+use super::tuning::SMALL;
 
 /// Small, so that a run fills many segments.
 const SEGMENT_BYTES: u64 = 64 << 10;
@@ -164,6 +165,7 @@ impl Node {
             net: network.of(self.number),
             incarnation: self.random.next(),
             timing: self.timing,
+            tuning: SMALL,
         };
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_time()

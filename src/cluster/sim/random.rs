@@ -1,5 +1,26 @@
 //! Random numbers from one seed.
 
+use core::cell::Cell;
+
+use crate::cluster::runtime;
+
+std::thread_local! {
+    static FOR_RAFT: Cell<Random> = const { Cell::new(Random(0)) };
+}
+
+/// Starts a simulation with this seed on this thread.
+pub(super) fn seed_thread(seed: u64) {
+    FOR_RAFT.set(Random::new(seed));
+    runtime::make_repeatable(next_for_raft);
+}
+
+fn next_for_raft() -> u64 {
+    let mut random = FOR_RAFT.get();
+    let number = random.next();
+    FOR_RAFT.set(random);
+    number
+}
+
 /// SplitMix64.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Random(u64);

@@ -19,6 +19,7 @@ use super::clock::TICK_NANOS;
 use super::limits::FIRST_POLICY;
 use super::plans::{FLOODED_KEYS_MAX, Plan};
 use super::strangers::Majority;
+use super::tuning::SMALL;
 
 const WINDOW_SECONDS: u64 = 100;
 
@@ -293,7 +294,7 @@ fn a_holder_that_is_cut_off_answers_from_memory_only_during_its_lease() {
     };
     let links = [(0, 1), (1, 0), (0, 2), (2, 0)];
     links.iter().for_each(|&(from, to)| cluster.network.cut(from, to));
-    let lease = LocalHolder::lease_of(cluster.nodes[0].timing).0.get() / TICK_NANOS;
+    let lease = LocalHolder::lease_of(cluster.nodes[0].timing, &SMALL).0.get() / TICK_NANOS;
     assert_eq!([0, lease].map(|ticks| answers_after(&mut cluster, ticks)), [true, false]);
     links.iter().for_each(|&(from, to)| cluster.network.mend(from, to));
     assert!(answers_after(&mut cluster, START_TICKS));

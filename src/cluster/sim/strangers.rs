@@ -66,7 +66,7 @@ impl Majority {
     }
 
     fn start_prepared(seed: u64, count: usize, prepare: impl Fn(&mut Node)) -> Self {
-        super::runtime::begin(seed);
+        super::random::seed_thread(seed);
         let mut random = Random::new(seed);
         let network = Network::new(3, random.fork());
         let oracle = Arc::new(Mutex::new(Oracle::new(3, false)));

@@ -320,7 +320,7 @@ fn a_leader_that_nobody_can_connect_to_gets_requests() {
 /// and decided nothing.
 #[test]
 fn a_node_reports_that_its_raft_has_stopped() {
-    super::runtime::begin(1);
+    super::random::seed_thread(1);
     let mut random = Random::new(1);
     let network = Network::new(1, random.fork());
     let (now, oracle): (TrueTime, SharedOracle) =

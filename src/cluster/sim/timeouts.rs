@@ -30,7 +30,7 @@ struct Cluster {
 impl Cluster {
     /// Begins a cluster with these election timeouts and this delay each way, in milliseconds.
     fn begin(seed: u64, elections: [u64; 3], delay: u64) -> Self {
-        super::runtime::begin(seed);
+        super::random::seed_thread(seed);
         let mut random = Random::new(seed);
         let network = Network::new(3, random.fork());
         network.set_latency(delay, delay + 1);

@@ -32,6 +32,7 @@ use super::node::{Node, RunningNode, id, member};
 use super::payers::Payer;
 use super::plans::{self, Plan};
 use super::random::Random;
+use super::tuning::SMALL;
 use firing::FaultEnd;
 
 /// The tick at which faults end.
@@ -184,7 +185,7 @@ impl World {
 
     /// The lease of the holders.
     pub(super) fn lease(&self) -> Lease {
-        LocalHolder::lease_of(self.nodes[0].timing)
+        LocalHolder::lease_of(self.nodes[0].timing, &SMALL)
     }
 
     /// A node has answered from memory for a bucket. Returns whether it loses power.
@@ -514,7 +515,7 @@ pub(super) enum Scenario {
 
 /// Runs a seed on this thread.
 pub(super) fn run(seed: u64, scenario: Scenario, is_verbose: bool) -> Report {
-    super::runtime::begin(seed);
+    super::random::seed_thread(seed);
     let mut world = World::new(seed, is_verbose);
     let count = match scenario {
         Scenario::Shares => 1,

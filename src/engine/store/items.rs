@@ -14,10 +14,10 @@ use core::ops::Range;
 use super::framing::take;
 
 /// A run with more bytes is split, unless it has only one item.
-pub(super) const RUN_BYTES_MAX: usize = if cfg!(test) { 96 } else { 512 };
+pub(super) const RUN_BYTES_MAX: usize = 512;
 
 /// A branch with more children is split.
-const CHILDREN_MAX: usize = if cfg!(test) { 4 } else { 32 };
+const CHILDREN_MAX: usize = 32;
 
 /// An item of this length or more has its length in the next four bytes.
 const LONG: u8 = u8::MAX;
@@ -405,12 +405,20 @@ mod tests {
 
         #[test]
         fn items_change_as_a_vector_does_and_clones_stay(
+            // With the most, the tree has three levels of branches.
+            first in prop_oneof![4 => Just(0), 4 => 0..200_usize, 1 => 2000..2200_usize],
             steps in vec((0..300_usize, prop_oneof![4 => 0..3_usize, 1 => 0..200_usize],
                 vec((any::<u8>(), prop_oneof![9 => 0..20_usize, 1 => 252..258_usize],
                     prop_oneof![4 => Just(1), 1 => 2..9_usize]), 0..30)), 1..40),
         ) {
             let (mut items, mut model, mut packed) = (Items::default(), Vec::<Vec<u8>>::new(), Vec::new());
+            model.extend((0..first).map(|number| vec![number as u8; 250]));
+            items.splice(0..0, model.iter().map(Vec::as_slice));
+            items.pack_all(&mut packed);
+            let stretch = 1 + first / 300;
             for (at, removed, new) in steps {
+                let at = at * stretch;
+                let removed = removed * stretch;
                 let new: Vec<_> = (new.into_iter())
                     .map(|(byte, length, times)| (vec![byte; length], if length < 20 { times } else { 1 }))
                     .collect();
@@ -451,7 +459,7 @@ mod tests {
     #[test]
     fn a_thinned_sequence_has_few_runs_and_can_be_searched() {
         let mut items = Items::default();
-        (0..5000_u32).for_each(|at| items.splice(9999..9999, [&at.to_be_bytes()[..]]));
+        (0..5000_u32).for_each(|at| items.splice(9999..9999, [&at.to_be_bytes().repeat(6)[..]]));
         (0..250).for_each(|at| (0..19).for_each(|_| items.splice(at + 1..at + 2, [])));
         assert!(runs(&items) < 250 / 4, "{}", runs(&items));
         for number in 0..5000_u32 {

@@ -62,6 +62,7 @@ struct Node {
 
 impl Node {
     fn new(evaluator: Evaluator) -> Self {
+        let evaluator = evaluator.with_sizes(Sizes::SMALL);
         Self { state: State::new(10, &SEED), evaluator, bytes_max: u64::MAX }
     }
 

@@ -19,14 +19,6 @@ const BACKOFF_MAX: i64 = (1 << 53) - 1;
 /// The largest rate, burst or cost of a bucket. Products of such numbers stay finite.
 const FLOAT_MAX: f64 = 1e19;
 
-/// In a longer list of a moving window, new requests of one [slot](stored::slot_of) share their time.
-/// So no quota is too large for a key.
-const EXACT_BYTES_MAX: usize = if cfg!(test) { 4 << 10 } else { 4 << 20 };
-
-/// The Lua of a moving window keeps as many times as its quota. A list with more bytes than this
-/// loses those that have left the window, so that a large quota alone cannot overfill it.
-const STALE_BYTES_MAX: usize = EXACT_BYTES_MAX / 2;
-
 /// The reply, and the usage if the script has a quota.
 type Decided = Result<(Reply, Option<QuotaUsage>), Failure>;
 
@@ -215,10 +207,14 @@ fn moving_window(keys: &mut Keys<'_, '_>, key: KeyId, numbers: [i64; 5]) -> Deci
     // Unlike in the Lua, a cost of 0 leaves the expiry, because a read finds the window by it.
     if !usage.is_denied && cost > 0 {
         let size = keys.0.items(key).size();
-        let kept = if size > STALE_BYTES_MAX { before } else { usize::MAX };
+        let exact_bytes_max = keys.0.sizes.exact_bytes_max;
+        // The Lua keeps as many times as its quota. A long list loses those that have left the window, so
+        // that a large quota alone cannot overfill it.
+        let kept = if size > exact_bytes_max / 2 { before } else { usize::MAX };
         keys.write(key, Kind::List, kept.min(last.unwrap_or(kept))..usize::MAX, &[]);
-        let slot = seconds(stored::slot_of(keys.0.micros(), window.saturating_mul(1000)));
-        let merged = if size > EXACT_BYTES_MAX { since(keys, key, slot, usize::MAX)? } else { 0 };
+        let slots = keys.0.sizes.slots;
+        let slot = seconds(stored::slot_of(keys.0.micros(), window.saturating_mul(1000), slots));
+        let merged = if size > exact_bytes_max { since(keys, key, slot, usize::MAX)? } else { 0 };
         let (time, units) = (text(now), merged.saturating_add(cost as usize));
         keys.0.splice_repeated(key, 0..merged, [(time.as_bytes(), units)].into_iter());
         keys.pexpire(key, window);

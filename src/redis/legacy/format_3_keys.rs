@@ -7,7 +7,7 @@ use crate::engine::store::{ITEMS_MAX, Items, Kind, StoreEntry, micros};
 use crate::engine::time::Now;
 use crate::redis::projects::RedisLimiter;
 use crate::redis::reply::general;
-use crate::redis::stored::{SECOND, SLOTS, seconds, slot_of, stamp_of, used_of};
+use crate::redis::stored::{SECOND, seconds, slot_of, stamp_of, used_of};
 
 /// The new form of a key. It keeps its project and its quota.
 pub(in crate::redis) struct Converted {
@@ -21,7 +21,12 @@ pub(in crate::redis) struct Converted {
     pub(in crate::redis) beside: Option<(Vec<u8>, Items)>,
 }
 
-pub(in crate::redis) fn convert(entry: &StoreEntry, old: &OldValue, now: Now) -> Converted {
+pub(in crate::redis) fn convert(
+    entry: &StoreEntry,
+    old: &OldValue,
+    now: Now,
+    slots: usize,
+) -> Converted {
     let unix = |at: i64| at.saturating_add(unix_micros(now) - micros(now.time));
     let mut new = Converted {
         kind: Kind::String,
@@ -44,7 +49,7 @@ pub(in crate::redis) fn convert(entry: &StoreEntry, old: &OldValue, now: Now) ->
             }
         }
         OldValue::Hits(hits) => {
-            (new.kind, new.items) = (Kind::List, times_of(hits, micros(now.time), unix));
+            (new.kind, new.items) = (Kind::List, times_of(hits, micros(now.time), slots, unix));
             // A read finds the window by the expiry, which a request of cost 0 may have moved.
             let end = hits.list.back().map_or(0, |[at, _]| at.saturating_add(hits.window) / 1000);
             new.expires_at = new.expires_at.min(end);
@@ -54,10 +59,10 @@ pub(in crate::redis) fn convert(entry: &StoreEntry, old: &OldValue, now: Now) ->
 }
 
 /// The list of a moving window: a time for each unit that still counts, with the newest first.
-fn times_of(hits: &Hits, now: i64, unix: impl Fn(i64) -> i64) -> Items {
+fn times_of(hits: &Hits, now: i64, slots: usize, unix: impl Fn(i64) -> i64) -> Items {
     let first = hits.current(now).0;
-    let is_merged = hits.list.len() - first > SLOTS;
-    let slot = |at: i64| if is_merged { slot_of(unix(at), hits.window) } else { at };
+    let is_merged = hits.list.len() - first > slots;
+    let slot = |at: i64| if is_merged { slot_of(unix(at), hits.window, slots) } else { at };
     let (mut times, mut after) = (Items::default(), hits.total);
     let mut list = hits.list.range(first..).rev().peekable();
     while let Some(&[at, mut before]) = list.next() {

@@ -1,5 +1,5 @@
-//! The async runtime on which Raft runs in test builds: tokio, with random numbers from the seed
-//! while a simulation runs on this thread. Otherwise the numbers are truly random.
+//! The async runtime on which Raft runs. It is tokio, except where tokio draws random numbers that
+//! cannot be seeded. So a simulation runs the same code as the program, and can repeat a run.
 #![allow(deprecated, reason = "tokio's runtime goes by a name that openraft wants to drop")]
 
 use core::cell::Cell;
@@ -14,23 +14,24 @@ use openraft::impls::TokioRuntime;
 use openraft::rt::AsyncRuntime;
 use openraft::rt::deterministic_rng::DeterministicRng;
 
-use super::random::Random;
+mod watch;
 
 std::thread_local! {
-    static SEEDED: Cell<Option<Random>> = const { Cell::new(None) };
+    static SEEDS: Cell<Option<fn() -> u64>> = const { Cell::new(None) };
 }
 
-/// Whether a simulation runs on this thread.
-pub(in crate::cluster) fn is_running() -> bool {
-    SEEDED.get().is_some()
+/// Makes the nodes on this thread depend on nothing but their inputs. Raft takes its random numbers
+/// from `seeds`, and work that may block runs in place.
+pub fn make_repeatable(seeds: fn() -> u64) {
+    SEEDS.set(Some(seeds));
 }
 
-/// Starts a simulation with this seed on this thread.
-pub(super) fn begin(seed: u64) {
-    SEEDED.set(Some(Random::new(seed)));
+/// Whether [`make_repeatable`] was called on this thread.
+pub(super) fn is_repeatable() -> bool {
+    SEEDS.get().is_some()
 }
 
-/// Tokio with seeded random numbers.
+/// Tokio, with random numbers that can be seeded.
 pub struct Runtime(TokioRuntime);
 
 type Seeded = DeterministicRng<TokioRuntime>;
@@ -51,7 +52,7 @@ impl AsyncRuntime for Runtime {
         <TokioRuntime as AsyncRuntime>::Timeout<R, T>;
     type ThreadLocalRng = <Seeded as AsyncRuntime>::ThreadLocalRng;
     type Mpsc = <TokioRuntime as AsyncRuntime>::Mpsc;
-    type Watch = super::watch::Watch;
+    type Watch = watch::Watch;
     type Oneshot = <TokioRuntime as AsyncRuntime>::Oneshot;
     type Mutex<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::Mutex<T>;
 
@@ -90,12 +91,8 @@ impl AsyncRuntime for Runtime {
     }
 
     fn thread_rng() -> Self::ThreadLocalRng {
-        let seed = match SEEDED.get() {
-            Some(mut random) => {
-                let seed = random.next();
-                SEEDED.set(Some(random));
-                seed
-            }
+        let seed = match SEEDS.get() {
+            Some(next_seed) => next_seed(),
             None => RandomState::new().hash_one(0),
         };
         let made = pin!(Seeded::scope(seed, async { Seeded::thread_rng() }));
