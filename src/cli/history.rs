@@ -9,7 +9,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use serde_json::{Map, Value, json};
 
-use crate::frontends::http::admin::{
+use crate::frontends::http::admin::bodies::{
     DenialList, DenialRow, Erased, HistoryQuery, MissingNode, TotalList, TotalRow,
 };
 

@@ -6,9 +6,9 @@ use std::process::ExitCode;
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use crate::frontends::http::admin::batches::{BatchReport, IdentityRow};
 use crate::frontends::http::admin::bodies::{
-    AccountReport, IdentityList, NamedIdentity, OF_ACCOUNTS, Recorded, Removed,
+    AccountReport, BatchReport, IdentityList, IdentityRow, NamedIdentity, OF_ACCOUNTS, Recorded,
+    Removed,
 };
 use crate::policy::ACCOUNT;
 

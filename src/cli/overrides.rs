@@ -6,9 +6,8 @@ use std::process::ExitCode;
 use clap::{Args, Subcommand};
 use serde_json::{Map, Value, json};
 
-use crate::frontends::http::admin::OverrideReport;
 use crate::frontends::http::admin::bodies::{
-    NamedOverride, OverrideList, OverrideSet, Removed, SetOverride,
+    NamedOverride, OverrideList, OverrideReport, OverrideSet, Removed, SetOverride,
 };
 
 use super::bulk::{ExportArgs, ImportArgs, Overrides};

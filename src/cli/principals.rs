@@ -8,9 +8,8 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 use tollkeeper_protocol::client::text_file;
 
-use crate::frontends::http::admin::PrincipalReport;
 use crate::frontends::http::admin::bodies::{
-    PrincipalList, PutPrincipal, Recorded, RemovePrincipal, Removed,
+    PrincipalList, PrincipalReport, PutPrincipal, Recorded, RemovePrincipal, Removed,
 };
 use crate::node;
 use crate::policy::{ANONYMOUS, Rights, parse_token};

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 
-use crate::frontends::http::admin::{
+use crate::frontends::http::admin::bodies::{
     CertificateStatus, CountAndRate, LimitStatus, MissingAttribute, Status, Used,
 };
 use crate::frontends::http::words::bytes;
@@ -161,7 +161,7 @@ fn span(seconds: f64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use crate::frontends::http::admin::{PolicyStatus, ReloadFailure};
+    use crate::frontends::http::admin::bodies::{PolicyStatus, ReloadFailure};
 
     use super::*;
 

@@ -4,9 +4,9 @@ use std::collections::{BTreeSet, HashSet};
 
 use serde_json::Value;
 
-use crate::frontends::http::admin::IdentityReport;
-use crate::frontends::http::admin::batches::IdentityRow;
-use crate::frontends::http::admin::bodies::{IdentityList, OF_ACCOUNTS};
+use crate::frontends::http::admin::bodies::{
+    IdentityList, IdentityReport, IdentityRow, OF_ACCOUNTS,
+};
 use crate::policy::ACCOUNT;
 
 use super::kind::{Kind, Record, Scope, Surplus, digest, json};

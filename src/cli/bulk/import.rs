@@ -13,7 +13,7 @@ use serde_json::json;
 use crate::cli::http::AdminClient;
 use crate::cli::text::count;
 use crate::cli::{fail, print_lines, succeed, warn};
-use crate::frontends::http::admin::batches::BatchGrowth;
+use crate::frontends::http::admin::bodies::BatchGrowth;
 
 use super::STANDARD;
 use super::columns::{Columns, Renamed};

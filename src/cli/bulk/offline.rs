@@ -7,7 +7,8 @@ use std::path::Path;
 use serde::de::DeserializeOwned;
 
 use crate::engine::time::UtcTime;
-use crate::frontends::http::admin::batches::{self, IdentityRow, OverrideRow, RowError};
+use crate::frontends::http::admin::batches::{self, RowError};
+use crate::frontends::http::admin::bodies::{IdentityRow, OverrideRow};
 use crate::policy::{self, Account, Handle, Identity, OverrideRecords, Policy};
 
 use super::columns::Columns;

@@ -4,9 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::{Map, Value};
 
-use crate::frontends::http::admin::OverrideReport;
-use crate::frontends::http::admin::batches::OverrideRow;
-use crate::frontends::http::admin::bodies::OverrideList;
+use crate::frontends::http::admin::bodies::{OverrideList, OverrideReport, OverrideRow};
 use crate::policy::{HASH, Mode, parse_time};
 
 use super::key::{self, EVERYBODY};

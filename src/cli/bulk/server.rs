@@ -8,7 +8,7 @@ use serde_json::json;
 
 use crate::cli::http::kept::KeptClient;
 use crate::cli::http::{AdminClient, AdminError};
-use crate::frontends::http::admin::batches::{BATCH_BYTES_MAX, BatchGrowth, BatchReport};
+use crate::frontends::http::admin::bodies::{BATCH_BYTES_MAX, BatchGrowth, BatchReport};
 
 /// The most rows that one request sends or lists.
 const ROWS_MAX: usize = 5_000;

@@ -4,7 +4,7 @@ use console::{Alignment, Color, measure_text_width, pad_str, style, truncate_str
 
 use crate::cli::cluster::holders_text;
 use crate::cli::text::{printable, table};
-use crate::frontends::http::admin::{LimitLoad, NodeRow, OffenderRow, Rates, TopReport};
+use crate::frontends::http::admin::bodies::{LimitLoad, NodeRow, OffenderRow, Rates, TopReport};
 use crate::frontends::http::words::{grouped, rate};
 
 use super::Query;
@@ -228,7 +228,7 @@ fn node(node: &NodeRow) -> [String; 8] {
 
 #[cfg(test)]
 mod tests {
-    use crate::frontends::http::admin::MemoryReport;
+    use crate::frontends::http::admin::bodies::MemoryReport;
 
     use super::*;
 

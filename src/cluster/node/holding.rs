@@ -13,7 +13,7 @@ use crate::cluster::host::Disk;
 use crate::cluster::links::Links;
 use crate::cluster::types::NodeId;
 use crate::engine::memory::{HOLDERS_MAX, Holder, HolderId, HolderStep, Ledger, Shortage};
-use crate::engine::time::{Nanos, Timestamp};
+use crate::engine::time::Timestamp;
 use crate::policy::format_time;
 
 use super::ClusterNode;

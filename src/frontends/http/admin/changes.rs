@@ -5,7 +5,6 @@
 use std::sync::Arc;
 
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use crate::engine::charge::Amend;
@@ -26,51 +25,18 @@ use crate::service::{
     Batch, HashedIdentity, IdentityName, IdentityValue, Layers, LoadedPolicy, Row, RowMade,
 };
 
+use super::AdminPort;
 use super::bodies::{
     AccountReport, IdentityList, NamedIdentity, NamedOverride, OverrideSet, PolicyApplied,
-    Recorded, Removed, SetOverride,
+    PrincipalReport, Recorded, Removed, SetOverride,
 };
+use super::bodies::{IdentityReport, OverrideReport};
 use super::explain::counters;
-use super::{AdminPort, PrincipalReport};
 
 pub(super) use crate::service::perhaps;
 
 /// As a key: everybody.
 const EVERYBODY: &str = "*";
-
-/// One override, as it is listed.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct OverrideReport {
-    /// Name of the API.
-    pub api: String,
-    /// Name of the limit, or of one of its windows. `*` is every limit of the API.
-    pub limit: String,
-    /// Attributes of the subjects that it is for. Absent if it is for everybody.
-    pub key: Option<Map<String, Value>>,
-    /// The quota instead of the policy's.
-    pub quota: Option<String>,
-    /// The mode instead of the policy's.
-    pub mode: Option<String>,
-    /// When it ends.
-    pub until: Option<String>,
-    /// When it was set.
-    pub set_at: String,
-    /// Who set it, in their own words.
-    pub who: String,
-    /// Why.
-    pub reason: String,
-    /// Why it has no effect: it does not fit the policy that is in force now.
-    pub problem: Option<String>,
-    /// A hash of API, limit and key.
-    #[serde(default)]
-    pub id: String,
-    /// Higher for one that was set later. Of two overrides that name one counter, the later counts.
-    #[serde(default)]
-    pub order: u64,
-    /// A number from 1 if it is on top of another for the same limit and key. Absent if not.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub layer: Option<u8>,
-}
 
 impl OverrideReport {
     pub(super) fn new(loaded: &LoadedPolicy, stored: StoredOverride) -> Self {
@@ -93,30 +59,6 @@ impl OverrideReport {
             problem,
         }
     }
-}
-
-/// One identity, as it is listed.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct IdentityReport {
-    /// Name of the API.
-    pub api: String,
-    /// The attribute, such as `api_key`.
-    pub attribute: String,
-    /// The start of its value's hash. The value itself is not kept.
-    pub hash: String,
-    /// The account that it belongs to.
-    pub account: String,
-    /// The tier that is in force for it, if it is known.
-    pub tier: Option<String>,
-    /// The whole hash, by which an import can name the identity.
-    #[serde(default)]
-    pub id: String,
-    /// The same as `tier`, if an earlier release has recorded that with this one identity, and its
-    /// account has none.
-    pub key_tier: Option<String>,
-    /// If the record is an attribute of the account, and no identity: its value.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub value: Option<String>,
 }
 
 impl IdentityReport {

@@ -15,8 +15,8 @@ use crate::policy::{Shelf, account_attribute, is_about_accounts};
 use crate::service::LoadedPolicy;
 
 use super::AdminPort;
-use super::bodies::{IdentityList, OF_ACCOUNTS, OverrideList};
-use super::changes::{IdentityReport, OverrideReport, wrong};
+use super::bodies::{IdentityList, IdentityReport, OF_ACCOUNTS, OverrideList, OverrideReport};
+use super::changes::wrong;
 
 /// The most records of a page.
 const LISTED_MAX: usize = 10_000;

@@ -58,6 +58,7 @@ use crate::policy::{Principals, Rights};
 use crate::service::{Connections, Service, SharedDecider, ShownToken, TakenSnapshot};
 
 use aside::Aside;
+use bodies::{BATCH_BYTES_MAX, Status};
 pub use console::{Bar, STYLE, bars, figure, prose};
 pub use joining::JoiningPort;
 
@@ -67,16 +68,6 @@ use super::hosts::Hosts;
 use super::response::{HttpError, HttpResult, respond, respond_json};
 use super::router::{BODY_TIME_MAX, HttpRequest, HttpRoute, Port};
 
-pub use crate::service::observe::activity::{Forecast, Lookback, MemoryReport, Rates};
-pub use changes::{IdentityReport, OverrideReport};
-pub use explain::{ExplainReport, LimitState, UsageReport};
-pub use history::{DenialList, DenialRow, Erased, HistoryQuery, MissingNode, TotalList, TotalRow};
-pub use principals::PrincipalReport;
-pub use status::{
-    CertificateStatus, CountAndRate, LimitStatus, MemoryStatus, MissingAttribute, PolicyStatus,
-    ReloadFailure, Status, Used,
-};
-pub use top::{LimitLoad, NodeRow, OffenderRow, TopQuery, TopReport};
 pub use vitals::Vitals;
 
 /// The most connections. One more waits until another ends, which is soon: see [`SLOTS`].
@@ -151,14 +142,14 @@ impl Port for AdminPort {
         HttpRoute::get("/v1/overrides", &lists::overrides).needs(Rights::ADMIN),
         HttpRoute::change("/v1/overrides", &changes::set_override),
         HttpRoute::change("/v1/overrides/batch", &batches::overrides)
-            .with_body_bytes_max(batches::BATCH_BYTES_MAX)
+            .with_body_bytes_max(BATCH_BYTES_MAX)
             .may_take_long(),
         HttpRoute::change("/v1/overrides/remove", &changes::remove_override),
         HttpRoute::get("/v1/identities", &lists::identities).needs(Rights::ADMIN),
         HttpRoute::change("/v1/identities", &changes::put_identity),
         HttpRoute::change("/v1/identities/find", &changes::find_identity),
         HttpRoute::change("/v1/identities/batch", &batches::identities)
-            .with_body_bytes_max(batches::BATCH_BYTES_MAX)
+            .with_body_bytes_max(BATCH_BYTES_MAX)
             .may_take_long(),
         HttpRoute::change("/v1/identities/remove", &changes::remove_identity),
         HttpRoute::get("/v1/principals", &principals::list).needs(Rights::ADMIN),

@@ -1,28 +1,14 @@
 //! The routes by which operators say who may do what. A token never comes here, only its hash.
 
-use serde::{Deserialize, Serialize};
-
 use crate::frontends::http::json::needed;
 use crate::frontends::http::response::{HttpError, HttpResult, respond_json};
 use crate::frontends::http::router::HttpRequest;
 use crate::policy::{OperatorChange, Principal, Rights, TokenHash};
 
 use super::AdminPort;
+use super::bodies::PrincipalReport;
 use super::bodies::{PrincipalList, PutPrincipal, RemovePrincipal};
 use super::changes::{apply_change, parse, wrong};
-
-/// One principal, as it is listed.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PrincipalReport {
-    /// Its name.
-    pub name: String,
-    /// What it may do, with commas between.
-    pub rights: String,
-    /// The only APIs that it may use. Empty: all.
-    pub apis: Vec<String>,
-    /// Whether it has a token.
-    pub has_token: bool,
-}
 
 impl From<&Principal> for PrincipalReport {
     fn from(principal: &Principal) -> Self {

@@ -15,7 +15,8 @@ use crate::policy::{HASH, Rights, Subject, parse_hash, version_text};
 use crate::service::RedisLimiter;
 use crate::service::observe::activity::Load;
 
-use super::{AdminPort, LimitLoad, LimitState, OffenderRow, UsageReport};
+use super::AdminPort;
+use super::bodies::{LimitLoad, LimitState, OffenderRow, UsageReport};
 
 pub(super) const API: &str = "redis";
 

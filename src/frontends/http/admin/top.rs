@@ -2,8 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize};
-
 use crate::engine::charge::LimitId;
 use crate::engine::time::Nanos;
 use crate::frontends::http::json::excerpt;
@@ -13,11 +11,11 @@ use crate::frontends::http::words::{bytes, grouped, rate};
 use crate::metrics::cells::Protocol;
 use crate::policy::{Handle, Limit, Mode, Rights, Subject, format_time};
 use crate::service::observe::activity::{
-    DiskReport, HISTORY_SECONDS, Load, Lookback, MemoryReport, NodeReport, Offender, Ranking,
-    Rates, Survey,
+    HISTORY_SECONDS, Load, Lookback, NodeReport, Offender, Ranking, Rates, Survey,
 };
 use crate::service::{MemberStatus, RedisLimiter, Service, UnservedCause};
 
+use super::bodies::{LimitLoad, NodeRow, OffenderRow, TopQuery, TopReport};
 use super::changes::wrong;
 use super::cluster::parse;
 use super::{AdminPort, redis};
@@ -30,97 +28,6 @@ const OFFENDERS_MAX: usize = 20;
 
 /// The report warns of a certificate this long before it expires.
 const CERTIFICATE_NOTICE: Nanos = Nanos::from_secs(30 * 86_400);
-
-/// What a report is about.
-#[derive(Default, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct TopQuery {
-    /// How far offenders are counted back.
-    pub span: Lookback,
-    /// Only this limit and its offenders: `API.LIMIT`. Empty: all.
-    pub limit: String,
-    /// Only limits with this in their names.
-    #[serde(skip_serializing_if = "String::is_empty")]
-    pub filter: String,
-}
-
-/// All nodes at a glance.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct TopReport {
-    /// What is wrong right now, in sentences.
-    pub trouble: Vec<String>,
-    /// Checks a second, as the average of ten seconds.
-    pub rates: Rates,
-    /// Checks in each of the last seconds, the oldest first.
-    pub history: Vec<Rates>,
-    /// Limits: first those that deny, then those that are busy.
-    pub limits: Vec<LimitLoad>,
-    /// How many limits there are, listed or not.
-    pub limits_total: usize,
-    /// The keys that were denied most.
-    pub denied: Vec<OffenderRow>,
-    /// The keys that came nearest to their quotas, except for those that were denied most.
-    pub nearest: Vec<OffenderRow>,
-    /// The nodes of the cluster. Empty for a node that runs alone.
-    pub nodes: Vec<NodeRow>,
-    /// Answers from memory. `None` unless this is a cluster whose policy has them.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub memory: Option<MemoryReport>,
-}
-
-/// A limit, and how busy it is.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct LimitLoad {
-    /// `API.LIMIT`, with the window if it has one.
-    pub name: String,
-    /// Its kind and quota, as the policy has them.
-    pub quota: String,
-    /// `enforce`, `shadow` or `off`, as the policy has it.
-    pub mode: String,
-    /// How many counters it has.
-    pub keys: u64,
-    /// Its checks a second, and how full its fullest key was.
-    pub load: Load,
-}
-
-/// One key of one limit.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct OffenderRow {
-    /// Name of the API.
-    pub api: String,
-    /// Name of the limit.
-    pub limit: String,
-    /// The key's attributes that the client may see: `team=red`. Often there are none.
-    pub name: String,
-    /// Stands for all attributes in `usage` and `override`, as `@hash=…`.
-    pub hash: String,
-    /// Denials, or the percentage of the quota.
-    pub score: u64,
-    /// The number of denials is an estimate. It is never too low, and at most this much too high.
-    pub error: u64,
-    /// Whether the limit is in shadow mode for this key, so that its requests have passed.
-    #[serde(default)]
-    pub shadow: bool,
-}
-
-/// A node of the cluster.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct NodeRow {
-    /// Its number.
-    pub node: u64,
-    /// Its address for peers.
-    pub peer: String,
-    /// `leader`, `follower`, `learner` or `unreachable`.
-    pub state: String,
-    /// The checks that it answers in a second.
-    pub checks: Option<f32>,
-    /// How many log entries it was behind, up to a second ago.
-    pub lag: Option<u64>,
-    /// How far its clock is ahead of that of the node that reports.
-    pub clock_offset_ms: Option<f64>,
-    /// Its disk.
-    pub disk: Option<DiskReport>,
-}
 
 pub(super) async fn top(port: &AdminPort, request: HttpRequest) -> HttpResult {
     Ok(respond_json(&TopReport::new(port, &request, &parse(&request)?).await?))

@@ -12,7 +12,7 @@ use crate::frontends::PortAccess;
 use crate::metrics::cells::OutcomeLabel;
 use crate::service::Service;
 
-use super::status::CountAndRate;
+use super::bodies::CountAndRate;
 
 /// The time over which rates are averaged.
 const RATE_WINDOW: Duration = Duration::from_secs(10);

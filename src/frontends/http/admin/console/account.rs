@@ -5,7 +5,7 @@ use std::sync::Arc;
 use maud::{Markup, html};
 use serde_json::json;
 
-use crate::frontends::http::admin::IdentityReport;
+use crate::frontends::http::admin::bodies::IdentityReport;
 use crate::frontends::http::admin::changes::wrong;
 use crate::frontends::http::json::excerpt;
 use crate::frontends::http::response::HttpError;

@@ -2,7 +2,7 @@
 
 use maud::{Markup, html};
 
-use crate::frontends::http::admin::{NodeRow, TopReport};
+use crate::frontends::http::admin::bodies::{NodeRow, TopReport};
 use crate::frontends::http::words::grouped;
 
 use super::Visit;

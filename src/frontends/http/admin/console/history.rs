@@ -9,9 +9,8 @@ use serde_json::{Map, Value};
 
 use crate::engine::time::{SECOND, UtcTime};
 use crate::engine::totals::seconds_of;
-use crate::frontends::http::admin::history::{
-    HistoryQuery, MissingNode, Scope, TotalRow, find_episodes, find_sums, find_totals,
-};
+use crate::frontends::http::admin::bodies::{HistoryQuery, MissingNode, TotalRow};
+use crate::frontends::http::admin::history::{Scope, find_episodes, find_sums, find_totals};
 use crate::frontends::http::response::HttpError;
 use crate::frontends::http::words::grouped;
 use crate::policy::{Handle, parse_time};

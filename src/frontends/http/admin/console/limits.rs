@@ -2,9 +2,9 @@
 
 use maud::{Markup, html};
 
+use crate::frontends::http::admin::bodies::{LimitLoad, TopReport};
 use crate::frontends::http::admin::redis::QUOTA;
 use crate::frontends::http::admin::top::name_of;
-use crate::frontends::http::admin::{LimitLoad, TopReport};
 use crate::frontends::http::words::{grouped, rate};
 use crate::policy::Rights;
 

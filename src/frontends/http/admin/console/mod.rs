@@ -40,9 +40,9 @@ use crate::policy::{Rights, printable, printable_lines};
 use crate::service::observe::activity::Lookback;
 
 use super::AdminPort;
+use super::bodies::{TopQuery, TopReport};
 use super::changes::wrong;
 use super::cluster::parse;
-use super::top::{TopQuery, TopReport};
 
 pub use parts::{Bar, bars, figure, prose};
 pub(super) use policy::compare;

@@ -2,7 +2,7 @@
 
 use maud::{Markup, html};
 
-use crate::frontends::http::admin::TopReport;
+use crate::frontends::http::admin::bodies::TopReport;
 use crate::frontends::http::words::{grouped, rate};
 use crate::service::observe::activity::Rates;
 

@@ -4,8 +4,9 @@ use maud::{Markup, html};
 use serde_json::{Map, Value, json};
 
 use crate::engine::time::UtcTime;
-use crate::frontends::http::admin::bodies::NamedOverride;
-use crate::frontends::http::admin::{OffenderRow, OverrideReport, TopReport};
+use crate::frontends::http::admin::bodies::{
+    NamedOverride, OffenderRow, OverrideReport, TopReport,
+};
 use crate::frontends::http::words::grouped;
 use crate::policy::{HASH, OverrideId, OverrideRecord, Rights, format_time};
 use crate::service::observe::activity::Lookback;

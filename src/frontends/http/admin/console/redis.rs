@@ -2,8 +2,8 @@
 
 use maud::html;
 
+use crate::frontends::http::admin::bodies::{LimitLoad, TopReport};
 use crate::frontends::http::admin::redis::{API, KEYS_MAX, usage};
-use crate::frontends::http::admin::{LimitLoad, TopReport};
 use crate::frontends::http::words::{duration, grouped, rate};
 
 use super::parts::{attributes, figure, offenders};

@@ -4,10 +4,10 @@
 use maud::{Markup, html};
 use serde_json::{Map, Value, json};
 
-use crate::frontends::http::admin::bodies::NamedOverride;
+use crate::frontends::http::admin::bodies::{LimitState, NamedOverride, OffenderRow, UsageReport};
 use crate::frontends::http::admin::explain::usage_report;
+use crate::frontends::http::admin::redis;
 use crate::frontends::http::admin::top::visible;
-use crate::frontends::http::admin::{LimitState, OffenderRow, UsageReport, redis};
 use crate::frontends::http::check_request::CheckRequest;
 use crate::frontends::http::json::Fields;
 use crate::frontends::http::response::HttpError;

@@ -4,7 +4,7 @@
 use maud::{Markup, html};
 
 use crate::engine::time::Nanos;
-use crate::frontends::http::admin::{LimitState, UsageReport};
+use crate::frontends::http::admin::bodies::{LimitState, UsageReport};
 use crate::frontends::http::words::{duration, grouped};
 use crate::policy::maxima::OVERRIDE_COUNTERS_MAX;
 

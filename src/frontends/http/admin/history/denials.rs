@@ -1,10 +1,9 @@
 //! Lists the episodes of denials of all nodes, a page at a time.
 
 use hyper::StatusCode;
-use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value};
 
 use crate::frontends::http::admin::AdminPort;
+use crate::frontends::http::admin::bodies::{DenialList, DenialRow, MissingNode};
 use crate::frontends::http::admin::cluster::parse;
 use crate::frontends::http::response::{HttpError, HttpResult, respond_json};
 use crate::frontends::http::router::HttpRequest;
@@ -14,54 +13,8 @@ use crate::service::observe::episodes::{
     Denier, Episode, EpisodeId, EpisodePage, HistoryAnswer, HistoryQuestion, HourSum, Selection,
 };
 
-use super::{HistoryQuery, Scope, bad_cursor, time_text};
-
-/// An episode: denials of one subject by one cause, with at most a minute between them.
-#[derive(Serialize, Deserialize)]
-pub struct DenialRow {
-    /// The attributes of the subject that the client may see.
-    pub key: Map<String, Value>,
-    /// Stands for all attributes, as `@hash=…`.
-    pub hash: String,
-    /// What has denied.
-    pub by: Denier,
-    /// The name of that limit, rule or attribute.
-    pub name: String,
-    /// The first denial.
-    pub first: String,
-    /// The last denial.
-    pub last: String,
-    /// How many there were.
-    pub count: u64,
-    /// The policy that was in force.
-    pub policy_version: String,
-}
-
-/// A node whose denials are not in an answer.
-#[derive(Serialize, Deserialize, PartialEq)]
-pub struct MissingNode {
-    /// Its number. A single node has number 0.
-    pub node: u64,
-    /// Why.
-    pub why: String,
-}
-
-/// A page of episodes. It may be empty and still have a `next`.
-#[derive(Serialize, Deserialize)]
-pub struct DenialList {
-    /// By hour, and within an hour by subject.
-    pub denials: Vec<DenialRow>,
-    /// The attributes that `log_attrs` lists.
-    pub attributes: Vec<String>,
-    /// How many denials of the API in those hours are in no episode, for lack of room.
-    pub dropped: u64,
-    /// Before this time, some node has kept no denials.
-    pub since: String,
-    /// The nodes whose denials are missing.
-    pub missing: Vec<MissingNode>,
-    /// Where the next page begins.
-    pub next: Option<String>,
-}
+use super::{Scope, bad_cursor, time_text};
+use crate::frontends::http::admin::bodies::HistoryQuery;
 
 impl MissingNode {
     pub(super) fn new(node: u64, answer: Option<HistoryAnswer>) -> Self {

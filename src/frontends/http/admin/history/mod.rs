@@ -7,7 +7,6 @@ mod totals;
 use std::collections::BTreeSet;
 
 use hyper::StatusCode;
-use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use crate::engine::time::{SECOND, UtcTime};
@@ -24,12 +23,11 @@ use crate::service::LoadedPolicy;
 use crate::service::observe::episodes::{HistoryAnswer, HistoryQuestion, Whom};
 
 use super::AdminPort;
+use super::bodies::{Erased, HistoryQuery, MissingNode};
 use super::changes::wrong;
 use super::cluster::parse;
 
-pub use denials::{DenialList, DenialRow, MissingNode};
 pub(super) use denials::{denials, find_episodes, find_sums};
-pub use totals::{TotalList, TotalRow};
 pub(super) use totals::{find_totals, totals};
 
 /// The most rows that a page is asked for.
@@ -37,37 +35,6 @@ const ROWS_MAX: u32 = 10_000;
 
 /// Parts of keys that many customers share.
 const SHARED: [&str; 4] = ["tier", "class", "route", "method"];
-
-/// The body of a question about the history.
-#[derive(Clone, Default, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct HistoryQuery {
-    /// The API.
-    pub api: String,
-    /// The customer. Empty: all customers.
-    pub attributes: Map<String, Value>,
-    /// Only what reaches this time or a later one.
-    pub from: Option<String>,
-    /// Only what begins before this time.
-    pub to: Option<String>,
-    /// Only what limits in shadow mode would have denied.
-    pub shadow: bool,
-    /// About how many rows the page may have.
-    pub limit: Option<u32>,
-    /// The `next` of the page before.
-    pub after: Option<String>,
-}
-
-/// What was erased.
-#[derive(Serialize, Deserialize)]
-pub struct Erased {
-    /// How many totals.
-    pub totals: usize,
-    /// How many episodes of denials, at all nodes together.
-    pub denials: u64,
-    /// The nodes that may still have some.
-    pub missing: Vec<MissingNode>,
-}
 
 /// A question that is valid, and that its client may ask.
 #[derive(Clone)]

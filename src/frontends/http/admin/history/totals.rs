@@ -3,62 +3,23 @@
 
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value};
-
 use crate::engine::hex;
 use crate::engine::key::{Key, KeySpace};
 use crate::engine::state::State;
 use crate::engine::totals::{Customer, PAGES, SavedTotals, Series, Total, sorted};
 use crate::frontends::http::admin::AdminPort;
+use crate::frontends::http::admin::bodies::{TotalList, TotalRow};
 use crate::frontends::http::admin::changes::wrong;
 use crate::frontends::http::admin::cluster::parse;
 use crate::frontends::http::response::{HttpResult, respond_json};
 use crate::frontends::http::router::HttpRequest;
 
-use super::{HistoryQuery, Scope, bad_cursor, time_text};
+use super::{Scope, bad_cursor, time_text};
+use crate::frontends::http::admin::bodies::HistoryQuery;
 
 /// A page ends once its names have so many bytes. JSON may need six times as many, and the commands read
 /// up to 8 MiB.
 const NAME_BYTES_MAX: usize = 512 << 10;
-
-/// What one customer was charged on one limit in one window.
-#[derive(Serialize, Deserialize)]
-pub struct TotalRow {
-    /// The same at all nodes, and in every export.
-    pub id: String,
-    /// The limit, with its window.
-    pub limit: String,
-    /// The attributes of the key that the client may see.
-    pub key: Map<String, Value>,
-    /// Stands for all attributes, as `@hash=…`.
-    pub hash: String,
-    /// When the window has opened.
-    pub from: String,
-    /// When it ends.
-    pub to: String,
-    /// What the limit counts.
-    pub meter: String,
-    /// How much of that was charged.
-    pub units: i64,
-    /// Whether it can no longer change.
-    #[serde(rename = "final")]
-    pub is_final: bool,
-    /// Whether no units are known to be missing.
-    #[serde(rename = "complete")]
-    pub is_complete: bool,
-}
-
-/// A page of totals.
-#[derive(Serialize, Deserialize)]
-pub struct TotalList {
-    /// Those of one key follow each other, the oldest first.
-    pub totals: Vec<TotalRow>,
-    /// The attributes that `log_attrs` lists.
-    pub attributes: Vec<String>,
-    /// Where the next page begins.
-    pub next: Option<String>,
-}
 
 pub(in crate::frontends::http::admin) async fn totals(
     port: &AdminPort,

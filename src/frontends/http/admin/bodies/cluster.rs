@@ -1,0 +1,73 @@
+//! The members of a cluster, its log, and its write-offs.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+/// Starts a cluster.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Init {
+    /// Addresses for peers, by node.
+    pub members: BTreeMap<u64, String>,
+}
+
+/// Adds a learner.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Add {
+    /// Its number.
+    pub node: u64,
+    /// Its address for peers.
+    pub peer: String,
+}
+
+/// Promotes or removes a node.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Node {
+    /// Its number.
+    pub node: u64,
+}
+
+/// Makes another node the leader.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Transfer {
+    /// `None`: any node that has caught up.
+    #[serde(default)]
+    pub node: Option<u64>,
+}
+
+/// Another node leads.
+#[derive(Serialize, Deserialize)]
+pub struct Transferred {
+    /// Its number.
+    pub leader: u64,
+}
+
+/// A node of a cluster has taken a snapshot.
+#[derive(Serialize, Deserialize)]
+pub struct Compacted {
+    /// Size of its log before.
+    pub log_bytes_before: Option<u64>,
+    /// Size of its log after.
+    pub log_bytes: Option<u64>,
+}
+
+/// Forgives the write-offs of a limit.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Forgive {
+    /// The limit, with its API: `shop.search`.
+    pub limit: String,
+}
+
+/// The write-offs of a limit are forgiven.
+#[derive(Serialize, Deserialize)]
+pub struct Forgiven {
+    /// The limit.
+    pub limit: String,
+    /// How many it had.
+    pub write_offs: usize,
+}

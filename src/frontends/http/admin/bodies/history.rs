@@ -1,0 +1,122 @@
+//! Past denials and totals.
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+
+use crate::service::observe::episodes::Denier;
+
+/// The body of a question about the history.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct HistoryQuery {
+    /// The API.
+    pub api: String,
+    /// The customer. Empty: all customers.
+    pub attributes: Map<String, Value>,
+    /// Only what reaches this time or a later one.
+    pub from: Option<String>,
+    /// Only what begins before this time.
+    pub to: Option<String>,
+    /// Only what limits in shadow mode would have denied.
+    pub shadow: bool,
+    /// About how many rows the page may have.
+    pub limit: Option<u32>,
+    /// The `next` of the page before.
+    pub after: Option<String>,
+}
+
+/// What was erased.
+#[derive(Serialize, Deserialize)]
+pub struct Erased {
+    /// How many totals.
+    pub totals: usize,
+    /// How many episodes of denials, at all nodes together.
+    pub denials: u64,
+    /// The nodes that may still have some.
+    pub missing: Vec<MissingNode>,
+}
+
+/// An episode: denials of one subject by one cause, with at most a minute between them.
+#[derive(Serialize, Deserialize)]
+pub struct DenialRow {
+    /// The attributes of the subject that the client may see.
+    pub key: Map<String, Value>,
+    /// Stands for all attributes, as `@hash=…`.
+    pub hash: String,
+    /// What has denied.
+    pub by: Denier,
+    /// The name of that limit, rule or attribute.
+    pub name: String,
+    /// The first denial.
+    pub first: String,
+    /// The last denial.
+    pub last: String,
+    /// How many there were.
+    pub count: u64,
+    /// The policy that was in force.
+    pub policy_version: String,
+}
+
+/// A node whose denials are not in an answer.
+#[derive(Serialize, Deserialize, PartialEq)]
+pub struct MissingNode {
+    /// Its number. A single node has number 0.
+    pub node: u64,
+    /// Why.
+    pub why: String,
+}
+
+/// A page of episodes. It may be empty and still have a `next`.
+#[derive(Serialize, Deserialize)]
+pub struct DenialList {
+    /// By hour, and within an hour by subject.
+    pub denials: Vec<DenialRow>,
+    /// The attributes that `log_attrs` lists.
+    pub attributes: Vec<String>,
+    /// How many denials of the API in those hours are in no episode, for lack of room.
+    pub dropped: u64,
+    /// Before this time, some node has kept no denials.
+    pub since: String,
+    /// The nodes whose denials are missing.
+    pub missing: Vec<MissingNode>,
+    /// Where the next page begins.
+    pub next: Option<String>,
+}
+
+/// What one customer was charged on one limit in one window.
+#[derive(Serialize, Deserialize)]
+pub struct TotalRow {
+    /// The same at all nodes, and in every export.
+    pub id: String,
+    /// The limit, with its window.
+    pub limit: String,
+    /// The attributes of the key that the client may see.
+    pub key: Map<String, Value>,
+    /// Stands for all attributes, as `@hash=…`.
+    pub hash: String,
+    /// When the window has opened.
+    pub from: String,
+    /// When it ends.
+    pub to: String,
+    /// What the limit counts.
+    pub meter: String,
+    /// How much of that was charged.
+    pub units: i64,
+    /// Whether it can no longer change.
+    #[serde(rename = "final")]
+    pub is_final: bool,
+    /// Whether no units are known to be missing.
+    #[serde(rename = "complete")]
+    pub is_complete: bool,
+}
+
+/// A page of totals.
+#[derive(Serialize, Deserialize)]
+pub struct TotalList {
+    /// Those of one key follow each other, the oldest first.
+    pub totals: Vec<TotalRow>,
+    /// The attributes that `log_attrs` lists.
+    pub attributes: Vec<String>,
+    /// Where the next page begins.
+    pub next: Option<String>,
+}

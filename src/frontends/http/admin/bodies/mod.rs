@@ -1,0 +1,72 @@
+//! The requests and answers that the server, the console and the commands share. The files that
+//! serve the routes fill them in.
+//!
+//! Commands read answers of other versions. So a new field of an answer needs a default, and no
+//! answer refuses unknown fields. A required field of a request is an `Option` where its handler
+//! says that it is missing.
+
+mod overrides;
+
+mod identities;
+
+mod principals;
+
+mod batches;
+
+mod cluster;
+
+mod policy;
+
+mod explain;
+
+mod history;
+
+mod status;
+
+mod top;
+
+use serde::{Deserialize, Serialize};
+
+pub use crate::service::observe::activity::{Forecast, Lookback, MemoryReport, Rates};
+pub use crate::service::{ClusterStatus, NewCluster, Promotion, SnapshotReport};
+pub use batches::{
+    BATCH_BYTES_MAX, BatchGrowth, BatchReport, Effect, IdentityRow, OverrideRow, RowOutcome,
+};
+pub use cluster::{Add, Compacted, Forgive, Forgiven, Init, Node, Transfer, Transferred};
+pub use explain::{ExplainReport, LimitState, UsageReport};
+pub use history::{DenialList, DenialRow, Erased, HistoryQuery, MissingNode, TotalList, TotalRow};
+pub use identities::{AccountReport, IdentityList, IdentityReport, NamedIdentity, OF_ACCOUNTS};
+pub use overrides::{
+    EmergencySet, NamedOverride, OverrideList, OverrideReport, OverrideSet, SetEmergency,
+    SetOverride,
+};
+pub use policy::{PolicyApplied, PolicyFile, PolicyFiles};
+pub use principals::{PrincipalList, PrincipalReport, PutPrincipal, RemovePrincipal};
+pub use status::{
+    CertificateStatus, CountAndRate, LimitStatus, MemoryStatus, MissingAttribute, PolicyStatus,
+    ReloadFailure, Status, Used,
+};
+pub use top::{LimitLoad, NodeRow, OffenderRow, TopQuery, TopReport};
+
+/// An identity or a principal is recorded.
+#[derive(Serialize, Deserialize)]
+pub struct Recorded<T> {
+    /// The API of an identity.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub api: Option<Box<str>>,
+    /// What it has replaced.
+    pub before: Option<T>,
+    /// Why a tier is not for the whole account.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub note: Option<String>,
+}
+
+/// The answer to a removal.
+#[derive(Serialize, Deserialize)]
+pub struct Removed<T> {
+    /// The API of an identity.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub api: Option<Box<str>>,
+    /// The account, principal or node. Of an override: whether there was one.
+    pub removed: T,
+}
