@@ -5,40 +5,28 @@
 //! crate `tollkeeper-protocol`.
 //!
 #![doc = include_str!("../docs/internals/architecture.md")]
-// Fuzz builds include the helpers of unit tests, but use only some of them.
-#![cfg_attr(all(fuzzing, not(test)), allow(dead_code, unused_imports, unused_macros))]
 
-extern crate alloc;
-
+pub use tollkeeper_access_log as access_log;
+pub use tollkeeper_cluster as cluster;
+pub use tollkeeper_disk as disk;
 pub use tollkeeper_engine as engine;
-
+pub use tollkeeper_frontends as frontends;
+pub use tollkeeper_load as load;
+pub use tollkeeper_node::{self as node, config};
+pub use tollkeeper_platform::{clock, metrics, tls};
 pub use tollkeeper_policy as policy;
+pub use tollkeeper_redis as redis;
+pub use tollkeeper_service as service;
 
-pub mod clock;
-
-mod macos;
-
-pub mod redis;
-
-pub mod disk;
-
-pub mod cluster;
-
-pub mod metrics;
-
-pub mod service;
-
-pub mod tls;
-
-pub mod frontends;
-
-pub mod config;
-
-pub mod node;
-
-pub mod load;
-
-pub mod access_log;
-
-#[cfg(any(test, fuzzing))]
-pub mod fuzzing;
+/// One function for each fuzz target in `fuzz/`.
+#[cfg(fuzzing)]
+pub mod fuzzing {
+    pub use crate::access_log::fuzzing::*;
+    pub use crate::cluster::fuzzing::*;
+    pub use crate::disk::fuzzing::*;
+    pub use crate::engine::table::tests::fuzz::engine;
+    pub use crate::frontends::fuzzing::*;
+    pub use crate::policy::fuzz::{import, policy, texts};
+    pub use crate::policy::fuzz_carried as carried;
+    pub use crate::redis::fuzzing::*;
+}

@@ -174,7 +174,10 @@ fn the_manual_has_all_metrics_with_their_types_and_labels() {
     assert_same(&rows.iter().map(|row| row[..3].join(" ")).collect(), &real);
 
     // The source has also those that need yet another setup.
-    let source = include_str!("../../src/metrics/export.rs").split("#[cfg(test)]").next().unwrap();
+    let source = include_str!("../../crates/platform/src/metrics/export.rs")
+        .split("#[cfg(test)]")
+        .next()
+        .unwrap();
     let is_name = |text: &&str| {
         (text.starts_with("tollkeeper_") || text.starts_with("process_")) && !text.contains(' ')
     };

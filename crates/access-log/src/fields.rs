@@ -1,8 +1,8 @@
 //! What the fields of a line mean. Each value that a replay needs has names by which logs call it, the best
 //! first. Names are compared by their letters and digits alone, so `X-API-Key` is `x_api_key`.
 
-use crate::engine::time::SECOND;
-use crate::policy::is_null;
+use tollkeeper_engine::time::SECOND;
+use tollkeeper_policy::is_null;
 
 use super::sorted::Entry;
 use super::time::{TimeReader, duration};

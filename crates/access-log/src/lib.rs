@@ -8,6 +8,9 @@
 //! | `fields`, `time` | what the fields mean |
 //! | `sorted` | keeps the requests, and sorts them |
 
+// Fuzz builds include the helpers of unit tests, but use only some of them.
+#![cfg_attr(all(fuzzing, not(test)), allow(dead_code, unused_imports, unused_macros))]
+
 mod lines;
 
 mod pattern;
@@ -28,6 +31,9 @@ mod sorted;
 pub(crate) mod fuzz;
 #[cfg(test)]
 mod tests;
+
+#[cfg(any(test, fuzzing))]
+pub mod fuzzing;
 
 use std::io::{self, Read};
 

@@ -127,7 +127,7 @@ pub(super) fn unescaped(value: &[u8]) -> Cow<'_, [u8]> {
         let (byte, length) = match *rest {
             [] => return out.into(),
             [b'\\', b'x', high, low, ..]
-                if let Some([byte]) = crate::engine::hex::parse(&[high, low]) =>
+                if let Some([byte]) = tollkeeper_engine::hex::parse(&[high, low]) =>
             {
                 (byte, 4)
             }

@@ -5,8 +5,7 @@ use std::io::{self, Read, Write};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use proptest::prelude::*;
-
-use crate::engine::time::SECOND;
+use tollkeeper_engine::time::SECOND;
 
 use super::fuzz::{Seen, options, read};
 use super::*;

@@ -4,8 +4,7 @@ use std::str::FromStr;
 
 use jiff::civil::DateTime;
 use jiff::tz::{Offset, TimeZone, TimeZoneDatabase};
-
-use crate::engine::time::SECOND;
+use tollkeeper_engine::time::SECOND;
 
 use super::{LineError, Options};
 

@@ -33,9 +33,8 @@ use openraft::errors::ClientWriteError;
 use openraft::impls::ProgressResponder;
 use openraft::storage::RaftStateMachine;
 use tokio::time::sleep;
-
-use crate::clock::Stamper;
-use crate::engine::time::Nanos;
+use tollkeeper_engine::time::Nanos;
+use tollkeeper_platform::clock::Stamper;
 
 use super::beat::{Beat, after};
 use super::common_rules::{CommonRules, begun_rules};

@@ -20,7 +20,7 @@ pub(super) fn start_slow(work: impl FnOnce() + Send + 'static) {
     if is_repeatable() {
         return work();
     }
-    crate::redis::slow::start(work);
+    tollkeeper_redis::slow::start(work);
 }
 
 /// Like [`run_blocking`], for work that nobody waits for.

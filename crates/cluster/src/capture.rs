@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Deref;
 
-use crate::disk::{Format, PendingSnapshot, VerifiedSnapshot};
-use crate::engine::state::Contents;
-use crate::engine::time::{Nanos, Now, UtcTime};
+use tollkeeper_disk::{Format, PendingSnapshot, VerifiedSnapshot};
+use tollkeeper_engine::state::Contents;
+use tollkeeper_engine::time::{Nanos, Now, UtcTime};
 
 use super::host::{Host, LoadedRecords, SavedRecords};
 use super::section::{decode_cluster_section, encode_cluster_section};
@@ -45,7 +45,7 @@ impl SnapshotPoint {
 }
 
 /// Captures all that a snapshot has. `point` is called just before, and may return a lock that is held
-/// until the state is captured: see [`State::capture`](crate::engine::state::State::capture).
+/// until the state is captured: see [`State::capture`](tollkeeper_engine::state::State::capture).
 ///
 /// # Errors
 /// Another snapshot is being written.

@@ -9,8 +9,7 @@
 use openraft::Raft;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::storage::RaftStateMachine;
-
-use crate::engine::group::ANY_POLICY;
+use tollkeeper_engine::group::ANY_POLICY;
 
 use super::entry::{ProposedGroup, TOO_NEW};
 use super::host::Host;
@@ -33,7 +32,7 @@ pub enum OlderMember {
 }
 
 /// The rules that have begun as of the last applied entry, or 1 if none have.
-pub(super) fn begun_rules(host: &dyn Host) -> u8 {
+pub fn begun_rules(host: &dyn Host) -> u8 {
     match host.state().skips().all() {
         [_, ..] => SKIPS_RULES,
         [] if host.state().table().keeps_units() => UNITS_RULES,

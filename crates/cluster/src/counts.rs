@@ -6,10 +6,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use hdrhistogram::Histogram;
 use tokio::sync::watch;
-
-use crate::clock::{MajorityClock, SystemClock};
-use crate::disk::Totals;
-use crate::engine::time::SECOND;
+use tollkeeper_disk::Totals;
+use tollkeeper_engine::time::SECOND;
+use tollkeeper_platform::clock::{MajorityClock, SystemClock};
 
 use super::entry::{Action, EntryData};
 use super::host::Clocks;

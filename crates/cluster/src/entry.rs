@@ -5,27 +5,26 @@
 //! library, and the meaning of a byte changes only with the format number.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-
-use crate::engine::chain::LINKS_MAX;
-use crate::engine::charge::{Amend, CHARGES_MAX, Charge, ChargeOn, Effect, LimitId, Link};
-use crate::engine::decision::Refusal;
-use crate::engine::group::{ANY_POLICY, COMMANDS_MAX, Command, Group, Operands};
-use crate::engine::key::Key;
-use crate::engine::memory::{HolderId, HolderStep};
-use crate::engine::permit::PermitId;
-use crate::engine::quota::{Quota, UNITS_MAX};
-use crate::engine::reservation::Step;
-use crate::engine::session::RequestId;
-use crate::engine::store::Call;
-use crate::engine::store::effects::Record;
-use crate::engine::time::{Nanos, Now, Timestamp, UtcTime, WindowTime};
-use crate::engine::totals::Note;
-use crate::engine::turn::Patience;
+use tollkeeper_engine::chain::LINKS_MAX;
+use tollkeeper_engine::charge::{Amend, CHARGES_MAX, Charge, ChargeOn, Effect, LimitId, Link};
+use tollkeeper_engine::decision::Refusal;
+use tollkeeper_engine::group::{ANY_POLICY, COMMANDS_MAX, Command, Group, Operands};
+use tollkeeper_engine::key::Key;
+use tollkeeper_engine::memory::{HolderId, HolderStep};
+use tollkeeper_engine::permit::PermitId;
+use tollkeeper_engine::quota::{Quota, UNITS_MAX};
+use tollkeeper_engine::reservation::Step;
+use tollkeeper_engine::session::RequestId;
+use tollkeeper_engine::store::Call;
+use tollkeeper_engine::store::effects::Record;
+use tollkeeper_engine::time::{Nanos, Now, Timestamp, UtcTime, WindowTime};
+use tollkeeper_engine::totals::Note;
+use tollkeeper_engine::turn::Patience;
 
 use super::versions::{RULES_MAX, mark_of, rules_of_mark};
 
 /// The number of the layout.
-pub(super) const FORMAT: u8 = 1;
+pub const FORMAT: u8 = 1;
 
 /// The bytes of an entry besides what it does.
 pub(super) const HEADER_BYTES: usize = 32;

@@ -3,12 +3,11 @@
 
 use bytes::{Bytes, BytesMut};
 use openraft::EntryPayload;
-
-use crate::engine::decision::Refusal;
-use crate::engine::group::{Details, Group, Outcomes};
-use crate::engine::key::Seed;
-use crate::engine::state::State;
-use crate::engine::time::{Now, SECOND, Timestamp, UtcTime};
+use tollkeeper_engine::decision::Refusal;
+use tollkeeper_engine::group::{Details, Group, Outcomes};
+use tollkeeper_engine::key::Seed;
+use tollkeeper_engine::state::State;
+use tollkeeper_engine::time::{Now, SECOND, Timestamp, UtcTime};
 
 use super::batcher::forwarded_groups;
 use super::entry::{Action, EntryData, decode_group, encode_group};

@@ -19,15 +19,14 @@ use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use tokio::sync::{Notify, oneshot};
-
-use crate::engine::charge::Charge;
-use crate::engine::decision::{Decision, Reading};
-use crate::engine::group::{AppliedGroup, Command, Group, Outcome, Undecided};
-use crate::engine::memory::{
+use tollkeeper_engine::charge::Charge;
+use tollkeeper_engine::decision::{Decision, Reading};
+use tollkeeper_engine::group::{AppliedGroup, Command, Group, Outcome, Undecided};
+use tollkeeper_engine::memory::{
     Grant, HolderId, HolderStep, Lease, Pending, REPORT_DELAY_MAX, Recall, Share,
 };
-use crate::engine::table::Pinned;
-use crate::engine::time::{Nanos, Now};
+use tollkeeper_engine::table::Pinned;
+use tollkeeper_engine::time::{Nanos, Now};
 
 use super::host::{Clocks, Host};
 use super::proposals::{PENDING_MAX, Proposals};
@@ -126,7 +125,8 @@ impl LocalHolder {
         self.pending.get().is_none_or(Pending::is_free) && self.inner.try_lock().is_ok()
     }
 
-    pub(super) fn lease_of(timing: Timing, tuning: &Tuning) -> Lease {
+    /// The lease of a node with these settings.
+    pub fn lease_of(timing: Timing, tuning: &Tuning) -> Lease {
         Lease(Nanos::new(timing.scale(tuning.lease).as_nanos() as u64))
     }
 
@@ -249,7 +249,7 @@ impl LocalHolder {
     }
 
     /// Submits a step that has no number.
-    pub(super) fn submit(&self, holder: HolderId, step: HolderStep) -> oneshot::Receiver<Answer> {
+    pub fn submit(&self, holder: HolderId, step: HolderStep) -> oneshot::Receiver<Answer> {
         let commands = vec![Command::Holder { charges: 0, holder, number: 0, step }];
         self.proposals.perform(
             &Group { commands, ..Group::default() },
@@ -386,7 +386,7 @@ impl LocalHolder {
     }
 
     /// The holder that this node is, or is about to be.
-    pub(super) fn id(&self) -> Option<HolderId> {
+    pub fn id(&self) -> Option<HolderId> {
         self.lock().tenure.as_ref().map(|tenure| tenure.id)
     }
 

@@ -4,15 +4,14 @@
 use core::pin::Pin;
 
 use bytes::Bytes;
-
-use crate::clock::{ClockReading, SystemClock};
-use crate::disk::{LimitName, Pieces, Storage};
-use crate::engine::charge::{Charge, LimitId};
-use crate::engine::group::{AppliedGroup, Group};
-use crate::engine::memory::Share;
-use crate::engine::state::State;
-use crate::engine::time::{Now, Timestamp};
-use crate::policy::ChangeResult;
+use tollkeeper_disk::{LimitName, Pieces, Storage};
+use tollkeeper_engine::charge::{Charge, LimitId};
+use tollkeeper_engine::group::{AppliedGroup, Group};
+use tollkeeper_engine::memory::Share;
+use tollkeeper_engine::state::State;
+use tollkeeper_engine::time::{Now, Timestamp};
+use tollkeeper_platform::clock::{ClockReading, SystemClock};
+use tollkeeper_policy::ChangeResult;
 
 use super::entry::ProposalId;
 

@@ -55,12 +55,15 @@
 //! leader, such a peer can pass on the commit of its successor, which the follower ignores. It can
 //! also send entries with a gap. The follower then hangs up, and the leader begins again.
 
+// Fuzz builds include the helpers of unit tests, but use only some of them.
+#![cfg_attr(all(fuzzing, not(test)), allow(dead_code, unused_imports, unused_macros))]
+
 /// `tokio::select!`, which polls its branches in random order, so that none starves. Tokio's random
 /// numbers cannot be seeded, so a [repeatable](runtime::make_repeatable) thread polls them in the order
 /// of the source.
 macro_rules! select {
     ($($branches:tt)*) => {
-        if $crate::cluster::runtime::is_repeatable() {
+        if $crate::runtime::is_repeatable() {
             tokio::select! { biased; $($branches)* }
         } else {
             tokio::select! { $($branches)* }
@@ -131,15 +134,15 @@ mod counts;
 
 mod blocking;
 
-#[cfg(test)]
-mod sim;
-
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fuzz;
 
+#[cfg(any(test, fuzzing))]
+pub mod fuzzing;
+
 pub use batcher::{Batcher, Inbox};
 pub use capture::{LoadedSnapshot, SnapshotPoint, capture};
-pub use common_rules::OlderMember;
+pub use common_rules::{OlderMember, begun_rules};
 pub use counts::{Durations, NodeCounts, OwnSnapshot};
 pub use entry::ProposalId;
 pub use holder::LocalHolder;
@@ -152,7 +155,7 @@ pub use proposals::{AppliedState, Proposals};
 pub use replay::{EntryCounts, ReplayInput, ReplayReport, Term, replay};
 pub use seats::{SeatError, keep_seats};
 pub use section::saved_lead;
-pub use state_machine::{SharedHome, StateMachine};
+pub use state_machine::{SharedHome, StateMachine, meta_of};
 pub use timing::Timing;
 pub use tuning::Tuning;
 pub use types::{Flaw, Member, NodeId, SnapshotFile, SnapshotMeta, seat_of};

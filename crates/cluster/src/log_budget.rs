@@ -4,7 +4,7 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use crate::disk::log::{Log, LogSize};
+use tollkeeper_disk::log::{Log, LogSize};
 
 use super::host::Disk;
 

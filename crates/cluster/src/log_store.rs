@@ -1,4 +1,4 @@
-//! Connects openraft to the log on disk, [`crate::disk::log`]: it translates between openraft's
+//! Connects openraft to the log on disk, [`tollkeeper_disk::log`]: it translates between openraft's
 //! types and those of the log.
 
 use core::fmt::Debug;
@@ -9,9 +9,8 @@ use std::sync::Arc;
 use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{EntryPayload, OptionalSend, RaftLogReader};
-
-use crate::disk::Storage;
-use crate::disk::log::{self, Log, Position};
+use tollkeeper_disk::Storage;
+use tollkeeper_disk::log::{self, Log, Position};
 
 use super::blocking::run_blocking;
 use super::counts::DamageReporter;

@@ -3,6 +3,7 @@
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ClientWriteError, RaftError};
 use openraft::{ChangeMembers, RaftMetrics};
+use tollkeeper_platform::logging;
 
 use super::host::Disk;
 use super::node::{APPEND_ENTRIES_MAX, ClusterNode};
@@ -68,7 +69,7 @@ impl<S: Disk> ClusterNode<S> {
         self.await_first_commit().await;
         let changed = self.raft.change_membership(change, false).await;
         changed.map_err(|error| self.refused(error))?;
-        tracing::info!(node, in_place_of = old, "a node has caught up, and votes");
+        logging::info!(node, in_place_of = old, "a node has caught up, and votes");
         Ok(CatchUp::Votes)
     }
 

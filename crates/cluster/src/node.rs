@@ -33,9 +33,8 @@ use bytes::Bytes;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{Config, Raft, SnapshotPolicy};
 use tokio::time::timeout;
-
-use crate::clock::ClockReport;
-use crate::engine::group::{Group, Outlook, Undecided};
+use tollkeeper_engine::group::{Group, Outlook, Undecided};
+use tollkeeper_platform::clock::ClockReport;
 
 use super::batcher::{Batcher, Inbox, has_quorum};
 use super::common_rules::{CommonRules, OlderMember, begun_rules};
@@ -45,7 +44,7 @@ use super::host::{Clocks, Disk, Host};
 use super::links::Links;
 use super::log_budget::{BudgetedLog, LogBudget, LogRoom};
 use super::log_store::LogStore;
-use super::peer::{LocalNode, Net, Peers};
+use super::peer::{LocalNode, Net, Peers, SnapshotStore};
 use super::proposals::Proposals;
 use super::snapshots::{HomeSnapshots, first_snapshot};
 use super::state_machine::{SharedHome, StateMachine};
@@ -93,7 +92,7 @@ pub struct NodeParts<S: Disk> {
     /// Its snapshots.
     pub home: SharedHome<S>,
     /// Its log.
-    pub log: Arc<crate::disk::log::Log<S>>,
+    pub log: Arc<tollkeeper_disk::log::Log<S>>,
     /// How large the log may grow.
     pub log_budget: LogBudget,
     /// The state to which the log is applied.
@@ -227,6 +226,11 @@ impl<S: Disk> ClusterNode<S> {
         tokio::spawn(keep_holding(Arc::downgrade(&running), incarnation));
         tokio::spawn(monitor(Arc::downgrade(&running), beat));
         Ok(running)
+    }
+
+    /// Where this node would put the snapshots that it receives, if `home` were its directory.
+    pub fn snapshot_store(&self, home: SharedHome<S>) -> impl SnapshotStore + use<S> {
+        HomeSnapshots { home, host: Arc::clone(&self.host), log: Arc::clone(&self.log) }
     }
 
     /// Begins a cluster with these members. Does nothing if the cluster has begun.

@@ -2,8 +2,8 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use crate::engine::group::{Outlook, Undecided};
-use crate::engine::time::Nanos;
+use tollkeeper_engine::group::{Outlook, Undecided};
+use tollkeeper_engine::time::Nanos;
 
 use super::timing::Timing;
 

@@ -30,14 +30,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::{Bytes, BytesMut};
 use tokio::sync::{Notify, oneshot};
-
-use crate::engine::charge::CHARGES_MAX;
-use crate::engine::decision::Refusal;
-use crate::engine::group::{
+use tollkeeper_engine::charge::CHARGES_MAX;
+use tollkeeper_engine::decision::Refusal;
+use tollkeeper_engine::group::{
     ANY_POLICY, AppliedGroup, COMMANDS_MAX, Command, Group, Outlook, Undecided,
 };
-use crate::engine::time::{Nanos, Now};
-use crate::policy::ChangeResult;
+use tollkeeper_engine::time::{Nanos, Now};
+use tollkeeper_policy::ChangeResult;
 
 use super::entry::{CHANGE_BYTES_MAX, GROUP_BYTES_MAX, ProposalId, encode_group};
 use super::host::Clocks;

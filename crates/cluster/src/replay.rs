@@ -5,11 +5,10 @@ use std::io;
 use std::sync::Arc;
 
 use openraft::EntryPayload;
+use tollkeeper_disk::log::{Entry, Position, ReadOnlyLog};
+use tollkeeper_engine::time::Now;
 
 use futures_util::FutureExt;
-
-use crate::disk::log::{Entry, Position, ReadOnlyLog};
-use crate::engine::time::Now;
 
 use super::counts::NodeCounts;
 use super::entry::{Action, EntryData};

@@ -19,8 +19,8 @@ use std::time::Duration;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{ChangeMembers, Precondition};
 use tokio::time::sleep_until;
-
-use crate::disk::InstanceIdentity;
+use tollkeeper_disk::InstanceIdentity;
+use tollkeeper_platform::logging;
 
 use super::host::Disk;
 use super::node::ClusterNode;
@@ -84,7 +84,7 @@ impl<S: Disk> ClusterNode<S> {
                 ChangeMembers::AddNodes([(node, member)].into()),
             ]);
             self.change_from(&members, change).await?;
-            tracing::info!(seat, node, "gives an empty node a new number");
+            logging::info!(seat, node, "gives an empty node a new number");
             match self
                 .peers
                 .ask_within(node, succession(ticket, node, identity), Some(within))
@@ -192,7 +192,7 @@ pub async fn keep_seats<S: Disk>(running: Weak<ClusterNode<S>>, identity: Instan
         let Some(members) = running.settled_members() else { continue };
         let error = running.tend_seats(&members, before, identity).await.err();
         if let Some(why) = error.as_ref().filter(|_| error != told) {
-            tracing::warn!("an empty node is not replaced yet: {why}");
+            logging::warn!("an empty node is not replaced yet: {why}");
         }
         (before, told) = (*members.log_id(), error);
     }

@@ -5,8 +5,7 @@ use std::collections::BTreeSet;
 use std::io;
 
 use bytes::Buf;
-
-use crate::engine::time::Lead;
+use tollkeeper_engine::time::Lead;
 
 use super::types::{NodeId, SnapshotMeta};
 use super::wire;

@@ -4,9 +4,9 @@ use std::io::{self, Write};
 use std::sync::Arc;
 
 use bytes::Bytes;
-
-use crate::disk::log::Log;
-use crate::disk::{DiskError, File};
+use tollkeeper_disk::log::Log;
+use tollkeeper_disk::{DiskError, File};
+use tollkeeper_platform::logging;
 
 use super::capture::LoadedSnapshot;
 use super::host::{Disk, Host};
@@ -51,7 +51,7 @@ pub(super) fn first_snapshot<S: Disk>(
         return Err(io::Error::other(DiskError::StateLost { what, node }));
     }
     for (number, error) in unusable {
-        tracing::error!(%error, "a snapshot is set aside, and the log replays it: check the disk");
+        logging::error!(%error, "a snapshot is set aside, and the log replays it: check the disk");
         home.set_aside(number).map_err(io::Error::other)?;
     }
     Ok(first)

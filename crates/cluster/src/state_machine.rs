@@ -10,17 +10,17 @@ use bytes::Bytes;
 use futures_util::{Stream, TryStreamExt};
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
-
-use crate::clock::SystemClock;
-use crate::disk::{DataDirectory, Format, PendingSnapshot, Totals, WriteError, pacer};
-use crate::engine::charge::{Amend, ChargeOn};
-use crate::engine::group::{
+use tollkeeper_disk::{DataDirectory, Format, PendingSnapshot, Totals, WriteError, pacer};
+use tollkeeper_engine::charge::{Amend, ChargeOn};
+use tollkeeper_engine::group::{
     ANY_POLICY, AppliedGroup, Command, Details, Group, Outcomes, Undecided,
 };
-use crate::engine::memory::Bound;
-use crate::engine::table::{Stamp, Table};
-use crate::engine::time::{Now, SECOND, UtcTime};
-use crate::policy::ChangeResult;
+use tollkeeper_engine::memory::Bound;
+use tollkeeper_engine::table::{Stamp, Table};
+use tollkeeper_engine::time::{Now, SECOND, UtcTime};
+use tollkeeper_platform::clock::SystemClock;
+use tollkeeper_platform::logging;
+use tollkeeper_policy::ChangeResult;
 
 use super::blocking::{run_blocking, start_blocking};
 use super::capture::{LoadedSnapshot, SnapshotPoint, capture};
@@ -299,7 +299,7 @@ impl<S: Disk> StateMachine<S> {
                     ref outcome => outcome.is_ok(),
                 };
                 if is_made && id.node != self.proposals.node() {
-                    tracing::info!(
+                    logging::info!(
                         entry = log_id.index,
                         node = id.node,
                         "changed at another node: its log says who changed what"
@@ -380,7 +380,7 @@ impl<S: Disk> StateMachine<S> {
             Action::Change { change, .. } => {
                 if let Some(slow_part) = self.host.prepare(&change) {
                     // If the node runs out of memory now, this line says at which entry.
-                    tracing::info!(entry = index, "loading the policy of a log entry");
+                    logging::info!(entry = index, "loading the policy of a log entry");
                     run_blocking(slow_part).await?;
                 }
             }
@@ -405,7 +405,7 @@ impl<S: Disk> StateMachine<S> {
 
     fn log_skipped(&self, log_id: LogId, malformed: Malformed) {
         if self.counts.malformed.is_due() {
-            tracing::error!(
+            logging::error!(
                 index = log_id.index,
                 %malformed,
                 "skipped a malformed request in the log, as all nodes do: it charged nothing; \
@@ -527,7 +527,7 @@ fn note_sets(host: &dyn Host, group: &Group) {
 ///
 /// # Errors
 /// The snapshot cannot be read.
-pub(super) fn meta_of<S: Disk>(home: &DataDirectory<S>, number: u64) -> io::Result<SnapshotMeta> {
+pub fn meta_of<S: Disk>(home: &DataDirectory<S>, number: u64) -> io::Result<SnapshotMeta> {
     let verified = home.read(number).map_err(|error| io::Error::other(error.without_remedy()))?;
     if verified.cluster().is_empty() {
         // Earlier versions let a cluster's node run alone.
@@ -577,7 +577,7 @@ impl<S: Disk> RaftSnapshotBuilder<TypeConfig> for SnapshotWriter<S> {
             Err(error) => {
                 // Raft would stop with an error, although this node is healthy: its log still has
                 // everything. An empty meta tells Raft that nothing is new.
-                tracing::error!(
+                logging::error!(
                     %error,
                     "the snapshot could not be written; the log is kept until the next one"
                 );
@@ -599,7 +599,7 @@ impl<S: Disk> SnapshotWriter<S> {
             let number = lock(&home).keep_at(&draft, index)?;
             let seconds = SystemClock::raw().saturating_sub(began) as f64 / SECOND as f64;
             let (counters, bytes) = (totals.counters(), totals.bytes);
-            tracing::info!(index, counters, bytes, seconds, "took a snapshot");
+            logging::info!(index, counters, bytes, seconds, "took a snapshot");
             Ok::<_, WriteError>((number, totals))
         });
         written.await?.map_err(|error| io::Error::other(error.to_string()))

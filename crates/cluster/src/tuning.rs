@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
-use crate::engine::time::{Nanos, Now};
-use crate::redis::Sizes;
+use tollkeeper_engine::time::{Nanos, Now};
+use tollkeeper_redis::Sizes;
 
 /// When a node batches, yields and forgets.
 #[derive(Clone, Copy, Debug)]

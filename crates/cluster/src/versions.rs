@@ -5,12 +5,12 @@
 //! never released. The leader writes each entry with the lowest rules that describe it, so that old
 //! nodes can read the log for as long as one of them is a member.
 
-use crate::disk::decode_change;
-use crate::engine::charge::{Amend, Charge, ChargeOn};
-use crate::engine::group::{Command, Group};
-use crate::engine::memory::HolderStep;
-use crate::engine::quota::Quota;
-use crate::policy::{OperatorChange, Rights};
+use tollkeeper_disk::decode_change;
+use tollkeeper_engine::charge::{Amend, Charge, ChargeOn};
+use tollkeeper_engine::group::{Command, Group};
+use tollkeeper_engine::memory::HolderStep;
+use tollkeeper_engine::quota::Quota;
+use tollkeeper_policy::{OperatorChange, Rights};
 
 /// What is new in one version.
 struct Version {
@@ -91,9 +91,11 @@ const VERSIONS: &[Version] = &[
     },
 ];
 
-pub(super) const RULES_MAX: u8 = VERSIONS[VERSIONS.len() - 1].rules;
+/// The newest rules that this program knows.
+pub const RULES_MAX: u8 = VERSIONS[VERSIONS.len() - 1].rules;
 pub(super) const PROTOCOL_MIN: u16 = FIRST.protocol;
-pub(super) const PROTOCOL_MAX: u16 = VERSIONS[VERSIONS.len() - 1].protocol;
+/// The newest protocol that it speaks.
+pub const PROTOCOL_MAX: u16 = VERSIONS[VERSIONS.len() - 1].protocol;
 
 /// From this protocol version on, nodes connect when they are asked.
 pub(super) const CALLBACK_PROTOCOL: u16 = 3;
@@ -167,7 +169,7 @@ fn newest(holds: impl Fn(&Version) -> bool) -> u8 {
 }
 
 /// The highest rules that a node with this protocol version knows.
-pub(super) fn rules_of_protocol(protocol: u16) -> u8 {
+pub fn rules_of_protocol(protocol: u16) -> u8 {
     newest(|version| version.protocol <= protocol)
 }
 
@@ -213,13 +215,14 @@ pub(super) fn rules_of_mark(mark: u8) -> u8 {
 
 #[cfg(test)]
 mod tests {
+    use tollkeeper_disk::encode_change;
+    use tollkeeper_engine::charge::LimitId;
+    use tollkeeper_engine::key::Key;
+    use tollkeeper_engine::kinds::{Boundaries, Period};
+    use tollkeeper_engine::time::{Now, Timestamp, UtcTime};
+    use tollkeeper_policy::{OverrideRecord, Principal, SetCounter, SetCounters};
+
     use super::*;
-    use crate::disk::encode_change;
-    use crate::engine::charge::LimitId;
-    use crate::engine::key::Key;
-    use crate::engine::kinds::{Boundaries, Period};
-    use crate::engine::time::{Now, Timestamp, UtcTime};
-    use crate::policy::{OverrideRecord, Principal, SetCounter, SetCounters};
 
     #[test]
     fn each_version_follows_the_one_before() {

@@ -11,8 +11,8 @@ use std::time::Duration;
 use bytes::{Buf, Bytes};
 use futures_util::future::join_all;
 use tokio::sync::oneshot;
-
-use crate::disk::{InstanceIdentity, how_to_replace};
+use tollkeeper_disk::{InstanceIdentity, how_to_replace};
+use tollkeeper_platform::logging;
 
 use super::host::Clocks;
 use super::node::{ASK_STATUS, INVITATION, WITHOUT_MAJORITY};
@@ -184,13 +184,13 @@ impl WaitingState {
                 "node {peer} knows node {node} as a member, but this data directory is empty, so the \
                  node takes no part; {remedy}. {WITHOUT_MAJORITY}"
             );
-            tracing::error!("{problem}");
+            logging::error!("{problem}");
             problem
         });
     }
 
     fn join(&self, peer: NodeId, invitation: Invitation) {
-        tracing::info!(peer, node = invitation.node, "joins a cluster");
+        logging::info!(peer, node = invitation.node, "joins a cluster");
         let join = self.join.lock().unwrap_or_else(PoisonError::into_inner).take();
         // Nobody listens if the node is stopping.
         let _ = join.map(|join| join.send(invitation));

@@ -33,30 +33,30 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use append_entries::{APPEND_HEAD_BYTES_MAX, ENTRY_HEAD_BYTES};
 
-pub(super) use append_entries::{
-    Envelope, Sequence, last_of, put_append, put_append_answer, read_append, read_append_answer,
+pub use append_entries::{Envelope, Sequence, put_append};
+pub(crate) use append_entries::{last_of, put_append_answer, read_append, read_append_answer};
+pub(crate) use control::{
+    put_empty, put_failure, put_transfer_answer, put_vote_answer, read_numbered, read_transfer,
+    read_transfer_answer, read_vote, read_vote_answer,
 };
-pub(super) use control::{
-    put_empty, put_failure, put_link, put_numbered, put_transfer, put_transfer_answer, put_vote,
-    put_vote_answer, read_numbered, read_transfer, read_transfer_answer, read_vote,
-    read_vote_answer,
-};
+pub use control::{put_link, put_numbered, put_transfer, put_vote};
 pub use error::WireError;
 pub use handshake::{HandshakeRefusal, Reason};
-pub(super) use handshake::{
-    Hello, Introduction, Purpose, UsedBy, Welcome, put_callback, put_hello, put_introduction,
-    put_refusal, put_welcome, read_callback, read_hello, read_introduction, read_refusal,
-    read_welcome,
+pub use handshake::{Hello, Introduction, Purpose, UsedBy, put_hello, put_introduction};
+pub(crate) use handshake::{
+    Welcome, put_callback, put_refusal, put_welcome, read_callback, read_hello, read_introduction,
+    read_refusal, read_welcome,
 };
 pub use membership::{
     Members, decode_membership, decode_snapshot_meta, decode_stored_membership, encode_membership,
     encode_snapshot_meta, encode_stored_membership,
 };
-pub(super) use snapshots::{
-    SnapshotBegin, put_snapshot_begin, put_snapshot_done, put_snapshot_end, put_snapshot_failed,
-    read_snapshot_begin, read_snapshot_done, read_snapshot_end,
+pub use snapshots::{SnapshotBegin, put_snapshot_begin, put_snapshot_end};
+pub(crate) use snapshots::{
+    put_snapshot_done, put_snapshot_failed, read_snapshot_begin, read_snapshot_done,
+    read_snapshot_end,
 };
-pub(super) use values::read_text;
+pub(crate) use values::read_text;
 pub use values::{decode_host_message, encode_host_message};
 
 /// The version of the frames and of the values in them.
@@ -97,7 +97,9 @@ macro_rules! kinds {
     ($($name:ident = $code:literal, $max:expr;)*) => {
         /// The kind of a frame.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-        pub(super) enum FrameKind { $($name = $code),* }
+        pub enum FrameKind {
+            $(#[doc = concat!("Its code is ", $code, ".")] $name = $code),*
+        }
 
         impl FrameKind {
             fn from_code(code: u8) -> Option<Self> {

@@ -3,14 +3,14 @@
 //!
 //! The file of operator changes uses this, and so do the log entries of a cluster.
 
-use crate::engine::charge::CHARGES_MAX;
-use crate::engine::key::Key;
-use crate::engine::kinds::{Boundaries, Period};
-use crate::engine::quota::{Align, Kind, Quota, UNITS_MAX};
-use crate::engine::session::RequestId;
-use crate::engine::time::{Nanos, Now, Timestamp, UtcTime};
-use crate::policy::maxima::{KEY_ATTRIBUTES_MAX, LAYERS_MAX, PRINCIPAL_APIS_MAX};
-use crate::policy::{
+use tollkeeper_engine::charge::CHARGES_MAX;
+use tollkeeper_engine::key::Key;
+use tollkeeper_engine::kinds::{Boundaries, Period};
+use tollkeeper_engine::quota::{Align, Kind, Quota, UNITS_MAX};
+use tollkeeper_engine::session::RequestId;
+use tollkeeper_engine::time::{Nanos, Now, Timestamp, UtcTime};
+use tollkeeper_policy::maxima::{KEY_ATTRIBUTES_MAX, LAYERS_MAX, PRINCIPAL_APIS_MAX};
+use tollkeeper_policy::{
     Account, AccountRef, Identity, Mode, OperatorChange, OperatorRecords, OverrideRecord,
     Principal, Rights, SetCounter, SetCounters,
 };

@@ -13,8 +13,8 @@ use std::io;
 use std::ops::Deref;
 use std::sync::Arc;
 
-use crate::engine::time::{Timestamp, UtcTime};
-use crate::policy::OperatorChange;
+use tollkeeper_engine::time::{Timestamp, UtcTime};
+use tollkeeper_policy::OperatorChange;
 
 use super::change_codec::{CHANGE_BYTES_MAX, put_change, read_change};
 use super::encoding::{ByteReader, checksum_mismatch, put_u64s, u32_at};

@@ -1,6 +1,6 @@
 //! Little-endian numbers as bytes, and back.
 
-use crate::engine::key::Key;
+use tollkeeper_engine::key::Key;
 
 pub(super) fn put_u64s(out: &mut Vec<u8>, numbers: &[u64]) {
     for number in numbers {

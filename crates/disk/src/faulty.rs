@@ -16,19 +16,29 @@ const SECTOR: usize = 512;
 
 /// The disk. Clones share it.
 #[derive(Clone, Default)]
-pub(crate) struct FaultyDisk(Arc<Mutex<DiskState>>);
+pub struct FaultyDisk(Arc<Mutex<DiskState>>);
 
 /// What goes wrong. Operations are numbered from 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Fault {
+pub enum Fault {
+    /// Nothing does.
     #[default]
     None,
     /// Power fails during this operation. If it is a write, half of it is done.
-    Crash { at: usize },
+    Crash {
+        /// Its number.
+        at: usize,
+    },
     /// This operation fails. If it is a sync, the data is lost.
-    Fail { at: usize },
+    Fail {
+        /// Its number.
+        at: usize,
+    },
     /// The disk is full after this many bytes.
-    Full { bytes: usize },
+    Full {
+        /// The room that is left.
+        bytes: usize,
+    },
 }
 
 #[derive(Default)]
@@ -69,45 +79,46 @@ enum NameChange {
 }
 
 /// An open file.
-pub(crate) struct FaultyFile {
+pub struct FaultyFile {
     disk: FaultyDisk,
     inode: usize,
 }
 
 impl FaultyDisk {
-    pub(crate) fn set_fault(&self, fault: Fault) {
+    /// Replaces the fault that is to come.
+    pub fn set_fault(&self, fault: Fault) {
         self.state().fault = fault;
     }
 
     /// From now on, most writes take only a part of the bytes.
-    pub(crate) fn write_short(&self) {
+    pub fn write_short(&self) {
         self.state().writes_short = true;
     }
 
     /// Whether power has failed.
-    pub(crate) fn has_lost_power(&self) -> bool {
+    pub fn has_lost_power(&self) -> bool {
         self.state().has_crashed
     }
 
     /// Whether the fault has happened since the last call.
-    pub(crate) fn take_fault_happened(&self) -> bool {
+    pub fn take_fault_happened(&self) -> bool {
         core::mem::take(&mut self.state().has_struck)
     }
 
     /// Number of operations so far.
-    pub(crate) fn operations(&self) -> usize {
+    pub fn operations(&self) -> usize {
         self.state().operations
     }
 
     /// Flips a bit of a file.
-    pub(crate) fn flip(&self, name: &str, bit: usize) {
+    pub fn flip(&self, name: &str, bit: usize) {
         let mut state = self.state();
         let inode = state.names[name];
         state.files[inode].bytes[bit / 8] ^= 1 << (bit % 8);
     }
 
     /// Returns what a power failure may leave of the disk now. `seed` chooses one of many outcomes.
-    pub(crate) fn after_power_failure(&self, seed: u64) -> Self {
+    pub fn after_power_failure(&self, seed: u64) -> Self {
         let state = self.state();
         let mut random = Random(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1);
         let files: Vec<Inode> = state.files.iter().map(|file| file.survivor(&mut random)).collect();

@@ -221,7 +221,7 @@ impl DiskSpace {
 /// The operating system's.
 pub fn boot_id() -> io::Result<[u8; 16]> {
     let text = match cfg!(target_os = "macos") {
-        true => crate::macos::sysctl("kern.bootsessionuuid")?,
+        true => tollkeeper_platform::macos::sysctl("kern.bootsessionuuid")?,
         false => fs::read_to_string("/proc/sys/kernel/random/boot_id")?,
     };
     let digits: String = text.trim().chars().filter(|digit| *digit != '-').collect();

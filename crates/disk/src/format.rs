@@ -7,10 +7,10 @@
 //! A snapshot says its format by a [mark](Format::mark) after its records. A version in its header would
 //! make the command `backup` of older releases refuse it, but they read the records only to restore them.
 
-use crate::engine::quota::{Kind, Quota, WINDOW_MAX};
-use crate::engine::table::{Counter, CounterState};
-use crate::policy::maxima::FORMAT_3_IDENTITIES_MAX;
-use crate::policy::{
+use tollkeeper_engine::quota::{Kind, Quota, WINDOW_MAX};
+use tollkeeper_engine::table::{Counter, CounterState};
+use tollkeeper_policy::maxima::FORMAT_3_IDENTITIES_MAX;
+use tollkeeper_policy::{
     OperatorChange, OperatorRecords, OverrideRecord, Principal, Rights, account_attribute,
 };
 

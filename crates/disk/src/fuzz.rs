@@ -2,16 +2,16 @@
 //! that can be used. Most inputs get correct checksums first, so that the fuzzer also tests the
 //! code after the checksums.
 
-use crc32c::{crc32c, crc32c_append};
+use tollkeeper_engine::charge::Amend;
+use tollkeeper_engine::group::{Command, Details, Operands};
+use tollkeeper_engine::key::Seed;
+use tollkeeper_engine::session::RequestId;
+use tollkeeper_engine::state::State;
+use tollkeeper_engine::table::{Stamp, SweepCursor, Table};
+use tollkeeper_engine::time::{Now, SECOND, Timestamp, UtcTime};
+use tollkeeper_policy::{EXAMPLES, OperatorChange, OverrideBook, Policy};
 
-use crate::engine::charge::Amend;
-use crate::engine::group::{Command, Details, Operands};
-use crate::engine::key::Seed;
-use crate::engine::session::RequestId;
-use crate::engine::state::State;
-use crate::engine::table::{Stamp, SweepCursor, Table};
-use crate::engine::time::{Now, SECOND, Timestamp, UtcTime};
-use crate::policy::{EXAMPLES, OperatorChange, OverrideBook, Policy};
+use crc32c::{crc32c, crc32c_append};
 
 use super::change_codec::{decode_change, encode_change};
 use super::change_file::VerifiedChanges;

@@ -6,7 +6,7 @@ use core::fmt;
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use crate::engine::time::UtcTime;
+use tollkeeper_engine::time::UtcTime;
 
 use super::encoding::{checksum_mismatch, u32_at, u64_at};
 use super::format::Format;

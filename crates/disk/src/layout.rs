@@ -13,10 +13,10 @@ mod legacy;
 
 use core::fmt;
 
-use crate::engine::charge::LimitId;
-use crate::engine::quota::Kind;
-use crate::engine::session::WINDOW;
-use crate::engine::time::{Timestamp, UtcTime};
+use tollkeeper_engine::charge::LimitId;
+use tollkeeper_engine::quota::Kind;
+use tollkeeper_engine::session::WINDOW;
+use tollkeeper_engine::time::{Timestamp, UtcTime};
 
 use super::encoding::{ByteReader, checksum_mismatch, put_u64s, u32_at};
 use super::instance;

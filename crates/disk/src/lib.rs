@@ -10,6 +10,8 @@
 //! file system, with two implementations: `files` for real files, and in tests `faulty`, a disk
 //! that loses, tears and refuses data.
 
+// Fuzz builds include the helpers of unit tests, but use only some of them.
+#![cfg_attr(all(fuzzing, not(test)), allow(dead_code, unused_imports, unused_macros))]
 // Mapping a file and asking for a lease need unsafe code. `files` and `removal` explain why it is sound.
 #![allow(unsafe_code)]
 
@@ -47,14 +49,17 @@ mod legacy;
 
 pub mod log;
 
-#[cfg(any(test, fuzzing))]
-pub(crate) mod faulty;
+#[cfg(any(test, feature = "testing"))]
+pub mod faulty;
 
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fuzz;
 
 #[cfg(test)]
 mod tests;
+
+#[cfg(any(test, fuzzing))]
+pub mod fuzzing;
 
 pub use change_codec::{decode_change, encode_change, encode_records, put_framed};
 pub use change_file::{

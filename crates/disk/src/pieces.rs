@@ -68,7 +68,7 @@ impl Pieces {
     }
 
     /// All bytes.
-    #[cfg(any(test, fuzzing))]
+    #[cfg(any(test, feature = "testing"))]
     pub fn to_vec(&self) -> Vec<u8> {
         let mut all = Vec::new();
         self.each(&mut |piece| io::Write::write_all(&mut all, piece)).expect("a `Vec` has room");

@@ -123,7 +123,7 @@ mod tests {
     use std::io::{Read, Write};
 
     use super::*;
-    use crate::disk::MappedFile;
+    use crate::MappedFile;
 
     const BYTES: usize = 5 * STEP_BYTES as usize + 1;
 

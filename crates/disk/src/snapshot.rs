@@ -8,17 +8,17 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use crate::clock::SystemClock;
-use crate::engine::charge::LimitId;
-use crate::engine::memory::Ledger;
-use crate::engine::reservation::{RECORDS_MAX, Reservation};
-use crate::engine::session::{GivenPermit, RequestId, SavedSession};
-use crate::engine::state::{Capture, Contents, Saved, Skip, State};
-use crate::engine::store::StoreEntry;
-use crate::engine::store::effects::LINK_MAX;
-use crate::engine::table::{Counter, FoundIn, Loader, Table, TooManyChanges, WalkProgress};
-use crate::engine::time::{Nanos, Now, Timestamp, UtcTime};
-use crate::engine::totals::{Customer, SavedTotals};
+use tollkeeper_engine::charge::LimitId;
+use tollkeeper_engine::memory::Ledger;
+use tollkeeper_engine::reservation::{RECORDS_MAX, Reservation};
+use tollkeeper_engine::session::{GivenPermit, RequestId, SavedSession};
+use tollkeeper_engine::state::{Capture, Contents, Saved, Skip, State};
+use tollkeeper_engine::store::StoreEntry;
+use tollkeeper_engine::store::effects::LINK_MAX;
+use tollkeeper_engine::table::{Counter, FoundIn, Loader, Table, TooManyChanges, WalkProgress};
+use tollkeeper_engine::time::{Nanos, Now, Timestamp, UtcTime};
+use tollkeeper_engine::totals::{Customer, SavedTotals};
+use tollkeeper_platform::clock::SystemClock;
 
 use super::encoding::{ByteReader, put_u64s};
 use super::format::Format;

@@ -6,16 +6,16 @@ mod formats;
 
 use std::collections::BTreeMap;
 
-use crate::engine::charge::{Charge, LimitId};
-use crate::engine::decision::Verdict;
-use crate::engine::key::{KeySpace, Seed};
-use crate::engine::kinds::{Boundaries, Period};
-use crate::engine::permit::PermitId;
-use crate::engine::quota::{Align, Kind, Quota};
-use crate::engine::session::{Done, GivenPermit, RequestId, Sessions};
-use crate::engine::state::{Contents, State};
-use crate::engine::table::{Stamp, Table};
-use crate::engine::time::{Nanos, Now, SECOND, Timestamp, UtcTime};
+use tollkeeper_engine::charge::{Charge, LimitId};
+use tollkeeper_engine::decision::Verdict;
+use tollkeeper_engine::key::{KeySpace, Seed};
+use tollkeeper_engine::kinds::{Boundaries, Period};
+use tollkeeper_engine::permit::PermitId;
+use tollkeeper_engine::quota::{Align, Kind, Quota};
+use tollkeeper_engine::session::{Done, GivenPermit, RequestId, Sessions};
+use tollkeeper_engine::state::{Contents, State};
+use tollkeeper_engine::table::{Stamp, Table};
+use tollkeeper_engine::time::{Nanos, Now, SECOND, Timestamp, UtcTime};
 
 use super::data_directory::{DataDirectory, Restore};
 use super::error::DiskError;
@@ -27,7 +27,7 @@ use super::storage::Storage;
 
 const SEED: [u8; 16] = *b"seed of 16 bytes";
 
-const FIXTURE: &[u8] = include_bytes!("../../tests/fixtures/snapshot-1.snap");
+const FIXTURE: &[u8] = include_bytes!("../../../tests/fixtures/snapshot-1.snap");
 
 /// Wall time at which cluster time is zero.
 const START_UTC: u64 = 1_700_000_000 * SECOND;
@@ -437,6 +437,6 @@ fn a_snapshot_of_version_1_can_always_be_read() {
 #[test]
 #[ignore = "writes the fixture of the test above"]
 fn writes_the_fixture() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/snapshot-1.snap");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/fixtures/snapshot-1.snap");
     std::fs::write(path, snapshot_of(10)).unwrap();
 }

@@ -1,5 +1,26 @@
 //! What the fuzz targets of all crates share.
 
+/// Declares the fuzz targets of a crate, and a test for each that runs it on its corpus. A target takes any
+/// bytes, and panics if the code breaks one of its rules. The rules are in files called `fuzz.rs`, beside the
+/// code that they check. `fuzz/README.md` says how to run the targets.
+#[macro_export]
+macro_rules! fuzz_targets {
+    ($($(#[doc = $what:literal])* $name:ident => $law:path;)*) => {
+        $($(#[doc = $what])*
+        pub fn $name(input: &[u8]) {
+            $law(input);
+        })*
+
+        #[cfg(test)]
+        mod corpus {
+            $(#[test]
+            fn $name() {
+                $crate::fuzzing::replay(stringify!($name), super::$name);
+            })*
+        }
+    };
+}
+
 /// Reads a fuzzer's input as a series of choices. After its end every choice is 0.
 pub struct Choices<'a>(pub &'a [u8]);
 
@@ -36,13 +57,12 @@ impl Choices<'_> {
     }
 }
 
-/// Runs a target on each input in its folder of the corpus. Tests run in the folder of their package,
-/// and `root` leads from there to the repository's root.
+/// Runs a target on each input in its folder of the corpus. Tests run in the folder of their crate.
 ///
 /// # Panics
 /// If the target panics, or has no inputs.
-pub fn replay(root: &str, name: &str, target: fn(&[u8])) {
-    let folder = format!("{root}/fuzz/corpus/{name}");
+pub fn replay(name: &str, target: fn(&[u8])) {
+    let folder = format!("../../fuzz/corpus/{name}");
     let files = std::fs::read_dir(&folder).unwrap_or_else(|error| panic!("{folder}: {error}"));
     let mut inputs = 0;
     for path in files.map(|file| file.unwrap().path()) {

@@ -21,10 +21,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::sleep;
-
-use crate::policy::{ANONYMOUS, Handle, Principal, Principals, Rights, TokenHash};
-use crate::service::{Author, ShownToken, client_number};
-use crate::tls::{CertificateDer, digest, name_matcher};
+use tollkeeper_platform::tls::{CertificateDer, digest, name_matcher};
+use tollkeeper_policy::{ANONYMOUS, Handle, Principal, Principals, Rights, TokenHash};
+use tollkeeper_service::{Author, ShownToken, client_number};
 
 use super::connection_slots::ConnectionSlot;
 use super::listener::PortAccess;

@@ -11,8 +11,7 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 use tokio::time::sleep;
-
-use crate::service::client_number;
+use tollkeeper_service::client_number;
 
 /// The most familiar addresses: those from which a client has shown a certificate.
 const FAMILIAR_MAX: usize = 1024;

@@ -9,9 +9,8 @@ use std::time::Duration;
 
 use tokio::io::{AsyncWriteExt, Interest};
 use tokio::time::timeout;
-
-use crate::service::{LEFT_EARLY, UnservedCause};
-use crate::tls::{Plain, Stream, StreamExt};
+use tollkeeper_platform::tls::{Plain, Stream, StreamExt};
+use tollkeeper_service::{LEFT_EARLY, UnservedCause};
 
 use super::reporter::Reporter;
 

@@ -1,5 +1,5 @@
 //! Sockets. Each folder is one frontend: one protocol by which clients ask. A frontend parses bytes
-//! into requests, lets the [`service`](crate::service) decide them, and writes the outcomes. It has
+//! into requests, lets the [`service`](tollkeeper_service) decide them, and writes the outcomes. It has
 //! no rules of rate limiting. `binary`, `redis` and `envoy` use the same names for the same steps:
 //!
 //! | name | what it is |
@@ -16,19 +16,22 @@
 //!
 //! 0. Add its address to `cli/serve.rs`, `config/raw.rs` and `config/mod.rs`. Also add it to
 //!    `Config::ports` in `config/network.rs`, which makes sure that no port is open to strangers.
-//! 1. Add a [`Protocol`](crate::metrics::cells::Protocol) for its metrics, and list it in
+//! 1. Add a [`Protocol`](tollkeeper_platform::metrics::cells::Protocol) for its metrics, and list it in
 //!    `Protocol::ALL`.
 //! 2. Write `open`, which calls `Listener::open`, and call it in `node.rs`. Each thread needs one
-//!    [`SharedDecider`](crate::service::SharedDecider).
-//! 3. For each read of a socket, make a [`Batch::new`](crate::service::Batch::new), and ask
+//!    [`SharedDecider`](tollkeeper_service::SharedDecider).
+//! 3. For each read of a socket, make a [`Batch::new`](tollkeeper_service::Batch::new), and ask
 //!    `Client::access` what the client may do.
-//! 4. For each request, call [`check`](crate::service::Requests::check) or one of its siblings on
+//! 4. For each request, call [`check`](tollkeeper_service::Requests::check) or one of its siblings on
 //!    the batch. They return the request's index.
-//! 5. Await [`Batch::decide`](crate::service::Batch::decide).
-//! 6. For each index, turn its [`outcome`](crate::service::Requests::outcome) into a reply.
-//!    [`Batch::render`](crate::service::Batch::render) gives the policy's status, headers and body.
+//! 5. Await [`Batch::decide`](tollkeeper_service::Batch::decide).
+//! 6. For each index, turn its [`outcome`](tollkeeper_service::Requests::outcome) into a reply.
+//!    [`Batch::render`](tollkeeper_service::Batch::render) gives the policy's status, headers and body.
 //!
 //! `binary` uses `Decider`, `Requests` and `Round` directly, without a `Batch`, because that is faster.
+
+// Fuzz builds include the helpers of unit tests, but use only some of them.
+#![cfg_attr(all(fuzzing, not(test)), allow(dead_code, unused_imports, unused_macros))]
 
 pub mod binary;
 
@@ -59,6 +62,9 @@ mod frame_scanner;
 mod head_end;
 
 mod wakes;
+
+#[cfg(any(test, fuzzing))]
+pub mod fuzzing;
 
 pub use access::Client;
 pub use descriptors::Descriptors;

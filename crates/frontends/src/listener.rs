@@ -26,12 +26,11 @@ use tokio::runtime::{self, LocalOptions};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
-
-use crate::engine::time::UtcTime;
-use crate::metrics::cells::Protocol;
-use crate::policy::{Principals, Rights};
-use crate::service::{ConnectionGuard, Connections, UnservedCause};
-use crate::tls::{Plain, Stream, StreamExt, Tls, begins_with_tls, explain};
+use tollkeeper_engine::time::UtcTime;
+use tollkeeper_platform::metrics::cells::Protocol;
+use tollkeeper_platform::tls::{Plain, Stream, StreamExt, Tls, begins_with_tls, explain};
+use tollkeeper_policy::{Principals, Rights};
+use tollkeeper_service::{ConnectionGuard, Connections, UnservedCause};
 
 use super::access::{Access, Client};
 use super::connection_slots::ConnectionSlots;
@@ -90,7 +89,7 @@ pub(super) struct AcceptedConnection {
 impl AcceptedConnection {
     /// A connection without TLS, whose client may do everything.
     pub(super) fn trusted(stream: tokio::net::TcpStream, stopped: watch::Receiver<bool>) -> Self {
-        let client = Client::trusted(crate::policy::Rights::ALL);
+        let client = Client::trusted(tollkeeper_policy::Rights::ALL);
         Self { stream: Plain(stream), client, stopped }
     }
 }

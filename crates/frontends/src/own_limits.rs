@@ -4,12 +4,11 @@
 //! that other customers may share, and no attribute, rule or override.
 
 use serde::Serialize;
-
-use crate::engine::charge::{Charge, Effect};
-use crate::engine::kinds::UNLIMITED;
-use crate::engine::time::SECOND;
-use crate::policy::{CounterUsage, Handle, Request, window_secs};
-use crate::service::{LoadedPolicy, Service};
+use tollkeeper_engine::charge::{Charge, Effect};
+use tollkeeper_engine::kinds::UNLIMITED;
+use tollkeeper_engine::time::SECOND;
+use tollkeeper_policy::{CounterUsage, Handle, Request, window_secs};
+use tollkeeper_service::{LoadedPolicy, Service};
 
 /// One counter of the caller.
 #[derive(Serialize)]

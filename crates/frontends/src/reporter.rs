@@ -6,8 +6,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use crate::metrics::cells::Protocol;
-use crate::service::{Connections, UnservedCause};
+use tollkeeper_platform::metrics::cells::Protocol;
+use tollkeeper_service::{Connections, UnservedCause};
 
 /// The first bytes of every client of HTTP/2.
 pub(super) const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";

@@ -12,9 +12,8 @@ use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep};
-
-use crate::service::UnservedCause;
-use crate::tls::Stream;
+use tollkeeper_platform::tls::Stream;
+use tollkeeper_service::UnservedCause;
 
 use super::frame_scanner::FrameScanner;
 use super::head_end::HeadEnd;

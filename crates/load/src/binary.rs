@@ -3,6 +3,7 @@
 use std::io;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tollkeeper_platform::tls::Stream;
 use tollkeeper_protocol::client::tls;
 use tollkeeper_protocol::limits::ANSWER_BYTES_MAX;
 use tollkeeper_protocol::request::{Check, Form, Hello, Intent, Prepare};
@@ -12,7 +13,6 @@ use tollkeeper_protocol::{
 };
 
 use super::{KEY_DIGITS, LoadAnswer, LoadPlan, LoadProtocol, LoadTarget};
-use crate::tls::Stream;
 
 pub(super) struct BinaryChecks {
     /// An encoded check, which ends with its key. Only its call id and its key change.

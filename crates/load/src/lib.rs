@@ -33,10 +33,11 @@ use tollkeeper_protocol::client::tls::{self, ClientConfig};
 use self::binary::BinaryChecks;
 use self::connection::LoadConnection;
 pub use self::connection::{KEY_DIGITS, KEYS_MAX, LoadAnswer, LoadProtocol};
+use tollkeeper_platform::tls::{Encrypted, Plain, Stream};
+
 use self::pacer::Pacer;
 use self::schedule::Schedule;
 use self::timer::PreciseTimer;
-use crate::tls::{Encrypted, Plain, Stream};
 
 /// The highest rate: more checks a second than one thread can send.
 pub const RATE_MAX: u64 = 100_000_000;

@@ -69,7 +69,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::load::RATE_MAX;
+    use crate::RATE_MAX;
 
     fn schedule(rate: u64, until: Until) -> Schedule {
         Schedule::new(NonZeroU64::new(rate).unwrap(), until)

@@ -7,11 +7,12 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
-use crate::clock;
-use crate::engine::group::Undecided;
-use crate::engine::key::Seed;
-use crate::policy::{ChangeResult, LoadErrors, OutOfNumbers, Policy};
-use crate::service::{NoRoom, Service, lock};
+use tollkeeper_engine::group::Undecided;
+use tollkeeper_engine::key::Seed;
+use tollkeeper_platform::clock;
+use tollkeeper_platform::logging;
+use tollkeeper_policy::{ChangeResult, LoadErrors, OutOfNumbers, Policy};
+use tollkeeper_service::{NoRoom, Service, lock};
 
 use super::StartError;
 use super::cluster::host::PolicySources;
@@ -84,7 +85,7 @@ impl AppliedPolicy {
         let Saved { over, policy } =
             Saved::decode(&bytes).ok_or_else(|| unusable("it is damaged".into()))?;
         if over != version {
-            tracing::info!("the policy's files have changed, and replace the applied policy");
+            logging::info!("the policy's files have changed, and replace the applied policy");
             applied.save(None).map_err(|error| unusable(error.to_string()))?;
             return Ok(applied);
         }
@@ -143,7 +144,7 @@ impl AppliedPolicy {
     ) -> Result<(), NotApplied> {
         let (mut own, version) = (lock(&self.own), policy.version());
         if *own == (version, true) {
-            tracing::info!("the policy's files have not changed, so the applied policy stays");
+            logging::info!("the policy's files have not changed, so the applied policy stays");
             return Ok(());
         }
         service.reload(policy, origin, clock::wall_now())?;

@@ -6,11 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::signal::unix::Signal;
+use tollkeeper_cluster::peer::Tcp;
+use tollkeeper_platform::clock;
+use tollkeeper_platform::logging;
+use tollkeeper_platform::tls::{Credentials, EXPIRY_NOTICE, KEY, NodeName, Tls};
 
-use crate::clock;
-use crate::cluster::peer::Tcp;
 use crate::config::{ClusterConfig, Config, PeerTls};
-use crate::tls::{Credentials, EXPIRY_NOTICE, KEY, NodeName, Tls};
 
 use super::memory::Budget;
 use super::open_files::OpenFiles;
@@ -80,12 +81,12 @@ async fn warn_daily(tls: &Tls) {
             let path = tls.directory().join(file);
             let (path, left) = (path.display(), expires_at.saturating_sub(now));
             if left.is_zero() {
-                tracing::error!(
+                logging::error!(
                     "a certificate in {path} has expired: others refuse it; replace it"
                 );
             } else if left < EXPIRY_NOTICE {
                 let days = left.as_secs() / DAY.as_secs();
-                tracing::warn!(days, "a certificate in {path} expires soon: replace it");
+                logging::warn!(days, "a certificate in {path} expires soon: replace it");
             }
         }
     }
@@ -106,8 +107,8 @@ async fn reload(tls: Arc<Tls>, hang_up: Signal) {
             Err(why) => Err(why.clone()),
         };
         match replaced {
-            Ok(()) => tracing::info!("certificates in {} reloaded", tls.directory().display()),
-            Err(why) => tracing::error!("the old certificates stay in use: {why}"),
+            Ok(()) => logging::info!("certificates in {} reloaded", tls.directory().display()),
+            Err(why) => logging::error!("the old certificates stay in use: {why}"),
         }
     }
 }

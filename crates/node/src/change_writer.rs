@@ -8,11 +8,11 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use tokio::sync::oneshot;
-
-use crate::clock;
-use crate::disk::{ChangeFile, ChangeRecord, ChangeStamp, Directory, is_full};
-use crate::policy::OperatorChange;
-use crate::service::{ChangeBatch, NotSaved, OperatorState, Service, SnapshotReply};
+use tollkeeper_disk::{ChangeFile, ChangeRecord, ChangeStamp, Directory, is_full};
+use tollkeeper_platform::clock;
+use tollkeeper_platform::logging;
+use tollkeeper_policy::OperatorChange;
+use tollkeeper_service::{ChangeBatch, NotSaved, OperatorState, Service, SnapshotReply};
 
 /// How long to wait after a failed write before trying again.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
@@ -58,7 +58,7 @@ impl ChangeWriter {
         let (rewritten, _) = writer.rewrite(ChangeBatch::default());
         match rewritten {
             Err(error) if is_full(&error) => {
-                tracing::error!(
+                logging::error!(
                     %error,
                     "the disk of the data directory is full: the node decides from what it has \
                      stored, but refuses operator changes, and cannot save new charges; make room"
@@ -78,7 +78,7 @@ impl ChangeWriter {
     pub(super) fn stop(self) {
         self.service.change_queue().close();
         if self.thread.join().is_err() {
-            tracing::error!(
+            logging::error!(
                 "the thread that writes operator changes has panicked: the last ones may be lost"
             );
         }
@@ -124,7 +124,7 @@ impl ChangeSaver {
         let added = if self.file.is_open() {
             let added = self.file.add(&records);
             if let Err(error) = &added {
-                tracing::warn!(
+                logging::warn!(
                     %error,
                     "an operator change could not be appended; rewriting the whole file"
                 );
@@ -147,14 +147,14 @@ impl ChangeSaver {
         let has_failed = self.service.change_queue().is_failing();
         match &rewritten {
             Err(error) if !has_failed => {
-                tracing::error!(
+                logging::error!(
                     %error,
                     "operator changes cannot be written to disk: a restart forgets them; see \
                      whether the disk is full"
                 );
             }
             Ok(()) if has_failed => {
-                tracing::info!("operator changes are written to disk again")
+                logging::info!("operator changes are written to disk again")
             }
             _ => {}
         }

@@ -1,9 +1,10 @@
 //! Makes a node without a cluster follow steps of its machine's clock, and logs them.
 
-use crate::clock::{ClockStep, LEAD_NANOS_MIN};
-use crate::engine::time::{Lead, SECOND};
-use crate::policy::format_time;
-use crate::service::Service;
+use tollkeeper_engine::time::{Lead, SECOND};
+use tollkeeper_platform::clock::{ClockStep, LEAD_NANOS_MIN};
+use tollkeeper_platform::logging;
+use tollkeeper_policy::format_time;
+use tollkeeper_service::Service;
 
 /// Must be called about once a second.
 pub(super) fn follow(service: &Service) {
@@ -20,7 +21,7 @@ pub(super) fn follow(service: &Service) {
         }
     };
     let (seconds, now) = (span.get() as f64 / SECOND as f64, service.now());
-    tracing::warn!(seconds, now = format_time(now.utc), "{what}");
+    logging::warn!(seconds, now = format_time(now.utc), "{what}");
     warn_of_lead(service);
     if span.get() > LEAD_NANOS_MIN {
         // So that the node knows after a crash how far its windows have come. A failure is logged.
@@ -31,6 +32,6 @@ pub(super) fn follow(service: &Service) {
 /// Logs what to do if windows are ahead of the system's clock.
 pub(super) fn warn_of_lead(service: &Service) {
     if let Some(alarm) = service.clock_alarm().filter(|_| service.now().lead != Lead::NONE) {
-        tracing::warn!("{alarm}");
+        logging::warn!("{alarm}");
     }
 }

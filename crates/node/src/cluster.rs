@@ -41,25 +41,26 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::signal::unix::SignalKind;
 use tokio::sync::oneshot;
-
-use crate::clock::SystemClock;
-use crate::cluster::peer::{LocalNode, Tcp};
-use crate::cluster::{
+use tollkeeper_cluster::peer::{LocalNode, Tcp};
+use tollkeeper_cluster::{
     ClusterNode, Host, LogBudget, NodeParts, SharedHome, SystemClocks, Timing, Tuning,
 };
-use crate::cluster::{keep_seats, seat_of};
-use crate::config::{
-    ClusterConfig, ELECTION_TIMEOUT, Fsync, LOG_BYTES_MAX, LOG_BYTES_MAX_LOWEST, PeerTls, WriteOff,
-};
-use crate::disk::log::{Durability, Log, SEGMENT_BYTES, Settings, Tail};
-use crate::disk::{
+use tollkeeper_cluster::{keep_seats, seat_of};
+use tollkeeper_disk::log::{Durability, Log, SEGMENT_BYTES, Settings, Tail};
+use tollkeeper_disk::{
     DataDirectory, Directory, DiskError, DiskSpace, InstanceIdentity, boot_id, has_instance,
     how_to_replace, lock_empty,
 };
-use crate::engine::group::Undecided;
-use crate::engine::key::Seed;
-use crate::policy::ChangeResult;
-use crate::service::Service;
+use tollkeeper_engine::group::Undecided;
+use tollkeeper_engine::key::Seed;
+use tollkeeper_platform::clock::SystemClock;
+use tollkeeper_platform::logging;
+use tollkeeper_policy::ChangeResult;
+use tollkeeper_service::Service;
+
+use crate::config::{
+    ClusterConfig, ELECTION_TIMEOUT, Fsync, LOG_BYTES_MAX, LOG_BYTES_MAX_LOWEST, PeerTls, WriteOff,
+};
 
 use super::certificates::Setup;
 use super::signals::{ShutdownSignals, signals_of};
@@ -131,7 +132,7 @@ pub(super) fn run(
         .build()
         .map_err(system("event loop"))?;
     if cluster.peer_tls == PeerTls::Accept {
-        tracing::warn!(
+        logging::warn!(
             "this node trusts everybody who can reach its peer port; once all nodes have \
              certificates, restart it without --peer-tls accept"
         );
@@ -287,7 +288,7 @@ fn open_log(
     };
     settings.on_failure = Some(Box::new(|error| {
         // Nobody knows what is on disk after a failed write, so no answer may rely on it.
-        tracing::error!(
+        logging::error!(
             %error,
             "the log cannot be written; this node stops, and the others go on: check its disk (is \
              it full?), and start the node again"
@@ -300,7 +301,7 @@ fn open_log(
     })?;
     let (log, recovered) = Log::open(storage, settings)?;
     if let Some(cut) = &recovered.cut {
-        tracing::info!(
+        logging::info!(
             path = cut.path,
             offset = cut.offset,
             what = cut.what,
@@ -326,7 +327,7 @@ fn open_log(
 /// Reads the policy for a new cluster. It is used if this node is the first leader.
 fn first_policy(path: Option<&Path>) -> Result<PolicySources, StartError> {
     let Some(path) = path else {
-        let crate::policy::Source { name, text } = crate::policy::BUILT_IN;
+        let tollkeeper_policy::Source { name, text } = tollkeeper_policy::BUILT_IN;
         let origin = format!("built-in example \"{name}\"");
         return Ok(PolicySources { origin, texts: vec![(name.to_owned(), text.to_owned())] });
     };
@@ -396,13 +397,13 @@ async fn propose_first_policy(node: Arc<Node>, host: Arc<ServiceHost>, policy: P
             let known = || announcement.as_ref().map_or(Ok(()), |it| node.is_known_to_all(it));
             if let Err(why) = known() {
                 if told.as_ref() != Some(&why) {
-                    tracing::warn!(why, "the first policy waits for another node");
+                    logging::warn!(why, "the first policy waits for another node");
                 }
                 told = Some(why);
             } else if let Ok(Err(why)) = put_in_force(&node, &host, policy.clone()).await
                 && known().is_ok()
             {
-                tracing::error!(
+                logging::error!(
                     why,
                     "the first policy is not valid; apply another with `tollkeeper policy apply`"
                 );

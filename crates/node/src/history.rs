@@ -16,15 +16,17 @@ use std::sync::mpsc::Receiver;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use crate::clock::SystemClock;
-use crate::config::Config;
-use crate::disk::has_instance;
-use crate::engine::time::SECOND;
-use crate::engine::totals::seconds_of;
-use crate::service::Service;
-use crate::service::observe::episodes::{
+use tollkeeper_disk::has_instance;
+use tollkeeper_engine::time::SECOND;
+use tollkeeper_engine::totals::seconds_of;
+use tollkeeper_platform::clock::SystemClock;
+use tollkeeper_platform::logging;
+use tollkeeper_service::Service;
+use tollkeeper_service::observe::episodes::{
     Asked, HistoryAnswer, HistoryQuestion, NamedCause, Pending, Sums,
 };
+
+use crate::config::Config;
 
 use store::{Bounds, Store, StoreError};
 
@@ -90,7 +92,7 @@ pub(super) fn note_running(data: &Path) {
         fs::File::create(&running).map(drop)
     });
     if let Err(error) = made.and_then(|()| fs::File::open(&folder)?.sync_all()) {
-        tracing::warn!(%error, "cannot write to {}: a crash would not show in totals", folder.display());
+        logging::warn!(%error, "cannot write to {}: a crash would not show in totals", folder.display());
     }
 }
 
@@ -118,7 +120,7 @@ impl History {
         let stopped = Arc::clone(&stops);
         let thread = std::thread::Builder::new().name("history".to_owned());
         let thread = thread.spawn(move || keeper.run(&questions, &stopped));
-        let thread = thread.inspect_err(|error| tracing::error!(%error, "cannot keep denials"));
+        let thread = thread.inspect_err(|error| logging::error!(%error, "cannot keep denials"));
         Some(Self { stops, thread: thread.ok()? })
     }
 
@@ -184,7 +186,7 @@ impl Keeper {
         if let Err(error) = &done
             && error.is_damage()
         {
-            tracing::error!(%error, "replacing {} by an empty store: its denials are lost", self.path.display());
+            logging::error!(%error, "replacing {} by an empty store: its denials are lost", self.path.display());
             let _ = fs::remove_file(self.path.with_extension("sqlite-journal"));
             done = fs::remove_file(&self.path)
                 .map_err(StoreError::from)
@@ -192,7 +194,7 @@ impl Keeper {
         }
         let failure = done.as_ref().err().map(|error| format!("denials are not kept: {error}"));
         if let (Some(failure), None) = (&failure, self.service.episodes().failure()) {
-            tracing::error!(file = %self.path.display(), "{failure}");
+            logging::error!(file = %self.path.display(), "{failure}");
         }
         self.service.episodes().set_failure(failure);
         done
@@ -207,7 +209,11 @@ impl Keeper {
             Some(store) => store,
             None => {
                 self.path.parent().map(make_folder).transpose()?;
-                Store::open(&self.path, self.bounds, seconds_of(crate::clock::wall_now()))?
+                Store::open(
+                    &self.path,
+                    self.bounds,
+                    seconds_of(tollkeeper_platform::clock::wall_now()),
+                )?
             }
         };
         let done = work(&mut store)?;

@@ -9,12 +9,14 @@
 //! transfer leadership. Close the admin frontend last so that `/readyz` can report the drain, and save
 //! a last snapshot. A second signal ends the process at once.
 
+pub mod config;
+
 mod allocator;
 mod applied_policy;
 mod certificates;
 mod change_writer;
 mod clock_steps;
-pub(crate) mod cluster;
+mod cluster;
 mod history;
 mod log;
 mod memory;
@@ -40,24 +42,26 @@ use std::time::Duration;
 
 use tokio::signal::unix::SignalKind;
 use tokio::sync::watch;
+use tollkeeper_disk::{DataDirectory, Directory, DiskError, InstanceIdentity};
+use tollkeeper_engine::key::Seed;
+use tollkeeper_engine::state::State;
+use tollkeeper_engine::time::{Nanos, UtcTime};
+use tollkeeper_frontends::http::{Hosts, admin, api};
+use tollkeeper_frontends::{Listener, binary, envoy, redis};
+use tollkeeper_platform::clock::{self, Clock};
+use tollkeeper_platform::logging;
+use tollkeeper_policy::{self as policy, Policy, Source};
 use tollkeeper_protocol::client::text_file;
+use tollkeeper_service::{LoadedPolicy, Service};
 
-use crate::clock::{self, Clock};
-use crate::config::{self, Config};
-use crate::disk::{DataDirectory, Directory, DiskError, InstanceIdentity};
-use crate::engine::key::Seed;
-use crate::engine::state::State;
-use crate::engine::time::{Nanos, UtcTime};
-use crate::frontends::http::{Hosts, admin, api};
-use crate::frontends::{Listener, binary, envoy, redis};
-use crate::policy::{self, Policy, Source};
-use crate::service::{LoadedPolicy, Service};
+use crate::config::Config;
 
-pub use crate::cluster::seat_of;
-pub use crate::disk::Restore;
 pub use allocator::Allocator;
+pub use cluster::host::{OPERATOR_CHANGE, PolicySources, ServiceHost};
 pub use cluster::inspect::{Commands, EachLine, Inspected, Inspection, LimitTotals, Line, inspect};
 pub use cluster::recover::{NewInstance, Successor, records_of_backup, recover, restore_backup};
+pub use tollkeeper_cluster::seat_of;
+pub use tollkeeper_disk::Restore;
 
 use applied_policy::AppliedPolicy;
 use certificates::Setup;
@@ -237,7 +241,7 @@ pub fn run(config: &Config, restore: Restore, ready: fn(&str)) -> Result<(), Sta
     ];
     secrets.into_iter().flatten().for_each(|path| warn_if_exposed(path));
     if cfg!(target_os = "macos") {
-        tracing::warn!("{}", crate::macos::NOT_PROMISED);
+        logging::warn!("{}", tollkeeper_platform::macos::NOT_PROMISED);
     }
     let config = &with_possible_addresses(memory::with_fitting_workers(config));
     let setup = Setup::load(config)?;
@@ -252,7 +256,7 @@ pub fn run(config: &Config, restore: Restore, ready: fn(&str)) -> Result<(), Sta
     let started = clock::SystemClock::read_together();
     let wall = UtcTime::from_nanos(started.wall);
     if wall.as_nanos() > clock::WALL_NANOS_MAX {
-        tracing::error!(
+        logging::error!(
             "the system's clock shows a date after 2099, and calendar windows end in 2106: set it \
              right, and then run `tollkeeper cluster clock --repair`"
         );
@@ -271,7 +275,7 @@ pub fn run(config: &Config, restore: Restore, ready: fn(&str)) -> Result<(), Sta
     let mut restored = restored.transpose()?.unwrap_or_default();
     let clock = Clock::resume(restored.now(), started);
     if config.is_for_tests {
-        tracing::warn!("this server is for tests: clients may reset it, and move its clock");
+        logging::warn!("this server is for tests: clients may reset it, and move its clock");
         clock.leave_to_tests();
     }
     let loaded = LoadedPolicy::new(policy, origin, wall);
@@ -421,7 +425,7 @@ async fn serve(
     ));
 
     shutdown.next().await;
-    tracing::info!("draining; a second signal exits at once");
+    logging::info!("draining; a second signal exits at once");
     service.drain();
     let _ = stop_binary.send(true);
     let drained = async {
@@ -558,7 +562,7 @@ fn warn_if_exposed(path: &Path) {
     let mode = std::fs::metadata(path).map_or(0, |metadata| metadata.permissions().mode());
     if mode & 0o007 != 0 {
         let path = path.display();
-        tracing::warn!(
+        logging::warn!(
             "other users of this machine can read {path}, which has secrets: run `chmod o-rwx {path}`"
         );
     }

@@ -7,10 +7,11 @@ use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::metrics::cells::Protocol;
-use crate::policy::{Measure, Policy, diff, format_quota, printable_quoted, version_text};
-use crate::service::observe::activity::LOCAL_ANSWERS;
-use crate::service::{
+use tollkeeper_platform::logging;
+use tollkeeper_platform::metrics::cells::Protocol;
+use tollkeeper_policy::{Measure, Policy, diff, format_quota, printable_quoted, version_text};
+use tollkeeper_service::observe::activity::LOCAL_ANSWERS;
+use tollkeeper_service::{
     Author, Cause, Changed, Denial, DeniedBy, FULL_FOR, LogEvent, Service, UnservedLine,
 };
 
@@ -54,7 +55,7 @@ async fn log_full(service: &Service) {
                 .is_none_or(|at| now - *at > Duration::from_nanos(FULL_FOR.get()))
             {
                 logged_at.insert(limit, now);
-                tracing::warn!(refused_keys = service.refused_keys(limit), "alarm: {alarm}");
+                logging::warn!(refused_keys = service.refused_keys(limit), "alarm: {alarm}");
             }
         }
     }
@@ -64,7 +65,7 @@ async fn log_full(service: &Service) {
 pub(super) fn log_changes(service: &Service) {
     write_changes(service);
     for (Author { who, from }, count) in service.audit().take_unlisted() {
-        tracing::info!(who = &*who, %from, count, "changed more counters than have lines here");
+        logging::info!(who = &*who, %from, count, "changed more counters than have lines here");
     }
 }
 
@@ -76,7 +77,7 @@ fn write_changes(service: &Service) {
 pub(super) fn log_ended_emergencies(service: &Service) {
     for (api, answer) in service.emergencies().take_ended() {
         let answer = answer.name();
-        tracing::warn!(
+        logging::warn!(
             api,
             "an emergency answer has ended; to keep it, give the API's limits `when_unavailable = \
              '{answer}'`, and run `tollkeeper policy apply FILE`"
@@ -87,7 +88,7 @@ pub(super) fn log_ended_emergencies(service: &Service) {
 /// Writes the line of a change.
 pub(super) fn log_change(changed: Changed) {
     let Changed { by: Author { who, from }, what, before, after } = changed;
-    tracing::info!(who = &*who, %from, what, before, after, "changed");
+    logging::info!(who = &*who, %from, what, before, after, "changed");
 }
 
 /// Writes the lines that are due about callers that got no decision. Call it once a second.
@@ -95,9 +96,9 @@ pub(super) fn log_unserved(service: &Service) {
     for protocol in Protocol::ALL {
         for line in service.connections(protocol).unserved.tick(protocol) {
             let UnservedLine { cause, count, client, sentence } = line;
-            let client = client.map(tracing::field::display);
+            let client = client.map(logging::display);
             let (protocol, cause) = (protocol.name(), cause.name());
-            tracing::warn!(client, protocol, cause, count, "{sentence}");
+            logging::warn!(client, protocol, cause, count, "{sentence}");
         }
     }
 }
@@ -106,10 +107,10 @@ pub(super) fn log_unserved(service: &Service) {
 /// once a second.
 pub(super) fn log_warnings_of_checks(service: &Service) {
     for warning in service.look_for_api_alarms() {
-        tracing::warn!("{warning}");
+        logging::warn!("{warning}");
     }
     if let Some([allowed, denied]) = service.look_for_local_answers() {
-        tracing::warn!(allowed, denied, "{LOCAL_ANSWERS}");
+        logging::warn!(allowed, denied, "{LOCAL_ANSWERS}");
     }
 }
 
@@ -134,12 +135,12 @@ async fn log_denials(service: &Service) {
     while let Some(event) = events.recv().await {
         match event {
             LogEvent::Denied(denial) => log_denial(service, &denial, &mut logged),
-            LogEvent::Advice(text) => tracing::warn!("forward-auth: {text}"),
+            LogEvent::Advice(text) => logging::warn!("forward-auth: {text}"),
             LogEvent::WrongToken(protocol, client) => {
                 let all = service.cells().sum(|worker| &worker.wrong_tokens);
                 let count = all.wrapping_sub(mem::replace(&mut wrong_tokens, all));
                 let protocol = protocol.name();
-                tracing::warn!(%client, protocol, count, "wrong tokens; the last client is named");
+                logging::warn!(%client, protocol, count, "wrong tokens; the last client is named");
             }
         }
     }
@@ -149,7 +150,7 @@ async fn log_denials(service: &Service) {
 fn log_warnings(policy: &Policy) {
     for warning in policy.warnings().iter().take(CHANGES_MAX) {
         let help = warning.help.as_deref().unwrap_or_default();
-        tracing::warn!("{warning}; {help}");
+        logging::warn!("{warning}; {help}");
     }
 }
 
@@ -159,21 +160,21 @@ fn log_policy(service: &Service, old: &Policy, new: &Policy) {
     let changes = diff(old, new);
     for change in changes.iter().take(CHANGES_MAX) {
         let line: String = change.to_string().chars().take(CHANGE_CHARS_MAX).collect();
-        tracing::info!("{line}");
+        logging::info!("{line}");
     }
     let from = service.policy_origin();
     let [before, version] = [old, new].map(|policy| version_text(policy.version()));
     let (limits, changes) = (new.limits().len(), changes.len());
-    tracing::info!(from, before, version, limits, changes, "policy reloaded");
+    logging::info!(from, before, version, limits, changes, "policy reloaded");
     let loaded = service.loaded_full();
     let (all, unfit) = loaded.overrides().unfit();
     for set in unfit.take(CHANGES_MAX) {
         let problem = loaded.overrides().problem(&set, &loaded.policy).unwrap_or_default();
         let (api, limit, whom) = (&set.record.api, &set.record.limit, set.record.whom());
-        tracing::warn!("override of {api}.{limit} for {whom} is not in force: {problem}");
+        logging::warn!("override of {api}.{limit} for {whom} is not in force: {problem}");
     }
     if all > CHANGES_MAX {
-        tracing::warn!("{all} overrides in all are not in force: `override list` says why");
+        logging::warn!("{all} overrides in all are not in force: `override list` says why");
     }
 }
 
@@ -195,7 +196,7 @@ fn log_denial(service: &Service, denial: &Denial, logged: &mut HashMap<Cause, u6
         DeniedBy::Inline(reading) => {
             let kind = reading.quota.kind().name();
             let (quota, cost) = (format_quota(&reading.quota, Measure::Count), reading.cost);
-            tracing::info!(api = INLINE, limit = INLINE, kind, quota, cost, denials, "denied");
+            logging::info!(api = INLINE, limit = INLINE, kind, quota, cost, denials, "denied");
             return;
         }
     };
@@ -208,11 +209,11 @@ fn log_denial(service: &Service, denial: &Denial, logged: &mut HashMap<Cause, u6
     let (attributes, policy) = (text, version_text(*version));
     match cause {
         Cause::Limit(_) => {
-            tracing::info!(api, limit = name, policy, denials, attributes, "denied");
+            logging::info!(api, limit = name, policy, denials, attributes, "denied");
         }
         Cause::Shadow(_) => {
             let would_deny = denials;
-            tracing::info!(
+            logging::info!(
                 api,
                 limit = name,
                 missing,
@@ -224,12 +225,12 @@ fn log_denial(service: &Service, denial: &Denial, logged: &mut HashMap<Cause, u6
             );
         }
         Cause::Rule(_) => {
-            tracing::info!(api, rule = name, policy, denials, attributes, "denied");
+            logging::info!(api, rule = name, policy, denials, attributes, "denied");
         }
         // A warning, because it does not end until somebody changes the gateway, a client or the
         // policy.
         Cause::Attribute(_) => {
-            tracing::warn!(
+            logging::warn!(
                 api,
                 missing,
                 limit = name,

@@ -9,11 +9,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{interval, sleep};
+use tollkeeper_disk::{DataDirectory, Directory};
+use tollkeeper_platform::logging;
+use tollkeeper_service::Service;
+use tollkeeper_service::budget::{Plan, megabytes};
 
 use crate::config::{Config, KEYS_MAX};
-use crate::disk::{DataDirectory, Directory};
-use crate::service::Service;
-use crate::service::budget::{Plan, megabytes};
 
 use super::memory_limit::{self, Limit};
 use super::{StartError, allocator};
@@ -54,7 +55,7 @@ impl Budget {
         let budget = Self::within(config.memory_max, &limits, threads, config.cluster.is_some());
         let budget = budget.map_err(StartError::Refused)?;
         if let Some(warning) = &budget.warning {
-            tracing::warn!("{warning}");
+            logging::warn!("{warning}");
         }
         Ok(budget)
     }
@@ -213,7 +214,7 @@ async fn log_alarm(service: &Service) {
         quiet_for = quiet_for.saturating_sub(1);
         if let Some(alarm) = service.memory_alarm().filter(|_| quiet_for == 0) {
             quiet_for = ALARM_SECONDS;
-            tracing::warn!("alarm: {alarm}");
+            logging::warn!("alarm: {alarm}");
         }
     }
 }
@@ -230,9 +231,9 @@ async fn log_short_reserves(service: &Service) {
         logged_for = version;
         // Few budgets can hold as many counters as the default allows.
         if service.state().table().usage().keys_max == KEYS_MAX {
-            tracing::info!("{text}");
+            logging::info!("{text}");
         } else {
-            tracing::warn!("{text}");
+            logging::warn!("{text}");
         }
     }
 }
@@ -246,7 +247,7 @@ async fn watch_members(service: &Service, path: Option<PathBuf>) {
             let path = path.clone();
             let written = tokio::task::spawn_blocking(move || write_budgets(&path, &members));
             if let Ok(Err(error)) = written.await {
-                tracing::warn!(%error, "cannot save how much memory the other nodes have");
+                logging::warn!(%error, "cannot save how much memory the other nodes have");
             }
         }
         sleep(LOOK_EVERY).await;

@@ -46,7 +46,7 @@ pub(super) fn limits(threads: u64) -> Vec<Limit> {
     let name = "the limit of address space (ulimit -v)";
     all.extend(address_space.map(|bytes| limit(name, bytes, aside, 60)));
     let machine = read("/proc/meminfo".as_ref()).and_then(|text| field_bytes(&text, "MemTotal"));
-    let machine = machine.or_else(|| crate::macos::number("hw.memsize"));
+    let machine = machine.or_else(|| tollkeeper_platform::macos::number("hw.memsize"));
     let machine = machine.map(|bytes| limit("the machine's memory", bytes, 0, 50));
     all.extend(machine.map(|limit| Limit { is_own: false, ..limit }));
     all

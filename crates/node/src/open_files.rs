@@ -5,10 +5,11 @@ use std::sync::Arc;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::sync::Semaphore;
+use tollkeeper_disk::log::SEGMENT_BYTES;
+use tollkeeper_frontends::Descriptors;
+use tollkeeper_platform::logging;
 
 use crate::config::{Config, LOG_BYTES_MAX};
-use crate::disk::log::SEGMENT_BYTES;
-use crate::frontends::Descriptors;
 
 /// A higher limit than this changes nothing: all ports together take far fewer connections.
 const LIMIT_MAX: usize = 1 << 24;
@@ -69,7 +70,7 @@ impl OpenFiles {
         let (together, setting) = (needs.ports * own + shared, config.connections_max);
         let connections_max = setting.min((own + shared) as u64);
         if (together as u64) < needs.ports as u64 * setting {
-            tracing::warn!(
+            logging::warn!(
                 "the limit of {limit} open files leaves room for {together} connections of clients \
                  at all ports together, although --max-connections allows {setting} at each: raise \
                  the hard limit (`LimitNOFILE` in systemd, `--ulimit nofile` in Docker, `ulimit \
@@ -95,9 +96,10 @@ impl OpenFiles {
 fn raise_limit() -> usize {
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
     // The hard limit of macOS is usually none, but its kernel has a maximum of its own.
-    let current = maximum.into_iter().chain(crate::macos::number("kern.maxfilesperproc")).min();
+    let current =
+        maximum.into_iter().chain(tollkeeper_platform::macos::number("kern.maxfilesperproc")).min();
     if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current, maximum }) {
-        tracing::warn!(%error, "cannot raise the limit of open files");
+        logging::warn!(%error, "cannot raise the limit of open files");
     }
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX).min(LIMIT_MAX as u64) as usize
 }

@@ -4,9 +4,9 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::frontends::PortAccess;
-use crate::policy::{Principal, Principals, Rights, parse_token};
-use crate::tls::digest;
+use tollkeeper_frontends::PortAccess;
+use tollkeeper_platform::tls::digest;
+use tollkeeper_policy::{Principal, Principals, Rights, parse_token};
 
 use super::certificates::Setup;
 use super::{StartError, text_file};

@@ -4,8 +4,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tollkeeper_service::{RedisNode, Service};
+
 use crate::config::{Config, host_and_port};
-use crate::service::{RedisNode, Service};
 
 /// How often this node asks the others for their addresses. Clients see a new leader without this
 /// delay.

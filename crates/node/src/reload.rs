@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use tokio::signal::unix::Signal;
-
-use crate::clock;
-use crate::policy::Policy;
-use crate::service::Service;
+use tollkeeper_platform::clock;
+use tollkeeper_platform::logging;
+use tollkeeper_policy::Policy;
+use tollkeeper_service::Service;
 
 use super::applied_policy::AppliedPolicy;
 use super::watcher::Watcher;
@@ -29,7 +29,7 @@ pub(super) async fn run(
     };
     let Some(path) = path else {
         while hang_up.recv().await.is_some() {
-            tracing::info!("SIGHUP: nothing to reload, the policy is the built-in example");
+            logging::info!("SIGHUP: nothing to reload, the policy is the built-in example");
         }
         return;
     };
@@ -55,7 +55,7 @@ async fn warn_of_ignored_files(path: PathBuf, service: &Service, hang_up: Signal
     let mut files = Watcher::new(Ok(Vec::new()), hang_up, move || read(&path));
     loop {
         if version(files.changed().await) != Some(service.loaded().policy.version()) {
-            tracing::warn!(
+            logging::warn!(
                 "{name} is not the policy in force, and is ignored: a cluster has its policy in its \
                  log. `tollkeeper policy apply {name}` puts the file in force"
             );
@@ -80,7 +80,7 @@ fn reload(path: &Path, texts: Texts, applied: &AppliedPolicy, service: &Service)
     let texts = match texts {
         Ok(texts) => texts,
         Err(error) => {
-            tracing::error!("the policy in force stays: {error}");
+            logging::error!("the policy in force stays: {error}");
             return failed(error);
         }
     };
@@ -89,7 +89,7 @@ fn reload(path: &Path, texts: Texts, applied: &AppliedPolicy, service: &Service)
         Err(errors) => {
             for error in errors.iter() {
                 let help = error.help.as_ref().map_or(String::new(), |help| format!("; {help}"));
-                tracing::error!(
+                logging::error!(
                     code = error.code.name(),
                     "the policy in force stays: {error}{help}"
                 );
@@ -102,7 +102,7 @@ fn reload(path: &Path, texts: Texts, applied: &AppliedPolicy, service: &Service)
         }
     };
     if let Err(error) = applied.reload(service, policy, path.display().to_string()) {
-        tracing::error!("the policy in force stays: {error}");
+        logging::error!("the policy in force stays: {error}");
         failed(error.to_string());
     }
 }

@@ -2,14 +2,15 @@
 //! operator changes made since. It also continues the numbers of permits and sessions, so that none
 //! is used twice.
 
-use crate::cluster::saved_lead;
-use crate::disk::{ChangeRecord, DataDirectory, Directory, LimitName, Restore};
-use crate::engine::charge::{Amend, Charge};
-use crate::engine::group::{Command, Details, Operands, Outcome};
-use crate::engine::key::Seed;
-use crate::engine::state::{Contents, State};
-use crate::engine::time::{Nanos, Now, Timestamp, UtcTime};
-use crate::policy::{LimitInfo, OperatorChange, OperatorRecords, Policy, SetCounters};
+use tollkeeper_cluster::saved_lead;
+use tollkeeper_disk::{ChangeRecord, DataDirectory, Directory, LimitName, Restore};
+use tollkeeper_engine::charge::{Amend, Charge};
+use tollkeeper_engine::group::{Command, Details, Operands, Outcome};
+use tollkeeper_engine::key::Seed;
+use tollkeeper_engine::state::{Contents, State};
+use tollkeeper_engine::time::{Nanos, Now, Timestamp, UtcTime};
+use tollkeeper_platform::logging;
+use tollkeeper_policy::{LimitInfo, OperatorChange, OperatorRecords, Policy, SetCounters};
 
 use super::StartError;
 
@@ -94,7 +95,7 @@ fn load_snapshot(
     let down = downtime(saved, header.wall, wall);
     let time = header.time.after(down);
     let path = home.path_of(header.number);
-    tracing::info!(
+    logging::info!(
         file = path,
         counters = loaded.counters,
         of_unknown_limits = loaded.of_unknown_limits,
@@ -124,7 +125,7 @@ fn restore_changes(
     let after = changed.last;
     let Some(read) = home.read_changes()? else { return Ok(()) };
     if read.torn() > 0 {
-        tracing::info!(
+        logging::info!(
             bytes = read.torn(),
             "ignoring an operator change that was not written completely"
         );
@@ -154,12 +155,12 @@ fn restore_changes(
         }
     }
     if refused > 0 {
-        tracing::warn!(
+        logging::warn!(
             refused,
             "counters that operators had set were not restored: the table is full"
         );
     }
-    tracing::info!(
+    logging::info!(
         overrides = changed.records.overrides.count(),
         identities = changed.records.identities.count(),
         principals = changed.records.principals.iter().len(),

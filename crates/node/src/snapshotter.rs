@@ -11,12 +11,12 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use tokio::sync::oneshot;
-
-use crate::clock::{self, SystemClock};
-use crate::cluster::{SnapshotPoint, capture};
-use crate::disk::{DataDirectory, Directory, SNAPSHOTS_KEPT, pacer};
-use crate::engine::time::Now;
-use crate::service::{ChangeLock, Service, SnapshotReport, TakenSnapshot};
+use tollkeeper_cluster::{SnapshotPoint, capture};
+use tollkeeper_disk::{DataDirectory, Directory, SNAPSHOTS_KEPT, pacer};
+use tollkeeper_engine::time::Now;
+use tollkeeper_platform::clock::{self, SystemClock};
+use tollkeeper_platform::logging;
+use tollkeeper_service::{ChangeLock, Service, SnapshotReport, TakenSnapshot};
 
 use super::cluster::host::ServiceHost;
 
@@ -75,7 +75,7 @@ impl Snapshotter {
     pub(super) fn stop(self) -> bool {
         let _ = self.commands.send(SnapshotRequest::Last);
         self.thread.join().unwrap_or_else(|_| {
-            tracing::error!(
+            logging::error!(
                 "the thread that writes snapshots has panicked: there is no last snapshot"
             );
             false
@@ -136,7 +136,7 @@ impl SnapshotSaver {
         let verified =
             self.home.last().map(|last| self.home.verifier(last)(&mut std::thread::yield_now));
         let Some(Err(error)) = verified else { return false };
-        tracing::error!(
+        logging::error!(
             "{}. The node writes a new snapshot: check its disk",
             error.without_remedy()
         );
@@ -158,7 +158,7 @@ impl SnapshotSaver {
         let cells = &self.service.cells().snapshots;
         let was_failing = cells.is_failing.swap(written.is_err(), Ordering::Relaxed);
         if was_failing && written.is_ok() {
-            tracing::info!("snapshots are written again");
+            logging::info!("snapshots are written again");
         }
         match written {
             Ok((report, now, before_images)) => {
@@ -169,12 +169,12 @@ impl SnapshotSaver {
                 cells.bytes.store(report.bytes, Ordering::Relaxed);
                 cells.before_images.store(before_images, Ordering::Relaxed);
                 let seconds = duration as f64 / 1e9;
-                tracing::debug!(file = report.file, seconds, before_images, "snapshot");
+                logging::debug!(file = report.file, seconds, before_images, "snapshot");
                 Ok(SnapshotReport { seconds, ..report })
             }
             Err(error) => {
                 cells.failed.fetch_add(1, Ordering::Relaxed);
-                tracing::error!(error, "no snapshot was written; the last one is still valid");
+                logging::error!(error, "no snapshot was written; the last one is still valid");
                 Err(error)
             }
         }

@@ -5,9 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{MissedTickBehavior, interval, sleep};
-
-use crate::engine::table::SweepCursor;
-use crate::service::Service;
+use tollkeeper_engine::table::SweepCursor;
+use tollkeeper_service::Service;
 
 /// The time between two steps.
 const STEP_EVERY: Duration = Duration::from_millis(20);

@@ -19,15 +19,16 @@ use std::time::Duration;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use ring::hmac;
 use serde_json::{Map, Value, json};
+use tollkeeper_disk::has_instance;
+use tollkeeper_engine::time::{Nanos, SECOND};
+use tollkeeper_platform::clock::{self, SystemClock};
+use tollkeeper_platform::logging;
+use tollkeeper_policy::{Policy, format_time, parse_time};
+use tollkeeper_service::{Notice, Service};
 use ureq::http::Uri;
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
 
-use crate::clock::{self, SystemClock};
 use crate::config::Config;
-use crate::disk::has_instance;
-use crate::engine::time::{Nanos, SECOND};
-use crate::policy::{Policy, format_time, parse_time};
-use crate::service::{Notice, Service};
 
 use super::{StartError, text_file};
 
@@ -97,8 +98,8 @@ pub(super) fn start(config: &Config, service: &Arc<Service>) -> Result<(), Start
 /// Records for the console whether delivery fails. Logs when it begins or stops failing.
 fn report(service: &Service, failure: Option<String>) {
     match (service.notices().failure(), &failure) {
-        (None, Some(why)) => tracing::warn!(why, "notices are not delivered"),
-        (Some(_), None) => tracing::info!("notices are delivered again"),
+        (None, Some(why)) => logging::warn!(why, "notices are not delivered"),
+        (Some(_), None) => logging::info!("notices are delivered again"),
         _ => {}
     }
     service.notices().set_failure(failure);
@@ -128,7 +129,7 @@ impl Courier {
         let read = |file| io::read_to_string(std::fs::File::open(file)?.take(OUTBOX_BYTES_MAX));
         let text = file.as_deref().filter(|file| file.exists()).map(read);
         let text = text.transpose().unwrap_or_else(|error| {
-            tracing::warn!(%error, "cannot read {OUTBOX}, so its notices are lost");
+            logging::warn!(%error, "cannot read {OUTBOX}, so its notices are lost");
             None
         });
         let (outbox, save_at, unlogged, log_at, displaced, release_at) = Default::default();
@@ -243,7 +244,7 @@ impl Courier {
             self.log_at = now + SECOND;
             for (why, (count, id)) in core::mem::take(&mut self.unlogged) {
                 let last_id = id.map(|id| format!("{id:032x}"));
-                tracing::error!(count, last_id, why, "dropped notices");
+                logging::error!(count, last_id, why, "dropped notices");
             }
         }
         if now >= self.release_at {
@@ -350,7 +351,7 @@ impl Webhook {
         ))?;
         let trusted = rustls_native_certs::load_native_certs().certs;
         if trusted.is_empty() && url.scheme_str() == Some("https") {
-            tracing::warn!(
+            logging::warn!(
                 "this system has no CA certificates, so no notice will reach the --webhook: install \
                  the package ca-certificates, or name a PEM file with them in SSL_CERT_FILE"
             );
@@ -359,7 +360,7 @@ impl Webhook {
             RootCerts::from(trusted.iter().map(|der| Certificate::from_der(der).to_owned()));
         let tls = TlsConfig::builder()
             .root_certs(roots)
-            .unversioned_rustls_crypto_provider(crate::tls::provider());
+            .unversioned_rustls_crypto_provider(tollkeeper_platform::tls::provider());
         let config = ureq::Agent::config_builder()
             .timeout_global(Some(ANSWER_TIME_MAX))
             .max_redirects(0)

@@ -4,12 +4,12 @@ use std::io;
 use std::process::Command;
 
 /// What a node says when it starts.
-pub(crate) const NOT_PROMISED: &str = "macOS is for development, so run production on Linux: here \
+pub const NOT_PROMISED: &str = "macOS is for development, so run production on Linux: here \
     the node keeps to --max-memory only by its own count, the `process_*` metrics are zero, and \
     snapshots and slow scripts get no lower priority than checks";
 
 /// Asks the kernel for a value, such as `hw.memsize`.
-pub(crate) fn sysctl(name: &str) -> io::Result<String> {
+pub fn sysctl(name: &str) -> io::Result<String> {
     let output = Command::new("/usr/sbin/sysctl").args(["-n", name]).output()?;
     if !output.status.success() {
         let why = String::from_utf8_lossy(&output.stderr);
@@ -19,6 +19,6 @@ pub(crate) fn sysctl(name: &str) -> io::Result<String> {
 }
 
 /// Like [`sysctl`], for a number. `None` on other systems.
-pub(crate) fn number(name: &str) -> Option<u64> {
+pub fn number(name: &str) -> Option<u64> {
     cfg!(target_os = "macos").then(|| sysctl(name).ok()?.parse().ok())?
 }

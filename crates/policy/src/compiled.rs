@@ -2,11 +2,11 @@
 
 use alloc::borrow::Cow;
 
-use crate::engine::charge::LimitId;
-use crate::engine::key::Seed;
-use crate::engine::kinds::Bucket;
-use crate::engine::memory::Share;
-use crate::engine::quota::{Kind, Quota};
+use tollkeeper_engine::charge::LimitId;
+use tollkeeper_engine::key::Seed;
+use tollkeeper_engine::kinds::Bucket;
+use tollkeeper_engine::memory::Share;
+use tollkeeper_engine::quota::{Kind, Quota};
 
 use super::compile::overrides::is_called;
 use super::runtime::address::{self, IP, TEXT_BYTES};

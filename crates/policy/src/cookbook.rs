@@ -1,7 +1,7 @@
 //! Runs the cookbook in `docs/guides/cookbook.md`: each row must do what the page that it quotes
 //! promises.
 
-use crate::engine::key::Seed;
+use tollkeeper_engine::key::Seed;
 
 use super::examples::tests::numbers;
 use super::{Policy, Source};
@@ -626,7 +626,7 @@ fn replies_of_a_shop_a_chat_service_and_a_language_model() {
 
 /// The rows of the cookbook: the first column, and the code in the second.
 fn rows() -> Vec<(&'static str, Vec<&'static str>)> {
-    let cookbook = include_str!("../../docs/guides/cookbook.md");
+    let cookbook = include_str!("../../../docs/guides/cookbook.md");
     let rows = cookbook.lines().skip_while(|line| !line.starts_with("| ---")).skip(1);
     rows.take_while(|line| line.starts_with('|'))
         .map(|row| {
@@ -719,9 +719,9 @@ fn every_row_of_the_cookbook_is_tested_or_says_why_not() {
 #[test]
 fn every_example_in_the_reference_works() {
     let reference = concat!(
-        include_str!("../../docs/reference/policy.md"),
-        include_str!("../../docs/reference/limits.md"),
-        include_str!("../../docs/reference/policy-tests.md"),
+        include_str!("../../../docs/reference/policy.md"),
+        include_str!("../../../docs/reference/limits.md"),
+        include_str!("../../../docs/reference/policy-tests.md"),
     );
     let samples = reference.split("```toml\n").skip(1);
     let samples: Vec<&str> = samples.filter_map(|rest| Some(rest.split_once("```")?.0)).collect();
@@ -750,7 +750,7 @@ fn every_example_in_the_reference_works() {
 
 #[test]
 fn the_lines_for_unknown_keys_work_as_they_stand() {
-    let page = include_str!("../../docs/guides/api-keys.md");
+    let page = include_str!("../../../docs/guides/api-keys.md");
     let (_, section) = page.split_once("## Unknown keys").unwrap();
     let lines = section.split("```").nth(1).unwrap().strip_prefix("text").unwrap();
     let promise = Promise {

@@ -9,8 +9,8 @@ use jiff::civil::{Date, Weekday};
 use jiff::tz::{TimeZone, TimeZoneDatabase};
 use jiff::{Span, Timestamp};
 
-use crate::engine::kinds::{Boundaries, Period};
-use crate::engine::time::{SECOND, UtcTime};
+use tollkeeper_engine::kinds::{Boundaries, Period};
+use tollkeeper_engine::time::{SECOND, UtcTime};
 
 /// Writes seconds since the epoch as RFC 3339: `2024-05-03T15:28:20Z`.
 pub(super) fn write_rfc3339(secs: u64, out: &mut impl Write) -> fmt::Result {
@@ -425,7 +425,7 @@ mod tests {
                     let at = boundaries(&zone, period, anchor, utc).unwrap();
                     let found = [at.opens_at, at.ends_at, at.next_ends_at].map(i64::from);
                     assert_eq!(found, expected, "{name} {period:?} {anchor:?} {now}");
-                    crate::engine::quota::Quota::calendar(1, period, at).unwrap();
+                    tollkeeper_engine::quota::Quota::calendar(1, period, at).unwrap();
                 }
             }
         }

@@ -3,7 +3,7 @@
 use core::fmt;
 use std::collections::{BTreeSet, HashMap, VecDeque};
 
-use crate::engine::quota::Kind;
+use tollkeeper_engine::quota::Kind;
 
 use super::compiled::Policy;
 use super::describe::{columns, phrase, short_classes};

@@ -2,13 +2,13 @@
 
 use core::cell::OnceCell;
 
-use crate::engine::charge::Charge;
-use crate::engine::fuzzing::Choices;
-use crate::engine::key::Seed;
-use crate::engine::kinds::Period;
-use crate::engine::quota::{Align, Kind};
-use crate::engine::table::{Stamp, Table};
-use crate::engine::time::{Nanos, Now, Timestamp, UtcTime};
+use tollkeeper_engine::charge::Charge;
+use tollkeeper_engine::fuzzing::Choices;
+use tollkeeper_engine::key::Seed;
+use tollkeeper_engine::kinds::Period;
+use tollkeeper_engine::quota::{Align, Kind};
+use tollkeeper_engine::table::{Stamp, Table};
+use tollkeeper_engine::time::{Nanos, Now, Timestamp, UtcTime};
 
 use super::datetime::{Anchor, Zone, boundaries, parse_rfc3339, write_rfc3339};
 use super::path::normalize;
@@ -475,25 +475,25 @@ fn template(text: &str) {
 
 #[cfg(test)]
 mod corpus {
-    use crate::engine::fuzzing::replay;
+    use tollkeeper_engine::fuzzing::replay;
 
     #[test]
     fn carried() {
-        replay("../..", "carried", crate::fuzz_carried);
+        replay("carried", crate::fuzz_carried);
     }
 
     #[test]
     fn import() {
-        replay("../..", "import", super::import);
+        replay("import", super::import);
     }
 
     #[test]
     fn policy() {
-        replay("../..", "policy", super::policy);
+        replay("policy", super::policy);
     }
 
     #[test]
     fn texts() {
-        replay("../..", "texts", super::texts);
+        replay("texts", super::texts);
     }
 }

@@ -26,8 +26,6 @@
 
 extern crate alloc;
 
-use tollkeeper_engine as engine;
-
 mod text;
 
 mod runtime;

@@ -1,6 +1,6 @@
 //! Every maximum of policies and requests.
 
-use crate::engine::charge::CHARGES_MAX;
+use tollkeeper_engine::charge::CHARGES_MAX;
 
 /// Bytes of a policy, in all its files together.
 pub const POLICY_BYTES_MAX: usize = 1 << 20;
@@ -9,7 +9,7 @@ pub const POLICY_BYTES_MAX: usize = 1 << 20;
 pub const STEPS_MAX: u64 = 10_000_000;
 
 /// Limits of a policy. Each window counts. The table has one more, for limits that callers bring.
-pub const LIMITS_MAX: usize = crate::engine::table::LIMITS_MAX - 1;
+pub const LIMITS_MAX: usize = tollkeeper_engine::table::LIMITS_MAX - 1;
 
 /// Handles of a policy: one for each API, and one for each class.
 pub const HANDLES_MAX: usize = 1024;

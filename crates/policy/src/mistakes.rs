@@ -3,9 +3,10 @@
 //!
 //! Each text is followed by its errors, on lines that begin with `!`: line, message and help.
 
+use tollkeeper_engine::key::Seed;
+
 use super::testing::compile_text;
 use super::{Policy, Source};
-use crate::engine::key::Seed;
 
 /// Whole policies.
 const FILES: &str = r#"schema: 1

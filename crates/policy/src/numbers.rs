@@ -6,8 +6,8 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use crate::engine::charge::LimitId;
-use crate::engine::quota::Kind;
+use tollkeeper_engine::charge::LimitId;
+use tollkeeper_engine::quota::Kind;
 
 use super::compiled::Policy;
 use super::maxima::{HANDLE_NUMBERS_MAX, LIMITS_MAX, RULE_NUMBERS_MAX};

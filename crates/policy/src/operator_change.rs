@@ -1,12 +1,12 @@
 //! Changes that operators make while a policy is in force: overrides, identities, and counters set
 //! to a value. They are saved, and a cluster replicates them.
 
-use crate::engine::charge::{Charge, LimitId};
-use crate::engine::key::Key;
-use crate::engine::kinds::CounterStorage;
-use crate::engine::quota::Quota;
-use crate::engine::session::RequestId;
-use crate::engine::time::Now;
+use tollkeeper_engine::charge::{Charge, LimitId};
+use tollkeeper_engine::key::Key;
+use tollkeeper_engine::kinds::CounterStorage;
+use tollkeeper_engine::quota::Quota;
+use tollkeeper_engine::session::RequestId;
+use tollkeeper_engine::time::Now;
 
 use super::compiled::Policy;
 use super::maxima::FORMAT_3_OVERRIDES_MAX;

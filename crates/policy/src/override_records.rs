@@ -2,8 +2,8 @@
 //!
 //! Clones share their data, and no change or search walks all of them: see `runtime/trie.rs`.
 
-use crate::engine::key::{KeySpace, Seed};
-use crate::engine::time::UtcTime;
+use tollkeeper_engine::key::{KeySpace, Seed};
+use tollkeeper_engine::time::UtcTime;
 
 use super::compile::overrides::{OverrideText, is_called};
 use super::compiled::Policy;

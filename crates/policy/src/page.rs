@@ -4,10 +4,10 @@
 //! This file destructures the parsed policy without `..`. So a new field does not compile until it
 //! is handled here.
 
-use crate::engine::charge::ChargeOn;
-use crate::engine::quota::{Align, Kind};
-use crate::engine::reservation::Unsettled;
-use crate::engine::time::Nanos;
+use tollkeeper_engine::charge::ChargeOn;
+use tollkeeper_engine::quota::{Align, Kind};
+use tollkeeper_engine::reservation::Unsettled;
+use tollkeeper_engine::time::Nanos;
 
 use super::compiled::Policy;
 use super::maxima::VALUE_BYTES_MAX;

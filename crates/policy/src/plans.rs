@@ -1,14 +1,14 @@
 //! Runs the recipes in `docs/guides/plans.md`, and the rules that it states about chains and accounts.
 
-use crate::engine::decision::Verdict;
-use crate::engine::group::{Command, Details, Operands, Outcome};
-use crate::engine::state::State;
-use crate::engine::time::{Now, Timestamp, UtcTime};
+use tollkeeper_engine::decision::Verdict;
+use tollkeeper_engine::group::{Command, Details, Operands, Outcome};
+use tollkeeper_engine::state::State;
+use tollkeeper_engine::time::{Now, Timestamp, UtcTime};
 
 use super::testing::{SEED, compile_text};
 use super::*;
 
-const PAGE: &str = include_str!("../../docs/guides/plans.md");
+const PAGE: &str = include_str!("../../../docs/guides/plans.md");
 
 fn recipes() -> Vec<&'static str> {
     PAGE.split("```toml\n").skip(1).map(|rest| rest.split_once("```").unwrap().0).collect()

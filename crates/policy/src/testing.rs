@@ -1,7 +1,7 @@
 //! Helpers for the unit tests of this folder. `runtime` may not import the compiler, so its tests
 //! get it from here.
 
-use crate::engine::key::Seed;
+use tollkeeper_engine::key::Seed;
 
 pub(crate) use super::compile::overrides::OverrideText;
 pub(crate) use super::compiled::{BUILT_IN, Policy, Source};

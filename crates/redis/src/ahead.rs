@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::engine::store::{Place, StoreEntry, is_cleared};
+use tollkeeper_engine::store::{Place, StoreEntry, is_cleared};
 
 /// The changes that are on their way through the log. A single node has none.
 #[derive(Default)]

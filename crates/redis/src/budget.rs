@@ -10,7 +10,7 @@
 //! The full budget grows with each large key that is opened. A cleanup that exceeded it would be undone,
 //! and so never finish.
 
-use crate::clock::SystemClock;
+use tollkeeper_platform::clock::SystemClock;
 
 /// The steps of a first try. A step is about one instruction of Lua, or 10 ns.
 const QUICK_STEPS: u64 = 20_000;

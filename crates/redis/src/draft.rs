@@ -7,15 +7,15 @@ use core::ops::Range;
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-use crate::engine::state::State;
-use crate::engine::store::effects::{
+use tollkeeper_engine::state::State;
+use tollkeeper_engine::store::effects::{
     encode_delete, encode_put, encode_splice, ranges_backwards, shorten_removals,
 };
-use crate::engine::store::{
+use tollkeeper_engine::store::{
     DATABASES, ITEMS_MAX, Items, Kind, Label, NAME_BYTES_MAX, NEVER, Place, REPEATED_BYTES_MAX,
     Repeated, Store, StoreEntry, Value, is_cleared, millis,
 };
-use crate::engine::time::Now;
+use tollkeeper_engine::time::Now;
 
 use super::ahead::Ahead;
 use super::budget::{BYTES_MAX, Budget, Exceeded, LARGE_KEY_BYTES};
@@ -376,7 +376,7 @@ impl<'a> Draft<'a> {
     }
 
     /// Deletes the keys with a prefix, in one database or in
-    /// [all](crate::engine::store::effects::ALL_DATABASES).
+    /// [all](tollkeeper_engine::store::effects::ALL_DATABASES).
     pub fn clear(&mut self, database: u8, prefix: &[u8]) {
         self.spend(KEY_STEPS + self.buffers.keys.len());
         self.take(if prefix.len() > NAME_BYTES_MAX {
@@ -396,7 +396,7 @@ impl<'a> Draft<'a> {
     }
 
     /// Shows the name of each key of the present database that is in one of the
-    /// [`PAGES`](crate::engine::store::PAGES).
+    /// [`PAGES`](tollkeeper_engine::store::PAGES).
     pub fn names_in(&mut self, page: usize, mut show: impl FnMut(&[u8])) {
         let (Buffers { keys, names, .. }, mut steps) = (&*self.buffers, 2);
         let is_shown = |of: &&StoreEntry| of.database() == self.database && self.is_visible(of);

@@ -1,10 +1,10 @@
 //! Evaluates requests, one after the other. A single node makes the changes of each unit at once. A
 //! leader turns them into a record for the log, and remembers them until that is applied.
 
-use crate::engine::state::State;
-use crate::engine::store::effects::{self, Record};
-use crate::engine::store::{DATABASES, NAME_BYTES_MAX, NEVER, StoreError, bytes_for_new_keys};
-use crate::engine::time::{Now, Timestamp};
+use tollkeeper_engine::state::State;
+use tollkeeper_engine::store::effects::{self, Record};
+use tollkeeper_engine::store::{DATABASES, NAME_BYTES_MAX, NEVER, StoreError, bytes_for_new_keys};
+use tollkeeper_engine::time::{Now, Timestamp};
 
 use super::ahead::Ahead;
 use super::budget::{BYTES_MAX, Budget, Exceeded};

@@ -1,4 +1,4 @@
-//! Evaluates Redis' commands and scripts against the [store](crate::engine::store). A single node does
+//! Evaluates Redis' commands and scripts against the [store](tollkeeper_engine::store). A single node does
 //! that for its own clients. In a cluster the leader does it for all, and the log carries the effects.
 //!
 //! | file | owns |
@@ -16,6 +16,9 @@
 //! | `unit` | one command or transaction |
 //! | `evaluator`, `slow` | all requests in one order, and the thread for the long ones |
 //! | `legacy` | keys of format 3, and requests while a cluster has a node of that format |
+
+// Fuzz builds include the helpers of unit tests, but use only some of them.
+#![cfg_attr(all(fuzzing, not(test)), allow(dead_code, unused_imports, unused_macros))]
 
 pub mod reply;
 
@@ -51,3 +54,6 @@ pub mod evaluator;
 pub mod slow;
 
 pub mod legacy;
+
+#[cfg(any(test, fuzzing))]
+pub mod fuzzing;

@@ -1,8 +1,8 @@
 //! The projects under which operators see the keys and requests of Redis clients.
 
-use crate::engine::charge::LimitId;
-use crate::engine::store::PROJECTS_MAX;
-use crate::engine::table::LIMITS_MAX;
+use tollkeeper_engine::charge::LimitId;
+use tollkeeper_engine::store::PROJECTS_MAX;
+use tollkeeper_engine::table::LIMITS_MAX;
 
 /// The name of each project, and its packages. Logs and snapshots store the index, so add new
 /// projects at the end.

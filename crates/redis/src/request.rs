@@ -4,8 +4,8 @@
 //! A request is a row of *units*: single commands and transactions, each of which is atomic. An answer
 //! is a row of *notes*, with one reply for each of the first units. The others must be sent again.
 
-use crate::engine::store::framing::{put_bytes, put_written, take, take_bytes};
-use crate::engine::store::{DATABASES, QuotaUsage};
+use tollkeeper_engine::store::framing::{put_bytes, put_written, take, take_bytes};
+use tollkeeper_engine::store::{DATABASES, QuotaUsage};
 
 use super::reply::Version;
 

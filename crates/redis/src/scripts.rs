@@ -1,7 +1,7 @@
 //! `EVAL`, `EVALSHA` and `SCRIPT`. The text of a script is a key in a database that clients cannot
 //! select, with its hash as the name. So it is replicated and saved like any other key.
 
-use crate::engine::store::{Call, DATABASES, Kind, Program, StoreEntry, millis};
+use tollkeeper_engine::store::{Call, DATABASES, Kind, Program, StoreEntry, millis};
 
 use super::budget::Budget;
 use super::commands::{self, Access};

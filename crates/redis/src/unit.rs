@@ -1,6 +1,6 @@
 //! Runs the commands of one unit on a draft, and writes the notes about it.
 
-use crate::engine::store::Program;
+use tollkeeper_engine::store::Program;
 
 use super::commands::{self, Access};
 use super::draft::Draft;

@@ -4,8 +4,8 @@
 
 use std::collections::HashMap;
 
-use crate::engine::store::effects::ALL_DATABASES;
-use crate::engine::store::{NEVER, Place, millis};
+use tollkeeper_engine::store::effects::ALL_DATABASES;
+use tollkeeper_engine::store::{NEVER, Place, millis};
 
 use super::draft::Draft;
 

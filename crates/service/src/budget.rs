@@ -1,7 +1,7 @@
 //! The node's budget of memory: how `--max-memory` is divided, and how much of it the state may take.
 //!
 //! [`Plan`] sets aside what the program, connections, a cluster's queues and a snapshot need. The rest
-//! is the maximum of the state, to which [`Room`](crate::engine::state::room::Room) keeps. Two things
+//! is the maximum of the state, to which [`Room`](tollkeeper_engine::state::room::Room) keeps. Two things
 //! lower it while the node runs: a member of the cluster that has less, and memory that the process
 //! holds although nothing counts it, such as what an allocator cannot give back.
 
@@ -11,10 +11,10 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, OnceLock};
 
-use crate::engine::state::room::{NEW_PERCENT, SNAPSHOT_DIVISOR, TIGHT_PERCENT};
-use crate::engine::table::Footprint;
-use crate::metrics::cells::Protocol;
-use crate::policy::{LoadErrors, Policy, Source};
+use tollkeeper_engine::state::room::{NEW_PERCENT, SNAPSHOT_DIVISOR, TIGHT_PERCENT};
+use tollkeeper_engine::table::Footprint;
+use tollkeeper_platform::metrics::cells::Protocol;
+use tollkeeper_policy::{LoadErrors, Policy, Source};
 
 use super::observe::activity::{Answer, MemberBudget, Question};
 use super::{Service, lock};

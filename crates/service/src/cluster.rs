@@ -14,15 +14,14 @@ use std::sync::{Arc, OnceLock};
 
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
-
-use crate::engine::charge::Charge;
-use crate::engine::decision::{Decision, Reading};
-use crate::engine::group::{AppliedGroup, Group, Outlook, Undecided};
-use crate::engine::memory::Recall;
-use crate::engine::table::Pinned;
-use crate::engine::time::{Nanos, Now};
-use crate::metrics::cells::ClusterFigures;
-use crate::policy::{ChangeResult, OperatorChange};
+use tollkeeper_engine::charge::Charge;
+use tollkeeper_engine::decision::{Decision, Reading};
+use tollkeeper_engine::group::{AppliedGroup, Group, Outlook, Undecided};
+use tollkeeper_engine::memory::Recall;
+use tollkeeper_engine::table::Pinned;
+use tollkeeper_engine::time::{Nanos, Now};
+use tollkeeper_platform::metrics::cells::ClusterFigures;
+use tollkeeper_policy::{ChangeResult, OperatorChange};
 
 use super::observe::activity::{Answer, DiskReport, Question};
 use super::{Author, ClusterStatus, Service};
@@ -42,8 +41,8 @@ impl Service {
     }
 
     /// Makes the service decide through a log, but change records by itself.
-    #[cfg(any(test, fuzzing))]
-    pub(crate) fn join_log(&self, log: Arc<dyn Consensus>) {
+    #[cfg(any(test, feature = "testing"))]
+    pub fn join_log(&self, log: Arc<dyn Consensus>) {
         assert!(self.cluster.log.set(log).is_ok());
     }
 

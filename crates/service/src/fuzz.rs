@@ -5,12 +5,11 @@ use std::cell::RefCell;
 use std::sync::Arc;
 
 use tokio::runtime::{Builder, Runtime};
-
-use crate::clock::Clock;
-use crate::engine::key::Seed;
-use crate::engine::state::State;
-use crate::engine::time::{Nanos, UtcTime};
-use crate::policy::{EXAMPLES, Mode, OverrideRecord, Policy, Source};
+use tollkeeper_engine::key::Seed;
+use tollkeeper_engine::state::State;
+use tollkeeper_engine::time::{Nanos, UtcTime};
+use tollkeeper_platform::clock::Clock;
+use tollkeeper_policy::{EXAMPLES, Mode, OverrideRecord, Policy, Source};
 
 use super::tests::{Log, moment};
 use super::{LoadedPolicy, Service, cap_inline, cap_limits};
@@ -43,15 +42,15 @@ const USES_MAX: u32 = 1000;
 
 /// Which service a fuzz target asks for.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Kind {
+pub struct Kind {
     /// Whether the service is in a cluster.
-    pub(crate) is_clustered: bool,
+    pub is_clustered: bool,
     /// Whether overrides are in force.
-    pub(crate) is_overridden: bool,
+    pub is_overridden: bool,
 }
 
 /// A service as if it had just started, with room for `keys_max` counters.
-pub(crate) fn service(kind: Kind, keys_max: u64) -> Arc<Service> {
+pub fn service(kind: Kind, keys_max: u64) -> Arc<Service> {
     type Cache = [Option<(u32, Arc<Service>)>; 4];
     thread_local!(static CACHE: RefCell<Cache> = const { RefCell::new([const { None }; 4]) });
     let index = usize::from(kind.is_clustered) + 2 * usize::from(kind.is_overridden);
@@ -110,14 +109,14 @@ fn override_limits(service: &Service) {
             reason: String::new(),
         };
         assert!(
-            service.apply_change(crate::policy::OperatorChange::SetOverride(record)).is_ok(),
+            service.apply_change(tollkeeper_policy::OperatorChange::SetOverride(record)).is_ok(),
             "an override of {limit}"
         );
     }
 }
 
 /// Runs a future to its end. A cluster of [`service`] answers at once.
-pub(crate) fn wait<T>(future: impl Future<Output = T>) -> T {
+pub fn wait<T>(future: impl Future<Output = T>) -> T {
     thread_local!(static RUNTIME: Runtime =
         Builder::new_current_thread().enable_time().build().expect("a runtime"));
     RUNTIME.with(|runtime| runtime.block_on(future))

@@ -12,6 +12,9 @@
 //! (`loaded_policy.rs`), the cluster (`cluster.rs`), the [`budget`] of memory, the room of
 //! each limit in the table (`room.rs`), and the state for Redis clients (`redis_state.rs`).
 
+// Fuzz builds include the helpers of unit tests, but use only some of them.
+#![cfg_attr(all(fuzzing, not(test)), allow(dead_code, unused_imports, unused_macros))]
+
 pub mod check;
 
 pub mod operator;
@@ -32,12 +35,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use arc_swap::{ArcSwap, Guard};
-
-use crate::clock::{Clock, SystemClock};
-use crate::engine::state::State;
-use crate::engine::time::{Nanos, Now};
-use crate::metrics::cells::Protocol;
-use crate::policy::OutOfNumbers;
+use tollkeeper_engine::state::State;
+use tollkeeper_engine::time::{Nanos, Now};
+use tollkeeper_platform::clock::{Clock, SystemClock};
+use tollkeeper_platform::metrics::cells::Protocol;
+use tollkeeper_policy::OutOfNumbers;
 
 use check::CheckPart;
 use cluster::Membership;
@@ -45,7 +47,6 @@ use observe::ObservePart;
 use operator::OperatorPart;
 use room::{RefusedKeys, cap_inline, cap_limits, keep_totals};
 
-pub use crate::redis::projects::RedisLimiter;
 pub use budget::connections::{ConnectionGuard, Connections};
 pub use check::InlineSpaces;
 pub use check::batch::{Batch, SharedDecider};
@@ -87,6 +88,7 @@ pub use operator::submit::{RowMade, RowsError};
 pub use operator::write_offs::ForgiveError;
 pub use redis_state::{RedisNode, RedisState};
 pub use room::{FULL_FOR, LIMIT_KEYS_PERCENT, default_limit_keys_max};
+pub use tollkeeper_redis::projects::RedisLimiter;
 
 /// The running limiter, which all frontends share. Each folder keeps its own part private, and has the
 /// methods for it.
@@ -213,12 +215,12 @@ impl Service {
 }
 
 /// Locks a mutex, also if a thread has panicked with it.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-#[cfg(any(test, fuzzing))]
-pub(crate) mod tests;
+#[cfg(any(test, feature = "testing"))]
+pub mod tests;
 
-#[cfg(any(test, fuzzing))]
-pub(crate) mod fuzz;
+#[cfg(any(test, feature = "testing"))]
+pub mod fuzz;

@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
-use crate::engine::time::{Now, UtcTime};
-use crate::policy::{Context, Identities, OverrideBook, Policy, Principals};
+use tollkeeper_engine::time::{Now, UtcTime};
+use tollkeeper_policy::{Context, Identities, OverrideBook, Policy, Principals};
 
 /// A loaded policy with its overrides, identities and principals: everything by which requests are
 /// resolved. It never changes. Operator changes put a new one in force.

@@ -1,15 +1,14 @@
 //! What the service knows about limiters that were written for Redis: how busy each
-//! project is, and where their clients find the nodes. Their counters are in [`crate::engine::store`].
+//! project is, and where their clients find the nodes. Their counters are in [`tollkeeper_engine::store`].
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
 use serde::{Deserialize, Serialize};
 use tokio::sync::RwLock;
-
-use crate::policy::AllowedScripts;
-use crate::redis::evaluator::Evaluator;
-use crate::redis::projects::RedisLimiter;
+use tollkeeper_policy::AllowedScripts;
+use tollkeeper_redis::evaluator::Evaluator;
+use tollkeeper_redis::projects::RedisLimiter;
 
 /// Where Redis clients reach a node.
 #[derive(Clone, Debug, Serialize, Deserialize)]

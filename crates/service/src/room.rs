@@ -7,14 +7,14 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::engine::charge::LimitId;
-use crate::engine::quota::Kind;
-use crate::engine::state::State;
-use crate::engine::state::reserves::Reserve;
-use crate::engine::table::{LIMITS_MAX, Table};
-use crate::engine::time::{Nanos, SECOND, Timestamp, UtcTime};
-use crate::engine::totals::{KeptLimit, Series, TotalsRoom, seconds_of};
-use crate::policy::{Handle, LimitInfo, Policy};
+use tollkeeper_engine::charge::LimitId;
+use tollkeeper_engine::quota::Kind;
+use tollkeeper_engine::state::State;
+use tollkeeper_engine::state::reserves::Reserve;
+use tollkeeper_engine::table::{LIMITS_MAX, Table};
+use tollkeeper_engine::time::{Nanos, SECOND, Timestamp, UtcTime};
+use tollkeeper_engine::totals::{KeptLimit, Series, TotalsRoom, seconds_of};
+use tollkeeper_policy::{Handle, LimitInfo, Policy};
 
 use super::Service;
 

@@ -3,20 +3,19 @@
 use std::sync::{Arc, Mutex, Weak};
 
 use tokio::sync::oneshot;
-
-use crate::engine::charge::Charge;
-use crate::engine::decision::{Decision, Reading};
-use crate::engine::group::{
+use tollkeeper_engine::charge::Charge;
+use tollkeeper_engine::decision::{Decision, Reading};
+use tollkeeper_engine::group::{
     ANY_POLICY, AppliedGroup, Command, Details, Group, Outcomes, Undecided,
 };
-use crate::engine::memory::Recall;
-use crate::engine::time::{Now, Timestamp, UtcTime};
-use crate::redis::evaluator::{Effort, Evaluator};
+use tollkeeper_engine::memory::Recall;
+use tollkeeper_engine::time::{Now, Timestamp, UtcTime};
+use tollkeeper_redis::evaluator::{Effort, Evaluator};
 
 use super::{Consensus, GroupReply, LoadedPolicy, Peers, Service};
 
 /// The log of a cluster with one node. A test can pause it.
-pub(crate) struct Log {
+pub struct Log {
     service: Weak<Service>,
     state: Mutex<State>,
     evaluator: Mutex<Option<Evaluator>>,
@@ -40,7 +39,7 @@ struct Waiting {
 impl Log {
     /// Makes this log decide for a service. The time is [`moment`], unless the test sets another on
     /// the service's clock.
-    pub(crate) fn decides_for(service: &Arc<Service>) -> Arc<Self> {
+    pub fn decides_for(service: &Arc<Service>) -> Arc<Self> {
         service.clock.follow(moment());
         let log = Arc::new(Self {
             service: Arc::downgrade(service),
@@ -52,32 +51,32 @@ impl Log {
     }
 
     /// Says whether a member runs the release of format 4.
-    pub(crate) fn set_format_4_member(&self, is_member: bool) {
+    pub fn set_format_4_member(&self, is_member: bool) {
         self.state.lock().unwrap().has_format_4_member = is_member;
     }
 
     /// The number of groups that were submitted.
-    pub(crate) fn groups(&self) -> usize {
+    pub fn groups(&self) -> usize {
         self.state.lock().unwrap().groups
     }
 
     /// The number of commands in these groups.
-    pub(crate) fn commands(&self) -> usize {
+    pub fn commands(&self) -> usize {
         self.state.lock().unwrap().commands
     }
 
     /// Pauses the log until [`Log::resume`].
-    pub(crate) fn pause(&self) {
+    pub fn pause(&self) {
         self.state.lock().unwrap().is_paused = true;
     }
 
     /// Lets the node never hear what comes of the groups that wait.
-    pub(crate) fn lose_replies(&self) {
+    pub fn lose_replies(&self) {
         self.state.lock().unwrap().waiting.iter_mut().for_each(|waiting| waiting.reply = None);
     }
 
     /// Performs all groups that wait, and from now on each new one at once.
-    pub(crate) fn resume(&self) {
+    pub fn resume(&self) {
         let mut state = self.state.lock().unwrap();
         state.is_paused = false;
         let waiting = core::mem::take(&mut state.waiting);
@@ -123,8 +122,8 @@ impl Log {
 
 /// It is node 0, so its answer to HELLO equals that of a node that runs alone.
 impl Peers for Log {
-    fn obstacle_to(&self, change: crate::service::NewerChange) -> Option<String> {
-        let is_unknown = change == crate::service::NewerChange::Override
+    fn obstacle_to(&self, change: crate::NewerChange) -> Option<String> {
+        let is_unknown = change == crate::NewerChange::Override
             && self.state.lock().unwrap().has_format_4_member;
         is_unknown.then(|| "a member is older".to_owned())
     }
@@ -164,30 +163,30 @@ impl Consensus for Log {
 
 /// The time at which the log performs everything, unless a test sets another on the service's
 /// clock.
-pub(crate) fn moment() -> Now {
+pub fn moment() -> Now {
     Now::new(Timestamp::from_nanos(5_000_000_000), UtcTime::from_nanos(1_714_752_900_000_000_000))
 }
 
 /// Puts a policy in force.
-pub(crate) fn reload(service: &Service, text: &str) {
-    let seed = crate::engine::key::Seed::new([7; 16]);
-    let source = crate::policy::Source { name: "p", text };
-    let policy = crate::policy::Policy::compile(&[source], &seed).unwrap();
+pub fn reload(service: &Service, text: &str) {
+    let seed = tollkeeper_engine::key::Seed::new([7; 16]);
+    let source = tollkeeper_policy::Source { name: "p", text };
+    let policy = tollkeeper_policy::Policy::compile(&[source], &seed).unwrap();
     service.reload(policy, "a test".to_owned(), service.now().utc).unwrap();
 }
 
 impl Service {
     /// A service with an empty table, under the policy of `loaded`.
-    pub(crate) fn new(
+    pub fn new(
         keys_max: u64,
         connections_max: u64,
         id: [u8; 16],
-        seed: &crate::engine::key::Seed,
-        clock: Arc<crate::clock::Clock>,
+        seed: &tollkeeper_engine::key::Seed,
+        clock: Arc<tollkeeper_platform::clock::Clock>,
         loaded: LoadedPolicy,
-    ) -> Result<Arc<Self>, crate::policy::OutOfNumbers> {
+    ) -> Result<Arc<Self>, tollkeeper_policy::OutOfNumbers> {
         Self::with_state(
-            crate::engine::state::State::new(keys_max, seed),
+            tollkeeper_engine::state::State::new(keys_max, seed),
             connections_max,
             id,
             clock,

@@ -5,13 +5,12 @@ use std::sync::Arc;
 
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
-
-use crate::engine::charge::{Amend, Charge};
-use crate::engine::decision::Verdict;
-use crate::engine::session::RequestId;
-use crate::engine::time::Nanos;
-use crate::policy::{Handle, Request, RequestPart, Scratch};
-use crate::service::{Attempt, Batch, Intent, ItemOutcome, Service, SharedDecider};
+use tollkeeper_engine::charge::{Amend, Charge};
+use tollkeeper_engine::decision::Verdict;
+use tollkeeper_engine::session::RequestId;
+use tollkeeper_engine::time::Nanos;
+use tollkeeper_policy::{Handle, Request, RequestPart, Scratch};
+use tollkeeper_service::{Attempt, Batch, Intent, ItemOutcome, Service, SharedDecider};
 
 use super::invariants::local_answers::{Answer, Call, Route, User, Via};
 use super::random::Random;

@@ -5,12 +5,11 @@
 use bytes::Bytes;
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
-
-use crate::engine::charge::Amend;
-use crate::engine::decision::Verdict;
-use crate::engine::group::{AppliedGroup, Command, Group, Operands, Outcome, Undecided};
-use crate::engine::permit::PermitId;
-use crate::engine::session::RequestId;
+use tollkeeper_engine::charge::Amend;
+use tollkeeper_engine::decision::Verdict;
+use tollkeeper_engine::group::{AppliedGroup, Command, Group, Operands, Outcome, Undecided};
+use tollkeeper_engine::permit::PermitId;
+use tollkeeper_engine::session::RequestId;
 
 use super::history::{FinishedCheck, KnownOutcome, RequestedCharges};
 use super::limits::{KEYS, Limit, QUEUES};

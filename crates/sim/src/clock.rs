@@ -4,9 +4,9 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
-use crate::clock::ClockReading;
-use crate::cluster::host::Clocks;
-use crate::engine::time::{SECOND, Timestamp};
+use tollkeeper_cluster::Clocks;
+use tollkeeper_engine::time::{SECOND, Timestamp};
+use tollkeeper_platform::clock::ClockReading;
 
 /// The length of a tick in nanoseconds.
 pub(super) const TICK_NANOS: u64 = 1_000_000;

@@ -5,15 +5,14 @@
 //! nodes may have admitted. Visits are often as far apart as a counter stays closed.
 
 use tokio::sync::oneshot::error::TryRecvError;
-
-use crate::cluster::host::Host;
-use crate::engine::charge::{Amend, Charge};
-use crate::engine::decision::Verdict;
-use crate::engine::group::{AppliedGroup, Command, Group, Outcome, Undecided};
-use crate::engine::memory::{HolderId, HolderStep, Recall};
-use crate::engine::reservation::{Amount, Meter, Step, Terms, Unsettled};
-use crate::engine::table::Stamp;
-use crate::engine::time::{Nanos, Now};
+use tollkeeper_cluster::Host;
+use tollkeeper_engine::charge::{Amend, Charge};
+use tollkeeper_engine::decision::Verdict;
+use tollkeeper_engine::group::{AppliedGroup, Command, Group, Outcome, Undecided};
+use tollkeeper_engine::memory::{HolderId, HolderStep, Recall};
+use tollkeeper_engine::reservation::{Amount, Meter, Step, Terms, Unsettled};
+use tollkeeper_engine::table::Stamp;
+use tollkeeper_engine::time::{Nanos, Now};
 
 use super::clients::Answer;
 use super::invariants::shares::{Admission, Order};

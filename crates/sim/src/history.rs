@@ -5,8 +5,8 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
-use crate::disk::log::Vote;
-use crate::engine::time::Now;
+use tollkeeper_disk::log::Vote;
+use tollkeeper_engine::time::Now;
 
 use super::invariants::chains::Chains;
 use super::invariants::cluster_time::ClusterTime;

@@ -8,18 +8,17 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use bytes::Buf;
-
-use crate::cluster::entry::ProposalId;
-use crate::cluster::host::{Audit, Host, LoadedRecords, SavedRecords};
-use crate::disk::encode_change;
-use crate::engine::charge::{Amend, Charge};
-use crate::engine::group::{AppliedGroup, Command, Group, Outcome};
-use crate::engine::memory::{Bound, Share};
-use crate::engine::state;
-use crate::engine::time::Now;
-use crate::node::cluster::host::{OPERATOR_CHANGE, PolicySources, ServiceHost};
-use crate::policy::{Account, ChangeResult, Identity, OperatorChange};
-use crate::service::Service;
+use tollkeeper_cluster::entry::ProposalId;
+use tollkeeper_cluster::{Audit, Host, LoadedRecords, SavedRecords};
+use tollkeeper_disk::encode_change;
+use tollkeeper_engine::charge::{Amend, Charge};
+use tollkeeper_engine::group::{AppliedGroup, Command, Group, Outcome};
+use tollkeeper_engine::memory::{Bound, Share};
+use tollkeeper_engine::state;
+use tollkeeper_engine::time::Now;
+use tollkeeper_node::{OPERATOR_CHANGE, PolicySources, ServiceHost};
+use tollkeeper_policy::{Account, ChangeResult, Identity, OperatorChange};
+use tollkeeper_service::Service;
 
 use super::callers;
 use super::history::{Hash, SharedOracle};

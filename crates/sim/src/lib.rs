@@ -33,6 +33,8 @@
 //!
 //! The simulation exists only in test builds, because it needs the faulty disk.
 
+#![cfg(test)]
+
 mod callers;
 mod clients;
 

@@ -1,11 +1,11 @@
 //! The limits that simulated clients are charged on, and the guarantee of each.
 
-use crate::disk::{InstanceIdentity, LimitName};
-use crate::engine::charge::{Charge, ChargeOn, LimitId};
-use crate::engine::key::{KeySpace, Seed};
-use crate::engine::quota::{Align, Kind, Quota};
-use crate::engine::time::{Nanos, UtcTime};
-use crate::engine::turn::Patience;
+use tollkeeper_disk::{InstanceIdentity, LimitName};
+use tollkeeper_engine::charge::{Charge, ChargeOn, LimitId};
+use tollkeeper_engine::key::{KeySpace, Seed};
+use tollkeeper_engine::quota::{Align, Kind, Quota};
+use tollkeeper_engine::time::{Nanos, UtcTime};
+use tollkeeper_engine::turn::Patience;
 
 /// The secret from which the cluster derives its keys.
 pub(super) const SEED: [u8; 16] = [5; 16];

@@ -4,16 +4,14 @@
 use std::sync::{Arc, Weak};
 
 use tokio::sync::oneshot;
-
-use crate::cluster::ClusterNode;
-use crate::cluster::host::Host;
-use crate::disk::faulty::FaultyDisk;
-use crate::engine::charge::Charge;
-use crate::engine::decision::{Decision, Reading};
-use crate::engine::group::{Group, Outlook, Undecided};
-use crate::engine::memory::Recall;
-use crate::engine::time::{Nanos, Now};
-use crate::service::{Consensus, GroupReply, Peers};
+use tollkeeper_cluster::{ClusterNode, Host};
+use tollkeeper_disk::faulty::FaultyDisk;
+use tollkeeper_engine::charge::Charge;
+use tollkeeper_engine::decision::{Decision, Reading};
+use tollkeeper_engine::group::{Group, Outlook, Undecided};
+use tollkeeper_engine::memory::Recall;
+use tollkeeper_engine::time::{Nanos, Now};
+use tollkeeper_service::{Consensus, GroupReply, Peers};
 
 use super::history::SharedOracle;
 use super::host::SimHost;

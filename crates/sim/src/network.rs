@@ -13,9 +13,8 @@ use std::time::Duration;
 use bytes::{Buf, Bytes};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::sleep;
-
-use crate::cluster::peer::{BoxFuture, Handshake, Listen, Net, Stream, unproven};
-use crate::cluster::types::NodeId;
+use tollkeeper_cluster::peer::{BoxFuture, Handshake, Listen, Net, Stream, unproven};
+use tollkeeper_cluster::types::NodeId;
 
 use super::random::Random;
 

@@ -5,19 +5,18 @@ use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use crate::clock::SystemClock;
-use crate::cluster::host::{Clocks, Host};
-use crate::cluster::log_budget::LogBudget;
-use crate::cluster::node::NodeParts;
-use crate::cluster::peer::LocalNode;
-use crate::cluster::types::Member;
-use crate::cluster::{ClusterNode, ReplayInput, Timing, replay};
-use crate::disk::faulty::FaultyDisk;
-use crate::disk::log::{self, ReadOnlyLog, Settings, Writer};
-use crate::disk::{DataDirectory, DiskError};
-use crate::engine::time::Now;
-use crate::metrics::cells::Protocol;
-use crate::service::{Service, SharedDecider};
+use tollkeeper_cluster::peer::LocalNode;
+use tollkeeper_cluster::types::Member;
+use tollkeeper_cluster::{
+    Clocks, ClusterNode, Host, LogBudget, NodeParts, ReplayInput, Timing, replay,
+};
+use tollkeeper_disk::faulty::FaultyDisk;
+use tollkeeper_disk::log::{self, ReadOnlyLog, Settings, Writer};
+use tollkeeper_disk::{DataDirectory, DiskError};
+use tollkeeper_engine::time::Now;
+use tollkeeper_platform::clock::SystemClock;
+use tollkeeper_platform::metrics::cells::Protocol;
+use tollkeeper_service::{Service, SharedDecider};
 
 use super::clock::{SimClocks, TrueTime};
 use super::history::SharedOracle;

@@ -5,15 +5,14 @@
 use std::sync::Arc;
 
 use tokio::sync::oneshot::error::TryRecvError;
-
-use crate::engine::charge::{Amend, Charge};
-use crate::engine::decision::Verdict;
-use crate::engine::group::{Command, Group, Operands, Outcome, Outcomes};
-use crate::engine::reservation::{Amount, Meter, ReservationId, Step, Terms, Unsettled};
-use crate::engine::session::RequestId;
-use crate::engine::time::{Now, SECOND, Timestamp, UtcTime};
-use crate::policy::{Handle, Request, Scratch};
-use crate::service::{Batch, Intent, ItemOutcome, Service};
+use tollkeeper_engine::charge::{Amend, Charge};
+use tollkeeper_engine::decision::Verdict;
+use tollkeeper_engine::group::{Command, Group, Operands, Outcome, Outcomes};
+use tollkeeper_engine::reservation::{Amount, Meter, ReservationId, Step, Terms, Unsettled};
+use tollkeeper_engine::session::RequestId;
+use tollkeeper_engine::time::{Now, SECOND, Timestamp, UtcTime};
+use tollkeeper_policy::{Handle, Request, Scratch};
+use tollkeeper_service::{Batch, Intent, ItemOutcome, Service};
 
 use super::clients::{Answer, Tally};
 use super::random::Random;

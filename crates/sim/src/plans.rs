@@ -1,12 +1,12 @@
 //! The limits that simulated nodes answer from memory. Their quotas and shares change with the policy.
 
-use crate::disk::LimitName;
-use crate::engine::charge::{Charge, LimitId};
-use crate::engine::key::{KeySpace, Seed};
-use crate::engine::kinds::{Boundaries, Period};
-use crate::engine::memory::Share;
-use crate::engine::quota::{Align, Quota};
-use crate::engine::time::{Nanos, Now, SECOND};
+use tollkeeper_disk::LimitName;
+use tollkeeper_engine::charge::{Charge, LimitId};
+use tollkeeper_engine::key::{KeySpace, Seed};
+use tollkeeper_engine::kinds::{Boundaries, Period};
+use tollkeeper_engine::memory::Share;
+use tollkeeper_engine::quota::{Align, Quota};
+use tollkeeper_engine::time::{Nanos, Now, SECOND};
 
 use super::limits::{Bound, SEED};
 

@@ -2,7 +2,7 @@
 
 use core::cell::Cell;
 
-use crate::cluster::runtime;
+use tollkeeper_cluster::runtime;
 
 std::thread_local! {
     static FOR_RAFT: Cell<Random> = const { Cell::new(Random(0)) };

@@ -2,11 +2,10 @@
 //! first they send the calls of format 3, and from a random moment on commands and scripts.
 
 use tokio::sync::oneshot::error::TryRecvError;
-
-use crate::engine::group::{ANY_POLICY, Command, Group, Outcome, Outcomes, Undecided};
-use crate::engine::store::{Call, Program, ReplyField, StoreReply};
-use crate::redis::lua::hash_of;
-use crate::redis::request::{Note, Unit, flag, put_command};
+use tollkeeper_engine::group::{ANY_POLICY, Command, Group, Outcome, Outcomes, Undecided};
+use tollkeeper_engine::store::{Call, Program, ReplyField, StoreReply};
+use tollkeeper_redis::lua::hash_of;
+use tollkeeper_redis::request::{Note, Unit, flag, put_command};
 
 use super::clients::Answer;
 use super::invariants::redis_sum::{Addition, SUM};

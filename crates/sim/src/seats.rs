@@ -10,15 +10,16 @@ use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::runtime::Runtime;
-use tokio::sync::oneshot::{Receiver, error::TryRecvError};
-
-use crate::cluster::host::Host;
-use crate::cluster::types::{Membership, NodeId, SEATS, seat_of};
-use crate::cluster::{ClusterNode, Invitation, Newcomer, StateMachine, SystemClocks, keep_seats};
-use crate::disk::faulty::FaultyDisk;
-use crate::engine::dose::dose;
-use crate::engine::group::{AppliedGroup, Command, Group, Undecided};
-use crate::engine::table::Stamp;
+use tokio::sync::oneshot::Receiver;
+use tokio::sync::oneshot::error::TryRecvError;
+use tollkeeper_cluster::types::{Membership, NodeId, SEATS, seat_of};
+use tollkeeper_cluster::{
+    ClusterNode, Host, Invitation, Newcomer, StateMachine, SystemClocks, keep_seats,
+};
+use tollkeeper_disk::faulty::FaultyDisk;
+use tollkeeper_engine::dose::dose;
+use tollkeeper_engine::group::{AppliedGroup, Command, Group, Undecided};
+use tollkeeper_engine::table::Stamp;
 
 use super::limits::{FIRST_POLICY, IDENTITY, Limit};
 use super::network::address;

@@ -3,17 +3,14 @@
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 
-use crate::cluster::holder::LocalHolder;
-use crate::cluster::host::Host;
-use crate::cluster::peer::SnapshotStore;
-use crate::cluster::snapshots::HomeSnapshots;
-use crate::cluster::state_machine::meta_of;
-use crate::cluster::types::SnapshotMeta;
-use crate::engine::charge::{Amend, Charge};
-use crate::engine::decision::Refusal;
-use crate::engine::group::{Command, Group, Outcome, Outcomes};
-use crate::engine::quota::{Align, Quota};
-use crate::engine::time::{Nanos, Now, SECOND, Timestamp};
+use tollkeeper_cluster::peer::SnapshotStore;
+use tollkeeper_cluster::types::SnapshotMeta;
+use tollkeeper_cluster::{Host, LocalHolder, meta_of};
+use tollkeeper_engine::charge::{Amend, Charge};
+use tollkeeper_engine::decision::Refusal;
+use tollkeeper_engine::group::{Command, Group, Outcome, Outcomes};
+use tollkeeper_engine::quota::{Align, Quota};
+use tollkeeper_engine::time::{Nanos, Now, SECOND, Timestamp};
 
 use super::clock::TICK_NANOS;
 use super::limits::FIRST_POLICY;
@@ -154,8 +151,7 @@ fn an_earlier_snapshot_does_not_rename_a_later_one() {
     let [earlier, later] = [(); 2].map(|()| cluster.snapshot_to_send(0));
     assert!(earlier.0.last_log_id < later.0.last_log_id);
     let home = Arc::new(Mutex::new(cluster.nodes[1].open_home().unwrap()));
-    let (host, log) = (Arc::clone(&cluster.up(1).host), Arc::clone(&cluster.up(1).running.log));
-    let store = HomeSnapshots { home, host, log };
+    let store = cluster.up(1).running.snapshot_store(home);
     let [first, second] = [&later, &earlier].map(|(meta, bytes)| {
         let mut incoming = store.receive(meta, bytes.len() as u64).unwrap();
         incoming.write(bytes).unwrap();

@@ -12,19 +12,18 @@ use openraft::EntryPayload;
 use openraft::raft::{TransferLeaderRequest, VoteRequest};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
-
-use crate::cluster::entry::{Action, EntryData, FORMAT, ProposalId, ProposedGroup};
-use crate::cluster::host::Host;
-use crate::cluster::types::{
+use tollkeeper_cluster::Host;
+use tollkeeper_cluster::entry::{Action, EntryData, FORMAT, ProposalId, ProposedGroup};
+use tollkeeper_cluster::types::{
     EncodedEntry, LeaderId, LogEntry, LogId, Membership, NodeId, SnapshotMeta, Vote,
 };
-use crate::cluster::versions::RULES_MAX;
-use crate::cluster::wire::{
+use tollkeeper_cluster::versions::RULES_MAX;
+use tollkeeper_cluster::wire::{
     self, Envelope, FrameKind, Hello, Purpose, Sequence, SnapshotBegin, UsedBy,
 };
-use crate::engine::dose::dose;
-use crate::engine::group::{Command, Group};
-use crate::engine::time::Now;
+use tollkeeper_engine::dose::dose;
+use tollkeeper_engine::group::{Command, Group};
+use tollkeeper_engine::time::Now;
 
 use super::clients::policy_change;
 use super::clock::{TICK_NANOS, TrueTime};

@@ -2,11 +2,10 @@
 //! Some never settle.
 
 use tokio::sync::oneshot::error::TryRecvError;
-
-use crate::engine::decision::{Refusal, Verdict};
-use crate::engine::group::{Command, Group, Outcome, Outcomes};
-use crate::engine::reservation::{Amount, Meter, Step, Terms, Unsettled};
-use crate::engine::session::RequestId;
+use tollkeeper_engine::decision::{Refusal, Verdict};
+use tollkeeper_engine::group::{Command, Group, Outcome, Outcomes};
+use tollkeeper_engine::reservation::{Amount, Meter, Step, Terms, Unsettled};
+use tollkeeper_engine::session::RequestId;
 
 use super::clients::Answer;
 use super::limits::{LEASE, Limit};

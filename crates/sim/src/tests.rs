@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
-use crate::disk::faulty;
-use crate::engine::dose::dose;
-use crate::engine::group::{Command, Group};
+use tollkeeper_disk::faulty;
+use tollkeeper_engine::dose::dose;
+use tollkeeper_engine::group::{Command, Group};
 
 use super::clock::TrueTime;
 use super::faults::{ALL, Fault, OF_HOLDERS, OF_OUTAGES, Planned};

@@ -5,9 +5,8 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use crate::cluster::Timing;
-use crate::cluster::host::Host;
-use crate::engine::group::Group;
+use tollkeeper_cluster::{Host, Timing};
+use tollkeeper_engine::group::Group;
 
 use super::clock::{TICK_NANOS, TrueTime};
 use super::history::{Oracle, SharedOracle};

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use crate::cluster::Tuning;
-use crate::engine::time::Nanos;
-use crate::redis::Sizes;
+use tollkeeper_cluster::Tuning;
+use tollkeeper_engine::time::Nanos;
+use tollkeeper_redis::Sizes;
 
 /// So small that a run of some seconds crosses each of them.
 pub(super) const SMALL: Tuning = Tuning {

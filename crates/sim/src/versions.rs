@@ -2,12 +2,11 @@
 
 use std::ops::RangeFrom;
 
-use crate::cluster::common_rules::begun_rules;
-use crate::cluster::host::Host;
-use crate::cluster::versions::{PROTOCOL_MAX, RULES_MAX, rules_of_protocol};
-use crate::engine::dose::dose;
-use crate::engine::group::{Command, Group, Undecided};
-use crate::engine::reservation::{ReservationId, Step};
+use tollkeeper_cluster::versions::{PROTOCOL_MAX, RULES_MAX, rules_of_protocol};
+use tollkeeper_cluster::{Host, begun_rules};
+use tollkeeper_engine::dose::dose;
+use tollkeeper_engine::group::{Command, Group, Undecided};
+use tollkeeper_engine::reservation::{ReservationId, Step};
 
 use super::clients::policy_change;
 use super::host::policy_needing;

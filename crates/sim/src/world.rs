@@ -10,12 +10,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use tokio::sync::oneshot;
-
-use crate::cluster::holder::LocalHolder;
-use crate::cluster::host::Host;
-use crate::engine::group::{AppliedGroup, Group, Undecided};
-use crate::engine::memory::Lease;
-use crate::engine::table::{Stamp, SweepCursor};
+use tollkeeper_cluster::{Host, LocalHolder};
+use tollkeeper_engine::group::{AppliedGroup, Group, Undecided};
+use tollkeeper_engine::memory::Lease;
+use tollkeeper_engine::table::{Stamp, SweepCursor};
 
 use super::callers::Callers;
 use super::clients::{Client, Tally};

@@ -3,12 +3,14 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::clock::{ClockReading, Stamper};
-use crate::cluster::counts::NodeCounts;
-use crate::cluster::entry::Action;
-use crate::cluster::proposals::AppliedState;
-use crate::cluster::timing::Timing;
-use crate::engine::time::{Now, SECOND, Timestamp, UtcTime};
+use tollkeeper_engine::time::{Now, SECOND, Timestamp, UtcTime};
+use tollkeeper_platform::clock::{ClockReading, Stamper};
+use tollkeeper_platform::logging;
+
+use crate::counts::NodeCounts;
+use crate::entry::Action;
+use crate::proposals::AppliedState;
+use crate::timing::Timing;
 
 /// The first leader of a cluster waits for clocks that agree as long as for this many questions.
 const FIRST_ASKS_MAX: u32 = 10;
@@ -55,7 +57,7 @@ pub(super) fn correct(
     }
     if let Some(wall) = found.skip_to {
         let seconds = wall.saturating_sub(now.aligned().as_nanos()) / SECOND;
-        tracing::info!(seconds, "wall time skips the time that this node has missed");
+        logging::info!(seconds, "wall time skips the time that this node has missed");
         stamper.skip(ClockReading { raw, wall });
         return Some(Action::Fence);
     }
@@ -65,8 +67,9 @@ pub(super) fn correct(
 
 #[cfg(test)]
 mod tests {
+    use tollkeeper_platform::clock::ClockReport;
+
     use super::*;
-    use crate::clock::ClockReport;
 
     /// Regression: after a second without an answer, it went on from its last stamp and skipped later.
     #[test]

@@ -6,17 +6,17 @@ use std::sync::Arc;
 
 use bytes::BytesMut;
 use tokio::sync::oneshot;
+use tollkeeper_engine::group::{Command, Group};
+use tollkeeper_engine::state::State;
+use tollkeeper_engine::time::{Now, Timestamp};
+use tollkeeper_redis::Sizes;
+use tollkeeper_redis::evaluator::{ANSWER_STEPS, Effort, Evaluator};
 
-use crate::cluster::blocking::start_slow;
-use crate::cluster::entry::{ProposedGroup, TOO_NEW, decode_group, encode_group};
-use crate::cluster::host::Host;
-use crate::cluster::proposals::Proposals;
-use crate::cluster::types::NodeId;
-use crate::engine::group::{Command, Group};
-use crate::engine::state::State;
-use crate::engine::time::{Now, Timestamp};
-use crate::redis::Sizes;
-use crate::redis::evaluator::{ANSWER_STEPS, Effort, Evaluator};
+use crate::blocking::start_slow;
+use crate::entry::{ProposedGroup, TOO_NEW, decode_group, encode_group};
+use crate::host::Host;
+use crate::proposals::Proposals;
+use crate::types::NodeId;
 
 use super::QUEUE_MAX;
 use super::forwarding::Proposal;

@@ -3,8 +3,8 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use crate::cluster::entry::{Action, EntryData, Malformed, ProposalId, ProposedGroup};
-use crate::cluster::proposals::ProposalPayload;
+use crate::entry::{Action, EntryData, Malformed, ProposalId, ProposedGroup};
+use crate::proposals::ProposalPayload;
 
 pub(super) enum Proposal {
     Group(ProposedGroup),
@@ -115,7 +115,7 @@ impl EntryData {
 /// Decodes a frame for the fuzz target and returns its groups. Panics if the frame is not written
 /// as it was read.
 #[cfg(any(test, fuzzing))]
-pub(in crate::cluster) fn forwarded_groups(bytes: Bytes) -> Vec<Bytes> {
+pub(crate) fn forwarded_groups(bytes: Bytes) -> Vec<Bytes> {
     let Ok(read) = ForwardFrame::decode(bytes) else { return Vec::new() };
     let written = read.encode();
     assert!(ForwardFrame::decode(written.clone()).is_ok_and(|again| again.encode() == written));

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::cluster::entry::Malformed;
-use crate::cluster::types::NodeId;
+use crate::entry::Malformed;
+use crate::types::NodeId;
 
 use super::forwarding::ForwardFrame;
 

@@ -7,28 +7,29 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use ahash::AHashMap;
 use bytes::Buf;
+use tollkeeper_engine::charge::Charge;
+use tollkeeper_engine::decision::Refusal;
+use tollkeeper_engine::group::{
+    ANY_POLICY, COMMANDS_MAX, Command, Group, NO_ROOM_FOR_TOTALS, Operands,
+};
+use tollkeeper_engine::kinds::CounterStorage;
+use tollkeeper_engine::state::State;
+use tollkeeper_engine::state::room::{Demand, Room};
+use tollkeeper_engine::table::Table;
+use tollkeeper_engine::time::Now;
+use tollkeeper_platform::clock::Stamper;
+use tollkeeper_platform::logging;
 
-use crate::clock::Stamper;
-use crate::cluster::counts::NodeCounts;
-use crate::cluster::entry::{
+use crate::counts::NodeCounts;
+use crate::entry::{
     Action, CHANGE_BYTES_MAX, COMMANDS_PER_ENTRY, ENTRY_BYTES_MAX, GROUPS_MAX, HEADER_BYTES,
     ProposalId, ProposedGroup, TOO_NEW, decode_group, has_other_window, is_of_holder,
 };
-use crate::cluster::host::Host;
-use crate::cluster::pace::{GATHER_NANOS_MAX, Gathering, Pace};
-use crate::cluster::tuning::Tuning;
-use crate::cluster::types::{LeaderId, NodeId};
-use crate::cluster::versions::UNITS_RULES;
-use crate::engine::charge::Charge;
-use crate::engine::decision::Refusal;
-use crate::engine::group::{
-    ANY_POLICY, COMMANDS_MAX, Command, Group, NO_ROOM_FOR_TOTALS, Operands,
-};
-use crate::engine::kinds::CounterStorage;
-use crate::engine::state::State;
-use crate::engine::state::room::{Demand, Room};
-use crate::engine::table::Table;
-use crate::engine::time::Now;
+use crate::host::Host;
+use crate::pace::{GATHER_NANOS_MAX, Gathering, Pace};
+use crate::tuning::Tuning;
+use crate::types::{LeaderId, NodeId};
+use crate::versions::UNITS_RULES;
 
 use super::UNAPPLIED_MAX;
 use super::evaluation::Evaluation;
@@ -152,7 +153,7 @@ impl LeaderState {
             match check(&proposal, host, &mut self.checked) {
                 Ok(()) => self.push(proposal),
                 Err(why) if counts.malformed.is_due() => {
-                    tracing::warn!(peer = node, why, "refused a forwarded proposal");
+                    logging::warn!(peer = node, why, "refused a forwarded proposal");
                 }
                 Err(_) => {}
             }

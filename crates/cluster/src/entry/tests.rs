@@ -2,11 +2,11 @@
 
 use bytes::{Bytes, BytesMut};
 use proptest::prelude::*;
+use tollkeeper_engine::kinds::{Boundaries, Period};
+use tollkeeper_engine::quota::Align;
 
 use super::*;
-use crate::cluster::versions::CLOCK_RULES;
-use crate::engine::kinds::{Boundaries, Period};
-use crate::engine::quota::Align;
+use crate::versions::CLOCK_RULES;
 
 fn quota() -> impl Strategy<Value = Quota> {
     let window = 1_000_000..10_000_000_000_000_u64;
@@ -28,8 +28,8 @@ fn quota() -> impl Strategy<Value = Quota> {
             .prop_map(|(units, lease)| Quota::concurrent(units, Nanos::new(lease))),
         (1..1_000_000_u64).prop_map(Quota::level),
         (1..1_000_000_u64).prop_map(Quota::cap),
-        Just(Ok(Quota::Unlimited(crate::engine::quota::Kind::Sliding))),
-        Just(Ok(Quota::Blocked(crate::engine::quota::Kind::Bucket))),
+        Just(Ok(Quota::Unlimited(tollkeeper_engine::quota::Kind::Sliding))),
+        Just(Ok(Quota::Blocked(tollkeeper_engine::quota::Kind::Bucket))),
     ]
     .prop_map(Result::unwrap)
 }
@@ -41,7 +41,7 @@ fn charge() -> impl Strategy<Value = Charge> {
         ChargeOn::Report,
         ChargeOn::Clear,
         ChargeOn::Debt,
-        ChargeOn::Turn(crate::engine::turn::Patience::of(Nanos::from_secs(599))),
+        ChargeOn::Turn(tollkeeper_engine::turn::Patience::of(Nanos::from_secs(599))),
     ]);
     (0..3_u64, quota(), 0..5_u64, 0..3_u16, any::<bool>(), on).prop_map(
         |(key, quota, cost, limit, shadow, on)| Charge {
@@ -275,7 +275,7 @@ fn times_out_of_range_are_refused() {
 #[test]
 fn calls_of_the_store_come_back_and_malformed_ones_are_refused() {
     let (mut group, mut decoded) = (Group::default(), Group::default());
-    for program in crate::engine::store::Program::ALL {
+    for program in tollkeeper_engine::store::Program::ALL {
         let before = group.calls.len();
         Call { program, project: 1, names: [b"a", b"b"], numbers: [7; 5] }.encode(&mut group.calls);
         group

@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
+use tollkeeper_engine::charge::{CHARGES_MAX, Charge};
+use tollkeeper_engine::group::{AppliedGroup, Command, Group, Operands, Outcome, Undecided};
+use tollkeeper_engine::memory::{Admitted, HolderId, HolderStep, Pending, Share};
+use tollkeeper_engine::time::Nanos;
 
-use crate::cluster::proposals::Proposals;
-use crate::engine::charge::{CHARGES_MAX, Charge};
-use crate::engine::group::{AppliedGroup, Command, Group, Operands, Outcome, Undecided};
-use crate::engine::memory::{Admitted, HolderId, HolderStep, Pending, Share};
-use crate::engine::time::Nanos;
+use crate::proposals::Proposals;
 
 /// The most commands and charges in one group. It stays below the most bytes of a group.
 const GROUP_PARTS_MAX: usize = 2048;

@@ -4,15 +4,15 @@
 use std::io;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use tollkeeper_disk::log::Entry;
+use tollkeeper_engine::session::NO_OWNER;
 
-use crate::cluster::entry::{
+use crate::entry::{
     Action, CHARGE_BYTES, EntryData, Malformed, OP_AMEND, OP_CHECK, OP_OPEN, OP_RELEASE, OP_RENEW,
     TEMPLATE_BYTES, WITH_ID, malformed, take,
 };
-use crate::cluster::log_store::NORMAL;
-use crate::cluster::section::{decode_cluster_section, encode_cluster_section};
-use crate::disk::log::Entry;
-use crate::engine::session::NO_OWNER;
+use crate::log_store::NORMAL;
+use crate::section::{decode_cluster_section, encode_cluster_section};
 
 /// Converts the groups of an entry. Then `host` sees what the entry does, and converts a change.
 /// What is malformed stays as it is, and all nodes skip it.

@@ -13,14 +13,14 @@ use openraft::storage::{
 };
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::{EntryPayload, OptionalSend, RaftLogReader, StorageError};
+use tollkeeper_disk::Directory;
+use tollkeeper_disk::log::{Log, Settings};
 
-use crate::cluster::types::{
+use crate::types::{
     ApplyResponse, EncodedEntry, LeaderId, LogEntry, LogId, Membership, Snapshot, SnapshotFile,
     SnapshotMeta, TypeConfig, Vote,
 };
-use crate::cluster::{Proposals, Timing, Tuning};
-use crate::disk::Directory;
-use crate::disk::log::{Log, Settings};
+use crate::{Proposals, Timing, Tuning};
 
 use super::{LogStore, READ_BYTES_MAX};
 
@@ -45,7 +45,7 @@ fn open(recent_bytes: usize) -> (TempDirectory, LogStore<Directory>) {
         ..Settings::new([1; 16], directory.0.display().to_string(), [2; 16], number)
     };
     let (log, _) = Log::open(storage, settings).unwrap();
-    let clocks = Arc::new(crate::cluster::SystemClocks);
+    let clocks = Arc::new(crate::SystemClocks);
     let proposals = Proposals::new(1, 1, clocks, Timing::DEFAULT, Tuning::DEFAULT);
     (directory, LogStore::new(Arc::new(log), Arc::new(proposals)))
 }

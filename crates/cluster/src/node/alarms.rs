@@ -4,17 +4,18 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::clock::LEAD_NANOS_MIN;
-use crate::cluster::host::Disk;
-use crate::cluster::slow_commits::slow_wait;
-use crate::cluster::types::{Flaw, NodeId};
-use crate::disk::how_to_replace;
-use crate::engine::time::SECOND;
+use tollkeeper_disk::how_to_replace;
+use tollkeeper_engine::time::SECOND;
+use tollkeeper_platform::clock::LEAD_NANOS_MIN;
+
+use crate::host::Disk;
+use crate::slow_commits::slow_wait;
+use crate::types::{Flaw, NodeId};
 
 use super::ClusterNode;
 
 /// What to do if no leader can replace a node.
-pub(in crate::cluster) const WITHOUT_MAJORITY: &str = "That needs a majority of the nodes, with their \
+pub(crate) const WITHOUT_MAJORITY: &str = "That needs a majority of the nodes, with their \
     data. If most have lost it for good, stop all nodes, and run `tollkeeper cluster recover` at one \
     that has its data";
 

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::sleep;
+use tollkeeper_engine::time::{Now, SECOND};
+use tollkeeper_platform::clock::Correction;
 
-use crate::clock::Correction;
-use crate::cluster::host::Disk;
-use crate::cluster::versions::CLOCK_RULES;
-use crate::engine::time::{Now, SECOND};
+use crate::host::Disk;
+use crate::versions::CLOCK_RULES;
 
 use super::ClusterNode;
 

@@ -13,11 +13,11 @@ use std::time::Duration;
 
 use tokio::time::{sleep, sleep_until, timeout};
 
-use crate::cluster::beat::Beat;
-use crate::cluster::blocking::run_blocking;
-use crate::cluster::host::Disk;
-use crate::cluster::log_budget::{DiskUse, LogRoom};
-use crate::cluster::state_machine::SharedHome;
+use crate::beat::Beat;
+use crate::blocking::run_blocking;
+use crate::host::Disk;
+use crate::log_budget::{DiskUse, LogRoom};
+use crate::state_machine::SharedHome;
 
 use super::ClusterNode;
 use super::handover::Handover;

@@ -5,14 +5,15 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
+use tollkeeper_disk::log::Log;
+use tollkeeper_disk::pacer;
+use tollkeeper_engine::time::SECOND;
+use tollkeeper_platform::logging;
 
-use crate::cluster::blocking::run_blocking;
-use crate::cluster::counts::DamagedFile;
-use crate::cluster::host::Disk;
-use crate::cluster::state_machine::{SharedHome, lock};
-use crate::disk::log::Log;
-use crate::disk::pacer;
-use crate::engine::time::SECOND;
+use crate::blocking::run_blocking;
+use crate::counts::DamagedFile;
+use crate::host::Disk;
+use crate::state_machine::{SharedHome, lock};
 
 use super::ClusterNode;
 
@@ -107,7 +108,7 @@ impl<S: Disk> ClusterNode<S> {
         if self.raft_status().purged < damaged_until && self.must_lead().is_ok() {
             // A leader keeps the entries that a follower waits for, and cannot send this one.
             let error = self.transfer(None).await.err();
-            tracing::warn!(error, "this node's log is damaged, and it transfers the leadership");
+            logging::warn!(error, "this node's log is damaged, and it transfers the leadership");
         }
         // The segment may have got more entries before it ended.
         let _ = self.compact().await;

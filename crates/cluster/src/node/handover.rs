@@ -8,10 +8,11 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
+use tollkeeper_platform::logging;
 
-use crate::cluster::beat::Beat;
-use crate::cluster::host::Disk;
-use crate::cluster::types::NodeId;
+use crate::beat::Beat;
+use crate::host::Disk;
+use crate::types::NodeId;
 
 use super::ClusterNode;
 use super::status::NodeStatus;
@@ -51,7 +52,7 @@ async fn hand_over<S: Disk>(node: Arc<ClusterNode<S>>) {
     let statuses = others.into_iter().zip(answers).filter_map(|(other, it)| Some((other, it?)));
     if let Some(to) = successor(&statuses.collect()) {
         let (why, error) = ("its log is full", node.transfer(Some(to)).await.err());
-        tracing::warn!(why, to, error, "this node cannot serve, and transfers the leadership");
+        logging::warn!(why, to, error, "this node cannot serve, and transfers the leadership");
     }
     drop(node);
     sleep(Beat::SLOW).await;

@@ -1,13 +1,13 @@
-//! Sends the leader's heartbeats on the [beat](crate::cluster::beat), so that an idle node wakes once
+//! Sends the leader's heartbeats on the [beat](crate::beat), so that an idle node wakes once
 //! for all its regular work. openraft's own timer for heartbeats is off.
 
 use std::sync::Weak;
 
 use tokio::time::sleep_until;
 
-use crate::cluster::beat::Beat;
-use crate::cluster::host::Disk;
-use crate::cluster::types::Vote;
+use crate::beat::Beat;
+use crate::host::Disk;
+use crate::types::Vote;
 
 use super::ClusterNode;
 

@@ -5,16 +5,17 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use tokio::time::{sleep, sleep_until, timeout};
+use tollkeeper_engine::memory::{HOLDERS_MAX, Holder, HolderId, HolderStep, Ledger, Shortage};
+use tollkeeper_engine::time::Timestamp;
+use tollkeeper_platform::logging;
+use tollkeeper_policy::format_time;
 
-use crate::cluster::beat::{Beat, after};
-use crate::cluster::blocking::run_blocking;
-use crate::cluster::holder::LocalHolder;
-use crate::cluster::host::Disk;
-use crate::cluster::links::Links;
-use crate::cluster::types::NodeId;
-use crate::engine::memory::{HOLDERS_MAX, Holder, HolderId, HolderStep, Ledger, Shortage};
-use crate::engine::time::Timestamp;
-use crate::policy::format_time;
+use crate::beat::{Beat, after};
+use crate::blocking::run_blocking;
+use crate::holder::LocalHolder;
+use crate::host::Disk;
+use crate::links::Links;
+use crate::types::NodeId;
 
 use super::ClusterNode;
 
@@ -140,7 +141,7 @@ impl<S: Disk> ClusterNode<S> {
 
     /// Makes a node give up its shares before it is removed. Afterwards it could not report any more. One
     /// that does not do so in time is written off.
-    pub(in crate::cluster) async fn take_shares_back(&self, node: NodeId) {
+    pub(crate) async fn take_shares_back(&self, node: NodeId) {
         let holders = || self.host.state().ledger().holders().to_vec();
         let holds = || holders().iter().any(|holder| holder.node == node);
         if holders().is_empty() || node != self.proposals.node() && !self.links.is_up(node) {
@@ -156,7 +157,7 @@ impl<S: Disk> ClusterNode<S> {
         };
         let dismissal = LocalHolder::lease_of(self.timing, self.proposals.tuning()).dismissal();
         if timeout(Duration::from_nanos(dismissal.get() / 4 * 3), left).await.is_err() {
-            tracing::warn!(
+            logging::warn!(
                 node,
                 "the node has not given up its shares, so they will be written off"
             );
@@ -193,7 +194,7 @@ fn log_write_offs(ledger: &Ledger, known: &mut Option<u64>) {
         .written_off()
         .saturating_sub(known.replace(ledger.written_off()).unwrap_or(u64::MAX));
     for (node, _) in ledger.losses().iter().rev().take(new as usize) {
-        tracing::warn!(
+        logging::warn!(
             node,
             "a node that answered from memory is gone without a last flush: each counter of its \
              limits counts one share as spent"

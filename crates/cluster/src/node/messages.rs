@@ -9,18 +9,19 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tollkeeper_platform::logging;
 
-use crate::cluster::batcher::Inbox;
-use crate::cluster::common_rules::begun_rules;
-use crate::cluster::counts::NodeCounts;
-use crate::cluster::entry::{ENTRY_BYTES_MAX, EntryData};
-use crate::cluster::host::{Clocks, Host};
-use crate::cluster::links::Links;
-use crate::cluster::log_budget::LogRoom;
-use crate::cluster::peer::{self, BoxFuture, Caller, LinkDirection, Peers};
-use crate::cluster::proposals::{PENDING_BYTES_MAX, Proposals};
-use crate::cluster::types::{Flaw, NodeId};
-use crate::cluster::wire;
+use crate::batcher::Inbox;
+use crate::common_rules::begun_rules;
+use crate::counts::NodeCounts;
+use crate::entry::{ENTRY_BYTES_MAX, EntryData};
+use crate::host::{Clocks, Host};
+use crate::links::Links;
+use crate::log_budget::LogRoom;
+use crate::peer::{self, BoxFuture, Caller, LinkDirection, Peers};
+use crate::proposals::{PENDING_BYTES_MAX, Proposals};
+use crate::types::{Flaw, NodeId};
+use crate::wire;
 
 use super::status::{ASK_STATUS, INVITATION, NodeStatus};
 
@@ -84,7 +85,7 @@ impl peer::PeerHandler for MessageHandler {
             }
             Err(malformed) => {
                 if self.counts.malformed.is_due() {
-                    tracing::warn!(peer = from, %malformed, "ignored forwarded proposals");
+                    logging::warn!(peer = from, %malformed, "ignored forwarded proposals");
                 }
                 None
             }

@@ -20,14 +20,15 @@ use openraft::metrics::RaftServerMetrics;
 use openraft::type_config::alias::WatchReceiverOf;
 use openraft::{RaftMetrics, ServerState};
 use tokio::time::sleep_until;
+use tollkeeper_platform::clock::Watchdog;
+use tollkeeper_platform::logging;
 
-use crate::clock::Watchdog;
-use crate::cluster::beat::Beat;
-use crate::cluster::counts::NodeCounts;
-use crate::cluster::host::Disk;
-use crate::cluster::links::Links;
-use crate::cluster::log_budget::LogRoom;
-use crate::cluster::types::{NodeId, TypeConfig, seat_of};
+use crate::beat::Beat;
+use crate::counts::NodeCounts;
+use crate::host::Disk;
+use crate::links::Links;
+use crate::log_budget::LogRoom;
+use crate::types::{NodeId, TypeConfig, seat_of};
 
 use super::ClusterNode;
 use super::handover::successor;
@@ -122,14 +123,14 @@ impl<S: Disk> ClusterNode<S> {
         if complaints <= voters.len() / 2 {
             return;
         }
-        tracing::error!(
+        logging::error!(
             complaints,
             "most nodes find that this node's clock runs fast: it transfers the leadership; check \
              the clock of this machine"
         );
         match self.transfer(None).await {
             Ok(_) => _ = self.counts.clock_handovers.fetch_add(1, Ordering::Relaxed),
-            Err(error) => tracing::error!(error, "the leadership could not be transferred"),
+            Err(error) => logging::error!(error, "the leadership could not be transferred"),
         }
     }
 }
@@ -217,7 +218,7 @@ pub(super) async fn monitor<S: Disk>(running: Weak<ClusterNode<S>>, beat: Beat) 
         unserved_rounds = if better.is_some() { unserved_rounds + 1 } else { 0 };
         if let Some((why, to)) = better.filter(|_| unserved_rounds >= UNSERVED_ROUNDS_MAX) {
             let error = running.transfer(Some(to)).await.err();
-            tracing::warn!(why, to, error, "this node cannot serve, and transfers the leadership");
+            logging::warn!(why, to, error, "this node cannot serve, and transfers the leadership");
         }
         running.check_complaints(&metrics, &voters).await;
         rounds += 1;
@@ -248,7 +249,7 @@ fn compare_tables(counts: &NodeCounts, own: &NodeStatus, node: NodeId, peer: &No
     let is_comparable = own.hashed_at > 0 && own.hashed_at == peer.hashed_at;
     if is_comparable && own.hash != peer.hash {
         counts.diverged.store(true, Ordering::Relaxed);
-        tracing::error!(
+        logging::error!(
             index = own.hashed_at,
             node,
             own = own.hash,

@@ -3,8 +3,8 @@
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 
-use crate::cluster::host::Disk;
-use crate::cluster::types::{LogId, NodeId};
+use crate::host::Disk;
+use crate::types::{LogId, NodeId};
 
 use super::ClusterNode;
 

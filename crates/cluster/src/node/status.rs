@@ -3,11 +3,11 @@
 use std::sync::atomic::Ordering;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use tollkeeper_platform::clock::ClockReport;
 
-use crate::clock::ClockReport;
-use crate::cluster::counts::NodeCounts;
-use crate::cluster::host::{Clocks, Host};
-use crate::cluster::proposals::Proposals;
+use crate::counts::NodeCounts;
+use crate::host::{Clocks, Host};
+use crate::proposals::Proposals;
 
 /// What a node reports about itself.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -37,13 +37,13 @@ pub struct NodeStatus {
 }
 
 /// First byte of the question that asks a node for its status.
-pub(in crate::cluster) const ASK_STATUS: u8 = 1;
+pub(crate) const ASK_STATUS: u8 = 1;
 
 /// The whole question. Older versions send only the first byte, and take only the first six numbers.
 pub(super) const ASK_FULL_STATUS: &[u8] = &[ASK_STATUS, 1];
 
 /// First byte of an invitation to join a cluster. The id and the seed of the cluster follow.
-pub(in crate::cluster) const INVITATION: u8 = 2;
+pub(crate) const INVITATION: u8 = 2;
 
 impl NodeStatus {
     /// This node's status now.

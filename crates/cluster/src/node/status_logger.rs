@@ -3,8 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::cluster::types::NodeId;
-use crate::engine::time::SECOND;
+use tollkeeper_engine::time::SECOND;
+use tollkeeper_platform::logging;
+
+use crate::types::NodeId;
 
 /// A shorter outage is not logged. A usual election takes less time, and the line about the new
 /// leader is enough.
@@ -47,9 +49,9 @@ impl StatusLogger {
         let Some((node, term)) = leader.filter(|_| leader != self.leader) else { return };
         self.leader = leader;
         if node == own {
-            tracing::info!(node, term, "this node leads the cluster");
+            logging::info!(node, term, "this node leads the cluster");
         } else {
-            tracing::info!(node, term, "another node leads the cluster");
+            logging::info!(node, term, "another node leads the cluster");
         }
     }
 
@@ -61,13 +63,13 @@ impl StatusLogger {
             (Ok(()), outage) => {
                 if let Some(Outage { since, is_told: true }) = outage.take() {
                     let seconds = seconds_between(since, now);
-                    tracing::info!(seconds, "this node decides requests again");
+                    logging::info!(seconds, "this node decides requests again");
                 }
             }
             (Err(_), None) => self.outage = Some(Outage { since: now, is_told: false }),
             (Err(why), Some(outage)) if !outage.is_told && is_long(outage) => {
                 outage.is_told = true;
-                tracing::warn!(
+                logging::warn!(
                     why,
                     "this node gets no exact decisions: requests get the answer of `when_unavailable`. \
                      Only if most nodes are lost for good, see `tollkeeper cluster recover`"
@@ -83,12 +85,12 @@ impl StatusLogger {
             let silence = self.silent.entry(node).or_insert(Silence { since: now, missed: 0 });
             silence.missed += 1;
             if silence.missed == MISSED_MAX {
-                tracing::warn!(node, "a node does not answer");
+                logging::warn!(node, "a node does not answer");
             }
         } else if let Some(Silence { since, missed }) = self.silent.remove(&node)
             && missed >= MISSED_MAX
         {
-            tracing::info!(node, seconds = seconds_between(since, now), "a node answers again");
+            logging::info!(node, seconds = seconds_between(since, now), "a node answers again");
         }
     }
 
@@ -96,11 +98,11 @@ impl StatusLogger {
     pub(super) fn note_alarm(&mut self, now: u64, alarm: &'static str, text: Option<String>) {
         if let Some(text) = text {
             if self.alarms.insert(alarm, now).is_none() {
-                tracing::error!(alarm, "{text}");
+                logging::error!(alarm, "{text}");
             }
         } else if self.alarms.get(alarm).is_some_and(|at| now.saturating_sub(*at) >= QUIET_NANOS) {
             self.alarms.remove(alarm);
-            tracing::info!(alarm, "an alarm is over");
+            logging::info!(alarm, "an alarm is over");
         }
     }
 

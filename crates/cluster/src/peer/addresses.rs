@@ -11,10 +11,11 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use std::sync::{Arc, Mutex};
 
 use tokio::sync::watch;
+use tollkeeper_engine::time::SECOND;
+use tollkeeper_platform::clock::SystemClock;
+use tollkeeper_platform::logging;
 
 use super::lock;
-use crate::clock::SystemClock;
-use crate::engine::time::SECOND;
 
 /// The most names. Each has at most one lookup at a time, so this is also the most threads.
 const NAMES_MAX: usize = 64;
@@ -143,17 +144,17 @@ impl AddressBook {
             // Servers rotate their answers. That is no change.
             Ok(new) if new.len() == known.len() && new.iter().all(|it| known.contains(it)) => {
                 if before.failure.is_some() {
-                    tracing::info!(name, "the name of a peer can be looked up again");
+                    logging::info!(name, "the name of a peer can be looked up again");
                 }
                 Found { addresses: known, failure: None }
             }
             Ok(addresses) => {
-                tracing::info!(name, ?addresses, "found the address of a peer");
+                logging::info!(name, ?addresses, "found the address of a peer");
                 Found { addresses, failure: None }
             }
             Err(error) => {
                 if before.failure.is_none() {
-                    tracing::warn!(
+                    logging::warn!(
                         name,
                         %error,
                         ?known,
@@ -183,7 +184,7 @@ impl AddressBook {
         }
         let outcome = (self.save)(&text);
         if let (Err(error), Ok(_)) = (&outcome, &*saved) {
-            tracing::warn!(%error, "cannot save the addresses of peers, so a restart needs DNS");
+            logging::warn!(%error, "cannot save the addresses of peers, so a restart needs DNS");
         }
         *saved = outcome.map(|()| text).map_err(|error| error.kind());
     }

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot};
 
-use crate::cluster::types::NodeId;
-use crate::cluster::wire::Purpose;
+use crate::types::NodeId;
+use crate::wire::Purpose;
 
 use super::connection::PeerConnection;
 use super::net::within;

@@ -7,7 +7,7 @@
 
 use std::io;
 
-use crate::cluster::types::{LogEntry, LogId, NodeId, Vote};
+use crate::types::{LogEntry, LogId, NodeId, Vote};
 
 /// A message may name a term that is this far above the receiver's own. Each election raises the
 /// term by one and takes at least 150 ms, so a node would have to be away for 20 years of elections

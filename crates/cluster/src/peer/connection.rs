@@ -12,8 +12,8 @@ use bytes::{Buf, BytesMut};
 use tokio::io::{AsyncReadExt, AsyncWrite};
 use tokio::time::{Sleep, sleep_until};
 
-use crate::cluster::beat::Beat;
-use crate::cluster::wire::{self, Frame, FrameKind, WireError};
+use crate::beat::Beat;
+use crate::wire::{self, Frame, FrameKind, WireError};
 
 use super::net::{Stream, timed_out};
 use super::{Environment, TransportCounts};

@@ -9,9 +9,10 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use openraft::raft::{TransferLeaderRequest, VoteRequest};
 use tokio::sync::{mpsc, oneshot};
+use tollkeeper_platform::logging;
 
-use crate::cluster::types::TypeConfig;
-use crate::cluster::wire::{self, Frame, FrameKind, Purpose, WireError};
+use crate::types::TypeConfig;
+use crate::wire::{self, Frame, FrameKind, Purpose, WireError};
 
 use super::connection::{Event, KeepAlive, PeerConnection};
 use super::handshake::dial;
@@ -100,11 +101,11 @@ pub(super) async fn run(environment: Arc<Environment>, peer: Arc<Peer>, mut call
                 backoff.reset();
                 connection.expect(ANSWERS);
                 if let Err(error) = carry(&environment, &mut connection, &mut calls, first).await {
-                    tracing::debug!(peer = peer.node, %error, "control connection closed");
+                    logging::debug!(peer = peer.node, %error, "control connection closed");
                 }
             }
             Err(error) => {
-                tracing::debug!(peer = peer.node, %error, "cannot reach the peer");
+                logging::debug!(peer = peer.node, %error, "cannot reach the peer");
                 let waiting = core::iter::from_fn(|| calls.0.try_recv().ok());
                 for waiting in core::iter::once(first).chain(waiting) {
                     let _ =

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::AtomicU64;
 
-use crate::cluster::counts::OncePerSecond;
+use crate::counts::OncePerSecond;
 
 /// Counts since the start, over all peers.
 #[derive(Debug, Default)]

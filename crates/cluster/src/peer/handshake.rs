@@ -10,15 +10,14 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use tokio::sync::watch;
+use tollkeeper_platform::logging;
+use tollkeeper_platform::tls::explain;
 
-use crate::cluster::types::{NodeId, RemovedNodes, seat_of};
-use crate::cluster::versions::{
-    INTRODUCTION_PROTOCOL, PROTOCOL_MAX, PROTOCOL_MIN, rules_of_protocol,
-};
-use crate::cluster::wire::{
+use crate::types::{NodeId, RemovedNodes, seat_of};
+use crate::versions::{INTRODUCTION_PROTOCOL, PROTOCOL_MAX, PROTOCOL_MIN, rules_of_protocol};
+use crate::wire::{
     self, FrameKind, HandshakeRefusal, Hello, Introduction, Purpose, Reason, UsedBy, Welcome,
 };
-use crate::tls::explain;
 
 use super::connection::{PeerConnection, closed_by_peer};
 use super::net::within;
@@ -36,22 +35,22 @@ pub struct LocalNode {
     /// with a wrong configuration does not join by mistake.
     pub name: String,
     /// The highest protocol version that it speaks. A simulation lowers it.
-    pub(in crate::cluster) version_max: u16,
+    pub version_max: u16,
     /// A random number that distinguishes this run of the node from others.
-    pub(in crate::cluster) incarnation: u64,
+    pub incarnation: u64,
     cluster: RwLock<[u8; 16]>,
     /// The nodes whose connections it refuses.
-    pub(in crate::cluster) removed: Arc<RemovedNodes>,
+    pub(crate) removed: Arc<RemovedNodes>,
     /// A leader that has refused this node because it was removed.
-    pub(in crate::cluster) removal_told_by: watch::Sender<Option<NodeId>>,
+    pub(crate) removal_told_by: watch::Sender<Option<NodeId>>,
     /// Whether it leads, with a majority. Only then does it confirm a removal.
-    pub(in crate::cluster) leads: AtomicBool,
+    pub(crate) leads: AtomicBool,
     /// Whether it lets a seat be used again. If not, the certificate of a removed node holds only for
     /// numbers among the `members`.
-    pub(in crate::cluster) reuses_seats: AtomicBool,
-    pub(in crate::cluster) members: Mutex<BTreeSet<NodeId>>,
+    pub(crate) reuses_seats: AtomicBool,
+    pub(crate) members: Mutex<BTreeSet<NodeId>>,
     /// Whether it has no data yet. Then it answers every cluster of its name, for every number on its seat.
-    pub(in crate::cluster) is_waiting: bool,
+    pub(crate) is_waiting: bool,
 }
 
 impl LocalNode {
@@ -130,7 +129,7 @@ async fn dial_or_ask(
         && called.is_some()
         && !was_blocked
     {
-        tracing::warn!(
+        logging::warn!(
             peer = peer.node,
             address = peer.address(),
             %error,
@@ -413,5 +412,5 @@ fn other_cluster(hello: &Hello, own: [u8; 16]) -> HandshakeRefusal {
 
 /// A cluster's id, as text.
 fn id_text(cluster: [u8; 16]) -> String {
-    if cluster == NO_CLUSTER { "none".to_owned() } else { crate::disk::format_id(cluster) }
+    if cluster == NO_CLUSTER { "none".to_owned() } else { tollkeeper_disk::format_id(cluster) }
 }

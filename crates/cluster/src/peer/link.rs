@@ -9,9 +9,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use tokio::sync::Notify;
+use tollkeeper_platform::logging;
 
-use crate::cluster::types::NodeId;
-use crate::cluster::wire::{self, FrameKind, LINK_BYTES_MAX, Purpose};
+use crate::types::NodeId;
+use crate::wire::{self, FrameKind, LINK_BYTES_MAX, Purpose};
 
 use super::connection::{Event, KeepAlive, PeerConnection};
 use super::handshake::dial;
@@ -120,14 +121,14 @@ impl LinkConnection {
     }
 
     pub(super) fn begins(&self) {
-        tracing::debug!(peer = self.peer, way = ?self.way, connection = self.connection, "link up");
+        logging::debug!(peer = self.peer, way = ?self.way, connection = self.connection, "link up");
         self.handler.on_link_up(self.peer, self.way, self.connection);
     }
 }
 
 impl Drop for LinkConnection {
     fn drop(&mut self) {
-        tracing::debug!(peer = self.peer, way = ?self.way, connection = self.connection, "link down");
+        logging::debug!(peer = self.peer, way = ?self.way, connection = self.connection, "link down");
         self.handler.on_link_down(self.peer, self.way, self.connection);
     }
 }
@@ -146,12 +147,12 @@ pub(super) async fn run(environment: Arc<Environment>, peer: Arc<Peer>) {
                 known.begins();
                 let carried = carry(&environment, &peer, &mut connection, &mut backoff);
                 if let Err(error) = carried.await {
-                    tracing::debug!(peer = peer.node, %error, "link closed");
+                    logging::debug!(peer = peer.node, %error, "link closed");
                 }
                 drop(down);
             }
             Err(error) => {
-                tracing::debug!(peer = peer.node, %error, "cannot reach the peer");
+                logging::debug!(peer = peer.node, %error, "cannot reach the peer");
             }
         }
         backoff.wait().await;

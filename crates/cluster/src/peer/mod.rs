@@ -43,6 +43,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::task::AbortHandle;
+use tollkeeper_platform::logging;
 
 use super::beat::Beat;
 use super::timing::Timing;
@@ -54,9 +55,7 @@ pub use addresses::AddressBook;
 pub use counts::TransportCounts;
 pub use handshake::{LocalNode, NO_CLUSTER};
 pub use link::{LINK_QUEUE_BYTES_MAX, LINK_QUEUE_FRAMES_MAX, LinkDirection, LinkError};
-#[cfg(test)]
-pub(in crate::cluster) use net::unproven;
-pub use net::{BoxFuture, Handshake, Identity, Listen, Net, Stream, Tcp, Wire};
+pub use net::{BoxFuture, Handshake, Identity, Listen, Net, Stream, Tcp, Wire, unproven};
 pub use raft_network::{NetworkFactory, PeerNetwork};
 pub use snapshots::{IncomingSnapshot, OutgoingSnapshot, SnapshotStore};
 
@@ -184,7 +183,7 @@ impl Peer {
     fn note_trouble(&self, found: Option<String>) {
         let mut trouble = lock(&self.trouble);
         if let Some(why) = found.as_ref().filter(|_| *trouble != found) {
-            tracing::warn!(peer = self.node, address = self.address(), "cannot connect: {why}");
+            logging::warn!(peer = self.node, address = self.address(), "cannot connect: {why}");
         }
         *trouble = found;
     }
@@ -285,7 +284,7 @@ impl Peers {
     }
 
     /// The peers that have lost their data, or have a clone.
-    pub(super) fn flaws(&self) -> Vec<(NodeId, Flaw)> {
+    pub fn flaws(&self) -> Vec<(NodeId, Flaw)> {
         self.0.environment.runs.flaws()
     }
 

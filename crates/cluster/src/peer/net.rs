@@ -10,9 +10,9 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::sleep;
+use tollkeeper_platform::tls::{StreamExt, Tls, begins_with_tls};
 
-use crate::cluster::types::{NodeId, seat_of};
-use crate::tls::{StreamExt, Tls, begins_with_tls};
+use crate::types::{NodeId, seat_of};
 
 use super::addresses::AddressBook;
 
@@ -139,7 +139,7 @@ impl Tcp {
 }
 
 /// A connection whose other end may be any node.
-pub(in crate::cluster) fn unproven(stream: impl Wire + 'static) -> (Stream, Identity) {
+pub fn unproven(stream: impl Wire + 'static) -> (Stream, Identity) {
     (Box::new(stream), Box::new(|_| true))
 }
 

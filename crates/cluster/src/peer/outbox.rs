@@ -24,10 +24,10 @@ use openraft::EntryPayload;
 use openraft::raft::AppendEntriesRequest;
 use tokio::time::{Sleep, sleep};
 
-use crate::cluster::beat::{Moment, after};
-use crate::cluster::entry::has_only_checks_of_others;
-use crate::cluster::types::{EncodedEntry, LogId, NodeId, TypeConfig};
-use crate::cluster::wire::last_of;
+use crate::beat::{Moment, after};
+use crate::entry::has_only_checks_of_others;
+use crate::types::{EncodedEntry, LogId, NodeId, TypeConfig};
+use crate::wire::last_of;
 
 /// The longest wait of a request.
 const DELAY: Duration = Duration::from_millis(5);
@@ -173,12 +173,12 @@ mod tests {
     use futures_util::StreamExt;
     use proptest::prelude::*;
     use tokio::sync::mpsc;
+    use tollkeeper_engine::group::{Command, Group};
+    use tollkeeper_engine::time::Now;
 
     use super::*;
-    use crate::cluster::entry::{Action, EntryData, ProposalId, ProposedGroup, encode_group};
-    use crate::cluster::types::{LeaderId, LogEntry, Vote};
-    use crate::engine::group::{Command, Group};
-    use crate::engine::time::Now;
+    use crate::entry::{Action, EntryData, ProposalId, ProposedGroup, encode_group};
+    use crate::types::{LeaderId, LogEntry, Vote};
 
     const FOLLOWER: NodeId = 2;
     const LEADER: LeaderId = LeaderId { term: 1, node_id: 1 };

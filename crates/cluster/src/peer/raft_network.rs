@@ -24,10 +24,11 @@ use openraft::raft::{
     StreamAppendResult, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use tokio::time::{Sleep, sleep};
+use tollkeeper_platform::logging;
 
-use crate::cluster::beat::after;
-use crate::cluster::types::{LogId, Member, NodeId, Snapshot, SnapshotFile, TypeConfig, Vote};
-use crate::cluster::wire::{self, Envelope, FrameKind, Purpose, Sequence};
+use crate::beat::after;
+use crate::types::{LogId, Member, NodeId, Snapshot, SnapshotFile, TypeConfig, Vote};
+use crate::wire::{self, Envelope, FrameKind, Purpose, Sequence};
 
 use super::claims::check_answer;
 use super::connection::{KeepAlive, PeerConnection, closed_by_peer};
@@ -63,7 +64,7 @@ impl NetworkFactory {
     fn network(&self, node: NodeId, member: &Member, purpose: Purpose) -> PeerNetwork {
         let peer = self.0.peer(node, member);
         let peer = peer
-            .inspect_err(|error| tracing::error!(peer = node, %error, "the peer is ignored"))
+            .inspect_err(|error| logging::error!(peer = node, %error, "the peer is ignored"))
             .ok();
         let environment = Arc::clone(&self.0.0.environment);
         let dialer = Mutex::new(Dialer::new(purpose, &environment));
@@ -543,7 +544,7 @@ impl NetSnapshot<TypeConfig> for PeerNetwork {
         let node = self.peer.as_ref().map(|peer| peer.node);
         let _ = sent
             .as_ref()
-            .inspect_err(|error| tracing::warn!(?node, %error, "the snapshot was not sent"));
+            .inspect_err(|error| logging::warn!(?node, %error, "the snapshot was not sent"));
         sent.map(SnapshotResponse::new)
     }
 }

@@ -7,9 +7,9 @@
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
-use crate::cluster::beat::Beat;
-use crate::cluster::types::{Flaw, NodeId, Vote};
-use crate::cluster::wire::Introduction;
+use crate::beat::Beat;
+use crate::types::{Flaw, NodeId, Vote};
+use crate::wire::Introduction;
 
 use super::{PEERS_MAX, lock};
 

@@ -15,10 +15,11 @@ use openraft::storage::RaftStateMachine;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
+use tollkeeper_platform::logging;
 
-use crate::cluster::types::{NodeId, SnapshotFile, TypeConfig};
-use crate::cluster::versions::CALLBACK_PROTOCOL;
-use crate::cluster::wire::{self, FrameKind, HandshakeRefusal, Purpose, SnapshotBegin, UsedBy};
+use crate::types::{NodeId, SnapshotFile, TypeConfig};
+use crate::versions::CALLBACK_PROTOCOL;
+use crate::wire::{self, FrameKind, HandshakeRefusal, Purpose, SnapshotBegin, UsedBy};
 
 use super::claims::LocalRaftState;
 use super::connection::{KeepAlive, PeerConnection};
@@ -89,7 +90,7 @@ impl Peers {
                 Ok(accepted) => accepted,
                 Err(error) => {
                     if !std::mem::replace(&mut is_failing, true) {
-                        tracing::warn!(%error, "cannot accept peers");
+                        logging::warn!(%error, "cannot accept peers");
                     }
                     sleep(ACCEPT_PAUSE).await;
                     continue;
@@ -186,16 +187,16 @@ where
                 let refused = counts.refused.fetch_add(1, Relaxed) + 1;
                 match error.get_ref().and_then(|cause| cause.downcast_ref::<HandshakeRefusal>()) {
                     Some(refusal) if counts.faults.is_due() => {
-                        tracing::warn!(from, reason = ?refusal.reason, refused, "peer {refusal}");
+                        logging::warn!(from, reason = ?refusal.reason, refused, "peer {refusal}");
                     }
                     None if matches!(
                         error.kind(),
                         io::ErrorKind::InvalidData | io::ErrorKind::PermissionDenied
                     ) && counts.faults.is_due() =>
                     {
-                        tracing::warn!(from, refused, "refused a connection: {error}");
+                        logging::warn!(from, refused, "refused a connection: {error}");
                     }
-                    _ => tracing::debug!(from, %error, "the connection is not from a peer"),
+                    _ => logging::debug!(from, %error, "the connection is not from a peer"),
                 }
                 return;
             }
@@ -217,7 +218,7 @@ where
         let Ok(_permit) = self.connections.try_acquire() else { return };
         match handshake::connect(&self.environment, peer, purpose, UsedBy::Acceptor).await {
             Ok(connection) => self.attend(connection, peer.node, purpose, &peer.address()).await,
-            Err(error) => tracing::debug!(peer = peer.node, %error, "cannot call back"),
+            Err(error) => logging::debug!(peer = peer.node, %error, "cannot call back"),
         }
     }
 
@@ -244,7 +245,7 @@ where
             let _ = old.replace.send(());
             let _ = old.ended.await;
         }
-        tracing::debug!(peer, at, %purpose, "connected");
+        logging::debug!(peer, at, %purpose, "connected");
         let mut removals = local.removed.subscribe();
         let removed = async { drop(removals.wait_for(|nodes| nodes.contains(&peer)).await) };
         let served = select! {
@@ -256,10 +257,10 @@ where
         if error.kind() == io::ErrorKind::InvalidData {
             let broken = counts.broken.fetch_add(1, Relaxed) + 1;
             if counts.faults.is_due() {
-                tracing::warn!(peer, at, %purpose, broken, %error, "connection closed");
+                logging::warn!(peer, at, %purpose, broken, %error, "connection closed");
             }
         } else {
-            tracing::debug!(peer, at, %purpose, %error, "connection closed");
+            logging::debug!(peer, at, %purpose, %error, "connection closed");
         }
     }
 

@@ -10,9 +10,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::{interval, timeout};
 
-use crate::cluster::blocking::run_blocking;
-use crate::cluster::types::{Snapshot, SnapshotFile, SnapshotMeta, Vote};
-use crate::cluster::wire::{self, CHUNK_BYTES_MAX, Frame, FrameKind, SnapshotBegin};
+use crate::blocking::run_blocking;
+use crate::types::{Snapshot, SnapshotFile, SnapshotMeta, Vote};
+use crate::wire::{self, CHUNK_BYTES_MAX, Frame, FrameKind, SnapshotBegin};
 
 use super::Environment;
 use super::connection::{Event, PeerConnection};

@@ -2,13 +2,14 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::clock::ClockReading;
-use crate::cluster::entry::decode_group;
-use crate::engine::charge::{Charge, LimitId};
-use crate::engine::key::Key;
-use crate::engine::permit::PermitId;
-use crate::engine::quota::Quota;
-use crate::engine::time::{Nanos, Timestamp, UtcTime};
+use tollkeeper_engine::charge::{Charge, LimitId};
+use tollkeeper_engine::key::Key;
+use tollkeeper_engine::permit::PermitId;
+use tollkeeper_engine::quota::Quota;
+use tollkeeper_engine::time::{Nanos, Timestamp, UtcTime};
+use tollkeeper_platform::clock::ClockReading;
+
+use crate::entry::decode_group;
 
 use super::*;
 

@@ -7,8 +7,9 @@
 
 use std::time::Duration;
 
-use crate::cluster::types::{NodeId, seat_of};
-use crate::disk::{InstanceIdentity, format_id};
+use tollkeeper_disk::{InstanceIdentity, format_id};
+
+use crate::types::{NodeId, seat_of};
 
 /// For how long a message of a cluster keeps other clusters away. Members ask each other once a second.
 pub(super) const HOLD: Duration = Duration::from_secs(5);
@@ -231,10 +232,10 @@ impl Sender {
 mod tests {
     use proptest::collection::vec;
     use proptest::prelude::*;
+    use tollkeeper_engine::time::UtcTime;
 
     use super::*;
-    use crate::cluster::types::SEATS;
-    use crate::engine::time::UtcTime;
+    use crate::types::SEATS;
 
     const SEAT: NodeId = 3;
 

@@ -5,7 +5,7 @@ use openraft::EntryPayload;
 use openraft::raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult};
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::types::{EncodedEntry, LeaderId, LogEntry, LogId, TypeConfig, Vote};
+use crate::types::{EncodedEntry, LeaderId, LogEntry, LogId, TypeConfig, Vote};
 
 use super::error::{WireError, wrong};
 use super::membership::{bounded, decode_membership, put_membership};
@@ -21,11 +21,11 @@ const MEMBERSHIP: u8 = 2;
 /// Identifies a request. The requests of one session are answered in order, and the first error
 /// ends the session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(in crate::cluster) struct Sequence {
+pub struct Sequence {
     /// Rises with each session of a connection.
-    pub(in crate::cluster) session: u64,
+    pub session: u64,
     /// Rises by one with each request of a session.
-    pub(in crate::cluster) number: u64,
+    pub number: u64,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -38,11 +38,11 @@ struct AppendHead {
 }
 
 /// What is equal in all frames of one request.
-pub(in crate::cluster) struct Envelope {
+pub struct Envelope {
     /// The leader's vote.
-    pub(in crate::cluster) vote: Vote,
+    pub vote: Vote,
     /// The last entry that the leader has committed.
-    pub(in crate::cluster) commit: Option<LogId>,
+    pub commit: Option<LogId>,
 }
 
 /// Appends a frame with as many of the entries as fit, which may be none if there are none. `prev`
@@ -50,7 +50,7 @@ pub(in crate::cluster) struct Envelope {
 ///
 /// # Errors
 /// The first entry alone is too long.
-pub(in crate::cluster) fn put_append(
+pub fn put_append(
     sequence: Sequence,
     envelope: &Envelope,
     prev: Option<LogId>,
@@ -119,7 +119,7 @@ fn put_entry(entry: &LogEntry, out: &mut BytesMut) -> Result<(), WireError> {
 
 /// Reads a request, and verifies what openraft relies on: the vote is a leader's, the entries have
 /// no gap, and none is newer than the leader.
-pub(in crate::cluster) fn read_append(
+pub(crate) fn read_append(
     body: &Bytes,
 ) -> Result<(Sequence, AppendEntriesRequest<TypeConfig>), WireError> {
     const WHAT: &str = "an AppendEntries request";
@@ -180,7 +180,7 @@ pub(in crate::cluster) fn read_append(
 }
 
 /// The last entry of a request. If it has no entries, the one before it.
-pub(in crate::cluster) fn last_of(prev: Option<LogId>, entries: &[LogEntry]) -> Option<LogId> {
+pub(crate) fn last_of(prev: Option<LogId>, entries: &[LogEntry]) -> Option<LogId> {
     entries.last().map(|entry| entry.log_id).or(prev)
 }
 
@@ -191,7 +191,7 @@ enum AppendResult {
     HigherVote(Vote),
 }
 
-pub(in crate::cluster) fn put_append_answer(
+pub(crate) fn put_append_answer(
     sequence: Sequence,
     result: &StreamAppendResult<TypeConfig>,
     out: &mut BytesMut,
@@ -206,7 +206,7 @@ pub(in crate::cluster) fn put_append_answer(
     })
 }
 
-pub(in crate::cluster) fn read_append_answer(
+pub(crate) fn read_append_answer(
     body: &[u8],
 ) -> Result<(Sequence, StreamAppendResult<TypeConfig>), WireError> {
     let (sequence, result) = decode::<ANSWER_BYTES_MAX, (Sequence, _)>("an answer", body)?;

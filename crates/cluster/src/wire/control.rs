@@ -7,7 +7,7 @@ use openraft::raft::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::types::{LogId, NodeId, TypeConfig, Vote};
+use crate::types::{LogId, NodeId, TypeConfig, Vote};
 
 use super::error::{WireError, wrong};
 use super::membership::bounded;
@@ -22,7 +22,7 @@ struct VoteBody {
 }
 
 /// `kind` is [`FrameKind::Vote`] or [`FrameKind::PreVote`].
-pub(in crate::cluster) fn put_vote(
+pub fn put_vote(
     kind: FrameKind,
     number: u64,
     request: &VoteRequest<TypeConfig>,
@@ -37,7 +37,7 @@ pub(in crate::cluster) fn put_vote(
 /// `own` is the receiver's vote. A candidate does not say which leader transferred to it, only that
 /// one did. That leader had the term before the candidate's, so the transfer ends the lease of `own`
 /// unless `own` is from a later term.
-pub(in crate::cluster) fn read_vote(
+pub(crate) fn read_vote(
     body: &[u8],
     own: Vote,
 ) -> Result<(u64, VoteRequest<TypeConfig>), WireError> {
@@ -59,7 +59,7 @@ struct VoteAnswerBody {
     last: Option<LogId>,
 }
 
-pub(in crate::cluster) fn put_vote_answer(
+pub(crate) fn put_vote_answer(
     number: u64,
     answer: &VoteResponse<TypeConfig>,
     out: &mut BytesMut,
@@ -71,9 +71,7 @@ pub(in crate::cluster) fn put_vote_answer(
     })
 }
 
-pub(in crate::cluster) fn read_vote_answer(
-    body: &[u8],
-) -> Result<(u64, VoteResponse<TypeConfig>), WireError> {
+pub(crate) fn read_vote_answer(body: &[u8]) -> Result<(u64, VoteResponse<TypeConfig>), WireError> {
     let (number, body) = decode::<ANSWER_BYTES_MAX, (u64, VoteAnswerBody)>("a vote", body)?;
     bounded("a vote", body.last)?;
     Ok((number, VoteResponse::new(body.vote, body.last, body.is_granted)))
@@ -86,7 +84,8 @@ struct TransferBody {
     last: Option<LogId>,
 }
 
-pub(in crate::cluster) fn put_transfer(
+/// Appends a leader's request that another node take over.
+pub fn put_transfer(
     number: u64,
     request: &TransferLeaderRequest<TypeConfig>,
     out: &mut BytesMut,
@@ -98,7 +97,7 @@ pub(in crate::cluster) fn put_transfer(
     })
 }
 
-pub(in crate::cluster) fn read_transfer(
+pub(crate) fn read_transfer(
     body: &[u8],
 ) -> Result<(u64, TransferLeaderRequest<TypeConfig>), WireError> {
     let (number, body) = decode::<ANSWER_BYTES_MAX, (u64, TransferBody)>("a transfer", body)?;
@@ -116,7 +115,7 @@ enum TransferResult {
     LogNotFlushed { expected: Option<LogId>, actual: Option<LogId> },
 }
 
-pub(in crate::cluster) fn put_transfer_answer(
+pub(crate) fn put_transfer_answer(
     number: u64,
     answer: &TransferLeaderResponse<TypeConfig>,
     out: &mut BytesMut,
@@ -135,7 +134,7 @@ pub(in crate::cluster) fn put_transfer_answer(
     })
 }
 
-pub(in crate::cluster) fn read_transfer_answer(
+pub(crate) fn read_transfer_answer(
     body: &[u8],
 ) -> Result<(u64, TransferLeaderResponse<TypeConfig>), WireError> {
     let (number, result) = decode::<ANSWER_BYTES_MAX, (u64, _)>("a transfer", body)?;
@@ -153,7 +152,7 @@ pub(in crate::cluster) fn read_transfer_answer(
 
 /// A number and bytes, for [`FrameKind::Ask`], [`FrameKind::AskAnswer`] and
 /// [`FrameKind::SnapshotChunk`]. For a chunk, the number is its offset.
-pub(in crate::cluster) fn put_numbered(
+pub fn put_numbered(
     kind: FrameKind,
     number: u64,
     bytes: &[u8],
@@ -166,16 +165,12 @@ pub(in crate::cluster) fn put_numbered(
     })
 }
 
-pub(in crate::cluster) fn read_numbered(mut body: Bytes) -> Result<(u64, Bytes), WireError> {
+pub(crate) fn read_numbered(mut body: Bytes) -> Result<(u64, Bytes), WireError> {
     let number = body.try_get_u64_le().map_err(|_| wrong("a frame", "it ends early"))?;
     Ok((number, body))
 }
 
-pub(in crate::cluster) fn put_failure(
-    number: u64,
-    why: &str,
-    out: &mut BytesMut,
-) -> Result<(), WireError> {
+pub(crate) fn put_failure(number: u64, why: &str, out: &mut BytesMut) -> Result<(), WireError> {
     put_frame(out, FrameKind::Failure, |out| {
         out.put_u64_le(number);
         put_text(why, out);
@@ -183,11 +178,12 @@ pub(in crate::cluster) fn put_failure(
     })
 }
 
-pub(in crate::cluster) fn put_empty(kind: FrameKind, out: &mut BytesMut) -> Result<(), WireError> {
+pub(crate) fn put_empty(kind: FrameKind, out: &mut BytesMut) -> Result<(), WireError> {
     put_frame(out, kind, |_| Ok(()))
 }
 
-pub(in crate::cluster) fn put_link(frame: &[u8], out: &mut BytesMut) -> Result<(), WireError> {
+/// Appends a frame that carries these bytes of a link.
+pub fn put_link(frame: &[u8], out: &mut BytesMut) -> Result<(), WireError> {
     put_frame(out, FrameKind::Link, |out| {
         out.put_slice(frame);
         Ok(())

@@ -4,7 +4,7 @@ use core::fmt;
 
 use bytes::{Buf, BufMut, BytesMut};
 
-use crate::cluster::types::NodeId;
+use crate::types::NodeId;
 
 use super::error::{WireError, wrong};
 use super::values::{ends, put_text, read_text};
@@ -14,7 +14,7 @@ const MAGIC: [u8; 8] = *b"TKPEER\r\n";
 
 /// The purpose of a connection. Two nodes use a separate connection for each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(in crate::cluster) enum Purpose {
+pub enum Purpose {
     /// Log entries, with many requests in flight.
     Append = 1,
     /// Heartbeats of the leader, which nothing may delay.
@@ -42,7 +42,7 @@ impl Purpose {
 
 /// Which end of a connection uses it. The other end serves it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::cluster) enum UsedBy {
+pub enum UsedBy {
     /// The node that connects.
     Dialer,
     /// The node that accepts. It could not connect itself, and has asked the other one to.
@@ -69,47 +69,47 @@ impl fmt::Display for Purpose {
 /// 16, `from` 8, `to` 8, purpose 1, length of the name 1, name. The highest bit of the purpose says
 /// who uses the connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(in crate::cluster) struct Hello {
+pub struct Hello {
     /// The lowest protocol version that the node speaks.
-    pub(in crate::cluster) version_min: u16,
+    pub version_min: u16,
     /// The highest one.
-    pub(in crate::cluster) version_max: u16,
+    pub version_max: u16,
     /// The id of its cluster.
-    pub(in crate::cluster) cluster: [u8; 16],
+    pub cluster: [u8; 16],
     /// The name of its cluster.
-    pub(in crate::cluster) name: String,
+    pub name: String,
     /// The node that connects.
-    pub(in crate::cluster) from: NodeId,
+    pub from: NodeId,
     /// The node that it wants to reach.
-    pub(in crate::cluster) to: NodeId,
+    pub to: NodeId,
     /// The purpose of the connection.
-    pub(in crate::cluster) purpose: Purpose,
+    pub purpose: Purpose,
     /// Who uses the connection.
-    pub(in crate::cluster) used_by: UsedBy,
+    pub used_by: UsedBy,
 }
 
 /// The answer of the node that accepts: version 2 bytes, cluster 16, `from` 8.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::cluster) struct Welcome {
+pub(crate) struct Welcome {
     /// The protocol version to speak from now on.
-    pub(in crate::cluster) version: u16,
+    pub(crate) version: u16,
     /// The id of its cluster.
-    pub(in crate::cluster) cluster: [u8; 16],
+    pub(crate) cluster: [u8; 16],
     /// The node that accepts.
-    pub(in crate::cluster) from: NodeId,
+    pub(crate) from: NodeId,
 }
 
 /// What each end says after the welcome, the node that accepts first: four numbers of 8 bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(in crate::cluster) struct Introduction {
+pub struct Introduction {
     /// The run of the node that says it.
-    pub(in crate::cluster) incarnation: u64,
+    pub incarnation: u64,
     /// The index of its last entry. A node that waits to join says the highest number.
-    pub(in crate::cluster) has: u64,
+    pub has: u64,
     /// An index that the other end has had on disk, and can never have lost.
-    pub(in crate::cluster) knows: u64,
+    pub knows: u64,
     /// A run that uses the number of the other end beside the true node; 0 if none is known.
-    pub(in crate::cluster) clone: u64,
+    pub clone: u64,
 }
 
 /// Why a connection is refused.
@@ -135,7 +135,7 @@ pub enum Reason {
 impl Reason {
     /// The reason that a refused node is told. If a stranger guesses, it must not learn which part
     /// of the guess is right.
-    pub(in crate::cluster) fn told(self) -> Self {
+    pub(crate) fn told(self) -> Self {
         match self {
             Self::Name | Self::WrongNode | Self::Itself => Self::Cluster,
             reason => reason,
@@ -160,18 +160,19 @@ const CONFIRMED: &str = " (confirmed by the leader)";
 
 impl HandshakeRefusal {
     /// The same refusal, with a leader's word for it.
-    pub(in crate::cluster) fn confirmed(mut self) -> Self {
+    pub(crate) fn confirmed(mut self) -> Self {
         self.detail.push_str(CONFIRMED);
         self
     }
 
     /// Whether a leader says that the node that connects was removed.
-    pub(in crate::cluster) fn is_confirmed_removal(&self) -> bool {
+    pub(crate) fn is_confirmed_removal(&self) -> bool {
         self.reason == Reason::Removed && self.detail.ends_with(CONFIRMED)
     }
 }
 
-pub(in crate::cluster) fn put_hello(hello: &Hello, out: &mut BytesMut) -> Result<(), WireError> {
+/// Appends the first frame of a connection.
+pub fn put_hello(hello: &Hello, out: &mut BytesMut) -> Result<(), WireError> {
     let found = hello.name.len();
     if found > NAME_BYTES_MAX {
         let what = "the cluster's name";
@@ -194,7 +195,7 @@ pub(in crate::cluster) fn put_hello(hello: &Hello, out: &mut BytesMut) -> Result
     })
 }
 
-pub(in crate::cluster) fn read_hello(mut body: &[u8]) -> Result<Hello, WireError> {
+pub(crate) fn read_hello(mut body: &[u8]) -> Result<Hello, WireError> {
     const WHAT: &str = "a hello";
     let short = |_| wrong(WHAT, "it ends early");
     let mut magic = [0; 8];
@@ -225,17 +226,14 @@ pub(in crate::cluster) fn read_hello(mut body: &[u8]) -> Result<Hello, WireError
 }
 
 /// Asks the node at the other end of a link to open a connection for this purpose.
-pub(in crate::cluster) fn put_callback(
-    purpose: Purpose,
-    out: &mut BytesMut,
-) -> Result<(), WireError> {
+pub(crate) fn put_callback(purpose: Purpose, out: &mut BytesMut) -> Result<(), WireError> {
     put_frame(out, FrameKind::Callback, |out| {
         out.put_u8(purpose as u8);
         Ok(())
     })
 }
 
-pub(in crate::cluster) fn read_callback(mut body: &[u8]) -> Result<Purpose, WireError> {
+pub(crate) fn read_callback(mut body: &[u8]) -> Result<Purpose, WireError> {
     const WHAT: &str = "a request to connect";
     let code = body.try_get_u8().unwrap_or(0);
     ends(WHAT, body)?;
@@ -243,10 +241,7 @@ pub(in crate::cluster) fn read_callback(mut body: &[u8]) -> Result<Purpose, Wire
     Purpose::from_code(code).ok_or_else(unknown)
 }
 
-pub(in crate::cluster) fn put_welcome(
-    welcome: &Welcome,
-    out: &mut BytesMut,
-) -> Result<(), WireError> {
+pub(crate) fn put_welcome(welcome: &Welcome, out: &mut BytesMut) -> Result<(), WireError> {
     put_frame(out, FrameKind::Welcome, |out| {
         out.put_u16_le(welcome.version);
         out.put_slice(&welcome.cluster);
@@ -255,7 +250,7 @@ pub(in crate::cluster) fn put_welcome(
     })
 }
 
-pub(in crate::cluster) fn read_welcome(mut body: &[u8]) -> Result<Welcome, WireError> {
+pub(crate) fn read_welcome(mut body: &[u8]) -> Result<Welcome, WireError> {
     let short = |_| wrong("a welcome", "it ends early");
     let version = body.try_get_u16_le().map_err(short)?;
     let mut cluster = [0; 16];
@@ -265,10 +260,8 @@ pub(in crate::cluster) fn read_welcome(mut body: &[u8]) -> Result<Welcome, WireE
     Ok(Welcome { version, cluster, from })
 }
 
-pub(in crate::cluster) fn put_introduction(
-    introduction: &Introduction,
-    out: &mut BytesMut,
-) -> Result<(), WireError> {
+/// Appends the frame in which a node says what it has, and what it knows of its peer.
+pub fn put_introduction(introduction: &Introduction, out: &mut BytesMut) -> Result<(), WireError> {
     let Introduction { incarnation, has, knows, clone } = *introduction;
     put_frame(out, FrameKind::Introduction, |out| {
         [incarnation, has, knows, clone].into_iter().for_each(|word| out.put_u64_le(word));
@@ -276,15 +269,12 @@ pub(in crate::cluster) fn put_introduction(
     })
 }
 
-pub(in crate::cluster) fn read_introduction(mut body: &[u8]) -> Result<Introduction, WireError> {
+pub(crate) fn read_introduction(mut body: &[u8]) -> Result<Introduction, WireError> {
     let mut next = || body.try_get_u64_le().map_err(|_| wrong("an introduction", "it ends early"));
     Ok(Introduction { incarnation: next()?, has: next()?, knows: next()?, clone: next()? })
 }
 
-pub(in crate::cluster) fn put_refusal(
-    refusal: &HandshakeRefusal,
-    out: &mut BytesMut,
-) -> Result<(), WireError> {
+pub(crate) fn put_refusal(refusal: &HandshakeRefusal, out: &mut BytesMut) -> Result<(), WireError> {
     put_frame(out, FrameKind::Refusal, |out| {
         out.put_u8(refusal.reason as u8);
         put_text(&refusal.detail, out);
@@ -292,7 +282,7 @@ pub(in crate::cluster) fn put_refusal(
     })
 }
 
-pub(in crate::cluster) fn read_refusal(mut body: &[u8]) -> Result<HandshakeRefusal, WireError> {
+pub(crate) fn read_refusal(mut body: &[u8]) -> Result<HandshakeRefusal, WireError> {
     let reason = match body.try_get_u8().unwrap_or(0) {
         1 => Reason::Version,
         2 => Reason::Cluster,

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{Bytes, BytesMut};
 
-use crate::cluster::types::{LogId, Member, Membership, NodeId, SnapshotMeta};
+use crate::types::{LogId, Member, Membership, NodeId, SnapshotMeta};
 
 use super::error::{WireError, wrong};
 use super::values::{decode, encode};

@@ -4,7 +4,7 @@ use bytes::{Buf, BufMut, BytesMut};
 use openraft::LogIdOptionExt;
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::types::{SnapshotMeta, Vote};
+use crate::types::{SnapshotMeta, Vote};
 
 use super::error::{WireError, wrong};
 use super::membership::{bounded, valid_stored};
@@ -13,24 +13,22 @@ use super::{ANSWER_BYTES_MAX, FrameKind, put_frame};
 
 /// Announces a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(in crate::cluster) struct SnapshotBegin {
+pub struct SnapshotBegin {
     /// The leader's vote.
-    pub(in crate::cluster) vote: Vote,
+    pub vote: Vote,
     /// The length of the snapshot.
-    pub(in crate::cluster) length: u64,
+    pub length: u64,
     /// What Raft needs to know about the snapshot.
-    pub(in crate::cluster) meta: SnapshotMeta,
+    pub meta: SnapshotMeta,
 }
 
-pub(in crate::cluster) fn put_snapshot_begin(
-    begin: &SnapshotBegin,
-    out: &mut BytesMut,
-) -> Result<(), WireError> {
+/// Appends the frame that comes before the chunks of a snapshot.
+pub fn put_snapshot_begin(begin: &SnapshotBegin, out: &mut BytesMut) -> Result<(), WireError> {
     const MAX: usize = FrameKind::SnapshotBegin.body_bytes_max();
     put_frame(out, FrameKind::SnapshotBegin, |out| encode::<MAX>("a snapshot", begin, out))
 }
 
-pub(in crate::cluster) fn read_snapshot_begin(body: &[u8]) -> Result<SnapshotBegin, WireError> {
+pub(crate) fn read_snapshot_begin(body: &[u8]) -> Result<SnapshotBegin, WireError> {
     const MAX: usize = FrameKind::SnapshotBegin.body_bytes_max();
     let begin: SnapshotBegin = decode::<MAX, _>("a snapshot", body)?;
     let last = begin.meta.last_log_id;
@@ -50,38 +48,29 @@ pub(in crate::cluster) fn read_snapshot_begin(body: &[u8]) -> Result<SnapshotBeg
 }
 
 /// Ends a snapshot, with the CRC32C of all its chunks.
-pub(in crate::cluster) fn put_snapshot_end(
-    checksum: u32,
-    out: &mut BytesMut,
-) -> Result<(), WireError> {
+pub fn put_snapshot_end(checksum: u32, out: &mut BytesMut) -> Result<(), WireError> {
     put_frame(out, FrameKind::SnapshotEnd, |out| {
         out.put_u64_le(u64::from(checksum));
         Ok(())
     })
 }
 
-pub(in crate::cluster) fn read_snapshot_end(mut body: &[u8]) -> Result<u32, WireError> {
+pub(crate) fn read_snapshot_end(mut body: &[u8]) -> Result<u32, WireError> {
     let checksum = body.try_get_u64_le().ok().and_then(|checksum| u32::try_from(checksum).ok());
     let checksum = checksum.ok_or_else(|| wrong("a snapshot's end", "it ends early"))?;
     ends("a snapshot's end", body)?;
     Ok(checksum)
 }
 
-pub(in crate::cluster) fn put_snapshot_done(
-    vote: Vote,
-    out: &mut BytesMut,
-) -> Result<(), WireError> {
+pub(crate) fn put_snapshot_done(vote: Vote, out: &mut BytesMut) -> Result<(), WireError> {
     put_frame(out, FrameKind::SnapshotDone, |out| encode::<ANSWER_BYTES_MAX>("a vote", &vote, out))
 }
 
-pub(in crate::cluster) fn read_snapshot_done(body: &[u8]) -> Result<Vote, WireError> {
+pub(crate) fn read_snapshot_done(body: &[u8]) -> Result<Vote, WireError> {
     decode::<ANSWER_BYTES_MAX, _>("a vote", body)
 }
 
-pub(in crate::cluster) fn put_snapshot_failed(
-    why: &str,
-    out: &mut BytesMut,
-) -> Result<(), WireError> {
+pub(crate) fn put_snapshot_failed(why: &str, out: &mut BytesMut) -> Result<(), WireError> {
     put_frame(out, FrameKind::SnapshotFailed, |out| {
         put_text(why, out);
         Ok(())

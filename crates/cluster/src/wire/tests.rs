@@ -12,7 +12,7 @@ use proptest::collection::{btree_set, vec};
 use proptest::prelude::*;
 
 use super::*;
-use crate::cluster::types::{
+use crate::types::{
     EncodedEntry, LeaderId, LogEntry, LogId, Member, Membership, NodeId, SnapshotMeta, TypeConfig,
     Vote,
 };

@@ -83,12 +83,12 @@ pub(super) fn ends(what: &'static str, rest: &[u8]) -> Result<(), WireError> {
 }
 
 /// A text that is too long is cut, not refused.
-pub(in crate::cluster) fn put_text(text: &str, out: &mut BytesMut) {
+pub(crate) fn put_text(text: &str, out: &mut BytesMut) {
     let end = text.floor_char_boundary(TEXT_BYTES_MAX);
     out.put_slice(&text.as_bytes()[..end]);
 }
 
-pub(in crate::cluster) fn read_text(body: &[u8]) -> String {
+pub(crate) fn read_text(body: &[u8]) -> String {
     let text = String::from_utf8_lossy(&body[..body.len().min(TEXT_BYTES_MAX)]);
     text.chars().map(|char| if char.is_control() { ' ' } else { char }).collect()
 }

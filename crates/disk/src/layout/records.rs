@@ -1,14 +1,15 @@
 //! The records in the sections of a snapshot: counters, names of limits, lengths of windows,
 //! sessions, and the permits of sessions.
 
-use crate::disk::encoding::{ByteReader, put_u64s};
-use crate::engine::charge::LimitId;
-use crate::engine::kinds::{Ring, SUB_WINDOWS};
-use crate::engine::permit::PermitId;
-use crate::engine::quota::Kind;
-use crate::engine::session::{GivenPermit, RequestId, SavedSession};
-use crate::engine::table::{Counter, CounterState, PermitShare};
-use crate::engine::time::{Nanos, Timestamp};
+use tollkeeper_engine::charge::LimitId;
+use tollkeeper_engine::kinds::{Ring, SUB_WINDOWS};
+use tollkeeper_engine::permit::PermitId;
+use tollkeeper_engine::quota::Kind;
+use tollkeeper_engine::session::{GivenPermit, RequestId, SavedSession};
+use tollkeeper_engine::table::{Counter, CounterState, PermitShare};
+use tollkeeper_engine::time::{Nanos, Timestamp};
+
+use crate::encoding::{ByteReader, put_u64s};
 
 use super::{LimitName, NARROW_BYTES, SectionKind};
 
@@ -16,7 +17,7 @@ const RING_HEAD_BYTES: usize = 40;
 const LIMIT_HEAD_BYTES: usize = 10;
 
 /// The kind of section to which a counter belongs.
-pub(in crate::disk) fn section_of(counter: &Counter<'_>) -> SectionKind {
+pub(crate) fn section_of(counter: &Counter<'_>) -> SectionKind {
     match counter.state {
         CounterState::Narrow(_) => SectionKind::Narrow,
         CounterState::Cell(_) => SectionKind::Cells,
@@ -25,7 +26,7 @@ pub(in crate::disk) fn section_of(counter: &Counter<'_>) -> SectionKind {
     }
 }
 
-pub(in crate::disk) fn put_counter(out: &mut Vec<u8>, counter: &Counter<'_>) {
+pub(crate) fn put_counter(out: &mut Vec<u8>, counter: &Counter<'_>) {
     let [high, low] = counter.key.words();
     let limit = counter.limit.0.to_le_bytes();
     // A node of format 3 ignores the byte before the detail, and refuses a detail above 24 bits.
@@ -75,7 +76,7 @@ pub(in crate::disk) fn put_counter(out: &mut Vec<u8>, counter: &Counter<'_>) {
 
 /// Adds the record of a limit. Returns `false` and adds nothing if a name is longer than a policy
 /// allows.
-pub(in crate::disk) fn put_limit(out: &mut Vec<u8>, limit: &LimitName) -> bool {
+pub(crate) fn put_limit(out: &mut Vec<u8>, limit: &LimitName) -> bool {
     let names = [&limit.api, &limit.name, &limit.window];
     if names.iter().any(|name| name.len() > usize::from(u16::MAX)) {
         return false;
@@ -91,18 +92,18 @@ pub(in crate::disk) fn put_limit(out: &mut Vec<u8>, limit: &LimitName) -> bool {
     true
 }
 
-pub(in crate::disk) fn put_window(out: &mut Vec<u8>, window: Nanos) {
+pub(crate) fn put_window(out: &mut Vec<u8>, window: Nanos) {
     put_u64s(out, &[window.get()]);
 }
 
-pub(in crate::disk) fn put_session(out: &mut Vec<u8>, session: &SavedSession) {
+pub(crate) fn put_session(out: &mut Vec<u8>, session: &SavedSession) {
     put_u64s(out, &[session.name, session.highest, session.used_at.as_nanos()]);
     put_u64s(out, &session.done);
     put_u64s(out, &[session.owner]);
 }
 
 /// Adds a record for each permit that was given to a request of the session. Returns their number.
-pub(in crate::disk) fn put_session_permits(out: &mut Vec<u8>, session: &SavedSession) -> u32 {
+pub(crate) fn put_session_permits(out: &mut Vec<u8>, session: &SavedSession) -> u32 {
     for (sequence, permit) in &session.permits {
         put_u64s(out, &[session.name, *sequence]);
         out.extend_from_slice(&permit.id.0);
@@ -168,7 +169,7 @@ impl ByteReader<'_> {
         Counter { key, kind: Kind::Concurrent, limit, detail: u16::MAX.into(), state }
     }
 
-    pub(in crate::disk) fn limit(&mut self) -> Option<LimitName> {
+    pub(crate) fn limit(&mut self) -> Option<LimitName> {
         if self.0.len() < LIMIT_HEAD_BYTES {
             return None;
         }
@@ -208,7 +209,7 @@ impl ByteReader<'_> {
 }
 
 /// The kind of limit that has this number in files.
-pub(in crate::disk) fn limit_kind(number: u8) -> Option<Kind> {
+pub(crate) fn limit_kind(number: u8) -> Option<Kind> {
     [
         Kind::Bucket,
         Kind::Sliding,

@@ -6,12 +6,13 @@
 use core::ops::Range;
 use std::borrow::Cow;
 
-use crate::disk::encoding::{ByteReader, checksum_mismatch, put_u64s, u32_at};
-use crate::engine::chain::Payers;
-use crate::engine::kinds::{Ring, SUB_WINDOWS};
-use crate::engine::session::{GivenPermit, RequestId, SavedSession, WINDOW};
-use crate::engine::table::Counter;
-use crate::engine::time::Nanos;
+use tollkeeper_engine::chain::Payers;
+use tollkeeper_engine::kinds::{Ring, SUB_WINDOWS};
+use tollkeeper_engine::session::{GivenPermit, RequestId, SavedSession, WINDOW};
+use tollkeeper_engine::table::Counter;
+use tollkeeper_engine::time::Nanos;
+
+use crate::encoding::{ByteReader, checksum_mismatch, put_u64s, u32_at};
 
 use super::legacy::format_2::{short_record_bytes, widen};
 use super::{
@@ -52,7 +53,7 @@ pub struct Outline {
 }
 
 /// Makes the headers of the sections, and counts what is written.
-pub(in crate::disk) struct Encoder {
+pub(crate) struct Encoder {
     /// Checksum of all headers so far.
     chain: u32,
     totals: Totals,
@@ -60,13 +61,13 @@ pub(in crate::disk) struct Encoder {
 
 impl Encoder {
     /// Starts after the header of the snapshot.
-    pub(in crate::disk) fn new(header: &[u8; HEADER_BYTES]) -> Self {
+    pub(crate) fn new(header: &[u8; HEADER_BYTES]) -> Self {
         let totals = Totals { bytes: HEADER_BYTES as u64, ..Totals::default() };
         Self { chain: u32_at(header, HEADER_BYTES - 4), totals }
     }
 
     /// Returns the header of the next section, which has this payload.
-    pub(in crate::disk) fn section(
+    pub(crate) fn section(
         &mut self,
         kind: SectionKind,
         is_before_image: bool,
@@ -77,7 +78,7 @@ impl Encoder {
     }
 
     /// The same for a payload with this length and checksum.
-    pub(in crate::disk) fn section_of(
+    pub(crate) fn section_of(
         &mut self,
         kind: SectionKind,
         is_before_image: bool,
@@ -101,7 +102,7 @@ impl Encoder {
     }
 
     /// Returns the totals, and the last section, which contains them.
-    pub(in crate::disk) fn end(mut self) -> (Totals, Vec<u8>) {
+    pub(crate) fn end(mut self) -> (Totals, Vec<u8>) {
         let mut totals = self.totals;
         totals.sections += 1;
         totals.bytes += (SECTION_HEADER_BYTES + END_BYTES) as u64;
@@ -127,7 +128,7 @@ impl Encoder {
 ///
 /// # Errors
 /// The first damage.
-pub(in crate::disk) fn read_outline(bytes: &[u8]) -> Result<Outline, Damage> {
+pub(crate) fn read_outline(bytes: &[u8]) -> Result<Outline, Damage> {
     let (header, mut chain) = SnapshotHeader::decode(bytes)?;
     let mut sections = Vec::new();
     let mut counted = Totals::default();
@@ -247,7 +248,7 @@ impl Section {
     }
 
     /// The payload, with records of today's length.
-    pub(in crate::disk) fn payload_of<'a>(&self, bytes: &'a [u8]) -> Cow<'a, [u8]> {
+    pub(crate) fn payload_of<'a>(&self, bytes: &'a [u8]) -> Cow<'a, [u8]> {
         let payload = &bytes[self.payload.clone()];
         widen(self.kind, self.records, payload).map_or(payload.into(), Cow::from)
     }
@@ -275,7 +276,7 @@ impl Section {
     ///
     /// # Errors
     /// The first damage.
-    pub(in crate::disk) fn for_each_counter(
+    pub(crate) fn for_each_counter(
         &self,
         bytes: &[u8],
         mut each: impl FnMut(&Counter<'_>) -> Result<(), &'static str>,
@@ -322,7 +323,7 @@ impl Section {
     }
 
     /// Lets `read` take one record after the other, and checks that nothing follows the last one.
-    pub(in crate::disk) fn for_each_record(
+    pub(crate) fn for_each_record(
         &self,
         bytes: &[u8],
         mut read: impl FnMut(&mut ByteReader<'_>) -> Result<(), &'static str>,

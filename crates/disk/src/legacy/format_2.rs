@@ -10,15 +10,16 @@ use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use crate::disk::change_file::{self, ChangeRecord, VerifiedChanges};
-use crate::disk::data_directory::{DataDirectory, ENDING, lock};
-use crate::disk::error::DiskError;
-use crate::disk::files::{Directory, LOCK, create_directory};
-use crate::disk::instance::{self, FILE_NAME as INSTANCE, InstanceIdentity};
-use crate::disk::relocate::{move_in_from, names, sync};
-use crate::disk::snapshot::VerifiedSnapshot;
-use crate::disk::storage::{File, Storage, number_in};
-use crate::engine::key::Seed;
+use tollkeeper_engine::key::Seed;
+
+use crate::change_file::{self, ChangeRecord, VerifiedChanges};
+use crate::data_directory::{DataDirectory, ENDING, lock};
+use crate::error::DiskError;
+use crate::files::{Directory, LOCK, create_directory};
+use crate::instance::{self, FILE_NAME as INSTANCE, InstanceIdentity};
+use crate::relocate::{move_in_from, names, sync};
+use crate::snapshot::VerifiedSnapshot;
+use crate::storage::{File, Storage, number_in};
 
 /// The folder in which the new files are written.
 const NEW_FOLDER: &str = "upgrading";
@@ -177,7 +178,7 @@ pub fn finish_upgrade(data: &Path) -> Result<bool, DiskError> {
 }
 
 /// Upgrades the directory of a single node that runs already, because the disk was full at its start.
-pub(in crate::disk) fn upgrade_in_use(data: &Path, directory: &Directory) -> io::Result<()> {
+pub(crate) fn upgrade_in_use(data: &Path, directory: &Directory) -> io::Result<()> {
     directory.ensure_locked()?;
     if is_interrupted(data) {
         return swap(data);
@@ -195,7 +196,7 @@ pub(in crate::disk) fn upgrade_in_use(data: &Path, directory: &Directory) -> io:
 }
 
 /// The identity of the instance, if the directory is of format 2.
-pub(in crate::disk) fn identity_in(data: &Path) -> Result<Option<InstanceIdentity>, DiskError> {
+pub(crate) fn identity_in(data: &Path) -> Result<Option<InstanceIdentity>, DiskError> {
     let Some(bytes) = read_instance(data) else { return Ok(None) };
     let path = data.join(INSTANCE).display().to_string();
     InstanceIdentity::decode(&bytes).map(Some).map_err(|what| DiskError::Identity { path, what })

@@ -3,8 +3,8 @@
 use std::convert::Infallible;
 use std::io;
 
-use crate::disk::error::DiskError;
-use crate::disk::storage::{Storage, replace_file};
+use crate::error::DiskError;
+use crate::storage::{Storage, replace_file};
 
 use super::layout::{MARK_NAME, Mark, Tail, UNFINISHED};
 use super::read_only::ReadOnlyLog;

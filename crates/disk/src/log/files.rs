@@ -3,8 +3,8 @@
 use std::io;
 use std::sync::Arc;
 
-use crate::disk::error::DiskError;
-use crate::disk::storage::{File, Storage, number_in};
+use crate::error::DiskError;
+use crate::storage::{File, Storage, number_in};
 
 use super::layout::{
     HeaderError, MARK_NAME, Mark, SEGMENT_ENDING, SegmentHeader, UNFINISHED, VERSION, segment_name,

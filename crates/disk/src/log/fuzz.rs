@@ -3,10 +3,10 @@
 use bytes::Bytes;
 use crc32c::{crc32c, crc32c_append};
 
-use crate::disk::encoding::{u32_at, u64_at};
-use crate::disk::faulty::FaultyDisk;
-use crate::disk::fuzz::put;
-use crate::disk::storage::{File, Storage};
+use crate::encoding::{u32_at, u64_at};
+use crate::faulty::FaultyDisk;
+use crate::fuzz::put;
+use crate::storage::{File, Storage};
 
 use super::layout::{ALIGN, Mark, RECORD_HEADER_BYTES, SEGMENT_HEADER_BYTES, segment_name};
 use super::replay::replay;

@@ -12,7 +12,7 @@
 
 use bytes::Bytes;
 
-use crate::disk::encoding::{checksum_mismatch, put_u64s, u32_at, u64_at};
+use crate::encoding::{checksum_mismatch, put_u64s, u32_at, u64_at};
 
 use super::record::{Entry, Position, Record, Vote};
 use super::state::LogState;

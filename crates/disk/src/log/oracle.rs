@@ -11,7 +11,7 @@ use proptest::prelude::*;
 use raft_log::api::raft_log_writer::RaftLogWriter;
 use raft_log::{Config, RaftLog, Types};
 
-use crate::disk::faulty::FaultyDisk;
+use crate::faulty::FaultyDisk;
 
 use super::record::Position;
 use super::tests::{Model, Op, Run, ops, settings};

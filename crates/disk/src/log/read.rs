@@ -5,7 +5,7 @@ use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::disk::storage::File;
+use crate::storage::File;
 
 use super::files::Segment;
 use super::index::{INDEX_STEP_BYTES, IndexPoint};

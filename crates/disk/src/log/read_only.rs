@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::disk::error::DiskError;
-use crate::disk::storage::Storage;
+use crate::error::DiskError;
+use crate::storage::Storage;
 
 use super::files::{read_mark, read_segments, segment_numbers, take_current};
 use super::layout::{Mark, Tail};
@@ -29,7 +29,7 @@ pub struct ReadOnlyLog<S: Storage> {
 
 impl<S: Storage> ReadOnlyLog<S> {
     /// Reads the log with this id. `path` names its directory in messages. `boot` is the kernel's
-    /// boot id, see [`crate::disk::boot_id`].
+    /// boot id, see [`crate::boot_id`].
     ///
     /// # Errors
     /// See [`DiskError`]. A directory without a log is an error too.

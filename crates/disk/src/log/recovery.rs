@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
-use crate::disk::error::DiskError;
-use crate::disk::own_files::is_unfinished_in_log;
-use crate::disk::storage::{File, Storage};
+use crate::error::DiskError;
+use crate::own_files::is_unfinished_in_log;
+use crate::storage::{File, Storage};
 
 use super::files::{
     Segment, create_segment, read_mark, read_segments, segment_numbers, take_current,

@@ -11,7 +11,7 @@
 use core::ops::Deref;
 use std::collections::VecDeque;
 
-use crate::disk::error::DiskError;
+use crate::error::DiskError;
 
 use super::layout::{
     ALIGN, HeaderError, Location, Mark, RECORD_HEADER_BYTES, RecordHeader, SEGMENT_HEADER_BYTES,

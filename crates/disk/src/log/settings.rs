@@ -52,7 +52,7 @@ pub struct Settings {
     pub recent_bytes: usize,
     /// When the log acknowledges a record.
     pub durability: Durability,
-    /// The kernel's boot id, see [`crate::disk::boot_id`].
+    /// The kernel's boot id, see [`crate::boot_id`].
     pub boot: [u8; 16],
     /// A random number, different each time that the log is opened.
     pub salt: u64,

@@ -6,7 +6,7 @@ use std::io;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use crate::clock::SystemClock;
+use tollkeeper_platform::clock::SystemClock;
 
 use super::files::Segment;
 use super::index::{RecentEntries, SparseIndex};

@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use proptest::prelude::*;
+use tollkeeper_engine::dose::dose;
 
-use crate::disk::faulty::{Fault, FaultyDisk};
-use crate::disk::storage::{File, Storage};
-use crate::disk::{Directory, DiskError};
-use crate::engine::dose::dose;
+use crate::faulty::{Fault, FaultyDisk};
+use crate::storage::{File, Storage};
+use crate::{Directory, DiskError};
 
 use super::layout::{Location, SEGMENT_HEADER_BYTES, SegmentHeader, segment_name};
 use super::read_only::ReadOnlyLog;
@@ -28,8 +28,8 @@ use super::{
 const ID: [u8; 16] = *b"a log of a node.";
 const BOOT: [u8; 16] = [1; 16];
 
-const FIXTURE: &[u8] = include_bytes!("../../../tests/fixtures/log-1.log");
-const FIXTURE_MARK: &[u8] = include_bytes!("../../../tests/fixtures/log-1.mark");
+const FIXTURE: &[u8] = include_bytes!("../../../../tests/fixtures/log-1.log");
+const FIXTURE_MARK: &[u8] = include_bytes!("../../../../tests/fixtures/log-1.mark");
 
 pub(super) fn settings(salt: u64) -> Settings {
     Settings {
@@ -801,7 +801,7 @@ fn fixture() -> (Model, FaultyDisk) {
 fn writes_the_log_fixture() {
     let (_, disk) = fixture();
     for (name, ending) in [(&*segment_name(1), "log"), ("mark", "mark")] {
-        let path = format!("{}/tests/fixtures/log-1.{ending}", env!("CARGO_MANIFEST_DIR"));
+        let path = format!("{}/../../tests/fixtures/log-1.{ending}", env!("CARGO_MANIFEST_DIR"));
         std::fs::write(path, disk.read(name).unwrap()).unwrap();
     }
 }

@@ -5,8 +5,9 @@ use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use crate::clock::SystemClock;
-use crate::disk::storage::{File, Storage, replace_file};
+use tollkeeper_platform::clock::SystemClock;
+
+use crate::storage::{File, Storage, replace_file};
 
 use super::files::{Segment, create_segment};
 use super::layout::{
@@ -196,8 +197,7 @@ impl<S: Storage> Writer<S> {
     }
 
     /// The last vote that was written. After [`Writer::write_batch`] it is also acknowledged.
-    #[cfg(test)]
-    pub(crate) fn vote(&self) -> Option<super::record::Vote> {
+    pub fn vote(&self) -> Option<super::record::Vote> {
         self.state.vote
     }
 

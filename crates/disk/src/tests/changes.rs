@@ -4,29 +4,29 @@
 use std::sync::Arc;
 
 use proptest::prelude::*;
-
-use crate::disk::change_codec::{put_change, read_change};
-use crate::disk::change_file::{ChangeFile, ChangeRecord, ChangeStamp, VerifiedChanges};
-use crate::disk::error::DiskError;
-use crate::disk::faulty::{Fault, FaultyDisk};
-use crate::disk::instance::InstanceFile;
-use crate::disk::layout::verify;
-use crate::disk::snapshot::VerifiedSnapshot;
-use crate::disk::storage::{File, Storage};
-use crate::engine::key::Key;
-use crate::engine::kinds::{Boundaries, Period, UNLIMITED};
-use crate::engine::quota::{Align, Quota, UNITS_MAX, WINDOW_MAX, WINDOW_MIN};
-use crate::engine::session::RequestId;
-use crate::engine::time::{Nanos, Timestamp, UtcTime};
-use crate::policy::maxima::LAYERS_MAX;
-use crate::policy::{
+use tollkeeper_engine::key::Key;
+use tollkeeper_engine::kinds::{Boundaries, Period, UNLIMITED};
+use tollkeeper_engine::quota::{Align, Quota, UNITS_MAX, WINDOW_MAX, WINDOW_MIN};
+use tollkeeper_engine::session::RequestId;
+use tollkeeper_engine::time::{Nanos, Timestamp, UtcTime};
+use tollkeeper_policy::maxima::LAYERS_MAX;
+use tollkeeper_policy::{
     Account, Identity, Mode, OperatorChange, OverrideRecord, Principal, Rights, SetCounter,
     SetCounters,
 };
 
+use crate::change_codec::{put_change, read_change};
+use crate::change_file::{ChangeFile, ChangeRecord, ChangeStamp, VerifiedChanges};
+use crate::error::DiskError;
+use crate::faulty::{Fault, FaultyDisk};
+use crate::instance::InstanceFile;
+use crate::layout::verify;
+use crate::snapshot::VerifiedSnapshot;
+use crate::storage::{File, Storage};
+
 use super::{START_UTC, identity, open, snapshot_of, time};
 
-const FIXTURE: &[u8] = include_bytes!("../../../tests/fixtures/changes-1");
+const FIXTURE: &[u8] = include_bytes!("../../../../tests/fixtures/changes-1");
 
 const NAME: &str = "changes";
 
@@ -478,7 +478,7 @@ fn a_change_file_of_version_1_can_always_be_read() {
 #[test]
 #[ignore = "writes the fixture of the test above"]
 fn writes_the_changes_fixture() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/changes-1");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/fixtures/changes-1");
     std::fs::write(path, fixture()).unwrap();
 }
 

@@ -1,14 +1,15 @@
 //! Tests of formats 3 to 5. A start must never find something of a later format than its directory says.
 
-use crate::disk::{ChangeRecord, ChangeStamp, Format, Restore, Storage};
-use crate::engine::charge::{Charge, LimitId};
-use crate::engine::kinds::{Boundaries, Period};
-use crate::engine::quota::Quota;
-use crate::engine::state::{Skip, State};
-use crate::engine::table::Stamp;
-use crate::engine::time::{Now, SECOND};
-use crate::policy::maxima::FORMAT_3_IDENTITIES_MAX;
-use crate::policy::{Account, Identity, OperatorChange, OperatorRecords};
+use tollkeeper_engine::charge::{Charge, LimitId};
+use tollkeeper_engine::kinds::{Boundaries, Period};
+use tollkeeper_engine::quota::Quota;
+use tollkeeper_engine::state::{Skip, State};
+use tollkeeper_engine::table::Stamp;
+use tollkeeper_engine::time::{Now, SECOND};
+use tollkeeper_policy::maxima::FORMAT_3_IDENTITIES_MAX;
+use tollkeeper_policy::{Account, Identity, OperatorChange, OperatorRecords};
+
+use crate::{ChangeRecord, ChangeStamp, Format, Restore, Storage};
 
 use super::{Fault, FaultyDisk, START_UTC, charge, fill, load, open, remaining, save, state, time};
 

@@ -21,17 +21,17 @@ use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep};
+use tollkeeper_engine::time::{Nanos, Timestamp};
+use tollkeeper_platform::clock::SystemClock;
+use tollkeeper_platform::tls::{Stream, StreamExt};
 use tollkeeper_protocol::limits::{
     FRAME_MILLIS_MAX, HANDSHAKE_MILLIS_MAX, IDLE_MILLIS_MAX, IN_FLIGHT_MAX, STALL_MILLIS_MAX,
 };
 use tollkeeper_protocol::status::Code;
+use tollkeeper_service::{PendingSave, Round, UnservedCause};
 
-use crate::clock::SystemClock;
-use crate::engine::time::{Nanos, Timestamp};
-use crate::frontends::departure::report_if_left;
-use crate::frontends::reporter::{Loan, NO_MEMORY, WAITING_BYTES_PER_BYTE};
-use crate::service::{PendingSave, Round, UnservedCause};
-use crate::tls::{Stream, StreamExt};
+use crate::departure::report_if_left;
+use crate::reporter::{Loan, NO_MEMORY, WAITING_BYTES_PER_BYTE};
 
 use super::session::{Progress, ReplyQueue, Session};
 use super::worker::WorkerState;
@@ -565,13 +565,13 @@ impl Connection {
 mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::{TcpListener, TcpStream};
+    use tollkeeper_policy::Rights;
     use tollkeeper_protocol::Envelope;
     use tollkeeper_protocol::request::{Hello, Request};
+    use tollkeeper_service::fuzz::{Kind, service};
 
     use super::*;
-    use crate::frontends::Client;
-    use crate::policy::Rights;
-    use crate::service::fuzz::{Kind, service};
+    use crate::Client;
 
     /// More than the buffers of two sockets.
     const LONG: usize = 16 << 20;
@@ -594,7 +594,7 @@ mod tests {
         let state = Rc::new(RefCell::new(state));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-        let stream = crate::tls::Plain(listener.accept().await.unwrap().0);
+        let stream = tollkeeper_platform::tls::Plain(listener.accept().await.unwrap().0);
         let deadline = Deadline::new(state.borrow_mut().clock.now().time);
         let session = Session::new(Client::trusted(Rights::ALL));
         let mut connection = Connection::new(stream, session, Rc::clone(&deadline), state);

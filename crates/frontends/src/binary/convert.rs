@@ -1,6 +1,18 @@
 //! Translates between the values of the engine and the policy, and those of the protocol. This is
 //! the only file where a problem of the service becomes a code of the protocol.
 
+use tollkeeper_engine::charge::{Amend, Charge, Effect, LimitId};
+use tollkeeper_engine::decision::{Decision, Reading, Refusal, Retry, Verdict};
+use tollkeeper_engine::group::Undecided;
+use tollkeeper_engine::kinds::NextUnit;
+use tollkeeper_engine::permit::Permit;
+use tollkeeper_engine::quota::{Align, Kind, Quota, QuotaError};
+use tollkeeper_engine::reservation::{
+    Amount, LIFE_MAX, Meter, ReservationId, ReservationState, Step,
+};
+use tollkeeper_engine::session::{RequestId, SessionError};
+use tollkeeper_engine::time::{Nanos, Timestamp};
+use tollkeeper_policy::{Handle, Mode, Need, ResolveError, Rights, SlotUse, WhenUnavailable};
 use tollkeeper_protocol::request::{InlineLimit, InlineQuota};
 use tollkeeper_protocol::reservation::{self as wire, FollowUp};
 use tollkeeper_protocol::response::{
@@ -8,23 +20,12 @@ use tollkeeper_protocol::response::{
 };
 use tollkeeper_protocol::status::{self, Code};
 use tollkeeper_protocol::{Capabilities, EncodeError, Envelope, Op};
-
-use crate::engine::charge::{Amend, Charge, Effect, LimitId};
-use crate::engine::decision::{Decision, Reading, Refusal, Retry, Verdict};
-use crate::engine::group::Undecided;
-use crate::engine::kinds::NextUnit;
-use crate::engine::permit::Permit;
-use crate::engine::quota::{Align, Kind, Quota, QuotaError};
-use crate::engine::reservation::{Amount, LIFE_MAX, Meter, ReservationId, ReservationState, Step};
-use crate::engine::session::{RequestId, SessionError};
-use crate::engine::time::{Nanos, Timestamp};
-use crate::policy::{Handle, Mode, Need, ResolveError, Rights, SlotUse, WhenUnavailable};
-use crate::service::{InlineSpaces, LogPosition, Problem};
+use tollkeeper_service::{InlineSpaces, LogPosition, Problem};
 
 // Whatever the policy allows fits into the protocol's frames.
 const _: () = {
-    use crate::engine::{charge, quota};
-    use crate::policy::maxima;
+    use tollkeeper_engine::{charge, quota};
+    use tollkeeper_policy::maxima;
     use tollkeeper_protocol::limits;
     assert!(maxima::SLOTS_MAX <= limits::SLOTS_MAX);
     assert!(maxima::METERS_MAX <= limits::METERS_MAX);

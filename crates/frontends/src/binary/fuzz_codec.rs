@@ -7,7 +7,7 @@ use tollkeeper_protocol::{Assembler, Envelope, Flags, Message, Op, next_frame};
 
 /// Decodes any bytes. What was decoded is encoded and decoded again, and must be the same. A stream
 /// must give the same frames wherever it is cut. The first byte of the input says what the rest is.
-pub(super) fn codec(input: &[u8]) {
+pub(crate) fn codec(input: &[u8]) {
     let Some((&first, rest)) = input.split_first() else { return };
     match first & 3 {
         0 | 1 => {

@@ -21,11 +21,14 @@ use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tollkeeper_platform::metrics::cells::Protocol;
 use tollkeeper_protocol::status::Code;
+use tollkeeper_service::Service;
 
-use crate::frontends::listener::{ConnectionRefusal, Frontend, Listener, PortAccess};
-use crate::metrics::cells::Protocol;
-use crate::service::Service;
+use crate::listener::{ConnectionRefusal, Frontend, Listener, PortAccess};
+
+#[cfg(any(test, fuzzing))]
+pub(crate) mod fuzz_codec;
 
 #[cfg(any(test, fuzzing))]
 pub(crate) use session::tests::fuzz;

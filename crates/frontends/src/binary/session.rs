@@ -24,6 +24,12 @@ mod error;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tollkeeper_engine::group::{COMMANDS_MAX, Command};
+use tollkeeper_engine::permit::PermitId;
+use tollkeeper_engine::session::RequestId;
+use tollkeeper_engine::table::{Pinned, Stamp};
+use tollkeeper_engine::time::{Nanos, Now, Timestamp};
+use tollkeeper_policy::Rendered;
 use tollkeeper_protocol::limits::{
     BATCH_ITEMS_MAX, FRAME_BYTES_MAX, HANDSHAKE_FRAME_BYTES_MAX, IN_FLIGHT_MAX,
     WRITE_BUFFER_BYTES_MAX,
@@ -31,16 +37,10 @@ use tollkeeper_protocol::limits::{
 use tollkeeper_protocol::response::{ErrorAnswer, LimitNumbers};
 use tollkeeper_protocol::status::Code;
 use tollkeeper_protocol::{Envelope, next_frame};
+use tollkeeper_service::{Decider, LoadedPolicy, PendingSave, Round, ServiceView, UnservedCause};
 
-use crate::engine::group::{COMMANDS_MAX, Command};
-use crate::engine::permit::PermitId;
-use crate::engine::session::RequestId;
-use crate::engine::table::{Pinned, Stamp};
-use crate::engine::time::{Nanos, Now, Timestamp};
-use crate::frontends::Client;
-use crate::frontends::reporter::{Loan, Reporter};
-use crate::policy::Rendered;
-use crate::service::{Decider, LoadedPolicy, PendingSave, Round, ServiceView, UnservedCause};
+use crate::Client;
+use crate::reporter::{Loan, Reporter};
 
 use error::encode_error;
 use plain::UsableHandle;

@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use tokio::sync::{Notify, watch};
 use tokio::time::{MissedTickBehavior, interval};
+use tollkeeper_platform::clock::LocalClock;
+use tollkeeper_platform::metrics::cells::Protocol;
 use tollkeeper_protocol::limits::FRAME_BYTES_MAX;
+use tollkeeper_service::{Decider, Service};
 
-use crate::clock::LocalClock;
-use crate::frontends::listener::{AcceptedConnection, ConnectionHandler};
-use crate::metrics::cells::Protocol;
-use crate::service::{Decider, Service};
+use crate::listener::{AcceptedConnection, ConnectionHandler};
 
 use super::connection::{self, Deadline};
 use super::session::{Session, Workspace};

@@ -15,8 +15,8 @@ use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::frontends::frame_scanner::HEADER_BYTES;
-use crate::frontends::reporter::HTTP2_PREFACE;
+use crate::frame_scanner::HEADER_BYTES;
+use crate::reporter::HTTP2_PREFACE;
 
 /// The type of the frame that begins a call, and its flags for fields before the headers.
 const HEADERS: u8 = 1;

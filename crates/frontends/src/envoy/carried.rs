@@ -3,7 +3,7 @@
 
 use std::borrow::Cow;
 
-use crate::policy::{Handle, Origin, Request};
+use tollkeeper_policy::{Handle, Origin, Request};
 
 type Values<'a> = Vec<Option<Cow<'a, [u8]>>>;
 

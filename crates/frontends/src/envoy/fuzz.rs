@@ -4,12 +4,12 @@ use std::net::Ipv4Addr;
 
 use bytes::Bytes;
 use prost::Message;
+use tollkeeper_platform::metrics::cells::Protocol;
+use tollkeeper_policy::Rights;
+use tollkeeper_service::SharedDecider;
+use tollkeeper_service::fuzz::{Kind, service, wait};
 
-use crate::frontends::access::Access;
-use crate::metrics::cells::Protocol;
-use crate::policy::Rights;
-use crate::service::SharedDecider;
-use crate::service::fuzz::{Kind, service, wait};
+use crate::access::Access;
 
 use super::proto::RateLimitResponse;
 use super::session::{SHOULD_RATE_LIMIT, answer};

@@ -1,6 +1,6 @@
 //! gRPC's frame around a message, and the errors that end a call. No I/O.
 
-use crate::engine::time::Nanos;
+use tollkeeper_engine::time::Nanos;
 
 use super::{FOUND_CHARS_MAX, MESSAGE_BYTES_MAX, MESSAGE_TEXT_BYTES_MAX};
 

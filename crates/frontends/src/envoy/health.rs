@@ -8,8 +8,7 @@ use bytes::Bytes;
 use h2::{Reason, SendStream};
 use tokio::sync::watch::Receiver;
 use tokio::time::sleep;
-
-use crate::service::SharedDecider;
+use tollkeeper_service::SharedDecider;
 
 use super::WATCH_EVERY;
 use super::grpc::{CallError, Code, decode, frame, unframe};

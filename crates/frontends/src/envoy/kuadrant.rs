@@ -8,14 +8,16 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use tollkeeper_engine::charge::Amend;
+use tollkeeper_engine::quota::UNITS_MAX;
+use tollkeeper_engine::reservation::{
+    Amount, LIFE_MAX, Meter, ReservationId, ReservationState, Step,
+};
+use tollkeeper_engine::time::{Nanos, Timestamp};
+use tollkeeper_policy::{Handle, REQUESTS, RequestPart, Rights};
+use tollkeeper_service::{Author, Batch, Intent, ItemOutcome, SharedDecider};
 
-use crate::engine::charge::Amend;
-use crate::engine::quota::UNITS_MAX;
-use crate::engine::reservation::{Amount, LIFE_MAX, Meter, ReservationId, ReservationState, Step};
-use crate::engine::time::{Nanos, Timestamp};
-use crate::frontends::access::Access;
-use crate::policy::{Handle, REQUESTS, RequestPart, Rights};
-use crate::service::{Author, Batch, Intent, ItemOutcome, SharedDecider};
+use crate::access::Access;
 
 use super::grpc::{CallError, Code, decode, frame, unframe};
 use super::parse;

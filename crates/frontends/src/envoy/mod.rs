@@ -62,10 +62,10 @@ use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::metrics::cells::Protocol;
+use tollkeeper_platform::metrics::cells::Protocol;
+use tollkeeper_service::{Service, SharedDecider};
 
-use crate::frontends::listener::{ConnectionRefusal, Frontend, Listener, PortAccess};
-use crate::service::{Service, SharedDecider};
+use crate::listener::{ConnectionRefusal, Frontend, Listener, PortAccess};
 
 /// The most bytes of a message. That is 17 times the headers that Envoy accepts from a client, 60
 /// KiB.

@@ -21,16 +21,16 @@
 use std::borrow::Cow;
 use std::num::IntErrorKind;
 
-use crate::engine::charge::Amend;
-use crate::engine::hex;
-use crate::engine::permit::PermitId;
-use crate::engine::quota::UNITS_MAX;
-use crate::engine::time::Now;
-use crate::policy::import::{
+use tollkeeper_engine::charge::Amend;
+use tollkeeper_engine::hex;
+use tollkeeper_engine::permit::PermitId;
+use tollkeeper_engine::quota::UNITS_MAX;
+use tollkeeper_engine::time::Now;
+use tollkeeper_policy::import::{
     DESCRIPTOR, PlainNames, api_name, attribute_name, is_old_attribute_name, plain_descriptor,
 };
-use crate::policy::{Context, Handle, Limit, Policy, REQUESTS, Request, RequestPart};
-use crate::service::{LoadedPolicy, SharedDecider, StatedRate};
+use tollkeeper_policy::{Context, Handle, Limit, Policy, REQUESTS, Request, RequestPart};
+use tollkeeper_service::{LoadedPolicy, SharedDecider, StatedRate};
 
 use super::carried;
 use super::grpc::{CallError, shown};

@@ -3,11 +3,12 @@
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 
-use crate::engine::charge::{Amend, CHARGES_MAX};
-use crate::engine::time::Timestamp;
-use crate::frontends::access::Access;
-use crate::policy::{Context, Handle, RequestPart, Rights};
-use crate::service::{Batch, Intent, StatedRate};
+use tollkeeper_engine::charge::{Amend, CHARGES_MAX};
+use tollkeeper_engine::time::Timestamp;
+use tollkeeper_policy::{Context, Handle, RequestPart, Rights};
+use tollkeeper_service::{Batch, Intent, StatedRate};
+
+use crate::access::Access;
 
 use super::grpc::{CallError, Code};
 use super::parse::{Descriptor, DescriptorAction, ParsedCall};

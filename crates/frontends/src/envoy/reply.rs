@@ -1,14 +1,14 @@
 //! Outcomes to the message that a call gets: a status for each descriptor, and the policy's
 //! headers, body and metadata. No I/O.
 
-use crate::engine::decision::{Decision, Reading, Retry, Verdict, binding};
-use crate::engine::group::Undecided;
-use crate::engine::kinds::UNLIMITED;
-use crate::engine::permit::PermitId;
-use crate::engine::quota::Quota;
-use crate::engine::time::Nanos;
-use crate::policy::{Handle, Rendered, RuleEffect, window_secs};
-use crate::service::{Batch, ItemOutcome, PartOutcome, Problem};
+use tollkeeper_engine::decision::{Decision, Reading, Retry, Verdict, binding};
+use tollkeeper_engine::group::Undecided;
+use tollkeeper_engine::kinds::UNLIMITED;
+use tollkeeper_engine::permit::PermitId;
+use tollkeeper_engine::quota::Quota;
+use tollkeeper_engine::time::Nanos;
+use tollkeeper_policy::{Handle, Rendered, RuleEffect, window_secs};
+use tollkeeper_service::{Batch, ItemOutcome, PartOutcome, Problem};
 
 use super::grpc::{self, CallError};
 use super::proto::{
@@ -293,7 +293,7 @@ fn is_whole(quota: &Quota) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use crate::engine::quota::Align;
+    use tollkeeper_engine::quota::Align;
 
     use super::*;
 

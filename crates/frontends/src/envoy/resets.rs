@@ -8,7 +8,7 @@
 
 use std::collections::VecDeque;
 
-use crate::engine::permit::PermitId;
+use tollkeeper_engine::permit::PermitId;
 
 /// The most replies with permits that a connection remembers. Fewer can be on their way to a proxy.
 const GRANTS_MAX: usize = 1024;

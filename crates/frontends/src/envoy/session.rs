@@ -4,12 +4,12 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use tollkeeper_engine::permit::PermitId;
+use tollkeeper_engine::time::{Nanos, Timestamp};
+use tollkeeper_policy::Rights;
+use tollkeeper_service::{Author, Batch, ItemOutcome, SharedDecider};
 
-use crate::engine::permit::PermitId;
-use crate::engine::time::{Nanos, Timestamp};
-use crate::frontends::access::Access;
-use crate::policy::Rights;
-use crate::service::{Author, Batch, ItemOutcome, SharedDecider};
+use crate::access::Access;
 
 use super::grpc::{CallError, Code, decode, frame, unframe};
 use super::kuadrant::{self, Caller};

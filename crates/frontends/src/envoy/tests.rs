@@ -14,6 +14,15 @@ use std::sync::Arc;
 use bytes::Bytes;
 use proptest::prelude::*;
 use prost::Message;
+use tollkeeper_engine::dose::dose;
+use tollkeeper_engine::key::Seed;
+use tollkeeper_engine::table::Stamp;
+use tollkeeper_engine::time::{Now, Timestamp, UtcTime};
+use tollkeeper_platform::clock::Clock;
+use tollkeeper_platform::metrics::cells::Protocol;
+use tollkeeper_policy::import::{self, Overrun};
+use tollkeeper_policy::{Context, Policy, Rights, Source};
+use tollkeeper_service::{Batch, ItemOutcome, LoadedPolicy, Service, SharedDecider};
 
 use super::grpc::{decode, frame, unframe};
 use super::parse::{self, DescriptorAction};
@@ -22,16 +31,7 @@ use super::proto::{
     ResponseCode, TextStruct, UInt64Value,
 };
 use super::{plan, reply, session};
-use crate::clock::Clock;
-use crate::engine::dose::dose;
-use crate::engine::key::Seed;
-use crate::engine::table::Stamp;
-use crate::engine::time::{Now, Timestamp, UtcTime};
-use crate::frontends::access::Access;
-use crate::metrics::cells::Protocol;
-use crate::policy::import::{self, Overrun};
-use crate::policy::{Context, Policy, Rights, Source};
-use crate::service::{Batch, ItemOutcome, LoadedPolicy, Service, SharedDecider};
+use crate::access::Access;
 
 /// A client of a service whose time stands still unless the test changes it.
 struct TestClient {

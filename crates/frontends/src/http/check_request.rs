@@ -3,9 +3,8 @@
 use std::borrow::Cow;
 
 use serde_json::Value;
-
-use crate::engine::quota::UNITS_MAX;
-use crate::policy::{HASH, Handle, Policy, REQUESTS, Request, SlotUse, parse_hash};
+use tollkeeper_engine::quota::UNITS_MAX;
+use tollkeeper_policy::{HASH, Handle, Policy, REQUESTS, Request, SlotUse, parse_hash};
 
 use super::json::{Fields, excerpt, wrong_field};
 use super::response::HttpError;
@@ -106,7 +105,7 @@ impl<'b> CheckRequest<'b> {
             return Ok(());
         };
         let names = || slots().map(|slot| &*slot.name);
-        let help = crate::policy::did_you_mean(name, names());
+        let help = tollkeeper_policy::did_you_mean(name, names());
         let help = help.map_or(String::new(), |help| format!("; {help}"));
         let (name, names) = (excerpt(name), list(names()));
         let message =
@@ -266,9 +265,8 @@ fn units(name: &str, found: &Value) -> Result<u64, HttpError> {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-
-    use crate::engine::key::Seed;
-    use crate::policy::{BUILT_IN, Source};
+    use tollkeeper_engine::key::Seed;
+    use tollkeeper_policy::{BUILT_IN, Source};
 
     use super::*;
 

@@ -6,12 +6,11 @@ use std::sync::Arc;
 use hyper::StatusCode;
 use hyper::header::{HeaderName, HeaderValue};
 use serde_json::{Value, json};
-
-use crate::engine::charge::Amend;
-use crate::engine::quota::UNITS_MAX;
-use crate::engine::turn::Patience;
-use crate::policy::{Handle, Limit, RequestPart, Rights, version_text};
-use crate::service::{Batch, Intent, ItemOutcome, SharedDecider};
+use tollkeeper_engine::charge::Amend;
+use tollkeeper_engine::quota::UNITS_MAX;
+use tollkeeper_engine::turn::Patience;
+use tollkeeper_policy::{Handle, Limit, RequestPart, Rights, version_text};
+use tollkeeper_service::{Batch, Intent, ItemOutcome, SharedDecider};
 
 use super::check_request::CheckRequest;
 use super::json::{Fields, excerpt, wrong_field};

@@ -17,14 +17,14 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use serde_json::json;
 use tokio::time::sleep;
+use tollkeeper_service::{LEFT_EARLY, UnservedCause};
 
-use crate::frontends::Client;
-use crate::frontends::access::lifetime_over;
-use crate::frontends::connection_slots::{ConnectionSlot, ConnectionSlots};
-use crate::frontends::listener::{AcceptedConnection, ConnectionHandler, ConnectionRefusal};
-use crate::frontends::socket::Socket;
-use crate::frontends::wakes::when_woken;
-use crate::service::{LEFT_EARLY, UnservedCause};
+use crate::Client;
+use crate::access::lifetime_over;
+use crate::connection_slots::{ConnectionSlot, ConnectionSlots};
+use crate::listener::{AcceptedConnection, ConnectionHandler, ConnectionRefusal};
+use crate::socket::Socket;
+use crate::wakes::when_woken;
 
 use super::response::HttpResponse;
 use super::router::{Port, answer};
@@ -264,13 +264,13 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::{TcpListener, TcpStream};
     use tokio::sync::watch;
+    use tollkeeper_policy::Principals;
+    use tollkeeper_service::ShownToken;
 
     use super::*;
-    use crate::frontends::http::hosts::Hosts;
-    use crate::frontends::http::response::{HttpResult, respond};
-    use crate::frontends::http::router::{HttpRequest, HttpRoute};
-    use crate::policy::Principals;
-    use crate::service::ShownToken;
+    use crate::http::hosts::Hosts;
+    use crate::http::response::{HttpResult, respond};
+    use crate::http::router::{HttpRequest, HttpRoute};
 
     #[derive(Default)]
     struct TestPort {

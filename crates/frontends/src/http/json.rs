@@ -80,7 +80,7 @@ pub(super) fn wrong_field(name: &str, found: &Value, allowed: &str) -> HttpError
 /// A client's value, short enough for an error message.
 pub(super) fn excerpt(found: &str) -> String {
     match found.char_indices().nth(EXCERPT_CHARS_MAX) {
-        None => crate::policy::printable(found).into_owned(),
+        None => tollkeeper_policy::printable(found).into_owned(),
         Some((end, _)) => format!("{}… ({} bytes)", excerpt(&found[..end]), found.len()),
     }
 }

@@ -2,8 +2,7 @@
 //! Programs may still use them, but no error message offers them. Pure.
 
 use serde_json::{Value, json};
-
-use crate::policy::ChangeResult;
+use tollkeeper_policy::ChangeResult;
 
 use super::json::{Fields, excerpt};
 use super::response::HttpError;

@@ -1,10 +1,9 @@
 //! The routes of permits: release and renew.
 
 use serde_json::{Value, json};
-
-use crate::engine::hex;
-use crate::engine::permit::PermitId;
-use crate::service::{Batch, ItemOutcome};
+use tollkeeper_engine::hex;
+use tollkeeper_engine::permit::PermitId;
+use tollkeeper_service::{Batch, ItemOutcome};
 
 use super::checks::{Decides, ITEMS_MAX};
 use super::json::{Fields, wrong_field};

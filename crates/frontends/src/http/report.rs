@@ -3,12 +3,11 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-
-use crate::engine::decision::{Decision, Reading, Retry, Verdict};
-use crate::engine::kinds::{NextUnit, finite};
-use crate::engine::time::Nanos;
-use crate::policy::{Handle, Limit, Rendered, WhenUnavailable, version_text};
-use crate::service::{Batch, ItemOutcome, Problem};
+use tollkeeper_engine::decision::{Decision, Reading, Retry, Verdict};
+use tollkeeper_engine::kinds::{NextUnit, finite};
+use tollkeeper_engine::time::Nanos;
+use tollkeeper_policy::{Handle, Limit, Rendered, WhenUnavailable, version_text};
+use tollkeeper_service::{Batch, ItemOutcome, Problem};
 
 use super::response::HttpError;
 

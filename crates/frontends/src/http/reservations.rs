@@ -4,11 +4,10 @@ use std::sync::Arc;
 
 use hyper::StatusCode;
 use serde_json::{Map, Value, json};
-
-use crate::engine::reservation::{Amount, Meter, Receipt, ReservationId, Step};
-use crate::engine::time::Nanos;
-use crate::policy::{Rights, follow_up_amounts};
-use crate::service::{Batch, ItemOutcome};
+use tollkeeper_engine::reservation::{Amount, Meter, Receipt, ReservationId, Step};
+use tollkeeper_engine::time::Nanos;
+use tollkeeper_policy::{Rights, follow_up_amounts};
+use tollkeeper_service::{Batch, ItemOutcome};
 
 use super::check_request::{CheckRequest, FIELDS, costs, unknown_meter};
 use super::checks::Decides;

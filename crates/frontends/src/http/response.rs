@@ -8,10 +8,9 @@ use hyper::body::Bytes;
 use hyper::header::{self, HeaderMap, HeaderValue};
 use hyper::{Response, StatusCode};
 use serde::Serialize;
-
-use crate::engine::group::Undecided;
-use crate::policy::{Handle, printable, printable_lines};
-use crate::service::{ChangeError, NotSaved, Problem, RowsError};
+use tollkeeper_engine::group::Undecided;
+use tollkeeper_policy::{Handle, printable, printable_lines};
+use tollkeeper_service::{ChangeError, NotSaved, Problem, RowsError};
 
 use super::report::{ErrorAnswer, ErrorReport};
 

@@ -13,15 +13,15 @@ use hyper::body::{Body, Buf, Bytes};
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 use hyper::http::request;
 use hyper::{Method, Request, StatusCode, Version};
+use tollkeeper_policy::{Handle, Principals, Rights};
+use tollkeeper_service::{Author, Changed, Service, ShownToken, UnservedCause};
 
-use crate::frontends::Client;
-use crate::frontends::access::{self, Access, WRONG_TOKEN, bearer_token};
-use crate::frontends::connection_slots::ConnectionSlot;
-use crate::frontends::listener::ConnectionRefusal;
-use crate::frontends::reporter::{Loan, NO_MEMORY};
-use crate::frontends::wakes::within;
-use crate::policy::{Handle, Principals, Rights};
-use crate::service::{Author, Changed, Service, ShownToken, UnservedCause};
+use crate::Client;
+use crate::access::{self, Access, WRONG_TOKEN, bearer_token};
+use crate::connection_slots::ConnectionSlot;
+use crate::listener::ConnectionRefusal;
+use crate::reporter::{Loan, NO_MEMORY};
+use crate::wakes::within;
 
 use super::connection::Maxima;
 use super::hosts::{Hosts, host_of};

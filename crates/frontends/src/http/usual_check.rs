@@ -5,9 +5,8 @@ use std::borrow::Cow;
 use std::fmt;
 
 use serde::de::{Deserialize, Deserializer, Error, MapAccess, Visitor};
-
-use crate::engine::quota::UNITS_MAX;
-use crate::policy::REQUESTS;
+use tollkeeper_engine::quota::UNITS_MAX;
+use tollkeeper_policy::REQUESTS;
 
 use super::check_request::{CheckRequest, Target};
 

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use crate::engine::time::Now;
-use crate::redis::request::{Note, Trouble};
-use crate::service::{Service, SharedDecider, StoreRequest, UnservedCause};
+use tollkeeper_engine::time::Now;
+use tollkeeper_redis::request::{Note, Trouble};
+use tollkeeper_service::{Service, SharedDecider, StoreRequest, UnservedCause};
 
 use super::session::Session;
 

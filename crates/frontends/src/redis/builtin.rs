@@ -4,12 +4,12 @@
 use std::fmt::Write;
 use std::sync::Arc;
 
-use crate::engine::store::DATABASES;
-use crate::engine::time::SECOND;
-use crate::metrics::cells::Protocol;
-use crate::policy::Principals;
-use crate::redis::commands;
-use crate::service::{Service, ShownToken, UnservedCause};
+use tollkeeper_engine::store::DATABASES;
+use tollkeeper_engine::time::SECOND;
+use tollkeeper_platform::metrics::cells::Protocol;
+use tollkeeper_policy::Principals;
+use tollkeeper_redis::commands;
+use tollkeeper_service::{Service, ShownToken, UnservedCause};
 
 use super::parse::Arguments;
 use super::queue::ReplyQueue;

@@ -4,17 +4,18 @@
 use core::ops::RangeInclusive;
 use std::sync::Arc;
 
-use crate::engine::decision::{Reading, Retry, Verdict};
-use crate::engine::hex;
-use crate::engine::kinds::finite;
-use crate::engine::permit::PermitId;
-use crate::engine::quota::UNITS_MAX;
-use crate::engine::time::Nanos;
-use crate::engine::turn::Patience;
-use crate::frontends::access::Access;
-use crate::policy::maxima::SLOTS_MAX;
-use crate::policy::{CARRIERS, Handle, REQUESTS, Rendered, Request, SlotUse};
-use crate::service::{Batch, Intent, ItemOutcome, Problem};
+use tollkeeper_engine::decision::{Reading, Retry, Verdict};
+use tollkeeper_engine::hex;
+use tollkeeper_engine::kinds::finite;
+use tollkeeper_engine::permit::PermitId;
+use tollkeeper_engine::quota::UNITS_MAX;
+use tollkeeper_engine::time::Nanos;
+use tollkeeper_engine::turn::Patience;
+use tollkeeper_policy::maxima::SLOTS_MAX;
+use tollkeeper_policy::{CARRIERS, Handle, REQUESTS, Rendered, Request, SlotUse};
+use tollkeeper_service::{Batch, Intent, ItemOutcome, Problem};
+
+use crate::access::Access;
 
 use super::parse::Arguments;
 use super::queue::{QueuedReply, undecided};

@@ -13,13 +13,13 @@ use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWriteExt, ReadBuf};
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
+use tollkeeper_platform::tls::{Stream, StreamExt};
+use tollkeeper_service::{Batch, Service, SharedDecider};
 
-use crate::frontends::departure::report_if_left;
-use crate::frontends::listener::{AcceptedConnection, ConnectionHandler};
-use crate::frontends::reporter::{Loan, NO_MEMORY, WAITING_BYTES_PER_BYTE};
-use crate::frontends::wakes::when_woken;
-use crate::service::{Batch, Service, SharedDecider};
-use crate::tls::{Stream, StreamExt};
+use crate::departure::report_if_left;
+use crate::listener::{AcceptedConnection, ConnectionHandler};
+use crate::reporter::{Loan, NO_MEMORY, WAITING_BYTES_PER_BYTE};
+use crate::wakes::when_woken;
 
 use super::parse::RedisCommand;
 use super::queue::{KEPT_BYTES, ReplyQueue};
@@ -309,10 +309,10 @@ mod tests {
     use tokio::io::AsyncReadExt;
     use tokio::net::{TcpListener, TcpStream};
     use tokio::sync::watch;
+    use tollkeeper_platform::metrics::cells::Protocol;
+    use tollkeeper_service::fuzz::{self, Kind};
 
     use super::*;
-    use crate::metrics::cells::Protocol;
-    use crate::service::fuzz::{self, Kind};
 
     /// The keys are too many to be cleared in one step.
     #[tokio::test]

@@ -10,7 +10,7 @@
 //! | `throttle` | `CL.THROTTLE`, and `DEL` for its keys |
 //! | `check` | `TOLL.CHECK` and the other commands that use the policy |
 //! | `reservation` | `TOLL.RESERVE`, `TOLL.PROLONG`, `TOLL.SETTLE` and `TOLL.CANCEL` |
-//! | `transaction`, `scripts` | commands on keys, `MULTI` and `EVAL`, for [`crate::redis`] to evaluate |
+//! | `transaction`, `scripts` | commands on keys, `MULTI` and `EVAL`, for [`tollkeeper_redis`] to evaluate |
 //! | `answers` | what that evaluation returns |
 //! | `topology` | `CLUSTER` and `SENTINEL`, by which clients find the other nodes |
 //! | `builtin` | Redis' own commands, such as `PING` and `HELLO` |
@@ -46,11 +46,11 @@ use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::metrics::cells::Protocol;
-use crate::redis::reply;
+use tollkeeper_platform::metrics::cells::Protocol;
+use tollkeeper_redis::reply;
+use tollkeeper_service::{Service, SharedDecider};
 
-use crate::frontends::listener::{ConnectionRefusal, Frontend, Listener, PortAccess};
-use crate::service::{Service, SharedDecider};
+use crate::listener::{ConnectionRefusal, Frontend, Listener, PortAccess};
 
 #[cfg(any(test, fuzzing))]
 pub(crate) use session::tests::redis as fuzz;

@@ -1,11 +1,11 @@
 //! The replies to the commands of one read, in their order. Some are known when their command is
 //! parsed; the others are written from the outcomes of the service's batch, and from the store's answers.
 
-use crate::engine::decision::{Refusal, Verdict};
-use crate::engine::time::Nanos;
-use crate::policy::Rendered;
-use crate::redis::request::Note;
-use crate::service::{Batch, ItemOutcome, Problem, ShownToken, StoreRequest};
+use tollkeeper_engine::decision::{Refusal, Verdict};
+use tollkeeper_engine::time::Nanos;
+use tollkeeper_policy::Rendered;
+use tollkeeper_redis::request::Note;
+use tollkeeper_service::{Batch, ItemOutcome, Problem, ShownToken, StoreRequest};
 
 use super::reply::{self, Version};
 use super::reservation::write_receipt;

@@ -1,10 +1,11 @@
 //! The commands for reservations. An `Err` has the text of the error reply.
 
-use crate::engine::reservation::{Meter, Receipt, ReservationId, Step};
-use crate::engine::time::Nanos;
-use crate::frontends::access::Access;
-use crate::policy::follow_up_amounts;
-use crate::service::Batch;
+use tollkeeper_engine::reservation::{Meter, Receipt, ReservationId, Step};
+use tollkeeper_engine::time::Nanos;
+use tollkeeper_policy::follow_up_amounts;
+use tollkeeper_service::Batch;
+
+use crate::access::Access;
 
 use super::check::{Pair, meter_in, number, pairs, unknown_meter, with_request};
 use super::parse::Arguments;

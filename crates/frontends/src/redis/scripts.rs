@@ -1,11 +1,11 @@
 //! `EVAL`, `EVALSHA` and `SCRIPT`: who may send which script. The node that is asked decides that.
 
-use crate::engine::store::Program;
-use crate::policy::Rights;
-use crate::redis::known::Known;
-use crate::redis::lua::hash_of;
-use crate::redis::request::put_command;
-use crate::service::{Batch, Service, UnservedCause};
+use tollkeeper_engine::store::Program;
+use tollkeeper_policy::Rights;
+use tollkeeper_redis::known::Known;
+use tollkeeper_redis::lua::hash_of;
+use tollkeeper_redis::request::put_command;
+use tollkeeper_service::{Batch, Service, UnservedCause};
 
 use super::builtin::{unknown_subcommand, wrong_subcommand_arguments};
 use super::parse::Arguments;

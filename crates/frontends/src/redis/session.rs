@@ -5,10 +5,11 @@
 use std::borrow::Cow;
 use std::net::{IpAddr, Ipv4Addr};
 
-use crate::engine::charge::Amend;
-use crate::frontends::Client;
-use crate::policy::Rights;
-use crate::service::{Batch, Intent, Service, UnservedCause};
+use tollkeeper_engine::charge::Amend;
+use tollkeeper_policy::Rights;
+use tollkeeper_service::{Batch, Intent, Service, UnservedCause};
+
+use crate::Client;
 
 use super::check;
 use super::parse::{Arguments, LongCommand, ProtocolError, RedisCommand};

@@ -1,13 +1,13 @@
 //! redis-cell's command `CL.THROTTLE`: its arguments become a charge, and its reply of five
 //! integers comes from the counter's reading. Also `DEL` for the keys of `CL.THROTTLE`.
 
-use crate::engine::charge::{Amend, Charge, LimitId};
-use crate::engine::decision::{Reading, Retry, Verdict};
-use crate::engine::key::{Key, KeySpace};
-use crate::engine::quota::{Quota, UNITS_MAX, WINDOW_MAX};
-use crate::engine::time::{Nanos, SECOND};
-use crate::redis::request::{Unit, flag, put_command};
-use crate::service::{Batch, Intent, Service};
+use tollkeeper_engine::charge::{Amend, Charge, LimitId};
+use tollkeeper_engine::decision::{Reading, Retry, Verdict};
+use tollkeeper_engine::key::{Key, KeySpace};
+use tollkeeper_engine::quota::{Quota, UNITS_MAX, WINDOW_MAX};
+use tollkeeper_engine::time::{Nanos, SECOND};
+use tollkeeper_redis::request::{Unit, flag, put_command};
+use tollkeeper_service::{Batch, Intent, Service};
 
 use super::parse::Arguments;
 use super::queue::{QueuedReply, ReplyQueue};

@@ -4,7 +4,7 @@
 //! answers soonest. But every node takes every command. So no node redirects a client, and each
 //! answers `ROLE` as a master.
 
-use crate::service::{RedisNode, Service};
+use tollkeeper_service::{RedisNode, Service};
 
 use super::builtin::unknown_subcommand;
 use super::parse::Arguments;

@@ -3,11 +3,11 @@
 //! One command, or all between `MULTI` and `EXEC`, become one [`Unit`]. It is performed atomically, and
 //! all its commands see the same time.
 
-use crate::policy::Rights;
-use crate::redis::commands::{self, Access};
-use crate::redis::request::{Unit, flag, put_command};
-use crate::redis::watches::WATCH_BYTES;
-use crate::service::{Batch, Service, UnservedCause};
+use tollkeeper_policy::Rights;
+use tollkeeper_redis::commands::{self, Access};
+use tollkeeper_redis::request::{Unit, flag, put_command};
+use tollkeeper_redis::watches::WATCH_BYTES;
+use tollkeeper_service::{Batch, Service, UnservedCause};
 
 use super::builtin::{self, ok};
 use super::parse::Arguments;

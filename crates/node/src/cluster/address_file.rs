@@ -6,7 +6,8 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-use crate::cluster::peer::AddressBook;
+use tollkeeper_cluster::peer::AddressBook;
+use tollkeeper_platform::logging;
 
 /// The name of the file.
 const ADDRESSES: &str = "addresses";
@@ -20,7 +21,7 @@ pub(super) fn open(data: &Path) -> AddressBook {
     let text = File::open(&path).and_then(|file| io::read_to_string(file.take(BYTES_MAX)));
     let text = text.unwrap_or_else(|error| {
         if error.kind() != io::ErrorKind::NotFound {
-            tracing::warn!(%error, "cannot read the file `{ADDRESSES}`, so peers are found by DNS");
+            logging::warn!(%error, "cannot read the file `{ADDRESSES}`, so peers are found by DNS");
         }
         String::new()
     });

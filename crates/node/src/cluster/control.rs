@@ -6,24 +6,23 @@ use std::sync::{Arc, PoisonError};
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
-
-use crate::clock::SystemClock;
-use crate::cluster::versions::{BATCH_RULES, OVERRIDE_RULES};
-use crate::cluster::{
+use tollkeeper_cluster::versions::{BATCH_RULES, OVERRIDE_RULES};
+use tollkeeper_cluster::{
     CAUGHT_UP_ENTRIES, CatchUp, Member, NodeId, NodeStatus, OwnSnapshot, SharedHome, ask_hosts,
     confirm, seat_of,
 };
-use crate::disk::{Directory, encode_change};
-use crate::engine::charge::Charge;
-use crate::engine::decision::{Decision, Reading};
-use crate::engine::group::{Group, Outlook, Undecided};
-use crate::engine::memory::Recall;
-use crate::engine::table::Pinned;
-use crate::engine::time::{Nanos, Now};
-use crate::metrics::cells::{ClusterFigures, PeerFigures};
-use crate::policy::{ChangeResult, OperatorChange, format_time, version_text};
-use crate::service::observe::activity::{Answer, DiskReport, HISTORY_TIME_MAX, Question};
-use crate::service::{
+use tollkeeper_disk::{Directory, encode_change};
+use tollkeeper_engine::charge::Charge;
+use tollkeeper_engine::decision::{Decision, Reading};
+use tollkeeper_engine::group::{Group, Outlook, Undecided};
+use tollkeeper_engine::memory::Recall;
+use tollkeeper_engine::table::Pinned;
+use tollkeeper_engine::time::{Nanos, Now};
+use tollkeeper_platform::clock::SystemClock;
+use tollkeeper_platform::metrics::cells::{ClusterFigures, PeerFigures};
+use tollkeeper_policy::{ChangeResult, OperatorChange, format_time, version_text};
+use tollkeeper_service::observe::activity::{Answer, DiskReport, HISTORY_TIME_MAX, Question};
+use tollkeeper_service::{
     ChangeReply, ClusterControl, ClusterCounts, ClusterError, ClusterFuture, ClusterStatus,
     Consensus, GroupReply, MemberStatus, NewerChange, Peers, Promotion, RequestSnapshot, Service,
     SnapshotReport, TakenSnapshot,

@@ -13,13 +13,13 @@ use std::sync::Arc;
 
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
+use tollkeeper_cluster::peer::Peers;
+use tollkeeper_cluster::{Founding, Member, NodeId, Refusal, WaitingState, confirm};
+use tollkeeper_disk::{InstanceIdentity, format_id};
+use tollkeeper_service::{Author, Changed, InitCluster, NewCluster};
 
-use crate::cluster::peer::Peers;
-use crate::cluster::{Founding, Member, NodeId, Refusal, WaitingState, confirm};
 use crate::config::ClusterConfig;
-use crate::disk::{InstanceIdentity, format_id};
-use crate::node::log::log_change;
-use crate::service::{Author, Changed, InitCluster, NewCluster};
+use crate::log::log_change;
 
 use super::inviting::{InviteError, JOIN_RETRY, JOIN_TIME_MAX, invite_all, member};
 use super::node_file::NodeFile;

@@ -6,41 +6,42 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use bytes::{Buf, BufMut, Bytes};
-
-use crate::clock::{self, Clock};
-use crate::cluster::entry::CHANGE_BYTES_MAX;
-use crate::cluster::versions::{kind_of_change, language_bit, rules_of_change};
-use crate::cluster::{Audit, Host, LoadedRecords, SavedRecords, wire};
-use crate::disk::{
+use tollkeeper_cluster::entry::CHANGE_BYTES_MAX;
+use tollkeeper_cluster::versions::{kind_of_change, language_bit, rules_of_change};
+use tollkeeper_cluster::{Audit, Host, LoadedRecords, SavedRecords, wire};
+use tollkeeper_disk::{
     Format, InstanceIdentity, LimitName, Pieces, decode_change, encode_records, put_framed,
 };
-use crate::engine::charge::{Charge, LimitId};
-use crate::engine::key::Seed;
-use crate::engine::memory::Share;
-use crate::engine::quota::Kind;
-use crate::engine::state::State;
-use crate::engine::time::{Now, Timestamp};
-use crate::node::{StartError, load_policy};
-use crate::policy::maxima::{HANDLE_NUMBERS_MAX, LIMITS_MAX};
-use crate::policy::{
+use tollkeeper_engine::charge::{Charge, LimitId};
+use tollkeeper_engine::key::Seed;
+use tollkeeper_engine::memory::Share;
+use tollkeeper_engine::quota::Kind;
+use tollkeeper_engine::state::State;
+use tollkeeper_engine::time::{Now, Timestamp};
+use tollkeeper_platform::clock::{self, Clock};
+use tollkeeper_policy::maxima::{HANDLE_NUMBERS_MAX, LIMITS_MAX};
+use tollkeeper_policy::{
     ChangeResult, NumberedName, Numbers, OperatorChange, OperatorRecords, Policy, Source,
 };
-use crate::service::observe::activity::{Answer, HISTORY_TIME_MAX, Question};
-use crate::service::{ChangeError, LoadedPolicy, PreparedPolicy, Service, lock};
+use tollkeeper_service::observe::activity::{Answer, HISTORY_TIME_MAX, Question};
+use tollkeeper_service::{ChangeError, LoadedPolicy, PreparedPolicy, Service, lock};
+
+use crate::{StartError, load_policy};
 
 /// First byte of a change that replaces the policy. The files follow, see [`PolicySources`].
 pub(super) const POLICY_CHANGE: u8 = 1;
 
 /// First byte of an operator change. What follows is encoded by `disk`.
-pub(crate) const OPERATOR_CHANGE: u8 = 2;
+pub const OPERATOR_CHANGE: u8 = 2;
 
 /// First byte of a change that announces a policy. The files follow. It changes nothing, but every
 /// node compiles the policy while it still decides by the old one.
 const POLICY_AHEAD: u8 = 3;
 
 /// Lets the cluster's log change the service.
-pub(crate) struct ServiceHost {
-    pub(crate) service: Arc<Service>,
+pub struct ServiceHost {
+    /// What the log changes.
+    pub service: Arc<Service>,
     identity: InstanceIdentity,
     /// A policy that was compiled before the change that puts it in force. Locked while compiling.
     compiled: Arc<Mutex<Option<Compiled>>>,
@@ -53,11 +54,11 @@ type Compiled = (PolicySources, Result<PreparedPolicy, String>);
 
 /// The files of a policy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct PolicySources {
+pub struct PolicySources {
     /// Where the policy comes from, for people.
-    pub(crate) origin: String,
+    pub origin: String,
     /// Names and texts of the files.
-    pub(crate) texts: Vec<(String, String)>,
+    pub texts: Vec<(String, String)>,
 }
 
 /// A change, as the log has it.
@@ -76,12 +77,12 @@ struct SavedPolicy {
 
 impl ServiceHost {
     /// The host of a node that runs alone, for its snapshots.
-    pub(in crate::node) fn alone(service: Arc<Service>, identity: InstanceIdentity) -> Self {
+    pub(crate) fn alone(service: Arc<Service>, identity: InstanceIdentity) -> Self {
         Self { service, identity, compiled: Arc::default(), has_policy: true.into(), audit: None }
     }
 
     /// A host with a new service, whose state and policy are to come from a log or a snapshot.
-    pub(crate) fn empty(
+    pub fn empty(
         identity: InstanceIdentity,
         keys_max: u64,
         connections_max: u64,
@@ -260,7 +261,7 @@ pub(super) fn for_language(language: u8, change: &Bytes) -> [Bytes; 2] {
 
 impl PolicySources {
     /// The version that the policy has if it compiles.
-    pub(in crate::node) fn version(&self) -> u64 {
+    pub(crate) fn version(&self) -> u64 {
         Policy::version_of(self.texts.iter().map(|(_, text)| text.as_str()))
     }
 
@@ -268,7 +269,7 @@ impl PolicySources {
     ///
     /// # Errors
     /// What is wrong with it, for people.
-    pub(in crate::node) fn compile(&self, seed: &Seed) -> Result<Policy, String> {
+    pub(crate) fn compile(&self, seed: &Seed) -> Result<Policy, String> {
         let texts: Vec<Source<'_>> =
             self.texts.iter().map(|(name, text)| Source { name, text }).collect();
         Policy::compile(&texts, seed).map_err(|errors| errors.to_string())
@@ -285,7 +286,7 @@ impl PolicySources {
     ///
     /// # Errors
     /// If the policy is too large for a log entry.
-    pub(crate) fn to_change(&self) -> Result<Bytes, String> {
+    pub fn to_change(&self) -> Result<Bytes, String> {
         let mut out = vec![POLICY_CHANGE];
         self.encode(&mut out);
         let found = out.len();
@@ -298,7 +299,7 @@ impl PolicySources {
         Ok(out.into())
     }
 
-    pub(in crate::node) fn encode(&self, out: &mut Vec<u8>) {
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         put_text(out, &self.origin);
         out.put_u32_le(self.texts.len() as u32);
         for (name, text) in &self.texts {
@@ -320,7 +321,7 @@ impl PolicySources {
         out
     }
 
-    pub(in crate::node) fn decode(bytes: &mut &[u8]) -> Option<Self> {
+    pub(crate) fn decode(bytes: &mut &[u8]) -> Option<Self> {
         let origin = text(bytes)?;
         let count = bytes.try_get_u32_le().ok()?;
         let mut texts = Vec::new();

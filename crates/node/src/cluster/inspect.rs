@@ -6,19 +6,20 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use crate::cluster::{Audit, ProposalId, ReplayInput, ReplayReport, SharedHome, replay};
-use crate::config;
-use crate::disk::log::{Position, ReadOnlyLog, Tail, Vote};
-use crate::disk::{
+use tollkeeper_cluster::{Audit, ProposalId, ReplayInput, ReplayReport, SharedHome, replay};
+use tollkeeper_disk::log::{Position, ReadOnlyLog, Tail, Vote};
+use tollkeeper_disk::{
     DataDirectory, Directory, DiskError, InstanceIdentity, LimitName, boot_id, finish_upgrade,
     format_id,
 };
-use crate::engine::charge::{Charge, LimitId};
-use crate::engine::decision::Verdict;
-use crate::engine::group::{AppliedGroup, Command, Group, Operands, Outcome};
-use crate::engine::memory::HolderStep;
-use crate::node::StartError;
-use crate::service::Service;
+use tollkeeper_engine::charge::{Charge, LimitId};
+use tollkeeper_engine::decision::Verdict;
+use tollkeeper_engine::group::{AppliedGroup, Command, Group, Operands, Outcome};
+use tollkeeper_engine::memory::HolderStep;
+use tollkeeper_service::Service;
+
+use crate::StartError;
+use crate::config;
 
 use super::host::{ServiceHost, limit_names};
 use super::legacy::format_2::prepare_upgrade;
@@ -407,11 +408,11 @@ fn unnamed(limit: LimitId) -> String {
 
 #[cfg(test)]
 mod tests {
-    use crate::engine::decision::Decision;
-    use crate::engine::key::Key;
-    use crate::engine::memory::{HolderId, Recall};
-    use crate::engine::quota::{Align, Quota};
-    use crate::engine::time::{Nanos, Now};
+    use tollkeeper_engine::decision::Decision;
+    use tollkeeper_engine::key::Key;
+    use tollkeeper_engine::memory::{HolderId, Recall};
+    use tollkeeper_engine::quota::{Align, Quota};
+    use tollkeeper_engine::time::{Nanos, Now};
 
     use super::*;
 

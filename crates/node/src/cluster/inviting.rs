@@ -5,13 +5,12 @@ use std::io;
 use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
-
-use crate::clock::SystemClock;
-use crate::cluster::peer::Peers;
-use crate::cluster::{Member, NodeId, ask_hosts, invite, seat_of};
-use crate::disk::InstanceIdentity;
-use crate::service::budget::{STATE_BYTES_MIN, megabytes};
-use crate::service::observe::activity::{Answer, Question};
+use tollkeeper_cluster::peer::Peers;
+use tollkeeper_cluster::{Member, NodeId, ask_hosts, invite, seat_of};
+use tollkeeper_disk::InstanceIdentity;
+use tollkeeper_platform::clock::SystemClock;
+use tollkeeper_service::budget::{STATE_BYTES_MIN, megabytes};
+use tollkeeper_service::observe::activity::{Answer, Question};
 
 /// How long an invited node may take to accept. Another cluster holds it for less time.
 pub(super) const JOIN_TIME_MAX: Duration = Duration::from_secs(10);

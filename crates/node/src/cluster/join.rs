@@ -7,18 +7,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::{Notify, oneshot};
+use tollkeeper_cluster::peer::Net;
+use tollkeeper_cluster::{Invitation, Newcomer, StateMachine, SystemClocks, Waiting};
+use tollkeeper_disk::{Directory, InstanceIdentity, has_instance, lock};
+use tollkeeper_frontends::Listener;
+use tollkeeper_frontends::http::admin::{self, JoiningPort};
+use tollkeeper_platform::clock;
+use tollkeeper_platform::logging;
+use tollkeeper_policy::{ANONYMOUS, Principal, Principals, Rights};
 
-use crate::clock;
-use crate::cluster::peer::Net;
-use crate::cluster::{Invitation, Newcomer, StateMachine, SystemClocks, Waiting};
+use crate::certificates::Setup;
 use crate::config::ClusterConfig;
-use crate::disk::{Directory, InstanceIdentity, has_instance, lock};
-use crate::frontends::Listener;
-use crate::frontends::http::admin::{self, JoiningPort};
-use crate::node::certificates::Setup;
-use crate::node::signals::ShutdownSignals;
-use crate::node::{StartError, hosts, random_bytes};
-use crate::policy::{ANONYMOUS, Principal, Principals, Rights};
+use crate::signals::ShutdownSignals;
+use crate::{StartError, hosts, random_bytes};
 
 use super::founding::Founder;
 use super::inviting::JOIN_RETRY;
@@ -155,7 +156,7 @@ fn log_waiting(setup: &Setup<'_>, cluster: &ClusterConfig, data: &Path) {
                           otherwise `tollkeeper cluster add` at the leader"
             .to_owned(),
     };
-    tracing::info!(
+    logging::info!(
         node = cluster.node_id,
         cluster = cluster.name,
         peers = %cluster.peer_listen,
@@ -165,7 +166,7 @@ fn log_waiting(setup: &Setup<'_>, cluster: &ClusterConfig, data: &Path) {
 
     let takes_certificates = !config.is_open("admin") && config.tls.is_some();
     if takes_certificates && cluster.init_by.is_none() && config.admin_token_file.is_none() {
-        tracing::warn!(
+        logging::warn!(
             "any certificate of the CA may create a cluster on this node, and become its admin: name \
              the operator's certificate with --init-by NAME"
         );

@@ -5,10 +5,11 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 
-use crate::cluster::{Member, NodeId, seat_of};
+use tollkeeper_cluster::{Member, NodeId, seat_of};
+use tollkeeper_disk::{InstanceIdentity, NODE, how_to_replace};
+
+use crate::StartError;
 use crate::config::ClusterConfig;
-use crate::disk::{InstanceIdentity, NODE, how_to_replace};
-use crate::node::StartError;
 
 /// The contents of the file.
 pub(super) struct NodeFile {
@@ -79,7 +80,7 @@ impl NodeFile {
         use std::fmt::Write as _;
         use std::io::Write as _;
         use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
-        let identity = crate::engine::hex::text(&self.identity.encode());
+        let identity = tollkeeper_engine::hex::text(&self.identity.encode());
         let mut text = format!("{}\n{}\n{identity}\n", self.node, self.name);
         for (node, member) in &self.members {
             let _ = writeln!(text, "{node} {}", member.peer);

@@ -11,18 +11,21 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::clock;
-use crate::cluster::{Host, LoadedSnapshot, ReplayInput, SnapshotPoint, capture, replay, seat_of};
-use crate::disk::{
-    self, ChangeRecord, ChangeStamp, DataDirectory, InstanceIdentity, MappedFile, SnapshotHeader,
-    UNFINISHED_FOLDER, VerifiedSnapshot, format_id, has_instance, has_log, lock, lock_empty,
-    move_in, move_own_files, remove_unfinished,
+use tollkeeper_cluster::{
+    Host, LoadedSnapshot, ReplayInput, SnapshotPoint, capture, replay, seat_of,
 };
-use crate::engine::key::Seed;
-use crate::engine::time::{Lead, Now, UtcTime};
-use crate::node::restore::unused_number;
-use crate::node::{StartError, random_bytes};
-use crate::policy::{Identities, OverrideRecords, format_time};
+use tollkeeper_disk::{
+    self as disk, ChangeRecord, ChangeStamp, DataDirectory, InstanceIdentity, MappedFile,
+    SnapshotHeader, UNFINISHED_FOLDER, VerifiedSnapshot, format_id, has_instance, has_log, lock,
+    lock_empty, move_in, move_own_files, remove_unfinished,
+};
+use tollkeeper_engine::key::Seed;
+use tollkeeper_engine::time::{Lead, Now, UtcTime};
+use tollkeeper_platform::clock;
+use tollkeeper_policy::{Identities, OverrideRecords, format_time};
+
+use crate::restore::unused_number;
+use crate::{StartError, random_bytes};
 
 use super::host::ServiceHost;
 use super::inspect::{StoppedNode, empty_host};
@@ -241,7 +244,7 @@ pub fn recover(data: &Path, lost: &[u64], before: Option<u64>) -> Result<NewInst
 }
 
 /// Finishes a recovery that was interrupted while it moved files, if there is one.
-pub(in crate::node) fn finish_recovery(data: &Path) -> Result<(), StartError> {
+pub(crate) fn finish_recovery(data: &Path) -> Result<(), StartError> {
     let is_interrupted = || {
         let folders = [OLD_FOLDER, UNFINISHED_FOLDER];
         !has_instance(data) && folders.iter().all(|folder| has_instance(&data.join(folder)))

@@ -12,10 +12,13 @@ use std::time::Duration;
 use std::{env, fs, io, process};
 
 use tokio::time::sleep;
+use tollkeeper_cluster::seat_of;
+use tollkeeper_disk::{
+    DiskError, NODE, delete_own_files, lock, mark_emptied, move_own_files, sync,
+};
+use tollkeeper_platform::logging;
 
-use crate::cluster::seat_of;
-use crate::disk::{DiskError, NODE, delete_own_files, lock, mark_emptied, move_own_files, sync};
-use crate::node::{EXIT_REPLACE, StartError};
+use crate::{EXIT_REPLACE, StartError};
 
 use super::node_file::NodeFile;
 use super::{Node, system};
@@ -60,20 +63,20 @@ impl Retirement {
     pub(super) fn record(&self, data: &Path) -> io::Result<()> {
         let marker = match self {
             Self::Removed { by } => {
-                tracing::warn!(
+                logging::warn!(
                     "node {by}, which leads, says that this node was removed: it deletes its data, \
                      and waits"
                 );
                 REMOVED
             }
             Self::Forgotten => {
-                tracing::warn!(
+                logging::warn!(
                     "no leader has sent this node its log: it gives up its number, and waits"
                 );
                 REMOVED
             }
             Self::Damaged(error) => {
-                tracing::error!(
+                logging::error!(
                     "{}. The node moves its files to {}, and comes back as an empty node: check its \
                      disk, and delete that folder once the node is ready",
                     error.without_remedy(),
@@ -97,12 +100,12 @@ pub(super) fn start_again() -> ! {
         Ok(program) => process::Command::new(program).arg0(name).args(arguments).exec(),
         Err(error) => error,
     };
-    tracing::error!(%error, "this node cannot start itself again, and stops: start it as before");
+    logging::error!(%error, "this node cannot start itself again, and stops: start it as before");
     process::exit(EXIT_REPLACE.into());
 }
 
 /// Clears the directory of a node that has given up its number.
-pub(in crate::node) fn clear_if_retired(data: &Path) -> Result<(), StartError> {
+pub(crate) fn clear_if_retired(data: &Path) -> Result<(), StartError> {
     // Somebody else's file may have such a name.
     let is_marker = |name: &&str| NodeFile::is_at(&data.join(name));
     let marker = [REMOVED, SETTING_ASIDE].into_iter().find(is_marker);

@@ -6,10 +6,11 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use tokio::sync::watch;
+use tollkeeper_cluster::{ClusterNode, Flaw, Host, Member, NodeId, NodeParts};
+use tollkeeper_disk::{Directory, DiskError, how_to_replace};
+use tollkeeper_platform::logging;
 
-use crate::cluster::{ClusterNode, Flaw, Host, Member, NodeId, NodeParts};
-use crate::disk::{Directory, DiskError, how_to_replace};
-use crate::node::{EXIT_RAFT_ENDED, EXIT_REPLACE, StartError};
+use crate::{EXIT_RAFT_ENDED, EXIT_REPLACE, StartError};
 
 use super::event_loop::EventLoop;
 use super::{Node, system};
@@ -34,7 +35,7 @@ const REPLAY_BYTES_MIN: u64 = 1 << 20;
 const POLICY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The thread that runs Raft and the connections to other nodes.
-pub(in crate::node) struct ClusterThread {
+pub(crate) struct ClusterThread {
     pub(super) node: Arc<Node>,
     pub(super) runtime: tokio::runtime::Handle,
     host: Arc<dyn Host>,
@@ -72,7 +73,7 @@ impl ClusterThread {
                 if !members.is_empty()
                     && let Err(error) = node.initialize(members).await
                 {
-                    tracing::error!(error, "the new cluster could not be started");
+                    logging::error!(error, "the new cluster could not be started");
                 }
                 let _ = started.send(Ok(Arc::clone(&node)));
                 tokio::select! {
@@ -95,7 +96,7 @@ impl ClusterThread {
     }
 
     /// Waits until the node knows the policy of its cluster.
-    pub(in crate::node) async fn has_policy(&self) {
+    pub(crate) async fn has_policy(&self) {
         while self.host.policy_version() == 0 {
             tokio::time::sleep(POLICY_INTERVAL).await;
         }
@@ -109,9 +110,9 @@ impl ClusterThread {
         }
         let transferred = self.runtime.spawn(async move { node.transfer(None).await });
         match tokio::time::timeout(TRANSFER_TIME_MAX, transferred).await {
-            Ok(Ok(Ok(leader))) => tracing::info!(leader, "transferred leadership"),
-            Ok(Ok(Err(why))) => tracing::warn!(why, "could not transfer leadership"),
-            _ => tracing::warn!("could not transfer leadership in time"),
+            Ok(Ok(Ok(leader))) => logging::info!(leader, "transferred leadership"),
+            Ok(Ok(Err(why))) => logging::warn!(why, "could not transfer leadership"),
+            _ => logging::warn!("could not transfer leadership in time"),
         }
     }
 
@@ -120,13 +121,13 @@ impl ClusterThread {
         let node = Arc::clone(&self.node);
         let given_up = self.runtime.spawn(async move { node.give_up_shares().await });
         if tokio::time::timeout(LAST_REPORT_TIME_MAX, given_up).await.is_err() {
-            tracing::warn!("no majority took the last flush in time: shares may be written off");
+            logging::warn!("no majority took the last flush in time: shares may be written off");
         }
     }
 
     /// Prepares to stop: gives up its shares, transfers the leadership, and takes a snapshot so that the
     /// next start has little to replay.
-    pub(in crate::node) async fn leave(&self) {
+    pub(crate) async fn leave(&self) {
         let node = Arc::clone(&self.node);
         let leave = async {
             self.give_up_shares().await;
@@ -137,7 +138,7 @@ impl ClusterThread {
             }
         };
         if tokio::time::timeout(SNAPSHOT_TIME_MAX, leave).await.is_err() {
-            tracing::info!("no time for a last snapshot: the next start replays the log instead");
+            logging::info!("no time for a last snapshot: the next start replays the log instead");
         }
     }
 }
@@ -152,7 +153,7 @@ impl Drop for ClusterThread {
 /// Ends the process: without Raft the node cannot decide anything. The exit code tells a
 /// supervisor.
 fn exit_ended(node: NodeId, why: &str) -> ! {
-    tracing::error!(
+    logging::error!(
         why,
         "Raft has ended with an error; this node stops, and the others go on: start it again. If \
          that happens again, {}",
@@ -164,11 +165,11 @@ fn exit_ended(node: NodeId, why: &str) -> ! {
 /// Ends the process, because the peer `by` knows that this is not the node that it was.
 fn exit_flawed(node: NodeId, by: NodeId, flaw: &Flaw) -> ! {
     match flaw {
-        Flaw::Cloned(_) => tracing::error!(
+        Flaw::Cloned(_) => logging::error!(
             "this process is a clone: node {by} reaches another one with the number {node}. It stops: \
              delete its data directory"
         ),
-        Flaw::Empty | Flaw::Older => tracing::error!(
+        Flaw::Empty | Flaw::Older => logging::error!(
             "node {by} knows that node {node} had more of the log, so this data directory is an older \
              copy, and the node stops. If node {node} runs elsewhere, delete this clone. Otherwise {}",
             how_to_replace(node)

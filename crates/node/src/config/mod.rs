@@ -12,7 +12,7 @@ use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::policy::AllowedScripts;
+use tollkeeper_policy::AllowedScripts;
 
 pub use defaults::{
     ADMIN, CLUSTER_NAME_BYTES_MAX, CONNECTIONS_MAX, DRAIN_GRACE, ELECTION_TIMEOUT,

@@ -5,12 +5,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use serde::Deserialize;
-use toml::de::{DeTable, Deserializer};
-
-use crate::engine::time::Nanos;
-use crate::policy::{
+use tollkeeper_engine::time::Nanos;
+use tollkeeper_policy::{
     ANONYMOUS, AllowedScripts, Principal, Rights, format_duration, parse_amount, parse_duration,
 };
+use toml::de::{DeTable, Deserializer};
 
 use super::defaults::{
     ELECTION_TIMEOUT, ELECTION_TIMEOUT_MAX, LOG_BYTES_MAX_LOWEST, SNAPSHOT_INTERVAL_MAX,

@@ -16,8 +16,7 @@ use std::path::Path;
 use rusqlite::config::DbConfig;
 use rusqlite::types::Type;
 use rusqlite::{Connection, ErrorCode, OptionalExtension, Row, params};
-
-use crate::service::observe::episodes::{
+use tollkeeper_service::observe::episodes::{
     Denier, Episode, EpisodeId, EpisodePage, HOUR, HourSum, NamedCause, PAUSE_MAX, PendingEpisode,
     Selection, Sums, Whom,
 };

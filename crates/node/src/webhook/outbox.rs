@@ -11,13 +11,13 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use crate::engine::time::{SECOND, UtcTime};
+use tollkeeper_engine::time::{SECOND, UtcTime};
 
 /// The most notices in the outbox.
 pub(super) const NOTICES_MAX: usize = 4096;
 
 /// The most attempts at a time. It is more than can become slow before the first one times out.
-pub(in crate::node) const ATTEMPTS_MAX: usize = 56;
+pub(crate) const ATTEMPTS_MAX: usize = 56;
 
 /// The most attempts at a time with notices that have failed before.
 const RETRIES_MAX: usize = 4;

@@ -4,12 +4,12 @@
 //! | --- | --- |
 //! | is less than a second ahead, or less than a minute behind | is slewed towards it, by 0.1 % |
 //! | has stayed further ahead for some seconds | skips to it |
-//! | has stayed further behind for some seconds | is set back, and windows get a [lead](crate::engine::time::Lead) |
+//! | has stayed further behind for some seconds | is set back, and windows get a [lead](tollkeeper_engine::time::Lead) |
 //! | is ahead because the machine was suspended | skips the suspend at once, and so does cluster time |
 
 use std::collections::VecDeque;
 
-use crate::engine::time::{Nanos, Now, SECOND, UtcTime};
+use tollkeeper_engine::time::{Nanos, Now, SECOND, UtcTime};
 
 use super::majority::LEAD_NANOS_MIN;
 use super::stamp::ClockReading;
@@ -93,11 +93,11 @@ pub(super) fn at_wall(now: Now, wall: UtcTime) -> Now {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use tollkeeper_engine::time::{Lead, Timestamp};
 
     use super::ClockStep::{Back, Forward, Suspend};
     use super::*;
     use crate::clock::TimeBase;
-    use crate::engine::time::{Lead, Timestamp};
 
     const HOUR: u64 = 3600;
     const NOON: u64 = 500_004 * HOUR;

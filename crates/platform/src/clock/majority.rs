@@ -9,9 +9,9 @@
 //! | ahead or behind | is slewed towards them, by 0.1 % |
 //! | ahead, and a node has counted time that the leader missed | skips that time |
 //! | ahead, and all nodes have restarted | skips the downtime; a long one only after 30 s |
-//! | more than a minute behind | is theirs, and windows get a [lead](crate::engine::time::Lead) |
+//! | more than a minute behind | is theirs, and windows get a [lead](tollkeeper_engine::time::Lead) |
 
-use crate::engine::time::{Now, SECOND};
+use tollkeeper_engine::time::{Now, SECOND};
 
 /// Windows get a lead if they are further ahead of the clocks than this.
 pub const LEAD_NANOS_MIN: u64 = 60 * SECOND;
@@ -151,9 +151,9 @@ impl MajorityClock {
 mod tests {
     use proptest::collection::vec;
     use proptest::prelude::*;
+    use tollkeeper_engine::time::{Nanos, Timestamp, UtcTime};
 
     use super::*;
-    use crate::engine::time::{Nanos, Timestamp, UtcTime};
 
     const HOUR: u64 = 3600 * SECOND;
     const NOON: u64 = 500_004 * HOUR;

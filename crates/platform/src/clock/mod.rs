@@ -17,8 +17,8 @@ mod watchdog;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use crate::engine::table::Stamp;
-use crate::engine::time::{Nanos, Now, SECOND, Timestamp, UtcTime};
+use tollkeeper_engine::table::Stamp;
+use tollkeeper_engine::time::{Nanos, Now, SECOND, Timestamp, UtcTime};
 
 pub use alone::{ClockStep, WALL_NANOS_MAX};
 use alone::{MachineClock, at_wall};

@@ -5,7 +5,7 @@
 //! towards the system's wall clock by at most 0.1 %. So it never goes back here. `alone.rs` and
 //! `majority.rs` say when it jumps.
 
-use crate::engine::time::{Lead, Now, Timestamp, UtcTime};
+use tollkeeper_engine::time::{Lead, Now, Timestamp, UtcTime};
 
 /// A reading of both clocks of the operating system, in nanoseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

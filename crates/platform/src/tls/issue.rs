@@ -8,8 +8,7 @@ use rcgen::{
     KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, date_time_ymd,
 };
 use tokio_rustls::rustls::pki_types::ServerName;
-
-use crate::engine::hex;
+use tollkeeper_engine::hex;
 
 /// A certificate is valid from this long ago, because clocks differ.
 const BACKDATED: Duration = Duration::from_secs(3600);

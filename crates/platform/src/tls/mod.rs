@@ -27,8 +27,7 @@ use tokio_rustls::rustls::version::{TLS12, TLS13};
 use tokio_rustls::rustls::{
     CertificateError, ClientConfig, Error, RootCertStore, ServerConfig, SupportedProtocolVersion,
 };
-
-use crate::engine::hex;
+use tollkeeper_engine::hex;
 
 pub use stream::{Encrypted, Plain, Stream, StreamExt};
 pub use tokio_rustls::rustls::pki_types::CertificateDer;

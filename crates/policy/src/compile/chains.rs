@@ -1,9 +1,10 @@
 //! Compiles `otherwise`, and refuses the chains that the engine could not keep exact.
 
-use crate::engine::chain::LINKS_MAX;
-use crate::engine::charge::ChargeOn;
-use crate::engine::quota::Kind;
-use crate::engine::time::Nanos;
+use tollkeeper_engine::chain::LINKS_MAX;
+use tollkeeper_engine::charge::ChargeOn;
+use tollkeeper_engine::quota::Kind;
+use tollkeeper_engine::time::Nanos;
+
 use crate::runtime::limit::Limit;
 use crate::runtime::matcher::{Clause, Matcher, Pattern};
 use crate::runtime::router::BitSet;

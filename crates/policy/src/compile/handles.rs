@@ -5,9 +5,10 @@
 
 use std::sync::Arc;
 
-use crate::engine::chain::LINKS_MAX;
-use crate::engine::charge::CHARGES_MAX;
-use crate::engine::quota::Kind;
+use tollkeeper_engine::chain::LINKS_MAX;
+use tollkeeper_engine::charge::CHARGES_MAX;
+use tollkeeper_engine::quota::Kind;
+
 use crate::fingerprint::Fingerprint;
 use crate::maxima::{METERS_MAX, SLOTS_MAX};
 use crate::runtime::address::IP;

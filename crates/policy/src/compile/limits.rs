@@ -2,14 +2,15 @@
 
 use std::collections::{BTreeMap, HashSet};
 
+use tollkeeper_engine::charge::{ChargeOn, LimitId};
+use tollkeeper_engine::key::LimitSpace;
+use tollkeeper_engine::kinds::{Period, UNLIMITED};
+use tollkeeper_engine::memory::Share;
+use tollkeeper_engine::quota::{Align, Kind, Quota};
+use tollkeeper_engine::reservation::Unsettled;
+
 use crate::compiled::{LimitInfo, Policy};
 use crate::datetime::{Anchor, Zone};
-use crate::engine::charge::{ChargeOn, LimitId};
-use crate::engine::key::LimitSpace;
-use crate::engine::kinds::{Period, UNLIMITED};
-use crate::engine::memory::Share;
-use crate::engine::quota::{Align, Kind, Quota};
-use crate::engine::reservation::Unsettled;
 use crate::fingerprint::Fingerprint;
 use crate::maxima::LIMITS_MAX;
 use crate::runtime::address::KeyBits;

@@ -19,9 +19,10 @@ mod values;
 
 use std::sync::Arc;
 
+use tollkeeper_engine::charge::ChargeOn;
+use tollkeeper_engine::key::Seed;
+
 use crate::compiled::{Policy, Source};
-use crate::engine::charge::ChargeOn;
-use crate::engine::key::Seed;
 use crate::fingerprint::Fingerprint;
 use crate::maxima::{ATTRIBUTES_MAX, HANDLE_LIMITS_MAX, HANDLES_MAX, POLICY_BYTES_MAX, RULES_MAX};
 use crate::runtime::handle::{Rule, Tier};

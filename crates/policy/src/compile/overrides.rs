@@ -2,9 +2,10 @@
 
 use core::cmp::Reverse;
 
+use tollkeeper_engine::quota::Quota;
+use tollkeeper_engine::time::UtcTime;
+
 use crate::compiled::Policy;
-use crate::engine::quota::Quota;
-use crate::engine::time::UtcTime;
 use crate::maxima::{KEY_ATTRIBUTES_MAX, OVERRIDE_COUNTERS_MAX};
 use crate::path::normalize;
 use crate::runtime::address::{self, IpNetwork, KEY_BYTES, TEXT_BYTES};
@@ -311,13 +312,14 @@ pub(crate) fn is_called(part: &str, name: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use tollkeeper_engine::charge::{Charge, Effect};
+    use tollkeeper_engine::decision::Retry;
+    use tollkeeper_engine::kinds::UNLIMITED;
+    use tollkeeper_engine::table::{Stamp, Table};
+    use tollkeeper_engine::time::{Nanos, Now, SECOND, Timestamp};
+
     use super::*;
 
-    use crate::engine::charge::{Charge, Effect};
-    use crate::engine::decision::Retry;
-    use crate::engine::kinds::UNLIMITED;
-    use crate::engine::table::{Stamp, Table};
-    use crate::engine::time::{Nanos, Now, SECOND, Timestamp};
     use crate::runtime::charge::Context;
     use crate::runtime::identities::{Account, Identities, Identity};
     use crate::runtime::overrides::Overrides;

@@ -1,6 +1,7 @@
 //! Compiles the templates of replies: headers, texts and bodies.
 
-use crate::engine::quota::Kind;
+use tollkeeper_engine::quota::Kind;
+
 use crate::maxima::{HEADERS_MAX, STATIC_HEADERS_MAX};
 use crate::runtime::reply::{DenialTemplates, LimitCandidates, ReplyHeader, ReplyTemplates};
 use crate::runtime::template::{Figure, Placeholder, Placement, ShownLimit, Template};

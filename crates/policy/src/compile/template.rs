@@ -4,7 +4,8 @@
 
 use core::ops::Range;
 
-use crate::engine::quota::Kind;
+use tollkeeper_engine::quota::Kind;
+
 use crate::maxima::{
     ATTRIBUTES_MAX, BODY_BYTES_MAX, HEADER_VALUE_BYTES_MAX, NAME_BYTES_MAX, TEXT_BYTES_MAX,
     VALUE_BYTES_MAX,

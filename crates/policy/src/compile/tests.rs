@@ -1,10 +1,10 @@
 //! Tests which policies compile, and which errors the others have.
 
 use proptest::prelude::*;
+use tollkeeper_engine::charge::{Charge, LimitId};
+use tollkeeper_engine::time::UtcTime;
 
 use super::*;
-use crate::engine::charge::{Charge, LimitId};
-use crate::engine::time::UtcTime;
 use crate::maxima::STEPS_MAX;
 use crate::runtime::charge::Context;
 use crate::runtime::handle::{Handle, Need, SlotUse};

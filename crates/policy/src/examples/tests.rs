@@ -1,8 +1,9 @@
 //! Each example must pass its own tests, and the tests must notice if any number in the policy
 //! changes by one.
 
+use tollkeeper_engine::key::Seed;
+
 use super::EXAMPLES;
-use crate::engine::key::Seed;
 use crate::{Policy, Source, TestReport, render_report};
 
 fn run(name: &str, text: &str) -> Result<TestReport, String> {

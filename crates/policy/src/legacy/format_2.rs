@@ -1,6 +1,7 @@
 //! Operator changes of data format 2.
 
-use crate::engine::key::Seed;
+use tollkeeper_engine::key::Seed;
+
 use crate::operator_change::OperatorChange;
 use crate::runtime::identities::{Identity, IdentityHasher, is_hash};
 

@@ -1,8 +1,8 @@
 //! What an edit does to one window of a limit, in the words of the release of format 2. Programs
 //! read them in `policy diff --json`.
 
-use crate::engine::kinds::UNLIMITED;
-use crate::engine::quota::Quota;
+use tollkeeper_engine::kinds::UNLIMITED;
+use tollkeeper_engine::quota::Quota;
 
 use crate::compiled::Policy;
 use crate::diff::Change;

@@ -1,10 +1,11 @@
 //! Says in words why a limit, or one of its charges, cannot be answered from memory. It decides
 //! nothing: the engine does.
 
-use crate::engine::charge::{Charge, ChargeOn};
-use crate::engine::memory::Share;
-use crate::engine::quota::{Align, Kind, Quota};
-use crate::engine::time::Nanos;
+use tollkeeper_engine::charge::{Charge, ChargeOn};
+use tollkeeper_engine::memory::Share;
+use tollkeeper_engine::quota::{Align, Kind, Quota};
+use tollkeeper_engine::time::Nanos;
+
 use crate::text::words::AnswerFrom;
 
 use super::limit::Limit;

@@ -1,9 +1,10 @@
 //! Finds the calendar window of a request: the day, week, month, quarter or year in its time zone.
 
+use tollkeeper_engine::kinds::{Boundaries, Period};
+use tollkeeper_engine::quota::Quota;
+use tollkeeper_engine::time::{SECOND, UtcTime};
+
 use crate::datetime::{self, Anchor, Zone};
-use crate::engine::kinds::{Boundaries, Period};
-use crate::engine::quota::Quota;
-use crate::engine::time::{SECOND, UtcTime};
 use crate::fingerprint::Fingerprint;
 
 use super::bytes::bytes_equal;

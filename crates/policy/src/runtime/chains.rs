@@ -1,5 +1,5 @@
 //! Follows `otherwise`: gives a request the charges of the limits that may pay in place of its own. The
-//! [engine](crate::engine::chain) chooses among them.
+//! [engine](tollkeeper_engine::chain) chooses among them.
 //!
 //! A chain ends before a link that is for other requests, is off, has no value in its tables, or needs
 //! an attribute that the request lacks. Nobody gains by leaving such an attribute out. It ends after a
@@ -7,10 +7,10 @@
 
 use core::ops::Range;
 
-use crate::engine::chain::LINKS_MAX;
-use crate::engine::charge::{Charge, ChargeOn, Link};
-use crate::engine::decision::{Decision, Reading, Verdict};
-use crate::engine::quota::Quota;
+use tollkeeper_engine::chain::LINKS_MAX;
+use tollkeeper_engine::charge::{Charge, ChargeOn, Link};
+use tollkeeper_engine::decision::{Decision, Reading, Verdict};
+use tollkeeper_engine::quota::Quota;
 
 use super::charge::{ChargeError, Context, RequestCache};
 use super::handle::Handle;

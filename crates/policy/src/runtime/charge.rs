@@ -13,11 +13,12 @@
 //! [`SingleLimit`]: super::single_limit::SingleLimit
 //! [`PreparedCharge`]: super::prepared::PreparedCharge
 
-use crate::engine::charge::{Charge, ChargeOn, Effect};
-use crate::engine::key::{Key, ValuesHash};
-use crate::engine::kinds::Boundaries;
-use crate::engine::quota::{Quota, UNITS_MAX};
-use crate::engine::time::UtcTime;
+use tollkeeper_engine::charge::{Charge, ChargeOn, Effect};
+use tollkeeper_engine::key::{Key, ValuesHash};
+use tollkeeper_engine::kinds::Boundaries;
+use tollkeeper_engine::quota::{Quota, UNITS_MAX};
+use tollkeeper_engine::time::UtcTime;
+
 use crate::text::words::Mode;
 
 use super::calendar::{CalendarCache, NoWindow};

@@ -1,6 +1,7 @@
 //! Whose request it is, for a replay of logs. Unlike the server, that has all values and may show them.
 
-use crate::engine::key::Key;
+use tollkeeper_engine::key::Key;
+
 use crate::path::normalize;
 
 use super::address::{self, TEXT_BYTES};

@@ -1,8 +1,8 @@
 //! Limits with a `delay`. Their charges deny like any other, unless the caller can wait.
 
-use crate::engine::charge::{Charge, ChargeOn};
-use crate::engine::time::Nanos;
-use crate::engine::turn::Patience;
+use tollkeeper_engine::charge::{Charge, ChargeOn};
+use tollkeeper_engine::time::Nanos;
+use tollkeeper_engine::turn::Patience;
 
 use super::handle::Handle;
 

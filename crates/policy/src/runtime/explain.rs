@@ -3,7 +3,8 @@
 
 use core::fmt;
 
-use crate::engine::charge::Charge;
+use tollkeeper_engine::charge::Charge;
+
 use crate::text::words::{AnswerFrom, Mode};
 
 use super::address::TEXT_BYTES;

@@ -2,11 +2,12 @@
 
 use core::fmt::{self, Write};
 
+use tollkeeper_engine::decision::Reading;
+use tollkeeper_engine::kinds::{Fill, NextUnit, UNLIMITED};
+use tollkeeper_engine::quota::Quota;
+use tollkeeper_engine::time::{Nanos, Now};
+
 use crate::datetime;
-use crate::engine::decision::Reading;
-use crate::engine::kinds::{Fill, NextUnit, UNLIMITED};
-use crate::engine::quota::Quota;
-use crate::engine::time::{Nanos, Now};
 use crate::text::field::{Field, Form};
 
 impl Field {
@@ -109,10 +110,10 @@ fn write_thousandths(thousandths: u128, out: &mut impl Write) -> fmt::Result {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use tollkeeper_engine::charge::Effect;
+    use tollkeeper_engine::time::UtcTime;
 
-    use crate::engine::charge::Effect;
-    use crate::engine::time::UtcTime;
+    use super::*;
 
     #[test]
     fn a_rate_is_exact_in_its_own_unit_and_never_too_high_in_others() {

@@ -4,8 +4,8 @@
 //! is a charge of 0 units in shadow mode, which takes nothing, makes no counter and never denies. After
 //! the decision, [`Handle::show_free`] gives the reading the mode of its limit.
 
-use crate::engine::charge::{Charge, ChargeOn, Effect};
-use crate::engine::decision::{Decision, Reading, Verdict, binding};
+use tollkeeper_engine::charge::{Charge, ChargeOn, Effect};
+use tollkeeper_engine::decision::{Decision, Reading, Verdict, binding};
 
 use super::carried::Unclear;
 use super::charge::{ChargeError, Context, RequestCache};

@@ -5,7 +5,8 @@
 
 use std::sync::Arc;
 
-use crate::engine::charge::LimitId;
+use tollkeeper_engine::charge::LimitId;
+
 use crate::text::attribute::AttributeText;
 use crate::text::document::EnvoyText;
 use crate::text::document::REQUESTS;

@@ -8,8 +8,9 @@
 
 use std::sync::Arc;
 
-use crate::engine::hex;
-use crate::engine::key::{KeySpace, Seed};
+use tollkeeper_engine::hex;
+use tollkeeper_engine::key::{KeySpace, Seed};
+
 use crate::fingerprint::Fingerprint;
 
 use super::address::{self, TEXT_BYTES};

@@ -3,7 +3,8 @@
 use core::cmp::Reverse;
 use std::sync::Arc;
 
-use crate::engine::key::{LimitSpace, ValuesHash};
+use tollkeeper_engine::key::{LimitSpace, ValuesHash};
+
 use crate::maxima::{KEY_ATTRIBUTES_MAX, KEY_VALUE_BYTES_MAX};
 
 use super::address::{self, KEY_BYTES, KeyBits, TEXT_BYTES, UNKNOWN_ADDRESS};

@@ -3,13 +3,14 @@
 //! A limit with several windows, such as `fixed = "5/min, 50/day"`, becomes one [`Limit`] for each
 //! of them.
 
+use tollkeeper_engine::charge::{ChargeOn, Effect, LimitId};
+use tollkeeper_engine::key::{Key, LimitSpace};
+use tollkeeper_engine::memory::Share;
+use tollkeeper_engine::quota::{Kind, Quota};
+use tollkeeper_engine::reservation::Unsettled;
+use tollkeeper_engine::time::Nanos;
+
 use crate::datetime::{Anchor, Zone};
-use crate::engine::charge::{ChargeOn, Effect, LimitId};
-use crate::engine::key::{Key, LimitSpace};
-use crate::engine::memory::Share;
-use crate::engine::quota::{Kind, Quota};
-use crate::engine::reservation::Unsettled;
-use crate::engine::time::Nanos;
 use crate::maxima::OVERRIDE_COUNTERS_MAX;
 use crate::text::quota::{QuotaContext, WindowKind, format_quota};
 use crate::text::words::{AnswerFrom, Mode, WhenUnavailable};

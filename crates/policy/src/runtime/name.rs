@@ -4,10 +4,10 @@
 //! texts, each after its length in two bytes: an attribute, its value, the next attribute, and so on. Of
 //! what a caller has sent, it has only what `log_attrs` lists.
 
-use crate::engine::key::Key;
-use crate::engine::kinds::Period;
-use crate::engine::time::SECOND;
-use crate::engine::totals::{Customer, NAME_BYTES_MAX, SeriesId};
+use tollkeeper_engine::key::Key;
+use tollkeeper_engine::kinds::Period;
+use tollkeeper_engine::time::SECOND;
+use tollkeeper_engine::totals::{Customer, NAME_BYTES_MAX, SeriesId};
 
 use super::address::TEXT_BYTES;
 use super::bytes::lossy_text;

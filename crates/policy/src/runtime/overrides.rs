@@ -5,11 +5,12 @@
 
 use std::collections::BTreeMap;
 
+use tollkeeper_engine::charge::LimitId;
+use tollkeeper_engine::key::Key;
+use tollkeeper_engine::quota::Quota;
+use tollkeeper_engine::time::UtcTime;
+
 use crate::datetime::format_time;
-use crate::engine::charge::LimitId;
-use crate::engine::key::Key;
-use crate::engine::quota::Quota;
-use crate::engine::time::UtcTime;
 use crate::text::words::Mode;
 
 use super::key::{self, NetworkPart};

@@ -4,11 +4,12 @@
 //! limit and tier, complete but for the key, the cost and the calendar window. The table in
 //! [`charge`](super::charge) says when these charges are used.
 
-use crate::engine::charge::{Charge, ChargeOn};
-use crate::engine::key::{Key, KeyMask, ValuesHash};
-use crate::engine::kinds::Boundaries;
-use crate::engine::quota::Quota;
-use crate::engine::time::UtcTime;
+use tollkeeper_engine::charge::{Charge, ChargeOn};
+use tollkeeper_engine::key::{Key, KeyMask, ValuesHash};
+use tollkeeper_engine::kinds::Boundaries;
+use tollkeeper_engine::quota::Quota;
+use tollkeeper_engine::time::UtcTime;
+
 use crate::maxima::KEY_VALUE_BYTES_MAX;
 use crate::text::words::Mode;
 
@@ -260,12 +261,13 @@ impl Handle {
 
 #[cfg(test)]
 mod tests {
+    use tollkeeper_engine::time::{SECOND, UtcTime};
+
     use super::*;
     use proptest::prelude::*;
 
     use core::cell::Cell;
 
-    use crate::engine::time::{SECOND, UtcTime};
     use crate::maxima::SLOTS_MAX;
     use crate::runtime::handle::{AttributeSlot, Handle};
     use crate::runtime::overrides::Overrides;

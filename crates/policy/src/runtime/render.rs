@@ -2,9 +2,10 @@
 
 use core::fmt::{self, Write};
 
-use crate::engine::charge::Effect;
-use crate::engine::decision::{Decision, Reading, Retry, Verdict, binding};
-use crate::engine::time::{Nanos, Now};
+use tollkeeper_engine::charge::Effect;
+use tollkeeper_engine::decision::{Decision, Reading, Retry, Verdict, binding};
+use tollkeeper_engine::time::{Nanos, Now};
+
 use crate::maxima::TEXT_BYTES_MAX;
 use crate::text::words::{BodyType, Pick, RuleEffect, WhenUnavailable};
 
@@ -398,9 +399,9 @@ fn write_name(name: &str, out: &mut impl Write) -> Result<bool, fmt::Error> {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use tollkeeper_engine::table::{Stamp, Table};
 
     use super::*;
-    use crate::engine::table::{Stamp, Table};
     use crate::runtime::charge::Context;
     use crate::runtime::resolve::Scratch;
     use crate::testing::{SEED, compile_text};

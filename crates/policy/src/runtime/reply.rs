@@ -1,6 +1,7 @@
 //! Templates for the headers, texts and bodies of an API's replies.
 
-use crate::engine::decision::Verdict;
+use tollkeeper_engine::decision::Verdict;
+
 use crate::text::field::{Field, Form};
 use crate::text::words::{BodyType, Pick};
 

@@ -4,10 +4,11 @@
 //! unit of its meter. The request is therefore resolved with at least 1 of every meter, and each
 //! cost is then divided by the amount.
 
-use crate::engine::charge::{Charge, ChargeOn};
-use crate::engine::reservation::{self, Amount, Meter, Step, Terms};
-use crate::engine::time::Nanos;
-use crate::engine::turn::Patience;
+use tollkeeper_engine::charge::{Charge, ChargeOn};
+use tollkeeper_engine::reservation::{self, Amount, Meter, Step, Terms};
+use tollkeeper_engine::time::Nanos;
+use tollkeeper_engine::turn::Patience;
+
 use crate::maxima::METERS_MAX;
 use crate::text::document::REQUESTS;
 

@@ -6,8 +6,9 @@
 use core::fmt;
 use core::ops::Range;
 
-use crate::engine::charge::{CHARGES_MAX, Charge};
-use crate::engine::quota::UNITS_MAX;
+use tollkeeper_engine::charge::{CHARGES_MAX, Charge};
+use tollkeeper_engine::quota::UNITS_MAX;
+
 use crate::text::words::{Mode, RuleEffect};
 
 use super::calendar::CalendarCache;
@@ -105,7 +106,7 @@ pub enum ResolveError {
         /// What is wrong.
         found: ValueProblem,
     },
-    /// Caller: a cost is above [`UNITS_MAX`](crate::engine::quota::UNITS_MAX).
+    /// Caller: a cost is above [`UNITS_MAX`](tollkeeper_engine::quota::UNITS_MAX).
     CostTooLarge {
         /// Index in [`Handle::limits`].
         limit: u16,
@@ -443,10 +444,11 @@ fn without_value(
 
 #[cfg(test)]
 mod tests {
+    use tollkeeper_engine::time::UtcTime;
+
     use super::*;
     use proptest::prelude::*;
 
-    use crate::engine::time::UtcTime;
     use crate::maxima::KEY_VALUE_BYTES_MAX;
     use crate::path::tests::disguise;
     use crate::runtime::overrides::Overrides;

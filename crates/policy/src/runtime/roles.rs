@@ -1,8 +1,8 @@
 //! Says which link of each chain would pay for a customer's next unit, by the customer's counters.
 
-use crate::engine::chain;
-use crate::engine::charge::{Charge, ChargeOn, Link};
-use crate::engine::decision::Reading;
+use tollkeeper_engine::chain;
+use tollkeeper_engine::charge::{Charge, ChargeOn, Link};
+use tollkeeper_engine::decision::Reading;
 
 use super::handle::Handle;
 use super::usage::CounterUsage;

@@ -1,9 +1,10 @@
 //! The fastest way to a charge, for classes that have only one limit, with one attribute in `per`.
 //! [`charge`](super::charge) compares it with the other ways.
 
-use crate::engine::charge::{ChargeOn, LimitId};
-use crate::engine::key::{Key, LimitSpace};
-use crate::engine::quota::{Kind, Quota};
+use tollkeeper_engine::charge::{ChargeOn, LimitId};
+use tollkeeper_engine::key::{Key, LimitSpace};
+use tollkeeper_engine::quota::{Kind, Quota};
+
 use crate::text::words::Mode;
 
 use super::address::{self, TEXT_BYTES};

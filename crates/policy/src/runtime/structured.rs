@@ -3,9 +3,10 @@
 
 use core::fmt::{self, Write};
 
-use crate::engine::decision::Reading;
-use crate::engine::kinds::{Fill, NextUnit, Period, UNLIMITED};
-use crate::engine::quota::Quota;
+use tollkeeper_engine::decision::Reading;
+use tollkeeper_engine::kinds::{Fill, NextUnit, Period, UNLIMITED};
+use tollkeeper_engine::quota::Quota;
+
 use crate::maxima::HEADER_VALUE_BYTES_MAX;
 use crate::text::field::Field;
 use crate::text::presets::{ItemKeys, PolicyForm};

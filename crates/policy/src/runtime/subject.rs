@@ -6,11 +6,11 @@
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
+use tollkeeper_engine::charge::{Charge, LimitId};
+use tollkeeper_engine::hex;
+use tollkeeper_engine::key::{Key, ValuesHash};
+use tollkeeper_engine::quota::{Kind, Quota};
 
-use crate::engine::charge::{Charge, LimitId};
-use crate::engine::hex;
-use crate::engine::key::{Key, ValuesHash};
-use crate::engine::quota::{Kind, Quota};
 use crate::text::words::Mode;
 
 use super::address::TEXT_BYTES;

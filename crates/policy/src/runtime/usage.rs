@@ -4,7 +4,8 @@
 //! and classes in a key are no problem: the policy lists them, and there is one row for each. Where
 //! the key contains the method, the path or a segment of it, the caller must name them.
 
-use crate::engine::charge::Charge;
+use tollkeeper_engine::charge::Charge;
+
 use crate::maxima::OVERRIDE_COUNTERS_MAX;
 use crate::path::normalize;
 use crate::text::words::Mode;

@@ -1,8 +1,9 @@
 //! Compiles tests: looks up the limits, attributes, headers and meters that their steps name.
 
+use tollkeeper_engine::charge::Amend;
+use tollkeeper_engine::quota::UNITS_MAX;
+
 use crate::compiled::{Policy, Source};
-use crate::engine::charge::Amend;
-use crate::engine::quota::UNITS_MAX;
 use crate::runtime::handle::{Handle, SlotUse};
 use crate::runtime::identities::{ACCOUNT, Account, Identities, Identity};
 use crate::runtime::limit::without_window;

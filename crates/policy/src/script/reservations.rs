@@ -2,11 +2,12 @@
 
 use std::collections::HashMap;
 
-use crate::engine::charge::Charge;
-use crate::engine::group::{Command, Details, Operands, Outcome};
-use crate::engine::reservation::{Amount, Meter, Receipt, ReservationState, Step};
-use crate::engine::state::State;
-use crate::engine::time::Now;
+use tollkeeper_engine::charge::Charge;
+use tollkeeper_engine::group::{Command, Details, Operands, Outcome};
+use tollkeeper_engine::reservation::{Amount, Meter, Receipt, ReservationState, Step};
+use tollkeeper_engine::state::State;
+use tollkeeper_engine::time::Now;
+
 use crate::runtime::handle::Handle;
 use crate::text::document::Verb;
 

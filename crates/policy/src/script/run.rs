@@ -2,16 +2,17 @@
 
 use std::collections::HashMap;
 
+use tollkeeper_engine::charge::{Amend, Charge};
+use tollkeeper_engine::decision::{Decision, Reading, Verdict};
+use tollkeeper_engine::group::{Command, Details, Operands, Outcome};
+use tollkeeper_engine::key::Seed;
+use tollkeeper_engine::permit::PermitId;
+use tollkeeper_engine::state::State;
+use tollkeeper_engine::table::Stamp;
+use tollkeeper_engine::time::{Nanos, Now, Timestamp};
+use tollkeeper_engine::turn::Patience;
+
 use crate::compiled::Policy;
-use crate::engine::charge::{Amend, Charge};
-use crate::engine::decision::{Decision, Reading, Verdict};
-use crate::engine::group::{Command, Details, Operands, Outcome};
-use crate::engine::key::Seed;
-use crate::engine::permit::PermitId;
-use crate::engine::state::State;
-use crate::engine::table::Stamp;
-use crate::engine::time::{Nanos, Now, Timestamp};
-use crate::engine::turn::Patience;
 use crate::runtime::charge::Context;
 use crate::runtime::handle::Handle;
 use crate::runtime::identities::Identities;

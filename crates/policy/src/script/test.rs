@@ -1,7 +1,8 @@
 //! A compiled test, ready to run.
 
-use crate::engine::charge::Amend;
-use crate::engine::time::{Nanos, UtcTime};
+use tollkeeper_engine::charge::Amend;
+use tollkeeper_engine::time::{Nanos, UtcTime};
+
 use crate::runtime::identities::Identities;
 use crate::text::document::Verb;
 

@@ -4,8 +4,8 @@
 
 use core::ops::Range;
 
-use crate::engine::quota::UNITS_MAX;
-use crate::engine::time::Nanos;
+use tollkeeper_engine::quota::UNITS_MAX;
+use tollkeeper_engine::time::Nanos;
 
 /// A unit of time.
 pub(super) struct TimeUnit {

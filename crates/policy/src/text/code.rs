@@ -227,7 +227,7 @@ mod tests {
 
     #[test]
     fn the_reference_lists_every_code() {
-        let reference = include_str!("../../../docs/reference/policy-errors.md");
+        let reference = include_str!("../../../../docs/reference/policy-errors.md");
         for code in ErrorCode::ALL {
             assert!(reference.contains(&format!("| `{code}` |")), "{code}");
         }

@@ -3,10 +3,10 @@
 
 use std::sync::Arc;
 
-use crate::engine::charge::ChargeOn;
-use crate::engine::quota::Kind;
-use crate::engine::reservation::Unsettled;
-use crate::engine::time::{Nanos, UtcTime};
+use tollkeeper_engine::charge::ChargeOn;
+use tollkeeper_engine::quota::Kind;
+use tollkeeper_engine::reservation::Unsettled;
+use tollkeeper_engine::time::{Nanos, UtcTime};
 
 use super::attribute::AttributeText;
 use super::error::Span;

@@ -1,7 +1,7 @@
 //! The figures of a limit that headers and bodies may show: `remaining`, `reset_epoch`, `next_s`.
 
-use crate::engine::quota::Kind;
-use crate::engine::time::Nanos;
+use tollkeeper_engine::quota::Kind;
+use tollkeeper_engine::time::Nanos;
 
 /// A figure of one limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

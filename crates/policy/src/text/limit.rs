@@ -1,10 +1,11 @@
 //! Reads `limit.NAME`: its kind, its quota and its settings.
 
-use crate::engine::charge::ChargeOn;
-use crate::engine::quota::{Align, Kind, UNITS_MAX, WINDOW_MAX, WINDOW_MIN, check_lease};
-use crate::engine::reservation::Unsettled;
-use crate::engine::time::Nanos;
-use crate::engine::turn::Patience;
+use tollkeeper_engine::charge::ChargeOn;
+use tollkeeper_engine::quota::{Align, Kind, UNITS_MAX, WINDOW_MAX, WINDOW_MIN, check_lease};
+use tollkeeper_engine::reservation::Unsettled;
+use tollkeeper_engine::time::Nanos;
+use tollkeeper_engine::turn::Patience;
+
 use crate::maxima::{KEY_ATTRIBUTES_MAX, LIST_ENTRIES_MAX, NESTED_TABLES_MAX};
 
 use super::amount::{self, Measure, ValueTextError};

@@ -3,9 +3,9 @@
 use core::fmt;
 use core::ops::Range;
 
-use crate::engine::kinds::{Boundaries, Bucket, Period, UNLIMITED};
-use crate::engine::quota::{Align, Kind, Quota, QuotaError, UNITS_MAX};
-use crate::engine::time::{Nanos, SECOND};
+use tollkeeper_engine::kinds::{Boundaries, Bucket, Period, UNLIMITED};
+use tollkeeper_engine::quota::{Align, Kind, Quota, QuotaError, UNITS_MAX};
+use tollkeeper_engine::time::{Nanos, SECOND};
 
 use super::amount::{
     MINUTE_OR_MONTH, Measure, TIME_UNITS, TimeUnit, Tokenizer, ValueTextError, format_duration,

@@ -1,7 +1,8 @@
 //! Reads `[[test]]`: steps, and what is expected of them.
 
+use tollkeeper_engine::time::{Nanos, UtcTime};
+
 use crate::datetime;
-use crate::engine::time::{Nanos, UtcTime};
 use crate::maxima::{LIST_ENTRIES_MAX, TEST_CHECKS_MAX};
 
 use super::code::ErrorCode;
@@ -16,7 +17,7 @@ use super::limit::read_duration;
 use super::tree::{TomlEntry, TomlNode, TomlValue};
 
 /// When a test starts if it does not say: 2000-01-01T00:00:00Z.
-const TEST_START: UtcTime = UtcTime::from_nanos(946_684_800 * crate::engine::time::SECOND);
+const TEST_START: UtcTime = UtcTime::from_nanos(946_684_800 * tollkeeper_engine::time::SECOND);
 
 pub(super) fn test(node: &TomlNode, errors: &mut Errors) -> Option<TestText> {
     let mut keys = Keys::new(table(node, errors)?);

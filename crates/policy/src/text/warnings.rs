@@ -2,9 +2,9 @@
 //!
 //! They are not errors, because a request can have them, and a stored policy must still load.
 
-use crate::engine::charge::ChargeOn;
-use crate::engine::quota::Kind;
-use crate::engine::time::Nanos;
+use tollkeeper_engine::charge::ChargeOn;
+use tollkeeper_engine::quota::Kind;
+use tollkeeper_engine::time::Nanos;
 
 use super::code::ErrorCode;
 use super::document::{ApiText, LimitText, MatchText};

@@ -1,6 +1,6 @@
 //! The patterns of `KEYS` and `SCAN`: `*`, `?`, `[a-c]`, `[^a]`, and `\` before any of these.
 
-use crate::redis::draft::Draft;
+use crate::draft::Draft;
 
 use super::values::{Checked, spend};
 

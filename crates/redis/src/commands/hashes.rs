@@ -1,8 +1,9 @@
 //! The commands of hashes.
 
-use crate::engine::store::Kind;
-use crate::redis::draft::{Draft, KeyId};
-use crate::redis::reply::{Decimal, Reply};
+use tollkeeper_engine::store::Kind;
+
+use crate::draft::{Draft, KeyId};
+use crate::reply::{Decimal, Reply};
 
 use super::Access::{Count, Read, Write};
 use super::arguments::{NO_FLOAT, integer, wrong_number};

@@ -2,10 +2,11 @@
 
 use std::borrow::Cow;
 
-use crate::engine::store::DATABASES;
-use crate::engine::store::effects::ALL_DATABASES;
-use crate::redis::draft::{BYTES_PER_STEP, Draft};
-use crate::redis::reply::{Decimal, Reply, shown};
+use tollkeeper_engine::store::DATABASES;
+use tollkeeper_engine::store::effects::ALL_DATABASES;
+
+use crate::draft::{BYTES_PER_STEP, Draft};
+use crate::reply::{Decimal, Reply, shown};
 
 use super::Access::{self, Clear, Delete, Read, Write};
 use super::arguments::TimeForm::{self, Millis, Seconds, UnixMillis, UnixSeconds};

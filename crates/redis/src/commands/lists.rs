@@ -1,8 +1,9 @@
 //! The commands of lists.
 
-use crate::engine::store::Kind;
-use crate::redis::draft::{Draft, KeyId};
-use crate::redis::reply::Reply;
+use tollkeeper_engine::store::Kind;
+
+use crate::draft::{Draft, KeyId};
+use crate::reply::Reply;
 
 use super::Access::{Count, Read, Write};
 use super::arguments::{Keyword, Ranks, SYNTAX, integer, natural, pop_count, wrong_number};

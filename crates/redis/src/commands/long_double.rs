@@ -5,7 +5,7 @@
 
 use core::fmt::Write as _;
 
-use crate::redis::draft::Draft;
+use crate::draft::Draft;
 
 use super::values::{Checked, spend};
 

@@ -4,9 +4,10 @@
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 
-use crate::engine::store::Kind;
-use crate::redis::draft::{Draft, KeyId};
-use crate::redis::reply::Reply;
+use tollkeeper_engine::store::Kind;
+
+use crate::draft::{Draft, KeyId};
+use crate::reply::Reply;
 
 use super::Access::{Read, Write};
 use super::arguments::{Keyword, SYNTAX, integer, pop_count};

@@ -3,9 +3,10 @@
 //! A cursor is a position among hashes: of the names of keys, or of the elements. So whatever exists
 //! during a whole scan is shown exactly once, no matter what else is added or removed.
 
-use crate::engine::store::{Kind, PAGES};
-use crate::redis::draft::{BYTES_PER_STEP, Draft};
-use crate::redis::reply::{Decimal, Reply, general};
+use tollkeeper_engine::store::{Kind, PAGES};
+
+use crate::draft::{BYTES_PER_STEP, Draft};
+use crate::reply::{Decimal, Reply, general};
 
 use super::Access::{List, Read};
 use super::arguments::{Keyword, SYNTAX, integer};

@@ -1,8 +1,9 @@
 //! The commands of sets.
 
-use crate::engine::store::{Items, Kind};
-use crate::redis::draft::{BYTES_PER_STEP, Draft, KeyId};
-use crate::redis::reply::Reply;
+use tollkeeper_engine::store::{Items, Kind};
+
+use crate::draft::{BYTES_PER_STEP, Draft, KeyId};
+use crate::reply::Reply;
 
 use super::Access::{Count, Read, Write};
 use super::arguments::integer;

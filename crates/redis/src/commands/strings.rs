@@ -2,9 +2,10 @@
 
 use std::borrow::Cow;
 
-use crate::engine::store::{Kind, Value, millis};
-use crate::redis::draft::{Draft, KeyId};
-use crate::redis::reply::{Decimal, Reply};
+use tollkeeper_engine::store::{Kind, Value, millis};
+
+use crate::draft::{Draft, KeyId};
+use crate::reply::{Decimal, Reply};
 
 use super::Access::{Count, Read, Write};
 use super::arguments::{

@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::engine::key::Seed;
-use crate::engine::state::State;
-use crate::engine::store::{Kind, PAGES};
-use crate::engine::time::{Nanos, Now};
-use crate::redis::budget::{Budget, Exceeded};
-use crate::redis::draft::with_draft;
+use tollkeeper_engine::key::Seed;
+use tollkeeper_engine::state::State;
+use tollkeeper_engine::store::{Kind, PAGES};
+use tollkeeper_engine::time::{Nanos, Now};
+
+use crate::budget::{Budget, Exceeded};
+use crate::draft::with_draft;
 
 use super::values::{bulk, number};
 use super::*;
@@ -30,7 +31,7 @@ impl Bench {
 
     fn draft<T>(&self, run: impl FnOnce(&mut Draft) -> T) -> T {
         with_draft(&self.state, Now::default().after(Nanos::new(1 << 40)), |draft| {
-            draft.budget = Budget::of_steps(crate::redis::budget::STEPS_MAX);
+            draft.budget = Budget::of_steps(crate::budget::STEPS_MAX);
             run(draft)
         })
     }

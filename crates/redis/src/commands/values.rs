@@ -3,10 +3,11 @@
 
 use core::ops::Range;
 
-use crate::engine::store::Kind;
-use crate::redis::budget::Exceeded;
-use crate::redis::draft::{BYTES_PER_STEP, Draft, KeyId};
-use crate::redis::reply::Reply;
+use tollkeeper_engine::store::Kind;
+
+use crate::budget::Exceeded;
+use crate::draft::{BYTES_PER_STEP, Draft, KeyId};
+use crate::reply::Reply;
 
 /// A hash or a sorted set with more elements is large.
 pub(super) const SMALL_MAX: usize = 128;

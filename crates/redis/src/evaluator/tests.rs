@@ -5,11 +5,11 @@ use std::collections::VecDeque;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::select;
+use tollkeeper_engine::key::Seed;
+use tollkeeper_engine::store::{PAGES, Store, StoreEntry};
+use tollkeeper_engine::time::{Nanos, UtcTime};
 
-use crate::engine::key::Seed;
-use crate::engine::store::{PAGES, Store, StoreEntry};
-use crate::engine::time::{Nanos, UtcTime};
-use crate::redis::request::{Note, flag, put_command};
+use crate::request::{Note, flag, put_command};
 
 use super::*;
 
@@ -26,7 +26,7 @@ fn unit(line: &str, watched: &[u8]) -> Vec<u8> {
     for command in line.split(';') {
         match command.strip_prefix("lua ") {
             Some(text) => {
-                let hash = crate::redis::lua::hash_of(text.as_bytes());
+                let hash = crate::lua::hash_of(text.as_bytes());
                 put_command(&mut commands, [b"eval", &hash[..], b"0", text.as_bytes()]);
             }
             None => put_command(&mut commands, command.split(' ').map(str::as_bytes)),
@@ -130,7 +130,7 @@ fn any_line() -> impl Strategy<Value = String> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(crate::engine::dose::dose(48, 3000)))]
+    #![proptest_config(ProptestConfig::with_cases(tollkeeper_engine::dose::dose(48, 3000)))]
 
     /// The leader is several records ahead of the log, which loses some. A follower sweeps and restarts.
     #[test]

@@ -2,10 +2,11 @@
 
 use core::ops::Range;
 
-use crate::engine::store::{Items, Kind, StoreError};
-use crate::redis::commands::integer;
-use crate::redis::draft::{Draft, KeyId};
-use crate::redis::reply::{Decimal, Reply, general};
+use tollkeeper_engine::store::{Items, Kind, StoreError};
+
+use crate::commands::integer;
+use crate::draft::{Draft, KeyId};
+use crate::reply::{Decimal, Reply, general};
 
 /// Why a script ends early. As in Redis, what it has done before stays.
 pub(super) struct Failure(pub(super) Reply);

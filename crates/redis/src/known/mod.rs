@@ -11,7 +11,7 @@ mod tests;
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-use crate::engine::store::{
+use tollkeeper_engine::store::{
     Call, Program, QuotaUsage, ReplyField, StoreEntry, StoreError, StoreReply,
 };
 

@@ -4,12 +4,13 @@
 //! Where the Lua uses its caller's time, these functions use ours. A stored time may come from any
 //! script, and so from any clock.
 
-use crate::engine::store::{Call, Kind, Program, QuotaUsage, StoreError};
-use crate::redis::commands;
-use crate::redis::draft::{Draft, KeyId};
-use crate::redis::legacy::format_3_keys;
-use crate::redis::reply::{Reply, general};
-use crate::redis::stored::{self, SECOND, seconds};
+use tollkeeper_engine::store::{Call, Kind, Program, QuotaUsage, StoreError};
+
+use crate::commands;
+use crate::draft::{Draft, KeyId};
+use crate::legacy::format_3_keys;
+use crate::reply::{Reply, general};
+use crate::stored::{self, SECOND, seconds};
 
 use super::keys::{Failure, Keys, NOT_A_NUMBER, number, text};
 
@@ -24,7 +25,7 @@ type Decided = Result<(Reply, Option<QuotaUsage>), Failure>;
 
 /// Runs the call of a known script, unless it clears keys. The draft has the call's project already.
 /// Returns the reply, and the usage if the script has a quota.
-pub(in crate::redis) fn run(call: &Call<'_>, draft: &mut Draft<'_>) -> (Reply, Option<QuotaUsage>) {
+pub(crate) fn run(call: &Call<'_>, draft: &mut Draft<'_>) -> (Reply, Option<QuotaUsage>) {
     let decided = match call.program {
         Program::Traefik => traefik(&mut Keys(draft), call),
         Program::Spring => spring(&mut Keys(draft), call),

@@ -3,13 +3,13 @@
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::select;
+use tollkeeper_engine::key::Seed;
+use tollkeeper_engine::state::State;
+use tollkeeper_engine::store::{Kind, QuotaUsage};
+use tollkeeper_engine::time::{Nanos, Now, Timestamp, UtcTime};
 
-use crate::engine::key::Seed;
-use crate::engine::state::State;
-use crate::engine::store::{Kind, QuotaUsage};
-use crate::engine::time::{Nanos, Now, Timestamp, UtcTime};
-use crate::redis::budget::Budget;
-use crate::redis::draft::{Draft, with_draft};
+use crate::budget::Budget;
+use crate::draft::{Draft, with_draft};
 
 use super::*;
 

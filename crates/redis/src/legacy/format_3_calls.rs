@@ -1,16 +1,17 @@
 //! Requests while a node of format 3 is a member of the cluster. Such a node knows only
-//! [some programs](crate::engine::store::legacy::format_3), so commands become calls of those, or get
+//! [some programs](tollkeeper_engine::store::legacy::format_3), so commands become calls of those, or get
 //! an error.
 
 use std::borrow::Cow;
 
-use crate::engine::store::{CALL_NAME_BYTES_MAX, Call, CallOutcome, Program, option};
-use crate::redis::commands::{self, integer};
-use crate::redis::known::{self, Known};
-use crate::redis::reply::{Reply, shown};
-use crate::redis::request::{Note, Unit, flag};
-use crate::redis::scripts::Evaluation;
-use crate::redis::unit;
+use tollkeeper_engine::store::{CALL_NAME_BYTES_MAX, Call, CallOutcome, Program, option};
+
+use crate::commands::{self, integer};
+use crate::known::{self, Known};
+use crate::reply::{Reply, shown};
+use crate::request::{Note, Unit, flag};
+use crate::scripts::Evaluation;
+use crate::unit;
 
 const SYNTAX: &str = "ERR syntax error";
 

@@ -2,31 +2,27 @@
 //!
 //! Old values have cluster time, and scripts store Unix time. A time keeps its distance from now.
 
-use crate::engine::store::legacy::format_3::{Hits, OldValue};
-use crate::engine::store::{ITEMS_MAX, Items, Kind, StoreEntry, micros};
-use crate::engine::time::Now;
-use crate::redis::projects::RedisLimiter;
-use crate::redis::reply::general;
-use crate::redis::stored::{SECOND, seconds, slot_of, stamp_of, used_of};
+use tollkeeper_engine::store::legacy::format_3::{Hits, OldValue};
+use tollkeeper_engine::store::{ITEMS_MAX, Items, Kind, StoreEntry, micros};
+use tollkeeper_engine::time::Now;
+
+use crate::projects::RedisLimiter;
+use crate::reply::general;
+use crate::stored::{SECOND, seconds, slot_of, stamp_of, used_of};
 
 /// The new form of a key. It keeps its project and its quota.
-pub(in crate::redis) struct Converted {
-    pub(in crate::redis) kind: Kind,
-    pub(in crate::redis) items: Items,
+pub(crate) struct Converted {
+    pub(crate) kind: Kind,
+    pub(crate) items: Items,
     /// Its last millisecond of cluster time.
-    pub(in crate::redis) expires_at: i64,
+    pub(crate) expires_at: i64,
     /// The units that it has used, unless its value is that number.
-    pub(in crate::redis) used: Option<u64>,
+    pub(crate) used: Option<u64>,
     /// The name and the item of another string, which has a part of the old value.
-    pub(in crate::redis) beside: Option<(Vec<u8>, Items)>,
+    pub(crate) beside: Option<(Vec<u8>, Items)>,
 }
 
-pub(in crate::redis) fn convert(
-    entry: &StoreEntry,
-    old: &OldValue,
-    now: Now,
-    slots: usize,
-) -> Converted {
+pub(crate) fn convert(entry: &StoreEntry, old: &OldValue, now: Now, slots: usize) -> Converted {
     let unix = |at: i64| at.saturating_add(unix_micros(now) - micros(now.time));
     let mut new = Converted {
         kind: Kind::String,
@@ -79,7 +75,7 @@ fn times_of(hits: &Hits, now: i64, slots: usize, unix: impl Fn(i64) -> i64) -> I
 
 /// For an old bucket of Spring: the Unix second of its last request. As many whole seconds have
 /// begun since then as on the cluster's clock, so as many tokens have come.
-pub(in crate::redis) fn second_of(entry: &StoreEntry, now: Now) -> Option<i64> {
+pub(crate) fn second_of(entry: &StoreEntry, now: Now) -> Option<i64> {
     let spring = RedisLimiter::of_package("spring-cloud-gateway")?;
     match (entry.project() == spring.number()).then(|| entry.value())? {
         Err(OldValue::Bucket { at, .. }) => {
@@ -90,7 +86,7 @@ pub(in crate::redis) fn second_of(entry: &StoreEntry, now: Now) -> Option<i64> {
 }
 
 /// Whether a key is old, and becomes two.
-pub(in crate::redis) fn has_two_keys(entry: &StoreEntry) -> bool {
+pub(crate) fn has_two_keys(entry: &StoreEntry) -> bool {
     second_of(entry, Now::default()).is_some()
 }
 

@@ -7,7 +7,7 @@ use super::globals::Library;
 use super::machine::{Failure, Lua, Outcome, Value};
 use super::settings::Settings;
 use super::{hash_of, replies};
-use crate::redis::reply::{Reply, Version, general};
+use crate::reply::{Reply, Version, general};
 
 /// To pass a command and its reply. The command counts its own work.
 const STEPS_PER_COMMAND: usize = 20;

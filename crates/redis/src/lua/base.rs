@@ -7,7 +7,7 @@ use super::arguments::{Returned, STEPS_PER_NUMBER, fail, refuse};
 use super::globals::{self, Library, READ_ONLY};
 use super::machine::{Failure, Lua, Outcome, Value};
 use super::settings::Settings;
-use crate::redis::reply::general;
+use crate::reply::general;
 
 /// The most values on the stack of a function of Lua's library.
 const SLOTS_MAX: i64 = 8_000;

@@ -1,8 +1,8 @@
 //! The rules of the fuzz target `lua`. The first byte of the input chooses one.
 
 use super::{Script, World, hash_of, run};
-use crate::redis::budget::Budget;
-use crate::redis::reply::Reply;
+use crate::budget::Budget;
+use crate::reply::Reply;
 
 /// The steps of one input.
 const STEPS: u64 = 200_000;

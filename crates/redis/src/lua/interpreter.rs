@@ -6,8 +6,8 @@ use std::collections::{HashMap, VecDeque};
 use super::arguments::quoted;
 use super::machine::{Failure, Lua, Machine, Value};
 use super::{Script, World, globals, header, replies};
-use crate::redis::budget::Budget;
-use crate::redis::reply::Reply;
+use crate::budget::Budget;
+use crate::reply::Reply;
 
 /// The most compiled scripts of a thread, and their memory. The oldest makes room for a new one.
 const SCRIPTS_MAX: u16 = 512;

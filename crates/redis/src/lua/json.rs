@@ -4,7 +4,7 @@ use super::arguments::{Returned, STEPS_PER_NUMBER, before_nul, fail, refuse};
 use super::globals::Library;
 use super::machine::{Failure, Lua, Outcome, Slot, Value};
 use super::settings::{Settings, Sparse};
-use crate::redis::reply::general;
+use crate::reply::general;
 
 /// Redis allows 1,000 levels. Those could overflow the stack of an unoptimised build.
 const DEPTH_MAX: usize = 200;

@@ -25,7 +25,7 @@ use mlua_sys::{self as c, lua_State};
 use super::World;
 use super::meter::{BYTES_PER_STEP, Meter};
 use super::settings::Settings;
-use crate::redis::budget::Exceeded;
+use crate::budget::Exceeded;
 
 /// The steps of a call of any function.
 const STEPS_PER_CALL: u64 = 5;

@@ -2,7 +2,7 @@
 
 use super::arguments::{before_nul, quoted, truncated};
 use super::machine::{Failure, Lua, Slot, Value};
-use crate::redis::reply::{Reply, Version, general};
+use crate::reply::{Reply, Version, general};
 
 /// A table that lies deeper in a script's result becomes an error. So does one that contains itself.
 const DEPTH_MAX: usize = 32;

@@ -1,6 +1,6 @@
 //! What a script can set for itself. Each script begins with the defaults.
 
-use crate::redis::reply::Version;
+use crate::reply::Version;
 
 /// The settings of the current script.
 #[derive(Clone, Copy)]

@@ -8,7 +8,7 @@ use super::globals::Library;
 use super::machine::{Failure, Lua, Outcome, Slot, Value};
 use super::matcher::{Capture, Matcher, Stop};
 use super::meter::BYTES_PER_STEP;
-use crate::redis::reply::general;
+use crate::reply::general;
 
 pub(super) const STRING: Library = Library {
     unchanged: "char len sub",

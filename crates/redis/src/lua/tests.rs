@@ -1,8 +1,8 @@
 //! Scripts in a world without a store. The expected replies are those of redis-server 7.0.15.
 
 use super::{Script, World, compile, hash_of, interpreter, run};
-use crate::redis::budget::{Budget, Exceeded};
-use crate::redis::reply::{Reply, Version};
+use crate::budget::{Budget, Exceeded};
+use crate::reply::{Reply, Version};
 
 /// A script, and after `=>` its reply in RESP2, with blanks for line ends. `@N` stands for Redis'
 /// words about the script and its line.

@@ -7,9 +7,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use tokio::sync::Notify;
+use tollkeeper_platform::metrics::cells::Protocol;
 
-use crate::metrics::cells::Protocol;
-use crate::service::observe::unserved::Unserved;
+use crate::observe::unserved::Unserved;
 
 /// Each port takes this many connections, however many the other ports have.
 const CONNECTIONS_MIN: u64 = 32;

@@ -2,8 +2,8 @@
 
 use proptest::prelude::*;
 
-use crate::service::room::tests::Node;
-use crate::service::{ChangeError, Growth};
+use crate::room::tests::Node;
+use crate::{ChangeError, Growth};
 
 use super::*;
 

@@ -10,12 +10,13 @@ use std::ops::{Deref, DerefMut};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use crate::clock::LocalClock;
-use crate::engine::table::Stamp;
-use crate::engine::time::{Nanos, Now, Timestamp};
-use crate::metrics::cells::Protocol;
-use crate::policy::{Handle, Principals, Rendered};
-use crate::service::{LEFT_EARLY, LoadedPolicy, Service, ShownToken, UnservedCause};
+use tollkeeper_engine::table::Stamp;
+use tollkeeper_engine::time::{Nanos, Now, Timestamp};
+use tollkeeper_platform::clock::LocalClock;
+use tollkeeper_platform::metrics::cells::Protocol;
+use tollkeeper_policy::{Handle, Principals, Rendered};
+
+use crate::{LEFT_EARLY, LoadedPolicy, Service, ShownToken, UnservedCause};
 
 use super::decide::Decider;
 use super::request::{PartOutcome, Requests, ServiceView};
@@ -73,7 +74,7 @@ impl SharedDecider {
         self.lock().clock.now()
     }
 
-    /// When a request arrived that is read now, see [`Clock::arrival`](crate::clock::Clock::arrival).
+    /// When a request arrived that is read now, see [`Clock::arrival`](tollkeeper_platform::clock::Clock::arrival).
     pub fn arrival(&self) -> Timestamp {
         let mut inner = self.lock();
         let now = inner.clock.now().time;
@@ -184,8 +185,8 @@ impl Batch {
     }
 
     /// Decides all items on a node without a cluster, at the time that the caller gives.
-    #[cfg(any(test, fuzzing))]
-    pub(crate) fn decide_at<F: FnMut() -> Now>(&mut self, stamp: &mut Stamp<F>) {
+    #[cfg(any(test, feature = "testing"))]
+    pub fn decide_at<F: FnMut() -> Now>(&mut self, stamp: &mut Stamp<F>) {
         let requests = self.requests.get_or_insert_default();
         begin(&mut self.decider.lock().decider, &mut self.round, requests, stamp);
     }

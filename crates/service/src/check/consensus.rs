@@ -15,18 +15,18 @@ use std::time::Duration;
 use tokio::runtime;
 use tokio::sync::oneshot;
 use tokio::time::sleep;
-
-use crate::engine::charge::LimitId;
-use crate::engine::decision::{Refusal, Verdict};
-use crate::engine::group::{
+use tollkeeper_engine::charge::LimitId;
+use tollkeeper_engine::decision::{Refusal, Verdict};
+use tollkeeper_engine::group::{
     COMMANDS_MAX, Command, Details, Group, Operands, Outcome, Outlook, Undecided,
 };
-use crate::engine::quota::Quota;
-use crate::engine::session::RequestId;
-use crate::engine::table::Stamp;
-use crate::engine::time::{Nanos, Now};
-use crate::engine::totals::NOTES_BYTES_MAX;
-use crate::service::{GroupReply, LoadedPolicy, Service};
+use tollkeeper_engine::quota::Quota;
+use tollkeeper_engine::session::RequestId;
+use tollkeeper_engine::table::Stamp;
+use tollkeeper_engine::time::{Nanos, Now};
+use tollkeeper_engine::totals::NOTES_BYTES_MAX;
+
+use crate::{GroupReply, LoadedPolicy, Service};
 
 use super::local::Fallback;
 use super::problem::Problem;

@@ -15,16 +15,16 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
+use tollkeeper_engine::charge::{Charge, Effect};
+use tollkeeper_engine::decision::Verdict;
+use tollkeeper_engine::group::{Group, Outcome, Outcomes, Outlook, Undecided};
+use tollkeeper_engine::kinds::CounterStorage;
+use tollkeeper_engine::local::{Admission, Correction, Doubt, Fate, Local, Uncharged};
+use tollkeeper_engine::session::RequestId;
+use tollkeeper_engine::time::Now;
+use tollkeeper_engine::totals::Note;
 
-use crate::engine::charge::{Charge, Effect};
-use crate::engine::decision::Verdict;
-use crate::engine::group::{Group, Outcome, Outcomes, Outlook, Undecided};
-use crate::engine::kinds::CounterStorage;
-use crate::engine::local::{Admission, Correction, Doubt, Fate, Local, Uncharged};
-use crate::engine::session::RequestId;
-use crate::engine::time::Now;
-use crate::engine::totals::Note;
-use crate::service::{Consensus, GroupReply, Service};
+use crate::{Consensus, GroupReply, Service};
 
 use super::local::{LocalAnswer, fate_of};
 use super::problem::Problem;

@@ -8,21 +8,22 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::engine::charge::{Amend, Charge, ChargeOn, Effect, LimitId};
-use crate::engine::decision::{Decision, Reading, Refusal, Verdict};
-use crate::engine::group::{self, Details, Undecided};
-use crate::engine::key::Key;
-use crate::engine::table::Stamp;
-use crate::engine::time::Now;
-use crate::metrics::cells::{self, Protocol, Worker};
-use crate::policy::{
+use tollkeeper_engine::charge::{Amend, Charge, ChargeOn, Effect, LimitId};
+use tollkeeper_engine::decision::{Decision, Reading, Refusal, Verdict};
+use tollkeeper_engine::group::{self, Details, Undecided};
+use tollkeeper_engine::key::Key;
+use tollkeeper_engine::table::Stamp;
+use tollkeeper_engine::time::Now;
+use tollkeeper_platform::metrics::cells::{self, Protocol, Worker};
+use tollkeeper_policy::{
     AttributeSlot, Handle, Lack, Limit, OperatorChange, Request, ResolveError, Scratch, SetCounter,
     SetCounters, Subject,
 };
-use crate::service::observe::activity::Recorder;
-use crate::service::observe::denial_log::{Cause, DueDenial};
-use crate::service::observe::episodes::EpisodeRecorder;
-use crate::service::{LoadedPolicy, Problem, Service, ShownToken};
+
+use crate::observe::activity::Recorder;
+use crate::observe::denial_log::{Cause, DueDenial};
+use crate::observe::episodes::EpisodeRecorder;
+use crate::{LoadedPolicy, Problem, Service, ShownToken};
 
 use super::gate::Gate;
 use super::local::Fallback;

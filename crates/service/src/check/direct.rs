@@ -1,5 +1,5 @@
 //! Checks that a node without a cluster decides straight on its table, without storing their
-//! requests. They skip [`Requests`](crate::service::Requests), which takes more time than the decision.
+//! requests. They skip [`Requests`](crate::Requests), which takes more time than the decision.
 //!
 //! Such a check is charged, has no id and no deadline, and its answer shows only the decision.
 //! Whatever else happens to it (a rule answers, a value is missing, memory is tight) charges
@@ -7,13 +7,13 @@
 
 use core::slice::from_ref;
 
-use crate::engine::charge::Charge;
-use crate::engine::decision::{Decision, Reading, Retry, Verdict, binding};
-use crate::engine::key::Key;
-use crate::engine::permit::Permit;
-use crate::engine::table::{Lookahead, Stamp};
-use crate::engine::time::Now;
-use crate::policy::{Context, Handle, Request, SingleLimit};
+use tollkeeper_engine::charge::Charge;
+use tollkeeper_engine::decision::{Decision, Reading, Retry, Verdict, binding};
+use tollkeeper_engine::key::Key;
+use tollkeeper_engine::permit::Permit;
+use tollkeeper_engine::table::{Lookahead, Stamp};
+use tollkeeper_engine::time::Now;
+use tollkeeper_policy::{Context, Handle, Request, SingleLimit};
 
 use super::decide::{Charged, Decider, WithRequest, label};
 use super::request::ServiceView;

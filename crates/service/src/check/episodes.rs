@@ -1,12 +1,13 @@
 //! Counts denials for the history of who was denied when.
 
-use crate::engine::key::Key;
-use crate::engine::time::Now;
-use crate::engine::totals::seconds_of;
-use crate::policy::{Handle, Request};
-use crate::service::LoadedPolicy;
-use crate::service::observe::denial_log::Cause;
-use crate::service::observe::episodes::Hit;
+use tollkeeper_engine::key::Key;
+use tollkeeper_engine::time::Now;
+use tollkeeper_engine::totals::seconds_of;
+use tollkeeper_policy::{Handle, Request};
+
+use crate::LoadedPolicy;
+use crate::observe::denial_log::Cause;
+use crate::observe::episodes::Hit;
 
 use super::decide::{Decider, Denied};
 

@@ -1,12 +1,12 @@
 //! How the threads of a single node keep to the budget of memory, without a look at it for each check.
 //! In a cluster the leader does that.
 
-use crate::engine::command::Command;
-use crate::engine::group::Operands;
-use crate::engine::state::State;
-use crate::engine::table::Pinned;
-use crate::engine::time::Now;
-use crate::engine::totals::TotalsRoom;
+use tollkeeper_engine::command::Command;
+use tollkeeper_engine::group::Operands;
+use tollkeeper_engine::state::State;
+use tollkeeper_engine::table::Pinned;
+use tollkeeper_engine::time::Now;
+use tollkeeper_engine::totals::TotalsRoom;
 
 use super::problem::Problem;
 

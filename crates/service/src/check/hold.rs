@@ -8,14 +8,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::sleep;
+use tollkeeper_engine::charge::{Charge, Effect};
+use tollkeeper_engine::decision::Verdict;
+use tollkeeper_engine::time::Nanos;
+use tollkeeper_platform::metrics::cells::Protocol;
+use tollkeeper_policy::{Handle, Scratch};
 
-use crate::engine::charge::{Charge, Effect};
-use crate::engine::decision::Verdict;
-use crate::engine::time::Nanos;
-use crate::metrics::cells::Protocol;
-use crate::policy::{Handle, Scratch};
-use crate::service::observe::denial_log::AdviceTopic;
-use crate::service::{Service, lock};
+use crate::observe::denial_log::AdviceTopic;
+use crate::{Service, lock};
 
 use super::batch::Batch;
 use super::places::Waiter;

@@ -1,5 +1,5 @@
 //! What becomes of a request that gets no exact decision: `when_unavailable` passes it, fails it, or
-//! has this node decide. [`engine::local`](crate::engine::local) has the arithmetic and the bound, and
+//! has this node decide. [`engine::local`](tollkeeper_engine::local) has the arithmetic and the bound, and
 //! `corrections.rs` makes the log agree afterwards.
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -7,17 +7,17 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use tokio::sync::Notify;
-
-use crate::engine::charge::{Amend, Charge};
-use crate::engine::decision::{Decision, Reading, Refusal, Verdict};
-use crate::engine::group::{Outcome, Undecided};
-use crate::engine::local::{
+use tollkeeper_engine::charge::{Amend, Charge};
+use tollkeeper_engine::decision::{Decision, Reading, Refusal, Verdict};
+use tollkeeper_engine::group::{Outcome, Undecided};
+use tollkeeper_engine::local::{
     Admission, Counting, Fate, Local, LocalFigures, LocalTime, Part, Uncharged,
 };
-use crate::engine::table::Stamp;
-use crate::engine::time::{Nanos, Now, Timestamp};
-use crate::policy::WhenUnavailable;
-use crate::service::{LoadedPolicy, Service, lock};
+use tollkeeper_engine::table::Stamp;
+use tollkeeper_engine::time::{Nanos, Now, Timestamp};
+use tollkeeper_policy::WhenUnavailable;
+
+use crate::{LoadedPolicy, Service, lock};
 
 use super::problem::Problem;
 use super::request::{Attempt, ItemStage, Operation, Requests, ServiceView};

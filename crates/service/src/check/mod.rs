@@ -62,11 +62,11 @@ pub(super) mod wrong_tokens;
 
 use std::sync::{Mutex, OnceLock};
 
-use crate::engine::charge::Charge;
-use crate::engine::decision::Reading;
-use crate::engine::key::{KeySpace, Seed};
-use crate::engine::table::Stamp;
-use crate::engine::time::{Nanos, Now};
+use tollkeeper_engine::charge::Charge;
+use tollkeeper_engine::decision::Reading;
+use tollkeeper_engine::key::{KeySpace, Seed};
+use tollkeeper_engine::table::Stamp;
+use tollkeeper_engine::time::{Nanos, Now};
 
 use super::Service;
 

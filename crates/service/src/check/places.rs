@@ -6,8 +6,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::engine::key::Key;
-use crate::policy::{Handle, Policy};
+use tollkeeper_engine::key::Key;
+use tollkeeper_policy::{Handle, Policy};
 
 /// Whose answer is held.
 #[derive(Clone, Debug)]

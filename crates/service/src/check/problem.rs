@@ -1,10 +1,11 @@
 //! Why a request got no decision: an error code of the protocol, and a text for people.
 
-use crate::engine::decision::Refusal;
-use crate::engine::group::Undecided;
-use crate::engine::session::SessionError;
-use crate::policy::{Handle, ResolveError};
-use crate::service::operator::change_queue::{NoRoom, NotSaved};
+use tollkeeper_engine::decision::Refusal;
+use tollkeeper_engine::group::Undecided;
+use tollkeeper_engine::session::SessionError;
+use tollkeeper_policy::{Handle, ResolveError};
+
+use crate::operator::change_queue::{NoRoom, NotSaved};
 
 /// Why a request got no decision. Nothing was charged, unless the cluster did not answer in time
 /// ([`Undecided::Unknown`]). The word before a colon says who must act: the caller, the operator,

@@ -2,9 +2,10 @@
 
 use std::sync::atomic::Ordering;
 
-use crate::policy::Subject;
-use crate::redis::request::Note;
-use crate::service::{Author, Decider, RedisLimiter};
+use tollkeeper_policy::Subject;
+use tollkeeper_redis::request::Note;
+
+use crate::{Author, Decider, RedisLimiter};
 
 impl Decider {
     /// Counts what an answer of the store tells about requests, and logs what `author` has deleted.

@@ -7,15 +7,15 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 use tokio::time::sleep;
+use tollkeeper_engine::group::{ANY_POLICY, Command, Group, Outcome, Outcomes, Undecided};
+use tollkeeper_engine::store::{ClearId, StoreReply};
+use tollkeeper_engine::time::Now;
+use tollkeeper_redis::evaluator::Effort;
+use tollkeeper_redis::legacy::format_3_calls::Format3Calls;
+use tollkeeper_redis::request::{Note, Unit};
+use tollkeeper_redis::{known, slow, unit};
 
-use crate::engine::group::{ANY_POLICY, Command, Group, Outcome, Outcomes, Undecided};
-use crate::engine::store::{ClearId, StoreReply};
-use crate::engine::time::Now;
-use crate::redis::evaluator::Effort;
-use crate::redis::legacy::format_3_calls::Format3Calls;
-use crate::redis::request::{Note, Unit};
-use crate::redis::{known, slow, unit};
-use crate::service::{Consensus, Service, lock};
+use crate::{Consensus, Service, lock};
 
 /// How many times in a row a cluster may ignore a request. It does so if the effects before it were
 /// lost, or if long scripts keep the leader busy.

@@ -23,25 +23,25 @@ use core::ops::Range;
 use core::pin::Pin;
 
 use tokio::time::Sleep;
-
-use crate::engine::charge::{Amend, Charge};
-use crate::engine::decision::{Reading, Verdict};
-use crate::engine::group::{Command, Group, Operands, Outcomes};
-use crate::engine::key::Key;
-use crate::engine::kinds::CounterStorage;
-use crate::engine::memory::Recall;
-use crate::engine::permit::PermitId;
-use crate::engine::reservation::Step;
-use crate::engine::session::RequestId;
-use crate::engine::state::State;
-use crate::engine::time::{Nanos, Now, Timestamp};
-use crate::engine::turn::Patience;
-use crate::policy::maxima::SLOTS_MAX;
-use crate::policy::{
+use tollkeeper_engine::charge::{Amend, Charge};
+use tollkeeper_engine::decision::{Reading, Verdict};
+use tollkeeper_engine::group::{Command, Group, Operands, Outcomes};
+use tollkeeper_engine::key::Key;
+use tollkeeper_engine::kinds::CounterStorage;
+use tollkeeper_engine::memory::Recall;
+use tollkeeper_engine::permit::PermitId;
+use tollkeeper_engine::reservation::Step;
+use tollkeeper_engine::session::RequestId;
+use tollkeeper_engine::state::State;
+use tollkeeper_engine::time::{Nanos, Now, Timestamp};
+use tollkeeper_engine::turn::Patience;
+use tollkeeper_policy::maxima::SLOTS_MAX;
+use tollkeeper_policy::{
     Handle, Request, RequestPart, ResolveError, Resolved, SingleLimit, WhenUnavailable,
 };
-use crate::service::operator::change_queue::PendingSave;
-use crate::service::{Author, LoadedPolicy, Problem};
+
+use crate::operator::change_queue::PendingSave;
+use crate::{Author, LoadedPolicy, Problem};
 
 use no_room::PrivateCharges;
 

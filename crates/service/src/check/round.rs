@@ -4,9 +4,10 @@ use core::pin::Pin;
 use core::task::{Context, Poll, ready};
 use std::sync::Arc;
 
-use crate::engine::table::Stamp;
-use crate::engine::time::{Now, Timestamp};
-use crate::service::{LoadedPolicy, Service};
+use tollkeeper_engine::table::Stamp;
+use tollkeeper_engine::time::{Now, Timestamp};
+
+use crate::{LoadedPolicy, Service};
 
 use super::consensus::PendingRequests;
 use super::decide::Decider;

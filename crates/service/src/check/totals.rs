@@ -9,14 +9,15 @@
 //! | from memory | is there already, because the first request takes the log |
 //! | locally | follows the late charge |
 
-use crate::engine::charge::Charge;
-use crate::engine::decision::{Decision, Reading, Verdict};
-use crate::engine::group::Outcome;
-use crate::engine::state::Totals;
-use crate::engine::time::Now;
-use crate::engine::totals::{Note, seconds_of, units_of_check};
-use crate::policy::{Handle, Limit, Scratch, WhenUnavailable};
-use crate::service::LoadedPolicy;
+use tollkeeper_engine::charge::Charge;
+use tollkeeper_engine::decision::{Decision, Reading, Verdict};
+use tollkeeper_engine::group::Outcome;
+use tollkeeper_engine::state::Totals;
+use tollkeeper_engine::time::Now;
+use tollkeeper_engine::totals::{Note, seconds_of, units_of_check};
+use tollkeeper_policy::{Handle, Limit, Scratch, WhenUnavailable};
+
+use crate::LoadedPolicy;
 
 use super::decide::{Charged, Decider, WithRequest};
 use super::request::Requests;

@@ -13,13 +13,14 @@
 //! `decide.rs` carries out the first way, `local.rs` the one without the log, and `consensus.rs` the others. On a single node the first row
 //! always fits, so no chooser is made there, and plain checks need not even be stored (`direct.rs`).
 
-use crate::engine::charge::{Amend, CHARGES_MAX, Charge, ChargeOn};
-use crate::engine::decision::{Decision, Reading, Refusal, Verdict};
-use crate::engine::group::{Command, Outlook, Undecided};
-use crate::engine::state::State;
-use crate::engine::table::{Pinned, Stamp};
-use crate::engine::time::Now;
-use crate::service::Consensus;
+use tollkeeper_engine::charge::{Amend, CHARGES_MAX, Charge, ChargeOn};
+use tollkeeper_engine::decision::{Decision, Reading, Refusal, Verdict};
+use tollkeeper_engine::group::{Command, Outlook, Undecided};
+use tollkeeper_engine::state::State;
+use tollkeeper_engine::table::{Pinned, Stamp};
+use tollkeeper_engine::time::Now;
+
+use crate::Consensus;
 
 use super::problem::Problem;
 use super::request::{Attempt, Intent, Item, Operation, Requests};

@@ -8,7 +8,7 @@
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::engine::time::{Nanos, Timestamp};
+use tollkeeper_engine::time::{Nanos, Timestamp};
 
 /// How many addresses are told apart. Two that share a slot add to each other's pauses.
 const SLOTS: usize = 1 << SLOT_BITS;

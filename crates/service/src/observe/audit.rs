@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex};
 
 use tokio::sync::Notify;
 
-use crate::service::lock;
+use crate::lock;
 
 /// The most changes that wait in the queue to be written.
 const WAITING_MAX: usize = 4096;

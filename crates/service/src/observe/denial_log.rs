@@ -10,13 +10,13 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::sync::mpsc;
+use tollkeeper_engine::charge::LimitId;
+use tollkeeper_engine::decision::Reading;
+use tollkeeper_engine::time::{SECOND, Timestamp};
+use tollkeeper_platform::metrics::cells::{LIMITS_MAX, Protocol, RULES_MAX};
+use tollkeeper_policy::{Context, Handle, Request, ValueProblem};
 
-use crate::engine::charge::LimitId;
-use crate::engine::decision::Reading;
-use crate::engine::time::{SECOND, Timestamp};
-use crate::metrics::cells::{LIMITS_MAX, Protocol, RULES_MAX};
-use crate::policy::{Context, Handle, Request, ValueProblem};
-use crate::service::lock;
+use crate::lock;
 
 /// The most events that may wait. Further ones are dropped.
 const WAITING_MAX: usize = 8192;
@@ -132,7 +132,7 @@ pub struct AttributeDenials {
 }
 
 impl AttributeDenials {
-    pub(in crate::service) fn note(&self, attribute: u16, found: ValueProblem, now: Timestamp) {
+    pub(crate) fn note(&self, attribute: u16, found: ValueProblem, now: Timestamp) {
         if found == ValueProblem::Missing {
             self.missing.is_due(attribute, now);
         } else if let Some(count) = self.invalid_counts.get(usize::from(attribute)) {
@@ -187,7 +187,7 @@ impl LastLogged {
 }
 
 impl DenialLog {
-    pub(in crate::service) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let (events, receiver) = mpsc::channel(WAITING_MAX);
         Self {
             events,
@@ -232,7 +232,7 @@ impl DenialLog {
         &self,
         handle: &Handle,
         due: DueDenial,
-        loaded: &crate::service::LoadedPolicy,
+        loaded: &crate::LoadedPolicy,
         request: &Request<'_>,
     ) {
         let name = due.index.map(usize::from).and_then(|index| match due.cause {
@@ -266,12 +266,7 @@ impl DenialLog {
     }
 
     /// Logs that a client has shown a wrong token, at most once a second.
-    pub(in crate::service) fn log_wrong_token(
-        &self,
-        protocol: Protocol,
-        client: IpAddr,
-        now: Timestamp,
-    ) {
+    pub(crate) fn log_wrong_token(&self, protocol: Protocol, client: IpAddr, now: Timestamp) {
         if self.wrong_tokens.is_due(0, now) {
             self.push(LogEvent::WrongToken(protocol, client));
         }

@@ -3,7 +3,7 @@
 
 use std::sync::{Arc, Mutex};
 
-use crate::service::lock;
+use crate::lock;
 
 /// Where a thread leaves its tally between two batches. The lock is held only to move a pointer.
 struct Mailbox<T> {

@@ -33,8 +33,8 @@ mod redis;
 
 use std::sync::Arc;
 
-use crate::engine::key::Seed;
-use crate::metrics::cells::Cells;
+use tollkeeper_engine::key::Seed;
+use tollkeeper_platform::metrics::cells::Cells;
 
 use super::Service;
 

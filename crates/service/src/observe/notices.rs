@@ -10,13 +10,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Mutex, OnceLock};
 
-use crate::engine::charge::{Charge, Effect};
-use crate::engine::decision::Reading;
-use crate::engine::key::{KeySpace, Seed};
-use crate::engine::kinds::Fill;
-use crate::engine::time::{Now, SECOND, UtcTime};
-use crate::policy::{Subject, window_secs};
-use crate::service::lock;
+use tollkeeper_engine::charge::{Charge, Effect};
+use tollkeeper_engine::decision::Reading;
+use tollkeeper_engine::key::{KeySpace, Seed};
+use tollkeeper_engine::kinds::Fill;
+use tollkeeper_engine::time::{Now, SECOND, UtcTime};
+use tollkeeper_policy::{Subject, window_secs};
+
+use crate::lock;
 
 /// The most notices that wait for the thread that delivers them.
 const QUEUED_MAX: usize = 4096;
@@ -69,7 +70,7 @@ struct NoticeQueue {
 }
 
 impl Notices {
-    pub(in crate::service) fn new(seed: &Seed) -> Self {
+    pub(crate) fn new(seed: &Seed) -> Self {
         let (queue, failure, unqueued, delivered, failed, dropped) = Default::default();
         let ids = KeySpace::derive(seed, [&b"notice"[..]]);
         Self { ids, queue, failure, unqueued, delivered, failed, dropped }
@@ -114,7 +115,7 @@ impl Notices {
     }
 
     /// Queues a notice for each of these shares that a counter has reached.
-    pub(in crate::service) fn note(
+    pub(crate) fn note(
         &self,
         shares: &[u8],
         charge: &Charge,

@@ -1,9 +1,10 @@
 //! Finds the nodes that Redis clients can use, and their fullest keys.
 
-use crate::engine::key::Key;
-use crate::engine::store::{DATABASES, PAGES, Store, StoreEntry};
-use crate::redis::known;
-use crate::service::{RedisNode, Service, lock};
+use tollkeeper_engine::key::Key;
+use tollkeeper_engine::store::{DATABASES, PAGES, Store, StoreEntry};
+use tollkeeper_redis::known;
+
+use crate::{RedisNode, Service, lock};
 
 use super::activity::{Answer, Question};
 

@@ -6,8 +6,9 @@ use std::net::IpAddr;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use crate::metrics::cells::Protocol;
-use crate::service::lock;
+use tollkeeper_platform::metrics::cells::Protocol;
+
+use crate::lock;
 
 /// The log has one line for a case in this many seconds.
 const LOG_EVERY_SECONDS: u32 = 10;

@@ -5,8 +5,9 @@
 
 use core::ops::AddAssign;
 
-use crate::policy::maxima::{IDENTITIES_MAX, OVERRIDES_MAX};
-use crate::service::Service;
+use tollkeeper_policy::maxima::{IDENTITIES_MAX, OVERRIDES_MAX};
+
+use crate::Service;
 
 use super::operator_changes::ChangeError;
 

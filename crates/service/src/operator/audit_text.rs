@@ -1,10 +1,11 @@
 //! Says in words what an operator changes, for the log. Secrets are left out.
 
-use crate::policy::{
+use tollkeeper_policy::{
     ACCOUNT, Account, Identity, OperatorChange, Origin, OverrideRecord, Policy, Principal,
     account_attribute, layer_id, override_id, printable_quoted, short_hash,
 };
-use crate::service::Service;
+
+use crate::Service;
 
 /// What a change leads to that the cluster has not answered: it may be in force or not.
 pub fn perhaps(after: &str) -> String {

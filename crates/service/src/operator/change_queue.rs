@@ -12,9 +12,9 @@ use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::oneshot;
+use tollkeeper_policy::OperatorChange;
 
-use crate::policy::OperatorChange;
-use crate::service::lock;
+use crate::lock;
 
 /// The most changes that may wait. While so many wait, further ones are refused.
 const WAITING_MAX: usize = 65_536;

@@ -4,10 +4,11 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use crate::clock::{ClockStep, LEAD_NANOS_MIN, wall_now};
-use crate::engine::time::{Nanos, SECOND};
-use crate::policy::format_time;
-use crate::service::{Author, Changed, ClusterError, ClusterStatus, Service};
+use tollkeeper_engine::time::{Nanos, SECOND};
+use tollkeeper_platform::clock::{ClockStep, LEAD_NANOS_MIN, wall_now};
+use tollkeeper_policy::format_time;
+
+use crate::{Author, Changed, ClusterError, ClusterStatus, Service};
 
 /// After this time, every batch of checks that has read the old time is done.
 const BATCH_TIME_MAX: Duration = Duration::from_secs(1);

@@ -6,10 +6,11 @@
 
 use std::collections::BTreeMap;
 
-use crate::clock::SystemClock;
-use crate::engine::time::Nanos;
-use crate::policy::{WhenUnavailable, format_duration};
-use crate::service::{ArcSwap, Service};
+use tollkeeper_engine::time::Nanos;
+use tollkeeper_platform::clock::SystemClock;
+use tollkeeper_policy::{WhenUnavailable, format_duration};
+
+use crate::{ArcSwap, Service};
 
 /// The longest time for an emergency answer. Anything longer belongs in the policy.
 const SPAN_MAX: Nanos = Nanos::from_secs(86_400);

@@ -1,9 +1,10 @@
 //! Removes a customer's totals, with the names in them.
 
-use crate::engine::group::{Details, Group, Undecided};
-use crate::engine::totals::{NOTES_BYTES_MAX, Note, PAGES};
-use crate::service::Service;
-use crate::service::observe::episodes::Whom;
+use tollkeeper_engine::group::{Details, Group, Undecided};
+use tollkeeper_engine::totals::{NOTES_BYTES_MAX, Note, PAGES};
+
+use crate::Service;
+use crate::observe::episodes::Whom;
 
 /// Why totals were not erased.
 #[derive(Debug, thiserror::Error)]

@@ -1,10 +1,11 @@
 //! What the tests of an application may do to a server that was started with `--for-tests`.
 
-use crate::clock::WALL_NANOS_MAX;
-use crate::engine::time::{Nanos, SECOND, UtcTime};
-use crate::policy::OperatorRecords;
-use crate::service::Service;
-use crate::service::room::keep_totals;
+use tollkeeper_engine::time::{Nanos, SECOND, UtcTime};
+use tollkeeper_platform::clock::WALL_NANOS_MAX;
+use tollkeeper_policy::OperatorRecords;
+
+use crate::Service;
+use crate::room::keep_totals;
 
 const MINUTE: u64 = 60 * SECOND;
 

@@ -40,7 +40,7 @@ pub(super) mod snapshots;
 
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
-use crate::policy::{Numbers, OutOfNumbers, RuleNumbers};
+use tollkeeper_policy::{Numbers, OutOfNumbers, RuleNumbers};
 
 use super::{
     ChangeQueue, ChangeReply, ClusterError, Emergencies, LoadedPolicy, Reloads, RequestSnapshot,

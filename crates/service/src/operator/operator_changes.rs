@@ -10,14 +10,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use crate::engine::time::UtcTime;
-use crate::policy::maxima::PRINCIPALS_MAX;
-use crate::policy::{
+use tollkeeper_engine::time::UtcTime;
+use tollkeeper_policy::maxima::PRINCIPALS_MAX;
+use tollkeeper_policy::{
     ACCOUNT, Account, ChangeResult, Identities, Numbers, OperatorChange, OperatorRecords,
     OutOfNumbers, OverrideBook, OverrideRecords, Policy, Principal, Principals, account_attribute,
     layer_id, override_id,
 };
-use crate::service::{LoadedPolicy, Service, cap_limits, keep_totals, lock};
+
+use crate::{LoadedPolicy, Service, cap_limits, keep_totals, lock};
 
 use super::change_queue::{ChangeBatch, NoRoom, PendingSave};
 use super::record_rules::{api_named, check_for_older_nodes, check_identity, check_override};

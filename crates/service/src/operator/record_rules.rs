@@ -1,15 +1,16 @@
 //! Which identities, accounts and overrides a policy accepts. Pure. All nodes of a cluster apply
 //! these rules to the changes in its log, so they must not depend on the node.
 
-use crate::policy::maxima::{
+use tollkeeper_policy::maxima::{
     ACCOUNT_VALUE_BYTES_MAX, FORMAT_3_IDENTITIES_MAX, FORMAT_3_OVERRIDES_MAX, KEY_ATTRIBUTES_MAX,
     LAYERS_MAX, OVERRIDE_BYTES_MAX, REASON_BYTES_MAX, VALUE_BYTES_MAX,
 };
-use crate::policy::{
+use tollkeeper_policy::{
     Handle, Identity, OperatorChange, OverrideRecord, Policy, UnfitValue, account_attribute,
     did_you_mean,
 };
-use crate::service::LoadedPolicy;
+
+use crate::LoadedPolicy;
 
 /// The handle of an API.
 pub(super) fn api_named<'p>(policy: &'p Policy, api: &str) -> Result<&'p Handle, String> {

@@ -5,12 +5,13 @@ mod overrides;
 
 use std::collections::{HashMap, HashSet};
 
-use crate::policy::maxima::KEY_VALUE_BYTES_MAX;
-use crate::policy::{
+use tollkeeper_policy::maxima::KEY_VALUE_BYTES_MAX;
+use tollkeeper_policy::{
     ACCOUNT, Account, Identities, Identity, OperatorChange, OverrideId, OverrideRecord, Policy,
     StoredOverride, is_about_accounts, is_placeholder, of_account,
 };
-use crate::service::LoadedPolicy;
+
+use crate::LoadedPolicy;
 
 use super::admission::Growth;
 use super::record_rules::check_identity;
@@ -23,7 +24,7 @@ pub const ROWS_MAX: usize = 10_000;
 pub enum IdentityValue {
     /// The value itself, such as an API key.
     Plain(String),
-    /// Its hash, as lists show it: see [`IdentityHasher::id`](crate::policy::IdentityHasher::id).
+    /// Its hash, as lists show it: see [`IdentityHasher::id`](tollkeeper_policy::IdentityHasher::id).
     Id(String),
 }
 

@@ -5,7 +5,7 @@ use std::ops::Deref;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
-use crate::service::Service;
+use crate::Service;
 
 /// A snapshot that was written.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -10,10 +10,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::engine::group::Undecided;
-use crate::policy::{ChangeResult, OperatorChange, StoredOverride, batches};
-use crate::service::observe::audit::{Author, Changed};
-use crate::service::{LoadedPolicy, NewerChange, Service};
+use tollkeeper_engine::group::Undecided;
+use tollkeeper_policy::{ChangeResult, OperatorChange, StoredOverride, batches};
+
+use crate::observe::audit::{Author, Changed};
+use crate::{LoadedPolicy, NewerChange, Service};
 
 use super::audit_text::{describe, label, perhaps};
 use super::change_queue::{NotSaved, PendingSave};

@@ -1,12 +1,13 @@
 //! Write-offs as operators see them and forgive them. A single node has those of the cluster from whose
 //! backup it was restored.
 
-use crate::engine::charge::{Charge, LimitId};
-use crate::engine::group::{Command, Details, Group, Undecided};
-use crate::engine::memory::{HolderId, HolderStep};
-use crate::engine::time::Now;
-use crate::policy::did_you_mean;
-use crate::service::Service;
+use tollkeeper_engine::charge::{Charge, LimitId};
+use tollkeeper_engine::group::{Command, Details, Group, Undecided};
+use tollkeeper_engine::memory::{HolderId, HolderStep};
+use tollkeeper_engine::time::Now;
+use tollkeeper_policy::did_you_mean;
+
+use crate::Service;
 
 /// Why write-offs were not forgiven.
 #[derive(Debug, thiserror::Error)]

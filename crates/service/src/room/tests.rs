@@ -4,20 +4,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use proptest::prelude::*;
+use tollkeeper_engine::charge::Amend;
+use tollkeeper_engine::decision::Verdict;
+use tollkeeper_engine::key::Seed;
+use tollkeeper_engine::time::UtcTime;
+use tollkeeper_platform::clock::Clock;
+use tollkeeper_platform::metrics::cells::Protocol;
+use tollkeeper_policy::{Policy, Request, RequestPart, Source};
 
-use crate::clock::Clock;
-use crate::engine::charge::Amend;
-use crate::engine::decision::Verdict;
-use crate::engine::key::Seed;
-use crate::engine::time::UtcTime;
-use crate::metrics::cells::Protocol;
-use crate::policy::{Policy, Request, RequestPart, Source};
-use crate::service::tests::{Log, reload};
-use crate::service::{Batch, Intent, ItemOutcome, LoadedPolicy, Service, SharedDecider};
+use crate::tests::{Log, reload};
+use crate::{Batch, Intent, ItemOutcome, LoadedPolicy, Service, SharedDecider};
 
 /// A single node, or a cluster's node. The log must live as long as the service.
-pub(in crate::service) struct Node {
-    pub(in crate::service) service: Arc<Service>,
+pub(crate) struct Node {
+    pub(crate) service: Arc<Service>,
     log: Option<Arc<Log>>,
     decider: Arc<SharedDecider>,
 }
@@ -25,7 +25,7 @@ pub(in crate::service) struct Node {
 type Attributes<'a> = &'a [(&'a str, &'a str)];
 
 impl Node {
-    pub(in crate::service) fn new(policy: &str, keys_max: u64, is_cluster: bool) -> Self {
+    pub(crate) fn new(policy: &str, keys_max: u64, is_cluster: bool) -> Self {
         let (seed, text) = (Seed::new([7; 16]), &format!("schema = 1\n{policy}"));
         let policy = Policy::compile(&[Source { name: "p", text }], &seed).unwrap();
         let loaded = LoadedPolicy::new(policy, "a test".to_owned(), UtcTime::from_nanos(0));
@@ -46,7 +46,7 @@ impl Node {
         (0..requests.len()).map(|index| answer(&batch, index)).collect()
     }
 
-    pub(in crate::service) fn check(&self, api: &str, attributes: Attributes<'_>) -> &'static str {
+    pub(crate) fn check(&self, api: &str, attributes: Attributes<'_>) -> &'static str {
         self.ask(&[(api, attributes, 1)])[0]
     }
 }

@@ -3,14 +3,14 @@
 
 use std::collections::BTreeMap;
 
-use crate::engine::charge::Charge;
-use crate::engine::decision::{Reading, Retry, Verdict};
-use crate::engine::group::{AppliedGroup, Group, Outcome};
-use crate::engine::key::Key;
-use crate::engine::reservation::{ReservationId, Step};
-use crate::engine::session::RequestId;
-use crate::engine::time::Now;
-use crate::engine::totals::{Window, seconds_of};
+use tollkeeper_engine::charge::Charge;
+use tollkeeper_engine::decision::{Reading, Retry, Verdict};
+use tollkeeper_engine::group::{AppliedGroup, Group, Outcome};
+use tollkeeper_engine::key::Key;
+use tollkeeper_engine::reservation::{ReservationId, Step};
+use tollkeeper_engine::session::RequestId;
+use tollkeeper_engine::time::Now;
+use tollkeeper_engine::totals::{Window, seconds_of};
 
 const DAY: u32 = 86_400;
 

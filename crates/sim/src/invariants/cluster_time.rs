@@ -1,7 +1,7 @@
 //! Cluster time never goes back at a node. It never runs ahead of true time by more than the clocks
 //! may be wrong.
 
-use crate::engine::time::Now;
+use tollkeeper_engine::time::Now;
 
 /// How wrong clocks may be, in parts per million.
 const OFF_PPM: u64 = 2000;

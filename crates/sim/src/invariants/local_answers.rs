@@ -5,15 +5,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::engine::charge::{Amend, Charge};
-use crate::engine::decision::Verdict;
-use crate::engine::group::{AppliedGroup, Command, Group, Outcome};
-use crate::engine::key::Key;
-use crate::engine::local::{LocalFigures, Uncharged};
-use crate::engine::permit::PermitId;
-use crate::engine::session::RequestId;
-use crate::engine::time::{Now, SECOND, Timestamp};
-use crate::service::Service;
+use tollkeeper_engine::charge::{Amend, Charge};
+use tollkeeper_engine::decision::Verdict;
+use tollkeeper_engine::group::{AppliedGroup, Command, Group, Outcome};
+use tollkeeper_engine::key::Key;
+use tollkeeper_engine::local::{LocalFigures, Uncharged};
+use tollkeeper_engine::permit::PermitId;
+use tollkeeper_engine::session::RequestId;
+use tollkeeper_engine::time::{Now, SECOND, Timestamp};
+use tollkeeper_service::Service;
 
 use super::super::callers::charges_of;
 use super::super::limits::Bound;

@@ -4,7 +4,7 @@
 
 use std::collections::HashMap;
 
-use crate::cluster::entry::ProposalId;
+use tollkeeper_cluster::entry::ProposalId;
 
 /// For each node, the index at which it performed each proposal since its last start.
 pub(in super::super) struct PerformedOnce(Vec<HashMap<ProposalId, u64>>);

@@ -1,7 +1,7 @@
 //! Clients never hold more permits at once than the limit allows. A client surely holds a permit
 //! from the reply until somebody asks to release it, or until its lease ends by the fastest clock.
 
-use crate::engine::permit::PermitId;
+use tollkeeper_engine::permit::PermitId;
 
 use super::super::limits::{LEASE, PERMITS};
 

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::engine::time::Now;
+use tollkeeper_engine::time::Now;
 
 use super::super::limits::FIRST_POLICY;
 

@@ -1,8 +1,8 @@
 //! A key of Redis clients is linearizable, whichever leader has run their scripts: no two additions hear
 //! the same sum, a later one hears a higher sum, and the key has all that were acknowledged.
 
-use crate::engine::store::Store;
-use crate::engine::time::Timestamp;
+use tollkeeper_engine::store::Store;
+use tollkeeper_engine::time::Timestamp;
 
 /// The name of the key.
 pub(in super::super) const SUM: &[u8] = b"sum";

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::engine::time::Now;
+use tollkeeper_engine::time::Now;
 
 /// The replicated state, as hashes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -8,12 +8,12 @@
 
 use std::collections::BTreeMap;
 
-use crate::engine::charge::{Charge, LimitId};
-use crate::engine::key::Key;
-use crate::engine::memory::Holder;
-use crate::engine::quota::Quota;
-use crate::engine::state::State;
-use crate::engine::time::{Now, SECOND};
+use tollkeeper_engine::charge::{Charge, LimitId};
+use tollkeeper_engine::key::Key;
+use tollkeeper_engine::memory::Holder;
+use tollkeeper_engine::quota::Quota;
+use tollkeeper_engine::state::State;
+use tollkeeper_engine::time::{Now, SECOND};
 
 use super::super::plans::{BUCKET, FLOODED_KEYS_MAX, OVERRIDE, Plan};
 use super::local_answers::Violation;

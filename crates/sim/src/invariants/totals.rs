@@ -3,14 +3,14 @@
 
 use std::collections::BTreeMap;
 
-use crate::engine::charge::{Amend, Charge, LimitId};
-use crate::engine::decision::{Reading, Verdict};
-use crate::engine::group::{AppliedGroup, Command, Group, Outcome};
-use crate::engine::key::Key;
-use crate::engine::reservation::{ReservationId, Step};
-use crate::engine::state::Totals;
-use crate::engine::time::{Timestamp, UtcTime};
-use crate::engine::totals::{Window, page_of, seconds_of};
+use tollkeeper_engine::charge::{Amend, Charge, LimitId};
+use tollkeeper_engine::decision::{Reading, Verdict};
+use tollkeeper_engine::group::{AppliedGroup, Command, Group, Outcome};
+use tollkeeper_engine::key::Key;
+use tollkeeper_engine::reservation::{ReservationId, Step};
+use tollkeeper_engine::state::Totals;
+use tollkeeper_engine::time::{Timestamp, UtcTime};
+use tollkeeper_engine::totals::{Window, page_of, seconds_of};
 
 const DAY: u32 = 86_400;
 

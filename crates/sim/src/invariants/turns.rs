@@ -1,6 +1,6 @@
 //! Requests that wait for their turn start no faster than each bucket allows, and in order.
 
-use crate::engine::decision::Decision;
+use tollkeeper_engine::decision::Decision;
 
 use super::super::history::RequestedCharges;
 use super::super::limits::{Limit, QUEUES};

@@ -1,7 +1,7 @@
 //! A vote that was reported as saved survives a loss of power. For entries, the other invariants
 //! check the same.
 
-use crate::disk::log::Vote;
+use tollkeeper_disk::log::Vote;
 
 pub(in super::super) struct Votes {
     saved: Vec<Option<Vote>>,

@@ -2,12 +2,13 @@
 
 use std::sync::atomic::Ordering;
 
-use crate::cluster::host::Host;
-use crate::cluster::sim::clock::WALL_AT_FIRST;
-use crate::cluster::sim::faults::{Fault, Weather, outage_plan};
-use crate::cluster::sim::invariants::totals::{WrongTotal, days_of};
-use crate::cluster::sim::payers::{Payer, charge_of};
-use crate::engine::time::SECOND;
+use tollkeeper_cluster::Host;
+use tollkeeper_engine::time::SECOND;
+
+use crate::clock::WALL_AT_FIRST;
+use crate::faults::{Fault, Weather, outage_plan};
+use crate::invariants::totals::{WrongTotal, days_of};
+use crate::payers::{Payer, charge_of};
 
 use super::{FAULTS_FROM, FAULTS_UNTIL, REPORTS_ARRIVE, World};
 

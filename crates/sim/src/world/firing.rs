@@ -3,11 +3,12 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use crate::cluster::ClusterNode;
-use crate::cluster::sim::clients::policy_change;
-use crate::cluster::sim::faults::{Fault, Planned};
-use crate::cluster::sim::random::Random;
-use crate::disk::faulty;
+use tollkeeper_cluster::ClusterNode;
+use tollkeeper_disk::faulty;
+
+use crate::clients::policy_change;
+use crate::faults::{Fault, Planned};
+use crate::random::Random;
 
 use super::World;
 

@@ -1,10 +1,11 @@
 //! The part of the world for runs with local answers.
 
-use crate::cluster::sim::callers::Callers;
-use crate::cluster::sim::faults::outage_plan;
-use crate::cluster::sim::invariants::local_answers::{Answer, Call, Run, Via, Violation};
-use crate::cluster::sim::node::RunningNode;
-use crate::engine::decision::Verdict;
+use tollkeeper_engine::decision::Verdict;
+
+use crate::callers::Callers;
+use crate::faults::outage_plan;
+use crate::invariants::local_answers::{Answer, Call, Run, Via, Violation};
+use crate::node::RunningNode;
 
 use super::{FAULTS_FROM, FAULTS_UNTIL, REPORTS_ARRIVE, World};
 
@@ -17,24 +18,18 @@ impl World {
         self.callers = Some(Callers::new(self.random.fork()));
     }
 
-    pub(in crate::cluster::sim) fn is_running(&self, node: usize) -> bool {
+    pub(crate) fn is_running(&self, node: usize) -> bool {
         self.nodes[node].up.is_some() && self.nodes[node].paused_until.is_none()
     }
 
     /// A node, whose clock the service reads from now on.
-    pub(in crate::cluster::sim) fn enter(&self, node: usize) -> &RunningNode {
+    pub(crate) fn enter(&self, node: usize) -> &RunningNode {
         self.up(node).lend_clock();
         self.up(node)
     }
 
     /// A caller has got an answer to one try.
-    pub(in crate::cluster::sim) fn answered(
-        &mut self,
-        call: &Call,
-        run: Run,
-        answer: Answer,
-        is_final: bool,
-    ) {
+    pub(crate) fn answered(&mut self, call: &Call, run: Run, answer: Answer, is_final: bool) {
         let is_allowed = answer.verdict == Some(Verdict::Allow);
         self.tally.allowed += u64::from(is_allowed);
         self.tally.denied += u64::from(answer.verdict == Some(Verdict::Deny));

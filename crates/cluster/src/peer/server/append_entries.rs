@@ -15,13 +15,13 @@ use openraft::raft::{AppendEntriesRequest, AppendResult, StreamAppendError, Stre
 use openraft::storage::RaftStateMachine;
 use tokio::sync::mpsc;
 
-use crate::cluster::beat::Beat;
-use crate::cluster::entry::has_groups;
-use crate::cluster::peer::claims::LocalRaftState;
-use crate::cluster::peer::connection::{KeepAlive, PeerConnection};
-use crate::cluster::peer::net::BoxFuture;
-use crate::cluster::types::{EncodedEntry, LogId, NodeId, SnapshotFile, TypeConfig};
-use crate::cluster::wire::{self, Frame, FrameKind, Sequence, WireError};
+use crate::beat::Beat;
+use crate::entry::has_groups;
+use crate::peer::claims::LocalRaftState;
+use crate::peer::connection::{KeepAlive, PeerConnection};
+use crate::peer::net::BoxFuture;
+use crate::types::{EncodedEntry, LogId, NodeId, SnapshotFile, TypeConfig};
+use crate::wire::{self, Frame, FrameKind, Sequence, WireError};
 
 use super::{Raft, Server};
 

@@ -7,12 +7,12 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use openraft::raft::{TransferLeaderResponse, VoteResponse};
 use openraft::storage::RaftStateMachine;
 
-use crate::cluster::peer::Caller;
-use crate::cluster::peer::claims::LocalRaftState;
-use crate::cluster::peer::connection::{KeepAlive, PeerConnection};
-use crate::cluster::peer::net::BoxFuture;
-use crate::cluster::types::{NodeId, SnapshotFile, TypeConfig};
-use crate::cluster::wire::{self, Frame, FrameKind, WireError};
+use crate::peer::Caller;
+use crate::peer::claims::LocalRaftState;
+use crate::peer::connection::{KeepAlive, PeerConnection};
+use crate::peer::net::BoxFuture;
+use crate::types::{NodeId, SnapshotFile, TypeConfig};
+use crate::wire::{self, Frame, FrameKind, WireError};
 
 use super::Server;
 

@@ -10,7 +10,7 @@ use futures_util::stream::{FuturesUnordered, iter};
 use openraft::errors::{ClientWriteError, RaftError};
 
 use super::node::{CLUSTER, Node, until};
-use crate::cluster::types::EncodedEntry;
+use crate::types::EncodedEntry;
 
 const ENTRY_BYTES: usize = 512;
 

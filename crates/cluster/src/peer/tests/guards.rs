@@ -12,8 +12,8 @@ use tokio::time::timeout;
 
 use super::claims::{append, send};
 use super::node::{CLUSTER, Node, until};
-use crate::cluster::types::{LeaderId, LogId, Membership, SnapshotMeta, TypeConfig, Vote};
-use crate::cluster::wire::{self, Frame, FrameKind, Purpose, SnapshotBegin};
+use crate::types::{LeaderId, LogId, Membership, SnapshotMeta, TypeConfig, Vote};
+use crate::wire::{self, Frame, FrameKind, Purpose, SnapshotBegin};
 
 const LEADER: LeaderId = LeaderId { term: 2, node_id: 2 };
 const VOTE: Vote = Vote { leader_id: LEADER, committed: true };

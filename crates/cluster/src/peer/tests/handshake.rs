@@ -10,11 +10,11 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use super::node::{CLUSTER, Node, until};
-use crate::cluster::peer::NO_CLUSTER;
-use crate::cluster::peer::handshake::check_hello;
-use crate::cluster::types::SEATS;
-use crate::cluster::versions::PROTOCOL_MAX;
-use crate::cluster::wire::{self, FrameKind, Hello, Purpose, Reason, UsedBy};
+use crate::peer::NO_CLUSTER;
+use crate::peer::handshake::check_hello;
+use crate::types::SEATS;
+use crate::versions::PROTOCOL_MAX;
+use crate::wire::{self, FrameKind, Hello, Purpose, Reason, UsedBy};
 
 pub(super) fn hello() -> Hello {
     Hello {

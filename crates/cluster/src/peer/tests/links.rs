@@ -5,9 +5,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use bytes::Bytes;
 
 use super::node::{CLUSTER, InboxEvent, Node, until};
-use crate::cluster::peer::{LINK_QUEUE_BYTES_MAX, LinkDirection, LinkError};
-use crate::cluster::types::NodeId;
-use crate::cluster::wire::LINK_BYTES_MAX;
+use crate::peer::{LINK_QUEUE_BYTES_MAX, LinkDirection, LinkError};
+use crate::types::NodeId;
+use crate::wire::LINK_BYTES_MAX;
 
 async fn two() -> [Node; 2] {
     let nodes = [Node::start(1, CLUSTER, "test").await, Node::start(2, CLUSTER, "test").await];

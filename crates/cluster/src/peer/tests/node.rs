@@ -14,10 +14,10 @@ use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 
 use super::store::{Log, StateMachine};
-use crate::cluster::peer::{
+use crate::peer::{
     BoxFuture, LinkDirection, Listen, LocalNode, Net, PeerHandler, Peers, Stream, Tcp,
 };
-use crate::cluster::types::{Member, NodeId, TypeConfig};
+use crate::types::{Member, NodeId, TypeConfig};
 
 pub(super) const CLUSTER: [u8; 16] = [7; 16];
 pub(super) type Raft = openraft::Raft<TypeConfig, StateMachine>;
@@ -161,7 +161,7 @@ impl PeerHandler for TestInbox {
         self.events.lock().unwrap().push(InboxEvent::Down(peer, way, connection));
     }
 
-    fn answer_question(&self, from: crate::cluster::peer::Caller, question: Bytes) -> Bytes {
+    fn answer_question(&self, from: crate::peer::Caller, question: Bytes) -> Bytes {
         let mut reply = question.to_vec();
         reply.extend_from_slice(&from.node.to_le_bytes());
         reply.into()
@@ -185,7 +185,7 @@ impl Node {
         let net = Arc::new(Cuttable::default());
         let (machine, inbox) = (StateMachine::default(), Arc::new(TestInbox::default()));
         let mut local = LocalNode::new(id, cluster, name).unwrap();
-        local.is_waiting = cluster == crate::cluster::peer::NO_CLUSTER;
+        local.is_waiting = cluster == crate::peer::NO_CLUSTER;
         let snapshots = Arc::new(machine.clone());
         let handler = Arc::clone(&inbox);
         let peers = Peers::new(
@@ -193,7 +193,7 @@ impl Node {
             local,
             snapshots,
             handler,
-            crate::cluster::Timing::DEFAULT,
+            crate::Timing::DEFAULT,
         );
         let config = Config {
             heartbeat_interval: 50,

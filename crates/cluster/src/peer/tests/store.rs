@@ -14,8 +14,8 @@ use openraft::storage::{
     RaftStateMachine,
 };
 
-use crate::cluster::peer::{IncomingSnapshot, OutgoingSnapshot, SnapshotStore};
-use crate::cluster::types::{
+use crate::peer::{IncomingSnapshot, OutgoingSnapshot, SnapshotStore};
+use crate::types::{
     ApplyResponse, EncodedEntry, LogEntry, LogId, Membership, Snapshot, SnapshotFile, SnapshotMeta,
     TypeConfig, Vote,
 };

@@ -1,9 +1,10 @@
 //! Snapshots of data format 2. Their sessions have no owner, and the permits of sessions have no
 //! time and no holders. All else is as today. Pure.
 
-use crate::disk::encoding::put_u64s;
-use crate::disk::layout::{SESSION_BYTES, SESSION_PERMIT_BYTES, SectionKind};
-use crate::engine::session::{NEVER, NO_OWNER};
+use tollkeeper_engine::session::{NEVER, NO_OWNER};
+
+use crate::encoding::put_u64s;
+use crate::layout::{SESSION_BYTES, SESSION_PERMIT_BYTES, SectionKind};
 
 /// The words that a record of this kind lacks at its end.
 fn missing_words(kind: SectionKind) -> &'static [u64] {
@@ -16,7 +17,7 @@ fn missing_words(kind: SectionKind) -> &'static [u64] {
 }
 
 /// Bytes of a record in format 2, for the kinds that had shorter ones.
-pub(in crate::disk::layout) fn short_record_bytes(kind: SectionKind) -> Option<usize> {
+pub(in crate::layout) fn short_record_bytes(kind: SectionKind) -> Option<usize> {
     let today = match kind {
         SectionKind::Sessions => SESSION_BYTES,
         SectionKind::SessionPermits => SESSION_PERMIT_BYTES,
@@ -26,11 +27,7 @@ pub(in crate::disk::layout) fn short_record_bytes(kind: SectionKind) -> Option<u
 }
 
 /// The payload of a section with records of today's length. `None`: it has them already.
-pub(in crate::disk::layout) fn widen(
-    kind: SectionKind,
-    records: u32,
-    payload: &[u8],
-) -> Option<Vec<u8>> {
+pub(in crate::layout) fn widen(kind: SectionKind, records: u32, payload: &[u8]) -> Option<Vec<u8>> {
     let each = short_record_bytes(kind).filter(|each| each * records as usize == payload.len())?;
     let mut wide = Vec::new();
     for record in payload.chunks_exact(each) {

@@ -192,5 +192,5 @@ fn assert_holds<C: Clone + core::fmt::Debug>(law: impl Fn(C) -> LawResult, case:
 
 #[test]
 fn the_corpus_passes() {
-    crate::fuzzing::replay("../..", "engine", engine);
+    crate::fuzzing::replay("engine", engine);
 }

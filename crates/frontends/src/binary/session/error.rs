@@ -1,13 +1,12 @@
 //! Why a request gets an error, and the error as the protocol sends it: code, message, detail.
 
+use tollkeeper_engine::quota::QuotaError;
+use tollkeeper_policy::{self as policy, Rights};
 use tollkeeper_protocol::limits::{MESSAGE_BYTES_MAX, TIED_PERMITS_MAX};
 use tollkeeper_protocol::response::{Detail, ErrorAnswer};
 use tollkeeper_protocol::status::Code;
 use tollkeeper_protocol::{DecodeError, Envelope};
-
-use crate::engine::quota::QuotaError;
-use crate::policy::{self, Rights};
-use crate::service::{LoadedPolicy, Problem};
+use tollkeeper_service::{LoadedPolicy, Problem};
 
 use super::super::convert;
 use super::handshake::STOPPING;

@@ -1,18 +1,18 @@
 //! How a connection begins and ends: HELLO, GOAWAY, and frames that arrive before HELLO or after
 //! GOAWAY.
 
+use tollkeeper_engine::time::Nanos;
+use tollkeeper_platform::metrics::cells::Protocol;
 use tollkeeper_protocol::limits::{VERSION_MAX, VERSION_MIN};
 use tollkeeper_protocol::request::{Hello, Request};
 use tollkeeper_protocol::response::{Detail, ErrorAnswer, GoAway, HelloAnswer, Maxima};
 use tollkeeper_protocol::status::Code;
 use tollkeeper_protocol::{Envelope, Flags, Frame, Op};
+use tollkeeper_service::ShownToken;
+use tollkeeper_service::UnservedCause;
 
-use crate::engine::time::Nanos;
-use crate::frontends::Client;
-use crate::frontends::access::WRONG_TOKEN;
-use crate::metrics::cells::Protocol;
-use crate::service::ShownToken;
-use crate::service::UnservedCause;
+use crate::Client;
+use crate::access::WRONG_TOKEN;
 
 use super::super::convert;
 use super::error::{RequestError, encode_error};

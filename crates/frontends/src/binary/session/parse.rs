@@ -1,6 +1,10 @@
 //! Frames to requests. Each frame is decoded here, and its request is resolved at once. Most checks
 //! take a shorter way: see `plain.rs`.
 
+use tollkeeper_engine::charge::{Amend, Charge};
+use tollkeeper_engine::permit::PermitId;
+use tollkeeper_engine::time::{Nanos, Now};
+use tollkeeper_policy::{self as policy, Handle, RequestPart, Rights};
 use tollkeeper_protocol::codec::{List, Sparse};
 use tollkeeper_protocol::limits::{METERS_MAX, PROTOCOL_ERRORS_MAX, SLOTS_MAX, TIED_PERMITS_MAX};
 use tollkeeper_protocol::request::{self, Form, Release, Renew, Request, decode_item};
@@ -9,14 +13,10 @@ use tollkeeper_protocol::response::{ErrorAnswer, PingAnswer};
 use tollkeeper_protocol::status::Code;
 use tollkeeper_protocol::usage::{Usage, UsageAnswer};
 use tollkeeper_protocol::{Envelope, Flags, Frame, Message, Op, RequestId};
+use tollkeeper_service::{Attempt, Intent, LoadedPolicy, Requests, UnservedCause};
 
-use crate::engine::charge::{Amend, Charge};
-use crate::engine::permit::PermitId;
-use crate::engine::time::{Nanos, Now};
-use crate::frontends::access::Access;
-use crate::frontends::own_limits::own_limits;
-use crate::policy::{self, Handle, RequestPart, Rights};
-use crate::service::{Attempt, Intent, LoadedPolicy, Requests, UnservedCause};
+use crate::access::Access;
+use crate::own_limits::own_limits;
 
 use super::super::convert;
 use super::error::{RequestError, cut, encode_error};

@@ -10,18 +10,18 @@
 //! A direct check keeps no copy of its values. The few that need them later, for a log line or
 //! because the table is full, are decoded again from the bytes of the read.
 
+use tollkeeper_engine::time::Now;
+use tollkeeper_policy::{self as policy, Handle, Rights, SingleLimit};
 use tollkeeper_protocol::codec::Sparse;
 use tollkeeper_protocol::limits::{FRAME_BYTES_MAX, METERS_MAX};
 use tollkeeper_protocol::request::{self, Check, Form, Request};
 use tollkeeper_protocol::response::Terse;
 use tollkeeper_protocol::{Flags, Message, Op, Permit, next_frame};
-
-use crate::engine::time::Now;
-use crate::frontends::access::Access;
-use crate::policy::{self, Handle, Rights, SingleLimit};
-use crate::service::{
+use tollkeeper_service::{
     DirectCheck, DirectChecks, DirectOutcome, DirectRequest, Intent, LogPosition, Requests,
 };
+
+use crate::access::Access;
 
 use super::super::convert;
 use super::Context;

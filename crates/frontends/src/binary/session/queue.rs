@@ -1,11 +1,10 @@
 //! The replies to the frames of one read, in their order, and the requests that must be decided
 //! before they can be written.
 
+use tollkeeper_engine::time::Timestamp;
 use tollkeeper_protocol::Op;
 use tollkeeper_protocol::request::Form;
-
-use crate::engine::time::Timestamp;
-use crate::service::{DirectChecks, Requests};
+use tollkeeper_service::{DirectChecks, Requests};
 
 use super::error::RequestError;
 use super::plain::PlainCheck;

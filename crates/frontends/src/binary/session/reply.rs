@@ -3,6 +3,11 @@
 
 use core::slice::Iter;
 
+use tollkeeper_engine::decision::{Decision, Verdict};
+use tollkeeper_engine::reservation::Receipt;
+use tollkeeper_engine::session;
+use tollkeeper_engine::time::{Nanos, Now};
+use tollkeeper_policy::{self as policy, ResolveError};
 use tollkeeper_protocol::limits::HEADERS_MAX;
 use tollkeeper_protocol::request::Form;
 use tollkeeper_protocol::reservation::{FollowUpAnswer, Receipt as WireReceipt};
@@ -12,13 +17,7 @@ use tollkeeper_protocol::response::{
 };
 use tollkeeper_protocol::status::{Code, Decision as WireDecision, Retry as WireRetry};
 use tollkeeper_protocol::{Envelope, Op, ReservationId};
-
-use crate::engine::decision::{Decision, Verdict};
-use crate::engine::reservation::Receipt;
-use crate::engine::session;
-use crate::engine::time::{Nanos, Now};
-use crate::policy::{self, ResolveError};
-use crate::service::{DirectChecks, ItemOutcome, LogPosition, Problem, Requests};
+use tollkeeper_service::{DirectChecks, ItemOutcome, LogPosition, Problem, Requests};
 
 use super::super::convert;
 use super::error::{RequestError, encode_error};

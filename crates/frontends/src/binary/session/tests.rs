@@ -16,6 +16,17 @@ use std::collections::BTreeMap;
 use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;
+use tollkeeper_engine::charge::{Charge, LimitId};
+use tollkeeper_engine::decision::Verdict;
+use tollkeeper_engine::key::Seed;
+use tollkeeper_engine::quota::Quota;
+use tollkeeper_engine::time::{Nanos, UtcTime};
+use tollkeeper_platform::clock::Clock;
+use tollkeeper_platform::metrics::cells::Protocol;
+use tollkeeper_platform::tls::digest;
+use tollkeeper_policy::{Policy, Principal, Rights, Source};
+use tollkeeper_service::tests::{Log, moment, reload};
+use tollkeeper_service::{Round, Service, ShownToken};
 
 use tollkeeper_protocol::codec::{List, Sparse};
 use tollkeeper_protocol::limits::{
@@ -30,18 +41,7 @@ use tollkeeper_protocol::status::Align;
 use tollkeeper_protocol::{Decision, Flags, PermitId, RequestId, Response, Retry};
 
 use super::*;
-use crate::clock::Clock;
-use crate::engine::charge::{Charge, LimitId};
-use crate::engine::decision::Verdict;
-use crate::engine::key::Seed;
-use crate::engine::quota::Quota;
-use crate::engine::time::{Nanos, UtcTime};
-use crate::frontends::listener::PortAccess;
-use crate::metrics::cells::Protocol;
-use crate::policy::{Policy, Principal, Rights, Source};
-use crate::service::tests::{Log, moment, reload};
-use crate::service::{Round, Service, ShownToken};
-use crate::tls::digest;
+use crate::listener::PortAccess;
 
 /// The most bytes that one call may append: the write buffer may be almost full when the last
 /// replies, some of them long, are added.

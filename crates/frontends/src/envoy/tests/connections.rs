@@ -13,15 +13,15 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, LocalSet, spawn_local, yield_now};
+use tollkeeper_engine::time::Nanos;
+use tollkeeper_platform::tls::Plain;
+use tollkeeper_policy::Rights;
 
 use super::super::grpc::{Code, decode, frame, unframe};
 use super::super::proto::{HealthCheckRequest, HealthCheckResponse, RateLimitResponse};
 use super::super::{WATCHES_MAX, connection};
 use super::{POLICY, RateLimitRequest, TestClient, UInt64Value, descriptor, metadata};
-use crate::engine::time::Nanos;
-use crate::frontends::listener::AcceptedConnection;
-use crate::policy::Rights;
-use crate::tls::Plain;
+use crate::listener::AcceptedConnection;
 
 const SHOULD_RATE_LIMIT: &str = "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit";
 const CHECK: &str = "/grpc.health.v1.Health/Check";
@@ -52,7 +52,7 @@ async fn open(
     let stream = Plain(listener.accept().await.unwrap().0);
     let (stop, stopped) = watch::channel(false);
     let serve = connection::serve(service.decider.clone(), lifetime);
-    let trusted = crate::frontends::Client::trusted(Rights::ALL);
+    let trusted = crate::Client::trusted(Rights::ALL);
     spawn_local(serve(AcceptedConnection { stream, client: trusted, stopped }));
     (client, stop)
 }

@@ -1,12 +1,13 @@
 //! Limits on tokens, as Envoy Gateway and Kuadrant ask for them.
 
+use tollkeeper_service::fuzz::wait;
+
 use super::super::grpc::{self, CallError};
 use super::super::kuadrant;
 use super::super::proto::{
     CommitRequest, CommitResponse, Duration, ReserveRequest, ReserveResponse, Unit,
 };
 use super::*;
-use crate::service::fuzz::wait;
 
 const DOMAIN: &str = "default/ai";
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use hyper::StatusCode;
 use tokio::sync::Mutex;
 
-use crate::frontends::http::response::HttpError;
+use crate::http::response::HttpError;
 
 /// One kind of long work. Its requests take turns, so many of them take no more memory and no more
 /// processors than one.

@@ -6,15 +6,15 @@ use std::collections::BTreeSet;
 use hyper::StatusCode;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-
-use crate::engine::time::UtcTime;
-use crate::frontends::http::json::{count_marks, needed};
-use crate::frontends::http::response::{HttpError, HttpResult, respond_json};
-use crate::frontends::http::router::HttpRequest;
-use crate::policy::{Handle, OverrideRecord, Policy, format_time, short_hash};
-use crate::service::{
+use tollkeeper_engine::time::UtcTime;
+use tollkeeper_policy::{Handle, OverrideRecord, Policy, format_time, short_hash};
+use tollkeeper_service::{
     Growth, IdentityName, IdentityValue, Layers, LoadedPolicy, ROWS_MAX, Row, RowEffect, RowReport,
 };
+
+use crate::http::json::{count_marks, needed};
+use crate::http::response::{HttpError, HttpResult, respond_json};
+use crate::http::router::HttpRequest;
 
 use super::AdminPort;
 use super::bodies::{BatchGrowth, BatchReport, Effect, IdentityRow, OverrideRow, RowOutcome};

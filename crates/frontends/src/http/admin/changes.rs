@@ -6,24 +6,24 @@ use std::sync::Arc;
 
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
-
-use crate::engine::charge::Amend;
-use crate::engine::time::UtcTime;
-use crate::frontends::http::check_request::attribute_text;
-use crate::frontends::http::checks;
-use crate::frontends::http::json::{Fields, excerpt, needed, wrong_field};
-use crate::frontends::http::legacy;
-use crate::frontends::http::response::{HttpError, HttpResponse, HttpResult, respond_json};
-use crate::frontends::http::router::HttpRequest;
-use crate::policy::maxima::{LAYERS_MAX, REASON_BYTES_MAX};
-use crate::policy::{
+use tollkeeper_engine::charge::Amend;
+use tollkeeper_engine::time::UtcTime;
+use tollkeeper_policy::maxima::{LAYERS_MAX, REASON_BYTES_MAX};
+use tollkeeper_policy::{
     ACCOUNT, Account, AccountRef, ChangeResult, HASH, Mode, OperatorChange, OverrideRecord,
     Principal, Shelf, StoredOverride, account_attribute, format_time, parse_duration, parse_time,
     short_hash, version_text,
 };
-use crate::service::{
+use tollkeeper_service::{
     Batch, HashedIdentity, IdentityName, IdentityValue, Layers, LoadedPolicy, Row, RowMade,
 };
+
+use crate::http::check_request::attribute_text;
+use crate::http::checks;
+use crate::http::json::{Fields, excerpt, needed, wrong_field};
+use crate::http::legacy;
+use crate::http::response::{HttpError, HttpResponse, HttpResult, respond_json};
+use crate::http::router::HttpRequest;
 
 use super::AdminPort;
 use super::bodies::{
@@ -33,7 +33,7 @@ use super::bodies::{
 use super::bodies::{IdentityReport, OverrideReport};
 use super::explain::counters;
 
-pub(super) use crate::service::perhaps;
+pub(super) use tollkeeper_service::perhaps;
 
 /// As a key: everybody.
 const EVERYBODY: &str = "*";
@@ -195,7 +195,7 @@ pub(super) async fn reset(port: &AdminPort, request: HttpRequest) -> HttpResult 
     let what =
         format!("counter of {}.{name} {HASH}={:016x}", api.api(), limit.subject_hash(charge.key));
     let item = batch.amend_inline(charge, Amend::Set(0), None);
-    let after = format!("asked to reset, reason {}", crate::policy::printable_quoted(reason));
+    let after = format!("asked to reset, reason {}", tollkeeper_policy::printable_quoted(reason));
     // Logged first, because the client may leave while the cluster decides.
     request.log(&port.service, what, before.unwrap_or_default(), after);
     checks::amend(batch, api, &[item]).await

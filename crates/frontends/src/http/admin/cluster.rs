@@ -7,14 +7,16 @@ use hyper::StatusCode;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::time::sleep;
+use tollkeeper_engine::group::Undecided;
+use tollkeeper_policy::{
+    ChangeResult, WhenUnavailable, format_duration, parse_duration, version_text,
+};
+use tollkeeper_service::{ClusterError, ForgiveError, Promotion};
 
-use crate::engine::group::Undecided;
-use crate::frontends::http::json::{Fields, excerpt};
-use crate::frontends::http::legacy;
-use crate::frontends::http::response::{HttpError, HttpResult, respond_json};
-use crate::frontends::http::router::HttpRequest;
-use crate::policy::{ChangeResult, WhenUnavailable, format_duration, parse_duration, version_text};
-use crate::service::{ClusterError, ForgiveError, Promotion};
+use crate::http::json::{Fields, excerpt};
+use crate::http::legacy;
+use crate::http::response::{HttpError, HttpResult, respond_json};
+use crate::http::router::HttpRequest;
 
 use super::AdminPort;
 use super::bodies::{

@@ -3,24 +3,24 @@
 
 use hyper::StatusCode;
 use serde_json::{Map, Value};
-
-use crate::engine::charge::{CHARGES_MAX, Charge};
-use crate::engine::decision::{Reading, Verdict};
-use crate::engine::kinds::finite;
-use crate::engine::table::Stamp;
-use crate::engine::time::Nanos;
-use crate::engine::turn::Patience;
-use crate::frontends::http::check_request::CheckRequest;
-use crate::frontends::http::json::Fields;
-use crate::frontends::http::report::retry_words;
-use crate::frontends::http::response::{HttpError, HttpResult, respond_json};
-use crate::frontends::http::router::HttpRequest;
-use crate::policy::{
+use tollkeeper_engine::charge::{CHARGES_MAX, Charge};
+use tollkeeper_engine::decision::{Reading, Verdict};
+use tollkeeper_engine::kinds::finite;
+use tollkeeper_engine::table::Stamp;
+use tollkeeper_engine::time::Nanos;
+use tollkeeper_engine::turn::Patience;
+use tollkeeper_policy::{
     Applicability, Handle, Limit, LimitExplanation, Override, Request, Rights, Role, RuleEffect,
     Scratch, Usage, version_text,
 };
-use crate::service::LoadedPolicy;
-use crate::service::observe::activity::Survey;
+use tollkeeper_service::LoadedPolicy;
+use tollkeeper_service::observe::activity::Survey;
+
+use crate::http::check_request::CheckRequest;
+use crate::http::json::Fields;
+use crate::http::report::retry_words;
+use crate::http::response::{HttpError, HttpResult, respond_json};
+use crate::http::router::HttpRequest;
 
 use super::bodies::{ExplainReport, LimitState, UsageReport};
 use super::top::visible;

@@ -3,19 +3,19 @@
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::engine::charge::LimitId;
-use crate::engine::local::{LocalFigures, Uncharged};
-use crate::engine::reservation::RECORDS_MAX;
-use crate::engine::time::{SECOND, UtcTime};
-use crate::metrics::cells::{OutcomeLabel, Protocol};
-use crate::metrics::export::{
+use tollkeeper_engine::charge::LimitId;
+use tollkeeper_engine::local::{LocalFigures, Uncharged};
+use tollkeeper_engine::reservation::RECORDS_MAX;
+use tollkeeper_engine::time::{SECOND, UtcTime};
+use tollkeeper_platform::metrics::cells::{OutcomeLabel, Protocol};
+use tollkeeper_platform::metrics::export::{
     ApiFigures, Figures, INLINE, LimitFigures, LocalAnswerFigures, MissingFigures, ProtocolFigures,
     RuleFigures, SnapshotFigures,
 };
-use crate::metrics::process::Process;
-use crate::policy::{AttributeSlot, SlotUse, version_text};
-use crate::service::observe::activity::ApiAlarm;
-use crate::service::{LoadedPolicy, RedisLimiter, Service, UnservedCause};
+use tollkeeper_platform::metrics::process::Process;
+use tollkeeper_policy::{AttributeSlot, SlotUse, version_text};
+use tollkeeper_service::observe::activity::ApiAlarm;
+use tollkeeper_service::{LoadedPolicy, RedisLimiter, Service, UnservedCause};
 
 use super::vitals::Vitals;
 

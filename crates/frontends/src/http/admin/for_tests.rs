@@ -3,12 +3,12 @@
 use hyper::StatusCode;
 use serde::Deserialize;
 use serde_json::json;
+use tollkeeper_engine::time::UtcTime;
+use tollkeeper_policy::{format_time, parse_duration};
+use tollkeeper_service::ForTestsError;
 
-use crate::engine::time::UtcTime;
-use crate::frontends::http::response::{HttpError, HttpResult, respond_json};
-use crate::frontends::http::router::HttpRequest;
-use crate::policy::{format_time, parse_duration};
-use crate::service::ForTestsError;
+use crate::http::response::{HttpError, HttpResult, respond_json};
+use crate::http::router::HttpRequest;
 
 use super::AdminPort;
 use super::changes::wrong;

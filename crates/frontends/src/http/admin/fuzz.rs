@@ -6,13 +6,13 @@ use std::sync::Arc;
 use http_body_util::Full;
 use hyper::Request;
 use hyper::body::Bytes;
+use tollkeeper_policy::{Principals, Rights};
+use tollkeeper_service::fuzz::{Kind, service, wait};
 
-use crate::frontends::connection_slots::ConnectionSlot;
-use crate::frontends::http::hosts::Hosts;
-use crate::frontends::http::router::answer;
-use crate::frontends::{Client, PortAccess};
-use crate::policy::{Principals, Rights};
-use crate::service::fuzz::{Kind, service, wait};
+use crate::connection_slots::ConnectionSlot;
+use crate::http::hosts::Hosts;
+use crate::http::router::answer;
+use crate::{Client, PortAccess};
 
 use super::{AdminPort, Vitals};
 

@@ -4,10 +4,10 @@ use std::fmt::Write;
 use std::sync::atomic::Ordering;
 
 use hyper::StatusCode;
+use tollkeeper_service::Service;
 
-use crate::frontends::http::response::{HttpResponse, HttpResult, respond};
-use crate::frontends::http::router::{HttpRequest, Port};
-use crate::service::Service;
+use crate::http::response::{HttpResponse, HttpResult, respond};
+use crate::http::router::{HttpRequest, Port};
 
 use super::AdminPort;
 
@@ -18,7 +18,7 @@ pub(super) type Check<'a> = (&'a str, Result<String, String>);
 pub(super) const REPLAYING: &str = "the node is replaying its log: try again in a moment";
 
 /// Passes if the process answers at all.
-pub(in crate::frontends::http) async fn live<P>(_: &P, request: HttpRequest) -> HttpResult {
+pub(in crate::http) async fn live<P>(_: &P, request: HttpRequest) -> HttpResult {
     Ok(report("livez", &[("http", Ok("this answer".to_owned()))], &request))
 }
 
@@ -31,7 +31,7 @@ pub(super) async fn ready(port: &AdminPort, request: HttpRequest) -> HttpResult 
 }
 
 /// The answer to `/readyz` of a node that has started. `is_serving`: the ports for clients are open.
-pub(in crate::frontends::http) fn readiness(
+pub(in crate::http) fn readiness(
     service: &Service,
     is_serving: bool,
     request: &HttpRequest,

@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use hyper::{Method, StatusCode};
 use serde::Serialize;
+use tollkeeper_policy::Principals;
+use tollkeeper_service::{InitCluster, ShownToken};
 
-use crate::frontends::http::connection::Maxima;
-use crate::frontends::http::hosts::Hosts;
-use crate::frontends::http::response::{HttpError, HttpResult, respond_json};
-use crate::frontends::http::router::{HttpRequest, HttpRoute, Port};
-use crate::policy::Principals;
-use crate::service::{InitCluster, ShownToken};
+use crate::http::connection::Maxima;
+use crate::http::hosts::Hosts;
+use crate::http::response::{HttpError, HttpResult, respond_json};
+use crate::http::router::{HttpRequest, HttpRoute, Port};
 
 use super::bodies::Init;
 use super::{MAXIMA, cluster, health};

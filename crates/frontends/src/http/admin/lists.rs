@@ -6,13 +6,14 @@
 
 use std::sync::Arc;
 
-use crate::engine::group::Undecided;
-use crate::engine::hex;
-use crate::frontends::http::json::excerpt;
-use crate::frontends::http::response::{HttpError, HttpResult, respond_json};
-use crate::frontends::http::router::HttpRequest;
-use crate::policy::{Shelf, account_attribute, is_about_accounts};
-use crate::service::LoadedPolicy;
+use tollkeeper_engine::group::Undecided;
+use tollkeeper_engine::hex;
+use tollkeeper_policy::{Shelf, account_attribute, is_about_accounts};
+use tollkeeper_service::LoadedPolicy;
+
+use crate::http::json::excerpt;
+use crate::http::response::{HttpError, HttpResult, respond_json};
+use crate::http::router::HttpRequest;
 
 use super::AdminPort;
 use super::bodies::{IdentityList, IdentityReport, OF_ACCOUNTS, OverrideList, OverrideReport};

@@ -50,12 +50,12 @@ use std::time::Duration;
 
 use hyper::body::Bytes;
 use hyper::{Method, StatusCode};
+use tollkeeper_platform::metrics::cells::Protocol;
+use tollkeeper_platform::metrics::export;
+use tollkeeper_policy::{Principals, Rights};
+use tollkeeper_service::{Connections, Service, SharedDecider, ShownToken, TakenSnapshot};
 
-use crate::frontends::listener::{ConnectionRefusal, Frontend, Listener, PortAccess};
-use crate::metrics::cells::Protocol;
-use crate::metrics::export;
-use crate::policy::{Principals, Rights};
-use crate::service::{Connections, Service, SharedDecider, ShownToken, TakenSnapshot};
+use crate::listener::{ConnectionRefusal, Frontend, Listener, PortAccess};
 
 use aside::Aside;
 use bodies::{BATCH_BYTES_MAX, Status};

@@ -1,9 +1,10 @@
 //! The routes by which operators say who may do what. A token never comes here, only its hash.
 
-use crate::frontends::http::json::needed;
-use crate::frontends::http::response::{HttpError, HttpResult, respond_json};
-use crate::frontends::http::router::HttpRequest;
-use crate::policy::{OperatorChange, Principal, Rights, TokenHash};
+use tollkeeper_policy::{OperatorChange, Principal, Rights, TokenHash};
+
+use crate::http::json::needed;
+use crate::http::response::{HttpError, HttpResult, respond_json};
+use crate::http::router::HttpRequest;
 
 use super::AdminPort;
 use super::bodies::PrincipalReport;

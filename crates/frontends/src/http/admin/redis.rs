@@ -4,16 +4,16 @@
 use std::sync::Arc;
 
 use serde_json::{Map, Value};
+use tollkeeper_engine::key::Key;
+use tollkeeper_engine::store::StoreEntry;
+use tollkeeper_engine::time::Nanos;
+use tollkeeper_policy::{HASH, Rights, Subject, parse_hash, version_text};
+use tollkeeper_service::RedisLimiter;
+use tollkeeper_service::observe::activity::Load;
 
-use crate::engine::key::Key;
-use crate::engine::store::StoreEntry;
-use crate::engine::time::Nanos;
-use crate::frontends::http::json::excerpt;
-use crate::frontends::http::response::HttpError;
-use crate::frontends::http::router::HttpRequest;
-use crate::policy::{HASH, Rights, Subject, parse_hash, version_text};
-use crate::service::RedisLimiter;
-use crate::service::observe::activity::Load;
+use crate::http::json::excerpt;
+use crate::http::response::HttpError;
+use crate::http::router::HttpRequest;
 
 use super::AdminPort;
 use super::bodies::{LimitLoad, LimitState, OffenderRow, UsageReport};

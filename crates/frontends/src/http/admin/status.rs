@@ -1,9 +1,9 @@
 //! A node at a glance: `GET /v1/status`, and what `tollkeeper status` prints.
 
-use crate::engine::charge::LimitId;
-use crate::metrics::cells::Protocol;
-use crate::policy::version_text;
-use crate::service::{Service, default_limit_keys_max};
+use tollkeeper_engine::charge::LimitId;
+use tollkeeper_platform::metrics::cells::Protocol;
+use tollkeeper_policy::version_text;
+use tollkeeper_service::{Service, default_limit_keys_max};
 
 use super::bodies::{
     CertificateStatus, LimitStatus, MemoryStatus, MissingAttribute, PolicyStatus, ReloadFailure,

@@ -2,18 +2,19 @@
 
 use std::collections::BTreeMap;
 
-use crate::engine::charge::LimitId;
-use crate::engine::time::Nanos;
-use crate::frontends::http::json::excerpt;
-use crate::frontends::http::response::{HttpError, HttpResult, respond_json};
-use crate::frontends::http::router::HttpRequest;
-use crate::frontends::http::words::{bytes, grouped, rate};
-use crate::metrics::cells::Protocol;
-use crate::policy::{Handle, Limit, Mode, Rights, Subject, format_time};
-use crate::service::observe::activity::{
+use tollkeeper_engine::charge::LimitId;
+use tollkeeper_engine::time::Nanos;
+use tollkeeper_platform::metrics::cells::Protocol;
+use tollkeeper_policy::{Handle, Limit, Mode, Rights, Subject, format_time};
+use tollkeeper_service::observe::activity::{
     HISTORY_SECONDS, Load, Lookback, NodeReport, Offender, Ranking, Rates, Survey,
 };
-use crate::service::{MemberStatus, RedisLimiter, Service, UnservedCause};
+use tollkeeper_service::{MemberStatus, RedisLimiter, Service, UnservedCause};
+
+use crate::http::json::excerpt;
+use crate::http::response::{HttpError, HttpResult, respond_json};
+use crate::http::router::HttpRequest;
+use crate::http::words::{bytes, grouped, rate};
 
 use super::bodies::{LimitLoad, NodeRow, OffenderRow, TopQuery, TopReport};
 use super::changes::wrong;

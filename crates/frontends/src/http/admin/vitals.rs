@@ -6,11 +6,12 @@ use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use crate::engine::charge::LimitId;
-use crate::engine::time::{Nanos, Timestamp, UtcTime};
-use crate::frontends::PortAccess;
-use crate::metrics::cells::OutcomeLabel;
-use crate::service::Service;
+use tollkeeper_engine::charge::LimitId;
+use tollkeeper_engine::time::{Nanos, Timestamp, UtcTime};
+use tollkeeper_platform::metrics::cells::OutcomeLabel;
+use tollkeeper_service::Service;
+
+use crate::PortAccess;
 
 use super::bodies::CountAndRate;
 

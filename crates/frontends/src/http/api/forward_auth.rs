@@ -6,16 +6,16 @@ use std::sync::atomic::Ordering;
 
 use hyper::StatusCode;
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
+use tollkeeper_engine::decision::{Decision, Verdict};
+use tollkeeper_engine::quota::Kind;
+use tollkeeper_policy::{Handle, Identities, Policy, Rendered, Request, Rights, SlotUse};
+use tollkeeper_service::{AdviceTopic, Batch, Intent, ItemOutcome, Problem};
 
-use crate::engine::decision::{Decision, Verdict};
-use crate::engine::quota::Kind;
-use crate::frontends::http::checks::{amend, ask_for_report, check_ready, wants_ready};
-use crate::frontends::http::json::excerpt;
-use crate::frontends::http::permits::permit_id;
-use crate::frontends::http::response::{HttpError, HttpResponse, HttpResult};
-use crate::frontends::http::router::HttpRequest;
-use crate::policy::{Handle, Identities, Policy, Rendered, Request, Rights, SlotUse};
-use crate::service::{AdviceTopic, Batch, Intent, ItemOutcome, Problem};
+use crate::http::checks::{amend, ask_for_report, check_ready, wants_ready};
+use crate::http::json::excerpt;
+use crate::http::permits::permit_id;
+use crate::http::response::{HttpError, HttpResponse, HttpResult};
+use crate::http::router::HttpRequest;
 
 use super::ApiPort;
 use super::forwarded::{Advise, Value};

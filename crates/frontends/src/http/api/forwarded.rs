@@ -9,14 +9,14 @@ use std::borrow::Cow;
 use std::net::{IpAddr, SocketAddr};
 
 use hyper::header::{AUTHORIZATION, COOKIE, FORWARDED, HeaderMap, HeaderName, HeaderValue};
-
-use crate::engine::quota::UNITS_MAX;
-use crate::frontends::http::json::excerpt;
-use crate::frontends::http::response::HttpError;
-use crate::policy::{
+use tollkeeper_engine::quota::UNITS_MAX;
+use tollkeeper_policy::{
     CARRIERS, Handle, REQUESTS, SlotUse, UNKNOWN_ADDRESS, is_same_path, parse_address,
 };
-use crate::service::AdviceTopic;
+use tollkeeper_service::AdviceTopic;
+
+use crate::http::json::excerpt;
+use crate::http::response::HttpError;
 
 use super::networks::Networks;
 
@@ -401,9 +401,8 @@ fn rsplit_unquoted(text: &[u8], separator: u8) -> impl Iterator<Item = &[u8]> {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-
-    use crate::engine::key::Seed;
-    use crate::policy::{Policy, Source};
+    use tollkeeper_engine::key::Seed;
+    use tollkeeper_policy::{Policy, Source};
 
     use super::*;
 

@@ -7,15 +7,15 @@ use http_body_util::Full;
 use hyper::body::Bytes;
 use hyper::header::{HOST, HeaderMap, HeaderName, HeaderValue};
 use hyper::{Request, StatusCode};
+use tollkeeper_platform::metrics::cells::Protocol;
+use tollkeeper_policy::Rights;
+use tollkeeper_service::SharedDecider;
+use tollkeeper_service::fuzz::{Kind, service, wait};
 
-use crate::frontends::Client;
-use crate::frontends::connection_slots::ConnectionSlot;
-use crate::frontends::http::hosts::Hosts;
-use crate::frontends::http::router::answer;
-use crate::metrics::cells::Protocol;
-use crate::policy::Rights;
-use crate::service::SharedDecider;
-use crate::service::fuzz::{Kind, service, wait};
+use crate::Client;
+use crate::connection_slots::ConnectionSlot;
+use crate::http::hosts::Hosts;
+use crate::http::router::answer;
 
 use super::{ApiPort, Forwarded};
 

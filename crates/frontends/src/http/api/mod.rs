@@ -22,11 +22,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use hyper::Method;
+use tollkeeper_platform::metrics::cells::Protocol;
+use tollkeeper_policy::{Principals, Rights};
+use tollkeeper_service::{Service, SharedDecider, ShownToken};
 
-use crate::frontends::listener::{Frontend, Listener, PortAccess};
-use crate::metrics::cells::Protocol;
-use crate::policy::{Principals, Rights};
-use crate::service::{Service, SharedDecider, ShownToken};
+use crate::listener::{Frontend, Listener, PortAccess};
 
 use super::admin::health;
 use super::checks::{self, Decides};

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use crate::policy::parse_address;
+use tollkeeper_policy::parse_address;
 
 /// Networks. Each is the first bits of its addresses, and how many bits vary after them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

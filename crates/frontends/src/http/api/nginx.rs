@@ -4,11 +4,11 @@
 
 use hyper::StatusCode;
 use hyper::header::{HeaderName, HeaderValue};
+use tollkeeper_policy::{Handle, Rendered};
+use tollkeeper_service::AdviceTopic;
 
-use crate::frontends::http::response::{HttpError, HttpResponse};
-use crate::frontends::http::router::HttpRequest;
-use crate::policy::{Handle, Rendered};
-use crate::service::AdviceTopic;
+use crate::http::response::{HttpError, HttpResponse};
+use crate::http::router::HttpRequest;
 
 use super::forwarded::Advise;
 

@@ -2,9 +2,9 @@
 
 use hyper::header::{CACHE_CONTROL, HeaderValue};
 
-use crate::frontends::http::response::{HttpError, HttpResult, respond_json};
-use crate::frontends::http::router::HttpRequest;
-use crate::frontends::own_limits::own_limits;
+use crate::http::response::{HttpError, HttpResult, respond_json};
+use crate::http::router::HttpRequest;
+use crate::own_limits::own_limits;
 
 use super::ApiPort;
 use super::forward_auth::{ForwardedRequest, parameters, read};

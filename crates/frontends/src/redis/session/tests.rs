@@ -9,20 +9,20 @@ use std::sync::Arc;
 
 use proptest::collection::vec;
 use proptest::prelude::*;
+use tollkeeper_engine::dose::dose;
+use tollkeeper_engine::key::Seed;
+use tollkeeper_engine::table::Stamp;
+use tollkeeper_engine::time::{Now, SECOND, Timestamp, UtcTime};
+use tollkeeper_platform::clock::Clock;
+use tollkeeper_platform::metrics::cells::Protocol;
+use tollkeeper_platform::tls::digest;
+use tollkeeper_policy::{Policy, Principal, Source};
+use tollkeeper_service::fuzz::{self, Kind, wait};
+use tollkeeper_service::{LoadedPolicy, SharedDecider};
 
 use super::super::{CHECKS_MAX, COMMAND_BYTES_MAX, COMMANDS_MAX};
 use super::*;
-use crate::clock::Clock;
-use crate::engine::dose::dose;
-use crate::engine::key::Seed;
-use crate::engine::table::Stamp;
-use crate::engine::time::{Now, SECOND, Timestamp, UtcTime};
-use crate::frontends::listener::PortAccess;
-use crate::metrics::cells::Protocol;
-use crate::policy::{Policy, Principal, Source};
-use crate::service::fuzz::{self, Kind, wait};
-use crate::service::{LoadedPolicy, SharedDecider};
-use crate::tls::digest;
+use crate::listener::PortAccess;
 
 const POLICY: &str = "schema = 1
 [api.media]

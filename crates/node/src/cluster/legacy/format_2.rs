@@ -6,42 +6,44 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 
-use crate::cluster::entry::Action;
-use crate::cluster::legacy::format_2;
-use crate::config::LOG_BYTES_MAX_LOWEST;
-use crate::disk::log::{self, ReadOnlyLog, SEGMENT_BYTES, Settings};
-use crate::disk::{
+use tollkeeper_cluster::entry::Action;
+use tollkeeper_cluster::legacy::format_2;
+use tollkeeper_disk::log::{self, ReadOnlyLog, SEGMENT_BYTES, Settings};
+use tollkeeper_disk::{
     DataDirectory, OLD_FOLDER, Restore, Upgrade, UpgradedFiles, boot_id, encode_change,
     finish_upgrade, has_instance, lock,
 };
-use crate::engine::key::Seed;
-use crate::node::cluster::host::{
+use tollkeeper_engine::key::Seed;
+use tollkeeper_platform::logging;
+
+use crate::cluster::host::{
     LoggedChange, OPERATOR_CHANGE, PolicySources, SavedState, decode_logged,
 };
-use crate::node::cluster::node_file::NodeFile;
-use crate::node::cluster::{LOG, system};
-use crate::node::{StartError, load_policy};
+use crate::cluster::node_file::NodeFile;
+use crate::cluster::{LOG, system};
+use crate::config::LOG_BYTES_MAX_LOWEST;
+use crate::{StartError, load_policy};
 
 /// How much was converted.
 #[derive(Default)]
-pub(in crate::node) struct Converted {
+pub(crate) struct Converted {
     files: UpgradedFiles,
     entries: u64,
 }
 
 /// Upgrades the directory if it is of format 2. A single node names its `policy`. If that does not
 /// load, the directory stays as it is, so that the old program can go on.
-pub(in crate::node) fn upgrade(data: &Path, policy: Option<&Path>) -> Result<(), StartError> {
+pub(crate) fn upgrade(data: &Path, policy: Option<&Path>) -> Result<(), StartError> {
     let old_files = data.join(OLD_FOLDER).display().to_string();
     if finish_upgrade(data)? {
-        tracing::info!(old_files, "finished the interrupted upgrade of the data directory");
+        logging::info!(old_files, "finished the interrupted upgrade of the data directory");
     }
     let Some((upgrade, Converted { files, entries })) = prepare_upgrade(data)? else {
         return Ok(());
     };
     load_policy(policy, &Seed::new(upgrade.identity().seed))?;
     upgrade.commit()?;
-    tracing::info!(
+    logging::info!(
         snapshots = files.snapshots,
         operator_changes = files.changes,
         log_entries = entries,
@@ -53,13 +55,10 @@ pub(in crate::node) fn upgrade(data: &Path, policy: Option<&Path>) -> Result<(),
 }
 
 /// The same for a single node. On a full disk it starts from the old files, and upgrades them later.
-pub(in crate::node) fn upgrade_if_room(
-    data: &Path,
-    policy: Option<&Path>,
-) -> Result<(), StartError> {
+pub(crate) fn upgrade_if_room(data: &Path, policy: Option<&Path>) -> Result<(), StartError> {
     match upgrade(data, policy) {
         Err(StartError::Data(error)) if error.is_full() && has_instance(data) => {
-            tracing::warn!(
+            logging::warn!(
                 %error,
                 old_files = data.join(OLD_FOLDER).display().to_string(),
                 "the data directory is upgraded from format 2 once there is room for a copy of it; \
@@ -72,9 +71,7 @@ pub(in crate::node) fn upgrade_if_room(
 }
 
 /// Writes the new files of a directory of format 2, and changes no old one.
-pub(in crate::node) fn prepare_upgrade(
-    data: &Path,
-) -> Result<Option<(Upgrade, Converted)>, StartError> {
+pub(crate) fn prepare_upgrade(data: &Path) -> Result<Option<(Upgrade, Converted)>, StartError> {
     let Some(upgrade) = Upgrade::begin(data)? else { return Ok(None) };
     let seed = upgrade.identity().seed;
     let files = upgrade.convert(|section| upgrade_section(section, seed))?;
@@ -87,7 +84,7 @@ pub(in crate::node) fn prepare_upgrade(
 }
 
 /// Converts the cluster's section of a snapshot.
-pub(in crate::node) fn upgrade_section(section: &[u8], seed: [u8; 16]) -> io::Result<Vec<u8>> {
+pub(crate) fn upgrade_section(section: &[u8], seed: [u8; 16]) -> io::Result<Vec<u8>> {
     format_2::upgrade_section(section, |bytes| {
         let Some(saved) = SavedState::decode(bytes).map_err(io::Error::other)? else {
             return Ok(bytes.into());

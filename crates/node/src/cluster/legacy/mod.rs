@@ -1,3 +1,3 @@
 //! What only the data directories of old releases need.
 
-pub(in crate::node) mod format_2;
+pub(crate) mod format_2;

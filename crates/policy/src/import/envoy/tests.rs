@@ -1,10 +1,10 @@
 //! Tests what the importer writes, notes and refuses.
 
 use proptest::prelude::*;
+use tollkeeper_engine::key::Seed;
+use tollkeeper_engine::time::UtcTime;
 
 use super::*;
-use crate::engine::key::Seed;
-use crate::engine::time::UtcTime;
 use crate::testing::compile_text;
 use crate::{AttributeSlot, Context, Policy, Request, Scratch, Source};
 

@@ -4,9 +4,9 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::{Index, select};
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
+use tollkeeper_engine::dose::dose;
+use tollkeeper_engine::time::UtcTime;
 
-use crate::engine::dose::dose;
-use crate::engine::time::UtcTime;
 use crate::runtime::carried::Unclear;
 use crate::runtime::charge::Context;
 use crate::runtime::matcher::Condition;

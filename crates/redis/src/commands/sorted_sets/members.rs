@@ -2,12 +2,13 @@
 
 use core::ops::Range;
 
-use crate::engine::store::Kind;
-use crate::redis::commands::values::{
+use tollkeeper_engine::store::Kind;
+
+use crate::commands::values::{
     Checked, ReplySize, SMALL_MAX, bulk, insert, open, replace, scan_steps, search_steps, spend,
 };
-use crate::redis::draft::{BYTES_PER_STEP, Draft, KeyId};
-use crate::redis::reply::Reply;
+use crate::draft::{BYTES_PER_STEP, Draft, KeyId};
+use crate::reply::Reply;
 
 const SCORE_BYTES: usize = 8;
 const SIGN: u64 = 1 << 63;
@@ -18,18 +19,18 @@ pub(super) fn item(score: f64, member: &[u8]) -> Vec<u8> {
     [&if bits & SIGN == 0 { bits | SIGN } else { !bits }.to_be_bytes(), member].concat()
 }
 
-pub(in crate::redis::commands) fn score_of(item: &[u8]) -> f64 {
+pub(in crate::commands) fn score_of(item: &[u8]) -> f64 {
     let bits = item.first_chunk().map_or(SIGN, |bytes| u64::from_be_bytes(*bytes));
     f64::from_bits(if bits & SIGN == 0 { !bits } else { bits ^ SIGN })
 }
 
-pub(in crate::redis::commands) fn member_of(item: &[u8]) -> &[u8] {
+pub(in crate::commands) fn member_of(item: &[u8]) -> &[u8] {
     item.get(SCORE_BYTES..).unwrap_or_default()
 }
 
 /// An open sorted set. It may be missing.
 #[derive(Clone, Copy)]
-pub(in crate::redis::commands) struct SortedSet(pub(in crate::redis::commands) KeyId);
+pub(in crate::commands) struct SortedSet(pub(in crate::commands) KeyId);
 
 /// What a search for a member has found.
 pub(super) struct Found {
@@ -48,7 +49,7 @@ impl SortedSet {
     }
 
     /// The number of members.
-    pub(in crate::redis::commands) fn len(self, draft: &Draft) -> usize {
+    pub(in crate::commands) fn len(self, draft: &Draft) -> usize {
         draft.items(self.0).len() >> u8::from(self.is_large(draft))
     }
 

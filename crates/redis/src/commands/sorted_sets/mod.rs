@@ -6,9 +6,10 @@ mod ranges;
 
 use std::collections::BTreeMap;
 
-use crate::engine::store::Kind;
-use crate::redis::draft::Draft;
-use crate::redis::reply::Reply;
+use tollkeeper_engine::store::Kind;
+
+use crate::draft::Draft;
+use crate::reply::Reply;
 
 use super::Access::{Count, Read, Write};
 use super::arguments::{Keyword, SYNTAX, double, integer, pop_count};

@@ -2,12 +2,12 @@
 
 use core::ops::Range;
 
-use crate::redis::commands::arguments::{Keyword, Ranks, SYNTAX, any_double, integer};
-use crate::redis::commands::long_double::LongDouble;
-use crate::redis::commands::values::{Checked, number, spend};
-use crate::redis::commands::{Replied, Words};
-use crate::redis::draft::Draft;
-use crate::redis::reply::Reply;
+use crate::commands::arguments::{Keyword, Ranks, SYNTAX, any_double, integer};
+use crate::commands::long_double::LongDouble;
+use crate::commands::values::{Checked, number, spend};
+use crate::commands::{Replied, Words};
+use crate::draft::Draft;
+use crate::reply::Reply;
 
 use super::members::{Listing, SortedSet, member_of, score_of};
 

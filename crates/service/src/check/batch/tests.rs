@@ -2,22 +2,21 @@
 
 use std::net::Ipv4Addr;
 
+use tollkeeper_engine::charge::{Amend, CHARGES_MAX, Charge, LimitId};
+use tollkeeper_engine::decision::{Refusal, Verdict};
+use tollkeeper_engine::key::Seed;
+use tollkeeper_engine::local::Uncharged;
+use tollkeeper_engine::quota::Quota;
+use tollkeeper_engine::table::Stamp;
+use tollkeeper_engine::time::{Nanos, Now, UtcTime};
+use tollkeeper_platform::clock::Clock;
+use tollkeeper_platform::metrics::cells::{self, Protocol};
+use tollkeeper_policy::{Policy, Rendered, Request, RequestPart, Source};
+
 use super::*;
-use crate::clock::Clock;
-use crate::engine::charge::{Amend, CHARGES_MAX, Charge, LimitId};
-use crate::engine::decision::{Refusal, Verdict};
-use crate::engine::key::Seed;
-use crate::engine::local::Uncharged;
-use crate::engine::quota::Quota;
-use crate::engine::table::Stamp;
-use crate::engine::time::{Nanos, Now, UtcTime};
-use crate::metrics::cells::{self, Protocol};
-use crate::policy::{Policy, Rendered, Request, RequestPart, Source};
-use crate::service::observe::denial_log::Cause;
-use crate::service::tests::Log;
-use crate::service::{
-    Author, Changed, Denial, DeniedBy, Intent, ItemOutcome, LogEvent, Problem, Service,
-};
+use crate::observe::denial_log::Cause;
+use crate::tests::Log;
+use crate::{Author, Changed, Denial, DeniedBy, Intent, ItemOutcome, LogEvent, Problem, Service};
 
 const POLICY: &str = "schema = 1
 [api.a]

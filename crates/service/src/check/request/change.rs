@@ -1,13 +1,14 @@
 //! What the audit log says about items that change counters.
 
-use crate::engine::charge::Amend;
-use crate::engine::decision::Reading;
-use crate::engine::group;
-use crate::engine::kinds::CounterStorage;
-use crate::engine::table::{Pinned, Stamp};
-use crate::engine::time::Now;
-use crate::policy::{SlotUse, printable_quoted, short_hash};
-use crate::service::{Author, LoadedPolicy};
+use tollkeeper_engine::charge::Amend;
+use tollkeeper_engine::decision::Reading;
+use tollkeeper_engine::group;
+use tollkeeper_engine::kinds::CounterStorage;
+use tollkeeper_engine::table::{Pinned, Stamp};
+use tollkeeper_engine::time::Now;
+use tollkeeper_policy::{SlotUse, printable_quoted, short_hash};
+
+use crate::{Author, LoadedPolicy};
 
 use super::{Operation, Requests, with_values};
 
@@ -22,7 +23,7 @@ impl Requests {
 
     /// The author of an item that changes counters. `None` for other items, and for a report of a
     /// request's cost.
-    pub(in crate::service) fn author_of(&self, index: usize) -> Option<&Author> {
+    pub(crate) fn author_of(&self, index: usize) -> Option<&Author> {
         match self.items.get(index)?.operation {
             Operation::Amend { amend: Amend::AddCost, .. } => None,
             Operation::Amend { .. } | Operation::AmendInline(..) => self.author.as_ref(),
@@ -32,7 +33,7 @@ impl Requests {
 
     /// Reads the counters that an item is about to change, if the audit log needs them. In a
     /// cluster, they come from this node's table, which may lag.
-    pub(in crate::service) fn note_before<F: FnMut() -> Now>(
+    pub(crate) fn note_before<F: FnMut() -> Now>(
         &mut self,
         index: usize,
         pinned: &Pinned<'_>,
@@ -50,7 +51,7 @@ impl Requests {
 
     /// Says which counters an item has changed, and how they were before and after. `outcome` is
     /// `None` if the cluster did not answer. Then the item may or may not have changed them.
-    pub(in crate::service) fn describe_change(
+    pub(crate) fn describe_change(
         &self,
         loaded: &LoadedPolicy,
         index: usize,

@@ -5,15 +5,16 @@
 //! `when_unavailable = "deny"`. In a cluster that takes a second entry of the log, which any version
 //! can apply. If the limit says `local`, a private counter decides for it first.
 
-use crate::engine::charge::{Amend, Charge, Effect, LimitId};
-use crate::engine::decision::{Reading, Verdict, binding};
-use crate::engine::kinds::CounterStorage;
-use crate::engine::local::{Admission, Counting, Local};
-use crate::engine::quota::Quota;
-use crate::engine::table::Stamp;
-use crate::engine::time::{Nanos, Now};
-use crate::policy::WhenUnavailable;
-use crate::service::Service;
+use tollkeeper_engine::charge::{Amend, Charge, Effect, LimitId};
+use tollkeeper_engine::decision::{Reading, Verdict, binding};
+use tollkeeper_engine::kinds::CounterStorage;
+use tollkeeper_engine::local::{Admission, Counting, Local};
+use tollkeeper_engine::quota::Quota;
+use tollkeeper_engine::table::Stamp;
+use tollkeeper_engine::time::{Nanos, Now};
+use tollkeeper_policy::WhenUnavailable;
+
+use crate::Service;
 
 use super::{ItemStage, Operation, Requests, ServiceView};
 
@@ -35,7 +36,7 @@ impl Requests {
     /// Returns whether the item is new again, and must be performed once more. That ends, because
     /// each time either a charge is left out or one of [`REPEATS_MAX`] is used up.
     #[cold]
-    pub(in crate::service) fn go_on_without_room(
+    pub(crate) fn go_on_without_room(
         &mut self,
         index: usize,
         full: Option<LimitId>,
@@ -141,12 +142,12 @@ impl Requests {
 
     /// Whether private counters have admitted charges of an item.
     #[inline]
-    pub(in crate::service) fn has_private(&self, index: usize) -> bool {
+    pub(crate) fn has_private(&self, index: usize) -> bool {
         self.private.iter().any(|private| private.item == index)
     }
 
     /// Puts their readings into the item's outcome if it is allowed. Returns whether it is.
-    pub(in crate::service) fn show_private(&mut self, index: usize, outcome: usize) -> bool {
+    pub(crate) fn show_private(&mut self, index: usize, outcome: usize) -> bool {
         let Some((decision, readings)) = self.outcomes.decided_mut(outcome) else { return true };
         if decision.verdict == Verdict::Deny {
             return false;
@@ -162,10 +163,7 @@ impl Requests {
     }
 
     /// Takes their admissions.
-    pub(in crate::service) fn take_private(
-        &mut self,
-        index: usize,
-    ) -> impl Iterator<Item = Admission> {
+    pub(crate) fn take_private(&mut self, index: usize) -> impl Iterator<Item = Admission> {
         self.private
             .extract_if(.., move |private| private.item == index)
             .map(|private| private.admission)

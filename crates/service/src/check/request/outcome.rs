@@ -3,16 +3,17 @@
 
 use core::ops::Range;
 
-use crate::engine::charge::Amend;
-use crate::engine::decision::{Decision, Reading};
-use crate::engine::group::{self, AppliedGroup, Undecided};
-use crate::engine::permit::PermitId;
-use crate::engine::quota::QuotaError;
-use crate::engine::reservation::Receipt;
-use crate::engine::time::{Nanos, Now};
-use crate::policy::{Rendered, Request, Resolved, RuleEffect, WhenUnavailable};
-use crate::service::operator::change_queue::NotSaved;
-use crate::service::{LoadedPolicy, Problem};
+use tollkeeper_engine::charge::Amend;
+use tollkeeper_engine::decision::{Decision, Reading};
+use tollkeeper_engine::group::{self, AppliedGroup, Undecided};
+use tollkeeper_engine::permit::PermitId;
+use tollkeeper_engine::quota::QuotaError;
+use tollkeeper_engine::reservation::Receipt;
+use tollkeeper_engine::time::{Nanos, Now};
+use tollkeeper_policy::{Rendered, Request, Resolved, RuleEffect, WhenUnavailable};
+
+use crate::operator::change_queue::NotSaved;
+use crate::{LoadedPolicy, Problem};
 
 use super::{Item, ItemStage, LoggedGroup, Operation, Requests, StoredPart, with_values};
 
@@ -81,10 +82,7 @@ pub struct LogPosition {
 
 impl Requests {
     /// Records the outcomes of the group that was submitted last.
-    pub(in crate::service) fn record_performed(
-        &mut self,
-        performed: Result<AppliedGroup, Undecided>,
-    ) {
+    pub(crate) fn record_performed(&mut self, performed: Result<AppliedGroup, Undecided>) {
         let from = self.outcomes.list.len();
         let performed = performed.map(|AppliedGroup { outcomes, index, position }| {
             let (range, now) = (from..from + outcomes.list.len(), outcomes.now);
@@ -130,12 +128,7 @@ impl Requests {
 
     /// Completes the outcome of an item, if it is a check that was free for some limit.
     #[inline]
-    pub(in crate::service) fn show_free(
-        &mut self,
-        loaded: &LoadedPolicy,
-        index: usize,
-        outcome: usize,
-    ) {
+    pub(crate) fn show_free(&mut self, loaded: &LoadedPolicy, index: usize, outcome: usize) {
         if let Operation::Check { resolved: Some(resolved), .. } = &self.items[index].operation
             && resolved.has_free
             && let Some(handle) = self.handle(loaded, index)
@@ -146,7 +139,7 @@ impl Requests {
     }
 
     /// Marks all items that set counters as failed, because the change could not be saved.
-    pub(in crate::service) fn fail_unsaved_sets(&mut self, not_saved: NotSaved) {
+    pub(crate) fn fail_unsaved_sets(&mut self, not_saved: NotSaved) {
         for item in &mut self.items {
             if let Operation::Amend { amend: Amend::Set(_), .. }
             | Operation::AmendInline(Amend::Set(_), _) = item.operation
@@ -328,7 +321,7 @@ impl Requests {
 
     /// Calls `take` with the request that the reply to a check describes. If the check has several
     /// parts, that is the one with the binding charge ([`Decision::binding`]).
-    pub(in crate::service) fn with_request<R: Default>(
+    pub(crate) fn with_request<R: Default>(
         &self,
         index: usize,
         binding: Option<usize>,
@@ -343,12 +336,7 @@ impl Requests {
     }
 
     /// As [`Requests::with_request`], but with the part that this rule answered.
-    pub(in crate::service) fn with_ruled(
-        &self,
-        index: usize,
-        rule: u16,
-        take: impl FnOnce(&Request<'_>),
-    ) {
+    pub(crate) fn with_ruled(&self, index: usize, rule: u16, take: impl FnOnce(&Request<'_>)) {
         let is_ruled = |part: &StoredPart, _: &Range<usize>| {
             part.resolved.and_then(Result::ok).is_some_and(|found| found.rule == Some(rule))
         };
@@ -356,7 +344,7 @@ impl Requests {
     }
 
     /// As [`Requests::with_request`], but with the part that lacks an attribute.
-    pub(in crate::service) fn with_lacking(&self, index: usize, take: impl FnOnce(&Request<'_>)) {
+    pub(crate) fn with_lacking(&self, index: usize, take: impl FnOnce(&Request<'_>)) {
         let lacks = |part: &StoredPart, _: &Range<usize>| {
             part.resolved.is_some_and(|found| found.map_or(true, |found| found.lacks.is_some()))
         };

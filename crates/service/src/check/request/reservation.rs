@@ -1,12 +1,13 @@
 //! Items about reservations. A new reservation is a check with a [`Step`] attached. So it is
 //! resolved, counted and answered like any other check.
 
-use crate::engine::decision::Refusal;
-use crate::engine::reservation::{Amount, METERS_MAX, Receipt, Step};
-use crate::engine::session::RequestId;
-use crate::engine::time::Nanos;
-use crate::policy::{Handle, Request};
-use crate::service::Problem;
+use tollkeeper_engine::decision::Refusal;
+use tollkeeper_engine::reservation::{Amount, METERS_MAX, Receipt, Step};
+use tollkeeper_engine::session::RequestId;
+use tollkeeper_engine::time::Nanos;
+use tollkeeper_policy::{Handle, Request};
+
+use crate::Problem;
 
 use super::{Intent, ItemStage, Operation, Requests};
 

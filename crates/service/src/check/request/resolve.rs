@@ -3,13 +3,14 @@
 
 use core::ops::Range;
 
-use crate::engine::chain;
-use crate::engine::charge::{Amend, Charge};
-use crate::engine::table::Pinned;
-use crate::engine::time::Now;
-use crate::engine::turn::Patience;
-use crate::policy::{Handle, Request, ResolveError, Resolved, Scratch};
-use crate::service::{LoadedPolicy, Problem};
+use tollkeeper_engine::chain;
+use tollkeeper_engine::charge::{Amend, Charge};
+use tollkeeper_engine::table::Pinned;
+use tollkeeper_engine::time::Now;
+use tollkeeper_engine::turn::Patience;
+use tollkeeper_policy::{Handle, Request, ResolveError, Resolved, Scratch};
+
+use crate::{LoadedPolicy, Problem};
 
 use super::stated_rate::agree_on_quotas;
 use super::{Item, ItemStage, Operation, Requests, with_values};
@@ -200,11 +201,7 @@ impl Requests {
 
     /// Whether the items can go on under the policy `after`. Final answers name their limits by
     /// position, so their handles must keep their layout.
-    pub(in crate::service) fn may_change(
-        &self,
-        before: &LoadedPolicy,
-        after: &LoadedPolicy,
-    ) -> bool {
+    pub(crate) fn may_change(&self, before: &LoadedPolicy, after: &LoadedPolicy) -> bool {
         // An item that is counted has had its answer.
         let is_open = |index: &usize| !matches!(self.items[*index].progress, ItemStage::Counted(_));
         (0..self.items.len()).filter(is_open).filter(|index| self.is_final(*index)).all(|index| {
@@ -215,7 +212,7 @@ impl Requests {
 
     /// Rejects the submitted items of handles, which cannot go on under a new policy beside those that
     /// were allowed from memory. Unlike a group that is stale, they then do not fail open.
-    pub(in crate::service) fn reject_submitted(&mut self, loaded: &LoadedPolicy) {
+    pub(crate) fn reject_submitted(&mut self, loaded: &LoadedPolicy) {
         for index in 0..self.items.len() {
             if let ItemStage::Submitted(_) = self.items[index].progress
                 && let Some(handle) = self.handle(loaded, index)
@@ -230,12 +227,7 @@ impl Requests {
     ///
     /// An item is rejected if its handle now expects other attributes, because its values are
     /// stored in the order of the old ones.
-    pub(in crate::service) fn resolve_again(
-        &mut self,
-        before: &LoadedPolicy,
-        view: ServiceView<'_>,
-        now: Now,
-    ) {
+    pub(crate) fn resolve_again(&mut self, before: &LoadedPolicy, view: ServiceView<'_>, now: Now) {
         self.calendar_time = None;
         if !self.has_charged() {
             self.outcomes.clear();

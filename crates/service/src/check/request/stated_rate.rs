@@ -1,11 +1,11 @@
 //! A rate that a request states in place of the policy's. The policy still says which limits apply,
 //! by which keys they count, and when they are charged.
 
-use crate::engine::charge::{CHARGES_MAX, Charge};
-use crate::engine::key::Key;
-use crate::engine::kinds::CounterStorage;
-use crate::engine::quota::{Kind, Quota};
-use crate::engine::time::Nanos;
+use tollkeeper_engine::charge::{CHARGES_MAX, Charge};
+use tollkeeper_engine::key::Key;
+use tollkeeper_engine::kinds::CounterStorage;
+use tollkeeper_engine::quota::{Kind, Quota};
+use tollkeeper_engine::time::Nanos;
 
 use super::{Operation, Requests};
 

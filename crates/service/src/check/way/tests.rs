@@ -2,16 +2,17 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use tollkeeper_engine::charge::{ChargeOn, LimitId};
+use tollkeeper_engine::group::{Details, Group, Operands};
+use tollkeeper_engine::key::{KeySpace, Seed};
+use tollkeeper_engine::memory::{HolderId, HolderStep, Lease, Recall, Share};
+use tollkeeper_engine::quota::Quota;
+use tollkeeper_engine::session::RequestId;
+use tollkeeper_engine::time::Nanos;
+
 use super::*;
-use crate::engine::charge::{ChargeOn, LimitId};
-use crate::engine::group::{Details, Group, Operands};
-use crate::engine::key::{KeySpace, Seed};
-use crate::engine::memory::{HolderId, HolderStep, Lease, Recall, Share};
-use crate::engine::quota::Quota;
-use crate::engine::session::RequestId;
-use crate::engine::time::Nanos;
-use crate::service::tests::moment;
-use crate::service::{GroupReply, Peers};
+use crate::tests::moment;
+use crate::{GroupReply, Peers};
 
 const SEED: Seed = Seed::new([7; 16]);
 const POLICY: u64 = 77;

@@ -3,12 +3,13 @@
 
 use std::collections::BTreeMap;
 
-use crate::engine::charge::LimitId;
-use crate::engine::kinds::UNLIMITED;
-use crate::engine::time::UtcTime;
-use crate::metrics::cells::{Cells, OutcomeLabel};
-use crate::policy::{Handle, Limit, Mode, Override, Overrides};
-use crate::service::Service;
+use tollkeeper_engine::charge::LimitId;
+use tollkeeper_engine::kinds::UNLIMITED;
+use tollkeeper_engine::time::UtcTime;
+use tollkeeper_platform::metrics::cells::{Cells, OutcomeLabel};
+use tollkeeper_policy::{Handle, Limit, Mode, Override, Overrides};
+
+use crate::Service;
 
 /// An alarm needs this many checks in a row without what they lack: a limit, or a report.
 const CHECKS_MIN: u64 = 50;

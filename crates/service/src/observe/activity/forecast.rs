@@ -13,12 +13,11 @@
 use std::collections::{HashMap, VecDeque};
 
 use serde::{Deserialize, Serialize};
-
-use crate::engine::decision::Reading;
-use crate::engine::key::Key;
-use crate::engine::kinds::{Fill, finite};
-use crate::engine::quota::Quota;
-use crate::engine::time::{Nanos, SECOND, Timestamp};
+use tollkeeper_engine::decision::Reading;
+use tollkeeper_engine::key::Key;
+use tollkeeper_engine::kinds::{Fill, finite};
+use tollkeeper_engine::quota::Quota;
+use tollkeeper_engine::time::{Nanos, SECOND, Timestamp};
 
 /// The most counters whose earlier readings are kept.
 const WATCHED_MAX: usize = 1024;

@@ -1,6 +1,6 @@
 //! Tells the log and the console that this node answers by itself.
 
-use crate::engine::local::LocalFigures;
+use tollkeeper_engine::local::LocalFigures;
 
 /// The log has one line in this many seconds.
 const LOG_EVERY_SECONDS: u64 = 10;

@@ -35,20 +35,20 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use tollkeeper_engine::charge::LimitId;
+use tollkeeper_engine::decision::Reading;
+use tollkeeper_engine::key::Key;
+use tollkeeper_engine::time::{SECOND, Timestamp};
+use tollkeeper_policy::{Policy, Subject};
 
-use crate::engine::charge::LimitId;
-use crate::engine::decision::Reading;
-use crate::engine::key::Key;
-use crate::engine::time::{SECOND, Timestamp};
-use crate::policy::{Policy, Subject};
-use crate::service::observe::episodes::{HistoryAnswer, HistoryQuestion};
-use crate::service::{RedisLimiter, RedisNode, Service, lock};
+use crate::observe::episodes::{HistoryAnswer, HistoryQuestion};
+use crate::{RedisLimiter, RedisNode, Service, lock};
 
 pub use api_alarms::ApiAlarm;
 pub use forecast::Forecast;
 pub use local_answers::LOCAL_ANSWERS;
 pub use offenders::Lookback;
-pub(in crate::service) use offenders::Recorder;
+pub(crate) use offenders::Recorder;
 pub use summary::{Offender, Ranking, TopList};
 pub use traffic::{HISTORY_SECONDS, MemoryUse, Rates};
 
@@ -179,7 +179,7 @@ pub struct Survey<T> {
 
 impl Service {
     /// What one thread counts its offenders with.
-    pub(in crate::service) fn recorder(&self) -> Recorder {
+    pub(crate) fn recorder(&self) -> Recorder {
         self.observe.activity.offenders.recorder()
     }
 

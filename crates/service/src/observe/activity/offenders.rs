@@ -7,13 +7,13 @@ use std::collections::VecDeque;
 use std::sync::Mutex;
 
 use serde::{Deserialize, Serialize};
+use tollkeeper_engine::charge::{Charge, LimitId};
+use tollkeeper_engine::decision::Reading;
+use tollkeeper_engine::quota::Kind;
+use tollkeeper_engine::store::QuotaUsage;
+use tollkeeper_policy::Subject;
 
-use crate::engine::charge::{Charge, LimitId};
-use crate::engine::decision::Reading;
-use crate::engine::quota::Kind;
-use crate::engine::store::QuotaUsage;
-use crate::policy::Subject;
-use crate::service::observe::mailbox::{Counter, Mailboxes};
+use crate::observe::mailbox::{Counter, Mailboxes};
 
 use super::lock;
 use super::summary::{LISTED_MAX, Offender, Ranking, Summary, TopList};
@@ -59,18 +59,18 @@ impl Lookback {
 }
 
 /// Counts the offenders of one thread.
-pub(in crate::service) struct Recorder(Counter<Tally>);
+pub(crate) struct Recorder(Counter<Tally>);
 
 impl Recorder {
     /// Whether a counter may belong in a list. Most checks only pay for this.
     #[inline(always)]
-    pub(in crate::service) fn is_notable(reading: &Reading) -> bool {
+    pub(crate) fn is_notable(reading: &Reading) -> bool {
         !reading.fits || reading.is_over_half()
     }
 
     /// Notes a counter that [is notable](Self::is_notable).
     #[inline(never)]
-    pub(in crate::service) fn note(
+    pub(crate) fn note(
         &mut self,
         charge: &Charge,
         reading: &Reading,
@@ -88,7 +88,7 @@ impl Recorder {
     }
 
     /// Notes a key of a Redis client.
-    pub(in crate::service) fn note_redis_key(&mut self, subject: &Subject, usage: QuotaUsage) {
+    pub(crate) fn note_redis_key(&mut self, subject: &Subject, usage: QuotaUsage) {
         let Some([denied, nearest]) = self.0.tally() else { return };
         let percent = (usage.used.saturating_mul(100) / usage.quota.max(1)).min(100) as u8;
         match usage.is_denied {
@@ -99,14 +99,14 @@ impl Recorder {
 
     /// Lets the node collect what a batch has counted.
     #[inline]
-    pub(in crate::service) fn end_batch(&mut self) {
+    pub(crate) fn end_batch(&mut self) {
         self.0.end_batch();
     }
 }
 
 /// The offenders of all threads.
 #[derive(Default)]
-pub(in crate::service) struct Offenders {
+pub(crate) struct Offenders {
     mailboxes: Mailboxes<Tally>,
     /// For each span its slices, the oldest first.
     spans: [Mutex<VecDeque<Slice>>; 3],
@@ -119,7 +119,7 @@ struct Slice {
 
 impl Offenders {
     /// A recorder for one more thread.
-    pub(in crate::service) fn recorder(&self) -> Recorder {
+    pub(crate) fn recorder(&self) -> Recorder {
         Recorder(self.mailboxes.open(Some(new_tally())))
     }
 

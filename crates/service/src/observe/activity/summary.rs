@@ -16,9 +16,8 @@ use core::cmp::Reverse;
 
 use ahash::AHashMap;
 use serde::{Deserialize, Serialize};
-
-use crate::engine::charge::LimitId;
-use crate::policy::Subject;
+use tollkeeper_engine::charge::LimitId;
+use tollkeeper_policy::Subject;
 
 /// What a list of offenders is sorted by.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -3,16 +3,16 @@
 use std::collections::HashMap;
 
 use proptest::prelude::*;
+use tollkeeper_engine::charge::{Charge, Effect};
+use tollkeeper_engine::dose::dose;
+use tollkeeper_engine::key::Seed;
+use tollkeeper_engine::kinds::Fill;
+use tollkeeper_engine::quota::{Align, Quota};
+use tollkeeper_engine::time::{Nanos, Now};
+use tollkeeper_platform::metrics::cells::{Cells, OutcomeLabel, Protocol};
+use tollkeeper_policy::{BUILT_IN, Context, Policy, Request};
 
-use crate::engine::charge::{Charge, Effect};
-use crate::engine::dose::dose;
-use crate::engine::key::Seed;
-use crate::engine::kinds::Fill;
-use crate::engine::quota::{Align, Quota};
-use crate::engine::time::{Nanos, Now};
-use crate::metrics::cells::{Cells, OutcomeLabel, Protocol};
-use crate::policy::{BUILT_IN, Context, Policy, Request};
-use crate::service::{Notices, RedisState};
+use crate::{Notices, RedisState};
 
 use super::forecast::Forecasts;
 use super::offenders::Offenders;

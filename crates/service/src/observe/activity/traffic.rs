@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use serde::{Deserialize, Serialize};
+use tollkeeper_engine::charge::LimitId;
+use tollkeeper_engine::time::Nanos;
+use tollkeeper_platform::metrics::cells::{Cells, OutcomeLabel};
+use tollkeeper_policy::Policy;
 
-use crate::engine::charge::LimitId;
-use crate::engine::time::Nanos;
-use crate::metrics::cells::{Cells, OutcomeLabel};
-use crate::policy::Policy;
-use crate::service::{RedisLimiter, RedisState};
+use crate::{RedisLimiter, RedisState};
 
 /// How many seconds the history has.
 pub const HISTORY_SECONDS: usize = 180;

@@ -2,11 +2,12 @@
 
 use std::sync::atomic::Ordering;
 
-use crate::engine::store::bytes_for_new_keys;
-use crate::engine::time::{Nanos, SECOND};
-use crate::metrics::cells::Protocol;
-use crate::policy::AttributeSlot;
-use crate::service::{Service, default_limit_keys_max, lock};
+use tollkeeper_engine::store::bytes_for_new_keys;
+use tollkeeper_engine::time::{Nanos, SECOND};
+use tollkeeper_platform::metrics::cells::Protocol;
+use tollkeeper_policy::AttributeSlot;
+
+use crate::{Service, default_limit_keys_max, lock};
 
 use super::local_answers::LOCAL_ANSWERS;
 

@@ -15,11 +15,11 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, Mutex, OnceLock};
 
 use tokio::sync::oneshot;
+use tollkeeper_engine::key::{KeySpace, Seed};
+use tollkeeper_engine::totals::NAME_BYTES_MAX;
+use tollkeeper_policy::Policy;
 
-use crate::engine::key::{KeySpace, Seed};
-use crate::engine::totals::NAME_BYTES_MAX;
-use crate::policy::Policy;
-use crate::service::{Service, lock};
+use crate::{Service, lock};
 
 use super::denial_log::Cause;
 use super::mailbox::{Counter, Mailboxes};
@@ -28,7 +28,7 @@ pub use question::{
     Denier, Episode, EpisodeId, EpisodePage, HOUR, HistoryAnswer, HistoryQuestion, HourSum,
     PAUSE_MAX, Selection, Whom,
 };
-pub(in crate::service) use tally::Hit;
+pub(crate) use tally::Hit;
 use tally::{Sketch, Tally};
 
 /// The most questions that wait for the store.
@@ -49,7 +49,7 @@ pub struct Episodes {
 }
 
 /// Counts the denials of one thread.
-pub(in crate::service) struct EpisodeRecorder {
+pub(crate) struct EpisodeRecorder {
     counter: Counter<Tally>,
     sketch: Arc<OnceLock<Sketch>>,
     names: KeySpace,
@@ -59,12 +59,12 @@ pub(in crate::service) struct EpisodeRecorder {
 impl EpisodeRecorder {
     /// Counts a denial of a key that this thread has lately denied. Returns false for any other key.
     #[inline(always)]
-    pub(in crate::service) fn note_again(&mut self, hit: Hit) -> bool {
+    pub(crate) fn note_again(&mut self, hit: Hit) -> bool {
         self.counter.tally().is_none_or(|tally| tally.count_again(hit).is_ok())
     }
 
     /// Counts a denial of a key. For its first one, `describe` appends its name, and returns its hash.
-    pub(in crate::service) fn note_key(
+    pub(crate) fn note_key(
         &mut self,
         hit: Hit,
         describe: &mut dyn FnMut(&mut Vec<u8>) -> Option<u64>,
@@ -77,7 +77,7 @@ impl EpisodeRecorder {
     }
 
     /// Counts a denial of a request without a key of its own, whose name `write` appends.
-    pub(in crate::service) fn note_name(&mut self, hit: Hit, write: &mut dyn FnMut(&mut Vec<u8>)) {
+    pub(crate) fn note_name(&mut self, hit: Hit, write: &mut dyn FnMut(&mut Vec<u8>)) {
         let Some(sketch) = self.sketch.get() else { return };
         let Some(tally) = self.counter.tally() else { return };
         self.name.clear();
@@ -91,7 +91,7 @@ impl EpisodeRecorder {
 
     /// Lets the store collect what a batch has counted.
     #[inline]
-    pub(in crate::service) fn end_batch(&mut self) {
+    pub(crate) fn end_batch(&mut self) {
         self.counter.end_batch();
     }
 }
@@ -246,7 +246,7 @@ impl Episodes {
     }
 
     /// A recorder for one more thread.
-    pub(in crate::service) fn recorder(&self) -> EpisodeRecorder {
+    pub(crate) fn recorder(&self) -> EpisodeRecorder {
         EpisodeRecorder {
             counter: self.mailboxes.open(self.sketch.get().map(|_| Tally::new())),
             sketch: Arc::clone(&self.sketch),

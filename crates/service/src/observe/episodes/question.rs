@@ -2,8 +2,7 @@
 //! change needs a new variant.
 
 use serde::{Deserialize, Serialize};
-
-use crate::policy::name_has;
+use tollkeeper_policy::name_has;
 
 /// Denials belong to one episode unless there are more than so many seconds between them.
 pub const PAUSE_MAX: u32 = 60;
@@ -80,7 +79,7 @@ pub struct Episode {
     pub last: u32,
     /// How many denials there were.
     pub count: u64,
-    /// The subject's name, see [`name_attributes`](crate::policy::name_attributes).
+    /// The subject's name, see [`name_attributes`](tollkeeper_policy::name_attributes).
     pub name: Vec<u8>,
 }
 

@@ -6,8 +6,9 @@
 
 use std::sync::atomic::{AtomicU8, AtomicU32, Ordering};
 
-use crate::engine::totals::NAME_BYTES_MAX;
-use crate::service::observe::denial_log::Cause;
+use tollkeeper_engine::totals::NAME_BYTES_MAX;
+
+use crate::observe::denial_log::Cause;
 
 /// The most entries of a tally, and the most bytes of their names.
 const ENTRIES_MAX: usize = 16_384;
@@ -69,14 +70,14 @@ impl Sketch {
 
 /// One denial.
 #[derive(Clone, Copy)]
-pub(in crate::service) struct Hit {
-    pub(in crate::service) cause: Cause,
+pub(crate) struct Hit {
+    pub(crate) cause: Cause,
     /// A hash that tells its subject from others, and that callers cannot choose.
-    pub(in crate::service) key: u64,
+    pub(crate) key: u64,
     /// The version of the policy.
-    pub(in crate::service) policy: u64,
+    pub(crate) policy: u64,
     /// When it happened, in seconds since the epoch.
-    pub(in crate::service) second: u32,
+    pub(crate) second: u32,
 }
 
 impl Hit {

@@ -1,8 +1,7 @@
 //! Denials under a flood, and on the pages of several nodes.
 
 use proptest::prelude::*;
-
-use crate::engine::charge::LimitId;
+use tollkeeper_engine::charge::LimitId;
 
 use super::*;
 

@@ -1,9 +1,12 @@
 //! The changes that rows about overrides need.
 
-use crate::engine::time::SECOND;
-use crate::policy::maxima::LAYERS_MAX;
-use crate::policy::{OperatorChange, OverrideBook, OverrideRecord, StoredOverride, override_id};
-use crate::service::operator::record_rules::{OverrideError, check_override, check_size};
+use tollkeeper_engine::time::SECOND;
+use tollkeeper_policy::maxima::LAYERS_MAX;
+use tollkeeper_policy::{
+    OperatorChange, OverrideBook, OverrideRecord, StoredOverride, override_id,
+};
+
+use crate::operator::record_rules::{OverrideError, check_override, check_size};
 
 use super::{Keep, Layers, Plan, RowEffect, RowReport};
 

@@ -4,15 +4,15 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use proptest::prelude::*;
+use tollkeeper_engine::key::Seed;
+use tollkeeper_engine::time::{Nanos, Now};
+use tollkeeper_platform::clock::Clock;
+use tollkeeper_policy::maxima::{FORMAT_3_OVERRIDES_MAX, OVERRIDES_MAX};
+use tollkeeper_policy::{OperatorRecords, Request, Scratch, Source};
 
 use super::*;
-use crate::clock::Clock;
-use crate::engine::key::Seed;
-use crate::engine::time::{Nanos, Now};
-use crate::policy::maxima::{FORMAT_3_OVERRIDES_MAX, OVERRIDES_MAX};
-use crate::policy::{OperatorRecords, Request, Scratch, Source};
-use crate::service::tests::{Log, moment, reload};
-use crate::service::{Author, ChangeError, PreparedPolicy, RowsError, Service};
+use crate::tests::{Log, moment, reload};
+use crate::{Author, ChangeError, PreparedPolicy, RowsError, Service};
 
 const POLICY: &str = "schema = 1
 [api.a]

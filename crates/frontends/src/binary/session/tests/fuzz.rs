@@ -1,9 +1,8 @@
 //! What must hold for a session whatever stream of bytes a fuzzer makes.
 
+use tollkeeper_engine::fuzzing::Choices;
 use tollkeeper_protocol::Op;
-
-use crate::engine::fuzzing::Choices;
-use crate::service::fuzz::{Kind, service};
+use tollkeeper_service::fuzz::{Kind, service};
 
 use super::*;
 
@@ -131,7 +130,8 @@ fn fill_in(client: &TestClient, frame: &mut [u8], compares_cluster: bool) {
             Op::CHECK | Op::PEEK | Op::SET | Op::ADJUST => {
                 let number = body.first_chunk().map_or(0, |number| u32::from_le_bytes(*number));
                 let loaded = client.workspace.decider.service.loaded();
-                let layout = loaded.policy.handle(number).map_or(0, crate::policy::Handle::layout);
+                let layout =
+                    loaded.policy.handle(number).map_or(0, tollkeeper_policy::Handle::layout);
                 if let Some(field) = body.get_mut(8..16).filter(|field| *field == [0; 8]) {
                     field.copy_from_slice(&layout.to_le_bytes());
                 }

@@ -1,7 +1,7 @@
 //! Plain checks have ways of their own. Nobody can tell them from the general way.
 
-use crate::metrics::cells::OutcomeLabel;
-use crate::service::LogEvent;
+use tollkeeper_platform::metrics::cells::OutcomeLabel;
+use tollkeeper_service::LogEvent;
 
 use super::*;
 

@@ -2,8 +2,7 @@
 
 use tollkeeper_protocol::reservation::{FollowUp, Reserve, Step, Total, Usage};
 use tollkeeper_protocol::{Op, ReservationId};
-
-use crate::service::fuzz::Kind;
+use tollkeeper_service::fuzz::Kind;
 
 use super::*;
 
@@ -86,7 +85,7 @@ fn an_adjust_with_the_time_of_its_answer_does_not_return_what_has_refilled() {
 #[test]
 fn each_step_needs_the_right_to_check() {
     for op in [Op::RESERVE, Op::PROLONG, Op::SETTLE, Op::CANCEL] {
-        assert_eq!(crate::frontends::binary::convert::rights(op), Rights::CHECK);
+        assert_eq!(crate::binary::convert::rights(op), Rights::CHECK);
     }
 }
 
@@ -100,7 +99,7 @@ proptest! {
         piece_bytes: u8,
     ) {
         const COMPARES_CLUSTER: u8 = 4;
-        let check = check_of(&crate::service::fuzz::service(Kind::default(), 9), "small", "read");
+        let check = check_of(&tollkeeper_service::fuzz::service(Kind::default(), 9), "small", "read");
         let mut input = vec![COMPARES_CLUSTER, piece_bytes];
         encode(&Request::Session, 2, &mut input);
         for (kind, amount, at_least, flag) in steps {

@@ -2,8 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
-
-use crate::service::observe::activity::Forecast;
+use tollkeeper_service::observe::activity::Forecast;
 
 /// Why a request would be allowed or denied.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

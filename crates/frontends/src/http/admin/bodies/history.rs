@@ -2,8 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
-
-use crate::service::observe::episodes::Denier;
+use tollkeeper_service::observe::episodes::Denier;
 
 /// The body of a question about the history.
 #[derive(Clone, Default, Serialize, Deserialize)]

@@ -27,8 +27,6 @@ mod top;
 
 use serde::{Deserialize, Serialize};
 
-pub use crate::service::observe::activity::{Forecast, Lookback, MemoryReport, Rates};
-pub use crate::service::{ClusterStatus, NewCluster, Promotion, SnapshotReport};
 pub use batches::{
     BATCH_BYTES_MAX, BatchGrowth, BatchReport, Effect, IdentityRow, OverrideRow, RowOutcome,
 };
@@ -46,6 +44,8 @@ pub use status::{
     CertificateStatus, CountAndRate, LimitStatus, MemoryStatus, MissingAttribute, PolicyStatus,
     ReloadFailure, Status, Used,
 };
+pub use tollkeeper_service::observe::activity::{Forecast, Lookback, MemoryReport, Rates};
+pub use tollkeeper_service::{ClusterStatus, NewCluster, Promotion, SnapshotReport};
 pub use top::{LimitLoad, NodeRow, OffenderRow, TopQuery, TopReport};
 
 /// An identity or a principal is recorded.

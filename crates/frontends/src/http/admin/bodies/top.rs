@@ -1,8 +1,7 @@
 //! The busiest limits and customers.
 
 use serde::{Deserialize, Serialize};
-
-use crate::service::observe::activity::{DiskReport, Load, Lookback, MemoryReport, Rates};
+use tollkeeper_service::observe::activity::{DiskReport, Load, Lookback, MemoryReport, Rates};
 
 /// What a report is about.
 #[derive(Default, Serialize, Deserialize)]

@@ -4,14 +4,14 @@ use std::sync::Arc;
 
 use maud::{Markup, html};
 use serde_json::json;
+use tollkeeper_policy::{ACCOUNT, Account, Handle, Rights, Shelf, is_about_accounts};
+use tollkeeper_service::LoadedPolicy;
 
-use crate::frontends::http::admin::bodies::IdentityReport;
-use crate::frontends::http::admin::changes::wrong;
-use crate::frontends::http::json::excerpt;
-use crate::frontends::http::response::HttpError;
-use crate::frontends::http::words::grouped;
-use crate::policy::{ACCOUNT, Account, Handle, Rights, Shelf, is_about_accounts};
-use crate::service::LoadedPolicy;
+use crate::http::admin::bodies::IdentityReport;
+use crate::http::admin::changes::wrong;
+use crate::http::json::excerpt;
+use crate::http::response::HttpError;
+use crate::http::words::grouped;
 
 use super::parts::prose;
 use super::{Page, Visit};

@@ -2,8 +2,8 @@
 
 use maud::{Markup, html};
 
-use crate::frontends::http::admin::bodies::{NodeRow, TopReport};
-use crate::frontends::http::words::grouped;
+use crate::http::admin::bodies::{NodeRow, TopReport};
+use crate::http::words::grouped;
 
 use super::Visit;
 use super::parts::{figure, memory, prose, time, trouble};

@@ -6,15 +6,15 @@ use std::sync::Arc;
 
 use maud::{Markup, html};
 use serde_json::{Map, Value};
+use tollkeeper_engine::time::{SECOND, UtcTime};
+use tollkeeper_engine::totals::seconds_of;
+use tollkeeper_policy::{Handle, parse_time};
+use tollkeeper_service::observe::episodes::{Denier, Episode, HOUR};
 
-use crate::engine::time::{SECOND, UtcTime};
-use crate::engine::totals::seconds_of;
-use crate::frontends::http::admin::bodies::{HistoryQuery, MissingNode, TotalRow};
-use crate::frontends::http::admin::history::{Scope, find_episodes, find_sums, find_totals};
-use crate::frontends::http::response::HttpError;
-use crate::frontends::http::words::grouped;
-use crate::policy::{Handle, parse_time};
-use crate::service::observe::episodes::{Denier, Episode, HOUR};
+use crate::http::admin::bodies::{HistoryQuery, MissingNode, TotalRow};
+use crate::http::admin::history::{Scope, find_episodes, find_sums, find_totals};
+use crate::http::response::HttpError;
+use crate::http::words::grouped;
 
 use super::parts::{Bar, bars, figure, key_text, prose, time};
 use super::{Page, Visit};
@@ -43,7 +43,7 @@ fn second_of(text: &str) -> u32 {
 
 /// The day in the middle of a window of a day, or the first day of a longer one, in any zone.
 fn day_of(second: u32) -> String {
-    crate::frontends::http::admin::history::time_text(second.saturating_add(12 * HOUR))
+    crate::http::admin::history::time_text(second.saturating_add(12 * HOUR))
         .chars()
         .take(10)
         .collect()

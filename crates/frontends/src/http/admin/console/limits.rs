@@ -1,12 +1,12 @@
 //! The list of limits, and the page of one limit.
 
 use maud::{Markup, html};
+use tollkeeper_policy::Rights;
 
-use crate::frontends::http::admin::bodies::{LimitLoad, TopReport};
-use crate::frontends::http::admin::redis::QUOTA;
-use crate::frontends::http::admin::top::name_of;
-use crate::frontends::http::words::{grouped, rate};
-use crate::policy::Rights;
+use crate::http::admin::bodies::{LimitLoad, TopReport};
+use crate::http::admin::redis::QUOTA;
+use crate::http::admin::top::name_of;
+use crate::http::words::{grouped, rate};
 
 use super::parts::{figure, mode, offenders, overrides};
 use super::{Page, Visit, redis};
@@ -94,7 +94,7 @@ fn one(visit: &Visit<'_>, top: &TopReport, shown: &LimitLoad) -> Markup {
             }
         }
         (offenders(visit, top, usize::MAX))
-        @let for_all: Vec<_> = names.iter().map(|name| crate::policy::override_id(api.api(), name, None)).collect();
+        @let for_all: Vec<_> = names.iter().map(|name| tollkeeper_policy::override_id(api.api(), name, None)).collect();
         (overrides(visit, &for_all, &|set| set.api == api.api() && names.contains(&&*set.limit)))
     }
 }

@@ -32,12 +32,12 @@ use hyper::StatusCode;
 use hyper::header::{self, HeaderValue};
 use maud::{DOCTYPE, Markup, html};
 use serde::Deserialize;
+use tollkeeper_policy::{Rights, printable, printable_lines};
+use tollkeeper_service::observe::activity::Lookback;
 
-use crate::frontends::http::json::excerpt;
-use crate::frontends::http::response::{HttpError, HttpResponse, HttpResult, respond};
-use crate::frontends::http::router::HttpRequest;
-use crate::policy::{Rights, printable, printable_lines};
-use crate::service::observe::activity::Lookback;
+use crate::http::json::excerpt;
+use crate::http::response::{HttpError, HttpResponse, HttpResult, respond};
+use crate::http::router::HttpRequest;
 
 use super::AdminPort;
 use super::bodies::{TopQuery, TopReport};

@@ -1,10 +1,10 @@
 //! The first page: what is wrong, how many checks there are, and who is denied.
 
 use maud::{Markup, html};
+use tollkeeper_service::observe::activity::Rates;
 
-use crate::frontends::http::admin::bodies::TopReport;
-use crate::frontends::http::words::{grouped, rate};
-use crate::service::observe::activity::Rates;
+use crate::http::admin::bodies::TopReport;
+use crate::http::words::{grouped, rate};
 
 use super::history::{self, PERIODS};
 use super::parts::{figure, memory, offenders, overrides, round_up, trouble};

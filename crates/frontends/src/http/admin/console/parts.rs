@@ -2,14 +2,12 @@
 
 use maud::{Markup, html};
 use serde_json::{Map, Value, json};
+use tollkeeper_engine::time::UtcTime;
+use tollkeeper_policy::{HASH, OverrideId, OverrideRecord, Rights, format_time};
+use tollkeeper_service::observe::activity::Lookback;
 
-use crate::engine::time::UtcTime;
-use crate::frontends::http::admin::bodies::{
-    NamedOverride, OffenderRow, OverrideReport, TopReport,
-};
-use crate::frontends::http::words::grouped;
-use crate::policy::{HASH, OverrideId, OverrideRecord, Rights, format_time};
-use crate::service::observe::activity::Lookback;
+use crate::http::admin::bodies::{NamedOverride, OffenderRow, OverrideReport, TopReport};
+use crate::http::words::grouped;
 
 use super::Visit;
 

@@ -4,19 +4,19 @@ use std::sync::Arc;
 
 use maud::{Markup, html};
 use serde_json::{Map, Value};
+use tollkeeper_engine::key::Seed;
+use tollkeeper_policy::{ChangeSort, Policy, Rights, Source, diff, version_text};
+use tollkeeper_service::LoadedPolicy;
 
-use crate::engine::key::Seed;
-use crate::frontends::access::Access;
-use crate::frontends::http::admin::AdminPort;
-use crate::frontends::http::admin::changes::fields;
-use crate::frontends::http::admin::explain::explanation;
-use crate::frontends::http::check_request::CheckRequest;
-use crate::frontends::http::json::Fields;
-use crate::frontends::http::response::HttpResult;
-use crate::frontends::http::router::HttpRequest;
-use crate::frontends::http::words::grouped;
-use crate::policy::{ChangeSort, Policy, Rights, Source, diff, version_text};
-use crate::service::LoadedPolicy;
+use crate::access::Access;
+use crate::http::admin::AdminPort;
+use crate::http::admin::changes::fields;
+use crate::http::admin::explain::explanation;
+use crate::http::check_request::CheckRequest;
+use crate::http::json::Fields;
+use crate::http::response::HttpResult;
+use crate::http::router::HttpRequest;
+use crate::http::words::grouped;
 
 use super::parts::{attributes, mode, prose, time};
 use super::verdict::wait;

@@ -2,9 +2,9 @@
 
 use maud::html;
 
-use crate::frontends::http::admin::bodies::{LimitLoad, TopReport};
-use crate::frontends::http::admin::redis::{API, KEYS_MAX, usage};
-use crate::frontends::http::words::{duration, grouped, rate};
+use crate::http::admin::bodies::{LimitLoad, TopReport};
+use crate::http::admin::redis::{API, KEYS_MAX, usage};
+use crate::http::words::{duration, grouped, rate};
 
 use super::parts::{attributes, figure, offenders};
 use super::{Page, Visit};

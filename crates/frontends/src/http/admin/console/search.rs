@@ -3,16 +3,16 @@
 use std::collections::BTreeSet;
 
 use serde_json::{Map, Value};
-
-use crate::engine::charge::Charge;
-use crate::frontends::http::admin::top::visible;
-use crate::frontends::http::check_request::CheckRequest;
-use crate::frontends::http::json::Fields;
-use crate::policy::{
+use tollkeeper_engine::charge::Charge;
+use tollkeeper_policy::{
     ACCOUNT, CounterUsage, HASH, Handle, Mode, Request, Role, Scratch, SlotUse, parse_hash,
 };
-use crate::service::LoadedPolicy;
-use crate::service::observe::activity::{Lookback, Offender, Ranking};
+use tollkeeper_service::LoadedPolicy;
+use tollkeeper_service::observe::activity::{Lookback, Offender, Ranking};
+
+use crate::http::admin::top::visible;
+use crate::http::check_request::CheckRequest;
+use crate::http::json::Fields;
 
 use super::Visit;
 use super::parts::attributes;

@@ -3,20 +3,20 @@
 
 use maud::{Markup, html};
 use serde_json::{Map, Value, json};
-
-use crate::frontends::http::admin::bodies::{LimitState, NamedOverride, OffenderRow, UsageReport};
-use crate::frontends::http::admin::explain::usage_report;
-use crate::frontends::http::admin::redis;
-use crate::frontends::http::admin::top::visible;
-use crate::frontends::http::check_request::CheckRequest;
-use crate::frontends::http::json::Fields;
-use crate::frontends::http::response::HttpError;
-use crate::frontends::http::words::{duration, grouped};
-use crate::policy::{
+use tollkeeper_policy::{
     ACCOUNT, HASH, Handle, Limit, OverrideId, OverrideRecord, Rights, Subject, override_id,
 };
-use crate::service::observe::activity::{Forecast, Lookback, Offender};
-use crate::service::{LoadedPolicy, Service};
+use tollkeeper_service::observe::activity::{Forecast, Lookback, Offender};
+use tollkeeper_service::{LoadedPolicy, Service};
+
+use crate::http::admin::bodies::{LimitState, NamedOverride, OffenderRow, UsageReport};
+use crate::http::admin::explain::usage_report;
+use crate::http::admin::redis;
+use crate::http::admin::top::visible;
+use crate::http::check_request::CheckRequest;
+use crate::http::json::Fields;
+use crate::http::response::HttpError;
+use crate::http::words::{duration, grouped};
 
 use super::parts::{gauge, key_text, mode, named_override, offender, overrides, prose};
 use super::search::{Guess, Signs, has_accounts, main_attribute, readings, search, subject_fields};

@@ -2,11 +2,11 @@
 //! everything that can deny.
 
 use maud::{Markup, html};
+use tollkeeper_engine::time::Nanos;
+use tollkeeper_policy::maxima::OVERRIDE_COUNTERS_MAX;
 
-use crate::engine::time::Nanos;
-use crate::frontends::http::admin::bodies::{LimitState, UsageReport};
-use crate::frontends::http::words::{duration, grouped};
-use crate::policy::maxima::OVERRIDE_COUNTERS_MAX;
+use crate::http::admin::bodies::{LimitState, UsageReport};
+use crate::http::words::{duration, grouped};
 
 use super::Visit;
 use super::parts::time;

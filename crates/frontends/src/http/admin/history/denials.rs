@@ -1,20 +1,20 @@
 //! Lists the episodes of denials of all nodes, a page at a time.
 
 use hyper::StatusCode;
-
-use crate::frontends::http::admin::AdminPort;
-use crate::frontends::http::admin::bodies::{DenialList, DenialRow, MissingNode};
-use crate::frontends::http::admin::cluster::parse;
-use crate::frontends::http::response::{HttpError, HttpResult, respond_json};
-use crate::frontends::http::router::HttpRequest;
-use crate::policy::version_text;
-use crate::service::Service;
-use crate::service::observe::episodes::{
+use tollkeeper_policy::version_text;
+use tollkeeper_service::Service;
+use tollkeeper_service::observe::episodes::{
     Denier, Episode, EpisodeId, EpisodePage, HistoryAnswer, HistoryQuestion, HourSum, Selection,
 };
 
+use crate::http::admin::AdminPort;
+use crate::http::admin::bodies::{DenialList, DenialRow, MissingNode};
+use crate::http::admin::cluster::parse;
+use crate::http::response::{HttpError, HttpResult, respond_json};
+use crate::http::router::HttpRequest;
+
 use super::{Scope, bad_cursor, time_text};
-use crate::frontends::http::admin::bodies::HistoryQuery;
+use crate::http::admin::bodies::HistoryQuery;
 
 impl MissingNode {
     pub(super) fn new(node: u64, answer: Option<HistoryAnswer>) -> Self {
@@ -46,10 +46,7 @@ fn read_cursor(text: &str) -> Option<EpisodeId> {
     })
 }
 
-pub(in crate::frontends::http::admin) async fn denials(
-    port: &AdminPort,
-    request: HttpRequest,
-) -> HttpResult {
+pub(in crate::http::admin) async fn denials(port: &AdminPort, request: HttpRequest) -> HttpResult {
     let query: HistoryQuery = parse(&request)?;
     let scope = Scope::new(port, &request, &query)?;
     let start =
@@ -77,7 +74,7 @@ pub(in crate::frontends::http::admin) async fn denials(
 }
 
 /// A page of the episodes of all nodes that answer, and the other nodes.
-pub(in crate::frontends::http::admin) async fn find_episodes(
+pub(in crate::http::admin) async fn find_episodes(
     service: &Service,
     scope: &Scope,
     is_shadow: bool,
@@ -103,7 +100,7 @@ pub(in crate::frontends::http::admin) async fn find_episodes(
 }
 
 /// The sums of all nodes from an hour on, over `step` hours each, and the nodes that are missing.
-pub(in crate::frontends::http::admin) async fn find_sums(
+pub(in crate::http::admin) async fn find_sums(
     service: &Service,
     hour: u32,
     step: u32,

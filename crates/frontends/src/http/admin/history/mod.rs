@@ -8,19 +8,19 @@ use std::collections::BTreeSet;
 
 use hyper::StatusCode;
 use serde_json::{Map, Value};
-
-use crate::engine::time::{SECOND, UtcTime};
-use crate::engine::totals::seconds_of;
-use crate::frontends::http::check_request::attribute_text;
-use crate::frontends::http::json::excerpt;
-use crate::frontends::http::response::{HttpError, HttpResult, respond_json};
-use crate::frontends::http::router::HttpRequest;
-use crate::policy::{
+use tollkeeper_engine::time::{SECOND, UtcTime};
+use tollkeeper_engine::totals::seconds_of;
+use tollkeeper_policy::{
     ACCOUNT, Context, HASH, Handle, Request, Rights, did_you_mean, format_time, name_attributes,
     parse_hash, parse_time,
 };
-use crate::service::LoadedPolicy;
-use crate::service::observe::episodes::{HistoryAnswer, HistoryQuestion, Whom};
+use tollkeeper_service::LoadedPolicy;
+use tollkeeper_service::observe::episodes::{HistoryAnswer, HistoryQuestion, Whom};
+
+use crate::http::check_request::attribute_text;
+use crate::http::json::excerpt;
+use crate::http::response::{HttpError, HttpResult, respond_json};
+use crate::http::router::HttpRequest;
 
 use super::AdminPort;
 use super::bodies::{Erased, HistoryQuery, MissingNode};

@@ -3,28 +3,26 @@
 
 use std::sync::Arc;
 
-use crate::engine::hex;
-use crate::engine::key::{Key, KeySpace};
-use crate::engine::state::State;
-use crate::engine::totals::{Customer, PAGES, SavedTotals, Series, Total, sorted};
-use crate::frontends::http::admin::AdminPort;
-use crate::frontends::http::admin::bodies::{TotalList, TotalRow};
-use crate::frontends::http::admin::changes::wrong;
-use crate::frontends::http::admin::cluster::parse;
-use crate::frontends::http::response::{HttpResult, respond_json};
-use crate::frontends::http::router::HttpRequest;
+use tollkeeper_engine::hex;
+use tollkeeper_engine::key::{Key, KeySpace};
+use tollkeeper_engine::state::State;
+use tollkeeper_engine::totals::{Customer, PAGES, SavedTotals, Series, Total, sorted};
+
+use crate::http::admin::AdminPort;
+use crate::http::admin::bodies::{TotalList, TotalRow};
+use crate::http::admin::changes::wrong;
+use crate::http::admin::cluster::parse;
+use crate::http::response::{HttpResult, respond_json};
+use crate::http::router::HttpRequest;
 
 use super::{Scope, bad_cursor, time_text};
-use crate::frontends::http::admin::bodies::HistoryQuery;
+use crate::http::admin::bodies::HistoryQuery;
 
 /// A page ends once its names have so many bytes. JSON may need six times as many, and the commands read
 /// up to 8 MiB.
 const NAME_BYTES_MAX: usize = 512 << 10;
 
-pub(in crate::frontends::http::admin) async fn totals(
-    port: &AdminPort,
-    request: HttpRequest,
-) -> HttpResult {
+pub(in crate::http::admin) async fn totals(port: &AdminPort, request: HttpRequest) -> HttpResult {
     let query: HistoryQuery = parse(&request)?;
     let scope = Scope::new(port, &request, &query)?;
     let read = |after: &str| {
@@ -43,11 +41,7 @@ pub(in crate::frontends::http::admin) async fn totals(
 }
 
 /// The page of totals that begins at a cursor: the number of a page of the state, and a customer's id.
-pub(in crate::frontends::http::admin) fn find_totals(
-    state: &State,
-    scope: &Scope,
-    start: u128,
-) -> TotalList {
+pub(in crate::http::admin) fn find_totals(state: &State, scope: &Scope, start: u128) -> TotalList {
     let (head, ids) = (state.totals().head(), KeySpace::derive(state.seed(), [&b"total"[..]]));
     let series_of = |customer: &Customer| {
         head.series.get(&customer.series).filter(|series| series.api == scope.api)

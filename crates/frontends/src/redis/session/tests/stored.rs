@@ -1,13 +1,14 @@
 //! Counters, scripts and transactions: the cases that `tests/redis/replies.py` cannot compare with
 //! a real Redis.
 
+use tollkeeper_engine::group;
+
 use super::*;
-use crate::engine::group;
-use crate::frontends::redis::WORDS_MAX;
+use crate::redis::WORDS_MAX;
 
 /// `EVALSHA` and the hash of the newest script that has this program.
 fn script(program: &str) -> String {
-    let mut lines = include_str!("../../../../redis/known/scripts.txt").lines();
+    let mut lines = include_str!("../../../../../redis/src/known/scripts.txt").lines();
     let line = lines.rfind(|line| line.split(' ').nth(1) == Some(program)).unwrap();
     format!("EVALSHA {}", &line[..40])
 }

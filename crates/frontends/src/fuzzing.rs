@@ -1,0 +1,16 @@
+//! The fuzz targets of this crate.
+
+tollkeeper_engine::fuzz_targets! {
+    /// Requests of operators to the admin port.
+    admin => crate::http::admin::fuzz::admin;
+    /// Frames of the binary protocol and their contents.
+    codec => crate::binary::fuzz_codec::codec;
+    /// Calls of Envoy's rate limit service.
+    envoy => crate::envoy::fuzz::envoy;
+    /// Bodies of JSON checks, and headers of forward-auth requests.
+    http => crate::http::api::fuzz::http;
+    /// Commands of Redis clients.
+    redis => crate::redis::fuzz;
+    /// Streams of the binary protocol, to a node alone and to a node of a cluster.
+    session => crate::binary::fuzz::session;
+}

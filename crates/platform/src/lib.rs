@@ -1,0 +1,12 @@
+//! The machine on which a node runs: its clocks, TLS, metrics, the log for operators, and what differs
+//! on macOS. Nothing here decides about a request.
+
+pub mod clock;
+
+pub mod tls;
+
+pub mod metrics;
+
+pub mod logging;
+
+pub mod macos;
