@@ -150,7 +150,7 @@ pub use host::{Audit, Clocks, Host, LoadedRecords, SavedRecords, SystemClocks};
 pub use links::Links;
 pub use log_budget::{DiskUse, LogBudget};
 pub use membership::{CAUGHT_UP_ENTRIES, CatchUp};
-pub use node::{ClusterNode, NodeParts, NodeStatus, RaftStatus, ask_hosts};
+pub use node::{ClusterNode, NodeParts, NodeStatus, RaftStatus, TooLargeToHash, ask_hosts};
 pub use proposals::{AppliedState, Proposals};
 pub use replay::{EntryCounts, ReplayInput, ReplayReport, Term, replay};
 pub use seats::{SeatError, keep_seats};

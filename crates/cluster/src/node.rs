@@ -62,6 +62,7 @@ use monitor::monitor;
 use status::ASK_FULL_STATUS;
 
 pub use messages::ask_hosts;
+pub use monitor::TooLargeToHash;
 pub use raft_status::RaftStatus;
 pub use status::NodeStatus;
 

@@ -265,6 +265,9 @@ pub trait ClusterControl: Peers {
 
     /// Sets the cluster's wall time to the clocks of a majority.
     fn repair_clock(&self) -> ClusterFuture<()>;
+
+    /// Has all nodes hash their tables at the next entry. It does not wait for the hashes.
+    fn request_hash(&self) -> ClusterFuture<()>;
 }
 
 /// Starts a new cluster of these members: node ids with their addresses for peers. Also logs who

@@ -45,11 +45,30 @@ const ROUNDS_PER_CHECKSUM: u64 = 30;
 /// A leader hands over after it could not serve for this many rounds. Links take a moment to come up.
 const UNSERVED_ROUNDS_MAX: u64 = 2;
 
-/// A state with more [`keys_to_hash`] is not hashed, because all nodes stop applying entries
-/// meanwhile.
+/// A larger state is not hashed, because all nodes stop applying entries meanwhile.
 const CHECKSUM_KEYS_MAX: u64 = 200_000;
 
+/// The state is too large to be hashed.
+#[derive(Debug, thiserror::Error)]
+#[error("the state has {0} counters and keys, but at most {CHECKSUM_KEYS_MAX} are hashed")]
+pub struct TooLargeToHash(u64);
+
 impl<S: Disk> ClusterNode<S> {
+    /// If this node leads, its next entry makes all nodes hash their tables.
+    ///
+    /// # Errors
+    /// See [`TooLargeToHash`].
+    pub fn request_hash(&self) -> Result<(), TooLargeToHash> {
+        let size = self.host.state().size();
+        if size > CHECKSUM_KEYS_MAX {
+            return Err(TooLargeToHash(size));
+        }
+
+        self.counts.request_checksum();
+        self.proposals.wake.notify_one();
+        Ok(())
+    }
+
     /// Keeps a link to each other member, so that requests can go to any new leader at once. Drops
     /// the links to nodes that were removed.
     fn update_links(&self) {
@@ -224,12 +243,10 @@ pub(super) async fn monitor<S: Disk>(running: Weak<ClusterNode<S>>, beat: Beat) 
         rounds += 1;
         if rounds.is_multiple_of(ROUNDS_PER_CHECKSUM) {
             // Without requests, only these entries tell the sweepers that counters have expired.
-            if running.host.state().size() <= CHECKSUM_KEYS_MAX {
-                running.counts.request_checksum();
-            } else {
+            if running.request_hash().is_err() {
                 running.counts.fence_due.store(true, Ordering::Relaxed);
+                running.proposals.wake.notify_one();
             }
-            running.proposals.wake.notify_one();
         }
     }
 }

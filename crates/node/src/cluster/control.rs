@@ -323,6 +323,13 @@ impl ClusterControl for ClusterLink {
     fn repair_clock(&self) -> ClusterFuture<()> {
         self.on_cluster_thread(|running| async move { running.repair_clock().await })
     }
+
+    fn request_hash(&self) -> ClusterFuture<()> {
+        self.on_cluster_thread(|running| async move {
+            running.must_lead()?;
+            running.request_hash().map_err(|error| error.to_string())
+        })
+    }
 }
 
 /// Returns what takes a snapshot of this node.

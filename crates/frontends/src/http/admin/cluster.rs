@@ -161,6 +161,11 @@ pub(super) async fn repair_clock(port: &AdminPort, request: HttpRequest) -> Http
     Ok(respond_json(&port.service.repair_clock(request.author()).await?))
 }
 
+pub(super) async fn request_hash(port: &AdminPort, _: HttpRequest) -> HttpResult {
+    port.service.cluster_control()?.request_hash().await?;
+    Ok(respond_json(&json!({})))
+}
+
 /// Sets what this node answers for an API while it has no majority.
 pub(super) async fn set_emergency(port: &AdminPort, request: HttpRequest) -> HttpResult {
     port.service.cluster_control()?;

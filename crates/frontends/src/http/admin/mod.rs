@@ -163,6 +163,7 @@ impl Port for AdminPort {
         HttpRoute::change("/v1/cluster/transfer", &cluster::transfer),
         HttpRoute::change("/v1/cluster/snapshot", &cluster::snapshot),
         HttpRoute::change("/v1/cluster/clock", &cluster::repair_clock),
+        HttpRoute::change("/v1/cluster/hash", &cluster::request_hash),
         HttpRoute::change("/v1/cluster/emergency", &cluster::set_emergency),
         HttpRoute::change("/v1/cluster/forgive", &cluster::forgive),
         HttpRoute::change("/v1/test/reset", &for_tests::reset),
