@@ -24,7 +24,8 @@
 
 mod common;
 
-use common::cluster::Cluster;
+use tollkeeper::policy::BUILT_IN;
+
 use common::{Arguments, CONNECTIONS, Cost};
 
 const KEYS: u64 = 100_000;
@@ -37,8 +38,10 @@ fn main() {
          rounds: {rounds}"
     );
     common::compare(&arguments.binaries(), rounds, |binary, in_flight| {
-        let cluster = Cluster::start(binary, [&["--fsync", "always"]; 3]);
-        let load = common::checks(&cluster.addresses, in_flight, KEYS);
-        Cost::measure(&cluster.nodes, load, seconds)
+        let cluster = common::plan_cluster(binary, BUILT_IN.text)
+            .with_flags(&["--fsync", "always"])
+            .started(3);
+        let load = common::checks(&cluster.addresses(), in_flight, KEYS);
+        Cost::measure(&cluster.processes(), load, seconds)
     });
 }

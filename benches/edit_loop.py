@@ -21,10 +21,10 @@ from pathlib import Path
 # A file, and a filter for its tests. No file is compiled for the tests of a later one, unless both
 # are in one crate.
 EDITS = [
-    ("src/frontends/http/check_request.rs", "http::check_request::"),
-    ("src/cluster/proposals.rs", "cluster::proposals::"),
-    ("src/policy/text/quota.rs", "text::quota::"),
-    ("src/engine/kinds/bucket.rs", "laws::table_equals_model_bucket"),
+    ("crates/frontends/src/http/check_request.rs", "http::check_request::"),
+    ("crates/cluster/src/proposals.rs", "cluster::proposals::"),
+    ("crates/policy/src/text/quota.rs", "text::quota::"),
+    ("crates/engine/src/kinds/bucket.rs", "laws::table_equals_model_bucket"),
 ]
 
 

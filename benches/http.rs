@@ -68,7 +68,7 @@ fn cpu_nanos(server: &Server, requests: u64, send: impl Fn(SocketAddr, u64)) -> 
 
 /// Starts a server. `tool` may be a command that runs it, such as valgrind.
 fn start(tool: &[&str], binary: &str, policy: &str) -> Server {
-    let [[address]] = common::free_addresses();
+    let [address] = common::free_addresses();
     let text = address.to_string();
     let serve = [binary, "serve", "--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0"];
     let http = ["--http", &text, "--http-trusted", "127.0.0.1", "--http-headers", "X-Toll-*"];

@@ -68,7 +68,7 @@ fn main() {
             let config = credentials.and_then(|found| found.client_config());
             load.tls = Some(Arc::new(config.expect("certificates")));
         }
-        Cost::measure(&[process], load, seconds)
+        Cost::measure(&[process.id()], load, seconds)
     });
 }
 
@@ -89,7 +89,7 @@ fn print_instructions(servers: &[&str], checks: u64) {
 
 /// Starts a server. `tool` may be a command that runs it, such as valgrind.
 fn start(tool: &[&str], server: &str) -> Server {
-    let [[address, admin]] = common::free_addresses();
+    let [address, admin] = common::free_addresses();
     let (address_text, admin) = (address.to_string(), admin.to_string());
     let certificates = format!("{CERTIFICATES}/node");
     let own = std::env::current_exe().expect("our own path").display().to_string();

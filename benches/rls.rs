@@ -89,7 +89,7 @@ fn measure_cpu(server: Server, calls: u64, in_flight: u64) -> (Option<f64>, f64)
 
 /// Starts a server. `tool` may be a command that runs it, such as valgrind.
 fn start(tool: &[&str], command: &[&str]) -> Server {
-    let [[address]] = common::free_addresses();
+    let [address] = common::free_addresses();
     let text = address.to_string();
     let command = command.iter().map(|&word| if word == ADDRESS { &text } else { word });
     Server::start(tool.iter().copied().chain(command), address).pin(0)

@@ -8,7 +8,7 @@ use std::fs;
 use std::path::PathBuf;
 
 /// All Rust files in these folders count, tests included.
-const FOLDERS: [&str; 4] = ["src", "protocol", "tests", "benches"];
+const FOLDERS: [&str; 5] = ["src", "crates", "protocol", "tests", "benches"];
 
 const FUNCTION_LINES_MAX: usize = 70;
 

@@ -1,60 +1,51 @@
-//! Tests of the source itself: which folder may import which, that imports form no circle, where
-//! each dependency is used, where clocks are read and `unsafe` is allowed, that every file belongs
-//! to a module, that `SPEC.md` has the numbers of the code, and that the bugs of `tests/bugs` still
-//! fit it.
+//! Tests of the source itself: which crate and folder may import which, that imports form no circle,
+//! where a dependency is used within its crate, where clocks are read and `unsafe` is allowed, that every
+//! file belongs to a module, that `SPEC.md` has the numbers of the code, and that the bugs of `tests/bugs`
+//! still fit it.
 //!
-//! They are simple text searches. The tables at the top are the rules, and to change one is to
-//! change the architecture. Clippy checks other rules: see `clippy.toml` and the lints in
-//! `Cargo.toml`.
+//! They are simple text searches, for what the compiler does not check. The tables at the top are the
+//! rules, and to change one is to change the architecture. Clippy checks other rules: see `clippy.toml`
+//! and the lints in `Cargo.toml`.
+//!
+//! A module is named by its crate and its path there, such as `cluster::peer`. Those of `src` have no crate
+//! in front.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::{fs, path::Path};
 
-/// Which of our modules each folder may import. If several rows match a file, the longest path
-/// counts. Unit tests must follow this too; `tests/` and `benches/` may import everything.
+/// Our crates from the bottom to the top. A crate may depend only on those of lower layers. So the
+/// program, which is `.`, has neither the simulation nor the test kit.
+const LAYERS: &[&str] = &[
+    "engine protocol",
+    "policy platform",
+    "redis disk load access-log",
+    "service cluster",
+    "frontends",
+    "node",
+    ".",
+    "sim testkit",
+];
+
+/// Folders that may import less than their crate may. If several rows match a file, the longest path
+/// counts. Unit tests must follow this too.
 const ARROWS: &[(&str, &str)] = &[
-    ("src/lib.rs", ""),
-    ("src/main.rs", "cli node frontends load access_log disk policy engine clock config tls"),
-    ("src/engine", "engine"),
-    ("src/policy", "policy engine"),
     // Text, compiler and runtime import each other one way only. Tests may do otherwise.
-    ("src/policy/text", "policy::text policy::maxima policy::datetime policy::path engine"),
+    ("crates/policy/src/text", "policy::text policy::maxima policy::datetime policy::path engine"),
     (
-        "src/policy/runtime",
+        "crates/policy/src/runtime",
         "policy::runtime policy::text policy::maxima policy::datetime policy::path \
          policy::fingerprint policy::testing engine",
     ),
-    ("src/clock", "clock policy engine"),
-    ("src/config", "config policy engine"),
-    ("src/redis", "redis engine clock"),
-    ("src/metrics", "metrics"),
-    ("src/metrics/cells.rs", "metrics::cells"),
-    ("src/service", "service redis policy engine clock metrics::cells"),
-    // The decisions know nothing of it.
-    ("src/tls", "tls engine::hex"),
-    // In addition, no frontend may import another.
-    ("src/frontends", "frontends service redis policy engine clock metrics::cells tls"),
-    ("src/frontends/http", "frontends service policy engine clock metrics"),
-    ("src/macos.rs", "macos"),
-    ("src/disk", "macos disk policy engine clock metrics::cells"),
-    ("src/cluster", "cluster disk redis policy engine clock metrics::cells tls"),
-    // The simulation runs the product's host, and its service for local answers.
-    ("src/cluster/sim", "cluster disk service redis policy engine clock metrics::cells tls"),
-    ("src/cluster/sim/host.rs", "cluster disk service policy engine node::cluster::host"),
-    (
-        "src/node.rs",
-        "node macos cluster disk frontends service policy engine clock metrics config tls",
-    ),
-    (
-        "src/node",
-        "node macos cluster disk frontends service policy engine clock metrics::cells config tls",
-    ),
-    // Has one line for each fuzz target. What a target checks is in the module that it tests.
-    ("src/fuzzing", "fuzzing access_log engine policy redis disk cluster frontends"),
+    ("crates/platform/src/clock", "platform::clock engine"),
+    ("crates/platform/src/metrics", "platform::metrics"),
+    ("crates/platform/src/metrics/cells.rs", "platform::metrics::cells"),
+    ("crates/platform/src/tls", "platform::tls engine::hex"),
+    // Decisions know nothing of TLS, of the format of metrics, or of the log.
+    ("crates/redis", "redis engine platform::clock"),
+    ("crates/service", "service redis policy engine platform::clock platform::metrics::cells"),
+    ("crates/node/src/config", "node::config policy engine"),
     // Commands print the HTTP frontend's answers, and inspect files without a server.
     ("src/cli", "cli node frontends::http load access_log disk policy engine clock config tls"),
-    ("src/load", "load tls"),
-    ("src/access_log", "access_log policy engine"),
     // The codec does not know the client.
     (
         "protocol/src",
@@ -66,165 +57,145 @@ const ARROWS: &[(&str, &str)] = &[
     ),
 ];
 
-/// The folders of `src` that are crates. In all rules here they count as modules of the program.
-const PURE_CRATES: [&str; 2] = ["engine", "policy"];
+/// The source of everything but tests and benches.
+const SOURCE: &str = "src crates protocol/src";
 
 /// In these modules, at every depth, the children of one parent do not import each other in a
 /// circle. The parent's own items and test code do not count.
 const WITHOUT_CIRCLES: &[&str] = &["engine", "cluster", "service"];
 
-/// Where each dependency may be used. One place converts its types to ours. If there are several,
-/// the comment says why.
+/// Dependencies that only a part of a crate may use. That part converts their types to ours. A crate that a
+/// row does not mention may use the dependency everywhere, if its `Cargo.toml` has it.
 const CRATES: &[(&str, &str)] = &[
     // Faster than std's hash, but strangers could choose keys that collide.
-    ("ahash", "src/cluster/batcher/leader.rs src/service/observe/activity"),
-    ("annotate_snippets", "src/policy/text/error.rs"),
-    ("arc_swap", "src/service/mod.rs src/engine/sync.rs src/cluster/holder.rs"),
+    ("ahash", "crates/cluster/src/batcher/leader.rs crates/service/src/observe/activity"),
+    ("annotate_snippets", "crates/policy/src/text/error.rs"),
+    (
+        "arc_swap",
+        "crates/service/src/lib.rs crates/engine/src/sync.rs crates/cluster/src/holder.rs",
+    ),
     ("axum", "protocol/src/client/tower/request.rs"),
-    ("base64", "src/node/webhook.rs src/policy/runtime/carried"),
+    ("base64", "crates/node/src/webhook.rs crates/policy/src/runtime/carried"),
     // It is unmaintained. To replace it, only one file must change.
-    ("bincode", "src/cluster/wire/values.rs"),
+    ("bincode", "crates/cluster/src/wire/values.rs"),
     // For payloads with several owners.
-    ("bytes", "src/cluster src/disk/log src/node/cluster src/frontends/envoy protocol/src/client"),
-    ("clap", "src/cli"),
+    (
+        "bytes",
+        "crates/disk/src/log crates/node/src/cluster crates/frontends/src/envoy \
+         protocol/src/client",
+    ),
     ("clap_complete", "src/cli/manual.rs"),
     ("clap_mangen", "src/cli/manual.rs"),
-    // The admin frontend has a module of the same name.
-    ("console", "src/cli/top src/frontends/http/admin"),
-    // Checksums of files and of messages between peers.
-    ("crc32c", "src/disk src/cluster"),
-    ("crossbeam_epoch", "src/engine/sync.rs"),
+    ("crossbeam_epoch", "crates/engine/src/sync.rs"),
     // An import has its whole file in memory, and a log comes line by line.
-    ("csv_core", "src/cli/bulk/csv.rs src/access_log/table.rs"),
-    ("encoding_rs_io", "src/access_log/lines.rs"),
-    ("flate2", "src/access_log"),
-    ("futures_util", "src/cluster"),
-    ("h2", "src/frontends/envoy"),
+    ("csv_core", "src/cli/bulk/csv.rs crates/access-log/src/table.rs"),
+    ("encoding_rs_io", "crates/access-log/src/lines.rs"),
+    ("h2", "crates/frontends/src/envoy"),
     // Latencies that people read.
-    ("hdrhistogram", "src/load.rs src/cluster/counts.rs"),
+    ("hdrhistogram", "crates/load/src/lib.rs crates/cluster/src/counts.rs"),
     ("http", "protocol/src/client/tower"),
     ("http_body", "protocol/src/client/tower"),
-    ("http_body_util", "src/frontends/http"),
+    ("http_body_util", "crates/frontends/src/http"),
     // Envoy speaks gRPC, which is HTTP/2.
-    ("hyper", "src/frontends/http src/frontends/envoy"),
-    ("hyper_util", "src/frontends/http"),
-    ("indicatif", "src/cli"),
+    ("hyper", "crates/frontends/src/http crates/frontends/src/envoy"),
+    ("hyper_util", "crates/frontends/src/http"),
     // Calendars of policies, and times in logs.
-    ("jiff", "src/policy/datetime.rs src/access_log/time.rs"),
-    ("libc", "src/disk/removal.rs src/node/signals.rs"),
-    ("libmimalloc_sys", "src/node/allocator.rs"),
+    ("jiff", "crates/policy/src/datetime.rs crates/access-log/src/time.rs"),
+    ("libc", "crates/disk/src/removal.rs crates/node/src/signals.rs"),
+    ("libmimalloc_sys", "crates/node/src/allocator.rs"),
     // `sync` replaces atomics in loom's models. The models also start loom's threads.
-    ("loom", "src/engine/sync.rs src/engine/table/loom.rs src/engine/table/loom"),
+    (
+        "loom",
+        "crates/engine/src/sync.rs crates/engine/src/table/loom.rs crates/engine/src/table/loom",
+    ),
     // The console, and the page of a replay.
-    ("maud", "src/frontends/http/admin/console src/cli/replay/page.rs"),
-    ("memchr", "src/access_log"),
-    ("memmap2", "src/disk/files.rs"),
-    ("metrics", "src/metrics/export.rs"),
-    ("metrics_exporter_prometheus", "src/metrics/export.rs"),
-    ("mio", "benches/peers/echo.rs"),
-    ("mlua_sys", "src/redis/lua/machine.rs"),
-    ("nix", "src/clock/os.rs"),
-    ("openraft", "src/cluster"),
-    ("percent_encoding", "src/frontends/http src/cli/pages.rs src/cli/redis/address.rs"),
+    ("maud", "crates/frontends/src/http/admin/console src/cli/replay/page.rs"),
+    ("memmap2", "crates/disk/src/files.rs"),
+    ("metrics", "crates/platform/src/metrics/export.rs"),
+    ("metrics_exporter_prometheus", "crates/platform/src/metrics/export.rs"),
+    ("mlua_sys", "crates/redis/src/lua/machine.rs"),
+    ("nix", "crates/platform/src/clock/os.rs"),
+    ("percent_encoding", "crates/frontends/src/http src/cli/pages.rs src/cli/redis/address.rs"),
     ("pin_project_lite", "protocol/src/client/tower/body.rs"),
-    // Unit tests everywhere test properties.
-    ("proptest", "src protocol"),
-    ("prost", "src/frontends/envoy"),
-    ("raft_log", "src/disk/log/oracle.rs"),
+    ("prost", "crates/frontends/src/envoy"),
+    ("raft_log", "crates/disk/src/log/oracle.rs"),
     // The kernel's clocks, files and memory; limits and priorities for the whole process.
     (
         "rustix",
-        "src/clock/os.rs src/disk/files.rs src/disk/removal.rs src/engine/table/pool.rs src/node \
-         src/load/timer.rs src/redis/slow.rs",
+        "crates/platform/src/clock/os.rs crates/disk/src/files.rs crates/disk/src/removal.rs \
+         crates/engine/src/table/pool.rs crates/load/src/timer.rs crates/redis/src/slow.rs",
     ),
-    ("rusqlite", "src/node/history"),
-    ("rcgen", "src/tls/issue.rs"),
+    ("rusqlite", "crates/node/src/history"),
+    ("rcgen", "crates/platform/src/tls/issue.rs"),
     // The client only names the module of rustls that has the same name.
     // Redis clients name scripts by their SHA-1.
-    ("ring", "src/node.rs src/node/webhook.rs src/redis/lua protocol/src/client/tls.rs"),
-    ("rustls_native_certs", "src/node/webhook.rs src/tls"),
-    ("saphyr_parser", "src/policy/import/yaml.rs"),
-    // The config file, JSON, messages between peers, and reports for operators. Templates of bodies
-    // must be JSON.
     (
-        "serde",
-        "src/config src/frontends/http src/policy/compile/template.rs src/cluster \
-         src/policy/runtime/carried \
-         src/service/cluster.rs src/service/operator/snapshots.rs src/service/observe/activity \
-         src/service/observe/cluster_status.rs src/service/observe/episodes/question.rs \
-         src/service/redis_state.rs src/frontends/own_limits.rs src/policy/runtime/subject.rs src/cli/http.rs src/cli/http \
-         src/cli/bulk src/cli/replay src/access_log/json.rs \
-         src/cli/pages.rs",
+        "ring",
+        "crates/node/src/lib.rs crates/node/src/webhook.rs crates/redis/src/lua \
+         protocol/src/client/tls.rs",
     ),
-    (
-        "serde_json",
-        "src/frontends/http src/cli src/policy/compile/template.rs src/policy/fuzz.rs \
-         src/policy/runtime/carried src/node/webhook.rs src/frontends/own_limits.rs \
-         src/access_log/json.rs",
-    ),
-    ("siphasher", "src/engine/sip.rs"),
-    ("strsim", "src/policy/text/error.rs"),
-    ("tempfile", "src/access_log/sorted.rs src/disk/removal.rs"),
-    // Errors have types everywhere.
-    ("thiserror", "src"),
-    // All code that waits for a socket or for another thread.
-    (
-        "tokio",
-        "src/frontends src/service src/cluster src/node src/cli src/load src/tls \
-         protocol/src/client",
-    ),
-    ("tokio_rustls", "src/tls protocol/src/client/tls.rs"),
-    ("tokio_util", "src/tls/stream.rs"),
-    // All other files know these two as `crate::engine` and `crate::policy`.
-    ("tollkeeper_engine", "src/lib.rs src/policy/lib.rs"),
-    ("tollkeeper_policy", "src/lib.rs"),
+    ("rustls_native_certs", "crates/node/src/webhook.rs crates/platform/src/tls"),
+    ("saphyr_parser", "crates/policy/src/import/yaml.rs"),
+    ("siphasher", "crates/engine/src/sip.rs"),
+    ("strsim", "crates/policy/src/text/error.rs"),
+    ("tempfile", "crates/access-log/src/sorted.rs crates/disk/src/removal.rs"),
+    ("tokio_rustls", "crates/platform/src/tls protocol/src/client/tls.rs"),
+    ("tokio_util", "crates/platform/src/tls/stream.rs"),
     // The binary frontend, the commands that are its clients, and the node, which has the
     // protocol's defaults. Servers read the same files with certificates as clients.
     (
         "tollkeeper_protocol",
-        "src/frontends/binary src/cli src/load src/node.rs src/fuzzing/codec.rs src/tls/mod.rs",
+        "crates/frontends/src/binary crates/node/src/lib.rs \
+         crates/frontends/src/binary/fuzz_codec.rs crates/platform/src/tls/mod.rs",
     ),
     // Policies, where errors need a position, and the config file.
-    ("toml", "src/policy/text/tree.rs src/config/raw.rs"),
+    ("toml", "crates/policy/src/text/tree.rs crates/node/src/config/raw.rs"),
     ("tower_layer", "protocol/src/client/tower/service.rs"),
     ("tower_service", "protocol/src/client/tower/service.rs"),
-    ("tracing", "src/node src/cluster src/cli/legacy.rs src/cli/log_format.rs"),
     ("tracing_subscriber", "src/cli/serve.rs src/cli/log_format.rs"),
     // Commands ask the admin port, and the node calls webhooks.
-    ("ureq", "src/cli src/node/webhook.rs"),
+    ("ureq", "crates/node/src/webhook.rs"),
 ];
 
 /// What pure code may use of `std` and `core::sync`. Atomics come from `engine::sync`, so that
 /// loom's models can replace them.
 const PURE: &[(&str, &str)] = &[
-    ("src/engine", "std::collections"),
-    ("src/engine/sync.rs", "core::sync std::sync std::thread::yield_now"),
-    ("src/engine/dose.rs", "std::env"),
-    ("src/engine/fuzzing.rs", "std::fs std::panic"),
-    ("src/engine/table/loom.rs", "core::sync std::env"),
-    ("src/engine/table/tests", "core::sync std::collections std::thread"),
-    ("src/policy", "std::collections std::sync::Arc"),
+    ("crates/engine/src", "std::collections"),
+    ("crates/engine/src/sync.rs", "core::sync std::sync std::thread::yield_now"),
+    ("crates/engine/src/dose.rs", "std::env"),
+    ("crates/engine/src/fuzzing.rs", "std::fs std::panic"),
+    ("crates/engine/src/table/loom.rs", "core::sync std::env"),
+    ("crates/engine/src/table/tests", "core::sync std::collections std::thread"),
+    ("crates/policy/src", "std::collections std::sync::Arc"),
 ];
 
 /// Forbidden words, where they are searched, where they are allowed, and what to do instead.
 const WORDS: &[(&str, &str, &str, &str)] = &[
     (
         "Instant SystemTime UNIX_EPOCH clock_gettime",
-        "src protocol/src",
+        SOURCE,
         // Commands and the client measure times for people. Raft has its own clock.
-        "src/clock/os.rs src/cli src/load protocol/src/client src/cluster/types.rs \
-         src/cluster/beat.rs src/cluster/sim/runtime.rs",
+        "crates/platform/src/clock/os.rs src/cli crates/load protocol/src/client crates/testkit \
+         crates/cluster/src/types.rs crates/cluster/src/beat.rs crates/cluster/src/runtime.rs",
         "take the time as an argument; callers get it from `clock::LocalClock`",
     ),
     (
         "unsafe unsafe_code",
-        "src protocol tests benches",
-        "src/engine/table src/disk src/node/allocator.rs src/node/signals.rs \
-         src/redis/lua/machine.rs protocol/src/lib.rs tests/tidy.rs",
+        "src crates protocol tests benches",
+        "crates/engine/src/table crates/disk/src crates/node/src/allocator.rs crates/node/src/signals.rs \
+         crates/redis/src/lua/machine.rs protocol/src/lib.rs tests/tidy.rs",
         "write safe code, or a safe function in engine/table or disk",
     ),
-    ("async await", "src/engine src/policy", "", "return a value, and let the caller wait"),
+    (
+        "async await",
+        "crates/engine/src crates/policy/src",
+        "",
+        "return a value, and let the caller wait",
+    ),
 ];
+
+/// These would make tests run other code than the program does.
+const TEST_SWITCHES: [&str; 4] = ["cfg!(test", "cfg!(any(test", "cfg!(feature", "cfg(not(test"];
 
 /// File contents by path from the repository's root.
 type Files = BTreeMap<String, String>;
@@ -239,38 +210,83 @@ fn the_source_follows_the_rules() {
 #[test]
 fn each_broken_rule_is_found() {
     let breaks = [
-        ("src/engine/key.rs", "use tollkeeper_policy::Policy;", "crate `tollkeeper_policy`"),
-        ("src/redis/reply.rs", "fn f() { crate::node::run::<u8>(); }", "`node::run`"),
-        ("src/policy/text/quota.rs", "use crate::runtime::X;", "`policy::runtime::X`"),
-        ("src/clock/mod.rs", "use super::service::X;", "`service::X`"),
-        ("src/clock/stamp.rs", "mod tests {\n    use super::super::super::cli::X;\n}", "`cli::X`"),
-        ("src/config/mod.rs", "use crate::{\n    engine::{X, Y},\n    disk::Z,\n};", "`disk::Z`"),
-        ("src/metrics/cells.rs", "use super::export::X;", "`metrics::export::X`"),
-        ("src/frontends/redis/mod.rs", "use super::binary::X;", "`frontends::binary::X`"),
-        ("src/other/mod.rs", "use crate::engine::X;", "`engine::X`"),
-        ("src/main.rs", "use tollkeeper::cluster::X;", "`cluster::X`"),
+        (
+            "crates/engine/Cargo.toml",
+            "[dependencies]\ntollkeeper-policy.workspace = true",
+            "`policy` is not below",
+        ),
+        (
+            "Cargo.toml",
+            "[dependencies]\ntollkeeper-testkit.workspace = true",
+            "`testkit` is not below",
+        ),
+        (
+            "crates/redis/src/reply.rs",
+            "fn f() { tollkeeper_platform::tls::f::<u8>(); }",
+            "`platform::tls::f`",
+        ),
+        (
+            "crates/redis/src/draft.rs",
+            "const N: u8 = if cfg!(test) { 1 } else { 2 };",
+            "under test",
+        ),
+        ("crates/policy/src/text/quota.rs", "use crate::runtime::X;", "`policy::runtime::X`"),
+        ("crates/platform/src/clock/mod.rs", "use super::tls::X;", "`platform::tls::X`"),
+        (
+            "crates/platform/src/clock/stamp.rs",
+            "mod tests {\n    use super::super::super::macos::X;\n}",
+            "`platform::macos::X`",
+        ),
+        (
+            "crates/node/src/config/mod.rs",
+            "use crate::{\n    config::{X, Y},\n    log::Z,\n};",
+            "`node::log::Z`",
+        ),
+        (
+            "crates/platform/src/metrics/cells.rs",
+            "use super::export::X;",
+            "`platform::metrics::export::X`",
+        ),
+        ("crates/frontends/src/redis/mod.rs", "use super::binary::X;", "`frontends::binary::X`"),
+        ("src/cli/mod.rs", "use tollkeeper::cluster::X;", "`cluster::X`"),
         ("protocol/src/codec.rs", "use crate::client::X;", "`client::X`"),
-        ("src/engine/time.rs", "use std::{collections::X, net::Y};", "`std::net::Y`"),
-        ("src/engine/kinds/quota.rs", "use core::sync::atomic::X;", "`core::sync::atomic::X`"),
-        ("src/policy/runtime/key.rs", "async fn f() {}", "`async`"),
-        ("src/service/mod.rs", "use std::time::Instant as I;", "`Instant`"),
+        ("crates/engine/src/time.rs", "use std::{collections::X, net::Y};", "`std::net::Y`"),
+        (
+            "crates/engine/src/kinds/quota.rs",
+            "use core::sync::atomic::X;",
+            "`core::sync::atomic::X`",
+        ),
+        ("crates/policy/src/runtime/key.rs", "async fn f() {}", "`async`"),
+        ("crates/service/src/lib.rs", "use std::time::Instant as I;", "`Instant`"),
         ("tests/admin.rs", "#![allow(dead_code, unsafe_code)]", "`unsafe_code`"),
-        ("src/policy/text/route.rs", "use toml as t;", "crate `toml`"),
-        ("src/frontends/mod.rs", "#[derive(clap::Args)]", "crate `clap`"),
-        ("Cargo.toml", "[build-dependencies]\nnew-thing = \"1\"", "`new_thing` has no place"),
-        ("src/policy/datetime.rs", "//! It no longer names its crate.", "`jiff` is not named"),
-        ("src/engine/sip.rs", "use super::table::Table;", "`engine::sip` imports `engine::table`"),
-        ("src/cluster/types.rs", "use super::Batcher;", "imports `cluster::batcher`"),
-        ("src/cluster/peer/net.rs", "fn f(_: super::LocalNode) {}", "`cluster::peer::handshake`"),
-        ("src/engine/dead.rs", "//! Dead.", "no `mod`"),
+        ("crates/policy/src/text/route.rs", "use toml as t;", "crate `toml`"),
+        ("crates/frontends/src/lib.rs", "#[derive(prost::Message)]", "crate `prost`"),
+        ("Cargo.toml", "[build-dependencies]\nnew-thing = \"1\"", "`new_thing` is not used"),
+        (
+            "crates/policy/src/datetime.rs",
+            "//! It no longer names its crate.",
+            "`jiff` is not named",
+        ),
+        (
+            "crates/engine/src/sip.rs",
+            "use super::table::Table;",
+            "`engine::sip` imports `engine::table`",
+        ),
+        ("crates/cluster/src/types.rs", "use super::Batcher;", "imports `cluster::batcher`"),
+        (
+            "crates/cluster/src/peer/net.rs",
+            "fn f(_: super::LocalNode) {}",
+            "`cluster::peer::handshake`",
+        ),
+        ("crates/engine/src/dead.rs", "//! Dead.", "no `mod`"),
         ("benches/dead.rs", "//! Dead.", "no `mod`"),
-        ("src/engine/bare.rs", "/// Of an item.\nfn f() {}", "no module doc"),
+        ("crates/engine/src/bare.rs", "/// Of an item.\nfn f() {}", "no module doc"),
         ("protocol/src/status.rs", "    NewOne = 0x0302,", "lacks `| 0x0302 | newone |`"),
         ("protocol/src/limits.rs", "pub const NEW_MAX: u64 = 4 * 1_024;", "lacks `| new | 4096 |`"),
         ("protocol/SPEC.md", "| code | name |\n| 2 | frame_bytes | 65,537 |", "| 65537 |` is not"),
     ];
     let mut files = repository();
-    files.remove("src/policy/datetime.rs");
+    files.remove("crates/policy/src/datetime.rs");
     for (path, text, _) in breaks {
         *files.entry(path.to_owned()).or_default() += &format!("{text}\n");
     }
@@ -294,7 +310,7 @@ fn each_bug_can_be_planted() {
             assert!(names.insert(name.to_owned()), "{path}: two bugs are named {name}");
             let test = test.rsplit("::").next().unwrap();
             let has_test =
-                |(path, text): (&String, &String)| lies_in(path, "src") && text.contains(test);
+                |(path, text): (&String, &String)| lies_in(path, "crates") && text.contains(test);
             assert!(files.iter().any(has_test), "{path}: {name}: there is no test `{test}`");
             for edit in bug["edit"].as_array().unwrap() {
                 let [file, find] = ["file", "find"].map(|key| edit[key].as_str().unwrap());
@@ -309,7 +325,7 @@ fn each_bug_can_be_planted() {
 
 fn repository() -> Files {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let tops = ["Cargo.toml", "src", "tests", "benches", "protocol"];
+    let tops = ["Cargo.toml", "src", "crates", "tests", "benches", "protocol"];
     let mut paths = tops.map(|path| root.join(path)).to_vec();
     let mut files = Files::new();
     while let Some(path) = paths.pop() {
@@ -325,7 +341,8 @@ fn repository() -> Files {
 
 /// Each finding is `file:line: what was found; what to do instead`.
 fn findings(files: &Files) -> Vec<String> {
-    let mut findings = [dependencies(files), specification(files), circles(files)].concat();
+    let mut findings =
+        [layers(files), unused_dependencies(files), specification(files), circles(files)].concat();
     let mut named = BTreeSet::new();
     for (path, text) in files.iter().filter(|(path, _)| path.ends_with(".rs")) {
         let mut find = |line: usize, what: &str| findings.push(format!("{path}:{line}: {what}"));
@@ -338,6 +355,9 @@ fn findings(files: &Files) -> Vec<String> {
         for (line, text) in code(text) {
             let words = text.split(|c| !is_word(c));
             words.filter_map(|word| banned(path, word)).for_each(|what| find(line, &what));
+            if lies_in(path, SOURCE) && TEST_SWITCHES.iter().any(|switch| text.contains(switch)) {
+                find(line, "this behaves differently under test; take the value as a parameter");
+            }
         }
         for (line, name) in names(path, text) {
             let found = [
@@ -361,16 +381,19 @@ fn findings(files: &Files) -> Vec<String> {
 }
 
 fn forbidden_import(path: &str, name: &str, files: &Files) -> Option<String> {
-    let ours = name.strip_prefix("crate::").filter(|_| lies_in(path, "src protocol/src"))?;
-    // Only `frontends/mod.rs` may use a frontend's module from outside its folder.
-    let folder = ["src"].into_iter().chain(ours.split("::").take(2)).collect::<Vec<_>>().join("/");
-    let is_neighbour = lies_in(&folder, "src/frontends")
-        && files.contains_key(&format!("{folder}/mod.rs"))
-        && lies_in(path, "src/frontends")
-        && path != "src/frontends/mod.rs"
-        && !lies_in(path, &folder);
+    const FRONTENDS: &str = "crates/frontends/src";
+    let ours = name.strip_prefix("crate::")?;
+
+    // Only the root of the crate may use a frontend's module from outside its folder.
+    let frontend = ours.strip_prefix("frontends::").and_then(|rest| rest.split("::").next());
+    let folder = format!("{FRONTENDS}/{}", frontend.unwrap_or_default());
+    let is_neighbour = files.contains_key(&format!("{folder}/mod.rs"))
+        && lies_in(path, FRONTENDS)
+        && !lies_in(path, &format!("{folder} {FRONTENDS}/lib.rs {FRONTENDS}/fuzzing.rs"));
+
+    let is_against_arrows = row(ARROWS, path).is_some_and(|may| !begins(ours, may));
     let instead = "take the value as an argument, or a trait that `node` implements";
-    (is_neighbour || !begins(ours, row(ARROWS, path).unwrap_or_default()))
+    (is_neighbour || is_against_arrows)
         .then(|| format!("`{ours}` is against ARROWS of tests/tidy.rs; {instead}"))
 }
 
@@ -420,8 +443,10 @@ fn product_modules(files: &Files) -> Modules {
     let mut modules = Modules::new();
     let mut next: Vec<String> = WITHOUT_CIRCLES.iter().map(ToString::to_string).collect();
     while let Some(module) = next.pop() {
-        let folder = module.replace("::", "/");
-        let paths = [".rs", "/mod.rs", "/lib.rs"].map(|end| format!("src/{folder}{end}"));
+        let mut parts: Vec<&str> = module.split("::").collect();
+        parts.insert(1, "src");
+        let folder = parts.join("/");
+        let paths = [".rs", "/mod.rs", "/lib.rs"].map(|end| format!("crates/{folder}{end}"));
         let path = paths.into_iter().find(|path| files.contains_key(path)).unwrap();
         let is_test = |line: &str| {
             line.trim().starts_with("#[cfg(") && line.contains("test") && !line.contains("not(test")
@@ -475,7 +500,8 @@ fn impure_import(path: &str, name: &str) -> Option<String> {
 
 fn misplaced_dependency(path: &str, name: &str) -> Option<String> {
     let (name, places) = CRATES.iter().find(|(row, _)| begins(name, row))?;
-    (lies_in(path, "src protocol/src") && !lies_in(path, places))
+    let is_mentioned = places.split(' ').any(|place| package_of(place) == package_of(path));
+    (lies_in(path, SOURCE) && is_mentioned && !lies_in(path, places))
         .then(|| format!("crate `{name}`; convert to our types in {places}"))
 }
 
@@ -506,28 +532,68 @@ fn is_declared(path: &str, files: &Files) -> bool {
     }
 }
 
-fn dependencies(files: &Files) -> Vec<String> {
-    let mut findings = Vec::new();
-    for (manifest, package) in [
-        ("Cargo.toml", "src benches"),
-        ("src/engine/Cargo.toml", "src"),
-        ("src/policy/Cargo.toml", "src"),
-        ("protocol/Cargo.toml", "protocol"),
-    ] {
-        let has_place = |name: &str| {
-            let places = CRATES.iter().filter(|(row, _)| *row == name);
-            places.flat_map(|(_, places)| places.split(' ')).any(|place| lies_in(place, package))
-        };
-        let mut is_inside = false;
-        for (line, text) in (1..).zip(files[manifest].lines()) {
+/// The name that [`LAYERS`] has for the package of a file.
+fn package_of(path: &str) -> &str {
+    match path.split('/').collect::<Vec<_>>()[..] {
+        ["crates", name, ..] | [name @ "protocol", ..] => name,
+        _ => ".",
+    }
+}
+
+/// A line of a `Cargo.toml`.
+struct Dependency<'a> {
+    manifest: &'a str,
+    line: usize,
+    name: &'a str,
+    is_for_tests: bool,
+}
+
+fn dependencies(files: &Files) -> Vec<Dependency<'_>> {
+    let mut found = Vec::new();
+    for (manifest, text) in files.iter().filter(|(path, _)| path.ends_with("Cargo.toml")) {
+        let mut section = "";
+        for (line, text) in (1..).zip(text.lines()) {
             if text.starts_with('[') {
-                is_inside = text.contains("dependencies");
+                section = text;
             }
-            let name = text.split(|c| !is_word(c) && c != '-').next().unwrap().replace('-', "_");
-            if is_inside && !name.is_empty() && !has_place(&name) {
-                let instead = "give it a row in CRATES of tests/tidy.rs";
-                findings.push(format!("{manifest}:{line}: `{name}` has no place; {instead}"));
+            let name = text.split(|c| !is_word(c) && c != '-').next().unwrap();
+            let is_inside =
+                section.ends_with("dependencies]") && !section.starts_with("[workspace");
+            if is_inside && !name.is_empty() {
+                let is_for_tests = section == "[dev-dependencies]";
+                found.push(Dependency { manifest, line, name, is_for_tests });
             }
+        }
+    }
+    found
+}
+
+fn layers(files: &Files) -> Vec<String> {
+    let layer = |name| LAYERS.iter().position(|layer| layer.split(' ').any(|known| known == name));
+    let mut findings = Vec::new();
+    for Dependency { manifest, line, name, is_for_tests } in dependencies(files) {
+        let Some(name) = name.strip_prefix("tollkeeper-") else { continue };
+        let is_below = layer(name).is_some() && layer(name) < layer(package_of(manifest));
+        if !(is_below || is_for_tests && name == "testkit") {
+            let instead = "see LAYERS of tests/tidy.rs";
+            findings
+                .push(format!("{manifest}:{line}: `{name}` is not below this crate; {instead}"));
+        }
+    }
+    findings
+}
+
+fn unused_dependencies(files: &Files) -> Vec<String> {
+    let mut findings = Vec::new();
+    for Dependency { manifest, line, name, .. } in dependencies(files) {
+        let name = name.replace('-', "_");
+        let uses = [format!("{name}::"), format!("use {name}")];
+        let is_used = files.iter().any(|(path, text)| {
+            let is_own = path.ends_with(".rs") && package_of(path) == package_of(manifest);
+            is_own && uses.iter().any(|words| text.contains(words))
+        });
+        if !is_used {
+            findings.push(format!("{manifest}:{line}: `{name}` is not used; remove it"));
         }
     }
     findings
@@ -613,7 +679,9 @@ fn code(text: &str) -> impl Iterator<Item = (usize, &str)> {
 /// The full paths that a file uses, each beginning with `crate` or another crate. Groups are
 /// expanded: `a::{b, c}` gives `a::b` and `a::c`.
 fn names(path: &str, text: &str) -> Vec<(usize, String)> {
-    let file = path.trim_start_matches("protocol/").trim_start_matches("src/");
+    let root = path.strip_prefix("crates/").map(|_| package_of(path).replace('-', "_"));
+    let file = path.split_once("src/").map_or(path, |(_, file)| file);
+    let file = root.iter().map(String::as_str).chain([file]).collect::<Vec<_>>().join("/");
     let file = file.trim_end_matches(".rs").trim_end_matches("/mod").trim_end_matches("/lib");
     let mut module: Vec<&str> = file.split('/').collect();
     let (mut names, mut groups, mut name) = (Vec::new(), Vec::<String>::new(), String::new());
@@ -639,7 +707,7 @@ fn names(path: &str, text: &str) -> Vec<(usize, String)> {
             if c == '{' && name.ends_with("::") {
                 groups.push(whole);
             } else if !name.is_empty() && (path.contains("::") || text.contains("use ")) {
-                names.push((line, absolute(path, &module)));
+                names.push((line, absolute(path, root.as_deref(), &module)));
             }
             match c {
                 '}' => _ = groups.pop(),
@@ -652,22 +720,22 @@ fn names(path: &str, text: &str) -> Vec<(usize, String)> {
     names
 }
 
-/// Makes a path begin with `crate` if it begins with `self`, `super` or our crate's name.
-fn absolute(path: &str, module: &[&str]) -> String {
+/// Makes a path begin with `crate` if it names one of our modules. `root` is the file's crate, if that is
+/// in `crates`.
+fn absolute(path: &str, root: Option<&str>, module: &[&str]) -> String {
+    if let (Some(item), Some(root)) = (path.strip_prefix("crate::"), root) {
+        return format!("crate::{root}::{item}");
+    }
+    let ours = path.strip_prefix("tollkeeper::").or(path.strip_prefix("tollkeeper_"));
+    if let Some(ours) = ours.filter(|ours| !begins(ours, "protocol")) {
+        return format!("crate::{ours}");
+    }
+
     let rest = path.trim_start_matches("self::").trim_start_matches("super::");
+    if rest == path {
+        return path.to_owned();
+    }
     let above = path.matches("super::").count();
-    if let Some(item) = path.strip_prefix("crate::")
-        && PURE_CRATES.contains(&module[0])
-        && !begins(item, "engine")
-    {
-        return format!("crate::{}::{item}", module[0]);
-    }
-    match path.strip_prefix("tollkeeper::") {
-        Some(ours) => format!("crate::{ours}"),
-        None if rest == path => path.to_owned(),
-        None => {
-            let module = &module[..module.len().saturating_sub(above)];
-            [&["crate"], module, &[rest]].concat().join("::")
-        }
-    }
+    let module = &module[..module.len().saturating_sub(above)];
+    [&["crate"], module, &[rest]].concat().join("::")
 }

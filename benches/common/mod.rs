@@ -2,21 +2,16 @@
 //! what it costs them, and compares versions in turns. Needs `setpriv` and `taskset` of util-linux.
 #![allow(dead_code, reason = "no bench needs all of it")]
 
-pub(crate) mod cluster;
-
 use std::collections::BTreeMap;
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use tollkeeper::load::{self, LoadPlan, LoadReport, LoadTarget, Until};
-
-/// Longer than any server takes to start.
-const START_TIME_MAX: Duration = Duration::from_secs(60);
+use tollkeeper_testkit::{Fleet, reserve, until};
 
 /// Longer than any load takes.
 const LOAD_TIME_MAX: Duration = Duration::from_secs(600);
@@ -92,7 +87,7 @@ impl Server {
             .spawn()
             .expect("setpriv is needed");
         let mut server = Self { child, address };
-        wait_until("the server listens", || {
+        until("the server listens", || {
             assert!(server.child.try_wait().is_ok_and(|end| end.is_none()), "the server has ended");
             TcpStream::connect(address).is_ok()
         });
@@ -119,16 +114,21 @@ impl Server {
 
     /// CPU time of all its threads so far, in seconds: user, system.
     pub(crate) fn cpu(&self) -> [f64; 2] {
-        let path = format!("/proc/{}/stat", self.child.id());
-        let text = std::fs::read_to_string(path).expect("a live process");
-        // The name, in parentheses, may contain spaces. Field 3 follows it. User time is field 14.
-        let (_, rest) = text.rsplit_once(") ").expect("a name");
-        let mut fields = rest.split(' ').skip(11);
-        [(); 2].map(|()| {
-            let ticks = fields.next().and_then(|ticks| ticks.parse::<f64>().ok());
-            ticks.expect("a number of ticks") / TICKS_PER_SECOND
-        })
+        cpu_of(self.id())
     }
+}
+
+/// CPU time of all threads of a process so far, in seconds: user, system.
+fn cpu_of(process: u32) -> [f64; 2] {
+    let path = format!("/proc/{process}/stat");
+    let text = std::fs::read_to_string(path).expect("a live process");
+    // The name, in parentheses, may contain spaces. Field 3 follows it. User time is field 14.
+    let (_, rest) = text.rsplit_once(") ").expect("a name");
+    let mut fields = rest.split(' ').skip(11);
+    [(); 2].map(|()| {
+        let ticks = fields.next().and_then(|ticks| ticks.parse::<f64>().ok());
+        ticks.expect("a number of ticks") / TICKS_PER_SECOND
+    })
 }
 
 impl Drop for Server {
@@ -138,20 +138,20 @@ impl Drop for Server {
     }
 }
 
-/// The CPU time of all servers while `work` runs, kernel included.
-pub(crate) fn cpu_micros_of<T>(servers: &[Server], work: impl FnOnce() -> T) -> (T, f64) {
-    let before = thread_nanos(servers);
+/// The CPU time of all processes while `work` runs, kernel included.
+pub(crate) fn cpu_micros_of<T>(processes: &[u32], work: impl FnOnce() -> T) -> (T, f64) {
+    let before = thread_nanos(processes);
     let result = work();
     // A thread that ends takes its time with it, so each is compared with itself.
-    let after = thread_nanos(servers).into_iter();
+    let after = thread_nanos(processes).into_iter();
     let nanos = after.map(|(thread, nanos)| nanos - before.get(&thread).unwrap_or(&0));
     (result, nanos.sum::<u64>() as f64 / 1e3)
 }
 
 /// How long each thread has run. `/proc/PID/stat` counts only in steps of 10 ms.
-fn thread_nanos(servers: &[Server]) -> BTreeMap<PathBuf, u64> {
-    let threads = servers.iter().flat_map(|server| {
-        fs::read_dir(format!("/proc/{}/task", server.id())).expect("a live process").flatten()
+fn thread_nanos(processes: &[u32]) -> BTreeMap<PathBuf, u64> {
+    let threads = processes.iter().flat_map(|process| {
+        fs::read_dir(format!("/proc/{process}/task")).expect("a live process").flatten()
     });
     let nanos = threads.filter_map(|thread| {
         let text = fs::read_to_string(thread.path().join("schedstat")).ok()?;
@@ -159,32 +159,22 @@ fn thread_nanos(servers: &[Server]) -> BTreeMap<PathBuf, u64> {
     });
     let nanos: BTreeMap<PathBuf, u64> = nanos.collect();
     let has_run = nanos.values().any(|nanos| *nanos > 0);
-    assert!(has_run || servers.is_empty(), "this kernel has no schedstat");
+    assert!(has_run || processes.is_empty(), "this kernel has no schedstat");
     nanos
 }
 
-/// Free addresses on loopback, in groups. If another process takes one first, the server exits.
-pub(crate) fn free_addresses<const GROUPS: usize, const COUNT: usize>()
--> [[SocketAddr; COUNT]; GROUPS] {
-    // The system gives ports from 32768 on to any socket, and the tests use those below 30000.
-    const FIRST_PORT: u16 = 30_000;
-    const PORTS: u16 = 2048;
-    // A port stays free until its server starts, so each call goes on after the last one.
-    static TRIED: AtomicU16 = AtomicU16::new(0);
-    let try_next = |_| {
-        let port = FIRST_PORT + TRIED.fetch_add(1, Ordering::Relaxed) % PORTS;
-        TcpListener::bind(("127.0.0.1", port)).and_then(|listener| listener.local_addr()).ok()
-    };
-    [[(); COUNT]; GROUPS]
-        .map(|group| group.map(|()| (0..PORTS).find_map(try_next).expect("a port")))
+/// Free addresses on loopback.
+pub(crate) fn free_addresses<const COUNT: usize>() -> [SocketAddr; COUNT] {
+    reserve(COUNT).try_into().expect("as many as were asked for")
 }
 
-pub(crate) fn wait_until(what: &str, mut is_so: impl FnMut() -> bool) {
-    let began_at = Instant::now();
-    while !is_so() {
-        assert!(began_at.elapsed() < START_TIME_MAX, "not within {START_TIME_MAX:?}: {what}");
-        std::thread::sleep(Duration::from_millis(10));
-    }
+/// Plans three nodes of this program that run as in production, and log only errors.
+pub(crate) fn plan_cluster(binary: &str, policy: &str) -> Fleet {
+    let mut fleet = Fleet::plan("bench-cluster", policy, 3);
+    fleet.is_full_size = true;
+    fleet.binaries.fill(binary.to_owned());
+    fleet.environment.fill(vec![("TOLLKEEPER_LOG".into(), "error".into())]);
+    fleet
 }
 
 /// Pins this process to one core, with the threads that it starts later.
@@ -192,7 +182,8 @@ pub(crate) fn pin_load(core: usize) {
     pin(std::process::id(), core);
 }
 
-fn pin(process: u32, core: usize) {
+/// The same for another process.
+pub(crate) fn pin(process: u32, core: usize) {
     let (core, process) = (core.to_string(), process.to_string());
     let pinned = Command::new("taskset").args(["-a", "-cp", &core, &process]).output();
     assert!(pinned.is_ok_and(|output| output.status.success()), "taskset is needed");
@@ -201,7 +192,6 @@ fn pin(process: u32, core: usize) {
 /// Checks of the class `read` of the built-in policy: one bucket, which allows them all.
 pub(crate) fn checks(servers: &[SocketAddr], in_flight: usize, keys: u64) -> LoadPlan {
     let target = Some(LoadTarget { api: "media".into(), class: "read".into() });
-    let until = Until::Elapsed(WARM_UP);
     let (servers, tls, token) = (servers.to_vec(), None, None);
     LoadPlan {
         servers,
@@ -214,7 +204,7 @@ pub(crate) fn checks(servers: &[SocketAddr], in_flight: usize, keys: u64) -> Loa
         reserves: false,
         deadline: None,
         rate: None,
-        until,
+        until: Until::Elapsed(WARM_UP),
         target,
     }
 }
@@ -251,10 +241,10 @@ impl Cost {
     }
 
     /// Sends a load once to warm up, and then measures it for `seconds`.
-    pub(crate) fn measure(servers: &[Server], load: LoadPlan, seconds: u64) -> Self {
+    pub(crate) fn measure(processes: &[u32], load: LoadPlan, seconds: u64) -> Self {
         send(load.clone());
         let cpu = || {
-            let each = servers.iter().map(Server::cpu);
+            let each = processes.iter().copied().map(cpu_of);
             each.fold([0.0; 2], |all, one| [all[0] + one[0], all[1] + one[1]])
         };
         let before = cpu();

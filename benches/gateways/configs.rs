@@ -56,7 +56,8 @@ pub(crate) struct Ports {
 
 impl Ports {
     pub(crate) fn free() -> Self {
-        let [[front, upstream, _], binary, http, rls] = free_addresses();
+        let [front, upstream] = free_addresses();
+        let [binary, http, rls] = [(); 3].map(|()| free_addresses());
         Self { front, upstream, binary, http, rls }
     }
 

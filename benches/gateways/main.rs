@@ -26,13 +26,12 @@ mod resp;
 #[path = "../peers/valkey.rs"]
 mod valkey;
 
-use std::net::SocketAddr;
 use std::num::NonZeroU64;
 use std::time::Duration;
 
 use tollkeeper::load::{self, LoadPlan, Until};
+use tollkeeper_testkit::{Directory, Fleet};
 
-use common::cluster::{Cluster, Directory};
 use common::{Arguments, Server, cpu_micros_of, spread};
 use configs::{Gateway, Ports};
 use valkey::Valkey;
@@ -97,12 +96,14 @@ impl Bench<'_> {
         if limiter == Limiter::Limitador && self.limitador.is_none() {
             return [f64::NAN; 4];
         }
-        let (directory, mut ports) = (Directory::new(), Ports::free());
+        let directory = Directory::new("bench");
         let folder = directory.0.clone();
-        // In this order the servers end first. Otherwise one could make its files again.
-        let (_directory, limiters) = self.start(limiter, directory, &mut ports);
+        let mut ports = Ports::free();
+        let (servers, cluster) = self.start(limiter, &directory, &mut ports);
+        let nodes = cluster.iter().flat_map(Fleet::processes);
+        let limiters: Vec<u32> = servers.iter().map(Server::id).chain(nodes).collect();
         let _upstream = configs::start_upstream(&folder, &ports);
-        let front = [gateway.start(limiter != Limiter::None, &folder, &ports)];
+        let front = gateway.start(limiter != Limiter::None, &folder, &ports);
         let send = |until, must_be_limited| {
             let load = LoadPlan { servers: vec![ports.front], until, ..self.load.clone() };
             let request = move || http::Request::new(must_be_limited);
@@ -112,7 +113,8 @@ impl Bench<'_> {
         };
         // Meanwhile the gateway connects, and Envoy's health checks find the nodes.
         send(Until::Elapsed(Duration::from_secs(1)), false);
-        let measured = || cpu_micros_of(&front, || send(self.load.until, limiter != Limiter::None));
+        let measured =
+            || cpu_micros_of(&[front.id()], || send(self.load.until, limiter != Limiter::None));
         let ((report, own), limiting) = cpu_micros_of(&limiters, measured);
         assert!(!report.has_missed_rate, "choose a lower --rate than {:.0}", report.rate());
         let [median, p99] = [0.5, 0.99].map(|share| report.latency_at(share) as f64 / 1e3);
@@ -122,21 +124,15 @@ impl Bench<'_> {
     fn start(
         &self,
         limiter: Limiter,
-        directory: Directory,
+        directory: &Directory,
         ports: &mut Ports,
-    ) -> (Directory, Vec<Server>) {
+    ) -> (Vec<Server>, Option<Fleet>) {
         let answer = if let Limiter::Cluster(answer) = limiter { answer } else { "log" };
-        let policy = directory.write_policy(&format!(
+        let policy = format!(
             "schema = 1\n[api.media]\nanswer = '{answer}'\nheaders.preset = 'x-ratelimit'\n\
              limit.l = {{ per = ['team'], bucket = '600000/min burst 1000000' }}"
-        ));
-        let flags = [0, 1, 2].map(|node| {
-            let (http, rls) = (ports.http[node], ports.rls[node]);
-            format!("--http={http} --rls={rls} --http-trusted=127.0.0.1 --http-headers=team=X-Team")
-        });
-        let flags = flags
-            .each_ref()
-            .map(|flags| flags.split(' ').chain(["--policy", &policy]).collect::<Vec<_>>());
+        );
+        let flags = ["--http-trusted=127.0.0.1", "--http-headers=team=X-Team"];
         let servers = match limiter {
             Limiter::None => Vec::new(),
             Limiter::Valkey => {
@@ -154,17 +150,22 @@ impl Bench<'_> {
             Limiter::OneNode => {
                 ports.rls = [ports.rls[0]; 3];
                 let serve = [self.binary, "serve", "--listen=127.0.0.1:0", "--admin=127.0.0.1:0"];
-                vec![Server::start([&serve[..], &flags[0]].concat(), ports.rls[0])]
+                let path = directory.write("policy.toml", &policy);
+                let [http, rls] = [ports.http[0], ports.rls[0]].map(|port| port.to_string());
+                let own = ["--policy", &path, "--http", &http, "--rls", &rls];
+                vec![Server::start([&serve[..], &flags, &own].concat(), ports.rls[0])]
             }
             Limiter::Cluster(_) => {
-                let flags = flags.each_ref().map(Vec::as_slice);
-                let cluster =
-                    Cluster::start_in(directory, self.binary, flags, |peer: SocketAddr| peer);
-                ports.binary = cluster.addresses;
-                return (cluster.directory, cluster.nodes.into());
+                let mut cluster = common::plan_cluster(self.binary, &policy).with_flags(&flags);
+                for (node, environment) in cluster.environment.iter_mut().enumerate() {
+                    environment.push(("TOLLKEEPER_HTTP".into(), ports.http[node].to_string()));
+                    environment.push(("TOLLKEEPER_RLS".into(), ports.rls[node].to_string()));
+                    ports.binary[node] = cluster.seats[node].clients;
+                }
+                return (Vec::new(), Some(cluster.started(3)));
             }
         };
-        (directory, servers)
+        (servers, None)
     }
 }
 

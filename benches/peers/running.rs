@@ -3,8 +3,9 @@
 use std::net::{SocketAddr, TcpStream};
 
 use tollkeeper::load::{self, LoadPlan, LoadReport, LoadTarget};
+use tollkeeper::policy::BUILT_IN;
+use tollkeeper_testkit::{Directory, Fleet, until};
 
-use crate::common::cluster::{Cluster, Directory};
 use crate::common::{self, Server};
 use crate::resp::Check;
 use crate::rows::{Asks, Setup};
@@ -31,6 +32,7 @@ limit.l = { per = ["k"], bucket = "600000/min burst 1000000" }
 /// The servers of a row. They end before their directory is deleted.
 pub(crate) struct Running {
     servers: Vec<Server>,
+    cluster: Option<Fleet>,
     /// Where clients connect: all nodes, or the primary.
     addresses: Vec<SocketAddr>,
     request: Request,
@@ -49,35 +51,36 @@ impl Running {
         let (servers, request, directory);
         match *setup {
             Setup::Cluster { binary, fsync } => {
-                let flags = ["--fsync", fsync];
-                return Self::start_cluster(Directory::new(), binary, flags, Check::throttle());
+                let cluster =
+                    common::plan_cluster(binary, BUILT_IN.text).with_flags(&["--fsync", fsync]);
+                return Self::start_cluster(cluster, Check::throttle());
             }
             Setup::Memory { binary } => {
-                let directory = Directory::new();
-                let flags = ["--policy", &directory.write_policy(MEMORY_POLICY)];
-                return Self::start_cluster(directory, binary, flags, Check::by_policy());
+                let cluster = common::plan_cluster(binary, MEMORY_POLICY);
+                return Self::start_cluster(cluster, Check::by_policy());
             }
             Setup::Policy { binary } => {
-                directory = Directory::new();
-                let policy = directory.write_policy(MEMORY_POLICY);
+                directory = Directory::new("bench");
+                let policy = directory.write("policy.toml", MEMORY_POLICY);
                 let flags = [&["--policy", &policy], node_flags].concat();
                 servers = vec![start_node(binary, None, &flags, &directory)];
                 request = Request::Redis(Check::by_policy());
             }
             Setup::Echo => {
-                let [[address]] = common::free_addresses();
+                let [address] = common::free_addresses();
                 let own = std::env::current_exe().expect("our own path").display().to_string();
                 let command = [&own, "--bench", "--echo", &address.to_string()];
-                (servers, directory) = (vec![Server::start(command, address)], Directory::new());
+                (servers, directory) =
+                    (vec![Server::start(command, address)], Directory::new("bench"));
                 request = Request::Redis(Check::throttle());
             }
             Setup::Node { binary, class } => {
-                directory = Directory::new();
+                directory = Directory::new("bench");
                 servers = vec![start_node(binary, class, node_flags, &directory)];
                 request = class.map_or(Request::Redis(Check::throttle()), Request::Binary);
             }
             Setup::Valkey { valkey, replicas, ref flags, asks } => {
-                directory = Directory::new();
+                directory = Directory::new("bench");
                 servers = valkey.start(replicas, flags, &directory.0);
                 request = Request::Redis(match asks {
                     Asks::Ping => Check::new(&["PING"], "+PONG\r\n"),
@@ -87,28 +90,43 @@ impl Running {
                 });
             }
         }
-        Self { addresses: vec![servers[0].address], servers, request, _directory: directory }
+        Self {
+            addresses: vec![servers[0].address],
+            servers,
+            cluster: None,
+            request,
+            _directory: directory,
+        }
     }
 
-    fn start_cluster(directory: Directory, binary: &str, flag: [&str; 2], check: Check) -> Self {
-        let [addresses]: [[SocketAddr; 3]; 1] = common::free_addresses();
-        let texts = addresses.map(|address| address.to_string());
-        let flags = texts.each_ref().map(|address| [flag[0], flag[1], "--resp", address]);
-        let flags = flags.each_ref().map(|flags| &flags[..]);
-        let cluster = Cluster::start_in(directory, binary, flags, |peer| peer);
+    fn start_cluster(mut cluster: Fleet, check: Check) -> Self {
+        let addresses: [SocketAddr; 3] = common::free_addresses();
+        for (environment, address) in cluster.environment.iter_mut().zip(addresses) {
+            environment.push(("TOLLKEEPER_RESP".into(), address.to_string()));
+        }
+        cluster.init(3);
         for address in addresses {
-            common::wait_until("each node listens", || TcpStream::connect(address).is_ok());
+            until("each node listens", || TcpStream::connect(address).is_ok());
         }
         Self {
-            servers: cluster.nodes.into(),
+            servers: Vec::new(),
+            cluster: Some(cluster),
             addresses: addresses.into(),
             request: Request::Redis(check),
-            _directory: cluster.directory,
+            _directory: Directory::new("bench"),
         }
+    }
+
+    fn processes(&self) -> Vec<u32> {
+        let nodes = self.cluster.iter().flat_map(Fleet::processes);
+        self.servers.iter().map(Server::id).chain(nodes).collect()
     }
 
     pub(crate) fn pin(self, core: usize) -> Self {
-        Self { servers: self.servers.into_iter().map(|server| server.pin(core)).collect(), ..self }
+        for process in self.processes() {
+            common::pin(process, core);
+        }
+        self
     }
 
     /// Sends a load, whose servers and target are replaced. Also returns the CPU time of a check on
@@ -133,16 +151,16 @@ impl Running {
 
     /// The CPU time of all servers while `work` runs, kernel included.
     pub(crate) fn cpu_micros_of<T>(&self, work: impl FnOnce() -> T) -> (T, f64) {
-        common::cpu_micros_of(&self.servers, work)
+        common::cpu_micros_of(&self.processes(), work)
     }
 }
 
 /// The server's address is that of the binary protocol if there is a class, and else that for Redis.
 fn start_node(binary: &str, class: Option<&str>, flags: &[&str], directory: &Directory) -> Server {
-    let [[address]] = common::free_addresses();
+    let [address] = common::free_addresses();
     let text = address.to_string();
     let ports = match class {
-        Some(_) => ["--listen", &text, "--policy", &directory.write_policy(POLICY)],
+        Some(_) => ["--listen", &text, "--policy", &directory.write("policy.toml", POLICY)],
         None => ["--listen", "127.0.0.1:0", "--resp", &text],
     };
     Server::start([&[binary, "serve", "--admin", "127.0.0.1:0"], &ports, flags].concat(), address)

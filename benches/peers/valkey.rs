@@ -49,7 +49,7 @@ impl Valkey {
 
     /// Starts a primary, which comes first, and up to two replicas. Waits until these follow it.
     pub(crate) fn start(&self, replicas: usize, flags: &[&str], directory: &Path) -> Vec<Server> {
-        let [addresses]: [[SocketAddr; 3]; 1] = common::free_addresses();
+        let addresses: [SocketAddr; 3] = common::free_addresses();
         let ports = addresses.map(|address| address.port().to_string());
         let start = |node: usize| {
             let directory = directory.join(node.to_string());
@@ -66,7 +66,7 @@ impl Valkey {
         };
         let servers = (0..=replicas).map(start).collect();
         let count = replicas.to_string();
-        common::wait_until("the replicas follow", || {
+        tollkeeper_testkit::until("the replicas follow", || {
             let commands = [&["SET", "ready", "1"][..], &["WAIT", &count, "100"]];
             resp::ask(addresses[0], &commands, 2) == ["+OK", &format!(":{count}")]
         });

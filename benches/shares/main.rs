@@ -37,7 +37,6 @@ mod proxy;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use common::cluster::{Cluster, Directory};
 use common::{Arguments, Server};
 use traffic::{QUOTA, WINDOW};
 
@@ -84,24 +83,28 @@ fn measure(part: Part, arguments: &Arguments) -> usize {
         checks.extend(traffic::greedy(span));
     }
 
-    let directory = Directory::new();
-    let policy = directory.write_policy(&format!(
+    let policy = format!(
         "schema = 1\n[api.bench]\nanswer = \"memory\"\n\
          limit.minute = {{ per = [\"subject\"], sliding = \"{QUOTA}/{}s\" }}\n",
         WINDOW.as_secs()
-    ));
-    let flags = ["--policy", &policy, "--election-timeout", election_timeout];
-    let cluster = Cluster::start_in(directory, binary, [&flags; 3], |peer| match part {
-        Part::Local => peer,
-        Part::Regions => proxy::start(peer, ONE_WAY),
-    });
-    let [[address]] = common::free_addresses();
+    );
+    let mut cluster =
+        common::plan_cluster(binary, &policy).with_flags(&["--election-timeout", election_timeout]);
+    if part == Part::Regions {
+        for seat in &mut cluster.seats {
+            seat.advertised = proxy::start(seat.peers, ONE_WAY);
+        }
+    }
+    cluster.init(3);
+
+    let [address] = common::free_addresses();
     let listen = address.to_string();
-    let flags = ["--listen", &listen, "--admin", "127.0.0.1:0", "--policy", &policy];
+    let flags = ["--listen", &listen, "--admin", "127.0.0.1:0", "--policy", &cluster.policy];
     let single = Server::start([binary, "serve"].into_iter().chain(flags), address);
 
     println!("\n## {title}: {} checks in {span:?}\n", checks.len());
-    let outcomes = client::send(&checks, (cluster.addresses, single.address), connections);
+    let nodes = [0, 1, 2].map(|node| cluster.seats[node].clients);
+    let outcomes = client::send(&checks, (nodes, single.address), connections);
     figures::print(&outcomes);
     outcomes.iter().map(|outcomes| figures::most_in_a_window(outcomes)).max().unwrap_or(0)
 }

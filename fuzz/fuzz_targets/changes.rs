@@ -1,3 +1,3 @@
-//! See `changes` in `src/fuzzing.rs`.
+//! See `changes` in the module `fuzzing` of `src/lib.rs`.
 #![no_main]
 libfuzzer_sys::fuzz_target!(|input: &[u8]| tollkeeper::fuzzing::changes(input));

@@ -1,3 +1,3 @@
-//! See `effects` in `src/fuzzing.rs`.
+//! See `effects` in the module `fuzzing` of `src/lib.rs`.
 #![no_main]
 libfuzzer_sys::fuzz_target!(|input: &[u8]| tollkeeper::fuzzing::effects(input));

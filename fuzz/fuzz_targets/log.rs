@@ -1,3 +1,3 @@
-//! See `log` in `src/fuzzing.rs`.
+//! See `log` in the module `fuzzing` of `src/lib.rs`.
 #![no_main]
 libfuzzer_sys::fuzz_target!(|input: &[u8]| tollkeeper::fuzzing::log(input));

@@ -1,3 +1,3 @@
-//! See `texts` in `src/fuzzing.rs`.
+//! See `texts` in the module `fuzzing` of `src/lib.rs`.
 #![no_main]
 libfuzzer_sys::fuzz_target!(|input: &[u8]| tollkeeper::fuzzing::texts(input));

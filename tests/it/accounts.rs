@@ -1,11 +1,10 @@
 //! The tiers of accounts, and lists of identities and overrides in pages.
 
 use serde_json::{Value, json};
+use tollkeeper_testkit::http::{get, post};
+use tollkeeper_testkit::{Daemon, Directory, Fleet, binary, command, run};
 
-use crate::fleet::Fleet;
-use crate::http::{get, post};
 use crate::releases::binary_of_format;
-use crate::support::{BINARY, Daemon, Directory, command, run};
 
 const POLICY: &str = r#"
 schema = 1
@@ -68,7 +67,7 @@ fn a_tier_belongs_to_the_account_and_survives_a_kill_and_a_backup() {
 
 #[test]
 fn a_tier_is_set_while_a_node_is_down_and_reaches_a_node_that_joins() {
-    let mut fleet = Fleet::begin("accounts-fleet", POLICY, 3, 1);
+    let mut fleet = Fleet::plan("accounts-fleet", POLICY, 4).started(3);
     let leader = fleet.leader();
     let down = (leader + 1) % 3;
     for words in ["key=k1 account=a7 tier=free", "key=k2 account=a7"] {
@@ -111,7 +110,7 @@ fn a_tier_is_only_for_one_key_until_the_last_node_is_upgraded() {
         assert_eq!(tiers(fleet.node(node)), json!(["free", "pro", "free"]));
     }
     fleet.stop(2);
-    fleet.binaries[2] = BINARY.to_owned();
+    fleet.binaries[2] = binary().to_owned();
     fleet.restart(&[2]);
     fleet
         .until("the tier is taken", |fleet| (fleet.admin_command(0, &set).code == 0).then_some(()));

@@ -9,12 +9,23 @@ use serde_json::{Value, json};
 use tollkeeper_protocol::client::{CheckArgs, Client};
 use tollkeeper_protocol::request::{Form, InlineLimit, InlineQuota};
 use tollkeeper_protocol::status::Retry;
+use tollkeeper_testkit::http::{self, Response};
+use tollkeeper_testkit::{Daemon, Directory, command, patient, run};
 
 use crate::drain::never_read;
-use crate::http::{self, Response};
-use crate::support::{Daemon, Directory, command, patient, run};
 
-impl Daemon {
+/// Requests to the admin port.
+trait AdminPort {
+    fn get(&self, path: &str) -> Response;
+
+    fn post(&self, path: &str, body: &str) -> Response;
+
+    fn check(&self, body: &Value) -> Value;
+
+    fn send(&self, request: &str) -> Response;
+}
+
+impl AdminPort for Daemon {
     fn get(&self, path: &str) -> Response {
         http::get(self.admin, path)
     }

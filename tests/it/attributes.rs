@@ -1,7 +1,6 @@
 //! Attributes that a policy declares: all frontends and commands agree on the key.
 
-use crate::http;
-use crate::support::{Daemon, Directory};
+use tollkeeper_testkit::{Daemon, Directory, http};
 
 const POLICY: &str = r#"schema = 1
 [api.shop]

@@ -7,10 +7,9 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use tollkeeper_protocol::client::{CheckArgs, Client, Event, Options};
-
-use crate::fleet::{Fleet, check_under_load};
-use crate::machine::turn;
-use crate::support::{Daemon, Directory, Output, command, patient, run, until};
+use tollkeeper_testkit::{
+    Daemon, Directory, Fleet, Output, check_under_load, command, patient, run, turn, until,
+};
 
 /// Limits that do not refill during a test.
 const POLICY: &str = r#"
@@ -177,7 +176,7 @@ fn one_node_becomes_three_and_one_again() {
 #[allow(clippy::print_stdout, reason = "its figures are worth reading")]
 fn a_backup_has_every_charge_that_was_answered_before() {
     let _turn = turn();
-    let mut fleet = Fleet::begin("backup-load", POLICY, 3, 0);
+    let mut fleet = Fleet::plan("backup-load", POLICY, 3).started(3);
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
     let (sent, answered) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
     let stop = Arc::new(AtomicBool::new(false));
@@ -225,7 +224,7 @@ fn a_backup_has_every_charge_that_was_answered_before() {
 #[test]
 #[allow(clippy::print_stdout, reason = "its figures are worth reading")]
 fn the_only_node_that_is_left_becomes_a_new_cluster() {
-    let mut fleet = Fleet::begin("backup-recover", POLICY, 3, 0);
+    let mut fleet = Fleet::plan("backup-recover", POLICY, 3).started(3);
     ok(fleet.node(0).ask(&["check", "shop", "POST /buy", "account=a", "--cost", "70"]));
     let (held, number) = permit(fleet.node(0));
     let taken = ok(fleet.admin_command(0, &["snapshot", "now", "--json"])).json().remove(0);

@@ -6,9 +6,7 @@ use std::process::{Child, Command, Stdio};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::{Value, json};
-
-use crate::machine::reserve;
-use crate::support::{eventually, skipped};
+use tollkeeper_testkit::{eventually, reserve, skipped};
 
 /// A browser with one tab. It ends when this is dropped.
 pub(crate) struct Browser {

@@ -4,10 +4,7 @@ use std::io::Write;
 use std::net::TcpStream;
 
 use serde_json::{Value, json};
-
-use crate::fleet::Fleet;
-use crate::http;
-use crate::support::{Daemon, Directory, command, run, until};
+use tollkeeper_testkit::{Daemon, Directory, Fleet, command, http, run, turn, until};
 
 const POLICY: &str = r#"
 schema = 1
@@ -84,9 +81,8 @@ fn requests_that_never_end_lose_their_connections_when_memory_is_short() {
 
 #[test]
 fn the_smallest_budget_holds_also_while_its_node_is_down() {
-    let _turn = crate::machine::turn();
-    let mut fleet = Fleet::plan("budgets", POLICY, 4);
-    fleet.init(3);
+    let _turn = turn();
+    let mut fleet = Fleet::plan("budgets", POLICY, 4).started(3);
     let budget = |size: &str| ["--max-memory", size].map(str::to_owned).to_vec();
     fleet.stop(2);
     fleet.flags = budget("80M");

@@ -5,11 +5,9 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener};
 
 use serde_json::{Value, json};
+use tollkeeper_testkit::{Daemon, Directory, Fleet, Output, command, http, run, until};
 
-use crate::fleet::Fleet;
 use crate::frontends::serve_policy;
-use crate::http;
-use crate::support::{Daemon, Directory, Output, command, run, until};
 
 const POLICY: &str = r#"schema = 1
 [api.shop]
@@ -310,7 +308,7 @@ fn an_import_that_stops_says_how_far_it_came_and_can_be_repeated() {
 
 #[test]
 fn all_nodes_have_an_import_after_a_restart_and_so_has_one_that_joins() {
-    let mut fleet = Fleet::begin("bulk-cluster", POLICY, 3, 1);
+    let mut fleet = Fleet::plan("bulk-cluster", POLICY, 4).started(3);
     let follower = (fleet.leader() + 1) % 3;
     let overrides = (0..100).map(|at| format!("shop.plan,a{at},{}/hour\n", 100 + at));
     let overrides = overrides.fold("limit,account,quota\n".to_owned(), |all, row| all + &row);

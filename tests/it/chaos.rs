@@ -16,10 +16,9 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 use tollkeeper_protocol::client::{CheckArgs, Client, Handle};
 use tollkeeper_protocol::request::Form;
+use tollkeeper_testkit::{FAKETIME, Fleet, code, command, connect, run};
 
 use crate::dose::dose;
-use crate::fleet::{FAKETIME, Fleet, code, connect};
-use crate::support::{command, run};
 use crate::wires::{NODES, Wire, Wires};
 
 const CLIENTS: usize = 50;

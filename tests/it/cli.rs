@@ -1,9 +1,7 @@
 //! The output and the exit codes of commands.
 
 use serde_json::{Value, json};
-
-use crate::machine::reserve;
-use crate::support::{Daemon, Directory, command, run};
+use tollkeeper_testkit::{Daemon, Directory, command, reserve, run};
 
 const IMAGES: &str = "POST /v1/images";
 
@@ -216,7 +214,7 @@ fn help_says_when_the_time_of_a_cluster_jumps() {
 /// Checks that passed only by `when_unavailable` were counted as allowed, so an outage looked healthy.
 #[test]
 fn bench_counts_checks_without_a_decision_as_errors() {
-    let directory = crate::support::Directory::new("bench-undecided");
+    let directory = Directory::new("bench-undecided");
     let policy = "schema = 1\n[api.media]\nclass.read = ['GET *']\n\
                   limit.read = { on = 'read', per = ['team'], bucket = '1/day', max_keys = 10 }";
     let daemon = Daemon::start_with(&["--policy", &directory.write("policy.toml", policy)]);

@@ -3,13 +3,12 @@
 
 use std::process::Command;
 
-use crate::machine::turn;
-use crate::support::{BINARY, skipped};
+use tollkeeper_testkit::{binary, skipped, turn};
 
 fn scenarios(language: &str) {
     let _turn = turn();
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/clients/tests/run");
-    let run = Command::new("python3").args([script, "--no-install", BINARY, language]).output();
+    let run = Command::new("python3").args([script, "--no-install", binary(), language]).output();
     let Ok(run) = run else { return skipped("there is no python3") };
     let report = String::from_utf8_lossy(&run.stdout);
     assert!(run.status.success(), "{report}{}", String::from_utf8_lossy(&run.stderr));

@@ -3,10 +3,7 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use serde_json::json;
-
-use crate::fleet::Fleet;
-use crate::http;
-use crate::support::{Daemon, Starting, command};
+use tollkeeper_testkit::{Daemon, Fleet, Starting, command, http};
 
 const HOUR: i64 = 3600;
 const DAY: i64 = 24 * HOUR;

@@ -15,10 +15,8 @@ use tollkeeper_protocol::client::{Answer, CheckArgs, Client, ClientError, Handle
 use tollkeeper_protocol::request::Form;
 use tollkeeper_protocol::status::{Code, Decision};
 use tollkeeper_protocol::{PermitId, RequestId};
+use tollkeeper_testkit::{Fleet, PATIENCE, check_under_load, code, command, connect, turn, until};
 
-use crate::fleet::{Fleet, check_under_load, code, connect};
-use crate::machine::turn;
-use crate::support::{PATIENCE, command, until};
 use crate::traffic::{self, Traffic};
 
 /// Limits that refill too slowly for any test to notice.
@@ -87,7 +85,7 @@ async fn ask(client: &Client, handle: &Handle, args: &CheckArgs) -> (Answer, u64
 /// the others.
 #[test]
 fn three_nodes_enforce_limits_together() {
-    let fleet = Fleet::begin("cluster-one", POLICY, 3, 0);
+    let fleet = Fleet::plan("cluster-one", POLICY, 3).started(3);
     run(async {
         let mut asking = Vec::new();
         for node in (0..3).cycle().take(12) {
@@ -168,7 +166,7 @@ fn three_nodes_enforce_limits_together() {
 #[test]
 fn answered_charges_survive_kills() {
     let _turn = turn();
-    let mut fleet = Fleet::begin("cluster-kill", POLICY, 3, 0);
+    let mut fleet = Fleet::plan("cluster-kill", POLICY, 3).started(3);
     let (mut charged, mut unknown) = (0, 0);
     for round in 0..2 {
         let leader = fleet.leader();
@@ -260,7 +258,7 @@ async fn decided_answer(client: &Client, handle: &Handle, args: &CheckArgs) -> A
 /// node, after a kill of the leader, and after a restart from a snapshot.
 #[test]
 fn a_check_sent_again_is_charged_once() {
-    let mut fleet = Fleet::begin("cluster-again", POLICY, 3, 0);
+    let mut fleet = Fleet::plan("cluster-again", POLICY, 3).started(3);
     let (mut ids, mut permit) = (Vec::new(), None);
     let again = async |fleet: &Fleet, ids: &[RequestId], permit: Option<PermitId>| {
         for node in fleet.running() {
@@ -311,7 +309,7 @@ fn a_check_sent_again_is_charged_once() {
 #[test]
 fn a_rolling_restart_loses_no_request() {
     let _turn = turn();
-    let mut fleet = Fleet::begin("cluster-rolling", traffic::POLICY, 3, 0);
+    let mut fleet = Fleet::plan("cluster-rolling", traffic::POLICY, 3).started(3);
     let traffic = Traffic::start(&fleet);
     for graceful in [true, false] {
         for node in 0..3 {
@@ -339,7 +337,7 @@ fn all_nodes_switch_policy_at_the_same_log_entry() {
              when_unavailable = 'deny' }}\n"
         )
     };
-    let fleet = Fleet::begin_patient("cluster-policies", &policy(1_000_000), 0);
+    let fleet = Fleet::plan("cluster-policies", &policy(1_000_000), 3).patient().started(3);
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
     let stop = Arc::new(AtomicBool::new(false));
     let highest = Arc::new(AtomicU64::new(0));
@@ -407,7 +405,7 @@ fn throttle(address: &str, key: &str) -> Vec<i64> {
 /// nothing.
 #[test]
 fn a_check_with_no_forward_is_told_who_leads() {
-    let fleet = Fleet::begin_patient("cluster-no-forward", POLICY, 0);
+    let fleet = Fleet::plan("cluster-no-forward", POLICY, 3).patient().started(3);
     let leader = fleet.leader();
     run(async {
         for node in fleet.running() {
@@ -432,9 +430,10 @@ fn a_check_with_no_forward_is_told_who_leads() {
 /// All frontends of all nodes use the same counters.
 #[test]
 fn redis_and_http_share_counters_across_the_cluster() {
-    let mut fleet = Fleet::plan("cluster-frontends", POLICY, 3);
-    fleet.flags = ["--resp", "127.0.0.1:0", "--http", "127.0.0.1:0"].map(str::to_owned).to_vec();
-    fleet.init_patient();
+    let fleet = Fleet::plan("cluster-frontends", POLICY, 3)
+        .with_flags(&["--resp", "127.0.0.1:0", "--http", "127.0.0.1:0"])
+        .patient()
+        .started(3);
     let frontends: Vec<(String, String)> = (0..3)
         .map(|node| {
             let ready = &fleet.node(node).ready;
@@ -488,7 +487,7 @@ fn redis_and_http_share_counters_across_the_cluster() {
 /// Adds a fourth node, which must vote after it has caught up, and removes one of the others.
 #[test]
 fn nodes_can_be_added_and_removed() {
-    let mut fleet = Fleet::begin_patient("cluster-grow", POLICY, 1);
+    let mut fleet = Fleet::plan("cluster-grow", POLICY, 4).patient().started(3);
     run(async {
         let (client, handle) = prepared(&fleet, 1).await;
         for _ in 0..10 {
@@ -536,7 +535,7 @@ fn nodes_can_be_added_and_removed() {
 /// In a cluster of one node, answered charges survive a kill.
 #[test]
 fn a_cluster_of_one_node_survives_a_kill() {
-    let mut fleet = Fleet::begin("cluster-alone", POLICY, 1, 0);
+    let mut fleet = Fleet::plan("cluster-alone", POLICY, 1).started(1);
     for left in [40, 20] {
         let many = fleet.node(0).ask(&["check", "shop", "POST /buy", "user=u", "--count", "20"]);
         assert_eq!(many.code, 0, "{many:?}");
@@ -569,7 +568,7 @@ team = { on = "read", per = ["team"], bucket = "60/day burst 1000000", when_unav
 /// Runs `tollkeeper bench` and returns its report.
 fn load(to: SocketAddr, in_flight: &str, keys: &str, seconds: &str) -> Value {
     let server = to.to_string();
-    let output = crate::support::run(
+    let output = tollkeeper_testkit::run(
         command(["bench", "--server", &server, "--connections", "50", "--json"]).args([
             "--in-flight",
             in_flight,
@@ -609,7 +608,7 @@ fn assert_marked(fleet: &Fleet, node: usize) {
 #[test]
 fn a_node_is_ready_once_it_has_caught_up() {
     let _turn = turn();
-    let mut fleet = Fleet::begin("cluster-ready", LOADED, 3, 0);
+    let mut fleet = Fleet::plan("cluster-ready", LOADED, 3).started(3);
     let leader = fleet.leader();
     let away = (leader + 1) % 3;
     fleet.kill(away);
@@ -625,9 +624,9 @@ fn a_node_is_ready_once_it_has_caught_up() {
 fn an_empty_node_joins_a_large_cluster_that_serves() {
     let keys = "5000000";
     let wanted: u64 = keys.parse().unwrap();
-    let mut fleet = Fleet::plan("cluster-large", LOADED, 4);
-    fleet.flags = ["--max-keys", "20000000", "--log-max-bytes", "1GiB"].map(str::to_owned).to_vec();
-    fleet.init(3);
+    let mut fleet = Fleet::plan("cluster-large", LOADED, 4)
+        .with_flags(&["--max-keys", "20000000", "--log-max-bytes", "1GiB"])
+        .started(3);
     let leader = fleet.leader();
     let at_leader = fleet.seats[leader].clients;
     mark(&fleet, leader);
@@ -674,7 +673,7 @@ fn an_empty_node_joins_a_large_cluster_that_serves() {
 #[test]
 #[ignore = "makes some tens of thousands of log entries; for a release build"]
 fn a_node_that_missed_deleted_log_entries_gets_a_snapshot() {
-    let mut fleet = Fleet::begin("cluster-behind", LOADED, 3, 0);
+    let mut fleet = Fleet::plan("cluster-behind", LOADED, 3).started(3);
     let leader = fleet.leader();
     let at_leader = fleet.seats[leader].clients;
     let behind = (leader + 1) % 3;

@@ -11,11 +11,9 @@ use std::time::Duration;
 
 use tokio::runtime::Runtime;
 use tollkeeper_protocol::client::CheckArgs;
+use tollkeeper_testkit::{Daemon, Directory, Fleet, eventually, turn};
 
 use crate::browser::Browser;
-use crate::fleet::Fleet;
-use crate::machine::turn;
-use crate::support::{Daemon, Directory, eventually};
 
 const POLICY: &str = include_str!("../fixtures/console.toml");
 
@@ -78,7 +76,7 @@ fn look(browser: &Browser, page: &str) {
 fn operators_do_their_tasks_in_a_few_clicks() {
     let _turn = turn();
     let Some(browser) = Browser::start() else { return };
-    let mut fleet = Fleet::begin("console", POLICY, 3, 0);
+    let mut fleet = Fleet::plan("console", POLICY, 3).started(3);
     let export = ["check", "shop", "POST /exports", "team=acme", "tier=pro", "--count", "23"];
     eventually(|| {
         Some(fleet.node(1).ask(&export).code).filter(|code| *code == 1).ok_or("no denial")

@@ -5,11 +5,11 @@ use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
+use tollkeeper_testkit::http::{self, Response, read_to_end};
+use tollkeeper_testkit::{Daemon, Directory, until};
 
 use crate::frontends::serve_policy;
 use crate::grpc::{self, descriptor};
-use crate::http::{self, Response};
-use crate::support::{Daemon, Directory, read_to_end, until};
 
 /// `slow` takes so long that no test sees a unit come back.
 const POLICY: &str = r#"

@@ -3,10 +3,9 @@
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use tollkeeper_testkit::{Fleet, http, turn};
+
 use crate::dose::dose;
-use crate::fleet::Fleet;
-use crate::http;
-use crate::machine::turn;
 
 const POLICY: &str = include_str!("../../examples/policies/media.toml");
 
@@ -82,7 +81,7 @@ fn a_leader_with_a_full_disk_hands_over_and_comes_back_by_itself() {
 /// because a file of the log is a pipe that nobody writes to.
 #[test]
 fn a_node_answers_probes_and_signals_while_it_replays() {
-    let mut fleet = Fleet::begin("disks-replay", POLICY, 1, 0);
+    let mut fleet = Fleet::plan("disks-replay", POLICY, 1).started(1);
     fleet.stop(0);
     let mark = format!("{}/log/mark", fleet.data(0));
     std::fs::remove_file(&mark).unwrap();

@@ -11,10 +11,8 @@ use tollkeeper_protocol::request::{
 };
 use tollkeeper_protocol::response::Response;
 use tollkeeper_protocol::{Code, Envelope, Request, next_frame};
-
-use crate::fleet::Fleet;
-use crate::machine::turn;
-use crate::support::{Daemon, PATIENCE, read_to_end};
+use tollkeeper_testkit::http::read_to_end;
+use tollkeeper_testkit::{Daemon, Fleet, PATIENCE, turn};
 
 /// The time that `tollkeeper serve --help` promises.
 const DRAINED_WITHIN: Duration = Duration::from_secs(4);
@@ -210,7 +208,7 @@ fn a_leader_that_nobody_can_replace_exits_in_time() {
     let _turn = turn();
     let policy = "schema = 1\n[api.media]\nclass.read = ['GET *']\n[api.media.limit]\n\
                   read = { on = 'read', per = ['team'], bucket = '60/min' }\n";
-    let mut fleet = Fleet::begin("drain-leader", policy, 3, 0);
+    let mut fleet = Fleet::plan("drain-leader", policy, 3).started(3);
     let leader = fleet.leader();
     let _stuck = never_read(fleet.node(leader));
     for node in (0..3).filter(|&node| node != leader) {

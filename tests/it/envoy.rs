@@ -5,14 +5,15 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use prost::Message;
+use tollkeeper_testkit::http::send;
+use tollkeeper_testkit::{Daemon, Directory, until};
 
+use crate::frontends::ClientPorts;
 use crate::frontends::{serve, serve_policy};
 use crate::grpc::{
     Answer, Call, Client, Descriptor, HEALTH, Number, OK, OVER_LIMIT, SHOULD_RATE_LIMIT, Span,
     descriptor, framed, read,
 };
-use crate::http::send;
-use crate::support::{Daemon, Directory, until};
 
 pub(crate) fn image(team: &str) -> Descriptor {
     descriptor(&[("method", "POST"), ("path", "/v1/images?size=1"), ("team", team)])

@@ -4,8 +4,8 @@ use std::time::{Duration, Instant};
 
 use tollkeeper_protocol::client::CheckArgs;
 use tollkeeper_protocol::request::Form;
+use tollkeeper_testkit::Fleet;
 
-use crate::fleet::Fleet;
 use crate::grpc::{
     Answer, Call, Connection, Descriptor, HEALTH, OK, OVER_LIMIT, descriptor, framed,
 };
@@ -48,9 +48,10 @@ impl Connection {
 /// UNAVAILABLE.
 #[test]
 fn three_nodes_count_envoys_calls_together() {
-    let mut fleet = Fleet::plan("cluster-rls", POLICY, 3);
-    fleet.flags = ["--rls", "127.0.0.1:0"].map(str::to_owned).to_vec();
-    fleet.init_patient();
+    let mut fleet = Fleet::plan("cluster-rls", POLICY, 3)
+        .with_flags(&["--rls", "127.0.0.1:0"])
+        .patient()
+        .started(3);
     crate::cluster::run(async {
         let mut nodes = Vec::new();
         for node in 0..3 {

@@ -8,11 +8,12 @@ use std::time::{Duration, Instant};
 use h2::Reason;
 use hyper::Request;
 use prost::Message;
+use tollkeeper_testkit::http;
 
 use crate::envoy::image;
+use crate::frontends::ClientPorts;
 use crate::frontends::serve;
 use crate::grpc::{Call, Client, OK, SHOULD_RATE_LIMIT, framed, read};
-use crate::http;
 
 /// Most calls that a connection may have at one time (`STREAMS_MAX` of the frontend).
 const STREAMS_MAX: u32 = 1024;

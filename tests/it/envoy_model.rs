@@ -5,10 +5,10 @@
 use std::collections::HashMap;
 
 use serde_json::json;
+use tollkeeper_testkit::{Directory, command, run};
 
 use crate::frontends::serve_policy;
 use crate::grpc::{Call, Client, Descriptor, Number, OK, descriptor};
-use crate::support::{Directory, command, run};
 
 /// Names that mean something in a policy or in a call, and names that no attribute can have.
 const KEYS: &str = "user path method tier account limit permit settle report descriptor class route \

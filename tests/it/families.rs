@@ -1,8 +1,7 @@
 //! Counters for the entries of a table, and free requests, as operators see them.
 
 use serde_json::{Value, json};
-
-use crate::support::{Daemon, Directory};
+use tollkeeper_testkit::{Daemon, Directory, until};
 
 const POLICY: &str = r#"
 schema = 1
@@ -49,7 +48,7 @@ fn operators_name_the_counter_of_an_entry_and_it_outlasts_other_entries() {
     assert_eq!(decisions, ["allow", "allow", "deny", "allow"]);
     assert_eq!(usage(&daemon, "org=o"), json!([["haiku-*", 2], ["opus-*", 0], ["*", 1]]));
     assert_eq!(usage(&daemon, "org=o model=opus-9"), json!([["opus-*", 0]]));
-    crate::support::until("`top` names the entry", || {
+    until("`top` names the entry", || {
         admin(&daemon, "top").to_string().contains("org=o model=opus-*")
     });
     let explained = daemon.admin_command(&["explain", "llm", "POST /", "org=o", "model=haiku-1"]);
@@ -59,7 +58,7 @@ fn operators_name_the_counter_of_an_entry_and_it_outlasts_other_entries() {
     directory.write("llm.toml", &more);
     daemon.signal("HUP");
     let expected = json!([["a-*", 7], ["haiku-*", 2], ["opus-*", 0], ["*", 1]]);
-    crate::support::until("the new entry is in force", || usage(&daemon, "org=o") == expected);
+    until("the new entry is in force", || usage(&daemon, "org=o") == expected);
 
     admin(&daemon, "override set llm.calls org=o model=opus-4 5/day --reason test");
     assert!(admin(&daemon, "override list").to_string().contains("opus-*"));

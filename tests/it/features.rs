@@ -1,9 +1,9 @@
 //! Each feature that some release does not know, in both directions: a cluster refuses it while such a
 //! release is a member, and takes it afterwards even while a node is down.
 
-use crate::fleet::Fleet;
+use tollkeeper_testkit::{Fleet, Output, binary, command, command_of, run};
+
 use crate::releases::binary_of_format;
-use crate::support::{BINARY, Output, command, command_of, run};
 
 /// What every release knows. A feature's lines are added to its API.
 const POLICY: &str = r#"schema = 1
@@ -124,9 +124,9 @@ fn write_policy(fleet: &Fleet, lines: &str) -> String {
 
 /// Three nodes, of which the third runs this program. There is room for a fourth.
 fn start_beside(name: &str, third: &str) -> Fleet {
-    let mut fleet = Fleet::plan(name, POLICY, 4);
+    let mut fleet = Fleet::plan(name, POLICY, 4).patient();
     third.clone_into(&mut fleet.binaries[2]);
-    fleet.init_patient();
+    fleet.init(3);
     fleet
 }
 
@@ -203,7 +203,7 @@ fn assert_third_follows(fleet: &mut Fleet) {
 /// No feature is used before the node goes down.
 #[test]
 fn one_node_down_blocks_no_feature() {
-    let mut fleet = start_beside("features-down", BINARY);
+    let mut fleet = start_beside("features-down", binary());
     await_format(&fleet, 5);
     restart_without_third(&mut fleet);
     assert_takes_up_to(&fleet, 5);
@@ -236,7 +236,7 @@ fn takes_exactly_what_is_known(format: u8) {
     }
 
     fleet.stop(2);
-    BINARY.clone_into(&mut fleet.binaries[2]);
+    binary().clone_into(&mut fleet.binaries[2]);
     fleet.restart(&[2]);
     await_format(&fleet, 5);
     fleet.kill(2);

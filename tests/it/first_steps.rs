@@ -1,10 +1,9 @@
 //! What a developer does first: write a policy with `init`, and test an application against a server.
 
 use serde_json::{Value, json};
+use tollkeeper_testkit::{Daemon, Directory, command, http, run};
 
 use crate::frontends::serve_policy;
-use crate::http;
-use crate::support::{Daemon, Directory, command, run};
 
 const POLICY: &str = r#"schema = 1
 [api.shop]

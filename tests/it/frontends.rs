@@ -11,13 +11,38 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
+use tollkeeper_testkit::http::{self, send};
+use tollkeeper_testkit::{Daemon, Directory, binary, skipped, turn, until};
 
 use crate::grpc;
-use crate::http::{self, Response, send};
-use crate::machine::turn;
-use crate::support::{Daemon, Directory, skipped, until};
 
 const MIB: u64 = 1024 * 1024;
+
+/// Requests to the ports for HTTP and Redis.
+pub(crate) trait ClientPorts {
+    fn resp(&self) -> SocketAddr;
+
+    fn http(&self) -> SocketAddr;
+
+    /// Asserts that other clients are served.
+    fn assert_serves(&self);
+}
+
+impl ClientPorts for Daemon {
+    fn resp(&self) -> SocketAddr {
+        self.serves("resp")
+    }
+
+    fn http(&self) -> SocketAddr {
+        self.serves("http")
+    }
+
+    fn assert_serves(&self) {
+        assert_eq!(http::send(self.resp(), b"PING\r\nQUIT\r\n"), "+PONG\r\n+OK\r\n");
+        let peek = r#"{"api":"media","class":"read","attributes":{"team":"x"}}"#;
+        assert_eq!(http::post(self.http(), "/v1/peek", peek).status, 200);
+    }
+}
 
 /// Starts a server with all frontends and the example policy `media.toml`.
 pub(crate) fn serve(arguments: &[&str]) -> Daemon {
@@ -30,34 +55,6 @@ pub(crate) fn serve_policy(policy: &str, arguments: &[&str]) -> Daemon {
     let all = ["--resp", "127.0.0.1:0", "--http", "127.0.0.1:0", "--rls", "127.0.0.1:0"];
     let policy = ["--workers", "1", "--policy", policy];
     Daemon::start_with(&[&all[..], &policy, arguments].concat())
-}
-
-impl Daemon {
-    fn resp(&self) -> SocketAddr {
-        self.serves("resp")
-    }
-
-    fn http(&self) -> SocketAddr {
-        self.serves("http")
-    }
-
-    /// Sends an HTTP request.
-    pub(crate) fn request(
-        &self,
-        method: &str,
-        path: &str,
-        headers: &[&str],
-        body: &str,
-    ) -> Response {
-        http::ask(self.http(), method, path, headers, body).unwrap()
-    }
-
-    /// Asserts that other clients are served.
-    pub(crate) fn assert_serves(&self) {
-        assert_eq!(http::send(self.resp(), b"PING\r\nQUIT\r\n"), "+PONG\r\n+OK\r\n");
-        let peek = r#"{"api":"media","class":"read","attributes":{"team":"x"}}"#;
-        assert_eq!(http::post(self.http(), "/v1/peek", peek).status, 200);
-    }
 }
 
 #[test]
@@ -217,7 +214,7 @@ fn the_python_client_agrees_with_the_server() {
     let run = Command::new("python3")
         .args(["-B", "-m", "unittest"])
         .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/clients/python"))
-        .env("TOLLKEEPER", crate::support::BINARY)
+        .env("TOLLKEEPER", binary())
         .output();
     let Ok(run) = run else { return skipped("there is no python3") };
     assert!(run.status.success(), "{}", String::from_utf8_lossy(&run.stderr));

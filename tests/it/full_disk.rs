@@ -5,9 +5,8 @@ use std::net::TcpListener;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::Value;
+use tollkeeper_testkit::{Daemon, Directory, MountNamespace, Starting, command, http, until};
 
-use crate::http;
-use crate::support::{Daemon, Directory, MountNamespace, Starting, command, until};
 use crate::webhook::SECRET;
 
 const POLICY: &str = "schema = 1\n[api.shop.limit]\n\

@@ -1,10 +1,7 @@
 //! One caller fills limits with made-up keys. All other limits go on counting.
 
 use serde_json::json;
-
-use crate::fleet::Fleet;
-use crate::http;
-use crate::support::{Daemon, Directory, until};
+use tollkeeper_testkit::{Daemon, Directory, Fleet, http, turn, until};
 
 const POLICY: &str = r#"
 schema = 1
@@ -67,9 +64,10 @@ fn a_good_login_clears_a_private_counter() {
 
 #[test]
 fn a_flood_at_a_follower_switches_off_no_other_limit() {
-    let _turn = crate::machine::turn();
-    let mut fleet = Fleet::plan("full-tables", POLICY, 3);
-    fleet.flags = ["--max-keys", "200"].map(str::to_owned).to_vec();
-    fleet.init_patient();
+    let _turn = turn();
+    let fleet = Fleet::plan("full-tables", POLICY, 3)
+        .with_flags(&["--max-keys", "200"])
+        .patient()
+        .started(3);
     flood_and_count(fleet.node((fleet.leader() + 1) % 3));
 }

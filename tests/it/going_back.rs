@@ -4,10 +4,11 @@
 use std::collections::BTreeMap;
 use std::fs;
 
-use crate::http::post;
+use tollkeeper_testkit::http::post;
+use tollkeeper_testkit::{Daemon, Directory, Starting, binary, command_of, run};
+
 use crate::redis_upgrade::ask;
 use crate::releases::binary_of_format;
-use crate::support::{BINARY, Daemon, Directory, Starting, command_of, run};
 
 const POLICY: &str = r#"
 schema = 1
@@ -81,7 +82,7 @@ fn store(name: &str, case: &str, client: &str) -> Stored {
         ["data", "backup"].map(|name| directory.0.join(name).display().to_string());
     let more = if has_long_periods(case) { LONG_PERIODS } else { "" };
     let policy = directory.write("new.toml", &format!("{POLICY}{more}"));
-    let daemon = serve(BINARY, &data, &policy, &[]).unwrap();
+    let daemon = serve(binary(), &data, &policy, &[]).unwrap();
     let admin = |words: &str| daemon.admin_command(&words.split(' ').collect::<Vec<_>>()).ok();
     admin("identity put key=k1 account=a1");
     admin("override set shop.plan account=a1 50/month");
@@ -119,12 +120,12 @@ fn files(data: &str) -> BTreeMap<String, Vec<u8>> {
 #[test]
 fn the_version_rises_only_with_what_406ee3e_cannot_read() {
     for (case, format) in CASES {
-        let Stored { directory, data, backup } = store("going-back-versions", case, BINARY);
+        let Stored { directory, data, backup } = store("going-back-versions", case, binary());
         assert_eq!(fs::read(format!("{data}/instance")).unwrap()[8], format, "{case}");
         let restored = directory.0.join("restored").display().to_string();
-        run(&mut command_of(BINARY, ["restore", &backup, "--data", &restored])).ok();
+        run(&mut command_of(binary(), ["restore", &backup, "--data", &restored])).ok();
         for data in [data, restored.clone()] {
-            assert_whole(serve(BINARY, &data, &format!("{restored}/policy"), &[]).unwrap());
+            assert_whole(serve(binary(), &data, &format!("{restored}/policy"), &[]).unwrap());
         }
     }
 }
@@ -180,9 +181,9 @@ fn assert_opens_all(format: u8) {
 #[test]
 fn format_4_refuses_totals_by_the_version_and_changes_nothing() {
     let Some(old) = binary_of_format(4) else { return };
-    let Stored { directory, data, backup } = store("going-back-totals", CASES[0].0, BINARY);
+    let Stored { directory, data, backup } = store("going-back-totals", CASES[0].0, binary());
     let kept = directory.write("kept.toml", &POLICY.replace("per =", "keep = '9day', per ="));
-    let daemon = serve(BINARY, &data, &kept, &[]).unwrap();
+    let daemon = serve(binary(), &data, &kept, &[]).unwrap();
     daemon.ask(&["check", "shop", "GET /", "key=k2"]);
     daemon.admin_command(&["backup", &backup]).ok();
     stop(daemon);

@@ -7,8 +7,7 @@ use hyper::{HeaderMap, Request, Response};
 use prost::Message;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::runtime::Runtime;
-
-use crate::support::Daemon;
+use tollkeeper_testkit::Daemon;
 
 pub(crate) const HEALTH: &str = "/grpc.health.v1.Health/Check";
 pub(crate) const SHOULD_RATE_LIMIT: &str =

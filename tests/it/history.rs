@@ -6,12 +6,11 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use serde_json::{Value, json};
 use tollkeeper::policy::parse_time;
 use tollkeeper_protocol::client::{CheckArgs, Client};
+use tollkeeper_testkit::{
+    Daemon, Directory, Fleet, avoid_midnight, command, eventually, http, patient, run, turn,
+};
 
-use crate::fleet::Fleet;
 use crate::frontends::serve_policy;
-use crate::http;
-use crate::machine::{avoid_midnight, turn};
-use crate::support::{Daemon, Directory, command, eventually, patient, run};
 
 const POLICY: &str = r#"schema = 1
 [api.shop]
@@ -245,7 +244,7 @@ fn policy_check_warns_of_totals_without_names_and_says_their_memory() {
 fn a_node_that_joins_and_a_restored_backup_have_the_totals_of_the_cluster() {
     let _turn = turn();
     avoid_midnight();
-    let mut fleet = Fleet::begin("history-cluster", POLICY, 2, 1);
+    let mut fleet = Fleet::plan("history-cluster", POLICY, 3).started(2);
     let seen = check(fleet.node(0), "/see", "ada", 40) + check(fleet.node(1), "/see", "ada", 40);
     eventually(|| {
         check(fleet.node(1), "/buy", "bob", 5);
@@ -270,7 +269,7 @@ fn a_node_that_joins_and_a_restored_backup_have_the_totals_of_the_cluster() {
 #[test]
 fn denials_of_all_nodes_are_found_after_a_restart_and_a_missing_node_is_named() {
     let _turn = turn();
-    let mut fleet = Fleet::begin("history-restart", POLICY, 3, 0);
+    let mut fleet = Fleet::plan("history-restart", POLICY, 3).started(3);
     let second = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
     let (began, mut denied) = (second(), BTreeMap::new());
     for user in 0..30 {

@@ -15,9 +15,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use tollkeeper_testkit::{Daemon, ProcessorWaits, eventually_within, turn};
+
 use crate::dose::dose;
-use crate::machine::{ProcessorWaits, turn};
-use crate::support::Daemon;
 
 const HELLO: u16 = 0x0001;
 const PING: u16 = 0x0002;
@@ -58,34 +58,6 @@ const MIB: u64 = 1024 * KIB;
 /// use the same processors and the server is a debug build.
 const PROMPT: Duration = Duration::from_millis(500);
 
-impl Daemon {
-    fn connect(&self) -> Peer {
-        Peer::connect(self.address)
-    }
-
-    /// A connection after its handshake.
-    fn greeted(&self) -> Peer {
-        let mut peer = self.connect();
-        peer.send(&hello(1, 1));
-        let answer = peer.receive().expect("an answer to HELLO");
-        assert_eq!(answer.op, HELLO | 0x8000);
-        peer
-    }
-
-    /// Waits until this many connections are open.
-    fn await_connections(&self, wanted: u64, within: Duration) {
-        let began = Instant::now();
-        loop {
-            let open = self.metric(CONNECTIONS);
-            if open == wanted {
-                return;
-            }
-            assert!(began.elapsed() < within, "{open} connections are open, not {wanted}");
-            std::thread::sleep(Duration::from_millis(50));
-        }
-    }
-}
-
 /// A received frame.
 #[derive(Debug)]
 struct Frame {
@@ -105,6 +77,38 @@ impl Frame {
     fn allowed(&self) -> bool {
         assert_ne!(self.op, ERROR, "{self:?}");
         self.body[0] == 1
+    }
+}
+
+/// Connections to the port of the binary protocol.
+trait BinaryPort {
+    fn connect(&self) -> Peer;
+
+    /// A connection after its handshake.
+    fn greeted(&self) -> Peer;
+
+    /// Waits until this many connections are open.
+    fn await_connections(&self, wanted: u64, within: Duration);
+}
+
+impl BinaryPort for Daemon {
+    fn connect(&self) -> Peer {
+        Peer::connect(self.address)
+    }
+
+    fn greeted(&self) -> Peer {
+        let mut peer = self.connect();
+        peer.send(&hello(1, 1));
+        let answer = peer.receive().expect("an answer to HELLO");
+        assert_eq!(answer.op, HELLO | 0x8000);
+        peer
+    }
+
+    fn await_connections(&self, wanted: u64, within: Duration) {
+        eventually_within(within, || match self.metric(CONNECTIONS) {
+            open if open == wanted => Ok(()),
+            open => Err(format!("{open} connections are open, not {wanted}")),
+        });
     }
 }
 

@@ -5,9 +5,9 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
+use tollkeeper_testkit::{Directory, http, skipped, until};
+
 use crate::frontends::serve_policy;
-use crate::http;
-use crate::support::{Directory, skipped, until};
 
 const POLICY: &str = r#"
 schema = 1

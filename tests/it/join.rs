@@ -1,8 +1,7 @@
 //! Adding nodes to a cluster: a new node is a learner first, and votes once it has caught up.
 
 use serde_json::Value;
-
-use crate::fleet::{Fleet, Seat};
+use tollkeeper_testkit::{Fleet, Seat};
 
 const POLICY: &str = r#"
 schema = 1
@@ -36,7 +35,7 @@ fn role(fleet: &Fleet, at: usize, node: usize) -> Option<String> {
 /// then had to wait for that node.
 #[test]
 fn a_node_votes_only_once_it_has_caught_up() {
-    let mut fleet = Fleet::begin_patient("join-late", POLICY, 1);
+    let mut fleet = Fleet::plan("join-late", POLICY, 4).patient().started(3);
     let leader = fleet.leader();
     let starting = fleet.start(3);
     add_learner(fleet.seats[leader], 3, fleet.seats[3]);
@@ -80,7 +79,7 @@ fn a_node_votes_only_once_it_has_caught_up() {
 /// member.
 #[test]
 fn a_learner_can_join_late_and_be_removed() {
-    let mut fleet = Fleet::begin("join-back", POLICY, 1, 1);
+    let mut fleet = Fleet::plan("join-back", POLICY, 2).started(1);
     let starting = std::thread::scope(|scope| {
         let [at, seat] = [fleet.seats[0], fleet.seats[1]];
         scope.spawn(move || add_learner(at, 1, seat));

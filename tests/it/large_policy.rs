@@ -9,10 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use tollkeeper_protocol::client::CheckArgs;
-
-use crate::fleet::{Fleet, connect};
-use crate::machine::turn;
-use crate::support::{Daemon, Directory, PATIENCE};
+use tollkeeper_testkit::{Daemon, Directory, Fleet, PATIENCE, connect, turn};
 
 /// The policy for the checks.
 const SHOP: &str = "schema = 1\n[api.shop.limit]\n\
@@ -95,7 +92,7 @@ fn a_node_answers_while_it_loads_a_large_policy() {
 #[test]
 fn a_cluster_answers_while_it_loads_a_large_policy() {
     let _turn = turn();
-    let fleet = Fleet::begin("large-policy-cluster", SHOP, 3, 0);
+    let fleet = Fleet::plan("large-policy-cluster", SHOP, 3).started(3);
     let servers: Vec<SocketAddr> = fleet.seats.iter().map(|seat| seat.clients).collect();
     assert_answers_go_on(&servers, |policy| {
         let path = fleet.directory.write("large.toml", policy);

@@ -6,9 +6,9 @@ mod site;
 
 use std::fs;
 
+use tollkeeper_testkit::{Fleet, Starting, command, run, until};
+
 use crate::dose::dose;
-use crate::fleet::Fleet;
-use crate::support::{Starting, command, run, until};
 
 use site::{POLICY, Site, flip};
 

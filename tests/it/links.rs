@@ -2,9 +2,8 @@
 //! its status, its metrics and its health checks.
 
 use serde_json::Value;
+use tollkeeper_testkit::{Fleet, command, http, run};
 
-use crate::fleet::Fleet;
-use crate::http;
 use crate::wires::{NODES, Wire, Wires};
 
 const POLICY: &str = "schema = 1\n[api.shop.limit]\n\
@@ -145,13 +144,13 @@ fn a_cluster_that_could_not_begin_begins_at_the_next_attempt() {
 /// its uptime was the age of the cluster.
 #[test]
 fn a_new_node_answers_clients_once_it_knows_the_policy() {
-    let mut fleet = Fleet::begin("links-join", POLICY, 1, 1);
+    let mut fleet = Fleet::plan("links-join", POLICY, 2).started(1);
     let starting = fleet.start(1);
     let server = fleet.seats[1].clients.to_string();
     let asking = std::thread::spawn(move || {
         let check = ["check", "shop", "POST /buy", "user=u", "--server", &server];
         loop {
-            let asked = crate::support::run(&mut crate::support::command(check));
+            let asked = run(&mut command(check));
             if asked.code == 0 {
                 return;
             }

@@ -1,9 +1,7 @@
 //! `tollkeeper log inspect` on the logs of stopped nodes.
 
 use tollkeeper_protocol::client::CheckArgs;
-
-use crate::fleet::Fleet;
-use crate::support::{command, run};
+use tollkeeper_testkit::{Fleet, command, run};
 
 const POLICY: &str = r#"
 schema = 1

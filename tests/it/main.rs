@@ -7,11 +7,7 @@ mod browser;
 mod families;
 mod features;
 mod first_steps;
-mod fleet;
 mod grpc;
-mod http;
-mod machine;
-mod support;
 mod traffic;
 mod wires;
 

@@ -7,12 +7,10 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use tollkeeper::config::{Config, RawSettings};
+use tollkeeper_testkit::{Directory, Fleet, command, http, run};
 
-use crate::fleet::Fleet;
 use crate::frontends::{serve, serve_policy};
-use crate::http;
 use crate::openapi::{operations, page};
-use crate::support::{Directory, command, run};
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 
@@ -165,7 +163,7 @@ fn the_manual_has_all_metrics_with_their_types_and_labels() {
     let policy = directory.write("policy.toml", POLICY);
     let alone = serve_policy(&policy, &["--tls", &tls, "--data", &data]);
     alone.admin_command(&["snapshot", "now"]).ok();
-    let fleet = Fleet::begin("manual-metrics-cluster", POLICY, 2, 0);
+    let fleet = Fleet::plan("manual-metrics-cluster", POLICY, 2).started(2);
     let of_cluster = fleet.until("a node knows its peer", |fleet| {
         Some(http::get(fleet.seats[0].admin, "/metrics").body).filter(|it| it.contains("{peer="))
     });

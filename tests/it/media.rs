@@ -8,8 +8,7 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use serde_json::{Value, json};
-
-use crate::support::{Daemon, Output};
+use tollkeeper_testkit::{Daemon, Output};
 
 const IMAGES: &str = "POST /v1/images";
 

@@ -15,15 +15,14 @@ use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tokio::task::JoinHandle;
 use tollkeeper_protocol::client::{Answer, CheckArgs, Client, Handle};
 use tollkeeper_protocol::request::Form;
-
-use crate::fleet::{Fleet, check_under_load, connect};
-use crate::machine::avoid_midnight;
-use crate::support::{PATIENCE, until};
+use tollkeeper_testkit::{
+    Fleet, PATIENCE, avoid_midnight, check_under_load, connect, until, until_async,
+};
 
 /// No unit of these limits comes back during a test. Each limit is on the path of its name.
 const POLICY: &str = r#"
@@ -125,12 +124,10 @@ impl Callers {
 
     /// Waits until each node answers from memory.
     async fn await_memory(&self) {
-        let began = Instant::now();
+        let probe = request("large", "probe", 1);
         for caller in &self.0 {
-            while !caller.check(&request("large", "probe", 1)).await.is_from_memory() {
-                assert!(began.elapsed() < PATIENCE, "{} uses the log", caller.client.addr());
-                tokio::time::sleep(Duration::from_millis(20)).await;
-            }
+            let what = format!("{} answers from memory", caller.client.addr());
+            until_async(&what, async || caller.check(&probe).await.is_from_memory()).await;
         }
     }
 

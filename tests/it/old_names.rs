@@ -4,12 +4,11 @@
 use std::net::SocketAddr;
 
 use serde_json::{Value, json};
+use tollkeeper_testkit::http::{get, post};
+use tollkeeper_testkit::{Daemon, Directory, Fleet, Starting, command, run};
 
-use crate::fleet::Fleet;
 use crate::frontends::serve_policy;
 use crate::grpc::{Client, OK, OVER_LIMIT, descriptor};
-use crate::http::{get, post};
-use crate::support::{Daemon, Directory, Starting, command, run};
 
 const POLICY: &str = "schema = 1
 [api.shop]
@@ -205,7 +204,7 @@ fn a_diff_has_the_old_fields_beside_the_new_ones() {
 
 #[test]
 fn a_cluster_takes_and_answers_the_old_fields() {
-    let fleet = Fleet::begin("old-cluster", POLICY, 1, 0);
+    let fleet = Fleet::plan("old-cluster", POLICY, 1).started(1);
     let node = fleet.leader();
     let taken = fleet.admin_command(node, &["cluster", "snapshot", "--json"]).ok().json().remove(0);
     assert!(taken["snapshot"] == "asked for" && taken["log_bytes"].is_u64(), "{taken}");

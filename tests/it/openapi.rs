@@ -4,11 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use serde_json::{Value, json};
+use tollkeeper_testkit::http::{self, Response};
+use tollkeeper_testkit::{Daemon, Directory, Fleet, eventually, until};
 
-use crate::fleet::Fleet;
 use crate::frontends::{serve, serve_policy};
-use crate::http::{self, Response};
-use crate::support::{Daemon, Directory, eventually, until};
 
 const MEDIA: &str = include_str!("../../examples/policies/media.toml");
 

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use serde_json::{Value, json};
-
-use crate::machine::avoid_midnight;
-use crate::support::{Daemon, Directory, Output, command, run, until};
+use tollkeeper_testkit::{
+    Daemon, Directory, Output, PATIENCE, avoid_midnight, command, run, until,
+};
 
 /// Limits that refill too slowly for any test to notice.
 const BEFORE: &str = "schema = 1
@@ -263,7 +263,7 @@ fn an_override_ends_at_its_time() {
     assert_eq!(set.code, 0, "{set:?}");
     let began = std::time::Instant::now();
     while left(&daemon, "shop", &["GET /size", "user=u"]) == 1 {
-        assert!(began.elapsed() < crate::support::PATIENCE);
+        assert!(began.elapsed() < PATIENCE);
     }
     assert_eq!(left(&daemon, "shop", &["GET /size", "user=u"]), 10);
     let list = daemon.admin_command(&["override", "list"]);

@@ -2,11 +2,9 @@
 //! bound under all faults.
 
 use serde_json::{Value, json};
+use tollkeeper_testkit::{Daemon, Fleet, http, until};
 
-use crate::fleet::Fleet;
 use crate::grpc::{self, OK, descriptor};
-use crate::http;
-use crate::support::{Daemon, until};
 
 const POLICY: &str = r#"schema = 1
 [api.shop.limit]

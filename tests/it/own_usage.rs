@@ -9,9 +9,9 @@ use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
 use serde_json::Value;
 use tollkeeper_protocol::client::{CheckArgs, Client};
+use tollkeeper_testkit::{Daemon, Directory, patient};
 
 use crate::frontends::serve_policy;
-use crate::support::{Daemon, Directory, patient};
 
 const ATTRIBUTES: &str = "attribute.k = { query = 'api_key' }
 attribute.visit = { cookie = 'sid' }

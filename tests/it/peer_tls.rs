@@ -9,10 +9,9 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tollkeeper::tls::peer_name;
 use tollkeeper_protocol::client::tls::{self, Credentials};
+use tollkeeper_testkit::http::read_to_end;
+use tollkeeper_testkit::{Fleet, PATIENCE, turn};
 
-use crate::fleet::Fleet;
-use crate::machine::turn;
-use crate::support::{PATIENCE, read_to_end};
 use crate::tls::{Certificates, block_on};
 use crate::traffic::{self, Traffic};
 
@@ -111,7 +110,7 @@ fn a_running_cluster_moves_to_tls_node_by_node() {
     let _turn = turn();
     let made = Certificates::new("peer-tls-move");
     made.make(&["node", "--cluster", CLUSTER, "1=127.0.0.1", "2=127.0.0.1", "3=127.0.0.1"]);
-    let mut fleet = Fleet::begin("peer-move", traffic::POLICY, 3, 0);
+    let mut fleet = Fleet::plan("peer-move", traffic::POLICY, 3).started(3);
     let traffic = Traffic::start(&fleet);
     for peer_tls in ["accept", "require"] {
         for node in 0..3 {

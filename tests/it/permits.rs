@@ -7,11 +7,9 @@ use serde_json::{Value, json};
 use tollkeeper_protocol::client::{CheckArgs, Client, ClientError, OnUnavailable, Options};
 use tollkeeper_protocol::request::Form;
 use tollkeeper_protocol::status::{Code, Decision, Retry};
+use tollkeeper_testkit::{Daemon, Directory, Fleet, PATIENCE, http};
 
-use crate::fleet::Fleet;
 use crate::frontends::serve_policy;
-use crate::http;
-use crate::support::{Daemon, Directory, PATIENCE};
 
 const POLICY: &str = r#"
 schema = 1

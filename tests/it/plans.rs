@@ -2,18 +2,17 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 
 use serde_json::{Value, json};
 use tollkeeper_protocol::client::{CheckArgs, Client, Cluster};
 use tollkeeper_protocol::request::Form;
 use tollkeeper_protocol::status::Decision;
+use tollkeeper_testkit::{
+    Daemon, Directory, Fleet, Output, avoid_midnight, http, patient, turn, until,
+};
 
-use crate::fleet::Fleet;
 use crate::frontends::serve_policy;
-use crate::machine::{avoid_midnight, turn};
-use crate::support::{Daemon, Directory, Output, patient, until};
-use crate::{grpc, http};
+use crate::grpc;
 
 const POLICY: &str = r#"schema = 1
 [api.shop]
@@ -167,7 +166,7 @@ async fn fifty_callers_get_exactly_plan_and_credits_although_the_leader_is_kille
          plan = {{ {link}, calendar = '600/month', keep = '9day', otherwise = 'credits' }}\n\
          credits = {{ {link}, level = 1400 }}\n"
     );
-    let mut fleet = Fleet::begin("plans-leader", &policy, 3, 0);
+    let mut fleet = Fleet::plan("plans-leader", &policy, 3).started(3);
     let (leader, paid) = (fleet.leader(), Arc::new([(); 2].map(|()| AtomicU64::new(0))));
     let nodes: Vec<String> =
         (0..3).map(|node| fleet.node(node).serves("binary").to_string()).collect();
@@ -186,9 +185,7 @@ async fn fifty_callers_get_exactly_plan_and_credits_although_the_leader_is_kille
     };
     let callers: Vec<_> =
         (0..50).map(|_| tokio::spawn(call(nodes.clone(), Arc::clone(&paid)))).collect();
-    while paid[0].load(Ordering::Relaxed) < 500 {
-        std::thread::sleep(Duration::from_millis(1));
-    }
+    until("the plan is half used", || paid[0].load(Ordering::Relaxed) >= 500);
     fleet.kill(leader);
     for caller in callers {
         caller.await.unwrap();
@@ -209,7 +206,7 @@ async fn fifty_callers_get_exactly_plan_and_credits_although_the_leader_is_kille
 fn a_node_that_is_alone_follows_the_chain_but_spends_no_credits() {
     let _turn = turn();
     avoid_midnight();
-    let mut fleet = Fleet::begin("plans-alone", POLICY, 2, 0);
+    let mut fleet = Fleet::plan("plans-alone", POLICY, 2).started(2);
     for words in [
         "identity put account=a extra=yes",
         "identity put account=b extra=yes",

@@ -1,8 +1,7 @@
 //! `tollkeeper policy check` and `policy test`.
 
 use serde_json::json;
-
-use crate::support::{Directory, Output, command, run};
+use tollkeeper_testkit::{Directory, Output, command, run};
 
 const GOOD: &str = "schema = 1
 [api.shop]

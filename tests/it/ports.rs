@@ -10,11 +10,10 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::version::TLS12;
 use tollkeeper_protocol::client::tls::{self, Credentials};
+use tollkeeper_testkit::{Daemon, Directory, PATIENCE, Starting, binary, command_of, http, until};
 
 use crate::frontends::serve;
 use crate::grpc::{self, Call, SHOULD_RATE_LIMIT, framed};
-use crate::http;
-use crate::support::{BINARY, Daemon, Directory, PATIENCE, Starting, command_of, until};
 use crate::tls::{Certificates, block_on};
 
 const ANY: &str = "127.0.0.1:0";
@@ -223,7 +222,7 @@ fn clients_may_speak_tls_1_2_but_peers_may_not() {
 /// Starts a server with all ports, after a shell has run `ulimit` with these arguments.
 fn with_ulimit(limits: &str, more: &[&str]) -> Daemon {
     let script = format!("ulimit {limits} && exec \"$@\"");
-    let mut shell = command_of("sh", ["-c", &script, "sh", BINARY, "serve", "--workers", "1"]);
+    let mut shell = command_of("sh", ["-c", &script, "sh", binary(), "serve", "--workers", "1"]);
     Starting::of(shell.args(PORTS).args(more)).ready()
 }
 
@@ -330,7 +329,7 @@ fn a_webhook_without_ca_certificates_is_warned_about() {
     let directory = Directory::new("ports-ca");
     let (secret, empty) =
         (directory.write("secret", &"A".repeat(32)), directory.write("ca.pem", ""));
-    let mut serve = command_of(BINARY, ["serve", "--listen", ANY]);
+    let mut serve = command_of(binary(), ["serve", "--listen", ANY]);
     // No limit of the policy notifies, so nothing is sent.
     serve.args(["--webhook", "https://127.0.0.1:9/", "--webhook-secret-file", &secret]);
     let daemon = Starting::of(serve.env("SSL_CERT_FILE", empty).env_remove("SSL_CERT_DIR")).ready();

@@ -3,9 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::fleet::Fleet;
-use crate::machine::turn;
-use crate::support::MountNamespace;
+use tollkeeper_testkit::{Fleet, MountNamespace, turn};
 
 const UNITS: u64 = 1_000_000;
 
@@ -103,8 +101,7 @@ fn a_node_with_a_full_disk_stops_and_the_others_continue() {
 /// start with its old number. It says what to do instead, and that must work.
 #[test]
 fn with_fsync_os_a_node_that_lost_power_needs_a_new_number() {
-    let mut fleet = Fleet::plan("power-weak", &policy(0), 4);
-    fleet.flags = ["--fsync", "os"].map(str::to_owned).to_vec();
+    let mut fleet = Fleet::plan("power-weak", &policy(0), 4).with_flags(&["--fsync", "os"]);
     let boot = |fleet: &Fleet, number: u8| {
         let id = format!("0000000{number}-0000-4000-8000-000000000000\n");
         fleet.directory.write("boot-id", &id)

@@ -10,10 +10,9 @@ use std::time::{Duration, Instant};
 use prost::Message;
 use tollkeeper_protocol::client::{CheckArgs, Client, ClientError, OnUnavailable, Options};
 use tollkeeper_protocol::status::Code;
+use tollkeeper_testkit::{Daemon, Directory, Output, PATIENCE, command, http, patient, run, until};
 
 use crate::grpc::{self, Call, SHOULD_RATE_LIMIT, descriptor, framed};
-use crate::http;
-use crate::support::{Daemon, Directory, PATIENCE, command, patient, run, until};
 use crate::tls::Certificates;
 
 const POLICY: &str = "schema = 1
@@ -107,7 +106,7 @@ impl Server {
     }
 
     /// Runs a command at the admin address, with the token of `ops` once that exists.
-    fn as_ops(&self, words: &[&str]) -> crate::support::Output {
+    fn as_ops(&self, words: &[&str]) -> Output {
         let mut command = command(words);
         command.args(["--admin", &self.daemon.admin.to_string()]);
         let token = self.directory.0.join("ops");

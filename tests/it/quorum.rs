@@ -7,9 +7,7 @@ use std::time::{Duration, Instant};
 use tollkeeper_protocol::client::CheckArgs;
 use tollkeeper_protocol::request::Form;
 use tollkeeper_protocol::status::Code;
-
-use crate::fleet::{Fleet, code};
-use crate::machine::turn;
+use tollkeeper_testkit::{Fleet, code, turn};
 
 const UNITS: u64 = 1_000_000;
 
@@ -38,7 +36,7 @@ fn test_lost_majority(name: &str, survivor_leads: bool) {
          day = {{ on = '/day', per = ['user'], fixed = '{UNITS}/day', align = 'first', \
          when_unavailable = 'deny' }}\n"
     );
-    let fleet = Fleet::begin(name, &policy, 3, 0);
+    let fleet = Fleet::plan(name, &policy, 3).started(3);
     let args = CheckArgs::new().value("method", "POST").value("path", "/day").value("user", "u");
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();

@@ -5,9 +5,9 @@ use std::net::{SocketAddr, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use crate::fleet::Fleet;
+use tollkeeper_testkit::{Daemon, Directory, Fleet, PATIENCE, Starting, binary, command_of};
+
 use crate::releases::binary_of_format;
-use crate::support::{BINARY, Daemon, Directory, PATIENCE, Starting, command_of};
 use crate::traffic::POLICY;
 
 const FIXED: &str = "EVALSHA 628bd136a573a06b346879695681af12ccef300f 1";
@@ -63,7 +63,7 @@ fn upgrade_single_node(format: u8) {
     let directory = Directory::new(&format!("redis-upgrade-single-{format}"));
     let data = directory.0.join("data").display().to_string();
     let mut count = 0;
-    for binary in [&old, BINARY, BINARY] {
+    for binary in [&old, binary(), binary()] {
         let mut serve = command_of(binary, ["serve", "--data", &data, "--resp", "127.0.0.1:0"]);
         let daemon =
             Starting::of(serve.args(["--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0"])).ready();
@@ -95,14 +95,14 @@ fn upgrade_single_node(format: u8) {
 /// restarted, and the other two serve a client all the while.
 fn upgrade_cluster(format: u8) {
     let Some(old) = binary_of_format(format) else { return };
-    let mut fleet = Fleet::plan(&format!("redis-upgrade-{format}"), POLICY, 3);
-    fleet.flags.extend(["--resp", "127.0.0.1:0"].map(str::to_owned));
+    let mut fleet = Fleet::plan(&format!("redis-upgrade-{format}"), POLICY, 3)
+        .with_flags(&["--resp", "127.0.0.1:0"]);
     fleet.binaries.fill(old.clone());
     fleet.init(3);
     let address = |fleet: &Fleet, node: usize| fleet.node(node).serves("resp");
     let mut counts = Counts::default();
     (1..=3).for_each(|count| assert_eq!(request(address(&fleet, 0), "idle"), [Some(count); 4]));
-    for (node, binary) in [(0, BINARY), (1, BINARY), (0, &old), (0, BINARY), (2, BINARY)] {
+    for (node, binary) in [(0, binary()), (1, binary()), (0, &old), (0, binary()), (2, binary())] {
         let others = [1, 2].map(|next| address(&fleet, (node + next) % 3));
         counts.during(others, || {
             fleet.admin_command(node, &["cluster", "snapshot"]).ok();

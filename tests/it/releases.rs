@@ -14,15 +14,14 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, Instant};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::{Value, json};
-
-use crate::fleet::Fleet;
-use crate::support::{
-    BINARY, Daemon, Directory, PATIENCE, Starting, command, command_of, run, skipped,
+use tollkeeper_testkit::{
+    Daemon, Directory, Fleet, PATIENCE, Starting, binary, command, command_of, eventually_within,
+    run, share, skipped,
 };
+
 use crate::webhook;
 
 use scenario::{ROUNDS, assert_counters, assert_round, policy};
@@ -71,7 +70,7 @@ impl Stored {
         copy(from, &directory.0);
         directory.write("policy.toml", &policy(format));
         let given = serde_json::from_slice(&fs::read(from.join("given.json")).unwrap()).unwrap();
-        Self { directory, format, given, server: BINARY.to_owned() }
+        Self { directory, format, given, server: binary().to_owned() }
     }
 
     fn path(&self, name: &str) -> String {
@@ -213,16 +212,9 @@ fn files(top: &Path) -> Vec<(PathBuf, Vec<u8>)> {
 fn fleet_of(name: &str, format: u8) -> (Fleet, UdpSocket) {
     let address = |node: u16| SocketAddr::from((Ipv4Addr::LOCALHOST, 19_440 + node));
     // Otherwise this could hold the addresses while it waits for a test that needs the whole machine.
-    crate::machine::share();
-    let began = Instant::now();
-    let lock = loop {
-        match UdpSocket::bind(address(0)) {
-            Ok(lock) => break lock,
-            // Another test may have them for as long as it takes to record a cluster.
-            Err(error) => assert!(began.elapsed() < 10 * PATIENCE, "{error}"),
-        }
-        std::thread::sleep(Duration::from_millis(10));
-    };
+    share();
+    // Another test may have them for as long as it takes to record a cluster.
+    let lock = eventually_within(10 * PATIENCE, || UdpSocket::bind(address(0)));
     let mut fleet = Fleet::plan(name, &policy(format), 4);
     // The log records this path, and a fixture must have none of the machine that made it.
     fleet.policy = "policy.toml".to_owned();
@@ -369,7 +361,7 @@ fn an_upgrade_that_is_killed_at_any_step_goes_on_at_the_next_start() {
     if !traces.is_ok_and(|status| status.success()) {
         return skipped("strace is not installed, or not permitted");
     }
-    crate::machine::share();
+    share();
     // A server that is not killed ends because its port is taken.
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let taken = taken.local_addr().unwrap().to_string();
@@ -381,7 +373,7 @@ fn an_upgrade_that_is_killed_at_any_step_goes_on_at_the_next_start() {
             let (data, policy) = (stored.path(name), stored.path("policy.toml"));
             let inject = format!("inject=/^rename:signal=KILL:when={}", killed + 1);
             let mut serve =
-                command_of("strace", ["-o", "/dev/null", "-e", &inject, BINARY, "serve"]);
+                command_of("strace", ["-o", "/dev/null", "-e", &inject, binary(), "serve"]);
             serve.args([
                 "--data", &data, "--policy", &policy, "--listen", &taken, "--admin", &taken,
             ]);

@@ -6,10 +6,9 @@ use std::io::Write;
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 
-use crate::fleet::Fleet;
+use tollkeeper_testkit::{Daemon, Directory, Fleet, command, http, run, until};
+
 use crate::frontends::serve_policy;
-use crate::http;
-use crate::support::{Daemon, Directory, command, run};
 
 const POLICY: &str = r#"
 schema = 1
@@ -18,9 +17,9 @@ limit.calls = { per = ["user"], sliding = "3/300day", when_unavailable = "deny" 
 "#;
 
 fn begin(name: &str, spare: usize) -> Fleet {
-    let mut fleet = Fleet::plan(name, POLICY, 3 + spare);
-    fleet.flags = ["--election-timeout", "500ms"].map(String::from).into();
-    fleet.init(3);
+    let fleet = Fleet::plan(name, POLICY, 3 + spare)
+        .with_flags(&["--election-timeout", "500ms"])
+        .started(3);
     fleet.make_leader(0);
     fleet
 }
@@ -228,7 +227,7 @@ fn a_single_node_keeps_an_applied_policy_until_its_own_files_change() {
     assert_eq!((source(&daemon), used(&daemon, "ann")), (applied, 1));
     let edited = format!("{POLICY}# edited\n");
     directory.write("own.toml", &edited);
-    crate::support::until("the edit", || source(&daemon) == edited);
+    until("the edit", || source(&daemon) == edited);
     drop(daemon);
     assert_eq!(source(&start()), edited);
 }

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 use serde_json::{Value, json};
+use tollkeeper_testkit::{Directory, Output, command, run};
 
 use crate::frontends::serve_policy;
-use crate::support::{Directory, Output, command, run};
 
 /// 2026-12-27T08:00:00Z.
 const EIGHT: u64 = 1_798_358_400;

@@ -1,11 +1,11 @@
 //! Reports of answered requests: limits that count only failures, or costs that the upstream server
 //! states. Each frontend takes reports, and so does each node of a cluster.
 
-use crate::fleet::Fleet;
+use tollkeeper_testkit::http::{post, send};
+use tollkeeper_testkit::{Daemon, Directory, Fleet, until};
+
 use crate::frontends::serve_policy;
 use crate::grpc::{Client, OK, descriptor};
-use crate::http::{post, send};
-use crate::support::{Daemon, Directory, until};
 
 const POLICY: &str = r#"schema = 1
 [api.shop.limit]
@@ -161,7 +161,7 @@ fn a_proxy_reports_the_cost_that_the_upstream_server_states() {
 
 #[test]
 fn failures_that_one_node_of_a_cluster_hears_of_block_the_login_at_all() {
-    let fleet = Fleet::begin("reports-cluster", POLICY, 3, 0);
+    let fleet = Fleet::plan("reports-cluster", POLICY, 3).started(3);
     for node in 0..3 {
         assert_eq!(login(fleet.node(node), "i").0, 0);
         let report = ["report", "shop", "POST /login", "client=i", "status=401"];
@@ -178,7 +178,7 @@ fn failures_that_one_node_of_a_cluster_hears_of_block_the_login_at_all() {
 fn attempts_that_come_together_are_locked_out_and_a_good_login_forgets_them_at_all_nodes() {
     let policy = "schema = 1\n[api.shop.limit]\n\
         login = { per = ['client'], sliding = '5/hour', block = '2hour', clear = { status = '2*' } }";
-    let fleet = Fleet::begin("reports-clear", policy, 3, 0);
+    let fleet = Fleet::plan("reports-clear", policy, 3).started(3);
     // No attempt is reported before the last one is checked.
     let passed = || (0..12).filter(|at| login(fleet.node(at % 3), "i").0 == 0).count();
     let report = |status: &str| {

@@ -15,9 +15,7 @@ use tokio::task::JoinSet;
 use tollkeeper_protocol::client::{CheckArgs, Cluster, Handle, Reservation};
 use tollkeeper_protocol::reservation::Total;
 use tollkeeper_protocol::{Form, ReservationState};
-
-use crate::fleet::Fleet;
-use crate::support::{Daemon, Directory, PATIENCE, until};
+use tollkeeper_testkit::{Daemon, Directory, Fleet, PATIENCE, until};
 
 /// No window ends during a test, so only refunds give tokens back.
 const POLICY: &str = r#"
@@ -220,7 +218,7 @@ fn overruns_at_once(streams: &[Stream]) -> u64 {
 #[test]
 #[allow(clippy::print_stdout, reason = "its figures are worth reading")]
 fn a_budget_holds_and_no_token_is_lost_while_clients_and_leaders_die() {
-    let mut fleet = Fleet::begin("reservations", POLICY, 3, 0);
+    let mut fleet = Fleet::plan("reservations", POLICY, 3).started(3);
     println!("strategy            unsettled streams  utilisation  overshoot    debt   bound");
     for (strategy, api) in [
         (Strategy::EstimateAndSettle, "kept"),

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use crate::fleet::{Fleet, SMALL_LOG};
-use crate::support::{Daemon, Output, Starting, command, run, until};
+use tollkeeper_testkit::{Daemon, Fleet, Output, SMALL_LOG, Starting, command, run, until};
+
 use crate::traffic::{POLICY, used};
 
 const PAGE: &str = concat!(

@@ -1,11 +1,10 @@
 //! Who may send Lua scripts to the Redis port, and how an operator learns of commands and scripts
 //! that fail. Limiters hide such errors and let requests pass.
 
-use crate::fleet::Fleet;
+use tollkeeper_testkit::{Daemon, Directory, Fleet, http};
+
 use crate::frontends::serve;
-use crate::http;
 use crate::ports::{assert_told, unserved};
-use crate::support::{Daemon, Directory};
 use crate::tls::{self, Certificates, block_on};
 use crate::traffic::POLICY;
 
@@ -116,9 +115,8 @@ fn a_certificate_may_send_scripts_until_its_principal_lacks_the_right() {
 /// The nodes have different settings, so each finds scripts that it would not have loaded.
 #[test]
 fn a_node_runs_only_the_scripts_that_its_setting_allows() {
-    let mut fleet = Fleet::plan("scripts-setting", POLICY, 3);
-    fleet.flags.extend(["--resp", "127.0.0.1:0"].map(str::to_owned));
-    fleet.init(3);
+    let mut fleet =
+        Fleet::plan("scripts-setting", POLICY, 3).with_flags(&["--resp", "127.0.0.1:0"]).started(3);
     for (node, allowed) in [(1, COUNT_HASH.to_uppercase()), (2, "none".to_owned())] {
         fleet.stop(node);
         fleet.flags.push(format!("--resp-scripts={allowed}"));

@@ -1,9 +1,7 @@
 //! `--self-replace`: a node that has lost its data comes back by itself, on its seat.
 
 use serde_json::Value;
-
-use crate::fleet::Fleet;
-use crate::support::{command, run};
+use tollkeeper_testkit::{Fleet, command, run};
 
 const POLICY: &str = "schema = 1\napi.shop.limit.buy = { per = ['user'], level = 100 }\n";
 
@@ -90,7 +88,7 @@ fn a_removed_node_waits_until_its_seat_is_opened_again() {
 /// A node logged that it had loaded its changed file, but had replayed the old one from its log.
 #[test]
 fn a_node_of_a_cluster_says_that_it_ignores_its_policy_file() {
-    let mut fleet = Fleet::begin("seats-policy", POLICY, 1, 0);
+    let mut fleet = Fleet::plan("seats-policy", POLICY, 1).started(1);
     fleet.stop(0);
     fleet.directory.write("policy.toml", &POLICY.replace("100", "5"));
     fleet.restart(&[0]);
@@ -101,7 +99,7 @@ fn a_node_of_a_cluster_says_that_it_ignores_its_policy_file() {
 
 #[test]
 fn backups_go_to_a_pipe_or_a_directory_and_a_waiting_node_starts_from_one() {
-    let mut fleet = Fleet::begin("seats-backup", POLICY, 1, 0);
+    let mut fleet = Fleet::plan("seats-backup", POLICY, 1).started(1);
     let before = left(&fleet, 0, "check");
     let by_name = format!("localhost:{}", fleet.seats[0].admin.port());
     let piped = command(["backup", "-", "--admin", &by_name]).output().unwrap();

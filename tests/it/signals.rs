@@ -12,13 +12,12 @@ use tollkeeper_protocol::codec::List;
 use tollkeeper_protocol::request::{
     CheckInline, Form, Hello, InlineLimit, InlineQuota, Intent, Request,
 };
+use tollkeeper_testkit::http::{self, read_to_end};
+use tollkeeper_testkit::{Daemon, Directory, Fleet, PATIENCE, until};
 
-use crate::fleet::Fleet;
 use crate::frontends::serve_policy;
 use crate::grpc::{self, Call, SHOULD_RATE_LIMIT, descriptor, framed};
-use crate::http;
 use crate::ports::{assert_told, unserved};
-use crate::support::{Daemon, Directory, PATIENCE, read_to_end, until};
 
 const POLICY: &str = r#"schema = 1
 [api.shop]

@@ -9,9 +9,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use serde_json::Value;
 use tollkeeper_protocol::client::{CheckArgs, Client, OnUnavailable, Options};
-
-use crate::http;
-use crate::support::{Daemon, Directory, Output, command, patient, run, until};
+use tollkeeper_testkit::{Daemon, Directory, Output, command, http, patient, run, until};
 
 /// Limits that do not refill during a test.
 const POLICY: &str = "schema = 1

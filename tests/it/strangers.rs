@@ -6,9 +6,10 @@ use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt;
 use std::time::{Duration, Instant};
 
+use tollkeeper_testkit::http::{self, Response};
+use tollkeeper_testkit::{Daemon, Directory};
+
 use crate::frontends::serve;
-use crate::http::{self, Response};
-use crate::support::{Daemon, Directory};
 
 const JSON: &str = "content-type: application/json";
 

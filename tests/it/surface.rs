@@ -31,8 +31,9 @@ use std::fmt;
 use std::io::Write;
 use std::path::PathBuf;
 
+use tollkeeper_testkit::{Directory, binary};
+
 use crate::releases::RELEASES;
-use crate::support::{BINARY, Directory};
 
 /// Names of a release that may be gone.
 struct Exception {
@@ -172,7 +173,7 @@ fn record(release: &str, binary: &str) {
 
 #[test]
 fn no_name_of_a_release_is_gone() {
-    let binary = std::env::var("SURFACE_BINARY").unwrap_or_else(|_| BINARY.to_owned());
+    let binary = std::env::var("SURFACE_BINARY").unwrap_or_else(|_| binary().to_owned());
     if let Ok(release) = std::env::var("SURFACE_RECORD") {
         return record(&release, &binary);
     }
@@ -205,6 +206,6 @@ fn names_that_never_existed_do_not_pass_as_hidden() {
     );
     let none = Surface::default();
     let is_hidden =
-        |heading: &str, name: &str| declared::is_hidden(BINARY, &directory, &none, heading, name);
+        |heading: &str, name: &str| declared::is_hidden(binary(), &directory, &none, heading, name);
     assert_eq!(unknown.filter(is_hidden), none);
 }

@@ -1,9 +1,8 @@
 //! Files as people save them, and the text of others wherever it is shown.
 
 use serde_json::json;
-
-use crate::http::post;
-use crate::support::{Daemon, Directory, Output, command, run};
+use tollkeeper_testkit::http::post;
+use tollkeeper_testkit::{Daemon, Directory, Output, command, run};
 
 fn policy(arguments: &[&str]) -> Output {
     run(command(["policy"]).args(arguments))

@@ -12,11 +12,12 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tollkeeper::tls::issue::{self, CertificateHolder, Validity};
 use tollkeeper_protocol::client::tls::{self, Credentials};
 use tollkeeper_protocol::client::{Client, OnUnavailable, Options};
+use tollkeeper_testkit::http::{self, Response};
+use tollkeeper_testkit::{
+    Daemon, Directory, Output, PATIENCE, Starting, command, patient, run, turn, until,
+};
 
 use crate::grpc::{self, HEALTH, SHOULD_RATE_LIMIT, framed};
-use crate::http::Response;
-use crate::machine::turn;
-use crate::support::{Daemon, Directory, Output, PATIENCE, Starting, command, patient, run, until};
 
 const CHECK: [&str; 4] = ["check", "media", "POST /v1/images", "team=t"];
 
@@ -189,10 +190,8 @@ fn each_mistake_gets_an_error_that_says_what_it_is() {
     fails(&address, None, "only speaks TLS");
     let plain = Daemon::start();
     fails(&plain.address.to_string(), Some(&ada), "it does not speak TLS");
-    let plain_http = crate::http::send(
-        local(daemon.admin).parse().unwrap(),
-        b"GET /livez HTTP/1.1\r\nhost: x\r\n\r\n",
-    );
+    let plain_http =
+        http::send(local(daemon.admin).parse().unwrap(), b"GET /livez HTTP/1.1\r\nhost: x\r\n\r\n");
     assert!(plain_http.starts_with("HTTP/1.1 400") && plain_http.contains("only speaks TLS"));
     // The client's certificate was valid for a day in 1970.
     let key = std::fs::read_to_string(made.path("ca/ca.key")).unwrap();

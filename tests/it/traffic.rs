@@ -8,8 +8,7 @@ use std::time::{Duration, Instant};
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 use tollkeeper_protocol::client::CheckArgs;
-
-use crate::fleet::Fleet;
+use tollkeeper_testkit::Fleet;
 
 /// A limit that does not refill.
 pub(crate) const POLICY: &str = r#"

@@ -4,11 +4,10 @@ mod load;
 mod plans;
 
 use serde_json::Value;
+use tollkeeper_testkit::{Fleet, binary, command, command_of, run};
 
-use crate::fleet::Fleet;
 use crate::grpc::{Client, OK, OVER_LIMIT, descriptor};
 use crate::releases::binary_of_format;
-use crate::support::{BINARY, command, command_of, run};
 use crate::traffic::{POLICY, Traffic, used};
 use crate::years::{BUCKETS, call};
 
@@ -50,7 +49,7 @@ fn upgrade_and_go_back(format: u8) {
     let converted = if format == 3 { (false, 0) } else { (true, 4880) };
     let mut users = (0..).map(|number| format!("u{number}"));
     let mut steps = 0;
-    for (binary, nodes) in [(BINARY, 2), (&old, 2), (BINARY, 3)] {
+    for (binary, nodes) in [(binary(), 2), (&old, 2), (binary(), 3)] {
         for node in 0..nodes {
             fleet.admin_command(node, &["cluster", "snapshot"]).ok();
             fleet.stop(node);
@@ -127,7 +126,7 @@ fn compare_hashes(format: u8) {
     drop(load);
     fleet.kill(1);
 
-    let [by_old, by_new] = [&old, BINARY].map(|binary| {
+    let [by_old, by_new] = [&old, binary()].map(|binary| {
         let inspect = ["log", "inspect", "--commands", "--data", &fleet.data(1)];
         run(&mut command_of(binary, inspect)).ok().json()
     });
@@ -147,11 +146,11 @@ fn compare_hashes(format: u8) {
 #[test]
 fn an_empty_node_replaces_itself_in_a_cluster_that_mixes_format_5_with_this_build() {
     let Some(old) = binary_of_format(5) else { return };
-    for [others, empty] in [[&old, BINARY], [BINARY, &old]] {
-        let mut fleet = Fleet::plan("upgrade-seats", POLICY, 3);
+    for [others, empty] in [[&old, binary()], [binary(), &old]] {
+        let mut fleet = Fleet::plan("upgrade-seats", POLICY, 3).patient();
         fleet.binaries = [others, others, empty].map(str::to_owned).to_vec();
         fleet.flags.push("--self-replace".to_owned());
-        fleet.init_patient();
+        fleet.init(3);
         fleet.node(0).ask(&["check", "shop", "POST /buy", "user=u", "--cost", "7"]).ok();
         fleet.kill(2);
         std::fs::remove_dir_all(fleet.data(2)).unwrap();
@@ -190,7 +189,7 @@ fn an_imported_policy_is_refused_until_the_last_node_is_upgraded() {
         fleet.until("the policy is taken", |fleet| (apply(fleet, &known).code == 0).then_some(()));
     }
     fleet.stop(2);
-    fleet.binaries[2] = BINARY.to_owned();
+    fleet.binaries[2] = binary().to_owned();
     fleet.restart(&[2]);
     fleet.until("the policy is taken", |fleet| (apply(fleet, &imported).code == 0).then_some(()));
     assert_imported_rule_counts(&fleet);
@@ -235,12 +234,12 @@ fn all_rights_can_be_given_during_an_upgrade_and_scripts_alone_after_it() {
     let all = "check,peek,inline,permits,adjust,admin";
     restart(&mut fleet, 1, &old);
     assert_listed(&fleet, &[all; 3]);
-    restart(&mut fleet, 1, BINARY);
-    restart(&mut fleet, 2, BINARY);
+    restart(&mut fleet, 1, binary());
+    restart(&mut fleet, 2, binary());
     fleet.until("scripts is given", |fleet| {
         (add(fleet, 0, "shop", "check,inline,scripts").code == 0).then_some(())
     });
-    restart(&mut fleet, 0, BINARY);
+    restart(&mut fleet, 0, binary());
     assert_listed(&fleet, &[all, all, all, "check,inline,scripts"]);
 }
 

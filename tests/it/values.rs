@@ -1,11 +1,10 @@
 //! Addresses in any spelling, long values, and the answer to a value that cannot be used.
 
 use serde_json::json;
+use tollkeeper_testkit::{Daemon, Directory, Fleet, command, http, run, turn, until};
 
-use crate::fleet::Fleet;
 use crate::frontends::serve_policy;
-use crate::support::{Daemon, Directory, command, run, until};
-use crate::{grpc, http};
+use crate::grpc;
 
 const POLICY: &str = "schema = 1
 [api.a]
@@ -182,10 +181,9 @@ fn an_address_is_one_subject_at_a_single_node() {
 
 #[test]
 fn an_address_is_one_subject_in_a_cluster() {
-    let _turn = crate::machine::turn();
-    let mut fleet = Fleet::plan("one-subjects", ACCOUNTS, 3);
-    fleet.flags = ["--resp", "127.0.0.1:0"].map(str::to_owned).to_vec();
-    fleet.init(3);
+    let _turn = turn();
+    let fleet =
+        Fleet::plan("one-subjects", ACCOUNTS, 3).with_flags(&["--resp", "127.0.0.1:0"]).started(3);
     let leader = fleet.leader();
     let (one, other) = ((leader + 1) % 3, (leader + 2) % 3);
     let sync = || [one, other].into_iter().for_each(|node| fleet.await_caught_up(node, leader));

@@ -7,8 +7,7 @@ use std::net::{TcpListener, TcpStream};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use ring::hmac;
 use serde_json::{Value, json};
-
-use crate::support::{Daemon, Directory, eventually};
+use tollkeeper_testkit::{Daemon, Directory, eventually};
 
 const POLICY: &str = "schema = 1
 [api.llm]

@@ -8,8 +8,7 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Runtime;
-
-use crate::fleet::Fleet;
+use tollkeeper_testkit::Fleet;
 
 /// The nodes that have a proxy.
 pub(crate) const NODES: usize = 3;

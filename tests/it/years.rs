@@ -2,10 +2,9 @@
 
 use tollkeeper::disk::{SnapshotHeader, VerifiedSnapshot};
 use tollkeeper::engine::time::{SECOND, Timestamp};
+use tollkeeper_testkit::{Daemon, Directory, Fleet, Starting, binary, command, command_of, run};
 
-use crate::fleet::Fleet;
 use crate::releases::binary_of_format;
-use crate::support::{BINARY, Daemon, Directory, Starting, command, command_of, run};
 use crate::traffic::{self, Traffic};
 
 const YEAR: u64 = 365 * 86_400 * SECOND;
@@ -77,7 +76,7 @@ fn assert_keeps_its_units(old: &str) {
         answer
     };
     assert_eq!(serve(old, "free", 20), (true, 0));
-    assert_eq!(serve(BINARY, "pro", 980), (true, 4000));
+    assert_eq!(serve(binary(), "pro", 980), (true, 4000));
     // A single node can still go back.
     assert_eq!(serve(old, "pro", 1000), (true, 3000));
 }

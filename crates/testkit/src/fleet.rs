@@ -1,77 +1,71 @@
 //! Starts clusters: several server processes on loopback addresses.
 
+use std::fmt;
 use std::net::SocketAddr;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
-use tollkeeper_protocol::client::{
-    Answer, CheckArgs, Client, ClientError, Cluster, Handle, OnUnavailable, Options,
-};
-use tollkeeper_protocol::status::Code;
+use tollkeeper_protocol::client::{Client, Cluster};
 
-use crate::machine::reserve;
-use crate::support::{
-    BINARY, Daemon, Directory, MountNamespace, PATIENCE, Starting, command, command_of, run,
-    skipped,
-};
+use crate::client::{connect, options};
+use crate::daemon::{Daemon, Starting};
+use crate::directory::Directory;
+use crate::http;
+use crate::machine::skipped;
+use crate::namespace::MountNamespace;
+use crate::ports::reserve;
+use crate::program::{Output, binary, command, command_of, run};
+use crate::wait::eventually;
 
 /// The library of Debian's package `libfaketime`.
-pub(crate) const FAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
+pub const FAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
 
 /// A node reads a whole segment of its log when it starts. With this budget, a segment has 8 MiB instead
 /// of 64. It has no unit, because older builds take none.
-pub(crate) const SMALL_LOG: (&str, &str) = ("TOLLKEEPER_LOG_MAX_BYTES", "134217728");
+pub const SMALL_LOG: (&str, &str) = ("TOLLKEEPER_LOG_MAX_BYTES", "134217728");
+
+/// Nodes learn each other's hashes once a second. This is enough for a few such rounds.
+const HASH_TIME: Duration = Duration::from_secs(5);
 
 /// The addresses of one node.
 #[derive(Clone, Copy)]
-pub(crate) struct Seat {
-    pub(crate) clients: SocketAddr,
-    pub(crate) admin: SocketAddr,
-    pub(crate) peers: SocketAddr,
+pub struct Seat {
+    /// For the binary protocol.
+    pub clients: SocketAddr,
+    /// For operators.
+    pub admin: SocketAddr,
+    /// Where it listens for the other nodes.
+    pub peers: SocketAddr,
     /// The address that the other nodes use: `peers`, or a proxy in front of it.
-    pub(crate) advertised: SocketAddr,
+    pub advertised: SocketAddr,
 }
 
 /// The nodes of a cluster. Their numbers begin at 1, their indexes here at 0.
-pub(crate) struct Fleet {
-    pub(crate) directory: Directory,
-    pub(crate) seats: Vec<Seat>,
-    pub(crate) nodes: Vec<Option<Daemon>>,
+pub struct Fleet {
+    /// The addresses of each node.
+    pub seats: Vec<Seat>,
+    /// The nodes that run and have joined.
+    pub nodes: Vec<Option<Daemon>>,
     /// The path of the policy, from the fleet's directory.
-    pub(crate) policy: String,
+    pub policy: String,
     /// Additional environment variables for each node.
-    pub(crate) environment: Vec<Vec<(String, String)>>,
+    pub environment: Vec<Vec<(String, String)>>,
     /// The build that each node runs.
-    pub(crate) binaries: Vec<String>,
+    pub binaries: Vec<String>,
     /// Additional flags for all nodes.
-    pub(crate) flags: Vec<String>,
+    pub flags: Vec<String>,
     /// The mount namespace of each node, if it has one.
-    pub(crate) namespaces: Vec<Option<MountNamespace>>,
+    pub namespaces: Vec<Option<MountNamespace>>,
+    /// Whether the nodes run as in production. Otherwise they have two workers and a small log.
+    pub is_full_size: bool,
+    /// It has the policy, and the data of all nodes. It comes last, so that they end before it is removed.
+    pub directory: Directory,
 }
 
 impl Fleet {
-    /// Starts a cluster of `members` nodes, and reserves addresses for `spare` more.
-    pub(crate) fn begin(name: &str, policy: &str, members: usize, spare: usize) -> Self {
-        let mut fleet = Self::plan(name, policy, members + spare);
-        fleet.init(members);
-        fleet
-    }
-
-    /// Like [`Fleet::begin`], for tests that need the same leader throughout, also if the machine stalls.
-    pub(crate) fn begin_patient(name: &str, policy: &str, spare: usize) -> Self {
-        let mut fleet = Self::plan(name, policy, 3 + spare);
-        fleet.init_patient();
-        fleet
-    }
-
-    /// The same for a fleet that is planned.
-    pub(crate) fn init_patient(&mut self) {
-        self.flags.push("--election-timeout=1s".to_owned());
-        self.init(3);
-    }
-
     /// Reserves the addresses of `count` nodes and starts none.
-    pub(crate) fn plan(name: &str, policy: &str, count: usize) -> Self {
+    pub fn plan(name: &str, policy: &str, count: usize) -> Self {
         let directory = Directory::new(name);
         let policy = directory.write("policy.toml", policy);
         let addresses = reserve(3 * count);
@@ -89,27 +83,46 @@ impl Fleet {
             nodes,
             policy,
             environment: vec![Vec::new(); count],
-            binaries: vec![BINARY.to_owned(); count],
+            binaries: vec![binary().to_owned(); count],
             flags: Vec::new(),
             namespaces: (0..count).map(|_| None).collect(),
+            is_full_size: false,
         }
     }
 
-    /// Starts the first `members` nodes and creates the cluster.
-    pub(crate) fn init(&mut self, members: usize) {
+    /// Adds flags for all nodes.
+    #[must_use]
+    pub fn with_flags(mut self, flags: &[&str]) -> Self {
+        self.flags.extend(flags.iter().map(ToString::to_string));
+        self
+    }
+
+    /// For tests that need the same leader throughout, also if the machine stalls.
+    #[must_use]
+    pub fn patient(self) -> Self {
+        self.with_flags(&["--election-timeout=1s"])
+    }
+
+    /// Like [`Fleet::init`], at the end of a chain of calls.
+    #[must_use]
+    pub fn started(mut self, members: usize) -> Self {
+        self.init(members);
+        self
+    }
+
+    /// Starts the first `members` nodes, creates the cluster, and waits until each of them can decide.
+    /// Every cluster of a test or a bench begins here, unless its beginning is what is tested.
+    pub fn init(&mut self, members: usize) {
         let starting: Vec<Starting> = (0..members).map(|node| self.start(node)).collect();
+
         let list: Vec<String> = (0..members).map(|node| self.member(node)).collect();
-        let members: Vec<&str> = list.iter().flat_map(|member| ["--member", member]).collect();
-        let init = [&["cluster", "init"], &members[..]].concat();
-        let began = Instant::now();
-        loop {
+        let mut init = vec!["cluster", "init"];
+        init.extend(list.iter().flat_map(|member| ["--member", member]));
+        eventually(|| {
             let output = self.admin_command(0, &init);
-            if output.code == 0 {
-                break;
-            }
-            assert!(began.elapsed() < PATIENCE, "{output:?}");
-            std::thread::sleep(Duration::from_millis(50));
-        }
+            if output.code == 0 { Ok(()) } else { Err(output) }
+        });
+
         for (node, starting) in starting.into_iter().enumerate() {
             self.nodes[node] = Some(starting.ready());
         }
@@ -117,39 +130,51 @@ impl Fleet {
     }
 
     /// A node in the form that `cluster init` and `cluster add` take.
-    pub(crate) fn member(&self, node: usize) -> String {
+    pub fn member(&self, node: usize) -> String {
         format!("{}={}", node + 1, self.seats[node].advertised)
     }
 
     /// The data directory of a node.
-    pub(crate) fn data(&self, node: usize) -> String {
+    pub fn data(&self, node: usize) -> String {
         self.directory.0.join(format!("node-{}", node + 1)).display().to_string()
     }
 
     /// Starts a node without waiting for it.
-    pub(crate) fn start(&self, node: usize) -> Starting {
+    pub fn start(&self, node: usize) -> Starting {
+        self.start_as(node, node as u64 + 1)
+    }
+
+    /// The same under another number, with the addresses and the data of `node`.
+    pub fn start_as(&self, node: usize, number: u64) -> Starting {
+        let mut serve = self.serve(node, number);
+        if let Some(namespace) = &self.namespaces[node] {
+            return Starting::of(&mut namespace.inside(&serve));
+        }
+        if !self.is_full_size && !self.flags.iter().any(|flag| flag == "--keep-log") {
+            serve.envs([SMALL_LOG]);
+        }
+        Starting::of(&mut serve)
+    }
+
+    fn serve(&self, node: usize, number: u64) -> Command {
         let seat = self.seats[node];
-        let mut serve = command_of(
-            &self.binaries[node],
-            ["serve", "--cluster", "test", "--policy", &self.policy],
-        );
+        let mut serve = command_of(&self.binaries[node], ["serve", "--cluster", "test"]);
         serve
             .current_dir(&self.directory.0)
-            .args(["--node-id", &(node + 1).to_string(), "--data", &self.data(node)])
+            .args(["--policy", &self.policy])
+            .args(["--node-id", &number.to_string(), "--data", &self.data(node)])
             .args(["--listen", &seat.clients.to_string(), "--admin", &seat.admin.to_string()])
             .args(["--peer-listen", &seat.peers.to_string()])
-            .args(["--workers", "2"])
-            .args(&self.flags);
-        serve.envs(self.environment[node].iter().map(|(name, value)| (name, value)));
-        match &self.namespaces[node] {
-            Some(namespace) => Starting::of(&mut namespace.inside(&serve)),
-            None if self.flags.iter().any(|flag| flag == "--keep-log") => Starting::of(&mut serve),
-            None => Starting::of(serve.envs([SMALL_LOG])),
+            .args(&self.flags)
+            .envs(self.environment[node].iter().map(|(name, value)| (name, value)));
+        if !self.is_full_size {
+            serve.args(["--workers", "2"]);
         }
+        serve
     }
 
     /// Starts stopped nodes again and waits until they serve.
-    pub(crate) fn restart(&mut self, nodes: &[usize]) {
+    pub fn restart(&mut self, nodes: &[usize]) {
         let starting: Vec<Starting> = nodes.iter().map(|&node| self.start(node)).collect();
         for (&node, starting) in nodes.iter().zip(starting) {
             self.nodes[node] = Some(starting.ready());
@@ -157,7 +182,7 @@ impl Fleet {
     }
 
     /// Starts a node and adds it to the cluster.
-    pub(crate) fn join(&mut self, node: usize) {
+    pub fn join(&mut self, node: usize) {
         let starting = self.start(node);
         let added = self.at_leader(&["cluster", "add", &self.member(node)]);
         assert_eq!(added.code, 0, "{added:?}");
@@ -166,7 +191,7 @@ impl Fleet {
 
     /// Gives each node a wall clock that [`Fleet::set_clock`] sets. Returns `false` if the test must be
     /// skipped.
-    pub(crate) fn fake_clocks(&mut self) -> bool {
+    pub fn fake_clocks(&mut self) -> bool {
         if !std::path::Path::new(FAKETIME).exists() {
             skipped("libfaketime is not installed");
             return false;
@@ -184,7 +209,7 @@ impl Fleet {
     }
 
     /// Sets a node's wall clock ahead by some seconds. Returns the file that says so.
-    pub(crate) fn set_clock(&self, node: usize, seconds: i64) -> String {
+    pub fn set_clock(&self, node: usize, seconds: i64) -> String {
         let new = self.directory.write("clock", &format!("{seconds:+}"));
         let path = format!("{new}-{node}");
         std::fs::rename(new, &path).unwrap();
@@ -192,7 +217,7 @@ impl Fleet {
     }
 
     /// Gives each node a disk of its own. Returns `false` if the test must be skipped.
-    pub(crate) fn small_disks(&mut self, mebibytes: u64) -> bool {
+    pub fn small_disks(&mut self, mebibytes: u64) -> bool {
         (0..self.nodes.len()).all(|node| {
             let data = self.data(node);
             let mount =
@@ -203,7 +228,7 @@ impl Fleet {
     }
 
     /// Fills the small disk of a node, except for a mebibyte.
-    pub(crate) fn fill_disk(&self, node: usize) {
+    pub fn fill_disk(&self, node: usize) {
         let (data, disk) = (self.data(node), self.namespaces[node].as_ref().unwrap());
         let bytes = "$(( $(stat -f -c '%a * %S' .) - 1048576 ))";
         let fill = format!("fallocate -l {bytes} ballast");
@@ -212,17 +237,17 @@ impl Fleet {
     }
 
     /// Undoes [`Fleet::fill_disk`].
-    pub(crate) fn clear_disk(&self, node: usize) {
+    pub fn clear_disk(&self, node: usize) {
         self.namespaces[node].as_ref().unwrap().run(&format!("rm {}/ballast", self.data(node)));
     }
 
     /// Waits until a node has raised an alarm, and returns its text.
-    pub(crate) fn await_alarm(&self, node: usize, name: &str) -> String {
+    pub fn await_alarm(&self, node: usize, name: &str) -> String {
         self.until(name, |fleet| Some(fleet.status(node)?["alarms"][name].as_str()?.to_owned()))
     }
 
     /// Stops a node with SIGTERM, and returns its log.
-    pub(crate) fn stop(&mut self, node: usize) -> String {
+    pub fn stop(&mut self, node: usize) -> String {
         let daemon = self.nodes[node].take().unwrap();
         daemon.terminate();
         let (status, log) = daemon.wait();
@@ -231,7 +256,7 @@ impl Fleet {
     }
 
     /// Sends SIGTERM to all running nodes, and only then waits until they have ended.
-    pub(crate) fn stop_all(&mut self) {
+    pub fn stop_all(&mut self) {
         let daemons: Vec<Daemon> = self.nodes.iter_mut().filter_map(Option::take).collect();
         daemons.iter().for_each(Daemon::terminate);
         for (status, log) in daemons.into_iter().map(Daemon::wait) {
@@ -240,30 +265,41 @@ impl Fleet {
     }
 
     /// Kills a node.
-    pub(crate) fn kill(&mut self, node: usize) {
+    pub fn kill(&mut self, node: usize) {
         let daemon = self.nodes[node].take().unwrap();
         daemon.kill();
         let _ = daemon.wait();
     }
 
-    pub(crate) fn node(&self, node: usize) -> &Daemon {
+    /// A node that runs.
+    pub fn node(&self, node: usize) -> &Daemon {
         self.nodes[node].as_ref().unwrap()
     }
 
+    /// The ids of the processes of the running nodes.
+    pub fn processes(&self) -> Vec<u32> {
+        self.nodes.iter().flatten().map(Daemon::id).collect()
+    }
+
+    /// The address of each node for the binary protocol.
+    pub fn addresses(&self) -> Vec<SocketAddr> {
+        self.seats.iter().map(|seat| seat.clients).collect()
+    }
+
     /// The indexes of the running nodes.
-    pub(crate) fn running(&self) -> Vec<usize> {
+    pub fn running(&self) -> Vec<usize> {
         (0..self.nodes.len()).filter(|&node| self.nodes[node].is_some()).collect()
     }
 
     /// Runs `tollkeeper ARGUMENTS --admin` with the address of a node, even if it has not joined
     /// yet.
-    pub(crate) fn admin_command(&self, node: usize, arguments: &[&str]) -> crate::support::Output {
+    pub fn admin_command(&self, node: usize, arguments: &[&str]) -> Output {
         run(command(arguments).args(["--admin", &self.seats[node].admin.to_string()]))
     }
 
     /// Runs a command that only the leader takes. An election can come at any time, so this goes on to
     /// the next leader if the node says that it does not lead.
-    pub(crate) fn at_leader(&self, arguments: &[&str]) -> crate::support::Output {
+    pub fn at_leader(&self, arguments: &[&str]) -> Output {
         self.until("the leader takes the command", |fleet| {
             let output = fleet.admin_command(fleet.leader(), arguments);
             let refusals = ["this node does not lead", "no leader with a majority can be reached"];
@@ -272,7 +308,7 @@ impl Fleet {
     }
 
     /// Makes a node the leader. That takes an election, which a slow node can lose.
-    pub(crate) fn make_leader(&self, node: usize) {
+    pub fn make_leader(&self, node: usize) {
         let number = (node + 1).to_string();
         self.until("the node takes over", |fleet| {
             let output = fleet.at_leader(&["cluster", "transfer", &number]);
@@ -283,52 +319,48 @@ impl Fleet {
     }
 
     /// What `cluster status` says at a node.
-    pub(crate) fn status(&self, node: usize) -> Option<Value> {
+    pub fn status(&self, node: usize) -> Option<Value> {
         let output = self.admin_command(node, &["cluster", "status", "--json"]);
         (output.code == 0).then(|| output.json().remove(0))
     }
 
     /// Waits until `look` returns a value.
-    pub(crate) fn until<T>(&self, what: &str, mut look: impl FnMut(&Self) -> Option<T>) -> T {
-        let began = Instant::now();
-        loop {
-            if let Some(found) = look(self) {
-                return found;
-            }
-            if began.elapsed() > PATIENCE {
-                let all: Vec<Option<Value>> =
-                    self.running().into_iter().map(|node| self.status(node)).collect();
-                panic!("this never happened: {what}; {all:?}");
-            }
-            std::thread::sleep(Duration::from_millis(20));
-        }
+    #[track_caller]
+    pub fn until<T>(&self, what: &str, mut look: impl FnMut(&Self) -> Option<T>) -> T {
+        eventually(|| look(self).ok_or(Awaited { what, fleet: self }))
     }
 
     /// Waits until all running nodes are ready.
-    pub(crate) fn await_ready(&self) {
+    pub fn await_ready(&self) {
         self.await_ready_of(&self.running());
     }
 
     /// Waits until these nodes are ready.
-    pub(crate) fn await_ready_of(&self, nodes: &[usize]) {
+    pub fn await_ready_of(&self, nodes: &[usize]) {
         for &node in nodes {
-            let url = format!("http://{}/readyz", self.seats[node].admin);
-            self.until("ready", |_| ureq::get(&url).call().is_ok().then_some(()));
+            let ask = || http::ask(self.seats[node].admin, "GET", "/readyz", &[], "");
+            self.until("ready", |_| ask().ok().filter(|answer| answer.status == 200));
         }
     }
 
     /// Waits until a node has applied all that another one has. Until then it may deny a check by its own
     /// table, although units were given back.
-    pub(crate) fn await_caught_up(&self, node: usize, with: usize) {
+    pub fn await_caught_up(&self, node: usize, with: usize) {
         let applied = |node| self.status(node)?["applied"].as_u64();
         let least = applied(with).unwrap();
         self.until("the node catches up", |_| applied(node).filter(|index| *index >= least));
     }
 
-    /// Waits until all nodes have hashed their tables at the same new entry, and compares the hashes.
-    pub(crate) fn assert_tables_are_equal(&self) {
+    /// Has all nodes hash their tables at the same new entry, and compares the hashes.
+    pub fn assert_tables_are_equal(&self) {
         let since = self.status(0).unwrap()["applied"].as_u64();
+        let mut asked_at: Option<Instant> = None;
         let nodes = self.until("all nodes have a new hash", |fleet| {
+            // A request is lost if its leader is deposed.
+            if asked_at.is_none_or(|at| at.elapsed() > HASH_TIME) {
+                fleet.request_hash();
+                asked_at = Some(Instant::now());
+            }
             let nodes = fleet.status(0)?["nodes"].take();
             let at = [0, 1, 2].map(|node| nodes[node]["state_hash_at"].as_u64());
             (at[0] > since && at == [at[0]; 3]).then_some(nodes)
@@ -339,8 +371,17 @@ impl Fleet {
         );
     }
 
+    /// Asks the leader for new hashes. The others refuse, and so does a leader of an older release. That
+    /// one has them taken within half a minute.
+    pub fn request_hash(&self) {
+        for node in self.running() {
+            let json = ["content-type: application/json"];
+            let _ = http::ask(self.seats[node].admin, "POST", "/v1/cluster/hash", &json, "{}");
+        }
+    }
+
     /// Waits until a node says that it is the leader.
-    pub(crate) fn leader(&self) -> usize {
+    pub fn leader(&self) -> usize {
         self.until("a leader", |fleet| {
             fleet
                 .running()
@@ -350,47 +391,26 @@ impl Fleet {
     }
 
     /// A client of the whole cluster.
-    pub(crate) async fn cluster_client(&self, deadline: Duration) -> Cluster {
+    pub async fn cluster_client(&self, deadline: Duration) -> Cluster {
         let addresses = self.seats.iter().map(|seat| seat.clients.to_string());
         Cluster::connect(addresses, options(deadline)).await.unwrap()
     }
 
     /// A client of one node.
-    pub(crate) async fn client(&self, node: usize) -> Client {
+    pub async fn client(&self, node: usize) -> Client {
         connect(self.seats[node].clients, Duration::from_secs(10)).await
     }
 }
 
-/// A client that returns errors as they are, and does not apply `when_unavailable`.
-pub(crate) async fn connect(address: SocketAddr, deadline: Duration) -> Client {
-    Client::connect(address.to_string(), options(deadline)).await.unwrap()
+/// What a test waits for. If it fails, it shows the status of each node.
+struct Awaited<'a> {
+    what: &'a str,
+    fleet: &'a Fleet,
 }
 
-fn options(deadline: Duration) -> Options {
-    Options {
-        deadline,
-        backoff_max: Duration::from_millis(100),
-        on_unavailable: OnUnavailable::Report,
-        ..Options::default()
-    }
-}
-
-/// Sends a check that is part of a load. The load can delay heartbeats on a slow machine, so NO_QUORUM
-/// makes this ask again. That error charges nothing, and counts stay exact. Any other fails the test.
-pub(crate) async fn check_under_load(client: &Client, handle: &Handle, args: &CheckArgs) -> Answer {
-    let began = Instant::now();
-    loop {
-        match client.check(handle, args).await {
-            Err(error) if code(&error) == Some(Code::NoQuorum) && began.elapsed() < PATIENCE => {}
-            answer => return answer.unwrap(),
-        }
-    }
-}
-
-/// The error code of the server's answer, if there was one.
-pub(crate) fn code(error: &ClientError) -> Option<Code> {
-    match error {
-        ClientError::Refused(refused) => Some(refused.code),
-        _ => None,
+impl fmt::Debug for Awaited<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let statuses = self.fleet.running().into_iter().map(|node| self.fleet.status(node));
+        write!(f, "{}; {:?}", self.what, statuses.collect::<Vec<_>>())
     }
 }

@@ -5,18 +5,22 @@ use std::net::{SocketAddr, TcpStream};
 
 use serde_json::Value;
 
-use crate::support::PATIENCE;
+use crate::wait::PATIENCE;
 
 /// A response.
 #[derive(Debug)]
-pub(crate) struct Response {
-    pub(crate) status: u16,
-    pub(crate) head: String,
-    pub(crate) body: String,
+pub struct Response {
+    /// Such as 200.
+    pub status: u16,
+    /// The status line and the headers.
+    pub head: String,
+    /// The body, with its chunks joined.
+    pub body: String,
 }
 
 impl Response {
-    pub(crate) fn parse(text: &str) -> Result<Self> {
+    /// Reads all that a server has sent.
+    pub fn parse(text: &str) -> Result<Self> {
         let parsed = text.split_once("\r\n\r\n").and_then(|(head, body)| {
             let status = head.split(' ').nth(1)?.parse().ok()?;
             Some(Self { status, head: head.to_owned(), body: body.to_owned() })
@@ -29,18 +33,20 @@ impl Response {
         Ok(response)
     }
 
-    pub(crate) fn header(&self, name: &str) -> Option<&str> {
+    /// The first value of a header.
+    pub fn header(&self, name: &str) -> Option<&str> {
         let headers = self.head.lines().filter_map(|line| line.split_once(':'));
         let mut named = headers.filter(|(found, _)| found.eq_ignore_ascii_case(name));
         named.next().map(|(_, value)| value.trim())
     }
 
-    pub(crate) fn json(&self) -> Value {
+    /// The body, which must be JSON.
+    pub fn json(&self) -> Value {
         serde_json::from_str(&self.body).unwrap_or_else(|error| panic!("{error}: {self:?}"))
     }
 
     /// The code and the message of an error.
-    pub(crate) fn error(&self) -> (String, String) {
+    pub fn error(&self) -> (String, String) {
         let body = self.json();
         let text = |name: &str| body["error"][name].as_str().unwrap().to_owned();
         (text("code"), text("message"))
@@ -61,7 +67,7 @@ fn unchunked(mut body: &str) -> String {
 }
 
 /// Sends bytes and reads until the end of the connection.
-pub(crate) fn send(address: SocketAddr, bytes: &[u8]) -> String {
+pub fn send(address: SocketAddr, bytes: &[u8]) -> String {
     try_send(address, bytes).unwrap()
 }
 
@@ -76,7 +82,7 @@ fn try_send(address: SocketAddr, bytes: &[u8]) -> Result<String> {
 }
 
 /// Sends one request on a new connection. Fails if no complete response comes.
-pub(crate) fn ask(
+pub fn ask(
     address: SocketAddr,
     method: &str,
     path: &str,
@@ -97,11 +103,20 @@ pub(crate) fn ask(
     Response::parse(&try_send(address, request.as_bytes())?)
 }
 
-pub(crate) fn get(address: SocketAddr, path: &str) -> Response {
+/// Sends a GET, which must be answered.
+pub fn get(address: SocketAddr, path: &str) -> Response {
     ask(address, "GET", path, &[], "").unwrap()
 }
 
 /// Posts a body as JSON, whether it is valid or not.
-pub(crate) fn post(address: SocketAddr, path: &str, body: &str) -> Response {
+pub fn post(address: SocketAddr, path: &str, body: &str) -> Response {
     ask(address, "POST", path, &["content-type: application/json"], body).unwrap()
+}
+
+/// Reads from a socket until the end of the connection.
+pub fn read_to_end(stream: &mut impl Read) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    // A reset also ends the connection.
+    let _ = stream.read_to_end(&mut bytes);
+    bytes
 }

@@ -11,9 +11,9 @@ use std::time::Instant;
 
 use tollkeeper_protocol::client::CheckArgs;
 use tollkeeper_protocol::request::Form;
+use tollkeeper_testkit::connect;
 
 use super::{Admitted, DEADLINE, REST, most_over, most_within, prepare};
-use crate::fleet::connect;
 
 const SECOND: u64 = 1_000_000_000;
 

@@ -1,9 +1,7 @@
 //! What the console, `top`, `usage` and `status` say about a policy with several APIs and windows.
 
 use serde_json::{Value, json};
-
-use crate::http;
-use crate::support::{Daemon, Directory, eventually};
+use tollkeeper_testkit::{Daemon, Directory, eventually, http};
 
 const POLICY: &str = "schema = 1
 [api.alpha.limit]

@@ -1,9 +1,10 @@
 //! The history on the console, at a node that has lived through several days.
 
+use tollkeeper_testkit::{
+    Daemon, Directory, FAKETIME, Starting, avoid_midnight, command, skipped, turn,
+};
+
 use crate::browser::Browser;
-use crate::fleet::FAKETIME;
-use crate::machine::{avoid_midnight, turn};
-use crate::support::{Daemon, Directory, Starting, command, skipped};
 
 use super::{PICTURES, look};
 

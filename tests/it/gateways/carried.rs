@@ -3,13 +3,12 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use tollkeeper_testkit::{Directory, turn};
 
 use super::front::{ask, front, installed};
 use super::nodes::daemon;
 use super::upstream::Upstream;
 use super::{CADDY, ENVOY, Gateway, HAPROXY, NGINX, NGINX_LUA, NGINX_NJS, TRAEFIK};
-use crate::machine::turn;
-use crate::support::Directory;
 
 /// The claim is in `team`, which the examples also take from a header that clients can send.
 const POLICY: &str = r#"schema = 1

@@ -8,14 +8,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use tollkeeper_testkit::{Daemon, eventually, http, turn};
+
 use super::front::{Front, ask, front, front_with, installed, request};
 use super::nodes::daemon;
 use super::upstream::upstream;
 use super::{ENVOY, Gateway, ROOT};
 use crate::dose::dose;
-use crate::http;
-use crate::machine::turn;
-use crate::support::{Daemon, PATIENCE};
 
 const GENERATE: &str = "host: generate.example";
 
@@ -226,12 +225,10 @@ fn permits(gateway: &Gateway, program: &Path) {
     let address = front.address;
     let requests = dose(1_200, 10_000);
     let all_free = |what: &str| {
-        let began = Instant::now();
-        while free_slots(&daemon) != SLOTS {
-            let free = free_slots(&daemon);
-            assert!(began.elapsed() < PATIENCE, "{free} free {what}");
-            std::thread::sleep(Duration::from_millis(5));
-        }
+        eventually(|| match free_slots(&daemon) {
+            SLOTS => Ok(()),
+            free => Err(format!("{free} free {what}")),
+        });
     };
     all_free("before");
 

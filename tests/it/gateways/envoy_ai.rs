@@ -5,14 +5,14 @@ use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpListener};
 use std::time::{Duration, Instant};
 
+use tollkeeper_testkit::{Directory, command, run, turn, until};
+
 use super::front::{ask, front, installed};
 use super::nodes::{cluster, daemon};
 use super::odd::Post;
 use super::three_nodes::{Laws, kill_next};
 use super::upstream::{TOKENS, Upstream};
 use super::{ENVOY, Gateway, ROOT};
-use crate::machine::turn;
-use crate::support::{Directory, command, run, until};
 
 const WINDOW: Duration = Duration::from_secs(10);
 

@@ -4,11 +4,11 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
+use tollkeeper_testkit::http::{self, Response};
+use tollkeeper_testkit::{Daemon, Directory, eventually, reserve, skipped};
+
 use super::nodes::certificates;
 use super::{Gateway, ROOT};
-use crate::http::{self, Response};
-use crate::machine::reserve;
-use crate::support::{Daemon, Directory, eventually, skipped};
 
 /// Where the examples expect the modules of nginx, below /usr.
 const MODULES: &str = "lib/nginx/modules";

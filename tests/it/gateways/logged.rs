@@ -1,10 +1,11 @@
 //! The access log of each nginx example has the status that the client got.
 
+use tollkeeper_testkit::{Directory, eventually};
+
 use super::front::{ask, front_with, installed};
 use super::nodes::daemon;
 use super::upstream::upstream;
 use super::{Gateway, NGINX, NGINX_LUA, NGINX_NJS};
-use crate::support::{Directory, eventually};
 
 /// These make the gateway send nothing after a request, a report, and a release.
 const LIMITS: [&str; 3] = [

@@ -2,12 +2,12 @@
 
 use std::net::{SocketAddr, TcpListener};
 
+use tollkeeper_testkit::{Daemon, Directory, turn, until};
+
 use super::front::{ask, front_with, installed};
 use super::nodes::{certificates, daemon};
 use super::upstream::upstream;
 use super::{Gateway, HAPROXY, NGINX_LUA};
-use crate::machine::turn;
-use crate::support::{Daemon, Directory, until};
 
 const POLICY: &str = r#"
 schema = 1

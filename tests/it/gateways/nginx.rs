@@ -1,7 +1,8 @@
 //! The route for nginx without modules, and the advice in the log for those who set a gateway up.
 
+use tollkeeper_testkit::Directory;
+
 use crate::frontends::serve_policy;
-use crate::support::Directory;
 
 const POLICY: &str = r#"schema = 1
 [api.a]

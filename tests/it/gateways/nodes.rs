@@ -2,9 +2,8 @@
 
 use std::net::SocketAddr;
 
-use crate::fleet::Fleet;
-use crate::machine::reserve;
-use crate::support::Daemon;
+use tollkeeper_testkit::{Daemon, Fleet, reserve};
+
 use crate::tls::Certificates;
 
 const FORWARD_AUTH: [&str; 4] = ["--http-trusted", "127.0.0.1", "--http-headers", "team=X-Team"];

@@ -3,8 +3,8 @@
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
 
-use crate::http::Response;
-use crate::support::PATIENCE;
+use tollkeeper_testkit::PATIENCE;
+use tollkeeper_testkit::http::Response;
 
 const KIB: usize = 1024;
 

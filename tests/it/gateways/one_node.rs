@@ -6,12 +6,12 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use tollkeeper_testkit::{Directory, turn, until};
+
 use super::front::{ask, front, installed, request};
 use super::nodes::daemon;
 use super::upstream::upstream;
 use super::{Gateway, ROOT};
-use crate::machine::turn;
-use crate::support::{Directory, until};
 
 pub(super) fn try_out(gateway: &Gateway) {
     let Some(program) = installed(gateway) else { return };

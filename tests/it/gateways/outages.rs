@@ -4,16 +4,15 @@
 use std::cell::Cell;
 use std::net::SocketAddr;
 
+use tollkeeper_testkit::http::{self, Response};
+use tollkeeper_testkit::{Fleet, turn, until};
+
 use super::envoy_ai::{self, ENVOY_AI};
 use super::front::{ask, front, installed};
 use super::nodes::plan;
 use super::odd::Post;
 use super::upstream::upstream;
 use super::{CADDY, ENVOY, Gateway, HAPROXY, NGINX, NGINX_LUA, NGINX_NJS, TRAEFIK};
-use crate::fleet::Fleet;
-use crate::http::{self, Response};
-use crate::machine::turn;
-use crate::support::until;
 use crate::wires::{Wire, Wires};
 
 const GATEWAYS: [Gateway; 8] =

@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use tollkeeper_testkit::{Directory, command, eventually, run, turn};
+
 use super::front::{ask, front_with, installed};
 use super::nodes::daemon;
 use super::upstream::upstream;
 use super::{CADDY, ENVOY, Gateway, HAPROXY, NGINX, TRAEFIK};
-use crate::machine::turn;
-use crate::support::{Directory, command, eventually, run};
 
 const POLICY: &str = r#"schema = 1
 [api.media.limit]

@@ -3,14 +3,13 @@
 
 use std::net::SocketAddr;
 
+use tollkeeper_testkit::{Fleet, http, turn, until};
+
 use super::Gateway;
 use super::front::{ask, front, installed};
 use super::nodes::cluster;
 use super::odd::{self, Post};
 use super::upstream::Upstream;
-use crate::fleet::Fleet;
-use crate::machine::turn;
-use crate::support::until;
 
 /// The requests that a team may send.
 const QUOTA: usize = 10;
@@ -113,7 +112,7 @@ impl Laws {
         for body in ["", "pay"] {
             assert_eq!(self.passing(&format!("crash-{body}"), 1), 1);
             let headers = ["host: api.example", "x-team: crash", "x-tenant-id: crash"];
-            let response = crate::http::ask(self.front, "POST", "/crash", &headers, body).unwrap();
+            let response = http::ask(self.front, "POST", "/crash", &headers, body).unwrap();
             assert!([502, 503].contains(&response.status), "{response:?}");
             assert_eq!(self.upstream.take(), [body.as_bytes()]);
         }
@@ -145,7 +144,7 @@ pub(super) fn kill_next(fleet: &mut Fleet) {
 fn failed_logins_lock_out(front: SocketAddr, team: &str) {
     let login = |team: &str| {
         let headers = ["host: api.example", &format!("x-team: {team}")];
-        crate::http::ask(front, "POST", "/login", &headers, "password=wrong").unwrap()
+        http::ask(front, "POST", "/login", &headers, "password=wrong").unwrap()
     };
     let mut failed = 0;
     // A report arrives shortly after the answer, so a few more logins may pass.

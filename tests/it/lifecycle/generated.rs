@@ -14,9 +14,9 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
+use tollkeeper_testkit::{PATIENCE, command, run, until};
 
 use crate::chaos::Random;
-use crate::support::{PATIENCE, command, run, until};
 
 use super::TOLD;
 use super::site::{Site, flip};

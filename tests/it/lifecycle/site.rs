@@ -5,9 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 
 use serde_json::Value;
-
-use crate::fleet::{Fleet, SMALL_LOG};
-use crate::support::{Output, Starting, command, run, until};
+use tollkeeper_testkit::{Fleet, Output, Starting, command, eventually, run, until};
 
 pub(super) const POLICY: &str = "schema = 1
 api.shop.limit.once = { per = ['user'], sliding = '1/300day', when_unavailable = 'deny' }
@@ -42,8 +40,9 @@ pub(super) struct Site {
 impl Site {
     /// Starts `count` empty nodes.
     pub(super) fn waiting(name: &str, count: usize, flags: &[&str]) -> Self {
-        let mut fleet = Fleet::plan(name, POLICY, count);
-        fleet.flags = flags.iter().map(ToString::to_string).collect();
+        let fleet = Fleet::plan(name, POLICY, count)
+            .with_flags(&["--election-timeout", "500ms"])
+            .with_flags(flags);
         let machine = |number| Machine { number, process: None, has_foreign_files: false };
         let machines = (1..=count as u64).map(machine).collect();
         let mut site = Self { fleet, machines, self_replaces: flags.contains(&"--self-replace") };
@@ -68,16 +67,8 @@ impl Site {
             return;
         }
         let seat = self.fleet.seats[machine];
-        let mut serve = command(["serve", "--cluster", "test", "--policy", &self.fleet.policy]);
-        serve
-            .args(["--node-id", &self.machines[machine].number.to_string()])
-            .args(["--data", &self.fleet.data(machine)])
-            .args(["--listen", &seat.clients.to_string(), "--admin", &seat.admin.to_string()])
-            .args(["--peer-listen", &seat.peers.to_string()])
-            .args(["--workers", "1", "--election-timeout", "500ms"])
-            .args(&self.fleet.flags)
-            .envs([SMALL_LOG]);
-        self.machines[machine].process = Some(Starting::of(&mut serve));
+        let starting = self.fleet.start_as(machine, self.machines[machine].number);
+        self.machines[machine].process = Some(starting);
 
         let livez = format!("http://{}/livez", seat.admin);
         until("the node answers", || !self.runs(machine) || ureq::get(&livez).call().is_ok());
@@ -148,7 +139,7 @@ impl Site {
 
     /// Repeats a command at the leader until it succeeds.
     pub(super) fn at_leader(&self, words: &[&str]) {
-        crate::support::eventually(|| {
+        eventually(|| {
             let output = self.fleet.admin_command(self.leader().ok_or(None)?, words);
             if output.code == 0 { Ok(()) } else { Err(Some(output)) }
         });

@@ -1,9 +1,9 @@
 //! What a node that keeps crashing costs, what operators see of it, and what removing a node costs.
 
 use serde_json::Value;
+use tollkeeper_testkit::Fleet;
 
 use super::{HOLDERS, WRITE_OFFS, await_metric};
-use crate::fleet::Fleet;
 
 /// The share is 50.
 const POLICY: &str = r#"

@@ -1,10 +1,11 @@
 //! Once a change is acknowledged, no node admits by the old numbers, and no unit is lost.
 
+use tollkeeper_testkit::Fleet;
+
 use super::{
     Caller, HOLDERS, KINDS, Load, POLICY, QUOTA, SHARE, WRITE_OFFS, await_metric, begin, request,
     run, used_by_load,
 };
-use crate::fleet::Fleet;
 
 fn apply(fleet: &Fleet, node: usize, policy: &str) {
     let path = fleet.directory.write("next.toml", policy);

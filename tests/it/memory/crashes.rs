@@ -3,12 +3,12 @@
 use std::ops::RangeInclusive;
 use std::time::Instant;
 
+use tollkeeper_testkit::{Daemon, Fleet, PATIENCE, command};
+
 use super::{
     Caller, Callers, HOLDERS, KINDS, LARGE_SHARE, Load, POLICY, QUOTA, SHARE, WRITE_OFFS,
     await_metric, begin, request, run, used_by_load,
 };
-use crate::fleet::Fleet;
-use crate::support::{self, Daemon, PATIENCE, command};
 
 /// What [`spend`] takes.
 const SPENT: u64 = 3 * (30 + SHARE + 1);
@@ -88,7 +88,7 @@ fn a_killed_node_that_stays_away_costs_each_customer_one_share() {
         }
     }
     run(async {
-        let mut fleet = Fleet::begin("memory-gone", POLICY, 3, 0);
+        let mut fleet = Fleet::plan("memory-gone", POLICY, 3).started(3);
         let callers = Callers::of(&fleet).await;
         callers.await_memory().await;
         spend(&callers).await;
@@ -128,7 +128,7 @@ fn a_backup_has_every_acknowledged_unit_and_counts_the_shares_as_spent() {
 
         let restore = ["restore", &backup, "--json", "--data"];
         let cluster = [&fleet.data(0), "--cluster", "test", "--member", &fleet.member(0)];
-        support::run(command(restore).args(cluster)).ok();
+        tollkeeper_testkit::run(command(restore).args(cluster)).ok();
         fleet.restart(&[0]);
         fleet.await_ready();
         fleet.join(1);
@@ -138,7 +138,7 @@ fn a_backup_has_every_acknowledged_unit_and_counts_the_shares_as_spent() {
         assert!(fleet.await_alarm(1, "write_offs").contains("uses the log at 1 of"));
         assert_written_off(&callers, 3, &saved).await;
 
-        let restored = support::run(command(restore).arg(&alone)).ok().json().remove(0);
+        let restored = tollkeeper_testkit::run(command(restore).arg(&alone)).ok().json().remove(0);
         let serve = ["--policy", restored["policy"].as_str().unwrap(), "--data", &alone];
         let daemon = Daemon::start_with(&serve);
         assert_written_off(&Callers(vec![Caller::connect(daemon.address).await]), 3, &saved).await;
@@ -170,7 +170,7 @@ fn a_recovered_cluster_counts_the_shares_of_the_old_one_as_spent() {
         (0..3).for_each(|node| fleet.kill(node));
         let counted = load.finish().await;
         let recover = ["cluster", "recover", "--data", &fleet.data(0), "--lost", "2,3"];
-        support::run(&mut command(recover)).ok();
+        tollkeeper_testkit::run(&mut command(recover)).ok();
         fleet.restart(&[0]);
         fleet.await_ready();
         let callers = Callers::of(&fleet).await;

@@ -5,13 +5,10 @@ use std::time::Instant;
 use serde_json::json;
 use tollkeeper_protocol::client::Answer;
 use tollkeeper_protocol::request::Form;
+use tollkeeper_testkit::{Daemon, Directory, Fleet, PATIENCE, avoid_midnight, http, until};
 
 use super::{Caller, Callers, KINDS, POLICY, QUOTA, begin, remaining, request, run};
-use crate::fleet::Fleet;
 use crate::grpc::{Call, Connection, OK, descriptor};
-use crate::http;
-use crate::machine::avoid_midnight;
-use crate::support::{Daemon, Directory, PATIENCE, until};
 
 #[derive(Clone, Copy, Debug)]
 enum Frontend {

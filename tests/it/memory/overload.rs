@@ -4,10 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
 use serde_json::Value;
-
-use crate::fleet::Fleet;
-use crate::machine::turn;
-use crate::support::{command, run};
+use tollkeeper_testkit::{Fleet, command, run, turn};
 
 const POLICY: &str = r#"
 schema = 1
@@ -35,7 +32,7 @@ impl Drop for Stop<'_> {
 #[ignore = "takes all processors for 20 seconds, and needs an optimized program"]
 fn a_flood_on_a_busy_machine_causes_no_election() {
     let _turn = turn();
-    let fleet = Fleet::begin("memory-overload", POLICY, 3, 0);
+    let fleet = Fleet::plan("memory-overload", POLICY, 3).started(3);
     let servers = [0, 1, 2].map(|node| fleet.node(node).address.to_string()).join(",");
     let term = || fleet.node(0).metric("tollkeeper_cluster_term");
     let (before, is_over) = (term(), AtomicBool::new(false));

@@ -4,9 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
+use tollkeeper_testkit::turn;
+
 use super::{Callers, LARGE_QUOTA, POLICY, begin, remaining, request, run};
 use crate::dose::dose;
-use crate::machine::turn;
 
 const DAY: u64 = 86_400;
 

@@ -1,10 +1,11 @@
 //! Clean stops and new leaders write nothing off, and lose no unit.
 
+use tollkeeper_testkit::Fleet;
+
 use super::{
     Callers, HOLDERS, KINDS, Load, POLICY, QUOTA, WRITE_OFFS, await_metric, begin, run,
     used_by_load,
 };
-use crate::fleet::Fleet;
 
 /// Starts a load, and lets the customer `ann` take 30 units from the memory of each node.
 async fn spend(callers: &Callers) -> Load {

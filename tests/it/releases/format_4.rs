@@ -6,9 +6,7 @@ use tokio::runtime::Runtime;
 use tollkeeper_protocol::client::{CheckArgs, Client};
 use tollkeeper_protocol::request::{Form, InlineLimit, InlineQuota, RequestId};
 use tollkeeper_protocol::status::Align;
-
-use crate::fleet::connect;
-use crate::support::{BINARY, Daemon, PATIENCE, eventually};
+use tollkeeper_testkit::{Daemon, PATIENCE, binary, connect, eventually};
 
 use super::scenario::ROUNDS;
 use super::steps::Steps;
@@ -87,7 +85,7 @@ fn left(daemon: &Daemon, api: &str, path: &str, user: &str) -> u64 {
 /// Compares all values, and changes none. `given` has the rounds of a place.
 pub(super) fn assert_values(daemon: &Daemon, given: &Value) {
     for round in ROUNDS {
-        Steps { format: 4, client: BINARY, daemon, round }.run("values", &given[round]["more"]);
+        Steps { format: 4, client: binary(), daemon, round }.run("values", &given[round]["more"]);
         let key = format!("inline-{round}");
         let inline = INLINE_QUOTAS.map(|quota| InlineLimit { cost: 1, quota, key: key.as_bytes() });
         let peeked =
@@ -112,12 +110,12 @@ pub(super) fn assert_values(daemon: &Daemon, given: &Value) {
 
 /// Compares what a single node has only in its file of changes.
 pub(super) fn assert_late_values(daemon: &Daemon) {
-    Steps { format: 4, client: BINARY, daemon, round: "" }.run("values late", &json!({}));
+    Steps { format: 4, client: binary(), daemon, round: "" }.run("values late", &json!({}));
 }
 
 /// Ends the permits and the reservations, and compares what they give back.
 pub(super) fn assert_ends(daemon: &Daemon, given: &Value) {
     for round in ROUNDS {
-        Steps { format: 4, client: BINARY, daemon, round }.run("end", &given[round]["more"]);
+        Steps { format: 4, client: binary(), daemon, round }.run("end", &given[round]["more"]);
     }
 }

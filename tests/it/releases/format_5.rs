@@ -4,8 +4,7 @@
 use serde_json::{Value, json};
 use tollkeeper_protocol::client::CheckArgs;
 use tollkeeper_protocol::request::{Form, RequestId};
-
-use crate::support::{BINARY, Daemon, until};
+use tollkeeper_testkit::{Daemon, binary, until};
 
 use super::format_4::with_client;
 use super::scenario::ROUNDS;
@@ -95,13 +94,13 @@ pub(super) fn store_after_skip(daemon: &Daemon, before: &Value) {
 /// Runs the steps below a heading for each round. `given` has the rounds of a place.
 pub(super) fn assert_rounds(daemon: &Daemon, heading: &str, given: &Value) {
     for round in ROUNDS {
-        run(BINARY, daemon, round, heading, &given[round]["paid"]);
+        run(binary(), daemon, round, heading, &given[round]["paid"]);
     }
 }
 
 /// Runs the steps below a heading that belongs to no round.
 pub(super) fn assert_once(daemon: &Daemon, heading: &str) {
-    run(BINARY, daemon, "", heading, &json!({}));
+    run(binary(), daemon, "", heading, &json!({}));
 }
 
 /// Compares all values that a backup has too, and changes none.

@@ -5,9 +5,7 @@ use std::fs;
 use std::path::Path;
 
 use serde_json::Value;
-
-use crate::fleet::Fleet;
-use crate::support::{Daemon, command_of, eventually, run};
+use tollkeeper_testkit::{Daemon, Fleet, command_of, eventually, run};
 
 use super::format_4::{request, with_client};
 

@@ -12,10 +12,10 @@ use std::fs;
 use std::path::Path;
 
 use serde_json::{Value, json};
-
-use crate::fleet::{FAKETIME, Fleet};
-use crate::http;
-use crate::support::{BINARY, Daemon, Directory, Starting, command_of, run, until};
+use tollkeeper_testkit::{
+    Daemon, Directory, FAKETIME, Fleet, Starting, avoid_midnight, binary, command_of, http, run,
+    until,
+};
 
 use super::format_4::{self, SHARE};
 use super::format_5;
@@ -66,7 +66,7 @@ fn a_single_node_goes_back_to_format_5_with_every_kind_of_state() {
 /// This build stores all that a release knows. The release opens the directory, and restores the backup.
 fn go_back(format: u8) {
     let Some(old) = binary_of_format(format) else { return };
-    let release = Release { binary: BINARY.to_owned(), format };
+    let release = Release { binary: binary().to_owned(), format };
     let recording = Recording::new(release, &format!("going-back-{format}"));
     recording.finish(&json!({ "single": recording.single_node() }));
     let stored = Stored::copy(&recording.out.0, format, &format!("gone-back-{format}"));
@@ -99,7 +99,7 @@ struct Recording {
 
 impl Recording {
     fn new(release: Release, name: &str) -> Self {
-        crate::machine::avoid_midnight();
+        avoid_midnight();
         Self { release, is_fixture: false, out: Directory::new(name) }
     }
 

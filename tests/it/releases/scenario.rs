@@ -9,9 +9,7 @@ use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 use tollkeeper_protocol::client::{Answer, CheckArgs};
 use tollkeeper_protocol::request::RequestId;
-
-use crate::fleet::connect;
-use crate::support::{Daemon, PATIENCE, command_of, run};
+use tollkeeper_testkit::{Daemon, PATIENCE, command_of, connect, run};
 
 use super::{format_4, format_5};
 

@@ -13,10 +13,9 @@
 //! `$round` is the name of the round.
 
 use serde_json::{Value, json};
+use tollkeeper_testkit::{Daemon, command_of, http, run};
 
-use crate::http;
 use crate::redis_upgrade::ask_all;
-use crate::support::{Daemon, command_of, run};
 
 /// Runs steps against one server.
 pub(super) struct Steps<'a> {

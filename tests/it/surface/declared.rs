@@ -4,8 +4,9 @@
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 
+use tollkeeper_testkit::{Directory, Output, command_of, run};
+
 use super::Surface;
-use crate::support::{Directory, Output, command_of, run};
 
 /// A value of each type that a config key can have.
 const SAMPLES: [(&str, &str); 4] =

@@ -8,11 +8,9 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use serde_json::Value;
+use tollkeeper_testkit::{Directory, Fleet, Starting, command_of, eventually, http, run};
 
 use super::Surface;
-use crate::fleet::Fleet;
-use crate::http;
-use crate::support::{Directory, Starting, command_of, eventually, run};
 
 /// The heading of the variables that commands read although `--help` does not say so.
 pub(super) const CLIENT_VARIABLES: &str = "variables of all clients";

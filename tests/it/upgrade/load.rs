@@ -14,11 +14,9 @@ use tollkeeper_protocol::client::{
 };
 use tollkeeper_protocol::reservation::Total;
 use tollkeeper_protocol::status::Code;
+use tollkeeper_testkit::{Fleet, code, patient, reserve};
 
-use crate::fleet::{Fleet, code};
-use crate::machine::reserve;
 use crate::redis_upgrade::ask_all;
-use crate::support::patient;
 
 /// The APIs of the load. They need data format 4.
 const POLICY: &str = r#"

@@ -1,8 +1,8 @@
 //! What operators do with paid plans during an upgrade. It needs data format 5.
 
 use serde_json::Value;
+use tollkeeper_testkit::Fleet;
 
-use crate::fleet::Fleet;
 use crate::traffic::used;
 
 /// Follows the policy of [`crate::traffic`], whose requests a chain then bills.

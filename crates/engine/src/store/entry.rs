@@ -18,7 +18,7 @@ const ENTRY_BYTES: usize = 72;
 /// The bytes of a head before its label: kind, project, database, the label's length, and the name's.
 const FIXED_BYTES: usize = 6;
 
-/// What the items of a value mean. `src/redis/commands` says how each kind orders them.
+/// What the items of a value mean. `crates/redis/src/commands` says how each kind orders them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// A string.

@@ -1,0 +1,42 @@
+//! Starts servers and clusters for tests and benches. It is no part of the program.
+//!
+//! | to | use |
+//! | --- | --- |
+//! | run a command | [`command`] and [`run`] |
+//! | start one server | [`Daemon`], or [`Starting`] if it may not get ready |
+//! | start a cluster | [`Fleet::plan`], then [`Fleet::started`] |
+//! | get ports that outlast a server | [`reserve`] |
+//! | wait for an event | [`until`], or [`eventually`] for its result |
+//! | read a server's log | [`Daemon::log`] and [`Daemon::wait_for_log`]. A test that fails prints the end of each log |
+//!
+//! What goes wrong here fails the test, so these functions panic and return no errors.
+
+mod program;
+
+mod daemon;
+
+mod fleet;
+
+mod ports;
+
+mod wait;
+
+mod client;
+
+pub mod http;
+
+mod directory;
+
+mod namespace;
+
+mod machine;
+
+pub use client::{check_under_load, code, connect, patient};
+pub use daemon::{Daemon, Starting};
+pub use directory::Directory;
+pub use fleet::{FAKETIME, Fleet, SMALL_LOG, Seat};
+pub use machine::{ProcessorWaits, Turn, avoid_midnight, share, skipped, turn};
+pub use namespace::MountNamespace;
+pub use ports::reserve;
+pub use program::{Output, binary, command, command_of, run};
+pub use wait::{PATIENCE, eventually, eventually_within, until, until_async};

@@ -1,0 +1,53 @@
+//! Waits for events. Each function here looks again and again, and fails the test after [`PATIENCE`].
+
+use std::fmt::Debug;
+use std::time::{Duration, Instant};
+
+/// Longer than anything in these tests takes. A test that waits this long has failed.
+pub const PATIENCE: Duration = Duration::from_secs(60);
+
+/// The shortest and the longest pause between two looks. It grows with the wait, because a look may start
+/// a process.
+const PAUSE_MIN: Duration = Duration::from_millis(1);
+const PAUSE_MAX: Duration = Duration::from_millis(50);
+
+/// Waits until `holds` returns true.
+#[track_caller]
+pub fn until(what: &str, mut holds: impl FnMut() -> bool) {
+    eventually(|| holds().then_some(()).ok_or(what));
+}
+
+/// Tries until an attempt succeeds. Fails with the last error if that takes too long.
+#[track_caller]
+pub fn eventually<T, E: Debug>(attempt: impl FnMut() -> Result<T, E>) -> T {
+    eventually_within(PATIENCE, attempt)
+}
+
+/// Like [`eventually`], where the time is a promise, or a longer one is needed.
+#[track_caller]
+pub fn eventually_within<T, E: Debug>(
+    time_max: Duration,
+    mut attempt: impl FnMut() -> Result<T, E>,
+) -> T {
+    let began = Instant::now();
+    loop {
+        match attempt() {
+            Ok(value) => return value,
+            Err(error) => std::thread::sleep(pause_after(began.elapsed(), time_max, &error)),
+        }
+    }
+}
+
+/// Like [`until`], without holding up other tasks.
+pub async fn until_async(what: &str, mut holds: impl AsyncFnMut() -> bool) {
+    let began = Instant::now();
+    while !holds().await {
+        tokio::time::sleep(pause_after(began.elapsed(), PATIENCE, &what)).await;
+    }
+}
+
+#[track_caller]
+fn pause_after(waited: Duration, time_max: Duration, awaited: &dyn Debug) -> Duration {
+    assert!(waited < time_max, "waited in vain for {time_max:?}: {awaited:?}");
+    (waited / 8).clamp(PAUSE_MIN, PAUSE_MAX)
+}
