@@ -18,13 +18,12 @@ import time
 from contextlib import ExitStack
 from pathlib import Path
 
-# A file, and a filter for its tests. No file is compiled for the tests of a later one, unless both
-# are in one crate.
+# A crate, a file in it, and a filter for its tests. No file is compiled for the tests of a later one.
 EDITS = [
-    ("crates/frontends/src/http/check_request.rs", "http::check_request::"),
-    ("crates/cluster/src/proposals.rs", "cluster::proposals::"),
-    ("crates/policy/src/text/quota.rs", "text::quota::"),
-    ("crates/engine/src/kinds/bucket.rs", "laws::table_equals_model_bucket"),
+    ("frontends", "http/check_request.rs", "check_request::"),
+    ("cluster", "proposals.rs", "proposals::"),
+    ("policy", "text/quota.rs", "text::quota::"),
+    ("engine", "kinds/bucket.rs", "laws::table_equals_model_bucket"),
 ]
 
 
@@ -52,9 +51,11 @@ def first_run(checkouts: list[Path]) -> None:
 
 def edits(checkouts: list[Path]) -> None:
     with ExitStack() as undo:
-        for name, tests in EDITS:
+        for crate, name, tests in EDITS:
             for checkout in checkouts:
-                file = checkout / name
+                # Checkouts of 0.3.0 and before have the crates as folders of `src`.
+                folder = f"crates/{crate}/src" if (checkout / "crates").is_dir() else f"src/{crate}"
+                file = checkout / folder / name
                 cargo_test(file.parent, "--lib", tests)
                 text = file.read_bytes()
                 undo.callback(file.write_bytes, text)

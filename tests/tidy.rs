@@ -206,92 +206,78 @@ fn the_source_follows_the_rules() {
     assert!(findings.is_empty(), "{} findings\n{}\n", findings.len(), findings.join("\n"));
 }
 
-/// Breaks each rule in a copy of the source, by appending text to a file.
+/// For each rule: a file, a text that breaks the rule if it is appended there, and a part of the finding.
+const BREAKS: &[(&str, &str, &str)] = &[
+    (
+        "crates/engine/Cargo.toml",
+        "[dependencies]\ntollkeeper-policy.workspace = true",
+        "`policy` is not below",
+    ),
+    ("Cargo.toml", "[dependencies]\ntollkeeper-testkit.workspace = true", "`testkit` is not below"),
+    (
+        "crates/redis/src/reply.rs",
+        "fn f() { tollkeeper_platform::tls::f::<u8>(); }",
+        "`platform::tls::f`",
+    ),
+    ("crates/redis/src/draft.rs", "const N: u8 = if cfg!(test) { 1 } else { 2 };", "under test"),
+    ("crates/policy/src/text/quota.rs", "use crate::runtime::X;", "`policy::runtime::X`"),
+    ("crates/platform/src/clock/mod.rs", "use super::tls::X;", "`platform::tls::X`"),
+    (
+        "crates/platform/src/clock/stamp.rs",
+        "mod tests {\n    use super::super::super::macos::X;\n}",
+        "`platform::macos::X`",
+    ),
+    (
+        "crates/node/src/config/mod.rs",
+        "use crate::{\n    config::{X, Y},\n    log::Z,\n};",
+        "`node::log::Z`",
+    ),
+    (
+        "crates/platform/src/metrics/cells.rs",
+        "use super::export::X;",
+        "`platform::metrics::export::X`",
+    ),
+    ("crates/frontends/src/redis/mod.rs", "use super::binary::X;", "`frontends::binary::X`"),
+    ("src/cli/mod.rs", "use tollkeeper::cluster::X;", "`cluster::X`"),
+    ("protocol/src/codec.rs", "use crate::client::X;", "`client::X`"),
+    ("crates/engine/src/time.rs", "use std::{collections::X, net::Y};", "`std::net::Y`"),
+    ("crates/engine/src/kinds/quota.rs", "use core::sync::atomic::X;", "`core::sync::atomic::X`"),
+    ("crates/policy/src/runtime/key.rs", "async fn f() {}", "`async`"),
+    ("crates/service/src/lib.rs", "use std::time::Instant as I;", "`Instant`"),
+    ("tests/admin.rs", "#![allow(dead_code, unsafe_code)]", "`unsafe_code`"),
+    ("crates/policy/src/text/route.rs", "use toml as t;", "crate `toml`"),
+    ("crates/frontends/src/lib.rs", "#[derive(prost::Message)]", "crate `prost`"),
+    ("Cargo.toml", "[build-dependencies]\nnew-thing = \"1\"", "`new_thing` is not used"),
+    ("crates/policy/src/datetime.rs", "//! It no longer names its crate.", "`jiff` is not named"),
+    (
+        "crates/engine/src/sip.rs",
+        "use super::table::Table;",
+        "`engine::sip` imports `engine::table`",
+    ),
+    ("crates/cluster/src/types.rs", "use super::Batcher;", "imports `cluster::batcher`"),
+    (
+        "crates/cluster/src/peer/net.rs",
+        "fn f(_: super::LocalNode) {}",
+        "`cluster::peer::handshake`",
+    ),
+    ("crates/engine/src/dead.rs", "//! Dead.", "no `mod`"),
+    ("benches/dead.rs", "//! Dead.", "no `mod`"),
+    ("crates/engine/src/bare.rs", "/// Of an item.\nfn f() {}", "no module doc"),
+    ("protocol/src/status.rs", "    NewOne = 0x0302,", "lacks `| 0x0302 | newone |`"),
+    ("protocol/src/limits.rs", "pub const NEW_MAX: u64 = 4 * 1_024;", "lacks `| new | 4096 |`"),
+    ("protocol/SPEC.md", "| code | name |\n| 2 | frame_bytes | 65,537 |", "| 65537 |` is not"),
+];
+
+/// Breaks each rule in a copy of the source.
 #[test]
 fn each_broken_rule_is_found() {
-    let breaks = [
-        (
-            "crates/engine/Cargo.toml",
-            "[dependencies]\ntollkeeper-policy.workspace = true",
-            "`policy` is not below",
-        ),
-        (
-            "Cargo.toml",
-            "[dependencies]\ntollkeeper-testkit.workspace = true",
-            "`testkit` is not below",
-        ),
-        (
-            "crates/redis/src/reply.rs",
-            "fn f() { tollkeeper_platform::tls::f::<u8>(); }",
-            "`platform::tls::f`",
-        ),
-        (
-            "crates/redis/src/draft.rs",
-            "const N: u8 = if cfg!(test) { 1 } else { 2 };",
-            "under test",
-        ),
-        ("crates/policy/src/text/quota.rs", "use crate::runtime::X;", "`policy::runtime::X`"),
-        ("crates/platform/src/clock/mod.rs", "use super::tls::X;", "`platform::tls::X`"),
-        (
-            "crates/platform/src/clock/stamp.rs",
-            "mod tests {\n    use super::super::super::macos::X;\n}",
-            "`platform::macos::X`",
-        ),
-        (
-            "crates/node/src/config/mod.rs",
-            "use crate::{\n    config::{X, Y},\n    log::Z,\n};",
-            "`node::log::Z`",
-        ),
-        (
-            "crates/platform/src/metrics/cells.rs",
-            "use super::export::X;",
-            "`platform::metrics::export::X`",
-        ),
-        ("crates/frontends/src/redis/mod.rs", "use super::binary::X;", "`frontends::binary::X`"),
-        ("src/cli/mod.rs", "use tollkeeper::cluster::X;", "`cluster::X`"),
-        ("protocol/src/codec.rs", "use crate::client::X;", "`client::X`"),
-        ("crates/engine/src/time.rs", "use std::{collections::X, net::Y};", "`std::net::Y`"),
-        (
-            "crates/engine/src/kinds/quota.rs",
-            "use core::sync::atomic::X;",
-            "`core::sync::atomic::X`",
-        ),
-        ("crates/policy/src/runtime/key.rs", "async fn f() {}", "`async`"),
-        ("crates/service/src/lib.rs", "use std::time::Instant as I;", "`Instant`"),
-        ("tests/admin.rs", "#![allow(dead_code, unsafe_code)]", "`unsafe_code`"),
-        ("crates/policy/src/text/route.rs", "use toml as t;", "crate `toml`"),
-        ("crates/frontends/src/lib.rs", "#[derive(prost::Message)]", "crate `prost`"),
-        ("Cargo.toml", "[build-dependencies]\nnew-thing = \"1\"", "`new_thing` is not used"),
-        (
-            "crates/policy/src/datetime.rs",
-            "//! It no longer names its crate.",
-            "`jiff` is not named",
-        ),
-        (
-            "crates/engine/src/sip.rs",
-            "use super::table::Table;",
-            "`engine::sip` imports `engine::table`",
-        ),
-        ("crates/cluster/src/types.rs", "use super::Batcher;", "imports `cluster::batcher`"),
-        (
-            "crates/cluster/src/peer/net.rs",
-            "fn f(_: super::LocalNode) {}",
-            "`cluster::peer::handshake`",
-        ),
-        ("crates/engine/src/dead.rs", "//! Dead.", "no `mod`"),
-        ("benches/dead.rs", "//! Dead.", "no `mod`"),
-        ("crates/engine/src/bare.rs", "/// Of an item.\nfn f() {}", "no module doc"),
-        ("protocol/src/status.rs", "    NewOne = 0x0302,", "lacks `| 0x0302 | newone |`"),
-        ("protocol/src/limits.rs", "pub const NEW_MAX: u64 = 4 * 1_024;", "lacks `| new | 4096 |`"),
-        ("protocol/SPEC.md", "| code | name |\n| 2 | frame_bytes | 65,537 |", "| 65537 |` is not"),
-    ];
     let mut files = repository();
     files.remove("crates/policy/src/datetime.rs");
-    for (path, text, _) in breaks {
-        *files.entry(path.to_owned()).or_default() += &format!("{text}\n");
+    for (path, text, _) in BREAKS {
+        *files.entry(path.to_string()).or_default() += &format!("{text}\n");
     }
     let findings = findings(&files);
-    for (path, text, what) in breaks {
+    for (path, text, what) in BREAKS {
         let is_found = findings.iter().any(|found| found.starts_with(path) && found.contains(what));
         assert!(is_found, "{path}: {text} is not found\n{}", findings.join("\n"));
     }
@@ -355,7 +341,7 @@ fn findings(files: &Files) -> Vec<String> {
         for (line, text) in code(text) {
             let words = text.split(|c| !is_word(c));
             words.filter_map(|word| banned(path, word)).for_each(|what| find(line, &what));
-            if lies_in(path, SOURCE) && TEST_SWITCHES.iter().any(|switch| text.contains(switch)) {
+            if has_test_switch(path, text) {
                 find(line, "this behaves differently under test; take the value as a parameter");
             }
         }
@@ -505,6 +491,12 @@ fn misplaced_dependency(path: &str, name: &str) -> Option<String> {
         .then(|| format!("crate `{name}`; convert to our types in {places}"))
 }
 
+fn has_test_switch(path: &str, line: &str) -> bool {
+    // The size of a segment is a part of its type. Only the engine's own tests have the small one.
+    let is_exempt = path == "crates/engine/src/table/segment.rs";
+    lies_in(path, SOURCE) && !is_exempt && TEST_SWITCHES.iter().any(|switch| line.contains(switch))
+}
+
 fn banned(path: &str, word: &str) -> Option<String> {
     let row = |(words, searched, may, _): &&(&str, &str, &str, &str)| {
         words.split(' ').any(|banned| banned == word)
@@ -550,7 +542,8 @@ struct Dependency<'a> {
 
 fn dependencies(files: &Files) -> Vec<Dependency<'_>> {
     let mut found = Vec::new();
-    for (manifest, text) in files.iter().filter(|(path, _)| path.ends_with("Cargo.toml")) {
+    let is_member = |path: &str| path.ends_with("Cargo.toml") && !lies_in(path, "protocol/tests");
+    for (manifest, text) in files.iter().filter(|(path, _)| is_member(path)) {
         let mut section = "";
         for (line, text) in (1..).zip(text.lines()) {
             if text.starts_with('[') {

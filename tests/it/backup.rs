@@ -92,6 +92,7 @@ impl Header {
 /// was ready, and its directory was lost for the cluster. A node with a used directory joined a
 /// cluster and then ended.
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn one_node_becomes_three_and_one_again() {
     let directory = Directory::new("backup-moves");
     let policy = directory.write("shop.toml", POLICY);
@@ -222,6 +223,7 @@ fn a_backup_has_every_charge_that_was_answered_before() {
 /// Makes a new cluster of one node of three, while the others still run. The two clusters refuse each
 /// other, and clients notice. Then the other two are gone for good.
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 #[allow(clippy::print_stdout, reason = "its figures are worth reading")]
 fn the_only_node_that_is_left_becomes_a_new_cluster() {
     let mut fleet = Fleet::plan("backup-recover", POLICY, 3).started(3);

@@ -52,6 +52,7 @@ fn a_single_node_refuses_new_keys_at_its_budget() {
 
 /// Regression: the rings and slots of a flood stayed with the node until it restarted.
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn an_idle_node_gives_back_the_memory_of_a_flood() {
     let directory = Directory::new("budget-shrinks");
     let policy = directory.write("policy.toml", &POLICY.replace("3/day", "3/4s"));
@@ -80,6 +81,7 @@ fn requests_that_never_end_lose_their_connections_when_memory_is_short() {
 }
 
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn the_smallest_budget_holds_also_while_its_node_is_down() {
     let _turn = turn();
     let mut fleet = Fleet::plan("budgets", POLICY, 4).started(3);

@@ -293,6 +293,7 @@ fn fail_midway(listener: &TcpListener, admin: SocketAddr) {
 }
 
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn an_import_that_stops_says_how_far_it_came_and_can_be_repeated() {
     let (shop, keys) = (Shop::start("midway"), many_keys(5_010));
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -307,6 +308,7 @@ fn an_import_that_stops_says_how_far_it_came_and_can_be_repeated() {
 }
 
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn all_nodes_have_an_import_after_a_restart_and_so_has_one_that_joins() {
     let mut fleet = Fleet::plan("bulk-cluster", POLICY, 4).started(3);
     let follower = (fleet.leader() + 1) % 3;

@@ -317,7 +317,7 @@ const FAULTS: [Fault; 8] = [
 ];
 
 #[test]
-#[ignore = "takes minutes"]
+#[ignore = "takes minutes; .ci/long runs it"]
 #[allow(clippy::print_stdout, reason = "its figures are what it is run for")]
 fn faults_neither_break_limits_nor_lose_charges() {
     let runtime =
@@ -505,6 +505,7 @@ fn faults_neither_break_limits_nor_lose_charges() {
     println!("charged {used:?}, acknowledged {least}, may be charged besides {unknown}");
     assert!(used.iter().all(|used| (least..=least + unknown).contains(used)));
     assert_eq!((used[0], used[0]), (used[1], used[2]));
+    fleet.request_hash();
     fleet.until("all nodes have a state hash at the same index", |fleet| {
         note_hashes(fleet);
         let hashed = |node: usize| fleet.status(node)?["nodes"][node]["state_hash_at"].as_u64();
@@ -590,7 +591,7 @@ fn faked(how: &[(&str, &str)]) -> Vec<(String, String)> {
 /// If the leader's clock runs 5 % fast, all limits refill too fast. Within two minutes, another
 /// node must become leader, and the cluster must continue to decide.
 #[test]
-#[ignore = "needs Debian's package faketime, and a minute"]
+#[ignore = "needs Debian's package faketime, and a minute; .ci/long runs it"]
 #[allow(clippy::print_stdout, reason = "a figure")]
 fn a_leader_whose_clock_runs_fast_is_replaced() {
     let mut fleet = Fleet::plan("chaos-fast", &policy(), NODES);
@@ -629,7 +630,7 @@ fn a_leader_whose_clock_runs_fast_is_replaced() {
 /// Sets the leader's wall clock an hour ahead and then an hour back. No client may wait longer, no
 /// additional request may pass, and no window may start again.
 #[test]
-#[ignore = "needs Debian's package faketime"]
+#[ignore = "needs Debian's package faketime; .ci/long runs it"]
 fn wall_clock_steps_do_not_change_decisions() {
     const POLICY: &str = r#"
 schema = 1

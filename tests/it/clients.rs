@@ -16,21 +16,25 @@ fn scenarios(language: &str) {
 }
 
 #[test]
+#[ignore = "needs the installed client; .ci/run runs it"]
 fn the_scenarios_pass_for_node() {
     scenarios("node");
 }
 
 #[test]
+#[ignore = "needs the installed client; .ci/run runs it"]
 fn the_scenarios_pass_for_go() {
     scenarios("go");
 }
 
 #[test]
+#[ignore = "needs the installed client; .ci/run runs it"]
 fn the_scenarios_pass_for_python() {
     scenarios("python");
 }
 
 #[test]
+#[ignore = "needs the installed client; .ci/run runs it"]
 fn the_scenarios_pass_for_rust() {
     scenarios("rust");
 }

@@ -90,6 +90,7 @@ impl World {
 
 /// Regression: a node in 1970 held the whole cluster back, and each election made its time late.
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn one_clock_in_2040_and_one_in_1970_change_nothing() {
     let errors = [2_210_000_000 - system_seconds(), 9 * DAY - system_seconds(), 0];
     let Some(mut world) = World::begin("clocks-minority", errors) else { return };
@@ -106,6 +107,7 @@ fn one_clock_in_2040_and_one_in_1970_change_nothing() {
 /// Regression: a new leader jumped to the time of the clocks, and so did a cluster that restarted.
 /// Both granted the day's quota again, and the calendar stayed a day ahead.
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn clocks_that_are_all_wrong_for_a_moment_grant_no_quota_twice() {
     let Some(mut world) = World::begin("clocks-all", [0; 3]) else { return };
     assert!(world.check(0, "/day").0);
@@ -126,6 +128,7 @@ fn clocks_that_are_all_wrong_for_a_moment_grant_no_quota_twice() {
 }
 
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn a_calendar_that_is_ahead_stands_still_until_it_is_repaired() {
     let Some(mut world) = World::begin("clocks-repair", [25 * HOUR; 3]) else { return };
     assert!(world.check(0, "/day").0);
@@ -154,6 +157,7 @@ fn a_calendar_that_is_ahead_stands_still_until_it_is_repaired() {
 /// Regression: a single node followed a step by a millisecond a second, so yesterday's quota stayed
 /// used up. And a restart with an earlier clock granted windows again.
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn a_single_node_follows_a_step_and_can_be_repaired_if_that_was_wrong() {
     let policy =
         format!("{POLICY}[api.slow.limit]\nall = {{ per = [\"user\"], bucket = \"1/day\" }}");

@@ -257,6 +257,7 @@ async fn decided_answer(client: &Client, handle: &Handle, args: &CheckArgs) -> A
 /// A check that is sent again with its request id is charged once and gets the same permit: at any
 /// node, after a kill of the leader, and after a restart from a snapshot.
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn a_check_sent_again_is_charged_once() {
     let mut fleet = Fleet::plan("cluster-again", POLICY, 3).started(3);
     let (mut ids, mut permit) = (Vec::new(), None);
@@ -307,6 +308,7 @@ fn a_check_sent_again_is_charged_once() {
 /// Restarts the nodes one by one under load, first with SIGTERM, then with a kill. The cluster must
 /// decide every request, and charge each allowed one once.
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn a_rolling_restart_loses_no_request() {
     let _turn = turn();
     let mut fleet = Fleet::plan("cluster-rolling", traffic::POLICY, 3).started(3);
@@ -328,6 +330,7 @@ fn a_rolling_restart_loses_no_request() {
 /// Changes the policy repeatedly under load. All checks after a change in the log must be decided
 /// by the new policy, and each answer must name its policy version.
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn all_nodes_switch_policy_at_the_same_log_entry() {
     let _turn = turn();
     let policy = |units: u64| {
@@ -606,6 +609,7 @@ fn assert_marked(fleet: &Fleet, node: usize) {
 /// although it had not received the log entries that it had missed. It must be ready only after it
 /// has caught up.
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn a_node_is_ready_once_it_has_caught_up() {
     let _turn = turn();
     let mut fleet = Fleet::plan("cluster-ready", LOADED, 3).started(3);
@@ -620,7 +624,7 @@ fn a_node_is_ready_once_it_has_caught_up() {
 }
 
 #[test]
-#[ignore = "fills millions of counters; for a release build"]
+#[ignore = "fills millions of counters in a release build; .ci/long runs it"]
 fn an_empty_node_joins_a_large_cluster_that_serves() {
     let keys = "5000000";
     let wanted: u64 = keys.parse().unwrap();
@@ -671,7 +675,7 @@ fn an_empty_node_joins_a_large_cluster_that_serves() {
 /// A node misses log entries that the leader then deletes. So the node must get a snapshot, and
 /// afterwards have the same state as the others.
 #[test]
-#[ignore = "makes some tens of thousands of log entries; for a release build"]
+#[ignore = "makes some tens of thousands of log entries in a release build; .ci/long runs it"]
 fn a_node_that_missed_deleted_log_entries_gets_a_snapshot() {
     let mut fleet = Fleet::plan("cluster-behind", LOADED, 3).started(3);
     let leader = fleet.leader();
@@ -710,6 +714,7 @@ fn a_node_that_missed_deleted_log_entries_gets_a_snapshot() {
     fleet.await_ready();
     println!("back and ready after {:?}", began.elapsed());
     assert_marked(&fleet, behind);
+    fleet.request_hash();
     fleet.until("all nodes have the same state hash at the same index", |fleet| {
         let nodes = fleet.status(leader)?["nodes"].clone();
         let hashed: Vec<_> = (0..3)

@@ -73,6 +73,7 @@ fn look(browser: &Browser, page: &str) {
 }
 
 #[test]
+#[ignore = "needs a browser; .ci/run runs it"]
 fn operators_do_their_tasks_in_a_few_clicks() {
     let _turn = turn();
     let Some(browser) = Browser::start() else { return };
@@ -161,6 +162,7 @@ fn slow_down_the_worst_offender(browser: &Browser, fleet: &Fleet) {
 }
 
 #[test]
+#[ignore = "needs a browser; .ci/run runs it"]
 fn looking_needs_one_principal_and_changing_another() {
     let _turn = turn();
     let Some(browser) = Browser::start() else { return };
@@ -193,6 +195,7 @@ fn looking_needs_one_principal_and_changing_another() {
 
 /// "This customer has paid for the larger plan." The operator knows only the account's name.
 #[test]
+#[ignore = "needs a browser; .ci/run runs it"]
 fn operators_see_the_keys_of_an_account_and_change_its_tier() {
     let _turn = turn();
     let Some(browser) = Browser::start() else { return };

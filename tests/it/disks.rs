@@ -19,6 +19,7 @@ fn bench(fleet: &Fleet, node: usize, seconds: u64) -> u64 {
 /// Regression: the log was trimmed by entries, so all nodes filled their disks and ended together.
 /// `cluster snapshot` freed nothing, and a restart replayed gigabytes.
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 #[allow(clippy::print_stdout, reason = "its figures are worth reading")]
 fn under_heavy_load_the_log_keeps_to_its_budget() {
     const BUDGET: u64 = 32 << 20;
@@ -45,6 +46,7 @@ fn under_heavy_load_the_log_keeps_to_its_budget() {
 }
 
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn a_leader_with_a_full_disk_hands_over_and_comes_back_by_itself() {
     let _turn = turn();
     let mut fleet = Fleet::plan("disks-full", POLICY, 3);

@@ -189,6 +189,7 @@ pub(crate) fn never_read(daemon: &Daemon) -> TcpStream {
 }
 
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn a_client_that_never_reads_does_not_delay_the_exit() {
     let _turn = turn();
     let daemon = Daemon::start();
@@ -204,6 +205,7 @@ fn a_client_that_never_reads_does_not_delay_the_exit() {
 
 /// A leader first waited for another node to take over, and only then for its clients.
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn a_leader_that_nobody_can_replace_exits_in_time() {
     let _turn = turn();
     let policy = "schema = 1\n[api.media]\nclass.read = ['GET *']\n[api.media.limit]\n\

@@ -47,6 +47,7 @@ impl Connection {
 /// answers checks by the limit's `when_unavailable`, and calls that give units back with
 /// UNAVAILABLE.
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn three_nodes_count_envoys_calls_together() {
     let mut fleet = Fleet::plan("cluster-rls", POLICY, 3)
         .with_flags(&["--rls", "127.0.0.1:0"])

@@ -199,6 +199,7 @@ impl Model {
 }
 
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn imported_rules_decide_as_the_documented_matching_does() {
     const SETS_OF_A_SERVER: u64 = 40;
     let is_full = std::env::var("TOLLKEEPER_TEST_DOSE").is_ok_and(|dose| dose == "full");

@@ -202,6 +202,7 @@ fn assert_third_follows(fleet: &mut Fleet) {
 
 /// No feature is used before the node goes down.
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn one_node_down_blocks_no_feature() {
     let mut fleet = start_beside("features-down", binary());
     await_format(&fleet, 5);
@@ -212,11 +213,13 @@ fn one_node_down_blocks_no_feature() {
 }
 
 #[test]
+#[ignore = "needs the program of a release; .ci/run runs it"]
 fn beside_format_3_a_cluster_takes_exactly_what_that_release_knows() {
     takes_exactly_what_is_known(3);
 }
 
 #[test]
+#[ignore = "needs the program of a release; .ci/run runs it"]
 fn beside_format_4_a_cluster_takes_exactly_what_that_release_knows() {
     takes_exactly_what_is_known(4);
 }

@@ -210,6 +210,7 @@ fn the_admin_api_answers_a_peek_like_the_http_frontend() {
 
 /// The Python client is written from `SPEC.md` alone. Its own tests start the server.
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn the_python_client_agrees_with_the_server() {
     let run = Command::new("python3")
         .args(["-B", "-m", "unittest"])
@@ -377,6 +378,7 @@ fn a_connection_above_the_maximum_gets_an_error() {
 
 /// These clients send many requests and read no answer. The server must stop reading from them.
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn clients_that_never_read_use_bounded_memory() {
     let _turn = turn();
     let daemon = serve(&[]);
@@ -454,7 +456,7 @@ fn silent_connections_use_little_memory() {
 }
 
 #[test]
-#[ignore = "waits for deadlines of ten seconds"]
+#[ignore = "waits for deadlines of ten seconds; .ci/long runs it"]
 fn a_request_that_is_not_finished_in_time_closes_the_connection() {
     let daemon = serve(&[]);
     let (resp, http) = (daemon.resp(), daemon.http());

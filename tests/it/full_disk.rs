@@ -122,6 +122,7 @@ fn assert_refuses_changes(disk: &Disk, daemon: &Daemon) {
 
 /// The node ended, because it could not rewrite its file of operator changes.
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn a_node_decides_from_what_it_has_stored_and_saves_once_there_is_room() {
     for fill in FILLS {
         let Some(disk) = Disk::new("full-stored") else { return };
@@ -171,6 +172,7 @@ fn a_new_node_decides_and_begins_its_directory_once_there_is_room() {
 }
 
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn a_directory_of_format_2_is_used_and_upgraded_once_there_is_room() {
     let records = |daemon: &Daemon| {
         let list = |kind| daemon.admin_command(&[kind, "list", "--json"]).ok().json();

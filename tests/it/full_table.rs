@@ -1,7 +1,7 @@
 //! One caller fills limits with made-up keys. All other limits go on counting.
 
 use serde_json::json;
-use tollkeeper_testkit::{Daemon, Directory, Fleet, http, turn, until};
+use tollkeeper_testkit::{Daemon, Directory, Fleet, http, until};
 
 const POLICY: &str = r#"
 schema = 1
@@ -63,8 +63,8 @@ fn a_good_login_clears_a_private_counter() {
 }
 
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn a_flood_at_a_follower_switches_off_no_other_limit() {
-    let _turn = turn();
     let fleet = Fleet::plan("full-tables", POLICY, 3)
         .with_flags(&["--max-keys", "200"])
         .patient()

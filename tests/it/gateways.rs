@@ -138,11 +138,13 @@ const TRAEFIK: Gateway = Gateway {
 macro_rules! tests {
     ($($gateway:ident: $one:ident, $three:ident;)*) => {$(
         #[test]
+        #[ignore = "needs a gateway; .ci/run runs it"]
         fn $one() {
             one_node::try_out(&$gateway);
         }
 
         #[test]
+        #[ignore = "needs a gateway; .ci/run runs it"]
         fn $three() {
             three_nodes::try_out(&$gateway);
         }

@@ -118,6 +118,7 @@ fn files(data: &str) -> BTreeMap<String, Vec<u8>> {
 }
 
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn the_version_rises_only_with_what_406ee3e_cannot_read() {
     for (case, format) in CASES {
         let Stored { directory, data, backup } = store("going-back-versions", case, binary());
@@ -131,6 +132,7 @@ fn the_version_rises_only_with_what_406ee3e_cannot_read() {
 }
 
 #[test]
+#[ignore = "needs the program of a release; .ci/run runs it"]
 fn format_3_takes_backups_and_opens_all_or_refuses_by_the_version() {
     let Some(old) = binary_of_format(3) else { return };
     for (case, format) in CASES {
@@ -156,11 +158,13 @@ fn format_3_takes_backups_and_opens_all_or_refuses_by_the_version() {
 }
 
 #[test]
+#[ignore = "needs the program of a release; .ci/run runs it"]
 fn format_4_takes_backups_restores_them_and_opens_all() {
     assert_opens_all(4);
 }
 
 #[test]
+#[ignore = "needs the program of a release; .ci/run runs it"]
 fn format_5_takes_backups_restores_them_and_opens_all() {
     assert_opens_all(5);
 }
@@ -179,6 +183,7 @@ fn assert_opens_all(format: u8) {
 }
 
 #[test]
+#[ignore = "needs the program of a release; .ci/run runs it"]
 fn format_4_refuses_totals_by_the_version_and_changes_nothing() {
     let Some(old) = binary_of_format(4) else { return };
     let Stored { directory, data, backup } = store("going-back-totals", CASES[0].0, binary());

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use tollkeeper::policy::parse_time;
 use tollkeeper_protocol::client::{CheckArgs, Client};
 use tollkeeper_testkit::{
-    Daemon, Directory, Fleet, avoid_midnight, command, eventually, http, patient, run, turn,
+    Daemon, Directory, Fleet, avoid_midnight, command, eventually, http, patient, run,
 };
 
 use crate::frontends::serve_policy;
@@ -242,9 +242,8 @@ fn policy_check_warns_of_totals_without_names_and_says_their_memory() {
 
 #[test]
 fn a_node_that_joins_and_a_restored_backup_have_the_totals_of_the_cluster() {
-    let _turn = turn();
     avoid_midnight();
-    let mut fleet = Fleet::plan("history-cluster", POLICY, 3).started(2);
+    let mut fleet = Fleet::plan("history-cluster", POLICY, 3).patient().started(2);
     let seen = check(fleet.node(0), "/see", "ada", 40) + check(fleet.node(1), "/see", "ada", 40);
     eventually(|| {
         check(fleet.node(1), "/buy", "bob", 5);
@@ -268,8 +267,7 @@ fn a_node_that_joins_and_a_restored_backup_have_the_totals_of_the_cluster() {
 
 #[test]
 fn denials_of_all_nodes_are_found_after_a_restart_and_a_missing_node_is_named() {
-    let _turn = turn();
-    let mut fleet = Fleet::plan("history-restart", POLICY, 3).started(3);
+    let mut fleet = Fleet::plan("history-restart", POLICY, 3).patient().started(3);
     let second = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
     let (began, mut denied) = (second(), BTreeMap::new());
     for user in 0..30 {
@@ -295,6 +293,7 @@ fn denials_of_all_nodes_are_found_after_a_restart_and_a_missing_node_is_named() 
 }
 
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn totals_that_fill_their_memory_leave_room_for_counters_and_are_marked() {
     avoid_midnight();
     let directory = Directory::new("history-full");

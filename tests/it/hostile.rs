@@ -720,6 +720,7 @@ fn a_client_that_sends_single_bytes_is_answered() {
 }
 
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn without_hello_the_connection_closes_after_five_seconds() {
     let daemon = Daemon::start();
     let good = GoodClient::start(&daemon);
@@ -835,6 +836,7 @@ fn peeks() -> Vec<u8> {
 const STALLED_BYTES_MAX: u64 = 128 * KIB + 256 * KIB + 256 * KIB + 64 * KIB;
 
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn the_server_stops_reading_from_clients_that_never_read() {
     let _turn = turn();
     let count = dose(24, 1_000);
@@ -887,7 +889,7 @@ fn the_server_stops_reading_from_clients_that_never_read() {
 }
 
 #[test]
-#[ignore = "waits for deadlines of ten seconds"]
+#[ignore = "waits for deadlines of ten seconds; .ci/long runs it"]
 fn clients_that_never_read_are_closed_after_ten_seconds() {
     let daemon = Daemon::start();
     let requests = peeks();
@@ -918,7 +920,7 @@ fn clients_that_never_read_are_closed_after_ten_seconds() {
 }
 
 #[test]
-#[ignore = "waits for deadlines of ten seconds"]
+#[ignore = "waits for deadlines of ten seconds; .ci/long runs it"]
 fn a_frame_that_is_incomplete_for_ten_seconds_closes_the_connection() {
     let daemon = Daemon::start();
     let good = GoodClient::start(&daemon);
@@ -948,7 +950,7 @@ fn a_frame_that_is_incomplete_for_ten_seconds_closes_the_connection() {
 
 /// Silent connections, clients that never read, and a good client, all at the same time.
 #[test]
-#[ignore = "takes 11,000 descriptors with TOLLKEEPER_TEST_DOSE=full, and a while"]
+#[ignore = "takes 11,000 descriptors with TOLLKEEPER_TEST_DOSE=full, and a while; .ci/long runs it"]
 fn everything_at_once() {
     let _turn = turn();
     let (silent, stuffed) = dose((500, 50), (10_000, 1_000));

@@ -56,6 +56,7 @@ fn sick_node() -> SocketAddr {
 }
 
 #[test]
+#[ignore = "needs Java; .ci/run runs it"]
 fn the_java_example_checks_renews_reports_and_releases() {
     let jars = ["databind", "core", "annotations"];
     let jars = jars.map(|name| format!("/usr/share/java/jackson-{name}.jar"));

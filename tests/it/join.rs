@@ -34,6 +34,7 @@ fn role(fleet: &Fleet, at: usize, node: usize) -> Option<String> {
 /// Regression: `cluster add` gave a node a vote while it was 40,000 entries behind. The majority
 /// then had to wait for that node.
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn a_node_votes_only_once_it_has_caught_up() {
     let mut fleet = Fleet::plan("join-late", POLICY, 4).patient().started(3);
     let leader = fleet.leader();

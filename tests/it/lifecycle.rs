@@ -16,18 +16,20 @@ use site::{POLICY, Site, flip};
 const TOLD: &str = "as a member, but this data directory is empty";
 
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn random_steps_end_in_a_working_cluster() {
     generated::run_seed(1, 2);
 }
 
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn random_steps_end_in_a_working_cluster_if_nodes_replace_themselves() {
     generated::run_seed(2, 2);
 }
 
 /// `TOLLKEEPER_SIM_FROM` names the first seed.
 #[test]
-#[ignore = "it takes many minutes"]
+#[ignore = "it takes many minutes; .ci/long runs it"]
 fn long_run_of_random_steps() {
     let first = std::env::var("TOLLKEEPER_SIM_FROM").map_or(3, |seed| seed.parse().unwrap());
     for seed in first..first + dose(4, 30) {
@@ -37,6 +39,7 @@ fn long_run_of_random_steps() {
 
 /// A gateway's certificate could create a cluster on a waiting node, and make itself admin.
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn only_the_named_certificate_or_the_token_creates_a_cluster() {
     let fleet = Fleet::plan("lifecycle-init-by", POLICY, 1);
     let here = |words: &str| run(command(words.split(' ')).current_dir(&fleet.directory.0));
@@ -82,6 +85,7 @@ fn only_the_named_certificate_or_the_token_creates_a_cluster() {
 }
 
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn an_init_that_fails_changes_no_directory_and_binds_no_node() {
     let mut site = Site::waiting("lifecycle-failed", 3, &[]);
     site.kill(2);
@@ -98,6 +102,7 @@ fn an_init_that_fails_changes_no_directory_and_binds_no_node() {
 }
 
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn a_member_without_its_disk_creates_no_cluster_and_joins_the_recovered_one() {
     let mut site = Site::begin("lifecycle-lost", 3, &[]);
     site.spend(0, "ann");
@@ -179,6 +184,7 @@ fn a_removed_node_deletes_its_own_files_only_and_only_when_a_leader_says_so() {
 
 /// The signal was lost if it came just before the node started its program again.
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn sigterm_ends_a_node_at_any_moment_of_its_removal() {
     let mut site = Site::begin("lifecycle-sigterm", 3, &["--self-replace"]);
     for moment in ["connect: refused", "was removed", "deletes its data, and waits"] {
@@ -198,6 +204,7 @@ fn sigterm_ends_a_node_at_any_moment_of_its_removal() {
 }
 
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn a_node_sets_its_damaged_log_aside_and_comes_back_without_a_command() {
     let mut site = Site::begin("lifecycle-damaged", 3, &["--self-replace"]);
     site.spend(2, "ann");
@@ -237,6 +244,7 @@ fn write_marked_entry(site: &Site, machine: usize) {
 
 /// The leader ended instead, and so raised no alarm.
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn a_leader_survives_a_damaged_entry_that_a_follower_needs() {
     let mut site = Site::begin("lifecycle-entry", 3, &[]);
     site.terminate(2);
@@ -257,6 +265,7 @@ fn a_leader_survives_a_damaged_entry_that_a_follower_needs() {
 
 /// Entries that were also in memory were not verified, and a damaged segment stayed until the next start.
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn a_damaged_entry_is_found_while_it_is_in_memory_and_the_node_can_start_again() {
     let mut site = Site::begin("lifecycle-scrub", 3, &[]);
     write_marked_entry(&site, 1);

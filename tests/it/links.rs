@@ -31,6 +31,7 @@ fn is_ready(fleet: &Fleet, node: usize) -> Option<bool> {
 /// A firewall let nobody connect to the leader. It kept the lead by its own connections, while the
 /// others decided nothing for as long as it lasted. And their metrics said that all was well.
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn one_direction_is_enough_and_the_log_tells_the_story() {
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
@@ -117,6 +118,7 @@ fn await_story(fleet: &Fleet, node: usize, expected: [bool; 3]) {
 /// If one node did not answer, the others had joined a cluster that never began, and refused the next
 /// attempt. And whoever asked a node that waits was told that it has no such path.
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn a_cluster_that_could_not_begin_begins_at_the_next_attempt() {
     let mut fleet = Fleet::plan("init-again", POLICY, 3);
     let members: Vec<String> = (0..3).map(|node| fleet.member(node)).collect();

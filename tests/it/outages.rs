@@ -124,6 +124,7 @@ fn a_node_that_is_alone_goes_on_from_its_counters_and_charges_afterwards() {
 
 /// Regression: the log's counter was cleared, but the private one locked the user out in the next outage.
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn a_good_login_clears_private_counters_at_all_nodes() {
     let mut fleet = pair("outages-login", &["--election-timeout=1s"]);
     let passed = |node: &Daemon, user| (0..5).filter(|_| by_json(node, "/login", user).0).count();
@@ -151,6 +152,7 @@ fn a_good_login_clears_private_counters_at_all_nodes() {
 
 /// Regression: with a slow log all callers gave up. Here no wait for the log ends before the test's own.
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn a_late_log_is_overtaken_and_each_request_is_charged_once() {
     let fleet = pair("outages-late", &["--election-timeout=10s", "--answer-within=200ms"]);
     let (leader, follower) = (fleet.node(fleet.leader()), fleet.node(1 - fleet.leader()));

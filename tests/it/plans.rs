@@ -203,8 +203,8 @@ async fn fifty_callers_get_exactly_plan_and_credits_although_the_leader_is_kille
 }
 
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn a_node_that_is_alone_follows_the_chain_but_spends_no_credits() {
-    let _turn = turn();
     avoid_midnight();
     let mut fleet = Fleet::plan("plans-alone", POLICY, 2).started(2);
     for words in [

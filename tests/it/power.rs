@@ -37,6 +37,7 @@ fn used(fleet: &Fleet, node: usize) -> u64 {
 /// Changes go into the log even if it has no room for requests. If a write then fails, the node must
 /// stop with its own exit code.
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 #[allow(clippy::print_stdout, reason = "its figures are worth reading")]
 fn a_node_with_a_full_disk_stops_and_the_others_continue() {
     /// With this size, three policies fill a segment.
@@ -100,6 +101,7 @@ fn a_node_with_a_full_disk_stops_and_the_others_continue() {
 /// With `--fsync os`, a node that lost power may have forgotten votes and charges. So it must not
 /// start with its old number. It says what to do instead, and that must work.
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn with_fsync_os_a_node_that_lost_power_needs_a_new_number() {
     let mut fleet = Fleet::plan("power-weak", &policy(0), 4).with_flags(&["--fsync", "os"]);
     let boot = |fleet: &Fleet, number: u8| {

@@ -286,6 +286,7 @@ fn principals_survive_a_restart_and_lose_their_rights_at_once() {
 /// Guesses a password on many connections at once, also without waiting for the answers. That must
 /// be slow, and others at the same address must still get in.
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn guessing_is_slow_counted_and_logged() {
     let directory = Directory::new("principals-guess");
     let password = directory.write("password", "correct horse\n");

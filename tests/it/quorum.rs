@@ -118,6 +118,7 @@ fn test_lost_majority(name: &str, survivor_leads: bool) {
 }
 
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn a_leader_without_a_majority_answers_in_time() {
     test_lost_majority("quorum-leader", true);
 }

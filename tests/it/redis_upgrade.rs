@@ -29,31 +29,37 @@ const COST: i64 = 5000;
 const LONG: usize = 40_000;
 
 #[test]
+#[ignore = "needs the program of a release; .ci/run runs it"]
 fn a_single_node_keeps_the_counts_of_format_3() {
     upgrade_single_node(3);
 }
 
 #[test]
+#[ignore = "needs the program of a release; .ci/run runs it"]
 fn a_single_node_keeps_the_counts_of_format_4() {
     upgrade_single_node(4);
 }
 
 #[test]
+#[ignore = "needs the program of a release; .ci/run runs it"]
 fn a_single_node_keeps_the_counts_of_format_5() {
     upgrade_single_node(5);
 }
 
 #[test]
+#[ignore = "needs the program of a release; .ci/run runs it"]
 fn a_cluster_of_format_3_keeps_its_counts_and_switches_with_its_last_node() {
     upgrade_cluster(3);
 }
 
 #[test]
+#[ignore = "needs the program of a release; .ci/run runs it"]
 fn a_cluster_of_format_4_keeps_its_counts_and_runs_lua_throughout() {
     upgrade_cluster(4);
 }
 
 #[test]
+#[ignore = "needs the program of a release; .ci/run runs it"]
 fn a_cluster_of_format_5_keeps_its_counts_and_runs_lua_throughout() {
     upgrade_cluster(5);
 }

@@ -259,11 +259,13 @@ fn a_single_node_of_each_release_opens_whole() {
 }
 
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn a_cluster_of_each_release_opens_whole() {
     RELEASES.iter().for_each(|(release, _)| Stored::of(release, "cluster").assert_cluster());
 }
 
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn backups_and_snapshots_of_each_release_are_restored() {
     let files = [
         (FIRST, "node-2/000000000001.snap", "cluster"),
@@ -356,6 +358,7 @@ fn what_cannot_be_upgraded_stays_as_it_is() {
 /// `strace` kills the server before its first call of a kind, then in a new copy before its second,
 /// and so on until it gets past the upgrade.
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn an_upgrade_that_is_killed_at_any_step_goes_on_at_the_next_start() {
     let traces = Command::new("strace").args(["-o", "/dev/null", "true"]).status();
     if !traces.is_ok_and(|status| status.success()) {

@@ -71,6 +71,7 @@ fn a_leader_whose_snapshot_is_damaged_writes_a_new_one_for_the_node_that_needs_i
 }
 
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn a_node_starts_without_its_damaged_snapshot_if_the_log_has_the_rest_and_else_is_replaced() {
     let mut fleet = begin("repair-start", 1);
     spend(&fleet, "ann");
@@ -106,6 +107,7 @@ fn a_node_starts_without_its_damaged_snapshot_if_the_log_has_the_rest_and_else_i
 }
 
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn a_node_with_an_older_or_empty_disk_takes_no_part_and_all_say_so() {
     let mut fleet = begin("repair-older", 0);
     let (data, old, new) = (fleet.data(2), fleet.data(8), fleet.data(9));
@@ -149,6 +151,7 @@ fn a_node_with_an_older_or_empty_disk_takes_no_part_and_all_say_so() {
 }
 
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn a_clone_is_refused_and_named_and_the_true_node_goes_on() {
     let fleet = begin("repair-clone", 1);
     spend(&fleet, "ann");
@@ -173,6 +176,7 @@ fn a_clone_is_refused_and_named_and_the_true_node_goes_on() {
 }
 
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn a_policy_that_the_smallest_member_has_no_memory_for_is_refused() {
     let mut fleet = begin("repair-policy", 0);
     fleet.stop(2);
@@ -273,6 +277,7 @@ fn an_import_copies_each_type_with_its_expiry_and_a_dry_run_nothing() {
 
 /// Regression: the cleanup exceeded the budget and was undone, at each request again.
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn a_cleanup_of_a_long_log_finishes_and_a_failure_on_it_names_the_key() {
     let daemon = Daemon::start_with(&["--resp", "127.0.0.1:0"]);
     let fill = |from| {

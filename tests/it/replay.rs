@@ -280,6 +280,7 @@ proptest! {
 
     /// Each kind has a path of its own, so that one replay judges them all.
     #[test]
+#[ignore = "slow; .ci/run runs it"]
     fn each_suggestion_denies_nobody_and_one_less_denies_somebody(
         requests in prop::collection::vec((50_000..70_000_u64, 0..3000_u64, 0..3_u8, 0..9_u8, prop::sample::select(&[200, 401][..])), 30..90),
     ) {

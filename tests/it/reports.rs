@@ -107,6 +107,7 @@ fn a_gateway_is_asked_for_reports_and_may_send_the_status_in_the_path_or_as_a_nu
 }
 
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn a_limit_that_gets_checks_but_no_report_is_warned_of_until_one_comes() {
     let directory = Directory::new("reports-never");
     let limit = "login = { charge = { status = '401' }, sliding = '3/min, 9/hour' }";

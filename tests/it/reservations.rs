@@ -2,7 +2,7 @@
 //! their clients die, and so does the leader. To see the figures:
 //!
 //! ```text
-//! cargo test --test it reservations:: -- --nocapture
+//! cargo test --test it reservations:: -- --ignored --nocapture
 //! ```
 
 use std::ops::Range;
@@ -216,6 +216,7 @@ fn overruns_at_once(streams: &[Stream]) -> u64 {
 }
 
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 #[allow(clippy::print_stdout, reason = "its figures are worth reading")]
 fn a_budget_holds_and_no_token_is_lost_while_clients_and_leaders_die() {
     let mut fleet = Fleet::plan("reservations", POLICY, 3).started(3);

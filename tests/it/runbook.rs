@@ -98,6 +98,7 @@ impl Runbook {
 }
 
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn every_command_of_the_runbook_works() {
     let mut book = Runbook::new();
     for words in ["cert ca", "cert node --cluster shop 1", "cert node --cluster shop 4"] {

@@ -149,6 +149,7 @@ fn a_node_runs_only_the_scripts_that_its_setting_allows() {
 }
 
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn each_command_and_script_that_fails_is_in_the_log_the_metric_and_the_console() {
     let daemon = serve(&[]);
     assert_eq!(reply(&daemon, "", "HSET h f 1"), ":1");

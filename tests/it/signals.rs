@@ -118,6 +118,7 @@ fn pair(name: &str, election_timeout: &str) -> Fleet {
 }
 
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn local_answers_are_shown_and_their_units_are_accounted_for() {
     let mut fleet = pair("signals-local", "1s");
     let metric = |fleet: &Fleet, name: &str| fleet.node(0).metric(&format!("tollkeeper_{name}"));
@@ -218,6 +219,7 @@ fn a_caller_that_leaves_while_its_answer_is_held_has_lost_no_decision() {
 }
 
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn a_log_that_stays_slow_raises_an_alarm() {
     let fleet = pair("signals-slow", "1s");
     let (leader, follower) = (fleet.node(fleet.leader()), fleet.node(1 - fleet.leader()));
@@ -233,6 +235,7 @@ fn a_log_that_stays_slow_raises_an_alarm() {
 }
 
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn an_api_whose_requests_match_no_limit_has_an_alarm_until_one_does() {
     let directory = Directory::new("signals-unmatched");
     let daemon = serve_policy(&directory.write("policy.toml", POLICY), &[]);
@@ -256,6 +259,7 @@ fn an_api_whose_requests_match_no_limit_has_an_alarm_until_one_does() {
 }
 
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn a_chain_is_switched_off_with_its_first_limit() {
     let directory = Directory::new("signals-chain");
     let daemon = serve_policy(&directory.write("policy.toml", POLICY), &[]);

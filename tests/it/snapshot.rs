@@ -332,6 +332,7 @@ fn operator_changes_that_were_answered_survive_a_kill() {
 /// Sets a counter again and again, while snapshots are taken, and kills the server. After a
 /// restart, the counter must have the number that was answered last, or the next one.
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn setting_a_counter_during_snapshots_survives_a_kill() {
     let place = Place::new("set-and-snapshot");
     let mut used = 0;
@@ -471,7 +472,7 @@ fn a_kill_loses_at_most_the_charges_since_the_latest_snapshot() {
 }
 
 #[test]
-#[ignore = "takes minutes: cargo test --test it -- --ignored --nocapture hundred"]
+#[ignore = "takes minutes; .ci/long runs it"]
 fn a_hundred_kills_lose_at_most_the_charges_since_the_latest_snapshot() {
     kills("hundred-kills", 100);
 }

@@ -1,7 +1,7 @@
 //! Offenders without a browser: `tollkeeper top`, hashes in other commands, and who may see what.
 
 use serde_json::{Value, json};
-use tollkeeper_testkit::{Daemon, Directory, Fleet, command, eventually, http, run, turn};
+use tollkeeper_testkit::{Daemon, Directory, Fleet, command, eventually, http, run};
 
 const POLICY: &str = "schema = 1
 [api.shop]
@@ -23,8 +23,7 @@ fn await_denials(daemon: &Daemon, flags: &[&str], denials: u64) -> Value {
 
 #[test]
 fn one_answer_has_all_nodes_and_its_hashes_stand_for_secret_keys() {
-    let _turn = turn();
-    let mut fleet = Fleet::plan("top", POLICY, 3).started(3);
+    let mut fleet = Fleet::plan("top", POLICY, 3).patient().started(3);
     let buy = |fleet: &Fleet, node, count| {
         let check = ["check", "shop", "buy", "api_key=s3cret", "--count", count, "--json"];
         fleet.node(node).ask(&check).decisions().iter().filter(|it| *it == "deny").count() as u64

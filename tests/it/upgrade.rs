@@ -14,16 +14,19 @@ use crate::years::{BUCKETS, call};
 use load::{Load, RedisPorts};
 
 #[test]
+#[ignore = "needs the program of a release; .ci/run runs it"]
 fn a_cluster_of_format_3_is_upgraded_node_by_node_and_back() {
     upgrade_and_go_back(3);
 }
 
 #[test]
+#[ignore = "needs the program of a release; .ci/run runs it"]
 fn a_cluster_of_format_4_is_upgraded_node_by_node_and_back() {
     upgrade_and_go_back(4);
 }
 
 #[test]
+#[ignore = "needs the program of a release; .ci/run runs it"]
 fn a_cluster_of_format_5_is_upgraded_node_by_node_and_back() {
     upgrade_and_go_back(5);
 }
@@ -85,11 +88,13 @@ fn upgrade_and_go_back(format: u8) {
 }
 
 #[test]
+#[ignore = "needs the program of a release; .ci/run runs it"]
 fn a_cluster_that_mixes_format_4_with_this_build_has_equal_hashes_under_load() {
     compare_hashes(4);
 }
 
 #[test]
+#[ignore = "needs the program of a release; .ci/run runs it"]
 fn a_cluster_that_mixes_format_5_with_this_build_has_equal_hashes_under_load() {
     compare_hashes(5);
 }
@@ -144,6 +149,7 @@ fn compare_hashes(format: u8) {
 
 /// A pod may lose its volume during an upgrade. The empty node runs one build, and the leader the other.
 #[test]
+#[ignore = "needs the program of a release; .ci/run runs it"]
 fn an_empty_node_replaces_itself_in_a_cluster_that_mixes_format_5_with_this_build() {
     let Some(old) = binary_of_format(5) else { return };
     for [others, empty] in [[&old, binary()], [binary(), &old]] {
@@ -168,6 +174,7 @@ fn an_empty_node_replaces_itself_in_a_cluster_that_mixes_format_5_with_this_buil
 /// The release of format 3 does not know version 4 of the policy language. Whoever leads, the cluster
 /// takes other policies meanwhile.
 #[test]
+#[ignore = "needs the program of a release; .ci/run runs it"]
 fn an_imported_policy_is_refused_until_the_last_node_is_upgraded() {
     let Some(old) = binary_of_format(3) else { return };
     let mut fleet = Fleet::plan("upgrade-language", POLICY, 3);
@@ -198,6 +205,7 @@ fn an_imported_policy_is_refused_until_the_last_node_is_upgraded() {
 /// The release of format 3 does not know the right `scripts`. It refuses a principal with an
 /// unknown bit, in its log and in a snapshot.
 #[test]
+#[ignore = "needs the program of a release; .ci/run runs it"]
 fn all_rights_can_be_given_during_an_upgrade_and_scripts_alone_after_it() {
     let Some(old) = binary_of_format(3) else { return };
     let mut fleet = Fleet::plan("upgrade-rights", POLICY, 3);

@@ -1,7 +1,7 @@
 //! Addresses in any spelling, long values, and the answer to a value that cannot be used.
 
 use serde_json::json;
-use tollkeeper_testkit::{Daemon, Directory, Fleet, command, http, run, turn, until};
+use tollkeeper_testkit::{Daemon, Directory, Fleet, command, http, run, until};
 
 use crate::frontends::serve_policy;
 use crate::grpc;
@@ -181,9 +181,10 @@ fn an_address_is_one_subject_at_a_single_node() {
 
 #[test]
 fn an_address_is_one_subject_in_a_cluster() {
-    let _turn = turn();
-    let fleet =
-        Fleet::plan("one-subjects", ACCOUNTS, 3).with_flags(&["--resp", "127.0.0.1:0"]).started(3);
+    let fleet = Fleet::plan("one-subjects", ACCOUNTS, 3)
+        .with_flags(&["--resp", "127.0.0.1:0"])
+        .patient()
+        .started(3);
     let leader = fleet.leader();
     let (one, other) = ((leader + 1) % 3, (leader + 2) % 3);
     let sync = || [one, other].into_iter().for_each(|node| fleet.await_caught_up(node, leader));

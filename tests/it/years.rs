@@ -58,6 +58,7 @@ fn a_node_of_thirty_years_keeps_its_buckets_across_restarts_and_changes_of_quota
 }
 
 #[test]
+#[ignore = "needs the program of a release; .ci/run runs it"]
 fn a_bucket_that_a_release_has_stored_keeps_its_units() {
     [3, 4, 5].into_iter().filter_map(binary_of_format).for_each(|old| assert_keeps_its_units(&old));
 }
@@ -83,6 +84,7 @@ fn assert_keeps_its_units(old: &str) {
 
 /// One node misses the moment. It comes back with a snapshot from before it.
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn a_cluster_crosses_its_seventh_year_under_load() {
     let mut fleet = Fleet::plan("years-cluster", &format!("{}{BUCKETS}", traffic::POLICY), 3);
     let snapshot = aged(&fleet.directory, &fleet.policy, 7 * YEAR - 6 * SECOND);

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 
 use tollkeeper_engine::charge::{Charge, LimitId};
 use tollkeeper_engine::decision::Verdict;
+use tollkeeper_engine::dose::tiered;
 use tollkeeper_engine::key::{KeySpace, Seed};
 use tollkeeper_engine::kinds::{Boundaries, Period};
 use tollkeeper_engine::permit::PermitId;
@@ -249,7 +250,7 @@ fn every_flipped_bit_and_every_truncation_is_found() {
     ] {
         assert!(outline.sections.iter().any(|section| section.kind == kind), "{kind:?}");
     }
-    for bit in 0..bytes.len() * 8 {
+    for bit in (0..bytes.len() * 8).step_by(tiered(7, 1, 1)) {
         bytes[bit / 8] ^= 1 << (bit % 8);
         let damage = verify(&bytes).expect_err("a flipped bit");
         // The reported offset is at the flipped bit or before it.
@@ -413,7 +414,7 @@ fn a_full_disk_keeps_the_old_snapshot_and_short_writes_are_completed() {
     }
 }
 
-/// `cargo test --lib disk -- --ignored writes_the_fixture` wrote the fixture when the format was
+/// `cargo test --lib -- --ignored writes_the_fixture` wrote the fixture when the format was
 /// new. Never write it again.
 #[test]
 fn a_snapshot_of_version_1_can_always_be_read() {

@@ -1,10 +1,18 @@
-//! How many cases, seeds or rounds the randomized tests try.
+//! How many cases, seeds or rounds the randomized tests try. `TOLLKEEPER_TEST_DOSE` names the tier.
 
-/// Returns `full` if `TOLLKEEPER_TEST_DOSE=full`, otherwise `usual`.
-pub fn dose<T>(usual: T, full: T) -> T {
+/// Returns `quick` for `cargo test`, `landing` for `.ci/run`, and `full` for `.ci/long`.
+pub fn tiered<T>(quick: T, landing: T, full: T) -> T {
     match std::env::var("TOLLKEEPER_TEST_DOSE").as_deref() {
-        Err(_) => usual,
+        Err(_) => quick,
+        Ok("landing") => landing,
         Ok("full") => full,
-        Ok(other) => panic!("`TOLLKEEPER_TEST_DOSE` must be unset or `full`, but is `{other}`"),
+        Ok(other) => {
+            panic!("`TOLLKEEPER_TEST_DOSE` must be unset, `landing` or `full`, but is `{other}`")
+        }
     }
+}
+
+/// Like [`tiered`], for a test whose usual dose is quick enough for both of the first tiers.
+pub fn dose<T: Copy>(usual: T, full: T) -> T {
+    tiered(usual, usual, full)
 }

@@ -20,18 +20,19 @@
 //! `seats` has runs of its own, in which a node loses its disk and replaces itself.
 //!
 //! ```text
-//! cargo test --lib cluster::sim                            # a few seeds
+//! cargo test -p tollkeeper-sim                             # a few seeds
 //! TOLLKEEPER_SIM_SEEDS=1000 .ci/long campaign shares outages totals seats  # many, in an optimized build
-//! TOLLKEEPER_SIM_SEED=7 cargo test --lib sim::tests::seeds -- --nocapture    # with its trace
+//! TOLLKEEPER_SIM_SEED=7 cargo test -p tollkeeper-sim tests::seeds -- --nocapture    # with its trace
 //! ```
 //!
 //! Each node has a tokio runtime with a paused clock. The world advances the runtimes by one
 //! millisecond each, in random order. When a node loses power, its runtime is dropped with all
-//! tasks. The network is our own, behind [`super::peer::Net`], and not that of the crate turmoil.
+//! tasks. The network is our own, behind `cluster::peer::Net`, and not that of the crate turmoil.
 //! turmoil does not resend lost data, so one loss would end a connection, where TCP is only late.
 //! It also cannot pause a node while the clock goes on.
 //!
-//! The simulation exists only in test builds, because it needs the faulty disk.
+//! The whole crate is a test, so the program has none of it. It uses the other crates as a node does, with
+//! the small thresholds of `tuning`.
 
 #![cfg(test)]
 

@@ -17,7 +17,7 @@ use tollkeeper_cluster::{
     ClusterNode, Host, Invitation, Newcomer, StateMachine, SystemClocks, keep_seats,
 };
 use tollkeeper_disk::faulty::FaultyDisk;
-use tollkeeper_engine::dose::dose;
+use tollkeeper_engine::dose::tiered;
 use tollkeeper_engine::group::{AppliedGroup, Command, Group, Undecided};
 use tollkeeper_engine::table::Stamp;
 
@@ -318,7 +318,7 @@ pub(super) fn run_seeds(seeds: Range<u64>) {
 
 #[test]
 fn an_empty_node_comes_back_after_a_fault_at_any_step() {
-    run_seeds(37..37 + dose(7, 350));
+    run_seeds(37..37 + tiered(2, 7, 350));
 }
 
 #[test]

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use tollkeeper_disk::faulty;
-use tollkeeper_engine::dose::dose;
+use tollkeeper_engine::dose::tiered;
 use tollkeeper_engine::group::{Command, Group};
 
 use super::clock::TrueTime;
@@ -152,13 +152,17 @@ impl Campaign {
             let seed = first.split(':').next().unwrap_or_default().trim_start_matches("seed ");
             panic!(
                 "{} of {count} broke, the first one found: {first}\n\
-                 TOLLKEEPER_SIM_SEED={seed} cargo test --config profile.test.package.validit.debug-assertions=true \
-                 --lib cluster::sim::tests::{test} -- --nocapture",
+                 TOLLKEEPER_SIM_SEED={seed} cargo test --profile campaign -p tollkeeper-sim -- \
+                 --exact tests::{test} --nocapture",
                 broken.len()
             );
         }
         let void: u64 = void.values().sum();
         assert_eq!(held + void, count);
+        if count < RUNS_PER_VOID {
+            // So few runs cannot have every kind of fault.
+            return assert!(*held > 0, "all runs are void");
+        }
         assert!(void * RUNS_PER_VOID <= count, "{void} of {count} runs are void");
         self.expect_variety(scenario);
     }
@@ -229,25 +233,25 @@ fn run_campaign(scenario: Scenario) {
 /// Whatever goes wrong, the invariants hold, and all nodes decide again afterwards.
 #[test]
 fn seeds() {
-    run_seeds(Scenario::Log, dose(20, 300));
+    run_seeds(Scenario::Log, tiered(2, 20, 300));
 }
 
 /// They also hold for limits that are answered from memory.
 #[test]
 fn shares_seeds() {
-    run_seeds(Scenario::Shares, dose(20, 300));
+    run_seeds(Scenario::Shares, tiered(2, 20, 300));
 }
 
 /// Local answers keep their bound, and the log gets each of their units at most once.
 #[test]
 fn outages_seeds() {
-    run_seeds(Scenario::Outages, dose(12, 300));
+    run_seeds(Scenario::Outages, tiered(2, 12, 300));
 }
 
 /// Each total is what the log has charged, and a final one never changes. The right links pay.
 #[test]
 fn totals_seeds() {
-    run_seeds(Scenario::Totals, dose(6, 300));
+    run_seeds(Scenario::Totals, tiered(2, 6, 300));
 }
 
 #[test]
@@ -283,9 +287,9 @@ fn seats_campaign() {
 
 #[test]
 fn the_same_seed_gives_the_same_run() {
-    for (seed, scenario) in
-        [(1, Scenario::Log), (2, Scenario::Log), (3, Scenario::Shares), (4, Scenario::Outages)]
-    {
+    let runs =
+        [(1, Scenario::Log), (2, Scenario::Log), (3, Scenario::Shares), (4, Scenario::Outages)];
+    for (seed, scenario) in runs.into_iter().take(tiered(1, 4, 4)) {
         let [one, other] = [(); 2].map(|()| run_on_own_thread(seed, scenario.clone(), false));
         assert_eq!((one.trace, one.events), (other.trace, other.events), "{}", summary(&one));
         assert!(one.events > 1000);
@@ -297,7 +301,7 @@ fn the_same_seed_gives_the_same_run() {
 #[test]
 fn a_failed_snapshot_does_not_stop_the_node() {
     let fails = |at| Planned::new(at, Fault::SnapshotFails);
-    for seed in 1..=3 {
+    for seed in 1..=tiered(1, 3, 3) {
         let plan = vec![fails(700), fails(1500), fails(2300)];
         let report = run_on_own_thread(seed, Scenario::Faults(plan), false);
         assert_eq!(report.verdict, Verdict::Passed, "{}", summary(&report));

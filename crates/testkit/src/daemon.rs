@@ -101,11 +101,11 @@ impl Daemon {
         self.child.id()
     }
 
-    /// Resident memory, in bytes.
+    /// Resident memory, in bytes. The code of the program does not count: it is paged in when it first runs.
     pub fn resident(&self) -> u64 {
         let path = format!("/proc/{}/status", self.child.id());
         let status = std::fs::read_to_string(path).unwrap();
-        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
+        let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).unwrap();
         line.split_whitespace().next().unwrap().parse::<u64>().unwrap() * 1024
     }
 

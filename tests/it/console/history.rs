@@ -24,6 +24,7 @@ fn serve(directory: &Directory, days_ago: u64) -> Daemon {
 }
 
 #[test]
+#[ignore = "needs a browser; .ci/run runs it"]
 fn operators_see_what_a_customer_has_used_and_when_they_were_denied() {
     let _turn = turn();
     avoid_midnight();

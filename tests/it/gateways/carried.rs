@@ -116,6 +116,7 @@ fn try_out(gateway: &Gateway) {
 macro_rules! tests {
     ($($name:ident: $gateway:ident),*) => {$(
         #[test]
+        #[ignore = "needs a gateway; .ci/run runs it"]
         fn $name() {
             try_out(&$gateway);
         }

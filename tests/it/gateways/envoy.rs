@@ -25,6 +25,7 @@ const SLOTS: u64 = 8;
 const CLIENTS: u64 = 24;
 
 #[test]
+#[ignore = "needs a gateway; .ci/run runs it"]
 fn pages_headers_failure_mode_and_permits() {
     let Some(program) = installed(&ENVOY) else { return };
     let _turn = turn();

@@ -45,6 +45,7 @@ fn model() -> SocketAddr {
 }
 
 #[test]
+#[ignore = "needs a gateway; .ci/run runs it"]
 fn tokens_are_charged_when_the_stream_ends_and_deny_until_the_window_ends() {
     let Some(program) = installed(&ENVOY_AI) else { return };
     let _turn = turn();
@@ -90,6 +91,7 @@ fn tokens_are_charged_when_the_stream_ends_and_deny_until_the_window_ends() {
 
 /// Tokens are charged after the answer, so nobody can say exactly how many requests pass.
 #[test]
+#[ignore = "needs a gateway; .ci/run runs it"]
 fn with_three_nodes() {
     let Some(program) = installed(&ENVOY_AI) else { return };
     let _turn = turn();

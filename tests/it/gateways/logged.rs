@@ -49,16 +49,19 @@ fn try_out(gateway: &Gateway, directive: &str) {
 
 /// It logged 204, the status of the report.
 #[test]
+#[ignore = "needs a gateway; .ci/run runs it"]
 fn nginx_logs_the_status_of_the_client() {
     try_out(&NGINX, "access_log access.log client;");
 }
 
 #[test]
+#[ignore = "needs a gateway; .ci/run runs it"]
 fn nginx_lua_logs_the_status_of_the_client() {
     try_out(&NGINX_LUA, "access_log access.log;");
 }
 
 #[test]
+#[ignore = "needs a gateway; .ci/run runs it"]
 fn nginx_njs_logs_the_status_of_the_client() {
     try_out(&NGINX_NJS, "access_log access.log;");
 }

@@ -39,6 +39,7 @@ fn status(front: SocketAddr, path: &str, team: &str) -> u16 {
 
 /// Regression: requests with a value of more than 1,024 bytes were denied.
 #[test]
+#[ignore = "needs a gateway; .ci/run runs it"]
 fn long_values_have_counters_of_their_own() {
     in_each_host(&[], |front| {
         let half = "x".repeat(3500);
@@ -56,6 +57,7 @@ fn long_values_have_counters_of_their_own() {
 }
 
 #[test]
+#[ignore = "needs a gateway; .ci/run runs it"]
 fn a_long_path_matches_its_route() {
     in_each_host(&[], |front| {
         let long = "x".repeat(5000);
@@ -79,6 +81,7 @@ fn a_long_path_matches_its_route() {
 }
 
 #[test]
+#[ignore = "needs a gateway; .ci/run runs it"]
 fn a_node_that_never_answers_is_passed_over() {
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = silent.local_addr().unwrap().port();
@@ -98,6 +101,7 @@ fn first_node(directory: &Directory, limit: &str) -> (Daemon, String) {
 
 /// Regression: it went on to the next node after each local allow, and got the limit again there.
 #[test]
+#[ignore = "needs a gateway; .ci/run runs it"]
 fn the_client_stays_with_a_node_that_has_no_room() {
     let directory = Directory::new("lua-no-room");
     let (_node, nodes) = first_node(&directory, "bucket = '1/day burst 2', max_keys = 1");
@@ -109,6 +113,7 @@ fn the_client_stays_with_a_node_that_has_no_room() {
 
 /// Regression: a failed login went uncounted if its check had got no answer.
 #[test]
+#[ignore = "needs a gateway; .ci/run runs it"]
 fn a_request_that_passed_without_an_answer_is_reported() {
     let directory = Directory::new("lua-unanswered");
     let (node, nodes) = first_node(&directory, "bucket = '1/day', charge = 'reported'");
@@ -124,6 +129,7 @@ fn a_request_that_passed_without_an_answer_is_reported() {
 
 /// Without a decision the requests pass, so the node has seen none of them.
 #[test]
+#[ignore = "needs a gateway; .ci/run runs it"]
 fn a_node_with_another_name_in_its_certificate_is_not_asked() {
     let changes =
         [("name = \"tollkeeper\"", "name = \"other\""), ("host tollkeeper", "host other")];

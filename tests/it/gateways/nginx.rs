@@ -14,6 +14,7 @@ limit.plan = { on = "/plan", per = ["account"], bucket = "1/day" }
 "#;
 
 #[test]
+#[ignore = "needs a gateway; .ci/run runs it"]
 fn an_allow_leads_to_a_named_location_and_the_log_says_what_nginx_cannot_do() {
     let directory = Directory::new("nginx-route");
     let policy = directory.write("policy.toml", POLICY);

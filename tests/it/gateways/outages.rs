@@ -37,6 +37,7 @@ struct Entrance<'g> {
 }
 
 #[test]
+#[ignore = "needs a gateway; .ci/run runs it"]
 fn gateways_prefer_a_ready_node_and_take_any_before_none() {
     let _turn = turn();
     let runtime =

@@ -128,6 +128,7 @@ fn compare(gateway: &Gateway, live: &[(String, bool, u64)], log: &str, decisions
 }
 
 #[test]
+#[ignore = "needs a gateway; .ci/run runs it"]
 fn a_replay_decides_as_nginx_did() {
     let line = r#"::1 - - [27/Dec/2026:08:59:00 +0000] "GET / HTTP/1.1" 200 5 "-" "curl""#;
     try_out(&NGINX, line, "access.log", |advice| {
@@ -136,6 +137,7 @@ fn a_replay_decides_as_nginx_did() {
 }
 
 #[test]
+#[ignore = "needs a gateway; .ci/run runs it"]
 fn a_replay_decides_as_envoy_did() {
     let line = r#"[2026-12-27T08:58:57.020Z] "GET / HTTP/1.1" 200 - 0 5 3 2 "-" "curl" "id" "shop" "10.0.0.1:80""#;
     let arguments = &[
@@ -158,6 +160,7 @@ fn a_replay_decides_as_envoy_did() {
 }
 
 #[test]
+#[ignore = "needs a gateway; .ci/run runs it"]
 fn a_replay_decides_as_caddy_did() {
     let line = r#"{"ts":1798358400.5,"request":{"method":"GET","uri":"/"},"resp_headers":{}}"#;
     try_out(&CADDY, line, "access.log", |advice| {
@@ -166,6 +169,7 @@ fn a_replay_decides_as_caddy_did() {
 }
 
 #[test]
+#[ignore = "needs a gateway; .ci/run runs it"]
 fn a_replay_decides_as_traefik_did() {
     let line = r#"::1 - - [27/Dec/2026:08:59:00 +0000] "GET / HTTP/1.1" 200 5 "-" "-" 1 "all@file" "http://10.0.0.1" 3ms"#;
     try_out(&TRAEFIK, line, "access.log", |advice| {
@@ -179,6 +183,7 @@ fn a_replay_decides_as_traefik_did() {
 }
 
 #[test]
+#[ignore = "needs a gateway; .ci/run runs it"]
 fn a_replay_decides_as_haproxy_did() {
     let line = r#"::1:5000 [27/Dec/2026:08:58:57.033] gate app/app 0/0/0/1/1 200 5 - - ---- 1/1/0/0/0 0/0 "GET / HTTP/1.1""#;
     try_out(&Gateway { environment: &[("TZ", "UTC")], ..HAPROXY }, line, "log", |advice| {

@@ -38,6 +38,7 @@ fn await_answering(fleet: &Fleet, node: usize) {
 }
 
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn a_crash_loop_ends_at_the_bound_spares_the_small_tier_and_can_be_forgiven() {
     let mut fleet = begin_tiers("memory-loop");
     fleet.make_leader(0);
@@ -64,6 +65,7 @@ fn a_crash_loop_ends_at_the_bound_spares_the_small_tier_and_can_be_forgiven() {
 }
 
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn removing_a_healthy_node_costs_nothing() {
     let mut fleet = begin_tiers("memory-remove");
     fleet.make_leader(0);

@@ -13,6 +13,7 @@ fn apply(fleet: &Fleet, node: usize, policy: &str) {
 }
 
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn resets_and_refunds_do_not_overtake_answers_from_memory() {
     run(async {
         let (_fleet, callers) = begin("memory-amend", POLICY, &[]).await;
@@ -43,6 +44,7 @@ fn resets_and_refunds_do_not_overtake_answers_from_memory() {
 }
 
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn an_override_holds_at_all_nodes_once_it_is_acknowledged() {
     run(async {
         let (fleet, callers) = begin("memory-override", POLICY, &[]).await;
@@ -62,6 +64,7 @@ fn an_override_holds_at_all_nodes_once_it_is_acknowledged() {
 }
 
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn a_new_policy_holds_at_all_nodes_once_it_is_acknowledged() {
     const LOWER: u64 = 5120;
     run(async {

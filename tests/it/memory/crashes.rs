@@ -40,6 +40,7 @@ fn reported(counted: &RangeInclusive<u64>, lost: u64) -> RangeInclusive<u64> {
 }
 
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn a_killed_node_that_starts_again_costs_each_customer_one_share() {
     run(async {
         let (mut fleet, callers) = begin("memory-kill", POLICY, &[]).await;
@@ -73,6 +74,7 @@ fn a_killed_node_that_starts_again_costs_each_customer_one_share() {
 /// This cluster has the default election timeout, so that the write-off comes after ten seconds. A
 /// holder that stalls may then cause a denial, so a customer asks again if it got too little.
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn a_killed_node_that_stays_away_costs_each_customer_one_share() {
     async fn assert_gets(callers: &Callers, user: &str, units: u64) {
         for limit in ["sliding", "bucket", "fixed"] {
@@ -109,6 +111,7 @@ fn a_killed_node_that_stays_away_costs_each_customer_one_share() {
 
 /// The old cluster may have gone on answering from memory, so each of its three holders is written off.
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn a_backup_has_every_acknowledged_unit_and_counts_the_shares_as_spent() {
     run(async {
         let (mut fleet, callers) = begin("memory-backup", POLICY, &[]).await;
@@ -162,6 +165,7 @@ fn a_backup_has_every_acknowledged_unit_and_counts_the_shares_as_spent() {
 }
 
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn a_recovered_cluster_counts_the_shares_of_the_old_one_as_spent() {
     run(async {
         let (mut fleet, callers) = begin("memory-recover", POLICY, &[]).await;

@@ -114,6 +114,7 @@ fn every_frontend_answers_from_memory_as_the_log_would() {
 }
 
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn a_check_with_the_callers_own_id_uses_the_log_and_is_charged_once() {
     run(async {
         let (fleet, callers) = begin("memory-ids", POLICY, &[]).await;
@@ -158,6 +159,7 @@ fn a_single_node_is_exact_and_loses_nothing_to_shares() {
 /// A connection read nothing while a check waited for the log. So one customer near the limit delayed
 /// all others, across regions by a second.
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn a_check_that_waits_delays_no_answer_from_memory() {
     run(async {
         let (mut fleet, callers) = begin("memory-overtake", POLICY, &[]).await;

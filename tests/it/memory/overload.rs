@@ -29,7 +29,7 @@ impl Drop for Stop<'_> {
 /// Regression: Raft's thread applied large entries at once, and waited for locks of frontends' threads that
 /// had lost their processor. Each such load caused several elections.
 #[test]
-#[ignore = "takes all processors for 20 seconds, and needs an optimized program"]
+#[ignore = "takes all processors for 20 seconds, and needs an optimized program; .ci/long runs it"]
 fn a_flood_on_a_busy_machine_causes_no_election() {
     let _turn = turn();
     let fleet = Fleet::plan("memory-overload", POLICY, 3).started(3);

@@ -129,6 +129,7 @@ impl Limit {
 }
 
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn requests_that_go_round_the_nodes_get_exactly_their_quota() {
     let _turn = turn();
     run(async {
@@ -158,6 +159,7 @@ fn requests_that_go_round_the_nodes_get_exactly_their_quota() {
 }
 
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn several_limits_are_charged_all_or_none() {
     const LIMITS: &str = r#"
 own  = { on = "/both", per = ["user"], bucket = "512/300day", when_unavailable = "deny" }
@@ -191,6 +193,7 @@ slow = { on = "/mixed", per = ["team"], sliding = "6/300day", when_unavailable =
 }
 
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn remaining_is_within_a_share_and_exact_near_the_limit() {
     const LIMIT: &str = "small = { on = '/small', per = ['user'], sliding = '320/5min' }\n";
     const SHARE: u64 = 20;

@@ -27,6 +27,7 @@ async fn assert_nothing_lost(fleet: &Fleet, load: Load) {
 }
 
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn a_node_that_stops_gives_its_shares_back() {
     run(async {
         let (mut fleet, callers) = begin("memory-stop", POLICY, &[]).await;
@@ -40,6 +41,7 @@ fn a_node_that_stops_gives_its_shares_back() {
 }
 
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn new_leaders_and_a_rolling_restart_cost_nothing() {
     run(async {
         let (mut fleet, callers) = begin("memory-rolling", POLICY, &[]).await;
@@ -59,6 +61,7 @@ fn new_leaders_and_a_rolling_restart_cost_nothing() {
 
 /// The last node has no majority for its last report. It must have left before the second one ends.
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn stopping_all_nodes_one_after_the_other_costs_nothing() {
     run(async {
         let (mut fleet, callers) = begin("memory-each", POLICY, &[]).await;
@@ -74,6 +77,7 @@ fn stopping_all_nodes_one_after_the_other_costs_nothing() {
 }
 
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn stopping_all_nodes_at_once_costs_nothing() {
     run(async {
         let (mut fleet, callers) = begin("memory-all", POLICY, &[]).await;

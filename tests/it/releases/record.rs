@@ -2,7 +2,7 @@
 //! [`super::RELEASES`], name its binary by its data format, and run:
 //!
 //! ```sh
-//! TOLLKEEPER_TEST_FORMAT_5=BINARY TOLLKEEPER_TEST_RECORD=COMMIT cargo test --test it releases::record::what_a_release
+//! TOLLKEEPER_TEST_FORMAT_5=BINARY TOLLKEEPER_TEST_RECORD=COMMIT cargo test --test it releases::record::what_a_release -- --ignored
 //! ```
 //!
 //! Fixtures are recorded with a clock that is decades ahead. No time passes for a server whose clock
@@ -36,6 +36,7 @@ const AHEAD_BEFORE_SKIP: i64 = AHEAD - 3 * 86_400;
 const BUSY: u64 = 1_000_000;
 
 #[test]
+#[ignore = "needs the program of a release; .ci/run runs it"]
 fn what_a_release_stores_today_opens_whole() {
     let fixture = std::env::var("TOLLKEEPER_TEST_RECORD").ok();
     for format in fixture.as_deref().map_or(vec![3, 4, 5], |release| vec![format_of(release)]) {
@@ -54,11 +55,13 @@ fn what_a_release_stores_today_opens_whole() {
 }
 
 #[test]
+#[ignore = "needs the program of a release; .ci/run runs it"]
 fn a_single_node_goes_back_to_format_4_with_every_kind_of_state() {
     go_back(4);
 }
 
 #[test]
+#[ignore = "needs the program of a release; .ci/run runs it"]
 fn a_single_node_goes_back_to_format_5_with_every_kind_of_state() {
     go_back(5);
 }

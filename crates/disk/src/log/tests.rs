@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use proptest::prelude::*;
-use tollkeeper_engine::dose::dose;
+use tollkeeper_engine::dose::tiered;
 
 use crate::faulty::{Fault, FaultyDisk};
 use crate::storage::{File, Storage};
@@ -604,8 +604,8 @@ fn a_log_with_missing_damaged_or_foreign_files_is_refused() {
 /// end. No record changes.
 #[test]
 fn no_flipped_bit_changes_a_record() {
-    // A large dose flips every bit, a small one every seventh.
-    let step = dose(7, 1);
+    // Only the full dose flips every bit.
+    let step = tiered(37, 7, 1);
     let disk = FaultyDisk::default();
     let settings = Settings { segment_bytes: 16 << 10, ..settings(1) };
     let mut run = Run::open(&disk, settings, Model::default()).unwrap();

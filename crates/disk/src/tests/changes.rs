@@ -466,7 +466,7 @@ fn fixture() -> Vec<u8> {
     disk.read(NAME).unwrap()
 }
 
-/// `cargo test --lib disk -- --ignored writes_the_changes_fixture` wrote the fixture when the
+/// `cargo test --lib -- --ignored writes_the_changes_fixture` wrote the fixture when the
 /// format was new. It must never be written again.
 #[test]
 fn a_change_file_of_version_1_can_always_be_read() {

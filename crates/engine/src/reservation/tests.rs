@@ -9,7 +9,7 @@ use proptest::prelude::*;
 use proptest::test_runner::{Config, TestCaseResult, TestRunner};
 
 use crate::charge::Amend;
-use crate::dose::dose;
+use crate::dose::tiered;
 use crate::group::{Command, Details, Group, Operands, Outcomes};
 use crate::kinds::{Boundaries, Period};
 use crate::quota::{Align, Quota};
@@ -366,7 +366,7 @@ fn sweeps_and_restarts_change_nothing((quota, unsettled, events): History) -> Te
 }
 
 fn holds(law: fn(History) -> TestCaseResult) {
-    let cases = dose(2000, 100_000);
+    let cases = tiered(250, 2000, 100_000);
     let config = Config { cases, failure_persistence: None, ..Config::default() };
     TestRunner::new(config).run(&histories(), law).unwrap();
 }

@@ -169,6 +169,7 @@ impl Iterator for ApplicableLimits<'_> {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use tollkeeper_engine::dose::tiered;
 
     use crate::runtime::handle::Handle;
     use crate::runtime::request::{Facts, Request};
@@ -195,6 +196,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(ProptestConfig::with_cases(tiered(32, 256, 2000)))]
+
         /// The index gives the same limits as asking each limit whether it applies.
         #[test]
         fn the_index_finds_the_limits_that_apply(

@@ -12,7 +12,7 @@ use proptest::test_runner::{Config, TestError, TestRunner};
 
 use crate::charge::{Amend, Charge, ChargeOn, Effect, LimitId};
 use crate::decision::{Reading, Retry, Verdict};
-use crate::dose::dose;
+use crate::dose::tiered;
 use crate::key::{Key, KeySpace, Seed};
 use crate::kinds::{Fill, UNLIMITED};
 use crate::permit::PermitId;
@@ -23,9 +23,9 @@ use crate::time::{Nanos, Now, SECOND};
 use super::model::{LAST, Lease, ModelCounter, QuotaKind, QuotaSpec, moment, starts};
 use super::snapshots::SnapshotRun;
 
-/// How many cases each law runs for each kind. One run finds nearly all bugs of `tests/bugs`.
+/// How many cases each law runs for each kind. One run of `.ci/run` finds nearly all bugs of `tests/bugs`.
 fn cases() -> u32 {
-    dose(2_000, 20_000)
+    tiered(400, 2_000, 20_000)
 }
 
 pub(super) const SEED: Seed = Seed::new([3; 16]);

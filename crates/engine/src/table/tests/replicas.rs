@@ -7,7 +7,7 @@ use proptest::prelude::*;
 
 use crate::charge::{Amend, Charge, ChargeOn, Effect};
 use crate::decision::{Reading, Refusal};
-use crate::dose::dose;
+use crate::dose::tiered;
 use crate::group::{Command, Details, Group, Outcome, Outcomes};
 use crate::kinds::UNLIMITED;
 use crate::permit::PermitId;
@@ -182,7 +182,7 @@ fn replicas_stay_equal(steps: Vec<Step>) -> LawResult {
 
 #[test]
 fn replicas_stay_equal_whenever_they_sweep() {
-    if let Err(error) = run(dose(1_000, 10_000), steps(), replicas_stay_equal) {
+    if let Err(error) = run(tiered(250, 1_000, 10_000), steps(), replicas_stay_equal) {
         panic!("{error}");
     }
 }
