@@ -43,18 +43,18 @@ jobs:
         with: {node-version: 22}
       # Threads race here on the real processor.
       - run: cargo test --locked --package tollkeeper-engine --package tollkeeper-policy
-      - run: cargo build --release --locked
-      - run: tests/transcript target/release/tollkeeper tests/smoke.md docs/start/tutorial.md
-      - run: deploy/tests/first-steps target/release/tollkeeper
+      - run: cargo build --profile dist --locked
+      - run: tests/transcript target/dist/tollkeeper tests/smoke.md docs/start/tutorial.md
+      - run: deploy/tests/first-steps target/dist/tollkeeper
       # A .deb is made where its program runs.
       - if: matrix.container
-        run: cd target/release && ../../deploy/debian/build tollkeeper
+        run: cd target/dist && ../../deploy/debian/build tollkeeper
       - uses: actions/upload-artifact@v5
         with:
           name: program-${{ matrix.name }}
           path: |
-            target/release/tollkeeper
-            target/release/*.deb
+            target/dist/tollkeeper
+            target/dist/*.deb
 
   release:
     if: github.ref_type == 'tag'
