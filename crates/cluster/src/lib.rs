@@ -1,6 +1,6 @@
-//! A Raft cluster: nodes that decide as one. Only this folder knows openraft.
+//! A Raft cluster: nodes that decide as one. Only this crate knows openraft.
 //!
-//! How one request goes through this folder:
+//! How one request goes through this crate:
 //!
 //! 1. **Received.** The node that a client asks keeps the request as part of a *proposal*, which
 //!    has an id (`proposals`). One proposal holds all requests of one read of the client's socket.

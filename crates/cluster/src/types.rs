@@ -1,5 +1,5 @@
-//! The types that this folder gives to openraft, and short names for openraft's own types. No other
-//! folder sees openraft.
+//! The types that this crate gives to openraft, and short names for openraft's own types. No other
+//! crate sees openraft.
 
 use core::fmt;
 use core::time::Duration;

@@ -15,7 +15,7 @@
 //! [`import`] turns the rules of other rate limiters into a policy. `runtime/` may import `text/`,
 //! and `compile/` may import both, but never the other way round; `tests/tidy.rs` checks it.
 //!
-//! This folder is pure. It reads no file, clock or random number, logs nothing and awaits nothing.
+//! This crate is pure. It reads no file, clock or random number, logs nothing and awaits nothing.
 //! No text, request or decision makes it panic. `docs/reference/policy.md` is the reference of the
 //! language.
 //!
