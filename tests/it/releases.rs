@@ -136,7 +136,7 @@ impl Stored {
     /// Starts the cluster, and compares all values at each node. One node has everything in its
     /// snapshot, one has everything in its log, and one has half in each.
     fn assert_cluster(&self) {
-        let (mut fleet, _lock) = fleet_of("stored-cluster", self.format);
+        let (_lock, mut fleet) = fleet_of("stored-cluster", self.format);
         for node in 0..3 {
             fs::rename(self.path(&format!("node-{}", node + 1)), fleet.data(node)).unwrap();
         }
@@ -209,7 +209,8 @@ fn files(top: &Path) -> Vec<(PathBuf, Vec<u8>)> {
 
 /// Three nodes and a spare one, at the peer addresses that the fixtures have. The socket keeps other tests
 /// from them.
-fn fleet_of(name: &str, format: u8) -> (Fleet, UdpSocket) {
+/// The lock on those addresses comes first, so that it is dropped after the nodes have ended.
+fn fleet_of(name: &str, format: u8) -> (UdpSocket, Fleet) {
     let address = |node: u16| SocketAddr::from((Ipv4Addr::LOCALHOST, 19_440 + node));
     // Otherwise this could hold the addresses while it waits for a test that needs the whole machine.
     share();
@@ -222,7 +223,7 @@ fn fleet_of(name: &str, format: u8) -> (Fleet, UdpSocket) {
     for (node, seat) in (1..).zip(&mut fleet.seats) {
         (seat.peers, seat.advertised) = (address(node), address(node));
     }
-    (fleet, lock)
+    (lock, fleet)
 }
 
 /// The number and the role of each member.

@@ -214,19 +214,19 @@ impl Recording {
         format_4::charge_fast_limits(daemon, "near", 252 * SHARE);
     }
 
-    fn fleet(&self) -> (Fleet, std::net::UdpSocket) {
-        let (mut fleet, lock) = fleet_of("recording", self.release.format);
+    fn fleet(&self) -> (std::net::UdpSocket, Fleet) {
+        let (lock, mut fleet) = fleet_of("recording", self.release.format);
         fleet.binaries.fill(self.release.binary.clone());
         if self.is_fixture {
             assert!(fleet.fake_clocks());
             (0..fleet.seats.len()).for_each(|node| _ = fleet.set_clock(node, self.first_ahead()));
         }
-        (fleet, lock)
+        (lock, fleet)
     }
 
     fn cluster(&self) -> Value {
         let Self { release, out, .. } = self;
-        let (mut fleet, _lock) = self.fleet();
+        let (_lock, mut fleet) = self.fleet();
         fleet.flags.push("--keep-log".to_owned());
         if release.format > 3 {
             // A holder that stalls would be written off.
@@ -304,7 +304,7 @@ impl Recording {
 
     /// A cluster of one node, under a policy that later releases refuse.
     fn strict_cluster(&self) {
-        let (mut fleet, _lock) = self.fleet();
+        let (_lock, mut fleet) = self.fleet();
         fleet.directory.write("policy.toml", &policy(2).replace("GET /plan", "GET /plan/{id}"));
         fleet.init(1);
         self.release.ask(fleet.node(0), &["check", "shop", "PUT /files", "user=u"]);
