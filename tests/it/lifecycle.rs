@@ -5,6 +5,7 @@ mod generated;
 mod site;
 
 use std::fs;
+use std::net::TcpListener;
 
 use tollkeeper_testkit::{Fleet, Starting, command, run, until};
 
@@ -124,6 +125,30 @@ fn a_member_without_its_disk_creates_no_cluster_and_joins_the_recovered_one() {
     site.at_leader(&["cluster", "add", &site.member(1)]);
     until("the new node has the charge", || site.has_spent(1, "ann"));
     site.assert_foreign_files_are_whole();
+}
+
+/// Such a node has a snapshot and an empty log. `recover` overlooked the snapshot, and sent the operator to
+/// another node, although none was left.
+#[test]
+fn a_recovered_node_whose_first_start_was_cut_short_can_be_recovered_again() {
+    let mut site = Site::begin("lifecycle-twice", 3, &[]);
+    site.spend(0, "ann");
+    (0..3).for_each(|machine| site.kill(machine));
+    let data = site.fleet.data(0);
+    run(&mut command(["cluster", "recover", "--data", &data, "--lost", "2,3"])).ok();
+
+    // The node opens its log before it listens for peers, and starts Raft after that.
+    let taken = TcpListener::bind("127.0.0.1:0").unwrap();
+    let seat = site.fleet.seats[0];
+    site.fleet.seats[0].peers = taken.local_addr().unwrap();
+    let mut starting = site.fleet.start(0);
+    until("the node ends", || starting.has_ended());
+    site.fleet.seats[0] = seat;
+
+    fs::remove_dir_all(site.data(0).join("before-recovery")).unwrap();
+    run(&mut command(["cluster", "recover", "--data", &data])).ok();
+    site.start(0);
+    until("the node has the charge", || site.has_spent(0, "ann"));
 }
 
 /// The command is killed after it has moved some of the old files, and the new ones wait in their folder.

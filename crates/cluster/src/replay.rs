@@ -141,25 +141,31 @@ pub fn replay<S: Disk>(plan: ReplayInput<S>) -> io::Result<ReplayReport> {
     Ok(replayed)
 }
 
-/// If the first entries are purged, restores the oldest snapshot that covers them.
+/// If the log lacks the first entries, restores the oldest snapshot that covers them.
 fn restore_snapshot<S: Disk>(
     machine: &mut StateMachine<S>,
     home: &SharedHome<S>,
     log: &ReadOnlyLog<S>,
 ) -> io::Result<Option<(u64, u64)>> {
-    let Some(purged) = log.purged() else { return Ok(None) };
+    // A node that begins with a snapshot has an empty log for a moment, before it records the purge.
+    if log.purged().is_none() && log.last().is_some() {
+        return Ok(None);
+    }
+
+    let purged = log.purged().map(|purged| purged.index);
     let numbers = lock(home).numbers().to_vec();
     for number in numbers {
         let meta = meta_of(&lock(home), number)?;
         let Some(index) = meta.last_log_id.as_ref().map(|log_id| log_id.index) else { continue };
-        if index >= purged.index {
+        if Some(index) >= purged {
             machine.restore_snapshot(&meta, number)?;
             return Ok(Some((number, index)));
         }
     }
+
+    let Some(purged) = purged else { return Ok(None) };
     let what = format!(
-        "entries up to {} are purged and no snapshot covers them, so the log cannot be replayed",
-        purged.index
+        "entries up to {purged} are purged and no snapshot covers them, so the log cannot be replayed"
     );
     Err(io::Error::new(io::ErrorKind::NotFound, what))
 }
