@@ -208,8 +208,7 @@ fn files(top: &Path) -> Vec<(PathBuf, Vec<u8>)> {
 }
 
 /// Three nodes and a spare one, at the peer addresses that the fixtures have. The socket keeps other tests
-/// from them.
-/// The lock on those addresses comes first, so that it is dropped after the nodes have ended.
+/// from them. It comes first, so that it is dropped after the nodes have ended.
 fn fleet_of(name: &str, format: u8) -> (UdpSocket, Fleet) {
     let address = |node: u16| SocketAddr::from((Ipv4Addr::LOCALHOST, 19_440 + node));
     // Otherwise this could hold the addresses while it waits for a test that needs the whole machine.

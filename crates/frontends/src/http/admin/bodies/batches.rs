@@ -38,7 +38,7 @@ pub struct IdentityRow {
     pub remove: bool,
 }
 
-/// Sets or removes an override. The fields are those of [`SetOverride`].
+/// Sets or removes an override. The fields are those of [`SetOverride`](super::SetOverride).
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct OverrideRow {
