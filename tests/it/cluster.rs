@@ -15,7 +15,9 @@ use tollkeeper_protocol::client::{Answer, CheckArgs, Client, ClientError, Handle
 use tollkeeper_protocol::request::Form;
 use tollkeeper_protocol::status::{Code, Decision};
 use tollkeeper_protocol::{PermitId, RequestId};
-use tollkeeper_testkit::{Fleet, PATIENCE, check_under_load, code, command, connect, turn, until};
+use tollkeeper_testkit::{
+    Fleet, PATIENCE, check_under_load, code, command, connect, eventually_async, turn, until,
+};
 
 use crate::traffic::{self, Traffic};
 
@@ -72,13 +74,13 @@ fn left(handle: &Handle, answer: &Answer) -> HashMap<String, u64> {
 /// Asks until there is a decision. Returns it, and the number of tries that may have been charged.
 async fn ask(client: &Client, handle: &Handle, args: &CheckArgs) -> (Answer, u64) {
     let mut unknown = 0;
-    loop {
-        match client.check(handle, args).await {
-            Ok(answer) => return (answer, unknown),
-            Err(error) => unknown += u64::from(!error.charged_nothing()),
-        }
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    let answer = eventually_async(async || {
+        let answer = client.check(handle, args).await;
+        unknown += u64::from(answer.as_ref().is_err_and(|error| !error.charged_nothing()));
+        answer
+    })
+    .await;
+    (answer, unknown)
 }
 
 /// Three nodes enforce limits together. A permit, an override or an identity from one node works at
@@ -245,13 +247,11 @@ fn answered_charges_survive_kills() {
 
 /// Asks until the cluster really decides, and does not fail open.
 async fn decided_answer(client: &Client, handle: &Handle, args: &CheckArgs) -> Answer {
-    loop {
+    eventually_async(async || {
         let (answer, _) = ask(client, handle, args).await;
-        if !answer.failed_open {
-            return answer;
-        }
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+        if answer.failed_open { Err("it fails open") } else { Ok(answer) }
+    })
+    .await
 }
 
 /// A check that is sent again with its request id is charged once and gets the same permit: at any

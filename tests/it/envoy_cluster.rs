@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use tollkeeper_protocol::client::CheckArgs;
 use tollkeeper_protocol::request::Form;
-use tollkeeper_testkit::Fleet;
+use tollkeeper_testkit::{Fleet, until_async};
 
 use crate::grpc::{
     Answer, Call, Connection, Descriptor, HEALTH, OK, OVER_LIMIT, descriptor, framed,
@@ -95,10 +95,11 @@ fn three_nodes_count_envoys_calls_together() {
         // Until the node notices that it has lost the others, calls may have an unknown outcome. So
         // wait until it reports that it does not serve.
         let began = Instant::now();
-        while node.raw(HEALTH, framed(&[])).await.unwrap()[5..] != [8, 2] {
-            assert!(began.elapsed() < Duration::from_secs(20), "it still reports that it serves");
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+        until_async("it reports that it does not serve", async || {
+            node.raw(HEALTH, framed(&[])).await.unwrap()[5..] == [8, 2]
+        })
+        .await;
+        assert!(began.elapsed() < Duration::from_secs(20));
         assert!(node.passes(post("/open")).await);
         assert!(!node.passes(post("/buy")).await);
         let back = Descriptor { is_negative_hits: true, ..post("/buy") };

@@ -1,13 +1,13 @@
 //! Measures how long answers take after a cluster has lost its majority.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use tollkeeper_protocol::client::CheckArgs;
 use tollkeeper_protocol::request::Form;
 use tollkeeper_protocol::status::Code;
-use tollkeeper_testkit::{Fleet, code, turn};
+use tollkeeper_testkit::{Fleet, code, turn, until};
 
 const UNITS: u64 = 1_000_000;
 
@@ -45,10 +45,12 @@ fn test_lost_majority(name: &str, survivor_leads: bool) {
     let survivor = if survivor_leads { leader } else { (leader + 1) % 3 };
     let began = Instant::now();
     let stop = Arc::new(AtomicBool::new(false));
+    let allows = Arc::new(AtomicU64::new(0));
     let asking: Vec<_> = (0..20)
         .map(|_| {
             let client = runtime.block_on(fleet.client(survivor));
             let (args, stop) = (args.clone(), Arc::clone(&stop));
+            let allows = Arc::clone(&allows);
             runtime.spawn(async move {
                 let handle = client.prepare("shop", None).await.unwrap();
                 let mut answers = Vec::new();
@@ -57,6 +59,7 @@ fn test_lost_majority(name: &str, survivor_leads: bool) {
                     let reply = match client.check(&handle, &args).await {
                         Ok(answer) => {
                             assert!(answer.is_allowed() && !answer.failed_open, "{answer:?}");
+                            allows.fetch_add(1, Ordering::Relaxed);
                             Reply::Allowed
                         }
                         Err(error) => match code(&error) {
@@ -72,7 +75,7 @@ fn test_lost_majority(name: &str, survivor_leads: bool) {
             })
         })
         .collect();
-    std::thread::sleep(Duration::from_millis(500));
+    await_more(&allows);
     let others: Vec<usize> = (0..3).filter(|&node| node != survivor).collect();
     others.iter().for_each(|&node| fleet.node(node).pause());
     let lost = began.elapsed();
@@ -80,7 +83,7 @@ fn test_lost_majority(name: &str, survivor_leads: bool) {
     let back = began.elapsed();
     others.iter().for_each(|&node| fleet.node(node).signal("CONT"));
     fleet.await_ready();
-    std::thread::sleep(Duration::from_millis(300));
+    await_more(&allows);
     stop.store(true, Ordering::Relaxed);
     let answers: Vec<(Duration, Duration, Reply)> =
         asking.into_iter().flat_map(|asked| runtime.block_on(asked).unwrap()).collect();
@@ -115,6 +118,12 @@ fn test_lost_majority(name: &str, survivor_leads: bool) {
     });
     let used = UNITS - left;
     assert!((allowed..=allowed + unknown).contains(&used), "{used}, {allowed} + {unknown}");
+}
+
+/// Waits until the callers have been allowed some more requests each.
+fn await_more(allows: &AtomicU64) {
+    let goal = allows.load(Ordering::Relaxed) + 200;
+    until("requests are allowed", || allows.load(Ordering::Relaxed) >= goal);
 }
 
 #[test]

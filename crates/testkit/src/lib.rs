@@ -39,4 +39,4 @@ pub use machine::{ProcessorWaits, Turn, avoid_midnight, share, skipped, turn};
 pub use namespace::MountNamespace;
 pub use ports::reserve;
 pub use program::{Output, binary, command, command_of, run};
-pub use wait::{PATIENCE, eventually, eventually_within, until, until_async};
+pub use wait::{PATIENCE, eventually, eventually_async, eventually_within, until, until_async};

@@ -40,9 +40,18 @@ pub fn eventually_within<T, E: Debug>(
 
 /// Like [`until`], without holding up other tasks.
 pub async fn until_async(what: &str, mut holds: impl AsyncFnMut() -> bool) {
+    eventually_async(async || holds().await.then_some(()).ok_or(what)).await;
+}
+
+/// Like [`eventually`], without holding up other tasks.
+pub async fn eventually_async<T, E: Debug>(mut attempt: impl AsyncFnMut() -> Result<T, E>) -> T {
     let began = Instant::now();
-    while !holds().await {
-        tokio::time::sleep(pause_after(began.elapsed(), PATIENCE, &what)).await;
+    loop {
+        let pause = match attempt().await {
+            Ok(value) => return value,
+            Err(error) => pause_after(began.elapsed(), PATIENCE, &error),
+        };
+        tokio::time::sleep(pause).await;
     }
 }
 

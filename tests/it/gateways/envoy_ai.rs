@@ -77,10 +77,7 @@ fn tokens_are_charged_when_the_stream_ends_and_deny_until_the_window_ends() {
     // The descriptors of this tenant bring their own limit, of 5,000 a day.
     let premium: Vec<u64> = (0..20).map_while(|_| chat("premium")).collect();
     assert_eq!(premium, [5000, 4300, 3600, 2900, 2200, 1500, 800, 100]);
-    until("the window ends", || {
-        std::thread::sleep(Duration::from_millis(100));
-        chat("basic").is_some()
-    });
+    until("the window ends", || chat("basic").is_some());
     let took = began.elapsed();
     assert!(took >= WINDOW, "{took:?}");
     assert_eq!(chat("premium"), None);
