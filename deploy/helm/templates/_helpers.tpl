@@ -8,6 +8,10 @@
 {{- if contains "." .Release.Name -}}
 {{- fail "the release name has a dot, but the name of a service cannot have one. Choose another name" -}}
 {{- end -}}
+{{- /* Later versions can allow it, with the feature gate RelaxedServiceNameValidation. */ -}}
+{{- if and (regexMatch "^[0-9]" .Release.Name) (semverCompare "<1.34-0" .Capabilities.KubeVersion.Version) -}}
+{{- fail "the release name begins with a digit, but before Kubernetes 1.34 the name of a service cannot. Choose another name" -}}
+{{- end -}}
 {{ .Release.Name }}{{ $suffix }}
 {{- end }}
 
@@ -41,6 +45,18 @@
 {{- $pods := printf "*.%s-nodes.%s.svc" (include "tollkeeper.name" .) .Release.Namespace -}}
 {{- $names := splitList "," (include "tollkeeper.hosts" .) -}}
 {{- concat $names (list $pods (printf "%s.%s" $pods .Values.clusterDomain) "localhost" "tollkeeper" "*.tollkeeper.internal") | uniq | toJson -}}
+{{- end }}
+
+{{- /* Fails if the pods would refuse the job's `cluster init`. Only certificates that the chart orders are known here. */ -}}
+{{- define "tollkeeper.checkInitBy" -}}
+{{- $values := include "tollkeeper.values" . | fromYaml -}}
+{{- if and $values.initBy (has $values.source (list "chart" "cert-manager")) (not .Values.adminTokenSecret) -}}
+{{- $names := include "tollkeeper.certificateNames" . | fromJsonArray -}}
+{{- $wanted := lower $values.initBy -}}
+{{- if not (or (has $wanted $names) (has (regexReplaceAll "^[^.]+" $wanted "*") $names)) -}}
+{{- fail (printf "`initBy` is `%s`, but the job that creates the cluster has no such name in its certificate. Leave `initBy` empty, or set `createCluster` to false and run `tollkeeper cluster init` yourself" $values.initBy) -}}
+{{- end -}}
+{{- end -}}
 {{- end }}
 
 {{- /*
@@ -164,7 +180,7 @@ sources, each of which is mounted at /NAME. With `besideFirstPod`, it runs on th
 {{- $secret := eq $values.source "pods" | ternary (printf "%s-0" $name) $values.secret -}}
 {{- /* Before the install there are no secrets yet. */ -}}
 {{- $volumes := merge (dict "tls" (dict "secret" (dict "secretName" $secret "defaultMode" 288 "optional" .isHook))) .volumes -}}
-{{- if $token }}{{ $_ := set $volumes "token" (dict "secret" (dict "secretName" $token "defaultMode" 288 "optional" .isHook)) }}{{ end -}}
+{{- if $token }}{{ $_ := set $volumes "token" (dict "secret" (dict "secretName" (toString $token) "defaultMode" 288 "optional" .isHook)) }}{{ end -}}
 metadata:
   # Not the labels of the nodes, or services would send requests here.
   labels: {app.kubernetes.io/name: tollkeeper-job, app.kubernetes.io/instance: {{ quote .root.Release.Name }}}

@@ -23,8 +23,10 @@
 {{- $args = append $args "--create" -}}
 {{- if $restores -}}
 {{- $args = concat $args (list (printf "--backup=/backup/%s" $values.restore.file) "--data=/volume/data") -}}
-{{- $_ := set $volumes "backup" (dict "persistentVolumeClaim" (dict "claimName" $values.restore.claim "readOnly" true)) -}}
+{{- $_ := set $volumes "backup" (dict "persistentVolumeClaim" (dict "claimName" (toString $values.restore.claim) "readOnly" true)) -}}
 {{- $_ := set $volumes "volume" (dict "persistentVolumeClaim" (dict "claimName" (printf "data-%s-0" $name))) -}}
+{{- else -}}
+{{- include "tollkeeper.checkInitBy" . -}}
 {{- end -}}
 {{- end -}}
 {{- $pod := include "tollkeeper.jobPod" (dict "root" . "args" $args "env" $env "volumes" $volumes "isHook" false "besideFirstPod" (hasKey $volumes "volume")) -}}

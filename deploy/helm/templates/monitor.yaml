@@ -15,7 +15,7 @@ spec:
       scheme: https
       tlsConfig:
         serverName: {{ $name }}
-        ca: {secret: {name: {{ . }}, key: ca.crt}}
-        cert: {secret: {name: {{ . }}, key: tls.crt}}
-        keySecret: {name: {{ . }}, key: tls.key}
+        ca: {secret: {name: {{ quote . }}, key: ca.crt}}
+        cert: {secret: {name: {{ quote . }}, key: tls.crt}}
+        keySecret: {name: {{ quote . }}, key: tls.key}
 {{- end }}
