@@ -32,6 +32,11 @@ pub(super) enum AddressError {
     Scheme(String),
     #[error("the address must be HOST[:PORT], or redis://[USER:PASSWORD@]HOST[:PORT][/DATABASE]")]
     Host,
+    #[error(
+        "the address is a connection string of .NET; write it as redis://HOST:PORT/DATABASE, or \
+         rediss:// for TLS, and put the password into the variable REDISCLI_AUTH"
+    )]
+    ConnectionString,
     #[error("the port in the address must be a number between 1 and 65535")]
     Port,
     #[error("the address of a Unix socket needs an absolute path, and cannot have TLS")]
@@ -171,7 +176,7 @@ impl Address {
         }
         // In a connection string of .NET, the end of a password with an @ would pass for a host.
         if text.to_ascii_lowercase().contains(",password=") {
-            return Err(AddressError::Host);
+            return Err(AddressError::ConnectionString);
         }
         if text.parse::<u16>().is_ok() {
             return Self::parse_url("redis", &format!(":{text}"));
@@ -328,7 +333,7 @@ fn start_of_options(text: &str) -> usize {
     let mut starts = text[first..].match_indices(['?', '&']).map(|(start, _)| first + start);
     let known = starts.find(|start| {
         let option = text[start + 1..].split_once('=');
-        option.is_some_and(|(name, _)| is_word(name) && options::meaning(name).is_some())
+        option.is_some_and(|(name, _)| options::meaning(name).is_some())
     });
     known.unwrap_or(text.len())
 }

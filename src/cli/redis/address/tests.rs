@@ -194,6 +194,8 @@ fn other_forms_mean_the_same_as_a_plain_url() {
         ("redis://a?addr=b:7000", "redis://a,b:7000"),
         ("redis://a?password=b@c+d", "redis://a?password=b%40c%20d"),
         ("sentinel://:p@a/1;sentinel://:p@b/1;sentinel://c", "redis-sentinel://:p@a,b,c/1"),
+        ("tcp://a?auth=b@c&database=2", "redis://a/2?password=b%40c"),
+        ("tcp://a?auth[user]=me&auth[pass]=b@c", "redis://a?username=me&password=b%40c"),
         ("redis+sentinel://a/main/1", "redis-sentinel://a:26379/1#main"),
         ("/run/r.sock?db=2", "unix:///run/r.sock?db=2"),
         ("unix:/run/r.sock", "unix:///run/r.sock"),
@@ -212,7 +214,7 @@ fn what_is_unclear_is_refused() {
     for (text, error) in [
         ("", AddressError::Length),
         ("http://cache", AddressError::Scheme("http".to_owned())),
-        ("cache:6379,password=a@b", AddressError::Host),
+        ("cache:6379,password=a@b", AddressError::ConnectionString),
         ("redis://cache:70000", AddressError::Port),
         ("redis://:password", AddressError::Port),
         ("unix://run/r.sock", AddressError::Socket),
