@@ -1,6 +1,7 @@
 //! `tollkeeper policy`: checks, tests, shows, compares and imports policies without a server, and
 //! applies one to a server, or shows the one that it has.
 
+use std::collections::BTreeSet;
 use std::io::{self, IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -249,8 +250,7 @@ impl Sources {
                         if self.paths.len() > 1 { format!("{name}: ") } else { String::new() };
                     let summary = policy.summary();
                     let apis = summary.lines().zip(apis(policy));
-                    let below = |api| attributes(api) + &left_on_log(api) + &kept(api);
-                    apis.map(|(line, api)| format!("{name}{line}\n{}", below(api))).collect()
+                    apis.map(|(line, api)| format!("{name}{line}\n{}", details(api))).collect()
                 }
                 (Err(error), false) => {
                     error.print();
@@ -329,6 +329,11 @@ fn header_for(api: &Handle, slot: &AttributeSlot) -> String {
     header_of(origin.map_or(&slot.name, |origin| origin.carrier()))
 }
 
+/// The lines below the summary of an API.
+fn details(api: &Handle) -> String {
+    [attributes(api), guessed_customer(api), left_on_log(api), kept(api)].concat()
+}
+
 /// The attributes of an API as a table, or nothing if it reads none.
 fn attributes(api: &Handle) -> String {
     let identities: Vec<&str> = api.identities().collect();
@@ -343,6 +348,21 @@ fn attributes(api: &Handle) -> String {
     let mut rows = vec![["", "attribute", "needed", "forward-auth header"].map(str::to_owned)];
     rows.extend(attributes_of(api).map(row));
     if rows.len() > 1 { table(&rows, &[]) } else { String::new() }
+}
+
+/// Who is shown a counter as their own, if the policy leaves that to a guess. Otherwise nothing.
+fn guessed_customer(api: &Handle) -> String {
+    let limits = api.limits().iter().filter(|limit| limit.is_customer_guessed);
+    let names: BTreeSet<&str> = limits.flat_map(Limit::customer).collect();
+    if names.is_empty() {
+        return String::new();
+    }
+
+    let names = Vec::from_iter(names).join("` and `");
+    format!(
+        "  callers with the same `{names}` count as one customer, and can be shown each other's usage; \
+         if that is wrong, name the customer in `subject.account`\n"
+    )
 }
 
 /// The limits that stay on the log although their API has `answer = "memory"`, or nothing.
@@ -541,6 +561,7 @@ fn describe(name: &str, policy: &Policy) -> Value {
                 "answer": answer.name(),
                 "share": limit.share.map(|share| share.units),
                 "left_on_log": left,
+                "customer": limit.customer().collect::<Vec<_>>(),
             })
         });
         json!({

@@ -7,9 +7,9 @@ use proptest::prelude::*;
 use proptest::sample::{select, subsequence};
 use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tollkeeper_protocol::client::{CheckArgs, Client};
-use tollkeeper_testkit::{Daemon, Directory, patient};
+use tollkeeper_testkit::{Daemon, Directory, command, patient, run};
 
 use crate::frontends::serve_policy;
 
@@ -56,7 +56,7 @@ fn headers_of(customer: &str) -> Vec<String> {
     {
         headers.push(format!("x-toll-{name}: {customer}"));
     }
-    for name in ["region", "team", "org"] {
+    for name in ["region", "team", "org", "token", "key"] {
         headers.push(format!("x-toll-{name}: all"));
     }
     headers
@@ -170,6 +170,8 @@ fn the_policy_says_who_the_customer_is() {
         ("", "email ip x_api_key", "l0 l2"),
         ("", "client_id client_id,region region", "l0 l1"),
         (accounts, "region", ""),
+        ("", "token key region", "l0 l1"),
+        (accounts, "token key account", "l2"),
         (accounts, "account api_key team", "l0 l1"),
         (recorded, "org account", "l1"),
     ];
@@ -191,6 +193,31 @@ fn the_policy_says_who_the_customer_is() {
         assert_eq!(shown.join(" ").replace(" 0", ""), *expected, "{settings} {keys}");
     }
     assert_eq!(rows(&ask(&daemon, "/v1/rate-limit/chain", "ada")), ["extra 0", "own 0"]);
+}
+
+#[test]
+fn policy_check_says_when_it_guesses_the_customer() {
+    let directory = Directory::new("own-guess");
+    // Settings, a key, its parts that name the customer, and what is said of a guess.
+    let cases = [
+        ("", "warehouse", json!(["warehouse"]), Some("`warehouse`")),
+        ("", "region,shop,till", json!(["shop", "till"]), Some("`shop` and `till`")),
+        ("", "region", json!([]), None),
+        ("", "warehouse,user", json!(["user"]), None),
+        ("subject.account = ['shop']", "warehouse,shop", json!(["shop"]), None),
+        ("subject.account = ['shop']", "warehouse", json!([]), None),
+    ];
+    for (settings, key, customer, guess) in cases {
+        let policy = format!("schema = 1\n{}", api("a", settings, &[key.split(',').collect()]));
+        let path = directory.write("policy.toml", &policy);
+
+        let text = run(&mut command(["policy", "check", &path])).ok().stdout;
+        let line = text.lines().find_map(|line| line.strip_prefix("  callers with the same "));
+        assert_eq!(line.and_then(|line| line.split(" count as").next()), guess, "{text}");
+
+        let json = run(&mut command(["policy", "check", &path, "--json"])).ok().json();
+        assert_eq!(json[0]["apis"][0]["limits"][0]["customer"], customer, "{key}");
+    }
 }
 
 /// The query was dropped with the path, so a customer with a key in it was shown nothing.

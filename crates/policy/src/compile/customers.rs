@@ -6,6 +6,7 @@
 //! | the attribute | if |
 //! | --- | --- |
 //! | one of `subject.account`, the bearer token, or one of [`CUSTOMERS`] or [`CREDENTIALS`] | always |
+//! | one of [`LIKELY_CREDENTIALS`] | the API has no `subject.account`, which would list it |
 //! | one of [`GROUPS`] | the API has no other customers than groups, and each key with a credential or a group has it |
 //! | any other | the API has none of the above, and the key has all attributes that it counts by |
 //!
@@ -25,8 +26,10 @@ const CUSTOMERS: [&str; 9] =
     ["account", "caller", "clientid", "customer", "email", "member", "sub", "user", "username"];
 
 /// Usual words for a secret that only one customer has.
-const CREDENTIALS: [&str; 7] =
-    ["accesstoken", "apikey", "key", "session", "sid", "token", "xapikey"];
+const CREDENTIALS: [&str; 5] = ["accesstoken", "apikey", "session", "sid", "xapikey"];
+
+/// Usual words for such a secret, and also for other things: the key of an object, or a coin.
+const LIKELY_CREDENTIALS: [&str; 2] = ["key", "token"];
 
 /// Usual words for a customer that has several credentials, and also for a pool that customers share.
 const GROUPS: [&str; 4] = ["org", "organization", "team", "tenant"];
@@ -146,6 +149,7 @@ fn is_caller(api: &ApiText, name: &str) -> bool {
         || origin == Some(&Origin::Bearer)
         || is_called(api, name, &CUSTOMERS)
         || is_called(api, name, &CREDENTIALS)
+        || (api.identities.is_empty() && is_called(api, name, &LIKELY_CREDENTIALS))
 }
 
 fn is_only_identity(api: &ApiText, name: &str) -> bool {

@@ -83,6 +83,8 @@ pub struct Limit {
     pub(crate) per: Box<[KeyPart]>,
     /// The positions in `per` of the parts that name a customer. Empty if customers may share a counter.
     pub(crate) customer_parts: Box<[usize]>,
+    /// Whether those parts are taken for a customer only because the API counts by nothing else.
+    pub is_customer_guessed: bool,
     /// Limits of one handle with the same `key_group` have the same `per`, so they share one hash.
     pub(crate) key_group: u16,
     /// The entries of `per`, as the policy names them.
@@ -215,6 +217,11 @@ impl Limit {
     /// The entries of `per`, as the policy names them.
     pub fn per(&self) -> &[Box<str>] {
         &self.per_names
+    }
+
+    /// The entries of `per` that name a customer. If there is none, customers are not shown its counters.
+    pub fn customer(&self) -> impl Iterator<Item = &str> {
+        self.customer_parts.iter().map(|position| &*self.per_names[*position])
     }
 
     /// The parts of its key that are entries of tables.
