@@ -100,7 +100,7 @@ enum ClusterAction {
     /// stopped node that is left. The new cluster has everything that this node had, and lacks what
     /// the others have acknowledged without it. Unless --lost names all other nodes, this command
     /// changes nothing and exits 2. It then says how much the node has, and which nodes must be
-    /// stopped for good.
+    /// stopped for good. The only member of a cluster is recovered at once.
     ///
     /// Then start the node as before: it decides alone. Add new nodes with `cluster add`. The new
     /// cluster has another id. So nodes of the old one are refused, and clients notice. The old files

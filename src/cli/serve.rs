@@ -209,7 +209,8 @@ pub(super) struct Serve {
     #[arg(long, env = "TOLLKEEPER_SELF_REPLACE", help_heading = "Cluster")]
     self_replace: bool,
     /// The name of the client's certificate that may run `cluster init` at this node while it is empty.
-    /// The admin token always may [default: any certificate of the CA, unless there is an admin token]
+    /// The admin token always may. It has no effect on an admin port on loopback [default: any
+    /// certificate of the CA, unless there is an admin token]
     #[arg(long, value_name = "NAME", env = "TOLLKEEPER_INIT_BY", help_heading = "Cluster")]
     init_by: Option<String>,
 }

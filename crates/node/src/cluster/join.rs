@@ -147,11 +147,10 @@ fn log_waiting(setup: &Setup<'_>, cluster: &ClusterConfig, data: &Path) {
              it was the only node, restore a backup",
             folder.display()
         ),
-        (None, true) => {
-            "if it was a member, it comes back by itself. Only if the cluster is new, run \
-                         `tollkeeper cluster init` at one node"
-                .to_owned()
-        }
+        (None, true) => "if it has lost its data as a member, it comes back by itself. If it was \
+                         removed or never added, run `tollkeeper cluster add` at the leader. Only \
+                         if the cluster is new, run `tollkeeper cluster init` at one node"
+            .to_owned(),
         (None, false) => "if the cluster is new, run `tollkeeper cluster init` at one node, and \
                           otherwise `tollkeeper cluster add` at the leader"
             .to_owned(),
