@@ -359,9 +359,13 @@ fn guessed_customer(api: &Handle) -> String {
     }
 
     let names = Vec::from_iter(names).join("` and `");
+    let remedy = match api.identities().next() {
+        None => "name the customer in `subject.account`",
+        Some(_) => "rename it",
+    };
     format!(
         "  callers with the same `{names}` count as one customer, and can be shown each other's usage; \
-         if that is wrong, name the customer in `subject.account`\n"
+         if that is wrong, {remedy}\n"
     )
 }
 

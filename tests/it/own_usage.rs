@@ -56,7 +56,7 @@ fn headers_of(customer: &str) -> Vec<String> {
     {
         headers.push(format!("x-toll-{name}: {customer}"));
     }
-    for name in ["region", "team", "org", "token", "key"] {
+    for name in ["region", "team", "org"] {
         headers.push(format!("x-toll-{name}: all"));
     }
     headers
@@ -170,8 +170,6 @@ fn the_policy_says_who_the_customer_is() {
         ("", "email ip x_api_key", "l0 l2"),
         ("", "client_id client_id,region region", "l0 l1"),
         (accounts, "region", ""),
-        ("", "token key region", "l0 l1"),
-        (accounts, "token key account", "l2"),
         (accounts, "account api_key team", "l0 l1"),
         (recorded, "org account", "l1"),
     ];
@@ -206,6 +204,10 @@ fn policy_check_says_when_it_guesses_the_customer() {
         ("", "warehouse,user", json!(["user"]), None),
         ("subject.account = ['shop']", "warehouse,shop", json!(["shop"]), None),
         ("subject.account = ['shop']", "warehouse", json!([]), None),
+        ("", "token", json!(["token"]), None),
+        ("subject.account = ['token']", "token", json!(["token"]), None),
+        ("subject.account = ['shop']", "token", json!(["token"]), Some("`token`")),
+        ("subject.account = ['shop']", "shop,token", json!(["shop", "token"]), None),
     ];
     for (settings, key, customer, guess) in cases {
         let policy = format!("schema = 1\n{}", api("a", settings, &[key.split(',').collect()]));

@@ -6,7 +6,7 @@
 //! | the attribute | if |
 //! | --- | --- |
 //! | one of `subject.account`, the bearer token, or one of [`CUSTOMERS`] or [`CREDENTIALS`] | always |
-//! | one of [`LIKELY_CREDENTIALS`] | the API has no `subject.account`, which would list it |
+//! | one of [`LIKELY_CREDENTIALS`] | always, but it is a guess if `subject.account` lists only others |
 //! | one of [`GROUPS`] | the API has no other customers than groups, and each key with a credential or a group has it |
 //! | any other | the API has none of the above, and the key has all attributes that it counts by |
 //!
@@ -60,8 +60,8 @@ const OWN_IPV6_BITS: u8 = 64;
 
 /// The attributes by which an API tells its customers apart.
 pub(super) enum Customers<'a> {
-    /// Each of these names a customer.
-    Any(BTreeSet<&'a str>),
+    /// Each of `names` names a customer. For those in `guessed`, the policy gives reason for doubt.
+    Any { names: BTreeSet<&'a str>, guessed: BTreeSet<&'a str> },
     /// Nothing says which of these does, so only all of them together are sure to.
     All(BTreeSet<&'a str>),
 }
@@ -71,8 +71,14 @@ impl<'a> Customers<'a> {
         let keys: Vec<BTreeSet<&str>> =
             api.limits.iter().map(|limit| attributes_in_key(api, limit)).collect();
         let counted: BTreeSet<&str> = keys.iter().flatten().copied().collect();
-        let callers: BTreeSet<&str> =
+        let certain: BTreeSet<&str> =
             counted.iter().copied().filter(|name| is_caller(api, name)).collect();
+        let likely: BTreeSet<&str> = counted
+            .iter()
+            .copied()
+            .filter(|name| is_called(api, name, &LIKELY_CREDENTIALS))
+            .collect();
+        let callers = &certain | &likely;
         let groups: BTreeSet<&str> =
             counted.iter().copied().filter(|name| is_called(api, name, &GROUPS)).collect();
         if callers.is_empty() && groups.is_empty() && api.identities.is_empty() {
@@ -80,10 +86,11 @@ impl<'a> Customers<'a> {
             return Self::All(unknown.collect());
         }
 
+        let guessed = if api.identities.is_empty() { BTreeSet::new() } else { &likely - &certain };
         let has_other_customers = !api.identities.is_empty()
             || callers.iter().any(|name| is_called(api, name, &CUSTOMERS));
         if has_other_customers {
-            return Self::Any(callers);
+            return Self::Any { names: callers, guessed };
         }
 
         let mut containing = groups.clone();
@@ -92,12 +99,19 @@ impl<'a> Customers<'a> {
                 containing.retain(|group| key.contains(group));
             }
         }
-        Self::Any(&callers | &containing)
+        Self::Any { names: &callers | &containing, guessed }
+    }
+
+    /// Whether no part of a limit's key is sure to name a customer.
+    pub(super) fn is_guess(&self, limit: &LimitText) -> bool {
+        let Self::Any { names, guessed } = self else { return true };
+        let mut attributes = limit.per.iter().filter_map(attribute_of);
+        !attributes.any(|name| names.contains(name) && !guessed.contains(name))
     }
 
     /// The positions of the parts that name a customer. `per` is the compiled key of `limit`.
     pub(super) fn parts(&self, limit: &LimitText, per: &[KeyPart]) -> Box<[usize]> {
-        let (Self::Any(names) | Self::All(names)) = self;
+        let (Self::Any { names, .. } | Self::All(names)) = self;
         let mut positions = Vec::new();
         let mut found = BTreeSet::new();
         for (position, (text, part)) in limit.per.iter().zip(per).enumerate() {
@@ -149,7 +163,6 @@ fn is_caller(api: &ApiText, name: &str) -> bool {
         || origin == Some(&Origin::Bearer)
         || is_called(api, name, &CUSTOMERS)
         || is_called(api, name, &CREDENTIALS)
-        || (api.identities.is_empty() && is_called(api, name, &LIKELY_CREDENTIALS))
 }
 
 fn is_only_identity(api: &ApiText, name: &str) -> bool {

@@ -175,7 +175,7 @@ impl<'a> Compiler<'a> {
                 delay: text.delay,
                 per: per.clone(),
                 customer_parts: customers.parts(text, &per),
-                is_customer_guessed: matches!(customers, Customers::All(_)),
+                is_customer_guessed: customers.is_guess(text),
                 per_fingerprint: Fingerprint::new().part(per_text.as_bytes()).finish(),
                 key_group: key_group as u16,
                 per_names: text.per.iter().map(|name| name.value.as_str().into()).collect(),

@@ -83,7 +83,7 @@ pub struct Limit {
     pub(crate) per: Box<[KeyPart]>,
     /// The positions in `per` of the parts that name a customer. Empty if customers may share a counter.
     pub(crate) customer_parts: Box<[usize]>,
-    /// Whether those parts are taken for a customer only because the API counts by nothing else.
+    /// Whether none of those parts is sure to name a customer.
     pub is_customer_guessed: bool,
     /// Limits of one handle with the same `key_group` have the same `per`, so they share one hash.
     pub(crate) key_group: u16,
