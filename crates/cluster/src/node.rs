@@ -487,7 +487,7 @@ fn config(timing: Timing) -> Result<Config, openraft::ConfigError> {
         install_snapshot_timeout: INSTALL_MILLIS,
         max_payload_entries: APPEND_ENTRIES_MAX,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(SNAPSHOT_ENTRIES),
-        // Only `compaction` deletes entries. Raft's own rule could ask for less than that already has.
+        // Only `compaction` deletes entries. Raft's own rule knows nothing of `--keep-log`.
         max_in_snapshot_log_to_keep: u64::MAX,
         enable_pre_vote: Some(true),
         // A restarted leader would stand for election at once, without a pre-vote. Its higher term

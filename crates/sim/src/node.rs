@@ -49,6 +49,8 @@ pub(super) struct Node {
     /// The highest protocol version that it knows, if it runs a version between that and this one.
     pub(super) protocol: Option<u16>,
     pub(super) timing: Timing,
+    /// `None` keeps the whole log, as `--keep-log` does.
+    pub(super) log_bytes_max: Option<u64>,
     pub(super) up: Option<RunningNode>,
     pub(super) paused_until: Option<u64>,
     /// Ticks that passed while the node stood still.
@@ -94,6 +96,7 @@ impl Node {
             is_old: false,
             protocol: None,
             timing: Timing::DEFAULT,
+            log_bytes_max: Some(16 * SEGMENT_BYTES),
             up: None,
             paused_until: None,
             missed_ticks: 0,
@@ -156,7 +159,7 @@ impl Node {
             home: Arc::new(Mutex::new(home)),
             log: Arc::new(log),
             log_budget: LogBudget {
-                bytes_max: Some(16 * SEGMENT_BYTES),
+                bytes_max: self.log_bytes_max,
                 free_bytes: Box::new(move || is_full.load(Ordering::Relaxed).then_some(0)),
             },
             host: Arc::clone(&host) as Arc<dyn Host>,

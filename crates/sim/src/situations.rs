@@ -190,6 +190,25 @@ fn a_snapshot_does_not_shorten_a_purge_that_waits() {
     assert_eq!(running.raft_status().purged, status.snapshot);
 }
 
+/// openraft has a rule of its own for purges after a snapshot. It must be off.
+#[test]
+fn a_node_that_keeps_its_log_purges_nothing_after_a_snapshot() {
+    let mut cluster = Majority::start_prepared(1, 3, |node| node.log_bytes_max = None);
+    for _ in 0..100 {
+        let check = group(CHECK, vec![charge(Plan::GivenBack, 1, 1)]);
+        drop(cluster.up(0).running.proposals.perform(&check, FIRST_POLICY, None));
+        cluster.run(20);
+    }
+
+    for node in 0..3 {
+        cluster.take_snapshot(node);
+        cluster.run(WORK_TICKS);
+        let status = cluster.up(node).running.raft_status();
+        assert!(status.snapshot >= Some(100), "{:?}", status.snapshot);
+        assert_eq!(status.purged, None);
+    }
+}
+
 /// Raft refuses a change of the members until a new leader has committed an entry.
 #[test]
 fn a_leader_changes_the_members_right_after_its_election() {

@@ -64,7 +64,8 @@ impl Majority {
         Self::start_prepared(seed, 3, prepare)
     }
 
-    fn start_prepared(seed: u64, count: usize, prepare: impl Fn(&mut Node)) -> Self {
+    /// Starts `count` of three nodes, after `prepare` has changed their settings.
+    pub(super) fn start_prepared(seed: u64, count: usize, prepare: impl Fn(&mut Node)) -> Self {
         super::random::seed_thread(seed);
         let mut random = Random::new(seed);
         let network = Network::new(3, random.fork());
