@@ -124,7 +124,9 @@ fn write_policy(fleet: &Fleet, lines: &str) -> String {
 
 /// Three nodes, of which the third runs this program. There is room for a fourth.
 fn start_beside(name: &str, third: &str) -> Fleet {
-    let mut fleet = Fleet::plan(name, POLICY, 4).patient();
+    let mut fleet = Fleet::plan(name, POLICY, 4);
+    // 0.1.0 would refuse the flag of `Fleet::patient`, but ignores its variable.
+    fleet.environment.fill(vec![("TOLLKEEPER_ELECTION_TIMEOUT".to_owned(), "1s".to_owned())]);
     third.clone_into(&mut fleet.binaries[2]);
     fleet.init(3);
     fleet
