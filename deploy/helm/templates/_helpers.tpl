@@ -15,6 +15,11 @@
 {{ .Release.Name }}{{ $suffix }}
 {{- end }}
 
+{{- /* The name of an object, which Helm may have read as a number. `toString` would give a long one an exponent. */ -}}
+{{- define "tollkeeper.text" -}}
+{{ toJson . | trimAll "\"" }}
+{{- end }}
+
 {{- define "tollkeeper.labels" -}}
 {app.kubernetes.io/name: tollkeeper, app.kubernetes.io/instance: {{ quote .Release.Name }}}
 {{- end }}
@@ -77,7 +82,7 @@ chart, so these may be missing.
 {{- end -}}
 source: {{ $source }}
 {{- if eq $source "secret" }}
-secret: {{ dig "tls" "secret" "" $given | required "`tls.source` is `secret`, so set `tls.secret` to its name" | quote }}
+secret: {{ dig "tls" "secret" "" $given | required "`tls.source` is `secret`, so set `tls.secret` to its name" | include "tollkeeper.text" | quote }}
 {{- else }}
 secret: {{ $name }}-tls
 {{- end }}
@@ -180,7 +185,7 @@ sources, each of which is mounted at /NAME. With `besideFirstPod`, it runs on th
 {{- $secret := eq $values.source "pods" | ternary (printf "%s-0" $name) $values.secret -}}
 {{- /* Before the install there are no secrets yet. */ -}}
 {{- $volumes := merge (dict "tls" (dict "secret" (dict "secretName" $secret "defaultMode" 288 "optional" .isHook))) .volumes -}}
-{{- if $token }}{{ $_ := set $volumes "token" (dict "secret" (dict "secretName" (toString $token) "defaultMode" 288 "optional" .isHook)) }}{{ end -}}
+{{- if $token }}{{ $_ := set $volumes "token" (dict "secret" (dict "secretName" (include "tollkeeper.text" $token) "defaultMode" 288 "optional" .isHook)) }}{{ end -}}
 metadata:
   # Not the labels of the nodes, or services would send requests here.
   labels: {app.kubernetes.io/name: tollkeeper-job, app.kubernetes.io/instance: {{ quote .root.Release.Name }}}

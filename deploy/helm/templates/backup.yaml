@@ -16,6 +16,6 @@ spec:
       template:
         {{- $admin := printf "--admin=%s.%s.svc.%s:7442" $name .Release.Namespace .Values.clusterDomain }}
         {{- $args := list "backup" "/backup" (printf "--keep=%d" (int $backup.keep)) $admin }}
-        {{- $volumes := dict "backup" (dict "persistentVolumeClaim" (dict "claimName" (toString $backup.claim))) }}
+        {{- $volumes := dict "backup" (dict "persistentVolumeClaim" (dict "claimName" (include "tollkeeper.text" $backup.claim))) }}
         {{- include "tollkeeper.jobPod" (dict "root" . "args" $args "volumes" $volumes "isHook" false) | nindent 8 }}
 {{- end }}

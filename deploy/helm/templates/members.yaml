@@ -23,7 +23,7 @@
 {{- $args = append $args "--create" -}}
 {{- if $restores -}}
 {{- $args = concat $args (list (printf "--backup=/backup/%s" $values.restore.file) "--data=/volume/data") -}}
-{{- $_ := set $volumes "backup" (dict "persistentVolumeClaim" (dict "claimName" (toString $values.restore.claim) "readOnly" true)) -}}
+{{- $_ := set $volumes "backup" (dict "persistentVolumeClaim" (dict "claimName" (include "tollkeeper.text" $values.restore.claim) "readOnly" true)) -}}
 {{- $_ := set $volumes "volume" (dict "persistentVolumeClaim" (dict "claimName" (printf "data-%s-0" $name))) -}}
 {{- else -}}
 {{- include "tollkeeper.checkInitBy" . -}}

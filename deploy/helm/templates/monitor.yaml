@@ -1,6 +1,7 @@
 {{- $name := include "tollkeeper.name" . -}}
 {{- $labels := include "tollkeeper.labels" . -}}
 {{- with .Values.podMonitor.secret -}}
+{{- $secret := include "tollkeeper.text" . -}}
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
@@ -15,7 +16,7 @@ spec:
       scheme: https
       tlsConfig:
         serverName: {{ $name }}
-        ca: {secret: {name: {{ quote . }}, key: ca.crt}}
-        cert: {secret: {name: {{ quote . }}, key: tls.crt}}
-        keySecret: {name: {{ quote . }}, key: tls.key}
+        ca: {secret: {name: {{ quote $secret }}, key: ca.crt}}
+        cert: {secret: {name: {{ quote $secret }}, key: tls.crt}}
+        keySecret: {name: {{ quote $secret }}, key: tls.key}
 {{- end }}

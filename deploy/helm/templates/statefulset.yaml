@@ -121,7 +121,7 @@ spec:
       {{- end }}
     {{- if $restores }}
     - name: backup
-      persistentVolumeClaim: {claimName: {{ quote $values.restore.claim }}, readOnly: true}
+      persistentVolumeClaim: {claimName: {{ include "tollkeeper.text" $values.restore.claim | quote }}, readOnly: true}
     {{- end }}
 {{- end -}}
 
@@ -146,7 +146,7 @@ spec:
       spec:
         accessModes: [ReadWriteOnce]
         {{- with .Values.storageClass }}
-        storageClassName: {{ quote . }}
+        storageClassName: {{ include "tollkeeper.text" . | quote }}
         {{- end }}
         resources:
           requests: {storage: {{ .Values.storage }}}
