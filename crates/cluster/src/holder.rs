@@ -26,7 +26,7 @@ use tollkeeper_engine::memory::{
     Grant, HolderId, HolderStep, Lease, Pending, REPORT_DELAY_MAX, Recall, Share,
 };
 use tollkeeper_engine::table::Pinned;
-use tollkeeper_engine::time::{Nanos, Now};
+use tollkeeper_engine::time::{Nanos, Now, Timestamp};
 
 use super::host::{Clocks, Host};
 use super::proposals::{PENDING_MAX, Proposals};
@@ -70,6 +70,18 @@ struct LeasedGrant {
     policy: u64,
     /// When the lease ends, by [`Clocks::since_boot`].
     ends_at: u64,
+    /// The most that the leader's clock shows then. The lease counts from the sending of a report, and
+    /// the leader has stamped that report later.
+    ends_by: Timestamp,
+}
+
+impl LeasedGrant {
+    /// The most that the leader's clock shows now. `None`: the lease has ended.
+    #[inline]
+    fn latest_time(&self, since_boot: u64) -> Option<Timestamp> {
+        let left = self.ends_at.saturating_sub(since_boot);
+        (left > 0).then(|| Timestamp::from_nanos(self.ends_by.as_nanos().saturating_sub(left)))
+    }
 }
 
 #[derive(Default)]
@@ -160,9 +172,11 @@ impl LocalHolder {
         // In this order, see `Grant::admit`.
         let mut journal = self.pending.get()?.journal(thread_number());
         let leased = self.grant.load();
-        let leased = leased.as_ref().filter(|it| it.policy == policy && self.holds(it))?;
+        let leased = leased.as_ref().filter(|leased| leased.policy == policy)?;
+        let latest = leased.latest_time(self.clocks.since_boot())?;
         let table = self.host.state().table();
-        let decision = leased.grant.admit(charges, (&mut journal, &table.pin()), now, readings)?;
+        let decision =
+            leased.grant.admit(charges, (&mut journal, &table.pin()), now, latest, readings)?;
         let period = if journal.is_urgent() { REPORT_NANOS } else { LAZY_REPORT_NANOS };
         // Relaxed: the journal's lock orders this with the report that resets the period.
         if self.report_nanos.load(Ordering::Relaxed) > period
@@ -176,7 +190,7 @@ impl LocalHolder {
     }
 
     fn holds(&self, leased: &LeasedGrant) -> bool {
-        self.clocks.since_boot() < leased.ends_at
+        leased.latest_time(self.clocks.since_boot()).is_some()
     }
 
     /// The units that this node has admitted on a counter, and that its table does not contain yet.
@@ -330,6 +344,7 @@ impl LocalHolder {
         let ledger = self.host.state().ledger();
         let holder = ledger.holders().iter().find(|holder| holder.id == tenure.id);
         let number = holder.map(|holder| holder.number);
+        let stamped_at = holder.map_or(applied.time, |holder| holder.reported_at);
         // Its first command is the joining, and then comes one for each share.
         if let Some(holder) = holder.filter(|holder| holder.number > tenure.shares.len() as u64) {
             tenure.granted.get_or_insert_with(|| holder.shares().collect());
@@ -356,7 +371,8 @@ impl LocalHolder {
             (self.host.state().margins(), tenure.granted.clone().unwrap_or_default());
         let grant = Grant { applied, margins, shares, window_end };
         let ends_at = reported_at.saturating_add(self.lease().0.get());
-        let leased = LeasedGrant { grant, policy: log.policy, ends_at };
+        let ends_by = stamped_at.after(self.lease().0);
+        let leased = LeasedGrant { grant, policy: log.policy, ends_at, ends_by };
         self.grant.store((!tenure.is_leaving()).then(|| Arc::new(leased)));
         if tenure.must_confirm(last_closing) {
             if !may_collect() {

@@ -8,7 +8,8 @@ use crate::decision::{Decision, Reading, Verdict, binding};
 use crate::kinds::{CounterStorage, Fill};
 use crate::quota::Quota;
 use crate::table::Pinned;
-use crate::time::{Nanos, Now};
+use crate::time::{Nanos, Now, Timestamp};
+use crate::totals::time_of;
 
 use super::margins::Margins;
 use super::marks::Mark;
@@ -51,12 +52,16 @@ impl Grant {
     /// Allows a check at the node's time `now`, and records it in the journal. `readings` becomes one
     /// reading for each charge. `None`: the check must use the log, and nothing was recorded.
     ///
+    /// The leader's clock shows at most `latest`. That may be much later than `now`, which goes back
+    /// whenever the node applies an old entry.
+    ///
     /// Take the grant after the journal's lock, and the table after the grant.
     pub fn admit(
         &self,
         charges: &[Charge],
         (journal, pinned): (&mut Journal<'_>, &Pinned<'_>),
         now: Now,
+        latest: Timestamp,
         readings: &mut Vec<Reading>,
     ) -> Option<Decision> {
         readings.clear();
@@ -68,7 +73,7 @@ impl Grant {
                     CounterStorage::None => {
                         quota.fits(Fill::Stateless, cost).then_some(Fill::Stateless)?
                     }
-                    _ => self.admit_one(charge, journal, pinned, now)?,
+                    _ => self.admit_one(charge, journal, pinned, now, latest)?,
                 };
                 readings.push(Reading {
                     quota,
@@ -94,6 +99,7 @@ impl Grant {
         journal: &mut Journal<'_>,
         pinned: &Pinned<'_>,
         now: Now,
+        latest: Timestamp,
     ) -> Option<Fill> {
         let (margins, quota, applied) = (&*self.margins, &charge.quota, self.applied);
         let share = self.shares.binary_search_by_key(&charge.limit, |share| share.limit).ok()?;
@@ -110,8 +116,15 @@ impl Grant {
         let leaves = |units: u64| quota.fits(fill, units.saturating_add(owed));
         let reportable_for = match (quota, fill) {
             (Quota::Calendar(calendar), _) if calendar.opening(applied) > applied.calendar() => 0,
+            // A report counts it in the window for which it was resolved.
+            (Quota::Calendar(calendar), _)
+                if time_of(calendar.boundaries().ends_at) <= applied.calendar() =>
+            {
+                0
+            }
             (_, Fill::Window { ends_after, .. }) => {
-                ends_after.get().saturating_sub(age.get().saturating_add(self.window_end.get()))
+                let reported_by = latest.max(now.time).after(self.window_end);
+                applied.time.after(ends_after).since(reported_by).get()
             }
             _ => u64::MAX,
         };

@@ -114,11 +114,22 @@ impl Cluster {
 
     /// Whether a holder allows a check at its own time `now`. If so, whether its report is urgent.
     fn admit(&self, cost: u64, applied: Now, now: Now) -> Option<bool> {
+        self.admit_behind(cost, applied, now, now)
+    }
+
+    /// The same, while the leader's clock may show `latest`.
+    fn admit_behind(&self, cost: u64, applied: Now, now: Now, latest: Now) -> Option<bool> {
         let (margins, window_end) = (self.state.margins(), Nanos::from_millis(25));
         let shares = [Share::of(LIMIT, [&self.quota]).unwrap()].into();
         let (grant, pending) = (Grant { applied, margins, shares, window_end }, Pending::default());
         let (mut journal, table) = (pending.journal(0), self.state.table());
-        grant.admit(&[self.charge(1, cost)], (&mut journal, &table.pin()), now, &mut Vec::new())?;
+        grant.admit(
+            &[self.charge(1, cost)],
+            (&mut journal, &table.pin()),
+            now,
+            latest.time,
+            &mut Vec::new(),
+        )?;
         Some(journal.is_urgent())
     }
 
@@ -344,4 +355,18 @@ fn a_counter_opens_by_the_time_of_the_log_and_not_by_the_clock_of_a_holder() {
         [1, 2000, 2001].map(|applied| cluster.admit(1, at(applied), at(2500)).is_some()),
         [false, false, true]
     );
+}
+
+/// Regression: after a pause, a holder applied an entry from before midnight, and its time went back to
+/// that. What it then allowed was billed to the day before.
+#[test]
+fn a_holder_leaves_a_window_to_the_log_once_it_may_have_ended() {
+    let cluster = Cluster::new(day(0, 1024));
+    let evening = at(86_399_200);
+    let admits = |applied, latest| cluster.admit_behind(1, applied, evening, latest).is_some();
+
+    assert!(admits(evening, at(86_399_974)));
+    assert!(!admits(evening, at(86_399_975)));
+    // The check was resolved by the old time, and the node has caught up since.
+    assert!(!admits(at(86_400_700), at(86_400_700)));
 }

@@ -86,7 +86,7 @@ impl Holder {
     fn admits(&self, thread: usize) -> bool {
         let mut journal = self.pending.journal(thread);
         let place = (&mut journal, &self.table.pin());
-        self.grant.admit(&[units(1)], place, moment(1), &mut Vec::new()).is_some()
+        self.grant.admit(&[units(1)], place, moment(1), moment(1).time, &mut Vec::new()).is_some()
     }
 
     fn admits_on_other_thread(&self) -> thread::JoinHandle<bool> {
