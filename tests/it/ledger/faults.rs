@@ -24,8 +24,11 @@ const EVENING: Duration = Duration::from_secs(3);
 
 const CHECKED: [&str; 5] = ["closed", "open", "local", "memory", "plan"];
 
-/// With this, a machine that stalls causes no write-off.
-const PATIENT: &str = "--election-timeout=500ms";
+/// With this election timeout, a machine that stalls causes no write-off.
+const PATIENT: Duration = Duration::from_millis(500);
+
+/// The default election timeout. With it, the lease of a holder is a second.
+const USUAL: Duration = Duration::from_millis(150);
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Fault {
@@ -69,9 +72,9 @@ enum Victim {
 
 /// Regression: denials were billed, a stop lost local answers, and the rows said `complete`.
 #[test]
-#[ignore = "slow; .ci/long runs it"]
+#[ignore = "slow; .ci/run runs it"]
 fn gateways_without_ids_are_billed_what_they_were_told() {
-    let Some(site) = Site::start("ledger-gateways", &[PATIENT]) else { return };
+    let Some(site) = Site::start("ledger-gateways", PATIENT) else { return };
     let mut trial = Trial::new(site, CHECKED.map(Work::Check).to_vec());
     trial.round(Fault::PauseOthers, Victim::Leader);
     trial.round(Fault::StopInDebt, Victim::Follower);
@@ -79,9 +82,9 @@ fn gateways_without_ids_are_billed_what_they_were_told() {
 }
 
 #[test]
-#[ignore = "slow; .ci/long runs it"]
+#[ignore = "slow; .ci/run runs it"]
 fn callers_who_retry_are_billed_what_they_were_told() {
-    let Some(site) = Site::start("ledger-retries", &[PATIENT]) else { return };
+    let Some(site) = Site::start("ledger-retries", PATIENT) else { return };
     let mut trial = Trial::new(site, all_work());
     trial.round(Fault::Restart, Victim::Leader);
     trial.round(Fault::PauseOthers, Victim::Leader);
@@ -94,7 +97,7 @@ fn callers_who_retry_are_billed_what_they_were_told() {
 fn long_runs_under_all_faults_bill_what_was_told_or_list_a_gap() {
     use Fault::*;
 
-    let Some(site) = Site::start("ledger-long", &[]) else { return };
+    let Some(site) = Site::start("ledger-long", USUAL) else { return };
     let mut trial = Trial::new(site, all_work());
     let faults = [
         Election,
@@ -174,7 +177,12 @@ impl Trial {
 
     fn round(&mut self, fault: Fault, victim: Victim) {
         let midnight = self.end_of_today() + DAY;
-        self.site.skip_to(midnight - EVENING);
+        // A holder that is lost within a lease of the skip may owe units of the last round's day.
+        let flushed_after =
+            SECOND.mul_f64(1.25 * self.site.election_timeout.div_duration_f64(USUAL));
+        self.site.skip_to(midnight - EVENING - flushed_after);
+        sleep(flushed_after);
+
         let mut work = self.work.clone();
         if fault == Fault::Restore {
             // A restore reopens reservations, and their rows would not be final for 20 minutes.

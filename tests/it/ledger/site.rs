@@ -18,16 +18,17 @@ pub(super) struct Site {
     /// The address of each node for HTTP.
     pub(super) http: Vec<SocketAddr>,
     pub(super) clock: Clock,
+    pub(super) election_timeout: Duration,
     /// It runs the wires.
     _runtime: Runtime,
 }
 
 impl Site {
     /// Returns `None` if the test must be skipped.
-    pub(super) fn start(name: &str, flags: &[&str]) -> Option<Self> {
+    pub(super) fn start(name: &str, election_timeout: Duration) -> Option<Self> {
         let mut fleet = Fleet::plan(name, &format!("schema = 1{POLICY}"), NODES)
             .with_flags(&["--answer-within=300ms"])
-            .with_flags(flags);
+            .with_flags(&[&format!("--election-timeout={}ms", election_timeout.as_millis())]);
         fleet.fake_clocks().then_some(())?;
         let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let wires = Wires::in_front_of(&mut fleet, &runtime);
@@ -46,7 +47,14 @@ impl Site {
             ]);
         }
         fleet.init(NODES);
-        Some(Self { fleet, wires, http, clock: Clock::default(), _runtime: runtime })
+        Some(Self {
+            fleet,
+            wires,
+            http,
+            clock: Clock::default(),
+            election_timeout,
+            _runtime: runtime,
+        })
     }
 
     /// Sets all clocks forward, and makes the cluster follow them.

@@ -10,11 +10,10 @@ use crate::charge::{Amend, Charge, LimitId};
 use crate::command::{Command, Outcome};
 use crate::decision::{Decision, Reading, Refusal, Verdict, binding};
 use crate::group::{Details, Operands};
-use crate::memory::{Bound, Holder, HolderId, HolderStep, Ledger, Margins, Passage, StepOutcome};
+use crate::memory::{Bound, HolderId, HolderStep, Ledger, Margins, Passage, StepOutcome};
 use crate::sync::{ArcSwap, AtomicBool, AtomicU64, Mutex, Ordering};
 use crate::table::{LIMITS_MAX, Pinned, Stamp};
-use crate::time::{Now, UtcTime};
-use crate::totals::{Cause, Concerned, Gap, Span, seconds_of};
+use crate::time::Now;
 
 use super::{State, lock};
 
@@ -165,31 +164,13 @@ impl State {
         let outcome = perform();
         let is_written_off = self.ledger().written_off() > written_off;
         match before {
-            Some(lost) if is_written_off => self.note_write_off(&lost, now, allowance),
+            Some(lost) if is_written_off => self.totals.note_write_off(&lost, now, allowance),
             _ if outcome == Outcome::Held(true) => {
                 self.totals.count_reported(charges, now, allowance)
             }
             _ => {}
         }
         outcome
-    }
-
-    /// Gives totals a gap for what a holder has not reported. It has admitted that within a lease of its last report.
-    fn note_write_off(&self, lost: &Holder, now: Now, allowance: &Allowance) {
-        let lease = lost.lease.0;
-        let mut times = self.skips().calendar_times(lost.reported_at, now);
-        if self.totals.has_old_rules() {
-            times.truncate(1);
-        }
-        for reported in times {
-            let from =
-                seconds_of(UtcTime::from_nanos(reported.as_nanos().saturating_sub(lease.get())));
-            let to = seconds_of(reported.after(lease.min(now.time.since(lost.reported_at))));
-            let gap = Gap { cause: Cause::WriteOff, span: Span { from, to } };
-            for share in lost.shares() {
-                self.totals.note_gap(Concerned::all(share.limit), gap, now, allowance);
-            }
-        }
     }
 
     /// Like [`Pinned::peek`], but written-off units count as used.

@@ -207,8 +207,11 @@ impl State {
     /// Notes the time, to learn when wall time skips. A cluster calls this after each entry, and a
     /// single node several times a second.
     pub fn note_time(&self, now: Now) {
-        let lease = self.ledger().longest_lease();
-        lock(&self.skips).note(now, lease);
+        let ledger = self.ledger();
+        lock(&self.skips).note(now, ledger.longest_lease());
+        if self.totals.is_in_use() {
+            self.totals.follow_holders(ledger.holders(), now);
+        }
     }
 
     /// Lets refunds ignore skips until the time is noted, as all nodes do while one has older rules.

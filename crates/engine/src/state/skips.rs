@@ -8,7 +8,7 @@
 
 use alloc::vec::Vec;
 
-use crate::time::{Nanos, Now, Timestamp, UtcTime};
+use crate::time::{Nanos, Now, Timestamp};
 
 /// The most skips that are kept apart. Beyond that, the oldest one is added to the next.
 const SKIPS_MAX: usize = 32;
@@ -70,18 +70,6 @@ impl Skips {
     pub(super) fn since(&self, charged_at: Timestamp, now: Now) -> Nanos {
         let later = self.all.iter().filter(|skip| skip.at > charged_at).map(|skip| skip.span);
         later.chain(self.gain(now)).fold(Nanos::ZERO, sum)
-    }
-
-    /// The times of the calendar that a past cluster time may have had, the latest first. Each allows for one
-    /// more skip, because a skip is recorded up to a lease after it has happened.
-    pub(super) fn calendar_times(&self, at: Timestamp, now: Now) -> Vec<UtcTime> {
-        let later = self.all.iter().rev().filter(|skip| skip.at > at).map(|skip| skip.span);
-        let mut nanos = now.calendar().as_nanos();
-        let go_back = |span: Nanos| {
-            nanos = nanos.saturating_sub(span.get());
-            UtcTime::from_nanos(nanos)
-        };
-        [now.time.since(at)].into_iter().chain(self.gain(now)).chain(later).map(go_back).collect()
     }
 
     /// How much further than cluster time any window has come since the last note, unless slewing

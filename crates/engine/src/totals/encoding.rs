@@ -15,6 +15,7 @@ use crate::fields::{
     take_word,
 };
 use crate::key::Key;
+use crate::memory::HolderId;
 use crate::time::Timestamp;
 
 use super::customer::{Customer, Remark, Total};
@@ -22,6 +23,7 @@ use super::gap::{Cause, Gap, Gaps, Span};
 use super::legacy::MARKS_MAX;
 use super::note::{Concerned, Note};
 use super::series::{Series, SeriesId, SeriesRecord};
+use super::unflushed::Unflushed;
 use super::window::Window;
 use super::{NAME_BYTES_MAX, PAGES, SavedTotals, page_of};
 
@@ -108,6 +110,7 @@ impl SavedTotals {
     pub fn has_additions(&self) -> bool {
         self.is_restored
             || !self.away.is_empty()
+            || !self.unflushed.is_empty()
             || self.series.values().any(|series| series.record != SeriesRecord::default())
     }
 
@@ -128,6 +131,11 @@ impl SavedTotals {
             put_gaps(record.refused_strangers.all(), out);
             put_gaps(record.refused.all(), out);
         }
+        put_numbers(&[self.unflushed.len() as u32], out);
+        for (holder, unflushed) in &self.unflushed {
+            out.extend(holder.0.to_le_bytes());
+            unflushed.encode(out);
+        }
     }
 
     /// Reads those, after the head.
@@ -144,6 +152,10 @@ impl SavedTotals {
                 refused: take_gaps(bytes)?,
             };
         }
+        let holders = take_list(bytes, |bytes| {
+            Some((HolderId(take_word(bytes)?), Unflushed::decode(bytes)?))
+        })?;
+        self.unflushed.extend(holders);
         Some(())
     }
 
@@ -248,7 +260,7 @@ fn take_window(bytes: &mut &[u8]) -> Option<Window> {
     Some(Window { opens_at: take_number(bytes)?, ends_at: take_number(bytes)? })
 }
 
-fn take_span(bytes: &mut &[u8]) -> Option<Span> {
+pub(super) fn take_span(bytes: &mut &[u8]) -> Option<Span> {
     Some(Span { from: take_number(bytes)?, to: take_number(bytes)? })
         .filter(|span| span.from <= span.to)
 }

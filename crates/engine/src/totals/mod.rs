@@ -13,6 +13,7 @@ mod legacy;
 mod note;
 mod room;
 mod series;
+mod unflushed;
 mod window;
 
 use alloc::collections::BTreeMap;
@@ -24,6 +25,7 @@ use std::collections::HashMap;
 use crate::charge::{Charge, ChargeOn};
 use crate::decision::{Reading, Verdict};
 use crate::key::Key;
+use crate::memory::HolderId;
 use crate::sip::Sip;
 use crate::time::{SECOND, UtcTime};
 
@@ -32,6 +34,7 @@ pub use gap::{Cause, Gap, Gaps, Span};
 pub use note::{Concerned, Note};
 pub use room::{ApiRoom, has_room_everywhere};
 pub use series::{KeptLimit, Series, SeriesId, SeriesRecord};
+pub use unflushed::Unflushed;
 pub use window::Window;
 
 /// By default a total is final so many seconds after its window has ended. That is longer than any
@@ -118,6 +121,8 @@ pub struct SavedTotals {
     pub is_restored: bool,
     /// Since when each node that was out of contact may owe the log.
     pub away: BTreeMap<u64, u32>,
+    /// When each holder may have admitted units that it has not reported.
+    pub unflushed: BTreeMap<HolderId, Unflushed>,
     /// The pages that have customers, by their numbers.
     pub pages: BTreeMap<usize, Arc<Page>>,
 }

@@ -1,10 +1,13 @@
 //! Acts on notes, and records where totals may differ from what callers were told.
 
+use alloc::vec::Vec;
+
 use crate::allowance::Allowance;
 use crate::key::Key;
+use crate::memory::Holder;
 use crate::state::lock;
 use crate::time::{Now, UtcTime};
-use crate::totals::{Cause, Concerned, Gap, Note, SavedTotals, Span, seconds_of};
+use crate::totals::{Cause, Concerned, Gap, Note, SavedTotals, Span, Unflushed, seconds_of};
 
 use super::Totals;
 use super::booking::TotalName;
@@ -115,6 +118,39 @@ impl Totals {
         }
     }
 
+    /// Notes that these holders may answer by the entry with the time `now`.
+    pub(in crate::state) fn follow_holders(&self, holders: &[Holder], now: Now) {
+        if self.has_old_rules() {
+            return;
+        }
+        let mut head = lock(&self.head);
+        // Without a series, a snapshot would not have them.
+        let holders = if head.series.is_empty() { &[] } else { holders };
+
+        head.unflushed.retain(|id, _| holders.iter().any(|holder| holder.id == *id));
+        for holder in holders {
+            let unflushed = head.unflushed.entry(holder.id).or_default();
+            unflushed.note_entry(holder.reported_at, holder.lease.0, now);
+        }
+    }
+
+    /// Gives the totals of a lost holder's limits a gap for what it has not reported.
+    pub(in crate::state) fn note_write_off(&self, lost: &Holder, now: Now, allowance: &Allowance) {
+        let unflushed = lock(&self.head).unflushed.remove(&lost.id);
+        let mut spans: Vec<Span> = unflushed.iter().flat_map(Unflushed::spans).collect();
+        if spans.is_empty() {
+            // Its lease ended under the rules of 0.3.0, or before any limit was kept.
+            spans.push(around_last_report(lost, now));
+        }
+
+        for span in spans {
+            let gap = Gap { cause: Cause::WriteOff, span };
+            for share in lost.shares() {
+                self.note_gap(Concerned::all(share.limit), gap, now, allowance);
+            }
+        }
+    }
+
     /// Notes that a single node has crashed, and so lacks all charges from the time of this state until `now`.
     pub fn note_crash(&self, now: UtcTime) {
         note_loss(&mut lock(&self.head), Cause::Crash, seconds_of(now));
@@ -126,7 +162,9 @@ impl Totals {
         let mut head = lock(&self.head);
         // What a node of the old cluster owed is lost too.
         let away = core::mem::take(&mut head.away);
-        if let Some(since) = away.into_values().min() {
+        let unflushed = core::mem::take(&mut head.unflushed);
+        let admitted_from = unflushed.values().flat_map(Unflushed::spans).map(|span| span.from);
+        if let Some(since) = away.into_values().chain(admitted_from).min() {
             note_loss(&mut head, Cause::Restore, since);
         }
         note_loss(&mut head, Cause::Restore, seconds_of(now));
@@ -140,5 +178,16 @@ pub(super) fn note_loss(head: &mut SavedTotals, cause: Cause, second: u32) {
     let span = Span::at(reached).joined(Span::at(second));
     for series in head.series.values_mut() {
         series.record.gaps.insert(Gap { cause, span });
+    }
+}
+
+/// A lease before and after a holder's last report, if the calendar has run evenly since.
+fn around_last_report(holder: &Holder, now: Now) -> Span {
+    let lease = holder.lease.0;
+    let silent_for = now.time.since(holder.reported_at);
+    let reported = now.calendar().as_nanos().saturating_sub(silent_for.get());
+    Span {
+        from: seconds_of(UtcTime::from_nanos(reported.saturating_sub(lease.get()))),
+        to: seconds_of(UtcTime::from_nanos(reported).after(lease.min(silent_for))),
     }
 }

@@ -17,6 +17,8 @@ use crate::totals::{FINAL_AFTER, Gaps, Note, Series, Total, Window};
 
 use super::*;
 
+mod write_offs;
+
 const DAY: u32 = 86_400;
 const NOON: u32 = 20_000 * DAY + DAY / 2;
 const LIMIT: LimitId = LimitId(1);

@@ -1,0 +1,87 @@
+//! When a holder may have admitted units that the log lacks. If it is written off, these times are gaps.
+//!
+//! They cannot be computed afterwards: between the holder's last report and its write-off, the calendar
+//! may skip, stand still or be repaired. So each entry of the log notes its own time for every holder
+//! that could answer by it.
+
+use alloc::vec::Vec;
+
+use crate::fields::{put_numbers, take_list, take_word};
+use crate::time::{Nanos, Now, Timestamp};
+
+use super::encoding::take_span;
+use super::gap::Span;
+use super::seconds_of;
+
+/// The most spans of one holder. Beyond that, the two oldest become one.
+const SPANS_MAX: usize = 64;
+
+/// Those times of one holder.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Unflushed {
+    reported_at: Timestamp,
+    /// In the order of the log, each with the cluster time at which it took over from the one before.
+    spans: Vec<(Timestamp, Span)>,
+}
+
+impl Unflushed {
+    /// The times, by the calendar as it was then.
+    pub fn spans(&self) -> impl Iterator<Item = Span> {
+        self.spans.iter().map(|(_, span)| *span)
+    }
+
+    /// Notes an entry of the log. A second call for the same entry changes nothing.
+    pub(crate) fn note_entry(&mut self, reported_at: Timestamp, lease: Nanos, now: Now) {
+        self.note_report(reported_at, lease);
+
+        let lease_left = reported_at.after(lease).since(now.time);
+        if lease_left == Nanos::ZERO {
+            return;
+        }
+        let from = seconds_of(now.calendar());
+        let to = seconds_of(now.calendar().after(lease_left));
+        match self.spans.last_mut() {
+            Some((_, last)) if last.from == from => last.to = last.to.max(to),
+            _ => self.spans.push((now.time, Span { from, to })),
+        }
+
+        if self.spans.len() > SPANS_MAX {
+            let (_, oldest) = self.spans.remove(0);
+            let (_, next) = &mut self.spans[0];
+            *next = next.joined(oldest);
+        }
+    }
+
+    /// A report that comes in time has all that was admitted a lease before it.
+    fn note_report(&mut self, reported_at: Timestamp, lease: Nanos) {
+        if reported_at.since(self.reported_at) >= lease {
+            // It may have been on its way for long, with other reports behind it.
+            for (began_at, _) in &mut self.spans {
+                *began_at = reported_at;
+            }
+        }
+        self.reported_at = reported_at;
+
+        let old = self.spans.partition_point(|(began_at, _)| began_at.after(lease) <= reported_at);
+        self.spans.drain(..old.saturating_sub(1));
+    }
+
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        out.extend(self.reported_at.as_nanos().to_le_bytes());
+        put_numbers(&[self.spans.len() as u32], out);
+        for (began_at, span) in &self.spans {
+            out.extend(began_at.as_nanos().to_le_bytes());
+            put_numbers(&[span.from, span.to], out);
+        }
+    }
+
+    pub(super) fn decode(bytes: &mut &[u8]) -> Option<Self> {
+        let reported_at = take_time(bytes)?;
+        let spans = take_list(bytes, |bytes| Some((take_time(bytes)?, take_span(bytes)?)))?;
+        (spans.len() <= SPANS_MAX).then_some(Self { reported_at, spans })
+    }
+}
+
+fn take_time(bytes: &mut &[u8]) -> Option<Timestamp> {
+    take_word(bytes).map(Timestamp::from_nanos)
+}
