@@ -107,7 +107,7 @@ fn upgrade_cluster(format: u8) {
     fleet.init(3);
     let address = |fleet: &Fleet, node: usize| fleet.node(node).serves("resp");
     let mut counts = Counts::default();
-    (1..=3).for_each(|count| assert_eq!(request(address(&fleet, 0), "idle"), [Some(count); 4]));
+    let idle = &idle_user(address(&fleet, 0));
     for (node, binary) in [(0, binary()), (1, binary()), (0, &old), (0, binary()), (2, binary())] {
         let others = [1, 2].map(|next| address(&fleet, (node + next) % 3));
         counts.during(others, || {
@@ -138,12 +138,29 @@ fn upgrade_cluster(format: u8) {
     for (node, replies) in [[":0", "+OK", ":1"]; 3].into_iter().enumerate() {
         assert_eq!(NEW_COMMANDS.map(|command| decided(&fleet, node, command)), replies);
         counts.add(address(&fleet, node));
-        assert_usage(fleet.node(node), "idle", 3);
+        assert_usage(fleet.node(node), idle, 3);
     }
     assert!(counts.ranges.iter().all(|[least, _]| *least > 5), "{:?}", counts.ranges);
-    assert_keys_of_lua(address(&fleet, 1), "idle", 3);
-    assert_eq!(request(address(&fleet, 0), "idle"), [Some(4); 4]);
+    assert_keys_of_lua(address(&fleet, 1), idle, 3);
+    assert_eq!(request(address(&fleet, 0), idle), [Some(4); 4]);
     fleet.assert_tables_are_equal();
+}
+
+/// A user with exactly three requests. A request that meets an election may have counted or not, so
+/// then it begins again with another user.
+fn idle_user(address: SocketAddr) -> String {
+    let mut users = (0..).map(|number| format!("idle{number:04}"));
+    tollkeeper_testkit::eventually(|| {
+        let user = users.next().unwrap();
+        for count in 1..=3 {
+            let found = request(address, &user);
+            if found.contains(&None) {
+                return Err("the cluster has no leader");
+            }
+            assert_eq!(found, [Some(count); 4]);
+        }
+        Ok(user)
+    })
 }
 
 /// For each of one client's keys, the least and the most that it may have counted.
