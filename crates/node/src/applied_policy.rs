@@ -1,9 +1,8 @@
 //! `tollkeeper policy apply` on a node that runs alone. The applied policy takes the place of the node's
 //! own files until those change. With a data directory it also outlasts a restart.
 
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
@@ -159,19 +158,8 @@ impl AppliedPolicy {
         let Some(path) = &self.file else { return Ok(()) };
         match saved {
             None => fs::remove_file(path)?,
-            Some(saved) => {
-                let (unfinished, mut options) = (path.with_extension("tmp"), OpenOptions::new());
-                let mut file = options
-                    .write(true)
-                    .create(true)
-                    .truncate(true)
-                    .mode(0o600)
-                    .open(&unfinished)?;
-                file.write_all(&saved.encode())?;
-                file.sync_all()?;
-                fs::rename(unfinished, path)?;
-            }
+            Some(saved) => crate::small_file::replace(path, &saved.encode())?,
         }
-        path.parent().map_or(Ok(()), |data| File::open(data)?.sync_all())
+        crate::small_file::sync_name(path)
     }
 }

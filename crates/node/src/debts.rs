@@ -10,9 +10,9 @@
 //! debt is paid twice.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::io::{self, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::fs;
+use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +27,12 @@ use tollkeeper_engine::totals::{Span, seconds_of};
 use tollkeeper_platform::logging;
 use tollkeeper_service::Service;
 
+use crate::small_file;
+
 const FILE: &str = "debts";
+
+/// A larger file counts as damaged. A node has far less memory for its debts.
+const BYTES_MAX: u64 = 1 << 30;
 
 /// How often a node in debt looks whether the file still says so.
 const LOOK_EVERY: Duration = Duration::from_millis(20);
@@ -91,9 +96,10 @@ impl Debts {
 
 impl DebtsFile {
     async fn resume(&mut self) {
-        let stored = match fs::read(&self.path) {
+        let stored = match fs::metadata(&self.path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return,
-            read => read.ok().and_then(|bytes| stored_groups::decode(&bytes)),
+            Ok(found) if found.len() > BYTES_MAX => None,
+            _ => fs::read(&self.path).ok().and_then(|bytes| stored_groups::decode(&bytes)),
         };
         for debts in stored.unwrap_or_else(|| vec![self.unknown_debts()]) {
             self.service.resume_debts(&debts);
@@ -187,18 +193,9 @@ impl DebtsFile {
 
 fn replace(path: &Path, debts: &[Group]) -> io::Result<()> {
     if !debts.is_empty() {
-        let unfinished = path.with_extension("tmp");
-        let mut file = File::options()
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .mode(0o600)
-            .open(&unfinished)?;
-        file.write_all(&stored_groups::encode(debts))?;
-        file.sync_data()?;
-        fs::rename(unfinished, path)?;
+        small_file::replace(path, &stored_groups::encode(debts))?;
     } else if path.exists() {
         fs::remove_file(path)?;
     }
-    path.parent().map_or(Ok(()), |data| File::open(data)?.sync_all())
+    small_file::sync_name(path)
 }

@@ -29,6 +29,7 @@ mod redis_nodes;
 mod reload;
 mod restore;
 mod signals;
+mod small_file;
 mod snapshotter;
 mod sweeper;
 mod watcher;

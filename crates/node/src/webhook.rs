@@ -8,8 +8,7 @@
 mod outbox;
 
 use std::collections::BTreeMap;
-use std::io::{self, Read, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -281,17 +280,7 @@ impl Courier {
             return Err(io::Error::other("the data directory has no file `instance` yet"));
         }
         let text: String = self.outbox.messages().flat_map(|it| [&*it.text, "\n"]).collect();
-        let new = path.with_extension("tmp");
-        let mut file = std::fs::File::options()
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .mode(0o600)
-            .open(&new)?;
-        let written = file.write_all(text.as_bytes()).and_then(|()| file.sync_data());
-        // The part that was written must not keep the last room of a full disk.
-        written.inspect_err(|_| _ = std::fs::remove_file(&new))?;
-        std::fs::rename(new, path)
+        crate::small_file::replace(path, text.as_bytes())
     }
 }
 

@@ -2,8 +2,7 @@
 //! DNS is down.
 
 use std::fs::File;
-use std::io::{self, Read, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::io::{self, Read};
 use std::path::Path;
 
 use tollkeeper_cluster::peer::AddressBook;
@@ -25,12 +24,5 @@ pub(super) fn open(data: &Path) -> AddressBook {
         }
         String::new()
     });
-    AddressBook::new(&text, move |text| {
-        let (unfinished, mut options) = (path.with_extension("tmp"), File::options());
-        let mut file =
-            options.write(true).create(true).truncate(true).mode(0o600).open(&unfinished)?;
-        file.write_all(text.as_bytes())?;
-        file.sync_data()?;
-        std::fs::rename(unfinished, &path)
-    })
+    AddressBook::new(&text, move |text| crate::small_file::replace(&path, text.as_bytes()))
 }

@@ -78,8 +78,7 @@ impl NodeFile {
 
     pub(super) fn write(&self, data: &Path) -> io::Result<()> {
         use std::fmt::Write as _;
-        use std::io::Write as _;
-        use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+        use std::os::unix::fs::DirBuilderExt;
         let identity = tollkeeper_engine::hex::text(&self.identity.encode());
         let mut text = format!("{}\n{}\n{identity}\n", self.node, self.name);
         for (node, member) in &self.members {
@@ -87,14 +86,9 @@ impl NodeFile {
         }
         // The directory has the cluster's secret seed, so only its owner may read it.
         std::fs::DirBuilder::new().recursive(true).mode(0o700).create(data)?;
-        let unfinished = data.join("node.tmp");
-        let mut options = std::fs::OpenOptions::new();
-        let mut file =
-            options.write(true).create(true).truncate(true).mode(0o600).open(&unfinished)?;
-        file.write_all(text.as_bytes())?;
-        file.sync_all()?;
-        std::fs::rename(unfinished, data.join(NODE))?;
-        std::fs::File::open(data)?.sync_all()
+        let path = data.join(NODE);
+        crate::small_file::replace(&path, text.as_bytes())?;
+        crate::small_file::sync_name(&path)
     }
 }
 
