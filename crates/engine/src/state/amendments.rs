@@ -18,7 +18,7 @@ use crate::time::{Nanos, Now, WindowTime};
 use crate::totals::{Window, seconds_of};
 
 use super::totals::signed;
-use super::{State, lock};
+use super::{State, denied_debts, lock};
 
 impl State {
     /// Performs an amendment, unless the request with its id was done.
@@ -49,6 +49,7 @@ impl State {
             return Err(SessionError::Forgotten);
         }
 
+        let charges = &denied_debts::unpaid(charges, id, &sessions);
         let outcome = self.amend(charges, amend, pinned, stamp, details);
         if let Outcome::Amended(_) = outcome {
             sessions.mark_done(id, None);

@@ -8,6 +8,7 @@
 //! other lock is taken meanwhile but the clock's, so callers may hold theirs.
 
 mod amendments;
+mod denied_debts;
 mod holders;
 mod metered;
 mod once;
@@ -304,12 +305,18 @@ impl State {
                     Ok(found) => found,
                     Err(error) => return Outcome::BadId(error),
                 };
+                let charges = &denied_debts::unpaid(charges, id, &sessions);
                 let outcome =
                     once::check(pinned, &mut sessions, charges, id, done, stamp, readings);
                 match &outcome {
                     Outcome::Repeated(_) => sessions.note_repeat(id),
-                    Outcome::Decided(decision) if done.is_none() && self.totals.is_in_use() => {
-                        self.totals.count_check(charges, readings, decision, allowance);
+                    Outcome::Decided(decision) if done.is_none() => {
+                        if decision.verdict == Verdict::Deny {
+                            denied_debts::note_denial(charges, id, &mut sessions);
+                        }
+                        if self.totals.is_in_use() {
+                            self.totals.count_check(charges, readings, decision, allowance);
+                        }
                     }
                     _ => {}
                 }

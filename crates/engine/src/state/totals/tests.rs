@@ -190,6 +190,30 @@ fn a_reservation_that_is_resolved_before_midnight_and_made_after_it_counts_in_th
     assert_eq!(node.days(0), [(1, true), (7, true)]);
 }
 
+/// Regression: each try of a denied check was billed.
+#[test]
+fn the_debt_of_a_denied_check_is_billed_once() {
+    let mut node = Node::at_noon();
+    node.pass(DAY / 2 - 1);
+    node.check(0, 1000);
+    let passes = |node: &Node, name, cost: u32| {
+        let id =
+            TextId { name: [name; 12], request: cost, lasts: 60, owner: 0, is_adjustment: false };
+        let debt = Charge { on: crate::charge::ChargeOn::Debt, ..node.charge(0, cost.into()) };
+        match node.apply(Command::Check { charges: 1, id: Some(RequestId::Text(id)) }, debt, None) {
+            Outcome::Decided(decision) => decision.verdict == crate::decision::Verdict::Allow,
+            other => panic!("{other:?}"),
+        }
+    };
+
+    for (name, cost) in [(1, 30), (1, 30), (2, 30), (1, 5), (1, 5), (1, 30)] {
+        assert!(!passes(&node, name, cost));
+    }
+    node.pass(1);
+    assert!(passes(&node, 1, 30));
+    assert_eq!(node.days(0), [(1065, true)]);
+}
+
 #[test]
 fn without_room_requests_are_decided_and_only_those_who_were_refused_have_a_gap() {
     let mut node = Node::at_noon();
