@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
+use tollkeeper_engine::charge::Effect;
 use tollkeeper_engine::decision::{Decision, Reading, Retry, Verdict};
 use tollkeeper_engine::kinds::{NextUnit, finite};
 use tollkeeper_engine::time::Nanos;
-use tollkeeper_policy::{Handle, Limit, Rendered, WhenUnavailable, version_text};
+use tollkeeper_policy::{Handle, Limit, Mode, Rendered, WhenUnavailable, version_text};
 use tollkeeper_service::{Batch, ItemOutcome, Problem};
 
 use super::response::HttpError;
@@ -279,7 +280,9 @@ impl LimitReport {
                 NextUnit::Unknown => None,
             },
             full_ns: reading.full_after().map(Nanos::get),
-            mode: limit.mode.name(),
+            // An override may have given this key another mode than that of its limit.
+            mode: if reading.effect == Effect::Shadow { Mode::Shadow } else { Mode::Enforce }
+                .name(),
             standby: reading.is_on_standby(),
         }
     }

@@ -75,7 +75,7 @@ impl Handle {
             if self.has_chains && decision.verdict == Verdict::Allow { limits.len() } else { 0 };
         let payer = move |place: usize| {
             let limit = self.limits.get(usize::from(limits[place]))?;
-            (limit.is_link() && !readings.get(place)?.is_on_standby()).then_some(&*limit.name)
+            (limit.is_link() && readings.get(place)?.pays()).then_some(&*limit.name)
         };
         (0..count).filter_map(move |place| {
             payer(place).filter(|name| (0..place).all(|earlier| payer(earlier) != Some(name)))
