@@ -89,7 +89,8 @@ def list_totals(api: str, limit: str, start: str) -> tuple[list[Any], list[str]]
     done = subprocess.run(command, capture_output=True, check=False)
     if done.returncode:
         raise Stop(f"cannot list the totals: {done.stderr.decode().strip()}")
-    remarks = [line for line in done.stderr.decode().splitlines() if not line.startswith("next time:")]
+    about_cursor = ("next time:", "older than `keep`")
+    remarks = [line for line in done.stderr.decode().splitlines() if not line.startswith(about_cursor)]
     return [json.loads(line) for line in done.stdout.splitlines()], remarks
 
 

@@ -204,6 +204,18 @@ fn a_month_waits_for_its_reservations() {
 }
 
 #[test]
+fn an_export_says_when_it_asks_for_rows_that_have_expired() {
+    let directory = Directory::new("billing-expired");
+    let daemon = serve(&directory, &["--for-tests"]);
+    go_to(&daemon, "2050-03-20T12:00:00Z");
+    let remarks =
+        |time| operate(&daemon, &format!("history totals free --ended-after {time}")).ok().stderr;
+
+    assert!(remarks("2050-01-15").contains("not listed: rows that ended before 2050-02-08T12:0"));
+    assert!(!remarks("2050-02-01").contains("not listed"));
+}
+
+#[test]
 fn a_mode_leaves_a_gap_for_its_customer_and_unlimited_bills() {
     let directory = Directory::new("billing-modes");
     let daemon = serve(&directory, &[]);

@@ -41,12 +41,14 @@ fn print(list: &ListArgs, mut query: HistoryQuery) -> Result<u8, ListError> {
     let mut printer = Printer::new(list, COLUMNS);
     let mut gaps = Vec::new();
     let mut final_at = None;
+    let mut expired_before = None;
     let (next_time, away) = loop {
         let (page, _): (TotalList, _) =
             list.customer.node.post_within("/v1/history/totals", &query, PAGE_TIME_MAX)?;
         printer.print(&page.attributes, page.totals.into_iter().map(row).collect())?;
         gaps.extend(page.gaps);
         final_at = final_at.or(page.final_at);
+        expired_before = page.expired_before.or(expired_before);
         query.after = page.next;
         if query.after.is_none() {
             break (page.next_ended_after, page.away);
@@ -63,6 +65,9 @@ fn print(list: &ListArgs, mut query: HistoryQuery) -> Result<u8, ListError> {
         remark(&format!(
             "node {node} has been away since {since}, so rows of that time may still get gaps"
         ));
+    }
+    if let Some(time) = expired_before {
+        remark(&format!("older than `keep`, and not listed: rows that ended before {time}"));
     }
     if let Some(time) = next_time {
         remark(&format!("next time: --ended-after {time}"));

@@ -173,6 +173,9 @@ pub struct TotalList {
     /// With `ended_after`: its value for the next call, once all pages are read.
     #[serde(default)]
     pub next_ended_after: Option<String>,
+    /// If `ended_after` reaches back further than `keep`: rows that ended before this time are gone.
+    #[serde(default)]
+    pub expired_before: Option<String>,
     /// The attributes that `log_attrs` lists.
     pub attributes: Vec<String>,
     /// Where the next page begins.

@@ -51,6 +51,26 @@ pub(super) struct Close {
     pub(super) final_at: Option<u32>,
     /// The gaps in which customers may have got no total, each with its limit.
     pub(super) gaps: Vec<(String, Gap)>,
+    /// If totals after the time of [`Ends::After`] have expired: those that ended before this second.
+    pub(super) expired_before: Option<u32>,
+}
+
+/// A total that waits for reservations.
+struct Held {
+    series: SeriesId,
+    last_second: u32,
+    until: u32,
+}
+
+/// The totals of one limit that a question is about.
+struct Selection<'a> {
+    series: &'a Series,
+    /// When the last second of a total must be.
+    last_seconds: Window,
+    /// The earliest opening and the earliest end of their windows.
+    first: Window,
+    /// The latest end.
+    last_end: u32,
 }
 
 impl Close {
@@ -58,74 +78,101 @@ impl Close {
     pub(super) fn new(service: &Service, scope: &Scope, first_through: Option<u32>) -> Self {
         let finality = service.finality();
         let now = finality.head.reached;
-        let asked = || finality.head.series.iter().filter(|(_, series)| scope.has(series));
         let held = held_totals(service, &finality, scope);
-
-        // A limit that has lost its `keep` gets no new totals, and must not delay the others for good.
-        let is_over = |series: &Series| {
-            series.ended_at.is_some_and(|at| {
-                at.saturating_add(longest_window(series)) < series.closed_through(now)
-            })
-        };
-        let closed = asked()
-            .filter(|(_, series)| !is_over(series))
-            .map(|(_, series)| series.closed_through(now));
-        let final_through =
-            closed.chain(held.iter().map(|(_, last, _)| *last)).min().unwrap_or(now);
+        let final_through = final_through(&finality, scope, &held);
 
         let loaded = service.loaded();
         let mut last_seconds = BTreeMap::new();
         let mut final_at = None;
+        let mut expired_before = None;
         let mut gaps = Vec::new();
-        for (id, series) in asked() {
-            let limit = loaded
-                .policy
-                .api_limits()
-                .map(|(_, limit)| limit)
-                .find(|limit| limit.series() == *id);
+        for (id, series) in finality.head.series.iter().filter(|(_, series)| scope.has(series)) {
+            let mut limits = loaded.policy.api_limits().map(|(_, limit)| limit);
+            let limit = limits.find(|limit| limit.series() == *id);
             let wanted = wanted_seconds(scope.ends, limit, first_through.unwrap_or(final_through));
-            let window_at = |second| limit?.window_for_all(time_of(second));
-            let first = window_at(wanted.opens_at);
-            let last_end = window_at(wanted.ends_at).map_or(wanted.ends_at, |next| next.opens_at);
-
-            let first_opening = first
-                .map_or(wanted.opens_at.saturating_sub(longest_window(series)), |first| {
-                    first.opens_at
-                });
-            let covered =
-                Window { opens_at: first_opening.max(scope.from), ends_at: last_end.min(scope.to) };
-            let is_covered =
-                |gap: &Gap| covered.opens_at < covered.ends_at && gap.within(covered).is_some();
-            gaps.extend(
-                series.gaps_of_absent().filter(is_covered).map(|gap| (series.limit.clone(), gap)),
-            );
-
-            if let Ends::In(_) = scope.ends {
-                let is_open = last_end > series.closed_through(now) && !is_over(series);
-                let closes_at = is_open.then(|| last_end.saturating_add(series.final_after()));
-                let waiting =
-                    held.iter().filter(|(limit, last, _)| limit == id && wanted.has(*last));
-                final_at =
-                    waiting.map(|(_, _, until)| *until).chain(closes_at).chain(final_at).max();
-
-                let kept_from = now.saturating_sub(series.keep).min(wanted.ends_at + 1);
-                if first.map_or(wanted.opens_at, |first| first.ends_at) < kept_from {
-                    let span = Span { from: wanted.opens_at, to: kept_from }.moved_into(wanted);
-                    gaps.push((series.limit.clone(), Gap { cause: Cause::NotKept, span }));
-                }
-            }
-            let kept_from = now.saturating_sub(series.keep);
-            if matches!(scope.ends, Ends::After(_)) && wanted.ends_at < kept_from {
-                // Its totals expire while those of a slower limit are not final.
-                gaps.push((
-                    series.limit.clone(),
-                    Gap { cause: Cause::NotKept, span: Span::of(wanted) },
-                ));
-            }
             last_seconds.insert(*id, wanted);
+
+            let selection = Selection::new(series, limit, wanted);
+            for gap in selection.gaps(scope).chain(selection.gap_of_expiry(scope.ends, now)) {
+                gaps.push((series.limit.clone(), gap));
+            }
+            match scope.ends {
+                Ends::In(_) => final_at = final_at.max(selection.final_at(*id, &held, now)),
+                Ends::After(_) => {
+                    expired_before = expired_before.max(selection.expired_before(now))
+                }
+                Ends::Any => {}
+            }
         }
-        Self { finality, last_seconds, final_through, final_at, gaps }
+        Self { finality, last_seconds, final_through, final_at, gaps, expired_before }
     }
+}
+
+impl<'a> Selection<'a> {
+    fn new(series: &'a Series, limit: Option<&Limit>, last_seconds: Window) -> Self {
+        let Window { opens_at: from, ends_at: to } = last_seconds;
+        let window_at = |second| limit?.window_for_all(time_of(second));
+        let first = match window_at(from) {
+            Some(first) => Window { opens_at: first.opens_at, ends_at: first.ends_at },
+            None => Window { opens_at: from.saturating_sub(longest_window(series)), ends_at: from },
+        };
+        let last_end = window_at(to).map_or(to, |next| next.opens_at);
+        Self { series, last_seconds, first, last_end }
+    }
+
+    /// The gaps in which customers may have got none of these totals.
+    fn gaps(&self, scope: &Scope) -> impl Iterator<Item = Gap> {
+        let opens_at = self.first.opens_at.max(scope.from);
+        let ends_at = self.last_end.min(scope.to);
+        let covered = Window { opens_at, ends_at };
+        self.series
+            .gaps_of_absent()
+            .filter(move |gap| opens_at < ends_at && gap.within(covered).is_some())
+    }
+
+    /// If some are older than `keep`: the earliest end that is still kept.
+    fn expired_before(&self, now: u32) -> Option<u32> {
+        let kept_from = now.saturating_sub(self.series.keep);
+        (self.first.ends_at < kept_from && self.first.ends_at <= self.last_end).then_some(kept_from)
+    }
+
+    /// The gap of a bill whose totals are older than `keep`.
+    fn gap_of_expiry(&self, ends: Ends, now: u32) -> Option<Gap> {
+        let wanted = self.last_seconds;
+        let kept_from = self.expired_before(now)?;
+        let span = match ends {
+            Ends::In(_) => Span { from: wanted.opens_at, to: kept_from }.moved_into(wanted),
+            // They expire while those of a slower limit are not final.
+            Ends::After(_) if wanted.ends_at < kept_from => Span::of(wanted),
+            _ => return None,
+        };
+        Some(Gap { cause: Cause::NotKept, span })
+    }
+
+    /// When all are expected to be final. `None`: they are.
+    fn final_at(&self, id: SeriesId, held: &[Held], now: u32) -> Option<u32> {
+        let is_open = self.last_end > self.series.closed_through(now) && !is_over(self.series, now);
+        let closes_at = is_open.then(|| self.last_end.saturating_add(self.series.final_after()));
+        let waiting = held
+            .iter()
+            .filter(|total| total.series == id && self.last_seconds.has(total.last_second));
+        waiting.map(|total| total.until).chain(closes_at).max()
+    }
+}
+
+/// The latest end up to which all totals of a scope are final.
+fn final_through(finality: &Finality, scope: &Scope, held: &[Held]) -> u32 {
+    let now = finality.head.reached;
+    let running =
+        finality.head.series.values().filter(|series| scope.has(series) && !is_over(series, now));
+    let closed = running.map(|series| series.closed_through(now));
+    closed.chain(held.iter().map(|total| total.last_second)).min().unwrap_or(now)
+}
+
+/// A limit that has lost its `keep` gets no new totals, and must not delay the others for good.
+fn is_over(series: &Series, now: u32) -> bool {
+    let last_end = series.ended_at.map(|ended_at| ended_at.saturating_add(longest_window(series)));
+    last_end.is_some_and(|last_end| last_end < series.closed_through(now))
 }
 
 /// When the last second of a limit's total must be.
@@ -140,7 +187,7 @@ fn wanted_seconds(ends: Ends, limit: Option<&Limit>, final_through: u32) -> Wind
     }
 }
 
-/// Longer than any window of a limit, in seconds.
+/// Longer than any window of a limit, in seconds. The policy may have lost the limit, so its name must tell.
 fn longest_window(series: &Series) -> u32 {
     let days = match series.limit.rsplit('.').next() {
         Some("day") => 2,
@@ -151,15 +198,16 @@ fn longest_window(series: &Series) -> u32 {
     days * 86_400
 }
 
-/// The totals of a scope that wait for reservations: their limit, their last second, and until when they wait.
-fn held_totals(service: &Service, finality: &Finality, scope: &Scope) -> Vec<(SeriesId, u32, u32)> {
+/// The totals of a scope that wait for reservations.
+fn held_totals(service: &Service, finality: &Finality, scope: &Scope) -> Vec<Held> {
     let mut held = Vec::new();
     for (key, window, until) in finality.held() {
         service.state().totals().with_customer(key, |customer| {
             if finality.head.series.get(&customer.series).is_some_and(|series| scope.has(series))
                 && scope.is_about(key, customer)
             {
-                held.push((customer.series, window.ends_at.saturating_sub(1), until));
+                let last_second = window.ends_at.saturating_sub(1);
+                held.push(Held { series: customer.series, last_second, until });
             }
         });
     }

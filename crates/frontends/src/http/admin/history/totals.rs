@@ -115,6 +115,7 @@ pub(in crate::http::admin) fn find_totals(
         away: away.map(|(node, since)| (*node, time_text(*since))).collect(),
         final_at: close.final_at.map(time_text),
         next_ended_after,
+        expired_before: close.expired_before.map(time_text),
         attributes: scope.attributes.clone(),
         next: next.map(Cursor::text),
     })
