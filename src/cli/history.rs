@@ -248,7 +248,9 @@ fn describe(erased: Erased) -> (String, u8) {
     text.extend(erased.account.map(|account| format!(", with those of the account {account}")));
     if erased.units_not_final > 0 {
         let units = count(erased.units_not_final, "unit");
-        text += &format!("\ndropped {units} that no final row had, and that will not be billed");
+        text += &format!(
+            "\ndropped {units} that no final row had, and that will not be billed or credited"
+        );
     }
     text += "\nbackups still have the totals, and so do a cluster's snapshots and log until they are replaced";
     for MissingNode { node, why } in &erased.missing {

@@ -14,6 +14,7 @@ log_attrs = ["account"]
 [api.shop.limit]
 plan = { on = "/", per = ["account"], calendar = "100/month", keep = "400day", final_after = "1min" }
 after = { on = "/after", per = ["account"], calendar = "100/month", keep = "400day", charge = "reported" }
+owed = { on = "/owed", per = ["account"], calendar = "100/month", keep = "400day", charge = "debt" }
 first = { on = "/chain", per = ["account"], calendar = "10/month", keep = "400day", otherwise = "extra" }
 extra = { per = ["account"], calendar = "20/month", keep = "400day" }
 [api.free]
@@ -249,6 +250,69 @@ fn an_answer_shows_the_mode_of_an_override() {
         assert_eq!(answer["limits"][0]["mode"], "shadow");
         assert_eq!(answer["paid_by"], paid_by);
     }
+}
+
+/// Regression: what a customer had used before the block had no row and no gap.
+#[test]
+fn a_block_loses_nothing_that_was_served() {
+    let directory = Directory::new("billing-block");
+    let daemon = serve(&directory, &[]);
+    ask(&daemon, "check shop / account=acme --cost 50").ok();
+    for limit in ["plan", "after", "owed"] {
+        operate(&daemon, &format!("override set shop.{limit} account=acme block")).ok();
+    }
+
+    ask(&daemon, "adjust shop / account=acme --by=-20").ok();
+    ask(&daemon, "report shop /after account=acme --cost 40").ok();
+    assert_eq!(ask(&daemon, "check shop /owed account=acme --cost 40").code, 1);
+    assert_eq!(
+        rows(&daemon, "shop"),
+        ["after.month 40", "owed.month 0 uncounted", "plan.month 30"]
+    );
+
+    operate(&daemon, "override set shop.plan account=acme 100/month").ok();
+    assert_eq!(post(&daemon, "check", json!({})).json()["limits"][0]["remaining"], 69);
+}
+
+/// Regression: it went to the link that was still on, or nowhere.
+#[test]
+fn a_refund_must_name_its_link_also_while_the_chain_is_cut() {
+    let directory = Directory::new("billing-cut-chain");
+    let daemon = serve(&directory, &[]);
+    for (account, cut) in
+        [("a", "extra account=a off"), ("b", "first account=b off"), ("c", "first account=c block")]
+    {
+        ask(&daemon, &format!("check shop /chain account={account} --cost 15")).ok();
+        operate(&daemon, &format!("override set shop.{cut}")).ok();
+        let refused = ask(&daemon, &format!("adjust shop /chain account={account} --by=-9"));
+        assert!(refused.stderr.contains("name the limit"), "{refused:?}");
+    }
+    assert_eq!(rows(&daemon, "shop"), ["extra.month 15"; 3]);
+}
+
+/// Regression: final rows got the new meter, and after the other two edits a part of a month looked whole.
+#[test]
+fn an_edit_of_the_meter_the_name_or_keep_hides_nothing() {
+    let directory = Directory::new("billing-edits");
+    let daemon = serve(&directory, &["--for-tests"]);
+    for month in 1..=4 {
+        go_to(&daemon, &format!("2050-0{month}-20T12:00:00Z"));
+        ask(&daemon, "check free / user=u --cost 5").ok();
+    }
+    ask(&daemon, "check shop / account=acme --cost 50").ok();
+
+    let edited = POLICY
+        .replace("keep = \"40day\"", "keep = \"400day\", meter = \"tokens\"")
+        .replace("plan =", "basic =");
+    operate(&daemon, &format!("policy apply {}", directory.write("new.toml", &edited))).ok();
+    ask(&daemon, "check shop / account=acme --cost 7").ok();
+
+    assert_eq!(rows(&daemon, "shop"), ["basic.month 7 not_kept", "plan.month 50 not_kept"]);
+    assert_eq!(rows(&daemon, "free"), ["days.month 5", "days.month 5 other_meter"]);
+    let month =
+        |month| operate(&daemon, &format!("history totals free --month {month} --json")).ok();
+    assert_eq!(month("2050-03").json()[0]["meter"], "requests");
+    assert!(month("2050-02").stderr.contains("not_kept"));
 }
 
 #[test]

@@ -74,6 +74,7 @@ pub(crate) fn keep_totals(
     was_charged: impl Fn(LimitId) -> bool,
 ) {
     let seconds = |span: Nanos| (span.get() / SECOND) as u32;
+    let ending = ending_series(state, policy);
     let kept = policy.api_limits().filter_map(|(api, limit)| {
         let series = Series {
             api: api.api().to_owned(),
@@ -87,14 +88,27 @@ pub(crate) fn keep_totals(
             ..Series::default()
         };
         let opened_at = seconds_of(now).saturating_sub(limit.longest_window().map_or(0, seconds));
+        let may_be_renamed =
+            ending.iter().any(|old| old.api == series.api && old.meter == series.meter);
         Some(KeptLimit {
             limit: limit.id,
             id: limit.series(),
             series,
-            charged_since: was_charged(limit.id).then_some(opened_at),
+            charged_since: (was_charged(limit.id) || may_be_renamed).then_some(opened_at),
         })
     });
     state.totals().keep(kept.collect(), seconds_of(now));
+}
+
+/// The limits that have kept totals so far, and that a policy no longer has.
+fn ending_series(state: &State, policy: &Policy) -> Vec<Series> {
+    let mut all = state.totals().head().series;
+    for (_, limit) in policy.api_limits() {
+        all.remove(&limit.series());
+    }
+    // 0.3.0 marks no row after a rename, and all nodes must mark the same.
+    let is_ending = |series: &Series| series.ended_at.is_none() && !state.totals().has_old_rules();
+    all.into_values().filter(is_ending).collect()
 }
 
 /// For each limit, how many keys it has refused for want of room, and when it last did. All

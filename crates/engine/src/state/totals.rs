@@ -134,7 +134,10 @@ impl Totals {
             let earlier = head.series.remove(&id);
             let ended_at = earlier.as_ref().and_then(|earlier| earlier.ended_at);
             let missed_from = if earlier.is_some() { ended_at } else { charged_since };
-            if let Some(earlier) = earlier {
+            if let Some(mut earlier) = earlier {
+                if !self.has_old_rules() {
+                    earlier.note_edit(&series, now);
+                }
                 series.succeed(earlier, now);
             }
             match missed_from {
@@ -259,5 +262,5 @@ impl Totals {
 /// The earliest end of a window that a customer's limit still keeps.
 fn oldest_end(head: &SavedTotals, customer: &Customer) -> u32 {
     let series = head.series.get(&customer.series);
-    series.map_or(u32::MAX, |series| head.reached.saturating_sub(series.keep))
+    series.map_or(u32::MAX, |series| series.kept_from(head.reached))
 }

@@ -130,6 +130,11 @@ impl SavedTotals {
             put_gaps(record.gaps.all(), out);
             put_gaps(record.refused_strangers.all(), out);
             put_gaps(record.refused.all(), out);
+            put_numbers(&[record.was_kept_from, record.earlier_meters.len() as u32], out);
+            for (until, meter) in &record.earlier_meters {
+                put_numbers(&[*until], out);
+                put_bytes(meter.as_bytes(), out);
+            }
         }
         put_numbers(&[self.unflushed.len() as u32], out);
         for (holder, unflushed) in &self.unflushed {
@@ -150,6 +155,8 @@ impl SavedTotals {
                 gaps: take_gaps(bytes)?,
                 refused_strangers: take_gaps(bytes)?,
                 refused: take_gaps(bytes)?,
+                was_kept_from: take_number(bytes)?,
+                earlier_meters: take_list(bytes, take_meter)?,
             };
         }
         let holders = take_list(bytes, |bytes| {
@@ -272,6 +279,10 @@ fn take_gap(bytes: &mut &[u8]) -> Option<Gap> {
 
 fn take_gaps<const MAX: usize>(bytes: &mut &[u8]) -> Option<Gaps<MAX>> {
     take_list(bytes, take_gap).map(Gaps::from_iter)
+}
+
+fn take_meter(bytes: &mut &[u8]) -> Option<(u32, String)> {
+    Some((take_number(bytes)?, String::from_utf8(take_bytes(bytes)?.to_vec()).ok()?))
 }
 
 fn take_remark(bytes: &mut &[u8]) -> Option<Remark> {

@@ -74,11 +74,13 @@ pub enum Cause {
     InDoubt = 9,
     /// A node ended while it owed the log, or was removed while it may have.
     NodeLost = 10,
+    /// The limit counted another meter than the one of the row.
+    OtherMeter = 11,
 }
 
 impl Cause {
     /// All causes with their words in exports, in the order of their numbers.
-    pub const ALL: [(Self, &'static str); 11] = [
+    pub const ALL: [(Self, &'static str); 12] = [
         (Self::Unknown, "unknown"),
         (Self::NoRoom, "no_room"),
         (Self::WriteOff, "write_off"),
@@ -90,6 +92,7 @@ impl Cause {
         (Self::Uncounted, "uncounted"),
         (Self::InDoubt, "in_doubt"),
         (Self::NodeLost, "node_lost"),
+        (Self::OtherMeter, "other_meter"),
     ];
 
     /// Its word in exports.

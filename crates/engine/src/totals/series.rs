@@ -13,6 +13,9 @@ use super::window::Window;
 /// The most gaps in each list of a limit.
 const GAPS_MAX: usize = 1024;
 
+/// The most earlier meters that a limit remembers.
+const METERS_MAX: usize = 256;
+
 /// Identifies the keys of one limit. A limit that gets other keys, by another `per` for instance, gets
 /// another series.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -66,6 +69,10 @@ pub struct SeriesRecord {
     pub final_after: Option<u32>,
     /// [`Series::closed_through`] when that last changed. A longer time opens no window again.
     pub was_closed_through: u32,
+    /// [`Series::kept_from`] when `keep` last grew. A longer time brings no total back.
+    pub was_kept_from: u32,
+    /// What it has counted before, each with the second at which that ended.
+    pub earlier_meters: Vec<(u32, String)>,
     /// How many customers were erased.
     pub erasures: u32,
     /// The gaps of all customers.
@@ -92,7 +99,19 @@ impl Series {
 
     /// Whether the totals of a window are still kept.
     pub fn keeps(&self, window: Window, now: u32) -> bool {
-        window.ends_at >= now.saturating_sub(self.keep)
+        window.ends_at >= self.kept_from(now)
+    }
+
+    /// The earliest end of a window whose totals are still kept.
+    pub fn kept_from(&self, now: u32) -> u32 {
+        let before = Some(self.record.was_kept_from).filter(|before| *before < now);
+        now.saturating_sub(self.keep).max(before.unwrap_or(0))
+    }
+
+    /// What it counted at the end of a window.
+    pub fn meter_of(&self, window: Window) -> &str {
+        let earlier = self.record.earlier_meters.iter().find(|(until, _)| window.ends_at <= *until);
+        earlier.map_or(&self.meter, |(_, meter)| meter)
     }
 
     /// The gaps that every customer has in a window.
@@ -101,7 +120,12 @@ impl Series {
         let marked = is_marked.then_some(Gap { cause: Cause::Unknown, span: Span::of(window) });
         let ended = self.ended_at.and_then(|from| Span { from, to: u32::MAX }.within(window));
         let ended = ended.map(|span| Gap { cause: Cause::NotKept, span });
-        self.record.gaps.within(window).chain(marked).chain(ended)
+        let changed = self.record.earlier_meters.iter().rfind(|(until, _)| window.has(*until));
+        let mixed = changed.map(|&(to, _)| Gap {
+            cause: Cause::OtherMeter,
+            span: Span { from: window.opens_at, to },
+        });
+        self.record.gaps.within(window).chain(marked).chain(ended).chain(mixed)
     }
 
     /// The gaps in which a customer may have used units and have got no total.
@@ -109,6 +133,18 @@ impl Series {
         let SeriesRecord { gaps, refused_strangers, refused, .. } = &self.record;
         let marked = self.marks.iter().map(|span| Gap { cause: Cause::Unknown, span: *span });
         [gaps, refused_strangers, refused].into_iter().flat_map(Gaps::all).copied().chain(marked)
+    }
+
+    /// Records what must stay true of its totals once the policy has `next` in its place.
+    pub(crate) fn note_edit(&mut self, next: &Self, now: u32) {
+        if next.keep > self.keep {
+            self.record.was_kept_from = self.kept_from(now);
+        }
+        if next.meter != self.meter {
+            let meters = &mut self.record.earlier_meters;
+            meters.push((now, self.meter.clone()));
+            meters.drain(..meters.len().saturating_sub(METERS_MAX));
+        }
     }
 
     /// Takes over from the same limit of an earlier policy.
@@ -126,6 +162,7 @@ impl Series {
     /// Removes the gaps that ended before this second.
     pub(crate) fn forget_before(&mut self, second: u32) {
         self.marks.retain(|mark| mark.to >= second);
+        self.record.earlier_meters.retain(|(until, _)| *until >= second);
         self.record.gaps.forget_before(second);
         self.record.refused_strangers.forget_before(second);
         self.record.refused.forget_before(second);

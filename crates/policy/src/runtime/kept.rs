@@ -1,6 +1,6 @@
 //! What totals need to know of a limit with `keep`, besides its charges and the names of its customers.
 
-use tollkeeper_engine::kinds::Boundaries;
+use tollkeeper_engine::kinds::{Boundaries, UNLIMITED};
 use tollkeeper_engine::quota::Quota;
 use tollkeeper_engine::time::{Nanos, UtcTime};
 use tollkeeper_engine::totals::{Concerned, Window};
@@ -9,7 +9,7 @@ use crate::datetime;
 use crate::datetime::month::Month;
 use crate::text::words::Mode;
 
-use super::calendar::Setting;
+use super::calendar::{NoWindow, Setting};
 use super::charge::Context;
 use super::handle::Handle;
 use super::limit::Limit;
@@ -62,6 +62,57 @@ impl Handle {
         request.value(slots.account).is_none()
             || is_identified
             || identities.find(&slots.accounts, account).is_some()
+    }
+
+    /// A quota that counts a request in its window of a kept limit, and never denies. `block` and 0 have no
+    /// windows, so this stands in for them when units were served already.
+    #[cold]
+    pub fn counting_quota(
+        &self,
+        limit: &Limit,
+        request: &Request<'_>,
+        context: &Context<'_>,
+        scratch: &mut Scratch,
+    ) -> Option<Quota> {
+        let calendar = limit.calendar.as_ref().filter(|_| limit.keep.is_some())?;
+        let facts = self.subject_facts(request, context);
+        let window = match calendar.at(&facts, context.calendar, &mut scratch.calendars) {
+            Err(NoWindow::Displaced) => {
+                calendar.in_transition(&facts, context.calendar, &mut scratch.calendars)?.at
+            }
+            found => found.ok()?,
+        };
+        Quota::calendar(UNLIMITED, calendar.period, window).ok()
+    }
+
+    /// A kept link that may have paid for an earlier request like this one, and that an override has since
+    /// cut off from its chain. `reached` has the limits that the request has now.
+    #[cold]
+    pub fn unreached_payer(
+        &self,
+        request: &Request<'_>,
+        reached: &[u16],
+        context: &Context<'_>,
+        scratch: &mut Scratch,
+    ) -> Option<u16> {
+        let facts = self.facts(request, context, &mut scratch.route).ok()?;
+        let could_pay = |limit: &Limit| {
+            limit.mode != Mode::Off
+                && limit.is_for(&facts)
+                && !limit.is_free_for(&facts)
+                && limit.key(&facts).is_some()
+        };
+        let mut links: Vec<&Limit> =
+            self.limits.iter().filter(|limit| !limit.is_fallback && could_pay(limit)).collect();
+        while let Some(link) = links.pop() {
+            for (index, next) in self.fallback_of(link).filter(|(_, next)| could_pay(next)) {
+                if next.keep.is_some() && !reached.contains(&index) {
+                    return Some(index);
+                }
+                links.push(next);
+            }
+        }
+        None
     }
 
     /// The totals that a request would have reached if their limits were not off for it.

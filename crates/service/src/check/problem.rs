@@ -26,7 +26,7 @@ pub enum Problem {
     DeniedInEmergency,
     /// Caller: a refund is meant for the totals of a limit that is off.
     #[error(
-        "the limit is off for this key, so nothing was refunded: send the refund once it is on"
+        "the limit is off for this key, so this call has refunded nothing: send it again once the limit is on, with the same request id if it has one"
     )]
     LimitOff,
     /// The node stops while it holds the answer. The request keeps its turn in its buckets.

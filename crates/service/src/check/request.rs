@@ -13,6 +13,7 @@ mod outcome;
 
 mod no_room;
 
+mod amendment;
 mod change;
 
 mod fingerprint;

@@ -11,10 +11,11 @@
 //! | locally | follows the late charge |
 
 use tollkeeper_engine::allowance::Allowance;
-use tollkeeper_engine::charge::{Charge, Effect};
+use tollkeeper_engine::charge::{Charge, ChargeOn, Effect};
 use tollkeeper_engine::decision::{Decision, Reading, Verdict};
 use tollkeeper_engine::group::{Group, Outcome};
 use tollkeeper_engine::key::Key;
+use tollkeeper_engine::quota::Quota;
 use tollkeeper_engine::state::Totals;
 use tollkeeper_engine::time::Now;
 use tollkeeper_engine::totals::{
@@ -172,7 +173,13 @@ impl Decider {
         {
             let Some(limit) = handle.limits().get(usize::from(*index)) else { continue };
             let units = units_of_check(charge, reading, decision.verdict);
-            if units == 0 {
+            if is_blocked_debt(charge) {
+                self.service.note_blocked_debt(
+                    &Namer { handle, with_request, loaded, now },
+                    position,
+                    charge,
+                );
+            } else if units == 0 {
                 if is_beyond_shadow(charge, reading) && decision.verdict == Verdict::Allow {
                     self.service.note_beyond_shadow(
                         &Namer { handle, with_request, loaded, now },
@@ -265,6 +272,19 @@ impl Decider {
                     }
                 }
             }
+            Outcome::Decided(Decision { now, .. }) => {
+                let with_request: WithRequest<'_> =
+                    &|position, take| requests.with_request(index, Some(position), take);
+                let charges = requests.operands(index).charges.iter().enumerate();
+                for (position, charge) in charges.filter(|(_, charge)| is_blocked_debt(charge)) {
+                    service.note_blocked_debt(
+                        &Namer { handle, with_request, loaded, now },
+                        position,
+                        charge,
+                    );
+                }
+                return;
+            }
             Outcome::Amended(_) => {}
             _ => return,
         }
@@ -281,7 +301,29 @@ fn is_beyond_shadow(charge: &Charge, reading: &Reading) -> bool {
         && !charge.on.is_afterwards()
 }
 
+/// Whether a check brings the cost of an earlier request to a quota that has no window to count it in.
+#[inline(always)]
+fn is_blocked_debt(charge: &Charge) -> bool {
+    matches!(charge.quota, Quota::Blocked(_)) && charge.on == ChargeOn::Debt && charge.cost > 0
+}
+
 impl Service {
+    #[cold]
+    fn note_blocked_debt(&self, namer: &Namer<'_>, position: usize, charge: &Charge) {
+        let Some(limit) = namer.handle.limit(charge.limit) else { return };
+        let context = namer.loaded.context(namer.now);
+        let mut counting = None;
+        (namer.with_request)(position, &mut |request| {
+            counting =
+                namer.handle.counting_quota(limit, request, &context, &mut Scratch::default());
+        });
+        if let Some(quota) = counting {
+            let concerned =
+                Concerned::by(&Charge { quota, ..*charge }, seconds_of(namer.now.calendar()));
+            self.note_gap_of_mode(namer, position, limit, concerned, Cause::Uncounted);
+        }
+    }
+
     /// Gives a gap to the total of the charge at this position, and to those of its chain.
     #[cold]
     fn note_beyond_shadow(&self, namer: &Namer<'_>, position: usize, charges: &[Charge]) {

@@ -4,7 +4,7 @@
 use core::ops::Range;
 
 use tollkeeper_engine::chain;
-use tollkeeper_engine::charge::{Amend, Charge};
+use tollkeeper_engine::charge::Charge;
 use tollkeeper_engine::table::Pinned;
 use tollkeeper_engine::time::Now;
 use tollkeeper_engine::turn::Patience;
@@ -62,7 +62,7 @@ impl Requests {
             None => Now::default(),
         };
         let from = self.charges.len();
-        if let Some(limit) = limit.clone().filter(|_| handle.has_chains()) {
+        if let Some(limit) = limit.filter(|_| handle.has_chains()) {
             self.pick_fallback(handle, parts.start, limit);
         }
         let mut resolved = self.resolve_parts(handle, parts, view.loaded, calendar_time, scratch);
@@ -83,8 +83,12 @@ impl Requests {
         }
         match (&mut item.operation, resolved) {
             (Operation::Check { resolved, .. }, Ok(found)) => *resolved = found,
-            (&mut Operation::Amend { amend, .. }, Ok(Some(found))) => {
-                return self.narrow(index, handle, amend, limit, found);
+            (Operation::Amend { .. }, Ok(Some(found))) => {
+                let context = view.loaded.context(calendar_time);
+                let narrowed = self.narrow(index, handle, found, &context, scratch);
+                return narrowed.inspect_err(|problem| {
+                    self.items[index].progress = ItemStage::Rejected(*problem)
+                });
             }
             (_, Ok(_)) => {}
             (_, Err(problem)) => {
@@ -93,64 +97,6 @@ impl Requests {
             }
         }
         Ok(())
-    }
-
-    /// Leaves an amendment only the charges of the limit that it names, if it names one.
-    #[inline(never)]
-    fn narrow(
-        &mut self,
-        index: usize,
-        handle: &Handle,
-        amend: Amend,
-        named: Option<Range<u16>>,
-        found: Resolved,
-    ) -> Result<(), Problem> {
-        let item = &mut self.items[index];
-        let limits = &self.limits[found.limits()];
-        if found.is_unbilled && handle.keeps() && misses_total(amend, named.as_ref(), limits) {
-            item.progress = ItemStage::Rejected(Problem::LimitOff);
-            return Err(Problem::LimitOff);
-        }
-        if let Some(named) = named {
-            let first = limits.iter().position(|index| named.contains(index)).unwrap_or(0);
-            let count = limits[first..].iter().take_while(|index| named.contains(index)).count();
-            let from = item.charges.start + first;
-            item.charges = from..from + count;
-        }
-        Ok(())
-    }
-
-    /// Lets an amendment find a fallback by its name, wherever the request's chain ends.
-    fn pick_fallback(&mut self, handle: &Handle, part: usize, windows: Range<u16>) {
-        if handle.limits().get(usize::from(windows.start)).is_some_and(|limit| limit.is_fallback) {
-            self.parts[part].picked = Some(self.picked.len()..self.picked.len() + windows.len());
-            self.picked.extend(windows);
-        }
-    }
-
-    /// An amendment changes a fallback only if it names it. An adjustment that names no limit could mean
-    /// any link, so it is refused.
-    fn drop_fallbacks(
-        &mut self,
-        index: usize,
-        found: Option<Resolved>,
-    ) -> Result<Option<Resolved>, ResolveError> {
-        let is_fallback = |charge: &Charge| charge.on.link().is_some_and(|link| link.rank > 0);
-        if let (&Operation::Amend { part, limit, amend, .. }, Some(found)) =
-            (&self.items[index].operation, found)
-            && let Some(first) = self.charges[found.charges()].iter().position(is_fallback)
-        {
-            self.charges.truncate(found.charges().start + first);
-            if limit.is_none()
-                && self.parts[part].picked.is_none()
-                && !matches!(amend, Amend::Set(_))
-            {
-                return Err(ResolveError::UnknownPayer {
-                    limit: self.limits[found.limits()][first],
-                });
-            }
-        }
-        Ok(found)
     }
 
     /// Resolves the parts of an item one after the other, so that their charges lie side by side.
@@ -313,17 +259,5 @@ impl Requests {
             _ => ItemStage::Rejected(Problem::StaleHandle(*number)),
         };
         true
-    }
-}
-
-/// Whether an amendment is a refund that a limit which is off would lose. `found` has the limits that are on.
-/// One that names neither a limit nor a time is likely for a request that was not billed, and leaves a gap.
-fn misses_total(amend: Amend, named: Option<&Range<u16>>, found: &[u16]) -> bool {
-    match (amend, named) {
-        (Amend::GiveBack(_) | Amend::Refund { .. }, Some(named)) => {
-            !found.iter().any(|index| named.contains(index))
-        }
-        (Amend::Refund { charged_on, .. }, None) => charged_on.is_some(),
-        _ => false,
     }
 }

@@ -132,7 +132,7 @@ impl<'a> Selection<'a> {
 
     /// If some are older than `keep`: the earliest end that is still kept.
     fn expired_before(&self, now: u32) -> Option<u32> {
-        let kept_from = now.saturating_sub(self.series.keep);
+        let kept_from = self.series.kept_from(now);
         (self.first.ends_at < kept_from && self.first.ends_at <= self.last_end).then_some(kept_from)
     }
 

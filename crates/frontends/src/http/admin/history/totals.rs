@@ -188,7 +188,7 @@ fn rows(
             hash: format!("{:016x}", customer.series.subject_hash(key)),
             from: time_text(window.opens_at),
             to: time_text(window.ends_at),
-            meter: series.meter.clone(),
+            meter: series.meter_of(window).to_owned(),
             units,
             is_final: close.finality.is_final(series, key, window),
             is_complete: gaps.is_empty(),

@@ -1,0 +1,127 @@
+//! Finds the limits that a report, an adjustment or a reset means, among those of its request.
+
+use core::ops::Range;
+
+use tollkeeper_engine::charge::{Amend, Charge};
+use tollkeeper_engine::quota::{Kind, Quota};
+use tollkeeper_policy::{Context, Handle, ResolveError, Resolved, Scratch};
+
+use crate::Problem;
+
+use super::{Operation, Requests};
+
+impl Requests {
+    /// Leaves an amendment only the charges of the limit that it names, if it names one.
+    ///
+    /// # Errors
+    /// It is a refund that would miss the total of its charge.
+    #[inline(never)]
+    pub(super) fn narrow(
+        &mut self,
+        index: usize,
+        handle: &Handle,
+        found: Resolved,
+        context: &Context<'_>,
+        scratch: &mut Scratch,
+    ) -> Result<(), Problem> {
+        let Operation::Amend { amend, limit, windows, part, .. } = self.items[index].operation
+        else {
+            return Ok(());
+        };
+        let named = limit.map(|first| first..first.saturating_add(windows.into()));
+        let limits = &self.limits[found.limits()];
+        if found.is_unbilled && handle.keeps() && misses_total(amend, named.as_ref(), limits) {
+            return Err(Problem::LimitOff);
+        }
+
+        if let Some(named) = named {
+            let first = limits.iter().position(|index| named.contains(index)).unwrap_or(0);
+            let count = limits[first..].iter().take_while(|index| named.contains(index)).count();
+            let from = self.items[index].charges.start + first;
+            self.items[index].charges = from..from + count;
+        } else if is_refund(amend)
+            && handle.has_chains()
+            && self.parts[part].picked.is_none()
+            && let Some(limit) = self.with_request(index, None, |request| {
+                handle.unreached_payer(request, limits, context, scratch)
+            })
+        {
+            return Err(Problem::Resolve(ResolveError::UnknownPayer { limit }));
+        }
+
+        if handle.keeps() && !matches!(amend, Amend::Set(_)) {
+            self.count_despite_blocks(index, handle, context, scratch);
+        }
+        Ok(())
+    }
+
+    /// A block stops new requests. What earlier ones have used is billed or refunded all the same.
+    fn count_despite_blocks(
+        &mut self,
+        index: usize,
+        handle: &Handle,
+        context: &Context<'_>,
+        scratch: &mut Scratch,
+    ) {
+        for place in self.items[index].charges.clone() {
+            let charge = self.charges[place];
+            if charge.quota == Quota::Blocked(Kind::Calendar)
+                && let Some(limit) = handle.limit(charge.limit)
+                && let Some(quota) = self.with_request(index, None, |request| {
+                    handle.counting_quota(limit, request, context, scratch)
+                })
+            {
+                self.charges[place].quota = quota;
+            }
+        }
+    }
+
+    /// Lets an amendment find a fallback by its name, wherever the request's chain ends.
+    pub(super) fn pick_fallback(&mut self, handle: &Handle, part: usize, windows: Range<u16>) {
+        if handle.limits().get(usize::from(windows.start)).is_some_and(|limit| limit.is_fallback) {
+            self.parts[part].picked = Some(self.picked.len()..self.picked.len() + windows.len());
+            self.picked.extend(windows);
+        }
+    }
+
+    /// An amendment changes a fallback only if it names it. An adjustment that names no limit could mean
+    /// any link, so it is refused.
+    pub(super) fn drop_fallbacks(
+        &mut self,
+        index: usize,
+        found: Option<Resolved>,
+    ) -> Result<Option<Resolved>, ResolveError> {
+        let is_fallback = |charge: &Charge| charge.on.link().is_some_and(|link| link.rank > 0);
+        if let (&Operation::Amend { part, limit, amend, .. }, Some(found)) =
+            (&self.items[index].operation, found)
+            && let Some(first) = self.charges[found.charges()].iter().position(is_fallback)
+        {
+            self.charges.truncate(found.charges().start + first);
+            if limit.is_none()
+                && self.parts[part].picked.is_none()
+                && !matches!(amend, Amend::Set(_))
+            {
+                return Err(ResolveError::UnknownPayer {
+                    limit: self.limits[found.limits()][first],
+                });
+            }
+        }
+        Ok(found)
+    }
+}
+
+fn is_refund(amend: Amend) -> bool {
+    matches!(amend, Amend::GiveBack(_) | Amend::Refund { .. })
+}
+
+/// Whether an amendment is a refund that a limit which is off would lose. `found` has the limits that are on.
+/// One that names neither a limit nor a time is likely for a request that was not billed, and leaves a gap.
+fn misses_total(amend: Amend, named: Option<&Range<u16>>, found: &[u16]) -> bool {
+    match (amend, named) {
+        (Amend::GiveBack(_) | Amend::Refund { .. }, Some(named)) => {
+            !found.iter().any(|index| named.contains(index))
+        }
+        (Amend::Refund { charged_on, .. }, None) => charged_on.is_some(),
+        _ => false,
+    }
+}
