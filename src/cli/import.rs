@@ -17,13 +17,18 @@ use super::{fail, print_lines};
 /// The most bytes of all files together. A rendered chart has much more than its rules.
 const INPUT_BYTES_MAX: u64 = 8 << 20;
 
+/// Rules do not say when their costs come, so only the user can know.
+const DEBT_NOTE: &str = "note: if the gateway sends tokens after the response, as agentgateway and \
+    Envoy AI Gateway do, these limits do not hold: import with `--debt`, or give each limit on \
+    tokens `charge = \"debt\"`";
+
 #[derive(Args)]
 pub(super) struct ImportEnvoy {
     /// YAML files, directories with such files, or `-` for standard input
     #[arg(value_name = "FILE", required = true)]
     paths: Vec<PathBuf>,
     /// Charge costs that do not fit as debt. Use it if Envoy sends costs after the response, as
-    /// for the token limits of Envoy AI Gateway
+    /// for the token limits of agentgateway and Envoy AI Gateway
     #[arg(long)]
     debt: bool,
     /// The domain of rules that name none, as in the values of some charts
@@ -44,6 +49,9 @@ impl ImportEnvoy {
         let imported = files
             .import(overrun, self.domain.as_deref())
             .map_err(|error| fail(&files.describe(&error)))?;
+        if imported.drops_costs {
+            tell(DEBT_NOTE);
+        }
         // The warnings come last, where they stay on the screen.
         let (warnings, remarks): (Vec<_>, Vec<_>) =
             imported.notes.iter().partition(|note| note.changes_rule);

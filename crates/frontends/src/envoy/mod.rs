@@ -19,6 +19,7 @@
 //! | `parse` | a decoded message to requests for the service |
 //! | `plan` | which of these requests are checked, and in how many checks |
 //! | `reply` | outcomes to a message |
+//! | `costs` | outcomes to the alarm for limits that drop tokens |
 //! | `proto`, `grpc` | the messages in Protobuf, and gRPC's frame and errors around them |
 //! | `health` | the health service |
 //! | `resets` | finds calls that the client gave up, so that their permits are released |
@@ -39,6 +40,8 @@ mod parse;
 mod plan;
 
 mod reply;
+
+mod costs;
 
 mod proto;
 

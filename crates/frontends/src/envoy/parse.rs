@@ -132,11 +132,7 @@ pub(super) fn call<'a>(
     for (index, descriptor) in
         message.descriptors[..counted.min(DESCRIPTORS_MAX)].iter().enumerate()
     {
-        let hits = match (descriptor.hits_addend, message.hits_addend) {
-            (Some(hits), _) => Some(hits.value),
-            (None, 0) => None,
-            (None, hits) => Some(u64::from(hits)),
-        };
+        let hits = stated_cost(message, descriptor);
         let mut own = None;
         descriptors.push(parse_descriptor(descriptor, hits, handle, context, &mut own));
         flaw = flaw.or_else(|| own.map(|own| format!("descriptors[{index}]: {own}")));
@@ -144,6 +140,18 @@ pub(super) fn call<'a>(
     match flaw {
         Some(flaw) if descriptors.iter().all(Option::is_none) => Err(CallError::invalid(flaw)),
         flaw => Ok(ParsedCall { handle, descriptors, flaw }),
+    }
+}
+
+/// The cost that a call states for one of its descriptors.
+pub(super) fn stated_cost(
+    message: &RateLimitRequest,
+    descriptor: &RateLimitDescriptor,
+) -> Option<u64> {
+    match (descriptor.hits_addend, message.hits_addend) {
+        (Some(hits), _) => Some(hits.value),
+        (None, 0) => None,
+        (None, hits) => Some(u64::from(hits)),
     }
 }
 

@@ -15,7 +15,7 @@ use super::grpc::{CallError, Code, decode, frame, unframe};
 use super::kuadrant::{self, Caller};
 use super::proto::{RateLimitRequest, ReserveResponse};
 use super::reply::{self, OutcomeIndex};
-use super::{health, parse, plan};
+use super::{costs, health, parse, plan};
 
 pub(super) const SHOULD_RATE_LIMIT: &str =
     "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit";
@@ -100,6 +100,7 @@ async fn should_rate_limit(
     let left = || late_at.map_or(Nanos::ZERO, |at| at.since(decider.now()));
     batch.decide_and_hold(|| Some(patience(left()))).await;
     let (response, permit) = reply::write(&batch, call.handle, &outcomes, &mut call.flaw)?;
+    decider.with(|decider| costs::note(&decider.service, &batch, call.handle, &message, &outcomes));
     if call.flaw.is_some() {
         decider.count_requests(0, 1);
     }

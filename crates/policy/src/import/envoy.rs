@@ -5,6 +5,8 @@
 //! then one without a value. Here, the attribute `descriptor` has the keys, and `except` leaves out
 //! what better entries match. The API has plain keys, so no key or value means anything else.
 
+mod quota_mode;
+
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
@@ -22,6 +24,9 @@ const KEY_NAMES_MAX: usize = SLOTS_MAX - 3;
 
 /// The longest name that is made here. A number may be appended.
 const NAME_BYTES: usize = 56;
+
+/// The domain of Envoy AI Gateway's `QuotaPolicy`. Its costs always come after the response.
+const AI_GATEWAY_DOMAIN: &str = "ai-gateway-quota";
 
 /// What the imported limits do with a cost that does not fit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,9 +58,15 @@ pub(super) fn import_domain(root: &YamlNode, overrun: Overrun) -> Result<Importe
     }
     import.tell_replaced();
     import.fit_attributes();
+    import.notes.extend(quota_mode::check(&import.rules)?);
+
+    let overrun = if domain == AI_GATEWAY_DOMAIN { Overrun::Debt } else { overrun };
+    let has_counters =
+        import.rules.iter().any(|rule| matches!(rule.rate, ImportedRate::Fixed(1.., _)));
+    let drops_costs = has_counters && overrun == Overrun::Deny;
     let policy = import.write(&domain, overrun)?;
     import.notes.sort_by_key(|note| note.line);
-    Ok(Imported { policy, notes: import.notes })
+    Ok(Imported { policy, notes: import.notes, drops_costs })
 }
 
 struct Import {
@@ -92,6 +103,14 @@ struct Rule {
     replaces: Vec<(usize, String)>,
     rate: ImportedRate,
     shadow: bool,
+    quota_mode: bool,
+}
+
+/// The flags beside a rate.
+#[derive(Clone, Copy)]
+struct RuleModes {
+    shadow: bool,
+    quota_mode: bool,
 }
 
 enum ImportedRate {
@@ -154,6 +173,7 @@ impl Import {
         mut fields: Fields<'_>,
     ) -> Result<(), Note> {
         let shadow = flag(&mut fields, "shadow_mode")?;
+        let quota_mode = flag(&mut fields, "quota_mode")?;
         level.shares = flag(&mut fields, "share_threshold")?;
         if level.shares && !matches!(level.fits(), Fits::Pattern(_)) {
             self.note(line, "`share_threshold` is left out: it is only for values with `*`");
@@ -161,7 +181,6 @@ impl Import {
         for (name, why) in [
             ("detailed_metric", "metrics are by limit, and show no values of requests"),
             ("value_to_metric", "metrics are by limit, and show no values of requests"),
-            ("quota_mode", "a request is denied if one of its limits denies it"),
         ] {
             if flag(&mut fields, name)? {
                 self.note(line, format!("`{name}` is left out: {why}"));
@@ -176,7 +195,7 @@ impl Import {
         }
         let levels: Vec<Level> = above.iter().cloned().chain([level]).collect();
         if let Some(rate) = rate {
-            self.rule(rate, &levels, shadow)?;
+            self.rule(rate, &levels, RuleModes { shadow, quota_mode })?;
         } else if shadow {
             self.notes.push(Note::remark(line, "`shadow_mode` without a rate does nothing"));
         }
@@ -186,7 +205,8 @@ impl Import {
         }
     }
 
-    fn rule(&mut self, node: &YamlNode, levels: &[Level], shadow: bool) -> Result<(), Note> {
+    fn rule(&mut self, node: &YamlNode, levels: &[Level], modes: RuleModes) -> Result<(), Note> {
+        let RuleModes { shadow, quota_mode } = modes;
         let mut fields = Fields::of(node, "rate_limit")?;
         let name = fields.take("name").map(|node| text_of(node, "name")).transpose()?;
         let name = name.filter(|name| !name.is_empty());
@@ -211,15 +231,7 @@ impl Import {
             };
             let count = match count {
                 None => 0,
-                Some(node) => {
-                    let found = text_of(node, "requests_per_unit")?;
-                    let count = found.parse::<u32>().map_err(|_| {
-                        let allowed = format!("from 0 to {}", u32::MAX);
-                        let text = format!("requests_per_unit must be {allowed}, but is `{found}`");
-                        note(node.line, text)
-                    })?;
-                    u64::from(count)
-                }
+                Some(node) => requests_per_unit(node)?,
             };
             ImportedRate::Fixed(count, window)
         };
@@ -253,7 +265,16 @@ impl Import {
         let names = PlainNames::of(&keys);
         let attributes = (0..keys.len()).map(|place| names.name_of(place)).collect();
         let (line, levels) = (node.line, levels.to_vec());
-        self.rules.push(Rule { line, levels, attributes, name, replaces, rate, shadow });
+        self.rules.push(Rule {
+            line,
+            levels,
+            attributes,
+            name,
+            replaces,
+            rate,
+            shadow,
+            quota_mode,
+        });
         Ok(())
     }
 
@@ -507,6 +528,14 @@ fn replaces(list: &YamlNode, own_name: Option<&str>) -> Result<Vec<(usize, Strin
         names.push((list.line, name));
     }
     Ok(names)
+}
+
+fn requests_per_unit(node: &YamlNode) -> Result<u64, Note> {
+    let found = text_of(node, "requests_per_unit")?;
+    found.parse::<u32>().map(u64::from).map_err(|_| {
+        let allowed = format!("from 0 to {}", u32::MAX);
+        note(node.line, format!("requests_per_unit must be {allowed}, but is `{found}`"))
+    })
 }
 
 fn window(unit: &str) -> Option<&'static str> {

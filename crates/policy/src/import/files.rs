@@ -87,6 +87,7 @@ impl<'a> EnvoyFiles<'a> {
             return Err(Note::warning(1, text));
         }
         let mut apis = String::new();
+        let mut drops_costs = false;
         for (domain, set) in by_domain(sets, domain, &mut notes)? {
             let node = |value| YamlNode::new(set.line, value);
             let text = |text: &str| node(YamlValue::Text(text.to_owned()));
@@ -97,6 +98,7 @@ impl<'a> EnvoyFiles<'a> {
             let api = import_domain(&root, overrun)?;
             apis.extend(["\n", &api.policy]);
             notes.extend(api.notes);
+            drops_costs |= api.drops_costs;
             if apis.len() > POLICY_BYTES_MAX {
                 let text =
                     format!("with this domain, the policy has more than {POLICY_BYTES_MAX} bytes");
@@ -106,7 +108,8 @@ impl<'a> EnvoyFiles<'a> {
         // An anchor has its notes once, however many aliases there are.
         notes.sort_by(|a, b| (a.line, &a.text).cmp(&(b.line, &b.text)));
         notes.dedup();
-        Ok(Imported { policy: format!("{}schema = 1\n{apis}", self.comments(&notes)), notes })
+        let policy = format!("{}schema = 1\n{apis}", self.comments(&notes));
+        Ok(Imported { policy, notes, drops_costs })
     }
 
     /// The notes as comments, with the warnings first.

@@ -36,6 +36,8 @@ pub struct Imported {
     pub policy: String,
     /// What could not be imported, or has another meaning here.
     pub notes: Vec<Note>,
+    /// Whether one of its limits charges nothing for a cost that does not fit.
+    pub drops_costs: bool,
 }
 
 /// A note about one line of the imported file.

@@ -138,3 +138,42 @@ fn kuadrant_reserves_and_commits() {
     assert_eq!([String::new(), "0".repeat(32)].map(|id| commit(id, 5)), [Some(false); 2]);
     assert_eq!(client.left(0, None), Some(65));
 }
+
+/// How many of 30 requests pass, if each is checked at `opening_cost` and then takes 60 tokens.
+fn passes_with_tokens_afterwards(client: &TestClient, opening_cost: u64) -> usize {
+    let mut passed = 0;
+    for _ in 0..30 {
+        if client.left(opening_cost, None).is_some() {
+            client.left(60, None);
+            passed += 1;
+        }
+    }
+    passed
+}
+
+fn due_warnings(client: &TestClient) -> Vec<String> {
+    client.decider.with(|decider| decider.service.look_for_api_alarms())
+}
+
+#[test]
+fn a_limit_that_drops_tokens_is_named_once_with_its_remedy() {
+    for opening_cost in [0, 1] {
+        let client = client("");
+        assert_eq!(passes_with_tokens_afterwards(&client, opening_cost), 30);
+
+        let warnings = due_warnings(&client);
+        assert_eq!(warnings.len(), 1, "{warnings:?}");
+        assert!(warnings[0].contains("`default_ai.tokens`"), "{warnings:?}");
+        assert!(warnings[0].contains("`charge = \"debt\"`"), "{warnings:?}");
+        assert!(due_warnings(&client).is_empty());
+    }
+}
+
+#[test]
+fn a_limit_with_debt_holds_and_raises_no_alarm() {
+    for opening_cost in [0, 1] {
+        let client = client(", charge = 'debt'");
+        assert_eq!(passes_with_tokens_afterwards(&client, opening_cost), 2);
+        assert!(due_warnings(&client).is_empty());
+    }
+}

@@ -253,3 +253,54 @@ fn a_pattern_leaves_out_only_what_it_may_match() {
     let found = envoy(&descriptors(all_meet, 5)).unwrap_err().to_string();
     assert!(found.contains("the policy has more than 1048576 bytes"), "{found}");
 }
+
+/// A rule set in which `QUOTA` stands for a rate with `quota_mode`.
+fn with_quotas(descriptors: &str) -> String {
+    let quota = "quota_mode: true, rate_limit: {unit: day, requests_per_unit: 2}";
+    format!("domain: d\ndescriptors: [{}]\n", descriptors.replace("QUOTA", quota))
+}
+
+#[test]
+fn quota_mode_is_imported_where_a_call_has_one_group() {
+    for descriptors in [
+        "{key: a, QUOTA}, {key: b, rate_limit: {unit: day, requests_per_unit: 1}}",
+        "{key: a, QUOTA}, {key: b, quota_mode: true, rate_limit: {unlimited: true}}",
+        "{key: a, QUOTA}, {key: a, value: vip, QUOTA}",
+        "{key: backend_name, value: x, descriptors: [{key: a, QUOTA}, {key: b, QUOTA}]}",
+    ] {
+        let imported = envoy(&with_quotas(descriptors)).unwrap();
+        compiled(&imported.policy);
+        assert_eq!(imported.notes.len(), 1, "{descriptors}");
+        assert!(!imported.notes[0].changes_rule, "{descriptors}");
+    }
+}
+
+#[test]
+fn quota_mode_is_refused_where_either_quota_lets_a_call_pass() {
+    for (descriptors, fallback) in [
+        ("{key: tenant, QUOTA}, {key: pool, QUOTA}", "pool"),
+        ("{key: a, QUOTA, descriptors: [{key: b, QUOTA}]}", "a_b"),
+        ("{key: generic_key, QUOTA}, {key: generic_key, value: b, QUOTA}", "generic_key_b"),
+    ] {
+        let error = envoy(&with_quotas(descriptors)).unwrap_err();
+        assert!(error.text.contains(&format!("`otherwise = \"{fallback}\"`")), "{error}");
+    }
+}
+
+#[test]
+fn quota_mode_for_several_backends_warns_of_failover() {
+    let descriptors = "{key: backend_name, value: a, QUOTA}, {key: backend_name, value: b, QUOTA}";
+    let imported = envoy(&with_quotas(descriptors)).unwrap();
+    assert!(imported.notes[0].changes_rule);
+    assert!(imported.notes[0].text.contains("does not fail over"));
+}
+
+#[test]
+fn the_quotas_of_envoy_ai_gateway_always_make_debt() {
+    let rules = with_quotas("{key: backend_name, QUOTA}");
+    assert!(envoy(&rules).unwrap().drops_costs);
+
+    let imported = envoy(&rules.replace("domain: d", "domain: ai-gateway-quota")).unwrap();
+    assert!(imported.policy.contains("fixed = \"2/day\", charge = \"debt\""));
+    assert!(!imported.drops_costs);
+}

@@ -42,11 +42,14 @@ pub enum ApiAlarm {
     SwitchedOff,
     /// A limit waits for reports, and none come.
     NoReports,
+    /// A limit does not charge the costs that a gateway sends after the response.
+    DroppedCosts,
 }
 
 impl ApiAlarm {
     /// All alarms.
-    pub const ALL: [Self; 3] = [Self::Unmatched, Self::SwitchedOff, Self::NoReports];
+    pub const ALL: [Self; 4] =
+        [Self::Unmatched, Self::SwitchedOff, Self::NoReports, Self::DroppedCosts];
 
     /// The value of the label in metrics.
     pub const fn name(self) -> &'static str {
@@ -54,6 +57,7 @@ impl ApiAlarm {
             Self::Unmatched => "unmatched",
             Self::SwitchedOff => "switched_off",
             Self::NoReports => "no_reports",
+            Self::DroppedCosts => "dropped_costs",
         }
     }
 }
@@ -88,11 +92,13 @@ impl ApiAlarms {
     pub(super) fn look(&mut self, service: &Service, now: u64) -> Vec<String> {
         let (before, mut due) = (core::mem::take(&mut self.raised), Vec::new());
         let loaded = service.policy.load();
+        let dropping = service.observe.activity.dropped_costs.look(now);
         for api in loaded.policy.handles().iter().filter(|handle| handle.class().is_none()) {
             let off = switched_off(api, loaded.overrides().compiled(), service.now().utc);
             let unmatched = self.unmatched(service.cells(), api, off.is_some(), now);
             let unreported = self.unreported(service, api, now);
-            let found = [Vec::from_iter(unmatched), Vec::from_iter(off), unreported];
+            let dropped = dropped_costs(api, &dropping);
+            let found = [Vec::from_iter(unmatched), Vec::from_iter(off), unreported, dropped];
             for (alarm, sentences) in ApiAlarm::ALL.into_iter().zip(found) {
                 let key = (alarm, api.api_number());
                 for sentence in sentences {
@@ -191,6 +197,28 @@ impl Run {
             && self.first_at.is_some_and(|at| now >= at + seconds_min)
             && now < self.last_at + IDLE_SECONDS_MAX
     }
+}
+
+/// The sentences for the limits of an API that are among those `dropping` costs.
+fn dropped_costs(api: &Handle, dropping: &[LimitId]) -> Vec<String> {
+    let mut sentences = Vec::new();
+    for limit in api.limits() {
+        // A new policy may have brought the remedy.
+        if !dropping.contains(&limit.id) || limit.makes_debt() {
+            continue;
+        }
+        let target = if limit.is_link() { "its chain `split = true` and" } else { "it" };
+        sentences.push(format!(
+            "the limit `{}.{}` drops costs that do not fit, and then lets the same subject pass at \
+             cost 0 or 1: if the gateway sends tokens after the response, the limit does not hold; \
+             give {target} `charge = \"debt\"` (docs/guides/envoy-migration.md)",
+            api.api(),
+            limit.name
+        ));
+    }
+    // The windows of a limit have one sentence.
+    sentences.dedup();
+    sentences
 }
 
 /// The sentence for an API that has limits which can deny, but none with its overrides for all keys.

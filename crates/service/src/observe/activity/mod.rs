@@ -7,6 +7,7 @@
 //! | `offenders`, `summary` | Who is denied most, and who is nearest to a quota? |
 //! | `forecast` | When will a subject run out? |
 //! | `api_alarms` | Which APIs have limits that deny nothing? |
+//! | `dropped_costs` | Which limits drop the tokens that a gateway sends afterwards? |
 //! | `local_answers` | Does this node answer by itself? |
 //! | `trouble` | What is wrong? |
 //!
@@ -22,6 +23,8 @@ mod summary;
 mod forecast;
 
 mod api_alarms;
+
+mod dropped_costs;
 
 mod local_answers;
 
@@ -45,6 +48,7 @@ use crate::observe::episodes::{HistoryAnswer, HistoryQuestion};
 use crate::{RedisLimiter, RedisNode, Service, lock};
 
 pub use api_alarms::ApiAlarm;
+pub use dropped_costs::GatewayCheck;
 pub use forecast::Forecast;
 pub use local_answers::LOCAL_ANSWERS;
 pub use offenders::Lookback;
@@ -67,6 +71,7 @@ pub(super) struct Activity {
     traffic: Mutex<traffic::Traffic>,
     forecasts: Mutex<forecast::Forecasts>,
     api_alarms: Mutex<api_alarms::ApiAlarms>,
+    dropped_costs: dropped_costs::DroppedCosts,
     local_answers: Mutex<local_answers::LocalAnswers>,
 }
 
@@ -199,6 +204,13 @@ impl Service {
     /// node calls it once a second.
     pub fn look_for_api_alarms(&self) -> Vec<String> {
         lock(&self.observe.activity.api_alarms).look(self, self.uptime().get() / SECOND)
+    }
+
+    /// Notes a check for [`ApiAlarm::DroppedCosts`]. `subject` returns a hash of who is limited. It
+    /// is called only for limits that have lately denied a cost above 1.
+    #[inline]
+    pub fn note_gateway_check(&self, check: GatewayCheck, subject: impl FnOnce() -> u64) {
+        self.observe.activity.dropped_costs.note(check, subject);
     }
 
     /// Whether the API with this number had an alarm at the last look.

@@ -1,0 +1,55 @@
+//! Tells the service what became of the costs in a call, so that it can warn of limits that drop
+//! tokens which come after the response. It changes no decision.
+
+use std::hash::{DefaultHasher, Hash, Hasher};
+
+use tollkeeper_engine::decision::Reading;
+use tollkeeper_engine::quota::Quota;
+use tollkeeper_policy::{Handle, Limit};
+use tollkeeper_service::observe::activity::GatewayCheck;
+use tollkeeper_service::{Batch, PartOutcome, Service};
+
+use super::parse;
+use super::proto::{RateLimitDescriptor, RateLimitRequest};
+use super::reply::OutcomeIndex;
+
+/// Notes the checks of a decided call. `outcomes` has one entry for each descriptor.
+pub(super) fn note(
+    service: &Service,
+    batch: &Batch,
+    handle: &Handle,
+    message: &RateLimitRequest,
+    outcomes: &[OutcomeIndex],
+) {
+    for (descriptor, outcome) in message.descriptors.iter().zip(outcomes) {
+        let OutcomeIndex::Part { check, part } = *outcome else { continue };
+        let PartOutcome::Decided { readings, limits, .. } = batch.part(check, part) else {
+            continue;
+        };
+        let cost = parse::stated_cost(message, descriptor).unwrap_or(1);
+
+        for (reading, index) in readings.iter().zip(limits) {
+            let Some(limit) = handle.limits().get(usize::from(*index)) else { continue };
+            if may_drop_costs(limit, reading) {
+                let check = GatewayCheck { limit: limit.id, cost, passed: reading.passes() };
+                service.note_gateway_check(check, || subject_hash(descriptor));
+            }
+        }
+    }
+}
+
+/// Whether a limit adds up the costs of checks, but only as far as they fit.
+fn may_drop_costs(limit: &Limit, reading: &Reading) -> bool {
+    let adds_up =
+        !matches!(reading.quota, Quota::Cap(_) | Quota::Blocked(_) | Quota::Concurrent(_));
+    adds_up && !limit.makes_debt() && !limit.counts_reports()
+}
+
+/// A gateway sends the same entries before and after the response.
+fn subject_hash(descriptor: &RateLimitDescriptor) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    for entry in &descriptor.entries {
+        entry.value.hash(&mut hasher);
+    }
+    hasher.finish()
+}

@@ -1,0 +1,107 @@
+//! Decides whether rules with `quota_mode` keep their meaning as ordinary limits.
+//!
+//! envoyproxy/ratelimit groups the quotas of a call by backend and model. A quota that names neither
+//! is a group of its own. The call passes while one group has units in all its quotas. Here, every
+//! limit can deny a call. So the two agree if a call has only one group.
+
+use std::collections::HashSet;
+
+use super::{ImportedRate, Level, Note, Rule};
+
+/// The keys whose values name a group.
+const GROUP_KEYS: [&str; 2] = ["backend_name", "model_name_override"];
+
+/// Keys whose values Envoy's config chooses. One call often has several values for them.
+const LABEL_KEYS: [&str; 5] =
+    ["generic_key", "header_match", "query_match", "masked_remote_address", "remote_address_match"];
+
+const ONE_GROUP: &str = "rules with `quota_mode` become ordinary limits, which decide the same \
+    unless a call sends one key with several values";
+
+const SEVERAL_MODELS: &str = "`quota_mode` does not fail over here: a call that names several \
+    backends or models is denied once one of them has used its quota; give each its own route";
+
+/// Whether one call can match two quotas in different groups.
+enum Overlap {
+    /// Not if it has one value for each key, or it would change no decision.
+    Harmless,
+    /// Only if its route has several backends or models.
+    OnFailover,
+    /// Nothing in the rules prevents it.
+    Possible,
+}
+
+/// Returns the note on a domain's rules with `quota_mode`, if it has any.
+///
+/// # Errors
+/// If an ordinary call can match two quotas, and should pass while either has units.
+pub(super) fn check(rules: &[Rule]) -> Result<Option<Note>, Note> {
+    let quotas: Vec<&Rule> = rules
+        .iter()
+        .filter(|rule| rule.quota_mode && !matches!(rule.rate, ImportedRate::Unlimited))
+        .collect();
+
+    let mut failover_line = None;
+    for (index, later) in quotas.iter().enumerate() {
+        for earlier in &quotas[..index] {
+            match overlap(earlier, later) {
+                Overlap::Harmless => {}
+                Overlap::OnFailover => failover_line = failover_line.or(Some(later.line)),
+                Overlap::Possible => return Err(refusal(earlier, later)),
+            }
+        }
+    }
+
+    Ok(match failover_line {
+        Some(line) => Some(Note::warning(line, SEVERAL_MODELS)),
+        None => quotas.first().map(|rule| Note::remark(rule.line, ONE_GROUP)),
+    })
+}
+
+fn overlap(first: &Rule, second: &Rule) -> Overlap {
+    if (first.shadow && second.shadow) || replaces(first, second) || replaces(second, first) {
+        return Overlap::Harmless;
+    }
+
+    let pairs = first.levels.iter().zip(&second.levels);
+    let shared = pairs.take_while(|(a, b)| a.key == b.key && a.place == b.place).count();
+    let has_group = |levels: &[Level]| levels.iter().any(names_group);
+    let first_rest = &first.levels[shared..];
+    let second_rest = &second.levels[shared..];
+    if has_group(&first.levels[..shared]) && !has_group(first_rest) && !has_group(second_rest) {
+        return Overlap::Harmless;
+    }
+
+    // Rules that branch at two values of one key are for different requests.
+    match (first_rest.first(), second_rest.first()) {
+        (Some(a), Some(b)) if a.key == b.key && names_group(a) => Overlap::OnFailover,
+        (Some(a), Some(b)) if a.key == b.key && !LABEL_KEYS.contains(&a.key.as_str()) => {
+            Overlap::Harmless
+        }
+        _ => Overlap::Possible,
+    }
+}
+
+fn names_group(level: &Level) -> bool {
+    GROUP_KEYS.contains(&level.key.as_str())
+}
+
+fn replaces(rule: &Rule, other: &Rule) -> bool {
+    rule.replaces.iter().any(|(_, name)| other.name.as_ref() == Some(name))
+}
+
+fn refusal(earlier: &Rule, later: &Rule) -> Note {
+    let mut taken = HashSet::new();
+    let first = earlier.free_name(&taken);
+    taken.insert(first.clone());
+    let second = later.free_name(&taken);
+
+    let text = format!(
+        "`quota_mode` lets a call pass while `{first}` or `{second}` has units, but here each limit \
+         can deny it; if no call matches both, remove `quota_mode`; if they count the same calls, \
+         keep only the larger; or else send their keys in one descriptor, and write a chain with \
+         `otherwise = \"{second}\"` on `{first}`, whose quotas add up \
+         (docs/guides/envoy-migration.md#quota-mode)"
+    );
+    Note::warning(later.line, text)
+}
