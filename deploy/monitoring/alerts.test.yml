@@ -307,6 +307,15 @@ tests:
       - *quiet
       - <<: *firing
         exp_samples: [{labels: '{alertname="TollkeeperApiSwitchedOff"}', value: 1}]
+  # A limit drops the tokens of one customer for a few minutes, and later for good.
+  - interval: 1m
+    input_series:
+      - *up
+      - {series: 'tollkeeper_api_alarm{api="a",alarm="dropped_costs"}', values: 0x2 1x3 0x3 1x19}
+    promql_expr_test:
+      - *quiet
+      - <<: *firing
+        exp_samples: [{labels: '{alertname="TollkeeperCostsDropped"}', value: 1}]
   # One node gets the checks and another the reports, until these stop.
   - interval: 1m
     input_series:

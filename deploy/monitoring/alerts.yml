@@ -81,6 +81,13 @@ groups:
         annotations:
           summary: A limit of {{ $labels.api }} counts only reports and gets none, so it denies nothing. Have the gateway send them.
           runbook_url: docs/operating/troubleshooting.md#limits-that-deny-nothing
+      - alert: TollkeeperCostsDropped
+        expr: max by (job, api) (tollkeeper_api_alarm{alarm="dropped_costs"}) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A gateway sends the tokens of {{ $labels.api }} after each call, and a limit drops them. Give it `charge = "debt"`.
+          runbook_url: docs/operating/troubleshooting.md#limits-that-deny-nothing
       - alert: TollkeeperSevereAlarm
         expr: tollkeeper_cluster_alarm{alarm=~"log_full|diverged"} == 1
         labels: {severity: critical}

@@ -271,7 +271,8 @@ const REPORTS: Metric = counter(
 const API_ALARM: Metric = gauge(
     "tollkeeper_api_alarm",
     "1 while limits of an API deny nothing: its requests match none (unmatched), overrides have \
-     switched all off (switched_off), or one waits for reports that do not come (no_reports).",
+     switched all off (switched_off), one waits for reports that do not come (no_reports), or \
+     one drops tokens that come after the call (dropped_costs).",
 );
 const LOCAL_ANSWERS: Metric = counter(
     "tollkeeper_local_answers_total",
