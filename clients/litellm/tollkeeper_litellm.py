@@ -22,6 +22,7 @@ from litellm.proxy._types import ProxyException, UserAPIKeyAuth
 API = os.environ.get("TOLLKEEPER_API", "litellm")
 DEFAULT_MAX_TOKENS = int(os.environ.get("TOLLKEEPER_MAX_TOKENS", 4096))
 LEASE = float(os.environ.get("TOLLKEEPER_LEASE", 1800))
+SENDS_PARTS = os.environ.get("TOLLKEEPER_TOKEN_PARTS") == "1"
 
 # The calls that generate text, each with the field that limits the length of its answer.
 LENGTH_FIELDS = {
@@ -101,7 +102,12 @@ class Limiter(CustomLogger):
         """LiteLLM also calls this when a stream has ended, or its client has left."""
         if call := call_of(kwargs):
             used = kwargs.get("standard_logging_object")
-            await end(call, costs(used["total_tokens"], used["response_cost"]) if used else {})
+            amounts = costs(used["total_tokens"], used["response_cost"]) if used else {}
+            if used and SENDS_PARTS:
+                usage = member(used.get("metadata"), "usage_object")
+                cached = cached_tokens(usage) or cached_tokens(member(response_obj, "usage"))
+                amounts |= token_parts(used["prompt_tokens"], used["completion_tokens"], cached)
+            await end(call, amounts)
 
     async def async_post_call_failure_hook(
         self,
@@ -115,7 +121,8 @@ class Limiter(CustomLogger):
             return
         used, dollars = request_data.get("combined_usage_object"), request_data.get("response_cost")
         if isinstance(used, litellm.Usage) and used.completion_tokens:
-            await end(call, costs(used.total_tokens, dollars or 0))
+            parts = token_parts(used.prompt_tokens, used.completion_tokens, cached_tokens(used))
+            await end(call, costs(used.total_tokens, dollars or 0) | parts)
         elif call.is_answered or dollars or isinstance(original_exception, litellm.Timeout):
             # The model may have done work, but its usage is unknown. So charge the estimate.
             await end(call, {})
@@ -156,9 +163,9 @@ def bound_and_estimate(data: Data, call_type: str) -> dict[str, int]:
             answer = data[field] = min(int(longest), DEFAULT_MAX_TOKENS)
         answer *= max(1, count(data, "n"), count(data, "best_of"))
     if not model:
-        return costs(prompt + answer, 0)
+        return costs(prompt + answer, 0) | token_parts(prompt, answer, 0)
     dollars = prompt * (model.input_cost_per_token or 0) + answer * (model.output_cost_per_token or 0)
-    return costs(prompt + answer, dollars)
+    return costs(prompt + answer, dollars) | token_parts(prompt, answer, 0)
 
 
 def prompt_tokens(model: str, data: Data) -> int:
@@ -183,6 +190,24 @@ def count(data: Data, field: str) -> int:
 def costs(tokens: int, dollars: float) -> dict[str, int]:
     # Without the first rounding, the error of a float could cost a whole micro-dollar.
     return {"tokens": tokens, "microdollars": math.ceil(round(dollars * 1e6, 3))}
+
+
+def token_parts(prompt: int, answer: int, cached: int) -> dict[str, int]:
+    """Disjoint parts for a weighted sum. LiteLLM counts cached tokens within the prompt."""
+    if not SENDS_PARTS:
+        return {}
+    cached = min(cached, prompt)
+    return {"input": prompt - cached, "output": answer, "cached": cached}
+
+
+def cached_tokens(usage: object) -> int:
+    details = member(usage, "prompt_tokens_details") or member(usage, "input_tokens_details")
+    cached = member(details, "cached_tokens")
+    return max(cached, 0) if isinstance(cached, int) else 0
+
+
+def member(value: object, name: str) -> object:
+    return value.get(name) if isinstance(value, dict) else getattr(value, name, None)
 
 
 limiter = Limiter()

@@ -167,6 +167,9 @@ fn explained(report: &ExplainReport) -> String {
         if limit.fits == Some(false) && !limit.standby {
             let retry = match (limit.retry.as_deref(), limit.retry_after_ns) {
                 (Some("after"), Some(nanos)) => format!("retry in {}", duration(nanos)),
+                _ if limit.kind == "prepaid" && limit.quota.is_none() => {
+                    "needs a grant of credits".to_owned()
+                }
                 (Some("on_others"), _) => "retry when others give back".to_owned(),
                 _ if limit.of == Some(0) => "blocked".to_owned(),
                 _ => "never passes at this cost".to_owned(),
@@ -223,6 +226,10 @@ fn row(limit: &LimitState, why: &mut String) -> [String; 7] {
     }
     if limit.pays || limit.standby && limit.applies {
         notes.push(if limit.pays { "pays" } else { "on standby" }.to_owned());
+    }
+    if limit.kind == "prepaid" && limit.quota.is_none() {
+        let debt = limit.used.unwrap_or(0).saturating_sub(limit.of.unwrap_or(0));
+        notes.extend((debt > 0).then(|| format!("debt {debt}")));
     }
     notes.extend(limit.otherwise.as_ref().map(|next| format!("otherwise {next}")));
     notes.extend(limit.overridden.as_ref().map(|of| format!("override: {of}")));

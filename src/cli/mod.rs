@@ -40,6 +40,8 @@ mod pages;
 
 mod identities;
 
+mod credits;
+
 mod bulk;
 
 mod history;
@@ -128,6 +130,8 @@ enum CliCommand {
     Override(overrides::OverrideCommand),
     #[command(about = "Record which account and tier an API key or session has")]
     Identity(identities::IdentityCommand),
+    #[command(about = "Grant, revoke and show prepaid credits")]
+    Credits(credits::CreditsCommand),
     #[command(about = "Say which clients may do what, and make their tokens")]
     Principal(principals::PrincipalCommand),
     #[command(about = "Show a server's policy, counters, rates and connections")]
@@ -191,6 +195,7 @@ pub(crate) fn run() -> ExitCode {
         CliCommand::History(history) => history.run(),
         CliCommand::Override(overrides) => overrides.run(&old_names),
         CliCommand::Identity(identity) => identity.run(),
+        CliCommand::Credits(credits) => credits.run(),
         CliCommand::Principal(principal) => principal.run(),
         CliCommand::Status(status) => status.run(),
         CliCommand::Top(top) => top.run(),

@@ -10,6 +10,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
+use crate::engine::credits::Balance;
 use crate::engine::key::Seed;
 use crate::frontends::http::admin::bodies::{PolicyApplied, PolicyFile, PolicyFiles};
 use crate::frontends::http::api::header_of;
@@ -331,7 +332,7 @@ fn header_for(api: &Handle, slot: &AttributeSlot) -> String {
 
 /// The lines below the summary of an API.
 fn details(api: &Handle) -> String {
-    [attributes(api), guessed_customer(api), left_on_log(api), kept(api)].concat()
+    [attributes(api), guessed_customer(api), left_on_log(api), kept(api), payments(api)].concat()
 }
 
 /// The attributes of an API as a table, or nothing if it reads none.
@@ -386,7 +387,7 @@ fn left_on_log(api: &Handle) -> String {
 /// What the totals of an API's limits cost, or nothing.
 fn kept(api: &Handle) -> String {
     let line = |limit: &Limit| {
-        let (totals, bytes) = limit.kept_size()?;
+        let (totals, bytes) = limit.listed_keep().and(limit.kept_size())?;
         // A snapshot may need a copy, so they count twice.
         let counted = (2 * bytes).div_ceil(10);
         Some(format!(
@@ -395,6 +396,40 @@ fn kept(api: &Handle) -> String {
         ))
     };
     api.limits().iter().filter_map(line).collect()
+}
+
+/// What the balances and split chains of an API cost, and which chains should split.
+fn payments(api: &Handle) -> String {
+    let mut lines = Vec::new();
+    for limit in api.limits() {
+        let name = limit.full_name();
+        // Like totals, balances count twice.
+        if limit.is_prepaid() {
+            let counted = (2 * (Balance::BYTES + 3 * Balance::GRANT_BYTES)).div_ceil(10);
+            lines.push(format!(
+                "  {name} is a prepaid balance of {} bytes for each customer and {} for each grant, \
+                 plus names, ids and reasons: {counted} MB of --max-memory for 100,000 with 3 grants each\n",
+                Balance::BYTES,
+                Balance::GRANT_BYTES
+            ));
+        }
+        if limit.listed_keep().is_none()
+            && let Some((_, bytes)) = limit.kept_size()
+        {
+            let counted = (2 * bytes).div_ceil(10);
+            lines.push(format!(
+                "  {name} remembers what it has paid in about {bytes} bytes for each customer: \
+                 {counted} MB of --max-memory for 100,000\n"
+            ));
+        }
+    }
+    for name in api.chains_to_split() {
+        lines.push(format!(
+            "  advice: one link of the chain of {name} pays a whole request, so large costs and \
+             estimates change the bill; with `split = true` each link pays what it has\n"
+        ));
+    }
+    lines.concat()
 }
 
 impl Show {

@@ -55,8 +55,8 @@ struct AddPrincipalArgs {
     /// The client's name
     name: String,
     /// What it may do, separated by commas: check, peek, inline (bring its own limits), permits
-    /// (release and renew them), adjust, scripts (send Lua scripts to the Redis port), admin
-    /// (change the server; includes scripts), all
+    /// (release and renew them), adjust, scripts (send Lua scripts to the Redis port), credits
+    /// (grant, revoke and show them), admin (change the server; includes scripts and credits), all
     #[arg(long, value_name = "RIGHTS", default_value = "check,peek,permits", value_parser = Rights::parse)]
     rights: Rights,
     /// The only API that it may use; repeat it for several. Inline limits and the keys of Redis

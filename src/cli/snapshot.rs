@@ -140,9 +140,18 @@ pub(super) fn report(verified: &VerifiedSnapshot<MappedFile>, limits: &[LimitNam
             "changed_meanwhile": totals.before_images,
         },
         "sessions": totals.sessions,
+        "balances": balances(verified),
         "windows": sections(SectionKind::Windows),
         "limits": Value::from_iter(limits),
     })
+}
+
+fn balances(verified: &VerifiedSnapshot<MappedFile>) -> u64 {
+    let sections = verified.outline().sections.iter();
+    sections
+        .filter(|section| section.kind == SectionKind::Balances)
+        .map(|section| u64::from(section.records))
+        .sum()
 }
 
 fn as_text(verified: &VerifiedSnapshot<MappedFile>, limits: usize) -> String {
@@ -154,6 +163,7 @@ fn as_text(verified: &VerifiedSnapshot<MappedFile>, limits: usize) -> String {
          counters   {} narrow, {} wide, {} sliding, {} permits; {} changed meanwhile\n\
          redis      {} keys\n\
          sessions   {}\n\
+         credits    {} balances and voided ids\n\
          file       {} bytes in {} sections\n",
         header.number,
         format_id(header.instance),
@@ -167,6 +177,7 @@ fn as_text(verified: &VerifiedSnapshot<MappedFile>, limits: usize) -> String {
         totals.before_images,
         totals.stored,
         totals.sessions,
+        balances(verified),
         totals.bytes,
         totals.sections,
     )

@@ -202,6 +202,7 @@ mod tests {
             binding: Some(Binding { name: name.clone(), window: window.clone() }),
             limits: vec![LimitReport {
                 standby: false,
+                paid: None,
                 name,
                 window,
                 kind: "bucket",

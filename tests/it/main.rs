@@ -26,6 +26,7 @@ mod clients;
 mod clocks;
 mod cluster;
 mod console;
+mod credits;
 mod delay;
 mod disks;
 mod drain;

@@ -75,6 +75,8 @@ fn serve_examples(directory: &Directory) -> Daemon {
     directory.write("studio.toml", include_str!("../../examples/policies/studio.toml"));
     let kept = "plan = { per = ['account'], calendar = '9/month', keep = '400day' }";
     directory.write("shop.toml", &format!("schema = 1\n[api.shop.limit]\n{kept}"));
+    let prepaid = "credits = { per = ['account'], prepaid = true }";
+    directory.write("store.toml", &format!("schema = 1\n[api.store.limit]\n{prepaid}"));
     let policy = directory.0.display().to_string();
     let proxy = ["--http-trusted", "127.0.0.1", "--http-headers", "account=X-Account"];
     serve_policy(&policy, &[&["--data", &format!("{policy}/data")], &proxy[..]].concat())
@@ -306,7 +308,7 @@ fn the_page_describes_the_routes_of_a_cluster() {
 /// them may not, even with all other rights.
 #[test]
 fn the_page_names_the_rights_of_each_route() {
-    const RIGHTS: [&str; 6] = ["check", "peek", "inline", "permits", "adjust", "admin"];
+    const RIGHTS: [&str; 7] = ["check", "peek", "inline", "permits", "adjust", "credits", "admin"];
     let (page, directory) = (page(), Directory::new("openapi-rights"));
     let daemon = serve_examples(&directory);
     let root = daemon.admin_command(&["principal", "add", "root", "--rights", "all"]).ok().stdout;
@@ -347,7 +349,9 @@ fn the_page_names_the_rights_of_each_route() {
             assert!(may(&[&needed[..], &["inline"]].concat()), "{method} {path}");
             // Only a node that waits to join can create a cluster. Others tell everybody so.
             for lacking in needed.iter().filter(|_| path != "/v1/cluster/init") {
-                let others: Vec<&str> = RIGHTS.into_iter().filter(|it| it != lacking).collect();
+                let mut others: Vec<&str> = RIGHTS.into_iter().filter(|it| it != lacking).collect();
+                // `admin` includes `credits`.
+                others.retain(|right| *right != "admin" || *lacking != "credits");
                 assert!(!may(&others), "{method} {path} does not need `{lacking}`");
             }
         }

@@ -8,7 +8,9 @@ use std::num::NonZeroU32;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use tollkeeper_engine::chain::LINKS_MAX;
-use tollkeeper_engine::charge::{Amend, CHARGES_MAX, Charge, ChargeOn, Effect, LimitId, Link};
+use tollkeeper_engine::charge::{
+    Amend, CHARGES_MAX, Charge, ChargeOn, Effect, LimitId, Link, Sharing,
+};
 use tollkeeper_engine::decision::Refusal;
 use tollkeeper_engine::group::{ANY_POLICY, COMMANDS_MAX, Command, Group, Operands};
 use tollkeeper_engine::key::Key;
@@ -573,7 +575,7 @@ fn template_of(charge: &Charge) -> [u8; TEMPLATE_BYTES] {
     (template[0], template[1]) = (code, shadow | on);
     template[2..4].copy_from_slice(&charge.limit.0.to_le_bytes());
     template[4..8].copy_from_slice(&match charge.on {
-        ChargeOn::Link(Link { chain, rank }) => [chain, rank, 0, 0],
+        ChargeOn::Link(Link { chain, rank, sharing }) => [chain, rank, sharing as u8, 0],
         on => on.patience().millis().to_le_bytes(),
     });
     for (word, to) in words.iter().zip(template[8..].chunks_exact_mut(8)) {
@@ -587,7 +589,7 @@ fn decode_template(mut template: &[u8]) -> Result<Charge, Malformed> {
     let (code, flags) = (template.get_u8(), template.get_u8());
     let limit = LimitId(template.get_u16_le());
     let detail = template.get_u32_le();
-    let [chain, rank, ..] = detail.to_le_bytes();
+    let [chain, rank, sharing, _] = detail.to_le_bytes();
     let words = [template.get_u64_le(), template.get_u64_le(), template.get_u64_le()];
     let quota = Quota::from_words(code, words);
     let quota = quota.ok_or_else(|| malformed("the kind or a number of a quota", code))?;
@@ -599,7 +601,11 @@ fn decode_template(mut template: &[u8]) -> Result<Charge, Malformed> {
         6 => ChargeOn::Debt,
         8 => ChargeOn::Turn(Patience::of(Nanos::from_millis(detail.into()))),
         10 => ChargeOn::Clear,
-        12 if rank < LINKS_MAX => ChargeOn::Link(Link { chain, rank }),
+        12 if rank < LINKS_MAX
+            && let Some(sharing) = Sharing::of_code(sharing) =>
+        {
+            ChargeOn::Link(Link { chain, rank, sharing })
+        }
         _ => return Err(malformed("the flags of a quota", flags)),
     };
     Ok(Charge { key: Key::from_words([0; 2]), quota, cost: 0, limit, effect, on })
@@ -616,7 +622,9 @@ pub(super) fn has_other_window(group: &Bytes, now: Now) -> bool {
     let count = group.get(4..6).map_or(0, |mut count| usize::from(count.get_u16_le()));
     let mut templates = group.get(8..).unwrap_or_default().chunks_exact(TEMPLATE_BYTES).take(count);
     templates.any(|template| match decode_template(template) {
-        Ok(Charge { quota: Quota::Calendar(calendar), .. }) => !calendar.is_for(now),
+        Ok(Charge { quota: Quota::Calendar(calendar) | Quota::Prepaid(calendar), .. }) => {
+            !calendar.is_for(now)
+        }
         _ => false,
     })
 }

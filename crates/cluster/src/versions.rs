@@ -10,6 +10,7 @@ use tollkeeper_engine::charge::{Amend, Charge, ChargeOn};
 use tollkeeper_engine::group::{Command, Group};
 use tollkeeper_engine::memory::HolderStep;
 use tollkeeper_engine::quota::Quota;
+use tollkeeper_engine::reservation::Step;
 use tollkeeper_engine::session::RequestId;
 use tollkeeper_policy::{OperatorChange, Rights};
 
@@ -28,6 +29,8 @@ struct Version {
     command: fn(&Command) -> bool,
     /// Whether a charge needs this version.
     charge: fn(&Charge) -> bool,
+    /// Whether a step of a reservation needs this version.
+    step: fn(&Step) -> bool,
 }
 
 const FIRST: Version = Version {
@@ -37,6 +40,7 @@ const FIRST: Version = Version {
     change: |_| false,
     command: |_| false,
     charge: |_| false,
+    step: |_| false,
 };
 
 /// All versions, the oldest first.
@@ -74,6 +78,7 @@ const VERSIONS: &[Version] = &[
             )
         },
         charge: |charge| matches!(charge.on, ChargeOn::Turn(_)) || is_long(&charge.quota),
+        ..FIRST
     },
     Version {
         rules: SKIPS_RULES,
@@ -89,18 +94,21 @@ const VERSIONS: &[Version] = &[
         },
         charge: |charge| matches!(charge.on, ChargeOn::Clear | ChargeOn::Link(_)),
         change: has_layer,
+        ..FIRST
     },
     // Nodes send new notes and late charges on links only once these rules have begun.
     Version {
         rules: BILLING_RULES,
         protocol: 9,
         language: Some((7, 0x04)),
+        change: concerns_credits,
+        step: Step::has_weights,
         command: |command| match command {
             Command::Revoke { .. }
             | Command::Amend { amend: Amend::Refund { charged_on: Some(_), .. }, .. } => true,
             _ => matches!(command.id(), Some(RequestId::Text(_))),
         },
-        ..FIRST
+        charge: Charge::is_payment,
     },
 ];
 
@@ -152,6 +160,18 @@ fn gives_scripts(change: &[u8]) -> bool {
     change.starts_with(&[2, 6, 0])
         && matches!(decode_change(&change[1..]), Ok(OperatorChange::PutPrincipal(principal))
             if principal.rights.written().contains(Rights::SCRIPTS))
+}
+
+/// Whether an encoded change has orders for credits, or a principal with the bit of the right `credits`.
+fn concerns_credits(change: &[u8]) -> bool {
+    match change {
+        [2, 10, 0, ..] => true,
+        [2, 6, 0, ..] => {
+            matches!(decode_change(&change[1..]), Ok(OperatorChange::PutPrincipal(principal))
+            if principal.rights.written().contains(Rights::CREDITS))
+        }
+        _ => false,
+    }
 }
 
 /// Whether an encoded change concerns an override that is on top of another.
@@ -221,7 +241,9 @@ pub(super) fn mark_of(group: &Group) -> u8 {
         return 0;
     }
     let rules = newest(|version| {
-        group.commands.iter().any(version.command) || group.charges.iter().any(version.charge)
+        group.commands.iter().any(version.command)
+            || group.steps.iter().any(version.step)
+            || group.charges.iter().any(version.charge)
     });
     rules.saturating_sub(UNMARKED_RULES)
 }

@@ -4,6 +4,7 @@
 //! The file of operator changes uses this, and so do the log entries of a cluster.
 
 use tollkeeper_engine::charge::CHARGES_MAX;
+use tollkeeper_engine::credits::Order;
 use tollkeeper_engine::key::Key;
 use tollkeeper_engine::kinds::{Boundaries, Period};
 use tollkeeper_engine::quota::{Align, Kind, Quota, UNITS_MAX};
@@ -11,8 +12,8 @@ use tollkeeper_engine::session::RequestId;
 use tollkeeper_engine::time::{Nanos, Now, Timestamp, UtcTime};
 use tollkeeper_policy::maxima::{KEY_ATTRIBUTES_MAX, LAYERS_MAX, PRINCIPAL_APIS_MAX};
 use tollkeeper_policy::{
-    Account, AccountRef, Identity, Mode, OperatorChange, OperatorRecords, OverrideRecord,
-    Principal, Rights, SetCounter, SetCounters,
+    Account, AccountRef, CreditOrders, Identity, Mode, OperatorChange, OperatorRecords,
+    OverrideRecord, Principal, Rights, SetCounter, SetCounters,
 };
 
 use super::encoding::{ByteReader, put_u64s};
@@ -33,6 +34,8 @@ mod kind {
     pub(super) const PUT_PRINCIPAL: u16 = 6;
     pub(super) const REMOVE_PRINCIPAL: u16 = 7;
     pub(super) const BATCH: u16 = 8;
+    // The mark of a format has the kind 9.
+    pub(super) const CREDITS: u16 = 10;
 }
 
 /// Encodes a change with its kind, for a place outside the file of operator changes.
@@ -154,6 +157,18 @@ pub(super) fn put_change(out: &mut Vec<u8>, change: &OperatorChange) -> u16 {
             put_text(out, name.as_bytes());
             kind::REMOVE_PRINCIPAL
         }
+        OperatorChange::Credits(credits) => {
+            put_orders(out, credits);
+            kind::CREDITS
+        }
+    }
+}
+
+fn put_orders(out: &mut Vec<u8>, credits: &CreditOrders) {
+    out.extend_from_slice(&credits.at.to_le_bytes());
+    out.extend_from_slice(&(credits.orders.len() as u16).to_le_bytes());
+    for order in &credits.orders {
+        order.encode(out);
     }
 }
 
@@ -217,7 +232,7 @@ fn put_counter(out: &mut Vec<u8>, counter: &SetCounter) {
     }
 }
 
-/// The five numbers that describe a quota. `quota_from` is the inverse. A cap and an unlimited
+/// The five numbers that describe a quota. `quota_from` is the inverse. A cap, a balance and an unlimited
 /// quota have no counter that could be set, so they have no numbers.
 fn quota_numbers(quota: &Quota) -> [u64; 5] {
     match quota {
@@ -236,7 +251,7 @@ fn quota_numbers(quota: &Quota) -> [u64; 5] {
         }
         Quota::Concurrent(concurrent) => [concurrent.units(), concurrent.lease().get(), 0, 0, 0],
         Quota::Level(level) => [level.units(), 0, 0, 0, 0],
-        Quota::Cap(_) | Quota::Unlimited(_) | Quota::Blocked(_) => [0; 5],
+        Quota::Cap(_) | Quota::Prepaid(_) | Quota::Unlimited(_) | Quota::Blocked(_) => [0; 5],
     }
 }
 
@@ -272,6 +287,7 @@ pub(super) fn read_change(kind: u16, payload: &[u8]) -> Result<OperatorChange, &
         kind::SET_COUNTERS => OperatorChange::SetCounters(fields.counters()?),
         kind::PUT_PRINCIPAL => OperatorChange::PutPrincipal(fields.principal()?),
         kind::REMOVE_PRINCIPAL => OperatorChange::RemovePrincipal(fields.text()?.into()),
+        kind::CREDITS => OperatorChange::Credits(fields.orders()?),
         kind::BATCH => OperatorChange::Batch(fields.batch()?),
         _ => return Err("the kind of change is unknown"),
     };
@@ -377,6 +393,19 @@ impl<'a> FieldReader<'a> {
         Ok(changes)
     }
 
+    fn orders(&mut self) -> Result<CreditOrders, &'static str> {
+        let at = u32::from_le_bytes(self.array()?);
+        let count = usize::from(u16::from_le_bytes(self.array()?));
+        if count > CreditOrders::MAX {
+            return Err("a change has too many orders for credits");
+        }
+        let mut orders = Vec::new();
+        for _ in 0..count {
+            orders.push(Order::decode(&mut self.0.0).ok_or("an order for credits is malformed")?);
+        }
+        Ok(CreditOrders { at, orders })
+    }
+
     fn principal(&mut self) -> Result<Principal, &'static str> {
         let name = self.text()?.into();
         let token = if self.bool()? { Some(self.array()?) } else { None };
@@ -431,7 +460,7 @@ fn quota_from(kind: Kind, [a, b, c, d, e]: [u64; 5]) -> Option<Quota> {
         }
         Kind::Concurrent => Quota::concurrent(a, Nanos::new(b)),
         Kind::Level => Quota::level(a),
-        Kind::Cap => return None,
+        Kind::Cap | Kind::Prepaid => return None,
     };
     quota.ok()
 }

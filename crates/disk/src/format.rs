@@ -27,7 +27,7 @@ pub enum Format {
     /// overrides on top and attributes of accounts.
     Five,
     /// What the release of format 5 would call damaged, or misread: gaps, carried units, request ids of
-    /// callers, and a change of a billing day.
+    /// callers, prepaid credits, and a change of a billing day.
     Six,
 }
 
@@ -86,6 +86,8 @@ impl Format {
             return Self::Five;
         }
         Self::four_if(match change {
+            OperatorChange::Credits(_) => return Self::Six,
+            OperatorChange::PutPrincipal(principal) if has_credits(principal) => return Self::Six,
             OperatorChange::Batch(_) => true,
             OperatorChange::PutIdentity(_) | OperatorChange::RemoveIdentity { .. } => {
                 change.is_of_account()
@@ -103,7 +105,7 @@ impl Format {
     /// above its maximum, and would never find the tiers of accounts.
     pub(super) fn of_records(records: &OperatorRecords) -> Self {
         let OperatorRecords { overrides, identities, principals } = records;
-        if identities.has_transitions() {
+        if identities.has_transitions() || principals.iter().any(has_credits) {
             return Self::Six;
         }
         if identities.shelves().iter().any(|shelf| account_attribute(&shelf.attribute).is_some())
@@ -135,6 +137,10 @@ impl Format {
 
 fn names_long_period(record: &OverrideRecord) -> bool {
     record.quota.as_ref().is_some_and(|text| text.contains("quarter") || text.contains("year"))
+}
+
+fn has_credits(principal: &Principal) -> bool {
+    principal.rights.written().contains(Rights::CREDITS)
 }
 
 fn has_new_right(principal: &Principal) -> bool {

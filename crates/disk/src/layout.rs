@@ -126,12 +126,14 @@ pub enum SectionKind {
     TextIds = 20,
     /// For each principal, how far those are forgotten.
     ForgottenIds = 21,
+    /// Prepaid credits, with a record for each balance.
+    Balances = 22,
     /// Totals.
     End = 255,
 }
 
 impl SectionKind {
-    const ALL: [Self; 22] = [
+    const ALL: [Self; 23] = [
         Self::Limits,
         Self::Windows,
         Self::Narrow,
@@ -153,6 +155,7 @@ impl SectionKind {
         Self::GapsOfCustomers,
         Self::TextIds,
         Self::ForgottenIds,
+        Self::Balances,
         Self::End,
     ];
 
@@ -180,6 +183,7 @@ impl SectionKind {
             Self::GapsOfCustomers => "gaps of customers",
             Self::TextIds => "request ids",
             Self::ForgottenIds => "forgotten request ids",
+            Self::Balances => "prepaid balances",
             Self::End => "end",
         }
     }
@@ -196,7 +200,7 @@ impl SectionKind {
             Self::SessionPermits => Some(SESSION_PERMIT_BYTES),
             Self::SessionPayers => Some(SESSION_PAYERS_BYTES),
             Self::Holders | Self::RedisKeys | Self::KeptLimits | Self::Customers => None,
-            Self::GapsOfLimits | Self::GapsOfCustomers | Self::TextIds => None,
+            Self::GapsOfLimits | Self::GapsOfCustomers | Self::TextIds | Self::Balances => None,
             Self::Skips | Self::ForgottenIds => Some(2 * size_of::<u64>()),
             Self::RedisLink => Some(size_of::<u64>()),
             Self::End => Some(END_BYTES),

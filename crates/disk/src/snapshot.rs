@@ -9,7 +9,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use tollkeeper_engine::charge::LimitId;
+use tollkeeper_engine::credits::{Balance, SavedCredits};
 use tollkeeper_engine::memory::Ledger;
+use tollkeeper_engine::quota::Kind;
 use tollkeeper_engine::reservation::{RECORDS_MAX, Reservation};
 use tollkeeper_engine::session::{GivenPermit, SavedSession, SavedTextIds};
 use tollkeeper_engine::state::{Capture, Contents, Saved, Skip, State};
@@ -142,6 +144,9 @@ pub(super) fn write<S: Storage>(
         pace,
         |out, reservation| {
             need(Format::four_if(reservation.has_long_period()));
+            if reservation.has_weights() || reservation.has_payments() {
+                need(Format::Six);
+            }
             reservation.write(&mut |words| put_u64s(out, words));
         },
     )?;
@@ -169,6 +174,7 @@ pub(super) fn write<S: Storage>(
     let before_images = snapshot.changes();
     drop(snapshot);
     need(out.put_totals(saved.totals, pace)?);
+    need(out.put_credits(saved.credits, &limits, pace)?);
     need(out.put_text_ids(saved.text_ids, pace)?);
     out.put_each(SectionKind::RedisKeys, saved.store.live(now.time), pace, |out, entry| {
         need(Format::four_if(!entry.is_old()));
@@ -270,8 +276,12 @@ impl<F: File> SectionWriter<F> {
         let pages = totals.pages.values();
         let mut customers =
             pages.flat_map(|page| sorted(page, |_, customer| customer.has_additions())).peekable();
-        let format =
-            if head.is_some() || customers.peek().is_some() { Format::Six } else { Format::Five };
+        let has_unlisted = totals.series.values().any(|series| !series.is_listed());
+        let format = if head.is_some() || has_unlisted || customers.peek().is_some() {
+            Format::Six
+        } else {
+            Format::Five
+        };
         self.put_each(SectionKind::GapsOfLimits, head, pace, |out, head| {
             head.encode_additions(out)
         })?;
@@ -279,6 +289,20 @@ impl<F: File> SectionWriter<F> {
             customer.encode_additions(key, out);
         })?;
         Ok(format)
+    }
+
+    /// Writes the balances, and returns the format that they and their limits need.
+    fn put_credits(
+        &mut self,
+        credits: SavedCredits,
+        limits: &[LimitName],
+        pace: &mut dyn FnMut(),
+    ) -> io::Result<Format> {
+        self.put_each(SectionKind::Balances, credits.iter(), pace, |out, (key, balance)| {
+            balance.encode(key, out);
+        })?;
+        let has_prepaid = limits.iter().any(|limit| limit.kind == Kind::Prepaid);
+        Ok(if has_prepaid || !credits.is_empty() { Format::Six } else { Format::Three })
     }
 
     /// Writes the request ids of callers, and returns the format that they need.
@@ -552,6 +576,9 @@ impl<B: Deref<Target = [u8]> + Sync> VerifiedSnapshot<B> {
             "the gaps of a key are malformed",
             |reader| saved.totals.decode_additions_of_customer(&mut reader.0),
         )?;
+        self.read_each(SectionKind::Balances, "a prepaid balance is malformed", |reader| {
+            Balance::decode(&mut reader.0).map(|(key, balance)| saved.credits.insert(key, balance))
+        })?;
         self.read_each(SectionKind::TextIds, "a request id is malformed", |reader| {
             saved.text_ids.decode(&mut reader.0)
         })?;

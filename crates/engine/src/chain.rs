@@ -8,7 +8,8 @@
 //!
 //! So the rest of the engine sees one limit for each chain, and the wait of a denial is that of the
 //! earliest link. The policy ends a chain where an operator has blocked a link, so every link that comes
-//! here may fall through.
+//! here may fall through. Chains that split a cost are [payments](super::payment). They come here only
+//! if a node decides alone, and then one link pays.
 
 use super::charge::{Charge, ChargeOn, Effect, Link};
 use super::decision::Reading;
@@ -17,7 +18,7 @@ use super::kinds::CounterStorage;
 /// The most links of a chain.
 pub const LINKS_MAX: u8 = 3;
 
-/// Which link has paid in each of the first eight chains of a check, two bits each.
+/// Which link has paid last in each of the first eight chains of a check, two bits each.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Payers(pub u16);
 
@@ -31,20 +32,30 @@ impl Payers {
     /// The later links among some charges. The first link stands for a chain that has none of those.
     pub fn among<'c>(charges: impl Iterator<Item = &'c Charge>) -> Self {
         let links = charges.filter_map(|charge| charge.on.link());
-        let bits = |link: Link| u16::from(link.rank).unbounded_shl(2 * u32::from(link.chain));
-        Self(links.map(bits).fold(0, |all, bits| all | bits))
+        let mut ranks = [0; 8];
+        for link in links {
+            if let Some(last) = ranks.get_mut(usize::from(link.chain)) {
+                *last = link.rank.max(*last);
+            }
+        }
+        Self(ranks.iter().rfold(0, |bits, rank| bits << 2 | u16::from(*rank)))
     }
 
-    /// Whether a charge was made. `None`: it is of a chain after the eighth.
+    /// Whether a refund concerns a charge: it was made, or its chain splits. `None`: it is of a chain after
+    /// the eighth.
     pub fn has(self, charge: &Charge) -> Option<bool> {
-        let Some(Link { chain, rank }) = charge.on.link() else { return Some(true) };
+        if charge.on.split_chain().is_some() { Some(true) } else { self.is_last(charge) }
+    }
+
+    fn is_last(self, charge: &Charge) -> Option<bool> {
+        let Some(Link { chain, rank, .. }) = charge.on.link() else { return Some(true) };
         Some(self.0.checked_shr(2 * u32::from(chain))? & 3 == u16::from(rank))
     }
 
     /// Makes later readings of the same charges show these payers.
     pub fn show(self, charges: &[Charge], readings: &mut [Reading]) {
         for (charge, reading) in charges.iter().zip(readings) {
-            if let Some(has_paid) = self.has(charge) {
+            if let Some(has_paid) = self.is_last(charge) {
                 reading.effect = if has_paid { charge.effect } else { Effect::Standby };
             }
         }
@@ -77,7 +88,7 @@ pub fn choose(charges: &[Charge], readings: &mut [Reading]) {
     let of = |link| (0..charges.len()).filter(move |index| charges[*index].on.link() == Some(link));
     let links = || charges.iter().enumerate().filter_map(|(at, own)| Some((at, own.on.link()?)));
     links().for_each(|(index, _)| readings[index].effect = Effect::Standby);
-    for (first, Link { chain, .. }) in links() {
+    for (first, Link { chain, sharing, .. }) in links() {
         if links().any(|(index, link)| index < first && link.chain == chain) {
             continue;
         }
@@ -89,8 +100,9 @@ pub fn choose(charges: &[Charge], readings: &mut [Reading]) {
             };
             Some((of(link).map(hardness).max()?, link.rank))
         };
-        let softest = (0..LINKS_MAX).filter_map(|rank| hardness_of(Link { chain, rank })).min();
-        for index in softest.into_iter().flat_map(|(_, rank)| of(Link { chain, rank })) {
+        let softest =
+            (0..LINKS_MAX).filter_map(|rank| hardness_of(Link { chain, rank, sharing })).min();
+        for index in softest.into_iter().flat_map(|(_, rank)| of(Link { chain, rank, sharing })) {
             readings[index].effect = charges[index].effect;
         }
     }

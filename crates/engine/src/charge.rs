@@ -1,5 +1,6 @@
 //! What a check charges: resolved charges, after all rules of the policy have been applied.
 
+use super::decision::Reading;
 use super::key::Key;
 use super::kinds::Fill;
 use super::quota::{Kind, Quota};
@@ -26,6 +27,27 @@ pub struct Link {
     pub chain: u8,
     /// How many links come before it.
     pub rank: u8,
+    /// How the links share a cost. It is the same for all of them.
+    pub sharing: Sharing,
+}
+
+/// How the links of a chain share a cost. Logs and snapshots have these numbers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub enum Sharing {
+    /// The first link that has room for all of it pays.
+    #[default]
+    Whole = 0,
+    /// Each link [pays what it has](super::payment). A balance alone is such a chain of one link.
+    Split = 1,
+    /// The same, with the meaning of [`ChargeOn::Debt`].
+    SplitDebt = 2,
+}
+
+impl Sharing {
+    /// The one with this number.
+    pub fn of_code(code: u8) -> Option<Self> {
+        [Self::Whole, Self::Split, Self::SplitDebt].get(usize::from(code)).copied()
+    }
 }
 
 /// What the verdict of a limit does.
@@ -67,7 +89,24 @@ impl ChargeOn {
     /// Whether the limit learns a cost only after the request was served.
     #[inline]
     pub const fn is_afterwards(self) -> bool {
-        matches!(self, Self::Report | Self::Debt)
+        matches!(self, Self::Report) || self.is_debt()
+    }
+
+    /// Whether the cost is that of an earlier request, and is charged whatever the verdict.
+    #[inline]
+    pub const fn is_debt(self) -> bool {
+        matches!(self, Self::Debt | Self::Link(Link { sharing: Sharing::SplitDebt, .. }))
+    }
+
+    /// The number of its chain, if that splits costs.
+    #[inline]
+    pub const fn split_chain(self) -> Option<u8> {
+        match self {
+            Self::Link(Link { chain, sharing: Sharing::Split | Sharing::SplitDebt, .. }) => {
+                Some(chain)
+            }
+            _ => None,
+        }
     }
 
     /// Whether a cost that does not fit may change the counter all the same.
@@ -126,7 +165,33 @@ impl Charge {
 
     /// The same charge outside its chain, once it is known who pays.
     pub fn apart(self) -> Self {
-        if self.on.link().is_some() { Self { on: ChargeOn::Allow, ..self } } else { self }
+        let on = if self.on.is_debt() { ChargeOn::Debt } else { ChargeOn::Allow };
+        if self.on.link().is_some() { Self { on, ..self } } else { self }
+    }
+
+    /// The same charge, in a chain that shares costs in this way.
+    pub fn sharing(self, sharing: Sharing) -> Self {
+        self.on
+            .link()
+            .map_or(self, |link| Self { on: ChargeOn::Link(Link { sharing, ..link }), ..self })
+    }
+
+    /// The units that it takes if it pays: its cost, or in a split chain its part of that.
+    #[inline(always)]
+    pub fn part(&self, reading: &Reading) -> u64 {
+        if self.on.split_chain().is_some() { reading.cost.min(self.cost) } else { self.cost }
+    }
+
+    /// Whether it is on a prepaid balance.
+    #[inline]
+    pub fn is_prepaid(&self) -> bool {
+        matches!(self.quota, Quota::Prepaid(_))
+    }
+
+    /// Whether it is a [payment](super::payment), which the table cannot decide by itself.
+    #[inline]
+    pub fn is_payment(&self) -> bool {
+        self.on.split_chain().is_some() || self.is_prepaid()
     }
 
     /// Whether it takes units from a level that is a link.
@@ -137,6 +202,6 @@ impl Charge {
     /// Whether a check changes the counter even if it is denied.
     #[inline]
     pub fn counts_denials(&self) -> bool {
-        self.on == ChargeOn::Always || self.on == ChargeOn::Debt && self.cost > 0
+        self.on == ChargeOn::Always || self.on.is_debt() && self.cost > 0
     }
 }

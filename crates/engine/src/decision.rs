@@ -71,7 +71,7 @@ pub struct Reading {
     pub quota: Quota,
     /// How full the counter is: charged if the check was allowed, else unchanged.
     pub fill: Fill,
-    /// Units that the check asked for.
+    /// Units that the check asked for. If a link of a split chain pays, its part of them.
     pub cost: u64,
     /// Whether this limit alone would have allowed the request.
     pub fits: bool,
@@ -141,6 +141,9 @@ impl Reading {
 
     #[cold]
     fn wait(&self) -> Retry {
+        if let Quota::Prepaid(_) = self.quota {
+            return Retry::OnOthers(None);
+        }
         if self.cost > self.quota.limit() {
             return Retry::Never;
         }
@@ -273,6 +276,11 @@ pub enum Refusal {
         /// The number that was asked for.
         used: u64,
     },
+    /// Caller: only grants and revocations change what a customer has paid for.
+    #[error(
+        "a prepaid balance cannot be reset or set; use `tollkeeper credits grant` or `tollkeeper credits revoke`"
+    )]
+    BalanceCannotBeSet,
     /// Us: the check waited too long after it was resolved, and the calendar windows that it knows
     /// have ended.
     #[error("the check waited for longer than a calendar window lasts")]

@@ -45,10 +45,18 @@ pub mod session;
 
 pub mod command;
 
-pub mod reservation;
-
 pub mod totals;
 
+#[cfg(not(table_model))]
+pub mod credits;
+
+#[cfg(not(table_model))]
+pub mod payment;
+
+#[cfg(not(table_model))]
+pub mod reservation;
+
+#[cfg(not(table_model))]
 pub mod group;
 
 #[cfg(not(table_model))]

@@ -11,7 +11,7 @@ use tollkeeper_engine::key::Seed;
 use tollkeeper_platform::clock;
 use tollkeeper_platform::logging;
 use tollkeeper_policy::{ChangeResult, LoadErrors, OutOfNumbers, Policy};
-use tollkeeper_service::{NoRoom, Service, lock};
+use tollkeeper_service::{NoRoom, ReplaceError, Service, check_balances, lock};
 
 use super::StartError;
 use super::cluster::host::PolicySources;
@@ -58,6 +58,8 @@ pub(super) enum NotApplied {
     Invalid(LoadErrors),
     #[error("{0}")]
     Numbers(#[from] OutOfNumbers),
+    #[error("{0}")]
+    Refused(#[from] ReplaceError),
     #[error("cannot change {FILE_NAME} in the data directory: {0}")]
     Disk(#[from] io::Error),
     #[error("{0}")]
@@ -84,12 +86,21 @@ impl AppliedPolicy {
         let Saved { over, policy } =
             Saved::decode(&bytes).ok_or_else(|| unusable("it is damaged".into()))?;
         if over != version {
-            logging::info!("the policy's files have changed, and replace the applied policy");
-            applied.save(None).map_err(|error| unusable(error.to_string()))?;
             return Ok(applied);
         }
         *own = (policy.compile(seed).map_err(unusable)?, policy.origin);
         Ok(Self { own: Mutex::new((version, true)), ..applied })
+    }
+
+    /// Removes an applied policy that changed files have replaced. A start that refuses those files must not
+    /// get here, because the balances may need the applied policy.
+    pub(super) fn forget_replaced(&self) -> Result<(), StartError> {
+        let is_in_force = lock(&self.own).1;
+        if is_in_force || !self.file.as_ref().is_some_and(|path| path.exists()) {
+            return Ok(());
+        }
+        logging::info!("the policy's files have changed, and replace the applied policy");
+        self.save(None).map_err(|error| StartError::Refused(NotApplied::Disk(error).to_string()))
     }
 
     /// The version of the node's own files, as it has last loaded them.
@@ -124,13 +135,24 @@ impl AppliedPolicy {
         let mut own = lock(&self.own);
         let policy = service.compile_policy(&files).map_err(NotApplied::Invalid)?;
         let (version, origin) = (policy.version(), format!("{origin}, by `policy apply`"));
+        check_balances(service.state(), &policy).map_err(ReplaceError::from)?;
         let prepared = service.prepare_policy(policy)?;
         self.save(Some(Saved {
             over: own.0,
             policy: PolicySources { origin: origin.clone(), texts: files },
         }))?;
+        if let Err(error) = service.replace(prepared, origin, clock::wall_now(), service.numbers())
+        {
+            // A first grant has come meanwhile. The next start needs the policy that stays in force.
+            let loaded = service.loaded();
+            let policy = PolicySources {
+                origin: loaded.origin.clone(),
+                texts: loaded.policy.sources().to_vec(),
+            };
+            self.save(own.1.then_some(Saved { over: own.0, policy }))?;
+            return Err(error.into());
+        }
         own.1 = true;
-        service.replace(prepared, origin, clock::wall_now(), service.numbers())?;
         Ok(version)
     }
 

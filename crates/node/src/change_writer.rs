@@ -174,8 +174,8 @@ impl ChangeSaver {
     /// be remembered, because the service has their records.
     fn remember(&mut self, records: impl IntoIterator<Item = ChangeRecord>) {
         for record in records {
-            if let OperatorChange::SetCounters(set) = &record.change {
-                self.counters += set.counters.len();
+            if let count @ 1.. = counters_in(&record.change) {
+                self.counters += count;
                 self.sets.push_back(record);
             }
         }
@@ -201,9 +201,7 @@ impl ChangeSaver {
         let in_snapshots = self.service.change_queue().in_snapshots();
         let is_there = |record: &mut ChangeRecord| record.number <= in_snapshots;
         while let Some(record) = self.sets.pop_front_if(is_there) {
-            if let OperatorChange::SetCounters(set) = &record.change {
-                self.counters -= set.counters.len();
-            }
+            self.counters -= counters_in(&record.change);
         }
     }
 
@@ -225,6 +223,15 @@ impl ChangeSaver {
     fn stamp(&self, number: u64) -> ChangeStamp {
         let time = self.service.now().time;
         ChangeStamp { number, time, wall: clock::wall_now() }
+    }
+}
+
+/// How many counters a change sets. An order for credits counts as one, because snapshots have its result too.
+fn counters_in(change: &OperatorChange) -> usize {
+    match change {
+        OperatorChange::SetCounters(set) => set.counters.len(),
+        OperatorChange::Credits(credits) => credits.orders.len(),
+        _ => 0,
     }
 }
 

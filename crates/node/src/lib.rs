@@ -276,6 +276,7 @@ pub fn run(config: &Config, restore: Restore, ready: fn(&str)) -> Result<(), Sta
     let state = State::new(config.keys_max, &seed);
     let restored = home.as_mut().map(|home| restore::restore(home, restore, &policy, &state, wall));
     let mut restored = restored.transpose()?.unwrap_or_default();
+    applied.forget_replaced()?;
     let clock = Clock::resume(restored.now(), started);
     if config.is_for_tests {
         logging::warn!("this server is for tests: clients may reset it, and move its clock");

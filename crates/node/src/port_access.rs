@@ -12,7 +12,7 @@ use super::certificates::Setup;
 use super::{StartError, text_file};
 
 /// The default rights at the ports that have nothing for administrators.
-const USUAL: Rights = Rights::ALL.without(Rights::ADMIN);
+const USUAL: Rights = Rights::ALL.without(Rights::ADMIN).without(Rights::CREDITS);
 
 impl Setup<'_> {
     /// Who may use a port, and what for.

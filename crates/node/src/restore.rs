@@ -11,6 +11,7 @@ use tollkeeper_engine::state::{Contents, State};
 use tollkeeper_engine::time::{Nanos, Now, Timestamp, UtcTime};
 use tollkeeper_platform::logging;
 use tollkeeper_policy::{LimitInfo, OperatorChange, OperatorRecords, Policy, SetCounters};
+use tollkeeper_service::check_balances;
 
 use super::StartError;
 
@@ -35,7 +36,7 @@ pub(super) struct Restored {
     pub(super) taken_at: UtcTime,
     /// Number of the last operator change.
     pub(super) last: u64,
-    /// Changes that set counters, and that may not be in every snapshot.
+    /// Changes that set counters or order credits, and that may not be in every snapshot.
     pub(super) sets: Vec<ChangeRecord>,
     /// What operators have recorded.
     pub(super) records: OperatorRecords,
@@ -69,7 +70,9 @@ pub(super) fn restore(
     if which == Restore::Previous {
         state.totals().note_restore(wall);
     }
+    state.credits().watch(policy.low_levels());
     restore_changes(home, &mut restored, policy, state, wall)?;
+    check_balances(state, policy).map_err(|error| StartError::Refused(error.to_string()))?;
     state.table().reach(restored.now());
     state.table().recognize_buckets(&policy.buckets(), restored.now());
     Ok(restored)
@@ -151,6 +154,14 @@ fn restore_changes(
                     let is_set = set_again(counters, policy, state);
                     set += usize::from(is_set);
                     refused += usize::from(!is_set);
+                }
+                changed.sets.push(record);
+            }
+            OperatorChange::Credits(ref credits) => {
+                if record.number > after {
+                    for order in &credits.orders {
+                        state.credits().replay(order, credits.at);
+                    }
                 }
                 changed.sets.push(record);
             }

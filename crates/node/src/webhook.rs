@@ -1,10 +1,11 @@
-//! Delivers notices (a subject has reached a `notify` threshold) to `--webhook`, signed as the
+//! Delivers notices (a subject has reached a `notify` threshold, or a balance is low) to `--webhook`, signed as the
 //! Standard Webhooks specification says.
 //!
 //! A notice waits in the [`outbox`] until the receiver has taken it. One thread keeps the outbox, and
 //! each attempt has a thread of its own. With a data directory the outbox is also a file, so it
 //! survives a restart.
 
+mod low_balance;
 mod outbox;
 
 use std::collections::BTreeMap;
@@ -52,6 +53,9 @@ const STACK_BYTES: usize = 512 << 10;
 /// How often new notices are fetched during an attempt.
 const BUSY_WAIT: Duration = Duration::from_millis(10);
 
+/// How often low balances are fetched while nothing else happens.
+const IDLE_WAIT: Duration = Duration::from_secs(1);
+
 /// A notice that was displaced from the outbox can be queued again after this long, or once the outbox
 /// is empty. If it could be at once, notices would displace each other without end.
 const DISPLACED_NANOS: u64 = 60 * SECOND;
@@ -80,18 +84,27 @@ pub(super) fn start(config: &Config, service: &Arc<Service>) -> Result<(), Start
     let file = config.data.as_ref().map(|data| data.join(OUTBOX));
     let run = move || match webhook {
         Some(webhook) => Courier::load(service, file).run(&notices, &Arc::new(webhook)),
-        None => {
-            for _ in notices {
-                service.notices().dropped.fetch_add(1, Ordering::Relaxed);
-                report(
-                    &service,
-                    Some("the policy has `notify`, but the server has no `--webhook`".into()),
-                );
-            }
-        }
+        None => drop_all(&service, &notices),
     };
     let started = std::thread::Builder::new().name("webhook".to_owned()).spawn(run);
     started.map(drop).map_err(|source| StartError::System { what: "thread for webhooks", source })
+}
+
+/// Counts and reports the notices of a server that has no receiver.
+fn drop_all(service: &Service, notices: &Receiver<Notice>) {
+    loop {
+        let reached = u64::from(notices.recv_timeout(IDLE_WAIT).is_ok());
+        let falls = service.take_low_balances(usize::MAX);
+        for (key, count) in [("notify", reached), ("low", falls.all.len() as u64 + falls.dropped)] {
+            if count > 0 {
+                service.notices().dropped.fetch_add(count, Ordering::Relaxed);
+                report(
+                    service,
+                    Some(format!("the policy has `{key}`, but the server has no `--webhook`")),
+                );
+            }
+        }
+    }
 }
 
 /// Records for the console whether delivery fails. Logs when it begins or stops failing.
@@ -169,7 +182,7 @@ impl Courier {
                 notices.recv_timeout(Duration::from_nanos(SLOW_NANOS)).ok()
             } else {
                 self.release_displaced();
-                notices.recv().ok()
+                notices.recv_timeout(IDLE_WAIT).ok()
             };
             for notice in first.into_iter().chain(notices.try_iter()).take(NOTICES_MAX) {
                 match body(&notice, &self.service.loaded().policy).and_then(message) {
@@ -181,6 +194,7 @@ impl Courier {
                     ),
                 }
             }
+            self.add_low_balances();
             self.keep_records();
             let Some((number, message)) = self.outbox.begin(SystemClock::raw()) else { continue };
             let (webhook, ended) = (Arc::clone(webhook), ended.clone());
@@ -188,6 +202,20 @@ impl Courier {
             let send = move || drop(ended.send((number, webhook.send(&message))));
             if let Err(error) = thread.stack_size(STACK_BYTES).spawn(send) {
                 self.end(number, Err(format!("cannot start a thread: {error}")));
+            }
+        }
+    }
+
+    /// Takes only as many as the outbox has room for, because no request brings a dropped one back.
+    fn add_low_balances(&mut self) {
+        let falls = self.service.take_low_balances(NOTICES_MAX.saturating_sub(self.outbox.len()));
+        if falls.dropped > 0 {
+            self.note_dropped("too many balances were low at once", falls.dropped, None);
+        }
+        for fall in &falls.all {
+            match low_balance::body(&self.service, fall).and_then(message) {
+                Some(message) => self.add(message),
+                None => self.note_dropped("their balances were given up", 1, None),
             }
         }
     }

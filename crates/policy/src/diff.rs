@@ -1,5 +1,7 @@
 //! Compares two policies: what changes for callers, and which counters keep their usage.
 
+mod balances;
+
 use core::fmt;
 use std::collections::{BTreeSet, HashMap, VecDeque};
 
@@ -73,6 +75,7 @@ impl fmt::Display for CounterFate {
                 f.write_str("starts at 0: requests that run now are not counted")
             }
             Self::New(Kind::Level) => f.write_str("starts at 0: what is in use now is not counted"),
+            Self::New(Kind::Prepaid) => f.write_str("every balance starts empty"),
             Self::New(_) => f.write_str("everybody starts with a full quota"),
             Self::Partly(windows) if windows.is_empty() => f.write_str("other usage is kept"),
             Self::Partly(windows) => {
@@ -121,14 +124,22 @@ pub fn render_changes(changes: &[Change]) -> String {
 /// Lists what changes when `new` replaces `old`. Another order or another spelling is no change.
 pub fn diff(old: &Policy, new: &Policy) -> Vec<Change> {
     let handles = |api: &str| old.handle_of(api, None).zip(new.handle_of(api, None));
-    let (old, new) = (Page::all(old), Page::all(new));
-    let mut apis: Vec<&str> = old.iter().chain(&new).map(|page| page.api).collect();
+    let old_pages = Page::all(old);
+    let new_pages = Page::all(new);
+    let mut apis: Vec<&str> = old_pages.iter().chain(&new_pages).map(|page| page.api).collect();
     apis.sort_unstable();
     apis.dedup();
     let mut changes = Vec::new();
     for api in apis {
-        compare(api, handles(api), entries(&old, api), entries(&new, api), &mut changes);
+        compare(
+            api,
+            handles(api),
+            entries(&old_pages, api),
+            entries(&new_pages, api),
+            &mut changes,
+        );
     }
+    balances::annotate(old, new, &mut changes);
     changes
 }
 
@@ -185,6 +196,9 @@ fn compare(
                 fate = Some(CounterFate::Partly(Vec::new()));
             }
             details.extend(keys);
+        }
+        if details.is_empty() && fate == Some(CounterFate::New(Kind::Prepaid)) {
+            details.push("an attribute in `per` is read in another way".to_owned());
         }
         details.extend(moved_totals(&before.windows, &entry.windows));
         if !details.is_empty() {
@@ -310,7 +324,7 @@ fn changed_defaults(before: &Handle, after: &Handle, limit: &Limit) -> Vec<Strin
         Some(&handle.declaration(name)?.default.as_ref()?.value)
     }
     let Some(calendar) = &limit.calendar else { return Vec::new() };
-    let overlap = if limit.keep.is_some() { ", and totals that overlap" } else { "" };
+    let overlap = if limit.listed_keep().is_some() { ", and totals that overlap" } else { "" };
 
     let mut found = Vec::new();
     for (_, slot) in (0..).zip(after.slots()).filter(|(index, _)| calendar.reads(*index)) {
@@ -328,11 +342,12 @@ fn changed_defaults(before: &Handle, after: &Handle, limit: &Limit) -> Vec<Strin
 /// Warns if a limit with totals gets another anchor or zone.
 fn moved_totals(old: &[&Limit], new: &[&Limit]) -> Option<String> {
     let has_moved = |new: &&Limit| {
-        let old = old.iter().find(|old| old.window == new.window && old.keep.is_some());
-        new.keep.is_some() && old.is_some_and(|old| old.window_identity != new.window_identity)
+        let old = old.iter().find(|old| old.window == new.window && old.listed_keep().is_some());
+        new.listed_keep().is_some()
+            && old.is_some_and(|old| old.window_identity != new.window_identity)
     };
     let warning = "warning: its windows move at once, so new totals overlap the running ones";
-    new.iter().any(has_moved).then(|| warning.to_owned())
+    new.iter().filter(|limit| !limit.is_prepaid()).any(has_moved).then(|| warning.to_owned())
 }
 
 /// How a setting differs: `status 429 → 403`. `None` if it does not.

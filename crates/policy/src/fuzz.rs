@@ -3,11 +3,13 @@
 use core::cell::OnceCell;
 
 use tollkeeper_engine::charge::Charge;
+use tollkeeper_engine::decision::Decision;
 use tollkeeper_engine::fuzzing::Choices;
+use tollkeeper_engine::group::{Command, Details, Operands, Outcome};
 use tollkeeper_engine::key::Seed;
 use tollkeeper_engine::kinds::Period;
 use tollkeeper_engine::quota::{Align, Kind};
-use tollkeeper_engine::table::{Stamp, Table};
+use tollkeeper_engine::state::State;
 use tollkeeper_engine::time::{Nanos, Now, Timestamp, UtcTime};
 
 use super::datetime::{Anchor, Zone, boundaries, parse_rfc3339, write_rfc3339};
@@ -91,7 +93,7 @@ struct World<'a> {
     policy: &'a Policy,
     text: &'a str,
     choices: Choices<'a>,
-    table: Table,
+    state: State,
     scratch: Scratch,
     identities: Identities,
     overrides: Overrides,
@@ -119,13 +121,28 @@ fn resolve(
     Some((resolved.rule, all.collect()))
 }
 
+/// `None` if the engine refuses the check.
+fn decide_charges(
+    state: &State,
+    charges: &[Charge],
+    now: Now,
+    details: &mut Details,
+) -> Option<Decision> {
+    let command = Command::Check { charges: charges.len() as u16, id: None };
+    let operands = Operands { charges, ..Operands::default() };
+    match state.apply_at((command, operands), now, details) {
+        Outcome::Decided(decision) => Some(decision),
+        _ => None,
+    }
+}
+
 impl<'a> World<'a> {
     fn new(policy: &'a Policy, text: &'a str, choices: &'a [u8]) -> Self {
         Self {
             policy,
             text,
             choices: Choices(choices),
-            table: Table::new(64, &SEED),
+            state: State::new(64, &SEED),
             scratch: Scratch::default(),
             identities: Identities::default(),
             overrides: Overrides::default(),
@@ -192,22 +209,22 @@ impl<'a> World<'a> {
             overrides: Some(&self.overrides).filter(|it| !it.is_empty()),
         };
         let (scratch, mut rendered) = (&mut self.scratch, Rendered::default());
-        let (mut charges, mut limits, mut readings) = (Vec::new(), Vec::new(), Vec::new());
+        let mut charges = Vec::new();
+        let mut limits = Vec::new();
+        let mut details = Details::default();
+        handle.keep_payment_totals(&self.state, now.utc);
         match handle.resolve(request, &context, scratch, &mut charges, &mut limits) {
             Ok(resolved) => {
-                let decision = match handle.ruled(&resolved, now) {
-                    Some(decision) => Ok(decision),
-                    None => {
-                        self.table.pin().check(&charges, &mut Stamp::new(|| now), &mut readings)
-                    }
-                };
-                if let Ok(decision) = decision {
+                let ruled = handle.ruled(&resolved, now);
+                let decision =
+                    ruled.or_else(|| decide_charges(&self.state, &charges, now, &mut details));
+                if let Some(decision) = decision {
                     handle.render(
                         &resolved,
                         &limits,
                         (request, &self.identities),
                         &decision,
-                        &readings,
+                        &details.readings,
                         &mut rendered,
                     );
                 }

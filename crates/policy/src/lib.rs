@@ -40,6 +40,7 @@ pub mod import;
 
 // What operators ask for and change while a policy is in force.
 mod allowed_scripts;
+mod balances;
 mod describe;
 mod diff;
 mod numbers;
@@ -69,9 +70,12 @@ mod mistakes;
 #[cfg(test)]
 mod plans;
 #[cfg(test)]
+mod selling;
+#[cfg(test)]
 mod testing;
 
 pub use allowed_scripts::AllowedScripts;
+pub use balances::{CustomerError, PrepaidLimit};
 pub use compile::overrides::OverrideText;
 pub use compiled::{BUILT_IN, LimitInfo, Policy, Source, version_text};
 pub use datetime::month::Month;
@@ -82,7 +86,7 @@ pub use examples::EXAMPLES;
 pub use legacy::names::WindowChange;
 pub use numbers::{NumberedName, Numbers, OutOfNumbers, RuleNumbers};
 pub use operator_change::{
-    ChangeResult, OperatorChange, OperatorRecords, SetCounter, SetCounters, batches,
+    ChangeResult, CreditOrders, OperatorChange, OperatorRecords, SetCounter, SetCounters, batches,
 };
 pub use override_book::OverrideBook;
 pub use override_records::{

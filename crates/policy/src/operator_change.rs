@@ -2,6 +2,7 @@
 //! to a value. They are saved, and a cluster replicates them.
 
 use tollkeeper_engine::charge::{Charge, LimitId};
+use tollkeeper_engine::credits::{Order, OrderError, Ordered};
 use tollkeeper_engine::key::Key;
 use tollkeeper_engine::kinds::CounterStorage;
 use tollkeeper_engine::quota::Quota;
@@ -51,6 +52,22 @@ pub enum OperatorChange {
     RemovePrincipal(Box<str>),
     /// Changes of overrides, identities and accounts, all or none. It needs format 4.
     Batch(Vec<Self>),
+    /// Prepaid credits were granted, revoked or given up. It needs format 6.
+    Credits(CreditOrders),
+}
+
+/// Orders for prepaid credits. Each has its own outcome.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CreditOrders {
+    /// The second of the calendar in which they were made. A cluster uses that of their entry.
+    pub at: u32,
+    /// At most [`CreditOrders::MAX`].
+    pub orders: Vec<Order>,
+}
+
+impl CreditOrders {
+    /// The most orders of one change.
+    pub const MAX: usize = 1024;
 }
 
 /// The most [weight](OperatorChange::weight) of a batch with several changes. Checks wait while a
@@ -132,7 +149,7 @@ pub struct OperatorRecords {
 
 impl OperatorRecords {
     /// Records a change that was in force before. It must be valid, and is not checked again.
-    /// Counters are not recorded here.
+    /// Counters and credits are not recorded here.
     pub fn replay(&mut self, change: OperatorChange) {
         match change {
             OperatorChange::SetOverride(record) => _ = self.overrides.put(&record),
@@ -146,7 +163,7 @@ impl OperatorRecords {
             OperatorChange::Batch(changes) => changes.into_iter().for_each(|it| self.replay(it)),
             OperatorChange::PutPrincipal(principal) => _ = self.principals.put(principal),
             OperatorChange::RemovePrincipal(name) => _ = self.principals.remove(&name),
-            OperatorChange::SetCounters(_) => {}
+            OperatorChange::SetCounters(_) | OperatorChange::Credits(_) => {}
         }
     }
 
@@ -194,6 +211,8 @@ pub enum ChangeResult {
     Batch(Vec<Self>),
     /// The policy with this version is in force.
     Policy(u64),
+    /// The outcome of each order for credits.
+    Credits(Vec<Result<Ordered, OrderError>>),
 }
 
 impl ChangeResult {

@@ -97,7 +97,7 @@ impl OverrideRecord {
             !limit.is_fallback && (self.limit == "*" || limit.is_named(&self.limit))
         });
         let named: Vec<u16> = named.map(|(index, _)| index).collect();
-        let mut kept = limits().filter(|(_, limit)| limit.keep.is_some());
+        let mut kept = limits().filter(|(_, limit)| limit.listed_keep().is_some());
         let (_, limit) = kept
             .clone()
             .find(|(index, _)| named.contains(index))

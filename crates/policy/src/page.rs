@@ -6,7 +6,7 @@
 
 use tollkeeper_engine::charge::ChargeOn;
 use tollkeeper_engine::quota::{Align, Kind};
-use tollkeeper_engine::reservation::Unsettled;
+use tollkeeper_engine::reservation::{Unsettled, Weight};
 use tollkeeper_engine::time::Nanos;
 
 use super::compiled::Policy;
@@ -17,8 +17,8 @@ use super::runtime::reply::ReplyHeader;
 use super::runtime::template::{Figure, Placeholder, ShownLimit, Template, TemplatePart};
 use super::text::amount::format_duration;
 use super::text::document::{
-    ApiText, ClassText, EnvoyText, LimitText, MatchText, REQUESTS, RuleText, TextsByDenial,
-    TierText,
+    ApiText, ClassText, EnvoyText, LimitText, MatchText, PartText, REQUESTS, RuleText,
+    TextsByDenial, TierText,
 };
 use super::text::field::Form;
 use super::text::presets::PolicyForm;
@@ -277,6 +277,7 @@ pub(super) fn limit<'a>(text: &'a LimitText, handle: &'a Handle) -> PageEntry<'a
         tz,
         anchor,
         meter,
+        parts,
         costs,
         mode,
         charge,
@@ -295,6 +296,7 @@ pub(super) fn limit<'a>(text: &'a LimitText, handle: &'a Handle) -> PageEntry<'a
         skip_missing,
         answer,
         otherwise,
+        payment,
     } = text;
     let QuotaContext { kind: _, measure, align, lease, block } = quota_context;
     let windows: Vec<&Limit> =
@@ -338,6 +340,7 @@ pub(super) fn limit<'a>(text: &'a LimitText, handle: &'a Handle) -> PageEntry<'a
     let settings = vec![
         quotas,
         PageSetting::new("meter", meter.as_ref().map_or(REQUESTS, |meter| &meter.value), REQUESTS),
+        weights(parts),
         match per.as_slice() {
             // A cap looks at one request alone.
             [] if *kind == Kind::Cap => PageSetting::new("per", "request", "request"),
@@ -346,6 +349,9 @@ pub(super) fn limit<'a>(text: &'a LimitText, handle: &'a Handle) -> PageEntry<'a
         },
         PageSetting::new("HEAD", if is_head_apart { "apart from GET" } else { "as GET" }, "as GET"),
         PageSetting::new("otherwise", value_or_none(otherwise.as_ref()), NONE),
+        PageSetting::new("split", payment.split_at.is_some().to_string(), "false"),
+        PageSetting::new("was", value_or_none(payment.was.as_ref()), NONE),
+        PageSetting::new("low", payment.low.map_or(NONE.to_owned(), |low| low.to_string()), NONE),
         PageSetting::list("pays only for", heads(name, handle), NONE),
         PageSetting::list("on", on.as_deref().map_or(Vec::new(), matches), "every request"),
         PageSetting::list("except", matches(except), NONE),
@@ -381,6 +387,26 @@ pub(super) fn limit<'a>(text: &'a LimitText, handle: &'a Handle) -> PageEntry<'a
         windows: if counts { windows } else { Vec::new() },
         ..PageEntry::new(PageSection::Limit, &name.value, settings)
     }
+}
+
+/// The weights of a meter that is a sum.
+fn weights(parts: &[PartText]) -> PageSetting {
+    if parts.is_empty() {
+        return PageSetting::new("weights", NONE, NONE);
+    }
+    let mut all = Vec::new();
+    for part in parts {
+        let meter = &part.meter.value;
+        for row in rows(&part.weights, &Weight::to_string) {
+            let case = if row.case.is_empty() {
+                meter.clone()
+            } else {
+                format!("{meter} with {}", row.case)
+            };
+            all.push(Row::new(case, row.value));
+        }
+    }
+    PageSetting { name: "weights", rows: all, is_default: false }
 }
 
 /// A setting that each window of a limit has. It has one row if all are alike.

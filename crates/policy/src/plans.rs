@@ -39,6 +39,9 @@ struct Shop {
 impl Shop {
     fn new(text: &str) -> Self {
         let (policy, state) = (compile_text(text), State::new(1000, &SEED));
+        if let Some(handle) = policy.handle_of("shop", None) {
+            handle.keep_payment_totals(&state, Now::default().utc);
+        }
         Self { policy, state, book: OverrideBook::default(), now: Now::default() }
     }
 

@@ -20,8 +20,8 @@ pub type TokenHash = [u8; 32];
 
 /// What a client may do. The first six bits are those of the binary protocol.
 ///
-/// `admin` includes `scripts`, because an administrator could give itself that right. So `scripts`
-/// is not written beside `admin`, as a bit or as a name. That keeps `all` readable for nodes and
+/// `admin` includes `scripts` and `credits`, because an administrator could give itself those rights. So they
+/// are not written beside `admin`, as bits or as names. That keeps `all` readable for nodes and
 /// commands that know only six rights.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Rights(u8);
@@ -43,16 +43,21 @@ impl Rights {
     pub const ADMIN: Self = Self(1 << 5);
     /// Send Lua scripts to the Redis port, and remove them. To run one needs other rights.
     pub const SCRIPTS: Self = Self(1 << 6);
+    /// Grant and revoke prepaid credits, and read statements.
+    pub const CREDITS: Self = Self(1 << 7);
     /// Everything.
-    pub const ALL: Self = Self(0x7F);
+    pub const ALL: Self = Self(0xFF);
 
-    const NAMES: [(&'static str, Self); 7] = [
+    const IN_ADMIN: Self = Self::SCRIPTS.union(Self::CREDITS);
+
+    const NAMES: [(&'static str, Self); 8] = [
         ("check", Self::CHECK),
         ("peek", Self::PEEK),
         ("inline", Self::INLINE),
         ("permits", Self::PERMITS),
         ("adjust", Self::ADJUST),
         ("scripts", Self::SCRIPTS),
+        ("credits", Self::CREDITS),
         ("admin", Self::ADMIN),
     ];
 
@@ -63,12 +68,12 @@ impl Rights {
 
     /// These rights except those that others of them include.
     pub const fn written(self) -> Self {
-        if self.contains(Self::ADMIN) { self.without(Self::SCRIPTS) } else { self }
+        if self.contains(Self::ADMIN) { self.without(Self::IN_ADMIN) } else { self }
     }
 
     /// These rights and those that they include.
     const fn completed(self) -> Self {
-        if self.contains(Self::ADMIN) { self.union(Self::SCRIPTS) } else { self }
+        if self.contains(Self::ADMIN) { self.union(Self::IN_ADMIN) } else { self }
     }
 
     /// The rights with these bits. `None`: a bit has no meaning.
@@ -256,7 +261,7 @@ mod tests {
                 assert_eq!(Rights::parse(&rights.to_string()), Ok(rights));
             }
         }
-        assert_eq!(Rights::from_bits(0x80), None);
+        assert_eq!(Rights::from_bits(0x80), Some(Rights::CREDITS));
         assert_eq!(Rights::parse("all"), Ok(Rights::ALL));
         assert!(Rights::parse("check,write").unwrap_err().contains("check, peek, inline"));
     }

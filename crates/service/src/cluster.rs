@@ -109,6 +109,8 @@ pub enum NewerChange {
     Batch,
     /// An override on top of another, or for a network.
     Override,
+    /// Orders for prepaid credits.
+    Credits,
 }
 
 /// What a node knows about itself and the other nodes. The provided methods answer for a single node.

@@ -77,10 +77,14 @@ pub use operator::audit_text::perhaps;
 pub use operator::change_queue::{
     ChangeBatch, ChangeLock, ChangeQueue, NoRoom, NotSaved, PendingSave,
 };
+pub use operator::credits::Rehearsal;
 pub use operator::emergency::Emergencies;
 pub use operator::erasure::{EraseError, ErasedTotals};
 pub use operator::for_tests::ForTestsError;
-pub use operator::operator_changes::{ChangeError, OperatorState, PreparedPolicy, Reloads};
+pub use operator::operator_changes::{
+    ChangeError, OperatorState, PreparedPolicy, Reloads, ReplaceError,
+};
+pub use operator::orphans::{OrphanedBalances, check_balances};
 pub use operator::rows::{
     HashedIdentity, IdentityName, IdentityValue, Layers, ROWS_MAX, Row, RowEffect, RowReport,
     RowsReport,
@@ -131,6 +135,7 @@ impl Service {
         // the numbers that it was compiled with.
         let operator = OperatorPart::begin(&mut loaded)?;
         cap_limits(&state, &loaded.policy);
+        state.credits().watch(loaded.policy.low_levels());
         keep_totals(&state, &loaded.policy, loaded.loaded_at, |limit| table.keys_of(limit) > 0);
         Ok(Arc::new(Self {
             state,

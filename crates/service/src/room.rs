@@ -46,7 +46,8 @@ pub(crate) fn cap_limits(state: &State, policy: &Policy) {
     for limit in policy.limits() {
         table.set_limit_cap(limit.id, limit.keys_max.unwrap_or(share));
     }
-    let counting = || policy.limits().iter().filter(|limit| limit.kind != Kind::Cap);
+    let counting =
+        || policy.limits().iter().filter(|limit| !matches!(limit.kind, Kind::Cap | Kind::Prepaid));
     let mut limits_of: BTreeMap<&str, u64> = BTreeMap::new();
     counting().for_each(|limit| *limits_of.entry(&limit.api).or_default() += 1);
     let of_api = (keys_max - share) / (limits_of.len() as u64 + 1);

@@ -97,7 +97,8 @@ impl ExportArgs {
                 Format::Jsonl => json_line(K::EXPORTED.iter().chain(K::RARE).copied(), values),
             };
             lines.push(Line { place, text: text.as_str().into(), rare });
-        })?;
+        })
+        .map_err(|error| error.to_string())?;
         // Two exports of the same records are equal, so that they can be compared.
         lines.sort_unstable_by(|a, b| (a.place, &a.text).cmp(&(b.place, &b.text)));
         Ok(lines)

@@ -17,6 +17,8 @@ use super::server::{Server, progress};
 pub(in crate::cli) struct Identities;
 
 impl Kind for Identities {
+    type Error = String;
+
     const PATH: &str = "/v1/identities";
     const NOUN: &str = "identity";
     const COLUMNS: &[&str] = &["api", "attribute", "value", "hash", "account", "tier", "key_tier"];

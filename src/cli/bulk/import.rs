@@ -161,7 +161,8 @@ impl ImportArgs {
             }
         }
         if self.replace {
-            import.surplus = K::surplus(server, scope, &plan.columns, &|id| plan.has(id))?;
+            import.surplus = K::surplus(server, scope, &plan.columns, &|id| plan.has(id))
+                .map_err(|error| error.to_string())?;
         }
         import.is_planned = true;
         let Surplus { records, tiers } = &import.surplus;
@@ -276,7 +277,7 @@ impl Import<'_> {
         let (mut batch, mut place, mut whole_line) = (Batch::default(), 0, None);
         while let Some(row) = rows.next(&mut Problems::default()) {
             let line = row.line;
-            for record in K::read(row, scope)? {
+            for record in K::read(row, scope).map_err(|error| error.to_string())? {
                 if batch.is_full() {
                     self.send(std::mem::take(&mut batch), server, bar)?;
                     self.applied_to_line = whole_line;

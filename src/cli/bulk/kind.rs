@@ -1,4 +1,4 @@
-//! What identities and overrides have in common, so that one import and one export serve both.
+//! What identities, overrides and grants have in common, so that one import and one export serve all.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, Hash, RandomState};
@@ -14,6 +14,9 @@ use super::server::{Batch, Server};
 
 /// A kind of record.
 pub(in crate::cli) trait Kind {
+    /// What is wrong with a row, or why the server gave no list.
+    type Error: std::fmt::Display;
+
     /// The route that lists the records.
     const PATH: &str;
     /// What one record is called.
@@ -26,14 +29,14 @@ pub(in crate::cli) trait Kind {
     const RARE: &[&str];
 
     /// The records in a row of a file.
-    fn read(row: Row<'_>, scope: &Scope) -> Result<Vec<Record>, String>;
+    fn read(row: Row<'_>, scope: &Scope) -> Result<Vec<Record>, Self::Error>;
 
     /// Gives `write` each record of the server: its place in the file, and a value for each column.
     fn export(
         server: &mut Server<'_>,
         scope: &Scope,
         write: &mut dyn FnMut(u64, &[Value]),
-    ) -> Result<(), String>;
+    ) -> Result<(), Self::Error>;
 
     /// Finds the records of the server that a file with these columns could have, but lacks.
     fn surplus(
@@ -41,7 +44,7 @@ pub(in crate::cli) trait Kind {
         scope: &Scope,
         columns: &BTreeSet<&str>,
         is_in_file: &dyn Fn(&str) -> bool,
-    ) -> Result<Surplus, String>;
+    ) -> Result<Surplus, Self::Error>;
 }
 
 /// One record of a file.

@@ -1,4 +1,4 @@
-//! `identity import` and `export`, and the same for overrides.
+//! `identity import` and `export`, and the same for overrides and credits.
 //!
 //! An import reads its file twice. The first time, the server only checks each row, and says what it
 //! would do. If all is well, the second time sends the rows that change something.
@@ -6,7 +6,7 @@
 //! | files | what they do |
 //! | --- | --- |
 //! | `encoding`, `csv`, `cell`, `key`, `columns`, `rows` | from bytes to rows with named cells |
-//! | `identities`, `overrides` | what the columns mean, for import and export |
+//! | `identities`, `overrides`, `grants` | what the columns mean, for import and export |
 //! | `server` | batches and pages |
 //! | `plan`, `import`, `export` | the commands |
 //! | `offline` | the same files for `replay` |
@@ -33,6 +33,8 @@ mod identities;
 
 mod overrides;
 
+mod grants;
+
 mod plan;
 
 mod import;
@@ -43,6 +45,7 @@ mod offline;
 
 pub(super) use cell::write as write_cell;
 pub(super) use export::ExportArgs;
+pub(super) use grants::Grants;
 pub(super) use identities::Identities;
 pub(super) use import::ImportArgs;
 pub(super) use offline::{RecordsError, read_identities, read_overrides};

@@ -52,14 +52,15 @@ fn read<K: Kind, R: DeserializeOwned>(
         (Rows::new(&text, &columns), Problems::default(), 0);
     while let Some(row) = rows.next(&mut problems) {
         let line = row.line;
-        let records = K::read(row, scope).unwrap_or_else(|why| {
-            if why == FOREIGN_HASH {
-                foreign += 1
-            } else {
-                problems.add(line, why)
-            }
-            Vec::new()
-        });
+        let records =
+            K::read(row, scope).map_err(|error| error.to_string()).unwrap_or_else(|why| {
+                if why == FOREIGN_HASH {
+                    foreign += 1
+                } else {
+                    problems.add(line, why)
+                }
+                Vec::new()
+            });
         for record in records.iter().filter_map(|record| serde_json::from_str(&record.json).ok()) {
             match take(record) {
                 Ok(is_own) => foreign += u64::from(!is_own),

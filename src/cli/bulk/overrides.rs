@@ -19,6 +19,8 @@ pub(super) const FOREIGN_HASH: &str = "`@hash` is from another cluster; name the
 pub(in crate::cli) struct Overrides;
 
 impl Kind for Overrides {
+    type Error = String;
+
     const PATH: &str = "/v1/overrides";
     const NOUN: &str = "override";
     const COLUMNS: &[&str] =
@@ -113,7 +115,7 @@ impl Kind for Overrides {
 }
 
 /// The API and the limit of a row. Without a cell for the API, the limit is `API.LIMIT`.
-fn limit(
+pub(super) fn limit(
     api: Option<String>,
     limit: Option<String>,
     scope: &Scope,
@@ -130,7 +132,7 @@ fn limit(
 }
 
 /// The key of a row, from the column `key` and from those with the names of attributes.
-fn whom(key: Option<String>, row: Row<'_>) -> Result<Value, String> {
+pub(super) fn whom(key: Option<String>, row: Row<'_>) -> Result<Value, String> {
     let mut filled = row.cells.into_iter().filter(|(_, value)| !value.is_empty()).peekable();
     let mut pairs = match key.as_deref() {
         Some(EVERYBODY) if filled.peek().is_none() => return Ok(EVERYBODY.into()),

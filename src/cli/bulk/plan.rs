@@ -74,7 +74,8 @@ impl<'c> Plan<'c> {
         while let Some(row) = rows.next(&mut plan.problems) {
             let line = row.line;
             plan.columns.extend(row.cells.iter().map(|(name, _)| name));
-            let records = K::read(row, scope).map_err(|why| plan.problems.add(line, why));
+            let records =
+                K::read(row, scope).map_err(|why| plan.problems.add(line, why.to_string()));
             plan.empty += usize::from(records.as_ref().is_ok_and(Vec::is_empty));
             for mut record in records.unwrap_or_default() {
                 if record.json.len() > ROW_BYTES_MAX {

@@ -142,6 +142,7 @@ impl Columns {
             let text = match value {
                 Value::Null => Some(String::new()),
                 Value::Object(_) if name == "key" => key::write(&value),
+                Value::Bool(flag) if name == "revoked" => Some(flag.to_string()),
                 other => key::scalar(&other),
             };
             let wrong = || format!("`{name}` must be a string or a whole number of 64 bits");

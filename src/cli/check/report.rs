@@ -36,6 +36,7 @@ pub(super) fn report(answer: &Answer, description: &Description) -> CheckReport 
             full_ns: known(numbers.full_nanos),
             mode: limit.mode.name(),
             standby: false,
+            paid: None,
         })
     };
     let lossy = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();

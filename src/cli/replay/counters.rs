@@ -11,6 +11,7 @@ use crate::engine::permit::PermitId;
 use crate::engine::state::State;
 use crate::engine::table::SweepCursor;
 use crate::engine::time::{Nanos, Now, Timestamp, UtcTime};
+use crate::policy::Handle;
 
 use super::ReplayError;
 
@@ -55,6 +56,12 @@ impl Counters {
             running,
             cursor,
         }
+    }
+
+    /// Keeps the totals that the split chains and balances of an API need.
+    pub(super) fn with_payments(self, handle: &Handle) -> Self {
+        handle.keep_payment_totals(&self.state, self.now().utc);
+        self
     }
 
     fn now(&self) -> Now {

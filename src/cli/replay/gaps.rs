@@ -99,7 +99,15 @@ pub(super) fn find(run: &Run<'_>, log: &Log) -> Vec<Gap> {
         gaps.push(Gap::new(name, handle, needs, effect));
     }
     for (meter, name) in (0..).zip(handle.meters()) {
-        if **name != *REQUESTS && !log.has(name, true) {
+        let mut limits = handle.limits().iter().filter(|limit| limit.meter == meter);
+        // One part is enough to replay a weighted sum.
+        let lacks_amounts = limits.any(|limit| {
+            let mut meters = handle.meters().iter().enumerate();
+            !meters.any(|(index, part)| {
+                limit.reads_meter(index) && (**part == *REQUESTS || log.has(part, true))
+            })
+        });
+        if lacks_amounts {
             gaps.push(Gap::new(
                 name,
                 handle,
@@ -135,6 +143,11 @@ pub(super) fn fields_for(run: &Run<'_>, gaps: &[Gap]) -> Vec<String> {
 /// What else may make the result differ from a server's.
 pub(super) fn notes(runs: &[Run<'_>], log: &Log) -> Vec<String> {
     let (survey, run, mut notes) = (&log.survey, &runs[0], Vec::new());
+    if runs.iter().any(|run| run.handle.limits().iter().any(Limit::is_prepaid)) {
+        let note = "Prepaid balances are empty in a replay. The next link pays in their place, or \
+                    the request is denied.";
+        notes.push(note.to_owned());
+    }
     if survey.lacks_zone {
         notes.push("Times without a zone are taken for UTC. --zone names another.".to_owned());
     }

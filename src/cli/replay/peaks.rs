@@ -85,7 +85,7 @@ fn with_units(quota: &Quota, units: u64) -> Option<Quota> {
         Quota::Concurrent(concurrent) => Quota::concurrent(units, concurrent.lease()),
         Quota::Level(_) => Quota::level(units),
         Quota::Cap(_) => Quota::cap(units),
-        Quota::Unlimited(_) | Quota::Blocked(_) => return None,
+        Quota::Prepaid(_) | Quota::Unlimited(_) | Quota::Blocked(_) => return None,
     };
     changed.ok()
 }
@@ -100,6 +100,7 @@ impl Peaks {
     fn widen(&mut self, charge: &Charge) -> Option<Charge> {
         let on = match charge.on {
             ChargeOn::Link(link) if link.rank > 0 => return None,
+            on if on.is_debt() => ChargeOn::Debt,
             ChargeOn::Link(_) | ChargeOn::Turn(_) => ChargeOn::Allow,
             on => on,
         };

@@ -188,10 +188,7 @@ impl<'p> Run<'p> {
             }
         };
         let is_reported = |meter: &usize| {
-            handle
-                .limits()
-                .iter()
-                .all(|limit| usize::from(limit.meter) != *meter || limit.counts_reports())
+            handle.limits().iter().all(|limit| !limit.reads_meter(*meter) || limit.counts_reports())
         };
         let (first, last) = log.survey.span.unwrap_or_default();
         Self {
@@ -212,7 +209,7 @@ impl<'p> Run<'p> {
                 .collect(),
             customers,
             left_out: BTreeSet::new(),
-            counters: Counters::new(first, policy.seed()),
+            counters: Counters::new(first, policy.seed()).with_payments(handle),
             guesses: Vec::new(),
             peaks: None,
             tally: Tally::new(first, last),
@@ -226,8 +223,9 @@ impl<'p> Run<'p> {
 
     /// Also finds out how much times in whole seconds matter.
     pub(super) fn with_range(self) -> Self {
-        let guesses =
-            (0..2).filter(|_| self.log.survey.coarse > 0).map(|_| (self.more_counters(), 0));
+        let guesses = (0..2)
+            .filter(|_| self.log.survey.coarse > 0)
+            .map(|_| (self.more_counters().with_payments(self.handle), 0));
         Self { guesses: guesses.collect(), ..self }
     }
 

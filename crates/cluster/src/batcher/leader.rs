@@ -328,7 +328,8 @@ fn refuse_without_room(
         let needs_counter = |charge: &&Charge| {
             (may_charge || charge.cost > 0) && charge.quota.storage() != CounterStorage::None
         };
-        let charges = pinned.needing_room(charges, now).map(|(_, charge)| charge);
+        let plain = room.state().plain_charges(charges, &pinned, now);
+        let charges = pinned.needing_room(&plain, now).map(|(_, charge)| charge);
         let refusal = charges.filter(needs_counter).find_map(|charge| {
             let room = table.room_for(charge.limit, 1).err()?;
             (!pinned.has_counter(charge)).then_some(room)

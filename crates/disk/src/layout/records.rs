@@ -218,6 +218,7 @@ pub(crate) fn limit_kind(number: u8) -> Option<Kind> {
         Kind::Concurrent,
         Kind::Level,
         Kind::Cap,
+        Kind::Prepaid,
     ]
     .into_iter()
     .find(|kind| *kind as u8 == number)

@@ -153,7 +153,8 @@ impl Run {
         let (mut chained, mut plain, mut payers) = (vec![self.beside()], Vec::new(), Vec::new());
         for (chain, &(user, cost)) in (0..).zip(parts) {
             for rank in 0..self.links.len() {
-                let on = ChargeOn::Link(Link { chain, rank: rank as u8 });
+                let on =
+                    ChargeOn::Link(Link { chain, rank: rank as u8, sharing: Default::default() });
                 chained.extend(
                     self.link(rank, user, cost).into_iter().map(|charge| Charge { on, ..charge }),
                 );
@@ -200,11 +201,8 @@ impl Run {
     fn reserve(&mut self, user: u64, most: u64, at_least: u64) -> Result<(), TestCaseError> {
         let step = |charges: &[Charge], amount, at_least| {
             let meter = |charge: &Charge| (charge.limit == LimitId(9)).into();
-            let terms = charges.iter().map(|charge| Terms {
-                meter: meter(charge),
-                each: 1,
-                unsettled: Unsettled::Kept,
-            });
+            let terms =
+                charges.iter().map(|charge| Terms::plain(meter(charge), 1, Unsettled::Kept));
             let amounts =
                 vec![Amount { meter: Meter(1), amount, at_least }, Amount::exactly(Meter(2), 1)];
             Step::Reserve { amounts, terms: terms.collect(), lease: None }

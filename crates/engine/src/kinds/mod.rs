@@ -190,7 +190,9 @@ impl Quota {
             }
             Self::Sliding(_) => CounterStorage::Ring,
             Self::Concurrent(_) => CounterStorage::Permits,
-            Self::Cap(_) | Self::Unlimited(_) | Self::Blocked(_) => CounterStorage::None,
+            Self::Cap(_) | Self::Prepaid(_) | Self::Unlimited(_) | Self::Blocked(_) => {
+                CounterStorage::None
+            }
         }
     }
 
@@ -216,7 +218,9 @@ impl Quota {
             Self::Level(_) => Fill::Level { used: value },
             Self::Concurrent(_) => Fill::Permits { held: 0, expires_after: None },
             Self::Sliding(_) => Fill::EMPTY_SLIDING,
-            Self::Cap(_) | Self::Unlimited(_) | Self::Blocked(_) => Fill::Stateless,
+            Self::Cap(_) | Self::Prepaid(_) | Self::Unlimited(_) | Self::Blocked(_) => {
+                Fill::Stateless
+            }
         }
     }
 
@@ -268,6 +272,7 @@ impl Quota {
             }
             (Self::Level(level), Fill::Level { used }) => level.fits(used, cost),
             (Self::Cap(cap), _) => cost <= cap.units(),
+            (Self::Prepaid(_), _) => cost <= self.remaining(fill),
             (Self::Unlimited(_), _) => true,
             (Self::Blocked(_), _) => cost == 0,
             (_, Fill::Window { used, .. } | Fill::Sliding { used, .. }) => {
@@ -317,6 +322,7 @@ impl Quota {
             Self::Sliding(_)
             | Self::Concurrent(_)
             | Self::Cap(_)
+            | Self::Prepaid(_)
             | Self::Unlimited(_)
             | Self::Blocked(_) => None,
         }

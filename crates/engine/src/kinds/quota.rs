@@ -34,6 +34,8 @@ pub enum Kind {
     Level = 6,
     /// At most N units in one request. There is no counter.
     Cap = 7,
+    /// A balance of [credits](crate::credits). The wire protocol shows it as a level.
+    Prepaid = 15,
 }
 
 /// Added to the code of a kind if the limit is switched off.
@@ -53,6 +55,7 @@ impl Kind {
             5 => Self::Concurrent,
             6 => Self::Level,
             7 => Self::Cap,
+            15 => Self::Prepaid,
             _ => return None,
         })
     }
@@ -72,6 +75,7 @@ impl Kind {
             Self::Concurrent => "concurrent",
             Self::Level => "level",
             Self::Cap => "cap",
+            Self::Prepaid => "prepaid",
         }
     }
 }
@@ -93,6 +97,10 @@ pub enum Quota {
     Level(Level),
     /// At most N units in one request.
     Cap(Cap),
+    /// A balance of [credits](crate::credits), with the windows of its totals. The table has no counter for
+    /// it. In a charge it has no units, so only the state lets it pay. In a reading it has those of the
+    /// grants that have not ended, and the fill of a level.
+    Prepaid(Calendar),
     /// A limit of this kind that allows everything and keeps no counter. Windows and levels can
     /// also count without a limit: then their units are [`UNLIMITED`].
     Unlimited(Kind),
@@ -194,6 +202,15 @@ impl Quota {
         Ok(Self::Cap(Cap::new(units)))
     }
 
+    /// A balance whose totals have these windows.
+    ///
+    /// # Errors
+    /// As for [`Quota::calendar`].
+    pub fn prepaid(period: Period, at: Boundaries) -> Result<Self, QuotaError> {
+        Self::calendar(1, period, at)?;
+        Ok(Self::Prepaid(Calendar::new(0, period, at)))
+    }
+
     /// The kind of this quota.
     pub const fn kind(&self) -> Kind {
         match self {
@@ -204,6 +221,7 @@ impl Quota {
             Self::Concurrent(_) => Kind::Concurrent,
             Self::Level(_) => Kind::Level,
             Self::Cap(_) => Kind::Cap,
+            Self::Prepaid(_) => Kind::Prepaid,
             Self::Unlimited(kind) | Self::Blocked(kind) => *kind,
         }
     }
@@ -216,7 +234,7 @@ impl Quota {
             Self::Bucket(bucket) => bucket.burst(),
             Self::Sliding(sliding) => sliding.units(),
             Self::Fixed(fixed) => fixed.units(),
-            Self::Calendar(calendar) => calendar.units(),
+            Self::Calendar(calendar) | Self::Prepaid(calendar) => calendar.units(),
             Self::Concurrent(concurrent) => concurrent.units(),
             Self::Level(level) => level.units(),
             Self::Cap(cap) => cap.units(),
@@ -241,14 +259,14 @@ impl Quota {
             Self::Fixed(fixed) => {
                 (Kind::Fixed as u8, [fixed.units(), fixed.window().get(), fixed.align() as u64])
             }
-            Self::Calendar(calendar) => {
+            Self::Calendar(calendar) | Self::Prepaid(calendar) => {
                 let Boundaries { opens_at, ends_at, next_ends_at } = calendar.boundaries();
                 let words = [
                     calendar.units(),
                     pair(opens_at, ends_at),
                     pair(next_ends_at, calendar.period() as u32),
                 ];
-                (Kind::Calendar as u8, words)
+                (self.kind() as u8, words)
             }
             Self::Concurrent(concurrent) => {
                 (Kind::Concurrent as u8, [concurrent.units(), concurrent.lease().get(), 0])
@@ -283,14 +301,17 @@ impl Quota {
                 };
                 Self::fixed(first, Nanos::new(second), align).ok()
             }
-            Kind::Calendar => {
+            Kind::Calendar | Kind::Prepaid => {
                 let period = Period::of_number(high(third).into())?;
                 let at = Boundaries {
                     opens_at: low(second),
                     ends_at: high(second),
                     next_ends_at: low(third),
                 };
-                Self::calendar(first, period, at).ok()
+                match kind {
+                    Kind::Prepaid => Self::prepaid(period, at).ok(),
+                    _ => Self::calendar(first, period, at).ok(),
+                }
             }
             Kind::Concurrent => Self::concurrent(first, Nanos::new(second)).ok(),
             Kind::Level => Self::level(first).ok(),

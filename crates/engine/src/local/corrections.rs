@@ -7,6 +7,7 @@ use core::num::NonZeroU32;
 use crate::charge::{Amend, Charge};
 use crate::command::Command;
 use crate::group::{Group, Operands};
+use crate::payment::refund_groups;
 use crate::permit::PermitId;
 use crate::reservation::{LATE_MAX, ReservationId, Step};
 use crate::session::{RequestId, TextId};
@@ -25,8 +26,8 @@ pub enum Correction {
     /// Charges the windows of what the node has admitted, unless the request with this id is done.
     Charge(Admission, Option<RequestId>),
     /// Refunds what the log charged at this cluster time for a request that the node has denied. The span
-    /// reaches from the request to that charge.
-    Refund(Charge, Timestamp, Span),
+    /// reaches from the request to that charge. It has one charge, or the links of a split chain.
+    Refund(Vec<Charge>, Timestamp, Span),
     /// The same for a request that may come again with its id, see [`Command::Revoke`]. The charges of a
     /// reservation have no cost. The flag says whether the try was a repeat.
     Revoke(Vec<Charge>, TextId, Span, bool),
@@ -37,6 +38,15 @@ pub enum Correction {
 }
 
 impl Correction {
+    /// The refunds of these charges, which the log has made at the cluster time `charged_at`.
+    pub fn refunds(
+        charges: &[Charge],
+        charged_at: Timestamp,
+        span: Span,
+    ) -> impl Iterator<Item = Self> + use<> {
+        refund_groups(charges).into_iter().map(move |group| Self::Refund(group, charged_at, span))
+    }
+
     /// Adds its command to a group, in a form that the rules of these totals know.
     pub fn push_to(&self, group: &mut Group, totals: &Totals) {
         let has_old_rules = totals.has_old_rules();
@@ -52,11 +62,15 @@ impl Correction {
             Self::Charge(Admission { at, .. }, id) => {
                 (Command::Amend { charges: count, amend: Amend::Late(at.into()), id }, None)
             }
-            Self::Refund(charge, charged_at, span) => {
-                let window = Window::at(&charge, span.to).filter(|_| !has_old_rules);
+            Self::Refund(_, charged_at, span) => {
+                let window = charges
+                    .iter()
+                    .find_map(|charge| Window::at(charge, span.to))
+                    .filter(|_| !has_old_rules);
+                let units = charges.first().map_or(0, |charge| charge.cost);
                 let charged_on =
                     window.and_then(|window| NonZeroU32::new(span.moved_into(window).to));
-                let amend = Amend::Refund { units: charge.cost, charged_at, charged_on };
+                let amend = Amend::Refund { units, charged_at, charged_on };
                 (Command::Amend { charges: count, amend, id: None }, None)
             }
             Self::Revoke(_, id, _, is_repeat) => {
@@ -74,8 +88,9 @@ impl Correction {
     pub(super) fn charges(&self) -> Vec<Charge> {
         match self {
             Self::Charge(admission, _) => admission.all_charges(),
-            Self::Refund(charge, ..) => vec![*charge],
-            Self::Revoke(charges, ..) | Self::Cancel(_, charges, _) => charges.clone(),
+            Self::Refund(charges, ..) | Self::Revoke(charges, ..) | Self::Cancel(_, charges, _) => {
+                charges.clone()
+            }
             Self::Release(_) => Vec::new(),
         }
     }

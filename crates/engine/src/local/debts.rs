@@ -235,11 +235,7 @@ fn stored_correction(
         }
         (Command::Amend { amend: Amend::Refund { charged_at, charged_on, .. }, .. }, _) => {
             let to = charged_on.map_or(window.to, NonZeroU32::get);
-            Correction::Refund(
-                *charges.first()?,
-                charged_at,
-                Span { from: window.from.min(to), to },
-            )
+            Correction::Refund(charges.to_vec(), charged_at, Span { from: window.from.min(to), to })
         }
         (Command::Revoke { id, is_repeat, .. }, _) => {
             Correction::Revoke(charges.to_vec(), id, window, is_repeat)

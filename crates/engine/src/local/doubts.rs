@@ -57,10 +57,11 @@ impl Doubt {
     fn undo(&self, done: Done, now: Now, books: &mut Books, corrections: &mut Vec<Correction>) {
         corrections.extend(done.permit.map(|given| Correction::Release(given.id)));
         let charged = self.span().joined(Span::at(seconds_of(now.calendar())));
+        let mut paid = Vec::new();
         for charge in &self.charges {
             let has_paid = done.payers.has(charge);
             if has_paid == Some(true) {
-                corrections.push(Correction::Refund(*charge, self.at, self.span()));
+                paid.push(*charge);
             }
             let knows_window = Window::at(charge, self.second)
                 .is_none_or(|window| Span::of(window).covers(charged));
@@ -68,6 +69,7 @@ impl Doubt {
                 self.leave_gap(charged, books);
             }
         }
+        corrections.extend(Correction::refunds(&paid, self.at, self.span()));
     }
 }
 

@@ -333,14 +333,15 @@ impl Local {
 }
 
 /// Chooses the links of chains. A level cannot be counted alone, and bought units must not be spent twice.
-/// So a level that would pay denies the request.
+/// So a level or a balance that would pay denies the request.
 fn choose_links(parts: &[Part], readings: &mut [Reading]) {
     if parts.iter().all(|part| part.charge.on.link().is_none()) {
         return;
     }
     chain::choose(&parts.iter().map(|part| part.charge).collect::<Vec<_>>(), readings);
     for (part, reading) in parts.iter().zip(readings) {
-        let spends = part.charge.is_credit() && !reading.is_on_standby();
+        let is_bought = part.charge.is_credit() || part.charge.is_prepaid() && reading.cost > 0;
+        let spends = is_bought && !reading.is_on_standby();
         reading.fits = part.is_waived || reading.fits && !spends;
     }
 }

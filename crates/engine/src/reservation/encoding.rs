@@ -4,21 +4,27 @@
 
 use alloc::vec::Vec;
 
-use crate::charge::{CHARGES_MAX, Charge, ChargeOn, Effect, LimitId, PastCharge};
+use crate::charge::{CHARGES_MAX, Charge, ChargeOn, Effect, LimitId, Link, PastCharge, Sharing};
+use crate::credits::Draw;
 use crate::key::Key;
 use crate::permit::PermitId;
 use crate::quota::{Quota, UNITS_MAX};
 use crate::time::{Nanos, Timestamp};
 
 use super::Reservation;
-use super::hold::{Hold, REFUNDABLE_MAX};
-use super::step::{Amount, METERS_MAX, Meter, ReservationId, Step, Terms, Unsettled};
+use super::amount::{Amount, Meter};
+use super::hold::{DRAWS_MAX, Hold, REFUNDABLE_MAX};
+use super::step::{METERS_MAX, ReservationId, Step, Terms, Unsettled};
+use super::weights::{Weight, WeightedPart, Weights};
 
 type Writer<'a> = dyn FnMut(&[u64]) + 'a;
 type Reader<'a> = dyn FnMut() -> Option<u64> + 'a;
 
 /// Stands for a lease or a window that is not there.
 const NONE: u64 = u64::MAX;
+
+/// The bit of terms that says that a list of weights follows.
+const HAS_WEIGHTS: u64 = 1 << 54;
 
 impl Step {
     /// Writes the step.
@@ -97,11 +103,21 @@ impl Reservation {
     }
 }
 
-fn write_hold(put: &mut Writer<'_>, Hold { charge, terms, refundable }: &Hold) {
+fn write_hold(put: &mut Writer<'_>, Hold { charge, terms, refundable, draws }: &Hold) {
     let ((code, quota), [low, high]) = (charge.quota.words(), charge.limit.0.to_le_bytes());
     let (shadow, always) = (charge.effect == Effect::Shadow, charge.on == ChargeOn::Always);
     let queues = matches!(charge.on, ChargeOn::Turn(_)).into();
-    put(&[u64::from_le_bytes([low, high, code, shadow.into(), always.into(), queues, 0, 0])]);
+    let [place, chain] = charge.on.link().map_or([0, 0], |link| [link.rank + 1, link.chain]);
+    put(&[u64::from_le_bytes([
+        low,
+        high,
+        code,
+        shadow.into(),
+        always.into(),
+        queues,
+        place,
+        chain,
+    ])]);
     put(&charge.key.words());
     put(&quota);
     put(&[charge.cost]);
@@ -109,10 +125,13 @@ fn write_hold(put: &mut Writer<'_>, Hold { charge, terms, refundable }: &Hold) {
     write_list(put, refundable, |put, past| {
         put(&[past.units, past.at.as_nanos(), past.window.unwrap_or(NONE)]);
     });
+    if charge.is_prepaid() {
+        write_list(put, draws, |put, draw| put(&[draw.grant.into(), draw.units]));
+    }
 }
 
 fn read_hold(next: &mut Reader<'_>) -> Option<Hold> {
-    let [low, high, code, shadow, always, queues, ..] = next()?.to_le_bytes();
+    let [low, high, code, shadow, always, queues, place, chain] = next()?.to_le_bytes();
     let charge = Charge {
         key: Key::from_words([next()?, next()?]),
         quota: Quota::from_words(code, [next()?, next()?, next()?])?,
@@ -120,6 +139,9 @@ fn read_hold(next: &mut Reader<'_>) -> Option<Hold> {
         limit: LimitId(u16::from_le_bytes([low, high])),
         effect: if shadow == 0 { Effect::Enforce } else { Effect::Shadow },
         on: match (always, queues) {
+            _ if place > 0 => {
+                ChargeOn::Link(Link { chain, rank: place - 1, sharing: Sharing::Split })
+            }
             (0, 0) => ChargeOn::Allow,
             (0, _) => ChargeOn::Turn(Default::default()),
             _ => ChargeOn::Always,
@@ -130,7 +152,13 @@ fn read_hold(next: &mut Reader<'_>) -> Option<Hold> {
         let (units, at) = (units(next()?)?, Timestamp::from_nanos(next()?));
         Some(PastCharge { units, at, window: optional(next()?) })
     })?;
-    Some(Hold { charge, terms, refundable })
+    let draws =
+        if charge.is_prepaid() { read_list(next, DRAWS_MAX, read_draw)? } else { Vec::new() };
+    Some(Hold { charge, terms, refundable, draws })
+}
+
+fn read_draw(next: &mut Reader<'_>) -> Option<Draw> {
+    Some(Draw { grant: next()?.try_into().ok()?, units: units(next()?)? })
 }
 
 fn write_amount(put: &mut Writer<'_>, amount: &Amount) {
@@ -143,13 +171,35 @@ fn read_amount(next: &mut Reader<'_>) -> Option<Amount> {
 
 fn write_terms(put: &mut Writer<'_>, terms: &Terms) {
     let returned = u64::from(terms.unsettled == Unsettled::Returned);
-    put(&[terms.each | returned << 55 | u64::from(terms.meter) << 56]);
+    let word = terms.each | returned << 55 | u64::from(terms.meter) << 56;
+    if terms.weights.is_empty() {
+        put(&[word]);
+    } else {
+        put(&[word | HAS_WEIGHTS]);
+        write_list(put, terms.weights.parts(), write_part);
+    }
 }
 
 fn read_terms(next: &mut Reader<'_>) -> Option<Terms> {
     let word = next()?;
     let unsettled = if word >> 55 & 1 == 0 { Unsettled::Kept } else { Unsettled::Returned };
-    Some(Terms { meter: (word >> 56) as u8, each: units(word & ((1 << 55) - 1))?, unsettled })
+    let mut terms = Terms::plain((word >> 56) as u8, units(word & (HAS_WEIGHTS - 1))?, unsettled);
+    if word & HAS_WEIGHTS != 0 {
+        let parts = read_list(next, METERS_MAX, read_part)?;
+        terms.weights = Weights::new(parts.clone());
+        if parts.is_empty() || terms.weights.parts() != parts.as_slice() {
+            return None;
+        }
+    }
+    Some(terms)
+}
+
+fn write_part(put: &mut Writer<'_>, part: &WeightedPart) {
+    put(&[u64::from(part.meter), part.weight.0]);
+}
+
+fn read_part(next: &mut Reader<'_>) -> Option<WeightedPart> {
+    Some(WeightedPart { meter: u8::try_from(next()?).ok()?, weight: Weight(next()?) })
 }
 
 fn write_list<T>(put: &mut Writer<'_>, list: &[T], write: fn(&mut Writer<'_>, &T)) {

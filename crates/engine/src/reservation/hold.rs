@@ -2,17 +2,22 @@
 
 use alloc::vec::Vec;
 
-use crate::charge::{Charge, ChargeOn, Effect, PastCharge};
+use crate::charge::{Charge, ChargeOn, Effect, PastCharge, Sharing};
+use crate::credits::{Draw, OPEN_GRANTS_MAX};
 use crate::decision::{Reading, Refusal};
 use crate::kinds::{CounterStorage, Fill};
 use crate::quota::{Quota, UNITS_MAX};
 use crate::table::{Pinned, Stamp};
 use crate::time::{Now, Timestamp};
 
-use super::step::{Amount, Terms};
+use super::amount::Amount;
+use super::step::Terms;
 
 /// A hold remembers this many of its latest charges. Earlier ones cannot be refunded.
 pub(super) const REFUNDABLE_MAX: usize = 8;
+
+/// A hold remembers this many of the first grants that have paid for it. Those end first.
+pub(super) const DRAWS_MAX: usize = 2 * OPEN_GRANTS_MAX;
 
 /// One limit's part in a reservation.
 #[derive(Clone, Debug)]
@@ -22,18 +27,47 @@ pub(super) struct Hold {
     pub(super) terms: Terms,
     /// The charges from which units may come back, the oldest first.
     pub(super) refundable: Vec<PastCharge>,
+    /// On a balance, the grants that have paid.
+    pub(super) draws: Vec<Draw>,
 }
 
 impl Hold {
     /// A hold that has not been charged yet.
     pub(super) fn new(charge: &Charge, terms: Terms) -> Self {
-        Self { charge: Charge { cost: 0, ..*charge }, terms, refundable: Vec::new() }
+        Self {
+            charge: Charge { cost: 0, ..*charge },
+            terms,
+            refundable: Vec::new(),
+            draws: Vec::new(),
+        }
+    }
+
+    /// Whether it is a link of a split chain, which is settled as a whole.
+    pub(super) fn is_split(&self) -> bool {
+        self.charge.on.split_chain().is_some()
+    }
+
+    /// Makes all later steps stay with this link, if its chain does not split. A balance is then a split
+    /// chain of one link.
+    pub(super) fn leave_chain(&mut self) {
+        self.charge = match self.charge.is_payment() {
+            true => self.charge.sharing(Sharing::Split),
+            false => self.charge.apart(),
+        };
+    }
+
+    pub(super) fn keep_draws(&mut self, mut draws: Vec<Draw>) {
+        draws.truncate(if self.charge.cost == 0 { 0 } else { DRAWS_MAX });
+        self.draws = draws;
     }
 
     /// Whether later steps need the hold. They do not for concurrency limits, unlimited quotas,
     /// limits that are charged by report, shadow limits that would have denied the reservation, and
-    /// links that do not pay.
+    /// links that do not pay, unless their chain splits.
     pub(super) fn is_needed_later(&self, reading: &Reading) -> bool {
+        if self.is_split() {
+            return true;
+        }
         reading.pays()
             && self.charge.on != ChargeOn::Report
             && !matches!(self.charge.quota, Quota::Concurrent(_) | Quota::Unlimited(_))
@@ -41,7 +75,7 @@ impl Hold {
 
     /// What the limit charges for these amounts.
     pub(super) fn units(&self, amounts: &[Amount]) -> u64 {
-        let amount = amounts.get(usize::from(self.terms.meter)).map_or(0, |of| of.amount);
+        let amount = self.terms.amount(amounts, |wanted| wanted.amount);
         amount.saturating_mul(self.terms.each).min(UNITS_MAX)
     }
 
@@ -52,14 +86,25 @@ impl Hold {
 
     /// The largest amount of its meter that the limit has left. `u64::MAX` if it takes any.
     pub(super) fn amount_max(&self, reading: &Reading) -> u64 {
-        let most =
-            reading.remaining().saturating_add(self.charge.cost).checked_div(self.terms.each);
+        self.amount_within(reading.remaining())
+    }
+
+    fn amount_within(&self, available: u64) -> u64 {
+        let most = available.saturating_add(self.charge.cost).checked_div(self.terms.each);
         most.filter(|_| self.charge.effect == Effect::Enforce).unwrap_or(u64::MAX)
+    }
+
+    /// Lowers the amounts to the largest that cost at most `available` units more than the hold has
+    /// been charged, but not below what the client needs. A shadow limit lowers nothing.
+    pub(super) fn fit_units(&self, amounts: &mut [Amount], available: u64) {
+        self.fit(amounts, self.amount_within(available));
     }
 
     /// Lowers the amount of the limit's meter to `most`, but not below what the client needs.
     pub(super) fn fit(&self, amounts: &mut [Amount], most: u64) {
-        if let Some(wanted) = amounts.get_mut(usize::from(self.terms.meter)) {
+        if !self.terms.weights.is_empty() {
+            self.terms.weights.fit(amounts, most);
+        } else if let Some(wanted) = amounts.get_mut(usize::from(self.terms.meter)) {
             wanted.amount = wanted.amount.min(most.max(wanted.at_least));
         }
     }
@@ -67,6 +112,10 @@ impl Hold {
     /// Records a charge of an allowed check. A cap has no counter, so nothing is recorded for it,
     /// and each step compares the whole total with the cap.
     pub(super) fn note(&mut self, units: u64, reading: &Reading, at: Timestamp) {
+        if self.charge.is_payment() {
+            self.charge.cost += if reading.pays() { reading.cost.min(units) } else { 0 };
+            return;
+        }
         if units == 0 || !reading.pays() || reading.quota.storage() == CounterStorage::None {
             return;
         }

@@ -12,9 +12,15 @@
 //!
 //! One thread at a time changes the reservations. Checks run concurrently with it.
 
+mod amount;
+
+mod weights;
+
 mod step;
 
 mod hold;
+
+mod split;
 
 mod saved;
 
@@ -32,6 +38,7 @@ use super::charge::{Charge, ChargeOn, LimitId, Link};
 use super::command::{Outcome, allowed_before};
 use super::decision::{Decision, Reading, Refusal, Verdict};
 use super::key::{Key, KeySpace, Seed};
+use super::payment::Payments;
 use super::permit::PermitId;
 use super::quota::{Quota, UNITS_MAX, WINDOW_MIN};
 use super::session::{RequestId, Sessions};
@@ -39,11 +46,12 @@ use super::table::{Pinned, Stamp};
 use super::time::{Nanos, Now, Timestamp};
 use super::totals::units_of_check;
 
+pub use amount::{Amount, Meter};
 use hold::Hold;
 pub use saved::SavedReservations;
-pub use step::{
-    Amount, METERS_MAX, Meter, Receipt, ReservationId, ReservationState, Step, Terms, Unsettled,
-};
+use split::HeldChain;
+pub use step::{METERS_MAX, Receipt, ReservationId, ReservationState, Step, Terms, Unsettled};
+pub use weights::{Weight, WeightedPart, Weights};
 
 /// The lease if the client does not ask for one.
 pub const LEASE_DEFAULT: Nanos = Nanos::from_secs(600);
@@ -58,7 +66,7 @@ pub const LATE_MAX: Nanos = Nanos::from_secs(600);
 /// The maximum number of records. A reservation takes one, and one more for each of its limits.
 pub const RECORDS_MAX: usize = 1_000_000;
 
-/// The most reservations that one call of [`Reservations::expire`] ends or forgets.
+/// The most reservations that one call of `expire` ends or forgets.
 const EXPIRIES_MAX: usize = 1024;
 
 /// All reservations of an instance.
@@ -120,19 +128,19 @@ impl Reservations {
         Self { all, by_time, ids, counts: ReservationCounts::default(), changes: Vec::new() }
     }
 
-    /// Takes what the last step, or the last call of [`Reservations::expire`], has charged or refunded on
+    /// Takes what the last step, or the last call of `expire`, has charged or refunded on
     /// calendar limits.
     pub fn take_changes(&mut self) -> impl Iterator<Item = (Charge, i64)> {
         self.changes.drain(..)
     }
 
     /// Performs a step. Only [`Step::Reserve`] has charges, readings, and perhaps a request id.
-    pub fn perform<F: FnMut() -> Now>(
+    pub(crate) fn perform<F: FnMut() -> Now>(
         &mut self,
         step: &Step,
         charges: &[Charge],
         once: Option<(RequestId, &mut Sessions)>,
-        pinned: &Pinned<'_>,
+        payments: &mut Payments<'_>,
         stamp: &mut Stamp<F>,
         readings: &mut Vec<Reading>,
     ) -> Answer {
@@ -150,7 +158,10 @@ impl Reservations {
                 Ok((Outcome::Decided(allowed_before(stamp.now(), None, &[])), None))
             }
             Step::Reserve { amounts, terms, lease } => {
-                let holds = charges.iter().zip(terms).map(|(of, terms)| Hold::new(of, *terms));
+                let holds = charges
+                    .iter()
+                    .zip(terms)
+                    .map(|(charge, terms)| Hold::new(charge, terms.clone()));
                 let wanted = Reservation {
                     // It gets its id if it is allowed.
                     id: ReservationId([0; 16]),
@@ -164,17 +175,17 @@ impl Reservations {
                     notes_seen: 0,
                 };
                 match once {
-                    Some(once) => self.reserve_once(wanted, once, pinned, stamp, readings),
-                    None => self.reserve(wanted, None, pinned, stamp, readings),
+                    Some(once) => self.reserve_once(wanted, once, payments, stamp, readings),
+                    None => self.reserve(wanted, None, payments, stamp, readings),
                 }
             }
             Step::Prolong { id, totals, lease } => {
-                self.prolong(*id, totals, *lease, pinned, stamp).map(followed_up)
+                self.prolong(*id, totals, *lease, payments, stamp).map(followed_up)
             }
             Step::Settle { id, amounts } => {
-                self.close(*id, Some(amounts), pinned, stamp).map(followed_up)
+                self.close(*id, Some(amounts), payments, stamp).map(followed_up)
             }
-            Step::Cancel(id) => self.close(*id, None, pinned, stamp).map(followed_up),
+            Step::Cancel(id) => self.close(*id, None, payments, stamp).map(followed_up),
         };
         answer.unwrap_or_else(|refusal| (Outcome::Refused(refusal), None))
     }
@@ -189,14 +200,18 @@ impl Reservations {
     ) -> Vec<Charge> {
         match step {
             Step::Reserve { amounts, terms, .. } => {
-                let holds = charges.iter().zip(terms).map(|(of, terms)| Hold::new(of, *terms));
+                let holds = charges
+                    .iter()
+                    .zip(terms)
+                    .map(|(charge, terms)| Hold::new(charge, terms.clone()));
                 holds.map(|hold| hold.missing_charge(amounts)).collect()
             }
             Step::Prolong { id, totals, .. }
                 if let Some(found) = self.all.find(*id).filter(|found| !found.has_expired)
                     && let Ok(amounts) = found.amounts_with(totals) =>
             {
-                let charges = found.holds.iter().map(|hold| hold.missing_charge(&amounts));
+                let single = found.holds.iter().filter(|hold| !hold.is_split());
+                let charges = single.map(|hold| hold.missing_charge(&amounts));
                 let may_grow =
                     |of: &Charge| of.cost > 0 && !pinned.is_outdated(of, &mut Stamp::at(now));
                 charges.filter(may_grow).collect()
@@ -221,20 +236,21 @@ impl Reservations {
         &mut self,
         mut new: Reservation,
         request: Option<RequestId>,
-        pinned: &Pinned<'_>,
+        payments: &mut Payments<'_>,
         stamp: &mut Stamp<F>,
         readings: &mut Vec<Reading>,
     ) -> Result<Answer, Refusal> {
         let is_full = self.all.sums.records + new.records() > RECORDS_MAX;
+        fit_chains(&new.holds, &mut new.amounts, payments, stamp.now());
         let mut holds: Vec<&mut Hold> = new.holds.iter_mut().collect();
-        let charges = fitted(&holds, &mut new.amounts, pinned, stamp, readings)?;
+        let charges = fitted(&holds, &mut new.amounts, payments, stamp, readings)?;
         if is_full {
             // A refusal may let the request pass. So limits that are used up still deny it.
-            let peeked = pinned.peek(&charges, stamp, readings)?;
+            let peeked = payments.peek(&charges, stamp, readings)?;
             let denial = (peeked.verdict == Verdict::Deny).then_some(Outcome::Decided(peeked));
             return Ok((denial.ok_or(Refusal::TooManyReservations)?, None));
         }
-        let decision = charge(&mut holds, &charges, pinned, stamp, readings)?;
+        let decision = charge(&mut holds, &charges, payments, stamp, readings)?;
         self.note_reserved(&charges, readings, decision.verdict);
         if decision.verdict == Verdict::Deny {
             return Ok((Outcome::Decided(decision), None));
@@ -243,15 +259,19 @@ impl Reservations {
         new.holds
             .retain(|hold| readings.next().is_some_and(|reading| hold.is_needed_later(reading)));
         new.holds.shrink_to_fit();
-        // All later steps stay with the link that has paid.
-        new.holds.iter_mut().for_each(|hold| hold.charge = hold.charge.apart());
+        for hold in &mut new.holds {
+            hold.leave_chain();
+            hold.keep_draws(payments.take_draws(hold.charge.key));
+        }
         // A denial takes no serial number, because a node may deny without the log.
         // No request has the sequence number 0.
-        let request = request
-            .unwrap_or_else(|| RequestId::Numbered { session: pinned.next_serial(), sequence: 0 });
+        let request = request.unwrap_or_else(|| RequestId::Numbered {
+            session: payments.pinned.next_serial(),
+            sequence: 0,
+        });
         new.id = self.id_of(request, new.began_at);
         new.permit = decision.permit.map(|permit| permit.id);
-        new.renew(None, pinned, stamp);
+        new.renew(None, payments.pinned, stamp);
         let receipt = new.receipt(ReservationState::Open, stamp.now());
         self.insert(Arc::new(new));
         Ok((Outcome::Decided(Decision { permit: None, ..decision }), Some(receipt)))
@@ -279,7 +299,7 @@ impl Reservations {
         &mut self,
         new: Reservation,
         (request, sessions): (RequestId, &mut Sessions),
-        pinned: &Pinned<'_>,
+        payments: &mut Payments<'_>,
         stamp: &mut Stamp<F>,
         readings: &mut Vec<Reading>,
     ) -> Result<Answer, Refusal> {
@@ -291,7 +311,7 @@ impl Reservations {
                 let known = known.ok_or(Refusal::ReservationEnded)?;
                 let charges: Vec<_> =
                     new.holds.iter().map(|of| of.missing_charge(&known.amounts)).collect();
-                let now = pinned.peek(&charges, stamp, readings)?.now;
+                let now = payments.peek(&charges, stamp, readings)?.now;
                 readings.iter_mut().for_each(|reading| reading.fits = true);
                 done.payers.show(&charges, readings);
                 sessions.note_repeat(request);
@@ -301,7 +321,7 @@ impl Reservations {
             Ok(_) => {
                 let charges: Vec<Charge> = new.holds.iter().map(|hold| hold.charge).collect();
                 let (outcome, receipt) =
-                    self.reserve(new, Some(request), pinned, stamp, readings)?;
+                    self.reserve(new, Some(request), payments, stamp, readings)?;
                 if receipt.is_some() {
                     sessions.mark_done(request, None);
                     sessions.note_payers(request, &charges, readings);
@@ -316,7 +336,7 @@ impl Reservations {
         id: ReservationId,
         totals: &[Amount],
         lease: Option<Nanos>,
-        pinned: &Pinned<'_>,
+        payments: &mut Payments<'_>,
         stamp: &mut Stamp<F>,
     ) -> Result<Receipt, Refusal> {
         let Some(mut taken) = self.remove(id) else { return Ok(unknown(id)) };
@@ -324,8 +344,8 @@ impl Reservations {
         let state = match found.has_expired {
             true => Ok(ReservationState::Expired),
             false => found
-                .noting(&mut self.changes, |found| found.raise(totals, pinned, stamp))
-                .inspect(|_| found.renew(lease, pinned, stamp)),
+                .noting(&mut self.changes, |found| found.raise(totals, payments, stamp))
+                .inspect(|_| found.renew(lease, payments.pinned, stamp)),
         };
         let receipt = state.map(|state| found.receipt(state, stamp.now()));
         self.insert(taken);
@@ -338,14 +358,14 @@ impl Reservations {
         &mut self,
         id: ReservationId,
         used: Option<&[Amount]>,
-        pinned: &Pinned<'_>,
+        payments: &mut Payments<'_>,
         stamp: &mut Stamp<F>,
     ) -> Result<Receipt, Refusal> {
         let Some(mut taken) = self.remove(id) else { return Ok(unknown(id)) };
         let found = Arc::make_mut(&mut taken);
         match used {
             Some(used) => {
-                let settle = |found: &mut Reservation| found.settle(used, pinned, stamp);
+                let settle = |found: &mut Reservation| found.settle(used, payments, stamp);
                 if let Err(refusal) = found.noting(&mut self.changes, settle) {
                     self.insert(taken);
                     return Err(refusal);
@@ -354,11 +374,11 @@ impl Reservations {
             None => {
                 // A limit that counts denied requests counts cancelled ones too.
                 let returns = |hold: &Hold| hold.charge.on != ChargeOn::Always;
-                found.noting(&mut self.changes, |found| found.give_back(returns, pinned, stamp));
+                found.noting(&mut self.changes, |found| found.give_back(returns, payments, stamp));
                 found.amounts.iter_mut().for_each(|of| of.amount = 0);
             }
         }
-        found.release_permit(pinned, stamp);
+        found.release_permit(payments.pinned, stamp);
         let mut state = ReservationState::Closed;
         match used {
             _ if found.has_expired => state = ReservationState::Expired,
@@ -368,14 +388,18 @@ impl Reservations {
         Ok(found.receipt(state, stamp.now()))
     }
 
-    /// Whether [`Reservations::expire`] has work to do.
+    /// Whether `expire` has work to do.
     pub fn is_due(&self, now: Timestamp) -> bool {
         self.by_time.first().is_some_and(|(due_at, _)| *due_at <= now)
     }
 
     /// Ends reservations whose lease is over, and forgets those that ended long ago. It may leave
     /// some for the next call.
-    pub fn expire<F: FnMut() -> Now>(&mut self, pinned: &Pinned<'_>, stamp: &mut Stamp<F>) {
+    pub(crate) fn expire<F: FnMut() -> Now>(
+        &mut self,
+        payments: &mut Payments<'_>,
+        stamp: &mut Stamp<F>,
+    ) {
         self.changes.clear();
         for _ in 0..EXPIRIES_MAX {
             let first = self.by_time.first().filter(|(due_at, _)| *due_at <= stamp.now().time);
@@ -387,8 +411,9 @@ impl Reservations {
             }
             let expired = Arc::make_mut(&mut due);
             let returns = |hold: &Hold| hold.terms.unsettled == Unsettled::Returned;
-            expired.noting(&mut self.changes, |expired| expired.give_back(returns, pinned, stamp));
-            expired.release_permit(pinned, stamp);
+            expired
+                .noting(&mut self.changes, |expired| expired.give_back(returns, payments, stamp));
+            expired.release_permit(payments.pinned, stamp);
             (expired.has_expired, expired.due_at) = (true, expired.due_at.after(LATE_MAX));
             self.counts.expired += 1;
             self.insert(due);
@@ -477,6 +502,16 @@ impl Reservation {
         quotas.any(|quota| matches!(quota, Quota::Calendar(it) if it.period().is_long()))
     }
 
+    /// Whether one of its limits charges a weighted sum.
+    pub fn has_weights(&self) -> bool {
+        self.holds.iter().any(|hold| !hold.terms.weights.is_empty())
+    }
+
+    /// Whether it holds units of a split chain or a balance.
+    pub fn has_payments(&self) -> bool {
+        self.holds.iter().any(Hold::is_split)
+    }
+
     /// Gives its limits the numbers that they have in another policy.
     pub fn renumber(&mut self, number_of: impl Fn(LimitId) -> LimitId) {
         self.holds.iter_mut().for_each(|hold| hold.charge.limit = number_of(hold.charge.limit));
@@ -497,8 +532,12 @@ impl Reservation {
         result
     }
 
+    /// Split chains are left out, because they book their own totals.
     fn calendar_charges(&self) -> impl Iterator<Item = &Charge> {
-        self.holds.iter().map(|hold| &hold.charge).filter(|charge| is_calendar(charge))
+        self.holds
+            .iter()
+            .map(|hold| &hold.charge)
+            .filter(|charge| is_calendar(charge) && !charge.is_payment())
     }
 
     /// Returns its amounts, with those in `named` replaced.
@@ -516,41 +555,64 @@ impl Reservation {
     fn raise<F: FnMut() -> Now>(
         &mut self,
         totals: &[Amount],
-        pinned: &Pinned<'_>,
+        payments: &mut Payments<'_>,
         stamp: &mut Stamp<F>,
     ) -> Result<ReservationState, Refusal> {
         let (mut amounts, readings) = (self.amounts_with(totals)?, &mut Vec::new());
         for (new, old) in amounts.iter_mut().zip(&self.amounts) {
             (new.amount, new.at_least) = (new.amount.max(old.amount), new.at_least.max(old.amount));
         }
-        let grows = |hold: &&mut Hold| hold.units(&amounts) > hold.units(&self.amounts);
-        let mut holds: Vec<&mut Hold> = self.holds.iter_mut().filter(grows).collect();
-        // An outdated charge could reduce a bucket's debt, or open a window again.
-        if holds.iter().any(|hold| pinned.is_outdated(&hold.charge, stamp)) {
+        let now = stamp.now();
+        fit_chains(&self.holds, &mut amounts, payments, now);
+        let lacks_units = |chain: HeldChain| {
+            chain.first(&self.holds).units(&amounts) > chain.units_max(&self.holds, payments, now)
+        };
+        if HeldChain::all(&self.holds).any(lacks_units) {
             return Ok(ReservationState::Denied);
         }
-        let mut charges = fitted(&holds, &mut amounts, pinned, stamp, readings)?;
+
+        let grows =
+            |hold: &&mut Hold| !hold.is_split() && hold.units(&amounts) > hold.units(&self.amounts);
+        let mut holds: Vec<&mut Hold> = self.holds.iter_mut().filter(grows).collect();
+        // An outdated charge could reduce a bucket's debt, or open a window again.
+        if holds.iter().any(|hold| payments.pinned.is_outdated(&hold.charge, stamp)) {
+            return Ok(ReservationState::Denied);
+        }
+        let mut charges = fitted(&holds, &mut amounts, payments, stamp, readings)?;
         // This is no new request, so a denial is not charged.
         charges.iter_mut().for_each(|charge| charge.on = ChargeOn::Allow);
-        if charge(&mut holds, &charges, pinned, stamp, readings)?.verdict == Verdict::Deny {
+        if charge(&mut holds, &charges, payments, stamp, readings)?.verdict == Verdict::Deny {
             return Ok(ReservationState::Denied);
         }
         self.amounts = amounts;
+        self.settle_chains(payments, stamp.now());
         Ok(ReservationState::Open)
     }
 
     fn settle<F: FnMut() -> Now>(
         &mut self,
         used: &[Amount],
-        pinned: &Pinned<'_>,
+        payments: &mut Payments<'_>,
         stamp: &mut Stamp<F>,
     ) -> Result<(), Refusal> {
-        let amounts = self.amounts_with(used)?;
+        let mut amounts = self.amounts_with(used)?;
         for hold in &mut self.holds {
-            hold.settle(hold.units(&amounts), pinned, stamp)?;
+            hold.terms.choose_sum_or_parts(&mut amounts, used);
+        }
+        for hold in self.holds.iter_mut().filter(|hold| !hold.is_split()) {
+            hold.settle(hold.units(&amounts), payments.pinned, stamp)?;
         }
         self.amounts = amounts;
+        self.settle_chains(payments, stamp.now());
         Ok(())
+    }
+
+    /// Brings its split chains to its amounts.
+    fn settle_chains(&mut self, payments: &mut Payments<'_>, now: Now) {
+        for chain in HeldChain::all(&self.holds) {
+            let units = chain.first(&self.holds).units(&self.amounts);
+            chain.settle(&mut self.holds, units, payments, now);
+        }
     }
 
     /// Begins a lease. The permit lasts as long.
@@ -571,12 +633,17 @@ impl Reservation {
     fn give_back<F: FnMut() -> Now>(
         &mut self,
         returns: impl Fn(&Hold) -> bool,
-        pinned: &Pinned<'_>,
+        payments: &mut Payments<'_>,
         stamp: &mut Stamp<F>,
     ) {
-        for hold in self.holds.iter_mut().filter(|hold| returns(hold)) {
+        for chain in HeldChain::all(&self.holds) {
+            if returns(chain.first(&self.holds)) {
+                chain.settle(&mut self.holds, 0, payments, stamp.now());
+            }
+        }
+        for hold in self.holds.iter_mut().filter(|hold| returns(hold) && !hold.is_split()) {
             // Only an overrun can be refused.
-            let _ = hold.settle(0, pinned, stamp);
+            let _ = hold.settle(0, payments.pinned, stamp);
         }
     }
 
@@ -598,7 +665,7 @@ impl Reservation {
 }
 
 fn is_calendar(charge: &Charge) -> bool {
-    matches!(charge.quota, Quota::Calendar(_))
+    matches!(charge.quota, Quota::Calendar(_) | Quota::Prepaid(_))
 }
 
 fn unknown(id: ReservationId) -> Receipt {
@@ -606,19 +673,28 @@ fn unknown(id: ReservationId) -> Receipt {
     Receipt { id, state, granted: Vec::new(), expires_after: Nanos::ZERO }
 }
 
-/// Lowers the amounts to what is left, as far as the client allows it. Returns their charges.
+/// Lowers the amounts to what the split chains have left, as far as the client allows it.
+fn fit_chains(holds: &[Hold], amounts: &mut [Amount], payments: &Payments<'_>, now: Now) {
+    if amounts.iter().any(|wanted| wanted.at_least < wanted.amount) {
+        for chain in HeldChain::all(holds) {
+            chain.fit(holds, amounts, payments, now);
+        }
+    }
+}
+
+/// The same for all other limits. Returns the charges for the amounts.
 fn fitted<F: FnMut() -> Now>(
     holds: &[&mut Hold],
     amounts: &mut [Amount],
-    pinned: &Pinned<'_>,
+    payments: &mut Payments<'_>,
     stamp: &mut Stamp<F>,
     readings: &mut Vec<Reading>,
 ) -> Result<Vec<Charge>, Refusal> {
     let charges =
         |amounts: &[Amount]| holds.iter().map(|of| of.missing_charge(amounts)).collect::<Vec<_>>();
     if amounts.iter().any(|wanted| wanted.at_least < wanted.amount) {
-        pinned.peek(&charges(amounts), stamp, readings)?;
-        let all = || holds.iter().zip(&*readings);
+        payments.peek(&charges(amounts), stamp, readings)?;
+        let all = || holds.iter().zip(&*readings).filter(|(hold, _)| !hold.is_split());
         // A chain has as much as its fullest link, and a link as much as its emptiest window.
         let of_link = |link| {
             let windows = all().filter(|(hold, _)| hold.charge.on == ChargeOn::Link(link));
@@ -628,8 +704,10 @@ fn fitted<F: FnMut() -> Now>(
             let links = hold.charge.on.link().into_iter();
             let links =
                 links.flat_map(|link| (0..LINKS_MAX).map(move |rank| Link { rank, ..link }));
-            let most = links.filter_map(of_link).max();
-            hold.fit(amounts, most.unwrap_or_else(|| hold.amount_max(reading)));
+            match links.filter_map(of_link).max() {
+                Some(most) => hold.fit(amounts, most),
+                None => hold.fit_units(amounts, reading.remaining()),
+            }
         }
     }
     Ok(charges(amounts))
@@ -639,11 +717,11 @@ fn fitted<F: FnMut() -> Now>(
 fn charge<F: FnMut() -> Now>(
     holds: &mut [&mut Hold],
     charges: &[Charge],
-    pinned: &Pinned<'_>,
+    payments: &mut Payments<'_>,
     stamp: &mut Stamp<F>,
     readings: &mut Vec<Reading>,
 ) -> Result<Decision, Refusal> {
-    let decision = pinned.check(charges, stamp, readings)?;
+    let decision = payments.check(charges, stamp, readings)?;
     if decision.verdict == Verdict::Allow {
         for ((hold, charge), reading) in holds.iter_mut().zip(charges).zip(readings) {
             hold.note(charge.cost, reading, decision.now.time);

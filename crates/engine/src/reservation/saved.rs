@@ -27,6 +27,9 @@ const AMOUNT_BYTES: usize = 32;
 /// The same for one of its holds, with all the charges that it may come to remember.
 const HOLD_BYTES: usize = 512;
 
+/// The same for one weight of a hold, and for one of its grants.
+const WEIGHT_BYTES: usize = 32;
+
 /// The bytes that a page takes as soon as it has one entry.
 const PAGE_BYTES: usize = 768;
 
@@ -102,9 +105,22 @@ impl SavedReservations {
         self.unnoted().flat_map(|found| {
             let gone_at =
                 if found.has_expired { found.due_at } else { found.due_at.after(LATE_MAX) };
-            let charges = found.calendar_charges();
+            let charges = found.holds.iter().map(|hold| &hold.charge);
             charges.filter_map(move |charge| Some((charge.key, Window::first(charge)?, gone_at)))
         })
+    }
+
+    /// What open reservations hold of each grant, by the key of its balance and its number. It walks them all.
+    pub fn reserved_by_grant(&self) -> BTreeMap<(Key, u32), u64> {
+        let mut reserved = BTreeMap::new();
+        for hold in self.unnoted().filter(|found| !found.has_expired).flat_map(|found| &found.holds)
+        {
+            for draw in &hold.draws {
+                let units: &mut u64 = reserved.entry((hold.charge.key, draw.grant)).or_default();
+                *units = units.saturating_add(draw.units);
+            }
+        }
+        reserved
     }
 
     /// All reservations. What they can refund may be outdated.
@@ -205,7 +221,9 @@ fn hash_of(reservation: &Reservation) -> u64 {
 }
 
 fn bytes_of(Reservation { amounts, holds, .. }: &Reservation) -> usize {
-    bytes_with(amounts.len(), holds.len())
+    let weights: usize =
+        holds.iter().map(|hold| hold.terms.weights.parts().len() + hold.draws.len()).sum();
+    bytes_with(amounts.len(), holds.len()) + weights * WEIGHT_BYTES
 }
 
 pub(super) const fn bytes_with(amounts: usize, holds: usize) -> usize {

@@ -4,8 +4,10 @@ use alloc::vec::Vec;
 use core::fmt;
 
 use crate::hex;
-use crate::sip::Sip;
 use crate::time::Nanos;
+
+use super::amount::{Amount, Meter};
+use super::weights::Weights;
 
 /// The most meters of a reservation.
 pub const METERS_MAX: usize = 16;
@@ -27,36 +29,6 @@ impl fmt::Display for ReservationId {
     }
 }
 
-/// A hash of a meter's name. It does not depend on the policy, which may change before the
-/// reservation is settled.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Meter(pub u64);
-
-impl Meter {
-    /// The meter with this name.
-    pub fn named(name: &[u8]) -> Self {
-        Self(Sip::new([0; 16]).hash(name).0)
-    }
-}
-
-/// An amount of a meter, such as 4,000 tokens.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Amount {
-    /// The meter.
-    pub meter: Meter,
-    /// How much the client wants, or has used.
-    pub amount: u64,
-    /// The least that the client accepts. If less than `amount` is left, it takes what is left.
-    pub at_least: u64,
-}
-
-impl Amount {
-    /// An amount that is granted whole or not at all.
-    pub const fn exactly(meter: Meter, amount: u64) -> Self {
-        Self { meter, amount, at_least: amount }
-    }
-}
-
 /// What a limit does with the units of a reservation that expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unsettled {
@@ -67,7 +39,7 @@ pub enum Unsettled {
 }
 
 /// How one limit takes part in a reservation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Terms {
     /// The limit's meter, as an index in the reservation's amounts.
     pub meter: u8,
@@ -75,6 +47,47 @@ pub struct Terms {
     pub each: u64,
     /// What happens at the expiry.
     pub unsettled: Unsettled,
+    /// If the meter is a sum, its parts. The meter itself is one of them.
+    pub weights: Weights,
+}
+
+impl Terms {
+    /// The terms for a meter that is not a sum.
+    pub fn plain(meter: u8, each: u64, unsettled: Unsettled) -> Self {
+        Self { meter, each, unsettled, weights: Weights::default() }
+    }
+
+    /// Lets what a settlement has `named` replace the estimate, if one has the sum and the other its parts.
+    pub(super) fn choose_sum_or_parts(&mut self, amounts: &mut [Amount], named: &[Amount]) {
+        let is_named = |meter: u8| {
+            amounts
+                .get(usize::from(meter))
+                .is_some_and(|known| named.iter().any(|new| new.meter == known.meter))
+        };
+        let names_sum = is_named(self.meter);
+        let names_part = self
+            .weights
+            .parts()
+            .iter()
+            .any(|part| part.meter != self.meter && is_named(part.meter));
+        if names_sum && !names_part {
+            // The parts stay as they are for their own limits.
+            self.weights = Weights::default();
+        } else if names_part
+            && !names_sum
+            && let Some(sum) = amounts.get_mut(usize::from(self.meter))
+        {
+            sum.amount = 0;
+        }
+    }
+
+    /// The amount of the limit's meter. `pick` chooses the number that counts in each amount.
+    pub fn amount(&self, amounts: &[Amount], pick: impl Fn(&Amount) -> u64) -> u64 {
+        if self.weights.is_empty() {
+            return amounts.get(usize::from(self.meter)).map_or(0, pick);
+        }
+        self.weights.sum(amounts, pick)
+    }
 }
 
 /// A step in the life of a reservation.
@@ -107,6 +120,14 @@ pub enum Step {
     },
     /// Says that nothing was used.
     Cancel(ReservationId),
+}
+
+impl Step {
+    /// Whether it reserves on a meter that is a weighted sum.
+    pub fn has_weights(&self) -> bool {
+        let Self::Reserve { terms, .. } = self else { return false };
+        terms.iter().any(|terms| !terms.weights.is_empty())
+    }
 }
 
 /// A reservation after a step.

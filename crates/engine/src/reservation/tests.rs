@@ -112,7 +112,7 @@ impl Node {
     }
 
     fn reserve(&mut self, sequence: u64, amount: u64, at_least: u64) -> Option<Receipt> {
-        let terms = [1, 3].map(|each| Terms { meter: 0, each, unsettled: self.unsettled }).into();
+        let terms = [1, 3].map(|each| Terms::plain(0, each, self.unsettled)).into();
         let amounts = vec![Amount { meter: TOKENS, amount, at_least }];
         let id = RequestId::Numbered { session: self.session, sequence };
         self.step(&Step::Reserve { amounts, terms, lease: Some(LEASE) }, Some(id))

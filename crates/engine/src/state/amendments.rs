@@ -11,12 +11,14 @@ use crate::command::{Outcome, allowed_before};
 use crate::decision::{Reading, Refusal};
 use crate::group::Details;
 use crate::kinds::{CounterStorage, finite};
+use crate::payment::{has_payment, refund_groups};
 use crate::reservation::Step;
 use crate::session::{RequestId, SessionError, TextId};
 use crate::table::{Pinned, Stamp};
 use crate::time::{Nanos, Now, WindowTime};
 use crate::totals::{Window, seconds_of};
 
+use super::payments::are_balances;
 use super::totals::signed;
 use super::{State, denied_debts, lock};
 
@@ -72,12 +74,16 @@ impl State {
             Amend::Late(admitted) if !self.totals.has_old_rules() => {
                 self.charge_late(charges, admitted, pinned, stamp.now(), details)
             }
+            Amend::Set(_) if are_balances(charges) => Err(Refusal::BalanceCannotBeSet),
+            _ if has_payment(charges) && !matches!(amend, Amend::Set(_)) => {
+                self.amend_payments(charges, amend, pinned, stamp.renew(), details)
+            }
             _ => self.change_counters(charges, amend, pinned, stamp, details),
         };
         amended.map_or_else(Outcome::Refused, Outcome::Amended)
     }
 
-    fn change_counters<F: FnMut() -> Now>(
+    pub(super) fn change_counters<F: FnMut() -> Now>(
         &self,
         charges: &[Charge],
         amend: Amend,
@@ -118,7 +124,7 @@ impl State {
     }
 
     /// How far wall time has skipped since the charge of a refund.
-    fn skipped_for(&self, amend: Amend, now: Now) -> Nanos {
+    pub(super) fn skipped_for(&self, amend: Amend, now: Now) -> Nanos {
         let Amend::Refund { charged_at, .. } = amend else { return Nanos::ZERO };
         self.skips().since(charged_at, now)
     }
@@ -136,7 +142,7 @@ impl State {
     ) -> Result<usize, Refusal> {
         let mut billed = charges.to_vec();
         for charge in &mut billed {
-            let Some(Link { chain, rank }) = charge.on.link() else { continue };
+            let Some(Link { chain, rank, .. }) = charge.on.link() else { continue };
             let pays = |other: &&Charge| {
                 other.on.link().is_some_and(|link| link.chain == chain && link.rank > 0)
             };
@@ -213,11 +219,14 @@ impl State {
         self.take_step(&Step::Cancel(reservation), &[], None, pinned, stamp, details);
         details.receipt = None;
 
-        for charge in charges.iter().filter(|charge| done.payers.has(charge) == Some(true)) {
+        for paid in
+            refund_groups(charges).iter().filter(|group| done.payers.has(&group[0]) == Some(true))
+        {
             let charged_on = NonZeroU32::new(done.on);
-            let refund = Amend::Refund { units: charge.cost, charged_at: done.at, charged_on };
-            if let Err(refusal) = self.change_counters(&[*charge], refund, pinned, stamp, details) {
-                return Outcome::Refused(refusal);
+            let refund = Amend::Refund { units: paid[0].cost, charged_at: done.at, charged_on };
+            if let refused @ Outcome::Refused(_) = self.amend(paid, refund, pinned, stamp, details)
+            {
+                return refused;
             }
         }
         details.adjusted.clear();
@@ -233,7 +242,7 @@ fn is_running(charge: &Charge, admitted: WindowTime, now: Now) -> bool {
 }
 
 /// The units that count against the quota of a counter.
-fn used(reading: &Reading) -> i64 {
+pub(super) fn used(reading: &Reading) -> i64 {
     signed(
         reading.fill.used().unwrap_or_else(|| reading.limit().saturating_sub(reading.remaining())),
     )

@@ -3,7 +3,7 @@
 
 use alloc::borrow::Cow;
 
-use crate::charge::{Charge, ChargeOn};
+use crate::charge::Charge;
 use crate::session::{RequestId, Sessions, TextId};
 
 /// The charges of a request, without the debt that a denied try of it has paid.
@@ -43,5 +43,5 @@ fn id_of_debt(charges: &[Charge], id: RequestId) -> Option<TextId> {
 }
 
 fn is_debt(charge: &Charge) -> bool {
-    charge.on == ChargeOn::Debt && charge.cost > 0
+    charge.on.is_debt() && charge.cost > 0
 }

@@ -11,6 +11,7 @@ use crate::command::{Command, Outcome};
 use crate::decision::{Decision, Reading, Refusal, Verdict, binding};
 use crate::group::{Details, Operands};
 use crate::memory::{Bound, HolderId, HolderStep, Ledger, Margins, Passage, StepOutcome};
+use crate::payment::has_payment;
 use crate::sync::{ArcSwap, AtomicBool, AtomicU64, Mutex, Ordering};
 use crate::table::{LIMITS_MAX, Pinned, Stamp};
 use crate::time::Now;
@@ -185,6 +186,9 @@ impl State {
         stamp: &mut Stamp<F>,
         readings: &mut Vec<Reading>,
     ) -> Result<Decision, Refusal> {
+        if has_payment(charges) {
+            return self.peek_payments(charges, pinned, stamp.now(), readings);
+        }
         if self.has_margin(charges)
             && let margins = self.holders.margins.load()
             && margins.has_write_off(charges)
@@ -254,7 +258,10 @@ impl State {
                 }
                 ledger.guard_charges((&wanted, true), view, now, &mut details.readings)
             }
-            _ => ledger.guard_charges((charges, false), view, now, &mut details.readings),
+            _ => {
+                let plain = self.plain_charges(charges, pinned, now);
+                ledger.guard_charges((&plain, false), view, now, &mut details.readings)
+            }
         };
         details.readings.clear();
         details.receipt = None;

@@ -3,6 +3,7 @@
 use alloc::boxed::Box;
 use core::ops::{Deref, DerefMut};
 
+use crate::credits::Credits;
 use crate::reservation::Reservations;
 use crate::session::Sessions;
 use crate::store::Store;
@@ -20,6 +21,12 @@ impl Measured for Sessions {
 }
 
 impl Measured for Reservations {
+    fn measure(&self) -> u64 {
+        self.bytes()
+    }
+}
+
+impl Measured for Credits {
     fn measure(&self) -> u64 {
         self.bytes()
     }

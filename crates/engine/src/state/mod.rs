@@ -2,7 +2,8 @@
 //!
 //! A single node, Raft, the simulation, `log inspect` and the tests in policies all use the same
 //! four methods: [`State::apply`], [`State::capture`], [`State::restore`] and [`State::hash`].
-//! Only a check without an id may go straight to the table, and only unless [`State::has_margins`].
+//! Only a check without an id may go straight to the table, and only unless it has a
+//! [payment](crate::payment) or [`State::has_margins`].
 //!
 //! A command locks only the stores that it needs, in the order of the fields of [`State`]. No
 //! other lock is taken meanwhile but the clock's, so callers may hold theirs.
@@ -12,6 +13,7 @@ mod denied_debts;
 mod holders;
 mod metered;
 mod once;
+mod payments;
 pub mod reserves;
 pub mod room;
 mod skips;
@@ -28,10 +30,12 @@ use core::ops::{Deref, DerefMut};
 use super::allowance::Allowance;
 use super::charge::Charge;
 use super::command::{Command, Outcome};
+use super::credits::{Credits, SavedCredits};
 use super::decision::{Decision, Refusal, Verdict};
 use super::group::{Details, Group, Operands, Outcomes, PLACES_OF_ALLOWANCE};
 use super::key::Seed;
 use super::memory::{Ledger, Waits};
+use super::payment::{Payments, has_payment};
 use super::reservation::{Reservations, SavedReservations, Step};
 use super::session::{
     Done, IdFigures, RequestId, SavedSession, SavedTextIds, SessionError, Sessions, TextId,
@@ -47,6 +51,7 @@ use metered::{Lock, Metered, MeteredGuard};
 use room::Budget;
 
 pub use skips::{Skip, Skips};
+pub(crate) use totals::Units;
 pub use totals::{Finality, Totals};
 
 /// How many slots of the table one sweep looks at.
@@ -60,7 +65,7 @@ const SPARE_BYTES_MAX: u64 = 1 << 20;
 /// How many pages of the store one sweep looks at.
 const SWEEP_PAGES: usize = 8;
 
-/// The counters, holders, sessions, reservations, totals and keys of Redis clients of one instance.
+/// The counters, holders, sessions, reservations, credits, totals and keys of Redis clients of one instance.
 pub struct State {
     seed: Seed,
     /// It is replaced only by a restore, and when the clock is set.
@@ -70,6 +75,7 @@ pub struct State {
     // Boxed, so that the locks share no cache line with what checks read.
     sessions: Box<Metered<Sessions>>,
     reservations: Box<Metered<Reservations>>,
+    credits: Box<Metered<Credits>>,
     store: Box<Metered<Store>>,
     skips: Box<Mutex<Skips>>,
     totals: Totals,
@@ -87,6 +93,8 @@ pub struct Saved {
     pub text_ids: SavedTextIds,
     /// The reservations.
     pub reservations: SavedReservations,
+    /// The prepaid balances.
+    pub credits: SavedCredits,
     /// The keys of Redis clients.
     pub store: Store,
     /// The nodes that answer from memory.
@@ -138,6 +146,7 @@ impl State {
             holders: Holders::new(),
             sessions: Box::new(Metered::new(Sessions::new(seed))),
             reservations: Box::new(Metered::new(Reservations::new(seed))),
+            credits: Box::new(Metered::new(Credits::new(seed, SavedCredits::default()))),
             store: Box::new(Metered::new(Store::new(seed))),
             skips: Box::default(),
             totals: Totals::new(),
@@ -291,6 +300,9 @@ impl State {
         readings.clear();
         *receipt = None;
         match command {
+            Command::Check { id: None, .. } if has_payment(charges) => {
+                self.check_payments(charges, pinned, stamp, details)
+            }
             Command::Check { id: None, .. } => {
                 let checked = pinned.check(charges, stamp, readings);
                 if self.totals.is_in_use()
@@ -301,26 +313,7 @@ impl State {
                 checked.map_or_else(Outcome::Refused, Outcome::Decided)
             }
             Command::Check { id: Some(id), .. } => {
-                let (mut sessions, done) = match self.begin_once(id, stamp.now(), allowance) {
-                    Ok(found) => found,
-                    Err(error) => return Outcome::BadId(error),
-                };
-                let charges = &denied_debts::unpaid(charges, id, &sessions);
-                let outcome =
-                    once::check(pinned, &mut sessions, charges, id, done, stamp, readings);
-                match &outcome {
-                    Outcome::Repeated(_) => sessions.note_repeat(id),
-                    Outcome::Decided(decision) if done.is_none() => {
-                        if decision.verdict == Verdict::Deny {
-                            denied_debts::note_denial(charges, id, &mut sessions);
-                        }
-                        if self.totals.is_in_use() {
-                            self.totals.count_check(charges, readings, decision, allowance);
-                        }
-                    }
-                    _ => {}
-                }
-                outcome
+                self.check_once(charges, id, pinned, stamp, details).unwrap_or_else(Outcome::BadId)
             }
             Command::Amend { amend, id, .. } => self
                 .amend_once(charges, amend, id, pinned, stamp, details)
@@ -372,6 +365,36 @@ impl State {
         Ok((sessions, done))
     }
 
+    fn check_once<F: FnMut() -> Now>(
+        &self,
+        charges: &[Charge],
+        id: RequestId,
+        pinned: &Pinned<'_>,
+        stamp: &mut Stamp<F>,
+        details: &mut Details,
+    ) -> Result<Outcome, SessionError> {
+        let Details { readings, allowance, .. } = details;
+        let (mut sessions, done) = self.begin_once(id, stamp.now(), allowance)?;
+        let charges = &denied_debts::unpaid(charges, id, &sessions);
+        let mut credits = lock(&self.credits);
+        let payments = &mut Payments::new(pinned, &mut credits, &self.totals, allowance);
+
+        let outcome = once::check(payments, &mut sessions, charges, id, done, stamp, readings);
+        match &outcome {
+            Outcome::Repeated(_) => sessions.note_repeat(id),
+            Outcome::Decided(decision) if done.is_none() => {
+                if decision.verdict == Verdict::Deny {
+                    denied_debts::note_denial(charges, id, &mut sessions);
+                }
+                if self.totals.is_in_use() {
+                    self.totals.count_check(charges, readings, decision, allowance);
+                }
+            }
+            _ => {}
+        }
+        Ok(outcome)
+    }
+
     fn take_step<F: FnMut() -> Now>(
         &self,
         step: &Step,
@@ -391,8 +414,11 @@ impl State {
         };
         let once = id.zip(sessions.as_deref_mut());
         let mut reservations = lock(&self.reservations);
+        let mut credits = lock(&self.credits);
+        let payments = &mut Payments::new(pinned, &mut credits, &self.totals, allowance);
         let charges = &self.totals.in_current_windows(charges, stamp.now());
-        let (outcome, receipt) = reservations.perform(step, charges, once, pinned, stamp, readings);
+        let (outcome, receipt) =
+            reservations.perform(step, charges, once, payments, stamp, readings);
 
         let verdict = match outcome {
             Outcome::Decided(Decision { verdict, .. }) if !self.totals.has_old_rules() => verdict,
@@ -486,10 +512,19 @@ impl State {
         }
         let mut reservations = lock(&self.reservations);
         if reservations.is_due(stamp.now().time) {
-            reservations.expire(&self.table().pin(), stamp);
+            let table = self.table();
+            let pinned = table.pin();
+            let mut credits = lock(&self.credits);
+            reservations.expire(
+                &mut Payments::new(&pinned, &mut credits, &self.totals, &Allowance::NONE),
+                stamp,
+            );
             self.totals.count_reserved(reservations.take_changes(), stamp.now(), &Allowance::NONE);
         }
         drop(reservations);
+        if self.credits.bytes() > 0 {
+            lock(&self.credits).tidy(seconds_of(stamp.now().calendar()));
+        }
         if self.totals.is_in_use() {
             self.totals.reach(stamp.now());
         }
@@ -534,6 +569,8 @@ impl State {
         // neither.
         let ledger = self.ledger();
         let (sessions, reservations) = (lock(&self.sessions), lock(&self.reservations));
+        let locked_credits = lock(&self.credits);
+        let credits = locked_credits.balances().clone();
         let counters = prepared.begin(changes_max);
         let (next_permit, store) = (counters.next_permit(), lock(&self.store).clone());
         let text_ids = sessions.text_ids.saved();
@@ -545,6 +582,7 @@ impl State {
             sessions,
             text_ids,
             reservations,
+            credits,
             store,
             ledger,
             skips,
@@ -557,6 +595,7 @@ impl State {
     pub fn empty(&self) -> Contents {
         let (next_permit, sessions_opened, sessions, text_ids, reservations, ledger, skips, totals) =
             Default::default();
+        let credits = SavedCredits::default();
         let store = Store::new(&self.seed);
         let saved = Saved {
             next_permit,
@@ -564,6 +603,7 @@ impl State {
             sessions,
             text_ids,
             reservations,
+            credits,
             store,
             ledger,
             skips,
@@ -580,6 +620,7 @@ impl State {
             sessions,
             text_ids,
             reservations,
+            credits,
             store,
             ledger,
             skips,
@@ -596,9 +637,11 @@ impl State {
         restored.restore(sessions_opened, sessions);
         restored.text_ids = text_ids.into();
         let reservations = Reservations::restored(&self.seed, reservations);
+        let credits = Credits::new(&self.seed, credits);
         // The old contents are freed at the end, without the locks.
         let _sessions = core::mem::replace(&mut *lock(&self.sessions), restored);
         let _reservations = lock(&self.reservations).replace(reservations);
+        let _credits = lock(&self.credits).replace(credits);
         let _store = core::mem::replace(&mut *lock(&self.store), store);
     }
 
@@ -633,12 +676,16 @@ impl State {
         let ids = lock(&self.sessions).text_ids.hash();
         let others = holders ^ ids ^ lock(&self.reservations).hash();
         let totals = self.totals.saved();
-        Some(move || counters.wrapping_add(store.hash(now.time)) ^ others ^ totals.hash())
+        let credits = lock(&self.credits).balances().clone();
+        Some(move || {
+            counters.wrapping_add(store.hash(now.time)) ^ others ^ totals.hash() ^ credits.hash()
+        })
     }
 
-    /// How many counters, keys and reservations [`State::hash`] reads.
+    /// How many counters, keys, balances and reservations [`State::hash`] reads.
     pub fn size(&self) -> u64 {
         let stored: u64 = lock(&self.store).size().keys.iter().sum();
-        self.table().usage().keys + stored + lock(&self.reservations).kept()
+        let balances: u64 = lock(&self.credits).customers().values().sum();
+        self.table().usage().keys + stored + balances + lock(&self.reservations).kept()
     }
 }

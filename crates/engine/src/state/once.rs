@@ -5,6 +5,7 @@ use alloc::vec::Vec;
 use crate::charge::Charge;
 use crate::command::{Outcome, allowed_before};
 use crate::decision::{Decision, Reading, Refusal, Verdict, binding};
+use crate::payment::Payments;
 use crate::permit::{Permit, PermitId};
 use crate::quota::Quota;
 use crate::session::{Done, GivenPermit, RequestId, Sessions};
@@ -23,7 +24,7 @@ use crate::time::Now;
 /// | ended with its lease or its connections | a new one if there is room, else a denial |
 /// | was released | none, because the client is done: an old frame has arrived late |
 pub(super) fn check<F: FnMut() -> Now>(
-    pinned: &Pinned<'_>,
+    payments: &mut Payments<'_>,
     sessions: &mut Sessions,
     charges: &[Charge],
     id: RequestId,
@@ -32,7 +33,7 @@ pub(super) fn check<F: FnMut() -> Now>(
     readings: &mut Vec<Reading>,
 ) -> Outcome {
     let Some(Done { permit: given, payers, .. }) = done else {
-        return match pinned.check(charges, stamp, readings) {
+        return match payments.check(charges, stamp, readings) {
             Ok(decision) => {
                 if decision.verdict == Verdict::Allow {
                     mark_allowed(sessions, id, &decision);
@@ -43,10 +44,11 @@ pub(super) fn check<F: FnMut() -> Now>(
             Err(refusal) => Outcome::Refused(refusal),
         };
     };
+    let pinned = payments.pinned;
     let held = given.and_then(|given| Some((given, renew_whole(pinned, given.id, stamp)?)));
     // If the permit is gone, another thread may have removed it at a later time than this one knows.
     let now = if held.is_some() { stamp.now() } else { stamp.renew() };
-    if let Err(refusal) = pinned.peek(charges, &mut Stamp::at(now), readings) {
+    if let Err(refusal) = payments.peek(charges, &mut Stamp::at(now), readings) {
         return Outcome::Refused(refusal);
     }
     // The request has passed all of its limits, however full they are now.

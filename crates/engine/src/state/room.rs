@@ -211,7 +211,10 @@ impl State {
             added: Footprint::default(),
             needed: Demand {
                 pooled: table.needed(),
-                heap: stores + self.totals.bytes() + records.load(Ordering::Relaxed),
+                heap: stores
+                    + self.credits.bytes()
+                    + self.totals.bytes()
+                    + records.load(Ordering::Relaxed),
             },
             held: table.held().max(elsewhere),
             from_reserves: Vec::new(),
@@ -221,7 +224,12 @@ impl State {
     }
 }
 
-impl Room<'_> {
+impl<'s> Room<'s> {
+    /// The state whose memory this is.
+    pub fn state(&self) -> &'s State {
+        self.state
+    }
+
     /// The bytes that count against the maximum.
     pub fn used(&self) -> u64 {
         self.used_with(Demand::default())
@@ -330,7 +338,8 @@ impl Room<'_> {
         let (heap, mut is_known) = (demand, true);
         // The limit that finds no memory, and whether its counter is new.
         let mut lacking: Option<(Option<LimitId>, bool)> = None;
-        for (_, charge) in pinned.needing_room(charges, now) {
+        let plain = self.state.plain_charges(charges, pinned, now);
+        for (_, charge) in pinned.needing_room(&plain, now) {
             let (pooled, is_new) = pinned.demand(charge, units.unwrap_or(charge.cost), now);
             let own = Demand { pooled, heap: 0 };
             let fits = match is_new {
@@ -429,7 +438,7 @@ impl Room<'_> {
         }
         let wanted =
             least.map(|step| lock(&self.state.reservations).wanted(&step, charges, pinned, now));
-        let charges = wanted.as_deref().unwrap_or(charges);
+        let charges = &self.state.plain_charges(wanted.as_deref().unwrap_or(charges), pinned, now);
         let peeked = pinned.peek(charges, &mut Stamp::at(now), &mut Vec::new());
         !matches!(command, Command::Amend { .. })
             && peeked.is_ok_and(|decision| decision.verdict == Verdict::Deny)

@@ -26,6 +26,7 @@ use crate::totals::{
 
 use super::lock;
 
+pub(crate) use booking::Units;
 pub(super) use booking::signed;
 pub use finality::Finality;
 
@@ -92,6 +93,14 @@ impl Totals {
     pub fn series_of(&self, limit: LimitId) -> Option<SeriesId> {
         let id = self.kept.get(usize::from(limit.0))?.load(Ordering::Relaxed);
         (id != 0).then_some(SeriesId(id))
+    }
+
+    /// Whether a limit has totals that [exports list](crate::totals::Series::is_listed).
+    pub(super) fn is_listed(&self, limit: LimitId) -> bool {
+        let head = lock(&self.head);
+        self.series_of(limit)
+            .and_then(|id| head.series.get(&id))
+            .is_some_and(|series| series.is_listed())
     }
 
     #[inline]

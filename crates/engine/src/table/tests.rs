@@ -295,7 +295,7 @@ fn a_wide_counter_of_a_later_time_makes_the_check_read_the_clock() {
 fn threads_get_exactly_plan_and_credits() {
     let table = Table::new(99, &SEED);
     let link = |rank: u8, units| Charge {
-        on: ChargeOn::Link(Link { chain: 0, rank }),
+        on: ChargeOn::Link(Link { chain: 0, rank, sharing: Default::default() }),
         ..bucket_charge(rank.into(), Quota::level(units).unwrap())
     };
     let charges = [link(0, 700), link(1, 500)];

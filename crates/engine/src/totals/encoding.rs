@@ -258,12 +258,12 @@ fn put_gaps(gaps: &[Gap], out: &mut Vec<u8>) {
     gaps.iter().for_each(|gap| put_gap(*gap, out));
 }
 
-fn put_bytes(bytes: &[u8], out: &mut Vec<u8>) {
+pub(crate) fn put_bytes(bytes: &[u8], out: &mut Vec<u8>) {
     out.extend((bytes.len() as u16).to_le_bytes());
     out.extend_from_slice(bytes);
 }
 
-fn take_window(bytes: &mut &[u8]) -> Option<Window> {
+pub(crate) fn take_window(bytes: &mut &[u8]) -> Option<Window> {
     Some(Window { opens_at: take_number(bytes)?, ends_at: take_number(bytes)? })
 }
 
@@ -293,7 +293,7 @@ fn take_remark(bytes: &mut &[u8]) -> Option<Remark> {
     })
 }
 
-fn take_bytes<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
+pub(crate) fn take_bytes<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
     let length = usize::from(u16::from_le_bytes(take(bytes)?));
     bytes.split_off(..length).filter(|_| length <= NAME_BYTES_MAX)
 }

@@ -7,7 +7,7 @@
 //! change it.
 
 mod customer;
-mod encoding;
+pub(crate) mod encoding;
 mod gap;
 mod legacy;
 mod note;
@@ -40,6 +40,10 @@ pub use window::Window;
 /// By default a total is final so many seconds after its window has ended. That is longer than any
 /// reservation can be settled.
 pub const FINAL_AFTER: u32 = 13 * 3600;
+
+/// The `keep` of a balance or of a link of a split chain whose policy has none, in seconds. Refunds and late
+/// settlements need its totals until they are final. No policy can ask for so little.
+pub const UNLISTED_KEEP: u32 = FINAL_AFTER;
 
 /// The most bytes of a customer's name.
 pub const NAME_BYTES_MAX: usize = 6144;
@@ -93,19 +97,21 @@ pub fn time_of(second: u32) -> UtcTime {
 pub fn units_of_check(charge: &Charge, reading: &Reading, verdict: Verdict) -> u64 {
     let is_charged = match charge.on {
         ChargeOn::Allow | ChargeOn::Turn(_) => reading.fits && verdict == Verdict::Allow,
+        // Its chain has booked it as an overrun.
+        ChargeOn::Link(_) if charge.on.is_debt() => false,
         ChargeOn::Link(_) => reading.pays() && verdict == Verdict::Allow,
         ChargeOn::Always => reading.fits,
         ChargeOn::Debt => true,
         ChargeOn::Report | ChargeOn::Clear => false,
     };
-    if is_charged { charge.cost } else { 0 }
+    if is_charged { charge.part(reading) } else { 0 }
 }
 
 /// Whether such units count in a total too. A denied request was not served, even if it costs quota. Only
 /// a debt is the cost of an earlier request.
 #[inline]
 pub fn is_billed(charge: &Charge, verdict: Verdict) -> bool {
-    verdict == Verdict::Allow || charge.on == ChargeOn::Debt
+    verdict == Verdict::Allow || charge.on.is_debt()
 }
 
 /// All totals at one instant.

@@ -6,9 +6,9 @@ use alloc::vec::Vec;
 use crate::charge::LimitId;
 use crate::key::Key;
 
-use super::FINAL_AFTER;
 use super::gap::{Cause, Gap, Gaps, Span};
 use super::window::Window;
+use super::{FINAL_AFTER, UNLISTED_KEEP};
 
 /// The most gaps in each list of a limit.
 const GAPS_MAX: usize = 1024;
@@ -84,6 +84,11 @@ pub struct SeriesRecord {
 }
 
 impl Series {
+    /// Whether the policy has asked for its totals, so that exports list them.
+    pub fn is_listed(&self) -> bool {
+        self.keep != UNLISTED_KEEP
+    }
+
     /// So many seconds after its end, a window is closed.
     pub fn final_after(&self) -> u32 {
         self.record.final_after.unwrap_or(FINAL_AFTER)

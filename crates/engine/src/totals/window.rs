@@ -25,7 +25,9 @@ impl Window {
     /// The same, or the next one if `second` is after it.
     #[inline]
     pub fn at(charge: &Charge, second: u32) -> Option<Self> {
-        let Quota::Calendar(calendar) = &charge.quota else { return None };
+        let (Quota::Calendar(calendar) | Quota::Prepaid(calendar)) = &charge.quota else {
+            return None;
+        };
         let known = calendar.boundaries();
         Some(match second < known.ends_at {
             true => Self { opens_at: known.opens_at, ends_at: known.ends_at },

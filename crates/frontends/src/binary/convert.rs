@@ -52,9 +52,9 @@ const _: () = {
     assert!(Rights::ADMIN.bits() as u32 == Capabilities::ADMIN.0);
 };
 
-/// Rights as the protocol has them. It has no scripts.
+/// Rights as the protocol has them. It has no scripts and no grants.
 pub(super) fn capabilities(rights: Rights) -> Capabilities {
-    Capabilities(rights.without(Rights::SCRIPTS).bits().into())
+    Capabilities(rights.without(Rights::SCRIPTS).without(Rights::CREDITS).bits().into())
 }
 
 #[inline]
@@ -140,9 +140,11 @@ pub(super) fn problem_code(problem: &Problem) -> Code {
         }
         Problem::Refused(Refusal::TooManyCharges { .. }) => Code::TooManyItems,
         Problem::Refused(Refusal::UnlikeQuotas | Refusal::BadLease { .. }) => Code::BadLimit,
-        Problem::Refused(Refusal::PermitsCannotBeSet { .. } | Refusal::UnknownMeter) => {
-            Code::BadCost
-        }
+        Problem::Refused(
+            Refusal::PermitsCannotBeSet { .. }
+            | Refusal::BalanceCannotBeSet
+            | Refusal::UnknownMeter,
+        ) => Code::BadCost,
         Problem::Refused(Refusal::ReservationEnded) => Code::ReservationEnded,
         Problem::Undecided(Undecided::OlderNode) => Code::UnsupportedOp,
         Problem::Refused(Refusal::HorizonPassed | Refusal::WindowPassed) => Code::Internal,
@@ -253,7 +255,7 @@ fn kind(kind: Kind) -> status::Kind {
         Kind::Fixed => status::Kind::Fixed,
         Kind::Calendar => status::Kind::Calendar,
         Kind::Concurrent => status::Kind::Concurrent,
-        Kind::Level => status::Kind::Level,
+        Kind::Level | Kind::Prepaid => status::Kind::Level,
         Kind::Cap => status::Kind::Cap,
     }
 }

@@ -93,6 +93,9 @@ pub struct LimitReport {
     /// Whether another link of its chain decides. Absent if not.
     #[serde(skip_serializing_if = "core::ops::Not::not")]
     pub standby: bool,
+    /// The units that a link of a split chain has paid. Absent if none, and in a repeated answer.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub paid: Option<u64>,
 }
 
 /// The body of every answer that is an error.
@@ -149,6 +152,9 @@ impl CheckReport {
             write_fields!(out, of: retry_after_ns next_ns full_ns mode retry);
             if of.standby {
                 write_fields!(out, of: standby);
+            }
+            if of.paid.is_some() {
+                write_fields!(out, of: paid);
             }
             close(&mut out, b'}');
             out.push(b',');
@@ -234,8 +240,15 @@ impl CheckReport {
         let limit_at = |index: &u16| handle.limits().get(usize::from(*index));
         let binding = decision.binding.and_then(|place| limits.get(place)).and_then(limit_at);
         let reports = limits.iter().zip(readings);
-        let reports = reports
-            .filter_map(|(index, reading)| Some(LimitReport::new(limit_at(index)?, reading)));
+        let is_charged = decision.verdict == Verdict::Allow && !self.repeated;
+        let reports = reports.filter_map(|(index, reading)| {
+            let limit = limit_at(index)?;
+            let has_paid = is_charged && limit.is_split() && reading.pays() && reading.cost > 0;
+            Some(LimitReport {
+                paid: has_paid.then_some(reading.cost),
+                ..LimitReport::new(limit, reading)
+            })
+        });
         Self {
             decision: match decision.verdict {
                 Verdict::Allow => "allow",
@@ -284,6 +297,7 @@ impl LimitReport {
             mode: if reading.effect == Effect::Shadow { Mode::Shadow } else { Mode::Enforce }
                 .name(),
             standby: reading.is_on_standby(),
+            paid: None,
         }
     }
 }
@@ -308,7 +322,7 @@ mod tests {
             let (kind, mode, retry) = ("bucket", "enforce", "now");
             LimitReport {
                 name, window, kind, limit, remaining, retry_after_ns, next_ns, full_ns, mode, retry,
-                standby,
+                standby, paid: remaining,
             }
         }
     }

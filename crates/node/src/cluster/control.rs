@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
-use tollkeeper_cluster::versions::{BATCH_RULES, OVERRIDE_RULES};
+use tollkeeper_cluster::versions::{BATCH_RULES, BILLING_RULES, OVERRIDE_RULES};
 use tollkeeper_cluster::{
     CAUGHT_UP_ENTRIES, CatchUp, Member, NodeId, NodeStatus, OwnSnapshot, SharedHome, ask_hosts,
     confirm, seat_of,
@@ -169,6 +169,7 @@ impl Peers for ClusterLink {
         let rules = match change {
             NewerChange::Batch => BATCH_RULES,
             NewerChange::Override => OVERRIDE_RULES,
+            NewerChange::Credits => BILLING_RULES,
         };
         self.node.all_know(rules).err().map(|older| older.to_string())
     }

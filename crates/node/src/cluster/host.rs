@@ -18,6 +18,7 @@ use tollkeeper_engine::memory::Share;
 use tollkeeper_engine::quota::Kind;
 use tollkeeper_engine::state::State;
 use tollkeeper_engine::time::{Now, Timestamp};
+use tollkeeper_engine::totals::seconds_of;
 use tollkeeper_platform::clock::{self, Clock};
 use tollkeeper_policy::maxima::{HANDLE_NUMBERS_MAX, LIMITS_MAX};
 use tollkeeper_policy::{
@@ -458,7 +459,10 @@ impl Host for ServiceHost {
             LoggedChange::Policy(sources) => {
                 self.take_policy(self.compiled(&sources)?, sources, now, self.numbers())
             }
-            LoggedChange::Operator(change) => {
+            LoggedChange::Operator(mut change) => {
+                if let OperatorChange::Credits(orders) = &mut change {
+                    orders.at = seconds_of(now.calendar());
+                }
                 // The change is in the log, so there is no need to wait until it is saved.
                 self.service.apply_change(change).map(|(made, _)| made).map_err(|failure| {
                     match failure {

@@ -45,10 +45,11 @@ impl RouteNeeds {
         let matchers = Self::of_matchers(limit.matchers());
         let tables = limit.quotas.sets().chain(limit.costs.sets());
         let key = limit.per.iter().flat_map(|part| part.sets());
+        let weights: usize = limit.parts.iter().map(|part| 1 + part.weights.tables()).sum();
         Self {
             sets: BitSet::new(matchers.sets.ids().chain(tables).chain(key)),
             path: matchers.path || limit.per.iter().any(|part| part.reads_path()),
-            entries: matchers.entries + limit.quotas.tables() + limit.costs.tables(),
+            entries: matchers.entries + limit.quotas.tables() + limit.costs.tables() + weights,
         }
     }
 
@@ -214,6 +215,10 @@ impl Compiler<'_> {
             let mut limit = with_slots(&of.limit, slot_of);
             let meter = meters.iter().position(|meter| **meter == *of.meter);
             limit.meter = meter.unwrap_or_default() as u16;
+            for part in &mut limit.parts {
+                let meter = meters.iter().position(|meter| *meter == part.name);
+                part.meter = meter.unwrap_or_default() as u16;
+            }
             if !needs_router {
                 drop_known_conditions(&mut limit, &known);
             }
@@ -289,6 +294,7 @@ impl Compiler<'_> {
             prepared: PreparedCharges::new(&flat, self.tiers.len()),
             delays: flat.iter().any(|limit| limit.delay.is_some()),
             has_chains: flat.iter().any(Limit::is_link),
+            has_payments: flat.iter().any(Limit::is_payment),
             limits: flat.into(),
             when_unavailable: unavailable.unwrap_or(WhenUnavailable::Allow),
             denial_status: status.unwrap_or(429),
@@ -435,7 +441,7 @@ fn known_routes(class: &Class, limits: &[&ApiLimit], rules: &RouteNeeds) -> Know
 
 /// Attributes that select the limit, its quota or its window.
 fn selecting(limit: &Limit) -> Vec<u16> {
-    let mut found: Vec<u16> = limit.quotas.attributes().chain(limit.costs.attributes()).collect();
+    let mut found: Vec<u16> = limit.quotas.attributes().chain(limit.cost_attributes()).collect();
     found.extend(limit.matchers().flat_map(Matcher::attributes));
     if let Some(calendar) = &limit.calendar {
         found.extend(calendar.zone.slot().into_iter().chain(calendar.anchor.slot()));
@@ -445,7 +451,7 @@ fn selecting(limit: &Limit) -> Vec<u16> {
 
 fn reads_tier(limit: &Limit) -> bool {
     limit.quotas.reads_tier()
-        || limit.costs.reads_tier()
+        || limit.cost_reads_tier()
         || limit.matchers().any(Matcher::reads_tier)
 }
 
@@ -458,6 +464,7 @@ fn with_slots(limit: &Limit, slot_of: impl Fn(u16) -> Option<u16> + Copy) -> Lim
     moved.per.iter_mut().for_each(|part| part.move_slot(slot_of));
     moved.quotas.move_slots(slot_of);
     moved.costs.move_slots(slot_of);
+    moved.parts.iter_mut().for_each(|part| part.weights.move_slots(slot_of));
     moved.blocks.iter_mut().for_each(|blocks| blocks.move_slots(slot_of));
     let matchers = moved.on.iter_mut().chain([&mut moved.except]).chain(&mut moved.reports);
     matchers.chain(&mut moved.clears).for_each(|matcher| matcher.move_slots(slot_of));
@@ -481,6 +488,7 @@ fn drop_known_conditions(limit: &mut Limit, known: &BitSet) {
 /// The meters that these limits charge: first `requests`, then the others by name.
 fn meters(limits: &[&ApiLimit]) -> Vec<Box<str>> {
     let mut meters: Vec<&str> = limits.iter().map(|of| of.meter.as_str()).collect();
+    meters.extend(limits.iter().flat_map(|known| &known.limit.parts).map(|part| &*part.name));
     meters.sort_unstable_by_key(|meter| (*meter != REQUESTS, *meter));
     meters.dedup();
     meters.into_iter().map(Box::from).collect()

@@ -8,6 +8,8 @@ use tollkeeper_engine::kinds::{Period, UNLIMITED};
 use tollkeeper_engine::memory::Share;
 use tollkeeper_engine::quota::{Align, Kind, Quota};
 use tollkeeper_engine::reservation::Unsettled;
+use tollkeeper_engine::time::Nanos;
+use tollkeeper_engine::totals::UNLISTED_KEEP;
 
 use crate::compiled::{LimitInfo, Policy};
 use crate::datetime::{Anchor, Zone};
@@ -73,6 +75,7 @@ impl<'a> Compiler<'a> {
         let quotas = self.read_tree(&text.quotas, &what);
         let costs = self.read_tree(&text.costs, &format!("the cost of {what}"));
         let (Some(quotas), Some(costs)) = (quotas, costs) else { return };
+        let Some(parts) = self.read_parts(text) else { return };
         let per: Box<[KeyPart]> = text
             .per
             .iter()
@@ -115,7 +118,9 @@ impl<'a> Compiler<'a> {
             && text.charge == ChargeOn::Allow
             && text.delay.is_none()
             && clears.is_none()
+            && !text.is_payment()
             && !role.is_link();
+        let unlisted_keep = text.is_payment().then_some(Nanos::from_secs(UNLISTED_KEEP.into()));
         let first = self.limits.len();
         for window in windows {
             if policy.limits.len() >= LIMITS_MAX {
@@ -137,8 +142,11 @@ impl<'a> Compiler<'a> {
                 mode: text.mode,
                 keys_max: text.keys_max,
             });
-            let identity = window_identity(text, window.kind, &periods);
-            let fixed = ["policy", api, name, &identity, text.kind.name()];
+            let identity = match text.kind {
+                Kind::Prepaid => self.balance_identity(text),
+                _ => window_identity(text, window.kind, &periods),
+            };
+            let fixed = ["policy", api, text.key_name(), &identity, text.kind.name()];
             let names = text.per.iter().map(|name| name.value.as_str());
             let per_text = names.clone().collect::<Vec<_>>().join(" ");
             let space =
@@ -154,13 +162,16 @@ impl<'a> Compiler<'a> {
                 status: text.status,
                 warn: text.warn,
                 notify: text.notify.as_slice().into(),
-                keep: text.keep,
+                low: text.payment.low,
+                is_split: text.payment.is_split,
+                keep: text.keep.or(unlisted_keep),
                 final_after: text.final_after,
                 shown: shown_parts(&per, |position| self.text.logs(&text.per[position])),
                 when_unavailable: text.when_unavailable.unwrap_or_default(),
                 answer,
                 share: share.flatten(),
                 meter: 0,
+                parts: parts.as_slice().into(),
                 counts_requests: text.meter.as_ref().is_none_or(|meter| meter.value == REQUESTS),
                 costs: costs.clone(),
                 quotas: window.quotas,
@@ -250,7 +261,7 @@ impl<'a> Compiler<'a> {
             let message = "a limit of 0 units for everybody";
             self.errors.push_with_help(ErrorCode::Quota, text.quota_span, message, help);
         }
-        if role.is_link() || text.charge.is_afterwards() {
+        if role.is_link() || text.is_payment() || text.charge.is_afterwards() {
             return;
         }
         let largest = costs.leaves().into_iter().copied().max().unwrap_or(1);

@@ -4,6 +4,7 @@
 //! such as a tier without a value, or two routes that overlap.
 
 mod attributes;
+mod balances;
 mod budget;
 mod chains;
 mod customers;
@@ -14,6 +15,7 @@ mod matching;
 pub(crate) mod overrides;
 mod reply;
 mod routes;
+mod sum;
 mod template;
 mod values;
 
@@ -105,7 +107,7 @@ impl Policy {
             if apis.iter().any(needs_language_6) {
                 policy.language = 6;
             }
-            if apis.iter().flat_map(|api| &api.limits).any(|limit| limit.final_after.is_some()) {
+            if apis.iter().flat_map(|api| &api.limits).any(needs_language_7) {
                 policy.language = 7;
             }
             policy.index_handles();
@@ -152,6 +154,13 @@ fn needs_language_6(api: &ApiText) -> bool {
                 || limit.keep.is_some()
                 || limit.otherwise.is_some()
         })
+}
+
+fn needs_language_7(limit: &LimitText) -> bool {
+    limit.final_after.is_some()
+        || !limit.parts.is_empty()
+        || limit.is_payment()
+        || limit.payment.names_split
 }
 
 fn has_allowed_length(sources: &[Source<'_>], errors: &mut Errors) -> bool {

@@ -124,9 +124,17 @@ impl OverrideText<'_> {
         let on = handle.limits.iter().filter(|limit| limit.mode != Mode::Off);
         let mut names: Vec<&str> = on.map(|limit| &*limit.name).collect();
         names.dedup();
+        let balances = handle.limits.iter().filter(|limit| limit.is_prepaid());
+        let balances: Vec<&str> = balances.map(|limit| &*limit.name).collect();
         let mut targets = Vec::new();
         for limit in names {
-            targets.extend(OverrideText { limit, ..*self }.targets(policy)?);
+            // Only grants fill a balance.
+            let skips_quota = self.quota == Some("unlimited") && balances.contains(&limit);
+            if skips_quota && self.mode.is_none() {
+                continue;
+            }
+            let quota = self.quota.filter(|_| !skips_quota);
+            targets.extend(OverrideText { limit, quota, ..*self }.targets(policy)?);
         }
         Ok(targets)
     }

@@ -51,7 +51,8 @@ impl Compiler<'_> {
             incomplete: text.incomplete,
             texts: &[],
             has_tiers: !self.tiers.is_empty(),
-            has_chains: self.roles.iter().any(|role| role.is_link()),
+            has_chains: self.roles.iter().any(|role| role.is_link())
+                || self.text.limits.iter().any(|limit| limit.is_payment()),
         };
         let errors = &mut *self.errors;
         // A text cannot contain other texts, so their names are added later.
@@ -176,7 +177,8 @@ impl Compiler<'_> {
             let mut limits = limits.filter(|((of, _), _)| of.decides());
             let of_limit = limits.find_map(|((of, used), used_for_never)| {
                 let (limit, name) = (&of.limit, of.limit.full_name());
-                let waits_on_others = matches!(limit.kind(), Kind::Concurrent | Kind::Level);
+                let waits_on_others =
+                    matches!(limit.kind(), Kind::Concurrent | Kind::Level | Kind::Prepaid);
                 if waits_on_others && limit.retry_after.is_none() && is_used(*used) {
                     let help = "tell clients how long to wait: `retry_after = \"5s\"` in the limit";
                     return Some((format!("limit `{name}` denies"), help));

@@ -156,7 +156,7 @@ fn every_sort_of_error_is_reported() {
         (
             "",
             "l = { bucket = '1/s', retry_after = '1min' }",
-            "`retry_after` is only for `concurrent` and `level`",
+            "`retry_after` is only for `concurrent`, `level` and `prepaid`",
         ),
         ("", "l = { bucket = '1/s', tz = 'UTC' }", "`tz` is only for `calendar`"),
         ("", "l = { calendar = '5/month', tz = 'UCT+1' }", "unknown time zone `UCT+1`"),

@@ -80,6 +80,7 @@ impl Limit {
             (Kind::Cap, _) => ("a cap keeps no counter, and needs nothing", NEEDS_NOTHING),
             (Kind::Concurrent, _) => ("it is of the kind `concurrent`", KINDS),
             (Kind::Level, _) => ("it is of the kind `level`", KINDS),
+            (Kind::Prepaid, _) => ("it is a prepaid balance", KINDS),
             (_, ChargeOn::Always) => ("it has `charge = \"always\"`", CHARGE),
             (_, ChargeOn::Debt) => ("it has `charge = \"debt\"`", CHARGE),
             (_, ChargeOn::Report) => ("it counts reports", CHARGE),

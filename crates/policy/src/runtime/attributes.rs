@@ -166,8 +166,8 @@ impl PartlyKnown<'_> {
         let calendar =
             limit.calendar.iter().flat_map(|window| [window.zone.slot(), window.anchor.slot()]);
         let slots = limit.per.iter().map(|part| part.slot()).chain(calendar).flatten();
-        let mut slots = slots.chain(limit.quotas.attributes()).chain(limit.costs.attributes());
-        let reads_tier = limit.quotas.reads_tier() || limit.costs.reads_tier();
+        let mut slots = slots.chain(limit.quotas.attributes()).chain(limit.cost_attributes());
+        let reads_tier = limit.quotas.reads_tier() || limit.cost_reads_tier();
         slots.any(|slot| self.is_unclear(slot))
             || (reads_tier && self.is_tier_unclear())
             || limit.reports.iter().chain(&limit.clears).any(|reports| self.is_tested_by(reports))

@@ -8,7 +8,7 @@
 use core::ops::Range;
 
 use tollkeeper_engine::chain::LINKS_MAX;
-use tollkeeper_engine::charge::{Charge, ChargeOn, Link};
+use tollkeeper_engine::charge::{Charge, ChargeOn, Effect, Link, Sharing};
 use tollkeeper_engine::decision::{Decision, Reading, Verdict};
 use tollkeeper_engine::quota::Quota;
 
@@ -36,6 +36,18 @@ impl OwnCharges<'_> {
         &mut self.charges[first + place]
     }
 
+    /// Makes a chain split, unless one of its links is in shadow mode or free.
+    fn split(&mut self, chain: u8, sharing: Sharing) {
+        let first = self.charges.len() - self.count;
+        let own = &mut self.charges[first..];
+        if own.iter().any(|charge| is_in_chain(charge, chain) && charge.effect == Effect::Shadow) {
+            return;
+        }
+        for charge in own.iter_mut().filter(|charge| is_in_chain(charge, chain)) {
+            *charge = charge.sharing(sharing);
+        }
+    }
+
     fn truncate(&mut self, count: usize) {
         self.charges.truncate(self.charges.len() - self.count + count);
         self.limits.truncate(self.limits.len() - self.count + count);
@@ -43,8 +55,12 @@ impl OwnCharges<'_> {
     }
 }
 
+fn is_in_chain(charge: &Charge, chain: u8) -> bool {
+    charge.on.link().is_some_and(|link| link.chain == chain)
+}
+
 impl Handle {
-    /// Whether some limit has `otherwise`, or is named by one.
+    /// Whether some limit has `otherwise`, is named by one, or is prepaid.
     #[inline]
     pub fn has_chains(&self) -> bool {
         self.has_chains
@@ -64,7 +80,7 @@ impl Handle {
             .any(|limit| names_it(limit) || self.fallback_of(limit).any(|(_, next)| names_it(next)))
     }
 
-    /// The link that has paid for each chain of a decision. `limits` has the limit of each reading.
+    /// The last link that has paid in each chain of a decision. `limits` has the limit of each reading.
     pub fn payers<'a>(
         &'a self,
         limits: &'a [u16],
@@ -75,7 +91,8 @@ impl Handle {
             if self.has_chains && decision.verdict == Verdict::Allow { limits.len() } else { 0 };
         let payer = move |place: usize| {
             let limit = self.limits.get(usize::from(limits[place]))?;
-            (limit.is_link() && readings.get(place)?.pays()).then_some(&*limit.name)
+            let has_paid = limit.is_link() && readings.get(place)?.pays();
+            (has_paid && !self.has_later_payer(place, limits, readings)).then_some(&*limit.name)
         };
         (0..count).filter_map(move |place| {
             payer(place).filter(|name| (0..place).all(|earlier| payer(earlier) != Some(name)))
@@ -103,13 +120,16 @@ impl Handle {
                 let mut is_last = false;
                 for place in windows {
                     let (limit, charge) = (&self.limits[own.limit(place)], own.charge(place));
-                    charge.on = ChargeOn::Link(Link { chain, rank });
+                    charge.on = ChargeOn::Link(Link { chain, rank, sharing: Sharing::Whole });
                     let is_free = limit.is_free(charge.effect, charge.cost);
                     is_last |= is_free || limit.is_blocked(charge, facts, context);
                     (next, has_free) = (Some(limit), has_free || is_free);
                 }
                 let Some(limit) = next.filter(|_| !is_last) else { break };
                 windows = self.append_fallback(limit, facts, context, cache, &mut own)?;
+            }
+            if head.is_split() {
+                own.split(chain, head.sharing());
             }
             chain = chain.saturating_add(head.is_link().into());
         }

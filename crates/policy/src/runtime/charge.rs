@@ -27,6 +27,7 @@ use super::key::{self, BadSlot};
 use super::limit::Limit;
 use super::overrides::{Override, Overrides};
 use super::request::{Facts, ValueProblem};
+use super::sum::weighted_sum;
 
 /// What resolving a request needs besides the policy.
 #[derive(Clone, Copy, Debug, Default)]
@@ -197,7 +198,9 @@ impl Limit {
                 None => {}
             }
         }
-        if let (Quota::Calendar(quota), Some(calendar)) = (&mut quota, &self.calendar) {
+        if let (Quota::Calendar(quota) | Quota::Prepaid(quota), Some(calendar)) =
+            (&mut quota, &self.calendar)
+        {
             match cache.window(calendar.spec, self, facts, context.calendar) {
                 Some(Ok(window)) => quota.move_to(window),
                 Some(Err(NoWindow::Displaced)) => {
@@ -232,6 +235,10 @@ impl Limit {
         let each = self.costs.find(facts);
         let each = each.map_err(|_| ChargeError::Value(facts.tier_problem(self.tier_slot)))?;
         let each = each.copied().unwrap_or(1);
+        if self.has_weights() {
+            let amount = weighted_sum(&self.parts, facts);
+            return cost_of(Some(&amount), each, 0).map_err(ChargeError::Cost);
+        }
         let amount = facts.request.costs.get(usize::from(self.meter));
         cost_of(amount, each, self.default_cost(each)).map_err(ChargeError::Cost)
     }

@@ -227,7 +227,7 @@ impl Handle {
         let needs = self.limits.iter().position(|limit| {
             let needs = match &limit.on {
                 Some(on) if !on.holds(facts) => on.holds_for_some_address(facts),
-                _ => limit.quotas.attributes().chain(limit.costs.attributes()).any(|of| of == slot),
+                _ => limit.quotas.attributes().chain(limit.cost_attributes()).any(|of| of == slot),
             };
             needs && !limit.except.holds(facts) && limit.mode_for(facts, context) == Mode::Enforce
         });

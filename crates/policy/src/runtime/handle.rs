@@ -65,6 +65,7 @@ pub struct Handle {
     pub(crate) delays: bool,
     pub(crate) has_shares: bool,
     pub(crate) has_chains: bool,
+    pub(crate) has_payments: bool,
     /// Whether some key has an endpoint in it.
     pub(crate) has_endpoint_keys: bool,
     /// Slots of the attributes that may be logged when a request is denied.

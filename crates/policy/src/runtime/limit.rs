@@ -21,6 +21,7 @@ use super::key::{self, KeyPart};
 use super::matcher::Matcher;
 use super::request::{Facts, Limits};
 use super::router::BitSet;
+use super::sum::SumPart;
 use super::values::Values;
 
 /// One window of a limit, or the whole limit if its kind has no windows.
@@ -44,7 +45,11 @@ pub struct Limit {
     pub(crate) warn: Option<u8>,
     /// At these percentages of the quota, a notice is sent. Ascending.
     pub notify: Box<[u8]>,
-    /// For how long its totals are kept after their windows have ended.
+    /// When a balance falls to so many units, a notice is sent.
+    pub low: Option<u64>,
+    /// Whether it is a link of a split chain, or a balance alone.
+    pub(crate) is_split: bool,
+    /// For how long its totals are kept after their windows have ended. See also [`Limit::listed_keep`].
     pub keep: Option<Nanos>,
     /// How long after its window's end such a total is final, if the policy says so.
     pub final_after: Option<Nanos>,
@@ -58,6 +63,8 @@ pub struct Limit {
     pub share: Option<Share>,
     /// Index in [`Handle::meters`](crate::Handle::meters) of the meter that it charges.
     pub meter: u16,
+    /// If that meter is a weighted sum: the meter itself at weight 1, and its parts.
+    pub(crate) parts: Box<[SumPart]>,
     /// Whether the meter is `requests`. A check that names no amount brings 1 of it, and 0 of
     /// others.
     pub(crate) counts_requests: bool,
@@ -141,6 +148,27 @@ impl Limit {
         self.quota.kind()
     }
 
+    /// Whether an amount of the meter with this index counts towards the limit.
+    pub fn reads_meter(&self, meter: usize) -> bool {
+        usize::from(self.meter) == meter
+            || self.parts.iter().any(|part| usize::from(part.meter) == meter)
+    }
+
+    /// Whether its meter is a weighted sum.
+    pub fn has_weights(&self) -> bool {
+        !self.parts.is_empty()
+    }
+
+    /// The attributes that choose its cost or a weight.
+    pub(crate) fn cost_attributes(&self) -> impl Iterator<Item = u16> {
+        self.costs.attributes().chain(self.parts.iter().flat_map(|part| part.weights.attributes()))
+    }
+
+    /// Whether the tier chooses its cost or a weight.
+    pub(crate) fn cost_reads_tier(&self) -> bool {
+        self.costs.reads_tier() || self.parts.iter().any(|part| part.weights.reads_tier())
+    }
+
     /// Whether it goes on with the counters of a limit that had its name in an earlier policy.
     pub(crate) fn has_counters_of(&self, old: &Self) -> bool {
         old.kind() == self.kind()
@@ -153,9 +181,9 @@ impl Limit {
         self.charge_on == ChargeOn::Debt
     }
 
-    /// Whether it is part of a chain.
+    /// Whether it is part of a chain. A balance alone is a chain of one link.
     pub fn is_link(&self) -> bool {
-        self.otherwise.is_some() || self.is_fallback
+        self.otherwise.is_some() || self.is_fallback || self.is_split
     }
 
     /// Checks a value that operators give to the attribute in a slot.
@@ -258,7 +286,7 @@ impl Limit {
     /// Writes a quota of this limit for people: `60/min burst 120`, `25GB`.
     pub fn format_quota(&self, quota: &Quota) -> String {
         match quota {
-            Quota::Blocked(_) if self.is_link() => "0".to_owned(),
+            Quota::Blocked(_) if self.is_link() && !self.is_prepaid() => "0".to_owned(),
             _ => format_quota(quota, self.quota_context.measure),
         }
     }

@@ -22,7 +22,7 @@ use super::resolve::Scratch;
 pub const NAME_VALUE_BYTES_MAX: usize = 256;
 
 /// Appends an attribute to the name that begins at `start`, if there is room.
-pub(super) fn append(name: &mut Vec<u8>, start: usize, attribute: &str, value: &[u8]) {
+pub(crate) fn append(name: &mut Vec<u8>, start: usize, attribute: &str, value: &[u8]) {
     let value = &value[..value.len().min(NAME_VALUE_BYTES_MAX)];
     if name.len() - start + 4 + attribute.len() + value.len() <= NAME_BYTES_MAX {
         for text in [attribute.as_bytes(), value] {

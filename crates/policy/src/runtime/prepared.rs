@@ -100,6 +100,8 @@ impl PreparedCharge {
         let is_fixed = limit.mode != Mode::Off
             && limit.quotas.depends_only_on_tier()
             && limit.costs.depends_only_on_tier()
+            && !limit.has_weights()
+            && !limit.is_payment()
             && !limit.is_free_for(&facts);
         let quota = limit.quotas.find(&facts).ok().flatten().copied().flatten();
         let cost = limit.costs.find(&facts).ok().map(|cost| match limit.charge_on {

@@ -255,6 +255,11 @@ impl<'a> ReplyValues<'a> {
             ShownLimit::Payer => {
                 let links = || {
                     self.applying()
+                        .enumerate()
+                        .filter(|(position, _)| {
+                            !self.handle.has_later_payer(*position, self.limits, self.readings)
+                        })
+                        .map(|(_, link)| link)
                         .filter(|(limit, reading)| limit.is_link() && !reading.is_on_standby())
                 };
                 binding_one(links()).or_else(|| links().next())

@@ -4,15 +4,17 @@
 //! unit of its meter. The request is therefore resolved with at least 1 of every meter, and each
 //! cost is then divided by the amount.
 
-use tollkeeper_engine::charge::{Charge, ChargeOn};
-use tollkeeper_engine::reservation::{self, Amount, Meter, Step, Terms};
+use tollkeeper_engine::charge::{Charge, ChargeOn, Sharing};
+use tollkeeper_engine::reservation::{self, Amount, Meter, Step, Terms, WeightedPart, Weights};
 use tollkeeper_engine::time::Nanos;
 use tollkeeper_engine::turn::Patience;
 
 use crate::maxima::METERS_MAX;
 use crate::text::document::REQUESTS;
 
+use super::charge::Context;
 use super::handle::Handle;
+use super::request::Request;
 
 const _: () = assert!(METERS_MAX <= reservation::METERS_MAX);
 
@@ -62,20 +64,42 @@ impl Handle {
         (Step::Reserve { amounts, terms: Vec::new(), lease }, costs)
     }
 
+    /// The weights at which the limit with this index charges a request.
+    pub fn weights(&self, limit: u16, request: &Request<'_>, context: &Context<'_>) -> Weights {
+        let facts = self.subject_facts(request, context);
+        let parts = self.limits[usize::from(limit)].parts.iter();
+        let parts =
+            parts.map(|part| WeightedPart { meter: part.meter as u8, weight: part.weight(&facts) });
+        Weights::new(parts.collect())
+    }
+
     /// Completes the step from the resolved request. Each charge then costs the least that the
     /// client accepts. So if the table denies these charges, it would deny the reservation too.
-    pub fn complete_reservation(&self, step: &mut Step, charges: &mut [Charge], limits: &[u16]) {
+    ///
+    /// `weights_at` gives the [`Handle::weights`] for a position in `limits`. Only sums need it.
+    pub fn complete_reservation(
+        &self,
+        step: &mut Step,
+        charges: &mut [Charge],
+        limits: &[u16],
+        weights_at: impl Fn(usize) -> Weights,
+    ) {
         let Step::Reserve { amounts, terms, .. } = step else { return };
         terms.clear();
-        for (charge, limit) in charges.iter_mut().zip(limits) {
+        for (position, (charge, limit)) in charges.iter_mut().zip(limits).enumerate() {
             let limit = &self.limits[usize::from(*limit)];
-            let wanted = amounts[usize::from(limit.meter)];
-            let each = charge.cost / wanted.amount.max(1);
-            terms.push(Terms { meter: limit.meter as u8, each, unsettled: limit.unsettled });
-            charge.cost = each * wanted.at_least;
+            let mut new = Terms::plain(limit.meter as u8, 0, limit.unsettled);
+            if limit.has_weights() {
+                new.weights = weights_at(position);
+            }
+            new.each = charge.cost / new.amount(amounts, |wanted| wanted.amount.max(1)).max(1);
+            charge.cost = new.each * new.amount(amounts, |wanted| wanted.at_least);
+            terms.push(new);
             // An estimate has not been used yet, so it must fit.
             if charge.on == ChargeOn::Debt {
                 charge.on = ChargeOn::Allow;
+            } else if charge.on.is_debt() {
+                *charge = charge.sharing(Sharing::Split);
             }
             // It does not wait itself, but its refund must not shorten the queue of those who do.
             if limit.delay.is_some() {

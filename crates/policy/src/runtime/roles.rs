@@ -1,7 +1,7 @@
 //! Says which link of each chain would pay for a customer's next unit, by the customer's counters.
 
 use tollkeeper_engine::chain;
-use tollkeeper_engine::charge::{Charge, ChargeOn, Link};
+use tollkeeper_engine::charge::{Charge, ChargeOn, Link, Sharing};
 use tollkeeper_engine::decision::Reading;
 
 use super::handle::Handle;
@@ -46,7 +46,8 @@ impl Handle {
                     .first()
                     .and_then(|(place, ..)| limit_at(*place).otherwise)
                     .filter(|_| goes_on);
-                let on = ChargeOn::Link(Link { chain: 0, rank });
+                // One unit cannot be split.
+                let on = ChargeOn::Link(Link { chain: 0, rank, sharing: Sharing::Whole });
                 links.extend(windows.into_iter().map(|(place, charge, read)| {
                     (place, (Charge { on, cost: 1, ..charge }, read))
                 }));

@@ -56,6 +56,7 @@ impl SingleLimit {
             && limit.charge_on == ChargeOn::Allow
             && matches!(limit.kind(), Kind::Bucket | Kind::Fixed | Kind::Sliding)
             && limit.delay.is_none()
+            && !limit.has_weights()
             && limit.on.is_none()
             && limit.except.is_empty();
         let [KeyPart::Slot(slot) | KeyPart::Ip(slot)] = *limit.per else { return None };

@@ -280,10 +280,14 @@ impl Limit {
             context.overrides.and_then(|all| all.find(self.id, key, context.now)?.quota);
         let unknown = || UnknownCounter::because("its quota depends on more than this key");
         let mut quota = overridden.or(seen).ok_or_else(unknown)?;
-        if let (Quota::Calendar(quota), Some(calendar)) = (&mut quota, &self.calendar) {
+        if let (Quota::Calendar(quota) | Quota::Prepaid(quota), Some(calendar)) =
+            (&mut quota, &self.calendar)
+        {
             match (calendar.at(facts, context.calendar, cache.calendars), seen) {
                 (Ok(window), _) => quota.move_to(window),
-                (_, Some(Quota::Calendar(seen))) => quota.move_to(seen.boundaries()),
+                (_, Some(Quota::Calendar(seen) | Quota::Prepaid(seen))) => {
+                    quota.move_to(seen.boundaries())
+                }
                 _ => return Err(unknown()),
             }
         }

@@ -37,6 +37,8 @@ impl ProratedWindow {
     pub(crate) fn apply_to(self, quota: &mut Calendar) {
         let seconds = self.at.ends_at - self.at.opens_at;
         let units = match quota.units() {
+            // A balance has no units to prorate.
+            0 => return quota.move_to(self.at),
             UNLIMITED => UNLIMITED,
             units => {
                 let product = u128::from(units) * u128::from(seconds);

@@ -14,7 +14,7 @@ use crate::text::document::{ActionText, IdentityText, REQUESTS, StepText, TestTe
 use crate::text::error::{Errors, did_you_mean, similar_or_all};
 use crate::text::tree::{Text, TomlNode, TomlValue};
 
-use super::test::{Expected, ReservationStep, StepAction, Test, TestStep};
+use super::test::{Expected, GrantStep, ReservationStep, StepAction, Test, TestStep};
 use super::words::Quotes;
 
 /// A source with the ends of its lines. A policy may have thousands of steps, and each has a line.
@@ -56,6 +56,7 @@ pub(crate) fn compile(
     let requests = text.steps.iter().filter_map(|step| match &step.action {
         ActionText::Send { send, .. }
         | ActionText::Adjust { send, .. }
+        | ActionText::Grant { send, .. }
         | ActionText::Report { report: send, .. } => Some(send.value.as_str()),
         ActionText::FollowUp { .. } | ActionText::Release(_) => None,
     });
@@ -163,6 +164,12 @@ fn compile_step(
         ActionText::Release(permit) => {
             (StepAction::Release(permit.value.clone()), &permit.value, Some(Vec::new()))
         }
+        ActionText::Grant { limit, send, amount, expires } => {
+            let amount = unsigned(amount, measure_of(limit, handle), errors)?;
+            let limit = prepaid_index(limit, handle, errors)?;
+            let action = StepAction::Grant(GrantStep { limit, amount, expires: *expires });
+            (action, &send.value, compile_send(send, handle, quotes, errors))
+        }
         ActionText::Adjust { limit, send, by } => {
             let amend = amendment(limit, by, handle, errors);
             let limit = limit_of(limit, handle, errors).unwrap_or_default();
@@ -173,6 +180,7 @@ fn compile_step(
     let said = match &action {
         StepAction::Send { .. } | StepAction::FollowUp => said.clone(),
         StepAction::Report => format!("report {said}"),
+        StepAction::Grant(_) => format!("grant {said}"),
         StepAction::Release(_) => format!("release {said}"),
         StepAction::Adjust { limit, .. } => format!("adjust {}: {said}", without_window(limit)),
     };
@@ -295,6 +303,19 @@ fn amendment(limit: &Text, by: &TomlNode, handle: &Handle, errors: &mut Errors) 
         (units, false) => Amend::Add(units),
         (units, true) => Amend::GiveBack(units),
     })
+}
+
+/// The index of the prepaid limit that a grant names.
+fn prepaid_index(text: &Text, handle: &Handle, errors: &mut Errors) -> Option<usize> {
+    let name = limit_of(text, handle, errors)?;
+    let index =
+        handle.limits().iter().position(|limit| limit.is_prepaid() && limit.is_named(&name));
+    if index.is_none() {
+        let message = format!("limit `{name}` is not prepaid");
+        let help = "`adjust` changes the counters of other kinds";
+        errors.push_with_help(ErrorCode::Misplaced, text.span, message, help);
+    }
+    index
 }
 
 /// The name of a limit, or of one of its windows, if the API has it.

@@ -2,6 +2,7 @@
 //! time.
 
 pub(crate) mod compile;
+mod grants;
 pub(crate) mod report;
 mod reservations;
 mod run;

@@ -22,6 +22,7 @@ use crate::runtime::request::Request;
 use crate::runtime::resolve::{ResolveError, Resolved, Scratch};
 use crate::text::words::RuleEffect;
 
+use super::grants::TestGrants;
 use super::report::{TestFailure, TestOutcome, TestReport};
 use super::reservations::NamedReservations;
 use super::test::{Expected, ReservationStep, StepAction, Test, TestStep};
@@ -53,12 +54,14 @@ impl Policy {
                 state.table().set_limit_cap(limit.id, keys_max);
             }
         }
+        handle.keep_payment_totals(&state, test.start);
         let mut run = Run {
             handle,
             state: &state,
             buffers: Buffers::default(),
             permits: HashMap::new(),
             reservations: NamedReservations::default(),
+            grants: TestGrants::new(&state, test.start),
         };
         for step in &test.steps {
             run.step(step, test, &mut outcome);
@@ -77,6 +80,7 @@ struct Run<'a> {
     buffers: Buffers,
     permits: HashMap<String, PermitId>,
     reservations: NamedReservations,
+    grants: TestGrants<'a>,
 }
 
 #[derive(Default)]
@@ -165,6 +169,14 @@ impl Run<'_> {
                 }
                 return;
             }
+            StepAction::Grant(grant) => {
+                let limit = &self.handle.limits()[grant.limit];
+                let key = self.handle.key_by_attributes(limit, &request, &context);
+                if let Err(error) = self.grants.perform(grant, limit, key, utc) {
+                    compare.differs("grant", error.to_string(), "a new grant".to_owned());
+                }
+                return;
+            }
             StepAction::Adjust { limit, amend } => {
                 let adjusted = self.buffers.adjust(self.handle, &request, &at, limit, *amend);
                 if let Err(found) = adjusted {
@@ -173,10 +185,23 @@ impl Run<'_> {
                 return;
             }
         };
+        self.send(&request, permit_name, test, &at, compare);
+    }
+
+    /// Sends the request of a step as often as the step says, and compares the answers.
+    fn send(
+        &mut self,
+        request: &Request<'_>,
+        permit_name: Option<&String>,
+        test: &Test,
+        at: &StepContext<'_>,
+        mut compare: Compare<'_>,
+    ) {
+        let step = compare.step;
         for time in 1..=step.times {
             compare.time = time;
             let reserves = step.reservation.as_ref().zip(Some(&mut self.reservations));
-            let sent = match self.buffers.decide(self.handle, &request, reserves, &at) {
+            let sent = match self.buffers.decide(self.handle, request, reserves, at) {
                 Ok(sent) => sent,
                 Err(found) => return compare.differs("decision", found, step.expected()),
             };
@@ -198,7 +223,7 @@ impl Run<'_> {
                 }
             }
             if time == step.times {
-                self.buffers.render(self.handle, (&request, &test.identities), &sent);
+                self.buffers.render(self.handle, (request, &test.identities), &sent);
                 compare.granted(self.handle, &self.reservations);
                 compare.answer(self.handle, &self.buffers.rendered);
                 if let Some(expected) = step.delay {
@@ -290,7 +315,9 @@ impl Buffers {
         let outcome = match (handle.ruled(&resolved, at.now), reserves) {
             (Some(decision), _) => Outcome::Decided(decision),
             (None, Some((name, mut step, all))) => {
-                handle.complete_reservation(&mut step, &mut self.charges, &self.limits);
+                let weights_at =
+                    |position: usize| handle.weights(self.limits[position], request, at.context);
+                handle.complete_reservation(&mut step, &mut self.charges, &self.limits, weights_at);
                 all.perform(name, &step, &self.charges, at.state, at.now, &mut self.details)?
             }
             (None, None) => {
@@ -333,12 +360,16 @@ impl Buffers {
     ) -> Result<(), String> {
         self.resolve(handle, request, at.context)
             .map_err(|error| format!("no decision: {}", error.describe(handle)))?;
-        let of_limit = |index: &u16| is_of(handle, *index, limit);
+        let named: Vec<u16> =
+            self.limits.iter().copied().filter(|index| is_of(handle, *index, limit)).collect();
         let charges: Vec<Charge> = self
             .charges
             .iter()
             .zip(&self.limits)
-            .filter(|(_, index)| of_limit(index))
+            .filter(|(_, index)| {
+                let link = &handle.limits()[usize::from(**index)];
+                named.contains(*index) || link.is_split() && handle.reaches(&named, link)
+            })
             .map(|(charge, _)| *charge)
             .collect();
         match at.apply(Some(amend), &charges, &mut self.details)? {

@@ -89,6 +89,17 @@ pub(super) enum StepAction {
     Release(String),
     /// Changes the counter that the request has in a limit, or in one of its windows.
     Adjust { limit: String, amend: Amend },
+    /// Gives credits to the customer of the request.
+    Grant(GrantStep),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct GrantStep {
+    /// The index of the prepaid limit in the handle.
+    pub(super) limit: usize,
+    pub(super) amount: u64,
+    /// Counted from the start of the test.
+    pub(super) expires: Option<Nanos>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

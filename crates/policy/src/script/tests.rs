@@ -30,6 +30,31 @@ body = '{"w":"{binding.window}","r":{retry_after},"u":{calls.hour.used},"d":"{da
 "#;
 
 #[test]
+fn a_weighted_sum_is_checked_reserved_and_settled() {
+    let text = r#"schema = 1
+[api.a.meter.price]
+input = 1
+cached = 0.1
+output.attr.model = { mini = 1.5, "*" = 6 }
+[api.a.limit]
+plan = { meter = "price", fixed = "100/day" }
+[[test]]
+api = "a"
+steps = [
+  { send = "GET / model=mini", cost = { cached = 1, output = 1 }, remaining = { plan = 98 } },
+  { send = "GET /", cost = { cached = 30, output = 1 }, remaining = { plan = 89 } },
+  { send = "GET / model=new", cost = { price = 3, output = 1 }, remaining = { plan = 80 } },
+  { reserve = "r", send = "GET / model=mini", cost = { input = 20, output = 99 }, at_least = { output = 1 }, granted = { output = 40 } },
+  { settle = "r", cost = { input = 10, cached = 10, output = 3 } },
+  { send = "GET /", cost = { input = 1 }, remaining = { plan = 63 } },
+]
+"#;
+    let report = run(text);
+    assert_eq!(report.failed(), 0, "{}", render_report(&report));
+    assert_eq!(compile_text(text).language, 7);
+}
+
+#[test]
 fn the_built_in_example_passes_all_its_tests() {
     let report = run(BUILT_IN.text);
     let shown = render_report(&report);

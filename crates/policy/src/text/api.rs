@@ -29,8 +29,8 @@ const HINTS: Hints = Hints {
     others: None,
 };
 
-/// The keys of an API, except `envoy`, `answer` and `attribute`: APIs had these names before
-/// they were keys.
+/// The keys of an API, except `envoy`, `answer`, `attribute` and `meter`: APIs had these names
+/// before they were keys.
 const SETTINGS: [&str; 11] = [
     "tiers",
     "tier_default",
@@ -129,6 +129,11 @@ pub(super) fn api(entry: &TomlEntry, errors: &mut Errors) -> Option<ApiText> {
             }
         }
     }
+    if let Some(entry) = keys.take("meter") {
+        super::sum::read_sums(&entry.node, &mut api, errors);
+    }
+    super::prepaid::check_balances(&api.limits, errors);
+    super::split::join_links(&mut api.limits, errors);
     super::warnings::check_delays(&api.limits, errors);
     super::warnings::check_lockouts(&api.limits, errors);
     super::warnings::check_kept_names(&api, errors);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use tollkeeper_engine::charge::ChargeOn;
 use tollkeeper_engine::quota::Kind;
-use tollkeeper_engine::reservation::Unsettled;
+use tollkeeper_engine::reservation::{Unsettled, Weight};
 use tollkeeper_engine::time::{Nanos, UtcTime};
 
 use super::attribute::AttributeText;
@@ -139,6 +139,8 @@ pub(crate) struct LimitText {
     pub(crate) tz: Option<Text>,
     pub(crate) anchor: Option<Text>,
     pub(crate) meter: Option<Text>,
+    /// If the meter is a weighted sum, its parts, sorted by name.
+    pub(crate) parts: Arc<[PartText]>,
     pub(crate) costs: ValueTree<u64>,
     pub(crate) mode: Mode,
     pub(crate) charge: ChargeOn,
@@ -166,6 +168,39 @@ pub(crate) struct LimitText {
     pub(crate) answer: Option<(AnswerFrom, Span)>,
     /// The limit that pays if this one lacks the units.
     pub(crate) otherwise: Option<Text>,
+    pub(crate) payment: PaymentText,
+}
+
+impl LimitText {
+    /// The name from which its keys derive.
+    pub(crate) fn key_name(&self) -> &str {
+        &self.payment.was.as_ref().unwrap_or(&self.name).value
+    }
+
+    /// Whether it is split or prepaid.
+    pub(crate) fn is_payment(&self) -> bool {
+        self.payment.is_split || self.kind == Kind::Prepaid
+    }
+}
+
+/// A limit's settings for split chains and balances.
+#[derive(Debug, Default)]
+pub(crate) struct PaymentText {
+    /// Whether it has the key `split`, whatever its value is.
+    pub(crate) names_split: bool,
+    /// Where it says `split = true`.
+    pub(crate) split_at: Option<Span>,
+    /// Whether it is a link of a split chain, or a balance alone.
+    pub(crate) is_split: bool,
+    pub(crate) low: Option<u64>,
+    pub(crate) was: Option<Text>,
+}
+
+/// One entry of `meter.NAME`.
+#[derive(Debug)]
+pub(crate) struct PartText {
+    pub(crate) meter: Text,
+    pub(crate) weights: ValueTree<Weight>,
 }
 
 /// `[api.NAME.headers]`.
@@ -275,4 +310,6 @@ pub(crate) enum ActionText {
     Release(Text),
     /// Changes the counter that the request has in this limit.
     Adjust { limit: Text, send: Text, by: TomlNode },
+    /// Gives credits to the customer of the request.
+    Grant { limit: Text, send: Text, amount: TomlNode, expires: Option<Nanos> },
 }

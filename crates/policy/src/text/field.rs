@@ -149,8 +149,8 @@ impl Field {
             (Self::Rate(_), Kind::Bucket) => None,
             (Self::Rate(_), _) => Some("only a `bucket` refills at a rate"),
             (Self::Used, Kind::Cap) => Some("a `cap` has no counter"),
-            (Self::Reset(_), Kind::Concurrent | Kind::Level | Kind::Cap)
-            | (Self::Next(_), Kind::Level | Kind::Cap) => {
+            (Self::Reset(_), Kind::Concurrent | Kind::Level | Kind::Cap | Kind::Prepaid)
+            | (Self::Next(_), Kind::Level | Kind::Cap | Kind::Prepaid) => {
                 Some("time alone gives nothing back there")
             }
             _ => None,

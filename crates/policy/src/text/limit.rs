@@ -17,6 +17,7 @@ use super::keys::{
     texts, too_many,
 };
 use super::matching::matches;
+use super::prepaid;
 use super::quota::{self, QuotaContext, QuotaText};
 use super::route::Route;
 use super::tree::{Text, TomlEntry, TomlNode, TomlTable, TomlValue};
@@ -31,7 +32,7 @@ pub(crate) const NOT_FOR_LIMITS: [&str; 5] = ["binding", "attr", "text", "tier",
 pub(crate) const HIDDEN_BY_LIMITS: [&str; 2] = ["from", "never"];
 
 /// Every kind with its key.
-const KINDS: [(Kind, &str); 7] = [
+const KINDS: [(Kind, &str); 8] = [
     (Kind::Bucket, "bucket"),
     (Kind::Sliding, "sliding"),
     (Kind::Fixed, "fixed"),
@@ -39,6 +40,7 @@ const KINDS: [(Kind, &str); 7] = [
     (Kind::Concurrent, "concurrent"),
     (Kind::Level, "level"),
     (Kind::Cap, "cap"),
+    (Kind::Prepaid, "prepaid"),
 ];
 
 /// What people write who know other rate limiters, or who have not slept.
@@ -165,6 +167,7 @@ pub(super) fn limit(
     let retry_after = retry_entry.and_then(|entry| read_duration(&entry.node, errors));
     let delay_entry = keys.take("delay");
     let delay = delay_entry.and_then(|entry| delay(&entry.node, errors));
+    let payment = prepaid::settings(&mut keys, kind.map(|(kind, _)| kind), errors);
     keys.finish(errors);
     let (kind, quota_entry) = kind?;
     let mut only_for = |entry: Option<&TomlEntry>, fits: bool, message: &str| {
@@ -181,7 +184,11 @@ pub(super) fn limit(
         },
     );
     only_for(tz_entry, kind == Kind::Calendar, "`tz` is only for `calendar`");
-    only_for(keep_entry, kind == Kind::Calendar, "`keep` is only for `calendar`");
+    only_for(
+        keep_entry,
+        matches!(kind, Kind::Calendar | Kind::Prepaid),
+        "`keep` is only for `calendar` and `prepaid`",
+    );
     only_for(final_entry, keep_entry.is_some(), "`final_after` is only for a limit with `keep`");
     only_for(anchor_entry, kind == Kind::Calendar, "`anchor` is only for `calendar`");
     only_for(
@@ -196,8 +203,12 @@ pub(super) fn limit(
         charge == ChargeOn::Allow,
         "only a limit with `charge = \"allowed\"` can give requests their turns",
     );
-    let waits_on_others = matches!(kind, Kind::Concurrent | Kind::Level);
-    only_for(retry_entry, waits_on_others, "`retry_after` is only for `concurrent` and `level`");
+    let waits_on_others = matches!(kind, Kind::Concurrent | Kind::Level | Kind::Prepaid);
+    only_for(
+        retry_entry,
+        waits_on_others,
+        "`retry_after` is only for `concurrent`, `level` and `prepaid`",
+    );
     only_for(
         per_entry.filter(|_| !per.is_empty()),
         kind != Kind::Cap,
@@ -255,7 +266,10 @@ pub(super) fn limit(
         block: block.unwrap_or(Nanos::ZERO),
     };
     let mut leaf = |node: &TomlNode, errors: &mut Errors| quota(node, &quota_context, errors);
-    let quotas = tree(&quota_entry.node, NESTED_TABLES_MAX, &mut leaf, errors)?;
+    let quotas = match kind {
+        Kind::Prepaid => prepaid::read(&quota_entry.node, errors)?,
+        _ => tree(&quota_entry.node, NESTED_TABLES_MAX, &mut leaf, errors)?,
+    };
     check_unlimited(&quotas, &quota_context, quota_entry, errors);
     let windows = |leaf: &&QuotaText| match leaf {
         QuotaText::Windows(windows) => windows.len(),
@@ -278,6 +292,7 @@ pub(super) fn limit(
         tz,
         anchor,
         meter,
+        parts: Vec::new().into(),
         costs: costs.unwrap_or(ValueTree::Leaf(1)),
         mode: mode.unwrap_or(Mode::Enforce),
         charge,
@@ -296,6 +311,7 @@ pub(super) fn limit(
         skip_missing: skip_missing.unwrap_or(false),
         answer,
         otherwise,
+        payment,
     })
 }
 
@@ -429,7 +445,7 @@ fn check_unlimited(
 }
 
 /// Reads one value, or tables of values nested in any order.
-fn tree<T>(
+pub(super) fn tree<T>(
     node: &TomlNode,
     depth: usize,
     leaf: &mut impl FnMut(&TomlNode, &mut Errors) -> Option<T>,

@@ -110,7 +110,7 @@ impl QuotaContext {
     /// Reads a quota.
     pub(crate) fn read(&self, text: &str) -> Result<QuotaText, ValueTextError> {
         match text.trim() {
-            "unlimited" => return Ok(QuotaText::Unlimited),
+            "unlimited" if self.kind != Kind::Prepaid => return Ok(QuotaText::Unlimited),
             "block" => return Ok(QuotaText::Blocked),
             _ => {}
         }
@@ -118,6 +118,9 @@ impl QuotaContext {
             Kind::Bucket => self.bucket(text),
             Kind::Sliding | Kind::Fixed => self.rates(text),
             Kind::Calendar => self.periods(text),
+            Kind::Prepaid => {
+                Err(ValueTextError::new(0..text.len(), "a prepaid limit has no quota"))
+            }
             Kind::Concurrent | Kind::Level | Kind::Cap => {
                 let units = Tokenizer::new(text).all(|reader| reader.amount(self.measure));
                 units.and_then(|units| {
@@ -137,6 +140,7 @@ impl QuotaContext {
                 "calendar rates are written as \"500/month\" or \"20/day, 500/month\""
             }
             Kind::Concurrent | Kind::Level | Kind::Cap => "this kind has an amount and no window",
+            Kind::Prepaid => "give a customer credits with `tollkeeper credits grant`",
         }
     }
 
@@ -258,6 +262,7 @@ pub fn format_quota(quota: &Quota, measure: Measure) -> String {
         Quota::Concurrent(_) | Quota::Level(_) | Quota::Cap(_) | Quota::Unlimited(_) => {
             amount(quota.limit())
         }
+        Quota::Prepaid(_) => "balance".to_owned(),
         Quota::Blocked(_) => "block".to_owned(),
     }
 }

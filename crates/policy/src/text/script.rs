@@ -137,7 +137,10 @@ fn step(node: &TomlNode, before: Nanos, errors: &mut Errors) -> Option<StepText>
             let said = format!("{key} {}", name.value);
             Some(ActionText::FollowUp { said, costs: amounts(cost, errors) })
         }
-        _ => action(node, &mut keys, errors),
+        _ => match keys.take("grant") {
+            Some(entry) => grant(entry, &mut keys, errors),
+            None => action(node, &mut keys, errors),
+        },
     };
     let reservation = reservation.map(|(_, reservation)| reservation);
     let times = keys.take("times").and_then(|e| integer(&e.node, 1, TEST_CHECKS_MAX, errors));
@@ -247,6 +250,23 @@ fn reservation(
         key,
         ReservationText { verb, name: text(&entry.node, errors)?.clone(), at_least, granted },
     ))
+}
+
+/// Reads a step that grants credits.
+fn grant(entry: &TomlEntry, keys: &mut Keys<'_>, errors: &mut Errors) -> Option<ActionText> {
+    let expires = keys.take("expires").and_then(|entry| read_duration(&entry.node, errors));
+    let Some((send, amount)) = keys.take("send").zip(keys.take("amount")) else {
+        let message = "a grant needs `send` and `amount`";
+        let help = "as in `{ grant = \"credits\", send = \"GET / account=a\", amount = 500 }`";
+        errors.push_with_help(ErrorCode::Missing, entry.key.span, message, help);
+        return None;
+    };
+    Some(ActionText::Grant {
+        limit: text(&entry.node, errors)?.clone(),
+        send: text(&send.node, errors)?.clone(),
+        amount: amount.node.clone(),
+        expires,
+    })
 }
 
 /// Reads what the step does.

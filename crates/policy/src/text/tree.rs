@@ -27,7 +27,8 @@ pub(crate) enum TomlValue {
     Text(Text),
     /// `None` if it does not fit 64 bits.
     Integer(Option<i64>),
-    Float,
+    /// As it is written, so that no digit is lost.
+    Float(String),
     Boolean(bool),
     Datetime(String),
     List(Vec<TomlNode>),
@@ -40,7 +41,7 @@ impl TomlValue {
         match self {
             Self::Text(_) => "a string",
             Self::Integer(_) => "an integer",
-            Self::Float => "a float",
+            Self::Float(_) => "a float",
             Self::Boolean(_) => "a boolean",
             Self::Datetime(_) => "a date",
             Self::List(_) => "a list",
@@ -295,7 +296,9 @@ impl Reader<'_> {
             DeValue::Integer(integer) => {
                 TomlValue::Integer(i64::from_str_radix(integer.as_str(), integer.radix()).ok())
             }
-            DeValue::Float(_) => TomlValue::Float,
+            DeValue::Float(_) => {
+                TomlValue::Float(self.text.get(range).unwrap_or_default().to_owned())
+            }
             DeValue::Boolean(boolean) => TomlValue::Boolean(*boolean),
             DeValue::Datetime(datetime) => TomlValue::Datetime(datetime.to_string()),
             DeValue::Array(array) => TomlValue::List(

@@ -106,10 +106,10 @@ impl Given<'_> {
     /// Those of the request's charges whose units it has taken.
     fn paid(&self, charges: &[Charge]) -> Vec<Charge> {
         let is_paid = |(place, charge): &(usize, &Charge)| {
-            let pays = self.readings.get(*place).is_some_and(Reading::pays);
-            self.decision.is_none()
-                || charge.on == ChargeOn::Debt
-                || (pays && is_charged_by_checks(charge))
+            // A split chain pays, and is refunded, as a whole.
+            let pays = self.readings.get(*place).is_some_and(Reading::pays)
+                || charge.on.split_chain().is_some();
+            self.decision.is_none() || charge.on.is_debt() || (pays && is_charged_by_checks(charge))
         };
         charges.iter().enumerate().filter(is_paid).map(|(_, charge)| *charge).collect()
     }
@@ -206,7 +206,7 @@ impl Answered {
                     && !self.is_charged_later(charge, &given)
             }
             Logged::Repeated => true,
-            Logged::Denied => charge.on == ChargeOn::Debt,
+            Logged::Denied => charge.on.is_debt(),
             Logged::Nothing | Logged::Unknown => false,
         };
         (!is_counted).then_some(Cause::Uncounted)
@@ -239,8 +239,8 @@ impl Answered {
         if let Some(id) = given.reservation {
             local.correct(Correction::Cancel(id, refunds, span));
         } else if is_denied {
-            for charge in refunds {
-                local.correct(Correction::Refund(charge, given.now.time, span));
+            for refund in Correction::refunds(&refunds, given.now.time, span) {
+                local.correct(refund);
             }
         }
         if let Some(permit) = given.decision.and_then(|decision| decision.permit) {
@@ -293,9 +293,12 @@ impl Answered {
             }
         }
 
-        for charge in paid.iter().filter(|charge| moved.contains(&charge.key) && has_units(charge))
-        {
-            local.correct(Correction::Refund(*charge, given.now.time, self.span_until(given)));
+        let refunded: Vec<Charge> = paid
+            .into_iter()
+            .filter(|charge| moved.contains(&charge.key) && has_units(charge))
+            .collect();
+        for refund in Correction::refunds(&refunded, given.now.time, self.span_until(given)) {
+            local.correct(refund);
         }
         if let Some(admission) = &mut self.admission {
             local.settle(
@@ -414,8 +417,9 @@ pub(super) fn is_charged_by_checks(charge: &Charge) -> bool {
 }
 
 fn has_units(charge: &Charge) -> bool {
-    matches!(charge.quota.storage(), CounterStorage::Numbers | CounterStorage::Ring)
-        && charge.cost > 0
+    let has_counter =
+        matches!(charge.quota.storage(), CounterStorage::Numbers | CounterStorage::Ring);
+    (has_counter || charge.is_prepaid()) && charge.cost > 0
 }
 
 /// Whether an allowed check takes units of this charge that a denied one does not.

@@ -116,7 +116,7 @@ impl Service {
             requests.operands(index).charges.iter().zip(requests.readings(index))
         {
             if totals.series_of(charge.limit).is_none()
-                || !reading.pays()
+                || !reading.pays() && charge.on.split_chain().is_none()
                 || charge.on.is_afterwards()
             {
                 continue;
@@ -134,10 +134,7 @@ impl Service {
             Some(RequestId::Text(id)) if is_exact => {
                 vec![Correction::Revoke(refunds, id, span, requests.is_repeated(index))]
             }
-            _ => refunds
-                .into_iter()
-                .map(|charge| Correction::Refund(charge, charged.time, span))
-                .collect(),
+            _ => Correction::refunds(&refunds, charged.time, span).collect(),
         };
         if self.is_in_cluster() {
             corrections

@@ -539,7 +539,7 @@ impl Decider {
                 (_, Effect::Standby) => continue,
                 (true, _) if verdict == Verdict::Allow => {
                     cells.allow.add(1);
-                    cells.units.add(charge.cost);
+                    cells.units.add(charge.part(reading));
                     continue;
                 }
                 (true, _) => {

@@ -123,7 +123,7 @@ impl Decider {
         request: &Request<'_>,
         context: &Context<'_>,
     ) -> Option<DirectCheck> {
-        if handle.declares_attributes() {
+        if handle.declares_attributes() || handle.has_payments() {
             return None;
         }
         // If a rule answers the request or no limit matches it, it has no charges.

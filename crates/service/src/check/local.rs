@@ -7,7 +7,7 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use tokio::sync::Notify;
-use tollkeeper_engine::charge::{Amend, Charge};
+use tollkeeper_engine::charge::{Amend, Charge, Sharing};
 use tollkeeper_engine::decision::{Decision, Reading, Verdict};
 use tollkeeper_engine::group::{Outcome, Undecided};
 use tollkeeper_engine::local::{
@@ -216,8 +216,17 @@ impl Service {
             let counts = may_decide && words.any(|word| word == WhenUnavailable::Local);
             return if counts { Fallback::Local } else { Fallback::Fail(problem) };
         }
+        // A node cannot count a reservation by itself, and these would be served for nothing.
+        let is_unpayable = |charge: &Charge| {
+            charge.is_payment()
+                && (item.step.is_some() || !may_decide)
+                && requests.when_unavailable(loaded, index, charge) == WhenUnavailable::Local
+        };
         match words.max() {
             Some(WhenUnavailable::Deny) => Fallback::Fail(problem),
+            _ if requests.operands(index).charges.iter().any(is_unpayable) => {
+                Fallback::Fail(problem)
+            }
             Some(WhenUnavailable::Local) if may_decide => Fallback::Local,
             _ => Fallback::Pass,
         }
@@ -265,7 +274,10 @@ impl Service {
             if is_chosen_again {
                 // Another node may have denied the first try, and be about to refund it.
                 let paying = charges.iter().zip(&readings).filter(|(charge, reading)| {
-                    reading.pays() && charge.cost > 0 && (is_report || is_charged_by_checks(charge))
+                    reading.pays()
+                        && charge.cost > 0
+                        && !charge.is_prepaid()
+                        && (is_report || is_charged_by_checks(charge))
                 });
                 admission = Admission::uncounted(
                     paying.map(|(charge, _)| *charge).collect(),
@@ -311,10 +323,13 @@ impl Service {
         // No entry moves the table's horizon while the node is alone.
         view.pinned.table().reach(now);
         let mut readings = Vec::new();
-        self.state.peek(charges, view.pinned, &mut Stamp::at(now), &mut readings).ok()?;
+        let wholes: Vec<Charge> = charges.iter().map(as_whole).collect();
+        self.state.peek(&wholes, view.pinned, &mut Stamp::at(now), &mut readings).ok()?;
         let parts = charges.iter().zip(readings).zip(unreported).map(|((charge, known), units)| {
             let fill = charge.quota.with_units(known.fill, units, now);
-            Part { charge: *charge, known: Reading { fill, ..known }, is_waived: false }
+            // Only the reading of a balance has its units.
+            let charge = Charge { quota: known.quota, ..*charge };
+            Part { charge, known: Reading { fill, ..known }, is_waived: false }
         });
         Some((parts.collect(), LocalTime { now: self.own_time(now), is_early }, now))
     }
@@ -355,4 +370,10 @@ impl Service {
             }
         }
     }
+}
+
+/// A link as a node reads it that decides alone: one link pays the whole cost, and a debt needs a unit.
+fn as_whole(charge: &Charge) -> Charge {
+    let least = u64::from(charge.is_payment() && charge.on.is_debt());
+    Charge { cost: charge.cost.max(least), ..charge.sharing(Sharing::Whole) }
 }

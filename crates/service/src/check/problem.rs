@@ -58,7 +58,11 @@ impl Problem {
             Self::Refused(Refusal::TableFull { .. } | Refusal::TooManyReservations) => "TABLE_FULL",
             Self::Refused(Refusal::TooManyCharges { .. }) => "TOO_MANY_ITEMS",
             Self::Refused(Refusal::UnlikeQuotas | Refusal::BadLease { .. }) => "BAD_LIMIT",
-            Self::Refused(Refusal::PermitsCannotBeSet { .. } | Refusal::UnknownMeter) => "BAD_COST",
+            Self::Refused(
+                Refusal::PermitsCannotBeSet { .. }
+                | Refusal::BalanceCannotBeSet
+                | Refusal::UnknownMeter,
+            ) => "BAD_COST",
             Self::Refused(Refusal::ReservationEnded) => "RESERVATION_ENDED",
             Self::Undecided(Undecided::OlderNode) => "UNSUPPORTED_OP",
             Self::Refused(Refusal::HorizonPassed | Refusal::WindowPassed) => "INTERNAL",

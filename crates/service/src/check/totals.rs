@@ -11,7 +11,7 @@
 //! | locally | follows the late charge |
 
 use tollkeeper_engine::allowance::Allowance;
-use tollkeeper_engine::charge::{Charge, ChargeOn, Effect};
+use tollkeeper_engine::charge::{Charge, Effect};
 use tollkeeper_engine::decision::{Decision, Reading, Verdict};
 use tollkeeper_engine::group::{Group, Outcome};
 use tollkeeper_engine::key::Key;
@@ -70,8 +70,9 @@ impl Requests {
         let charges = self.operands(index).charges.iter().enumerate();
         charges.filter_map(move |(position, charge)| {
             let limit = handle.limit(charge.limit).filter(|limit| limit.keep.is_some())?;
-            let is_on_standby =
-                self.readings(index).get(position).is_some_and(Reading::is_on_standby);
+            // The debt of a denied check goes to a link on standby.
+            let is_on_standby = !charge.on.is_debt()
+                && self.readings(index).get(position).is_some_and(Reading::is_on_standby);
             let may_add = (charge.cost > 0 || !costs_as_charged) && !is_on_standby;
             (may_add && !totals.is_named(charge.key, limit.shown))
                 .then_some((position, charge, limit))
@@ -173,7 +174,7 @@ impl Decider {
         {
             let Some(limit) = handle.limits().get(usize::from(*index)) else { continue };
             let units = units_of_check(charge, reading, decision.verdict);
-            if is_blocked_debt(charge) {
+            if is_blocked_debt(charge, charges) {
                 self.service.note_blocked_debt(
                     &Namer { handle, with_request, loaded, now },
                     position,
@@ -275,8 +276,12 @@ impl Decider {
             Outcome::Decided(Decision { now, .. }) => {
                 let with_request: WithRequest<'_> =
                     &|position, take| requests.with_request(index, Some(position), take);
-                let charges = requests.operands(index).charges.iter().enumerate();
-                for (position, charge) in charges.filter(|(_, charge)| is_blocked_debt(charge)) {
+                let charges = requests.operands(index).charges;
+                for (position, charge) in charges
+                    .iter()
+                    .enumerate()
+                    .filter(|(_, charge)| is_blocked_debt(charge, charges))
+                {
                     service.note_blocked_debt(
                         &Namer { handle, with_request, loaded, now },
                         position,
@@ -303,8 +308,15 @@ fn is_beyond_shadow(charge: &Charge, reading: &Reading) -> bool {
 
 /// Whether a check brings the cost of an earlier request to a quota that has no window to count it in.
 #[inline(always)]
-fn is_blocked_debt(charge: &Charge) -> bool {
-    matches!(charge.quota, Quota::Blocked(_)) && charge.on == ChargeOn::Debt && charge.cost > 0
+fn is_blocked_debt(charge: &Charge, all: &[Charge]) -> bool {
+    is_all_blocked(charge, all) && charge.on.is_debt() && charge.cost > 0
+}
+
+/// Whether a charge has no units, and no other link of its chain has any.
+#[inline(always)]
+pub(super) fn is_all_blocked(charge: &Charge, all: &[Charge]) -> bool {
+    let is_blocked = |charge: &Charge| matches!(charge.quota, Quota::Blocked(_));
+    is_blocked(charge) && all.iter().filter(|other| are_linked(other, charge)).all(is_blocked)
 }
 
 impl Service {

@@ -13,7 +13,7 @@
 //! `decide.rs` carries out the first way, `local.rs` the one without the log, and `consensus.rs` the others. On a single node the first row
 //! always fits, so no chooser is made there, and plain checks need not even be stored (`direct.rs`).
 
-use tollkeeper_engine::charge::{Amend, CHARGES_MAX, Charge, ChargeOn};
+use tollkeeper_engine::charge::{Amend, CHARGES_MAX, Charge};
 use tollkeeper_engine::decision::{Decision, Reading, Refusal, Verdict};
 use tollkeeper_engine::group::{Command, Outlook, Undecided};
 use tollkeeper_engine::state::State;
@@ -139,7 +139,7 @@ impl<'a> Chooser<'a> {
 fn without_log(outlook: Outlook, item: &Item, charges: &[Charge]) -> Option<Undecided> {
     let (Outlook::Late(why) | Outlook::Stalled(why)) = outlook else { return None };
     // These are units that were used already. Only windows could be charged for them afterwards.
-    let is_spent = charges.iter().any(|charge| charge.on == ChargeOn::Debt && charge.cost > 0);
+    let is_spent = charges.iter().any(|charge| charge.on.is_debt() && charge.cost > 0);
     let is_stalled = matches!(outlook, Outlook::Stalled(_));
     let stays_out = match item.operation {
         Operation::Check { .. } | Operation::CheckOne { .. } => is_stalled || !is_spent,

@@ -7,6 +7,8 @@ use tollkeeper_policy::{
 
 use crate::Service;
 
+use super::order_text::describe_orders;
+
 /// What a change leads to that the cluster has not answered: it may be in force or not.
 pub fn perhaps(after: &str) -> String {
     format!("perhaps {after}, because the cluster did not answer")
@@ -97,6 +99,9 @@ pub(super) fn describe(service: &Service, change: &OperatorChange) -> [String; 3
         OperatorChange::RemovePrincipal(name) => (principal(name), none()),
         OperatorChange::Batch(changes) => {
             (("records".to_owned(), String::new()), format!("{} changed", changes.len()))
+        }
+        OperatorChange::Credits(orders) => {
+            (("credits".to_owned(), String::new()), describe_orders(service, orders))
         }
         OperatorChange::SetCounters(set) => {
             (("counters".to_owned(), String::new()), format!("{} used", set.used))

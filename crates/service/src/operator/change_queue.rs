@@ -216,6 +216,11 @@ impl ChangeQueue {
         self.refuses_counters.store(refuse, Ordering::Relaxed);
     }
 
+    /// Whether so many counters and orders are in no snapshot yet that more must wait.
+    pub fn waits_for_snapshots(&self) -> bool {
+        self.refuses_counters.load(Ordering::Relaxed)
+    }
+
     /// Notes that every snapshot that a restart may load contains the counters set by changes up to
     /// `number`.
     pub fn note_in_snapshots(&self, number: u64) {

@@ -11,6 +11,7 @@
 //!
 //! Operators also set emergency answers (`emergency.rs`), repair the clock (`clock_repair.rs`), forgive
 //! write-offs (`write_offs.rs`), and ask for snapshots (`snapshots.rs`).
+//! Sellers grant prepaid credits (`credits.rs`), and hear when those run low (`low_balances.rs`).
 
 pub(super) mod rows;
 
@@ -27,6 +28,14 @@ pub(super) mod audit_text;
 pub(super) mod operator_changes;
 
 pub(super) mod change_queue;
+
+pub(super) mod credits;
+
+mod order_text;
+
+pub(super) mod orphans;
+
+mod low_balances;
 
 pub(super) mod emergency;
 
@@ -56,6 +65,7 @@ pub(super) struct OperatorPart {
     change_queue: ChangeQueue,
     reloads: Reloads,
     emergencies: Emergencies,
+    low_balances: low_balances::LowBalances,
     /// Set if the node has a data directory.
     snapshots: OnceLock<RequestSnapshot>,
     /// Set on a node that runs alone.
@@ -109,6 +119,7 @@ impl OperatorPart {
             reloads,
             change_queue,
             emergencies,
+            low_balances: low_balances::LowBalances::default(),
             snapshots,
             apply_policy: OnceLock::new(),
         })

@@ -21,6 +21,7 @@ use tollkeeper_policy::{
 use crate::{LoadedPolicy, Service, cap_limits, keep_totals, lock};
 
 use super::change_queue::{ChangeBatch, NoRoom, PendingSave};
+use super::orphans::{OrphanedBalances, check_balances};
 use super::record_rules::{api_named, check_for_older_nodes, check_identity, check_override};
 
 /// Overrides that have ended are removed in steps of about so many counters.
@@ -103,6 +104,17 @@ impl From<NoRoom> for ChangeError {
     }
 }
 
+/// Operator: why a policy that compiles was not put in force.
+#[derive(Debug, thiserror::Error)]
+pub enum ReplaceError {
+    /// There are no numbers left for new names.
+    #[error(transparent)]
+    Numbers(#[from] OutOfNumbers),
+    /// It has no limit for some prepaid balances.
+    #[error(transparent)]
+    Orphans(#[from] OrphanedBalances),
+}
+
 /// Counts of policy reloads, and the last failure.
 #[derive(Debug, Default)]
 pub struct Reloads {
@@ -158,8 +170,8 @@ impl Service {
     /// Puts another policy in force.
     ///
     /// # Errors
-    /// If there are no numbers left for new names. The old policy then stays in force.
-    pub fn reload(&self, policy: Policy, origin: String, now: UtcTime) -> Result<(), OutOfNumbers> {
+    /// See [`ReplaceError`]. The old policy then stays in force.
+    pub fn reload(&self, policy: Policy, origin: String, now: UtcTime) -> Result<(), ReplaceError> {
         self.replace(self.prepare_policy(policy)?, origin, now, self.numbers())
     }
 
@@ -184,13 +196,18 @@ impl Service {
         origin: String,
         now: UtcTime,
         mut numbers: Numbers,
-    ) -> Result<(), OutOfNumbers> {
+    ) -> Result<(), ReplaceError> {
         let mut state = self.operator.lock();
+        // A snapshot brings its own balances.
+        if restored.is_none() {
+            check_balances(&self.state, &policy)?;
+        }
         let before = self.policy.load_full();
         let expected: Vec<_> = policy.limits().iter().map(|limit| limit.id).collect();
         numbers.assign(&mut policy)?;
         state.rule_numbers.assign(&mut policy);
         cap_limits(&self.state, &policy);
+        self.state.credits().watch(policy.low_levels());
         let old: BTreeSet<_> =
             before.policy.limits().iter().map(|limit| (&limit.api, &limit.name)).collect();
         let kept_from = if self.clock.is_for_tests() { self.now().calendar() } else { now };
@@ -232,6 +249,7 @@ impl Service {
         match change {
             OperatorChange::PutPrincipal(principal) => self.put_principal(principal),
             OperatorChange::RemovePrincipal(name) => self.remove_principal(name),
+            OperatorChange::Credits(orders) => self.apply_orders(orders),
             change => self.change_records(change),
         }
     }

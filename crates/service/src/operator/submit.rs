@@ -112,7 +112,7 @@ impl Service {
 
     /// Waits until this node has all that its cluster has answered. Otherwise a row that makes a
     /// difference could be skipped.
-    async fn catch_up(&self) -> Result<(), RowsError> {
+    pub(super) async fn catch_up(&self) -> Result<(), RowsError> {
         self.require_of_members(NewerChange::Batch)?;
         if self.cluster_control().is_ok() {
             drop(self.submit(OperatorChange::Batch(Vec::new())).await?);

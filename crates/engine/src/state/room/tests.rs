@@ -54,7 +54,7 @@ fn check(state: &State, charge: Charge) -> Option<Verdict> {
 }
 
 fn reserve(state: &State, charge: Charge) -> Option<Verdict> {
-    let terms = Vec::from([Terms { meter: 0, each: 1, unsettled: Unsettled::Kept }]);
+    let terms = Vec::from([Terms::plain(0, 1, Unsettled::Kept)]);
     let amounts = Vec::from([Amount::exactly(Meter::named(b"units"), charge.cost)]);
     let step = Step::Reserve { amounts, terms, lease: None };
     let operands = Operands { charges: &[charge], step: Some(&step), ..Operands::default() };

@@ -33,11 +33,11 @@ use super::Totals;
 
 /// Units for a total.
 #[derive(Clone, Copy)]
-struct Units {
+pub(crate) struct Units {
     /// The window to which they belong, if that is known.
-    window: Option<Window>,
-    units: i64,
-    is_reserved: bool,
+    pub(crate) window: Option<Window>,
+    pub(crate) units: i64,
+    pub(crate) is_reserved: bool,
 }
 
 /// Names a total, which may not exist yet.
@@ -110,12 +110,23 @@ impl Totals {
         at: Now,
         allowance: &Allowance,
     ) -> Option<Booking> {
-        let now = seconds_of(at.calendar());
         let is_correction = matches!(amend, Amend::Late(_) | Amend::Refund { .. });
         if self.series_of(charge.limit).is_none() && (!is_correction || self.has_old_rules()) {
             return None;
         }
 
+        self.add(charge, self.units_of(charge, amend, skipped, at)?, at, allowance)
+    }
+
+    /// What an amendment adds to the totals of a charge. `None`: it sets the counter.
+    pub(in crate::state) fn units_of(
+        &self,
+        charge: &Charge,
+        amend: Amend,
+        skipped: Nanos,
+        at: Now,
+    ) -> Option<Units> {
+        let now = seconds_of(at.calendar());
         let (window, units) = match amend {
             Amend::Add(units) => (self.window_at(charge, now), signed(units)),
             Amend::AddCost => (self.window_at(charge, now), signed(charge.cost)),
@@ -132,7 +143,7 @@ impl Totals {
             }
             Amend::Set(_) => return None,
         };
-        self.add(charge, Units { window, units, is_reserved: false }, at, allowance)
+        Some(Units { window, units, is_reserved: false })
     }
 
     /// The charges of a reservation, with kept ones moved on if their window has ended since they were
@@ -147,7 +158,8 @@ impl Totals {
             if self.series_of(charge.limit).is_some()
                 && let Some(window) = Window::at(charge, second).filter(|window| window.has(second))
                 && Window::first(charge) != Some(window)
-                && let Quota::Calendar(calendar) = &mut moved.to_mut()[place].quota
+                && let Quota::Calendar(calendar) | Quota::Prepaid(calendar) =
+                    &mut moved.to_mut()[place].quota
             {
                 // No reservation is open for so long that the end of the next window matters.
                 let Window { opens_at, ends_at } = window;
@@ -213,6 +225,23 @@ impl Totals {
         charge.quota.limit().saturating_sub(used.unwrap_or(0).max(0).unsigned_abs())
     }
 
+    /// What the key of a charge has paid in a window, if it has a total. Refunds for a closed window are
+    /// carried to later ones, and all of those may be for this one.
+    pub(crate) fn paid_in(&self, charge: &Charge, window: Window, now: Now) -> Option<u64> {
+        let series = self.series_of_total(charge.key, Some(window))?;
+        let closed_through =
+            lock(&self.head).series.get(&series)?.closed_through(seconds_of(now.calendar()));
+        self.with_customer(charge.key, |customer| {
+            let mut paid = customer.units(window)?.saturating_sub(customer.carried(window));
+            if window.ends_at <= closed_through {
+                for later in customer.remarks.iter().filter(|remark| remark.window > window) {
+                    paid = paid.saturating_add(later.carried.min(0));
+                }
+            }
+            Some(paid.max(0).unsigned_abs())
+        })?
+    }
+
     /// The window that counts what was used at `second`.
     fn window_at(&self, charge: &Charge, second: u32) -> Option<Window> {
         if self.has_old_rules() {
@@ -239,7 +268,7 @@ impl Totals {
     }
 
     #[inline(always)]
-    fn add(
+    pub(crate) fn add(
         &self,
         charge: &Charge,
         added: Units,

@@ -3,6 +3,7 @@
 use alloc::vec::Vec;
 
 use crate::allowance::Allowance;
+use crate::charge::Charge;
 use crate::key::Key;
 use crate::memory::Holder;
 use crate::state::lock;
@@ -65,6 +66,18 @@ impl Totals {
                 customer.name = name.into();
             }
         });
+    }
+
+    /// Gives a customer without a name that of another link of its split chain. A settlement brings none.
+    pub(crate) fn copy_name(&self, key: Key, links: &[Charge]) {
+        let name_of = |key| {
+            self.with_customer(key, |customer| Some((customer.shown?, customer.name.clone())))?
+        };
+        if self.with_customer(key, |customer| customer.shown) == Some(None)
+            && let Some((shown, name)) = links.iter().find_map(|link| name_of(link.key))
+        {
+            self.name(key, shown, &name);
+        }
     }
 
     fn erase(&self, key: Key) {

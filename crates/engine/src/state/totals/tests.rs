@@ -167,7 +167,7 @@ fn a_reservation_that_expires_after_midnight_leaves_its_first_day() {
     node.pass(DAY / 2 - 1);
     for (unsettled, units) in [(Unsettled::Kept, 7), (Unsettled::Returned, 50)] {
         let amounts = vec![Amount::exactly(Meter(1), units)];
-        let terms = vec![Terms { meter: 0, each: 1, unsettled }];
+        let terms = vec![Terms::plain(0, 1, unsettled)];
         let step = Step::Reserve { amounts, terms, lease: Some(Nanos::from_secs(5)) };
         node.apply(Command::Reservation { charges: 1, id: None }, node.charge(0, 1), Some(&step));
     }
@@ -184,7 +184,7 @@ fn a_reservation_that_is_resolved_before_midnight_and_made_after_it_counts_in_th
     node.check(0, 1);
     let charge = node.charge(0, 1);
     node.pass(DAY / 2);
-    let terms = vec![Terms { meter: 0, each: 1, unsettled: Unsettled::Kept }];
+    let terms = vec![Terms::plain(0, 1, Unsettled::Kept)];
     let step = Step::Reserve { amounts: vec![Amount::exactly(Meter(1), 7)], terms, lease: None };
     node.apply(Command::Reservation { charges: 1, id: None }, charge, Some(&step));
     assert_eq!(node.days(0), [(1, true), (7, true)]);

@@ -27,12 +27,12 @@ const ERROR_BYTES_MAX: usize = 512;
 /// Rows that are checked or applied together.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Batch<T> {
-    rows: Vec<T>,
+pub(super) struct Batch<T> {
+    pub(super) rows: Vec<T>,
     #[serde(default)]
-    dry_run: bool,
+    pub(super) dry_run: bool,
     /// Asks whether the server has room for this much more.
-    room_for: Option<BatchGrowth>,
+    pub(super) room_for: Option<BatchGrowth>,
 }
 
 /// A row that has been read.
@@ -125,7 +125,7 @@ async fn run<T: DeserializeOwned + 'static>(
 }
 
 /// The thread of this port also answers probes, so it does not read or write a batch.
-async fn off_thread<T: Send + 'static>(
+pub(super) async fn off_thread<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, HttpError> {
     let stopping =
@@ -139,6 +139,13 @@ fn read<T: DeserializeOwned>(
     loaded: &LoadedPolicy,
     now: UtcTime,
 ) -> Result<Batch<Read>, HttpError> {
+    let Batch { rows, dry_run, room_for } = parse_batch::<T>(body)?;
+    let refused = |error: HttpError| Read::Settled(Err(error.report.message).into());
+    let rows = rows.into_iter().map(|row| convert(row, loaded, now).unwrap_or_else(refused));
+    Ok(Batch { rows: rows.collect(), dry_run, room_for })
+}
+
+pub(super) fn parse_batch<T: DeserializeOwned>(body: &[u8]) -> Result<Batch<T>, HttpError> {
     // Rows take far more memory than their text, so count them first. Each may have a key.
     if count_marks(body, b"{[") > 2 * ROWS_MAX + 3 {
         return Err(wrong(format!("a batch may have at most {ROWS_MAX} rows, but has more")));
@@ -150,9 +157,7 @@ fn read<T: DeserializeOwned>(
         let count = rows.len();
         return Err(wrong(format!("a batch may have at most {ROWS_MAX} rows, but has {count}")));
     }
-    let refused = |error: HttpError| Read::Settled(Err(error.report.message).into());
-    let rows = rows.into_iter().map(|row| convert(row, loaded, now).unwrap_or_else(refused));
-    Ok(Batch { rows: rows.collect(), dry_run, room_for })
+    Ok(Batch { rows, dry_run, room_for })
 }
 
 fn identity_row(row: IdentityRow, _: &LoadedPolicy, _: UtcTime) -> Result<Read, HttpError> {
@@ -230,7 +235,7 @@ fn is_left_over(record: &OverrideRecord, loaded: &LoadedPolicy) -> bool {
             || key.as_ref().is_some_and(|key| loaded.policy.usual_key(api, limit, key) != *key))
 }
 
-fn short(mut message: String) -> String {
+pub(super) fn short(mut message: String) -> String {
     if message.len() > ERROR_BYTES_MAX {
         message.truncate(message.floor_char_boundary(ERROR_BYTES_MAX));
         message.push('…');
@@ -239,7 +244,7 @@ fn short(mut message: String) -> String {
 }
 
 impl RowOutcome {
-    fn of(effect: Effect) -> Self {
+    pub(super) fn of(effect: Effect) -> Self {
         Self { effect, id: None, account_id: None, error: None, warning: None }
     }
 }

@@ -323,7 +323,7 @@ pub(super) fn respond_made(made: ChangeResult) -> HttpResponse {
         ChangeResult::PrincipalRemoved(removed) => {
             respond_json(&Removed { api: None, removed: principal(removed), note: None })
         }
-        ChangeResult::Batch(_) => respond_json(&Map::new()),
+        ChangeResult::Batch(_) | ChangeResult::Credits(_) => respond_json(&Map::new()),
         ChangeResult::Policy(to) => respond_json(&PolicyApplied { version: version_text(to) }),
     }
 }

@@ -8,6 +8,7 @@ use serde_json::{Map, Value};
 use tollkeeper_engine::charge::{CHARGES_MAX, Charge};
 use tollkeeper_engine::decision::{Reading, Verdict};
 use tollkeeper_engine::kinds::finite;
+use tollkeeper_engine::quota::Quota;
 use tollkeeper_engine::table::Stamp;
 use tollkeeper_engine::time::Nanos;
 use tollkeeper_engine::turn::Patience;
@@ -58,6 +59,12 @@ pub(super) fn explanation(
     let mut unnamed: BTreeSet<String> = meters.filter(|meter| meter != REQUESTS).collect();
     for (meter, _) in &check.costs {
         unnamed.remove(meter);
+    }
+    // A weighted sum gets its cost from its parts.
+    for limit in as_given.limits.iter().filter(|limit| limit.cost > Some(0)) {
+        if let Some(meter) = &limit.meter {
+            unnamed.remove(meter);
+        }
     }
     if unnamed.is_empty() || as_given.decision.as_deref() != Some("allow") {
         return Ok(as_given);
@@ -299,6 +306,7 @@ impl LimitState {
             quota: reading
                 .map(|reading| reading.quota)
                 .or_else(|| limit.common_quota())
+                .filter(|quota| !matches!(quota, Quota::Prepaid(_)))
                 .map(|quota| limit.format_quota(&quota)),
             mode: overridden.and_then(|it| it.mode).unwrap_or(limit.mode).name().to_owned(),
             applies: false,

@@ -27,13 +27,13 @@ const LISTED_MAX: usize = 10_000;
 const TEXT_BYTES_MAX: usize = 768 << 10;
 
 /// What a page still has room for.
-struct Room {
+pub(super) struct Room {
     records: usize,
     bytes: usize,
 }
 
 impl Room {
-    fn of(request: &HttpRequest) -> Result<Self, HttpError> {
+    pub(super) fn of(request: &HttpRequest) -> Result<Self, HttpError> {
         let Some(limit) = text(request, "limit") else {
             return Ok(Self { records: LISTED_MAX, bytes: usize::MAX });
         };
@@ -47,8 +47,13 @@ impl Room {
         Ok(Self { records, bytes: TEXT_BYTES_MAX })
     }
 
+    /// Bounds the texts also if the client does not page.
+    pub(super) fn bounded(self) -> Self {
+        Self { bytes: TEXT_BYTES_MAX, ..self }
+    }
+
     /// Takes the room for a record, unless the page is full.
-    fn take(&mut self, bytes: usize) -> bool {
+    pub(super) fn take(&mut self, bytes: usize) -> bool {
         let has_room = self.records > 0 && self.bytes > 0;
         (self.records, self.bytes) =
             (self.records.saturating_sub(1), self.bytes.saturating_sub(bytes));
@@ -56,7 +61,7 @@ impl Room {
     }
 }
 
-fn text(request: &HttpRequest, name: &str) -> Option<String> {
+pub(super) fn text(request: &HttpRequest, name: &str) -> Option<String> {
     request.parameter(name).map(|value| String::from_utf8_lossy(&value).into_owned())
 }
 

@@ -1,7 +1,8 @@
 //! The port for operators, Prometheus and probes.
 //!
 //! Anybody may ask whether the node is healthy. Whoever may connect may read the figures. All other
-//! routes need a right, and what shows the keys of customers needs the right `admin`.
+//! routes need a right, and what shows the keys of customers needs the right `admin`, or `credits` for
+//! their statements.
 
 pub mod bodies;
 
@@ -17,6 +18,8 @@ mod changes;
 mod lists;
 
 mod principals;
+
+mod credits;
 
 mod explain;
 
@@ -152,6 +155,19 @@ impl Port for AdminPort {
             .with_body_bytes_max(BATCH_BYTES_MAX)
             .may_take_long(),
         HttpRoute::change("/v1/identities/remove", &changes::remove_identity),
+        HttpRoute::get("/v1/credits", &credits::list).needs(Rights::CREDITS),
+        HttpRoute::post("/v1/credits/show", &credits::show).needs(Rights::CREDITS),
+        HttpRoute::change("/v1/credits/grant", &credits::grant)
+            .needs(Rights::CREDITS)
+            .may_take_long(),
+        HttpRoute::change("/v1/credits/revoke", &credits::revoke)
+            .needs(Rights::CREDITS)
+            .may_take_long(),
+        HttpRoute::change("/v1/credits/batch", &credits::batch)
+            .needs(Rights::CREDITS)
+            .with_body_bytes_max(BATCH_BYTES_MAX)
+            .may_take_long(),
+        HttpRoute::change("/v1/credits/give-up", &credits::give_up).may_take_long(),
         HttpRoute::get("/v1/principals", &principals::list).needs(Rights::ADMIN),
         HttpRoute::change("/v1/principals", &principals::put),
         HttpRoute::change("/v1/principals/remove", &principals::remove),

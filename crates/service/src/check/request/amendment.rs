@@ -3,10 +3,11 @@
 use core::ops::Range;
 
 use tollkeeper_engine::charge::{Amend, Charge};
-use tollkeeper_engine::quota::{Kind, Quota};
+use tollkeeper_engine::quota::Quota;
 use tollkeeper_policy::{Context, Handle, ResolveError, Resolved, Scratch};
 
 use crate::Problem;
+use crate::check::totals::is_all_blocked;
 
 use super::{Operation, Requests};
 
@@ -34,7 +35,9 @@ impl Requests {
             return Err(Problem::LimitOff);
         }
 
-        if let Some(named) = named {
+        if is_for_split_chain(handle, amend, limit) {
+            // Only that chain was resolved.
+        } else if let Some(named) = named {
             let first = limits.iter().position(|index| named.contains(index)).unwrap_or(0);
             let count = limits[first..].iter().take_while(|index| named.contains(index)).count();
             let from = self.items[index].charges.start + first;
@@ -50,7 +53,7 @@ impl Requests {
         }
 
         if handle.keeps() && !matches!(amend, Amend::Set(_)) {
-            self.count_despite_blocks(index, handle, context, scratch);
+            self.count_despite_blocks(index, amend, handle, context, scratch);
         }
         Ok(())
     }
@@ -59,13 +62,16 @@ impl Requests {
     fn count_despite_blocks(
         &mut self,
         index: usize,
+        amend: Amend,
         handle: &Handle,
         context: &Context<'_>,
         scratch: &mut Scratch,
     ) {
         for place in self.items[index].charges.clone() {
             let charge = self.charges[place];
-            if charge.quota == Quota::Blocked(Kind::Calendar)
+            let all = &self.charges[self.items[index].charges.clone()];
+            if matches!(charge.quota, Quota::Blocked(_))
+                && (is_refund(amend) || is_all_blocked(&charge, all))
                 && let Some(limit) = handle.limit(charge.limit)
                 && let Some(quota) = self.with_request(index, None, |request| {
                     handle.counting_quota(limit, request, context, scratch)
@@ -76,25 +82,31 @@ impl Requests {
         }
     }
 
-    /// Lets an amendment find a fallback by its name, wherever the request's chain ends.
-    pub(super) fn pick_fallback(&mut self, handle: &Handle, part: usize, windows: Range<u16>) {
-        if handle.limits().get(usize::from(windows.start)).is_some_and(|limit| limit.is_fallback) {
+    /// Lets an amendment find a fallback by its name, wherever the request's chain ends. The name of a link
+    /// of a split chain stands for that chain from there on.
+    pub(super) fn pick_link(&mut self, index: usize, handle: &Handle, windows: Range<u16>) {
+        let Operation::Amend { amend, limit, part, .. } = self.items[index].operation else {
+            return;
+        };
+        let is_fallback =
+            handle.limits().get(usize::from(windows.start)).is_some_and(|limit| limit.is_fallback);
+        if is_fallback || is_for_split_chain(handle, amend, limit) {
             self.parts[part].picked = Some(self.picked.len()..self.picked.len() + windows.len());
             self.picked.extend(windows);
         }
     }
 
     /// An amendment changes a fallback only if it names it. An adjustment that names no limit could mean
-    /// any link, so it is refused.
+    /// any link, so it is refused. A split chain knows which of its links to adjust.
     pub(super) fn drop_fallbacks(
         &mut self,
         index: usize,
         found: Option<Resolved>,
     ) -> Result<Option<Resolved>, ResolveError> {
-        let is_fallback = |charge: &Charge| charge.on.link().is_some_and(|link| link.rank > 0);
         if let (&Operation::Amend { part, limit, amend, .. }, Some(found)) =
             (&self.items[index].operation, found)
-            && let Some(first) = self.charges[found.charges()].iter().position(is_fallback)
+            && let Some(first) =
+                self.charges[found.charges()].iter().position(|charge| is_left_out(charge, amend))
         {
             self.charges.truncate(found.charges().start + first);
             if limit.is_none()
@@ -108,6 +120,16 @@ impl Requests {
         }
         Ok(found)
     }
+}
+
+fn is_for_split_chain(handle: &Handle, amend: Amend, named: Option<u16>) -> bool {
+    let named = named.and_then(|index| handle.limits().get(usize::from(index)));
+    amend.is_adjustment() && named.is_some_and(|limit| limit.is_split())
+}
+
+fn is_left_out(charge: &Charge, amend: Amend) -> bool {
+    let is_fallback = charge.on.link().is_some_and(|link| link.rank > 0);
+    is_fallback && !(amend.is_adjustment() && charge.on.split_chain().is_some())
 }
 
 fn is_refund(amend: Amend) -> bool {

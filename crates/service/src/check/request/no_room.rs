@@ -45,7 +45,8 @@ impl Requests {
         service: &Service,
     ) -> bool {
         let range = self.items[index].charges.clone();
-        let mut lacking = self.lacking_room(index, full, view, now);
+        let plain = service.state.plain_charges(&self.charges[range.clone()], view.pinned, now);
+        let mut lacking = self.lacking_room(index, &plain, full, view, now);
         if lacking.is_empty() {
             let item = &mut self.items[index];
             if item.repeats >= REPEATS_MAX {
@@ -173,13 +174,14 @@ impl Requests {
     fn lacking_room(
         &self,
         index: usize,
+        plain: &[Charge],
         full: Option<LimitId>,
         view: ServiceView<'_>,
         now: Now,
     ) -> Vec<(usize, bool)> {
         let (mut absent, mut perhaps, mut readings) = (Vec::new(), Vec::new(), Vec::new());
         let range = self.items[index].charges.clone();
-        for (place, &charge) in view.pinned.needing_room(&self.charges[range.clone()], now) {
+        for (place, &charge) in view.pinned.needing_room(plain, now) {
             let at = range.start + place;
             let storage = charge.quota.storage();
             if storage == CounterStorage::None || full.is_some_and(|full| full != charge.limit) {

@@ -5,6 +5,7 @@ use core::ops::Range;
 
 use tollkeeper_engine::chain;
 use tollkeeper_engine::charge::Charge;
+use tollkeeper_engine::reservation::Weights;
 use tollkeeper_engine::table::Pinned;
 use tollkeeper_engine::time::Now;
 use tollkeeper_engine::turn::Patience;
@@ -63,9 +64,10 @@ impl Requests {
         };
         let from = self.charges.len();
         if let Some(limit) = limit.filter(|_| handle.has_chains()) {
-            self.pick_fallback(handle, parts.start, limit);
+            self.pick_link(index, handle, limit);
         }
-        let mut resolved = self.resolve_parts(handle, parts, view.loaded, calendar_time, scratch);
+        let mut resolved =
+            self.resolve_parts(handle, parts.clone(), view.loaded, calendar_time, scratch);
         if handle.has_chains() {
             resolved = resolved.and_then(|found| self.drop_fallbacks(index, found));
         }
@@ -74,7 +76,23 @@ impl Requests {
         item.charges = from..self.charges.len();
         if let (Some(step), Ok(Some(found))) = (item.step, &resolved) {
             let (charges, limits) = (&mut self.charges[from..], &self.limits[found.limits()]);
-            handle.complete_reservation(&mut self.steps[step as usize], charges, limits);
+            let weights_at = |position: usize| {
+                let at = found.limits().start + position;
+                let part = self.parts[parts.clone()].iter().find(
+                    |part| matches!(part.resolved, Some(Ok(own)) if own.limits().contains(&at)),
+                );
+                let Some(part) = part else { return Weights::default() };
+                let context = view.loaded.context(calendar_time);
+                with_values(&self.text, &self.values[part.values.clone()], |values| {
+                    handle.weights(limits[position], &Request { values, costs: &[] }, &context)
+                })
+            };
+            handle.complete_reservation(
+                &mut self.steps[step as usize],
+                charges,
+                limits,
+                weights_at,
+            );
         } else if item.patience != Patience::NONE
             && let (Operation::Check { .. }, Ok(Some(found))) = (&item.operation, &resolved)
         {

@@ -116,7 +116,8 @@ fn conditions(service: &Service) -> Vec<String> {
             ));
         }
     }
-    let notifies = loaded.policy.handles().iter().any(|handle| handle.notifies());
+    let notifies = loaded.policy.handles().iter().any(|handle| handle.notifies())
+        || !loaded.policy.low_levels().is_empty();
     let failure = service.notices().failure().filter(|_| notifies);
     all.extend(failure.map(|why| format!("notices are not delivered: {why}")));
     all.extend(lock(&activity.api_alarms).sentences());

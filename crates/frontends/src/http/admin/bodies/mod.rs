@@ -13,6 +13,8 @@ mod principals;
 
 mod batches;
 
+mod credits;
+
 mod cluster;
 
 mod policy;
@@ -31,6 +33,10 @@ pub use batches::{
     BATCH_BYTES_MAX, BatchGrowth, BatchReport, Effect, IdentityRow, OverrideRow, RowOutcome,
 };
 pub use cluster::{Add, Compacted, Forgive, Forgiven, Init, Node, Transfer, Transferred};
+pub use credits::{
+    CreditBooks, CreditList, CreditReceipt, CreditRow, CreditStatement, CreditsGivenUp,
+    GrantReport, VoidedId,
+};
 pub use explain::{ExplainReport, LimitState, UsageReport};
 pub use history::{
     DenialList, DenialRow, Erased, GapRow, HistoryQuery, LimitGap, MissingNode, TotalList, TotalRow,

@@ -18,6 +18,7 @@ mod verdict;
 
 mod account;
 mod amounts;
+mod credits;
 
 mod history;
 

@@ -22,7 +22,7 @@ use super::amounts::{amount, quota_of};
 use super::parts::{gauge, key_text, mode, named_override, offender, overrides, prose};
 use super::search::{Guess, Signs, has_accounts, main_attribute, readings, search, subject_fields};
 use super::verdict::{after, doubts, verdict};
-use super::{Page, Visit, account, history};
+use super::{Page, Visit, account, credits, history};
 
 /// The most APIs that the help lists, and the most links in other lists.
 const APIS_MAX: usize = 12;
@@ -279,6 +279,7 @@ async fn found(
                 }
             }
         }
+        (credits::statements(visit, loaded, api, &subject).await?)
         (history::of_customer(visit, api, typed.clone()).await?)
         (overrides(visit, &likely_overrides(loaded, api, &usage.limits, &hashes), &is_meant))
         section #unchecked .card hidden[doubts.is_empty()] {
@@ -366,6 +367,7 @@ fn forms(
         on_top: true,
         ..named_override(visit, api.api(), &counter.limit, key)
     });
+    let is_balance = counter.kind == "prepaid";
     let mut reset = json!(subject);
     (reset["limit"], reset["place"]) = (json!(counter.limit), json!(counter.place));
     let reason = html! { label { "Reason" input name="reason" required maxlength="200"; } };
@@ -373,16 +375,20 @@ fn forms(
         div .actions {
             @if visit.may(Rights::ADMIN) {
                 details {
-                    summary { "Override" }
+                    summary { @if is_balance { "Block" } @else { "Override" } }
                     form .row data-post="v1/overrides" data-with=(set) data-done="The override is in force." {
-                        label { "Quota, block or unlimited" input name="quota" required placeholder=[&counter.quota] autocapitalize="off"; }
+                        @if is_balance {
+                            input type="hidden" name="quota" value="block";
+                        } @else {
+                            label { "Quota, block or unlimited" input name="quota" required placeholder=[&counter.quota] autocapitalize="off"; }
+                        }
                         (reason)
                         label .short { "For" input name="for" required value="1h"; }
                         button { "Set override" }
                     }
                 }
             }
-            @if visit.may(Rights::ADJUST) {
+            @if visit.may(Rights::ADJUST) && !is_balance {
                 details {
                     summary { "Reset" }
                     form .row data-post="v1/reset" data-with=(reset) data-done="The counter is reset." {

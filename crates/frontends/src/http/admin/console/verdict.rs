@@ -95,12 +95,15 @@ fn paying_fallback(usage: &UsageReport) -> Option<(&LimitState, &LimitState)> {
 
 /// Says when a limit that denies lets the next request pass.
 pub(super) fn wait(visit: &Visit<'_>, limit: &LimitState) -> Markup {
+    // A balance has a quota only if it is blocked.
+    let needs_grant = limit.kind == "prepaid" && limit.quota.is_none();
     html! {
         @match (limit.retry.as_deref(), limit.retry_after_ns) {
             (Some("after"), Some(nanos)) => {
                 "It allows " (quota_of(limit)) ". The next request passes in "
                 (duration(nanos)) ", at " (after(visit, nanos)) "."
             },
+            _ if needs_grant => "Requests pass again after a grant of credits.",
             (Some("on_others"), _) => "Requests pass again when some units are given back.",
             _ => "Waiting does not help.",
         }

@@ -97,7 +97,7 @@ impl Scope {
                 .strip_prefix(name)
                 .is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
         };
-        series.api == self.api && self.limit.as_ref().is_none_or(is_named)
+        series.api == self.api && series.is_listed() && self.limit.as_ref().is_none_or(is_named)
     }
 
     /// Whether it asks for a customer.

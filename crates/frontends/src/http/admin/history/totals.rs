@@ -72,7 +72,7 @@ fn expect_totals(service: &Service, scope: &Scope) -> Result<(), HttpError> {
     let kept: Vec<&str> = head
         .series
         .values()
-        .filter(|series| series.api == *api)
+        .filter(|series| series.api == *api && series.is_listed())
         .map(|series| &*series.limit)
         .collect();
     Err(wrong(match &scope.limit {

@@ -1,0 +1,261 @@
+//! The credits of one customer: which grant pays, and which gets a refund.
+
+use alloc::boxed::Box;
+use alloc::vec::Vec;
+
+use crate::kinds::USED_MAX;
+use crate::totals::{SeriesId, Total, Window};
+
+use super::grant::{Books, Grant};
+
+/// A balance knows what it has paid in so many windows. No reservation is older.
+pub(super) const WINDOWS_MAX: usize = 2;
+
+/// Units that one grant has paid.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Draw {
+    /// The [number](Grant::number) of the grant.
+    pub grant: u32,
+    /// How many.
+    pub units: u64,
+}
+
+/// The credits of one key of a prepaid limit.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Balance {
+    /// Its limit.
+    pub series: SeriesId,
+    /// The name of its customer, as the first grant has given it.
+    pub name: Box<[u8]>,
+    /// In the order of their numbers.
+    pub(super) grants: Vec<Grant>,
+    pub(super) next_number: u32,
+    /// What overruns have used beyond all grants.
+    pub(super) debt: u64,
+    /// What the grants have paid, the latest last. Those of a grant add up to its `used`.
+    pub(super) draws: Vec<Draw>,
+    /// What it has paid in its latest windows, in their order. Unlike totals, these are never refused or erased.
+    pub(super) paid: Vec<Total>,
+    /// The sum of the grants that are forgotten.
+    pub(super) forgotten: Books,
+    /// Expiries up to this second have been looked at.
+    pub(super) tidied_at: u32,
+    /// Whether a notice has said that it is low, and no grant has lifted it since.
+    pub(super) is_low: bool,
+}
+
+impl Balance {
+    /// What a balance takes besides its name and its grants, with its places in the indexes.
+    pub const BYTES: u64 = 368;
+
+    /// The same for a grant, besides its id and its reason.
+    pub const GRANT_BYTES: u64 = 208;
+
+    pub(super) fn new(series: SeriesId, name: Box<[u8]>) -> Self {
+        Self {
+            series,
+            name,
+            grants: Vec::new(),
+            next_number: 0,
+            debt: 0,
+            draws: Vec::new(),
+            paid: Vec::new(),
+            forgotten: Books::default(),
+            tidied_at: 0,
+            is_low: false,
+        }
+    }
+
+    /// The grants that are remembered, the oldest first.
+    pub fn grants(&self) -> &[Grant] {
+        &self.grants
+    }
+
+    /// What overruns have used beyond all grants. The next grant pays that first.
+    pub fn debt(&self) -> u64 {
+        self.debt
+    }
+
+    /// The sum of the grants that ended too long ago to be listed.
+    pub fn forgotten(&self) -> Books {
+        self.forgotten
+    }
+
+    /// Whether it belongs to no customer, and only remembers an id that was revoked before its grant came.
+    pub fn is_tombstone(&self) -> bool {
+        matches!(&self.grants[..], [Grant { amount: 0, .. }])
+    }
+
+    /// The sum of all that the customer was ever granted.
+    pub fn books(&self, now: u32) -> Books {
+        self.grants
+            .iter()
+            .fold(self.forgotten + self.books_of_debt(), |sum, grant| sum + grant.books(now))
+    }
+
+    /// The sum of the grants that have not ended. Answers show it as the quota and its use.
+    pub fn running(&self, now: u32) -> Books {
+        let running = self.grants.iter().filter(|grant| !grant.has_ended(now));
+        running.fold(self.books_of_debt(), |sum, grant| sum + grant.books(now))
+    }
+
+    fn books_of_debt(&self) -> Books {
+        Books { used: self.debt, balance: -self.debt.cast_signed(), ..Books::default() }
+    }
+
+    /// What it has paid in a window. `None`: it knows only later ones.
+    pub(crate) fn paid_in(&self, window: Window) -> Option<u64> {
+        match self.paid.binary_search_by_key(&window, |paid| paid.window) {
+            Ok(index) => Some(self.paid[index].units.max(0).unsigned_abs()),
+            Err(0) if self.paid.len() == WINDOWS_MAX => None,
+            Err(_) => Some(0),
+        }
+    }
+
+    /// An upper bound of its memory. All machines count the same, and no charge changes it.
+    pub fn bytes(&self) -> u64 {
+        let texts: usize =
+            self.grants.iter().map(|grant| grant.id.len() + grant.reason.len()).sum();
+        Self::BYTES
+            + self.grants.len() as u64 * Self::GRANT_BYTES
+            + (self.name.len() + texts) as u64
+    }
+
+    /// Adds a grant, which pays the debt first. Its `used` may exceed its amount by a debt that it brings.
+    pub(super) fn add(&mut self, grant: Grant, now: u32) {
+        let number = self.next_number;
+        let used = grant.used.min(grant.amount);
+        let debt = core::mem::take(&mut self.debt).saturating_add(grant.used - used);
+
+        self.next_number = number.saturating_add(1);
+        self.grants.reserve_exact(1);
+        self.grants.push(Grant { number, used, ..grant });
+        push_draw(&mut self.draws, Draw { grant: number, units: used });
+        self.spend(debt, now, &mut Vec::new());
+    }
+
+    /// Takes units from the grant that expires first, and then from the oldest. The rest is debt.
+    pub(super) fn spend(&mut self, mut units: u64, now: u32, drawn: &mut Vec<Draw>) {
+        while units > 0 {
+            let open = self.grants.iter_mut().filter(|grant| grant.left(now) > 0);
+            let Some(grant) = open.min_by_key(|grant| grant.expires_at.unwrap_or(u32::MAX)) else {
+                break;
+            };
+            let draw = Draw { grant: grant.number, units: units.min(grant.left(now)) };
+            grant.used += draw.units;
+            units -= draw.units;
+            push_draw(&mut self.draws, draw);
+            push_draw(drawn, draw);
+        }
+        self.debt = self.debt.saturating_add(units).min(USED_MAX);
+    }
+
+    /// Gives units back, and returns how many there were. `reserved` has the draws of the reservation
+    /// whose refund this is.
+    pub(super) fn refund(&mut self, units: u64, reserved: &mut [Draw], now: u32) -> u64 {
+        let mut left = units;
+        // Otherwise credits that have ended would come back as live ones.
+        for own in reserved.iter_mut().rev() {
+            let lapsed = self.undo_draws(left.min(own.units), |grant| {
+                grant.number == own.grant && grant.has_ended(now)
+            });
+            own.units -= lapsed;
+            left -= lapsed;
+        }
+
+        let forgiven = left.min(self.debt);
+        self.debt -= forgiven;
+        left -= forgiven;
+
+        if !reserved.is_empty() {
+            // And live credits that were only set aside must not lapse with the grant of another request.
+            left -= self.undo_draws(left, |grant| !grant.has_ended(now));
+        }
+        left -= self.undo_draws(left, |_| true);
+        units - left
+    }
+
+    /// Returns up to `units` to the chosen grants that have paid last, and says how many.
+    fn undo_draws(&mut self, units: u64, is_chosen: impl Fn(&Grant) -> bool) -> u64 {
+        let mut left = units;
+        for draw in self.draws.iter_mut().rev() {
+            if left == 0 {
+                break;
+            }
+            let index = self.grants.binary_search_by_key(&draw.grant, |grant| grant.number);
+            let grant = &mut self.grants[index.expect("a draw goes with its grant")];
+            if is_chosen(grant) {
+                let returned = left.min(draw.units);
+                draw.units -= returned;
+                grant.used -= returned;
+                left -= returned;
+            }
+        }
+        self.draws.retain(|draw| draw.units > 0);
+        units - left
+    }
+
+    pub(super) fn note_paid(&mut self, window: Window, units: i64) {
+        match self.paid.binary_search_by_key(&window, |paid| paid.window) {
+            Ok(index) => {
+                self.paid[index].units = self.paid[index].units.saturating_add(units).max(0)
+            }
+            Err(index) => {
+                self.paid.reserve_exact(1);
+                self.paid.insert(index, Total { window, units: units.max(0) });
+            }
+        }
+        if self.paid.len() > WINDOWS_MAX {
+            self.paid.remove(0);
+        }
+    }
+
+    /// When a grant next expires or is forgotten.
+    pub(super) fn due_at(&self) -> Option<u32> {
+        let expiries = self.grants.iter().filter_map(|grant| grant.expires_at);
+        let coming = expiries.filter(|expires_at| *expires_at > self.tidied_at);
+        coming.chain(self.grants.iter().filter_map(Grant::forgotten_at)).min()
+    }
+
+    /// Removes and returns the grants that ended long ago.
+    pub(super) fn tidy(&mut self, now: u32) -> Vec<Grant> {
+        self.tidied_at = now;
+        let is_old = |grant: &mut Grant| grant.forgotten_at().is_some_and(|at| at <= now);
+        let old: Vec<Grant> = self.grants.extract_if(.., is_old).collect();
+        for grant in &old {
+            self.forgotten = self.forgotten + grant.books(now);
+            self.draws.retain(|draw| draw.grant != grant.number);
+        }
+        self.grants.shrink_to_fit();
+        old
+    }
+
+    /// Whether the grants are in order, and each has used what its draws say.
+    pub(super) fn is_consistent(&self) -> bool {
+        let mut unexplained: Vec<u64> = self.grants.iter().map(|grant| grant.used).collect();
+        for draw in &self.draws {
+            match self.grants.binary_search_by_key(&draw.grant, |grant| grant.number) {
+                Ok(index) if draw.units <= unexplained[index] => unexplained[index] -= draw.units,
+                _ => return false,
+            }
+        }
+        unexplained.iter().all(|units| *units == 0)
+            && self.grants.is_sorted_by(|earlier, later| earlier.number < later.number)
+            && self
+                .grants
+                .iter()
+                .all(|grant| grant.used <= grant.amount && grant.number < self.next_number)
+            && self.debt <= USED_MAX
+    }
+}
+
+fn push_draw(draws: &mut Vec<Draw>, draw: Draw) {
+    match draws.last_mut() {
+        _ if draw.units == 0 => {}
+        Some(last) if last.grant == draw.grant => last.units += draw.units,
+        _ => {
+            draws.reserve_exact(1);
+            draws.push(draw);
+        }
+    }
+}

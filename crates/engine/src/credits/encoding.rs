@@ -1,0 +1,155 @@
+//! Balances and orders as bytes. `docs/internals/formats/disk.md` describes them. Readers take a record
+//! from the front of their bytes, and return `None` if it is not valid.
+
+use alloc::boxed::Box;
+use alloc::vec::Vec;
+
+use crate::fields::{
+    NONE, put_key, put_numbers, take, take_flag, take_key, take_list, take_number, take_optional,
+    take_word,
+};
+use crate::key::Key;
+use crate::quota::UNITS_MAX;
+use crate::totals::encoding::{put_bytes, take_bytes, take_window};
+use crate::totals::{SeriesId, Total};
+
+use super::balance::{Balance, Draw, WINDOWS_MAX};
+use super::grant::{Books, Grant};
+use super::order::{NewGrant, Order};
+
+impl Order {
+    /// Appends the order, which must have passed [`Order::check`].
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        put_words(&[self.series().0], out);
+        match self {
+            Self::Grant(grant) => {
+                out.push(1);
+                put_key(grant.key, out);
+                put_bytes(&grant.name, out);
+                put_bytes(grant.id.as_bytes(), out);
+                put_words(&[grant.amount, grant.used], out);
+                put_numbers(&[grant.expires_at.unwrap_or(NONE)], out);
+                put_bytes(grant.reason.as_bytes(), out);
+            }
+            Self::Revoke(_, id) => {
+                out.push(2);
+                put_bytes(id.as_bytes(), out);
+            }
+            Self::GiveUp(_) => out.push(3),
+        }
+    }
+
+    /// Reads an order.
+    pub fn decode(bytes: &mut &[u8]) -> Option<Self> {
+        let series = SeriesId(take_word(bytes)?);
+        let order = match take(bytes)? {
+            [1] => Self::Grant(NewGrant {
+                series,
+                key: take_key(bytes)?,
+                name: take_bytes(bytes)?.into(),
+                id: take_text(bytes)?,
+                amount: take_word(bytes)?,
+                used: take_word(bytes)?,
+                expires_at: take_optional(bytes)?,
+                reason: take_text(bytes)?,
+            }),
+            [2] => Self::Revoke(series, take_text(bytes)?),
+            [3] => Self::GiveUp(series),
+            _ => return None,
+        };
+        order.check().is_ok().then_some(order)
+    }
+}
+
+impl Balance {
+    /// Appends the balance.
+    pub fn encode(&self, key: Key, out: &mut Vec<u8>) {
+        let Books { used, expired, revoked, .. } = self.forgotten;
+        put_key(key, out);
+        put_words(&[self.series.0, self.debt, used, expired, revoked], out);
+        put_numbers(&[self.next_number, self.tidied_at], out);
+        out.push(self.is_low.into());
+        put_bytes(&self.name, out);
+
+        put_numbers(&[self.grants.len() as u32], out);
+        for grant in &self.grants {
+            put_grant(grant, out);
+        }
+        put_numbers(&[self.draws.len() as u32], out);
+        for draw in &self.draws {
+            put_numbers(&[draw.grant], out);
+            put_words(&[draw.units], out);
+        }
+        put_numbers(&[self.paid.len() as u32], out);
+        for Total { window, units } in &self.paid {
+            put_numbers(&[window.opens_at, window.ends_at], out);
+            put_words(&[units.cast_unsigned()], out);
+        }
+    }
+
+    /// Reads a balance.
+    pub fn decode(bytes: &mut &[u8]) -> Option<(Key, Self)> {
+        let key = take_key(bytes)?;
+        let mut balance = Self {
+            series: SeriesId(take_word(bytes)?),
+            debt: take_word(bytes)?,
+            forgotten: take_forgotten(bytes)?,
+            next_number: take_number(bytes).filter(|number| *number <= u32::MAX / 2)?,
+            tidied_at: take_number(bytes)?,
+            is_low: take_flag(bytes)?,
+            name: take_bytes(bytes)?.into(),
+            grants: take_list(bytes, take_grant)?,
+            draws: take_list(bytes, |bytes| {
+                Some(Draw { grant: take_number(bytes)?, units: take_word(bytes)? })
+            })?,
+            paid: take_list(bytes, take_paid).filter(|paid| paid.len() <= WINDOWS_MAX)?,
+        };
+        balance.grants.shrink_to_fit();
+        balance.draws.shrink_to_fit();
+        balance.paid.shrink_to_fit();
+        balance.is_consistent().then_some((key, balance))
+    }
+}
+
+fn put_words(words: &[u64], out: &mut Vec<u8>) {
+    for word in words {
+        out.extend_from_slice(&word.to_le_bytes());
+    }
+}
+
+fn put_grant(grant: &Grant, out: &mut Vec<u8>) {
+    put_bytes(grant.id.as_bytes(), out);
+    put_bytes(grant.reason.as_bytes(), out);
+    put_words(&[grant.amount, grant.used], out);
+    put_numbers(&[grant.number, grant.granted_at], out);
+    put_numbers(&[grant.expires_at.unwrap_or(NONE), grant.revoked_at.unwrap_or(NONE)], out);
+}
+
+fn take_grant(bytes: &mut &[u8]) -> Option<Grant> {
+    Some(Grant {
+        id: take_text(bytes)?,
+        reason: take_text(bytes)?,
+        amount: take_word(bytes).filter(|amount| *amount <= UNITS_MAX)?,
+        used: take_word(bytes)?,
+        number: take_number(bytes)?,
+        granted_at: take_number(bytes)?,
+        expires_at: take_optional(bytes)?,
+        revoked_at: take_optional(bytes)?,
+    })
+}
+
+fn take_forgotten(bytes: &mut &[u8]) -> Option<Books> {
+    let used = take_word(bytes)?;
+    let expired = take_word(bytes)?;
+    let revoked = take_word(bytes)?;
+    let granted = used.saturating_add(expired).saturating_add(revoked);
+    Some(Books { granted, used, expired, revoked, balance: 0 })
+}
+
+fn take_paid(bytes: &mut &[u8]) -> Option<Total> {
+    Some(Total { window: take_window(bytes)?, units: take_word(bytes)?.cast_signed() })
+}
+
+fn take_text(bytes: &mut &[u8]) -> Option<Box<str>> {
+    str::from_utf8(take_bytes(bytes)?).ok().map(Box::from)
+}

@@ -1,0 +1,85 @@
+//! One grant of credits, and the books that grants add up to.
+
+use alloc::boxed::Box;
+use core::ops::Add;
+
+/// An id is remembered for so many seconds after its grant has ended.
+pub const REMEMBERED_FOR: u32 = 400 * 86_400;
+
+/// Credits that a customer has got at one time. Times are seconds since the epoch.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Grant {
+    /// It is unique within the limit.
+    pub id: Box<str>,
+    /// Why it was given. It may be empty.
+    pub reason: Box<str>,
+    /// How many grants the customer had before it.
+    pub number: u32,
+    /// Its units. Zero: the id was revoked before any grant had it.
+    pub amount: u64,
+    /// What it has paid, less refunds. That includes what open reservations hold.
+    pub used: u64,
+    /// When it came.
+    pub granted_at: u32,
+    /// The first second in which it pays nothing.
+    pub expires_at: Option<u32>,
+    /// When it was revoked. A grant that has expired stays so.
+    pub revoked_at: Option<u32>,
+}
+
+/// What has become of granted units: granted = used + expired + revoked + balance.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Books {
+    /// All that was granted.
+    pub granted: u64,
+    /// What was used, with any debt.
+    pub used: u64,
+    /// What has lapsed at an expiry.
+    pub expired: u64,
+    /// What was taken back.
+    pub revoked: u64,
+    /// What can be used. It is negative after an overrun.
+    pub balance: i64,
+}
+
+impl Grant {
+    /// Whether it has expired or is revoked. To be used up is no end, because a refund may come.
+    pub fn has_ended(&self, now: u32) -> bool {
+        self.revoked_at.is_some() || self.expires_at.is_some_and(|expires_at| expires_at <= now)
+    }
+
+    /// What it can still pay.
+    pub fn left(&self, now: u32) -> u64 {
+        if self.has_ended(now) { 0 } else { self.amount - self.used }
+    }
+
+    /// Its line in a statement.
+    pub fn books(&self, now: u32) -> Books {
+        let unused = self.amount - self.used;
+        let books = Books { granted: self.amount, used: self.used, ..Books::default() };
+        match self.revoked_at {
+            Some(_) => Books { revoked: unused, ..books },
+            None if self.has_ended(now) => Books { expired: unused, ..books },
+            None => Books { balance: unused.cast_signed(), ..books },
+        }
+    }
+
+    /// When its id may be used again.
+    pub(super) fn forgotten_at(&self) -> Option<u32> {
+        self.revoked_at.or(self.expires_at).map(|end| end.saturating_add(REMEMBERED_FOR))
+    }
+}
+
+impl Add for Books {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        Self {
+            granted: self.granted.saturating_add(other.granted),
+            used: self.used.saturating_add(other.used),
+            expired: self.expired.saturating_add(other.expired),
+            revoked: self.revoked.saturating_add(other.revoked),
+            balance: self.balance.saturating_add(other.balance),
+        }
+    }
+}

@@ -1,0 +1,150 @@
+//! What a seller can do to credits, and what comes of it.
+
+use alloc::boxed::Box;
+
+use crate::key::Key;
+use crate::quota::UNITS_MAX;
+use crate::totals::{NAME_BYTES_MAX, SeriesId};
+
+use super::balance::Balance;
+
+/// The most grants of a customer that have something left.
+pub const OPEN_GRANTS_MAX: usize = 100;
+
+/// The most grants of a customer that are remembered.
+pub const GRANTS_MAX: usize = 10_000;
+
+/// The most bytes of a grant's id, and of its reason.
+pub const TEXT_BYTES_MAX: usize = 255;
+
+/// A change of the credits of one limit. To repeat a grant or a revocation changes nothing.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Order {
+    /// Gives a customer credits.
+    Grant(NewGrant),
+    /// Takes back what is left of the grant with this id, or voids it before it comes.
+    Revoke(SeriesId, Box<str>),
+    /// Drops all balances and ids of a limit.
+    GiveUp(SeriesId),
+}
+
+/// A grant as it is ordered.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NewGrant {
+    /// The limit.
+    pub series: SeriesId,
+    /// The key that the customer's requests have on that limit.
+    pub key: Key,
+    /// See [`Balance::name`].
+    pub name: Box<[u8]>,
+    /// It is unique within the limit.
+    pub id: Box<str>,
+    /// Its units.
+    pub amount: u64,
+    /// What it has paid elsewhere, if it is imported. More than `amount` is debt. A repeat ignores this.
+    pub used: u64,
+    /// The first second in which it pays nothing.
+    pub expires_at: Option<u32>,
+    /// Why it is given. A repeat ignores this.
+    pub reason: Box<str>,
+}
+
+/// What came of an [`Order`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Ordered {
+    /// It has changed something.
+    Done,
+    /// It was done before. A grant may have ended since.
+    Repeated,
+    /// The grant was revoked before it came, and gives nothing.
+    Void,
+    /// No grant has the revoked id. One that comes later is void.
+    UnknownId,
+    /// The grant had expired, so nothing was left to revoke.
+    Expired,
+}
+
+/// Why an [`Order`] was refused. It has changed nothing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum OrderError {
+    /// Caller: the id is empty or too long.
+    #[error("an id must have 1 to {TEXT_BYTES_MAX} bytes, but has {0}")]
+    BadId(usize),
+    /// Caller: the reason is too long.
+    #[error("a reason may have at most {TEXT_BYTES_MAX} bytes, but has {0}")]
+    LongReason(usize),
+    /// Caller: the customer's name is too long.
+    #[error("a customer's name may have at most {NAME_BYTES_MAX} bytes, but has {0}")]
+    LongName(usize),
+    /// Caller: an amount is out of range.
+    #[error("an amount must be between 1 and {UNITS_MAX}, but is {0}")]
+    BadAmount(u64),
+    /// Caller: another grant has the id.
+    #[error("this id belongs to a grant for another customer")]
+    OtherCustomer,
+    /// Caller: the same.
+    #[error("this id belongs to a grant of another amount, {0}")]
+    OtherAmount(u64),
+    /// Caller: the same.
+    #[error("this id belongs to a grant with another expiry")]
+    OtherExpiry,
+    /// Operator: see [`OPEN_GRANTS_MAX`].
+    #[error(
+        "a customer may have at most {OPEN_GRANTS_MAX} open grants; revoke one, or wait until one is used up or expires"
+    )]
+    TooManyOpen,
+    /// Operator: see [`GRANTS_MAX`].
+    #[error(
+        "a customer may have at most {GRANTS_MAX} grants that are remembered; one is forgotten 400 days after its expiry or revocation"
+    )]
+    TooManyRemembered,
+    /// Caller: the sum would not be exact in JSON.
+    #[error("a customer's grants that have not ended may add up to at most {UNITS_MAX}")]
+    TooManyUnits,
+}
+
+impl Order {
+    /// Its limit.
+    pub fn series(&self) -> SeriesId {
+        match self {
+            Self::Grant(NewGrant { series, .. })
+            | Self::Revoke(series, _)
+            | Self::GiveUp(series) => *series,
+        }
+    }
+
+    /// The most that it adds to [`Credits::bytes`](super::Credits::bytes).
+    pub fn bytes_max(&self) -> u64 {
+        let texts = match self {
+            Self::Grant(grant) => grant.name.len() + grant.id.len() + grant.reason.len(),
+            Self::Revoke(_, id) => id.len(),
+            Self::GiveUp(_) => return 0,
+        };
+        Balance::BYTES + Balance::GRANT_BYTES + texts as u64
+    }
+
+    /// Checks its texts and numbers.
+    ///
+    /// # Errors
+    /// The first that is out of range.
+    pub fn check(&self) -> Result<(), OrderError> {
+        match self {
+            Self::Grant(NewGrant { id, .. }) | Self::Revoke(_, id)
+                if !(1..=TEXT_BYTES_MAX).contains(&id.len()) =>
+            {
+                Err(OrderError::BadId(id.len()))
+            }
+            Self::Grant(grant) if grant.reason.len() > TEXT_BYTES_MAX => {
+                Err(OrderError::LongReason(grant.reason.len()))
+            }
+            Self::Grant(grant) if grant.name.len() > NAME_BYTES_MAX => {
+                Err(OrderError::LongName(grant.name.len()))
+            }
+            Self::Grant(grant) if !(1..=UNITS_MAX).contains(&grant.amount) => {
+                Err(OrderError::BadAmount(grant.amount))
+            }
+            Self::Grant(grant) if grant.used > UNITS_MAX => Err(OrderError::BadAmount(grant.used)),
+            _ => Ok(()),
+        }
+    }
+}

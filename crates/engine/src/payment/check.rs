@@ -1,0 +1,238 @@
+//! Decides a check that has payments, together with its other limits: all or none.
+
+use alloc::vec::Vec;
+
+use crate::charge::{Charge, ChargeOn, Effect};
+use crate::decision::{Decision, Reading, Refusal, Verdict, binding};
+use crate::kinds::Cap;
+use crate::quota::{Kind, Quota};
+use crate::table::Stamp;
+use crate::time::Now;
+use crate::totals::{Window, seconds_of};
+
+use super::{Payments, SplitChain, has_payment, pick, split_chains};
+
+/// Makes the table deny a check, in place of a chain that lacks the units.
+const DENIAL: Charge = Charge { quota: Quota::Blocked(Kind::Cap), cost: 1, ..Charge::BLANK };
+
+/// A check whose costs are divided among the links. Both lists have the places of its charges.
+pub(crate) struct Division {
+    /// The check as the table can decide it. Only a link that pays has a counter there.
+    pub(crate) plain: Vec<Charge>,
+    /// The reading of each payment before the check.
+    links: Vec<Option<Reading>>,
+}
+
+impl Division {
+    /// Turns the table's answer to the plain charges into the answer to the check.
+    pub(crate) fn show(&self, decision: Decision, readings: &mut [Reading]) -> Decision {
+        for ((plain, link), reading) in self.plain.iter().zip(&self.links).zip(&mut *readings) {
+            match *link {
+                None => {}
+                // The table has chosen among the links of a chain that does not split.
+                Some(link) if plain.on.link().is_some() => {
+                    *reading = Reading { effect: reading.effect, fits: reading.fits, ..link }
+                }
+                Some(link) => *reading = Reading { fits: link.fits && reading.fits, ..link },
+            }
+        }
+        Decision { binding: binding(decision.verdict, readings), ..decision }
+    }
+
+    /// What the chains that are divided already may take from the counter of a charge. The parts of one
+    /// check may be for the same customer.
+    fn taken_from(&self, charge: &Charge, charges: &[Charge]) -> u64 {
+        let same = charges
+            .iter()
+            .zip(&self.links)
+            .filter(|(other, _)| other.key == charge.key && !other.on.is_debt());
+        let paying = same.filter_map(|(_, link)| link.filter(Reading::pays));
+        paying.fold(0, |sum, link| sum.saturating_add(link.cost))
+    }
+}
+
+impl Payments<'_> {
+    /// Like [`Pinned::peek`](crate::table::Pinned::peek).
+    pub(crate) fn peek<F: FnMut() -> Now>(
+        &self,
+        charges: &[Charge],
+        stamp: &mut Stamp<F>,
+        readings: &mut Vec<Reading>,
+    ) -> Result<Decision, Refusal> {
+        if !has_payment(charges) {
+            return self.pinned.peek(charges, stamp, readings);
+        }
+        let now = stamp.now();
+        let division = self.divide(charges, now)?;
+        let decision = self.pinned.peek(&division.plain, &mut Stamp::at(now), readings)?;
+        Ok(division.show(decision, readings))
+    }
+
+    /// Like [`Pinned::check`](crate::table::Pinned::check). It books a debt in the totals, and the
+    /// caller books the rest.
+    #[inline]
+    pub(crate) fn check<F: FnMut() -> Now>(
+        &mut self,
+        charges: &[Charge],
+        stamp: &mut Stamp<F>,
+        readings: &mut Vec<Reading>,
+    ) -> Result<Decision, Refusal> {
+        if has_payment(charges) {
+            // One time for all, or a window could end between the division and the charge.
+            return self.pay(charges, stamp.now(), readings);
+        }
+        self.pinned.check(charges, stamp, readings)
+    }
+
+    fn pay(
+        &mut self,
+        charges: &[Charge],
+        now: Now,
+        readings: &mut Vec<Reading>,
+    ) -> Result<Decision, Refusal> {
+        let second = seconds_of(now.calendar());
+        let division = self.divide(charges, now)?;
+        let decision = self.pinned.check(&division.plain, &mut Stamp::at(now), readings)?;
+        division.show(decision, readings);
+
+        self.draws.clear();
+        for (charge, reading) in charges.iter().zip(&*readings) {
+            if decision.verdict == Verdict::Allow
+                && charge.is_prepaid()
+                && reading.pays()
+                && !charge.on.is_debt()
+            {
+                let (_, drawn) = self.draws.push_mut((charge.key, Vec::new()));
+                self.credits.spend(
+                    charge.key,
+                    reading.cost,
+                    Window::at(charge, second),
+                    second,
+                    drawn,
+                );
+            }
+        }
+        if charges.iter().any(|charge| charge.on.is_debt()) {
+            self.book_debts(charges, decision, readings);
+        }
+
+        for (charge, reading) in
+            charges.iter().zip(&mut *readings).filter(|(charge, _)| charge.is_payment())
+        {
+            reading.fill = self.read(charge, now).map_or(reading.fill, |after| after.fill);
+        }
+        Ok(Decision { binding: binding(decision.verdict, readings), ..decision })
+    }
+
+    /// Charges the costs of earlier requests as overruns.
+    fn book_debts(&mut self, charges: &[Charge], decision: Decision, readings: &mut [Reading]) {
+        let second = seconds_of(decision.now.calendar());
+        for places in
+            split_chains(charges).into_iter().filter(|places| charges[places[0]].on.is_debt())
+        {
+            let links = pick(charges, &places);
+            let window = links.iter().find_map(|link| Window::at(link, second));
+            let units = links[0].cost;
+            let changes = self.overrun(&mut SplitChain::new(links, window), units, decision.now);
+
+            for (place, change) in places.into_iter().zip(changes) {
+                if decision.verdict == Verdict::Allow && change.units > 0 {
+                    let cost = change.units.unsigned_abs();
+                    readings[place] =
+                        Reading { cost, fits: true, effect: Effect::Enforce, ..readings[place] };
+                }
+            }
+        }
+    }
+
+    /// Finds what each link would pay now.
+    pub(crate) fn divide(&self, charges: &[Charge], now: Now) -> Result<Division, Refusal> {
+        let mut division = Division { plain: charges.to_vec(), links: vec![None; charges.len()] };
+        for places in split_chains(charges) {
+            self.divide_chain(charges, &places, now, &mut division)?;
+        }
+
+        for (place, charge) in charges.iter().enumerate() {
+            if charge.is_prepaid() && charge.on.split_chain().is_none() {
+                let reading = self.read(charge, now)?;
+                let left = reading.remaining().saturating_sub(division.taken_from(charge, charges));
+                division.plain[place].quota = Quota::Cap(Cap::new(left));
+                division.links[place] = Some(reading);
+            }
+        }
+        Ok(division)
+    }
+
+    fn divide_chain(
+        &self,
+        charges: &[Charge],
+        places: &[usize],
+        now: Now,
+        division: &mut Division,
+    ) -> Result<(), Refusal> {
+        let first = &charges[places[0]];
+        let needed = if first.on.is_debt() { 1 } else { first.cost };
+
+        let mut missing = needed;
+        let mut links = Vec::with_capacity(places.len());
+        for charge in places.iter().map(|place| &charges[*place]) {
+            let reading = self.read(&Charge { cost: needed, ..*charge }, now)?;
+            let left = reading.remaining().saturating_sub(division.taken_from(charge, charges));
+            let part = missing.min(left);
+            missing -= part;
+            links.push(match part {
+                0 => Reading { effect: Effect::Standby, ..reading },
+                _ => Reading { cost: part, fits: true, ..reading },
+            });
+        }
+
+        if missing > 0 {
+            deny(&mut links, needed);
+        } else if needed == 0 {
+            let next = links.iter().position(|link| link.remaining() > 0).unwrap_or(0);
+            links[next] = Reading { effect: Effect::Enforce, fits: true, ..links[next] };
+        }
+
+        for (&place, link) in places.iter().zip(links) {
+            let charge = charges[place];
+            division.links[place] = Some(link);
+            division.plain[place] = match link.fits {
+                _ if link.is_on_standby() => Charge::BLANK,
+                false => DENIAL,
+                true if link.cost == 0 || charge.is_prepaid() || charge.on.is_debt() => {
+                    Charge::BLANK
+                }
+                true => Charge { cost: link.cost, on: ChargeOn::Allow, ..charge },
+            };
+        }
+        Ok(())
+    }
+}
+
+/// Lets that link deny which tells best what would help: the next window, a grant, or nothing.
+fn deny(links: &mut [Reading], cost: u64) {
+    let mut in_next_window = 0_u64;
+    for link in links.iter_mut() {
+        *link = Reading { cost, fits: false, effect: Effect::Standby, ..*link };
+        in_next_window = in_next_window.saturating_add(if is_balance(link) {
+            link.remaining()
+        } else {
+            link.limit()
+        });
+    }
+
+    let renewed =
+        links.iter().position(|link| !is_balance(link) && link.remaining() < link.limit());
+    let decider = match renewed.filter(|_| cost <= in_next_window) {
+        Some(place) => {
+            links[place].cost = cost.min(links[place].limit());
+            place
+        }
+        None => links.iter().position(is_balance).unwrap_or(0),
+    };
+    links[decider].effect = Effect::Enforce;
+}
+
+fn is_balance(link: &Reading) -> bool {
+    matches!(link.quota, Quota::Prepaid(_))
+}

@@ -1,0 +1,162 @@
+//! Overruns and refunds on a split chain. They are never refused, and they book their own totals.
+//!
+//! Once a window has ended, its counters are gone. Corrections for it then follow the same rules on what
+//! the links have paid in it.
+
+use alloc::vec::Vec;
+
+use crate::charge::{Charge, PastCharge};
+use crate::credits::Draw;
+use crate::kinds::Fill;
+use crate::quota::{Kind, Quota, UNITS_MAX};
+use crate::state::Units;
+use crate::table::Stamp;
+use crate::time::Now;
+use crate::totals::{Booking, Window, seconds_of};
+
+use super::Payments;
+
+/// One customer's split chain in one window.
+pub(crate) struct SplitChain {
+    /// In the order of their ranks. Their costs mean nothing.
+    pub(crate) links: Vec<Charge>,
+    /// The window of the charge that is corrected. `None`: it is not known, and has ended.
+    window: Option<Window>,
+    /// Whether a reservation keeps the totals of that window open.
+    pub(crate) is_reserved: bool,
+    /// For each link, the grants that have paid for that reservation.
+    pub(crate) draws: Vec<Vec<Draw>>,
+}
+
+/// What a correction has done to one link.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct LinkChange {
+    /// What it has paid. A refund is negative.
+    pub(crate) units: i64,
+    pub(crate) total: Option<Booking>,
+}
+
+impl SplitChain {
+    pub(crate) fn new(links: Vec<Charge>, window: Option<Window>) -> Self {
+        Self { draws: vec![Vec::new(); links.len()], links, window, is_reserved: false }
+    }
+
+    fn is_running(&self, now: Now) -> bool {
+        self.window.is_some_and(|window| seconds_of(now.calendar()) < window.ends_at)
+    }
+}
+
+impl Payments<'_> {
+    /// What all links together can still pay.
+    pub(crate) fn available(&self, chain: &SplitChain, now: Now) -> u64 {
+        chain.links.iter().fold(0, |sum, link| sum.saturating_add(self.left(link, chain, now)))
+    }
+
+    /// Charges units that were used already. If no link can have debt, what does not fit is dropped.
+    pub(crate) fn overrun(
+        &mut self,
+        chain: &mut SplitChain,
+        units: u64,
+        now: Now,
+    ) -> Vec<LinkChange> {
+        let mut rest = units.min(UNITS_MAX);
+        let mut parts = vec![0; chain.links.len()];
+        for (part, link) in parts.iter_mut().zip(&chain.links) {
+            *part = rest.min(self.left(link, chain, now));
+            rest -= *part;
+        }
+        if let Some(debtor) = chain.links.iter().rposition(|link| self.can_have_debt(link)) {
+            parts[debtor] += rest;
+        }
+
+        let second = seconds_of(now.calendar());
+        let mut changes = vec![LinkChange::default(); parts.len()];
+        for (rank, part) in parts.into_iter().enumerate().filter(|(_, part)| *part > 0) {
+            let link = chain.links[rank];
+            if link.is_prepaid() {
+                self.credits.spend(link.key, part, chain.window, second, &mut chain.draws[rank]);
+            } else if chain.is_running(now) {
+                // Without room for the counter, the total has the units all the same.
+                let _ = self.pinned.overrun(&link, part, &mut Stamp::at(now));
+            }
+            changes[rank] = self.book(&link, chain, part.cast_signed(), now);
+        }
+        changes
+    }
+
+    /// Gives units back. What no link has paid in the window comes off the first one.
+    pub(crate) fn refund(
+        &mut self,
+        chain: &mut SplitChain,
+        units: u64,
+        now: Now,
+    ) -> Vec<LinkChange> {
+        let mut rest = units.min(UNITS_MAX);
+        let mut parts = vec![0; chain.links.len()];
+        for (part, link) in parts.iter_mut().zip(&chain.links).rev() {
+            *part = rest.min(self.paid(link, chain, now));
+            rest -= *part;
+        }
+        parts[chain.links.iter().position(|link| self.can_have_debt(link)).unwrap_or(0)] += rest;
+
+        let second = seconds_of(now.calendar());
+        let mut changes = vec![LinkChange::default(); parts.len()];
+        for (rank, mut part) in parts.into_iter().enumerate().filter(|(_, part)| *part > 0) {
+            let link = chain.links[rank];
+            if link.quota.kind() == Kind::Prepaid {
+                part = self.credits.refund(
+                    link.key,
+                    part,
+                    chain.window,
+                    second,
+                    &mut chain.draws[rank],
+                );
+            } else if let Some(Fill::Window { opened, .. }) = self.counter(&link, chain, now) {
+                let past = PastCharge { units: part, at: now.time, window: Some(opened) };
+                self.pinned.refund(&link, part, past, &mut Stamp::at(now));
+            }
+            changes[rank] = self.book(&link, chain, -part.cast_signed(), now);
+        }
+        changes
+    }
+
+    fn book(&self, link: &Charge, chain: &SplitChain, units: i64, now: Now) -> LinkChange {
+        let added = Units { window: chain.window, units, is_reserved: chain.is_reserved };
+        let total = self.totals.add(link, added, now, &self.allowance);
+        self.totals.copy_name(link.key, &chain.links);
+        LinkChange { units, total }
+    }
+
+    fn can_have_debt(&self, link: &Charge) -> bool {
+        match link.quota {
+            Quota::Blocked(_) => false,
+            Quota::Prepaid(_) => self.credits.balances().get(link.key).is_some(),
+            _ => true,
+        }
+    }
+
+    /// The counter of a link, while the chain's window runs.
+    fn counter(&self, link: &Charge, chain: &SplitChain, now: Now) -> Option<Fill> {
+        self.read(link, now).ok().filter(|_| chain.is_running(now)).map(|reading| reading.fill)
+    }
+
+    /// What a link can still pay in the chain's window.
+    fn left(&self, link: &Charge, chain: &SplitChain, now: Now) -> u64 {
+        match self.read(link, now) {
+            Ok(reading) if link.is_prepaid() || chain.is_running(now) => reading.remaining(),
+            _ => link.quota.limit().saturating_sub(self.paid(link, chain, now)),
+        }
+    }
+
+    /// What a link has paid in the chain's window.
+    fn paid(&self, link: &Charge, chain: &SplitChain, now: Now) -> u64 {
+        let Some(window) = chain.window else { return 0 };
+        let by_total = self.totals.paid_in(link, window, now);
+        let known = match self.credits.balances().get(link.key) {
+            Some(balance) => balance.paid_in(window).or(by_total),
+            // There may have been no room for a total.
+            None => by_total.or_else(|| self.counter(link, chain, now)?.used()),
+        };
+        known.unwrap_or(0)
+    }
+}

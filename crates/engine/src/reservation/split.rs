@@ -1,0 +1,87 @@
+//! What a reservation holds of split chains. It keeps all their links, because a later step may reach any.
+//!
+//! The costs of a chain's holds add up to what the reservation was charged. Which link gets a refund does
+//! not depend on them: another refund may have emptied the link that has paid for this reservation.
+
+use alloc::vec::Vec;
+
+use crate::payment::{Payments, SplitChain, split_chains};
+use crate::time::Now;
+use crate::totals::Window;
+
+use super::amount::Amount;
+use super::hold::Hold;
+
+/// The holds of one split chain, by their places in the reservation.
+pub(super) struct HeldChain(Vec<usize>);
+
+impl HeldChain {
+    pub(super) fn all(holds: &[Hold]) -> impl Iterator<Item = Self> + use<> {
+        split_chains(holds.iter().map(|hold| &hold.charge)).into_iter().map(Self)
+    }
+
+    /// The hold of its first link. All links have the same terms.
+    pub(super) fn first<'h>(&self, holds: &'h [Hold]) -> &'h Hold {
+        &holds[self.0[0]]
+    }
+
+    /// The most units that the reservation could have in all.
+    pub(super) fn units_max(&self, holds: &[Hold], payments: &Payments<'_>, now: Now) -> u64 {
+        payments.available(&self.chain(holds), now).saturating_add(self.charged(holds))
+    }
+
+    /// Lowers the amounts to what all links have together, as far as the client allows it.
+    pub(super) fn fit(
+        &self,
+        holds: &[Hold],
+        amounts: &mut [Amount],
+        payments: &Payments<'_>,
+        now: Now,
+    ) {
+        let first = self.first(holds);
+        first.fit_units(amounts, self.units_max(holds, payments, now) - first.charge.cost);
+    }
+
+    /// Refunds or charges, so that the chain has cost `units` in all.
+    pub(super) fn settle(
+        &self,
+        holds: &mut [Hold],
+        units: u64,
+        payments: &mut Payments<'_>,
+        now: Now,
+    ) {
+        let charged = self.charged(holds);
+        let mut chain = self.chain(holds);
+        if units > charged {
+            let changes = payments.overrun(&mut chain, units - charged, now);
+            for (&place, change) in self.0.iter().zip(changes) {
+                holds[place].charge.cost += change.units.unsigned_abs();
+            }
+        } else {
+            payments.refund(&mut chain, charged - units, now);
+            let mut rest = units;
+            for &place in &self.0 {
+                let cost = &mut holds[place].charge.cost;
+                *cost = rest.min(*cost);
+                rest -= *cost;
+            }
+        }
+
+        for (&place, draws) in self.0.iter().zip(chain.draws) {
+            holds[place].keep_draws(draws);
+        }
+    }
+
+    fn charged(&self, holds: &[Hold]) -> u64 {
+        self.0.iter().map(|place| holds[*place].charge.cost).sum()
+    }
+
+    fn chain(&self, holds: &[Hold]) -> SplitChain {
+        let own = self.0.iter().map(|place| &holds[*place]);
+        let window = own.clone().find_map(|hold| Window::first(&hold.charge));
+        let mut chain = SplitChain::new(own.clone().map(|hold| hold.charge).collect(), window);
+        chain.is_reserved = true;
+        chain.draws = own.map(|hold| hold.draws.clone()).collect();
+        chain
+    }
+}

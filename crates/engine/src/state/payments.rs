@@ -1,0 +1,173 @@
+//! Commands that have [payments](crate::payment). Each runs under the lock of the credits.
+
+use alloc::borrow::Cow;
+use alloc::vec::Vec;
+use core::ops::DerefMut;
+
+use crate::adjustment::Adjusted;
+use crate::allowance::Allowance;
+use crate::charge::{Amend, Charge};
+use crate::command::Outcome;
+use crate::credits::Credits;
+use crate::decision::{Decision, Reading, Refusal};
+use crate::group::Details;
+use crate::kinds::CounterStorage;
+use crate::payment::{Payments, SplitChain, has_payment, refund_groups};
+use crate::quota::Kind;
+use crate::table::{Pinned, Stamp};
+use crate::time::Now;
+
+use super::amendments::used;
+use super::{State, lock};
+
+impl State {
+    /// Locks the prepaid balances. A cluster changes them only as it applies its log.
+    pub fn credits(&self) -> impl DerefMut<Target = Credits> {
+        lock(&self.credits)
+    }
+
+    /// The charges that the table would get for a check now, at the same places. The caller must not hold
+    /// the credits.
+    pub fn plain_charges<'c>(
+        &self,
+        charges: &'c [Charge],
+        pinned: &Pinned<'_>,
+        now: Now,
+    ) -> Cow<'c, [Charge]> {
+        if !has_payment(charges) {
+            return Cow::Borrowed(charges);
+        }
+        let mut credits = lock(&self.credits);
+        let division = Payments::new(pinned, &mut credits, &self.totals, &Allowance::NONE)
+            .divide(charges, now);
+        division.map_or(Cow::Borrowed(charges), |division| Cow::Owned(division.plain))
+    }
+
+    #[inline(never)]
+    pub(super) fn peek_payments(
+        &self,
+        charges: &[Charge],
+        pinned: &Pinned<'_>,
+        now: Now,
+        readings: &mut Vec<Reading>,
+    ) -> Result<Decision, Refusal> {
+        let mut credits = lock(&self.credits);
+        let division = Payments::new(pinned, &mut credits, &self.totals, &Allowance::NONE)
+            .divide(charges, now)?;
+        drop(credits);
+
+        // The links are judged already. Another thread may have charged them since.
+        let mut others = division.plain.clone();
+        for (plain, charge) in others.iter_mut().zip(charges) {
+            if charge.is_payment() && plain.quota.storage() != CounterStorage::None {
+                *plain = Charge::BLANK;
+            }
+        }
+        let decision = self.peek(&others, pinned, &mut Stamp::at(now), readings)?;
+        Ok(division.show(decision, readings))
+    }
+
+    /// Decides a check without an id.
+    #[inline(never)]
+    pub(super) fn check_payments<F: FnMut() -> Now>(
+        &self,
+        charges: &[Charge],
+        pinned: &Pinned<'_>,
+        stamp: &mut Stamp<F>,
+        details: &mut Details,
+    ) -> Outcome {
+        let Details { readings, allowance, .. } = details;
+        let mut credits = lock(&self.credits);
+        // Those who had the lock before must not have had a later time.
+        stamp.renew();
+        let checked = Payments::new(pinned, &mut credits, &self.totals, allowance)
+            .check(charges, stamp, readings);
+        if let Ok(decision) = &checked {
+            self.totals.count_check(charges, readings, decision, allowance);
+        }
+        checked.map_or_else(Outcome::Refused, Outcome::Decided)
+    }
+
+    /// Performs a report, an adjustment or a refund. Returns how many limits it has changed.
+    #[inline(never)]
+    pub(super) fn amend_payments(
+        &self,
+        charges: &[Charge],
+        amend: Amend,
+        pinned: &Pinned<'_>,
+        now: Now,
+        details: &mut Details,
+    ) -> Result<usize, Refusal> {
+        let (own, others): (Vec<Charge>, Vec<Charge>) =
+            charges.iter().partition(|charge| charge.is_payment());
+        let mut credits = lock(&self.credits);
+        // First, because only these can be refused.
+        let mut changed =
+            self.change_counters(&others, amend, pinned, &mut Stamp::at(now), details)?;
+
+        let mut payments = Payments::new(pinned, &mut credits, &self.totals, &details.allowance);
+        for links in refund_groups(&own) {
+            let adjusted = self.amend_chain(links, amend, now, &mut payments);
+            changed += adjusted.len();
+            details.adjusted.extend(adjusted.into_iter().filter(|_| amend.is_adjustment()));
+        }
+
+        // An amendment has a reading for each counter.
+        let mut of_others = core::mem::take(&mut details.readings).into_iter();
+        for charge in charges.iter().filter(|charge| {
+            matches!(charge.quota.storage(), CounterStorage::Numbers | CounterStorage::Ring)
+        }) {
+            let reading = if charge.is_payment() {
+                payments.read(charge, now).ok()
+            } else {
+                of_others.next()
+            };
+            details.readings.extend(reading);
+        }
+        Ok(changed)
+    }
+
+    fn amend_chain(
+        &self,
+        links: Vec<Charge>,
+        amend: Amend,
+        now: Now,
+        payments: &mut Payments<'_>,
+    ) -> Vec<Adjusted> {
+        let skipped = self.skipped_for(amend, now);
+        let by_link =
+            links.iter().filter_map(|link| self.totals.units_of(link, amend, skipped, now));
+        let Some(added) = by_link.max_by_key(|added| added.window) else { return Vec::new() };
+        let before: Vec<_> = links.iter().map(|link| payments.read(link, now)).collect();
+
+        let mut chain = SplitChain::new(links, added.window);
+        let changes = match added.units {
+            ..0 => payments.refund(&mut chain, added.units.unsigned_abs(), now),
+            _ => payments.overrun(&mut chain, added.units.unsigned_abs(), now),
+        };
+
+        let has_changed = changes.iter().any(|change| change.units != 0);
+        let mut adjusted = Vec::new();
+        for ((link, before), change) in chain.links.iter().zip(before).zip(changes) {
+            if let (Ok(before), Ok(after)) = (before, payments.read(link, now))
+                && (change.units != 0 || !has_changed)
+            {
+                let quota = used(&after) - used(&before);
+                let total = change.total.filter(|_| self.totals.is_listed(link.limit));
+                adjusted.push(Adjusted {
+                    key: link.key.short(),
+                    quota,
+                    remaining: after.remaining(),
+                    total,
+                });
+            }
+        }
+        adjusted
+    }
+}
+
+/// Whether a reset or a SET can only mean a balance. One that has other limits too leaves the balance out.
+pub(super) fn are_balances(charges: &[Charge]) -> bool {
+    charges.iter().any(|charge| charge.quota.kind() == Kind::Prepaid)
+        && charges.iter().all(|charge| charge.quota.storage() == CounterStorage::None)
+}

@@ -1,0 +1,161 @@
+//! Prepaid limits as operators see them: which limits have balances, and how a customer is named.
+
+use alloc::collections::BTreeMap;
+
+use tollkeeper_engine::key::Key;
+use tollkeeper_engine::totals::SeriesId;
+
+use crate::compile::overrides::{OverrideText, is_called};
+use crate::compiled::Policy;
+use crate::runtime::bytes::lossy_text;
+use crate::runtime::handle::Handle;
+use crate::runtime::identities::{ACCOUNT, Identities};
+use crate::runtime::limit::Limit;
+use crate::runtime::name::append;
+use crate::runtime::request::Request;
+use crate::runtime::subject::HASH;
+use crate::text::words::Mode;
+
+/// A prepaid limit of a policy.
+#[derive(Clone, Copy)]
+pub struct PrepaidLimit<'p> {
+    policy: &'p Policy,
+    /// Its API.
+    pub api: &'p Handle,
+    /// The limit itself.
+    pub limit: &'p Limit,
+}
+
+/// Caller: the attributes do not name one customer.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum CustomerError {
+    /// They do not fit the limit's `per`. The text says why.
+    #[error("{0}")]
+    Unfit(String),
+    /// They fit several balances.
+    #[error("this is not one customer: give one value for each of {0}")]
+    Several(String),
+    /// This attribute has no value.
+    #[error("`{0}` is empty")]
+    Empty(String),
+    /// The value of this identity belongs to no account.
+    #[error("this `{0}` is not recorded for any account: name the account")]
+    NotRecorded(String),
+    /// A hash does not give the whole key.
+    #[error("a new grant needs the attributes of its customer, not `@hash`")]
+    Hash,
+}
+
+impl Policy {
+    /// The prepaid limits of all APIs.
+    pub fn prepaid_limits(&self) -> impl Iterator<Item = PrepaidLimit<'_>> {
+        let prepaid = self.api_limits().filter(|(_, limit)| limit.is_prepaid());
+        prepaid.map(move |(api, limit)| PrepaidLimit { policy: self, api, limit })
+    }
+
+    /// The same, by their series.
+    pub fn prepaid_by_series(&self) -> BTreeMap<SeriesId, PrepaidLimit<'_>> {
+        self.prepaid_limits().map(|prepaid| (prepaid.limit.series(), prepaid)).collect()
+    }
+
+    /// The level at which balances are low, for each limit that names one.
+    pub fn low_levels(&self) -> BTreeMap<SeriesId, u64> {
+        self.prepaid_limits()
+            .filter_map(|prepaid| Some((prepaid.limit.series(), prepaid.limit.low?)))
+            .collect()
+    }
+}
+
+impl PrepaidLimit<'_> {
+    /// `API.LIMIT`.
+    pub fn title(&self) -> String {
+        format!("{}.{}", self.api.api(), self.limit.name)
+    }
+
+    /// The key of a customer's balance, and the name that is stored with it. The attributes are those of an
+    /// override, but a recorded identity may stand for its account.
+    ///
+    /// # Errors
+    /// See [`CustomerError`].
+    pub fn customer(
+        &self,
+        mut attributes: Vec<(String, String)>,
+        identities: &Identities,
+    ) -> Result<(Key, Box<[u8]>), CustomerError> {
+        if let Some((name, _)) = attributes.iter().find(|(_, value)| value.is_empty()) {
+            return Err(CustomerError::Empty(name.clone()));
+        }
+        let lacks_account =
+            self.is_per(ACCOUNT) && attributes.iter().all(|(name, _)| name != ACCOUNT);
+        let identity =
+            attributes.iter_mut().find(|(name, _)| self.is_identity(name) && !self.is_per(name));
+        if let Some((name, value)) = identity.filter(|_| lacks_account) {
+            let account = self.account_of(name, value, identities);
+            *value = account.ok_or_else(|| CustomerError::NotRecorded(name.clone()))?;
+            *name = ACCOUNT.to_owned();
+        }
+
+        let attributes = self.policy.usual_key(self.api.api(), &self.limit.name, &attributes);
+        Ok((self.key_of(&attributes)?, self.name_of(&attributes)))
+    }
+
+    /// The key that has these values in the limit's `per`.
+    ///
+    /// # Errors
+    /// See [`CustomerError`].
+    pub fn key_of(&self, attributes: &[(String, String)]) -> Result<Key, CustomerError> {
+        if attributes.iter().any(|(name, _)| name == HASH) {
+            return Err(CustomerError::Hash);
+        }
+        let pairs: Vec<(&str, &[u8])> =
+            attributes.iter().map(|(name, value)| (name.as_str(), value.as_bytes())).collect();
+        let text = OverrideText {
+            api: self.api.api(),
+            limit: &self.limit.name,
+            key: Some(pairs.as_slice()),
+            quota: None,
+            mode: Some(Mode::Off),
+            until: None,
+        };
+        let targets = text.targets(self.policy).map_err(CustomerError::Unfit)?;
+        let mut keys = targets
+            .iter()
+            .filter(|target| target.network.is_none())
+            .filter_map(|target| target.key);
+        match (keys.next(), keys.next()) {
+            (Some(key), None) => Ok(key),
+            _ => Err(CustomerError::Several(self.limit.per().join(", "))),
+        }
+    }
+
+    /// Any attribute may be a secret, except for the account and what may be logged.
+    fn name_of(&self, attributes: &[(String, String)]) -> Box<[u8]> {
+        let mut name = Vec::new();
+        for (position, part) in (0..u16::BITS).zip(self.limit.per()) {
+            let attribute = part.split('/').next().unwrap_or_default();
+            let is_shown = self.limit.shown >> position & 1 == 1 && !self.is_identity(attribute);
+            let given = attributes.iter().find(|(given, _)| is_called(part, given));
+            if let Some((_, value)) = given.filter(|_| is_shown || attribute == ACCOUNT) {
+                append(&mut name, 0, attribute, value.as_bytes());
+            }
+        }
+        name.into()
+    }
+
+    fn account_of(&self, attribute: &str, value: &str, identities: &Identities) -> Option<String> {
+        let value = self.policy.normal_text(self.api.api(), attribute, value);
+        let mut values = vec![None; self.api.slots().len()];
+        values[self.api.slot(attribute)?] = Some(value.as_bytes());
+        let request = Request { values: &values, costs: &[] };
+        let [account, _] = self.api.account_and_tier(&request, identities);
+        account.map(lossy_text)
+    }
+
+    fn is_per(&self, attribute: &str) -> bool {
+        self.limit.per().iter().any(|part| is_called(part, attribute))
+    }
+
+    fn is_identity(&self, attribute: &str) -> bool {
+        self.api.identities().any(|identity| identity == attribute)
+    }
+}

@@ -1,0 +1,32 @@
+//! Says what a new policy does to prepaid balances, which `was` can carry to another name.
+
+use crate::compiled::Policy;
+use crate::page::PageSection;
+
+use super::{Change, CounterFate};
+
+const ORPHANED: &str = "warning: this orphans its balances, so a server that has some refuses the \
+                        policy; keep `per` and `meter`, and give a renamed limit `was`";
+
+/// Warns of balances that no limit takes over, and marks the others as kept.
+pub(super) fn annotate(old: &Policy, new: &Policy, changes: &mut [Change]) {
+    for (api, limit) in old.api_limits().filter(|(_, limit)| limit.is_prepaid()) {
+        let handle = new.handle_of(api.api(), None);
+        let heir = handle
+            .and_then(|handle| handle.limits().iter().find(|next| next.has_counters_of(limit)));
+
+        for change in changes.iter_mut() {
+            if change.api != api.api() || change.what != PageSection::Limit.name() {
+                continue;
+            }
+            let is_own = *change.name == *limit.name;
+            match heir {
+                None if is_own => change.details.push(ORPHANED.to_owned()),
+                Some(heir) if is_own || *change.name == *heir.name => {
+                    change.counters = Some(CounterFate::Kept);
+                }
+                _ => {}
+            }
+        }
+    }
+}

@@ -1,0 +1,126 @@
+//! What the users of a handle need to know about split chains and prepaid balances.
+
+use tollkeeper_engine::charge::Sharing;
+use tollkeeper_engine::decision::Reading;
+use tollkeeper_engine::key::Key;
+use tollkeeper_engine::quota::Kind;
+use tollkeeper_engine::state::State;
+use tollkeeper_engine::time::{Nanos, SECOND, UtcTime};
+use tollkeeper_engine::totals::{KeptLimit, Series, SeriesRecord, UNLISTED_KEEP, seconds_of};
+
+use super::charge::Context;
+use super::handle::Handle;
+use super::limit::Limit;
+use super::request::Request;
+
+impl Limit {
+    /// Whether its counters are prepaid balances.
+    pub fn is_prepaid(&self) -> bool {
+        self.kind() == Kind::Prepaid
+    }
+
+    /// Whether it is a link of a split chain, or a balance alone.
+    pub fn is_split(&self) -> bool {
+        self.is_split
+    }
+
+    /// Whether it is split or prepaid, so that the table cannot decide it alone.
+    pub fn is_payment(&self) -> bool {
+        self.is_split || self.is_prepaid()
+    }
+
+    /// The `keep` that the policy gives it. Payments have totals without one, which nobody is shown.
+    pub fn listed_keep(&self) -> Option<Nanos> {
+        self.keep.filter(|keep| whole_seconds(*keep) != UNLISTED_KEEP)
+    }
+
+    /// How the links of its chain share a cost.
+    pub(super) fn sharing(&self) -> Sharing {
+        match (self.is_split, self.makes_debt()) {
+            (false, _) => Sharing::Whole,
+            (true, false) => Sharing::Split,
+            (true, true) => Sharing::SplitDebt,
+        }
+    }
+}
+
+impl Handle {
+    /// Whether some limit is split or prepaid.
+    #[inline]
+    pub fn has_payments(&self) -> bool {
+        self.has_payments
+    }
+
+    /// Makes a state keep the totals that this handle's payments need, and no others. It is for
+    /// those who run a policy without a server.
+    pub fn keep_payment_totals(&self, state: &State, now: UtcTime) {
+        if !self.has_payments {
+            return;
+        }
+        let payments = self.limits.iter().filter(|limit| limit.is_payment());
+        let kept = payments.map(|limit| {
+            let final_after = limit.final_after.map(whole_seconds);
+            let series = Series {
+                api: self.api().to_owned(),
+                limit: limit.full_name(),
+                meter: self.meters[usize::from(limit.meter)].to_string(),
+                keep: limit.keep.map_or(UNLISTED_KEEP, whole_seconds),
+                record: SeriesRecord { final_after, ..SeriesRecord::default() },
+                ..Series::default()
+            };
+            KeptLimit { limit: limit.id, id: limit.series(), series, charged_since: None }
+        });
+        state.totals().keep(kept.collect(), seconds_of(now));
+    }
+
+    /// The first links of kept chains that do not split, although a request may cost several units.
+    pub fn chains_to_split(&self) -> Vec<&str> {
+        let mut names = Vec::new();
+        for (index, head) in (0..).zip(&self.limits) {
+            if head.otherwise.is_none() || head.is_fallback || head.is_split {
+                continue;
+            }
+            let later = self.limits.iter().filter(|link| self.reaches(&[index], link));
+            let is_kept = later.chain([head]).any(|link| link.listed_keep().is_some());
+            let costs_more = !head.counts_requests || head.costs.all().iter().any(|cost| *cost > 1);
+            if is_kept && costs_more {
+                names.push(&*head.name);
+            }
+        }
+        names.dedup();
+        names
+    }
+
+    /// The key that a request's attributes have at a limit, whatever its route is.
+    pub(crate) fn key_by_attributes(
+        &self,
+        limit: &Limit,
+        request: &Request<'_>,
+        context: &Context<'_>,
+    ) -> Option<Key> {
+        limit.key(&self.subject_facts(request, context))
+    }
+
+    /// Whether the reading at a position is of a split chain in which a later link has paid.
+    pub(super) fn has_later_payer(
+        &self,
+        position: usize,
+        limits: &[u16],
+        readings: &[Reading],
+    ) -> bool {
+        let own = limits[position];
+        if !self.limits.get(usize::from(own)).is_some_and(Limit::is_split) {
+            return false;
+        }
+        // Where the same limit comes again, another part of the check begins.
+        let later = limits.iter().zip(readings).skip(position + 1);
+        later.take_while(|(index, _)| **index != own).any(|(index, reading)| {
+            let link = self.limits.get(usize::from(*index));
+            reading.pays() && link.is_some_and(|link| self.reaches(&[own], link))
+        })
+    }
+}
+
+fn whole_seconds(span: Nanos) -> u32 {
+    (span.get() / SECOND) as u32
+}

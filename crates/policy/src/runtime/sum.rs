@@ -1,0 +1,35 @@
+//! The parts of a meter that is a weighted sum.
+
+use tollkeeper_engine::reservation::Weight;
+
+use crate::text::document::REQUESTS;
+
+use super::request::Facts;
+use super::values::Values;
+
+/// One meter in a sum.
+#[derive(Clone)]
+pub(crate) struct SumPart {
+    pub(crate) name: Box<str>,
+    /// Its index in the meters of the handle.
+    pub(crate) meter: u16,
+    pub(crate) weights: Values<Weight>,
+}
+
+impl SumPart {
+    /// The weight for a request. Each table of weights has `"*"`, so there always is one.
+    pub(super) fn weight(&self, facts: &Facts<'_>) -> Weight {
+        self.weights.find(facts).ok().flatten().copied().unwrap_or(Weight::MAX)
+    }
+
+    fn amount(&self, facts: &Facts<'_>) -> u64 {
+        let named = facts.request.costs.get(usize::from(self.meter)).copied();
+        named.unwrap_or_else(|| u64::from(&*self.name == REQUESTS))
+    }
+}
+
+/// The sum for a request, rounded up.
+#[inline(never)]
+pub(super) fn weighted_sum(parts: &[SumPart], facts: &Facts<'_>) -> u64 {
+    Weight::sum(parts.iter().map(|part| (part.weight(facts), part.amount(facts))))
+}

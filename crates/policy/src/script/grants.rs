@@ -1,0 +1,55 @@
+//! The grants of one test.
+
+use tollkeeper_engine::credits::{NewGrant, Order, OrderError};
+use tollkeeper_engine::key::Key;
+use tollkeeper_engine::state::State;
+use tollkeeper_engine::time::UtcTime;
+use tollkeeper_engine::totals::seconds_of;
+
+use crate::runtime::limit::Limit;
+
+use super::test::GrantStep;
+
+/// Why a step has granted nothing.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum GrantStepError {
+    #[error("the request lacks an attribute in the limit's `per`")]
+    NoCustomer,
+    #[error(transparent)]
+    Refused(#[from] OrderError),
+}
+
+/// Performs grants, and numbers them for their ids.
+pub(super) struct TestGrants<'a> {
+    state: &'a State,
+    start: UtcTime,
+    count: u64,
+}
+
+impl<'a> TestGrants<'a> {
+    pub(super) fn new(state: &'a State, start: UtcTime) -> Self {
+        Self { state, start, count: 0 }
+    }
+
+    pub(super) fn perform(
+        &mut self,
+        step: &GrantStep,
+        limit: &Limit,
+        key: Option<Key>,
+        now: UtcTime,
+    ) -> Result<(), GrantStepError> {
+        self.count += 1;
+        let order = Order::Grant(NewGrant {
+            series: limit.series(),
+            key: key.ok_or(GrantStepError::NoCustomer)?,
+            name: Box::default(),
+            id: self.count.to_string().into(),
+            amount: step.amount,
+            used: 0,
+            expires_at: step.expires.map(|span| seconds_of(self.start.after(span))),
+            reason: Box::default(),
+        });
+        self.state.credits().perform(&order, seconds_of(now))?;
+        Ok(())
+    }
+}

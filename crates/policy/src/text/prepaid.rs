@@ -1,0 +1,118 @@
+//! Reads `prepaid`, `low`, `was` and `split`, and refuses the settings that a balance cannot have.
+
+use tollkeeper_engine::charge::ChargeOn;
+use tollkeeper_engine::kinds::{Boundaries, Period};
+use tollkeeper_engine::quota::{Kind, Quota, UNITS_MAX};
+
+use super::code::ErrorCode;
+use super::document::{LimitText, PaymentText};
+use super::error::Errors;
+use super::keys::{Keys, check_name, expected_with_help, integer, text};
+use super::quota::{QuotaText, Window, WindowKind};
+use super::tree::{Text, TomlNode, TomlValue};
+use super::value_tree::ValueTree;
+use super::words::Mode;
+
+/// Reads `split`, `low` and `was`. `kind` is `None` if the limit's kind has an error.
+pub(super) fn settings(
+    keys: &mut Keys<'_>,
+    kind: Option<Kind>,
+    errors: &mut Errors,
+) -> PaymentText {
+    let mut payment = PaymentText::default();
+    if let Some(entry) = keys.take("split") {
+        payment.names_split = true;
+        match entry.node.value {
+            TomlValue::Boolean(splits) => payment.split_at = splits.then_some(entry.key.span),
+            _ => expected_with_help(&entry.node, "a boolean", "write `split = true`", errors),
+        }
+    }
+
+    let low = keys.take("low");
+    let was = keys.take("was");
+    if kind.is_some_and(|kind| kind != Kind::Prepaid) {
+        for entry in low.into_iter().chain(was) {
+            let message = format!("`{}` is only for `prepaid`", entry.key.value);
+            let help = "remove it, or make the limit a balance: `prepaid = true`";
+            errors.push_with_help(ErrorCode::Misplaced, entry.key.span, message, help);
+        }
+        return payment;
+    }
+
+    payment.low = low.and_then(|entry| integer(&entry.node, 0, UNITS_MAX, errors));
+    payment.was = was.and_then(|entry| text(&entry.node, errors)).cloned();
+    if let Some(name) = &payment.was {
+        check_name("limit", name, errors);
+    }
+    payment
+}
+
+/// Reads the value of `prepaid`.
+pub(super) fn read(node: &TomlNode, errors: &mut Errors) -> Option<ValueTree<QuotaText>> {
+    if matches!(node.value, TomlValue::Boolean(true)) {
+        return Some(quotas(Period::Month));
+    }
+    let message = "`prepaid` must be `true`: a balance has no quota";
+    let help = "write `prepaid = true`, and fill balances with `tollkeeper credits grant`";
+    errors.push_with_help(ErrorCode::Quota, node.span, message, help);
+    None
+}
+
+/// The quota of a balance whose totals have this period. Each request sets the boundaries.
+pub(super) fn quotas(period: Period) -> ValueTree<QuotaText> {
+    let unset = Boundaries { opens_at: 0, ends_at: 1, next_ends_at: 2 };
+    let quota = Quota::prepaid(period, unset).expect("the boundaries are in order");
+    let window = Window { kind: WindowKind::Period(period as u8), name: String::new(), quota };
+    ValueTree::Leaf(QuotaText::Windows(vec![window]))
+}
+
+/// Reports what is wrong with the balances of an API.
+pub(super) fn check_balances(limits: &[LimitText], errors: &mut Errors) {
+    for limit in limits.iter().filter(|limit| limit.kind == Kind::Prepaid) {
+        check_settings(limit, errors);
+
+        for part in limit.per.iter().filter(|part| !is_attribute(part)) {
+            let message = format!("a balance cannot be per `{}`", part.value);
+            let help = "a grant names its customer by attributes, as in `per = [\"account\"]`";
+            errors.push_with_help(ErrorCode::Key, part.span, message, help);
+        }
+
+        let Some(was) = &limit.payment.was else { continue };
+        let mut others = limits.iter().filter(|other| other.name.value != limit.name.value);
+        if let Some(other) = others.find(|other| other.key_name() == was.value) {
+            let message = format!(
+                "limits `{}` and `{}` both derive their keys from `{}`",
+                limit.name.value, other.name.value, was.value
+            );
+            let help = "only one limit can have the balances: remove `was`, or rename the other";
+            errors.push_with_help(ErrorCode::Duplicate, was.span, message, help);
+        }
+    }
+}
+
+/// Whether an entry of `per` depends on neither routes, tiers nor tables, which an edit may change.
+fn is_attribute(part: &Text) -> bool {
+    let name = part.value.as_str();
+    !(matches!(name, "tier" | "class" | "route" | "method" | "path" | "endpoint")
+        || name.starts_with(':')
+        || name.ends_with("/entry"))
+}
+
+fn check_settings(limit: &LimitText, errors: &mut Errors) {
+    const LOW: &str = "it has no quota to take a percentage of; `low = 100` sends a notice";
+    let has_other_charge = !matches!(limit.charge, ChargeOn::Allow | ChargeOn::Debt);
+    let refused = [
+        (limit.mode == Mode::Shadow, "be in shadow mode", "try it with `grant` in a policy test"),
+        (has_other_charge, "have this `charge`", "write \"allowed\" or \"debt\""),
+        (!limit.notify.is_empty(), "have `notify`", LOW),
+        (limit.warn.is_some(), "have `warn`", LOW),
+        (limit.clears.is_some(), "have `clear`", "only `tollkeeper credits grant` fills it"),
+        (limit.keys_max.is_some(), "have `max_keys`", "remove it: only grants make balances"),
+    ];
+    for (is_refused, what, help) in refused {
+        if is_refused {
+            let message = format!("prepaid limit `{}` cannot {what}", limit.name.value);
+            errors.push_with_help(ErrorCode::Misplaced, limit.name.span, message, help);
+        }
+    }
+}

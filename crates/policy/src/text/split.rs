@@ -1,0 +1,201 @@
+//! Checks that the units of a split chain are interchangeable, and gives each link the settings of
+//! its chain. The compiler checks the rules that hold for all chains.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use tollkeeper_engine::chain::LINKS_MAX;
+use tollkeeper_engine::charge::ChargeOn;
+use tollkeeper_engine::kinds::Period;
+use tollkeeper_engine::quota::{Kind, Quota};
+use tollkeeper_engine::reservation::Unsettled;
+
+use super::code::ErrorCode;
+use super::document::LimitText;
+use super::error::Errors;
+use super::prepaid;
+use super::quota::QuotaText;
+use super::tree::Text;
+use super::value_tree::ValueTree;
+
+/// What all links of a split chain have in common.
+#[derive(Clone, PartialEq)]
+struct ChainTerms {
+    window: ChainWindow,
+    makes_debt: bool,
+    unsettled: Unsettled,
+}
+
+#[derive(Clone, PartialEq)]
+struct ChainWindow {
+    period: Period,
+    /// `None` is UTC.
+    zone: Option<String>,
+    anchor: Option<String>,
+}
+
+impl ChainWindow {
+    const MONTH_IN_UTC: Self = Self { period: Period::Month, zone: None, anchor: None };
+
+    /// `None` unless the limit is a `calendar` with exactly one window.
+    fn of_limit(limit: &LimitText) -> Option<Self> {
+        let mut periods = Vec::new();
+        for leaf in limit.quotas.leaves() {
+            let QuotaText::Windows(windows) = leaf else { continue };
+            for window in windows {
+                let Quota::Calendar(calendar) = window.quota else { return None };
+                periods.push(calendar.period());
+            }
+        }
+        periods.dedup();
+        let [period] = periods[..] else { return None };
+
+        let zone = limit.tz.as_ref().map(|zone| zone.value.clone()).filter(|zone| zone != "UTC");
+        let anchor = limit.anchor.as_ref().map(|anchor| anchor.value.clone());
+        Some(Self { period, zone, anchor })
+    }
+}
+
+/// Finds the split chains of an API. A balance that is in no chain is one of a single link.
+pub(super) fn join_links(limits: &mut [LimitText], errors: &mut Errors) {
+    let mut terms_by_link: BTreeMap<usize, Option<ChainTerms>> = BTreeMap::new();
+    for chain in chains(limits) {
+        let links: Vec<&LimitText> = chain.iter().map(|index| &limits[*index]).collect();
+        check_split_key(&links, errors);
+        let terms = terms_of(&links, errors);
+
+        for (index, link) in chain.into_iter().zip(links) {
+            if *terms_by_link.entry(index).or_insert_with(|| terms.clone()) != terms {
+                let message = format!("limit `{}` is in two chains that differ", link.name.value);
+                let help = "give both the same `split`, window, `tz`, `anchor`, `charge` and \
+                            `unsettled`, or give each its own links";
+                errors.push_with_help(ErrorCode::Misplaced, link.name.span, message, help);
+            }
+        }
+    }
+
+    for (index, terms) in terms_by_link {
+        if let Some(terms) = terms {
+            inherit(&mut limits[index], terms);
+        }
+    }
+}
+
+/// For each limit that no other falls back on: its index, and those of its later links.
+fn chains(limits: &[LimitText]) -> Vec<Vec<usize>> {
+    let names = limits.iter().map(|limit| limit.name.value.as_str());
+    let indexes: BTreeMap<&str, usize> = names.zip(0..).collect();
+    let next: Vec<Option<usize>> = limits
+        .iter()
+        .map(|limit| indexes.get(limit.otherwise.as_ref()?.value.as_str()).copied())
+        .collect();
+    let fallbacks: BTreeSet<usize> = next.iter().flatten().copied().collect();
+
+    let mut all = Vec::new();
+    for head in (0..limits.len()).filter(|index| !fallbacks.contains(index)) {
+        let links = core::iter::successors(Some(head), |index| next[*index]);
+        all.push(links.take(LINKS_MAX.into()).collect());
+    }
+    all
+}
+
+fn check_split_key(links: &[&LimitText], errors: &mut Errors) {
+    for (rank, link) in links.iter().enumerate() {
+        let Some(span) = link.payment.split_at else { continue };
+        if rank > 0 {
+            let message = "`split` is only for the first link of a chain";
+            let help = format!("move it to limit `{}`", links[0].name.value);
+            errors.push_with_help(ErrorCode::Misplaced, span, message, help);
+        } else if link.otherwise.is_none() {
+            let help = "name the limit that pays the rest: `otherwise = \"overage\"`";
+            errors.push_with_help(ErrorCode::Misplaced, span, "`split` needs `otherwise`", help);
+        }
+    }
+}
+
+/// The terms of a chain, if it splits. Reports the links that do not meet them.
+fn terms_of(links: &[&LimitText], errors: &mut Errors) -> Option<ChainTerms> {
+    let head = links[0];
+    let splits = match head.otherwise {
+        Some(_) => head.payment.split_at.is_some(),
+        None => head.kind == Kind::Prepaid,
+    };
+    if !splits {
+        return None;
+    }
+
+    let window = links.iter().copied().find_map(ChainWindow::of_limit);
+    let terms = ChainTerms {
+        window: window.unwrap_or(ChainWindow::MONTH_IN_UTC),
+        makes_debt: head.charge == ChargeOn::Debt,
+        unsettled: links.iter().find_map(|link| link.unsettled).unwrap_or(Unsettled::Kept),
+    };
+    for link in links {
+        check_link(link, head, &terms, errors);
+    }
+    Some(terms)
+}
+
+fn check_link(link: &LimitText, head: &LimitText, terms: &ChainTerms, errors: &mut Errors) {
+    const SAME: &str = "write the same in all links, so that their units are interchangeable";
+    let window = ChainWindow::of_limit(link);
+    let is_calendar = link.kind == Kind::Calendar;
+    let per = link.per.iter().map(|part| &part.value);
+    let has_same_per = per.eq(head.per.iter().map(|part| &part.value));
+
+    let (why, help) = if !is_calendar && link.kind != Kind::Prepaid {
+        ("it is neither `calendar` nor `prepaid`", "change its kind, or remove `split`")
+    } else if is_calendar && window.is_none() {
+        ("it does not have exactly one window", "give it one period, and some quota above 0")
+    } else if window.is_some_and(|window| window != terms.window) {
+        ("it has another window, `tz` or `anchor`", SAME)
+    } else if !has_same_per {
+        ("it has another `per`", SAME)
+    } else if !are_same_costs(&link.costs, &head.costs) {
+        ("it has another `cost`", SAME)
+    } else if link.unsettled.is_some_and(|unsettled| unsettled != terms.unsettled) {
+        ("it has another `unsettled`", "write it once: it holds for the whole chain")
+    } else if link.charge == ChargeOn::Debt && !terms.makes_debt {
+        ("it makes debt, and the first link does not", "move `charge` to the first link")
+    } else if is_calendar && link.clears.is_some() {
+        ("it has `clear`", "remove `clear`: a report must not erase what a link has paid")
+    } else {
+        return;
+    };
+    let message = format!(
+        "limit `{}` cannot be in the split chain of `{}`: {why}",
+        link.name.value, head.name.value
+    );
+    errors.push_with_help(ErrorCode::Misplaced, link.name.span, message, help);
+}
+
+/// Whether two costs have the same entries, in any order.
+fn are_same_costs(one: &ValueTree<u64>, other: &ValueTree<u64>) -> bool {
+    match (one, other) {
+        (ValueTree::Leaf(one), ValueTree::Leaf(other)) => one == other,
+        (ValueTree::Table(one), ValueTree::Table(other)) => {
+            let others: BTreeMap<&str, &ValueTree<u64>> =
+                other.entries.iter().map(|(key, costs)| (key.value.as_str(), costs)).collect();
+            one.by == other.by
+                && one.at.value == other.at.value
+                && one.entries.len() == others.len()
+                && one.entries.iter().all(|(key, costs)| {
+                    others.get(key.value.as_str()).is_some_and(|found| are_same_costs(costs, found))
+                })
+        }
+        _ => false,
+    }
+}
+
+fn inherit(link: &mut LimitText, terms: ChainTerms) {
+    link.payment.is_split = true;
+    link.unsettled = Some(terms.unsettled);
+    if terms.makes_debt && link.charge == ChargeOn::Allow {
+        link.charge = ChargeOn::Debt;
+    }
+    if link.kind == Kind::Prepaid {
+        let span = link.name.span;
+        link.quotas = prepaid::quotas(terms.window.period);
+        link.tz = terms.window.zone.map(|zone| Text::made(zone, span));
+        link.anchor = terms.window.anchor.map(|anchor| Text::made(anchor, span));
+    }
+}

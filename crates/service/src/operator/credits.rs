@@ -1,0 +1,180 @@
+//! Grants and revokes prepaid credits.
+//!
+//! The node that is asked first rehearses the orders on a copy of their balances, which shows what is
+//! wrong and how much memory they need. Applying them refuses nothing for want of room.
+
+use std::time::Duration;
+
+use tollkeeper_engine::credits::{Credits, Order, OrderError, Ordered, SavedCredits};
+use tollkeeper_engine::totals::seconds_of;
+use tollkeeper_policy::{ChangeResult, CreditOrders, OperatorChange};
+
+use crate::observe::audit::Author;
+use crate::{NewerChange, Service};
+
+use super::change_queue::NoRoom;
+use super::operator_changes::{ChangeError, Made};
+use super::order_text::id_of;
+use super::submit::RowsError;
+
+/// A change ends once its orders have so many [bytes](Order::bytes_max). They take fewer on disk.
+const CHANGE_BYTES: u64 = 192 << 10;
+
+/// While too many orders are in no snapshot, further ones pause for so long, at most so often.
+const SNAPSHOT_PAUSE: Duration = Duration::from_millis(50);
+const SNAPSHOT_PAUSES_MAX: usize = 6000;
+
+/// What orders would do.
+#[derive(Clone, Debug, Default)]
+pub struct Rehearsal {
+    /// One for each order.
+    pub outcomes: Vec<Result<Ordered, OrderError>>,
+    /// For each order, whether its id is new.
+    pub are_new: Vec<bool>,
+    /// The most memory that they add.
+    pub bytes: u64,
+}
+
+impl Service {
+    /// The second of the calendar by which grants expire.
+    pub fn credits_time(&self) -> u32 {
+        seconds_of(self.now().calendar())
+    }
+
+    /// Waits until this node has every order and charge that its cluster has answered.
+    ///
+    /// # Errors
+    /// A member does not know credits, or the cluster did not decide.
+    pub async fn catch_up_on_credits(&self) -> Result<(), RowsError> {
+        if let Some(why) = self.peers().obstacle_to(NewerChange::Credits) {
+            return Err(ChangeError::Invalid(format!(
+                "prepaid credits need version 0.4.0 on all nodes: {why}"
+            ))
+            .into());
+        }
+        self.catch_up().await
+    }
+
+    /// Says what orders would do, one after the other. Changes nothing.
+    pub fn rehearse_orders(&self, orders: &[Order]) -> Rehearsal {
+        let mut touched = SavedCredits::default();
+        for order in orders {
+            let credits = self.state.credits();
+            let owner = credits.find(order.series(), id_of(order)).map(|(key, _)| key);
+            let customer = if let Order::Grant(grant) = order { Some(grant.key) } else { None };
+            for key in owner.into_iter().chain(customer) {
+                if touched.get(key).is_none()
+                    && let Some(balance) = credits.balances().get(key)
+                {
+                    touched.insert(key, balance.clone());
+                }
+            }
+        }
+
+        let now = self.credits_time();
+        let mut copy = Credits::new(self.state.seed(), touched);
+        let before = copy.bytes();
+        let mut rehearsal = Rehearsal::default();
+        for order in orders {
+            rehearsal.are_new.push(copy.find(order.series(), id_of(order)).is_none());
+            rehearsal.outcomes.push(copy.perform(order, now));
+        }
+        Rehearsal { bytes: copy.bytes().saturating_sub(before), ..rehearsal }
+    }
+
+    /// Tests whether the balances may grow by so many bytes.
+    ///
+    /// # Errors
+    /// There is no memory for them.
+    pub fn admit_credits(&self, bytes: u64) -> Result<(), ChangeError> {
+        self.has_memory_for_records(bytes).map_err(|_| {
+            let setting = self.memory_figures().setting();
+            ChangeError::TooMany(format!(
+                "there is no memory for more grants, which need {bytes} bytes; raise {setting}"
+            ))
+        })
+    }
+
+    /// Performs orders that are rehearsed and admitted, and waits until they are on disk.
+    ///
+    /// # Errors
+    /// Some of them may be in force then. It is safe to send them again.
+    pub async fn place_orders(
+        &self,
+        by: Author,
+        orders: Vec<Order>,
+    ) -> Result<Vec<Result<Ordered, OrderError>>, RowsError> {
+        let mut outcomes = Vec::new();
+        for orders in changes_of(orders) {
+            self.wait_for_snapshots().await?;
+            let change = OperatorChange::Credits(CreditOrders { at: self.credits_time(), orders });
+            if let ChangeResult::Credits(made) = self.make_change(by.clone(), change).await? {
+                outcomes.extend(made);
+            }
+            tokio::task::yield_now().await;
+        }
+        Ok(outcomes)
+    }
+
+    async fn wait_for_snapshots(&self) -> Result<(), ChangeError> {
+        for _ in 0..SNAPSHOT_PAUSES_MAX {
+            if !self.change_queue().waits_for_snapshots() {
+                return Ok(());
+            }
+            tokio::time::sleep(SNAPSHOT_PAUSE).await;
+        }
+        Err(NoRoom::InQueue.into())
+    }
+
+    /// Performs orders on this node.
+    pub(super) fn apply_orders(&self, change: CreditOrders) -> Result<Made, ChangeError> {
+        let CreditOrders { at, mut orders } = change;
+        let _state = self.operator.lock();
+        let loaded = self.policy.load_full();
+        let prepaid = loaded.policy.prepaid_by_series();
+        if orders.iter().any(|order| !prepaid.contains_key(&order.series())) {
+            return Err(ChangeError::Invalid(
+                "a new policy has removed the prepaid limit".to_owned(),
+            ));
+        }
+        self.change_queue().has_room()?;
+
+        // With this lock, a snapshot has the orders just if it has their number.
+        let queue = self.change_queue().lock();
+        let mut credits = self.state.credits();
+        self.operator.low_balances.collect(&mut credits);
+        let mut outcomes = Vec::with_capacity(orders.len());
+        orders.retain(|order| {
+            let outcome = credits.perform(order, at);
+            outcomes.push(outcome);
+            matches!(outcome, Ok(Ordered::Done | Ordered::UnknownId))
+        });
+        self.operator.low_balances.collect_lasting(&mut credits, &loaded.policy.low_levels());
+        drop(credits);
+
+        // A repeat waits for the disk too, because its first try may not be there yet.
+        let change = OperatorChange::Credits(CreditOrders { at, orders });
+        let saved = queue.map(|mut queue| queue.push(change)).unwrap_or_default();
+        Ok((ChangeResult::Credits(outcomes), saved))
+    }
+}
+
+/// Divides orders into changes. An imported grant stays with its revocation, so that it never pays.
+fn changes_of(orders: Vec<Order>) -> Vec<Vec<Order>> {
+    let mut changes = Vec::new();
+    let mut change: Vec<Order> = Vec::new();
+    let mut bytes = 0;
+    for order in orders {
+        let is_pair = matches!((change.last(), &order), (Some(Order::Grant(_)), Order::Revoke(..)));
+        if bytes >= CHANGE_BYTES && !is_pair {
+            changes.push(core::mem::take(&mut change));
+            bytes = 0;
+        }
+        bytes += order.bytes_max();
+        change.push(order);
+    }
+    if !change.is_empty() {
+        changes.push(change);
+    }
+    changes
+}

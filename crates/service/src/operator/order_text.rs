@@ -1,0 +1,56 @@
+//! Says in words what orders for credits do, for the audit log.
+
+use tollkeeper_engine::credits::{Order, Ordered};
+use tollkeeper_engine::totals::time_of;
+use tollkeeper_policy::{CreditOrders, HASH, format_time, printable_quoted};
+
+use crate::Service;
+
+/// The audit log spells out so many orders of a change.
+const DESCRIBED_MAX: usize = 20;
+
+/// It is empty for an order without an id, and no grant has that.
+pub(super) fn id_of(order: &Order) -> &str {
+    match order {
+        Order::Grant(grant) => &grant.id,
+        Order::Revoke(_, id) => id,
+        Order::GiveUp(_) => "",
+    }
+}
+
+/// Orders that are about to be made, for the audit log. It names customers by their hashes.
+pub(super) fn describe_orders(service: &Service, change: &CreditOrders) -> String {
+    let loaded = service.loaded();
+    let prepaid = loaded.policy.prepaid_by_series();
+    let mut texts = Vec::new();
+    for order in change.orders.iter().take(DESCRIBED_MAX) {
+        let limit = prepaid.get(&order.series()).map(|prepaid| prepaid.title()).unwrap_or_default();
+        let id = printable_quoted(id_of(order));
+        let what = match order {
+            Order::Grant(grant) => {
+                let hash = grant.series.subject_hash(grant.key);
+                let expires = grant
+                    .expires_at
+                    .map_or("never".to_owned(), |second| format_time(time_of(second)));
+                let reason = printable_quoted(&grant.reason);
+                format!(
+                    "grant {id} of {} for {HASH}={hash:016x}, expires {expires}, reason {reason}",
+                    grant.amount
+                )
+            }
+            Order::Revoke(..) => format!("revocation of {id}"),
+            Order::GiveUp(_) => "all balances given up".to_owned(),
+        };
+        let outcome = service.state.credits().peek(order, change.at);
+        let note = if matches!(outcome, Ok(Ordered::Done | Ordered::UnknownId)) {
+            ""
+        } else {
+            " (changes nothing)"
+        };
+        texts.push(format!("{limit}: {what}{note}"));
+    }
+    if change.orders.len() > DESCRIBED_MAX {
+        texts.push(format!("{} more orders", change.orders.len() - DESCRIBED_MAX));
+    }
+    texts.join("; ")
+}

@@ -1,0 +1,36 @@
+//! Keeps a new policy from leaving prepaid balances without a limit.
+
+use tollkeeper_engine::state::State;
+use tollkeeper_policy::Policy;
+
+/// Operator: a policy has no limit for some balances.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the policy would orphan the prepaid balances of `{api}.{limit}` ({customers} in all). Keep that limit with its \
+     `per` and its meter; if it is only renamed, give the new one `was = \"{limit}\"`. To drop the balances, run \
+     `tollkeeper credits give-up {api}.{limit} --yes` while the old policy is in force"
+)]
+pub struct OrphanedBalances {
+    api: String,
+    limit: String,
+    customers: u64,
+}
+
+/// Checks that a policy has a prepaid limit for every balance.
+///
+/// # Errors
+/// The first limit that it lacks.
+pub fn check_balances(state: &State, policy: &Policy) -> Result<(), OrphanedBalances> {
+    let prepaid = policy.prepaid_by_series();
+    let counts = state.credits().customers().clone();
+    let Some((id, customers)) = counts.into_iter().find(|(id, _)| !prepaid.contains_key(id)) else {
+        return Ok(());
+    };
+
+    // After a crash, no snapshot may have the names yet.
+    let head = state.totals().lock_head();
+    let series = head.series.get(&id);
+    let api = series.map_or("API", |series| series.api.as_str());
+    let limit = series.and_then(|series| series.limit.split('.').next()).unwrap_or("OLD");
+    Err(OrphanedBalances { api: api.to_owned(), limit: limit.to_owned(), customers })
+}

@@ -1,0 +1,204 @@
+//! The columns of a file of grants.
+
+use std::collections::BTreeSet;
+
+use serde_json::{Map, Value};
+
+use crate::cli::text::count;
+use crate::cli::warn;
+use crate::frontends::http::admin::bodies::{CreditList, CreditRow, CreditStatement, GrantReport};
+use crate::policy::{HASH, parse_time};
+
+use super::key::EVERYBODY;
+use super::kind::{Kind, Record, Scope, Surplus, digest, json};
+use super::overrides::{limit, whom};
+use super::rows::Row;
+use super::server::{Server, progress};
+
+/// Grants of prepaid credits.
+pub(in crate::cli) struct Grants;
+
+/// Why grants were not read or listed.
+#[derive(Debug, thiserror::Error)]
+pub(in crate::cli) enum GrantsError {
+    #[error("`{0}` is missing")]
+    Missing(&'static str),
+    #[error("the customer is missing: fill a column for each attribute in the limit's `per`")]
+    NoCustomer,
+    #[error("`{0}` must be a whole number without separators, such as 5000")]
+    Number(&'static str),
+    #[error("`revoked` must be yes, no or empty")]
+    Revoked,
+    /// The limit or the key of a row.
+    #[error("{0}")]
+    Name(String),
+    #[error("--replace is not for credits, which are customers' money: mark rows as `revoked`")]
+    Replace,
+    #[error("{0}")]
+    Server(String),
+}
+
+impl Kind for Grants {
+    type Error = GrantsError;
+
+    const PATH: &str = "/v1/credits";
+    const NOUN: &str = "grant";
+    const COLUMNS: &[&str] =
+        &["api", "limit", "key", "id", "amount", "used", "expires", "revoked", "reason"];
+    const EXPORTED: &[&str] = Self::COLUMNS;
+    const RARE: &[&str] = &[];
+
+    fn read(mut row: Row<'_>, scope: &Scope) -> Result<Vec<Record>, GrantsError> {
+        let (api, limit) =
+            limit(row.take("api"), row.take("limit"), scope).map_err(GrantsError::Name)?;
+        let mut grant = CreditRow {
+            api: Some(api),
+            limit: Some(limit),
+            key: None,
+            id: Some(row.take("id").ok_or(GrantsError::Missing("id"))?),
+            amount: number(&mut row, "amount")?,
+            expires: row.take("expires"),
+            reason: row.take("reason"),
+            used: number(&mut row, "used")?.filter(|used| *used > 0),
+            revoked: is_revoked(&mut row)?.then_some(true),
+        };
+        if grant.amount.is_none() && grant.revoked.is_none() {
+            return Err(GrantsError::Missing("amount"));
+        }
+        if grant.amount.is_some() {
+            if row.cells.iter().all(|(_, text)| text.is_empty()) {
+                return if scope.skips_incomplete {
+                    Ok(Vec::new())
+                } else {
+                    Err(GrantsError::NoCustomer)
+                };
+            }
+            let mut key = whom(row.take("key"), row).map_err(GrantsError::Name)?;
+            key.sort_all_objects();
+            grant.key = Some(key);
+        }
+
+        let expires_at = grant.expires.as_deref().and_then(parse_time).map(|at| at.as_nanos());
+        let content =
+            digest((json(&grant.key), grant.amount, grant.used, expires_at, grant.revoked));
+        Ok(vec![Record { json: json(&grant), content, tier: None }])
+    }
+
+    fn export(
+        server: &mut Server<'_>,
+        scope: &Scope,
+        write: &mut dyn FnMut(u64, &[Value]),
+    ) -> Result<(), GrantsError> {
+        let bar = progress("listing credits", 1);
+        let mut place = 0;
+        let mut unnamed = 0;
+        let listed = server.list(&[("api", scope.api.as_deref())], |page: CreditList| {
+            bar.set_length(page.all as u64);
+            bar.inc(page.statements.len() as u64);
+            for mut statement in page.statements {
+                unnamed += u64::from(!statement.named);
+                prepare_for_import(&mut statement);
+                for grant in &statement.grants {
+                    place += 1;
+                    write(place, &cells(&statement, grant));
+                }
+            }
+            for voided in page.voided {
+                let texts = [
+                    Some(&*voided.api),
+                    Some(&*voided.limit),
+                    None,
+                    Some(&*voided.id),
+                    None,
+                    None,
+                    None,
+                    Some("yes"),
+                    None,
+                ];
+                write(0, &texts.map(Value::from));
+            }
+            page.next
+        });
+        if unnamed > 0 {
+            warn(&format!(
+                "the file has only a hash of {}, which no other instance can import: `log_attrs` did not list their attributes",
+                count(unnamed, "customer")
+            ));
+        }
+        listed.map_err(GrantsError::Server)
+    }
+
+    fn surplus(
+        _: &mut Server<'_>,
+        _: &Scope,
+        _: &BTreeSet<&str>,
+        _: &dyn Fn(&str) -> bool,
+    ) -> Result<Surplus, GrantsError> {
+        Err(GrantsError::Replace)
+    }
+}
+
+fn number(row: &mut Row<'_>, column: &'static str) -> Result<Option<u64>, GrantsError> {
+    row.take(column)
+        .map(|text| text.parse::<u64>())
+        .transpose()
+        .map_err(|_| GrantsError::Number(column))
+}
+
+fn is_revoked(row: &mut Row<'_>) -> Result<bool, GrantsError> {
+    match row.take("revoked").unwrap_or_default().to_lowercase().as_str() {
+        "yes" | "true" | "1" => Ok(true),
+        "no" | "false" | "0" | "" => Ok(false),
+        _ => Err(GrantsError::Revoked),
+    }
+}
+
+/// Orders the grants, and puts the debt on one, so that an import arrives at the same balance.
+///
+/// An imported grant is open until its revocation. So revoked ones come first, where they neither exceed
+/// the maximum of open grants nor pay the debt, which comes last.
+fn prepare_for_import(statement: &mut CreditStatement) {
+    let CreditStatement { grants, debt, hash, .. } = statement;
+    grants.sort_by_key(|grant| grant.revoked_at.is_none());
+    if *debt == 0 {
+        return;
+    }
+    let used_up = grants.iter().rposition(|grant| grant.books.used == grant.books.granted);
+    let Some(index) = used_up.or_else(|| grants.iter().rposition(|grant| grant.books.balance == 0))
+    else {
+        warn(&format!(
+            "the file lacks the debt of {debt} of {HASH}={hash}, because no grant can carry it"
+        ));
+        return;
+    };
+    let mut carrier = grants.remove(index);
+    if used_up.is_none() {
+        warn(&format!(
+            "to carry the debt of {HASH}={hash}, the file has the ended grant `{}` as used up",
+            carrier.id
+        ));
+    }
+    carrier.books.used = carrier.books.granted.saturating_add(*debt);
+    grants.push(carrier);
+}
+
+fn cells(statement: &CreditStatement, grant: &GrantReport) -> [Value; 9] {
+    let key = if !statement.named {
+        Value::Object(Map::from_iter([(HASH.to_owned(), Value::from(statement.hash.as_str()))]))
+    } else if statement.key.is_empty() {
+        Value::from(EVERYBODY)
+    } else {
+        Value::Object(statement.key.clone())
+    };
+    [
+        statement.api.as_str().into(),
+        statement.limit.as_str().into(),
+        key,
+        grant.id.as_str().into(),
+        grant.books.granted.into(),
+        grant.books.used.into(),
+        grant.expires.as_deref().into(),
+        grant.revoked_at.as_ref().map(|_| "yes").into(),
+        grant.reason.as_str().into(),
+    ]
+}

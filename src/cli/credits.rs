@@ -1,0 +1,345 @@
+//! `tollkeeper credits`: grants, revokes and shows prepaid credits, through the admin address.
+
+use std::process::ExitCode;
+use std::str::FromStr;
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use serde_json::{Value, json};
+
+use crate::frontends::http::admin::bodies::{
+    CreditBooks, CreditList, CreditReceipt, CreditStatement, CreditsGivenUp,
+};
+use crate::policy::HASH;
+
+use super::bulk::{ExportArgs, Grants, ImportArgs};
+use super::explain::object;
+use super::http::{ABSENT, AdminClient};
+use super::overrides::pairs;
+use super::pages::{Page, Paging, more};
+use super::request::Attribute;
+use super::text::{count, table};
+use super::{fail, warn};
+
+/// Longest wait for a server that shows no sign of life.
+const TIME_MAX: Duration = Duration::from_secs(30);
+
+/// Fills and shows the balances of limits with `prepaid = true`. Needs the right `credits`.
+#[derive(Args)]
+pub(super) struct CreditsCommand {
+    #[command(subcommand)]
+    action: CreditsAction,
+}
+
+#[derive(Subcommand)]
+enum CreditsAction {
+    /// Give a customer credits
+    ///
+    /// The same grant again changes nothing, and exits 0 too. Exits 2 if the id belongs to a grant with
+    /// another customer, amount or expiry, and on any other error.
+    #[command(after_help = "Examples:
+  tollkeeper credits grant shop.credits account=acme 5000 --id order-4711 --expires 2028-01-01")]
+    Grant(GrantArgs),
+    /// Take back what is left of a grant
+    ///
+    /// It is safe to repeat. If no grant has the id, one that comes later is void. Exits 0, or 2 on an error.
+    #[command(after_help = "Examples:
+  tollkeeper credits revoke shop.credits --id order-4711")]
+    Revoke(RevokeArgs),
+    /// Show a customer's statement; exits 1 if there was no grant
+    #[command(after_help = "Examples:
+  tollkeeper credits show shop.credits account=acme")]
+    Show(StatementArgs),
+    /// List the balances of all customers
+    List(BalancesArgs),
+    /// Make many grants, from CSV or JSON lines
+    ///
+    /// The columns are limit (API.LIMIT), key (NAME=VALUE ...) or one for each attribute, id, amount, and
+    /// optionally expires, reason, used, revoked and api. The whole file is checked before anything
+    /// changes, and it is safe to import it again. --replace is refused. Exits 0, or 2 on an error.
+    #[command(after_help = "Examples:
+  tollkeeper credits import orders.csv --dry-run")]
+    Import(ImportArgs),
+    /// Write all grants as CSV or JSON lines, with what they have paid
+    Export(ExportArgs),
+    /// Drop all balances and ids of a limit, so that a policy may remove it; needs the right `admin`
+    GiveUp(GiveUpArgs),
+}
+
+#[derive(Args)]
+struct GrantArgs {
+    /// A prepaid limit: API.LIMIT
+    limit: PrepaidName,
+    /// First the customer: a value for each attribute in the limit's `per`. Then the units
+    #[arg(value_name = "NAME=VALUE ... AMOUNT", required = true)]
+    words: Vec<String>,
+    /// What identifies the grant within the limit, such as the number of the order
+    #[arg(long, value_name = "ID")]
+    id: String,
+    /// When what is left lapses: 2028-01-01 or 2028-01-01T12:00:00Z [default: never]
+    #[arg(long, value_name = "TIME")]
+    expires: Option<String>,
+    /// The reason, shown in statements
+    #[arg(long, value_name = "TEXT")]
+    reason: Option<String>,
+    #[command(flatten)]
+    node: AdminClient,
+}
+
+#[derive(Args)]
+struct RevokeArgs {
+    /// A prepaid limit: API.LIMIT
+    limit: PrepaidName,
+    /// The id of the grant
+    #[arg(long, value_name = "ID")]
+    id: String,
+    #[command(flatten)]
+    node: AdminClient,
+}
+
+#[derive(Args)]
+struct StatementArgs {
+    /// A prepaid limit: API.LIMIT
+    limit: PrepaidName,
+    /// The customer as in `credits grant`, or @hash=HASH from a list or a notice
+    #[arg(value_name = "NAME=VALUE")]
+    words: Vec<String>,
+    #[command(flatten)]
+    node: AdminClient,
+}
+
+#[derive(Args)]
+struct BalancesArgs {
+    /// Only the balances of this API or limit
+    #[arg(value_name = "API|API.LIMIT")]
+    only: Option<String>,
+    #[command(flatten)]
+    paging: Paging,
+    #[command(flatten)]
+    node: AdminClient,
+}
+
+#[derive(Args)]
+struct GiveUpArgs {
+    /// A prepaid limit: API.LIMIT
+    limit: PrepaidName,
+    /// Confirm that its customers lose their credits
+    #[arg(long)]
+    yes: bool,
+    #[command(flatten)]
+    node: AdminClient,
+}
+
+#[derive(Clone)]
+struct PrepaidName {
+    api: String,
+    name: String,
+}
+
+/// What is wrong with the arguments.
+#[derive(Debug, thiserror::Error)]
+enum CreditsArgsError {
+    #[error("write API.LIMIT, such as shop.credits")]
+    Limit,
+    #[error("the last word must be the amount, a whole number such as 5000")]
+    Amount,
+    #[error("name the customer as NAME=VALUE, such as account=acme, and each attribute once")]
+    Customer,
+    #[error(
+        "this drops the credits of all customers of the limit for good. Save them with `tollkeeper credits export`, and confirm with --yes"
+    )]
+    Unconfirmed,
+}
+
+impl FromStr for PrepaidName {
+    type Err = CreditsArgsError;
+
+    fn from_str(text: &str) -> Result<Self, CreditsArgsError> {
+        let (api, name) = text.split_once('.').ok_or(CreditsArgsError::Limit)?;
+        Ok(Self { api: api.to_owned(), name: name.to_owned() })
+    }
+}
+
+impl CreditsCommand {
+    pub(super) fn run(self) -> ExitCode {
+        let done = match self.action {
+            CreditsAction::Grant(grant) => grant.run(),
+            CreditsAction::Revoke(revoke) => Ok(revoke.run()),
+            CreditsAction::Show(show) => show.run(),
+            CreditsAction::List(list) => Ok(list.run()),
+            CreditsAction::Import(import) => Ok(import.run::<Grants>("")),
+            CreditsAction::Export(export) => Ok(export.run::<Grants>()),
+            CreditsAction::GiveUp(give_up) => give_up.run(),
+        };
+        done.unwrap_or_else(|error| fail(&error.to_string()))
+    }
+}
+
+impl GrantArgs {
+    fn run(self) -> Result<ExitCode, CreditsArgsError> {
+        let (amount, customer) = self.words.split_last().ok_or(CreditsArgsError::Amount)?;
+        let amount: u64 = amount.parse().map_err(|_| CreditsArgsError::Amount)?;
+        let key = key_of(customer)?;
+        let body = json!({
+            "api": self.limit.api,
+            "limit": self.limit.name,
+            "key": key,
+            "id": self.id,
+            "amount": amount,
+            "expires": self.expires,
+            "reason": self.reason,
+        });
+        Ok(self.node.show(self.node.post_within("/v1/credits/grant", &body, TIME_MAX), tell))
+    }
+}
+
+impl RevokeArgs {
+    fn run(self) -> ExitCode {
+        let body = json!({ "api": self.limit.api, "limit": self.limit.name, "id": self.id });
+        self.node.show(self.node.post_within("/v1/credits/revoke", &body, TIME_MAX), tell)
+    }
+}
+
+impl StatementArgs {
+    fn run(self) -> Result<ExitCode, CreditsArgsError> {
+        let key = key_of(&self.words)?;
+        let body = json!({ "api": self.limit.api, "limit": self.limit.name, "key": key });
+        let answer = self.node.post_within("/v1/credits/show", &body, TIME_MAX);
+        Ok(self.node.conclude(answer, |statement: CreditStatement| {
+            (statement_text(&statement), if statement.books.granted == 0 { ABSENT } else { 0 })
+        }))
+    }
+}
+
+impl BalancesArgs {
+    fn run(self) -> ExitCode {
+        let mut names = self.only.iter().flat_map(|only| only.splitn(2, '.'));
+        let select = [("api", names.next()), ("limit_name", names.next())];
+        self.node.show(self.paging.read(&self.node, &select), list_text)
+    }
+}
+
+impl GiveUpArgs {
+    fn run(self) -> Result<ExitCode, CreditsArgsError> {
+        if !self.yes {
+            return Err(CreditsArgsError::Unconfirmed);
+        }
+        let body = json!({ "api": self.limit.api, "limit": self.limit.name });
+        let answer = self.node.post_within("/v1/credits/give-up", &body, TIME_MAX);
+        Ok(self.node.show(answer, |dropped: CreditsGivenUp| {
+            format!("gave up {}", count(dropped.customers, "balance"))
+        }))
+    }
+}
+
+impl Page for CreditList {
+    const PATH: &str = "/v1/credits";
+
+    fn count(&self) -> usize {
+        self.statements.len()
+    }
+
+    fn next(&self) -> Option<&str> {
+        self.next.as_deref()
+    }
+
+    fn append(&mut self, page: Self) {
+        self.statements.extend(page.statements);
+        self.voided.extend(page.voided);
+        self.all = page.all;
+        self.next = page.next;
+    }
+}
+
+/// A customer as JSON. The one balance of a limit without `per` has no attributes.
+fn key_of(words: &[String]) -> Result<Value, CreditsArgsError> {
+    if words.iter().all(|word| word == "*") {
+        return Ok(json!("*"));
+    }
+    let attributes: Option<Vec<Attribute>> = words.iter().map(|word| word.parse().ok()).collect();
+    let key = attributes.and_then(|attributes| object(&attributes).ok());
+    key.map(Value::Object).ok_or(CreditsArgsError::Customer)
+}
+
+/// Prints the warning of a receipt, and returns its message.
+fn tell(receipt: CreditReceipt) -> String {
+    if let Some(warning) = &receipt.warning {
+        warn(&format!("warning: {warning}"));
+    }
+    receipt.message
+}
+
+fn customer_text(statement: &CreditStatement) -> String {
+    if statement.named { pairs(&statement.key) } else { format!("{HASH}={}", statement.hash) }
+}
+
+/// A row of a table: a name, the books, and two more cells.
+fn row(name: &str, books: CreditBooks, more: [&str; 2]) -> [String; 9] {
+    [
+        name.to_owned(),
+        books.granted.to_string(),
+        books.used.to_string(),
+        books.expired.to_string(),
+        books.revoked.to_string(),
+        books.balance.to_string(),
+        books.reserved.to_string(),
+        more[0].to_owned(),
+        more[1].to_owned(),
+    ]
+}
+
+fn heading(name: &str, more: [&str; 2]) -> [String; 9] {
+    [name, "granted", "used", "expired", "revoked", "balance", "reserved", more[0], more[1]]
+        .map(str::to_owned)
+}
+
+/// The columns of a [`row`] that have numbers.
+const NUMBERS: [usize; 6] = [1, 2, 3, 4, 5, 6];
+
+fn statement_text(statement: &CreditStatement) -> String {
+    let CreditStatement { api, limit, books, debt, .. } = statement;
+    let mut text =
+        format!("{api}.{limit} · {} · balance {}\n", customer_text(statement), books.balance);
+    let mut rows = vec![heading("grant", ["expires", "reason"])];
+    for grant in &statement.grants {
+        rows.push(row(
+            &grant.id,
+            grant.books,
+            [grant.expires.as_deref().unwrap_or("never"), grant.reason.as_str()],
+        ));
+    }
+    rows.push(row("(all)", *books, ["", ""]));
+    text.push_str(&if books.granted == 0 {
+        "no grants\n".to_owned()
+    } else {
+        table(&rows, &NUMBERS)
+    });
+
+    let listed =
+        statement.grants.iter().map(|grant| grant.books.granted).fold(0, u64::saturating_add);
+    if listed < books.granted {
+        text.push_str("the sums include grants that ended more than 400 days ago\n");
+    }
+    if *debt > 0 {
+        text.push_str(&format!("debt {debt}, which the next grant pays first\n"));
+    }
+    for gap in &statement.gaps {
+        text.push_str(&format!("gap from {} to {}: {}\n", gap.from, gap.to, gap.cause));
+    }
+    text
+}
+
+fn list_text(list: CreditList) -> String {
+    if list.statements.is_empty() {
+        return "no balances".to_owned();
+    }
+    let mut rows = Vec::new();
+    for statement in &list.statements {
+        let limit = format!("{}.{}", statement.api, statement.limit);
+        let gaps = statement.gaps.len().to_string();
+        rows.push(row(&customer_text(statement), statement.books, [limit.as_str(), gaps.as_str()]));
+    }
+    rows.sort_unstable();
+    rows.insert(0, heading("customer", ["limit", "gaps"]));
+    table(&rows, &NUMBERS) + &more(list.statements.len(), list.all, list.next.as_deref())
+}

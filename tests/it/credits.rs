@@ -1,0 +1,231 @@
+//! `tollkeeper credits`: what sellers and operators do with prepaid balances.
+
+use std::net::TcpListener;
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use serde_json::{Value, json};
+use tollkeeper_testkit::{Daemon, Directory, Fleet, Output, Starting, http};
+
+use crate::webhook::{SECRET, receive};
+
+const POLICY: &str = "schema = 1
+[api.shop]
+subject.account = ['api_key']
+limit.credits = { per = ['account'], prepaid = true, low = 10 }
+[api.other]
+limit.coins = { per = ['account'], prepaid = true }
+";
+
+const GRANT: &str = "credits grant shop.credits account=acme 100 --id o1";
+const SHOW: &str = "credits show shop.credits account=acme";
+
+fn starting(directory: &Directory, policy: &str, flags: &[&str]) -> Starting {
+    let policy = directory.write("policy.toml", policy);
+    let data = directory.0.join("data").display().to_string();
+    Starting::new(
+        &[
+            &["--listen", "127.0.0.1:0", "--policy", policy.as_str(), "--data", data.as_str()][..],
+            flags,
+        ]
+        .concat(),
+    )
+}
+
+fn serve(directory: &Directory) -> Daemon {
+    starting(directory, POLICY, &[]).ready()
+}
+
+fn operate(daemon: &Daemon, line: &str) -> Output {
+    daemon.admin_command(&line.split(' ').collect::<Vec<_>>())
+}
+
+#[track_caller]
+fn answer(daemon: &Daemon, line: &str) -> Value {
+    serde_json::from_str(&operate(daemon, &format!("{line} --json")).ok().stdout).unwrap()
+}
+
+#[track_caller]
+fn assert_refused(daemon: &Daemon, line: &str, words: &str) {
+    let output = operate(daemon, line);
+    assert!(output.code == 2 && output.stderr.contains(words), "{output:?}");
+}
+
+fn spend(daemon: &Daemon, units: &str) {
+    daemon.ask(&["check", "shop", "/", "account=acme", "--count", units]).ok();
+}
+
+#[test]
+fn a_grant_counts_once_and_a_revocation_takes_back_the_rest() {
+    let directory = Directory::new("credits-grant");
+    let daemon = serve(&directory);
+    assert_eq!(operate(&daemon, SHOW).code, 1);
+    assert_eq!(answer(&daemon, GRANT)["outcome"], "granted");
+    assert_eq!(answer(&daemon, GRANT)["outcome"], "repeated");
+    assert_refused(&daemon, &GRANT.replace("100", "101"), "another amount");
+    let other = r#"{"api":"shop","limit":"credits","key":{"account":"b"},"id":"o1","amount":100}"#;
+    assert_eq!(http::post(daemon.admin, "/v1/credits/grant", other).status, 409);
+
+    spend(&daemon, "30");
+    let revoked = operate(&daemon, "credits revoke shop.credits --id o1").ok().stdout;
+    assert!(revoked.contains("70 of 100 taken back, 30 used"), "{revoked}");
+    assert_eq!(answer(&daemon, "credits revoke shop.credits --id o2")["outcome"], "unknown_id");
+    assert_eq!(answer(&daemon, &GRANT.replace("o1", "o2"))["outcome"], "void");
+    let late = operate(&daemon, &GRANT.replace("o1", "o3 --expires 2020-01-01")).ok();
+    assert!(late.stderr.contains("has expired already"), "{late:?}");
+    assert_eq!(answer(&daemon, SHOW)["balance"], 0);
+}
+
+#[test]
+fn a_recorded_api_key_stands_for_its_account_and_is_not_stored() {
+    let directory = Directory::new("credits-key");
+    let daemon = serve(&directory);
+    let by_key = GRANT.replace("account=acme", "api_key=s3cret");
+    assert_refused(&daemon, &by_key, "not recorded");
+    let keys = directory.write("keys.csv", "api_key,account\ns3cret,acme\n");
+    operate(&daemon, &format!("identity import {keys} --api shop")).ok();
+    operate(&daemon, &by_key).ok();
+    assert_eq!(answer(&daemon, SHOW)["key"], json!({ "account": "acme" }));
+}
+
+#[test]
+fn orders_before_and_after_a_snapshot_survive_kills() {
+    let directory = Directory::new("credits-kill");
+    let mut daemon = serve(&directory);
+    operate(&daemon, GRANT).ok();
+    spend(&daemon, "30");
+    operate(&daemon, "snapshot now").ok();
+    operate(&daemon, &GRANT.replace("o1", "o2")).ok();
+    operate(&daemon, "credits revoke shop.credits --id o1").ok();
+    for _ in 0..2 {
+        daemon.kill();
+        drop(daemon);
+        daemon = serve(&directory);
+        let statement = answer(&daemon, SHOW);
+        assert_eq!(statement["balance"], 100);
+        assert_eq!(statement["revoked"], 70);
+        assert_eq!(statement["gaps"][0]["cause"], "crash");
+    }
+}
+
+#[test]
+fn the_101st_open_grant_is_refused() {
+    let directory = Directory::new("credits-many");
+    let daemon = serve(&directory);
+    let import = |count: u32| {
+        let rows: Vec<String> =
+            (0..count).map(|id| format!("shop.credits,acme,g{id},1\n")).collect();
+        let text = format!("limit,account,id,amount\n{}", rows.concat());
+        format!("credits import {}", directory.write("grants.csv", &text))
+    };
+    assert_refused(&daemon, &import(101), "at most 100 open grants");
+    assert_eq!(answer(&daemon, &import(100))["added"], 100);
+    assert_refused(&daemon, GRANT, "at most 100 open grants");
+}
+
+#[test]
+fn a_policy_may_not_orphan_balances() {
+    let directory = Directory::new("credits-orphan");
+    let daemon = serve(&directory);
+    operate(&daemon, GRANT).ok();
+    operate(&daemon, "snapshot now").ok();
+    drop(daemon);
+    let renamed = POLICY.replace("limit.credits", "limit.wallet");
+    let log = starting(&directory, &renamed, &[]).or_ended().err().unwrap();
+    assert!(log.contains("credits give-up shop.credits"), "{log}");
+
+    let daemon = serve(&directory);
+    let apply = |text: &str| format!("policy apply {}", directory.write("new.toml", text));
+    assert_refused(&daemon, &apply(&renamed), "was = \"credits\"");
+    operate(&daemon, &apply(&renamed.replace("low = 10", "was = 'credits'"))).ok();
+    assert_eq!(answer(&daemon, "credits show shop.wallet account=acme")["balance"], 100);
+    assert_refused(&daemon, "credits give-up shop.wallet", "--yes");
+    assert_eq!(answer(&daemon, "credits give-up shop.wallet --yes")["customers"], 1);
+    operate(&daemon, &apply(&renamed)).ok();
+}
+
+#[test]
+fn credits_need_their_own_right_for_their_api() {
+    let directory = Directory::new("credits-rights");
+    let daemon = serve(&directory);
+    let [ops, hook, gateway] = ["ops", "hook", "gateway"]
+        .map(|name| directory.write(name, &format!("{name}-0123456789abcdef")));
+    operate(&daemon, &format!("principal add ops --rights all --secret {ops}")).ok();
+    let add = format!("principal add --token-file {ops}");
+    operate(&daemon, &format!("{add} hook --rights credits --api shop --secret {hook}")).ok();
+    operate(&daemon, &format!("{add} gateway --rights check,peek,adjust --secret {gateway}")).ok();
+
+    assert_refused(&daemon, &format!("{GRANT} --token-file {gateway}"), "credits");
+    operate(&daemon, &format!("{GRANT} --token-file {hook}")).ok();
+    let foreign = GRANT.replace("shop.credits", "other.coins");
+    assert_refused(&daemon, &format!("{foreign} --token-file {hook}"), "other");
+    operate(&daemon, &format!("{foreign} --token-file {ops}")).ok();
+    assert_eq!(answer(&daemon, &format!("credits list --token-file {hook}"))["all"], 1);
+    assert_refused(
+        &daemon,
+        &format!("credits give-up shop.credits --yes --token-file {hook}"),
+        "admin",
+    );
+}
+
+#[test]
+fn an_export_moves_every_unit_and_changes_nothing_at_home() {
+    const GRANTS: &str = "limit;account;id;amount;used;expires;revoked
+shop.credits;acme;007;100;30;2090-01-01;
+shop.credits;acme;007;100;30;2090-01-01;
+shop.credits;acme;b;50;20;;yes
+shop.credits;acme;c;40;5;2020-01-01;
+shop.credits;Müller;d;10;25;;
+shop.credits;;late;;;;yes
+";
+    let directories = ["credits-from", "credits-to"].map(Directory::new);
+    let [from, to] = directories.each_ref().map(serve);
+    let import = |text: &str| format!("credits import {}", directories[0].write("grants", text));
+    assert_refused(
+        &from,
+        &import(&format!("{GRANTS}shop.credits;acme;b;51;;;\n")),
+        "Nothing was changed",
+    );
+    assert_eq!(answer(&from, &import(GRANTS))["added"], 5);
+
+    let balances = operate(&from, "credits list").ok().stdout;
+    assert!(balances.contains("-15"), "{balances}");
+    for format in ["csv", "jsonl"] {
+        let export = operate(&from, &format!("credits export --format {format}")).ok().stdout;
+        assert_eq!(answer(&from, &import(&export))["unchanged"], 5);
+        operate(&to, &import(&export)).ok();
+        assert_eq!(operate(&to, "credits list").ok().stdout, balances);
+    }
+    assert_eq!(answer(&to, SHOW)["grants"][1]["id"], "007");
+    assert_eq!(answer(&to, &GRANT.replace("o1", "late"))["outcome"], "void");
+}
+
+#[test]
+fn a_low_balance_is_noticed_once_for_each_top_up() {
+    let directory = Directory::new("credits-low");
+    let secret = directory.write("secret", &BASE64_STANDARD.encode(SECRET));
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    listener.set_nonblocking(true).unwrap();
+    let url = format!("http://{}/hook", listener.local_addr().unwrap());
+    let daemon =
+        starting(&directory, POLICY, &["--webhook", &url, "--webhook-secret-file", &secret])
+            .ready();
+
+    let [first, second] = ["o1", "o2"].map(|id| {
+        operate(&daemon, &GRANT.replace("o1", id)).ok();
+        spend(&daemon, "100");
+        receive(&listener, 200)
+    });
+    assert_eq!(first["type"], "credits.low");
+    assert_eq!(first["data"]["attributes"], json!({ "account": "acme" }));
+    assert_eq!(second["data"]["balance"], 10);
+    assert_ne!(first["id"], second["id"]);
+}
+
+#[test]
+fn every_node_of_a_cluster_knows_a_grant_at_once() {
+    let fleet = Fleet::plan("credits-cluster", POLICY, 3).patient().started(3);
+    assert_eq!(answer(fleet.node(0), GRANT)["outcome"], "granted");
+    assert_eq!(answer(fleet.node(1), SHOW)["balance"], 100);
+    assert_eq!(answer(fleet.node(2), GRANT)["outcome"], "repeated");
+    fleet.assert_tables_are_equal();
+}
