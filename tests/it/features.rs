@@ -1,7 +1,7 @@
 //! Each feature that some release does not know, in both directions: a cluster refuses it while such a
 //! release is a member, and takes it afterwards even while a node is down.
 
-use tollkeeper_testkit::{Fleet, Output, binary, command, command_of, run};
+use tollkeeper_testkit::{Fleet, Output, binary, command, command_of, eventually, run};
 
 use crate::releases::binary_of_format;
 
@@ -90,8 +90,21 @@ const OF_FORMAT_5: &[Use] = &[
     Command("cluster forgive shop.plan"),
 ];
 
-const OF_FORMAT_6: &[Use] =
-    &[Policy("limit.more = { per = [], calendar = '9/day', keep = '9day', final_after = '1h' }")];
+/// What is new in the release of format 6. No policy may follow the grant, whose balance it would orphan.
+const OF_FORMAT_6: &[Use] = &[
+    Policy("limit.more = { per = [], calendar = '9/day', keep = '9day', final_after = '1h' }"),
+    Policy(
+        "meter.price = { input = 1, output = 6 }\nlimit.more = { meter = 'price', fixed = '9/day' }",
+    ),
+    Policy(
+        "limit.more = { calendar = '9/day', split = true, otherwise = 'rest' }\n\
+         limit.rest = { calendar = '9/day' }",
+    ),
+    Policy("limit.credits = { per = ['account'], prepaid = true }"),
+    Command("credits grant shop.credits account=acme 5000 --id order-1"),
+    Command("credits revoke shop.credits --id order-1"),
+    Command("principal add payments --rights credits --certificate"),
+];
 
 /// The features by the data format of the release that has brought them.
 const FEATURES: [(u8, &[Use]); 4] =
@@ -228,6 +241,29 @@ fn beside_format_3_a_cluster_takes_exactly_what_that_release_knows() {
 #[ignore = "needs the program of a release; .ci/run runs it"]
 fn beside_format_4_a_cluster_takes_exactly_what_that_release_knows() {
     takes_exactly_what_is_known(4);
+}
+
+#[test]
+#[ignore = "needs the program of a release; .ci/run runs it"]
+fn beside_format_5_a_cluster_refuses_plans_and_says_what_to_do() {
+    let Some(old) = binary_of_format(5) else { return };
+    let fleet = start_beside("features-5", &old);
+    assert_table_is_true(&fleet, &old, 5);
+    take(&fleet, 0, Command("principal add anonymous --rights all --certificate"));
+
+    for leader in [0, 2] {
+        fleet.make_leader(leader);
+        for feature in OF_FORMAT_6 {
+            // An election may be the first reason for a refusal.
+            eventually(|| {
+                let refused = feature.at(&fleet, 0);
+                assert_eq!(refused.code, 2, "{feature:?}: {refused:?}");
+                let is_clear =
+                    refused.stderr.contains("older version") && refused.stderr.contains("upgrade");
+                if is_clear { Ok(()) } else { Err((feature, refused)) }
+            });
+        }
+    }
 }
 
 /// The older node is up, then down, then upgraded and down. At last another older node is to be added.

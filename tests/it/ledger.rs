@@ -16,5 +16,11 @@ mod faults;
 
 mod ids;
 
+mod price_list;
+
+mod plans;
+
+mod weights;
+
 pub(crate) use callers::{Callers, Clock, POLICY, Work};
 pub(crate) use totals::Totals;

@@ -12,7 +12,7 @@ use tollkeeper_testkit::{eventually, until};
 
 use super::callers::{Callers, OVERAGE_MAX, Work};
 use super::model::{Ledger, Span, Told};
-use super::site::Site;
+use super::site::{Site, back_up, restore};
 use super::totals::{Gap, Row, Totals};
 use crate::wires::{NODES, Wire};
 
@@ -256,9 +256,9 @@ impl Trial {
                 site.fleet.stop(node);
             }
             Fault::Restore => {
-                let backup = site.back_up();
+                let backup = back_up(&site.fleet);
                 sleep(2 * SECOND);
-                site.restore(&backup);
+                restore(&mut site.fleet, &backup);
             }
         }
 

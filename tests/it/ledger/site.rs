@@ -85,32 +85,6 @@ impl Site {
         std::fs::remove_file(disk_switch(&self.fleet, node)).unwrap();
     }
 
-    /// Returns the path of the backup.
-    pub(super) fn back_up(&self) -> String {
-        let path = self.fleet.directory.0.join("backup").display().to_string();
-        self.fleet.until("a backup", |fleet| {
-            (fleet.at_leader(&["backup", &path]).code == 0).then_some(())
-        });
-        path
-    }
-
-    /// Destroys all nodes, and makes a new cluster from a backup.
-    pub(super) fn restore(&mut self, backup: &str) {
-        let fleet = &mut self.fleet;
-        for node in 0..NODES {
-            fleet.kill(node);
-            std::fs::remove_dir_all(fleet.data(node)).unwrap();
-        }
-
-        let mut restore = command(["restore", backup, "--cluster", "test"]);
-        restore.args(["--data", &fleet.data(0), "--member", &fleet.member(0)]);
-        run(restore.envs(fleet.environment[0].clone())).ok();
-        fleet.restart(&[0]);
-        fleet.await_ready();
-        fleet.join(1);
-        fleet.join(2);
-    }
-
     /// Waits until no running node has anything left to tell the log.
     pub(super) fn await_no_debts(&self) {
         for node in self.fleet.running() {
@@ -122,6 +96,29 @@ impl Site {
             self.fleet.until("no doubts", |_| (!debts.exists()).then_some(()));
         }
     }
+}
+
+/// Returns the path of the backup.
+pub(super) fn back_up(fleet: &Fleet) -> String {
+    let path = fleet.directory.0.join("backup").display().to_string();
+    fleet.until("a backup", |fleet| (fleet.at_leader(&["backup", &path]).code == 0).then_some(()));
+    path
+}
+
+/// Destroys all nodes, and makes a new cluster from a backup.
+pub(super) fn restore(fleet: &mut Fleet, backup: &str) {
+    for node in 0..NODES {
+        fleet.kill(node);
+        std::fs::remove_dir_all(fleet.data(node)).unwrap();
+    }
+
+    let mut restore = command(["restore", backup, "--cluster", "test"]);
+    restore.args(["--data", &fleet.data(0), "--member", &fleet.member(0)]);
+    run(restore.envs(fleet.environment[0].clone())).ok();
+    fleet.restart(&[0]);
+    fleet.await_ready();
+    fleet.join(1);
+    fleet.join(2);
 }
 
 /// The disk of a node hangs while this file exists.
