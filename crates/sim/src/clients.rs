@@ -6,6 +6,7 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 use tollkeeper_engine::charge::Amend;
+use tollkeeper_engine::credits::Books;
 use tollkeeper_engine::decision::Verdict;
 use tollkeeper_engine::group::{AppliedGroup, Command, Group, Operands, Outcome, Undecided};
 use tollkeeper_engine::permit::PermitId;
@@ -85,6 +86,8 @@ pub(super) struct Tally {
     pub(super) with_gaps: u64,
     /// Requests that a later link of a chain has paid.
     pub(super) fallbacks: u64,
+    /// The sum of all prepaid balances.
+    pub(super) books: Books,
 }
 
 impl Client {

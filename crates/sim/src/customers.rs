@@ -229,7 +229,7 @@ impl Customers {
 
     fn reserve(&mut self, world: &mut World, who: Who<'_>) {
         let Some((node, charges)) = self.resolve(world, who, 0) else { return };
-        let terms = vec![Terms { meter: 0, each: 1, unsettled: Unsettled::Kept }; charges.len()];
+        let terms = vec![Terms::plain(0, 1, Unsettled::Kept); charges.len()];
         let amounts = vec![Amount { meter: Meter(1), amount: 1000, at_least: 1 }];
         let steps = vec![Step::Reserve { amounts, terms, lease: Some(Nanos::from_millis(50)) }];
         let commands = vec![Command::Reservation { charges: charges.len() as u16, id: None }];

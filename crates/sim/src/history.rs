@@ -105,6 +105,7 @@ pub(super) struct Oracle {
     pub(super) has_payers: bool,
     /// Whether the callers' ledger judges the run. Only then do nodes keep their debts on disk.
     pub(super) has_buyers: bool,
+    pub(super) has_subscribers: bool,
     pub(super) totals: Billed,
     pub(super) chains: Chains,
     pub(super) restores: u64,
@@ -139,6 +140,7 @@ impl Oracle {
             shares: Shares::default(),
             has_payers: false,
             has_buyers: false,
+            has_subscribers: false,
             totals: Billed::default(),
             chains: Chains::default(),
             restores: 0,

@@ -3,6 +3,7 @@
 //!
 //! The invariants need policies with rising numbers, which real versions are not. So a change in the
 //! log is just a number here. Each node makes a real policy and a real identity of it.
+//! Only orders for credits are in the log as the product writes them.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -46,6 +47,7 @@ pub(super) struct SimHost {
     has_callers: bool,
     has_payers: bool,
     has_buyers: bool,
+    has_subscribers: bool,
     real: ServiceHost,
     /// A hash of the records, as a snapshot has them.
     records: AtomicU64,
@@ -65,8 +67,19 @@ impl SimHost {
         private_bytes.into_iter().for_each(|bytes| real.service.set_private_bytes(bytes));
         let (records, last) = Default::default();
         let has_buyers = oracle.lock().unwrap().has_buyers;
-        let host =
-            Self { has_buyers, node, is_old, has_callers, has_payers, real, records, last, oracle };
+        let has_subscribers = oracle.lock().unwrap().has_subscribers;
+        let host = Self {
+            has_buyers,
+            has_subscribers,
+            node,
+            is_old,
+            has_callers,
+            has_payers,
+            real,
+            records,
+            last,
+            oracle,
+        };
         host.put_in_force(limits::FIRST_POLICY, Now::default());
         host
     }
@@ -81,6 +94,7 @@ impl SimHost {
             "schema = 1\n[api.sim]\nsubject.account = ['key']\n\
              limit.of_{number} = {{ per = ['account'], level = 1 }}\n{}",
             match self.has_callers {
+                true if self.has_subscribers => super::subscribers::POLICY.to_owned(),
                 true if self.has_buyers => super::buyers::POLICY.to_owned(),
                 true if self.has_payers => payers::policy(number),
                 true => callers::POLICY.to_owned(),
@@ -96,6 +110,10 @@ impl SimHost {
         let change = encode_change(&change.with_hashed_identity(self.state().seed()));
         self.real.change(&[&[OPERATOR_CHANGE], &change[..]].concat(), now).unwrap();
         self.hash_records();
+    }
+
+    fn is_order(&self, change: &[u8]) -> bool {
+        self.has_subscribers && change.len() > size_of::<u64>()
     }
 
     fn hash_records(&self) {
@@ -152,6 +170,9 @@ impl Host for SimHost {
     }
 
     fn rules_of(&self, mut change: &[u8]) -> u8 {
+        if self.is_order(change) {
+            return self.real.rules_of(change);
+        }
         match change.try_get_u64_le() {
             Ok(version) if version >= NEW_POLICIES => version.to_le_bytes()[0],
             _ => 1,
@@ -159,6 +180,9 @@ impl Host for SimHost {
     }
 
     fn change(&self, mut change: &[u8], now: Now) -> Result<ChangeResult, String> {
+        if self.is_order(change) {
+            return self.real.change(change, now);
+        }
         if self.is_old && self.rules_of(change) > 1 {
             let why = format!("old node {} got a change that it does not know", self.node);
             self.oracle.lock().unwrap().require(Err(why));
@@ -173,6 +197,9 @@ impl Host for SimHost {
     }
 
     fn check_change(&self, change: &[u8]) -> Result<(), String> {
+        if self.is_order(change) {
+            return self.real.check_change(change);
+        }
         if change.len() == 8 { Ok(()) } else { Err("the change has another length".to_owned()) }
     }
 

@@ -17,11 +17,13 @@
 //!
 //! A run *with totals* has `payers` in their place, whose limits have `keep` or are links of a chain.
 //!
+//! A run *with plans* has `subscribers`, who use a split chain and buy credits for it.
+//!
 //! `seats` has runs of its own, in which a node loses its disk and replaces itself.
 //!
 //! ```text
 //! cargo test -p tollkeeper-sim                             # a few seeds
-//! TOLLKEEPER_SIM_SEEDS=1000 .ci/long campaign shares outages totals bills seats  # many, in an optimized build
+//! TOLLKEEPER_SIM_SEEDS=1000 .ci/long campaign shares outages totals bills plans seats  # many, in an optimized build
 //! TOLLKEEPER_SIM_SEED=7 cargo test -p tollkeeper-sim tests::seeds -- --nocapture    # with its trace
 //! ```
 //!
@@ -58,6 +60,7 @@ mod seats;
 mod situations;
 mod strangers;
 mod streams;
+mod subscribers;
 mod tests;
 mod timeouts;
 mod tuning;

@@ -79,7 +79,7 @@ pub(super) fn charge_of(service: &Service, path: &str, user: usize, now: Now) ->
     charges_of(service, path, user, now)[0]
 }
 
-fn charges_of(service: &Service, path: &str, user: usize, now: Now) -> Vec<Charge> {
+pub(super) fn charges_of(service: &Service, path: &str, user: usize, now: Now) -> Vec<Charge> {
     let (loaded, mut charges) = (service.loaded(), Vec::new());
     let (till, context) = (loaded.policy.handle_of("till", None).unwrap(), loaded.context(now));
     with_request(till, path, user, |request| {
@@ -89,12 +89,12 @@ fn charges_of(service: &Service, path: &str, user: usize, now: Now) -> Vec<Charg
     charges
 }
 
-fn reserve(units: u64, charges: usize) -> Step {
-    let terms = vec![Terms { meter: 0, each: 1, unsettled: Unsettled::Kept }; charges];
+pub(super) fn reserve(units: u64, charges: usize) -> Step {
+    let terms = vec![Terms::plain(0, 1, Unsettled::Kept); charges];
     Step::Reserve { amounts: vec![Amount::exactly(Meter(1), units)], terms, lease: None }
 }
 
-fn conclusion(id: ReservationId, used: u64) -> Step {
+pub(super) fn conclusion(id: ReservationId, used: u64) -> Step {
     let settle = Step::Settle { id, amounts: vec![Amount::exactly(Meter(1), used)] };
     if used == 0 { Step::Cancel(id) } else { settle }
 }

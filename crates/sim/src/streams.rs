@@ -66,7 +66,7 @@ impl Stream {
         };
         *id = id.following();
         let amounts = vec![Amount::exactly(Meter(1), self.random.between(1, 100))];
-        let terms = vec![Terms { meter: 0, each: 1, unsettled: Unsettled::Returned }];
+        let terms = vec![Terms::plain(0, 1, Unsettled::Returned)];
         Group {
             is_followed: false,
             calls: Vec::new(),

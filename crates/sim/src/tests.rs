@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use tollkeeper_disk::faulty;
+use tollkeeper_engine::credits::Books;
 use tollkeeper_engine::dose::tiered;
 use tollkeeper_engine::group::{Command, Group};
 
@@ -67,6 +68,7 @@ struct Campaign {
     finals: u64,
     with_gaps: u64,
     fallbacks: u64,
+    books: Books,
 }
 
 impl Campaign {
@@ -118,6 +120,7 @@ impl Campaign {
         self.finals += report.tally.finals;
         self.with_gaps += report.tally.with_gaps;
         self.fallbacks += report.tally.fallbacks;
+        self.books = self.books + report.tally.books;
         for (fault, times) in &report.fired {
             *self.fired.entry(*fault).or_default() += times;
         }
@@ -150,6 +153,7 @@ impl Campaign {
                 Scenario::Outages => "outages_seeds",
                 Scenario::Totals => "totals_seeds",
                 Scenario::Bills => "bills_seeds",
+                Scenario::Plans => "plans_seeds",
                 _ => "seeds",
             };
             let seed = first.split(':').next().unwrap_or_default().trim_start_matches("seed ");
@@ -176,6 +180,13 @@ impl Campaign {
         let Self {
             allowed, from_memory, waited, written_off, local, charged_late, dropped, ..
         } = self;
+        if matches!(scenario, Scenario::Plans) {
+            let books = self.books;
+            println!("{allowed} checks were allowed; all balances together have {books:?}");
+            return assert!(
+                books.used > 0 && books.expired > 0 && books.revoked > 0 && *unknown > 0
+            );
+        }
         if matches!(scenario, Scenario::Bills) {
             let Self { finals, with_gaps, .. } = *self;
             println!("{allowed} tries were allowed; {with_gaps} of {finals} totals have a gap");
@@ -266,6 +277,18 @@ fn bills_seeds() {
 #[ignore = "takes long; .ci/long runs it"]
 fn bills_campaign() {
     run_campaign(Scenario::Bills);
+}
+
+/// Plan, credits and overage have what their customer was told, and the books balance.
+#[test]
+fn plans_seeds() {
+    run_seeds(Scenario::Plans, tiered(2, 4, 300));
+}
+
+#[test]
+#[ignore = "takes long; .ci/long runs it"]
+fn plans_campaign() {
+    run_campaign(Scenario::Plans);
 }
 
 /// Each total is what the log has charged, and a final one never changes. The right links pay.

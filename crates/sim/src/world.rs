@@ -5,6 +5,7 @@ mod billing;
 mod firing;
 mod ledger;
 mod outages;
+mod selling;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -32,6 +33,7 @@ use super::node::{Node, RunningNode, id, member};
 use super::payers::Payer;
 use super::plans::{self, Plan};
 use super::random::Random;
+use super::subscribers::Subscriber;
 use super::tuning::SMALL;
 use firing::FaultEnd;
 
@@ -76,6 +78,8 @@ pub(super) struct World {
     payers: Vec<Payer>,
     /// Only a run with a ledger has these.
     buyers: Option<Buyers>,
+    /// Only a run with plans has these.
+    subscribers: Vec<Subscriber>,
     /// Whether its faults must leave no gap.
     is_mild: bool,
     /// How far the time of its leaders was from the true one.
@@ -152,6 +156,7 @@ impl World {
             callers: None,
             payers: Vec::new(),
             buyers: None,
+            subscribers: Vec::new(),
             is_mild: false,
             skew: Default::default(),
             policy: FIRST_POLICY,
@@ -285,6 +290,12 @@ impl World {
         let mut payers = core::mem::take(&mut self.payers);
         payers.iter_mut().for_each(|payer| payer.step(self, asks));
         self.payers = payers;
+
+        let mut subscribers = core::mem::take(&mut self.subscribers);
+        for subscriber in &mut subscribers {
+            subscriber.step(self, asks);
+        }
+        self.subscribers = subscribers;
     }
 
     /// Advances everything by one millisecond.
@@ -475,6 +486,7 @@ impl World {
             && (recovery::settles(&self.applied(), waiting(clients)).is_err()
                 || self.has_open_reservations()
                 || !self.payers.iter().all(Payer::is_done)
+                || !self.subscribers.iter().all(Subscriber::is_done)
                 || self.callers.as_ref().is_some_and(|callers| !callers.is_done())
                 || self.customers.as_ref().is_some_and(|it| !it.is_done()))
         {
@@ -486,6 +498,8 @@ impl World {
             self.check_local().map_err(|violation| violation.0)
         } else if self.buyers.is_some() {
             self.check_ledger().map_err(|wrong| wrong.0)
+        } else if !self.subscribers.is_empty() {
+            self.check_plans().map_err(|wrong| wrong.0)
         } else if !self.payers.is_empty() {
             self.check_totals().map_err(|wrong| wrong.0)
         } else {
@@ -532,6 +546,8 @@ pub(super) enum Scenario {
     Totals,
     /// The same, judged by what callers were told.
     Bills,
+    /// A split chain with a prepaid balance.
+    Plans,
 }
 
 /// Runs a seed on this thread.
@@ -540,7 +556,7 @@ pub(super) fn run(seed: u64, scenario: Scenario, is_verbose: bool) -> Report {
     let mut world = World::new(seed, is_verbose);
     let count = match scenario {
         Scenario::Shares => 1,
-        Scenario::Outages | Scenario::Totals | Scenario::Bills => 0,
+        Scenario::Outages | Scenario::Totals | Scenario::Bills | Scenario::Plans => 0,
         _ => CLIENTS,
     };
     match scenario {
@@ -550,6 +566,7 @@ pub(super) fn run(seed: u64, scenario: Scenario, is_verbose: bool) -> Report {
         Scenario::Outages => world.add_callers(seed),
         Scenario::Totals => world.add_payers(seed),
         Scenario::Bills => world.add_buyers(seed),
+        Scenario::Plans => world.add_subscribers(seed),
     }
     let mut clients: Vec<Client> =
         (0..count).map(|number| Client::new(number, world.random.fork())).collect();

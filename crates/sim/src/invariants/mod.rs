@@ -11,6 +11,7 @@ pub(super) mod over_admission;
 pub(super) mod performed_once;
 pub(super) mod permits;
 pub(super) mod policy;
+pub(super) mod price_list;
 pub(super) mod recovery;
 pub(super) mod redis_sum;
 pub(super) mod request_ids;

@@ -16,7 +16,7 @@ use crate::invariants::totals::WrongTotal;
 
 use super::{FAULTS_FROM, FAULTS_UNTIL, REPORTS_ARRIVE, World};
 
-const DAY: u32 = 86_400;
+pub(super) const DAY: u32 = 86_400;
 
 /// These leave no gap, unless requests pass uncounted.
 const MILD: [Fault; 5] =
@@ -157,7 +157,7 @@ impl World {
 }
 
 /// The sum of the totals that these charges have in these days.
-fn row(totals: &Totals, charges: &[Charge], days: &[Window]) -> Row {
+pub(super) fn row(totals: &Totals, charges: &[Charge], days: &[Window]) -> Row {
     let head = totals.head();
     let window = Window { opens_at: days[0].opens_at, ends_at: days[days.len() - 1].ends_at };
     let mut row = Row { window, units: 0, gaps: Vec::new() };
