@@ -25,7 +25,7 @@ const HABITS: [Habit; 4] = [
     Habit {
         what: "closure parameters called `of` or `it`",
         instead: "name a parameter for what it is",
-        count: 567,
+        count: 563,
         find: vague_parameters,
     },
     Habit {
@@ -37,7 +37,7 @@ const HABITS: [Habit; 4] = [
     Habit {
         what: "results whose error is a `String`",
         instead: "give the error a type",
-        count: 274,
+        count: 272,
         find: text_errors,
     },
     Habit {

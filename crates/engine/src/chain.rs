@@ -14,6 +14,7 @@
 use super::charge::{Charge, ChargeOn, Effect, Link};
 use super::decision::Reading;
 use super::kinds::CounterStorage;
+use super::quota::Quota;
 
 /// The most links of a chain.
 pub const LINKS_MAX: u8 = 3;
@@ -106,6 +107,19 @@ pub fn choose(charges: &[Charge], readings: &mut [Reading]) {
             readings[index].effect = charges[index].effect;
         }
     }
+}
+
+/// Whether two charges are for one counter, or are links of one chain.
+pub fn are_linked(one: &Charge, other: &Charge) -> bool {
+    let links = one.on.link().zip(other.on.link());
+    one.key == other.key || links.is_some_and(|(one, other)| one.chain == other.chain)
+}
+
+/// Whether a charge has no units, and no other link of its chain has any.
+#[inline(always)]
+pub fn is_all_blocked(charge: &Charge, all: &[Charge]) -> bool {
+    let is_blocked = |charge: &Charge| matches!(charge.quota, Quota::Blocked(_));
+    is_blocked(charge) && all.iter().filter(|other| are_linked(other, charge)).all(is_blocked)
 }
 
 /// Whether two charges are on one counter.

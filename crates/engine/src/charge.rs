@@ -1,6 +1,5 @@
 //! What a check charges: resolved charges, after all rules of the policy have been applied.
 
-use super::decision::Reading;
 use super::key::Key;
 use super::kinds::Fill;
 use super::quota::{Kind, Quota};
@@ -174,12 +173,6 @@ impl Charge {
         self.on
             .link()
             .map_or(self, |link| Self { on: ChargeOn::Link(Link { sharing, ..link }), ..self })
-    }
-
-    /// The units that it takes if it pays: its cost, or in a split chain its part of that.
-    #[inline(always)]
-    pub fn part(&self, reading: &Reading) -> u64 {
-        if self.on.split_chain().is_some() { reading.cost.min(self.cost) } else { self.cost }
     }
 
     /// Whether it is on a prepaid balance.

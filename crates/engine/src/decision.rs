@@ -2,7 +2,7 @@
 
 use core::fmt;
 
-use super::charge::{Effect, LimitId};
+use super::charge::{Charge, Effect, LimitId};
 use super::kinds::{Fill, NextUnit};
 use super::permit::Permit;
 use super::quota::Quota;
@@ -90,6 +90,11 @@ impl Reading {
     /// Units that can still be charged now.
     pub fn remaining(&self) -> u64 {
         self.quota.remaining(self.fill)
+    }
+
+    /// The units that count against the quota.
+    pub fn used(&self) -> u64 {
+        self.fill.used().unwrap_or_else(|| self.limit().saturating_sub(self.remaining()))
     }
 
     /// Whether more than half of the quota is used. Every check asks, so this does not divide.
@@ -200,6 +205,14 @@ impl Reading {
     }
 }
 
+impl Charge {
+    /// The units that it takes if it pays: its cost, or in a split chain its part of that.
+    #[inline(always)]
+    pub fn part(&self, reading: &Reading) -> u64 {
+        if self.on.split_chain().is_some() { reading.cost.min(self.cost) } else { self.cost }
+    }
+}
+
 /// Which of `readings` is the binding one. If several are equal, it is the first, so callers list
 /// limits by name. Only an enforced limit is binding.
 #[inline(always)]
@@ -281,6 +294,11 @@ pub enum Refusal {
         "a prepaid balance cannot be reset or set; use `tollkeeper credits grant` or `tollkeeper credits revoke`"
     )]
     BalanceCannotBeSet,
+    /// Caller: an adjustment would be debt of a balance that does not exist.
+    #[error(
+        "the customer has had no grant, so nothing was charged; use `tollkeeper credits grant` first"
+    )]
+    NoGrant,
     /// Us: the check waited too long after it was resolved, and the calendar windows that it knows
     /// have ended.
     #[error("the check waited for longer than a calendar window lasts")]

@@ -48,6 +48,9 @@ pub mod command;
 pub mod totals;
 
 #[cfg(not(table_model))]
+mod billing;
+
+#[cfg(not(table_model))]
 pub mod credits;
 
 #[cfg(not(table_model))]

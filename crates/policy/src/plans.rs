@@ -24,8 +24,28 @@ fn assert_passes(text: &str) {
 
 #[test]
 fn every_recipe_passes_its_test() {
-    assert_eq!(recipes().len(), 5);
+    assert_eq!(recipes().len(), 4);
     recipes().into_iter().for_each(assert_passes);
+}
+
+#[test]
+fn credits_as_a_level_never_refill() {
+    assert_passes(
+        r#"schema = 1
+[api.shop.limit]
+plan = { per = ["account"], calendar = "1000/month", status = 402, otherwise = "credits" }
+credits = { per = ["account"], level = 100 }
+
+[[test]]
+api = "shop"
+steps = [
+  { send = "GET / account=acme", times = 1000, expect = "allow plan", remaining = { credits = 100 } },
+  { send = "GET / account=acme", times = 100, expect = "allow credits" },
+  { send = "GET / account=acme", expect = "deny plan", status = 402 },
+  { at = "31day", send = "GET / account=acme", expect = "allow plan", remaining = { credits = 0 } },
+]
+"#,
+    );
 }
 
 /// A policy with a state and overrides.
@@ -237,7 +257,7 @@ fn loss_of_last(text: &str, rates: &[f64]) -> f64 {
 fn a_small_tenant_is_never_denied_beside_a_large_one() {
     let shared = "schema = 1\n[api.shop]\nlog_attrs = ['tenant']\nlimit.all = { bucket = '100/s burst 1000' }";
     let rates = [500.0, 100.0, 60.0, 10.0, 5.0, 2.0];
-    assert_eq!(loss_of_last(recipes()[3], &rates), 0.0);
+    assert_eq!(loss_of_last(recipes()[2], &rates), 0.0);
     let loss = loss_of_last(shared, &rates);
     assert!(PAGE.contains(&format!("loses {loss:.0} % of")), "{loss}");
 }

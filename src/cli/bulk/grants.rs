@@ -25,6 +25,10 @@ pub(in crate::cli) enum GrantsError {
     Missing(&'static str),
     #[error("the customer is missing: fill a column for each attribute in the limit's `per`")]
     NoCustomer,
+    #[error(
+        "without `amount`, a row revokes its id whoever has it: give the amount, or leave out the customer"
+    )]
+    CustomerWithoutAmount,
     #[error("`{0}` must be a whole number without separators, such as 5000")]
     Number(&'static str),
     #[error("`revoked` must be yes, no or empty")]
@@ -76,6 +80,8 @@ impl Kind for Grants {
             let mut key = whom(row.take("key"), row).map_err(GrantsError::Name)?;
             key.sort_all_objects();
             grant.key = Some(key);
+        } else if row.cells.iter().any(|(_, text)| !text.is_empty()) {
+            return Err(GrantsError::CustomerWithoutAmount);
         }
 
         let expires_at = grant.expires.as_deref().and_then(parse_time).map(|at| at.as_nanos());

@@ -50,6 +50,62 @@ fn a_reservation_keeps_its_weights_after_a_new_policy_and_a_restart() {
     assert_parts(&daemon, "ada", Parts { credits: REFUNDED.credits + 60, ..REFUNDED });
 }
 
+/// Regression: the chain ended at the override, so an earlier link got the refund.
+#[test]
+fn a_refund_reaches_the_last_payer_behind_an_override() {
+    let directory = Directory::new("ledger-blocked");
+    let daemon = serve_policy(&directory.write("policy.toml", &policy()), &[]);
+    for (link, word, named) in
+        [("plan", "block", " --limit plan"), ("credits", "block", ""), ("overage", "off", "")]
+    {
+        let account = format!("account={link}");
+        grant(&daemon, link);
+        run(&daemon, &format!("check bill / {account} {COSTS}"));
+        daemon.admin_command(&["override", "set", &format!("bill.{link}"), &account, word]).ok();
+        run(&daemon, &format!("adjust bill / {account} --by=-300{named}"));
+        assert_parts(&daemon, link, REFUNDED);
+    }
+}
+
+#[test]
+fn a_settlement_by_the_sum_replaces_an_estimate_by_parts_and_the_reverse() {
+    let directory = Directory::new("ledger-sum");
+    let daemon = serve_policy(&directory.write("policy.toml", &policy()), &[]);
+    let sum = "--cost price=1311";
+    for (account, estimate, used, parts) in
+        [("ada", COSTS, sum, REFUNDED), ("bob", sum, COSTS, CHARGED)]
+    {
+        grant(&daemon, account);
+        let answer = run(&daemon, &format!("reserve bill / account={account} {estimate}"));
+        run(&daemon, &format!("settle {} {used}", answer["reservation"]["id"].as_str().unwrap()));
+        assert_parts(&daemon, account, parts);
+    }
+}
+
+/// Regression: a free descriptor made the paid one free, and one that named its limit cost a unit more.
+#[test]
+fn a_free_descriptor_changes_nothing_for_a_paid_one() {
+    let directory = Directory::new("ledger-free");
+    let free = "meter = 'price', cost.attr.kind = { free = 0, '*' = 1 }";
+    let daemon = serve_policy(
+        &directory.write("policy.toml", &policy().replace("meter = 'price'", free)),
+        &[],
+    );
+    for (account, kinds) in [("ada", ["free", "paid"]), ("bob", ["paid", "free"])] {
+        grant(&daemon, account);
+        let parts = kinds.map(|kind| {
+            descriptor(&[
+                ("account", account),
+                ("limit", "plan"),
+                ("kind", kind),
+                ("@cost.input", "1611"),
+            ])
+        });
+        assert_eq!(Client::connect(&daemon).ask("bill", &parts).code, OK);
+        assert_parts(&daemon, account, CHARGED);
+    }
+}
+
 fn over_http(daemon: &Daemon) {
     grant(daemon, "http");
     let mut check = json!({ "api": "bill", "method": "GET", "path": "/" });

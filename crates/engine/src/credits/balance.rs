@@ -150,13 +150,19 @@ impl Balance {
         self.debt = self.debt.saturating_add(units).min(USED_MAX);
     }
 
-    /// Gives units back, and returns how many there were. `reserved` has the draws of the reservation
+    /// Gives units of a window back, and returns how many there were. `reserved` has the draws of the reservation
     /// whose refund this is.
-    pub(super) fn refund(&mut self, units: u64, reserved: &mut [Draw], now: u32) -> u64 {
+    pub(super) fn refund(
+        &mut self,
+        units: u64,
+        window: Option<Window>,
+        reserved: &mut [Draw],
+        now: u32,
+    ) -> u64 {
         let mut left = units;
         // Otherwise credits that have ended would come back as live ones.
         for own in reserved.iter_mut().rev() {
-            let lapsed = self.undo_draws(left.min(own.units), |grant| {
+            let lapsed = self.undo_draws(left.min(own.units), 0, |grant| {
                 grant.number == own.grant && grant.has_ended(now)
             });
             own.units -= lapsed;
@@ -169,14 +175,27 @@ impl Balance {
 
         if !reserved.is_empty() {
             // And live credits that were only set aside must not lapse with the grant of another request.
-            left -= self.undo_draws(left, |grant| !grant.has_ended(now));
+            left -= self.undo_draws(left, 0, |grant| !grant.has_ended(now));
         }
-        left -= self.undo_draws(left, |_| true);
+        let later = window.map_or(0, |window| self.paid_after(window));
+        left -= self.undo_draws(left, later, |_| true);
+        left -= self.undo_draws(left, 0, |_| true);
         units - left
     }
 
-    /// Returns up to `units` to the chosen grants that have paid last, and says how many.
-    fn undo_draws(&mut self, units: u64, is_chosen: impl Fn(&Grant) -> bool) -> u64 {
+    fn paid_after(&self, window: Window) -> u64 {
+        let later = self.paid.iter().filter(|paid| paid.window > window);
+        later.map(|paid| paid.units.max(0).unsigned_abs()).sum()
+    }
+
+    /// Returns up to `units` to the chosen grants that have paid last, and says how many. The `later`
+    /// units that were paid after those stay.
+    fn undo_draws(
+        &mut self,
+        units: u64,
+        mut later: u64,
+        is_chosen: impl Fn(&Grant) -> bool,
+    ) -> u64 {
         let mut left = units;
         for draw in self.draws.iter_mut().rev() {
             if left == 0 {
@@ -184,8 +203,10 @@ impl Balance {
             }
             let index = self.grants.binary_search_by_key(&draw.grant, |grant| grant.number);
             let grant = &mut self.grants[index.expect("a draw goes with its grant")];
+            let staying = later.min(draw.units);
+            later -= staying;
             if is_chosen(grant) {
-                let returned = left.min(draw.units);
+                let returned = left.min(draw.units - staying);
                 draw.units -= returned;
                 grant.used -= returned;
                 left -= returned;

@@ -64,9 +64,11 @@ impl Grant {
         }
     }
 
-    /// When its id may be used again.
+    /// When its id may be used again. One that came after its expiry may come again too.
     pub(super) fn forgotten_at(&self) -> Option<u32> {
-        self.revoked_at.or(self.expires_at).map(|end| end.saturating_add(REMEMBERED_FOR))
+        self.revoked_at
+            .or(self.expires_at)
+            .map(|end| end.max(self.granted_at).saturating_add(REMEMBERED_FOR))
     }
 }
 

@@ -284,7 +284,7 @@ impl Credits {
         reserved: &mut [Draw],
     ) -> u64 {
         let Some(balance) = self.all.get_mut(key) else { return 0 };
-        let returned = balance.refund(units, reserved, now);
+        let returned = balance.refund(units, window, reserved, now);
         if let Some(window) = window {
             balance.note_paid(window, -returned.cast_signed());
         }

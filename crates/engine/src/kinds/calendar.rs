@@ -107,6 +107,11 @@ impl Calendar {
         self.at
     }
 
+    /// Whether the window in which the charge was resolved is over.
+    pub(crate) fn has_ended(&self, now: Now) -> bool {
+        now.calendar() >= utc(self.at.ends_at)
+    }
+
     /// Whether `now` is after all windows that the charge knows, because it was resolved too long
     /// ago.
     pub(crate) fn is_stale(&self, now: Now) -> bool {

@@ -361,7 +361,7 @@ fn charged(charge: &Charge, fill: Fill, counting: Counting, turn: Option<Nanos>)
         }
         (Counting::Peek, ..) | (_, ChargeOn::Report, _) => (fill, 0),
         _ if cost == 0 => (fill, 0),
-        (_, ChargeOn::Debt, _) => (quota.overrun(fill, cost), cost),
+        _ if on.is_debt() => (quota.overrun(fill, cost), cost),
         (_, ChargeOn::Turn(_), Some(delay)) => (quota.charged_after(fill, cost, delay), cost),
         (_, _, Some(_)) => (quota.charged(fill, cost), cost),
         (_, ChargeOn::Always, None) => {

@@ -9,7 +9,6 @@ use crate::kinds::{CounterStorage, Fill};
 use crate::quota::Quota;
 use crate::table::Pinned;
 use crate::time::{Nanos, Now, Timestamp};
-use crate::totals::time_of;
 
 use super::margins::Margins;
 use super::marks::Mark;
@@ -117,11 +116,7 @@ impl Grant {
         let reportable_for = match (quota, fill) {
             (Quota::Calendar(calendar), _) if calendar.opening(applied) > applied.calendar() => 0,
             // A report counts it in the window for which it was resolved.
-            (Quota::Calendar(calendar), _)
-                if time_of(calendar.boundaries().ends_at) <= applied.calendar() =>
-            {
-                0
-            }
+            (Quota::Calendar(calendar), _) if calendar.has_ended(applied) => 0,
             (_, Fill::Window { ends_after, .. }) => {
                 let reported_by = latest.max(now.time).after(self.window_end);
                 applied.time.after(ends_after).since(reported_by).get()

@@ -2,7 +2,7 @@
 
 use alloc::vec::Vec;
 
-use crate::charge::{Charge, ChargeOn, Effect};
+use crate::charge::{Amend, Charge, ChargeOn, Effect};
 use crate::decision::{Decision, Reading, Refusal, Verdict, binding};
 use crate::kinds::Cap;
 use crate::quota::{Kind, Quota};
@@ -15,17 +15,32 @@ use super::{Payments, SplitChain, has_payment, pick, split_chains};
 /// Makes the table deny a check, in place of a chain that lacks the units.
 const DENIAL: Charge = Charge { quota: Quota::Blocked(Kind::Cap), cost: 1, ..Charge::BLANK };
 
-/// A check whose costs are divided among the links. Both lists have the places of its charges.
+/// A check whose costs are divided among the links. Its charges keep their places.
 pub(crate) struct Division {
     /// The check as the table can decide it. Only a link that pays has a counter there.
     pub(crate) plain: Vec<Charge>,
     /// The reading of each payment before the check.
     links: Vec<Option<Reading>>,
+    /// The links on which a debt will be booked after the check, each with its place.
+    debts: Vec<(usize, Charge)>,
 }
 
 impl Division {
+    /// The plain charges, with the links that a debt needs a counter for.
+    pub(crate) fn with_debts(mut self) -> Vec<Charge> {
+        for (place, debt) in self.debts {
+            self.plain[place] = debt;
+        }
+        self.plain
+    }
+
     /// Turns the table's answer to the plain charges into the answer to the check.
-    pub(crate) fn show(&self, decision: Decision, readings: &mut [Reading]) -> Decision {
+    pub(crate) fn show(
+        &self,
+        charges: &[Charge],
+        decision: Decision,
+        readings: &mut [Reading],
+    ) -> Decision {
         for ((plain, link), reading) in self.plain.iter().zip(&self.links).zip(&mut *readings) {
             match *link {
                 None => {}
@@ -36,7 +51,7 @@ impl Division {
                 Some(link) => *reading = Reading { fits: link.fits && reading.fits, ..link },
             }
         }
-        Decision { binding: binding(decision.verdict, readings), ..decision }
+        with_binding(decision, charges, readings)
     }
 
     /// What the chains that are divided already may take from the counter of a charge. The parts of one
@@ -65,7 +80,7 @@ impl Payments<'_> {
         let now = stamp.now();
         let division = self.divide(charges, now)?;
         let decision = self.pinned.peek(&division.plain, &mut Stamp::at(now), readings)?;
-        Ok(division.show(decision, readings))
+        Ok(division.show(charges, decision, readings))
     }
 
     /// Like [`Pinned::check`](crate::table::Pinned::check). It books a debt in the totals, and the
@@ -92,8 +107,12 @@ impl Payments<'_> {
     ) -> Result<Decision, Refusal> {
         let second = seconds_of(now.calendar());
         let division = self.divide(charges, now)?;
+        for (_, debt) in &division.debts {
+            // Without a counter, the link would look unused for good.
+            self.pinned.amend(&[*debt], Amend::Add(0), &mut Stamp::at(now), readings)?;
+        }
         let decision = self.pinned.check(&division.plain, &mut Stamp::at(now), readings)?;
-        division.show(decision, readings);
+        division.show(charges, decision, readings);
 
         self.draws.clear();
         for (charge, reading) in charges.iter().zip(&*readings) {
@@ -121,19 +140,16 @@ impl Payments<'_> {
         {
             reading.fill = self.read(charge, now).map_or(reading.fill, |after| after.fill);
         }
-        Ok(Decision { binding: binding(decision.verdict, readings), ..decision })
+        Ok(with_binding(decision, charges, readings))
     }
 
     /// Charges the costs of earlier requests as overruns.
     fn book_debts(&mut self, charges: &[Charge], decision: Decision, readings: &mut [Reading]) {
-        let second = seconds_of(decision.now.calendar());
         for places in
             split_chains(charges).into_iter().filter(|places| charges[places[0]].on.is_debt())
         {
-            let links = pick(charges, &places);
-            let window = links.iter().find_map(|link| Window::at(link, second));
-            let units = links[0].cost;
-            let changes = self.overrun(&mut SplitChain::new(links, window), units, decision.now);
+            let mut chain = running_chain(charges, &places, decision.now);
+            let changes = self.overrun(&mut chain, charges[places[0]].cost, decision.now);
 
             for (place, change) in places.into_iter().zip(changes) {
                 if decision.verdict == Verdict::Allow && change.units > 0 {
@@ -147,9 +163,16 @@ impl Payments<'_> {
 
     /// Finds what each link would pay now.
     pub(crate) fn divide(&self, charges: &[Charge], now: Now) -> Result<Division, Refusal> {
-        let mut division = Division { plain: charges.to_vec(), links: vec![None; charges.len()] };
+        let mut division = Division {
+            plain: charges.to_vec(),
+            links: vec![None; charges.len()],
+            debts: Vec::new(),
+        };
         for places in split_chains(charges) {
             self.divide_chain(charges, &places, now, &mut division)?;
+            if charges[places[0]].on.is_debt() {
+                self.divide_debt(charges, &places, now, &mut division);
+            }
         }
 
         for (place, charge) in charges.iter().enumerate() {
@@ -161,6 +184,19 @@ impl Payments<'_> {
             }
         }
         Ok(division)
+    }
+
+    fn divide_debt(&self, charges: &[Charge], places: &[usize], now: Now, division: &mut Division) {
+        let chain = running_chain(charges, places, now);
+        let parts = self.parts_of_overrun(&chain, chain.links[0].cost, now);
+        for ((&place, link), cost) in places.iter().zip(chain.links).zip(parts) {
+            if cost > 0 && !link.is_prepaid() {
+                division.debts.push((
+                    place,
+                    Charge { cost, effect: Effect::Shadow, on: ChargeOn::Debt, ..link },
+                ));
+            }
+        }
     }
 
     fn divide_chain(
@@ -207,6 +243,23 @@ impl Payments<'_> {
         }
         Ok(())
     }
+}
+
+/// A link that the check has emptied holds nobody back if a later one pays, so it is not the binding one.
+fn with_binding(decision: Decision, charges: &[Charge], readings: &[Reading]) -> Decision {
+    let mut deciding = readings.to_vec();
+    for places in split_chains(charges) {
+        for place in places.into_iter().rev().filter(|place| readings[*place].pays()).skip(1) {
+            deciding[place].effect = Effect::Standby;
+        }
+    }
+    Decision { binding: binding(decision.verdict, &deciding), ..decision }
+}
+
+fn running_chain(charges: &[Charge], places: &[usize], now: Now) -> SplitChain {
+    let links = pick(charges, places);
+    let window = links.iter().find_map(|link| Window::at(link, seconds_of(now.calendar())));
+    SplitChain::new(links, window)
 }
 
 /// Lets that link deny which tells best what would help: the next window, a grant, or nothing.

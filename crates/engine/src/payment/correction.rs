@@ -5,11 +5,11 @@
 
 use alloc::vec::Vec;
 
+use crate::billing::Units;
 use crate::charge::{Charge, PastCharge};
 use crate::credits::Draw;
 use crate::kinds::Fill;
 use crate::quota::{Kind, Quota, UNITS_MAX};
-use crate::state::Units;
 use crate::table::Stamp;
 use crate::time::Now;
 use crate::totals::{Booking, Window, seconds_of};
@@ -59,16 +59,7 @@ impl Payments<'_> {
         units: u64,
         now: Now,
     ) -> Vec<LinkChange> {
-        let mut rest = units.min(UNITS_MAX);
-        let mut parts = vec![0; chain.links.len()];
-        for (part, link) in parts.iter_mut().zip(&chain.links) {
-            *part = rest.min(self.left(link, chain, now));
-            rest -= *part;
-        }
-        if let Some(debtor) = chain.links.iter().rposition(|link| self.can_have_debt(link)) {
-            parts[debtor] += rest;
-        }
-
+        let parts = self.parts_of_overrun(chain, units, now);
         let second = seconds_of(now.calendar());
         let mut changes = vec![LinkChange::default(); parts.len()];
         for (rank, part) in parts.into_iter().enumerate().filter(|(_, part)| *part > 0) {
@@ -82,6 +73,20 @@ impl Payments<'_> {
             changes[rank] = self.book(&link, chain, part.cast_signed(), now);
         }
         changes
+    }
+
+    /// What each link would pay of an overrun.
+    pub(super) fn parts_of_overrun(&self, chain: &SplitChain, units: u64, now: Now) -> Vec<u64> {
+        let mut rest = units.min(UNITS_MAX);
+        let mut parts = vec![0; chain.links.len()];
+        for (part, link) in parts.iter_mut().zip(&chain.links) {
+            *part = rest.min(self.left(link, chain, now));
+            rest -= *part;
+        }
+        if let Some(debtor) = chain.links.iter().rposition(|link| self.can_have_debt(link)) {
+            parts[debtor] += rest;
+        }
+        parts
     }
 
     /// Gives units back. What no link has paid in the window comes off the first one.
@@ -127,7 +132,7 @@ impl Payments<'_> {
         LinkChange { units, total }
     }
 
-    fn can_have_debt(&self, link: &Charge) -> bool {
+    pub(crate) fn can_have_debt(&self, link: &Charge) -> bool {
         match link.quota {
             Quota::Blocked(_) => false,
             Quota::Prepaid(_) => self.credits.balances().get(link.key).is_some(),

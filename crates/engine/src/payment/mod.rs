@@ -22,13 +22,13 @@ mod tests;
 use alloc::vec::Vec;
 
 use crate::allowance::Allowance;
+use crate::billing::Totals;
 use crate::charge::Charge;
 use crate::credits::{Credits, Draw};
 use crate::decision::{Reading, Refusal};
 use crate::key::Key;
 use crate::kinds::{Calendar, CounterStorage, Fill};
 use crate::quota::Quota;
-use crate::state::Totals;
 use crate::table::Pinned;
 use crate::time::Now;
 use crate::totals::seconds_of;

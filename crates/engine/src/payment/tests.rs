@@ -236,6 +236,47 @@ fn a_balance_pays_whole_costs_in_a_chain_that_does_not_split() {
     assert_eq!(shop.books().balance, -15);
 }
 
+/// Regression: the plan had no counter, so it paid for everything.
+#[test]
+fn a_debt_is_refused_if_its_link_has_no_room() {
+    let mut shop = Shop::new([PLAN, OVERAGE]);
+    shop.sharing = Sharing::SplitDebt;
+    let links = shop.links(5);
+    shop.state.table().set_limit_cap(links[0].limit, 0);
+    let outcome = shop.apply(Command::Check { charges: 3, id: None }, &links, None);
+    assert!(matches!(outcome, Outcome::Refused(Refusal::TableFull { .. })), "{outcome:?}");
+}
+
+/// Regression: it went to the grant that had paid today, so expired units came back.
+#[test]
+fn a_refund_for_yesterday_goes_to_the_grant_that_paid_last_then() {
+    let mut shop = Shop::new([0, 0]);
+    shop.grant(1, 50, Some(MIDNIGHT)).unwrap();
+    shop.grant(2, 500, None).unwrap();
+    shop.check(60).unwrap();
+    shop.pass(100);
+    shop.check(50).unwrap();
+    let charged_on = core::num::NonZeroU32::new(MIDNIGHT - 60);
+    shop.amend(Amend::Refund { units: 30, charged_at: Default::default(), charged_on });
+    assert_eq!((shop.books().expired, shop.books().balance), (20, 450));
+}
+
+#[test]
+fn a_balance_without_a_grant_refuses_an_adjustment() {
+    assert_eq!(Shop::new([0, 0]).amend(Amend::Add(30)), Outcome::Refused(Refusal::NoGrant));
+}
+
+/// Regression: headers told of the empty plan, and clients waited for the next month.
+#[test]
+fn the_last_link_that_has_paid_is_the_binding_one() {
+    let mut shop = Shop::new([PLAN, OVERAGE]);
+    let outcome = shop.apply(Command::Check { charges: 3, id: None }, &shop.links(70), None);
+    assert!(
+        matches!(outcome, Outcome::Decided(decision) if decision.binding == Some(2)),
+        "{outcome:?}"
+    );
+}
+
 #[test]
 fn a_balance_cannot_be_set() {
     let mut shop = Shop::new([0, 0]);

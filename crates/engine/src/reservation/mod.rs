@@ -596,7 +596,7 @@ impl Reservation {
         stamp: &mut Stamp<F>,
     ) -> Result<(), Refusal> {
         let mut amounts = self.amounts_with(used)?;
-        for hold in &mut self.holds {
+        for hold in self.holds.iter_mut().filter(|hold| !hold.terms.weights.is_empty()) {
             hold.terms.choose_sum_or_parts(&mut amounts, used);
         }
         for hold in self.holds.iter_mut().filter(|hold| !hold.is_split()) {

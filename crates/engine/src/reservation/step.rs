@@ -7,7 +7,7 @@ use crate::hex;
 use crate::time::Nanos;
 
 use super::amount::{Amount, Meter};
-use super::weights::Weights;
+use super::weights::{WeightedPart, Weights};
 
 /// The most meters of a reservation.
 pub const METERS_MAX: usize = 16;
@@ -65,14 +65,17 @@ impl Terms {
                 .is_some_and(|known| named.iter().any(|new| new.meter == known.meter))
         };
         let names_sum = is_named(self.meter);
-        let names_part = self
-            .weights
-            .parts()
-            .iter()
-            .any(|part| part.meter != self.meter && is_named(part.meter));
+        // A fee for each request comes on top of both.
+        let requests = amounts.iter().position(|known| known.meter == Meter::named(b"requests"));
+        let is_part =
+            |part: &WeightedPart| part.meter != self.meter && Some(part.meter.into()) != requests;
+        let names_part =
+            self.weights.parts().iter().any(|part| is_part(part) && is_named(part.meter));
         if names_sum && !names_part {
             // The parts stay as they are for their own limits.
-            self.weights = Weights::default();
+            self.weights = Weights::new(
+                self.weights.parts().iter().copied().filter(|part| !is_part(part)).collect(),
+            );
         } else if names_part
             && !names_sum
             && let Some(sum) = amounts.get_mut(usize::from(self.meter))

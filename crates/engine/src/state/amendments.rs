@@ -6,9 +6,10 @@ use core::num::NonZeroU32;
 
 use crate::adjustment::Adjusted;
 use crate::allowance::Allowance;
+use crate::billing::signed;
 use crate::charge::{Amend, Charge, Link};
 use crate::command::{Outcome, allowed_before};
-use crate::decision::{Reading, Refusal};
+use crate::decision::Refusal;
 use crate::group::Details;
 use crate::kinds::{CounterStorage, finite};
 use crate::payment::{has_payment, refund_groups};
@@ -19,7 +20,6 @@ use crate::time::{Nanos, Now, WindowTime};
 use crate::totals::{Window, seconds_of};
 
 use super::payments::are_balances;
-use super::totals::signed;
 use super::{State, denied_debts, lock};
 
 impl State {
@@ -114,7 +114,8 @@ impl State {
             if amend.is_adjustment() && (counter.is_some() || total.is_some()) {
                 adjusted.push(Adjusted {
                     key: charge.key.short(),
-                    quota: counter.map_or(0, |(before, after)| used(after) - used(before)),
+                    quota: counter
+                        .map_or(0, |(before, after)| signed(after.used()) - signed(before.used())),
                     remaining: counter.map_or(0, |(_, after)| after.remaining()),
                     total,
                 });
@@ -239,11 +240,4 @@ fn is_running(charge: &Charge, admitted: WindowTime, now: Now) -> bool {
     let knows_window = Window::first(charge).is_none()
         || Window::counting(charge, seconds_of(admitted.calendar)).is_some();
     knows_window && charge.quota.window_at(admitted) == charge.quota.window_at(now.into())
-}
-
-/// The units that count against the quota of a counter.
-pub(super) fn used(reading: &Reading) -> i64 {
-    signed(
-        reading.fill.used().unwrap_or_else(|| reading.limit().saturating_sub(reading.remaining())),
-    )
 }

@@ -50,9 +50,9 @@ use holders::Holders;
 use metered::{Lock, Metered, MeteredGuard};
 use room::Budget;
 
+pub use super::billing::Totals;
 pub use skips::{Skip, Skips};
-pub(crate) use totals::Units;
-pub use totals::{Finality, Totals};
+pub use totals::Finality;
 
 /// How many slots of the table one sweep looks at.
 const SWEEP_SLOTS: usize = 8192;

@@ -6,6 +6,7 @@ use core::ops::DerefMut;
 
 use crate::adjustment::Adjusted;
 use crate::allowance::Allowance;
+use crate::billing::signed;
 use crate::charge::{Amend, Charge};
 use crate::command::Outcome;
 use crate::credits::Credits;
@@ -17,7 +18,6 @@ use crate::quota::Kind;
 use crate::table::{Pinned, Stamp};
 use crate::time::Now;
 
-use super::amendments::used;
 use super::{State, lock};
 
 impl State {
@@ -40,7 +40,7 @@ impl State {
         let mut credits = lock(&self.credits);
         let division = Payments::new(pinned, &mut credits, &self.totals, &Allowance::NONE)
             .divide(charges, now);
-        division.map_or(Cow::Borrowed(charges), |division| Cow::Owned(division.plain))
+        division.map_or(Cow::Borrowed(charges), |division| Cow::Owned(division.with_debts()))
     }
 
     #[inline(never)]
@@ -64,7 +64,7 @@ impl State {
             }
         }
         let decision = self.peek(&others, pinned, &mut Stamp::at(now), readings)?;
-        Ok(division.show(decision, readings))
+        Ok(division.show(charges, decision, readings))
     }
 
     /// Decides a check without an id.
@@ -101,12 +101,19 @@ impl State {
         let (own, others): (Vec<Charge>, Vec<Charge>) =
             charges.iter().partition(|charge| charge.is_payment());
         let mut credits = lock(&self.credits);
+        let mut payments = Payments::new(pinned, &mut credits, &self.totals, &details.allowance);
+        let chains = refund_groups(&own);
+        let has_debtor =
+            |links: &Vec<Charge>| links.iter().any(|link| payments.can_have_debt(link));
+        if matches!(amend, Amend::Add(1..)) && !chains.iter().all(has_debtor) {
+            return Err(Refusal::NoGrant);
+        }
+
         // First, because only these can be refused.
         let mut changed =
             self.change_counters(&others, amend, pinned, &mut Stamp::at(now), details)?;
 
-        let mut payments = Payments::new(pinned, &mut credits, &self.totals, &details.allowance);
-        for links in refund_groups(&own) {
+        for links in chains {
             let adjusted = self.amend_chain(links, amend, now, &mut payments);
             changed += adjusted.len();
             details.adjusted.extend(adjusted.into_iter().filter(|_| amend.is_adjustment()));
@@ -152,7 +159,7 @@ impl State {
             if let (Ok(before), Ok(after)) = (before, payments.read(link, now))
                 && (change.units != 0 || !has_changed)
             {
-                let quota = used(&after) - used(&before);
+                let quota = signed(after.used()) - signed(before.used());
                 let total = change.total.filter(|_| self.totals.is_listed(link.limit));
                 adjusted.push(Adjusted {
                     key: link.key.short(),

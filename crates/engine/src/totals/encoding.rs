@@ -23,7 +23,7 @@ use super::gap::{Cause, Gap, Gaps, Span};
 use super::legacy::MARKS_MAX;
 use super::note::{Concerned, Note};
 use super::series::{Series, SeriesId, SeriesRecord};
-use super::unflushed::Unflushed;
+use super::unflushed::{SPANS_MAX, Unflushed};
 use super::window::Window;
 use super::{NAME_BYTES_MAX, PAGES, SavedTotals, page_of};
 
@@ -248,6 +248,27 @@ impl Customer {
     }
 }
 
+impl Unflushed {
+    fn encode(&self, out: &mut Vec<u8>) {
+        out.extend(self.reported_at.as_nanos().to_le_bytes());
+        put_numbers(&[self.spans.len() as u32], out);
+        for (began_at, span) in &self.spans {
+            out.extend(began_at.as_nanos().to_le_bytes());
+            put_numbers(&[span.from, span.to], out);
+        }
+    }
+
+    fn decode(bytes: &mut &[u8]) -> Option<Self> {
+        let reported_at = take_time(bytes)?;
+        let spans = take_list(bytes, |bytes| Some((take_time(bytes)?, take_span(bytes)?)))?;
+        (spans.len() <= SPANS_MAX).then_some(Self { reported_at, spans })
+    }
+}
+
+fn take_time(bytes: &mut &[u8]) -> Option<Timestamp> {
+    take_word(bytes).map(Timestamp::from_nanos)
+}
+
 fn put_gap(Gap { cause, span }: Gap, out: &mut Vec<u8>) {
     out.push(cause as u8);
     put_numbers(&[span.from, span.to], out);
@@ -267,7 +288,7 @@ pub(crate) fn take_window(bytes: &mut &[u8]) -> Option<Window> {
     Some(Window { opens_at: take_number(bytes)?, ends_at: take_number(bytes)? })
 }
 
-pub(super) fn take_span(bytes: &mut &[u8]) -> Option<Span> {
+fn take_span(bytes: &mut &[u8]) -> Option<Span> {
     Some(Span { from: take_number(bytes)?, to: take_number(bytes)? })
         .filter(|span| span.from <= span.to)
 }

@@ -3,7 +3,7 @@
 //! `docs/guides/history.md` explains them to users.
 //!
 //! They are rows of their own, and are never derived from counters. So a reset does not change them,
-//! and they outlive the limit. This module has the data, and `state/totals.rs` says which commands
+//! and they outlive the limit. This module has the data, and `billing/mod.rs` says which commands
 //! change it.
 
 mod customer;

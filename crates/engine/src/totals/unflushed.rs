@@ -6,22 +6,20 @@
 
 use alloc::vec::Vec;
 
-use crate::fields::{put_numbers, take_list, take_word};
 use crate::time::{Nanos, Now, Timestamp};
 
-use super::encoding::take_span;
 use super::gap::Span;
 use super::seconds_of;
 
 /// The most spans of one holder. Beyond that, the two oldest become one.
-const SPANS_MAX: usize = 64;
+pub(super) const SPANS_MAX: usize = 64;
 
 /// Those times of one holder.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Unflushed {
-    reported_at: Timestamp,
+    pub(super) reported_at: Timestamp,
     /// In the order of the log, each with the cluster time at which it took over from the one before.
-    spans: Vec<(Timestamp, Span)>,
+    pub(super) spans: Vec<(Timestamp, Span)>,
 }
 
 impl Unflushed {
@@ -65,23 +63,4 @@ impl Unflushed {
         let old = self.spans.partition_point(|(began_at, _)| began_at.after(lease) <= reported_at);
         self.spans.drain(..old.saturating_sub(1));
     }
-
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        out.extend(self.reported_at.as_nanos().to_le_bytes());
-        put_numbers(&[self.spans.len() as u32], out);
-        for (began_at, span) in &self.spans {
-            out.extend(began_at.as_nanos().to_le_bytes());
-            put_numbers(&[span.from, span.to], out);
-        }
-    }
-
-    pub(super) fn decode(bytes: &mut &[u8]) -> Option<Self> {
-        let reported_at = take_time(bytes)?;
-        let spans = take_list(bytes, |bytes| Some((take_time(bytes)?, take_span(bytes)?)))?;
-        (spans.len() <= SPANS_MAX).then_some(Self { reported_at, spans })
-    }
-}
-
-fn take_time(bytes: &mut &[u8]) -> Option<Timestamp> {
-    take_word(bytes).map(Timestamp::from_nanos)
 }

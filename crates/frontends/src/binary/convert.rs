@@ -143,6 +143,7 @@ pub(super) fn problem_code(problem: &Problem) -> Code {
         Problem::Refused(
             Refusal::PermitsCannotBeSet { .. }
             | Refusal::BalanceCannotBeSet
+            | Refusal::NoGrant
             | Refusal::UnknownMeter,
         ) => Code::BadCost,
         Problem::Refused(Refusal::ReservationEnded) => Code::ReservationEnded,

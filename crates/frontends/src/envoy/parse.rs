@@ -359,7 +359,8 @@ impl ReservedEntries<'_> {
         match (limits, hits) {
             (Some(limits), hits) => {
                 for limit in limits.iter().filter_map(|at| handle.limits().get(usize::from(*at))) {
-                    costs[usize::from(limit.meter)] = hits.unwrap_or(1);
+                    let has_parts = limit.has_weights() && !amounts.is_empty();
+                    costs[usize::from(limit.meter)] = hits.unwrap_or(u64::from(!has_parts));
                 }
             }
             (None, Some(hits)) => match handle.meter(REQUESTS) {

@@ -91,7 +91,7 @@ impl Handle {
             if self.has_chains && decision.verdict == Verdict::Allow { limits.len() } else { 0 };
         let payer = move |place: usize| {
             let limit = self.limits.get(usize::from(limits[place]))?;
-            let has_paid = limit.is_link() && readings.get(place)?.pays();
+            let has_paid = limit.is_link() && !readings.get(place)?.is_on_standby();
             (has_paid && !self.has_later_payer(place, limits, readings)).then_some(&*limit.name)
         };
         (0..count).filter_map(move |place| {

@@ -4,7 +4,7 @@
 //! is a charge of 0 units in shadow mode, which takes nothing, makes no counter and never denies. After
 //! the decision, [`Handle::show_free`] gives the reading the mode of its limit.
 
-use tollkeeper_engine::charge::{Charge, ChargeOn, Effect};
+use tollkeeper_engine::charge::{Charge, ChargeOn, Effect, Sharing};
 use tollkeeper_engine::decision::{Decision, Reading, Verdict, binding};
 
 use super::carried::Unclear;
@@ -58,7 +58,11 @@ impl Handle {
             let Some(own) = charges.get(place).copied().filter(is_free) else { continue };
             let pays = |of: &&Charge| (of.limit, of.key) == (own.limit, own.key) && !is_free(of);
             if let Some(paying) = charges.iter().find(pays) {
-                charges[place] = Charge { cost: 0, ..*paying };
+                charges[place] = match paying.on.split_chain() {
+                    // It stays a chain of its own, or its cost would count for the other one.
+                    Some(_) => Charge { effect: paying.effect, ..own.sharing(Sharing::Split) },
+                    None => Charge { cost: 0, ..*paying },
+                };
             }
         }
     }

@@ -1,6 +1,6 @@
 //! What the users of a handle need to know about split chains and prepaid balances.
 
-use tollkeeper_engine::charge::Sharing;
+use tollkeeper_engine::charge::{Charge, ChargeOn, Link, Sharing};
 use tollkeeper_engine::decision::Reading;
 use tollkeeper_engine::key::Key;
 use tollkeeper_engine::quota::Kind;
@@ -12,6 +12,7 @@ use super::charge::Context;
 use super::handle::Handle;
 use super::limit::Limit;
 use super::request::Request;
+use super::resolve::Scratch;
 
 impl Limit {
     /// Whether its counters are prepaid balances.
@@ -99,6 +100,24 @@ impl Handle {
         context: &Context<'_>,
     ) -> Option<Key> {
         limit.key(&self.subject_facts(request, context))
+    }
+
+    /// The link after one of a split chain, with its index, whatever overrides say. A refund must reach it
+    /// even if a block has ended the chain since it paid.
+    #[cold]
+    pub fn link_after(
+        &self,
+        charge: &Charge,
+        request: &Request<'_>,
+        context: &Context<'_>,
+        scratch: &mut Scratch,
+    ) -> Option<(u16, Charge)> {
+        let link = charge.on.link().filter(|link| link.sharing != Sharing::Whole)?;
+        let (index, next) = self.fallback_of(self.limit(charge.limit)?).next()?;
+        let key = self.key_by_attributes(next, request, context)?;
+        let quota = self.counting_quota(next, request, context, scratch)?;
+        let on = ChargeOn::Link(Link { rank: link.rank + 1, ..link });
+        Some((index, Charge { key, quota, on, limit: next.id, ..*charge }))
     }
 
     /// Whether the reading at a position is of a split chain in which a later link has paid.

@@ -14,6 +14,7 @@
 //!
 //! A permit or a reservation that the log gave is always ended, because nobody was told of it.
 
+use tollkeeper_engine::chain::are_linked;
 use tollkeeper_engine::charge::{Amend, Charge, ChargeOn, Effect};
 use tollkeeper_engine::decision::{Decision, Reading, Verdict};
 use tollkeeper_engine::group::{Command, Outcome, Outcomes, Undecided};
@@ -112,6 +113,14 @@ impl Given<'_> {
             self.decision.is_none() || charge.on.is_debt() || (pays && is_charged_by_checks(charge))
         };
         charges.iter().enumerate().filter(is_paid).map(|(_, charge)| *charge).collect()
+    }
+
+    /// Whether a later link of a charge's split chain has paid a part.
+    fn goes_beyond(&self, charge: &Charge, charges: &[Charge]) -> bool {
+        let rank = |charge: &Charge| charge.on.link().map(|link| link.rank);
+        let mut paying = charges.iter().zip(self.readings).filter(|(_, reading)| reading.pays());
+        charge.is_payment()
+            && paying.any(|(other, _)| are_linked(other, charge) && rank(other) > rank(charge))
     }
 
     fn second(&self) -> u32 {
@@ -285,7 +294,9 @@ impl Answered {
         for charge in self.charges.iter().filter(|charge| self.is_admitted(charge)) {
             let is_linked = |other: &Charge| are_linked(other, charge);
             if self.kept.iter().any(is_linked)
-                && (!is_paid(charge) || self.is_charged_later(charge, given))
+                && (!is_paid(charge)
+                    || given.goes_beyond(charge, &self.charges)
+                    || self.is_charged_later(charge, given))
             {
                 moved.extend(
                     self.charges.iter().filter(|other| is_linked(other)).map(|other| other.key),
@@ -425,10 +436,4 @@ fn has_units(charge: &Charge) -> bool {
 /// Whether an allowed check takes units of this charge that a denied one does not.
 fn is_refundable(charge: &Charge) -> bool {
     has_units(charge) && !charge.counts_denials() && !charge.on.is_afterwards()
-}
-
-/// Whether two charges are for one counter, or are links of one chain.
-pub(super) fn are_linked(one: &Charge, other: &Charge) -> bool {
-    let links = one.on.link().zip(other.on.link());
-    one.key == other.key || links.is_some_and(|(one, other)| one.chain == other.chain)
 }

@@ -374,6 +374,11 @@ impl Service {
 
 /// A link as a node reads it that decides alone: one link pays the whole cost, and a debt needs a unit.
 fn as_whole(charge: &Charge) -> Charge {
-    let least = u64::from(charge.is_payment() && charge.on.is_debt());
-    Charge { cost: charge.cost.max(least), ..charge.sharing(Sharing::Whole) }
+    let cost = match charge.on.split_chain() {
+        Some(_) if charge.on.is_debt() => 1,
+        // With any unit left it would pay a part, so no later link may pay in its place.
+        Some(_) if charge.is_prepaid() => charge.cost.min(1),
+        _ => charge.cost,
+    };
+    Charge { cost, ..charge.sharing(Sharing::Whole) }
 }

@@ -61,6 +61,7 @@ impl Problem {
             Self::Refused(
                 Refusal::PermitsCannotBeSet { .. }
                 | Refusal::BalanceCannotBeSet
+                | Refusal::NoGrant
                 | Refusal::UnknownMeter,
             ) => "BAD_COST",
             Self::Refused(Refusal::ReservationEnded) => "RESERVATION_ENDED",
@@ -118,7 +119,10 @@ impl Problem {
                     | ResolveError::TooManyLimits { .. }
                     | ResolveError::UnknownPayer { .. }
             ) | Self::Refused(
-                Refusal::BadLease { .. } | Refusal::ReservationEnded | Refusal::UnknownMeter
+                Refusal::BadLease { .. }
+                    | Refusal::NoGrant
+                    | Refusal::ReservationEnded
+                    | Refusal::UnknownMeter
             ) | Self::BadId(SessionError::Reused)
                 | Self::LimitOff
         )

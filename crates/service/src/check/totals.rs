@@ -11,11 +11,11 @@
 //! | locally | follows the late charge |
 
 use tollkeeper_engine::allowance::Allowance;
+use tollkeeper_engine::chain::{are_linked, is_all_blocked};
 use tollkeeper_engine::charge::{Charge, Effect};
 use tollkeeper_engine::decision::{Decision, Reading, Verdict};
 use tollkeeper_engine::group::{Group, Outcome};
 use tollkeeper_engine::key::Key;
-use tollkeeper_engine::quota::Quota;
 use tollkeeper_engine::state::Totals;
 use tollkeeper_engine::time::Now;
 use tollkeeper_engine::totals::{
@@ -25,7 +25,6 @@ use tollkeeper_policy::{Handle, Limit, Scratch};
 
 use crate::{LoadedPolicy, Service};
 
-use super::answered::are_linked;
 use super::decide::{Charged, Decider, WithRequest};
 use super::request::Requests;
 
@@ -310,13 +309,6 @@ fn is_beyond_shadow(charge: &Charge, reading: &Reading) -> bool {
 #[inline(always)]
 fn is_blocked_debt(charge: &Charge, all: &[Charge]) -> bool {
     is_all_blocked(charge, all) && charge.on.is_debt() && charge.cost > 0
-}
-
-/// Whether a charge has no units, and no other link of its chain has any.
-#[inline(always)]
-pub(super) fn is_all_blocked(charge: &Charge, all: &[Charge]) -> bool {
-    let is_blocked = |charge: &Charge| matches!(charge.quota, Quota::Blocked(_));
-    is_blocked(charge) && all.iter().filter(|other| are_linked(other, charge)).all(is_blocked)
 }
 
 impl Service {

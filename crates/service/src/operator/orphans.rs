@@ -7,7 +7,7 @@ use tollkeeper_policy::Policy;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the policy would orphan the prepaid balances of `{api}.{limit}` ({customers} in all). Keep that limit with its \
-     `per` and its meter; if it is only renamed, give the new one `was = \"{limit}\"`. To drop the balances, run \
+     `per` and its meter; if it is only renamed, give the new one `was = \"{limit}\"`, or the `was` that it had. To drop the balances, run \
      `tollkeeper credits give-up {api}.{limit} --yes` while the old policy is in force"
 )]
 pub struct OrphanedBalances {

@@ -127,7 +127,9 @@ impl Model {
                 self.spent.iter().rposition(|payer| held.has_credits && !self.has_ended(*payer))
             }
         };
-        self.spent.remove(place.unwrap_or(self.spent.len() - 1));
+        let last = self.spent.len() - 1;
+        let later = if held.day == 0 { self.paid[1][CREDITS] as usize } else { 0 };
+        self.spent.remove(place.or(last.checked_sub(later)).unwrap_or(last));
     }
 
     pub(super) fn check(&mut self, cost: u64) -> Option<[u64; 3]> {

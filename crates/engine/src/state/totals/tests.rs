@@ -1,21 +1,24 @@
 //! What the simulation's runs are too short or too roomy for.
 
+use alloc::vec::Vec;
+
 use proptest::prelude::*;
 
 use crate::allowance::{Allowance, TotalsRoom};
-use crate::charge::{Amend, Charge};
+use crate::charge::{Amend, Charge, LimitId};
 use crate::group::{Command, Details, Group, Operands, Outcome, Outcomes, PLACES_OF_ALLOWANCE};
-use crate::key::Seed;
-use crate::kinds::Boundaries;
+use crate::key::{Key, Seed};
+use crate::kinds::{Boundaries, Period};
 use crate::quota::Quota;
 use crate::reservation::{Amount, Meter, Step, Terms, Unsettled};
 use crate::session::{RequestId, SessionError, TextId};
-use crate::state::State;
+use crate::state::{State, Totals, lock};
 use crate::table::Stamp;
-use crate::time::{Nanos, Timestamp, UtcTime};
-use crate::totals::{FINAL_AFTER, Gaps, Note, Series, Total, Window};
-
-use super::*;
+use crate::time::{Nanos, Now, SECOND, Timestamp, UtcTime};
+use crate::totals::{
+    Cause, Customer, FINAL_AFTER, Gap, Gaps, KeptLimit, Note, PAGES, SavedTotals, Series, SeriesId,
+    Span, Total, Window, seconds_of,
+};
 
 mod write_offs;
 

@@ -160,7 +160,7 @@ fn explanation_as_given(
             pays: decision == Some(Verdict::Allow)
                 && rule.is_none()
                 && limit.is_link()
-                && counter.is_some_and(|reading| reading.pays()),
+                && counter.is_some_and(|reading| !reading.is_on_standby()),
             reserved,
             written_off: charge.map_or(0, |charge| port.service.written_off(&charge, now)),
             ..state

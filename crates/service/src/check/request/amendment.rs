@@ -2,12 +2,12 @@
 
 use core::ops::Range;
 
+use tollkeeper_engine::chain::is_all_blocked;
 use tollkeeper_engine::charge::{Amend, Charge};
 use tollkeeper_engine::quota::Quota;
 use tollkeeper_policy::{Context, Handle, ResolveError, Resolved, Scratch};
 
 use crate::Problem;
-use crate::check::totals::is_all_blocked;
 
 use super::{Operation, Requests};
 
@@ -35,27 +35,56 @@ impl Requests {
             return Err(Problem::LimitOff);
         }
 
-        if is_for_split_chain(handle, amend, limit) {
-            // Only that chain was resolved.
-        } else if let Some(named) = named {
+        // For a link of a split chain, only that chain was resolved.
+        if let Some(named) = named.filter(|_| !is_for_split_chain(handle, amend, limit)) {
             let first = limits.iter().position(|index| named.contains(index)).unwrap_or(0);
             let count = limits[first..].iter().take_while(|index| named.contains(index)).count();
             let from = self.items[index].charges.start + first;
             self.items[index].charges = from..from + count;
-        } else if is_refund(amend)
-            && handle.has_chains()
-            && self.parts[part].picked.is_none()
-            && let Some(limit) = self.with_request(index, None, |request| {
-                handle.unreached_payer(request, limits, context, scratch)
-            })
-        {
-            return Err(Problem::Resolve(ResolveError::UnknownPayer { limit }));
+        } else if is_refund(amend) && handle.has_chains() {
+            let mut reached = limits.to_vec();
+            reached.extend(self.complete_split_chains(index, handle, context, scratch));
+            if self.parts[part].picked.is_none()
+                && let Some(limit) = self.with_request(index, None, |request| {
+                    handle.unreached_payer(request, &reached, context, scratch)
+                })
+            {
+                return Err(Problem::Resolve(ResolveError::UnknownPayer { limit }));
+            }
         }
 
         if handle.keeps() && !matches!(amend, Amend::Set(_)) {
             self.count_despite_blocks(index, amend, handle, context, scratch);
         }
         Ok(())
+    }
+
+    /// Gives a refund the links that its split chains no longer reach, and returns their limits.
+    fn complete_split_chains(
+        &mut self,
+        index: usize,
+        handle: &Handle,
+        context: &Context<'_>,
+        scratch: &mut Scratch,
+    ) -> Vec<u16> {
+        let Range { start, end } = self.items[index].charges;
+        debug_assert_eq!(end, self.charges.len());
+        let mut added = Vec::new();
+        let mut place = start;
+        while let Some(charge) = self.charges.get(place) {
+            let next = self.with_request(index, None, |request| {
+                handle.link_after(charge, request, context, scratch)
+            });
+            if let Some((limit, next)) = next
+                && self.charges[start..].iter().all(|known| known.limit != next.limit)
+            {
+                self.charges.push(next);
+                added.push(limit);
+            }
+            place += 1;
+        }
+        self.items[index].charges.end = self.charges.len();
+        added
     }
 
     /// A block stops new requests. What earlier ones have used is billed or refunded all the same.

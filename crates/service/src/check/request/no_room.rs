@@ -85,7 +85,10 @@ impl Requests {
                 };
                 // If nothing is left to decide, the answer says that it is not exact.
                 let is_undecided = lacking.iter().all(|(at, fits)| *fits && is_enforced(*at));
-                if lacking.iter().any(denies)
+                // A refund of what such a link has not booked would go to another one.
+                let is_split = lacking.iter().any(|(at, _)| self.charges[*at].is_payment());
+                if is_split
+                    || lacking.iter().any(denies)
                     || (is_undecided && !has_others)
                     || !self.admit_privately(index, &lacking, view, now, service)
                 {

@@ -6,12 +6,12 @@ use crate::allowance::Allowance;
 use crate::charge::Charge;
 use crate::key::Key;
 use crate::memory::Holder;
-use crate::state::lock;
+
 use crate::time::{Now, UtcTime};
 use crate::totals::{Cause, Concerned, Gap, Note, SavedTotals, Span, Unflushed, seconds_of};
 
-use super::Totals;
 use super::booking::TotalName;
+use super::{Totals, lock};
 
 /// The most nodes that are remembered as away. No cluster has so many members.
 const AWAY_MAX: usize = 1024;
@@ -132,7 +132,7 @@ impl Totals {
     }
 
     /// Notes that these holders may answer by the entry with the time `now`.
-    pub(in crate::state) fn follow_holders(&self, holders: &[Holder], now: Now) {
+    pub(crate) fn follow_holders(&self, holders: &[Holder], now: Now) {
         if self.has_old_rules() {
             return;
         }
@@ -148,7 +148,7 @@ impl Totals {
     }
 
     /// Gives the totals of a lost holder's limits a gap for what it has not reported.
-    pub(in crate::state) fn note_write_off(&self, lost: &Holder, now: Now, allowance: &Allowance) {
+    pub(crate) fn note_write_off(&self, lost: &Holder, now: Now, allowance: &Allowance) {
         let unflushed = lock(&self.head).unflushed.remove(&lost.id);
         let mut spans: Vec<Span> = unflushed.iter().flat_map(Unflushed::spans).collect();
         if spans.is_empty() {

@@ -1,12 +1,12 @@
 //! Books units as 0.3.0 does. `totals/legacy/format_5.rs` says when, and has the rules.
 
 use crate::allowance::TotalsRoom;
-use crate::state::lock;
+
 use crate::time::Now;
 use crate::totals::{Booking, Customer, Span, seconds_of};
 
-use super::Totals;
 use super::booking::TotalName;
+use super::{Totals, lock};
 
 impl Totals {
     pub(super) fn add_as_format_5(

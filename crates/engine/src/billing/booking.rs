@@ -22,14 +22,14 @@ use crate::decision::{Decision, Reading};
 use crate::key::Key;
 use crate::kinds::Boundaries;
 use crate::quota::Quota;
-use crate::state::lock;
+
 use crate::time::{Nanos, Now, SECOND, Timestamp};
 use crate::totals::{
     Booking, Cause, Customer, Gap, SavedTotals, SeriesId, Span, Window, has_room_everywhere,
     is_billed, page_of, seconds_of, units_of_check,
 };
 
-use super::Totals;
+use super::{Totals, lock};
 
 /// Units for a total.
 #[derive(Clone, Copy)]
@@ -49,7 +49,7 @@ pub(super) struct TotalName {
 }
 
 /// Units as a total counts them.
-pub(in crate::state) fn signed(units: u64) -> i64 {
+pub(crate) fn signed(units: u64) -> i64 {
     i64::try_from(units).unwrap_or(i64::MAX)
 }
 
@@ -85,7 +85,7 @@ impl Totals {
     }
 
     #[inline(never)]
-    pub(in crate::state) fn count_check(
+    pub(crate) fn count_check(
         &self,
         charges: &[Charge],
         readings: &[Reading],
@@ -102,7 +102,7 @@ impl Totals {
 
     /// Counts an amendment. `skipped` is how far wall time has skipped since the charge of a refund.
     #[inline(never)]
-    pub(in crate::state) fn count_amendment(
+    pub(crate) fn count_amendment(
         &self,
         charge: &Charge,
         amend: Amend,
@@ -119,7 +119,7 @@ impl Totals {
     }
 
     /// What an amendment adds to the totals of a charge. `None`: it sets the counter.
-    pub(in crate::state) fn units_of(
+    pub(crate) fn units_of(
         &self,
         charge: &Charge,
         amend: Amend,
@@ -148,7 +148,7 @@ impl Totals {
 
     /// The charges of a reservation, with kept ones moved on if their window has ended since they were
     /// resolved. All later steps count in the window that they have then.
-    pub(in crate::state) fn in_current_windows<'c>(
+    pub(crate) fn in_current_windows<'c>(
         &self,
         charges: &'c [Charge],
         now: Now,
@@ -172,7 +172,7 @@ impl Totals {
 
     /// Counts what steps of reservations have changed.
     #[inline(never)]
-    pub(in crate::state) fn count_reserved(
+    pub(crate) fn count_reserved(
         &self,
         changes: impl Iterator<Item = (Charge, i64)>,
         now: Now,
@@ -193,12 +193,7 @@ impl Totals {
 
     /// Counts what a holder has admitted, in the windows in which it resolved the charges.
     #[inline(never)]
-    pub(in crate::state) fn count_reported(
-        &self,
-        charges: &[Charge],
-        now: Now,
-        allowance: &Allowance,
-    ) {
+    pub(crate) fn count_reported(&self, charges: &[Charge], now: Now, allowance: &Allowance) {
         for charge in charges.iter().filter(|charge| self.series_of(charge.limit).is_some()) {
             let units = Units {
                 window: Window::first(charge),
@@ -211,7 +206,7 @@ impl Totals {
 
     /// What is left of a charge's quota in the window of `second`, by its total. Nothing if that is closed,
     /// because it does not show what was carried out of it.
-    pub(in crate::state) fn left_at(&self, charge: &Charge, second: u32, now: Now) -> u64 {
+    pub(crate) fn left_at(&self, charge: &Charge, second: u32, now: Now) -> u64 {
         let Some(id) = self.series_of(charge.limit) else { return u64::MAX };
         let now = seconds_of(now.calendar());
         let closed_through =

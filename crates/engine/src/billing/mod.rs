@@ -1,0 +1,273 @@
+//! The totals of a state. `booking` says what each command adds to them, and `gaps` notes where they may
+//! be wrong.
+//!
+//! The head and each page have a lock of their own. The head's comes first, and a charge that finds its
+//! total takes only the page's.
+
+mod booking;
+mod gaps;
+mod legacy;
+
+use alloc::boxed::Box;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+use core::ops::Deref;
+
+use crate::charge::LimitId;
+use crate::key::Key;
+use crate::kinds::Period;
+use crate::sync::{AtomicBool, AtomicU64, Mutex, MutexGuard, Ordering, PoisonError};
+use crate::table::LIMITS_MAX;
+use crate::time::{Now, SECOND};
+use crate::totals::{
+    Cause, Customer, Gap, KeptLimit, PAGES, Page, SavedTotals, SeriesId, Span, page_of, seconds_of,
+};
+
+pub(crate) use booking::Units;
+pub(crate) use booking::signed;
+
+/// Old totals are removed from one page for each second that passes, and from at most so many at once.
+const SWEPT_PAGES_MAX: u32 = 4;
+
+/// The totals of all kept limits. Its atomics are relaxed: each is read by itself.
+pub struct Totals {
+    /// For each limit, the number of its series. 0 if it is not kept.
+    kept: Box<[AtomicU64]>,
+    /// Whether there is any series.
+    is_in_use: AtomicBool,
+    has_old_rules: AtomicBool,
+    bytes: AtomicU64,
+    /// All but the pages.
+    head: Box<Mutex<SavedTotals>>,
+    pages: Box<[Mutex<Option<Arc<Page>>>; PAGES]>,
+}
+
+impl Totals {
+    pub(crate) fn new() -> Self {
+        Self {
+            kept: (0..LIMITS_MAX).map(|_| AtomicU64::new(0)).collect(),
+            is_in_use: AtomicBool::new(false),
+            has_old_rules: AtomicBool::new(false),
+            bytes: AtomicU64::new(0),
+            head: Box::default(),
+            pages: Box::new([const { Mutex::new(None) }; PAGES]),
+        }
+    }
+
+    /// Whether any limit has totals, or had some.
+    #[inline(always)]
+    pub fn is_in_use(&self) -> bool {
+        self.is_in_use.load(Ordering::Relaxed)
+    }
+
+    /// Whether totals are kept as 0.3.0 keeps them, because a member of the cluster may run that.
+    #[inline]
+    pub fn has_old_rules(&self) -> bool {
+        self.has_old_rules.load(Ordering::Relaxed)
+    }
+
+    /// Keeps totals as 0.3.0 does, until the log says that all members are upgraded.
+    pub fn follow_old_rules(&self) {
+        self.has_old_rules.store(true, Ordering::Relaxed);
+    }
+
+    /// Ends that for good. All nodes of a cluster must do so at the same entry.
+    pub fn end_old_rules(&self) {
+        self.has_old_rules.store(false, Ordering::Relaxed);
+    }
+
+    /// An upper bound of their memory. All machines count the same.
+    pub fn bytes(&self) -> u64 {
+        self.bytes.load(Ordering::Relaxed)
+    }
+
+    /// The series of a limit, if the policy in force keeps it.
+    #[inline]
+    pub fn series_of(&self, limit: LimitId) -> Option<SeriesId> {
+        let id = self.kept.get(usize::from(limit.0))?.load(Ordering::Relaxed);
+        (id != 0).then_some(SeriesId(id))
+    }
+
+    /// Whether a limit has totals that [exports list](crate::totals::Series::is_listed).
+    pub(crate) fn is_listed(&self, limit: LimitId) -> bool {
+        let head = lock(&self.head);
+        self.series_of(limit)
+            .and_then(|id| head.series.get(&id))
+            .is_some_and(|series| series.is_listed())
+    }
+
+    #[inline]
+    fn lock_page(&self, number: usize) -> MutexGuard<'_, Option<Arc<Page>>> {
+        lock(&self.pages[number % PAGES])
+    }
+
+    /// A page as it is now. A change copies it, so drop it soon.
+    pub fn page(&self, number: usize) -> Option<Arc<Page>> {
+        self.lock_page(number).clone()
+    }
+
+    /// All but the pages.
+    pub fn head(&self) -> SavedTotals {
+        lock(&self.head).clone()
+    }
+
+    /// Locks the same, for a short look.
+    pub fn lock_head(&self) -> impl Deref<Target = SavedTotals> {
+        lock(&self.head)
+    }
+
+    /// Looks at a customer, if there is one with this key.
+    #[inline]
+    pub fn with_customer<T>(&self, key: Key, look: impl FnOnce(&Customer) -> T) -> Option<T> {
+        self.lock_page(page_of(key)).as_ref()?.get(&key).map(look)
+    }
+
+    /// Whether a customer has a name with these parts.
+    #[inline]
+    pub fn is_named(&self, key: Key, shown: u16) -> bool {
+        self.with_customer(key, |customer| customer.shown) == Some(Some(shown))
+    }
+
+    /// Keeps these limits from `now` on, and no others. All nodes of a cluster must do that at the same
+    /// entry.
+    pub fn keep(&self, limits: Vec<KeptLimit>, now: u32) {
+        let (mut head, mut kept) = (lock(&self.head), vec![0; LIMITS_MAX]);
+        for KeptLimit { limit, id, mut series, charged_since } in limits {
+            let earlier = head.series.remove(&id);
+            let ended_at = earlier.as_ref().and_then(|earlier| earlier.ended_at);
+            let missed_from = if earlier.is_some() { ended_at } else { charged_since };
+            if let Some(mut earlier) = earlier {
+                if !self.has_old_rules() {
+                    earlier.note_edit(&series, now);
+                }
+                series.succeed(earlier, now);
+            }
+            match missed_from {
+                None => {}
+                Some(_) if self.has_old_rules() => {
+                    series.mark(Span { from: ended_at.unwrap_or(now).min(now), to: now });
+                }
+                Some(from) => {
+                    let span = Span { from: from.min(now), to: now };
+                    series.record.gaps.insert(Gap { cause: Cause::NotKept, span });
+                }
+            }
+            head.series.insert(id, series);
+            kept.get_mut(usize::from(limit.0)).into_iter().for_each(|slot| *slot = id.0);
+        }
+        for (_, series) in head.series.iter_mut().filter(|(id, _)| !kept.contains(&id.0)) {
+            series.ended_at.get_or_insert(now);
+        }
+        self.kept.iter().zip(kept).for_each(|(slot, id)| slot.store(id, Ordering::Relaxed));
+        self.is_in_use.store(!head.series.is_empty(), Ordering::Relaxed);
+    }
+
+    /// Changes, adds or removes a customer, and counts its memory.
+    fn change<T>(
+        &self,
+        head: &mut SavedTotals,
+        key: Key,
+        change: impl FnOnce(&mut Option<Customer>) -> T,
+    ) -> T {
+        let mut page = self.lock_page(page_of(key));
+        let page = Arc::make_mut(page.get_or_insert_default());
+        let mut customer = page.remove(&key);
+        let before = customer.as_ref().map(|customer| (customer.series, customer.bytes()));
+        let result = change(&mut customer);
+        if let Some(customer) = customer {
+            self.count_bytes(head, customer.series, customer.bytes().cast_signed());
+            page.insert(key, customer);
+        }
+        if let Some((series, bytes)) = before {
+            self.count_bytes(head, series, -bytes.cast_signed());
+        }
+        result
+    }
+
+    fn count_bytes(&self, head: &mut SavedTotals, series: SeriesId, more: i64) {
+        self.bytes.fetch_add(more.cast_unsigned(), Ordering::Relaxed);
+        if let Some(series) = head.series.get_mut(&series) {
+            series.bytes = series.bytes.saturating_add_signed(more);
+        }
+    }
+
+    /// Notes the time, and removes some totals that are no longer kept.
+    #[inline(never)]
+    pub(crate) fn reach(&self, now: Now) {
+        let (mut head, now) = (lock(&self.head), seconds_of(now.calendar()));
+        let pages = now.saturating_sub(head.reached).min(SWEPT_PAGES_MAX);
+        if core::mem::take(&mut head.is_restored) {
+            gaps::note_loss(&mut head, Cause::Restore, now);
+        }
+        head.reached = now;
+        for _ in 0..pages {
+            self.sweep(&mut head);
+            head.next_page = (head.next_page + 1) % PAGES as u32;
+            if head.next_page == 0 {
+                let longest = (Period::Year.longest().get() / SECOND) as u32;
+                head.series.retain(|_, series| {
+                    let oldest = now.saturating_sub(series.keep).saturating_sub(longest);
+                    series.forget_before(oldest);
+                    series.ended_at.is_none_or(|ended_at| ended_at >= oldest)
+                });
+                if head.series.is_empty() {
+                    // A snapshot would not have them.
+                    head.away.clear();
+                }
+            }
+        }
+    }
+
+    fn sweep(&self, head: &mut SavedTotals) {
+        let is_due = |customer: &Customer| {
+            customer
+                .totals
+                .first()
+                .is_none_or(|first| first.window.ends_at < oldest_end(head, customer))
+        };
+        let mut page = self.lock_page(head.next_page as usize);
+        let Some(page) = page.as_mut().filter(|page| page.values().any(is_due)) else { return };
+        let page = Arc::make_mut(page);
+        page.retain(|_, customer| {
+            let before = customer.bytes();
+            customer.forget_before(oldest_end(head, customer));
+            let after = if customer.totals.is_empty() { 0 } else { customer.bytes() };
+            self.count_bytes(head, customer.series, -(before - after).cast_signed());
+            after > 0
+        });
+        page.shrink_to_fit();
+    }
+
+    /// All totals, for a snapshot. It copies none of them.
+    pub fn saved(&self) -> SavedTotals {
+        let numbers = 0..if self.is_in_use() { PAGES } else { 0 };
+        let pages = numbers.filter_map(|number| Some((number, self.page(number)?)));
+        SavedTotals { pages: pages.collect(), ..self.head() }
+    }
+
+    pub(crate) fn restore(&self, mut saved: SavedTotals) {
+        let mut pages = core::mem::take(&mut saved.pages);
+        self.bytes.store(0, Ordering::Relaxed);
+        saved.series.values_mut().for_each(|series| series.bytes = 0);
+        for customer in pages.values().flat_map(|page| page.values()) {
+            self.count_bytes(&mut saved, customer.series, customer.bytes().cast_signed());
+        }
+        for number in 0..PAGES {
+            // It is freed without the lock.
+            let _old = core::mem::replace(&mut *self.lock_page(number), pages.remove(&number));
+        }
+        self.is_in_use.store(!saved.series.is_empty(), Ordering::Relaxed);
+        *lock(&self.head) = saved;
+    }
+}
+
+/// The earliest end of a window that a customer's limit still keeps.
+fn oldest_end(head: &SavedTotals, customer: &Customer) -> u32 {
+    let series = head.series.get(&customer.series);
+    series.map_or(u32::MAX, |series| series.kept_from(head.reached))
+}
+
+#[inline]
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
