@@ -33,7 +33,8 @@ function parse(html) {
     const at = new Date(time.dateTime);
     const day = at.toDateString() === new Date().toDateString() ? {} : { month: "short", day: "numeric" };
     const clock = { hour: "2-digit", minute: "2-digit", second: "2-digit", hourCycle: "h23" };
-    time.textContent = at.toLocaleString("en", { ...day, ...clock, timeZoneName: "short" });
+    const year = at.getFullYear() === new Date().getFullYear() ? {} : { year: "numeric" };
+    time.textContent = at.toLocaleString("en", { ...year, ...day, ...clock, timeZoneName: "short" });
   }
   return content;
 }

@@ -64,7 +64,7 @@ fn card(statement: &CreditStatement) -> Markup {
             table {
                 thead { tr {
                     th .wide { "Grant" } th { "Granted" } th { "Used" } th { "Expired" } th { "Revoked" }
-                    th { "Balance" } th { "Expires" }
+                    th { "Balance" } th .expiry { "Expires" }
                 } }
                 tbody {
                     @for grant in statement.grants.iter().rev().take(GRANTS_MAX) {

@@ -88,7 +88,7 @@ fn totals_chart(rows: &[TotalRow]) -> Markup {
             (bars(&format!("Totals of {}", last.limit), &shown, [mark(first), mark(opens_at)]))
             p .muted hidden[gaps.is_empty()] { "Yellow totals have gaps, in which they may differ from what was served." }
             table hidden[gaps.is_empty()] {
-                thead { tr { th .wide { "Cause" } th { "From" } th { "To" } } }
+                thead { tr { th .wide { "Cause" } th .bound { "From" } th .bound { "To" } } }
                 tbody {
                     @for gap in gaps.iter().rev().take(ROWS_MAX) {
                         tr { td .wide { span .name { (gap.cause) } } td { (at(second_of(&gap.from))) } td { (at(second_of(&gap.to))) } }
