@@ -315,6 +315,22 @@ fn an_edit_of_the_meter_the_name_or_keep_hides_nothing() {
     assert!(month("2050-02").stderr.contains("not_kept"));
 }
 
+/// Regression: the gap had only the second of the restart.
+#[test]
+fn a_crash_before_the_first_snapshot_leaves_a_gap_since_the_start() {
+    let directory = Directory::new("billing-first-crash");
+    let data = directory.0.join("data").display().to_string();
+    drop(serve(&directory, &["--data", &data]));
+    let started_at = std::time::UNIX_EPOCH + std::time::Duration::from_secs(1_700_000_000);
+    std::fs::File::open(format!("{data}/history/running"))
+        .unwrap()
+        .set_modified(started_at)
+        .unwrap();
+
+    let listed = operate(&serve(&directory, &["--data", &data]), "history totals shop").ok();
+    assert!(listed.stderr.contains("gap from 2023-11-14T22:13:20Z"), "{listed:?}");
+}
+
 #[test]
 fn erasing_by_a_key_leaves_no_name_and_no_id() {
     let directory = Directory::new("billing-erase");

@@ -8,7 +8,7 @@ mod store;
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,8 +17,9 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use tollkeeper_disk::has_instance;
+use tollkeeper_engine::allowance::Allowance;
 use tollkeeper_engine::time::SECOND;
-use tollkeeper_engine::totals::seconds_of;
+use tollkeeper_engine::totals::{Cause, Concerned, Gap, Span, seconds_of};
 use tollkeeper_platform::clock::SystemClock;
 use tollkeeper_platform::logging;
 use tollkeeper_service::Service;
@@ -77,20 +78,35 @@ fn make_folder(folder: &Path) -> std::io::Result<()> {
 /// Notes that a single node runs. If it has not stopped cleanly, its totals lack what it charged after
 /// its last snapshot.
 pub(super) fn note_start(data: &Path, service: &Service) {
-    if data.join(FOLDER).join(RUNNING).exists() {
-        service.state().totals().note_crash(service.now().calendar());
+    match fs::metadata(data.join(FOLDER).join(RUNNING)) {
+        Ok(running) => note_crash(service, running.mtime() as u32),
+        Err(_) => note_running(data),
     }
-    note_running(data);
 }
 
-/// Leaves the file by which the next start can tell a crash.
+/// Gives totals the gap of a crash. If no snapshot has them, all since `started_at` is lost.
+fn note_crash(service: &Service, started_at: u32) {
+    let totals = service.state().totals();
+    let now = service.now();
+    totals.note_crash(now.calendar());
+    if totals.head().reached > 0 {
+        return;
+    }
+
+    let span = Span::at(started_at).joined(Span::at(seconds_of(now.calendar())));
+    let gap = Gap { cause: Cause::Crash, span };
+    for limit in service.loaded().policy.limits() {
+        totals.note_gap(Concerned::all(limit.id), gap, now, &Allowance::NONE);
+    }
+}
+
+/// Leaves the file by which the next start can tell a crash. Its time is that of this start.
 pub(super) fn note_running(data: &Path) {
     let folder = data.join(FOLDER);
     let running = folder.join(RUNNING);
-    let made = fs::rename(folder.join(STOPPED), &running).or_else(|_| {
-        make_folder(&folder)?;
-        fs::File::create(&running).map(drop)
-    });
+    let made = fs::rename(folder.join(STOPPED), &running)
+        .or_else(|_| make_folder(&folder))
+        .and_then(|()| fs::File::create(&running).map(drop));
     if let Err(error) = made.and_then(|()| fs::File::open(&folder)?.sync_all()) {
         logging::warn!(%error, "cannot write to {}: a crash would not show in totals", folder.display());
     }
