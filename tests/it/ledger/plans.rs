@@ -12,7 +12,7 @@ use std::thread::{scope, sleep};
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
-use tollkeeper_testkit::{Fleet, eventually, until};
+use tollkeeper_testkit::{Fleet, eventually, reserve, until};
 
 use super::callers::Reply;
 use super::price_list::{INCLUDED, Parts, policy};
@@ -36,10 +36,16 @@ const KILLS_AT: [u64; 2] = [CALLS_PER_ROUND / 2, CUSTOMERS_PER_ROUND];
 #[test]
 #[ignore = "slow; .ci/run runs it"]
 fn plan_credits_and_overage_equal_the_ledger_after_two_kills_and_a_restore() {
-    let mut fleet = Fleet::plan("ledger-plans", &policy(), NODES).patient().started(NODES);
+    let mut fleet = Fleet::plan("ledger-plans", &policy(), NODES).patient();
+    let http = reserve(NODES);
+    for (environment, address) in fleet.environment.iter_mut().zip(&http) {
+        environment.extend([("TOLLKEEPER_HTTP".to_owned(), address.to_string())]);
+    }
+    fleet.init(NODES);
+
     let began = Instant::now();
     let nodes = fleet.seats.iter().map(|seat| seat.admin).collect();
-    let shop = Shop { nodes, ..Shop::default() };
+    let shop = Shop { nodes, http, ..Shop::default() };
 
     scope(|scope| {
         // The callers stop when this is dropped, also if the test fails.
@@ -85,7 +91,9 @@ fn plan_credits_and_overage_equal_the_ledger_after_two_kills_and_a_restore() {
 /// What the callers share.
 #[derive(Default)]
 struct Shop {
+    /// The admin ports.
     nodes: Vec<SocketAddr>,
+    http: Vec<SocketAddr>,
     customers: Mutex<BTreeMap<String, Arc<Customer>>>,
     calls: AtomicU64,
     overruns: AtomicU64,
@@ -111,7 +119,7 @@ impl Shop {
         let cost_max = COSTS_MAX[number as usize % COSTS_MAX.len()];
         let estimate = 1 + random.below(2 * cost_max);
         let used = 1 + random.below(cost_max);
-        let mut nodes = self.nodes.clone();
+        let mut nodes = self.http.clone();
         nodes.rotate_left(call as usize % NODES);
 
         let request = json!({
