@@ -37,7 +37,7 @@ const HABITS: [Habit; 4] = [
     Habit {
         what: "results whose error is a `String`",
         instead: "give the error a type",
-        count: 272,
+        count: 271,
         find: text_errors,
     },
     Habit {

@@ -58,6 +58,7 @@ mod datetime;
 mod fingerprint;
 pub mod maxima;
 mod path;
+mod proxies;
 
 #[cfg(test)]
 mod cookbook;
@@ -94,6 +95,7 @@ pub use override_records::{
 };
 pub use path::is_same_path;
 pub use principals::{ANONYMOUS, Principal, Principals, Rights, TokenHash, parse_token};
+pub use proxies::{HopSyntax, ProxyNetwork, ProxyNetworkError, TrustedProxies};
 pub use runtime::address::{UNKNOWN_ADDRESS, parse_address};
 pub use runtime::answer::NoShare;
 #[cfg(any(test, fuzzing))]

@@ -11,14 +11,12 @@ use std::net::{IpAddr, SocketAddr};
 use hyper::header::{AUTHORIZATION, COOKIE, FORWARDED, HeaderMap, HeaderName, HeaderValue};
 use tollkeeper_engine::quota::UNITS_MAX;
 use tollkeeper_policy::{
-    CARRIERS, Handle, REQUESTS, SlotUse, UNKNOWN_ADDRESS, is_same_path, parse_address,
+    CARRIERS, Handle, HopSyntax, REQUESTS, SlotUse, TrustedProxies, UNKNOWN_ADDRESS, is_same_path,
 };
 use tollkeeper_service::AdviceTopic;
 
 use crate::http::json::excerpt;
 use crate::http::response::HttpError;
-
-use super::networks::Networks;
 
 /// The most entries of each list in the settings.
 const ENTRIES_MAX: usize = 256;
@@ -45,7 +43,7 @@ pub(super) type Value<'h> = Option<Cow<'h, [u8]>>;
 /// Which proxies are trusted, and in which headers they describe a request.
 #[derive(Clone, Debug, Default)]
 pub struct Forwarded {
-    trusted: Networks,
+    trusted: TrustedProxies,
     method: Option<HeaderName>,
     uri: Option<HeaderName>,
     /// The header with the client's address, if it is not `X-Forwarded-For`.
@@ -71,7 +69,8 @@ impl Forwarded {
                 ));
             }
         }
-        let trusted = Networks::parse(trusted).map_err(|error| format!("http-trusted: {error}"))?;
+        let trusted =
+            TrustedProxies::parse(trusted).map_err(|error| format!("http-trusted: {error}"))?;
         let mut forwarded = Self { trusted, ..Self::default() };
         let name = |text: &str| {
             let name = text.trim().parse::<HeaderName>().ok();
@@ -284,22 +283,12 @@ impl Forwarded {
         client.to_string().into_bytes()
     }
 
-    /// The client's address: the last one in `X-Forwarded-For` that is not a trusted proxy's. Each
-    /// proxy appends the address that it got the request from. The client may have invented all
-    /// earlier ones. Without the header, the peer is the client. `None` if it is unreadable.
+    /// The client's address, or `None` if it is unreadable. Without the header, the peer is the client.
     fn client(&self, headers: &HeaderMap, peer: SocketAddr) -> Option<IpAddr> {
         let name = self.ip.clone().unwrap_or(FORWARDED_FOR);
-        let read = if name == FORWARDED { address_in_element } else { parse_address };
-        let mut client = peer.ip();
-        for line in headers.get_all(&name).iter().rev() {
-            for entry in rsplit_unquoted(line.as_bytes(), b',') {
-                client = read(entry)?;
-                if !self.trusted.contains(client) {
-                    return Some(client);
-                }
-            }
-        }
-        Some(client)
+        let syntax = if name == FORWARDED { HopSyntax::Elements } else { HopSyntax::Addresses };
+        let lines = headers.get_all(&name).iter().rev();
+        self.trusted.client(peer.ip(), lines.flat_map(|line| syntax.hops(line.as_bytes())))
     }
 }
 
@@ -369,33 +358,6 @@ fn single<'h>(
             Err(HttpError::bad_request("BAD_ATTRIBUTE", message))
         }
     }
-}
-
-/// The address in the only `for` of an element of `Forwarded` (RFC 7239).
-fn address_in_element(element: &[u8]) -> Option<IpAddr> {
-    let mut nodes = rsplit_unquoted(element, b';').filter_map(|pair| {
-        let (name, node) = pair.trim_ascii().split_at_checked("for=".len())?;
-        name.eq_ignore_ascii_case(b"for=").then_some(node)
-    });
-    let (Some(node), None) = (nodes.next(), nodes.next()) else { return None };
-    let node = core::str::from_utf8(node).ok()?.trim_matches('"');
-    // A proxy may hide the port behind a name that begins with `_`.
-    parse_address(node.split(":_").next()?.as_bytes())
-}
-
-/// The parts between separators outside quotes, the last one first. In this order a quote that a
-/// client leaves open cannot swallow what proxies have appended.
-fn rsplit_unquoted(text: &[u8], separator: u8) -> impl Iterator<Item = &[u8]> {
-    let mut rest = Some(text);
-    core::iter::from_fn(move || {
-        let (text, mut is_quoted) = (rest?, false);
-        let at = (0..text.len()).rev().find(|&at| {
-            is_quoted ^= text[at] == b'"' && !(is_quoted && text[..at].ends_with(b"\\"));
-            text[at] == separator && !is_quoted
-        });
-        rest = at.map(|at| &text[..at]);
-        Some(&text[at.map_or(0, |at| at + 1)..])
-    })
 }
 
 #[cfg(test)]

@@ -5,8 +5,6 @@ mod forward_auth;
 
 mod forwarded;
 
-mod networks;
-
 mod nginx;
 
 mod rate_limit;
