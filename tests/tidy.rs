@@ -91,7 +91,7 @@ const CRATES: &[(&str, &str)] = &[
     ("clap_mangen", "src/cli/manual.rs"),
     ("crossbeam_epoch", "crates/engine/src/sync.rs"),
     // An import has its whole file in memory, and a log comes line by line.
-    ("csv_core", "src/cli/bulk/csv.rs crates/access-log/src/table.rs"),
+    ("csv_core", "src/cli/bulk/csv.rs crates/access-log/src/csv.rs"),
     ("encoding_rs_io", "crates/access-log/src/lines.rs"),
     ("h2", "crates/frontends/src/envoy"),
     // Latencies that people read.
@@ -103,7 +103,10 @@ const CRATES: &[(&str, &str)] = &[
     ("hyper", "crates/frontends/src/http crates/frontends/src/envoy"),
     ("hyper_util", "crates/frontends/src/http"),
     // Calendars of policies, and times in logs.
-    ("jiff", "crates/policy/src/datetime.rs crates/access-log/src/time.rs"),
+    (
+        "jiff",
+        "crates/policy/src/datetime.rs crates/access-log/src/time.rs crates/access-log/src/zones.rs",
+    ),
     ("libc", "crates/disk/src/removal.rs crates/node/src/signals.rs"),
     ("libmimalloc_sys", "crates/node/src/allocator.rs"),
     // `sync` replaces atomics in loom's models. The models also start loom's threads.

@@ -88,7 +88,7 @@ fn it_says_who_is_denied_by_what_and_what_no_limit_covers() {
     assert_eq!(
         ["40%", "39.9%", "0.5"].map(|most| replay(
             &directory,
-            &format!("--policy p log --max-denied {most}")
+            &format!("--policy p log --max-unread 20% --max-denied {most}")
         )
         .code),
         [0, 1, 2]
@@ -258,6 +258,93 @@ fn a_first_policy_loads_and_denies_nobody() {
     assert!(policy.contains("\"5/s burst 505\""), "{policy}");
     directory.write("p", &policy);
     assert_eq!(report(&directory, "")["denied"], 0);
+}
+
+const PER_IP: &str = "limit.a = { per = ['ip'], fixed = '1/day' }";
+
+#[test]
+fn gates_and_suggestions_fail_on_more_than_one_percent_of_unusable_lines() {
+    let api = "limit.a = { per = ['team'], fixed = '999/day', missing = 'skip' }\n\
+               limit.b = { on = '/ai', per = ['ip'], meter = 'tokens', fixed = '999/day' }";
+    let line = |ip, path, more: &str| nginx(&[(ip, 0, path)]).replace('\n', &format!(" {more}\n"));
+    let good = line("::1", "/ai", "team=a tokens=1").repeat(99);
+    let directory = given("gate", api, "");
+
+    for (bad, cause) in [
+        ("noise\n".to_owned(), Some("2 lines cannot be read")),
+        (line("::1", "/", ""), Some("`team` is missing in 2 lines")),
+        (line("::1", "/ai", "team=a"), Some("`tokens` is missing in 2 lines")),
+        (line("web-1", "/ai", "team=a tokens=1"), Some("`ip` is missing in 2 lines")),
+        (line("::1", "/", "team=-"), None),
+        (line("9f86d081884c7d65", "/ai", "team=a tokens=1"), None),
+        ("2026/12/27 08:00:00 [warn] 7#7: slow\n".to_owned(), None),
+    ] {
+        directory.write("one", &(bad.clone() + &good));
+        directory.write("two", &(bad.repeat(2) + &good));
+        replay(&directory, "--policy p two").ok();
+        for gate in ["--max-denied 5%", "--suggest"] {
+            replay(&directory, &format!("--policy p one {gate}")).ok();
+            replay(&directory, &format!("--policy p two {gate} --max-unread 2%")).ok();
+            let output = replay(&directory, &format!("--policy p two {gate}"));
+            assert_eq!(output.code, i32::from(cause.is_some()), "{bad}{output:?}");
+            assert!(output.stderr.contains(cause.unwrap_or_default()), "{output:?}");
+        }
+    }
+
+    directory.write("log", &line("web-1", "/", "").repeat(3));
+    let output = replay(&directory, "--suggest --per ip log");
+    assert_eq!((output.code, &*output.stdout), (1, ""));
+    assert!(output.stderr.contains("no IP address") && output.stderr.contains("only one customer"));
+}
+
+#[test]
+fn trusted_proxies_name_the_client_and_others_are_doubted() {
+    let requests = [
+        ("10.0.0.1", "9.9.9.9, 192.0.2.1, 10.0.0.2"),
+        ("10.0.0.1", "192.0.2.2:5000"),
+        ("10.0.0.1", "10.0.0.3, 10.0.0.2"),
+        ("10.0.0.1", "-"),
+        ("192.0.2.3", "9.9.9.9"),
+    ];
+    let lines = requests
+        .map(|(peer, header)| nginx(&[(peer, 0, "/")]).replace('\n', &format!(" \"{header}\"\n")));
+    let directory = given("trusted", PER_IP, &lines.concat().repeat(2));
+
+    let notes = report(&directory, "")["notes"].to_string();
+    assert!(notes.contains("X-Forwarded-For") && notes.contains("--trusted 10.0.0.1"), "{notes}");
+
+    let found = report(&directory, "--trusted 10.0.0.0/8");
+    let rows = found["denied_customers"].as_array().unwrap();
+    let clients: Vec<_> = rows.iter().map(|row| &row["key"]["ip"]).collect();
+    assert_eq!(clients, ["10.0.0.1", "10.0.0.3", "192.0.2.1", "192.0.2.2", "192.0.2.3"]);
+    assert_eq!(found["notes"], json!([]));
+}
+
+#[test]
+fn a_directory_gives_the_report_of_its_files_and_says_how_they_were_read() {
+    let [new, old] = [7, 3].map(|second| nginx(&[("::1", second, "/"), ("::2", second, "/")]));
+    let directory = given("directory", PER_IP, &(old.clone() + &new));
+    std::fs::create_dir_all(directory.0.join("logs/old")).unwrap();
+    directory.write("logs/access.log", &new);
+    directory.write("logs/old/access.log.1", &old);
+    directory.write("logs/.hidden", "noise");
+    std::os::unix::fs::symlink("access.log", directory.0.join("logs/current")).unwrap();
+
+    let output = replay(&directory, "--policy p logs --json").ok();
+    assert_eq!(output.json()[0], report(&directory, ""));
+    assert_eq!(
+        output.stderr,
+        "tollkeeper: logs/access.log and 1 more file: the combined format (time=time_local, \
+         ip=remote_addr, method=request, path=request)\n"
+    );
+    assert_eq!(
+        replay(&directory, "--show-fields logs").ok().stdout.lines().next().unwrap(),
+        "logs/access.log:1: start=2026-12-27T08:00:07Z duration_ms=- method=GET path=/ status=200 ip=::1"
+    );
+
+    directory.write("logs/copy", &new);
+    let text = replay(&directory, "--policy p logs").ok().stdout;
+    assert!(text.contains("logs/copy has the same requests as logs/access.log"), "{text}");
 }
 
 /// Limits with `N` in place of their quota.

@@ -1,275 +1,299 @@
-//! What the fields of a line mean. Each value that a replay needs has names by which logs call it, the best
-//! first. Names are compared by their letters and digits alone, so `X-API-Key` is `x_api_key`.
+//! Collects the fields of one line in their columns, and makes a request of them.
+
+use std::rc::Rc;
 
 use tollkeeper_engine::time::SECOND;
 use tollkeeper_policy::is_null;
 
-use super::sorted::Entry;
-use super::time::{TimeReader, duration};
-use super::{LineError, Options};
+use super::error::LineError;
+use super::formats::Format;
+use super::names::{
+    DATE, END, FORWARDED, IP, METHOD, MICROS, MILLIS, Meaning, NANOS, PATH, QUERY, REQUEST,
+    SECONDS, START, STATUS, TIME, TIME_TAKEN, ZONE,
+};
+use super::options::{ALWAYS, Options};
+use super::time::{Moment, TimeReader, duration};
+use super::values::{AddressKind, host_of_url, is_no_status, is_status, split_request};
 
-/// The values that say when a request ran.
-pub const TIME_FIELDS: [&str; 7] =
-    ["start", "end", "time", "duration", "duration_ms", "duration_us", "duration_ns"];
+const MILLI: u64 = 1_000_000;
 
-const START: usize = 0;
-const END: usize = 1;
-/// A time of which the log does not say what it is. It is taken for the start.
-const TIME: usize = 2;
-const DURATIONS: [(usize, u64); 4] = [(3, SECOND), (4, 1_000_000), (5, 1_000), (6, 1)];
-const DATE: usize = 7;
-const REQUEST: usize = 8;
-const QUERY: usize = 9;
+/// Is added to the rank of a `status` that is no HTTP status, so that a field with a real one wins.
+const ODD_STATUS: usize = 1 << 20;
 
-/// The names of the values above. The wanted values follow them.
-const OWN: [&str; 10] = [
-    "start start_time started_at request_start",
-    "end end_time msec time_iso8601 time_local",
-    "time timestamp ts date_time created_at",
-    "duration request_time rt duration_s duration_seconds",
-    "duration_ms latency_ms response_time_ms elapsed_ms",
-    "duration_us",
-    "duration_ns",
-    "date",
-    "request request_line",
-    "query args query_string",
-];
+/// The rank of a column for which the line has no field, and of one whose field is empty.
+const NO_FIELD: usize = usize::MAX;
+const EMPTY_FIELD: usize = usize::MAX - 1;
 
-/// More names of some attributes.
-const KNOWN: [(&str, &str); 7] = [
-    ("method", "request_method verb"),
-    ("path", "request_uri x_envoy_origin_path uri url request_url"),
-    ("status", "status_code response_code response_status"),
-    (
-        "ip",
-        "client_ip request_client_ip client_host remote_addr remote_ip request_remote_ip ip_address \
-         downstream_remote_address_without_port downstream_remote_address forwarded_for x_forwarded_for",
-    ),
-    ("@host", "authority server_name"),
-    ("user", "remote_user user_id username client_username consumer_username"),
-    ("requests", "cost"),
-];
-
-/// What stands before the name of a header.
-const PREFIXES: [&str; 5] = ["", "http", "request_headers", "headers", "request"];
-
-/// A value to keep of each request.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Wanted {
-    /// The name of an attribute or a meter.
-    pub name: String,
-    /// What the log calls it. `None`: any of its usual names.
-    pub field: Option<String>,
-    /// Whether it must be a whole number.
-    pub is_amount: bool,
-}
-
-/// The values that a field gives, each with the rank of the field's name.
-#[derive(Clone, Default)]
-pub(super) struct Meaning(Vec<(usize, usize)>);
-
+#[derive(Clone)]
 struct Column {
-    /// The name that the user has given.
-    given: Option<Vec<u8>>,
-    names: Vec<Vec<u8>>,
     is_amount: bool,
     /// Empty if the line lacks it.
     value: Vec<u8>,
     rank: usize,
+    /// The name of the field that the value is from.
+    field: Rc<str>,
 }
 
 /// The values of one line.
 pub(super) struct Fields {
     columns: Vec<Column>,
-    method: Option<usize>,
-    path: Option<usize>,
-    ip: Option<usize>,
+    /// The column of `@host`, if that is wanted.
+    host: Option<usize>,
+    times: TimeReader,
 }
 
-fn letters(name: &[u8]) -> Vec<u8> {
-    let counts = |byte: &&u8| byte.is_ascii_alphanumeric() || !byte.is_ascii();
-    name.iter().filter(counts).map(u8::to_ascii_lowercase).collect()
-}
-
-impl Column {
-    fn new(given: Option<&String>, names: &str, is_amount: bool) -> Self {
-        let names = names.split_whitespace().map(|name| letters(name.as_bytes())).collect();
-        let given = given.map(|name| letters(name.as_bytes()));
-        Self { given, names, is_amount, value: Vec::new(), rank: usize::MAX }
-    }
-}
-
-impl Meaning {
-    pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
-    pub(super) fn is_time(&self) -> bool {
-        self.0.iter().any(|(column, _)| [START, END, TIME, DATE].contains(column))
-    }
+/// When a request ran.
+#[derive(Clone, Copy)]
+pub(super) struct Timing {
+    pub(super) start: Moment,
+    pub(super) duration: Option<u64>,
+    /// The column that has the time.
+    pub(super) column: usize,
 }
 
 impl Fields {
     pub(super) fn new(options: &Options) -> Self {
-        let given = |column: usize| {
-            let renamed =
-                options.renamed.iter().find(|(name, _)| TIME_FIELDS.get(column) == Some(&&**name));
-            renamed.map(|(_, field)| field)
-        };
-        let own = OWN.iter().enumerate().map(|(column, names)| {
-            // A time or a duration that the user has named is the only one.
-            let rivals = [START..TIME + 1, TIME + 1..DATE]
-                .into_iter()
-                .find(|rivals| rivals.contains(&column));
-            let is_displaced = rivals.into_iter().flatten().any(|rival| given(rival).is_some());
-            Column::new(given(column), if is_displaced { "" } else { names }, false)
-        });
-        let wanted = options.wanted.iter().map(|Wanted { name, field, is_amount }| {
-            let known =
-                KNOWN.iter().find(|(known, _)| known == name).map_or("", |(_, names)| names);
-            let as_header =
-                PREFIXES.map(|prefix| format!("{prefix}{name} {prefix}x{name}")).join(" ");
-            Column::new(field.as_ref(), &format!("{name} {known} {as_header}"), *is_amount)
-        });
-        let place = |name| {
-            let place =
-                options.wanted.iter().position(|wanted| wanted.name == name && !wanted.is_amount);
-            place.map(|place| OWN.len() + place)
-        };
-        Self {
-            columns: own.chain(wanted).collect(),
-            method: place("method"),
-            path: place("path"),
-            ip: place("ip"),
-        }
-    }
+        let names = options.wanted.iter().map(|wanted| &*wanted.name);
+        assert!(names.clone().take(ALWAYS.len()).eq(ALWAYS));
 
-    /// What a field means. `alias` is the usual name for what this gateway has in it.
-    pub(super) fn meaning(&self, name: &[u8], alias: Option<&str>) -> Meaning {
-        let (name, alias) = (letters(name), alias.map(|alias| letters(alias.as_bytes())));
-        let rank = |column: &Column| match &column.given {
-            Some(given) => (*given == name).then_some(0),
-            None => column.names.iter().position(|known| known == alias.as_ref().unwrap_or(&name)),
-        };
-        let columns = self.columns.iter().enumerate();
-        Meaning(columns.filter_map(|(place, column)| Some((place, rank(column)?))).collect())
+        let empty =
+            Column { is_amount: false, value: Vec::new(), rank: NO_FIELD, field: "".into() };
+        let mut columns = vec![empty.clone(); METHOD];
+        for wanted in &options.wanted {
+            columns.push(Column { is_amount: wanted.is_amount, ..empty.clone() });
+        }
+        let host = (METHOD..).zip(names).find(|(_, name)| *name == "@host");
+        Self {
+            columns,
+            host: host.map(|(column, _)| column),
+            times: TimeReader::new(options.zone.clone(), options.is_day_first.then_some(true)),
+        }
     }
 
     pub(super) fn clear(&mut self) {
         for column in &mut self.columns {
             column.value.clear();
-            column.rank = usize::MAX;
+            column.rank = NO_FIELD;
         }
     }
 
     /// Of two fields with one name the later counts, because a gateway writes its own after the client's.
     pub(super) fn put(&mut self, meaning: &Meaning, value: &[u8]) {
-        for (place, rank) in &meaning.0 {
-            let (column, value) = (&mut self.columns[*place], value.trim_ascii());
-            // Caddy writes `REDACTED` for credentials.
-            let is_absent = matches!(value, b"" | b"-" | b"REDACTED")
-                || value.len() <= 6 && str::from_utf8(value).is_ok_and(is_null);
-            if *rank <= column.rank && !is_absent {
-                column.rank = *rank;
+        for &(index, rank) in &meaning.columns {
+            let column = &mut self.columns[index];
+            let mut value = value.trim_ascii();
+            // Data frames write whole numbers so.
+            if index == STATUS || column.is_amount {
+                value = value.strip_suffix(b".0").unwrap_or(value);
+            }
+            if let (IP, [b'"', quoted @ .., b'"']) = (index, value) {
+                value = quoted;
+            }
+            // Caddy writes this for credentials. The request had a value, and the log does not tell it.
+            if value == b"REDACTED" {
+                column.rank = if column.value.is_empty() { NO_FIELD } else { column.rank };
+                continue;
+            }
+            if is_empty(value) || index == STATUS && is_no_status(value) {
+                column.rank = column.rank.min(EMPTY_FIELD);
+                continue;
+            }
+
+            let rank = if index == STATUS && !is_status(value) { rank + ODD_STATUS } else { rank };
+            if rank <= column.rank {
+                column.rank = rank;
+                column.field.clone_from(&meaning.field);
                 value.clone_into(&mut column.value);
             }
         }
     }
 
-    fn get(&self, column: usize) -> Option<&[u8]> {
+    /// Says that the line has all headers of its request. So what it lacks, the request lacked.
+    pub(super) fn expect_all_headers(&mut self) {
+        for column in &mut self.columns[IP + 1..] {
+            column.rank = column.rank.min(EMPTY_FIELD);
+        }
+    }
+
+    pub(super) fn get(&self, column: usize) -> Option<&[u8]> {
         Some(&*self.columns[column].value).filter(|value| !value.is_empty())
     }
 
-    /// The wanted values. Those that the line lacks are empty.
-    pub(super) fn values(&self) -> impl Iterator<Item = &[u8]> {
-        self.columns[OWN.len()..].iter().map(|column| &*column.value)
+    /// The name of the field that a column has its value from.
+    pub(super) fn field(&self, column: usize) -> Option<&Rc<str>> {
+        self.get(column).map(|_| &self.columns[column].field)
     }
 
-    pub(super) fn has_query(&self) -> bool {
-        self.path.is_some_and(|path| self.columns[path].value.contains(&b'?'))
+    /// The status, if it is no HTTP status.
+    pub(super) fn odd_status(&self) -> Option<&[u8]> {
+        self.get(STATUS).filter(|status| !is_status(status))
     }
 
-    /// Completes the values, and returns when the request ran. `is_http` says that lines of this format have a
-    /// method and a path.
-    pub(super) fn finish(
-        &mut self,
-        times: &mut TimeReader,
-        is_http: bool,
-    ) -> Result<Entry<'static>, LineError> {
-        let entry = self.timing(times)?;
-        if let Some((method, path)) = self.method.zip(self.path) {
-            self.split_request(method, path);
-            if is_http && self.get(method).and(self.get(path)).is_none() {
-                return Err(LineError::Request);
-            }
-        }
-        // Of the addresses in `X-Forwarded-For`, only the last one is not the client's own word.
-        if let Some(ip) = self.ip.map(|ip| &mut self.columns[ip].value)
-            && let Some(comma) = memchr::memrchr(b',', ip)
-        {
-            *ip = ip[comma + 1..].trim_ascii().to_vec();
-        }
-        for Column { value, .. } in self.columns.iter_mut().filter(|column| column.is_amount) {
-            if value.ends_with(b".0") {
-                value.truncate(value.len() - 2);
-            }
-            if !value.iter().all(u8::is_ascii_digit) {
-                return Err(LineError::Cost);
-            }
-        }
-        Ok(entry)
+    pub(super) fn address_kind(&self) -> AddressKind {
+        AddressKind::of(&self.columns[IP].value)
     }
 
-    fn timing(&self, times: &mut TimeReader) -> Result<Entry<'static>, LineError> {
-        let stated =
-            DURATIONS.iter().find_map(|(column, unit)| Some(duration(self.get(*column)?, *unit)));
-        let stated = stated.transpose()?.flatten();
-        let mut read = |column| self.get(column).map(|text| times.read(text)).transpose();
-        let (moment, before, duration) = if let Some(start) = read(START)? {
-            let end = if stated.is_none() {
-                read(END)?.filter(|end| end.grain <= start.grain)
-            } else {
-                None
-            };
-            (start, 0, stated.or(end.map(|end| end.nanos.saturating_sub(start.nanos))))
-        } else if let Some(end) = read(END)? {
-            (end, stated.unwrap_or(0), stated)
-        } else {
-            let time = match (read(TIME), self.get(DATE)) {
-                (Ok(Some(time)), _) => time,
-                (_, Some(date)) => {
-                    times.read(&[date, self.get(TIME).unwrap_or_default()].join(&b' '))?
-                }
-                (other, None) => other?.ok_or(LineError::NoTime)?,
-            };
-            (time, 0, stated)
+    /// Replaces the logged address with that of the client.
+    pub(super) fn set_client(&mut self, address: Vec<u8>) {
+        self.columns[IP].value = address;
+    }
+
+    /// The wanted values. One is empty if its field is, and `None` if the line has no such field.
+    pub(super) fn values(&self) -> impl Iterator<Item = Option<&[u8]>> {
+        let wanted = self.columns[METHOD..].iter();
+        wanted.map(|column| (column.rank != NO_FIELD).then_some(&*column.value))
+    }
+
+    /// Whether the line has a field for the method and the path, even an empty one.
+    pub(super) fn has_request_fields(&self) -> bool {
+        let has_field = |column: usize| self.columns[column].rank != NO_FIELD;
+        has_field(REQUEST) || has_field(METHOD) && has_field(PATH)
+    }
+
+    /// Whether the line has an attribute or an amount that not every log has.
+    pub(super) fn has_own_values(&self) -> bool {
+        (IP + 1..self.columns.len())
+            .any(|column| self.get(column).is_some() && Some(column) != self.host)
+    }
+
+    /// Whether all dates so far could also have the day first.
+    pub(super) fn has_guessed_order(&self) -> bool {
+        self.times.has_guessed_order()
+    }
+
+    /// Completes the values, and returns when the request ran.
+    pub(super) fn finish(&mut self, format: &Format) -> Result<Timing, LineError> {
+        let timing = self.timing(format)?;
+        self.complete_request();
+
+        // A server may log the header in the place of the address.
+        if self.get(FORWARDED).is_none() && self.columns[IP].value.contains(&b',') {
+            self.columns[FORWARDED] = self.columns[IP].clone();
+        }
+        let mut amounts = self.columns[IP..].iter().filter(|column| column.is_amount);
+        if !amounts.all(|column| column.value.iter().all(u8::is_ascii_digit)) {
+            return Err(LineError::Cost);
+        }
+        Ok(timing)
+    }
+
+    /// Fails unless the line has a method and a path.
+    pub(super) fn check_request(&self) -> Result<(), LineError> {
+        if self.get(METHOD).is_some() && self.get(PATH).is_some() {
+            return Ok(());
+        }
+        match self.get(STATUS) {
+            None | Some([b'4' | b'5', _, _]) if self.has_request_fields() => {
+                Err(LineError::Malformed)
+            }
+            _ => Err(LineError::Request),
+        }
+    }
+
+    fn timing(&mut self, format: &Format) -> Result<Timing, LineError> {
+        // `request_time` is a duration for nginx, and the start for AWS.
+        let has_misnamed_time = self.get(SECONDS).is_some_and(has_date_and_time);
+        let stated = self.stated_duration()?;
+
+        let columns = [START, END, TIME, DATE];
+        let column = columns.into_iter().find(|column| self.get(*column).is_some());
+        let column = column.or(has_misnamed_time.then_some(SECONDS)).ok_or(LineError::NoTime)?;
+        let time = self.moment(column, format)?;
+
+        let timing = Timing { start: time, duration: stated, column };
+        let needs_end = stated.is_none() || time.grain > 0;
+        let end = match column {
+            END => time,
+            START if needs_end && self.get(END).is_some() => self.moment(END, format)?,
+            _ => return Ok(timing),
         };
-        Ok(Entry {
-            start: moment.nanos.saturating_sub(before),
-            grain: moment.grain,
-            duration,
-            ..Entry::default()
-        })
+
+        match stated {
+            Some(duration) if column == END || end.grain < time.grain => {
+                let start = Moment { nanos: end.nanos.saturating_sub(duration), ..end };
+                Ok(Timing { start, column: END, ..timing })
+            }
+            None if column == START && end.grain <= time.grain => {
+                Ok(Timing { duration: Some(end.nanos.saturating_sub(time.nanos)), ..timing })
+            }
+            _ => Ok(timing),
+        }
     }
 
-    /// Takes what the line lacks of method and path from `GET /path HTTP/1.1`, and adds the query.
-    fn split_request(&mut self, method: usize, path: usize) {
-        let (own, wanted) = self.columns.split_at_mut(OWN.len());
-        let mut words = own[REQUEST].value.split(|byte| *byte == b' ');
-        let is_method =
-            |word: &&[u8]| word.iter().all(|byte| byte.is_ascii_alphabetic() || *byte == b'-');
-        if let Some((first, second)) = words.next().filter(is_method).zip(words.next()) {
-            for (column, word) in [(method, first), (path, second)] {
-                let value = &mut wanted[column - OWN.len()].value;
-                if value.is_empty() {
-                    value.extend_from_slice(word);
-                }
-            }
+    fn stated_duration(&self) -> Result<Option<u64>, LineError> {
+        for column in [SECONDS, MILLIS, MICROS, NANOS, TIME_TAKEN] {
+            let Some(text) = self.get(column) else { continue };
+            let unit = match column {
+                SECONDS if has_date_and_time(text) => continue,
+                SECONDS => SECOND,
+                TIME_TAKEN if text.contains(&b'.') => SECOND,
+                MILLIS | TIME_TAKEN => MILLI,
+                MICROS => 1_000,
+                _ => 1,
+            };
+            return duration(text, unit);
         }
-        let (query, path) = (&own[QUERY].value, &mut wanted[path - OWN.len()].value);
-        if !query.is_empty() && !path.is_empty() && !path.contains(&b'?') {
-            path.push(b'?');
-            path.extend_from_slice(query.strip_prefix(b"?").unwrap_or(query));
+        Ok(None)
+    }
+
+    /// Reads the time in a column. Its date and its zone may have columns of their own.
+    fn moment(&mut self, column: usize, format: &Format) -> Result<Moment, LineError> {
+        let time = &*self.columns[column].value;
+        let is_time_of_day = matches!(time, [_, b':', ..] | [_, _, b':', ..]);
+        let date = if is_time_of_day { &*self.columns[DATE].value } else { b"" };
+        let zone = match &*self.columns[ZONE].value {
+            [] if format.is_utc && is_time_of_day => b"Z",
+            zone => zone,
+        };
+        if date.is_empty() && zone.is_empty() {
+            return self.times.read(time);
+        }
+        self.times.read([date, time, zone].join(&b' ').trim_ascii())
+    }
+
+    /// Takes what the line lacks of method, path and host from `GET /path HTTP/1.1`, and adds the query.
+    fn complete_request(&mut self) {
+        let (own, wanted) = self.columns.split_at_mut(METHOD);
+        let [method, path, others @ ..] = wanted else { return };
+
+        let request = &own[REQUEST];
+        if let Some([first, second]) = split_request(&request.value) {
+            method.complete(first, request);
+            path.complete(second, request);
+        } else if request.value.starts_with(b"/") {
+            path.complete(&request.value, request);
+        }
+        if let Some((column, host)) = self.host.zip(host_of_url(&path.value)) {
+            others[column - STATUS].complete(host, path);
+        }
+
+        let query = &own[QUERY].value;
+        if !query.is_empty() && !path.value.is_empty() && !path.value.contains(&b'?') {
+            path.value.push(b'?');
+            path.value.extend_from_slice(query.strip_prefix(b"?").unwrap_or(query));
         }
     }
+}
+
+impl Column {
+    /// Takes a part of another column's value, unless this one has a value.
+    fn complete(&mut self, part: &[u8], whole: &Self) {
+        if self.value.is_empty() {
+            self.value.extend_from_slice(part);
+            self.rank = whole.rank;
+            self.field.clone_from(&whole.field);
+        }
+    }
+}
+
+fn is_empty(value: &[u8]) -> bool {
+    match value {
+        b"" | b"-" => true,
+        [b'0'..=b'9', ..] => false,
+        _ => value.len() <= 6 && str::from_utf8(value).is_ok_and(is_null),
+    }
+}
+
+fn has_date_and_time(text: &[u8]) -> bool {
+    text.contains(&b':') && (text.contains(&b'/') || text.contains(&b'-'))
 }

@@ -22,7 +22,8 @@ pub(super) fn read(
     options: &Options,
 ) -> Result<(Vec<Seen>, Survey), ReadError> {
     // With small runs, even a short log is sorted in a file.
-    let mut reader = Reader { sorter: Sorter::new(2 << 10), ..Reader::new(options) };
+    let mut reader = Reader::new(options);
+    reader.sorter = Sorter::new(2 << 10);
     logs.into_iter().try_for_each(|log| reader.read(log))?;
     let ((sorted, survey), mut all) = (reader.finish()?, Vec::new());
     let mut entries = sorted.entries()?;

@@ -4,11 +4,13 @@ use std::fmt;
 
 use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 
-use super::LineError;
+use super::error::LineError;
 
-/// Gives `take` the name and the text of each value. Of an array, it gets the first.
+/// Gives `take` the name and the text of each value. Of an array it gets the first, but the lines of
+/// `X-Forwarded-For` are joined. `null` is an empty text.
 pub(super) fn split(line: &[u8], take: &mut dyn FnMut(&[u8], &[u8])) -> Result<(), LineError> {
-    let line = String::from_utf8_lossy(line);
+    // The lossy conversion is much slower, even for valid text.
+    let line = str::from_utf8(line).map_or_else(|_| String::from_utf8_lossy(line), Into::into);
     let mut parser = serde_json::Deserializer::from_str(&line);
     let mut field = Field { name: Vec::with_capacity(64), take };
     parser.deserialize_map(&mut field).and_then(|()| parser.end()).map_err(|_| LineError::Json)
@@ -81,11 +83,22 @@ impl<'de> Visitor<'de> for &mut Field<'_> {
         self.visit_str(&format!("{number:?}"))
     }
 
-    fn visit_unit<E>(self) -> Result<(), E> {
-        Ok(())
+    fn visit_unit<E: serde::de::Error>(self) -> Result<(), E> {
+        self.visit_str("")
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut values: A) -> Result<(), A::Error> {
+        if self
+            .name
+            .last_chunk::<13>()
+            .is_some_and(|end| end.eq_ignore_ascii_case(b"forwarded-for"))
+        {
+            let mut lines = Vec::new();
+            while let Some(line) = values.next_element::<Option<String>>()? {
+                lines.extend(line);
+            }
+            return self.visit_str(&lines.join(","));
+        }
         if values.next_element_seed(self)?.is_some() {
             while values.next_element::<IgnoredAny>()?.is_some() {}
         }

@@ -1,6 +1,7 @@
 //! Formats of text lines, written like nginx's `log_format`: `$remote_addr [$time_local] "$request"`.
 
 use std::borrow::Cow;
+use std::ops::Range;
 use std::str::FromStr;
 
 /// The format of a line.
@@ -31,6 +32,12 @@ enum End {
     Path,
     /// At the end of the line, or where `NAME=VALUE` or a quoted text follows.
     Line,
+    /// At the end of a word.
+    Word,
+    /// At the end of the line, whatever it has.
+    Rest,
+    /// At a run of spaces of any length. A format says so with two spaces.
+    Padding,
 }
 
 /// What is wrong with a format.
@@ -51,7 +58,9 @@ fn unquoted(text: &str) -> Cow<'_, str> {
     if !text.trim_start().starts_with("log_format") && !text.trim_start().starts_with('\'') {
         return text.into();
     }
-    let (mut format, mut quote, mut letters) = (String::new(), None, text.chars());
+    let mut format = String::new();
+    let mut quote = None;
+    let mut letters = text.chars();
     while let Some(letter) = letters.next() {
         match (letter, quote) {
             ('\'' | '"', None) => quote = Some(letter),
@@ -72,7 +81,8 @@ impl FromStr for Pattern {
     fn from_str(text: &str) -> Result<Self, PatternError> {
         let text = unquoted(text).replace("$is_args$args", "").replace("\\t", "\t");
         let mut parts = text.trim().split('$').peekable();
-        let (before, mut variables) = (parts.next().unwrap_or_default().into(), Vec::new());
+        let before = parts.next().unwrap_or_default().into();
+        let mut variables = Vec::new();
         while let Some(part) = parts.next() {
             let is_other = |letter: char| !letter.is_ascii_alphanumeric() && letter != '_';
             let (name, after) = match part.strip_prefix('{').and_then(|part| part.split_once('}')) {
@@ -80,6 +90,7 @@ impl FromStr for Pattern {
                 None => part.split_at(part.find(is_other).unwrap_or(part.len())),
             };
             let end = match (after, parts.peek()) {
+                ("", None) if name.starts_with("request") || name == "json" => End::Rest,
                 ("", None) => End::Line,
                 ("", Some(next)) if next.starts_with("request_uri") || next.starts_with("uri") => {
                     End::Path
@@ -90,6 +101,7 @@ impl FromStr for Pattern {
                 {
                     End::Port
                 }
+                ("  ", _) if !["time_local", "request"].contains(&name) => End::Padding,
                 _ if name == "time_local" && after.starts_with(' ') => End::Text(1),
                 _ if name == "request" && after.starts_with(' ') => End::Text(2),
                 _ => End::Text(0),
@@ -105,16 +117,29 @@ impl FromStr for Pattern {
 
 /// Where `text` first stands in a line, unless it is escaped, or is the space in a list such as `a, b`.
 fn find(line: &[u8], text: &[u8], has_escapes: bool) -> Option<usize> {
-    let first = *text.first()?;
-    memchr::memchr_iter(first, line).find(|at| {
-        let escapes = || line[..*at].iter().rev().take_while(|byte| **byte == b'\\').count();
-        line[*at..].starts_with(text)
-            && match first {
-                b'"' => !has_escapes || escapes() % 2 == 0,
-                b' ' => !line[..*at].ends_with(b","),
-                _ => true,
+    let (&first, others) = text.split_first()?;
+    let mut from = 0;
+    loop {
+        // Most values without quotes are too short for `memchr` to pay off.
+        let at = from
+            + match first {
+                b' ' => line[from..].iter().position(|byte| *byte == first)?,
+                _ => memchr::memchr(first, &line[from..])?,
+            };
+        from = at + 1;
+
+        let before = &line[..at];
+        let is_part_of_value = match first {
+            b'"' if has_escapes => {
+                before.iter().rev().take_while(|byte| **byte == b'\\').count() % 2 == 1
             }
-    })
+            b' ' => before.last() == Some(&b','),
+            _ => false,
+        };
+        if !is_part_of_value && line[from..].iter().take(others.len()).eq(others) {
+            return Some(at);
+        }
+    }
 }
 
 /// A value without the escapes of nginx and Apache: `\x22`, `\"` and `\\`.
@@ -122,7 +147,8 @@ pub(super) fn unescaped(value: &[u8]) -> Cow<'_, [u8]> {
     if !value.contains(&b'\\') {
         return value.into();
     }
-    let (mut out, mut rest) = (Vec::new(), value);
+    let mut out = Vec::new();
+    let mut rest = value;
     loop {
         let (byte, length) = match *rest {
             [] => return out.into(),
@@ -144,21 +170,31 @@ impl Pattern {
         self.variables.iter().map(|variable| &*variable.name)
     }
 
-    /// Gives `take` the place and the value of each variable. Returns the rest of the line, or `None` if it has
-    /// another format.
+    /// Lets the last variable take one word, so that any fields may follow it.
+    pub(super) fn end_with_word(&mut self) {
+        if let Some(Variable { end: end @ End::Line, .. }) = self.variables.last_mut() {
+            *end = End::Word;
+        }
+    }
+
+    /// Replaces `spans` with where the value of each variable is. Returns the rest of the line, or
+    /// `None` if it has another format.
     pub(super) fn split<'l>(
         &self,
         line: &'l [u8],
-        mut take: impl FnMut(usize, &'l [u8]),
+        spans: &mut Vec<Range<usize>>,
     ) -> Option<&'l [u8]> {
+        spans.clear();
         let mut rest = line.strip_prefix(&*self.before)?;
-        for (place, Variable { name, after, end }) in self.variables.iter().enumerate() {
+        for Variable { after, end, .. } in &self.variables {
             let length = match *end {
                 End::Line => {
-                    let more =
-                        memchr::memchr2(b'=', b'"', rest).filter(|_| !name.starts_with("request"));
+                    let more = memchr::memchr2(b'=', b'"', rest);
                     more.and_then(|more| memchr::memrchr(b' ', &rest[..more])).unwrap_or(rest.len())
                 }
+                End::Word => memchr::memchr(b' ', rest).unwrap_or(rest.len()),
+                End::Rest => rest.len(),
+                End::Padding => find(rest, after, false).or_else(|| find(rest, b" ", false))?,
                 End::Path => memchr::memchr(b'/', rest)?,
                 End::Port => memchr::memrchr(b':', rest.split(|byte| *byte == b' ').next()?)?,
                 End::Text(0) => find(rest, after, self.has_escapes)?,
@@ -167,8 +203,12 @@ impl Pattern {
                     own + find(&rest[own..], after, self.has_escapes)?
                 }
             };
-            take(place, &rest[..length]);
-            rest = &rest[length + after.len()..];
+            let start = line.len() - rest.len();
+            spans.push(start..start + length);
+            rest = match end {
+                End::Padding => rest[length..].trim_ascii_start(),
+                _ => &rest[length + after.len()..],
+            };
         }
         Some(rest)
     }

@@ -20,6 +20,9 @@ const BUFFER_BYTES: usize = 32 << 10;
 /// A record has its length in 4 bytes, four numbers of 8 bytes, and each value after its length in 2 bytes.
 const NUMBERS_BYTES: usize = 32;
 
+/// Stands for the length of a value if the line has no field for it.
+const NO_FIELD: u16 = u16::MAX;
+
 /// One request of a log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Entry<'a> {
@@ -33,17 +36,22 @@ pub struct Entry<'a> {
     pub source: u32,
     /// The number of its line, from 1.
     pub line: u64,
+    /// Whether its `ip` is neither an address nor a hash.
+    pub has_text_address: bool,
+    /// Whether its `status` is no HTTP status.
+    pub has_odd_status: bool,
     /// The encoded values.
     pub(super) values: &'a [u8],
 }
 
 impl<'a> Entry<'a> {
-    /// The wanted values, in their order.
+    /// The wanted values, in their order. One is empty if its field is, and `None` if the line has no
+    /// such field.
     pub fn values(&self) -> impl Iterator<Item = Option<&'a [u8]>> + use<'a> {
         let mut rest = self.values;
         std::iter::from_fn(move || {
             let length = u16::from_le_bytes(rest.split_off(..2)?.try_into().ok()?);
-            Some(rest.split_off(..usize::from(length)).filter(|value| !value.is_empty()))
+            Some(if length == NO_FIELD { None } else { rest.split_off(..usize::from(length)) })
         })
     }
 
@@ -55,7 +63,9 @@ impl<'a> Entry<'a> {
             start,
             grain: rest as u8,
             duration: duration.checked_sub(1),
-            source: (rest >> 8) as u32,
+            has_text_address: rest >> 8 & 1 == 1,
+            has_odd_status: rest >> 9 & 1 == 1,
+            source: (rest >> 32) as u32,
             line,
             values,
         })
@@ -85,27 +95,31 @@ impl Sorter {
         Self { run_bytes, records: Vec::new(), index: Vec::new(), sorted: Sorted::default() }
     }
 
-    /// A value is cut to 65,535 bytes, which is more than a key may have.
+    /// A value is cut to 65,534 bytes, which is more than a key may have.
     pub(super) fn push<'v>(
         &mut self,
         entry: &Entry<'_>,
-        values: impl Iterator<Item = &'v [u8]>,
+        values: impl Iterator<Item = Option<&'v [u8]>>,
     ) -> io::Result<()> {
-        let (records, at) =
-            (&mut self.records, self.index.last().map_or(0, |(_, last)| last.end as usize));
+        let records = &mut self.records;
+        let at = records.len();
         let duration = entry.duration.map_or(0, |duration| duration + 1);
         let numbers = [
             entry.start,
             duration,
             entry.line,
-            u64::from(entry.source) << 8 | u64::from(entry.grain),
+            u64::from(entry.source) << 32
+                | u64::from(entry.has_odd_status) << 9
+                | u64::from(entry.has_text_address) << 8
+                | u64::from(entry.grain),
         ];
         records.extend_from_slice(&[0; 4]);
         records.extend_from_slice(numbers.map(u64::to_le_bytes).as_flattened());
         for value in values {
-            let length = u16::try_from(value.len()).unwrap_or(u16::MAX);
+            let value = value.map(|value| &value[..value.len().min(usize::from(NO_FIELD - 1))]);
+            let length = value.map_or(NO_FIELD, |value| value.len() as u16);
             records.extend_from_slice(&length.to_le_bytes());
-            records.extend_from_slice(&value[..usize::from(length)]);
+            records.extend_from_slice(value.unwrap_or_default());
         }
         let end = records.len();
         records[at..at + 4].copy_from_slice(&((end - at - 4) as u32).to_le_bytes());

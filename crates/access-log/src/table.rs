@@ -1,64 +1,178 @@
-//! The cells of CSV, which comes line by line.
+//! Reads rows whose columns a header has named: those of CSV, and of the W3C format.
 
-use csv_core::{ReadRecordResult, Reader, ReaderBuilder};
+use std::borrow::Cow;
 
-/// The last of these wins if they are equally frequent in the header.
-const SEPARATORS: [u8; 4] = *b"|\t;,";
+use memchr::memmem;
 
-/// The most lines of one row. After them, a quote counts as not closed.
-pub(super) const ROW_LINES_MAX: u64 = 16;
+use super::csv::{CsvSplitter, ROW_LINES_MAX};
+use super::error::LineError;
+use super::fields::Fields;
+use super::formats::{FORMATS, Format, Syntax};
+use super::names::{DATE, END, Meaning, Names, PATH, QUERY, START, TIME};
+use super::prefix::{Cut, cut, cuts, ends_prefix};
 
-/// Splits rows.
+/// The most bytes of a header.
+const HEADER_BYTES_MAX: usize = 64 << 10;
+
+/// The columns of the rows since the last header.
 pub(super) struct Table {
-    reader: Reader,
-    text: Vec<u8>,
-    ends: Vec<usize>,
-    /// How much of `text` and `ends` the row has filled.
-    bytes: usize,
-    cells: usize,
-    /// The lines of a row that has not ended.
-    pub(super) open_lines: u64,
+    pub(super) format: &'static Format,
+    /// How many words stand before the header, and before each row.
+    prefix_words: usize,
+    meanings: Vec<Meaning>,
+    /// `None` for the W3C format.
+    csv: Option<CsvSplitter>,
+}
+
+/// What a line of a table is.
+#[derive(PartialEq, Eq)]
+pub(super) enum Row {
+    Complete,
+    /// A row without values, or a part of a row.
+    Nothing,
 }
 
 impl Table {
-    /// For rows with the separator that is most frequent in this header.
-    pub(super) fn new(header: &[u8]) -> Self {
-        let unquoted = || header.split(|byte| *byte == b'"').step_by(2).flatten();
-        let count = |separator: &u8| unquoted().filter(|byte| *byte == separator).count();
-        let separator = SEPARATORS.into_iter().max_by_key(count).unwrap_or(b',');
-        let reader = ReaderBuilder::new().delimiter(separator).build();
-        Self { reader, text: Vec::new(), ends: Vec::new(), bytes: 0, cells: 0, open_lines: 0 }
+    /// The table that begins with this line, if it has `#Fields:`.
+    pub(super) fn w3c(cut: Cut<'_>, names: &Names) -> Option<Self> {
+        let header = cut.rest.strip_prefix(b"#Fields:")?;
+        let format = format_of(Syntax::W3c, header)?;
+        let columns = header.split(u8::is_ascii_whitespace).filter(|name| !name.is_empty());
+        let meanings = columns.map(|name| names.meaning(name, format)).collect();
+        Some(Self { format, prefix_words: cut.words, meanings, csv: None })
     }
 
-    /// Adds a line that is not empty, unless a quote is open. Returns the cells if it ends a row.
-    pub(super) fn add(&mut self, line: &[u8]) -> Option<impl ExactSizeIterator<Item = &[u8]>> {
-        if self.open_lines == 0 {
-            (self.bytes, self.cells) = (0, 0);
+    /// The table that begins with this line, if it is CSV and one of its cells names a time.
+    pub(super) fn csv(line: &[u8], names: &Names) -> Option<Self> {
+        let mut best: Option<Self> = None;
+        for cut in cuts(line).filter(|cut| cut.words == 0 || ends_prefix(cut.last_word)) {
+            let format = format_of(Syntax::Csv, cut.rest)?;
+            // Most lines that come here are no header, and a splitter is slow to make.
+            let mut words = cut.rest.split(|byte| b",;|\t".contains(byte));
+            if !words.any(|word| is_time(&names.meaning(word, format))) {
+                continue;
+            }
+
+            let mut csv = CsvSplitter::new(cut.rest);
+            let cells = csv.add(cut.rest).into_iter().flatten();
+            let meanings = cells.map(|name| names.meaning(name, format)).collect();
+            let table = Self { format, prefix_words: cut.words, meanings, csv: Some(csv) };
+            if table.known_columns() > best.as_ref().map_or(0, Self::known_columns) {
+                best = Some(table);
+            }
         }
-        self.text.resize(self.text.len().max(self.bytes + line.len() + 2), 0);
-        self.ends.resize(self.ends.len().max(self.cells + line.len() + 2), 0);
-        let mut has_ended = false;
-        // The reader takes empty input for the end of the file.
-        for input in [line, b"\n"].into_iter().filter(|input| !input.is_empty()) {
-            let (result, _, bytes, cells) = self.reader.read_record(
-                input,
-                &mut self.text[self.bytes..],
-                &mut self.ends[self.cells..],
-            );
-            (self.bytes, self.cells) = (self.bytes + bytes, self.cells + cells);
-            has_ended = result == ReadRecordResult::Record;
-        }
-        self.open_lines = if has_ended { 0 } else { self.open_lines + 1 };
-        let (text, ends) = (&self.text, &self.ends);
-        let cell = move |place: usize| {
-            &text[place.checked_sub(1).map_or(0, |before| ends[before])..ends[place]]
+        best.filter(|table| table.meanings.iter().any(is_time))
+    }
+
+    /// How many columns have something that a replay needs.
+    pub(super) fn known_columns(&self) -> usize {
+        self.meanings.iter().filter(|meaning| !meaning.columns.is_empty()).count()
+    }
+
+    /// The lines of a row in which a quote is still open.
+    pub(super) fn open_lines(&self) -> u64 {
+        self.csv.as_ref().map_or(0, |csv| csv.open_lines)
+    }
+
+    /// Replaces `fields` with those of a row. [`LineError::Quote`] is for the last [`ROW_LINES_MAX`] lines.
+    pub(super) fn read(&mut self, line: &[u8], fields: &mut Fields) -> Result<Row, LineError> {
+        let line = match cut(line, self.prefix_words) {
+            Some(cut) => cut.rest,
+            None if self.open_lines() > 0 => b"",
+            None => return Err(LineError::Cells),
         };
-        has_ended.then(|| (0..self.cells).map(cell))
+        fields.clear();
+        match &mut self.csv {
+            Some(csv) => read_csv(csv, line, &self.meanings, fields),
+            None => read_w3c(line.trim_ascii(), &self.meanings, fields),
+        }
+    }
+}
+
+fn format_of(syntax: Syntax, header: &[u8]) -> Option<&'static Format> {
+    if header.len() > HEADER_BYTES_MAX {
+        return None;
+    }
+    FORMATS.iter().find(|format| {
+        format.syntax == syntax
+            && format.marks.iter().all(|mark| memmem::find(header, mark.as_bytes()).is_some())
+    })
+}
+
+fn is_time(meaning: &Meaning) -> bool {
+    meaning.is_any_of(&[START, END, TIME, DATE])
+}
+
+fn read_csv(
+    csv: &mut CsvSplitter,
+    line: &[u8],
+    meanings: &[Meaning],
+    fields: &mut Fields,
+) -> Result<Row, LineError> {
+    let mut row = Row::Nothing;
+    for (index, cell) in csv.add(line).into_iter().flatten().enumerate() {
+        let is_filled = !cell.trim_ascii().is_empty();
+        match meanings.get(index) {
+            Some(meaning) => fields.put(meaning, cell),
+            None if is_filled => return Err(LineError::Cells),
+            None => {}
+        }
+        if is_filled {
+            row = Row::Complete;
+        }
     }
 
-    /// Forgets a row that has not ended.
-    pub(super) fn reset(&mut self) {
-        self.reader.reset();
-        self.open_lines = 0;
+    if csv.open_lines == ROW_LINES_MAX {
+        csv.reset();
+        return Err(LineError::Quote);
     }
+    Ok(row)
+}
+
+fn read_w3c(line: &[u8], meanings: &[Meaning], fields: &mut Fields) -> Result<Row, LineError> {
+    let separator = if line.contains(&b'\t') { b'\t' } else { b' ' };
+    let mut rest = line;
+    for meaning in meanings {
+        let cell = take_w3c_cell(&mut rest, separator).ok_or(LineError::Cells)?;
+        if meaning.columns.is_empty() || meaning.is_any_of(&[PATH, QUERY]) {
+            fields.put(meaning, cell);
+        } else {
+            fields.put(meaning, &with_spaces(cell, &meaning.field));
+        }
+    }
+    if rest.is_empty() { Ok(Row::Complete) } else { Err(LineError::Cells) }
+}
+
+/// Takes the first cell off a row, without its quotes.
+fn take_w3c_cell<'l>(rest: &mut &'l [u8], separator: u8) -> Option<&'l [u8]> {
+    let quoted_end = match **rest {
+        [] => return None,
+        [b'"', ..] => memchr::memchr_iter(b'"', rest)
+            .skip(1)
+            .find(|at| rest.get(at + 1).is_none_or(|next| *next == separator)),
+        _ => None,
+    };
+    let (cell, after) = match quoted_end {
+        Some(end) => (&rest[1..end], &rest[end + 1..]),
+        None => rest.split_at(memchr::memchr(separator, rest).unwrap_or(rest.len())),
+    };
+    *rest = after.strip_prefix(b"\t").unwrap_or(after.trim_ascii_start());
+    Some(cell)
+}
+
+/// A header's value with its spaces, for which CloudFront writes `%20` and IIS writes `+`. A key may
+/// have a `+` of its own, so only those are replaced where a space is usual.
+fn with_spaces<'l>(cell: &'l [u8], field: &str) -> Cow<'l, [u8]> {
+    if memchr::memchr2(b'%', b'+', cell).is_none() {
+        return cell.into();
+    }
+    let text = String::from_utf8_lossy(cell);
+    let text = if text.contains("%20") || text.contains(' ') {
+        text.replace("%20", " ")
+    } else if field.eq_ignore_ascii_case("cs(User-Agent)") {
+        text.replace('+', " ")
+    } else {
+        text.replace(",+", ", ").replace(";+", "; ").replace("Bearer+", "Bearer ")
+    };
+    text.into_bytes().into()
 }

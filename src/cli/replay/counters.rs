@@ -82,6 +82,15 @@ impl Counters {
         }
     }
 
+    /// Begins to load the counters of these charges.
+    pub(super) fn prefetch(&self, charges: &[Charge]) {
+        let table = self.state.table();
+        let pinned = table.pin();
+        for charge in charges {
+            pinned.prefetch(charge.key);
+        }
+    }
+
     /// Ends the requests that have ended by then, and decides a new one.
     pub(super) fn check(&mut self, time: u64, call: &Call<'_>) -> Result<Decision, ReplayError> {
         while let is_full = self.running.len() >= RUNNING_MAX

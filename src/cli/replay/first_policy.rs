@@ -4,9 +4,10 @@ use crate::cli::text::count;
 use crate::engine::time::UtcTime;
 use crate::policy::format_time;
 
+use super::feed::replay;
 use super::inputs::Log;
-use super::run::{Run, replay};
-use super::{ReplayError, advice};
+use super::run::Run;
+use super::{ReplayError, advice, doubts};
 
 /// The rates that are tried, in requests a second.
 const RATES: [u64; 10] = [1, 2, 5, 10, 20, 50, 100, 500, 2000, 10_000];
@@ -38,7 +39,9 @@ pub(super) fn find(probe: Run<'_>, per: &[String], log: &Log) -> Result<String, 
     let lowest = all.clone().find(|(rate, found)| found.nobody.units <= *rate * REFILL_SECONDS_MAX);
     let Some((rate, found)) = lowest.or(all.next_back()) else {
         let lacking: Vec<String> = runs[0].lacking().map(str::to_owned).collect();
-        let advice = advice::indented(&advice::lines(&survey.gateways, &lacking));
+        let mut lines = advice::lines(&survey.gateways, &lacking);
+        lines.extend(doubts::hints(&log.files, survey));
+        let advice = advice::indented(&lines);
         return Err(ReplayError::NoCustomers { attributes: per.join("` and `"), advice });
     };
     let (first, last) = survey.span.unwrap_or_default();

@@ -5,9 +5,9 @@ use std::fmt;
 
 use serde::Serialize;
 
+use crate::access_log::Survey;
 use crate::cli::text::count;
 use crate::engine::quota::Kind;
-use crate::engine::time::SECOND;
 use crate::policy::{Handle, Limit, Mode, Origin, REQUESTS};
 
 use super::inputs::Log;
@@ -16,8 +16,6 @@ use super::tally::Cause;
 
 /// Stands for the time that a request took, among attributes.
 pub(super) const DURATION: &str = "duration";
-
-const YEAR: u64 = 365 * 86_400 * SECOND;
 
 /// Something that the policy needs, and that no request of the log has.
 #[derive(Serialize, PartialEq)]
@@ -37,21 +35,24 @@ pub(super) struct UnreadableLine {
     line: u64,
     why: String,
     text: String,
+    /// Whether it is a message of the server, or a request that the server refused as malformed.
+    pub(super) harmless: bool,
 }
 
 impl fmt::Display for UnreadableLine {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { file, line, why, text } = self;
+        let Self { file, line, why, text, .. } = self;
         write!(out, "{file}:{line}: {why}{}{text}", if text.is_empty() { "" } else { ": " })
     }
 }
 
-pub(super) fn unreadable(log: &Log) -> Vec<UnreadableLine> {
-    let shown = log.survey.first_unreadable.iter().map(|found| UnreadableLine {
-        file: log.files[found.source as usize].clone(),
+pub(super) fn unreadable(files: &[String], survey: &Survey) -> Vec<UnreadableLine> {
+    let shown = survey.first_unreadable.iter().map(|found| UnreadableLine {
+        file: files[found.source as usize].clone(),
         line: found.line,
         why: found.error.to_string(),
         text: found.excerpt.clone(),
+        harmless: found.error.is_harmless(),
     });
     shown.collect()
 }
@@ -148,13 +149,13 @@ pub(super) fn notes(runs: &[Run<'_>], log: &Log) -> Vec<String> {
                     the request is denied.";
         notes.push(note.to_owned());
     }
+    if log.has("path", false) && !log.has("method", false) && run.handle.slot("method").is_some() {
+        let note = "The logs lack `method`, so every request is taken for a `GET`. --field \
+                    method=NAME names its field.";
+        notes.push(note.to_owned());
+    }
     if survey.lacks_zone {
         notes.push("Times without a zone are taken for UTC. --zone names another.".to_owned());
-    }
-    if survey.span.is_some_and(|(first, _)| first < YEAR) {
-        let note = "Some times are small numbers, which are read as seconds since 1970. If they are a \
-                    spreadsheet's days, format them as date and time.";
-        notes.push(note.to_owned());
     }
     if survey.has_guessed_order {
         notes.push(

@@ -3,20 +3,26 @@
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, IsTerminal};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use crate::access_log::{Options, ReadError, Reader, Sorted, Survey, TIME_FIELDS, Wanted};
+use crate::access_log::{
+    ALWAYS, Entry, OWN_FIELDS, Options, ReadError, Reader, Sorted, Survey, Wanted,
+};
 use crate::cli::bulk::{self, STANDARD, progress};
 use crate::cli::policy::{PolicyError, load_with_files};
+use crate::cli::text::printable;
 use crate::cli::warn;
 use crate::engine::key::Seed;
 use crate::node;
-use crate::policy::{Handle, Identities, OverrideBook, OverrideRecords, Policy};
+use crate::policy::{Handle, Identities, OverrideBook, OverrideRecords, Policy, TrustedProxies};
 
-use super::{Replay, ReplayError, gaps};
+use super::{Replay, ReplayError, doubts, gaps, reading};
 
-/// What is kept of each request whatever the policy reads, in this order.
-pub(super) const ALWAYS: [&str; 4] = ["method", "path", "status", "ip"];
+/// The indexes of [`ALWAYS`] among the values of a request.
+pub(super) const METHOD: usize = 0;
+pub(super) const PATH: usize = 1;
+pub(super) const STATUS: usize = 2;
+pub(super) const IP: usize = 3;
 
 /// The requests of all logs.
 pub(super) struct Log {
@@ -25,6 +31,16 @@ pub(super) struct Log {
     pub(super) wanted: Vec<Wanted>,
     pub(super) sorted: Sorted,
     pub(super) survey: Survey,
+    /// Whether the user has named proxies.
+    pub(super) has_trusted: bool,
+}
+
+/// One request of a log.
+pub(super) struct Logged<'l> {
+    pub(super) entry: Entry<'l>,
+    fields: Vec<Option<&'l [u8]>>,
+    /// When it began: as the log says, and by the two guesses for times in whole seconds.
+    pub(super) starts: [u64; 3],
 }
 
 /// What a backup has, or nothing.
@@ -101,7 +117,7 @@ fn options(arguments: &Replay, apis: &[&Handle]) -> Result<Options, ReplayError>
             None => all.push(wanted(meter, None, true)),
         }
     }
-    let known: BTreeSet<&str> = all.iter().map(|wanted| &*wanted.name).chain(TIME_FIELDS).collect();
+    let known: BTreeSet<&str> = all.iter().map(|wanted| &*wanted.name).chain(OWN_FIELDS).collect();
     if let Some(unknown) = arguments.field.iter().find(|field| !known.contains(&*field.name)) {
         return Err(ReplayError::Field {
             name: unknown.name.clone(),
@@ -110,31 +126,31 @@ fn options(arguments: &Replay, apis: &[&Handle]) -> Result<Options, ReplayError>
     }
     Ok(Options {
         wanted: all,
-        renamed: TIME_FIELDS
+        renamed: OWN_FIELDS
             .into_iter()
             .filter_map(|name| Some((name.to_owned(), field(name)?.to_owned())))
             .collect(),
         pattern: arguments.log_format.clone(),
         zone: arguments.zone.clone(),
         is_day_first: arguments.day_first,
+        trusted: TrustedProxies(arguments.trusted.clone()),
+        requests_max: arguments.show_fields.then_some(reading::SHOWN_REQUESTS_MAX),
     })
 }
 
 impl Log {
-    pub(super) fn read(arguments: &Replay, apis: &[&Handle]) -> Result<Self, ReplayError> {
+    /// Reads the files, and says on standard error which formats they have.
+    pub(super) fn read(
+        arguments: &Replay,
+        paths: &[PathBuf],
+        apis: &[&Handle],
+    ) -> Result<Self, ReplayError> {
         let options = options(arguments, apis)?;
-        // Requests with one time keep the order of their files, which must not depend on the command.
-        let mut paths: Vec<&Path> = arguments.logs.iter().map(AsRef::as_ref).collect();
-        paths.sort();
-        let mut seen = BTreeSet::new();
-        if let Some(path) =
-            paths.iter().find(|path| !seen.insert(path.canonicalize().unwrap_or(path.into())))
-        {
-            return Err(ReplayError::Twice(path.display().to_string()));
-        }
         let bytes: u64 = paths.iter().filter_map(|path| Some(path.metadata().ok()?.len())).sum();
-        let (bar, mut reader, mut files) =
-            (progress("reading", bytes as usize), Reader::new(&options), Vec::new());
+        let bar = progress("reading", bytes as usize);
+
+        let mut reader = Reader::new(&options);
+        let mut files = Vec::new();
         for path in paths {
             let is_standard = path.as_os_str() == STANDARD;
             if is_standard && io::stdin().is_terminal() {
@@ -142,36 +158,97 @@ impl Log {
             }
             let name =
                 if is_standard { "standard input".to_owned() } else { path.display().to_string() };
-            let read = match is_standard {
+            files.push(name.clone());
+
+            let result = match is_standard {
                 true => reader.read(io::stdin().lock()),
                 false => File::open(path)
                     .map_err(ReadError::Io)
                     .and_then(|file| reader.read(bar.wrap_read(file))),
             };
-            read.map_err(|error| ReplayError::Log(name.clone(), error))?;
-            files.push(name);
+            if let Err(error) = result {
+                let survey = reader.survey();
+                let is_unknown = matches!(error, ReadError::Line(..))
+                    && survey.files.last().is_some_and(|file| file.requests == 0);
+                let help = if is_unknown { help(&files, survey) } else { String::new() };
+                return Err(ReplayError::Log { name, error, help });
+            }
         }
-        let (sorted, survey) =
-            reader.finish().map_err(|error| ReplayError::Log("the logs".to_owned(), error))?;
-        let log = Self { files, wanted: options.wanted, sorted, survey };
-        if log.survey.requests == 0 {
-            let lines = gaps::unreadable(&log).into_iter().map(|line| format!("\n  {line}"));
-            let help = "\nName another format with --log-format, or the column with the time with --field time=NAME.";
-            return Err(ReplayError::NoRequests(lines.collect::<String>() + help));
+        drop(bar);
+
+        let (sorted, survey) = reader.finish()?;
+        if survey.requests == 0 {
+            return Err(ReplayError::NoRequests(help(&files, &survey)));
+        }
+        let has_trusted = !arguments.trusted.is_empty();
+        let log = Self { files, wanted: options.wanted, sorted, survey, has_trusted };
+        for line in reading::formats(&log) {
+            warn(&line);
         }
         Ok(log)
     }
 
-    /// The places among a request's values of an attribute, or of the parts of a meter.
-    pub(super) fn places(&self, name: &str, is_amount: bool) -> impl Iterator<Item = usize> {
-        (0..self.wanted.len()).filter(move |place| {
-            self.wanted[*place].name == name && self.wanted[*place].is_amount == is_amount
+    /// The indexes among a request's values of an attribute, or of the parts of a meter.
+    pub(super) fn indexes(&self, name: &str, is_amount: bool) -> impl Iterator<Item = usize> {
+        (0..self.wanted.len()).filter(move |index| {
+            self.wanted[*index].name == name && self.wanted[*index].is_amount == is_amount
         })
     }
 
     /// Whether some request has an attribute, or all parts of a meter are in some request.
     pub(super) fn has(&self, name: &str, is_amount: bool) -> bool {
-        let counts = self.places(name, is_amount).map(|place| self.survey.with_value[place]);
+        let counts = self.indexes(name, is_amount).map(|index| self.survey.with_value[index]);
         counts.min().is_some_and(|count| count > 0)
+    }
+}
+
+/// The end of the message about logs of an unknown format: their first lines, and what to try.
+fn help(files: &[String], survey: &Survey) -> String {
+    let unreadable = gaps::unreadable(files, survey);
+    let mut lines: Vec<String> = unreadable.iter().map(|line| format!("  {line}")).collect();
+
+    let hints = doubts::hints(files, survey);
+    if hints.is_empty() {
+        let help = "Name another format with --log-format, or the column with the time with --field \
+                    time=NAME.";
+        lines.push(help.to_owned());
+    }
+    lines.iter().chain(&hints).map(|line| format!("\n{}", printable(line))).collect()
+}
+
+impl<'l> Logged<'l> {
+    pub(super) fn new(log: &Log, entry: Entry<'l>, starts: [u64; 3]) -> Self {
+        let mut fields = Vec::with_capacity(log.wanted.len());
+        fields.extend(entry.values());
+        Self { entry, fields, starts }
+    }
+
+    /// What the line has for a value, which may be empty. `None` if it has no such field.
+    pub(super) fn field(&self, index: usize) -> Option<&'l [u8]> {
+        self.fields[index]
+    }
+
+    pub(super) fn value(&self, index: usize) -> Option<&'l [u8]> {
+        self.field(index).filter(|value| !value.is_empty())
+    }
+
+    /// A request without a method or a path is taken for `GET /`.
+    pub(super) fn value_or_default(&self, index: usize) -> Option<&'l [u8]> {
+        match index {
+            METHOD => self.value(index).or(Some(b"GET")),
+            PATH => self.value(index).or(Some(b"/")),
+            _ => self.value(index),
+        }
+    }
+
+    /// The sum of these amounts, or `None` if the line has none of them.
+    pub(super) fn sum(&self, parts: &[usize]) -> Option<u64> {
+        let amounts = parts.iter().filter_map(|index| str::from_utf8(self.value(*index)?).ok());
+        amounts.map(|digits| digits.parse().unwrap_or(u64::MAX)).reduce(u64::saturating_add)
+    }
+
+    /// Without a logged duration, a request ends at once.
+    pub(super) fn duration(&self) -> u64 {
+        self.entry.duration.unwrap_or(0)
     }
 }

@@ -3,34 +3,35 @@
 //!
 //! | files | what they do |
 //! | --- | --- |
-//! | `inputs` | reads the logs, and the records of customers |
+//! | `files`, `inputs` | read the logs, and the records of customers |
+//! | `reading` | says how the logs were read |
 //! | `counters` | the engine, with the requests that are still running |
-//! | `run`, `tally` | decides by one policy, and counts who is denied |
+//! | `feed`, `run`, `tally` | decide by a policy, and count who is denied |
 //! | `peaks`, `first_policy` | find the quotas that customers need |
-//! | `gaps`, `advice` | what the log cannot say, and how to log it |
-//! | `report`, `text`, `page` | the result, and how it is shown |
+//! | `gaps`, `incomplete`, `doubts`, `advice` | what the log cannot say, and how to log it |
+//! | `report`, `text`, `page`, `gate` | the result, how it is shown, and whether it passes |
 
+mod files;
 mod inputs;
+mod reading;
 
 mod counters;
-
+mod feed;
+mod run;
 mod tally;
 
+mod first_policy;
 mod peaks;
 
-mod run;
-
-mod gaps;
-
 mod advice;
+mod doubts;
+mod gaps;
+mod incomplete;
 
-mod first_policy;
-
-mod report;
-
-mod text;
-
+mod gate;
 mod page;
+mod report;
+mod text;
 
 use std::io;
 use std::path::PathBuf;
@@ -41,37 +42,40 @@ use clap::Args;
 use crate::access_log::{Pattern, ReadError, Zone};
 use crate::engine::decision::Refusal;
 use crate::node::StartError;
-use crate::policy::{Handle, Policy, Source};
+use crate::policy::{Handle, Policy, ProxyNetwork, Source};
 
 use super::bulk::RecordsError;
 use super::policy::PolicyError;
 use super::request::Attribute;
 use super::{fail, succeed, warn};
 
+use feed::replay;
 use inputs::{Log, Records};
+use reading::FirstLines;
 use report::Report;
-use run::{Run, replay};
+use run::Run;
 
-/// The exit code if too many requests are denied.
+/// The exit code if too many requests are denied, or too many lines are unread.
 const TOO_MANY: u8 = 1;
 
 /// Shows whom a policy would have denied in your access logs. It needs no server.
 ///
-/// It recognizes the default logs of nginx, Apache, Envoy, Caddy, Traefik, HAProxy and AWS ALB, JSON lines
-/// and CSV, also packed with gzip. Files may come in any order, and from several gateways. Exits 0, 1 if
-/// --max-denied is exceeded, and 2 on an error.
+/// It recognizes the default logs of the usual gateways, servers and clouds, JSON and CSV. They may be
+/// packed, be within the logs of containers, come in any order, and be of several gateways. Exits 0, 1 if
+/// --max-denied or --max-unread is exceeded, and 2 on an error.
 #[derive(Args)]
 #[command(after_help = "Examples:
   tollkeeper replay --policy policy.toml access.log access.log.1.gz
   tollkeeper replay --policy new.toml --against old.toml --max-denied 0.1% access.log
   tollkeeper replay --policy policy.toml --suggest --html report.html --field team=org_id requests.csv
-  tollkeeper replay --suggest --per ip access.log")]
+  tollkeeper replay --suggest --per ip access.log
+  tollkeeper replay --show-fields --trusted 10.0.0.0/8 /var/log/nginx")]
 pub(super) struct Replay {
-    /// Access logs; `-` is standard input
+    /// Access logs, or directories of them; `-` is standard input
     #[arg(value_name = "LOG", default_value = "-")]
     logs: Vec<PathBuf>,
     /// The policy: a file, or a directory of them
-    #[arg(long, value_name = "FILE", required_unless_present = "per")]
+    #[arg(long, value_name = "FILE", required_unless_present_any = ["per", "show_fields"])]
     policy: Option<PathBuf>,
     /// The API that the logs are of [default: the only one]
     #[arg(long, value_name = "API")]
@@ -95,8 +99,18 @@ pub(super) struct Replay {
     /// new denials count
     #[arg(long, value_name = "PERCENT", value_parser = percent)]
     max_denied: Option<f64>,
-    /// What the log calls an attribute, a meter, `time`, `end`, `duration` or `duration_ms`. A meter may be
-    /// a sum: tokens=input+output
+    /// --max-denied and --suggest fail if a larger percentage of the lines cannot be read, or lacks what
+    /// a limit needs
+    #[arg(long, value_name = "PERCENT", value_parser = percent, default_value = "1%")]
+    max_unread: f64,
+    /// Only print the first lines of each log as they are understood
+    #[arg(long, conflicts_with_all = ["max_denied", "html", "decisions"])]
+    show_fields: bool,
+    /// Proxies whose clients are in X-Forwarded-For, as in the server's --http-trusted: 10.0.0.0/8,::1
+    #[arg(long, value_name = "LIST", value_delimiter = ',')]
+    trusted: Vec<ProxyNetwork>,
+    /// What the log calls an attribute, a meter, `time`, `end`, `duration`, `duration_ms`, `request` or
+    /// `forwarded`. A meter may be a sum: tokens=input+output
     #[arg(long, value_name = "NAME=FIELD", value_delimiter = ',')]
     field: Vec<Attribute>,
     /// The format of the lines, as in nginx's log_format
@@ -140,8 +154,16 @@ enum ReplayError {
     Api { problem: String, known: String },
     #[error("--field names `{name}`, which the policy does not read; choose from {known}")]
     Field { name: String, known: String },
+    #[error("cannot read {name}: {error}{help}")]
+    Log { name: String, error: ReadError, help: String },
+    #[error("cannot read the logs: {0}")]
+    Sort(#[from] ReadError),
     #[error("cannot read {0}: {1}")]
-    Log(String, ReadError),
+    Directory(String, io::Error),
+    #[error("the directory {0} has no files")]
+    NoFiles(String),
+    #[error("there are more than {} files; replay fewer at once", files::FILES_MAX)]
+    TooManyFiles,
     #[error("{0} is named twice, so its requests would count twice")]
     Twice(String),
     #[error("{0} is also an input, so it is not overwritten")]
@@ -186,80 +208,120 @@ fn handle_of<'p>(policy: &'p Policy, api: Option<&str>) -> Result<&'p Handle, Re
     })
 }
 
+/// Compiles a policy that `--per` has made.
+fn compile(text: &str, records: &Records) -> Result<Policy, PolicyError> {
+    Policy::compile(&[Source { name: "--per", text }], &records.seed).map_err(PolicyError::Invalid)
+}
+
 impl Replay {
     pub(super) fn run(self) -> ExitCode {
-        let report = match self.report() {
-            Ok(report) => report,
-            Err(ReplayError::Policy(error)) => return error.print(),
-            Err(error) => return fail(&error.to_string()),
-        };
-        match &report.policy {
-            _ if self.json => succeed(&serde_json::json!(report).to_string()),
-            Some(policy) => {
-                text::caveats(&report).iter().for_each(|caveat| warn(caveat));
-                succeed(policy)
-            }
-            None => succeed(&text::all(&report, self.top)),
-        };
-        if let Some(path) = &self.html
-            && let Err(error) = std::fs::write(path, page::render(&report, self.top))
-        {
-            return fail(&ReplayError::Write(path.display().to_string(), error).to_string());
-        }
-        match self.max_denied.and_then(|most| text::failure(&report, most)) {
-            Some(why) => {
-                warn(&why);
-                ExitCode::from(TOO_MANY)
-            }
-            None => ExitCode::SUCCESS,
+        match self.try_run() {
+            Ok(code) => code,
+            Err(ReplayError::Policy(error)) => error.print(),
+            Err(error) => fail(&error.to_string()),
         }
     }
 
-    fn report(&self) -> Result<Report, ReplayError> {
-        self.check_outputs()?;
+    fn try_run(&self) -> Result<ExitCode, ReplayError> {
+        let files = files::find(&self.logs)?;
+        self.check_outputs(&files)?;
         let records = Records::open(self)?;
-        let compile = |text: &str| {
-            Policy::compile(&[Source { name: "--per", text }], &records.seed)
-                .map_err(PolicyError::Invalid)
-        };
-        let mut policies = vec![match &self.policy {
-            Some(path) => records.load_policy(path)?,
-            None => compile(&first_policy::probe(self.api.as_deref(), &self.per))?,
-        }];
-        policies.extend(self.against.as_ref().map(|old| records.load_policy(old)).transpose()?);
+        let mut policies = self.policies(&records)?;
+
         let only = policies[0].apis().next().filter(|_| policies[0].apis().count() == 1);
-        let api = self.api.as_deref().or(only).map(str::to_owned);
-        let (mut apis, mut customers) = (Vec::new(), Vec::new());
+        let api = handle_of(&policies[0], self.api.as_deref().or(only))?.api().to_owned();
+        let mut handles = Vec::new();
+        let mut customers = Vec::new();
         for policy in &policies {
-            apis.push(handle_of(policy, api.as_deref())?);
-            customers.push(records.for_policy(self, policy, apis[0].api())?);
+            handles.push(handle_of(policy, Some(&api))?);
+            customers.push(records.for_policy(self, policy, &api)?);
         }
-        let log = Log::read(self, &apis)?;
+
+        let log = Log::read(self, &files, &handles)?;
+        if self.show_fields {
+            let lines = FirstLines::new(&log, handles[0])?;
+            return Ok(succeed(&if self.json { lines.json().to_string() } else { lines.text() }));
+        }
+
         let mut first = None;
         if self.policy.is_none() {
-            let probe = Run::new(&policies[0], apis[0], customers.remove(0), &log);
-            policies[0] = compile(first.insert(first_policy::find(probe, &self.per, &log)?))?;
-            customers.push(records.for_policy(
-                self,
-                &policies[0],
-                api.as_deref().unwrap_or_default(),
-            )?);
+            let probe = Run::new(&policies[0], handles[0], customers.remove(0), &log);
+            let text = first.insert(first_policy::find(probe, &self.per, &log)?);
+            policies[0] = compile(text, &records)?;
+            customers.push(records.for_policy(self, &policies[0], &api)?);
         }
+
         let mut runs = Vec::new();
         for (policy, customers) in policies.iter().zip(customers) {
-            let run =
-                Run::new(policy, handle_of(policy, api.as_deref())?, customers, &log).with_range();
+            let mut run =
+                Run::new(policy, handle_of(policy, Some(&api))?, customers, &log).with_range();
+            // A first policy skips requests without the attribute, but the user has not chosen that.
+            run.incomplete.counts_empty = first.is_some();
             let needs_peaks = runs.is_empty() && (self.suggest || self.html.is_some());
             runs.push(if needs_peaks { run.with_peaks() } else { run });
         }
         let change = replay(&log, &mut runs, self.decisions.as_deref())?;
-        Ok(Report { policy: first, ..Report::new(&log, &runs, change, self.suggest) })
+        self.conclude(Report { policy: first, ..Report::new(&log, &runs, change, self.suggest) })
+    }
+
+    /// The policy, and the old one if there is one.
+    fn policies(&self, records: &Records) -> Result<Vec<Policy>, PolicyError> {
+        let mut policies = vec![match &self.policy {
+            Some(path) => records.load_policy(path)?,
+            None => compile(&first_policy::probe(self.api.as_deref(), &self.per), records)?,
+        }];
+        if let Some(old) = &self.against {
+            policies.push(records.load_policy(old)?);
+        }
+        Ok(policies)
+    }
+
+    /// Prints the report, and whether it passes.
+    fn conclude(&self, mut report: Report) -> Result<ExitCode, ReplayError> {
+        let coverage = match self.max_denied {
+            Some(_) => {
+                gate::check_coverage(&report, self.max_unread, "--max-denied cannot be checked")
+            }
+            None if self.suggest => {
+                gate::check_coverage(&report, self.max_unread, "nothing is suggested")
+            }
+            None => Ok(()),
+        };
+        let denials = self.max_denied.map_or(Ok(()), |most| gate::check_denials(&report, most));
+        if coverage.is_err() {
+            report.policy = None;
+            report.suggestions.clear();
+        }
+
+        if self.json {
+            succeed(&serde_json::json!(report).to_string());
+        } else if self.policy.is_some() {
+            succeed(&text::all(&report, self.top));
+        } else {
+            for caveat in text::caveats(&report) {
+                warn(&caveat);
+            }
+            if let Some(policy) = &report.policy {
+                succeed(policy);
+            }
+        }
+        if let Some(path) = &self.html {
+            std::fs::write(path, page::render(&report, self.top))
+                .map_err(|error| ReplayError::Write(path.display().to_string(), error))?;
+        }
+
+        let mut code = ExitCode::SUCCESS;
+        for failure in [denials, coverage].into_iter().filter_map(Result::err) {
+            warn(&failure.to_string());
+            code = ExitCode::from(TOO_MANY);
+        }
+        Ok(code)
     }
 
     /// Refuses to write over an input.
-    fn check_outputs(&self) -> Result<(), ReplayError> {
+    fn check_outputs(&self, logs: &[PathBuf]) -> Result<(), ReplayError> {
         let others = [&self.policy, &self.against, &self.identities, &self.overrides, &self.backup];
-        let inputs = self.logs.iter().chain(others.into_iter().flatten());
+        let inputs = logs.iter().chain(others.into_iter().flatten());
         let inputs: Vec<PathBuf> = inputs.filter_map(|path| path.canonicalize().ok()).collect();
         let is_input =
             |path: &&PathBuf| path.canonicalize().is_ok_and(|path| inputs.contains(&path));

@@ -2,8 +2,7 @@
 //! rates and windows but the largest quotas there are. The most that a counter then holds is its *peak*: the
 //! smallest quota that denies it nothing.
 
-use std::collections::HashMap;
-
+use ahash::HashMap;
 use serde::Serialize;
 
 use crate::engine::charge::{Charge, ChargeOn, Effect};
@@ -190,7 +189,7 @@ impl Peaks {
                 tier,
                 quota: *quota,
                 text,
-                peaks: HashMap::new(),
+                peaks: HashMap::default(),
             });
             self.groups.len() - 1
         });

@@ -9,18 +9,20 @@ use serde_json::{Map, Value};
 use crate::engine::time::{SECOND, UtcTime};
 use crate::policy::{Handle, Origin, format_time, name_attributes};
 
-use super::advice;
+use super::feed::Change;
 use super::gaps::{self, Gap, UnreadableLine};
 use super::inputs::Log;
 use super::peaks::Suggestion;
-use super::run::{Change, Run};
+use super::run::Run;
 use super::tally::{Cause, Counts, Customer};
+use super::{advice, doubts};
 
 /// A secret with more characters is shown by its ends.
 const SECRET_CHARS_MAX: usize = 15;
 
 /// Attributes with such a word in their name are taken for secrets.
-const SECRET_WORDS: [&str; 5] = ["key", "token", "secret", "session", "password"];
+const SECRET_WORDS: [&str; 7] =
+    ["key", "token", "secret", "session", "password", "@authorization", "@cookie"];
 
 /// The most endpoints that are listed.
 const ENDPOINTS_MAX: usize = 1000;
@@ -59,6 +61,10 @@ pub(super) struct Report {
     pub(super) advice: Vec<String>,
     pub(super) notes: Vec<String>,
     pub(super) unreadable_lines: Vec<UnreadableLine>,
+    /// How many of `unreadable` are messages of the server, or requests that it refused as malformed.
+    pub(super) harmless: u64,
+    /// How many requests lack something that a limit needs, by the first such thing.
+    pub(super) incomplete: BTreeMap<String, u64>,
 }
 
 /// What the old policy does, and how many requests the new one decides otherwise.
@@ -121,7 +127,7 @@ fn is_hit(counts: &&Counts) -> bool {
 }
 
 /// A value as a report may show it, which people pass on.
-fn shown(handle: &Handle, attribute: &str, value: String) -> String {
+pub(super) fn shown(handle: &Handle, attribute: &str, value: String) -> String {
     let slot = handle.slot(attribute);
     let is_secret = SECRET_WORDS.iter().any(|word| attribute.to_lowercase().contains(word))
         || handle.identities().any(|known| known == attribute && known != "ip")
@@ -253,6 +259,32 @@ fn rows(runs: &[Run<'_>]) -> (Vec<CauseRow>, Vec<CustomerRow>) {
     (causes.into_values().collect(), customers)
 }
 
+/// What the logs lack for any of the policies, and the lines for a gateway's config that add it.
+fn gaps_and_advice(log: &Log, runs: &[Run<'_>]) -> (Vec<Gap>, Vec<String>) {
+    let mut gaps = Vec::new();
+    let mut fields = Vec::new();
+    for run in runs {
+        let mut found = gaps::find(run, log);
+        found.retain(|gap| !gaps.contains(gap));
+        fields.extend(gaps::fields_for(run, &found));
+        gaps.extend(found);
+    }
+    fields.sort();
+    fields.dedup();
+
+    if fields.is_empty() && runs[0].range().is_none() {
+        return (gaps, Vec::new());
+    }
+    (gaps, advice::lines(&log.survey.gateways, &fields))
+}
+
+/// The incomplete requests under the policy that has more of them.
+fn incomplete(runs: &[Run<'_>]) -> BTreeMap<String, u64> {
+    let counts = runs.iter().map(|run| &run.incomplete.requests);
+    let most = counts.max_by_key(|requests| requests.values().sum::<u64>());
+    most.into_iter().flatten().map(|(lacks, requests)| ((*lacks).to_owned(), *requests)).collect()
+}
+
 impl Report {
     /// `runs` has the new policy, and perhaps the old one.
     pub(super) fn new(
@@ -261,21 +293,15 @@ impl Report {
         change: Change,
         shows_suggestions: bool,
     ) -> Self {
-        let (run, tally, survey) = (&runs[0], &runs[0].tally, &log.survey);
+        let run = &runs[0];
+        let tally = &run.tally;
+        let survey = &log.survey;
         let (limits, denied_customers) = rows(runs);
-        let (mut gaps, mut fields) = (Vec::new(), Vec::new());
-        for run in runs {
-            let found: Vec<Gap> =
-                gaps::find(run, log).into_iter().filter(|gap| !gaps.contains(gap)).collect();
-            fields.extend(gaps::fields_for(run, &found));
-            gaps.extend(found);
-        }
-        fields.sort();
-        fields.dedup();
-        let needs_advice = !fields.is_empty() || run.range().is_some();
+        let (gaps, advice) = gaps_and_advice(log, runs);
         let (first, last) = survey.span.unwrap_or_default();
-        let step = |(place, [allowed, denied]): (u64, &[u64; 2])| Step {
-            from: time(tally.origin + place * tally.step),
+
+        let step = |(index, [allowed, denied]): (u64, &[u64; 2])| Step {
+            from: time(tally.origin + index * tally.step),
             allowed: *allowed,
             denied: *denied,
         };
@@ -315,14 +341,12 @@ impl Report {
             suggestions: run.suggestions(),
             shows_suggestions,
             policy: None,
-            advice: if needs_advice {
-                advice::lines(&survey.gateways, &fields)
-            } else {
-                Vec::new()
-            },
+            advice,
             gaps,
-            notes: gaps::notes(runs, log),
-            unreadable_lines: gaps::unreadable(log),
+            notes: [gaps::notes(runs, log), doubts::all(run, log)].concat(),
+            unreadable_lines: gaps::unreadable(&log.files, survey),
+            harmless: survey.harmless,
+            incomplete: incomplete(runs),
         }
     }
 }

@@ -1,42 +1,22 @@
 //! Decides the requests of a log by one policy, as a single server would.
 
 use std::collections::BTreeSet;
-use std::fs::File;
-use std::io::{BufWriter, Write};
-use std::path::Path;
 
-use crate::access_log::{Entries, Entry};
-use crate::cli::bulk::{progress, write_cell};
 use crate::engine::charge::{Charge, Effect};
 use crate::engine::decision::Verdict;
-use crate::engine::time::{SECOND, UtcTime};
+use crate::engine::time::UtcTime;
 use crate::engine::turn::Patience;
 use crate::policy::{
     Context, Handle, Mode, Origin, OverrideRecord, Policy, REQUESTS, Request, ResolveError,
-    Resolved, RuleEffect, Scratch, SlotUse, ValueProblem, format_time,
+    Resolved, RuleEffect, Scratch, SlotUse, ValueProblem,
 };
 
 use super::ReplayError;
 use super::counters::{Call, Counters};
-use super::inputs::{Customers, Log};
+use super::incomplete::Incomplete;
+use super::inputs::{Customers, IP, Log, Logged, METHOD, PATH};
 use super::peaks::{Owner, Peaks, Suggestion};
 use super::tally::{Cause, Fate, Tally};
-
-/// The places of [`ALWAYS`](super::inputs::ALWAYS) among the values of a request.
-const METHOD: usize = 0;
-const PATH: usize = 1;
-const IP: usize = 3;
-
-/// The progress bar moves after so many requests.
-const PROGRESS_REQUESTS: u64 = 1 << 14;
-
-/// One request of a log.
-struct Logged<'l> {
-    values: &'l [Option<&'l [u8]>],
-    /// When it began: as the log says, and by the two guesses for times in whole seconds.
-    starts: [u64; 3],
-    duration: u64,
-}
 
 /// The replay of one policy.
 pub(super) struct Run<'p> {
@@ -58,6 +38,7 @@ pub(super) struct Run<'p> {
     guesses: Vec<(Counters, u64)>,
     peaks: Option<Peaks>,
     pub(super) tally: Tally,
+    pub(super) incomplete: Incomplete<'p>,
     buffers: Buffers,
 }
 
@@ -73,94 +54,6 @@ struct Buffers {
     name: Vec<u8>,
 }
 
-/// How many requests a new policy decides otherwise than the old one.
-#[derive(Clone, Copy, Default)]
-pub(super) struct Change {
-    pub(super) newly_denied: u64,
-    pub(super) newly_allowed: u64,
-}
-
-/// Guesses when requests with a time in whole seconds really began. The first guess spreads those of one second
-/// evenly, and the second lets those of two seconds come together. Usually the truth is between them.
-struct Guesser<'s> {
-    /// Reads ahead, to count the requests with one time.
-    ahead: Entries<'s>,
-    /// The start of the request that it has read but not counted.
-    next: Option<u64>,
-    start: u64,
-    count: u64,
-    place: u64,
-}
-
-impl Guesser<'_> {
-    fn starts(&mut self, entry: &Entry<'_>) -> Result<[u64; 3], ReplayError> {
-        if self.place == self.count {
-            (self.start, self.count, self.place) =
-                (entry.start, self.next.take().is_some().into(), 0);
-            while let Some(later) = self.ahead.next_entry()? {
-                if later.start != self.start {
-                    self.next = Some(later.start);
-                    break;
-                }
-                self.count += 1;
-            }
-        }
-        let grain = u64::from(entry.grain) * SECOND;
-        let spread =
-            (u128::from(grain) * u128::from(self.place) / u128::from(self.count.max(1))) as u64;
-        let is_even = entry.start.checked_div(grain).is_some_and(|grains| grains % 2 == 0);
-        self.place += 1;
-        Ok([0, spread, if is_even { grain - 1 } else { 0 }].map(|later| entry.start + later))
-    }
-}
-
-/// Gives all requests to a policy, and to the old one if there are two. `decisions` names a file for those of
-/// the first.
-pub(super) fn replay(
-    log: &Log,
-    runs: &mut [Run<'_>],
-    decisions: Option<&Path>,
-) -> Result<Change, ReplayError> {
-    let failed =
-        |error| ReplayError::Write(decisions.unwrap_or("".as_ref()).display().to_string(), error);
-    let mut out = decisions.map(File::create).transpose().map_err(failed)?.map(BufWriter::new);
-    out.iter_mut()
-        .try_for_each(|out| writeln!(out, "file,line,time,decision,by"))
-        .map_err(failed)?;
-    let (mut entries, bar) =
-        (log.sorted.entries()?, progress("deciding", log.survey.requests as usize));
-    let mut guesser =
-        Guesser { ahead: log.sorted.entries()?, next: None, start: 0, count: 0, place: 0 };
-    let (mut change, mut count) = (Change::default(), 0_u64);
-    while let Some(entry) = entries.next_entry()? {
-        let mut values = Vec::with_capacity(log.wanted.len());
-        values.extend(entry.values());
-        values[METHOD] = values[METHOD].or(Some(b"GET"));
-        values[PATH] = values[PATH].or(Some(b"/"));
-        let starts = if log.survey.coarse > 0 { guesser.starts(&entry)? } else { [entry.start; 3] };
-        let logged = Logged { values: &values, starts, duration: entry.duration.unwrap_or(0) };
-        let denial = runs[0].decide(&logged)?;
-        if let Some(old) = runs.get_mut(1) {
-            let before = old.decide(&logged)?;
-            change.newly_denied += u64::from(denial.is_some() && before.is_none());
-            change.newly_allowed += u64::from(denial.is_none() && before.is_some());
-        }
-        if let Some(out) = &mut out {
-            let (mut file, time) = (String::new(), format_time(UtcTime::from_nanos(entry.start)));
-            write_cell(&log.files[entry.source as usize], &mut file);
-            let decision = denial
-                .map_or("allow,".to_owned(), |cause| format!("deny,{}", runs[0].name_of(cause)));
-            writeln!(out, "{file},{},{time},{decision}", entry.line).map_err(failed)?;
-        }
-        count += 1;
-        if count.is_multiple_of(PROGRESS_REQUESTS) {
-            bar.set_position(count);
-        }
-    }
-    out.iter_mut().try_for_each(Write::flush).map_err(failed)?;
-    Ok(change)
-}
-
 impl<'p> Run<'p> {
     pub(super) fn new(
         policy: &'p Policy,
@@ -172,7 +65,7 @@ impl<'p> Run<'p> {
             let origin = handle.slot(name).and_then(|slot| handle.origin(slot));
             log.has(name, false)
                 || origin.is_some_and(|origin| log.has(origin.carrier(), false))
-                || matches!(origin, Some(Origin::Query(_))) && log.survey.with_query > 0
+                || matches!(origin, Some(Origin::Query(_))) && log.survey.has_queries
         };
         let has_shelf = |name: &str| customers.identities.has_shelf(handle.api(), name);
         let knows_accounts = is_in_log("account")
@@ -198,9 +91,13 @@ impl<'p> Run<'p> {
             slots: handle
                 .slots()
                 .iter()
-                .filter_map(|slot| log.places(&slot.name, false).next())
+                .filter_map(|slot| log.indexes(&slot.name, false).next())
                 .collect(),
-            meters: handle.meters().iter().map(|meter| log.places(meter, true).collect()).collect(),
+            meters: handle
+                .meters()
+                .iter()
+                .map(|meter| log.indexes(meter, true).collect())
+                .collect(),
             reported: (0..handle.meters().len()).filter(is_reported).collect(),
             lacks: handle
                 .slots()
@@ -213,6 +110,7 @@ impl<'p> Run<'p> {
             guesses: Vec::new(),
             peaks: None,
             tally: Tally::new(first, last),
+            incomplete: Incomplete::new(handle, log),
             buffers: Buffers::default(),
         }
     }
@@ -267,30 +165,54 @@ impl<'p> Run<'p> {
     }
 
     /// Returns what denies the request.
-    fn decide(&mut self, logged: &Logged<'_>) -> Result<Option<Cause>, ReplayError> {
-        let values: Vec<_> = self.slots.iter().map(|place| logged.values[*place]).collect();
-        let amount = |(parts, meter): (&Vec<usize>, &str)| {
-            let parts =
-                parts.iter().filter_map(|place| str::from_utf8(logged.values[*place]?).ok());
-            let sum =
-                parts.map(|digits| digits.parse().unwrap_or(u64::MAX)).reduce(u64::saturating_add);
-            sum.unwrap_or(u64::from(meter == REQUESTS))
-        };
-        let costs: Vec<u64> = self
-            .meters
-            .iter()
-            .zip(self.handle.meters().iter().map(AsRef::as_ref))
-            .map(amount)
+    pub(super) fn decide(&mut self, logged: &Logged<'_>) -> Result<Option<Cause>, ReplayError> {
+        let values: Vec<_> =
+            self.slots.iter().map(|index| logged.value_or_default(*index)).collect();
+        let meters = self.meters.iter().zip(self.handle.meters());
+        let costs: Vec<u64> = meters
+            .map(|(parts, meter)| logged.sum(parts).unwrap_or(u64::from(&**meter == REQUESTS)))
             .collect();
-        let denial = self.handle.with_attributes(
-            &Request { values: &values, costs: &costs },
-            |answered| {
-                let resolved = self.resolve(answered, logged);
-                self.count(resolved, answered, logged)
-            },
-        )?;
+
+        let request = Request { values: &values, costs: &costs };
+        let denial = self.handle.with_attributes(&request, |answered| {
+            let resolved = self.resolve(answered, logged);
+            if let Some(lacks) = self.lack(&resolved, answered, logged) {
+                self.incomplete.count(lacks);
+            }
+            self.count(resolved, answered, logged)
+        })?;
         self.tally.finish(logged.starts[0], denial.is_some());
         Ok(denial)
+    }
+
+    /// The first thing that a limit needs for a request, and that its line lacks.
+    fn lack(
+        &mut self,
+        resolved: &Result<Resolved, ResolveError>,
+        request: &Request<'_>,
+        logged: &Logged<'_>,
+    ) -> Option<&'p str> {
+        let slot = match resolved {
+            Ok(Resolved { rule: Some(_), .. }) => None,
+            Ok(Resolved { lacks: Some(lack), .. }) => Some(lack.slot),
+            Err(ResolveError::BadAttribute { slot, .. }) => Some(*slot),
+            // A limit that skips requests without an attribute leaves no trace in the result.
+            _ if self.incomplete.has_untold_attribute(logged) => {
+                let context = self.customers.at(logged.starts[0]);
+                let missing =
+                    self.handle.missing_slots(request, &context, &mut self.buffers.scratch);
+                missing
+                    .into_iter()
+                    .find(|slot| self.incomplete.is_untold(logged, self.slots[usize::from(*slot)]))
+            }
+            _ => None,
+        };
+
+        let Buffers { limits, report_limits, .. } = &self.buffers;
+        match slot {
+            Some(slot) => Some(&self.handle.slots()[usize::from(slot)].name),
+            None => self.incomplete.lack(logged, limits.iter().chain(report_limits).copied()),
+        }
     }
 
     /// Finds the charges of the check, and those of its report.
@@ -339,7 +261,7 @@ impl<'p> Run<'p> {
         report_limits.clear();
         if has_reports {
             // A server refuses a report that lacks an attribute, and so counts nothing either.
-            let context = self.customers.at(logged.starts[0] + logged.duration);
+            let context = self.customers.at(logged.starts[0] + logged.duration());
             let _ = handle.resolve_report(None, answered, &context, scratch, report, report_limits);
         }
         Ok(resolved)
@@ -368,7 +290,7 @@ impl<'p> Run<'p> {
             }
             Ok(resolved) if resolved.unmatched => {
                 let [method, path] =
-                    [METHOD, PATH].map(|place| logged.values[place].unwrap_or_default());
+                    [METHOD, PATH].map(|index| logged.value_or_default(index).unwrap_or_default());
                 self.tally.count_uncovered(&self.handle.endpoint(method, path));
                 return Ok(None);
             }
@@ -377,7 +299,7 @@ impl<'p> Run<'p> {
             Err(_) => Cause::Invalid,
         };
         let (context, name) = (self.customers.at(logged.starts[0]), &mut self.buffers.name);
-        self.handle.write_customer(None, request, &context, logged.values[IP], name);
+        self.handle.write_customer(None, request, &context, logged.value(IP), name);
         let customer = self.tally.customer(name)?;
         self.tally.count(customer, cause, Fate::Denied, logged.starts[0]);
         self.guesses.iter_mut().for_each(|(_, denied)| *denied += 1);
@@ -390,67 +312,98 @@ impl<'p> Run<'p> {
         request: &Request<'_>,
         logged: &Logged<'_>,
     ) -> Result<Option<Cause>, ReplayError> {
-        let Buffers { charges, limits, report, customers, name, .. } = &mut self.buffers;
-        let ([start, guessed @ ..], handle) = (logged.starts, self.handle);
-        let (call, context) =
-            (Call { charges, duration: logged.duration, report }, self.customers.at(start));
+        // The counters are loaded from memory while the customers are looked up.
+        for counters in self.guesses.iter().map(|(counters, _)| counters).chain([&self.counters]) {
+            counters.prefetch(&self.buffers.charges);
+        }
+        self.find_customers(request, logged)?;
+
+        let Buffers { charges, limits, report, customers, .. } = &self.buffers;
+        let [start, guessed @ ..] = logged.starts;
+        let call = Call { charges, duration: logged.duration(), report };
         for ((counters, denied), start) in self.guesses.iter_mut().zip(guessed) {
             *denied += u64::from(counters.check(start, &call)?.verdict == Verdict::Deny);
         }
         let mut decision = self.counters.check(start, &call)?;
         let readings = self.counters.readings();
         if resolved.has_free {
-            handle.show_free(limits, &mut decision, readings);
+            self.handle.show_free(limits, &mut decision, readings);
         }
+
         self.tally.delayed +=
             u64::from(decision.verdict == Verdict::Allow && decision.delay.get() > 0);
         let denying = decision.binding.filter(|_| decision.verdict == Verdict::Deny);
-        let limit_at = |place: usize| &handle.limits()[usize::from(limits[place])];
+        for (index, reading) in readings.iter().enumerate() {
+            let fate = match reading.effect {
+                _ if denying == Some(index) => Fate::Denied,
+                Effect::Shadow if !reading.fits => Fate::WouldBeDenied,
+                Effect::Standby => continue,
+                _ => Fate::Counted,
+            };
+            self.tally.count(customers[index], Cause::Limit(limits[index]), fate, start);
+        }
+        let denial = denying.map_or(Cause::Invalid, |index| Cause::Limit(limits[index]));
+
+        self.count_peaks(resolved, request, logged)?;
+        Ok((decision.verdict == Verdict::Deny).then_some(denial))
+    }
+
+    /// Finds the customer of each charge.
+    fn find_customers(
+        &mut self,
+        request: &Request<'_>,
+        logged: &Logged<'_>,
+    ) -> Result<(), ReplayError> {
+        let Buffers { limits, customers, name, .. } = &mut self.buffers;
+        let context = self.customers.at(logged.starts[0]);
+
         customers.clear();
-        for (place, reading) in readings.iter().enumerate() {
-            let customer = match customers.last() {
-                Some(last) if limit_at(place - 1).per() == limit_at(place).per() => *last,
+        let mut last = None;
+        for limit in limits.iter().map(|index| &self.handle.limits()[usize::from(*index)]) {
+            let customer = match last {
+                Some((per, customer)) if per == limit.per() => customer,
                 _ => {
-                    handle.write_customer(
-                        Some(limit_at(place)),
+                    self.handle.write_customer(
+                        Some(limit),
                         request,
                         &context,
-                        logged.values[IP],
+                        logged.value(IP),
                         name,
                     );
                     self.tally.customer(name)?
                 }
             };
             customers.push(customer);
-            let fate = match reading.effect {
-                _ if denying == Some(place) => Fate::Denied,
-                Effect::Shadow if !reading.fits => Fate::WouldBeDenied,
-                Effect::Standby => continue,
-                _ => Fate::Counted,
-            };
-            self.tally.count(customer, Cause::Limit(limits[place]), fate, start);
+            last = Some((limit.per(), customer));
         }
-        if let Some(peaks) = &mut self.peaks {
-            let owner = |place: usize| {
-                let is_own =
-                    !handle.is_overridden(limit_at(place), charges[place].key, request, &context);
-                // All callers share the counter of a limit that is not for each customer.
-                let customer = if limit_at(place).is_per_customer() { customers[place] } else { 0 };
-                Owner {
-                    limit: limits[place],
-                    tier: handle.tier_name(resolved),
-                    customer: is_own.then_some(customer),
-                }
-            };
-            peaks.count(
-                handle,
-                start,
-                &call,
-                &(0..charges.len()).map(owner).collect::<Vec<_>>(),
-            )?;
+        Ok(())
+    }
+
+    fn count_peaks(
+        &mut self,
+        resolved: &Resolved,
+        request: &Request<'_>,
+        logged: &Logged<'_>,
+    ) -> Result<(), ReplayError> {
+        let Some(peaks) = &mut self.peaks else { return Ok(()) };
+        let Buffers { charges, limits, report, customers, .. } = &self.buffers;
+        let context = self.customers.at(logged.starts[0]);
+
+        let mut owners = Vec::with_capacity(charges.len());
+        for (index, charge) in charges.iter().enumerate() {
+            let limit = &self.handle.limits()[usize::from(limits[index])];
+            let is_own = !self.handle.is_overridden(limit, charge.key, request, &context);
+            // All callers share the counter of a limit that is not for each customer.
+            let customer = if limit.is_per_customer() { customers[index] } else { 0 };
+            owners.push(Owner {
+                limit: limits[index],
+                tier: self.handle.tier_name(resolved),
+                customer: is_own.then_some(customer),
+            });
         }
-        let denial = denying.map_or(Cause::Invalid, |place| Cause::Limit(limits[place]));
-        Ok((decision.verdict == Verdict::Deny).then_some(denial))
+
+        let call = Call { charges, duration: logged.duration(), report };
+        peaks.count(self.handle, logged.starts[0], &call, &owners)
     }
 }
 

@@ -1,6 +1,6 @@
 //! Counts who is denied, by what and when, and which requests no limit covers.
 
-use std::collections::HashMap;
+use ahash::HashMap;
 
 use crate::engine::time::SECOND;
 

@@ -174,20 +174,39 @@ pub(super) fn caveats(report: &Report) -> Vec<String> {
         all.push(format!("To log what is missing:{}", indented(&report.advice)));
     }
     all.extend(report.notes.iter().map(|note| printable(note).into_owned()));
-    if report.unreadable > 0 {
-        let lines: Vec<String> = report
-            .unreadable_lines
-            .iter()
-            .map(|line| printable(&line.to_string()).into_owned())
-            .collect();
-        all.push(format!(
+    for (lacks, requests) in &report.incomplete {
+        if report.gaps.iter().all(|gap| gap.lacks != *lacks) {
+            let lines = many(*requests, "line");
+            all.push(format!("A limit needs a valid `{lacks}`, which is missing in {lines}."));
+        }
+    }
+    all.extend(left_out(report));
+    all
+}
+
+/// The lines that are no requests.
+fn left_out(report: &Report) -> Vec<String> {
+    let mut caveats = Vec::new();
+    if let unread @ 1.. = report.unreadable - report.harmless {
+        let shown = report.unreadable_lines.iter().filter(|line| !line.harmless);
+        let lines: Vec<String> =
+            shown.map(|line| printable(&line.to_string()).into_owned()).collect();
+        caveats.push(format!(
             "{} cannot be read, and {} left out:{}",
-            many(report.unreadable, "line"),
-            if report.unreadable == 1 { "is" } else { "are" },
+            many(unread, "line"),
+            if unread == 1 { "is" } else { "are" },
             indented(&lines)
         ));
     }
-    all
+    if report.harmless > 0 {
+        let first = report.unreadable_lines.iter().find(|line| line.harmless);
+        caveats.push(format!(
+            "The server's own messages and malformed requests are left out: {}.{}",
+            many(report.harmless, "line"),
+            indented(first.map(|line| printable(&line.to_string()).into_owned()).as_slice())
+        ));
+    }
+    caveats
 }
 
 pub(super) fn all(report: &Report, top: usize) -> String {
@@ -213,19 +232,4 @@ pub(super) fn all(report: &Report, top: usize) -> String {
         suggestions(report).text(),
     ]);
     text + &caveats(report).iter().map(|caveat| format!("\n{caveat}")).collect::<String>()
-}
-
-/// Why the replay fails, if at most this percentage may be denied.
-pub(super) fn failure(report: &Report, most: f64) -> Option<String> {
-    let denied = report.against.as_ref().map_or(report.denied, |against| against.newly_denied);
-    let unknown = report.gaps.iter().flat_map(|gap| &gap.limits).next();
-    if denied as f64 * 100.0 > most * report.requests as f64 {
-        return Some(format!(
-            "{} of the requests are denied, and --max-denied allows {most} %",
-            share(denied, report.requests)
-        ));
-    }
-    unknown.map(|limit| {
-        format!("--max-denied cannot be checked, because the logs say nothing about `{limit}`")
-    })
 }

@@ -106,6 +106,31 @@ impl Handle {
         self.with_attributes(request, |request| self.explain_values(request, context, scratch))
     }
 
+    /// The slots of the attributes that a request lacks and that a limit for it needs, also if the
+    /// limit lets such requests pass. The request has its [attributes](Self::with_attributes) already.
+    pub fn missing_slots(
+        &self,
+        request: &Request<'_>,
+        context: &Context<'_>,
+        scratch: &mut Scratch,
+    ) -> Vec<u16> {
+        let Scratch { route, calendars } = scratch;
+        let Ok(facts) = self.facts(request, context, route) else { return Vec::new() };
+        let mut cache = RequestCache::new(calendars);
+
+        let mut slots = Vec::new();
+        for limit in &self.limits {
+            if limit.is_fallback || limit.mode == Mode::Off || !limit.applies(&facts) {
+                continue;
+            }
+            let charge = limit.checked_charge(&facts, context, &mut cache);
+            if let Err(ChargeError::Value((slot, ValueProblem::Missing))) = charge {
+                slots.push(slot);
+            }
+        }
+        slots
+    }
+
     fn explain_values(
         &self,
         request: &Request<'_>,

@@ -1,0 +1,64 @@
+//! The cells of CSV, which comes line by line.
+
+use csv_core::{ReadRecordResult, Reader, ReaderBuilder};
+
+/// The last of these wins if they are equally frequent in the header.
+const SEPARATORS: [u8; 4] = *b"|\t;,";
+
+/// The most lines of one row. After them, a quote counts as not closed.
+pub(super) const ROW_LINES_MAX: u64 = 16;
+
+/// Splits rows.
+pub(super) struct CsvSplitter {
+    reader: Reader,
+    text: Vec<u8>,
+    ends: Vec<usize>,
+    /// How much of `text` and `ends` the row has filled.
+    bytes: usize,
+    cells: usize,
+    /// The lines of a row that has not ended.
+    pub(super) open_lines: u64,
+}
+
+impl CsvSplitter {
+    /// For rows with the separator that is most frequent in this header.
+    pub(super) fn new(header: &[u8]) -> Self {
+        let unquoted = || header.split(|byte| *byte == b'"').step_by(2).flatten();
+        let count = |separator: &u8| unquoted().filter(|byte| *byte == separator).count();
+        let separator = SEPARATORS.into_iter().max_by_key(count).unwrap_or(b',');
+        let reader = ReaderBuilder::new().delimiter(separator).build();
+        Self { reader, text: Vec::new(), ends: Vec::new(), bytes: 0, cells: 0, open_lines: 0 }
+    }
+
+    /// Adds a line that is not empty, unless a quote is open. Returns the cells if it ends a row.
+    pub(super) fn add(&mut self, line: &[u8]) -> Option<impl ExactSizeIterator<Item = &[u8]>> {
+        if self.open_lines == 0 {
+            (self.bytes, self.cells) = (0, 0);
+        }
+        self.text.resize(self.text.len().max(self.bytes + line.len() + 2), 0);
+        self.ends.resize(self.ends.len().max(self.cells + line.len() + 2), 0);
+        let mut has_ended = false;
+        // The reader takes empty input for the end of the file.
+        for input in [line, b"\n"].into_iter().filter(|input| !input.is_empty()) {
+            let (result, _, bytes, cells) = self.reader.read_record(
+                input,
+                &mut self.text[self.bytes..],
+                &mut self.ends[self.cells..],
+            );
+            (self.bytes, self.cells) = (self.bytes + bytes, self.cells + cells);
+            has_ended = result == ReadRecordResult::Record;
+        }
+        self.open_lines = if has_ended { 0 } else { self.open_lines + 1 };
+        let (text, ends) = (&self.text, &self.ends);
+        let cell = move |place: usize| {
+            &text[place.checked_sub(1).map_or(0, |before| ends[before])..ends[place]]
+        };
+        has_ended.then(|| (0..self.cells).map(cell))
+    }
+
+    /// Forgets a row that has not ended.
+    pub(super) fn reset(&mut self) {
+        self.reader.reset();
+        self.open_lines = 0;
+    }
+}

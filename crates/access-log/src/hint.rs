@@ -1,0 +1,237 @@
+//! Guesses the flag with which a line of an unknown format could be read. The guess is only shown to
+//! the user, and never used.
+
+use super::csv::CsvSplitter;
+use super::formats::Syntax;
+use super::messages::METHODS;
+use super::named;
+use super::prefix::{cuts, ends_prefix};
+use super::time::TimeReader;
+use super::values::{is_address, is_status, last_hop, split_request};
+use super::zones::Zone;
+
+/// No guess is made for a longer line.
+const LINE_BYTES_MAX: usize = 16 << 10;
+
+/// A flag to try.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Hint {
+    /// As it is typed in a shell.
+    pub flag: String,
+    /// The values that it names, such as `time` and `ip`.
+    pub(super) finds: Vec<&'static str>,
+}
+
+/// What a value looks like.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Looks {
+    Time,
+    Address,
+    Request,
+    Method,
+    Path,
+    Status,
+}
+
+/// A word of a line, or a text in quotes or brackets.
+struct Token<'l> {
+    /// What stands between it and the token before.
+    before: &'l str,
+    value: &'l str,
+}
+
+/// The flag to try for a line. `first_line` is that of its file, which may be a header.
+pub(super) fn flag(line: &[u8], first_line: &[u8]) -> Option<Hint> {
+    if line.len().max(first_line.len()) > LINE_BYTES_MAX {
+        return None;
+    }
+    let line = line.trim_ascii();
+    let starts = cuts(line).filter(|cut| cut.words == 0 || ends_prefix(cut.last_word));
+    for cut in starts {
+        if let Some(syntax) = named::syntax_of(cut.rest) {
+            let mut fields = Vec::new();
+            named::split(syntax, cut.rest, &mut |name, value| {
+                fields.push([name, value].map(lossy))
+            })
+            .ok()?;
+            let hint = field_flag(&fields);
+            // The time of logfmt may stand before its fields.
+            if hint.is_some() || syntax != Syntax::Logfmt {
+                return hint;
+            }
+        }
+    }
+
+    let header = cells(first_line, first_line);
+    let row = cells(first_line, line);
+    let is_header = header.len() > 1 && header.iter().all(|cell| Looks::of(cell).is_none());
+    if is_header && header.len() == row.len() {
+        let fields: Vec<[String; 2]> = header.into_iter().zip(row).map(Into::into).collect();
+        if let Some(flag) = field_flag(&fields) {
+            return Some(flag);
+        }
+    }
+    format_flag(&lossy(line))
+}
+
+impl Looks {
+    fn of(value: &str) -> Option<Self> {
+        let bytes = value.as_bytes();
+        let first_word = value.split(' ').next().unwrap_or_default();
+        let time = TimeReader::new(Some(Zone::UTC), None).read(bytes);
+
+        if is_address(last_hop(bytes)) {
+            Some(Self::Address)
+        } else if time.is_ok_and(|time| time.is_plausible()) {
+            Some(Self::Time)
+        } else if METHODS.contains(&value) {
+            Some(Self::Method)
+        } else if METHODS.contains(&first_word) && split_request(bytes).is_some() {
+            Some(Self::Request)
+        } else if value.starts_with('/') || first_word.contains("://") {
+            Some(Self::Path)
+        } else {
+            is_status(bytes).then_some(Self::Status)
+        }
+    }
+
+    fn name(self) -> &'static str {
+        match self {
+            Self::Time => "time",
+            Self::Address => "ip",
+            Self::Request => "request",
+            Self::Method => "method",
+            Self::Path => "path",
+            Self::Status => "status",
+        }
+    }
+
+    /// Parts of the names that such a field usually has, the best first.
+    fn clues(self) -> &'static [&'static str] {
+        match self {
+            Self::Time => &["start", "time", "date"],
+            Self::Address => &["client", "remote", "source", "src", "peer", "caller"],
+            Self::Path => &["uri", "path", "url"],
+            Self::Status => &["status", "code"],
+            Self::Request | Self::Method => &[],
+        }
+    }
+}
+
+/// `--field` for these names and values.
+fn field_flag(fields: &[[String; 2]]) -> Option<Hint> {
+    let best_field = |looks: Looks| {
+        let fitting = fields.iter().filter(|[_, value]| Looks::of(value) == Some(looks));
+        let [name, _] = fitting.min_by_key(|[name, _]| {
+            let clue = looks.clues().iter().position(|clue| name.to_lowercase().contains(clue));
+            clue.unwrap_or(usize::MAX)
+        })?;
+        // Only letters and digits count in a name, and a shell would act on some of the others.
+        let name = name.replace(|letter: char| !letter.is_alphanumeric() && letter != '.', "_");
+        Some((looks.name(), format!("{}={name}", looks.name())))
+    };
+
+    let mut pairs = vec![best_field(Looks::Time)?];
+    pairs.extend(best_field(Looks::Address));
+    match best_field(Looks::Request) {
+        Some(request) => pairs.push(request),
+        None => pairs.extend([Looks::Method, Looks::Path].into_iter().filter_map(best_field)),
+    }
+    pairs.extend(best_field(Looks::Status));
+    let (finds, pairs): (_, Vec<String>) = pairs.into_iter().unzip();
+    Some(Hint { flag: format!("--field {}", pairs.join(",")), finds })
+}
+
+/// `--log-format` for a line of text. It ends after the last variable that has a meaning.
+fn format_flag(line: &str) -> Option<Hint> {
+    let tokens = tokens(line);
+    let mut variables = vec!["_"; tokens.len()];
+    let mut index = 0;
+    while index < tokens.len() {
+        if !variables.contains(&"time")
+            && let Some(parts) = time_in_words(&tokens[index..])
+        {
+            variables[index..index + parts.len()].copy_from_slice(parts);
+            index += parts.len();
+            continue;
+        }
+        if let Some(looks) = Looks::of(tokens[index].value)
+            && !variables.contains(&looks.name())
+            && !(matches!(looks, Looks::Method | Looks::Path) && variables.contains(&"request"))
+        {
+            variables[index] = looks.name();
+        }
+        index += 1;
+    }
+    if !variables.contains(&"time") {
+        return None;
+    }
+
+    let last = variables.iter().rposition(|variable| *variable != "_")?;
+    let mut format = String::new();
+    for (token, variable) in tokens.iter().zip(&variables).take(last + 2) {
+        // A run of spaces aligns a column, and has another length in other lines.
+        let is_padding = token.before.len() > 1 && token.before.trim_matches(' ').is_empty();
+        format += if is_padding { "  " } else { token.before };
+        if !token.value.is_empty() {
+            format += &format!("${variable}");
+        }
+    }
+    variables.retain(|variable| *variable != "_");
+    Some(Hint { flag: format!("--log-format '{}'", format.replace('\t', "\\t")), finds: variables })
+}
+
+/// The variables for a time whose date, time of day and zone are the first words.
+fn time_in_words(tokens: &[Token<'_>]) -> Option<&'static [&'static str]> {
+    let shapes: [&[&str]; 3] =
+        [&["date", "time", "zone_of_time"], &["date", "time"], &["time", "zone_of_time"]];
+    shapes.into_iter().find(|shape| {
+        let words: Vec<&str> = tokens.iter().take(shape.len()).map(|token| token.value).collect();
+        let read = |words: &[&str]| TimeReader::new(None, None).read(words.join(" ").as_bytes());
+        let without_last = read(&words[..words.len() - 1]);
+        let needs_last = match shape.last() {
+            Some(&"zone_of_time") => without_last.is_ok_and(|time| time.lacks_zone),
+            _ => without_last.is_err(),
+        };
+        words.len() == shape.len()
+            && words[0].starts_with(|letter: char| letter.is_ascii_digit())
+            && needs_last
+            && read(&words).is_ok_and(|time| shape.last() == Some(&"time") || !time.lacks_zone)
+    })
+}
+
+/// Divides a line. The last token has no value, and has what closes the one before it.
+fn tokens(line: &str) -> Vec<Token<'_>> {
+    let unquoted: String = line.split('"').step_by(2).collect();
+    let separators = ['\t', '|', ';', ','];
+    let separator = separators.into_iter().find(|mark| unquoted.matches(*mark).count() >= 3);
+    let separator = separator.unwrap_or(' ');
+
+    let mut tokens = Vec::new();
+    let mut rest = line;
+    let mut closing_bytes = 0;
+    loop {
+        let text = rest[closing_bytes..].trim_start_matches([' ', separator]);
+        let (text, end) = match text.split_at_checked(1) {
+            Some(("\"", inner)) if inner.contains('"') => (inner, '"'),
+            Some(("[", inner)) if inner.contains(']') => (inner, ']'),
+            _ => (text, separator),
+        };
+        let value = text.split(end).next().unwrap_or_default();
+        let value = if end == separator { value.trim_end_matches(' ') } else { value };
+        tokens.push(Token { before: &rest[..rest.len() - text.len()], value });
+        if text.is_empty() {
+            return tokens;
+        }
+        rest = &text[value.len()..];
+        closing_bytes = usize::from(end != separator);
+    }
+}
+
+fn cells(header: &[u8], line: &[u8]) -> Vec<String> {
+    CsvSplitter::new(header).add(line).into_iter().flatten().map(lossy).collect()
+}
+
+fn lossy(text: &[u8]) -> String {
+    String::from_utf8_lossy(text).into_owned()
+}

@@ -1,0 +1,96 @@
+//! Reads a line whose fields bring their names with them: JSON, LTSV or logfmt.
+
+use memchr::memmem::Finder;
+
+use super::error::LineError;
+use super::fields::Fields;
+use super::formats::{FORMATS, Format, Gateway, Syntax};
+use super::json;
+use super::names::{MeaningCache, Names};
+use super::pattern::{pairs, unescaped};
+
+/// The formats of one syntax, prepared for the lines of one file.
+pub(super) struct NamedReader {
+    syntax: Syntax,
+    dialects: Vec<Dialect>,
+}
+
+struct Dialect {
+    format: &'static Format,
+    marks: Vec<Finder<'static>>,
+    message_marks: Vec<Finder<'static>>,
+    cache: MeaningCache,
+}
+
+impl NamedReader {
+    pub(super) fn new(syntax: Syntax) -> Self {
+        let formats = FORMATS.iter().filter(|format| format.syntax == syntax);
+        let dialects = formats.map(|format| Dialect {
+            format,
+            marks: format.marks.iter().map(Finder::new).collect(),
+            message_marks: format.message_marks.iter().map(Finder::new).collect(),
+            cache: MeaningCache::default(),
+        });
+        Self { syntax, dialects: dialects.collect() }
+    }
+
+    /// Replaces `fields` with those of a line, and returns its format.
+    pub(super) fn read(
+        &mut self,
+        line: &[u8],
+        names: &Names,
+        fields: &mut Fields,
+    ) -> Result<&'static Format, LineError> {
+        if syntax_of(line) != Some(self.syntax) {
+            return Err(LineError::Format);
+        }
+        let has = |mark: &Finder<'_>| mark.find(line).is_some();
+        let dialect = self.dialects.iter_mut().find(|dialect| dialect.marks.iter().all(has));
+        let Dialect { format, message_marks, cache, .. } = dialect.ok_or(LineError::Format)?;
+        if message_marks.iter().any(has) {
+            return Err(LineError::Message);
+        }
+
+        fields.clear();
+        if format.gateway == Gateway::Caddy {
+            fields.expect_all_headers();
+        }
+        split(self.syntax, line, &mut |name, value| {
+            cache.with(names, name, format, |meaning| fields.put(meaning, value));
+        })?;
+        Ok(format)
+    }
+}
+
+/// The syntax that the first field of a line has.
+pub(super) fn syntax_of(line: &[u8]) -> Option<Syntax> {
+    let name = line.iter().take_while(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(byte));
+    match line.split_at(name.count()) {
+        ([], [b'{', rest @ ..]) if matches!(rest.trim_ascii_start(), [] | [b'"', ..]) => {
+            Some(Syntax::Json)
+        }
+        ([] | [b'0'..=b'9', ..], _) | (_, [b':', b' ', ..]) => None,
+        (_, [b':', rest @ ..]) if rest.contains(&b'\t') => Some(Syntax::Ltsv),
+        (_, [b'=', ..]) => Some(Syntax::Logfmt),
+        _ => None,
+    }
+}
+
+/// Gives `take` the name and the value of each field.
+pub(super) fn split(
+    syntax: Syntax,
+    line: &[u8],
+    take: &mut dyn FnMut(&[u8], &[u8]),
+) -> Result<(), LineError> {
+    match syntax {
+        Syntax::Json => json::split(line, take)?,
+        Syntax::Ltsv => {
+            for field in line.split(|byte| *byte == b'\t').filter(|field| !field.is_empty()) {
+                let colon = memchr::memchr(b':', field).ok_or(LineError::Format)?;
+                take(&field[..colon], &unescaped(&field[colon + 1..]));
+            }
+        }
+        _ => pairs(line, true, |name, value| take(name, &unescaped(value))),
+    }
+    Ok(())
+}

@@ -1,0 +1,202 @@
+//! What the names of fields mean. Each value that a replay needs is a column, and has names by which
+//! logs call it, the best first. Names are compared by their letters and digits alone, so `X-API-Key`
+//! is `x_api_key`.
+
+use std::rc::Rc;
+
+use super::formats::Format;
+use super::options::{OWN_FIELDS, Options, Wanted};
+
+pub(super) const START: usize = 0;
+pub(super) const END: usize = 1;
+/// A time of which the log does not say what it is. It is taken for the start.
+pub(super) const TIME: usize = 2;
+pub(super) const SECONDS: usize = 3;
+pub(super) const MILLIS: usize = 4;
+pub(super) const MICROS: usize = 5;
+pub(super) const NANOS: usize = 6;
+pub(super) const FORWARDED: usize = 7;
+pub(super) const REQUEST: usize = 8;
+/// W3C has seconds with a fraction in it, and IIS has whole milliseconds.
+pub(super) const TIME_TAKEN: usize = 9;
+pub(super) const DATE: usize = 10;
+pub(super) const ZONE: usize = 11;
+pub(super) const QUERY: usize = 12;
+
+/// The wanted values follow, and begin with [`ALWAYS`](super::ALWAYS).
+pub(super) const METHOD: usize = OWN.len();
+pub(super) const PATH: usize = METHOD + 1;
+pub(super) const STATUS: usize = METHOD + 2;
+pub(super) const IP: usize = METHOD + 3;
+
+/// What a list of addresses is called if its format has no name for it.
+pub(super) const UNNAMED: &str = "a field without a name";
+
+/// What the host is called if it stands before the line.
+pub(super) const HOST_BEFORE: &str = "the word before the line";
+
+/// The names of the columns up to [`QUERY`].
+const OWN: [&str; 13] = [
+    "start start_time started_at request_start request_time_epoch",
+    "end end_time msec time_iso8601 time_local",
+    "time timestamp ts date_time created_at timestamp_ms",
+    "duration request_time rt duration_s duration_seconds",
+    "duration_ms latency_ms response_time_ms elapsed_ms time_taken_ms",
+    "duration_us",
+    "duration_ns",
+    "forwarded_for proxy_add_x_forwarded_for xff forwarded real_ip cf_connecting_ip true_client_ip \
+     a_field_without_a_name",
+    "request request_line route_key",
+    "time_taken",
+    "date",
+    "zone_of_time",
+    "query args query_string cs_uri_query",
+];
+
+/// More names of some attributes.
+const KNOWN: [(&str, &str); 7] = [
+    ("method", "request_method verb"),
+    (
+        "path",
+        "request_uri x_envoy_origin_path uri url request_url req_url cs_uri cs_uri_stem request_path \
+         resource_path",
+    ),
+    ("status", "status_code response_code response_status res_status_code sc_status"),
+    (
+        "ip",
+        "client_ip request_client_ip client_host remote_addr remote_ip request_remote_ip ip_address \
+         downstream_remote_address_without_port downstream_remote_address c_ip source_ip \
+         request_remote_addr remote_address req_remote_address forwarded_for x_forwarded_for \
+         http_x_forwarded_for",
+    ),
+    ("@host", "vhost authority server_name"),
+    ("user", "remote_user user_id username client_username consumer_username cs_username"),
+    ("requests", "cost"),
+];
+
+/// What stands before the name of a header.
+const PREFIXES: [&str; 8] =
+    ["", "http", "request_headers", "headers", "request", "req_headers", "req", "cs"];
+
+/// The most names of one format whose meaning is remembered, and the most bytes of one.
+const NAMES_MAX: usize = 4096;
+const NAME_BYTES_MAX: usize = 256;
+
+/// What one field gives.
+#[derive(Clone, Default)]
+pub(super) struct Meaning {
+    pub(super) field: Rc<str>,
+    /// The columns, each with the rank of the field's name among theirs.
+    pub(super) columns: Vec<(usize, usize)>,
+}
+
+/// The names of all columns.
+pub(super) struct Names(Vec<ColumnNames>);
+
+enum ColumnNames {
+    /// The user has named the field.
+    Given(Vec<u8>),
+    Usual(Vec<Vec<u8>>),
+}
+
+/// Remembers the meanings of the names that the lines of one format bring with them.
+#[derive(Default)]
+pub(super) struct MeaningCache(ahash::HashMap<Vec<u8>, Meaning>);
+
+impl Meaning {
+    pub(super) fn is_any_of(&self, columns: &[usize]) -> bool {
+        self.columns.iter().any(|(column, _)| columns.contains(column))
+    }
+}
+
+impl Names {
+    pub(super) fn new(options: &Options) -> Self {
+        let given = |column: usize| options.field(OWN_FIELDS.get(column)?);
+
+        let mut columns = Vec::new();
+        for (column, usual) in OWN.into_iter().enumerate() {
+            // A time or a duration that the user has named is the only one.
+            let rivals: &[usize] = match column {
+                START..=TIME => &[START, END, TIME],
+                SECONDS..=NANOS | TIME_TAKEN => &[SECONDS, MILLIS, MICROS, NANOS],
+                _ => &[],
+            };
+            let usual = match column {
+                _ if rivals.iter().any(|rival| given(*rival).is_some()) => String::new(),
+                FORWARDED => usual.split_whitespace().map(as_header).collect(),
+                _ => usual.to_owned(),
+            };
+            columns.push(ColumnNames::new(given(column), &usual));
+        }
+
+        for Wanted { name, field, .. } in &options.wanted {
+            let known = KNOWN.iter().find(|(known, _)| known == name);
+            let known = known.map_or("", |(_, names)| names);
+            let mut usual = format!("{name} {known} {}", as_header(name));
+            if ["@host", "host"].contains(&&**name) {
+                usual += &format!("vhost {}", HOST_BEFORE.replace(' ', "_"));
+            }
+            columns.push(ColumnNames::new(field.as_deref(), &usual));
+        }
+        Self(columns)
+    }
+
+    /// What a field of a format means.
+    pub(super) fn meaning(&self, field: &[u8], format: &Format) -> Meaning {
+        let name = letters(field);
+        let alias =
+            format.aliases.iter().find(|(own, _)| own.as_bytes().eq_ignore_ascii_case(field));
+        let usual = alias.map_or(name.clone(), |(_, usual)| letters(usual.as_bytes()));
+
+        let mut columns = Vec::new();
+        for (column, names) in self.0.iter().enumerate() {
+            let rank = match names {
+                ColumnNames::Given(given) => (*given == name).then_some(0),
+                ColumnNames::Usual(names) => names.iter().position(|known| *known == usual),
+            };
+            columns.extend(rank.map(|rank| (column, rank)));
+        }
+        Meaning { field: String::from_utf8_lossy(field).into(), columns }
+    }
+}
+
+impl ColumnNames {
+    fn new(given: Option<&str>, usual: &str) -> Self {
+        match given {
+            Some(name) => Self::Given(letters(name.as_bytes())),
+            None => Self::Usual(usual.split_whitespace().map(str::as_bytes).map(letters).collect()),
+        }
+    }
+}
+
+impl MeaningCache {
+    /// Gives `take` the meaning of a field.
+    pub(super) fn with(
+        &mut self,
+        names: &Names,
+        field: &[u8],
+        format: &Format,
+        take: impl FnOnce(&Meaning),
+    ) {
+        if field.len() > NAME_BYTES_MAX {
+            return;
+        }
+        if let Some(meaning) = self.0.get(field) {
+            return take(meaning);
+        }
+        if self.0.len() == NAMES_MAX {
+            self.0.clear();
+        }
+        take(self.0.entry(field.to_vec()).or_insert(names.meaning(field, format)));
+    }
+}
+
+/// The names that logs give a header, each followed by a space.
+fn as_header(name: &str) -> String {
+    PREFIXES.map(|prefix| format!("{prefix}{name} {prefix}x{name} ")).concat()
+}
+
+fn letters(name: &[u8]) -> Vec<u8> {
+    let letters = name.iter().filter(|byte| byte.is_ascii_alphanumeric() || !byte.is_ascii());
+    letters.map(u8::to_ascii_lowercase).collect()
+}

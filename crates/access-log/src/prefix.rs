@@ -1,0 +1,54 @@
+//! The words that may stand before a server's line: those of syslog, of Compose or of `kubectl logs`,
+//! a time, or a host. They have no format of their own. A reader tries the line without its first
+//! word, without its first two, and so on, and takes what it can prove.
+
+/// The most words before a line.
+const WORDS_MAX: usize = 24;
+
+/// The most bytes of a host's name, with its port.
+const HOST_BYTES_MAX: usize = 260;
+
+/// A line, divided at the start of a word.
+#[derive(Clone, Copy)]
+pub(super) struct Cut<'l> {
+    /// How many words stand before `rest`.
+    pub(super) words: usize,
+    /// The last of them, or nothing.
+    pub(super) last_word: &'l [u8],
+    pub(super) rest: &'l [u8],
+}
+
+/// The whole line, and then the line without more and more words. No cut is within a quoted text or a
+/// JSON object, where clients choose the words.
+pub(super) fn cuts(line: &[u8]) -> impl Iterator<Item = Cut<'_>> {
+    std::iter::successors(cut(line, 0), Cut::next).take(WORDS_MAX + 1)
+}
+
+/// The line without so many words.
+pub(super) fn cut(line: &[u8], words: usize) -> Option<Cut<'_>> {
+    let whole = Cut { words: 0, last_word: b"", rest: line };
+    (0..words).try_fold(whole, |cut, _| cut.next())
+}
+
+impl Cut<'_> {
+    fn next(&self) -> Option<Self> {
+        if let [b'"' | b'{', ..] = self.rest {
+            return None;
+        }
+        let (last_word, rest) = self.rest.split_at(memchr::memchr2(b' ', b'\t', self.rest)?);
+        Some(Self { words: self.words + 1, last_word, rest: rest.trim_ascii_start() })
+    }
+}
+
+/// Whether a word is the last one that syslog, Compose or `kubectl logs` puts before a line.
+pub(super) fn ends_prefix(word: &[u8]) -> bool {
+    word == b"|" || word.starts_with(b"[pod/") || word.ends_with(b":") && !word.ends_with(b"::")
+}
+
+/// Whether a word can be the name or the address of a host, with or without a port.
+pub(super) fn is_host(word: &[u8]) -> bool {
+    (1..=HOST_BYTES_MAX).contains(&word.len())
+        && word.iter().all(|byte| byte.is_ascii_alphanumeric() || b".-_*:[]".contains(byte))
+        && (word.starts_with(b"[") || word.iter().filter(|byte| **byte == b':').count() < 2)
+        && !ends_prefix(word)
+}

@@ -1,0 +1,325 @@
+//! Finds the format of a file's lines.
+//!
+//! A *layout* is one way to read a line: without so many words before it, and by one reader. Several
+//! may fit, so each reading gets a *grade*, mostly by what it has in the place of the address. The
+//! first lines of a file are tried in all layouts. They show which ones the file has, and which grade
+//! is usual for it. Only a line that is worse in those layouts is tried in all others again.
+
+use memchr::memmem;
+
+use super::error::LineError;
+use super::fields::{Fields, Timing};
+use super::formats::{FORMATS, Format, GIVEN, Syntax};
+use super::messages::{has_level_and_text, is_message};
+use super::named::NamedReader;
+use super::names::{HOST_BEFORE, Meaning, Names, PATH, STATUS};
+use super::options::Options;
+use super::prefix::{Cut, cut, cuts, ends_prefix, is_host};
+use super::table::{Row, Table};
+use super::text::{Fit, TextReader};
+use super::values::{AddressKind, is_bare_address};
+
+/// The most layouts that are tried first.
+const USUAL_LAYOUTS_MAX: usize = 8;
+
+/// What rsyslog writes before a line that stands for several equal ones.
+const REPEATED: &[u8] = b"message repeated ";
+
+/// The directives of the W3C format.
+const DIRECTIVES: [&str; 5] = ["#Fields:", "#Version:", "#Software:", "#Date:", "#Remark:"];
+
+/// A line that is a request. Its values are in [`Recognizer::fields`].
+#[derive(Clone, Copy)]
+pub(super) struct Reading {
+    pub(super) format: &'static Format,
+    pub(super) timing: Timing,
+    pub(super) grade: Grade,
+    /// How many words before the format's own were skipped.
+    pub(super) prefix_words: usize,
+    /// Whether the last of them is an address too.
+    pub(super) follows_address: bool,
+}
+
+/// How well a reading is proven. The higher is the better.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Grade {
+    pub(super) address: AddressKind,
+    pub(super) fit: Fit,
+}
+
+const BEST_GRADE: Grade = Grade { address: AddressKind::Address, fit: Fit::Exact };
+
+/// Of two layouts with the same grade, the lower is right.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Layout {
+    reader: usize,
+    prefix_words: usize,
+}
+
+enum LineReader {
+    Text(&'static Format, TextReader),
+    Named(NamedReader),
+}
+
+/// Reads the lines of one file.
+pub(super) struct Recognizer<'n> {
+    names: &'n Names,
+    pub(super) fields: Fields,
+    readers: Vec<LineReader>,
+    host_before: Meaning,
+    /// Whether `readers` has only the user's pattern.
+    is_given: bool,
+    /// In their order.
+    usual_layouts: Vec<Layout>,
+    usual_grade: Grade,
+    /// How many of the first lines are requests, without the rows of tables.
+    pub(super) sampled_requests: usize,
+    /// Whether some of those has a path.
+    has_paths: bool,
+    table: Option<Table>,
+}
+
+impl<'n> Recognizer<'n> {
+    /// For a file that begins with these lines.
+    pub(super) fn new(options: &Options, names: &'n Names, sample: &[Vec<u8>]) -> Self {
+        let mut recognizer = Self {
+            names,
+            fields: Fields::new(options),
+            readers: readers(options, names),
+            host_before: names.meaning(HOST_BEFORE.as_bytes(), &GIVEN),
+            is_given: options.pattern.is_some(),
+            usual_layouts: Vec::new(),
+            usual_grade: BEST_GRADE,
+            sampled_requests: 0,
+            has_paths: false,
+            table: None,
+        };
+
+        let mut grades = Vec::new();
+        for line in sample {
+            if let Ok(reading) = recognizer.search(line.trim_ascii()) {
+                recognizer.has_paths |= recognizer.fields.get(PATH).is_some();
+                grades.push(reading.grade);
+            }
+        }
+        grades.sort_unstable();
+        recognizer.usual_grade = grades.get(grades.len() / 2).copied().unwrap_or(BEST_GRADE);
+        recognizer.sampled_requests = grades.len();
+        recognizer
+    }
+
+    /// The lines of a row of CSV that has not ended.
+    pub(super) fn open_lines(&self) -> u64 {
+        self.table.as_ref().map_or(0, Table::open_lines)
+    }
+
+    /// Reads the next line. Returns `None` for a blank line, a comment, a header, or a part of a row.
+    pub(super) fn read(&mut self, line: &[u8]) -> Result<Option<Reading>, LineError> {
+        if self.open_lines() > 0 {
+            return self.read_row(line);
+        }
+        let text = line.trim_ascii();
+        if is_remark(text) {
+            self.read_header(text);
+            return Ok(None);
+        }
+
+        let row_error = match self.read_row(line) {
+            Err(error) if !is_certain(error) => error,
+            row => return row,
+        };
+        let error = match self.read_as_usual(text).map_or_else(|| self.search(text), Ok) {
+            Err(error) if !is_certain(error) => error,
+            reading => return reading.map(Some),
+        };
+
+        if self.read_header(line) {
+            Ok(None)
+        } else if is_message(text) {
+            Err(LineError::Message)
+        } else if self.table.is_some() {
+            Err(row_error)
+        } else {
+            Err(error)
+        }
+    }
+
+    /// Returns whether a line is a remark or a header. A header begins a table.
+    fn read_header(&mut self, line: &[u8]) -> bool {
+        for cut in cuts(line) {
+            let is_at_start = cut.words == 0 || ends_prefix(cut.last_word);
+            let is_directive = DIRECTIVES.iter().any(|name| cut.rest.starts_with(name.as_bytes()));
+            if is_directive || is_at_start && is_remark(cut.rest) {
+                let table = Table::w3c(cut, self.names).filter(|_| !self.is_given);
+                self.table = table.or(self.table.take());
+                return true;
+            }
+        }
+        if self.is_given {
+            return false;
+        }
+
+        // Among requests of another format, one word such as `time` does not make a header.
+        let known_columns_min = if self.sampled_requests > 0 { 2 } else { 1 };
+        match Table::csv(line, self.names) {
+            Some(table) if table.known_columns() >= known_columns_min => {
+                self.table = Some(table);
+                true
+            }
+            _ => false,
+        }
+    }
+
+    fn read_row(&mut self, line: &[u8]) -> Result<Option<Reading>, LineError> {
+        let table = self.table.as_mut().ok_or(LineError::Format)?;
+        if table.read(line, &mut self.fields)? == Row::Nothing {
+            return Ok(None);
+        }
+
+        let format = table.format;
+        let timing = self.fields.finish(format)?;
+        if format.is_http && self.fields.has_request_fields() {
+            self.fields.check_request()?;
+        }
+        let grade = Grade { address: self.fields.address_kind(), fit: Fit::Exact };
+        Ok(Some(Reading { format, timing, grade, prefix_words: 0, follows_address: false }))
+    }
+
+    fn read_as_usual(&mut self, line: &[u8]) -> Option<Reading> {
+        for index in 0..self.usual_layouts.len() {
+            let layout = self.usual_layouts[index];
+            if let Some(cut) = cut(line, layout.prefix_words)
+                && let Ok(reading) = self.read_as(layout.reader, cut)
+                && reading.grade >= self.usual_grade
+            {
+                return Some(reading);
+            }
+        }
+        None
+    }
+
+    /// Tries all layouts, and reads the line in the best.
+    fn search(&mut self, line: &[u8]) -> Result<Reading, LineError> {
+        let cuts: Vec<Cut<'_>> = cuts(line).collect();
+        if cuts.iter().any(|cut| cut.rest.starts_with(REPEATED)) {
+            return Err(LineError::Several);
+        }
+
+        let mut best: Option<(Grade, usize, Cut<'_>)> = None;
+        let mut first_error = LineError::Format;
+        'search: for reader in 0..self.readers.len() {
+            for &cut in &cuts {
+                match self.read_as(reader, cut) {
+                    Ok(Reading { grade, .. }) if best.is_none_or(|(best, ..)| grade > best) => {
+                        best = Some((grade, reader, cut));
+                        if grade == BEST_GRADE {
+                            break 'search;
+                        }
+                    }
+                    Err(error) if first_error == LineError::Format || is_certain(error) => {
+                        first_error = error;
+                    }
+                    _ => {}
+                }
+            }
+        }
+
+        let (_, reader, cut) = best.ok_or(first_error)?;
+        self.remember(Layout { reader, prefix_words: cut.words });
+        self.read_as(reader, cut)
+    }
+
+    fn remember(&mut self, layout: Layout) {
+        if self.usual_layouts.len() == USUAL_LAYOUTS_MAX {
+            self.usual_layouts.clear();
+        }
+        if let Err(index) = self.usual_layouts.binary_search(&layout) {
+            self.usual_layouts.insert(index, layout);
+        }
+    }
+
+    fn read_as(&mut self, reader: usize, cut: Cut<'_>) -> Result<Reading, LineError> {
+        let fields = &mut self.fields;
+        let (format, fit) = match &mut self.readers[reader] {
+            LineReader::Text(format, text) => (*format, text.read(cut.rest, self.names, fields)?),
+            LineReader::Named(named) => (named.read(cut.rest, self.names, fields)?, Fit::Exact),
+        };
+        let grade = Grade { address: fields.address_kind(), fit };
+        if fit == Fit::Loose && grade.address != AddressKind::Address && !self.is_given {
+            return Err(LineError::Format);
+        }
+        if is_host(cut.last_word) {
+            fields.put(&self.host_before, cut.last_word);
+        }
+
+        let timing = fields.finish(format)?;
+        if self.needs_request(format, cut.rest)
+            && let Err(error) = self.fields.check_request()
+        {
+            // A message about a customer may stand for a request.
+            let is_message = !self.fields.has_own_values() && is_message(cut.rest);
+            return Err(if is_message { LineError::Message } else { error });
+        }
+        Ok(Reading {
+            format,
+            timing,
+            grade,
+            prefix_words: cut.words,
+            follows_address: cut.words > 0 && is_bare_address(cut.last_word),
+        })
+    }
+
+    /// Whether a line is no request unless it has a method and a path. A log of calls may have
+    /// neither, but then its lines must not look like something else.
+    fn needs_request(&self, format: &Format, line: &[u8]) -> bool {
+        let fields = &self.fields;
+        if self.is_given {
+            return fields.has_request_fields();
+        }
+        if format.is_http || fields.get(PATH).is_some() {
+            return format.is_http;
+        }
+
+        let is_refused =
+            fields.has_request_fields() && matches!(fields.get(STATUS), Some(b"400" | b"408"));
+        let has_only_time = fields.values().flatten().all(<[u8]>::is_empty);
+        let is_message =
+            has_level_and_text(line) && (has_only_time || memmem::find(line, b"\"msg\"").is_some());
+        is_refused || is_message || has_only_time && self.has_paths
+    }
+}
+
+fn readers(options: &Options, names: &Names) -> Vec<LineReader> {
+    if let Some(pattern) = &options.pattern {
+        return vec![LineReader::Text(&GIVEN, TextReader::given(&GIVEN, pattern.clone(), names))];
+    }
+    let mut readers = Vec::new();
+    for syntax in [Syntax::Json, Syntax::Ltsv, Syntax::Logfmt] {
+        readers.push(LineReader::Named(NamedReader::new(syntax)));
+    }
+    for format in FORMATS {
+        if let Syntax::Text(pattern) = format.syntax {
+            readers.push(LineReader::Text(format, TextReader::known(format, pattern, names)));
+        }
+    }
+    readers
+}
+
+/// Whether a line is blank, is a comment, or tells a spreadsheet the separator.
+fn is_remark(line: &[u8]) -> bool {
+    match line {
+        // A column of numbers may be called `#`.
+        [b'#', b',' | b';', ..] => false,
+        [] | [b'#', ..] => true,
+        _ => line.len() <= "sep=;".len() && line.starts_with(b"sep="),
+    }
+}
+
+/// Whether an error shows that the line has the format that was tried.
+fn is_certain(error: LineError) -> bool {
+    error.is_harmless()
+        || matches!(
+            error,
+            LineError::DayFirst | LineError::Zone | LineError::Quote | LineError::Request
+        )
+}

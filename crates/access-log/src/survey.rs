@@ -1,0 +1,237 @@
+//! What the reader has learnt about the logs besides their requests: their formats, the lines that it
+//! could not read, and all that speaks against its reading.
+
+use std::hash::BuildHasher;
+
+use tollkeeper_engine::time::SECOND;
+
+use super::clients::Proxied;
+use super::error::LineError;
+use super::fields::Fields;
+use super::formats::Gateway;
+use super::hint::Hint;
+use super::names::{FORWARDED, IP, METHOD, PATH, SECONDS};
+use super::recognize::Reading;
+use super::text::Fit;
+use super::values::AddressKind;
+
+/// So many unreadable lines are kept, to show them.
+const SHOWN_MAX: usize = 10;
+
+/// The most bytes that are shown of a line or a value.
+const EXCERPT_BYTES_MAX: usize = 120;
+
+/// Any fixed key will do, because a collision only causes a needless warning.
+const FINGERPRINT: ahash::RandomState = ahash::RandomState::with_seeds(1, 2, 3, 4);
+
+/// What is known about all lines together.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Survey {
+    /// How many are requests.
+    pub requests: u64,
+    /// How many are not. Blank lines, comments and headers do not count.
+    pub unreadable: u64,
+    /// How many of those are [harmless](LineError::is_harmless).
+    pub harmless: u64,
+    /// The first of those. Harmless ones give way to the others.
+    pub first_unreadable: Vec<Unreadable>,
+    /// One for each file, in the order in which they were read.
+    pub files: Vec<FileSurvey>,
+    /// What has written the requests.
+    pub gateways: Vec<Gateway>,
+    /// For each wanted value, how many requests have it.
+    pub with_value: Vec<u64>,
+    /// How many requests have a duration.
+    pub with_duration: u64,
+    /// How many have a forwarded header.
+    pub with_forwarded: u64,
+    /// Whether some request has a query in its path.
+    pub has_queries: bool,
+    /// How many have a time without fractions of a second.
+    pub coarse: u64,
+    /// Whether some time was taken for UTC, because it names no zone.
+    pub lacks_zone: bool,
+    /// Whether the month was taken to be first in dates that do not show it.
+    pub has_guessed_order: bool,
+    /// When the first and the last request began, in nanoseconds since 1970.
+    pub span: Option<(u64, u64)>,
+    /// Hashes in the place of the address.
+    pub hashed_addresses: Oddity,
+    /// Any other text in that place.
+    pub text_addresses: Oddity,
+    /// Addresses with more fields beside them than their format has.
+    pub crowded_addresses: Oddity,
+    /// Addresses that directly follow another one.
+    pub second_addresses: Oddity,
+    /// Values in the place of the status that are none.
+    pub odd_statuses: Oddity,
+    /// Times before the first web server.
+    pub early_times: Oddity,
+    /// Durations without a unit or a fraction, which were taken for seconds.
+    pub whole_durations: Oddity,
+    /// The requests that may have come through a proxy.
+    pub proxied: Proxied,
+}
+
+/// What is known about one file.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct FileSurvey {
+    /// How many of its lines are requests.
+    pub requests: u64,
+    /// How many cannot be read, without the harmless ones.
+    pub unread: u64,
+    /// The formats of its requests.
+    pub formats: Vec<FoundFormat>,
+    /// What its lines were wrapped in.
+    pub wrappers: Vec<&'static str>,
+    /// The flag to try for lines that cannot be read, or whose address or path was not found.
+    pub hint: Option<Hint>,
+    /// Files with the same requests have the same fingerprint.
+    pub fingerprint: u64,
+}
+
+/// A format of a file, with the names of the fields that were taken for each value.
+#[derive(Debug, PartialEq, Eq)]
+pub struct FoundFormat {
+    /// What it is called.
+    pub name: &'static str,
+    /// What writes it.
+    pub gateway: Gateway,
+    /// How many requests have it.
+    pub requests: u64,
+    /// How many words stand before the first of them.
+    pub prefix_words: usize,
+    /// For the time, the address, the forwarded header, the method and the path: what `--field`
+    /// calls it, and the field in the first line that has it.
+    pub fields: [(&'static str, Option<String>); 5],
+}
+
+/// A line that is no request.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Unreadable {
+    /// The number of its file, from 0.
+    pub source: u32,
+    /// Its number, from 1.
+    pub line: u64,
+    /// What is wrong.
+    pub error: LineError,
+    /// How it begins.
+    pub excerpt: String,
+}
+
+/// The requests that have one kind of doubtful value.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Oddity {
+    /// How many there are.
+    pub requests: u64,
+    /// The value of the first.
+    pub example: String,
+}
+
+impl Survey {
+    /// Counts a request.
+    pub(super) fn add_request(&mut self, reading: &Reading, fields: &Fields) {
+        let start = reading.timing.start;
+        self.requests += 1;
+        self.with_duration += u64::from(reading.timing.duration.is_some());
+        self.with_forwarded += u64::from(fields.get(FORWARDED).is_some());
+        self.has_queries =
+            self.has_queries || fields.get(PATH).is_some_and(|path| path.contains(&b'?'));
+        self.coarse += u64::from(start.grain > 0);
+        self.lacks_zone |= start.lacks_zone;
+        for (count, value) in self.with_value.iter_mut().zip(fields.values()) {
+            *count += u64::from(value.is_some_and(|value| !value.is_empty()));
+        }
+
+        let (first, last) = self.span.unwrap_or((start.nanos, start.nanos));
+        self.span = Some((first.min(start.nanos), last.max(start.nanos)));
+        if !self.gateways.contains(&reading.format.gateway) {
+            self.gateways.push(reading.format.gateway);
+        }
+        self.add_oddities(reading, fields);
+    }
+
+    fn add_oddities(&mut self, reading: &Reading, fields: &Fields) {
+        let address = fields.get(IP);
+        match reading.grade.address {
+            AddressKind::Hash => self.hashed_addresses.add(address),
+            AddressKind::Text => self.text_addresses.add(address),
+            _ if reading.grade.fit == Fit::Loose => self.crowded_addresses.add(address),
+            _ if reading.follows_address => self.second_addresses.add(address),
+            _ => {}
+        }
+        self.odd_statuses.add(fields.odd_status());
+
+        let timing = &reading.timing;
+        if !timing.start.is_plausible() {
+            self.early_times.add(fields.get(timing.column));
+        }
+        if timing.duration >= Some(SECOND) {
+            let seconds = fields.get(SECONDS);
+            self.whole_durations.add(seconds.filter(|text| text.iter().all(u8::is_ascii_digit)));
+        }
+    }
+
+    /// Counts so many lines of the current file that are no request. The first has this number and text.
+    pub(super) fn add_unreadable(&mut self, line: u64, text: &[u8], error: LineError, count: u64) {
+        self.unreadable += count;
+        let shown = &mut self.first_unreadable;
+        if error.is_harmless() {
+            self.harmless += count;
+        } else if shown.len() == SHOWN_MAX
+            && let Some(index) = shown.iter().rposition(|shown| shown.error.is_harmless())
+        {
+            shown.remove(index);
+        }
+
+        if shown.len() < SHOWN_MAX {
+            let source = self.files.len() as u32;
+            shown.push(Unreadable { source, line, error, excerpt: excerpt(text) });
+        }
+    }
+}
+
+impl FileSurvey {
+    pub(super) fn add_request(&mut self, reading: &Reading, fields: &Fields) {
+        self.requests += 1;
+        for value in fields.values() {
+            let so_far = self.fingerprint ^ reading.timing.start.nanos;
+            self.fingerprint = BuildHasher::hash_one(&FINGERPRINT, (so_far, value));
+        }
+
+        let known = self.formats.iter().position(|found| found.name == reading.format.name);
+        let index = known.unwrap_or(self.formats.len());
+        if known.is_none() {
+            self.formats.push(FoundFormat {
+                name: reading.format.name,
+                gateway: reading.format.gateway,
+                requests: 0,
+                prefix_words: reading.prefix_words,
+                fields: ["time", "ip", "forwarded", "method", "path"].map(|name| (name, None)),
+            });
+        }
+
+        let found = &mut self.formats[index];
+        found.requests += 1;
+        let columns = [reading.timing.column, IP, FORWARDED, METHOD, PATH];
+        for ((_, field), column) in found.fields.iter_mut().zip(columns) {
+            if field.is_none() {
+                *field = fields.field(column).map(|name| excerpt(name.as_bytes()));
+            }
+        }
+    }
+}
+
+impl Oddity {
+    fn add(&mut self, value: Option<&[u8]>) {
+        let Some(value) = value else { return };
+        if self.requests == 0 {
+            self.example = excerpt(value);
+        }
+        self.requests += 1;
+    }
+}
+
+fn excerpt(text: &[u8]) -> String {
+    String::from_utf8_lossy(&text[..text.len().min(EXCERPT_BYTES_MAX)]).into_owned()
+}

@@ -1,0 +1,209 @@
+//! Reads a line of text by a pattern, and proves that it fits. A variable of a pattern matches any
+//! text, so its name says what its value must look like.
+
+use std::borrow::Cow;
+use std::ops::Range;
+
+use memchr::memmem;
+
+use super::error::LineError;
+use super::fields::Fields;
+use super::formats::{Format, Gateway};
+use super::json;
+use super::names::{Meaning, MeaningCache, Names, UNNAMED};
+use super::pattern::{Pattern, pairs, unescaped};
+use super::prefix::{ends_prefix, is_host};
+use super::values::{is_address, is_bare_address, is_no_status, last_hop};
+
+/// How well the words of a line fit a pattern.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Fit {
+    /// Some variable has taken up words that belong to none.
+    Loose,
+    Exact,
+}
+
+/// What the value of a variable is.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Role {
+    Any,
+    /// One word, or a list with commas.
+    Word,
+    Number,
+    Status,
+    Host,
+    /// The scheme with which a line of an ALB begins.
+    Scheme,
+    /// A server behind the gateway. Unlike a forwarded address, it has a port.
+    Upstream,
+    /// One of the two fields between the address and the time. A user's name may have spaces.
+    User,
+    /// Fields that the format does not name.
+    Unnamed,
+    /// An object with more fields.
+    Json,
+}
+
+/// A pattern, prepared for the lines of one file.
+pub(super) struct TextReader {
+    format: &'static Format,
+    pattern: Pattern,
+    variables: Vec<(Role, Meaning)>,
+    /// Where the values of the current line are.
+    spans: Vec<Range<usize>>,
+    cache: MeaningCache,
+}
+
+impl TextReader {
+    /// For one of our own patterns.
+    pub(super) fn known(format: &'static Format, pattern: &str, names: &Names) -> Self {
+        let mut pattern: Pattern = pattern.parse().expect("a test reads a sample of each format");
+        pattern.has_escapes = !matches!(format.gateway, Gateway::Envoy | Gateway::Haproxy);
+        pattern.end_with_word();
+
+        let mut variables = Vec::new();
+        for name in pattern.names() {
+            let field = if name == "vhost" { "host" } else { name };
+            variables.push((Role::of(name), names.meaning(field.as_bytes(), format)));
+        }
+        Self { format, pattern, variables, spans: Vec::new(), cache: MeaningCache::default() }
+    }
+
+    /// For a user's pattern, whose variables may have any values. But the first one should not take
+    /// up the words before the line.
+    pub(super) fn given(format: &'static Format, pattern: Pattern, names: &Names) -> Self {
+        let mut variables = Vec::new();
+        for name in pattern.names() {
+            let role = if variables.is_empty() { Role::Word } else { Role::Any };
+            variables.push((role, names.meaning(name.as_bytes(), format)));
+        }
+        Self { format, pattern, variables, spans: Vec::new(), cache: MeaningCache::default() }
+    }
+
+    /// Replaces `fields` with those of a line.
+    pub(super) fn read(
+        &mut self,
+        line: &[u8],
+        names: &Names,
+        fields: &mut Fields,
+    ) -> Result<Fit, LineError> {
+        let rest = self.pattern.split(line, &mut self.spans).ok_or(LineError::Format)?;
+        let mut fit = Fit::Exact;
+        let mut status = Ok(());
+        for ((role, _), span) in self.variables.iter().zip(&self.spans) {
+            match role.check(&line[span.clone()]) {
+                // The status is to blame only if all else fits.
+                Err(LineError::Status) => status = Err(LineError::Status),
+                checked => fit = fit.min(checked?),
+            }
+        }
+        status?;
+
+        // An address with a port and one word too many after it is a virtual host.
+        if fit == Fit::Loose && is_address_with_port(&line[self.spans[0].clone()]) {
+            return Err(LineError::Format);
+        }
+        if has_another_request(rest) {
+            return Err(LineError::Several);
+        }
+
+        let has_escapes = self.pattern.has_escapes && memchr::memchr(b'\\', line).is_some();
+        let plain = |value| if has_escapes { unescaped(value) } else { Cow::Borrowed(value) };
+        let mut put_named = |fields: &mut Fields, name: &[u8], value: &[u8]| {
+            self.cache.with(names, name, self.format, |meaning| fields.put(meaning, value));
+        };
+
+        fields.clear();
+        let mut unnamed = rest;
+        for ((role, meaning), span) in self.variables.iter().zip(&self.spans) {
+            let value = &line[span.clone()];
+            match role {
+                Role::Unnamed => unnamed = value,
+                Role::Json => {
+                    fields.expect_all_headers();
+                    json::split(value, &mut |name, value| put_named(fields, name, value))?;
+                }
+                _ if meaning.columns.is_empty() => {}
+                _ => fields.put(meaning, &plain(value)),
+            }
+        }
+
+        pairs(rest, has_escapes, |name, value| put_named(fields, name, &plain(value)));
+        if let Some(list) = address_list(unnamed) {
+            put_named(fields, UNNAMED.as_bytes(), list);
+        }
+        Ok(fit)
+    }
+}
+
+impl Role {
+    fn of(variable: &str) -> Self {
+        match variable {
+            "port" | "received" | "sent" | "received_bytes" | "sent_bytes" | "request_length"
+            | "request_count" => Self::Number,
+            "status" => Self::Status,
+            "vhost" => Self::Host,
+            "type" => Self::Scheme,
+            "upstream_addr" => Self::Upstream,
+            "ident" | "remote_user" => Self::User,
+            "unnamed" => Self::Unnamed,
+            "json" => Self::Json,
+            _ => Self::Any,
+        }
+    }
+
+    fn check(self, value: &[u8]) -> Result<Fit, LineError> {
+        let mut words = value.split(|byte| *byte == b' ');
+        let fits = match self {
+            Self::Any | Self::Unnamed | Self::Json => true,
+            _ if value == b"-" => true,
+            Self::Word if words.any(ends_prefix) => return Ok(Fit::Loose),
+            Self::Word => true,
+            Self::Number => is_number(value),
+            Self::Status if value.len() == 3 && is_number(value) || is_no_status(value) => true,
+            Self::Status => return Err(LineError::Status),
+            Self::Host => is_host(value),
+            Self::Scheme => value.len() <= "grpcs".len() && is_host(value),
+            Self::Upstream => !is_bare_address(last_hop(value)),
+            Self::User if words.clone().any(ends_prefix) || has_another_request(value) => false,
+            Self::User if words.any(|word| word == b"-" || is_address(word)) => {
+                return Ok(Fit::Loose);
+            }
+            Self::User => true,
+        };
+        if fits { Ok(Fit::Exact) } else { Err(LineError::Format) }
+    }
+}
+
+fn is_address_with_port(value: &[u8]) -> bool {
+    is_address(value) && !is_bare_address(value)
+}
+
+fn is_number(value: &[u8]) -> bool {
+    !value.is_empty() && value.iter().all(u8::is_ascii_digit)
+}
+
+/// Whether the rest of a line has a time and a request of its own, because a line end is missing.
+fn has_another_request(rest: &[u8]) -> bool {
+    !rest.is_empty()
+        && memmem::find(rest, b"] \"")
+            .is_some_and(|at| memmem::find(&rest[at..], b" HTTP/").is_some())
+}
+
+/// The first list of addresses among fields without names. It is probably a forwarded header.
+fn address_list(text: &[u8]) -> Option<&[u8]> {
+    let mut list: Option<Range<usize>> = None;
+    let mut start = 0;
+    for word in text.split(|byte| b" \t\"{}|[],".contains(byte)) {
+        let end = start + word.len();
+        let has_name = text[..start].ends_with(b"=\"");
+        if !word.is_empty() && !has_name && is_bare_address(word) {
+            list = Some(list.map_or(start, |list| list.start)..end);
+            if text.get(end) != Some(&b',') {
+                break;
+            }
+        }
+        start = end + 1;
+    }
+    Some(&text[list?])
+}

@@ -1,0 +1,93 @@
+//! Tells whether a value is what its field should have: an address, a status or a request.
+
+use tollkeeper_policy::{HopSyntax, parse_address};
+
+/// What a line has in the place of the client's address. The later ones prove a format better.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum AddressKind {
+    Absent,
+    /// Any other text, such as the name of a host.
+    Text,
+    /// What a program has put there to hide the address.
+    Hash,
+    /// An IP address.
+    Address,
+}
+
+/// The fewest characters of a hash in hexadecimal, and in Base64.
+const HEX_CHARS_MIN: usize = 8;
+const BASE64_CHARS_MIN: usize = 16;
+
+impl AddressKind {
+    /// What a value is. Of a list, the last entry counts.
+    pub(super) fn of(value: &[u8]) -> Self {
+        match last_hop(value) {
+            b"" => Self::Absent,
+            hop if is_address(hop) => Self::Address,
+            hop if is_hash(hop) => Self::Hash,
+            _ => Self::Text,
+        }
+    }
+}
+
+/// The last entry of a list such as `X-Forwarded-For`. Only that one is not the client's own word.
+pub(super) fn last_hop(list: &[u8]) -> &[u8] {
+    list.rsplit(|byte| *byte == b',').next().unwrap_or_default().trim_ascii()
+}
+
+/// How the value of a forwarded header lists its addresses.
+pub(super) fn hop_syntax(list: &[u8]) -> HopSyntax {
+    if last_hop(list).contains(&b'=') { HopSyntax::Elements } else { HopSyntax::Addresses }
+}
+
+pub(super) fn is_address(value: &[u8]) -> bool {
+    is_bare_address(value) || parse_address(value).is_some()
+}
+
+/// Whether a value is an address without a port. That of an upstream server has one.
+pub(super) fn is_bare_address(value: &[u8]) -> bool {
+    str::from_utf8(value).is_ok_and(|text| text.parse::<std::net::IpAddr>().is_ok())
+}
+
+fn is_hash(value: &[u8]) -> bool {
+    // It may follow a label, as in `sha256:` or `ip_`.
+    let digits = value.rsplit(|byte| b":_-".contains(byte)).next().unwrap_or_default();
+    let is_hex = digits.len() >= HEX_CHARS_MIN && digits.iter().all(u8::is_ascii_hexdigit);
+    let is_base64 = value.len() >= BASE64_CHARS_MIN
+        && value.iter().all(|byte| byte.is_ascii_alphanumeric() || b"+/=-_".contains(byte))
+        && value.iter().any(u8::is_ascii_uppercase);
+    is_hex || is_base64
+}
+
+pub(super) fn is_status(value: &[u8]) -> bool {
+    matches!(value, [b'1'..=b'5', b'0'..=b'9', b'0'..=b'9'])
+}
+
+/// Whether a value is what servers log in place of a status if they have sent none.
+pub(super) fn is_no_status(value: &[u8]) -> bool {
+    matches!(value, b"" | b"-" | b"0" | b"000" | b"-1")
+}
+
+/// The method and the target in `GET /path HTTP/1.1`.
+pub(super) fn split_request(line: &[u8]) -> Option<[&[u8]; 2]> {
+    let mut words = line.split(|byte| *byte == b' ').filter(|word| !word.is_empty());
+    let method = words.next().filter(|word| is_method(word))?;
+    // AWS API Gateway writes the method, and then a route that has one too.
+    let target = words.find(|word| *word != method && *word != b"ANY")?;
+
+    let is_request = target.contains(&b'/')
+        || method == b"CONNECT"
+        || words.next_back().is_some_and(|word| word.starts_with(b"HTTP/"));
+    is_request.then_some([method, target])
+}
+
+fn is_method(word: &[u8]) -> bool {
+    word.first().is_some_and(u8::is_ascii_alphabetic)
+        && word.iter().all(|byte| byte.is_ascii_alphabetic() || b"-_".contains(byte))
+}
+
+/// The host in `https://host/path`.
+pub(super) fn host_of_url(url: &[u8]) -> Option<&[u8]> {
+    let rest = url.strip_prefix(b"https://").or(url.strip_prefix(b"http://"))?;
+    rest.split(|byte| b"/?".contains(byte)).next()
+}

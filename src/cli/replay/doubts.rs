@@ -1,0 +1,176 @@
+//! Says what speaks against the way in which the logs were read. Each doubt is a note of the report.
+
+use std::collections::HashMap;
+
+use crate::access_log::{Oddity, Survey};
+use crate::clock::wall_now;
+use crate::engine::quota::Kind;
+use crate::engine::time::{SECOND, UtcTime};
+use crate::frontends::http::words::grouped;
+use crate::policy::{Limit, format_time};
+
+use super::inputs::Log;
+use super::run::Run;
+use super::text::many;
+
+/// A time is doubted if it is so far in the future.
+const YEAR: u64 = 365 * 86_400 * SECOND;
+
+/// The most proxies that a note names, and the most files that get notes of one kind.
+const NAMED_MAX: usize = 5;
+
+/// All doubts about a replay.
+pub(super) fn all(run: &Run<'_>, log: &Log) -> Vec<String> {
+    let survey = &log.survey;
+    let limits = run.handle.limits();
+    let mut doubts = of_values(log);
+
+    if run.handle.slot("ip").is_some() {
+        doubts.extend(of_proxies(survey));
+    }
+    if log.has_trusted && survey.with_forwarded == 0 {
+        let doubt = "--trusted has no effect, because the logs have no X-Forwarded-For. Log that \
+                     header, or name its field with --field forwarded=NAME.";
+        doubts.push(doubt.to_owned());
+    }
+    if let [only] = &run.tally.customers[..]
+        && only.requests > 1
+        && limits.iter().any(Limit::is_per_customer)
+    {
+        let doubt = "The logs have only one customer. If that is wrong, --show-fields shows what \
+                     was taken for it.";
+        doubts.push(doubt.to_owned());
+    }
+    if survey.whole_durations.requests * 2 > survey.with_duration
+        && limits.iter().any(|limit| limit.kind() == Kind::Concurrent || limit.counts_reports())
+    {
+        doubts.push(format!(
+            "Durations such as `{}` are taken for seconds. If they are milliseconds, give --field \
+             duration_ms=NAME.",
+            survey.whole_durations.example
+        ));
+    }
+
+    doubts.extend(of_copies(log).into_iter().take(NAMED_MAX));
+    doubts.extend(of_mixed_files(log).into_iter().take(NAMED_MAX));
+    doubts
+}
+
+/// The doubts that single lines raise.
+pub(super) fn of_values(log: &Log) -> Vec<String> {
+    let survey = &log.survey;
+    let check =
+        "--show-fields shows how lines are understood, and --log-format or --field changes it.";
+    let mut oddities = vec![
+        (
+            &survey.text_addresses,
+            "`ip` is no IP address",
+            format!("Each such text counts as a customer. {check}"),
+        ),
+        (
+            &survey.hashed_addresses,
+            "`ip` looks like a hashed address",
+            "Each hash counts as a customer, but is in no network.".to_owned(),
+        ),
+        (
+            &survey.crowded_addresses,
+            "the address is followed by fields that the format does not have",
+            check.to_owned(),
+        ),
+        (&survey.odd_statuses, "`status` is no HTTP status", check.to_owned()),
+        (
+            &survey.early_times,
+            "the time is before 1991",
+            "Small numbers are read as seconds since 1970. If they are a spreadsheet's days, format \
+             them as date and time."
+                .to_owned(),
+        ),
+    ];
+    // A few clients give an address as the host, and that is no reason for doubt.
+    if survey.second_addresses.requests * 2 > survey.requests {
+        let what = "the line begins with two addresses, and `ip` is the second";
+        oddities.push((&survey.second_addresses, what, check.to_owned()));
+    }
+
+    let mut doubts = Vec::new();
+    for (Oddity { requests, example }, what, remedy) in oddities {
+        if *requests > 0 {
+            let requests = many(*requests, "request");
+            doubts.push(format!("In {requests}, {what}, such as `{example}`. {remedy}"));
+        }
+    }
+    if let Some((_, last)) = survey.span.filter(|(_, last)| *last > wall_now().as_nanos() + YEAR) {
+        let last = format_time(UtcTime::from_nanos(last));
+        doubts.push(format!("The last time is {last}, which is in the future. {check}"));
+    }
+    doubts.extend(hints(&log.files, survey));
+    doubts
+}
+
+/// For files that were not understood, the flag to try.
+pub(super) fn hints(names: &[String], survey: &Survey) -> Vec<String> {
+    let mut flags = Vec::new();
+    let mut hints = Vec::new();
+    for (name, file) in names.iter().zip(&survey.files) {
+        if let Some(hint) = &file.hint
+            && !flags.contains(&&hint.flag)
+            && hints.len() < NAMED_MAX
+        {
+            flags.push(&hint.flag);
+            hints.push(format!("For {name}, try with --show-fields: {}", hint.flag));
+        }
+    }
+    hints
+}
+
+/// Whether a good part of the requests has come from fewer addresses than their headers name.
+fn of_proxies(survey: &Survey) -> Option<String> {
+    let proxied = &survey.proxied;
+    let proxies = proxied.proxies();
+    if proxied.requests * 3 < survey.requests || proxied.clients() <= proxies.len() {
+        return None;
+    }
+
+    let busiest: Vec<String> = proxies.iter().take(NAMED_MAX).map(ToString::to_string).collect();
+    Some(format!(
+        "{} came from {} address{}, but their X-Forwarded-For names at least {} clients. If your \
+         proxies sent them, give the list that the server has in --http-trusted: --trusted {}{}",
+        many(proxied.requests, "request"),
+        grouped(proxies.len() as u64),
+        if proxies.len() == 1 { "" } else { "es" },
+        grouped(proxied.clients() as u64),
+        busiest.join(","),
+        if proxies.len() > NAMED_MAX { ",…" } else { "" },
+    ))
+}
+
+/// A directory may have a file both packed and unpacked.
+fn of_copies(log: &Log) -> Vec<String> {
+    let mut originals = HashMap::new();
+    let mut doubts = Vec::new();
+    for (name, file) in log.files.iter().zip(&log.survey.files) {
+        if let Some(original) = originals.insert(file.fingerprint, name)
+            && file.requests > 0
+        {
+            doubts.push(format!("{name} has the same requests as {original}, and both count."));
+        }
+    }
+    doubts
+}
+
+/// The output of Compose may have the lines of a gateway, and those of the server behind it.
+fn of_mixed_files(log: &Log) -> Vec<String> {
+    let mut doubts = Vec::new();
+    for (name, file) in log.files.iter().zip(&log.survey.files) {
+        if let [first, others @ ..] = &file.formats[..]
+            && let Some(other) = others.iter().find(|other| other.gateway != first.gateway)
+        {
+            doubts.push(format!(
+                "{name} has lines of two programs: {} and {}. A request that both have logged \
+                 counts twice.",
+                first.name, other.name
+            ));
+        }
+    }
+    doubts
+}

@@ -1,0 +1,134 @@
+//! Gives the requests of the logs to the policies, in the order in which they began.
+
+use std::fs::File;
+use std::io::{self, BufWriter, Write};
+use std::path::Path;
+
+use crate::access_log::{Entries, Entry};
+use crate::cli::bulk::{progress, write_cell};
+use crate::engine::time::{SECOND, UtcTime};
+use crate::policy::format_time;
+
+use super::ReplayError;
+use super::inputs::{Log, Logged};
+use super::run::Run;
+
+/// The progress bar moves after so many requests.
+const PROGRESS_REQUESTS: u64 = 1 << 14;
+
+/// How many requests a new policy decides otherwise than the old one.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Change {
+    pub(super) newly_denied: u64,
+    pub(super) newly_allowed: u64,
+}
+
+/// Gives all requests to a policy, and to the old one if there are two. `decisions` names a file for
+/// those of the first.
+pub(super) fn replay(
+    log: &Log,
+    runs: &mut [Run<'_>],
+    decisions: Option<&Path>,
+) -> Result<Change, ReplayError> {
+    let mut decisions = decisions.map(Decisions::create).transpose()?;
+    let bar = progress("deciding", log.survey.requests as usize);
+    let mut entries = log.sorted.entries()?;
+    let mut guesser =
+        Guesser { ahead: log.sorted.entries()?, next: None, start: 0, count: 0, index: 0 };
+
+    let mut change = Change::default();
+    let mut count = 0_u64;
+    while let Some(entry) = entries.next_entry()? {
+        let starts = if log.survey.coarse > 0 { guesser.starts(&entry)? } else { [entry.start; 3] };
+        let logged = Logged::new(log, entry, starts);
+
+        let denial = runs[0].decide(&logged)?;
+        if let Some(old) = runs.get_mut(1) {
+            let before = old.decide(&logged)?;
+            change.newly_denied += u64::from(denial.is_some() && before.is_none());
+            change.newly_allowed += u64::from(denial.is_none() && before.is_some());
+        }
+        if let Some(decisions) = &mut decisions {
+            decisions.write(log, &entry, denial.map(|cause| runs[0].name_of(cause)))?;
+        }
+
+        count += 1;
+        if count.is_multiple_of(PROGRESS_REQUESTS) {
+            bar.set_position(count);
+        }
+    }
+
+    if let Some(Decisions { path, out }) = &mut decisions {
+        out.flush().map_err(|error| write_error(path, error))?;
+    }
+    Ok(change)
+}
+
+/// The file of `--decisions`.
+struct Decisions<'p> {
+    path: &'p Path,
+    out: BufWriter<File>,
+}
+
+impl<'p> Decisions<'p> {
+    fn create(path: &'p Path) -> Result<Self, ReplayError> {
+        let mut out = BufWriter::new(File::create(path).map_err(|error| write_error(path, error))?);
+        writeln!(out, "file,line,time,decision,by").map_err(|error| write_error(path, error))?;
+        Ok(Self { path, out })
+    }
+
+    fn write(
+        &mut self,
+        log: &Log,
+        entry: &Entry<'_>,
+        denied_by: Option<String>,
+    ) -> Result<(), ReplayError> {
+        let mut file = String::new();
+        write_cell(&log.files[entry.source as usize], &mut file);
+        let time = format_time(UtcTime::from_nanos(entry.start));
+        let decision = denied_by.map_or("allow,".to_owned(), |cause| format!("deny,{cause}"));
+        writeln!(self.out, "{file},{},{time},{decision}", entry.line)
+            .map_err(|error| write_error(self.path, error))
+    }
+}
+
+fn write_error(path: &Path, error: io::Error) -> ReplayError {
+    ReplayError::Write(path.display().to_string(), error)
+}
+
+/// Guesses when requests with a time in whole seconds really began. The first guess spreads those of
+/// one second evenly, and the second lets those of two seconds come together. Usually the truth is
+/// between them.
+struct Guesser<'s> {
+    /// Reads ahead, to count the requests with one time.
+    ahead: Entries<'s>,
+    /// The start of the request that it has read but not counted.
+    next: Option<u64>,
+    start: u64,
+    count: u64,
+    index: u64,
+}
+
+impl Guesser<'_> {
+    fn starts(&mut self, entry: &Entry<'_>) -> Result<[u64; 3], ReplayError> {
+        if self.index == self.count {
+            self.start = entry.start;
+            self.count = self.next.take().is_some().into();
+            self.index = 0;
+            while let Some(later) = self.ahead.next_entry()? {
+                if later.start != self.start {
+                    self.next = Some(later.start);
+                    break;
+                }
+                self.count += 1;
+            }
+        }
+
+        let grain = u64::from(entry.grain) * SECOND;
+        let spread =
+            (u128::from(grain) * u128::from(self.index) / u128::from(self.count.max(1))) as u64;
+        let is_even = entry.start.checked_div(grain).is_some_and(|grains| grains % 2 == 0);
+        self.index += 1;
+        Ok([0, spread, if is_even { grain - 1 } else { 0 }].map(|later| entry.start + later))
+    }
+}

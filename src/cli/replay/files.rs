@@ -1,0 +1,64 @@
+//! Finds the files of a replay. A directory stands for all files in it and below it.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use super::ReplayError;
+
+/// The most files and directories of one replay.
+pub(super) const FILES_MAX: usize = 1_000_000;
+
+/// The files for these arguments, sorted. Requests with one time keep the order of their files, which
+/// must not depend on the command.
+pub(super) fn find(arguments: &[PathBuf]) -> Result<Vec<PathBuf>, ReplayError> {
+    let mut files = Vec::new();
+    for path in arguments {
+        if path.is_dir() {
+            files.extend(below(path)?);
+        } else {
+            files.push(path.clone());
+        }
+    }
+    files.sort();
+
+    let mut seen = BTreeSet::new();
+    for path in &files {
+        if !seen.insert(path.canonicalize().unwrap_or(path.clone())) {
+            return Err(ReplayError::Twice(path.display().to_string()));
+        }
+    }
+    Ok(files)
+}
+
+/// The files below a directory that are not hidden. One that has several names there counts once, like
+/// the link `current` of a rotation.
+fn below(directory: &Path) -> Result<Vec<PathBuf>, ReplayError> {
+    let mut files = Vec::new();
+    let mut seen = BTreeSet::new();
+    let mut waiting = BTreeSet::from([directory.to_owned()]);
+    while let Some(path) = waiting.pop_first() {
+        let failed = |error: io::Error| ReplayError::Directory(path.display().to_string(), error);
+        if !seen.insert(path.canonicalize().map_err(failed)?) {
+            continue;
+        }
+        if path.is_file() {
+            files.push(path);
+        } else if path.is_dir() {
+            for entry in path.read_dir().map_err(failed)? {
+                let entry = entry.map_err(failed)?;
+                if !entry.file_name().as_encoded_bytes().starts_with(b".") {
+                    waiting.insert(entry.path());
+                }
+                if seen.len() + waiting.len() > FILES_MAX {
+                    return Err(ReplayError::TooManyFiles);
+                }
+            }
+        }
+    }
+
+    if files.is_empty() {
+        return Err(ReplayError::NoFiles(directory.display().to_string()));
+    }
+    Ok(files)
+}

@@ -1,0 +1,59 @@
+//! Decides whether `--max-denied` and `--suggest` pass. Neither may rest on a part of the logs.
+
+use super::report::Report;
+use super::text::{many, share};
+
+/// Why a replay fails although it has a result.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Failure {
+    #[error("{share} of the requests are denied, and --max-denied allows {percent_max} %")]
+    Denied { share: String, percent_max: f64 },
+    #[error(
+        "{consequence}, because the logs say nothing about `{limit}`; --max-unread 100% allows that"
+    )]
+    Gap { consequence: &'static str, limit: String },
+    #[error(
+        "{consequence}, because {causes}; that is {share} of the lines, and --max-unread allows \
+         {percent_max} %"
+    )]
+    Unread { consequence: &'static str, causes: String, share: String, percent_max: f64 },
+}
+
+/// Fails if more than this percentage of the requests is denied.
+pub(super) fn check_denials(report: &Report, percent_max: f64) -> Result<(), Failure> {
+    let denied = report.against.as_ref().map_or(report.denied, |against| against.newly_denied);
+    if denied as f64 * 100.0 > percent_max * report.requests as f64 {
+        return Err(Failure::Denied { share: share(denied, report.requests), percent_max });
+    }
+    Ok(())
+}
+
+/// Fails if more than this percentage of the lines is unread, or lacks what a limit needs.
+pub(super) fn check_coverage(
+    report: &Report,
+    percent_max: f64,
+    consequence: &'static str,
+) -> Result<(), Failure> {
+    if let Some(limit) = report.gaps.iter().flat_map(|gap| &gap.limits).next()
+        && percent_max < 100.0
+    {
+        return Err(Failure::Gap { consequence, limit: limit.clone() });
+    }
+
+    let unread = report.unreadable - report.harmless;
+    let lines = report.requests + unread;
+    let unusable = unread + report.incomplete.values().sum::<u64>();
+    if unusable as f64 * 100.0 <= percent_max * lines as f64 {
+        return Ok(());
+    }
+
+    let mut causes = Vec::new();
+    if unread > 0 {
+        causes.push(format!("{} cannot be read", many(unread, "line")));
+    }
+    for (lacks, requests) in &report.incomplete {
+        causes.push(format!("a valid `{lacks}` is missing in {}", many(*requests, "line")));
+    }
+    let causes = causes.join(" and ");
+    Err(Failure::Unread { consequence, causes, share: share(unusable, lines), percent_max })
+}

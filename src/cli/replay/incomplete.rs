@@ -1,0 +1,111 @@
+//! Counts the requests whose line lacks what a limit needs for them. `gaps` has what all lines lack.
+
+use std::collections::BTreeMap;
+
+use crate::engine::quota::Kind;
+use crate::policy::{Handle, Limit, REQUESTS, SlotUse};
+
+use super::gaps::DURATION;
+use super::inputs::{IP, Log, Logged, METHOD, PATH, STATUS};
+
+/// What the limits of one policy need of a line, and how many lines have lacked it.
+pub(super) struct Incomplete<'p> {
+    /// By the first thing that they lack.
+    pub(super) requests: BTreeMap<&'p str, u64>,
+    /// Whether an empty field is a lack. If not, it says that the request had no such attribute.
+    pub(super) counts_empty: bool,
+    /// The indexes of the attributes that some lines have.
+    attributes: Vec<usize>,
+    /// Those of method and path, if the policy has routes and some lines have them.
+    route: Vec<(&'p str, usize)>,
+    reads_address: bool,
+    /// For each limit, the indexes of the amounts that it charges. A line needs one of them.
+    amounts: Vec<Vec<usize>>,
+    handle: &'p Handle,
+}
+
+impl<'p> Incomplete<'p> {
+    pub(super) fn new(handle: &'p Handle, log: &Log) -> Self {
+        let slots = handle.slots().iter().filter(|slot| log.has(&slot.name, false));
+        let attributes = slots.flat_map(|slot| log.indexes(&slot.name, false)).collect();
+
+        let mut route = Vec::new();
+        if handle.slots().iter().any(|slot| slot.slot_use == SlotUse::Route) {
+            route.extend([("path", PATH), ("method", METHOD)]);
+            route.retain(|(name, _)| log.has(name, false));
+        }
+        Self {
+            requests: BTreeMap::new(),
+            counts_empty: false,
+            attributes,
+            route,
+            reads_address: handle.slot("ip").is_some(),
+            amounts: handle.limits().iter().map(|limit| amounts(handle, limit, log)).collect(),
+            handle,
+        }
+    }
+
+    pub(super) fn count(&mut self, lacks: &'p str) {
+        *self.requests.entry(lacks).or_default() += 1;
+    }
+
+    /// Whether a line does not tell one of the attributes that others have.
+    pub(super) fn has_untold_attribute(&self, logged: &Logged<'_>) -> bool {
+        self.attributes.iter().any(|index| self.is_untold(logged, *index))
+    }
+
+    /// Whether a line leaves open what its request had for a value. Every request has an address.
+    pub(super) fn is_untold(&self, logged: &Logged<'_>, index: usize) -> bool {
+        match logged.field(index) {
+            None => true,
+            Some(value) => value.is_empty() && (self.counts_empty || index == IP),
+        }
+    }
+
+    /// What a line lacks besides attributes, if these limits are charged for it.
+    pub(super) fn lack(
+        &self,
+        logged: &Logged<'_>,
+        mut limits: impl Iterator<Item = u16>,
+    ) -> Option<&'p str> {
+        if self.reads_address && logged.entry.has_text_address {
+            return Some("ip");
+        }
+        if let Some((name, _)) = self.route.iter().find(|(_, index)| logged.value(*index).is_none())
+        {
+            return Some(name);
+        }
+        limits.find_map(|limit| self.lack_at(logged, limit.into()))
+    }
+
+    fn lack_at(&self, logged: &Logged<'_>, index: usize) -> Option<&'p str> {
+        let limit = &self.handle.limits()[index];
+        let amounts = &self.amounts[index];
+        let lacks_amount =
+            !amounts.is_empty() && amounts.iter().all(|part| logged.value(*part).is_none());
+        let lacks_status = logged.entry.has_odd_status || logged.field(STATUS).is_none();
+
+        // A request that has failed often has no cost.
+        if lacks_amount && !matches!(logged.value(STATUS), Some([b'4' | b'5', _, _])) {
+            Some(&self.handle.meters()[usize::from(limit.meter)])
+        } else if limit.kind() == Kind::Concurrent && logged.entry.duration.is_none() {
+            Some(DURATION)
+        } else {
+            (lacks_status && self.handle.is_condition(limit, "status")).then_some("status")
+        }
+    }
+}
+
+/// The indexes of the amounts that a limit charges. It needs none if it counts requests.
+fn amounts(handle: &Handle, limit: &Limit, log: &Log) -> Vec<usize> {
+    let mut indexes = Vec::new();
+    for (index, meter) in handle.meters().iter().enumerate() {
+        if limit.reads_meter(index) {
+            if **meter == *REQUESTS {
+                return Vec::new();
+            }
+            indexes.extend(log.indexes(meter, true));
+        }
+    }
+    indexes
+}

@@ -1,0 +1,131 @@
+//! Says how the logs were read: their formats, and for `--show-fields` the values of their first lines.
+
+use std::collections::BTreeMap;
+
+use serde_json::{Map, Value, json};
+
+use crate::access_log::{Entry, FileSurvey, FoundFormat};
+use crate::cli::text::printable;
+use crate::engine::time::UtcTime;
+use crate::policy::{Handle, REQUESTS, format_time};
+
+use super::inputs::Log;
+use super::report::shown;
+use super::text::many;
+use super::{ReplayError, doubts, gaps};
+
+/// `--show-fields` shows so many requests of each file.
+pub(super) const SHOWN_REQUESTS_MAX: u64 = 5;
+
+/// One line for each group of files that were read in the same way.
+pub(super) fn formats(log: &Log) -> Vec<String> {
+    let mut groups: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+    for (name, file) in log.files.iter().zip(&log.survey.files) {
+        groups.entry(describe_file(file)).or_default().push(name);
+    }
+
+    let mut lines = Vec::new();
+    for (description, names) in groups {
+        let line = match names.len() - 1 {
+            0 => format!("{}: {description}", names[0]),
+            more => format!("{} and {}: {description}", names[0], many(more as u64, "more file")),
+        };
+        lines.push(printable(&line).into_owned());
+    }
+    lines.sort();
+    lines
+}
+
+fn describe_file(file: &FileSurvey) -> String {
+    if file.formats.is_empty() {
+        return "no requests".to_owned();
+    }
+    let formats: Vec<String> = file.formats.iter().map(describe_format).collect();
+    let mut text = formats.join("; ");
+    for wrapper in file.wrappers.iter().rev() {
+        text += &format!(", within {wrapper}");
+    }
+    text
+}
+
+fn describe_format(format: &FoundFormat) -> String {
+    let mut fields = Vec::new();
+    for (name, field) in &format.fields {
+        fields.extend(field.as_ref().map(|field| format!("{name}={field}")));
+    }
+    let prefix = match format.prefix_words {
+        0 => String::new(),
+        words => format!(" after {}", many(words as u64, "word")),
+    };
+    format!("{}{prefix} ({})", format.name, fields.join(", "))
+}
+
+/// The first lines of the logs, as they are understood.
+pub(super) struct FirstLines<'l> {
+    log: &'l Log,
+    /// By the numbers of the file and the line, and then in the order of time.
+    requests: Vec<((u32, u64), Map<String, Value>)>,
+}
+
+impl<'l> FirstLines<'l> {
+    /// `handle` says which values are secrets.
+    pub(super) fn new(log: &'l Log, handle: &Handle) -> Result<Self, ReplayError> {
+        let mut requests = Vec::new();
+        let mut entries = log.sorted.entries()?;
+        while let Some(entry) = entries.next_entry()? {
+            requests.push(((entry.source, entry.line), values(log, handle, &entry)));
+        }
+        requests.sort_by_key(|(line, _)| *line);
+        Ok(Self { log, requests })
+    }
+
+    pub(super) fn json(&self) -> Value {
+        let lines = self.requests.iter().map(|((source, line), fields)| {
+            json!({ "file": self.log.files[*source as usize], "line": line, "fields": fields })
+        });
+        json!({
+            "lines": lines.collect::<Vec<_>>(),
+            "notes": doubts::of_values(self.log),
+            "unreadable_lines": gaps::unreadable(&self.log.files, &self.log.survey),
+        })
+    }
+
+    pub(super) fn text(&self) -> String {
+        let mut lines = Vec::new();
+        for ((source, number), fields) in &self.requests {
+            let mut line = format!("{}:{number}:", self.log.files[*source as usize]);
+            for (name, value) in fields {
+                line += &match value {
+                    Value::Null => format!(" {name}=-"),
+                    Value::String(text) if !text.contains([' ', '"']) => format!(" {name}={text}"),
+                    quoted => format!(" {name}={quoted}"),
+                };
+            }
+            lines.push(line);
+        }
+        let unreadable = gaps::unreadable(&self.log.files, &self.log.survey);
+        lines.extend(unreadable.iter().map(ToString::to_string));
+        lines.extend(doubts::of_values(self.log));
+        lines.iter().map(|line| printable(line) + "\n").collect()
+    }
+}
+
+fn values(log: &Log, handle: &Handle, entry: &Entry<'_>) -> Map<String, Value> {
+    let mut fields = Map::new();
+    fields.insert("start".to_owned(), format_time(UtcTime::from_nanos(entry.start)).into());
+    fields.insert("duration_ms".to_owned(), entry.duration.map(|nanos| nanos as f64 / 1e6).into());
+
+    for (wanted, value) in log.wanted.iter().zip(entry.values()) {
+        let text = value.filter(|value| !value.is_empty()).map(String::from_utf8_lossy);
+        if text.is_none() && wanted.name == REQUESTS {
+            continue;
+        }
+        // The parts of a sum have one name.
+        let name = match &wanted.field {
+            Some(part) if wanted.is_amount => format!("{}({part})", wanted.name),
+            _ => wanted.name.clone(),
+        };
+        fields.insert(name, text.map(|text| shown(handle, &wanted.name, text.into_owned())).into());
+    }
+    fields
+}
