@@ -261,6 +261,10 @@ impl Fields {
             method.complete(first, request);
             path.complete(second, request);
         } else if request.value.starts_with(b"/") {
+            // Logstash has the target in `request`, and the name of the log's file in `path`.
+            if &*path.field == "path" {
+                path.value.clear();
+            }
             path.complete(&request.value, request);
         }
         if let Some((column, host)) = self.host.zip(host_of_url(&path.value)) {

@@ -74,6 +74,15 @@ pub(super) fn flag(line: &[u8], first_line: &[u8]) -> Option<Hint> {
     format_flag(&lossy(line))
 }
 
+impl Hint {
+    /// The hint with the higher rank is the better. A size may look like a status, so a status is
+    /// only believed if all lines have it.
+    pub(super) fn rank(&self) -> (usize, bool) {
+        let has_status = self.finds.contains(&"status");
+        (self.finds.len() - usize::from(has_status), !has_status)
+    }
+}
+
 impl Looks {
     fn of(value: &str) -> Option<Self> {
         let bytes = value.as_bytes();
@@ -111,7 +120,7 @@ impl Looks {
         match self {
             Self::Time => &["start", "time", "date"],
             Self::Address => &["client", "remote", "source", "src", "peer", "caller"],
-            Self::Path => &["uri", "path", "url"],
+            Self::Path => &["uri", "url", "path"],
             Self::Status => &["status", "code"],
             Self::Request | Self::Method => &[],
         }
@@ -127,7 +136,8 @@ fn field_flag(fields: &[[String; 2]]) -> Option<Hint> {
             clue.unwrap_or(usize::MAX)
         })?;
         // Only letters and digits count in a name, and a shell would act on some of the others.
-        let name = name.replace(|letter: char| !letter.is_alphanumeric() && letter != '.', "_");
+        let name =
+            name.replace(|letter: char| !letter.is_alphanumeric() && !".@-".contains(letter), "_");
         Some((looks.name(), format!("{}={name}", looks.name())))
     };
 

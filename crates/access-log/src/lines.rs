@@ -18,6 +18,10 @@ const LINE_COST_MIN: usize = 32;
 
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
+const TAR_HEADER_BYTES: usize = 512;
+const TAR_MARK: &[u8] = b"\0ustar";
+const TAR_MARK_AT: usize = 256;
+
 /// The lines of a file.
 pub(super) struct Lines<'r> {
     text: Box<dyn Read + 'r>,
@@ -74,13 +78,7 @@ impl<'r> Lines<'r> {
         if range.len() > LINE_BYTES_MAX {
             return Err(ReadError::LongLine(number));
         }
-
-        // Files that were joined have marks in the middle, and one that was cut while it was open
-        // begins with zeros.
-        let line = &self.buffer[range];
-        let line = line.strip_prefix(BYTE_ORDER_MARK).unwrap_or(line);
-        let zeros = line.iter().take_while(|byte| **byte == 0).count();
-        Ok(Some((number, &line[zeros..])))
+        Ok(Some((number, without_filler(&self.buffer[range]))))
     }
 
     fn next_range(&mut self) -> Result<Option<(u64, Range<usize>)>, ReadError> {
@@ -131,4 +129,17 @@ fn first_line(text: &[u8]) -> Option<Piece> {
     let end = memchr::memchr2(b'\n', b'\r', text)?;
     let is_pair = text[end] == b'\r' && *text.get(end + 1)? == b'\n';
     Some(Piece { bytes: end + 1 + usize::from(is_pair), record_bytes: Some(end), line_ends: 1 })
+}
+
+/// Files that were joined have byte order marks in the middle, and one that was cut while it was open
+/// begins with zeros. In a tar archive, zeros and a header stand before the first line of each file.
+fn without_filler(mut line: &[u8]) -> &[u8] {
+    loop {
+        line = line.strip_prefix(BYTE_ORDER_MARK).unwrap_or(line);
+        line = &line[line.iter().take_while(|byte| **byte == 0).count()..];
+        match line.split_at_checked(TAR_HEADER_BYTES) {
+            Some((header, rest)) if header[TAR_MARK_AT..].starts_with(TAR_MARK) => line = rest,
+            _ => return line,
+        }
+    }
 }

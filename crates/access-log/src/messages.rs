@@ -9,7 +9,7 @@ use super::prefix::cuts;
 const COMPARED_BYTES_MAX: usize = 200;
 
 /// How messages begin that may quote a request. `9` stands for a digit, and `*` for any text.
-const ERRORS: [&str; 9] = [
+const ERRORS: &[&str] = &[
     // nginx
     "9999/99/99 99:99:99 [*] 9*#9",
     // Apache
@@ -25,14 +25,22 @@ const ERRORS: [&str; 9] = [
 ];
 
 /// How other messages begin. A line that names a method is none of them.
-const NOTICES: [&str; 39] = [
+const NOTICES: &[&str] = &[
     // nginx, and its images
     "nginx: [*] ",
     "/docker-entrypoint.sh: ",
     "99-*.sh: ",
     "dockergen.9",
     "forego ",
+    "Info: running nginx-proxy",
+    "Setting up DH Parameters",
     // ingress-nginx
+    "----------------",
+    "NGINX Ingress controller",
+    "Release: *v9",
+    "Build:    ",
+    "Repository: *ingress-nginx",
+    "nginx version: ",
     "I9999 99:99:99.",
     "W9999 99:99:99.",
     "E9999 99:99:99.",
@@ -80,8 +88,8 @@ pub(super) const METHODS: [&str; 7] = ["GET", "POST", "PUT", "PATCH", "DELETE", 
 
 /// Whether a line that is no request is a message of a server.
 pub(super) fn is_message(line: &[u8]) -> bool {
-    let is_notice = has_level_and_text(line) || has_shape(line, &NOTICES);
-    is_notice && !METHODS.iter().any(|method| contains(line, method)) || has_shape(line, &ERRORS)
+    let is_notice = has_level_and_text(line) || has_shape(line, NOTICES);
+    is_notice && !METHODS.iter().any(|method| contains(line, method)) || has_shape(line, ERRORS)
 }
 
 /// Whether a line of JSON has the two fields that logging libraries give each message.

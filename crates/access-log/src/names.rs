@@ -61,7 +61,7 @@ const KNOWN: [(&str, &str); 7] = [
         "request_uri x_envoy_origin_path uri url request_url req_url cs_uri cs_uri_stem request_path \
          resource_path",
     ),
-    ("status", "status_code response_code response_status res_status_code sc_status"),
+    ("status", "status_code response_code response_status res_status_code sc_status response"),
     (
         "ip",
         "client_ip request_client_ip client_host remote_addr remote_ip request_remote_ip ip_address \

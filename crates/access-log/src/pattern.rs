@@ -7,7 +7,8 @@ use std::str::FromStr;
 /// The format of a line.
 #[derive(Clone, Debug)]
 pub struct Pattern {
-    before: Vec<u8>,
+    /// The text before the first variable.
+    pub(super) before: Vec<u8>,
     variables: Vec<Variable>,
     /// Whether a backslash escapes the next character.
     pub(super) has_escapes: bool,

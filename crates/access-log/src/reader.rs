@@ -259,8 +259,7 @@ impl<'r> FileReader<'r> {
         self.hint_lines += 1;
 
         let Some(hint) = hint::flag(line, &self.first_line) else { return };
-        let is_better =
-            self.file.hint.as_ref().is_none_or(|best| hint.finds.len() > best.finds.len());
+        let is_better = self.file.hint.as_ref().is_none_or(|best| hint.rank() > best.rank());
         if is_better && hint.finds.contains(&lacking) {
             self.file.hint = Some(hint);
         }

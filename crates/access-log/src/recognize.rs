@@ -5,14 +5,16 @@
 //! first lines of a file are tried in all layouts. They show which ones the file has, and which grade
 //! is usual for it. Only a line that is worse in those layouts is tried in all others again.
 
+use std::collections::BTreeSet;
+
 use memchr::memmem;
 
 use super::error::LineError;
 use super::fields::{Fields, Timing};
-use super::formats::{FORMATS, Format, GIVEN, Syntax};
+use super::formats::{FORMATS, Format, GIVEN, Gateway, Syntax};
 use super::messages::{has_level_and_text, is_message};
 use super::named::NamedReader;
-use super::names::{HOST_BEFORE, Meaning, Names, PATH, STATUS};
+use super::names::{HOST_BEFORE, IP, METHOD, Meaning, Names, PATH, STATUS};
 use super::options::Options;
 use super::prefix::{Cut, cut, cuts, ends_prefix, is_host};
 use super::table::{Row, Table};
@@ -76,6 +78,8 @@ pub(super) struct Recognizer<'n> {
     pub(super) sampled_requests: usize,
     /// Whether some of those has a path.
     has_paths: bool,
+    /// Whether most of them begin with two addresses, of which the first varies more.
+    takes_first_address: bool,
     table: Option<Table>,
 }
 
@@ -92,20 +96,33 @@ impl<'n> Recognizer<'n> {
             usual_grade: BEST_GRADE,
             sampled_requests: 0,
             has_paths: false,
+            takes_first_address: false,
             table: None,
         };
 
+        recognizer.learn(sample);
+        recognizer
+    }
+
+    fn learn(&mut self, sample: &[Vec<u8>]) {
         let mut grades = Vec::new();
-        for line in sample {
-            if let Ok(reading) = recognizer.search(line.trim_ascii()) {
-                recognizer.has_paths |= recognizer.fields.get(PATH).is_some();
-                grades.push(reading.grade);
+        let mut first_addresses = Vec::new();
+        let mut second_addresses = BTreeSet::new();
+        for line in sample.iter().map(|line| line.trim_ascii()) {
+            let Ok(reading) = self.search(line) else { continue };
+            self.has_paths |= self.fields.get(PATH).is_some();
+            grades.push(reading.grade);
+            if reading.follows_address && reading.format.gateway == Gateway::NginxOrApache {
+                first_addresses.extend(cut(line, reading.prefix_words).map(|cut| cut.last_word));
+                second_addresses.extend(self.fields.get(IP).map(<[u8]>::to_vec));
             }
         }
+
         grades.sort_unstable();
-        recognizer.usual_grade = grades.get(grades.len() / 2).copied().unwrap_or(BEST_GRADE);
-        recognizer.sampled_requests = grades.len();
-        recognizer
+        self.usual_grade = grades.get(grades.len() / 2).copied().unwrap_or(BEST_GRADE);
+        self.sampled_requests = grades.len();
+        self.takes_first_address = first_addresses.len() * 2 > grades.len()
+            && BTreeSet::from_iter(first_addresses).len() > second_addresses.len();
     }
 
     /// The lines of a row of CSV that has not ended.
@@ -248,7 +265,11 @@ impl<'n> Recognizer<'n> {
         if fit == Fit::Loose && grade.address != AddressKind::Address && !self.is_given {
             return Err(LineError::Format);
         }
-        if is_host(cut.last_word) {
+
+        let follows_address = cut.words > 0 && is_bare_address(cut.last_word);
+        if follows_address && self.takes_first_address {
+            fields.set_client(cut.last_word.to_vec());
+        } else if is_host(cut.last_word) {
             fields.put(&self.host_before, cut.last_word);
         }
 
@@ -260,13 +281,7 @@ impl<'n> Recognizer<'n> {
             let is_message = !self.fields.has_own_values() && is_message(cut.rest);
             return Err(if is_message { LineError::Message } else { error });
         }
-        Ok(Reading {
-            format,
-            timing,
-            grade,
-            prefix_words: cut.words,
-            follows_address: cut.words > 0 && is_bare_address(cut.last_word),
-        })
+        Ok(Reading { format, timing, grade, prefix_words: cut.words, follows_address })
     }
 
     /// Whether a line is no request unless it has a method and a path. A log of calls may have
@@ -276,7 +291,7 @@ impl<'n> Recognizer<'n> {
         if self.is_given {
             return fields.has_request_fields();
         }
-        if format.is_http || fields.get(PATH).is_some() {
+        if format.is_http || fields.get(METHOD).is_some() && fields.get(PATH).is_some() {
             return format.is_http;
         }
 

@@ -67,8 +67,8 @@ pub struct Survey {
     pub odd_statuses: Oddity,
     /// Times before the first web server.
     pub early_times: Oddity,
-    /// Durations without a unit or a fraction, which were taken for seconds.
-    pub whole_durations: Oddity,
+    /// Values from 1 in a field `duration`, which have no unit and were taken for seconds.
+    pub long_durations: Oddity,
     /// The requests that may have come through a proxy.
     pub proxied: Proxied,
 }
@@ -166,9 +166,12 @@ impl Survey {
         if !timing.start.is_plausible() {
             self.early_times.add(fields.get(timing.column));
         }
-        if timing.duration >= Some(SECOND) {
+        if timing.duration >= Some(SECOND)
+            && fields.field(SECONDS).is_some_and(|name| name.eq_ignore_ascii_case("duration"))
+            && reading.format.gateway == Gateway::Other
+        {
             let seconds = fields.get(SECONDS);
-            self.whole_durations.add(seconds.filter(|text| text.iter().all(u8::is_ascii_digit)));
+            self.long_durations.add(seconds.filter(|text| !text.ends_with(b"s")));
         }
     }
 

@@ -27,8 +27,8 @@ pub(super) enum Fit {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Role {
     Any,
-    /// One word, or a list with commas.
-    Word,
+    /// The one with which a user's pattern begins.
+    First,
     Number,
     Status,
     Host,
@@ -36,6 +36,8 @@ enum Role {
     Scheme,
     /// A server behind the gateway. Unlike a forwarded address, it has a port.
     Upstream,
+    /// The field that nginx adds to the combined format. Users put others there too.
+    Forwarded,
     /// One of the two fields between the address and the time. A user's name may have spaces.
     User,
     /// Fields that the format does not name.
@@ -74,7 +76,11 @@ impl TextReader {
     pub(super) fn given(format: &'static Format, pattern: Pattern, names: &Names) -> Self {
         let mut variables = Vec::new();
         for name in pattern.names() {
-            let role = if variables.is_empty() { Role::Word } else { Role::Any };
+            let role = if variables.is_empty() && pattern.before.is_empty() {
+                Role::First
+            } else {
+                Role::Any
+            };
             variables.push((role, names.meaning(name.as_bytes(), format)));
         }
         Self { format, pattern, variables, spans: Vec::new(), cache: MeaningCache::default() }
@@ -91,7 +97,7 @@ impl TextReader {
         let mut fit = Fit::Exact;
         let mut status = Ok(());
         for ((role, _), span) in self.variables.iter().zip(&self.spans) {
-            match role.check(&line[span.clone()]) {
+            match role.check(&line[span.clone()], rest) {
                 // The status is to blame only if all else fits.
                 Err(LineError::Status) => status = Err(LineError::Status),
                 checked => fit = fit.min(checked?),
@@ -103,7 +109,7 @@ impl TextReader {
         if fit == Fit::Loose && is_address_with_port(&line[self.spans[0].clone()]) {
             return Err(LineError::Format);
         }
-        if has_another_request(rest) {
+        if has_two_requests(line) {
             return Err(LineError::Several);
         }
 
@@ -144,6 +150,7 @@ impl Role {
             "status" => Self::Status,
             "vhost" => Self::Host,
             "type" => Self::Scheme,
+            "http_x_forwarded_for" => Self::Forwarded,
             "upstream_addr" => Self::Upstream,
             "ident" | "remote_user" => Self::User,
             "unnamed" => Self::Unnamed,
@@ -152,20 +159,25 @@ impl Role {
         }
     }
 
-    fn check(self, value: &[u8]) -> Result<Fit, LineError> {
+    /// `rest` is what the line has after its pattern.
+    fn check(self, value: &[u8], rest: &[u8]) -> Result<Fit, LineError> {
         let mut words = value.split(|byte| *byte == b' ');
         let fits = match self {
             Self::Any | Self::Unnamed | Self::Json => true,
             _ if value == b"-" => true,
-            Self::Word if words.any(ends_prefix) => return Ok(Fit::Loose),
-            Self::Word => true,
+            Self::First if words.any(ends_prefix) => return Ok(Fit::Loose),
+            Self::First => true,
             Self::Number => is_number(value),
             Self::Status if value.len() == 3 && is_number(value) || is_no_status(value) => true,
             Self::Status => return Err(LineError::Status),
             Self::Host => is_host(value),
             Self::Scheme => value.len() <= "grpcs".len() && is_host(value),
+            Self::Forwarded if rest.starts_with(b" \"") || address_list(rest).is_some() => {
+                is_bare_address(last_hop(value))
+            }
+            Self::Forwarded => true,
             Self::Upstream => !is_bare_address(last_hop(value)),
-            Self::User if words.clone().any(ends_prefix) || has_another_request(value) => false,
+            Self::User if words.clone().any(ends_prefix) => false,
             Self::User if words.any(|word| word == b"-" || is_address(word)) => {
                 return Ok(Fit::Loose);
             }
@@ -183,11 +195,11 @@ fn is_number(value: &[u8]) -> bool {
     !value.is_empty() && value.iter().all(u8::is_ascii_digit)
 }
 
-/// Whether the rest of a line has a time and a request of its own, because a line end is missing.
-fn has_another_request(rest: &[u8]) -> bool {
-    !rest.is_empty()
-        && memmem::find(rest, b"] \"")
-            .is_some_and(|at| memmem::find(&rest[at..], b" HTTP/").is_some())
+/// Whether a line has a second time and request, because a line end is missing.
+fn has_two_requests(line: &[u8]) -> bool {
+    let mut time_ends =
+        memchr::memchr_iter(b']', line).filter(|at| line[*at..].starts_with(b"] \""));
+    time_ends.nth(1).is_some_and(|at| memmem::find(&line[at..], b" HTTP/").is_some())
 }
 
 /// The first list of addresses among fields without names. It is probably a forwarded header.

@@ -151,6 +151,17 @@ fn since_1970(text: &[u8]) -> Option<Moment> {
     Some(Moment { nanos: in_nanos(count, fraction.unwrap_or(0), unit)?, grain, lacks_zone: false })
 }
 
+/// `2026-12-27 08:00:00` for `20261227080000`. As a count since 1970, it would be in that year.
+fn with_separators(text: &[u8]) -> Option<String> {
+    if text.len() != 14 || !text.starts_with(b"20") || !text.iter().all(u8::is_ascii_digit) {
+        return None;
+    }
+    let digits = str::from_utf8(text).ok()?;
+    let [year, month, day, hour, minute, second] =
+        [2, 4, 6, 8, 10, 12].map(|at| &digits[at..at + 2]);
+    Some(format!("20{year}-{month}-{day} {hour}:{minute}:{second}"))
+}
+
 /// Reads `0.25`, `9.5e-05` or `250ms`. `unit` is for a number without one. A negative number is no duration.
 pub(super) fn duration(text: &[u8], unit: u64) -> Result<Option<u64>, LineError> {
     let mut rest = Rest(text);
@@ -190,6 +201,9 @@ impl TimeReader {
             return Ok(*moment);
         }
         let moment = match since_1970(text) {
+            _ if let Some(spelled) = with_separators(text) => {
+                self.date_and_time(&mut Rest(spelled.as_bytes()))?
+            }
             Some(moment) => moment,
             None => self.date_and_time(&mut Rest(text))?,
         };

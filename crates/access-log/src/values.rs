@@ -74,6 +74,7 @@ pub(super) fn split_request(line: &[u8]) -> Option<[&[u8]; 2]> {
     let method = words.next().filter(|word| is_method(word))?;
     // AWS API Gateway writes the method, and then a route that has one too.
     let target = words.find(|word| *word != method && *word != b"ANY")?;
+    let target = if let [b'"', quoted @ .., b'"'] = target { quoted } else { target };
 
     let is_request = target.contains(&b'/')
         || method == b"CONNECT"

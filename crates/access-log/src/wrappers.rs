@@ -36,7 +36,11 @@ const JSON_WRAPPERS: [JsonWrapper; 4] = [
         field: "message",
         companions: &["ingestionTime", "logStreamName"],
     },
-    JsonWrapper { name: "Cloud Logging's JSON", field: "textPayload", companions: &["logName"] },
+    JsonWrapper {
+        name: "Cloud Logging's JSON",
+        field: "textPayload",
+        companions: &["textPayload"],
+    },
 ];
 
 /// What one wrapper has in it.

@@ -4,12 +4,11 @@ use std::collections::HashMap;
 
 use crate::access_log::{Oddity, Survey};
 use crate::clock::wall_now;
-use crate::engine::quota::Kind;
 use crate::engine::time::{SECOND, UtcTime};
 use crate::frontends::http::words::grouped;
 use crate::policy::{Limit, format_time};
 
-use super::inputs::Log;
+use super::inputs::{Log, STATUS};
 use super::run::Run;
 use super::text::many;
 
@@ -41,14 +40,17 @@ pub(super) fn all(run: &Run<'_>, log: &Log) -> Vec<String> {
                      was taken for it.";
         doubts.push(doubt.to_owned());
     }
-    if survey.whole_durations.requests * 2 > survey.with_duration
-        && limits.iter().any(|limit| limit.kind() == Kind::Concurrent || limit.counts_reports())
-    {
+    if survey.long_durations.requests * 2 > survey.with_duration {
         doubts.push(format!(
             "Durations such as `{}` are taken for seconds. If they are milliseconds, give --field \
-             duration_ms=NAME.",
-            survey.whole_durations.example
+             duration_ms=duration.",
+            survey.long_durations.example
         ));
+    }
+    if (40..=60).contains(&(survey.with_value[STATUS] * 100 / survey.requests)) {
+        let doubt = "Only half of the requests have a status. If the logs have one line for the start of \
+                     a request and one for its end, each request counts twice.";
+        doubts.push(doubt.to_owned());
     }
 
     doubts.extend(of_copies(log).into_iter().take(NAMED_MAX));
@@ -74,7 +76,7 @@ pub(super) fn of_values(log: &Log) -> Vec<String> {
         ),
         (
             &survey.crowded_addresses,
-            "the address is followed by fields that the format does not have",
+            "the line has unknown fields before its time, and `ip` is its first address",
             check.to_owned(),
         ),
         (&survey.odd_statuses, "`status` is no HTTP status", check.to_owned()),
@@ -88,7 +90,7 @@ pub(super) fn of_values(log: &Log) -> Vec<String> {
     ];
     // A few clients give an address as the host, and that is no reason for doubt.
     if survey.second_addresses.requests * 2 > survey.requests {
-        let what = "the line begins with two addresses, and `ip` is the second";
+        let what = "the line begins with two addresses, and `ip` is the one that varies more";
         oddities.push((&survey.second_addresses, what, check.to_owned()));
     }
 

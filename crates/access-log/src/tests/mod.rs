@@ -8,6 +8,7 @@ use std::io::{self, Read};
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use tollkeeper_engine::time::SECOND;
+use tollkeeper_policy::TrustedProxies;
 
 use super::fuzz::{Seen, options, read};
 use super::*;
@@ -187,6 +188,7 @@ fn times_may_be_spelled_in_many_ways() {
         "Sun Dec 27 00:00:00 PST 2026",
         "Sun Dec 27 2026 09:00:00 GMT+0100 (Central European Standard Time)",
         // These are in Berlin.
+        "20261227090000",
         "27.12.2026 09:00",
         "27/12/2026 9:00:00",
         "12/27/26 9:00:00\u{202f}am",
@@ -353,6 +355,25 @@ fn a_host_before_the_line_is_not_the_client_even_if_it_is_an_address() {
 }
 
 #[test]
+fn the_client_and_the_path_are_found_among_fields_that_look_alike() {
+    let options =
+        Options { trusted: TrustedProxies(vec!["10.0.0.0/8".parse().unwrap()]), ..options() };
+    let log = |line: &str| {
+        ["1.1.1.1", "2.2.2.2"].map(|client| line.replace("1.1.1.1", client) + "\n").concat()
+    };
+    let tar_header = format!("{:\0<257}{:\0<255}", "access.log", "ustar");
+    for line in [
+        &LINE.replace("1.1.1.1", "1.1.1.1 10.0.0.1"),
+        &LINE.replace("1.1.1.1", "10.0.0.1 1.1.1.1"),
+        &(LINE.replace("1.1.1.1", "10.0.0.1") + r#" "-" "a" "192.0.2.1:80" "1.1.1.1""#),
+        &(tar_header + LINE),
+        r#"{"@timestamp":1798358400,"path":"/var/log/a","clientip":"1.1.1.1","verb":"GET","request":"/","response":200}"#,
+    ] {
+        assert_eq!(of_text(&log(line), &options).0, of_text(&log(LINE), &options).0, "{line}");
+    }
+}
+
+#[test]
 fn an_ambiguous_zone_is_refused_unless_the_user_names_one() {
     let line = LINE.replace("08:00:00 +0000", "16:00:00 CST");
     assert_eq!(of_text(&line, &options()).1.first_unreadable[0].error, LineError::Zone);
@@ -366,6 +387,7 @@ fn only_messages_of_servers_and_refused_requests_are_harmless() {
         r#"2026/12/27 08:00:00 [error] 29#29: *1 no live upstreams, client: 1.1.1.1, request: "GET / HTTP/1.1""#,
         "web-1 | [Sun Dec 27 08:00:00.123456 2026] [core:notice] [pid 1:tid 1] AH00094: started",
         "Dec 27 08:00:00 lb haproxy[7]: 1.1.1.1:5 [27/Dec/2026:08:00:00.111] gate/1: SSL handshake failure",
+        r#"{"level":"info","ts":1798358400.5,"msg":"loaded","path":"/etc/app.yml"}"#,
         r#"{"level":"info","ts":1798358400.5,"msg":"serving"}"#,
         r#"{"level":"error","ts":1798358400.5,"logger":"http.log.error","request":{"method":"GET","uri":"/"}}"#,
         r#"[2026-12-27T08:00:00.5Z] "- - -" 0 - 87 254 4 - "-" "-" "-" "-" "10.1.0.1:80""#,
@@ -378,6 +400,7 @@ fn only_messages_of_servers_and_refused_requests_are_harmless() {
         r#"{"level":"info","ts":1798358400.5,"msg":"GET /a"}"#,
         r#"{"level":"info","ts":1798358400.5,"msg":"served","team":"a"}"#,
         r#"{"time":1798358400}"#,
+        &format!("{LINE} \"-\" \"a\"").repeat(2),
         &format!("{LINE}{LINE}"),
         &format!("Dec 27 08:00:00 lb nginx: message repeated 5 times: [ {LINE}]"),
     ];
