@@ -137,7 +137,7 @@ fn find(line: &[u8], text: &[u8], has_escapes: bool) -> Option<usize> {
             b' ' => before.last() == Some(&b','),
             _ => false,
         };
-        if !is_part_of_value && line[from..].iter().take(others.len()).eq(others) {
+        if !is_part_of_value && (others.is_empty() || line[from..].starts_with(others)) {
             return Some(at);
         }
     }

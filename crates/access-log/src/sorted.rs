@@ -9,13 +9,13 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
 /// The usual bytes of a run.
-pub(super) const RUN_BYTES: usize = 16 << 20;
+pub(super) const RUN_BYTES: usize = 8 << 20;
 
 /// The most runs. They hold about two billion requests.
-const RUNS_MAX: usize = 8192;
+const RUNS_MAX: usize = 16_384;
 
 /// The buffer of each run while they are merged.
-const BUFFER_BYTES: usize = 32 << 10;
+const BUFFER_BYTES: usize = 16 << 10;
 
 /// A record has its length in 4 bytes, four numbers of 8 bytes, and each value after its length in 2 bytes.
 const NUMBERS_BYTES: usize = 32;
@@ -92,7 +92,9 @@ pub struct Sorted {
 impl Sorter {
     /// It sorts so many bytes in memory, and then writes them to a file as one run.
     pub(super) fn new(run_bytes: usize) -> Self {
-        Self { run_bytes, records: Vec::new(), index: Vec::new(), sorted: Sorted::default() }
+        // With space for the record that fills the run, the buffer is never copied.
+        let records = Vec::with_capacity(run_bytes + run_bytes / 8);
+        Self { run_bytes, records, index: Vec::new(), sorted: Sorted::default() }
     }
 
     /// A value is cut to 65,534 bytes, which is more than a key may have.

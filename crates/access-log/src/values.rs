@@ -70,16 +70,23 @@ pub(super) fn is_no_status(value: &[u8]) -> bool {
 
 /// The method and the target in `GET /path HTTP/1.1`.
 pub(super) fn split_request(line: &[u8]) -> Option<[&[u8]; 2]> {
-    let mut words = line.split(|byte| *byte == b' ').filter(|word| !word.is_empty());
-    let method = words.next().filter(|word| is_method(word))?;
+    let (method, rest) = split_word(line);
     // AWS API Gateway writes the method, and then a route that has one too.
-    let target = words.find(|word| *word != method && *word != b"ANY")?;
+    let (target, version) = match split_word(rest) {
+        (word, rest) if word == method || word == b"ANY" => split_word(rest),
+        words => words,
+    };
     let target = if let [b'"', quoted @ .., b'"'] = target { quoted } else { target };
 
-    let is_request = target.contains(&b'/')
-        || method == b"CONNECT"
-        || words.next_back().is_some_and(|word| word.starts_with(b"HTTP/"));
-    is_request.then_some([method, target])
+    let has_target = target.contains(&b'/')
+        || !target.is_empty() && (method == b"CONNECT" || version.starts_with(b"HTTP/"));
+    (is_method(method) && has_target).then_some([method, target])
+}
+
+/// The first word of a text, and the text from its second word on.
+fn split_word(text: &[u8]) -> (&[u8], &[u8]) {
+    let (word, rest) = text.split_at(memchr::memchr(b' ', text).unwrap_or(text.len()));
+    (word, rest.trim_ascii_start())
 }
 
 fn is_method(word: &[u8]) -> bool {

@@ -4,13 +4,14 @@ use std::fs::File;
 use std::io::{self, BufWriter, Write};
 use std::path::Path;
 
-use crate::access_log::{Entries, Entry};
+use crate::access_log::Entry;
 use crate::cli::bulk::{progress, write_cell};
-use crate::engine::time::{SECOND, UtcTime};
+use crate::engine::time::UtcTime;
 use crate::policy::format_time;
 
 use super::ReplayError;
 use super::inputs::{Log, Logged};
+use super::range::Guesser;
 use super::run::Run;
 
 /// The progress bar moves after so many requests.
@@ -33,14 +34,11 @@ pub(super) fn replay(
     let mut decisions = decisions.map(Decisions::create).transpose()?;
     let bar = progress("deciding", log.survey.requests as usize);
     let mut entries = log.sorted.entries()?;
-    let mut guesser =
-        Guesser { ahead: log.sorted.entries()?, next: None, start: 0, count: 0, index: 0 };
 
     let mut change = Change::default();
     let mut count = 0_u64;
     while let Some(entry) = entries.next_entry()? {
-        let starts = if log.survey.coarse > 0 { guesser.starts(&entry)? } else { [entry.start; 3] };
-        let logged = Logged::new(log, entry, starts);
+        let logged = Logged::new(log, entry);
 
         let denial = runs[0].decide(&logged)?;
         if let Some(old) = runs.get_mut(1) {
@@ -61,7 +59,20 @@ pub(super) fn replay(
     if let Some(Decisions { path, out }) = &mut decisions {
         out.flush().map_err(|error| write_error(path, error))?;
     }
+    if runs[0].needs_guesses() {
+        replay_guesses(log, &mut runs[0])?;
+    }
     Ok(change)
+}
+
+/// Gives all requests to a policy again, with guesses for their real times.
+fn replay_guesses(log: &Log, run: &mut Run<'_>) -> Result<(), ReplayError> {
+    let mut guesser = Guesser::new(log)?;
+    let mut entries = log.sorted.entries()?;
+    while let Some(entry) = entries.next_entry()? {
+        run.decide_again(&Logged::new(log, entry), guesser.starts(&entry)?)?;
+    }
+    Ok(())
 }
 
 /// The file of `--decisions`.
@@ -94,41 +105,4 @@ impl<'p> Decisions<'p> {
 
 fn write_error(path: &Path, error: io::Error) -> ReplayError {
     ReplayError::Write(path.display().to_string(), error)
-}
-
-/// Guesses when requests with a time in whole seconds really began. The first guess spreads those of
-/// one second evenly, and the second lets those of two seconds come together. Usually the truth is
-/// between them.
-struct Guesser<'s> {
-    /// Reads ahead, to count the requests with one time.
-    ahead: Entries<'s>,
-    /// The start of the request that it has read but not counted.
-    next: Option<u64>,
-    start: u64,
-    count: u64,
-    index: u64,
-}
-
-impl Guesser<'_> {
-    fn starts(&mut self, entry: &Entry<'_>) -> Result<[u64; 3], ReplayError> {
-        if self.index == self.count {
-            self.start = entry.start;
-            self.count = self.next.take().is_some().into();
-            self.index = 0;
-            while let Some(later) = self.ahead.next_entry()? {
-                if later.start != self.start {
-                    self.next = Some(later.start);
-                    break;
-                }
-                self.count += 1;
-            }
-        }
-
-        let grain = u64::from(entry.grain) * SECOND;
-        let spread =
-            (u128::from(grain) * u128::from(self.index) / u128::from(self.count.max(1))) as u64;
-        let is_even = entry.start.checked_div(grain).is_some_and(|grains| grains % 2 == 0);
-        self.index += 1;
-        Ok([0, spread, if is_even { grain - 1 } else { 0 }].map(|later| entry.start + later))
-    }
 }

@@ -39,8 +39,6 @@ pub(super) struct Log {
 pub(super) struct Logged<'l> {
     pub(super) entry: Entry<'l>,
     fields: Vec<Option<&'l [u8]>>,
-    /// When it began: as the log says, and by the two guesses for times in whole seconds.
-    pub(super) starts: [u64; 3],
 }
 
 /// What a backup has, or nothing.
@@ -217,10 +215,10 @@ fn help(files: &[String], survey: &Survey) -> String {
 }
 
 impl<'l> Logged<'l> {
-    pub(super) fn new(log: &Log, entry: Entry<'l>, starts: [u64; 3]) -> Self {
+    pub(super) fn new(log: &Log, entry: Entry<'l>) -> Self {
         let mut fields = Vec::with_capacity(log.wanted.len());
         fields.extend(entry.values());
-        Self { entry, fields, starts }
+        Self { entry, fields }
     }
 
     /// What the line has for a value, which may be empty. `None` if it has no such field.

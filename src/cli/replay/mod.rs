@@ -7,6 +7,7 @@
 //! | `reading` | says how the logs were read |
 //! | `counters` | the engine, with the requests that are still running |
 //! | `feed`, `run`, `tally` | decide by a policy, and count who is denied |
+//! | `range` | how much it matters that times are in whole seconds |
 //! | `peaks`, `first_policy` | find the quotas that customers need |
 //! | `gaps`, `incomplete`, `doubts`, `advice` | what the log cannot say, and how to log it |
 //! | `report`, `text`, `page`, `gate` | the result, how it is shown, and whether it passes |
@@ -17,6 +18,7 @@ mod reading;
 
 mod counters;
 mod feed;
+mod range;
 mod run;
 mod tally;
 
@@ -253,10 +255,12 @@ impl Replay {
 
         let mut runs = Vec::new();
         for (policy, customers) in policies.iter().zip(customers) {
-            let mut run =
-                Run::new(policy, handle_of(policy, Some(&api))?, customers, &log).with_range();
+            let mut run = Run::new(policy, handle_of(policy, Some(&api))?, customers, &log);
             // A first policy skips requests without the attribute, but the user has not chosen that.
             run.incomplete.counts_empty = first.is_some();
+            if runs.is_empty() {
+                run = run.with_range();
+            }
             let needs_peaks = runs.is_empty() && (self.suggest || self.html.is_some());
             runs.push(if needs_peaks { run.with_peaks() } else { run });
         }

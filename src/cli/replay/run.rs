@@ -16,6 +16,7 @@ use super::counters::{Call, Counters};
 use super::incomplete::Incomplete;
 use super::inputs::{Customers, IP, Log, Logged, METHOD, PATH};
 use super::peaks::{Owner, Peaks, Suggestion};
+use super::range::DenialRange;
 use super::tally::{Cause, Fate, Tally};
 
 /// The replay of one policy.
@@ -34,8 +35,7 @@ pub(super) struct Run<'p> {
     /// The limits that are switched off, because they need such a slot.
     pub(super) left_out: BTreeSet<&'p str>,
     counters: Counters,
-    /// For each guess its counters, and how many requests they have denied.
-    guesses: Vec<(Counters, u64)>,
+    range: Option<DenialRange>,
     peaks: Option<Peaks>,
     pub(super) tally: Tally,
     pub(super) incomplete: Incomplete<'p>,
@@ -107,7 +107,7 @@ impl<'p> Run<'p> {
             customers,
             left_out: BTreeSet::new(),
             counters: Counters::new(first, policy.seed()).with_payments(handle),
-            guesses: Vec::new(),
+            range: None,
             peaks: None,
             tally: Tally::new(first, last),
             incomplete: Incomplete::new(handle, log),
@@ -121,10 +121,11 @@ impl<'p> Run<'p> {
 
     /// Also finds out how much times in whole seconds matter.
     pub(super) fn with_range(self) -> Self {
-        let guesses = (0..2)
-            .filter(|_| self.log.survey.coarse > 0)
-            .map(|_| (self.more_counters().with_payments(self.handle), 0));
-        Self { guesses: guesses.collect(), ..self }
+        if self.log.survey.coarse == 0 {
+            return self;
+        }
+        let counters = std::array::from_fn(|_| self.more_counters().with_payments(self.handle));
+        Self { range: Some(DenialRange::new(counters)), ..self }
     }
 
     /// Also finds the quotas that customers need.
@@ -143,8 +144,11 @@ impl<'p> Run<'p> {
 
     /// The fewest and the most denials that the guesses give, if they differ.
     pub(super) fn range(&self) -> Option<[u64; 2]> {
-        let all = || self.guesses.iter().map(|(_, denied)| *denied).chain([self.tally.denied]);
-        Some([all().min()?, all().max()?]).filter(|[fewest, most]| fewest < most)
+        self.range.as_ref()?.bounds(self.tally.denied)
+    }
+
+    pub(super) fn needs_guesses(&self) -> bool {
+        self.range.as_ref().is_some_and(DenialRange::needs_guesses)
     }
 
     pub(super) fn suggestions(&self) -> Vec<Suggestion> {
@@ -166,6 +170,39 @@ impl<'p> Run<'p> {
 
     /// Returns what denies the request.
     pub(super) fn decide(&mut self, logged: &Logged<'_>) -> Result<Option<Cause>, ReplayError> {
+        let denial = self.with_request(logged, |run, request| {
+            let resolved = run.resolve(request, logged);
+            if let Some(lacks) = run.lack(&resolved, request, logged) {
+                run.incomplete.count(lacks);
+            }
+            run.count(resolved, request, logged)
+        })?;
+        self.tally.finish(logged.entry.start, denial.is_some());
+        Ok(denial)
+    }
+
+    /// Decides a request at other times, only to find the range of denials.
+    pub(super) fn decide_again(
+        &mut self,
+        logged: &Logged<'_>,
+        starts: [u64; 2],
+    ) -> Result<(), ReplayError> {
+        let resolved = self.with_request(logged, |run, request| run.resolve(request, logged));
+        let Buffers { charges, report, .. } = &self.buffers;
+        match &mut self.range {
+            Some(range) if resolved.is_ok_and(|resolved| !resolved.unmatched) => {
+                range.check(starts, &Call { charges, duration: logged.duration(), report })
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Gives `take` the request as the policy sees it once it is answered.
+    fn with_request<T>(
+        &mut self,
+        logged: &Logged<'_>,
+        take: impl FnOnce(&mut Self, &Request<'_>) -> T,
+    ) -> T {
         let values: Vec<_> =
             self.slots.iter().map(|index| logged.value_or_default(*index)).collect();
         let meters = self.meters.iter().zip(self.handle.meters());
@@ -174,15 +211,7 @@ impl<'p> Run<'p> {
             .collect();
 
         let request = Request { values: &values, costs: &costs };
-        let denial = self.handle.with_attributes(&request, |answered| {
-            let resolved = self.resolve(answered, logged);
-            if let Some(lacks) = self.lack(&resolved, answered, logged) {
-                self.incomplete.count(lacks);
-            }
-            self.count(resolved, answered, logged)
-        })?;
-        self.tally.finish(logged.starts[0], denial.is_some());
-        Ok(denial)
+        self.handle.with_attributes(&request, |answered| take(self, answered))
     }
 
     /// The first thing that a limit needs for a request, and that its line lacks.
@@ -198,7 +227,7 @@ impl<'p> Run<'p> {
             Err(ResolveError::BadAttribute { slot, .. }) => Some(*slot),
             // A limit that skips requests without an attribute leaves no trace in the result.
             _ if self.incomplete.has_untold_attribute(logged) => {
-                let context = self.customers.at(logged.starts[0]);
+                let context = self.customers.at(logged.entry.start);
                 let missing =
                     self.handle.missing_slots(request, &context, &mut self.buffers.scratch);
                 missing
@@ -237,7 +266,7 @@ impl<'p> Run<'p> {
             limits.clear();
             let resolved = handle.resolve(
                 &request,
-                &self.customers.at(logged.starts[0]),
+                &self.customers.at(logged.entry.start),
                 scratch,
                 charges,
                 limits,
@@ -261,7 +290,7 @@ impl<'p> Run<'p> {
         report_limits.clear();
         if has_reports {
             // A server refuses a report that lacks an attribute, and so counts nothing either.
-            let context = self.customers.at(logged.starts[0] + logged.duration());
+            let context = self.customers.at(logged.entry.start + logged.duration());
             let _ = handle.resolve_report(None, answered, &context, scratch, report, report_limits);
         }
         Ok(resolved)
@@ -298,11 +327,10 @@ impl<'p> Run<'p> {
             Err(ResolveError::BadAttribute { slot, .. }) => Cause::Attribute(slot),
             Err(_) => Cause::Invalid,
         };
-        let (context, name) = (self.customers.at(logged.starts[0]), &mut self.buffers.name);
+        let (context, name) = (self.customers.at(logged.entry.start), &mut self.buffers.name);
         self.handle.write_customer(None, request, &context, logged.value(IP), name);
         let customer = self.tally.customer(name)?;
-        self.tally.count(customer, cause, Fate::Denied, logged.starts[0]);
-        self.guesses.iter_mut().for_each(|(_, denied)| *denied += 1);
+        self.tally.count(customer, cause, Fate::Denied, logged.entry.start);
         Ok(Some(cause))
     }
 
@@ -313,19 +341,17 @@ impl<'p> Run<'p> {
         logged: &Logged<'_>,
     ) -> Result<Option<Cause>, ReplayError> {
         // The counters are loaded from memory while the customers are looked up.
-        for counters in self.guesses.iter().map(|(counters, _)| counters).chain([&self.counters]) {
-            counters.prefetch(&self.buffers.charges);
-        }
+        self.counters.prefetch(&self.buffers.charges);
         self.find_customers(request, logged)?;
 
         let Buffers { charges, limits, report, customers, .. } = &self.buffers;
-        let [start, guessed @ ..] = logged.starts;
+        let start = logged.entry.start;
         let call = Call { charges, duration: logged.duration(), report };
-        for ((counters, denied), start) in self.guesses.iter_mut().zip(guessed) {
-            *denied += u64::from(counters.check(start, &call)?.verdict == Verdict::Deny);
-        }
         let mut decision = self.counters.check(start, &call)?;
         let readings = self.counters.readings();
+        if let Some(range) = &mut self.range {
+            range.observe(charges, readings, decision.verdict);
+        }
         if resolved.has_free {
             self.handle.show_free(limits, &mut decision, readings);
         }
@@ -355,7 +381,7 @@ impl<'p> Run<'p> {
         logged: &Logged<'_>,
     ) -> Result<(), ReplayError> {
         let Buffers { limits, customers, name, .. } = &mut self.buffers;
-        let context = self.customers.at(logged.starts[0]);
+        let context = self.customers.at(logged.entry.start);
 
         customers.clear();
         let mut last = None;
@@ -387,7 +413,7 @@ impl<'p> Run<'p> {
     ) -> Result<(), ReplayError> {
         let Some(peaks) = &mut self.peaks else { return Ok(()) };
         let Buffers { charges, limits, report, customers, .. } = &self.buffers;
-        let context = self.customers.at(logged.starts[0]);
+        let context = self.customers.at(logged.entry.start);
 
         let mut owners = Vec::with_capacity(charges.len());
         for (index, charge) in charges.iter().enumerate() {
@@ -403,7 +429,7 @@ impl<'p> Run<'p> {
         }
 
         let call = Call { charges, duration: logged.duration(), report };
-        peaks.count(self.handle, logged.starts[0], &call, &owners)
+        peaks.count(self.handle, logged.entry.start, &call, &owners)
     }
 }
 

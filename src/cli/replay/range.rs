@@ -1,0 +1,115 @@
+//! Estimates how much it matters that a log has its times in whole seconds.
+//!
+//! After the replay, the requests are decided again with two guesses for their real times. A guess
+//! brings at most the requests of two seconds together. So it cannot fill a counter that has always
+//! been less than half full, and a request that has only such counters is skipped.
+
+use crate::access_log::{Entries, Entry};
+use crate::engine::charge::Charge;
+use crate::engine::decision::{Reading, Verdict};
+use crate::engine::key::Key;
+use crate::engine::time::SECOND;
+
+use super::ReplayError;
+use super::counters::{Call, Counters};
+use super::inputs::Log;
+
+/// The denials of limits, by the logged times and by both guesses.
+pub(super) struct DenialRange {
+    /// The counters that have been at least half full, and all those of denied requests.
+    busy_keys: ahash::HashSet<Key>,
+    denied: u64,
+    /// For each guess its counters, and how many requests they have denied.
+    guesses: [(Counters, u64); 2],
+}
+
+impl DenialRange {
+    pub(super) fn new(counters: [Counters; 2]) -> Self {
+        Self {
+            busy_keys: Default::default(),
+            denied: 0,
+            guesses: counters.map(|counters| (counters, 0)),
+        }
+    }
+
+    /// Notes how a request was decided at its logged time.
+    pub(super) fn observe(&mut self, charges: &[Charge], readings: &[Reading], verdict: Verdict) {
+        self.denied += u64::from(verdict == Verdict::Deny);
+        for (index, charge) in charges.iter().enumerate() {
+            let is_half_full = readings
+                .get(index)
+                .is_none_or(|reading| reading.remaining() <= reading.limit() / 2);
+            if is_half_full || verdict == Verdict::Deny {
+                self.busy_keys.insert(charge.key);
+            }
+        }
+    }
+
+    /// Whether a guess could deny any request.
+    pub(super) fn needs_guesses(&self) -> bool {
+        !self.busy_keys.is_empty()
+    }
+
+    /// Decides a request again, at its two guessed times.
+    pub(super) fn check(&mut self, starts: [u64; 2], call: &Call<'_>) -> Result<(), ReplayError> {
+        if call.charges.iter().chain(call.report).any(|charge| self.busy_keys.contains(&charge.key))
+        {
+            for ((counters, denied), start) in self.guesses.iter_mut().zip(starts) {
+                *denied += u64::from(counters.check(start, call)?.verdict == Verdict::Deny);
+            }
+        }
+        Ok(())
+    }
+
+    /// The fewest and the most denials, if they differ. `all_denied` includes those of rules.
+    pub(super) fn bounds(&self, all_denied: u64) -> Option<[u64; 2]> {
+        let [(_, spread), (_, together)] = self.guesses;
+        let fewest = self.denied.min(spread).min(together);
+        let most = self.denied.max(spread).max(together);
+
+        let by_others = all_denied - self.denied;
+        (fewest < most).then_some([by_others + fewest, by_others + most])
+    }
+}
+
+/// Guesses when requests with a time in whole seconds really began. The first guess spreads those of
+/// one second evenly, and the second lets those of two seconds come together. Usually the truth is
+/// between them.
+pub(super) struct Guesser<'s> {
+    /// Reads ahead, to count the requests with one time.
+    ahead: Entries<'s>,
+    /// The start of the request that it has read but not counted.
+    next: Option<u64>,
+    start: u64,
+    count: u64,
+    index: u64,
+}
+
+impl<'s> Guesser<'s> {
+    pub(super) fn new(log: &'s Log) -> Result<Self, ReplayError> {
+        Ok(Self { ahead: log.sorted.entries()?, next: None, start: 0, count: 0, index: 0 })
+    }
+
+    /// Both guesses for the next request of the log.
+    pub(super) fn starts(&mut self, entry: &Entry<'_>) -> Result<[u64; 2], ReplayError> {
+        if self.index == self.count {
+            self.start = entry.start;
+            self.count = self.next.take().is_some().into();
+            self.index = 0;
+            while let Some(later) = self.ahead.next_entry()? {
+                if later.start != self.start {
+                    self.next = Some(later.start);
+                    break;
+                }
+                self.count += 1;
+            }
+        }
+
+        let grain = u64::from(entry.grain) * SECOND;
+        let spread =
+            (u128::from(grain) * u128::from(self.index) / u128::from(self.count.max(1))) as u64;
+        let is_even = entry.start.checked_div(grain).is_some_and(|grains| grains % 2 == 0);
+        self.index += 1;
+        Ok([spread, if is_even { grain - 1 } else { 0 }].map(|later| entry.start + later))
+    }
+}
