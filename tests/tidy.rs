@@ -168,7 +168,7 @@ const CRATES: &[(&str, &str)] = &[
 const PURE: &[(&str, &str)] = &[
     ("crates/engine/src", "std::collections"),
     ("crates/engine/src/sync.rs", "core::sync std::sync std::thread::yield_now"),
-    ("crates/engine/src/dose.rs", "std::env"),
+    ("crates/engine/src/test_effort.rs", "std::env"),
     ("crates/engine/src/fuzzing.rs", "std::fs std::panic"),
     ("crates/engine/src/table/loom.rs", "core::sync std::env"),
     ("crates/engine/src/table/tests", "core::sync std::collections std::thread"),
@@ -182,7 +182,7 @@ const WORDS: &[(&str, &str, &str, &str)] = &[
         SOURCE,
         // Commands and the client measure times for people. Raft has its own clock.
         "crates/platform/src/clock/os.rs src/cli crates/load protocol/src/client crates/testkit \
-         crates/cluster/src/types.rs crates/cluster/src/beat.rs crates/cluster/src/runtime.rs",
+         crates/cluster/src/types.rs crates/cluster/src/tick.rs crates/cluster/src/runtime.rs",
         "take the time as an argument; callers get it from `clock::LocalClock`",
     ),
     (

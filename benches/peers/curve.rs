@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use crate::figures::{Figures, Measured, Sample, number, print_table};
 use crate::pool;
 use crate::rows::Row;
+use crate::stats::{Measured, Sample, Stats, number, print_table};
 
 pub(crate) const ROWS: &[&str] = &["node", "cluster", "replicas", "wait"];
 
@@ -44,13 +44,13 @@ pub(crate) fn points(it: &Measured<'_>) -> Vec<(u64, [f64; 2])> {
     RATES.into_iter().filter_map(|thousands| point(thousands * 1000)).collect()
 }
 
-pub(crate) fn print(figures: &Figures<'_>) {
+pub(crate) fn print(stats: &Stats<'_>) {
     print_rows(
         "docs/reference/performance.md: Latency against rate",
-        &figures.rows().collect::<Vec<_>>(),
+        &stats.rows().collect::<Vec<_>>(),
     );
-    if figures.against().next().is_some() {
-        print_rows("--against", &figures.against().collect::<Vec<_>>());
+    if stats.against().next().is_some() {
+        print_rows("--against", &stats.against().collect::<Vec<_>>());
     }
 }
 

@@ -2,7 +2,7 @@
 //! axes are logarithmic.
 
 use crate::curve::{SATURATION, points};
-use crate::figures::{Figures, number};
+use crate::stats::{Stats, number};
 use crate::svg::{MARGIN, WIDTH, picture, text};
 
 /// The title of each panel, and where it begins.
@@ -27,10 +27,10 @@ impl Axis {
     }
 }
 
-pub(crate) fn draw(figures: &Figures<'_>) -> String {
-    let all: Vec<_> = figures.rows().flat_map(points).collect();
+pub(crate) fn draw(stats: &Stats<'_>) -> String {
+    let all: Vec<_> = stats.rows().flat_map(points).collect();
     let rates = all.iter().map(|(rate, _)| *rate as f64);
-    let rates = rates.chain(figures.rows().filter_map(|it| it.median(SATURATION)));
+    let rates = rates.chain(stats.rows().filter_map(|it| it.median(SATURATION)));
     let rates = Axis([900.0, 1.1 * rates.fold(1000.0, f64::max)]);
     let powers = || all.iter().flat_map(|(_, latencies)| latencies.map(f64::log10));
     let powers = [powers().fold(2.0, f64::min).floor(), powers().fold(3.0, f64::max).ceil()];
@@ -54,7 +54,7 @@ pub(crate) fn draw(figures: &Figures<'_>) -> String {
             body += &line("grid", "", &[(x(rate), TOP), (x(rate), BOTTOM)]);
             body += &text("faint middle", x(rate), BOTTOM + 18.0, &number(rate));
         }
-        for it in figures.rows() {
+        for it in stats.rows() {
             let points = points(it).into_iter();
             let points: Vec<_> = points.map(|(rate, it)| (x(rate as f64), y(it[panel]))).collect();
             body += &curve(it.row.id, &points);
@@ -64,7 +64,7 @@ pub(crate) fn draw(figures: &Figures<'_>) -> String {
             }
         }
     }
-    for (place, it) in figures.rows().enumerate() {
+    for (place, it) in stats.rows().enumerate() {
         let x = PANELS[place / 2].1;
         let y = BOTTOM + 62.0 + 22.0 * (place % 2) as f64;
         body += &curve(it.row.id, &[(x, y - 4.0), (x + 24.0, y - 4.0)]);

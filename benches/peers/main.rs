@@ -31,11 +31,11 @@
 mod common;
 
 mod curve;
-mod figures;
 mod pipeline;
 mod pool;
 mod rows;
 mod running;
+mod stats;
 
 mod echo;
 mod resp;
@@ -48,8 +48,8 @@ mod svg;
 use std::time::Duration;
 
 use common::Arguments;
-use figures::Figures;
 use rows::Row;
+use stats::Stats;
 use valkey::Valkey;
 
 const PARTS: [&str; 3] = ["pool", "curve", "pipeline"];
@@ -90,19 +90,19 @@ fn main() {
     };
 
     if let Some(rows) = rows_of("pool", pool::ROWS) {
-        let figures = Figures::measure(rows, rounds(5), |row| pool::measure(row, span));
-        pool::print(&figures);
-        write("--svg", bars::draw(&figures));
+        let stats = Stats::measure(rows, rounds(5), |row| pool::measure(row, span));
+        pool::print(&stats);
+        write("--svg", bars::draw(&stats));
     }
     if let Some(rows) = rows_of("curve", curve::ROWS) {
-        let figures = Figures::measure(rows, rounds(3), |row| curve::measure(row, span));
-        curve::print(&figures);
-        write("--curve-svg", lines::draw(&figures));
+        let stats = Stats::measure(rows, rounds(3), |row| curve::measure(row, span));
+        curve::print(&stats);
+        write("--curve-svg", lines::draw(&stats));
     }
     // This comes last, because servers that start later inherit the load's core.
     if let Some(rows) = rows_of("pipeline", pipeline::ROWS) {
         common::pin_load(1);
-        pipeline::print(&Figures::measure(rows, rounds(5), |row| pipeline::measure(row, span)));
+        pipeline::print(&Stats::measure(rows, rounds(5), |row| pipeline::measure(row, span)));
     }
 }
 

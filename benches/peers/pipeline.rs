@@ -6,9 +6,9 @@ use std::time::Duration;
 use tollkeeper::load::{LoadPlan, Until};
 
 use crate::common;
-use crate::figures::{Figures, Ratio, Sample};
 use crate::rows::Row;
 use crate::running::Running;
+use crate::stats::{Ratio, Sample, Stats};
 
 pub(crate) const ROWS: &[&str] = &["bucket", "fixed", "sliding", "node", "ping", "valkey", "cell"];
 
@@ -41,8 +41,8 @@ pub(crate) fn measure(row: &Row<'_>, span: Duration) -> Sample {
     [(CPU.into(), micros * 1e3)].into_iter().chain(fresh).collect()
 }
 
-pub(crate) fn print(figures: &Figures<'_>) {
-    figures.print_medians("docs/reference/performance.md: With 128 in flight", &[CPU, FRESH]);
-    figures.print_ratios("docs/reference/performance.md: With 128 in flight, second table", RATIOS);
-    figures.print_against(&[CPU, FRESH]);
+pub(crate) fn print(stats: &Stats<'_>) {
+    stats.print_medians("docs/reference/performance.md: With 128 in flight", &[CPU, FRESH]);
+    stats.print_ratios("docs/reference/performance.md: With 128 in flight, second table", RATIOS);
+    stats.print_against(&[CPU, FRESH]);
 }

@@ -8,9 +8,9 @@ use std::time::Duration;
 use tollkeeper::load::{LoadPlan, LoadReport, Until};
 
 use crate::common;
-use crate::figures::{Figures, Ratio, Sample, medians, print_table};
 use crate::rows::Row;
 use crate::running::Running;
+use crate::stats::{Ratio, Sample, Stats, medians, print_table};
 
 pub(crate) const ROWS: &[&str] = &[
     "echo",
@@ -92,16 +92,16 @@ pub(crate) fn measure(row: &Row<'_>, span: Duration) -> Sample {
     sample.into_iter().map(|(column, value)| (column.to_owned(), value)).collect()
 }
 
-pub(crate) fn print(figures: &Figures<'_>) {
+pub(crate) fn print(stats: &Stats<'_>) {
     let headline = [FULL_RATE, FULL_CPU, ONE_P50];
-    let lines = figures.rows().map(|it| {
+    let lines = stats.rows().map(|it| {
         let losses = [it.row.guarantee.failover, it.row.guarantee.power].map(str::to_owned);
         [medians(it, &headline), losses.into()].concat()
     });
     let losses = ["a failover can lose", "a power failure of all can lose"];
     print_table("README.md: How fast it is", &[&headline[..], &losses].concat(), lines);
     let light = [ONE_CPU, STEADY_CPU, STEADY_P50, STEADY_P99, IDLE_CPU];
-    figures.print_ratios("docs/reference/performance.md: Under full load", RATIOS);
-    figures.print_medians("docs/reference/performance.md: Under light load", &light);
-    figures.print_against(&[&headline[..], &light].concat());
+    stats.print_ratios("docs/reference/performance.md: Under full load", RATIOS);
+    stats.print_medians("docs/reference/performance.md: Under light load", &light);
+    stats.print_against(&[&headline[..], &light].concat());
 }

@@ -30,7 +30,7 @@ mod traffic;
 
 mod client;
 
-mod figures;
+mod stats;
 
 mod proxy;
 
@@ -105,6 +105,6 @@ fn measure(part: Part, arguments: &Arguments) -> usize {
     println!("\n## {title}: {} checks in {span:?}\n", checks.len());
     let nodes = [0, 1, 2].map(|node| cluster.seats[node].clients);
     let outcomes = client::send(&checks, (nodes, single.address), connections);
-    figures::print(&outcomes);
-    outcomes.iter().map(|outcomes| figures::most_in_a_window(outcomes)).max().unwrap_or(0)
+    stats::print(&outcomes);
+    outcomes.iter().map(|outcomes| stats::most_in_a_window(outcomes)).max().unwrap_or(0)
 }

@@ -8,7 +8,7 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
 use crate::frontends::http::admin::bodies::{
-    CreditBooks, CreditList, CreditReceipt, CreditStatement, CreditsGivenUp,
+    CreditLedger, CreditList, CreditReceipt, CreditStatement, CreditsGivenUp,
 };
 use crate::policy::HASH;
 
@@ -206,7 +206,7 @@ impl StatementArgs {
         let body = json!({ "api": self.limit.api, "limit": self.limit.name, "key": key });
         let answer = self.node.post_within("/v1/credits/show", &body, TIME_MAX);
         Ok(self.node.conclude(answer, |statement: CreditStatement| {
-            (statement_text(&statement), if statement.books.granted == 0 { ABSENT } else { 0 })
+            (statement_text(&statement), if statement.ledger.granted == 0 { ABSENT } else { 0 })
         }))
     }
 }
@@ -274,15 +274,15 @@ fn customer_text(statement: &CreditStatement) -> String {
 }
 
 /// A row of a table: a name, the books, and two more cells.
-fn row(name: &str, books: CreditBooks, more: [&str; 2]) -> [String; 9] {
+fn row(name: &str, ledger: CreditLedger, more: [&str; 2]) -> [String; 9] {
     [
         name.to_owned(),
-        books.granted.to_string(),
-        books.used.to_string(),
-        books.expired.to_string(),
-        books.revoked.to_string(),
-        books.balance.to_string(),
-        books.reserved.to_string(),
+        ledger.granted.to_string(),
+        ledger.used.to_string(),
+        ledger.expired.to_string(),
+        ledger.revoked.to_string(),
+        ledger.balance.to_string(),
+        ledger.reserved.to_string(),
         more[0].to_owned(),
         more[1].to_owned(),
     ]
@@ -297,27 +297,27 @@ fn heading(name: &str, more: [&str; 2]) -> [String; 9] {
 const NUMBERS: [usize; 6] = [1, 2, 3, 4, 5, 6];
 
 fn statement_text(statement: &CreditStatement) -> String {
-    let CreditStatement { api, limit, books, debt, .. } = statement;
+    let CreditStatement { api, limit, ledger, debt, .. } = statement;
     let mut text =
-        format!("{api}.{limit} · {} · balance {}\n", customer_text(statement), books.balance);
+        format!("{api}.{limit} · {} · balance {}\n", customer_text(statement), ledger.balance);
     let mut rows = vec![heading("grant", ["expires", "reason"])];
     for grant in &statement.grants {
         rows.push(row(
             &grant.id,
-            grant.books,
+            grant.ledger,
             [grant.expires.as_deref().unwrap_or("never"), grant.reason.as_str()],
         ));
     }
-    rows.push(row("(all)", *books, ["", ""]));
-    text.push_str(&if books.granted == 0 {
+    rows.push(row("(all)", *ledger, ["", ""]));
+    text.push_str(&if ledger.granted == 0 {
         "no grants\n".to_owned()
     } else {
         table(&rows, &NUMBERS)
     });
 
     let listed =
-        statement.grants.iter().map(|grant| grant.books.granted).fold(0, u64::saturating_add);
-    if listed < books.granted {
+        statement.grants.iter().map(|grant| grant.ledger.granted).fold(0, u64::saturating_add);
+    if listed < ledger.granted {
         text.push_str("the sums include grants that ended more than 400 days ago\n");
     }
     if *debt > 0 {
@@ -337,7 +337,11 @@ fn list_text(list: CreditList) -> String {
     for statement in &list.statements {
         let limit = format!("{}.{}", statement.api, statement.limit);
         let gaps = statement.gaps.len().to_string();
-        rows.push(row(&customer_text(statement), statement.books, [limit.as_str(), gaps.as_str()]));
+        rows.push(row(
+            &customer_text(statement),
+            statement.ledger,
+            [limit.as_str(), gaps.as_str()],
+        ));
     }
     rows.sort_unstable();
     rows.insert(0, heading("customer", ["limit", "gaps"]));

@@ -16,9 +16,9 @@ use crate::frontends::http::admin::bodies::{PolicyApplied, PolicyFile, PolicyFil
 use crate::frontends::http::api::header_of;
 use crate::node;
 use crate::policy::{
-    self, AnswerFrom, AttributeSlot, ChangeSort, CounterFate, Handle, Limit, LoadError, LoadErrors,
-    Need, NoShare, Policy, SlotUse, Source, TestFailure, TestOutcome, TestReport, printable,
-    printable_lines, printable_toml, version_text,
+    self, AnswerFrom, AttributeSlot, ChangeSort, CounterEffect, Handle, Limit, LoadError,
+    LoadErrors, Need, NoShare, Policy, SlotUse, Source, TestFailure, TestOutcome, TestReport,
+    printable, printable_lines, printable_toml, version_text,
 };
 
 use super::http::AdminClient;
@@ -502,10 +502,10 @@ fn change_as_json(change: &policy::Change) -> Value {
     };
     let (counters, windows) = match counters {
         None => (None, &[][..]),
-        Some(CounterFate::Kept) => (Some("kept"), &[][..]),
-        Some(CounterFate::New(_)) => (Some("new"), &[][..]),
-        Some(CounterFate::Partly(windows)) => (Some("partly new"), windows.as_slice()),
-        Some(CounterFate::Gone) => (Some("gone"), &[][..]),
+        Some(CounterEffect::Kept) => (Some("kept"), &[][..]),
+        Some(CounterEffect::New(_)) => (Some("new"), &[][..]),
+        Some(CounterEffect::Partly(windows)) => (Some("partly new"), windows.as_slice()),
+        Some(CounterEffect::Gone) => (Some("gone"), &[][..]),
     };
     json!({
         "api": api, "what": what, "name": name, "change": sort, "details": details,

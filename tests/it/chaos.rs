@@ -18,8 +18,8 @@ use tollkeeper_protocol::client::{CheckArgs, Client, Handle};
 use tollkeeper_protocol::request::Form;
 use tollkeeper_testkit::{FAKETIME, Fleet, code, command, connect, eventually, run};
 
-use crate::dose::dose;
 use crate::ledger::{self, Callers, Clock, Totals, Work};
+use crate::test_effort::test_effort;
 use crate::wires::{NODES, Wire, Wires};
 
 const CLIENTS: usize = 50;
@@ -353,7 +353,7 @@ fn faults_neither_break_limits_nor_lose_charges() {
     let billed =
         Callers::start(&admins, Clock::default(), &["closed", "local", "open"].map(Work::Check));
     let mut random = Random(std::process::id().into());
-    let mut faults: Vec<Fault> = FAULTS.repeat(dose(2, 20));
+    let mut faults: Vec<Fault> = FAULTS.repeat(test_effort(2, 20));
     for at in (1..faults.len()).rev() {
         faults.swap(at, random.below(at as u64 + 1) as usize);
     }

@@ -3,8 +3,8 @@
 //! With `TOLLKEEPER_TEST_PICTURES=DIR`, the tests named `operators_…` also take the pictures of
 //! `docs/operating/console.md`.
 
-mod figures;
 mod history;
+mod stats;
 
 use std::path::Path;
 use std::time::Duration;

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use tollkeeper_testkit::{Fleet, http, turn};
 
-use crate::dose::dose;
+use crate::test_effort::test_effort;
 
 const POLICY: &str = include_str!("../../examples/policies/media.toml");
 
@@ -34,8 +34,11 @@ fn under_heavy_load_the_log_keeps_to_its_budget() {
     };
     let written = |node| fleet.node(node).metric("tollkeeper_cluster_entry_bytes_total");
     let (began, mut allowed) = (Instant::now(), 0);
-    while (0..3).map(written).sum::<u64>() < BUDGET * dose(5, 200) / 4 {
-        assert!(began.elapsed() < Duration::from_secs(dose(180, 3600)), "the log stands still");
+    while (0..3).map(written).sum::<u64>() < BUDGET * test_effort(5, 200) / 4 {
+        assert!(
+            began.elapsed() < Duration::from_secs(test_effort(180, 3600)),
+            "the log stands still"
+        );
         allowed += bench(&fleet, 0, 1);
         (0..3).for_each(|node| assert!(log_bytes(&fleet, node) <= BUDGET));
     }

@@ -202,7 +202,8 @@ impl Model {
 #[ignore = "slow; .ci/run runs it"]
 fn imported_rules_decide_as_the_documented_matching_does() {
     const SETS_OF_A_SERVER: u64 = 40;
-    let is_full = std::env::var("TOLLKEEPER_TEST_DOSE").is_ok_and(|dose| dose == "full");
+    let is_full =
+        std::env::var("TOLLKEEPER_TEST_DOSE").is_ok_and(|test_effort| test_effort == "full");
     let (directory, mut model) = (Directory::new("envoy-model"), Model::default());
     let all_keys: Vec<&str> = KEYS.split(' ').collect();
     for server in 0..if is_full { 50 } else { 3 } {

@@ -60,7 +60,7 @@ impl Disk {
     }
 
     /// Makes room, and waits until the node has saved everything.
-    fn make_room(&self, daemon: &Daemon) {
+    fn free_capacity(&self, daemon: &Daemon) {
         // A snapshot that has begun before the last charge must not be the one that succeeds.
         let failed = failed_snapshots(daemon);
         until("a snapshot fails", || failed_snapshots(daemon) > failed);
@@ -143,7 +143,7 @@ fn a_node_decides_from_what_it_has_stored_and_saves_once_there_is_room() {
         assert_eq!(usage(&daemon), [1, 12], "{fill}");
         (0..2).for_each(|_| charge(&daemon));
         daemon.wait_for_log("cannot write notices.jsonl");
-        disk.make_room(&daemon);
+        disk.free_capacity(&daemon);
         set_quota(&daemon, "13/day");
         disk.run("timeout 60 sh -c 'until test -s data/notices.jsonl; do sleep 0.1; done'");
         drop(daemon);
@@ -163,7 +163,7 @@ fn a_new_node_decides_and_begins_its_directory_once_there_is_room() {
 
         let daemon = disk.serve();
         charge(&daemon);
-        disk.make_room(&daemon);
+        disk.free_capacity(&daemon);
         set_quota(&daemon, "13/day");
         disk.run("test -e data/history/running");
         drop(daemon);
@@ -196,7 +196,7 @@ fn a_directory_of_format_2_is_used_and_upgraded_once_there_is_room() {
 
         let daemon = disk.serve();
         charge(&daemon);
-        disk.make_room(&daemon);
+        disk.free_capacity(&daemon);
         drop(daemon);
         disk.run(&format!("diff -r {FORMAT_2} data/format-2"));
         let daemon = disk.serve();

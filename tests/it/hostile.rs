@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 
 use tollkeeper_testkit::{Daemon, ProcessorWaits, eventually_within, turn};
 
-use crate::dose::dose;
+use crate::test_effort::test_effort;
 
 const HELLO: u16 = 0x0001;
 const PING: u16 = 0x0002;
@@ -645,7 +645,7 @@ fn random_bytes_get_answers_or_a_closed_connection() {
     let daemon = Daemon::start();
     let good = GoodClient::start(&daemon);
     let mut dice = Dice(SEED);
-    let connections = dose(3_000, 20_000);
+    let connections = test_effort(3_000, 20_000);
     let mut before = 0;
     let (mut sent, mut errors, mut answers) = (0, 0, 0);
     for index in 0..connections {
@@ -769,7 +769,7 @@ fn a_connection_above_the_maximum_gets_an_error() {
 #[test]
 fn silent_connections_use_little_memory_and_disturb_nobody() {
     let _turn = turn();
-    let count = dose(500, 10_000);
+    let count = test_effort(500, 10_000);
     let daemon = Daemon::start_with(&["--max-connections", "10100"]);
     let good = GoodClient::start(&daemon);
     let before = daemon.resident();
@@ -839,7 +839,7 @@ const STALLED_BYTES_MAX: u64 = 128 * KIB + 256 * KIB + 256 * KIB + 64 * KIB;
 #[ignore = "slow; .ci/run runs it"]
 fn the_server_stops_reading_from_clients_that_never_read() {
     let _turn = turn();
-    let count = dose(24, 1_000);
+    let count = test_effort(24, 1_000);
     let daemon = Daemon::start();
     let good = GoodClient::start(&daemon);
     let before = daemon.resident();
@@ -953,7 +953,7 @@ fn a_frame_that_is_incomplete_for_ten_seconds_closes_the_connection() {
 #[ignore = "takes 11,000 descriptors with TOLLKEEPER_TEST_DOSE=full, and a while; .ci/long runs it"]
 fn everything_at_once() {
     let _turn = turn();
-    let (silent, stuffed) = dose((500, 50), (10_000, 1_000));
+    let (silent, stuffed) = test_effort((500, 50), (10_000, 1_000));
     let daemon = Daemon::start_with(&["--max-connections", "11100"]);
     let good = GoodClient::start(&daemon);
     let before = daemon.resident();

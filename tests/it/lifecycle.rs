@@ -9,7 +9,7 @@ use std::net::TcpListener;
 
 use tollkeeper_testkit::{Fleet, Starting, command, run, until};
 
-use crate::dose::dose;
+use crate::test_effort::test_effort;
 
 use site::{POLICY, Site, flip};
 
@@ -33,7 +33,7 @@ fn random_steps_end_in_a_working_cluster_if_nodes_replace_themselves() {
 #[ignore = "it takes many minutes; .ci/long runs it"]
 fn long_run_of_random_steps() {
     let first = std::env::var("TOLLKEEPER_SIM_FROM").map_or(3, |seed| seed.parse().unwrap());
-    for seed in first..first + dose(4, 30) {
+    for seed in first..first + test_effort(4, 30) {
         generated::run_seed(seed, 5);
     }
 }

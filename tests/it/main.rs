@@ -1,7 +1,7 @@
 //! Black-box tests: they start the built binary and talk to it over real sockets. A test that
 //! cannot run here prints a line that begins with `SKIPPED`.
 
-use tollkeeper::engine::dose;
+use tollkeeper::engine::test_effort;
 
 mod browser;
 mod families;

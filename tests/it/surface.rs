@@ -126,14 +126,14 @@ impl fmt::Display for Surface {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (heading, names) in &self.0 {
             write!(f, "{heading}")?;
-            let mut room = 0;
+            let mut headroom = 0;
             for name in names {
-                if name.len() >= room {
+                if name.len() >= headroom {
                     write!(f, "\n   ")?;
-                    room = 97;
+                    headroom = 97;
                 }
                 write!(f, " {name}")?;
-                room = room.saturating_sub(1 + name.len());
+                headroom = headroom.saturating_sub(1 + name.len());
             }
             writeln!(f)?;
         }

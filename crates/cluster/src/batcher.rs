@@ -36,14 +36,14 @@ use tokio::time::sleep;
 use tollkeeper_engine::time::Nanos;
 use tollkeeper_platform::clock::Stamper;
 
-use super::beat::{Beat, after};
 use super::common_rules::{CommonRules, begun_rules};
 use super::counts::NodeCounts;
 use super::entry::{Action, EntryData};
 use super::host::{Clocks, Host};
 use super::links::Links;
-use super::log_budget::LogRoom;
+use super::log_budget::LogCapacity;
 use super::proposals::Proposals;
+use super::tick::{Tick, after};
 use super::types::{EncodedEntry, LeaderId, NodeId, TypeConfig, since_quorum_ack};
 use super::versions::{CLOCK_RULES, UNITS_RULES};
 
@@ -65,7 +65,7 @@ const QUEUE_MAX: usize = 16_384;
 const FRAME_BYTES_MAX: usize = 900 << 10;
 
 /// How often the batcher looks for changes that nobody notifies it of: deadlines and the node's
-/// role. An idle one looks at each [slow beat](Beat::slow).
+/// role. An idle one looks at each [slow tick](Beat::slow).
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// How long a leader waits before it proposes an entry again that Raft did not append.
@@ -139,7 +139,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
     }
 
     /// Runs until Raft stops.
-    pub(super) async fn run(mut self, log: Arc<dyn LogRoom>, beat: Beat) {
+    pub(super) async fn run(mut self, log: Arc<dyn LogCapacity>, tick: Tick) {
         let (mut check, mut gathered) = (pin!(sleep(Duration::ZERO)), pin!(sleep(Duration::ZERO)));
         let (mut was_woken, mut is_idle, mut gathers_until) = (false, false, None);
         loop {
@@ -160,8 +160,8 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
                 });
             }
             if is_check || is_idle {
-                is_idle = is_check && !was_woken && self.is_idle(role) && log.has_room_for(0);
-                check.as_mut().reset(if is_idle { beat.slow() } else { after(CHECK_INTERVAL) });
+                is_idle = is_check && !was_woken && self.is_idle(role) && log.has_capacity_for(0);
+                check.as_mut().reset(if is_idle { tick.slow() } else { after(CHECK_INTERVAL) });
             }
             was_woken = !is_check;
             match role {
@@ -175,7 +175,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
                     }
                     // Proposals that the leader has not taken expire soon, and surely uncharged.
                     let mut has_more = false;
-                    if log.has_room_for(0) {
+                    if log.has_capacity_for(0) {
                         self.collect();
                         has_more = self.evaluate(raw);
                     } else {
@@ -195,7 +195,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
                     self.leading = None;
                     self.inbox.drain();
                     // Without room, this node could not apply the entry and answer its callers.
-                    if log.has_room_for(0) {
+                    if log.has_capacity_for(0) {
                         self.forward(leader, term);
                     }
                 }
@@ -232,13 +232,13 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         }
     }
 
-    /// Whether nothing here needs attention before the next slow beat, unless it wakes the batcher.
+    /// Whether nothing here needs attention before the next slow tick, unless it wakes the batcher.
     fn is_idle(&self, role: Role) -> bool {
         let is_settled = match role {
             Role::Leader(leader) => {
                 self.leading.as_ref().is_some_and(|it| {
                     it.leader == leader && it.queue.is_empty() && it.evaluation.is_idle()
-                }) && !self.is_reservation_due(Beat::SLOW)
+                }) && !self.is_reservation_due(Tick::SLOW)
             }
             Role::Follower(..) => true,
             Role::UnreadyLeader | Role::NoLeader => false,
@@ -417,7 +417,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
     ///
     /// # Errors
     /// Raft has stopped.
-    async fn propose(&mut self, log: &dyn LogRoom) -> Result<(), ()> {
+    async fn propose(&mut self, log: &dyn LogCapacity) -> Result<(), ()> {
         loop {
             let Some(leading) = &mut self.leading else { return Ok(()) };
             let unapplied = leading.unapplied.load(Ordering::Acquire);
@@ -437,7 +437,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
                 leading.stamper = Stamper::begin(applied.now, applied.raw);
             }
             let mut action = leading.next_action(&self.counts);
-            if action.is_none() && !leading.queue.is_empty() && log.has_room_for(0) {
+            if action.is_none() && !leading.queue.is_empty() && log.has_capacity_for(0) {
                 let stamp = leading.stamper.now(self.clocks.read().raw);
                 let now = self.proposals.applied().now.advanced_to(stamp);
                 action = leading.next_groups(&*self.host, log.entry_bytes_max(), now);

@@ -23,7 +23,7 @@ use tollkeeper_engine::store::Call;
 use tollkeeper_engine::store::effects::Record;
 use tollkeeper_engine::time::{Nanos, Now, Timestamp, UtcTime, WindowTime};
 use tollkeeper_engine::totals::Note;
-use tollkeeper_engine::turn::Patience;
+use tollkeeper_engine::turn::MaxDelay;
 
 use super::versions::{RULES_MAX, mark_of, rules_of_mark};
 
@@ -576,7 +576,7 @@ fn template_of(charge: &Charge) -> [u8; TEMPLATE_BYTES] {
     template[2..4].copy_from_slice(&charge.limit.0.to_le_bytes());
     template[4..8].copy_from_slice(&match charge.on {
         ChargeOn::Link(Link { chain, rank, sharing }) => [chain, rank, sharing as u8, 0],
-        on => on.patience().millis().to_le_bytes(),
+        on => on.max_delay().millis().to_le_bytes(),
     });
     for (word, to) in words.iter().zip(template[8..].chunks_exact_mut(8)) {
         to.copy_from_slice(&word.to_le_bytes());
@@ -599,7 +599,7 @@ fn decode_template(mut template: &[u8]) -> Result<Charge, Malformed> {
         2 => ChargeOn::Always,
         4 => ChargeOn::Report,
         6 => ChargeOn::Debt,
-        8 => ChargeOn::Turn(Patience::of(Nanos::from_millis(detail.into()))),
+        8 => ChargeOn::Turn(MaxDelay::of(Nanos::from_millis(detail.into()))),
         10 => ChargeOn::Clear,
         12 if rank < LINKS_MAX
             && let Some(sharing) = Sharing::of_code(sharing) =>

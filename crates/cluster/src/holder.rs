@@ -11,7 +11,7 @@
 //! while it has its journal or the holder locked, and a busy machine gives it back only after an election
 //! timeout. So they look at these locks first, and if one is taken, they do their part on another thread.
 
-mod tenure;
+mod lease_period;
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -32,7 +32,7 @@ use super::host::{Clocks, Host};
 use super::proposals::{PENDING_MAX, Proposals};
 use super::timing::Timing;
 use super::tuning::Tuning;
-use tenure::{Log, Tenure};
+use lease_period::{LeasePeriod, Log};
 
 /// While there are urgent units, a report is sent this often, in nanoseconds.
 const REPORT_NANOS: u64 = 10_000_000;
@@ -86,7 +86,7 @@ impl LeasedGrant {
 
 #[derive(Default)]
 struct Inner {
-    tenure: Option<Tenure>,
+    lease_period: Option<LeasePeriod>,
     /// The version of the policy in force, and the shares of its limits.
     policy: (u64, Arc<[Share]>),
     /// Whether these are shares for a cluster with a bound.
@@ -199,7 +199,8 @@ impl LocalHolder {
         if units == 0 || Share::quota_min(&charge.quota).is_none() {
             return 0;
         }
-        let shares = self.lock().tenure.as_ref().map(|tenure| Arc::clone(&tenure.shares));
+        let shares =
+            self.lock().lease_period.as_ref().map(|lease_period| Arc::clone(&lease_period.shares));
         let share =
             shares.iter().flat_map(|all| all.iter()).find(|share| share.limit == charge.limit);
         share.map_or(0, |share| share.units.min(units))
@@ -224,11 +225,11 @@ impl LocalHolder {
         if let Some(pending) = self.pending.get()
             && self.host.state().has_margin(&group.charges)
             && group.charges.iter().any(|charge| pending.has_units(charge.key))
-            && let Some(tenure) = &mut self.lock().tenure
+            && let Some(lease_period) = &mut self.lock().lease_period
         {
-            tenure.report_units(pending, self.log());
+            lease_period.report_units(pending, self.log());
         }
-        let Some(Recall { closing, patience }) = recall else {
+        let Some(Recall { closing, max_delay }) = recall else {
             return self.proposals.perform(group, policy, deadline_nanos);
         };
         self.recalls.fetch_add(1, Ordering::Relaxed);
@@ -239,7 +240,7 @@ impl LocalHolder {
         }
         let now = self.clocks.since_boot();
         let deadline_at = deadline_nanos.map(|nanos| now.saturating_add(nanos));
-        let until = now.saturating_add(patience.get()).min(deadline_at.unwrap_or(u64::MAX));
+        let until = now.saturating_add(max_delay.get()).min(deadline_at.unwrap_or(u64::MAX));
         let group = group.clone();
         inner.waiting.push(WaitingGroup { closing, until, group, policy, deadline_at, reply });
         self.submit_waiting(&mut inner, self.proposals.applied().now);
@@ -316,14 +317,17 @@ impl LocalHolder {
             let known =
                 |share: Share| Share { is_paid_late: share.is_paid_late && is_bounded, ..share };
             inner.policy = (log.policy, shares.map(known).collect());
-            inner.tenure.iter_mut().for_each(|tenure| tenure.is_outdated |= is_new_bound);
+            inner
+                .lease_period
+                .iter_mut()
+                .for_each(|lease_period| lease_period.is_outdated |= is_new_bound);
         }
-        let had_tenure = inner.tenure.is_some();
+        let had_lease_period = inner.lease_period.is_some();
         let follow = |pending| self.follow(inner, pending, applied, log, || may_collect(pending));
         let is_done = self.pending.get().is_none_or(follow);
         self.submit_waiting(inner, applied);
         if is_new_policy
-            || had_tenure && inner.tenure.is_none()
+            || had_lease_period && inner.lease_period.is_none()
             || inner.is_idle && !self.host.state().ledger().holders().is_empty()
         {
             self.wake.notify_one();
@@ -331,7 +335,7 @@ impl LocalHolder {
         is_done
     }
 
-    /// Brings the tenure and the grant up to the ledger. Returns whether that is done.
+    /// Brings the lease period and the grant up to the ledger. Returns whether that is done.
     fn follow(
         &self,
         inner: &mut Inner,
@@ -340,45 +344,47 @@ impl LocalHolder {
         log: Log<'_>,
         may_collect: impl Fn() -> bool,
     ) -> bool {
-        let Some(tenure) = &mut inner.tenure else { return true };
+        let Some(lease_period) = &mut inner.lease_period else { return true };
         let ledger = self.host.state().ledger();
-        let holder = ledger.holders().iter().find(|holder| holder.id == tenure.id);
+        let holder = ledger.holders().iter().find(|holder| holder.id == lease_period.id);
         let number = holder.map(|holder| holder.number);
         let stamped_at = holder.map_or(applied.time, |holder| holder.reported_at);
         // Its first command is the joining, and then comes one for each share.
-        if let Some(holder) = holder.filter(|holder| holder.number > tenure.shares.len() as u64) {
-            tenure.granted.get_or_insert_with(|| holder.shares().collect());
+        if let Some(holder) =
+            holder.filter(|holder| holder.number > lease_period.shares.len() as u64)
+        {
+            lease_period.granted.get_or_insert_with(|| holder.shares().collect());
         }
         let (last_closing, is_dismissed) =
             (ledger.last_closing(), ledger.is_dismissed(applied.time));
         drop(ledger);
-        tenure.note_applied(number.unwrap_or_default(), pending, log);
-        let Some(reported_at) = tenure.reported_at() else { return true };
-        let is_outdated = tenure.is_outdated || tenure.shares != inner.policy.1;
+        lease_period.note_applied(number.unwrap_or_default(), pending, log);
+        let Some(reported_at) = lease_period.reported_at() else { return true };
+        let is_outdated = lease_period.is_outdated || lease_period.shares != inner.policy.1;
         if number.is_none() || inner.is_stopping || is_dismissed || is_outdated {
             // First, so that nothing is admitted after the journals were emptied.
             self.grant.store(None);
             match number {
                 _ if !may_collect() => return false,
-                Some(_) => tenure.leave(pending, log),
-                None => inner.tenure.take().into_iter().for_each(|it| it.end(pending)),
+                Some(_) => lease_period.leave(pending, log),
+                None => inner.lease_period.take().into_iter().for_each(|it| it.end(pending)),
             }
             return true;
         }
         let window_end =
-            self.lease().window_end().max(Nanos::new(REPORT_NANOS + 2 * tenure.round_trip()));
+            self.lease().window_end().max(Nanos::new(REPORT_NANOS + 2 * lease_period.round_trip()));
         let (margins, shares) =
-            (self.host.state().margins(), tenure.granted.clone().unwrap_or_default());
+            (self.host.state().margins(), lease_period.granted.clone().unwrap_or_default());
         let grant = Grant { applied, margins, shares, window_end };
         let ends_at = reported_at.saturating_add(self.lease().0.get());
         let ends_by = stamped_at.after(self.lease().0);
         let leased = LeasedGrant { grant, policy: log.policy, ends_at, ends_by };
-        self.grant.store((!tenure.is_leaving()).then(|| Arc::new(leased)));
-        if tenure.must_confirm(last_closing) {
+        self.grant.store((!lease_period.is_leaving()).then(|| Arc::new(leased)));
+        if lease_period.must_confirm(last_closing) {
             if !may_collect() {
                 return false;
             }
-            tenure.confirm(last_closing, pending, log);
+            lease_period.confirm(last_closing, pending, log);
         }
         true
     }
@@ -386,13 +392,15 @@ impl LocalHolder {
     /// Whether this node is no holder, and could get a share.
     pub(super) fn wants_to_join(&self) -> bool {
         let inner = self.lock();
-        inner.tenure.is_none() && !inner.is_stopping && self.is_any_left(inner.policy.1.iter())
+        inner.lease_period.is_none()
+            && !inner.is_stopping
+            && self.is_any_left(inner.policy.1.iter())
     }
 
-    /// Ends the tenure if a share that it was refused can be had now. The next one asks for it.
+    /// Ends the lease period if a share that it was refused can be had now. The next one asks for it.
     pub(super) fn ask_again(&self) {
-        if let Some(tenure) = &mut self.lock().tenure {
-            tenure.is_outdated |= self.is_any_left(tenure.refused());
+        if let Some(lease_period) = &mut self.lock().lease_period {
+            lease_period.is_outdated |= self.is_any_left(lease_period.refused());
         }
     }
 
@@ -403,7 +411,7 @@ impl LocalHolder {
 
     /// The holder that this node is, or is about to be.
     pub fn id(&self) -> Option<HolderId> {
-        self.lock().tenure.as_ref().map(|tenure| tenure.id)
+        self.lock().lease_period.as_ref().map(|lease_period| lease_period.id)
     }
 
     pub(super) fn join(&self, id: HolderId) {
@@ -412,7 +420,8 @@ impl LocalHolder {
         let mut inner = self.lock();
         if !inner.is_stopping {
             let join = HolderStep::Join { node, lease, may_sleep };
-            inner.tenure = Some(Tenure::begin(id, join, Arc::clone(&inner.policy.1), self.log()));
+            inner.lease_period =
+                Some(LeasePeriod::begin(id, join, Arc::clone(&inner.policy.1), self.log()));
         }
     }
 
@@ -421,8 +430,8 @@ impl LocalHolder {
         let mut inner = self.lock();
         inner.is_stopping = true;
         self.grant.store(None);
-        if let (Some(tenure), Some(pending)) = (&mut inner.tenure, self.pending.get()) {
-            tenure.leave(pending, self.log());
+        if let (Some(lease_period), Some(pending)) = (&mut inner.lease_period, self.pending.get()) {
+            lease_period.leave(pending, self.log());
         }
     }
 
@@ -445,10 +454,10 @@ impl LocalHolder {
             earliest + period - earliest.wrapping_add(offset) % period
         };
         let mut next = inner.waiting.iter().map(|it| it.until).min();
-        if let (Some(tenure), Some(pending)) = (&mut inner.tenure, self.pending.get()) {
+        if let (Some(lease_period), Some(pending)) = (&mut inner.lease_period, self.pending.get()) {
             if inner.report_at.take_if(|at| *at <= log.now).is_some() {
                 self.report_nanos.store(NEVER, Ordering::Relaxed);
-                if tenure.report_units(pending, log) {
+                if lease_period.report_units(pending, log) {
                     // More units are likely to follow. Their threads need not wake this one.
                     self.report_nanos.fetch_min(LAZY_REPORT_NANOS, Ordering::Relaxed);
                 }
@@ -459,7 +468,7 @@ impl LocalHolder {
                 inner.report_at = Some(inner.report_at.map_or(due_at, |at| at.min(due_at)));
             }
             let renews_at =
-                tenure.renew(|at| next_after(at, self.lease().renewal().get()), pending, log);
+                lease_period.renew(|at| next_after(at, self.lease().renewal().get()), pending, log);
             next = [next, inner.report_at, Some(renews_at)].into_iter().flatten().min();
         }
         let has_holders = !self.host.state().ledger().holders().is_empty();

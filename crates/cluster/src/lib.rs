@@ -28,7 +28,7 @@
 //! Once it has waited for 1 s, it does so at once (`progress`). These times grow with the election timeout (`timing`).
 //!
 //! An entry costs much more than a request in it. `pace` says when proposals wait to share one, and
-//! `peer::outbox` when a follower gets several at once. `beat` keeps an idle node from waking often.
+//! `peer::outbox` when a follower gets several at once. `tick` keeps an idle node from waking often.
 //!
 //! A limit with `answer = "memory"` skips all of this while it is far from its quota: see `holder`.
 //!
@@ -77,7 +77,7 @@ pub mod types;
 
 mod host;
 
-mod beat;
+mod tick;
 
 mod timing;
 

@@ -42,13 +42,13 @@ pub struct DiskUse {
 
 impl DiskUse {
     /// How large the log can be, if the next snapshot is to fit beside it.
-    pub(super) fn room(&self) -> u64 {
+    pub(super) fn headroom(&self) -> u64 {
         let free = self.free.unwrap_or(u64::MAX);
         free.saturating_add(self.log).saturating_sub(self.snapshot + SPARE_BYTES)
     }
 
     /// Whether a file fits on the disk, and leaves room for small ones.
-    pub(super) fn has_room_for_file(&self, bytes: u64) -> bool {
+    pub(super) fn has_capacity_for_file(&self, bytes: u64) -> bool {
         self.free.is_none_or(|free| free.saturating_sub(bytes) > SPARE_BYTES / 2)
     }
 
@@ -56,7 +56,7 @@ impl DiskUse {
         let bytes = size.bytes + size.growth;
         // Segments from a run with a larger budget can be deleted only once there are newer ones.
         let is_in_budget = size.segments <= 2 || self.log_max.is_none_or(|max| bytes <= max);
-        size.growth == 0 || is_in_budget && bytes <= self.room()
+        size.growth == 0 || is_in_budget && bytes <= self.headroom()
     }
 
     /// How much should be free: enough for the log to reach its budget, and for two snapshots. A
@@ -76,9 +76,9 @@ impl DiskUse {
 }
 
 /// Says whether the log may grow.
-pub(super) trait LogRoom: Send + Sync {
+pub(super) trait LogCapacity: Send + Sync {
     /// Whether it can take an entry with requests, after `bytes` more.
-    fn has_room_for(&self, bytes: usize) -> bool;
+    fn has_capacity_for(&self, bytes: usize) -> bool;
 
     /// The most bytes of one entry. It must fit into a segment.
     fn entry_bytes_max(&self) -> usize;
@@ -125,8 +125,8 @@ impl<S: Disk> BudgetedLog<S> {
     }
 }
 
-impl<S: Disk> LogRoom for BudgetedLog<S> {
-    fn has_room_for(&self, bytes: usize) -> bool {
+impl<S: Disk> LogCapacity for BudgetedLog<S> {
+    fn has_capacity_for(&self, bytes: usize) -> bool {
         self.disk_use().allows(self.log.size(bytes as u64))
     }
 

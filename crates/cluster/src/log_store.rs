@@ -173,7 +173,7 @@ where
             // The caller may no longer wait.
             let _ = sender.send(outcome);
         });
-        if self.log.has_room() {
+        if self.log.has_capacity() {
             self.log.save_vote(vote, done);
         } else {
             self.run_blocking(move |log| log.save_vote(vote, done)).await?;
@@ -212,7 +212,7 @@ where
             callback.io_completed(outcome);
             proposals.note_written();
         });
-        if self.log.has_room() {
+        if self.log.has_capacity() {
             self.log.append(entries, done);
             return Ok(());
         }

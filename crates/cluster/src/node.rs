@@ -33,7 +33,7 @@ use bytes::Bytes;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{Config, Raft, SnapshotPolicy};
 use tokio::time::timeout;
-use tollkeeper_engine::group::{Group, Outlook, Undecided};
+use tollkeeper_engine::group::{Group, LogHealth, Undecided};
 use tollkeeper_platform::clock::ClockReport;
 
 use super::batcher::{Batcher, Inbox, has_quorum};
@@ -42,7 +42,7 @@ use super::counts::{DamageReporter, NodeCounts, OwnSnapshot};
 use super::holder::LocalHolder;
 use super::host::{Clocks, Disk, Host};
 use super::links::Links;
-use super::log_budget::{BudgetedLog, LogBudget, LogRoom};
+use super::log_budget::{BudgetedLog, LogBudget, LogCapacity};
 use super::log_store::LogStore;
 use super::peer::{LocalNode, Net, Peers, SnapshotStore};
 use super::proposals::Proposals;
@@ -188,7 +188,7 @@ impl<S: Disk> ClusterNode<S> {
             counts: Arc::clone(&counts),
             host: Arc::clone(&host),
             clocks: Arc::clone(&clocks),
-            log: Arc::clone(&log) as Arc<dyn LogRoom>,
+            log: Arc::clone(&log) as Arc<dyn LogCapacity>,
             connections: Arc::clone(&connections),
         };
         let snapshots = Arc::new(HomeSnapshots {
@@ -217,15 +217,15 @@ impl<S: Disk> ClusterNode<S> {
             joining: Mutex::default(),
             changing: tokio::sync::Mutex::default(),
         });
-        let (served, beat) = (raft.clone(), peers.beat());
+        let (served, tick) = (raft.clone(), peers.tick());
         tokio::spawn(async move { peers.serve(listener, served).await });
         let batcher = Batcher::new(raft, proposals, inbox, links, host, clocks, counts);
-        tokio::spawn(batcher.run(log, beat));
-        tokio::spawn(keep_heartbeats(Arc::downgrade(&running), beat));
+        tokio::spawn(batcher.run(log, tick));
+        tokio::spawn(keep_heartbeats(Arc::downgrade(&running), tick));
         tokio::spawn(keep_files_whole(Arc::downgrade(&running), Arc::clone(&home)));
-        tokio::spawn(keep_budget(Arc::downgrade(&running), home, beat));
+        tokio::spawn(keep_budget(Arc::downgrade(&running), home, tick));
         tokio::spawn(keep_holding(Arc::downgrade(&running), incarnation));
-        tokio::spawn(monitor(Arc::downgrade(&running), beat));
+        tokio::spawn(monitor(Arc::downgrade(&running), tick));
         Ok(running)
     }
 
@@ -347,7 +347,7 @@ impl<S: Disk> ClusterNode<S> {
         if !self.was_in_contact(self.timing.out_of_contact()) {
             return Err("the node has yet to catch up with the leader".to_owned());
         }
-        if self.proposals.outlook(None) != Outlook::Well {
+        if self.proposals.log_health(None) != LogHealth::Well {
             return Err("its requests wait too long for the log: look at the disks".to_owned());
         }
         // Whoever restarts nodes one by one must not count on it yet.

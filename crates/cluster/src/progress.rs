@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use tollkeeper_engine::group::{Outlook, Undecided};
+use tollkeeper_engine::group::{LogHealth, Undecided};
 use tollkeeper_engine::time::Nanos;
 
 use super::timing::Timing;
@@ -18,7 +18,7 @@ pub(super) struct Progress {
 impl Progress {
     pub(super) fn note_wait(&self, since: Option<u64>, has_leader: bool) {
         self.is_leaderless.store(!has_leader, Ordering::Relaxed);
-        // Pairs with the load in `outlook`: whoever sees a wait sees its reason.
+        // Pairs with the load in `log_health`: whoever sees a wait sees its reason.
         self.waits_since.store(since.map_or(0, |since| since + 1), Ordering::Release);
     }
 
@@ -33,22 +33,22 @@ impl Progress {
 
     /// A new proposal is expected to take at least as long as the longest wait so far.
     #[inline]
-    pub(super) fn outlook(
+    pub(super) fn log_health(
         &self,
         raw: impl FnOnce() -> u64,
         within: Option<Nanos>,
         timing: Timing,
-    ) -> Outlook {
+    ) -> LogHealth {
         let Some(since) = self.waits_since.load(Ordering::Acquire).checked_sub(1) else {
-            return Outlook::Well;
+            return LogHealth::Well;
         };
         let waited = raw().saturating_sub(since);
         let is_leaderless = self.is_leaderless.load(Ordering::Relaxed);
         let why = if is_leaderless { Undecided::NoQuorum } else { Undecided::Slow };
         match within {
-            _ if u128::from(waited) >= timing.stalled().as_nanos() => Outlook::Stalled(why),
-            Some(within) if waited >= within.get() => Outlook::Late(why),
-            _ => Outlook::Well,
+            _ if u128::from(waited) >= timing.stalled().as_nanos() => LogHealth::Stalled(why),
+            Some(within) if waited >= within.get() => LogHealth::Late(why),
+            _ => LogHealth::Well,
         }
     }
 }

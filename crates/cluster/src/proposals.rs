@@ -15,7 +15,7 @@
 //! | `Unknown` | a leader took it, and this node cannot know what happened | perhaps |
 //!
 //! **Once a proposal has waited in vain**, or the node has started, it submits an empty group whenever
-//! nothing else waits. Until it has applied one of its own again, its [`Outlook`] counts from that wait. So
+//! nothing else waits. Until it has applied one of its own again, its [`LogHealth`] counts from that wait. So
 //! no caller has to wait to find out whether the log is back.
 //!
 //! **If the leader dies**, a forwarded proposal may be in the log or lost. All entries of a term
@@ -37,7 +37,7 @@ use tokio::sync::{Notify, oneshot};
 use tollkeeper_engine::charge::CHARGES_MAX;
 use tollkeeper_engine::decision::Refusal;
 use tollkeeper_engine::group::{
-    ANY_POLICY, AppliedGroup, COMMANDS_MAX, Command, Group, Outlook, Undecided,
+    ANY_POLICY, AppliedGroup, COMMANDS_MAX, Command, Group, LogHealth, Undecided,
 };
 use tollkeeper_engine::time::{Nanos, Now, UtcTime};
 use tollkeeper_policy::ChangeResult;
@@ -54,7 +54,7 @@ use overdue::Overdue;
 
 /// While there is a leader, an operator's change waits this many times as long for its outcome as a
 /// check does. A slow disk or a large change may hold it up, and no gateway waits for it.
-const CHANGE_PATIENCE: u64 = 20;
+const CHANGE_TIMEOUT_FACTOR: u64 = 20;
 
 /// The most proposals that wait at one node. More are refused at once.
 pub(super) const PENDING_MAX: usize = 16_384;
@@ -281,8 +281,8 @@ impl Proposals {
 
     /// Whether a proposal that is submitted now is likely to be applied, and `within` this time.
     #[inline]
-    pub fn outlook(&self, within: Option<Nanos>) -> Outlook {
-        self.progress.outlook(|| self.clocks.read().raw, within, self.timing)
+    pub fn log_health(&self, within: Option<Nanos>) -> LogHealth {
+        self.progress.log_health(|| self.clocks.read().raw, within, self.timing)
     }
 
     /// Whether this node has applied a proposal of this run.
@@ -534,7 +534,7 @@ impl Proposals {
             // A leader that has only just come is not the reason why the proposal has waited.
             let had_leader = state.leaderless_at.is_none_or(|at| at < pending.submitted_at);
             let may_wait = has_leader && matches!(pending.reply, Responder::Change(_));
-            let forwarded_max = forwarded_max * if may_wait { CHANGE_PATIENCE } else { 1 };
+            let forwarded_max = forwarded_max * if may_wait { CHANGE_TIMEOUT_FACTOR } else { 1 };
             let why = match pending.forwarded {
                 None if now >= pending.deadline_at => Undecided::Late,
                 None if age >= leaderless_max && had_leader => Undecided::Overloaded,

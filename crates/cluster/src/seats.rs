@@ -183,11 +183,11 @@ impl<S: Disk> ClusterNode<S> {
 pub async fn keep_seats<S: Disk>(running: Weak<ClusterNode<S>>, identity: InstanceIdentity) {
     let Some(peers) = running.upgrade().map(|node| node.peers.clone()) else { return };
     peers.local().reuses_seats.store(true, Ordering::Relaxed);
-    let beat = peers.beat();
+    let tick = peers.tick();
     drop(peers);
     let (mut before, mut told) = (None, None);
     loop {
-        sleep_until(beat.next(ROUND)).await;
+        sleep_until(tick.next(ROUND)).await;
         let Some(running) = running.upgrade() else { return };
         let Some(members) = running.settled_members() else { continue };
         let error = running.tend_seats(&members, before, identity).await.err();

@@ -73,7 +73,7 @@ impl<S: Disk> SnapshotStore for HomeSnapshots<S> {
     }
 
     fn receive(&self, meta: &SnapshotMeta, length: u64) -> io::Result<Box<dyn IncomingSnapshot>> {
-        if !self.log.disk_use().has_room_for_file(length) {
+        if !self.log.disk_use().has_capacity_for_file(length) {
             let why = format!("the disk has no room for a snapshot of {length} bytes");
             return Err(io::Error::new(io::ErrorKind::StorageFull, why));
         }

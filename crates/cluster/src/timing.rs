@@ -1,7 +1,7 @@
 //! How long a node waits for other nodes. All these waits follow from its election timeout.
 //!
 //! The setting changes only how long a node waits, never how often it sends: heartbeats and pings keep
-//! to the [beat](super::beat). So nodes with different settings work together.
+//! to the [tick](super::tick). So nodes with different settings work together.
 
 use std::time::Duration;
 
@@ -102,10 +102,10 @@ impl Timing {
         (2 * self.election_max()).max(least)
     }
 
-    /// Like [`Timing::stall`], counted in beats of this `period`.
-    pub fn stall_beats(self, least: u32, period: Duration) -> u32 {
-        let beats = self.stall(least * period).as_nanos().div_ceil(period.as_nanos());
-        u32::try_from(beats).unwrap_or(u32::MAX)
+    /// Like [`Timing::stall`], counted in ticks of this `period`.
+    pub fn stall_ticks(self, least: u32, period: Duration) -> u32 {
+        let ticks = self.stall(least * period).as_nanos().div_ceil(period.as_nanos());
+        u32::try_from(ticks).unwrap_or(u32::MAX)
     }
 }
 
@@ -115,7 +115,7 @@ mod tests {
 
     #[test]
     fn the_waits_follow_from_the_election_timeout() {
-        for (election, millis, beats) in [
+        for (election, millis, ticks) in [
             (150, [300, 50, 1000, 300, 3000, 900, 200, 1000], 4),
             (1000, [2000, 900, 6666, 2000, 10_000, 6000, 1000, 5000], 16),
             (30_000, [60_000, 29_900, 200_000, 60_000, 300_000, 180_000, 1000, 5000], 469),
@@ -132,7 +132,7 @@ mod tests {
                 timing.greeting(),
             ];
             assert_eq!(waits.map(|wait| wait.as_millis()), millis);
-            assert_eq!(timing.stall_beats(4, Duration::from_millis(256)), beats);
+            assert_eq!(timing.stall_ticks(4, Duration::from_millis(256)), ticks);
         }
     }
 }

@@ -238,7 +238,7 @@ impl peer::PeerHandler for WaitingState {
 
     fn on_link_down(&self, _: NodeId, _: LinkDirection, _: u64) {}
 
-    fn answer_question(&self, from: Caller, question: Bytes) -> Bytes {
+    fn answer_peer_request(&self, from: Caller, question: Bytes) -> Bytes {
         let Some(message) = read_message(&question) else { return Bytes::new() };
         let sender = Sender { cluster: from.cluster, node: from.node, at: self.now() };
         let outcome = self.lock().handle(sender, message);

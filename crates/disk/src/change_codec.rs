@@ -78,9 +78,16 @@ pub fn encode_records(records: OperatorRecords) -> Pieces {
             let change = OperatorChange::SetOverride(stored.record);
             add(&|out| put_change(out, &change))?;
         }
-        for shelf in records.identities.shelves() {
-            for (hash, account) in shelf.starting_at(0) {
-                add(&|out| put_identity(out, [&shelf.api, &shelf.attribute], &hash, account))?;
+        for identity_index in records.identities.identity_indexes() {
+            for (hash, account) in identity_index.starting_at(0) {
+                add(&|out| {
+                    put_identity(
+                        out,
+                        [&identity_index.api, &identity_index.attribute],
+                        &hash,
+                        account,
+                    )
+                })?;
             }
         }
         for principal in records.principals.iter() {

@@ -290,22 +290,22 @@ impl FaultyFile {
             state.files[self.inode].write(at, &bytes[..bytes.len() / 2]);
             return Err(error.unwrap_or_else(|| io::ErrorKind::Other.into()));
         };
-        let mut room = bytes.len();
-        if state.writes_short && room > 0 {
+        let mut headroom = bytes.len();
+        if state.writes_short && headroom > 0 {
             let mut random = Random(state.random ^ 0xD1B5_4A32_D192_ED03);
-            room = 1 + random.below(room as u64) as usize;
+            headroom = 1 + random.below(headroom as u64) as usize;
             state.random = random.0;
         }
         if let Fault::Full { bytes } = state.fault {
-            room = room.min(bytes.saturating_sub(state.written));
-            if room == 0 {
+            headroom = headroom.min(bytes.saturating_sub(state.written));
+            if headroom == 0 {
                 return Err(io::ErrorKind::StorageFull.into());
             }
         }
-        state.written += room;
+        state.written += headroom;
         let at = at(&state);
-        state.files[self.inode].write(at, &bytes[..room]);
-        Ok(room)
+        state.files[self.inode].write(at, &bytes[..headroom]);
+        Ok(headroom)
     }
 }
 
@@ -366,9 +366,9 @@ impl File for FaultyFile {
         let state = self.disk.state();
         let file = &state.files[self.inode].bytes;
         let from = (offset as usize).min(file.len());
-        let room = bytes.len().min(file.len() - from);
-        bytes[..room].copy_from_slice(&file[from..from + room]);
-        Ok(room)
+        let headroom = bytes.len().min(file.len() - from);
+        bytes[..headroom].copy_from_slice(&file[from..from + headroom]);
+        Ok(headroom)
     }
 }
 

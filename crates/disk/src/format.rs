@@ -108,7 +108,10 @@ impl Format {
         if identities.has_transitions() || principals.iter().any(has_credits) {
             return Self::Six;
         }
-        if identities.shelves().iter().any(|shelf| account_attribute(&shelf.attribute).is_some())
+        if identities
+            .identity_indexes()
+            .iter()
+            .any(|identity_index| account_attribute(&identity_index.attribute).is_some())
             || overrides.oldest_first().any(|stored| stored.record.layer > 0)
         {
             return Self::Five;

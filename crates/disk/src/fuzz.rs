@@ -9,7 +9,7 @@ use tollkeeper_engine::session::RequestId;
 use tollkeeper_engine::state::State;
 use tollkeeper_engine::table::{Stamp, SweepCursor, Table};
 use tollkeeper_engine::time::{Now, SECOND, Timestamp, UtcTime};
-use tollkeeper_policy::{EXAMPLES, OperatorChange, OverrideBook, Policy};
+use tollkeeper_policy::{EXAMPLES, OperatorChange, OverrideIndex, Policy};
 
 use crc32c::{crc32c, crc32c_append};
 
@@ -155,7 +155,7 @@ fn correct_changes(bytes: &mut [u8], with_offsets: bool) {
 fn apply(change: &OperatorChange) {
     thread_local!(static POLICY: Policy = Policy::compile(&EXAMPLES, &SEED).expect("the examples"));
     POLICY.with(|policy| match change {
-        OperatorChange::SetOverride(record) => drop(OverrideBook::default().set(record, policy)),
+        OperatorChange::SetOverride(record) => drop(OverrideIndex::default().set(record, policy)),
         OperatorChange::Batch(changes) => changes.iter().for_each(apply),
         OperatorChange::SetCounters(set) => {
             let (table, mut readings) = (Table::new(100, &SEED), Vec::new());

@@ -24,7 +24,7 @@ const PAUSE: Duration = Duration::from_millis(10);
 const FILES_MAX: usize = 16;
 
 /// Files wait only while their disk has this many times their size free, so no write fails for them.
-const ROOM_FACTOR: u64 = 8;
+const CAPACITY_FACTOR: u64 = 8;
 
 /// While there are any, a thread shortens the first.
 static WAITING: Mutex<VecDeque<Arc<RemovedFile>>> = Mutex::new(VecDeque::new());
@@ -88,15 +88,15 @@ fn shorten(removed: &RemovedFile) -> io::Result<()> {
 }
 
 fn may_shorten(file: &File) -> bool {
-    has_room(file) && is_only_use(file)
+    has_capacity(file) && is_only_use(file)
 }
 
-fn has_room(file: &File) -> bool {
+fn has_capacity(file: &File) -> bool {
     let (Ok(metadata), Ok(disk)) = (file.metadata(), rustix::fs::fstatvfs(file)) else {
         return false;
     };
     let bytes = metadata.len().max(waiting_bytes(metadata.dev()));
-    disk.f_bavail.saturating_mul(disk.f_frsize) / ROOM_FACTOR >= bytes
+    disk.f_bavail.saturating_mul(disk.f_frsize) / CAPACITY_FACTOR >= bytes
 }
 
 /// Whether nobody else has this file open, in any process. Linux grants a lease only then.

@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 
 use tollkeeper_engine::charge::{Charge, LimitId};
 use tollkeeper_engine::decision::Verdict;
-use tollkeeper_engine::dose::tiered;
 use tollkeeper_engine::key::{KeySpace, Seed};
 use tollkeeper_engine::kinds::{Boundaries, Period};
 use tollkeeper_engine::permit::PermitId;
@@ -16,6 +15,7 @@ use tollkeeper_engine::quota::{Align, Kind, Quota};
 use tollkeeper_engine::session::{Done, GivenPermit, RequestId, Sessions};
 use tollkeeper_engine::state::{Contents, State};
 use tollkeeper_engine::table::{Stamp, Table};
+use tollkeeper_engine::test_effort::tiered;
 use tollkeeper_engine::time::{Nanos, Now, SECOND, Timestamp, UtcTime};
 
 use super::data_directory::{DataDirectory, Restore};

@@ -5,7 +5,7 @@
 
 /// Which totals the memory as a whole has room for. The variants are in the order of rising need.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum TotalsRoom {
+pub enum TotalsHeadroom {
     /// Those of new customers too.
     #[default]
     Any,
@@ -19,7 +19,7 @@ pub enum TotalsRoom {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Allowance {
     /// How full the memory is.
-    pub totals: TotalsRoom,
+    pub totals: TotalsHeadroom,
     /// The most bytes of the state, of which totals and ids each have a part. 0: no part is nearly full.
     pub max: u64,
     /// Whether the command is for an account that an operator has recorded.
@@ -30,8 +30,12 @@ pub struct Allowance {
 
 impl Allowance {
     /// No new total.
-    pub const NONE: Self =
-        Self { totals: TotalsRoom::None, max: 0, is_for_account: false, may_be_for_account: false };
+    pub const NONE: Self = Self {
+        totals: TotalsHeadroom::None,
+        max: 0,
+        is_for_account: false,
+        may_be_for_account: false,
+    };
 
     /// The bytes that fit into so many percent of the maximum. They count twice, because a snapshot may
     /// need a copy.

@@ -3,7 +3,7 @@
 use super::key::Key;
 use super::kinds::Fill;
 use super::quota::{Kind, Quota};
-use super::turn::Patience;
+use super::turn::MaxDelay;
 
 pub use super::amend::{Amend, PastCharge};
 
@@ -77,7 +77,7 @@ pub enum ChargeOn {
     /// debt. A check passes if one unit was left before it.
     Debt,
     /// Requests that are allowed, now or once they have waited for [their turn](super::turn).
-    Turn(Patience),
+    Turn(MaxDelay),
     /// None. It occurs only in a report, which then empties the counter.
     Clear,
     /// Requests that are allowed, if this is the first link of its chain with room for them.
@@ -122,8 +122,8 @@ impl ChargeOn {
 
     /// How long a request may wait.
     #[inline]
-    pub const fn patience(self) -> Patience {
-        if let Self::Turn(patience) = self { patience } else { Patience::NONE }
+    pub const fn max_delay(self) -> MaxDelay {
+        if let Self::Turn(max_delay) = self { max_delay } else { MaxDelay::NONE }
     }
 }
 

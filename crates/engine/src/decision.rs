@@ -7,7 +7,7 @@ use super::kinds::{Fill, NextUnit};
 use super::permit::Permit;
 use super::quota::Quota;
 use super::time::{Nanos, Now};
-use super::turn::Patience;
+use super::turn::MaxDelay;
 
 /// Whether a request may pass.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -78,7 +78,7 @@ pub struct Reading {
     /// Whether this limit decides.
     pub effect: Effect,
     /// How long the request may wait for its turn at this limit.
-    pub patience: Patience,
+    pub max_delay: MaxDelay,
 }
 
 impl Reading {
@@ -138,7 +138,7 @@ impl Reading {
             // The same as below, but quicker. During an attack, most checks end here.
             (Quota::Bucket(bucket), Fill::Bucket { backlog }) if self.cost <= bucket.burst() => {
                 let wait = bucket.fits_after(backlog, self.cost).get();
-                Retry::After(Nanos::new(wait.saturating_sub(self.patience.span().get())))
+                Retry::After(Nanos::new(wait.saturating_sub(self.max_delay.span().get())))
             }
             _ => self.wait(),
         }
@@ -161,19 +161,19 @@ impl Reading {
 
     /// How long this limit delays a request, if the counter was read before the charge.
     pub fn turn(&self) -> Nanos {
-        if self.patience == Patience::NONE || self.effect == Effect::Shadow || self.cost == 0 {
+        if self.max_delay == MaxDelay::NONE || self.effect == Effect::Shadow || self.cost == 0 {
             return Nanos::ZERO;
         }
-        self.patience.wait(&self.quota, self.fill, self.cost).unwrap_or_default()
+        self.max_delay.wait(&self.quota, self.fill, self.cost).unwrap_or_default()
     }
 
     /// The delay of a request that was charged before and comes again. Its own turn is not known any
     /// more, so it gets that of the last request in the queue, which is no earlier.
     pub(super) fn last_turn(&self) -> Nanos {
-        if self.patience == Patience::NONE || self.effect == Effect::Shadow || self.cost == 0 {
+        if self.max_delay == MaxDelay::NONE || self.effect == Effect::Shadow || self.cost == 0 {
             return Nanos::ZERO;
         }
-        self.quota.fits_after(self.fill, 0).unwrap_or_default().min(self.patience.span())
+        self.quota.fits_after(self.fill, 0).unwrap_or_default().min(self.max_delay.span())
     }
 
     /// When one more unit is available.
@@ -266,7 +266,7 @@ fn first_least_share(readings: &[Reading]) -> Option<usize> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     /// Operator: the table or the limit has as many counters as it may have, and this key is new.
-    #[error("{}", lack_of_room(*.limit, *.keys_max))]
+    #[error("{}", lack_of_capacity(*.limit, *.keys_max))]
     TableFull {
         /// Whose cap was reached. `None`: the table's own.
         limit: Option<LimitId>,
@@ -323,7 +323,7 @@ pub enum Refusal {
     },
 }
 
-fn lack_of_room(limit: Option<LimitId>, keys_max: u64) -> impl fmt::Display {
+fn lack_of_capacity(limit: Option<LimitId>, keys_max: u64) -> impl fmt::Display {
     let full = if limit.is_some() { "limit" } else { "table" };
     fmt::from_fn(move |f| match keys_max {
         0 => write!(f, "the request needs memory, and the server has reached its --max-memory"),

@@ -9,7 +9,7 @@ use alloc::vec::Vec;
 use core::mem::take;
 
 use super::adjustment::Adjusted;
-use super::allowance::{Allowance, TotalsRoom};
+use super::allowance::{Allowance, TotalsHeadroom};
 use super::charge::Charge;
 use super::decision::{Decision, Reading};
 use super::memory::Waits;
@@ -24,10 +24,10 @@ pub const COMMANDS_MAX: usize = 4096;
 
 /// Places after all commands. A leader states an [`Allowance`] as a refusal at one of them, with its maximum in
 /// place of that of keys. 0.3.0 knows the first two, and no maximum.
-pub const PLACES_OF_ALLOWANCE: [(usize, TotalsRoom); 3] = [
-    (COMMANDS_MAX, TotalsRoom::Known),
-    (COMMANDS_MAX + 1, TotalsRoom::None),
-    (COMMANDS_MAX + 2, TotalsRoom::Any),
+pub const PLACES_OF_ALLOWANCE: [(usize, TotalsHeadroom); 3] = [
+    (COMMANDS_MAX, TotalsHeadroom::Known),
+    (COMMANDS_MAX + 1, TotalsHeadroom::None),
+    (COMMANDS_MAX + 2, TotalsHeadroom::Any),
 ];
 
 /// Stands for the version of the policy in a group that means the same under every policy.
@@ -229,7 +229,7 @@ impl Undecided {
 
 /// What a node expects of the log, judging by the groups that wait for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outlook {
+pub enum LogHealth {
     /// It will answer in time.
     Well,
     /// It will not answer before the caller gives up.

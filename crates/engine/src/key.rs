@@ -179,13 +179,13 @@ fn hash<'a>(seed: &Seed, parts: impl IntoIterator<Item = &'a [u8]>) -> Key {
     let mut len = 0;
     let mut parts = parts.into_iter();
     while let Some(part) = parts.next() {
-        let Some(room) = short.get_mut(len..len + 4 + part.len()) else {
+        let Some(headroom) = short.get_mut(len..len + 4 + part.len()) else {
             return hash_long(seed, &short[..len], part, parts);
         };
-        let (length, room) = room.split_at_mut(4);
+        let (length, headroom) = headroom.split_at_mut(4);
         // A part is much shorter than 4 GiB: values have at most a kilobyte.
         length.copy_from_slice(&(part.len() as u32).to_le_bytes());
-        copy_short(room, part);
+        copy_short(headroom, part);
         len += 4 + part.len();
     }
     finish(seed, &short[..len])

@@ -71,7 +71,7 @@ pub mod local;
 pub mod hex;
 
 #[cfg(any(test, feature = "testing"))]
-pub mod dose;
+pub mod test_effort;
 
 #[cfg(any(test, feature = "testing"))]
 pub mod fuzzing;

@@ -21,7 +21,7 @@ use super::time::{Nanos, Timestamp};
 
 use order::{EvictionRank, Order};
 
-pub use text_ids::{IdFigures, IdLifetimes, SavedTextIds, TextId, TextIds};
+pub use text_ids::{IdLifetimes, IdStats, SavedTextIds, TextId, TextIds};
 
 /// How many numbers of a session are remembered: the highest and those just below it.
 pub const WINDOW: u64 = 1024;
@@ -93,7 +93,7 @@ pub enum SessionError {
     Reused,
     /// Operator: the ids of adjustments have taken their memory.
     #[error("there is no memory for the id of another adjustment; nothing was changed")]
-    NoRoom,
+    NoCapacity,
     /// Operator: a correction is older than the ids that are remembered.
     #[error("the request id is no longer remembered")]
     Forgotten,
@@ -319,7 +319,7 @@ impl Sessions {
     /// address of a client.
     pub fn open(&mut self, owner: u64, now: Timestamp) -> u64 {
         if self.sessions.len() >= self.sessions_max {
-            self.make_room(now);
+            self.free_capacity(now);
         }
         // A snapshot may say that there were as many as there are numbers.
         self.opened = self.opened.wrapping_add(1);
@@ -333,7 +333,7 @@ impl Sessions {
     /// owner with the most. So whoever opens too many only loses sessions of its own.
     ///
     /// All nodes of a cluster must remove the same sessions, also nodes of other versions.
-    fn make_room(&mut self, now: Timestamp) {
+    fn free_capacity(&mut self, now: Timestamp) {
         while let Some(name) = self.order.idle(IDLE, now) {
             self.remove_if_in_place(name);
         }
@@ -509,7 +509,7 @@ mod tests {
     }
 
     #[test]
-    fn idle_sessions_make_room_first() {
+    fn idle_sessions_make_capacity_first() {
         let mut sessions = Sessions::new(&Seed::new([1; 16]));
         let names: BTreeSet<u64> = (0..SESSIONS_MAX).map(|_| sessions.open(7, at(1))).collect();
         assert_eq!(names.len(), SESSIONS_MAX);

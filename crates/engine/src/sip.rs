@@ -95,12 +95,12 @@ mod tests {
     use proptest::prelude::*;
     use siphasher::sip128::SipHasher13;
 
-    use crate::dose::dose;
+    use crate::test_effort::test_effort;
 
     use super::*;
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(dose(1_000, 10_000)))]
+        #![proptest_config(ProptestConfig::with_cases(test_effort(1_000, 10_000)))]
 
         #[test]
         fn equals_the_siphasher_crate(

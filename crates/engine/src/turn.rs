@@ -15,16 +15,16 @@ use super::time::Nanos;
 /// The longest that a request may wait for its turn, in whole milliseconds. It takes three bytes, so
 /// that charges and readings are no larger for it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Patience([u8; 3]);
+pub struct MaxDelay([u8; 3]);
 
-impl Patience {
+impl MaxDelay {
     /// The request cannot wait.
     pub const NONE: Self = Self([0; 3]);
 
     /// The most patience.
     pub const MAX: Nanos = Nanos::from_secs(600);
 
-    /// This span, rounded down, and at most [`Patience::MAX`].
+    /// This span, rounded down, and at most [`MaxDelay::MAX`].
     pub fn of(span: Nanos) -> Self {
         let [low, middle, high, ..] = (span.min(Self::MAX).get() / 1_000_000).to_le_bytes();
         Self([low, middle, high])

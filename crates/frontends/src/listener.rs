@@ -61,7 +61,7 @@ const STRANGERS_SHARE: u64 = 4;
 const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// How often a connection that has done its handshake looks for room.
-const ROOM_PAUSE: Duration = Duration::from_millis(10);
+const CAPACITY_PAUSE: Duration = Duration::from_millis(10);
 
 /// How long a client that is turned away has to read why. One of HTTP/1 has as long to begin its
 /// request, and then to end its head.
@@ -277,7 +277,7 @@ impl Listener {
             let accept = async {
                 let descriptor = Arc::clone(&entering).acquire_owned().await;
                 if waits {
-                    self.entrance.connections.has_room().await;
+                    self.entrance.connections.has_capacity().await;
                 }
                 let (stream, mut peer) = listener.accept().await?;
                 // On `[::]`, clients of IPv4 would have addresses such as `::ffff:10.0.0.1`.
@@ -361,7 +361,7 @@ impl Entrance {
                 reporter.report(cause, &detail);
                 return refuse(stream, &message, || {}).await;
             }
-            sleep(ROOM_PAUSE).await;
+            sleep(CAPACITY_PAUSE).await;
         }
     }
 

@@ -75,10 +75,10 @@ impl Loan {
         }
     }
 
-    /// How many bytes the next read may take, if the connection has room for `room`.
+    /// How many bytes the next read may take, if the connection has room for `headroom`.
     #[inline]
-    pub(super) fn read_max(&self, room: usize) -> usize {
-        if self.reporter.is_short() { room.min(SHORT_READ_BYTES) } else { room }
+    pub(super) fn read_max(&self, headroom: usize) -> usize {
+        if self.reporter.is_short() { headroom.min(SHORT_READ_BYTES) } else { headroom }
     }
 
     fn change(&mut self, bytes: usize) -> bool {

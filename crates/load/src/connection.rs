@@ -89,11 +89,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin, P: LoadProtocol> LoadConnection<S, P> {
                 self.stream.flush().await?;
                 self.out.clear();
             }
-            let (has_room, is_waiting) =
+            let (has_capacity, is_waiting) =
                 (!self.free.is_empty(), self.free.len() < self.due_at.len());
             tokio::select! {
                 biased;
-                Some(due_at) = run.pacer.take(), if has_room => self.push_check(due_at),
+                Some(due_at) = run.pacer.take(), if has_capacity => self.push_check(due_at),
                 read = self.stream.read_buf(&mut self.input), if is_waiting => {
                     if read? == 0 {
                         return Err(io::ErrorKind::UnexpectedEof.into());

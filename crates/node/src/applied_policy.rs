@@ -11,7 +11,7 @@ use tollkeeper_engine::key::Seed;
 use tollkeeper_platform::clock;
 use tollkeeper_platform::logging;
 use tollkeeper_policy::{ChangeResult, LoadErrors, OutOfNumbers, Policy};
-use tollkeeper_service::{NoRoom, ReplaceError, Service, check_balances, lock};
+use tollkeeper_service::{NoCapacity, ReplaceError, Service, check_balances, lock};
 
 use super::StartError;
 use super::cluster::host::PolicySources;
@@ -63,7 +63,7 @@ pub(super) enum NotApplied {
     #[error("cannot change {FILE_NAME} in the data directory: {0}")]
     Disk(#[from] io::Error),
     #[error("{0}")]
-    NoRoom(NoRoom),
+    NoCapacity(NoCapacity),
 }
 
 impl AppliedPolicy {
@@ -129,8 +129,8 @@ impl AppliedPolicy {
         origin: String,
         files: Vec<(String, String)>,
     ) -> Result<u64, NotApplied> {
-        if service.change_queue().waits_for_room() {
-            return Err(NotApplied::NoRoom(NoRoom::OnDisk));
+        if service.change_queue().waits_for_capacity() {
+            return Err(NotApplied::NoCapacity(NoCapacity::OnDisk));
         }
         let mut own = lock(&self.own);
         let policy = service.compile_policy(&files).map_err(NotApplied::Invalid)?;

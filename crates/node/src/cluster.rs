@@ -200,7 +200,7 @@ fn start_member(
         }
         error => error.into(),
     })?;
-    setup.memory.expect_room(&home)?;
+    setup.memory.expect_capacity(&home)?;
     let identity = home.identity();
     let connections_max = setup.open_files.connections_max;
     let host = Arc::new(ServiceHost::empty(identity, config.keys_max, connections_max)?);

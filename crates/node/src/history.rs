@@ -23,8 +23,8 @@ use tollkeeper_engine::totals::{Cause, Concerned, Gap, Span, seconds_of};
 use tollkeeper_platform::clock::SystemClock;
 use tollkeeper_platform::logging;
 use tollkeeper_service::Service;
-use tollkeeper_service::observe::episodes::{
-    Asked, HistoryAnswer, HistoryQuestion, NamedCause, Pending, Sums,
+use tollkeeper_service::observe::denial_spans::{
+    Asked, HistoryAnswer, NamedCause, Pending, StoreQuery, Sums,
 };
 
 use crate::config::Config;
@@ -124,23 +124,23 @@ impl History {
     /// Starts the thread, if the node keeps denials, or has kept some that may have to be erased.
     pub(super) fn start(config: &Config, service: &Arc<Service>) -> Option<Self> {
         let path = config.data.as_deref()?.join(FOLDER).join("denials.sqlite");
-        let questions = match config.history_days {
-            0 if path.exists() => service.episodes().take_questions(),
+        let queries = match config.history_days {
+            0 if path.exists() => service.denial_spans().take_queries(),
             0 => return None,
-            _ => service.episodes().subscribe(),
+            _ => service.denial_spans().subscribe(),
         };
         let keeper = Keeper {
             service: Arc::clone(service),
             path,
             bounds: Bounds { days: config.history_days, bytes: config.history_bytes_max },
             store: None,
-            pending: Pending::new(service.memory_figures().budget),
+            pending: Pending::new(service.memory_stats().budget),
             unwritten: BTreeMap::new(),
         };
         let stops = Arc::new(AtomicBool::new(false));
         let stopped = Arc::clone(&stops);
         let thread = std::thread::Builder::new().name("history".to_owned());
-        let thread = thread.spawn(move || keeper.run(&questions, &stopped));
+        let thread = thread.spawn(move || keeper.run(&queries, &stopped));
         let thread = thread.inspect_err(|error| logging::error!(%error, "cannot keep denials"));
         Some(Self { stops, thread: thread.ok()? })
     }
@@ -153,23 +153,23 @@ impl History {
 }
 
 impl Keeper {
-    fn run(mut self, questions: &Receiver<Asked>, stops: &AtomicBool) {
+    fn run(mut self, queries: &Receiver<Asked>, stops: &AtomicBool) {
         let mut write_at = 0;
         while !stops.load(Ordering::Acquire) {
-            let asked = questions.recv_timeout(LOOK_EVERY).ok();
+            let asked = queries.recv_timeout(LOOK_EVERY).ok();
             let is_due = asked.is_some() || SystemClock::raw() >= write_at;
-            self.service.collect_episodes(&mut self.pending, is_due);
+            self.service.collect_denial_spans(&mut self.pending, is_due);
             if is_due || self.pending.is_urgent() {
                 self.write();
             }
             if is_due {
                 write_at = SystemClock::raw() + WRITE_EVERY_NANOS;
             }
-            if let Some((question, reply)) = asked.filter(|(_, reply)| !reply.is_closed()) {
-                let _ = reply.send(self.answer(&question));
+            if let Some((query, reply)) = asked.filter(|(_, reply)| !reply.is_closed()) {
+                let _ = reply.send(self.answer(&query));
             }
         }
-        self.service.collect_episodes(&mut self.pending, true);
+        self.service.collect_denial_spans(&mut self.pending, true);
         self.write();
     }
 
@@ -177,30 +177,30 @@ impl Keeper {
         if self.bounds.days == 0 {
             return;
         }
-        let (episodes, mut sums) = self.pending.take();
+        let (denial_spans, mut sums) = self.pending.take();
         for (cause, lost) in core::mem::take(&mut self.unwritten) {
             let known = sums.entry(cause).or_default();
             (known.denials, known.dropped) =
                 (known.denials + lost.denials, known.dropped + lost.dropped);
         }
         let now = seconds_of(self.service.now().utc);
-        if self.with_store(|store| store.write(&episodes, &sums, now)).is_err() {
+        if self.with_store(|store| store.write(&denial_spans, &sums, now)).is_err() {
             sums.values_mut().for_each(|sums| sums.dropped = sums.denials);
             self.unwritten = sums.into_iter().rev().take(UNWRITTEN_MAX).collect();
         }
     }
 
-    fn answer(&mut self, question: &HistoryQuestion) -> HistoryAnswer {
-        let has_to_erase = matches!(question, HistoryQuestion::Erase(..)) && self.path.exists();
+    fn answer(&mut self, query: &StoreQuery) -> HistoryAnswer {
+        let has_to_erase = matches!(query, StoreQuery::Erase(..)) && self.path.exists();
         if self.bounds.days == 0 && !has_to_erase {
             return HistoryAnswer::Off;
         }
-        let answer = self.with_store(|store| match question {
-            HistoryQuestion::Episodes(selection) => {
-                store.episodes(selection).map(HistoryAnswer::Episodes)
+        let answer = self.with_store(|store| match query {
+            StoreQuery::DenialSpans(selection) => {
+                store.denial_spans(selection).map(HistoryAnswer::DenialSpans)
             }
-            HistoryQuestion::Sums(hour, step) => store.sums(*hour, *step).map(HistoryAnswer::Sums),
-            HistoryQuestion::Erase(api, whom) => store.erase(api, whom).map(HistoryAnswer::Erased),
+            StoreQuery::Sums(hour, step) => store.sums(*hour, *step).map(HistoryAnswer::Sums),
+            StoreQuery::Erase(api, whom) => store.erase(api, whom).map(HistoryAnswer::Erased),
         });
         answer.unwrap_or_else(|error| HistoryAnswer::Unavailable(error.to_string()))
     }
@@ -221,10 +221,10 @@ impl Keeper {
                 .and_then(|()| self.with_open_store(&work));
         }
         let failure = done.as_ref().err().map(|error| format!("denials are not kept: {error}"));
-        if let (Some(failure), None) = (&failure, self.service.episodes().failure()) {
+        if let (Some(failure), None) = (&failure, self.service.denial_spans().failure()) {
             logging::error!(file = %self.path.display(), "{failure}");
         }
-        self.service.episodes().set_failure(failure);
+        self.service.denial_spans().set_failure(failure);
         done
     }
 

@@ -69,7 +69,7 @@ pub use tollkeeper_disk::Restore;
 use applied_policy::AppliedPolicy;
 use certificates::Setup;
 use change_writer::ChangeWriter;
-use cluster::legacy::format_2::{upgrade, upgrade_if_room};
+use cluster::legacy::format_2::{upgrade, upgrade_if_capacity};
 use history::History;
 use restore::Restored;
 use signals::{ShutdownSignals, signals_of};
@@ -252,7 +252,7 @@ pub fn run(config: &Config, restore: Restore, ready: fn(&str)) -> Result<(), Sta
         return run_in_cluster(&setup, cluster, restore, ready);
     }
     if let Some(data) = &config.data {
-        upgrade_if_room(data, config.policy.as_deref())?;
+        upgrade_if_capacity(data, config.policy.as_deref())?;
         cluster::expect_alone(data)?;
     }
     // Both times go on from this reading. Otherwise wall time would skip the time of the restore.
@@ -272,7 +272,7 @@ pub fn run(config: &Config, restore: Restore, ready: fn(&str)) -> Result<(), Sta
     let mut own = load_policy(config.policy.as_deref(), &seed)?;
     let applied = Arc::new(AppliedPolicy::open(config.data.as_deref(), &mut own, &seed)?);
     let (policy, origin) = own;
-    home.as_ref().map(|home| setup.memory.expect_room(home)).transpose()?;
+    home.as_ref().map(|home| setup.memory.expect_capacity(home)).transpose()?;
     let state = State::new(config.keys_max, &seed);
     let restored = home.as_mut().map(|home| restore::restore(home, restore, &policy, &state, wall));
     let mut restored = restored.transpose()?.unwrap_or_default();
@@ -477,13 +477,13 @@ fn start_savers(
 ) -> Result<(Snapshotter, ChangeWriter), StartError> {
     let failed = |what| move |source| StartError::System { what, source };
     let data = config.data.clone();
-    let on_room = Box::new(move || data.iter().for_each(|data| history::note_running(data)));
+    let on_capacity = Box::new(move || data.iter().for_each(|data| history::note_running(data)));
     let writer =
-        ChangeWriter::start(home.change_file(), service, restored.last, restored.sets, on_room)
+        ChangeWriter::start(home.change_file(), service, restored.last, restored.sets, on_capacity)
             .map_err(failed("file of operator changes"))?;
     let snapshotter = Snapshotter::start(home, service, config.snapshot_interval)
         .map_err(failed("thread for snapshots"))?;
-    if service.change_queue().waits_for_room() {
+    if service.change_queue().waits_for_capacity() {
         // Its failure shows in the metrics, also while no request arrives.
         drop(service.request_snapshot());
     }

@@ -125,7 +125,10 @@ impl Budget {
     ///
     /// # Errors
     /// The system would end the node.
-    pub(super) fn expect_room(&self, home: &DataDirectory<Directory>) -> Result<(), StartError> {
+    pub(super) fn expect_capacity(
+        &self,
+        home: &DataDirectory<Directory>,
+    ) -> Result<(), StartError> {
         let (Some(limit), Some(number)) = (&self.ceiling, home.last()) else { return Ok(()) };
         // No counter takes eight times as much in memory, and most starts need not read the file twice.
         let bytes = std::fs::metadata(home.path_of(number)).map_or(0, |file| file.len());

@@ -24,7 +24,7 @@ const IDLE_AFTER: u32 = 10;
 const CLEAR_PAUSE: Duration = Duration::from_millis(1);
 
 /// Much room is room for this many more counters, on any limit.
-const ROOM_KEYS: u64 = 200_000;
+const CAPACITY_KEYS: u64 = 200_000;
 
 /// A step uses a time that is this much earlier than now. A batch of checks uses the time at which it
 /// began, and no batch takes this long.
@@ -57,7 +57,7 @@ pub(super) async fn run(service: Arc<Service>) {
         let found = Some((service.cells().sum(|worker| &worker.requests), last_entry, size));
         let is_same = std::mem::replace(&mut seen, found) == found;
         unchanged = if is_same { unchanged.saturating_add(1) } else { 0 };
-        let is_urgent = keys > 0 && !state.table().surely_has_room(ROOM_KEYS)
+        let is_urgent = keys > 0 && !state.table().surely_has_capacity(CAPACITY_KEYS)
             || state.table().is_tight() && unchanged < IDLE_AFTER
             || state.table().is_shrinking()
             || last_entry.is_none() && state.reservations().kept() > 0;

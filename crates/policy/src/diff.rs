@@ -39,7 +39,7 @@ pub struct Change {
     /// The settings that differ, or all if it is new or gone.
     pub details: Vec<String>,
     /// What happens to the counters of a limit. `None` if there are none.
-    pub counters: Option<CounterFate>,
+    pub counters: Option<CounterEffect>,
 }
 
 /// Whether something is new, gone or different.
@@ -55,7 +55,7 @@ pub enum ChangeSort {
 
 /// What happens to the counters of a limit.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum CounterFate {
+pub enum CounterEffect {
     /// They go on.
     Kept,
     /// They start anew.
@@ -67,7 +67,7 @@ pub enum CounterFate {
     Gone,
 }
 
-impl fmt::Display for CounterFate {
+impl fmt::Display for CounterEffect {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Kept => f.write_str("usage is kept"),
@@ -171,8 +171,14 @@ fn compare(
     let mut class_changes = Vec::new();
     for entry in new {
         let Some(index) = unpaired.get_mut(&id(entry)).and_then(VecDeque::pop_front) else {
-            let fate = fate(&[], &entry.windows);
-            changes.push(change(api, entry, ChangeSort::Added, phrases(entry, &classes), fate));
+            let counter_effect = counter_effect(&[], &entry.windows);
+            changes.push(change(
+                api,
+                entry,
+                ChangeSort::Added,
+                phrases(entry, &classes),
+                counter_effect,
+            ));
             continue;
         };
         let before = &old[index];
@@ -182,22 +188,22 @@ fn compare(
         let settings = before.settings.iter().zip(&entry.settings);
         let mut details: Vec<String> =
             settings.filter_map(|(old, new)| difference(old, new)).collect();
-        let mut fate = fate(&before.windows, &entry.windows);
+        let mut counter_effect = counter_effect(&before.windows, &entry.windows);
         if let (
             Some(handles),
             [old, ..],
             [new, ..],
-            Some(CounterFate::Kept | CounterFate::Partly(_)),
-        ) = (handles, &*before.windows, &*entry.windows, &fate)
+            Some(CounterEffect::Kept | CounterEffect::Partly(_)),
+        ) = (handles, &*before.windows, &*entry.windows, &counter_effect)
         {
             let mut keys = changed_keys(handles, old, new);
             keys.extend(changed_defaults(handles.0, handles.1, new));
-            if !keys.is_empty() && fate == Some(CounterFate::Kept) {
-                fate = Some(CounterFate::Partly(Vec::new()));
+            if !keys.is_empty() && counter_effect == Some(CounterEffect::Kept) {
+                counter_effect = Some(CounterEffect::Partly(Vec::new()));
             }
             details.extend(keys);
         }
-        if details.is_empty() && fate == Some(CounterFate::New(Kind::Prepaid)) {
+        if details.is_empty() && counter_effect == Some(CounterEffect::New(Kind::Prepaid)) {
             details.push("an attribute in `per` is read in another way".to_owned());
         }
         details.extend(moved_totals(&before.windows, &entry.windows));
@@ -205,7 +211,7 @@ fn compare(
             if entry.section == PageSection::Class {
                 class_changes.push(changes.len());
             }
-            changes.push(change(api, entry, ChangeSort::Changed, details, fate));
+            changes.push(change(api, entry, ChangeSort::Changed, details, counter_effect));
         }
     }
     if !rules.is_sorted() {
@@ -222,8 +228,14 @@ fn compare(
     let mut gone: Vec<usize> = unpaired.into_values().flatten().collect();
     gone.sort_unstable();
     for entry in gone.into_iter().map(|index| &old[index]) {
-        let fate = fate(&entry.windows, &[]);
-        changes.push(change(api, entry, ChangeSort::Removed, phrases(entry, &classes), fate));
+        let counter_effect = counter_effect(&entry.windows, &[]);
+        changes.push(change(
+            api,
+            entry,
+            ChangeSort::Removed,
+            phrases(entry, &classes),
+            counter_effect,
+        ));
     }
     if !class_changes.is_empty() {
         let users = users_of_classes(new);
@@ -233,7 +245,7 @@ fn compare(
             change.details.push(format!("used by {}", users.join(", ")));
             // A limit keeps its counters if its routes change.
             let limits = users.iter().any(|user| user.starts_with(PageSection::Limit.name()));
-            change.counters = limits.then_some(CounterFate::Kept);
+            change.counters = limits.then_some(CounterEffect::Kept);
         }
     }
 }
@@ -243,7 +255,7 @@ fn change(
     entry: &PageEntry<'_>,
     sort: ChangeSort,
     details: Vec<String>,
-    counters: Option<CounterFate>,
+    counters: Option<CounterEffect>,
 ) -> Change {
     let (api, what) = (api.to_owned(), entry.section.name());
     Change { api, what, name: entry.name.clone(), sort, details, counters }
@@ -275,16 +287,16 @@ fn users_of_classes<'a>(entries: &'a [PageEntry<'_>]) -> HashMap<&'a str, Vec<St
 }
 
 /// What happens to the counters of a limit that had the windows `old`, and has the windows `new`.
-fn fate(old: &[&Limit], new: &[&Limit]) -> Option<CounterFate> {
+fn counter_effect(old: &[&Limit], new: &[&Limit]) -> Option<CounterEffect> {
     let is_fresh = |new: &&&Limit| !old.iter().any(|old| new.has_counters_of(old));
     let fresh: Vec<&&Limit> = new.iter().filter(is_fresh).collect();
     match new.first() {
-        None => (!old.is_empty()).then_some(CounterFate::Gone),
-        Some(_) if fresh.is_empty() => Some(CounterFate::Kept),
-        Some(limit) if fresh.len() == new.len() => Some(CounterFate::New(limit.kind())),
+        None => (!old.is_empty()).then_some(CounterEffect::Gone),
+        Some(_) if fresh.is_empty() => Some(CounterEffect::Kept),
+        Some(limit) if fresh.len() == new.len() => Some(CounterEffect::New(limit.kind())),
         Some(_) => {
             let windows = fresh.iter().map(|limit| limit.window.to_string());
-            Some(CounterFate::Partly(windows.collect()))
+            Some(CounterEffect::Partly(windows.collect()))
         }
     }
 }

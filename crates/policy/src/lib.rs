@@ -45,7 +45,7 @@ mod describe;
 mod diff;
 mod numbers;
 mod operator_change;
-mod override_book;
+mod override_index;
 mod override_records;
 mod page;
 mod principals;
@@ -81,7 +81,7 @@ pub use compile::overrides::OverrideText;
 pub use compiled::{BUILT_IN, LimitInfo, Policy, Source, version_text};
 pub use datetime::month::Month;
 pub use datetime::{format_time, parse_time};
-pub use diff::{Change, ChangeSort, CounterFate, diff, render_changes};
+pub use diff::{Change, ChangeSort, CounterEffect, diff, render_changes};
 #[cfg(any(test, feature = "testing"))]
 pub use examples::EXAMPLES;
 pub use legacy::names::WindowChange;
@@ -89,7 +89,7 @@ pub use numbers::{NumberedName, Numbers, OutOfNumbers, RuleNumbers};
 pub use operator_change::{
     ChangeResult, CreditOrders, OperatorChange, OperatorRecords, SetCounter, SetCounters, batches,
 };
-pub use override_book::OverrideBook;
+pub use override_index::OverrideIndex;
 pub use override_records::{
     OverrideId, OverrideRecord, OverrideRecords, StoredOverride, layer_id, override_id,
 };
@@ -104,8 +104,9 @@ pub use runtime::charge::Context;
 pub use runtime::explain::{AnswerExplanation, Applicability, Explanation, LimitExplanation};
 pub use runtime::handle::{AttributeSlot, Handle, Need, Rule, SlotUse};
 pub use runtime::identities::{
-    ACCOUNT, Account, AccountRef, Identities, Identity, IdentityHasher, Shelf, account_attribute,
-    is_about_accounts, is_null, is_placeholder, is_transition, of_account, short_hash,
+    ACCOUNT, Account, AccountRef, Identities, Identity, IdentityHasher, IdentityIndex,
+    account_attribute, is_about_accounts, is_null, is_placeholder, is_transition, of_account,
+    short_hash,
 };
 pub use runtime::limit::{Limit, UnfitValue};
 pub use runtime::name::{NAME_VALUE_BYTES_MAX, name_attributes, name_has};

@@ -14,7 +14,7 @@ use super::maxima::VALUE_BYTES_MAX;
 use super::runtime::handle::Handle;
 use super::runtime::limit::Limit;
 use super::runtime::reply::ReplyHeader;
-use super::runtime::template::{Figure, Placeholder, ShownLimit, Template, TemplatePart};
+use super::runtime::template::{Placeholder, Quantity, ShownLimit, Template, TemplatePart};
 use super::text::amount::format_duration;
 use super::text::document::{
     ApiText, ClassText, EnvoyText, LimitText, MatchText, PartText, REQUESTS, RuleText,
@@ -529,15 +529,15 @@ impl Templates<'_> {
             TemplatePart::Value { placeholder, place: _ } => placeholder,
         };
         let text = match *placeholder {
-            Placeholder::Limit(shown, figure) => {
+            Placeholder::Limit(shown, quantity) => {
                 let limit = self.shown(shown);
-                match figure {
-                    Figure::Name => format!("{limit}.name"),
-                    Figure::Window => format!("{limit}.window"),
-                    Figure::Field(field) | Figure::Integer(field) => {
+                match quantity {
+                    Quantity::Name => format!("{limit}.name"),
+                    Quantity::Window => format!("{limit}.window"),
+                    Quantity::Field(field) | Quantity::Integer(field) => {
                         format!("{limit}.{}", field.name())
                     }
-                    Figure::Item(keys) => {
+                    Quantity::Item(keys) => {
                         let [units, seconds] = [keys.units, keys.seconds].map(char::from);
                         return format!("\"{limit}\";{units}=REMAINING;{seconds}=SECONDS");
                     }

@@ -52,7 +52,7 @@ steps = [
 struct Shop {
     policy: Policy,
     state: State,
-    book: OverrideBook,
+    book: OverrideIndex,
     now: Now,
 }
 
@@ -62,7 +62,7 @@ impl Shop {
         if let Some(handle) = policy.handle_of("shop", None) {
             handle.keep_payment_totals(&state, Now::default().utc);
         }
-        Self { policy, state, book: OverrideBook::default(), now: Now::default() }
+        Self { policy, state, book: OverrideIndex::default(), now: Now::default() }
     }
 
     fn with_limits(limits: &str) -> Self {

@@ -221,7 +221,7 @@ impl<'a> Draft<'a> {
     #[cold]
     fn note_large(&mut self, key: KeyId, name: &[u8]) {
         let (items, bytes) = (self.items(key).len(), self.items(key).size());
-        let used = self.state.room(&self.state.table()).used();
+        let used = self.state.headroom(&self.state.table()).used();
         self.budget.add_key(items, bytes, self.state.budget().max().saturating_sub(used));
         self.largest = self.largest.take().max(Some((bytes, name.to_vec())));
     }

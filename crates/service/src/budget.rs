@@ -1,7 +1,7 @@
 //! The node's budget of memory: how `--max-memory` is divided, and how much of it the state may take.
 //!
 //! [`Plan`] sets aside what the program, connections, a cluster's queues and a snapshot need. The rest
-//! is the maximum of the state, to which [`Room`](tollkeeper_engine::state::room::Room) keeps. Two things
+//! is the maximum of the state, to which [`Headroom`](tollkeeper_engine::state::room::Room) keeps. Two things
 //! lower it while the node runs: a member of the cluster that has less, and memory that the process
 //! holds although nothing counts it, such as what an allocator cannot give back.
 
@@ -11,12 +11,12 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, OnceLock};
 
-use tollkeeper_engine::state::room::{NEW_PERCENT, SNAPSHOT_DIVISOR, TIGHT_PERCENT};
+use tollkeeper_engine::state::headroom::{NEW_PERCENT, SNAPSHOT_DIVISOR, TIGHT_PERCENT};
 use tollkeeper_engine::table::Footprint;
 use tollkeeper_platform::metrics::cells::Protocol;
 use tollkeeper_policy::{LoadErrors, Policy, Source};
 
-use super::observe::activity::{Answer, MemberBudget, Question};
+use super::observe::activity::{Answer, MemberBudget, PeerRequest};
 use super::{Service, lock};
 
 use connections::ConnectionMemory;
@@ -108,7 +108,7 @@ struct Known {
 
 /// The budget and its use, for operators.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct MemoryFigures {
+pub struct MemoryStats {
     /// This node's budget.
     pub budget: u64,
     /// Where that comes from.
@@ -153,12 +153,12 @@ impl Service {
         let table = self.state.table();
         let before_images = table.before_images_held();
         let connections: u64 = pools.iter().map(|pool| pool.bytes()).sum();
-        let counted = plan.fixed + connections + before_images + self.state.room(&table).used();
+        let counted = plan.fixed + connections + before_images + self.state.headroom(&table).used();
         let mut known = lock(&self.memory.known);
         known.uncounted = resident.saturating_sub(counted);
         self.settle_budget(&known);
-        let room = self.state.room(&table);
-        room.used() >= room.unreserved(50)
+        let headroom = self.state.headroom(&table);
+        headroom.used() >= headroom.unreserved(50)
     }
 
     /// Whether the process holds memory that nothing counts, so that the state gets less.
@@ -169,7 +169,7 @@ impl Service {
     /// Asks the other members for their budgets. One that does not answer keeps its last one. Returns
     /// the maximum that each has planned for the state, or `None` if there is no cluster to ask.
     pub async fn ask_budgets(&self) -> Option<BTreeMap<u64, u64>> {
-        let answers = self.peers().ask_others(Question::Budget).await.ok()?;
+        let answers = self.peers().ask_others(PeerRequest::Budget).await.ok()?;
         let mut known = lock(&self.memory.known);
         known.members.retain(|node, _| answers.iter().any(|(member, _)| member == node));
         for (node, answer) in answers {
@@ -202,7 +202,7 @@ impl Service {
     /// The maximum for a call of a Redis client.
     pub fn redis_bytes_max(&self) -> u64 {
         let setting = self.redis.bytes_max.load(Ordering::Relaxed);
-        setting.min(self.state.room(&self.state.table()).store_bytes_max())
+        setting.min(self.state.headroom(&self.state.table()).store_bytes_max())
     }
 
     /// Checks that there is memory for more identities and overrides.
@@ -211,17 +211,16 @@ impl Service {
     /// That there is none, for people.
     pub fn has_memory_for_records(&self, bytes: u64) -> Result<(), String> {
         self.state.budget().set_records(self.record_bytes());
-        if bytes == 0 || self.state.room(&self.state.table()).takes_records(bytes) {
+        if bytes == 0 || self.state.headroom(&self.state.table()).takes_records(bytes) {
             return Ok(());
         }
-        let figures = self.memory_figures();
-        let [more, used, max] =
-            [2 * bytes, figures.used + figures.idle, figures.max].map(megabytes);
+        let stats = self.memory_stats();
+        let [more, used, max] = [2 * bytes, stats.used + stats.idle, stats.max].map(megabytes);
         let more = if bytes < 1_000_000 { String::new() } else { format!(", which need {more}") };
         Err(format!(
             "there is no memory for more identities and overrides{more}: {used} of {max} are used, \
              and they may take only five eighths; remove some, or raise {}",
-            figures.setting()
+            stats.setting()
         ))
     }
 
@@ -230,24 +229,28 @@ impl Service {
     /// # Errors
     /// What is wrong with the policy, or that it is too large.
     pub fn compile_policy(&self, texts: &[(String, String)]) -> Result<Policy, LoadErrors> {
-        let free =
-            self.state.budget().max().saturating_sub(self.state.room(&self.state.table()).used());
+        let free = self
+            .state
+            .budget()
+            .max()
+            .saturating_sub(self.state.headroom(&self.state.table()).used());
         let sources: Vec<Source<'_>> =
             texts.iter().map(|(name, text)| Source { name, text }).collect();
         Policy::compile_within(&sources, self.state.seed(), free.saturating_add(POLICY_BYTES))
     }
 
     /// The budget and its use.
-    pub fn memory_figures(&self) -> MemoryFigures {
-        let Some(own) = self.memory.own.get() else { return MemoryFigures::default() };
-        let (room, known) = (self.state.room(&self.state.table()), lock(&self.memory.known));
+    pub fn memory_stats(&self) -> MemoryStats {
+        let Some(own) = self.memory.own.get() else { return MemoryStats::default() };
+        let (headroom, known) =
+            (self.state.headroom(&self.state.table()), lock(&self.memory.known));
         let smallest = known.members.iter().min_by_key(|(_, budget)| budget.planned);
-        MemoryFigures {
+        MemoryStats {
             budget: own.plan.total,
             source: own.source.clone(),
-            used: room.needed(),
-            idle: room.used() - room.needed(),
-            max: room.unreserved(NEW_PERCENT),
+            used: headroom.needed(),
+            idle: headroom.used() - headroom.needed(),
+            max: headroom.unreserved(NEW_PERCENT),
             smallest_node: smallest
                 .filter(|(_, member)| member.planned < own.plan.state)
                 .map(|(node, _)| *node),
@@ -256,18 +259,17 @@ impl Service {
 
     /// The alarm, if the state is near its maximum.
     pub fn memory_alarm(&self) -> Option<String> {
-        let figures = self.memory_figures();
-        let used = figures.used + figures.idle;
+        let stats = self.memory_stats();
+        let used = stats.used + stats.idle;
         // What a past flood has left is no reason by itself: new counters of its kind can use it.
-        let is_near =
-            used > figures.max / NEW_PERCENT * TIGHT_PERCENT && figures.used > figures.idle;
+        let is_near = used > stats.max / NEW_PERCENT * TIGHT_PERCENT && stats.used > stats.idle;
         is_near.then(|| {
             format!(
                 "memory is nearly full: counters and other state take {} of {}, and at that new \
                  keys get no exact decision: find out who makes up keys, or raise {}",
                 megabytes(used),
-                megabytes(figures.max),
-                figures.setting()
+                megabytes(stats.max),
+                stats.setting()
             )
         })
     }
@@ -288,7 +290,7 @@ impl Service {
     }
 }
 
-impl MemoryFigures {
+impl MemoryStats {
     /// The setting that an operator must raise.
     pub fn setting(&self) -> String {
         match self.smallest_node {

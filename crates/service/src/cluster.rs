@@ -17,14 +17,14 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use tollkeeper_engine::charge::Charge;
 use tollkeeper_engine::decision::{Decision, Reading};
-use tollkeeper_engine::group::{AppliedGroup, Group, Outlook, Undecided};
+use tollkeeper_engine::group::{AppliedGroup, Group, LogHealth, Undecided};
 use tollkeeper_engine::memory::Recall;
 use tollkeeper_engine::table::Pinned;
 use tollkeeper_engine::time::{Nanos, Now, UtcTime};
-use tollkeeper_platform::metrics::cells::ClusterFigures;
+use tollkeeper_platform::metrics::cells::ClusterStats;
 use tollkeeper_policy::{ChangeResult, OperatorChange};
 
-use super::observe::activity::{Answer, DiskReport, Question};
+use super::observe::activity::{Answer, DiskReport, PeerRequest};
 use super::{Author, ClusterStatus, Service};
 
 /// The service's cluster, once it has joined one.
@@ -159,7 +159,7 @@ pub trait Peers: Send + Sync {
     }
 
     /// This node's metrics of the cluster.
-    fn figures(&self) -> Option<ClusterFigures> {
+    fn stats(&self) -> Option<ClusterStats> {
         None
     }
 
@@ -179,7 +179,7 @@ pub trait Peers: Send + Sync {
     }
 
     /// Asks all other nodes. Returns the number of each, and its answer if that has come in time.
-    fn ask_others(&self, _: Question) -> ClusterFuture<Vec<(u64, Option<Answer>)>> {
+    fn ask_others(&self, _: PeerRequest) -> ClusterFuture<Vec<(u64, Option<Answer>)>> {
         Box::pin(ready(Err(ClusterError::Alone)))
     }
 }
@@ -220,8 +220,8 @@ pub trait Consensus: Peers {
     fn count_shortcuts(&self, denials: u64);
 
     /// Whether a request that is submitted now is likely to be decided, and `within` this time.
-    fn outlook(&self, _within: Option<Nanos>) -> Outlook {
-        Outlook::Well
+    fn log_health(&self, _within: Option<Nanos>) -> LogHealth {
+        LogHealth::Well
     }
 
     /// How long a caller waits at most for a group that a leader has taken.

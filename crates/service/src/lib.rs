@@ -10,7 +10,7 @@
 //!
 //! Each of them imports only those below it. Beside them stands what they share: the policy in force
 //! (`loaded_policy.rs`), the cluster (`cluster.rs`), the [`budget`] of memory, the room of
-//! each limit in the table (`room.rs`), and the state for Redis clients (`redis_state.rs`).
+//! each limit in the table (`headroom.rs`), and the state for Redis clients (`redis_state.rs`).
 
 // Fuzz builds include the helpers of unit tests, but use only some of them.
 #![cfg_attr(all(fuzzing, not(test)), allow(dead_code, unused_imports, unused_macros))]
@@ -27,7 +27,7 @@ mod cluster;
 
 pub mod budget;
 
-mod room;
+mod headroom;
 
 mod redis_state;
 
@@ -43,9 +43,9 @@ use tollkeeper_policy::OutOfNumbers;
 
 use check::CheckPart;
 use cluster::Membership;
+use headroom::{RefusedKeys, cap_inline, cap_limits, keep_totals};
 use observe::ObservePart;
 use operator::OperatorPart;
-use room::{RefusedKeys, cap_inline, cap_limits, keep_totals};
 
 pub use budget::connections::{ConnectionGuard, Connections};
 pub use check::InlineSpaces;
@@ -64,6 +64,7 @@ pub use cluster::{
     ChangeReply, ClusterControl, ClusterError, ClusterFuture, Consensus, GroupReply, InitCluster,
     NewCluster, NewerChange, Peers, Promotion,
 };
+pub use headroom::{FULL_FOR, LIMIT_KEYS_PERCENT, default_limit_keys_max};
 pub use loaded_policy::LoadedPolicy;
 pub use observe::audit::{AuditLog, Author, Changed};
 pub use observe::cluster_status::{ClusterCounts, ClusterStatus, MemberStatus};
@@ -75,7 +76,7 @@ pub use observe::unserved::{LEFT_EARLY, Unserved, UnservedCause, UnservedLine};
 pub use operator::admission::Growth;
 pub use operator::audit_text::perhaps;
 pub use operator::change_queue::{
-    ChangeBatch, ChangeLock, ChangeQueue, NoRoom, NotSaved, PendingSave,
+    ChangeBatch, ChangeLock, ChangeQueue, NoCapacity, NotSaved, PendingSave,
 };
 pub use operator::credits::Rehearsal;
 pub use operator::emergency::Emergencies;
@@ -93,7 +94,6 @@ pub use operator::snapshots::{RequestSnapshot, SnapshotReply, SnapshotReport, Ta
 pub use operator::submit::{RowMade, RowsError};
 pub use operator::write_offs::ForgiveError;
 pub use redis_state::{RedisNode, RedisState};
-pub use room::{FULL_FOR, LIMIT_KEYS_PERCENT, default_limit_keys_max};
 pub use tollkeeper_redis::projects::RedisLimiter;
 
 /// The running limiter, which all frontends share. Each folder keeps its own part private, and has the

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use tollkeeper_engine::time::{Now, UtcTime};
-use tollkeeper_policy::{Context, Identities, OverrideBook, Policy, Principals};
+use tollkeeper_policy::{Context, Identities, OverrideIndex, Policy, Principals};
 
 /// A loaded policy with its overrides, identities and principals: everything by which requests are
 /// resolved. It never changes. Operator changes put a new one in force.
@@ -21,7 +21,7 @@ pub struct LoadedPolicy {
     /// rights may have changed.
     pub principals: Arc<Principals>,
     /// Limits that an operator has changed for some keys.
-    overrides: OverrideBook,
+    overrides: OverrideIndex,
     /// For each handle, by number from 1, whether an override changes any of its limits. Empty if
     /// there are no overrides.
     overridden: Vec<bool>,
@@ -36,13 +36,13 @@ impl LoadedPolicy {
             loaded_at,
             identities: Identities::default(),
             principals: Arc::default(),
-            overrides: OverrideBook::default(),
+            overrides: OverrideIndex::default(),
             overridden: Vec::new(),
         }
     }
 
     /// Replaces the overrides. They must be compiled for this policy.
-    pub(super) fn set_overrides(&mut self, book: OverrideBook) {
+    pub(super) fn set_overrides(&mut self, book: OverrideIndex) {
         let overrides = book.compiled();
         self.overridden.clear();
         if !overrides.is_empty() {
@@ -71,7 +71,7 @@ impl LoadedPolicy {
     }
 
     /// The overrides, compiled for this policy.
-    pub fn overrides(&self) -> &OverrideBook {
+    pub fn overrides(&self) -> &OverrideIndex {
         &self.overrides
     }
 

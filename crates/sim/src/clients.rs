@@ -6,7 +6,7 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 use tollkeeper_engine::charge::Amend;
-use tollkeeper_engine::credits::Books;
+use tollkeeper_engine::credits::Ledger;
 use tollkeeper_engine::decision::Verdict;
 use tollkeeper_engine::group::{AppliedGroup, Command, Group, Operands, Outcome, Undecided};
 use tollkeeper_engine::permit::PermitId;
@@ -87,7 +87,7 @@ pub(super) struct Tally {
     /// Requests that a later link of a chain has paid.
     pub(super) fallbacks: u64,
     /// The sum of all prepaid balances.
-    pub(super) books: Books,
+    pub(super) ledger: Ledger,
 }
 
 impl Client {

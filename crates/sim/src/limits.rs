@@ -5,7 +5,7 @@ use tollkeeper_engine::charge::{Charge, ChargeOn, LimitId};
 use tollkeeper_engine::key::{KeySpace, Seed};
 use tollkeeper_engine::quota::{Align, Kind, Quota};
 use tollkeeper_engine::time::{Nanos, UtcTime};
-use tollkeeper_engine::turn::Patience;
+use tollkeeper_engine::turn::MaxDelay;
 
 /// The secret from which the cluster derives its keys.
 pub(super) const SEED: [u8; 16] = [5; 16];
@@ -148,7 +148,7 @@ impl Limit {
         let slower = Quota::bucket(14, Nanos::from_secs(1), 10).unwrap();
         let quota = if matches!(self, Self::Hot) && cost > 1 { slower } else { self.quota() };
         let on = match self {
-            Self::Queue(_) => ChargeOn::Turn(Patience::of(Nanos::from_secs(1))),
+            Self::Queue(_) => ChargeOn::Turn(MaxDelay::of(Nanos::from_secs(1))),
             _ => ChargeOn::Allow,
         };
         Charge { on, ..Charge::new(key, quota, cost, LimitId(number)) }

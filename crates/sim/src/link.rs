@@ -10,7 +10,7 @@ use tollkeeper_cluster::{ClusterNode, Host};
 use tollkeeper_disk::faulty::FaultyDisk;
 use tollkeeper_engine::charge::Charge;
 use tollkeeper_engine::decision::{Decision, Reading};
-use tollkeeper_engine::group::{Group, Outlook, Undecided};
+use tollkeeper_engine::group::{Group, LogHealth, Undecided};
 use tollkeeper_engine::memory::Recall;
 use tollkeeper_engine::time::{Nanos, Now, UtcTime};
 use tollkeeper_service::{Consensus, GroupReply, Peers};
@@ -83,8 +83,8 @@ impl Consensus for Link {
 
     fn count_shortcuts(&self, _: u64) {}
 
-    fn outlook(&self, within: Option<Nanos>) -> Outlook {
-        self.running().proposals.outlook(within)
+    fn log_health(&self, within: Option<Nanos>) -> LogHealth {
+        self.running().proposals.log_health(within)
     }
 
     fn longest_wait(&self) -> Duration {

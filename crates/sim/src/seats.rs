@@ -17,9 +17,9 @@ use tollkeeper_cluster::{
     ClusterNode, Host, Invitation, Newcomer, StateMachine, SystemClocks, keep_seats,
 };
 use tollkeeper_disk::faulty::FaultyDisk;
-use tollkeeper_engine::dose::tiered;
 use tollkeeper_engine::group::{AppliedGroup, Command, Group, Undecided};
 use tollkeeper_engine::table::Stamp;
+use tollkeeper_engine::test_effort::tiered;
 
 use super::limits::{FIRST_POLICY, IDENTITY, Limit};
 use super::network::address;
@@ -110,7 +110,7 @@ impl Seats {
         let waiting = runtime.block_on(async { newcomer.wait(net, timing) }).unwrap();
         let (peers, invited) = (waiting.peers, waiting.invited);
         runtime.spawn(async move {
-            peers.serve_questions::<StateMachine<FaultyDisk>>(listener).await;
+            peers.serve_queries::<StateMachine<FaultyDisk>>(listener).await;
         });
         self.waiting[node] = Some(Waiting { runtime, invited, taken: None });
     }

@@ -21,8 +21,8 @@ use tollkeeper_cluster::versions::RULES_MAX;
 use tollkeeper_cluster::wire::{
     self, Envelope, FrameKind, Hello, Purpose, Sequence, SnapshotBegin, UsedBy,
 };
-use tollkeeper_engine::dose::dose;
 use tollkeeper_engine::group::{Command, Group};
+use tollkeeper_engine::test_effort::test_effort;
 use tollkeeper_engine::time::Now;
 
 use super::clients::policy_change;
@@ -388,7 +388,7 @@ impl Liar {
 /// entries that do not exist.
 #[test]
 fn no_message_of_a_peer_ends_a_node() {
-    for seed in 1..=dose(12, 1000) {
+    for seed in 1..=test_effort(12, 1000) {
         let mut cluster = Majority::start(seed);
         let mut random = Random::new(seed);
         // Whoever speaks for a leader can make the logs differ for good. Only certificates keep

@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use tollkeeper_disk::faulty;
-use tollkeeper_engine::credits::Books;
-use tollkeeper_engine::dose::tiered;
+use tollkeeper_engine::credits::Ledger;
 use tollkeeper_engine::group::{Command, Group};
+use tollkeeper_engine::test_effort::tiered;
 
 use super::clock::TrueTime;
 use super::faults::{ALL, Fault, OF_HOLDERS, OF_OUTAGES, Planned};
@@ -68,7 +68,7 @@ struct Campaign {
     finals: u64,
     with_gaps: u64,
     fallbacks: u64,
-    books: Books,
+    ledger: Ledger,
 }
 
 impl Campaign {
@@ -120,7 +120,7 @@ impl Campaign {
         self.finals += report.tally.finals;
         self.with_gaps += report.tally.with_gaps;
         self.fallbacks += report.tally.fallbacks;
-        self.books = self.books + report.tally.books;
+        self.ledger = self.ledger + report.tally.ledger;
         for (fault, times) in &report.fired {
             *self.fired.entry(*fault).or_default() += times;
         }
@@ -181,10 +181,10 @@ impl Campaign {
             allowed, from_memory, waited, written_off, local, charged_late, dropped, ..
         } = self;
         if matches!(scenario, Scenario::Plans) {
-            let books = self.books;
-            println!("{allowed} checks were allowed; all balances together have {books:?}");
+            let ledger = self.ledger;
+            println!("{allowed} checks were allowed; all balances together have {ledger:?}");
             return assert!(
-                books.used > 0 && books.expired > 0 && books.revoked > 0 && *unknown > 0
+                ledger.used > 0 && ledger.expired > 0 && ledger.revoked > 0 && *unknown > 0
             );
         }
         if matches!(scenario, Scenario::Bills) {

@@ -74,8 +74,8 @@ impl ProcessorWaits {
     pub fn of(process: u32) -> Self {
         let threads = std::fs::read_dir(format!("/proc/{process}/task")).unwrap().flatten();
         let waits = threads.filter_map(|thread| {
-            let figures = std::fs::read_to_string(thread.path().join("schedstat")).ok()?;
-            Some((thread.path(), Duration::from_nanos(figures.split(' ').nth(1)?.parse().ok()?)))
+            let stats = std::fs::read_to_string(thread.path().join("schedstat")).ok()?;
+            Some((thread.path(), Duration::from_nanos(stats.split(' ').nth(1)?.parse().ok()?)))
         });
         Self(waits.collect())
     }

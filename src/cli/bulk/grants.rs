@@ -169,8 +169,9 @@ fn prepare_for_import(statement: &mut CreditStatement) {
     if *debt == 0 {
         return;
     }
-    let used_up = grants.iter().rposition(|grant| grant.books.used == grant.books.granted);
-    let Some(index) = used_up.or_else(|| grants.iter().rposition(|grant| grant.books.balance == 0))
+    let used_up = grants.iter().rposition(|grant| grant.ledger.used == grant.ledger.granted);
+    let Some(index) =
+        used_up.or_else(|| grants.iter().rposition(|grant| grant.ledger.balance == 0))
     else {
         warn(&format!(
             "the file lacks the debt of {debt} of {HASH}={hash}, because no grant can carry it"
@@ -184,7 +185,7 @@ fn prepare_for_import(statement: &mut CreditStatement) {
             carrier.id
         ));
     }
-    carrier.books.used = carrier.books.granted.saturating_add(*debt);
+    carrier.ledger.used = carrier.ledger.granted.saturating_add(*debt);
     grants.push(carrier);
 }
 
@@ -201,8 +202,8 @@ fn cells(statement: &CreditStatement, grant: &GrantReport) -> [Value; 9] {
         statement.limit.as_str().into(),
         key,
         grant.id.as_str().into(),
-        grant.books.granted.into(),
-        grant.books.used.into(),
+        grant.ledger.granted.into(),
+        grant.ledger.used.into(),
         grant.expires.as_deref().into(),
         grant.revoked_at.as_ref().map(|_| "yes").into(),
         grant.reason.as_str().into(),

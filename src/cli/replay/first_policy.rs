@@ -7,7 +7,7 @@ use crate::policy::format_time;
 use super::feed::replay;
 use super::inputs::Log;
 use super::run::Run;
-use super::{ReplayError, advice, doubts};
+use super::{ReplayError, advice, warnings};
 
 /// The rates that are tried, in requests a second.
 const RATES: [u64; 10] = [1, 2, 5, 10, 20, 50, 100, 500, 2000, 10_000];
@@ -40,7 +40,7 @@ pub(super) fn find(probe: Run<'_>, per: &[String], log: &Log) -> Result<String, 
     let Some((rate, found)) = lowest.or(all.next_back()) else {
         let lacking: Vec<String> = runs[0].lacking().map(str::to_owned).collect();
         let mut lines = advice::lines(&survey.gateways, &lacking);
-        lines.extend(doubts::hints(&log.files, survey));
+        lines.extend(warnings::hints(&log.files, survey));
         let advice = advice::indented(&lines);
         return Err(ReplayError::NoCustomers { attributes: per.join("` and `"), advice });
     };

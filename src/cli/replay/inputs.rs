@@ -14,9 +14,9 @@ use crate::cli::text::printable;
 use crate::cli::warn;
 use crate::engine::key::Seed;
 use crate::node;
-use crate::policy::{Handle, Identities, OverrideBook, OverrideRecords, Policy, TrustedProxies};
+use crate::policy::{Handle, Identities, OverrideIndex, OverrideRecords, Policy, TrustedProxies};
 
-use super::{Replay, ReplayError, doubts, gaps, reading};
+use super::{Replay, ReplayError, gaps, reading, warnings};
 
 /// The indexes of [`ALWAYS`] among the values of a request.
 pub(super) const METHOD: usize = 0;
@@ -52,7 +52,7 @@ pub(super) struct Records {
 #[derive(Clone)]
 pub(super) struct Customers {
     pub(super) identities: Identities,
-    pub(super) overrides: OverrideBook,
+    pub(super) overrides: OverrideIndex,
     /// Keys of an export whose hashes were made with another seed.
     pub(super) foreign_keys: u64,
 }
@@ -89,7 +89,11 @@ impl Records {
         if let Some(path) = &arguments.overrides {
             foreign_keys += bulk::read_overrides(path, policy, &mut overrides)?;
         }
-        Ok(Customers { identities, overrides: OverrideBook::new(&overrides, policy), foreign_keys })
+        Ok(Customers {
+            identities,
+            overrides: OverrideIndex::new(&overrides, policy),
+            foreign_keys,
+        })
     }
 }
 
@@ -205,7 +209,7 @@ fn help(files: &[String], survey: &Survey) -> String {
     let unreadable = gaps::unreadable(files, survey);
     let mut lines: Vec<String> = unreadable.iter().map(|line| format!("  {line}")).collect();
 
-    let hints = doubts::hints(files, survey);
+    let hints = warnings::hints(files, survey);
     if hints.is_empty() {
         let help = "Name another format with --log-format, or the column with the time with --field \
                     time=NAME.";

@@ -9,7 +9,7 @@
 //! | `feed`, `run`, `tally` | decide by a policy, and count who is denied |
 //! | `range` | how much it matters that times are in whole seconds |
 //! | `peaks`, `first_policy` | find the quotas that customers need |
-//! | `gaps`, `incomplete`, `doubts`, `advice` | what the log cannot say, and how to log it |
+//! | `gaps`, `incomplete`, `warnings`, `advice` | what the log cannot say, and how to log it |
 //! | `report`, `text`, `page`, `gate` | the result, how it is shown, and whether it passes |
 
 mod files;
@@ -26,9 +26,9 @@ mod first_policy;
 mod peaks;
 
 mod advice;
-mod doubts;
 mod gaps;
 mod incomplete;
+mod warnings;
 
 mod gate;
 mod page;

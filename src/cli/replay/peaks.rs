@@ -165,8 +165,8 @@ impl Peaks {
             _ if reading.cost == 0 => 0,
             ChargeOn::Report => used + reading.cost,
             ChargeOn::Debt => used.saturating_sub(charge.cost) + 1,
-            ChargeOn::Turn(patience) => {
-                self.counters.used_after(&self.charges[index], patience.span())?.max(charge.cost)
+            ChargeOn::Turn(max_delay) => {
+                self.counters.used_after(&self.charges[index], max_delay.span())?.max(charge.cost)
             }
             _ => used.max(charge.cost) + spare,
         })

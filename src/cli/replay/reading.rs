@@ -12,7 +12,7 @@ use crate::policy::{Handle, REQUESTS, format_time};
 use super::inputs::Log;
 use super::report::shown;
 use super::text::many;
-use super::{ReplayError, doubts, gaps};
+use super::{ReplayError, gaps, warnings};
 
 /// `--show-fields` shows so many requests of each file.
 pub(super) const SHOWN_REQUESTS_MAX: u64 = 5;
@@ -85,7 +85,7 @@ impl<'l> FirstLines<'l> {
         });
         json!({
             "lines": lines.collect::<Vec<_>>(),
-            "notes": doubts::of_values(self.log),
+            "notes": warnings::of_values(self.log),
             "unreadable_lines": gaps::unreadable(&self.log.files, &self.log.survey),
         })
     }
@@ -105,7 +105,7 @@ impl<'l> FirstLines<'l> {
         }
         let unreadable = gaps::unreadable(&self.log.files, &self.log.survey);
         lines.extend(unreadable.iter().map(ToString::to_string));
-        lines.extend(doubts::of_values(self.log));
+        lines.extend(warnings::of_values(self.log));
         lines.iter().map(|line| printable(line) + "\n").collect()
     }
 }

@@ -15,7 +15,7 @@ use super::inputs::Log;
 use super::peaks::Suggestion;
 use super::run::Run;
 use super::tally::{Cause, Counts, Customer};
-use super::{advice, doubts};
+use super::{advice, warnings};
 
 /// A secret with more characters is shown by its ends.
 const SECRET_CHARS_MAX: usize = 15;
@@ -343,7 +343,7 @@ impl Report {
             policy: None,
             advice,
             gaps,
-            notes: [gaps::notes(runs, log), doubts::all(run, log)].concat(),
+            notes: [gaps::notes(runs, log), warnings::all(run, log)].concat(),
             unreadable_lines: gaps::unreadable(&log.files, survey),
             harmless: survey.harmless,
             incomplete: incomplete(runs),

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use crate::engine::charge::{Charge, Effect};
 use crate::engine::decision::Verdict;
 use crate::engine::time::UtcTime;
-use crate::engine::turn::Patience;
+use crate::engine::turn::MaxDelay;
 use crate::policy::{
     Context, Handle, Mode, Origin, OverrideRecord, Policy, REQUESTS, Request, ResolveError,
     Resolved, RuleEffect, Scratch, SlotUse, ValueProblem,
@@ -17,7 +17,7 @@ use super::incomplete::Incomplete;
 use super::inputs::{Customers, IP, Log, Logged, METHOD, PATH};
 use super::peaks::{Owner, Peaks, Suggestion};
 use super::range::DenialRange;
-use super::tally::{Cause, Fate, Tally};
+use super::tally::{Cause, Outcome, Tally};
 
 /// The replay of one policy.
 pub(super) struct Run<'p> {
@@ -67,9 +67,10 @@ impl<'p> Run<'p> {
                 || origin.is_some_and(|origin| log.has(origin.carrier(), false))
                 || matches!(origin, Some(Origin::Query(_))) && log.survey.has_queries
         };
-        let has_shelf = |name: &str| customers.identities.has_shelf(handle.api(), name);
+        let has_identity_index =
+            |name: &str| customers.identities.has_identity_index(handle.api(), name);
         let knows_accounts = is_in_log("account")
-            || handle.identities().any(|name| is_in_log(name) && has_shelf(name));
+            || handle.identities().any(|name| is_in_log(name) && has_identity_index(name));
         let is_recorded = |name: &str| match name {
             "account" => knows_accounts,
             "tier" => knows_accounts && !customers.identities.is_empty(),
@@ -285,7 +286,7 @@ impl<'p> Run<'p> {
             }
         };
         let Buffers { scratch, charges, limits, report, report_limits, .. } = &mut self.buffers;
-        handle.let_wait(Patience::MAX, charges, limits);
+        handle.let_wait(MaxDelay::MAX, charges, limits);
         report.clear();
         report_limits.clear();
         if has_reports {
@@ -330,7 +331,7 @@ impl<'p> Run<'p> {
         let (context, name) = (self.customers.at(logged.entry.start), &mut self.buffers.name);
         self.handle.write_customer(None, request, &context, logged.value(IP), name);
         let customer = self.tally.customer(name)?;
-        self.tally.count(customer, cause, Fate::Denied, logged.entry.start);
+        self.tally.count(customer, cause, Outcome::Denied, logged.entry.start);
         Ok(Some(cause))
     }
 
@@ -360,13 +361,13 @@ impl<'p> Run<'p> {
             u64::from(decision.verdict == Verdict::Allow && decision.delay.get() > 0);
         let denying = decision.binding.filter(|_| decision.verdict == Verdict::Deny);
         for (index, reading) in readings.iter().enumerate() {
-            let fate = match reading.effect {
-                _ if denying == Some(index) => Fate::Denied,
-                Effect::Shadow if !reading.fits => Fate::WouldBeDenied,
+            let outcome = match reading.effect {
+                _ if denying == Some(index) => Outcome::Denied,
+                Effect::Shadow if !reading.fits => Outcome::WouldBeDenied,
                 Effect::Standby => continue,
-                _ => Fate::Counted,
+                _ => Outcome::Counted,
             };
-            self.tally.count(customers[index], Cause::Limit(limits[index]), fate, start);
+            self.tally.count(customers[index], Cause::Limit(limits[index]), outcome, start);
         }
         let denial = denying.map_or(Cause::Invalid, |index| Cause::Limit(limits[index]));
 

@@ -34,7 +34,7 @@ pub(super) enum Cause {
 
 /// What became of a request at one cause.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Fate {
+pub(super) enum Outcome {
     /// It has passed, or something else has denied it.
     Counted,
     Denied,
@@ -116,7 +116,7 @@ impl Tally {
         Ok(place)
     }
 
-    pub(super) fn count(&mut self, customer: u32, cause: Cause, fate: Fate, time: u64) {
+    pub(super) fn count(&mut self, customer: u32, cause: Cause, outcome: Outcome, time: u64) {
         let causes = &mut self.customers[customer as usize].causes;
         let place = causes.iter().position(|counts| counts.cause == cause).unwrap_or_else(|| {
             causes.reserve_exact(1);
@@ -132,9 +132,9 @@ impl Tally {
         });
         let counts = &mut causes[place];
         counts.requests += 1;
-        counts.denied += u64::from(fate == Fate::Denied);
-        counts.would_deny += u64::from(fate == Fate::WouldBeDenied);
-        if fate != Fate::Counted {
+        counts.denied += u64::from(outcome == Outcome::Denied);
+        counts.would_deny += u64::from(outcome == Outcome::WouldBeDenied);
+        if outcome != Outcome::Counted {
             (counts.first, counts.last) = (counts.first.min(time), time);
         }
     }

@@ -175,7 +175,7 @@ impl Screen {
                 &[0, 1, 2, 3],
             ),
             Tab::Nodes => {
-                let [checks, lag, clock, log, free] = NodeRow::FIGURES;
+                let [checks, lag, clock, log, free] = NodeRow::STATS;
                 headed(
                     ["node", "state", checks, lag, clock, log, free, "address"],
                     nodes.iter().map(node),
@@ -222,7 +222,7 @@ fn limit(limit: &LimitLoad) -> [String; 6] {
 }
 
 fn node(node: &NodeRow) -> [String; 8] {
-    let [checks, lag, clock, log, free] = node.figures();
+    let [checks, lag, clock, log, free] = node.stats();
     [node.node.to_string(), node.state.clone(), checks, lag, clock, log, free, node.peer.clone()]
 }
 

@@ -14,7 +14,7 @@ use super::front::{Front, ask, front, front_with, installed, request};
 use super::nodes::daemon;
 use super::upstream::upstream;
 use super::{ENVOY, Gateway, ROOT};
-use crate::dose::dose;
+use crate::test_effort::test_effort;
 
 const GENERATE: &str = "host: generate.example";
 
@@ -224,7 +224,7 @@ fn permits(gateway: &Gateway, program: &Path) {
     let (daemon, most) = (daemon(&path), Arc::new(AtomicU64::new(0)));
     let front = front(gateway, program, &daemon, counting_upstream(&most));
     let address = front.address;
-    let requests = dose(1_200, 10_000);
+    let requests = test_effort(1_200, 10_000);
     let all_free = |what: &str| {
         eventually(|| match free_slots(&daemon) {
             SLOTS => Ok(()),

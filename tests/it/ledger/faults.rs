@@ -295,7 +295,7 @@ impl Trial {
 
     fn judge(&mut self) {
         self.close();
-        self.print_figures();
+        self.print_stats();
 
         let mut complaints = self.ledger.differences(&self.totals);
         for row in &self.totals.rows {
@@ -333,7 +333,7 @@ impl Trial {
         self.totals.rows.iter().filter(|row| row.gaps.is_empty()).count()
     }
 
-    fn print_figures(&self) {
+    fn print_stats(&self) {
         println!(
             "{} s · {} requests: {} denied, {} passed without the log, {} unanswered",
             self.began.elapsed().as_secs(),

@@ -14,7 +14,7 @@ use super::callers::{pick, request, with_id};
 use super::model::{Entry, Ledger, Span, Told};
 use super::totals::{Row, Totals};
 use crate::chaos::Random;
-use crate::dose::dose;
+use crate::test_effort::test_effort;
 
 const POLICY: &str = r#"schema = 1
 [api.bill]
@@ -73,7 +73,7 @@ impl Customer {
 /// and two monthly exports had the same row.
 #[test]
 fn three_months_are_billed_as_told_and_each_row_is_exported_once() {
-    for seed in 0..dose(1, 10) {
+    for seed in 0..test_effort(1, 10) {
         let directory = Directory::new("ledger-months");
         let mut shop = Shop::open(&directory, seed);
         let first_month = CUSTOMERS[0].date(shop.now);

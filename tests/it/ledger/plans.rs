@@ -72,7 +72,7 @@ fn plan_credits_and_overage_equal_the_ledger_after_two_kills_and_a_restore() {
     });
 
     let ledger = shop.ledger();
-    shop.print_figures(&ledger);
+    shop.print_stats(&ledger);
     assert!(ledger.values().any(|parts| parts.credits == 0));
     assert!(ledger.values().any(|parts| parts.credits > 0 && parts.overage == 0));
     assert!(ledger.values().any(|parts| parts.overage > 0));
@@ -218,7 +218,7 @@ impl Shop {
         }
     }
 
-    fn print_figures(&self, ledger: &BTreeMap<String, Parts>) {
+    fn print_stats(&self, ledger: &BTreeMap<String, Parts>) {
         let Self { calls, overruns, retries, .. } = self;
         println!(
             "{CALLERS} callers: {calls:?} reservations, {overruns:?} overruns, {retries:?} retries"

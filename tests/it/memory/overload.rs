@@ -49,8 +49,8 @@ fn a_flood_on_a_busy_machine_causes_no_election() {
             "--api shop --class read --keys 100000 --connections 100 --in-flight 256 --seconds 20";
         run(command(["bench", "--json", "--server", &servers]).args(load.split(' ')))
     });
-    let figures: Value = serde_json::from_str(bench.stdout.lines().next().unwrap()).unwrap();
-    assert_eq!(term(), before, "{figures}");
-    assert!(figures["allowed"].as_u64() > Some(100 * 256), "{figures}");
+    let stats: Value = serde_json::from_str(bench.stdout.lines().next().unwrap()).unwrap();
+    assert_eq!(term(), before, "{stats}");
+    assert!(stats["allowed"].as_u64() > Some(100 * 256), "{stats}");
     assert!(fleet.node(0).metric("tollkeeper_checks_from_memory_total{api=\"shop\"}") > 0);
 }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant, SystemTime};
 use tollkeeper_testkit::turn;
 
 use super::{Callers, LARGE_QUOTA, POLICY, begin, remaining, request, run};
-use crate::dose::dose;
+use crate::test_effort::test_effort;
 
 const DAY: u64 = 86_400;
 
@@ -34,7 +34,7 @@ impl Limit {
     fn all() -> Vec<Self> {
         // Only a window of up to five minutes has a share of fewer than 256 units.
         let sizes: &[u64] =
-            dose(&[16, 60, 256, 1_000_000], &[16, 60, 256, 1000, 10_000, 1_000_000]);
+            test_effort(&[16, 60, 256, 1_000_000], &[16, 60, 256, 1000, 10_000, 1_000_000]);
         let of_size = |&quota: &u64| {
             let window = if quota < 256 { 300 } else { 300 * DAY };
             let others = ["sliding", "fixed", "bucket"].map(|kind| Self { kind, quota, window });
@@ -59,7 +59,7 @@ impl Limit {
 
     /// The cost of a request. It divides the quota and fits the share.
     fn cost(self) -> u64 {
-        dose((self.quota / 320).max(1), 1)
+        test_effort((self.quota / 320).max(1), 1)
     }
 
     /// The number of the window that a clock is in, if it is so many seconds ahead.

@@ -69,12 +69,12 @@ impl Evaluation {
         }
         // Their callers must hear of it before they stop waiting. Then nothing is done behind their backs.
         let now = clock();
-        let patience = proposals.timing().forwarded().as_nanos() as u64 / 2;
+        let max_delay = proposals.timing().forwarded().as_nanos() as u64 / 2;
         let new = self.waiting.iter_mut().rev().take_while(|(_, since)| since.is_none());
         new.for_each(|(_, since)| *since = Some(now.time));
         let (mut steps, mut bytes) = (0, queue.iter().map(Proposal::bytes).sum::<usize>());
         while let Some((mut group, since)) = self.waiting.pop_front() {
-            let is_late = since.is_some_and(|since| now.time.since(since).get() > patience);
+            let is_late = since.is_some_and(|since| now.time.since(since).get() > max_delay);
             if !are_all_new || is_late || self.waiting.len() >= QUEUE_MAX {
                 group.policy = if are_all_new { group.policy } else { TOO_NEW };
                 set_command(&mut group, Command::Evaluate { bytes: 0, bytes_max: 0 }, Vec::new());

@@ -70,7 +70,7 @@ impl Inbox {
     }
 
     /// Whether there is room for another frame.
-    pub fn has_room(&self) -> bool {
+    pub fn has_capacity(&self) -> bool {
         self.bytes.load(Ordering::Relaxed) < INBOX_BYTES_MAX
     }
 

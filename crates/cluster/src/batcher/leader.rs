@@ -14,10 +14,10 @@ use tollkeeper_engine::group::{
 };
 use tollkeeper_engine::kinds::CounterStorage;
 use tollkeeper_engine::state::State;
-use tollkeeper_engine::state::room::{Demand, Room};
+use tollkeeper_engine::state::headroom::{Demand, Headroom};
 use tollkeeper_engine::table::Table;
 use tollkeeper_engine::time::Now;
-use tollkeeper_engine::totals::has_room_everywhere;
+use tollkeeper_engine::totals::has_capacity_everywhere;
 use tollkeeper_platform::clock::Stamper;
 use tollkeeper_platform::logging;
 
@@ -222,9 +222,9 @@ impl LeaderState {
         now: Now,
     ) -> Option<Action> {
         let table = host.state().table();
-        let (mut room, mut demand) = (host.state().room(&table), Demand::default());
+        let (mut headroom, mut demand) = (host.state().headroom(&table), Demand::default());
         let unapplied = self.demands.iter().take(self.unapplied.load(Ordering::Acquire));
-        unapplied.for_each(|demand| room.add(*demand));
+        unapplied.for_each(|demand| headroom.add(*demand));
         let (mut groups, mut bytes, mut commands) = (Vec::new(), HEADER_BYTES, 0);
         while let Some(Proposal::Group(_)) = self.queue.front() {
             let Some(Proposal::Group(mut group)) = self.queue.pop_front() else { break };
@@ -235,10 +235,10 @@ impl LeaderState {
                     // The clock was set since. All nodes find the group stale, and it is resolved again.
                     group.policy = NO_POLICY;
                 }
-                needs = refuse_without_room(&table, &mut room, (&mut group, count), now);
+                needs = refuse_without_capacity(&table, &mut headroom, (&mut group, count), now);
             }
             if host.state().totals().is_in_use() || group.rules() >= BILLING_RULES {
-                state_allowance(host.state(), &room, &mut group);
+                state_allowance(host.state(), &headroom, &mut group);
             }
             // Only now, because its refusals may have far more bytes than the group itself.
             bytes += group.bytes();
@@ -286,11 +286,11 @@ const DEMAND_OF_COMMAND: usize = 1024;
 
 /// Says in a group how much memory there is for totals and request ids, unless that cannot matter. Its
 /// requests are decided all the same.
-fn state_allowance(state: &State, room: &Room<'_>, proposed: &mut ProposedGroup) {
+fn state_allowance(state: &State, headroom: &Headroom<'_>, proposed: &mut ProposedGroup) {
     proposed.refused.retain(|(place, _)| (*place as usize) < COMMANDS_MAX);
-    let allowance = room.allowance();
+    let allowance = headroom.allowance();
     let may_have_ids = proposed.rules() >= BILLING_RULES;
-    if !may_have_ids && has_room_everywhere(state.totals().bytes(), &allowance) {
+    if !may_have_ids && has_capacity_everywhere(state.totals().bytes(), &allowance) {
         return;
     }
     let place = PLACES_OF_ALLOWANCE.into_iter().find(|(_, totals)| *totals == allowance.totals);
@@ -303,9 +303,9 @@ fn state_allowance(state: &State, room: &Room<'_>, proposed: &mut ProposedGroup)
 ///
 /// Only the leader refuses for want of room, before it proposes. Applying an entry never does, so
 /// all nodes apply the same.
-fn refuse_without_room(
+fn refuse_without_capacity(
     table: &Table,
-    room: &mut Room<'_>,
+    headroom: &mut Headroom<'_>,
     (proposed, count): (&mut ProposedGroup, usize),
     now: Now,
 ) -> Demand {
@@ -313,8 +313,8 @@ fn refuse_without_room(
     proposed.refused.clear();
     let most = proposed.body.len() * DEMAND_OF_BYTE + count * DEMAND_OF_COMMAND;
     let most = Demand::of_heap(most as u64);
-    if table.surely_has_room(HEADROOM) && room.has_plenty(most) {
-        room.add(most);
+    if table.surely_has_capacity(HEADROOM) && headroom.has_plenty(most) {
+        headroom.add(most);
         return most;
     }
     let (mut group, mut demand) = (Group::default(), Demand::default());
@@ -328,13 +328,13 @@ fn refuse_without_room(
         let needs_counter = |charge: &&Charge| {
             (may_charge || charge.cost > 0) && charge.quota.storage() != CounterStorage::None
         };
-        let plain = room.state().plain_charges(charges, &pinned, now);
-        let charges = pinned.needing_room(&plain, now).map(|(_, charge)| charge);
+        let plain = headroom.state().plain_charges(charges, &pinned, now);
+        let charges = pinned.needing_capacity(&plain, now).map(|(_, charge)| charge);
         let refusal = charges.filter(needs_counter).find_map(|charge| {
-            let room = table.room_for(charge.limit, 1).err()?;
-            (!pinned.has_counter(charge)).then_some(room)
+            let headroom = table.capacity_for(charge.limit, 1).err()?;
+            (!pinned.has_counter(charge)).then_some(headroom)
         });
-        match refusal.map_or_else(|| room.admit((command, operands), &pinned, now), Err) {
+        match refusal.map_or_else(|| headroom.admit((command, operands), &pinned, now), Err) {
             Ok(more) => demand += more,
             Err(refusal) => proposed.refused.push((place as u32, refusal)),
         }

@@ -41,7 +41,7 @@ fn charge() -> impl Strategy<Value = Charge> {
         ChargeOn::Report,
         ChargeOn::Clear,
         ChargeOn::Debt,
-        ChargeOn::Turn(tollkeeper_engine::turn::Patience::of(Nanos::from_secs(599))),
+        ChargeOn::Turn(tollkeeper_engine::turn::MaxDelay::of(Nanos::from_secs(599))),
     ]);
     (0..3_u64, quota(), 0..5_u64, 0..3_u16, any::<bool>(), on).prop_map(
         |(key, quota, cost, limit, shadow, on)| Charge {

@@ -13,17 +13,17 @@ use std::time::Duration;
 
 use tokio::time::{sleep, sleep_until, timeout};
 
-use crate::beat::Beat;
 use crate::blocking::run_blocking;
 use crate::host::Disk;
-use crate::log_budget::{DiskUse, LogRoom};
+use crate::log_budget::{DiskUse, LogCapacity};
 use crate::state_machine::SharedHome;
+use crate::tick::Tick;
 
 use super::ClusterNode;
 use super::handover::Handover;
 
-/// How often a node measures its log and its disk. While they stay the same, each slow beat is enough.
-const MEASURE_INTERVAL: Duration = Beat::FAST;
+/// How often a node measures its log and its disk. While they stay the same, each slow tick is enough.
+const MEASURE_INTERVAL: Duration = Tick::FAST;
 
 /// How much the log grows between two snapshots. A node replays this much in less than a second. If
 /// a snapshot is larger, the step grows to its size, so that snapshots write no more than the log
@@ -63,7 +63,7 @@ impl<S: Disk> ClusterNode<S> {
                 sleep(MEASURE_INTERVAL).await;
             }
             // Files are removed once the purge is on disk, and counted at the next measurement.
-            sleep(Beat::SLOW + 2 * MEASURE_INTERVAL).await;
+            sleep(Tick::SLOW + 2 * MEASURE_INTERVAL).await;
         };
         let _ = timeout(PURGE_TIME_MAX, purge).await;
         Ok(())
@@ -74,7 +74,7 @@ impl<S: Disk> ClusterNode<S> {
 pub(super) async fn keep_budget<S: Disk>(
     node: Weak<ClusterNode<S>>,
     home: SharedHome<S>,
-    beat: Beat,
+    tick: Tick,
 ) {
     let Some(mut written) = node.upgrade().map(|node| node.counts.own_snapshot.subscribe()) else {
         return;
@@ -86,7 +86,7 @@ pub(super) async fn keep_budget<S: Disk>(
     let (mut full_for, mut pause) = (Duration::ZERO, Duration::ZERO);
     let (mut seen, mut is_idle, mut handover) = (None, false, Handover::default());
     loop {
-        sleep_until(if is_idle { beat.slow() } else { beat.fast() }).await;
+        sleep_until(if is_idle { tick.slow() } else { tick.fast() }).await;
         let Some(node) = node.upgrade() else { return };
         if written.has_changed().unwrap_or_default() {
             match &*written.borrow_and_update() {
@@ -97,7 +97,7 @@ pub(super) async fn keep_budget<S: Disk>(
                 _ => pause = FAILURE_PAUSE,
             }
         }
-        let is_full = !node.log.has_room_for(0);
+        let is_full = !node.log.has_capacity_for(0);
         full_for = if is_full { full_for + MEASURE_INTERVAL } else { Duration::ZERO };
         pause = pause.saturating_sub(MEASURE_INTERVAL);
         let disk = node.log.measure(node.status().keys * COUNTER_BYTES + other_bytes, full_for);
@@ -115,7 +115,7 @@ pub(super) async fn keep_budget<S: Disk>(
         if raft.snapshot != last {
             (previous, last) = (last, raft.snapshot);
         }
-        let allowed = disk.room().min(disk.log_max.unwrap_or(u64::MAX));
+        let allowed = disk.headroom().min(disk.log_max.unwrap_or(u64::MAX));
         let purge = if is_full || disk.log >= allowed / 4 * 3 { last } else { previous };
         let kept = node.proposals.tuning().log_entries_kept;
         let purge = purge.max(last.and_then(|last| last.checked_sub(kept)));
@@ -125,7 +125,7 @@ pub(super) async fn keep_budget<S: Disk>(
         let step = STEP_BYTES.max(disk.snapshot).min(allowed.max(disk.log) / 4);
         if (is_full || node.bytes_to_replay() >= step)
             && Some(raft.applied) > last
-            && disk.has_room_for_file(disk.snapshot)
+            && disk.has_capacity_for_file(disk.snapshot)
             && pause.is_zero()
         {
             // Raft ignores this while it writes a snapshot.

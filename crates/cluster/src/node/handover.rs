@@ -10,15 +10,15 @@ use tokio::task::JoinHandle;
 use tokio::time::sleep;
 use tollkeeper_platform::logging;
 
-use crate::beat::Beat;
 use crate::host::Disk;
+use crate::tick::Tick;
 use crate::types::NodeId;
 
 use super::ClusterNode;
 use super::status::NodeStatus;
 
 /// How long the log may be full for want of disk. A purge that is on its way takes less.
-const PURGE_TIME: Duration = Beat::FAST.saturating_mul(3);
+const PURGE_TIME: Duration = Tick::FAST.saturating_mul(3);
 
 /// The attempts of one node to hand over. There is one at a time.
 #[derive(Default)]
@@ -30,12 +30,12 @@ impl Handover {
     /// Notes that the log has been full for this long, and hands over if waiting is no use.
     pub(super) fn note_full<S: Disk>(&mut self, node: &Arc<ClusterNode<S>>, full_for: Duration) {
         let has_failed = matches!(*node.counts.own_snapshot.borrow(), Some(Err(_)));
-        let patience = match has_failed || node.log.lacks_disk() {
+        let max_delay = match has_failed || node.log.lacks_disk() {
             true => PURGE_TIME,
             // The log is at its budget, and a snapshot is about to make room.
             false => node.timing.stall(PURGE_TIME),
         };
-        if full_for >= patience
+        if full_for >= max_delay
             && node.must_lead().is_ok()
             && self.attempt.as_ref().is_none_or(JoinHandle::is_finished)
         {
@@ -55,7 +55,7 @@ async fn hand_over<S: Disk>(node: Arc<ClusterNode<S>>) {
         logging::warn!(why, to, error, "this node cannot serve, and transfers the leadership");
     }
     drop(node);
-    sleep(Beat::SLOW).await;
+    sleep(Tick::SLOW).await;
 }
 
 /// Of the voters that could serve as the leader, the one that has applied most.

@@ -1,18 +1,18 @@
-//! Sends the leader's heartbeats on the [beat](crate::beat), so that an idle node wakes once
+//! Sends the leader's heartbeats on the [tick](crate::tick), so that an idle node wakes once
 //! for all its regular work. openraft's own timer for heartbeats is off.
 
 use std::sync::Weak;
 
 use tokio::time::sleep_until;
 
-use crate::beat::Beat;
 use crate::host::Disk;
+use crate::tick::Tick;
 use crate::types::Vote;
 
 use super::ClusterNode;
 
 /// Runs until the node is dropped.
-pub(super) async fn keep_heartbeats<S: Disk>(node: Weak<ClusterNode<S>>, beat: Beat) {
+pub(super) async fn keep_heartbeats<S: Disk>(node: Weak<ClusterNode<S>>, tick: Tick) {
     while let Some(node) = node.upgrade() {
         let mut votes = node.raft.watch_vote_progress();
         let own = node.proposals.node();
@@ -26,7 +26,7 @@ pub(super) async fn keep_heartbeats<S: Disk>(node: Weak<ClusterNode<S>>, beat: B
         }
         drop(node);
         if leads {
-            sleep_until(beat.fast()).await;
+            sleep_until(tick.fast()).await;
         } else if votes.wait_until(is_own).await.is_err() {
             return;
         }

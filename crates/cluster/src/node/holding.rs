@@ -10,11 +10,11 @@ use tollkeeper_engine::time::Timestamp;
 use tollkeeper_platform::logging;
 use tollkeeper_policy::format_time;
 
-use crate::beat::{Beat, after};
 use crate::blocking::run_blocking;
 use crate::holder::LocalHolder;
 use crate::host::Disk;
 use crate::links::Links;
+use crate::tick::{Tick, after};
 use crate::types::NodeId;
 
 use super::ClusterNode;
@@ -59,7 +59,7 @@ impl<S: Disk> ClusterNode<S> {
     fn tend_shares(&self, watch: &mut Watch, incarnation: u64) -> Option<Duration> {
         let (holder, now) = (&self.holder, self.clocks.since_boot());
         let wants_to_join = holder.wants_to_join();
-        let every = if wants_to_join { Beat::FAST } else { Beat::SLOW };
+        let every = if wants_to_join { Tick::FAST } else { Tick::SLOW };
         let passed = Duration::from_nanos(now.saturating_sub(watch.looked_at));
         if passed >= every || wants_to_join {
             watch.looked_at = now;

@@ -17,7 +17,7 @@ use crate::counts::NodeCounts;
 use crate::entry::{ENTRY_BYTES_MAX, EntryData};
 use crate::host::{Clocks, Host};
 use crate::links::Links;
-use crate::log_budget::LogRoom;
+use crate::log_budget::LogCapacity;
 use crate::peer::{self, BoxFuture, Caller, LinkDirection, Peers};
 use crate::proposals::{PENDING_BYTES_MAX, Proposals};
 use crate::types::{Flaw, NodeId};
@@ -58,7 +58,7 @@ pub(super) struct MessageHandler {
     pub(super) counts: Arc<NodeCounts>,
     pub(super) host: Arc<dyn Host>,
     pub(super) clocks: Arc<dyn Clocks>,
-    pub(super) log: Arc<dyn LogRoom>,
+    pub(super) log: Arc<dyn LogCapacity>,
     /// The connection of the link to each node, if the link is up. Shared with [`PeerLinks`].
     pub(super) connections: Arc<Mutex<HashMap<NodeId, u64>>>,
 }
@@ -71,14 +71,14 @@ impl peer::PeerHandler for MessageHandler {
         frame: Bytes,
     ) -> Option<BoxFuture<'static, ()>> {
         match self.inbox.push(from, frame) {
-            Ok(has_room) => {
+            Ok(has_capacity) => {
                 self.proposals.wake.notify_one();
-                if has_room {
+                if has_capacity {
                     return None;
                 }
                 let inbox = Arc::clone(&self.inbox);
                 Some(Box::pin(async move {
-                    while !inbox.has_room() {
+                    while !inbox.has_capacity() {
                         tokio::time::sleep(Duration::from_millis(1)).await;
                     }
                 }))
@@ -111,7 +111,7 @@ impl peer::PeerHandler for MessageHandler {
         }
     }
 
-    fn answer_question(&self, _from: Caller, question: Bytes) -> Bytes {
+    fn answer_peer_request(&self, _from: Caller, question: Bytes) -> Bytes {
         match question.first() {
             Some(&ASK_STATUS) => {
                 NodeStatus::of(&self.proposals, &self.counts, &*self.host, &*self.clocks)
@@ -136,8 +136,8 @@ impl peer::PeerHandler for MessageHandler {
         begun_rules(&*self.host)
     }
 
-    fn has_room_for(&self, bytes: usize) -> bool {
-        bytes <= queue_bytes_max(&*self.host) && self.log.has_room_for(bytes)
+    fn has_capacity_for(&self, bytes: usize) -> bool {
+        bytes <= queue_bytes_max(&*self.host) && self.log.has_capacity_for(bytes)
     }
 
     fn last_index(&self) -> u64 {

@@ -1,6 +1,6 @@
 //! What a node checks again and again while it runs.
 //!
-//! At each slow beat, and more often while anything changes, it makes sure that it has a link to each
+//! At each slow tick, and more often while anything changes, it makes sure that it has a link to each
 //! member, and logs what has changed in the cluster. Every second it asks each member for its [status](NodeStatus), and uses the answers for
 //! four things:
 //!
@@ -23,11 +23,11 @@ use tokio::time::sleep_until;
 use tollkeeper_platform::clock::Watchdog;
 use tollkeeper_platform::logging;
 
-use crate::beat::Beat;
 use crate::counts::NodeCounts;
 use crate::host::Disk;
 use crate::links::Links;
-use crate::log_budget::LogRoom;
+use crate::log_budget::LogCapacity;
+use crate::tick::Tick;
 use crate::types::{NodeId, TypeConfig, seat_of};
 
 use super::ClusterNode;
@@ -37,7 +37,7 @@ use super::status::NodeStatus;
 use super::status_logger::StatusLogger;
 
 /// How often a node asks the others for their status.
-const STATUS_INTERVAL: Duration = Beat::SLOW.saturating_mul(4);
+const STATUS_INTERVAL: Duration = Tick::SLOW.saturating_mul(4);
 
 /// After this many rounds of questions, the leader has all nodes hash their tables.
 const ROUNDS_PER_CHECKSUM: u64 = 30;
@@ -112,7 +112,7 @@ impl<S: Disk> ClusterNode<S> {
     fn note_own(&self, voters: &[NodeId]) {
         let is_linked = |node: &NodeId| *node == self.proposals.node() || self.links.is_up(*node);
         let has_links = voters.iter().copied().filter(is_linked).count() > voters.len() / 2;
-        self.counts.can_lead.store(has_links && self.log.has_room_for(0), Ordering::Relaxed);
+        self.counts.can_lead.store(has_links && self.log.has_capacity_for(0), Ordering::Relaxed);
         self.peers.local().leads.store(self.must_lead().is_ok(), Ordering::Relaxed);
         let cannot_forward = self.leader().is_some_and(|leader| !is_linked(&leader));
         self.counts.cannot_forward.store(cannot_forward, Ordering::Relaxed);
@@ -182,16 +182,16 @@ impl RoleChanges {
 }
 
 /// Runs the checks until the node is dropped.
-pub(super) async fn monitor<S: Disk>(running: Weak<ClusterNode<S>>, beat: Beat) {
+pub(super) async fn monitor<S: Disk>(running: Weak<ClusterNode<S>>, tick: Tick) {
     let Some(mut changes) = running.upgrade().map(|node| RoleChanges::of(&node)) else {
         return;
     };
-    let (mut round_at, mut rounds, mut unserved_rounds) = (beat.next(STATUS_INTERVAL), 0_u64, 0);
+    let (mut round_at, mut rounds, mut unserved_rounds) = (tick.next(STATUS_INTERVAL), 0_u64, 0);
     let (mut watchdog, mut logger) = (Watchdog::default(), StatusLogger::default());
     let mut is_calm = false;
     loop {
         select! {
-            () = sleep_until(if is_calm { beat.slow() } else { beat.fast() }) => {}
+            () = sleep_until(if is_calm { tick.slow() } else { tick.fast() }) => {}
             Ok(()) = changes.changed() => {}
         }
         let Some(running) = running.upgrade() else { return };
@@ -212,7 +212,7 @@ pub(super) async fn monitor<S: Disk>(running: Weak<ClusterNode<S>>, beat: Beat) 
         let others = membership.nodes().map(|(node, _)| *node).filter(is_other);
         let others: Vec<NodeId> = others.collect();
         running.note_own(&voters);
-        let next_round = beat.next(STATUS_INTERVAL);
+        let next_round = tick.next(STATUS_INTERVAL);
         if core::mem::replace(&mut round_at, next_round) == next_round {
             // A node that has just started, or was cut off, needs the clocks before it can lead.
             if running.must_lead().is_ok() && running.clock().is_none() {

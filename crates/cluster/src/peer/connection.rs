@@ -12,19 +12,19 @@ use bytes::{Buf, BytesMut};
 use tokio::io::{AsyncReadExt, AsyncWrite};
 use tokio::time::{Sleep, sleep_until};
 
-use crate::beat::Beat;
+use crate::tick::Tick;
 use crate::wire::{self, Frame, FrameKind, WireError};
 
 use super::net::{Stream, timed_out};
 use super::{Environment, TransportCounts};
 
-/// The node that uses a connection closes it after this many slow beats without any input. The other
+/// The node that uses a connection closes it after this many slow ticks without any input. The other
 /// end sends a ping at each. A long election timeout raises this number and the next.
 const SILENT_MAX_DIALED: u32 = 4;
 /// The node that serves a connection waits longer, because the other end may pause between two uses.
 const SILENT_MAX_ACCEPTED: u32 = 20;
-/// So the node that uses it sends a ping only at one of this many slow beats.
-const DIALED_BEATS_PER_PING: u32 = 4;
+/// So the node that uses it sends a ping only at one of this many slow ticks.
+const DIALED_TICKS_PER_PING: u32 = 4;
 
 /// How many bytes one read asks for. The rest of a longer frame is read at once.
 const READ_BYTES: usize = 64 << 10;
@@ -162,11 +162,11 @@ impl PeerConnection {
         .await
     }
 
-    /// Waits for the next frame. If `wants_room`, it also returns once everything is written.
-    pub(super) async fn next_event(&mut self, wants_room: bool) -> io::Result<Event> {
+    /// Waits for the next frame. If `wants_capacity`, it also returns once everything is written.
+    pub(super) async fn next_event(&mut self, wants_capacity: bool) -> io::Result<Event> {
         poll_fn(|cx| {
             match self.poll_flush(cx) {
-                Poll::Ready(Ok(())) if wants_room => return Poll::Ready(Ok(Event::Flushed)),
+                Poll::Ready(Ok(())) if wants_capacity => return Poll::Ready(Ok(Event::Flushed)),
                 Poll::Ready(Err(error)) => return Poll::Ready(Err(error)),
                 _ => {}
             }
@@ -205,10 +205,10 @@ pub(super) enum Event {
 
 /// Sends pings, and notices when the other end is silent.
 pub(super) struct KeepAlive {
-    beat: Beat,
+    tick: Tick,
     next: Pin<Box<Sleep>>,
-    beats: u32,
-    beats_per_ping: u32,
+    ticks: u32,
+    ticks_per_ping: u32,
     silent: u32,
     silent_max: u32,
 }
@@ -216,22 +216,22 @@ pub(super) struct KeepAlive {
 impl KeepAlive {
     /// For the node that uses the connection.
     pub(super) fn dialed(environment: &Environment) -> Self {
-        let silent_max = environment.timing.stall_beats(SILENT_MAX_DIALED, Beat::SLOW);
-        Self { beats_per_ping: DIALED_BEATS_PER_PING, silent_max, ..Self::accepted(environment) }
+        let silent_max = environment.timing.stall_ticks(SILENT_MAX_DIALED, Tick::SLOW);
+        Self { ticks_per_ping: DIALED_TICKS_PER_PING, silent_max, ..Self::accepted(environment) }
     }
 
     /// For the node that serves the connection.
     pub(super) fn accepted(environment: &Environment) -> Self {
-        let Environment { beat, timing, .. } = *environment;
-        let next = Box::pin(sleep_until(beat.slow()));
-        let silent_max = timing.stall_beats(SILENT_MAX_ACCEPTED, Beat::SLOW);
-        Self { beat, next, beats: 0, beats_per_ping: 1, silent: 0, silent_max }
+        let Environment { tick, timing, .. } = *environment;
+        let next = Box::pin(sleep_until(tick.slow()));
+        let silent_max = timing.stall_ticks(SILENT_MAX_ACCEPTED, Tick::SLOW);
+        Self { tick, next, ticks: 0, ticks_per_ping: 1, silent: 0, silent_max }
     }
 
     /// Waits until the next ping is due.
     pub(super) fn poll_due(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         ready!(self.next.as_mut().poll(cx));
-        self.next.as_mut().reset(self.beat.slow());
+        self.next.as_mut().reset(self.tick.slow());
         Poll::Ready(())
     }
 
@@ -252,11 +252,11 @@ impl KeepAlive {
     pub(super) fn ping(&mut self, connection: &mut PeerConnection) -> io::Result<()> {
         self.silent = if connection.has_read() { 0 } else { self.silent + 1 };
         if self.silent >= self.silent_max {
-            return Err(timed_out(Beat::SLOW * self.silent_max));
+            return Err(timed_out(Tick::SLOW * self.silent_max));
         }
-        self.beats = (self.beats + 1) % self.beats_per_ping;
+        self.ticks = (self.ticks + 1) % self.ticks_per_ping;
         // While the peer does not read, one ping in the buffer is enough.
-        if self.beats == 0 && connection.is_flushed() {
+        if self.ticks == 0 && connection.is_flushed() {
             connection.put(|out| wire::put_empty(FrameKind::Ping, out))?;
         }
         Ok(())

@@ -45,7 +45,7 @@ use bytes::Bytes;
 use tokio::task::AbortHandle;
 use tollkeeper_platform::logging;
 
-use super::beat::Beat;
+use super::tick::Tick;
 use super::timing::Timing;
 use super::types::{Flaw, Member, NodeId};
 use super::versions::rules_of_protocol;
@@ -97,7 +97,7 @@ pub trait PeerHandler: Send + Sync + 'static {
     fn on_link_down(&self, peer: NodeId, way: LinkDirection, connection: u64);
 
     /// Answers a question. The reply has at most 16 KiB.
-    fn answer_question(&self, from: Caller, question: Bytes) -> Bytes;
+    fn answer_peer_request(&self, from: Caller, question: Bytes) -> Bytes;
 
     /// Begins to answer a question that takes a while. `None`: it is not one of those.
     fn answer_later(&self, _question: &[u8]) -> Option<BoxFuture<'static, Bytes>> {
@@ -118,7 +118,7 @@ pub trait PeerHandler: Send + Sync + 'static {
     }
 
     /// Whether the log can take entries with requests, after `bytes` more.
-    fn has_room_for(&self, _bytes: usize) -> bool {
+    fn has_capacity_for(&self, _bytes: usize) -> bool {
         true
     }
 
@@ -155,7 +155,7 @@ struct Environment {
     runs: Runs,
     /// The number of the next connection.
     connections: AtomicU64,
-    beat: Beat,
+    tick: Tick,
     timing: Timing,
 }
 
@@ -212,7 +212,7 @@ impl Peers {
     ) -> Self {
         let (counts, callbacks, connections) =
             (Arc::default(), Callbacks::new(), AtomicU64::new(1));
-        let beat = Beat::start();
+        let tick = Tick::start();
         let environment = Environment {
             net,
             local,
@@ -222,7 +222,7 @@ impl Peers {
             callbacks,
             runs: Runs::default(),
             connections,
-            beat,
+            tick,
             timing,
         };
         Self(Arc::new(SharedPeers { environment: Arc::new(environment), known: RwLock::default() }))
@@ -234,8 +234,8 @@ impl Peers {
     }
 
     /// The moments of its pings, to which the node's other regular work should keep.
-    pub(super) fn beat(&self) -> Beat {
-        self.0.environment.beat
+    pub(super) fn tick(&self) -> Tick {
+        self.0.environment.tick
     }
 
     /// What the transport counts.

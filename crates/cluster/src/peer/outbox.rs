@@ -24,8 +24,8 @@ use openraft::EntryPayload;
 use openraft::raft::AppendEntriesRequest;
 use tokio::time::{Sleep, sleep};
 
-use crate::beat::{Moment, after};
 use crate::entry::has_only_checks_of_others;
+use crate::tick::{Moment, after};
 use crate::types::{EncodedEntry, LogId, NodeId, TypeConfig};
 use crate::wire::last_of;
 

@@ -26,7 +26,7 @@ use openraft::raft::{
 use tokio::time::{Sleep, sleep};
 use tollkeeper_platform::logging;
 
-use crate::beat::after;
+use crate::tick::after;
 use crate::types::{LogId, Member, NodeId, Snapshot, SnapshotFile, TypeConfig, Vote};
 use crate::wire::{self, Envelope, FrameKind, Purpose, Sequence};
 

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
-use crate::beat::Beat;
+use crate::tick::Tick;
 use crate::types::{Flaw, NodeId, Vote};
 use crate::wire::Introduction;
 
@@ -133,7 +133,7 @@ impl Runs {
         // At first, the link may still lead to an earlier run.
         let known = [None, incarnation, linked()];
         while known.contains(&linked()) {
-            tokio::time::sleep(Beat::SLOW).await;
+            tokio::time::sleep(Tick::SLOW).await;
         }
     }
 

@@ -50,7 +50,7 @@ impl Peers {
 
     /// Like [`Peers::serve`], for a node that has not joined a cluster. It has no Raft, so it only
     /// answers questions.
-    pub async fn serve_questions<M>(&self, listener: Box<dyn Listen>)
+    pub async fn serve_queries<M>(&self, listener: Box<dyn Listen>)
     where
         M: RaftStateMachine<TypeConfig, SnapshotData = SnapshotFile>,
     {
@@ -340,12 +340,12 @@ where
         known.begins();
         let calls_back = connection.version >= CALLBACK_PROTOCOL;
         let mut wanted = calls_back.then(|| self.environment.callbacks.begin_link(peer));
-        let mut room: Option<BoxFuture<'static, ()>> = None;
+        let mut headroom: Option<BoxFuture<'static, ()>> = None;
         loop {
-            let is_free = room.is_none();
+            let is_free = headroom.is_none();
             let wait = async {
-                match room.as_mut() {
-                    Some(room) => room.await,
+                match headroom.as_mut() {
+                    Some(headroom) => headroom.await,
                     None => core::future::pending().await,
                 }
             };
@@ -354,10 +354,10 @@ where
                     let frame = frame?;
                     if frame.kind == FrameKind::Link {
                         let handler = &self.environment.handler;
-                        room = handler.on_frame(peer, known.connection, frame.body);
+                        headroom = handler.on_frame(peer, known.connection, frame.body);
                     }
                 }
-                () = wait => room = None,
+                () = wait => headroom = None,
                 Some(purpose) = async { wanted.as_mut()?.recv().await } => {
                     connection.put(|out| wire::put_callback(purpose, out))?;
                 }

@@ -142,7 +142,7 @@ impl<S: Storage> Log<S> {
     /// entries, because one of them is too long or is not the next one. After any other error the
     /// log writes nothing more.
     pub fn append(&self, entries: Vec<Entry>, done: Done) {
-        let mut shared = self.shared.lock_with_room();
+        let mut shared = self.shared.lock_with_capacity();
         if shared.is_closed {
             drop(shared);
             return done(Err(closed()));
@@ -217,7 +217,7 @@ impl<S: Storage> Log<S> {
     /// Saves a vote. The log calls `done` once the vote and everything before it is durable, see
     /// [`Durability`]. Waits if the queue is full.
     pub fn save_vote(&self, vote: Vote, done: Done) {
-        let mut shared = self.shared.lock_with_room();
+        let mut shared = self.shared.lock_with_capacity();
         if shared.is_closed {
             drop(shared);
             return done(Err(closed()));
@@ -310,8 +310,8 @@ impl<S: Storage> Log<S> {
     }
 
     /// Whether the queue has room, so that [`Log::append`] and [`Log::save_vote`] do not wait.
-    pub fn has_room(&self) -> bool {
-        self.shared.lock().has_room()
+    pub fn has_capacity(&self) -> bool {
+        self.shared.lock().has_capacity()
     }
 
     /// The size of the log, and how it grows by the records that wait and by `more` bytes. Half a

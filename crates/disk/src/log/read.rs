@@ -24,11 +24,11 @@ impl Batch {
     /// Adds an entry if there is room. There is always room for the first one.
     fn try_push(&mut self, entry: Entry) -> bool {
         self.bytes = self.bytes.saturating_add(entry.payload.len());
-        let has_room = self.entries.is_empty() || self.bytes <= self.bytes_max;
-        if has_room {
+        let has_capacity = self.entries.is_empty() || self.bytes <= self.bytes_max;
+        if has_capacity {
             self.entries.push(entry);
         }
-        has_room
+        has_capacity
     }
 }
 

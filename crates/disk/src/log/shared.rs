@@ -104,7 +104,7 @@ pub(super) struct SharedLog<F> {
     /// Wakes the writer when there is something to write.
     work: Condvar,
     /// Wakes callers when there is room in the queue.
-    room: Condvar,
+    headroom: Condvar,
 }
 
 /// Why the writer was woken.
@@ -161,7 +161,7 @@ impl<F> SharedState<F> {
         self.queue.is_empty()
     }
 
-    pub(super) fn has_room(&self) -> bool {
+    pub(super) fn has_capacity(&self) -> bool {
         self.queue_bytes <= QUEUE_BYTES_MAX || self.is_closed
     }
 
@@ -190,7 +190,7 @@ impl<F> SharedState<F> {
 
 impl<F> SharedLog<F> {
     pub(super) fn new(state: SharedState<F>) -> Arc<Self> {
-        Arc::new(Self { state: Mutex::new(state), work: Condvar::new(), room: Condvar::new() })
+        Arc::new(Self { state: Mutex::new(state), work: Condvar::new(), headroom: Condvar::new() })
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, SharedState<F>> {
@@ -198,10 +198,10 @@ impl<F> SharedLog<F> {
     }
 
     /// Waits for room in the queue, and locks.
-    pub(super) fn lock_with_room(&self) -> MutexGuard<'_, SharedState<F>> {
+    pub(super) fn lock_with_capacity(&self) -> MutexGuard<'_, SharedState<F>> {
         let state = self.lock();
-        self.room
-            .wait_while(state, |state| state.has_thread && !state.has_room())
+        self.headroom
+            .wait_while(state, |state| state.has_thread && !state.has_capacity())
             .unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -210,7 +210,7 @@ impl<F> SharedLog<F> {
     }
 
     pub(super) fn notify_callers(&self) {
-        self.room.notify_all();
+        self.headroom.notify_all();
     }
 
     /// Waits until there is urgent work or the log is closing, but at most for `timeout`.

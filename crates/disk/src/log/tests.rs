@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use proptest::prelude::*;
-use tollkeeper_engine::dose::tiered;
+use tollkeeper_engine::test_effort::tiered;
 
 use crate::faulty::{Fault, FaultyDisk};
 use crate::storage::{File, Storage};
@@ -604,7 +604,7 @@ fn a_log_with_missing_damaged_or_foreign_files_is_refused() {
 /// end. No record changes.
 #[test]
 fn no_flipped_bit_changes_a_record() {
-    // Only the full dose flips every bit.
+    // Only the full effort flips every bit.
     let step = tiered(37, 7, 1);
     let disk = FaultyDisk::default();
     let settings = Settings { segment_bytes: 16 << 10, ..settings(1) };

@@ -128,13 +128,13 @@ impl<S: Storage> Writer<S> {
     /// The same, but `take` gets the callbacks, unless the batch has a purge.
     fn write_batch_for(&mut self, take: impl FnOnce(Callbacks)) {
         let mut items = Vec::new();
-        let (had_room, failure, ends_segment) = {
+        let (had_capacity, failure, ends_segment) = {
             let mut state = self.shared.lock();
-            let had_room = state.has_room();
+            let had_capacity = state.has_capacity();
             state.take_batch(&mut items);
-            (had_room, state.failure.clone(), std::mem::take(&mut state.ends_segment))
+            (had_capacity, state.failure.clone(), std::mem::take(&mut state.ends_segment))
         };
-        if !had_room {
+        if !had_capacity {
             self.shared.notify_callers();
         }
         if let Some(failure) = failure {
@@ -156,8 +156,8 @@ impl<S: Storage> Writer<S> {
 
     /// The most bytes that the payload of an entry may have.
     pub(super) fn payload_max(&self) -> usize {
-        let room = self.segment_bytes as usize - SEGMENT_HEADER_BYTES - RECORD_HEADER_BYTES;
-        room.min(PAYLOAD_BYTES_MAX)
+        let headroom = self.segment_bytes as usize - SEGMENT_HEADER_BYTES - RECORD_HEADER_BYTES;
+        headroom.min(PAYLOAD_BYTES_MAX)
     }
 
     /// Syncs everything that is written.

@@ -16,7 +16,7 @@ use alloc::borrow::Cow;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use crate::allowance::{Allowance, TotalsRoom};
+use crate::allowance::{Allowance, TotalsHeadroom};
 use crate::charge::{Amend, Charge};
 use crate::decision::{Decision, Reading};
 use crate::key::Key;
@@ -25,7 +25,7 @@ use crate::quota::Quota;
 
 use crate::time::{Nanos, Now, SECOND, Timestamp};
 use crate::totals::{
-    Booking, Cause, Customer, Gap, SavedTotals, SeriesId, Span, Window, has_room_everywhere,
+    Booking, Cause, Customer, Gap, SavedTotals, SeriesId, Span, Window, has_capacity_everywhere,
     is_billed, page_of, seconds_of, units_of_check,
 };
 
@@ -348,16 +348,16 @@ impl Totals {
         }
 
         let is_stranger = found.is_none() && !allowance.is_for_account;
-        let needed = if is_stranger { TotalsRoom::Any } else { TotalsRoom::Known };
-        let has_room = self.room_of(head, series, allowance) <= needed;
+        let needed = if is_stranger { TotalsHeadroom::Any } else { TotalsHeadroom::Known };
+        let has_capacity = self.headroom_of(head, series, allowance) <= needed;
         let record = &mut head.series.get_mut(&series)?.record;
-        if !has_room {
+        if !has_capacity {
             let refused = if is_stranger && !allowance.may_be_for_account {
                 &mut record.refused_strangers
             } else {
                 &mut record.refused
             };
-            refused.insert(Gap { cause: Cause::NoRoom, span: used.moved_into(window) });
+            refused.insert(Gap { cause: Cause::NoCapacity, span: used.moved_into(window) });
             return None;
         }
 
@@ -374,12 +374,17 @@ impl Totals {
     }
 
     /// Which totals the API of a series has room for.
-    fn room_of(&self, head: &SavedTotals, series: SeriesId, allowance: &Allowance) -> TotalsRoom {
-        if allowance.max == 0 || has_room_everywhere(self.bytes(), allowance) {
+    fn headroom_of(
+        &self,
+        head: &SavedTotals,
+        series: SeriesId,
+        allowance: &Allowance,
+    ) -> TotalsHeadroom {
+        if allowance.max == 0 || has_capacity_everywhere(self.bytes(), allowance) {
             return allowance.totals;
         }
         let rooms = head.rooms(allowance);
-        let room = head.series.get(&series).and_then(|series| rooms.get(&*series.api));
-        room.map_or(TotalsRoom::None, |room| room.left(allowance.totals))
+        let headroom = head.series.get(&series).and_then(|series| rooms.get(&*series.api));
+        headroom.map_or(TotalsHeadroom::None, |headroom| headroom.left(allowance.totals))
     }
 }

@@ -1,6 +1,6 @@
 //! Books units as 0.3.0 does. `totals/legacy/format_5.rs` says when, and has the rules.
 
-use crate::allowance::TotalsRoom;
+use crate::allowance::TotalsHeadroom;
 
 use crate::time::Now;
 use crate::totals::{Booking, Customer, Span, seconds_of};
@@ -14,22 +14,22 @@ impl Totals {
         name: TotalName,
         units: i64,
         at: Now,
-        room: TotalsRoom,
+        headroom: TotalsHeadroom,
     ) -> Option<Booking> {
         let TotalName { series, key, window } = name;
         let mut head = lock(&self.head);
-        let mut has_room = units < 0;
+        let mut has_capacity = units < 0;
         let changed = self.change(&mut head, key, |customer| {
-            if units > 0 && room == TotalsRoom::Any {
+            if units > 0 && headroom == TotalsHeadroom::Any {
                 customer.get_or_insert_with(|| Customer::new(series, 0));
             }
             let customer = customer.as_mut()?;
             let before = customer.units(window).unwrap_or(0);
-            has_room = customer.add_as_format_5(window, units, at, room);
+            has_capacity = customer.add_as_format_5(window, units, at, headroom);
             Some(customer.units(window)?.saturating_sub(before))
         });
 
-        if !has_room && let Some(series) = head.series.get_mut(&series) {
+        if !has_capacity && let Some(series) = head.series.get_mut(&series) {
             let now = seconds_of(at.calendar());
             series.mark_open_windows(Span::at(now).moved_into(window), now);
         }

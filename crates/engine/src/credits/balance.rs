@@ -6,7 +6,7 @@ use alloc::vec::Vec;
 use crate::kinds::USED_MAX;
 use crate::totals::{SeriesId, Total, Window};
 
-use super::grant::{Books, Grant};
+use super::grant::{Grant, Ledger};
 
 /// A balance knows what it has paid in so many windows. No reservation is older.
 pub(super) const WINDOWS_MAX: usize = 2;
@@ -37,7 +37,7 @@ pub struct Balance {
     /// What it has paid in its latest windows, in their order. Unlike totals, these are never refused or erased.
     pub(super) paid: Vec<Total>,
     /// The sum of the grants that are forgotten.
-    pub(super) forgotten: Books,
+    pub(super) forgotten: Ledger,
     /// Expiries up to this second have been looked at.
     pub(super) tidied_at: u32,
     /// Whether a notice has said that it is low, and no grant has lifted it since.
@@ -60,7 +60,7 @@ impl Balance {
             debt: 0,
             draws: Vec::new(),
             paid: Vec::new(),
-            forgotten: Books::default(),
+            forgotten: Ledger::default(),
             tidied_at: 0,
             is_low: false,
         }
@@ -77,7 +77,7 @@ impl Balance {
     }
 
     /// The sum of the grants that ended too long ago to be listed.
-    pub fn forgotten(&self) -> Books {
+    pub fn forgotten(&self) -> Ledger {
         self.forgotten
     }
 
@@ -87,20 +87,20 @@ impl Balance {
     }
 
     /// The sum of all that the customer was ever granted.
-    pub fn books(&self, now: u32) -> Books {
+    pub fn ledger(&self, now: u32) -> Ledger {
         self.grants
             .iter()
-            .fold(self.forgotten + self.books_of_debt(), |sum, grant| sum + grant.books(now))
+            .fold(self.forgotten + self.ledger_of_debt(), |sum, grant| sum + grant.ledger(now))
     }
 
     /// The sum of the grants that have not ended. Answers show it as the quota and its use.
-    pub fn running(&self, now: u32) -> Books {
+    pub fn running(&self, now: u32) -> Ledger {
         let running = self.grants.iter().filter(|grant| !grant.has_ended(now));
-        running.fold(self.books_of_debt(), |sum, grant| sum + grant.books(now))
+        running.fold(self.ledger_of_debt(), |sum, grant| sum + grant.ledger(now))
     }
 
-    fn books_of_debt(&self) -> Books {
-        Books { used: self.debt, balance: -self.debt.cast_signed(), ..Books::default() }
+    fn ledger_of_debt(&self) -> Ledger {
+        Ledger { used: self.debt, balance: -self.debt.cast_signed(), ..Ledger::default() }
     }
 
     /// What it has paid in a window. `None`: it knows only later ones.
@@ -244,7 +244,7 @@ impl Balance {
         let is_old = |grant: &mut Grant| grant.forgotten_at().is_some_and(|at| at <= now);
         let old: Vec<Grant> = self.grants.extract_if(.., is_old).collect();
         for grant in &old {
-            self.forgotten = self.forgotten + grant.books(now);
+            self.forgotten = self.forgotten + grant.ledger(now);
             self.draws.retain(|draw| draw.grant != grant.number);
         }
         self.grants.shrink_to_fit();

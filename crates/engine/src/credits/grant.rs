@@ -29,7 +29,7 @@ pub struct Grant {
 
 /// What has become of granted units: granted = used + expired + revoked + balance.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Books {
+pub struct Ledger {
     /// All that was granted.
     pub granted: u64,
     /// What was used, with any debt.
@@ -54,13 +54,13 @@ impl Grant {
     }
 
     /// Its line in a statement.
-    pub fn books(&self, now: u32) -> Books {
+    pub fn ledger(&self, now: u32) -> Ledger {
         let unused = self.amount - self.used;
-        let books = Books { granted: self.amount, used: self.used, ..Books::default() };
+        let ledger = Ledger { granted: self.amount, used: self.used, ..Ledger::default() };
         match self.revoked_at {
-            Some(_) => Books { revoked: unused, ..books },
-            None if self.has_ended(now) => Books { expired: unused, ..books },
-            None => Books { balance: unused.cast_signed(), ..books },
+            Some(_) => Ledger { revoked: unused, ..ledger },
+            None if self.has_ended(now) => Ledger { expired: unused, ..ledger },
+            None => Ledger { balance: unused.cast_signed(), ..ledger },
         }
     }
 
@@ -72,7 +72,7 @@ impl Grant {
     }
 }
 
-impl Add for Books {
+impl Add for Ledger {
     type Output = Self;
 
     fn add(self, other: Self) -> Self {

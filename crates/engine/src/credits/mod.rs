@@ -26,7 +26,7 @@ use crate::quota::UNITS_MAX;
 use crate::totals::{SeriesId, Window};
 
 pub use balance::{Balance, Draw};
-pub use grant::{Books, Grant, REMEMBERED_FOR};
+pub use grant::{Grant, Ledger, REMEMBERED_FOR};
 pub use order::{
     GRANTS_MAX, NewGrant, OPEN_GRANTS_MAX, Order, OrderError, Ordered, TEXT_BYTES_MAX,
 };
@@ -155,7 +155,7 @@ impl Credits {
                     Err(OrderError::OtherExpiry)
                 }
                 Some(_) => Ok(Ordered::Repeated),
-                None => self.check_room(new, now).map(|()| Ordered::Done),
+                None => self.check_capacity(new, now).map(|()| Ordered::Done),
             },
             Order::Revoke(series, id) => Ok(match self.find(*series, id) {
                 None | Some((_, Grant { amount: 0, .. })) => Ordered::UnknownId,
@@ -167,7 +167,7 @@ impl Credits {
         }
     }
 
-    fn check_room(&self, new: &NewGrant, now: u32) -> Result<(), OrderError> {
+    fn check_capacity(&self, new: &NewGrant, now: u32) -> Result<(), OrderError> {
         let Some(balance) = self.all.get(new.key) else { return Ok(()) };
         let is_open =
             new.used < new.amount && new.expires_at.is_none_or(|expires_at| now < expires_at);

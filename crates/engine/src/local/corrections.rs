@@ -16,9 +16,9 @@ use crate::time::Timestamp;
 use crate::totals::{Cause, Gap, Span, Window};
 
 use super::admission::Admission;
-use super::books::Books;
 use super::counters::CounterId;
-use super::figures::Uncharged;
+use super::ledger::Ledger;
+use super::stats::Uncharged;
 
 /// A command that makes the table agree with an answer.
 #[derive(Clone, Debug)]
@@ -107,12 +107,12 @@ impl Correction {
     }
 
     /// Leaves a gap if it ends a reservation that may be gone at this second, with its estimate billed.
-    pub(super) fn note_delay(&self, second: u32, books: &mut Books) {
+    pub(super) fn note_delay(&self, second: u32, ledger: &mut Ledger) {
         if let Self::Revoke(charges, _, span, _) | Self::Cancel(_, charges, span) = self
             && charges.iter().all(|charge| charge.cost == 0)
             && u64::from(second.saturating_sub(span.from)) >= LATE_MAX.as_secs_ceil()
         {
-            books.note_gap(charges, Gap { cause: Cause::InDoubt, span: *span });
+            ledger.note_gap(charges, Gap { cause: Cause::InDoubt, span: *span });
         }
     }
 
@@ -126,24 +126,24 @@ impl Correction {
     }
 
     /// Counts its units and leaves a gap, because it will not be sent again.
-    pub(super) fn give_up(self, reason: Uncharged, books: &mut Books) {
+    pub(super) fn give_up(self, reason: Uncharged, ledger: &mut Ledger) {
         let (charges, span) = (self.charges(), self.span());
         let cause = match self {
-            Self::Charge(..) if reason != Uncharged::NoRoom => {
-                return books.count_lost(reason, &charges, span);
+            Self::Charge(..) if reason != Uncharged::NoCapacity => {
+                return ledger.count_lost(reason, &charges, span);
             }
             Self::Charge(..) => {
-                books.figures.count_uncharged(reason, &charges);
-                Cause::NoRoom
+                ledger.stats.count_uncharged(reason, &charges);
+                Cause::NoCapacity
             }
             Self::Refund(..) | Self::Revoke(..) => {
-                books.figures.count_unrefunded(&charges);
+                ledger.stats.count_unrefunded(&charges);
                 Cause::InDoubt
             }
             // They end with their leases.
             Self::Release(_) | Self::Cancel(..) => Cause::InDoubt,
         };
-        books.note_gap(&charges, Gap { cause, span });
+        ledger.note_gap(&charges, Gap { cause, span });
     }
 
     /// About what it takes in a map whose nodes are half full.
@@ -201,10 +201,10 @@ impl Corrections {
         self.units
     }
 
-    pub(super) fn push(&mut self, correction: Correction, books: &mut Books) {
-        books.note_debt(&correction.charges(), correction.span());
+    pub(super) fn push(&mut self, correction: Correction, ledger: &mut Ledger) {
+        ledger.note_debt(&correction.charges(), correction.span());
         let Correction::Charge(admission, None) = correction else {
-            let Some(correction) = self.enter(correction, books) else { return };
+            let Some(correction) = self.enter(correction, ledger) else { return };
             let is_charge = matches!(correction, Correction::Charge(..));
             return if is_charge { &mut self.with_id } else { &mut self.others }
                 .push_back(correction);
@@ -212,18 +212,18 @@ impl Corrections {
         for mut sum in admission.into_parts() {
             let id = SumId::of(&sum);
             if let Some(known) = self.remove(&id).and_then(Correction::into_admission) {
-                sum = added(known, sum, books);
+                sum = added(known, sum, ledger);
             }
-            if let Some(correction) = self.enter(Correction::Charge(sum, None), books) {
+            if let Some(correction) = self.enter(Correction::Charge(sum, None), ledger) {
                 self.sums.insert(id, correction);
             }
         }
     }
 
     /// Counts a correction that is about to be stored. `None`: there is no room.
-    fn enter(&mut self, correction: Correction, books: &mut Books) -> Option<Correction> {
+    fn enter(&mut self, correction: Correction, ledger: &mut Ledger) -> Option<Correction> {
         if self.bytes + correction.bytes() > self.bytes_max {
-            correction.give_up(Uncharged::Dropped, books);
+            correction.give_up(Uncharged::Dropped, ledger);
             return None;
         }
         self.bytes += correction.bytes();
@@ -242,13 +242,13 @@ impl Corrections {
     }
 
     /// Forgets what is owed on the counter of a charge, in its running window.
-    pub(super) fn forgive(&mut self, charge: &Charge, books: &mut Books) {
+    pub(super) fn forgive(&mut self, charge: &Charge, ledger: &mut Ledger) {
         let counter = (CounterId::of(charge), Window::first(charge));
         let first = SumId { counters: vec![counter], is_counted_privately: false };
         let ids = self.sums.range(first..).map(|(id, _)| id);
         let ids: Vec<SumId> = ids.take_while(|id| id.counters[0] == counter).cloned().collect();
         for sum in ids.iter().filter_map(|id| self.remove(id)) {
-            sum.give_up(Uncharged::Reset, books);
+            sum.give_up(Uncharged::Reset, ledger);
         }
     }
 
@@ -269,7 +269,7 @@ impl Corrections {
 }
 
 /// The sum of two admissions on the same counters. If their fixed windows differ, the earlier one has ended.
-fn added(one: Admission, other: Admission, books: &mut Books) -> Admission {
+fn added(one: Admission, other: Admission, ledger: &mut Ledger) -> Admission {
     let (earlier, mut later) =
         if one.at.time <= other.at.time { (one, other) } else { (other, one) };
     let mut has_earlier_units = false;
@@ -278,7 +278,7 @@ fn added(one: Admission, other: Admission, books: &mut Books) -> Admission {
             new.cost = new.cost.saturating_add(old.cost);
             has_earlier_units = true;
         } else {
-            books.count_lost(Uncharged::WindowEnded, &[*old], earlier.span());
+            ledger.count_lost(Uncharged::WindowEnded, &[*old], earlier.span());
         }
     }
     if has_earlier_units {

@@ -96,7 +96,7 @@ impl Counters {
     }
 
     /// Drops the counters that were used least, until the others fit their memory.
-    pub(super) fn make_room(&mut self, now: Now) {
+    pub(super) fn free_capacity(&mut self, now: Now) {
         while self.bytes > self.bytes_max {
             let mut sample = self.visit(SAMPLE_COUNTERS, now);
             if self.bytes <= self.bytes_max {

@@ -19,9 +19,9 @@ use crate::totals::{Note, Span, Window, seconds_of};
 
 use super::admission::{Admission, is_first_link};
 use super::corrections::Correction;
-use super::doubts::Doubt;
-use super::figures::Uncharged;
-use super::{Fate, Local};
+use super::in_doubt::InDoubtRequest;
+use super::stats::Uncharged;
+use super::{Local, Resolution};
 
 /// About the most commands and charges in one group.
 const GROUP_PARTS_MAX: usize = 1024;
@@ -64,12 +64,12 @@ impl Local {
         };
         for correction in self.corrections.take(GROUP_PARTS_MAX, may_charge) {
             if correction.charges().iter().all(|charge| updated(charge).is_some()) {
-                correction.note_delay(seconds_of(now.calendar()), &mut self.books);
+                correction.note_delay(seconds_of(now.calendar()), &mut self.ledger);
                 correction.push_to(&mut payment.group, totals);
                 self.units_sent += correction.owed_units();
                 payment.corrections.push(correction);
             } else {
-                correction.give_up(Uncharged::WindowEnded, &mut self.books);
+                correction.give_up(Uncharged::WindowEnded, &mut self.ledger);
             }
         }
         for charge in &mut payment.group.charges {
@@ -84,10 +84,10 @@ impl Local {
 
     fn push_notes(&mut self, totals: &Totals, group: &mut Group) {
         let mut notes = Vec::new();
-        self.books.take_gaps(totals, &mut notes);
+        self.ledger.take_gaps(totals, &mut notes);
         // A name needs the total that its charge makes.
         if self.corrections.is_empty() && self.awaited == 0 {
-            self.books.take_last_notes(&mut notes);
+            self.ledger.take_last_notes(&mut notes);
         }
         group.push_notes(&notes);
     }
@@ -129,17 +129,17 @@ impl Local {
                 let ended = admission.split_off(|charge| {
                     charge.quota.window_at(at.into()) != charge.quota.window_at(now.into())
                 });
-                self.books.figures.count_uncharged(Uncharged::WindowEnded, &ended.charges);
-                return self.settle(admission, Fate::Charged, now);
+                self.ledger.stats.count_uncharged(Uncharged::WindowEnded, &ended.charges);
+                return self.settle(admission, Resolution::Charged, now);
             }
         };
-        correction.give_up(reason, &mut self.books);
+        correction.give_up(reason, &mut self.ledger);
     }
 
     /// Queues encoded notes for the log.
     pub fn owe_notes(&mut self, mut notes: &[u8]) {
         while let Some(note) = Note::decode(&mut notes) {
-            self.books.owe(note);
+            self.ledger.owe(note);
         }
     }
 
@@ -150,20 +150,20 @@ impl Local {
 
     /// Whether something is under way that a little time may end. Doubts take longer.
     pub fn is_settling(&self) -> bool {
-        self.awaits_log() || !self.corrections.is_empty() || self.books.has_gaps()
+        self.awaits_log() || !self.corrections.is_empty() || self.ledger.has_gaps()
     }
 
     /// For each calendar limit, when its totals would be wrong if this node were lost at the second `now`.
     pub fn at_risk(&mut self, now: u32) -> BTreeMap<LimitId, Span> {
         if !self.is_settling() {
-            self.books.owed.clear();
-            self.doubts.note_debts(&mut self.books);
+            self.ledger.owed.clear();
+            self.in_doubt.note_debts(&mut self.ledger);
         }
         if self.awaited > 0 {
             // The log may charge such a request at any time.
-            self.books.owed.values_mut().for_each(|span| span.to = span.to.max(now));
+            self.ledger.owed.values_mut().for_each(|span| span.to = span.to.max(now));
         }
-        self.books.owed.clone()
+        self.ledger.owed.clone()
     }
 
     /// Takes all debts, for [`Local::resume`] in the next run. Nothing may be awaited or being paid.
@@ -172,12 +172,12 @@ impl Local {
         loop {
             let mut group = Group::default();
             for correction in self.corrections.take(GROUP_PARTS_MAX, true) {
-                correction.note_delay(u32::MAX, &mut self.books);
+                correction.note_delay(u32::MAX, &mut self.ledger);
                 correction.push_to(&mut group, totals);
             }
             // No correction is a refund with an id, so that can stand for a doubt.
-            for Doubt { id, charges, at, second } in
-                core::iter::from_fn(|| self.doubts.pop()).take(GROUP_PARTS_MAX)
+            for InDoubtRequest { id, charges, at, second } in
+                core::iter::from_fn(|| self.in_doubt.pop()).take(GROUP_PARTS_MAX)
             {
                 let amend =
                     Amend::Refund { units: 0, charged_at: at, charged_on: NonZeroU32::new(second) };
@@ -203,7 +203,12 @@ impl Local {
             } = command
             {
                 let second = charged_on.map_or(0, NonZeroU32::get);
-                self.doubt(Doubt { id, charges: charges.to_vec(), at: charged_at, second });
+                self.in_doubt_request(InDoubtRequest {
+                    id,
+                    charges: charges.to_vec(),
+                    at: charged_at,
+                    second,
+                });
             } else if let Some(correction) = stored_correction(command, charges, step) {
                 self.correct(correction);
             }

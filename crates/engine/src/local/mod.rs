@@ -19,13 +19,13 @@
 //! time jumps when a node catches up, and a bucket would refill by that jump.
 
 mod admission;
-mod books;
 mod corrections;
 mod counter;
 mod counters;
 mod debts;
-mod doubts;
-mod figures;
+mod in_doubt;
+mod ledger;
+mod stats;
 
 #[cfg(test)]
 mod tests;
@@ -42,16 +42,16 @@ use crate::session::{Done, RequestId};
 use crate::time::{Nanos, Now};
 use crate::totals::{Gap, Note, Span};
 
-use books::Books;
 use corrections::Corrections;
 use counters::{CounterId, Counters};
-use doubts::Doubts;
+use in_doubt::InDoubtRequests;
+use ledger::Ledger;
 
 pub use admission::Admission;
 pub use corrections::Correction;
 pub use debts::Payment;
-pub use doubts::Doubt;
-pub use figures::{LocalFigures, Uncharged};
+pub use in_doubt::InDoubtRequest;
+pub use stats::{LocalStats, Uncharged};
 
 /// About what one remembered request id takes.
 const ID_BYTES: u64 = 64;
@@ -62,13 +62,13 @@ pub struct Local {
     corrections: Corrections,
     /// The units of the corrections that are on their way through the log.
     units_sent: u128,
-    doubts: Doubts,
+    in_doubt: InDoubtRequests,
     /// The ids of admitted requests, as a set and with the oldest first.
     ids: (BTreeSet<RequestId>, VecDeque<RequestId>),
     ids_max: usize,
     /// How many admissions there were.
     serial: u64,
-    books: Books,
+    ledger: Ledger,
     /// How many answered requests wait for what the log makes of them.
     awaited: usize,
     is_paying: bool,
@@ -108,7 +108,7 @@ pub struct LocalTime {
 
 /// What the log has made of a request that a node answered by itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fate {
+pub enum Resolution {
     /// This node's table has its units.
     Charged,
     /// The log denied it, and so charged only the limits that count denials. The others are owed.
@@ -128,11 +128,11 @@ impl Local {
             counters: Counters::new(bytes_max / 2),
             corrections: Corrections::new(bytes_max / 8 * 3),
             units_sent: 0,
-            doubts: Doubts::new(bytes_max / 8),
+            in_doubt: InDoubtRequests::new(bytes_max / 8),
             ids: Default::default(),
             ids_max: (bytes_max / 8 / ID_BYTES) as usize,
             serial: 0,
-            books: Books::default(),
+            ledger: Ledger::default(),
             awaited: 0,
             is_paying: false,
         }
@@ -201,7 +201,7 @@ impl Local {
                 paid.extend((cost > 0).then_some(Charge { cost, ..charge }));
             }
         }
-        self.counters.make_room(time.now);
+        self.counters.free_capacity(time.now);
         let verdict = if passes { Verdict::Allow } else { Verdict::Deny };
         let decision = Decision::plain(verdict, binding(verdict, readings), time.now);
         let admission =
@@ -212,8 +212,8 @@ impl Local {
     /// Counts an answer to a check in the figures.
     pub fn count_answer(&mut self, verdict: Verdict) {
         match verdict {
-            Verdict::Allow => self.books.figures.allowed += 1,
-            Verdict::Deny => self.books.figures.denied += 1,
+            Verdict::Allow => self.ledger.stats.allowed += 1,
+            Verdict::Deny => self.ledger.stats.denied += 1,
         }
     }
 
@@ -234,25 +234,25 @@ impl Local {
     }
 
     /// Acts on what the log has made of a request.
-    pub fn settle(&mut self, mut admission: Admission, fate: Fate, now: Now) {
-        let (mut owed, id) = match fate {
-            Fate::Uncharged(reason) => {
-                return self.books.count_lost(reason, &admission.all_charges(), admission.span());
+    pub fn settle(&mut self, mut admission: Admission, resolution: Resolution, now: Now) {
+        let (mut owed, id) = match resolution {
+            Resolution::Uncharged(reason) => {
+                return self.ledger.count_lost(reason, &admission.all_charges(), admission.span());
             }
-            Fate::Denied(id) => (admission.split_off(|charge| !charge.counts_denials()), id),
-            Fate::Owed(id) => (admission.split_off(|_| true), id),
-            Fate::Charged | Fate::Withdrawn => (admission.split_off(|_| false), None),
+            Resolution::Denied(id) => (admission.split_off(|charge| !charge.counts_denials()), id),
+            Resolution::Owed(id) => (admission.split_off(|_| true), id),
+            Resolution::Charged | Resolution::Withdrawn => (admission.split_off(|_| false), None),
         };
         let Admission { charges, at, serial, .. } = admission;
         for charge in &charges {
             self.counters.take_back(charge, at, serial, now);
-            if fate != Fate::Withdrawn {
-                self.books.figures.charged = self.books.figures.charged.saturating_add(charge.cost);
+            if resolution != Resolution::Withdrawn {
+                self.ledger.stats.charged = self.ledger.stats.charged.saturating_add(charge.cost);
             }
         }
 
         let in_windows = owed.split_off(|charge| charge.quota.window_at(at.into()).is_some());
-        self.books.figures.count_uncharged(Uncharged::Kind, &owed.charges);
+        self.ledger.stats.count_uncharged(Uncharged::Kind, &owed.charges);
         if !in_windows.is_empty() {
             self.correct(Correction::Charge(in_windows, id));
         }
@@ -260,13 +260,13 @@ impl Local {
 
     /// Queues a correction for the log.
     pub fn correct(&mut self, correction: Correction) {
-        self.corrections.push(correction, &mut self.books);
+        self.corrections.push(correction, &mut self.ledger);
     }
 
     /// Notes that a request with these charges was answered while it is on its way through the log.
     pub fn begin_wait(&mut self, charges: &[Charge], asked: Span) {
         self.awaited += 1;
-        self.books.note_debt(charges, asked);
+        self.ledger.note_debt(charges, asked);
     }
 
     /// Notes that the node has acted on what the log has made of such a request.
@@ -276,46 +276,46 @@ impl Local {
     }
 
     /// Watches for an earlier try of a request.
-    pub fn doubt(&mut self, doubt: Doubt) {
-        self.doubts.push(doubt, &mut self.books);
+    pub fn in_doubt_request(&mut self, in_doubt_request: InDoubtRequest) {
+        self.in_doubt.push(in_doubt_request, &mut self.ledger);
     }
 
     /// Turns doubts into corrections if their requests are done, and ends those that never will be.
-    pub fn resolve_doubts(
+    pub fn resolve_in_doubt(
         &mut self,
         done: impl Fn(RequestId) -> Option<Done>,
         is_well: bool,
         now: Now,
     ) {
-        let corrections = self.doubts.resolve(done, is_well, now, &mut self.books);
+        let corrections = self.in_doubt.resolve(done, is_well, now, &mut self.ledger);
         corrections.into_iter().for_each(|correction| self.correct(correction));
     }
 
     /// Whether some corrections wait, or may come.
     pub fn has_corrections(&self) -> bool {
-        !self.corrections.is_empty() || !self.doubts.is_empty()
+        !self.corrections.is_empty() || !self.in_doubt.is_empty()
     }
 
     /// Whether some notes about totals wait.
     pub fn has_notes(&self) -> bool {
-        self.books.has_notes()
+        self.ledger.has_notes()
     }
 
     /// Queues a gap for the totals of these charges.
     pub fn note_gap(&mut self, charges: &[Charge], gap: Gap) {
-        self.books.note_gap(charges, gap);
+        self.ledger.note_gap(charges, gap);
     }
 
     /// Queues a note for the log.
     pub fn owe(&mut self, note: Note<'_>) {
-        self.books.owe(note);
+        self.ledger.owe(note);
     }
 
     /// Forgets the units of counters that an operator has set, or a report has cleared.
     pub fn reset(&mut self, charges: &[Charge]) {
         for charge in charges {
             self.counters.remove(CounterId::of(charge));
-            self.corrections.forgive(charge, &mut self.books);
+            self.corrections.forgive(charge, &mut self.ledger);
         }
     }
 
@@ -325,10 +325,10 @@ impl Local {
     }
 
     /// What it has counted.
-    pub fn figures(&self) -> LocalFigures {
+    pub fn stats(&self) -> LocalStats {
         let (counters, dropped) = self.counters.size();
         let open = u64::try_from(self.corrections.units() + self.units_sent).unwrap_or(u64::MAX);
-        LocalFigures { open, counters, dropped, ..self.books.figures }
+        LocalStats { open, counters, dropped, ..self.ledger.stats }
     }
 }
 

@@ -12,7 +12,7 @@ use crate::quota::Align;
 use crate::state::State;
 use crate::table::Stamp;
 use crate::time::{SECOND, Timestamp, UtcTime};
-use crate::turn::Patience;
+use crate::turn::MaxDelay;
 
 const SEED: Seed = Seed::new([7; 16]);
 const DAY: u64 = 86_400;
@@ -79,11 +79,11 @@ impl Node {
     }
 
     /// How many of so many checks it allows by itself.
-    fn passes(&mut self, charge: Charge, count: usize, fate: Fate, now: Now) -> usize {
+    fn passes(&mut self, charge: Charge, count: usize, resolution: Resolution, now: Now) -> usize {
         let mut passes = || {
             let (decision, _, admission) =
                 self.decide(&[charge], Counting::Check, LocalTime { now, is_early: false });
-            self.local.settle(admission, fate, now);
+            self.local.settle(admission, resolution, now);
             decision.verdict == Verdict::Allow
         };
         (0..count).filter(|_| passes()).count()
@@ -110,7 +110,7 @@ impl Node {
     }
 
     fn uncharged(&self, reason: Uncharged) -> u64 {
-        self.local.figures().uncharged[reason as usize]
+        self.local.stats().uncharged[reason as usize]
     }
 }
 
@@ -128,7 +128,7 @@ fn limits() -> impl Strategy<Value = (Quota, ChargeOn, Effect)> {
         units().prop_map(|units| Ok(daily(units, at(0)))),
         units().prop_map(Quota::cap),
     ];
-    let turn = ChargeOn::Turn(Patience::of(Nanos::from_secs(20)));
+    let turn = ChargeOn::Turn(MaxDelay::of(Nanos::from_secs(20)));
     let ons = vec![
         ChargeOn::Allow,
         ChargeOn::Allow,
@@ -184,38 +184,38 @@ proptest! {
         let (mut node, charge, now) = (Node::new(1 << 20), charge(0, quota, 1), at(gap));
         (0..used).for_each(|_| _ = node.exact(&[charge], at(0)));
         let left = node.exact(&[Charge { cost: 0, ..charge }], now).1[0].remaining();
-        prop_assert_eq!(node.passes(charge, 30, Fate::Owed(None), now) as u64, left);
+        prop_assert_eq!(node.passes(charge, 30, Resolution::Owed(None), now) as u64, left);
         let (_, readings, _) = node.decide(&[charge], Counting::Check, LocalTime { now, is_early: false });
         let Retry::After(wait) = readings[0].retry() else { panic!("{readings:?}") };
-        prop_assert_eq!(node.passes(charge, 1, Fate::Owed(None), now.after(wait)), 1);
+        prop_assert_eq!(node.passes(charge, 1, Resolution::Owed(None), now.after(wait)), 1);
     }
 }
 
 #[test]
 fn windows_are_charged_afterwards_and_other_units_only_expire() {
-    let (mut node, fate) = (Node::new(1 << 20), Fate::Owed(None));
+    let (mut node, resolution) = (Node::new(1 << 20), Resolution::Owed(None));
     let (day, sliding) =
         (charge(0, daily(5, at(0)), 1), charge(1, Quota::sliding(5, MINUTE).unwrap(), 1));
-    assert_eq!([day, sliding].map(|charge| node.passes(charge, 3, fate, at(0))), [3, 3]);
+    assert_eq!([day, sliding].map(|charge| node.passes(charge, 3, resolution, at(0))), [3, 3]);
     node.correct(at(1), Some(Undecided::NoQuorum));
-    assert_eq!((node.used(day, at(1)), node.local.figures().open), (0, 3));
+    assert_eq!((node.used(day, at(1)), node.local.stats().open), (0, 3));
     node.correct(at(2), None);
     assert_eq!([day, sliding].map(|charge| node.used(charge, at(2))), [3, 0]);
-    assert_eq!((node.local.figures().charged, node.uncharged(Uncharged::Kind)), (3, 3));
+    assert_eq!((node.local.stats().charged, node.uncharged(Uncharged::Kind)), (3, 3));
     // Neither counts twice, and neither is forgotten.
-    assert_eq!([day, sliding].map(|charge| node.passes(charge, 9, fate, at(3))), [2, 2]);
+    assert_eq!([day, sliding].map(|charge| node.passes(charge, 9, resolution, at(3))), [2, 2]);
 }
 
 /// While a correction was on its way, its units were neither open, nor charged, nor uncharged.
 #[test]
 fn units_stay_open_until_the_log_has_answered() {
     let (mut node, day) = (Node::new(1 << 20), charge(0, daily(5, at(0)), 1));
-    node.passes(day, 3, Fate::Owed(None), at(0));
+    node.passes(day, 3, Resolution::Owed(None), at(0));
     for (outcome, open) in [(Undecided::NoQuorum, 3), (Undecided::Unknown, 0)] {
         let payment = node.local.pay(node.state.totals(), true, at(1), |_| None);
-        assert_eq!(node.local.figures().open, 3);
+        assert_eq!(node.local.stats().open, 3);
         node.local.note_paid(payment, Err(outcome), at(1));
-        assert_eq!(node.local.figures().open, open);
+        assert_eq!(node.local.stats().open, open);
     }
 }
 
@@ -224,18 +224,18 @@ fn a_late_charge_goes_to_its_own_window_or_to_none() {
     let minutely = Quota::fixed(5, MINUTE, Align::Clock).unwrap();
     for (quota, later) in [(minutely, 60), (daily(5, at(0)), DAY), (daily(5, at(0)), 3 * DAY)] {
         let mut node = Node::new(1 << 20);
-        node.passes(charge(0, quota, 1), 4, Fate::Owed(None), at(59));
+        node.passes(charge(0, quota, 1), 4, Resolution::Owed(None), at(59));
         node.correct(at(later), None);
         let quota = if later == 60 { quota } else { daily(5, at(later)) };
         assert_eq!(node.used(charge(0, quota, 1), at(later)), 0);
-        assert_eq!((node.uncharged(Uncharged::WindowEnded), node.local.figures().open), (4, 0));
+        assert_eq!((node.uncharged(Uncharged::WindowEnded), node.local.stats().open), (4, 0));
     }
 }
 
 #[test]
 fn a_late_charge_with_an_unknown_outcome_is_not_sent_again() {
     let (mut node, day) = (Node::new(1 << 20), charge(0, daily(9, at(0)), 1));
-    node.passes(day, 2, Fate::Owed(None), at(0));
+    node.passes(day, 2, Resolution::Owed(None), at(0));
     node.correct(at(1), Some(Undecided::Unknown));
     node.correct(at(2), None);
     assert_eq!((node.used(day, at(2)), node.uncharged(Uncharged::UnknownOutcome)), (2, 2));
@@ -244,35 +244,35 @@ fn a_late_charge_with_an_unknown_outcome_is_not_sent_again() {
 #[test]
 fn a_reset_ends_private_units_and_what_is_owed() {
     let (mut node, day) = (Node::new(1 << 20), charge(0, daily(5, at(0)), 1));
-    assert_eq!(node.passes(day, 9, Fate::Owed(None), at(0)), 5);
+    assert_eq!(node.passes(day, 9, Resolution::Owed(None), at(0)), 5);
     node.local.reset(&[day]);
     assert_eq!((node.uncharged(Uncharged::Reset), node.local.has_corrections()), (5, false));
     assert!(node.local.has_notes(), "no total will have these units");
-    assert_eq!(node.passes(day, 9, Fate::Owed(None), at(0)), 5);
+    assert_eq!(node.passes(day, 9, Resolution::Owed(None), at(0)), 5);
 }
 
 #[test]
 fn a_flood_of_new_keys_leaves_a_heavy_key_limited() {
     let (mut node, quota) = (Node::new(200_000), Quota::sliding(3, MINUTE).unwrap());
-    let (fate, mut heavy) = (Fate::Owed(None), 0);
+    let (resolution, mut heavy) = (Resolution::Owed(None), 0);
     for number in 1..20_000 {
-        assert_eq!(node.passes(charge(number, quota, 1), 1, fate, at(0)), 1);
-        heavy += node.passes(charge(0, quota, 1), usize::from(number % 10 == 0), fate, at(0));
+        assert_eq!(node.passes(charge(number, quota, 1), 1, resolution, at(0)), 1);
+        heavy += node.passes(charge(0, quota, 1), usize::from(number % 10 == 0), resolution, at(0));
     }
-    let LocalFigures { counters, dropped, .. } = node.local.figures();
+    let LocalStats { counters, dropped, .. } = node.local.stats();
     assert_eq!((heavy, counters + dropped), (3, 20_000));
     assert!(counters < 200_000 / 1000, "{counters}");
     node.local.sweep(at(62));
-    assert_eq!((node.local.figures().counters, node.local.figures().dropped), (0, dropped));
+    assert_eq!((node.local.stats().counters, node.local.stats().dropped), (0, dropped));
 }
 
 #[test]
 fn owed_units_beyond_their_memory_are_counted() {
     let mut node = Node::new(20_000);
     (0..1000).for_each(|number| {
-        _ = node.passes(charge(number, daily(5, at(0)), 1), 1, Fate::Owed(None), at(0))
+        _ = node.passes(charge(number, daily(5, at(0)), 1), 1, Resolution::Owed(None), at(0))
     });
-    let open = node.local.figures().open;
+    let open = node.local.stats().open;
     assert!(
         (1..100).contains(&open) && open + node.uncharged(Uncharged::Dropped) == 1000,
         "{open}"
@@ -290,7 +290,7 @@ fn a_node_that_starts_alone_ignores_its_old_table_and_keeps_what_it_admits() {
     assert_eq!(verdicts, [Verdict::Allow; 3]);
     let today = Now { time: at(20).time, ..at(3 * DAY + 500) };
     node.local.sweep(today);
-    assert_eq!(node.passes(charge(0, daily(5, today), 1), 9, Fate::Owed(None), today), 2);
+    assert_eq!(node.passes(charge(0, daily(5, today), 1), 9, Resolution::Owed(None), today), 2);
 }
 
 #[test]
@@ -300,7 +300,8 @@ fn reports_of_table_and_node_together_begin_a_block() {
     node.exact(&[charge(0, quota, 2)], at(0));
     let login = Charge { on: ChargeOn::Report, ..charge(0, quota, 1) };
     node.decide(&[login], Counting::Report, LocalTime { now: at(30), is_early: false });
-    let passes = [31, 629, 631].map(|second| node.passes(login, 1, Fate::Owed(None), at(second)));
+    let passes =
+        [31, 629, 631].map(|second| node.passes(login, 1, Resolution::Owed(None), at(second)));
     assert_eq!(passes, [0, 0, 1]);
 }
 
@@ -308,6 +309,7 @@ fn reports_of_table_and_node_together_begin_a_block() {
 fn a_new_rate_keeps_the_units_of_a_private_bucket() {
     let bucket = |units| charge(0, Quota::bucket(units, Nanos::from_secs(DAY), units).unwrap(), 1);
     let mut node = Node::new(1 << 20);
-    let passes = [20, 50, 10].map(|units| node.passes(bucket(units), 99, Fate::Owed(None), at(0)));
+    let passes =
+        [20, 50, 10].map(|units| node.passes(bucket(units), 99, Resolution::Owed(None), at(0)));
     assert_eq!(passes, [20, 30, 0]);
 }

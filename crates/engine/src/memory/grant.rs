@@ -80,7 +80,7 @@ impl Grant {
                     cost,
                     fits: true,
                     effect,
-                    patience: on.patience(),
+                    max_delay: on.max_delay(),
                 });
             }
             // Last: the table may be of an entry at which another holder has joined.
@@ -134,7 +134,7 @@ impl Grant {
             let allowance =
                 (pinned.table().keys_max(charge.limit) / NEW_KEYS_PARTS).min(NEW_KEYS_MAX);
             journal.add_key(if pinned.table().is_tight() { 0 } else { allowance })?;
-            pinned.table().room_for(charge.limit, allowance * (margins.holders + 1)).ok()?;
+            pinned.table().capacity_for(charge.limit, allowance * (margins.holders + 1)).ok()?;
         }
         Some(quota.with_units(quota.aged(fill, age), pending.saturating_add(owed), now))
     }

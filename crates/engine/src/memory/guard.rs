@@ -93,7 +93,7 @@ impl Ledger {
                 held =
                     Some(shares.filter(concerns).sum()).filter(|held| !leaves(*held)).unwrap_or(0);
                 if held > 0
-                    && let Some(recall) = self.recall(closing, Lease::patience, now)
+                    && let Some(recall) = self.recall(closing, Lease::max_delay, now)
                 {
                     passage.recall = Some(recall.and(passage.recall));
                 }
@@ -128,10 +128,10 @@ impl Ledger {
     }
 
     /// The wait for the holders that have yet to confirm a closing. `None`: none is worth waiting for.
-    fn recall(&self, closing: Closing, patience: fn(Lease) -> Nanos, now: Now) -> Option<Recall> {
+    fn recall(&self, closing: Closing, max_delay: fn(Lease) -> Nanos, now: Now) -> Option<Recall> {
         let awaited = self.unconfirmed(closing.number).filter(|it| !it.is_silent(now.time));
-        let end = awaited.map(|it: &Holder| closing.at.after(patience(it.lease))).max()?;
-        (end > now.time).then(|| Recall { closing: closing.number, patience: end.since(now.time) })
+        let end = awaited.map(|it: &Holder| closing.at.after(max_delay(it.lease))).max()?;
+        (end > now.time).then(|| Recall { closing: closing.number, max_delay: end.since(now.time) })
     }
 
     /// Performs an amendment by calling `perform`, which returns whether it took effect. Returns

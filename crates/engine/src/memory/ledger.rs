@@ -218,7 +218,7 @@ impl Ledger {
         match (step, next) {
             (HolderStep::Recall, _) => {
                 self.last_closing += 1;
-                let recall = Recall { closing: self.last_closing, patience: self.lease().0 };
+                let recall = Recall { closing: self.last_closing, max_delay: self.lease().0 };
                 return StepOutcome::Recalled(recall);
             }
             (HolderStep::Dismiss, _) => {

@@ -84,7 +84,7 @@ impl Lease {
     }
 
     /// How long a check waits for the holder to confirm a closing.
-    pub const fn patience(self) -> Nanos {
+    pub const fn max_delay(self) -> Nanos {
         self.times(2, 5)
     }
 
@@ -124,7 +124,7 @@ pub struct Recall {
     /// The number of the closing that the holders must confirm.
     pub closing: u64,
     /// After this time the command waits no longer.
-    pub patience: Nanos,
+    pub max_delay: Nanos,
 }
 
 impl Recall {
@@ -132,7 +132,7 @@ impl Recall {
     pub fn and(self, other: Option<Self>) -> Self {
         other.map_or(self, |other| Self {
             closing: self.closing.max(other.closing),
-            patience: self.patience.min(other.patience),
+            max_delay: self.max_delay.min(other.max_delay),
         })
     }
 }

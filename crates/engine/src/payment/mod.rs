@@ -32,7 +32,7 @@ use crate::quota::Quota;
 use crate::table::Pinned;
 use crate::time::Now;
 use crate::totals::seconds_of;
-use crate::turn::Patience;
+use crate::turn::MaxDelay;
 
 pub(crate) use correction::SplitChain;
 
@@ -95,15 +95,15 @@ impl<'a> Payments<'a> {
         let fill = match quota {
             Quota::Prepaid(windows) => {
                 let balance = self.credits.balances().get(key);
-                let books = balance
+                let ledger = balance
                     .map(|balance| balance.running(seconds_of(now.calendar())))
                     .unwrap_or_default();
                 quota = Quota::Prepaid(Calendar::new(
-                    books.granted,
+                    ledger.granted,
                     windows.period(),
                     windows.boundaries(),
                 ));
-                Fill::Level { used: books.used }
+                Fill::Level { used: ledger.used }
             }
             _ if quota.storage() == CounterStorage::None => Fill::Stateless,
             _ => self.pinned.read(charge, now)?,
@@ -114,7 +114,7 @@ impl<'a> Payments<'a> {
             cost,
             fits: quota.fits(fill, cost),
             effect,
-            patience: Patience::NONE,
+            max_delay: MaxDelay::NONE,
         })
     }
 }

@@ -11,9 +11,9 @@ use crate::charge::{Amend, Sharing};
 use crate::command::{Command, Outcome};
 use crate::credits::{OPEN_GRANTS_MAX, OrderError, Ordered, REMEMBERED_FOR};
 use crate::decision::{Refusal, Retry};
-use crate::dose::tiered;
 use crate::quota::{Kind, Quota};
 use crate::reservation::{ReservationId, Step};
+use crate::test_effort::tiered;
 use crate::time::Nanos;
 
 use model::{Held, Model};
@@ -139,12 +139,12 @@ impl Trial {
         assert_eq!(self.shop.totals(), self.model.paid);
         assert_eq!(self.shop.statement(), self.model.statement());
 
-        let books = self.shop.books();
+        let ledger = self.shop.ledger();
         assert_eq!(
-            books.granted as i64,
-            (books.used + books.expired + books.revoked) as i64 + books.balance
+            ledger.granted as i64,
+            (ledger.used + ledger.expired + ledger.revoked) as i64 + ledger.balance
         );
-        assert_eq!(books.used, self.model.paid[0][1] + self.model.paid[1][1]);
+        assert_eq!(ledger.used, self.model.paid[0][1] + self.model.paid[1][1]);
     }
 }
 
@@ -233,7 +233,7 @@ fn a_balance_pays_whole_costs_in_a_chain_that_does_not_split() {
     let (id, _) = shop.reserve(10, 10).unwrap();
     shop.settle(id, 25);
     assert_eq!(shop.totals()[0], [60, 45, 31]);
-    assert_eq!(shop.books().balance, -15);
+    assert_eq!(shop.ledger().balance, -15);
 }
 
 /// Regression: the plan had no counter, so it paid for everything.
@@ -258,7 +258,7 @@ fn a_refund_for_yesterday_goes_to_the_grant_that_paid_last_then() {
     shop.check(50).unwrap();
     let charged_on = core::num::NonZeroU32::new(MIDNIGHT - 60);
     shop.amend(Amend::Refund { units: 30, charged_at: Default::default(), charged_on });
-    assert_eq!((shop.books().expired, shop.books().balance), (20, 450));
+    assert_eq!((shop.ledger().expired, shop.ledger().balance), (20, 450));
 }
 
 #[test]

@@ -9,12 +9,12 @@ use proptest::prelude::*;
 use proptest::test_runner::{Config, TestCaseResult, TestRunner};
 
 use crate::charge::Amend;
-use crate::dose::tiered;
 use crate::group::{Command, Details, Group, Operands, Outcomes};
 use crate::kinds::{Boundaries, Period};
 use crate::quota::{Align, Quota};
 use crate::state::{Capture, Contents, State};
 use crate::table::SweepCursor;
+use crate::test_effort::tiered;
 use crate::time::{SECOND, UtcTime};
 
 use super::*;

@@ -11,7 +11,7 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
 use crate::adjustment::Adjusted;
-use crate::allowance::{Allowance, TotalsRoom};
+use crate::allowance::{Allowance, TotalsHeadroom};
 use crate::chain::Payers;
 use crate::charge::Charge;
 use crate::time::{Nanos, Timestamp};
@@ -145,7 +145,7 @@ struct Queue {
 
 /// Figures for operators.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct IdFigures {
+pub struct IdStats {
     /// How many ids are remembered.
     pub ids: u64,
     /// Their memory.
@@ -198,10 +198,10 @@ impl TextIds {
     }
 
     /// Figures for operators.
-    pub fn figures(&self, now: Timestamp) -> IdFigures {
+    pub fn stats(&self, now: Timestamp) -> IdStats {
         let queues = self.queues.iter().flat_map(BTreeMap::values);
         let recent = self.last_displaced.filter(|(at, _)| now.since(*at) < Nanos::from_secs(60));
-        IdFigures {
+        IdStats {
             ids: queues.map(|queue| queue.by_end.len() as u64).sum(),
             bytes: self.bytes,
             displaced: self.displaced,
@@ -249,30 +249,30 @@ impl TextIds {
     ///
     /// # Errors
     /// It is that of an adjustment, and its principal has too many of those.
-    pub fn make_room(
+    pub fn free_capacity(
         &mut self,
         id: TextId,
         second: u32,
         allowance: &Allowance,
     ) -> Result<(), SessionError> {
         self.second = second;
-        let mut room = allowance.part(IDS_PERCENT);
-        if allowance.totals == TotalsRoom::None {
-            room = room.min(self.bytes.max(allowance.part(RESERVE_PERCENT)));
+        let mut headroom = allowance.part(IDS_PERCENT);
+        if allowance.totals == TotalsHeadroom::None {
+            headroom = headroom.min(self.bytes.max(allowance.part(RESERVE_PERCENT)));
         }
 
         if id.is_adjustment {
             // They may have half of the room. A principal stops at what is left of that, so others have some.
             let all: u64 = self.queues[1].values().map(|queue| queue.bytes).sum();
             let own = self.queues[1].get(&id.owner).map_or(0, |queue| queue.bytes);
-            if own + all >= room / 2 {
-                return Err(SessionError::NoRoom);
+            if own + all >= headroom / 2 {
+                return Err(SessionError::NoCapacity);
             }
         }
 
         self.expire_some(self.now, DISPLACED_MAX);
         for _ in 0..DISPLACED_MAX {
-            if self.bytes + ID_BYTES > room
+            if self.bytes + ID_BYTES > headroom
                 && let Some(longest) = self.queues[0].values().max_by_key(|queue| queue.bytes)
                 && let Some(&(_, oldest)) = longest.by_end.first()
                 && let Some(record) = self.forget(oldest)

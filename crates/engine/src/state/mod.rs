@@ -10,12 +10,12 @@
 
 mod amendments;
 mod denied_debts;
+pub mod headroom;
 mod holders;
 mod metered;
 mod once;
 mod payments;
 pub mod reserves;
-pub mod room;
 mod skips;
 mod totals;
 
@@ -38,7 +38,7 @@ use super::memory::{Ledger, Waits};
 use super::payment::{Payments, has_payment};
 use super::reservation::{Reservations, SavedReservations, Step};
 use super::session::{
-    Done, IdFigures, RequestId, SavedSession, SavedTextIds, SessionError, Sessions, TextId,
+    Done, IdStats, RequestId, SavedSession, SavedTextIds, SessionError, Sessions, TextId,
 };
 use super::store::effects::Record;
 use super::store::{Call, Store};
@@ -46,9 +46,9 @@ use super::sync::{ArcSwap, Mutex, SwapGuard};
 use super::table::{Lookahead, Pinned, PreparedSnapshot, Snapshot, Stamp, SweepCursor, Table};
 use super::time::{Nanos, Now, Timestamp, UtcTime};
 use super::totals::{Cause, Concerned, Gap, SavedTotals, Span, is_billed, seconds_of};
+use headroom::Budget;
 use holders::Holders;
 use metered::{Lock, Metered, MeteredGuard};
-use room::Budget;
 
 pub use super::billing::Totals;
 pub use skips::{Skip, Skips};
@@ -196,7 +196,7 @@ impl State {
     ) {
         let Refusal::TableFull { limit: full, .. } = refusal else { return };
         let second = seconds_of(now.calendar());
-        let gap = Gap { cause: Cause::NoRoom, span: Span::at(second) };
+        let gap = Gap { cause: Cause::NoCapacity, span: Span::at(second) };
         // A key without a counter is likely to be made up, and gets no total for its gap.
         let allowance = if allowance.is_for_account { allowance } else { &Allowance::NONE };
         for charge in charges.iter().filter(|charge| full.is_none_or(|full| full == charge.limit)) {
@@ -259,8 +259,8 @@ impl State {
     }
 
     /// Figures of the request ids that callers have chosen.
-    pub fn id_figures(&self, now: Timestamp) -> IdFigures {
-        lock(&self.sessions).text_ids.figures(now)
+    pub fn id_stats(&self, now: Timestamp) -> IdStats {
+        lock(&self.sessions).text_ids.stats(now)
     }
 
     /// Applies a command. `pinned` must be of [`State::table`].
@@ -360,7 +360,7 @@ impl State {
         let mut sessions = lock(&self.sessions);
         let done = sessions.find(id, now.time)?;
         if let (None, RequestId::Text(id)) = (done, id) {
-            sessions.text_ids.make_room(id, seconds_of(now.calendar()), allowance)?;
+            sessions.text_ids.free_capacity(id, seconds_of(now.calendar()), allowance)?;
         }
         Ok((sessions, done))
     }
@@ -482,7 +482,7 @@ impl State {
         details.waits = Waits::default();
         details.allowance = stated_allowance(&refused);
         // A request that was done before needs no room now, unless it has lost its permit.
-        let needs_room = |id| match lock(&self.sessions).find(id, now.time) {
+        let needs_capacity = |id| match lock(&self.sessions).find(id, now.time) {
             Ok(None) => true,
             Ok(Some(done)) => done.permit.is_some_and(|given| !pinned.holds(given.id, now)),
             Err(_) => false,
@@ -490,7 +490,8 @@ impl State {
         for (place, command) in group.iter().enumerate() {
             charges_end += command.1.charges.len();
             pinned.look_ahead(&group.charges, charges_end, &mut ahead, now);
-            if let Some(refusal) = refused(place).filter(|_| command.0.id().is_none_or(needs_room))
+            if let Some(refusal) =
+                refused(place).filter(|_| command.0.id().is_none_or(needs_capacity))
             {
                 self.note_refusal(command.1.charges, refusal, now, &details.allowance);
                 details.allowance.is_for_account = false;

@@ -25,7 +25,7 @@ fn set_key(state: &State, name: &[u8]) {
     assert!(matches!(outcome, Outcome::Called(_)));
 }
 
-fn has_room(state: &State, key: u64, limit: u16) -> bool {
+fn has_capacity(state: &State, key: u64, limit: u16) -> bool {
     let key = Key::from_words([key << 56; 2]);
     let charges = &[Charge::new(key, Quota::level(9).unwrap(), 1, LimitId(limit))];
     let command =
@@ -63,7 +63,7 @@ fn the_size_has_all_that_the_hash_reads() {
     state.restore(contents);
     set_key(&state, b"a");
     set_key(&state, b"b");
-    assert!(has_room(&state, 1, 1));
+    assert!(has_capacity(&state, 1, 1));
     assert_eq!(state.size(), 4);
 }
 
@@ -91,7 +91,7 @@ fn caps_and_reserves_survive_a_restore_and_a_new_clock() {
         state.table().set_reserves(&[(LimitId(3), 4)].into());
         replace(&state);
         let taken = |limit: u16| {
-            (0..20).filter(|key| has_room(&state, u64::from(limit) * 20 + key, limit)).count()
+            (0..20).filter(|key| has_capacity(&state, u64::from(limit) * 20 + key, limit)).count()
         };
         assert_eq!([1, 2, 3].map(taken), [2, 14, 4]);
 

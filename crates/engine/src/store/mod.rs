@@ -326,14 +326,14 @@ impl Store {
             });
             OpenKey::new(old, now.time)
         });
-        let room = match found {
+        let headroom = match found {
             _ if !call.program.adds_keys() => u64::MAX,
             0 => bytes_for_new_keys(bytes_max),
             _ if found < count || format_3::grows(call, &open[0], now) => bytes_max,
             _ => u64::MAX,
         };
         let mut usage = None;
-        let reply = match self.is_below(room.saturating_sub(bytes)) {
+        let reply = match self.is_below(headroom.saturating_sub(bytes)) {
             true => format_3::run(call, &mut open, now, &mut usage),
             false => Err(StoreError::Full { bytes_max }),
         };

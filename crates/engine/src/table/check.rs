@@ -26,7 +26,7 @@ use crate::kinds::{CounterStorage, Fill, NarrowCharge};
 use crate::quota::Quota;
 use crate::sync::SpinWait;
 use crate::time::Now;
-use crate::turn::Patience;
+use crate::turn::MaxDelay;
 
 use super::shard::{KeySlot, Shard};
 use super::slot::{Payload, Slot, SlotId, Word, WordState};
@@ -88,7 +88,7 @@ impl Pinned<'_> {
             // A denial needs no swap, but the word may be of before a conversion.
             false => charge.on == ChargeOn::Allow && slot.word() == Word::live(from),
         };
-        is_decided.then(|| Reading { fits, patience: Patience::NONE, ..reading(charge, fill) })
+        is_decided.then(|| Reading { fits, max_delay: MaxDelay::NONE, ..reading(charge, fill) })
     }
 
     /// The same for the other counters that exist, except permits. It is not inlined: these are
@@ -301,7 +301,7 @@ impl Pinned<'_> {
 
     /// The charges of a check that may need room now, each with its place: all but the links that would
     /// be on standby.
-    pub fn needing_room<'c>(
+    pub fn needing_capacity<'c>(
         &self,
         charges: &'c [Charge],
         now: Now,
@@ -512,7 +512,7 @@ impl Pinned<'_> {
 #[inline]
 pub(super) fn reading(charge: &Charge, fill: Fill) -> Reading {
     let Charge { quota, cost, effect, on, .. } = *charge;
-    Reading { quota, fill, cost, fits: true, effect, patience: on.patience() }
+    Reading { quota, fill, cost, fits: true, effect, max_delay: on.max_delay() }
 }
 
 /// The reading of a charge before its counter was read. If the limit keeps no counter, it is final.

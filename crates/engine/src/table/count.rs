@@ -102,7 +102,7 @@ impl KeyCounts {
     }
 
     /// Refuses `more` new counters of a limit if they exceed a cap.
-    pub(super) fn room_for(&self, limit: LimitId, more: u64) -> Result<(), Refusal> {
+    pub(super) fn capacity_for(&self, limit: LimitId, more: u64) -> Result<(), Refusal> {
         let full = |count: &Count| count.keys().saturating_add(more) > count.keys_max();
         let count = self.limit(limit);
         if full(count) {
@@ -156,7 +156,7 @@ impl KeyCounts {
     }
 
     /// Whether `more` new counters, on any limits, stay far below every cap.
-    pub(super) fn surely_has_room(&self, more: u64) -> bool {
+    pub(super) fn surely_has_capacity(&self, more: u64) -> bool {
         self.low_caps.load(Ordering::Relaxed) == 0
             && self.all.keys().saturating_add(more) < self.ample_cap()
     }

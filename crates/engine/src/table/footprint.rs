@@ -1,4 +1,4 @@
-//! The bytes that counters take, and that a charge would add. `state::room` decides by them.
+//! The bytes that counters take, and that a charge would add. `state::headroom` decides by them.
 //!
 //! A pool keeps the pieces that come back to it until it shrinks, and no other pool can use them. So
 //! each pool has two figures: what its counters may need, and what it holds. Replicas count the same

@@ -328,16 +328,16 @@ impl Pinned<'_> {
             rings.at(id).advance(sliding, now);
         }
         let total = at.map_or(0, |id| rings.at(id).total());
-        let room = |most: u64| most.saturating_sub(total);
+        let headroom = |most: u64| most.saturating_sub(total);
         let deepest = units.saturating_mul(2);
         let (more, less) = match change {
             CounterChange::Charge(cost) | CounterChange::ChargeAfter(cost, _) => (cost, 0),
-            CounterChange::Saturate(cost) => (cost.min(room(units)), 0),
-            CounterChange::Amend(Amend::Add(units), _) => (units.min(room(deepest)), 0),
-            CounterChange::Amend(Amend::AddCost, _) => (cost.min(room(deepest)), 0),
+            CounterChange::Saturate(cost) => (cost.min(headroom(units)), 0),
+            CounterChange::Amend(Amend::Add(units), _) => (units.min(headroom(deepest)), 0),
+            CounterChange::Amend(Amend::AddCost, _) => (cost.min(headroom(deepest)), 0),
             CounterChange::Amend(Amend::Late(_), _) => (0, 0),
             CounterChange::Amend(Amend::GiveBack(units), _) => (0, units),
-            CounterChange::Overrun(units) => (units.min(room(USED_MAX)), 0),
+            CounterChange::Overrun(units) => (units.min(headroom(USED_MAX)), 0),
             CounterChange::Refund(units, PastCharge { at: charged_at, .. })
             | CounterChange::Amend(Amend::Refund { units, charged_at, .. }, _) => {
                 if let Some(id) = at {
@@ -347,7 +347,7 @@ impl Pinned<'_> {
             }
             CounterChange::Amend(Amend::Set(used), _) => {
                 let used = used.min(units);
-                (room(used), total.saturating_sub(used))
+                (headroom(used), total.saturating_sub(used))
             }
         };
         if more > 0 {
@@ -356,7 +356,7 @@ impl Pinned<'_> {
                 rings.at(id).advance(sliding, now);
                 id
             });
-            let id = rings.with_room(id, more);
+            let id = rings.with_headroom(id, more);
             let ring = rings.at(id);
             ring.charge(more);
             // What is charged during a block does not prolong it.

@@ -20,10 +20,10 @@ use loom::thread;
 
 use crate::charge::{Charge, LimitId};
 use crate::decision::Verdict;
-use crate::dose::dose;
 use crate::key::{Key, Seed};
 use crate::permit::PermitId;
 use crate::quota::{Align, Quota};
+use crate::test_effort::test_effort;
 use crate::time::{Nanos, Now, SECOND, Timestamp, UtcTime};
 
 use super::{CounterState, Snapshot, Stamp, SweepCursor, Table, WalkProgress};
@@ -44,7 +44,7 @@ fn explore(name: &str, model: impl Fn() + Sync + Send + 'static) {
     builder.preemption_bound = Some(preemption_bound());
     builder.max_branches = 100_000;
     // A number of executions, not a time: so a slow machine checks as much as a fast one.
-    builder.max_permutations = dose(Some(20_000), None);
+    builder.max_permutations = test_effort(Some(20_000), None);
     let counted = Arc::clone(&executions);
     builder.check(move || {
         counted.fetch_add(1, Ordering::Relaxed);

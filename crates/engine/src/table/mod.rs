@@ -269,7 +269,7 @@ impl Table {
     }
 
     /// Stops refusing new counters. The caller must respect the caps instead, by
-    /// [`Table::room_for`]. Replicas need this: their counts differ, and their decisions must not.
+    /// [`Table::capacity_for`]. Replicas need this: their counts differ, and their decisions must not.
     pub fn leave_caps_to_caller(&self) {
         self.counts.leave_caps_to_caller();
     }
@@ -285,14 +285,14 @@ impl Table {
     ///
     /// # Errors
     /// The cap that they would exceed.
-    pub fn room_for(&self, limit: LimitId, more: u64) -> Result<(), Refusal> {
-        self.counts.room_for(limit, more)
+    pub fn capacity_for(&self, limit: LimitId, more: u64) -> Result<(), Refusal> {
+        self.counts.capacity_for(limit, more)
     }
 
     /// Whether `more` new counters fit for certain, on any limits. This only reads two numbers. If
-    /// it says `false`, ask [`Table::room_for`].
-    pub fn surely_has_room(&self, more: u64) -> bool {
-        self.counts.surely_has_room(more)
+    /// it says `false`, ask [`Table::capacity_for`].
+    pub fn surely_has_capacity(&self, more: u64) -> bool {
+        self.counts.surely_has_capacity(more)
     }
 
     /// Enters the table for a batch of checks.

@@ -128,7 +128,7 @@ impl Rings {
     }
 
     /// A ring whose counts have room for `more` units: this one, or a wider one that replaces it.
-    pub(super) fn with_room(&self, id: RingId, more: u64) -> RingId {
+    pub(super) fn with_headroom(&self, id: RingId, more: u64) -> RingId {
         let most = CountWidth::holding(self.at(id).total().saturating_add(more));
         if most <= id.class {
             return id;

@@ -41,7 +41,7 @@ const BLANK: Reading = Reading {
     cost: 0,
     fits: true,
     effect: Charge::BLANK.effect,
-    patience: Charge::BLANK.on.patience(),
+    max_delay: Charge::BLANK.on.max_delay(),
 };
 
 /// A counter that the check is going to charge.
@@ -106,7 +106,7 @@ impl Pinned<'_> {
         }
         for (index, (charge, read)) in charges.iter().zip(readings.iter_mut()).enumerate() {
             read.quota = charge.quota;
-            read.patience = charge.on.patience();
+            read.max_delay = charge.on.max_delay();
             (read.fill, read.fits, read.effect) = (Fill::Stateless, true, charge.effect);
             if charge.quota.storage() == CounterStorage::None {
                 let first = first_reading(charge);

@@ -55,7 +55,7 @@ pub enum Cause {
     /// 0.3.0 has marked the window, and has recorded no cause.
     Unknown = 0,
     /// There was no memory for a total or its counter.
-    NoRoom = 1,
+    NoCapacity = 1,
     /// A node that answered from memory was written off.
     WriteOff = 2,
     /// An earlier state was restored.
@@ -82,7 +82,7 @@ impl Cause {
     /// All causes with their words in exports, in the order of their numbers.
     pub const ALL: [(Self, &'static str); 12] = [
         (Self::Unknown, "unknown"),
-        (Self::NoRoom, "no_room"),
+        (Self::NoCapacity, "no_room"),
         (Self::WriteOff, "write_off"),
         (Self::Restore, "restore"),
         (Self::Crash, "crash"),

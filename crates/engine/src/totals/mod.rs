@@ -9,9 +9,9 @@
 mod customer;
 pub(crate) mod encoding;
 mod gap;
+mod headroom;
 mod legacy;
 mod note;
-mod room;
 mod series;
 mod unflushed;
 mod window;
@@ -31,8 +31,8 @@ use crate::time::{SECOND, UtcTime};
 
 pub use customer::{Booking, Customer, Remark, Total};
 pub use gap::{Cause, Gap, Gaps, Span};
+pub use headroom::{ApiMemory, has_capacity_everywhere};
 pub use note::{Concerned, Note};
-pub use room::{ApiRoom, has_room_everywhere};
 pub use series::{KeptLimit, Series, SeriesId, SeriesRecord};
 pub use unflushed::Unflushed;
 pub use window::Window;

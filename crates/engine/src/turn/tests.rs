@@ -26,8 +26,8 @@ fn at(nanos: u64) -> Now {
 
 fn charge(key: usize, (rate, burst, delay): Numbers, cost: u64, can_wait: bool) -> Charge {
     let quota = Quota::bucket(rate, Nanos::from_secs(1), burst).unwrap();
-    let patience = Patience::of(Nanos::from_millis(delay));
-    let on = if can_wait { ChargeOn::Turn(patience) } else { ChargeOn::Allow };
+    let max_delay = MaxDelay::of(Nanos::from_millis(delay));
+    let on = if can_wait { ChargeOn::Turn(max_delay) } else { ChargeOn::Allow };
     Charge { on, ..Charge::new(Key::from_words([key as u64 + 1; 2]), quota, cost, LimitId(1)) }
 }
 

@@ -395,8 +395,8 @@ impl Connection {
         state.input[..kept].copy_from_slice(&self.unread);
         let mut arrived = kept;
         if !self.has_unread_frames {
-            let room = self.loans[0].read_max(state.input.len() - kept);
-            let mut buffer = ReadBuf::new(&mut state.input[kept..][..room]);
+            let headroom = self.loans[0].read_max(state.input.len() - kept);
+            let mut buffer = ReadBuf::new(&mut state.input[kept..][..headroom]);
             ready!(Pin::new(&mut self.stream).poll_read(context, &mut buffer))?;
             arrived += buffer.filled().len();
             if arrived == kept {

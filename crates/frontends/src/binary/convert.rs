@@ -162,7 +162,7 @@ pub(super) fn problem_code(problem: &Problem) -> Code {
         Problem::BadId(
             SessionError::Stale { .. } | SessionError::Reused | SessionError::Forgotten,
         ) => Code::StaleSequence,
-        Problem::BadId(SessionError::NoRoom) => Code::TableFull,
+        Problem::BadId(SessionError::NoCapacity) => Code::TableFull,
         Problem::TooManyChanges(_) => Code::Overloaded,
         Problem::NotSaved(_) => Code::DiskFull,
     }

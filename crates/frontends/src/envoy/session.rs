@@ -98,7 +98,7 @@ async fn should_rate_limit(
         batch.answer_before(late_at);
     }
     let left = || late_at.map_or(Nanos::ZERO, |at| at.since(decider.now()));
-    batch.decide_and_hold(|| Some(patience(left()))).await;
+    batch.decide_and_hold(|| Some(max_delay(left()))).await;
     let (response, permit) = reply::write(&batch, call.handle, &outcomes, &mut call.flaw)?;
     decider.with(|decider| costs::note(&decider.service, &batch, call.handle, &message, &outcomes));
     if call.flaw.is_some() {
@@ -114,7 +114,7 @@ async fn should_rate_limit(
 
 /// How long a reply may be held if its call has this much time left. The rest is for the decision and
 /// the way back. With Envoy's default timeout of 20 ms, nothing is held.
-fn patience(left: Nanos) -> Nanos {
+fn max_delay(left: Nanos) -> Nanos {
     Nanos::new((left.get() / 10 * 9).saturating_sub(Nanos::from_millis(50).get()))
 }
 

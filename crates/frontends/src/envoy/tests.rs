@@ -14,9 +14,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use proptest::prelude::*;
 use prost::Message;
-use tollkeeper_engine::dose::dose;
 use tollkeeper_engine::key::Seed;
 use tollkeeper_engine::table::Stamp;
+use tollkeeper_engine::test_effort::test_effort;
 use tollkeeper_engine::time::{Now, Timestamp, UtcTime};
 use tollkeeper_platform::clock::Clock;
 use tollkeeper_platform::metrics::cells::Protocol;
@@ -333,7 +333,7 @@ fn message(call: &[TestDescriptor]) -> RateLimitRequest {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(dose(128, 60_000)))]
+    #![proptest_config(ProptestConfig::with_cases(test_effort(128, 60_000)))]
 
     /// All descriptors of a call pass and are charged, or none is charged.
     #[test]
@@ -391,7 +391,7 @@ fn full_call() -> Vec<u8> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(dose(512, 60_000)))]
+    #![proptest_config(ProptestConfig::with_cases(test_effort(512, 60_000)))]
 
     /// Any bytes get a reply or an error, and the next call works.
     #[test]

@@ -8,7 +8,7 @@ use hyper::header::{HeaderName, HeaderValue};
 use serde_json::{Value, json};
 use tollkeeper_engine::quota::UNITS_MAX;
 use tollkeeper_engine::time::UtcTime;
-use tollkeeper_engine::turn::Patience;
+use tollkeeper_engine::turn::MaxDelay;
 use tollkeeper_policy::{Handle, Limit, RequestPart, Rights, parse_time, version_text};
 use tollkeeper_service::{Batch, Intent, ItemOutcome, REQUEST_ID_BYTES_MAX, SharedDecider};
 
@@ -149,7 +149,7 @@ fn add(
     let index = batch.check(prepared.handle, &prepared.request(), intent);
     identify(batch, request, prepared.handle, options.id.as_deref())?;
     if options.can_wait {
-        batch.set_patience(index, Patience::MAX);
+        batch.set_max_delay(index, MaxDelay::MAX);
     }
     Ok(index)
 }

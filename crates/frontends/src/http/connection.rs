@@ -98,8 +98,8 @@ pub(super) fn serve<P: Port>(port: Arc<P>) -> ConnectionHandler {
         Box::pin(async move {
             let client = accepted.client.address.ip();
             // A slot must be taken before the port runs out of descriptors.
-            let room = accepted.client.descriptors_max().saturating_sub(1) as usize;
-            let take = |max: usize| slots.take(max.min(room), client);
+            let headroom = accepted.client.descriptors_max().saturating_sub(1) as usize;
+            let take = |max: usize| slots.take(max.min(headroom), client);
             let slot = P::MAXIMA.slots.map_or_else(Rc::default, take);
             tokio::select! {
                 () = connection(accepted, &P::MAXIMA, port.clone(), Rc::clone(&slot)) => {}

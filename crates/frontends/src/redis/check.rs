@@ -10,7 +10,7 @@ use tollkeeper_engine::kinds::finite;
 use tollkeeper_engine::permit::PermitId;
 use tollkeeper_engine::quota::UNITS_MAX;
 use tollkeeper_engine::time::Nanos;
-use tollkeeper_engine::turn::Patience;
+use tollkeeper_engine::turn::MaxDelay;
 use tollkeeper_policy::maxima::SLOTS_MAX;
 use tollkeeper_policy::{CARRIERS, Handle, REQUESTS, Rendered, Request, SlotUse};
 use tollkeeper_service::{Batch, Intent, ItemOutcome, Problem, REQUEST_ID_BYTES_MAX};
@@ -59,7 +59,7 @@ pub(super) fn check(
             };
             let index = batch.check(handle, &request, intent);
             if can_wait {
-                batch.set_patience(index, Patience::MAX);
+                batch.set_max_delay(index, MaxDelay::MAX);
             }
             Ok(QueuedReply::Check(index, version))
         },

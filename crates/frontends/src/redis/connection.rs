@@ -245,8 +245,8 @@ impl Connection {
         if more {
             input[..kept].copy_from_slice(&self.unread);
         } else {
-            let room = self.loan.read_max(READ_BYTES.min(input.len() - kept));
-            let mut buffer = ReadBuf::new(&mut input[kept..][..room]);
+            let headroom = self.loan.read_max(READ_BYTES.min(input.len() - kept));
+            let mut buffer = ReadBuf::new(&mut input[kept..][..headroom]);
             if Pin::new(&mut self.stream).poll_read(context, &mut buffer)?.is_pending() {
                 self.has_just_decided = false;
                 return Poll::Pending;

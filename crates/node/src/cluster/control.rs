@@ -16,14 +16,14 @@ use tollkeeper_cluster::{
 use tollkeeper_disk::{Directory, encode_change};
 use tollkeeper_engine::charge::Charge;
 use tollkeeper_engine::decision::{Decision, Reading};
-use tollkeeper_engine::group::{Group, Outlook, Undecided};
+use tollkeeper_engine::group::{Group, LogHealth, Undecided};
 use tollkeeper_engine::memory::Recall;
 use tollkeeper_engine::table::Pinned;
 use tollkeeper_engine::time::{Nanos, Now, UtcTime};
 use tollkeeper_platform::clock::SystemClock;
-use tollkeeper_platform::metrics::cells::{ClusterFigures, PeerFigures};
+use tollkeeper_platform::metrics::cells::{ClusterStats, PeerStats};
 use tollkeeper_policy::{ChangeResult, OperatorChange, format_time, version_text};
-use tollkeeper_service::observe::activity::{Answer, DiskReport, HISTORY_TIME_MAX, Question};
+use tollkeeper_service::observe::activity::{Answer, DiskReport, HISTORY_TIME_MAX, PeerRequest};
 use tollkeeper_service::{
     ChangeReply, ClusterControl, ClusterCounts, ClusterError, ClusterFuture, ClusterStatus,
     Consensus, GroupReply, MemberStatus, NewerChange, Peers, Promotion, RequestSnapshot, Service,
@@ -92,8 +92,8 @@ impl Consensus for ClusterLink {
         self.node.counts.shortcut_denials.fetch_add(denials, Ordering::Relaxed);
     }
 
-    fn outlook(&self, within: Option<Nanos>) -> Outlook {
-        self.node.proposals.outlook(within)
+    fn log_health(&self, within: Option<Nanos>) -> LogHealth {
+        self.node.proposals.log_health(within)
     }
 
     fn longest_wait(&self) -> Duration {
@@ -174,18 +174,18 @@ impl Peers for ClusterLink {
         self.node.all_know(rules).err().map(|older| older.to_string())
     }
 
-    fn figures(&self) -> Option<ClusterFigures> {
+    fn stats(&self) -> Option<ClusterStats> {
         let (view, counts) = (self.node.raft_status(), &self.node.counts);
         let own = self.node.status();
         let load = |count: &AtomicU64| count.load(Ordering::Relaxed);
         let (commits, committed) = counts.commits_at(&[0.5, 0.99, 0.999]);
         let (holders, write_offs) = self.service.holders_and_write_offs();
-        let peer = |(node, status): (NodeId, NodeStatus)| PeerFigures {
+        let peer = |(node, status): (NodeId, NodeStatus)| PeerStats {
             node,
             lag_entries: own.applied.saturating_sub(status.applied),
             clock_offset_seconds: status.seconds_ahead_of(&own),
         };
-        Some(ClusterFigures {
+        Some(ClusterStats {
             leads: view.leader == Some(view.node),
             term: view.term,
             applied: own.applied,
@@ -230,11 +230,11 @@ impl Peers for ClusterLink {
         Some(DiskReport { log_bytes: disk.log, free_bytes: disk.free })
     }
 
-    fn ask_others(&self, question: Question) -> ClusterFuture<Vec<(u64, Option<Answer>)>> {
+    fn ask_others(&self, question: PeerRequest) -> ClusterFuture<Vec<(u64, Option<Answer>)>> {
         self.on_cluster_thread(|node| async move {
             let view = node.raft_status();
             let others = view.members.iter().map(|(id, ..)| *id).filter(|id| *id != view.node);
-            let within = matches!(question, Question::History(_)).then_some(HISTORY_TIME_MAX);
+            let within = matches!(question, PeerRequest::History(_)).then_some(HISTORY_TIME_MAX);
             Ok(ask_hosts(&node.peers, others.collect(), &question, within).await)
         })
     }
@@ -263,7 +263,7 @@ impl ClusterControl for ClusterLink {
 
     fn add(&self, node: u64, peer: String) -> ClusterFuture<u64> {
         let self_replaces = self.self_replaces;
-        let (identity, used) = (self.host.identity(), self.host.service.memory_figures().used);
+        let (identity, used) = (self.host.identity(), self.host.service.memory_stats().used);
         self.on_cluster_thread(|running| async move {
             running.must_lead()?;
             if running.is_voter(node) {

@@ -24,7 +24,7 @@ use tollkeeper_policy::maxima::{HANDLE_NUMBERS_MAX, LIMITS_MAX};
 use tollkeeper_policy::{
     ChangeResult, NumberedName, Numbers, OperatorChange, OperatorRecords, Policy, Source,
 };
-use tollkeeper_service::observe::activity::{Answer, HISTORY_TIME_MAX, Question};
+use tollkeeper_service::observe::activity::{Answer, HISTORY_TIME_MAX, PeerRequest};
 use tollkeeper_service::{ChangeError, LoadedPolicy, PreparedPolicy, Service, lock};
 
 use crate::{StartError, load_policy};
@@ -508,9 +508,12 @@ impl Host for ServiceHost {
     }
 
     fn answer_later(&self, question: &[u8]) -> Option<Pin<Box<dyn Future<Output = Bytes> + Send>>> {
-        let Question::History(question) = wire::decode_host_message(question)? else { return None };
+        let PeerRequest::History(question) = wire::decode_host_message(question)? else {
+            return None;
+        };
         // A store that hangs must not take the places of votes for ever.
-        let answer = tokio::time::timeout(HISTORY_TIME_MAX, self.service.episodes().ask(*question));
+        let answer =
+            tokio::time::timeout(HISTORY_TIME_MAX, self.service.denial_spans().ask(*question));
         Some(Box::pin(async {
             let answer = answer.await.ok().map(Answer::History);
             answer.and_then(|answer| wire::encode_host_message(&answer)).unwrap_or_default()

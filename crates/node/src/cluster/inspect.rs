@@ -429,7 +429,7 @@ mod tests {
     fn reports_count_once_and_a_check_that_waited_is_no_decision() {
         let check = Command::Check { charges: 1, id: None };
         let report = of_holder(HolderStep::Report { seen: 0 });
-        let waiting = Outcome::Waiting(Recall { closing: 1, patience: Nanos::ZERO });
+        let waiting = Outcome::Waiting(Recall { closing: 1, max_delay: Nanos::ZERO });
         let allow = Decision::plain(Verdict::Allow, None, Now::default());
         let (one, three) = ([charge(1, 2)], [charge(1, 5), charge(2, 4), charge(1, 6)]);
         let log: [(Command, Outcome, &[Charge], &str); 7] = [

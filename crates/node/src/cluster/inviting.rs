@@ -10,7 +10,7 @@ use tollkeeper_cluster::{Member, NodeId, ask_hosts, invite, seat_of};
 use tollkeeper_disk::InstanceIdentity;
 use tollkeeper_platform::clock::SystemClock;
 use tollkeeper_service::budget::{STATE_BYTES_MIN, megabytes};
-use tollkeeper_service::observe::activity::{Answer, Question};
+use tollkeeper_service::observe::activity::{Answer, PeerRequest};
 
 /// How long an invited node may take to accept. Another cluster holds it for less time.
 pub(super) const JOIN_TIME_MAX: Duration = Duration::from_secs(10);
@@ -104,7 +104,7 @@ pub(super) async fn expect_memory(
     let asking = async {
         loop {
             if let [(_, Some(Answer::Budget(budget)))] =
-                ask_hosts(peers, vec![node], &Question::Budget, None).await[..]
+                ask_hosts(peers, vec![node], &PeerRequest::Budget, None).await[..]
             {
                 return budget.planned;
             }

@@ -1,10 +1,10 @@
-//! The episodes of one node, in SQLite.
+//! The denial spans of one node, in SQLite.
 //!
 //! | table | a row for each |
 //! | --- | --- |
-//! | `episodes` | episode, in the order of API and hour, so that a write changes few pages |
+//! | `denial_spans` | denial span, in the order of API and hour, so that a write changes few pages |
 //! | `hours` | hour and cause, with the number of all denials and of those that were dropped |
-//! | `shares` | hour and API, with the bytes of its episodes |
+//! | `shares` | hour and API, with the bytes of its denial spans |
 //!
 //! A flood must not push other denials out. So one API may fill only a share of the store in one hour,
 //! and frequent subjects as much again. When the store is full, it drops the rare subjects of the fullest
@@ -16,9 +16,9 @@ use std::path::Path;
 use rusqlite::config::DbConfig;
 use rusqlite::types::Type;
 use rusqlite::{Connection, ErrorCode, OptionalExtension, Row, params};
-use tollkeeper_service::observe::episodes::{
-    Denier, Episode, EpisodeId, EpisodePage, HOUR, HourSum, NamedCause, PAUSE_MAX, PendingEpisode,
-    Selection, Sums, Whom,
+use tollkeeper_service::observe::denial_spans::{
+    DenialSpan, DenialSpanId, DenialSpanPage, Denier, HOUR, HourSum, NamedCause, PAUSE_MAX,
+    PendingDenialSpan, Selection, Sums, Whom,
 };
 
 #[cfg(test)]
@@ -49,10 +49,10 @@ const SHARES: u64 = 8;
 /// The file stays below this part of the maximum. The rest is for the journal of a write.
 const FILE_PERCENT: u64 = 65;
 
-/// About what an episode takes besides its texts.
-const EPISODE_BYTES: usize = 64;
+/// About what a denial span takes besides its texts.
+const DENIAL_SPAN_BYTES: usize = 64;
 
-/// The most episodes that one page reads, and about the most bytes that it has.
+/// The most denial spans that one page reads, and about the most bytes that it has.
 const READ_MAX: usize = 100_000;
 const PAGE_BYTES_MAX: usize = 192 << 10;
 
@@ -93,7 +93,7 @@ pub(super) struct Bounds {
 pub(super) struct Store {
     database: Connection,
     bounds: Bounds,
-    /// The hour in which old episodes were last removed.
+    /// The hour in which old denial spans were last removed.
     tidied_in: u32,
 }
 
@@ -112,9 +112,9 @@ fn denier_in(row: &Row<'_>, column: usize) -> rusqlite::Result<Denier> {
     })
 }
 
-fn id_in(row: &Row<'_>) -> rusqlite::Result<EpisodeId> {
+fn id_in(row: &Row<'_>) -> rusqlite::Result<DenialSpanId> {
     let (hour, subject, denier) = (row.get(0)?, row.get(1)?, denier_in(row, 2)?);
-    Ok(EpisodeId {
+    Ok(DenialSpanId {
         hour,
         subject,
         denier,
@@ -139,10 +139,10 @@ impl Store {
         Ok(Self { database, bounds, tidied_in: 0 })
     }
 
-    /// Adds episodes and sums, and removes what is too old at the second `now`, or too much.
+    /// Adds denial spans and sums, and removes what is too old at the second `now`, or too much.
     pub(super) fn write(
         &mut self,
-        episodes: &[PendingEpisode],
+        denial_spans: &[PendingDenialSpan],
         sums: &BTreeMap<(u32, NamedCause), Sums>,
         now: u32,
     ) -> Result<(), StoreError> {
@@ -154,7 +154,9 @@ impl Store {
         }
         let transaction = self.database.unchecked_transaction()?;
         let (mut sums, mut shares) = (sums.clone(), BTreeMap::new());
-        for pending @ PendingEpisode { api, episode: Episode { id, count, .. }, .. } in episodes {
+        for pending @ PendingDenialSpan { api, denial_span: DenialSpan { id, count, .. }, .. } in
+            denial_spans
+        {
             let share = match shares.entry((id.hour, &**api)) {
                 std::collections::btree_map::Entry::Occupied(known) => known.into_mut(),
                 std::collections::btree_map::Entry::Vacant(new) => {
@@ -186,11 +188,11 @@ impl Store {
             ])?;
         }
         transaction.commit()?;
-        while self.bytes()? > self.bounds.bytes / 100 * FILE_PERCENT && self.make_room()? {}
+        while self.bytes()? > self.bounds.bytes / 100 * FILE_PERCENT && self.free_capacity()? {}
         Ok(())
     }
 
-    /// The bytes of an API's rare and frequent episodes in an hour.
+    /// The bytes of an API's rare and frequent denial spans in an hour.
     fn share(&self, hour: u32, api: &str) -> rusqlite::Result<[u64; 2]> {
         let select = "SELECT rare, frequent FROM shares WHERE hour = ? AND api = ?";
         let found = self.database.query_row(select, params![hour, api], |row| {
@@ -199,14 +201,17 @@ impl Store {
         Ok(found.optional()?.unwrap_or_default())
     }
 
-    /// Continues an episode, or adds it. Returns false if its share is used up.
-    fn add(&self, pending: &PendingEpisode, share: &mut [u64; 2]) -> rusqlite::Result<bool> {
-        let PendingEpisode { api, episode: Episode { id, last, count, name }, is_frequent } =
-            pending;
+    /// Continues a denial span, or adds it. Returns false if its share is used up.
+    fn add(&self, pending: &PendingDenialSpan, share: &mut [u64; 2]) -> rusqlite::Result<bool> {
+        let PendingDenialSpan {
+            api,
+            denial_span: DenialSpan { id, last, count, name },
+            is_frequent,
+        } = pending;
         let used = &mut share[usize::from(*is_frequent)];
-        let has_room = *used < self.bounds.bytes / SHARES;
+        let has_capacity = *used < self.bounds.bytes / SHARES;
         // In a flood, even looking for each one would take too long.
-        if !has_room && !is_frequent {
+        if !has_capacity && !is_frequent {
             return Ok(false);
         }
         let (denier, count) = (id.denier as u8, stored(*count));
@@ -235,12 +240,12 @@ impl Store {
         if extend.execute(&*continued)? > 0 {
             return Ok(true);
         }
-        if has_room {
+        if has_capacity {
             let insert = "INSERT INTO episodes VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)";
             self.database.prepare_cached(insert)?.execute(values)?;
-            *used += (EPISODE_BYTES + api.len() + id.by.len() + name.len()) as u64;
+            *used += (DENIAL_SPAN_BYTES + api.len() + id.by.len() + name.len()) as u64;
         }
-        Ok(has_room)
+        Ok(has_capacity)
     }
 
     fn bytes(&self) -> rusqlite::Result<u64> {
@@ -248,8 +253,8 @@ impl Store {
         self.database.query_row(select, [], |row| count_in(row, 0))
     }
 
-    /// Drops some episodes. Returns false if there are none.
-    fn make_room(&self) -> rusqlite::Result<bool> {
+    /// Drops some denial spans. Returns false if there are none.
+    fn free_capacity(&self) -> rusqlite::Result<bool> {
         let select = "SELECT hour, api FROM shares WHERE rare > 0 ORDER BY rare DESC, hour LIMIT 1";
         let fullest = self
             .database
@@ -290,12 +295,12 @@ impl Store {
             .map(drop)
     }
 
-    /// A page of episodes.
-    pub(super) fn episodes(&self, selection: &Selection) -> Result<EpisodePage, StoreError> {
+    /// A page of denial spans.
+    pub(super) fn denial_spans(&self, selection: &Selection) -> Result<DenialSpanPage, StoreError> {
         let Selection { api, whom, is_shadow, from, to, start, most } = selection;
-        // The last episode of an hour can reach a few seconds into the next.
+        // The last denial span of an hour can reach a few seconds into the next.
         let hours = [from.saturating_sub(PAUSE_MAX) / HOUR, to.saturating_sub(1) / HOUR];
-        let first = EpisodeId { hour: hours[0], subject: i64::MIN, ..EpisodeId::default() };
+        let first = DenialSpanId { hour: hours[0], subject: i64::MIN, ..DenialSpanId::default() };
         let start = start.max(&first);
         let mut select = self.database.prepare_cached(
             "SELECT hour, subject, denier, cause, policy, first, last, count, name FROM episodes
@@ -312,12 +317,15 @@ impl Store {
             start.first
         ];
         let (mut rows, mut page, mut bytes, mut read) =
-            (select.query(values)?, EpisodePage::default(), 0, 0);
+            (select.query(values)?, DenialSpanPage::default(), 0, 0);
         while let Some(row) = rows.next()? {
             if row.get::<_, u32>(0)? > hours[1] {
                 break;
             }
-            if read == READ_MAX || bytes > PAGE_BYTES_MAX || page.episodes.len() >= *most as usize {
+            if read == READ_MAX
+                || bytes > PAGE_BYTES_MAX
+                || page.denial_spans.len() >= *most as usize
+            {
                 page.next = Some(id_in(row)?);
                 break;
             }
@@ -328,8 +336,8 @@ impl Store {
             }
             let (id, last) = (id_in(row)?, row.get(6)?);
             if last >= *from && id.first < *to && (id.denier == Denier::Shadow || !is_shadow) {
-                bytes += EPISODE_BYTES + id.by.len() + name.len();
-                page.episodes.push(Episode {
+                bytes += DENIAL_SPAN_BYTES + id.by.len() + name.len();
+                page.denial_spans.push(DenialSpan {
                     id,
                     last,
                     count: count_in(row, 7)?,
@@ -360,7 +368,7 @@ impl Store {
         Ok(sums.collect::<Result<_, _>>()?)
     }
 
-    /// Removes the episodes of a customer, and overwrites their bytes. Returns how many there were.
+    /// Removes the denial spans of a customer, and overwrites their bytes. Returns how many there were.
     pub(super) fn erase(&self, api: &str, whom: &Whom) -> Result<u64, StoreError> {
         let mut select =
             self.database.prepare("SELECT hour, subject, name FROM episodes WHERE api = ?")?;

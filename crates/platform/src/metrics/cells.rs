@@ -305,7 +305,7 @@ impl Cells {
 
 /// The metrics of a cluster, as one node sees it.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct ClusterFigures {
+pub struct ClusterStats {
     /// Whether this node leads.
     pub leads: bool,
     /// The current Raft term.
@@ -347,7 +347,7 @@ pub struct ClusterFigures {
     /// Entries that this node has proposed and then applied.
     pub commits: u64,
     /// The other nodes.
-    pub peers: Vec<PeerFigures>,
+    pub peers: Vec<PeerStats>,
     /// Index of the last log entry in the newest snapshot.
     pub snapshot_index: u64,
     /// Size of the log's files.
@@ -360,7 +360,7 @@ pub struct ClusterFigures {
 
 /// The metrics of another node of the cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct PeerFigures {
+pub struct PeerStats {
     /// Its node id.
     pub node: u64,
     /// How many log entries it is behind this node.

@@ -15,7 +15,7 @@ use metrics_exporter_prometheus::formatting::{
     write_help_line, write_metric_line, write_type_line,
 };
 
-use super::cells::ClusterFigures;
+use super::cells::ClusterStats;
 use super::cells::DURATION_BOUNDS;
 use super::process::Process;
 
@@ -28,19 +28,19 @@ pub const INLINE: &str = "inline";
 
 /// Everything that the page shows.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Figures {
+pub struct Stats {
     /// A row for each API, and one for all inline checks.
-    pub apis: Vec<ApiFigures>,
+    pub apis: Vec<ApiStats>,
     /// A row for each window of each limit, and one for all inline limits.
-    pub limits: Vec<LimitFigures>,
+    pub limits: Vec<LimitStats>,
     /// Each rule.
-    pub rules: Vec<RuleFigures>,
+    pub rules: Vec<RuleStats>,
     /// Each attribute that a limit may need.
-    pub missing: Vec<MissingFigures>,
+    pub missing: Vec<MissingStats>,
     /// Each protocol.
-    pub protocols: Vec<ProtocolFigures>,
+    pub protocols: Vec<ProtocolStats>,
     /// What this node has answered by itself.
-    pub local: LocalAnswerFigures,
+    pub local: LocalAnswerStats,
     /// The most counters that the table may hold.
     pub keys_max: u64,
     /// Memory of the table of counters.
@@ -90,16 +90,16 @@ pub struct Figures {
     /// How far the system's wall clock is ahead of the service's.
     pub wall_offset_seconds: f64,
     /// Snapshots, if the node runs alone and has a data directory.
-    pub snapshots: Option<SnapshotFigures>,
+    pub snapshots: Option<SnapshotStats>,
     /// The cluster, if the node is in one.
-    pub cluster: Option<ClusterFigures>,
+    pub cluster: Option<ClusterStats>,
     /// What the kernel reports about this process.
     pub process: Process,
 }
 
 /// Counts of local answers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct LocalAnswerFigures {
+pub struct LocalAnswerStats {
     /// Checks that were allowed, and those that were denied.
     pub answers: [u64; 2],
     /// Admitted units that the log has charged.
@@ -118,7 +118,7 @@ pub struct LocalAnswerFigures {
 
 /// Counts of snapshots.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct SnapshotFigures {
+pub struct SnapshotStats {
     /// Snapshots written.
     pub written: u64,
     /// Snapshots that could not be written.
@@ -136,7 +136,7 @@ pub struct SnapshotFigures {
 
 /// Counts of one API.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ApiFigures {
+pub struct ApiStats {
     /// Its name.
     pub api: String,
     /// Checks that were decided and passed, including those to which no limit applies.
@@ -159,7 +159,7 @@ pub struct ApiFigures {
 
 /// Counts of one limit.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct LimitFigures {
+pub struct LimitStats {
     /// Name of its API.
     pub api: String,
     /// Its name, with `.window` if it has several windows.
@@ -180,7 +180,7 @@ pub struct LimitFigures {
 
 /// Counts of one rule.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct RuleFigures {
+pub struct RuleStats {
     /// Name of its API.
     pub api: String,
     /// `deny` or `bypass`.
@@ -193,7 +193,7 @@ pub struct RuleFigures {
 
 /// How many checks were denied for lack of an attribute.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct MissingFigures {
+pub struct MissingStats {
     /// Name of the API.
     pub api: String,
     /// Name of the attribute.
@@ -204,7 +204,7 @@ pub struct MissingFigures {
 
 /// Counts of one protocol.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ProtocolFigures {
+pub struct ProtocolStats {
     /// Its name.
     pub protocol: &'static str,
     /// Requests answered.
@@ -638,12 +638,12 @@ const START_TIME: Metric =
     gauge("process_start_time_seconds", "Start time of the process since unix epoch in seconds.");
 
 /// Writes the page.
-pub fn render(figures: &Figures) -> String {
+pub fn render(stats: &Stats) -> String {
     let mut page = MetricsPage::default();
-    let Figures { apis, limits, protocols, process, .. } = figures;
+    let Stats { apis, limits, protocols, process, .. } = stats;
 
     page.begin(&CHECKS);
-    for ApiFigures { api, allow, deny, unavailable, error, .. } in apis {
+    for ApiStats { api, allow, deny, unavailable, error, .. } in apis {
         let decisions =
             [("allow", allow), ("deny", deny), ("unavailable", unavailable), ("error", error)];
         for (decision, count) in decisions {
@@ -655,73 +655,73 @@ pub fn render(figures: &Figures) -> String {
     page.each(&UNAVAILABLE, apis, |row| ([("api", row.api.as_str())], row.unavailable));
     page.each(&REPORTS, apis, |row| ([("api", row.api.as_str())], row.reports));
     page.begin(&API_ALARM);
-    for ApiFigures { api, alarms, .. } in apis {
+    for ApiStats { api, alarms, .. } in apis {
         for (alarm, is_raised) in alarms {
             page.line(&API_ALARM, &[("api", api), ("alarm", alarm)], u64::from(*is_raised));
         }
     }
-    put_local(&mut page, &figures.local);
+    put_local(&mut page, &stats.local);
 
     page.begin(&DECISIONS);
-    for LimitFigures { api, limit, allow, deny, shadow_deny, .. } in limits {
+    for LimitStats { api, limit, allow, deny, shadow_deny, .. } in limits {
         for (outcome, count) in [("allow", allow), ("deny", deny), ("shadow_deny", shadow_deny)] {
             page.line(&DECISIONS, &[("api", api), ("limit", limit), ("outcome", outcome)], count);
         }
     }
     page.each(&UNITS, limits, |row| (row.labels(), row.units));
     page.begin(&RULES);
-    for RuleFigures { api, effect, rule, checks } in &figures.rules {
+    for RuleStats { api, effect, rule, checks } in &stats.rules {
         page.line(&RULES, &[("api", api), ("effect", effect), ("rule", rule)], checks);
     }
-    page.each(&MISSING, &figures.missing, |row| {
+    page.each(&MISSING, &stats.missing, |row| {
         ([("api", row.api.as_str()), ("attribute", row.attribute.as_str())], row.denials)
     });
     page.each(&KEYS, limits, |row| (row.labels(), row.keys));
     page.each(&REFUSED_KEYS, limits, |row| (row.labels(), row.refused_keys));
-    page.single(&KEYS_MAX, figures.keys_max);
-    for (metric, bytes) in MEMORY_BYTES.iter().zip(figures.memory_bytes) {
+    page.single(&KEYS_MAX, stats.keys_max);
+    for (metric, bytes) in MEMORY_BYTES.iter().zip(stats.memory_bytes) {
         page.single(metric, bytes);
     }
-    page.single(&TOTALS_BYTES, figures.totals_bytes);
-    let stores = [0, 1].map(|store| (["totals", "denials"][store], figures.history_failing[store]));
+    page.single(&TOTALS_BYTES, stats.totals_bytes);
+    let stores = [0, 1].map(|store| (["totals", "denials"][store], stats.history_failing[store]));
     page.each(&HISTORY_FAILING, &stores, |(store, fails)| ([("store", *store)], u64::from(*fails)));
-    page.each(&TOTALS_FILL, &figures.totals_fullness, |(api, fullness)| {
+    page.each(&TOTALS_FILL, &stats.totals_fullness, |(api, fullness)| {
         ([("api", api.as_str())], *fullness)
     });
     let of_ids = [REQUEST_IDS, REQUEST_IDS_BYTES, REQUEST_IDS_DISPLACED, REQUEST_IDS_LASTED];
-    for (metric, value) in of_ids.iter().zip(figures.request_ids) {
+    for (metric, value) in of_ids.iter().zip(stats.request_ids) {
         page.single(metric, value);
     }
-    page.single(&TABLE_BYTES, figures.table_bytes);
-    page.single(&REDIS_BYTES, figures.redis_bytes[0]);
-    page.single(&REDIS_BYTES_MAX, figures.redis_bytes[1]);
-    page.each(&REDIS_REQUESTS, &figures.redis_requests, |&(project, outcome, count)| {
+    page.single(&TABLE_BYTES, stats.table_bytes);
+    page.single(&REDIS_BYTES, stats.redis_bytes[0]);
+    page.single(&REDIS_BYTES_MAX, stats.redis_bytes[1]);
+    page.each(&REDIS_REQUESTS, &stats.redis_requests, |&(project, outcome, count)| {
         ([("project", project), ("outcome", outcome)], count)
     });
 
-    let of = |row: &ProtocolFigures, value: u64| ([("protocol", row.protocol)], value);
+    let of = |row: &ProtocolStats, value: u64| ([("protocol", row.protocol)], value);
     page.each(&REQUESTS, protocols, |row| of(row, row.requests));
     page.each(&REQUEST_ERRORS, protocols, |row| of(row, row.errors));
     page.each(&WRONG_TOKENS, protocols, |row| of(row, row.wrong_tokens));
     page.each(&FAILED_HANDSHAKES, protocols, |row| of(row, row.failed_handshakes));
     page.begin(&UNSERVED);
-    for ProtocolFigures { protocol, unserved, .. } in protocols {
+    for ProtocolStats { protocol, unserved, .. } in protocols {
         for (cause, count) in unserved {
             page.line(&UNSERVED, &[("protocol", protocol), ("cause", cause)], count);
         }
     }
-    page.each(&CERTIFICATES, &figures.certificates, |(file, at)| ([("file", *file)], *at));
+    page.each(&CERTIFICATES, &stats.certificates, |(file, at)| ([("file", *file)], *at));
     page.each(&CONNECTIONS, protocols, |row| of(row, row.connections));
     page.each(&CONNECTIONS_MAX, protocols, |row| of(row, row.connections_max));
-    page.single(&CONNECTIONS_DROPPED, figures.connections_dropped);
+    page.single(&CONNECTIONS_DROPPED, stats.connections_dropped);
     page.begin(&NOTICES);
-    for (outcome, count) in ["delivered", "failed", "dropped"].into_iter().zip(figures.notices) {
+    for (outcome, count) in ["delivered", "failed", "dropped"].into_iter().zip(stats.notices) {
         page.line(&NOTICES, &[("outcome", outcome)], count);
     }
-    page.single(&RESERVATIONS_OPEN, figures.reservations_open);
-    page.single(&RESERVATIONS_FILL, figures.reservations_fill);
+    page.single(&RESERVATIONS_OPEN, stats.reservations_open);
+    page.single(&RESERVATIONS_FILL, stats.reservations_fill);
     page.begin(&RESERVATIONS);
-    for (end, count) in ["settled", "cancelled", "expired"].iter().zip(figures.reservations_ended) {
+    for (end, count) in ["settled", "cancelled", "expired"].iter().zip(stats.reservations_ended) {
         page.line(&RESERVATIONS, &[("end", *end)], count);
     }
     page.begin(&DURATION);
@@ -730,22 +730,22 @@ pub fn render(figures: &Figures) -> String {
     }
 
     page.begin(&POLICY_INFO);
-    let policy = [("version", &*figures.policy_version), ("origin", &*figures.policy_origin)];
+    let policy = [("version", &*stats.policy_version), ("origin", &*stats.policy_origin)];
     page.line(&POLICY_INFO, &policy, 1);
     page.begin(&POLICY_RELOADS);
-    for (result, count) in ["success", "failure"].into_iter().zip(figures.policy_reloads) {
+    for (result, count) in ["success", "failure"].into_iter().zip(stats.policy_reloads) {
         page.line(&POLICY_RELOADS, &[("result", result)], count);
     }
-    page.single(&POLICY_LOADED, figures.policy_loaded_at_seconds);
+    page.single(&POLICY_LOADED, stats.policy_loaded_at_seconds);
     page.begin(&BUILD_INFO);
-    page.line(&BUILD_INFO, &[("version", figures.build_version)], 1);
-    page.single(&UPTIME, figures.uptime_seconds);
-    page.single(&WALL_OFFSET, figures.wall_offset_seconds);
+    page.line(&BUILD_INFO, &[("version", stats.build_version)], 1);
+    page.single(&UPTIME, stats.uptime_seconds);
+    page.single(&WALL_OFFSET, stats.wall_offset_seconds);
 
-    if let Some(cluster) = &figures.cluster {
+    if let Some(cluster) = &stats.cluster {
         put_cluster(&mut page, cluster);
     }
-    if let Some(snapshots) = figures.snapshots {
+    if let Some(snapshots) = stats.snapshots {
         page.begin(&SNAPSHOTS);
         for (outcome, count) in [("written", snapshots.written), ("failed", snapshots.failed)] {
             page.line(&SNAPSHOTS, &[("outcome", outcome)], count);
@@ -766,7 +766,7 @@ pub fn render(figures: &Figures) -> String {
     page.text
 }
 
-impl LimitFigures {
+impl LimitStats {
     fn labels(&self) -> [(&'static str, &str); 2] {
         [("api", &self.api), ("limit", &self.limit)]
     }
@@ -835,7 +835,7 @@ impl MetricsPage {
     }
 }
 
-fn put_local(page: &mut MetricsPage, local: &LocalAnswerFigures) {
+fn put_local(page: &mut MetricsPage, local: &LocalAnswerStats) {
     page.begin(&LOCAL_ANSWERS);
     for (decision, count) in ["allow", "deny"].into_iter().zip(local.answers) {
         page.line(&LOCAL_ANSWERS, &[("decision", decision)], count);
@@ -848,7 +848,7 @@ fn put_local(page: &mut MetricsPage, local: &LocalAnswerFigures) {
     page.single(&PRIVATE_DROPPED, local.dropped);
 }
 
-fn put_cluster(page: &mut MetricsPage, cluster: &ClusterFigures) {
+fn put_cluster(page: &mut MetricsPage, cluster: &ClusterStats) {
     page.single(&CLUSTER_LEADS, u64::from(cluster.leads));
     page.single(&CLUSTER_TERM, cluster.term);
     page.single(&CLUSTER_APPLIED, cluster.applied);
@@ -903,39 +903,39 @@ fn seconds(nanos: u64) -> f64 {
 mod tests {
     use super::*;
 
-    fn figures() -> Figures {
+    fn stats() -> Stats {
         let mut durations = [0; DURATION_BOUNDS.len() + 1];
         (durations[0], durations[2], durations[16]) = (3, 2, 1);
-        let admin = ProtocolFigures {
+        let admin = ProtocolStats {
             protocol: "admin",
             durations,
             duration_nanos: 2_500_000_000,
-            ..ProtocolFigures::default()
+            ..ProtocolStats::default()
         };
-        let api = ApiFigures { api: "a".into(), allow: 5, unmatched: 2, ..ApiFigures::default() };
+        let api = ApiStats { api: "a".into(), allow: 5, unmatched: 2, ..ApiStats::default() };
         let limit = "x.minute".into();
-        Figures {
+        Stats {
             apis: vec![api],
-            limits: vec![LimitFigures { api: "a".into(), limit, deny: 7, ..Default::default() }],
-            rules: vec![RuleFigures {
+            limits: vec![LimitStats { api: "a".into(), limit, deny: 7, ..Default::default() }],
+            rules: vec![RuleStats {
                 api: "a".into(),
                 effect: "deny",
                 rule: "#1".into(),
                 checks: 4,
             }],
-            missing: vec![MissingFigures { api: "a".into(), attribute: "team".into(), denials: 3 }],
+            missing: vec![MissingStats { api: "a".into(), attribute: "team".into(), denials: 3 }],
             protocols: vec![admin],
             policy_origin: "odd \"name\"\n\\x".into(),
             build_version: "1.2.3",
             cluster: None,
-            snapshots: Some(SnapshotFigures { age_seconds: Some(2.5), ..Default::default() }),
-            ..Figures::default()
+            snapshots: Some(SnapshotStats { age_seconds: Some(2.5), ..Default::default() }),
+            ..Stats::default()
         }
     }
 
     #[test]
     fn lines_say_what_was_counted() {
-        let page = render(&figures());
+        let page = render(&stats());
         for line in [
             "tollkeeper_checks_total{api=\"a\",decision=\"allow\"} 5",
             "tollkeeper_checks_total{api=\"a\",decision=\"error\"} 0",
@@ -955,17 +955,17 @@ mod tests {
 
     #[test]
     fn only_a_cluster_has_holders_and_write_offs() {
-        let mut figures = figures();
-        assert!(!render(&figures).contains("tollkeeper_cluster_"));
-        figures.apis[0].from_memory = 3;
-        figures.cluster = Some(ClusterFigures {
+        let mut stats = stats();
+        assert!(!render(&stats).contains("tollkeeper_cluster_"));
+        stats.apis[0].from_memory = 3;
+        stats.cluster = Some(ClusterStats {
             holders: 2,
             answers_from_memory: true,
             write_offs: 4,
             recalls: 9,
-            ..ClusterFigures::default()
+            ..ClusterStats::default()
         });
-        let page = render(&figures);
+        let page = render(&stats);
         for line in [
             "tollkeeper_checks_from_memory_total{api=\"a\"} 3",
             "tollkeeper_cluster_holders 2",
@@ -980,7 +980,7 @@ mod tests {
     /// In cumulative buckets, the last one equals the count.
     #[test]
     fn the_histogram_has_the_buckets_of_the_cells() {
-        let page = render(&figures());
+        let page = render(&stats());
         let name = "tollkeeper_decision_duration_seconds";
         let buckets: Vec<(&str, u64)> = page
             .lines()
@@ -1004,7 +1004,7 @@ mod tests {
     /// All counters end with `_total`, and no other metric does.
     #[test]
     fn names_keep_the_rules() {
-        let page = render(&figures());
+        let page = render(&stats());
         let mut known = Vec::new();
         for line in page.lines() {
             if let Some(rest) = line.strip_prefix("# TYPE ") {

@@ -19,7 +19,7 @@ use crate::runtime::address::KeyBits;
 use crate::runtime::answer::NoShare;
 use crate::runtime::calendar::{CalendarWindow, Setting};
 use crate::runtime::entries::{ENTRY, Entries};
-use crate::runtime::identities::{TRANSITION, shelf_number};
+use crate::runtime::identities::{TRANSITION, identity_index_number};
 use crate::runtime::key::{KeyPart, NamedSets};
 use crate::runtime::limit::Limit;
 use crate::runtime::matcher::{Condition, Matcher};
@@ -574,14 +574,15 @@ impl<'a> Compiler<'a> {
             Setting::Fixed(fixed) => fixed.spelling(period),
             Setting::Slot(_) => anchor.unwrap_or_default().to_owned(),
         };
-        let shelf_name = format!("{TRANSITION}{} {zone_name} {anchor_name}", period_name(period));
+        let identity_index_name =
+            format!("{TRANSITION}{} {zone_name} {anchor_name}", period_name(period));
         Some(CalendarWindow {
             spec: spec.finish(),
             period,
             zone,
             anchor: anchor_at,
-            shelf: shelf_number(&self.text.name.value, &shelf_name),
-            shelf_name: shelf_name.into(),
+            identity_index: identity_index_number(&self.text.name.value, &identity_index_name),
+            identity_index_name: identity_index_name.into(),
         })
     }
 }

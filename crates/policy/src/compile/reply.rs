@@ -4,7 +4,7 @@ use tollkeeper_engine::quota::Kind;
 
 use crate::maxima::{HEADERS_MAX, STATIC_HEADERS_MAX};
 use crate::runtime::reply::{DenialTemplates, LimitCandidates, ReplyHeader, ReplyTemplates};
-use crate::runtime::template::{Figure, Placeholder, Placement, ShownLimit, Template};
+use crate::runtime::template::{Placeholder, Placement, Quantity, ShownLimit, Template};
 use crate::text::code::ErrorCode;
 use crate::text::document::{FromText, HeaderText, HeadersText, REQUESTS, TextsByDenial};
 use crate::text::error::{Errors, did_you_mean, similar_or_all};
@@ -281,16 +281,16 @@ fn preset_headers(
             },
         };
         let pieces = header.value.iter().map(|piece| {
-            let figure = match *piece {
+            let quantity = match *piece {
                 Piece::Text(text) => return Ok(text),
                 Piece::Policies(form) => return Err(Placeholder::Policies(form)),
-                Piece::Field(field) => Figure::Field(field),
-                Piece::Integer(field) => Figure::Integer(field),
-                Piece::Reset(field) => Figure::Field(text.reset.unwrap_or(field)),
-                Piece::Name => Figure::Name,
-                Piece::Item(keys) => Figure::Item(keys),
+                Piece::Field(field) => Quantity::Field(field),
+                Piece::Integer(field) => Quantity::Integer(field),
+                Piece::Reset(field) => Quantity::Field(text.reset.unwrap_or(field)),
+                Piece::Name => Quantity::Name,
+                Piece::Item(keys) => Quantity::Item(keys),
             };
-            Err(Placeholder::Limit(shown, figure))
+            Err(Placeholder::Limit(shown, quantity))
         });
         let always = Some(Some(Template::header_parts(pieces)));
         headers.push(ReplyHeader { always, ..ReplyHeader::new(header.name) });

@@ -59,7 +59,7 @@ impl RouteSets {
     ) -> RouteSetId {
         let list: Vec<&RouteText> = list.into_iter().collect();
         let span = list.first().map(|route| route.text.span);
-        if !self.has_room(list.len(), span, errors) {
+        if !self.has_capacity(list.len(), span, errors) {
             return 0;
         }
         // `count` limits the number of sets, too, so the index fits.
@@ -91,7 +91,7 @@ impl RouteSets {
         if let Some(set) = self.singles.get(route.text()) {
             return *set;
         }
-        if !self.has_room(1, Some(span), errors) {
+        if !self.has_capacity(1, Some(span), errors) {
             return 0;
         }
         let set = self.sets.len() as RouteSetId;
@@ -102,7 +102,7 @@ impl RouteSets {
     }
 
     /// Counts the routes of a new set. Returns `false` if there are too many.
-    fn has_room(&mut self, routes: usize, span: Option<Span>, errors: &mut Errors) -> bool {
+    fn has_capacity(&mut self, routes: usize, span: Option<Span>, errors: &mut Errors) -> bool {
         let full = self.is_full();
         self.count += routes.max(1);
         if self.is_full()

@@ -11,7 +11,7 @@ use crate::maxima::{
     VALUE_BYTES_MAX,
 };
 use crate::runtime::template::{
-    Figure, Placeholder, Placement, ShownLimit, Template, TemplatePart,
+    Placeholder, Placement, Quantity, ShownLimit, Template, TemplatePart,
 };
 use crate::text::code::ErrorCode;
 use crate::text::error::{Errors, did_you_mean, similar_or_all};
@@ -266,16 +266,16 @@ fn resolve(inner: &str, names: &mut Names<'_>) -> Result<Placeholder, Problem> {
     let parts: Vec<&str> = inner.split('.').collect();
     match parts.as_slice() {
         ["retry_after"] => Ok(Placeholder::RetryAfter(Form::Seconds)),
-        ["binding", field] => Ok(Placeholder::Limit(ShownLimit::Binding, figure(field)?)),
+        ["binding", field] => Ok(Placeholder::Limit(ShownLimit::Binding, quantity(field)?)),
         ["from", field] if !names.has_limit("from") => {
-            Ok(Placeholder::Limit(shown_from(None, names)?, figure(field)?))
+            Ok(Placeholder::Limit(shown_from(None, names)?, quantity(field)?))
         }
         ["from", role, field] if !names.has_limit("from") => {
-            Ok(Placeholder::Limit(shown_from(Some(role), names)?, figure(field)?))
+            Ok(Placeholder::Limit(shown_from(Some(role), names)?, quantity(field)?))
         }
         ["payer", ..] if !names.has_limit("payer") && names.has_chains => match parts[1..] {
-            [] => Ok(Placeholder::Limit(ShownLimit::Payer, Figure::Name)),
-            _ => Ok(Placeholder::Limit(ShownLimit::Payer, figure(&parts[1..].join("."))?)),
+            [] => Ok(Placeholder::Limit(ShownLimit::Payer, Quantity::Name)),
+            _ => Ok(Placeholder::Limit(ShownLimit::Payer, quantity(&parts[1..].join("."))?)),
         },
         ["attr", name] => attribute(name, names),
         ["tier", ..] if !names.has_tiers => {
@@ -316,11 +316,11 @@ fn resolve(inner: &str, names: &mut Names<'_>) -> Result<Placeholder, Problem> {
 
 /// What `binding` and `from` have. The policy does not say which limit they are, so they also have a
 /// name.
-fn figure(name: &str) -> Result<Figure, Problem> {
+fn quantity(name: &str) -> Result<Quantity, Problem> {
     match name {
-        "name" => Ok(Figure::Name),
-        "window" => Ok(Figure::Window),
-        _ => named_field(name, ["name", "window"]).map(Figure::Field),
+        "name" => Ok(Quantity::Name),
+        "window" => Ok(Quantity::Window),
+        _ => named_field(name, ["name", "window"]).map(Quantity::Field),
     }
 }
 
@@ -332,13 +332,13 @@ fn field_of(limit: u16, name: &str, names: &Names<'_>) -> Result<Placeholder, Pr
     {
         return Err((format!("limit `{}` has no `{name}`", of.name), Some(why.to_owned())));
     }
-    Ok(Placeholder::Limit(ShownLimit::Limit(limit), Figure::Field(field)))
+    Ok(Placeholder::Limit(ShownLimit::Limit(limit), Quantity::Field(field)))
 }
 
 /// Why a placeholder never has a value. The release of format 2 loaded these, so they are not
 /// errors.
 fn why_empty(placeholder: Placeholder, names: &Names<'_>) -> Option<&'static str> {
-    let Placeholder::Limit(ShownLimit::Limit(limit), Figure::Field(field)) = placeholder else {
+    let Placeholder::Limit(ShownLimit::Limit(limit), Quantity::Field(field)) = placeholder else {
         return None;
     };
     field.missing_in(names.limits.get(usize::from(limit))?.kind)

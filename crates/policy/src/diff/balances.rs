@@ -3,7 +3,7 @@
 use crate::compiled::Policy;
 use crate::page::PageSection;
 
-use super::{Change, CounterFate};
+use super::{Change, CounterEffect};
 
 const ORPHANED: &str = "warning: this orphans its balances, so a server that has some refuses the \
                         policy; keep `per` and `meter`, and give a renamed limit `was`";
@@ -23,7 +23,7 @@ pub(super) fn annotate(old: &Policy, new: &Policy, changes: &mut [Change]) {
             match heir {
                 None if is_own => change.details.push(ORPHANED.to_owned()),
                 Some(heir) if is_own || *change.name == *heir.name => {
-                    change.counters = Some(CounterFate::Kept);
+                    change.counters = Some(CounterEffect::Kept);
                 }
                 _ => {}
             }

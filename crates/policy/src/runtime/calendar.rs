@@ -24,9 +24,9 @@ pub(crate) struct CalendarWindow {
     pub(crate) zone: Setting<Zone>,
     pub(crate) anchor: Setting<Anchor>,
     /// The name under which the transitions of accounts are recorded. Files have it.
-    pub(crate) shelf_name: Box<str>,
-    /// The number of that shelf.
-    pub(crate) shelf: u64,
+    pub(crate) identity_index_name: Box<str>,
+    /// The number of that identity index.
+    pub(crate) identity_index: u64,
 }
 
 /// What places the windows of one request. A value that the policy fixes is empty.
@@ -213,7 +213,7 @@ impl CalendarWindow {
 
         let identities = recorded.identities?;
         let (own, transition) =
-            identities.find_with_transition(&attribute.hasher, facts.account?, self.shelf);
+            identities.find_with_transition(&attribute.hasher, facts.account?, self.identity_index);
         let main = own.or(attribute.default.as_deref())?;
         Some(match (self.zone.slot(), self.anchor.slot()) {
             (_, None) => CalendarValues { zone: main, anchor: &[], transition },

@@ -2,7 +2,7 @@
 
 use tollkeeper_engine::charge::{Charge, ChargeOn};
 use tollkeeper_engine::time::Nanos;
-use tollkeeper_engine::turn::Patience;
+use tollkeeper_engine::turn::MaxDelay;
 
 use super::handle::Handle;
 
@@ -14,11 +14,11 @@ impl Handle {
     }
 
     /// Lets the charges of a resolved check wait for their turn, each for its limit's `delay` and at
-    /// most for `patience`. `limits` has the index of each charge's limit.
-    pub fn let_wait(&self, patience: Nanos, charges: &mut [Charge], limits: &[u16]) {
+    /// most for `max_delay`. `limits` has the index of each charge's limit.
+    pub fn let_wait(&self, max_delay: Nanos, charges: &mut [Charge], limits: &[u16]) {
         for (charge, index) in charges.iter_mut().zip(limits) {
             if let Some(delay) = self.limits().get(usize::from(*index)).and_then(|of| of.delay) {
-                charge.on = ChargeOn::Turn(Patience::of(delay.min(patience)));
+                charge.on = ChargeOn::Turn(MaxDelay::of(delay.min(max_delay)));
             }
         }
     }

@@ -118,8 +118,8 @@ impl From<AccountRef<'_>> for Account {
 #[derive(Clone, Copy)]
 pub struct IdentityHasher {
     space: KeySpace,
-    /// See [`Shelf::number`].
-    shelf: u64,
+    /// See [`IdentityIndex::number`].
+    identity_index: u64,
 }
 
 /// The first byte of each hash. `docs/internals/formats/disk.md` describes the rest.
@@ -130,7 +130,7 @@ const HASH_BYTES: usize = 17;
 impl IdentityHasher {
     pub(crate) fn new(seed: &Seed, api: &str, attribute: &str) -> Self {
         let space = KeySpace::derive(seed, ["identity", api, attribute].map(str::as_bytes));
-        Self { space, shelf: shelf_number(api, attribute) }
+        Self { space, identity_index: identity_index_number(api, attribute) }
     }
 
     #[inline]
@@ -215,17 +215,17 @@ impl Identity {
 #[derive(Clone, Debug, Default)]
 pub struct Identities {
     /// Sorted by number. None is empty.
-    shelves: Vec<Shelf>,
+    identity_indexes: Vec<IdentityIndex>,
     count: usize,
     accounts: usize,
-    transition_shelves: usize,
+    transition_indexes: usize,
     bytes: u64,
 }
 
 /// The identities of one attribute of one API.
 #[derive(Clone, Debug)]
-pub struct Shelf {
-    /// A hash of the names, by which a check finds the shelf.
+pub struct IdentityIndex {
+    /// A hash of the names, by which a check finds the identity index.
     number: u64,
     /// Name of the API.
     pub api: Arc<str>,
@@ -234,14 +234,14 @@ pub struct Shelf {
     accounts: Trie<u8>,
 }
 
-/// The most memory of a shelf without its identities.
-const SHELF_BYTES: u64 = 1024;
+/// The most memory of an identity index without its identities.
+const IDENTITY_INDEX_BYTES: u64 = 1024;
 
-pub(crate) fn shelf_number(api: &str, attribute: &str) -> u64 {
+pub(crate) fn identity_index_number(api: &str, attribute: &str) -> u64 {
     Fingerprint::new().part(api.as_bytes()).part(attribute.as_bytes()).finish()
 }
 
-impl Shelf {
+impl IdentityIndex {
     /// How many identities it has.
     pub fn count(&self) -> usize {
         self.accounts.len()
@@ -270,46 +270,48 @@ impl Identities {
     }
 
     fn change(&mut self, api: &str, attribute: &str, change: impl FnOnce(&mut Trie<u8>)) {
-        let number = shelf_number(api, attribute);
+        let number = identity_index_number(api, attribute);
         let place = self.place(number).unwrap_or_else(|place| {
-            self.transition_shelves += usize::from(is_transition(attribute));
+            self.transition_indexes += usize::from(is_transition(attribute));
             let (api, attribute) = (api.into(), attribute.into());
-            self.shelves.insert(place, Shelf { number, api, attribute, accounts: Trie::default() });
-            self.bytes += SHELF_BYTES;
+            self.identity_indexes
+                .insert(place, IdentityIndex { number, api, attribute, accounts: Trie::default() });
+            self.bytes += IDENTITY_INDEX_BYTES;
             place
         });
         let count = if is_about_accounts(attribute) { &mut self.accounts } else { &mut self.count };
-        let accounts = &mut self.shelves[place].accounts;
+        let accounts = &mut self.identity_indexes[place].accounts;
         let (had, had_bytes) = (accounts.len(), accounts.bytes());
         change(accounts);
         *count = *count + accounts.len() - had;
         self.bytes = self.bytes + accounts.bytes() - had_bytes;
         if accounts.is_empty() {
-            self.shelves.remove(place);
-            self.transition_shelves -= usize::from(is_transition(attribute));
-            self.bytes -= SHELF_BYTES;
+            self.identity_indexes.remove(place);
+            self.transition_indexes -= usize::from(is_transition(attribute));
+            self.bytes -= IDENTITY_INDEX_BYTES;
         }
     }
 
     #[inline]
     fn place(&self, number: u64) -> Result<usize, usize> {
-        self.shelves.binary_search_by_key(&number, |shelf| shelf.number)
+        self.identity_indexes.binary_search_by_key(&number, |identity_index| identity_index.number)
     }
 
     /// What is recorded for the identity with this hash.
     pub fn get(&self, api: &str, attribute: &str, hash: &[u8]) -> Option<AccountRef<'_>> {
-        let shelf = &self.shelves[self.place(shelf_number(api, attribute)).ok()?];
-        AccountRef::decode(shelf.accounts.get(key_of(hash)?)?)
+        let identity_index =
+            &self.identity_indexes[self.place(identity_index_number(api, attribute)).ok()?];
+        AccountRef::decode(identity_index.accounts.get(key_of(hash)?)?)
     }
 
     /// What is recorded for a value.
     #[inline]
     pub fn find(&self, hasher: &IdentityHasher, value: &[u8]) -> Option<AccountRef<'_>> {
-        let shelf = self.shelves.get(self.place(hasher.shelf).ok()?)?;
-        AccountRef::decode(shelf.accounts.get(hasher.key(value))?)
+        let identity_index = self.identity_indexes.get(self.place(hasher.identity_index).ok()?)?;
+        AccountRef::decode(identity_index.accounts.get(hasher.key(value))?)
     }
 
-    /// The value of an account's attribute, and its transition on the shelf with this number.
+    /// The value of an account's attribute, and its transition on the identity index with this number.
     #[inline]
     pub(crate) fn find_with_transition(
         &self,
@@ -318,18 +320,18 @@ impl Identities {
         transitions: u64,
     ) -> (Option<&[u8]>, Option<&[u8]>) {
         let mut key = None;
-        let mut text_on = |shelf: u64| {
-            let shelf = self.shelves.get(self.place(shelf).ok()?)?;
+        let mut text_on = |identity_index: u64| {
+            let identity_index = self.identity_indexes.get(self.place(identity_index).ok()?)?;
             let key = *key.get_or_insert_with(|| hasher.key(account));
-            AccountRef::decode(shelf.accounts.get(key)?)?.tier
+            AccountRef::decode(identity_index.accounts.get(key)?)?.tier
         };
-        (text_on(hasher.shelf), text_on(transitions))
+        (text_on(hasher.identity_index), text_on(transitions))
     }
 
     /// Whether any account has a transition.
     #[inline]
     pub fn has_transitions(&self) -> bool {
-        self.transition_shelves > 0
+        self.transition_indexes > 0
     }
 
     /// The account of an address. Data of format 3 can have the hash of an unusual spelling, which
@@ -357,7 +359,7 @@ impl Identities {
     /// Whether there is neither an identity nor an account.
     #[inline]
     pub fn is_empty(&self) -> bool {
-        self.shelves.is_empty()
+        self.identity_indexes.is_empty()
     }
 
     /// How many identities there are, without accounts.
@@ -383,28 +385,36 @@ impl Identities {
     }
 
     /// The attributes that are recorded for the accounts of an API, each with its records.
-    pub fn account_shelves(&self, api: &str) -> impl Iterator<Item = (&str, &Shelf)> {
-        let shelves = self.shelves().into_iter().filter(move |shelf| *shelf.api == *api);
-        shelves.filter_map(|shelf| Some((account_attribute(&shelf.attribute)?, shelf)))
+    pub fn account_indexes(&self, api: &str) -> impl Iterator<Item = (&str, &IdentityIndex)> {
+        let identity_indexes = self
+            .identity_indexes()
+            .into_iter()
+            .filter(move |identity_index| *identity_index.api == *api);
+        identity_indexes.filter_map(|identity_index| {
+            Some((account_attribute(&identity_index.attribute)?, identity_index))
+        })
     }
 
     /// Whether anything is recorded under this name.
-    pub fn has_shelf(&self, api: &str, attribute: &str) -> bool {
-        self.place(shelf_number(api, attribute)).is_ok()
+    pub fn has_identity_index(&self, api: &str, attribute: &str) -> bool {
+        self.place(identity_index_number(api, attribute)).is_ok()
     }
 
     /// All identities and accounts, sorted by API and attribute.
-    pub fn shelves(&self) -> Vec<&Shelf> {
-        let mut shelves: Vec<&Shelf> = self.shelves.iter().collect();
-        shelves.sort_unstable_by_key(|shelf| (&shelf.api, &shelf.attribute));
-        shelves
+    pub fn identity_indexes(&self) -> Vec<&IdentityIndex> {
+        let mut identity_indexes: Vec<&IdentityIndex> = self.identity_indexes.iter().collect();
+        identity_indexes.sort_unstable_by_key(|identity_index| {
+            (&identity_index.api, &identity_index.attribute)
+        });
+        identity_indexes
     }
 
     /// All identities and accounts, in the same order.
     pub fn iter(&self) -> impl Iterator<Item = Identity> {
-        self.shelves().into_iter().flat_map(|shelf| {
-            shelf.starting_at(0).map(|(hash, account)| {
-                let (api, attribute) = ((*shelf.api).into(), (*shelf.attribute).into());
+        self.identity_indexes().into_iter().flat_map(|identity_index| {
+            identity_index.starting_at(0).map(|(hash, account)| {
+                let (api, attribute) =
+                    ((*identity_index.api).into(), (*identity_index.attribute).into());
                 Identity { api, attribute, value: hash.into(), account: account.into() }
             })
         })

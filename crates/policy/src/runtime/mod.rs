@@ -36,7 +36,7 @@ pub(crate) mod route_index;
 pub(crate) mod single_limit;
 
 // Answers.
-mod figures;
+mod quantities;
 pub(crate) mod reply;
 pub(crate) mod structured;
 pub(crate) mod template;

@@ -17,7 +17,7 @@ use super::reply::DenialTemplates;
 use super::request::Request;
 use super::resolve::Resolved;
 use super::structured;
-use super::template::{Figure, Placeholder, PlaceholderValues, ShownLimit, Template};
+use super::template::{Placeholder, PlaceholderValues, Quantity, ShownLimit, Template};
 
 /// The HTTP reply to one check. Its buffers are reused.
 #[derive(Clone, Debug, Default)]
@@ -327,20 +327,20 @@ impl PlaceholderValues for ReplyValues<'_> {
     fn write(&self, placeholder: Placeholder, out: &mut impl Write) -> Result<bool, fmt::Error> {
         let now = self.decision.now;
         match placeholder {
-            Placeholder::Limit(which, figure) => {
+            Placeholder::Limit(which, quantity) => {
                 let Some((limit, reading)) = self.shown(which) else {
                     // A rule has a name, but no figures.
-                    let has_name = (which, figure) == (ShownLimit::Binding, Figure::Name);
+                    let has_name = (which, quantity) == (ShownLimit::Binding, Quantity::Name);
                     let rule = self.rule.filter(|_| has_name);
                     let rule = rule.and_then(|rule| self.handle.rules.get(usize::from(rule)));
                     return write_name(rule.map_or("", |rule| &rule.code), out);
                 };
-                match figure {
-                    Figure::Name => write_name(&limit.name, out),
-                    Figure::Window => write_name(&limit.window, out),
-                    Figure::Field(field) => field.write(reading, now, out),
-                    Figure::Integer(field) => structured::write_units(field, reading, out),
-                    Figure::Item(keys) => structured::write_item(keys, limit, reading, out),
+                match quantity {
+                    Quantity::Name => write_name(&limit.name, out),
+                    Quantity::Window => write_name(&limit.window, out),
+                    Quantity::Field(field) => field.write(reading, now, out),
+                    Quantity::Integer(field) => structured::write_units(field, reading, out),
+                    Quantity::Item(keys) => structured::write_item(keys, limit, reading, out),
                 }
             }
             Placeholder::RetryAfter(form) => {

@@ -5,7 +5,7 @@ use tollkeeper_engine::decision::Verdict;
 use crate::text::field::{Field, Form};
 use crate::text::words::{BodyType, Pick};
 
-use super::template::{Figure, Placeholder, ShownLimit, Template};
+use super::template::{Placeholder, Quantity, ShownLimit, Template};
 
 /// The templates of one API. All its handles share them.
 #[derive(Clone, Debug)]
@@ -95,7 +95,7 @@ impl ReplyTemplates {
     pub(crate) fn are_newer(&self) -> bool {
         let has_date = |shown| match shown {
             Placeholder::RetryAfter(form)
-            | Placeholder::Limit(_, Figure::Field(Field::Reset(form) | Field::Next(form))) => {
+            | Placeholder::Limit(_, Quantity::Field(Field::Reset(form) | Field::Next(form))) => {
                 form == Form::HttpDate
             }
             _ => false,

@@ -7,7 +7,7 @@
 use tollkeeper_engine::charge::{Charge, ChargeOn, Sharing};
 use tollkeeper_engine::reservation::{self, Amount, Meter, Step, Terms, WeightedPart, Weights};
 use tollkeeper_engine::time::Nanos;
-use tollkeeper_engine::turn::Patience;
+use tollkeeper_engine::turn::MaxDelay;
 
 use crate::maxima::METERS_MAX;
 use crate::text::document::REQUESTS;
@@ -103,7 +103,7 @@ impl Handle {
             }
             // It does not wait itself, but its refund must not shorten the queue of those who do.
             if limit.delay.is_some() {
-                charge.on = ChargeOn::Turn(Patience::NONE);
+                charge.on = ChargeOn::Turn(MaxDelay::NONE);
             }
         }
     }

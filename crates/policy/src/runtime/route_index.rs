@@ -169,7 +169,7 @@ impl Iterator for ApplicableLimits<'_> {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use tollkeeper_engine::dose::tiered;
+    use tollkeeper_engine::test_effort::tiered;
 
     use crate::runtime::handle::Handle;
     use crate::runtime::request::{Facts, Request};

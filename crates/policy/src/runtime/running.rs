@@ -101,7 +101,8 @@ impl Handle {
         for limit in &self.limits {
             let calendar = limit.calendar.as_ref().filter(|found| found.reads(attribute.slot));
             let Some(calendar) = calendar else { continue };
-            let is_same = |known: &RunningWindow| known.blank.attribute == calendar.shelf_name;
+            let is_same =
+                |known: &RunningWindow| known.blank.attribute == calendar.identity_index_name;
             if !all.iter().any(is_same) {
                 all.extend(self.running_window(calendar, &facts, context, &mut scratch.calendars));
             }
@@ -130,7 +131,7 @@ impl Handle {
         let attribute = facts.recorded?.attribute(calendar.main_slot()?)?;
         let blank = Identity {
             api: self.api.clone(),
-            attribute: calendar.shelf_name.clone(),
+            attribute: calendar.identity_index_name.clone(),
             value: attribute.hasher.hash(facts.account?).into(),
             // The record outlasts all others of the account, so it must not have its name.
             account: Account { account: "".into(), tier: None },

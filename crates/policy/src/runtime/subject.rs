@@ -142,9 +142,9 @@ impl Handle {
             };
             let mut text = [0; TEXT_BYTES];
             let value = part.spelled(value, &mut text);
-            if let Some([length, room @ ..]) = values.get_mut(at..=at + value.len()) {
+            if let Some([length, headroom @ ..]) = values.get_mut(at..=at + value.len()) {
                 *length = value.len() as u8;
-                room.copy_from_slice(value);
+                headroom.copy_from_slice(value);
                 at += value.len();
             }
             at += 1;

@@ -13,7 +13,7 @@ use crate::text::presets::PolicyForm;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Placeholder {
     /// Something about a limit.
-    Limit(ShownLimit, Figure),
+    Limit(ShownLimit, Quantity),
     /// When the same request would pass. No value if it never would, or if nobody knows.
     RetryAfter(Form),
     /// An attribute of the request, by its index in the API.
@@ -44,7 +44,7 @@ pub(crate) enum ShownLimit {
 
 /// What a placeholder shows of a limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Figure {
+pub(crate) enum Quantity {
     Name,
     /// The window, if it has a name.
     Window,
@@ -58,7 +58,7 @@ pub(crate) enum Figure {
 impl Placeholder {
     pub(crate) fn is_number(self) -> bool {
         match self {
-            Self::Limit(_, Figure::Field(field)) => field.is_number(),
+            Self::Limit(_, Quantity::Field(field)) => field.is_number(),
             Self::RetryAfter(form) => form.is_number(),
             _ => false,
         }

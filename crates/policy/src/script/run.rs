@@ -10,7 +10,7 @@ use tollkeeper_engine::permit::PermitId;
 use tollkeeper_engine::state::State;
 use tollkeeper_engine::table::Stamp;
 use tollkeeper_engine::time::{Nanos, Now, Timestamp};
-use tollkeeper_engine::turn::Patience;
+use tollkeeper_engine::turn::MaxDelay;
 
 use crate::compiled::Policy;
 use crate::runtime::charge::Context;
@@ -321,7 +321,7 @@ impl Buffers {
                 all.perform(name, &step, &self.charges, at.state, at.now, &mut self.details)?
             }
             (None, None) => {
-                handle.let_wait(Patience::MAX, &mut self.charges, &self.limits);
+                handle.let_wait(MaxDelay::MAX, &mut self.charges, &self.limits);
                 at.apply(None, &self.charges, &mut self.details)
                     .map_err(|refusal| format!("no decision: {refusal}"))?
             }

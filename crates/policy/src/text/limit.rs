@@ -4,7 +4,7 @@ use tollkeeper_engine::charge::ChargeOn;
 use tollkeeper_engine::quota::{Align, Kind, UNITS_MAX, WINDOW_MAX, WINDOW_MIN, check_lease};
 use tollkeeper_engine::reservation::Unsettled;
 use tollkeeper_engine::time::Nanos;
-use tollkeeper_engine::turn::Patience;
+use tollkeeper_engine::turn::MaxDelay;
 
 use crate::maxima::{KEY_ATTRIBUTES_MAX, LIST_ENTRIES_MAX, NESTED_TABLES_MAX};
 
@@ -351,7 +351,7 @@ fn block(node: &TomlNode, errors: &mut Errors) -> Option<Nanos> {
 
 fn delay(node: &TomlNode, errors: &mut Errors) -> Option<Nanos> {
     let delay = read_duration(node, errors)?;
-    let is_allowed = delay != Nanos::ZERO && Patience::of(delay).span() == delay;
+    let is_allowed = delay != Nanos::ZERO && MaxDelay::of(delay).span() == delay;
     if !is_allowed {
         let message = "a delay must be a whole number of milliseconds, between 1ms and 10min";
         errors.push(ErrorCode::Range, node.span, message);

@@ -130,7 +130,7 @@ fn any_line() -> impl Strategy<Value = String> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(tollkeeper_engine::dose::dose(48, 3000)))]
+    #![proptest_config(ProptestConfig::with_cases(tollkeeper_engine::test_effort::test_effort(48, 3000)))]
 
     /// The leader is several records ahead of the log, which loses some. A follower sweeps and restarts.
     #[test]
@@ -290,7 +290,7 @@ fn each_call_of_time_gets_another_microsecond() {
 
 /// Scripts took all the room of a small store, and no key could be added for a day.
 #[test]
-fn scripts_leave_room_for_keys() {
+fn scripts_leave_capacity_for_keys() {
     let mut node = Node { bytes_max: 1_000_000, ..Node::new(Evaluator::alone()) };
     for number in 0..60 {
         let reply = node.ask(&format!("lua return {number} --{}", "x".repeat(20_000)), 0);

@@ -130,7 +130,7 @@ impl Connections {
     }
 
     /// Waits until another connection may open. Only the task that accepts connections may call it.
-    pub async fn has_room(&self) {
+    pub async fn has_capacity(&self) {
         while self.open() >= self.max() {
             // If a connection closes just before this line, the notification is stored.
             self.ended.notified().await;

@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 
-use crate::room::tests::Node;
+use crate::headroom::tests::Node;
 use crate::{ChangeError, Growth};
 
 use super::*;
@@ -89,7 +89,7 @@ fn an_api_has_its_whole_reserve_when_memory_is_full() {
 
 /// Regression: an import took all room, and its customers then passed uncounted.
 #[test]
-fn records_leave_room_for_counters() {
+fn records_leave_capacity_for_counters() {
     let node = node();
     let admit = |bytes| node.service.admit_records(Growth { bytes, ..Growth::default() }).is_ok();
     assert_eq!([250_000, 250_001].map(admit), [true, false]);
@@ -104,7 +104,7 @@ fn permits_of_a_known_customer_get_memory_for_longer_but_not_for_ever() {
     let permits = (0..20_000).take_while(|_| allows(&node, "c", "ada")).count();
     // Four fifths of the megabyte were charged in advance, at 128 bytes for a permit.
     assert!((4000..900_000 / 128).contains(&permits), "{permits}");
-    assert!(node.service.memory_figures().used <= 900_000);
+    assert!(node.service.memory_stats().used <= 900_000);
 }
 
 #[test]
@@ -112,13 +112,13 @@ fn the_smallest_member_and_memory_that_nothing_counts_lower_the_maximum() {
     let Node { service, .. } = node();
     service.state.set_reserves(Vec::new());
     service.remember_budgets(&[(2, 3 * MB), (3, MB / 2)].into());
-    let figures = service.memory_figures();
-    assert_eq!((figures.max, figures.smallest_node), (400_000, Some(3)));
-    let fixed = service.memory.own.get().unwrap().plan.fixed + figures.idle;
+    let stats = service.memory_stats();
+    assert_eq!((stats.max, stats.smallest_node), (400_000, Some(3)));
+    let fixed = service.memory.own.get().unwrap().plan.fixed + stats.idle;
     service.note_resident(fixed + 3 * MB / 4);
-    assert_eq!((service.memory_figures().max, service.own_budget().max), (200_000, MB / 4));
+    assert_eq!((service.memory_stats().max, service.own_budget().max), (200_000, MB / 4));
     service.note_resident(fixed);
-    assert_eq!(service.memory_figures().max, 400_000);
+    assert_eq!(service.memory_stats().max, 400_000);
 }
 
 #[test]

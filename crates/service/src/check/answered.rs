@@ -19,7 +19,9 @@ use tollkeeper_engine::charge::{Amend, Charge, ChargeOn, Effect};
 use tollkeeper_engine::decision::{Decision, Reading, Verdict};
 use tollkeeper_engine::group::{Command, Outcome, Outcomes, Undecided};
 use tollkeeper_engine::kinds::CounterStorage;
-use tollkeeper_engine::local::{Admission, Correction, Doubt, Fate, Local, Uncharged};
+use tollkeeper_engine::local::{
+    Admission, Correction, InDoubtRequest, Local, Resolution, Uncharged,
+};
 use tollkeeper_engine::reservation::ReservationId;
 use tollkeeper_engine::session::RequestId;
 use tollkeeper_engine::time::{Now, Timestamp};
@@ -47,7 +49,7 @@ pub(super) struct Answered {
     pub(super) span: Span,
     /// The second of the answer by the machine's clock, if that is later and could not be followed.
     by_machine: Option<u32>,
-    /// See [`Doubt::at`].
+    /// See [`InDoubtRequest::at`].
     doubted_at: Timestamp,
     /// The notes that name its totals.
     pub(super) names: Vec<u8>,
@@ -264,7 +266,7 @@ impl Answered {
     }
 
     /// What to look for, if a try with its id may be in the log without anybody having heard of it.
-    fn doubt(&self, logged: Logged<'_>) -> Option<Doubt> {
+    fn in_doubt_request(&self, logged: Logged<'_>) -> Option<InDoubtRequest> {
         let (Command::Check { id: Some(id), .. } | Command::Reservation { id: Some(id), .. }) =
             self.command
         else {
@@ -274,15 +276,17 @@ impl Answered {
             return None;
         }
         let is_denied = self.told == Some(Verdict::Deny);
-        let doubt = |charges| Doubt { id, charges, at: self.doubted_at, second: self.span.to };
+        let in_doubt_request =
+            |charges| InDoubtRequest { id, charges, at: self.doubted_at, second: self.span.to };
         if let RequestId::Text(_) = id {
-            return (is_denied && !self.kept.is_empty()).then(|| doubt(self.kept.clone()));
+            return (is_denied && !self.kept.is_empty())
+                .then(|| in_doubt_request(self.kept.clone()));
         }
         let has_permit =
             self.charges.iter().any(|charge| charge.quota.storage() == CounterStorage::Permits);
         match is_denied && !self.is_reservation() {
-            true => Some(doubt(self.sure_refunds())),
-            false => has_permit.then(|| doubt(Vec::new())),
+            true => Some(in_doubt_request(self.sure_refunds())),
+            false => has_permit.then(|| in_doubt_request(Vec::new())),
         }
     }
 
@@ -314,22 +318,22 @@ impl Answered {
         if let Some(admission) = &mut self.admission {
             local.settle(
                 admission.split_off(|charge| moved.contains(&charge.key)),
-                Fate::Owed(None),
+                Resolution::Owed(None),
                 now,
             );
         }
     }
 
-    fn fate(&self, logged: Logged<'_>) -> Fate {
+    fn resolution(&self, logged: Logged<'_>) -> Resolution {
         let id = self.command.id();
         // A late charge marks its id as done. That must not be taken for an allowed try.
         let may_charge = self.told != Some(Verdict::Deny) || id.is_none();
         match logged {
-            Logged::Denied if may_charge => Fate::Denied(id),
-            Logged::Charged(_) | Logged::Repeated | Logged::Denied => Fate::Charged,
-            _ if !may_charge || !self.is_last => Fate::Uncharged(Uncharged::Retried),
-            Logged::Unknown if id.is_none() => Fate::Uncharged(Uncharged::UnknownOutcome),
-            Logged::Unknown | Logged::Nothing => Fate::Owed(id),
+            Logged::Denied if may_charge => Resolution::Denied(id),
+            Logged::Charged(_) | Logged::Repeated | Logged::Denied => Resolution::Charged,
+            _ if !may_charge || !self.is_last => Resolution::Uncharged(Uncharged::Retried),
+            Logged::Unknown if id.is_none() => Resolution::Uncharged(Uncharged::UnknownOutcome),
+            Logged::Unknown | Logged::Nothing => Resolution::Owed(id),
         }
     }
 
@@ -366,14 +370,16 @@ impl Answered {
         let mut needs_names =
             self.note_gaps(logged, local, now) || self.told != Some(Verdict::Deny);
         self.undo(logged, local);
-        self.doubt(logged).into_iter().for_each(|doubt| local.doubt(doubt));
+        self.in_doubt_request(logged)
+            .into_iter()
+            .for_each(|in_doubt_request| local.in_doubt_request(in_doubt_request));
         if let (Logged::Charged(given), Some(Verdict::Allow)) = (logged, self.told) {
             self.move_units(&given, local, now);
         }
         if let Some(mut admission) = self.admission.take() {
             needs_names |= !admission.is_empty();
             admission.note_asked(self.span.from);
-            local.settle(admission, self.fate(logged), now);
+            local.settle(admission, self.resolution(logged), now);
         }
         if needs_names {
             local.owe_notes(&self.names);

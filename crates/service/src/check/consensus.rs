@@ -18,7 +18,7 @@ use tokio::time::sleep;
 use tollkeeper_engine::charge::LimitId;
 use tollkeeper_engine::decision::Refusal;
 use tollkeeper_engine::group::{
-    COMMANDS_MAX, Command, Details, Group, Operands, Outcome, Outlook, Undecided,
+    COMMANDS_MAX, Command, Details, Group, LogHealth, Operands, Outcome, Undecided,
 };
 use tollkeeper_engine::memory::Recall;
 use tollkeeper_engine::quota::Quota;
@@ -91,10 +91,10 @@ impl PendingRequests {
         // A quarter of the caller's time is left for a late timer, and for the way back.
         let within =
             requests.gives_up_at.map(|at| Nanos::new(at.since(stamp.now().time).get() / 4 * 3));
-        let outlook = log.outlook(within);
-        let reply = submit(service, loaded, requests, stamp, outlook)?;
+        let log_health = log.log_health(within);
+        let reply = submit(service, loaded, requests, stamp, log_health)?;
         let answer_at = within.map(|within| {
-            let wait = if outlook == Outlook::Well { within.get() } else { 0 };
+            let wait = if log_health == LogHealth::Well { within.get() } else { 0 };
             uptime(service) + Duration::from_nanos(wait).min(TIMER_MAX)
         });
         let mut pending = Box::new(Self {
@@ -114,7 +114,7 @@ impl PendingRequests {
     /// Sets the timer for the group that was just submitted. The log ends no wait for a followed one.
     fn set_timer(&mut self, recall: Option<Recall>) {
         let log = self.service.log().filter(|_| self.requests.group.is_followed);
-        let held_back = Duration::from_nanos(recall.map_or(0, |recall| recall.patience.get()));
+        let held_back = Duration::from_nanos(recall.map_or(0, |recall| recall.max_delay.get()));
         let longest = log.map(|log| held_back + log.longest_wait());
         let left = self.answer_at.map(|at| at.saturating_sub(uptime(&self.service)));
         let wait = longest.into_iter().chain(left).min();
@@ -195,17 +195,22 @@ impl Future for PendingRequests {
                 this.requests.record_performed(performed);
                 if this.requests.outcomes.list[from..]
                     .iter()
-                    .any(|outcome| lacks_room(outcome).is_some())
+                    .any(|outcome| lacks_capacity(outcome).is_some())
                 {
-                    go_on_without_room(&this.service, &this.loaded, &mut this.requests, from);
+                    go_on_without_capacity(&this.service, &this.loaded, &mut this.requests, from);
                 }
                 if !this.requests.has_more {
                     break;
                 }
             }
             let recall = this.requests.recall;
-            match submit(&this.service, &this.loaded, &mut this.requests, &mut stamp, Outlook::Well)
-            {
+            match submit(
+                &this.service,
+                &this.loaded,
+                &mut this.requests,
+                &mut stamp,
+                LogHealth::Well,
+            ) {
                 Some(reply) => this.reply = reply,
                 None => break,
             }
@@ -221,7 +226,7 @@ fn uptime(service: &Service) -> Duration {
 }
 
 /// If a command was refused for want of room: the limit that is full, or `None` for the table.
-fn lacks_room(outcome: &Outcome) -> Option<Option<LimitId>> {
+fn lacks_capacity(outcome: &Outcome) -> Option<Option<LimitId>> {
     if let Outcome::Refused(Refusal::TableFull { limit, .. }) = outcome {
         Some(*limit)
     } else {
@@ -231,7 +236,7 @@ fn lacks_room(outcome: &Outcome) -> Option<Option<LimitId>> {
 
 /// Prepares a second try for the items that found no room, among the outcomes from this index on.
 #[cold]
-fn go_on_without_room(
+fn go_on_without_capacity(
     service: &Service,
     loaded: &LoadedPolicy,
     requests: &mut Requests,
@@ -242,8 +247,8 @@ fn go_on_without_room(
     for index in 0..requests.len() {
         if let ItemStage::Performed(outcome) = requests.items[index].progress
             && outcome >= from
-            && let Some(full) = lacks_room(&requests.outcomes.list[outcome])
-            && requests.go_on_without_room(index, full, view, now, service)
+            && let Some(full) = lacks_capacity(&requests.outcomes.list[outcome])
+            && requests.go_on_without_capacity(index, full, view, now, service)
         {
             requests.has_more = true;
         }
@@ -306,13 +311,13 @@ fn submit<F: FnMut() -> Now>(
     loaded: &LoadedPolicy,
     requests: &mut Requests,
     stamp: &mut Stamp<F>,
-    outlook: Outlook,
+    log_health: LogHealth,
 ) -> Option<GroupReply> {
     let consensus = service.log()?;
     let version = loaded.policy.version();
     let table = service.state.table();
     let pinned = table.pin();
-    let mut chooser = Chooser::new(consensus, &service.state, &pinned, version, outlook);
+    let mut chooser = Chooser::new(consensus, &service.state, &pinned, version, log_health);
     let mut group = core::mem::take(&mut requests.group);
     group.clear();
     let mut readings = core::mem::take(&mut requests.readings);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use tollkeeper_engine::decision::Refusal;
 use tollkeeper_engine::group::{Details, Group, Outcomes, Undecided};
-use tollkeeper_engine::local::{Correction, Fate, Uncharged};
+use tollkeeper_engine::local::{Correction, Resolution, Uncharged};
 use tollkeeper_engine::session::RequestId;
 use tollkeeper_engine::time::Now;
 use tollkeeper_engine::totals::{Cause, Concerned, Gap, Note, Span, seconds_of};
@@ -76,7 +76,7 @@ impl Service {
             // Whoever has refused the counter has noted its gap.
             answered.kept.retain(|charge| full.is_some_and(|full| full != charge.limit));
             answered.admission.take().into_iter().for_each(|admission| {
-                local.settle(admission, Fate::Uncharged(Uncharged::NoRoom), now)
+                local.settle(admission, Resolution::Uncharged(Uncharged::NoCapacity), now)
             });
         }
         if !self.is_in_cluster() {

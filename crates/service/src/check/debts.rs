@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 use tollkeeper_engine::charge::LimitId;
-use tollkeeper_engine::group::{Group, Outcomes, Outlook, Undecided};
+use tollkeeper_engine::group::{Group, LogHealth, Outcomes, Undecided};
 use tollkeeper_engine::local::{Local, Payment};
 use tollkeeper_engine::totals::{Cause, Concerned, Gap, Note, Span, seconds_of};
 
@@ -40,7 +40,7 @@ impl Drop for Paying<'_> {
 
 /// Whether the log is likely to take what this node sends.
 pub(super) fn is_well(log: &dyn Consensus) -> bool {
-    log.outlook(None) == Outlook::Well && log.is_in_contact()
+    log.log_health(None) == LogHealth::Well && log.is_in_contact()
 }
 
 impl Service {
@@ -95,7 +95,7 @@ impl Service {
             limit.window_for_all(now.calendar())
         };
         let mut local = self.check.local.lock();
-        local.resolve_doubts(|id| self.state.done(id), is_well, self.own_time(now));
+        local.resolve_in_doubt(|id| self.state.done(id), is_well, self.own_time(now));
         is_well.then(|| local.pay(self.state.totals(), log.takes_late_charges(), now, window_of))
     }
 

@@ -23,7 +23,7 @@ use tollkeeper_policy::{
 
 use crate::observe::activity::Recorder;
 use crate::observe::denial_log::{Cause, DueDenial};
-use crate::observe::episodes::EpisodeRecorder;
+use crate::observe::denial_spans::DenialRecorder;
 use crate::{LoadedPolicy, Problem, Service, ShownToken};
 
 use super::gate::Gate;
@@ -38,7 +38,7 @@ pub struct Decider {
     /// This thread's counts.
     pub cells: Arc<Worker>,
     pub(super) offenders: Recorder,
-    pub(super) episodes: EpisodeRecorder,
+    pub(super) denial_spans: DenialRecorder,
     pub(super) scratch: Scratch,
     details: Details,
     pub(super) gate: Gate,
@@ -70,12 +70,12 @@ impl Decider {
     /// A decider for one thread of the frontend that speaks `protocol`.
     pub fn new(protocol: Protocol, service: Arc<Service>) -> Self {
         let cells = service.cells().worker(protocol);
-        let (offenders, episodes) = (service.recorder(), service.episodes().recorder());
+        let (offenders, denial_spans) = (service.recorder(), service.denial_spans().recorder());
         Self {
             service,
             cells,
             offenders,
-            episodes,
+            denial_spans,
             scratch: Scratch::default(),
             details: Details::default(),
             gate: Gate::default(),
@@ -116,7 +116,7 @@ impl Decider {
     #[inline]
     pub fn end_batch(&mut self) {
         self.offenders.end_batch();
-        self.episodes.end_batch();
+        self.denial_spans.end_batch();
     }
 
     /// How long a client must wait for the answer to its token. Also counts wrong tokens, and logs
@@ -168,7 +168,7 @@ impl Decider {
                 requests.items[index].progress = ItemStage::Counted(outcome);
                 requests.show_free(view.loaded, index, outcome);
                 if requests.has_private(index) {
-                    self.service.finish_without_room(requests, index, stamp.now());
+                    self.service.finish_without_capacity(requests, index, stamp.now());
                 }
                 self.count(requests, index, outcome, view.loaded);
                 if self.service.state.totals().is_in_use() {
@@ -289,7 +289,7 @@ impl Decider {
             let is_for_account = requests.is_for_account(index, loaded);
             let allowance = Allowance { is_for_account, ..self.gate.allowance };
             service.state.note_refusal(requests.operands(index).charges, refusal, now, &allowance);
-            if requests.go_on_without_room(index, limit, view, now, service) {
+            if requests.go_on_without_capacity(index, limit, view, now, service) {
                 return true;
             }
         }
@@ -306,7 +306,7 @@ impl Decider {
         };
         requests.items[index].progress = progress;
         if requests.has_private(index) {
-            service.finish_without_room(requests, index, now);
+            service.finish_without_capacity(requests, index, now);
         }
         if matches!(problem, Problem::Undecided(Undecided::Unknown)) {
             self.log_change(requests, index, None, loaded);

@@ -42,9 +42,9 @@ impl Gate {
 
     #[cold]
     fn look(&mut self, state: &State, pinned: &Pinned<'_>) -> bool {
-        let room = state.room(pinned.table());
-        self.allowance = room.allowance();
-        self.charges_left = (room.percent(1) / CHARGE_BYTES).min(CHARGES_PER_LOOK) as usize;
+        let headroom = state.headroom(pinned.table());
+        self.allowance = headroom.allowance();
+        self.charges_left = (headroom.percent(1) / CHARGE_BYTES).min(CHARGES_PER_LOOK) as usize;
         !pinned.table().is_tight()
     }
 
@@ -62,9 +62,9 @@ impl Gate {
         if self.is_open(state, command.1.charges.len(), pinned) {
             return Ok(());
         }
-        let mut room = state.room(pinned.table());
-        self.allowance = room.allowance();
-        match room.admit(command, pinned, now) {
+        let mut headroom = state.headroom(pinned.table());
+        self.allowance = headroom.allowance();
+        match headroom.admit(command, pinned, now) {
             Err(refusal) if !is_done() => Err(Problem::Refused(refusal)),
             _ => Ok(()),
         }

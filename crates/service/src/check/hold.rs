@@ -102,7 +102,7 @@ impl Batch {
         let place = may_hold.then(|| self.take_place(&service)).flatten();
         let is_full = may_hold && place.is_none();
         for index in (0..self.len()).filter(|_| place.is_some()) {
-            self.set_patience(index, longest);
+            self.set_max_delay(index, longest);
         }
         self.decide().await;
         let mut delay = Nanos::ZERO;

@@ -11,7 +11,7 @@ use tollkeeper_engine::charge::{Amend, Charge, Sharing};
 use tollkeeper_engine::decision::{Decision, Reading, Verdict};
 use tollkeeper_engine::group::{Outcome, Undecided};
 use tollkeeper_engine::local::{
-    Admission, Counting, Fate, Local, LocalFigures, LocalTime, Part, Uncharged,
+    Admission, Counting, Local, LocalStats, LocalTime, Part, Resolution, Uncharged,
 };
 use tollkeeper_engine::session::{RequestId, SessionError};
 use tollkeeper_engine::table::Stamp;
@@ -98,8 +98,8 @@ impl Service {
     }
 
     /// What this node has answered by itself.
-    pub fn local_figures(&self) -> LocalFigures {
-        self.check.local.lock().figures()
+    pub fn local_stats(&self) -> LocalStats {
+        self.check.local.lock().stats()
     }
 
     /// Forgets the private units of counters that were set or cleared.
@@ -336,7 +336,7 @@ impl Service {
 
     /// Decides the charges of an item for which the table has no room, while its other limits go on.
     /// `None`: they deny it, and nothing was counted.
-    pub(super) fn admit_without_room(
+    pub(super) fn admit_without_capacity(
         &self,
         charges: &[Charge],
         counting: Counting,
@@ -354,7 +354,7 @@ impl Service {
 
     /// Completes an item that went on without some limits, because those had no room.
     #[cold]
-    pub(super) fn finish_without_room(&self, requests: &mut Requests, index: usize, now: Now) {
+    pub(super) fn finish_without_capacity(&self, requests: &mut Requests, index: usize, now: Now) {
         let passes = match requests.items[index].progress {
             ItemStage::Counted(outcome) => requests.show_private(index, outcome),
             progress => matches!(progress, ItemStage::FailedOpen(_)),
@@ -363,8 +363,12 @@ impl Service {
         let is_check = !matches!(requests.items[index].operation, Operation::Amend { .. });
         let is_counted = requests.items[index].local.is_some();
         for (number, admission) in requests.take_private(index).enumerate() {
-            let fate = if passes { Fate::Uncharged(Uncharged::NoRoom) } else { Fate::Withdrawn };
-            local.settle(admission, fate, now);
+            let resolution = if passes {
+                Resolution::Uncharged(Uncharged::NoCapacity)
+            } else {
+                Resolution::Withdrawn
+            };
+            local.settle(admission, resolution, now);
             if passes && is_check && !is_counted && number == 0 {
                 local.count_answer(Verdict::Allow);
             }

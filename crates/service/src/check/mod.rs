@@ -60,7 +60,7 @@ mod gate;
 
 mod totals;
 
-mod episodes;
+mod denial_spans;
 
 mod redis;
 

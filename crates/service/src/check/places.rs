@@ -40,9 +40,9 @@ impl Places {
 
     /// Takes one of `most` places. Returns whether the waiter may have it.
     pub(super) fn take(&mut self, waiter: &Waiter, most: u64) -> bool {
-        let room = self.room_of(waiter.api, most);
-        let has_room = |key| self.of_key.get(key).is_none_or(|taken| *taken < room);
-        if room == 0 || !waiter.keys.iter().all(has_room) {
+        let headroom = self.headroom_of(waiter.api, most);
+        let has_capacity = |key| self.of_key.get(key).is_none_or(|taken| *taken < headroom);
+        if headroom == 0 || !waiter.keys.iter().all(has_capacity) {
             return false;
         }
         *self.of_api.entry(waiter.api).or_default() += 1;
@@ -57,7 +57,7 @@ impl Places {
     }
 
     /// How many more places an API may take.
-    fn room_of(&self, api: usize, most: u64) -> u64 {
+    fn headroom_of(&self, api: usize, most: u64) -> u64 {
         let reserve = most / 2 / self.apis.max(1);
         let others = self.of_api.iter().filter(|(other, _)| **other != api);
         let used: u64 = others.map(|(_, taken)| reserve.min(*taken)).sum();

@@ -5,7 +5,7 @@ use tollkeeper_engine::group::Undecided;
 use tollkeeper_engine::session::SessionError;
 use tollkeeper_policy::{Handle, ResolveError};
 
-use crate::operator::change_queue::{NoRoom, NotSaved};
+use crate::operator::change_queue::{NoCapacity, NotSaved};
 
 /// Why a request got no decision. Nothing was charged, unless the cluster did not answer in time
 /// ([`Undecided::Unknown`]). The word before a colon says who must act: the caller, the operator,
@@ -41,7 +41,7 @@ pub enum Problem {
     BadId(SessionError),
     /// Operator: counters are set faster than they can be written to disk, or the disk is full.
     #[error(transparent)]
-    TooManyChanges(NoRoom),
+    TooManyChanges(NoCapacity),
     /// Operator: the counter was set, but could not be written to disk.
     #[error(transparent)]
     NotSaved(NotSaved),
@@ -78,7 +78,7 @@ impl Problem {
             Self::BadId(SessionError::Unknown) => "UNKNOWN_SESSION",
             Self::BadId(SessionError::Stale { .. } | SessionError::Forgotten) => "STALE_SEQUENCE",
             Self::BadId(SessionError::Reused) => "ID_REUSED",
-            Self::BadId(SessionError::NoRoom) => "TABLE_FULL",
+            Self::BadId(SessionError::NoCapacity) => "TABLE_FULL",
             Self::TooManyChanges(_) => "OVERLOADED",
             Self::NotSaved(_) => "DISK_FULL",
         }

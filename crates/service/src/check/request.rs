@@ -11,7 +11,7 @@ mod resolve;
 
 mod outcome;
 
-mod no_room;
+mod no_capacity;
 
 mod amendment;
 mod change;
@@ -37,7 +37,7 @@ use tollkeeper_engine::reservation::Step;
 use tollkeeper_engine::session::RequestId;
 use tollkeeper_engine::state::State;
 use tollkeeper_engine::time::{Nanos, Now, Timestamp};
-use tollkeeper_engine::turn::Patience;
+use tollkeeper_engine::turn::MaxDelay;
 use tollkeeper_policy::maxima::SLOTS_MAX;
 use tollkeeper_policy::{
     Handle, Request, RequestPart, ResolveError, Resolved, SingleLimit, WhenUnavailable,
@@ -46,7 +46,7 @@ use tollkeeper_policy::{
 use crate::operator::change_queue::PendingSave;
 use crate::{Author, LoadedPolicy, Problem};
 
-use no_room::PrivateCharges;
+use no_capacity::PrivateCharges;
 
 pub use outcome::{ItemOutcome, LogPosition, PartOutcome};
 pub use resolve::ServiceView;
@@ -179,7 +179,7 @@ pub(super) struct Item {
     /// From then on the client no longer waits for the outcome.
     pub(super) deadline: Option<Timestamp>,
     /// How long the client can wait for the request's turn.
-    patience: Patience,
+    max_delay: MaxDelay,
     /// Whether its permit is released when the client's connection closes.
     pub(super) is_tied: bool,
     /// Whether it may be answered from memory although it has an id.
@@ -191,7 +191,7 @@ pub(super) struct Item {
     pub(super) local: Option<Problem>,
     /// Whether `corrections.rs` sees to it that the log agrees with its answer.
     pub(super) is_reconciled: bool,
-    /// How often it was performed again unchanged, see `no_room.rs`.
+    /// How often it was performed again unchanged, see `no_capacity.rs`.
     repeats: u8,
     /// How often it has waited for holders.
     waits: u8,
@@ -389,9 +389,9 @@ impl Requests {
 
     /// Lets limits with a `delay` make a check wait up to this long, in place of denying it. The item
     /// must not be resolved yet. A reservation is never delayed.
-    pub fn set_patience(&mut self, index: usize, patience: Nanos) {
+    pub fn set_max_delay(&mut self, index: usize, max_delay: Nanos) {
         if let Some(item) = self.items.get_mut(index) {
-            item.patience = Patience::of(patience);
+            item.max_delay = MaxDelay::of(max_delay);
         }
     }
 
@@ -608,7 +608,7 @@ impl Requests {
             charges,
             progress: ItemStage::New,
             deadline: None,
-            patience: Patience::NONE,
+            max_delay: MaxDelay::NONE,
             is_tied: false,
             may_forget_id: false,
             is_from_memory: false,

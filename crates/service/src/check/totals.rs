@@ -19,7 +19,8 @@ use tollkeeper_engine::key::Key;
 use tollkeeper_engine::state::Totals;
 use tollkeeper_engine::time::Now;
 use tollkeeper_engine::totals::{
-    Cause, Concerned, Gap, Note, Span, has_room_everywhere, is_billed, seconds_of, units_of_check,
+    Cause, Concerned, Gap, Note, Span, has_capacity_everywhere, is_billed, seconds_of,
+    units_of_check,
 };
 use tollkeeper_policy::{Handle, Limit, Scratch};
 
@@ -129,7 +130,7 @@ impl Requests {
         allowance: &Allowance,
     ) -> bool {
         totals.is_in_use()
-            && !has_room_everywhere(totals.bytes(), allowance)
+            && !has_capacity_everywhere(totals.bytes(), allowance)
             && self.lacks_name(index, loaded, totals)
             && self.is_for_account(index, loaded)
     }
@@ -215,7 +216,7 @@ impl Decider {
         let Namer { handle, with_request, loaded, now } = *namer;
         let totals = self.service.state.totals();
         let mut allowance = self.gate.allowance;
-        if !has_room_everywhere(totals.bytes(), &allowance) {
+        if !has_capacity_everywhere(totals.bytes(), &allowance) {
             with_request(position, &mut |request| {
                 allowance.is_for_account =
                     handle.has_recorded_account(request, &loaded.context(now))

@@ -15,7 +15,7 @@
 
 use tollkeeper_engine::charge::{Amend, CHARGES_MAX, Charge};
 use tollkeeper_engine::decision::{Decision, Reading, Refusal, Verdict};
-use tollkeeper_engine::group::{Command, Outlook, Undecided};
+use tollkeeper_engine::group::{Command, LogHealth, Undecided};
 use tollkeeper_engine::state::State;
 use tollkeeper_engine::table::{Pinned, Stamp};
 use tollkeeper_engine::time::Now;
@@ -53,7 +53,7 @@ pub(super) struct Chooser<'a> {
     has_only_checks: bool,
     /// Asked once, and only when needed, because it takes a lock.
     is_in_contact: Option<bool>,
-    outlook: Outlook,
+    log_health: LogHealth,
     /// Whether the next request must bring the log a name for its totals.
     pub(super) brings_name: bool,
 }
@@ -65,7 +65,7 @@ impl<'a> Chooser<'a> {
         state: &'a State,
         pinned: &'a Pinned<'a>,
         policy: u64,
-        outlook: Outlook,
+        log_health: LogHealth,
     ) -> Self {
         let (has_logged, has_only_checks, is_in_contact) = (false, true, None);
         Self {
@@ -76,7 +76,7 @@ impl<'a> Chooser<'a> {
             has_logged,
             has_only_checks,
             is_in_contact,
-            outlook,
+            log_health,
             brings_name: false,
         }
     }
@@ -123,8 +123,8 @@ impl<'a> Chooser<'a> {
         {
             return Ok(Way::TableDenial(decision));
         }
-        if self.outlook != Outlook::Well
-            && let Some(why) = without_log(self.outlook, item, charges)
+        if self.log_health != LogHealth::Well
+            && let Some(why) = without_log(self.log_health, item, charges)
         {
             return Ok(Way::WithoutLog(why));
         }
@@ -136,11 +136,11 @@ impl<'a> Chooser<'a> {
 
 /// Why an item stays out of a log that is not well. `None`: it is better decided late than never.
 #[cold]
-fn without_log(outlook: Outlook, item: &Item, charges: &[Charge]) -> Option<Undecided> {
-    let (Outlook::Late(why) | Outlook::Stalled(why)) = outlook else { return None };
+fn without_log(log_health: LogHealth, item: &Item, charges: &[Charge]) -> Option<Undecided> {
+    let (LogHealth::Late(why) | LogHealth::Stalled(why)) = log_health else { return None };
     // These are units that were used already. Only windows could be charged for them afterwards.
     let is_spent = charges.iter().any(|charge| charge.on.is_debt() && charge.cost > 0);
-    let is_stalled = matches!(outlook, Outlook::Stalled(_));
+    let is_stalled = matches!(log_health, LogHealth::Stalled(_));
     let stays_out = match item.operation {
         Operation::Check { .. } | Operation::CheckOne { .. } => is_stalled || !is_spent,
         Operation::Amend { amend: Amend::AddCost, .. } => is_stalled,

@@ -102,9 +102,9 @@ impl AuditLog {
     pub fn push_counters(&self, by: &Author, describe: impl FnOnce() -> [String; 3]) {
         let mut state = lock(&self.state);
         // The other half of the queue is kept for other kinds of changes.
-        let has_room = state.waiting.len() < WAITING_MAX / 2;
+        let has_capacity = state.waiting.len() < WAITING_MAX / 2;
         let lines = state.lines_of(by);
-        if lines.listed >= COUNTER_LINES_MAX || !has_room {
+        if lines.listed >= COUNTER_LINES_MAX || !has_capacity {
             lines.unlisted += 1;
             return;
         }

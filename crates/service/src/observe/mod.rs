@@ -7,7 +7,7 @@
 //! | [`activity`] | how busy the limits are, who is denied most, and what is wrong |
 //! | `cluster_status.rs` | how the nodes of the cluster are doing |
 //! | `denial_log.rs` | which limit has denied whom |
-//! | [`episodes`] | who was denied when, for the history |
+//! | [`denial_spans`] | who was denied when, for the history |
 //! | `unserved.rs` | which callers got no decision, and why |
 //! | `audit.rs` | who has changed what |
 //! | `notices.rs` | that a subject has used a share of its quota |
@@ -19,7 +19,7 @@ pub(super) mod cluster_status;
 
 pub(super) mod denial_log;
 
-pub mod episodes;
+pub mod denial_spans;
 
 mod mailbox;
 
@@ -41,7 +41,7 @@ use super::Service;
 use activity::Activity;
 use audit::AuditLog;
 use denial_log::DenialLog;
-use episodes::Episodes;
+use denial_spans::DenialSpans;
 use notices::Notices;
 
 /// What the service keeps to tell people.
@@ -49,7 +49,7 @@ pub(super) struct ObservePart {
     cells: Arc<Cells>,
     activity: Activity,
     denials: DenialLog,
-    episodes: Episodes,
+    denial_spans: DenialSpans,
     audit: AuditLog,
     notices: Notices,
 }
@@ -62,7 +62,7 @@ impl ObservePart {
             cells: Cells::new(),
             activity,
             denials: DenialLog::new(),
-            episodes: Episodes::new(seed),
+            denial_spans: DenialSpans::new(seed),
             audit,
             notices,
         }
@@ -82,8 +82,8 @@ impl Service {
     }
 
     /// Denials that wait for the history.
-    pub fn episodes(&self) -> &Episodes {
-        &self.observe.episodes
+    pub fn denial_spans(&self) -> &DenialSpans {
+        &self.observe.denial_spans
     }
 
     /// Changes that wait to be logged.

@@ -6,12 +6,12 @@ use tollkeeper_redis::known;
 
 use crate::{RedisNode, Service, lock};
 
-use super::activity::{Answer, Question};
+use super::activity::{Answer, PeerRequest};
 
 impl Service {
     /// Asks the other nodes where Redis clients reach them.
     pub async fn find_redis_nodes(&self) {
-        let answers = self.peers().ask_others(Question::RedisNode).await.unwrap_or_default();
+        let answers = self.peers().ask_others(PeerRequest::RedisNode).await.unwrap_or_default();
         let found = answers.into_iter().filter_map(|(number, answer)| match answer? {
             Answer::RedisNode(node) => Some(RedisNode { number, ..node? }),
             _ => None,

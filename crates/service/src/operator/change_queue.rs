@@ -29,7 +29,7 @@ pub struct ChangeQueue {
     /// Whether the last write has failed.
     is_failing: AtomicBool,
     /// Whether the node has started on a full disk, and has not been able to write since.
-    waits_for_room: AtomicBool,
+    waits_for_capacity: AtomicBool,
     /// Whether so many counters were set since the last snapshots that no more may be set.
     refuses_counters: AtomicBool,
     /// Every snapshot that a restart may load contains the counters set by changes up to this
@@ -56,7 +56,7 @@ pub struct NotSaved;
 
 /// Why a change was not made.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum NoRoom {
+pub enum NoCapacity {
     /// Operator: too many changes wait for the disk, or too many counters were set since the last
     /// snapshots.
     #[error(
@@ -132,20 +132,20 @@ impl ChangeQueue {
     }
 
     /// Refuses all changes until a write succeeds.
-    pub fn wait_for_room(&self) {
+    pub fn wait_for_capacity(&self) {
         self.is_failing.store(true, Ordering::Relaxed);
-        self.waits_for_room.store(true, Ordering::Relaxed);
+        self.waits_for_capacity.store(true, Ordering::Relaxed);
     }
 
     /// Whether the node has started on a full disk, and has not been able to write since.
-    pub fn waits_for_room(&self) -> bool {
-        self.waits_for_room.load(Ordering::Relaxed)
+    pub fn waits_for_capacity(&self) -> bool {
+        self.waits_for_capacity.load(Ordering::Relaxed)
     }
 
     /// Notes what came of writing the whole file.
     pub fn note_write(&self, saved: Result<(), NotSaved>) {
         if saved.is_ok() {
-            self.waits_for_room.store(false, Ordering::Relaxed);
+            self.waits_for_capacity.store(false, Ordering::Relaxed);
         }
         self.is_failing.store(saved.is_err(), Ordering::Relaxed);
     }
@@ -167,11 +167,11 @@ impl ChangeQueue {
     /// Tests whether one more change may be made now.
     ///
     /// # Errors
-    /// See [`NoRoom`].
-    pub fn has_room(&self) -> Result<(), NoRoom> {
+    /// See [`NoCapacity`].
+    pub fn has_capacity(&self) -> Result<(), NoCapacity> {
         match self.lock() {
-            Some(_) if self.waits_for_room() => Err(NoRoom::OnDisk),
-            Some(lock) if lock.queue.waiting.len() >= WAITING_MAX => Err(NoRoom::InQueue),
+            Some(_) if self.waits_for_capacity() => Err(NoCapacity::OnDisk),
+            Some(lock) if lock.queue.waiting.len() >= WAITING_MAX => Err(NoCapacity::InQueue),
             _ => Ok(()),
         }
     }
@@ -185,12 +185,12 @@ impl ChangeQueue {
     /// As [`ChangeQueue::lock`], to set counters.
     ///
     /// # Errors
-    /// See [`NoRoom`].
-    pub fn lock_to_set_counters(&self) -> Result<Option<ChangeLock<'_>>, NoRoom> {
+    /// See [`NoCapacity`].
+    pub fn lock_to_set_counters(&self) -> Result<Option<ChangeLock<'_>>, NoCapacity> {
         match self.lock() {
-            Some(_) if self.waits_for_room() => Err(NoRoom::OnDisk),
-            Some(_) if self.refuses_counters.load(Ordering::Relaxed) => Err(NoRoom::InQueue),
-            Some(lock) if lock.queue.waiting.len() >= WAITING_MAX => Err(NoRoom::InQueue),
+            Some(_) if self.waits_for_capacity() => Err(NoCapacity::OnDisk),
+            Some(_) if self.refuses_counters.load(Ordering::Relaxed) => Err(NoCapacity::InQueue),
+            Some(lock) if lock.queue.waiting.len() >= WAITING_MAX => Err(NoCapacity::InQueue),
             lock => Ok(lock),
         }
     }
@@ -283,7 +283,7 @@ mod tests {
         assert!(changes.lock().is_none(), "nothing is saved yet");
         assert_eq!(PendingSave::default().await, Ok(()));
         changes.start_saving(6);
-        changes.has_room().unwrap();
+        changes.has_capacity().unwrap();
         let first = changes.push(change(1));
         let second = changes.lock_to_set_counters().unwrap().unwrap().push(change(2));
         let mut batch = changes.take(Duration::ZERO);
@@ -303,12 +303,12 @@ mod tests {
         let changes = ChangeQueue::default();
         changes.start_saving(0);
         changes.refuse_counters(true);
-        assert_eq!(changes.lock_to_set_counters().err(), Some(NoRoom::InQueue));
+        assert_eq!(changes.lock_to_set_counters().err(), Some(NoCapacity::InQueue));
         changes.refuse_counters(false);
         for _ in 0..WAITING_MAX {
             drop(changes.lock_to_set_counters().unwrap().unwrap().push(change(1)));
         }
-        assert_eq!(changes.has_room(), Err(NoRoom::InQueue));
-        assert_eq!(changes.lock_to_set_counters().err(), Some(NoRoom::InQueue));
+        assert_eq!(changes.has_capacity(), Err(NoCapacity::InQueue));
+        assert_eq!(changes.lock_to_set_counters().err(), Some(NoCapacity::InQueue));
     }
 }

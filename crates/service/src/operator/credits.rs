@@ -12,7 +12,7 @@ use tollkeeper_policy::{ChangeResult, CreditOrders, OperatorChange};
 use crate::observe::audit::Author;
 use crate::{NewerChange, Service};
 
-use super::change_queue::NoRoom;
+use super::change_queue::NoCapacity;
 use super::operator_changes::{ChangeError, Made};
 use super::order_text::id_of;
 use super::submit::RowsError;
@@ -88,7 +88,7 @@ impl Service {
     /// There is no memory for them.
     pub fn admit_credits(&self, bytes: u64) -> Result<(), ChangeError> {
         self.has_memory_for_records(bytes).map_err(|_| {
-            let setting = self.memory_figures().setting();
+            let setting = self.memory_stats().setting();
             ChangeError::TooMany(format!(
                 "there is no memory for more grants, which need {bytes} bytes; raise {setting}"
             ))
@@ -123,7 +123,7 @@ impl Service {
             }
             tokio::time::sleep(SNAPSHOT_PAUSE).await;
         }
-        Err(NoRoom::InQueue.into())
+        Err(NoCapacity::InQueue.into())
     }
 
     /// Performs orders on this node.
@@ -137,7 +137,7 @@ impl Service {
                 "a new policy has removed the prepaid limit".to_owned(),
             ));
         }
-        self.change_queue().has_room()?;
+        self.change_queue().has_capacity()?;
 
         // With this lock, a snapshot has the orders just if it has their number.
         let queue = self.change_queue().lock();

@@ -5,7 +5,7 @@ use tollkeeper_engine::key::Key;
 use tollkeeper_engine::totals::{NOTES_BYTES_MAX, Note, PAGES};
 
 use crate::Service;
-use crate::observe::episodes::Whom;
+use crate::observe::denial_spans::Whom;
 
 /// Why totals were not erased.
 #[derive(Debug, thiserror::Error)]

@@ -5,7 +5,7 @@ use tollkeeper_platform::clock::WALL_NANOS_MAX;
 use tollkeeper_policy::OperatorRecords;
 
 use crate::Service;
-use crate::room::keep_totals;
+use crate::headroom::keep_totals;
 
 const MINUTE: u64 = 60 * SECOND;
 

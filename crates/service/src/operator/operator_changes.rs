@@ -14,13 +14,13 @@ use tollkeeper_engine::time::UtcTime;
 use tollkeeper_policy::maxima::PRINCIPALS_MAX;
 use tollkeeper_policy::{
     ACCOUNT, Account, ChangeResult, Identities, Numbers, OperatorChange, OperatorRecords,
-    OutOfNumbers, OverrideBook, OverrideRecords, Policy, Principal, Principals, account_attribute,
+    OutOfNumbers, OverrideIndex, OverrideRecords, Policy, Principal, Principals, account_attribute,
     layer_id, override_id,
 };
 
 use crate::{LoadedPolicy, Service, cap_limits, keep_totals, lock};
 
-use super::change_queue::{ChangeBatch, NoRoom, PendingSave};
+use super::change_queue::{ChangeBatch, NoCapacity, PendingSave};
 use super::orphans::{OrphanedBalances, check_balances};
 use super::record_rules::{api_named, check_for_older_nodes, check_identity, check_override};
 
@@ -34,7 +34,7 @@ const STEP_PAUSE: Duration = Duration::from_millis(1);
 /// A policy with overrides that are compiled for it, ready to be put in force.
 pub struct PreparedPolicy {
     policy: Policy,
-    overrides: OverrideBook,
+    overrides: OverrideIndex,
     /// The other records, if all come from a snapshot and replace those in force.
     restored: Option<(Identities, Principals)>,
 }
@@ -51,7 +51,7 @@ impl PreparedPolicy {
         overrides: &OverrideRecords,
     ) -> Result<Self, OutOfNumbers> {
         numbers.assign(&mut policy)?;
-        Ok(Self { overrides: OverrideBook::new(overrides, &policy), policy, restored: None })
+        Ok(Self { overrides: OverrideIndex::new(overrides, &policy), policy, restored: None })
     }
 
     /// The same with the records of a snapshot.
@@ -95,11 +95,11 @@ pub enum ChangeError {
     DiskFull(String),
 }
 
-impl From<NoRoom> for ChangeError {
-    fn from(no_room: NoRoom) -> Self {
-        match no_room {
-            NoRoom::InQueue => Self::TooMany(no_room.to_string()),
-            NoRoom::OnDisk => Self::DiskFull(no_room.to_string()),
+impl From<NoCapacity> for ChangeError {
+    fn from(no_capacity: NoCapacity) -> Self {
+        match no_capacity {
+            NoCapacity::InQueue => Self::TooMany(no_capacity.to_string()),
+            NoCapacity::OnDisk => Self::DiskFull(no_capacity.to_string()),
         }
     }
 }
@@ -216,7 +216,7 @@ impl Service {
         });
         state.numbers = numbers;
         if !policy.limits().iter().map(|limit| limit.id).eq(expected) {
-            overrides = OverrideBook::new(overrides.records(), &policy);
+            overrides = OverrideIndex::new(overrides.records(), &policy);
         }
         let mut loaded = LoadedPolicy::new(policy, origin, now);
         (loaded.identities, loaded.principals) = match restored {
@@ -276,7 +276,7 @@ impl Service {
         {
             return Ok((result, PendingSave::default()));
         }
-        self.change_queue().has_room()?;
+        self.change_queue().has_capacity()?;
         overrides.into_iter().for_each(|overrides| changed.set_overrides(overrides));
         self.policy.store(Arc::new(changed));
         Ok((result, self.change_queue().push(change)))
@@ -288,7 +288,7 @@ impl Service {
         let OperatorRecords { overrides, identities, principals } = records;
         let _state = self.operator.lock();
         let mut changed = self.policy.load().copy();
-        changed.set_overrides(OverrideBook::new(&overrides, &changed.policy));
+        changed.set_overrides(OverrideIndex::new(&overrides, &changed.policy));
         changed.identities = identities;
         changed.principals = Arc::new(principals);
         self.policy.store(Arc::new(changed));
@@ -388,7 +388,7 @@ impl Service {
                            principals any more: add one with `--rights all` first";
             return Err(ChangeError::Invalid(message.to_owned()));
         }
-        self.change_queue().has_room()?;
+        self.change_queue().has_capacity()?;
         let mut changed = self.policy.load().copy();
         changed.principals = Arc::new(principals);
         self.policy.store(Arc::new(changed));
@@ -401,7 +401,7 @@ impl Service {
 fn change_record(
     loaded: &LoadedPolicy,
     identities: &mut Identities,
-    overrides: &mut Option<OverrideBook>,
+    overrides: &mut Option<OverrideIndex>,
     change: &mut OperatorChange,
 ) -> Result<ChangeResult, String> {
     let policy = &*loaded.policy;

@@ -300,7 +300,7 @@ impl<'a> Plan<'a> {
             handle.is_some_and(|handle| handle.identities().any(|known| known == attribute));
         let is_declared = handle
             .is_some_and(|handle| handle.account_attributes().any(|known| known == attribute));
-        (is_declared || !is_identity && identities.has_shelf(&api, &of_account(attribute)))
+        (is_declared || !is_identity && identities.has_identity_index(&api, &of_account(attribute)))
             .then_some(api)
     }
 

@@ -195,12 +195,12 @@ impl<'a> PastUsage<'a> {
         }
 
         // Nothing leads from an account to its identities, so all are read.
-        for shelf in self.identities.shelves() {
-            if accounts.is_empty() || is_about_accounts(&shelf.attribute) {
+        for identity_index in self.identities.identity_indexes() {
+            if accounts.is_empty() || is_about_accounts(&identity_index.attribute) {
                 continue;
             }
-            for (_, known) in shelf.starting_at(0) {
-                accounts.remove(&(&*shelf.api, known.account));
+            for (_, known) in identity_index.starting_at(0) {
+                accounts.remove(&(&*identity_index.api, known.account));
             }
         }
         accounts

@@ -9,7 +9,7 @@ use tollkeeper_engine::charge::{Amend, Charge};
 use tollkeeper_engine::decision::Verdict;
 use tollkeeper_engine::group::{AppliedGroup, Command, Group, Outcome};
 use tollkeeper_engine::key::Key;
-use tollkeeper_engine::local::{LocalFigures, Uncharged};
+use tollkeeper_engine::local::{LocalStats, Uncharged};
 use tollkeeper_engine::permit::PermitId;
 use tollkeeper_engine::session::RequestId;
 use tollkeeper_engine::time::{Now, SECOND, Timestamp};
@@ -331,8 +331,8 @@ impl LocalAnswers {
         let reset_at = *self.resets.get(&run.0)?.last().filter(|at| **at < call.called_at)?;
         let since = self.admitted(call, run, |done| done.replied_at >= reset_at);
         let is_as_seen = self.changed.get(&(run.0, call.own)).is_none_or(|at| *at < call.called_at);
-        let has_room = is_as_seen && call.seen.0 + since < call.route.quota();
-        (call.route == Route::Tiny && is_at_once && has_room)
+        let has_capacity = is_as_seen && call.seen.0 + since < call.route.quota();
+        (call.route == Route::Tiny && is_at_once && has_capacity)
             .then_some("is denied for units from before a reset")
     }
 
@@ -365,15 +365,11 @@ impl LocalAnswers {
     }
 
     /// What a run that has lasted to the end has answered by itself is in the table, or counted.
-    pub(in super::super) fn check_run(
-        &self,
-        run: Run,
-        figures: LocalFigures,
-    ) -> Result<(), Violation> {
+    pub(in super::super) fn check_run(&self, run: Run, stats: LocalStats) -> Result<(), Violation> {
         let local =
             || self.answers.iter().filter(|done| done.run == run && done.answer.via == Via::Local);
         let is_one_day = self.answers.iter().all(|done| done.call.day == self.answers[0].call.day);
-        let has_dropped = figures.uncharged[Uncharged::Dropped as usize] > 0;
+        let has_dropped = stats.uncharged[Uncharged::Dropped as usize] > 0;
         let mut missing = BTreeSet::new();
         for Answered { call, answer, is_final, .. } in
             local().filter(|done| done.call.route != Route::Memory)
@@ -386,7 +382,7 @@ impl LocalAnswers {
                 && !amendment_is_lost
                 && (!check_is_lost || call.id.is_some());
             let wrong = match answer.verdict {
-                Some(Verdict::Deny) if is_known && used > 0 && figures.unrefunded == 0 => {
+                Some(Verdict::Deny) if is_known && used > 0 && stats.unrefunded == 0 => {
                     "stays charged"
                 }
                 Some(Verdict::Allow) if is_known && used == 0 && is_one_day && !has_dropped => {
@@ -407,11 +403,11 @@ impl LocalAnswers {
                 }
             };
             return Err(Violation(format!(
-                "{call:?} {wrong} after {answer:?} at {run:?}, {figures:?}"
+                "{call:?} {wrong} after {answer:?} at {run:?}, {stats:?}"
             )));
         }
         let by_reason =
-            figures.uncharged.iter().sum::<u64>() - figures.uncharged[Uncharged::Kind as usize];
+            stats.uncharged.iter().sum::<u64>() - stats.uncharged[Uncharged::Kind as usize];
         // A request with an id may have been done before, and counted nothing.
         let (mut least, mut with_id) = (0, BTreeSet::new());
         for Answered { call, .. } in
@@ -423,10 +419,10 @@ impl LocalAnswers {
             }
         }
         let admitted = least..=least + 2 * with_id.len() as u64;
-        let counted = figures.charged + figures.uncharged.iter().sum::<u64>();
-        if figures.open > 0 || by_reason < missing.len() as u64 || !admitted.contains(&counted) {
+        let counted = stats.charged + stats.uncharged.iter().sum::<u64>();
+        if stats.open > 0 || by_reason < missing.len() as u64 || !admitted.contains(&counted) {
             return Err(Violation(format!(
-                "{run:?} admitted {admitted:?} units, the table lacks {missing:?}, and it counts {figures:?}"
+                "{run:?} admitted {admitted:?} units, the table lacks {missing:?}, and it counts {stats:?}"
             )));
         }
         Ok(())

@@ -78,11 +78,11 @@ impl Purchases {
         balance: &Balance,
         now: u32,
     ) -> Result<(), WrongTotal> {
-        let books = balance.books(now);
+        let ledger = balance.ledger(now);
         let used: i64 = days.iter().map(Parts::sum).sum();
         let credits: i64 = days.iter().map(|day| day.credits).sum();
         let granted: u64 = self.amounts.values().sum();
-        let gone = books.used + books.expired + books.revoked;
+        let gone = ledger.used + ledger.expired + ledger.revoked;
         let revoked = balance.grants().iter().filter(|grant| grant.revoked_at.is_some()).count();
         let has_overage = days.iter().any(|day| day.overage > 0);
 
@@ -92,19 +92,19 @@ impl Purchases {
             "a link has refunded more than it has paid"
         } else if days.iter().any(|day| day.plan != day.sum().min(included)) {
             "the plan has not paid first"
-        } else if self.is_steady && has_overage && books.balance > 0 {
+        } else if self.is_steady && has_overage && ledger.balance > 0 {
             "overage is billed while credits are left"
-        } else if books.granted != granted || revoked != self.revoked.len() {
+        } else if ledger.granted != granted || revoked != self.revoked.len() {
             "an order is lost, or counts twice"
-        } else if books.used.cast_signed() != credits {
+        } else if ledger.used.cast_signed() != credits {
             "the books differ from the totals"
-        } else if gone.checked_add_signed(books.balance) != Some(granted) {
+        } else if gone.checked_add_signed(ledger.balance) != Some(granted) {
             "the books do not balance"
         } else if balance.debt() > 0 {
             "the balance has debt, which belongs to the last link"
         } else {
             return Ok(());
         };
-        Err(WrongTotal(format!("{why}: {self:?}, {days:?}, {books:?}")))
+        Err(WrongTotal(format!("{why}: {self:?}, {days:?}, {ledger:?}")))
     }
 }

@@ -52,10 +52,10 @@ impl World {
         oracle.local.check_bound()?;
         for node in &self.nodes {
             let Some(up) = &node.up else { continue };
-            let figures = up.host.service().local_figures();
-            self.tally.charged_late += figures.charged;
-            self.tally.dropped += figures.dropped;
-            oracle.local.check_run((node.number, node.boot), figures)?;
+            let stats = up.host.service().local_stats();
+            self.tally.charged_late += stats.charged;
+            self.tally.dropped += stats.dropped;
+            oracle.local.check_run((node.number, node.boot), stats)?;
         }
         Ok(())
     }

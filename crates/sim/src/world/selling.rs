@@ -52,7 +52,7 @@ impl World {
             let second = seconds_of(now.calendar());
             subscriber.purchases.check(&days, included, &balance, second)?;
 
-            self.tally.books = self.tally.books + balance.books(second);
+            self.tally.ledger = self.tally.ledger + balance.ledger(second);
         }
         Ok(())
     }

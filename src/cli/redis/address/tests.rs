@@ -4,7 +4,7 @@ use proptest::prelude::*;
 use proptest::sample::{select, subsequence};
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 
-use crate::engine::dose::dose;
+use crate::engine::test_effort::test_effort;
 
 use super::{Address, AddressError, Endpoint, Login};
 
@@ -132,8 +132,11 @@ fn login(user: Option<&str>, password: Option<&str>) -> Login {
 }
 
 fn runner() -> TestRunner {
-    let config =
-        Config { cases: dose(1000, 100_000), failure_persistence: None, ..Config::default() };
+    let config = Config {
+        cases: test_effort(1000, 100_000),
+        failure_persistence: None,
+        ..Config::default()
+    };
     TestRunner::new_with_rng(config, TestRng::deterministic_rng(RngAlgorithm::ChaCha))
 }
 

@@ -15,11 +15,11 @@ use openraft::raft::{AppendEntriesRequest, AppendResult, StreamAppendError, Stre
 use openraft::storage::RaftStateMachine;
 use tokio::sync::mpsc;
 
-use crate::beat::Beat;
 use crate::entry::has_groups;
 use crate::peer::claims::LocalRaftState;
 use crate::peer::connection::{KeepAlive, PeerConnection};
 use crate::peer::net::BoxFuture;
+use crate::tick::Tick;
 use crate::types::{EncodedEntry, LogId, NodeId, SnapshotFile, TypeConfig};
 use crate::wire::{self, Frame, FrameKind, Sequence, WireError};
 
@@ -31,9 +31,9 @@ const APPENDS_MAX: usize = 64;
 const APPENDS_BYTES_MAX: usize = 32 << 20;
 
 /// How often a node with a full log looks for room.
-const ROOM_INTERVAL: Duration = Duration::from_millis(5);
+const CAPACITY_INTERVAL: Duration = Duration::from_millis(5);
 /// How long it does so. Then it hangs up, because the leader cannot delete entries that it is sending.
-const ROOM_TIME_MAX: Duration = Duration::from_millis(500);
+const CAPACITY_TIME_MAX: Duration = Duration::from_millis(500);
 
 /// The most heartbeats that are answered while the log flushes nothing. They come within about a
 /// second. Then the node falls silent, so that it counts as away. A long election timeout raises
@@ -73,9 +73,9 @@ where
                 session.append(first, &self.unanswered)?;
             }
             let reads = next.is_none()
-                && session.has_room()
+                && session.has_capacity()
                 && (session.pending.is_empty()
-                    || self.environment.handler.has_room_for(session.pending_bytes));
+                    || self.environment.handler.has_capacity_for(session.pending_bytes));
             let answer = async {
                 match session.answers.as_mut() {
                     Some(answers) => answers.next().await,
@@ -86,7 +86,7 @@ where
                 frame = connection.frame_if(reads) => {
                     let Some(mut append) = Append::read(&frame?)? else { continue };
                     self.check(peer, &mut append.request, &mut local).await?;
-                    self.await_room(&append).await?;
+                    self.await_capacity(&append).await?;
                     if append.sequence.session == session.number && session.has_begun {
                         session.append(append, &self.unanswered)?;
                     } else {
@@ -163,7 +163,7 @@ where
     async fn heartbeat(
         &self,
         request: AppendEntriesRequest<TypeConfig>,
-        (last_flushed, beats): Stall,
+        (last_flushed, ticks): Stall,
     ) -> io::Result<(StreamAppendResult<TypeConfig>, Stall)> {
         let raft = self.raft()?;
         let answer = raft.append_entries(request).await.map_err(io::Error::other)?;
@@ -174,29 +174,29 @@ where
         if !is_stalled() {
             return Ok((answer, (flushed(), 0)));
         }
-        let beats_max = self.environment.timing.stall_beats(STALLED_HEARTBEATS_MAX, Beat::FAST);
-        if beats < beats_max || answer.is_err() {
-            return Ok((answer, (last_flushed, beats.saturating_add(1))));
+        let ticks_max = self.environment.timing.stall_ticks(STALLED_HEARTBEATS_MAX, Tick::FAST);
+        if ticks < ticks_max || answer.is_err() {
+            return Ok((answer, (last_flushed, ticks.saturating_add(1))));
         }
         while is_stalled() {
-            tokio::time::sleep(Beat::FAST).await;
+            tokio::time::sleep(Tick::FAST).await;
         }
         Ok((answer, (flushed(), 0)))
     }
 
     /// Waits until the log has room for the requests of clients in `append`. Other entries are few,
     /// and elections need them.
-    async fn await_room(&self, append: &Append) -> io::Result<()> {
+    async fn await_capacity(&self, append: &Append) -> io::Result<()> {
         let has_requests = append.request.entries.iter().any(
             |entry| matches!(&entry.payload, EntryPayload::Normal(EncodedEntry(data)) if has_groups(data)),
         );
         let mut waited = Duration::ZERO;
-        while has_requests && !self.environment.handler.has_room_for(0) {
-            if waited >= ROOM_TIME_MAX {
+        while has_requests && !self.environment.handler.has_capacity_for(0) {
+            if waited >= CAPACITY_TIME_MAX {
                 return Err(io::Error::new(io::ErrorKind::StorageFull, "the log is full"));
             }
-            tokio::time::sleep(ROOM_INTERVAL).await;
-            waited += ROOM_INTERVAL;
+            tokio::time::sleep(CAPACITY_INTERVAL).await;
+            waited += CAPACITY_INTERVAL;
         }
         Ok(())
     }
@@ -283,7 +283,7 @@ impl AppendSession {
         Self { number, has_begun: true, input, answers, ..Self::default() }
     }
 
-    fn has_room(&self) -> bool {
+    fn has_capacity(&self) -> bool {
         self.pending.len() < APPENDS_MAX && self.pending_bytes < APPENDS_BYTES_MAX
     }
 

@@ -51,7 +51,7 @@ where
                                            answering.push(Box::pin(answer) as BoxFuture<'_, Answer>);
                                        } else {
                                            let caller = Caller { cluster: connection.cluster, node: peer };
-            let reply = handler.answer_question(caller, question);
+            let reply = handler.answer_peer_request(caller, question);
                                            put_reply(connection, number, &reply)?;
                                        }
                                    }

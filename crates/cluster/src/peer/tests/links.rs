@@ -123,7 +123,7 @@ async fn a_full_inbox_stops_the_sender() {
     // The full inbox did not count as silence, so the connection is still the same.
     assert_eq!(one.inbox.link(2), Some(link));
     two.inbox.is_full.store(false, Relaxed);
-    two.inbox.room.notify_one();
+    two.inbox.headroom.notify_one();
     until("all came", || two.inbox.frames().len() == sent).await;
     one.stop().await;
     two.stop().await;

@@ -115,7 +115,7 @@ pub(super) struct TestInbox {
     pub(super) events: Mutex<Vec<InboxEvent>>,
     /// While set, the inbox takes one frame and no more.
     pub(super) is_full: AtomicBool,
-    pub(super) room: Arc<Notify>,
+    pub(super) headroom: Arc<Notify>,
 }
 
 impl TestInbox {
@@ -148,9 +148,10 @@ impl PeerHandler for TestInbox {
         frame: Bytes,
     ) -> Option<BoxFuture<'static, ()>> {
         self.events.lock().unwrap().push(InboxEvent::Frame(from, connection, frame));
-        let room = Arc::clone(&self.room);
+        let headroom = Arc::clone(&self.headroom);
         let is_full = self.is_full.load(Relaxed);
-        is_full.then(|| Box::pin(async move { room.notified().await }) as BoxFuture<'static, ()>)
+        is_full
+            .then(|| Box::pin(async move { headroom.notified().await }) as BoxFuture<'static, ()>)
     }
 
     fn on_link_up(&self, peer: NodeId, way: LinkDirection, connection: u64) {
@@ -161,7 +162,7 @@ impl PeerHandler for TestInbox {
         self.events.lock().unwrap().push(InboxEvent::Down(peer, way, connection));
     }
 
-    fn answer_question(&self, from: crate::peer::Caller, question: Bytes) -> Bytes {
+    fn answer_peer_request(&self, from: crate::peer::Caller, question: Bytes) -> Bytes {
         let mut reply = question.to_vec();
         reply.extend_from_slice(&from.node.to_le_bytes());
         reply.into()

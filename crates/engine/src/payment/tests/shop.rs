@@ -5,7 +5,9 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use crate::charge::{Amend, Charge, ChargeOn, LimitId, Link, Sharing};
-use crate::credits::{Balance, Books, Credits, NewGrant, Order, OrderError, Ordered, SavedCredits};
+use crate::credits::{
+    Balance, Credits, Ledger, NewGrant, Order, OrderError, Ordered, SavedCredits,
+};
 use crate::decision::{Retry, Verdict};
 use crate::group::{Command, Details, Operands, Outcome};
 use crate::key::{Key, Seed};
@@ -238,19 +240,19 @@ impl Shop {
         })
     }
 
-    pub(super) fn books(&self) -> Books {
+    pub(super) fn ledger(&self) -> Ledger {
         self.state
             .credits()
             .balances()
             .get(key(1))
-            .map(|balance| balance.books(self.second()))
+            .map(|balance| balance.ledger(self.second()))
             .unwrap_or_default()
     }
 
     /// The books of each grant, and the debt.
-    pub(super) fn statement(&self) -> (Vec<Books>, u64) {
+    pub(super) fn statement(&self) -> (Vec<Ledger>, u64) {
         let credits = self.state.credits();
         let Some(balance) = credits.balances().get(key(1)) else { return (Vec::new(), 0) };
-        (balance.grants().iter().map(|grant| grant.books(self.second())).collect(), balance.debt())
+        (balance.grants().iter().map(|grant| grant.ledger(self.second())).collect(), balance.debt())
     }
 }

@@ -4,7 +4,7 @@ use alloc::vec::Vec;
 
 use proptest::prelude::*;
 
-use crate::allowance::{Allowance, TotalsRoom};
+use crate::allowance::{Allowance, TotalsHeadroom};
 use crate::charge::{Amend, Charge, LimitId};
 use crate::group::{Command, Details, Group, Operands, Outcome, Outcomes, PLACES_OF_ALLOWANCE};
 use crate::key::{Key, Seed};
@@ -31,7 +31,7 @@ const SERIES: SeriesId = SeriesId(77);
 struct Node {
     state: State,
     now: Now,
-    room: TotalsRoom,
+    headroom: TotalsHeadroom,
 }
 
 fn key(customer: u64) -> Key {
@@ -43,7 +43,7 @@ impl Node {
         let utc = UtcTime::from_nanos(u64::from(NOON) * SECOND);
         let (state, now) =
             (State::new(99, &Seed::new([7; 16])), Now::new(Timestamp::from_nanos(1), utc));
-        let node = Self { state, now, room: TotalsRoom::Any };
+        let node = Self { state, now, headroom: TotalsHeadroom::Any };
         node.keep(true);
         node
     }
@@ -74,7 +74,8 @@ impl Node {
         let mut group = Group::default();
         group.push(command, Operands { charges: &[charge], step, ..Operands::default() });
         let refusal = crate::decision::Refusal::TableFull { limit: None, keys_max: 0 };
-        let refused = |place| PLACES_OF_ALLOWANCE.contains(&(place, self.room)).then_some(refusal);
+        let refused =
+            |place| PLACES_OF_ALLOWANCE.contains(&(place, self.headroom)).then_some(refusal);
         let mut outcomes = Outcomes::default();
         self.state.apply_group(
             &group,
@@ -222,18 +223,18 @@ fn without_room_requests_are_decided_and_only_those_who_were_refused_have_a_gap(
     let mut node = Node::at_noon();
     node.check(0, 1);
     node.pass(DAY);
-    node.room = TotalsRoom::Known;
+    node.headroom = TotalsHeadroom::Known;
     node.check(0, 2);
     assert_eq!(node.days(0), [(1, true), (2, true)]);
     node.check(1, 9);
     assert_eq!((node.days(0), node.days(1)), (vec![(1, true), (2, true)], vec![]));
     let counter = node.state.table().pin().read(&node.charge(1, 0), node.now);
     assert_eq!(counter.unwrap().used(), Some(9));
-    node.room = TotalsRoom::None;
+    node.headroom = TotalsHeadroom::None;
     node.check(0, 2);
     node.pass(DAY);
     node.check(0, 5);
-    node.room = TotalsRoom::Any;
+    node.headroom = TotalsHeadroom::Any;
     node.check(0, 3);
     assert_eq!(node.days(0), [(1, true), (4, true), (3, false)]);
 }

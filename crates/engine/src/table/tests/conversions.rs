@@ -8,10 +8,10 @@ use proptest::prelude::*;
 
 use crate::charge::{Amend, Charge, LimitId};
 use crate::decision::{Reading, Verdict};
-use crate::dose::dose;
 use crate::kinds::Bucket;
 use crate::quota::Quota;
 use crate::table::{Stamp, SweepCursor, Table};
+use crate::test_effort::test_effort;
 use crate::time::{Nanos, SECOND};
 
 use super::laws::{LawResult, SEED, charge, run};
@@ -84,7 +84,7 @@ fn units_are_kept((mut nanos, turns): (u64, Vec<Turn>)) -> LawResult {
 
 #[test]
 fn a_bucket_keeps_the_units_used() {
-    if let Err(error) = run(dose(2_000, 50_000), turns(), units_are_kept) {
+    if let Err(error) = run(test_effort(2_000, 50_000), turns(), units_are_kept) {
         panic!("{error}");
     }
 }
@@ -180,7 +180,7 @@ pub(super) fn time_is_kept((old, new, used, debt, nanos, is_inline): Edit) -> La
 
 #[test]
 fn an_inline_bucket_keeps_the_time_at_which_it_is_full() {
-    if let Err(error) = run(dose(2_000, 20_000), edits(), time_is_kept) {
+    if let Err(error) = run(test_effort(2_000, 20_000), edits(), time_is_kept) {
         panic!("{error}");
     }
 }

@@ -12,12 +12,12 @@ use proptest::test_runner::{Config, TestError, TestRunner};
 
 use crate::charge::{Amend, Charge, ChargeOn, Effect, LimitId};
 use crate::decision::{Reading, Retry, Verdict};
-use crate::dose::tiered;
 use crate::key::{Key, KeySpace, Seed};
 use crate::kinds::{Fill, UNLIMITED};
 use crate::permit::PermitId;
 use crate::quota::{Align, Quota, UNITS_MAX};
 use crate::table::{Stamp, SweepCursor, Table};
+use crate::test_effort::tiered;
 use crate::time::{Nanos, Now, SECOND};
 
 use super::model::{LAST, Lease, ModelCounter, QuotaKind, QuotaSpec, moment, starts};

@@ -342,8 +342,8 @@ impl ModelCounter {
             _ => {}
         }
         let held = self.units(spec);
-        let room = most.saturating_sub(held);
-        let more = u64::try_from(room.min(units.into())).unwrap();
+        let headroom = most.saturating_sub(held);
+        let more = u64::try_from(headroom.min(units.into())).unwrap();
         match spec {
             QuotaSpec::Sliding { .. } | QuotaSpec::Lockout { .. } => {
                 if more > 0 {

@@ -7,7 +7,6 @@ use proptest::prelude::*;
 
 use crate::charge::{Amend, Charge, ChargeOn, Effect};
 use crate::decision::{Reading, Refusal};
-use crate::dose::tiered;
 use crate::group::{Command, Details, Group, Outcome, Outcomes};
 use crate::kinds::UNLIMITED;
 use crate::permit::PermitId;
@@ -15,6 +14,7 @@ use crate::quota::{Align, UNITS_MAX};
 use crate::session::RequestId;
 use crate::state::{Contents, State};
 use crate::table::{SweepCursor, Table};
+use crate::test_effort::tiered;
 use crate::time::{Nanos, Now, SECOND};
 
 use super::laws::{LawResult, SEED, charge, run};
@@ -69,7 +69,7 @@ fn part() -> impl Strategy<Value = Part> {
         6 => Just(ChargeOn::Allow),
         1 => Just(ChargeOn::Always),
         1 => Just(ChargeOn::Report),
-        1 => Just(ChargeOn::Turn(crate::turn::Patience::of(Nanos::from_secs(5)))),
+        1 => Just(ChargeOn::Turn(crate::turn::MaxDelay::of(Nanos::from_secs(5)))),
     ];
     (0..9_u64, 0..3_usize, 0..6_u64, effect, on)
 }

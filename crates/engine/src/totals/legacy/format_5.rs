@@ -1,7 +1,7 @@
 //! How 0.3.0 changes totals. A cluster follows these rules until its last node is upgraded, and so does the
 //! replay of its log until then. Nothing here may change, or replicas of the two versions would differ.
 
-use crate::allowance::TotalsRoom;
+use crate::allowance::TotalsHeadroom;
 use crate::time::Now;
 use crate::totals::{Customer, FINAL_AFTER, Series, Span, Total, Window, seconds_of};
 
@@ -19,7 +19,7 @@ impl Customer {
         window: Window,
         units: i64,
         at: Now,
-        room: TotalsRoom,
+        headroom: TotalsHeadroom,
     ) -> bool {
         let now = seconds_of(at.calendar());
         let found = self.totals.binary_search_by_key(&window, |total| total.window);
@@ -33,7 +33,7 @@ impl Customer {
                 return true;
             }
             Ok(place) => place,
-            Err(_) if room == TotalsRoom::None => return false,
+            Err(_) if headroom == TotalsHeadroom::None => return false,
             Err(place) => {
                 let units = core::mem::take(&mut self.waiting);
                 self.insert(place, Total { window, units }, at.time);

@@ -245,7 +245,7 @@ impl Session {
                 }
                 if message.flags.contains(Flags::CAN_WAIT) {
                     // The client waits, so only the policy bounds the delay.
-                    requests.set_patience(at, Nanos::new(u64::MAX));
+                    requests.set_max_delay(at, Nanos::new(u64::MAX));
                 }
                 at
             }
@@ -372,8 +372,8 @@ impl Session {
             let now = context.stamp.now();
             self.tied.retain(|tied| context.view.pinned.holds(tied.permit, now));
         }
-        let has_room = self.tied.len() + queued < TIED_PERMITS_MAX;
-        if has_room { Ok(()) } else { Err(RequestError::TooManyTied) }
+        let has_capacity = self.tied.len() + queued < TIED_PERMITS_MAX;
+        if has_capacity { Ok(()) } else { Err(RequestError::TooManyTied) }
     }
 }
 

@@ -10,9 +10,9 @@ use tollkeeper_engine::charge::Amend;
 use tollkeeper_engine::time::UtcTime;
 use tollkeeper_policy::maxima::{LAYERS_MAX, REASON_BYTES_MAX};
 use tollkeeper_policy::{
-    ACCOUNT, Account, AccountRef, ChangeResult, HASH, Mode, OperatorChange, OverrideRecord,
-    Principal, Shelf, StoredOverride, account_attribute, format_time, parse_duration, parse_time,
-    short_hash, version_text,
+    ACCOUNT, Account, AccountRef, ChangeResult, HASH, IdentityIndex, Mode, OperatorChange,
+    OverrideRecord, Principal, StoredOverride, account_attribute, format_time, parse_duration,
+    parse_time, short_hash, version_text,
 };
 use tollkeeper_service::{
     Batch, HashedIdentity, IdentityName, IdentityValue, Layers, LoadedPolicy, Row, RowMade,
@@ -90,11 +90,11 @@ impl IdentityReport {
 
     /// The attributes that are recorded for an account.
     pub(super) fn of_account(loaded: &LoadedPolicy, api: &str, account: &str) -> Vec<Self> {
-        let of_shelf = |(_, Shelf { attribute, .. }): (&str, &Shelf)| {
+        let of_identity_index = |(_, IdentityIndex { attribute, .. }): (&str, &IdentityIndex)| {
             let hash = loaded.policy.identity_hash(api, attribute, account.as_bytes());
             Self::find(loaded, api, attribute, &hash)
         };
-        loaded.identities.account_shelves(api).filter_map(of_shelf).collect()
+        loaded.identities.account_indexes(api).filter_map(of_identity_index).collect()
     }
 
     /// The identity with this hash, if it is recorded.

@@ -11,7 +11,7 @@ use tollkeeper_engine::kinds::finite;
 use tollkeeper_engine::quota::Quota;
 use tollkeeper_engine::table::Stamp;
 use tollkeeper_engine::time::Nanos;
-use tollkeeper_engine::turn::Patience;
+use tollkeeper_engine::turn::MaxDelay;
 use tollkeeper_policy::{
     Applicability, Handle, Limit, LimitExplanation, Override, REQUESTS, Request, Rights, Role,
     RuleEffect, Scratch, Usage, version_text,
@@ -101,7 +101,7 @@ fn explanation_as_given(
         )?;
     let charged = explained.limits.iter().filter_map(|of| Some((charge_of(of)?, of.limit)));
     let (mut charges, indexes): (Vec<Charge>, Vec<u16>) = charged.unzip();
-    handle.let_wait(Patience::MAX, &mut charges, &indexes);
+    handle.let_wait(MaxDelay::MAX, &mut charges, &indexes);
     if charges.len() > CHARGES_MAX {
         let found = charges.len();
         let message = format!("at most {CHARGES_MAX} limits may apply to a request, not {found}");
@@ -113,7 +113,7 @@ fn explanation_as_given(
     // Index of the first limit that denies the request because it lacks an attribute.
     let lacks = |limit: &LimitExplanation| matches!(limit.part, Applicability::Lacks(_));
     let lacking = explained.limits.iter().position(lacks).filter(|_| rule.is_none());
-    let cluster = port.service.peers().figures();
+    let cluster = port.service.peers().stats();
     let nodes = cluster.map_or(USUAL_NODES, |cluster| cluster.peers.len() as u64 + 1);
     let answer = handle.explain_answer(&explained, nodes);
     let mut readings = Vec::new();

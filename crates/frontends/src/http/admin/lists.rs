@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use tollkeeper_engine::group::Undecided;
 use tollkeeper_engine::hex;
-use tollkeeper_policy::{Shelf, account_attribute, is_about_accounts};
+use tollkeeper_policy::{IdentityIndex, account_attribute, is_about_accounts};
 use tollkeeper_service::LoadedPolicy;
 
 use crate::http::json::excerpt;
@@ -27,12 +27,12 @@ const LISTED_MAX: usize = 10_000;
 const TEXT_BYTES_MAX: usize = 768 << 10;
 
 /// What a page still has room for.
-pub(super) struct Room {
+pub(super) struct Headroom {
     records: usize,
     bytes: usize,
 }
 
-impl Room {
+impl Headroom {
     pub(super) fn of(request: &HttpRequest) -> Result<Self, HttpError> {
         let Some(limit) = text(request, "limit") else {
             return Ok(Self { records: LISTED_MAX, bytes: usize::MAX });
@@ -54,10 +54,10 @@ impl Room {
 
     /// Takes the room for a record, unless the page is full.
     pub(super) fn take(&mut self, bytes: usize) -> bool {
-        let has_room = self.records > 0 && self.bytes > 0;
+        let has_capacity = self.records > 0 && self.bytes > 0;
         (self.records, self.bytes) =
             (self.records.saturating_sub(1), self.bytes.saturating_sub(bytes));
-        has_room
+        has_capacity
     }
 }
 
@@ -89,14 +89,14 @@ async fn respond<T: serde::Serialize>(
 
 /// Lists overrides that have not ended. `?api=` selects some of those of each page.
 pub(super) async fn overrides(port: &AdminPort, request: HttpRequest) -> HttpResult {
-    let (mut room, ([], from)) = (Room::of(&request)?, cursor(&request)?);
+    let (mut headroom, ([], from)) = (Headroom::of(&request)?, cursor(&request)?);
     let (api, now) = (text(&request, "api"), port.service.now().utc);
     let page = move |loaded: &LoadedPolicy| {
         let records = loaded.overrides().records();
         let mut list =
             OverrideList { overrides: Vec::new(), all: records.count_at(now), next: None };
         for (id, stored) in records.starting_at(from) {
-            if !room.take(stored.record.text_bytes()) {
+            if !headroom.take(stored.record.text_bytes()) {
                 list.next = Some(format!("{id:032x}"));
                 break;
             }
@@ -116,39 +116,41 @@ pub(super) async fn overrides(port: &AdminPort, request: HttpRequest) -> HttpRes
 /// the tiers of accounts instead. `?attribute=account.*` lists their other attributes.
 /// `?value=` is from the release of format 2.
 pub(super) async fn identities(port: &AdminPort, request: HttpRequest) -> HttpResult {
-    let (mut room, ([from_api, from_attribute], from)) = (Room::of(&request)?, cursor(&request)?);
+    let (mut headroom, ([from_api, from_attribute], from)) =
+        (Headroom::of(&request)?, cursor(&request)?);
     let (api, attribute) = (text(&request, "api"), text(&request, "attribute"));
     let value = request.parameter("value");
     let page = move |loaded: &LoadedPolicy| {
-        let mut shelves = loaded.identities.shelves();
-        shelves.retain(|shelf| {
-            api.as_ref().is_none_or(|api| **api == *shelf.api)
+        let mut identity_indexes = loaded.identities.identity_indexes();
+        identity_indexes.retain(|identity_index| {
+            api.as_ref().is_none_or(|api| **api == *identity_index.api)
                 && match attribute.as_deref() {
-                    None => !is_about_accounts(&shelf.attribute),
-                    Some(OF_ACCOUNTS) => account_attribute(&shelf.attribute).is_some(),
+                    None => !is_about_accounts(&identity_index.attribute),
+                    Some(OF_ACCOUNTS) => account_attribute(&identity_index.attribute).is_some(),
                     Some(name) => {
-                        name == account_attribute(&shelf.attribute).unwrap_or(&shelf.attribute)
+                        name == account_attribute(&identity_index.attribute)
+                            .unwrap_or(&identity_index.attribute)
                     }
                 }
         });
         if let Some(value) = value {
-            let find = |Shelf { api, attribute, .. }: &Shelf| {
+            let find = |IdentityIndex { api, attribute, .. }: &IdentityIndex| {
                 let hash = loaded.policy.identity_hash(api, attribute, &value);
                 IdentityReport::find(loaded, api, attribute, &hash)
             };
-            return IdentityList::of(shelves.into_iter().filter_map(find).collect());
+            return IdentityList::of(identity_indexes.into_iter().filter_map(find).collect());
         }
-        let all = shelves.iter().map(|shelf| shelf.count()).sum();
+        let all = identity_indexes.iter().map(|identity_index| identity_index.count()).sum();
         let mut list = IdentityList { identities: Vec::new(), all, next: None };
-        for shelf @ Shelf { api, attribute, .. } in shelves {
+        for identity_index @ IdentityIndex { api, attribute, .. } in identity_indexes {
             let from = match (&**api, &**attribute).cmp(&(&from_api, &from_attribute)) {
                 core::cmp::Ordering::Less => continue,
                 core::cmp::Ordering::Equal => from,
                 core::cmp::Ordering::Greater => 0,
             };
             let report = IdentityReport::maker(loaded, api, attribute);
-            for (hash @ [_, id @ ..], account) in shelf.starting_at(from) {
-                if !room.take(
+            for (hash @ [_, id @ ..], account) in identity_index.starting_at(from) {
+                if !headroom.take(
                     api.len()
                         + attribute.len()
                         + account.account.len()

@@ -35,7 +35,7 @@ mod redis;
 
 mod console;
 
-mod figures;
+mod stats;
 
 mod for_tests;
 
@@ -283,8 +283,7 @@ fn listen<P: Port + Send + Sync>(
 
 async fn metrics(port: &AdminPort, _: HttpRequest) -> HttpResult {
     let (service, vitals) = (Arc::clone(&port.service), Arc::clone(&port.vitals));
-    let page =
-        port.reporting.run(move || export::render(&figures::figures(&service, &vitals))).await?;
+    let page = port.reporting.run(move || export::render(&stats::stats(&service, &vitals))).await?;
     Ok(respond(StatusCode::OK, export::CONTENT_TYPE, page))
 }
 

@@ -9,7 +9,7 @@ use super::bodies::{
     CertificateStatus, LimitStatus, MemoryStatus, MissingAttribute, PolicyStatus, ReloadFailure,
     Status, Used,
 };
-use super::figures::missing_attributes;
+use super::stats::missing_attributes;
 use super::vitals::{Vitals, VitalsSample};
 
 impl Status {
@@ -37,7 +37,7 @@ impl Status {
             let invalid = service.denials().attributes.invalid(slot.number).min(denials);
             Some(MissingAttribute { api, attribute, denials, invalid, age_seconds })
         });
-        let memory = service.memory_figures();
+        let memory = service.memory_stats();
         let binary = service.connections(Protocol::Binary);
         Self {
             version: env!("CARGO_PKG_VERSION").to_owned(),

@@ -77,12 +77,12 @@ impl TopReport {
         );
         let rows = |offenders: &[Offender], score: fn(&Offender) -> u64| {
             let rows = offenders.iter().filter(|of| of.stands_out()).filter_map(|of| {
-                let (subject, figures) = (visible(of.subject, request), [score(of), of.error]);
+                let (subject, stats) = (visible(of.subject, request), [score(of), of.error]);
                 if let Some(project) = projects.iter().find(|of| of.limit() == subject.limit()) {
-                    return Some(redis::offender_row(*project, &subject, figures));
+                    return Some(redis::offender_row(*project, &subject, stats));
                 }
                 let limit = limits.iter().find(|(_, limit)| limit.id == of.subject.limit())?;
-                Some(OffenderRow::new(*limit, &subject, figures, service))
+                Some(OffenderRow::new(*limit, &subject, stats, service))
             });
             rows.take(OFFENDERS_MAX).collect()
         };
@@ -288,17 +288,17 @@ impl OffenderRow {
 
 impl NodeRow {
     /// The names of its [figures](Self::figures).
-    pub const FIGURES: [&str; 5] = ["Checks/s", "Entries behind", "Clock", "Log", "Disk free"];
+    pub const STATS: [&str; 5] = ["Checks/s", "Entries behind", "Clock", "Log", "Disk free"];
 
     /// Its figures in words.
-    pub fn figures(&self) -> [String; 5] {
-        let figures = [
+    pub fn stats(&self) -> [String; 5] {
+        let stats = [
             self.checks.map(rate),
             self.lag.map(grouped),
             self.clock_offset_ms.map(|ms| format!("{:+} ms", ms as i64)),
             self.disk.map(|disk| bytes(disk.log_bytes)),
             self.disk.and_then(|disk| disk.free_bytes).map(bytes),
         ];
-        figures.map(|figure| figure.unwrap_or_else(|| "–".to_owned()))
+        stats.map(|figure| figure.unwrap_or_else(|| "–".to_owned()))
     }
 }

@@ -9,9 +9,9 @@ use std::sync::Arc;
 
 use proptest::collection::vec;
 use proptest::prelude::*;
-use tollkeeper_engine::dose::dose;
 use tollkeeper_engine::key::Seed;
 use tollkeeper_engine::table::Stamp;
+use tollkeeper_engine::test_effort::test_effort;
 use tollkeeper_engine::time::{Now, SECOND, Timestamp, UtcTime};
 use tollkeeper_platform::clock::Clock;
 use tollkeeper_platform::metrics::cells::Protocol;
@@ -493,7 +493,7 @@ fn piece() -> impl Strategy<Value = Vec<u8>> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(dose(256, 60_000)))]
+    #![proptest_config(ProptestConfig::with_cases(test_effort(256, 60_000)))]
 
     #[test]
     fn any_bytes_get_whole_replies_wherever_they_are_cut(

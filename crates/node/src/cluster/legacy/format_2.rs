@@ -55,7 +55,7 @@ pub(crate) fn upgrade(data: &Path, policy: Option<&Path>) -> Result<(), StartErr
 }
 
 /// The same for a single node. On a full disk it starts from the old files, and upgrades them later.
-pub(crate) fn upgrade_if_room(data: &Path, policy: Option<&Path>) -> Result<(), StartError> {
+pub(crate) fn upgrade_if_capacity(data: &Path, policy: Option<&Path>) -> Result<(), StartError> {
     match upgrade(data, policy) {
         Err(StartError::Data(error)) if error.is_full() && has_instance(data) => {
             logging::warn!(

@@ -15,23 +15,23 @@ fn deny(store: &mut Store, subjects: impl Iterator<Item = i64>, second: u32, is_
     let cause = NamedCause { api: "shop".into(), denier: Denier::Limit, by: "plan".into() };
     let pending = |subject| {
         let (hour, by) = (second / HOUR, "plan".to_owned());
-        let id = EpisodeId { hour, subject, by, first: second, ..EpisodeId::default() };
-        let episode = Episode { id, last: second, count: 1, name: vec![b'x'; 100] };
-        PendingEpisode { api: "shop".into(), episode, is_frequent }
+        let id = DenialSpanId { hour, subject, by, first: second, ..DenialSpanId::default() };
+        let denial_span = DenialSpan { id, last: second, count: 1, name: vec![b'x'; 100] };
+        PendingDenialSpan { api: "shop".into(), denial_span, is_frequent }
     };
-    let episodes: Vec<_> = subjects.map(pending).collect();
-    let sums = Sums { denials: episodes.len() as u64, dropped: 0 };
-    store.write(&episodes, &[((second / HOUR, cause), sums)].into(), second).unwrap();
+    let denial_spans: Vec<_> = subjects.map(pending).collect();
+    let sums = Sums { denials: denial_spans.len() as u64, dropped: 0 };
+    store.write(&denial_spans, &[((second / HOUR, cause), sums)].into(), second).unwrap();
 }
 
-/// All episodes, and how many denials were dropped.
-fn read(store: &Store, whom: Option<Whom>, most: u32) -> (Vec<Episode>, u64) {
+/// All denial spans, and how many denials were dropped.
+fn read(store: &Store, whom: Option<Whom>, most: u32) -> (Vec<DenialSpan>, u64) {
     let mut selection =
         Selection { api: "shop".into(), whom, to: u32::MAX, most, ..Selection::default() };
     let mut all = Vec::new();
     loop {
-        let page = store.episodes(&selection).unwrap();
-        all.extend(page.episodes);
+        let page = store.denial_spans(&selection).unwrap();
+        all.extend(page.denial_spans);
         let Some(next) = page.next else { return (all, page.dropped) };
         selection.start = next;
     }
@@ -60,7 +60,7 @@ proptest! {
             }
         }
         model.sort_unstable();
-        let row = |Episode { id, last, count, .. }| (id.hour, id.subject, id.first, last, count);
+        let row = |DenialSpan { id, last, count, .. }| (id.hour, id.subject, id.first, last, count);
         prop_assert_eq!(read(&store, None, most).0.into_iter().map(row).collect::<Vec<_>>(), model);
     }
 }
@@ -86,6 +86,6 @@ fn old_and_erased_episodes_are_gone() {
     }
     assert_eq!(store.erase("shop", &only(1)).unwrap(), 15);
     let (all, _) = read(&store, None, 100);
-    assert!(all.len() == 15 && all.iter().all(|episode| episode.id.subject == 2));
+    assert!(all.len() == 15 && all.iter().all(|denial_span| denial_span.id.subject == 2));
     assert_eq!(all[0].id.first, FIRST + 5 * 24 * HOUR);
 }

@@ -4,7 +4,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::{Index, select};
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
-use tollkeeper_engine::dose::dose;
+use tollkeeper_engine::test_effort::test_effort;
 use tollkeeper_engine::time::UtcTime;
 
 use crate::runtime::carried::Unclear;
@@ -189,8 +189,11 @@ fn a_partly_known_request_gets_what_all_its_completions_agree_on() {
     assert_eq!(conditions.len(), CLAUSES.len());
 
     let matcher = || (vec(0..3_u16, 0..2), vec(vec(proptest::prelude::any::<Index>(), 1..4), 0..3));
-    let config =
-        Config { cases: dose(3000, 100_000), failure_persistence: None, ..Config::default() };
+    let config = Config {
+        cases: test_effort(3000, 100_000),
+        failure_persistence: None,
+        ..Config::default()
+    };
     let mut runner =
         TestRunner::new_with_rng(config, TestRng::deterministic_rng(RngAlgorithm::ChaCha));
     let law = runner.run(&(Case::any(handle), [matcher(), matcher()]), |(case, matchers)| {

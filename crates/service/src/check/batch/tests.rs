@@ -101,7 +101,7 @@ async fn a_request_whose_outcome_never_comes_is_not_charged_again() {
     let index = check(&mut batch, b"t", None, Intent::Charge);
     batch.answer_before(decider.now().after(Nanos::from_millis(20)));
     batch.decide().await;
-    assert_eq!((verdict(&batch, index), service.local_figures().allowed), (Verdict::Allow, 1));
+    assert_eq!((verdict(&batch, index), service.local_stats().allowed), (Verdict::Allow, 1));
 
     log.lose_replies();
     log.resume();
@@ -111,7 +111,7 @@ async fn a_request_whose_outcome_never_comes_is_not_charged_again() {
     batch.decide().await;
     let ItemOutcome::Decided { readings: [reading], .. } = batch.outcome(index) else { panic!() };
     assert_eq!((reading.fill.used(), log.groups()), (Some(1), 1));
-    assert_eq!(service.local_figures().uncharged[Uncharged::UnknownOutcome as usize], 1);
+    assert_eq!(service.local_stats().uncharged[Uncharged::UnknownOutcome as usize], 1);
 }
 
 #[test]

@@ -8,7 +8,7 @@ use tollkeeper_engine::charge::Charge;
 use tollkeeper_engine::reservation::Weights;
 use tollkeeper_engine::table::Pinned;
 use tollkeeper_engine::time::Now;
-use tollkeeper_engine::turn::Patience;
+use tollkeeper_engine::turn::MaxDelay;
 use tollkeeper_policy::{Handle, Request, ResolveError, Resolved, Scratch};
 
 use crate::{LoadedPolicy, Problem};
@@ -93,11 +93,11 @@ impl Requests {
                 limits,
                 weights_at,
             );
-        } else if item.patience != Patience::NONE
+        } else if item.max_delay != MaxDelay::NONE
             && let (Operation::Check { .. }, Ok(Some(found))) = (&item.operation, &resolved)
         {
             let (charges, limits) = (&mut self.charges[from..], &self.limits[found.limits()]);
-            handle.let_wait(item.patience.span(), charges, limits);
+            handle.let_wait(item.max_delay.span(), charges, limits);
         }
         match (&mut item.operation, resolved) {
             (Operation::Check { resolved, .. }, Ok(found)) => *resolved = found,

@@ -27,7 +27,7 @@ struct Node {
     state: State,
     is_in_contact: bool,
     has_units: bool,
-    outlook: Outlook,
+    log_health: LogHealth,
     contacts_asked: AtomicU64,
 }
 
@@ -75,8 +75,8 @@ impl Node {
         for (number, step) in (1..).zip([join, hold, HolderStep::Report { seen: 0 }]) {
             apply(Command::Holder { charges: 0, holder: HolderId(1), number, step }, &[]);
         }
-        let (outlook, contacts_asked) = (Outlook::Well, AtomicU64::new(0));
-        Self { state, is_in_contact: true, has_units: true, outlook, contacts_asked }
+        let (log_health, contacts_asked) = (LogHealth::Well, AtomicU64::new(0));
+        Self { state, is_in_contact: true, has_units: true, log_health, contacts_asked }
     }
 
     /// The ways of the items that `add` adds to one group.
@@ -84,7 +84,7 @@ impl Node {
         let (mut requests, table) = (Requests::default(), self.state.table());
         add(&mut requests);
         let (pinned, stamp) = (table.pin(), &mut Stamp::at(moment()));
-        let mut chooser = Chooser::new(self, &self.state, &pinned, POLICY, self.outlook);
+        let mut chooser = Chooser::new(self, &self.state, &pinned, POLICY, self.log_health);
         let way = |index| match chooser.choose(&requests, index, stamp, &mut Vec::new()) {
             Ok(Way::OwnTable) => "own table",
             Ok(Way::Memory(_)) => "memory",
@@ -201,8 +201,8 @@ fn a_late_or_large_check_is_rejected_and_holds_up_nothing() {
 
 #[test]
 fn a_log_that_is_not_well_gets_no_check_whose_client_tries_again() {
-    for outlook in [Outlook::Late(Undecided::Slow), Outlook::Stalled(Undecided::NoQuorum)] {
-        let ways = Node { outlook, ..Node::new() }.ways(|requests| {
+    for log_health in [LogHealth::Late(Undecided::Slow), LogHealth::Stalled(Undecided::NoQuorum)] {
+        let ways = Node { log_health, ..Node::new() }.ways(|requests| {
             for subject in ["spent", "fresh"] {
                 let index = check(requests, charge(EXACT, subject));
                 requests.set_attempt(index, Attempt::NotLast);

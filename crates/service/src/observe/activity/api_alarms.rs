@@ -19,7 +19,7 @@ const CHECKS_MIN: u64 = 50;
 const USUAL_RUNS_MIN: u64 = 20;
 
 /// A few of them say little about the usual run. With one, it is taken to be so many times as long.
-const DOUBT_MAX: u64 = 5;
+const IN_DOUBT_MAX: u64 = 5;
 
 /// And this many seconds since the first of them, because a report follows the answer.
 const SECONDS_MIN: u64 = 10;
@@ -189,8 +189,8 @@ impl Run {
         } else if checks != self.checks {
             (self.checks, self.first_at, self.last_at) = (checks, self.first_at.or(Some(now)), now);
         }
-        let doubt = (DOUBT_MAX / signs.max(1)).max(1);
-        let usual = (self.checks_before / signs.max(1)).saturating_mul(doubt);
+        let in_doubt_request = (IN_DOUBT_MAX / signs.max(1)).max(1);
+        let usual = (self.checks_before / signs.max(1)).saturating_mul(in_doubt_request);
         let checks_min = CHECKS_MIN.max(usual.saturating_mul(USUAL_RUNS_MIN));
         let seconds_min = if signs == 0 { SECONDS_MIN } else { SECONDS_MIN_AGAIN };
         checks.saturating_sub(self.checks_before) >= checks_min

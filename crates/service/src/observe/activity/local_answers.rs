@@ -1,6 +1,6 @@
 //! Tells the log and the console that this node answers by itself.
 
-use tollkeeper_engine::local::LocalFigures;
+use tollkeeper_engine::local::LocalStats;
 
 /// The log has one line in this many seconds.
 const LOG_EVERY_SECONDS: u64 = 10;
@@ -23,8 +23,8 @@ pub(super) struct LocalAnswers {
 
 impl LocalAnswers {
     /// Notes the counts. If a line is due in the log, returns those since the last one.
-    pub(super) fn look(&mut self, figures: &LocalFigures, now: u64) -> Option<[u64; 2]> {
-        let counts = [figures.allowed, figures.denied];
+    pub(super) fn look(&mut self, stats: &LocalStats, now: u64) -> Option<[u64; 2]> {
+        let counts = [stats.allowed, stats.denied];
         if core::mem::replace(&mut self.seen, counts) != counts {
             self.recent_until = now + RECENT_SECONDS;
         }
@@ -51,9 +51,9 @@ mod tests {
         let (mut answers, mut lines) = (LocalAnswers::default(), Vec::new());
         for now in 0..200_u64 {
             let seconds = now.clamp(4, 19) - 4;
-            let figures =
-                LocalFigures { allowed: 100 * seconds, denied: seconds, ..Default::default() };
-            lines.extend(answers.look(&figures, now).map(|counts| (now, counts)));
+            let stats =
+                LocalStats { allowed: 100 * seconds, denied: seconds, ..Default::default() };
+            lines.extend(answers.look(&stats, now).map(|counts| (now, counts)));
             assert_eq!(answers.are_recent(now), (5..79).contains(&now), "{now}");
         }
         assert_eq!(lines, [(5, [100, 1]), (15, [1000, 10]), (25, [400, 4])]);

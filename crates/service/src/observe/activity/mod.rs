@@ -12,7 +12,7 @@
 //! | `trouble` | What is wrong? |
 //!
 //! Each node counts the requests that it has answered, in memory only. When an operator looks, the
-//! node asks the others a [`Question`], and adds up their answers.
+//! node asks the others a [`PeerRequest`], and adds up their answers.
 
 mod traffic;
 
@@ -44,7 +44,7 @@ use tollkeeper_engine::key::Key;
 use tollkeeper_engine::time::{SECOND, Timestamp};
 use tollkeeper_policy::{Policy, Subject};
 
-use crate::observe::episodes::{HistoryAnswer, HistoryQuestion};
+use crate::observe::denial_spans::{HistoryAnswer, StoreQuery};
 use crate::{RedisLimiter, RedisNode, Service, lock};
 
 pub use api_alarms::ApiAlarm;
@@ -77,7 +77,7 @@ pub(super) struct Activity {
 
 /// What one node asks another. Its layout is the wire format, so a change needs a new variant.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub enum Question {
+pub enum PeerRequest {
     /// How is it doing?
     Report,
     /// Who are the offenders of the limit with this number, or of all?
@@ -93,10 +93,10 @@ pub enum Question {
     /// How much memory does it have for the state?
     Budget,
     /// What does its store of denials say? The answer takes a while.
-    History(Box<HistoryQuestion>),
+    History(Box<StoreQuery>),
 }
 
-/// The answer to a [`Question`].
+/// The answer to a [`PeerRequest`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Answer {
     /// How the node is doing.
@@ -221,28 +221,28 @@ impl Service {
     /// Looks for local answers. If a line is due in the log, returns the allows and the denials since
     /// the last one. The node calls it once a second.
     pub fn look_for_local_answers(&self) -> Option<[u64; 2]> {
-        let (figures, now) = (self.local_figures(), self.uptime().get() / SECOND);
-        lock(&self.observe.activity.local_answers).look(&figures, now)
+        let (stats, now) = (self.local_stats(), self.uptime().get() / SECOND);
+        lock(&self.observe.activity.local_answers).look(&stats, now)
     }
 
     /// This node's answer.
-    pub fn answer(&self, question: Question) -> Answer {
+    pub fn answer(&self, question: PeerRequest) -> Answer {
         let offenders = &self.observe.activity.offenders;
         match question {
-            Question::RedisNode => Answer::RedisNode(self.redis.own.get().cloned()),
-            Question::MemoryUse => {
+            PeerRequest::RedisNode => Answer::RedisNode(self.redis.own.get().cloned()),
+            PeerRequest::MemoryUse => {
                 Answer::MemoryUse(lock(&self.observe.activity.traffic).memory_use())
             }
-            Question::Budget => Answer::Budget(self.own_budget()),
-            Question::Report => Answer::Report(self.report()),
-            Question::Offenders(span, ranking, limit) => {
+            PeerRequest::Budget => Answer::Budget(self.own_budget()),
+            PeerRequest::Report => Answer::Report(self.report()),
+            PeerRequest::Offenders(span, ranking, limit) => {
                 Answer::Offenders(offenders.summary(span, ranking).top(limit.map(LimitId)))
             }
-            Question::Denials(span, hash) => {
+            PeerRequest::Denials(span, hash) => {
                 Answer::Offenders(offenders.summary(span, Ranking::Denied).of_subject(hash))
             }
-            Question::Subject(hash) => Answer::Offenders(offenders.find(hash)),
-            Question::History(_) => {
+            PeerRequest::Subject(hash) => Answer::Offenders(offenders.find(hash)),
+            PeerRequest::History(_) => {
                 Answer::History(HistoryAnswer::Unavailable("it cannot answer at once".to_owned()))
             }
         }
@@ -251,12 +251,12 @@ impl Service {
     /// What the store of denials of each node says, by its number. `None`: it has not answered.
     pub async fn ask_histories(
         &self,
-        question: HistoryQuestion,
+        question: StoreQuery,
     ) -> BTreeMap<u64, Option<HistoryAnswer>> {
-        let own = self.episodes().ask(question.clone());
+        let own = self.denial_spans().ask(question.clone());
         let own = tokio::time::timeout(HISTORY_TIME_MAX, own);
         let (own, others) =
-            tokio::join!(own, self.peers().ask_others(Question::History(question.into())));
+            tokio::join!(own, self.peers().ask_others(PeerRequest::History(question.into())));
         let others = others.unwrap_or_default().into_iter().map(|(node, answer)| match answer {
             Some(Answer::History(answer)) => (node, Some(answer)),
             _ => (node, None),
@@ -292,7 +292,7 @@ impl Service {
     }
 
     /// The answers of all nodes, by their numbers. A node that runs alone has number 0.
-    async fn ask_all(&self, question: Question) -> Survey<BTreeMap<u64, Answer>> {
+    async fn ask_all(&self, question: PeerRequest) -> Survey<BTreeMap<u64, Answer>> {
         let own = self.peers().node();
         let mut survey = Survey {
             found: BTreeMap::from([(own, self.answer(question.clone()))]),
@@ -309,7 +309,7 @@ impl Service {
 
     /// How each node is doing, by its number.
     pub async fn reports(&self) -> Survey<BTreeMap<u64, NodeReport>> {
-        let Survey { found, silent } = self.ask_all(Question::Report).await;
+        let Survey { found, silent } = self.ask_all(PeerRequest::Report).await;
         let reports = found.into_iter().filter_map(|(node, answer)| match answer {
             Answer::Report(report) => Some((node, report)),
             _ => None,
@@ -332,7 +332,7 @@ impl Service {
             return None;
         }
         let (holders, write_offs) = self.holders_and_write_offs();
-        let answers = self.ask_all(Question::MemoryUse).await.found.into_values();
+        let answers = self.ask_all(PeerRequest::MemoryUse).await.found.into_values();
         let percent = MemoryUse::percent(answers.filter_map(|answer| match answer {
             Answer::MemoryUse(counts) => Some(counts),
             _ => None,
@@ -347,21 +347,23 @@ impl Service {
         ranking: Ranking,
         limit: Option<LimitId>,
     ) -> Survey<Vec<Offender>> {
-        self.merged(Question::Offenders(span, ranking, limit.map(|limit| limit.0)), ranking).await
+        self.merged(PeerRequest::Offenders(span, ranking, limit.map(|limit| limit.0)), ranking)
+            .await
     }
 
     /// The subject with this hash, once for each limit that lists it at any node.
     pub async fn find_subject(&self, hash: u64) -> Survey<Vec<Subject>> {
-        let Survey { found, silent } = self.merged(Question::Subject(hash), Ranking::Nearest).await;
+        let Survey { found, silent } =
+            self.merged(PeerRequest::Subject(hash), Ranking::Nearest).await;
         Survey { found: found.iter().map(|offender| offender.subject).collect(), silent }
     }
 
     /// How often each limit has denied the subject with this hash, as far as it is listed.
     pub async fn denials_of(&self, span: Lookback, hash: u64) -> Vec<Offender> {
-        self.merged(Question::Denials(span, hash), Ranking::Denied).await.found
+        self.merged(PeerRequest::Denials(span, hash), Ranking::Denied).await.found
     }
 
-    async fn merged(&self, question: Question, ranking: Ranking) -> Survey<Vec<Offender>> {
+    async fn merged(&self, question: PeerRequest, ranking: Ranking) -> Survey<Vec<Offender>> {
         let Survey { found, silent } = self.ask_all(question).await;
         let lists = found.into_values().filter_map(|answer| match answer {
             Answer::Offenders(list) => Some(list),

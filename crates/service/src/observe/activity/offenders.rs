@@ -28,7 +28,7 @@ const RANKINGS: [Ranking; 2] = [Ranking::Denied, Ranking::Nearest];
 type Tally = [Summary; 2];
 
 fn new_tally() -> Box<Tally> {
-    Box::new(RANKINGS.map(Summary::with_room))
+    Box::new(RANKINGS.map(Summary::with_headroom))
 }
 
 /// How far a list of offenders looks back.

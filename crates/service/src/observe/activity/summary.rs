@@ -104,12 +104,12 @@ impl Summary {
     }
 
     /// A summary with preallocated memory, for a thread that decides requests.
-    pub(super) fn with_room(ranking: Ranking) -> Self {
-        let (mut summary, room) = (Self::new(ranking), 2 * ranking.kept());
-        summary.offenders.reserve_exact(room);
-        summary.indexes.reserve(room);
+    pub(super) fn with_headroom(ranking: Ranking) -> Self {
+        let (mut summary, headroom) = (Self::new(ranking), 2 * ranking.kept());
+        summary.offenders.reserve_exact(headroom);
+        summary.indexes.reserve(headroom);
         summary.floors.reserve(ranking.kept());
-        summary.ranks.reserve_exact(room);
+        summary.ranks.reserve_exact(headroom);
         summary
     }
 

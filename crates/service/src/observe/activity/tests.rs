@@ -4,10 +4,10 @@ use std::collections::HashMap;
 
 use proptest::prelude::*;
 use tollkeeper_engine::charge::{Charge, Effect};
-use tollkeeper_engine::dose::dose;
 use tollkeeper_engine::key::Seed;
 use tollkeeper_engine::kinds::Fill;
 use tollkeeper_engine::quota::{Align, Quota};
+use tollkeeper_engine::test_effort::test_effort;
 use tollkeeper_engine::time::{Nanos, Now};
 use tollkeeper_platform::metrics::cells::{Cells, OutcomeLabel, Protocol};
 use tollkeeper_policy::{BUILT_IN, Context, Policy, Request};
@@ -30,7 +30,7 @@ fn window(used: u64, seconds_left: u64) -> Reading {
         cost: 1,
         fits: true,
         effect: Effect::Enforce,
-        patience: Default::default(),
+        max_delay: Default::default(),
     }
 }
 
@@ -87,7 +87,7 @@ fn zipf(keys: u64, mut seed: u64) -> impl Iterator<Item = u64> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(dose(12, 200)))]
+    #![proptest_config(ProptestConfig::with_cases(test_effort(12, 200)))]
 
     /// This also holds if the node collects in the middle of a batch, and if a summary has less
     /// room than there are limits.
@@ -127,7 +127,7 @@ proptest! {
 #[allow(clippy::print_stdout, reason = "its figures are worth reading")]
 fn the_top_20_of_ten_million_keys_are_found_in_8_mb() {
     let (mut node, mut truth, mut bytes) = (Node::new(), [0_u64; 100], 0);
-    let (denials, mut keys) = (dose(2_000_000, 100_000_000), zipf(10_000_000, 1));
+    let (denials, mut keys) = (test_effort(2_000_000, 100_000_000), zipf(10_000_000, 1));
     // These seconds fill every slice of every span.
     let seconds = (0..144).map(|step| step * 600).chain(86_400..86_470).collect::<Vec<_>>();
     for second in &seconds {
@@ -241,7 +241,7 @@ fn a_notice_has_one_id_for_each_subject_share_and_window() {
         for (key, opened) in [(1, 1), (2, 1), (1, 2)] {
             for used in 0..=1000 {
                 let reading = Reading {
-                    patience: Default::default(),
+                    max_delay: Default::default(),
                     fill: Fill::Window { used, opened, ends_after: Nanos::ZERO },
                     ..window(0, 0)
                 };

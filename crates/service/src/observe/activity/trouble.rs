@@ -36,7 +36,7 @@ impl Service {
 /// What a single node cannot save.
 fn disk_alarm(service: &Service) -> Option<&'static str> {
     let changes = service.change_queue();
-    if changes.waits_for_room() {
+    if changes.waits_for_capacity() {
         Some(
             "the disk of the data directory is full, so operator changes are refused, and a restart \
              forgets new charges: make room",
@@ -74,14 +74,14 @@ fn conditions(service: &Service) -> Vec<String> {
     all.extend(service.clock_alarm());
     all.extend(service.memory_alarm());
     all.extend(disk_alarm(service).map(str::to_owned));
-    all.extend(service.episodes().failure());
+    all.extend(service.denial_spans().failure());
     all.extend(
         service
             .totals_fullness()
             .into_iter()
             .filter_map(|(api, fullness)| totals_alarm(&api, fullness)),
     );
-    all.extend(service.state.id_figures(service.now().time).lasted.map(|_| {
+    all.extend(service.state.id_stats(service.now().time).lasted.map(|_| {
         "request ids are forgotten early, so a late retry may be charged twice: raise `--max-memory`, or \
          lower `--request-id-ttl`".to_owned()
     }));
@@ -95,8 +95,8 @@ fn conditions(service: &Service) -> Vec<String> {
             usage.keys, usage.keys_max
         ));
     }
-    let room = bytes_for_new_keys(service.redis_bytes_max());
-    if is_full(service.state.store().size().bytes, room) {
+    let headroom = bytes_for_new_keys(service.redis_bytes_max());
+    if is_full(service.state.store().size().bytes, headroom) {
         all.push(
             "the keys of Redis clients have little room left, and new ones are refused when it is \
              used up: raise `--resp-max-bytes` or `--max-memory`"

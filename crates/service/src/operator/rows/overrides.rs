@@ -3,7 +3,7 @@
 use tollkeeper_engine::time::SECOND;
 use tollkeeper_policy::maxima::LAYERS_MAX;
 use tollkeeper_policy::{
-    OperatorChange, OverrideBook, OverrideRecord, StoredOverride, override_id,
+    OperatorChange, OverrideIndex, OverrideRecord, StoredOverride, override_id,
 };
 
 use crate::operator::record_rules::{OverrideError, check_override, check_size};
@@ -90,9 +90,9 @@ impl Plan<'_> {
             let is_first = self.overrides.insert(id);
             self.growth.overrides += u64::from(is_first && before.is_none());
             let had = before.map_or(0, |before| {
-                OverrideBook::bytes_of(&before, before.counters(policy).unwrap_or_default())
+                OverrideIndex::bytes_of(&before, before.counters(policy).unwrap_or_default())
             });
-            self.growth.bytes += OverrideBook::bytes_of(&record, counters).saturating_sub(had);
+            self.growth.bytes += OverrideIndex::bytes_of(&record, counters).saturating_sub(had);
             let who = record.who.clone();
             self.push(OperatorChange::SetOverride(record), counters);
             respelled.into_iter().for_each(|record| self.push_removal(record, &who));

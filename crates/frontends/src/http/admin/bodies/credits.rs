@@ -31,7 +31,7 @@ pub struct CreditRow {
 
 /// What has become of granted units: granted = used + expired + revoked + balance.
 #[derive(Clone, Copy, Default, Serialize, Deserialize)]
-pub struct CreditBooks {
+pub struct CreditLedger {
     /// All that was granted.
     pub granted: u64,
     /// What was used, with any debt.
@@ -53,7 +53,7 @@ pub struct GrantReport {
     pub id: String,
     /// Its units.
     #[serde(flatten)]
-    pub books: CreditBooks,
+    pub ledger: CreditLedger,
     /// When it came.
     pub granted_at: String,
     /// The first second in which it pays nothing.
@@ -95,7 +95,7 @@ pub struct CreditStatement {
     pub named: bool,
     /// The sums, also of grants that are no longer listed.
     #[serde(flatten)]
-    pub books: CreditBooks,
+    pub ledger: CreditLedger,
     /// What overruns have used beyond all grants.
     pub debt: u64,
     /// The oldest first.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
-use tollkeeper_service::observe::episodes::Denier;
+use tollkeeper_service::observe::denial_spans::Denier;
 
 /// The body of a question about the history.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -49,13 +49,13 @@ pub struct Erased {
     /// The account that was erased along with the key that the question names.
     #[serde(default)]
     pub account: Option<String>,
-    /// How many episodes of denials, at all nodes together.
+    /// How many denial spans of denials, at all nodes together.
     pub denials: u64,
     /// The nodes that may still have some.
     pub missing: Vec<MissingNode>,
 }
 
-/// An episode: denials of one subject by one cause, with at most a minute between them.
+/// A denial span: denials of one subject by one cause, with at most a minute between them.
 #[derive(Serialize, Deserialize)]
 pub struct DenialRow {
     /// The attributes of the subject that the client may see.
@@ -85,14 +85,14 @@ pub struct MissingNode {
     pub why: String,
 }
 
-/// A page of episodes. It may be empty and still have a `next`.
+/// A page of denial spans. It may be empty and still have a `next`.
 #[derive(Serialize, Deserialize)]
 pub struct DenialList {
     /// By hour, and within an hour by subject.
     pub denials: Vec<DenialRow>,
     /// The attributes that `log_attrs` lists.
     pub attributes: Vec<String>,
-    /// How many denials of the API in those hours are in no episode, for lack of room.
+    /// How many denials of the API in those hours are in no denial span, for lack of room.
     pub dropped: u64,
     /// Before this time, some node has kept no denials.
     pub since: String,

@@ -34,7 +34,7 @@ pub use batches::{
 };
 pub use cluster::{Add, Compacted, Forgive, Forgiven, Init, Node, Transfer, Transferred};
 pub use credits::{
-    CreditBooks, CreditList, CreditReceipt, CreditRow, CreditStatement, CreditsGivenUp,
+    CreditLedger, CreditList, CreditReceipt, CreditRow, CreditStatement, CreditsGivenUp,
     GrantReport, VoidedId,
 };
 pub use explain::{ExplainReport, LimitState, UsageReport};

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use maud::{Markup, html};
 use serde_json::json;
-use tollkeeper_policy::{ACCOUNT, Account, Handle, Rights, Shelf, is_about_accounts};
+use tollkeeper_policy::{ACCOUNT, Account, Handle, IdentityIndex, Rights, is_about_accounts};
 use tollkeeper_service::LoadedPolicy;
 
 use crate::http::admin::bodies::IdentityReport;
@@ -29,10 +29,12 @@ pub(super) fn tier(loaded: &LoadedPolicy, api: &Handle, account: &str) -> Option
     Account::from(loaded.identities.find(&accounts, account.as_bytes())?).tier
 }
 
-fn shelves<'l>(loaded: &'l LoadedPolicy, api: &str) -> Vec<&'l Shelf> {
-    let mut shelves = loaded.identities.shelves();
-    shelves.retain(|shelf| *shelf.api == *api && !is_about_accounts(&shelf.attribute));
-    shelves
+fn identity_indexes<'l>(loaded: &'l LoadedPolicy, api: &str) -> Vec<&'l IdentityIndex> {
+    let mut identity_indexes = loaded.identities.identity_indexes();
+    identity_indexes.retain(|identity_index| {
+        *identity_index.api == *api && !is_about_accounts(&identity_index.attribute)
+    });
+    identity_indexes
 }
 
 /// Like the commands, it shows and changes identities only with the right `admin`.
@@ -47,7 +49,10 @@ pub(super) async fn card(
             "With the right `admin`, you see the keys of this account, and can change its tier.";
         return Ok(html! { p .muted { (prose(text)) } });
     }
-    let identities: usize = shelves(loaded, api.api()).iter().map(|shelf| shelf.count()).sum();
+    let identities: usize = identity_indexes(loaded, api.api())
+        .iter()
+        .map(|identity_index| identity_index.count())
+        .sum();
     let keys = match identities {
         ..=READ_UNASKED_MAX => Some(keys(visit, api.api(), account).await?),
         _ => None,
@@ -114,10 +119,10 @@ async fn keys(visit: &Visit<'_>, api: &str, account: &str) -> Result<Markup, Htt
     let (api, account) = (api.to_owned(), account.to_owned());
     let find = move || {
         let (mut keys, mut count) = (Vec::new(), 0);
-        for shelf in shelves(&loaded, &api) {
-            let report = IdentityReport::maker(&loaded, &api, &shelf.attribute);
+        for identity_index in identity_indexes(&loaded, &api) {
+            let report = IdentityReport::maker(&loaded, &api, &identity_index.attribute);
             for (hash, of) in
-                shelf.starting_at(0).filter(|(_, of)| of.account == account.as_bytes())
+                identity_index.starting_at(0).filter(|(_, of)| of.account == account.as_bytes())
             {
                 count += 1;
                 keys.extend((count <= KEYS_MAX).then(|| report(&hash, of)));

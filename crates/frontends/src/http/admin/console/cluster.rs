@@ -17,7 +17,7 @@ pub(super) fn page(visit: &Visit<'_>, top: &TopReport) -> Markup {
         h1 { "Cluster" }
         (trouble(top))
         @if service.is_in_cluster() {
-            dl .card.figures {
+            dl .card.stats {
                 (figure("plain", "Leader", &leader, ""))
                 (figure("plain", "Nodes up", &answering.to_string(), &format!("of {}", top.nodes.len())))
                 (figure("plain", "Counters", &grouped(service.state().table().usage().keys), ""))
@@ -25,7 +25,7 @@ pub(super) fn page(visit: &Visit<'_>, top: &TopReport) -> Markup {
             (memory(top))
             section .card {
                 table {
-                    thead { tr { th .wide { "Node" } @for name in NodeRow::FIGURES { th { (name) } } } }
+                    thead { tr { th .wide { "Node" } @for name in NodeRow::STATS { th { (name) } } } }
                     tbody { @for node in &top.nodes { (row(node, top)) } }
                 }
             }
@@ -51,7 +51,7 @@ fn row(node: &NodeRow, top: &TopReport) -> Markup {
                 @if holds_shares { " " span .tag { "holds shares" } }
                 p .muted { (node.peer) }
             }
-            @for (name, figure) in NodeRow::FIGURES.iter().zip(node.figures()) {
+            @for (name, figure) in NodeRow::STATS.iter().zip(node.stats()) {
                 td data-label=(name) { (figure) }
             }
         }

@@ -9,7 +9,7 @@ use tollkeeper_engine::totals::SeriesId;
 use tollkeeper_policy::{Handle, Limit, Rights};
 use tollkeeper_service::{LoadedPolicy, Service};
 
-use crate::http::admin::bodies::{CreditBooks, CreditStatement};
+use crate::http::admin::bodies::{CreditLedger, CreditStatement};
 use crate::http::admin::credits::Bookkeeper;
 use crate::http::admin::explain::counters;
 use crate::http::json::Fields;
@@ -70,11 +70,11 @@ fn card(statement: &CreditStatement) -> Markup {
                     @for grant in statement.grants.iter().rev().take(GRANTS_MAX) {
                         tr {
                             td .wide { span .name title=(grant.reason) { (grant.id) } }
-                            (cells(grant.books))
+                            (cells(grant.ledger))
                             td { @if let Some(at) = &grant.expires { time datetime=(at) {} } @else { "never" } }
                         }
                     }
-                    tr { td .wide { strong { "All" } } (cells(statement.books)) td {} }
+                    tr { td .wide { strong { "All" } } (cells(statement.ledger)) td {} }
                 }
             }
             @if has_more { p .muted { code { "tollkeeper credits show" } " lists older grants." } }
@@ -88,10 +88,10 @@ fn card(statement: &CreditStatement) -> Markup {
     }
 }
 
-fn cells(books: CreditBooks) -> Markup {
-    let parts = [books.granted, books.used, books.expired, books.revoked];
+fn cells(ledger: CreditLedger) -> Markup {
+    let parts = [ledger.granted, ledger.used, ledger.expired, ledger.revoked];
     html! {
         @for units in parts { td { (grouped(units)) } }
-        td { @if books.balance.is_negative() { "−" } (grouped(books.balance.unsigned_abs())) }
+        td { @if ledger.balance.is_negative() { "−" } (grouped(ledger.balance.unsigned_abs())) }
     }
 }

@@ -9,10 +9,10 @@ use serde_json::{Map, Value};
 use tollkeeper_engine::time::{SECOND, UtcTime};
 use tollkeeper_engine::totals::seconds_of;
 use tollkeeper_policy::{Handle, parse_time};
-use tollkeeper_service::observe::episodes::{Denier, Episode, HOUR};
+use tollkeeper_service::observe::denial_spans::{DenialSpan, Denier, HOUR};
 
 use crate::http::admin::bodies::{HistoryQuery, MissingNode, TotalRow};
-use crate::http::admin::history::{Scope, find_episodes, find_sums, find_totals};
+use crate::http::admin::history::{Scope, find_denial_spans, find_sums, find_totals};
 use crate::http::response::HttpError;
 use crate::http::words::grouped;
 
@@ -26,7 +26,7 @@ const CHARTS_MAX: usize = 6;
 /// The most rows of a table.
 const ROWS_MAX: usize = 12;
 
-/// The most pages of episodes that one part of the console reads.
+/// The most pages of denial spans that one part of the console reads.
 const PAGES_MAX: usize = 12;
 
 /// How far a chart of denials looks back: its name in the query, its words, its bars and their hours.
@@ -100,10 +100,10 @@ fn totals_chart(rows: &[TotalRow]) -> Markup {
     }
 }
 
-/// Reads some pages of episodes.
+/// Reads some pages of denial spans.
 #[derive(Default)]
 struct Found {
-    episodes: Vec<Episode>,
+    denial_spans: Vec<DenialSpan>,
     has_more: bool,
     missing: Vec<MissingNode>,
 }
@@ -113,8 +113,8 @@ impl Found {
         let (mut found, mut start) = (Self { has_more: true, ..Self::default() }, None);
         for _ in 0..PAGES_MAX {
             let (page, missing) =
-                find_episodes(&visit.port.service, scope, is_shadow, start).await?;
-            found.episodes.extend(page.episodes);
+                find_denial_spans(&visit.port.service, scope, is_shadow, start).await?;
+            found.denial_spans.extend(page.denial_spans);
             (found.missing, found.has_more, start) = (missing, page.next.is_some(), page.next);
             if !found.has_more {
                 break;
@@ -191,24 +191,24 @@ pub(super) async fn of_customer(
     let (_, _, count, step) = PERIODS[1];
     let first = first_hour(visit, count, step);
     let found = Found::read(visit, &Scope { from: first * HOUR, ..scope }, false).await;
-    let Found { mut episodes, has_more, missing: nodes } = found.unwrap_or_default();
-    episodes.sort_by_key(|episode| core::cmp::Reverse(episode.last));
+    let Found { mut denial_spans, has_more, missing: nodes } = found.unwrap_or_default();
+    denial_spans.sort_by_key(|denial_span| core::cmp::Reverse(denial_span.last));
     Ok(html! {
         div #totals .halves hidden[keys.is_empty()] { @for rows in keys.iter().take(CHARTS_MAX) { (totals_chart(rows)) } }
-        section #episodes .card hidden[episodes.is_empty() && nodes.is_empty()] {
+        section #denial_spans .card hidden[denial_spans.is_empty() && nodes.is_empty()] {
             h3 { "Denials in two weeks" }
             (missing(&nodes))
-            (denials_chart(first, count, step, episodes.iter().map(|episode| (episode.id.hour, episode.id.denier, episode.count))))
+            (denials_chart(first, count, step, denial_spans.iter().map(|denial_span| (denial_span.id.hour, denial_span.id.denier, denial_span.count))))
             table {
                 thead { tr { th .wide { "By" } th { "From" } th { "To" } th { "Denials" } } }
-                tbody { @for Episode { id, last, count, .. } in episodes.iter().take(ROWS_MAX) { tr {
+                tbody { @for DenialSpan { id, last, count, .. } in denial_spans.iter().take(ROWS_MAX) { tr {
                     td .wide { (cause(id.denier, &id.by)) }
                     td data-label="From" { (at(id.first)) }
                     td data-label="To" { (at(*last)) }
                     td data-label="Denials" { (grouped(*count)) }
                 } } }
             }
-            p .muted hidden[!has_more && episodes.len() <= ROWS_MAX] { code { "tollkeeper history denials" } " shows all." }
+            p .muted hidden[!has_more && denial_spans.len() <= ROWS_MAX] { code { "tollkeeper history denials" } " shows all." }
         }
     })
 }
@@ -251,8 +251,8 @@ pub(super) async fn of_all(visit: &Visit<'_>, count: u32, step: u32) -> Page {
     }
     let customers = |api: &str, by: &str| {
         let found = shadows.get(api)?;
-        let theirs = found.episodes.iter().filter(|episode| episode.id.by == by);
-        let count = theirs.map(|episode| episode.id.subject).collect::<BTreeSet<_>>().len();
+        let theirs = found.denial_spans.iter().filter(|denial_span| denial_span.id.by == by);
+        let count = theirs.map(|denial_span| denial_span.id.subject).collect::<BTreeSet<_>>().len();
         Some(format!("{}{}", if found.has_more { "over " } else { "" }, grouped(count as u64)))
     };
     Ok(html! {

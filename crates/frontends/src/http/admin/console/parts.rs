@@ -41,7 +41,7 @@ pub fn figure(class: &str, name: &str, value: &str, unit: &str) -> Markup {
 pub(super) fn memory(top: &TopReport) -> Markup {
     html! {
         @if let Some(memory) = &top.memory {
-            dl #memory .card.figures {
+            dl #memory .card.stats {
                 (figure("plain", "From memory", &memory.percent_text(), "of allowed"))
                 (figure("plain", "Hold shares", &memory.holders.len().to_string(), &format!("of {} nodes", top.nodes.len())))
                 (figure("plain", "Write-offs", &grouped(memory.write_offs), "so far"))

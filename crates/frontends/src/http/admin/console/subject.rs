@@ -274,7 +274,7 @@ async fn found(
         div .stack {
             @for counter in counters.iter().take(COUNTERS_MAX) {
                 section .card.counter id={ (counter.limit) "/" (counter.place.as_deref().unwrap_or_default()) } {
-                    (figures(visit, api, counter, denials_by(counter)))
+                    (stats(visit, api, counter, denials_by(counter)))
                     (forms(visit, api, &subject, counter))
                 }
             }
@@ -307,7 +307,7 @@ fn tiers(api: &Handle, usage: &UsageReport, can_choose: bool) -> Markup {
     }
 }
 
-fn figures(visit: &Visit<'_>, api: &Handle, counter: &LimitState, denials: u64) -> Markup {
+fn stats(visit: &Visit<'_>, api: &Handle, counter: &LimitState, denials: u64) -> Markup {
     let used = counter.used.unwrap_or_default();
     let percent =
         counter.of.map_or(0, |of| used.saturating_mul(100).checked_div(of).unwrap_or(100));

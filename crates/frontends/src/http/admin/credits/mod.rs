@@ -22,7 +22,7 @@ use crate::http::router::HttpRequest;
 
 use super::AdminPort;
 use super::batches::off_thread;
-use super::bodies::{CreditBooks, CreditReceipt, CreditRow, CreditsGivenUp};
+use super::bodies::{CreditLedger, CreditReceipt, CreditRow, CreditsGivenUp};
 use super::changes::{fields, key, wrong};
 
 pub(super) use batch::batch;
@@ -85,18 +85,17 @@ pub(super) async fn revoke(port: &AdminPort, request: HttpRequest) -> HttpResult
 
     let mut receipt = receipt_of(port, series, id).await?;
     let balance = receipt.balance.unwrap_or_default();
-    let CreditBooks { granted, used, revoked, reserved, .. } =
-        receipt.grant.as_ref().map(|grant| grant.books).unwrap_or_default();
-    let figures = format!(
+    let CreditLedger { granted, used, revoked, reserved, .. } =
+        receipt.grant.as_ref().map(|grant| grant.ledger).unwrap_or_default();
+    let stats = format!(
         "{revoked} of {granted} taken back, {used} used, {reserved} of those reserved; the balance is {balance}"
     );
     let (outcome, message) = match ordered {
-        Ordered::Done => ("revoked", format!("revoked: {figures}")),
-        Ordered::Repeated => (
-            "repeated",
-            format!("this grant was revoked before, so nothing has changed: {figures}"),
-        ),
-        Ordered::Expired => ("expired", format!("the grant had expired: {figures}")),
+        Ordered::Done => ("revoked", format!("revoked: {stats}")),
+        Ordered::Repeated => {
+            ("repeated", format!("this grant was revoked before, so nothing has changed: {stats}"))
+        }
+        Ordered::Expired => ("expired", format!("the grant had expired: {stats}")),
         Ordered::UnknownId | Ordered::Void => {
             receipt.warning = Some("nothing was taken back; check the id and the limit".to_owned());
             ("unknown_id", "no grant has this id; one that comes later is void".to_owned())

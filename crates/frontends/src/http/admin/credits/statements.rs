@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use tollkeeper_engine::credits::{Balance, Books, Grant, SavedCredits};
+use tollkeeper_engine::credits::{Balance, Grant, Ledger, SavedCredits};
 use tollkeeper_engine::hex;
 use tollkeeper_engine::key::{Key, KeySpace};
 use tollkeeper_engine::totals::{Gap, Gaps, PAGES, SeriesId, page_of, time_of};
@@ -13,10 +13,10 @@ use tollkeeper_service::Service;
 use crate::access::Access;
 use crate::http::admin::AdminPort;
 use crate::http::admin::bodies::{
-    CreditBooks, CreditList, CreditRow, CreditStatement, GapRow, GrantReport, VoidedId,
+    CreditLedger, CreditList, CreditRow, CreditStatement, GapRow, GrantReport, VoidedId,
 };
 use crate::http::admin::changes::wrong;
-use crate::http::admin::lists::{Room, text};
+use crate::http::admin::lists::{Headroom, text};
 use crate::http::json::excerpt;
 use crate::http::response::{HttpError, HttpResult, respond_json};
 use crate::http::router::HttpRequest;
@@ -61,15 +61,16 @@ impl<'s> Bookkeeper<'s> {
             let reserved = self.reserved.get(&(key, grant.number)).copied().unwrap_or(0);
             grants.push(grant_report(grant, reserved, self.now));
         }
-        let reserved = grants.iter().map(|grant| grant.books.reserved).fold(0, u64::saturating_add);
+        let reserved =
+            grants.iter().map(|grant| grant.ledger.reserved).fold(0, u64::saturating_add);
         CreditStatement {
             api: prepaid.api.api().to_owned(),
             limit: prepaid.limit.name.to_string(),
             named: prepaid.key_of(&name) == Ok(key),
             key: name.into_iter().map(|(attribute, value)| (attribute, value.into())).collect(),
             hash: format!("{:016x}", series.subject_hash(key)),
-            books: credit_books(
-                balance.map(|balance| balance.books(self.now)).unwrap_or_default(),
+            ledger: credit_ledger(
+                balance.map(|balance| balance.ledger(self.now)).unwrap_or_default(),
                 reserved,
             ),
             debt: balance.map_or(0, Balance::debt),
@@ -107,7 +108,7 @@ pub(super) fn find_grant(
     let credits = service.state().credits();
     let (key, grant) = credits.find(series, id).filter(|(_, grant)| grant.amount > 0)?;
     let grant = grant.clone();
-    let balance = credits.balances().get(key)?.books(now).balance;
+    let balance = credits.balances().get(key)?.ledger(now).balance;
     // A grant that has paid nothing is in no reservation.
     let saved = (grant.used > 0).then(|| reservations.saved());
     drop(credits);
@@ -150,7 +151,7 @@ struct CreditQuery {
     limit: Option<String>,
     /// The number of a page of the state in the high half, and a hash of a key in the low one.
     start: u128,
-    room: Room,
+    headroom: Headroom,
 }
 
 pub(in crate::http::admin) async fn list(port: &AdminPort, request: HttpRequest) -> HttpResult {
@@ -160,12 +161,12 @@ pub(in crate::http::admin) async fn list(port: &AdminPort, request: HttpRequest)
             wrong(format!("`after` must be the `next` of a page, but is `{}`", excerpt(&after)))
         })?,
     };
-    let room = Room::of(&request)?.bounded();
+    let headroom = Headroom::of(&request)?.bounded();
     let query = CreditQuery {
         api: text(&request, "api"),
         limit: text(&request, "limit_name"),
         start,
-        room,
+        headroom,
     };
     port.service.catch_up_on_credits().await?;
     let service = Arc::clone(&port.service);
@@ -196,7 +197,7 @@ fn find_page(service: &Service, access: &Access, query: CreditQuery) -> HttpResu
 
     let counts = service.state().credits().customers().clone();
     let all: u64 = limits.keys().filter_map(|series| counts.get(series)).sum();
-    let page = fill_page(&Bookkeeper::new(service), &limits, query.start, query.room);
+    let page = fill_page(&Bookkeeper::new(service), &limits, query.start, query.headroom);
     Ok(respond_json(&CreditList { all: all as usize, ..page }))
 }
 
@@ -204,7 +205,7 @@ fn fill_page(
     bookkeeper: &Bookkeeper<'_>,
     limits: &BTreeMap<SeriesId, PrepaidLimit<'_>>,
     start: u128,
-    mut room: Room,
+    mut headroom: Headroom,
 ) -> CreditList {
     // Keys are secret, so customers are listed by a hash of them.
     let ids = KeySpace::derive(bookkeeper.service.state().seed(), [&b"statement"[..]]);
@@ -227,7 +228,7 @@ fn fill_page(
             let texts: usize =
                 statement.grants.iter().map(|grant| grant.id.len() + grant.reason.len()).sum();
             let entries = 1 + statement.grants.len() + statement.gaps.len();
-            if !room.take(balance.name.len() + texts + entries * ENTRY_BYTES) {
+            if !headroom.take(balance.name.len() + texts + entries * ENTRY_BYTES) {
                 return CreditList { next: Some(format!("{place:032x}")), ..list };
             }
             if balance.is_tombstone() {
@@ -245,7 +246,7 @@ fn grant_report(grant: &Grant, reserved: u64, now: u32) -> GrantReport {
     GrantReport {
         id: grant.id.to_string(),
         // Another request's refund may have come off this grant.
-        books: credit_books(grant.books(now), reserved.min(grant.used)),
+        ledger: credit_ledger(grant.ledger(now), reserved.min(grant.used)),
         granted_at: second_text(grant.granted_at),
         expires: grant.expires_at.map(second_text),
         revoked_at: grant.revoked_at.map(second_text),
@@ -253,9 +254,9 @@ fn grant_report(grant: &Grant, reserved: u64, now: u32) -> GrantReport {
     }
 }
 
-fn credit_books(books: Books, reserved: u64) -> CreditBooks {
-    let Books { granted, used, expired, revoked, balance } = books;
-    CreditBooks { granted, used, expired, revoked, balance, reserved }
+fn credit_ledger(ledger: Ledger, reserved: u64) -> CreditLedger {
+    let Ledger { granted, used, expired, revoked, balance } = ledger;
+    CreditLedger { granted, used, expired, revoked, balance, reserved }
 }
 
 fn gap_row(gap: Gap) -> GapRow {

@@ -1,10 +1,10 @@
-//! Lists the episodes of denials of all nodes, a page at a time.
+//! Lists the denial spans of denials of all nodes, a page at a time.
 
 use hyper::StatusCode;
 use tollkeeper_policy::version_text;
 use tollkeeper_service::Service;
-use tollkeeper_service::observe::episodes::{
-    Denier, Episode, EpisodeId, EpisodePage, HistoryAnswer, HistoryQuestion, HourSum, Selection,
+use tollkeeper_service::observe::denial_spans::{
+    DenialSpan, DenialSpanId, DenialSpanPage, Denier, HistoryAnswer, HourSum, Selection, StoreQuery,
 };
 
 use crate::http::admin::AdminPort;
@@ -29,14 +29,14 @@ impl MissingNode {
     }
 }
 
-fn cursor_text(EpisodeId { hour, subject, denier, by, policy, first }: &EpisodeId) -> String {
+fn cursor_text(DenialSpanId { hour, subject, denier, by, policy, first }: &DenialSpanId) -> String {
     format!("{hour}.{subject}.{}.{policy}.{first}.{by}", *denier as u8)
 }
 
-fn read_cursor(text: &str) -> Option<EpisodeId> {
+fn read_cursor(text: &str) -> Option<DenialSpanId> {
     let [hour, subject, denier, policy, first, by] =
         text.splitn(6, '.').collect::<Vec<_>>().try_into().ok()?;
-    Some(EpisodeId {
+    Some(DenialSpanId {
         hour: hour.parse().ok()?,
         subject: subject.parse().ok()?,
         denier: *Denier::ALL.get(denier.parse::<usize>().ok()?)?,
@@ -57,8 +57,8 @@ pub(in crate::http::admin) async fn denials(port: &AdminPort, request: HttpReque
     let start =
         query.after.as_deref().map(|after| read_cursor(after).ok_or_else(|| bad_cursor(after)));
     let (page, missing) =
-        find_episodes(&port.service, &scope, query.shadow, start.transpose()?).await?;
-    let row = |Episode { id, last, count, name }| DenialRow {
+        find_denial_spans(&port.service, &scope, query.shadow, start.transpose()?).await?;
+    let row = |DenialSpan { id, last, count, name }| DenialRow {
         key: scope.key(&name),
         hash: format!("{:016x}", id.subject),
         by: id.denier,
@@ -69,7 +69,7 @@ pub(in crate::http::admin) async fn denials(port: &AdminPort, request: HttpReque
         policy_version: version_text(id.policy as u64),
     };
     Ok(respond_json(&DenialList {
-        denials: page.episodes.into_iter().map(row).collect(),
+        denials: page.denial_spans.into_iter().map(row).collect(),
         attributes: scope.attributes.clone(),
         dropped: page.dropped,
         since: time_text(page.since),
@@ -78,20 +78,20 @@ pub(in crate::http::admin) async fn denials(port: &AdminPort, request: HttpReque
     }))
 }
 
-/// A page of the episodes of all nodes that answer, and the other nodes.
-pub(in crate::http::admin) async fn find_episodes(
+/// A page of the denial spans of all nodes that answer, and the other nodes.
+pub(in crate::http::admin) async fn find_denial_spans(
     service: &Service,
     scope: &Scope,
     is_shadow: bool,
-    start: Option<EpisodeId>,
-) -> Result<(EpisodePage, Vec<MissingNode>), HttpError> {
+    start: Option<DenialSpanId>,
+) -> Result<(DenialSpanPage, Vec<MissingNode>), HttpError> {
     let Scope { api, whom, from, to, rows: most, .. } = scope.clone();
     let selection =
         Selection { api, whom, is_shadow, from, to, start: start.unwrap_or_default(), most };
     let (mut pages, mut missing) = (Vec::new(), Vec::new());
-    for (node, answer) in service.ask_histories(HistoryQuestion::Episodes(selection)).await {
+    for (node, answer) in service.ask_histories(StoreQuery::DenialSpans(selection)).await {
         match answer {
-            Some(HistoryAnswer::Episodes(page)) => pages.push(page),
+            Some(HistoryAnswer::DenialSpans(page)) => pages.push(page),
             other => missing.push(MissingNode::new(node, other)),
         }
     }
@@ -100,7 +100,7 @@ pub(in crate::http::admin) async fn find_episodes(
             let message = format!("this node cannot say who was denied, because {why}");
             Err(HttpError::new(StatusCode::CONFLICT, "NO_HISTORY", message))
         }
-        _ => Ok((EpisodePage::merged(pages, most as usize), missing)),
+        _ => Ok((DenialSpanPage::merged(pages, most as usize), missing)),
     }
 }
 
@@ -111,7 +111,7 @@ pub(in crate::http::admin) async fn find_sums(
     step: u32,
 ) -> (Vec<HourSum>, Vec<MissingNode>) {
     let (mut sums, mut missing) = (Vec::new(), Vec::new());
-    for (node, answer) in service.ask_histories(HistoryQuestion::Sums(hour, step)).await {
+    for (node, answer) in service.ask_histories(StoreQuery::Sums(hour, step)).await {
         match answer {
             Some(HistoryAnswer::Sums(more)) => sums.extend(more),
             other => missing.push(MissingNode::new(node, other)),

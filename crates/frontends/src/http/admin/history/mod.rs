@@ -15,7 +15,7 @@ use tollkeeper_policy::{
     ACCOUNT, Context, HASH, Handle, Request, Rights, did_you_mean, format_time, name_attributes,
     parse_hash, parse_time,
 };
-use tollkeeper_service::observe::episodes::{HistoryAnswer, HistoryQuestion, Whom};
+use tollkeeper_service::observe::denial_spans::{HistoryAnswer, StoreQuery, Whom};
 use tollkeeper_service::{EraseError, LoadedPolicy};
 
 use crate::http::check_request::attribute_text;
@@ -29,7 +29,7 @@ use super::changes::wrong;
 use super::cluster::parse;
 
 use close::Ends;
-pub(super) use denials::{denials, find_episodes, find_sums};
+pub(super) use denials::{denials, find_denial_spans, find_sums};
 pub(super) use totals::{find_totals, totals};
 
 /// The most rows that a page is asked for.
@@ -313,8 +313,7 @@ pub(super) async fn erase(port: &AdminPort, request: HttpRequest) -> HttpResult 
         denials: 0,
         missing: Vec::new(),
     };
-    for (node, answer) in port.service.ask_histories(HistoryQuestion::Erase(query.api, whom)).await
-    {
+    for (node, answer) in port.service.ask_histories(StoreQuery::Erase(query.api, whom)).await {
         match answer {
             Some(HistoryAnswer::Erased(count)) => erased.denials += count,
             Some(HistoryAnswer::Off) => {}

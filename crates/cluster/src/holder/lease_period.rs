@@ -37,13 +37,13 @@ pub(super) struct Log<'a> {
     pub(super) now: u64,
 }
 
-pub(super) struct Tenure {
+pub(super) struct LeasePeriod {
     pub(super) id: HolderId,
     /// The shares that it has asked for.
     pub(super) shares: Arc<[Share]>,
     /// Those that the log has granted, once that is known.
     pub(super) granted: Option<Arc<[Share]>>,
-    /// Whether it should make way for a new tenure, which asks for its shares again.
+    /// Whether it should make way for a new lease period, which asks for its shares again.
     pub(super) is_outdated: bool,
     /// The number of the last command.
     number: u64,
@@ -74,7 +74,7 @@ impl Batch {
     }
 }
 
-impl Tenure {
+impl LeasePeriod {
     /// Sends the step `join`, the shares and a first report.
     pub(super) fn begin(
         id: HolderId,
@@ -86,10 +86,10 @@ impl Tenure {
         let steps: Vec<_> =
             [join].into_iter().chain(shares.iter().copied().map(HolderStep::Hold)).collect();
         let (granted, is_outdated) = (None, false);
-        let mut tenure =
+        let mut lease_period =
             Self { id, shares, granted, is_outdated, number, seen, unapplied, applied, is_leaving };
-        tenure.send(&steps, Admitted::default(), HolderStep::Report { seen }, log);
-        tenure
+        lease_period.send(&steps, Admitted::default(), HolderStep::Report { seen }, log);
+        lease_period
     }
 
     /// Sends some steps, then the admissions, and a last step.

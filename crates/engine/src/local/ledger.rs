@@ -8,7 +8,7 @@ use crate::key::Key;
 use crate::state::Totals;
 use crate::totals::{Cause, Concerned, Gap, NOTES_BYTES_MAX, Note, Span, Window};
 
-use super::figures::{LocalFigures, Uncharged};
+use super::stats::{LocalStats, Uncharged};
 
 /// The most names that wait for the log. Beyond that, a customer's next request brings the name.
 const NAMES_MAX: usize = 16_384;
@@ -18,8 +18,8 @@ const GAPS_MAX: usize = 16_384;
 
 /// The figures, and the notes that wait for the log.
 #[derive(Default)]
-pub(super) struct Books {
-    pub(super) figures: LocalFigures,
+pub(super) struct Ledger {
+    pub(super) stats: LocalStats,
     /// For each calendar limit, the times of all that the node has owed since it last owed nothing.
     pub(super) owed: BTreeMap<LimitId, Span>,
     gaps: BTreeMap<(Concerned, Cause), Span>,
@@ -32,13 +32,13 @@ fn in_calendar(charges: &[Charge]) -> impl Iterator<Item = &Charge> {
     charges.iter().filter(|charge| Window::first(charge).is_some())
 }
 
-impl Books {
+impl Ledger {
     /// Counts units that were admitted in this span, and that the node will not try to charge again.
     pub(super) fn count_lost(&mut self, reason: Uncharged, charges: &[Charge], span: Span) {
-        self.figures.count_uncharged(reason, charges);
+        self.stats.count_uncharged(reason, charges);
         let cause = match reason {
             // Whoever has refused the counter has noted that.
-            Uncharged::NoRoom => return,
+            Uncharged::NoCapacity => return,
             Uncharged::Retried | Uncharged::UnknownOutcome => Cause::InDoubt,
             _ => Cause::Uncounted,
         };
@@ -66,9 +66,10 @@ impl Books {
                 self.names.insert(key, (shown, name.into()));
             }
             Note::Gap(concerned, Gap { cause, span }) => {
-                let has_room =
+                let has_capacity =
                     self.gaps.len() < GAPS_MAX || self.gaps.contains_key(&(concerned, cause));
-                let concerned = if has_room { concerned } else { Concerned::all(concerned.limit) };
+                let concerned =
+                    if has_capacity { concerned } else { Concerned::all(concerned.limit) };
                 widen(&mut self.gaps, (concerned, cause), span);
                 widen(&mut self.owed, concerned.limit, span);
             }

@@ -4,10 +4,10 @@
 use serde::{Deserialize, Serialize};
 use tollkeeper_policy::name_has;
 
-/// Denials belong to one episode unless there are more than so many seconds between them.
+/// Denials belong to one denial span unless there are more than so many seconds between them.
 pub const PAUSE_MAX: u32 = 60;
 
-/// The store is ordered by hours, and an episode ends with its hour.
+/// The store is ordered by hours, and a denial span ends with its hour.
 pub const HOUR: u32 = 3600;
 
 /// The customer that a question is about.
@@ -53,9 +53,9 @@ impl Denier {
     }
 }
 
-/// Identifies an episode of an API. Episodes are listed in this order.
+/// Identifies a denial span of an API. Denial spans are listed in this order.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct EpisodeId {
+pub struct DenialSpanId {
     /// The hour in which it began, counted from the epoch.
     pub hour: u32,
     /// The hash by which people know its subject, as the store orders it.
@@ -72,9 +72,9 @@ pub struct EpisodeId {
 
 /// Denials of one subject by one cause, without a long pause between them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Episode {
+pub struct DenialSpan {
     /// Who, by what, and from when.
-    pub id: EpisodeId,
+    pub id: DenialSpanId,
     /// The second of its last denial.
     pub last: u32,
     /// How many denials there were.
@@ -83,8 +83,8 @@ pub struct Episode {
     pub name: Vec<u8>,
 }
 
-impl Episode {
-    /// Takes in a later episode if that continues it.
+impl DenialSpan {
+    /// Takes in a later denial span if that continues it.
     pub fn absorbs(&mut self, later: &Self) -> bool {
         let continues =
             self.id.is_like(&later.id) && later.id.first <= self.last.saturating_add(PAUSE_MAX);
@@ -96,7 +96,7 @@ impl Episode {
     }
 }
 
-impl EpisodeId {
+impl DenialSpanId {
     /// Whether they differ at most in their first second.
     pub fn is_like(&self, other: &Self) -> bool {
         (self.hour, self.subject, self.denier, self.policy)
@@ -105,7 +105,7 @@ impl EpisodeId {
     }
 }
 
-/// Which episodes to list.
+/// Which denial spans to list.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Selection {
     /// The API.
@@ -119,19 +119,19 @@ pub struct Selection {
     /// Those that begin before this second.
     pub to: u32,
     /// Where the page begins.
-    pub start: EpisodeId,
-    /// The most episodes of the page.
+    pub start: DenialSpanId,
+    /// The most denial spans of the page.
     pub most: u32,
 }
 
 /// A question for the store of each node.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub enum HistoryQuestion {
-    /// A page of episodes.
-    Episodes(Selection),
+pub enum StoreQuery {
+    /// A page of denial spans.
+    DenialSpans(Selection),
     /// The sums of all APIs from this hour on, over so many hours each.
     Sums(u32, u32),
-    /// Removes the episodes of a customer of this API.
+    /// Removes the denial spans of a customer of this API.
     Erase(String, Whom),
 }
 
@@ -146,31 +146,31 @@ pub struct HourSum {
     pub denier: Denier,
     /// The name of that.
     pub by: String,
-    /// How many denials there were, with those that no episode has.
+    /// How many denials there were, with those that no denial span has.
     pub denials: u64,
 }
 
-/// A page of one node's episodes, or of those of all nodes.
+/// A page of one node's denial spans, or of those of all nodes.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct EpisodePage {
+pub struct DenialSpanPage {
     /// In the order of their ids.
-    pub episodes: Vec<Episode>,
+    pub denial_spans: Vec<DenialSpan>,
     /// Where the next page begins.
-    pub next: Option<EpisodeId>,
-    /// How many denials of the API in those hours are in no episode, for lack of room.
+    pub next: Option<DenialSpanId>,
+    /// How many denials of the API in those hours are in no denial span, for lack of room.
     pub dropped: u64,
     /// The second from which on the store has denials.
     pub since: u32,
 }
 
-/// The answer to a [`HistoryQuestion`].
+/// The answer to a [`StoreQuery`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum HistoryAnswer {
-    /// The episodes.
-    Episodes(EpisodePage),
+    /// The denial spans.
+    DenialSpans(DenialSpanPage),
     /// The sums.
     Sums(Vec<HourSum>),
-    /// So many episodes were removed.
+    /// So many denial spans were removed.
     Erased(u64),
     /// The node is not meant to keep denials.
     Off,
@@ -178,28 +178,31 @@ pub enum HistoryAnswer {
     Unavailable(String),
 }
 
-impl EpisodePage {
-    /// One page of all nodes' pages, with at most `most` episodes. Episodes of several nodes that continue
+impl DenialSpanPage {
+    /// One page of all nodes' pages, with at most `most` denial spans. Denial spans of several nodes that continue
     /// each other become one.
     pub fn merged(pages: Vec<Self>, most: usize) -> Self {
         let mut all = Self::default();
         for page in pages {
-            all.episodes.extend(page.episodes);
+            all.denial_spans.extend(page.denial_spans);
             all.next = all.next.into_iter().chain(page.next).min();
             all.dropped = all.dropped.saturating_add(page.dropped);
             all.since = all.since.max(page.since);
         }
-        all.episodes.sort_unstable_by(|one, other| one.id.cmp(&other.id));
+        all.denial_spans.sort_unstable_by(|one, other| one.id.cmp(&other.id));
         if let Some(next) = &mut all.next {
-            // So that the parts of an episode are on the same page, unless they are all that it has.
-            if all.episodes.first().is_some_and(|first| first.id < *next && !first.id.is_like(next))
+            // So that the parts of a denial span are on the same page, unless they are all that it has.
+            if all
+                .denial_spans
+                .first()
+                .is_some_and(|first| first.id < *next && !first.id.is_like(next))
             {
                 next.first = 0;
             }
-            all.episodes.retain(|episode| episode.id < *next);
+            all.denial_spans.retain(|denial_span| denial_span.id < *next);
         }
-        all.episodes.dedup_by(|later, earlier| earlier.absorbs(later));
-        if let Some(left_out) = all.episodes.drain(most.min(all.episodes.len())..).next() {
+        all.denial_spans.dedup_by(|later, earlier| earlier.absorbs(later));
+        if let Some(left_out) = all.denial_spans.drain(most.min(all.denial_spans.len())..).next() {
             all.next = Some(left_out.id);
         }
         all

@@ -9,7 +9,7 @@ pub(crate) type Sample = Vec<(String, f64)>;
 /// Its title, the column, the row that is divided, and the row that divides it.
 pub(crate) type Ratio = (&'static str, &'static str, &'static str, &'static str);
 
-pub(crate) struct Figures<'a>(Vec<Measured<'a>>);
+pub(crate) struct Stats<'a>(Vec<Measured<'a>>);
 
 pub(crate) struct Measured<'a> {
     pub(crate) row: &'a Row<'a>,
@@ -37,7 +37,7 @@ impl Measured<'_> {
     }
 }
 
-impl<'a> Figures<'a> {
+impl<'a> Stats<'a> {
     pub(crate) fn measure(
         rows: Vec<&'a Row<'a>>,
         rounds: u64,

@@ -45,21 +45,21 @@ proptest! {
         nodes in prop::collection::vec((prop::collection::btree_set((0..6_i64, 0..600_u32), 0..30), 1..9_usize), 1..4),
         most in 1..9_usize,
     ) {
-        let episode = |&(subject, first): &(i64, u32)| {
-            let id = EpisodeId { subject, first, ..EpisodeId::default() };
-            Episode { id, last: first, count: 1, name: Vec::new() }
+        let denial_span = |&(subject, first): &(i64, u32)| {
+            let id = DenialSpanId { subject, first, ..DenialSpanId::default() };
+            DenialSpan { id, last: first, count: 1, name: Vec::new() }
         };
-        let (mut start, mut counts) = (Some(EpisodeId::default()), [0; 6]);
+        let (mut start, mut counts) = (Some(DenialSpanId::default()), [0; 6]);
         for _ in 0..=90 {
             let Some(from) = start else { break };
             let page_of = |(denials, size): &(std::collections::BTreeSet<_>, usize)| {
-                let mut rest = denials.iter().map(episode).filter(|episode| episode.id >= from);
-                let episodes = rest.by_ref().take(*size).collect();
-                EpisodePage { episodes, next: rest.next().map(|next| next.id), ..EpisodePage::default() }
+                let mut rest = denials.iter().map(denial_span).filter(|denial_span| denial_span.id >= from);
+                let denial_spans = rest.by_ref().take(*size).collect();
+                DenialSpanPage { denial_spans, next: rest.next().map(|next| next.id), ..DenialSpanPage::default() }
             };
-            let page = EpisodePage::merged(nodes.iter().map(page_of).collect(), most);
-            prop_assert!(page.episodes.len() <= most);
-            page.episodes.iter().for_each(|found| counts[found.id.subject as usize] += found.count);
+            let page = DenialSpanPage::merged(nodes.iter().map(page_of).collect(), most);
+            prop_assert!(page.denial_spans.len() <= most);
+            page.denial_spans.iter().for_each(|found| counts[found.id.subject as usize] += found.count);
             start = page.next;
         }
         let denials = || nodes.iter().flat_map(|(denials, _)| denials);

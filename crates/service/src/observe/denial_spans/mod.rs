@@ -2,9 +2,9 @@
 //!
 //! Most denials never reach the log, so each node keeps its own. Threads count them in tallies
 //! (`tally.rs`). A thread of `node` collects those into a [`Pending`], writes that to its store, and
-//! answers questions (`question.rs`). No check waits for it.
+//! answers questions (`query.rs`). No check waits for it.
 
-mod question;
+mod query;
 mod tally;
 
 #[cfg(test)]
@@ -24,39 +24,39 @@ use crate::{Service, lock};
 use super::denial_log::Cause;
 use super::mailbox::{Counter, Mailboxes};
 
-pub use question::{
-    Denier, Episode, EpisodeId, EpisodePage, HOUR, HistoryAnswer, HistoryQuestion, HourSum,
-    PAUSE_MAX, Selection, Whom,
+pub use query::{
+    DenialSpan, DenialSpanId, DenialSpanPage, Denier, HOUR, HistoryAnswer, HourSum, PAUSE_MAX,
+    Selection, StoreQuery, Whom,
 };
 pub(crate) use tally::Hit;
 use tally::{Sketch, Tally};
 
 /// The most questions that wait for the store.
-const QUESTIONS_MAX: usize = 32;
+const QUERIES_MAX: usize = 32;
 
 /// A question, and where its answer goes.
-pub type Asked = (HistoryQuestion, oneshot::Sender<HistoryAnswer>);
+pub type Asked = (StoreQuery, oneshot::Sender<HistoryAnswer>);
 
 /// What threads share with the store.
-pub struct Episodes {
+pub struct DenialSpans {
     mailboxes: Mailboxes<Tally>,
     /// It is there once the store has started.
     sketch: Arc<OnceLock<Sketch>>,
-    questions: OnceLock<SyncSender<Asked>>,
+    queries: OnceLock<SyncSender<Asked>>,
     /// Hashes the names of subjects without a key.
     names: KeySpace,
     failure: Mutex<Option<String>>,
 }
 
 /// Counts the denials of one thread.
-pub(crate) struct EpisodeRecorder {
+pub(crate) struct DenialRecorder {
     counter: Counter<Tally>,
     sketch: Arc<OnceLock<Sketch>>,
     names: KeySpace,
     name: Vec<u8>,
 }
 
-impl EpisodeRecorder {
+impl DenialRecorder {
     /// Counts a denial of a key that this thread has lately denied. Returns false for any other key.
     #[inline(always)]
     pub(crate) fn note_again(&mut self, hit: Hit) -> bool {
@@ -96,14 +96,14 @@ impl EpisodeRecorder {
     }
 }
 
-/// An episode that waits for the store.
+/// A denial span that waits for the store.
 #[derive(Clone, Debug)]
-pub struct PendingEpisode {
+pub struct PendingDenialSpan {
     /// Its API.
     pub api: Arc<str>,
-    /// The episode.
-    pub episode: Episode,
-    /// Whether its subject is denied often. Such an episode is dropped last.
+    /// The denial span.
+    pub denial_span: DenialSpan,
+    /// Whether its subject is denied often. Such a denial span is dropped last.
     pub is_frequent: bool,
 }
 
@@ -112,7 +112,7 @@ pub struct PendingEpisode {
 pub struct Sums {
     /// All denials.
     pub denials: u64,
-    /// Those of them that no episode has.
+    /// Those of them that no denial span has.
     pub dropped: u64,
 }
 
@@ -130,11 +130,11 @@ pub struct NamedCause {
 /// The denials that were collected, and are not written yet.
 #[derive(Default)]
 pub struct Pending {
-    episodes: HashMap<(Cause, u64, u64, u32), PendingEpisode>,
+    denial_spans: HashMap<(Cause, u64, u64, u32), PendingDenialSpan>,
     /// By their hours and causes.
     sums: HashMap<(u32, Cause), Sums>,
     bytes: usize,
-    /// The most bytes of its episodes. Frequent ones may take as much again.
+    /// The most bytes of its denial spans. Frequent ones may take as much again.
     bytes_max: usize,
     /// The causes of all policies so far, and the version of the last one.
     causes: HashMap<Cause, NamedCause>,
@@ -142,13 +142,13 @@ pub struct Pending {
 }
 
 impl Pending {
-    /// Its episodes get one in so many parts of the node's memory, within these bounds.
+    /// Its denial spans get one in so many parts of the node's memory, within these bounds.
     const PARTS: u64 = 128;
     const BYTES_MIN: u64 = 1 << 20;
     const BYTES_MAX: u64 = 8 << 20;
 
-    /// What an episode takes besides its texts.
-    const EPISODE_BYTES: usize = 256;
+    /// What a denial span takes besides its texts.
+    const DENIAL_SPAN_BYTES: usize = 256;
 
     /// Nothing yet, at a node with this budget of memory.
     pub fn new(budget: u64) -> Self {
@@ -161,10 +161,11 @@ impl Pending {
         self.bytes > self.bytes_max / 4
     }
 
-    /// Takes the episodes in the store's order, and the sums by their hours and causes.
-    pub fn take(&mut self) -> (Vec<PendingEpisode>, BTreeMap<(u32, NamedCause), Sums>) {
-        let mut episodes: Vec<_> = core::mem::take(&mut self.episodes).into_values().collect();
-        episodes.sort_unstable_by(|one, other| one.episode.id.cmp(&other.episode.id));
+    /// Takes the denial spans in the store's order, and the sums by their hours and causes.
+    pub fn take(&mut self) -> (Vec<PendingDenialSpan>, BTreeMap<(u32, NamedCause), Sums>) {
+        let mut denial_spans: Vec<_> =
+            core::mem::take(&mut self.denial_spans).into_values().collect();
+        denial_spans.sort_unstable_by(|one, other| one.denial_span.id.cmp(&other.denial_span.id));
         let mut named: BTreeMap<_, Sums> = BTreeMap::new();
         for ((hour, cause), sums) in self.sums.drain() {
             let Some(cause) = self.causes.get(&cause) else { continue };
@@ -173,7 +174,7 @@ impl Pending {
                 (known.denials + sums.denials, known.dropped + sums.dropped);
         }
         self.bytes = 0;
-        (episodes, named)
+        (denial_spans, named)
     }
 
     fn learn_causes(&mut self, policy: &Policy) {
@@ -211,15 +212,15 @@ impl Pending {
             let sums = self.sums.entry((hour, cause)).or_default();
             sums.denials += entry.count;
             let is_frequent = entry.finish(sketch);
-            if let Some(known) = self.episodes.get_mut(&(cause, subject, policy, hour)) {
-                let Episode { id, last, count, .. } = &mut known.episode;
+            if let Some(known) = self.denial_spans.get_mut(&(cause, subject, policy, hour)) {
+                let DenialSpan { id, last, count, .. } = &mut known.denial_span;
                 (id.first, *last, *count) =
                     (id.first.min(second), entry.last.max(*last), *count + entry.count);
                 known.is_frequent |= is_frequent;
             } else if self.bytes < self.bytes_max * (1 + usize::from(is_frequent)) {
-                self.bytes += Self::EPISODE_BYTES + name.len();
+                self.bytes += Self::DENIAL_SPAN_BYTES + name.len();
                 let (denier, by) = (*denier, by.to_string());
-                let id = EpisodeId {
+                let id = DenialSpanId {
                     hour,
                     subject: subject as i64,
                     denier,
@@ -227,10 +228,10 @@ impl Pending {
                     policy: policy as i64,
                     first: second,
                 };
-                let episode =
-                    Episode { id, last: entry.last, count: entry.count, name: name.to_vec() };
-                let pending = PendingEpisode { api: Arc::clone(api), episode, is_frequent };
-                self.episodes.insert((cause, subject, policy, hour), pending);
+                let denial_span =
+                    DenialSpan { id, last: entry.last, count: entry.count, name: name.to_vec() };
+                let pending = PendingDenialSpan { api: Arc::clone(api), denial_span, is_frequent };
+                self.denial_spans.insert((cause, subject, policy, hour), pending);
             } else {
                 sums.dropped += entry.count;
             }
@@ -238,16 +239,16 @@ impl Pending {
     }
 }
 
-impl Episodes {
+impl DenialSpans {
     pub(super) fn new(seed: &Seed) -> Self {
-        let (mailboxes, sketch, questions, failure) = Default::default();
+        let (mailboxes, sketch, queries, failure) = Default::default();
         let names = KeySpace::derive(seed, [&b"name"[..]]);
-        Self { mailboxes, sketch, questions, names, failure }
+        Self { mailboxes, sketch, queries, names, failure }
     }
 
     /// A recorder for one more thread.
-    pub(crate) fn recorder(&self) -> EpisodeRecorder {
-        EpisodeRecorder {
+    pub(crate) fn recorder(&self) -> DenialRecorder {
+        DenialRecorder {
             counter: self.mailboxes.open(self.sketch.get().map(|_| Tally::new())),
             sketch: Arc::clone(&self.sketch),
             names: self.names,
@@ -256,9 +257,9 @@ impl Episodes {
     }
 
     /// Takes questions, and counts no denials. Only the receiver of the first call gets them.
-    pub fn take_questions(&self) -> Receiver<Asked> {
-        let (sender, receiver) = sync_channel(QUESTIONS_MAX);
-        self.questions.get_or_init(|| sender);
+    pub fn take_queries(&self) -> Receiver<Asked> {
+        let (sender, receiver) = sync_channel(QUERIES_MAX);
+        self.queries.get_or_init(|| sender);
         receiver
     }
 
@@ -266,7 +267,7 @@ impl Episodes {
     pub fn subscribe(&self) -> Receiver<Asked> {
         self.sketch.get_or_init(Sketch::new);
         self.mailboxes.collect(|_| true, Tally::new, |_| {});
-        self.take_questions()
+        self.take_queries()
     }
 
     /// Why the store does not work. `None`: it does.
@@ -274,21 +275,17 @@ impl Episodes {
         lock(&self.failure).clone()
     }
 
-    /// Sets [`Episodes::failure`].
+    /// Sets [`DenialSpans::failure`].
     pub fn set_failure(&self, why: Option<String>) {
         *lock(&self.failure) = why;
     }
 
     /// Asks this node's store.
-    pub fn ask(
-        &self,
-        question: HistoryQuestion,
-    ) -> impl Future<Output = HistoryAnswer> + Send + use<> {
+    pub fn ask(&self, query: StoreQuery) -> impl Future<Output = HistoryAnswer> + Send + use<> {
         let (reply, answer) = oneshot::channel();
-        let questions = self.questions.get();
+        let queries = self.queries.get();
         // If the queue is full, `reply` is dropped, and that answers.
-        let is_on =
-            questions.map(|questions| drop(questions.try_send((question, reply)))).is_some();
+        let is_on = queries.map(|queries| drop(queries.try_send((query, reply)))).is_some();
         async move {
             answer.await.unwrap_or_else(|_| match is_on {
                 true => HistoryAnswer::Unavailable(
@@ -302,13 +299,13 @@ impl Episodes {
 
 impl Service {
     /// Adds the tallies of threads to `pending`: all of them, or only those that are filling up.
-    pub fn collect_episodes(&self, pending: &mut Pending, takes_all: bool) {
-        let episodes = self.episodes();
-        let Some(sketch) = episodes.sketch.get() else { return };
+    pub fn collect_denial_spans(&self, pending: &mut Pending, takes_all: bool) {
+        let denial_spans = self.denial_spans();
+        let Some(sketch) = denial_spans.sketch.get() else { return };
         pending.learn_causes(&self.loaded().policy);
         let may_stay =
             |tally: &Tally| if takes_all { tally.is_empty() } else { !tally.is_urgent() };
-        episodes.mailboxes.collect(may_stay, Tally::new, |tally| {
+        denial_spans.mailboxes.collect(may_stay, Tally::new, |tally| {
             sketch.age(tally.sketched());
             pending.add(tally, sketch);
         });

@@ -10,18 +10,18 @@ pub(super) type Moment = Instant;
 
 /// A grid of moments.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Beat {
+pub(super) struct Tick {
     origin: Instant,
 }
 
-impl Beat {
-    /// The time between two beats. The leader sends a heartbeat at each.
+impl Tick {
+    /// The time between two ticks. The leader sends a heartbeat at each.
     pub(super) const FAST: Duration = Duration::from_millis(64);
 
-    /// The time between two slow beats.
+    /// The time between two slow ticks.
     pub(super) const SLOW: Duration = Self::FAST.saturating_mul(4);
 
-    /// A grid that begins now. If the runtime has just started, its beats are the moments at which
+    /// A grid that begins now. If the runtime has just started, its ticks are the moments at which
     /// tokio sorts its timers, for which it would wake anyway. It rounds deadlines up to milliseconds.
     pub(super) fn start() -> Self {
         let now = Instant::now();
@@ -34,12 +34,12 @@ impl Beat {
         self.origin + Duration::from_nanos((periods * period.as_nanos()) as u64)
     }
 
-    /// The next beat.
+    /// The next tick.
     pub(super) fn fast(self) -> Moment {
         self.next(Self::FAST)
     }
 
-    /// The next slow beat.
+    /// The next slow tick.
     pub(super) fn slow(self) -> Moment {
         self.next(Self::SLOW)
     }

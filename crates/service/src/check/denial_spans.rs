@@ -7,7 +7,7 @@ use tollkeeper_policy::{Handle, Request};
 
 use crate::LoadedPolicy;
 use crate::observe::denial_log::Cause;
-use crate::observe::episodes::Hit;
+use crate::observe::denial_spans::Hit;
 
 use super::decide::{Decider, Denied};
 
@@ -29,7 +29,7 @@ impl Decider {
         loaded: &LoadedPolicy,
         now: Now,
     ) -> bool {
-        self.episodes.note_again(hit(cause, key.short(), loaded, now))
+        self.denial_spans.note_again(hit(cause, key.short(), loaded, now))
     }
 
     /// Counts any denial by a limit.
@@ -53,7 +53,7 @@ impl Decider {
             );
         }
         let scratch = &mut self.scratch;
-        self.episodes.note_key(hit(cause, key.short(), loaded, now), &mut |name| {
+        self.denial_spans.note_key(hit(cause, key.short(), loaded, now), &mut |name| {
             if limit.shown != 0 {
                 with_request(position, &mut |request| {
                     handle.write_key_name(limit, request, &loaded.context(now), scratch, name);
@@ -73,7 +73,7 @@ impl Decider {
         loaded: &LoadedPolicy,
         now: Now,
     ) {
-        self.episodes.note_name(hit(cause, 0, loaded, now), &mut |name| {
+        self.denial_spans.note_name(hit(cause, 0, loaded, now), &mut |name| {
             if handle.logged().next().is_some() {
                 with_request(&mut |request| {
                     handle.write_request_name(request, &loaded.context(now), name)

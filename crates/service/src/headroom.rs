@@ -1,13 +1,13 @@
 //! How the limits share the table, and which of them have run out of room.
 //!
 //! Callers can make up keys, so any limit may be flooded. Each limit therefore has a maximum, and a
-//! reserve that no other limit can take. `check/request/no_room.rs` says what becomes of a request
+//! reserve that no other limit can take. `check/request/no_capacity.rs` says what becomes of a request
 //! that finds no room.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use tollkeeper_engine::allowance::{Allowance, TotalsRoom};
+use tollkeeper_engine::allowance::{Allowance, TotalsHeadroom};
 use tollkeeper_engine::charge::LimitId;
 use tollkeeper_engine::quota::Kind;
 use tollkeeper_engine::state::reserves::Reserve;
@@ -139,7 +139,7 @@ impl RefusedKeys {
 impl Service {
     /// The memory for totals and request ids, as this node sees it.
     pub(crate) fn allowance(&self) -> Allowance {
-        self.state.room(&self.state.table()).allowance()
+        self.state.headroom(&self.state.table()).allowance()
     }
 
     /// Looks which totals are final. In a cluster that goes by the time of the last entry.
@@ -158,8 +158,10 @@ impl Service {
         let rooms = head.rooms(&allowance);
         let fullness = |api: &str| match rooms.get(api) {
             None => 0.0,
-            Some(_) if totals.has_old_rules() => f64::from(allowance.totals != TotalsRoom::Any),
-            Some(room) => room.used as f64 / room.for_strangers(allowance.totals).max(1) as f64,
+            Some(_) if totals.has_old_rules() => f64::from(allowance.totals != TotalsHeadroom::Any),
+            Some(headroom) => {
+                headroom.used as f64 / headroom.for_strangers(allowance.totals).max(1) as f64
+            }
         };
         self.loaded().policy.apis().map(|api| (api.to_owned(), fullness(api))).collect()
     }
@@ -183,7 +185,7 @@ impl Service {
             format!(
                 "the memory is too small for the reserves of counters, so in a flood {whose} sure \
                  of only {kept} counters instead of {all}: lower `--max-keys`, or raise {}",
-                self.memory_figures().setting()
+                self.memory_stats().setting()
             )
         })
     }
@@ -194,7 +196,7 @@ impl Service {
         let is_full = |limit: LimitId| self.refused_keys.is_recent(limit, now);
         let usage = table.usage();
         let overall = match table.is_tight() && usage.keys < usage.keys_max / 4 * 3 {
-            true => self.memory_figures().setting(),
+            true => self.memory_stats().setting(),
             false => "`--max-keys`".to_owned(),
         };
         let alarm = |limit: &LimitInfo| {

@@ -39,7 +39,7 @@ fn sliding(key: u64, units: u64, cost: u64) -> Charge {
 fn perform(state: &State, command: (Command, Operands<'_>)) -> Option<Outcome> {
     let table = state.table();
     table.await_freed_arrays();
-    state.room(&table).admit(command, &table.pin(), now()).ok()?;
+    state.headroom(&table).admit(command, &table.pin(), now()).ok()?;
     Some(state.apply_at(command, now(), &mut Details::default()))
 }
 
@@ -67,7 +67,7 @@ fn set(state: &State, key: u64) -> bool {
     let (names, numbers) = ([&name[..], b""], [7, 1000, 0, 0, 0]);
     Call { program: Program::Set, project: 0, names, numbers }.encode(&mut calls);
     state.table().await_freed_arrays();
-    let bytes_max = state.room(&state.table()).store_bytes_max();
+    let bytes_max = state.headroom(&state.table()).store_bytes_max();
     let operands = Operands { calls: &calls, ..Operands::default() };
     let command = Command::Call { bytes: calls.len() as u32, bytes_max };
     state.apply_at((command, operands), now(), &mut details);
@@ -103,7 +103,7 @@ proptest! {
                 4 => _ = reserve(&state, sliding(key / 4, 9, 1)),
                 _ => _ = set(&state, key),
             });
-            let used = state.room(&state.table()).used();
+            let used = state.headroom(&state.table()).used();
             prop_assert!(used <= MAX, "{}", used);
             prop_assert_eq!(state.table().pin().read(&known, now()).unwrap().used(), Some(round));
         }
@@ -123,9 +123,13 @@ fn what_one_kind_has_freed_is_room_for_another() {
     while state.table().is_shrinking() {
         sweep();
     }
-    let room = state.room(&state.table());
+    let headroom = state.headroom(&state.table());
     // Each pool keeps its first block.
-    assert!(rings > 1100 && room.needed() == 0 && room.used() < MAX / 8, "{}", room.used());
+    assert!(
+        rings > 1100 && headroom.needed() == 0 && headroom.used() < MAX / 8,
+        "{}",
+        headroom.used()
+    );
     // With all memory they would be 833.
     let wider = flood(|key| check(&state, sliding(key, 1 << 20, 1)).is_some());
     assert!(wider > 700, "{wider}");

@@ -123,7 +123,7 @@ mod tests {
             (10, 86_400, ["0", "0.006", "0.416", "10"]),
         ] {
             let reading = Reading {
-                patience: Default::default(),
+                max_delay: Default::default(),
                 quota: Quota::bucket(units, Nanos::from_secs(window), 1).unwrap(),
                 fill: Fill::Bucket { backlog: 0 },
                 cost: 1,

@@ -15,7 +15,7 @@ pub enum Uncharged {
     /// Their window ended first.
     WindowEnded,
     /// The table had no room for their counter.
-    NoRoom,
+    NoCapacity,
     /// The node had no room to remember them.
     Dropped,
     /// An operator has set or reset their counter.
@@ -29,14 +29,18 @@ impl Uncharged {
         Self::Retried,
         Self::UnknownOutcome,
         Self::WindowEnded,
-        Self::NoRoom,
+        Self::NoCapacity,
         Self::Dropped,
         Self::Reset,
     ];
 
     /// The reason why the log has refused a late charge.
     pub(super) const fn of_refusal(refusal: Refusal) -> Self {
-        if matches!(refusal, Refusal::TableFull { .. }) { Self::NoRoom } else { Self::WindowEnded }
+        if matches!(refusal, Refusal::TableFull { .. }) {
+            Self::NoCapacity
+        } else {
+            Self::WindowEnded
+        }
     }
 
     /// The value of the label in metrics.
@@ -46,7 +50,7 @@ impl Uncharged {
             Self::Retried => "retried",
             Self::UnknownOutcome => "unknown_outcome",
             Self::WindowEnded => "window_ended",
-            Self::NoRoom => "no_room",
+            Self::NoCapacity => "no_room",
             Self::Dropped => "dropped",
             Self::Reset => "reset",
         }
@@ -55,7 +59,7 @@ impl Uncharged {
 
 /// The local answers of one run of a node. Each admitted unit is charged, uncharged or open.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct LocalFigures {
+pub struct LocalStats {
     /// Checks that the node has allowed by itself.
     pub allowed: u64,
     /// Checks that it has denied by itself.
@@ -74,7 +78,7 @@ pub struct LocalFigures {
     pub dropped: u64,
 }
 
-impl LocalFigures {
+impl LocalStats {
     pub(super) fn count_unrefunded(&mut self, charges: &[Charge]) {
         self.unrefunded =
             charges.iter().fold(self.unrefunded, |sum, charge| sum.saturating_add(charge.cost));

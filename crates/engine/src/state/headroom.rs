@@ -1,7 +1,7 @@
 //! How much memory the state may take, and which commands still get some.
 //!
 //! [`State::apply`] never refuses for want of memory, because replicas must agree. Whoever decides
-//! asks [`Room::admit`] first: a single node before it applies a command, a leader before it proposes
+//! asks [`Headroom::admit`] first: a single node before it applies a command, a leader before it proposes
 //! one. The more a command has to do with customers that are known, the longer it gets memory:
 //!
 //! | up to this part of the maximum | there is memory for |
@@ -21,7 +21,7 @@ use alloc::vec::Vec;
 use core::array::from_fn;
 use core::ops::AddAssign;
 
-use crate::allowance::{Allowance, TotalsRoom};
+use crate::allowance::{Allowance, TotalsHeadroom};
 use crate::charge::{Amend, Charge, LimitId};
 use crate::command::Command;
 use crate::decision::{Refusal, Verdict};
@@ -154,7 +154,7 @@ impl AddAssign for Demand {
 }
 
 /// The memory of the state at one moment, and what was admitted since.
-pub struct Room<'s> {
+pub struct Headroom<'s> {
     state: &'s State,
     max: u64,
     table_copies: u64,
@@ -195,16 +195,17 @@ impl State {
 
         let head = self.totals.lock_head();
         let rooms = head.rooms(&Allowance { max: budget.max(), ..Allowance::default() });
-        let unused = rooms.values().map(|room| room.reserve.saturating_sub(room.used)).sum();
+        let unused =
+            rooms.values().map(|headroom| headroom.reserve.saturating_sub(headroom.used)).sum();
         budget.kept_for_totals.store(unused, Ordering::Relaxed);
     }
 
     /// Looks how much memory is used, without a lock. Also sets [`Table::is_tight`].
-    pub fn room(&self, table: &Table) -> Room<'_> {
+    pub fn headroom(&self, table: &Table) -> Headroom<'_> {
         let Budget { held_elsewhere, records, .. } = &self.budget;
         let stores = self.sessions.bytes() + self.reservations.bytes() + self.store.bytes();
         let elsewhere = Footprint(from_fn(|pool| held_elsewhere[pool].load(Ordering::Relaxed)));
-        let room = Room {
+        let headroom = Headroom {
             state: self,
             max: self.budget.max(),
             table_copies: self.budget.table_copies(),
@@ -219,12 +220,12 @@ impl State {
             held: table.held().max(elsewhere),
             from_reserves: Vec::new(),
         };
-        table.set_tight(!room.has_plenty(Demand::default()));
-        room
+        table.set_tight(!headroom.has_plenty(Demand::default()));
+        headroom
     }
 }
 
-impl<'s> Room<'s> {
+impl<'s> Headroom<'s> {
     /// The state whose memory this is.
     pub fn state(&self) -> &'s State {
         self.state
@@ -273,9 +274,9 @@ impl<'s> Room<'s> {
             used < self.unreserved(all) && (!has_old_rules || totals < self.percent(own))
         };
         let totals = match OLD_TOTALS_PERCENTS {
-            [new, _] if fits(new, NEW_PERCENT) => TotalsRoom::Any,
-            [_, known] if fits(known, KNOWN_PERCENT) => TotalsRoom::Known,
-            _ => TotalsRoom::None,
+            [new, _] if fits(new, NEW_PERCENT) => TotalsHeadroom::Any,
+            [_, known] if fits(known, KNOWN_PERCENT) => TotalsHeadroom::Known,
+            _ => TotalsHeadroom::None,
         };
         Allowance {
             totals,
@@ -339,7 +340,7 @@ impl<'s> Room<'s> {
         // The limit that finds no memory, and whether its counter is new.
         let mut lacking: Option<(Option<LimitId>, bool)> = None;
         let plain = self.state.plain_charges(charges, pinned, now);
-        for (_, charge) in pinned.needing_room(&plain, now) {
+        for (_, charge) in pinned.needing_capacity(&plain, now) {
             let (pooled, is_new) = pinned.demand(charge, units.unwrap_or(charge.cost), now);
             let own = Demand { pooled, heap: 0 };
             let fits = match is_new {

@@ -12,7 +12,7 @@ pub fn tiered<T>(quick: T, landing: T, full: T) -> T {
     }
 }
 
-/// Like [`tiered`], for a test whose usual dose is quick enough for both of the first tiers.
-pub fn dose<T: Copy>(usual: T, full: T) -> T {
+/// Like [`tiered`], for a test whose usual effort is quick enough for both of the first tiers.
+pub fn test_effort<T: Copy>(usual: T, full: T) -> T {
     tiered(usual, usual, full)
 }

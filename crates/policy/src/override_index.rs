@@ -12,7 +12,7 @@ use super::runtime::trie::Trie;
 
 /// Overrides, compiled for a policy. Each method must get that same policy.
 #[derive(Clone, Debug, Default)]
-pub struct OverrideBook {
+pub struct OverrideIndex {
     records: OverrideRecords,
     compiled: Overrides,
     /// Those that do not fit the policy, by their order.
@@ -22,7 +22,7 @@ pub struct OverrideBook {
     respelled: Trie<OverrideId>,
 }
 
-impl OverrideBook {
+impl OverrideIndex {
     /// Compiles all records. Those that do not fit the policy stay, but are not in force.
     pub fn new(records: &OverrideRecords, policy: &Policy) -> Self {
         let mut book = Self::default();
@@ -133,7 +133,7 @@ impl OverrideBook {
         self.records.bytes() + self.compiled.bytes() + self.unfit.bytes() + self.respelled.bytes()
     }
 
-    /// The most that an override with so many counters adds to [`OverrideBook::bytes`].
+    /// The most that an override with so many counters adds to [`OverrideIndex::bytes`].
     pub fn bytes_of(record: &OverrideRecord, counters: usize) -> u64 {
         OverrideRecords::bytes_of(record) + counters as u64 * Overrides::COUNTER_BYTES
     }
@@ -184,7 +184,7 @@ mod tests {
         let problems = |more: &str| -> Vec<String> {
             let limit = "limit.l = { per = ['u'], fixed = '1/min, 9/day' }";
             let policy = compile_text(&format!("schema = 1\n[api.a]\n{limit}\n{more}"));
-            let book = OverrideBook::new(&records, &policy);
+            let book = OverrideIndex::new(&records, &policy);
             let line =
                 |of| Some(format!("{1}: {0}", book.problem(&of, &policy)?, of.record.whom()));
             records.oldest_first().filter_map(line).collect()

@@ -22,40 +22,40 @@ const NAMED_MAX: usize = 5;
 pub(super) fn all(run: &Run<'_>, log: &Log) -> Vec<String> {
     let survey = &log.survey;
     let limits = run.handle.limits();
-    let mut doubts = of_values(log);
+    let mut warnings = of_values(log);
 
     if run.handle.slot("ip").is_some() {
-        doubts.extend(of_proxies(survey));
+        warnings.extend(of_proxies(survey));
     }
     if log.has_trusted && survey.with_forwarded == 0 {
-        let doubt = "--trusted has no effect, because the logs have no X-Forwarded-For. Log that \
+        let warning = "--trusted has no effect, because the logs have no X-Forwarded-For. Log that \
                      header, or name its field with --field forwarded=NAME.";
-        doubts.push(doubt.to_owned());
+        warnings.push(warning.to_owned());
     }
     if let [only] = &run.tally.customers[..]
         && only.requests > 1
         && limits.iter().any(Limit::is_per_customer)
     {
-        let doubt = "The logs have only one customer. If that is wrong, --show-fields shows what \
+        let warning = "The logs have only one customer. If that is wrong, --show-fields shows what \
                      was taken for it.";
-        doubts.push(doubt.to_owned());
+        warnings.push(warning.to_owned());
     }
     if survey.long_durations.requests * 2 > survey.with_duration {
-        doubts.push(format!(
+        warnings.push(format!(
             "Durations such as `{}` are taken for seconds. If they are milliseconds, give --field \
              duration_ms=duration.",
             survey.long_durations.example
         ));
     }
     if (40..=60).contains(&(survey.with_value[STATUS] * 100 / survey.requests)) {
-        let doubt = "Only half of the requests have a status. If the logs have one line for the start of \
+        let warning = "Only half of the requests have a status. If the logs have one line for the start of \
                      a request and one for its end, each request counts twice.";
-        doubts.push(doubt.to_owned());
+        warnings.push(warning.to_owned());
     }
 
-    doubts.extend(of_copies(log).into_iter().take(NAMED_MAX));
-    doubts.extend(of_mixed_files(log).into_iter().take(NAMED_MAX));
-    doubts
+    warnings.extend(of_copies(log).into_iter().take(NAMED_MAX));
+    warnings.extend(of_mixed_files(log).into_iter().take(NAMED_MAX));
+    warnings
 }
 
 /// The doubts that single lines raise.
@@ -94,19 +94,19 @@ pub(super) fn of_values(log: &Log) -> Vec<String> {
         oddities.push((&survey.second_addresses, what, check.to_owned()));
     }
 
-    let mut doubts = Vec::new();
+    let mut warnings = Vec::new();
     for (Oddity { requests, example }, what, remedy) in oddities {
         if *requests > 0 {
             let requests = many(*requests, "request");
-            doubts.push(format!("In {requests}, {what}, such as `{example}`. {remedy}"));
+            warnings.push(format!("In {requests}, {what}, such as `{example}`. {remedy}"));
         }
     }
     if let Some((_, last)) = survey.span.filter(|(_, last)| *last > wall_now().as_nanos() + YEAR) {
         let last = format_time(UtcTime::from_nanos(last));
-        doubts.push(format!("The last time is {last}, which is in the future. {check}"));
+        warnings.push(format!("The last time is {last}, which is in the future. {check}"));
     }
-    doubts.extend(hints(&log.files, survey));
-    doubts
+    warnings.extend(hints(&log.files, survey));
+    warnings
 }
 
 /// For files that were not understood, the flag to try.
@@ -149,30 +149,30 @@ fn of_proxies(survey: &Survey) -> Option<String> {
 /// A directory may have a file both packed and unpacked.
 fn of_copies(log: &Log) -> Vec<String> {
     let mut originals = HashMap::new();
-    let mut doubts = Vec::new();
+    let mut warnings = Vec::new();
     for (name, file) in log.files.iter().zip(&log.survey.files) {
         if let Some(original) = originals.insert(file.fingerprint, name)
             && file.requests > 0
         {
-            doubts.push(format!("{name} has the same requests as {original}, and both count."));
+            warnings.push(format!("{name} has the same requests as {original}, and both count."));
         }
     }
-    doubts
+    warnings
 }
 
 /// The output of Compose may have the lines of a gateway, and those of the server behind it.
 fn of_mixed_files(log: &Log) -> Vec<String> {
-    let mut doubts = Vec::new();
+    let mut warnings = Vec::new();
     for (name, file) in log.files.iter().zip(&log.survey.files) {
         if let [first, others @ ..] = &file.formats[..]
             && let Some(other) = others.iter().find(|other| other.gateway != first.gateway)
         {
-            doubts.push(format!(
+            warnings.push(format!(
                 "{name} has lines of two programs: {} and {}. A request that both have logged \
                  counts twice.",
                 first.name, other.name
             ));
         }
     }
-    doubts
+    warnings
 }

@@ -36,7 +36,7 @@ impl Requests {
     /// Returns whether the item is new again, and must be performed once more. That ends, because
     /// each time either a charge is left out or one of [`REPEATS_MAX`] is used up.
     #[cold]
-    pub(crate) fn go_on_without_room(
+    pub(crate) fn go_on_without_capacity(
         &mut self,
         index: usize,
         full: Option<LimitId>,
@@ -46,7 +46,7 @@ impl Requests {
     ) -> bool {
         let range = self.items[index].charges.clone();
         let plain = service.state.plain_charges(&self.charges[range.clone()], view.pinned, now);
-        let mut lacking = self.lacking_room(index, &plain, full, view, now);
+        let mut lacking = self.lacking_capacity(index, &plain, full, view, now);
         if lacking.is_empty() {
             let item = &mut self.items[index];
             if item.repeats >= REPEATS_MAX {
@@ -62,7 +62,7 @@ impl Requests {
         let lacks = |place| lacking.iter().any(|(at, _)| *at == range.start + place);
         let has_others = view
             .pinned
-            .needing_room(&self.charges[range.clone()], now)
+            .needing_capacity(&self.charges[range.clone()], now)
             .any(|(place, charge)| !lacks(place) && !is_unlimited(charge));
         match self.items[index].operation {
             Operation::Amend { amend: Amend::AddCost, .. } if has_others => {
@@ -130,7 +130,7 @@ impl Requests {
         let counting = if is_report { Counting::Report } else { Counting::Check };
         let charges: Vec<Charge> = places.iter().map(|at| self.charges[*at]).collect();
         let Some((decision, readings, admission)) =
-            service.admit_without_room(&charges, counting, view, now)
+            service.admit_without_capacity(&charges, counting, view, now)
         else {
             return false;
         };
@@ -174,7 +174,7 @@ impl Requests {
     }
 
     /// The places of the charges that need room and have none. With each, whether its cost fits.
-    fn lacking_room(
+    fn lacking_capacity(
         &self,
         index: usize,
         plain: &[Charge],
@@ -184,7 +184,7 @@ impl Requests {
     ) -> Vec<(usize, bool)> {
         let (mut absent, mut perhaps, mut readings) = (Vec::new(), Vec::new(), Vec::new());
         let range = self.items[index].charges.clone();
-        for (place, &charge) in view.pinned.needing_room(plain, now) {
+        for (place, &charge) in view.pinned.needing_capacity(plain, now) {
             let at = range.start + place;
             let storage = charge.quota.storage();
             if storage == CounterStorage::None || full.is_some_and(|full| full != charge.limit) {

@@ -4,13 +4,13 @@ use std::collections::HashSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use tollkeeper_engine::charge::LimitId;
-use tollkeeper_engine::local::{LocalFigures, Uncharged};
+use tollkeeper_engine::local::{LocalStats, Uncharged};
 use tollkeeper_engine::reservation::RECORDS_MAX;
 use tollkeeper_engine::time::{SECOND, UtcTime};
 use tollkeeper_platform::metrics::cells::{OutcomeLabel, Protocol};
 use tollkeeper_platform::metrics::export::{
-    ApiFigures, Figures, INLINE, LimitFigures, LocalAnswerFigures, MissingFigures, ProtocolFigures,
-    RuleFigures, SnapshotFigures,
+    ApiStats, INLINE, LimitStats, LocalAnswerStats, MissingStats, ProtocolStats, RuleStats,
+    SnapshotStats, Stats,
 };
 use tollkeeper_platform::metrics::process::Process;
 use tollkeeper_policy::{AttributeSlot, SlotUse, version_text};
@@ -20,7 +20,7 @@ use tollkeeper_service::{LoadedPolicy, RedisLimiter, Service, UnservedCause};
 use super::vitals::Vitals;
 
 /// Collects all figures.
-pub(super) fn figures(service: &Service, vitals: &Vitals) -> Figures {
+pub(super) fn stats(service: &Service, vitals: &Vitals) -> Stats {
     let stored = service.state().store().size();
     let of_project = |project: RedisLimiter| {
         let counts = ["allow", "deny", "error"].into_iter().zip(service.redis().requests(project));
@@ -29,44 +29,44 @@ pub(super) fn figures(service: &Service, vitals: &Vitals) -> Figures {
     let loaded = service.loaded();
     let usage = service.state().table().usage();
     let reservations = service.state().reservations().counts();
-    let (memory, cluster) = (service.memory_figures(), service.peers().figures());
+    let (memory, cluster) = (service.memory_stats(), service.peers().stats());
     let reloads = service.reloads();
     let totals_fullness = service.totals_fullness();
-    let lacks_room = totals_fullness.iter().any(|(_, fullness)| *fullness >= 1.0);
+    let lacks_capacity = totals_fullness.iter().any(|(_, fullness)| *fullness >= 1.0);
     let limits = loaded.policy.limits().iter();
-    let limits = limits.map(|limit| limit_figures(service, &limit.api, full_name(limit), limit.id));
-    let inline = limit_figures(service, INLINE, INLINE.to_owned(), LimitId::INLINE);
+    let limits = limits.map(|limit| limit_stats(service, &limit.api, full_name(limit), limit.id));
+    let inline = limit_stats(service, INLINE, INLINE.to_owned(), LimitId::INLINE);
     // All inline limits share one entry, on which each check is counted once, with its outcome.
-    let inline_api = ApiFigures {
+    let inline_api = ApiStats {
         api: INLINE.to_owned(),
         allow: inline.allow,
         deny: inline.deny,
-        ..ApiFigures::default()
+        ..ApiStats::default()
     };
-    let apis = loaded.apis().map(|(name, number)| api_figures(service, number, name));
-    Figures {
+    let apis = loaded.apis().map(|(name, number)| api_stats(service, number, name));
+    Stats {
         apis: apis.chain([inline_api]).collect(),
         limits: limits.chain([inline]).collect(),
-        rules: rule_figures(service, &loaded),
+        rules: rule_stats(service, &loaded),
         missing: missing_attributes(service, &loaded)
-            .map(|(api, attribute, denials)| MissingFigures {
+            .map(|(api, attribute, denials)| MissingStats {
                 api: api.to_owned(),
                 attribute: attribute.name.to_string(),
                 denials,
             })
             .collect(),
-        protocols: Protocol::ALL.map(|protocol| protocol_figures(service, protocol)).into(),
-        local: local_figures(&service.local_figures()),
+        protocols: Protocol::ALL.map(|protocol| protocol_stats(service, protocol)).into(),
+        local: local_stats(&service.local_stats()),
         keys_max: usage.keys_max,
         table_bytes: usage.bytes,
         memory_bytes: [memory.budget, memory.used, memory.max, memory.idle],
         totals_bytes: service.state().totals().bytes(),
-        history_failing: [lacks_room, service.episodes().failure().is_some()],
+        history_failing: [lacks_capacity, service.denial_spans().failure().is_some()],
         totals_fullness,
-        request_ids: id_figures(service),
+        request_ids: id_stats(service),
         redis_bytes: [stored.bytes, service.redis_bytes_max()],
         redis_requests: RedisLimiter::all().flat_map(of_project).collect(),
-        certificates: certificate_figures(vitals),
+        certificates: certificate_stats(vitals),
         connections_dropped: service.cells().sum(|worker| &worker.connections_dropped),
         notices: service.notices().counts(),
         reservations_open: reservations.open,
@@ -81,7 +81,7 @@ pub(super) fn figures(service: &Service, vitals: &Vitals) -> Figures {
         wall_offset_seconds: vitals.wall_offset_nanos() as f64 / 1e9,
         // Those of a cluster's node are among its figures.
         snapshots: (service.saves_snapshots() && cluster.is_none())
-            .then(|| snapshot_figures(service)),
+            .then(|| snapshot_stats(service)),
         cluster,
         process: Process::observe(),
     }
@@ -94,14 +94,14 @@ fn full_name(limit: &tollkeeper_policy::LimitInfo) -> String {
     }
 }
 
-fn id_figures(service: &Service) -> [u64; 4] {
-    let ids = service.state().id_figures(service.now().time);
+fn id_stats(service: &Service) -> [u64; 4] {
+    let ids = service.state().id_stats(service.now().time);
     [ids.ids, ids.bytes, ids.displaced, ids.lasted.map_or(0, |lasted| lasted.as_secs_ceil())]
 }
 
 /// Rules with the same name share one count, so each name is listed once.
-fn rule_figures(service: &Service, loaded: &LoadedPolicy) -> Vec<RuleFigures> {
-    let (mut figures, mut listed) = (Vec::new(), HashSet::new());
+fn rule_stats(service: &Service, loaded: &LoadedPolicy) -> Vec<RuleStats> {
+    let (mut stats, mut listed) = (Vec::new(), HashSet::new());
     let apis = loaded.policy.handles().iter().filter(|handle| handle.class().is_none());
     for (handle, rule) in
         apis.flat_map(|handle| handle.rules().iter().map(move |rule| (handle, rule)))
@@ -109,10 +109,10 @@ fn rule_figures(service: &Service, loaded: &LoadedPolicy) -> Vec<RuleFigures> {
         let (api, effect, title) = (handle.api(), rule.effect.name(), rule.title());
         if listed.insert((api, effect, title.clone())) {
             let checks = service.cells().sum(|worker| worker.rule(rule.number));
-            figures.push(RuleFigures { api: api.to_owned(), effect, rule: title, checks });
+            stats.push(RuleStats { api: api.to_owned(), effect, rule: title, checks });
         }
     }
-    figures
+    stats
 }
 
 /// Each attribute of each API that a limit may need, and how many requests were denied because it
@@ -128,8 +128,8 @@ pub(super) fn missing_attributes<'l>(
         .map(|(api, slot)| (api, slot, service.cells().sum(|worker| worker.rule(slot.number))))
 }
 
-fn local_figures(local: &LocalFigures) -> LocalAnswerFigures {
-    LocalAnswerFigures {
+fn local_stats(local: &LocalStats) -> LocalAnswerStats {
+    LocalAnswerStats {
         answers: [local.allowed, local.denied],
         charged: local.charged,
         uncharged: Uncharged::ALL.map(Uncharged::name).into_iter().zip(local.uncharged).collect(),
@@ -140,12 +140,12 @@ fn local_figures(local: &LocalFigures) -> LocalAnswerFigures {
     }
 }
 
-fn snapshot_figures(service: &Service) -> SnapshotFigures {
+fn snapshot_stats(service: &Service) -> SnapshotStats {
     let cells = &service.cells().snapshots;
     let load = |cell: &AtomicU64| cell.load(Ordering::Relaxed);
     let taken_at = Some(load(&cells.taken_at)).filter(|taken_at| *taken_at > 0);
     let age = taken_at.map(|at| service.now().utc - UtcTime::from_nanos(at));
-    SnapshotFigures {
+    SnapshotStats {
         written: load(&cells.written),
         failed: load(&cells.failed),
         age_seconds: age.map(|age| age.get() as f64 / 1e9),
@@ -155,10 +155,10 @@ fn snapshot_figures(service: &Service) -> SnapshotFigures {
     }
 }
 
-fn api_figures(service: &Service, number: usize, name: &str) -> ApiFigures {
+fn api_stats(service: &Service, number: usize, name: &str) -> ApiStats {
     let checks = |outcome| service.cells().checks(number, outcome);
     let unmatched = checks(OutcomeLabel::Unmatched);
-    ApiFigures {
+    ApiStats {
         api: name.to_owned(),
         allow: checks(OutcomeLabel::Allow) + unmatched,
         deny: checks(OutcomeLabel::Deny),
@@ -173,9 +173,9 @@ fn api_figures(service: &Service, number: usize, name: &str) -> ApiFigures {
     }
 }
 
-fn limit_figures(service: &Service, api: &str, limit: String, id: LimitId) -> LimitFigures {
+fn limit_stats(service: &Service, api: &str, limit: String, id: LimitId) -> LimitStats {
     let cells = service.cells();
-    LimitFigures {
+    LimitStats {
         api: api.to_owned(),
         limit,
         allow: cells.sum(|worker| &worker.limit(id.0).allow)
@@ -188,10 +188,10 @@ fn limit_figures(service: &Service, api: &str, limit: String, id: LimitId) -> Li
     }
 }
 
-fn protocol_figures(service: &Service, protocol: Protocol) -> ProtocolFigures {
+fn protocol_stats(service: &Service, protocol: Protocol) -> ProtocolStats {
     let cells = service.cells();
     let connections = service.connections(protocol);
-    ProtocolFigures {
+    ProtocolStats {
         protocol: protocol.name(),
         requests: cells.sum_of(protocol, |worker| &worker.requests)
             + cells.sum_of(protocol, |worker| &worker.probes),
@@ -209,7 +209,7 @@ fn protocol_figures(service: &Service, protocol: Protocol) -> ProtocolFigures {
 }
 
 /// The file of each certificate, and the second at which it expires.
-fn certificate_figures(vitals: &Vitals) -> Vec<(&'static str, u64)> {
+fn certificate_stats(vitals: &Vitals) -> Vec<(&'static str, u64)> {
     let certificates = vitals.certificates().into_iter();
     certificates.map(|(file, expires_at)| (file, expires_at.as_nanos() / SECOND)).collect()
 }

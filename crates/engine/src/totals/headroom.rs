@@ -6,7 +6,7 @@
 
 use alloc::collections::BTreeMap;
 
-use crate::allowance::{Allowance, TotalsRoom};
+use crate::allowance::{Allowance, TotalsHeadroom};
 
 use super::SavedTotals;
 
@@ -21,7 +21,7 @@ const STRANGERS_PERCENT: u64 = 80;
 
 /// The memory of one API's totals, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ApiRoom {
+pub struct ApiMemory {
     /// What they take.
     pub used: u64,
     /// What it is sure of.
@@ -30,27 +30,27 @@ pub struct ApiRoom {
     pub most: u64,
 }
 
-impl ApiRoom {
+impl ApiMemory {
     /// Up to so many bytes, strangers get totals. `memory` is how full the memory as a whole is.
-    pub fn for_strangers(&self, memory: TotalsRoom) -> u64 {
-        let room = if memory == TotalsRoom::Any { self.most } else { self.reserve };
-        room / 100 * STRANGERS_PERCENT
+    pub fn for_strangers(&self, memory: TotalsHeadroom) -> u64 {
+        let headroom = if memory == TotalsHeadroom::Any { self.most } else { self.reserve };
+        headroom / 100 * STRANGERS_PERCENT
     }
 
     /// Which totals it has room for.
-    pub fn left(&self, memory: TotalsRoom) -> TotalsRoom {
-        let for_known = if memory == TotalsRoom::None { self.reserve } else { self.most };
+    pub fn left(&self, memory: TotalsHeadroom) -> TotalsHeadroom {
+        let for_known = if memory == TotalsHeadroom::None { self.reserve } else { self.most };
         match self.used {
-            used if used < self.for_strangers(memory) => TotalsRoom::Any,
-            used if used < for_known => TotalsRoom::Known,
-            _ => TotalsRoom::None,
+            used if used < self.for_strangers(memory) => TotalsHeadroom::Any,
+            used if used < for_known => TotalsHeadroom::Known,
+            _ => TotalsHeadroom::None,
         }
     }
 }
 
 impl SavedTotals {
     /// The room of each API that keeps totals, by its name.
-    pub fn rooms(&self, allowance: &Allowance) -> BTreeMap<&str, ApiRoom> {
+    pub fn rooms(&self, allowance: &Allowance) -> BTreeMap<&str, ApiMemory> {
         let keeping = self.series.values().filter(|series| series.ended_at.is_none());
         let mut used: BTreeMap<&str, u64> = keeping.map(|series| (&*series.api, 0)).collect();
         let mut of_former_apis = 0;
@@ -61,15 +61,15 @@ impl SavedTotals {
         let all = allowance.part(TOTALS_PERCENT);
         let reserve = all / RESERVES_DIVISOR / used.len().max(1) as u64;
         let taken = of_former_apis + used.values().map(|used| reserve.max(*used)).sum::<u64>();
-        let room_of = |used: u64| {
+        let headroom_of = |used: u64| {
             let of_others = taken - reserve.max(used);
-            ApiRoom { used, reserve, most: all.saturating_sub(of_others).max(reserve) }
+            ApiMemory { used, reserve, most: all.saturating_sub(of_others).max(reserve) }
         };
-        used.into_iter().map(|(api, used)| (api, room_of(used))).collect()
+        used.into_iter().map(|(api, used)| (api, headroom_of(used))).collect()
     }
 }
 
 /// Whether every API is far from the end of its room, if all totals take so many bytes.
-pub fn has_room_everywhere(bytes: u64, allowance: &Allowance) -> bool {
-    allowance.totals == TotalsRoom::Any && bytes < allowance.part(TOTALS_PERCENT) / 3
+pub fn has_capacity_everywhere(bytes: u64, allowance: &Allowance) -> bool {
+    allowance.totals == TotalsHeadroom::Any && bytes < allowance.part(TOTALS_PERCENT) / 3
 }
