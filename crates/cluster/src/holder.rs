@@ -165,7 +165,8 @@ impl LocalHolder {
     /// Allows a check that was resolved by this version of the policy. `None`: it must use the log.
     pub fn allow(
         &self,
-        (charges, policy): (&[Charge], u64),
+        charges: &[Charge],
+        policy: u64,
         now: Now,
         readings: &mut Vec<Reading>,
     ) -> Option<Decision> {
@@ -176,7 +177,7 @@ impl LocalHolder {
         let latest = leased.latest_time(self.clocks.since_boot())?;
         let table = self.host.state().table();
         let decision =
-            leased.grant.admit(charges, (&mut journal, &table.pin()), now, latest, readings)?;
+            leased.grant.admit(charges, &mut journal, &table.pin(), now, latest, readings)?;
         let period = if journal.is_urgent() { REPORT_NANOS } else { LAZY_REPORT_NANOS };
         // Relaxed: the journal's lock orders this with the report that resets the period.
         if self.report_nanos.load(Ordering::Relaxed) > period
@@ -218,7 +219,8 @@ impl LocalHolder {
     /// is over. What this node has admitted on its counters goes to the log before it.
     pub fn perform(
         &self,
-        (group, policy): (&Group, u64),
+        group: &Group,
+        policy: u64,
         deadline_nanos: Option<u64>,
         recall: Option<Recall>,
     ) -> oneshot::Receiver<Answer> {
@@ -280,8 +282,8 @@ impl LocalHolder {
             match self.submit(HolderId(0), HolderStep::Recall).await {
                 Ok(Err(Undecided::Stale)) => {}
                 Ok(Ok(applied)) if let [Outcome::Waiting(recall)] = applied.outcomes.list[..] => {
-                    let nothing = (&Group::default(), self.host.policy_version());
-                    return drop(self.perform(nothing, None, Some(recall)).await);
+                    let policy = self.host.policy_version();
+                    return drop(self.perform(&Group::default(), policy, None, Some(recall)).await);
                 }
                 _ => return,
             }

@@ -51,7 +51,7 @@ pub(crate) fn snapshot(input: &[u8]) {
     let sessions: Vec<_> = contents.saved.sessions.iter().take(4).cloned().collect();
     state.restore(contents);
     let apply =
-        |command| state.apply_at((command, Operands::default()), now, &mut Details::default());
+        |command| state.apply_at(command, Operands::default(), now, &mut Details::default());
     for session in sessions {
         for sequence in [1, session.highest, session.highest.saturating_add(1), u64::MAX] {
             let id = Some(RequestId::Numbered { session: session.name, sequence });

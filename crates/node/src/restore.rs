@@ -191,7 +191,7 @@ fn set_again(set: &SetCounters, policy: &Policy, state: &State) -> bool {
         let command =
             Command::Amend { charges: charges.len() as u16, amend: Amend::Set(set.used), id };
         let operands = Operands { charges, ..Operands::default() };
-        state.apply_at((command, operands), set.now, &mut Details::default())
+        state.apply_at(command, operands, set.now, &mut Details::default())
     };
     // The request is marked as done by itself, because a session that was opened after the snapshot is
     // lost, and its counters must be set all the same.

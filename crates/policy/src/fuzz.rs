@@ -130,7 +130,7 @@ fn decide_charges(
 ) -> Option<Decision> {
     let command = Command::Check { charges: charges.len() as u16, id: None };
     let operands = Operands { charges, ..Operands::default() };
-    match state.apply_at((command, operands), now, details) {
+    match state.apply_at(command, operands, now, details) {
         Outcome::Decided(decision) => Some(decision),
         _ => None,
     }
@@ -222,7 +222,7 @@ impl<'a> World<'a> {
                     handle.render(
                         &resolved,
                         &limits,
-                        (request, &self.identities),
+                        crate::Requester { request, identities: &self.identities },
                         &decision,
                         &details.readings,
                         &mut rendered,

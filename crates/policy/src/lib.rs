@@ -111,7 +111,7 @@ pub use runtime::identities::{
 pub use runtime::limit::{Limit, UnfitValue};
 pub use runtime::name::{NAME_VALUE_BYTES_MAX, name_attributes, name_has};
 pub use runtime::overrides::{Override, Overrides};
-pub use runtime::render::Rendered;
+pub use runtime::render::{Rendered, Requester};
 pub use runtime::request::{Request, ValueProblem};
 pub use runtime::reserve::follow_up_amounts;
 pub use runtime::resolve::{Lack, RequestPart, ResolveError, Resolved, Scratch};

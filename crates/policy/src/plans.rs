@@ -113,8 +113,7 @@ impl Shop {
         let (command, details) =
             (Command::Check { charges: charges.len() as u16, id: None }, &mut Details::default());
         let operands = Operands { charges: &charges, ..Operands::default() };
-        let Outcome::Decided(decision) =
-            self.state.apply_at((command, operands), self.now, details)
+        let Outcome::Decided(decision) = self.state.apply_at(command, operands, self.now, details)
         else {
             panic!()
         };

@@ -29,7 +29,7 @@ impl Ahead {
 
     /// Whether a key of the store is about to be cleared.
     pub(super) fn clears(&self, key: (u8, &[u8])) -> bool {
-        self.clears.iter().any(|(_, database, prefix)| is_cleared((*database, prefix), key))
+        self.clears.iter().any(|(_, database, prefix)| is_cleared(*database, prefix, key.0, key.1))
     }
 
     /// The bytes that the store is about to gain.
@@ -43,7 +43,7 @@ impl Ahead {
 
     pub(super) fn clear(&mut self, link: u64, database: u8, prefix: &[u8]) {
         for (_, entry) in self.keys.values_mut() {
-            entry.take_if(|of| is_cleared((database, prefix), (of.database(), of.name())));
+            entry.take_if(|of| is_cleared(database, prefix, of.database(), of.name()));
         }
         self.clears.push((link, database, prefix.to_vec()));
     }

@@ -248,8 +248,9 @@ impl<'a> Draft<'a> {
     }
 
     fn is_visible(&self, entry: &StoreEntry) -> bool {
+        let (own_database, name) = id_of(entry);
         let clears =
-            |(database, prefix): &(u8, Vec<u8>)| is_cleared((*database, prefix), id_of(entry));
+            |(database, prefix): &(u8, Vec<u8>)| is_cleared(*database, prefix, own_database, name);
         entry.is_live(self.now.time) && !self.clears.iter().any(clears)
     }
 
@@ -386,7 +387,7 @@ impl<'a> Draft<'a> {
         });
         let Buffers { keys, names, .. } = &mut *self.buffers;
         for key in keys {
-            if is_cleared((database, prefix), (key.database, &names[key.name.clone()])) {
+            if is_cleared(database, prefix, key.database, &names[key.name.clone()]) {
                 (key.value, key.before, key.is_changed, key.splices) = (None, None, false, None);
             }
         }

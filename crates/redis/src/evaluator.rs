@@ -96,8 +96,10 @@ impl Evaluator {
     pub fn evaluate(
         &mut self,
         state: &State,
-        (request, bytes_max): (&[u8], u64),
-        (clock, effort): (&dyn Fn() -> Now, Effort),
+        request: &[u8],
+        bytes_max: u64,
+        clock: &dyn Fn() -> Now,
+        effort: Effort,
         out: &mut Vec<u8>,
     ) -> Option<u64> {
         let Some(chain) = &mut self.chain else {

@@ -205,7 +205,7 @@ impl Customers {
             charges.push(Plan::Total.charge((0, 0), 0, policy, now));
         }
         charges.iter_mut().for_each(|charge| charge.cost = cost);
-        let Some(decision) = up.running.holder.allow((&charges, policy), now, &mut readings) else {
+        let Some(decision) = up.running.holder.allow(&charges, policy, now, &mut readings) else {
             let commands = vec![Command::Check { charges: charges.len() as u16, id: None }];
             return self.send(
                 world,
@@ -354,5 +354,5 @@ fn submit(
     policy: u64,
     recall: Option<Recall>,
 ) -> Answer {
-    world.up(node).running.holder.perform((group, policy), None, recall)
+    world.up(node).running.holder.perform(group, policy, None, recall)
 }

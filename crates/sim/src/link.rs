@@ -54,7 +54,7 @@ impl Consensus for Link {
         within: Option<u64>,
         recall: Option<Recall>,
     ) -> GroupReply {
-        let reply = self.running().holder.perform((group, self.number(policy)), within, recall);
+        let reply = self.running().holder.perform(group, self.number(policy), within, recall);
         let (group, oracle, (sender, receiver)) =
             (group.clone(), self.oracle.clone(), oneshot::channel());
         tokio::spawn(async move {
@@ -74,7 +74,7 @@ impl Consensus for Link {
         now: Now,
         readings: &mut Vec<Reading>,
     ) -> Option<Decision> {
-        self.running().holder.allow((charges, self.number(policy)), now, readings)
+        self.running().holder.allow(charges, self.number(policy), now, readings)
     }
 
     fn perform_without_reply(&self, group: &Group, policy: u64) {

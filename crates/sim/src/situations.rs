@@ -305,7 +305,7 @@ fn a_holder_that_is_cut_off_answers_from_memory_only_during_its_lease() {
         cluster.run(ticks);
         let (running, charges) = (&cluster.up(0).running, [charge(Plan::Total, 0, 1)]);
         let now = running.proposals.applied().now;
-        running.holder.allow((&charges, FIRST_POLICY), now, &mut Vec::new()).is_some()
+        running.holder.allow(&charges, FIRST_POLICY, now, &mut Vec::new()).is_some()
     };
     let links = [(0, 1), (1, 0), (0, 2), (2, 0)];
     links.iter().for_each(|&(from, to)| cluster.network.cut(from, to));

@@ -431,7 +431,7 @@ impl World {
             let (policy, now) = (up.host.policy_version(), up.now().unwrap());
             let share = plans::shares(policy).into_iter().find(|it| it.limit == Plan::Total.id());
             let charge = Plan::Total.charge((0, 0), share.unwrap().units, policy, now);
-            if up.running.holder.allow((&[charge], policy), now, &mut Vec::new()).is_none() {
+            if up.running.holder.allow(&[charge], policy, now, &mut Vec::new()).is_none() {
                 return Err("a holder has units pending that the log has long had".to_owned());
             }
         }

@@ -76,7 +76,7 @@ impl Counters {
 
     fn apply(&mut self, command: Command, charges: &[Charge]) -> Result<Outcome, ReplayError> {
         let operands = Operands { charges, ..Operands::default() };
-        match self.state.apply_at((command, operands), self.now(), &mut self.details) {
+        match self.state.apply_at(command, operands, self.now(), &mut self.details) {
             Outcome::Refused(refusal) => Err(ReplayError::Refused(refusal)),
             outcome => Ok(outcome),
         }

@@ -126,7 +126,7 @@ fn evaluate(
             return Some(0);
         }
     };
-    let steps = evaluator.evaluate(state, (&group.calls, bytes_max), (now, effort), &mut record)?;
+    let steps = evaluator.evaluate(state, &group.calls, bytes_max, now, effort, &mut record)?;
     set_command(proposed, Command::Effects { bytes: record.len() as u32 }, record);
     Some(steps)
 }

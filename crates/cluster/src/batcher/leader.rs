@@ -334,7 +334,7 @@ fn refuse_without_capacity(
             let headroom = table.capacity_for(charge.limit, 1).err()?;
             (!pinned.has_counter(charge)).then_some(headroom)
         });
-        match refusal.map_or_else(|| headroom.admit((command, operands), &pinned, now), Err) {
+        match refusal.map_or_else(|| headroom.admit(command, operands, &pinned, now), Err) {
             Ok(more) => demand += more,
             Err(refusal) => proposed.refused.push((place as u32, refusal)),
         }

@@ -90,7 +90,7 @@ fn apply(
         None => Command::Check { charges: count, id },
         Some(_) => Command::Reservation { charges: count, id },
     };
-    (state.apply_at((command, Operands { charges, step, calls: &[] }), now, &mut details), details)
+    (state.apply_at(command, Operands { charges, step, calls: &[] }, now, &mut details), details)
 }
 
 fn passes(state: &State, charges: &[Charge], now: Now) -> bool {
@@ -114,8 +114,9 @@ impl Run {
     fn new(links: Vec<Vec<Quota>>, beside: Quota) -> Self {
         let states = [(); 2].map(|()| State::new(99, &Seed::new([7; 16])));
         let now = Now::new(Timestamp::from_nanos(1), UtcTime::from_nanos(1));
-        let open = (Command::Open { owner: 1 }, Operands::default());
-        let Outcome::Opened(session) = states[0].apply_at(open, now, &mut Details::default())
+        let open = Command::Open { owner: 1 };
+        let Outcome::Opened(session) =
+            states[0].apply_at(open, Operands::default(), now, &mut Details::default())
         else {
             panic!()
         };

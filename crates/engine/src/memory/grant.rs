@@ -58,7 +58,8 @@ impl Grant {
     pub fn admit(
         &self,
         charges: &[Charge],
-        (journal, pinned): (&mut Journal<'_>, &Pinned<'_>),
+        journal: &mut Journal<'_>,
+        pinned: &Pinned<'_>,
         now: Now,
         latest: Timestamp,
         readings: &mut Vec<Reading>,

@@ -64,7 +64,8 @@ impl Cluster {
         self.state.expire(&mut Stamp::at(at(millis)));
         self.details = Details::default();
         self.state.apply_at(
-            (command, Operands { charges, ..Operands::default() }),
+            command,
+            Operands { charges, ..Operands::default() },
             at(millis),
             &mut self.details,
         )
@@ -125,7 +126,8 @@ impl Cluster {
         let (mut journal, table) = (pending.journal(0), self.state.table());
         grant.admit(
             &[self.charge(1, cost)],
-            (&mut journal, &table.pin()),
+            &mut journal,
+            &table.pin(),
             now,
             latest.time,
             &mut Vec::new(),

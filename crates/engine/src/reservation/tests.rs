@@ -75,7 +75,7 @@ impl Node {
         let charges = [charge(1 << 60, quota), charge(1 << 62, Quota::level(1 << 40).unwrap())];
         let (state, open) =
             (State::new(100, &SEED), (Command::Open { owner: 0 }, Operands::default()));
-        let opened = state.apply_at(open, Now::default(), &mut Details::default());
+        let opened = state.apply_at(open.0, open.1, Now::default(), &mut Details::default());
         let Outcome::Opened(session) = opened else { panic!("{opened:?}") };
         Self { state, session, charges, unsettled, second: 0 }
     }

@@ -309,7 +309,8 @@ impl<'s> Headroom<'s> {
     /// There is no memory for it. Nothing is counted then.
     pub fn admit(
         &mut self,
-        (command, Operands { charges, step, .. }): (Command, Operands<'_>),
+        command: Command,
+        Operands { charges, step, .. }: Operands<'_>,
         pinned: &Pinned<'_>,
         now: Now,
     ) -> Result<Demand, Refusal> {

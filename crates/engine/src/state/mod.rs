@@ -270,22 +270,22 @@ impl State {
     #[inline(always)]
     pub fn apply<F: FnMut() -> Now>(
         &self,
-        command: (Command, Operands<'_>),
+        command: Command,
+        operands: Operands<'_>,
         pinned: &Pinned<'_>,
         stamp: &mut Stamp<F>,
         details: &mut Details,
     ) -> Outcome {
-        if self.holders.is_concerned(&command) {
-            let (kind, operands) = command;
+        if self.holders.is_concerned(&(command, operands)) {
             return self.apply_beside_holders(
-                kind,
+                command,
                 operands,
                 pinned,
                 &mut || stamp.renew(),
                 details,
             );
         }
-        self.apply_directly(command, pinned, stamp, details)
+        self.apply_directly((command, operands), pinned, stamp, details)
     }
 
     /// Applies a command without regard to what nodes answer from memory.
@@ -455,11 +455,12 @@ impl State {
     /// Applies a single command at a given time.
     pub fn apply_at(
         &self,
-        command: (Command, Operands<'_>),
+        command: Command,
+        operands: Operands<'_>,
         now: Now,
         details: &mut Details,
     ) -> Outcome {
-        self.apply(command, &self.table().pin(), &mut Stamp::at(now), details)
+        self.apply(command, operands, &self.table().pin(), &mut Stamp::at(now), details)
     }
 
     /// Applies all commands of a group at one time. `refused` returns why the leader has refused a
@@ -498,7 +499,7 @@ impl State {
                 outcomes.iter_mut().for_each(|all| all.push(Outcome::Refused(refusal), &[]));
                 continue;
             }
-            let outcome = self.apply(command, &pinned, stamp, details);
+            let outcome = self.apply(command.0, command.1, &pinned, stamp, details);
             details.allowance.is_for_account &= matches!(command.0, Command::Notes { .. });
             outcomes.iter_mut().for_each(|all| all.push_applied(outcome, details));
         }

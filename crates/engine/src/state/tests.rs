@@ -21,16 +21,16 @@ fn set_key(state: &State, name: &[u8]) {
     Call { program: Program::Set, project: 0, names, numbers }.encode(&mut calls);
     let command = Command::Call { bytes: calls.len() as u32, bytes_max: u64::MAX };
     let operands = Operands { calls: &calls, ..Operands::default() };
-    let outcome = state.apply_at((command, operands), at(0), &mut Details::default());
+    let outcome = state.apply_at(command, operands, at(0), &mut Details::default());
     assert!(matches!(outcome, Outcome::Called(_)));
 }
 
 fn has_capacity(state: &State, key: u64, limit: u16) -> bool {
     let key = Key::from_words([key << 56; 2]);
     let charges = &[Charge::new(key, Quota::level(9).unwrap(), 1, LimitId(limit))];
-    let command =
-        (Command::Check { charges: 1, id: None }, Operands { charges, ..Operands::default() });
-    matches!(state.apply_at(command, at(0), &mut Details::default()), Outcome::Decided(_))
+    let command = Command::Check { charges: 1, id: None };
+    let operands = Operands { charges, ..Operands::default() };
+    matches!(state.apply_at(command, operands, at(0), &mut Details::default()), Outcome::Decided(_))
 }
 
 #[test]

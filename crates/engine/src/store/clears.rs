@@ -18,7 +18,7 @@ use super::entry::StoreEntry;
 pub(super) const CLEARS_MAX: usize = 256;
 
 /// Whether the clear of a database and a prefix deletes the key of a database and a name.
-pub fn is_cleared((cleared, prefix): (u8, &[u8]), (database, name): (u8, &[u8])) -> bool {
+pub fn is_cleared(cleared: u8, prefix: &[u8], database: u8, name: &[u8]) -> bool {
     (cleared == database || cleared == ALL_DATABASES && database < DATABASES)
         && name.starts_with(prefix)
 }
@@ -37,7 +37,7 @@ struct Clear {
 impl Clear {
     fn covers(&self, entry: &StoreEntry) -> bool {
         self.id.is_after(entry.survived)
-            && is_cleared((self.database, &self.prefix), (entry.database(), entry.name()))
+            && is_cleared(self.database, &self.prefix, entry.database(), entry.name())
     }
 }
 

@@ -489,7 +489,7 @@ impl Store {
             self.clear_next_page();
         }
         for (number, size) in (0..).zip(self.sizes.databases.iter_mut()) {
-            if is_cleared((database, prefix), (number, b"")) {
+            if is_cleared(database, prefix, number, b"") {
                 *size = Size::default();
             }
         }

@@ -33,7 +33,7 @@ fn charge(key: usize, (rate, burst, delay): Numbers, cost: u64, can_wait: bool) 
 
 fn apply(state: &State, command: Command, charges: &[Charge], nanos: u64) -> Outcome {
     let operands = Operands { charges, ..Operands::default() };
-    state.apply_at((command, operands), at(nanos), &mut Details::default())
+    state.apply_at(command, operands, at(nanos), &mut Details::default())
 }
 
 fn check(state: &State, charges: &[Charge], nanos: u64, id: Option<RequestId>) -> Decision {

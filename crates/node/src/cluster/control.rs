@@ -67,7 +67,7 @@ impl Consensus for ClusterLink {
         deadline_nanos: Option<u64>,
         recall: Option<Recall>,
     ) -> GroupReply {
-        self.node.holder.perform((group, policy), deadline_nanos, recall)
+        self.node.holder.perform(group, policy, deadline_nanos, recall)
     }
 
     fn allow(
@@ -77,7 +77,7 @@ impl Consensus for ClusterLink {
         now: Now,
         readings: &mut Vec<Reading>,
     ) -> Option<Decision> {
-        self.node.holder.allow((charges, policy), now, readings)
+        self.node.holder.allow(charges, policy, now, readings)
     }
 
     fn prefetch(&self, charges: &[Charge], pinned: &Pinned<'_>) {

@@ -203,8 +203,10 @@ impl Handle {
     #[inline(always)]
     pub fn resolve_plain<'v>(
         &self,
-        (value, costs): (impl Fn(u16) -> Option<&'v [u8]>, &[u64]),
-        (calendar, scratch): (UtcTime, &mut Scratch),
+        value: impl Fn(u16) -> Option<&'v [u8]>,
+        costs: &[u64],
+        calendar: UtcTime,
+        scratch: &mut Scratch,
         charges: &mut Vec<Charge>,
         limits: &mut Vec<u16>,
     ) -> Option<()> {

@@ -72,6 +72,15 @@ impl Rendered {
     }
 }
 
+/// The request that a reply is for, and the records that say whose it is.
+#[derive(Clone, Copy)]
+pub struct Requester<'a> {
+    /// Its attributes may be shown in the reply.
+    pub request: &'a Request<'a>,
+    /// They give the account and the tier.
+    pub identities: &'a Identities,
+}
+
 impl Handle {
     /// The names and values of the headers that a reply has, without its content type.
     pub fn headers<'a>(&'a self, of: &'a Rendered) -> impl Iterator<Item = (&'a str, &'a str)> {
@@ -85,7 +94,7 @@ impl Handle {
         &self,
         resolved: &Resolved,
         limits: &[u16],
-        (request, identities): (&Request<'_>, &Identities),
+        Requester { request, identities }: Requester<'_>,
         decision: &Decision,
         readings: &[Reading],
         out: &mut Rendered,
@@ -443,7 +452,7 @@ always.From = '{from.name}.{from.remaining}'
                     handle.resolve(&request, &context, scratch, &mut charges, &mut limits).unwrap();
                 let mut stamp = Stamp::new(|| now);
                 let decision = table.pin().check(&charges, &mut stamp, &mut readings).unwrap();
-                handle.render(&resolved, &limits, (&request, &Identities::default()), &decision, &readings, &mut rendered);
+                handle.render(&resolved, &limits, Requester { request: &request, identities: &Identities::default() }, &decision, &readings, &mut rendered);
                 let shown: Vec<Option<&str>> = rendered.headers().take(2).collect();
                 prop_assert!(shown[0].is_some());
                 prop_assert_eq!(shown[0], shown[1]);

@@ -32,7 +32,7 @@ impl NamedReservations {
         self.receipts.remove(name);
         let command = Command::Reservation { charges: charges.len() as u16, id: None };
         let operands = Operands { charges, step: Some(step), calls: &[] };
-        match (state.apply_at((command, operands), now, details), details.receipt.take()) {
+        match (state.apply_at(command, operands, now, details), details.receipt.take()) {
             (Outcome::Refused(refusal), _) => Err(format!("no decision: {refusal}")),
             (_, Some(Receipt { state: ReservationState::Unknown, .. })) => {
                 Err(format!("{name} has ended"))

@@ -15,9 +15,8 @@ use tollkeeper_engine::turn::MaxDelay;
 use crate::compiled::Policy;
 use crate::runtime::charge::Context;
 use crate::runtime::handle::Handle;
-use crate::runtime::identities::Identities;
 use crate::runtime::limit::without_window;
-use crate::runtime::render::Rendered;
+use crate::runtime::render::{Rendered, Requester};
 use crate::runtime::request::Request;
 use crate::runtime::resolve::{ResolveError, Resolved, Scratch};
 use crate::text::words::RuleEffect;
@@ -114,7 +113,7 @@ impl StepContext<'_> {
             amend,
             id,
         });
-        match self.state.apply_at((command, operands), self.now, details) {
+        match self.state.apply_at(command, operands, self.now, details) {
             Outcome::Refused(refusal) => Err(refusal.to_string()),
             outcome => Ok(outcome),
         }
@@ -161,8 +160,8 @@ impl Run<'_> {
             }
             StepAction::Release(name) => {
                 let released = self.permits.get(name).map(|permit| {
-                    let command = (Command::Release(*permit), Operands::default());
-                    self.state.apply_at(command, now, &mut Details::default())
+                    let command = Command::Release(*permit);
+                    self.state.apply_at(command, Operands::default(), now, &mut Details::default())
                 });
                 if released.is_none_or(|outcome| outcome == Outcome::Released(0)) {
                     compare.differs("permit", "nothing held".to_owned(), "a permit".to_owned());
@@ -223,7 +222,11 @@ impl Run<'_> {
                 }
             }
             if time == step.times {
-                self.buffers.render(self.handle, (request, &test.identities), &sent);
+                self.buffers.render(
+                    self.handle,
+                    Requester { request, identities: &test.identities },
+                    &sent,
+                );
                 compare.granted(self.handle, &self.reservations);
                 compare.answer(self.handle, &self.buffers.rendered);
                 if let Some(expected) = step.delay {
@@ -384,17 +387,14 @@ impl Buffers {
         self.details.readings.get(place).map(Reading::remaining)
     }
 
-    fn render(
-        &mut self,
-        handle: &Handle,
-        request: (&Request<'_>, &Identities),
-        sent: &SentRequest,
-    ) {
+    fn render(&mut self, handle: &Handle, requester: Requester<'_>, sent: &SentRequest) {
         let SentRequest { resolved, decision } = sent;
         let Self { limits, details: Details { readings, .. }, rendered, .. } = self;
         match resolved {
-            Ok(resolved) => handle.render(resolved, limits, request, decision, readings, rendered),
-            Err(_) => handle.render_misfit(request.0, request.1, rendered),
+            Ok(resolved) => {
+                handle.render(resolved, limits, requester, decision, readings, rendered)
+            }
+            Err(_) => handle.render_misfit(requester.request, requester.identities, rendered),
         }
     }
 }

@@ -54,7 +54,7 @@ impl Service {
         }
         let (table, details) = (self.state.table(), &mut Details::default());
         for command in commands {
-            self.state.apply((command, Operands::default()), &table.pin(), stamp, details);
+            self.state.apply(command, Operands::default(), &table.pin(), stamp, details);
         }
     }
 }

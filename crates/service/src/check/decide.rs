@@ -227,7 +227,7 @@ impl Decider {
                 ) {
                     self.details.allowance.is_for_account = true;
                 }
-                state.apply(command, view.pinned, stamp, &mut self.details)
+                state.apply(command.0, command.1, view.pinned, stamp, &mut self.details)
             }
         };
         requests.outcomes.push_applied(outcome, &mut self.details);
@@ -256,7 +256,7 @@ impl Decider {
         let command @ (_, operands) = (requests.command(index), requests.operands(index));
         self.service.reset_private(operands.charges);
         self.gate.admit(state, command, view.pinned, stamp.now())?;
-        let outcome = state.apply(command, view.pinned, stamp, &mut self.details);
+        let outcome = state.apply(command.0, command.1, view.pinned, stamp, &mut self.details);
         if let (group::Outcome::Amended(_), Some(mut lock)) = (outcome, lock) {
             let policy = &view.loaded.policy;
             let counters =

@@ -105,13 +105,17 @@ impl Decider {
         &mut self,
         checks: &mut DirectChecks,
         handle: &Handle,
-        request: (impl Fn(u16) -> Option<&'v [u8]>, &[u64]),
+        value: impl Fn(u16) -> Option<&'v [u8]>,
+        costs: &[u64],
         now: Now,
     ) -> Option<DirectCheck> {
-        let calendar = (now.calendar(), &mut self.scratch);
+        let calendar = now.calendar();
+        let scratch = &mut self.scratch;
         checks.add(
             #[inline(always)]
-            |charges, limits| handle.resolve_plain(request, calendar, charges, limits),
+            |charges, limits| {
+                handle.resolve_plain(value, costs, calendar, scratch, charges, limits)
+            },
         )
     }
 

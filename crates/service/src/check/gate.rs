@@ -64,7 +64,7 @@ impl Gate {
         }
         let mut headroom = state.headroom(pinned.table());
         self.allowance = headroom.allowance();
-        match headroom.admit(command, pinned, now) {
+        match headroom.admit(command.0, command.1, pinned, now) {
             Err(refusal) if !is_done() => Err(Problem::Refused(refusal)),
             _ => Ok(()),
         }

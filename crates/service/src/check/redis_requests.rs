@@ -138,9 +138,10 @@ impl Service {
         request: &mut StoreRequest,
         how: (&dyn Fn() -> Now, Effort),
     ) -> Option<ClearId> {
-        let units = (&request.units[request.answered..], self.redis_bytes_max());
+        let units = &request.units[request.answered..];
+        let bytes_max = self.redis_bytes_max();
         let mut evaluator = lock(&self.redis.evaluator);
-        evaluator.evaluate(&self.state, units, how, &mut request.answer)?;
+        evaluator.evaluate(&self.state, units, bytes_max, how.0, how.1, &mut request.answer)?;
         Some(self.state.store().last_clear())
     }
 

@@ -89,7 +89,7 @@ impl Shop {
         step: Option<&Step>,
     ) -> Outcome {
         let operands = Operands { charges, step, ..Operands::default() };
-        self.state.apply_at((command, operands), self.now, &mut self.details)
+        self.state.apply_at(command, operands, self.now, &mut self.details)
     }
 
     /// Decides a check, and compares that with a peek before it.

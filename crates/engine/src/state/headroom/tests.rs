@@ -36,11 +36,11 @@ fn sliding(key: u64, units: u64, cost: u64) -> Charge {
 }
 
 /// Admits and applies a command. `None`: it is refused.
-fn perform(state: &State, command: (Command, Operands<'_>)) -> Option<Outcome> {
+fn perform(state: &State, (command, operands): (Command, Operands<'_>)) -> Option<Outcome> {
     let table = state.table();
     table.await_freed_arrays();
-    state.headroom(&table).admit(command, &table.pin(), now()).ok()?;
-    Some(state.apply_at(command, now(), &mut Details::default()))
+    state.headroom(&table).admit(command, operands, &table.pin(), now()).ok()?;
+    Some(state.apply_at(command, operands, now(), &mut Details::default()))
 }
 
 fn verdict(outcome: Option<Outcome>) -> Option<Verdict> {
@@ -70,7 +70,7 @@ fn set(state: &State, key: u64) -> bool {
     let bytes_max = state.headroom(&state.table()).store_bytes_max();
     let operands = Operands { calls: &calls, ..Operands::default() };
     let command = Command::Call { bytes: calls.len() as u32, bytes_max };
-    state.apply_at((command, operands), now(), &mut details);
+    state.apply_at(command, operands, now(), &mut details);
     details.called[0].reply.is_ok()
 }
 

@@ -61,7 +61,7 @@ impl Node {
 
     fn apply(&self, command: Command, cost: u64) {
         let operands = Operands { charges: &self.charges(cost), ..Operands::default() };
-        self.state.apply_at((command, operands), self.now, &mut Details::default());
+        self.state.apply_at(command, operands, self.now, &mut Details::default());
     }
 
     fn charge(&self, cost: u64) -> Timestamp {

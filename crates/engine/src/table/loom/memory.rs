@@ -45,7 +45,7 @@ impl Replica {
         Self { table, margins: Arc::new(ledger.margins(Some(Bound::WIDEST))), ledger }
     }
 
-    fn perform(&mut self, (holder, number): (u64, u64), step: HolderStep, charges: &[Charge]) {
+    fn perform(&mut self, holder: u64, number: u64, step: HolderStep, charges: &[Charge]) {
         let (command, pinned) = ((HolderId(holder), number, step), self.table.pin());
         if let StepOutcome::Changed =
             self.ledger.perform(command, charges, (&self.margins, &pinned), moment(1))
@@ -60,7 +60,7 @@ impl Replica {
         for (number, step) in
             (1..).zip([join, HolderStep::Hold(SHARE), HolderStep::Report { seen: 0 }])
         {
-            self.perform((node, number), step, &[]);
+            self.perform(node, number, step, &[]);
         }
         let (margins, shares) = (Arc::clone(&self.margins), [SHARE].into());
         let grant = Grant { applied: moment(1), margins, shares, window_end: Nanos::ZERO };
@@ -69,7 +69,7 @@ impl Replica {
 
     /// Applies the first report of the first holder after its joining.
     fn apply_report(&mut self, holder: &Holder, seen: u64, admitted: &Admitted) {
-        self.perform((1, 4), HolderStep::Report { seen }, &admitted.charges);
+        self.perform(1, 4, HolderStep::Report { seen }, &admitted.charges);
         holder.pending.free(admitted);
     }
 
@@ -85,8 +85,10 @@ impl Replica {
 impl Holder {
     fn admits(&self, thread: usize) -> bool {
         let mut journal = self.pending.journal(thread);
-        let place = (&mut journal, &self.table.pin());
-        self.grant.admit(&[units(1)], place, moment(1), moment(1).time, &mut Vec::new()).is_some()
+        let pinned = self.table.pin();
+        self.grant
+            .admit(&[units(1)], &mut journal, &pinned, moment(1), moment(1).time, &mut Vec::new())
+            .is_some()
     }
 
     fn admits_on_other_thread(&self) -> thread::JoinHandle<bool> {

@@ -174,10 +174,10 @@ impl<'w, F: FnMut() -> Now> Context<'w, F> {
         if self.stores_requests {
             return None;
         }
-        let request = (move |slot| values.value(usize::from(slot)), costs);
+        let value = move |slot| values.value(usize::from(slot));
         if !is_overridden
             && let Some(check) =
-                self.decider.resolve_plain(checks, handle, request, self.stamp.now())
+                self.decider.resolve_plain(checks, handle, value, costs, self.stamp.now())
         {
             return Some(check);
         }

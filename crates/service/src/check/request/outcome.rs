@@ -10,7 +10,7 @@ use tollkeeper_engine::permit::PermitId;
 use tollkeeper_engine::quota::QuotaError;
 use tollkeeper_engine::reservation::Receipt;
 use tollkeeper_engine::time::{Nanos, Now};
-use tollkeeper_policy::{Rendered, Request, Resolved, RuleEffect, WhenUnavailable};
+use tollkeeper_policy::{Rendered, Request, Requester, Resolved, RuleEffect, WhenUnavailable};
 
 use crate::operator::change_queue::NotSaved;
 use crate::{LoadedPolicy, Problem};
@@ -287,7 +287,7 @@ impl Requests {
                     handle.render(
                         resolved,
                         limits,
-                        (request, &loaded.identities),
+                        Requester { request, identities: &loaded.identities },
                         decision,
                         readings,
                         out,

@@ -63,7 +63,7 @@ impl Node {
         let apply = |command, charges: &[Charge]| {
             let (table, operands) = (state.table(), Operands { charges, ..Operands::default() });
             let (stamp, details) = (&mut Stamp::at(moment()), &mut Details::default());
-            state.apply((command, operands), &table.pin(), stamp, details);
+            state.apply(command, operands, &table.pin(), stamp, details);
         };
         for limit in [SHARED, EXACT] {
             let all = Charge { cost: 100, ..charge(limit, "spent") };
