@@ -409,7 +409,8 @@ impl<'a> Sparse<'a> {
     /// longer than `max`. This is for the fast path: its only state is the position in `bytes`.
     #[inline(always)]
     pub(crate) fn whole(presence: u64, bytes: &'a [u8], max: usize) -> Option<Self> {
-        let (mut left, mut rest) = (presence, bytes);
+        let mut left = presence;
+        let mut rest = bytes;
         while left != 0 {
             left &= left - 1;
             let (length, behind) = rest.split_first_chunk()?;

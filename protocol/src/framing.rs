@@ -55,7 +55,8 @@ impl<'a> Message<'a> {
         let op = Op(reader.u16("item op")?);
         let flags = Flags(reader.u16("item flags")?);
         let Some(rest) = length.checked_sub(ITEM_HEADER_BYTES) else {
-            let (min, max) = (ITEM_HEADER_BYTES as u64, u64::from(u32::MAX));
+            let min = ITEM_HEADER_BYTES as u64;
+            let max = u64::from(u32::MAX);
             let code = crate::status::Code::BadFrame;
             return Err(at.out_of_range(code, "item length", length as u64, min, max));
         };
@@ -79,7 +80,8 @@ impl<'a> Message<'a> {
         // In an item, the flags end the header. In a frame, the call id follows them.
         let back = if self.offset as usize == HEADER_BYTES { 10 } else { 2 };
         let offset = self.offset.saturating_sub(back);
-        let (found, max) = (u64::from(self.flags.0), u64::from(allowed.0));
+        let found = u64::from(self.flags.0);
+        let max = u64::from(allowed.0);
         let code = crate::status::Code::UnsupportedFlag;
         DecodeError { code, field: "flags", offset, found, min: 0, max }
     }

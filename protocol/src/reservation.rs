@@ -179,7 +179,8 @@ pub struct Total<'a> {
 
 impl<'a> Element<'a> for Total<'a> {
     fn read(reader: &mut Reader<'a>) -> Result<Self, DecodeError> {
-        let (amount, at_least) = (read_cost(reader, "amount")?, read_cost(reader, "at least")?);
+        let amount = read_cost(reader, "amount")?;
+        let at_least = read_cost(reader, "at least")?;
         Ok(Self { amount, at_least, meter: reader.name("meter")? })
     }
 
@@ -234,7 +235,8 @@ impl<'a> FollowUpAnswer<'a> {
         let Some(state) = ReservationState::from_wire(state) else {
             return Err(at.unknown("state", u64::from(state)));
         };
-        let (provenance, expires_nanos) = (Provenance::read(reader)?, reader.u64("expires")?);
+        let provenance = Provenance::read(reader)?;
+        let expires_nanos = reader.u64("expires")?;
         Ok(Self { state, provenance, expires_nanos, granted: read_amounts(reader)? })
     }
 

@@ -157,7 +157,8 @@ impl Backup {
         let verified = VerifiedSnapshot::verify(MappedFile::open(unfinished)?);
         let damaged = |damage| io::Error::other(format!("it arrived damaged: {damage}"));
         let verified = verified.map_err(damaged)?;
-        let (limits, totals) = (verified.limits().map_err(damaged)?, verified.outline().totals);
+        let limits = verified.limits().map_err(damaged)?;
+        let totals = verified.outline().totals;
         fs::rename(unfinished, &self.backup)?;
         let parent = self.backup.parent().filter(|parent| !parent.as_os_str().is_empty());
         File::open(parent.unwrap_or(Path::new(".")))?.sync_all()?;

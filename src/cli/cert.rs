@@ -204,7 +204,8 @@ impl NodeArgs {
 
     fn make(&self) -> Result<String, String> {
         self.check()?;
-        let (mut made, mut text) = (Vec::new(), String::new());
+        let mut made = Vec::new();
+        let mut text = String::new();
         for server in &self.servers {
             let ServerHosts { node, hosts } = server;
             let authority = self.authority.read()?;
@@ -269,7 +270,8 @@ impl Authority {
                 format!("cannot read {}: {why}; `tollkeeper cert ca` makes a CA", path.display())
             })
         };
-        let (key, certificate) = (read(CA_KEY)?, read(CA)?);
+        let key = read(CA_KEY)?;
+        let certificate = read(CA)?;
         let ca = Credentials::read(directory).map_err(|why| why.to_string())?.ca;
         Ok(LoadedAuthority { ca: ca.iter().map(|ca| ca.to_vec()).collect(), certificate, key })
     }

@@ -257,7 +257,8 @@ impl ClusterCommand {
             ClusterAction::Snapshot(ask) => {
                 let answer = ask.post_within("/v1/cluster/snapshot", &json!({}), TIME_MAX);
                 ask.show(answer, |it: Compacted| {
-                    let (before, after) = (size(it.log_bytes_before), size(it.log_bytes));
+                    let before = size(it.log_bytes_before);
+                    let after = size(it.log_bytes);
                     format!("took a snapshot; the log had {before}, and now has {after}")
                 })
             }
@@ -317,7 +318,8 @@ fn as_text(status: &ClusterStatus, admin: &str) -> String {
         let hash = of.state_hash.zip(of.state_hash_at).map(|(hash, at)| format!("{hash} at {at}"));
         let hash = dash(hash) + if of.reachable { "" } else { "  unreachable" };
         let clock = dash(of.clock_offset_ms.map(|ms| format!("{ms:.1}")));
-        let (applied, lag) = (dash(of.applied), dash(of.lag));
+        let applied = dash(of.applied);
+        let lag = dash(of.lag);
         let shares = if of.holds_shares { "yes" } else { "no" }.to_owned();
         rows.push([of.node.to_string(), of.role, of.peer, applied, lag, clock, shares, hash]);
     }

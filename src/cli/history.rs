@@ -169,8 +169,8 @@ impl ListArgs {
     }
 
     fn shadow(&self, query: HistoryQuery) -> Result<u8, ListError> {
-        let (mut limits, mut columns) =
-            (BTreeMap::<String, BTreeMap<String, ShadowSum>>::new(), Vec::new());
+        let mut limits = BTreeMap::<String, BTreeMap<String, ShadowSum>>::new();
+        let mut columns = Vec::new();
         let code = self.walk(HistoryQuery { shadow: true, ..query }, |attributes, rows| {
             columns = attributes.to_vec();
             for DenialRow { key, hash, name, first, last, count, .. } in rows {

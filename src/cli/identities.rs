@@ -111,7 +111,8 @@ impl IdentityCommand {
 impl IdentityArgs {
     /// The request, and for `put` the pairs after its first one.
     fn body(&self, with_tier: bool) -> Result<(NamedIdentity, Vec<Attribute>), String> {
-        let (mut body, mut more) = (NamedIdentity::default(), Vec::new());
+        let mut body = NamedIdentity::default();
+        let mut more = Vec::new();
         let mut words = self.words.as_slice();
         if let [api, rest @ ..] = words
             && !api.contains('=')
@@ -153,7 +154,8 @@ impl IdentityArgs {
                 Some(_) => format!("; the account was {}", before.account),
                 None => format!("; the tier was {}", before.tier.unwrap_or_default()),
             });
-            let (was, note) = (was.unwrap_or_default(), note.map(|note| format!("; {note}")));
+            let was = was.unwrap_or_default();
+            let note = note.map(|note| format!("; {note}"));
             format!("recorded in {}{was}{}", api.unwrap_or_default(), note.unwrap_or_default())
         }))
     }

@@ -56,7 +56,9 @@ impl ImportEnvoy {
         let (warnings, remarks): (Vec<_>, Vec<_>) =
             imported.notes.iter().partition(|note| note.changes_rule);
         for (sort, notes) in [("note", &remarks), ("warning", &warnings)] {
-            notes.iter().for_each(|note| tell(&format!("{sort}: {}", files.describe(note))));
+            for note in notes.iter() {
+                tell(&format!("{sort}: {}", files.describe(note)));
+            }
         }
         if !warnings.is_empty() {
             let warnings = count(warnings.len() as u64, "warning");
@@ -74,7 +76,8 @@ impl ImportEnvoy {
         let unreadable = |path: &Path, error: io::Error| {
             fail(&format!("cannot read {}: {error}", path.display()))
         };
-        let (mut texts, mut left) = (Vec::new(), INPUT_BYTES_MAX);
+        let mut texts = Vec::new();
+        let mut left = INPUT_BYTES_MAX;
         for path in &self.paths {
             for path in files_of(path).map_err(|error| unreadable(path, error))? {
                 let text = read_text(&path, &mut left).map_err(|error| unreadable(&path, error))?;

@@ -94,7 +94,8 @@ pub(super) fn warn_of_log_levels(levels: &str) {
 /// Removes each `FLAG VALUE` and `FLAG=VALUE` before `--`, and returns the values.
 fn take(arguments: &mut Vec<OsString>, flag: &str) -> Result<Vec<String>, OldFlagError> {
     let text = |word: &OsStr| word.to_string_lossy().into_owned();
-    let (mut values, mut index) = (Vec::new(), 0);
+    let mut values = Vec::new();
+    let mut index = 0;
     while let Some(word) = arguments.get(index).map(|word| text(word)).filter(|word| word != "--") {
         match word.split_once('=') {
             Some((name, value)) if name == flag => {

@@ -98,7 +98,8 @@ fn as_line(line: &Line) -> Value {
 
 /// How many entries there are of each kind, and how many commands with each outcome.
 fn counts(inspected: &Inspected) -> [Vec<(&'static str, u64)>; 2] {
-    let (kinds, commands) = (inspected.replayed.kinds, inspected.commands);
+    let kinds = inspected.replayed.kinds;
+    let commands = inspected.commands;
     let entries = vec![
         ("groups", kinds.groups),
         ("changes", kinds.change),

@@ -102,7 +102,8 @@ impl RemoveNodeArgs {
 
 impl ReplaceNodeArgs {
     pub(super) fn run(self) -> ExitCode {
-        let (old, new) = (self.old, self.new.node);
+        let old = self.old;
+        let new = self.new.node;
         match self.replace() {
             Ok(()) if self.ask.json => {
                 succeed(&json!({ "removed": old, "added": new }).to_string())

@@ -199,11 +199,9 @@ impl SetOverrideArgs {
         };
         let answer: Answer<OverrideSet> = self.node.post("/v1/overrides", &body);
         if let Ok((OverrideSet { replaced, warning, .. }, _)) = &answer {
-            warning
-                .iter()
-                .cloned()
-                .chain(replaced.iter().map(way_back))
-                .for_each(|text| warn(&text));
+            for text in warning.iter().cloned().chain(replaced.iter().map(way_back)) {
+                warn(&text);
+            }
         }
         Ok(self.node.show(answer, |_| "set".to_owned()))
     }

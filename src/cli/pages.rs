@@ -51,7 +51,8 @@ impl Page for IdentityList {
 
     fn append(&mut self, Self { identities, all, next }: Self) {
         self.identities.extend(identities);
-        (self.all, self.next) = (all, next);
+        self.all = all;
+        self.next = next;
     }
 }
 
@@ -68,7 +69,8 @@ impl Page for OverrideList {
 
     fn append(&mut self, Self { overrides, all, next }: Self) {
         self.overrides.extend(overrides);
-        (self.all, self.next) = (all, next);
+        self.all = all;
+        self.next = next;
     }
 
     fn finish(&mut self) {

@@ -55,8 +55,10 @@ struct PatientTransport<T> {
 
 impl<T: Transport> Transport for PatientTransport<T> {
     fn await_input(&mut self, timeout: NextTimeout) -> Result<bool, Error> {
-        let (began, silence_max) = (Instant::now(), self.patience.silence_max);
-        let (pause, mut heard_at) = (silence_max / PROBES, began);
+        let began = Instant::now();
+        let silence_max = self.patience.silence_max;
+        let pause = silence_max / PROBES;
+        let mut heard_at = began;
         loop {
             let read = self.inner.await_input(NextTimeout { after: pause.into(), ..timeout });
             let left = silence_max.saturating_sub(heard_at.elapsed());

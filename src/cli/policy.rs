@@ -270,7 +270,8 @@ impl Sources {
 
     fn test(&self) -> ExitCode {
         let mut report = TestReport::default();
-        let (mut errors, mut untested) = (Vec::new(), String::new());
+        let mut errors = Vec::new();
+        let mut untested = String::new();
         for (name, policy) in self.load() {
             match policy {
                 Ok(policy) if policy.tests().is_empty() => {
@@ -285,7 +286,8 @@ impl Sources {
                 }
             }
         }
-        let (passed, failed) = (report.passed(), report.failed());
+        let passed = report.passed();
+        let failed = report.failed();
         if self.json {
             let tests: Vec<Value> = report.tests.iter().map(outcome_as_json).collect();
             let all =
@@ -309,7 +311,8 @@ fn print_warnings(policy: &Policy) {
     let mut stderr = io::stderr().lock();
     for warning in policy.warnings() {
         let help = warning.help.as_deref().unwrap_or_default();
-        let (warning, help) = (warning.to_string(), printable(help));
+        let warning = warning.to_string();
+        let help = printable(help);
         let _ = writeln!(stderr, "warning: {}\n  help: {help}", printable(&warning));
     }
 }

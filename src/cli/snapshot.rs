@@ -105,7 +105,8 @@ fn damaged(damage: &Damage) -> Value {
 /// What is in a snapshot, as JSON.
 pub(super) fn report(verified: &VerifiedSnapshot<MappedFile>, limits: &[LimitName]) -> Value {
     let outline = verified.outline();
-    let (header, totals) = (outline.header, outline.totals);
+    let header = outline.header;
+    let totals = outline.totals;
     let sections = |kind| outline.sections.iter().filter(|section| section.kind == kind).count();
     let limits = limits.iter().map(|limit| {
         json!({
@@ -155,7 +156,8 @@ fn balances(verified: &VerifiedSnapshot<MappedFile>) -> u64 {
 }
 
 fn as_text(verified: &VerifiedSnapshot<MappedFile>, limits: usize) -> String {
-    let (header, totals) = (verified.outline().header, verified.outline().totals);
+    let header = verified.outline().header;
+    let totals = verified.outline().totals;
     format!(
         "snapshot   {} of instance {} · format {VERSION} · whole\n\
          taken at   {:.3} s of its own time, {:.3} s since 1970\n\

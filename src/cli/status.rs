@@ -75,7 +75,8 @@ fn as_text(status: &Status) -> String {
         },
     );
     if let Some(memory) = &status.memory {
-        let (state, source) = (memory.state_bytes, &memory.source);
+        let state = memory.state_bytes;
+        let source = &memory.source;
         let [now, max, budget] = [state.now, state.max, memory.budget_bytes].map(bytes);
         let node = memory.smallest_node.map(|node| format!(", as node {node} allows"));
         let node = node.unwrap_or_default();
@@ -149,8 +150,10 @@ fn rate(rate: &CountAndRate) -> String {
 /// A duration in its two largest units.
 fn span(seconds: f64) -> String {
     let seconds = seconds.max(0.0) as u64;
-    let (days, hours) = (seconds / 86_400, seconds / 3600 % 24);
-    let (minutes, rest) = (seconds / 60 % 60, seconds % 60);
+    let days = seconds / 86_400;
+    let hours = seconds / 3600 % 24;
+    let minutes = seconds / 60 % 60;
+    let rest = seconds % 60;
     match (days, hours, minutes) {
         (0, 0, 0) => format!("{rest} s"),
         (0, 0, _) => format!("{minutes} min {rest} s"),

@@ -33,7 +33,8 @@ impl CsvSplitter {
     /// Adds a line that is not empty, unless a quote is open. Returns the cells if it ends a row.
     pub(super) fn add(&mut self, line: &[u8]) -> Option<impl ExactSizeIterator<Item = &[u8]>> {
         if self.open_lines == 0 {
-            (self.bytes, self.cells) = (0, 0);
+            self.bytes = 0;
+            self.cells = 0;
         }
         self.text.resize(self.text.len().max(self.bytes + line.len() + 2), 0);
         self.ends.resize(self.ends.len().max(self.cells + line.len() + 2), 0);
@@ -49,7 +50,8 @@ impl CsvSplitter {
             has_ended = result == ReadRecordResult::Record;
         }
         self.open_lines = if has_ended { 0 } else { self.open_lines + 1 };
-        let (text, ends) = (&self.text, &self.ends);
+        let text = &self.text;
+        let ends = &self.ends;
         let cell = move |place: usize| {
             &text[place.checked_sub(1).map_or(0, |before| ends[before])..ends[place]]
         };

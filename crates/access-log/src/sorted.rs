@@ -218,7 +218,8 @@ impl Sorted {
             bytes: BufReader::with_capacity(BUFFER_BYTES, bytes),
             record: Vec::new(),
         };
-        let (mut runs, mut next): (Vec<Run<'_>>, _) = (all.map(run).collect(), BinaryHeap::new());
+        let mut runs: Vec<Run<'_>> = all.map(run).collect();
+        let mut next = BinaryHeap::new();
         for (place, run) in runs.iter_mut().enumerate() {
             next.extend(run.advance()?.map(|start| Reverse((start, place))));
         }

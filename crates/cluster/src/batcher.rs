@@ -123,7 +123,8 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         clocks: Arc<dyn Clocks>,
         counts: Arc<NodeCounts>,
     ) -> Self {
-        let (leading, forwarding) = (None, None);
+        let leading = None;
+        let forwarding = None;
         Self {
             raft,
             proposals,
@@ -140,8 +141,11 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
 
     /// Runs until Raft stops.
     pub(super) async fn run(mut self, log: Arc<dyn LogCapacity>, tick: Tick) {
-        let (mut check, mut gathered) = (pin!(sleep(Duration::ZERO)), pin!(sleep(Duration::ZERO)));
-        let (mut was_woken, mut is_idle, mut gathers_until) = (false, false, None);
+        let mut check = pin!(sleep(Duration::ZERO));
+        let mut gathered = pin!(sleep(Duration::ZERO));
+        let mut was_woken = false;
+        let mut is_idle = false;
+        let mut gathers_until = None;
         loop {
             let is_check = select! {
                 () = self.proposals.wake.notified() => false,
@@ -261,7 +265,8 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         if self.elected.0 != leader.term {
             self.elected = (leader.term, reading.raw);
         }
-        let (applied, timing) = (self.proposals.applied(), self.proposals.timing());
+        let applied = self.proposals.applied();
+        let timing = self.proposals.timing();
         let clocks = (reading, self.clocks.first_time());
         let stamper = clock::start(&applied, &self.counts, clocks, self.elected.1, timing);
         self.forwarding = None;
@@ -468,9 +473,10 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
                 return Err(());
             }
             // If the leadership ends before this task does, nobody reads the list of rejected ones.
-            let (unapplied, rejected) =
-                (Arc::clone(&leading.unapplied), Arc::clone(&leading.rejected));
-            let (proposals, counts) = (Arc::clone(&self.proposals), Arc::clone(&self.counts));
+            let unapplied = Arc::clone(&leading.unapplied);
+            let rejected = Arc::clone(&leading.rejected);
+            let proposals = Arc::clone(&self.proposals);
+            let counts = Arc::clone(&self.counts);
             let clocks = Arc::clone(&self.clocks);
             tokio::spawn(async move {
                 let outcome = done.await;

@@ -105,7 +105,8 @@ pub(super) struct OncePerSecond(AtomicU64);
 impl OncePerSecond {
     /// Whether to write a line now.
     pub(super) fn is_due(&self) -> bool {
-        let (now, last) = (SystemClock::raw(), self.0.load(Ordering::Relaxed));
+        let now = SystemClock::raw();
+        let last = self.0.load(Ordering::Relaxed);
         let is_due = last == 0 || now.saturating_sub(last) >= SECOND;
         // Only one thread wins the exchange, and writes.
         is_due && self.0.compare_exchange(last, now, Ordering::Relaxed, Ordering::Relaxed).is_ok()

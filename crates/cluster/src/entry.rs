@@ -219,7 +219,8 @@ impl EntryData {
         Self::check_version(&bytes)?;
         let mut header = take(&mut bytes, HEADER_BYTES)?;
         header.advance(1);
-        let (rules, kind) = (header.get_u8(), header.get_u8());
+        let rules = header.get_u8();
+        let kind = header.get_u8();
         header.advance(1);
         let parts = header.get_u32_le() as usize;
         let time = Timestamp::from_nanos(take_time(&mut header, "cluster time")?);
@@ -259,7 +260,8 @@ pub fn has_groups(entry: &[u8]) -> bool {
 /// Whether an encoded entry has nothing but checks, and `node` has proposed none of them.
 pub(super) fn has_only_checks_of_others(entry: &Bytes, node: u64) -> bool {
     let has_only_checks = |mut body: &[u8]| {
-        let (records, templates) = (body.try_get_u32_le().ok()?, body.try_get_u16_le().ok()?);
+        let records = body.try_get_u32_le().ok()?;
+        let templates = body.try_get_u16_le().ok()?;
         body = body.get(2 + usize::from(templates) * TEMPLATE_BYTES..)?;
         for _ in 0..records {
             let &[op, charges] = body.first_chunk().filter(|[op, _]| op & !WITH_ID == OP_CHECK)?;
@@ -346,7 +348,8 @@ impl ProposedGroup {
         let id = ProposalId::decode(bytes)?;
         let mut header = take(bytes, GROUP_HEADER_BYTES - ProposalId::BYTES)?;
         let policy = header.get_u64_le();
-        let (body, refused) = (header.get_u32_le() as usize, header.get_u32_le() as usize);
+        let body = header.get_u32_le() as usize;
+        let refused = header.get_u32_le() as usize;
         if body > if policy == ANY_POLICY { ENTRY_BYTES_MAX } else { GROUP_BYTES_MAX } {
             return Err(malformed("the bytes of a group", body as u64));
         }
@@ -356,7 +359,8 @@ impl ProposedGroup {
         }
         let mut records = take(bytes, refused * REFUSAL_BYTES)?;
         let refused = (0..refused).map(|_| {
-            let (place, limit) = (records.get_u32_le(), records.get_u32_le());
+            let place = records.get_u32_le();
+            let limit = records.get_u32_le();
             let limit = u16::try_from(limit).ok().map(LimitId);
             (place, Refusal::TableFull { limit, keys_max: records.get_u64_le() })
         });
@@ -482,7 +486,9 @@ fn encode_command(
         Command::Holder { holder, number, step, .. } => {
             let (code, [first, second, third]) = step.words();
             out.put_u8(code);
-            [holder.0, number, first, second, third].into_iter().for_each(|it| out.put_u64_le(it));
+            for it in [holder.0, number, first, second, third] {
+                out.put_u64_le(it);
+            }
         }
         Command::Check { .. } | Command::Reservation { .. } => {}
         Command::Revoke { is_repeat, .. } => out.put_u8(is_repeat.into()),
@@ -517,7 +523,9 @@ fn encode_amendment(amend: Amend, out: &mut Vec<u8>) {
         }
     };
     out.put_u8(kind);
-    words.iter().for_each(|word| out.put_u64_le(*word));
+    for word in words.iter() {
+        out.put_u64_le(*word);
+    }
 }
 
 fn decode_amendment(bytes: &mut &[u8]) -> Result<Amend, Malformed> {
@@ -572,7 +580,8 @@ fn template_of(charge: &Charge) -> [u8; TEMPLATE_BYTES] {
         ChargeOn::Link(_) => 12,
     };
     let mut template = [0; TEMPLATE_BYTES];
-    (template[0], template[1]) = (code, shadow | on);
+    template[0] = code;
+    template[1] = shadow | on;
     template[2..4].copy_from_slice(&charge.limit.0.to_le_bytes());
     template[4..8].copy_from_slice(&match charge.on {
         ChargeOn::Link(Link { chain, rank, sharing }) => [chain, rank, sharing as u8, 0],
@@ -586,7 +595,8 @@ fn template_of(charge: &Charge) -> [u8; TEMPLATE_BYTES] {
 
 /// Decodes a template: a charge whose key and cost are yet to be set.
 fn decode_template(mut template: &[u8]) -> Result<Charge, Malformed> {
-    let (code, flags) = (template.get_u8(), template.get_u8());
+    let code = template.get_u8();
+    let flags = template.get_u8();
     let limit = LimitId(template.get_u16_le());
     let detail = template.get_u32_le();
     let [chain, rank, sharing, _] = detail.to_le_bytes();
@@ -637,8 +647,9 @@ pub fn decode_group(bytes: Bytes, group: &mut Group) -> Result<(), Malformed> {
     let mut bytes = &bytes[..];
     group.clear();
     let mut header = borrow(&mut bytes, 8)?;
-    let (records, templates, newer) =
-        (header.get_u32_le(), header.get_u16_le(), header.get_u16_le());
+    let records = header.get_u32_le();
+    let templates = header.get_u16_le();
+    let newer = header.get_u16_le();
     let templates: Vec<Charge> = (0..templates)
         .map(|_| decode_template(borrow(&mut bytes, TEMPLATE_BYTES)?))
         .collect::<Result<_, _>>()?;
@@ -672,7 +683,9 @@ fn decode_command(
     group: &mut Group,
 ) -> Result<(), Malformed> {
     let mut front = borrow(bytes, 4)?;
-    let (op, charges, count) = (front.get_u8(), front.get_u8(), front.get_u16_le());
+    let op = front.get_u8();
+    let charges = front.get_u8();
+    let count = front.get_u16_le();
     let id = decode_id(op, bytes)?;
     if usize::from(charges) > CHARGES_MAX {
         return Err(malformed("the number of charges", charges));
@@ -732,7 +745,8 @@ fn decode_charges(
 ) -> Result<(), Malformed> {
     for mut charge in borrow(bytes, count * CHARGE_BYTES)?.chunks_exact(CHARGE_BYTES) {
         let key = Key::from_words([charge.get_u64_le(), charge.get_u64_le()]);
-        let (cost, place) = (charge.get_u64_le(), charge.get_u16_le());
+        let cost = charge.get_u64_le();
+        let place = charge.get_u16_le();
         if cost > UNITS_MAX {
             return Err(malformed("a cost", cost));
         }

@@ -158,7 +158,9 @@ impl LocalHolder {
     #[inline]
     pub fn prefetch(&self, charges: &[Charge], pinned: &Pinned<'_>) {
         if let Some(pending) = self.pending.get() {
-            charges.iter().for_each(|charge| Grant::prefetch(charge, pending, pinned));
+            for charge in charges.iter() {
+                Grant::prefetch(charge, pending, pinned);
+            }
         }
     }
 
@@ -235,7 +237,8 @@ impl LocalHolder {
             return self.proposals.perform(group, policy, deadline_nanos);
         };
         self.recalls.fetch_add(1, Ordering::Relaxed);
-        let ((reply, answer), mut inner) = (oneshot::channel(), self.lock());
+        let (reply, answer) = oneshot::channel();
+        let mut inner = self.lock();
         if inner.waiting.len() >= PENDING_MAX {
             let _ = reply.send(Err(Undecided::Overloaded));
             return answer;
@@ -255,7 +258,8 @@ impl LocalHolder {
         if inner.waiting.is_empty() {
             return;
         }
-        let (ledger, now) = (self.host.state().ledger(), self.clocks.since_boot());
+        let ledger = self.host.state().ledger();
+        let now = self.clocks.since_boot();
         let is_over = |it: &mut WaitingGroup| {
             now >= it.until || ledger.is_confirmed(it.closing, applied.time)
         };
@@ -319,10 +323,9 @@ impl LocalHolder {
             let known =
                 |share: Share| Share { is_paid_late: share.is_paid_late && is_bounded, ..share };
             inner.policy = (log.policy, shares.map(known).collect());
-            inner
-                .lease_period
-                .iter_mut()
-                .for_each(|lease_period| lease_period.is_outdated |= is_new_bound);
+            for lease_period in inner.lease_period.iter_mut() {
+                lease_period.is_outdated |= is_new_bound;
+            }
         }
         let had_lease_period = inner.lease_period.is_some();
         let follow = |pending| self.follow(inner, pending, applied, log, || may_collect(pending));
@@ -357,8 +360,8 @@ impl LocalHolder {
         {
             lease_period.granted.get_or_insert_with(|| holder.shares().collect());
         }
-        let (last_closing, is_dismissed) =
-            (ledger.last_closing(), ledger.is_dismissed(applied.time));
+        let last_closing = ledger.last_closing();
+        let is_dismissed = ledger.is_dismissed(applied.time);
         drop(ledger);
         lease_period.note_applied(number.unwrap_or_default(), pending, log);
         let Some(reported_at) = lease_period.reported_at() else { return true };
@@ -375,8 +378,8 @@ impl LocalHolder {
         }
         let window_end =
             self.lease().window_end().max(Nanos::new(REPORT_NANOS + 2 * lease_period.round_trip()));
-        let (margins, shares) =
-            (self.host.state().margins(), lease_period.granted.clone().unwrap_or_default());
+        let margins = self.host.state().margins();
+        let shares = lease_period.granted.clone().unwrap_or_default();
         let grant = Grant { applied, margins, shares, window_end };
         let ends_at = reported_at.saturating_add(self.lease().0.get());
         let ends_by = stamped_at.after(self.lease().0);
@@ -407,7 +410,8 @@ impl LocalHolder {
     }
 
     fn is_any_left<'s>(&self, mut shares: impl Iterator<Item = &'s Share>) -> bool {
-        let (ledger, bound) = (self.host.state().ledger(), self.host.state().margins().bound());
+        let ledger = self.host.state().ledger();
+        let bound = self.host.state().margins().bound();
         shares.any(|share| ledger.has_share_left(share.limit, bound))
     }
 
@@ -418,7 +422,9 @@ impl LocalHolder {
 
     pub(super) fn join(&self, id: HolderId) {
         self.pending.get_or_init(Pending::default);
-        let (node, lease, may_sleep) = (self.proposals.node(), self.lease(), self.timing.may_sleep);
+        let node = self.proposals.node();
+        let lease = self.lease();
+        let may_sleep = self.timing.may_sleep;
         let mut inner = self.lock();
         if !inner.is_stopping {
             let join = HolderStep::Join { node, lease, may_sleep };
@@ -440,7 +446,8 @@ impl LocalHolder {
     /// Does what is due. Returns how long until it must be called again, unless the task is woken. That
     /// is at most `every` while there are shares or holders.
     pub(super) fn tend(&self, every: Duration) -> Option<Duration> {
-        let (mut inner, log) = (self.lock(), self.log());
+        let mut inner = self.lock();
+        let log = self.log();
         let inner = &mut *inner;
         let applied = self.proposals.applied();
         self.submit_waiting(inner, applied.now);

@@ -217,7 +217,8 @@ impl<S: Disk> ClusterNode<S> {
             joining: Mutex::default(),
             changing: tokio::sync::Mutex::default(),
         });
-        let (served, tick) = (raft.clone(), peers.tick());
+        let served = raft.clone();
+        let tick = peers.tick();
         tokio::spawn(async move { peers.serve(listener, served).await });
         let batcher = Batcher::new(raft, proposals, inbox, links, host, clocks, counts);
         tokio::spawn(batcher.run(log, tick));

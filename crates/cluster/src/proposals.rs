@@ -240,7 +240,8 @@ impl Proposals {
             failing_since: None,
             is_stopping: false,
         };
-        let (state, wake) = (Mutex::new(state), Notify::new());
+        let state = Mutex::new(state);
+        let wake = Notify::new();
         let pending_bytes_max = AtomicUsize::new(PENDING_BYTES_MAX);
         Self {
             node,
@@ -674,7 +675,8 @@ impl Proposals {
         .then_some((pending + answered, raw + GATHER_NANOS_MAX / 2));
         if let Some(now) = now {
             let received = state.received.filter(|(received, _)| *received == log_id);
-            (state.applied.now, state.applied.raw) = (now, received.map_or(raw, |(_, raw)| raw));
+            state.applied.now = now;
+            state.applied.raw = received.map_or(raw, |(_, raw)| raw);
         }
         if is_new_term {
             state.requeue_if(|forwarded_in| forwarded_in < term);

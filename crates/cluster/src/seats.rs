@@ -70,7 +70,8 @@ impl<S: Disk> ClusterNode<S> {
         if let Some(node) = self.member_with_rules(is_older) {
             return Err(SeatError::OlderMember(node));
         }
-        let (node, address) = (self.next_number(&members, seat), member.peer.clone());
+        let node = self.next_number(&members, seat);
+        let address = member.peer.clone();
         // The first question also waits for its connection.
         let within = 2 * self.timing.greeting();
         let steps = async {
@@ -185,7 +186,8 @@ pub async fn keep_seats<S: Disk>(running: Weak<ClusterNode<S>>, identity: Instan
     peers.local().reuses_seats.store(true, Ordering::Relaxed);
     let tick = peers.tick();
     drop(peers);
-    let (mut before, mut told) = (None, None);
+    let mut before = None;
+    let mut told = None;
     loop {
         sleep_until(tick.next(ROUND)).await;
         let Some(running) = running.upgrade() else { return };
@@ -194,6 +196,7 @@ pub async fn keep_seats<S: Disk>(running: Weak<ClusterNode<S>>, identity: Instan
         if let Some(why) = error.as_ref().filter(|_| error != told) {
             logging::warn!("an empty node is not replaced yet: {why}");
         }
-        (before, told) = (*members.log_id(), error);
+        before = *members.log_id();
+        told = error;
     }
 }

@@ -33,7 +33,9 @@ pub(super) fn encode_cluster_section(
     out.extend_from_slice(&meta);
     if !removed.is_empty() {
         out.extend_from_slice(&(removed.len() as u32).to_le_bytes());
-        removed.iter().for_each(|node| out.extend_from_slice(&node.to_le_bytes()));
+        for node in removed.iter() {
+            out.extend_from_slice(&node.to_le_bytes());
+        }
     }
     if lead != Lead::NONE {
         out.extend([lead.seconds, lead.calendar_at].map(u32::to_le_bytes).as_flattened());

@@ -32,7 +32,9 @@ pub(super) fn first_snapshot<S: Disk>(
     log: &Log<S>,
     node: NodeId,
 ) -> io::Result<Option<Snapshot>> {
-    let (mut home, mut unusable, mut first) = (lock(home), Vec::new(), None);
+    let mut home = lock(home);
+    let mut unusable = Vec::new();
+    let mut first = None;
     for &number in home.numbers().iter().rev() {
         match meta_of(&home, number) {
             Ok(meta) => first = Some(Snapshot { meta, snapshot: SnapshotFile { number } }),
@@ -43,8 +45,8 @@ pub(super) fn first_snapshot<S: Disk>(
         }
     }
     let covered = first.as_ref().and_then(|first| first.meta.last_log_id).map(|last| last.index);
-    let (purged, last) =
-        (log.purged().map(|purged| purged.index), log.last().map(|last| last.index));
+    let purged = log.purged().map(|purged| purged.index);
+    let last = log.last().map(|last| last.index);
     if covered < purged || !unusable.is_empty() && last <= covered {
         let what =
             unusable.first().map_or("a snapshot is missing".to_owned(), |(_, why)| why.to_string());
@@ -78,7 +80,8 @@ impl<S: Disk> SnapshotStore for HomeSnapshots<S> {
             return Err(io::Error::new(io::ErrorKind::StorageFull, why));
         }
         let (number, file) = lock(&self.home).receive()?;
-        let (home, host) = (Arc::clone(&self.home), Arc::clone(&self.host));
+        let home = Arc::clone(&self.home);
+        let host = Arc::clone(&self.host);
         Ok(Box::new(Received { home, host, meta: meta.clone(), number, file: Some(file) }))
     }
 }

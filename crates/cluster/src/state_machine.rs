@@ -235,7 +235,8 @@ impl<S: Disk> StateMachine<S> {
 
     /// Makes the state count by the rules of the next entry. Returns whether the bound has changed.
     fn follow_rules(&mut self, rules: u8) -> bool {
-        let (state, has_skips) = (self.host.state(), rules >= SKIPS_RULES);
+        let state = self.host.state();
+        let has_skips = rules >= SKIPS_RULES;
         state.table().set_keeps_units(rules >= UNITS_RULES);
         if rules >= BILLING_RULES {
             state.totals().end_old_rules();
@@ -344,7 +345,8 @@ impl<S: Disk> StateMachine<S> {
     }
 
     async fn apply_groups(&mut self, log_id: LogId, groups: Vec<ProposedGroup>) {
-        let (host, now) = (Arc::clone(&self.host), self.now);
+        let host = Arc::clone(&self.host);
+        let now = self.now;
         let state = host.state();
         let version = host.policy_version();
         let mut position = 0;
@@ -477,7 +479,8 @@ impl<S: Disk> RaftStateMachine<TypeConfig> for StateMachine<S> {
             cluster: pending.cluster.at_least(format),
             ..pending
         }));
-        let (home, counts) = (Arc::clone(&self.home), Arc::clone(&self.counts));
+        let home = Arc::clone(&self.home);
+        let counts = Arc::clone(&self.counts);
         SnapshotWriter { pending, meta, home, counts }
     }
 
@@ -486,7 +489,8 @@ impl<S: Disk> RaftStateMachine<TypeConfig> for StateMachine<S> {
         meta: &SnapshotMeta,
         snapshot: SnapshotFile,
     ) -> Result<(), io::Error> {
-        let (home, host) = (Arc::clone(&self.home), Arc::clone(&self.host));
+        let home = Arc::clone(&self.home);
+        let host = Arc::clone(&self.host);
         let load = move || load_snapshot(&home, &*host, snapshot.number);
         let loaded = run_blocking(load).await??;
         self.replace_state(meta, loaded)?;
@@ -603,12 +607,14 @@ impl<S: Disk> SnapshotWriter<S> {
             self.pending.take().ok_or_else(|| io::Error::other("it is written already"))??;
         let home = Arc::clone(&self.home);
         let written = run_blocking(move || {
-            let (began, index) = (SystemClock::raw(), pending.applied.0);
+            let began = SystemClock::raw();
+            let index = pending.applied.0;
             let draft = lock(&home).draft();
             let totals = draft.write(pending, &mut pacer())?.totals;
             let number = lock(&home).keep_at(&draft, index)?;
             let seconds = SystemClock::raw().saturating_sub(began) as f64 / SECOND as f64;
-            let (counters, bytes) = (totals.counters(), totals.bytes);
+            let counters = totals.counters();
+            let bytes = totals.bytes;
             logging::info!(index, counters, bytes, seconds, "took a snapshot");
             Ok::<_, WriteError>((number, totals))
         });

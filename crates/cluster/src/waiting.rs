@@ -129,7 +129,8 @@ pub(super) async fn ask_ticket(peers: &Peers, node: NodeId, within: Duration) ->
 
 /// The question that gives a number to the node whose last ticket this is.
 pub(super) fn succession(ticket: u64, node: NodeId, identity: InstanceIdentity) -> Bytes {
-    let (ticket, node) = (ticket.to_le_bytes(), node.to_le_bytes());
+    let ticket = ticket.to_le_bytes();
+    let node = node.to_le_bytes();
     [&[SUCCESSION][..], &ticket, &node, &identity.encode()].concat().into()
 }
 

@@ -205,7 +205,8 @@ pub(super) fn take_frame(
     let Some(kind) = kind.filter(|_| header[6] == 0 && header[7] == 0) else {
         return Err(WireError::Kind(header[5]));
     };
-    let (length, max) = (word(0) as usize, kind.body_bytes_max());
+    let length = word(0) as usize;
+    let max = kind.body_bytes_max();
     if length > max {
         return Err(WireError::Length { what: name(kind), found: length, max });
     }

@@ -55,7 +55,8 @@ pub fn put_framed(out: &mut Vec<u8>, change: &OperatorChange) {
 fn put_frame(out: &mut Vec<u8>, put: impl FnOnce(&mut Vec<u8>) -> u16) {
     let start = out.len();
     out.extend_from_slice(&[0; 6]);
-    let (kind, length) = (put(out), (out.len() - start - 4) as u32);
+    let kind = put(out);
+    let length = (out.len() - start - 4) as u32;
     out[start..start + 4].copy_from_slice(&length.to_le_bytes());
     out[start + 4..start + 6].copy_from_slice(&kind.to_le_bytes());
 }
@@ -123,13 +124,16 @@ pub(super) fn put_change(out: &mut Vec<u8>, change: &OperatorChange) -> u16 {
             kind::REMOVE_OVERRIDE
         }
         OperatorChange::PutIdentity(Identity { api, attribute, value, account }) => {
-            let (tier, account) = (account.tier.as_deref(), account.account.as_bytes());
+            let tier = account.tier.as_deref();
+            let account = account.account.as_bytes();
             let account = AccountRef { account, tier: tier.map(str::as_bytes) };
             put_identity(out, [api, attribute], value, account)
         }
         OperatorChange::Batch(changes) => {
             out.extend_from_slice(&(changes.len() as u32).to_le_bytes());
-            changes.iter().for_each(|change| put_framed(out, change));
+            for change in changes.iter() {
+                put_framed(out, change);
+            }
             kind::BATCH
         }
         OperatorChange::RemoveIdentity { api, attribute, value } => {
@@ -157,7 +161,9 @@ pub(super) fn put_change(out: &mut Vec<u8>, change: &OperatorChange) -> u16 {
             out.push(token.is_some().into());
             out.extend_from_slice(token.as_ref().map_or(&[], |token| token));
             out.extend_from_slice(&[rights.bits(), apis.len() as u8]);
-            apis.iter().for_each(|api| put_text(out, api.as_bytes()));
+            for api in apis.iter() {
+                put_text(out, api.as_bytes());
+            }
             kind::PUT_PRINCIPAL
         }
         OperatorChange::RemovePrincipal(name) => {
@@ -357,7 +363,10 @@ impl<'a> FieldReader<'a> {
     }
 
     fn override_record(&mut self) -> Result<OverrideRecord, &'static str> {
-        let (api, limit, key, quota) = (self.text()?, self.text()?, self.key()?, self.optional()?);
+        let api = self.text()?;
+        let limit = self.text()?;
+        let key = self.key()?;
+        let quota = self.optional()?;
         let mode = match usize::from(self.u8()?).checked_sub(1) {
             None => None,
             Some(index) => Some(*Mode::ALL.get(index).ok_or("the mode is unknown")?),
@@ -365,7 +374,8 @@ impl<'a> FieldReader<'a> {
         let has_end = self.bool()?;
         let until = Some(UtcTime::from_nanos(self.u64()?)).filter(|_| has_end);
         let set_at = UtcTime::from_nanos(self.u64()?);
-        let (who, reason) = (self.text()?, self.text()?);
+        let who = self.text()?;
+        let reason = self.text()?;
         Ok(OverrideRecord {
             api,
             limit,
@@ -428,7 +438,8 @@ impl<'a> FieldReader<'a> {
     fn counters(&mut self) -> Result<SetCounters, &'static str> {
         let now = Now::new(Timestamp::from_nanos(self.u64()?), UtcTime::from_nanos(self.u64()?));
         let used = self.u64()?;
-        let (session, sequence) = (self.u64()?, self.u64()?);
+        let session = self.u64()?;
+        let sequence = self.u64()?;
         let id = (sequence != 0).then_some(RequestId::Numbered { session, sequence });
         let count = usize::from(u16::from_le_bytes(self.array()?));
         if used > UNITS_MAX || !(1..=CHARGES_MAX).contains(&count) {
@@ -446,7 +457,9 @@ impl<'a> FieldReader<'a> {
             *number = self.u64()?;
         }
         let quota = quota_from(kind, numbers).ok_or("the numbers of a quota are not allowed")?;
-        let (api, limit, window) = (self.text()?.into(), self.text()?.into(), self.text()?.into());
+        let api = self.text()?.into();
+        let limit = self.text()?.into();
+        let window = self.text()?.into();
         Ok(SetCounter { key, quota, api, limit, window })
     }
 }
@@ -462,7 +475,9 @@ fn quota_from(kind: Kind, [a, b, c, d, e]: [u64; 5]) -> Option<Quota> {
         }
         Kind::Calendar => {
             let period = Period::of_number(b)?;
-            let (opens_at, ends_at, next_ends_at) = (seconds(c)?, seconds(d)?, seconds(e)?);
+            let opens_at = seconds(c)?;
+            let ends_at = seconds(d)?;
+            let next_ends_at = seconds(e)?;
             Quota::calendar(a, period, Boundaries { opens_at, ends_at, next_ends_at })
         }
         Kind::Concurrent => Quota::concurrent(a, Nanos::new(b)),

@@ -145,11 +145,15 @@ impl RecordHeader {
     fn read(bytes: &[u8]) -> Option<Self> {
         let header = bytes.first_chunk::<RECORD_HEADER_BYTES>()?;
         let mut reader = ByteReader(&header[4..]);
-        let (kind, zero) = (reader.u16(), reader.u16());
-        let (length, payload_checksum) = (reader.u32(), reader.u32());
+        let kind = reader.u16();
+        let zero = reader.u16();
+        let length = reader.u32();
+        let payload_checksum = reader.u32();
         let number = reader.u64();
-        let (time, wall) = (Timestamp::from_nanos(reader.u64()), UtcTime::from_nanos(reader.u64()));
-        let (offset, synced) = (reader.u64(), reader.u64());
+        let time = Timestamp::from_nanos(reader.u64());
+        let wall = UtcTime::from_nanos(reader.u64());
+        let offset = reader.u64();
+        let synced = reader.u64();
         let is_record = header[..4] == RECORD_MAGIC && zero == 0;
         let stamp = ChangeStamp { number, time, wall };
         let payload_bytes = usize::try_from(length).ok()?;
@@ -176,7 +180,8 @@ fn verify(bytes: &[u8], instance: [u8; 16]) -> Result<(usize, ChangeStamp), Chan
     if reader.array() != instance {
         return Err(damage(16, "the file belongs to another instance".to_owned()));
     }
-    let (mut offset, mut chain) = (HEADER_BYTES, file_checksum);
+    let mut offset = HEADER_BYTES;
+    let mut chain = file_checksum;
     let mut last = ChangeStamp::default();
     let mut has_marker = false;
     let problem = loop {
@@ -189,7 +194,9 @@ fn verify(bytes: &[u8], instance: [u8; 16]) -> Result<(usize, ChangeStamp), Chan
                     break Some("the record has a lower number than the one before".to_owned());
                 }
                 has_marker |= header.kind == SYNC_MARKER;
-                (offset, chain, last) = (next_offset, next_chain, header.stamp);
+                offset = next_offset;
+                chain = next_chain;
+                last = header.stamp;
             }
             Err(what) => break Some(what),
         }
@@ -226,7 +233,8 @@ fn verify_record(
     let start = offset + RECORD_HEADER_BYTES;
     let payload = start.checked_add(header.payload_bytes).and_then(|end| bytes.get(start..end));
     let Some(payload) = payload else {
-        let (length, left) = (header.payload_bytes, bytes.len() - start);
+        let length = header.payload_bytes;
+        let left = bytes.len() - start;
         return Err(format!("the payload has {length} bytes, but the file has only {left} more"));
     };
     let checksum = crc32c::crc32c(payload);

@@ -277,7 +277,8 @@ impl<S: Storage> DataDirectory<S> {
         &self,
         number: u64,
     ) -> impl FnOnce(&mut dyn FnMut()) -> Result<(), DiskError> + use<S> {
-        let (storage, path) = (Arc::clone(&self.storage), self.path_of(number));
+        let storage = Arc::clone(&self.storage);
+        let path = self.path_of(number);
         move |pace| match verify_file(&*storage, &snapshot_name(number), pace) {
             Ok(()) => Ok(()),
             Err(WriteError::Unreadable(damage)) => {
@@ -334,7 +335,8 @@ impl<S: Storage> DataDirectory<S> {
             .and_then(|verified| check(&verified))
             .map_err(|why| WriteError::Io(io::Error::new(io::ErrorKind::InvalidData, why)))
             .and_then(|()| {
-                let (storage, instance) = (Arc::clone(&self.storage), Arc::clone(&self.instance));
+                let storage = Arc::clone(&self.storage);
+                let instance = Arc::clone(&self.instance);
                 self.keep_at(&Draft { storage, instance, number }, index)
             });
         if kept.is_err() {
@@ -362,9 +364,11 @@ impl<S: Storage> DataDirectory<S> {
         let bytes = self.storage.read(name).map_err(DiskError::io("read", &path))?;
         let verified = VerifiedSnapshot::verify(bytes);
         let verified = verified.map_err(|damage| self.damaged(number, damage))?;
-        let (header, identity) = (verified.outline().header, self.identity());
+        let header = verified.outline().header;
+        let identity = self.identity();
         if header.instance != identity.id || header.seed != identity.seed {
-            let (found, expected) = (header.instance, identity.id);
+            let found = header.instance;
+            let expected = identity.id;
             return Err(DiskError::OtherInstance { path, found, expected });
         }
         Ok(verified)
@@ -477,7 +481,8 @@ impl<S: Storage> Draft<S> {
         pace: &mut dyn FnMut(),
     ) -> Result<WrittenSnapshot, WriteError> {
         self.instance.prepare()?;
-        let (name, whose) = (self.name(), (self.instance.identity(), self.number));
+        let name = self.name();
+        let whose = (self.instance.identity(), self.number);
         let written = write(&*self.storage, &name, whose, snapshot, pace).and_then(|written| {
             verify_file(&*self.storage, &name, pace)?;
             self.instance.raise_to(written.format)?;

@@ -168,7 +168,8 @@ impl InstanceIdentity {
                 "format version is {version}, but this program reads {VERSION_MAX}"
             ));
         }
-        let (found, expected) = (u32_at(bytes, 60), crc32c::crc32c(&bytes[..60]));
+        let found = u32_at(bytes, 60);
+        let expected = crc32c::crc32c(&bytes[..60]);
         if found != expected {
             return Err(checksum_mismatch(expected, found));
         }

@@ -305,7 +305,8 @@ pub(super) fn verify_header<'a, const N: usize>(
     if found != version {
         return damage(8, format!("format version is {found}, but this program reads {version}"));
     }
-    let (checksum, found) = (crc32c::crc32c(&header[..N - 4]), u32_at(header, N - 4));
+    let checksum = crc32c::crc32c(&header[..N - 4]);
+    let found = u32_at(header, N - 4);
     if found != checksum {
         return damage(0, checksum_mismatch(checksum, found));
     }

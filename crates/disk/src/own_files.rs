@@ -109,9 +109,10 @@ pub fn delete_own_files(data: &Path) -> io::Result<()> {
 pub fn move_own_files(data: &Path, to: &Path) -> io::Result<()> {
     create_directory(to)?;
     for file in own_files(data)? {
-        let (from, target) = (data.join(&file), to.join(&file));
-        let (old_folder, new_folder) =
-            (from.parent().unwrap_or(data), target.parent().unwrap_or(to));
+        let from = data.join(&file);
+        let target = to.join(&file);
+        let old_folder = from.parent().unwrap_or(data);
+        let new_folder = target.parent().unwrap_or(to);
         create_directory(new_folder)?;
         match fs::rename(&from, &target) {
             // The log may have a disk of its own.

@@ -345,10 +345,12 @@ impl<F: File> SectionWriter<F> {
         pieces: &Pieces,
         pace: &mut dyn FnMut(),
     ) -> io::Result<()> {
-        let (mut length, mut checksum) = (0, 0);
+        let mut length = 0;
+        let mut checksum = 0;
         let mut pace = |piece: &[u8]| (piece.len() >= PIECE_BYTES).then(&mut *pace);
         pieces.each(&mut |piece| {
-            (length, checksum) = (length + piece.len(), crc32c::crc32c_append(checksum, piece));
+            length += piece.len();
+            checksum = crc32c::crc32c_append(checksum, piece);
             pace(piece);
             Ok(())
         })?;
@@ -486,7 +488,8 @@ impl<B: Deref<Target = [u8]> + Sync> VerifiedSnapshot<B> {
         out.write_all(&header)?;
         let mut encoder = Encoder::new(&header);
         for section in &self.outline.sections {
-            let (kind, payload) = (section.kind, section.payload_of(&self.bytes));
+            let kind = section.kind;
+            let payload = section.payload_of(&self.bytes);
             let payload = if kind == SectionKind::Cluster { cluster } else { &payload };
             out.write_all(&encoder.section(
                 kind,
@@ -529,7 +532,8 @@ impl<B: Deref<Target = [u8]> + Sync> VerifiedSnapshot<B> {
         for name in &names {
             let id = id_of(name);
             let index = usize::from(name.id.0);
-            (limits[index], is_known[index]) = (id.unwrap_or(LimitId::INLINE), id.is_some());
+            limits[index] = id.unwrap_or(LimitId::INLINE);
+            is_known[index] = id.is_some();
         }
         let Contents { mut table, mut saved } = state.empty();
         self.load_saved(&mut saved, &limits)?;
@@ -540,7 +544,8 @@ impl<B: Deref<Target = [u8]> + Sync> VerifiedSnapshot<B> {
 
     fn load_saved(&self, saved: &mut Saved, limits: &[LimitId]) -> Result<(), Damage> {
         let SnapshotHeader { next_permit, sessions_opened, .. } = self.outline.header;
-        (saved.next_permit, saved.sessions_opened) = (next_permit, sessions_opened);
+        saved.next_permit = next_permit;
+        saved.sessions_opened = sessions_opened;
         saved.sessions = self.sessions();
         let number_of =
             |old: LimitId| limits.get(usize::from(old.0)).copied().unwrap_or(LimitId::INLINE);
@@ -550,11 +555,13 @@ impl<B: Deref<Target = [u8]> + Sync> VerifiedSnapshot<B> {
             Some(())
         })?;
         self.read_each(SectionKind::Skips, "a skip is malformed", |reader| {
-            let (at, span) = (Timestamp::from_nanos(reader.u64()), Nanos::new(reader.u64()));
+            let at = Timestamp::from_nanos(reader.u64());
+            let span = Nanos::new(reader.u64());
             saved.skips.push(Skip { at, span });
             Some(())
         })?;
-        let (malformed, mut records) = ("a reservation is malformed, or one too many", 0);
+        let malformed = "a reservation is malformed, or one too many";
+        let mut records = 0;
         self.read_each(SectionKind::Reservations, malformed, |reader| {
             let mut read = Reservation::read(&mut || (reader.0.len() >= 8).then(|| reader.u64()))?;
             read.renumber(number_of);
@@ -666,7 +673,8 @@ fn in_parallel(
     if threads <= 1 {
         return sections.iter().try_for_each(work);
     }
-    let (next, first) = (AtomicUsize::new(0), Mutex::new(None::<Damage>));
+    let next = AtomicUsize::new(0);
+    let first = Mutex::new(None::<Damage>);
     std::thread::scope(|scope| {
         for _ in 0..threads {
             scope.spawn(|| {

@@ -38,7 +38,9 @@ pub struct Decision {
 impl Decision {
     /// The answer to a request that was allowed before, by readings that may contain its units.
     pub fn allowed_again(now: Now, readings: &mut [Reading]) -> Self {
-        readings.iter_mut().for_each(|reading| reading.fits = true);
+        for reading in readings.iter_mut() {
+            reading.fits = true;
+        }
         let delay = readings.iter().map(Reading::last_turn).max().unwrap_or_default();
         Self { delay, ..Self::plain(Verdict::Allow, binding(Verdict::Allow, readings), now) }
     }

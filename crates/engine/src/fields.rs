@@ -13,7 +13,9 @@ pub(crate) fn put_key(key: Key, out: &mut Vec<u8>) {
 }
 
 pub(crate) fn put_numbers(numbers: &[u32], out: &mut Vec<u8>) {
-    numbers.iter().for_each(|number| out.extend_from_slice(&number.to_le_bytes()));
+    for number in numbers.iter() {
+        out.extend_from_slice(&number.to_le_bytes());
+    }
 }
 
 pub(crate) fn take<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {

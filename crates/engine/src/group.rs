@@ -111,7 +111,8 @@ impl Outcomes {
     /// Adds the outcome of the next command, and takes its details.
     pub fn push_applied(&mut self, outcome: Outcome, details: &mut Details) {
         if let Outcome::Called(_) = outcome {
-            (self.called, self.answer) = (take(&mut details.called), take(&mut details.answer));
+            self.called = take(&mut details.called);
+            self.answer = take(&mut details.answer);
         }
         if details.receipt.is_some() {
             self.receipts.extend(details.receipt.take().map(|it| (self.list.len(), it)));
@@ -286,8 +287,9 @@ impl Group {
     /// The commands in order, each with its operands.
     #[inline]
     pub fn iter(&self) -> impl Iterator<Item = (Command, Operands<'_>)> {
-        let (mut charges, mut steps, mut calls) =
-            (&self.charges[..], self.steps.iter(), &self.calls[..]);
+        let mut charges = &self.charges[..];
+        let mut steps = self.steps.iter();
+        let mut calls = &self.calls[..];
         self.commands.iter().map(move |command| {
             let charges = charges.split_off(..command.charges()).unwrap_or_default();
             let mut operands = Operands { charges, ..Operands::default() };

@@ -93,7 +93,8 @@ impl PermitSpaces {
     /// The serial in an id. Returns `None` if the hash is wrong, so no permit ever had this id.
     pub(super) fn serial(&self, id: PermitId) -> Option<Serial> {
         let word = |at: usize| Some(u64::from_le_bytes(*id.0.get(at..)?.first_chunk()?));
-        let (serial, tag) = (Serial { word: word(0)? }, word(8)?);
+        let serial = Serial { word: word(0)? };
+        let tag = word(8)?;
         (self.tag(serial) == tag).then_some(serial)
     }
 

@@ -200,7 +200,9 @@ impl SessionRecord {
         if number - self.highest >= WINDOW {
             self.done = [0; _];
         } else {
-            (self.highest + 1..=number).for_each(|number| self.forget(number));
+            for number in self.highest + 1..=number {
+                self.forget(number);
+            }
         }
         self.highest = number;
         let lowest = self.lowest();
@@ -253,7 +255,8 @@ impl Sessions {
     /// No sessions yet. Their names derive from `seed`, so that nobody can guess another client's.
     pub fn new(seed: &Seed) -> Self {
         let names = KeySpace::derive(seed, [&b"session"[..]]);
-        let (sessions, order) = (BTreeMap::new(), Order::default());
+        let sessions = BTreeMap::new();
+        let order = Order::default();
         Self {
             text_ids: TextIds::default(),
             sessions,
@@ -293,7 +296,9 @@ impl Sessions {
     /// opened, so that no name is given twice.
     pub fn restore(&mut self, opened: u64, saved: impl IntoIterator<Item = SavedSession>) {
         self.opened = opened;
-        saved.into_iter().take(self.sessions_max).for_each(|saved| self.insert(saved));
+        for saved in saved.into_iter().take(self.sessions_max) {
+            self.insert(saved);
+        }
     }
 
     fn insert(&mut self, saved: SavedSession) {
@@ -360,7 +365,8 @@ impl Sessions {
     /// it was removed.
     fn remove_if_in_place(&mut self, name: u64) -> bool {
         let Some(session) = self.sessions.get_mut(&name) else { return true };
-        let (remembers, used_at) = (session.highest > 0, session.used_at);
+        let remembers = session.highest > 0;
+        let used_at = session.used_at;
         let before =
             core::mem::replace(&mut session.place, EvictionRank { remembers, used_at, name });
         if before == session.place {

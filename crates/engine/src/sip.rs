@@ -16,7 +16,8 @@ pub(super) struct Sip {
 impl Sip {
     pub(super) const fn new(key: [u8; 16]) -> Self {
         let key = u128::from_le_bytes(key);
-        let (k0, k1) = (key as u64, (key >> 64) as u64);
+        let k0 = key as u64;
+        let k1 = (key >> 64) as u64;
         // The constants spell "somepseudorandomlygeneratedbytes"; 0xee asks for 128 bits.
         Self {
             v0: k0 ^ 0x736f_6d65_7073_6575,

@@ -152,7 +152,10 @@ impl Client {
         certificate: Option<CertificateDer<'static>>,
     ) -> Self {
         let access = Arc::clone(&port_access.nobody);
-        let (token, answered, slot, found_by) = (None, None, None, None);
+        let token = None;
+        let answered = None;
+        let slot = None;
+        let found_by = None;
         let reporter = Reporter::default();
         Self {
             address,
@@ -263,7 +266,8 @@ impl Client {
         if is_right {
             self.slot = None;
         } else {
-            (self.token, self.found_by) = (before, None);
+            self.token = before;
+            self.found_by = None;
         }
         is_right
     }

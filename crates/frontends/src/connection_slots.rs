@@ -55,7 +55,8 @@ impl ConnectionSlots {
     /// connections, then the oldest. So a flood evicts its own connections, and not that of a
     /// distant client with a slow handshake.
     pub(super) fn take(&self, max: usize, client: IpAddr) -> Rc<ConnectionSlot> {
-        let (mut slots, familiar) = (self.slots.borrow_mut(), self.familiar.borrow());
+        let mut slots = self.slots.borrow_mut();
+        let familiar = self.familiar.borrow();
         slots.retain(|(_, slot)| slot.strong_count() > 0);
         if slots.len() >= max {
             let mut all: Vec<u64> = slots.iter().map(|(client, _)| *client).collect();

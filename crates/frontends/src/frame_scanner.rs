@@ -39,7 +39,8 @@ impl FrameScanner {
     pub(super) fn scan(&mut self, mut bytes: &[u8], mut on_reset: impl FnMut(u32, u32)) {
         loop {
             let skipped = self.skip.min(bytes.len());
-            (self.skip, bytes) = (self.skip - skipped, &bytes[skipped..]);
+            self.skip -= skipped;
+            bytes = &bytes[skipped..];
             let taken = match bytes.first_chunk::<HEADER_BYTES>() {
                 // Nearly every header comes whole, and a copy of a known length needs no call.
                 Some(header) if self.filled == 0 => {
@@ -53,7 +54,8 @@ impl FrameScanner {
                     taken
                 }
             };
-            (self.filled, bytes) = (self.filled + taken, &bytes[taken..]);
+            self.filled += taken;
+            bytes = &bytes[taken..];
             if self.filled < self.wanted {
                 return;
             }
@@ -70,7 +72,8 @@ impl FrameScanner {
             } else {
                 self.skip = length;
             }
-            (self.filled, self.wanted) = (0, HEADER_BYTES);
+            self.filled = 0;
+            self.wanted = HEADER_BYTES;
         }
     }
 }

@@ -229,10 +229,12 @@ impl Listener {
         let listener = TcpListener::bind(address)?;
         listener.set_nonblocking(true)?;
         let (stop, stopped) = watch::channel(false);
-        let (mut queues, mut threads) = (Vec::new(), Vec::new());
+        let mut queues = Vec::new();
+        let mut threads = Vec::new();
         for index in 0..count.get() {
             let (queue, queued) = mpsc::channel(QUEUED_CONNECTIONS_MAX);
-            let (serve, stopped) = (Arc::clone(&serve), stopped.clone());
+            let serve = Arc::clone(&serve);
+            let stopped = stopped.clone();
             let entrance = Arc::clone(&entrance);
             let thread = std::thread::Builder::new().name(format!("{}-{index}", protocol.name()));
             let (built, is_built) = std::sync::mpsc::channel();
@@ -293,8 +295,8 @@ impl Listener {
                 // The client has left already.
                 Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => continue,
                 Err(error) => {
-                    let (unserved, cause) =
-                        (&self.entrance.connections.unserved, UnservedCause::OpenFiles);
+                    let unserved = &self.entrance.connections.unserved;
+                    let cause = UnservedCause::OpenFiles;
                     unserved.note(
                         cause,
                         None,
@@ -439,7 +441,8 @@ async fn refuse<T>(mut stream: Stream, message: &[u8], report: impl FnOnce()) ->
 
 /// Waits for a head of HTTP/1, see [`HeadEnd`]. Returns whether the client has sent anything.
 async fn discard_head(stream: &mut Stream) -> bool {
-    let (mut head_end, mut bytes) = (HeadEnd::default(), [0; 1024]);
+    let mut head_end = HeadEnd::default();
+    let mut bytes = [0; 1024];
     let first = timeout(REFUSAL_TIME_MAX, stream.read(&mut bytes)).await;
     let Ok(Ok(count @ 1..)) = first else { return false };
     head_end.scan(&bytes[..count]);
@@ -465,8 +468,8 @@ async fn run(
     let serve = Rc::new(serve);
     let mut tasks = JoinSet::new();
     let mut stop = stopped.clone();
-    let (entering, strangers) =
-        (Rc::new(ConnectionSlots::default()), Rc::new(ConnectionSlots::default()));
+    let entering = Rc::new(ConnectionSlots::default());
+    let strangers = Rc::new(ConnectionSlots::default());
     loop {
         tokio::select! {
             Some((stream, peer, descriptor)) = queued.recv() => {

@@ -82,12 +82,14 @@ impl Loan {
     }
 
     fn change(&mut self, bytes: usize) -> bool {
-        let (from, to) = (std::mem::replace(&mut self.bytes, bytes) as u64, bytes as u64);
+        let from = std::mem::replace(&mut self.bytes, bytes) as u64;
+        let to = bytes as u64;
         let Some(caller) = &self.reporter.0 else { return true };
         let before = caller.buffers.load(Ordering::Relaxed);
         let after = before - from + to;
         caller.buffers.store(after, Ordering::Relaxed);
-        let (had, needs) = (before.saturating_sub(OWN_BYTES), after.saturating_sub(OWN_BYTES));
+        let had = before.saturating_sub(OWN_BYTES);
+        let needs = after.saturating_sub(OWN_BYTES);
         had == needs || caller.connections.borrow(had, needs, to)
     }
 }

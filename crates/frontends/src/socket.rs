@@ -101,7 +101,8 @@ impl Linger {
     ) -> Poll<io::Result<()>> {
         if !self.is_shut {
             ready!(Pin::new(&mut *stream).poll_shutdown(context))?;
-            (self.is_shut, self.end) = (true, None);
+            self.is_shut = true;
+            self.end = None;
         }
         // Relaxed: the connection's own task sets the flag.
         if self.is_wanted.load(Ordering::Relaxed) {

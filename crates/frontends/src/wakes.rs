@@ -56,7 +56,8 @@ impl OwnWaker {
 
 /// Polls a future only when it has asked for it. For deadlines that share a task with requests.
 pub(super) async fn when_woken<F: Future>(future: F) -> F::Output {
-    let (waker, mut future) = (OwnWaker::new().await, pin!(future));
+    let waker = OwnWaker::new().await;
+    let mut future = pin!(future);
     poll_fn(|_| waker.take_due().map_or(Poll::Pending, |mut due| future.as_mut().poll(&mut due)))
         .await
 }

@@ -76,7 +76,8 @@ impl LoadProtocol for BinaryChecks {
             return Ok(Some((LoadAnswer::Continued, bytes)));
         }
         // The first byte of an answer is its decision, or the state of its reservation.
-        let (op, first) = (frame.header.op, frame.body.first().copied().unwrap_or(0));
+        let op = frame.header.op;
+        let first = frame.body.first().copied().unwrap_or(0);
         let call = frame.header.call;
         let answer = match op == Op::CHECK.answer() || op == Op::RESERVE.answer() {
             _ if frame.header.flags.contains(Flags::FAILED_OPEN) => LoadAnswer::Error(call),

@@ -89,8 +89,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin, P: LoadProtocol> LoadConnection<S, P> {
                 self.stream.flush().await?;
                 self.out.clear();
             }
-            let (has_capacity, is_waiting) =
-                (!self.free.is_empty(), self.free.len() < self.due_at.len());
+            let has_capacity = !self.free.is_empty();
+            let is_waiting = self.free.len() < self.due_at.len();
             tokio::select! {
                 biased;
                 Some(due_at) = run.pacer.take(), if has_capacity => self.push_check(due_at),
@@ -113,8 +113,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin, P: LoadProtocol> LoadConnection<S, P> {
     }
 
     fn count_answers(&mut self, run: &LoadRun) -> io::Result<()> {
-        let (now, report) = (Instant::now(), &mut *run.report.borrow_mut());
-        let (mut done, free) = (0, self.free.len());
+        let now = Instant::now();
+        let report = &mut *run.report.borrow_mut();
+        let mut done = 0;
+        let free = self.free.len();
         while let Some((answer, bytes)) =
             self.protocol.next_answer(&self.input[done..], &mut self.out)?
         {

@@ -44,7 +44,8 @@ impl Saved {
     fn decode(bytes: &[u8]) -> Option<Self> {
         let (over, bytes) = bytes.split_first_chunk()?;
         let (version, mut bytes) = bytes.split_first_chunk()?;
-        let (over, version) = (u64::from_le_bytes(*over), u64::from_le_bytes(*version));
+        let over = u64::from_le_bytes(*over);
+        let version = u64::from_le_bytes(*version);
         let policy =
             PolicySources::decode(&mut bytes).filter(|policy| policy.version() == version)?;
         Some(Self { over, policy })
@@ -73,7 +74,8 @@ impl AppliedPolicy {
         own: &mut (Policy, String),
         seed: &Seed,
     ) -> Result<Self, StartError> {
-        let (file, version) = (data.map(|data| data.join(FILE_NAME)), own.0.version());
+        let file = data.map(|data| data.join(FILE_NAME));
+        let version = own.0.version();
         let applied = Self { file, own: Mutex::new((version, false)) };
         let Some(path) = applied.file.as_ref().filter(|path| path.exists()) else {
             return Ok(applied);
@@ -110,9 +112,11 @@ impl AppliedPolicy {
 
     /// Lets operators apply policies to the service.
     pub(super) fn connect(self: &Arc<Self>, service: &Arc<Service>) {
-        let (applied, weak) = (Arc::clone(self), Arc::downgrade(service));
+        let applied = Arc::clone(self);
+        let weak = Arc::downgrade(service);
         service.apply_policies_with(Box::new(move |origin, files| {
-            let (applied, service) = (Arc::clone(&applied), weak.upgrade());
+            let applied = Arc::clone(&applied);
+            let service = weak.upgrade();
             let work =
                 tokio::task::spawn_blocking(move || Some(applied.apply(&*service?, origin, files)));
             Box::pin(async {
@@ -134,7 +138,8 @@ impl AppliedPolicy {
         }
         let mut own = lock(&self.own);
         let policy = service.compile_policy(&files).map_err(NotApplied::Invalid)?;
-        let (version, origin) = (policy.version(), format!("{origin}, by `policy apply`"));
+        let version = policy.version();
+        let origin = format!("{origin}, by `policy apply`");
         check_balances(service.state(), &policy).map_err(ReplaceError::from)?;
         let prepared = service.prepare_policy(policy)?;
         self.save(Some(Saved {
@@ -163,7 +168,8 @@ impl AppliedPolicy {
         policy: Policy,
         origin: String,
     ) -> Result<(), NotApplied> {
-        let (mut own, version) = (lock(&self.own), policy.version());
+        let mut own = lock(&self.own);
+        let version = policy.version();
         if *own == (version, true) {
             logging::info!("the policy's files have not changed, so the applied policy stays");
             return Ok(());

@@ -34,7 +34,8 @@ impl<'c> Setup<'c> {
     /// # Errors
     /// The certificates cannot be used, or no client could connect to one of the ports.
     pub(super) fn load(config: &'c Config) -> Result<Self, StartError> {
-        let (open_files, memory) = (OpenFiles::raise(config), Budget::choose(config)?);
+        let open_files = OpenFiles::raise(config);
+        let memory = Budget::choose(config)?;
         let Some(directory) = &config.tls else {
             return Ok(Self { config, tls: None, open_files, memory });
         };
@@ -79,7 +80,8 @@ async fn warn_daily(tls: &Tls) {
         let now = Duration::from_nanos(clock::wall_now().as_nanos());
         for (file, expires_at) in tls.expirations() {
             let path = tls.directory().join(file);
-            let (path, left) = (path.display(), expires_at.saturating_sub(now));
+            let path = path.display();
+            let left = expires_at.saturating_sub(now);
             if left.is_zero() {
                 logging::error!(
                     "a certificate in {path} has expired: others refuse it; replace it"

@@ -103,7 +103,8 @@ fn expect_unused(data: &Path, cluster: &ClusterConfig) -> Result<(), StartError>
     if !has_instance(data) {
         return lock_empty(data).map(drop).map_err(StartError::from);
     }
-    let (data, ClusterConfig { name, node_id, .. }) = (data.display(), cluster);
+    let data = data.display();
+    let ClusterConfig { name, node_id, .. } = cluster;
     Err(StartError::Refused(format!(
         "{data} belongs to a node that runs alone: start it without `--cluster`. To move its counters \
          to a cluster, restore its last snapshot to an empty directory: `tollkeeper restore \
@@ -211,10 +212,13 @@ fn start_member(
     policy.to_change().map_err(StartError::Policy)?;
     let addresses = Arc::new(address_file::open(data));
     let net = Arc::new(Tcp { addresses, ..setup.peer_network(cluster) });
-    let (data, cluster, served) = (data.to_owned(), cluster.clone(), Arc::clone(&service));
+    let data = data.to_owned();
+    let cluster = cluster.clone();
+    let served = Arc::clone(&service);
     let start = move || {
         let bytes_max = log_bytes_max(&data, &cluster);
-        let (home, volume) = (SharedHome::new(Mutex::new(home)), data.clone());
+        let home = SharedHome::new(Mutex::new(home));
+        let volume = data.clone();
         let cluster = ClusterConfig { node_id: joined.node, ..cluster };
         let parts = NodeParts {
             local: LocalNode::new(joined.node, identity.id, cluster.name.clone())
@@ -385,8 +389,11 @@ async fn propose(node: &Node, change: Bytes) -> Result<Result<ChangeResult, Stri
 ///
 /// A policy in a newer language waits until all members are connected and know that language.
 async fn propose_first_policy(node: Arc<Node>, host: Arc<ServiceHost>, policy: PolicySources) {
-    let (seed, sources) = (Seed::new(host.identity().seed), policy.clone());
-    let (mut sources, mut announcement, mut told) = (Some(sources), None, None);
+    let seed = Seed::new(host.identity().seed);
+    let sources = policy.clone();
+    let mut sources = Some(sources);
+    let mut announcement = None;
+    let mut told = None;
     while !host.has_policy() {
         if node.raft.is_leader() && node.proposals.applied().now.time.as_nanos() > 0 {
             if let Some(sources) = sources.take() {

@@ -169,7 +169,9 @@ impl DebtsFile {
     }
 
     async fn note(&mut self, mut at_risk: BTreeMap<LimitId, Span>) -> bool {
-        at_risk.values_mut().for_each(|span| span.to = span.to.saturating_add(AHEAD));
+        for span in at_risk.values_mut() {
+            span.to = span.to.saturating_add(AHEAD);
+        }
         let gaps = (!at_risk.is_empty()).then(|| Service::debts_after_loss(&at_risk));
         let is_written = self.write(gaps.into_iter().collect()).await;
         if is_written {

@@ -185,7 +185,9 @@ impl Keeper {
         }
         let now = seconds_of(self.service.now().utc);
         if self.with_store(|store| store.write(&denial_spans, &sums, now)).is_err() {
-            sums.values_mut().for_each(|sums| sums.dropped = sums.denials);
+            for sums in sums.values_mut() {
+                sums.dropped = sums.denials;
+            }
             self.unwritten = sums.into_iter().rev().take(UNWRITTEN_MAX).collect();
         }
     }

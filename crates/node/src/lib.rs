@@ -242,7 +242,9 @@ pub fn run(config: &Config, restore: Restore, ready: fn(&str)) -> Result<(), Sta
         &config.resp_password_file,
         &config.webhook_secret_file,
     ];
-    secrets.into_iter().flatten().for_each(|path| warn_if_exposed(path));
+    for path in secrets.into_iter().flatten() {
+        warn_if_exposed(path);
+    }
     if cfg!(target_os = "macos") {
         logging::warn!("{}", tollkeeper_platform::macos::NOT_PROMISED);
     }
@@ -283,12 +285,15 @@ pub fn run(config: &Config, restore: Restore, ready: fn(&str)) -> Result<(), Sta
         clock.leave_to_tests();
     }
     let loaded = LoadedPolicy::new(policy, origin, wall);
-    let (id, connections_max) = (identity.id, setup.open_files.connections_max);
+    let id = identity.id;
+    let connections_max = setup.open_files.connections_max;
     let service = Service::with_state(state, connections_max, id, clock, loaded)
         .map_err(|error| StartError::Policy(error.to_string()))?;
     setup.memory.enforce(config, &service);
     service.restore_operator_state(std::mem::take(&mut restored.records));
-    config.data.iter().for_each(|data| history::note_start(data, &service));
+    for data in config.data.iter() {
+        history::note_start(data, &service);
+    }
     clock_steps::warn_of_lead(&service);
     service.cells().snapshots.taken_at.store(restored.taken_at.as_nanos(), Ordering::Relaxed);
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -351,7 +356,8 @@ async fn serve(
     let vitals = Arc::new(admin::Vitals::start(&service, Arc::clone(&port_access)));
     vitals.is_replaying.store(cluster.is_some(), Ordering::Release);
     let scheme = if port_access.is_open { "http" } else { "https" };
-    let (of, seen) = (Arc::clone(&service), Arc::clone(&vitals));
+    let of = Arc::clone(&service);
+    let seen = Arc::clone(&vitals);
     let admin = admin::open(config.admin, port_access, of, seen, hosts)
         .map_err(listen("admin", config.admin))?;
     let admin_address = admin.address().map_err(listen("admin", config.admin))?;
@@ -380,7 +386,8 @@ async fn serve(
     if let Some(within) = config.answer_within {
         service.set_answer_within(Nanos::from_millis(within.as_millis() as u64));
     }
-    let (port_access, threads) = (setup.port_access("binary")?, config.workers);
+    let port_access = setup.port_access("binary")?;
+    let threads = config.workers;
     let binary = binary::open(config.listen, port_access, threads, config.drain_grace, &service)
         .map_err(listen("the binary protocol", config.listen))?;
     let binary_address = binary.address().map_err(listen("the binary protocol", config.listen))?;
@@ -511,7 +518,8 @@ fn open_redis(
 ) -> Result<Option<(Listener, SocketAddr)>, StartError> {
     let config = setup.config;
     let Some(address) = config.resp else { return Ok(None) };
-    let (threads, grace) = (config.workers, config.drain_grace);
+    let threads = config.workers;
+    let grace = config.drain_grace;
     let frontend = redis::open(address, setup.port_access("resp")?, threads, grace, service);
     let opened = opened("Redis clients", address, frontend)?;
     Ok(opened.inspect(|(_, address)| redis_nodes::start(config, *address, Arc::clone(service))))
@@ -529,8 +537,10 @@ fn open_http(
     if let Some(hold) = config.http_hold {
         service.set_http_hold_max(Nanos::from_millis(hold.as_millis() as u64));
     }
-    let (threads, grace) = (config.workers, config.drain_grace);
-    let (port_access, hosts) = (setup.port_access("http")?, hosts(config)?);
+    let threads = config.workers;
+    let grace = config.drain_grace;
+    let port_access = setup.port_access("http")?;
+    let hosts = hosts(config)?;
     let frontend = api::open(address, port_access, threads, grace, forwarded, hosts, service);
     opened("HTTP", address, frontend)
 }
@@ -542,7 +552,8 @@ fn open_envoy(
 ) -> Result<Option<(Listener, SocketAddr)>, StartError> {
     let config = setup.config;
     let Some(address) = config.rls else { return Ok(None) };
-    let (threads, grace) = (config.workers, config.drain_grace);
+    let threads = config.workers;
+    let grace = config.drain_grace;
     opened(
         "Envoy",
         address,

@@ -46,7 +46,8 @@ pub(super) async fn run(service: Arc<Service>) {
 
 /// Writes a line when a limit runs out of room, and another each minute while that lasts.
 async fn log_full(service: &Service) {
-    let (mut seconds, mut logged_at) = (tokio::time::interval(LOOK_EVERY), HashMap::new());
+    let mut seconds = tokio::time::interval(LOOK_EVERY);
+    let mut logged_at = HashMap::new();
     loop {
         let now = seconds.tick().await;
         for (limit, alarm) in service.full_limits() {
@@ -97,7 +98,8 @@ pub(super) fn log_unserved(service: &Service) {
         for line in service.connections(protocol).unserved.tick(protocol) {
             let UnservedLine { cause, count, client, sentence } = line;
             let client = client.map(logging::display);
-            let (protocol, cause) = (protocol.name(), cause.name());
+            let protocol = protocol.name();
+            let cause = cause.name();
             logging::warn!(client, protocol, cause, count, "{sentence}");
         }
     }
@@ -117,7 +119,9 @@ pub(super) fn log_warnings_of_checks(service: &Service) {
 async fn log_policies(service: &Arc<Service>) {
     // In a cluster the log brings the first policy, so there is none to compare it with.
     let mut policy = (!service.is_in_cluster()).then(|| Arc::clone(&service.loaded().policy));
-    policy.iter().for_each(|policy| log_warnings(policy));
+    for policy in policy.iter() {
+        log_warnings(policy);
+    }
     loop {
         service.audit().policy_replaced.notified().await;
         let new = Arc::clone(&service.loaded().policy);
@@ -131,7 +135,8 @@ async fn log_policies(service: &Arc<Service>) {
 
 async fn log_denials(service: &Service) {
     let Some(mut events) = service.denials().take() else { return };
-    let (mut logged, mut wrong_tokens) = (HashMap::new(), 0);
+    let mut logged = HashMap::new();
+    let mut wrong_tokens = 0;
     while let Some(event) = events.recv().await {
         match event {
             LogEvent::Denied(denial) => log_denial(service, &denial, &mut logged),
@@ -164,13 +169,16 @@ fn log_policy(service: &Service, old: &Policy, new: &Policy) {
     }
     let from = service.policy_origin();
     let [before, version] = [old, new].map(|policy| version_text(policy.version()));
-    let (limits, changes) = (new.limits().len(), changes.len());
+    let limits = new.limits().len();
+    let changes = changes.len();
     logging::info!(from, before, version, limits, changes, "policy reloaded");
     let loaded = service.loaded_full();
     let (all, unfit) = loaded.overrides().unfit();
     for set in unfit.take(CHANGES_MAX) {
         let problem = loaded.overrides().problem(&set, &loaded.policy).unwrap_or_default();
-        let (api, limit, whom) = (&set.record.api, &set.record.limit, set.record.whom());
+        let api = &set.record.api;
+        let limit = &set.record.limit;
+        let whom = set.record.whom();
         logging::warn!("override of {api}.{limit} for {whom} is not in force: {problem}");
     }
     if all > CHANGES_MAX {
@@ -195,7 +203,8 @@ fn log_denial(service: &Service, denial: &Denial, logged: &mut HashMap<Cause, u6
         }
         DeniedBy::Inline(reading) => {
             let kind = reading.quota.kind().name();
-            let (quota, cost) = (format_quota(&reading.quota, Measure::Count), reading.cost);
+            let quota = format_quota(&reading.quota, Measure::Count);
+            let cost = reading.cost;
             logging::info!(api = INLINE, limit = INLINE, kind, quota, cost, denials, "denied");
             return;
         }
@@ -206,7 +215,8 @@ fn log_denial(service: &Service, denial: &Denial, logged: &mut HashMap<Cause, u6
         // Writing to a `String` cannot fail.
         let _ = write!(text, "{gap}{name}={}", printable_quoted(value));
     }
-    let (attributes, policy) = (text, version_text(*version));
+    let attributes = text;
+    let policy = version_text(*version);
     match cause {
         Cause::Limit(_) => {
             logging::info!(api, limit = name, policy, denials, attributes, "denied");

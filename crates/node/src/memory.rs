@@ -211,7 +211,8 @@ async fn watch_process(service: &Service) {
 }
 
 async fn log_alarm(service: &Service) {
-    let (mut seconds, mut quiet_for) = (interval(LOOK_EVERY), 0_u32);
+    let mut seconds = interval(LOOK_EVERY);
+    let mut quiet_for = 0_u32;
     loop {
         seconds.tick().await;
         quiet_for = quiet_for.saturating_sub(1);
@@ -224,7 +225,8 @@ async fn log_alarm(service: &Service) {
 
 /// Says once for each policy that the budget is too small for its reserves.
 async fn log_short_reserves(service: &Service) {
-    let (mut seconds, mut logged_for) = (interval(LOOK_EVERY), None);
+    let mut seconds = interval(LOOK_EVERY);
+    let mut logged_for = None;
     loop {
         seconds.tick().await;
         let version = Some(service.loaded().policy.version());

@@ -103,7 +103,8 @@ fn own_cgroup(mount: &str, groups: &str) -> Option<(PathBuf, PathBuf)> {
         (if is_second { controllers.is_empty() } else { has_memory(controllers) }).then_some(path)
     })?;
     let mut fields = place.split(' ').skip(3);
-    let (root, top) = (fields.next()?, PathBuf::from(fields.next()?));
+    let root = fields.next()?;
+    let top = PathBuf::from(fields.next()?);
     // A container may see its own group as the top, under another name.
     let directory = top.join(Path::new(group).strip_prefix(root).unwrap_or("".as_ref()));
     Some((top, directory))

@@ -65,9 +65,11 @@ struct Shares {
 impl OpenFiles {
     /// Raises the soft limit to the hard one, and divides it. Warns if it is too low for the settings.
     pub(super) fn raise(config: &Config) -> Self {
-        let (limit, needs) = (raise_limit(), Needs::of(config));
+        let limit = raise_limit();
+        let needs = Needs::of(config);
         let Shares { admin, admin_entering, entering, own, shared } = needs.divide(limit);
-        let (together, setting) = (needs.ports * own + shared, config.connections_max);
+        let together = needs.ports * own + shared;
+        let setting = config.connections_max;
         let connections_max = setting.min((own + shared) as u64);
         if (together as u64) < needs.ports as u64 * setting {
             logging::warn!(
@@ -77,7 +79,8 @@ impl OpenFiles {
                  -Hn`), or lower --max-connections"
             );
         }
-        let (shared, none) = (Arc::new(Semaphore::new(shared)), Arc::new(Semaphore::new(0)));
+        let shared = Arc::new(Semaphore::new(shared));
+        let none = Arc::new(Semaphore::new(0));
         let ports = config.ports().map(|port| match port.name {
             "admin" => (port.name, Descriptors::new(admin_entering, admin, &none)),
             _ => (port.name, Descriptors::new(entering, own, &shared)),
@@ -112,7 +115,8 @@ impl Needs {
             let bytes = cluster.log_bytes_max.unwrap_or(0).max(LOG_BYTES_MAX);
             PEER_FILES + (bytes / SEGMENT_BYTES * 2).min(LIMIT_MAX as u64) as usize
         });
-        let (ports, threads) = (config.ports().count() - 1, config.workers.get());
+        let ports = config.ports().count() - 1;
+        let threads = config.workers.get();
         let of_webhook = config.webhook.as_ref().map_or(0, |_| super::webhook::ATTEMPTS_MAX);
         Self { ports, threads, files: NODE_FILES + of_cluster + of_webhook }
     }

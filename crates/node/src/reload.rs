@@ -41,8 +41,10 @@ pub(super) async fn run(
     let path_read = path.clone();
     let mut files = Watcher::new(current, hang_up, move || read(&path_read));
     loop {
-        let (path, texts) = (path.clone(), files.changed().await.clone());
-        let (applied, service) = (Arc::clone(&applied), Arc::clone(&service));
+        let path = path.clone();
+        let texts = files.changed().await.clone();
+        let applied = Arc::clone(&applied);
+        let service = Arc::clone(&service);
         // Compiling takes long, and this thread also sweeps the table and answers metrics.
         let work = move || reload(&path, texts, &applied, &service);
         let _ = tokio::task::spawn_blocking(work).await;

@@ -108,7 +108,8 @@ fn load_snapshot(
         down_seconds = down.get() as f64 / 1e9,
         "snapshot restored"
     );
-    let (taken_at, last) = (header.utc, header.applied.0);
+    let taken_at = header.utc;
+    let last = header.applied.0;
     Ok(Some((contents, Restored { time, taken_at, last, saved, ..Restored::default() })))
 }
 
@@ -142,7 +143,8 @@ fn restore_changes(
     if last.time > changed.saved.time {
         changed.time = last.time.after(downtime(changed.saved, last.wall, wall));
     }
-    let (mut set, mut refused) = (0, 0);
+    let mut set = 0;
+    let mut refused = 0;
     let seed = Seed::new(home.identity().seed);
     for mut record in read.records() {
         if home.is_format_2() {

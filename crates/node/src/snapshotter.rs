@@ -193,8 +193,9 @@ impl SnapshotSaver {
         };
         let host = ServiceHost::alone(Arc::clone(service), self.home.identity());
         let snapshot = capture(&host, point).map_err(|error| error.to_string())?;
-        let (number, now, last_change) =
-            (self.home.next_number(), snapshot.now, snapshot.applied.0);
+        let number = self.home.next_number();
+        let now = snapshot.now;
+        let last_change = snapshot.applied.0;
         let written = self.home.write(snapshot, pace).map_err(|error| error.to_string())?;
         self.last_changes.push_back(last_change);
         if self.last_changes.len() >= SNAPSHOTS_KEPT {

@@ -38,8 +38,10 @@ pub(super) async fn run(service: Arc<Service>) {
             ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
             ticks
         });
-    let (state, mut cursor) = (service.state(), SweepCursor::default());
-    let (mut seen, mut unchanged) = (None, 0_u32);
+    let state = service.state();
+    let mut cursor = SweepCursor::default();
+    let mut seen = None;
+    let mut unchanged = 0_u32;
     loop {
         let time = || service.clock().sweep_time(LAG_NANOS);
         // In a cluster the log ends reservations, and each entry moves the time.
@@ -53,7 +55,8 @@ pub(super) async fn run(service: Arc<Service>) {
             sleep(CLEAR_PAUSE).await;
             continue;
         }
-        let (size, keys) = (state.size(), state.table().usage().keys);
+        let size = state.size();
+        let keys = state.table().usage().keys;
         let found = Some((service.cells().sum(|worker| &worker.requests), last_entry, size));
         let is_same = std::mem::replace(&mut seen, found) == found;
         unchanged = if is_same { unchanged.saturating_add(1) } else { 0 };

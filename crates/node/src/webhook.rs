@@ -80,7 +80,8 @@ pub(super) fn start(config: &Config, service: &Arc<Service>) -> Result<(), Start
             Some(Webhook::new(url, secret.as_deref()).map_err(StartError::Refused)?)
         }
     };
-    let (notices, service) = (service.notices().subscribe(), Arc::clone(service));
+    let notices = service.notices().subscribe();
+    let service = Arc::clone(service);
     let file = config.data.as_ref().map(|data| data.join(OUTBOX));
     let run = move || match webhook {
         Some(webhook) => Courier::load(service, file).run(&notices, &Arc::new(webhook)),
@@ -197,7 +198,8 @@ impl Courier {
             self.add_low_balances();
             self.keep_records();
             let Some((number, message)) = self.outbox.begin(SystemClock::raw()) else { continue };
-            let (webhook, ended) = (Arc::clone(webhook), ended.clone());
+            let webhook = Arc::clone(webhook);
+            let ended = ended.clone();
             let thread = std::thread::Builder::new().name("notice".to_owned());
             let send = move || drop(ended.send((number, webhook.send(&message))));
             if let Err(error) = thread.stack_size(STACK_BYTES).spawn(send) {
@@ -236,7 +238,9 @@ impl Courier {
 
     /// Lets the next requests of their subjects queue the displaced notices again.
     fn release_displaced(&mut self) {
-        self.displaced.drain(..).for_each(|id| self.service.notices().forget(id));
+        for id in self.displaced.drain(..) {
+            self.service.notices().forget(id);
+        }
     }
 
     fn end(&mut self, number: u64, outcome: Result<(), String>) {
@@ -388,7 +392,8 @@ impl Webhook {
     }
 
     fn send(&self, message: &Message) -> Result<(), String> {
-        let (id, text) = (&format!("{:032x}", message.id), &*message.text);
+        let id = &format!("{:032x}", message.id);
+        let text = &*message.text;
         let second = clock::wall_now().as_nanos() / SECOND;
         let request = self
             .agent

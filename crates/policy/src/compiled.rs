@@ -121,7 +121,8 @@ impl Policy {
 
     /// The record that gives an attribute of an account a value.
     pub fn attribute_record(&self, api: &str, account: &str, name: &str, value: &str) -> Identity {
-        let (attribute, account) = (of_account(name), self.normal_text(api, ACCOUNT, account));
+        let attribute = of_account(name);
+        let account = self.normal_text(api, ACCOUNT, account);
         let hash = self.identity_hasher(api, &attribute).hash(account.as_bytes());
         let tier = Some(self.normal_text(api, name, value).into());
         let account = Account { account: account.into(), tier };
@@ -148,7 +149,8 @@ impl Policy {
     /// That hash, and the one of the value as it is spelled. They differ for an address in an unusual
     /// spelling, which data of format 3 can have.
     pub fn identity_hashes(&self, api: &str, attribute: &str, value: &[u8]) -> [Box<[u8]>; 2] {
-        let (hasher, mut text) = (IdentityHasher::new(&self.seed, api, attribute), [0; TEXT_BYTES]);
+        let hasher = IdentityHasher::new(&self.seed, api, attribute);
+        let mut text = [0; TEXT_BYTES];
         let is_address = self.is_address(api, attribute);
         let normal = self.normal_value(api, attribute, value);
         let usual = if is_address { address::usual(value, &mut text) } else { &normal };

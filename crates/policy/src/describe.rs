@@ -47,7 +47,9 @@ impl Policy {
     fn write_summary(&self, handle: &Handle, out: &mut String) -> core::fmt::Result {
         let limits = || self.limits().iter().filter(|limit| *limit.api == *handle.api());
         let names = |mode: Mode| names(limits().filter(|limit| limit.mode == mode));
-        let (enforced, shadow, off) = (names(Mode::Enforce), names(Mode::Shadow), names(Mode::Off));
+        let enforced = names(Mode::Enforce);
+        let shadow = names(Mode::Shadow);
+        let off = names(Mode::Off);
         let tests = self.tests().iter().filter(|test| test.api() == handle.api()).count();
         write!(out, "{}: {}", handle.api(), count(self.classes(handle.api()).count(), "class"))?;
         write!(out, ", {}", count(enforced + shadow + off, "limit"))?;
@@ -217,7 +219,8 @@ pub(super) fn columns(rows: &[(String, String)]) -> String {
 fn wrap(line: &str, chars_max: usize) -> Vec<String> {
     let text = line.trim_start();
     let indent = &line[..line.len() - text.len()];
-    let (mut parts, mut rest) = (Vec::new(), text);
+    let mut parts = Vec::new();
+    let mut rest = text;
     while let Some((end, _)) = rest.char_indices().nth(chars_max.saturating_sub(indent.len())) {
         let after = |sign: &str| rest[..end].rfind(sign).map(|at| at + sign.len());
         let good = after(", ").max(after("· ")).filter(|at| *at > end / 2);

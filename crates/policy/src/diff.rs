@@ -257,7 +257,8 @@ fn change(
     details: Vec<String>,
     counters: Option<CounterEffect>,
 ) -> Change {
-    let (api, what) = (api.to_owned(), entry.section.name());
+    let api = api.to_owned();
+    let what = entry.section.name();
     Change { api, what, name: entry.name.clone(), sort, details, counters }
 }
 
@@ -318,7 +319,8 @@ fn changed_keys((before, after): (&Handle, &Handle), old: &Limit, new: &Limit) -
             let form = form(after);
             found.push(format!("{name} now counts {form}, so some spellings get another counter"));
         }
-        let (old, new) = (names(old), names(new));
+        let old = names(old);
+        let new = names(new);
         for (what, of, other) in [("start anew", &new, &old), ("vanish", &old, &new)] {
             let only: Vec<String> = of.difference(other).map(|entry| lossy_text(entry)).collect();
             if !only.is_empty() {
@@ -370,7 +372,8 @@ fn difference(old: &PageSetting, new: &PageSetting) -> Option<String> {
     fn by_case(rows: &[Row]) -> HashMap<&str, &str> {
         rows.iter().map(|row| (&*row.case, &*row.value)).collect()
     }
-    let (before, after) = (by_case(&old.rows), by_case(&new.rows));
+    let before = by_case(&old.rows);
+    let after = by_case(&new.rows);
     if before == after {
         return None;
     }
@@ -399,7 +402,8 @@ fn difference(old: &PageSetting, new: &PageSetting) -> Option<String> {
 /// `old → new`. Of long texts, it is only the part that differs.
 fn contrast(old: &str, new: &str) -> String {
     let count = |text: &str| text.chars().count();
-    let (length, longest) = (count(old).min(count(new)), count(old).max(count(new)));
+    let length = count(old).min(count(new));
+    let longest = count(old).max(count(new));
     if longest <= WHOLE_CHARS_MAX {
         return format!("{} → {}", part(old, 0, longest), part(new, 0, longest));
     }

@@ -53,7 +53,8 @@ impl Numbers {
             let name = [limit.api.clone(), limit.name.clone(), limit.window.clone()];
             let next = self.limits.len() + 1;
             let (number, kind) = self.limits.entry(name).or_insert((next as u16, limit.kind));
-            (*kind, limit.id) = (limit.kind, LimitId(*number));
+            *kind = limit.kind;
+            limit.id = LimitId(*number);
             renumbered[usize::from(before.0)] = limit.id;
             let number = *number;
             if next > LIMITS_MAX && usize::from(number) == next {

@@ -83,7 +83,9 @@ impl OverrideIndex {
         }
         let targets = record.targets(policy).inspect_err(|_| self.unfit.remove(order_key(*order)));
         let targets = targets.unwrap_or_default();
-        targets.iter().for_each(|target| self.compiled.set(target, *order, None));
+        for target in targets.iter() {
+            self.compiled.set(target, *order, None);
+        }
         targets.len()
     }
 

@@ -210,11 +210,15 @@ impl StoredOverride {
         let time = |bytes| UtcTime::from_nanos(u64::from_ne_bytes(bytes));
         let mut texts = texts.strip_suffix(&[END])?.split(|byte| *byte == END);
         let mut text = || String::from_utf8(texts.next()?.to_vec()).ok();
-        let (api, limit, who, reason) = (text()?, text()?, text()?, text()?);
+        let api = text()?;
+        let limit = text()?;
+        let who = text()?;
+        let reason = text()?;
         let quota = if has_quota == 1 { text() } else { None };
         let key = (has_key == 1).then(|| core::iter::from_fn(|| text().zip(text())).collect());
         let mode = Mode::ALL.into_iter().find(|known| *known as u8 == mode);
-        let (until, set_at) = ((ends == 1).then(|| time(until)), time(set_at));
+        let until = (ends == 1).then(|| time(until));
+        let set_at = time(set_at);
         let record =
             OverrideRecord { api, limit, key, quota, mode, until, set_at, who, reason, layer };
         Some(Self { order: u64::from_ne_bytes(order), record })
@@ -246,7 +250,8 @@ fn end_key(until: UtcTime, order: u64) -> u128 {
 impl OverrideRecords {
     /// Records an override as the latest. Returns its number, and the one that it replaces.
     pub fn put(&mut self, record: &OverrideRecord) -> (u64, Option<StoredOverride>) {
-        let (id, order) = (record.id(), self.last_order + 1);
+        let id = record.id();
+        let order = self.last_order + 1;
         let before = self.remove(id);
         self.last_order = order;
         self.by_id.insert(id, &StoredOverride::encode(order, record));

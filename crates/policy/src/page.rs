@@ -245,7 +245,8 @@ fn rule<'a>(RuleText { denies, when, unless, status, code }: &RuleText) -> PageE
         None => {
             let conditions = [&when, &unless].into_iter().filter(|of| !of.is_default);
             let name = conditions.map(PageSetting::phrase).collect::<Vec<_>>().join(" ");
-            (when.is_default, unless.is_default) = (true, true);
+            when.is_default = true;
+            unless.is_default = true;
             name
         }
     };

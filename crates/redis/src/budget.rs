@@ -86,7 +86,8 @@ impl Budget {
 
     /// All that a command may use.
     pub fn full() -> Self {
-        let (worked_from, next_yield) = (Some(SystemClock::worked()), FIRST_YIELD_NANOS);
+        let worked_from = Some(SystemClock::worked());
+        let next_yield = FIRST_YIELD_NANOS;
         Self { nanos_max: NANOS_MAX, worked_from, next_yield, ..Self::of_steps(STEPS_MAX) }
     }
 

@@ -120,7 +120,8 @@ impl<'a> Draft<'a> {
         buffers.names.clear();
         let offset = (now.utc.as_nanos() as i64).saturating_sub(now.time.as_nanos() as i64);
         // Cluster time begins at 1 ns, which must not cost a whole millisecond.
-        let (offset, clears) = (offset.saturating_add(1).div_euclid(1_000_000), Vec::new());
+        let offset = offset.saturating_add(1).div_euclid(1_000_000);
+        let clears = Vec::new();
         Self {
             state,
             ahead,
@@ -152,7 +153,8 @@ impl<'a> Draft<'a> {
     /// Unix time in microseconds for `TIME`. It goes on during a script, as in Redis. Two calls get two
     /// times unless the clock stands still, because scripts name the members of a log by it.
     pub fn next_micros(&mut self) -> i64 {
-        let (nanos, (read, told)) = ((self.clock)().utc.as_nanos(), self.buffers.told);
+        let nanos = (self.clock)().utc.as_nanos();
+        let (read, told) = self.buffers.told;
         let micros = (nanos / 1000) as i64;
         let is_taken = (micros..micros + TOLD_AHEAD_MAX).contains(&told);
         self.buffers.told =
@@ -190,7 +192,8 @@ impl<'a> Draft<'a> {
         });
         let splices = (is_long && old.is_none()).then(Vec::new);
         let Buffers { keys, names, .. } = &mut *self.buffers;
-        let (from, key) = (names.len(), KeyId(keys.len()));
+        let from = names.len();
+        let key = KeyId(keys.len());
         names.extend_from_slice(name);
         let range = from..names.len();
         keys.push(OpenKey {
@@ -220,7 +223,8 @@ impl<'a> Draft<'a> {
 
     #[cold]
     fn note_large(&mut self, key: KeyId, name: &[u8]) {
-        let (items, bytes) = (self.items(key).len(), self.items(key).size());
+        let items = self.items(key).len();
+        let bytes = self.items(key).size();
         let used = self.state.headroom(&self.state.table()).used();
         self.budget.add_key(items, bytes, self.state.budget().max().saturating_sub(used));
         self.largest = self.largest.take().max(Some((bytes, name.to_vec())));
@@ -228,7 +232,8 @@ impl<'a> Draft<'a> {
 
     /// Gives an old key its new form. It is written with the draft, even if that only reads it.
     fn convert(&mut self, key: KeyId, old: &StoreEntry, new: format_3_keys::Converted) {
-        let (expires_at, label) = (new.expires_at, Label { used: new.used, ..old.label() });
+        let expires_at = new.expires_at;
+        let label = Label { used: new.used, ..old.label() };
         self.take(new.items.size());
         let value = Value { kind: new.kind, items: new.items, expires_at, label };
         self.put(key, Some(value).filter(|value| !value.items.is_empty()));
@@ -288,7 +293,8 @@ impl<'a> Draft<'a> {
     /// Replaces a key by one without items and expiry. If it gets no item, it does not exist.
     pub fn create(&mut self, key: KeyId, kind: Kind) {
         let label = self.value(key).map(|value| Label { used: None, ..value.label });
-        let (items, label) = (Items::default(), label.unwrap_or_default());
+        let items = Items::default();
+        let label = label.unwrap_or_default();
         self.put(key, Some(Value { kind, items, expires_at: NEVER, label }));
     }
 
@@ -297,7 +303,8 @@ impl<'a> Draft<'a> {
         self.spend(KEY_STEPS);
         let key = &mut self.buffers.keys[key.0];
         key.is_changed |= key.value.is_some() || value.is_some();
-        (key.value, key.splices) = (value, None);
+        key.value = value;
+        key.splices = None;
     }
 
     /// Replaces a range of the items of an existing key. If none is left, the key is deleted.
@@ -314,9 +321,12 @@ impl<'a> Draft<'a> {
         range: Range<usize>,
         items: impl Iterator<Item = Repeated<'b>> + Clone,
     ) {
-        let (mut bytes, mut steps, mut count) = (0, 0, 0_usize);
+        let mut bytes = 0;
+        let mut steps = 0;
+        let mut count = 0_usize;
         for (item, times) in items.clone() {
-            (bytes, steps) = (bytes + item.len() + 16, steps + KEY_STEPS);
+            bytes = bytes + item.len() + 16;
+            steps += KEY_STEPS;
             count = count.saturating_add(times);
         }
         self.take(if count > ITEMS_MAX { usize::MAX } else { bytes });
@@ -333,7 +343,9 @@ impl<'a> Draft<'a> {
         if range.len() == value.items.len() {
             *splices = None;
         }
-        splices.iter_mut().for_each(|out| encode_splice(out, range.clone(), items.clone()));
+        for out in splices.iter_mut() {
+            encode_splice(out, range.clone(), items.clone());
+        }
         value.items.splice_repeated(range, items);
         *is_changed = true;
         if value.items.size() > VALUE_BYTES_MAX || value.items.len() > ITEMS_MAX {
@@ -388,7 +400,10 @@ impl<'a> Draft<'a> {
         let Buffers { keys, names, .. } = &mut *self.buffers;
         for key in keys {
             if is_cleared(database, prefix, key.database, &names[key.name.clone()]) {
-                (key.value, key.before, key.is_changed, key.splices) = (None, None, false, None);
+                key.value = None;
+                key.before = None;
+                key.is_changed = false;
+                key.splices = None;
             }
         }
         if !self.clears.iter().any(|(of, known)| *of == database && known == prefix) {
@@ -399,7 +414,8 @@ impl<'a> Draft<'a> {
     /// Shows the name of each key of the present database that is in one of the
     /// [`PAGES`](tollkeeper_engine::store::PAGES).
     pub fn names_in(&mut self, page: usize, mut show: impl FnMut(&[u8])) {
-        let (Buffers { keys, names, .. }, mut steps) = (&*self.buffers, 2);
+        let Buffers { keys, names, .. } = &*self.buffers;
+        let mut steps = 2;
         let is_shown = |of: &&StoreEntry| of.database() == self.database && self.is_visible(of);
         let mut newer: BTreeMap<Place, Option<&[u8]>> = (self.ahead.page(page))
             .map(|(place, entry)| (place, entry.filter(is_shown).map(StoreEntry::name)))
@@ -467,7 +483,9 @@ fn id_of(entry: &StoreEntry) -> (u8, &[u8]) {
 /// A store of its own, for tests of commands and scripts.
 #[cfg(any(test, fuzzing))]
 pub(super) fn with_draft<T>(state: &State, now: Now, run: impl FnOnce(&mut Draft<'_>) -> T) -> T {
-    let (ahead, mut buffers, mut changes) = (Ahead::default(), Buffers::default(), Vec::new());
+    let ahead = Ahead::default();
+    let mut buffers = Buffers::default();
+    let mut changes = Vec::new();
     let clock = || now;
     let mut draft = Draft::new((state, &ahead), &mut buffers, (now, &clock), Budget::full());
     draft.sizes = Sizes::SMALL;
@@ -475,7 +493,9 @@ pub(super) fn with_draft<T>(state: &State, now: Now, run: impl FnOnce(&mut Draft
     draft.finish(&mut changes);
     let mut store = state.store_mut();
     draft.clears.iter().for_each(|(database, prefix)| _ = store.clear(*database, prefix));
-    changes.into_iter().for_each(|change| change.make(&mut store));
+    for change in changes {
+        change.make(&mut store);
+    }
     result
 }
 

@@ -113,7 +113,8 @@ impl Evaluator {
             self.ahead = Ahead::default();
         }
         self.ahead.note_applied(applied);
-        let (mut answer, mut steps) = (Vec::new(), 0);
+        let mut answer = Vec::new();
+        let mut steps = 0;
         // The first record of a cluster is empty. Calls of older nodes may change keys until it is applied.
         if applied > 0 {
             steps =
@@ -122,9 +123,11 @@ impl Evaluator {
         let chain = self.chain.as_mut()?;
         let effects = core::mem::take(&mut chain.effects);
         let valid_until = core::mem::replace(&mut chain.valid_until, NEVER);
-        let (after, link) = (chain.last, chain.next);
+        let after = chain.last;
+        let link = chain.next;
         Record { after, link, valid_until, effects: &effects, answer: &answer }.encode(out);
-        (chain.last, chain.next) = (if applied > 0 { link } else { 0 }, link + 1);
+        chain.last = if applied > 0 { link } else { 0 };
+        chain.next = link + 1;
         Some(steps)
     }
 
@@ -135,7 +138,8 @@ impl Evaluator {
         (clock, effort): (&dyn Fn() -> Now, Effort),
         answer: &mut Vec<u8>,
     ) -> Option<u64> {
-        let (begin, mut steps) = (answer.len(), 0);
+        let begin = answer.len();
+        let mut steps = 0;
         for unit in Unit::all(request) {
             // The clocks of two threads may differ slightly.
             let now = clock();
@@ -189,9 +193,12 @@ impl Evaluator {
         (is_known, bytes_max): (bool, u64),
         answer_bytes: usize,
     ) -> Result<(), Refusal> {
-        let (is_leader, mut unused) = (self.chain.is_some(), Vec::new());
+        let is_leader = self.chain.is_some();
+        let mut unused = Vec::new();
         let effects = self.chain.as_mut().map_or(&mut unused, |chain| &mut chain.effects);
-        let (from, mut growth, mut has_new_key) = (effects.len(), 0, false);
+        let from = effects.len();
+        let mut growth = 0;
+        let mut has_new_key = false;
         for Change { entry, before, is_deleted, .. } in &self.changes {
             // Scripts have a maximum of their own.
             if entry.database() != DATABASES {
@@ -202,8 +209,12 @@ impl Evaluator {
         }
 
         if is_leader {
-            clears.iter().for_each(|(of, prefix)| effects::encode_clear(effects, *of, prefix));
-            self.changes.iter().for_each(|change| change.encode(effects));
+            for (of, prefix) in clears.iter() {
+                effects::encode_clear(effects, *of, prefix);
+            }
+            for change in self.changes.iter() {
+                change.encode(effects);
+            }
         }
         let growth = u64::try_from(growth).unwrap_or(0);
         let headroom = match (has_new_key, is_known) {
@@ -228,17 +239,23 @@ impl Evaluator {
             effects.truncate(from);
             return Err(Refusal::Full(bytes_max));
         }
-        clears.iter().for_each(|(database, _)| self.watches.note_clear(*database));
-        self.changes.iter().for_each(|change| self.watches.note_change(change.place));
+        for (database, _) in clears.iter() {
+            self.watches.note_clear(*database);
+        }
+        for change in self.changes.iter() {
+            self.watches.note_change(change.place);
+        }
         let Some(chain) = &mut self.chain else {
             clears.iter().for_each(|(database, prefix)| _ = store.clear(*database, prefix));
-            self.changes.drain(..).for_each(|change| change.make(&mut store));
+            for change in self.changes.drain(..) {
+                change.make(&mut store);
+            }
             return Ok(());
         };
         drop(store);
-        clears
-            .iter()
-            .for_each(|(database, prefix)| self.ahead.clear(chain.next, *database, prefix));
+        for (database, prefix) in clears.iter() {
+            self.ahead.clear(chain.next, *database, prefix);
+        }
         self.ahead.grow(chain.next, growth);
         for Change { place, entry, is_deleted, before, splices } in self.changes.drain(..) {
             if let (Some(_), Some((_, expires_at))) = (splices, before) {

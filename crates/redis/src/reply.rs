@@ -124,8 +124,8 @@ fn fixed(number: f64, digits: usize) -> String {
     let scaled = u128::from((number.fract() * (1_u64 << 52) as f64) as u64) * 10_u128.pow(decimals);
     let rounded = ((scaled + (1 << 51) - 1 + (scaled >> 52 & 1)) >> 52) as i64;
     let one = 10_i64.pow(decimals);
-    let (whole, fraction) =
-        (Decimal::of(number as i64 + rounded / one), Decimal::of(one + rounded % one));
+    let whole = Decimal::of(number as i64 + rounded / one);
+    let fraction = Decimal::of(one + rounded % one);
     let fraction = &fraction.text[fraction.start + 1..];
     let length = fraction.iter().rposition(|&digit| digit != b'0').map_or(0, |last| last + 1);
     let parts = [&whole.text[whole.start..], &b"."[..length.min(1)], &fraction[..length]];
@@ -148,7 +148,9 @@ pub struct Decimal {
 impl Decimal {
     /// Writes an integer.
     pub fn of(number: i64) -> Self {
-        let (mut text, mut start, mut rest) = ([b'-'; 20], 20, number.unsigned_abs());
+        let mut text = [b'-'; 20];
+        let mut start = 20;
+        let mut rest = number.unsigned_abs();
         loop {
             start -= 1;
             text[start] = b'0' + (rest % 10) as u8;
@@ -207,7 +209,9 @@ pub fn bulk(out: &mut Vec<u8>, bytes: &[u8]) {
 /// A bulk string that is made of several texts.
 pub fn joined(out: &mut Vec<u8>, parts: &[&str]) {
     head(out, b'$', parts.iter().map(|part| part.len()).sum());
-    parts.iter().for_each(|part| out.extend_from_slice(part.as_bytes()));
+    for part in parts.iter() {
+        out.extend_from_slice(part.as_bytes());
+    }
     out.extend_from_slice(b"\r\n");
 }
 

@@ -156,7 +156,8 @@ impl<'a> Note<'a> {
     pub fn all(mut answer: &'a [u8]) -> impl Iterator<Item = Self> {
         use Trouble::{FailedCommand, RefusedScript, UnknownCommand};
         core::iter::from_fn(move || {
-            let ([code, one, two], bytes) = (take(&mut answer)?, take_bytes(&mut answer)?);
+            let [code, one, two] = take(&mut answer)?;
+            let bytes = take_bytes(&mut answer)?;
             let mut number = || take(&mut answer).map(i64::from_le_bytes);
             Some(match code {
                 0 => Self::Reply(bytes),

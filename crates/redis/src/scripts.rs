@@ -95,7 +95,8 @@ impl<'a> Evaluation<'a> {
         let (Ok(hash), Some(text)) = (self.hash.try_into(), text) else {
             return Reply::Error("NOSCRIPT No matching script. Please use EVAL.".into());
         };
-        let (script, database) = (Script { hash, text }, draft.database);
+        let script = Script { hash, text };
+        let database = draft.database;
         draft.project = RedisLimiter::SCRIPTS.number();
         let mut world = Caller { unit, draft, notes, only_reads: self.only_reads };
         let ran = lua::run(script, self.lists, &mut world);
@@ -145,7 +146,8 @@ pub(super) fn script(words: &[&[u8]], draft: &mut Draft<'_>, notes: &mut Vec<u8>
     match *words {
         [_, b"load", hash, _] if Known::of_hash(hash).is_some() => Reply::Bulk(hash.to_vec()),
         [_, b"load", hash, text] if let Ok(hash) = hash.try_into() => {
-            let (script, stored) = (Script { hash, text }, find(hash, draft));
+            let script = Script { hash, text };
+            let stored = find(hash, draft);
             if let Err(message) = lua::compile(script, &mut draft.budget) {
                 return refused(hash, message, notes);
             }

@@ -21,7 +21,9 @@ pub fn start(job: impl FnOnce() + Send + 'static) {
             if cfg!(target_os = "linux") {
                 let _ = rustix::process::nice(NICE);
             }
-            jobs.into_iter().for_each(|job| job());
+            for job in jobs {
+                job();
+            }
         });
         sender
     });

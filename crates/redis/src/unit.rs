@@ -63,7 +63,9 @@ fn run_command(
             return Some(scripts::script(words, draft, notes));
         }
         let mut watched = Vec::new();
-        words[1..].iter().for_each(|name| watches.watch(draft, name, &mut watched));
+        for name in words[1..].iter() {
+            watches.watch(draft, name, &mut watched);
+        }
         Note::Watched(&watched).encode(notes);
         return Some(Reply::OK);
     };

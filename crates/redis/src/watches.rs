@@ -35,7 +35,8 @@ impl Watches {
     /// Appends what `EXEC` must carry for a key.
     pub(super) fn watch(&mut self, draft: &mut Draft<'_>, name: &[u8], out: &mut Vec<u8>) {
         let key = draft.open(name);
-        let (place, value) = (draft.place(key), draft.value(key));
+        let place = draft.place(key);
+        let value = draft.value(key);
         self.last_version += 1;
         // The rest is renewed, because an earlier `WATCH` may have seen effects that were then lost.
         let watch = Watch {

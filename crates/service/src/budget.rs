@@ -66,7 +66,8 @@ impl Plan {
             if is_cluster { (part(32, 64), RAFT_BYTES + part(16, 256)) } else { (0, 0) };
         let private = part(128, 64);
         let fixed = PROGRAM_BYTES + threads * THREAD_BYTES + private + log_cache + raft;
-        let (connections, buffers) = (total / 8, part(24, 1024));
+        let connections = total / 8;
+        let buffers = part(24, 1024);
         let left = total.saturating_sub(fixed + connections + 2 * buffers);
         // A replica's state counts twice, and that covers its snapshots.
         let state = if is_cluster { left } else { left - left / (SNAPSHOT_DIVISOR + 1) };
@@ -242,8 +243,8 @@ impl Service {
     /// The budget and its use.
     pub fn memory_stats(&self) -> MemoryStats {
         let Some(own) = self.memory.own.get() else { return MemoryStats::default() };
-        let (headroom, known) =
-            (self.state.headroom(&self.state.table()), lock(&self.memory.known));
+        let headroom = self.state.headroom(&self.state.table());
+        let known = lock(&self.memory.known);
         let smallest = known.members.iter().min_by_key(|(_, budget)| budget.planned);
         MemoryStats {
             budget: own.plan.total,
@@ -279,7 +280,8 @@ impl Service {
     }
 
     fn settle_budget(&self, known: &Known) {
-        let (own, members) = (self.planned_state(), known.members.values());
+        let own = self.planned_state();
+        let members = known.members.values();
         let max = members
             .clone()
             .map(|member| member.max)

@@ -174,7 +174,8 @@ impl Service {
 
     /// What to tell operators if the budget of memory is too small for the reserves of all limits.
     pub fn short_reserves(&self) -> Option<String> {
-        let (loaded, reserves) = (self.policy.load(), self.state.budget().reserves());
+        let loaded = self.policy.load();
+        let reserves = self.state.budget().reserves();
         let keys = loaded.policy.limits().iter().map(|limit| (reserves.keys_of(limit.id), limit));
         let short = keys.filter(|([kept, all], _)| kept < all);
         let (whose, [kept, all]) = match short.min_by_key(|([kept, _], _)| *kept) {
@@ -192,7 +193,9 @@ impl Service {
 
     /// The alarm of each limit that is full: what happens, and what to do.
     pub fn full_limits(&self) -> Vec<(LimitId, String)> {
-        let (loaded, table, now) = (self.policy.load(), self.state.table(), self.now().time);
+        let loaded = self.policy.load();
+        let table = self.state.table();
+        let now = self.now().time;
         let is_full = |limit: LimitId| self.refused_keys.is_recent(limit, now);
         let usage = table.usage();
         let overall = match table.is_tight() && usage.keys < usage.keys_max / 4 * 3 {
@@ -200,7 +203,8 @@ impl Service {
             false => "`--max-keys`".to_owned(),
         };
         let alarm = |limit: &LimitInfo| {
-            let (LimitInfo { id, api, name, window, .. }, keys) = (limit, table.keys_of(limit.id));
+            let LimitInfo { id, api, name, window, .. } = limit;
+            let keys = table.keys_of(limit.id);
             let dot = if window.is_empty() { "" } else { "." };
             let is_own = limit.keys_max.is_some_and(|max| keys >= max / 10 * 9);
             let setting = if is_own { "its `max_keys`" } else { &overall };

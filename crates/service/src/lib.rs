@@ -129,7 +129,8 @@ impl Service {
         clock: Arc<Clock>,
         mut loaded: LoadedPolicy,
     ) -> Result<Arc<Self>, OutOfNumbers> {
-        let (table, seed) = (state.table(), *state.seed());
+        let table = state.table();
+        let seed = *state.seed();
         cap_inline(&table);
         // The counters of a restored table refer to limits by number. So the first policy must keep
         // the numbers that it was compiled with.

@@ -126,7 +126,8 @@ impl Cluster {
         let node = |addr| Shared::new(addr, options.clone(), files.clone(), Flags::RETRIES);
         let begun: Vec<_> =
             addrs.into_iter().map(|addr| tokio::spawn(Client::begin(node(addr.into())))).collect();
-        let (mut nodes, mut preferred) = (Vec::with_capacity(begun.len()), None);
+        let mut nodes = Vec::with_capacity(begun.len());
+        let mut preferred = None;
         let mut refused = ClientError::Closed;
         for begun in begun {
             let (node, outcome) = begun.await.map_err(|_| ClientError::Closed)?;
@@ -148,7 +149,8 @@ impl Cluster {
     fn new(nodes: Vec<Client>, preferred: usize, steady: Option<Steady>) -> Self {
         let Options { deadline, backoff_min: pause, .. } = nodes[preferred].shared.options;
         let preferred = AtomicUsize::new(preferred);
-        let (ids, outage) = (Ids::default(), Outage::new(nodes.len()).into());
+        let ids = Ids::default();
+        let outage = Outage::new(nodes.len()).into();
         Self(Arc::new(Inner { nodes, preferred, ids, deadline, pause, outage, steady }))
     }
 
@@ -210,7 +212,9 @@ impl Cluster {
         handle: &Handle,
         args: &CheckArgs,
     ) -> Result<(Answer, Option<Reservation>), ClientError> {
-        let (cluster, handle, args) = (self.clone(), handle.clone(), args.clone());
+        let cluster = self.clone();
+        let handle = handle.clone();
+        let args = args.clone();
         let task = tokio::spawn(async move {
             let outcome = cluster.ask(&handle, &args, Question::Reserve).await;
             let answer = cluster.preferred().or_fallback(&handle, outcome)?;

@@ -465,7 +465,9 @@ impl BatchItem<'_> {
                 batch.push_with_hints(&Request::Check(check), args.hints_for(Flags::default()))?;
             }
             (Self::Inline { intent, form, limits }, _) => {
-                let (intent, form, limits) = (*intent, *form, List::from(*limits));
+                let intent = *intent;
+                let form = *form;
+                let limits = List::from(*limits);
                 let check = CheckInline {
                     intent,
                     form,

@@ -284,14 +284,17 @@ impl Client {
         question: Question,
     ) -> Result<Answer, ClientError> {
         let values = args.values_for(written_for, description)?;
-        let (costs, minimums) = (args.costs_for(description), args.minimums_for(description));
+        let costs = args.costs_for(description);
+        let minimums = args.minimums_for(description);
         let check = |intent| args.request(description, intent, &costs, &values);
-        let (envelope, mut frame) = (Envelope::Call(0), Vec::new());
+        let envelope = Envelope::Call(0);
+        let mut frame = Vec::new();
         match question {
             Question::Check(intent) => check(intent).encode(envelope, &mut frame)?,
             Question::FirstTry => check(Intent::Charge).encode_first_try(envelope, &mut frame)?,
             Question::Reserve => {
-                let (lease_nanos, at_least) = (args.lease.map(lease_nanos), minimums[..].into());
+                let lease_nanos = args.lease.map(lease_nanos);
+                let at_least = minimums[..].into();
                 let reserve = Reserve { lease_nanos, at_least, check: check(Intent::Charge) };
                 reserve.encode(envelope, &mut frame)?;
             }
@@ -353,7 +356,9 @@ impl Client {
         id: Option<RequestId>,
     ) -> Result<Answer, ClientError> {
         let limits = List::from(limits);
-        let (tied, no_forward, deadline_nanos) = (false, false, None);
+        let tied = false;
+        let no_forward = false;
+        let deadline_nanos = None;
         let check = CheckInline { intent, form, tied, no_forward, id, deadline_nanos, limits };
         let frame = self.call(&Request::CheckInline(check), None).await?;
         answer(&frame, None)
@@ -441,7 +446,8 @@ impl Client {
         let values = args.values_for(written_for, description)?;
         let costs = args.costs_for(description);
         let Description { handle, layout, .. } = *description;
-        let (reply, values) = (Reply::Wanted, description.sparse(&values));
+        let reply = Reply::Wanted;
+        let values = description.sparse(&values);
         let request = match change {
             Change::Set(used) => {
                 Request::Set(Set { handle, layout, used, limit, id, reply, values })

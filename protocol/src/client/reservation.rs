@@ -126,8 +126,9 @@ impl Drop for Reservation {
         if !self.ends_on_drop {
             return;
         }
-        let (cluster, reservation, used) =
-            (self.cluster.clone(), self.receipt.id, self.used.take());
+        let cluster = self.cluster.clone();
+        let reservation = self.receipt.id;
+        let used = self.used.take();
         self.runtime.spawn(async move {
             if let Err(error) = settle_or_cancel(&cluster, reservation, used.as_ref()).await {
                 let event = Event::NotSettled { reservation, reason: error.to_string() };

@@ -33,7 +33,8 @@ impl Client {
         description: &Description,
         args: &CheckArgs,
     ) -> Result<String, ClientError> {
-        let (values, mut frame) = (args.values_for(written_for, description)?, Vec::new());
+        let values = args.values_for(written_for, description)?;
+        let mut frame = Vec::new();
         let Description { handle, layout, .. } = *description;
         let request = Usage { handle, layout, values: description.sparse(&values) };
         request.encode(Envelope::Call(0), &mut frame)?;

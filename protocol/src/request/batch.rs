@@ -133,7 +133,8 @@ impl<'b> BatchRequest<'b> {
         let length = self.out.len() - self.start;
         if length > FRAME_BYTES_MAX {
             self.out.truncate(end);
-            let (found, max) = (length as u64, FRAME_BYTES_MAX as u64);
+            let found = length as u64;
+            let max = FRAME_BYTES_MAX as u64;
             return Err(EncodeError { field: "length", found, max });
         }
         self.items += 1;

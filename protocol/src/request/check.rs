@@ -103,7 +103,8 @@ impl<'a> Check<'a> {
         let costs = if costs == 0 { List::EMPTY } else { read_costs(&mut reader, costs, "cost")? };
         let values = read_values(&mut reader, presence, flags)?;
         reader.finish()?;
-        let (form, tied) = (Form::from_flags(flags), flags.contains(Flags::TIED));
+        let form = Form::from_flags(flags);
+        let tied = flags.contains(Flags::TIED);
         let no_forward = flags.contains(Flags::NO_FORWARD);
         Ok(Self {
             intent,

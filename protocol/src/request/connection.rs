@@ -48,7 +48,8 @@ impl<'a> Hello<'a> {
         let at = reader;
         let version_max = reader.u16("highest version")?;
         if version_max < version_min {
-            let (found, min) = (u64::from(version_max), u64::from(version_min));
+            let found = u64::from(version_max);
+            let min = u64::from(version_min);
             return Err(at.out_of_range(Code::BadFrame, "highest version", found, min, 0xFFFF));
         }
         let client = reader.name("client")?;

@@ -212,7 +212,8 @@ impl<'a> CheckInline<'a> {
         let id = RequestId::read(&mut reader, flags)?;
         let limits = reader.list(count)?;
         reader.finish()?;
-        let (form, tied) = (Form::from_flags(flags), flags.contains(Flags::TIED));
+        let form = Form::from_flags(flags);
+        let tied = flags.contains(Flags::TIED);
         let no_forward = flags.contains(Flags::NO_FORWARD);
         Ok(Self { intent, form, tied, no_forward, id, deadline_nanos, limits })
     }

@@ -27,7 +27,8 @@ impl<'a> BatchAnswer<'a> {
         let at = *reader;
         let count = reader.u32("count of items")?;
         if count as usize > BATCH_ITEMS_MAX {
-            let (found, max) = (u64::from(count), BATCH_ITEMS_MAX as u64);
+            let found = u64::from(count);
+            let max = BATCH_ITEMS_MAX as u64;
             return Err(at.out_of_range(Code::TooManyItems, "count of items", found, 1, max));
         }
         Ok(Self { items: reader.list(count as usize)? })

@@ -291,7 +291,8 @@ impl<'a> Answer<'a> {
             let at = *reader;
             let count = usize::from(reader.u16("count of limits")?);
             if count > CHECK_LIMITS_MAX {
-                let (found, max) = (count as u64, CHECK_LIMITS_MAX as u64);
+                let found = count as u64;
+                let max = CHECK_LIMITS_MAX as u64;
                 return Err(at.out_of_range(Code::TooManyItems, "count of limits", found, 0, max));
             }
             numbers = Some(Numbers { wall_nanos, limits: reader.list(count)? });
@@ -307,7 +308,8 @@ impl<'a> Answer<'a> {
             let body = if length == NO_BODY {
                 None
             } else if length as usize > BODY_BYTES_MAX {
-                let (found, max) = (u64::from(length), BODY_BYTES_MAX as u64);
+                let found = u64::from(length);
+                let max = BODY_BYTES_MAX as u64;
                 return Err(at.out_of_range(Code::TooLarge, "body", found, 0, max));
             } else {
                 Some(reader.take(length as usize, "body")?)

@@ -40,7 +40,8 @@ pub(super) struct Records<'t> {
 impl<'t> Records<'t> {
     /// Skips what comes before the header: blank lines, comments, and Excel's `sep=;`.
     pub(super) fn new(text: &'t str) -> Self {
-        let (mut rest, mut stated) = (text, None);
+        let mut rest = text;
+        let mut stated = None;
         let header = loop {
             rest = rest.trim_start_matches(['\u{feff}', '\r', '\n']);
             let first = rest.split(['\r', '\n']).next().unwrap_or_default();
@@ -109,7 +110,8 @@ impl Iterator for Records<'_> {
 
     fn next(&mut self) -> Option<Record> {
         while !self.rest.is_empty() {
-            let (before, line) = (self.rest, self.line);
+            let before = self.rest;
+            let line = self.line;
             let is_empty = before.starts_with(['\r', '\n']);
             let cells = if is_empty { Ok(Vec::new()) } else { self.cells() };
             self.rest = if cells.is_ok() { self.rest.trim_start_matches(['\r', '\n']) } else { "" };

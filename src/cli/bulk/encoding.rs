@@ -32,7 +32,8 @@ pub(super) fn decode(bytes: Vec<u8>) -> Result<Decoded, String> {
         _ => match String::from_utf8(bytes) {
             Ok(text) => text,
             Err(error) => {
-                let (bytes, valid) = (error.as_bytes(), error.utf8_error().valid_up_to());
+                let bytes = error.as_bytes();
+                let valid = error.utf8_error().valid_up_to();
                 let line = 1 + line_ends(&bytes[..valid]);
                 let text = windows_1252(bytes).filter(|_| bytes[..valid].is_ascii());
                 let text = text.ok_or_else(|| format!("line {line} is not UTF-8; {SAVE_AS}"))?;

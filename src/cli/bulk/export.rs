@@ -52,7 +52,8 @@ struct Line {
 
 impl ExportArgs {
     pub(in crate::cli) fn run<K: Kind>(self) -> ExitCode {
-        let (format, name) = (self.format(), self.path.display().to_string());
+        let format = self.format();
+        let name = self.path.display().to_string();
         let lines = match self.list::<K>(format) {
             Ok(lines) => lines,
             Err(why) => return fail(&why),

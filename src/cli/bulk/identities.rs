@@ -56,8 +56,10 @@ impl Kind for Identities {
             _ => {}
         }
         let record = |(attribute, value, hash)| {
-            let (api, account) = (api.clone(), account.clone());
-            let (tier, key_tier) = (tier.clone(), key_tier.clone());
+            let api = api.clone();
+            let account = account.clone();
+            let tier = tier.clone();
+            let key_tier = key_tier.clone();
             let row =
                 IdentityRow { api, attribute, value, hash, account, tier, key_tier, remove: false };
             let is_of_account = row.attribute.as_deref().is_some_and(is_of_account);

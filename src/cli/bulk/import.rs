@@ -189,7 +189,8 @@ impl ImportArgs {
 
     /// An empty or cut file must not wipe the server.
     fn check_removals(&self, of: &Removals, what: &str, plan: &Plan<'_>) -> Result<(), String> {
-        let (removals, all) = (of.rows.len(), of.compared);
+        let removals = of.rows.len();
+        let all = of.compared;
         let usual = match plan.to_send.is_empty() {
             true => 0,
             false => (all / 10).max(FEW_REMOVALS.min(all.div_ceil(2))),
@@ -215,10 +216,9 @@ impl ImportArgs {
             ("ended", "skipped because they have ended", plan.ended),
             ("empty", "skipped because they have nothing to record", plan.empty),
         ];
-        plan.warnings
-            .lines(&self.name())
-            .iter()
-            .for_each(|line| warn(&crate::policy::printable(line)));
+        for line in plan.warnings.lines(&self.name()).iter() {
+            warn(&crate::policy::printable(line));
+        }
         if let Some(line) = plan.first_ended {
             let all = count(plan.ended as u64, "row");
             warn(&format!("{}:{line}: `until` has passed; skipping {all} like this", self.name()));
@@ -274,7 +274,9 @@ impl Import<'_> {
         server: &mut Server<'_>,
         bar: &ProgressBar,
     ) -> Result<(), String> {
-        let (mut batch, mut place, mut whole_line) = (Batch::default(), 0, None);
+        let mut batch = Batch::default();
+        let mut place = 0;
+        let mut whole_line = None;
         while let Some(row) = rows.next(&mut Problems::default()) {
             let line = row.line;
             for record in K::read(row, scope).map_err(|error| error.to_string())? {

@@ -32,7 +32,8 @@ pub(super) fn write(key: &Value) -> Option<String> {
 
 /// Reads the pairs of a key. `None` if the text has another form, or a name twice.
 pub(super) fn read(text: &str) -> Option<Map<String, Value>> {
-    let (mut pairs, mut rest) = (Map::new(), text.trim_start());
+    let mut pairs = Map::new();
+    let mut rest = text.trim_start();
     while !rest.is_empty() {
         let (name, after) = rest.split_once('=')?;
         let (value, length) = if after.starts_with('"') {

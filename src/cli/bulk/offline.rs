@@ -48,8 +48,9 @@ fn read<K: Kind, R: DeserializeOwned>(
         ignores_others: scope.skips_incomplete,
         renamed: Vec::new(),
     };
-    let (mut rows, mut problems, mut foreign) =
-        (Rows::new(&text, &columns), Problems::default(), 0);
+    let mut rows = Rows::new(&text, &columns);
+    let mut problems = Problems::default();
+    let mut foreign = 0;
     while let Some(row) = rows.next(&mut problems) {
         let line = row.line;
         let records =
@@ -92,8 +93,8 @@ pub(in crate::cli) fn read_identities(
 ) -> Result<u64, RecordsError> {
     let scope = Scope { skips_incomplete: true, ..scope(policy, batches::identity_attributes) };
     read::<Identities, _>(path, &scope, |row: IdentityRow| {
-        let (account, is_meant) =
-            (row.account.unwrap_or_default(), row.api.is_none_or(|named| named == api));
+        let account = row.account.unwrap_or_default();
+        let is_meant = row.api.is_none_or(|named| named == api);
         if !is_meant {
             return Ok(true);
         }

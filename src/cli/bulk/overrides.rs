@@ -53,7 +53,9 @@ impl Kind for Overrides {
         }
         let ends_at = until.as_deref().and_then(parse_time).map(|at| at.as_nanos());
         let content = digest((&quota, &mode, ends_at, &reason));
-        let (api, limit, key) = (Some(api), Some(limit), Some(key));
+        let api = Some(api);
+        let limit = Some(limit);
+        let key = Some(key);
         let who = who.or_else(|| Some(scope.who.clone()));
         let row =
             OverrideRow { api, limit, key, quota, mode, until, who, reason, layer, remove: false };

@@ -68,8 +68,10 @@ impl<'c> Plan<'c> {
         scope: &Scope,
         server: &mut Server<'_>,
     ) -> Result<Self, String> {
-        let (mut plan, mut rows) = (Self::default(), Rows::new(text, columns));
-        let (mut batch, mut waiting) = (Batch::default(), Vec::new());
+        let mut plan = Self::default();
+        let mut rows = Rows::new(text, columns);
+        let mut batch = Batch::default();
+        let mut waiting = Vec::new();
         let bar = progress("checking", text.len());
         while let Some(row) = rows.next(&mut plan.problems) {
             let line = row.line;
@@ -119,7 +121,8 @@ impl<'c> Plan<'c> {
         waiting: &mut Vec<(u64, Record)>,
     ) -> Result<(), String> {
         let report = server.check(batch)?;
-        let (sum, more) = (&mut self.growth, report.growth);
+        let sum = &mut self.growth;
+        let more = report.growth;
         sum.identities = sum.identities.saturating_add(more.identities);
         sum.accounts = sum.accounts.saturating_add(more.accounts);
         sum.overrides = sum.overrides.saturating_add(more.overrides);
@@ -127,7 +130,9 @@ impl<'c> Plan<'c> {
         for (((line, record), outcome), row) in waiting.drain(..).zip(report.rows).zip(batch.rows())
         {
             self.to_send.push(matches!(outcome.effect, Effect::Added | Effect::Changed));
-            outcome.warning.iter().for_each(|warning| self.warnings.add(line, warning));
+            for warning in outcome.warning.iter() {
+                self.warnings.add(line, warning);
+            }
             if let Some(error) = &outcome.error {
                 self.problems.add(line, without_secrets(error, row));
             } else if let Err(why) = self.count(line, &record, &outcome, K::NOUN) {

@@ -166,7 +166,8 @@ impl Members {
         }
         let first = &revision.pods[0];
         if let (Some(backup), Some(data), Some(node)) = (&self.backup, &self.data, first.seat) {
-            let (name, peer) = (self.release.name.clone(), first.peer.clone());
+            let name = self.release.name.clone();
+            let peer = first.peer.clone();
             if !has_instance(data) {
                 restore(backup, data, &Successor::Cluster { name, node, peer })?;
             }

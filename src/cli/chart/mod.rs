@@ -72,7 +72,8 @@ fn within<T>(
     time: Duration,
     mut step: impl FnMut() -> Result<T, ChartError>,
 ) -> Result<T, ChartError> {
-    let (began, mut told) = (Instant::now(), String::new());
+    let began = Instant::now();
+    let mut told = String::new();
     loop {
         match step() {
             Err(ChartError::NotYet(why)) if began.elapsed() < time => {

@@ -73,7 +73,8 @@ impl Release {
             let seat = settings.map_err(|error| ChartError::Refused(error.to_string()))?.node_id;
             let host = format!("{name}.{}", self.service);
             let admin = format!("{host}.{}:{}", self.cluster_domain, ADMIN.port());
-            let (tls, token) = (self.tls.clone(), self.token.clone());
+            let tls = self.tls.clone();
+            let token = self.token.clone();
             let admin = AdminClient { admin, tls, token, json: false };
             let peer = format!("{host}:{}", PEER_LISTEN.port());
             revision.pods.push(Pod { name, seat, peer, admin });

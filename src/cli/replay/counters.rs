@@ -130,7 +130,8 @@ impl Counters {
 
     /// The units that a counter has in use after this time, if nothing is charged until then.
     pub(super) fn used_after(&self, charge: &Charge, span: Nanos) -> Result<u64, ReplayError> {
-        let (table, later) = (self.state.table(), self.now().after(span));
+        let table = self.state.table();
+        let later = self.now().after(span);
         table.reach(later);
         let fill = table.pin().read(charge, later).map_err(ReplayError::Refused)?;
         Ok(charge.quota.limit() - charge.quota.remaining(fill))

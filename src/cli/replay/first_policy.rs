@@ -32,7 +32,9 @@ pub(super) fn probe(api: Option<&str>, per: &[String]) -> String {
 
 /// Replays the logs by the policy of [`probe`], and writes the first policy.
 pub(super) fn find(probe: Run<'_>, per: &[String], log: &Log) -> Result<String, ReplayError> {
-    let (api, survey, mut runs) = (probe.handle.api(), &log.survey, [probe.with_peaks()]);
+    let api = probe.handle.api();
+    let survey = &log.survey;
+    let mut runs = [probe.with_peaks()];
     replay(log, &mut runs, None)?;
     let suggestions = runs[0].suggestions();
     let mut all = RATES.iter().zip(&suggestions);
@@ -61,7 +63,8 @@ pub(super) fn find(probe: Run<'_>, per: &[String], log: &Log) -> Result<String, 
             count(choice.customers as u64, "customer")
         );
     }
-    let (per, burst) = (serde_json::json!(per), found.nobody.units);
+    let per = serde_json::json!(per);
+    let burst = found.nobody.units;
     Ok(text
         + &format!(
             "requests = {{ per = {per}, bucket = \"{rate}/s burst {burst}\", missing = \"skip\" }}\n"

@@ -78,7 +78,8 @@ fn is_per(limit: &Limit, name: &str) -> bool {
 
 /// All that one policy needs and the log lacks.
 pub(super) fn find(run: &Run<'_>, log: &Log) -> Vec<Gap> {
-    let (handle, mut gaps) = (run.handle, Vec::new());
+    let handle = run.handle;
+    let mut gaps = Vec::new();
     let counts = run.tally.customers.iter().flat_map(|customer| &customer.causes);
     let causes: BTreeSet<Cause> = counts.map(|counts| counts.cause).collect();
     let reached: BTreeSet<String> = causes.into_iter().map(|cause| run.name_of(cause)).collect();
@@ -143,7 +144,9 @@ pub(super) fn fields_for(run: &Run<'_>, gaps: &[Gap]) -> Vec<String> {
 
 /// What else may make the result differ from a server's.
 pub(super) fn notes(runs: &[Run<'_>], log: &Log) -> Vec<String> {
-    let (survey, run, mut notes) = (&log.survey, &runs[0], Vec::new());
+    let survey = &log.survey;
+    let run = &runs[0];
+    let mut notes = Vec::new();
     if runs.iter().any(|run| run.handle.limits().iter().any(Limit::is_prepaid)) {
         let note = "Prepaid balances are empty in a replay. The next link pays in their place, or \
                     the request is denied.";

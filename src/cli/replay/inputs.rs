@@ -81,7 +81,8 @@ impl Records {
         policy: &Policy,
         api: &str,
     ) -> Result<Customers, ReplayError> {
-        let (mut identities, mut overrides) = (self.identities.clone(), self.overrides.clone());
+        let mut identities = self.identities.clone();
+        let mut overrides = self.overrides.clone();
         let mut foreign_keys = 0;
         if let Some(path) = &arguments.identities {
             foreign_keys += bulk::read_identities(path, policy, api, &mut identities)?;

@@ -106,7 +106,8 @@ fn short(number: u64) -> String {
 }
 
 fn card<const N: usize>(title: &str, table: &Table<N>) -> Markup {
-    let (headings, is_text) = (&table.rows[0], |column: usize| !table.numbers.contains(&column));
+    let headings = &table.rows[0];
+    let is_text = |column: usize| !table.numbers.contains(&column);
     html! {
         @if !table.is_empty() {
             section .card.stack {

@@ -139,7 +139,8 @@ impl Peaks {
         self.counters
             .check(time, &Call { charges: &self.charges, report: &self.report, ..*call })?;
         for index in 0..self.charges.len() {
-            let (place, needed) = (self.places[index], self.needed(index, call)?);
+            let place = self.places[index];
+            let needed = self.needed(index, call)?;
             if let Some(customer) = owners[place].customer {
                 let limit = &handle.limits()[usize::from(owners[place].limit)];
                 let peak = self
@@ -154,8 +155,8 @@ impl Peaks {
 
     /// The smallest quota with which a charge of the last check would have passed.
     fn needed(&mut self, index: usize, call: &Call<'_>) -> Result<u64, ReplayError> {
-        let (charge, reading) =
-            (&call.charges[self.places[index]], self.counters.readings()[index]);
+        let charge = &call.charges[self.places[index]];
+        let reading = self.counters.readings()[index];
         let used = UNITS_MAX - reading.remaining();
         // The request that takes the last unit of a lockout begins its block.
         let spare = u64::from(
@@ -183,7 +184,8 @@ impl Peaks {
                 && is_like(&group.quota)
         });
         let place = found.unwrap_or_else(|| {
-            let (tier, text) = (owner.tier.map(str::to_owned), limit.format_quota(quota));
+            let tier = owner.tier.map(str::to_owned);
+            let text = limit.format_quota(quota);
             self.groups.push(Group {
                 limit: owner.limit,
                 tier,
@@ -230,7 +232,8 @@ impl Group {
             }
         };
         // The bars double, and one of them ends at the quota.
-        let (nobody, units) = (choice(0), self.quota.limit());
+        let nobody = choice(0);
+        let units = self.quota.limit();
         let middle = if units > UNITS_MAX { nobody.units } else { units };
         let below = (0..BARS_MAX).rev().map(|halvings| middle >> halvings).filter(|end| *end > 0);
         let above =

@@ -173,8 +173,8 @@ impl Run<'_> {
     fn hit(&self) -> BTreeMap<&[u8], CustomerRow> {
         let row = |name: &[u8], Customer { requests, causes, .. }: &Customer| {
             let hit = || causes.iter().filter(is_hit);
-            let (first, last) =
-                (hit().map(|counts| counts.first).min()?, hit().map(|counts| counts.last).max()?);
+            let first = hit().map(|counts| counts.first).min()?;
+            let last = hit().map(|counts| counts.last).max()?;
             let key = name_attributes(name)
                 .into_iter()
                 .map(|(attribute, value)| (shown(self.handle, &attribute, value), attribute));
@@ -219,9 +219,11 @@ impl Run<'_> {
 
 /// The limits and the customers of the first run. If there is a second, only those that it treats otherwise.
 fn rows(runs: &[Run<'_>]) -> (Vec<CauseRow>, Vec<CustomerRow>) {
-    let (mut causes, mut customers) = (runs[0].causes(), runs[0].hit());
+    let mut causes = runs[0].causes();
+    let mut customers = runs[0].hit();
     if let Some(old) = runs.get(1) {
-        let (old_causes, old_customers) = (old.causes(), old.hit());
+        let old_causes = old.causes();
+        let old_customers = old.hit();
         causes.retain(|name, row| {
             let before = old_causes.get(name).map_or((0, 0), |old| (old.denied, old.would_deny));
             row.denied_before = Some(before.0);
@@ -232,7 +234,8 @@ fn rows(runs: &[Run<'_>]) -> (Vec<CauseRow>, Vec<CustomerRow>) {
             row.denied_before = Some(before.0);
             before != (row.denied, row.would_deny)
         });
-        let (new_causes, new_customers) = (runs[0].causes(), runs[0].hit());
+        let new_causes = runs[0].causes();
+        let new_customers = runs[0].hit();
         for (name, row) in old_causes
             .into_iter()
             .filter(|(name, row)| row.denied > 0 && !new_causes.contains_key(name))

@@ -251,14 +251,15 @@ impl<'p> Run<'p> {
         answered: &Request<'_>,
         logged: &Logged<'_>,
     ) -> Result<Resolved, ResolveError> {
-        let (handle, has_reports) = (self.handle, self.handle.counts_reports());
+        let handle = self.handle;
+        let has_reports = self.handle.counts_reports();
         // The check does not know yet how the request is answered.
         let mut early = has_reports.then(|| (answered.values.to_vec(), answered.costs.to_vec()));
         if let Some((values, costs)) = &mut early {
             handle.slot("status").inspect(|slot| values[*slot] = None);
-            self.reported
-                .iter()
-                .for_each(|meter| costs[*meter] = u64::from(&*handle.meters()[*meter] == REQUESTS));
+            for meter in self.reported.iter() {
+                costs[*meter] = u64::from(&*handle.meters()[*meter] == REQUESTS);
+            }
         }
         let request = early.as_ref().map_or(*answered, |(values, costs)| Request { values, costs });
         let resolved = loop {
@@ -300,7 +301,9 @@ impl<'p> Run<'p> {
     /// Switches a limit off. `false` if that was done before.
     fn leave_out(&mut self, limit: u16) -> bool {
         let name = &*self.handle.limits()[usize::from(limit)].name;
-        let (api, limit, mode) = (self.handle.api().to_owned(), name.to_owned(), Some(Mode::Off));
+        let api = self.handle.api().to_owned();
+        let limit = name.to_owned();
+        let mode = Some(Mode::Off);
         let off = OverrideRecord { api, limit, mode, ..OverrideRecord::default() };
         self.left_out.insert(name) && self.customers.overrides.set(&off, self.policy).is_ok()
     }

@@ -135,7 +135,8 @@ impl Tally {
         counts.denied += u64::from(outcome == Outcome::Denied);
         counts.would_deny += u64::from(outcome == Outcome::WouldBeDenied);
         if outcome != Outcome::Counted {
-            (counts.first, counts.last) = (counts.first.min(time), time);
+            counts.first = counts.first.min(time);
+            counts.last = time;
         }
     }
 

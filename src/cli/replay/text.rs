@@ -125,7 +125,8 @@ pub(super) fn endpoints(report: &Report, top: usize) -> Table<2> {
 pub(super) fn suggestions(report: &Report) -> Table<7> {
     let quota = |choice: &Choice| choice.quota.clone();
     let rows = report.suggestions.iter().map(|row| {
-        let (tier, customers) = (dash(row.tier.as_ref()), grouped(row.customers as u64));
+        let tier = dash(row.tier.as_ref());
+        let customers = grouped(row.customers as u64);
         [
             row.limit.clone(),
             tier,

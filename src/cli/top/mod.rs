@@ -115,8 +115,10 @@ impl Query {
 }
 
 fn watch(terminal: &Term, mut screen: Screen, node: AdminClient) -> io::Result<()> {
-    let ((query, queries), (event, events)) = (channel(), channel());
-    let (first, keys) = (screen.query.clone(), event.clone());
+    let (query, queries) = channel();
+    let (event, events) = channel();
+    let first = screen.query.clone();
+    let keys = event.clone();
     std::thread::spawn(move || first.keep_asking(&node, &queries, &event));
     std::thread::spawn(move || keys.send(Event::End(read_keys(&keys))).is_ok());
     let mut shown = (0, String::new());
@@ -134,7 +136,9 @@ fn watch(terminal: &Term, mut screen: Screen, node: AdminClient) -> io::Result<(
             Ok(Event::Key(key)) => press(&mut screen, &key),
             Ok(Event::Answer(answer)) => match *answer {
                 Ok((report, usage)) => {
-                    (screen.report, screen.usage, screen.failure) = (report, usage, None);
+                    screen.report = report;
+                    screen.usage = usage;
+                    screen.failure = None;
                 }
                 Err(AdminError::Refused(why)) => screen.failure = Some(why),
                 Err(AdminError::Unreachable(why)) => screen.failure = Some(why.to_string()),
@@ -175,7 +179,8 @@ fn press(screen: &mut Screen, key: &Key) {
         Key::Char('d') => query.span = Lookback::Day,
         Key::Enter if *tab == Tab::Limits => {
             query.limit = report.limits.get(*row).map(|of| of.name.clone()).unwrap_or_default();
-            (*tab, *row) = (Tab::Denied, 0);
+            *tab = Tab::Denied;
+            *row = 0;
         }
         Key::Enter if *tab != Tab::Nodes => {
             let list = if *tab == Tab::Denied { &report.denied } else { &report.nearest };

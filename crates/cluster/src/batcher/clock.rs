@@ -29,7 +29,8 @@ pub(super) fn start(
     since: u64,
     timing: Timing,
 ) -> Option<Stamper> {
-    let (majority, raw) = (counts.majority_clock(), reading.raw);
+    let majority = counts.majority_clock();
+    let raw = reading.raw;
     let waited = Duration::from_nanos(raw.saturating_sub(since));
     if let Some(now) = applied.now_at(raw) {
         let asks_max = if majority.has_caught_up() { 1 } else { RESTARTED_ASKS_MAX };

@@ -64,7 +64,8 @@ impl Evaluation {
         queue: &mut VecDeque<Proposal>,
     ) -> bool {
         if let Some((evaluator, group)) = self.back.as_mut().and_then(|back| back.try_recv().ok()) {
-            (self.evaluator, self.back) = (Some(evaluator), None);
+            self.evaluator = Some(evaluator);
+            self.back = None;
             queue.push_back(Proposal::Group(group));
         }
         // Their callers must hear of it before they stop waiting. Then nothing is done behind their backs.
@@ -72,7 +73,8 @@ impl Evaluation {
         let max_delay = proposals.timing().forwarded().as_nanos() as u64 / 2;
         let new = self.waiting.iter_mut().rev().take_while(|(_, since)| since.is_none());
         new.for_each(|(_, since)| *since = Some(now.time));
-        let (mut steps, mut bytes) = (0, queue.iter().map(Proposal::bytes).sum::<usize>());
+        let mut steps = 0;
+        let mut bytes = queue.iter().map(Proposal::bytes).sum::<usize>();
         while let Some((mut group, since)) = self.waiting.pop_front() {
             let is_late = since.is_some_and(|since| now.time.since(since).get() > max_delay);
             if !are_all_new || is_late || self.waiting.len() >= QUEUE_MAX {
@@ -89,13 +91,15 @@ impl Evaluation {
             if let Some(more) =
                 evaluate(&mut evaluator, host.state(), &mut group, &clock, Effort::Quick)
             {
-                (steps, bytes) = (steps + more, bytes + group.bytes());
+                steps += more;
+                bytes += group.bytes();
                 queue.push_back(Proposal::Group(group));
                 self.evaluator = Some(evaluator);
                 continue;
             }
-            let ((sender, back), host, proposals) =
-                (oneshot::channel(), Arc::clone(host), Arc::clone(proposals));
+            let (sender, back) = oneshot::channel();
+            let host = Arc::clone(host);
+            let proposals = Arc::clone(proposals);
             self.back = Some(back);
             let clock = clock.clone();
             start_slow(move || {
@@ -117,7 +121,8 @@ fn evaluate(
     now: &dyn Fn() -> Now,
     effort: Effort,
 ) -> Option<u64> {
-    let (mut group, mut record) = (Group::default(), Vec::new());
+    let mut group = Group::default();
+    let mut record = Vec::new();
     let bytes_max = match (decode_group(proposed.body.clone(), &mut group), &group.commands[..]) {
         (Ok(()), [Command::Evaluate { bytes_max, .. }]) => *bytes_max,
         // No node sends anything else, and it must not be applied under any policy.

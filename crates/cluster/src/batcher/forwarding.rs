@@ -73,7 +73,9 @@ impl ForwardFrame {
         if bytes.len() < 20 {
             return Err(Malformed::Short);
         }
-        let (term, after, count) = (bytes.get_u64_le(), bytes.get_u64_le(), bytes.get_u32_le());
+        let term = bytes.get_u64_le();
+        let after = bytes.get_u64_le();
+        let count = bytes.get_u32_le();
         let mut proposals = Vec::new();
         for _ in 0..count {
             if bytes.is_empty() {

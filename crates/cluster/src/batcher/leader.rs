@@ -222,10 +222,13 @@ impl LeaderState {
         now: Now,
     ) -> Option<Action> {
         let table = host.state().table();
-        let (mut headroom, mut demand) = (host.state().headroom(&table), Demand::default());
+        let mut headroom = host.state().headroom(&table);
+        let mut demand = Demand::default();
         let unapplied = self.demands.iter().take(self.unapplied.load(Ordering::Acquire));
         unapplied.for_each(|demand| headroom.add(*demand));
-        let (mut groups, mut bytes, mut commands) = (Vec::new(), HEADER_BYTES, 0);
+        let mut groups = Vec::new();
+        let mut bytes = HEADER_BYTES;
+        let mut commands = 0;
         while let Some(Proposal::Group(_)) = self.queue.front() {
             let Some(Proposal::Group(mut group)) = self.queue.pop_front() else { break };
             let count = group.body.get(..4).map_or(0, |mut count| count.get_u32_le() as usize);
@@ -317,7 +320,8 @@ fn refuse_without_capacity(
         headroom.add(most);
         return most;
     }
-    let (mut group, mut demand) = (Group::default(), Demand::default());
+    let mut group = Group::default();
+    let mut demand = Demand::default();
     if decode_group(proposed.body.clone(), &mut group).is_err() {
         return demand;
     }

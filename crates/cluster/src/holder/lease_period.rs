@@ -85,7 +85,8 @@ impl LeasePeriod {
         let (number, seen, unapplied, applied, is_leaving) = Default::default();
         let steps: Vec<_> =
             [join].into_iter().chain(shares.iter().copied().map(HolderStep::Hold)).collect();
-        let (granted, is_outdated) = (None, false);
+        let granted = None;
+        let is_outdated = false;
         let mut lease_period =
             Self { id, shares, granted, is_outdated, number, seen, unapplied, applied, is_leaving };
         lease_period.send(&steps, Admitted::default(), HolderStep::Report { seen }, log);
@@ -103,17 +104,21 @@ impl LeasePeriod {
                 groups.push(Group::default());
             }
             self.number += 1;
-            let (holder, number) = (self.id, self.number);
+            let holder = self.id;
+            let number = self.number;
             let command = Command::Holder { charges: charges.len() as u16, holder, number, step };
             let operands = Operands { charges, ..Operands::default() };
-            groups.last_mut().into_iter().for_each(|group| group.push(command, operands));
+            if let Some(group) = groups.last_mut() {
+                group.push(command, operands);
+            }
         };
-        first.iter().for_each(|step| push(*step, &[]));
+        for step in first.iter() {
+            push(*step, &[]);
+        }
         // Only the last step confirms a closing: the log may have other commands in between.
-        admitted
-            .charges
-            .chunks(CHARGES_MAX)
-            .for_each(|some| push(HolderStep::Report { seen: 0 }, some));
+        for some in admitted.charges.chunks(CHARGES_MAX) {
+            push(HolderStep::Report { seen: 0 }, some);
+        }
         push(last, &[]);
         let mut batch =
             Batch { groups, number: self.number, admitted, sent_at: log.now, answer: None };
@@ -221,7 +226,9 @@ impl LeasePeriod {
 
     /// Frees all units, because the holder has left or is written off.
     pub(super) fn end(self, pending: &Pending) {
-        self.unapplied.iter().for_each(|batch| pending.free(&batch.admitted));
+        for batch in self.unapplied.iter() {
+            pending.free(&batch.admitted);
+        }
         pending.free(&pending.collect());
     }
 

@@ -61,11 +61,13 @@ fn add_owners(mut old: Bytes) -> Result<Bytes, Malformed> {
     let mut copy =
         |new: &mut BytesMut, count| take(&mut old, count).inspect(|bytes| new.put_slice(bytes));
     let mut header = copy(&mut new, 8)?;
-    let (records, templates) = (header.get_u32_le(), header.get_u16_le());
+    let records = header.get_u32_le();
+    let templates = header.get_u16_le();
     copy(&mut new, usize::from(templates) * TEMPLATE_BYTES)?;
     for _ in 0..records {
         let mut front = copy(&mut new, 4)?;
-        let (op, charges) = (front.get_u8(), usize::from(front.get_u8()));
+        let op = front.get_u8();
+        let charges = usize::from(front.get_u8());
         let id = if op & WITH_ID == 0 { 0 } else { 16 };
         let fields = match op & !WITH_ID {
             OP_CHECK | OP_OPEN => 0,

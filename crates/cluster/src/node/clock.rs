@@ -56,7 +56,8 @@ impl<S: Disk> ClusterNode<S> {
             self.all_know(CLOCK_RULES).map_err(|older| older.to_string())?;
         }
         self.counts.clock_repair_due.store(true, Ordering::Relaxed);
-        let (mut waited, mut applied) = (Duration::ZERO, None);
+        let mut waited = Duration::ZERO;
+        let mut applied = None;
         while !is_right() && waited < REPAIR_TIME_MAX {
             sleep(REPAIR_INTERVAL).await;
             let before = core::mem::replace(&mut applied, self.proposals.applied().log_id);

@@ -82,9 +82,13 @@ pub(super) async fn keep_budget<S: Disk>(
     // The bytes of the last snapshot besides its usual counters: sliding windows, sessions, the
     // policy.
     let mut other_bytes = 0;
-    let (mut last, mut previous) = (None, None);
-    let (mut full_for, mut pause) = (Duration::ZERO, Duration::ZERO);
-    let (mut seen, mut is_idle, mut handover) = (None, false, Handover::default());
+    let mut last = None;
+    let mut previous = None;
+    let mut full_for = Duration::ZERO;
+    let mut pause = Duration::ZERO;
+    let mut seen = None;
+    let mut is_idle = false;
+    let mut handover = Handover::default();
     loop {
         sleep_until(if is_idle { tick.slow() } else { tick.fast() }).await;
         let Some(node) = node.upgrade() else { return };
@@ -113,7 +117,8 @@ pub(super) async fn keep_budget<S: Disk>(
         let found = Some((raft.applied, raft.snapshot, raft.purged, disk.log));
         is_idle = core::mem::replace(&mut seen, found) == found && !is_full && pause.is_zero();
         if raft.snapshot != last {
-            (previous, last) = (last, raft.snapshot);
+            previous = last;
+            last = raft.snapshot;
         }
         let allowed = disk.headroom().min(disk.log_max.unwrap_or(u64::MAX));
         let purge = if is_full || disk.log >= allowed / 4 * 3 { last } else { previous };

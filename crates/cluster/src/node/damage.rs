@@ -38,7 +38,8 @@ pub(super) async fn keep_files_whole<S: Disk>(node: Weak<ClusterNode<S>>, home: 
         let Some(node) = node.upgrade() else { return };
         if is_due {
             let found_at = node.clocks.read().raw;
-            let (home, log) = (Arc::clone(&home), Arc::clone(&node.log.log));
+            let home = Arc::clone(&home);
+            let log = Arc::clone(&node.log.log);
             if let Ok(damage @ Some(_)) = run_blocking(move || find(&home, &log, found_at)).await {
                 node.counts.damage.send_replace(damage);
             }

@@ -51,7 +51,8 @@ async fn hand_over<S: Disk>(node: Arc<ClusterNode<S>>) {
     let answers = join_all(others.iter().map(|other| node.ask_status(*other))).await;
     let statuses = others.into_iter().zip(answers).filter_map(|(other, it)| Some((other, it?)));
     if let Some(to) = successor(&statuses.collect()) {
-        let (why, error) = ("its log is full", node.transfer(Some(to)).await.err());
+        let why = "its log is full";
+        let error = node.transfer(Some(to)).await.err();
         logging::warn!(why, to, error, "this node cannot serve, and transfers the leadership");
     }
     drop(node);

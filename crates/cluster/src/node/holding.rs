@@ -57,7 +57,8 @@ pub(super) async fn keep_holding<S: Disk>(node: Weak<ClusterNode<S>>, incarnatio
 impl<S: Disk> ClusterNode<S> {
     /// Does what is due. Returns how long until it must be called again, unless the task is woken.
     fn tend_shares(&self, watch: &mut Watch, incarnation: u64) -> Option<Duration> {
-        let (holder, now) = (&self.holder, self.clocks.since_boot());
+        let holder = &self.holder;
+        let now = self.clocks.since_boot();
         let wants_to_join = holder.wants_to_join();
         let every = if wants_to_join { Tick::FAST } else { Tick::SLOW };
         let passed = Duration::from_nanos(now.saturating_sub(watch.looked_at));
@@ -81,7 +82,8 @@ impl<S: Disk> ClusterNode<S> {
 
     fn may_join(&self) -> bool {
         let now = self.proposals.applied().now_at(self.clocks.read().raw).unwrap_or_default().time;
-        let (ledger, node) = (self.host.state().ledger(), self.proposals.node());
+        let ledger = self.host.state().ledger();
+        let node = self.proposals.node();
         let count_for = self.proposals.tuning().losses_count_for;
         let is_recent = |(of, at): &&(u64, Timestamp)| *of == node && now.since(*at) < count_for;
         ledger.holders().len() < HOLDERS_MAX
@@ -93,8 +95,10 @@ impl<S: Disk> ClusterNode<S> {
     /// Writes off an earlier run of this node, and holders that are silent. This node has had contact
     /// with a majority for the time that has `passed` since the last call.
     fn write_off_others(&self, watch: &mut Watch, passed: Duration) {
-        let (own, members) = (self.holder.id(), self.raft_status().members);
-        let (ledger, mut silence) = (self.host.state().ledger(), BTreeMap::new());
+        let own = self.holder.id();
+        let members = self.raft_status().members;
+        let ledger = self.host.state().ledger();
+        let mut silence = BTreeMap::new();
         let mut steps = Vec::new();
         for holder @ Holder { id, node, number, .. } in ledger.holders() {
             let known = watch.silence.get(id).filter(|(known, _)| known == number);
@@ -112,7 +116,9 @@ impl<S: Disk> ClusterNode<S> {
         log_write_offs(&ledger, &mut watch.written_off);
         drop(ledger);
         // What fails is sent again at the next call.
-        steps.into_iter().for_each(|(id, step)| drop(self.holder.submit(id, step)));
+        for (id, step) in steps {
+            drop(self.holder.submit(id, step));
+        }
     }
 
     /// Gives up this node's shares, so that nothing is written off when it stops. If the holders that
@@ -166,7 +172,8 @@ impl<S: Disk> ClusterNode<S> {
 
     /// The alarm about limits whose write-offs keep nodes from answering from memory.
     pub(super) fn write_off_alarm(&self) -> Option<String> {
-        let (state, now) = (self.host.state(), self.proposals.applied().now);
+        let state = self.host.state();
+        let now = self.proposals.applied().now;
         let bound = state.margins().bound()?;
         let mut all: Vec<Shortage> = state.ledger().shortages(bound).collect();
         let shares = if all.is_empty() { Vec::new() } else { self.host.shares() };

@@ -186,8 +186,11 @@ pub(super) async fn monitor<S: Disk>(running: Weak<ClusterNode<S>>, tick: Tick) 
     let Some(mut changes) = running.upgrade().map(|node| RoleChanges::of(&node)) else {
         return;
     };
-    let (mut round_at, mut rounds, mut unserved_rounds) = (tick.next(STATUS_INTERVAL), 0_u64, 0);
-    let (mut watchdog, mut logger) = (Watchdog::default(), StatusLogger::default());
+    let mut round_at = tick.next(STATUS_INTERVAL);
+    let mut rounds = 0_u64;
+    let mut unserved_rounds = 0;
+    let mut watchdog = Watchdog::default();
+    let mut logger = StatusLogger::default();
     let mut is_calm = false;
     loop {
         select! {
@@ -229,10 +232,16 @@ pub(super) async fn monitor<S: Disk>(running: Weak<ClusterNode<S>>, tick: Tick) 
         logger.retain_members(|node| others.contains(&node));
         let statuses = running.ask_all(&others, &voters).await;
         let raw = running.clocks.read().raw;
-        others.iter().for_each(|node| logger.note_answer(raw, *node, statuses.contains_key(node)));
-        statuses.iter().for_each(|(node, peer)| compare_tables(&running.counts, &own, *node, peer));
+        for node in others.iter() {
+            logger.note_answer(raw, *node, statuses.contains_key(node));
+        }
+        for (node, peer) in statuses.iter() {
+            compare_tables(&running.counts, &own, *node, peer);
+        }
         running.note_waits();
-        running.alarms().into_iter().for_each(|(alarm, text)| logger.note_alarm(raw, alarm, text));
+        for (alarm, text) in running.alarms() {
+            logger.note_alarm(raw, alarm, text);
+        }
         let better = running.must_lead().ok().and_then(|()| better_leader(&voters, statuses));
         unserved_rounds = if better.is_some() { unserved_rounds + 1 } else { 0 };
         if let Some((why, to)) = better.filter(|_| unserved_rounds >= UNSERVED_ROUNDS_MAX) {

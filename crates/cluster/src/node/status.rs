@@ -98,7 +98,8 @@ impl NodeStatus {
         let [ahead_nanos, applied, hashed_at, hash, keys, fast_clock, system, counted, flags] =
             [(); 9].map(|()| bytes.try_get_u64_le().ok());
         let [incarnation, kept] = [(); 2].map(|()| bytes.try_get_u64_le().unwrap_or_default());
-        let (counted, flags) = (counted.filter(|at| *at > 0), flags.unwrap_or_default());
+        let counted = counted.filter(|at| *at > 0);
+        let flags = flags.unwrap_or_default();
         Some(Self {
             ahead_nanos: ahead_nanos?,
             applied: applied?,

@@ -118,9 +118,12 @@ impl AddressBook {
             let busy = || io::Error::other(format!("{NAMES_MAX} lookups are waiting for DNS"));
             names.remove(&oldest.ok_or_else(busy)?);
         }
-        let (known, raw) = (names.entry(name.to_owned()).or_default(), SystemClock::raw());
+        let known = names.entry(name.to_owned()).or_default();
+        let raw = SystemClock::raw();
         if !known.is_looked_up && raw >= known.due_at {
-            let (book, name, found) = (Arc::clone(self), name.to_owned(), known.found.clone());
+            let book = Arc::clone(self);
+            let name = name.to_owned();
+            let found = known.found.clone();
             // Not on the runtime's threads for blocking work: the log and snapshots need those.
             let thread = std::thread::Builder::new().name("lookup".to_owned());
             match thread.spawn(move || book.run_lookup(&name, &found)) {
@@ -171,7 +174,8 @@ impl AddressBook {
     }
 
     fn save_changes(&self) {
-        let (mut saved, mut text) = (lock(&self.saved), String::new());
+        let mut saved = lock(&self.saved);
+        let mut text = String::new();
         for (name, known) in lock(&self.names).iter() {
             let found = known.found.borrow();
             let addresses: Vec<_> = found.addresses.iter().map(ToString::to_string).collect();

@@ -71,7 +71,8 @@ impl LocalRaftState {
 /// Checks the vote in an answer to a request with the vote `sent`. It may be a vote for any node.
 /// But a vote for this node cannot be later than the one that this node sent.
 pub(super) fn check_answer(sent: &Vote, found: &Vote) -> io::Result<()> {
-    let (own, other) = (sent.leader_id, found.leader_id);
+    let own = sent.leader_id;
+    let other = found.leader_id;
     if other.node_id == own.node_id && other > own {
         return Err(invalid(format!("the answer has vote {found}, which this node never cast")));
     }

@@ -57,7 +57,8 @@ impl PeerConnection {
         expected: &'static [FrameKind],
         counts: Arc<TransportCounts>,
     ) -> Self {
-        let (input, output) = (BytesMut::new(), BytesMut::new());
+        let input = BytesMut::new();
+        let output = BytesMut::new();
         Self {
             stream,
             input,

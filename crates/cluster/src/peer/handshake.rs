@@ -61,7 +61,8 @@ impl LocalNode {
     pub fn new(node: NodeId, cluster: [u8; 16], name: impl Into<String>) -> io::Result<Self> {
         let name = name.into();
         if name.len() > wire::NAME_BYTES_MAX {
-            let (found, max) = (name.len(), wire::NAME_BYTES_MAX);
+            let found = name.len();
+            let max = wire::NAME_BYTES_MAX;
             let text = format!("the cluster's name must have at most {max} bytes, but has {found}");
             return Err(io::Error::new(io::ErrorKind::InvalidInput, text));
         }
@@ -108,7 +109,8 @@ async fn dial_or_ask(
     peer: &Peer,
     purpose: Purpose,
 ) -> io::Result<PeerConnection> {
-    let (callbacks, time) = (&environment.callbacks, environment.timing.greeting());
+    let callbacks = &environment.callbacks;
+    let time = environment.timing.greeting();
     // If the peer has a link to this node, it is up. So a failure means that the way is blocked.
     let Some(link) = callbacks.link_of(peer.node) else {
         return connect(environment, peer, purpose, UsedBy::Dialer).await;
@@ -147,7 +149,8 @@ pub(super) async fn connect(
     used_by: UsedBy,
 ) -> io::Result<PeerConnection> {
     let Environment { net, local, counts, .. } = environment;
-    let (node, address) = (peer.node, peer.address());
+    let node = peer.node;
+    let address = peer.address();
     let cluster = local.cluster();
     if cluster == NO_CLUSTER {
         return Err(io::Error::other(
@@ -210,7 +213,8 @@ pub(super) async fn connect(
 
 /// Returns the protocol version to speak, if the node at `address` is the one that was wanted.
 fn check_welcome(welcome: &Welcome, hello: &Hello, address: &str) -> io::Result<u16> {
-    let (node, version) = (hello.to, welcome.version);
+    let node = hello.to;
+    let version = welcome.version;
     let text = if welcome.from != node || welcome.cluster != hello.cluster {
         format!(
             "expected node {node} of cluster {} at {address}, but found node {} of cluster {}",
@@ -232,7 +236,8 @@ async fn introduce(
     environment: &Environment,
     about: Introduction,
 ) -> io::Result<Introduction> {
-    let (incarnation, has) = (environment.local.incarnation, environment.handler.last_index());
+    let incarnation = environment.local.incarnation;
+    let has = environment.handler.last_index();
     let own = Introduction { incarnation, has, ..about };
     connection.put(|out| wire::put_introduction(&own, out))?;
     connection.flush().await.map(|()| own)
@@ -402,7 +407,8 @@ fn check_release(
 }
 
 fn other_cluster(hello: &Hello, own: [u8; 16]) -> HandshakeRefusal {
-    let (found, expected) = (id_text(hello.cluster), id_text(own));
+    let found = id_text(hello.cluster);
+    let expected = id_text(own);
     let detail = format!(
         "node {} belongs to the cluster with id {found}, but this node to {expected}",
         hello.from

@@ -210,8 +210,9 @@ impl Peers {
         handler: Arc<dyn PeerHandler>,
         timing: Timing,
     ) -> Self {
-        let (counts, callbacks, connections) =
-            (Arc::default(), Callbacks::new(), AtomicU64::new(1));
+        let counts = Arc::default();
+        let callbacks = Callbacks::new();
+        let connections = AtomicU64::new(1);
         let tick = Tick::start();
         let environment = Environment {
             net,

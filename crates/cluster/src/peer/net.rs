@@ -91,7 +91,8 @@ impl Net for Tcp {
 
     fn listen<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Box<dyn Listen>>> {
         Box::pin(async move {
-            let (listener, net) = (TcpListener::bind(address).await?, self.clone());
+            let listener = TcpListener::bind(address).await?;
+            let net = self.clone();
             Ok(Box::new(Listener { listener, net }) as Box<dyn Listen>)
         })
     }

@@ -108,7 +108,8 @@ enum DialState {
 
 impl Dialer {
     fn new(purpose: Purpose, environment: &Environment) -> Self {
-        let (backoff, keep_alive) = (net::Backoff::new(), KeepAlive::dialed(environment));
+        let backoff = net::Backoff::new();
+        let keep_alive = KeepAlive::dialed(environment);
         Self { purpose, state: DialState::Down, backoff, keep_alive, session: 0 }
     }
 
@@ -140,7 +141,8 @@ impl Dialer {
                     self.state = DialState::Down;
                 }
                 DialState::Down => {
-                    let (environment, peer) = (Arc::clone(environment), Arc::clone(peer));
+                    let environment = Arc::clone(environment);
+                    let peer = Arc::clone(peer);
                     let purpose = self.purpose;
                     self.state = DialState::Dialing(Box::pin(async move {
                         dial(&environment, &peer, purpose).await
@@ -214,8 +216,8 @@ impl NetStreamAppend<TypeConfig> for PeerNetwork {
             let dialer = self.dialer.get_mut().unwrap_or_else(PoisonError::into_inner);
             dialer.connect(&self.environment, self.peer.as_ref()).await.map_err(unreachable)?;
             dialer.session += 1;
-            let (own, peer) =
-                (self.environment.local.node, self.peer.as_ref().map_or(0, |p| p.node));
+            let own = self.environment.local.node;
+            let peer = self.peer.as_ref().map_or(0, |p| p.node);
             let time_max = self.environment.timing.stall(APPEND_TIME_MAX);
             Ok(Box::pin(AppendStream {
                 own,
@@ -367,7 +369,8 @@ where
             };
             let sequence = Sequence { session: self.dialer.session, number: self.next };
             let envelope = Envelope { vote: request.vote, commit: request.leader_commit };
-            let (prev, entries) = (request.prev_log_id, &request.entries);
+            let prev = request.prev_log_id;
+            let entries = &request.entries;
             let (count, bytes) = connection.put(|out| {
                 let before = out.len();
                 let count = wire::put_append(sequence, &envelope, prev, entries, out)?;
@@ -420,7 +423,9 @@ where
             }
         };
         if let Some(last) = append.last.filter(|_| append.last != append.prev) {
-            self.input.iter_mut().for_each(|outbox| outbox.note_written(last));
+            for outbox in self.input.iter_mut() {
+                outbox.note_written(last);
+            }
             if fits && result.is_ok() {
                 let committed = append.committed.map_or(0, |committed| committed.index);
                 self.runs.note_acknowledged(self.peer, append.vote, last.index, committed);
@@ -500,7 +505,8 @@ impl PeerNetwork {
                 Err(error) => Err(NetworkError::new(&error).into()),
             },
             Err(error) if error.kind() == io::ErrorKind::TimedOut => {
-                let (id, target) = (self.environment.local.node, peer.node);
+                let id = self.environment.local.node;
+                let target = peer.node;
                 Err(Timeout { action, id, target, timeout }.into())
             }
             Err(error) => Err(unreachable(error)),
@@ -519,7 +525,8 @@ impl NetSnapshot<TypeConfig> for PeerNetwork {
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let dialer = self.dialer.get_mut().unwrap_or_else(PoisonError::into_inner);
-        let (environment, peer) = (&self.environment, self.peer.as_ref());
+        let environment = &self.environment;
+        let peer = self.peer.as_ref();
         let send = async {
             dialer.connect(environment, peer).await?;
             let DialState::Up(connection) = &mut dialer.state else { return Err(closed_by_peer()) };

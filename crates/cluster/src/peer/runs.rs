@@ -76,7 +76,8 @@ impl Runs {
         let all = lock(&self.0);
         let known = all.get(&node);
         let clone = known.and_then(|known| known.rival.as_ref()).filter(|rival| rival.is_clone());
-        let (knows, clone) = (known.map(|known| known.kept), clone.map(|clone| clone.incarnation));
+        let knows = known.map(|known| known.kept);
+        let clone = clone.map(|clone| clone.incarnation);
         Introduction { knows: knows.unwrap_or(0), clone: clone.unwrap_or(0), ..Default::default() }
     }
 
@@ -95,7 +96,8 @@ impl Runs {
         if theirs.knows > own.has {
             return Err(Unfit::Own(Flaw::Older));
         }
-        let (mut all, is_older) = (lock(&self.0), own.knows > theirs.has);
+        let mut all = lock(&self.0);
+        let is_older = own.knows > theirs.has;
         let Some(known) = all.get_mut(&node) else { return Ok(()) };
         let is_rival = known.linked.is_some_and(|linked| linked != theirs.incarnation);
         let Some(address) = caller.filter(|_| is_rival) else {
@@ -140,9 +142,12 @@ impl Runs {
     /// Notes the status of a peer: its run, and a committed entry that it has on disk.
     pub(super) fn note_status(&self, node: NodeId, incarnation: u64, kept: u64) {
         self.with(node, |known| {
-            (known.kept, known.empty_answers) = (known.kept.max(kept), 0);
+            known.kept = known.kept.max(kept);
+            known.empty_answers = 0;
             let rival = known.rival.as_mut().filter(|rival| rival.incarnation != incarnation);
-            rival.into_iter().for_each(|rival| rival.proofs = rival.proofs.saturating_add(1));
+            if let Some(rival) = rival {
+                rival.proofs = rival.proofs.saturating_add(1);
+            }
         });
     }
 

@@ -86,7 +86,8 @@ pub(super) async fn send(
     if frame.kind != FrameKind::SnapshotReady {
         return outcome(&frame);
     }
-    let (mut offset, mut checksum) = (0, 0);
+    let mut offset = 0;
+    let mut checksum = 0;
     while offset < length {
         let want = CHUNK_BYTES_MAX.min(usize::try_from(length - offset).unwrap_or(usize::MAX));
         let (back, chunk) = run_blocking(move || {
@@ -142,11 +143,13 @@ pub(super) async fn receive(
     connection: &mut PeerConnection,
     begin: &SnapshotBegin,
 ) -> io::Result<Snapshot> {
-    let (snapshots, meta, length) =
-        (Arc::clone(&environment.snapshots), begin.meta.clone(), begin.length);
+    let snapshots = Arc::clone(&environment.snapshots);
+    let meta = begin.meta.clone();
+    let length = begin.length;
     let mut receiving = run_blocking(move || snapshots.receive(&meta, length)).await??;
     connection.put(|out| wire::put_empty(FrameKind::SnapshotReady, out))?;
-    let (mut received, mut checksum) = (0, 0);
+    let mut received = 0;
+    let mut checksum = 0;
     let expected = loop {
         let frame = within(CHUNK_TIME_MAX, connection.expect_frame()).await?;
         match frame.kind {

@@ -264,7 +264,9 @@ pub(crate) fn read_welcome(mut body: &[u8]) -> Result<Welcome, WireError> {
 pub fn put_introduction(introduction: &Introduction, out: &mut BytesMut) -> Result<(), WireError> {
     let Introduction { incarnation, has, knows, clone } = *introduction;
     put_frame(out, FrameKind::Introduction, |out| {
-        [incarnation, has, knows, clone].into_iter().for_each(|word| out.put_u64_le(word));
+        for word in [incarnation, has, knows, clone] {
+            out.put_u64_le(word);
+        }
         Ok(())
     })
 }

@@ -30,7 +30,8 @@ pub(crate) fn put_counter(out: &mut Vec<u8>, counter: &Counter<'_>) {
     let [high, low] = counter.key.words();
     let limit = counter.limit.0.to_le_bytes();
     // A node of format 3 ignores the byte before the detail, and refuses a detail above 24 bits.
-    let (detail, detail_high) = (counter.detail & 0xff_ffff, (counter.detail >> 24) as u8);
+    let detail = counter.detail & 0xff_ffff;
+    let detail_high = (counter.detail >> 24) as u8;
     match counter.state {
         CounterState::Narrow(value) => {
             let mut record = [0; NARROW_BYTES];
@@ -66,7 +67,8 @@ pub(crate) fn put_counter(out: &mut Vec<u8>, counter: &Counter<'_>) {
             }
         }
         CounterState::PermitShare(share) => {
-            let (expires_at, lease) = (share.expires_at.as_nanos(), share.lease.get());
+            let expires_at = share.expires_at.as_nanos();
+            let lease = share.lease.get();
             put_u64s(out, &[high, low, share.serial, share.units, expires_at, lease]);
             out.extend_from_slice(&limit);
             out.extend_from_slice(&[share.number, 0, 0, 0, 0, 0]);
@@ -122,14 +124,18 @@ impl ByteReader<'_> {
     }
 
     pub(super) fn narrow(&mut self) -> Result<Counter<'static>, &'static str> {
-        let (key, value) = (self.key(), self.u64());
-        let (limit, kind) = (LimitId(self.u16()), self.kind()?);
+        let key = self.key();
+        let value = self.u64();
+        let limit = LimitId(self.u16());
+        let kind = self.kind()?;
         Ok(Counter { key, kind, limit, detail: self.detail(), state: CounterState::Narrow(value) })
     }
 
     pub(super) fn cell(&mut self) -> Result<Counter<'static>, &'static str> {
-        let (key, cell) = (self.key(), [self.u64(), self.u64(), self.u64(), self.u64()]);
-        let (limit, kind) = (LimitId(self.u16()), self.kind()?);
+        let key = self.key();
+        let cell = [self.u64(), self.u64(), self.u64(), self.u64()];
+        let limit = LimitId(self.u16());
+        let kind = self.kind()?;
         Ok(Counter { key, kind, limit, detail: self.detail(), state: CounterState::Cell(cell) })
     }
 
@@ -138,9 +144,14 @@ impl ByteReader<'_> {
         if self.0.len() < RING_HEAD_BYTES {
             return Err(CUT_OFF);
         }
-        let (key, limit, kind) = (self.key(), LimitId(self.u16()), self.kind()?);
-        let (width, detail) = (usize::from(self.u8()), self.u32());
-        (ring.newest, ring.sub_ns, ring.total) = (self.u64(), self.u64(), 0);
+        let key = self.key();
+        let limit = LimitId(self.u16());
+        let kind = self.kind()?;
+        let width = usize::from(self.u8());
+        let detail = self.u32();
+        ring.newest = self.u64();
+        ring.sub_ns = self.u64();
+        ring.total = 0;
         if ![2, 4, 8].contains(&width) {
             return Err("the counts of a sliding window must be 2, 4 or 8 bytes wide");
         }
@@ -160,9 +171,13 @@ impl ByteReader<'_> {
     }
 
     pub(super) fn share(&mut self) -> Counter<'static> {
-        let (key, serial, units) = (self.key(), self.u64(), self.u64());
-        let (expires_at, lease) = (Timestamp::from_nanos(self.u64()), Nanos::new(self.u64()));
-        let (limit, number) = (LimitId(self.u16()), self.u8());
+        let key = self.key();
+        let serial = self.u64();
+        let units = self.u64();
+        let expires_at = Timestamp::from_nanos(self.u64());
+        let lease = Nanos::new(self.u64());
+        let limit = LimitId(self.u16());
+        let number = self.u8();
         self.array::<5>();
         let state =
             CounterState::PermitShare(PermitShare { serial, number, units, expires_at, lease });
@@ -173,7 +188,8 @@ impl ByteReader<'_> {
         if self.0.len() < LIMIT_HEAD_BYTES {
             return None;
         }
-        let (id, kind) = (LimitId(self.u16()), limit_kind(self.u8())?);
+        let id = LimitId(self.u16());
+        let kind = limit_kind(self.u8())?;
         self.u8();
         let lengths = [self.u16(), self.u16(), self.u16()];
         let mut text = |length: u16| {
@@ -186,7 +202,8 @@ impl ByteReader<'_> {
     }
 
     pub(super) fn session(&mut self) -> SavedSession {
-        let (name, highest) = (self.u64(), self.u64());
+        let name = self.u64();
+        let highest = self.u64();
         let used_at = Timestamp::from_nanos(self.u64());
         let done = core::array::from_fn(|_| self.u64());
         SavedSession {
@@ -202,8 +219,10 @@ impl ByteReader<'_> {
 
     pub(super) fn session_permit(&mut self) -> ([u64; 2], GivenPermit) {
         let request = [self.u64(), self.u64()];
-        let (id, ends_at) = (PermitId(self.array()), Timestamp::from_nanos(self.u64()));
-        let (holders, _) = (self.u32(), self.u32());
+        let id = PermitId(self.array());
+        let ends_at = Timestamp::from_nanos(self.u64());
+        let holders = self.u32();
+        let _ = self.u32();
         (request, GivenPermit { id, ends_at, holders })
     }
 }

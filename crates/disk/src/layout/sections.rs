@@ -193,11 +193,14 @@ fn read_section(
     }
     *chain = found;
     let mut reader = ByteReader(&header[4..]);
-    let (kind, before_image) = (reader.u16(), reader.u16());
+    let kind = reader.u16();
+    let before_image = reader.u16();
     let Some(kind) = SectionKind::ALL.into_iter().find(|known| *known as u16 == kind) else {
         return Err(damage(None, offset + 4, format!("kind {kind} is unknown")));
     };
-    let (found_number, records, length) = (reader.u32(), reader.u32(), reader.u64());
+    let found_number = reader.u32();
+    let records = reader.u32();
+    let length = reader.u64();
     if header[..4] != SECTION_MAGIC || found_number != number || before_image > 1 {
         let what = "the header has a wrong magic, number or before-image field";
         return Err(damage(Some(kind), offset, what.to_owned()));
@@ -209,7 +212,8 @@ fn read_section(
         let what = format!("the payload has {length} bytes, but the file has only {left} more");
         return Err(damage(Some(kind), offset, what));
     };
-    let (is_before_image, checksum) = (before_image == 1, reader.u32());
+    let is_before_image = before_image == 1;
+    let checksum = reader.u32();
     Ok(Section { number, kind, is_before_image, records, payload: start..end, checksum })
 }
 
@@ -231,8 +235,9 @@ fn read_totals(payload: &[u8], stored: u64) -> Totals {
 impl Section {
     /// Compares the number of records with the length of the payload.
     fn check_records(&self, is_format_2: bool) -> Result<(), Damage> {
-        let (kind, records, length) =
-            (self.kind, u64::from(self.records), self.payload.len() as u64);
+        let kind = self.kind;
+        let records = u64::from(self.records);
+        let length = self.payload.len() as u64;
         let fills = |each: usize| each as u64 * records == length;
         let fits = match kind {
             // Rings have different lengths, but none is shorter than this.

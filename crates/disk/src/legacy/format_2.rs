@@ -93,7 +93,8 @@ impl Upgrade {
         &self,
         cluster: impl Fn(&[u8]) -> io::Result<Vec<u8>>,
     ) -> Result<UpgradedFiles, DiskError> {
-        let (folder, mut files) = (self.folder(), UpgradedFiles::default());
+        let folder = self.folder();
+        let mut files = UpgradedFiles::default();
         let names = self.old.names().map_err(failed("list", &self.data))?;
         let new = lock(&folder)?;
         for name in names.iter().filter(|name| number_in(name, ENDING).is_some()) {
@@ -124,7 +125,8 @@ impl Upgrade {
         let bytes = self.old.read(change_file::FILE_NAME).map_err(failed("read", &path))?;
         let old = VerifiedChanges::verify(bytes, self.identity.id)
             .map_err(|damage| DiskError::Changes { path: path.display().to_string(), damage })?;
-        let (seed, mut count) = (Seed::new(self.identity.seed), 0);
+        let seed = Seed::new(self.identity.seed);
+        let mut count = 0;
         let records = old.records().map(|record| {
             count += 1;
             ChangeRecord { change: record.change.with_hashed_identity(&seed), ..record }
@@ -139,7 +141,8 @@ impl Upgrade {
     /// # Errors
     /// See [`DiskError`]. The next start goes on.
     pub fn commit(mut self) -> Result<(), DiskError> {
-        let (new, old) = (self.folder(), self.data.join(OLD_FOLDER));
+        let new = self.folder();
+        let old = self.data.join(OLD_FOLDER);
         if names(&old).is_ok_and(|names| !names.is_empty()) {
             let why = io::Error::other("it is left from an earlier upgrade; move it away");
             return Err(failed("keep the old files in", &old)(why));
@@ -217,7 +220,8 @@ fn is_interrupted(data: &Path) -> bool {
 /// Moves the old files out and the new ones in. As long as a new file is in its folder, a file of
 /// that name in the data directory is the old one. So this can be repeated after a crash.
 fn swap(data: &Path) -> io::Result<()> {
-    let (new, old) = (data.join(NEW_FOLDER), data.join(OLD_FOLDER));
+    let new = data.join(NEW_FOLDER);
+    let old = data.join(OLD_FOLDER);
     let sync_both = || sync(&old).and_then(|()| sync(data));
     sync_both()?;
     for name in names(&new)?.iter().filter(|name| *name != LOCK && data.join(name).exists()) {

@@ -26,17 +26,24 @@ where
     S: Storage + Send + 'static,
     S::File: Send + Sync + 'static,
 {
-    let (id, path) = (settings.id, settings.path.clone());
+    let id = settings.id;
+    let path = settings.path.clone();
     let failed = |source| DiskError::Io { doing: "write", path: path.clone(), source };
     let (log, _) = Log::open(open()?, settings)?;
     // `close` returns the error of a write, so the callbacks need not.
-    old.purged().into_iter().for_each(|purged| log.purge_to(purged));
-    old.vote().into_iter().for_each(|vote| log.save_vote(vote, Box::new(drop)));
+    if let Some(purged) = old.purged() {
+        log.purge_to(purged);
+    }
+    if let Some(vote) = old.vote() {
+        log.save_vote(vote, Box::new(drop));
+    }
     let Ok(()) = old.for_each::<Infallible>(|entry| {
         log.append(vec![convert(entry)], Box::new(drop));
         Ok(())
     });
-    old.committed().into_iter().for_each(|committed| log.save_committed(committed));
+    if let Some(committed) = old.committed() {
+        log.save_committed(committed);
+    }
     log.close().map_err(failed)?;
     if log.last() != old.last() {
         return Err(failed(io::Error::other("the copy has refused an entry")));

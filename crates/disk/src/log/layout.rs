@@ -297,7 +297,8 @@ impl SegmentHeader {
     /// See [`HeaderError`].
     pub(super) fn decode(bytes: &[u8]) -> Result<(Self, u32), HeaderError> {
         let Some(bytes) = bytes.first_chunk::<SEGMENT_HEADER_BYTES>() else {
-            let (found, expected) = (bytes.len(), SEGMENT_HEADER_BYTES);
+            let found = bytes.len();
+            let expected = SEGMENT_HEADER_BYTES;
             let what = format!("the file has {found} bytes, but a header has {expected}");
             return Err(HeaderError::Damaged(what));
         };
@@ -310,7 +311,8 @@ impl SegmentHeader {
             );
             return Err(HeaderError::Damaged(what));
         }
-        let (number, first_record) = (u64_at(bytes, 32), u64_at(bytes, 40));
+        let number = u64_at(bytes, 32);
+        let first_record = u64_at(bytes, 40);
         if number.max(first_record) > NUMBER_MAX {
             let what = format!(
                 "segment {number} says that it starts with record {first_record}, but no number \
@@ -397,7 +399,8 @@ fn verify(bytes: &[u8], magic: [u8; 8], magic_text: &str) -> Result<u32, HeaderE
         return Err(HeaderError::Damaged(what));
     }
     let end = bytes.len() - 4;
-    let (found, expected) = (u32_at(bytes, end), crc32c::crc32c(&bytes[..end]));
+    let found = u32_at(bytes, end);
+    let expected = crc32c::crc32c(&bytes[..end]);
     if found != expected {
         return Err(HeaderError::Damaged(checksum_mismatch(expected, found)));
     }

@@ -150,7 +150,8 @@ impl<S: Storage> Log<S> {
         let mut state = shared.log;
         let checked = entries.iter().try_for_each(|entry| {
             if entry.payload.len() > self.payload_max {
-                let (index, max) = (entry.position.index, self.payload_max);
+                let index = entry.position.index;
+                let max = self.payload_max;
                 let found = entry.payload.len();
                 return Err(format!(
                     "entry {index} must have at most {max} bytes, but has {found}"
@@ -414,7 +415,8 @@ pub fn open_without_thread<S: Storage>(
 ) -> Result<(Log<S>, Writer<S>, Recovered), DiskError> {
     let path = settings.path.clone();
     let (writer, recovered) = recovery::recover(storage, settings)?;
-    let (shared, payload_max) = (Arc::clone(&writer.shared), writer.payload_max());
+    let shared = Arc::clone(&writer.shared);
+    let payload_max = writer.payload_max();
     Ok((
         Log {
             shared,

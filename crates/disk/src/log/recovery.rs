@@ -84,7 +84,8 @@ pub(super) fn recover<S: Storage>(
     for segment in &replayed.segments {
         let name = segment_name(segment.number);
         let file = storage.open(&name).map_err(failed("open", &name))?;
-        let (number, header_checksum) = (segment.number, segment.header_checksum);
+        let number = segment.number;
+        let header_checksum = segment.header_checksum;
         files.insert(
             number,
             Arc::new(Segment {

@@ -97,7 +97,8 @@ pub(super) fn replay<B: Deref<Target = [u8]>>(
     for (index, ((number, bytes), (header, header_checksum))) in
         segments.iter().zip(&headers).enumerate()
     {
-        let (number, header_checksum) = (*number, *header_checksum);
+        let number = *number;
+        let header_checksum = *header_checksum;
         let following = headers.get(index + 1).map(|(header, _)| header);
         if next.record != header.first_record || next.chain != header.chain {
             let before = next.record.saturating_sub(1);
@@ -127,7 +128,8 @@ pub(super) fn replay<B: Deref<Target = [u8]>>(
             // The checksums match. If a value is wrong from here on, it was already written wrong.
             let invalid = |what: String| damaged(path, number, next.offset, what);
             if header.number != next.record || header.last_synced >= header.number {
-                let (found, expected) = (header.number, next.record);
+                let found = header.number;
+                let expected = next.record;
                 return Err(invalid(format!("the record has number {found}, expected {expected}")));
             }
             let Some(record) = header.record(raw) else {
@@ -184,7 +186,8 @@ fn read_headers<B: Deref<Target = [u8]>>(
             }
         })?;
         if header.id != id {
-            let (found, expected) = (header.id, id);
+            let found = header.id;
+            let expected = id;
             return Err(DiskError::OtherInstance { path: file(), found, expected });
         }
         if header.number != *number {
@@ -216,7 +219,8 @@ fn read_record(
         return Err((!is_end).then(|| what.to_owned()));
     };
     let Some(record) = bytes.get(..header.bytes()) else {
-        let (found, left) = (header.bytes(), bytes.len());
+        let found = header.bytes();
+        let left = bytes.len();
         let what = format!("the record has {found} bytes, but the segment has only {left} more");
         return Err(Some(what));
     };

@@ -317,7 +317,8 @@ impl<S: Storage> Writer<S> {
         shared.unused_bytes = header.bytes;
         drop(shared);
         self.active = active;
-        (self.active_bytes, self.filled) = (header.bytes, 0);
+        self.active_bytes = header.bytes;
+        self.filled = 0;
         self.next.segment = header.number;
         self.next.offset = SEGMENT_HEADER_BYTES as u64;
         self.write_mark()

@@ -153,7 +153,8 @@ impl Totals {
         charges: &'c [Charge],
         now: Now,
     ) -> Cow<'c, [Charge]> {
-        let (mut moved, second) = (Cow::Borrowed(charges), seconds_of(now.calendar()));
+        let mut moved = Cow::Borrowed(charges);
+        let second = seconds_of(now.calendar());
         for (place, charge) in charges.iter().enumerate() {
             if self.series_of(charge.limit).is_some()
                 && let Some(window) = Window::at(charge, second).filter(|window| window.has(second))
@@ -321,7 +322,9 @@ impl Totals {
         self.change(&mut head, key, |customer| {
             let customer = customer.as_mut()?;
             customer.book(booking);
-            window.into_iter().for_each(|window| customer.note_charge(window, at));
+            if let Some(window) = window {
+                customer.note_charge(window, at);
+            }
             Some(())
         })?;
         Some(booking)
@@ -368,7 +371,9 @@ impl Totals {
         self.change(head, key, |customer| {
             let customer = customer.get_or_insert_with(|| Customer::new(series, generation));
             customer.open(window, now);
-            gaps.into_iter().for_each(|gap| customer.note_gap(window, gap));
+            for gap in gaps {
+                customer.note_gap(window, gap);
+            }
         });
         Some(())
     }

@@ -126,7 +126,9 @@ impl Totals {
                 .is_some()
         {
             self.change(&mut head, key, |customer| {
-                customer.iter_mut().for_each(|customer| customer.note_gap(window, gap));
+                for customer in customer.iter_mut() {
+                    customer.note_gap(window, gap);
+                }
             });
         }
     }

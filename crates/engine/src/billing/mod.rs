@@ -131,7 +131,8 @@ impl Totals {
     /// Keeps these limits from `now` on, and no others. All nodes of a cluster must do that at the same
     /// entry.
     pub fn keep(&self, limits: Vec<KeptLimit>, now: u32) {
-        let (mut head, mut kept) = (lock(&self.head), vec![0; LIMITS_MAX]);
+        let mut head = lock(&self.head);
+        let mut kept = vec![0; LIMITS_MAX];
         for KeptLimit { limit, id, mut series, charged_since } in limits {
             let earlier = head.series.remove(&id);
             let ended_at = earlier.as_ref().and_then(|earlier| earlier.ended_at);
@@ -153,12 +154,16 @@ impl Totals {
                 }
             }
             head.series.insert(id, series);
-            kept.get_mut(usize::from(limit.0)).into_iter().for_each(|slot| *slot = id.0);
+            if let Some(slot) = kept.get_mut(usize::from(limit.0)) {
+                *slot = id.0;
+            }
         }
         for (_, series) in head.series.iter_mut().filter(|(id, _)| !kept.contains(&id.0)) {
             series.ended_at.get_or_insert(now);
         }
-        self.kept.iter().zip(kept).for_each(|(slot, id)| slot.store(id, Ordering::Relaxed));
+        for (slot, id) in self.kept.iter().zip(kept) {
+            slot.store(id, Ordering::Relaxed);
+        }
         self.is_in_use.store(!head.series.is_empty(), Ordering::Relaxed);
     }
 
@@ -194,7 +199,8 @@ impl Totals {
     /// Notes the time, and removes some totals that are no longer kept.
     #[inline(never)]
     pub(crate) fn reach(&self, now: Now) {
-        let (mut head, now) = (lock(&self.head), seconds_of(now.calendar()));
+        let mut head = lock(&self.head);
+        let now = seconds_of(now.calendar());
         let pages = now.saturating_sub(head.reached).min(SWEPT_PAGES_MAX);
         if core::mem::take(&mut head.is_restored) {
             gaps::note_loss(&mut head, Cause::Restore, now);
@@ -248,7 +254,9 @@ impl Totals {
     pub(crate) fn restore(&self, mut saved: SavedTotals) {
         let mut pages = core::mem::take(&mut saved.pages);
         self.bytes.store(0, Ordering::Relaxed);
-        saved.series.values_mut().for_each(|series| series.bytes = 0);
+        for series in saved.series.values_mut() {
+            series.bytes = 0;
+        }
         for customer in pages.values().flat_map(|page| page.values()) {
             self.count_bytes(&mut saved, customer.series, customer.bytes().cast_signed());
         }

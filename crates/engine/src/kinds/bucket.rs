@@ -62,7 +62,8 @@ impl Bucket {
     /// The numbers are in the ranges that `Quota::bucket` checks.
     pub(crate) fn new(units: u64, window: Nanos, burst: u64) -> Self {
         let divisor = gcd(units, window.get());
-        let (emission, ticks_per_ns) = (window.get() / divisor, units / divisor);
+        let emission = window.get() / divisor;
+        let ticks_per_ns = units / divisor;
         let hash = Generation::hash(emission, ticks_per_ns, burst);
         if NARROW_TICKS.is_multiple_of(ticks_per_ns) {
             // This does not overflow: the factor is at most nine, and a window is below 2^55 ns.
@@ -79,7 +80,8 @@ impl Bucket {
     /// A bucket of one unit, with the rate by which a counter was last charged. `cell` is the counter if
     /// it is wide. `None`: its generation does not tell.
     pub(crate) fn of_counter(rate: Generation, cell: Option<Cell>) -> Option<Self> {
-        let (emission, ticks_per_ns) = (rate.emission()?, Self::ticks_per_ns_of(cell));
+        let emission = rate.emission()?;
+        let ticks_per_ns = Self::ticks_per_ns_of(cell);
         let narrow_span = if cell.is_none() { emission } else { 0 };
         Some(Self { emission, ticks_per_ns, burst: 1, narrow_span, hash: rate, rate })
     }
@@ -123,7 +125,8 @@ impl Bucket {
     /// numbers that a quota may have.
     pub fn rate(&self) -> (u64, Nanos) {
         let divisor = gcd(self.ticks_per_ns, self.emission);
-        let (units, window) = (self.ticks_per_ns / divisor, self.emission / divisor);
+        let units = self.ticks_per_ns / divisor;
+        let window = self.emission / divisor;
         // What was given is a multiple of this, so this multiple has no larger numbers.
         let times = WINDOW_MIN.get().div_ceil(window);
         (units * times, Nanos::new(window * times))
@@ -317,7 +320,8 @@ fn narrow_value(backlog: u64, now: Now) -> u64 {
 #[cold]
 fn scaled(backlog: u128, from: u64, to: u64) -> u128 {
     let (from, to) = (u128::from(from), u128::from(to));
-    let (whole, part) = (backlog / from, backlog % from);
+    let whole = backlog / from;
+    let part = backlog % from;
     // What does not fit is 10^12 years or more, which is later than any time to come.
     whole.saturating_mul(to).saturating_add((part * to).div_ceil(from)).min(BACKLOG_MAX)
 }

@@ -38,16 +38,19 @@ impl Generation {
 
     /// The rate at which a unit takes `emission` ticks, which is not zero.
     pub(super) fn rate(emission: u64, has_narrow_ticks: bool) -> Self {
-        let (mut twos, mut fives) = (emission.trailing_zeros(), 0);
+        let mut twos = emission.trailing_zeros();
+        let mut fives = 0;
         let mut odd = emission >> twos;
         for count in [8, 4, 2, 1] {
             if odd.is_multiple_of(5_u64.pow(count)) {
-                (odd, fives) = (odd / 5_u64.pow(count), fives + count);
+                odd /= 5_u64.pow(count);
+                fives += count;
             }
         }
         if let excess @ 1.. = (odd.ilog2() + 1).saturating_sub(ODD_BITS) {
             // Rounded down, so that a backlog stands for no fewer units than it should.
-            (odd, twos) = ((odd >> excess) - 1, twos + excess);
+            odd = (odd >> excess) - 1;
+            twos += excess;
         }
         Self(
             IS_RATE
@@ -60,8 +63,9 @@ impl Generation {
 
     /// The ticks that a unit takes. `None`: this is a hash.
     pub(crate) fn emission(self) -> Option<u64> {
-        let (twos, fives, odd) =
-            (self.0 >> 24 & 63, self.0 >> 20 & 15, (self.0 & 0xf_ffff) * 2 + 1);
+        let twos = self.0 >> 24 & 63;
+        let fives = self.0 >> 20 & 15;
+        let odd = (self.0 & 0xf_ffff) * 2 + 1;
         let ticks = (u128::from(odd) * 5_u128.pow(fives)) << twos;
         self.is_rate().then_some(ticks.min(EMISSION_MAX.into()) as u64)
     }

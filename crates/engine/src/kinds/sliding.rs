@@ -146,7 +146,9 @@ impl<'w> Packed<'w> {
 
     /// Makes this a fresh counter of a limit.
     pub(crate) fn clear(&self, sliding: &Sliding) {
-        self.words.iter().for_each(|word| word.store(0, Ordering::Relaxed));
+        for word in self.words.iter() {
+            word.store(0, Ordering::Relaxed);
+        }
         self.set_head(SUB_NS, sliding.sub_ns);
     }
 
@@ -235,7 +237,8 @@ impl<'w> Packed<'w> {
 
     /// The indexes of the counts that hold something, among the oldest `end` sub-windows.
     fn holding(&self, end: usize) -> impl Iterator<Item = usize> {
-        let (oldest, mut next) = (self.oldest(), self.first());
+        let oldest = self.oldest();
+        let mut next = self.first();
         core::iter::from_fn(move || {
             let step = self.next_holding(next, end);
             next = step + 1;
@@ -317,7 +320,8 @@ impl<'w> Packed<'w> {
             self.advance(sliding, now);
         }
         self.charge(cost);
-        let (used, left) = (self.total(), sliding.units.saturating_sub(cost));
+        let used = self.total();
+        let left = sliding.units.saturating_sub(cost);
         Some(Fill::Sliding {
             used,
             fits_after: if used <= left { Nanos::ZERO } else { self.falls_to(left, used, now) },
@@ -347,7 +351,8 @@ impl<'w> Packed<'w> {
     pub(crate) fn block(&self, block: Nanos, now: Now) {
         let ends_at = now.time.after(block).as_nanos();
         let newest = ends_at.saturating_sub(SUB_WINDOWS as u64);
-        let (total, mut counts) = (self.total(), [0; SUB_WINDOWS]);
+        let total = self.total();
+        let mut counts = [0; SUB_WINDOWS];
         counts[(newest % SUB_WINDOWS as u64) as usize] = total;
         self.write(&Ring { sub_ns: BLOCKED_SUB_NS, newest, counts, total });
     }
@@ -375,7 +380,8 @@ impl<'w> Packed<'w> {
         // A block takes all units. After its length, one may have come and gone.
         let may_be_blocked =
             sliding.block != Nanos::ZERO && now.time.since(charged_at) >= sliding.block;
-        let (newest, own) = (self.head(NEWEST), sliding.sub_window(charged_at));
+        let newest = self.head(NEWEST);
+        let own = sliding.sub_window(charged_at);
         let counts = newest.checked_sub(own).is_some_and(|age| age < SUB_WINDOWS as u64);
         if counts && !self.is_blocked() && !may_be_blocked {
             let place = (own % SUB_WINDOWS as u64) as usize;
@@ -395,7 +401,8 @@ impl<'w> Packed<'w> {
     /// How long after `now`, when `used` units count, until at most `left` count. Zero if that is
     /// already so.
     fn falls_to(&self, left: u64, used: u64, now: Now) -> Nanos {
-        let (oldest, mut used) = (self.oldest(), used);
+        let oldest = self.oldest();
+        let mut used = used;
         if used <= left {
             return Nanos::ZERO;
         }

@@ -127,7 +127,8 @@ impl Correction {
 
     /// Counts its units and leaves a gap, because it will not be sent again.
     pub(super) fn give_up(self, reason: Uncharged, ledger: &mut Ledger) {
-        let (charges, span) = (self.charges(), self.span());
+        let charges = self.charges();
+        let span = self.span();
         let cause = match self {
             Self::Charge(..) if reason != Uncharged::NoCapacity => {
                 return ledger.count_lost(reason, &charges, span);
@@ -254,7 +255,8 @@ impl Corrections {
 
     /// Takes corrections, until they have about `most` commands and charges.
     pub(super) fn take(&mut self, most: usize, may_charge: bool) -> Vec<Correction> {
-        let (mut taken, mut parts) = (Vec::new(), 0);
+        let mut taken = Vec::new();
+        let mut parts = 0;
         while parts < most {
             let next = self.others.pop_front().or_else(|| {
                 may_charge.then_some(())?;

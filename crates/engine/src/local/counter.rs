@@ -104,7 +104,8 @@ impl Counter {
                 Fill::Window { used: known, ends_after: known_end, .. },
                 Fill::Window { used, opened, ends_after },
             ) => {
-                let (used, ends_after) = (used.saturating_add(known), ends_after.max(known_end));
+                let used = used.saturating_add(known);
+                let ends_after = ends_after.max(known_end);
                 Fill::Window { used, opened, ends_after }
             }
             (known, _) => known,
@@ -113,7 +114,8 @@ impl Counter {
 
     /// Adds what lies between two fills, which both include the table's units.
     pub(super) fn add(&mut self, [before, after]: [Fill; 2], time: LocalTime) {
-        let (now, [used_before, used]) = (time.now, [before, after].map(|fill| fill.used()));
+        let now = time.now;
+        let [used_before, used] = [before, after].map(|fill| fill.used());
         let units = used.unwrap_or(0) - used_before.unwrap_or(0);
         self.charged = time;
         if let Some((ring, sliding)) = self.ring() {

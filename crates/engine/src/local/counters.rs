@@ -119,7 +119,9 @@ impl Counters {
         let cursor = next.next().map_or(CounterId::FIRST, |(id, _)| *id);
         let used = used.iter().map(|(id, counter)| (counter.uses, counter.serial, **id)).collect();
         let fresh: Vec<CounterId> = fresh.iter().map(|(id, _)| **id).collect();
-        fresh.into_iter().for_each(|id| self.remove(id));
+        for id in fresh {
+            self.remove(id);
+        }
         self.cursor = cursor;
         used
     }

@@ -161,7 +161,9 @@ impl Local {
         }
         if self.awaited > 0 {
             // The log may charge such a request at any time.
-            self.ledger.owed.values_mut().for_each(|span| span.to = span.to.max(now));
+            for span in self.ledger.owed.values_mut() {
+                span.to = span.to.max(now);
+            }
         }
         self.ledger.owed.clone()
     }

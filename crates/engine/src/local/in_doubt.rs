@@ -104,9 +104,9 @@ impl InDoubtRequests {
     }
 
     pub(super) fn note_debts(&self, ledger: &mut Ledger) {
-        self.all.values().for_each(|(in_doubt_request, _)| {
+        for (in_doubt_request, _) in self.all.values() {
             ledger.note_debt(&in_doubt_request.charges, in_doubt_request.span())
-        });
+        }
     }
 
     pub(super) fn pop(&mut self) -> Option<InDoubtRequest> {

@@ -164,11 +164,9 @@ impl Local {
         let parts = early.as_deref().unwrap_or(parts);
         let clears = |charge: &Charge| counting == Counting::Report && charge.on == ChargeOn::Clear;
         // The log never gets this afterwards. It would also erase the attempts that came later.
-        parts
-            .iter()
-            .map(|part| part.charge)
-            .filter(clears)
-            .for_each(|charge| self.reset(&[charge]));
+        for charge in parts.iter().map(|part| part.charge).filter(clears) {
+            self.reset(&[charge]);
+        }
         readings.clear();
         for part @ Part { charge, known, .. } in parts {
             let fill = if is_counted(part) { self.counters.read(part, time) } else { known.fill };
@@ -288,7 +286,9 @@ impl Local {
         now: Now,
     ) {
         let corrections = self.in_doubt.resolve(done, is_well, now, &mut self.ledger);
-        corrections.into_iter().for_each(|correction| self.correct(correction));
+        for correction in corrections {
+            self.correct(correction);
+        }
     }
 
     /// Whether some corrections wait, or may come.

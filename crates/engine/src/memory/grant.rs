@@ -101,7 +101,9 @@ impl Grant {
         now: Now,
         latest: Timestamp,
     ) -> Option<Fill> {
-        let (margins, quota, applied) = (&*self.margins, &charge.quota, self.applied);
+        let margins = &*self.margins;
+        let quota = &charge.quota;
+        let applied = self.applied;
         let share = self.shares.binary_search_by_key(&charge.limit, |share| share.limit).ok()?;
         let share = Some(&self.shares[share]).filter(|share| share.serves(quota))?;
         let pending = journal.add(charge, share.units)?;

@@ -193,7 +193,8 @@ impl Passage {
         now: Now,
         perform: impl FnOnce() -> R,
     ) -> Result<R, Refusal> {
-        let (stamp, mut added) = (&mut Stamp::at(now), 0);
+        let stamp = &mut Stamp::at(now);
+        let mut added = 0;
         let result = self.aside.iter().try_for_each(|aside| {
             // A bucket takes nothing back under another quota than its own.
             pinned.amend(&[aside.charge], Amend::Add(0), stamp, &mut Vec::new())?;

@@ -251,7 +251,8 @@ impl Ledger {
                 if charge_all(charges, margins, pinned, now) =>
             {
                 let holder = &mut self.holders[at];
-                (holder.number, holder.reported_at) = (number, now.time);
+                holder.number = number;
+                holder.reported_at = now.time;
                 let begins = !core::mem::replace(&mut holder.has_begun, true);
                 if seen > holder.seen {
                     holder.seen = seen.min(self.last_closing);
@@ -280,7 +281,9 @@ impl Ledger {
     fn forgive(&mut self, limit: LimitId) {
         if let Some(all) = self.write_offs.get_mut(&limit) {
             all.drain(..all.len().saturating_sub(1));
-            all.iter_mut().for_each(|last| last.units = 0);
+            for last in all.iter_mut() {
+                last.units = 0;
+            }
         }
     }
 
@@ -298,7 +301,9 @@ impl Ledger {
 
     /// Writes off all holders, because another instance goes on with this state.
     pub fn write_off_all(&mut self, now: Now) {
-        (0..self.holders.len()).rev().for_each(|at| self.write_off(at, now));
+        for at in (0..self.holders.len()).rev() {
+            self.write_off(at, now);
+        }
         self.losses.clear();
     }
 

@@ -90,7 +90,8 @@ impl Margins {
         {
             return Ok(0);
         }
-        let (share_max, is_full) = (self.share_max(&charge.quota), all.len() == WRITE_OFFS_MAX);
+        let share_max = self.share_max(&charge.quota);
+        let is_full = all.len() == WRITE_OFFS_MAX;
         let counting = all.iter().enumerate().filter(|(place, write_off)| {
             // The first of a full list may be a sum, of shares like the next one.
             let share = if *place == 0 && is_full { all[1].units } else { write_off.units };
@@ -141,7 +142,8 @@ impl Margins {
         {
             // An override may be far smaller than a share, if there is no bound. A new quota leaves no more
             // debt either.
-            let (units, stamp) = (owed.min(charge.quota.limit()), &mut Stamp::at(now));
+            let units = owed.min(charge.quota.limit());
+            let stamp = &mut Stamp::at(now);
             pinned.overrun(charge, units, stamp)?;
             if !self.mark_paid(charge, pinned, now) {
                 pinned.refund(

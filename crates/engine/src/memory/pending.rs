@@ -238,7 +238,8 @@ impl Journal<'_> {
         &mut self,
         admit: impl FnOnce(&mut Self) -> Option<()>,
     ) -> Option<()> {
-        let (charges, new_keys) = (self.admitted.charges.len(), self.admitted.new_keys);
+        let charges = self.admitted.charges.len();
+        let new_keys = self.admitted.new_keys;
         admit(self).or_else(|| {
             let admitted = &mut *self.admitted;
             self.pending.subtract(&admitted.charges[charges..], admitted.new_keys - new_keys);

@@ -104,8 +104,10 @@ impl Reservation {
 }
 
 fn write_hold(put: &mut Writer<'_>, Hold { charge, terms, refundable, draws }: &Hold) {
-    let ((code, quota), [low, high]) = (charge.quota.words(), charge.limit.0.to_le_bytes());
-    let (shadow, always) = (charge.effect == Effect::Shadow, charge.on == ChargeOn::Always);
+    let (code, quota) = charge.quota.words();
+    let [low, high] = charge.limit.0.to_le_bytes();
+    let shadow = charge.effect == Effect::Shadow;
+    let always = charge.on == ChargeOn::Always;
     let queues = matches!(charge.on, ChargeOn::Turn(_)).into();
     let [place, chain] = charge.on.link().map_or([0, 0], |link| [link.rank + 1, link.chain]);
     put(&[u64::from_le_bytes([
@@ -149,7 +151,8 @@ fn read_hold(next: &mut Reader<'_>) -> Option<Hold> {
     };
     let terms = read_terms(next)?;
     let refundable = read_list(next, REFUNDABLE_MAX, |next| {
-        let (units, at) = (units(next()?)?, Timestamp::from_nanos(next()?));
+        let units = units(next()?)?;
+        let at = Timestamp::from_nanos(next()?);
         Some(PastCharge { units, at, window: optional(next()?) })
     })?;
     let draws =
@@ -204,7 +207,9 @@ fn read_part(next: &mut Reader<'_>) -> Option<WeightedPart> {
 
 fn write_list<T>(put: &mut Writer<'_>, list: &[T], write: fn(&mut Writer<'_>, &T)) {
     put(&[list.len() as u64]);
-    list.iter().for_each(|item| write(put, item));
+    for item in list.iter() {
+        write(put, item);
+    }
 }
 
 fn read_list<T>(

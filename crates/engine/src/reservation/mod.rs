@@ -312,7 +312,9 @@ impl Reservations {
                 let charges: Vec<_> =
                     new.holds.iter().map(|of| of.missing_charge(&known.amounts)).collect();
                 let now = payments.peek(&charges, stamp, readings)?.now;
-                readings.iter_mut().for_each(|reading| reading.fits = true);
+                for reading in readings.iter_mut() {
+                    reading.fits = true;
+                }
                 done.payers.show(&charges, readings);
                 sessions.note_repeat(request);
                 let receipt = known.receipt(ReservationState::Open, now);
@@ -375,7 +377,9 @@ impl Reservations {
                 // A limit that counts denied requests counts cancelled ones too.
                 let returns = |hold: &Hold| hold.charge.on != ChargeOn::Always;
                 found.noting(&mut self.changes, |found| found.give_back(returns, payments, stamp));
-                found.amounts.iter_mut().for_each(|of| of.amount = 0);
+                for of in found.amounts.iter_mut() {
+                    of.amount = 0;
+                }
             }
         }
         found.release_permit(payments.pinned, stamp);
@@ -423,7 +427,9 @@ impl Reservations {
     /// Notes that an operator has set these counters. What they hold now is not what was reserved,
     /// so none of it can be refunded.
     pub fn note_set(&mut self, charges: &[Charge]) {
-        charges.iter().for_each(|charge| self.all.note_set(charge.key));
+        for charge in charges.iter() {
+            self.all.note_set(charge.key);
+        }
     }
 
     /// Notes that an operator has set the clock. Fixed and calendar windows have moved, so earlier
@@ -514,7 +520,9 @@ impl Reservation {
 
     /// Gives its limits the numbers that they have in another policy.
     pub fn renumber(&mut self, number_of: impl Fn(LimitId) -> LimitId) {
-        self.holds.iter_mut().for_each(|hold| hold.charge.limit = number_of(hold.charge.limit));
+        for hold in self.holds.iter_mut() {
+            hold.charge.limit = number_of(hold.charge.limit);
+        }
     }
 
     /// Runs `step`, and adds to `changes` by how much the cost of each calendar limit has changed.
@@ -558,7 +566,8 @@ impl Reservation {
         payments: &mut Payments<'_>,
         stamp: &mut Stamp<F>,
     ) -> Result<ReservationState, Refusal> {
-        let (mut amounts, readings) = (self.amounts_with(totals)?, &mut Vec::new());
+        let mut amounts = self.amounts_with(totals)?;
+        let readings = &mut Vec::new();
         for (new, old) in amounts.iter_mut().zip(&self.amounts) {
             (new.amount, new.at_least) = (new.amount.max(old.amount), new.at_least.max(old.amount));
         }
@@ -580,7 +589,9 @@ impl Reservation {
         }
         let mut charges = fitted(&holds, &mut amounts, payments, stamp, readings)?;
         // This is no new request, so a denial is not charged.
-        charges.iter_mut().for_each(|charge| charge.on = ChargeOn::Allow);
+        for charge in charges.iter_mut() {
+            charge.on = ChargeOn::Allow;
+        }
         if charge(&mut holds, &charges, payments, stamp, readings)?.verdict == Verdict::Deny {
             return Ok(ReservationState::Denied);
         }

@@ -269,7 +269,8 @@ impl<'s> Headroom<'s> {
     /// The memory for totals and request ids.
     pub fn allowance(&self) -> Allowance {
         let has_old_rules = self.state.totals.has_old_rules();
-        let (totals, used) = (2 * self.state.totals.bytes(), self.used());
+        let totals = 2 * self.state.totals.bytes();
+        let used = self.used();
         let fits = |own, all| {
             used < self.unreserved(all) && (!has_old_rules || totals < self.percent(own))
         };
@@ -314,7 +315,8 @@ impl<'s> Headroom<'s> {
         pinned: &Pinned<'_>,
         now: Now,
     ) -> Result<Demand, Refusal> {
-        let (mut demand, mut units) = (Demand::default(), None);
+        let mut demand = Demand::default();
+        let mut units = None;
         match (command, step) {
             (
                 Command::Check { .. }
@@ -337,7 +339,8 @@ impl<'s> Headroom<'s> {
         {
             demand.heap = PERMIT_BYTES;
         }
-        let (heap, mut is_known) = (demand, true);
+        let heap = demand;
+        let mut is_known = true;
         // The limit that finds no memory, and whether its counter is new.
         let mut lacking: Option<(Option<LimitId>, bool)> = None;
         let plain = self.state.plain_charges(charges, pinned, now);
@@ -436,7 +439,9 @@ impl<'s> Headroom<'s> {
     ) -> bool {
         let mut least = step.cloned();
         if let Some(Step::Reserve { amounts, .. }) = &mut least {
-            amounts.iter_mut().for_each(|of| of.amount = of.at_least.min(of.amount));
+            for of in amounts.iter_mut() {
+                of.amount = of.at_least.min(of.amount);
+            }
         }
         let wanted =
             least.map(|step| lock(&self.state.reservations).wanted(&step, charges, pinned, now));

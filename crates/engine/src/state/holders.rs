@@ -75,10 +75,13 @@ impl Holders {
     }
 
     fn renew_with(&self, ledger: &Ledger, bound: Option<Bound>) {
-        let (margins, mut words) = (ledger.margins(bound), [0_u64; LIMITS_MAX / 64]);
+        let margins = ledger.margins(bound);
+        let mut words = [0_u64; LIMITS_MAX / 64];
         margins.limits().for_each(|LimitId(at)| words[usize::from(at / 64)] |= 1 << (at % 64));
         self.margins.swap(Arc::new(margins)).retire();
-        self.limits.iter().zip(words).for_each(|(to, word)| to.store(word, Ordering::Relaxed));
+        for (to, word) in self.limits.iter().zip(words) {
+            to.store(word, Ordering::Relaxed);
+        }
         let is_any = !ledger.holders().is_empty() || words.iter().any(|word| *word != 0);
         self.has_margins.store(is_any, Ordering::Relaxed);
     }
@@ -215,7 +218,8 @@ impl State {
         time: &mut dyn FnMut() -> Now,
         details: &mut Details,
     ) -> Outcome {
-        let (command, charges) = ((kind, operands), operands.charges);
+        let command = (kind, operands);
+        let charges = operands.charges;
         if let Command::Check { id: None, .. } = kind
             && let margins = self.holders.margins.load()
             && !margins.has_write_off(charges)
@@ -242,8 +246,10 @@ impl State {
         details: &mut Details,
     ) -> Outcome {
         let mut ledger = lock(&self.holders.ledger);
-        let (margins, now) = (self.holders.margins.load(), time());
-        let (view, stamp) = ((&**margins, pinned), &mut Stamp::at(now));
+        let margins = self.holders.margins.load();
+        let now = time();
+        let view = (&**margins, pinned);
+        let stamp = &mut Stamp::at(now);
         let mut apply =
             |details: &mut Details| self.apply_directly(command, pinned, stamp, details);
         let passage = match (kind, step) {

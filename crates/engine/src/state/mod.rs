@@ -473,9 +473,11 @@ impl State {
         mut outcomes: Option<&mut Outcomes>,
         details: &mut Details,
     ) {
-        let (table, stamp) = (self.table(), &mut Stamp::at(now));
+        let table = self.table();
+        let stamp = &mut Stamp::at(now);
         let pinned = table.pin();
-        let (mut ahead, mut charges_end) = (Lookahead::default(), 0);
+        let mut ahead = Lookahead::default();
+        let mut charges_end = 0;
         if let Some(outcomes) = &mut outcomes {
             outcomes.now = now;
             outcomes.reserve(group);
@@ -496,12 +498,16 @@ impl State {
             {
                 self.note_refusal(command.1.charges, refusal, now, &details.allowance);
                 details.allowance.is_for_account = false;
-                outcomes.iter_mut().for_each(|all| all.push(Outcome::Refused(refusal), &[]));
+                for all in outcomes.iter_mut() {
+                    all.push(Outcome::Refused(refusal), &[]);
+                }
                 continue;
             }
             let outcome = self.apply(command.0, command.1, &pinned, stamp, details);
             details.allowance.is_for_account &= matches!(command.0, Command::Notes { .. });
-            outcomes.iter_mut().for_each(|all| all.push_applied(outcome, details));
+            for all in outcomes.iter_mut() {
+                all.push_applied(outcome, details);
+            }
         }
     }
 
@@ -537,7 +543,8 @@ impl State {
     pub fn sweep(&self, cursor: &mut SweepCursor, time: impl FnOnce() -> Now) {
         // The stores before the time. Whoever replaces them sets the time first, so the new ones are
         // never judged by the old time, which may be later.
-        let (table, mut store) = (self.table(), lock(&self.store));
+        let table = self.table();
+        let mut store = lock(&self.store);
         let now = time();
         store.sweep(now.time, SWEEP_PAGES);
         let retired = store.take_retired();
@@ -570,14 +577,18 @@ impl State {
         // With these locks, a snapshot has both the charge of a request and the record of it, or
         // neither.
         let ledger = self.ledger();
-        let (sessions, reservations) = (lock(&self.sessions), lock(&self.reservations));
+        let sessions = lock(&self.sessions);
+        let reservations = lock(&self.reservations);
         let locked_credits = lock(&self.credits);
         let credits = locked_credits.balances().clone();
         let counters = prepared.begin(changes_max);
         let (next_permit, store) = (counters.next_permit(), lock(&self.store).clone());
         let text_ids = sessions.text_ids.saved();
-        let ((sessions_opened, sessions), reservations) = (sessions.saved(), reservations.saved());
-        let (ledger, skips, totals) = (ledger.clone(), self.skips().clone(), self.totals.saved());
+        let (sessions_opened, sessions) = sessions.saved();
+        let reservations = reservations.saved();
+        let ledger = ledger.clone();
+        let skips = self.skips().clone();
+        let totals = self.totals.saved();
         let saved = Saved {
             next_permit,
             sessions_opened,

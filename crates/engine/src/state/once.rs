@@ -52,7 +52,9 @@ pub(super) fn check<F: FnMut() -> Now>(
         return Outcome::Refused(refusal);
     }
     // The request has passed all of its limits, however full they are now.
-    readings.iter_mut().for_each(|reading| reading.fits = true);
+    for reading in readings.iter_mut() {
+        reading.fits = true;
+    }
     payers.show(charges, readings);
     if let Some((given, permit)) = held {
         let holders = given.holders.saturating_add(1);
@@ -110,7 +112,9 @@ fn decide_permit_again(
     let mut decided = Vec::new();
     let decision = pinned.check(&limits, &mut Stamp::at(now), &mut decided)?;
     let of_limits = charges.iter().zip(&mut *readings).filter(|(charge, _)| is_concurrent(charge));
-    of_limits.zip(decided).for_each(|((_, reading), decided)| *reading = decided);
+    for ((_, reading), decided) in of_limits.zip(decided) {
+        *reading = decided;
+    }
     Ok(Decision { binding: binding(decision.verdict, readings), ..decision })
 }
 

@@ -75,7 +75,8 @@ impl Skips {
     /// How much further than cluster time any window has come since the last note, unless slewing
     /// explains it.
     fn gain(&self, now: Now) -> Option<Nanos> {
-        let (last, passed) = (self.last, now.time.since(self.last.time));
+        let last = self.last;
+        let passed = now.time.since(self.last.time);
         let moved = (now.aligned() - last.aligned()).max(now.calendar() - last.calendar());
         (last != Now::default() && moved > sum(passed.on_wall_max(), NOISE))
             .then(|| Nanos::new(moved.get() - passed.get()))

@@ -144,8 +144,12 @@ impl<'a> Call<'a> {
     pub fn encode(&self, out: &mut Vec<u8>) {
         let count = self.numbers.iter().rposition(|number| *number != 0).map_or(0, |last| last + 1);
         out.extend([self.program as u8, self.project, count as u8]);
-        self.numbers[..count].iter().for_each(|number| out.extend(number.to_le_bytes()));
-        self.names[..self.program.keys()].iter().for_each(|name| put_name(out, name));
+        for number in self.numbers[..count].iter() {
+            out.extend(number.to_le_bytes());
+        }
+        for name in self.names[..self.program.keys()].iter() {
+            put_name(out, name);
+        }
     }
 
     /// Takes a call from the front of `bytes`. `None`: they do not begin with a valid one.

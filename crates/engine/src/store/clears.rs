@@ -58,7 +58,8 @@ impl Clears {
         pages_left: usize,
     ) -> ClearId {
         self.latest = ClearId(self.latest.0.wrapping_add(1));
-        let (id, prefix) = (self.latest, prefix.into());
+        let id = self.latest;
+        let prefix = prefix.into();
         self.unfinished.push_back(Clear { id, database, prefix, at, pages_left, deleted: 0 });
         id
     }
@@ -86,7 +87,9 @@ impl Clears {
 
     /// Notes that the next page was swept.
     pub(super) fn note_page(&mut self) {
-        self.unfinished.iter_mut().for_each(|clear| clear.pages_left -= 1);
+        for clear in self.unfinished.iter_mut() {
+            clear.pages_left -= 1;
+        }
         while let Some(clear) = self.unfinished.pop_front_if(|clear| clear.pages_left == 0) {
             let finished = Arc::make_mut(&mut self.finished);
             if finished.len() == CLEARS_MAX {

@@ -57,7 +57,9 @@ impl<'a> Record<'a> {
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.reserve(28 + self.effects.len() + self.answer.len());
         let numbers = [self.after, self.link, self.valid_until as u64];
-        numbers.iter().for_each(|number| out.extend(number.to_le_bytes()));
+        for number in numbers.iter() {
+            out.extend(number.to_le_bytes());
+        }
         put_bytes(out, self.effects);
         out.extend_from_slice(self.answer);
     }
@@ -65,7 +67,9 @@ impl<'a> Record<'a> {
     /// Reads a record, but not the effects in it. `None`: the bytes are too few.
     pub fn decode(mut bytes: &'a [u8]) -> Option<Self> {
         let mut next = || take(&mut bytes).map(u64::from_le_bytes);
-        let (after, link, valid_until) = (next()?, next()?, next()? as i64);
+        let after = next()?;
+        let link = next()?;
+        let valid_until = next()? as i64;
         let effects = take_bytes(&mut bytes)?;
         Some(Self { after, link, valid_until, effects, answer: bytes })
     }
@@ -107,7 +111,8 @@ impl<'a> Effect<'a> {
     pub(super) fn decode(bytes: &mut &'a [u8]) -> Option<Self> {
         let [code] = take(bytes)?;
         if let PUT | SPLICE = code {
-            let ((database, name, value), more) = (decode_front(bytes)?, take_bytes(bytes)?);
+            let (database, name, value) = decode_front(bytes)?;
+            let more = take_bytes(bytes)?;
             return Some(if code == PUT { Self::Put } else { Self::Splice }(
                 database, name, value, more,
             ));
@@ -148,7 +153,9 @@ pub fn encode_splice<'a>(
     range: Range<usize>,
     items: impl Iterator<Item = Repeated<'a>>,
 ) {
-    [range.start, range.len()].iter().for_each(|of| out.extend((*of as u64).to_le_bytes()));
+    for of in [range.start, range.len()].iter() {
+        out.extend((*of as u64).to_le_bytes());
+    }
     put_written(out, |out| items.for_each(|item| pack(out, item)));
 }
 
@@ -161,7 +168,9 @@ pub fn shorten_removals(splices: &mut Vec<u8>, from: usize, indexes: &[usize]) {
         splices.truncate(from);
         splices.extend([first as u64, u64::MAX].map(u64::to_le_bytes).as_flattened());
         let mut bitmap = alloc::vec![0; length];
-        indexes.iter().for_each(|at| bitmap[(at - first) / 8] |= 1 << ((at - first) % 8));
+        for at in indexes.iter() {
+            bitmap[(at - first) / 8] |= 1 << ((at - first) % 8);
+        }
         put_bytes(splices, &bitmap);
     }
 }
@@ -173,7 +182,8 @@ pub fn ranges_backwards(indexes: &[usize]) -> impl Iterator<Item = Range<usize>>
 
 fn take_splice<'a>(bytes: &mut &'a [u8]) -> Option<(Range<usize>, &'a [u8])> {
     let mut next = || take(bytes).map(|number| u64::from_le_bytes(number) as usize);
-    let (start, count) = (next()?, next()?);
+    let start = next()?;
+    let count = next()?;
     Some((start..start.saturating_add(count), take_bytes(bytes)?))
 }
 

@@ -293,8 +293,10 @@ pub(super) fn decode_front<'a>(bytes: &mut &'a [u8]) -> Option<(u8, &'a [u8], Va
     let [kind, project, database, length] = take(bytes)?;
     let mut numbers = bytes.split_off(..usize::from(length))?;
     let mut next = || take(&mut numbers).map(u64::from_le_bytes);
-    let (kind, label) = (Kind::of_number(kind)?, Label { project, quota: next(), used: next() });
-    let (name, expires_at) = (take_name(bytes)?, i64::from_le_bytes(take(bytes)?));
+    let kind = Kind::of_number(kind)?;
+    let label = Label { project, quota: next(), used: next() };
+    let name = take_name(bytes)?;
+    let expires_at = i64::from_le_bytes(take(bytes)?);
     let is_valid =
         numbers.is_empty() && usize::from(project) < PROJECTS_MAX && database <= DATABASES;
     is_valid.then(|| (database, name, Value { kind, items: Items::default(), expires_at, label }))

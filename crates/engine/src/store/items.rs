@@ -115,7 +115,8 @@ fn cut(bytes: &mut Vec<u8>, index: usize) -> usize {
     let (mut rest, before) = seek(bytes, index);
     let from = bytes.len() - rest.len();
     let Some((item, times)) = unpack(&mut rest).filter(|_| before > 0) else { return from };
-    let (to, mut parts) = (bytes.len() - rest.len(), Vec::new());
+    let to = bytes.len() - rest.len();
+    let mut parts = Vec::new();
     pack(&mut parts, (item, before));
     let at = from + parts.len();
     pack(&mut parts, (item, times - before));
@@ -132,11 +133,14 @@ impl Items {
         }
         let mut level = Vec::new();
         while !bytes.is_empty() {
-            let (run, mut count, mut size) = (bytes, 0, 0);
+            let run = bytes;
+            let mut count = 0;
+            let mut size = 0;
             while let Some((_, times)) = unpack(&mut bytes)
                 && (size == 0 || run.len() - bytes.len() <= RUN_BYTES_MAX)
             {
-                (count, size) = (count + times, run.len() - bytes.len());
+                count += times;
+                size = run.len() - bytes.len();
             }
             bytes = &run[size..];
             level.push(Self { count, size, node: Node::Run(run[..size].to_vec()) }.counted());
@@ -180,7 +184,9 @@ impl Items {
 
     /// The items in a range, as far as they exist.
     pub fn range(&self, range: Range<usize>) -> impl ExactSizeIterator<Item = &[u8]> {
-        let (mut run, mut item, mut left) = (&[][..], &[][..], 0);
+        let mut run = &[][..];
+        let mut item = &[][..];
+        let mut left = 0;
         (range.start..range.end.min(self.count)).map(move |index| {
             if left == 0 {
                 let mut before = 0;
@@ -271,7 +277,8 @@ impl Items {
         self.count += item.1;
         let right = match &mut self.node {
             Node::Run(bytes) => {
-                let (at, end) = (cut(bytes, index), bytes.len());
+                let at = cut(bytes, index);
+                let end = bytes.len();
                 if bytes.capacity() <= end + item.0.len() {
                     bytes.reserve_exact(item.0.len() + 33);
                 }
@@ -283,12 +290,15 @@ impl Items {
                 }
                 // A sequence that grows at its end leaves full runs behind.
                 let wanted = if at == end { self.size - end } else { self.size / 2 };
-                let (mut rest, mut size, mut count) = (&bytes[..], self.size, self.count);
+                let mut rest = &bytes[..];
+                let mut size = self.size;
+                let mut count = self.count;
                 while size > wanted
                     && let Some((_, times)) = unpack(&mut rest)
                     && !rest.is_empty()
                 {
-                    (size, count) = (rest.len(), count - times);
+                    size = rest.len();
+                    count -= times;
                 }
                 if size == self.size {
                     return None;
@@ -300,7 +310,8 @@ impl Items {
             Node::Branch(children) => {
                 let mut at = 0;
                 while index > children[at].0 {
-                    (index, at) = (index - children[at].0, at + 1);
+                    index -= children[at].0;
+                    at += 1;
                 }
                 let (count, child) = &mut children[at];
                 self.size -= child.size;

@@ -274,7 +274,8 @@ impl Store {
             return false;
         }
         self.link = record.link;
-        let (mut effects, scratch) = (record.effects, &mut Vec::new());
+        let mut effects = record.effects;
+        let scratch = &mut Vec::new();
         while let Some(effect) = Effect::decode(&mut effects) {
             let (database, name, value) = match effect {
                 Effect::Put(database, name, value, packed) => {
@@ -315,13 +316,17 @@ impl Store {
             };
             return CallOutcome { reply: Ok(reply), usage: None };
         }
-        let (count, mut labels) = (call.program.keys(), [Label::default(); 2]);
-        let (mut found, mut bytes) = (0, 0);
+        let count = call.program.keys();
+        let mut labels = [Label::default(); 2];
+        let mut found = 0;
+        let mut bytes = 0;
         let mut open = [0, 1].map(|at| {
             let name = call.names[at];
             let entry = (at < count).then(|| self.take(self.place(0, name), 0, name)).flatten();
             let old = entry.filter(|entry| entry.is_live(now.time)).and_then(|entry| {
-                (found, bytes, labels[at]) = (found + 1, bytes + entry.bytes(), entry.label());
+                found += 1;
+                bytes += entry.bytes();
+                labels[at] = entry.label();
                 Some(OldEntry { expires_at: entry.expires_at, value: entry.into_old()? })
             });
             OpenKey::new(old, now.time)
@@ -543,7 +548,8 @@ impl Store {
     /// As [`Store::load`], for a caller that knows the key's place.
     pub fn put(&mut self, place: Place, mut entry: StoreEntry) {
         self.make_pages();
-        (entry.order, entry.survived) = (place.order(), self.clears.latest);
+        entry.order = place.order();
+        entry.survived = self.clears.latest;
         self.earliest = self.earliest.min(entry.expires_at);
         self.sizes.all.add(&entry);
         self.sizes.databases[usize::from(entry.database())].add(&entry);

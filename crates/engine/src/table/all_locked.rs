@@ -265,15 +265,19 @@ impl<'a, 'g, const N: usize> LockedCounters<'a, 'g, N> {
     /// The work of [`Pinned::check_locked`].
     #[inline(always)]
     fn check(&mut self, readings: &mut [Reading], has_choice: bool) -> Result<Checked, Refusal> {
-        let (charges, counters) = (self.charges, self);
+        let charges = self.charges;
+        let counters = self;
         let is_link = |charge: &Charge| has_choice && charge.on.link().is_some();
         counters.catch_up();
         let absent = if has_choice { counters.choose_links(readings) } else { 0 };
-        let (mut allow, mut delay) = (readings.iter().all(Reading::passes), Nanos::ZERO);
+        let mut allow = readings.iter().all(Reading::passes);
+        let mut delay = Nanos::ZERO;
         let mut seen = [(Fill::Stateless, false); N];
-        let (mut limits, mut shares) = ([LimitId::INLINE; N], 0);
+        let mut limits = [LimitId::INLINE; N];
+        let mut shares = 0;
         for (index, seen) in seen.iter_mut().enumerate().take(counters.len()) {
-            let (charge, cost) = (counters.charge(index), counters.costs[index]);
+            let charge = counters.charge(index);
+            let cost = counters.costs[index];
             if is_link(charge) {
                 continue;
             }
@@ -299,7 +303,8 @@ impl<'a, 'g, const N: usize> LockedCounters<'a, 'g, N> {
             _ => None,
         };
         for (index, &(fill, fits)) in seen.iter().enumerate().take(counters.len()) {
-            let (charge, cost) = (counters.charge(index), counters.costs[index]);
+            let charge = counters.charge(index);
+            let cost = counters.costs[index];
             if is_link(charge) {
                 if allow {
                     counters.charge_link(index, readings);
@@ -378,7 +383,9 @@ impl<'a, 'g, const N: usize> LockedCounters<'a, 'g, N> {
 
     /// How full a counter is, or would be after [`LockedCounters::catch_up`].
     fn fill(&self, index: usize) -> Fill {
-        let (charge, cost, now) = (self.charge(index), self.costs[index], self.now);
+        let charge = self.charge(index);
+        let cost = self.costs[index];
+        let now = self.now;
         match &self.counters[index] {
             Some(locked) => self.pinned.fill_after_catch_up(locked, charge, cost, now),
             None => charge.quota.fill_narrow(0, now),
@@ -386,8 +393,10 @@ impl<'a, 'g, const N: usize> LockedCounters<'a, 'g, N> {
     }
 
     fn change(&mut self, index: usize, change: CounterChange) -> Fill {
-        let (charge, cost) = (self.charge(index), self.costs[index]);
-        let (pinned, now) = (self.pinned, self.now);
+        let charge = self.charge(index);
+        let cost = self.costs[index];
+        let pinned = self.pinned;
+        let now = self.now;
         pinned.change(self.at(index), charge, change, cost, now)
     }
 
@@ -399,8 +408,10 @@ impl<'a, 'g, const N: usize> LockedCounters<'a, 'g, N> {
     }
 
     fn grant(&mut self, index: usize, grant: &mut Grant) -> Fill {
-        let (charge, cost) = (self.charge(index), self.costs[index]);
-        let (pinned, now) = (self.pinned, self.now);
+        let charge = self.charge(index);
+        let cost = self.costs[index];
+        let pinned = self.pinned;
+        let now = self.now;
         if let Quota::Concurrent(concurrent) = &charge.quota {
             let counter = (charge.key, charge.limit);
             pinned.grant(grant, self.at(index), counter, (concurrent, cost), now);
@@ -410,7 +421,8 @@ impl<'a, 'g, const N: usize> LockedCounters<'a, 'g, N> {
 
     /// Sets the reading of every charge on this counter.
     fn set_readings(&self, readings: &mut [Reading], index: usize, fill: Fill, fits: bool) {
-        let (first, cost) = (self.charge(index), self.costs[index]);
+        let first = self.charge(index);
+        let cost = self.costs[index];
         let id = SlotId::of(first);
         readings[self.order[index]] = Reading { cost, fits, ..reading(first, fill) };
         if !self.has_duplicates {

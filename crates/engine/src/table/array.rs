@@ -77,7 +77,8 @@ impl Array {
 
     /// Sets the next array if there is none yet.
     pub(super) fn offer_next(&self, next: Array, guard: &Guard) {
-        let (null, next) = (Shared::null(), Owned::new(next));
+        let null = Shared::null();
+        let next = Owned::new(next);
         // Several threads may try this at once. Release publishes the winner's array to the acquire
         // in `next`. A loser gets its own array back in the error and drops it.
         drop(self.next.compare_exchange(null, next, Ordering::AcqRel, Ordering::Relaxed, guard));

@@ -257,7 +257,8 @@ impl Table {
         // Relaxed: the acquire in `close` has made the image visible.
         let load = |word: usize| words[word].load(Ordering::Relaxed);
         let key = Key { high: load(KEY_HIGH), low: load(KEY_LOW) };
-        let (meta, payload) = (Meta::from_word(load(META)), Payload::from_word(load(PAYLOAD)));
+        let meta = Meta::from_word(load(META));
+        let payload = Payload::from_word(load(PAYLOAD));
         (BeforeImage { key, meta, payload }, load(NEXT) as Link)
     }
 

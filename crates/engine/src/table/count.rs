@@ -92,8 +92,12 @@ impl KeyCounts {
         let copy = |to: &AtomicU64, from: &AtomicU64| {
             to.store(from.load(Ordering::Relaxed), Ordering::Relaxed);
         };
-        (0..).zip(&other.limits).for_each(|(limit, of)| self.cap(LimitId(limit), of.keys_max()));
-        self.reserves.iter().zip(&other.reserves).for_each(|(to, from)| copy(to, from));
+        for (limit, of) in (0..).zip(&other.limits) {
+            self.cap(LimitId(limit), of.keys_max());
+        }
+        for (to, from) in self.reserves.iter().zip(&other.reserves) {
+            copy(to, from);
+        }
         copy(&self.reserves_end, &other.reserves_end);
         copy(&self.permits_ahead, &other.permits_ahead);
         if other.is_enforced_elsewhere.load(Ordering::Relaxed) {

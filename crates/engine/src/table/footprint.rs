@@ -90,7 +90,9 @@ impl Table {
 
     /// The same without the permits that are charged in advance.
     pub(crate) fn needed_now(&self) -> Footprint {
-        let (keys, shares, rings) = (self.counts.all(), self.shares.in_use(), self.rings.pools());
+        let keys = self.counts.all();
+        let shares = self.shares.in_use();
+        let rings = self.rings.pools();
         let cells = keys.saturating_sub(shares + rings.iter().map(|(count, _)| count).sum::<u64>());
         let [small, medium, large] = from_fn(|width| rings[width].0 * WIDTHS[width].bytes());
         let shares = shares * Shares::RECORD_BYTES;
@@ -137,7 +139,8 @@ impl Table {
         use crate::sync::{SpinWait, epoch};
 
         // Each shard and each array has one reference to the pool.
-        let (guard, mut wait) = (epoch::pin(), SpinWait::new());
+        let guard = epoch::pin();
+        let mut wait = SpinWait::new();
         let arrays = self.shards.iter().flat_map(|shard| {
             core::iter::successors(Some(shard.array(&guard)), |array| array.next(&guard))
         });
@@ -181,7 +184,8 @@ impl Pinned<'_> {
         if storage == CounterStorage::None || units == 0 {
             return (Footprint::default(), false);
         }
-        let (is_new, deepest) = (!self.has_counter(charge), charge.quota.limit().saturating_mul(2));
+        let is_new = !self.has_counter(charge);
+        let deepest = charge.quota.limit().saturating_mul(2);
         let bytes = match (storage, is_new) {
             (CounterStorage::Ring, true) => {
                 Footprint::SLOT + Footprint::ring(CountWidth::holding(deepest))

@@ -171,7 +171,8 @@ impl Shard {
             // these threads' additions, so what they saw is seen here too. A next array stays.
             let next = array.next_shared(guard);
             debug_assert!(!next.is_null());
-            let (to, failed) = (Ordering::SeqCst, Ordering::SeqCst);
+            let to = Ordering::SeqCst;
+            let failed = Ordering::SeqCst;
             if self.current.compare_exchange(current, next, to, failed, guard).is_ok() {
                 // Safety: no new search begins at this array, and each search that began there
                 // holds a guard. The array is freed after the last of them is gone.

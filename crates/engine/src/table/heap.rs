@@ -43,7 +43,9 @@ impl Heap {
     /// heap, so expired shares may still be in it.
     pub(super) fn fill(self, pinned: &Pinned<'_>, now: Now) -> Fill {
         let shares = &pinned.table.shares;
-        let (mut held, mut first, mut links) = (self.held, None, Vec::new());
+        let mut held = self.held;
+        let mut first = None;
+        let mut links = Vec::new();
         let mut next = Some(self.top);
         // Expired shares are at the top. If they have been removed already, the loop ends at the
         // first share.

@@ -92,7 +92,8 @@ impl<'t> Loader<'t> {
         };
         let windows = windows.iter().map(number).collect::<Option<_>>();
         let windows = windows.ok_or(InvalidCounter("a window whose length is out of range"))?;
-        let (pinned, loaded) = (table.pin(), vec![0; LIMITS_MAX].into());
+        let pinned = table.pin();
+        let loaded = vec![0; LIMITS_MAX].into();
         Ok(Self { pinned, limits, windows, loaded, uncounted: (0, 0), next_permit: 0, loads: 0 })
     }
 
@@ -265,7 +266,8 @@ impl Drop for Loader<'_> {
 /// Locks a counter. If there is none, inserts a fresh one and returns `true` with it. The table is
 /// new, so no slot is dead.
 fn lock_or_insert<'g>(pinned: &'g Pinned<'_>, key: Key, meta: Meta) -> (LockedCounter<'g>, bool) {
-    let (table, id) = (pinned.table, meta.slot_id(key));
+    let table = pinned.table;
+    let id = meta.slot_id(key);
     loop {
         if let Some(locked) = pinned.lock_existing(id) {
             return (locked, false);

@@ -323,7 +323,8 @@ impl Pinned<'_> {
             unreachable!("only sliding windows have rings")
         };
         let rings = &self.table.rings;
-        let (at, units) = (locked.payload.ring_id(), sliding.units());
+        let at = locked.payload.ring_id();
+        let units = sliding.units();
         if let Some(id) = at {
             rings.at(id).advance(sliding, now);
         }

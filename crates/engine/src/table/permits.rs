@@ -168,7 +168,9 @@ impl<'t> Pinned<'t> {
     pub(super) fn begin_grant(&self, limits: &[LimitId]) -> Result<Grant, Refusal> {
         for (counted, limit) in limits.iter().enumerate() {
             if let Err(refusal) = self.table.counts.add(*limit) {
-                limits[..counted].iter().for_each(|limit| self.table.counts.remove(*limit));
+                for limit in limits[..counted].iter() {
+                    self.table.counts.remove(*limit);
+                }
                 return Err(refusal);
             }
         }
@@ -185,11 +187,13 @@ impl<'t> Pinned<'t> {
         (concurrent, units): (&Concurrent, u64),
         now: Now,
     ) {
-        let (shares, mut heap) = (&self.table.shares, self.heap(locked));
+        let shares = &self.table.shares;
+        let mut heap = self.heap(locked);
         let expires_at = now.time.after(concurrent.lease());
         let lease = concurrent.lease();
         self.table.expect_permits(concurrent.units());
-        let (serial, number) = (grant.serial, grant.given);
+        let serial = grant.serial;
+        let number = grant.given;
         let share = Share { counter: counter.0, serial, number, units, expires_at, lease };
         let link = shares.take(&share);
         let key = self.table.permits.key(serial, number);
@@ -198,7 +202,8 @@ impl<'t> Pinned<'t> {
         shares.set_tag(link, locked.snapshot);
         shard.count_live();
         let mut search = shard.search(SlotId::share(key), self.table.shape, &self.guard);
-        let (meta, word) = (Meta::share(key, counter.1), Word::live(Payload::wide(link)));
+        let meta = Meta::share(key, counter.1);
+        let word = Word::live(Payload::wide(link));
         loop {
             match search.locate() {
                 KeySlot::Vacant(slot) if search.insert(slot, meta, word) => break,
@@ -255,7 +260,8 @@ impl<'t> Pinned<'t> {
     /// Must be called before a share changes. Saves the share for the snapshot that was active when
     /// the counter was locked, unless that has been done.
     fn save_share_before_change(&self, locked: &LockedCounter<'_>, link: Link) {
-        let (shares, snapshot) = (&self.table.shares, locked.snapshot);
+        let shares = &self.table.shares;
+        let snapshot = locked.snapshot;
         if snapshot == SnapshotTag::NONE || shares.tag(link) == snapshot {
             return;
         }

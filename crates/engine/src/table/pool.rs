@@ -183,7 +183,8 @@ impl<T: Piece> Pool<T> {
             let _ = self.first_open.compare_exchange(first, block as u32, relaxed, relaxed);
         }
         // One piece of the block is this thread's now. Others may be faster at each of the two places.
-        let (state, mut backoff) = (&self.states[block], SpinWait::new());
+        let state = &self.states[block];
+        let mut backoff = SpinWait::new();
         loop {
             if let Some(piece) = self.pop(&state.free) {
                 return piece;
@@ -267,7 +268,8 @@ impl<T: Piece> Pool<T> {
             return;
         }
         let first = memory::allocate::<T>(block_pieces::<T>(block));
-        let (slot, null) = (&self.blocks[block], ptr::null_mut());
+        let slot = &self.blocks[block];
+        let null = ptr::null_mut();
         // Several threads may allocate the block at once. Release publishes the winner's memory to
         // the acquire in `piece`.
         if slot.compare_exchange(null, first, Ordering::AcqRel, Ordering::Acquire).is_err() {

@@ -71,7 +71,8 @@ impl Pinned<'_> {
     fn prefetch_wide(&self, step: &[Charge], now: Now) {
         let table = self.table;
         let words_of = |charge: &Charge| {
-            let (shard, id) = (table.shard(charge.key), SlotId::of(charge));
+            let shard = table.shard(charge.key);
+            let id = SlotId::of(charge);
             let slot = shard.find_unless_growing(id, table.shape, &self.guard)?;
             let payload = slot.word().wide_live()?;
             Some(match &charge.quota {
@@ -86,7 +87,9 @@ impl Pinned<'_> {
         for words in step.iter().filter(|charge| charge.quota.is_wide()).filter_map(words_of) {
             found.push(words);
         }
-        found.as_slice().as_flattened().iter().for_each(|word| prefetch(*word));
+        for word in found.as_slice().as_flattened().iter() {
+            prefetch(*word);
+        }
     }
 }
 

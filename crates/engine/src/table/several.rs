@@ -99,7 +99,8 @@ impl Pinned<'_> {
         locked: &mut WideCounters<'g>,
     ) -> Option<Verdict> {
         let mut writes: StackVec<_, COUNTERS_MAX> = StackVec::new();
-        let (mut allow, mut any_absent) = (true, false);
+        let mut allow = true;
+        let mut any_absent = false;
         // The readings are written in place: one that is put together elsewhere is copied twice.
         if readings.len() != charges.len() {
             readings.resize(charges.len(), BLANK);
@@ -107,10 +108,13 @@ impl Pinned<'_> {
         for (index, (charge, read)) in charges.iter().zip(readings.iter_mut()).enumerate() {
             read.quota = charge.quota;
             read.max_delay = charge.on.max_delay();
-            (read.fill, read.fits, read.effect) = (Fill::Stateless, true, charge.effect);
+            read.fill = Fill::Stateless;
+            read.fits = true;
+            read.effect = charge.effect;
             if charge.quota.storage() == CounterStorage::None {
                 let first = first_reading(charge);
-                (read.cost, read.fits) = (first.cost, first.fits);
+                read.cost = first.cost;
+                read.fits = first.fits;
                 allow &= read.passes();
                 continue;
             }
@@ -129,7 +133,8 @@ impl Pinned<'_> {
                     {
                         return None;
                     }
-                    (read.fill, read.fits) = (fill, fits);
+                    read.fill = fill;
+                    read.fits = fits;
                     writes.push(PlannedWrite { slot, from, to: Payload::narrow(value), index })?;
                 }
                 Some((slot, word)) if word != Word::DEAD => {

@@ -148,7 +148,9 @@ impl Shares {
         let copy = |piece| {
             // Pairs with `expires_at_unlocked`.
             fence(Ordering::Release);
-            (0..WORDS).for_each(|word| self.store(piece + 1, word, self.load(link, word)));
+            for word in 0..WORDS {
+                self.store(piece + 1, word, self.load(link, word));
+            }
             publish(piece + 1)
         };
         let lower = self.0.move_down(link - 1, copy)? + 1;
@@ -260,7 +262,8 @@ impl Shares {
                 if right == 0 { (other, 0) } else { self.earlier_first(right, other) };
             self.set_children(at, self.left(at), first);
             self.set_parent(first, at);
-            (at, other) = (first, rest);
+            at = first;
+            other = rest;
         }
         loop {
             self.rebalance(at);
@@ -277,7 +280,8 @@ impl Shares {
 
     /// Puts the child with the greater rank to the left. Returns whether the rank changed.
     fn rebalance(&self, link: Link) -> bool {
-        let (left, right) = (self.left(link), self.right(link));
+        let left = self.left(link);
+        let right = self.right(link);
         if self.rank(left) < self.rank(right) {
             self.set_children(link, right, left);
         }

@@ -32,15 +32,19 @@ impl Table {
         epoch::pin().flush();
         let mut all_left = self.closing.lock().unwrap_or_else(PoisonError::into_inner);
         if all_left.take_if(|flag| have_all_left(flag)).is_some() {
-            // Safety: the flag was made after the blocks were closed, and none was closed since. The
-            // mutex keeps other threads out of this function.
-            self.pools().iter().for_each(|pool| unsafe { pool.unmap_closed() });
+            for pool in self.pools() {
+                // Safety: the flag was made after the blocks were closed, and none was closed since. The
+                // mutex keeps other threads out of this function.
+                unsafe { pool.unmap_closed() };
+            }
         }
         let [slots, others @ ..] = self.pools();
         // An array moves to a new one, which may be larger, before its own segments are free.
         let arrays = 2 * self.shards[0].pool.in_use() / self.shards.len() as u64;
         slots.choose_blocks(spare_bytes + arrays * size_of::<SlotSegment>() as u64);
-        others.iter().for_each(|pool| pool.choose_blocks(spare_bytes));
+        for pool in others.iter() {
+            pool.choose_blocks(spare_bytes);
+        }
         if all_left.is_none() && self.pools().map(Shrinkable::close_empty).contains(&true) {
             *all_left = Some(when_all_left());
         }

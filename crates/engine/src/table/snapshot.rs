@@ -250,7 +250,9 @@ impl<T: Deref<Target = Table> + Clone> PreparedSnapshot<T> {
     /// steps of its walk. This waits for no other thread.
     pub(crate) fn begin(mut self, changes_max: u64) -> Snapshot<T> {
         self.is_over = true;
-        let (table, tag, snapshots) = (self.table.clone(), self.tag, &self.table.snapshots);
+        let table = self.table.clone();
+        let tag = self.tag;
+        let snapshots = &self.table.snapshots;
         snapshots.tags_in_use.store(self.tags_in_use | 1 << tag.number(), Ordering::Relaxed);
         snapshots.reset_changes(changes_max);
         // Open the lists before the snapshot becomes active: a thread that finds it active must
@@ -261,7 +263,10 @@ impl<T: Deref<Target = Table> + Clone> PreparedSnapshot<T> {
         let next_permit = table.next_permit.load(Ordering::Relaxed);
         snapshots.set_active(tag);
         let all_left = when_all_left();
-        let (shard, array, slot, is_over) = (0, None, 0, false);
+        let shard = 0;
+        let array = None;
+        let slot = 0;
+        let is_over = false;
         Snapshot { table, tag, changes_max, next_permit, all_left, shard, array, slot, is_over }
     }
 }
@@ -327,7 +332,8 @@ impl<T: Deref<Target = Table>> Snapshot<T> {
             && let Some(array) = walk.array(self.array)
         {
             if self.array != Some(array.number) {
-                (self.array, self.slot) = (Some(array.number), 0);
+                self.array = Some(array.number);
+                self.slot = 0;
             }
             let last = self.slot.saturating_add(left).min(array.slots().len());
             for slot in array.slots().range(self.slot..last) {
@@ -336,14 +342,17 @@ impl<T: Deref<Target = Table>> Snapshot<T> {
             left -= last - self.slot;
             self.slot = last;
             if last == array.slots().len() {
-                (self.array, self.slot) = (Some(array.number.wrapping_add(1)), 0);
+                self.array = Some(array.number.wrapping_add(1));
+                self.slot = 0;
             }
         }
         // The shard's last array has been read. Now take what was saved, which ends the snapshot
         // for this shard.
         if left > 0 {
             walk.visit_before_images(shard.before_images.close(), &mut emit);
-            (self.shard, self.array, self.slot) = (self.shard + 1, None, 0);
+            self.shard += 1;
+            self.array = None;
+            self.slot = 0;
         }
         for shard in &self.table.shards[self.shard..] {
             walk.visit_before_images(shard.before_images.take(), &mut emit);
@@ -555,7 +564,8 @@ impl<'a> Walk<'a, '_> {
         kind: Kind,
         emit: &mut impl FnMut(FoundIn, &Counter<'_>),
     ) {
-        let (table, meta) = (self.pinned.table, slot.meta());
+        let table = self.pinned.table;
+        let meta = slot.meta();
         if meta.tag() != self.tag || self.tag == SnapshotTag::NONE {
             table.emit_counter(slot.key(), kind, meta, (payload, FoundIn::Slot), |counter| {
                 emit(FoundIn::Slot, counter)
@@ -575,7 +585,8 @@ impl<'a> Walk<'a, '_> {
         emit: &mut impl FnMut(FoundIn, &Counter<'_>),
     ) -> bool {
         let Some(link) = payload.cell() else { return true };
-        let (pinned, shares) = (self.pinned, &self.pinned.table.shares);
+        let pinned = self.pinned;
+        let shares = &self.pinned.table.shares;
         let counter = shares.counter(link);
         let id = SlotId::counter(counter, Kind::Concurrent);
         let Some(locked) = pinned.lock_existing(id) else { return false };

@@ -86,7 +86,9 @@ impl Table {
         if let Some(id) = slot.word().wide_live().and_then(Payload::ring_id)
             && slot.meta().contents() == Contents::Counter(Kind::Sliding)
         {
-            self.rings.at(id).words_to_sweep().into_iter().for_each(|word| prefetch(word));
+            for word in self.rings.at(id).words_to_sweep() {
+                prefetch(word);
+            }
         }
     }
 

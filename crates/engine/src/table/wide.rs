@@ -80,7 +80,8 @@ impl Pinned<'_> {
     /// charge may begin a block.
     #[inline(always)]
     fn fits_wide(&self, locked: &LockedCounter<'_>, charge: &Charge, now: Now) -> Option<bool> {
-        let (quota, cost) = (&charge.quota, needed(charge, charge.cost));
+        let quota = &charge.quota;
+        let cost = needed(charge, charge.cost);
         if let Quota::Sliding(sliding) = quota {
             return self.table.rings.at(locked.payload.ring_id()?).fits(sliding, cost, now);
         }

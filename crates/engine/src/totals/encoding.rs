@@ -95,7 +95,9 @@ impl SavedTotals {
     /// Appends all but the pages.
     pub fn encode_head(&self, out: &mut Vec<u8>) {
         put_numbers(&[self.reached, self.next_page, self.series.len() as u32], out);
-        self.series.iter().for_each(|(id, series)| series.encode(*id, out));
+        for (id, series) in self.series.iter() {
+            series.encode(*id, out);
+        }
     }
 
     /// Reads all but the pages.
@@ -183,14 +185,19 @@ impl Series {
             put_bytes(text.as_bytes(), out);
         }
         put_numbers(&[self.keep, self.ended_at.unwrap_or(NONE), self.marks.len() as u32], out);
-        self.marks.iter().for_each(|mark| put_numbers(&[mark.from, mark.to], out));
+        for mark in self.marks.iter() {
+            put_numbers(&[mark.from, mark.to], out);
+        }
     }
 
     fn decode(bytes: &mut &[u8]) -> Option<(SeriesId, Self)> {
         let id = SeriesId(u64::from_le_bytes(take(bytes)?));
         let mut text = || String::from_utf8(take_bytes(bytes)?.to_vec()).ok();
-        let (api, limit, meter) = (text()?, text()?, text()?);
-        let (keep, ended_at) = (take_number(bytes)?, take_optional(bytes)?);
+        let api = text()?;
+        let limit = text()?;
+        let meter = text()?;
+        let keep = take_number(bytes)?;
+        let ended_at = take_optional(bytes)?;
         let marks = take_list(bytes, take_span).filter(|marks| marks.len() <= MARKS_MAX)?;
         let are_apart = marks.is_sorted_by(|earlier, later| earlier.to < later.from);
         are_apart
@@ -215,7 +222,8 @@ impl Customer {
 
     /// Reads a customer.
     pub fn decode(bytes: &mut &[u8]) -> Option<(Key, Self)> {
-        let (key, series) = (take_key(bytes)?, SeriesId(u64::from_le_bytes(take(bytes)?)));
+        let key = take_key(bytes)?;
+        let series = SeriesId(u64::from_le_bytes(take(bytes)?));
         let waiting = i64::from_le_bytes(take(bytes)?);
         let last_added_at = Timestamp::from_nanos(u64::from_le_bytes(take(bytes)?));
         let name = take_bytes(bytes)?.into();
@@ -276,7 +284,9 @@ fn put_gap(Gap { cause, span }: Gap, out: &mut Vec<u8>) {
 
 fn put_gaps(gaps: &[Gap], out: &mut Vec<u8>) {
     put_numbers(&[gaps.len() as u32], out);
-    gaps.iter().for_each(|gap| put_gap(*gap, out));
+    for gap in gaps.iter() {
+        put_gap(*gap, out);
+    }
 }
 
 pub(crate) fn put_bytes(bytes: &[u8], out: &mut Vec<u8>) {

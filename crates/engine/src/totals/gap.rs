@@ -168,7 +168,9 @@ impl<const MAX: usize> Gaps<MAX> {
 impl<const MAX: usize> FromIterator<Gap> for Gaps<MAX> {
     fn from_iter<I: IntoIterator<Item = Gap>>(all: I) -> Self {
         let mut gaps = Self::default();
-        all.into_iter().for_each(|gap| gaps.insert(gap));
+        for gap in all {
+            gaps.insert(gap);
+        }
         gaps
     }
 }

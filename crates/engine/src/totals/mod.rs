@@ -146,7 +146,8 @@ impl SavedTotals {
 
     /// A hash by which replicas compare their totals. Zero if there are none.
     pub fn hash(&self) -> u64 {
-        let (sip, mut bytes) = (Sip::new([0; 16]), Vec::new());
+        let sip = Sip::new([0; 16]);
+        let mut bytes = Vec::new();
         let mut hash_of = |encode: &dyn Fn(&mut Vec<u8>)| {
             bytes.clear();
             encode(&mut bytes);

@@ -407,7 +407,8 @@ impl Connection {
         }
         let mut stamp = state.clock.stamp();
         let began_at = stamp.now().time;
-        let (workspace, input) = (&mut state.workspace, &state.input[..arrived]);
+        let workspace = &mut state.workspace;
+        let input = &state.input[..arrived];
         if !self.has_unread_frames {
             self.arrived_at = began_at;
         }
@@ -416,7 +417,8 @@ impl Connection {
             let mut parsed = self.session.parse_frames(workspace, &mut stamp, input);
             let (round, progress) = &mut parsed;
             self.keep_unread(&input[progress.consumed..]);
-            let (service, requests) = (&workspace.decider.service, &mut workspace.queue.requests);
+            let service = &workspace.decider.service;
+            let requests = &mut workspace.queue.requests;
             let order = match requests.may_overtake(service.state())
                 && !progress.closes
                 && !self.session.has_pause()
@@ -433,7 +435,8 @@ impl Connection {
                     self.finish_read(progress, arrived == state.input.len(), began_at);
                 }
                 self.waiting.reserve_exact(1);
-                let (queue, since) = (workspace.take_queue(), SystemClock::raw());
+                let queue = workspace.take_queue();
+                let since = SystemClock::raw();
                 self.waiting.push(Waiting { queue, parsed, order, since });
                 return Poll::Ready(self.send(&state.out));
             }

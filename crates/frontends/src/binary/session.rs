@@ -134,8 +134,10 @@ const SPARE_QUEUES_MAX: usize = 64;
 impl Workspace {
     /// A workspace with empty buffers.
     pub fn new(decider: Decider) -> Self {
-        let (queue, rendered) = (ReplyQueue::default(), Rendered::default());
-        let (spare_queues, numbers) = (Vec::new(), Vec::new());
+        let queue = ReplyQueue::default();
+        let rendered = Rendered::default();
+        let spare_queues = Vec::new();
+        let numbers = Vec::new();
         Self { decider, queue, arrived_at: None, spare_queues, rendered, numbers }
     }
 
@@ -179,7 +181,10 @@ impl<'w, F> Context<'w, F> {
         rendered: &'w mut Rendered,
         numbers: &'w mut Vec<LimitNumbers>,
     ) -> Self {
-        let (arrived_at, stores_requests, input, last_handle) = (None, true, &[], None);
+        let arrived_at = None;
+        let stores_requests = true;
+        let input = &[];
+        let last_handle = None;
         Self {
             decider,
             view,
@@ -202,7 +207,8 @@ pub(super) fn refuse(code: Code, message: &str, out: &mut Vec<u8>) {
 impl Session {
     /// The session of a client that has sent nothing yet.
     pub fn new(client: Client) -> Self {
-        let (stage, tied) = (Stage::AwaitingHello, Vec::new());
+        let stage = Stage::AwaitingHello;
+        let tied = Vec::new();
         Self {
             client,
             stage,
@@ -246,7 +252,8 @@ impl Session {
         out: &mut Vec<u8>,
     ) -> Progress {
         let service = Arc::clone(&workspace.decider.service);
-        let (loaded, table) = (service.loaded(), service.state().table());
+        let loaded = service.loaded();
+        let table = service.state().table();
         let pinned = table.pin();
         let (queue, mut context) =
             workspace.split(&loaded, &pinned, stamp, input, service.state().has_margins());
@@ -340,7 +347,8 @@ impl Session {
                 if context.stores_requests {
                     frames_max = frames_max.min(long_max - queue.long_replies());
                 }
-                let (access, rest) = (self.client.last_access(), &input[progress.consumed..]);
+                let access = self.client.last_access();
+                let rest = &input[progress.consumed..];
                 let (frames, bytes) = context.parse_plain_checks(access, queue, rest, frames_max);
                 progress.consumed += bytes;
                 progress.frames += frames;
@@ -430,7 +438,8 @@ impl Workspace {
         stores_requests: bool,
     ) -> (&'w mut ReplyQueue, Context<'w, F>) {
         let Self { decider, queue, arrived_at, rendered, numbers, .. } = self;
-        let (view, arrived_at) = (ServiceView { loaded, pinned }, *arrived_at);
+        let view = ServiceView { loaded, pinned };
+        let arrived_at = *arrived_at;
         let base = Context::of_replies(decider, view, stamp, rendered, numbers);
         (queue, Context { arrived_at, stores_requests, input, ..base })
     }

@@ -132,7 +132,8 @@ fn overwrite_frames(bytes: &mut [u8], skip: &mut usize) -> usize {
     let mut at = 0;
     loop {
         let skipped = (bytes.len() - at).min(*skip);
-        (at, *skip) = (at + skipped, *skip - skipped);
+        at += skipped;
+        *skip = *skip - skipped;
         let Some((header, rest)) = bytes[at..].split_first_chunk_mut::<HEADER_BYTES>() else {
             return at;
         };

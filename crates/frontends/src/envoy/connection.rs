@@ -202,7 +202,8 @@ async fn start_calls<S>(
 where
     S: FnMut(&[u8]) + Unpin,
 {
-    let (waker, mut arrived) = (OwnWaker::new().await, Vec::new());
+    let waker = OwnWaker::new().await;
+    let mut arrived = Vec::new();
     poll_fn(|_| {
         while let Some(mut context) = waker.take_due() {
             let end = match connection.poll_accept(&mut context) {
@@ -435,7 +436,8 @@ enum BodyError {
 
 async fn read_body(mut body: RecvStream, loan: &mut Loan) -> Result<Bytes, BodyError> {
     loan.hold(CALL_BYTES).then_some(()).ok_or(BodyError::NoMemory)?;
-    let (mut first, mut more) = (Bytes::new(), BytesMut::new());
+    let mut first = Bytes::new();
+    let mut more = BytesMut::new();
     while let Some(data) = body.data().await {
         let data = data.map_err(|_| BodyError::GivenUp)?;
         let length = first.len() + more.len() + data.len();
@@ -503,7 +505,8 @@ fn watch_resets(
     stream: Stream,
     state: &Rc<ConnectionState>,
 ) -> Socket<impl FnMut(&[u8]) + Unpin + use<>> {
-    let (mut scanner, state) = (FrameScanner::of_client(), Rc::clone(state));
+    let mut scanner = FrameScanner::of_client();
+    let state = Rc::clone(state);
     let reporter = state.client.borrow().reporter.clone();
     Socket::new(stream, reporter, STALL_TIME_MAX, move |bytes| {
         scanner.scan(bytes, |stream, _| {

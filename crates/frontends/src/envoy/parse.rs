@@ -169,7 +169,8 @@ pub(super) fn handle<'a>(domain: &str, policy: &'a Policy) -> Result<&'a Handle,
     let handle = policy.handle_of(domain, None);
     handle.or_else(|| policy.handle_of(&api_name(domain), None)).ok_or_else(|| {
         let known: Vec<&str> = policy.apis().collect();
-        let (found, known) = (shown(domain), known.join(", "));
+        let found = shown(domain);
+        let known = known.join(", ");
         CallError::invalid(format!("`domain` is `{found}`, but must be one of {known}"))
     })
 }
@@ -217,7 +218,8 @@ fn parse_descriptor<'a>(
         return None;
     }
     let read = &descriptor.entries[..found.min(ENTRIES_MAX)];
-    let (mut reserved, mut attributes) = (Vec::new(), Vec::with_capacity(read.len()));
+    let mut reserved = Vec::new();
+    let mut attributes = Vec::with_capacity(read.len());
     for entry in read {
         let key = str::from_utf8(&entry.key);
         let key = key.map_or_else(|_| String::from_utf8_lossy(&entry.key), Cow::Borrowed);
@@ -235,7 +237,8 @@ fn parse_descriptor<'a>(
     // No quota is larger, so a check with this cost is denied like one with more.
     let hits = hits.map(|hits| hits.min(UNITS_MAX));
     let units = hits.unwrap_or(1);
-    let (permit, settles) = (or_flaw(reserved.permit(), flaw)?, reserved.value(SETTLE).is_some());
+    let permit = or_flaw(reserved.permit(), flaw)?;
+    let settles = reserved.value(SETTLE).is_some();
     let action = match (permit, settles, descriptor.is_negative_hits) {
         (Some(permit), ..) => DescriptorAction::Release(permit),
         _ if reserved.value(REPORT).is_some() => DescriptorAction::Amend(Amend::AddCost),
@@ -328,7 +331,8 @@ impl ReservedEntries<'_> {
             all.extend(handle.limits_named(&name));
             if all.len() == before && flaw.is_none() {
                 let known: Vec<String> = handle.limits().iter().map(|it| it.full_name()).collect();
-                let (found, known) = (shown(&name), known.join(", "));
+                let found = shown(&name);
+                let known = known.join(", ");
                 *flaw = Some(format!("entry `limit` is `{found}`, but must be one of {known}"));
             }
         }
@@ -387,7 +391,8 @@ impl ReservedEntries<'_> {
 /// The index of a meter, and the amount in an entry for it.
 fn cost(handle: &Handle, meter: &str, value: &[u8]) -> Result<(usize, u64), String> {
     let Some(index) = handle.meter(meter) else {
-        let (found, known) = (shown(meter), handle.meters().join(", "));
+        let found = shown(meter);
+        let known = handle.meters().join(", ");
         return Err(format!("the meter is `{found}`, but must be one of {known}"));
     };
     let text = String::from_utf8_lossy(value);

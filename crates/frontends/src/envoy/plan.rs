@@ -67,7 +67,8 @@ pub(super) fn add(
     context: &Context<'_>,
     late_at: Option<Timestamp>,
 ) -> Vec<OutcomeIndex> {
-    let (handle, count) = (call.handle, call.descriptors.len());
+    let handle = call.handle;
+    let count = call.descriptors.len();
     let descriptors = call.descriptors.iter().enumerate();
     let descriptors = descriptors.filter_map(|(place, it)| Some((place, it.as_ref()?)));
     let descriptors: Vec<_> = descriptors.map(|(place, it)| (place, it, it.values())).collect();
@@ -93,7 +94,9 @@ pub(super) fn add(
             }
             DescriptorAction::Release(permit) => batch.release(permit),
         };
-        descriptor.rate.into_iter().for_each(|rate| batch.set_rate(index, 0, rate));
+        if let Some(rate) = descriptor.rate {
+            batch.set_rate(index, 0, rate);
+        }
         outcomes[descriptor.place] = OutcomeIndex::Request(index);
         false
     });
@@ -109,9 +112,13 @@ pub(super) fn add(
             _ => together.iter().map(|it| it.part).collect(),
         };
         let check = batch.check_together(handle, &parts, Intent::Charge);
-        late_at.into_iter().for_each(|late_at| batch.set_deadline(check, late_at));
+        if let Some(late_at) = late_at {
+            batch.set_deadline(check, late_at);
+        }
         for (part, descriptor) in together.iter().enumerate() {
-            descriptor.rate.into_iter().for_each(|rate| batch.set_rate(check, part, rate));
+            if let Some(rate) = descriptor.rate {
+                batch.set_rate(check, part, rate);
+            }
             outcomes[descriptor.place] = OutcomeIndex::Part { check, part };
         }
     }

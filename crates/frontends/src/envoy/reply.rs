@@ -59,7 +59,9 @@ pub(super) fn write(
             OutcomeIndex::LeftOut => ok(),
         });
     }
-    let (mut permit, mut texts, mut error) = (None, None, None);
+    let mut permit = None;
+    let mut texts = None;
+    let mut error = None;
     if let Some(index) = check {
         let (verdict, decision, problem) = match batch.outcome(index) {
             ItemOutcome::Decided { decision, .. } => {

@@ -55,7 +55,8 @@ pub(super) async fn answer(
         SHOULD_RATE_LIMIT => should_rate_limit(decider, access, from, body, late_at).await,
         health::CHECK => health::check(decider, body).map(CallReply::from),
         _ => {
-            let (check, watch) = (health::CHECK, health::WATCH);
+            let check = health::CHECK;
+            let watch = health::WATCH;
             let message =
                 format!("the method must be one of {SHOULD_RATE_LIMIT}, {check}, {watch}");
             Err(CallError::new(Code::Unimplemented, message))

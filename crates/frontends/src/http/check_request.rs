@@ -76,7 +76,8 @@ impl<'b> CheckRequest<'b> {
     pub(super) fn of_subject(fields: Fields) -> Result<Self, HttpError> {
         let mut fields = fields.only(&SUBJECT_FIELDS)?;
         let api = fields.take_needed_text("api")?.into();
-        let (method, path) = (fields.take_text("method")?, fields.take_text("path")?);
+        let method = fields.take_text("method")?;
+        let path = fields.take_text("path")?;
         Ok(Self {
             api,
             target: Target::Subject { method, path },
@@ -107,7 +108,8 @@ impl<'b> CheckRequest<'b> {
         let names = || slots().map(|slot| &*slot.name);
         let help = tollkeeper_policy::did_you_mean(name, names());
         let help = help.map_or(String::new(), |help| format!("; {help}"));
-        let (name, names) = (excerpt(name), list(names()));
+        let name = excerpt(name);
+        let names = list(names());
         let message =
             format!("no limit reads the attribute `{name}`{help} (attributes are {names})");
         Err(HttpError::bad_request("BAD_ATTRIBUTE", message))
@@ -142,7 +144,8 @@ impl<'b> CheckRequest<'b> {
             let message = format!("the policy has no API `{api}`: choose one of {known}");
             return HttpError::bad_request("UNKNOWN_API", message);
         }
-        let (class, known) = (excerpt(class.unwrap_or_default()), list(policy.classes(&self.api)));
+        let class = excerpt(class.unwrap_or_default());
+        let known = list(policy.classes(&self.api));
         let message = format!("API `{api}` has no class `{class}`: choose one of {known}");
         HttpError::bad_request("UNKNOWN_CLASS", message)
     }
@@ -175,7 +178,8 @@ impl<'b> CheckRequest<'b> {
 }
 
 pub(super) fn unknown_meter(handle: &Handle, name: &str) -> HttpError {
-    let (name, known) = (excerpt(name), list(handle.meters().iter().map(|meter| &**meter)));
+    let name = excerpt(name);
+    let known = list(handle.meters().iter().map(|meter| &**meter));
     let message = format!("no limit reads the meter `{name}`: choose one of {known}");
     HttpError::bad_request("BAD_COST", message)
 }

@@ -261,7 +261,8 @@ pub(super) async fn adjust<P: Decides>(port: &P, request: HttpRequest) -> HttpRe
     };
     if let Some(name) = name.filter(|_| limits.is_empty()) {
         let known: Vec<String> = handle.limits().iter().map(Limit::full_name).collect();
-        let (name, known) = (excerpt(&name), known.join(", "));
+        let name = excerpt(&name);
+        let known = known.join(", ");
         let message = format!("there is no limit `{name}`: choose one of {known}");
         return Err(HttpError::bad_request("BAD_LIMIT", message));
     }

@@ -94,7 +94,8 @@ pub(super) fn refuse(why: ConnectionRefusal) -> Option<Vec<u8>> {
 pub(super) fn serve<P: Port>(port: Arc<P>) -> ConnectionHandler {
     let slots = Rc::new(ConnectionSlots::default());
     Box::new(move |accepted| {
-        let (port, slots) = (Arc::clone(&port), Rc::clone(&slots));
+        let port = Arc::clone(&port);
+        let slots = Rc::clone(&slots);
         Box::pin(async move {
             let client = accepted.client.address.ip();
             // A slot must be taken before the port runs out of descriptors.

@@ -53,7 +53,8 @@ impl Hosts {
         // Every browser sends a host.
         let Some(host) = host else { return Ok(()) };
         if !self.is_allowed(host) {
-            let (found, name) = (excerpt(host), excerpt(name_of(host)));
+            let found = excerpt(host);
+            let name = excerpt(name_of(host));
             return Err(forbidden(format!(
                 "the host `{found}` may be the name of a web page that has sent this request: if it \
                  is a name of this server, start the daemon with --allowed-hosts {name}"

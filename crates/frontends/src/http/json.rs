@@ -39,7 +39,8 @@ impl Fields {
         match self.0.keys().find(|name| !allowed.contains(&name.as_str())) {
             None => Ok(self),
             Some(unknown) => {
-                let (unknown, allowed) = (excerpt(unknown), allowed.join(", "));
+                let unknown = excerpt(unknown);
+                let allowed = allowed.join(", ");
                 let message = format!("unknown field `{unknown}`: choose one of {allowed}");
                 Err(HttpError::bad_request("BAD_REQUEST", message))
             }
@@ -87,7 +88,9 @@ pub(super) fn excerpt(found: &str) -> String {
 
 /// How many of these `marks` a text of JSON has outside of its strings.
 pub(super) fn count_marks(bytes: &[u8], marks: &[u8]) -> usize {
-    let (mut is_in_string, mut is_escaped, mut count) = (false, false, 0);
+    let mut is_in_string = false;
+    let mut is_escaped = false;
+    let mut count = 0;
     for byte in bytes {
         match byte {
             _ if is_escaped => is_escaped = false,

@@ -49,7 +49,8 @@ fn rename(
     if is_same(&value, given) {
         return Ok(());
     }
-    let (value, given) = (excerpt(&value.to_string()), excerpt(&given.to_string()));
+    let value = excerpt(&value.to_string());
+    let given = excerpt(&given.to_string());
     let message = format!(
         "`{old}` is another name of `{new}`, but it is {value} and `{new}` is {given}: send only \
          `{new}`"

@@ -20,7 +20,8 @@ use super::router::HttpRequest;
 pub(super) async fn reserve<P: Decides>(port: &P, request: HttpRequest) -> HttpResult {
     let known = [&FIELDS[..], &["at_least", "lease_ms", "request_id"]].concat();
     let mut fields = Fields::parse(&request.body)?.only(&known)?;
-    let (least, lease) = (costs(&mut fields, "at_least")?, lease(&mut fields)?);
+    let least = costs(&mut fields, "at_least")?;
+    let lease = lease(&mut fields)?;
     let id = take_id(&mut fields)?;
     let check = CheckRequest::from_fields(fields)?;
     let mut batch = Batch::new(port.decider());

@@ -305,7 +305,8 @@ fn without_advice(mut error: HttpError) -> HttpError {
 
 /// Reports a request that gets an error in place of a decision.
 fn report(client: &Client, error: &HttpError) {
-    let (code, message) = (&error.report.code, &error.report.message);
+    let code = &error.report.code;
+    let message = &error.report.message;
     let cause = match error.status {
         StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => UnservedCause::NotAllowed,
         StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED => UnservedCause::NotFound,
@@ -457,7 +458,8 @@ fn find<'r, P>(
         let message = format!("there is no path `{path}`, there are {}", paths.join(", "));
         return Err(HttpError::new(StatusCode::NOT_FOUND, "NOT_FOUND", message));
     }
-    let (method, allowed) = (excerpt(method), allowed.join(", "));
+    let method = excerpt(method);
+    let allowed = allowed.join(", ");
     let message = format!("the method of `{path}` must be {allowed}, but is {method}");
     Err(HttpError::method_not_allowed(message, allowed))
 }
@@ -500,7 +502,8 @@ where
         return Err(too_large(&announced.to_string()));
     }
     let read = async {
-        let (mut body, mut all) = (pin!(Limited::new(body, bytes_max)), Vec::new());
+        let mut body = pin!(Limited::new(body, bytes_max));
+        let mut all = Vec::new();
         while has_memory(all.len()) {
             let Some(frame) = body.frame().await else { return Ok(Some(all)) };
             if let Ok(mut data) = frame?.into_data() {

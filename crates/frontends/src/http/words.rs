@@ -41,7 +41,8 @@ pub fn duration(nanos: u64) -> String {
     let rounded = nanos.div_ceil(step) * step;
     // 995 ms rounds up to 1000 ms, which is printed as 1 s.
     let (unit, name) = unit_of(rounded).unwrap_or(SHORT[2]);
-    let (whole, tenths) = (rounded / unit, rounded % unit * 10 / unit);
+    let whole = rounded / unit;
+    let tenths = rounded % unit * 10 / unit;
     match tenths {
         0 => format!("{whole} {name}"),
         _ => format!("{whole}.{tenths} {name}"),

@@ -19,7 +19,9 @@ impl Session {
         let began = now();
         request.clear_answer();
         service.ask_store(request, &now).await;
-        let (took, mut replies, mut last) = (now().time.since(began.time), 0, &[][..]);
+        let took = now().time.since(began.time);
+        let mut replies = 0;
+        let mut last = &[][..];
         decider.with(|decider| {
             for note in Note::all(&request.answer) {
                 match note {

@@ -166,11 +166,14 @@ impl Session {
                 }
             };
         }
-        let (mut at, mut name) = (2, None);
+        let mut at = 2;
+        let mut name = None;
         while at < arguments.len() {
-            let (option, rest) = (arguments.get(at), arguments.len() - at - 1);
+            let option = arguments.get(at);
+            let rest = arguments.len() - at - 1;
             if option.eq_ignore_ascii_case(b"AUTH") && rest >= 2 {
-                let (user, token) = (arguments.get(at + 1), arguments.get(at + 2));
+                let user = arguments.get(at + 1);
+                let token = arguments.get(at + 2);
                 if !self.authenticate(user, token, principals, queue) {
                     return;
                 }
@@ -326,7 +329,9 @@ impl Session {
                     reply::bulk(out, name.as_bytes());
                     reply::integer(out, words);
                     reply::array(out, 0);
-                    keys.into_iter().for_each(|at| reply::integer(out, at));
+                    for at in keys {
+                        reply::integer(out, at);
+                    }
                     reply::array(out, 0);
                 }
             }),
@@ -396,15 +401,16 @@ pub(super) fn wrong_subcommand_arguments(arguments: Arguments<'_>) -> String {
 }
 
 pub(super) fn unknown_subcommand(arguments: Arguments<'_>) -> String {
-    let (name, sub) = (shown(arguments.get(0)).to_ascii_uppercase(), shown(arguments.get(1)));
+    let name = shown(arguments.get(0)).to_ascii_uppercase();
+    let sub = shown(arguments.get(1));
     format!("ERR unknown subcommand '{sub}'. Try {name} HELP.")
 }
 
 /// The reply to `INFO`. It is the same for every section.
 fn info(service: &Service) -> String {
     let uptime = service.uptime().get() / SECOND;
-    let (connections, usage) =
-        (service.connections(Protocol::Resp), service.state().table().usage());
+    let connections = service.connections(Protocol::Resp);
+    let usage = service.state().table().usage();
     let mut keyspace = String::new();
     for database in 0..DATABASES {
         let size = service.state().store().size_of(database);
@@ -414,10 +420,12 @@ fn info(service: &Service) -> String {
             let _ = write!(keyspace, "db{database}:keys={keys},expires={expires},avg_ttl=0\r\n");
         }
     }
-    let (replicas, is_cluster) = (topology::replicas(service), u8::from(service.is_in_cluster()));
+    let replicas = topology::replicas(service);
+    let is_cluster = u8::from(service.is_in_cluster());
     let used = service.state().store().size().bytes;
     let commands = service.cells().sum_of(Protocol::Resp, |worker| &worker.requests);
-    let (most, received) = (service.redis_bytes_max(), super::connection::count());
+    let most = service.redis_bytes_max();
+    let received = super::connection::count();
     format!(
         "# Server\r\nredis_version:{REDIS_VERSION}\r\nserver_name:tollkeeper\r\n\
          tollkeeper_version:{}\r\nredis_mode:standalone\r\nprocess_id:{}\r\n\

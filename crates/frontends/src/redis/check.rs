@@ -103,7 +103,8 @@ pub(super) fn with_request<'a>(
     let api = core::str::from_utf8(arguments.get(1)).ok();
     let handle = api.and_then(|api| loaded.policy.handle_of(api, None)).ok_or_else(|| {
         let known: Vec<&str> = loaded.policy.apis().collect();
-        let (found, known) = (shown(arguments.get(1)), known.join(", "));
+        let found = shown(arguments.get(1));
+        let known = known.join(", ");
         format!("ERR API is '{found}', but must be one of {known}")
     })?;
     if !access.may_use(handle) {
@@ -174,7 +175,8 @@ pub(super) fn meter_in<'a>(name: &'a [u8], option: &str) -> Option<&'a str> {
 }
 
 pub(super) fn unknown_meter(handle: &Handle, meter: &str) -> String {
-    let (found, known) = (shown(meter.as_bytes()), handle.meters().join(", "));
+    let found = shown(meter.as_bytes());
+    let known = handle.meters().join(", ");
     format!("ERR meter is '{found}', but must be one of {known}")
 }
 

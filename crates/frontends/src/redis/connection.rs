@@ -113,10 +113,12 @@ pub(super) fn serve(decider: Arc<SharedDecider>, service: Arc<Service>) -> Conne
 
 impl Connection {
     async fn run(&mut self, stop: impl Future<Output = ()>) -> io::Result<()> {
-        let (mut stop, mut is_stopping) = (pin!(stop), false);
+        let mut stop = pin!(stop);
+        let mut is_stopping = false;
         let mut ticks = interval(CHECK_EVERY);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
-        let (mut idle, mut more) = (Duration::ZERO, false);
+        let mut idle = Duration::ZERO;
+        let mut more = false;
         // How long a client has not shown the password that it needs.
         let mut unknown = Duration::ZERO;
         loop {
@@ -198,7 +200,8 @@ impl Connection {
     async fn write_replies(&mut self, batch: &Batch) -> io::Result<u64> {
         loop {
             if !self.queue.store.is_answered() {
-                let (asked, now) = ((&self.service, &*self.decider), || self.decider.moment());
+                let asked = (&self.service, &*self.decider);
+                let now = || self.decider.moment();
                 self.session.ask_store(asked, &mut self.queue.store, now).await;
             }
             if let Some(errors) = self.queue.write(batch, &mut self.out) {
@@ -262,7 +265,8 @@ impl Connection {
             }
         }
         let mut batch = Batch::new(&self.decider);
-        let (service, input) = (&*self.service, &input[..arrived]);
+        let service = &*self.service;
+        let input = &input[..arrived];
         let progress = self.session.parse(service, input, command, &mut batch, &mut self.queue);
         if self.unread.capacity() > KEPT_BYTES {
             self.unread = Vec::new();

@@ -179,7 +179,8 @@ impl RedisCommand {
                 (b'"', [b'\\', b'x', high, low, rest @ ..])
                     if high.is_ascii_hexdigit() && low.is_ascii_hexdigit() =>
                 {
-                    let (high, low) = (digit(*high).unwrap_or(0), digit(*low).unwrap_or(0));
+                    let high = digit(*high).unwrap_or(0);
+                    let low = digit(*low).unwrap_or(0);
                     (high << 4 | low, rest)
                 }
                 (b'"', [b'\\', escaped, rest @ ..]) => {

@@ -65,9 +65,13 @@ impl ReplyQueue {
     pub(super) fn clear(&mut self) {
         self.encoded.clear();
         self.replies.clear();
-        (self.commands, self.errors, self.checks) = (0, 0, 0);
+        self.commands = 0;
+        self.errors = 0;
+        self.checks = 0;
         self.store.clear_answer();
-        (self.token, self.written, self.ends_here) = (None, (0, 0), false);
+        self.token = None;
+        self.written = (0, 0);
+        self.ends_here = false;
         if self.encoded.capacity() > KEPT_BYTES {
             self.encoded = Vec::new();
         }
@@ -220,7 +224,8 @@ fn write_deleted(
     let mut lines = stored.split(|byte| *byte == b'\n').skip(1);
     let mut deleted = 0;
     for key in 0..keys {
-        let (check, reset) = (first + 2 * key, first + 2 * key + 1);
+        let check = first + 2 * key;
+        let reset = first + 2 * key + 1;
         // If the table has no room for the counter, there was none to reset.
         if let ItemOutcome::Failed(problem) = batch.outcome(reset)
             && !matches!(problem, Problem::Refused(Refusal::TableFull { .. }))

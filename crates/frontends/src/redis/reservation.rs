@@ -21,7 +21,8 @@ pub(super) fn reserve(
     version: Version,
 ) -> Result<QueuedReply, String> {
     let mut pairs: Vec<_> = pairs(arguments, 4)?.collect();
-    let (least, lease) = (take_amounts(&mut pairs, "@at_least")?, take_lease(&mut pairs)?);
+    let least = take_amounts(&mut pairs, "@at_least")?;
+    let lease = take_lease(&mut pairs)?;
     with_request(arguments, pairs.iter().copied(), access, batch, |batch, handle, request| {
         let at_least = handle.minimums(&least).map_err(|meter| unknown_meter(handle, meter))?;
         Ok(QueuedReply::Check(batch.reserve(handle, &request, &at_least, lease, None), version))

@@ -46,7 +46,8 @@ pub(super) fn put(
     if name == "script" {
         return put_script(session, service, arguments, batch);
     }
-    let (given, only_reads) = (arguments.get(1), name.ends_with("_ro"));
+    let given = arguments.get(1);
+    let only_reads = name.ends_with("_ro");
     let text = (!name.starts_with("evalsha")).then_some(given);
     let mut hash = match text {
         Some(text) => session.transaction.last_script.hash(text),

@@ -58,7 +58,8 @@ pub(super) enum Then {
 
 impl Session {
     pub(super) fn new(id: u64, client: Client) -> Self {
-        let (name, last_quota) = (Vec::new(), LastQuota::default());
+        let name = Vec::new();
+        let last_quota = LastQuota::default();
         Self {
             id,
             version: Version::Two,
@@ -76,9 +77,11 @@ impl Session {
     /// Sets everything back to how it was when the client connected.
     pub(super) fn reset(&mut self) {
         self.client.forget_token();
-        (self.version, self.last_quota) = (Version::Two, LastQuota::default());
+        self.version = Version::Two;
+        self.last_quota = LastQuota::default();
         self.name.clear();
-        (self.database, self.transaction) = (0, Transaction::default());
+        self.database = 0;
+        self.transaction = Transaction::default();
     }
 
     /// Parses the commands of `input` until the queue is full. Requests go to the `batch`, and for
@@ -98,7 +101,8 @@ impl Session {
                 let more = consumed < input.len();
                 return Progress { consumed, more, closes: false };
             }
-            let (rest, is_part) = (&input[consumed..], self.keys_left > 0);
+            let rest = &input[consumed..];
+            let is_part = self.keys_left > 0;
             let parsed = if is_part {
                 command.parse_keys(rest, self.keys_left)
             } else {
@@ -117,7 +121,8 @@ impl Session {
                         return Progress { consumed, more: false, closes: false };
                     }
                     LongCommand::Deletion { keys, bytes } => {
-                        (self.keys_left, consumed) = (keys, consumed + bytes);
+                        self.keys_left = keys;
+                        consumed += bytes;
                         continue;
                     }
                     LongCommand::Other => {}

@@ -37,7 +37,9 @@ impl Tree {
             Number(number) => reply::integer(out, *number),
             List(trees) => {
                 reply::array(out, trees.len());
-                trees.iter().for_each(|tree| tree.write(version, out));
+                for tree in trees.iter() {
+                    tree.write(version, out);
+                }
             }
             Map(pairs) => {
                 reply::map(out, version, pairs.len());
@@ -58,7 +60,8 @@ pub(super) fn run(
     session: &Session,
     queue: &mut ReplyQueue,
 ) {
-    let (mut nodes, own) = (service.redis_nodes(), service.peers().node());
+    let mut nodes = service.redis_nodes();
+    let own = service.peers().node();
     for node in nodes.iter_mut().filter(|node| node.host.is_empty()) {
         node.host = session.dialled.to_string();
     }

@@ -61,7 +61,10 @@ impl Transaction {
         }
         self.commands.clear();
         self.commands.shrink_to(KEPT_BYTES);
-        (self.has_failed, self.count, self.needed, self.selected) = (false, 0, Rights::NONE, None);
+        self.has_failed = false;
+        self.count = 0;
+        self.needed = Rights::NONE;
+        self.selected = None;
     }
 
     pub(super) fn unwatch(&mut self) {
@@ -96,7 +99,8 @@ impl Session {
         batch: &Batch,
         queue: &mut ReplyQueue,
     ) -> bool {
-        let (given, count) = (arguments.get(0), arguments.len() as i64);
+        let given = arguments.get(0);
+        let count = arguments.len() as i64;
         let is = |name: &str| given.eq_ignore_ascii_case(name.as_bytes());
         let is_open = self.transaction.is_open;
         let done = if let Some(&(name, arity)) = COMMANDS.iter().find(|(name, _)| is(name)) {

@@ -42,7 +42,8 @@ pub(super) fn connect(
     home: SharedHome<Directory>,
     self_replaces: bool,
 ) {
-    let (node, runtime) = (Arc::clone(&thread.node), thread.runtime.clone());
+    let node = Arc::clone(&thread.node);
+    let runtime = thread.runtime.clone();
     let snapshots = request_snapshot(Arc::clone(&node), home, runtime.clone());
     let host = Arc::clone(host);
     let link = ClusterLink { node, service: Arc::clone(service), host, runtime, self_replaces };
@@ -122,7 +123,8 @@ impl ClusterLink {
         if let Err(why) = self.node.is_known_to_all(&change) {
             return Box::pin(core::future::ready(Ok(Err(why))));
         }
-        let (answer, node) = (self.node.proposals.change(change), Arc::clone(&self.node));
+        let answer = self.node.proposals.change(change);
+        let node = Arc::clone(&self.node);
         Box::pin(async move {
             let result = answer.await.unwrap_or(Err(Undecided::Unknown))?;
             if result.as_ref().is_ok_and(ChangeResult::has_changed_overrides) {
@@ -175,7 +177,8 @@ impl Peers for ClusterLink {
     }
 
     fn stats(&self) -> Option<ClusterStats> {
-        let (view, counts) = (self.node.raft_status(), &self.node.counts);
+        let view = self.node.raft_status();
+        let counts = &self.node.counts;
         let own = self.node.status();
         let load = |count: &AtomicU64| count.load(Ordering::Relaxed);
         let (commits, committed) = counts.commits_at(&[0.5, 0.99, 0.999]);
@@ -217,7 +220,8 @@ impl Peers for ClusterLink {
     }
 
     fn status(&self) -> ClusterFuture<ClusterStatus> {
-        let (service, problem) = (Arc::clone(&self.service), self.problem());
+        let service = Arc::clone(&self.service);
+        let problem = self.problem();
         self.on_cluster_thread(|node| async move { Ok(status(&node, &service, problem)) })
     }
 
@@ -255,7 +259,8 @@ impl ClusterControl for ClusterLink {
     }
 
     fn apply_policy(&self, origin: String, texts: Vec<(String, String)>) -> ChangeReply {
-        let (node, host) = (Arc::clone(&self.node), Arc::clone(&self.host));
+        let node = Arc::clone(&self.node);
+        let host = Arc::clone(&self.host);
         let policy = PolicySources { origin, texts };
         let work = self.runtime.spawn(async move { put_in_force(&node, &host, policy).await });
         Box::pin(async { work.await.unwrap_or(Err(Undecided::Unknown)) })
@@ -263,7 +268,8 @@ impl ClusterControl for ClusterLink {
 
     fn add(&self, node: u64, peer: String) -> ClusterFuture<u64> {
         let self_replaces = self.self_replaces;
-        let (identity, used) = (self.host.identity(), self.host.service.memory_stats().used);
+        let identity = self.host.identity();
+        let used = self.host.service.memory_stats().used;
         self.on_cluster_thread(|running| async move {
             running.must_lead()?;
             if running.is_voter(node) {
@@ -354,7 +360,8 @@ fn request_snapshot(
     runtime: tokio::runtime::Handle,
 ) -> RequestSnapshot {
     Box::new(move || {
-        let (node, home) = (Arc::clone(&node), Arc::clone(&home));
+        let node = Arc::clone(&node);
+        let home = Arc::clone(&home);
         let (reply, answer) = oneshot::channel();
         runtime.spawn(async move {
             // The caller may have gone.
@@ -375,7 +382,8 @@ async fn take_snapshot(node: &Node, home: SharedHome<Directory>) -> Result<Taken
     });
     let (file, bytes) = read.await.map_err(|error| error.to_string())?;
     let bytes = bytes.map_err(|error| format!("cannot read {file}: {error}"))?;
-    let (counters, length) = (totals.counters(), totals.bytes);
+    let counters = totals.counters();
+    let length = totals.bytes;
     let report = SnapshotReport { file, counters, bytes: length, seconds };
     Ok(TakenSnapshot { report, bytes: Box::new(bytes) })
 }
@@ -411,7 +419,8 @@ fn status(node: &Node, service: &Service, problem: Option<String>) -> ClusterSta
     let counts = &node.counts;
     let (commits, committed) = counts.commits_at(&[0.5, 0.99, 0.999]);
     let load = |count: &AtomicU64| count.load(Ordering::Relaxed);
-    let (now, disk) = (service.now(), node.disk_use());
+    let now = service.now();
+    let disk = node.disk_use();
     ClusterStatus {
         node: view.node,
         state: view.state.to_owned(),

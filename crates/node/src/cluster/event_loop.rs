@@ -66,7 +66,8 @@ impl<W: Fn() -> Option<C> + Sync, C: FnOnce()> EventLoop<W> {
         let ran = thread::scope(|scope| {
             let standby = thread::Builder::new().name("standby".to_owned());
             let standby = standby.spawn_scoped(scope, || self.stand_by(&has_ended))?;
-            let (mut work, mut call_back) = (pin!(work), None::<C>);
+            let mut work = pin!(work);
+            let mut call_back = None::<C>;
             while self.runtime.block_on(async {
                 if let Some(call_back) = call_back.take() {
                     call_back();

@@ -131,7 +131,8 @@ impl ServiceHost {
 
     /// The work of compiling a policy, and the overrides for it, ahead of its change.
     fn compile_ahead(&self, sources: PolicySources) -> impl FnOnce() + Send + use<> {
-        let (compiled, service) = (Arc::clone(&self.compiled), Arc::clone(&self.service));
+        let compiled = Arc::clone(&self.compiled);
+        let service = Arc::clone(&self.service);
         let numbers = self.numbers();
         let is_in_force = self.sources().as_ref() == Some(&sources);
         move || {
@@ -350,7 +351,9 @@ fn put_numbers(out: &mut Vec<u8>, numbers: &Numbers) {
         match numbered {
             NumberedName::Limit(names, number, kind) => {
                 out.put_u8(1);
-                names.iter().for_each(|name| put_text(out, name));
+                for name in names.iter() {
+                    put_text(out, name);
+                }
                 out.put_u8(kind as u8);
                 out.put_u32_le(number.into());
             }
@@ -389,7 +392,8 @@ fn numbers(bytes: &mut &[u8]) -> Option<Numbers> {
             }
             2 => NumberedName::Api(name(bytes)?, bytes.try_get_u32_le().ok()?.try_into().ok()?),
             kind @ (3 | 4) => {
-                let (api, class) = (name(bytes)?, name(bytes)?);
+                let api = name(bytes)?;
+                let class = name(bytes)?;
                 let class = (kind == 3).then_some(class);
                 NumberedName::Handle(api, class, number(bytes, HANDLE_NUMBERS_MAX)?)
             }
@@ -480,8 +484,10 @@ impl Host for ServiceHost {
     }
 
     fn save_records(&self) -> SavedRecords {
-        let (policy, sources) = (self.service.loaded().policy.version(), self.sources());
-        let (numbers, records) = (self.service.numbers(), self.service.operator_records());
+        let policy = self.service.loaded().policy.version();
+        let sources = self.sources();
+        let numbers = self.service.numbers();
+        let records = self.service.operator_records();
         let bytes = match sources {
             Some(sources) => {
                 encode_records(records).after(sources.encode_with(&numbers, [].into_iter()))

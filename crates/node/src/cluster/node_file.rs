@@ -39,7 +39,9 @@ impl NodeFile {
         };
         let mut lines = text.lines();
         let mut next = || lines.next().unwrap_or_default().to_owned();
-        let (node, name, bytes) = (next(), next(), next());
+        let node = next();
+        let name = next();
+        let bytes = next();
         let damaged = |why| wrong(path, format!("{why}; {}", how_to_replace("OLD")));
         let node = node
             .parse()
@@ -65,7 +67,8 @@ impl NodeFile {
     ) -> Result<Option<Self>, StartError> {
         let Some(joined) = Self::read(data)? else { return Ok(None) };
         if seat_of(joined.node) != cluster.node_id || joined.name != cluster.name {
-            let (node, name) = (joined.node, joined.name);
+            let node = joined.node;
+            let name = joined.name;
             let why = format!(
                 "the directory belongs to node {node} of cluster {name:?}, but this is node {} of \
                  {:?}",

@@ -138,7 +138,8 @@ fn load_backup(
         if !verified.outline().is_format_2 {
             return LoadedSnapshot::load(verified, &host);
         }
-        let (section, mut bytes) = (upgrade_section(verified.cluster(), seed)?, Vec::new());
+        let section = upgrade_section(verified.cluster(), seed)?;
+        let mut bytes = Vec::new();
         verified.write_upgraded(&header, &section, &mut bytes)?;
         let upgraded = VerifiedSnapshot::verify(bytes);
         let upgraded = upgraded.map_err(|damage| io::Error::other(damage.to_string()))?;
@@ -158,7 +159,8 @@ fn prepare_without_policy(
     data: &Path,
     snapshot: &VerifiedSnapshot<MappedFile>,
 ) -> Result<NewInstance, StartError> {
-    let (old, today) = (snapshot.outline().header, clock::wall_now());
+    let old = snapshot.outline().header;
+    let today = clock::wall_now();
     let identity = InstanceIdentity { id: random_bytes()?, seed: old.seed, made_at: today };
     let mut home = DataDirectory::open(&data.join(UNFINISHED_FOLDER), identity)?;
     let header = SnapshotHeader {
@@ -237,7 +239,8 @@ pub fn recover(data: &Path, lost: &[u64], before: Option<u64>) -> Result<NewInst
         )));
     }
     let successor = Successor::Cluster { name, node, peer };
-    let (now, wall) = (replayed.now, replayed.now.utc);
+    let now = replayed.now;
+    let wall = replayed.now.utc;
     let new = prepare(data, &successor, &LoadedState { host, now, wall })?;
     swap_files(data).map_err(system("data directory"))?;
     Ok(new)
@@ -282,13 +285,15 @@ fn prepare(
     let LoadedState { host, now, wall } = state;
     let folder = data.join(UNFINISHED_FOLDER);
     remove_unfinished(data).map_err(system("the folder `unfinished`"))?;
-    let (today, seed) = (clock::wall_now(), host.identity().seed);
+    let today = clock::wall_now();
+    let seed = host.identity().seed;
     let identity = InstanceIdentity { id: random_bytes()?, seed, made_at: today };
     let mut home = DataDirectory::open(&folder, identity)?;
     // The old cluster's windows may have been ahead of its machines' clocks: a `Lead`. The new
     // instance has no lead, so it must choose a time between the two. It takes the one nearest to
     // this machine's clock.
-    let (old, now) = (*now, Now::new(now.time, today.clamp(now.utc, now.aligned())));
+    let old = *now;
+    let now = Now::new(now.time, today.clamp(now.utc, now.aligned()));
     if old.lead != Lead::NONE
         && let Some(table) = host.state().table_for_clock(old, now.utc)
     {
@@ -308,11 +313,14 @@ fn prepare(
     let written = home.write(snapshot, &mut || {});
     let written = written.map_err(|error| io::Error::other(error.to_string()));
     let counters = written.map_err(system("snapshot"))?.totals.counters();
-    let (service, mut policy) = (&host.service, None);
+    let service = &host.service;
+    let mut policy = None;
     match successor {
         Successor::Alone => {
             let records = service.operator_records();
-            let (number, time, wall) = (0, now.time, *wall);
+            let number = 0;
+            let time = now.time;
+            let wall = *wall;
             let changes = records.changes();
             let changes = changes.map(|change| ChangeRecord { number, time, wall, change });
             let saved = home.change_file().rewrite(ChangeStamp { number, time, wall }, changes);
@@ -322,7 +330,8 @@ fn prepare(
             policy = Some(data.join(POLICY_FOLDER));
         }
         Successor::Cluster { name, node, .. } => {
-            let (node, name) = (*node, name.clone());
+            let node = *node;
+            let name = name.clone();
             let joined = NodeFile { identity, node, name, members: Default::default() };
             joined.write(&folder).map_err(system("data directory"))?;
         }

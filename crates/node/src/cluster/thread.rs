@@ -49,12 +49,14 @@ impl ClusterThread {
         parts: NodeParts<Directory>,
         members: BTreeMap<NodeId, Member>,
     ) -> Result<Self, StartError> {
-        let (asked, written) = (Arc::clone(&parts.log), Arc::clone(&parts.log));
+        let asked = Arc::clone(&parts.log);
+        let written = Arc::clone(&parts.log);
         let event_loop =
             EventLoop::new(move || asked.is_left_to_caller(), move || written.write_here());
         let event_loop = event_loop.map_err(system("event loop"))?;
         parts.log.let_caller_write();
-        let (handle, host) = (event_loop.handle(), Arc::clone(&parts.host));
+        let handle = event_loop.handle();
+        let host = Arc::clone(&parts.host);
         let (started, start) = mpsc::channel();
         let (stop, mut stopped) = watch::channel(false);
         let (ends, ended) = mpsc::channel();

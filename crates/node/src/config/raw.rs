@@ -231,7 +231,8 @@ fn duration(
         },
         Err(why) => format!(": {why}"),
     };
-    let (min, max) = (written(min), written(max));
+    let min = written(min);
+    let max = written(max);
     Err(ConfigError(format!("{what} from {min} to {max}, but is `{text}`{why}")))
 }
 

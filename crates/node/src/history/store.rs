@@ -113,7 +113,9 @@ fn denier_in(row: &Row<'_>, column: usize) -> rusqlite::Result<Denier> {
 }
 
 fn id_in(row: &Row<'_>) -> rusqlite::Result<DenialSpanId> {
-    let (hour, subject, denier) = (row.get(0)?, row.get(1)?, denier_in(row, 2)?);
+    let hour = row.get(0)?;
+    let subject = row.get(1)?;
+    let denier = denier_in(row, 2)?;
     Ok(DenialSpanId {
         hour,
         subject,
@@ -153,7 +155,8 @@ impl Store {
             return Ok(());
         }
         let transaction = self.database.unchecked_transaction()?;
-        let (mut sums, mut shares) = (sums.clone(), BTreeMap::new());
+        let mut sums = sums.clone();
+        let mut shares = BTreeMap::new();
         for pending @ PendingDenialSpan { api, denial_span: DenialSpan { id, count, .. }, .. } in
             denial_spans
         {
@@ -214,7 +217,8 @@ impl Store {
         if !has_capacity && !is_frequent {
             return Ok(false);
         }
-        let (denier, count) = (id.denier as u8, stored(*count));
+        let denier = id.denier as u8;
+        let count = stored(*count);
         let values = params![
             &**api,
             id.hour,
@@ -316,8 +320,10 @@ impl Store {
             start.policy,
             start.first
         ];
-        let (mut rows, mut page, mut bytes, mut read) =
-            (select.query(values)?, DenialSpanPage::default(), 0, 0);
+        let mut rows = select.query(values)?;
+        let mut page = DenialSpanPage::default();
+        let mut bytes = 0;
+        let mut read = 0;
         while let Some(row) = rows.next()? {
             if row.get::<_, u32>(0)? > hours[1] {
                 break;
@@ -330,11 +336,13 @@ impl Store {
                 break;
             }
             read += 1;
-            let (subject, name) = (row.get::<_, i64>(1)? as u64, name_in(row, 8)?);
+            let subject = row.get::<_, i64>(1)? as u64;
+            let name = name_in(row, 8)?;
             if whom.as_ref().is_some_and(|whom| !whom.has(subject, name)) {
                 continue;
             }
-            let (id, last) = (id_in(row)?, row.get(6)?);
+            let id = id_in(row)?;
+            let last = row.get(6)?;
             if last >= *from && id.first < *to && (id.denier == Denier::Shadow || !is_shadow) {
                 bytes += DENIAL_SPAN_BYTES + id.by.len() + name.len();
                 page.denial_spans.push(DenialSpan {
@@ -362,7 +370,9 @@ impl Store {
              WHERE hour >= ?1 GROUP BY span, api, denier, cause ORDER BY total DESC LIMIT ?3",
         )?;
         let sums = select.query_map([from, step.max(1), SUMS_MAX], |row| {
-            let (hour, api, denier) = (row.get(0)?, row.get(1)?, denier_in(row, 2)?);
+            let hour = row.get(0)?;
+            let api = row.get(1)?;
+            let denier = denier_in(row, 2)?;
             Ok(HourSum { hour, api, denier, by: row.get(3)?, denials: count_in(row, 4)? })
         })?;
         Ok(sums.collect::<Result<_, _>>()?)
@@ -372,7 +382,8 @@ impl Store {
     pub(super) fn erase(&self, api: &str, whom: &Whom) -> Result<u64, StoreError> {
         let mut select =
             self.database.prepare("SELECT hour, subject, name FROM episodes WHERE api = ?")?;
-        let (mut rows, mut theirs) = (select.query([api])?, Vec::new());
+        let mut rows = select.query([api])?;
+        let mut theirs = Vec::new();
         while let Some(row) = rows.next()? {
             let subject: i64 = row.get(1)?;
             if whom.has(subject as u64, name_in(row, 2)?) {
@@ -380,7 +391,8 @@ impl Store {
             }
         }
         drop(rows);
-        let (transaction, mut erased) = (self.database.unchecked_transaction()?, 0);
+        let transaction = self.database.unchecked_transaction()?;
+        let mut erased = 0;
         for (hour, subject) in theirs {
             let delete = "DELETE FROM episodes WHERE api = ? AND hour = ? AND subject = ?";
             erased += transaction.execute(delete, params![api, hour, subject])? as u64;

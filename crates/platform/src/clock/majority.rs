@@ -94,7 +94,8 @@ impl MajorityClock {
     /// the old reports stay until they expire, because busy nodes sometimes fail to answer.
     pub fn note_reports(&mut self, reports: Vec<ClockReport>, voters: usize) {
         if reports.len() > voters / 2 {
-            (self.reports, self.voters) = (reports, voters);
+            self.reports = reports;
+            self.voters = voters;
         }
     }
 
@@ -115,7 +116,8 @@ impl MajorityClock {
 
     /// What to do if it is `now` at the raw time `raw`. `None` unless a majority has reported.
     pub fn correction(&self, now: Now, raw: u64) -> Option<Correction> {
-        let (agreed, own) = (self.agreement(raw)?, now.aligned().as_nanos());
+        let agreed = self.agreement(raw)?;
+        let own = now.aligned().as_nanos();
         let is_believed = !agreed.is_doubtful(now)
             || self.doubts_since.is_some_and(|since| raw.saturating_sub(since) >= DOUBT_NANOS);
         let target = now.utc.as_nanos().clamp(agreed.earliest, agreed.latest);
@@ -132,7 +134,8 @@ impl MajorityClock {
     }
 
     fn agreement(&self, raw: u64) -> Option<Agreement> {
-        let (mut clocks, mut counted) = (Vec::new(), None);
+        let mut clocks = Vec::new();
+        let mut counted = None;
         for report in &self.reports {
             let age = raw.saturating_sub(report.raw);
             if age <= REPORT_NANOS_MAX {

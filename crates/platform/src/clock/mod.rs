@@ -85,7 +85,8 @@ impl Clock {
     pub fn advance(&self, span: Nanos) -> Now {
         let mut base = self.base.lock().unwrap_or_else(PoisonError::into_inner);
         let raw = SystemClock::raw();
-        let (before, now) = (base.now(raw), base.now(raw).after(span));
+        let before = base.now(raw);
+        let now = base.now(raw).after(span);
         *self.last_jump.lock().unwrap_or_else(PoisonError::into_inner) = Some((before, now.time));
         *base = TimeBase::at(now, raw);
         self.changes.fetch_add(1, Ordering::Release);

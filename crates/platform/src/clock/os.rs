@@ -96,7 +96,8 @@ impl SystemClock {
 fn read_together(mut nanos: impl FnMut(ClockId) -> u64) -> ClockReading {
     let mut raw = nanos(RAW);
     for _ in 1..READING_TRIES_MAX {
-        let (wall, after) = (nanos(WALL), nanos(RAW));
+        let wall = nanos(WALL);
+        let after = nanos(RAW);
         if after.saturating_sub(raw) <= READING_NANOS_MAX {
             return ClockReading { raw, wall };
         }

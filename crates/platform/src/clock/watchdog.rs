@@ -67,7 +67,8 @@ impl Watchdog {
             let is_fast = least.offset - before.offset > allowed;
             self.fast = if is_fast { self.fast + 1 } else { 0 };
         }
-        (self.before, self.window) = (Some(least), Some((raw, sample)));
+        self.before = Some(least);
+        self.window = Some((raw, sample));
     }
 
     /// The leader's term, if its clock seems to run fast.

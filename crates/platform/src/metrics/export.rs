@@ -786,7 +786,8 @@ impl MetricsPage {
     }
 
     fn line(&mut self, metric: &Metric, labels: &[(&'static str, &str)], value: impl ToString) {
-        let (labels, value) = (label_set(metric, labels), value.to_string());
+        let labels = label_set(metric, labels);
+        let value = value.to_string();
         write_metric_line::<&str, _>(&mut self.text, metric.name, None, &labels, None, value, None);
     }
 

@@ -51,7 +51,9 @@ fn times(stat: &str) -> Option<Times> {
     let (_, fields) = stat.rsplit_once(')')?;
     let fields: Vec<&str> = fields.split_ascii_whitespace().collect();
     let ticks = |number: usize| fields.get(number - 3)?.parse::<u64>().ok();
-    let (user, system, start) = (ticks(14)?, ticks(15)?, ticks(22)?);
+    let user = ticks(14)?;
+    let system = ticks(15)?;
+    let start = ticks(22)?;
     Some(Times {
         cpu_seconds: (user + system) as f64 / TICKS_PER_SECOND,
         start_seconds_after_boot: start as f64 / TICKS_PER_SECOND,

@@ -123,7 +123,8 @@ impl<'a> Compiler<'a> {
         let declared: Box<[_]> = declared.collect();
         for origin in declared.iter().flatten().filter_map(|it| it.origin.as_ref()) {
             if slots.iter().all(|slot| *slot.name != *origin.carrier()) {
-                let (name, slot_use) = (origin.carrier().into(), SlotUse::Select);
+                let name = origin.carrier().into();
+                let slot_use = SlotUse::Select;
                 slots.push(AttributeSlot { name, slot_use, need: Need::Optional, number: 0 });
             }
         }

@@ -68,7 +68,8 @@ impl Compiler<'_> {
     }
 
     fn check_length(&mut self, number: u16, texts: &[&LimitText]) {
-        let (later, text) = (self.fallbacks(number), texts[usize::from(number)]);
+        let later = self.fallbacks(number);
+        let text = texts[usize::from(number)];
         let Some(name) = text.otherwise.as_ref().filter(|_| later.len() >= LINKS_MAX.into()) else {
             return;
         };
@@ -110,7 +111,8 @@ impl Compiler<'_> {
         let settings =
             [("meter", [text, next].map(meter)), ("when_unavailable", [text, next].map(fallback))];
         for (key, [own, other]) in settings.into_iter().filter(|(_, [own, other])| own != other) {
-            let (name, next) = (&text.name.value, &next.name.value);
+            let name = &text.name.value;
+            let next = &next.name.value;
             let message = format!(
                 "limit `{name}` has `{key} = \"{own}\"`, but falls back on `{next}`, which has \"{other}\""
             );
@@ -156,7 +158,8 @@ impl Compiler<'_> {
 
     /// Whether it is certain that no request is for both limits.
     fn are_apart(&mut self, one: &Limit, other: &Limit) -> bool {
-        let (ones, others) = (cases(one.on.as_ref()), cases(other.on.as_ref()));
+        let ones = cases(one.on.as_ref());
+        let others = cases(other.on.as_ref());
         self.budget.steps += (ones.len() * others.len()) as u64;
         ones.iter().all(|own| {
             others.iter().all(|case| {
@@ -190,7 +193,8 @@ impl Compiler<'_> {
 
     /// Whether `except` has all requests of one case of the limit with this number.
     fn leaves_out(&mut self, except: &Matcher, case: &[Clause], number: u16) -> bool {
-        let (routes, steps) = (&self.routes, &mut self.budget.steps);
+        let routes = &self.routes;
+        let steps = &mut self.budget.steps;
         let mut is_within = |sets: &BitSet| routes.are_within(sets, &except.sets, steps);
         let follows = |clause: &Clause| {
             case.contains(clause) || matches!(clause, Clause::Limits(limits) if limits.has(number))

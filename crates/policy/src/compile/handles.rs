@@ -139,7 +139,8 @@ impl Compiler<'_> {
     /// Counts the steps for building handles with these limits, the API's own first. Returns `false`
     /// if they are too many.
     fn has_steps_for(&mut self, limits: &[Vec<&ApiLimit>], rules: &RouteNeeds) -> bool {
-        let (name, span) = (&self.text.name.value, self.text.name.span);
+        let name = &self.text.name.value;
+        let span = self.text.name.span;
         let nodes = self.routes.router().nodes();
         let routes = self.budget.take(nodes * NODE_STEPS, span, || {
             format!(
@@ -231,7 +232,9 @@ impl Compiler<'_> {
             .iter()
             .cloned()
             .map(|(mut when, mut unless)| {
-                when.iter_mut().chain([&mut unless]).for_each(|of| of.move_slots(slot_of));
+                for of in when.iter_mut().chain([&mut unless]) {
+                    of.move_slots(slot_of);
+                }
                 (when, unless)
             })
             .collect();
@@ -334,7 +337,8 @@ impl Compiler<'_> {
         let mut slots = Vec::new();
         if needs_router {
             for name in ["method", "path"] {
-                let (slot_use, need) = (SlotUse::Route, Need::Required);
+                let slot_use = SlotUse::Route;
+                let need = Need::Required;
                 slots.push(AttributeSlot { name: name.into(), slot_use, need, number: 0 });
             }
         }
@@ -461,11 +465,17 @@ fn needs_tier(limit: &Limit) -> bool {
 
 fn with_slots(limit: &Limit, slot_of: impl Fn(u16) -> Option<u16> + Copy) -> Limit {
     let mut moved = limit.clone();
-    moved.per.iter_mut().for_each(|part| part.move_slot(slot_of));
+    for part in moved.per.iter_mut() {
+        part.move_slot(slot_of);
+    }
     moved.quotas.move_slots(slot_of);
     moved.costs.move_slots(slot_of);
-    moved.parts.iter_mut().for_each(|part| part.weights.move_slots(slot_of));
-    moved.blocks.iter_mut().for_each(|blocks| blocks.move_slots(slot_of));
+    for part in moved.parts.iter_mut() {
+        part.weights.move_slots(slot_of);
+    }
+    for blocks in moved.blocks.iter_mut() {
+        blocks.move_slots(slot_of);
+    }
     let matchers = moved.on.iter_mut().chain([&mut moved.except]).chain(&mut moved.reports);
     matchers.chain(&mut moved.clears).for_each(|matcher| matcher.move_slots(slot_of));
     moved.tier_slot = slot_of(limit.tier_slot).unwrap_or_default();

@@ -204,7 +204,8 @@ impl<'a> Compiler<'a> {
                 blocks: blocks.clone(),
             };
             let meter = text.meter.as_ref().map_or(REQUESTS, |meter| &meter.value).to_owned();
-            let (index, needs) = (self.limits.len(), RouteNeeds::of_limit(&limit));
+            let index = self.limits.len();
+            let needs = RouteNeeds::of_limit(&limit);
             self.limits.push(ApiLimit { limit, index, meter, needs });
         }
         self.check_answer(text, first);
@@ -227,14 +228,16 @@ impl<'a> Compiler<'a> {
     /// Reports a limit that no request can reach.
     fn check_reach(&mut self, text: &LimitText, on: Option<&Matcher>, except: &Matcher) {
         let Some(on) = on.filter(|on| !on.is_empty() && !except.sets.is_empty()) else { return };
-        let (routes, steps) = (&self.routes, &mut self.budget.reach_steps);
+        let routes = &self.routes;
+        let steps = &mut self.budget.reach_steps;
         let mut leaves_out = |sets: &BitSet| routes.are_within(sets, &except.sets, steps);
         let mut is_left_out =
             |all: &Condition| all.sets().any(|sets| !sets.is_empty() && leaves_out(sets));
         if !on.conditions.iter().all(&mut is_left_out) || !leaves_out(&on.sets) {
             return;
         }
-        let (code, span) = (ErrorCode::UnreachableLimit, text.name.span);
+        let code = ErrorCode::UnreachableLimit;
+        let span = text.name.span;
         let message = format!("no request can reach limit `{}`", text.name.value);
         let help = "`except` leaves out everything in `on`";
         let is_class = |set| usize::from(set) < self.classes.len() && except.sets.has(set);
@@ -332,7 +335,8 @@ impl<'a> Compiler<'a> {
         text: &LimitText,
         (quotas, costs): (&ResolvedTree<QuotaText>, &ResolvedTree<u64>),
     ) -> Option<KeyPart> {
-        let (slot, others) = (self.attribute(name), OTHERS.as_bytes().into());
+        let slot = self.attribute(name);
+        let others = OTHERS.as_bytes().into();
         let names = if has_table_by(&text.quotas, name) {
             quotas.entry_names(slot, &others)
         } else if has_table_by(&text.costs, name) {

@@ -346,7 +346,8 @@ impl<'a> Compiler<'a> {
         let text = self.text;
         too_many("rules", text.rules.len(), RULES_MAX, text.name.span, self.errors);
         let mut rules = Vec::new();
-        let (mut denying, mut bypassing) = (0, 0);
+        let mut denying = 0;
+        let mut bypassing = 0;
         for rule in text.rules.iter().take(RULES_MAX) {
             let when = self.read_matches(&rule.when);
             let unless = self.read_matches(&rule.unless);

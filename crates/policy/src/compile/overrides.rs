@@ -48,7 +48,9 @@ impl crate::Overrides {
         text: &OverrideText<'_>,
     ) -> Result<usize, String> {
         let targets = text.targets(policy)?;
-        targets.iter().for_each(|target| self.set(target, 0, Some(target.value)));
+        for target in targets.iter() {
+            self.set(target, 0, Some(target.value));
+        }
         Ok(targets.len())
     }
 }
@@ -194,7 +196,9 @@ fn keys_of(
     let as_written =
         || Ok(values_of(handle, limit, key)?.into_iter().map(|values| (values, None)).collect());
     let network_in = |place: usize| {
-        let (part, name, place) = (&limit.per[place], &limit.per_names[place], place as u8);
+        let part = &limit.per[place];
+        let name = &limit.per_names[place];
+        let place = place as u8;
         let given = key.iter().position(|(known, _)| is_called(name, known))?;
         let network = IpNetwork::parse(core::str::from_utf8(key[given].1).ok()?)?;
         let may_be_address = part.is_address() || matches!(part, KeyPart::Slot(_));
@@ -207,12 +211,14 @@ fn keys_of(
     let Some((network, first, given)) = (0..limit.per.len()).find_map(network_in) else {
         return as_written();
     };
-    let (place, mut all) = (usize::from(network.place), Vec::new());
+    let place = usize::from(network.place);
+    let mut all = Vec::new();
     match limit.per[place] {
         KeyPart::Address { bits, .. }
             if network.prefix.0 > if first.is_ipv4() { bits.v4 } else { bits.v6 } =>
         {
-            let (name, per) = (&limit.name, &limit.per_names[place]);
+            let name = &limit.name;
+            let per = &limit.per_names[place];
             return Err(format!(
                 "limit `{name}` is per {per}, so it cannot tell a narrower network apart"
             ));
@@ -220,7 +226,8 @@ fn keys_of(
         KeyPart::Address { .. } => {}
         _ => all = as_written()?,
     }
-    let (mut key, text) = (key.to_vec(), first.to_string());
+    let mut key = key.to_vec();
+    let text = first.to_string();
     key[given].1 = text.as_bytes();
     for mut values in values_of(handle, limit, &key)? {
         values[place] = address::key_form(first, network.bits(), &mut [0; KEY_BYTES]).to_vec();
@@ -260,7 +267,8 @@ fn values_of(
                 if let Some(value) = normal.as_deref() {
                     // Only names, so that an override never moves to another entry with the policy.
                     if !all.contains(&value) {
-                        let (value, all) = (lossy_text(value), lossy_text(&all.join(&b", "[..])));
+                        let value = lossy_text(value);
+                        let all = lossy_text(&all.join(&b", "[..]));
                         return Err(format!(
                             "`{name}` has no entry `{value}`, its entries are {all}"
                         ));

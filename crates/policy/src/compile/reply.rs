@@ -36,7 +36,8 @@ impl Compiler<'_> {
         let text_names: Vec<String> =
             text.texts.iter().map(|(name, _)| name.value.clone()).collect();
         let codes: Vec<&str> = self.rules.iter().map(|rule| &*rule.code).collect();
-        let (texts, denying) = (text_names.len(), limits.len() + codes.len());
+        let texts = text_names.len();
+        let denying = limits.len() + codes.len();
         let has_steps = self.budget.take(texts * denying, text.name.span, || {
             format!(
                 "each text knows its words for each limit and rule: API `{}` has {texts} texts, and \
@@ -176,7 +177,8 @@ impl Compiler<'_> {
             let limits = self.limits.iter().zip(&templates.by_limit).zip(&templates.never_by_limit);
             let mut limits = limits.filter(|((of, _), _)| of.decides());
             let of_limit = limits.find_map(|((of, used), used_for_never)| {
-                let (limit, name) = (&of.limit, of.limit.full_name());
+                let limit = &of.limit;
+                let name = of.limit.full_name();
                 let waits_on_others =
                     matches!(limit.kind(), Kind::Concurrent | Kind::Level | Kind::Prepaid);
                 if waits_on_others && limit.retry_after.is_none() && is_used(*used) {

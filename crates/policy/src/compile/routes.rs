@@ -130,7 +130,9 @@ impl RouteSets {
         for route in self.routes_of(set) {
             let mut found = vec![0; all.len()];
             self.router.related(route, Relation::Covers, steps, &mut found);
-            all.iter_mut().zip(found).for_each(|(all, found)| *all &= found);
+            for (all, found) in all.iter_mut().zip(found) {
+                *all &= found;
+            }
         }
         all
     }
@@ -204,8 +206,11 @@ impl RouteSets {
             }
         }
         self.are_ordered_by_path |= are_ordered_by_path;
-        let (mut order, mut is_placed) = (Vec::with_capacity(sets.len()), vec![false; sets.len()]);
-        (0..sets.len()).for_each(|index| place(index, &narrower, &mut is_placed, &mut order));
+        let mut order = Vec::with_capacity(sets.len());
+        let mut is_placed = vec![false; sets.len()];
+        for index in 0..sets.len() {
+            place(index, &narrower, &mut is_placed, &mut order);
+        }
         order
     }
 
@@ -247,7 +252,8 @@ fn check_pair(first: &RouteText, second: &RouteText, errors: &mut Errors) {
     {
         return;
     }
-    let (a, b) = (&first.text.value, &second.text.value);
+    let a = &first.text.value;
+    let b = &second.text.value;
     let (hidden, by) = if first.route.covers(&second.route) {
         (second, a)
     } else if second.route.covers(&first.route) {

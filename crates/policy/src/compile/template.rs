@@ -457,7 +457,8 @@ fn unknown_limit(name: &str, names: &Names<'_>) -> Problem {
 
 /// For each byte of a JSON text whether it is in a string.
 fn within_strings(text: &str) -> Vec<bool> {
-    let (mut within, mut escaped) = (false, false);
+    let mut within = false;
+    let mut escaped = false;
     text.bytes()
         .map(|byte| {
             let was = within;

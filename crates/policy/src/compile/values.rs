@@ -195,7 +195,8 @@ impl<'a> Compiler<'a> {
             let help = "requests may say anything: `\"*\" = …` is for all other values, and none";
             self.errors.push_with_help(ErrorCode::Missing, branch.at.span, message, help);
         }
-        let (mut of, mut keys) = (Vec::new(), BTreeSet::new());
+        let mut of = Vec::new();
+        let mut keys = BTreeSet::new();
         for (key, tree) in branch.entries.iter().filter(|(key, _)| key.value != OTHERS) {
             self.check_attribute_key(&branch.at.value, key);
             let value = self.read_level(tree, what, &outer);
@@ -331,7 +332,8 @@ impl<U> Flat<U> {
             }
             ResolvedTree::Attribute { attribute, is_address, of: list, other: rest } => {
                 let rest = other(self, rest, of);
-                let (mut exact, mut begins) = (Vec::new(), Vec::new());
+                let mut exact = Vec::new();
+                let mut begins = Vec::new();
                 for (value, tree) in list {
                     let next = self.add(tree, of);
                     match value.strip_suffix(b"*") {
@@ -341,7 +343,8 @@ impl<U> Flat<U> {
                 }
                 begins.sort_unstable_by_key(|(begin, _): &(Box<[u8]>, Next)| Reverse(begin.len()));
                 let other = rest.unwrap_or(Next::Nothing);
-                let (of, begins) = (exact.into(), begins.into());
+                let of = exact.into();
+                let begins = begins.into();
                 Choice::Attribute { slot: *attribute, is_address: *is_address, of, begins, other }
             }
         };

@@ -135,7 +135,8 @@ impl Import {
             return Err(note(list.line, "`descriptors` is not a list"));
         };
         let mut entries = Vec::new();
-        let (mut known, mut by_key) = (HashSet::new(), HashMap::<String, Vec<Fits>>::new());
+        let mut known = HashSet::new();
+        let mut by_key = HashMap::<String, Vec<Fits>>::new();
         for node in list {
             let mut fields = Fields::of(node, "a descriptor")?;
             let key = match fields.take("key") {
@@ -264,7 +265,8 @@ impl Import {
         let keys: Vec<&str> = levels.iter().map(|level| &*level.key).collect();
         let names = PlainNames::of(&keys);
         let attributes = (0..keys.len()).map(|place| names.name_of(place)).collect();
-        let (line, levels) = (node.line, levels.to_vec());
+        let line = node.line;
+        let levels = levels.to_vec();
         self.rules.push(Rule {
             line,
             levels,
@@ -330,16 +332,19 @@ impl Import {
              [api.{api}]\nenvoy.keys = \"plain\"\n",
             domain.replace(|c: char| c.is_control(), " "),
         );
-        let (mut taken, mut names) = (HashSet::new(), Vec::new());
+        let mut taken = HashSet::new();
+        let mut names = Vec::new();
         for rule in &self.rules {
             let name = rule.free_name(&taken);
             taken.insert(name.clone());
             names.push(name);
         }
-        let (mut rules, mut limits) = (String::new(), String::new());
+        let mut rules = String::new();
+        let mut limits = String::new();
         for (rule, name) in self.rules.iter().zip(&names) {
             out.push_str(&self.write_replaces(rule, name, &names));
-            let (on, except) = (rule.on(), rule.except());
+            let on = rule.on();
+            let except = rule.except();
             match rule.rate {
                 ImportedRate::Fixed(0, _) => {
                     let unless = except.map_or(String::new(), |it| format!(", unless = {it}"));

@@ -39,7 +39,8 @@ impl Search {
     pub(super) fn file(&mut self, text: &str, lines_before: usize) -> Result<(), Note> {
         let documents = self.reader.read(text, &|line| lines_before + line)?;
         for document in &documents {
-            let (sets, notes) = (self.sets.len(), self.notes.len());
+            let sets = self.sets.len();
+            let notes = self.notes.len();
             let is_object =
                 document.find("kind").is_some() && document.find("apiVersion").is_some();
             let is_values = OF_CHARTS.iter().any(|key| document.find(key).is_some());
@@ -127,7 +128,8 @@ impl Search {
             Err(error) if begins("domain:") || self.reader.is_spent() => return Err(error),
             Err(_) => Vec::new(),
         };
-        let (sets, notes) = (self.sets.len(), self.notes.len());
+        let sets = self.sets.len();
+        let notes = self.notes.len();
         self.texts_depth += 1;
         for (index, document) in documents.iter().enumerate() {
             if is_rule_set(document) || (has_rates && document.find("domain").is_some()) {

@@ -154,7 +154,8 @@ impl YamlReader {
         text: &str,
         line_of: &dyn Fn(usize) -> usize,
     ) -> Result<Vec<YamlNode>, Note> {
-        let (mut documents, mut open) = (Vec::new(), Vec::<Open>::new());
+        let mut documents = Vec::new();
+        let mut open = Vec::<Open>::new();
         let mut anchors = HashMap::<usize, YamlNode>::new();
         for event in Parser::new_from_str(text.trim_start_matches('\u{feff}')) {
             let (event, span) = event.map_err(|error| {

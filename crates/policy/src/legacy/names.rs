@@ -29,7 +29,8 @@ impl WindowChange {
         if change.what != PageSection::Limit.name() {
             return None;
         }
-        let (before, after) = (windows(old, change), windows(new, change));
+        let before = windows(old, change);
+        let after = windows(new, change);
         let is_gone = |old: &&&Limit| after.iter().all(|new| new.window != old.window);
         let gone = before.iter().filter(is_gone).map(|limit| Self::without_usage(limit, None));
         let all = after.iter().map(|limit| Self::new(&before, limit)).chain(gone);
@@ -79,7 +80,8 @@ fn why(before: &[&Limit], new: &Limit) -> Option<String> {
 
 fn changed(old: &Limit, new: &Limit) -> Vec<String> {
     let mut found = Vec::new();
-    let (was, is) = (numbers(old), numbers(new));
+    let was = numbers(old);
+    let is = numbers(new);
     if was != is {
         found.push(format!("{was} becomes {is}"));
     } else if old.quotas.all() != new.quotas.all() {

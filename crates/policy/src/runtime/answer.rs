@@ -37,7 +37,8 @@ impl Limit {
         overridden: Option<Override>,
         nodes: u64,
     ) -> Option<String> {
-        let (name, measure) = (self.full_name(), self.quota_context.measure);
+        let name = self.full_name();
+        let measure = self.quota_context.measure;
         let Some(share) = self.share else {
             let why = match self.counted_quotas().next() {
                 Some(_) => self.no_share()?.why,

@@ -241,7 +241,8 @@ impl CalendarWindow {
             }
         }
         let at = self.find(zone, anchor, now)?;
-        let (zone, anchor) = (zone.to_vec(), anchor.to_vec());
+        let zone = zone.to_vec();
+        let anchor = anchor.to_vec();
         cache.keep(place, CachedWindow { spec, zone, anchor, at });
         Ok(at)
     }

@@ -109,7 +109,10 @@ impl Handle {
         cache: &mut RequestCache<'_>,
         mut own: OwnCharges<'_>,
     ) -> Result<bool, ResolveError> {
-        let (heads, mut chain, mut from, mut has_free) = (own.count, 0_u8, 0, false);
+        let heads = own.count;
+        let mut chain = 0_u8;
+        let mut from = 0;
+        let mut has_free = false;
         while from < heads {
             let head = &self.limits[own.limit(from)];
             let is_other = |place: &usize| self.limits[own.limit(*place)].number != head.number;
@@ -119,11 +122,13 @@ impl Handle {
                 let mut next = None;
                 let mut is_last = false;
                 for place in windows {
-                    let (limit, charge) = (&self.limits[own.limit(place)], own.charge(place));
+                    let limit = &self.limits[own.limit(place)];
+                    let charge = own.charge(place);
                     charge.on = ChargeOn::Link(Link { chain, rank, sharing: Sharing::Whole });
                     let is_free = limit.is_free(charge.effect, charge.cost);
                     is_last |= is_free || limit.is_blocked(charge, facts, context);
-                    (next, has_free) = (Some(limit), has_free || is_free);
+                    next = Some(limit);
+                    has_free = has_free || is_free;
                 }
                 let Some(limit) = next.filter(|_| !is_last) else { break };
                 windows = self.append_fallback(limit, facts, context, cache, &mut own)?;

@@ -19,7 +19,9 @@ impl AttributeText {
     /// Appends the value in normal form, or the [marker](Unclear::marker) of why it is unclear.
     /// Returns whether the request has the attribute.
     pub(crate) fn write(&self, given: Given<'_>, buffer: &mut Vec<u8>, out: &mut Vec<u8>) -> bool {
-        let (start, mut first_end, mut is_sure) = (out.len(), None, false);
+        let start = out.len();
+        let mut first_end = None;
+        let mut is_sure = false;
         let is_claim = matches!(self.origin, Some(Origin::Claim(_)));
         let is_list = |value: &&[u8]| Unclear::of_marker(value) == Some(Unclear::Listed);
         if let Some(list) = given.value.filter(|value| is_claim && is_list(value)) {

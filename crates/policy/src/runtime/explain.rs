@@ -221,7 +221,8 @@ impl Handle {
 
     /// Explains how a cluster with this many nodes would answer a check without a request id.
     pub fn explain_answer(&self, explained: &Explanation, nodes: u64) -> AnswerExplanation {
-        let (mut shares, mut reasons) = (Vec::new(), Vec::new());
+        let mut shares = Vec::new();
+        let mut reasons = Vec::new();
         let mut charges_nothing = explained.rule.is_some();
         for (limit, of) in self.limits.iter().zip(&explained.limits) {
             match &of.part {

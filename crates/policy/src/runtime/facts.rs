@@ -127,7 +127,8 @@ impl Handle {
             facts.account_slot = Some(slots.account);
             facts.account = request.value(slots.account);
             if !slots.attributes.is_empty() {
-                let (attributes, identities) = (&*slots.attributes, context.identities);
+                let attributes = &*slots.attributes;
+                let identities = context.identities;
                 facts.recorded = Some(Recorded { attributes, identities });
             }
             let is_complete = facts.account.is_some() && tier.is_some();
@@ -231,7 +232,8 @@ impl Handle {
             };
             needs && !limit.except.holds(facts) && limit.mode_for(facts, context) == Mode::Enforce
         });
-        let (limit, found) = (needs.map(|index| index as u16), ValueProblem::Invalid);
+        let limit = needs.map(|index| index as u16);
+        let found = ValueProblem::Invalid;
         limit.map_or(Ok(()), |_| Err(ResolveError::BadAttribute { limit, slot, found }))
     }
 

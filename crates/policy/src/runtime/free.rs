@@ -75,7 +75,8 @@ impl Handle {
             if let Some(limit) = self.limits.get(usize::from(*index))
                 && limit.is_free(reading.effect, reading.cost)
             {
-                (reading.fits, reading.effect) = (true, limit.effect());
+                reading.fits = true;
+                reading.effect = limit.effect();
             }
         }
         if decision.verdict == Verdict::Allow {

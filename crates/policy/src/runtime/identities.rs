@@ -273,7 +273,8 @@ impl Identities {
         let number = identity_index_number(api, attribute);
         let place = self.place(number).unwrap_or_else(|place| {
             self.transition_indexes += usize::from(is_transition(attribute));
-            let (api, attribute) = (api.into(), attribute.into());
+            let api = api.into();
+            let attribute = attribute.into();
             self.identity_indexes
                 .insert(place, IdentityIndex { number, api, attribute, accounts: Trie::default() });
             self.bytes += IDENTITY_INDEX_BYTES;
@@ -281,7 +282,8 @@ impl Identities {
         });
         let count = if is_about_accounts(attribute) { &mut self.accounts } else { &mut self.count };
         let accounts = &mut self.identity_indexes[place].accounts;
-        let (had, had_bytes) = (accounts.len(), accounts.bytes());
+        let had = accounts.len();
+        let had_bytes = accounts.bytes();
         change(accounts);
         *count = *count + accounts.len() - had;
         self.bytes = self.bytes + accounts.bytes() - had_bytes;
@@ -413,8 +415,8 @@ impl Identities {
     pub fn iter(&self) -> impl Iterator<Item = Identity> {
         self.identity_indexes().into_iter().flat_map(|identity_index| {
             identity_index.starting_at(0).map(|(hash, account)| {
-                let (api, attribute) =
-                    ((*identity_index.api).into(), (*identity_index.attribute).into());
+                let api = (*identity_index.api).into();
+                let attribute = (*identity_index.attribute).into();
                 Identity { api, attribute, value: hash.into(), account: account.into() }
             })
         })

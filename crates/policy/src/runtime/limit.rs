@@ -267,7 +267,8 @@ impl Limit {
     ) -> Vec<Vec<Option<&'v [u8]>>> {
         let mut all = vec![values.to_vec()];
         for entries in self.entries() {
-            let (slot, names) = (usize::from(entries.slot), entries.all());
+            let slot = usize::from(entries.slot);
+            let names = entries.all();
             if values.get(slot).is_some_and(Option::is_some) {
                 continue;
             }

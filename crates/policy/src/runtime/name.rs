@@ -99,7 +99,8 @@ impl Handle {
         let needs_route = limit.per.iter().any(|part| part.slot().is_none());
         let routed = needs_route.then(|| self.facts(request, context, &mut scratch.route).ok());
         let facts = routed.flatten().unwrap_or_else(|| self.subject_facts(request, context));
-        let (start, parts) = (name.len(), limit.per.iter().zip(&limit.per_names));
+        let start = name.len();
+        let parts = limit.per.iter().zip(&limit.per_names);
         for (position, (part, attribute)) in (0..u16::BITS).zip(parts) {
             if limit.shown >> position & 1 == 1
                 && let Ok(value) = part.value(&facts)
@@ -118,7 +119,8 @@ impl Handle {
         context: &Context<'_>,
         name: &mut Vec<u8>,
     ) {
-        let (start, facts) = (name.len(), self.subject_facts(request, context));
+        let start = name.len();
+        let facts = self.subject_facts(request, context);
         for slot in &self.logged {
             if let Some((known, value)) = self.slots.get(usize::from(*slot)).zip(facts.value(*slot))
             {

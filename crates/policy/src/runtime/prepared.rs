@@ -187,7 +187,8 @@ impl PreparedCharge {
     fn complete(&self, charges: &mut Vec<Charge>, key: Key, cost: u64, window: Option<Boundaries>) {
         let charge = charges.push_mut(Charge::BLANK);
         *charge = self.charge;
-        (charge.key, charge.cost) = (key, cost);
+        charge.key = key;
+        charge.cost = cost;
         if let (Some(window), Quota::Calendar(calendar)) = (window, &mut charge.quota) {
             calendar.move_to(window);
         }

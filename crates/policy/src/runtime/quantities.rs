@@ -86,7 +86,8 @@ fn write_go(millis: u64, out: &mut impl Write) -> fmt::Result {
     if (1..1000).contains(&millis) {
         return write!(out, "{millis}ms");
     }
-    let (hours, minutes) = (millis / 3_600_000, millis / 60_000);
+    let hours = millis / 3_600_000;
+    let minutes = millis / 60_000;
     if hours > 0 {
         write!(out, "{hours}h")?;
     }

@@ -161,7 +161,8 @@ impl Handle {
     }
 
     fn write(&self, reply: &ReplyValues<'_>, status: u16, out: &mut Rendered) {
-        let (verdict, warns) = (reply.decision.verdict, reply.warns());
+        let verdict = reply.decision.verdict;
+        let warns = reply.warns();
         out.begin(status);
         for header in &self.reply.headers {
             out.push_header(|text| {
@@ -291,7 +292,8 @@ impl<'a> ReplyValues<'a> {
         self.applying().any(|(limit, reading)| {
             let percent = limit.warn.filter(|_| reading.effect != Effect::Shadow);
             percent.is_some_and(|percent| {
-                let (left, all) = (u128::from(reading.remaining()), u128::from(reading.limit()));
+                let left = u128::from(reading.remaining());
+                let all = u128::from(reading.limit());
                 left * 100 <= all * u128::from(100 - percent)
             })
         })

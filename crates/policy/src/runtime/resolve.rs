@@ -198,7 +198,8 @@ impl Handle {
         charges: &mut Vec<Charge>,
         limits: &mut Vec<u16>,
     ) -> Result<Resolved, ResolveError> {
-        let (charges_at, limits_at) = (charges.len(), limits.len());
+        let charges_at = charges.len();
+        let limits_at = limits.len();
         let mut resolved = Resolved {
             charges_at,
             limits_at,
@@ -243,7 +244,8 @@ impl Handle {
         if !self.rule_matchers.is_empty()
             && let Some(rule) = self.rule_for(&facts)?
         {
-            (resolved.rule, resolved.unmatched) = (Some(rule), false);
+            resolved.rule = Some(rule);
+            resolved.unmatched = false;
             return Ok(());
         }
         if let Some(slot) = self.address_slot {
@@ -344,7 +346,8 @@ impl Handle {
         charges: &mut Vec<Charge>,
         limits: &mut Vec<u16>,
     ) -> Result<Resolved, ResolveError> {
-        let (charges_at, limits_at) = (charges.len(), limits.len());
+        let charges_at = charges.len();
+        let limits_at = limits.len();
         let Scratch { route, calendars } = scratch;
         let is_routed = (0..2).any(|slot| request.value(slot).is_some());
         let facts = match is_routed {
@@ -357,7 +360,9 @@ impl Handle {
         let all = 0..named.map_or(self.limits.len() as u16, |_| 0);
         let indexes = named.unwrap_or_default().iter().copied().chain(all);
         let rule = self.rule_for(&facts)?;
-        let (mut cache, mut lacks, mut has_free) = (RequestCache::new(calendars), None, false);
+        let mut cache = RequestCache::new(calendars);
+        let mut lacks = None;
+        let mut has_free = false;
         let mut is_unbilled = false;
         let is_in_named_chain =
             |limit: &Limit| limit.is_fallback && named.is_some_and(|all| self.reaches(all, limit));
@@ -404,7 +409,8 @@ impl Handle {
                 limits.truncate(limits_at);
             })?;
         }
-        let (count, tier) = (charges.len() - charges_at, facts.tier);
+        let count = charges.len() - charges_at;
+        let tier = facts.tier;
         Ok(Resolved {
             charges_at,
             limits_at,

@@ -31,7 +31,8 @@ impl Handle {
         for head in
             (0..uses.len()).filter(|head| limit_at(*head).is_link() && !limit_at(*head).is_fallback)
         {
-            let (mut number, mut links) = (Some(limit_at(head).number), Vec::new());
+            let mut number = Some(limit_at(head).number);
+            let mut links = Vec::new();
             for rank in 0..chain::LINKS_MAX {
                 // A link with a counter for each route has its own for the route of the first one.
                 let is_meant = |place: &usize| {

@@ -35,10 +35,12 @@ impl RouteIndex {
     /// Builds the index for a handle's limits. All its requests are in the route sets `known`.
     pub(crate) fn new(limits: &[Limit], known: &[u64]) -> Self {
         let nothing = vec![0; limits.len().div_ceil(64)].into_boxed_slice();
-        let (mut anywhere, mut conditional) = (nothing.clone(), nothing);
+        let mut anywhere = nothing.clone();
+        let mut conditional = nothing;
         let mut of_sets: Vec<Vec<WordChange>> = Vec::new();
         for (index, limit) in limits.iter().enumerate().filter(|(_, limit)| !limit.is_fallback) {
-            let (word, bit) = (index / 64, 1 << (index % 64));
+            let word = index / 64;
+            let bit = 1 << (index % 64);
             let on = limit.on.as_ref().filter(|on| on.conditions.is_empty());
             if on.is_none() {
                 anywhere[word] |= bit;
@@ -111,7 +113,8 @@ impl RouteIndex {
     /// The limits of one word that may apply to the request.
     #[inline]
     fn word(&self, word: usize, matched: &[u64]) -> u64 {
-        let (mut left, mut excluded) = (self.anywhere.get(word).copied().unwrap_or(0), 0);
+        let mut left = self.anywhere.get(word).copied().unwrap_or(0);
+        let mut excluded = 0;
         for (at, sets) in matched.iter().enumerate() {
             let mut sets = *sets;
             while sets != 0 {

@@ -237,7 +237,8 @@ impl Router {
     /// The route sets of which only the path can say whether a request with this method is in them.
     pub(crate) fn depending_on_path(&self, method: &[u8]) -> Vec<u64> {
         let also = if method == b"HEAD" { b"GET" } else { method };
-        let (mut some, mut all) = (vec![0; self.words], vec![0; self.words]);
+        let mut some = vec![0; self.words];
+        let mut all = vec![0; self.words];
         for method in [method, also].map(|method| self.index_of(method)) {
             for node in &self.nodes {
                 mark(&node.ends, method, &mut some);
@@ -288,7 +289,8 @@ impl Router {
             return;
         }
         let length = rest.iter().position(|byte| *byte == b'/').unwrap_or(rest.len());
-        let (segment, tail) = (&rest[..length], rest.get(length + 1..));
+        let segment = &rest[..length];
+        let tail = rest.get(length + 1..);
         if let Some(next) = node.after(segment) {
             self.walk(next, tail, method, matched);
         }

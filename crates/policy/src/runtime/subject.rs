@@ -54,7 +54,9 @@ impl Subject {
     /// The owner of a Redis client's key. It keeps as much of the name as fits.
     pub fn of_name(limit: LimitId, key: Key, name: &[u8]) -> Self {
         let mut subject = Self { limit: limit.0, hash: key.words(), ..Self::default() };
-        subject.values.as_flattened_mut().iter_mut().zip(name).for_each(|(to, byte)| *to = *byte);
+        for (to, byte) in subject.values.as_flattened_mut().iter_mut().zip(name) {
+            *to = *byte;
+        }
         subject
     }
 
@@ -133,7 +135,8 @@ impl Handle {
             let is_overridden = overridden.is_some_and(|found| found.quota.is_some());
             subject.quota = (!is_overridden).then(|| charge.quota.words());
         }
-        let (values, mut at) = (subject.values.as_flattened_mut(), 0);
+        let values = subject.values.as_flattened_mut();
+        let mut at = 0;
         for part in &limit.per {
             let slot = part.slot().filter(|slot| self.logged.contains(slot));
             let value = match part.entries() {
@@ -223,8 +226,8 @@ impl Handle {
                 Mode::Off => Err(UnknownCounter::because("off")),
                 _ => limit.charge_of(subject, &facts, context),
             };
-            let (key, is_blocked) =
-                (subject.named_key(limit), overridden.is_some_and(|found| found.blocks));
+            let key = subject.named_key(limit);
+            let is_blocked = overridden.is_some_and(|found| found.blocks);
             usage.uses.retain(|found| found.limit != index);
             usage.uses.push(CounterUsage {
                 limit: index,

@@ -82,7 +82,8 @@ impl<T: Copy> Trie<T> {
 
     #[inline]
     pub(crate) fn get(&self, key: u128) -> Option<&[T]> {
-        let (mut node, mut rest) = (&self.root, key);
+        let mut node = &self.root;
+        let mut rest = key;
         loop {
             match node {
                 Node::Empty => return None,
@@ -243,7 +244,9 @@ impl<T: Copy> Node<T> {
                 pairs.for_each(|(own, other)| own.each_unshared(other, each));
             }
             (Self::Branch(own), _) => {
-                own.children.iter().for_each(|own| own.each_unshared(&Self::Empty, each));
+                for own in own.children.iter() {
+                    own.each_unshared(&Self::Empty, each);
+                }
             }
         }
     }
@@ -261,11 +264,13 @@ impl<T: Copy> Leaf<T> {
 
     /// A copy in which `entry` takes the place of some entries.
     fn with(&self, replaced: core::ops::Range<usize>, entry: Option<(u128, &[T])>) -> Self {
-        let (from, to) = (self.start(replaced.start), self.start(replaced.end));
+        let from = self.start(replaced.start);
+        let to = self.start(replaced.end);
         let value = entry.map_or(&[][..], |(_, value)| value);
         let end = (from + value.len()) as u32;
         let new = entry.map(|(key, _)| Slot { key: key.to_ne_bytes(), end });
-        let (before, after) = (&self.slots[..replaced.start], &self.slots[replaced.end..]);
+        let before = &self.slots[..replaced.start];
+        let after = &self.slots[replaced.end..];
         let mut slots = [before, new.as_slice(), after].concat();
         for slot in slots.iter_mut().rev().take(after.len()) {
             slot.end = slot.end - to as u32 + end;

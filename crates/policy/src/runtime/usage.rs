@@ -131,7 +131,9 @@ impl Handle {
                 let facts = Facts { request: Request { values: &values, ..request }, ..subject };
                 let mut more = self.counters_of(index, limit, &facts, &routed, context, scratch);
                 if values != request.values {
-                    more.iter_mut().for_each(|counter| limit.name_entries(counter));
+                    for counter in more.iter_mut() {
+                        limit.name_entries(counter);
+                    }
                     // The entries of another tier fall to those of the customer's.
                     more.retain(|new| uses[first..].iter().all(|old| old.key != new.key));
                 }
@@ -443,7 +445,8 @@ impl Limit {
 
     /// Whether the limit is for any request of the customer at all.
     fn may_apply_to(&self, handle: &Handle, facts: &Facts<'_>, words: usize) -> bool {
-        let (all, none) = (vec![u64::MAX; words], vec![0; words]);
+        let all = vec![u64::MAX; words];
+        let none = vec![0; words];
         let anywhere = Facts { matched: &all, ..*facts };
         let nowhere = Facts { matched: &none, ..*facts };
         // The operator may not have named an attribute that the customer's requests have.

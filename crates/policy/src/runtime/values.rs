@@ -83,7 +83,8 @@ impl<T> Values<T> {
         T: PartialEq,
     {
         let Self::Chosen { root, choices, values } = self else { return true };
-        let (mut open, mut first) = (vec![*root], None);
+        let mut open = vec![*root];
+        let mut first = None;
         while let Some(next) = open.pop() {
             let value = match next {
                 Next::Value(index) => values.get(usize::from(index)),

@@ -98,7 +98,8 @@ fn record(
     identities: &mut Identities,
     errors: &mut Errors,
 ) {
-    let (api, mut has_identity) = (handle.api(), false);
+    let api = handle.api();
+    let mut has_identity = false;
     for (attribute, value) in values {
         let name = attribute.value.as_str();
         if handle.account_attributes().any(|known| known == name) {

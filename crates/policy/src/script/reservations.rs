@@ -55,7 +55,8 @@ impl NamedReservations {
         let ReservationStep { verb, name, costs, at_least, .. } = step;
         let id = self.receipts.get(name).ok_or_else(|| format!("nothing called {name}"))?.id;
         let amounts = handle.meters().iter().enumerate().filter_map(|(index, meter)| {
-            let (meter, amount) = (Meter::named(meter.as_bytes()), costs[index]?);
+            let meter = Meter::named(meter.as_bytes());
+            let amount = costs[index]?;
             Some(Amount { meter, amount, at_least: at_least[index].unwrap_or(amount) })
         });
         let step = match verb {

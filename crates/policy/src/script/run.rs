@@ -106,8 +106,9 @@ impl StepContext<'_> {
         charges: &[Charge],
         details: &mut Details,
     ) -> Result<Outcome, String> {
-        let (operands, charges, id) =
-            (Operands { charges, ..Operands::default() }, charges.len() as u16, None);
+        let operands = Operands { charges, ..Operands::default() };
+        let charges = charges.len() as u16;
+        let id = None;
         let command = amend.map_or(Command::Check { charges, id }, |amend| Command::Amend {
             charges,
             amend,
@@ -309,7 +310,8 @@ impl Buffers {
         let resolved = match self.resolve(handle, request, at.context) {
             Ok(resolved) => resolved,
             Err(error @ ResolveError::BadAttribute { .. }) => {
-                let (verdict, now) = (Verdict::Deny, at.now);
+                let verdict = Verdict::Deny;
+                let now = at.now;
                 let decision = Decision::plain(verdict, None, now);
                 return Ok(SentRequest { resolved: Err(error), decision });
             }

@@ -191,7 +191,8 @@ pub fn parse_amount(meter: &str, text: &str) -> Result<u64, String> {
 /// Reads a duration: `1500ms`, `10s`, `2 hours`.
 pub(crate) fn read_duration(text: &str) -> Result<Nanos, ValueTextError> {
     let duration = Tokenizer::new(text).all(|reader| {
-        let (count, unit) = (reader.number()?, reader.time_unit()?);
+        let count = reader.number()?;
+        let unit = reader.time_unit()?;
         Ok(Nanos::new(count.saturating_mul(TIME_UNITS[unit].nanos)))
     });
     duration

@@ -119,7 +119,8 @@ pub(super) fn attributes(node: &TomlNode, errors: &mut Errors) -> Vec<AttributeT
 }
 
 fn attribute(entry: &TomlEntry, errors: &mut Errors) -> Option<AttributeText> {
-    let (name, before) = (&entry.key, errors.len());
+    let name = &entry.key;
+    let before = errors.len();
     check_name("attribute", name, errors);
     if BUILT_IN.contains(&&*name.value) {
         let message = format!("`{}` has a meaning of its own", name.value);

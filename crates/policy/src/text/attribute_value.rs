@@ -132,7 +132,8 @@ fn meant_network(address: &str, length: &str) -> Option<(IpAddr, u32)> {
 
 /// The networks that cover exactly a range of addresses, written as the items of a policy's list.
 fn networks_between(from: Ipv4Addr, to: Ipv4Addr) -> String {
-    let (mut next, end) = (u64::from(from.to_bits()), u64::from(to.to_bits()) + 1);
+    let mut next = u64::from(from.to_bits());
+    let end = u64::from(to.to_bits()) + 1;
     let mut networks = Vec::new();
     while next < end {
         // The largest network that begins here and does not go beyond the end.

@@ -213,7 +213,8 @@ impl Errors {
         self,
         sources: impl Iterator<Item = (&'a str, &'a str)>,
     ) -> Result<Vec<LoadError>, LoadErrors> {
-        let (failed, has_more) = (self.count > 0, self.is_full());
+        let failed = self.count > 0;
+        let has_more = self.is_full();
         let mut list = if failed { self.list } else { self.warnings };
         if list.is_empty() {
             return Ok(Vec::new());

@@ -514,7 +514,8 @@ fn selector<'t>(
             match odd {
                 Some(entry) => unknown_selector(&entry.key, errors),
                 None => {
-                    let (a, b) = (&first.key.value, &second.key.value);
+                    let a = &first.key.value;
+                    let b = &second.key.value;
                     let message = format!("values by `{a}` beside values by `{b}`");
                     let help = format!("put one into the other, as in `.{a}.NAME.{b}`");
                     errors.push_with_help(ErrorCode::Tables, second.key.span, message, help);

@@ -78,7 +78,9 @@ fn condition(
         // A plain key may have any name, and any text as its value.
         if form == DescriptorKeys::Special {
             if !matches!(name, "class" | "route" | "tier") {
-                values.iter().for_each(|value| attribute_value::report(name, value, errors));
+                for value in values.iter() {
+                    attribute_value::report(name, value, errors);
+                }
             }
             warnings::check_condition(&entry.key, &values, errors);
         }

@@ -67,7 +67,8 @@ pub fn printable_toml(text: &str) -> String {
 
 /// Each character, and whether it needs an escape.
 fn marked(text: &str) -> impl Iterator<Item = (char, bool)> {
-    let (mut before, mut flag_end) = (' ', 0);
+    let mut before = ' ';
+    let mut flag_end = 0;
     text.char_indices().map(move |(at, c)| {
         if before == FLAG {
             flag_end = at + flag_tags_bytes(&text[at..]);

@@ -272,7 +272,8 @@ pub fn format_quota(quota: &Quota, measure: Measure) -> String {
 fn written_rate(bucket: &Bucket) -> (u64, Nanos) {
     let (units, window) = bucket.rate();
     let in_unit = |unit: &TimeUnit| {
-        let (all, each) = (u128::from(units) * u128::from(unit.nanos), u128::from(window.get()));
+        let all = u128::from(units) * u128::from(unit.nanos);
+        let each = u128::from(window.get());
         let units = u64::try_from(all / each).ok().filter(|units| (1..=UNITS_MAX).contains(units));
         units.filter(|_| all.is_multiple_of(each)).map(|units| (units, Nanos::new(unit.nanos)))
     };
@@ -351,7 +352,8 @@ fn in_order<T: fmt::Display>(
 ) -> Result<Vec<(T, Range<usize>)>, ValueTextError> {
     rates.sort_by_key(|(rate, _)| length(rate));
     for pair in rates.windows(2) {
-        let ((short, _), (long, at)) = (&pair[0], &pair[1]);
+        let (short, _) = &pair[0];
+        let (long, at) = &pair[1];
         if length(short) == length(long) {
             let message = format!("`{short}` and `{long}` are the same window");
             return Err(ValueTextError::new(at.clone(), message));

@@ -134,7 +134,8 @@ impl Route {
         if other.rest && !self.rest {
             return false;
         }
-        let (mine, theirs) = (&self.segments, &other.segments);
+        let mine = &self.segments;
+        let theirs = &other.segments;
         let length_fits =
             if self.rest { mine.len() <= theirs.len() } else { mine.len() == theirs.len() };
         length_fits
@@ -152,7 +153,8 @@ impl Route {
             (false, true) => self.method.as_deref().unwrap_or("GET"),
             (false, false) => return None,
         };
-        let (a, b) = (&self.segments, &other.segments);
+        let a = &self.segments;
+        let b = &other.segments;
         let reaches = |route: &Self, length: usize| route.rest || route.segments.len() == length;
         let length = a.len().max(b.len());
         if !reaches(self, length) || !reaches(other, length) {
@@ -227,7 +229,8 @@ pub(super) fn check_path(text: &str) -> Result<(), TextProblem> {
 fn check_normal(pattern: &str) -> Result<(), TextProblem> {
     // A `*` at the beginning may stand for the first slash.
     let added = if pattern.starts_with('*') { "/" } else { "" };
-    let (whole, mut scratch) = (format!("{added}{pattern}"), Vec::new());
+    let whole = format!("{added}{pattern}");
+    let mut scratch = Vec::new();
     let normal = normalize(whole.as_bytes(), &mut scratch);
     if normal == whole.as_bytes() {
         return Ok(());

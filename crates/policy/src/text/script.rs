@@ -47,7 +47,8 @@ pub(super) fn test(node: &TomlNode, errors: &mut Errors) -> Option<TestText> {
     let mut list = Vec::new();
     match steps.map(|entry| (&entry.node, &entry.node.value)) {
         Some((_, TomlValue::List(nodes))) if !nodes.is_empty() => {
-            let (mut at, mut checks) = (Nanos::ZERO, 0u64);
+            let mut at = Nanos::ZERO;
+            let mut checks = 0u64;
             for node in nodes {
                 let Some(step) = step(node, at, errors) else { continue };
                 at = step.at;
@@ -271,7 +272,8 @@ fn grant(entry: &TomlEntry, keys: &mut Keys<'_>, errors: &mut Errors) -> Option<
 
 /// Reads what the step does.
 fn action(node: &TomlNode, keys: &mut Keys<'_>, errors: &mut Errors) -> Option<ActionText> {
-    let (send, report) = (keys.take("send"), keys.take("report"));
+    let send = keys.take("send");
+    let report = keys.take("report");
     let cost = keys.take("cost");
     let permit = keys.take("permit").and_then(|entry| text(&entry.node, errors)).cloned();
     let release = keys.take("release").and_then(|entry| text(&entry.node, errors)).cloned();

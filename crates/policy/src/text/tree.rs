@@ -123,7 +123,8 @@ pub(crate) fn read(source: usize, text: &str, errors: &mut Errors) -> Option<Tom
     }
     take_apart(table.into_inner());
     // The parser takes the CR after an unclosed string for a second problem.
-    let (mut crlf_at, lf) = (crlf_positions(text), text.replace("\r\n", "\n"));
+    let mut crlf_at = crlf_positions(text);
+    let lf = text.replace("\r\n", "\n");
     if !crlf_at.is_empty() {
         let (table, with_lf) = DeTable::parse_recoverable(&lf);
         take_apart(table.into_inner());
@@ -140,7 +141,8 @@ pub(crate) fn read(source: usize, text: &str, errors: &mut Errors) -> Option<Tom
         }
         let (line_start, line) = line_at(text, range.start);
         reported_to = Some(line_start + line.len());
-        let (span, message) = (Span::new(source, range), problem.message());
+        let span = Span::new(source, range);
+        let message = problem.message();
         match syntax_help(message, line) {
             Some(help) => errors.push_with_help(ErrorCode::Syntax, span, message, help),
             None => errors.push(ErrorCode::Syntax, span, message),

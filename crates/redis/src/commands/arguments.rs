@@ -20,7 +20,9 @@ impl Keyword {
     pub(super) fn of(word: &[u8]) -> Self {
         let mut text = [0; 12];
         let length = if word.len() <= text.len() { word.len() } else { 0 };
-        text.iter_mut().zip(word).for_each(|(to, byte)| *to = byte.to_ascii_lowercase());
+        for (to, byte) in text.iter_mut().zip(word) {
+            *to = byte.to_ascii_lowercase();
+        }
         Self { text, length }
     }
 }

@@ -50,7 +50,8 @@ impl<'a> Field<'a> {
 
     fn find(draft: &mut Draft, key: KeyId, name: &'a [u8]) -> Checked<Self> {
         let items = draft.items(key);
-        let (mut start, mut end) = (0, items.len() / 2);
+        let mut start = 0;
+        let mut end = items.len() / 2;
         if draft.kind(key) != Some(Kind::LargeHash) {
             let found = items.range(0..2 * end).step_by(2).position(|field| field == name);
             let at = 2 * found.unwrap_or(end);
@@ -101,7 +102,8 @@ fn hget(draft: &mut Draft, words: Words) -> Replied {
 
 fn hmget(draft: &mut Draft, words: Words) -> Replied {
     let key = open(draft, words[1], Kind::Hash)?;
-    let (mut size, mut values) = (ReplySize::default(), Vec::with_capacity(words.len() - 2));
+    let mut size = ReplySize::default();
+    let mut values = Vec::with_capacity(words.len() - 2);
     for name in &words[2..] {
         let at = Field::find(draft, key, name)?.value_at();
         values.push(size.copy(draft, key, at)?);
@@ -128,7 +130,8 @@ fn hgetall(draft: &mut Draft, words: Words) -> Replied {
 }
 
 fn every_other(draft: &mut Draft, words: Words, first: usize) -> Replied {
-    let (key, mut size) = (open(draft, words[1], Kind::Hash)?, ReplySize::default());
+    let key = open(draft, words[1], Kind::Hash)?;
+    let mut size = ReplySize::default();
     let range = first..draft.items(key).len() / 2 * 2;
     size.add(draft, range.end / 2, 0)?;
     size.add(draft, 0, draft.items(key).range(range.clone()).step_by(2).map(<[u8]>::len).sum())?;
@@ -137,7 +140,8 @@ fn every_other(draft: &mut Draft, words: Words, first: usize) -> Replied {
 
 fn hset(draft: &mut Draft, words: Words) -> Replied {
     let (pairs, []) = words[2..].as_chunks() else { return Err(wrong_number(words)) };
-    let (key, mut added) = (open(draft, words[1], Kind::Hash)?, 0);
+    let key = open(draft, words[1], Kind::Hash)?;
+    let mut added = 0;
     for &[name, value] in pairs {
         let field = Field::find(draft, key, name)?;
         field.set(draft, value);
@@ -155,7 +159,8 @@ fn hsetnx(draft: &mut Draft, words: Words) -> Replied {
 }
 
 fn hdel(draft: &mut Draft, words: Words) -> Replied {
-    let (key, mut deleted) = (open(draft, words[1], Kind::Hash)?, 0_usize);
+    let key = open(draft, words[1], Kind::Hash)?;
+    let mut deleted = 0_usize;
     for name in &words[2..] {
         if let Field { at, exists: true, .. } = Field::find(draft, key, name)? {
             draft.splice(key, at..at + 2, &[]);
@@ -166,7 +171,8 @@ fn hdel(draft: &mut Draft, words: Words) -> Replied {
 }
 
 fn hincrby(draft: &mut Draft, words: Words) -> Replied {
-    let (more, field) = (integer(words[3])?, Field::of(draft, words)?);
+    let more = integer(words[3])?;
+    let field = Field::of(draft, words)?;
     let old = field.value(draft).map_or(Ok(0), integer);
     let sum = old.or(Err("ERR hash value is not an integer"))?.checked_add(more).ok_or(OVERFLOW)?;
     field.set(draft, &Decimal::of(sum));

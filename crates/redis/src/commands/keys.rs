@@ -105,7 +105,8 @@ fn expire(draft: &mut Draft, words: Words, form: TimeForm) -> Replied {
         return Err("ERR GT and LT options at the same time are not compatible".into());
     }
     let at = form.unix_millis(integer(words[2])?, draft.millis());
-    let (at, key) = (at.ok_or_else(|| invalid_expiry(words))?, draft.open(words[1]));
+    let at = at.ok_or_else(|| invalid_expiry(words))?;
+    let key = draft.open(words[1]);
     let is_refused = match draft.expires_at(key) {
         Some(old) => nx || gt && at <= old || lt && at >= old,
         None => xx || gt || draft.kind(key).is_none(),

@@ -77,10 +77,12 @@ fn positions(
     reach: usize,
 ) -> Checked<Vec<usize>> {
     const BLOCK: usize = 128;
-    let (length, mut found) = (draft.items(key).len(), Vec::new());
+    let length = draft.items(key).len();
+    let mut found = Vec::new();
     let reach = reach.min(length);
     for read in (0..reach).step_by(BLOCK) {
-        let (count, before) = (BLOCK.min(reach - read), found.len());
+        let count = BLOCK.min(reach - read);
+        let before = found.len();
         let start = if end == Left { read } else { length - read - count };
         spend(draft, scan_steps(draft, key, count, word))?;
         let block = (start..).zip(draft.items(key).range(start..start + count));
@@ -117,12 +119,15 @@ fn lindex(draft: &mut Draft, words: Words) -> Replied {
 }
 
 fn lrange(draft: &mut Draft, words: Words) -> Replied {
-    let (ranks, (key, length)) = (Ranks::parse(words[2], words[3])?, open_list(draft, words)?);
+    let ranks = Ranks::parse(words[2], words[3])?;
+    let (key, length) = open_list(draft, words)?;
     Ok(Reply::Array(copy_range(draft, key, ranks.among(length))?))
 }
 
 fn lpos(draft: &mut Draft, words: Words) -> Replied {
-    let (mut rank, mut count, mut reach) = (1, None, 0);
+    let mut rank = 1;
+    let mut count = None;
+    let mut reach = 0;
     for option in words[3..].chunks(2) {
         let &[name, value] = option else { return Err(SYNTAX.into()) };
         match &*Keyword::of(name) {
@@ -137,7 +142,8 @@ fn lpos(draft: &mut Draft, words: Words) -> Replied {
             _ => return Err(SYNTAX.into()),
         }
     }
-    let ((key, _), skipped) = (open_list(draft, words)?, rank.unsigned_abs() as usize - 1);
+    let (key, _) = open_list(draft, words)?;
+    let skipped = rank.unsigned_abs() as usize - 1;
     let most = count.map_or(1, or_all).saturating_add(skipped);
     let found = positions(draft, (key, words[2]), End::of_sign(rank), most, or_all(reach))?;
     let mut found = found.into_iter().skip(skipped).map(number);
@@ -170,7 +176,8 @@ fn pop(draft: &mut Draft, words: Words, end: End) -> Replied {
     if words.len() > 3 {
         return Err(wrong_number(words));
     }
-    let (wanted, (key, length)) = (pop_count(words)?, open_list(draft, words)?);
+    let wanted = pop_count(words)?;
+    let (key, length) = open_list(draft, words)?;
     let count = wanted.unwrap_or(1).min(length);
     let start = end.start(count, length);
     let reply = match wanted {
@@ -210,7 +217,8 @@ fn linsert(draft: &mut Draft, words: Words) -> Replied {
 }
 
 fn ltrim(draft: &mut Draft, words: Words) -> Replied {
-    let (ranks, (key, length)) = (Ranks::parse(words[2], words[3])?, open_list(draft, words)?);
+    let ranks = Ranks::parse(words[2], words[3])?;
+    let (key, length) = open_list(draft, words)?;
     let kept = ranks.among(length);
     // For `WATCH` this changes the key, even if it removes nothing.
     draft.set_kind(key, Kind::List);
@@ -220,7 +228,8 @@ fn ltrim(draft: &mut Draft, words: Words) -> Replied {
 }
 
 fn lrem(draft: &mut Draft, words: Words) -> Replied {
-    let (count, (key, length)) = (integer(words[2])?, open_list(draft, words)?);
+    let count = integer(words[2])?;
+    let (key, length) = open_list(draft, words)?;
     let most = or_all(count.unsigned_abs() as usize);
     let mut found = positions(draft, (key, words[3]), End::of_sign(count), most, length)?;
     if count < 0 {

@@ -43,7 +43,8 @@ impl LongDouble {
         let (digits, power) = text.split_once(marks).unwrap_or((text, "0"));
         let (whole, fraction) = digits.split_once('.').unwrap_or((digits, ""));
         // Wherever bits are lost, the lowest one is set. So no such number is taken for a tie.
-        let (mut bits, mut places) = (0_u128, -(fraction.len() as i32));
+        let mut bits = 0_u128;
+        let mut places = -(fraction.len() as i32);
         for digit in whole.chars().chain(fraction.chars()) {
             let digit = u128::from(digit.to_digit(radix)?);
             match bits >> 120 {
@@ -125,10 +126,12 @@ impl LongDouble {
         let mut limbs = vec![scaled % ONE, scaled / ONE % ONE, scaled / ONE / ONE];
         let mut left = self.exponent.max(0);
         while left > 0 {
-            let (shift, mut carry) = (left.min(56), 0);
+            let shift = left.min(56);
+            let mut carry = 0;
             for limb in &mut limbs {
                 let product = (*limb << shift) + carry;
-                (*limb, carry) = (product % ONE, product / ONE);
+                *limb = product % ONE;
+                carry = product / ONE;
             }
             limbs.push(carry);
             left -= shift;
@@ -136,7 +139,8 @@ impl LongDouble {
         let mut digits = String::with_capacity(17 * limbs.len());
         limbs.iter().rev().for_each(|limb| _ = write!(digits, "{:017}", *limb as u64));
         let (whole, fraction) = digits.split_at(digits.len() - 17);
-        let (whole, fraction) = (whole.trim_start_matches('0'), fraction.trim_end_matches('0'));
+        let whole = whole.trim_start_matches('0');
+        let fraction = fraction.trim_end_matches('0');
         let sign = if self.is_negative && scaled != 0 { "-" } else { "" };
         let point = if fraction.is_empty() { "" } else { "." };
         [sign, if whole.is_empty() { "0" } else { whole }, point, fraction].concat()
@@ -154,10 +158,13 @@ fn parse_power(text: &str) -> Option<i32> {
 /// The product as bits and a binary exponent. `None`: it is out of range.
 fn times_power_of_ten(mut bits: u128, power: i32) -> Option<(u128, i32)> {
     const FIVES: u32 = 8;
-    let (mut left, mut exponent) = (Some(power.unsigned_abs()).filter(|of| *of < 5000)?, power);
+    let mut left = Some(power.unsigned_abs()).filter(|of| *of < 5000)?;
+    let mut exponent = power;
     while left > 0 {
-        let (factor, zeros) = (5_u128.pow(left.min(FIVES)), bits.leading_zeros());
-        (bits, exponent) = (bits << zeros, exponent - zeros as i32);
+        let factor = 5_u128.pow(left.min(FIVES));
+        let zeros = bits.leading_zeros();
+        bits = bits << zeros;
+        exponent = exponent - zeros as i32;
         (bits, exponent) = match power > 0 {
             true => (shift_to_odd(bits, 19) * factor, exponent + 19),
             false => ((bits / factor) | u128::from(!bits.is_multiple_of(factor)), exponent),
@@ -175,7 +182,8 @@ fn shift_to_odd(bits: u128, by: u32) -> u128 {
 
 /// Shifts to the right, and rounds to the nearest number. A tie goes to the even one.
 fn shift_to_nearest(bits: u128, by: u32) -> u128 {
-    let (kept, half) = (bits.unbounded_shr(by), 1_u128.unbounded_shl(by.wrapping_sub(1)));
+    let kept = bits.unbounded_shr(by);
+    let half = 1_u128.unbounded_shl(by.wrapping_sub(1));
     let lost = bits - kept.unbounded_shl(by);
     kept + u128::from(half != 0 && (lost > half || lost == half && kept % 2 == 1))
 }

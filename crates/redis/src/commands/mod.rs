@@ -70,7 +70,8 @@ const SLOTS: usize = 512;
 
 /// Each command is in the first free slot from that of its name on.
 static BY_NAME: [Option<&Command>; SLOTS] = {
-    let (mut slots, mut group) = ([None; SLOTS], 0);
+    let mut slots = [None; SLOTS];
+    let mut group = 0;
     while group < GROUPS.len() {
         let mut rest = GROUPS[group];
         while let [command, others @ ..] = rest {
@@ -78,7 +79,8 @@ static BY_NAME: [Option<&Command>; SLOTS] = {
             while slots[slot].is_some() {
                 slot = (slot + 1) % SLOTS;
             }
-            (slots[slot], rest) = (Some(command), others);
+            slots[slot] = Some(command);
+            rest = others;
         }
         group += 1;
     }

@@ -37,7 +37,8 @@ fn choose(draft: &mut Draft, length: usize, count: i64) -> Checked<Vec<usize>> {
     // The first steps of a Fisher-Yates shuffle, which notes only the indexes that have moved.
     let mut moved = BTreeMap::new();
     let swap = |turn: usize| {
-        let (at, first) = (turn + below(turn, length - turn), moved.remove(&turn).unwrap_or(turn));
+        let at = turn + below(turn, length - turn);
+        let first = moved.remove(&turn).unwrap_or(turn);
         if at == turn { first } else { moved.insert(at, first).unwrap_or(at) }
     };
     Ok((0..wanted).map(swap).collect())
@@ -47,7 +48,8 @@ fn spop(draft: &mut Draft, words: Words) -> Replied {
     if words.len() > 3 {
         return Err(SYNTAX.into());
     }
-    let (count, key) = (pop_count(words)?, open(draft, words[1], Kind::Set)?);
+    let count = pop_count(words)?;
+    let key = open(draft, words[1], Kind::Set)?;
     let mut chosen = choose(draft, draft.items(key).len(), count.unwrap_or(1) as i64)?;
     chosen.sort_unstable();
     let mut size = ReplySize::default();
@@ -78,7 +80,8 @@ fn show(draft: &mut Draft, words: Words, kind: Kind) -> Replied {
     }
     let key = open(draft, words[1], kind)?;
     let length = SortedSet(key).len(draft) >> u8::from(kind == Kind::Hash);
-    let (mut size, mut elements) = (ReplySize::default(), Vec::new());
+    let mut size = ReplySize::default();
+    let mut elements = Vec::new();
     for at in choose(draft, length, count.unwrap_or(1))? {
         let pair = element(draft, &mut size, (key, kind), at)?;
         elements.extend(pair.into_iter().take(1 + usize::from(has_pairs)));

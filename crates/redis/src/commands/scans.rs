@@ -102,7 +102,8 @@ impl<'a> Names<'a> {
     }
 
     fn read_page(&mut self, draft: &mut Draft, page: usize) -> Checked {
-        let (before, mut bytes) = (self.found.len(), 0);
+        let before = self.found.len();
+        let mut bytes = 0;
         draft.names_in(page, |name| {
             self.read += 1;
             if self.glob.matches(name) {
@@ -154,17 +155,21 @@ fn position(element: &[u8]) -> u64 {
 
 fn scan_key(draft: &mut Draft, words: Words, kind: Kind) -> Replied {
     const END: u64 = 1 << u32::BITS;
-    let (start, key) = (cursor(words[2])? % END, open(draft, words[1], kind)?);
+    let start = cursor(words[2])? % END;
+    let key = open(draft, words[1], kind)?;
     if draft.kind(key).is_none() {
         return Ok(with_cursor(0, Vec::new()));
     }
     let pattern = Options::parse(&words[3..], &[b"match", b"count"])?.pattern;
-    let (items, count) = (draft.items(key).clone(), SortedSet(key).len(draft));
+    let items = draft.items(key).clone();
+    let count = SortedSet(key).len(draft);
     spend(draft, count + 8 * items.size() / BYTES_PER_STEP)?;
     let parts = (items.size() + count * ELEMENT_BYTES) / PART_BYTES + 1;
     let end = END.min(start + END.div_ceil(parts as u64));
-    let (mut glob, mut size) = (Glob::new(pattern, draft), ReplySize::default());
-    let (mut found, mut items) = (Vec::new(), items.range(0..count));
+    let mut glob = Glob::new(pattern, draft);
+    let mut size = ReplySize::default();
+    let mut found = Vec::new();
+    let mut items = items.range(0..count);
     while let Some(item) = items.next() {
         let name = if kind == Kind::SortedSet { member_of(item) } else { item };
         let value = (kind == Kind::Hash).then(|| items.next().unwrap_or_default());

@@ -115,7 +115,8 @@ fn smove(draft: &mut Draft, words: Words) -> Replied {
 
 /// The sets with these names. Each has the same items as its key, and shares their memory.
 fn operands(draft: &mut Draft, names: Words) -> Checked<Vec<Items>> {
-    let (mut size, mut sets) = (ReplySize::default(), Vec::new());
+    let mut size = ReplySize::default();
+    let mut sets = Vec::new();
     for name in names {
         let key = open(draft, name, Kind::Set)?;
         size.add(draft, draft.items(key).len(), draft.items(key).size())?;
@@ -151,7 +152,8 @@ fn show(draft: &mut Draft, words: Words, how: Operation) -> Replied {
 
 fn store(draft: &mut Draft, words: Words, how: Operation) -> Replied {
     let sets = operands(draft, &words[2..])?;
-    let (members, key) = (combine(draft, &sets, how)?, draft.open(words[1]));
+    let members = combine(draft, &sets, how)?;
+    let key = draft.open(words[1]);
     replace(draft, key, Kind::Set, &members);
     Ok(number(members.len()))
 }

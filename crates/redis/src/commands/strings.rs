@@ -64,7 +64,8 @@ struct Options<'a> {
 
 impl<'a> Options<'a> {
     fn parse(words: Words<'a>) -> Checked<Self> {
-        let (mut options, mut words) = (Self::default(), words.iter());
+        let mut options = Self::default();
+        let mut words = words.iter();
         while let Some(word) = words.next() {
             let mut time = |form| words.next().map(|time| Expiry::Set(form, time)).ok_or(SYNTAX);
             match &*Keyword::of(word) {
@@ -120,7 +121,8 @@ fn get(draft: &mut Draft, words: Words) -> Replied {
 }
 
 fn mget(draft: &mut Draft, words: Words) -> Replied {
-    let (mut size, mut texts) = (ReplySize::default(), Vec::with_capacity(words.len() - 1));
+    let mut size = ReplySize::default();
+    let mut texts = Vec::with_capacity(words.len() - 1);
     for name in &words[1..] {
         texts.push(match open(draft, name, Kind::String) {
             Ok(key) => size.copy(draft, key, 0)?,
@@ -158,7 +160,8 @@ fn getex(draft: &mut Draft, words: Words) -> Replied {
     if draft.kind(key).is_none() {
         return Ok(Reply::Null);
     }
-    let (at, reply) = (options.expires_at(draft, words)?, copy(draft, key, 0)?);
+    let at = options.expires_at(draft, words)?;
+    let reply = copy(draft, key, 0)?;
     if at.is_some() || matches!(options.expiry, Expiry::Remove) && draft.expires_at(key).is_some() {
         draft.set_expiry(key, at);
     }

@@ -97,7 +97,8 @@ static KNOWN: LazyLock<BTreeMap<&[u8], Known>> = LazyLock::new(|| {
 impl Known {
     fn of_line(line: &'static str) -> Option<Self> {
         let mut words = line.split_whitespace();
-        let (hash, (program, sources)) = (words.next()?, program(words.next()?)?);
+        let hash = words.next()?;
+        let (program, sources) = program(words.next()?)?;
         Some(Self { hash, project: RedisLimiter::of_package(words.next()?)?, program, sources })
     }
 

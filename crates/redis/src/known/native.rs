@@ -34,7 +34,9 @@ pub(crate) fn run(call: &Call<'_>, draft: &mut Draft<'_>) -> (Reply, Option<Quot
             let other = if program.keys() == 2 { draft.open(call.names[1]) } else { key };
             count(&mut Keys(draft), [key, other], call).inspect(|(_, usage)| {
                 if let Some(quota) = usage.and_then(|usage| u64::try_from(usage.quota).ok()) {
-                    [key, other].into_iter().for_each(|of| draft.set_label(of, Some(quota), None));
+                    for of in [key, other] {
+                        draft.set_label(of, Some(quota), None);
+                    }
                 }
             })
         }
@@ -53,14 +55,16 @@ fn count(keys: &mut Keys<'_, '_>, [key, other]: [KeyId; 2], call: &Call<'_>) -> 
             integers([1, window])
         }
         (Program::Express | Program::ExpressEarly, [window, renews, ttl_min, ..]) => {
-            let (count, ttl) = (keys.incrby(key, 1)?, keys.pttl(key));
+            let count = keys.incrby(key, 1)?;
+            let ttl = keys.pttl(key);
             let is_renewed = ttl < ttl_min || renews != 0;
             integers([count, if is_renewed { keys.pexpire(key, window) } else { ttl }])
         }
         (Program::ExpressRead, _) => Reply::Array(read(keys, key)?.into()),
         (Program::Flexible, [cost, seconds, quota, ..]) => {
             let window = window(seconds)?;
-            let (count, ttl) = (keys.incrby(key, cost)?, keys.pttl(key));
+            let count = keys.incrby(key, cost)?;
+            let ttl = keys.pttl(key);
             let ttl = if ttl == -1 { keys.pexpire(key, window) } else { ttl };
             return Ok((integers([count, ttl]), Some(counted(count, quota))));
         }
@@ -136,7 +140,8 @@ fn acquired(usage: QuotaUsage) -> Decided {
 
 fn fastify(keys: &mut Keys<'_, '_>, key: KeyId, call: &Call<'_>) -> Decided {
     let [window, quota, renews, doubles, ban] = call.numbers;
-    let (count, ttl) = (keys.incrby(key, 1)?, keys.pttl(key));
+    let count = keys.incrby(key, 1)?;
+    let ttl = keys.pttl(key);
     let denials = count.saturating_sub(quota);
     let is_new = if call.program == Program::Fastify { count == 1 } else { ttl == -1 };
     let ttl = if is_new || renews != 0 && denials > 0 {
@@ -152,7 +157,8 @@ fn fastify(keys: &mut Keys<'_, '_>, key: KeyId, call: &Call<'_>) -> Decided {
 }
 
 fn refund(keys: &mut Keys<'_, '_>, key: KeyId, window: i64) -> Result<Reply, Failure> {
-    let (count, ttl) = (keys.get(key)?.map_or(Some(0.0), number), keys.pttl(key));
+    let count = keys.get(key)?.map_or(Some(0.0), number);
+    let ttl = keys.pttl(key);
     let count = count.ok_or(NOT_A_NUMBER)?;
     if count > 0.0 {
         keys.write(key, Kind::String, 0..1, &[text(count - 1.0).as_bytes()]);
@@ -167,7 +173,8 @@ fn throttler(
     [hits, block]: [KeyId; 2],
     [window, quota, block_time, ..]: [i64; 5],
 ) -> Decided {
-    let (mut used, mut ttl) = (keys.incrby(hits, 1)?, keys.pttl(hits));
+    let mut used = keys.incrby(hits, 1)?;
+    let mut ttl = keys.pttl(hits);
     if ttl <= 0 {
         ttl = keys.pexpire(hits, window);
     }
@@ -179,7 +186,8 @@ fn throttler(
     if blocked_for.is_some() && !is_denied {
         keys.0.put(block, None);
         keys.psetex(hits, "1", window)?;
-        (used, ttl) = (1, window);
+        used = 1;
+        ttl = window;
     }
     let reply = integers([used, ttl, is_denied.into(), blocked_for.unwrap_or(0)]);
     Ok((reply, Some(QuotaUsage { used, quota, is_denied })))
@@ -187,7 +195,8 @@ fn throttler(
 
 /// How many of the first `most` times of a moving window are at `start` or later.
 fn since(keys: &Keys<'_, '_>, key: KeyId, start: f64, most: usize) -> Result<usize, Failure> {
-    let (times, mut is_valid) = (keys.items_as(key, Kind::List)?, true);
+    let times = keys.items_as(key, Kind::List)?;
+    let mut is_valid = true;
     let count = times.partition_point(0..times.len().min(most), |time| {
         let time = number(time);
         is_valid &= time.is_some();
@@ -198,8 +207,10 @@ fn since(keys: &Keys<'_, '_>, key: KeyId, start: f64, most: usize) -> Result<usi
 
 /// The list has a time in seconds for each unit, with the newest first.
 fn moving_window(keys: &mut Keys<'_, '_>, key: KeyId, numbers: [i64; 5]) -> Decided {
-    let ([quota, length, cost, ..], now) = (numbers, seconds(keys.0.micros()));
-    let (window, start) = (window(length)?, now - length as f64);
+    let [quota, length, cost, ..] = numbers;
+    let now = seconds(keys.0.micros());
+    let window = window(length)?;
+    let start = now - length as f64;
     let before = since(keys, key, start, usize::MAX)?;
     let mut usage = counted((before as i64).saturating_add(cost), quota);
     // The Lua reads only this time. That differs if callers with other clocks have left disorder.
@@ -216,7 +227,8 @@ fn moving_window(keys: &mut Keys<'_, '_>, key: KeyId, numbers: [i64; 5]) -> Deci
         let slots = keys.0.sizes.slots;
         let slot = seconds(stored::slot_of(keys.0.micros(), window.saturating_mul(1000), slots));
         let merged = if size > exact_bytes_max { since(keys, key, slot, usize::MAX)? } else { 0 };
-        let (time, units) = (text(now), merged.saturating_add(cost as usize));
+        let time = text(now);
+        let units = merged.saturating_add(cost as usize);
         keys.0.splice_repeated(key, 0..merged, [(time.as_bytes(), units)].into_iter());
         keys.pexpire(key, window);
     }
@@ -224,7 +236,8 @@ fn moving_window(keys: &mut Keys<'_, '_>, key: KeyId, numbers: [i64; 5]) -> Deci
 }
 
 fn read_moving_window(keys: &Keys<'_, '_>, key: KeyId, call: &Call<'_>) -> Result<Reply, Failure> {
-    let ([callers_start, quota, form, ..], times) = (call.numbers, keys.items_as(key, Kind::List)?);
+    let [callers_start, quota, form, ..] = call.numbers;
+    let times = keys.items_as(key, Kind::List)?;
     let micros = |index| Some((number(times.get(index)?)? * SECOND as f64).round() as i64);
     // The call does not say how long the window is. But the key expires one window after its newest
     // time. An unknown script has stored its caller's time, so then the caller is trusted here too.
@@ -284,8 +297,11 @@ fn of_bucket(draft: &mut Draft<'_>, key: KeyId, [tokens, burst]: [f64; 2]) -> Qu
 
 /// A request may borrow its token. Traefik then delays it until the token has come.
 fn traefik(keys: &mut Keys<'_, '_>, call: &Call<'_>) -> Decided {
-    let ([rate, burst, delay_max, ttl, _], now) = (call.numbers, keys.0.micros() as f64);
-    let (rate, burst, delay_max) = (float(rate)?, float(burst)?, float(delay_max)?);
+    let [rate, burst, delay_max, ttl, _] = call.numbers;
+    let now = keys.0.micros() as f64;
+    let rate = float(rate)?;
+    let burst = float(burst)?;
+    let delay_max = float(delay_max)?;
     let key = keys.0.open(call.names[0]);
     let is_large = keys.0.kind(key) == Some(Kind::LargeHash);
     let fields = keys.items_as(key, if is_large { Kind::LargeHash } else { Kind::Hash })?;
@@ -311,8 +327,11 @@ fn traefik(keys: &mut Keys<'_, '_>, call: &Call<'_>) -> Decided {
 
 /// Tokens come once in each whole second.
 fn spring(keys: &mut Keys<'_, '_>, call: &Call<'_>) -> Decided {
-    let ([rate, burst, cost, ..], now) = (call.numbers, (keys.0.micros() / SECOND) as f64);
-    let (rate, burst, cost) = (float(rate)?, float(burst)?, float(cost)?);
+    let [rate, burst, cost, ..] = call.numbers;
+    let now = (keys.0.micros() / SECOND) as f64;
+    let rate = float(rate)?;
+    let burst = float(burst)?;
+    let cost = float(cost)?;
     if rate == 0.0 && burst > 0.0 {
         return Err(StoreError::OutOfRange.into());
     }

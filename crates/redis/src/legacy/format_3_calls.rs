@@ -58,7 +58,8 @@ pub struct Format3Calls<'a> {
 impl<'a> Format3Calls<'a> {
     /// Translates units, up to the first that clears keys.
     pub fn new(request: &'a [u8]) -> Self {
-        let (mut bytes, mut units) = (Vec::new(), Vec::new());
+        let mut bytes = Vec::new();
+        let mut units = Vec::new();
         for unit in Unit::all(request) {
             let from = bytes.len();
             let shapes = unit.commands().map(|words| {
@@ -217,7 +218,9 @@ fn millis(command: &str, ttl: i64, unit: i64, min: i64) -> Result<i64, Refusal> 
 }
 
 fn set(arguments: &[&[u8]]) -> Result<[i64; 3], Refusal> {
-    let (mut words, mut options, mut ttl) = (arguments[3..].iter().copied(), 0, None);
+    let mut words = arguments[3..].iter().copied();
+    let mut options = 0;
+    let mut ttl = None;
     while let Some(word) = words.next() {
         let may_expire =
             |unit| options & option::KEEPTTL == 0 && ttl.is_none_or(|(_, given)| given == unit);

@@ -45,7 +45,8 @@ pub(crate) fn convert(entry: &StoreEntry, old: &OldValue, now: Now, slots: usize
             }
         }
         OldValue::Hits(hits) => {
-            (new.kind, new.items) = (Kind::List, times_of(hits, micros(now.time), slots, unix));
+            new.kind = Kind::List;
+            new.items = times_of(hits, micros(now.time), slots, unix);
             // A read finds the window by the expiry, which a request of cost 0 may have moved.
             let end = hits.list.back().map_or(0, |[at, _]| at.saturating_add(hits.window) / 1000);
             new.expires_at = new.expires_at.min(end);
@@ -59,14 +60,16 @@ fn times_of(hits: &Hits, now: i64, slots: usize, unix: impl Fn(i64) -> i64) -> I
     let first = hits.current(now).0;
     let is_merged = hits.list.len() - first > slots;
     let slot = |at: i64| if is_merged { slot_of(unix(at), hits.window, slots) } else { at };
-    let (mut times, mut after) = (Items::default(), hits.total);
+    let mut times = Items::default();
+    let mut after = hits.total;
     let mut list = hits.list.range(first..).rev().peekable();
     while let Some(&[at, mut before]) = list.next() {
         while let Some([_, earlier]) = list.next_if(|[other, _]| slot(*other) == slot(at)) {
             before = *earlier;
         }
         let units = (after.wrapping_sub(before) as usize).min(ITEMS_MAX - times.len());
-        let (time, end) = (general(seconds(unix(at)), 17), times.len());
+        let time = general(seconds(unix(at)), 17);
+        let end = times.len();
         times.splice_repeated(end..end, (units > 0).then_some((time.as_bytes(), units)));
         after = before;
     }

@@ -39,7 +39,8 @@ impl Value<'_> {
 impl<'a> Lua<'a> {
     /// How many keys a table has, and the largest. That is infinite if some key is not an index.
     pub(super) fn count_keys(&mut self, table: Slot) -> Result<(u64, f64), Failure> {
-        let (mut count, mut last) = (0, 0.0_f64);
+        let mut count = 0;
+        let mut last = 0.0_f64;
         self.each(table, |lua, key| {
             count += 1;
             last = match lua.get(key) {

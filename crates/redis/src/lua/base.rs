@@ -226,7 +226,8 @@ fn random(lua: &mut Lua<'_>) -> Returned {
     if least > most {
         return refuse(lua.arguments(), "interval is empty");
     }
-    let (least, most) = (f64::from(least), f64::from(most));
+    let least = f64::from(least);
+    let most = f64::from(most);
     lua.give(Value::Number((fraction * (most - least + 1.0)).floor() + least))
 }
 

@@ -113,7 +113,8 @@ impl Interpreter {
         let header::Parts { is_read_only, code } = header::split(script.text)?;
         let Self { machine, scripts, order, script_bytes, next_place, .. } = self;
         machine.enter(&mut Idle(budget), |lua| {
-            let (kept, before) = (globals::KEPT + *next_place, lua.meter().used());
+            let kept = globals::KEPT + *next_place;
+            let before = lua.meter().used();
             lua.push_compiled(code).map_err(|failure| match (failure, lua.get(lua.top())) {
                 (Failure::Thrown, Value::Text(text)) => {
                     format!("ERR Error compiling script (new function): {}", quoted(text))

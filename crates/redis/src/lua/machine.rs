@@ -151,7 +151,8 @@ impl Machine {
         world: &mut dyn World,
         work: impl FnOnce(&mut Lua<'_>) -> T,
     ) -> T {
-        let (state, shared) = (self.state.as_ptr(), &*self.shared);
+        let state = self.state.as_ptr();
+        let shared = &*self.shared;
         shared.meter.begin(world.budget().bytes_max());
         shared.settings.take();
         shared.calls.take();
@@ -676,7 +677,8 @@ unsafe extern "C-unwind" fn dispatch(state: *mut lua_State) -> c_int {
     // Safety: `make_function` has made the closure, and scripts cannot change its upvalues. Lua
     // has called us within a protected call, and this frame owns nothing, so it may raise errors.
     unsafe {
-        let (shared, arguments) = (Shared::of(state), c::lua_gettop(state));
+        let shared = Shared::of(state);
+        let arguments = c::lua_gettop(state);
         let function = c::lua_touserdata(state, c::lua_upvalueindex(2));
         let function = mem::transmute::<*mut c_void, Function>(function);
         let lua = Lua { state, shared, arguments, floor: arguments, is_walking: false };
@@ -717,7 +719,8 @@ unsafe extern "C-unwind" fn hook(state: *mut lua_State, event: *mut c::lua_Debug
     // Safety: a hook gets a valid event, has room for 20 values, and may raise an error.
     unsafe {
         let shared = Shared::of(state);
-        let (is_call, interval) = ((*event).event == c::LUA_HOOKCALL, shared.meter.interval());
+        let is_call = (*event).event == c::LUA_HOOKCALL;
+        let interval = shared.meter.interval();
         shared.count_call(!is_call);
         let is_over = shared.spend(if is_call { STEPS_PER_CALL } else { interval as u64 }).is_err();
         if is_over {
@@ -731,7 +734,8 @@ unsafe extern "C-unwind" fn hook(state: *mut lua_State, event: *mut c::lua_Debug
 unsafe extern "C-unwind" fn note_line(state: *mut lua_State) -> c_int {
     // Safety: zeros are a valid `lua_Debug`, and asking for the line pushes nothing.
     unsafe {
-        let (shared, mut frame) = (Shared::of(state), mem::zeroed::<c::lua_Debug>());
+        let shared = Shared::of(state);
+        let mut frame = mem::zeroed::<c::lua_Debug>();
         for level in 1..8 {
             if shared.line.get().is_none() && c::lua_getstack(state, level, &raw mut frame) != 0 {
                 c::lua_getinfo(state, c"l".as_ptr(), &raw mut frame);

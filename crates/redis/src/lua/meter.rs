@@ -85,7 +85,8 @@ impl Meter {
     /// The instructions between two readings of the clock. One of them can work through a whole
     /// value, so they are fewer for a script with large values.
     pub(super) fn interval(&self) -> usize {
-        let (bytes, largest) = (self.bytes_per_reading.get(), self.largest.get());
+        let bytes = self.bytes_per_reading.get();
+        let largest = self.largest.get();
         if largest <= bytes / INTERVAL_MAX { INTERVAL_MAX } else { (bytes / largest).max(1) }
     }
 

@@ -142,8 +142,8 @@ fn from_fields(lua: &mut Lua<'_>, table: Slot, depth: usize) -> Result<Option<Re
             ("double", Value::Number(number)) => Reply::Double(number),
             ("big_number", Value::Text(text)) => Reply::Bulk(copy(lua, text)?),
             ("verbatim_string", Value::Table) => {
-                let (format, text) =
-                    (lua.push_field(field, "format")?, lua.push_field(field, "string")?);
+                let format = lua.push_field(field, "format")?;
+                let text = lua.push_field(field, "string")?;
                 let (Value::Text(_), Value::Text(text)) = (lua.get(format), lua.get(text)) else {
                     continue;
                 };

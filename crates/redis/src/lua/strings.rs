@@ -94,12 +94,14 @@ fn search<'a>(lua: &Lua<'a>, pattern: &[u8], from: usize) -> Result<Option<Found
 
 /// The offset that the third argument names.
 fn start(lua: &Lua<'_>, text: &[u8]) -> Result<usize, Failure> {
-    let (position, length) = (lua.integer_or(3, 1)?, text.len() as i64);
+    let position = lua.integer_or(3, 1)?;
+    let length = text.len() as i64;
     Ok(if position < 0 { position + length } else { position - 1 }.clamp(0, length) as usize)
 }
 
 fn find(lua: &mut Lua<'_>) -> Returned {
-    let (text, pattern) = (lua.text(1)?, pattern(lua)?);
+    let text = lua.text(1)?;
+    let pattern = pattern(lua)?;
     let from = start(lua, text)?;
     let is_plain =
         lua.argument(4).is_true() || !pattern.iter().any(|of| b"^$*+?.([%-".contains(of));
@@ -135,7 +137,8 @@ fn find_plain<'a>(
 }
 
 fn first_match(lua: &mut Lua<'_>) -> Returned {
-    let (text, pattern) = (lua.text(1)?, pattern(lua)?);
+    let text = lua.text(1)?;
+    let pattern = pattern(lua)?;
     match search(lua, pattern, start(lua, text)?)? {
         Some(found) => found.push(lua, 1).map(Outcome::Values),
         None => lua.give(Value::Nil),
@@ -144,7 +147,8 @@ fn first_match(lua: &mut Lua<'_>) -> Returned {
 
 /// The iterator owns a table with the text, the pattern and the next offset.
 fn gmatch(lua: &mut Lua<'_>) -> Returned {
-    let (_, pattern) = (lua.text(1)?, pattern(lua)?);
+    let _ = lua.text(1)?;
+    let pattern = pattern(lua)?;
     let own = lua.push_array(3)?;
     lua.push_copy(1)?;
     lua.push(Value::Text(pattern))?;
@@ -170,7 +174,8 @@ fn next_match(lua: &mut Lua<'_>) -> Returned {
 }
 
 fn gsub(lua: &mut Lua<'_>) -> Returned {
-    let (text, pattern) = (lua.text(1)?, pattern(lua)?);
+    let text = lua.text(1)?;
+    let pattern = pattern(lua)?;
     let mut most = lua.integer_or(4, text.len() as i64 + 1)? as i32;
     if !matches!(
         lua.argument(3),
@@ -181,8 +186,11 @@ fn gsub(lua: &mut Lua<'_>) -> Returned {
     if pattern.starts_with(b"^") {
         most = most.min(1);
     }
-    let (mut out, mut held) = (Vec::new(), 0);
-    let (mut copied, mut from, mut count) = (0, 0, 0);
+    let mut out = Vec::new();
+    let mut held = 0;
+    let mut copied = 0;
+    let mut from = 0;
+    let mut count = 0;
     while count < most
         && from <= text.len()
         && let Some(found) = search(lua, pattern, from)?
@@ -196,8 +204,9 @@ fn gsub(lua: &mut Lua<'_>) -> Returned {
         } else {
             replace_by_template(lua, &found, &mut out)?;
         }
-        (copied, from, count) =
-            (found.range.end, found.range.end.max(found.range.start + 1), count + 1);
+        copied = found.range.end;
+        from = found.range.end.max(found.range.start + 1);
+        count += 1;
     }
     lua.meter().release(held);
     lua.append(&mut out, &text[copied..])?;
@@ -257,14 +266,16 @@ fn append_value(lua: &Lua<'_>, out: &mut Vec<u8>, value: Value<'_>) -> Result<()
 
 /// Lua's own repeats an empty string two thousand million times without a pause.
 fn rep(lua: &mut Lua<'_>) -> Returned {
-    let (text, times) = (lua.text(1)?, (lua.integer(2)? as i32).max(0) as usize);
+    let text = lua.text(1)?;
+    let times = (lua.integer(2)? as i32).max(0) as usize;
     lua.afford(text.len().saturating_mul(times).saturating_mul(2))?;
     lua.give(Value::Text(&text.repeat(if text.is_empty() { 0 } else { times })))
 }
 
 fn byte(lua: &mut Lua<'_>) -> Returned {
     if let (Value::Text(text), false) = (lua.argument(1), lua.argument(3).is_nil()) {
-        let (first, last) = (lua.to_integer(2), lua.to_integer(3));
+        let first = lua.to_integer(2);
+        let last = lua.to_integer(3);
         let range =
             if (first < 0) == (last < 0) { last.abs_diff(first) as usize } else { usize::MAX };
         lua.spend(range.min(text.len()))?;

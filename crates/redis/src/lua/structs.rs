@@ -111,7 +111,9 @@ impl<'a> Format<'a> {
 }
 
 fn pack(lua: &mut Lua<'_>) -> Returned {
-    let (mut format, mut out, mut at) = (Format::of(lua)?, Vec::new(), 1);
+    let mut format = Format::of(lua)?;
+    let mut out = Vec::new();
+    let mut at = 1;
     while let Some(Field { kind, size, gap }) = format.next(out.len())? {
         let mut bytes = [0; INTEGER_BYTES_MAX];
         lua.append(&mut out, &bytes[..gap])?;
@@ -149,7 +151,8 @@ fn pack(lua: &mut Lua<'_>) -> Returned {
 }
 
 fn unpack(lua: &mut Lua<'_>) -> Returned {
-    let (mut format, data) = (Format::of(lua)?, lua.text(2)?);
+    let mut format = Format::of(lua)?;
+    let data = lua.text(2)?;
     let Some(mut offset) = (lua.integer_or(3, 1)? as usize).checked_sub(1) else {
         return refuse(3, "offset must be 1 or greater");
     };
@@ -202,7 +205,8 @@ fn number(format: &Format<'_>, kind: Kind, bytes: &[u8]) -> f64 {
 }
 
 fn size(lua: &mut Lua<'_>) -> Returned {
-    let (mut format, mut total) = (Format::of(lua)?, 0);
+    let mut format = Format::of(lua)?;
+    let mut total = 0;
     while let Some(Field { kind, size, gap }) = format.next(total)? {
         match (kind, size) {
             (Kind::Terminated, _) => return refuse(1, "option 's' has no fixed size"),

@@ -159,7 +159,9 @@ impl Answered {
             return;
         }
         if windows_at(by_machine).ne(windows_at(by_node)) {
-            self.admission.iter_mut().for_each(|admission| admission.move_to(by_machine));
+            for admission in self.admission.iter_mut() {
+                admission.move_to(by_machine);
+            }
         }
         self.span = Span::at(by_machine);
     }
@@ -370,9 +372,9 @@ impl Answered {
         let mut needs_names =
             self.note_gaps(logged, local, now) || self.told != Some(Verdict::Deny);
         self.undo(logged, local);
-        self.in_doubt_request(logged)
-            .into_iter()
-            .for_each(|in_doubt_request| local.in_doubt_request(in_doubt_request));
+        if let Some(in_doubt_request) = self.in_doubt_request(logged) {
+            local.in_doubt_request(in_doubt_request);
+        }
         if let (Logged::Charged(given), Some(Verdict::Allow)) = (logged, self.told) {
             self.move_units(&given, local, now);
         }
@@ -423,7 +425,9 @@ impl Service {
             },
             names,
         };
-        self.log().into_iter().for_each(|log| answered.follow_machine(log));
+        if let Some(log) = self.log() {
+            answered.follow_machine(log);
+        }
         answered
     }
 }

@@ -254,7 +254,9 @@ fn finish<F: FnMut() -> Now>(
     stamp: &mut Stamp<F>,
 ) {
     round.finish(decider, stamp, requests.len(), |decider, view, stamp| {
-        (0..requests.len()).for_each(|index| decider.decide(requests, index, view, stamp));
+        for index in 0..requests.len() {
+            decider.decide(requests, index, view, stamp);
+        }
         decider.end_batch();
     });
 }

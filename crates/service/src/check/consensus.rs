@@ -52,7 +52,8 @@ impl Service {
             let group = Group { commands, ..Group::default() };
             return consensus.perform_without_reply(&group, self.policy.load().policy.version());
         }
-        let (table, details) = (self.state.table(), &mut Details::default());
+        let table = self.state.table();
+        let details = &mut Details::default();
         for command in commands {
             self.state.apply(command, Operands::default(), &table.pin(), stamp, details);
         }
@@ -135,9 +136,11 @@ impl PendingRequests {
     #[cold]
     fn overtake_log(&mut self) {
         let Self { service, loaded, requests, .. } = self;
-        let (table, problem) = (service.state.table(), Problem::Undecided(Undecided::Unknown));
+        let table = service.state.table();
+        let problem = Problem::Undecided(Undecided::Unknown);
         let view = ServiceView { loaded, pinned: &table.pin() };
-        let (mut overtaken, now) = (Vec::new(), service.now());
+        let mut overtaken = Vec::new();
+        let now = service.now();
         for index in 0..requests.len() {
             let ItemStage::Submitted(number) = requests.items[index].progress else { continue };
             requests.items[index].progress = ItemStage::Rejected(problem);
@@ -242,7 +245,8 @@ fn go_on_without_capacity(
     requests: &mut Requests,
     from: usize,
 ) {
-    let (table, now) = (service.state.table(), service.now());
+    let table = service.state.table();
+    let now = service.now();
     let view = ServiceView { loaded, pinned: &table.pin() };
     for index in 0..requests.len() {
         if let ItemStage::Performed(outcome) = requests.items[index].progress
@@ -263,7 +267,8 @@ impl Drop for PendingRequests {
             }
             _ => None,
         };
-        let (mut releases, mut awaited) = (Vec::new(), Vec::new());
+        let mut releases = Vec::new();
+        let mut awaited = Vec::new();
         for (index, item) in self.requests.items.iter().enumerate() {
             let Command::Check { id, .. } = self.requests.command(index) else { continue };
             if id.is_some() && !item.is_tied {
@@ -321,8 +326,10 @@ fn submit<F: FnMut() -> Now>(
     let mut group = core::mem::take(&mut requests.group);
     group.clear();
     let mut readings = core::mem::take(&mut requests.readings);
-    let (mut denied, mut group_deadline) = (0, None);
-    let (mut names, totals) = (Vec::new(), service.state.totals());
+    let mut denied = 0;
+    let mut group_deadline = None;
+    let mut names = Vec::new();
+    let totals = service.state.totals();
     requests.has_more = false;
     for index in 0..requests.len() {
         if !matches!(requests.items[index].progress, ItemStage::New) {
@@ -338,7 +345,8 @@ fn submit<F: FnMut() -> Now>(
         let progress = match chooser.choose(requests, index, stamp, &mut readings) {
             Ok(Way::OwnTable) => continue,
             Ok(Way::Memory(decision)) => {
-                (requests.items[index].is_from_memory, requests.has_memory_answers) = (true, true);
+                requests.items[index].is_from_memory = true;
+                requests.has_memory_answers = true;
                 requests.outcomes.push(Outcome::Decided(decision), &readings);
                 ItemStage::Performed(requests.outcomes.list.len() - 1)
             }
@@ -372,6 +380,7 @@ fn submit<F: FnMut() -> Now>(
     let recall = requests.recall.take();
     let reply =
         (!group.commands.is_empty()).then(|| consensus.perform(&group, version, left, recall));
-    (requests.group, requests.readings) = (group, readings);
+    requests.group = group;
+    requests.readings = readings;
     reply
 }

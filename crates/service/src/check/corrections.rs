@@ -75,9 +75,9 @@ impl Service {
         if let Problem::Refused(Refusal::TableFull { limit: full, .. }) = problem {
             // Whoever has refused the counter has noted its gap.
             answered.kept.retain(|charge| full.is_some_and(|full| full != charge.limit));
-            answered.admission.take().into_iter().for_each(|admission| {
+            if let Some(admission) = answered.admission.take() {
                 local.settle(admission, Resolution::Uncharged(Uncharged::NoCapacity), now)
-            });
+            }
         }
         if !self.is_in_cluster() {
             drop(local);
@@ -137,13 +137,15 @@ impl Service {
             _ => Correction::refunds(&refunds, charged.time, span).collect(),
         };
         if self.is_in_cluster() {
-            corrections
-                .into_iter()
-                .for_each(|correction| self.check.local.lock().correct(correction));
+            for correction in corrections {
+                self.check.local.lock().correct(correction);
+            }
             return self.check.local.announce_debt();
         }
         let mut group = Group::default();
-        corrections.iter().for_each(|correction| correction.push_to(&mut group, totals));
+        for correction in corrections.iter() {
+            correction.push_to(&mut group, totals);
+        }
         self.state.apply_group(&group, self.now(), |_| None, None, &mut Details::default());
     }
 }

@@ -70,7 +70,8 @@ impl Decider {
     /// A decider for one thread of the frontend that speaks `protocol`.
     pub fn new(protocol: Protocol, service: Arc<Service>) -> Self {
         let cells = service.cells().worker(protocol);
-        let (offenders, denial_spans) = (service.recorder(), service.denial_spans().recorder());
+        let offenders = service.recorder();
+        let denial_spans = service.denial_spans().recorder();
         Self {
             service,
             cells,
@@ -104,7 +105,9 @@ impl Decider {
     pub fn prefetch(&self, requests: &Requests, index: usize, view: ServiceView<'_>) {
         let Some(item) = requests.items.get(index) else { return };
         let charges = &requests.charges[item.charges.clone()];
-        charges.iter().for_each(|charge| view.pinned.prefetch(charge.key));
+        for charge in charges.iter() {
+            view.pinned.prefetch(charge.key);
+        }
         if self.service.state.has_margin(charges)
             && let Some(log) = self.service.log()
         {
@@ -123,7 +126,8 @@ impl Decider {
     /// them at most once a second.
     #[cold]
     pub fn token_pause(&self, client: IpAddr, token: ShownToken) -> Duration {
-        let (service, now) = (&self.service, self.service.now().time);
+        let service = &self.service;
+        let now = self.service.now().time;
         if token == ShownToken::Wrong {
             self.cells.wrong_tokens.add(1);
             service.denials().log_wrong_token(self.cells.protocol(), client, now);
@@ -246,7 +250,8 @@ impl Decider {
         stamp: &mut Stamp<F>,
         used: u64,
     ) -> Result<group::Outcome, Problem> {
-        let (state, change_queue) = (&self.service.state, self.service.change_queue());
+        let state = &self.service.state;
+        let change_queue = self.service.change_queue();
         let id = requests.id(index);
         let lock = match change_queue.lock_to_set_counters() {
             // A repeated request saves nothing, so it needs no room in the queue.
@@ -281,7 +286,8 @@ impl Decider {
         problem: Problem,
         now: Now,
     ) -> bool {
-        let (service, loaded) = (&*self.service, view.loaded);
+        let service = &*self.service;
+        let loaded = view.loaded;
         // In a cluster, applying the log and `PendingRequests` have done this.
         if let Problem::Refused(refusal @ Refusal::TableFull { limit, .. }) = problem
             && !service.is_in_cluster()
@@ -295,7 +301,9 @@ impl Decider {
         }
         requests.items[index].progress = ItemStage::Rejected(problem);
         let (fallback, answered) = service.answer_inexactly(requests, index, view, problem, now);
-        answered.into_iter().for_each(|answered| service.settle(answered, problem, now));
+        if let Some(answered) = answered {
+            service.settle(answered, problem, now);
+        }
         let progress = match fallback {
             Fallback::Local => return true,
             Fallback::Pass => {
@@ -345,7 +353,8 @@ impl Decider {
         if let Some(AttributeSlot { number, .. }) = handle.slots().get(usize::from(slot)) {
             self.service.denials().attributes.note(*number, found, now.time);
             self.cells.rule(*number).add(1);
-            let (cause, missing) = (Cause::Attribute(*number), Some(slot));
+            let cause = Cause::Attribute(*number);
+            let missing = Some(slot);
             let due = DueDenial { cause, index: limit, missing };
             self.log_lack(requests, index, handle, due, now, loaded);
         }
@@ -354,7 +363,8 @@ impl Decider {
 
     /// Counts the outcome of an item, and logs it if it is a denial.
     fn count(&mut self, requests: &Requests, index: usize, outcome: usize, loaded: &LoadedPolicy) {
-        let (item, readings) = (&requests.items[index], requests.outcomes.readings(outcome));
+        let item = &requests.items[index];
+        let readings = requests.outcomes.readings(outcome);
         let charges = &requests.charges[item.charges.clone()];
         let with_request = &|position, take: &mut dyn FnMut(&Request<'_>)| {
             requests.with_request(index, Some(position), take);
@@ -395,7 +405,8 @@ impl Decider {
                     && let Some(limit) = handle.limits().get(usize::from(at))
                 {
                     self.cells.limit(limit.id.0).shadow_deny.add(1);
-                    let (cause, missing) = (Cause::Shadow(limit.id), Some(slot));
+                    let cause = Cause::Shadow(limit.id);
+                    let missing = Some(slot);
                     let due = DueDenial { cause, index: Some(at), missing };
                     self.log_lack(requests, index, handle, due, decision.now, loaded);
                 }

@@ -76,7 +76,9 @@ impl DirectChecks {
         let from = self.charges.len() as u32;
         let charge = self.charges.push_mut(Charge::BLANK);
         charge.quota = one.quota;
-        (charge.key, charge.cost, charge.limit) = (key, one.cost, one.limit);
+        charge.key = key;
+        charge.cost = one.cost;
+        charge.limit = one.limit;
         self.limits.push(one.limit_index);
         DirectCheck { from, to: from + 1 }
     }
@@ -153,9 +155,11 @@ impl Decider {
     ) -> Option<()> {
         let DirectRequest { check, handle, with_request } = request;
         let DirectChecks { charges, limits, ahead, readings } = checks;
-        let (range, now) = (check.from as usize..check.to as usize, stamp.now());
+        let range = check.from as usize..check.to as usize;
+        let now = stamp.now();
         view.pinned.look_ahead(charges, range.end, ahead, now);
-        let (charges, limits) = (charges.get(range.clone())?, limits.get(range)?);
+        let charges = charges.get(range.clone())?;
+        let limits = limits.get(range)?;
         self.gate.is_open(&self.service.state, charges.len(), view.pinned).then_some(())?;
         if let [charge] = charges {
             if let Some(reading) = view.pinned.try_one_bucket(charge, now) {

@@ -55,7 +55,8 @@ impl Batch {
 
     /// Takes a place for the answer, if its API and its keys may have another.
     fn take_place(&mut self, service: &Arc<Service>) -> Option<Held> {
-        let (loaded, table) = (Arc::clone(self.loaded()), service.state.table());
+        let loaded = Arc::clone(self.loaded());
+        let table = service.state.table();
         let view = ServiceView { loaded: &loaded, pinned: &table.pin() };
         let mut waiter = Waiter { api: 0, keys: BTreeSet::new() };
         for index in 0..self.len() {

@@ -69,7 +69,9 @@ impl LocalPart {
 
     pub(super) fn lock(&self) -> MutexGuard<'_, Local> {
         let mut local = lock(&self.local);
-        lock(&self.resets).try_iter().take(RESETS_MAX).for_each(|charge| local.reset(&[charge]));
+        for charge in lock(&self.resets).try_iter().take(RESETS_MAX) {
+            local.reset(&[charge]);
+        }
         local
     }
 }
@@ -247,9 +249,11 @@ impl Service {
         now: Now,
     ) -> Option<(Verdict, Admission)> {
         requests.items[index].local = Some(problem);
-        let (item, id) = (&requests.items[index], requests.id(index));
+        let item = &requests.items[index];
+        let id = requests.id(index);
         let is_report = matches!(item.operation, Operation::Amend { .. });
-        let (is_reservation, is_final) = (item.step.is_some(), requests.is_last_attempt(index));
+        let is_reservation = item.step.is_some();
+        let is_final = requests.is_last_attempt(index);
         // The lock comes before the table is read. Units leave a private counter only once the table has them.
         let mut local = self.check.local.lock();
         let is_repeated =
@@ -343,7 +347,8 @@ impl Service {
         view: ServiceView<'_>,
         now: Now,
     ) -> Option<(Decision, Vec<Reading>, Admission)> {
-        let (mut local, mut readings) = (self.check.local.lock(), Vec::new());
+        let mut local = self.check.local.lock();
+        let mut readings = Vec::new();
         let (parts, time, _) = self.read_parts(charges, view, now)?;
         let (peeked, _) = local.decide(&parts, Counting::Peek, time, &mut readings);
         (peeked.verdict == Verdict::Allow || counting == Counting::Report).then(|| {
@@ -359,7 +364,8 @@ impl Service {
             ItemStage::Counted(outcome) => requests.show_private(index, outcome),
             progress => matches!(progress, ItemStage::FailedOpen(_)),
         };
-        let (mut local, now) = (self.check.local.lock(), self.own_time(now));
+        let mut local = self.check.local.lock();
+        let now = self.own_time(now);
         let is_check = !matches!(requests.items[index].operation, Operation::Amend { .. });
         let is_counted = requests.items[index].local.is_some();
         for (number, admission) in requests.take_private(index).enumerate() {

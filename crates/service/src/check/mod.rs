@@ -102,7 +102,8 @@ pub(super) struct CheckPart {
 
 impl CheckPart {
     pub(super) fn new(seed: &Seed) -> Self {
-        let (inline, wrong_tokens) = (InlineSpaces::derive(seed), WrongTokens::new());
+        let inline = InlineSpaces::derive(seed);
+        let wrong_tokens = WrongTokens::new();
         Self {
             inline,
             wrong_tokens,
@@ -130,7 +131,8 @@ impl Service {
 
     /// Reads a counter in this node's table, and charges nothing. `None`: the engine refuses.
     pub fn read_counter(&self, charge: Charge, now: Now) -> Option<Reading> {
-        let (table, mut readings) = (self.state.table(), Vec::new());
+        let table = self.state.table();
+        let mut readings = Vec::new();
         let _ = self.state.peek(&[charge], &table.pin(), &mut Stamp::at(now), &mut readings);
         readings.pop()
     }

@@ -34,7 +34,8 @@ impl Places {
         if self.version != policy.version() {
             let delaying = policy.handles().iter().filter(|handle| handle.delays());
             let apis: BTreeSet<usize> = delaying.map(Handle::api_number).collect();
-            (self.version, self.apis) = (policy.version(), apis.len() as u64);
+            self.version = policy.version();
+            self.apis = apis.len() as u64;
         }
     }
 
@@ -46,14 +47,18 @@ impl Places {
             return false;
         }
         *self.of_api.entry(waiter.api).or_default() += 1;
-        waiter.keys.iter().for_each(|key| *self.of_key.entry(*key).or_default() += 1);
+        for key in waiter.keys.iter() {
+            *self.of_key.entry(*key).or_default() += 1;
+        }
         true
     }
 
     /// Gives back the place that [`Places::take`] gave to this waiter.
     pub(super) fn give_back(&mut self, waiter: &Waiter) {
         count_down(&mut self.of_api, &waiter.api);
-        waiter.keys.iter().for_each(|key| count_down(&mut self.of_key, key));
+        for key in waiter.keys.iter() {
+            count_down(&mut self.of_key, key);
+        }
     }
 
     /// How many more places an API may take.

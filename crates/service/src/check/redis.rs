@@ -13,10 +13,8 @@ impl Decider {
         let (project, result) = match note {
             Note::Counted(project, is_done) => (project, if is_done { 0 } else { 2 }),
             Note::Used(project, usage, name) => {
-                let (limit, key) = (
-                    RedisLimiter::of_number(project).limit(),
-                    self.service.state.store().key(name),
-                );
+                let limit = RedisLimiter::of_number(project).limit();
+                let key = self.service.state.store().key(name);
                 self.offenders.note_redis_key(&Subject::of_name(limit, key, name), usage);
                 (project, usage.is_denied.into())
             }

@@ -122,7 +122,8 @@ impl Service {
         drop(turn);
         let turn = Arc::clone(&self.redis.turn).write_owned().await;
         let mut moved = StoreRequest { units: request.rest().to_vec(), ..StoreRequest::default() };
-        let ((sender, done), service) = (oneshot::channel(), Arc::clone(self));
+        let (sender, done) = oneshot::channel();
+        let service = Arc::clone(self);
         slow::start(move || {
             let clear = service.evaluate(&mut moved, (&|| service.now(), Effort::Full));
             drop(turn);
@@ -160,7 +161,8 @@ impl Service {
                 _ => Err(Undecided::Stale),
             }
         };
-        let (rest, bytes_max) = (&request.units[request.answered..], self.redis_bytes_max());
+        let rest = &request.units[request.answered..];
+        let bytes_max = self.redis_bytes_max();
         let mut has_older_node =
             !self.state.table().keeps_units() && consensus.older_member().is_some();
         for _ in 0..TRIES_MAX {

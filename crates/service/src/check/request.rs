@@ -282,8 +282,10 @@ impl Requests {
         self.before.clear();
         self.private.clear();
         self.gives_up_at = None;
-        (self.calendar_time, self.pending_save, self.author, self.recall) =
-            (None, None, None, None);
+        self.calendar_time = None;
+        self.pending_save = None;
+        self.author = None;
+        self.recall = None;
     }
 
     /// Whether the buffers are small enough to be kept for the next read.
@@ -624,7 +626,8 @@ impl Requests {
 
     /// Stores the values of a request. Returns the index of the new part.
     fn store(&mut self, handle: &Handle, request: &Request<'_>, picked: Option<&[u16]>) -> usize {
-        let (values, costs) = (self.values.len(), self.costs.len());
+        let values = self.values.len();
+        let costs = self.costs.len();
         if handle.declares_attributes() {
             self.store_declared(handle, request);
         } else {
@@ -736,11 +739,15 @@ fn with_values<R>(
     let value_of = |range: &Option<ValueRange>| range.map(|range| range.of(text));
     if ranges.len() <= FEW_SLOTS {
         let mut values = [None; FEW_SLOTS];
-        values.iter_mut().zip(ranges).for_each(|(value, range)| *value = value_of(range));
+        for (value, range) in values.iter_mut().zip(ranges) {
+            *value = value_of(range);
+        }
         take(&values[..ranges.len()])
     } else {
         let mut values = [None; SLOTS_MAX];
-        values.iter_mut().zip(ranges).for_each(|(value, range)| *value = value_of(range));
+        for (value, range) in values.iter_mut().zip(ranges) {
+            *value = value_of(range);
+        }
         take(&values[..ranges.len().min(SLOTS_MAX)])
     }
 }

@@ -44,7 +44,8 @@ impl Namer<'_> {
     /// Passes the note that names the charge at this position to `take`.
     #[cold]
     fn name(&self, position: usize, key: Key, limit: &Limit, take: &mut dyn FnMut(Note<'_>)) {
-        let (mut name, context) = (Vec::new(), self.loaded.context(self.now));
+        let mut name = Vec::new();
+        let context = self.loaded.context(self.now);
         (self.with_request)(position, &mut |request| {
             self.handle.write_key_name(
                 limit,
@@ -167,7 +168,8 @@ impl Decider {
         loaded: &LoadedPolicy,
     ) {
         let Charged { handle, charges, readings, with_request } = charged;
-        let (totals, now) = (self.service.state.totals(), decision.now);
+        let totals = self.service.state.totals();
+        let now = decision.now;
         let second = seconds_of(now.calendar());
         for (position, ((charge, reading), index)) in
             charges.iter().zip(readings).zip(limits).enumerate()

@@ -67,7 +67,9 @@ impl<'a> Chooser<'a> {
         policy: u64,
         log_health: LogHealth,
     ) -> Self {
-        let (has_logged, has_only_checks, is_in_contact) = (false, true, None);
+        let has_logged = false;
+        let has_only_checks = true;
+        let is_in_contact = None;
         Self {
             log,
             state,
@@ -94,7 +96,8 @@ impl<'a> Chooser<'a> {
         if takes_own_table(Some(self.log), item) {
             return Ok(Way::OwnTable);
         }
-        let (charges, command) = (&requests.charges[item.charges.clone()], requests.command(index));
+        let charges = &requests.charges[item.charges.clone()];
+        let command = requests.command(index);
         if item.deadline.is_some_and(|deadline| stamp.renew().time >= deadline) {
             return Err(Problem::Undecided(Undecided::Late));
         }

@@ -78,7 +78,9 @@ impl<T> Mailboxes<T> {
                 let Mailbox { next, late } = &mut *lock(mailbox);
                 [late.take(), fresh.and_then(|fresh| next.replace(fresh))]
             };
-            taken.iter().flatten().for_each(|tally| take(tally));
+            for tally in taken.iter().flatten() {
+                take(tally);
+            }
         }
     }
 

@@ -56,8 +56,9 @@ pub(super) struct ObservePart {
 
 impl ObservePart {
     pub(super) fn new(seed: &Seed) -> Self {
-        let (activity, audit, notices) =
-            (Activity::default(), AuditLog::default(), Notices::new(seed));
+        let activity = Activity::default();
+        let audit = AuditLog::default();
+        let notices = Notices::new(seed);
         Self {
             cells: Cells::new(),
             activity,

@@ -225,7 +225,9 @@ impl Unserved {
             detail.to_string().chars().take(DETAIL_CHARS_MAX).map(visible).collect();
         let mut cases = lock(&tally.cases);
         let case = if cause.is_itemized() { cases.count_item(&detail) } else { &mut cases.rest };
-        (case.client, case.detail, case.recent_seconds) = (client, detail, RECENT_SECONDS);
+        case.client = client;
+        case.detail = detail;
+        case.recent_seconds = RECENT_SECONDS;
         tally.is_described.store(!cause.is_itemized(), Ordering::Relaxed);
         tally.count.fetch_add(1, Ordering::Relaxed);
     }
@@ -279,7 +281,8 @@ impl Cases {
             self.items.push(Default::default());
         }
         let (case, count) = &mut self.items[place];
-        (*count, self.itemized) = (*count + 1, self.itemized + 1);
+        *count = *count + 1;
+        self.itemized += 1;
         case
     }
 
@@ -298,7 +301,8 @@ impl Case {
         if count == self.logged || self.quiet_seconds > 0 {
             return None;
         }
-        (self.quiet_seconds, self.recent_seconds) = (LOG_EVERY_SECONDS, RECENT_SECONDS);
+        self.quiet_seconds = LOG_EVERY_SECONDS;
+        self.recent_seconds = RECENT_SECONDS;
         Some(count - std::mem::replace(&mut self.logged, count))
     }
 }

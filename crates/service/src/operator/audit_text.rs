@@ -140,7 +140,8 @@ fn override_text(record: &OverrideRecord) -> String {
     let OverrideRecord { quota, mode, who, reason, .. } = record;
     let mode = mode.map_or("unchanged", |mode| mode.name());
     let quota = quota.as_deref().unwrap_or("unchanged");
-    let (who, reason) = (printable_quoted(who), printable_quoted(reason));
+    let who = printable_quoted(who);
+    let reason = printable_quoted(reason);
     format!("mode {mode}, quota {quota}, by {who}, reason {reason}")
 }
 

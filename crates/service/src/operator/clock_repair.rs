@@ -34,8 +34,10 @@ impl Service {
 
     /// What is wrong with the time of a node without a cluster, and what to do.
     pub fn clock_alarm(&self) -> Option<String> {
-        let (now, wall) = (self.now(), wall_now());
-        let (ahead, behind) = ((now.aligned() - wall).get(), (wall - now.utc).get());
+        let now = self.now();
+        let wall = wall_now();
+        let ahead = (now.aligned() - wall).get();
+        let behind = (wall - now.utc).get();
         if !self.follows_own_machine() || ahead.max(behind) <= LEAD_NANOS_MIN {
             return None;
         }
@@ -57,7 +59,8 @@ impl Service {
     /// # Errors
     /// If the cluster refuses, or a single node cannot save the result.
     pub async fn repair_clock(self: &Arc<Self>, by: Author) -> Result<ClusterStatus, ClusterError> {
-        let (service, before) = (Arc::clone(self), format_time(self.now().aligned()));
+        let service = Arc::clone(self);
+        let before = format_time(self.now().aligned());
         let log = move |service: &Self, what: &str| {
             let after = format_time(service.now().aligned());
             service.audit().push(Changed { by, what: what.to_owned(), before, after });

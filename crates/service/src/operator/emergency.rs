@@ -28,7 +28,8 @@ impl Emergencies {
 
     /// Describes the answers for people, if there are any.
     pub fn describe(&self) -> Option<String> {
-        let (all, now) = (self.0.load(), SystemClock::raw());
+        let all = self.0.load();
+        let now = SystemClock::raw();
         let each = all.iter().map(|(api, (answer, ends_at))| {
             let seconds = Nanos::new(ends_at.saturating_sub(now)).as_secs_ceil();
             format!("`{}` for API {api}, for another {seconds} s", answer.name())
@@ -69,7 +70,8 @@ impl Service {
             ));
         }
         if let Some((_, span)) = emergency.filter(|(_, span)| *span > SPAN_MAX) {
-            let (max, found) = (format_duration(SPAN_MAX), format_duration(span));
+            let max = format_duration(SPAN_MAX);
+            let found = format_duration(span);
             return Err(format!("an emergency answer may last at most {max}, but not {found}"));
         }
         let entry = emergency.map(|(answer, span)| (answer, SystemClock::raw() + span.get()));

@@ -53,7 +53,9 @@ impl Service {
 
         for keys in found.keys.chunks(NOTES_BYTES_MAX / (1 + size_of::<Key>())) {
             let mut notes = Vec::new();
-            keys.iter().for_each(|key| Note::Erase(*key).encode(&mut notes));
+            for key in keys.iter() {
+                Note::Erase(*key).encode(&mut notes);
+            }
             self.perform_notes(notes).await?;
         }
         if !found.keys.is_empty() && !self.is_in_cluster() {

@@ -46,7 +46,8 @@ impl Service {
         let mut empty = self.state.empty();
         // Clients may still have permits and sessions. New ones must get other numbers.
         let unused = self.now().time.as_nanos();
-        (empty.saved.next_permit, empty.saved.sessions_opened) = (unused, unused);
+        empty.saved.next_permit = unused;
+        empty.saved.sessions_opened = unused;
         self.state.restore(empty);
         keep_totals(&self.state, &self.loaded().policy, now, |_| false);
         self.restore_operator_state(OperatorRecords::default());

@@ -106,7 +106,8 @@ struct ChangeState {
 impl OperatorPart {
     /// Begins with the first policy of a service, and numbers its limits, APIs, handles and rules.
     pub(super) fn begin(loaded: &mut LoadedPolicy) -> Result<Self, OutOfNumbers> {
-        let (mut numbers, mut rule_numbers) = (Numbers::default(), RuleNumbers::default());
+        let mut numbers = Numbers::default();
+        let mut rule_numbers = RuleNumbers::default();
         // The policy is not shared yet, so this always succeeds.
         if let Some(policy) = Arc::get_mut(&mut loaded.policy) {
             numbers.assign(policy)?;

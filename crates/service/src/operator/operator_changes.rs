@@ -277,7 +277,9 @@ impl Service {
             return Ok((result, PendingSave::default()));
         }
         self.change_queue().has_capacity()?;
-        overrides.into_iter().for_each(|overrides| changed.set_overrides(overrides));
+        if let Some(overrides) = overrides {
+            changed.set_overrides(overrides);
+        }
         self.policy.store(Arc::new(changed));
         Ok((result, self.change_queue().push(change)))
     }
@@ -329,7 +331,8 @@ impl Service {
         }
         let _state = self.operator.lock();
         let loaded = self.policy.load_full();
-        let (mut overrides, mut work) = (loaded.overrides().clone(), 0);
+        let mut overrides = loaded.overrides().clone();
+        let mut work = 0;
         for id in loaded.overrides().records().ended(now) {
             work += overrides.remove(id, &loaded.policy).unwrap_or_default().max(1);
             if work >= ENDED_PER_STEP {
@@ -415,12 +418,16 @@ fn change_record(
     };
     Ok(match change {
         OperatorChange::SetOverride(record) => {
-            record.key.iter_mut().for_each(|key| key.sort_unstable());
+            for key in record.key.iter_mut() {
+                key.sort_unstable();
+            }
             check_override(record)?;
             ChangeResult::OverrideSet(overrides.get_or_insert_with(copy).set(record, policy)?)
         }
         OperatorChange::RemoveOverride { api, limit, key, layer, .. } => {
-            key.iter_mut().for_each(|key| key.sort_unstable());
+            for key in key.iter_mut() {
+                key.sort_unstable();
+            }
             let id = layer_id(override_id(api, limit, key.as_deref()), *layer);
             let removed = overrides.get_or_insert_with(copy).remove(id, policy);
             ChangeResult::OverrideRemoved(removed.is_some())

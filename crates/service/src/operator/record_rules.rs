@@ -120,7 +120,8 @@ pub(super) fn check_override(record: &OverrideRecord) -> Result<(), OverrideErro
 
 /// Checks that an override can be written to a file or a log, and read again.
 pub(super) fn check_size(record: &OverrideRecord) -> Result<(), OverrideError> {
-    let (bytes, parts) = (record.text_bytes(), record.key.as_ref().map_or(0, Vec::len));
+    let bytes = record.text_bytes();
+    let parts = record.key.as_ref().map_or(0, Vec::len);
     if bytes > OVERRIDE_BYTES_MAX {
         return Err(OverrideError::Long(bytes));
     }

@@ -189,8 +189,8 @@ impl IdentityName {
                 (usual, as_sent)
             }
             IdentityValue::Plain(value) => {
-                let (what, bytes) =
-                    (if attribute == ACCOUNT { ACCOUNT } else { "value" }, value.len());
+                let what = if attribute == ACCOUNT { ACCOUNT } else { "value" };
+                let bytes = value.len();
                 return Err(format!(
                     "`{what}` must have 1 to {KEY_VALUE_BYTES_MAX} bytes, but has {bytes}"
                 ));
@@ -359,7 +359,8 @@ impl<'a> Plan<'a> {
             }
         }
         let id_of = |record: &Identity| self.id_of(&record.api, &record.attribute, &record.value);
-        let (id, account_id) = (id_of(&identity), of_account.as_ref().map(id_of));
+        let id = id_of(&identity);
+        let account_id = of_account.as_ref().map(id_of);
         let warning = is_placeholder(&identity.account.account).then(|| {
             format!(
                 "the account is called `{}`, so all keys without an account may share it",
@@ -411,7 +412,8 @@ impl<'a> Plan<'a> {
 
     fn remove_identity(&mut self, identity: HashedIdentity) -> RowReport {
         let HashedIdentity { api, attribute, usual, as_sent } = identity;
-        let (id, planned) = (self.id_of(&api, &attribute, &usual), self.changes.len());
+        let id = self.id_of(&api, &attribute, &usual);
+        let planned = self.changes.len();
         let hashes = [usual.clone()].into_iter().chain(as_sent);
         let removed =
             hashes.filter(|hash| self.remove(api.clone(), attribute.clone(), hash.clone()));

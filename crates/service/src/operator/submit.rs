@@ -99,7 +99,8 @@ impl Service {
         }
         self.check_for_members(&changes)?;
         self.admit_records(report.growth)?;
-        let (mut lines, mut last) = (AuditLines::new(self, by, changes.len()), None);
+        let mut lines = AuditLines::new(self, by, changes.len());
+        let mut last = None;
         for batch in batches(changes) {
             // Changes reach the disk in order, so it is enough to wait for the last one.
             last = Some(lines.submit(OperatorChange::Batch(batch)).await?.1);
@@ -335,7 +336,8 @@ impl<'a> AuditLines<'a> {
     fn new(service: &'a Service, by: Author, changes: usize) -> Self {
         let summary = (changes > LINES_MAX).then(|| {
             let loaded = service.policy.load();
-            let (identities, accounts) = (loaded.identities.count(), loaded.identities.accounts());
+            let identities = loaded.identities.count();
+            let accounts = loaded.identities.accounts();
             let overrides = loaded.overrides().records().count();
             let before =
                 format!("{identities} identities, {accounts} accounts, {overrides} overrides");
@@ -363,11 +365,13 @@ impl<'a> AuditLines<'a> {
                 .map(|summary| (core::mem::take(&mut summary.pending), &mut summary.made));
             if made.is_ok() {
                 if let Some((counts, all)) = counts {
-                    counts
-                        .into_iter()
-                        .for_each(|(kind, count)| *all.entry(kind).or_default() += count);
+                    for (kind, count) in counts {
+                        *all.entry(kind).or_default() += count;
+                    }
                 }
-                lines.into_iter().for_each(|line| self.log(line));
+                for line in lines {
+                    self.log(line);
+                }
             }
         }
         made

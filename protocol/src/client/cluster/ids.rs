@@ -118,7 +118,8 @@ impl Ids {
 
     /// Adds a session that the server has opened.
     pub(super) fn add(&self, session: Session) {
-        let (in_progress, now) = (BTreeSet::new(), Instant::now());
+        let in_progress = BTreeSet::new();
+        let now = Instant::now();
         self.lock().push(TrackedSession { session, in_progress, used_at: now, kept_alive_at: now });
     }
 

@@ -44,7 +44,8 @@ impl Cluster {
         call: impl Fn(&'c Client, CheckArgs, Question) -> F,
     ) -> Result<T, ClientError> {
         let deadline = args.deadline.unwrap_or(self.0.deadline);
-        let (until, last_within) = (Instant::now() + deadline, Some(deadline / 4));
+        let until = Instant::now() + deadline;
+        let last_within = Some(deadline / 4);
         let mut tries = Tries { last_within, ..self.tries(until) };
         let mut taken = None;
         loop {

@@ -153,7 +153,8 @@ impl Builder {
 
     /// Sets the token of a principal.
     pub fn token(mut self, token: impl Into<String>) -> Self {
-        (self.options.token, self.token_file) = (Some(token.into()), None);
+        self.options.token = Some(token.into());
+        self.token_file = None;
         self
     }
 
@@ -174,7 +175,8 @@ impl Builder {
     /// Speaks TLS with these settings.
     #[cfg(feature = "tls")]
     pub fn tls(mut self, config: alloc::sync::Arc<crate::client::tls::ClientConfig>) -> Self {
-        (self.options.tls, self.certs) = (Some(config), None);
+        self.options.tls = Some(config);
+        self.certs = None;
         self
     }
 
@@ -207,7 +209,8 @@ impl Builder {
         // The server of a test takes the place of all others, and needs no credentials.
         let for_tests = std::env::var("TOLLKEEPER_TEST_SERVER").unwrap_or_default();
         if !for_tests.is_empty() {
-            (self.servers, self.options.token) = (alloc::vec![for_tests], None);
+            self.servers = alloc::vec![for_tests];
+            self.options.token = None;
             #[cfg(feature = "tls")]
             drop(self.options.tls.take());
             return Ok(Limiter::new(self, SecretFiles::default(), is_off));

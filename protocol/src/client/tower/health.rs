@@ -26,7 +26,8 @@ pub(super) struct Health {
 
 impl Health {
     pub(super) fn new() -> Self {
-        let (down, answered) = (watch::Sender::new(None), AtomicU64::new(0));
+        let down = watch::Sender::new(None);
+        let answered = AtomicU64::new(0);
         Self { down, answered, calls: Semaphore::new(CALLS_MAX) }
     }
 

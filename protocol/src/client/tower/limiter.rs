@@ -157,7 +157,8 @@ impl Limiter {
         let shared = self.shared.clone();
         let task = tokio::spawn(async move {
             let (grants, granted) = mpsc::channel(1);
-            (args.grants, args.ignores_unknown_slots) = (Some(grants), true);
+            args.grants = Some(grants);
+            args.ignores_unknown_slots = true;
             let is_hasty = args.deadline.is_some_and(|own| own < shared.settings.options.deadline);
             let outcome =
                 shared.health.call(shared.cluster(), is_hasty, shared.decide(args, question)).await;
@@ -252,7 +253,9 @@ impl Shared {
     }
 
     fn write(&self, lines: impl IntoIterator<Item = String>) {
-        lines.into_iter().for_each(|line| (self.settings.log)(&line));
+        for line in lines {
+            (self.settings.log)(&line);
+        }
     }
 
     async fn decide(&self, args: CheckArgs, question: Question) -> Result<Answer, ClientError> {

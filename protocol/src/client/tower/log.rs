@@ -53,7 +53,8 @@ impl Tally {
             1 => format!("tollkeeper: {text}"),
             count => format!("tollkeeper: {text} ({count} times since the last such line)"),
         };
-        (self.written_at, self.is_open) = (Some(now), true);
+        self.written_at = Some(now);
+        self.is_open = true;
         Some(line)
     }
 }
@@ -61,7 +62,8 @@ impl Tally {
 impl Log {
     pub(super) fn warn(&mut self, kind: Warning, text: String, now: Instant) -> Option<String> {
         let tally = &mut self.kinds[kind as usize];
-        (tally.count, tally.text) = (tally.count + 1, text);
+        tally.count += 1;
+        tally.text = text;
         tally.line(now)
     }
 

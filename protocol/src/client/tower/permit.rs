@@ -65,7 +65,8 @@ async fn hold(shared: Arc<Shared>, permit: Permit, mut released: oneshot::Receiv
 
 /// Renews a permit for as long as the server knows it.
 async fn renew(shared: &Shared, permit: Permit) {
-    let (mut lease_nanos, mut sent_at) = (permit.expires_nanos, Instant::now());
+    let mut lease_nanos = permit.expires_nanos;
+    let mut sent_at = Instant::now();
     loop {
         sleep_until(sent_at + Duration::from_nanos(lease_nanos / 3).max(Duration::from_millis(1)))
             .await;

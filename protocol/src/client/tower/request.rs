@@ -62,7 +62,8 @@ impl Facts {
             if name == "path" && hides_limit {
                 return Some("a segment `.` or `..` of the path may hide a limit".into());
             }
-            let (bytes, most) = (value.len(), slot.bytes_max());
+            let bytes = value.len();
+            let most = slot.bytes_max();
             if bytes > most {
                 return Some(format!("`{name}` may have {most} bytes, but has {bytes}"));
             }

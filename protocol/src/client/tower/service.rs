@@ -135,7 +135,8 @@ impl Limiter {
         if let Some(fault) = fault() {
             return self.bad_request(&fault);
         }
-        let (mut args, frame) = (args.form(Form::FULL), Arc::default());
+        let mut args = args.form(Form::FULL);
+        let frame = Arc::default();
         args.last_answer = Some(Arc::clone(&frame));
         let outcome = self.check(args).await;
         self.shared.look_for_proxy(head, facts);
@@ -196,7 +197,8 @@ impl Limiter {
         } else if !answer.is_local() {
             self.shared.decided();
         }
-        let (is_allowed, delay) = (answer.is_allowed(), answer.delay());
+        let is_allowed = answer.is_allowed();
+        let delay = answer.delay();
         let Some(mut rendered) = answer.rendered.take() else {
             return match is_allowed {
                 true => Verdict::Pass(HeaderMap::new(), permit, delay),
@@ -281,6 +283,7 @@ fn plain(status: StatusCode, mut headers: HeaderMap) -> Verdict {
 
 fn refusal(status: StatusCode, headers: HeaderMap, body: Bytes) -> Verdict {
     let mut response = Response::new(body);
-    (*response.status_mut(), *response.headers_mut()) = (status, headers);
+    *response.status_mut() = status;
+    *response.headers_mut() = headers;
     Verdict::Refuse(response)
 }

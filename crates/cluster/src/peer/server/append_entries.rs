@@ -120,7 +120,8 @@ where
         let mut local = None;
         let mut keep_alive = KeepAlive::accepted(&self.environment);
         let mut answering: Option<BoxFuture<'_, io::Result<(Sequence, _)>>> = None;
-        let (mut committed, mut stall) = (0, Stall::default());
+        let mut committed = 0;
+        let mut stall = Stall::default();
         loop {
             let is_free = answering.is_none();
             let answer = async {
@@ -279,7 +280,8 @@ impl AppendSession {
         let (input, mut requests) = mpsc::channel(APPENDS_MAX);
         let answers: Answers =
             Box::pin(raft.stream_append(poll_fn(move |cx| requests.poll_recv(cx))));
-        let (input, answers) = (Some(input), Some(answers));
+        let input = Some(input);
+        let answers = Some(answers);
         Self { number, has_begun: true, input, answers, ..Self::default() }
     }
 
@@ -350,7 +352,8 @@ impl AppendSession {
     }
 
     fn end(&mut self) {
-        let (number, has_begun) = (self.number, self.has_begun);
+        let number = self.number;
+        let has_begun = self.has_begun;
         *self = Self { number, has_begun, ..Self::default() };
     }
 }

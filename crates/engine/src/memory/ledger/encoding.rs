@@ -153,7 +153,10 @@ impl Ledger {
             })
         };
         let write_off = |next: Next<'_>| {
-            let (units, time, utc, lead) = (next()?, time(next)?, next()?, next()?);
+            let units = next()?;
+            let time = time(next)?;
+            let utc = next()?;
+            let lead = next()?;
             let lead = Lead { seconds: lead as u32, calendar_at: (lead >> 32) as u32 };
             let at = Now { time, utc: UtcTime::from_nanos(utc), lead };
             let (units, is_paid_late) = units_of(units);

@@ -110,7 +110,9 @@ impl Record {
             put_numbers(&[holders], out);
         }
         put_numbers(&[rare.adjusted.len() as u32], out);
-        rare.adjusted.iter().for_each(|change| change.encode(out));
+        for change in rare.adjusted.iter() {
+            change.encode(out);
+        }
     }
 }
 

@@ -96,9 +96,11 @@ pub(crate) fn encode(out: &mut Vec<u8>, name: &[u8], old: &OldValue, expires_at:
 }
 
 pub(crate) fn decode<'a>(bytes: &mut &'a [u8]) -> Option<(&'a [u8], OldValue, i64, Label)> {
-    let ([kind, project], name) = (take(bytes)?, take_name(bytes)?);
+    let [kind, project] = take(bytes)?;
+    let name = take_name(bytes)?;
     let mut next = || take(bytes).map(i64::from_le_bytes);
-    let (expires_at, quota) = (next()?, u64::try_from(next()?).ok());
+    let expires_at = next()?;
+    let quota = u64::try_from(next()?).ok();
     let value = match kind {
         1 => OldValue::Number(next()?),
         2 => {
@@ -251,7 +253,8 @@ pub(crate) fn grows(call: &Call<'_>, key: &OpenKey, now: Now) -> bool {
     let (Program::MovingWindow, Some(OldValue::Hits(hits))) = (call.program, key.value()) else {
         return false;
     };
-    let ([quota, seconds, cost, ..], (gone, used)) = (call.numbers, hits.current(micros(now.time)));
+    let [quota, seconds, cost, ..] = call.numbers;
+    let (gone, used) = hits.current(micros(now.time));
     hits.window != seconds.saturating_mul(SECOND)
         || gone == 0 && !acquired(used, cost, quota).1.is_denied
 }
@@ -263,7 +266,8 @@ pub fn run(
     now: Now,
     usage: &mut Option<QuotaUsage>,
 ) -> Result<StoreReply, StoreError> {
-    let (time, wall) = (micros(now.time), (now.utc.as_nanos() / 1000) as i64);
+    let time = micros(now.time);
+    let wall = (now.utc.as_nanos() / 1000) as i64;
     let mut decided = |(reply, found): (StoreReply, QuotaUsage)| {
         *usage = Some(found).filter(|found| found.quota >= 0);
         reply
@@ -288,7 +292,8 @@ pub fn run(
             integers([1, window])
         }
         (Program::Express | Program::ExpressEarly, [window, renews, ttl_min, ..]) => {
-            let (count, ttl) = (key.add(1)?, key.ttl());
+            let count = key.add(1)?;
+            let ttl = key.ttl();
             integers([count, if ttl < ttl_min || renews != 0 { key.expire(window) } else { ttl }])
         }
         (Program::ExpressRead, _) => StoreReply::list(&[key.text()?, Integer(key.ttl())]),
@@ -297,7 +302,8 @@ pub fn run(
             decided(fastify(key, call)?)
         }
         (Program::FastifyRefund, [window, ..]) if key.number()? > Some(0) => {
-            let (count, ttl) = (key.add(-1)?, key.ttl());
+            let count = key.add(-1)?;
+            let ttl = key.ttl();
             integers([count, key.expire(if ttl < 0 { window } else { ttl })])
         }
         (Program::FastifyRead | Program::FastifyRefund, _) => {
@@ -400,7 +406,8 @@ fn throttler(
     let is_denied = blocked_for > 0;
     if block.entry.take_if(|_| !is_denied).is_some() {
         hits.set(1, window)?;
-        (used, ttl) = (1, window);
+        used = 1;
+        ttl = window;
     }
     Ok((
         integers([used, ttl, is_denied.into(), blocked_for]),
@@ -499,7 +506,9 @@ fn of_bucket(tokens: f64, burst: f64) -> QuotaUsage {
 
 /// A request may borrow its token. Traefik then delays it until the token has come.
 fn traefik(key: &mut OpenKey, [rate, burst, delay_max, ttl, _]: [i64; 5], now: i64) -> Decided {
-    let (rate, burst, delay_max) = (float(rate)?, float(burst)?, float(delay_max)?);
+    let rate = float(rate)?;
+    let burst = float(burst)?;
+    let delay_max = float(delay_max)?;
     let left = tokens(key, burst, |at| rate * now.saturating_sub(at).max(0) as f64)? - 1.0;
     let delay = if left < 0.0 { -left / rate } else { 0.0 };
     let is_denied = delay > delay_max;
@@ -512,7 +521,9 @@ fn traefik(key: &mut OpenKey, [rate, burst, delay_max, ttl, _]: [i64; 5], now: i
 
 /// Tokens come once in each whole second.
 fn spring(key: &mut OpenKey, [rate, burst, cost, ..]: [i64; 5], now: i64) -> Decided {
-    let (rate, burst, cost) = (float(rate)?, float(burst)?, float(cost)?);
+    let rate = float(rate)?;
+    let burst = float(burst)?;
+    let cost = float(cost)?;
     if rate == 0.0 && burst > 0.0 {
         return Err(StoreError::OutOfRange);
     }

@@ -79,7 +79,9 @@ impl RequestError {
     ) {
         let mut encode = Some(encode);
         self.pass_reply(loaded, found, &mut |error| {
-            encode.take().into_iter().for_each(|encode| encode(error));
+            if let Some(encode) = encode.take() {
+                encode(error);
+            }
         });
     }
 
@@ -132,7 +134,8 @@ impl RequestError {
             Self::TooManyCosts { found, max } | Self::TooManyMinimums { found, max } => {
                 let what = if let Self::TooManyCosts { .. } = self { "costs" } else { "minimums" };
                 let field = &format!("count of {what}");
-                let (found, max) = (found as u64, max as u64);
+                let found = found as u64;
+                let max = max as u64;
                 let message = format!("the handle has {max} meters, but there are {found} {what}");
                 let detail = Detail::Range { field, found, min: 0, max };
                 encode(&ErrorAnswer::new(Code::BadCost, &message).with_detail(detail))

@@ -56,7 +56,8 @@ impl Session {
         context: &Context<'_, F>,
         frame: &Frame<'_>,
     ) -> bool {
-        let (message, call) = (frame.message(), frame.header.call);
+        let message = frame.message();
+        let call = frame.header.call;
         if self.stage == Stage::Leaving {
             let has_reply = message.wants_reply();
             if has_reply {

@@ -36,7 +36,8 @@ impl Session {
         context: &mut Context<'_, F>,
         frame: &Frame<'_>,
     ) -> bool {
-        let (message, call) = (frame.message(), frame.header.call);
+        let message = frame.message();
+        let call = frame.header.call;
         if self.stage != Stage::Open {
             return self.parse_frame_when_not_open(queue, context, frame);
         }
@@ -102,7 +103,8 @@ impl Session {
         frame: &Frame<'_>,
     ) -> Result<(), RequestError> {
         let asked = Usage::decode(&frame.message()).map_err(RequestError::Decode)?;
-        let (access, loaded) = (self.client.last_access(), context.view.loaded);
+        let access = self.client.last_access();
+        let loaded = context.view.loaded;
         check_rights(access, Op::USAGE)?;
         let handle = handle_of(loaded, asked.handle, asked.layout)?;
         if !access.may_use(handle) {
@@ -183,7 +185,8 @@ impl Session {
                 queue.push_encoded(|out| context.prepare(access, &prepare, envelope, out));
             }
             Request::Batch(batch) => {
-                let (items, silent) = (batch.items.len() as u32, !message.wants_reply());
+                let items = batch.items.len() as u32;
+                let silent = !message.wants_reply();
                 let source = ReplySource::Batch { items, silent };
                 queue.replies.push(QueuedReply { call, source, op: message.op });
                 for item in batch.items {
@@ -228,7 +231,9 @@ impl Session {
         if convert::rights(message.op).contains(Rights::ADJUST) {
             requests.set_author(self.client.author());
         }
-        let (mut form, mut tied, mut deadline_nanos) = (Form::TERSE, false, None);
+        let mut form = Form::TERSE;
+        let mut tied = false;
+        let mut deadline_nanos = None;
         let at = match *request {
             Request::Check(ref check) => {
                 context.check_forwarding(check.no_forward)?;
@@ -236,7 +241,9 @@ impl Session {
                 let mut costs = [0; METERS_MAX];
                 let costs = costs_of(check.costs, handle, &mut costs)?;
                 let intent = intent(check.intent, check.id);
-                (form, tied, deadline_nanos) = (check.form, check.tied, check.deadline_nanos);
+                form = check.form;
+                tied = check.tied;
+                deadline_nanos = check.deadline_nanos;
                 let at = with_values(handle, &check.values, |values| {
                     requests.check(handle, &policy::Request { values, costs }, intent)
                 })?;
@@ -253,7 +260,9 @@ impl Session {
                 context.check_forwarding(check.no_forward)?;
                 let charges: Result<Vec<Charge>, RequestError> =
                     check.limits.iter().map(|limit| context.charge(&limit)).collect();
-                (form, tied, deadline_nanos) = (check.form, check.tied, check.deadline_nanos);
+                form = check.form;
+                tied = check.tied;
+                deadline_nanos = check.deadline_nanos;
                 requests.inline(&charges?, intent(check.intent, check.id))
             }
             Request::Set(set) => {
@@ -300,8 +309,10 @@ impl Session {
                 let mut costs = [0; METERS_MAX];
                 let costs = costs_of(check.costs, handle, &mut costs)?;
                 let at_least = minimums_of(at_least, handle)?;
-                let (lease, id) = (lease_nanos.map(Nanos::new), check.id.map(convert::request_id));
-                (form, deadline_nanos) = (check.form, check.deadline_nanos);
+                let lease = lease_nanos.map(Nanos::new);
+                let id = check.id.map(convert::request_id);
+                form = check.form;
+                deadline_nanos = check.deadline_nanos;
                 with_values(handle, &check.values, |values| {
                     let request = policy::Request { values, costs };
                     requests.reserve(handle, &request, &at_least, lease, id)
@@ -433,7 +444,8 @@ pub(super) fn costs_of<'c>(
     handle: &Handle,
     costs: &'c mut [u64; METERS_MAX],
 ) -> Result<&'c [u64], RequestError> {
-    let (found, max) = (named.len(), handle.meters().len());
+    let found = named.len();
+    let max = handle.meters().len();
     if found == 0 {
         // The policy then charges one request.
         return Ok(&[]);
@@ -449,7 +461,8 @@ pub(super) fn costs_of<'c>(
 }
 
 fn minimums_of(named: List<'_, u64>, handle: &Handle) -> Result<Vec<u64>, RequestError> {
-    let (found, max) = (named.len(), handle.meters().len());
+    let found = named.len();
+    let max = handle.meters().len();
     if found > max {
         return Err(RequestError::TooManyMinimums { found, max });
     }
@@ -466,7 +479,8 @@ pub(super) fn with_values<'a, R>(
     sparse: &Sparse<'a>,
     take: impl FnOnce(&[Option<&'a [u8]>]) -> R,
 ) -> Result<R, RequestError> {
-    let (slots, presence) = (handle.slots().len(), sparse.presence());
+    let slots = handle.slots().len();
+    let presence = sparse.presence();
     if presence.checked_shr(slots as u32).is_some_and(|beyond| beyond != 0) {
         return Err(RequestError::UnknownSlot { presence, slots });
     }

@@ -60,7 +60,8 @@ impl PlainCheck {
         take: impl FnOnce(&policy::Request<'_>) -> R,
     ) -> Option<R> {
         let body = input.get(self.body_at as usize..)?.get(..self.body_bytes as usize)?;
-        let (check, mut costs) = (decode(body)?, [0; METERS_MAX]);
+        let check = decode(body)?;
+        let mut costs = [0; METERS_MAX];
         let costs = costs_of(check.costs, handle, &mut costs).ok()?;
         with_values(handle, &check.values, |values| take(&policy::Request { values, costs })).ok()
     }
@@ -77,12 +78,14 @@ impl<'w, F: FnMut() -> Now> Context<'w, F> {
         input: &[u8],
         frames_max: usize,
     ) -> (usize, usize) {
-        let (mut frames, mut rest) = (0, input);
+        let mut frames = 0;
+        let mut rest = input;
         while frames < frames_max
             && let Ok(Some((frame, bytes))) = next_frame(rest, FRAME_BYTES_MAX)
             && self.parse_plain_check(access, queue, frame.header.call, frame.message())
         {
-            (frames, rest) = (frames + 1, &rest[bytes..]);
+            frames += 1;
+            rest = &rest[bytes..];
         }
         (frames, input.len() - rest.len())
     }
@@ -227,7 +230,8 @@ impl<'w, F: FnMut() -> Now> Context<'w, F> {
         plain: &PlainCheck,
         take: impl FnOnce(Terse, Option<Permit>),
     ) -> Option<()> {
-        let (policy, input) = (&self.view.loaded.policy, self.input);
+        let policy = &self.view.loaded.policy;
+        let input = self.input;
         let handle = match self.last_handle {
             Some(last) if last.number == plain.handle => last.handle,
             _ => policy.handle(plain.handle)?,

@@ -58,7 +58,8 @@ impl ReplyQueue {
         self.errors.clear();
         self.encoded.clear();
         self.with_trailers.clear();
-        (self.tied, self.closes) = (0, false);
+        self.tied = 0;
+        self.closes = false;
     }
 
     /// Adds a reply that is known at once. Returns what `write` returns.

@@ -116,7 +116,8 @@ impl Session {
                     }
                 }
                 _ => {
-                    let (is_last, start) = (is_last(&replies) && *closes, out.len());
+                    let is_last = is_last(&replies) && *closes;
+                    let start = out.len();
                     self.reply_to(requests, errors, context, reply, |body| match body {
                         ReplyBody::Error(error) if is_last => {
                             ReplyBody::Error(&error.closing()).encode(reply.op, reply.call, out);
@@ -255,7 +256,8 @@ impl Session {
                 let state = convert::reservation_state(receipt.state);
                 let totals = requests.totals(at).iter().filter(|_| state.is_open());
                 let granted: Vec<u64> = totals.map(|total| receipt.amount(total.meter)).collect();
-                let (expires_nanos, granted) = (receipt.expires_after.get(), granted[..].into());
+                let expires_nanos = receipt.expires_after.get();
+                let granted = granted[..].into();
                 let answer = FollowUpAnswer { state, provenance, expires_nanos, granted };
                 return take(ReplyBody::FollowUp(&answer));
             }
@@ -272,7 +274,8 @@ impl Session {
                 ReplyBody::Renew(RenewAnswer { expires_nanos: kept.map(Nanos::get), provenance })
             }
             ItemOutcome::Opened(session) => {
-                let (window, idle_nanos) = (session::WINDOW as u32, session::IDLE.get());
+                let window = session::WINDOW as u32;
+                let idle_nanos = session::IDLE.get();
                 ReplyBody::Session(SessionAnswer { session, window, idle_nanos })
             }
             ItemOutcome::Pending => return,
@@ -355,7 +358,8 @@ impl<F: FnMut() -> Now> Context<'_, F> {
         };
         if let Some(receipt) = receipt {
             let granted: Vec<u64> = receipt.granted.iter().map(|(_, units)| *units).collect();
-            let (id, expires_nanos) = (ReservationId(receipt.id.0), receipt.expires_after.get());
+            let id = ReservationId(receipt.id.0);
+            let expires_nanos = receipt.expires_after.get();
             let receipt = Some(WireReceipt { id, expires_nanos, granted: granted[..].into() });
             let answer = Answer { receipt, ..answer };
             return self.reply_in_full(requests, at, form, (answer, decision.now), take);
@@ -443,9 +447,11 @@ impl<F: FnMut() -> Now> Context<'_, F> {
         if !is_rendered {
             return take(ReplyBody::Check(&Answer { numbers, ..answer }));
         }
-        let (mut headers, mut count) = ([None; HEADERS_MAX], 0);
+        let mut headers = [None; HEADERS_MAX];
+        let mut count = 0;
         for (header, value) in headers.iter_mut().zip(self.rendered.headers()) {
-            (*header, count) = (value.map(str::as_bytes), count + 1);
+            *header = value.map(str::as_bytes);
+            count += 1;
         }
         let rendered = Some(WireRendered {
             status: self.rendered.status(),

@@ -78,10 +78,12 @@ async fn run<T: DeserializeOwned + 'static>(
     convert: Convert<T>,
     attributes: fn(&Handle) -> BTreeSet<String>,
 ) -> HttpResult {
-    let (body, now) = (request.body.clone(), port.service.now().utc);
+    let body = request.body.clone();
+    let now = port.service.now().utc;
     let loaded = port.service.loaded_full();
     let batch = off_thread(move || read(&body, convert, &loaded, now)).await??;
-    let (mut rows, mut settled) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut settled = Vec::new();
     for row in batch.rows {
         settled.push(match row {
             Read::ForService(row) => {
@@ -197,11 +199,14 @@ impl OverrideRow {
     /// A field is missing or wrong.
     pub fn into_record(self, now: UtcTime) -> Result<OverrideRecord, RowError> {
         let Self { api, limit, key, quota, mode, until, who, reason, layer, .. } = self;
-        let (span, on_top) = (None, false);
+        let span = None;
+        let on_top = false;
         let set = SetOverride { api, limit, key, quota, mode, until, span, who, reason, on_top };
         let mut record =
             override_record(set, now).map_err(|error| RowError(error.report.message))?;
-        record.key.iter_mut().for_each(|key| key.sort_unstable());
+        for key in record.key.iter_mut() {
+            key.sort_unstable();
+        }
         Ok(OverrideRecord { layer: layer.unwrap_or_default(), ..record })
     }
 }

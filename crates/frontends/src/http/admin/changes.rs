@@ -128,7 +128,8 @@ pub(super) fn override_record(
         let mode = Mode::ALL.into_iter().find(|mode| mode.name() == word);
         mode.ok_or_else(|| wrong(format!("`mode` must be enforce, shadow or off, but is `{word}`")))
     });
-    let (mode, quota) = (mode.transpose()?, set.quota);
+    let mode = mode.transpose()?;
+    let quota = set.quota;
     if quota.is_none() && mode.is_none() {
         return Err(wrong("an override needs a `quota`, a `mode` or both"));
     }
@@ -156,8 +157,10 @@ pub(super) async fn remove_override(port: &AdminPort, request: HttpRequest) -> H
 
 /// The row that removes an override at this time.
 pub(super) fn removal(named: NamedOverride, set_at: UtcTime) -> Result<Row, HttpError> {
-    let (api, limit) = (needed("api", named.api)?, needed("limit", named.limit)?);
-    let (key, who) = (key(named.key)?, named.who.unwrap_or_default());
+    let api = needed("api", named.api)?;
+    let limit = needed("limit", named.limit)?;
+    let key = key(named.key)?;
+    let who = named.who.unwrap_or_default();
     let (layer, layers) = match (named.layer, named.on_top) {
         (Some(_), true) => {
             return Err(wrong("a removal may have `layer` or `on_top`, but has both"));
@@ -175,7 +178,8 @@ pub(super) fn removal(named: NamedOverride, set_at: UtcTime) -> Result<Row, Http
 pub(super) async fn reset(port: &AdminPort, request: HttpRequest) -> HttpResult {
     const FIELDS: [&str; 7] = ["api", "method", "path", "attributes", "limit", "place", "reason"];
     let mut fields = fields(&request, &FIELDS)?;
-    let (name, place) = (fields.take_needed_text("limit")?, fields.take_text("place")?);
+    let name = fields.take_needed_text("limit")?;
+    let place = fields.take_text("place")?;
     let reason = fields.take_needed_text("reason")?;
     let reason = &reason[..reason.floor_char_boundary(REASON_BYTES_MAX)];
     let mut batch = Batch::new(&port.decider);
@@ -203,7 +207,8 @@ pub(super) async fn reset(port: &AdminPort, request: HttpRequest) -> HttpResult 
 
 /// Finds an identity by its value, which is in the body and not in the path: others may log paths.
 pub(super) async fn find_identity(port: &AdminPort, request: HttpRequest) -> HttpResult {
-    let (name, loaded) = (identity_or_account(&request)?, port.service.loaded());
+    let name = identity_or_account(&request)?;
+    let loaded = port.service.loaded();
     let named = match &name.value {
         IdentityValue::Plain(account) if name.attribute == ACCOUNT => Some(account.clone()),
         _ => None,
@@ -254,14 +259,16 @@ fn identity(
     attribute: Option<String>,
     value: Option<String>,
 ) -> Result<IdentityName, HttpError> {
-    let (attribute, value) = (needed("attribute", attribute)?, needed("value", value)?);
+    let attribute = needed("attribute", attribute)?;
+    let value = needed("value", value)?;
     Ok(IdentityName { api, attribute, value: IdentityValue::Plain(value) })
 }
 
 async fn apply_row(port: &AdminPort, request: &HttpRequest, row: Row) -> HttpResult {
     Ok(match port.service.apply_row(request.author(), row).await? {
         RowMade { result: ChangeResult::IdentityPut { api, before }, note, warning, .. } => {
-            let (before, note) = (before.map(account_report), note.or(warning));
+            let before = before.map(account_report);
+            let note = note.or(warning);
             respond_json(&Recorded { api: Some(api), before, note })
         }
         RowMade { result: ChangeResult::OverrideSet(counters), warning, displaced, .. } => {

@@ -143,7 +143,8 @@ pub(super) async fn remove(port: &AdminPort, request: HttpRequest) -> HttpResult
 pub(super) async fn transfer(port: &AdminPort, request: HttpRequest) -> HttpResult {
     let Transfer { node } = parse(&request)?;
     let leader = port.service.cluster_control()?.transfer(node).await?;
-    let (before, after) = ("another node".to_owned(), format!("node {leader}"));
+    let before = "another node".to_owned();
+    let after = format!("node {leader}");
     request.log(&port.service, "leader of the cluster".to_owned(), before, after);
     Ok(respond_json(&Transferred { leader }))
 }

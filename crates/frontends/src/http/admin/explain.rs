@@ -138,7 +138,8 @@ fn explanation_as_given(
     for (index, explained) in explained.limits.into_iter().enumerate() {
         let limit = &handle.limits()[usize::from(explained.limit)];
         let charge = charge_of(&explained);
-        let (reading, reserved) = (charge.and_then(|_| readings.next()), reserved(port, charge));
+        let reading = charge.and_then(|_| readings.next());
+        let reserved = reserved(port, charge);
         let counter = reading.map(|(_, reading)| reading);
         let state = LimitState::new(handle, limit, explained.key, explained.overridden, counter);
         limits.push(LimitState {
@@ -251,7 +252,8 @@ pub(super) async fn usage_report(
     let loaded = port.service.loaded_full();
     let (handle, usage, (denied_by, may_deny)) = counters(port, request, &loaded, subject).await?;
     let now = port.service.now();
-    let (mut limits, mut readings) = (Vec::new(), Vec::new());
+    let mut limits = Vec::new();
+    let mut readings = Vec::new();
     for found in usage.uses.iter().cloned() {
         let limit = &handle.limits()[usize::from(found.limit)];
         // With this cost, the reading also says when the next unit fits.
@@ -273,7 +275,8 @@ pub(super) async fn usage_report(
         readings.push(reading);
     }
     for (state, role) in limits.iter_mut().zip(handle.roles(&usage.uses, &readings)) {
-        (state.pays, state.standby) = (role == Role::Pays, role == Role::Standby);
+        state.pays = role == Role::Pays;
+        state.standby = role == Role::Standby;
     }
     Ok(UsageReport {
         api: handle.api().to_owned(),

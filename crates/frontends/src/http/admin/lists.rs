@@ -89,8 +89,10 @@ async fn respond<T: serde::Serialize>(
 
 /// Lists overrides that have not ended. `?api=` selects some of those of each page.
 pub(super) async fn overrides(port: &AdminPort, request: HttpRequest) -> HttpResult {
-    let (mut headroom, ([], from)) = (Headroom::of(&request)?, cursor(&request)?);
-    let (api, now) = (text(&request, "api"), port.service.now().utc);
+    let mut headroom = Headroom::of(&request)?;
+    let ([], from) = cursor(&request)?;
+    let api = text(&request, "api");
+    let now = port.service.now().utc;
     let page = move |loaded: &LoadedPolicy| {
         let records = loaded.overrides().records();
         let mut list =
@@ -116,9 +118,10 @@ pub(super) async fn overrides(port: &AdminPort, request: HttpRequest) -> HttpRes
 /// the tiers of accounts instead. `?attribute=account.*` lists their other attributes.
 /// `?value=` is from the release of format 2.
 pub(super) async fn identities(port: &AdminPort, request: HttpRequest) -> HttpResult {
-    let (mut headroom, ([from_api, from_attribute], from)) =
-        (Headroom::of(&request)?, cursor(&request)?);
-    let (api, attribute) = (text(&request, "api"), text(&request, "attribute"));
+    let mut headroom = Headroom::of(&request)?;
+    let ([from_api, from_attribute], from) = cursor(&request)?;
+    let api = text(&request, "api");
+    let attribute = text(&request, "attribute");
     let value = request.parameter("value");
     let page = move |loaded: &LoadedPolicy| {
         let mut identity_indexes = loaded.identities.identity_indexes();

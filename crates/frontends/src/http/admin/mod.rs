@@ -282,13 +282,15 @@ fn listen<P: Port + Send + Sync>(
 }
 
 async fn metrics(port: &AdminPort, _: HttpRequest) -> HttpResult {
-    let (service, vitals) = (Arc::clone(&port.service), Arc::clone(&port.vitals));
+    let service = Arc::clone(&port.service);
+    let vitals = Arc::clone(&port.vitals);
     let page = port.reporting.run(move || export::render(&stats::stats(&service, &vitals))).await?;
     Ok(respond(StatusCode::OK, export::CONTENT_TYPE, page))
 }
 
 async fn status(port: &AdminPort, _: HttpRequest) -> HttpResult {
-    let (service, vitals) = (Arc::clone(&port.service), Arc::clone(&port.vitals));
+    let service = Arc::clone(&port.service);
+    let vitals = Arc::clone(&port.vitals);
     port.reporting.run(move || respond_json(&Status::new(&service, &vitals))).await
 }
 

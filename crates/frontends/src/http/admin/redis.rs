@@ -47,7 +47,8 @@ pub(super) fn offender_row(
     subject: &Subject,
     [score, error]: [u64; 2],
 ) -> OffenderRow {
-    let (api, limit) = (API.to_owned(), project.name().to_owned());
+    let api = API.to_owned();
+    let limit = project.name().to_owned();
     OffenderRow {
         api,
         limit,
@@ -67,7 +68,9 @@ pub(super) async fn usage(
     attributes: &Map<String, Value>,
 ) -> Result<UsageReport, HttpError> {
     let wrong = |message| HttpError::bad_request("BAD_ATTRIBUTE", message);
-    let (mut project, mut part, mut hash) = (None, None, None);
+    let mut project = None;
+    let mut part = None;
+    let mut hash = None;
     for (name, value) in attributes {
         match (&**name, value.as_str()) {
             ("project", Some(value)) => {

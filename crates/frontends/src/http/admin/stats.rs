@@ -29,7 +29,8 @@ pub(super) fn stats(service: &Service, vitals: &Vitals) -> Stats {
     let loaded = service.loaded();
     let usage = service.state().table().usage();
     let reservations = service.state().reservations().counts();
-    let (memory, cluster) = (service.memory_stats(), service.peers().stats());
+    let memory = service.memory_stats();
+    let cluster = service.peers().stats();
     let reloads = service.reloads();
     let totals_fullness = service.totals_fullness();
     let lacks_capacity = totals_fullness.iter().any(|(_, fullness)| *fullness >= 1.0);
@@ -101,12 +102,15 @@ fn id_stats(service: &Service) -> [u64; 4] {
 
 /// Rules with the same name share one count, so each name is listed once.
 fn rule_stats(service: &Service, loaded: &LoadedPolicy) -> Vec<RuleStats> {
-    let (mut stats, mut listed) = (Vec::new(), HashSet::new());
+    let mut stats = Vec::new();
+    let mut listed = HashSet::new();
     let apis = loaded.policy.handles().iter().filter(|handle| handle.class().is_none());
     for (handle, rule) in
         apis.flat_map(|handle| handle.rules().iter().map(move |rule| (handle, rule)))
     {
-        let (api, effect, title) = (handle.api(), rule.effect.name(), rule.title());
+        let api = handle.api();
+        let effect = rule.effect.name();
+        let title = rule.title();
         if listed.insert((api, effect, title.clone())) {
             let checks = service.cells().sum(|worker| worker.rule(rule.number));
             stats.push(RuleStats { api: api.to_owned(), effect, rule: title, checks });

@@ -33,7 +33,8 @@ impl Status {
         let missing = missing_attributes(service, &loaded).filter_map(|(api, slot, denials)| {
             let last = service.denials().last_missing(slot.number).filter(|_| denials > 0)?;
             let age_seconds = now.time.since(last).get() as f64 / 1e9;
-            let (api, attribute) = (api.to_owned(), slot.name.to_string());
+            let api = api.to_owned();
+            let attribute = slot.name.to_string();
             let invalid = service.denials().attributes.invalid(slot.number).min(denials);
             Some(MissingAttribute { api, attribute, denials, invalid, age_seconds })
         });

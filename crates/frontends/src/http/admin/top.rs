@@ -50,7 +50,8 @@ impl TopReport {
         request: &HttpRequest,
         query: &TopQuery,
     ) -> Result<Self, HttpError> {
-        let (service, loaded) = (&port.service, port.service.loaded_full());
+        let service = &port.service;
+        let loaded = port.service.loaded_full();
         let limits = loaded.policy.api_limits().filter(|(api, _)| request.access.may_use(api));
         let mut limits: Vec<_> = limits.filter(|of| query.takes(&name_of(*of))).collect();
         let is_meant = |of: &RedisLimiter| {
@@ -77,7 +78,8 @@ impl TopReport {
         );
         let rows = |offenders: &[Offender], score: fn(&Offender) -> u64| {
             let rows = offenders.iter().filter(|of| of.stands_out()).filter_map(|of| {
-                let (subject, stats) = (visible(of.subject, request), [score(of), of.error]);
+                let subject = visible(of.subject, request);
+                let stats = [score(of), of.error];
                 if let Some(project) = projects.iter().find(|of| of.limit() == subject.limit()) {
                     return Some(redis::offender_row(*project, &subject, stats));
                 }
@@ -156,7 +158,8 @@ async fn offenders_of(
 
 /// The rates, the history and the loads of all nodes together.
 fn add_up(reports: &BTreeMap<u64, NodeReport>) -> (Rates, Vec<Rates>, BTreeMap<LimitId, Load>) {
-    let (mut rates, mut history) = (Rates::default(), vec![Rates::default(); HISTORY_SECONDS]);
+    let mut rates = Rates::default();
+    let mut history = vec![Rates::default(); HISTORY_SECONDS];
     let mut loads: BTreeMap<LimitId, Load> = BTreeMap::new();
     for report in reports.values() {
         rates = rates + Rates::recent(&report.history);
@@ -207,7 +210,9 @@ fn trouble(
     let own = &port.service.connections(Protocol::Admin).unserved;
     // Browsers cause the other failures on their way to the console.
     let recent = own.recent(Protocol::Admin).into_iter();
-    recent.filter(|of| of.cause == UnservedCause::WrongProtocol).for_each(|of| say(of.sentence));
+    for of in recent.filter(|of| of.cause == UnservedCause::WrongProtocol) {
+        say(of.sentence);
+    }
     let soon = port.service.now().utc.after(CERTIFICATE_NOTICE);
     for (file, at) in port.vitals.certificates().into_iter().filter(|(_, at)| *at < soon) {
         say(format!("`{file}` of this node is valid until {}: replace it", format_time(at)));
@@ -261,7 +266,8 @@ impl OffenderRow {
             [] => "all callers together".to_owned(),
             _ => known.collect::<Vec<_>>().join(" "),
         };
-        let (api, limit) = (api.api().to_owned(), limit.full_name());
+        let api = api.api().to_owned();
+        let limit = limit.full_name();
         Self { api, limit, name, hash: subject.hash_text(), score, error, shadow }
     }
 

@@ -177,7 +177,8 @@ fn refuse(
     error: HttpError,
 ) -> HttpResponse {
     port.decider.count_requests(0, 1);
-    let (mut rendered, mut response) = (Rendered::default(), error.into_response());
+    let mut rendered = Rendered::default();
+    let mut response = error.into_response();
     handle.render_misfit(request, identities, &mut rendered);
     let mut headers = HeaderMap::new();
     append_headers(&mut headers, handle, &rendered);

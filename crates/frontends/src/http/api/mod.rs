@@ -140,12 +140,14 @@ pub fn open(
     hosts: Hosts,
     service: &Arc<Service>,
 ) -> io::Result<Listener> {
-    let (forwarded, service) = (Arc::new(forwarded), Arc::clone(service));
+    let forwarded = Arc::new(forwarded);
+    let service = Arc::clone(service);
     let connections = Arc::clone(service.connections(Protocol::Http));
     let has_releases = Arc::default();
     let serve_thread = move |_| {
         let decider = SharedDecider::new(Protocol::Http, &service);
-        let (forwarded, hosts) = (Arc::clone(&forwarded), hosts.clone());
+        let forwarded = Arc::clone(&forwarded);
+        let hosts = hosts.clone();
         serve(Arc::new(ApiPort {
             decider,
             forwarded,

@@ -98,11 +98,14 @@ pub(crate) fn upgrade_section(section: &[u8], seed: [u8; 16]) -> io::Result<Vec<
 
 /// Converts the log, and returns the number of its entries.
 fn convert_log(data: &Path, upgrade: &Upgrade) -> Result<u64, StartError> {
-    let (from, to, identity) = (data.join(LOG), upgrade.folder().join(LOG), upgrade.identity());
+    let from = data.join(LOG);
+    let to = upgrade.folder().join(LOG);
+    let identity = upgrade.identity();
     if !from.exists() {
         return Ok(0);
     }
-    let (seed, boot) = (Seed::new(identity.seed), boot_id().map_err(system("boot id"))?);
+    let seed = Seed::new(identity.seed);
+    let boot = boot_id().map_err(system("boot id"))?;
     let mut policies = Policies::default();
     let mut replay_from = 0;
     if let Some(last) =
@@ -125,7 +128,9 @@ fn convert_log(data: &Path, upgrade: &Upgrade) -> Result<u64, StartError> {
         let is_replayed = entry.position.index >= replay_from;
         format_2::upgrade_entry(entry, |action| match action {
             Action::Groups(groups) if is_replayed => {
-                groups.iter().for_each(|group| policies.note_in_force(group.policy));
+                for group in groups.iter() {
+                    policies.note_in_force(group.policy);
+                }
             }
             Action::Change { change, .. } => match decode_logged(change) {
                 Ok(LoggedChange::Operator(old)) => {

@@ -54,7 +54,8 @@ impl SortedSet {
     }
 
     pub(super) fn find(self, draft: &mut Draft, member: &[u8]) -> Checked<Found> {
-        let (items, count) = (draft.items(self.0), self.len(draft));
+        let items = draft.items(self.0);
+        let count = self.len(draft);
         let (at, steps) = if self.is_large(draft) {
             let at = items.partition_point(count..items.len(), |item| member_of(item) < member);
             (at, search_steps(count, member))
@@ -80,7 +81,8 @@ impl SortedSet {
 
     /// The rank of a member that was found.
     pub(super) fn rank(self, draft: &mut Draft, found: &Found) -> Checked<usize> {
-        let (items, count) = (draft.items(self.0), self.len(draft));
+        let items = draft.items(self.0);
+        let count = self.len(draft);
         if !self.is_large(draft) {
             return Ok(found.at);
         }
@@ -91,7 +93,8 @@ impl SortedSet {
 
     /// Adds a member that was searched, or changes its score.
     pub(super) fn set(self, draft: &mut Draft, found: &Found, new: &[u8]) -> Checked {
-        let (key, at) = (self.0, found.at);
+        let key = self.0;
+        let at = found.at;
         let old_rank = found.score.map(|_| self.rank(draft, found)).transpose()?;
         let rank = self.count_while(draft, new, |item| item < new)?;
         if self.is_large(draft) {
@@ -161,8 +164,10 @@ impl SortedSet {
     /// The ascending indexes that the members with some ranks have in the second half. It searches
     /// each of them, or reads the whole half if that is less work.
     fn twins(self, draft: &mut Draft, ranks: Range<usize>) -> Checked<Vec<usize>> {
-        let (items, count) = (draft.items(self.0), self.len(draft));
-        let (half, reading) = (count..items.len(), 2 * count + items.size() / BYTES_PER_STEP);
+        let items = draft.items(self.0);
+        let count = self.len(draft);
+        let half = count..items.len();
+        let reading = 2 * count + items.size() / BYTES_PER_STEP;
         let removed = items.range(ranks.clone()).take(reading / 32);
         let searching: usize = removed.map(|item| search_steps(count, item).max(32)).sum();
         let searches = searching + 32 < reading;
@@ -186,7 +191,8 @@ impl SortedSet {
         ranks: Range<usize>,
         Listing { is_reversed, has_scores }: Listing,
     ) -> Checked<Vec<Reply>> {
-        let (mut size, scores) = (ReplySize::default(), if has_scores { ranks.len() } else { 0 });
+        let mut size = ReplySize::default();
+        let scores = if has_scores { ranks.len() } else { 0 };
         size.add(draft, scores, 0)?;
         size.add_range(draft, self.0, ranks.clone())?;
         let mut elements = Vec::with_capacity(ranks.len() + scores);

@@ -118,7 +118,9 @@ fn zadd(draft: &mut Draft, words: Words, mut flags: Flags) -> Replied {
         spend(draft, 2 * LongDouble::parse_steps(score))?;
         double(score)?;
     }
-    let (set, mut counted, mut last) = (SortedSet::open(draft, words[1])?, 0, None);
+    let set = SortedSet::open(draft, words[1])?;
+    let mut counted = 0;
+    let mut last = None;
     for [score, member] in pairs {
         let found = set.find(draft, member)?;
         last = flags.new_score(found.score, double(score)?)?;
@@ -131,7 +133,8 @@ fn zadd(draft: &mut Draft, words: Words, mut flags: Flags) -> Replied {
 }
 
 fn zrem(draft: &mut Draft, words: Words) -> Replied {
-    let (set, mut removed) = (SortedSet::open(draft, words[1])?, 0_usize);
+    let set = SortedSet::open(draft, words[1])?;
+    let mut removed = 0_usize;
     for member in &words[2..] {
         let found = set.find(draft, member)?;
         if found.score.is_some() {
@@ -175,7 +178,8 @@ fn pop(draft: &mut Draft, words: Words, order: Order) -> Replied {
     if words.len() > 3 {
         return Err(SYNTAX.into());
     }
-    let (count, set) = (pop_count(words)?, SortedSet::open(draft, words[1])?);
+    let count = pop_count(words)?;
+    let set = SortedSet::open(draft, words[1])?;
     let ranks = order.part(0..set.len(draft), 0..count.unwrap_or(1));
     let listing = Listing { is_reversed: order == Descending, has_scores: true };
     let popped = set.copy(draft, ranks.clone(), listing)?;
@@ -197,7 +201,8 @@ fn combine(draft: &mut Draft, words: Words, keep: Keep) -> Replied {
         return Err(format!("ERR at least 1 input key is needed for '{name}' command").into());
     };
     let (names, mut rest) = words[3..].split_at_checked(count).ok_or(SYNTAX)?;
-    let (mut sources, mut size) = (Vec::new(), ReplySize::default());
+    let mut sources = Vec::new();
+    let mut size = ReplySize::default();
     for name in names {
         let key = open(draft, name, Kind::SortedSet).or_else(|_| open(draft, name, Kind::Set))?;
         let length = SortedSet(key).len(draft);

@@ -78,13 +78,15 @@ fn select(
     order: Order,
 ) -> Checked<(SortedSet, Range<usize>)> {
     if by == By::Rank {
-        let (ranks, set) = (Ranks::parse(words[2], words[3])?, SortedSet::open(draft, words[1])?);
+        let ranks = Ranks::parse(words[2], words[3])?;
+        let set = SortedSet::open(draft, words[1])?;
         let count = set.len(draft);
         return Ok((set, order.part(0..count, ranks.among(count))));
     }
     spend(draft, LongDouble::parse_steps(words[2]) + LongDouble::parse_steps(words[3]))?;
     let (low, high) = if order == Order::Ascending { (2, 3) } else { (3, 2) };
-    let ([low, _], [_, high]) = (Cut::parse(words[low], by)?, Cut::parse(words[high], by)?);
+    let [low, _] = Cut::parse(words[low], by)?;
+    let [_, high] = Cut::parse(words[high], by)?;
     let set = SortedSet::open(draft, words[1])?;
     let start = low.rank(draft, set)?;
     Ok((set, start..high.rank(draft, set)?.max(start)))
@@ -103,8 +105,11 @@ impl Order {
 
 /// `ZRANGE`, whose options say what the names of its older forms say.
 pub(super) fn list(draft: &mut Draft, words: Words, form: Option<(By, Order)>) -> Replied {
-    let ((mut by, mut order), mut rest) = (form.unzip(), &words[4..]);
-    let (mut has_scores, mut offset, mut limit) = (false, 0, -1);
+    let (mut by, mut order) = form.unzip();
+    let mut rest = &words[4..];
+    let mut has_scores = false;
+    let mut offset = 0;
+    let mut limit = -1;
     while let Some(word) = rest.split_off_first() {
         match (&*Keyword::of(word), rest) {
             (b"withscores", _) => has_scores = true,
@@ -117,7 +122,8 @@ pub(super) fn list(draft: &mut Draft, words: Words, form: Option<(By, Order)>) -
             _ => return Err(SYNTAX.into()),
         }
     }
-    let (by, order) = (by.unwrap_or(By::Rank), order.unwrap_or(Order::Ascending));
+    let by = by.unwrap_or(By::Rank);
+    let order = order.unwrap_or(Order::Ascending);
     if by == By::Rank && limit != -1 {
         return Err(
             "ERR syntax error, LIMIT is only supported in combination with either BYSCORE \

@@ -61,7 +61,8 @@ impl Requests {
         if self.author_of(index).is_none() {
             return;
         }
-        let (mut readings, charges) = (Vec::new(), self.items[index].charges.clone());
+        let mut readings = Vec::new();
+        let charges = self.items[index].charges.clone();
         if let Ok(decision) = pinned.peek(&self.charges[charges], stamp, &mut readings) {
             self.before.push((index, self.outcomes.list.len()));
             self.outcomes.push(group::Outcome::Decided(decision), &readings);

@@ -36,7 +36,9 @@ impl Requests {
 
         self.with_request(index, None, |request| {
             for (slot, value) in handle.slots().iter().zip(request.values) {
-                value.iter().for_each(|value| add("value", &slot.name, value));
+                for value in value.iter() {
+                    add("value", &slot.name, value);
+                }
             }
             let defaults = request.costs.is_empty().then(|| handle.default_costs());
             let costs = handle.meters().iter().zip(defaults.as_deref().unwrap_or(request.costs));

@@ -52,12 +52,13 @@ impl Requests {
             if item.repeats >= REPEATS_MAX {
                 return false;
             }
-            (item.repeats, item.progress) = (item.repeats + 1, ItemStage::New);
+            item.repeats += 1;
+            item.progress = ItemStage::New;
             return true;
         }
-        lacking
-            .iter()
-            .for_each(|(at, _)| service.refused_keys.note(self.charges[*at].limit, now.time));
+        for (at, _) in lacking.iter() {
+            service.refused_keys.note(self.charges[*at].limit, now.time);
+        }
         let Some(handle) = self.handle(view.loaded, index) else { return false };
         let lacks = |place| lacking.iter().any(|(at, _)| *at == range.start + place);
         let has_others = view
@@ -158,7 +159,9 @@ impl Requests {
         }
         for private in self.private.iter().filter(|private| private.item == index) {
             for (place, reading) in &private.readings {
-                readings.get_mut(*place).into_iter().for_each(|shown| *shown = *reading);
+                if let Some(shown) = readings.get_mut(*place) {
+                    *shown = *reading;
+                }
             }
             decision.delay = decision.delay.max(private.delay);
         }
@@ -182,7 +185,9 @@ impl Requests {
         view: ServiceView<'_>,
         now: Now,
     ) -> Vec<(usize, bool)> {
-        let (mut absent, mut perhaps, mut readings) = (Vec::new(), Vec::new(), Vec::new());
+        let mut absent = Vec::new();
+        let mut perhaps = Vec::new();
+        let mut readings = Vec::new();
         let range = self.items[index].charges.clone();
         for (place, &charge) in view.pinned.needing_capacity(plain, now) {
             let at = range.start + place;

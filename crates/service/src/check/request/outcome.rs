@@ -85,7 +85,8 @@ impl Requests {
     pub(crate) fn record_performed(&mut self, performed: Result<AppliedGroup, Undecided>) {
         let from = self.outcomes.list.len();
         let performed = performed.map(|AppliedGroup { outcomes, index, position }| {
-            let (range, now) = (from..from + outcomes.list.len(), outcomes.now);
+            let range = from..from + outcomes.list.len();
+            let now = outcomes.now;
             self.outcomes.append(outcomes);
             let begin = LogPosition { index, position, now };
             self.logged.push(LoggedGroup { outcomes: range.clone(), begin });

@@ -75,7 +75,8 @@ impl Requests {
         let item = &mut self.items[index];
         item.charges = from..self.charges.len();
         if let (Some(step), Ok(Some(found))) = (item.step, &resolved) {
-            let (charges, limits) = (&mut self.charges[from..], &self.limits[found.limits()]);
+            let charges = &mut self.charges[from..];
+            let limits = &self.limits[found.limits()];
             let weights_at = |position: usize| {
                 let at = found.limits().start + position;
                 let part = self.parts[parts.clone()].iter().find(
@@ -96,7 +97,8 @@ impl Requests {
         } else if item.max_delay != MaxDelay::NONE
             && let (Operation::Check { .. }, Ok(Some(found))) = (&item.operation, &resolved)
         {
-            let (charges, limits) = (&mut self.charges[from..], &self.limits[found.limits()]);
+            let charges = &mut self.charges[from..];
+            let limits = &self.limits[found.limits()];
             handle.let_wait(item.max_delay.span(), charges, limits);
         }
         match (&mut item.operation, resolved) {

@@ -90,7 +90,8 @@ struct Run {
 impl ApiAlarms {
     /// Reads the counts. Returns the sentences that are due in the log.
     pub(super) fn look(&mut self, service: &Service, now: u64) -> Vec<String> {
-        let (before, mut due) = (core::mem::take(&mut self.raised), Vec::new());
+        let before = core::mem::take(&mut self.raised);
+        let mut due = Vec::new();
         let loaded = service.policy.load();
         let dropping = service.observe.activity.dropped_costs.look(now);
         for api in loaded.policy.handles().iter().filter(|handle| handle.class().is_none()) {
@@ -148,7 +149,8 @@ impl ApiAlarms {
     }
 
     fn unreported(&mut self, service: &Service, api: &Handle, now: u64) -> Vec<String> {
-        let (cells, mut sentences) = (service.cells(), Vec::new());
+        let cells = service.cells();
+        let mut sentences = Vec::new();
         for limit in api
             .limits()
             .iter()

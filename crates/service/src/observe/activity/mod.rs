@@ -221,7 +221,8 @@ impl Service {
     /// Looks for local answers. If a line is due in the log, returns the allows and the denials since
     /// the last one. The node calls it once a second.
     pub fn look_for_local_answers(&self) -> Option<[u64; 2]> {
-        let (stats, now) = (self.local_stats(), self.uptime().get() / SECOND);
+        let stats = self.local_stats();
+        let now = self.uptime().get() / SECOND;
         lock(&self.observe.activity.local_answers).look(&stats, now)
     }
 

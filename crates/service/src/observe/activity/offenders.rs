@@ -129,7 +129,8 @@ impl Offenders {
         let is_unused = |tally: &Tally| tally.iter().all(Summary::is_empty);
         self.mailboxes.collect(is_unused, new_tally, |tally| add(&mut new, tally));
         for (span, slices) in Lookback::ALL.into_iter().zip(&self.spans) {
-            let (number, mut slices) = (second / span.slice_seconds(), lock(slices));
+            let number = second / span.slice_seconds();
+            let mut slices = lock(slices);
             slices.retain(|slice| slice.number + SLICES >= number);
             match slices.back_mut() {
                 Some(slice) if slice.number == number => add(&mut slice.summaries, &new),

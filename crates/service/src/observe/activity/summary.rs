@@ -105,7 +105,8 @@ impl Summary {
 
     /// A summary with preallocated memory, for a thread that decides requests.
     pub(super) fn with_headroom(ranking: Ranking) -> Self {
-        let (mut summary, headroom) = (Self::new(ranking), 2 * ranking.kept());
+        let mut summary = Self::new(ranking);
+        let headroom = 2 * ranking.kept();
         summary.offenders.reserve_exact(headroom);
         summary.indexes.reserve(headroom);
         summary.floors.reserve(ranking.kept());
@@ -200,7 +201,9 @@ impl Summary {
         if ranks.iter().any(|(.., limit)| *limit != ranks[0].2) {
             ranks.sort_unstable_by_key(|(_, score, limit)| (*limit, *score));
             for of_limit in ranks.chunk_by_mut(|one, next| one.2 == next.2) {
-                of_limit.iter_mut().zip(0..=u16::MAX).for_each(|(entry, rank)| entry.0 = rank);
+                for (entry, rank) in of_limit.iter_mut().zip(0..=u16::MAX) {
+                    entry.0 = rank;
+                }
             }
         }
         ranks.select_nth_unstable(ranking.kept());
@@ -273,7 +276,9 @@ impl TopList {
         let mut all = Summary::new(ranking);
         for list in lists {
             let mut summary = Summary::new(ranking);
-            list.offenders.iter().for_each(|offender| summary.push(*offender));
+            for offender in list.offenders.iter() {
+                summary.push(*offender);
+            }
             summary.floors = limits().map(|limit| (limit, list.floor)).collect();
             all.merge(&summary);
         }

@@ -125,7 +125,8 @@ impl Traffic {
             [cells.sum(|worker| &worker.limit(id).allow), denied, 0]
         };
         let from_memory = cells.memory_answers_of_all();
-        let (inline, checks) = (of_limit(LimitId::INLINE), |outcome| cells.checks_of_all(outcome));
+        let inline = of_limit(LimitId::INLINE);
+        let checks = |outcome| cells.checks_of_all(outcome);
         let all = [
             checks(OutcomeLabel::Allow) + checks(OutcomeLabel::Unmatched) + inline[0],
             checks(OutcomeLabel::Deny) + inline[1],

@@ -66,9 +66,11 @@ fn totals_alarm(api: &str, fullness: f64) -> Option<String> {
 
 fn conditions(service: &Service) -> Vec<String> {
     let mut all = Vec::new();
-    let (loaded, table) = (service.policy.load(), service.state.table());
+    let loaded = service.policy.load();
+    let table = service.state.table();
     all.extend(service.peers().problem().map(|why| format!("gets no exact decisions: {why}")));
-    let (activity, uptime) = (&service.observe.activity, service.uptime().get() / SECOND);
+    let activity = &service.observe.activity;
+    let uptime = service.uptime().get() / SECOND;
     all.extend(lock(&activity.local_answers).are_recent(uptime).then(|| LOCAL_ANSWERS.to_owned()));
     all.extend(service.peers().alarms());
     all.extend(service.clock_alarm());
@@ -132,13 +134,15 @@ fn unserved(service: &Service) -> impl Iterator<Item = (String, u64)> {
 }
 
 fn missing_attributes(service: &Service) -> Vec<(String, u64)> {
-    let (loaded, now) = (service.policy.load(), service.now().time);
+    let loaded = service.policy.load();
+    let now = service.now().time;
     let apis = loaded.policy.handles().iter().filter(|handle| handle.class().is_none());
     let mut all = Vec::new();
     for (handle, AttributeSlot { name, number, .. }) in
         apis.flat_map(|api| api.slots().iter().map(move |slot| (api, slot)))
     {
-        let (api, denials) = (handle.api(), &service.denials().attributes);
+        let api = handle.api();
+        let denials = &service.denials().attributes;
         let [is_missing, is_invalid] =
             denials.last(*number).map(|at| at.is_some_and(|at| now.since(at) < RECENT));
         if is_missing {

@@ -208,18 +208,21 @@ impl Pending {
         for (entry, name) in tally.entries() {
             let Hit { cause, key, policy, second } = entry.first;
             let Some(NamedCause { api, denier, by }) = self.causes.get(&cause) else { continue };
-            let (hour, subject) = (second / HOUR, entry.subject.unwrap_or(key));
+            let hour = second / HOUR;
+            let subject = entry.subject.unwrap_or(key);
             let sums = self.sums.entry((hour, cause)).or_default();
             sums.denials += entry.count;
             let is_frequent = entry.finish(sketch);
             if let Some(known) = self.denial_spans.get_mut(&(cause, subject, policy, hour)) {
                 let DenialSpan { id, last, count, .. } = &mut known.denial_span;
-                (id.first, *last, *count) =
-                    (id.first.min(second), entry.last.max(*last), *count + entry.count);
+                id.first = id.first.min(second);
+                *last = entry.last.max(*last);
+                *count = *count + entry.count;
                 known.is_frequent |= is_frequent;
             } else if self.bytes < self.bytes_max * (1 + usize::from(is_frequent)) {
                 self.bytes += Self::DENIAL_SPAN_BYTES + name.len();
-                let (denier, by) = (*denier, by.to_string());
+                let denier = *denier;
+                let by = by.to_string();
                 let id = DenialSpanId {
                     hour,
                     subject: subject as i64,

@@ -166,13 +166,15 @@ impl Tally {
         describe: &mut dyn FnMut(&mut Vec<u8>) -> Option<u64>,
     ) {
         let Err(place) = self.count_again(hit) else { return };
-        let (id, is_frequent) = (hit.id(), sketch.add(hit.id(), 1));
+        let id = hit.id();
+        let is_frequent = sketch.add(hit.id(), 1);
         let eighths = if is_frequent { 8 } else { RARE_EIGHTHS };
         if self.entries.len() < ENTRIES_MAX / 8 * eighths
             && self.names.len() < NAMES_BYTES_MAX / 8 * eighths
         {
             let subject = describe(&mut self.names);
-            let (last, name_end) = (hit.second, self.names.len() as u32);
+            let last = hit.second;
+            let name_end = self.names.len() as u32;
             self.entries.push(Entry {
                 id,
                 first: hit,

@@ -14,10 +14,8 @@ impl Plan<'_> {
     /// The overrides of the limit and the key of a record that have not ended when it is made, the latest
     /// last.
     fn layers_of(&self, record: &OverrideRecord) -> Vec<StoredOverride> {
-        let (book, id) = (
-            self.loaded.overrides(),
-            override_id(&record.api, &record.limit, record.key.as_deref()),
-        );
+        let book = self.loaded.overrides();
+        let id = override_id(&record.api, &record.limit, record.key.as_deref());
         let mut all: Vec<_> = book.records().layers(id).chain(book.respelled(id)).collect();
         all.retain(|stored| !stored.record.has_ended(record.set_at));
         all.sort_unstable_by_key(|stored| stored.order);
@@ -41,7 +39,9 @@ impl Plan<'_> {
         check_override(&record)?;
         check_size(&record)?;
         let counters = record.counters(policy)?;
-        let (id, warning, who) = (record.id(), record.warning(policy), record.who.clone());
+        let id = record.id();
+        let warning = record.warning(policy);
+        let who = record.who.clone();
         let is_lowest = record.layer == 0;
         if layers == Layers::All {
             let differs = |other: &&StoredOverride| {
@@ -72,7 +72,9 @@ impl Plan<'_> {
     }
 
     fn put_override(&mut self, record: OverrideRecord, counters: usize) -> RowEffect {
-        let (policy, book, id) = (&*self.loaded.policy, self.loaded.overrides(), record.id());
+        let policy = &*self.loaded.policy;
+        let book = self.loaded.overrides();
+        let id = record.id();
         let before = book.records().get(id).map(|stored| stored.record);
         let respelled: Vec<_> = book.respelled(id).map(|stored| stored.record).collect();
         // The later of two overrides of one counter wins. So once one of a subject is set, those after
@@ -95,7 +97,9 @@ impl Plan<'_> {
             self.growth.bytes += OverrideIndex::bytes_of(&record, counters).saturating_sub(had);
             let who = record.who.clone();
             self.push(OperatorChange::SetOverride(record), counters);
-            respelled.into_iter().for_each(|record| self.push_removal(record, &who));
+            for record in respelled {
+                self.push_removal(record, &who);
+            }
         }
         effect
     }
@@ -105,7 +109,8 @@ impl Plan<'_> {
         mut named: OverrideRecord,
         layers: Layers,
     ) -> Result<RowReport, OverrideError> {
-        let (policy, book) = (&*self.loaded.policy, self.loaded.overrides());
+        let policy = &*self.loaded.policy;
+        let book = self.loaded.overrides();
         named.key = named.key.map(|key| policy.usual_key(&named.api, &named.limit, &key));
         check_size(&named)?;
         let mut on_top = self.layers_of(&named);
@@ -118,7 +123,8 @@ impl Plan<'_> {
                 named.layer = on_top.drain(..).next_back().map_or(1, |stored| stored.record.layer)
             }
         }
-        let (id, who) = (named.id(), named.who.clone());
+        let id = named.id();
+        let who = named.who.clone();
         let own = book.records().get(id);
         let is_planned = own.is_none() && self.overrides.contains(&id);
         let all: Vec<_> = book.respelled(id).chain(own).chain(on_top).collect();

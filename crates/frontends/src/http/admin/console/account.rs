@@ -106,7 +106,8 @@ pub(super) async fn card(
 
 /// The answer to the button "Show keys".
 pub(super) async fn asked_keys(visit: &Visit<'_>) -> Page {
-    let (loaded, name) = (visit.port.service.loaded_full(), &visit.query.api);
+    let loaded = visit.port.service.loaded_full();
+    let name = &visit.query.api;
     let api = loaded.policy.handles().iter().find(|api| api.api() == name);
     let api = api.ok_or_else(|| wrong(format!("there is no API `{}`", excerpt(name))))?;
     visit.request.may(Rights::ADMIN, api)?;
@@ -116,9 +117,11 @@ pub(super) async fn asked_keys(visit: &Visit<'_>) -> Page {
 /// Reads a copy of the identities on another thread, so it holds up neither checks nor changes.
 async fn keys(visit: &Visit<'_>, api: &str, account: &str) -> Result<Markup, HttpError> {
     let loaded: Arc<LoadedPolicy> = visit.port.service.loaded_full();
-    let (api, account) = (api.to_owned(), account.to_owned());
+    let api = api.to_owned();
+    let account = account.to_owned();
     let find = move || {
-        let (mut keys, mut count) = (Vec::new(), 0);
+        let mut keys = Vec::new();
+        let mut count = 0;
         for identity_index in identity_indexes(&loaded, &api) {
             let report = IdentityReport::maker(&loaded, &api, &identity_index.attribute);
             for (hash, of) in

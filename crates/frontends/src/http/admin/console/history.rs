@@ -56,8 +56,8 @@ fn signed(units: i64) -> String {
 /// The last totals of one key as a chart. Windows without a total stay empty.
 fn totals_chart(rows: &[TotalRow]) -> Markup {
     let Some(last) = rows.last() else { return Markup::default() };
-    let (opens_at, length) =
-        (second_of(&last.from), second_of(&last.to).saturating_sub(second_of(&last.from)).max(1));
+    let opens_at = second_of(&last.from);
+    let length = second_of(&last.to).saturating_sub(second_of(&last.from)).max(1);
     let count = if length < 3 * 24 * HOUR { WINDOWS_MAX } else { 13 };
     let mut shown: Vec<Bar> =
         (0..count).map(|_| Bar { title: String::new(), parts: Vec::new() }).collect();
@@ -110,12 +110,15 @@ struct Found {
 
 impl Found {
     async fn read(visit: &Visit<'_>, scope: &Scope, is_shadow: bool) -> Result<Self, HttpError> {
-        let (mut found, mut start) = (Self { has_more: true, ..Self::default() }, None);
+        let mut found = Self { has_more: true, ..Self::default() };
+        let mut start = None;
         for _ in 0..PAGES_MAX {
             let (page, missing) =
                 find_denial_spans(&visit.port.service, scope, is_shadow, start).await?;
             found.denial_spans.extend(page.denial_spans);
-            (found.missing, found.has_more, start) = (missing, page.next.is_some(), page.next);
+            found.missing = missing;
+            found.has_more = page.next.is_some();
+            start = page.next;
             if !found.has_more {
                 break;
             }
@@ -182,7 +185,8 @@ pub(super) async fn of_customer(
     let Ok(scope) = Scope::new(visit.port, visit.request, &query) else {
         return Ok(Markup::default());
     };
-    let (service, of_totals) = (Arc::clone(&visit.port.service), scope.clone());
+    let service = Arc::clone(&visit.port.service);
+    let of_totals = scope.clone();
     let totals =
         visit.port.searching.run(move || find_totals(&service, &of_totals, None)).await??.totals;
     let mut keys: Vec<_> =
@@ -215,7 +219,8 @@ pub(super) async fn of_customer(
 
 /// The denials of all customers in `count` bars of `step` hours.
 pub(super) async fn of_all(visit: &Visit<'_>, count: u32, step: u32) -> Page {
-    let (first, loaded) = (first_hour(visit, count, step), visit.port.service.loaded_full());
+    let first = first_hour(visit, count, step);
+    let loaded = visit.port.service.loaded_full();
     let (mut sums, nodes) = find_sums(&visit.port.service, first, step).await;
     sums.retain(|sum| {
         loaded.policy.handle_of(&sum.api, None).is_some_and(|api| visit.request.access.may_use(api))
@@ -231,7 +236,8 @@ pub(super) async fn of_all(visit: &Visit<'_>, count: u32, step: u32) -> Page {
             .map(|(_, denials)| denials)
             .sum()
     };
-    let (denied, shadow) = (total(false), total(true));
+    let denied = total(false);
+    let shadow = total(true);
     let mut causes: Vec<_> = causes.into_iter().collect();
     causes.sort_by_key(|(_, denials)| core::cmp::Reverse(*denials));
     causes.truncate(ROWS_MAX);

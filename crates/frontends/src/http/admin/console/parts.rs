@@ -122,7 +122,8 @@ pub(super) fn offender(row: &OffenderRow, score: &str, bar: &Markup) -> Markup {
 
 /// The two lists of offenders, each with at most `count`.
 pub(super) fn offenders(visit: &Visit<'_>, top: &TopReport, count: usize) -> Markup {
-    let (span, most) = (visit.query.span, top.denied.first().map_or(1, |row| row.score.max(1)));
+    let span = visit.query.span;
+    let most = top.denied.first().map_or(1, |row| row.score.max(1));
     let has_hashes = top.denied.iter().chain(&top.nearest).any(|row| row.name.is_empty());
     html! {
         div .heading {
@@ -166,7 +167,8 @@ pub(super) fn overrides(
     likely: &[OverrideId],
     is_meant: &dyn Fn(&OverrideRecord) -> bool,
 ) -> Markup {
-    let (loaded, now) = (visit.port.service.loaded(), visit.port.service.now().utc);
+    let loaded = visit.port.service.loaded();
+    let now = visit.port.service.now().utc;
     let records = loaded.overrides().records();
     let likely = likely.iter().flat_map(|id| records.layers(*id));
     let mut all: Vec<_> =
@@ -229,7 +231,8 @@ pub struct Bar {
 /// A chart of bars, with a mark under its first and its last.
 pub fn bars(label: &str, bars: &[Bar], marks: [Markup; 2]) -> Markup {
     let height = |bar: &Bar| bar.parts.iter().map(|(_, units)| *units as f32).sum();
-    let (top, width) = (round_up(bars.iter().map(height).fold(0.0, f32::max)), bars.len());
+    let top = round_up(bars.iter().map(height).fold(0.0, f32::max));
+    let width = bars.len();
     html! {
         div .chart.bars {
             div .y { @for mark in [top, top / 2, 0] { span { (grouped(mark)) } } }

@@ -118,7 +118,8 @@ pub(super) fn explain(visit: &Visit<'_>) -> Page {
 /// The answer to the form "Compare with another policy".
 pub(in super::super) async fn compare(port: &AdminPort, request: HttpRequest) -> HttpResult {
     let mut fields = fields(&request, &["file", "text"])?;
-    let (file, text) = (fields.take_needed_text("file")?, fields.take_needed_text("text")?);
+    let file = fields.take_needed_text("file")?;
+    let text = fields.take_needed_text("text")?;
     let old = Arc::clone(&port.service.loaded().policy);
     let compare = move || respond_html(changes(&old, Source { name: &file, text: &text }));
     port.compiling.run(compare).await

@@ -137,15 +137,17 @@ struct Search<'a> {
 impl Search<'_> {
     /// `None` if the attributes make no request. The page says why.
     fn look(&mut self, api: &Handle, typed: &Map<String, Value>) -> Option<(Signs, Vec<Offender>)> {
-        let (service, now) = (&self.visit.port.service, self.visit.port.service.now());
+        let service = &self.visit.port.service;
+        let now = self.visit.port.service.now();
         let subject = Fields(subject_fields(api, typed.clone()));
         let mut check = CheckRequest::of_subject(subject).ok()?;
         let named = check.take_hash().ok()?;
-        let (prepared, context) =
-            (check.prepare(&self.loaded.policy).ok()?, self.loaded.context(now));
+        let prepared = check.prepare(&self.loaded.policy).ok()?;
+        let context = self.loaded.context(now);
         let mut hashes = api.hashes_of(&prepared.request(), &context);
         hashes.extend(named);
-        let (mut signs, mut keys) = (Signs::default(), BTreeSet::new());
+        let mut signs = Signs::default();
+        let mut keys = BTreeSet::new();
         if self.counters_read < COUNTERS_MAX {
             let own = api.usage(&prepared.request(), &context, &mut Scratch::default());
             self.counters_read += own.uses.len();

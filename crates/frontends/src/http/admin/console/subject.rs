@@ -125,7 +125,8 @@ impl Listed {
     ) -> Result<Self, HttpError> {
         let mut check = CheckRequest::of_subject(Fields(subject.clone()))?;
         let named = check.take_hash()?;
-        let (prepared, context) = (check.prepare(&loaded.policy)?, loaded.context(service.now()));
+        let prepared = check.prepare(&loaded.policy)?;
+        let context = loaded.context(service.now());
         let hashes =
             named.into_iter().chain(prepared.handle.hashes_of(&prepared.request(), &context));
         let mut listed = Self::default();
@@ -182,7 +183,8 @@ async fn found(
     others: &[Guess<'_>],
     choice: &Markup,
 ) -> Page {
-    let (mut title, is_hashed) = (key_text(&typed), typed.contains_key(HASH));
+    let mut title = key_text(&typed);
+    let is_hashed = typed.contains_key(HASH);
     let named_account = typed.get(ACCOUNT).and_then(Value::as_str).filter(|_| has_accounts(api));
     if let Some(account) = named_account.filter(|_| !api.reads_account()) {
         return Ok(html! {
@@ -369,7 +371,8 @@ fn forms(
     });
     let is_balance = counter.kind == "prepaid";
     let mut reset = json!(subject);
-    (reset["limit"], reset["place"]) = (json!(counter.limit), json!(counter.place));
+    reset["limit"] = json!(counter.limit);
+    reset["place"] = json!(counter.place);
     let reason = html! { label { "Reason" input name="reason" required maxlength="200"; } };
     html! {
         div .actions {

@@ -88,7 +88,8 @@ pub(in crate::http::admin) async fn find_denial_spans(
     let Scope { api, whom, from, to, rows: most, .. } = scope.clone();
     let selection =
         Selection { api, whom, is_shadow, from, to, start: start.unwrap_or_default(), most };
-    let (mut pages, mut missing) = (Vec::new(), Vec::new());
+    let mut pages = Vec::new();
+    let mut missing = Vec::new();
     for (node, answer) in service.ask_histories(StoreQuery::DenialSpans(selection)).await {
         match answer {
             Some(HistoryAnswer::DenialSpans(page)) => pages.push(page),
@@ -110,7 +111,8 @@ pub(in crate::http::admin) async fn find_sums(
     hour: u32,
     step: u32,
 ) -> (Vec<HourSum>, Vec<MissingNode>) {
-    let (mut sums, mut missing) = (Vec::new(), Vec::new());
+    let mut sums = Vec::new();
+    let mut missing = Vec::new();
     for (node, answer) in service.ask_histories(StoreQuery::Sums(hour, step)).await {
         match answer {
             Some(HistoryAnswer::Sums(more)) => sums.extend(more),

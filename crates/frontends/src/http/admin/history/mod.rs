@@ -269,7 +269,8 @@ fn bad_cursor(after: &str) -> HttpError {
 
 /// Erases a customer from the totals, and from the denials of all nodes.
 pub(super) async fn erase(port: &AdminPort, request: HttpRequest) -> HttpResult {
-    let (query, loaded): (HistoryQuery, _) = (parse(&request)?, port.service.loaded_full());
+    let query: HistoryQuery = parse(&request)?;
+    let loaded = port.service.loaded_full();
     let handle = find_api(port, &request, Rights::ADMIN, &loaded, &query.api)?;
     if query.from.is_some()
         || query.to.is_some()
