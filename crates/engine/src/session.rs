@@ -2,7 +2,8 @@
 //!
 //! A request id is a session and a sequence number in it. For each session this remembers the
 //! highest number seen, and which of the numbers just below it were done. Lower numbers are
-//! forgotten. If a check was given a permit, that is remembered too, and so are the links that paid for it.
+//! forgotten. If a check was given a permit, that is remembered too, and so are the links that paid
+//! for it.
 //!
 //! Callers that have no session choose a text as their id. `text_ids` remembers those.
 
@@ -36,7 +37,7 @@ pub const SESSIONS_MAX: usize = 10_000;
 /// The most bytes of a session without permits, in trees that are half empty.
 const SESSION_BYTES: u64 = 640;
 
-/// The same for a permit that it remembers.
+/// The most bytes of a permit that a session remembers.
 pub(super) const PERMIT_BYTES: u64 = 96;
 
 /// A session may be forgotten if it had no request for this time. If there are too many sessions,
@@ -47,15 +48,15 @@ pub const IDLE: Nanos = Nanos::from_secs(600);
 /// this number.
 pub const NO_OWNER: u64 = u64::MAX;
 
-/// When the permits of such sessions end, as far as the session knows. Format 2 did not record the
-/// time, and gave no request a second permit. A node that replays its log must agree with one that
-/// loads its snapshot, so neither learns the time.
+/// When the permits of a session with [`NO_OWNER`] end, as far as the session knows. Format 2 did
+/// not record the time, and gave no request a second permit. A node that replays its log must agree
+/// with one that loads its snapshot, so neither learns the time.
 pub const NEVER: Timestamp = Timestamp::from_nanos(u64::MAX);
 
 /// Identifies a request, however often it is sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RequestId {
-    /// By its place in a session.
+    /// By its sequence number in a session.
     Numbered {
         /// The session, as [`Sessions::open`] named it.
         session: u64,
@@ -120,9 +121,9 @@ pub struct Done {
     pub permit: Option<GivenPermit>,
     /// The links that paid, if it had chains.
     pub payers: Payers,
-    /// When it was first done. Only a text has this, and the next two.
+    /// When the request was first done. Only text ids record `at`, `on` and `repeats`.
     pub at: Timestamp,
-    /// The same as a second of the calendar.
+    /// When the request was first done, as a second of calendar time.
     pub on: u32,
     /// How many repeats were allowed since, and not taken back.
     pub repeats: u16,
@@ -131,7 +132,7 @@ pub struct Done {
 /// A permit that a request was given.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GivenPermit {
-    /// The permit.
+    /// The id by which clients renew and release the permit.
     pub id: PermitId,
     /// When it ends if nobody renews or releases it. If it was given back because its connections
     /// have closed: when that happened.
@@ -150,7 +151,7 @@ impl GivenPermit {
 /// A session as snapshots store it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SavedSession {
-    /// Its name.
+    /// The name that [`Sessions::open`] has returned.
     pub name: u64,
     /// Who opened it, as [`Sessions::open`] was told.
     pub owner: u64,
@@ -162,7 +163,8 @@ pub struct SavedSession {
     pub done: [u64; (WINDOW / 64) as usize],
     /// The permits that were given, by request number.
     pub permits: Vec<(u64, GivenPermit)>,
-    /// The payers of each number, at the number modulo [`WINDOW`]. Empty while only first links have paid.
+    /// The payers of each number, at the number modulo [`WINDOW`]. Empty while only first links
+    /// have paid.
     pub payers: Vec<Payers>,
 }
 
@@ -176,19 +178,19 @@ struct SessionRecord {
     permits: BTreeMap<u64, GivenPermit>,
     /// See [`SavedSession::payers`].
     payers: Vec<Payers>,
-    /// Where [`Order`] has it.
-    place: EvictionRank,
+    /// The rank under which [`Order`] lists the session. It may be outdated.
+    rank: EvictionRank,
 }
 
 impl SessionRecord {
     fn bytes(&self) -> u64 {
-        // The smallest tree has room for eleven permits.
+        // Even the smallest tree allocates space for eleven permits.
         let permits = if self.permits.is_empty() { 0 } else { self.permits.len() as u64 + 5 };
         SESSION_BYTES + permits * PERMIT_BYTES + size_of_val(&*self.payers) as u64
     }
 
     fn forget(&mut self, number: u64) {
-        let (word, bit) = place(number);
+        let (word, bit) = done_bit(number);
         self.done[word] &= !(1 << bit);
     }
 
@@ -197,6 +199,7 @@ impl SessionRecord {
         if number <= self.highest {
             return;
         }
+
         if number - self.highest >= WINDOW {
             self.done = [0; _];
         } else {
@@ -205,6 +208,7 @@ impl SessionRecord {
             }
         }
         self.highest = number;
+
         let lowest = self.lowest();
         while self.permits.first_key_value().is_some_and(|(&number, _)| number < lowest) {
             self.permits.pop_first();
@@ -225,15 +229,16 @@ impl SessionRecord {
     }
 
     fn is_done(&self, number: u64) -> bool {
-        let (word, bit) = place(number);
+        let (word, bit) = done_bit(number);
         number <= self.highest && self.done[word] >> bit & 1 == 1
     }
 
     /// Marks a number that is in the window, or above it, as done.
     fn mark_done(&mut self, number: u64, permit: Option<GivenPermit>) {
         self.reach(number);
-        let (word, bit) = place(number);
+        let (word, bit) = done_bit(number);
         self.done[word] |= 1 << bit;
+
         if let Some(mut permit) = permit {
             if self.owner == NO_OWNER && permit.ends_at > self.used_at {
                 permit.ends_at = NEVER;
@@ -246,29 +251,27 @@ impl SessionRecord {
     }
 }
 
-const fn place(number: u64) -> (usize, u64) {
-    let place = number % WINDOW;
-    ((place / 64) as usize, place % 64)
+/// The word and the bit of [`SessionRecord::done`] that stand for a sequence number.
+const fn done_bit(number: u64) -> (usize, u64) {
+    let position = number % WINDOW;
+    ((position / 64) as usize, position % 64)
 }
 
 impl Sessions {
     /// No sessions yet. Their names derive from `seed`, so that nobody can guess another client's.
     pub fn new(seed: &Seed) -> Self {
-        let names = KeySpace::derive(seed, [&b"session"[..]]);
-        let sessions = BTreeMap::new();
-        let order = Order::default();
         Self {
             text_ids: TextIds::default(),
-            sessions,
-            order,
-            names,
+            sessions: BTreeMap::new(),
+            order: Order::default(),
+            names: KeySpace::derive(seed, [&b"session"[..]]),
             opened: 0,
             bytes: 0,
             sessions_max: SESSIONS_MAX,
         }
     }
 
-    /// An upper bound of the memory that they take. All machines count the same.
+    /// An upper bound of the memory that sessions and text ids take. All machines count the same.
     pub fn bytes(&self) -> u64 {
         self.bytes + self.text_ids.bytes()
     }
@@ -304,11 +307,12 @@ impl Sessions {
     fn insert(&mut self, saved: SavedSession) {
         let SavedSession { name, owner, highest, used_at, done, permits, payers } = saved;
         let permits = permits.into_iter().take(PERMITS_MAX).collect();
-        let place = EvictionRank { remembers: highest > 0, used_at, name };
+        let rank = EvictionRank { remembers: highest > 0, used_at, name };
+
         // A snapshot that another node has sent may have a name twice.
         self.remove(name);
-        self.order.insert(owner, place);
-        let session = SessionRecord { owner, highest, done, used_at, permits, payers, place };
+        self.order.insert(owner, rank);
+        let session = SessionRecord { owner, highest, done, used_at, permits, payers, rank };
         self.bytes += session.bytes();
         self.sessions.insert(name, session);
     }
@@ -316,7 +320,7 @@ impl Sessions {
     fn remove(&mut self, name: u64) {
         if let Some(session) = self.sessions.remove(&name) {
             self.bytes -= session.bytes();
-            self.order.remove(session.owner, session.place);
+            self.order.remove(session.owner, session.rank);
         }
     }
 
@@ -326,55 +330,67 @@ impl Sessions {
         if self.sessions.len() >= self.sessions_max {
             self.free_capacity(now);
         }
-        // A snapshot may say that there were as many as there are numbers.
+
+        // The count wraps around, because a snapshot may have set it to any value.
         self.opened = self.opened.wrapping_add(1);
         let name = self.names.key_of_one(&self.opened.to_le_bytes()).low;
-        let (done, permits, payers) = Default::default();
-        self.insert(SavedSession { name, owner, highest: 0, used_at: now, done, permits, payers });
+        self.insert(SavedSession {
+            name,
+            owner,
+            highest: 0,
+            used_at: now,
+            done: [0; _],
+            permits: Vec::new(),
+            payers: Vec::new(),
+        });
         name
     }
 
-    /// Removes the sessions that are idle. If none is, removes an eighth of those that belong to the
-    /// owner with the most. So whoever opens too many only loses sessions of its own.
+    /// Removes the sessions that are idle. If none is, removes an eighth of those that belong to
+    /// the owner with the most. So whoever opens too many only loses sessions of its own.
     ///
     /// All nodes of a cluster must remove the same sessions, also nodes of other versions.
     fn free_capacity(&mut self, now: Timestamp) {
         while let Some(name) = self.order.idle(IDLE, now) {
-            self.remove_if_in_place(name);
+            self.remove_or_rerank(name);
         }
         if self.sessions.len() < self.sessions_max {
             return;
         }
-        // The first session of the greatest owner may have an outdated place. Then another owner
-        // may be the greatest.
+
+        // Among owners with equally many sessions, the rank of the first session decides. If that
+        // rank was outdated, another owner may come first now.
         let (owner, sessions) = loop {
             let Some((owner, sessions)) = self.order.owner_with_most_sessions() else { return };
             let first = self.order.first_of(owner);
-            if first.is_none_or(|first| self.remove_if_in_place(first)) {
+            if first.is_none_or(|first| self.remove_or_rerank(first)) {
                 break (owner, sessions);
             }
         };
+
+        // The loop above has removed the first session of the eighth.
         for _ in 1..sessions.div_ceil(8) {
-            while let Some(first) = self.order.first_of(owner)
-                && !self.remove_if_in_place(first)
-            {}
+            while let Some(first) = self.order.first_of(owner) {
+                if self.remove_or_rerank(first) {
+                    break;
+                }
+            }
         }
     }
 
-    /// Removes a session, or corrects its place in the order if that is outdated. Returns whether
+    /// Removes a session, or corrects its rank in the order if that is outdated. Returns whether
     /// it was removed.
-    fn remove_if_in_place(&mut self, name: u64) -> bool {
+    fn remove_or_rerank(&mut self, name: u64) -> bool {
         let Some(session) = self.sessions.get_mut(&name) else { return true };
-        let remembers = session.highest > 0;
-        let used_at = session.used_at;
-        let before =
-            core::mem::replace(&mut session.place, EvictionRank { remembers, used_at, name });
-        if before == session.place {
+        let rank = EvictionRank { remembers: session.highest > 0, used_at: session.used_at, name };
+        if rank == session.rank {
             self.remove(name);
             return true;
         }
-        self.order.remove(session.owner, before);
-        self.order.insert(session.owner, session.place);
+
+        self.order.remove(session.owner, session.rank);
+        self.order.insert(session.owner, rank);
+        session.rank = rank;
         false
     }
 
@@ -389,6 +405,7 @@ impl Sessions {
         };
         let session = self.sessions.get_mut(&name).ok_or(SessionError::Unknown)?;
         session.used_at = session.used_at.max(now);
+
         let lowest = session.lowest();
         if sequence < lowest {
             return Err(SessionError::Stale { lowest });
@@ -396,13 +413,16 @@ impl Sessions {
         Ok(session.done(sequence))
     }
 
-    /// Like [`Sessions::find`], but it does not count as a use of the session. So a replica may ask it
-    /// outside the log.
+    /// Like [`Sessions::find`], but it does not count as a use of the session. So a replica may ask
+    /// it outside the log.
     pub fn peek(&self, id: RequestId) -> Option<Done> {
         match id {
             RequestId::Numbered { session, sequence } => {
                 let session = self.sessions.get(&session)?;
-                session.done(Some(sequence).filter(|number| *number >= session.lowest())?)
+                if sequence < session.lowest() {
+                    return None;
+                }
+                session.done(sequence)
             }
             RequestId::Text(id) => self.text_ids.peek(id).ok()?,
         }
@@ -435,6 +455,7 @@ impl Sessions {
         if charges.iter().all(|charge| charge.on.link().is_none()) {
             return;
         }
+
         let payers = Payers::of(charges, readings);
         let (name, sequence) = match id {
             RequestId::Numbered { session, sequence } => (session, sequence),
@@ -530,8 +551,9 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig { cases: 8, ..ProptestConfig::default() })]
 
-        /// Regression: one client took all sessions, and nobody else got one for ten minutes. Now an
-        /// owner with less than its fair share never loses a session, and everybody gets a new one.
+        /// Regression: one client took all sessions, and nobody else got one for ten minutes. Now
+        /// an owner with less than its fair share never loses a session, and everybody gets a new
+        /// one.
         #[test]
         fn nobody_loses_a_session_because_others_open_many(
             bursts in prop::collection::vec((0..4_u64, 1..5000_usize, any::<bool>()), 1..8),
@@ -562,17 +584,17 @@ mod tests {
         if sessions.len() < FEW {
             return sessions;
         }
-        let place = |session: &SavedSession| (session.highest > 0, session.used_at, session.name);
+        let rank = |session: &SavedSession| (session.highest > 0, session.used_at, session.name);
         let mut by_owner: BTreeMap<u64, Vec<_>> = BTreeMap::new();
         for session in &sessions {
-            by_owner.entry(session.owner).or_default().push(place(session));
+            by_owner.entry(session.owner).or_default().push(rank(session));
         }
         let most =
             by_owner.into_values().max_by_key(|of| (of.len(), Reverse(of.iter().min().copied())));
         let mut gone = most.unwrap();
         gone.sort_unstable();
         gone.truncate(gone.len().div_ceil(8));
-        sessions.retain(|session| !gone.contains(&place(session)));
+        sessions.retain(|session| !gone.contains(&rank(session)));
         sessions
     }
 

@@ -13,6 +13,7 @@ use crate::time::{Nanos, Timestamp};
 /// remember no request, then the least recently used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct EvictionRank {
+    /// Whether the session remembers any request.
     pub(super) remembers: bool,
     pub(super) used_at: Timestamp,
     /// The name of the session.
@@ -22,6 +23,7 @@ pub(super) struct EvictionRank {
 /// All sessions. A stored rank may be outdated. Then the true rank is further back.
 #[derive(Default)]
 pub(super) struct Order {
+    /// The time of each session's last request, and its name.
     by_use: BTreeSet<(Timestamp, u64)>,
     by_owner: BTreeMap<u64, BTreeSet<EvictionRank>>,
     /// For each owner: how many sessions it has, the first of them, and its number. The owner with
@@ -40,15 +42,20 @@ impl Order {
         self.change(owner, |ranks| ranks.remove(&rank));
     }
 
+    /// Inserts or removes a rank of `owner` by `change`, and keeps `owners` up to date.
     fn change(&mut self, owner: u64, change: impl FnOnce(&mut BTreeSet<EvictionRank>) -> bool) {
         let ranks = self.by_owner.entry(owner).or_default();
         if let Some(first) = ranks.first() {
             self.owners.remove(&(ranks.len(), Reverse(*first), owner));
         }
-        change(ranks);
-        match ranks.first() {
-            Some(first) => _ = self.owners.insert((ranks.len(), Reverse(*first), owner)),
-            None => _ = self.by_owner.remove(&owner),
+
+        let has_changed = change(ranks);
+        debug_assert!(has_changed, "each session is listed once, under its stored rank");
+
+        if let Some(first) = ranks.first() {
+            self.owners.insert((ranks.len(), Reverse(*first), owner));
+        } else {
+            self.by_owner.remove(&owner);
         }
     }
 

@@ -1,8 +1,10 @@
-//! The request ids that callers choose as text. `docs/guides/request-ids.md` explains them to users.
+//! The request ids that callers choose as text. `docs/guides/request-ids.md` explains them to
+//! users.
 //!
-//! An id is remembered from its charge until its time is over. If the memory for ids is full, the
-//! principal with the most ids of checks loses its oldest, so one principal's flood shortens only its own.
-//! The id of an adjustment never goes early: a new one is refused instead.
+//! An id is remembered from its charge until its lifetime is over. If the memory for ids is full,
+//! the principal with the most ids of checks loses its oldest one: that id is *displaced*. So a
+//! principal's flood shortens only the lifetime of its own ids. The id of an adjustment is never
+//! displaced. A new one is refused instead.
 
 mod saved;
 
@@ -20,26 +22,33 @@ use super::{Done, GivenPermit, SessionError};
 
 pub use saved::SavedTextIds;
 
-/// The part of the state's maximum that ids may take, and the part up to which they grow while the memory
-/// is full.
+/// The part of the state's maximum memory that ids may take.
 const IDS_PERCENT: u64 = 16;
+
+/// The part up to which ids may still grow while the memory is full.
 const RESERVE_PERCENT: u64 = 1;
 
-/// What an id takes in its two trees.
+/// The bytes that an id takes in its two trees.
 const ID_BYTES: u64 = 144;
 
-/// The most ids that one call of [`TextIds::expire`] forgets, and that one new id displaces.
+/// The most ids that one call of [`TextIds::expire`] forgets.
 const EXPIRIES_MAX: usize = 4096;
+
+/// The most ids that one new id displaces.
 const DISPLACED_MAX: usize = 4;
 
 /// A caller sends all tries of a request within this time.
 const TRIES_WITHIN: Nanos = Nanos::from_secs(60);
 
+/// Indexes of [`TextIds::queues`].
+const CHECKS: usize = 0;
+const ADJUSTMENTS: usize = 1;
+
 /// A keyed hash of principal, API and text.
 type Name = [u8; 12];
 
-/// An id that a caller has chosen, with all that replicas need to treat it alike. Every command has room
-/// for one, so it is kept as small as an id of a session.
+/// An id that a caller has chosen, with all that replicas need to treat it alike. Every command has
+/// a field for one, so it is kept as small as an id of a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TextId {
     /// A keyed hash of principal, API and text.
@@ -57,9 +66,9 @@ pub struct TextId {
 /// How long request ids are remembered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct IdLifetimes {
-    /// Those of checks, reports and reservations.
+    /// The lifetime of the ids of checks, reports and reservations.
     pub requests: Nanos,
-    /// Those of adjustments.
+    /// The lifetime of the ids of adjustments.
     pub adjustments: Nanos,
 }
 
@@ -73,7 +82,7 @@ impl Default for IdLifetimes {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Record {
     done_at: Timestamp,
-    /// The same as a second of the calendar.
+    /// The time `done_at`, as a second of calendar time.
     done_on: u32,
     request: u32,
     lasts: u32,
@@ -86,7 +95,7 @@ struct Record {
     rare: Option<Box<Rare>>,
 }
 
-/// What few requests have.
+/// The fields that few requests need. They are boxed to keep a [`Record`] small.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Rare {
     permit: Option<GivenPermit>,
@@ -110,6 +119,11 @@ impl Record {
         }
     }
 
+    /// Which of [`TextIds::queues`] lists this record.
+    fn queue_index(&self) -> usize {
+        if self.is_adjustment { ADJUSTMENTS } else { CHECKS }
+    }
+
     fn ends_at(&self) -> Timestamp {
         self.done_at.after(Nanos::from_secs(self.lasts.into()))
     }
@@ -126,7 +140,8 @@ impl Record {
     }
 
     fn bytes(&self) -> u64 {
-        // Fixed numbers, because replicas that other compilers have built must displace the same ids.
+        // Fixed numbers, because replicas that other compilers have built must displace the same
+        // ids.
         ID_BYTES + self.rare.as_ref().map_or(0, |rare| 64 + 56 * rare.adjusted.len() as u64)
     }
 
@@ -143,46 +158,48 @@ struct Queue {
     bytes: u64,
 }
 
-/// Figures for operators.
+/// Stats that tell an operator whether the ids have enough memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct IdStats {
     /// How many ids are remembered.
     pub ids: u64,
-    /// Their memory.
+    /// An upper bound of the memory that they take.
     pub bytes: u64,
-    /// How many went early since the start.
+    /// How many ids were displaced since the start.
     pub displaced: u64,
-    /// If one went early in the last minute: how long it had lasted.
+    /// If an id was displaced in the last minute: how long it had been remembered.
     pub lasted: Option<Nanos>,
 }
 
-/// All such ids of an instance.
+/// All text ids of an instance.
 #[derive(Default)]
 pub struct TextIds {
     saved: SavedTextIds,
-    /// By owner: first those of checks, then those of adjustments. None is empty.
+    /// The queues of [`CHECKS`] and of [`ADJUSTMENTS`], each by owner. No queue is empty.
     queues: [BTreeMap<u16, Queue>; 2],
     bytes: u64,
     hash: u64,
     /// The time of the last [`TextIds::find`], which is that of the request being applied.
     now: Timestamp,
-    /// The same as a second of the calendar, if the request has a new id.
+    /// The time `now` as a second of calendar time. It is set only if the request has a new id.
     second: u32,
     displaced: u64,
-    /// When the last of those went, and how long it had lasted.
+    /// When an id was last displaced, and how long it had been remembered.
     last_displaced: Option<(Timestamp, Nanos)>,
 }
 
 impl From<SavedTextIds> for TextIds {
     fn from(saved: SavedTextIds) -> Self {
         let mut ids = Self::default();
-        saved.records().for_each(|(name, record)| ids.enter(*name, record));
+        for (name, record) in saved.records() {
+            ids.enter(*name, record);
+        }
         Self { saved, ..ids }
     }
 }
 
 impl TextIds {
-    /// An upper bound of their memory. All machines count the same.
+    /// An upper bound of the memory that the ids take. All machines count the same.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
@@ -197,7 +214,7 @@ impl TextIds {
         self.saved.clone()
     }
 
-    /// Figures for operators.
+    /// Counts the ids that are remembered, and those that were displaced.
     pub fn stats(&self, now: Timestamp) -> IdStats {
         let queues = self.queues.iter().flat_map(BTreeMap::values);
         let recent = self.last_displaced.filter(|(at, _)| now.since(*at) < Nanos::from_secs(60));
@@ -228,7 +245,7 @@ impl TextIds {
     pub fn peek(&self, id: TextId) -> Result<Option<Done>, SessionError> {
         match self.saved.get(id.name) {
             Some(record) if record.request != id.request => Err(SessionError::Reused),
-            found => Ok(found.map(Record::done)),
+            record => Ok(record.map(Record::done)),
         }
     }
 
@@ -238,17 +255,17 @@ impl TextIds {
         rare.map_or(&[], |rare| &rare.adjusted)
     }
 
-    /// Whether a try of a request that came so long ago may have been done, and forgotten since.
+    /// Whether a try of a request that came `age` ago may have been done, and forgotten since.
     pub fn may_have_forgotten(&self, id: TextId, age: Nanos) -> bool {
         let earlier_tries = TRIES_WITHIN.min(Nanos::from_secs(u64::from(id.lasts) / 2));
         let forgotten = self.saved.forgotten_through.get(&id.owner);
         forgotten.is_some_and(|done_at| done_at.after(age).after(earlier_tries) >= self.now)
     }
 
-    /// Makes room for a new id, whose request comes at this second.
+    /// Frees memory for a new id. `second` is the calendar time of its request.
     ///
     /// # Errors
-    /// It is that of an adjustment, and its principal has too many of those.
+    /// The id belongs to an adjustment, and its principal has too many ids of adjustments.
     pub fn free_capacity(
         &mut self,
         id: TextId,
@@ -256,24 +273,26 @@ impl TextIds {
         allowance: &Allowance,
     ) -> Result<(), SessionError> {
         self.second = second;
-        let mut headroom = allowance.part(IDS_PERCENT);
+        let mut capacity = allowance.part(IDS_PERCENT);
         if allowance.totals == TotalsHeadroom::None {
-            headroom = headroom.min(self.bytes.max(allowance.part(RESERVE_PERCENT)));
+            capacity = capacity.min(self.bytes.max(allowance.part(RESERVE_PERCENT)));
         }
 
         if id.is_adjustment {
-            // They may have half of the room. A principal stops at what is left of that, so others have some.
-            let all: u64 = self.queues[1].values().map(|queue| queue.bytes).sum();
-            let own = self.queues[1].get(&id.owner).map_or(0, |queue| queue.bytes);
-            if own + all >= headroom / 2 {
+            // Adjustments may take half of the capacity. A principal stops when it has as much as
+            // is left of that half, so some always remains for the others.
+            let queues = &self.queues[ADJUSTMENTS];
+            let total_bytes: u64 = queues.values().map(|queue| queue.bytes).sum();
+            let owner_bytes = queues.get(&id.owner).map_or(0, |queue| queue.bytes);
+            if owner_bytes + total_bytes >= capacity / 2 {
                 return Err(SessionError::NoCapacity);
             }
         }
 
         self.expire_some(self.now, DISPLACED_MAX);
         for _ in 0..DISPLACED_MAX {
-            if self.bytes + ID_BYTES > headroom
-                && let Some(longest) = self.queues[0].values().max_by_key(|queue| queue.bytes)
+            if self.bytes + ID_BYTES > capacity
+                && let Some(longest) = self.queues[CHECKS].values().max_by_key(|queue| queue.bytes)
                 && let Some(&(_, oldest)) = longest.by_end.first()
                 && let Some(record) = self.forget(oldest)
             {
@@ -317,13 +336,23 @@ impl TextIds {
     /// The id is gone, so nobody knows whether a repeat was allowed.
     pub fn revoke(&mut self, id: TextId, is_repeat: bool) -> Result<Option<Done>, SessionError> {
         let done = self.peek(id)?.ok_or(SessionError::Forgotten)?;
-        let repeats = done.repeats.checked_sub(is_repeat.into()).ok_or(SessionError::Forgotten)?;
+        let repeats = if is_repeat {
+            done.repeats.checked_sub(1).ok_or(SessionError::Forgotten)?
+        } else {
+            done.repeats
+        };
         let is_revoked =
             !is_repeat || self.saved.get(id.name).is_some_and(|record| record.is_revoked);
+
         if repeats > 0 || !is_revoked {
-            self.change(id, |record| (record.repeats, record.is_revoked) = (repeats, is_revoked));
+            self.change(id, |record| {
+                record.repeats = repeats;
+                record.is_revoked = is_revoked;
+            });
             return Ok(None);
         }
+
+        debug_assert_eq!(repeats, 0, "an id stays while an allowed repeat relies on its charge");
         self.remove(id.name);
         Ok(Some(done))
     }
@@ -333,11 +362,11 @@ impl TextIds {
         self.expire_some(now, EXPIRIES_MAX);
     }
 
-    fn expire_some(&mut self, now: Timestamp, most: usize) {
+    fn expire_some(&mut self, now: Timestamp, ids_max: usize) {
         let queues = self.queues.iter().flat_map(BTreeMap::values);
         let due =
             queues.flat_map(|queue| queue.by_end.iter().take_while(|(ends_at, _)| *ends_at <= now));
-        let due: Vec<Name> = due.map(|(_, name)| *name).take(most).collect();
+        let due: Vec<Name> = due.map(|(_, name)| *name).take(ids_max).collect();
         for name in due {
             self.forget(name);
         }
@@ -367,8 +396,10 @@ impl TextIds {
 
     /// Adds a record to the queues and the sums.
     fn enter(&mut self, name: Name, record: &Record) {
-        let queue = self.queues[usize::from(record.is_adjustment)].entry(record.owner).or_default();
-        queue.by_end.insert((record.ends_at(), name));
+        let queue = self.queues[record.queue_index()].entry(record.owner).or_default();
+        let is_new = queue.by_end.insert((record.ends_at(), name));
+        debug_assert!(is_new, "each record is queued once");
+
         queue.bytes += record.bytes();
         self.bytes += record.bytes();
         self.hash = self.hash.wrapping_add(record.hash(name));
@@ -376,13 +407,16 @@ impl TextIds {
 
     fn remove(&mut self, name: Name) -> Option<Record> {
         let record = self.saved.remove(name)?;
-        let queues = &mut self.queues[usize::from(record.is_adjustment)];
+
+        let queues = &mut self.queues[record.queue_index()];
         let queue = queues.get_mut(&record.owner).expect("each record is in its owner's queue");
         queue.by_end.remove(&(record.ends_at(), name));
         queue.bytes -= record.bytes();
         if queue.by_end.is_empty() {
+            debug_assert_eq!(queue.bytes, 0, "an empty queue takes no bytes");
             queues.remove(&record.owner);
         }
+
         self.bytes -= record.bytes();
         self.hash = self.hash.wrapping_sub(record.hash(name));
         Some(record)

@@ -1,4 +1,5 @@
-//! Ids as a snapshot has them, and their bytes. `docs/internals/formats/disk.md` describes those.
+//! Ids as a snapshot has them, and their encoding, which `docs/internals/formats/disk.md`
+//! describes.
 //!
 //! A clone shares its pages until one of them changes, so a snapshot begins without a copy.
 
@@ -19,7 +20,7 @@ use super::{Name, Rare, Record, TextId};
 /// All ids at one instant.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SavedTextIds {
-    /// By the first byte of their names. None is empty.
+    /// The records, grouped by the first byte of their names. No page is empty.
     pages: BTreeMap<u8, Arc<BTreeMap<Name, Record>>>,
     /// For each owner, when the latest check was done whose id is forgotten.
     pub forgotten_through: BTreeMap<u16, Timestamp>,
@@ -55,16 +56,19 @@ impl SavedTextIds {
     /// Reads one id, and adds it.
     pub fn decode(&mut self, bytes: &mut &[u8]) -> Option<()> {
         let id = TextId::decode(bytes)?;
-        let mut record =
-            Record::new(id, Timestamp::from_nanos(take_word(bytes)?), take_number(bytes)?);
+        let done_at = Timestamp::from_nanos(take_word(bytes)?);
+        let done_on = take_number(bytes)?;
+        let mut record = Record::new(id, done_at, done_on);
         record.payers = Payers(u16::from_le_bytes(take(bytes)?));
         record.repeats = u16::from_le_bytes(take(bytes)?);
         record.is_revoked = take_flag(bytes)?;
+
         if take_flag(bytes)? {
             let permit = if take_flag(bytes)? { Some(take_permit(bytes)?) } else { None };
-            record.rare =
-                Some(Box::new(Rare { permit, adjusted: take_list(bytes, Adjusted::decode)? }));
+            let adjusted = take_list(bytes, Adjusted::decode)?;
+            record.rare = Some(Box::new(Rare { permit, adjusted }));
         }
+
         self.insert(id.name, record);
         Some(())
     }
@@ -110,7 +114,7 @@ impl Record {
             put_numbers(&[holders], out);
         }
         put_numbers(&[rare.adjusted.len() as u32], out);
-        for change in rare.adjusted.iter() {
+        for change in &rare.adjusted {
             change.encode(out);
         }
     }
