@@ -4,9 +4,10 @@
 //!
 //! One unit takes `emission / ticks_per_ns` nanoseconds to come back. Time is counted in *ticks* of
 //! `1 / ticks_per_ns` ns, so that one unit is a whole number of ticks and nothing is rounded.
+//! The *backlog* is the number of ticks from now until the TAT.
 //!
-//! A narrow value is the TAT modulo 2^61 ticks, which is 8.1 years. It stands for the one TAT that is
-//! at most [`NARROW_PAST`] ago. So in the first seven years it is simply the TAT.
+//! A narrow value is the TAT modulo 2^61 ticks, which is 8.1 years. It stands for the one TAT that
+//! is at most [`NARROW_PAST`] ago. So in the first seven years it is simply the TAT.
 
 use crate::time::{Nanos, Now, Timestamp};
 
@@ -23,11 +24,12 @@ pub(super) const NARROW_TICKS: u64 = 9;
 
 const YEAR: u64 = 365 * 86_400 * 1_000_000_000;
 
-/// The longest time that a narrow bucket may have been full when it is read. The table sees to that.
+/// The longest time that a narrow bucket may have been full when it is read. The table's horizon
+/// ensures this.
 pub(crate) const NARROW_PAST: Nanos = Nanos::new(7 * YEAR);
 
-/// The most ticks of a narrow backlog once values wrap around. Up to the modulus, 44 days are left for
-/// a thread that reads the value at an earlier time.
+/// The most ticks of a narrow backlog once values wrap around. Up to the modulus, 44 days are left
+/// for a thread that reads the value at an earlier time.
 const NARROW_BACKLOG_MAX: u64 = YEAR * NARROW_TICKS;
 
 const VALUE_MASK: u64 = (1 << VALUE_BITS) - 1;
@@ -53,7 +55,7 @@ pub struct Bucket {
     burst: u64,
     /// Ticks from empty to full if the bucket is narrow, otherwise zero.
     narrow_span: u64,
-    /// The two forms of its generation.
+    /// The generation in its two forms, as a hash and as a rate.
     hash: Generation,
     rate: Generation,
 }
@@ -65,6 +67,7 @@ impl Bucket {
         let emission = window.get() / divisor;
         let ticks_per_ns = units / divisor;
         let hash = Generation::hash(emission, ticks_per_ns, burst);
+
         if NARROW_TICKS.is_multiple_of(ticks_per_ns) {
             // This does not overflow: the factor is at most nine, and a window is below 2^55 ns.
             let emission = emission * (NARROW_TICKS / ticks_per_ns);
@@ -73,12 +76,13 @@ impl Bucket {
             let rate = Generation::rate(emission, true);
             return Self { emission, ticks_per_ns: NARROW_TICKS, burst, narrow_span, hash, rate };
         }
+
         let rate = Generation::rate(emission, false);
         Self { emission, ticks_per_ns, burst, narrow_span: 0, hash, rate }
     }
 
-    /// A bucket of one unit, with the rate by which a counter was last charged. `cell` is the counter if
-    /// it is wide. `None`: its generation does not tell.
+    /// A bucket of one unit, with the rate by which a counter was last charged. `cell` is the
+    /// counter if it is wide. `None`: its generation does not tell.
     pub(crate) fn of_counter(rate: Generation, cell: Option<Cell>) -> Option<Self> {
         let emission = rate.emission()?;
         let ticks_per_ns = Self::ticks_per_ns_of(cell);
@@ -95,13 +99,14 @@ impl Bucket {
         self.ticks_per_ns == Self::ticks_per_ns_of(cell)
     }
 
-    /// Its generation, as a rate or as a hash.
+    /// The bucket's generation, as a rate or as a hash.
     #[inline]
     pub(crate) const fn generation(&self, as_rate: bool) -> Generation {
         if as_rate { self.rate } else { self.hash }
     }
 
-    /// The backlog of as many units as `backlog` has in the bucket `past`, rounded up to a tick.
+    /// Converts a backlog of the bucket `past` so that it stands for the same units here, rounded
+    /// up to a tick.
     pub(crate) fn keeping_units(&self, past: &Self, backlog: u128) -> u128 {
         scaled(backlog, past.emission, self.emission)
     }
@@ -127,18 +132,27 @@ impl Bucket {
         let divisor = gcd(self.ticks_per_ns, self.emission);
         let units = self.ticks_per_ns / divisor;
         let window = self.emission / divisor;
-        // What was given is a multiple of this, so this multiple has no larger numbers.
+        // The configured rate is a multiple of the reduced one. So the smallest multiple with a
+        // valid window has no larger numbers than that.
         let times = WINDOW_MIN.get().div_ceil(window);
         (units * times, Nanos::new(window * times))
     }
 
     /// Decides one charge on a narrow counter. This is the fast version of `Quota::fits` and
-    /// `Quota::charged`, with the same result. The bucket must be narrow, and `cost` at most `burst`.
+    /// `Quota::charged`, with the same result. The bucket must be narrow, and `cost` at most
+    /// `burst`.
     #[inline]
     pub(crate) fn charge_narrow(&self, value: u64, cost: u64, now: Now) -> NarrowCharge {
+        debug_assert!(self.is_narrow() && cost <= self.burst, "the ticks must fit 64 bits");
+
         let backlog = backlog_narrow(value, now.time);
         let charged = backlog + cost * self.emission;
         let fits = charged <= self.narrow_span;
+        debug_assert!(
+            !fits || u128::from(charged) <= self.ticks(self.burst),
+            "an allowed charge stays within the burst"
+        );
+
         let (value, backlog) =
             if fits { (narrow_value(charged, now), charged) } else { (value, backlog) };
         NarrowCharge { value, fill: Fill::Bucket { backlog: backlog.into() }, fits }
@@ -185,15 +199,21 @@ impl Bucket {
         Fill::Bucket { backlog: scaled(backlog, ticks_per_ns, self.ticks_per_ns) }
     }
 
+    /// The narrow value of a backlog. `None`: only the wide form can hold it.
     #[inline]
     pub(super) fn narrow(&self, backlog: u128, now: Now) -> Option<u64> {
-        let most = match now.time.as_nanos() {
-            nanos if nanos < NARROW_PAST.get() => VALUE_MASK - nanos * NARROW_TICKS,
-            _ => NARROW_BACKLOG_MAX,
+        let nanos = now.time.as_nanos();
+        let backlog_max = if nanos < NARROW_PAST.get() {
+            VALUE_MASK - nanos * NARROW_TICKS
+        } else {
+            NARROW_BACKLOG_MAX
         };
-        (self.is_narrow() && backlog <= most.into()).then(|| narrow_value(backlog as u64, now))
+        let fits = self.is_narrow() && backlog <= backlog_max.into();
+        fits.then(|| narrow_value(backlog as u64, now))
     }
 
+    /// The wide form of a backlog: the TAT's whole nanoseconds (low and high word), its remaining
+    /// ticks, and the ticks in a nanosecond.
     pub(super) fn wide(&self, backlog: u128, now: Now) -> Cell {
         let ticks_per_ns = u128::from(self.ticks_per_ns);
         let tat_ns = u128::from(now.time.as_nanos()) + backlog / ticks_per_ns;
@@ -249,7 +269,7 @@ impl Bucket {
     }
 
     /// The ticks of a charge that count for certain after `age`. At worst, all that the bucket has
-    /// refilled since was of this charge.
+    /// refilled since belonged to this charge.
     pub(super) fn not_refilled(&self, units: u64, age: Nanos) -> u128 {
         self.refilled(self.ticks(units), age)
     }
@@ -259,6 +279,7 @@ impl Bucket {
         self.nanos_ceil(backlog.saturating_sub(allowed))
     }
 
+    /// How long until one more unit fits. `None`: the bucket is full.
     pub(super) fn next_after(&self, backlog: u128) -> Option<Nanos> {
         let remaining = self.remaining(backlog);
         (remaining < self.burst).then(|| self.fits_after(backlog, remaining + 1))
@@ -276,6 +297,10 @@ impl Bucket {
                 u64::try_from(nanos).unwrap_or(u64::MAX)
             }
         };
+        debug_assert!(
+            nanos == u64::MAX || u128::from(nanos) * u128::from(self.ticks_per_ns) >= ticks,
+            "a wait is never too short"
+        );
         Nanos::new(nanos)
     }
 
@@ -285,7 +310,8 @@ impl Bucket {
         backlog_narrow(value, now.time) == 0
     }
 
-    /// Whether a narrow counter that can be read at `horizon` is full at `time`, which may be any time.
+    /// Whether a narrow counter that can be read at `horizon` is full at `time`, which may be any
+    /// time.
     #[inline]
     pub(crate) fn narrow_is_full(value: u64, horizon: Timestamp, time: Timestamp) -> bool {
         let earliest = horizon.as_nanos().saturating_sub(NARROW_PAST.get());
@@ -306,20 +332,23 @@ impl Bucket {
 fn backlog_narrow(value: u64, time: Timestamp) -> u64 {
     let ahead = value.wrapping_sub(time.as_nanos().wrapping_mul(NARROW_TICKS)) & VALUE_MASK;
     let past = time.as_nanos().min(NARROW_PAST.get()) * NARROW_TICKS;
+    // The highest values stand for a TAT in the past, so the bucket is full.
     if ahead + past > VALUE_MASK { 0 } else { ahead }
 }
 
-/// The narrow value of a backlog. 0 stands for a fresh counter, so once in eight years a bucket may be
-/// full one tick late.
+/// The narrow value of a backlog. 0 stands for a fresh counter, so once in eight years a bucket may
+/// be full one tick late.
 #[inline]
 fn narrow_value(backlog: u64, now: Now) -> u64 {
-    (now.time.as_nanos().wrapping_mul(NARROW_TICKS).wrapping_add(backlog) & VALUE_MASK).max(1)
+    let tat = now.time.as_nanos().wrapping_mul(NARROW_TICKS).wrapping_add(backlog);
+    (tat & VALUE_MASK).max(1)
 }
 
 /// A backlog times `to / from`, rounded up.
 #[cold]
 fn scaled(backlog: u128, from: u64, to: u64) -> u128 {
-    let (from, to) = (u128::from(from), u128::from(to));
+    let from = u128::from(from);
+    let to = u128::from(to);
     let whole = backlog / from;
     let part = backlog % from;
     // What does not fit is 10^12 years or more, which is later than any time to come.

@@ -32,7 +32,7 @@ impl Period {
         Self::ALL.into_iter().find(|period| *period as u64 == number)
     }
 
-    /// Whether it lasts several months.
+    /// Whether the period lasts several months.
     pub const fn is_long(self) -> bool {
         matches!(self, Self::Quarter | Self::Year)
     }
@@ -136,12 +136,14 @@ impl Calendar {
         } else {
             (ends_at, next_ends_at)
         };
+        debug_assert!(self.is_stale(now) || now.calendar() < utc(ends), "the window has not ended");
         (opens.into(), ends.into())
     }
 
     /// When the window at `now` has opened.
     pub(crate) fn opening(&self, now: Now) -> UtcTime {
-        UtcTime::from_nanos(self.current(now).0 * SECOND)
+        let (opens, _) = self.current(now);
+        UtcTime::from_nanos(opens * SECOND)
     }
 
     /// The counter's window at `now`. Usually it is the charge's. The counter stays in its own
@@ -157,33 +159,43 @@ impl Calendar {
         let (opens, ends) = self.current(now);
         let stays = (1..OPENINGS_APART).contains(&opens.saturating_sub(opened));
         let (opened, used, ends) = if stays {
-            (opened, used, self.resets_at(opened, (opens, ends), now))
+            (opened, used, self.resets_at(opened, opens, ends, now))
         } else if opened <= opens {
             (opens, if opened == opens { used } else { 0 }, ends)
         } else {
-            (opened, used, self.resets_at(opened, (opens, ends), now))
+            (opened, used, self.resets_at(opened, opens, ends, now))
         };
+
         let ends_at = UtcTime::from_nanos(ends.saturating_mul(SECOND));
         WindowState { used, opened, ends_after: ends_at - now.utc }
     }
 
-    /// When a counter that stays in its own window opens the next one: at the first opening, by the
-    /// charge's windows, that is far enough from its own.
+    /// When a counter that stays in its own window begins the next one. That is the first boundary
+    /// of the charge's windows that is at least [`OPENINGS_APART`] after `opened`. `opens` and
+    /// `ends` are the boundaries of the charge's current window.
     #[cold]
-    fn resets_at(&self, opened: u64, (opens, ends): (u64, u64), now: Now) -> u64 {
+    fn resets_at(&self, opened: u64, opens: u64, ends: u64, now: Now) -> u64 {
         let next_ends = if now.calendar() < utc(self.at.ends_at) {
             u64::from(self.at.next_ends_at)
         } else {
             ends.saturating_add(ends - opens)
         };
-        let may_open = |at: &u64| *at >= opened.saturating_add(OPENINGS_APART);
-        let known = [ends, next_ends].into_iter().find(may_open);
-        known.unwrap_or(opened.saturating_add(ends - opens))
+
+        let earliest = opened.saturating_add(OPENINGS_APART);
+        if ends >= earliest {
+            ends
+        } else if next_ends >= earliest {
+            next_ends
+        } else {
+            opened.saturating_add(ends - opens)
+        }
     }
 
     #[inline]
     pub(super) fn window_narrow(&self, value: u64, now: Now) -> WindowState {
-        self.window((value >> COUNT_BITS) * 60, value & ((1 << COUNT_BITS) - 1), now)
+        let opened = (value >> COUNT_BITS) * 60;
+        let used = value & ((1 << COUNT_BITS) - 1);
+        self.window(opened, used, now)
     }
 
     pub(super) fn fill_wide(&self, cell: Cell, now: Now) -> Fill {
@@ -209,13 +221,16 @@ impl Calendar {
     }
 
     /// Moves a wide counter to the window at `now`, if its own is later.
-    pub(crate) fn wide_moved_back([opened, used, longest, _]: Cell, now: Now) -> Cell {
+    pub(crate) fn wide_moved_back(cell: Cell, now: Now) -> Cell {
+        let [opened, used, longest, _] = cell;
         [Self::moved_back(opened, now), used, longest, 0]
     }
 
+    /// The opening that a counter gets when the clock is set back to `now`.
+    ///
     /// Only charges know when the window at `now` has opened. But a counter stays in its own window
-    /// until one opens [`OPENINGS_APART`] later. So if it has opened that long before the next minute,
-    /// it counts for the window at `now` and for no later one, in any zone and period.
+    /// until one opens [`OPENINGS_APART`] later. So if it has opened that long before the next
+    /// minute, it counts for the window at `now` and for no later one, in any zone and period.
     fn moved_back(opened: u64, now: Now) -> u64 {
         let next_minute = (now.calendar().as_nanos() / SECOND / 60 + 1) * 60;
         if opened < next_minute { opened } else { next_minute.saturating_sub(OPENINGS_APART) }

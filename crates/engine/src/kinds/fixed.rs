@@ -76,7 +76,9 @@ impl Fixed {
             return self.unopened(now);
         }
         let count_bits = self.count_bits;
-        self.window_by_clock(value >> count_bits, value & ((1 << count_bits) - 1), now)
+        let ordinal = value >> count_bits;
+        let used = value & ((1 << count_bits) - 1);
+        self.window_by_clock(ordinal, used, now)
     }
 
     pub(super) fn fill_wide(&self, cell: Cell, now: Now) -> Fill {
@@ -84,6 +86,7 @@ impl Fixed {
         if matches!(self.align, Align::Clock) {
             return self.window_by_clock(opened, used, now).fill();
         }
+
         let ends_at = opened.saturating_add(self.window_ns);
         let now_ns = now.time.as_nanos();
         if now_ns >= ends_at || used == 0 {
@@ -99,6 +102,8 @@ impl Fixed {
         let utc_ns = now.aligned().as_nanos();
         let current = utc_ns / self.window_ns;
         let (opened, used) = if ordinal < current { (current, 0) } else { (ordinal, used) };
+        debug_assert!(opened >= ordinal, "a counter never returns to an earlier window");
+
         let ends_at = (opened + 1).saturating_mul(self.window_ns);
         WindowState { used, opened, ends_after: Nanos::new(ends_at - utc_ns) }
     }

@@ -1,5 +1,5 @@
-//! Generations: 32 bits in a bucket's slot that say by which quota it was last charged. A check that
-//! finds another generation converts the counter first. There are two forms.
+//! Generations: 32 bits in a bucket's slot that say by which quota it was last charged. A check
+//! that finds another generation converts the counter first. There are two forms.
 //!
 //! - A *hash* of rate and burst only tells that the quota was another one. Inline buckets have it,
 //!   and all buckets that the release of format 3 stored.
@@ -13,8 +13,9 @@
 //! ```
 //!
 //! The ticks of a unit divide nine times the window. So a rate is exact for every window of whole
-//! hours, of whole minutes up to 53 days, of whole seconds up to 64 hours, and of whole milliseconds up
-//! to 233 s. For other windows, the units used may come out two millionths too high.
+//! hours, of whole minutes up to 53 days, of whole seconds up to 64 hours, and of whole
+//! milliseconds up to 233 s. For other windows, the units used may come out two millionths too
+//! high.
 
 const HASH_BITS: u32 = 24;
 const IS_RATE: u32 = 1 << 31;
@@ -41,17 +42,21 @@ impl Generation {
         let mut twos = emission.trailing_zeros();
         let mut fives = 0;
         let mut odd = emission >> twos;
+        // Divide out up to 15 factors of five, which is what their four bits can count.
         for count in [8, 4, 2, 1] {
             if odd.is_multiple_of(5_u64.pow(count)) {
                 odd /= 5_u64.pow(count);
                 fives += count;
             }
         }
-        if let excess @ 1.. = (odd.ilog2() + 1).saturating_sub(ODD_BITS) {
+
+        let excess = (odd.ilog2() + 1).saturating_sub(ODD_BITS);
+        if excess > 0 {
             // Rounded down, so that a backlog stands for no fewer units than it should.
             odd = (odd >> excess) - 1;
             twos += excess;
         }
+
         Self(
             IS_RATE
                 | u32::from(has_narrow_ticks) << 30

@@ -165,6 +165,7 @@ impl WindowState {
         let Some(used) = within(self.used, cost, units) else {
             return Some(NarrowCharge { value, fill: self.fill(), fits: false });
         };
+
         let charged = narrow(used, self.opened)?;
         let value = if cost == 0 { value } else { charged };
         Some(NarrowCharge { value, fill: Self { used, ..self }.fill(), fits: true })
@@ -176,8 +177,8 @@ const MISMATCH: &str = "a fill of another kind than its quota";
 /// The units used after a charge, if it fits.
 #[inline]
 fn within(used: u64, cost: u64, units: u64) -> Option<u64> {
-    let more = used.saturating_add(cost);
-    (units == UNLIMITED || more <= units).then_some(more)
+    let used_after = used.saturating_add(cost);
+    (units == UNLIMITED || used_after <= units).then_some(used_after)
 }
 
 impl Quota {
@@ -285,8 +286,8 @@ impl Quota {
 
     /// Decides a charge on a narrow counter. The result equals that of [`Quota::fill_narrow`],
     /// [`Quota::fits`], [`Quota::charged`] and [`Quota::narrow`] one after another, but the kind is
-    /// looked up only once. The counter must exist. `None`: the result does not fit the narrow form, or this kind never
-    /// does.
+    /// looked up only once. The counter must exist. `None`: the result does not fit the narrow
+    /// form, or this kind never does.
     #[inline(always)]
     pub(crate) fn charge_narrow(&self, value: u64, cost: u64, now: Now) -> Option<NarrowCharge> {
         match self {
@@ -317,6 +318,7 @@ impl Quota {
                 let fits = level.fits(value, cost);
                 let more = if fits { cost } else { 0 };
                 let value = value.checked_add(more).filter(|used| *used < 1 << VALUE_BITS)?;
+                debug_assert!(more == 0 || value <= level.units(), "no charge exceeds a level");
                 Some(NarrowCharge { value, fill: Fill::Level { used: value }, fits })
             }
             Self::Sliding(_)
@@ -335,14 +337,16 @@ impl Quota {
             (Self::Bucket(bucket), Fill::Bucket { backlog }) => {
                 Fill::Bucket { backlog: backlog + bucket.ticks(cost) }
             }
-            _ => self.with_more(fill, |used| used.saturating_add(cost)),
+            _ => self.map_used(fill, |used| used.saturating_add(cost)),
         }
     }
 
-    /// The same for a request that starts after `delay`. Only a bucket counts it from then on.
+    /// Like [`Quota::charged`], for a request that starts after `delay`. Only a bucket counts the
+    /// charge from then on.
     pub(crate) fn charged_after(&self, fill: Fill, cost: u64, delay: Nanos) -> Fill {
         match (self, fill) {
-            // At its own turn the backlog says the start more exactly than a nanosecond does.
+            // If this bucket has set the delay itself, its backlog tells the start more exactly
+            // than `delay`, which is rounded to nanoseconds.
             (Self::Bucket(bucket), Fill::Bucket { backlog })
                 if delay > bucket.fits_after(backlog, cost) =>
             {
@@ -361,7 +365,7 @@ impl Quota {
             (Self::Bucket(bucket), Fill::Bucket { backlog }) => {
                 Fill::Bucket { backlog: bucket.saturated(backlog, cost) }
             }
-            _ => self.with_more(fill, |used| used.max(used.saturating_add(cost).min(full))),
+            _ => self.map_used(fill, |used| used.max(used.saturating_add(cost).min(full))),
         }
     }
 
@@ -380,19 +384,18 @@ impl Quota {
         let deepest = full.saturating_mul(2);
         match (self, fill, amend) {
             (_, _, Amend::AddCost) => self.amended(fill, Amend::Add(cost), cost, skipped, now),
-            (_, _, Amend::Late(at)) => match self.window_at(at) {
-                window @ Some(_) if window == self.window_at(now.into()) => {
-                    self.overrun(fill, cost)
-                }
-                _ => fill,
-            },
+            (_, _, Amend::Late(at)) => {
+                let window = self.window_at(at);
+                let is_current = window.is_some() && window == self.window_at(now.into());
+                if is_current { self.overrun(fill, cost) } else { fill }
+            }
             (
                 Self::Calendar(_),
                 Fill::Window { opened, .. },
                 Amend::Refund { units, charged_on: Some(second), .. },
             ) => {
                 let counted = if opened <= second.get().into() { units } else { 0 };
-                self.with_more(fill, |used| used.saturating_sub(counted))
+                self.map_used(fill, |used| used.saturating_sub(counted))
             }
             (_, _, Amend::Refund { units, charged_at: at, .. }) => {
                 self.refunded(fill, units, PastCharge { units, at, window: None }, skipped, now)
@@ -407,18 +410,19 @@ impl Quota {
                 Fill::Bucket { backlog: bucket.ticks(units.min(full)) }
             }
             (_, _, Amend::Add(units)) => {
-                self.with_more(fill, |used| used.max(used.saturating_add(units).min(deepest)))
+                self.map_used(fill, |used| used.max(used.saturating_add(units).min(deepest)))
             }
             (_, _, Amend::GiveBack(units)) => {
-                self.with_more(fill, |used| used.saturating_sub(units))
+                self.map_used(fill, |used| used.saturating_sub(units))
             }
             // A level is set to what is really used, even if that is too much.
             (Self::Level(_), Fill::Level { .. }, Amend::Set(units)) => Fill::Level { used: units },
-            (_, _, Amend::Set(units)) => self.with_more(fill, |_| units.min(full)),
+            (_, _, Amend::Set(units)) => self.map_used(fill, |_| units.min(full)),
         }
     }
 
-    /// When the window of a time opens. `None`: the windows follow neither the calendar nor the clock.
+    /// When the window that contains `at` opens. `None`: the windows follow neither the calendar
+    /// nor the clock.
     pub(crate) fn window_at(&self, at: WindowTime) -> Option<UtcTime> {
         match self {
             Self::Fixed(fixed) if fixed.align() == Align::Clock => {
@@ -440,15 +444,18 @@ impl Quota {
             (Self::Bucket(bucket), Fill::Bucket { backlog }) => {
                 Fill::Bucket { backlog: bucket.overrun(backlog, units) }
             }
-            _ => self.with_more(fill, |used| used.max(used.saturating_add(units).min(USED_MAX))),
+            _ => self.map_used(fill, |used| used.max(used.saturating_add(units).min(USED_MAX))),
         }
     }
 
-    /// The fill after `units` more, whether they fit or not. A sliding window counts them from `now` on.
+    /// The fill after `units` more, whether they fit or not. A sliding window counts them from
+    /// `now` on.
     #[inline]
     pub fn with_units(&self, fill: Fill, units: u64, now: Now) -> Fill {
+        if units == 0 {
+            return fill;
+        }
         match (self, fill) {
-            _ if units == 0 => fill,
             (Self::Sliding(sliding), Fill::Sliding { used, fits_after, next_after, .. }) => {
                 let full_after = sliding.counts_for(now.time);
                 let next_after = if used == 0 { full_after } else { next_after };
@@ -463,23 +470,24 @@ impl Quota {
         }
     }
 
-    /// A fill that was read `age` ago, within the same window. Units that have left a sliding window
-    /// since are still in it.
+    /// Brings a fill up to date that was read `age` ago, within the same window. Units that have
+    /// left a sliding window since then still count in the result.
     #[inline]
     pub(crate) fn aged(&self, fill: Fill, age: Nanos) -> Fill {
-        let less = |span: Nanos| Nanos::new(span.get().saturating_sub(age.get()));
+        let shortened = |span: Nanos| Nanos::new(span.get().saturating_sub(age.get()));
         match (self, fill) {
             (Self::Bucket(bucket), Fill::Bucket { backlog }) => {
                 Fill::Bucket { backlog: bucket.refilled(backlog, age) }
             }
             (_, Fill::Window { used, opened, ends_after }) => {
-                Fill::Window { used, opened, ends_after: less(ends_after) }
+                Fill::Window { used, opened, ends_after: shortened(ends_after) }
             }
-            (_, Fill::Sliding { used, fits_after, next_after, full_after }) => {
-                let [fits_after, next_after, full_after] =
-                    [fits_after, next_after, full_after].map(less);
-                Fill::Sliding { used, fits_after, next_after, full_after }
-            }
+            (_, Fill::Sliding { used, fits_after, next_after, full_after }) => Fill::Sliding {
+                used,
+                fits_after: shortened(fits_after),
+                next_after: shortened(next_after),
+                full_after: shortened(full_after),
+            },
             _ => fill,
         }
     }
@@ -497,9 +505,11 @@ impl Quota {
         now: Now,
     ) -> Fill {
         let age = now.time.since(past.at);
+        // The earliest wall time at which the charge can have been made.
         let earliest =
             |now: u64| now.saturating_sub(age.on_wall_max().get()).saturating_sub(skipped.get());
-        let counts = match (self, fill, past.window) {
+
+        let still_counts = match (self, fill, past.window) {
             (Self::Bucket(bucket), Fill::Bucket { backlog }, _) => {
                 let refund = bucket.ticks(units).min(bucket.not_refilled(past.units, age));
                 return Fill::Bucket { backlog: backlog.saturating_sub(refund) };
@@ -514,28 +524,30 @@ impl Quota {
             }
             _ => true,
         };
-        if counts { self.with_more(fill, |used| used.saturating_sub(units)) } else { fill }
+
+        if still_counts { self.map_used(fill, |used| used.saturating_sub(units)) } else { fill }
     }
 
     /// The fill of a window or level with another number of units used. A window without charges
     /// opens with the first unit.
-    fn with_more(&self, fill: Fill, of: impl FnOnce(u64) -> u64) -> Fill {
+    fn map_used(&self, fill: Fill, change: impl FnOnce(u64) -> u64) -> Fill {
         match fill {
             Fill::Window { used, opened, ends_after } => {
                 let ends_after = match self {
                     Self::Fixed(fixed) if used == 0 => fixed.ends_after_charge(ends_after),
                     _ => ends_after,
                 };
-                Fill::Window { used: of(used), opened, ends_after }
+                Fill::Window { used: change(used), opened, ends_after }
             }
-            Fill::Level { used } => Fill::Level { used: of(used) },
+            Fill::Level { used } => Fill::Level { used: change(used) },
             _ => unreachable!("{MISMATCH}"),
         }
     }
 
     /// Units that can still be charged now. [`UNLIMITED`] if any number can.
     pub fn remaining(&self, fill: Fill) -> u64 {
-        self.share(&fill).0
+        let (remaining, _) = self.share(&fill);
+        remaining
     }
 
     /// Units that can still be charged now, and of how many: [`Quota::remaining`] and
@@ -565,8 +577,10 @@ impl Quota {
     /// window, `cost` must be the one for which the fill was read. `None`: time alone does not make
     /// it fit. The cost must not exceed [`Quota::limit`].
     pub fn fits_after(&self, fill: Fill, cost: u64) -> Option<Nanos> {
+        if self.fits(fill, cost) {
+            return Some(Nanos::ZERO);
+        }
         match (self, fill) {
-            _ if self.fits(fill, cost) => Some(Nanos::ZERO),
             (Self::Bucket(bucket), Fill::Bucket { backlog }) => {
                 Some(bucket.fits_after(backlog, cost))
             }

@@ -97,9 +97,9 @@ pub enum Quota {
     Level(Level),
     /// At most N units in one request.
     Cap(Cap),
-    /// A balance of [credits](crate::credits), with the windows of its totals. The table has no counter for
-    /// it. In a charge it has no units, so only the state lets it pay. In a reading it has those of the
-    /// grants that have not ended, and the fill of a level.
+    /// A balance of [credits](crate::credits), with the windows of its totals. The table has no
+    /// counter for it. In a charge this quota has no units, so only the state can let it pay. In a
+    /// reading it has the units of the grants that have not ended, and the fill of a level.
     Prepaid(Calendar),
     /// A limit of this kind that allows everything and keeps no counter. Windows and levels can
     /// also count without a limit: then their units are [`UNLIMITED`].
@@ -162,14 +162,12 @@ impl Quota {
     /// are further apart than a period can last.
     pub fn calendar(units: u64, period: Period, at: Boundaries) -> Result<Self, QuotaError> {
         check_units_or_unlimited(units)?;
-        let longest = (period.longest().as_secs_ceil()) as u32;
+
+        let longest = period.longest().as_secs_ceil() as u32;
         let Boundaries { opens_at, ends_at, next_ends_at } = at;
-        for (number, from, to) in
-            [("ends_at", opens_at, ends_at), ("next_ends_at", ends_at, next_ends_at)]
-        {
-            let max = from.saturating_add(longest);
-            check_range(number, to.into(), u64::from(from) + 1, max.into())?;
-        }
+        check_boundary("ends_at", opens_at, ends_at, longest)?;
+        check_boundary("next_ends_at", ends_at, next_ends_at, longest)?;
+
         Ok(Self::Calendar(Calendar::new(units, period, at)))
     }
 
@@ -280,7 +278,7 @@ impl Quota {
 
     /// The quota with these words, as [`Quota::words`] returned them. `None`: no quota has such
     /// words.
-    pub fn from_words(code: u8, [first, second, third]: [u64; 3]) -> Option<Self> {
+    pub fn from_words(code: u8, words: [u64; 3]) -> Option<Self> {
         let kind = Kind::of_code(code & !(UNLIMITED_CODE | BLOCKED_CODE))?;
         match code & (UNLIMITED_CODE | BLOCKED_CODE) {
             0 => {}
@@ -288,6 +286,8 @@ impl Quota {
             BLOCKED_CODE => return Some(Self::Blocked(kind)),
             _ => return None,
         }
+
+        let [first, second, third] = words;
         let low = |word: u64| word as u32;
         let high = |word: u64| (word >> 32) as u32;
         match kind {
@@ -334,6 +334,18 @@ fn check_units_or_unlimited(units: u64) -> Result<(), QuotaError> {
 
 fn check_range(number: &'static str, found: u64, min: u64, max: u64) -> Result<(), QuotaError> {
     if (min..=max).contains(&found) { Ok(()) } else { Err(QuotaError { number, found, min, max }) }
+}
+
+/// Checks that a calendar window lasts at least one second, and at most `longest` seconds.
+#[inline]
+fn check_boundary(
+    number: &'static str,
+    opens_at: u32,
+    ends_at: u32,
+    longest: u32,
+) -> Result<(), QuotaError> {
+    let latest = opens_at.saturating_add(longest);
+    check_range(number, ends_at.into(), u64::from(opens_at) + 1, latest.into())
 }
 
 fn check_window(window: Nanos) -> Result<(), QuotaError> {

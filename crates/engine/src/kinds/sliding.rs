@@ -8,12 +8,11 @@
 //! cluster time, because the error of the oscillator and our own slewing of the clock together are
 //! less than 1/500.
 //!
-//! A *lockout* is a sliding window with a block. The charge that takes the last unit moves all units
-//! to the time at which the block ends, so the counter needs no other state.
-
-use crate::time::{Nanos, Now, Timestamp};
+//! A *lockout* is a sliding window with a block. The charge that takes the last unit moves all
+//! units to the time at which the block ends, so the counter needs no other state.
 
 use crate::sync::{AtomicU64, Ordering};
+use crate::time::{Nanos, Now, Timestamp};
 
 use super::{Fill, within};
 
@@ -29,8 +28,9 @@ const DRIFT_PARTS: u64 = 500;
 pub struct Sliding {
     units: u64,
     window_ns: u64,
-    /// The length of a sub-window. `SUB_WINDOWS - 1` of them cover W · (1 + 1/500). All `SUB_WINDOWS` are shorter
-    /// than W · 65 / 64, so a charge stops counting at most W / 64 after W has passed.
+    /// The length of a sub-window. `SUB_WINDOWS - 1` of them cover W · (1 + 1/500). All
+    /// `SUB_WINDOWS` are shorter than W · 65 / 64, so a charge stops counting at most W / 64 after
+    /// W has passed.
     sub_ns: u64,
     /// Zero: there is no block.
     block: Nanos,
@@ -89,15 +89,20 @@ pub struct Ring {
 }
 
 impl Ring {
-    /// What still counts at `now`: the units weighted by when they were charged, and their sum.
+    /// Sums up the units that still count at `now`. Returns a sum that weights them by their
+    /// sub-window, for hashes, and their plain sum.
     pub(crate) fn live(&self, now: Now) -> (u64, u64) {
         let current = now.time.as_nanos() / self.sub_ns.max(1);
         let oldest = self.newest.max(current).saturating_sub(SUB_WINDOWS as u64 - 1);
-        let counts = (oldest..=self.newest).map(|ordinal| {
-            let units = self.counts[(ordinal % SUB_WINDOWS as u64) as usize];
-            (units.wrapping_mul(ordinal + 1), units)
-        });
-        counts.fold((0_u64, 0_u64), |sum, count| (sum.0.wrapping_add(count.0), sum.1 + count.1))
+
+        let mut weighted = 0_u64;
+        let mut total = 0;
+        for ordinal in oldest..=self.newest {
+            let units = self.counts[index_of(ordinal)];
+            weighted = weighted.wrapping_add(units.wrapping_mul(ordinal + 1));
+            total += units;
+        }
+        (weighted, total)
     }
 }
 
@@ -131,6 +136,7 @@ impl<'w> Packed<'w> {
     /// The counter in these words.
     #[inline(always)]
     pub(crate) fn new(words: &'w [AtomicU64], bits: u32) -> Self {
+        debug_assert_eq!(words.len(), Self::words(bits), "the words hold exactly one ring");
         Self { words, bits }
     }
 
@@ -146,7 +152,7 @@ impl<'w> Packed<'w> {
 
     /// Makes this a fresh counter of a limit.
     pub(crate) fn clear(&self, sliding: &Sliding) {
-        for word in self.words.iter() {
+        for word in self.words {
             word.store(0, Ordering::Relaxed);
         }
         self.set_head(SUB_NS, sliding.sub_ns);
@@ -160,8 +166,8 @@ impl<'w> Packed<'w> {
 
     /// The word and the shift of the count with this index.
     #[inline(always)]
-    fn place(&self, place: usize) -> (&'w AtomicU64, u32) {
-        let bit = place * self.bits as usize;
+    fn locate(&self, index: usize) -> (&'w AtomicU64, u32) {
+        let bit = index * self.bits as usize;
         (&self.words[HEAD + bit / 64], (bit % 64) as u32)
     }
 
@@ -171,15 +177,15 @@ impl<'w> Packed<'w> {
     }
 
     #[inline(always)]
-    fn count(&self, place: usize) -> u64 {
-        let (word, shift) = self.place(place);
+    fn count(&self, index: usize) -> u64 {
+        let (word, shift) = self.locate(index);
         word.load(Ordering::Relaxed) >> shift & self.mask()
     }
 
     #[inline(always)]
-    fn set_count(&self, place: usize, count: u64) {
-        debug_assert!(count <= self.mask());
-        let (word, shift) = self.place(place);
+    fn set_count(&self, index: usize, count: u64) {
+        debug_assert!(count <= self.mask(), "the ring is wide enough for the count");
+        let (word, shift) = self.locate(index);
         let others = word.load(Ordering::Relaxed) & !(self.mask() << shift);
         word.store(others | count << shift, Ordering::Relaxed);
     }
@@ -189,19 +195,20 @@ impl<'w> Packed<'w> {
         Ring {
             sub_ns: self.head(SUB_NS),
             newest: self.head(NEWEST),
-            counts: core::array::from_fn(|place| self.count(place)),
+            counts: core::array::from_fn(|index| self.count(index)),
             total: self.total(),
         }
     }
 
     /// Stores the counts of a copy, which must fit.
     pub(crate) fn write(&self, ring: &Ring) {
-        for (word, value) in [(NEWEST, ring.newest), (TOTAL, ring.total), (SUB_NS, ring.sub_ns)] {
-            self.set_head(word, value);
+        self.set_head(NEWEST, ring.newest);
+        self.set_head(TOTAL, ring.total);
+        self.set_head(SUB_NS, ring.sub_ns);
+        for (index, count) in ring.counts.iter().enumerate() {
+            self.set_count(index, *count);
         }
-        for (place, count) in ring.counts.iter().enumerate() {
-            self.set_count(place, *count);
-        }
+
         // `FIRST` is stored plus the ring's length, so that it is not below zero for a young ring.
         self.set_head(FIRST, ring.newest + 1);
         self.skip_empty();
@@ -225,9 +232,10 @@ impl<'w> Packed<'w> {
         let oldest = self.oldest();
         while step < end {
             // The counts fill whole words, so no word reaches beyond the end of the ring.
-            let (word, shift) = self.place(wrapped(oldest + step));
+            let (word, shift) = self.locate(wrapped(oldest + step));
             let rest = word.load(Ordering::Relaxed) >> shift;
-            step += (rest.trailing_zeros().min(64 - shift) >> self.bits.ilog2()) as usize;
+            let empty_bits = rest.trailing_zeros().min(64 - shift);
+            step += (empty_bits >> self.bits.ilog2()) as usize;
             if rest != 0 {
                 break;
             }
@@ -248,18 +256,18 @@ impl<'w> Packed<'w> {
 
     /// How many of the oldest sub-windows no longer count at `now`. If `now` is before the newest
     /// charge, the time of that charge is used.
-    fn gone(&self, now: Now) -> usize {
+    fn expired(&self, now: Now) -> usize {
         let current = now.time.as_nanos() / self.head(SUB_NS);
         current.saturating_sub(self.head(NEWEST)).min(SUB_WINDOWS as u64) as usize
     }
 
     /// Units that count at `now`.
     pub(crate) fn used(&self, now: Now) -> u64 {
-        let gone = self.gone(now);
-        if gone == SUB_WINDOWS {
+        let expired = self.expired(now);
+        if expired == SUB_WINDOWS {
             return 0;
         }
-        self.total() - self.holding(gone).map(|place| self.count(place)).sum::<u64>()
+        self.total() - self.holding(expired).map(|index| self.count(index)).sum::<u64>()
     }
 
     /// Removes what no longer counts at `now`. Call this before a change.
@@ -271,21 +279,22 @@ impl<'w> Packed<'w> {
             }
             self.clear(sliding);
         } else if self.total() > 0 {
-            for place in self.holding(self.gone(now)) {
-                self.set_head(TOTAL, self.total() - self.count(place));
-                self.set_count(place, 0);
+            for index in self.holding(self.expired(now)) {
+                self.set_head(TOTAL, self.total() - self.count(index));
+                self.set_count(index, 0);
             }
             self.skip_empty();
         }
+
         let current = now.time.as_nanos() / self.head(SUB_NS);
         self.set_head(NEWEST, self.head(NEWEST).max(current));
     }
 
-    /// Charges `cost` units in the current sub-window. Its count must have room for them.
+    /// Charges `cost` units in the current sub-window. Its count must have enough bits for them.
     #[inline(always)]
     pub(crate) fn charge(&self, cost: u64) {
-        let place = (self.head(NEWEST) % SUB_WINDOWS as u64) as usize;
-        self.set_count(place, self.count(place).saturating_add(cost));
+        let index = index_of(self.head(NEWEST));
+        self.set_count(index, self.count(index).saturating_add(cost));
         if self.total() == 0 {
             self.set_head(FIRST, self.head(NEWEST) + SUB_WINDOWS as u64);
         }
@@ -301,6 +310,7 @@ impl<'w> Packed<'w> {
         if has_block || current < self.head(NEWEST) {
             return None;
         }
+
         let fits = |used| within(used, cost, sliding.units).is_some();
         Some(fits(self.total()) || fits(self.used(now)))
     }
@@ -313,13 +323,16 @@ impl<'w> Packed<'w> {
         if self.total().checked_add(cost)? > self.mask() {
             return None;
         }
+
         let current = sliding.sub_window(now.time);
         if current < self.head(FIRST) {
+            // No sub-window that holds units has expired.
             self.set_head(NEWEST, current);
         } else {
             self.advance(sliding, now);
         }
         self.charge(cost);
+
         let used = self.total();
         let left = sliding.units.saturating_sub(cost);
         Some(Fill::Sliding {
@@ -333,8 +346,8 @@ impl<'w> Packed<'w> {
     /// Words in the cache lines that a charge at `now` needs. This reads none of them.
     #[inline(always)]
     pub(crate) fn words_to_charge(&self, sliding: &Sliding, now: Now) -> [&'w AtomicU64; 3] {
-        let place = (sliding.sub_window(now.time) % SUB_WINDOWS as u64) as usize;
-        [&self.words[0], &self.words[HEAD - 1], self.place(place).0]
+        let (count, _) = self.locate(index_of(sliding.sub_window(now.time)));
+        [&self.words[0], &self.words[HEAD - 1], count]
     }
 
     /// Words in the cache lines that [`Packed::is_fresh`] needs. This reads none of them.
@@ -353,7 +366,7 @@ impl<'w> Packed<'w> {
         let newest = ends_at.saturating_sub(SUB_WINDOWS as u64);
         let total = self.total();
         let mut counts = [0; SUB_WINDOWS];
-        counts[(newest % SUB_WINDOWS as u64) as usize] = total;
+        counts[index_of(newest)] = total;
         self.write(&Ring { sub_ns: BLOCKED_SUB_NS, newest, counts, total });
     }
 
@@ -363,10 +376,11 @@ impl<'w> Packed<'w> {
         let total = self.total();
         let mut left = units.min(total);
         self.set_head(TOTAL, total - left);
+
         for step in self.first()..SUB_WINDOWS {
-            let place = wrapped(self.oldest() + step);
-            let given = left.min(self.count(place));
-            self.set_count(place, self.count(place) - given);
+            let index = wrapped(self.oldest() + step);
+            let given = left.min(self.count(index));
+            self.set_count(index, self.count(index) - given);
             left -= given;
             if left == 0 {
                 return self.skip_empty();
@@ -377,16 +391,19 @@ impl<'w> Packed<'w> {
     /// Gives back up to `units` from the sub-window of an earlier charge, if that still counts. The
     /// ring must have advanced to `now`.
     pub(crate) fn refund(&self, sliding: &Sliding, units: u64, charged_at: Timestamp, now: Now) {
-        // A block takes all units. After its length, one may have come and gone.
+        // A block takes all units. If the charge is as old as a block is long, a whole block may
+        // have begun and ended since.
         let may_be_blocked =
             sliding.block != Nanos::ZERO && now.time.since(charged_at) >= sliding.block;
         let newest = self.head(NEWEST);
-        let own = sliding.sub_window(charged_at);
-        let counts = newest.checked_sub(own).is_some_and(|age| age < SUB_WINDOWS as u64);
-        if counts && !self.is_blocked() && !may_be_blocked {
-            let place = (own % SUB_WINDOWS as u64) as usize;
-            let given = units.min(self.count(place));
-            self.set_count(place, self.count(place) - given);
+        let charged_in = sliding.sub_window(charged_at);
+        let still_counts =
+            newest.checked_sub(charged_in).is_some_and(|age| age < SUB_WINDOWS as u64);
+
+        if still_counts && !self.is_blocked() && !may_be_blocked {
+            let index = index_of(charged_in);
+            let given = units.min(self.count(index));
+            self.set_count(index, self.count(index) - given);
             self.set_head(TOTAL, self.total() - given);
             self.skip_empty();
         }
@@ -395,18 +412,17 @@ impl<'w> Packed<'w> {
     /// The index of the oldest sub-window.
     #[inline(always)]
     fn oldest(&self) -> usize {
-        ((self.head(NEWEST) + 1) % SUB_WINDOWS as u64) as usize
+        index_of(self.head(NEWEST) + 1)
     }
 
     /// How long after `now`, when `used` units count, until at most `left` count. Zero if that is
     /// already so.
-    fn falls_to(&self, left: u64, used: u64, now: Now) -> Nanos {
+    fn falls_to(&self, left: u64, mut used: u64, now: Now) -> Nanos {
         let oldest = self.oldest();
-        let mut used = used;
         if used <= left {
             return Nanos::ZERO;
         }
-        for step in self.gone(now).max(self.first())..SUB_WINDOWS {
+        for step in self.expired(now).max(self.first())..SUB_WINDOWS {
             used -= self.count(wrapped(oldest + step));
             if used <= left {
                 return self.ends_after(step, now);
@@ -418,9 +434,8 @@ impl<'w> Packed<'w> {
     /// How long after `now` until nothing counts.
     fn empties_after(&self, now: Now) -> Nanos {
         let oldest = self.oldest();
-        let newest_first = (0..SUB_WINDOWS).rev();
-        let holds = |step: &usize| self.count(wrapped(oldest + step)) > 0;
-        newest_first.into_iter().find(holds).map_or(Nanos::ZERO, |step| self.ends_after(step, now))
+        let last_holding = (0..SUB_WINDOWS).rfind(|step| self.count(wrapped(oldest + step)) > 0);
+        last_holding.map_or(Nanos::ZERO, |step| self.ends_after(step, now))
     }
 
     /// How long after `now` until a sub-window, the `step`-th after the oldest, stops counting.
@@ -438,6 +453,7 @@ impl<'w> Packed<'w> {
         if used == 0 {
             return Fill::EMPTY_SLIDING;
         }
+
         let remaining = units.saturating_sub(used);
         Fill::Sliding {
             used,
@@ -449,15 +465,24 @@ impl<'w> Packed<'w> {
 
     /// Whether nothing counts at `now`, whatever the quota.
     pub(crate) fn is_fresh(&self, now: Now) -> bool {
-        let passed =
-            || now.time.as_nanos() / self.head(SUB_NS) >= self.head(NEWEST) + SUB_WINDOWS as u64;
-        self.total() == 0 || passed()
+        if self.total() == 0 {
+            return true;
+        }
+        let current = now.time.as_nanos() / self.head(SUB_NS);
+        current >= self.head(NEWEST) + SUB_WINDOWS as u64
     }
 }
 
+/// The index of the count that belongs to the sub-window with this number.
+#[inline(always)]
+const fn index_of(ordinal: u64) -> usize {
+    (ordinal % SUB_WINDOWS as u64) as usize
+}
+
 /// An index below `2 * SUB_WINDOWS`, wrapped to one below `SUB_WINDOWS`.
-const fn wrapped(place: usize) -> usize {
-    if place >= SUB_WINDOWS { place - SUB_WINDOWS } else { place }
+const fn wrapped(index: usize) -> usize {
+    debug_assert!(index < 2 * SUB_WINDOWS, "an index wraps around at most once");
+    if index >= SUB_WINDOWS { index - SUB_WINDOWS } else { index }
 }
 
 #[cfg(all(test, not(table_model)))]

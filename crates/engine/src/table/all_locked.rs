@@ -1,5 +1,7 @@
 //! The way that waits: locks all counters of a command in the order of their keys, and then checks,
 //! reads or amends them at one time.
+//!
+//! A *link* is one limit of a chain. Only the links that [`chain::choose`] picks pay for a request.
 
 use alloc::vec::Vec;
 
@@ -31,6 +33,7 @@ impl Pinned<'_> {
     ) -> Result<(), Refusal> {
         readings.clear();
         readings.extend(charges.iter().map(first_reading));
+
         self.with_all_locked::<CHARGES_MAX, _, _>(
             charges,
             stamp,
@@ -66,9 +69,10 @@ impl Pinned<'_> {
         self.amend_after_skips(charges, amend, &|_| Nanos::ZERO, stamp, readings, &mut Vec::new())
     }
 
-    /// Like [`Pinned::amend`]. For a refund, `skipped` says how far wall time has skipped between its
-    /// charge and a time. It is asked once the counters are locked, because the clock is read again then.
-    /// For an adjustment, `before` gets the readings from before it.
+    /// Like [`Pinned::amend`]. For a refund, `skipped` tells how far wall time has skipped between
+    /// the original charge and a given time. It is called once the counters are locked, because the
+    /// clock is read again then. For an adjustment, `before` gets the readings as they were before
+    /// the change.
     pub(crate) fn amend_after_skips<F: FnMut() -> Now>(
         &self,
         charges: &[Charge],
@@ -81,25 +85,17 @@ impl Pinned<'_> {
         readings.clear();
         self.table.reach(stamp.now());
         within_charges(charges)?;
-        let can = |charge: &&Charge| match charge.quota.storage() {
-            CounterStorage::Numbers | CounterStorage::Ring => true,
-            CounterStorage::Permits => amend == Amend::Set(0),
-            CounterStorage::None => false,
-        };
         if let Amend::Set(used @ 1..) = amend
             && charges.iter().any(|charge| charge.quota.storage() == CounterStorage::Permits)
         {
             return Err(Refusal::PermitsCannotBeSet { used });
         }
-        let amended = |charge: &Charge| {
-            let cost =
-                if matches!(amend, Amend::AddCost | Amend::Late(_)) { charge.cost } else { 0 };
-            let clears = amend == Amend::AddCost && charge.on == ChargeOn::Clear;
-            Charge { cost, on: if clears { charge.on } else { ChargeOn::default() }, ..*charge }
-        };
-        let charges: Vec<Charge> = charges.iter().filter(can).map(amended).collect();
+
+        let charges: Vec<Charge> =
+            charges.iter().filter_map(|charge| charge_to_amend(charge, amend)).collect();
         self.help_moves(&charges);
         readings.extend(charges.iter().map(first_reading));
+
         self.with_all_locked::<CHARGES_MAX, _, _>(
             &charges,
             stamp,
@@ -113,6 +109,7 @@ impl Pinned<'_> {
                         counters.set_readings(before, index, counters.fill(index), true);
                     }
                 }
+
                 for index in 0..counters.len() {
                     let clears = counters.charge(index).on == ChargeOn::Clear;
                     let amend = if clears { Amend::Set(0) } else { amend };
@@ -128,18 +125,22 @@ impl Pinned<'_> {
     }
 
     /// Decides with all counters locked. Reads all of them. If no enforced limit denies, charges
-    /// every limit that has room. Otherwise charges only those limits that count denied requests
-    /// too. There are at most `N` charges, and `readings` has the [`first_reading`] of each. Returns the
-    /// permit and the delay.
+    /// every limit whose cost fits. Otherwise charges only those limits that count denied requests
+    /// too. There are at most `N` charges, and `readings` has the [`first_reading`] of each.
+    /// Returns the permit and the delay.
     pub(super) fn check_locked<const N: usize, F: FnMut() -> Now>(
         &self,
         charges: &[Charge],
         stamp: &mut Stamp<F>,
         readings: &mut [Reading],
     ) -> Result<(Option<Permit>, Nanos), Refusal> {
+        debug_assert!(charges.len() <= N, "the stack has space for all counters");
+        debug_assert_eq!(readings.len(), charges.len(), "each charge has a reading");
+
         let has_choice = chain::has_choice(charges);
-        // A link gets a counter only once it is known to pay, so the others need no room. Each round
-        // adds a charge to these, one bit each.
+        // A link gets a counter only once it is known to pay, so the others need no capacity.
+        // `payers` has one bit for each charge that is known to pay. Each further round sets at
+        // least one more.
         let mut payers = 0_u64;
         let (permit, delay) = loop {
             let is_charged = |charge: &Charge, cost| match charge.on {
@@ -150,10 +151,11 @@ impl Pinned<'_> {
             };
             let decide = |counters: &mut LockedCounters<N>| counters.check(readings, has_choice);
             match self.with_all_locked::<N, _, _>(charges, stamp, is_charged, decide)? {
-                Checked::Decided(permit, delay) => break (permit, delay),
+                Checked::Decided { permit, delay } => break (permit, delay),
                 Checked::Absent(links) => payers |= links,
             }
         };
+
         if permit.is_some() {
             self.help_moves(charges);
         }
@@ -173,27 +175,32 @@ impl Pinned<'_> {
         work: impl FnOnce(&mut LockedCounters<'_, '_, N>) -> Result<R, Refusal>,
     ) -> Result<R, Refusal> {
         within_charges(charges)?;
+
         let mut order = [0; N];
         let order = first_charges_by_key(charges, &mut order);
         let has_duplicates = order.len() < charges.len();
         let mut costs = [0; N];
         for (cost, &first) in costs.iter_mut().zip(order) {
             let charge = &charges[first];
-            *cost = match has_duplicates {
-                true => total_cost(charges, charge)?,
-                false => needed(charge, charge.cost),
+            *cost = if has_duplicates {
+                total_cost(charges, charge)?
+            } else {
+                needed(charge, charge.cost)
             };
         }
+
         let mut counters: [Option<LockedCounter<'_>>; N] = [const { None }; N];
         // All threads lock in the same order, so they cannot wait for each other in a circle.
         let all_locked = order.iter().enumerate().try_for_each(|(index, &first)| {
             let charge = &charges[first];
-            counters[index] = match inserts(charge, costs[index]) {
-                true => Some(self.lock(charge)?),
-                false => self.lock_existing(SlotId::of(charge)),
+            counters[index] = if inserts(charge, costs[index]) {
+                Some(self.lock(charge)?)
+            } else {
+                self.lock_existing(SlotId::of(charge))
             };
             Ok(())
         });
+
         let result = all_locked.and_then(|()| {
             // Read the clock after the last lock: other threads may have charged these counters
             // while this one waited, and their time must not be later than ours.
@@ -202,20 +209,23 @@ impl Pinned<'_> {
             // before a snapshot or after it (see `before_images`).
             let snapshot = self.active_snapshot();
             self.table.within_horizon(now)?;
-            order.iter().try_for_each(|&first| within_window(&charges[first], now))?;
-            let counters = &mut counters;
+            for &first in order {
+                within_window(&charges[first], now)?;
+            }
+
             work(&mut LockedCounters {
                 pinned: self,
                 charges,
                 order,
                 has_duplicates,
                 costs: &costs,
-                counters,
+                counters: &mut counters,
                 snapshot,
                 now,
             })
         });
-        // Also after an error: then only the first counters are locked.
+
+        // Unlock after an error too. Then only the first counters may be locked.
         for (locked, &first) in counters.iter().zip(order) {
             if let Some(locked) = locked {
                 self.unlock(locked, charges[first].key);
@@ -227,9 +237,12 @@ impl Pinned<'_> {
 
 /// What came of [`LockedCounters::check`].
 enum Checked {
-    /// The permit and the delay.
-    Decided(Option<Permit>, Nanos),
-    /// Nothing was charged, because these links would pay and have no counters, one bit each.
+    Decided {
+        permit: Option<Permit>,
+        delay: Nanos,
+    },
+    /// Nothing was charged, because some links would pay and have no counters yet. The mask has one
+    /// bit for each of their charges.
     Absent(u64),
 }
 
@@ -258,38 +271,38 @@ impl<'a, 'g, const N: usize> LockedCounters<'a, 'g, N> {
         &self.charges[self.order[index]]
     }
 
-    fn at(&mut self, index: usize) -> &mut LockedCounter<'g> {
+    fn locked_mut(&mut self, index: usize) -> &mut LockedCounter<'g> {
         self.counters[index].as_mut().expect("a counter that changes was inserted")
     }
 
     /// The work of [`Pinned::check_locked`].
     #[inline(always)]
     fn check(&mut self, readings: &mut [Reading], has_choice: bool) -> Result<Checked, Refusal> {
-        let charges = self.charges;
-        let counters = self;
         let is_link = |charge: &Charge| has_choice && charge.on.link().is_some();
-        counters.catch_up();
-        let absent = if has_choice { counters.choose_links(readings) } else { 0 };
+        self.catch_up();
+        let absent = if has_choice { self.choose_links(readings) } else { 0 };
+
+        // Read all other counters, and decide.
         let mut allow = readings.iter().all(Reading::passes);
         let mut delay = Nanos::ZERO;
         let mut seen = [(Fill::Stateless, false); N];
-        let mut limits = [LimitId::INLINE; N];
-        let mut shares = 0;
-        for (index, seen) in seen.iter_mut().enumerate().take(counters.len()) {
-            let charge = counters.charge(index);
-            let cost = counters.costs[index];
+        let mut share_limits = [LimitId::INLINE; N];
+        let mut share_count = 0;
+        for (index, seen) in seen.iter_mut().enumerate().take(self.len()) {
+            let charge = self.charge(index);
+            let cost = self.costs[index];
             if is_link(charge) {
                 continue;
             }
-            let fill = counters.fill(index);
+            let fill = self.fill(index);
             let fits = charge.fits(fill, cost);
             *seen = (fill, fits);
             let read = Reading { cost, fits, ..reading(charge, fill) };
             allow &= read.passes();
             delay = delay.max(read.turn());
-            if counters.grants_permit(index, fits) {
-                limits[shares] = charge.limit;
-                shares += 1;
+            if self.grants_permit(index, fits) {
+                share_limits[share_count] = charge.limit;
+                share_count += 1;
             }
         }
         if !allow {
@@ -297,45 +310,64 @@ impl<'a, 'g, const N: usize> LockedCounters<'a, 'g, N> {
         } else if absent != 0 {
             return Ok(Checked::Absent(absent));
         }
-        // Reserve room for the permit first. If the table is full, nothing has been charged yet.
-        let mut grant = match shares {
-            1.. if allow => Some(counters.pinned.begin_grant(&limits[..shares])?),
-            _ => None,
+
+        // Reserve capacity for the permit first. If the table is full, nothing has been charged
+        // yet.
+        let mut grant = if share_count > 0 && allow {
+            Some(self.pinned.begin_grant(&share_limits[..share_count])?)
+        } else {
+            None
         };
-        for (index, &(fill, fits)) in seen.iter().enumerate().take(counters.len()) {
-            let charge = counters.charge(index);
-            let cost = counters.costs[index];
-            if is_link(charge) {
+
+        for (index, &(fill, fits)) in seen.iter().enumerate().take(self.len()) {
+            if is_link(self.charge(index)) {
                 if allow {
-                    counters.charge_link(index, readings);
+                    self.charge_link(index, readings);
                 }
                 continue;
             }
-            let fill = match (allow && fits, charge.on) {
-                (_, ChargeOn::Debt) => match owed(charges, charge) {
-                    0 => fill,
-                    units => counters.change(index, CounterChange::Overrun(units)),
-                },
-                _ if taken(charge, cost) == 0 => fill,
-                (true, ChargeOn::Turn(_)) => {
-                    counters.change(index, CounterChange::ChargeAfter(cost, delay))
-                }
-                (true, _) => match &mut grant {
-                    Some(grant) if counters.grants_permit(index, true) => {
-                        counters.grant(index, grant)
-                    }
-                    _ => counters.change(index, CounterChange::Charge(cost)),
-                },
-                (false, ChargeOn::Always) => counters.change(index, CounterChange::Saturate(cost)),
-                _ => fill,
-            };
-            counters.set_readings(readings, index, fill, fits);
+            let fill = self.charge_counter(index, fill, fits, allow, delay, &mut grant);
+            self.set_readings(readings, index, fill, fits);
         }
-        Ok(Checked::Decided(grant.map(|grant| grant.permit(counters.pinned)), delay))
+
+        let permit = grant.map(|grant| grant.permit(self.pinned));
+        Ok(Checked::Decided { permit, delay })
     }
 
-    /// Reads all links and chooses among them. Returns those that would pay and have no counter, one bit
-    /// for each charge.
+    /// Applies a decided check to one counter, which was read as `fill`. Returns the new fill.
+    /// `fits` is about this counter alone, and `allow` about the whole check.
+    #[inline(always)]
+    fn charge_counter(
+        &mut self,
+        index: usize,
+        fill: Fill,
+        fits: bool,
+        allow: bool,
+        delay: Nanos,
+        grant: &mut Option<Grant>,
+    ) -> Fill {
+        let charge = self.charge(index);
+        let cost = self.costs[index];
+        match (allow && fits, charge.on) {
+            (_, ChargeOn::Debt) => match owed(self.charges, charge) {
+                0 => fill,
+                units => self.change(index, CounterChange::Overrun(units)),
+            },
+            _ if taken(charge, cost) == 0 => fill,
+            (true, ChargeOn::Turn(_)) => {
+                self.change(index, CounterChange::ChargeAfter(cost, delay))
+            }
+            (true, _) => match grant {
+                Some(grant) if self.grants_permit(index, true) => self.grant(index, grant),
+                _ => self.change(index, CounterChange::Charge(cost)),
+            },
+            (false, ChargeOn::Always) => self.change(index, CounterChange::Saturate(cost)),
+            (false, _) => fill,
+        }
+    }
+
+    /// Reads all links and chooses among them. Returns those that would pay and have no counter,
+    /// one bit for each charge.
     #[inline(never)]
     fn choose_links(&self, readings: &mut [Reading]) -> u64 {
         let links = || (0..self.len()).filter(|index| self.charge(*index).on.link().is_some());
@@ -345,23 +377,35 @@ impl<'a, 'g, const N: usize> LockedCounters<'a, 'g, N> {
             self.set_readings(readings, index, fill, fits);
         }
         chain::choose(self.charges, readings);
-        let is_absent = |index: &usize| self.counters[*index].is_none();
-        let absent = links().filter(is_absent).filter(|index| self.paid(*index, readings) > 0);
-        absent.fold(0, |bits, index| bits | 1 << self.order[index])
+
+        let mut absent = 0;
+        for index in links() {
+            if self.counters[index].is_none() && self.paid(index, readings) > 0 {
+                absent |= 1 << self.order[index];
+            }
+        }
+        absent
     }
 
-    /// What the links on a counter pay together.
+    /// The units that the links on a counter pay together.
     fn paid(&self, index: usize, readings: &[Reading]) -> u64 {
-        let paying = self.charges.iter().zip(readings).filter(|(charge, reading)| {
-            reading.pays() && chain::have_one_counter(charge, self.charge(index))
-        });
-        paying.fold(0, |sum, (charge, _)| sum.saturating_add(charge.cost))
+        let mut units = 0_u64;
+        for (charge, reading) in self.charges.iter().zip(readings) {
+            if reading.pays() && chain::have_one_counter(charge, self.charge(index)) {
+                units = units.saturating_add(charge.cost);
+            }
+        }
+        units
     }
 
     /// Charges the counter of a link with what it pays.
     #[inline(never)]
     fn charge_link(&mut self, index: usize, readings: &mut [Reading]) {
-        let units @ 1.. = self.paid(index, readings) else { return };
+        let units = self.paid(index, readings);
+        if units == 0 {
+            return;
+        }
+
         let fill = self.change(index, CounterChange::Charge(units));
         for (charge, reading) in self.charges.iter().zip(readings) {
             if chain::have_one_counter(charge, self.charge(index)) {
@@ -397,7 +441,7 @@ impl<'a, 'g, const N: usize> LockedCounters<'a, 'g, N> {
         let cost = self.costs[index];
         let pinned = self.pinned;
         let now = self.now;
-        pinned.change(self.at(index), charge, change, cost, now)
+        pinned.change(self.locked_mut(index), charge, change, cost, now)
     }
 
     /// Whether an allowed check gets a permit for this counter.
@@ -407,14 +451,14 @@ impl<'a, 'g, const N: usize> LockedCounters<'a, 'g, N> {
         charge.quota.storage() == CounterStorage::Permits && is_charged && fits
     }
 
+    /// Gives the permit its share of this counter. Returns the new fill.
     fn grant(&mut self, index: usize, grant: &mut Grant) -> Fill {
         let charge = self.charge(index);
         let cost = self.costs[index];
         let pinned = self.pinned;
         let now = self.now;
         if let Quota::Concurrent(concurrent) = &charge.quota {
-            let counter = (charge.key, charge.limit);
-            pinned.grant(grant, self.at(index), counter, (concurrent, cost), now);
+            pinned.grant(grant, self.locked_mut(index), charge, concurrent, cost, now);
         }
         self.fill(index)
     }
@@ -428,6 +472,7 @@ impl<'a, 'g, const N: usize> LockedCounters<'a, 'g, N> {
         if !self.has_duplicates {
             return;
         }
+
         for (charge, entry) in self.charges.iter().zip(readings) {
             if charge.quota.storage() != CounterStorage::None && SlotId::of(charge) == id {
                 *entry = Reading { cost, fits, ..reading(charge, fill) };
@@ -436,10 +481,32 @@ impl<'a, 'g, const N: usize> LockedCounters<'a, 'g, N> {
     }
 }
 
-/// What a check charges on this charge's counter whatever the verdict, because it allows debt.
-fn owed(charges: &[Charge], of: &Charge) -> u64 {
-    let same = |charge: &&Charge| of.on == ChargeOn::Debt && SlotId::of(charge) == SlotId::of(of);
-    charges.iter().filter(same).fold(0, |sum, charge| sum.saturating_add(charge.cost))
+/// The charge as an amendment applies it. `None`: the amendment skips this charge.
+#[inline]
+fn charge_to_amend(charge: &Charge, amend: Amend) -> Option<Charge> {
+    let can_amend = match charge.quota.storage() {
+        CounterStorage::Numbers | CounterStorage::Ring => true,
+        CounterStorage::Permits => amend == Amend::Set(0),
+        CounterStorage::None => false,
+    };
+    if !can_amend {
+        return None;
+    }
+
+    let cost = if matches!(amend, Amend::AddCost | Amend::Late(_)) { charge.cost } else { 0 };
+    let clears = amend == Amend::AddCost && charge.on == ChargeOn::Clear;
+    let on = if clears { charge.on } else { ChargeOn::default() };
+    Some(Charge { cost, on, ..*charge })
+}
+
+/// The units that a check charges on the counter of `target` whatever the verdict. Only a limit
+/// that allows debt has any.
+fn owed(charges: &[Charge], target: &Charge) -> u64 {
+    if target.on != ChargeOn::Debt {
+        return 0;
+    }
+    let on_counter = charges.iter().filter(|charge| SlotId::of(charge) == SlotId::of(target));
+    on_counter.fold(0, |sum, charge| sum.saturating_add(charge.cost))
 }
 
 /// For each counter the index of its first charge, in key order. Locks are taken in this order
@@ -450,14 +517,22 @@ fn first_charges_by_key<'a>(charges: &[Charge], order: &'a mut [usize]) -> &'a [
         if charge.quota.storage() == CounterStorage::None {
             continue;
         }
+
         let id = SlotId::of(charge);
-        let at = order[..len].partition_point(|&other| SlotId::of(&charges[other]) < id);
-        if at < len && SlotId::of(&charges[order[at]]) == id {
+        let position = order[..len].partition_point(|&other| SlotId::of(&charges[other]) < id);
+        if position < len && SlotId::of(&charges[order[position]]) == id {
             continue;
         }
-        order.copy_within(at..len, at + 1);
-        order[at] = index;
+
+        order.copy_within(position..len, position + 1);
+        order[position] = index;
         len += 1;
     }
+
+    debug_assert!(
+        order[..len]
+            .is_sorted_by(|&left, &right| SlotId::of(&charges[left]) < SlotId::of(&charges[right])),
+        "each counter is locked once, in key order"
+    );
     &order[..len]
 }

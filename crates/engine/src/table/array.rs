@@ -84,7 +84,7 @@ impl Array {
         drop(self.next.compare_exchange(null, next, Ordering::AcqRel, Ordering::Relaxed, guard));
     }
 
-    /// The next array as the epoch library has it. Acquire as in `next`.
+    /// The next array as a pointer, which may be null. Acquire as in `next`.
     pub(super) fn next_shared<'g>(&self, guard: &'g Guard) -> Shared<'g, Array> {
         self.next.load(Ordering::Acquire, guard)
     }
@@ -104,6 +104,7 @@ impl Array {
     /// Continues a search that began at `home` and has come to `from`, where a segment begins.
     #[cold]
     fn locate_from(&self, from: usize, home: usize, id: SlotId) -> Located<'_> {
+        // Search to the end of the array, then wrap around.
         for (mut from, to) in [(from, self.slots.len()), (0, home)] {
             while from < to {
                 let slots = self.slots.within_segment(from, to);
@@ -117,7 +118,7 @@ impl Array {
     }
 }
 
-/// The place in one array where the search for a key begins.
+/// The position in one array where the search for a key begins.
 #[derive(Clone, Copy)]
 pub(super) struct Home<'a> {
     array: &'a Array,
@@ -150,6 +151,7 @@ impl<'a> Home<'a> {
             Located::Sealed | Located::Full => return None,
             located => located,
         };
+
         // Look for a next array after the search. If there is none now, there was none during the
         // search, and the key could not be anywhere else.
         self.array.next(guard).is_none().then_some(located)
@@ -175,8 +177,9 @@ fn examine(slot: &Slot, id: SlotId) -> Option<Located<'_>> {
     if meta == Meta::SEALED {
         return Some(Located::Sealed);
     }
-    let found = meta.may_be_of(id) && slot_has_key(slot, id.key);
-    found.then_some(Located::Found(slot))
+
+    let is_match = meta.may_be_of(id) && slot_has_key(slot, id.key);
+    is_match.then_some(Located::Found(slot))
 }
 
 /// Whether a claimed slot belongs to this key.
@@ -185,10 +188,10 @@ fn slot_has_key(slot: &Slot, key: Key) -> bool {
     if slot.word().has_key() { slot.key() == key } else { wait_for_key(slot, key) }
 }
 
-/// The same for a slot that an insert has claimed without publishing its key yet. This thread gives
-/// the insert a short time. Then it cancels the insert, so that a thread that has lost its
-/// processor stops nobody. The cancelled insert finds that its `publish` fails, and starts again at
-/// another slot.
+/// Like [`slot_has_key`], for a slot that an insert has claimed without publishing its key yet.
+/// This thread gives the insert a short time. Then it cancels the insert, so that a thread that has
+/// lost its processor stops nobody. The cancelled insert finds that its `publish` fails, and starts
+/// again at another slot.
 #[cold]
 fn wait_for_key(slot: &Slot, key: Key) -> bool {
     let mut backoff = SpinWait::new();

@@ -58,6 +58,7 @@ impl BeforeImageList {
 
     /// Announces a snapshot to this shard.
     pub(super) fn open(&self, tag: SnapshotTag) {
+        debug_assert!(tag != SnapshotTag::NONE, "a snapshot has a tag");
         // Relaxed: the release in `SnapshotState::set_active` comes after it and publishes it.
         self.0.store(u64::from(tag.number()) << TAG_SHIFT, Ordering::Relaxed);
     }
@@ -91,7 +92,7 @@ impl BeforeImageList {
             // an image never gets into another snapshot's list.
             match self.0.compare_exchange(word, to, Ordering::AcqRel, Ordering::Relaxed) {
                 Ok(_) => return true,
-                Err(found) => word = found,
+                Err(current) => word = current,
             }
         }
         false
@@ -105,7 +106,7 @@ struct ImageRecord([AtomicU64; 5]);
 /// Bytes of a before-image, without its copy.
 pub(super) const IMAGE_BYTES: u64 = size_of::<ImageRecord>() as u64;
 
-/// Is set in the count of changes once an image was not saved.
+/// A flag in [`SnapshotState::changes`]: an image was not saved, so the snapshot is void.
 const IS_VOID: u64 = 1 << 63;
 
 const NEXT: usize = 0;
@@ -142,16 +143,16 @@ pub(super) struct BeforeImage {
 pub(super) struct SnapshotState {
     // Boxed, because tables are moved on stacks, and checks hardly use these.
     images: Box<Pool<ImageRecord>>,
-    // The copies have pools of their own. In those of the table they would leave free pieces behind,
-    // which new counters would take, so that each snapshot needed more memory.
+    // The copies have pools of their own. In those of the table they would leave free pieces
+    // behind, which new counters would take, so that each snapshot needed more memory.
     pub(super) cells: Box<CellPool>,
     pub(super) rings: Box<Rings>,
     pub(super) shares: Box<Shares>,
     /// The tag of the active snapshot, or zero.
     active: AtomicU64,
-    /// How many before-images the active snapshot has, those included that were already read.
+    /// How many before-images the active snapshot has, including those that were already read.
     changes: AtomicU64,
-    /// The most of them, which rises as they are read. With more, the snapshot is void.
+    /// The cap on `changes`. It rises as images are read. Above the cap, the snapshot is void.
     changes_max: AtomicU64,
     /// 1 while there is a snapshot. There is one at a time.
     pub(super) busy: AtomicU64,
@@ -201,7 +202,7 @@ impl SnapshotState {
         self.changes.load(Ordering::Relaxed) & !IS_VOID
     }
 
-    /// Lets other images take the place of so many that were read and freed.
+    /// Notes that this many images were read and freed, so that as many new ones may be saved.
     pub(super) fn note_read(&self, images: u64) {
         // Only the snapshot's thread writes this.
         let changes_max = self.changes_max.load(Ordering::Relaxed);
@@ -220,12 +221,14 @@ impl SnapshotState {
 
 impl Table {
     /// Saves a counter for the snapshot with this tag, if that has yet to read the counter's shard.
-    /// The caller has locked the counter. `false`: there is nothing to save any more, or no room.
+    /// The caller has locked the counter. `false`: the snapshot has read the shard, or has too many
+    /// images.
     pub(super) fn save_before_image(&self, tag: SnapshotTag, image: &BeforeImage) -> bool {
         let shard = self.shard(image.key);
         if shard.before_images.tag() != tag || self.snapshots.has_too_many_changes() {
             return false;
         }
+
         // Above the maximum the image is not saved, which makes the snapshot void. Relaxed: the
         // caller's unlock is a release after it. So a snapshot that reads the changed counter also
         // sees that it is void.
@@ -234,6 +237,7 @@ impl Table {
             changes.fetch_or(IS_VOID, Ordering::Relaxed);
             return false;
         }
+
         let payload = self.copy_payload(image.meta, image.payload);
         let link = self.snapshots.images.take() + 1;
         let words = &self.snapshots.images.piece(link - 1).0;
@@ -242,6 +246,7 @@ impl Table {
         words[KEY_LOW].store(image.key.low, Ordering::Relaxed);
         words[META].store(image.meta.word(), Ordering::Relaxed);
         words[PAYLOAD].store(payload.word(), Ordering::Relaxed);
+
         // The snapshot may have read the shard since the look at its tag above. Then it has seen
         // this counter unchanged, since the caller has locked it and has not changed it yet.
         let pushed = shard.before_images.push(tag, link, &self.snapshots.images);
@@ -265,7 +270,9 @@ impl Table {
     /// Gives back an image and the copies that belong to it.
     pub(super) fn free_before_image(&self, link: Link) {
         let (image, _) = self.before_image(link);
-        if let (Some(cell), Some(ring)) = (image.payload.cell(), image.payload.ring_id()) {
+        if let Some(cell) = image.payload.cell()
+            && let Some(ring) = image.payload.ring_id()
+        {
             match image.meta.contents() {
                 Contents::Share => self.snapshots.shares.put_back(cell),
                 Contents::Counter(kind) if kind.has_ring() => self.snapshots.rings.put_back(ring),
@@ -278,11 +285,14 @@ impl Table {
     /// Copies what the payload refers to outside the slot. The counter is locked, so it does not
     /// change meanwhile.
     fn copy_payload(&self, meta: Meta, payload: Payload) -> Payload {
-        let (Some(cell), Some(ring)) = (payload.cell(), payload.ring_id()) else { return payload };
+        let Some(cell) = payload.cell() else { return payload };
         let SnapshotState { cells, rings, shares, .. } = &self.snapshots;
         match meta.contents() {
             Contents::Share => Payload::wide(shares.take(&self.shares.share(cell))),
-            Contents::Counter(kind) if kind.has_ring() => {
+            Contents::Counter(kind)
+                if kind.has_ring()
+                    && let Some(ring) = payload.ring_id() =>
+            {
                 Payload::ring(rings.copy(&self.rings, ring))
             }
             Contents::Counter(_) => {

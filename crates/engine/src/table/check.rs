@@ -12,10 +12,10 @@
 //! | read only | `read_all` | several charges, and one limit denies already |
 //! | lock all, wait for each | `check_locked` | everything else |
 //!
-//! A *swap* is one compare-and-swap on the slot's state word. "Everything else" is: permits, delays,
-//! chains, lockouts, a new counter that is wide or beside others, a bucket whose quota has changed, a counter
-//! that a snapshot has yet to read, and a wide counter or one of several that another thread has
-//! locked.
+//! A *swap* is one compare-and-swap on the slot's state word. "Everything else" is: permits,
+//! delays, chains, lockouts, a new counter that is wide or beside others, a bucket whose quota has
+//! changed, a counter that a snapshot has yet to read, and a wide counter or one of several that
+//! another thread has locked.
 
 use alloc::vec::Vec;
 
@@ -25,10 +25,10 @@ use crate::decision::{Decision, Reading, Refusal, Verdict, binding};
 use crate::kinds::{CounterStorage, Fill, NarrowCharge};
 use crate::quota::Quota;
 use crate::sync::SpinWait;
-use crate::time::Now;
+use crate::time::{Nanos, Now};
 use crate::turn::MaxDelay;
 
-use super::shard::{KeySlot, Shard};
+use super::shard::{KeySlot, Search, Shard};
 use super::slot::{Payload, Slot, SlotId, Word, WordState};
 use super::{Pinned, Stamp};
 
@@ -39,6 +39,15 @@ const CHARGES_USUAL: usize = 4;
 enum SwapOutcome {
     Decided(Reading),
     /// The quota or the counter needs the wide form, or the counter must be locked to be changed.
+    NeedsLock,
+}
+
+/// What came of [`Pinned::write_narrow`].
+enum WriteOutcome {
+    Written,
+    /// Another thread charged, inserted, locked or moved the counter first.
+    Raced,
+    /// Only a thread that has locked the slot may write this counter.
     NeedsLock,
 }
 
@@ -71,37 +80,45 @@ impl Pinned<'_> {
     #[inline(always)]
     pub fn try_one_bucket(&self, charge: &Charge, now: Now) -> Option<Reading> {
         let Quota::Bucket(bucket) = &charge.quota else { return None };
-        // Buckets that delay are left out, so that the others do not pay for copying a patience.
+        // Buckets that delay are left out, so that the others do not pay for copying a maximum
+        // delay.
         let is_plain = matches!(charge.on, ChargeOn::Allow | ChargeOn::Always);
         if !bucket.is_narrow() || !is_plain || charge.cost == 0 || charge.cost > bucket.burst() {
             return None;
         }
+
         self.table.within_horizon(now).ok()?;
         let shard = self.table.shard(charge.key);
         let (slot, from) = self.existing_narrow(shard, charge)?;
         let NarrowCharge { value, fill, fits } =
             bucket.charge_narrow(from.value(), charge.cost, now);
+
         // The swap succeeds only if the word still is what the decision was made from. If another
         // thread charged, locked or moved the counter meanwhile, the slow way starts over.
-        let is_decided = match fits {
-            true => slot.swap(Word::live(from), Word::live(Payload::narrow(value))),
-            // A denial needs no swap, but the word may be of before a conversion.
-            false => charge.on == ChargeOn::Allow && slot.word() == Word::live(from),
+        let is_decided = if fits {
+            slot.swap(Word::live(from), Word::live(Payload::narrow(value)))
+        } else {
+            // A denial needs no swap. But another thread may have converted the bucket since the
+            // word was read.
+            charge.on == ChargeOn::Allow && slot.word() == Word::live(from)
         };
         is_decided.then(|| Reading { fits, max_delay: MaxDelay::NONE, ..reading(charge, fill) })
     }
 
-    /// The same for the other counters that exist, except permits. It is not inlined: these are
-    /// rarer.
+    /// Like [`Pinned::try_one_bucket`], for all other counters that exist, except permits. These
+    /// are rarer, so the function is not inlined.
     #[inline(never)]
     pub fn try_one_other(&self, charge: &Charge, now: Now) -> Option<Reading> {
         if charge.on.is_afterwards() {
             return None;
         }
+
         self.table.within_horizon(now).and(within_window(charge, now)).ok()?;
         let shard = self.table.shard(charge.key);
+        if charge.quota.is_wide() {
+            return self.try_one_wide(shard, charge, now);
+        }
         match charge.quota {
-            _ if charge.quota.is_wide() => self.try_one_wide(shard, charge, now),
             Quota::Fixed(_) | Quota::Calendar(_) | Quota::Level(_) => {
                 self.try_one_window(shard, charge, now)
             }
@@ -118,6 +135,7 @@ impl Pinned<'_> {
         if !fits && charge.on == ChargeOn::Always {
             return None;
         }
+
         // A check that is denied or costs nothing writes nothing.
         let is_charged = fits && charge.cost > 0;
         if is_charged && !slot.swap(Word::live(from), Word::live(Payload::narrow(value))) {
@@ -131,11 +149,12 @@ impl Pinned<'_> {
     /// changed, and no snapshot needs to save it first.
     #[inline(always)]
     fn existing_narrow(&self, shard: &Shard, charge: &Charge) -> Option<(&Slot, Payload)> {
-        let slot = shard.find_unless_growing(SlotId::of(charge), self.table.shape, &self.guard)?;
+        let slot = shard.find_unless_growing(SlotId::of(charge), self.table.layout, &self.guard)?;
         // The word is read before `meta`. Its acquire pairs with the release of the last unlock, so
         // `meta` is at least as new as the word.
         let payload = slot.word().narrow_live()?;
         let meta = slot.meta();
+
         // Both conditions can change before the caller swaps, and the word can stay the same:
         //
         // - Another thread changes the bucket's quota. The word stays only if it means the same by
@@ -156,6 +175,8 @@ impl Pinned<'_> {
     ) -> Result<Reading, Refusal> {
         debug_assert!(charge.quota.storage() != CounterStorage::Permits, "a permit would be lost");
         self.table.reach(stamp.now());
+
+        // A limit that is charged afterwards only has to be read.
         if charge.on.is_afterwards()
             && !charge.counts_denials()
             && let Some(fill) = self.fill_unlocked(charge, stamp.now())?
@@ -164,18 +185,20 @@ impl Pinned<'_> {
             let fits = charge.quota.fits(fill, cost);
             return Ok(Reading { cost, fits, ..reading(charge, fill) });
         }
+
         match charge.quota.storage() {
             CounterStorage::None => return Ok(first_reading(charge)),
             CounterStorage::Numbers if !charge.on.is_afterwards() => {
-                shard.help_move(self.table.shape, &self.guard);
+                shard.help_move(self.table.layout, &self.guard);
                 if let SwapOutcome::Decided(reading) =
                     self.check_one_swapping(shard, charge, stamp)?
                 {
                     return Ok(reading);
                 }
             }
-            _ => shard.help_move(self.table.shape, &self.guard),
+            _ => shard.help_move(self.table.layout, &self.guard),
         }
+
         let mut readings = [first_reading(charge)];
         self.check_locked::<1, _>(core::slice::from_ref(charge), stamp, &mut readings)?;
         let [read] = readings;
@@ -201,13 +224,19 @@ impl Pinned<'_> {
         {
             return self.check_single(charge, stamp, readings);
         }
+
         self.table.reach(stamp.now());
-        within_charges(charges).inspect_err(|_| readings.clear())?;
+        if let Err(refusal) = within_charges(charges) {
+            readings.clear();
+            return Err(refusal);
+        }
+
         if !charges.is_empty()
             && let Some(verdict) = self.try_several(charges, stamp.now(), readings)
         {
             return Ok(Decision::plain(verdict, binding(verdict, readings), stamp.now()));
         }
+
         self.check_several_slow(charges, stamp, readings)
     }
 
@@ -233,6 +262,7 @@ impl Pinned<'_> {
         readings: &mut Vec<Reading>,
     ) -> Result<Decision, Refusal> {
         readings.clear();
+
         // One limit that denies is enough to deny the check. So most denials need no lock and
         // change nothing, unless some limit is charged for denied requests too.
         let is_denied = charges.iter().any(|charge| self.surely_denies(charge, stamp.now()))
@@ -244,6 +274,7 @@ impl Pinned<'_> {
             }
             readings.clear();
         }
+
         self.help_moves(charges);
         readings.extend(charges.iter().map(first_reading));
         // Reserves stack space for as many counters as there may be. Most checks have few.
@@ -262,9 +293,10 @@ impl Pinned<'_> {
         if !decides_alone || charge.quota.storage() != CounterStorage::Numbers {
             return false;
         }
+
         let shard = self.table.shard(charge.key);
         let Some(slot) =
-            shard.find_unless_growing(SlotId::of(charge), self.table.shape, &self.guard)
+            shard.find_unless_growing(SlotId::of(charge), self.table.layout, &self.guard)
         else {
             return false;
         };
@@ -272,6 +304,7 @@ impl Pinned<'_> {
         if self.table.has_stale_quota(slot.meta(), charge) {
             return false;
         }
+
         let fill = charge.quota.fill_narrow(payload.value(), now);
         !charge.fits(fill, needed(charge, charge.cost))
     }
@@ -279,9 +312,10 @@ impl Pinned<'_> {
     /// Helps each shard of these charges to grow, one step each. The caller must hold no lock: a
     /// step may wait for a locked slot.
     pub(super) fn help_moves(&self, charges: &[Charge]) {
-        for charge in charges.iter().filter(|charge| charge.quota.storage() != CounterStorage::None)
-        {
-            self.table.shard(charge.key).help_move(self.table.shape, &self.guard);
+        for charge in charges {
+            if charge.quota.storage() != CounterStorage::None {
+                self.table.shard(charge.key).help_move(self.table.layout, &self.guard);
+            }
         }
     }
 
@@ -299,8 +333,8 @@ impl Pinned<'_> {
         self.read_all(charges, stamp, readings, false)
     }
 
-    /// The charges of a check that may need room now, each with its place: all but the links that would
-    /// be on standby.
+    /// The charges of a check that may need capacity now, each with its index. This leaves out only
+    /// the links of a chain that would be on standby.
     pub fn needing_capacity<'c>(
         &self,
         charges: &'c [Charge],
@@ -312,8 +346,10 @@ impl Pinned<'_> {
         {
             readings.clear();
         }
-        let all = charges.iter().enumerate();
-        all.filter(move |(place, _)| !readings.get(*place).is_some_and(Reading::is_on_standby))
+
+        let is_on_standby =
+            move |index: usize| readings.get(index).is_some_and(Reading::is_on_standby);
+        charges.iter().enumerate().filter(move |(index, _)| !is_on_standby(*index))
     }
 
     /// Reads all limits as of the same time and decides, without charging.
@@ -330,16 +366,21 @@ impl Pinned<'_> {
     ) -> Result<Decision, Refusal> {
         self.table.within_horizon(stamp.now())?;
         within_charges(charges)?;
+
         if !self.read_unlocked(charges, stamp.now(), readings)? {
             self.read_locked(charges, stamp, readings, catches_up)?;
         }
         if chain::has_choice(charges) {
             chain::choose(charges, readings);
         }
+
         let decision = decision(readings, stamp.now());
-        let turns =
-            readings.iter().filter(|_| decision.verdict == Verdict::Allow).map(Reading::turn);
-        Ok(Decision { delay: turns.max().unwrap_or_default(), ..decision })
+        let delay = if decision.verdict == Verdict::Allow {
+            readings.iter().map(Reading::turn).max().unwrap_or_default()
+        } else {
+            Nanos::ZERO
+        };
+        Ok(Decision { delay, ..decision })
     }
 
     /// Reads all counters without a lock. Returns false if one of them must be locked to be read.
@@ -377,16 +418,17 @@ impl Pinned<'_> {
         Ok(fill)
     }
 
-    /// How full a counter is at `now`. `None`: it must be locked to be read, because it is wide, its
-    /// quota has changed, or another thread has locked it and may charge it at a later time.
+    /// How full a counter is at `now`. `None`: it must be locked to be read, because it is wide,
+    /// its quota has changed, or another thread has locked it and may charge it at a later time.
     pub(super) fn fill_unlocked(&self, charge: &Charge, now: Now) -> Result<Option<Fill>, Refusal> {
         if charge.quota.storage() == CounterStorage::None {
             return Ok(Some(Fill::Stateless));
         }
         within_window(charge, now)?;
+
         let shard = self.table.shard(charge.key);
         let id = SlotId::of(charge);
-        let mut search = shard.search(id, self.table.shape, &self.guard);
+        let mut search = shard.search(id, self.table.layout, &self.guard);
         while let Some(slot) = search.find() {
             let word = slot.word();
             match word.state() {
@@ -406,6 +448,7 @@ impl Pinned<'_> {
                 }
             }
         }
+
         // The key has no counter, so nothing is charged.
         Ok(Some(charge.quota.fill_narrow(0, now)))
     }
@@ -419,9 +462,10 @@ impl Pinned<'_> {
         charge: &Charge,
         stamp: &mut Stamp<F>,
     ) -> Result<SwapOutcome, Refusal> {
-        let Charge { ref quota, cost, on, .. } = *charge;
-        let mut search = shard.search(SlotId::of(charge), self.table.shape, &self.guard);
+        let Charge { ref quota, cost, .. } = *charge;
+        let mut search = shard.search(SlotId::of(charge), self.table.layout, &self.guard);
         let mut backoff = SpinWait::new();
+
         loop {
             let (slot, word) = match search.locate() {
                 KeySlot::Found(slot) => (slot, Some(slot.word())),
@@ -446,24 +490,16 @@ impl Pinned<'_> {
                 // A search ends only at slots that have a key, and a key never leaves its slot.
                 Some(WordState::Unpublished | WordState::Cancelled) => continue,
             };
-            // A slot without a counter still says by which quota and with which limit it had one.
-            // That can only change under the lock.
-            let meta = slot.meta();
-            let is_stale = word.is_some() && self.table.has_stale_quota(meta, charge)
-                || word == Some(Word::DEAD) && meta.limit() != charge.limit;
-            if payload.is_wide() || is_stale {
+
+            if self.is_stale_slot(slot, word, charge) || payload.is_wide() {
                 return Ok(SwapOutcome::NeedsLock);
             }
+
             let now = stamp.now();
             self.table.within_horizon(now).and(within_window(charge, now))?;
             let fill = quota.fill_narrow(payload.value(), now);
             let fits = quota.fits(fill, cost);
-            let charged = match (fits, on) {
-                _ if cost == 0 => fill,
-                (true, _) => quota.charged(fill, cost),
-                (false, ChargeOn::Always) => quota.saturated(fill, cost),
-                (false, _) => fill,
-            };
+            let charged = fill_after_check(charge, fill, fits);
             if charged == fill {
                 if !payload.is_fresh()
                     && self.table.is_stale_word(slot, Word::live(payload), charge)
@@ -472,43 +508,96 @@ impl Pinned<'_> {
                 }
                 return Ok(SwapOutcome::Decided(Reading { fits, ..reading(charge, fill) }));
             }
+
             let Some(value) = quota.narrow(charged, now) else {
                 return Ok(SwapOutcome::NeedsLock);
             };
-            // A vacant slot has no snapshot tag, so a new counter needs the lock too while a
-            // snapshot runs.
-            if shard.needs_before_image(slot.meta()) {
-                return Ok(SwapOutcome::NeedsLock);
-            }
             let to = Word::live(Payload::narrow(value));
-            // Each arm publishes the new word only if the slot is as it was read. Otherwise another
-            // thread charged, inserted, locked or moved the counter first, and the loop starts
-            // over.
-            let written = match word {
-                Some(word) if !payload.is_fresh() => slot.swap(word, to),
-                // The slot's window length has no number, so only the wide form can be read again.
-                Some(_) if !slot.meta().can_be_narrow() => return Ok(SwapOutcome::NeedsLock),
-                // The key has a slot but no counter. Count the counter before it exists, so that no
-                // cap is exceeded.
-                Some(dead) => {
-                    self.table.count(shard, charge.limit)?;
-                    slot.swap(dead, to) || self.table.uncount(shard, charge.limit)
+            match self.write_narrow(shard, &search, slot, word, to, charge)? {
+                WriteOutcome::Written => {
+                    return Ok(SwapOutcome::Decided(Reading { fits, ..reading(charge, charged) }));
                 }
-                None => {
-                    let Some(meta) = self.table.meta_narrow(charge) else {
-                        return Ok(SwapOutcome::NeedsLock);
-                    };
-                    self.table.count(shard, charge.limit)?;
-                    search.insert(slot, meta, to) || self.table.uncount(shard, charge.limit)
-                }
-            };
-            if written {
-                return Ok(SwapOutcome::Decided(Reading { fits, ..reading(charge, charged) }));
+                WriteOutcome::NeedsLock => return Ok(SwapOutcome::NeedsLock),
+                WriteOutcome::Raced => {}
             }
         }
     }
+
+    /// Whether the slot records another quota or limit than the charge has. A dead slot still
+    /// records those of its last counter, and they can only change under the lock. `word` is `None`
+    /// if the slot is vacant.
+    #[inline(always)]
+    fn is_stale_slot(&self, slot: &Slot, word: Option<Word>, charge: &Charge) -> bool {
+        let meta = slot.meta();
+        let Some(word) = word else { return false };
+        self.table.has_stale_quota(meta, charge)
+            || word == Word::DEAD && meta.limit() != charge.limit
+    }
+
+    /// Publishes the word `to`, but only if the slot is still as it was read. `from` is the live or
+    /// dead word that was read, or `None` if the slot was vacant.
+    #[inline(always)]
+    fn write_narrow(
+        &self,
+        shard: &Shard,
+        search: &Search<'_>,
+        slot: &Slot,
+        from: Option<Word>,
+        to: Word,
+        charge: &Charge,
+    ) -> Result<WriteOutcome, Refusal> {
+        // A vacant slot has no snapshot tag, so a new counter needs the lock too while a snapshot
+        // runs.
+        if shard.needs_before_image(slot.meta()) {
+            return Ok(WriteOutcome::NeedsLock);
+        }
+
+        // A new counter is counted before it exists, so that no cap is exceeded.
+        let is_inserted = match from {
+            Some(Word::DEAD) => {
+                // If the slot's window length has no number, only the wide form can be read again.
+                if !slot.meta().can_be_narrow() {
+                    return Ok(WriteOutcome::NeedsLock);
+                }
+                self.table.count(shard, charge.limit)?;
+                slot.swap(Word::DEAD, to)
+            }
+            Some(live) => {
+                let is_swapped = slot.swap(live, to);
+                return Ok(if is_swapped { WriteOutcome::Written } else { WriteOutcome::Raced });
+            }
+            None => {
+                let Some(meta) = self.table.meta_narrow(charge) else {
+                    return Ok(WriteOutcome::NeedsLock);
+                };
+                self.table.count(shard, charge.limit)?;
+                search.insert(slot, meta, to)
+            }
+        };
+
+        if !is_inserted {
+            self.table.uncount(shard, charge.limit);
+            return Ok(WriteOutcome::Raced);
+        }
+        Ok(WriteOutcome::Written)
+    }
 }
 
+/// How full a counter is after a check that has only this charge.
+#[inline(always)]
+fn fill_after_check(charge: &Charge, fill: Fill, fits: bool) -> Fill {
+    if charge.cost == 0 {
+        fill
+    } else if fits {
+        charge.quota.charged(fill, charge.cost)
+    } else if matches!(charge.on, ChargeOn::Always) {
+        charge.quota.saturated(fill, charge.cost)
+    } else {
+        fill
+    }
+}
+
+/// The reading of a charge that fits. Callers override the fields that differ.
 #[inline]
 pub(super) fn reading(charge: &Charge, fill: Fill) -> Reading {
     let Charge { quota, cost, effect, on, .. } = *charge;
@@ -519,8 +608,8 @@ pub(super) fn reading(charge: &Charge, fill: Fill) -> Reading {
 #[inline]
 pub(super) fn first_reading(charge: &Charge) -> Reading {
     let cost = needed(charge, charge.cost);
-    let keeps_none = charge.quota.storage() == CounterStorage::None;
-    let fits = !keeps_none || charge.quota.fits(Fill::Stateless, cost);
+    let is_stateless = charge.quota.storage() == CounterStorage::None;
+    let fits = !is_stateless || charge.quota.fits(Fill::Stateless, cost);
     Reading { cost, fits, ..reading(charge, Fill::Stateless) }
 }
 
@@ -547,30 +636,33 @@ pub(super) fn taken(charge: &Charge, cost: u64) -> u64 {
     if charge.on.is_afterwards() { 0 } else { cost }
 }
 
-/// What all charges on this charge's counter need together. A charge without a counter is by
-/// itself, and so is a link until [`chain::choose`] knows which others pay.
-pub(super) fn total_cost(charges: &[Charge], of: &Charge) -> Result<u64, Refusal> {
-    if of.quota.storage() == CounterStorage::None {
-        return Ok(needed(of, of.cost));
+/// The units that all charges on the counter of `target` need together. A charge without a counter
+/// counts alone. So does a link of a chain, until [`chain::choose`] knows which other links pay.
+pub(super) fn total_cost(charges: &[Charge], target: &Charge) -> Result<u64, Refusal> {
+    if target.quota.storage() == CounterStorage::None {
+        return Ok(needed(target, target.cost));
     }
-    let id = SlotId::of(of);
-    let same = |charge: &&Charge| {
+
+    let id = SlotId::of(target);
+    let shares_counter = |charge: &&Charge| {
         charge.quota.storage() != CounterStorage::None && SlotId::of(charge) == id
     };
+
     let mut cost = 0_u64;
-    for charge in charges.iter().filter(same) {
-        let are_links = charge.on.link().and(of.on.link()).is_some();
-        if charge.quota != of.quota
-            || charge.effect != of.effect
-            || charge.on != of.on && !are_links
+    for charge in charges.iter().filter(shares_counter) {
+        let are_links = charge.on.link().is_some() && target.on.link().is_some();
+        if charge.quota != target.quota
+            || charge.effect != target.effect
+            || charge.on != target.on && !are_links
         {
             return Err(Refusal::UnlikeQuotas);
         }
-        cost = if are_links { of.cost } else { cost.saturating_add(charge.cost) };
+        cost = if are_links { target.cost } else { cost.saturating_add(charge.cost) };
     }
-    Ok(needed(of, cost))
+    Ok(needed(target, cost))
 }
 
+/// Refuses a check that has more than [`CHARGES_MAX`] charges.
 #[inline]
 pub(super) fn within_charges(charges: &[Charge]) -> Result<(), Refusal> {
     let found = charges.len();

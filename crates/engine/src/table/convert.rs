@@ -5,8 +5,9 @@
 //! | of a policy | the units used, also if they are more than the new burst |
 //! | inline, as in redis-cell | the time at which it is full, but at most one full refill from now |
 //!
-//! The second rule holds for all buckets while a cluster has a member that knows no other, and for a
-//! counter that was last charged in that way: its [`Generation`] does not tell the old rate.
+//! The second rule also holds for all buckets while a cluster has a member that knows only this
+//! rule. And it holds for a counter that was last charged under it, because its [`Generation`] does
+//! not tell the old rate.
 
 use alloc::collections::BTreeMap;
 
@@ -22,17 +23,17 @@ use super::{Pinned, Table};
 
 /// By which quota a bucket was last charged, compared with that of a charge.
 pub(super) enum PastQuota {
-    /// One by which its backlog means the same.
+    /// The backlog means the same by both quotas.
     Same,
-    /// One with the rate of this bucket.
+    /// The past quota had the rate of this bucket.
     Rate(Bucket),
-    /// Another one, of which no more is known.
+    /// The past quota was different, and its rate is unknown.
     Other,
 }
 
 impl Table {
-    /// Says whether the buckets of policies keep the units used when their quota changes. They do in
-    /// a new table. Replicas must switch between the same two commands.
+    /// Says whether the buckets of policies keep the units used when their quota changes. They do
+    /// in a new table. Replicas must switch between the same two commands.
     pub fn set_keeps_units(&self, keeps: bool) {
         // Relaxed, here and below: only the thread that applies commands depends on the moment.
         self.keeps_units.store(keeps, Ordering::Relaxed);
@@ -49,15 +50,20 @@ impl Table {
         self.has_loaded_rates.load(Ordering::Relaxed)
     }
 
-    /// Gives rates to buckets from the release of format 3, if their hashes are of these quotas. So
-    /// they keep their units even if the quota changes before their next check. Not for replicas.
+    /// Upgrades buckets that were stored in format 3: if a bucket's generation is the hash of one
+    /// of these quotas, it becomes that quota's rate. So the bucket keeps its units even if the
+    /// quota changes before its next check. Replicas must not call this.
     pub fn recognize_buckets(&self, quotas: &[(LimitId, Bucket)], now: Now) {
         if quotas.is_empty() || self.has_loaded_rates() {
             return;
         }
-        let by_hash =
-            |&(limit, bucket): &(_, Bucket)| ((limit, bucket.generation(false).0), bucket);
-        let known: BTreeMap<_, _> = quotas.iter().map(by_hash).collect();
+
+        let mut known = BTreeMap::new();
+        for &(limit, bucket) in quotas {
+            let hash = bucket.generation(false);
+            known.insert((limit, hash.0), bucket);
+        }
+
         self.for_each_slot(|pinned, slot| {
             let meta = slot.meta();
             if slot.word().has_key()
@@ -79,8 +85,8 @@ impl Table {
         bucket.generation(limit != LimitId::INLINE && self.keeps_units())
     }
 
-    /// Whether a charge's bucket must be locked and brought up to date before it is read. A wide one
-    /// may also need that without it: see [`Pinned::past_quota`].
+    /// Whether a charge's bucket must be locked and brought up to date before it is read. A wide
+    /// bucket may need that even if this returns `false`: see [`Pinned::past_quota`].
     #[inline]
     pub(super) fn has_stale_quota(&self, meta: Meta, charge: &Charge) -> bool {
         match &charge.quota {
@@ -90,7 +96,8 @@ impl Table {
     }
 
     /// Like [`Table::has_stale_quota`], for a `word` that was read before and that no swap will
-    /// confirm. Another thread may have converted the counter since, which `meta` alone does not show.
+    /// confirm. Another thread may have converted the counter since, which `meta` alone does not
+    /// show.
     #[inline]
     pub(super) fn is_stale_word(&self, slot: &Slot, word: Word, charge: &Charge) -> bool {
         matches!(charge.quota, Quota::Bucket(_))
@@ -102,16 +109,18 @@ impl Pinned<'_> {
     /// By which quota a locked counter was last charged.
     pub(super) fn past_quota(&self, locked: &LockedCounter<'_>, charge: &Charge) -> PastQuota {
         let Quota::Bucket(bucket) = &charge.quota else { return PastQuota::Same };
-        let found = locked.slot.meta().generation();
-        let own = self.table.generation(bucket, charge.limit);
-        if locked.payload.is_fresh() || found == bucket.generation(false) {
+        let stored = locked.slot.meta().generation();
+        let current = self.table.generation(bucket, charge.limit);
+        if locked.payload.is_fresh() || stored == bucket.generation(false) {
             return PastQuota::Same;
         }
+
         let cell = locked.payload.cell().map(|cell| self.table.cells.read(cell));
-        if found == own && bucket.has_ticks_of(cell) {
+        if stored == current && bucket.has_ticks_of(cell) {
             return PastQuota::Same;
         }
-        let past = Bucket::of_counter(found, cell).filter(|_| own.is_rate());
+
+        let past = Bucket::of_counter(stored, cell).filter(|_| current.is_rate());
         past.map_or(PastQuota::Other, PastQuota::Rate)
     }
 
@@ -127,6 +136,7 @@ impl Pinned<'_> {
             Fill::Bucket { backlog } => backlog,
             _ => unreachable!("a bucket has a backlog"),
         };
+
         let backlog = match self.past_quota(locked, charge) {
             PastQuota::Same => return None,
             PastQuota::Rate(past) => bucket.keeping_units(&past, backlog_by(past)),
@@ -142,8 +152,9 @@ impl Pinned<'_> {
         let converted = self.converted(locked, charge, now);
         if converted.is_some() || locked.slot.meta().generation() != generation {
             let stored = self.fill(locked, &charge.quota, 0, now);
-            // With a rate, a cell must get the new ticks even if its backlog stays. Without one it must
-            // not, because replicas that know only rules 5 leave it as it is.
+            // If the generation is a rate, a cell must get the new ticks even if its backlog stays.
+            // If it is a hash, the cell must not, because replicas that know only version 5 of the
+            // rules leave it as it is.
             if generation.is_rate() || converted.is_some_and(|fill| fill != stored) {
                 self.write_numbers(locked, &charge.quota, converted.unwrap_or(stored), now);
             }

@@ -16,7 +16,7 @@ use super::LIMITS_MAX;
 /// inserted and uncounted after it was removed, so no cap is ever exceeded. All operations are
 /// relaxed: no other memory depends on a count.
 pub(super) struct KeyCounts {
-    all: Count,
+    total: Count,
     limits: Box<[Count]>,
     /// For each limit, how many counters no other limit may take from it.
     reserves: Box<[AtomicU64]>,
@@ -30,7 +30,7 @@ pub(super) struct KeyCounts {
     pub(super) is_tight: AtomicBool,
     /// How many counters hold permits.
     pub(super) heaps: AtomicU64,
-    /// For how many permits each of them is charged in advance. See `footprint`.
+    /// For how many permits each such counter is charged memory in advance. See `footprint`.
     pub(super) permits_ahead: AtomicU64,
 }
 
@@ -44,7 +44,8 @@ impl Count {
         Self { keys: AtomicU64::new(0), keys_max: AtomicU64::new(keys_max) }
     }
 
-    /// Counts one more and returns whether that is above four fifths of the cap, or returns the cap.
+    /// Counts one more counter. Returns whether the count is now above four fifths of the cap. If
+    /// the cap is reached, counts nothing and returns the cap as the error.
     fn add(&self) -> Result<bool, u64> {
         let keys_max = self.keys_max.load(Ordering::Relaxed);
         let before = self.keys.fetch_add(1, Ordering::Relaxed);
@@ -72,7 +73,7 @@ impl KeyCounts {
     pub(super) fn new(keys_max: u64) -> Self {
         let limits = if cfg!(table_model) { 4 } else { LIMITS_MAX };
         Self {
-            all: Count::new(keys_max),
+            total: Count::new(keys_max),
             limits: (0..limits).map(|_| Count::new(u64::MAX)).collect(),
             reserves: (0..limits).map(|_| AtomicU64::new(0)).collect(),
             reserves_end: AtomicU64::new(0),
@@ -92,8 +93,8 @@ impl KeyCounts {
         let copy = |to: &AtomicU64, from: &AtomicU64| {
             to.store(from.load(Ordering::Relaxed), Ordering::Relaxed);
         };
-        for (limit, of) in (0..).zip(&other.limits) {
-            self.cap(LimitId(limit), of.keys_max());
+        for (limit, count) in (0..).zip(&other.limits) {
+            self.cap(LimitId(limit), count.keys_max());
         }
         for (to, from) in self.reserves.iter().zip(&other.reserves) {
             copy(to, from);
@@ -107,53 +108,56 @@ impl KeyCounts {
 
     /// Refuses `more` new counters of a limit if they exceed a cap.
     pub(super) fn capacity_for(&self, limit: LimitId, more: u64) -> Result<(), Refusal> {
-        let full = |count: &Count| count.keys().saturating_add(more) > count.keys_max();
+        let overflows = |count: &Count| count.keys().saturating_add(more) > count.keys_max();
         let count = self.limit(limit);
-        if full(count) {
+        if overflows(count) {
             return Err(Refusal::TableFull { limit: Some(limit), keys_max: count.keys_max() });
         }
-        // The caller does not count what is on its way, so a flood can get past the caps. The reserves
-        // hold all the same.
+
+        // The caller does not count requests in flight, so a flood can get past the caps. A limit
+        // may use its reserve even then.
         if self.is_in_reserve(limit, more) {
             return Ok(());
         }
-        if full(&self.all) {
-            return Err(Refusal::TableFull { limit: None, keys_max: self.all.keys_max() });
+        if overflows(&self.total) {
+            return Err(Refusal::TableFull { limit: None, keys_max: self.total.keys_max() });
         }
-        self.spare_reserves(limit, more)
+        self.protect_reserves(limit, more)
     }
 
     /// Whether a limit stays within its reserve with `more` counters.
     fn is_in_reserve(&self, limit: LimitId, more: u64) -> bool {
-        self.of(limit).saturating_add(more) <= self.reserve_of(limit)
+        self.keys_of(limit).saturating_add(more) <= self.reserve_of(limit)
     }
 
     fn reserve_of(&self, limit: LimitId) -> u64 {
-        self.reserves.get(usize::from(limit.0)).map_or(0, |it| it.load(Ordering::Relaxed))
+        self.reserves.get(usize::from(limit.0)).map_or(0, |reserve| reserve.load(Ordering::Relaxed))
     }
 
     /// Refuses `more` counters beyond a limit's reserve if they would take that of another limit.
     /// This reads the count of every limit, but only a table that is four fifths full comes here.
     #[cold]
-    fn spare_reserves(&self, limit: LimitId, more: u64) -> Result<(), Refusal> {
-        let keys = self.all.keys().saturating_add(more);
+    fn protect_reserves(&self, limit: LimitId, more: u64) -> Result<(), Refusal> {
+        let keys = self.total.keys().saturating_add(more);
         let end = self.reserves_end.load(Ordering::Relaxed) as usize;
         if end == 0 || keys <= self.ample_cap() || self.is_in_reserve(limit, more) {
             return Ok(());
         }
-        let unused = |(reserve, count): (&AtomicU64, &Count)| {
-            reserve.load(Ordering::Relaxed).saturating_sub(count.keys())
-        };
-        let unused: u64 = self.reserves.iter().zip(&self.limits).take(end).map(unused).sum();
-        if keys.saturating_add(unused) <= self.all.keys_max() {
+
+        let mut unused = 0;
+        for (reserve, count) in self.reserves.iter().zip(&self.limits).take(end) {
+            unused += reserve.load(Ordering::Relaxed).saturating_sub(count.keys());
+        }
+        if keys.saturating_add(unused) <= self.total.keys_max() {
             return Ok(());
         }
-        Err(Refusal::TableFull { limit: Some(limit), keys_max: self.of(limit).max(1) })
+        Err(Refusal::TableFull { limit: Some(limit), keys_max: self.keys_of(limit).max(1) })
     }
 
     pub(super) fn set_reserves(&self, reserves: &BTreeMap<LimitId, u64>) {
         for (number, reserve) in (0..).zip(&self.reserves) {
-            reserve.store(reserves.get(&LimitId(number)).map_or(0, |it| *it), Ordering::Relaxed);
+            let keys = reserves.get(&LimitId(number)).copied().unwrap_or(0);
+            reserve.store(keys, Ordering::Relaxed);
         }
         let end = reserves.last_key_value().map_or(0, |(limit, _)| u64::from(limit.0) + 1);
         self.reserves_end.store(end, Ordering::Relaxed);
@@ -162,66 +166,71 @@ impl KeyCounts {
     /// Whether `more` new counters, on any limits, stay far below every cap.
     pub(super) fn surely_has_capacity(&self, more: u64) -> bool {
         self.low_caps.load(Ordering::Relaxed) == 0
-            && self.all.keys().saturating_add(more) < self.ample_cap()
+            && self.total.keys().saturating_add(more) < self.ample_cap()
     }
 
     /// Four fifths of the table's cap.
     fn ample_cap(&self) -> u64 {
-        self.all.keys_max() / 5 * 4
+        self.total.keys_max() / 5 * 4
     }
 
     pub(super) fn cap(&self, limit: LimitId, keys_max: u64) {
         // Only one thread at a time changes caps.
         let before = self.limit(limit).keys_max.swap(keys_max, Ordering::Relaxed);
-        match (before < self.ample_cap(), keys_max < self.ample_cap()) {
-            (false, true) => _ = self.low_caps.fetch_add(1, Ordering::Relaxed),
-            (true, false) => _ = self.low_caps.fetch_sub(1, Ordering::Relaxed),
-            _ => {}
+        let was_low = before < self.ample_cap();
+        let is_low = keys_max < self.ample_cap();
+        if is_low && !was_low {
+            self.low_caps.fetch_add(1, Ordering::Relaxed);
+        } else if was_low && !is_low {
+            self.low_caps.fetch_sub(1, Ordering::Relaxed);
         }
     }
 
-    pub(super) fn all(&self) -> u64 {
-        self.all.keys()
+    pub(super) fn keys(&self) -> u64 {
+        self.total.keys()
     }
 
     pub(super) fn keys_max(&self) -> u64 {
-        self.all.keys_max()
+        self.total.keys_max()
     }
 
     pub(super) fn keys_max_of(&self, limit: LimitId) -> u64 {
-        self.limit(limit).keys_max().min(self.all.keys_max())
+        self.limit(limit).keys_max().min(self.total.keys_max())
     }
 
-    pub(super) fn of(&self, limit: LimitId) -> u64 {
+    pub(super) fn keys_of(&self, limit: LimitId) -> u64 {
         self.limit(limit).keys()
     }
 
+    /// Counts a new counter of `limit`, unless that exceeds a cap or takes another limit's reserve.
     pub(super) fn add(&self, limit: LimitId) -> Result<(), Refusal> {
         if self.is_enforced_elsewhere.load(Ordering::Relaxed) {
             self.restore(limit, 1);
             return Ok(());
         }
+
         let is_tight =
-            self.all.add().map_err(|keys_max| Refusal::TableFull { limit: None, keys_max })?;
+            self.total.add().map_err(|keys_max| Refusal::TableFull { limit: None, keys_max })?;
         if let Err(keys_max) = self.limit(limit).add() {
-            self.all.remove();
+            self.total.remove();
             return Err(Refusal::TableFull { limit: Some(limit), keys_max });
         }
-        if is_tight {
-            return self.spare_reserves(limit, 0).inspect_err(|_| self.remove(limit));
+
+        if is_tight && let Err(refusal) = self.protect_reserves(limit, 0) {
+            self.remove(limit);
+            return Err(refusal);
         }
         Ok(())
     }
 
     /// Counts counters that a snapshot brings back, even above the caps.
     pub(super) fn restore(&self, limit: LimitId, keys: u64) {
-        for count in [&self.all, self.limit(limit)] {
-            count.keys.fetch_add(keys, Ordering::Relaxed);
-        }
+        self.total.keys.fetch_add(keys, Ordering::Relaxed);
+        self.limit(limit).keys.fetch_add(keys, Ordering::Relaxed);
     }
 
     pub(super) fn remove(&self, limit: LimitId) {
-        self.all.remove();
+        self.total.remove();
         self.limit(limit).remove();
     }
 
@@ -249,19 +258,19 @@ impl Windows {
     /// The number of this length. `None`: the list is full.
     pub(super) fn number(&self, window: Nanos) -> Option<u16> {
         let length = window.get();
-        for (number, place) in self.lengths.iter().enumerate() {
-            let found = match place.load(Ordering::Relaxed) {
+        for (number, entry) in self.lengths.iter().enumerate() {
+            let stored = match entry.load(Ordering::Relaxed) {
                 0 => {
-                    // Another thread may have taken the place for another length, or for the same.
+                    // Another thread may have taken the entry for another length, or for the same.
                     // Relaxed: the length is the whole message.
-                    match place.compare_exchange(0, length, Ordering::Relaxed, Ordering::Relaxed) {
+                    match entry.compare_exchange(0, length, Ordering::Relaxed, Ordering::Relaxed) {
                         Ok(_) => length,
-                        Err(found) => found,
+                        Err(stored) => stored,
                     }
                 }
-                found => found,
+                stored => stored,
             };
-            if found == length {
+            if stored == length {
                 return Some(number as u16);
             }
         }

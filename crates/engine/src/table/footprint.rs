@@ -1,8 +1,8 @@
 //! The bytes that counters take, and that a charge would add. `state::headroom` decides by them.
 //!
-//! A pool keeps the pieces that come back to it until it shrinks, and no other pool can use them. So
-//! each pool has two figures: what its counters may need, and what it holds. Replicas count the same
-//! need for the same counters. What they hold depends on their past.
+//! A pool keeps the pieces that come back to it until it shrinks, and no other pool can use them.
+//! So each pool has two sizes: what its counters may need, and what it holds. Replicas count the
+//! same need for the same counters. What they hold depends on their past.
 
 use core::array::from_fn;
 use core::ops::Add;
@@ -19,20 +19,27 @@ use super::shares::Shares;
 use super::slot::SlotId;
 use super::{Pinned, Table};
 
-/// A slot with its part of the vacant ones, and of the second array of a shard that grows.
+/// The bytes of a slot, plus its part of the vacant slots and of the second array of a growing
+/// shard.
 const SLOT_BYTES: u64 = 64;
 
-/// What each shard of an empty table has. It counts with the program, not with the state.
+/// The bytes of each shard of an empty table. They count as memory of the program, not of the
+/// state.
 const FIRST_ARRAY_BYTES: u64 = 16 << 10;
 
-/// Every counter without a ring is charged a cell, because a narrow one may become wide at any time.
+/// Every counter without a ring is charged a cell, because a narrow one may become wide at any
+/// time.
 const CELL_BYTES: u64 = size_of::<Cell>() as u64;
 
-/// A counter with permits is charged in advance for as many as the largest concurrency limit allows,
-/// up to this. So the keys of a flood cannot take the permits of known customers by coming again.
+/// A counter with permits is charged in advance for as many as the largest concurrency limit
+/// allows, up to this. So the keys of a flood cannot take the permits of known customers by coming
+/// again.
 const PERMITS_AHEAD_MAX: u64 = 32;
 
 const WIDTHS: [CountWidth; 3] = [CountWidth::Small, CountWidth::Medium, CountWidth::Large];
+
+/// The index of the first pool of rings in a [`Footprint`].
+const FIRST_RING_POOL: usize = 3;
 
 /// Bytes in each pool of a table: slots, cells, shares of permits, and rings of each width.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -47,11 +54,13 @@ impl Footprint {
     }
 
     fn ring(width: CountWidth) -> Self {
-        Self(from_fn(|pool| if pool == 3 + width as usize { width.bytes() } else { 0 }))
+        let mut footprint = Self::default();
+        footprint.0[FIRST_RING_POOL + width as usize] = width.bytes();
+        footprint
     }
 
-    /// The most bytes for each key that the table counts for a limit with a quota of `units`. A counter
-    /// with permits counts as two keys at least.
+    /// The most bytes for each key that the table counts for a limit with a quota of `units`. A
+    /// counter with permits counts as two keys at least.
     pub(crate) fn key_bytes(kind: Kind, units: u64) -> u64 {
         match kind {
             Kind::Sliding => SLOT_BYTES + CountWidth::holding(units.saturating_mul(2)).bytes(),
@@ -83,20 +92,23 @@ impl Add for Footprint {
 }
 
 impl Table {
-    /// What the counters may need.
+    /// The bytes that the current counters may need. This is the same on all replicas with these
+    /// counters.
     pub fn needed(&self) -> Footprint {
         self.needed_now() + Footprint::shares(self.permits_paid())
     }
 
-    /// The same without the permits that are charged in advance.
+    /// Like [`Table::needed`], without the permits that are charged in advance.
     pub(crate) fn needed_now(&self) -> Footprint {
-        let keys = self.counts.all();
+        let keys = self.counts.keys();
         let shares = self.shares.in_use();
-        let rings = self.rings.pools();
-        let cells = keys.saturating_sub(shares + rings.iter().map(|(count, _)| count).sum::<u64>());
-        let [small, medium, large] = from_fn(|width| rings[width].0 * WIDTHS[width].bytes());
-        let shares = shares * Shares::RECORD_BYTES;
-        Footprint([keys * SLOT_BYTES, cells * CELL_BYTES, shares, small, medium, large])
+        let pools = self.rings.pools();
+        let rings: u64 = pools.iter().map(|pool| pool.rings).sum();
+        let cells = keys.saturating_sub(shares + rings);
+
+        let [small, medium, large] = from_fn(|width| pools[width].rings * WIDTHS[width].bytes());
+        let share_bytes = shares * Shares::RECORD_BYTES;
+        Footprint([keys * SLOT_BYTES, cells * CELL_BYTES, share_bytes, small, medium, large])
     }
 
     /// How many permits are charged in advance and not given yet.
@@ -109,14 +121,15 @@ impl Table {
         self.counts.permits_ahead.load(Ordering::Relaxed)
     }
 
-    /// Notes that a counter has got its first permit, or lost its last one. The models leave that out.
-    pub(super) fn count_heaps(&self, more: i64) {
+    /// Notes that a counter has got its first permit (1), or lost its last one (-1). The loom
+    /// models leave that out.
+    pub(super) fn count_heaps(&self, delta: i64) {
         if !cfg!(table_model) {
-            self.counts.heaps.fetch_add(more as u64, Ordering::Relaxed);
+            self.counts.heaps.fetch_add(delta as u64, Ordering::Relaxed);
         }
     }
 
-    /// Notes that a limit of so many units gives a permit.
+    /// Notes that a limit with a quota of `units` gives a permit. See [`PERMITS_AHEAD_MAX`].
     pub(super) fn expect_permits(&self, units: u64) {
         let ahead = units.min(PERMITS_AHEAD_MAX);
         if !cfg!(table_model) && ahead > self.permits_ahead() {
@@ -124,16 +137,17 @@ impl Table {
         }
     }
 
-    /// What the pools hold, free pieces included.
+    /// The bytes that the pools hold, free pieces included.
     pub fn held(&self) -> Footprint {
-        let [small, medium, large] = self.rings.pools().map(|(_, bytes)| bytes);
+        let [small, medium, large] = self.rings.pools().map(|pool| pool.bytes);
         let empty = self.shards.len() as u64 * FIRST_ARRAY_BYTES;
         let slots = self.shards[0].pool.bytes().saturating_sub(empty);
         Footprint([slots, self.cells.bytes(), self.shares.bytes(), small, medium, large])
     }
 
-    /// Waits until the arrays that the table has outgrown are free. All tables share one collector, so
-    /// other tests can put that off, and the pool would hold more. The caller must not be in a table.
+    /// Waits until the arrays that the table has outgrown are free. All tables share one collector,
+    /// so other tests can put that off, and the pool would hold more. The caller must not be in a
+    /// table.
     #[cfg(all(any(test, feature = "testing"), not(table_model)))]
     pub fn await_freed_arrays(&self) {
         use crate::sync::{SpinWait, epoch};
@@ -146,24 +160,25 @@ impl Table {
         });
         let in_use = self.shards.len() + arrays.count();
         drop(guard);
+
         while alloc::sync::Arc::strong_count(&self.shards[0].pool) > in_use {
             epoch::pin().flush();
             wait.wait();
         }
     }
 
-    /// What the pools for the before-images of snapshots hold.
+    /// The bytes that the pools for the before-images of snapshots hold.
     pub fn before_images_held(&self) -> u64 {
         self.snapshots.bytes()
     }
 
-    /// The most that a snapshot needs to keep one of today's counters as it was.
+    /// The most bytes that the before-image of any current counter takes.
     pub(crate) fn before_image_bytes(&self) -> u64 {
-        let widest = self.rings.pools().iter().rposition(|(count, _)| *count > 0);
+        let widest = self.rings.pools().iter().rposition(|pool| pool.rings > 0);
         IMAGE_BYTES + widest.map_or(Shares::RECORD_BYTES, |width| WIDTHS[width].bytes())
     }
 
-    /// Whether memory was so short at the last look that each new counter must be admitted.
+    /// Whether memory was so short when it was last measured that each new counter needs admission.
     #[inline]
     pub fn is_tight(&self) -> bool {
         self.counts.is_tight.load(Ordering::Relaxed)
@@ -178,25 +193,30 @@ impl Table {
 }
 
 impl Pinned<'_> {
-    /// What it takes to add `units` to the charge's counter, and whether that counter is new.
+    /// The bytes that it takes to add `units` to the charge's counter, and whether that counter is
+    /// new.
     pub(crate) fn demand(&self, charge: &Charge, units: u64, now: Now) -> (Footprint, bool) {
         let storage = charge.quota.storage();
         if storage == CounterStorage::None || units == 0 {
             return (Footprint::default(), false);
         }
+
         let is_new = !self.has_counter(charge);
         let deepest = charge.quota.limit().saturating_mul(2);
         let bytes = match (storage, is_new) {
             (CounterStorage::Ring, true) => {
                 Footprint::SLOT + Footprint::ring(CountWidth::holding(deepest))
             }
-            (CounterStorage::Ring, false) => self.wider_ring(charge, units.min(deepest), now),
+            (CounterStorage::Ring, false) => {
+                let wider = self.wider_ring(charge, units.min(deepest), now);
+                wider.map_or_else(Footprint::default, Footprint::ring)
+            }
             (CounterStorage::Permits, true) => {
                 let ahead = charge.quota.limit().min(PERMITS_AHEAD_MAX);
                 Footprint::COUNTER + Footprint::shares(ahead.max(self.table.permits_ahead()))
             }
-            (CounterStorage::Permits, false) => {
-                Footprint::shares(u64::from(self.table.permits_paid() == 0))
+            (CounterStorage::Permits, false) if self.table.permits_paid() == 0 => {
+                Footprint::shares(1)
             }
             (_, true) => Footprint::COUNTER,
             (_, false) => Footprint::default(),
@@ -211,15 +231,20 @@ impl Pinned<'_> {
             && held().is_some_and(|held| held < self.table.permits_ahead())
     }
 
-    /// The ring that would replace the counter's own, if that has no room for `units` more.
-    fn wider_ring(&self, charge: &Charge, units: u64, now: Now) -> Footprint {
+    /// The width of the ring that would replace the counter's ring, if that cannot hold `units`
+    /// more.
+    fn wider_ring(&self, charge: &Charge, units: u64, now: Now) -> Option<CountWidth> {
         let widest = CountWidth::holding(charge.quota.limit().saturating_mul(2));
-        let wider = || {
-            let width = self.payload(charge.key, SlotId::of(charge))?.ring_id()?.class;
-            let used = (width < widest).then(|| self.read(charge, now).ok()?.used())??;
-            Some(CountWidth::holding(used.saturating_add(units))).filter(|needed| *needed > width)
-        };
-        let wider = (widest > CountWidth::Small).then(wider).flatten();
-        wider.map_or_else(Footprint::default, Footprint::ring)
+        if widest == CountWidth::Small {
+            return None;
+        }
+        let width = self.payload(charge.key, SlotId::of(charge))?.ring_id()?.class;
+        if width >= widest {
+            return None;
+        }
+
+        let used = self.read(charge, now).ok()?.used()?;
+        let needed = CountWidth::holding(used.saturating_add(units));
+        (needed > width).then_some(needed)
     }
 }

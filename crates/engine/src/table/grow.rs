@@ -31,6 +31,7 @@ impl Shard {
     pub(super) fn count_claim(&self, array: &Array, guard: &Guard) {
         // Relaxed: the number publishes no other data.
         let claimed = array.claimed.fetch_add(1, Ordering::Relaxed) + 1;
+        debug_assert!(claimed <= array.len(), "each slot is claimed at most once");
         if probe::is_full(claimed, array.len()) {
             self.begin_move(array, guard);
         }
@@ -51,31 +52,32 @@ impl Shard {
     /// Moves a few slots if the shard is growing. The caller must have locked no slot: a step may
     /// wait for slots that other threads have locked.
     #[inline]
-    pub(super) fn help_move(&self, shape: ShardLayout, guard: &Guard) {
+    pub(super) fn help_move(&self, layout: ShardLayout, guard: &Guard) {
         let array = self.array(guard);
         if array.next(guard).is_some() {
-            self.step_move(array, shape, guard);
+            self.step_move(array, layout, guard);
         }
     }
 
     #[cold]
-    fn step_move(&self, array: &Array, shape: ShardLayout, guard: &Guard) {
+    fn step_move(&self, array: &Array, layout: ShardLayout, guard: &Guard) {
         if array.cursor.load(Ordering::Relaxed) >= array.len() {
             return;
         }
+
         // Relaxed: the cursor only divides the work. `move_slot` is correct even if two threads
         // move the same slot.
         let first = array.cursor.fetch_add(MOVES_PER_STEP, Ordering::Relaxed).min(array.len());
-        let last = first.saturating_add(MOVES_PER_STEP).min(array.len());
-        for slot in array.slots().range(first as usize..last as usize) {
-            self.move_slot(array, slot, shape, guard);
+        let end = first.saturating_add(MOVES_PER_STEP).min(array.len());
+        for slot in array.slots().range(first as usize..end as usize) {
+            self.move_slot(array, slot, layout, guard);
         }
     }
 
     /// Retires one slot of an array that has a next: moves its counter, or makes the slot unusable.
     /// Any number of threads may do this to one slot at the same time. Only the one whose last swap
     /// succeeds counts the slot as retired.
-    pub(super) fn move_slot(&self, array: &Array, slot: &Slot, shape: ShardLayout, guard: &Guard) {
+    pub(super) fn move_slot(&self, array: &Array, slot: &Slot, layout: ShardLayout, guard: &Guard) {
         let next = array.next(guard).expect("only an array with a next one is moved");
         let mut backoff = SpinWait::new();
         loop {
@@ -89,19 +91,20 @@ impl Shard {
                 }
                 continue;
             }
+
             let word = slot.word();
-            let (from, to) = match word.state() {
+            let retired = match word.state() {
                 WordState::Moved => return,
                 WordState::Cancelled if word == Word::CANCELLED_RETIRED => return,
-                WordState::Cancelled => (word, Word::CANCELLED_RETIRED),
+                WordState::Cancelled => Word::CANCELLED_RETIRED,
                 // A fresh counter need not move. Its key gets a new slot in the next array when it
                 // comes back.
-                WordState::Dead => (word, Word::MOVED),
+                WordState::Dead => Word::MOVED,
                 // Copy first, then say "moved": a thread that sees MOVED must find the counter in
                 // the next array.
                 WordState::Moving(payload) => {
-                    self.move_into(next, slot.key(), slot.meta(), payload, shape, guard);
-                    (word, Word::MOVED)
+                    self.move_into(next, slot.key(), slot.meta(), payload, layout, guard);
+                    Word::MOVED
                 }
                 // Another thread may be changing the counter. Wait until it unlocks the slot.
                 WordState::Locked => {
@@ -120,7 +123,8 @@ impl Shard {
                     continue;
                 }
             };
-            if slot.swap(from, to) {
+
+            if slot.swap(word, retired) {
                 return self.retire(array, guard);
             }
         }
@@ -135,10 +139,10 @@ impl Shard {
         key: Key,
         meta: Meta,
         payload: Payload,
-        shape: ShardLayout,
+        layout: ShardLayout,
         guard: &Guard,
     ) {
-        let mut search = self.search_from(next, meta.slot_id(key), shape, guard);
+        let mut search = self.search_from(next, meta.slot_id(key), layout, guard);
         while let KeySlot::Vacant(slot) = search.locate() {
             if search.insert(slot, meta, Word::live(payload)) {
                 return;
@@ -152,6 +156,7 @@ impl Shard {
         // last slot while another makes this array the first. At least one of them then sees both,
         // and removes the array.
         let retired = array.retired.fetch_add(1, Ordering::SeqCst) + 1;
+        debug_assert!(retired <= array.len(), "each slot is retired once");
         if retired == array.len() {
             self.unlink(guard);
         }
@@ -166,14 +171,21 @@ impl Shard {
             if array.retired.load(Ordering::SeqCst) < array.len() {
                 return;
             }
+
             // Never null, or the next search would begin at no array. Every array has slots, and
             // whoever retires one has seen a next array before. The load of `retired` reads all of
             // these threads' additions, so what they saw is seen here too. A next array stays.
             let next = array.next_shared(guard);
-            debug_assert!(!next.is_null());
-            let to = Ordering::SeqCst;
-            let failed = Ordering::SeqCst;
-            if self.current.compare_exchange(current, next, to, failed, guard).is_ok() {
+            debug_assert!(!next.is_null(), "a retired array has a next one");
+
+            let exchange = self.current.compare_exchange(
+                current,
+                next,
+                Ordering::SeqCst,
+                Ordering::SeqCst,
+                guard,
+            );
+            if exchange.is_ok() {
                 // Safety: no new search begins at this array, and each search that began there
                 // holds a guard. The array is freed after the last of them is gone.
                 unsafe { guard.defer_destroy(current) };

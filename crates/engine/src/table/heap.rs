@@ -34,34 +34,35 @@ impl Heap {
         self.top == 0
     }
 
-    /// The units of all shares.
-    pub(super) const fn held(self) -> u64 {
-        self.held
-    }
-
     /// How many units are held at `now`, and when the first share expires. Does not change the
     /// heap, so expired shares may still be in it.
     pub(super) fn fill(self, pinned: &Pinned<'_>, now: Now) -> Fill {
         let shares = &pinned.table.shares;
         let mut held = self.held;
-        let mut first = None;
-        let mut links = Vec::new();
+        let mut earliest = None;
+        // The top is kept out of `pending`, so that nothing is allocated unless a share has
+        // expired.
+        let mut pending = Vec::new();
         let mut next = Some(self.top);
+
         // Expired shares are at the top. If they have been removed already, the loop ends at the
         // first share.
-        while let Some(link) = next.or_else(|| links.pop()) {
+        while let Some(link) = next.or_else(|| pending.pop()) {
             next = None;
             if link == 0 {
                 continue;
             }
             let expires_at = shares.expires_at(link);
             if expires_at > now.time {
-                first = Some(first.map_or(expires_at, |first: Timestamp| first.min(expires_at)));
+                earliest = Some(
+                    earliest.map_or(expires_at, |earliest: Timestamp| earliest.min(expires_at)),
+                );
             } else {
                 held -= shares.share(link).units;
-                links.extend([shares.left(link), shares.right(link)]);
+                pending.extend([shares.left(link), shares.right(link)]);
             }
         }
-        Fill::Permits { held, expires_after: first.map(|first| first.since(now.time)) }
+
+        Fill::Permits { held, expires_after: earliest.map(|earliest| earliest.since(now.time)) }
     }
 }

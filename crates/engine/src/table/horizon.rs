@@ -1,12 +1,13 @@
 //! The horizon: the time until which the table's narrow buckets can be read.
 //!
 //! A narrow bucket holds only the low bits of the time at which it is full. That is unambiguous as
-//! long as none has been full for more than [`NARROW_PAST`], seven years. The sweep removes them far
-//! sooner, but it guarantees nothing, and time may jump, as after years without power. So the horizon
-//! moves only after a walk that has removed each full bucket for certain.
+//! long as none has been full for more than [`NARROW_PAST`], seven years. The sweep removes them
+//! far sooner, but it guarantees nothing, and time may jump, as after years without power. So the
+//! horizon moves only after a walk that has removed each full bucket for certain.
 //!
 //! The sweep takes that walk every four years, while checks go on. Only after a jump must a check
-//! take it, or wait for it. It changes no decision, so each replica moves its horizon when it likes.
+//! take it, or wait for it. It changes no decision, so each replica moves its horizon when it
+//! likes.
 
 use crate::decision::Refusal;
 use crate::kinds::{Bucket, NARROW_PAST};
@@ -25,7 +26,9 @@ const NEAR: Nanos = Nanos::from_secs(3 * 365 * 86_400);
 const LAG: Nanos = Nanos::from_secs(86_400);
 
 pub(super) struct Horizon {
+    /// The first time at which narrow buckets cannot be read.
     nanos: AtomicU64,
+    /// A lock, held by the thread that moves the horizon.
     is_moving: AtomicBool,
 }
 
@@ -36,7 +39,8 @@ impl Horizon {
 
     #[inline]
     fn get(&self) -> Timestamp {
-        // Acquire pairs with the release in `move_horizon`: the buckets that it has removed are gone.
+        // Acquire pairs with the release in `move_horizon`: the buckets that it has removed are
+        // gone.
         Timestamp::from_nanos(self.nanos.load(Ordering::Acquire))
     }
 }
@@ -48,8 +52,8 @@ impl Table {
         if now.time < self.horizon.get() { Ok(()) } else { Err(Refusal::HorizonPassed) }
     }
 
-    /// Makes `now` a time at which buckets can be read. The caller must hold no counter's lock, and no
-    /// later change may have a time that is a day earlier.
+    /// Makes `now` a time at which buckets can be read. The caller must hold no counter's lock, and
+    /// no later change may have a time that is a day earlier.
     #[inline]
     pub fn reach(&self, now: Now) {
         if self.within_horizon(now).is_err() {
@@ -71,13 +75,15 @@ impl Table {
         self.keep_horizon_far(Now { time, ..Now::default() });
     }
 
-    /// Whether a narrow bucket of this table is full at `time`, however long ago that is. Ask after its
-    /// word was read.
+    /// Whether a narrow bucket of this table is full at `time`, however long ago that is. Ask after
+    /// its word was read.
     #[inline]
     pub(super) fn is_full_at(&self, bucket: Payload, time: Timestamp) -> bool {
         Bucket::narrow_is_full(bucket.value(), self.horizon.get(), time)
     }
 
+    /// Removes the full buckets and moves the horizon, unless another thread has meanwhile moved it
+    /// more than `ahead` beyond `time`.
     #[cold]
     fn move_horizon(&self, time: Timestamp, ahead: Nanos) {
         let mut backoff = SpinWait::new();
@@ -85,18 +91,20 @@ impl Table {
         while self.horizon.is_moving.swap(true, Ordering::Acquire) {
             backoff.wait();
         }
+
         if time.after(ahead) >= self.horizon.get() {
             let until = Timestamp::from_nanos(time.as_nanos().saturating_sub(LAG.get()));
             self.for_each_slot(|pinned, slot| pinned.remove_if_full(slot, until));
             self.horizon.nanos.store(until.after(NARROW_PAST).as_nanos(), Ordering::Release);
         }
+
         self.horizon.is_moving.store(false, Ordering::Release);
     }
 }
 
 impl Pinned<'_> {
-    /// Removes the slot's counter if it is a narrow bucket that is full at `time`. Returns `false` if
-    /// another thread is changing or moving it.
+    /// Removes the slot's counter if it is a narrow bucket that is full at `time`. Returns `false`
+    /// if another thread is changing or moving it.
     fn remove_if_full(&self, slot: &Slot, time: Timestamp) -> bool {
         let word = slot.word();
         if matches!(word.state(), WordState::Locked | WordState::Moving(_)) {
@@ -107,6 +115,7 @@ impl Pinned<'_> {
         if !is_bucket || !self.table.is_full_at(payload, time) {
             return true;
         }
+
         if !slot.swap(word, Word::locked(payload)) {
             return false;
         }

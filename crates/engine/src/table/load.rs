@@ -27,8 +27,8 @@ use super::{LIMITS_MAX, Pinned, Table, Windows, probe};
 /// The loader pins the table again after this many loads, so that memory can be freed.
 const LOADS_PER_PIN: u32 = 1024;
 
-/// The most loaded counters that their shard has not counted. A shard that grows chooses the size of
-/// its next array by its count.
+/// The most loaded counters that their shard has not counted. A shard that grows chooses the size
+/// of its next array by its count.
 const UNCOUNTED_MAX: u32 = (SEGMENT_SLOTS as u32).div_ceil(16);
 
 /// Why a counter cannot be loaded.
@@ -45,27 +45,30 @@ pub struct Loader<'t> {
     windows: Vec<(Nanos, Option<u16>)>,
     /// How many counters were loaded for each limit, to be added to the table's counts at the end.
     loaded: Box<[u64]>,
-    /// The last shard that got counters, and how many of them are not in its count yet. Snapshots
-    /// are ordered by shard, so this saves most updates of the counts.
-    uncounted: (usize, u32),
+    /// The last shard that got counters.
+    shard: usize,
+    /// How many counters are not in that shard's count yet. Snapshots are ordered by shard, so this
+    /// saves most updates of the counts.
+    uncounted: u32,
     /// A number above those of all permits that were loaded.
     next_permit: u64,
     loads: u32,
 }
 
 impl Table {
-    /// Makes room for `keys` counters, so that the table need not grow while they are loaded. The
-    /// table must be empty.
+    /// Allocates slots for `keys` counters, so that the table need not grow while they are loaded.
+    /// The table must be empty.
     pub fn reserve(&mut self, keys: u64) {
         let shards = self.shards.len() as u64;
-        let each = keys.div_ceil(shards);
+        let per_shard = keys.div_ceil(shards);
         // Keys spread evenly: one shard in 30,000 gets more than four standard deviations above the
         // average.
-        let each = (each + 4 * each.isqrt()).min(u32::MAX.into()) as u32;
+        let per_shard = (per_shard + 4 * per_shard.isqrt()).min(u32::MAX.into()) as u32;
+
         for shard in &mut self.shards {
-            if probe::slots_holding(each, shard.slots_at_first) > shard.slots_at_first {
+            if probe::slots_holding(per_shard, shard.slots_at_first) > shard.slots_at_first {
                 let pool = alloc::sync::Arc::clone(&shard.pool);
-                *shard = Shard::for_keys(each, shard.slots_at_first, &pool);
+                *shard = Shard::for_keys(per_shard, shard.slots_at_first, &pool);
             }
         }
     }
@@ -86,15 +89,25 @@ impl<'t> Loader<'t> {
         if windows.len() > Windows::MAX {
             return Err(InvalidCounter("more lengths of windows than a table can have"));
         }
-        let number = |&length: &Nanos| {
-            let is_valid = (WINDOW_MIN..=WINDOW_MAX).contains(&length) || length == YEAR;
-            is_valid.then(|| (length, table.windows.number(length)))
-        };
-        let windows = windows.iter().map(number).collect::<Option<_>>();
-        let windows = windows.ok_or(InvalidCounter("a window whose length is out of range"))?;
-        let pinned = table.pin();
-        let loaded = vec![0; LIMITS_MAX].into();
-        Ok(Self { pinned, limits, windows, loaded, uncounted: (0, 0), next_permit: 0, loads: 0 })
+
+        let mut numbered = Vec::with_capacity(windows.len());
+        for &length in windows {
+            if !(WINDOW_MIN..=WINDOW_MAX).contains(&length) && length != YEAR {
+                return Err(InvalidCounter("a window whose length is out of range"));
+            }
+            numbered.push((length, table.windows.number(length)));
+        }
+
+        Ok(Self {
+            pinned: table.pin(),
+            limits,
+            windows: numbered,
+            loaded: vec![0; LIMITS_MAX].into(),
+            shard: 0,
+            uncounted: 0,
+            next_permit: 0,
+            loads: 0,
+        })
     }
 
     /// Loads a counter, or a share of a permit. Returns `false` if it is in the table already.
@@ -106,20 +119,20 @@ impl<'t> Loader<'t> {
         if self.loads.is_multiple_of(LOADS_PER_PIN) {
             self.pinned.guard.repin();
         }
+
         let limit = self.limits.get(usize::from(counter.limit.0)).copied();
         let limit = limit.unwrap_or(LimitId::INLINE);
         let (meta, window) = self.meta(counter, limit)?;
         let table = self.pinned.table;
+
         match counter.state {
-            CounterState::PermitShare(permitted) => {
-                self.load_share(counter.key, meta, limit, permitted)
-            }
+            CounterState::PermitShare(share) => self.load_share(counter.key, meta, limit, share),
             CounterState::Narrow(value) => {
-                narrow_fits(counter.kind, value, window)?;
+                validate_narrow(counter.kind, value, window)?;
                 Ok(self.insert(counter.key, meta, limit, Payload::narrow(value)))
             }
             CounterState::Cell(words) => {
-                cell_fits(counter.kind, words)?;
+                validate_cell(counter.kind, words)?;
                 let cell = table.cells.take();
                 table.cells.write(cell, words);
                 let is_new = self.insert(counter.key, meta, limit, Payload::wide(cell));
@@ -129,7 +142,7 @@ impl<'t> Loader<'t> {
                 Ok(is_new)
             }
             CounterState::Ring(ring) => {
-                ring_fits(counter.kind, ring)?;
+                validate_ring(counter.kind, ring)?;
                 let id = table.rings.take_copy(ring);
                 let is_new = self.insert(counter.key, meta, limit, Payload::ring(id));
                 if !is_new {
@@ -160,13 +173,12 @@ impl<'t> Loader<'t> {
                 Err(InvalidCounter("a bucket's generation that is no hash and no rate"))
             }
             Kind::Cap => Err(InvalidCounter("a counter of a cap, but caps have no counters")),
-            _ => {
-                let window = usize::try_from(detail).ok().and_then(|at| self.windows.get(at));
-                let number = window.and_then(|(_, number)| *number).unwrap_or(Meta::NO_WINDOW);
-                let length = window.filter(|(_, number)| number.is_some());
-                let length = length.map(|(length, _)| *length);
-                Ok((Meta::counter(key, kind, limit, number), length))
-            }
+            _ => match self.windows.get(detail as usize) {
+                Some(&(length, Some(number))) => {
+                    Ok((Meta::counter(key, kind, limit, number), Some(length)))
+                }
+                _ => Ok((Meta::counter(key, kind, limit, Meta::NO_WINDOW), None)),
+            },
         }
     }
 
@@ -174,8 +186,8 @@ impl<'t> Loader<'t> {
     fn insert(&mut self, key: Key, meta: Meta, limit: LimitId, payload: Payload) -> bool {
         let table = self.pinned.table;
         let shard = table.shard(key);
-        shard.help_move(table.shape, &self.pinned.guard);
-        let mut search = shard.search(meta.slot_id(key), table.shape, &self.pinned.guard);
+        shard.help_move(table.layout, &self.pinned.guard);
+        let mut search = shard.search(meta.slot_id(key), table.layout, &self.pinned.guard);
         loop {
             match search.locate() {
                 KeySlot::Found(_) => return false,
@@ -186,38 +198,39 @@ impl<'t> Loader<'t> {
                 }
             }
         }
+
         self.count(key, limit);
         true
     }
 
     /// Counts a loaded counter here. The table gets these counts later, see `uncounted`.
     fn count(&mut self, key: Key, limit: LimitId) {
-        let shard = probe::shard(key.high, self.pinned.table.shape.shard_bits);
-        if shard != self.uncounted.0 || self.uncounted.1 >= UNCOUNTED_MAX {
+        let shard = probe::shard(key.high, self.pinned.table.layout.shard_bits);
+        if shard != self.shard || self.uncounted >= UNCOUNTED_MAX {
             self.count_live();
-            self.uncounted.0 = shard;
+            self.shard = shard;
         }
-        self.uncounted.1 += 1;
-        let place = usize::from(limit.0);
-        self.loaded[if place < LIMITS_MAX { place } else { 0 }] += 1;
+        self.uncounted += 1;
+
+        let index = usize::from(limit.0);
+        self.loaded[if index < LIMITS_MAX { index } else { 0 }] += 1;
     }
 
     /// Adds the uncounted counters to their shard's count.
     fn count_live(&mut self) {
-        let (shard, counters) = &mut self.uncounted;
-        self.pinned.table.shards[*shard].count_more_live(*counters);
-        *counters = 0;
+        self.pinned.table.shards[self.shard].count_more_live(self.uncounted);
+        self.uncounted = 0;
     }
 
-    /// Loads a share: its record, its slot, and its place in the counter's heap.
+    /// Loads a share: takes a record and a slot for it, and adds it to its counter's heap.
     fn load_share(
         &mut self,
         counter: Key,
         meta: Meta,
         limit: LimitId,
-        permitted: PermitShare,
+        share: PermitShare,
     ) -> Result<bool, InvalidCounter> {
-        let PermitShare { serial, number, units, expires_at, lease } = permitted;
+        let PermitShare { serial, number, units, expires_at, lease } = share;
         let serial = Serial::from_word(serial);
         if meta.contents() != Contents::Counter(Kind::Concurrent) || number >= serial.shares() {
             return Err(InvalidCounter("a share that its permit does not have"));
@@ -225,6 +238,7 @@ impl<'t> Loader<'t> {
         if !(1..=UNITS_MAX).contains(&units) || !(WINDOW_MIN..=WINDOW_MAX).contains(&lease) {
             return Err(InvalidCounter("a permit's share whose units or lease are out of range"));
         }
+
         let table = self.pinned.table;
         let key = table.permits.key(serial, number);
         if self.pinned.find_share(key).is_some() {
@@ -235,6 +249,7 @@ impl<'t> Loader<'t> {
             table.shares.put_back(link);
             return Ok(false);
         }
+
         let (mut locked, is_new) = lock_or_insert(&self.pinned, counter, meta);
         let mut heap = self.pinned.heap(&locked);
         heap.add(table, link, units);
@@ -243,8 +258,9 @@ impl<'t> Loader<'t> {
         if is_new {
             self.count(counter, limit);
         }
+
         self.next_permit = self.next_permit.max(serial.number() + 1);
-        if heap.held() > UNITS_MAX {
+        if heap.held > UNITS_MAX {
             return Err(InvalidCounter("permits that hold more units than any limit has"));
         }
         Ok(true)
@@ -272,7 +288,7 @@ fn lock_or_insert<'g>(pinned: &'g Pinned<'_>, key: Key, meta: Meta) -> (LockedCo
         if let Some(locked) = pinned.lock_existing(id) {
             return (locked, false);
         }
-        let mut search = table.shard(key).search(id, table.shape, &pinned.guard);
+        let mut search = table.shard(key).search(id, table.layout, &pinned.guard);
         if let KeySlot::Vacant(slot) = search.locate()
             && search.insert(slot, meta, Word::locked(Payload::FRESH))
         {
@@ -281,11 +297,11 @@ fn lock_or_insert<'g>(pinned: &'g Pinned<'_>, key: Key, meta: Meta) -> (LockedCo
     }
 }
 
-fn narrow_fits(kind: Kind, value: u64, window: Option<Nanos>) -> Result<(), InvalidCounter> {
+fn validate_narrow(kind: Kind, value: u64, window: Option<Nanos>) -> Result<(), InvalidCounter> {
+    if value == 0 || value >> VALUE_BITS != 0 {
+        return Err(InvalidCounter("a narrow value that is zero or has more than 61 bits"));
+    }
     match kind {
-        _ if value == 0 || value >> VALUE_BITS != 0 => {
-            Err(InvalidCounter("a narrow value that is zero or has more than 61 bits"))
-        }
         Kind::Bucket | Kind::Level => Ok(()),
         Kind::Fixed | Kind::Calendar if window.is_some() => Ok(()),
         Kind::Fixed | Kind::Calendar => Err(InvalidCounter("a narrow window without its length")),
@@ -296,7 +312,7 @@ fn narrow_fits(kind: Kind, value: u64, window: Option<Nanos>) -> Result<(), Inva
 /// The length that counters of calendar years have. It is above [`WINDOW_MAX`].
 const YEAR: Nanos = Period::Year.longest();
 
-fn cell_fits(kind: Kind, words: Cell) -> Result<(), InvalidCounter> {
+fn validate_cell(kind: Kind, words: Cell) -> Result<(), InvalidCounter> {
     let is_window = |nanos| (WINDOW_MIN.get()..=WINDOW_MAX.get()).contains(&nanos);
     let fits = match (kind, words) {
         (Kind::Bucket, [low, high, ticks, per_ns]) => {
@@ -315,16 +331,15 @@ fn cell_fits(kind: Kind, words: Cell) -> Result<(), InvalidCounter> {
     if fits { Ok(()) } else { Err(InvalidCounter("a cell with numbers that its kind cannot have")) }
 }
 
-fn ring_fits(kind: Kind, ring: &Ring) -> Result<(), InvalidCounter> {
+fn validate_ring(kind: Kind, ring: &Ring) -> Result<(), InvalidCounter> {
     let total = ring.counts.iter().try_fold(0_u64, |total, count| total.checked_add(*count));
     // Even with sub-windows of one nanosecond, an instance takes 292 years to get to this number.
     let is_possible = ring.newest < u64::MAX / 2;
-    if kind == Kind::Sliding && is_possible && ring.sub_ns > 0 && total == Some(ring.total) {
-        return if ring.total > 0 {
-            Ok(())
-        } else {
-            Err(InvalidCounter("a sliding window without any units"))
-        };
+    if kind != Kind::Sliding || !is_possible || ring.sub_ns == 0 || total != Some(ring.total) {
+        return Err(InvalidCounter("sub-windows that no sliding window can have"));
     }
-    Err(InvalidCounter("sub-windows that no sliding window can have"))
+    if ring.total == 0 {
+        return Err(InvalidCounter("a sliding window without any units"));
+    }
+    Ok(())
 }

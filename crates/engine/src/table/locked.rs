@@ -45,11 +45,12 @@ pub(super) enum CounterChange {
     ChargeAfter(u64, Nanos),
     /// Charges units until nothing is left.
     Saturate(u64),
-    /// Amends the counter after the fact. For a refund, wall time has skipped this far since the charge.
+    /// Amends the counter after the fact. For a refund, the duration is how far wall time has
+    /// skipped since the charge.
     Amend(Amend, Nanos),
     /// Charges units that were used already, also into debt.
     Overrun(u64),
-    /// Gives back up to so many units of an earlier charge.
+    /// Gives back at most this many units of an earlier charge.
     Refund(u64, PastCharge),
 }
 
@@ -58,8 +59,9 @@ impl Pinned<'_> {
     pub(super) fn lock(&self, charge: &Charge) -> Result<LockedCounter<'_>, Refusal> {
         let shard = self.table.shard(charge.key);
         let mut search: Search<'_> =
-            shard.search(SlotId::of(charge), self.table.shape, &self.guard);
+            shard.search(SlotId::of(charge), self.table.layout, &self.guard);
         let mut backoff = SpinWait::new();
+
         loop {
             match search.locate() {
                 KeySlot::Vacant(slot) => {
@@ -96,7 +98,7 @@ impl Pinned<'_> {
     /// Locks a counter, if it exists.
     pub(super) fn lock_existing(&self, id: SlotId) -> Option<LockedCounter<'_>> {
         let shard = self.table.shard(id.key);
-        let mut search: Search<'_> = shard.search(id, self.table.shape, &self.guard);
+        let mut search: Search<'_> = shard.search(id, self.table.layout, &self.guard);
         let mut backoff = SpinWait::new();
         loop {
             let slot = search.find()?;
@@ -154,6 +156,7 @@ impl Pinned<'_> {
         if meta.tag() == snapshot || meta.contents() == Contents::Counter(Kind::Concurrent) {
             return;
         }
+
         // A fresh counter was not there when the snapshot began. It needs no image, only the tag,
         // so that the snapshot does not read it later.
         let is_saved = if locked.payload.is_fresh() {
@@ -235,6 +238,7 @@ impl Pinned<'_> {
                     self.table.cells.put_back(cell);
                     locked.payload = Payload::FRESH;
                 }
+
                 let fill = match change {
                     CounterChange::Charge(cost) => quota.charged(fill, cost),
                     CounterChange::ChargeAfter(cost, delay) => {
@@ -245,7 +249,8 @@ impl Pinned<'_> {
                         quota.amended(fill, amend, cost, skipped, now)
                     }
                     CounterChange::Overrun(units) => quota.overrun(fill, units),
-                    // Requests wait for turns that were given with these units counted.
+                    // Waiting requests got their turns with these units counted, so the units must
+                    // stay.
                     CounterChange::Refund(..)
                         if matches!(charge.on, ChargeOn::Turn(_)) && !quota.fits(fill, 0) =>
                     {
@@ -282,7 +287,8 @@ impl Pinned<'_> {
         }
     }
 
-    /// Stores such a counter: in the state word if it fits, else in a cell.
+    /// Stores a counter of a few numbers: in the state word if it fits, else in a cell. A counter
+    /// that has a cell keeps it until it is fresh.
     pub(super) fn write_numbers(
         &self,
         locked: &mut LockedCounter<'_>,
@@ -292,20 +298,22 @@ impl Pinned<'_> {
     ) {
         let cells = &self.table.cells;
         let cell = locked.payload.cell();
-        let narrow = || quota.narrow(fill, now).filter(|_| locked.slot.meta().can_be_narrow());
+
         if fill.is_fresh() {
             locked.payload = Payload::FRESH;
+            if let Some(cell) = cell {
+                cells.put_back(cell);
+            }
         } else if let Some(cell) = cell {
-            return cells.write(cell, quota.wide(fill, now));
-        } else if let Some(value) = narrow() {
+            cells.write(cell, quota.wide(fill, now));
+        } else if let Some(value) = quota.narrow(fill, now)
+            && locked.slot.meta().can_be_narrow()
+        {
             locked.payload = Payload::narrow(value);
         } else {
             let cell = cells.take();
             cells.write(cell, quota.wide(fill, now));
             locked.payload = Payload::wide(cell);
-        }
-        if let Some(cell) = cell {
-            cells.put_back(cell);
         }
     }
 
@@ -323,15 +331,16 @@ impl Pinned<'_> {
             unreachable!("only sliding windows have rings")
         };
         let rings = &self.table.rings;
-        let at = locked.payload.ring_id();
+        let existing = locked.payload.ring_id();
         let units = sliding.units();
-        if let Some(id) = at {
+        if let Some(id) = existing {
             rings.at(id).advance(sliding, now);
         }
-        let total = at.map_or(0, |id| rings.at(id).total());
-        let headroom = |most: u64| most.saturating_sub(total);
+
+        let total = existing.map_or(0, |id| rings.at(id).total());
+        let headroom = |ceiling: u64| ceiling.saturating_sub(total);
         let deepest = units.saturating_mul(2);
-        let (more, less) = match change {
+        let (added, removed) = match change {
             CounterChange::Charge(cost) | CounterChange::ChargeAfter(cost, _) => (cost, 0),
             CounterChange::Saturate(cost) => (cost.min(headroom(units)), 0),
             CounterChange::Amend(Amend::Add(units), _) => (units.min(headroom(deepest)), 0),
@@ -341,7 +350,7 @@ impl Pinned<'_> {
             CounterChange::Overrun(units) => (units.min(headroom(USED_MAX)), 0),
             CounterChange::Refund(units, PastCharge { at: charged_at, .. })
             | CounterChange::Amend(Amend::Refund { units, charged_at, .. }, _) => {
-                if let Some(id) = at {
+                if let Some(id) = existing {
                     rings.at(id).refund(sliding, units, charged_at, now);
                 }
                 (0, 0)
@@ -351,15 +360,17 @@ impl Pinned<'_> {
                 (headroom(used), total.saturating_sub(used))
             }
         };
-        if more > 0 {
-            let id = at.unwrap_or_else(|| {
+
+        if added > 0 {
+            let id = existing.unwrap_or_else(|| {
                 let id = rings.take_for(sliding);
                 rings.at(id).advance(sliding, now);
                 id
             });
-            let id = rings.with_headroom(id, more);
+            let id = rings.with_headroom(id, added);
             let ring = rings.at(id);
-            ring.charge(more);
+            ring.charge(added);
+
             // What is charged during a block does not prolong it.
             let begins_block = ring.total() >= units && (total < units || !ring.is_blocked());
             if sliding.block() != Nanos::ZERO && begins_block {
@@ -367,9 +378,10 @@ impl Pinned<'_> {
             }
             locked.payload = Payload::ring(id);
         }
+
         if let Some(id) = locked.payload.ring_id() {
-            if less > 0 {
-                rings.at(id).give_back(less);
+            if removed > 0 {
+                rings.at(id).give_back(removed);
             }
             if rings.at(id).total() == 0 {
                 locked.payload = Payload::FRESH;
@@ -388,6 +400,12 @@ impl Pinned<'_> {
 
     /// Stores the permits of a locked counter.
     pub(super) fn write_heap(&self, locked: &mut LockedCounter<'_>, heap: Heap) {
+        debug_assert_eq!(
+            heap.is_empty(),
+            heap.held == 0,
+            "units are held exactly while there are shares"
+        );
+
         let cells = &self.table.cells;
         match (locked.payload.cell(), heap.is_empty()) {
             (Some(cell), false) => cells.write(cell, heap.to_words()),
@@ -433,14 +451,12 @@ impl Table {
     }
 
     /// Takes back [`Table::count`] for a counter that was removed, or not inserted after all.
-    /// Always returns `false`, to end an expression that tries an insert.
-    pub(super) fn uncount(&self, shard: &Shard, limit: LimitId) -> bool {
+    pub(super) fn uncount(&self, shard: &Shard, limit: LimitId) {
         self.counts.remove(limit);
         shard.uncount_live();
-        false
     }
 
-    /// What a new slot with a narrow counter is for. `None`: the length of its window has no
+    /// The metadata of a new slot with a narrow counter. `None`: the length of its window has no
     /// number, so the sweeper could not tell when the window ends.
     pub(super) fn meta_narrow(&self, charge: &Charge) -> Option<Meta> {
         let window = match &charge.quota {
@@ -455,8 +471,8 @@ impl Table {
         Some(Meta::counter(charge.key, charge.quota.kind(), charge.limit, window))
     }
 
-    /// What a new slot is for whose counter may be wide. A wide counter stores the length of its
-    /// window itself.
+    /// The metadata of a new slot whose counter may be wide. A wide counter stores the length of
+    /// its window itself.
     fn meta(&self, charge: &Charge) -> Meta {
         let kind = charge.quota.kind();
         let wide = || Meta::counter(charge.key, kind, charge.limit, Meta::NO_WINDOW);

@@ -15,19 +15,19 @@
 //!
 //! **Who waits for whom.**
 //!
-//! - *One narrow counter*, the common check, waits for nobody. If its swap fails, another thread has
-//!   charged the counter. A thread that stops in the middle of an insert or a move stops no other:
-//!   the next one finishes the work or does it elsewhere.
-//! - *Several counters, and wide ones,* wait for nobody either, unless another thread changes one of
-//!   them meanwhile.
+//! - *One narrow counter*, the common check, waits for nobody. If its swap fails, another thread
+//!   has charged the counter. A thread that stops in the middle of an insert or a move stops no
+//!   other: the next one finishes the work or does it elsewhere.
+//! - *Several counters, and wide ones,* wait for nobody either, unless another thread changes one
+//!   of them meanwhile.
 //! - *Everything else* locks its words in the order of their keys, so two checks never wait for
-//!   each other in a circle. A thread that meets a locked word spins briefly and then yields. If the
-//!   owner of a lock loses its processor, the others wait until it runs again.
+//!   each other in a circle. A thread that meets a locked word spins briefly and then yields. If
+//!   the owner of a lock loses its processor, the others wait until it runs again.
 //!
-//! Waits are rare. A check of several narrow counters first reads them, and is denied without a lock
-//! if a limit refuses. A thread could also finish the check of a lock's owner instead of waiting.
-//! That is not built: each word would need a reference that must be reclaimed, and no measurement
-//! shows that locks matter.
+//! Waits are rare. A check of several narrow counters first reads them, and is denied without a
+//! lock if a limit refuses. A thread could also finish the check of a lock's owner instead of
+//! waiting. That is not built: each word would need a reference that must be reclaimed, and no
+//! measurement shows that locks matter.
 //!
 //! | to read, in order | what it owns |
 //! | --- | --- |
@@ -138,7 +138,7 @@ pub struct Table {
     cells: CellPool,
     rings: Rings,
     shares: Shares,
-    shape: ShardLayout,
+    layout: ShardLayout,
     counts: KeyCounts,
     windows: Windows,
     permits: PermitSpaces,
@@ -146,9 +146,12 @@ pub struct Table {
     /// The number of the next permit.
     next_permit: AtomicU64,
     horizon: Horizon,
+    /// See [`Table::set_keeps_units`].
     keeps_units: AtomicBool,
+    /// See [`Table::has_loaded_rates`].
     has_loaded_rates: AtomicBool,
-    /// While blocks are closed: whether all threads have left the table since. No check locks it.
+    /// While `shrink` has closed blocks: a flag that tells whether all threads have left the table
+    /// since. No check takes this lock.
     closing: Mutex<Option<Arc<AtomicU64>>>,
 }
 
@@ -180,8 +183,8 @@ pub struct Stamp<F> {
 }
 
 impl Stamp<()> {
-    /// A stamp whose clock stands still. All of them have one type, so that the functions of the table
-    /// are compiled once for them, and not for each caller.
+    /// A stamp whose clock stands still. All of them have one type, so that the functions of the
+    /// table are compiled once for them, and not for each caller.
     pub fn at(now: Now) -> Stamp<impl FnMut() -> Now> {
         Stamp::new(move || now)
     }
@@ -225,15 +228,16 @@ impl Table {
     /// A table of `shards` shards, a power of two, whose arrays have at least `slots_min` slots.
     fn with_shape(keys_max: u64, seed: &Seed, shards: usize, slots_min: u32) -> Self {
         debug_assert!(shards.is_power_of_two());
-        let slots = |index| probe::slots_at_first(index, shards, slots_min);
         let pool = Arc::new(Segments::new());
-        let shard = |index| Shard::new(slots(index), &pool);
+        let new_shard = |index| Shard::new(probe::slots_at_first(index, shards, slots_min), &pool);
+
         Self {
-            shards: (0..shards).map(shard).collect(),
+            shards: (0..shards).map(new_shard).collect(),
+
             cells: CellPool::new(),
             rings: Rings::new(),
             shares: Shares::new(),
-            shape: ShardLayout { shard_bits: shards.ilog2() },
+            layout: ShardLayout { shard_bits: shards.ilog2() },
             counts: KeyCounts::new(keys_max),
             windows: Windows::new(),
             permits: PermitSpaces::derive(seed),
@@ -262,20 +266,22 @@ impl Table {
         self.counts.cap(limit, keys_max);
     }
 
-    /// Keeps room for so many counters of each of these limits, which no other limit can take. All
-    /// other limits have no reserve. Together the reserves may be a fifth of the table.
+    /// Reserves capacity for the given number of counters of each limit. No other limit can take
+    /// it. Limits that are not listed have no reserve. Together the reserves may be a fifth of the
+    /// table.
     pub fn set_reserves(&self, reserves: &BTreeMap<LimitId, u64>) {
         self.counts.set_reserves(reserves);
     }
 
     /// Stops refusing new counters. The caller must respect the caps instead, by
-    /// [`Table::capacity_for`]. Replicas need this: their counts differ, and their decisions must not.
+    /// [`Table::capacity_for`]. Replicas need this: their counts differ, and their decisions must
+    /// not.
     pub fn leave_caps_to_caller(&self) {
         self.counts.leave_caps_to_caller();
     }
 
-    /// Takes the caps and reserves of the limits from another table, who respects them, and whether
-    /// buckets keep units.
+    /// Copies the settings of another table: the caps and reserves of the limits, whether the
+    /// caller enforces the caps, and whether buckets keep units.
     pub(super) fn copy_settings(&self, other: &Self) {
         self.set_keeps_units(other.keeps_units());
         self.counts.copy_caps(&other.counts);
@@ -303,7 +309,7 @@ impl Table {
 
     /// The number of counters of `limit` that are not fresh, as of the last sweep.
     pub fn keys_of(&self, limit: LimitId) -> u64 {
-        self.counts.of(limit)
+        self.counts.keys_of(limit)
     }
 
     /// The most counters that `limit` may have.
@@ -315,20 +321,21 @@ impl Table {
     pub fn usage(&self) -> TableUsage {
         let guard = epoch::pin();
         let slots = self.shards.iter().map(|shard| shard.slots(&guard)).sum();
-        let beside = self.cells.bytes() + self.rings.bytes() + self.shares.bytes();
-        let beside = beside + self.snapshots.bytes();
-        let bytes = slots * size_of::<slot::Slot>() as u64 + beside;
-        TableUsage { keys: self.counts.all(), keys_max: self.counts.keys_max(), slots, bytes }
+        let pool_bytes =
+            self.cells.bytes() + self.rings.bytes() + self.shares.bytes() + self.snapshots.bytes();
+        let bytes = slots * size_of::<slot::Slot>() as u64 + pool_bytes;
+
+        TableUsage { keys: self.counts.keys(), keys_max: self.counts.keys_max(), slots, bytes }
     }
 
     #[inline]
     fn shard(&self, key: Key) -> &Shard {
-        &self.shards[probe::shard(key.high, self.shape.shard_bits)]
+        &self.shards[probe::shard(key.high, self.layout.shard_bits)]
     }
 }
 
 impl Pinned<'_> {
-    /// The table.
+    /// The table that this thread has entered.
     #[inline]
     pub fn table(&self) -> &Table {
         self.table
@@ -337,7 +344,7 @@ impl Pinned<'_> {
     /// Whether the table counts a counter for this charge. It may be fresh, and not swept yet.
     pub fn has_counter(&self, charge: &Charge) -> bool {
         let shard = self.table.shard(charge.key);
-        let mut search = shard.search(SlotId::of(charge), self.table.shape, &self.guard);
+        let mut search = shard.search(SlotId::of(charge), self.table.layout, &self.guard);
         while let Some(slot) = search.find() {
             match slot.word().state() {
                 WordState::Moved => search.follow(slot),
@@ -347,9 +354,10 @@ impl Pinned<'_> {
         false
     }
 
-    /// What a slot holds. `None`: there is no such slot, or another thread has locked it.
+    /// Reads a slot's payload without a lock. `None`: there is no such slot, or another thread has
+    /// locked it.
     fn payload(&self, key: Key, id: SlotId) -> Option<Payload> {
-        let mut search = self.table.shard(key).search(id, self.table.shape, &self.guard);
+        let mut search = self.table.shard(key).search(id, self.table.layout, &self.guard);
         loop {
             let slot = search.find()?;
             match slot.word().state() {

@@ -9,7 +9,7 @@
 //! To release a permit, a thread has only the id. It reads the share's slot without a lock, learns
 //! from it which counter to lock, locks that, and then looks again.
 
-use crate::charge::LimitId;
+use crate::charge::{Charge, LimitId};
 use crate::decision::Refusal;
 use crate::key::Key;
 use crate::kinds::Concurrent;
@@ -29,7 +29,9 @@ use super::{Pinned, Stamp};
 /// A permit that is being given, share by share.
 pub(super) struct Grant {
     serial: Serial,
+    /// How many shares were given so far.
     given: u8,
+    /// The shortest lease of those shares.
     expires_after: Nanos,
 }
 
@@ -64,8 +66,11 @@ impl<'t> Pinned<'t> {
         lease: Option<Nanos>,
         stamp: &mut Stamp<F>,
     ) -> Result<Option<Nanos>, QuotaError> {
-        lease.map_or(Ok(()), check_lease)?;
-        let mut first: Option<Timestamp> = None;
+        if let Some(lease) = lease {
+            check_lease(lease)?;
+        }
+
+        let mut earliest: Option<Timestamp> = None;
         self.for_each_share(id, stamp, |locked, heap, link, now| {
             let shares = &self.table.shares;
             let lease = lease.unwrap_or(shares.share(link).lease);
@@ -73,22 +78,22 @@ impl<'t> Pinned<'t> {
             let expires_at = now.time.after(lease);
             heap.top = shares.set_expiry(heap.top, link, expires_at);
             self.write_heap(locked, *heap);
-            first = Some(first.map_or(expires_at, |first| first.min(expires_at)));
+            earliest = Some(earliest.map_or(expires_at, |earliest| earliest.min(expires_at)));
         });
-        Ok(first.map(|first| first.since(stamp.now().time)))
+        Ok(earliest.map(|earliest| earliest.since(stamp.now().time)))
     }
 
     /// Whether a permit holds anything at `now`. It does not matter whether the sweep has removed
     /// what has expired.
     pub fn holds(&self, id: PermitId, now: Now) -> bool {
         self.keys_of_shares(id).any(|key| {
-            let mut found = self.find_share(key);
-            while let Some(link) = found {
-                // This reads without a lock. If the share still has the record afterwards, that was
-                // its own. A record only moves to lower numbers, so the loop ends.
+            let mut current = self.find_share(key);
+            while let Some(link) = current {
+                // This reads without a lock. If the share still has the record afterwards, the time
+                // was the share's own. A record only moves to lower numbers, so the loop ends.
                 let expires_at = self.table.shares.expires_at_unlocked(link);
-                found = self.find_share(key);
-                if found == Some(link) {
+                current = self.find_share(key);
+                if current == Some(link) {
                     return expires_at > now.time;
                 }
             }
@@ -130,9 +135,11 @@ impl<'t> Pinned<'t> {
                     backoff.wait();
                     continue;
                 };
+
                 let now = stamp.renew();
                 locked.snapshot = self.active_snapshot();
                 let mut heap = self.heap(&locked);
+
                 // Now that the counter is locked, no other thread changes its records. If this
                 // record is still one of them, and the share's slot still refers to it, it is the
                 // right one.
@@ -145,9 +152,15 @@ impl<'t> Pinned<'t> {
                     }
                     // The share may just have been removed because it had expired.
                     if self.find_share(share) == Some(link) {
+                        #[cfg(not(table_model))]
+                        debug_assert!(
+                            self.table.shares.expires_at(link) > now.time,
+                            "an expired share is neither renewed nor released"
+                        );
                         each(&mut locked, &mut heap, link, now);
                     }
                 }
+
                 self.unlock(&locked, counter);
                 if is_ours {
                     break;
@@ -159,34 +172,40 @@ impl<'t> Pinned<'t> {
 
     /// The record that a share's slot refers to.
     pub(super) fn find_share(&self, key: Key) -> Option<Link> {
-        // Whoever changes a share's slot has finished its move first. So its value is right even while
-        // it moves.
+        // Whoever changes a share's slot has finished its move first. So its value is right even
+        // while it moves.
         self.payload(key, SlotId::share(key))?.cell()
     }
 
-    /// Begins a permit. Reserves room for all of its shares, or for none if they do not all fit.
+    /// Begins a permit. Reserves capacity for all of its shares, or for none if they do not all
+    /// fit.
     pub(super) fn begin_grant(&self, limits: &[LimitId]) -> Result<Grant, Refusal> {
         for (counted, limit) in limits.iter().enumerate() {
             if let Err(refusal) = self.table.counts.add(*limit) {
-                for limit in limits[..counted].iter() {
+                for limit in &limits[..counted] {
                     self.table.counts.remove(*limit);
                 }
                 return Err(refusal);
             }
         }
+
         let serial = Serial::new(self.next_serial(), limits.len() as u8);
         Ok(Grant { serial, given: 0, expires_after: Nanos::new(u64::MAX) })
     }
 
-    /// Gives the next share of a permit. The caller has locked its counter.
+    /// Gives the next share of a permit. The caller has locked the counter of `charge`.
     pub(super) fn grant(
         &self,
         grant: &mut Grant,
         locked: &mut LockedCounter<'_>,
-        counter: (Key, LimitId),
-        (concurrent, units): (&Concurrent, u64),
+        charge: &Charge,
+        concurrent: &Concurrent,
+        units: u64,
         now: Now,
     ) {
+        debug_assert!(grant.given < grant.serial.shares(), "`begin_grant` has counted this share");
+        debug_assert!(units > 0, "a share holds units");
+
         let shares = &self.table.shares;
         let mut heap = self.heap(locked);
         let expires_at = now.time.after(concurrent.lease());
@@ -194,15 +213,17 @@ impl<'t> Pinned<'t> {
         self.table.expect_permits(concurrent.units());
         let serial = grant.serial;
         let number = grant.given;
-        let share = Share { counter: counter.0, serial, number, units, expires_at, lease };
+        let share = Share { counter: charge.key, serial, number, units, expires_at, lease };
         let link = shares.take(&share);
+
         let key = self.table.permits.key(serial, number);
         let shard = self.table.shard(key);
         // A share that is given during a snapshot is not part of it.
         shares.set_tag(link, locked.snapshot);
         shard.count_live();
-        let mut search = shard.search(SlotId::share(key), self.table.shape, &self.guard);
-        let meta = Meta::share(key, counter.1);
+
+        let mut search = shard.search(SlotId::share(key), self.table.layout, &self.guard);
+        let meta = Meta::share(key, charge.limit);
         let word = Word::live(Payload::wide(link));
         loop {
             match search.locate() {
@@ -213,11 +234,12 @@ impl<'t> Pinned<'t> {
                 // 2^56 permits. It keeps the slot. So nobody can release this one, and it ends with
                 // its lease.
                 KeySlot::Found(_) => {
-                    self.table.uncount(shard, counter.1);
+                    self.table.uncount(shard, charge.limit);
                     break;
                 }
             }
         }
+
         heap.add(self.table, link, units);
         self.write_heap(locked, heap);
         grant.given += 1;
@@ -265,13 +287,12 @@ impl<'t> Pinned<'t> {
         if snapshot == SnapshotTag::NONE || shares.tag(link) == snapshot {
             return;
         }
+
         let share = shares.share(link);
         let key = self.table.permits.key(share.serial, share.number);
         let meta = Meta::share(key, locked.slot.meta().limit());
-        if self
-            .table
-            .save_before_image(snapshot, &BeforeImage { key, meta, payload: Payload::wide(link) })
-        {
+        let image = BeforeImage { key, meta, payload: Payload::wide(link) };
+        if self.table.save_before_image(snapshot, &image) {
             shares.set_tag(link, snapshot);
         }
     }
@@ -280,7 +301,7 @@ impl<'t> Pinned<'t> {
     /// does the same.
     fn free_share_slot(&self, key: Key) {
         let shard = self.table.shard(key);
-        let mut search = shard.search(SlotId::share(key), self.table.shape, &self.guard);
+        let mut search = shard.search(SlotId::share(key), self.table.layout, &self.guard);
         while let Some(slot) = search.find() {
             let word = slot.word();
             match word.state() {

@@ -7,9 +7,9 @@
 //! page when it is first touched, but limits such as `ulimit -d` count the whole block. So a block
 //! adds at most an eighth to a large pool.
 //!
-//! Checks put pieces on one free list, and take from it first. Each block has a list of its own too.
-//! When a pool shrinks (see `shrink`), free pieces go there, so that it can tell which blocks are
-//! empty, and fill the first ones before the others.
+//! Checks put pieces on one free list, and take from it first. Each block has a list of its own
+//! too. When a pool shrinks (see `shrink`), free pieces go there, so that it can tell which blocks
+//! are empty, and fill the first ones before the others.
 
 use alloc::boxed::Box;
 use core::ptr;
@@ -54,6 +54,7 @@ pub(super) unsafe trait Piece: Sync {
 
 /// Pieces addressed by number. A piece belongs to the thread that took it until it is put back.
 pub(super) struct Pool<T: Piece> {
+    /// The first piece of each block, or null while the block is not mapped.
     blocks: [AtomicPtr<T>; BLOCKS],
     states: Box<[Block]>,
     /// The blocks before this one are most likely full. Relaxed: it only shortens a search.
@@ -73,24 +74,28 @@ pub(super) struct Pool<T: Piece> {
 
 /// Which pieces of a block can be taken.
 struct Block {
-    /// Those that have returned, as in [`Pool::free`].
+    /// The list of pieces that have returned to the block, encoded like [`Pool::free`].
     free: AtomicU64,
-    /// How many were touched since the block was mapped. All after them are new.
+    /// How many pieces were touched since the block was mapped. All pieces after them are new.
     used: AtomicU32,
-    /// How many are neither on the block's list nor new, or [`CLOSED`]. A thread counts a piece before
-    /// it takes it and uncounts it after its return. So at zero, no thread has or gets a piece.
+    /// How many pieces are neither on the block's list nor new, or [`CLOSED`]. A thread counts a
+    /// piece before it takes it and uncounts it after its return. So at zero, no thread has or gets
+    /// a piece.
     taken: AtomicU32,
 }
 
-/// What `shrink` needs of a pool, whatever it holds. One thread at a time may change a pool by these.
+/// What `shrink` needs of a pool, whatever it holds. Only one thread at a time may change a pool
+/// through this trait.
 pub(super) trait Shrinkable {
-    /// Chooses the blocks to give up, and if there are any, returns some free pieces to their blocks.
+    /// Chooses the blocks to give up, and if there are any, returns some free pieces to their
+    /// blocks.
     fn choose_blocks(&self, spare_bytes: u64);
 
-    /// Whether some of those blocks are still mapped.
+    /// Whether some of the chosen blocks are still mapped.
     fn is_shrinking(&self) -> bool;
 
-    /// Closes the empty ones among them, from the last one down. Returns whether there were any.
+    /// Closes the chosen blocks that are empty, from the last one down. Returns whether there were
+    /// any.
     fn close_empty(&self) -> bool;
 
     /// Gives the closed blocks back to the system. They are mapped again when they are needed.
@@ -117,8 +122,8 @@ impl<T: Piece> Pool<T> {
         }
     }
 
-    /// Takes a piece: a new one, all zero, or a used one after [`Piece::clear`]. The caller must be in
-    /// the table, because this may read a piece that another thread has just taken.
+    /// Takes a piece: a new one, all zero, or a used one after [`Piece::clear`]. The caller must be
+    /// in the table, because this may read a piece that another thread has just taken.
     pub(super) fn take(&self) -> u32 {
         self.count_in_use(1);
         self.pop(&self.free).unwrap_or_else(|| self.take_from_block())
@@ -130,8 +135,8 @@ impl<T: Piece> Pool<T> {
         self.push(&self.free, piece);
     }
 
-    /// Takes a piece of the first block that has one. It reads no other block, so the caller need not
-    /// be in the table.
+    /// Takes a piece of the first block that has one. It reads no other block, so the caller need
+    /// not be in the table.
     pub(super) fn take_low(&self) -> u32 {
         self.count_in_use(1);
         self.take_from_block()
@@ -149,47 +154,48 @@ impl<T: Piece> Pool<T> {
         piece >= self.kept.load(Ordering::Relaxed)
     }
 
-    /// If a piece should move, offers `replace` one with a lower number. If that returns `true`, the old
-    /// piece is put back, and this returns the new one.
+    /// If a piece should move, calls `replace` with a piece that has a lower number. If `replace`
+    /// returns `true`, puts the old piece back and returns the new one.
     #[inline]
     pub(super) fn move_down(&self, piece: u32, replace: impl FnOnce(u32) -> bool) -> Option<u32> {
-        let lower = self.should_move(piece).then(|| self.take_low())?;
+        if !self.should_move(piece) {
+            return None;
+        }
+
+        let lower = self.take_low();
         let has_moved = lower < piece && replace(lower);
         self.put_into_block(if has_moved { piece } else { lower });
         has_moved.then_some(lower)
     }
 
     #[inline(always)]
-    fn count_in_use(&self, more: i32) {
+    fn count_in_use(&self, delta: i32) {
         if !cfg!(table_model) {
-            self.in_use.fetch_add(more as u32, Ordering::Relaxed);
+            self.in_use.fetch_add(delta as u32, Ordering::Relaxed);
         }
     }
 
     #[inline(never)]
     fn take_from_block(&self) -> u32 {
-        let count_up = |count: &AtomicU32, block: usize| {
-            let next = |count| (count < block_pieces::<T>(block) as u32).then(|| count + 1);
-            // Acquire pairs with the releases in `return_to_block` and `unmap_closed`: the block is
-            // seen as they have left it.
-            count.fetch_update(Ordering::Acquire, Ordering::Relaxed, next).ok()
-        };
         let first = self.first_open.load(Ordering::Relaxed);
         let block = (first as usize..BLOCKS)
-            .find(|block| count_up(&self.states[*block].taken, *block).is_some())
+            .find(|block| Self::count_up(&self.states[*block].taken, *block).is_some())
             .expect("memory ends long before the numbers of its pieces do");
         if block as u32 != first {
             let relaxed = Ordering::Relaxed;
             let _ = self.first_open.compare_exchange(first, block as u32, relaxed, relaxed);
         }
-        // One piece of the block is this thread's now. Others may be faster at each of the two places.
+
+        // One piece of the block is reserved for this thread now. It is on the block's list or
+        // among the new pieces. Other threads may be faster at either, so try both until one
+        // succeeds.
         let state = &self.states[block];
         let mut backoff = SpinWait::new();
         loop {
             if let Some(piece) = self.pop(&state.free) {
                 return piece;
             }
-            if let Some(index) = count_up(&state.used, block) {
+            if let Some(index) = Self::count_up(&state.used, block) {
                 self.used.fetch_add(1, Ordering::Relaxed);
                 self.ensure_block(block);
                 return first_piece::<T>(block) + index;
@@ -198,12 +204,23 @@ impl<T: Piece> Pool<T> {
         }
     }
 
+    /// Adds one to a count of a block's pieces, and returns the old count. `None`: the count has
+    /// reached the size of the block, or the block is closed.
+    #[inline]
+    fn count_up(count: &AtomicU32, block: usize) -> Option<u32> {
+        let next = |count| (count < block_pieces::<T>(block) as u32).then(|| count + 1);
+        // Acquire pairs with the releases in `return_to_block` and `unmap_closed`: the block is
+        // seen as they have left it.
+        count.fetch_update(Ordering::Acquire, Ordering::Relaxed, next).ok()
+    }
+
     fn return_to_block(&self, piece: u32) {
-        let block = place::<T>(piece).0;
+        let (block, _) = locate::<T>(piece);
         self.push(&self.states[block].free, piece);
-        // Release pairs with the acquires in `take_from_block` and `close_empty`: all use of the piece
-        // comes before them.
-        self.states[block].taken.fetch_sub(1, Ordering::Release);
+        // Release pairs with the acquires in `take_from_block` and `close_empty`: all use of the
+        // piece comes before them.
+        let taken = self.states[block].taken.fetch_sub(1, Ordering::Release);
+        debug_assert!(taken != 0 && taken != CLOSED, "the block has counted this piece as taken");
         self.first_open.fetch_min(block as u32, Ordering::Relaxed);
     }
 
@@ -235,14 +252,14 @@ impl<T: Piece> Pool<T> {
         }
     }
 
-    /// The piece with this number. The caller has the piece, or has been in the table since a moment
-    /// at which the piece was taken or on the pool's free list.
+    /// The piece with this number. The caller has the piece, or has been in the table since a
+    /// moment at which the piece was taken or on the pool's free list.
     #[inline(always)]
     pub(super) fn piece(&self, piece: u32) -> &T {
-        let (block, index) = place::<T>(piece);
+        let (block, index) = locate::<T>(piece);
         // Acquire pairs with the release in `ensure_block`: the block is seen zeroed.
         let first = self.blocks[block].load(Ordering::Acquire);
-        debug_assert!(!first.is_null());
+        debug_assert!(!first.is_null(), "the block of a piece in use is mapped");
         // Safety: `take` allocated the block before it returned the number. The block has
         // `block_pieces` pieces. They are zeroed, which is a valid value by the promise of `Piece`.
         // The block never moves. It is unmapped only after all its pieces have returned to it, and
@@ -267,6 +284,7 @@ impl<T: Piece> Pool<T> {
         if !self.blocks[block].load(Ordering::Acquire).is_null() {
             return;
         }
+
         let first = memory::allocate::<T>(block_pieces::<T>(block));
         let slot = &self.blocks[block];
         let null = ptr::null_mut();
@@ -283,15 +301,19 @@ impl<T: Piece> Pool<T> {
 impl<T: Piece> Shrinkable for Pool<T> {
     fn choose_blocks(&self, spare_bytes: u64) {
         let wanted = self.in_use() + self.in_use() / 8 + spare_bytes / size_of::<T>() as u64;
-        let last = place::<T>(wanted.clamp(1, Self::PIECES_MAX.into()) as u32 - 1).0;
-        let kept = first_piece::<T>(last + 1);
-        // Checks read this cache line.
+        let last_piece = wanted.clamp(1, Self::PIECES_MAX.into()) as u32 - 1;
+        let (last_block, _) = locate::<T>(last_piece);
+        let kept = first_piece::<T>(last_block + 1);
+        // Checks read this cache line, so write to it only if the value changes.
         if kept != self.kept.load(Ordering::Relaxed) {
             self.kept.store(kept, Ordering::Relaxed);
         }
+
         if self.is_shrinking() {
-            let free = core::iter::from_fn(|| self.pop(&self.free));
-            free.take(RETURNS_MAX).for_each(|piece| self.return_to_block(piece));
+            for _ in 0..RETURNS_MAX {
+                let Some(piece) = self.pop(&self.free) else { break };
+                self.return_to_block(piece);
+            }
             // A search may have passed a block just before a piece returned to it.
             self.first_open.store(0, Ordering::Relaxed);
         }
@@ -302,13 +324,23 @@ impl<T: Piece> Shrinkable for Pool<T> {
     }
 
     fn close_empty(&self) -> bool {
-        // Acquire pairs with the release in `return_to_block`.
-        let close = |state: &&Block| {
-            state.taken.compare_exchange(0, CLOSED, Ordering::Acquire, Ordering::Relaxed).is_ok()
-        };
-        let given_up = &self.states[place::<T>(self.kept.load(Ordering::Relaxed)).0..];
-        let mapped = given_up.iter().rev().filter(|state| state.used.load(Ordering::Relaxed) > 0);
-        mapped.take_while(close).count() > 0
+        let (first_given_up, _) = locate::<T>(self.kept.load(Ordering::Relaxed));
+
+        let mut has_closed = false;
+        for state in self.states[first_given_up..].iter().rev() {
+            let is_mapped = state.used.load(Ordering::Relaxed) > 0;
+            if !is_mapped {
+                continue;
+            }
+            // Acquire pairs with the release in `return_to_block`.
+            let closing =
+                state.taken.compare_exchange(0, CLOSED, Ordering::Acquire, Ordering::Relaxed);
+            if closing.is_err() {
+                break;
+            }
+            has_closed = true;
+        }
+        has_closed
     }
 
     unsafe fn unmap_closed(&self) {
@@ -316,13 +348,17 @@ impl<T: Piece> Shrinkable for Pool<T> {
             if state.taken.load(Ordering::Relaxed) != CLOSED {
                 continue;
             }
+
             let first = self.blocks[block].swap(ptr::null_mut(), Ordering::Relaxed);
-            // Safety: a closed block was used, so `ensure_block` has allocated it. When it was closed,
-            // all its pieces had returned, so no live slot and no list but its own had their numbers.
-            // No thread has got one since. Whoever knew one from before has left the table.
+            // Safety: a closed block was used, so `ensure_block` has allocated it. When it was
+            // closed, all its pieces had returned, so no live slot and no list but its own had
+            // their numbers. No thread has got one since. Whoever knew one from before has left the
+            // table.
             unsafe { memory::free(first, block_pieces::<T>(block)) };
+
             state.free.store(0, Ordering::Relaxed);
-            self.used.fetch_sub(state.used.swap(0, Ordering::Relaxed), Ordering::Relaxed);
+            let used = state.used.swap(0, Ordering::Relaxed);
+            self.used.fetch_sub(used, Ordering::Relaxed);
             // Release pairs with the acquire in `take_from_block`: the block is seen as a new one.
             state.taken.store(0, Ordering::Release);
             self.first_open.fetch_min(block as u32, Ordering::Relaxed);
@@ -353,7 +389,7 @@ const fn first_piece<T: Piece>(block: usize) -> u32 {
 }
 
 /// The block of a piece and its index there.
-const fn place<T: Piece>(piece: u32) -> (usize, usize) {
+const fn locate<T: Piece>(piece: u32) -> (usize, usize) {
     // Like a floating-point number: the exponent is the block's size, the next bits its step.
     let number = piece + STEPS * T::FIRST_BLOCK;
     let bits = number.ilog2() - STEP_BITS;
@@ -372,8 +408,9 @@ const fn next_change(head: u64) -> u64 {
     ((head >> 32).wrapping_add(1)) << 32
 }
 
-/// Blocks of zeroed memory that begin at a page. They come straight from the kernel, and go back to it.
-/// An allocator may keep what is freed, or clear used memory, which makes a whole block resident.
+/// Blocks of zeroed memory that begin at a page. They come straight from the kernel, and go back to
+/// it. An allocator may keep what is freed, or clear used memory, which makes a whole block
+/// resident.
 #[cfg(not(table_model))]
 mod memory {
     use alloc::alloc::handle_alloc_error;
@@ -399,7 +436,8 @@ mod memory {
 
     pub(super) fn allocate<T: Piece>(pieces: usize) -> *mut T {
         let (layout, length) = layout::<T>(pieces);
-        // A large block begins at a large page. What is mapped to find one is given back at once.
+        // A large block begins at a large page. So map spare bytes to align it, and unmap them at
+        // once.
         let spare = if length >= LARGE_PAGE { LARGE_PAGE } else { 0 };
         let access = ProtFlags::READ | ProtFlags::WRITE;
         // Safety: without an address, the kernel chooses memory that nothing else uses.
@@ -409,10 +447,11 @@ mod memory {
         if spare == 0 {
             return mapped.cast();
         }
+
         let before = mapped.addr().next_multiple_of(LARGE_PAGE) - mapped.addr();
         // Safety: `before` is less than `spare`, so the block and both ends are inside the mapping.
         // Nothing refers to the ends. The advice changes no byte. If a call fails, such as for an
-        // empty end or on a system without large pages, the block is as good.
+        // empty end or on a system without large pages, the block is still usable.
         unsafe {
             let block = mapped.byte_add(before);
             let _ = munmap(mapped, before);
@@ -427,8 +466,9 @@ mod memory {
     /// `first` must come from [`allocate`] with the same number of pieces, and must not be used
     /// again.
     pub(super) unsafe fn free<T: Piece>(first: *mut T, pieces: usize) {
+        let (_, length) = layout::<T>(pieces);
         // Safety: `allocate` has left exactly these bytes mapped.
-        let _ = unsafe { munmap(first.cast(), layout::<T>(pieces).1) };
+        let _ = unsafe { munmap(first.cast(), length) };
     }
 }
 
@@ -479,9 +519,9 @@ mod tests {
         let mut first = 0;
         for block in 0..BLOCKS {
             let pieces = block_pieces::<Word>(block);
-            assert_eq!(place::<Word>(first as u32), (block, 0));
+            assert_eq!(locate::<Word>(first as u32), (block, 0));
             assert_eq!(first_piece::<Word>(block), first as u32);
-            assert_eq!(place::<Word>((first + pieces - 1) as u32), (block, pieces - 1));
+            assert_eq!(locate::<Word>((first + pieces - 1) as u32), (block, pieces - 1));
             // Regression: each block doubled the pool, which ended a node under `ulimit -d`.
             assert!(pieces <= first / 8 + 32, "block {block}");
             first += pieces;

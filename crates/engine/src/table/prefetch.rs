@@ -3,8 +3,8 @@
 //!
 //! To find a slot takes three loads, one after the other, and then the address of its page. The
 //! processor overlaps these waits only for counters that are prefetched in one short loop. So a
-//! batch is prefetched in steps of several counters. Requests that are stored first, as in a cluster, have
-//! no batch yet, and are prefetched one by one.
+//! batch is prefetched in steps of several counters. Requests that are stored first, as in a
+//! cluster, have no batch yet, and are prefetched one by one.
 
 use crate::charge::Charge;
 use crate::key::Key;
@@ -35,7 +35,7 @@ impl Pinned<'_> {
     /// Begins to load the cache lines that most likely hold the key's counter.
     #[inline(always)]
     pub fn prefetch(&self, key: Key) {
-        self.table.shard(key).home(key, self.table.shape, &self.guard).prefetch();
+        self.table.shard(key).home(key, self.table.layout, &self.guard).prefetch();
     }
 
     /// Prefetches the counters of a batch that is decided in order. Call it before each check,
@@ -58,11 +58,12 @@ impl Pinned<'_> {
                 has_wide |= charge.quota.is_wide();
             }
         }
-        let last = ahead.next.saturating_sub(STEP);
+
+        let previous = ahead.next.saturating_sub(STEP);
         if ahead.has_wide {
-            self.prefetch_wide(step(last), now);
+            self.prefetch_wide(step(previous), now);
         }
-        *ahead = Lookahead { ready: last, next: ahead.next + STEP, has_wide };
+        *ahead = Lookahead { ready: previous, next: ahead.next + STEP, has_wide };
     }
 
     /// Begins to load the memory that the slots of wide counters refer to. This takes no lock: if a
@@ -73,7 +74,7 @@ impl Pinned<'_> {
         let words_of = |charge: &Charge| {
             let shard = table.shard(charge.key);
             let id = SlotId::of(charge);
-            let slot = shard.find_unless_growing(id, table.shape, &self.guard)?;
+            let slot = shard.find_unless_growing(id, table.layout, &self.guard)?;
             let payload = slot.word().wide_live()?;
             Some(match &charge.quota {
                 Quota::Sliding(sliding) => {
@@ -82,12 +83,13 @@ impl Pinned<'_> {
                 _ => [table.cells.first_word(payload.cell()?); 3],
             })
         };
+
         // All addresses first, so that the loop that waits for memory is short.
-        let mut found: StackVec<_, STEP> = StackVec::new();
+        let mut addresses: StackVec<_, STEP> = StackVec::new();
         for words in step.iter().filter(|charge| charge.quota.is_wide()).filter_map(words_of) {
-            found.push(words);
+            addresses.push(words);
         }
-        for word in found.as_slice().as_flattened().iter() {
+        for word in addresses.as_slice().as_flattened() {
             prefetch(*word);
         }
     }

@@ -36,18 +36,18 @@ impl CountWidth {
         8 * Packed::words(self.bits()) as u64
     }
 
-    /// The narrowest class for counts up to `most`.
-    pub(super) const fn holding(most: u64) -> Self {
-        if most < 1 << 16 {
+    /// The narrowest class for counts up to `count_max`.
+    pub(super) const fn holding(count_max: u64) -> Self {
+        if count_max < 1 << 16 {
             Self::Small
-        } else if most < 1 << 32 {
+        } else if count_max < 1 << 32 {
             Self::Medium
         } else {
             Self::Large
         }
     }
 
-    const fn of(number: u8) -> Self {
+    const fn from_number(number: u8) -> Self {
         match number {
             0 => Self::Small,
             1 => Self::Medium,
@@ -66,7 +66,7 @@ pub(super) struct RingId {
 impl RingId {
     /// The ring with this number and class, as a payload stores them.
     pub(super) const fn new(number: u32, class: u8) -> Self {
-        Self { number, class: CountWidth::of(class) }
+        Self { number, class: CountWidth::from_number(class) }
     }
 
     pub(super) const fn class(self) -> u8 {
@@ -91,6 +91,15 @@ unsafe impl<const N: usize> Piece for Words<N> {
 
     /// Does nothing: whoever takes a ring writes all of it.
     fn clear(&self) {}
+}
+
+/// How much of the pool of one [`CountWidth`] is used.
+#[derive(Clone, Copy)]
+pub(super) struct PoolUsage {
+    /// How many rings are in use.
+    pub(super) rings: u64,
+    /// The bytes that the pool holds, free rings included.
+    pub(super) bytes: u64,
 }
 
 /// The rings of a table.
@@ -127,13 +136,15 @@ impl Rings {
         id
     }
 
-    /// A ring whose counts have room for `more` units: this one, or a wider one that replaces it.
+    /// A ring whose counts can hold `more` further units: this one, or a wider one that replaces
+    /// it.
     pub(super) fn with_headroom(&self, id: RingId, more: u64) -> RingId {
-        let most = CountWidth::holding(self.at(id).total().saturating_add(more));
-        if most <= id.class {
+        let needed = CountWidth::holding(self.at(id).total().saturating_add(more));
+        if needed <= id.class {
             return id;
         }
-        let wider = self.take(most);
+
+        let wider = self.take(needed);
         self.at(wider).write(&self.at(id).read());
         self.put_back(id);
         wider
@@ -195,12 +206,12 @@ impl Rings {
         }
     }
 
-    /// For each width, how many rings are in use, and the bytes that the pool holds.
-    pub(super) fn pools(&self) -> [(u64, u64); 3] {
+    /// The usage of each pool, from the narrowest counts to the widest.
+    pub(super) fn pools(&self) -> [PoolUsage; 3] {
         [
-            (self.small.in_use(), self.small.bytes()),
-            (self.medium.in_use(), self.medium.bytes()),
-            (self.large.in_use(), self.large.bytes()),
+            PoolUsage { rings: self.small.in_use(), bytes: self.small.bytes() },
+            PoolUsage { rings: self.medium.in_use(), bytes: self.medium.bytes() },
+            PoolUsage { rings: self.large.in_use(), bytes: self.large.bytes() },
         ]
     }
 

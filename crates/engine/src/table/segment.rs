@@ -44,7 +44,9 @@ unsafe impl Piece for SlotSegment {
     }
 
     fn clear(&self) {
-        self.0.iter().for_each(Slot::clear);
+        for slot in &self.0 {
+            slot.clear();
+        }
     }
 }
 
@@ -60,8 +62,8 @@ pub(super) struct Slots {
 impl Slots {
     /// At least `slots` vacant slots, rounded up to whole segments.
     pub(super) fn vacant(slots: u32, pool: &Arc<Segments>) -> Self {
-        let segments = (slots as usize).div_ceil(SEGMENT_SLOTS).max(1);
-        let numbers: Box<[u32]> = (0..segments).map(|_| pool.take_low()).collect();
+        let segment_count = (slots as usize).div_ceil(SEGMENT_SLOTS).max(1);
+        let numbers: Box<[u32]> = (0..segment_count).map(|_| pool.take_low()).collect();
         let segments = numbers.iter().map(|number| NonNull::from(pool.piece(*number))).collect();
         Self { segments, numbers, pool: Arc::clone(pool) }
     }

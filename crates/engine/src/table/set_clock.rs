@@ -25,6 +25,7 @@ impl Table {
         empty.reserve(self.usage().keys);
         empty.number_permits_from(self.next_permit.load(Ordering::Relaxed));
         let limits: Vec<LimitId> = (0..LIMITS_MAX as u16).map(LimitId).collect();
+
         // The loader is made late, because it enters the table. If it did so before the walk began,
         // this thread would wait for itself.
         let mut loader = None;
@@ -36,6 +37,7 @@ impl Table {
                 (Cell(cell), Kind::Calendar) => Cell(Calendar::wide_moved_back(cell, to)),
                 (state, _) => state,
             };
+
             // The loader refuses only counters that no table has, such as an unused window of 1970.
             if let Ok(loader) =
                 loader.get_or_insert_with(|| Loader::new(&empty, &limits, &self.windows.lengths()))
@@ -43,6 +45,7 @@ impl Table {
                 let _ = loader.load(&Counter { state, ..*counter });
             }
         })?;
+
         drop(loader);
         empty.loaded_at(now.time);
         Some(empty)

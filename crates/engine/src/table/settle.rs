@@ -35,7 +35,7 @@ impl Pinned<'_> {
     /// Charges units that were used already, however much debt that makes.
     ///
     /// # Errors
-    /// The counter is new, and the table has no room for it.
+    /// The counter is new, and the table has no capacity for it.
     pub fn overrun<F: FnMut() -> Now>(
         &self,
         charge: &Charge,
@@ -45,7 +45,8 @@ impl Pinned<'_> {
         self.table.reach(stamp.now());
         if has_units(charge) {
             self.help_moves(core::slice::from_ref(charge));
-            self.correct(self.lock(charge)?, charge, CounterChange::Overrun(units), stamp.renew());
+            let locked = self.lock(charge)?;
+            self.correct(locked, charge, CounterChange::Overrun(units), stamp.renew());
         }
         Ok(())
     }
@@ -60,11 +61,10 @@ impl Pinned<'_> {
 
     /// Whether the charge's bucket is in use by another quota.
     pub(super) fn is_of_other_quota(&self, charge: &Charge, now: Now) -> bool {
-        self.lock_existing(SlotId::of(charge)).is_some_and(|locked| {
-            let is_other = !matches!(self.quota_in_use(&locked, charge, now), PastQuota::Same);
-            self.unlock(&locked, charge.key);
-            is_other
-        })
+        let Some(locked) = self.lock_existing(SlotId::of(charge)) else { return false };
+        let is_other = !matches!(self.quota_in_use(&locked, charge, now), PastQuota::Same);
+        self.unlock(&locked, charge.key);
+        is_other
     }
 
     /// A number that no permit or reservation has had.
@@ -88,6 +88,7 @@ impl Pinned<'_> {
                     self.catch_up(&mut locked, charge, now);
                     Some(charge.quota)
                 }
+                // A bucket that another quota uses gets no refund, but is charged an overrun.
                 _ if !matches!(change, CounterChange::Overrun(_)) => None,
                 PastQuota::Rate(bucket) => Some(Quota::Bucket(bucket)),
                 PastQuota::Other => Some(charge.quota),
@@ -109,15 +110,17 @@ impl Pinned<'_> {
         }
     }
 
-    /// Whether the charge is valid at `now`: cluster time is within the table's horizon, and a calendar
-    /// charge knows the window at `now`. Only a jump of the clock leads to a window that it does not
-    /// know.
+    /// Whether the charge is valid at `now`: cluster time is within the table's horizon, and a
+    /// calendar charge knows the window at `now`. Only a jump of the clock leads to a window that
+    /// it does not know.
     fn is_valid_at(&self, charge: &Charge, now: Now) -> bool {
-        let is_other = matches!(charge.quota, Quota::Calendar(calendar) if !calendar.is_for(now));
-        self.table.within_horizon(now).is_ok() && !is_other
+        let is_unknown_window =
+            matches!(charge.quota, Quota::Calendar(calendar) if !calendar.is_for(now));
+        self.table.within_horizon(now).is_ok() && !is_unknown_window
     }
 }
 
+/// Whether the charge's counter holds units that can be refunded or overrun.
 fn has_units(charge: &Charge) -> bool {
     matches!(charge.quota.storage(), CounterStorage::Numbers | CounterStorage::Ring)
 }

@@ -34,7 +34,7 @@ use super::wide::WideCounter;
 /// limits on one request.
 const COUNTERS_MAX: usize = 8;
 
-/// Stands for a reading until it is written.
+/// A placeholder for a reading that is yet to be written.
 const BLANK: Reading = Reading {
     quota: Charge::BLANK.quota,
     fill: Fill::Stateless,
@@ -48,12 +48,21 @@ const BLANK: Reading = Reading {
 #[derive(Clone, Copy)]
 struct PlannedWrite<'g> {
     slot: &'g Slot,
-    /// What it held when the check read it.
+    /// The counter as the check has read it.
     from: Payload,
-    /// What it will hold if the check is allowed.
+    /// The counter after the charge, if the check is allowed.
     to: Payload,
     /// The index of its charge.
     index: usize,
+}
+
+/// The narrow counters that a check has read.
+type PlannedWrites<'g> = StackVec<PlannedWrite<'g>, COUNTERS_MAX>;
+
+/// Whether a charge's counter exists.
+enum Presence {
+    Present,
+    Absent,
 }
 
 /// The wide counters that a check has locked, each with the index of its charge.
@@ -74,6 +83,7 @@ impl Pinned<'_> {
         if charges.iter().any(needs_locks) {
             return None;
         }
+
         let mut locked = StackVec::new();
         let verdict = self.decide_and_charge_narrow(charges, now, readings, &mut locked);
         for &(wide, index) in locked.as_slice() {
@@ -98,9 +108,10 @@ impl Pinned<'_> {
         readings: &mut Vec<Reading>,
         locked: &mut WideCounters<'g>,
     ) -> Option<Verdict> {
-        let mut writes: StackVec<_, COUNTERS_MAX> = StackVec::new();
+        let mut writes = PlannedWrites::new();
         let mut allow = true;
         let mut any_absent = false;
+
         // The readings are written in place: one that is put together elsewhere is copied twice.
         if readings.len() != charges.len() {
             readings.resize(charges.len(), BLANK);
@@ -111,83 +122,114 @@ impl Pinned<'_> {
             read.fill = Fill::Stateless;
             read.fits = true;
             read.effect = charge.effect;
+
             if charge.quota.storage() == CounterStorage::None {
                 let first = first_reading(charge);
                 read.cost = first.cost;
                 read.fits = first.fits;
-                allow &= read.passes();
-                continue;
-            }
-            if within_window(charge, now).is_err() || charge.on == ChargeOn::Debt && charge.cost > 0
-            {
-                return None;
-            }
-            let cost = taken(charge, charge.cost);
-            read.cost = needed(charge, charge.cost);
-            match self.slot_and_word(charge)? {
-                Some((slot, word)) if let Some(from) = word.narrow_live() => {
-                    let NarrowCharge { value, fill, fits } =
-                        charge.quota.charge_narrow(from.value(), cost, now)?;
-                    if !fits && charge.on.goes_on_if_full()
-                        || self.table.is_stale_word(slot, word, charge)
-                    {
-                        return None;
-                    }
-                    read.fill = fill;
-                    read.fits = fits;
-                    writes.push(PlannedWrite { slot, from, to: Payload::narrow(value), index })?;
+            } else {
+                match self.plan_charge(charge, index, now, read, &mut writes, locked)? {
+                    Presence::Present => {}
+                    Presence::Absent => any_absent = true,
                 }
-                Some((slot, word)) if word != Word::DEAD => {
-                    let wide = self.try_lock_wide(slot, charge, now)?;
-                    if locked.push((wide, index)).is_none() {
-                        wide.unlock();
-                        return None;
-                    }
-                    read.fits = wide.fits;
-                    allow &= read.passes();
-                    continue;
-                }
-                // There is no counter. If the check takes nothing, it does not matter whether
-                // another thread inserts one.
-                _ if cost == 0 => {
-                    read.fill = charge.quota.fill_narrow(0, now);
-                    any_absent = true;
-                }
-                _ => return None,
-            }
-            // A check takes nothing from a limit that reports charge. If the units that it needs
-            // are not left, the caller finds out when they are.
-            if charge.on.is_afterwards() && !charge.quota.fits(read.fill, read.cost) {
-                return None;
             }
             allow &= read.passes();
         }
+
         let writes = writes.as_slice();
         if !allow {
             return self.deny_several(charges, writes, now, readings);
         }
         // Two charges on one counter must be added up, which this way does not do. If the counter
-        // exists, its second lock fails below. If it does not exist, nothing would notice.
+        // exists, its second lock fails. If it does not exist, nothing would notice.
         if any_absent && has_duplicate_key(charges) {
             return None;
         }
-        for (locked, write) in writes.iter().enumerate() {
+        self.lock_and_write(charges, writes)
+    }
+
+    /// Reads the counter of the charge at `index`, and fills in its reading. Adds a narrow counter
+    /// to `writes`. Locks a wide one, and adds it to `locked`. `None`: the check must take the way
+    /// that waits.
+    #[inline(always)]
+    fn plan_charge<'g>(
+        &'g self,
+        charge: &Charge,
+        index: usize,
+        now: Now,
+        read: &mut Reading,
+        writes: &mut PlannedWrites<'g>,
+        locked: &mut WideCounters<'g>,
+    ) -> Option<Presence> {
+        if within_window(charge, now).is_err() || charge.on == ChargeOn::Debt && charge.cost > 0 {
+            return None;
+        }
+
+        let cost = taken(charge, charge.cost);
+        read.cost = needed(charge, charge.cost);
+        let presence = match self.slot_and_word(charge)? {
+            Some((slot, word)) if let Some(from) = word.narrow_live() => {
+                let NarrowCharge { value, fill, fits } =
+                    charge.quota.charge_narrow(from.value(), cost, now)?;
+                if !fits && charge.on.goes_on_if_full()
+                    || self.table.is_stale_word(slot, word, charge)
+                {
+                    return None;
+                }
+                read.fill = fill;
+                read.fits = fits;
+                writes.push(PlannedWrite { slot, from, to: Payload::narrow(value), index })?;
+                Presence::Present
+            }
+            Some((slot, word)) if word != Word::DEAD => {
+                let wide = self.try_lock_wide(slot, charge, now)?;
+                if locked.push((wide, index)).is_none() {
+                    wide.unlock();
+                    return None;
+                }
+                read.fits = wide.fits;
+                return Some(Presence::Present);
+            }
+            // There is no counter. If the check takes nothing, it does not matter whether another
+            // thread inserts one.
+            _ if cost == 0 => {
+                read.fill = charge.quota.fill_narrow(0, now);
+                Presence::Absent
+            }
+            _ => return None,
+        };
+
+        // A check takes nothing from a limit that is charged by reports. If the units that it needs
+        // are not left, the way that waits finds out when they will be.
+        if charge.on.is_afterwards() && !charge.quota.fits(read.fill, read.cost) {
+            return None;
+        }
+        Some(presence)
+    }
+
+    /// Charges the narrow counters of an allowed check: steps 3 and 4 above. `None`: a counter has
+    /// changed since it was read, or a snapshot runs. Nothing is charged then.
+    #[inline(always)]
+    fn lock_and_write(&self, charges: &[Charge], writes: &[PlannedWrite<'_>]) -> Option<Verdict> {
+        for (position, write) in writes.iter().enumerate() {
             // Acquire and release: the lock sees all that the last owner wrote, and the next owner
             // sees ours.
             let is_locked = write.slot.swap(Word::live(write.from), Word::locked(write.from));
             // The quota is looked at again: another thread may have changed it and left the word as
             // it was. Under the lock it cannot change any more.
             if !is_locked || self.table.has_stale_quota(write.slot.meta(), &charges[write.index]) {
-                let locked = locked + usize::from(is_locked);
-                return unlock_unchanged(&writes[..locked]);
+                let locked_count = if is_locked { position + 1 } else { position };
+                return unlock_unchanged(&writes[..locked_count]);
             }
         }
+
         // Ask only now that all are locked, so that a snapshot sees the whole check or nothing of
         // it (see `before_images`). If a snapshot runs, the way that waits saves the counters
         // first.
         if self.active_snapshot() != SnapshotTag::NONE {
             return unlock_unchanged(writes);
         }
+
         // Other threads see the charges one after the other, but nobody can charge or read a
         // counter that is still locked.
         for write in writes {
@@ -196,11 +238,11 @@ impl Pinned<'_> {
         Some(Verdict::Allow)
     }
 
-    /// The slot of a charge's counter and its word, if the key has a slot. `None`: the shard is
-    /// growing.
+    /// The slot of a charge's counter and its word. `Some(None)`: the key has no slot. `None`: the
+    /// shard is growing.
     #[inline(always)]
     fn slot_and_word(&self, charge: &Charge) -> Option<Option<(&Slot, Word)>> {
-        let home = self.table.shard(charge.key).home(charge.key, self.table.shape, &self.guard);
+        let home = self.table.shard(charge.key).home(charge.key, self.table.layout, &self.guard);
         Some(match home.locate_unless_growing(SlotId::of(charge), &self.guard)? {
             Located::Found(slot) => Some((slot, slot.word())),
             _ => None,
@@ -222,6 +264,7 @@ impl Pinned<'_> {
         if always || has_duplicate_key(charges) {
             return None;
         }
+
         for PlannedWrite { index, from, .. } in writes {
             readings[*index].fill = charges[*index].quota.fill_narrow(from.value(), now);
         }
@@ -231,15 +274,20 @@ impl Pinned<'_> {
 
 /// Whether two charges are on one counter.
 fn has_duplicate_key(charges: &[Charge]) -> bool {
-    let keeps = |charge: &&Charge| charge.quota.storage() != CounterStorage::None;
-    let mut kept = charges.iter().enumerate().filter(|(_, charge)| keeps(charge));
-    kept.any(|(at, charge)| {
+    let has_counter = |charge: &Charge| charge.quota.storage() != CounterStorage::None;
+    for (index, charge) in charges.iter().enumerate() {
+        if !has_counter(charge) {
+            continue;
+        }
         let id = SlotId::of(charge);
-        charges[..at].iter().filter(keeps).any(|other| SlotId::of(other) == id)
-    })
+        if charges[..index].iter().any(|other| has_counter(other) && SlotId::of(other) == id) {
+            return true;
+        }
+    }
+    false
 }
 
-/// Gives locked words their old values back.
+/// Gives locked words their old values back. Always returns `None`, since the check has no answer.
 #[cold]
 fn unlock_unchanged<T>(writes: &[PlannedWrite<'_>]) -> Option<T> {
     for write in writes {

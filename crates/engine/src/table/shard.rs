@@ -15,6 +15,7 @@ use super::probe;
 use super::segment::Segments;
 use super::slot::{Meta, Slot, SlotId, SnapshotTag, Word};
 
+/// A part of the table that grows independently of the others.
 #[repr(align(64))]
 pub(super) struct Shard {
     /// The first array of the chain. Every search begins here.
@@ -44,7 +45,7 @@ pub(super) struct Search<'g> {
     shard: &'g Shard,
     array: &'g Array,
     id: SlotId,
-    shape: ShardLayout,
+    layout: ShardLayout,
     guard: &'g Guard,
 }
 
@@ -100,10 +101,10 @@ impl Shard {
     pub(super) fn find_unless_growing<'g>(
         &self,
         id: SlotId,
-        shape: ShardLayout,
+        layout: ShardLayout,
         guard: &'g Guard,
     ) -> Option<&'g Slot> {
-        match self.home(id.key, shape, guard).locate_unless_growing(id, guard)? {
+        match self.home(id.key, layout, guard).locate_unless_growing(id, guard)? {
             Located::Found(slot) => Some(slot),
             _ => None,
         }
@@ -111,8 +112,8 @@ impl Shard {
 
     /// Where the search for a key begins.
     #[inline(always)]
-    pub(super) fn home<'g>(&self, key: Key, shape: ShardLayout, guard: &'g Guard) -> Home<'g> {
-        self.array(guard).home(key, shape.shard_bits)
+    pub(super) fn home<'g>(&self, key: Key, layout: ShardLayout, guard: &'g Guard) -> Home<'g> {
+        self.array(guard).home(key, layout.shard_bits)
     }
 
     /// Whether the counter in this slot must be saved before it changes, because a snapshot has yet
@@ -141,10 +142,10 @@ impl Shard {
     pub(super) fn search<'g>(
         &'g self,
         id: SlotId,
-        shape: ShardLayout,
+        layout: ShardLayout,
         guard: &'g Guard,
     ) -> Search<'g> {
-        self.search_from(self.array(guard), id, shape, guard)
+        self.search_from(self.array(guard), id, layout, guard)
     }
 
     #[inline]
@@ -152,10 +153,10 @@ impl Shard {
         &'g self,
         array: &'g Array,
         id: SlotId,
-        shape: ShardLayout,
+        layout: ShardLayout,
         guard: &'g Guard,
     ) -> Search<'g> {
-        Search { shard: self, array, id, shape, guard }
+        Search { shard: self, array, id, layout, guard }
     }
 }
 
@@ -179,7 +180,7 @@ impl<'g> Search<'g> {
     #[inline]
     pub(super) fn locate(&mut self) -> KeySlot<'g> {
         loop {
-            match self.array.locate(self.id, self.shape.shard_bits) {
+            match self.array.locate(self.id, self.layout.shard_bits) {
                 Located::Found(slot) => return KeySlot::Found(slot),
                 Located::Vacant(slot) => {
                     let Some(next) = self.array.next(self.guard) else {
@@ -208,7 +209,7 @@ impl<'g> Search<'g> {
     /// Finds the key's slot for a reader, which changes nothing.
     pub(super) fn find(&mut self) -> Option<&'g Slot> {
         loop {
-            if let Located::Found(slot) = self.array.locate(self.id, self.shape.shard_bits) {
+            if let Located::Found(slot) = self.array.locate(self.id, self.layout.shard_bits) {
                 return Some(slot);
             }
             // The key is not in this array. It may have gone to the next one, if there is one.
@@ -220,7 +221,7 @@ impl<'g> Search<'g> {
     /// move first, so that the counter is there.
     #[cold]
     pub(super) fn follow(&mut self, slot: &Slot) {
-        self.shard.move_slot(self.array, slot, self.shape, self.guard);
+        self.shard.move_slot(self.array, slot, self.layout, self.guard);
         self.advance();
     }
 
@@ -232,10 +233,11 @@ impl<'g> Search<'g> {
     /// Gives the vacant slot to this key, with the given word. `false`: another thread was faster,
     /// or has cancelled this insert.
     pub(super) fn insert(&self, slot: &Slot, meta: Meta, word: Word) -> bool {
-        debug_assert!(meta.may_be_of(self.id));
+        debug_assert!(meta.may_be_of(self.id), "the slot must be for the key of this search");
         if !slot.claim(meta) {
             return false;
         }
+
         let published = slot.publish(self.id.key, word);
         self.shard.count_claim(self.array, self.guard);
         published

@@ -25,7 +25,7 @@ const WORDS: usize = 8;
 const KEY_HIGH: usize = 0;
 const KEY_LOW: usize = 1;
 const SERIAL: usize = 2;
-const LAPSES_AT: usize = 3;
+const EXPIRES_AT: usize = 3;
 const LEASE: usize = 4;
 /// Units in the low 56 bits, the heap's rank above.
 const UNITS: usize = 5;
@@ -56,7 +56,7 @@ unsafe impl Piece for Record {
     fn clear(&self) {}
 }
 
-/// What a share says when it is given.
+/// The part of a permit that holds units of one concurrency limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Share {
     pub(super) counter: Key,
@@ -105,21 +105,18 @@ impl Shares {
     /// Takes a record for a share. It is in no heap yet.
     pub(super) fn take(&self, share: &Share) -> Link {
         let link = self.0.take() + 1;
-        // Pairs with `expires_at_unlocked`.
+        // This release pairs with the acquire in `expires_at_unlocked`.
         fence(Ordering::Release);
-        let words = [
-            share.counter.high,
-            share.counter.low,
-            share.serial.word(),
-            share.expires_at.as_nanos(),
-            share.lease.get(),
-            share.units | 1 << UNIT_BITS,
-            0,
-            u64::from(share.number) << NUMBER_SHIFT,
-        ];
-        for (word, value) in words.into_iter().enumerate() {
-            self.store(link, word, value);
-        }
+
+        self.store(link, KEY_HIGH, share.counter.high);
+        self.store(link, KEY_LOW, share.counter.low);
+        self.store(link, SERIAL, share.serial.word());
+        self.store(link, EXPIRES_AT, share.expires_at.as_nanos());
+        self.store(link, LEASE, share.lease.get());
+        // A record without children has the rank 1.
+        self.store(link, UNITS, share.units | 1 << UNIT_BITS);
+        self.store(link, CHILDREN, 0);
+        self.store(link, PARENT, u64::from(share.number) << NUMBER_SHIFT);
         link
     }
 
@@ -137,8 +134,8 @@ impl Shares {
         self.0.should_move(link - 1)
     }
 
-    /// Copies a record that should move. If `publish` accepts the copy, that takes the record's place
-    /// in its heap, and this returns the heap's new top.
+    /// Copies a record that should move. If `publish` accepts the copy, the copy replaces the
+    /// record in its heap. Returns the heap's new top, or `None` if the record has not moved.
     pub(super) fn move_down(
         &self,
         top: Link,
@@ -146,7 +143,7 @@ impl Shares {
         publish: impl FnOnce(Link) -> bool,
     ) -> Option<Link> {
         let copy = |piece| {
-            // Pairs with `expires_at_unlocked`.
+            // This release pairs with the acquire in `expires_at_unlocked`.
             fence(Ordering::Release);
             for word in 0..WORDS {
                 self.store(piece + 1, word, self.load(link, word));
@@ -154,9 +151,12 @@ impl Shares {
             publish(piece + 1)
         };
         let lower = self.0.move_down(link - 1, copy)? + 1;
+
         let moved = |other| if other == link { lower } else { other };
-        for child in [self.left(lower), self.right(lower)].into_iter().filter(|child| *child != 0) {
-            self.set_parent(child, lower);
+        for child in [self.left(lower), self.right(lower)] {
+            if child != 0 {
+                self.set_parent(child, lower);
+            }
         }
         let parent = self.parent(lower);
         if parent != 0 {
@@ -186,12 +186,12 @@ impl Shares {
     /// When a share expires. A thread that has not locked the share's counter may read the time of
     /// another share.
     pub(super) fn expires_at(&self, link: Link) -> Timestamp {
-        Timestamp::from_nanos(self.load(link, LAPSES_AT))
+        Timestamp::from_nanos(self.load(link, EXPIRES_AT))
     }
 
-    /// Like [`Self::expires_at`], for a thread that looks the share up again afterwards. If it has read
-    /// the time of a later share, it then sees that the earlier one has lost the record. The fence
-    /// pairs with those where a record is taken.
+    /// Like [`Self::expires_at`], for a thread that looks the share up again afterwards. If it has
+    /// read the time of a later share, it then sees that the earlier one has lost the record. The
+    /// fence pairs with those where a record is taken.
     pub(super) fn expires_at_unlocked(&self, link: Link) -> Timestamp {
         let expires_at = self.expires_at(link);
         fence(Ordering::Acquire);
@@ -222,22 +222,25 @@ impl Shares {
         if below != 0 {
             self.set_parent(below, parent);
         }
+
         self.store(link, CHILDREN, 0);
         self.set_rank(link, 1);
         self.set_parent(link, 0);
         if parent == 0 {
-            debug_assert_eq!(top, link);
+            debug_assert_eq!(top, link, "only the top has no parent");
             return below;
         }
+
         if self.left(parent) == link {
             self.set_children(parent, below, self.right(parent));
         } else {
             self.set_children(parent, self.left(parent), below);
         }
+
         // If a rank stays the same, nothing changes above it.
-        let mut at = parent;
-        while at != 0 && self.rebalance(at) {
-            at = self.parent(at);
+        let mut node = parent;
+        while node != 0 && self.rebalance(node) {
+            node = self.parent(node);
         }
         top
     }
@@ -245,32 +248,37 @@ impl Shares {
     /// Changes when a share expires. Returns the heap's new top.
     pub(super) fn set_expiry(&self, top: Link, link: Link, expires_at: Timestamp) -> Link {
         let top = self.remove(top, link);
-        self.store(link, LAPSES_AT, expires_at.as_nanos());
+        self.store(link, EXPIRES_AT, expires_at.as_nanos());
         self.push(top, link)
     }
 
     /// Merges two heaps along their right spines, each at most a logarithm of its heap's size.
     fn merge(&self, a: Link, b: Link) -> Link {
         if a == 0 || b == 0 {
+            // The result is the heap that is not empty, if there is one.
             return a | b;
         }
+
+        // Go down, and interleave the two spines by expiry.
         let (top, mut other) = self.earlier_first(a, b);
-        let mut at = top;
+        let mut node = top;
         while other != 0 {
-            let right = self.right(at);
+            let right = self.right(node);
             let (first, rest) =
                 if right == 0 { (other, 0) } else { self.earlier_first(right, other) };
-            self.set_children(at, self.left(at), first);
-            self.set_parent(first, at);
-            at = first;
+            self.set_children(node, self.left(node), first);
+            self.set_parent(first, node);
+            node = first;
             other = rest;
         }
+
+        // Go back up, and restore the ranks.
         loop {
-            self.rebalance(at);
-            if at == top {
+            self.rebalance(node);
+            if node == top {
                 return top;
             }
-            at = self.parent(at);
+            node = self.parent(node);
         }
     }
 
@@ -285,6 +293,7 @@ impl Shares {
         if self.rank(left) < self.rank(right) {
             self.set_children(link, right, left);
         }
+
         let rank = self.rank(self.right(link)) + 1;
         let changed = rank != self.rank(link);
         self.set_rank(link, rank);

@@ -1,7 +1,7 @@
 //! Shrinking: gives the memory of removed counters back to the system, while checks go on.
 //!
-//! A pool can only give back whole blocks, and the counters that outlive a flood lie in all of them.
-//! So a pool with many free pieces gives up its last blocks, in four steps:
+//! A pool can only give back whole blocks, and the counters that outlive a flood lie in all of
+//! them. So a pool with many free pieces gives up its last blocks, in four steps:
 //!
 //! 1. [`Table::shrink`] chooses those blocks, and returns free pieces to their blocks. New counters
 //!    then get pieces of the first blocks.
@@ -25,28 +25,38 @@ use super::snapshot::{have_all_left, when_all_left};
 use super::{Pinned, Table};
 
 impl Table {
-    /// Does a step towards giving free memory back to the system. Each pool keeps an eighth more than
-    /// it uses, and `spare_bytes`. Call it after each step of the sweep, from outside the table.
+    /// Does a step towards giving free memory back to the system. Each pool keeps an eighth more
+    /// than it uses, and `spare_bytes`. Call it after each step of the sweep, from outside the
+    /// table.
     pub fn shrink(&self, spare_bytes: u64) {
         // Arrays that have left their shards are freed only when threads enter and leave.
         epoch::pin().flush();
+
         let mut all_left = self.closing.lock().unwrap_or_else(PoisonError::into_inner);
         if all_left.take_if(|flag| have_all_left(flag)).is_some() {
             for pool in self.pools() {
-                // Safety: the flag was made after the blocks were closed, and none was closed since. The
-                // mutex keeps other threads out of this function.
+                // Safety: the flag was made after the blocks were closed, and none was closed
+                // since. The mutex keeps other threads out of this function.
                 unsafe { pool.unmap_closed() };
             }
         }
+
         let [slots, others @ ..] = self.pools();
         // An array moves to a new one, which may be larger, before its own segments are free.
-        let arrays = 2 * self.shards[0].pool.in_use() / self.shards.len() as u64;
-        slots.choose_blocks(spare_bytes + arrays * size_of::<SlotSegment>() as u64);
-        for pool in others.iter() {
+        let spare_segments = 2 * self.shards[0].pool.in_use() / self.shards.len() as u64;
+        slots.choose_blocks(spare_bytes + spare_segments * size_of::<SlotSegment>() as u64);
+        for pool in others {
             pool.choose_blocks(spare_bytes);
         }
-        if all_left.is_none() && self.pools().map(Shrinkable::close_empty).contains(&true) {
-            *all_left = Some(when_all_left());
+
+        if all_left.is_none() {
+            let mut has_closed = false;
+            for pool in self.pools() {
+                has_closed |= pool.close_empty();
+            }
+            if has_closed {
+                *all_left = Some(when_all_left());
+            }
         }
     }
 
@@ -55,6 +65,7 @@ impl Table {
         self.pools().into_iter().any(Shrinkable::is_shrinking)
     }
 
+    /// All pools that can shrink. The pool of slots comes first.
     fn pools(&self) -> [&dyn Shrinkable; 6] {
         let [small, medium, large] = self.rings.shrinkable();
         let slots = &*self.shards[0].pool;
@@ -65,24 +76,27 @@ impl Table {
 impl Pinned<'_> {
     /// Moves the ring or cell of a locked counter out of a block that its pool gives up.
     pub(super) fn move_wide_down(&self, locked: &mut LockedCounter<'_>, kind: Kind) {
-        let (Some(cell), Some(ring)) = (locked.payload.cell(), locked.payload.ring_id()) else {
-            return;
-        };
-        locked.payload = match kind.has_ring() {
-            true => Payload::ring(self.table.rings.move_down(ring)),
-            false => Payload::wide(self.table.cells.move_down(cell)),
-        };
+        if kind.has_ring()
+            && let Some(ring) = locked.payload.ring_id()
+        {
+            locked.payload = Payload::ring(self.table.rings.move_down(ring));
+        } else if let Some(cell) = locked.payload.cell() {
+            locked.payload = Payload::wide(self.table.cells.move_down(cell));
+        }
     }
 
-    /// The same for the record of a share, which `slot` has just referred to. The caller has no lock.
+    /// Moves the record of a share out of a block that its pool gives up. The caller has just read
+    /// `link` from `slot`, and holds no lock.
     pub(super) fn move_share_down(&self, slot: &Slot, link: Link) {
         let shares = &self.table.shares;
         if !shares.should_move(link) {
             return;
         }
+
         let counter = shares.counter(link);
         let id = SlotId::counter(counter, Kind::Concurrent);
         let Some(mut locked) = self.lock_existing(id) else { return };
+
         // A share's slot never returns to an earlier word. So if the swap succeeds, the record has
         // been this share's all the time, and the lock is that of its counter.
         let word = |link| Word::live(Payload::wide(link));

@@ -34,8 +34,8 @@ const MOVING: u64 = 1 << 62;
 const WIDE: u64 = 1 << 61;
 const SPECIAL: u64 = LOCKED | MOVING;
 
-/// A counter as its word has it: a narrow value, or where its wide form is. Zero is a fresh
-/// counter, which only a locked slot can hold.
+/// The part of a state word that holds the counter: a narrow value, or the location of the wide
+/// form. Zero is a fresh counter, which only a locked slot can hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Payload(u64);
 
@@ -53,7 +53,7 @@ impl Payload {
 
     #[inline]
     pub(super) const fn narrow(value: u64) -> Self {
-        debug_assert!(value < WIDE);
+        debug_assert!(value < WIDE, "a narrow value leaves the flags alone");
         Self(value)
     }
 
@@ -115,7 +115,7 @@ impl Word {
 
     #[inline]
     pub(super) const fn live(payload: Payload) -> Self {
-        debug_assert!(!payload.is_fresh());
+        debug_assert!(!payload.is_fresh(), "a fresh payload would read as unpublished");
         Self(payload.0)
     }
 
@@ -162,12 +162,15 @@ impl Word {
     }
 }
 
-/// What a state word says.
+/// A decoded state word. The constants of [`Word`] explain the states without a counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum WordState {
     Unpublished,
+    /// Any thread may charge the counter by a swap, or lock it.
     Live(Payload),
+    /// Only the lock's owner may read or change the counter.
     Locked,
+    /// The counter is frozen, and is being copied to the next array.
     Moving(Payload),
     Dead,
     Moved,
@@ -195,7 +198,7 @@ const _: () = assert!((Kind::Cap as u64) < SHARE && SHARE <= CONTENTS);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct SlotId {
     pub(super) key: Key,
-    /// The fingerprint and the contents, where [`Meta`] has them.
+    /// The fingerprint and the contents, in the same bits as in [`Meta`].
     mark: u64,
 }
 
@@ -312,7 +315,6 @@ impl Meta {
         Generation((self.0 >> DETAIL_SHIFT) as u32)
     }
 
-    /// The snapshot tag.
     #[inline]
     pub(super) const fn tag(self) -> SnapshotTag {
         SnapshotTag::new(((self.0 & TAG) >> TAG_SHIFT) as u8)
@@ -361,7 +363,8 @@ impl Meta {
     }
 }
 
-/// Bits of the key that choose neither the shard nor the home slot, where [`Meta`] has them.
+/// Eight bits of the key that choose neither the shard nor the home slot, shifted to their position
+/// in [`Meta`].
 #[inline]
 const fn fingerprint(key: Key) -> u64 {
     key.low << 56
@@ -428,9 +431,10 @@ impl Slot {
     }
 
     fn change_meta(&self, change: impl FnOnce(Meta) -> Meta) {
-        debug_assert!(matches!(self.word().state(), WordState::Locked));
-        // Only the lock's owner writes `meta`. Release pairs with the acquire in `meta`: a thread that
-        // sees the change does not find the state word of before the lock afterwards.
+        debug_assert!(matches!(self.word().state(), WordState::Locked), "the slot must be locked");
+
+        // Only the lock's owner writes `meta`. Release pairs with the acquire in `meta`: a thread
+        // that sees the change can no longer read the state word as it was before the lock.
         let meta = change(Meta(self.meta.load(Ordering::Relaxed)));
         self.meta.store(meta.0, Ordering::Release);
     }
@@ -483,7 +487,7 @@ impl Slot {
     /// Ends a lock. No other thread writes a locked word, so a store is enough.
     #[inline]
     pub(super) fn unlock(&self, to: Word) {
-        debug_assert!(matches!(self.word().state(), WordState::Locked));
+        debug_assert!(matches!(self.word().state(), WordState::Locked), "the slot must be locked");
         // Release pairs with the acquire in `word` and `swap`: the next owner sees all that this
         // one wrote.
         self.state.store(to.0, Ordering::Release);

@@ -1,8 +1,8 @@
 //! Snapshots: reads every counter as it was at one instant, while other threads charge.
 //!
-//! The instant lies within [`PreparedSnapshot::begin`]. No check of any thread is split by it; `before_images`
-//! says why. Permits are reported share by share, each with the key of its counter. A share's own
-//! key follows from the permit's id.
+//! The instant lies within [`PreparedSnapshot::begin`]. No check of any thread is split by it;
+//! `before_images` says why. Permits are reported share by share, each with the key of its counter.
+//! A share's own key follows from the permit's id.
 //!
 //! The walk does not stop the table from growing. Counters move only forward along a shard's chain
 //! of arrays, and the arrays are numbered in that order. The walk follows the numbers, and finishes
@@ -80,10 +80,10 @@ impl Table {
     pub fn hash(&self, now: Now) -> Option<u64> {
         let mut sum = 0_u64;
         // A sum, since counters come in no fixed order.
-        let walked = self.for_each_in_use(now, &mut |counter, _| {
+        self.for_each_in_use(now, &mut |counter, _| {
             sum = sum.wrapping_add(counter.hash(now));
-        });
-        walked.map(|()| sum)
+        })?;
+        Some(sum)
     }
 
     /// Calls `visit` with each counter that is not fresh at `now`, and the length of its window.
@@ -99,6 +99,7 @@ impl Table {
         while !snapshot.can_walk() {
             backoff.wait();
         }
+
         let windows = snapshot.windows();
         let mut visit = |_, counter: &Counter<'_>| {
             let window = windows.get(counter.detail as usize).copied().unwrap_or(Nanos::ZERO);
@@ -126,7 +127,10 @@ impl Counter<'_> {
             (Cell(cell), Kind::Fixed) => Fixed::wide_is_fresh(cell, now),
             (Cell(cell), Kind::Calendar) => Calendar::wide_is_fresh(cell, now),
             (Cell(_), _) => false,
-            (Ring(ring), _) => ring.live(now).1 == 0,
+            (Ring(ring), _) => {
+                let (_, units) = ring.live(now);
+                units == 0
+            }
             (PermitShare(share), _) => share.expires_at <= now.time,
         }
     }
@@ -134,21 +138,27 @@ impl Counter<'_> {
     /// A hash of what the counter holds at `now`. It is not secret, and not good enough for hash
     /// tables: it only shows whether replicas differ.
     fn hash(&self, now: Now) -> u64 {
-        let mut sum = Mixer::new();
+        let mut mixer = Mixer::new();
         let [high, low] = self.key.words();
-        sum.add(high).add(low).add(self.kind as u64).add(self.limit.0.into());
+        mixer.add(high).add(low).add(self.kind as u64).add(self.limit.0.into());
         match self.state {
-            CounterState::Narrow(value) => _ = sum.add(value),
-            CounterState::Cell(cell) => cell.iter().for_each(|word| _ = sum.add(*word)),
+            CounterState::Narrow(value) => {
+                mixer.add(value);
+            }
+            CounterState::Cell(cell) => {
+                for word in cell {
+                    mixer.add(word);
+                }
+            }
             CounterState::Ring(ring) => {
-                let (newest, units) = ring.live(now);
-                sum.add(newest).add(units);
+                let (weighted, units) = ring.live(now);
+                mixer.add(weighted).add(units);
             }
             CounterState::PermitShare(share) => {
-                sum.add(share.serial).add(share.units).add(share.expires_at.as_nanos());
+                mixer.add(share.serial).add(share.units).add(share.expires_at.as_nanos());
             }
         }
-        sum.end()
+        mixer.end()
     }
 }
 
@@ -206,10 +216,11 @@ pub struct Snapshot<T: Deref<Target = Table>> {
     next_permit: u64,
     /// 1 once every thread that may not know of the snapshot has left the table.
     all_left: Arc<AtomicU64>,
+    /// The index of the shard that is being read.
     shard: usize,
-    /// The number of the next array in the shard's chain, and the first slot of it that is still to
-    /// be read.
+    /// The number of the array to read next. `None`: the first of the shard's chain.
     array: Option<u32>,
+    /// The first slot of that array that is still to be read.
     slot: usize,
     is_over: bool,
 }
@@ -219,7 +230,8 @@ pub struct PreparedSnapshot<T: Deref<Target = Table>> {
     table: T,
     tag: SnapshotTag,
     tags_in_use: u64,
-    is_over: bool,
+    /// Whether the right has passed to a [`Snapshot`], which then clears `busy`.
+    has_begun: bool,
 }
 
 impl<T: Deref<Target = Table>> PreparedSnapshot<T> {
@@ -234,14 +246,16 @@ impl<T: Deref<Target = Table>> PreparedSnapshot<T> {
         if snapshots.busy.swap(1, Ordering::AcqRel) == 1 {
             return None;
         }
+
         let mut tags_in_use = snapshots.tags_in_use.load(Ordering::Relaxed);
         if free_tag(tags_in_use).is_none() {
             table.clear_tags();
             tags_in_use = 0;
         }
         let tag = free_tag(tags_in_use).unwrap_or(SnapshotTag::new(1));
-        let is_over = false;
-        Some(Self { table, tag, tags_in_use, is_over })
+        debug_assert!(tags_in_use >> tag.number() & 1 == 0, "no slot has the new tag yet");
+
+        Some(Self { table, tag, tags_in_use, has_begun: false })
     }
 }
 
@@ -249,31 +263,40 @@ impl<T: Deref<Target = Table> + Clone> PreparedSnapshot<T> {
     /// Begins the snapshot. It becomes void if more than `changes_max` counters change between two
     /// steps of its walk. This waits for no other thread.
     pub(crate) fn begin(mut self, changes_max: u64) -> Snapshot<T> {
-        self.is_over = true;
+        self.has_begun = true;
         let table = self.table.clone();
         let tag = self.tag;
         let snapshots = &self.table.snapshots;
         snapshots.tags_in_use.store(self.tags_in_use | 1 << tag.number(), Ordering::Relaxed);
         snapshots.reset_changes(changes_max);
+
         // Open the lists before the snapshot becomes active: a thread that finds it active must
         // find its list.
         for shard in &table.shards {
             shard.before_images.open(tag);
         }
+
         let next_permit = table.next_permit.load(Ordering::Relaxed);
         snapshots.set_active(tag);
         let all_left = when_all_left();
-        let shard = 0;
-        let array = None;
-        let slot = 0;
-        let is_over = false;
-        Snapshot { table, tag, changes_max, next_permit, all_left, shard, array, slot, is_over }
+
+        Snapshot {
+            table,
+            tag,
+            changes_max,
+            next_permit,
+            all_left,
+            shard: 0,
+            array: None,
+            slot: 0,
+            is_over: false,
+        }
     }
 }
 
 impl<T: Deref<Target = Table>> Drop for PreparedSnapshot<T> {
     fn drop(&mut self) {
-        if !self.is_over {
+        if !self.has_begun {
             // Release pairs with the acquire in `take`. The same holds wherever `busy` becomes 0.
             self.table.snapshots.busy.store(0, Ordering::Release);
         }
@@ -282,8 +305,8 @@ impl<T: Deref<Target = Table>> Drop for PreparedSnapshot<T> {
 
 #[cfg(any(test, fuzzing))]
 impl<T: Deref<Target = Table> + Clone> Snapshot<T> {
-    /// Begins a snapshot like [`PreparedSnapshot::begin`], prepared on the spot. `None`: another one is in
-    /// progress.
+    /// Begins a snapshot like [`PreparedSnapshot::begin`], prepared on the spot. `None`: another
+    /// one is in progress.
     pub(crate) fn begin(table: T, changes_max: u64) -> Option<Self> {
         PreparedSnapshot::take(table).map(|ready| ready.begin(changes_max))
     }
@@ -321,34 +344,36 @@ impl<T: Deref<Target = Table>> Snapshot<T> {
         slots_max: usize,
         mut emit: impl FnMut(FoundIn, &Counter<'_>),
     ) -> Result<WalkProgress, TooManyChanges> {
-        debug_assert!(self.all_left.load(Ordering::Relaxed) == 1);
+        debug_assert!(self.all_left.load(Ordering::Relaxed) == 1, "`can_walk` comes first");
         let Some(shard) = self.table.shards.get(self.shard) else {
             return Ok(WalkProgress::Complete);
         };
+
         let pinned = self.table.pin();
         let mut walk = Walk { pinned: &pinned, shard, tag: self.tag };
-        let mut left = slots_max;
-        while left > 0
+        let mut slots_left = slots_max;
+        while slots_left > 0
             && let Some(array) = walk.array(self.array)
         {
             if self.array != Some(array.number) {
                 self.array = Some(array.number);
                 self.slot = 0;
             }
-            let last = self.slot.saturating_add(left).min(array.slots().len());
-            for slot in array.slots().range(self.slot..last) {
+            let end = self.slot.saturating_add(slots_left).min(array.slots().len());
+            for slot in array.slots().range(self.slot..end) {
                 walk.visit_slot(array, slot, &mut emit);
             }
-            left -= last - self.slot;
-            self.slot = last;
-            if last == array.slots().len() {
+            slots_left -= end - self.slot;
+            self.slot = end;
+            if end == array.slots().len() {
                 self.array = Some(array.number.wrapping_add(1));
                 self.slot = 0;
             }
         }
+
         // The shard's last array has been read. Now take what was saved, which ends the snapshot
         // for this shard.
-        if left > 0 {
+        if slots_left > 0 {
             walk.visit_before_images(shard.before_images.close(), &mut emit);
             self.shard += 1;
             self.array = None;
@@ -358,12 +383,14 @@ impl<T: Deref<Target = Table>> Snapshot<T> {
             walk.visit_before_images(shard.before_images.take(), &mut emit);
         }
         drop(pinned);
+
         if self.table.snapshots.has_too_many_changes() {
             return Err(TooManyChanges { changes_max: self.changes_max });
         }
         if self.shard < self.table.shards.len() {
             return Ok(WalkProgress::Partial);
         }
+
         self.end();
         // All slots have been read, and old tags removed on the way. Only this snapshot's tag can
         // be left.
@@ -414,7 +441,7 @@ pub(super) fn when_all_left() -> Arc<AtomicU64> {
     all_left
 }
 
-/// Reads that flag.
+/// Reads a flag that [`when_all_left`] has returned.
 pub(super) fn have_all_left(all_left: &AtomicU64) -> bool {
     if all_left.load(Ordering::Acquire) == 0 {
         // The epochs only advance when threads enter and leave.
@@ -433,6 +460,7 @@ impl Table {
         while !have_all_left(&all_left) {
             backoff.wait();
         }
+
         self.for_each_array(|walk, array| {
             for slot in array.slots().range(0..array.slots().len()) {
                 walk.visit_slot(array, slot, &mut |_, _| {});
@@ -440,7 +468,8 @@ impl Table {
         });
     }
 
-    /// Calls `visit` with the arrays of each shard, in the order in which counters move through them.
+    /// Calls `visit` with the arrays of each shard, in the order in which counters move through
+    /// them.
     fn for_each_array(&self, visit: impl Fn(&mut Walk<'_, '_>, &Array)) {
         for shard in &self.shards {
             let pinned = self.pin();
@@ -453,15 +482,15 @@ impl Table {
         }
     }
 
-    /// Calls `visit` with a slot of each counter that exists meanwhile, until it returns `true`. The
-    /// caller must hold no counter's lock.
+    /// Calls `visit` with a slot of each counter that exists during the walk. If `visit` returns
+    /// `false`, it is called again with the same slot. The caller must hold no counter's lock.
     pub(super) fn for_each_slot(&self, visit: impl Fn(&Pinned<'_>, &Slot) -> bool) {
         self.for_each_array(|walk, array| {
             for slot in array.slots().range(0..array.slots().len()) {
                 let mut backoff = SpinWait::new();
                 while !visit(walk.pinned, slot) {
                     if let WordState::Moving(_) = slot.word().state() {
-                        walk.shard.move_slot(array, slot, self.shape, &walk.pinned.guard);
+                        walk.shard.move_slot(array, slot, self.layout, &walk.pinned.guard);
                     }
                     backoff.wait();
                 }
@@ -482,13 +511,14 @@ impl<'a> Walk<'a, '_> {
     /// The array with this number, or the first after it. Without a number, the first of the chain.
     fn array(&self, number: Option<u32>) -> Option<&'a Array> {
         let guard: &'a Guard = &self.pinned.guard;
-        let mut array = Some(self.shard.array(guard));
-        while let (Some(found), Some(number)) = (array, number)
-            && (found.number.wrapping_sub(number) as i32) < 0
-        {
-            array = found.next(guard);
+        let mut array = self.shard.array(guard);
+        let Some(number) = number else { return Some(array) };
+
+        // The numbers wrap around, so compare them by their difference.
+        while (array.number.wrapping_sub(number) as i32) < 0 {
+            array = array.next(guard)?;
         }
-        array
+        Some(array)
     }
 
     /// Reports the slot's counter, if it has not changed since the snapshot began.
@@ -508,17 +538,18 @@ impl<'a> Walk<'a, '_> {
             if meta == Meta::VACANT || meta == Meta::SEALED {
                 return;
             }
-            let is_stale = meta.tag() != self.tag && meta.tag() != SnapshotTag::NONE;
+
+            let has_old_tag = meta.tag() != self.tag && meta.tag() != SnapshotTag::NONE;
             match word.state() {
                 WordState::Locked => backoff.wait(),
                 // Finish the move. The walk meets the counter again where it went.
                 WordState::Moving(_) => {
                     let pinned = self.pinned;
-                    self.shard.move_slot(array, slot, pinned.table.shape, &pinned.guard);
+                    self.shard.move_slot(array, slot, pinned.table.layout, &pinned.guard);
                 }
                 // The counter is gone, but its slot has an old tag, which must not be taken for a
                 // later snapshot's.
-                WordState::Dead if is_stale => {
+                WordState::Dead if has_old_tag => {
                     if slot.swap(word, Word::locked(Payload::FRESH)) {
                         slot.set_tag(SnapshotTag::NONE);
                         slot.unlock(Word::DEAD);
@@ -537,11 +568,11 @@ impl<'a> Walk<'a, '_> {
                         if meta.tag() == self.tag && self.tag != SnapshotTag::NONE {
                             return;
                         }
-                        if !payload.is_wide() && !is_stale {
+                        if !payload.is_wide() && !has_old_tag {
                             let state = CounterState::Narrow(payload.value());
                             return emit(FoundIn::Slot, &counter(slot.key(), kind, meta, state));
                         }
-                        // The wide form can only be read under the lock, and a tag only be removed.
+                        // It takes the lock to read the wide form, or to remove a tag.
                         if slot.swap(word, Word::locked(payload)) {
                             return self.visit_locked(slot, payload, kind, emit);
                         }
@@ -567,9 +598,7 @@ impl<'a> Walk<'a, '_> {
         let table = self.pinned.table;
         let meta = slot.meta();
         if meta.tag() != self.tag || self.tag == SnapshotTag::NONE {
-            table.emit_counter(slot.key(), kind, meta, (payload, FoundIn::Slot), |counter| {
-                emit(FoundIn::Slot, counter)
-            });
+            table.emit_counter(slot.key(), kind, meta, payload, FoundIn::Slot, emit);
             if meta.tag() != SnapshotTag::NONE {
                 slot.set_tag(SnapshotTag::NONE);
             }
@@ -590,6 +619,7 @@ impl<'a> Walk<'a, '_> {
         let counter = shares.counter(link);
         let id = SlotId::counter(counter, Kind::Concurrent);
         let Some(locked) = pinned.lock_existing(id) else { return false };
+
         // As when a permit is released: what was read before the lock may be outdated.
         let is_there = !pinned.heap(&locked).is_empty()
             && shares.counter(link) == counter
@@ -602,6 +632,7 @@ impl<'a> Walk<'a, '_> {
                 shares.set_tag(link, SnapshotTag::NONE);
             }
         }
+
         pinned.unlock(&locked, counter);
         is_there
     }
@@ -621,15 +652,10 @@ impl<'a> Walk<'a, '_> {
                     }
                 }
                 Contents::Counter(kind) => {
-                    table.emit_counter(
-                        key,
-                        kind,
-                        meta,
-                        (payload, FoundIn::BeforeImage),
-                        |counter| emit(FoundIn::BeforeImage, counter),
-                    );
+                    table.emit_counter(key, kind, meta, payload, FoundIn::BeforeImage, emit);
                 }
             }
+
             table.free_before_image(link);
             table.snapshots.note_read(1);
             link = next;
@@ -644,22 +670,25 @@ impl Table {
         key: Key,
         kind: Kind,
         meta: Meta,
-        (payload, found): (Payload, FoundIn),
-        emit: impl FnOnce(&Counter<'_>),
+        payload: Payload,
+        found_in: FoundIn,
+        emit: &mut impl FnMut(FoundIn, &Counter<'_>),
     ) {
-        let (cells, rings) = match found {
+        let (cells, rings) = match found_in {
             FoundIn::Slot => (&self.cells, &self.rings),
             FoundIn::BeforeImage => (&*self.snapshots.cells, &*self.snapshots.rings),
         };
-        let (Some(cell), Some(ring)) = (payload.cell(), payload.ring_id()) else {
-            return emit(&counter(key, kind, meta, CounterState::Narrow(payload.value())));
-        };
-        if kind.has_ring() {
-            let ring = rings.at(ring).read();
-            emit(&counter(key, kind, meta, CounterState::Ring(&ring)));
+
+        let state = if kind.has_ring()
+            && let Some(ring) = payload.ring_id()
+        {
+            CounterState::Ring(&rings.at(ring).read())
+        } else if let Some(cell) = payload.cell() {
+            CounterState::Cell(cells.read(cell))
         } else {
-            emit(&counter(key, kind, meta, CounterState::Cell(cells.read(cell))));
-        }
+            CounterState::Narrow(payload.value())
+        };
+        emit(found_in, &counter(key, kind, meta, state));
     }
 }
 

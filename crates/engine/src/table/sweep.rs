@@ -1,6 +1,6 @@
-//! Sweeping: removes counters that are fresh again, so that new keys have room. No decision depends
-//! on it, since a fresh counter and a missing one mean the same. It also moves what is in the way of
-//! `shrink`.
+//! Sweeping: removes counters that are fresh again, which frees capacity for new keys. No decision
+//! depends on it, since a fresh counter and a missing one mean the same. It also moves what is in
+//! the way of `shrink`.
 
 use crate::kinds::{Bucket, Calendar, Fixed};
 use crate::quota::Kind;
@@ -16,7 +16,7 @@ use super::shard::Shard;
 use super::slot::{Contents, Meta, Payload, Slot, Word, WordState};
 use super::{Pinned, Table};
 
-/// The rings of so many slots are prefetched together.
+/// How many slots have their rings prefetched together.
 const STEP_SLOTS: usize = 64;
 
 /// Where the next step of the sweep begins.
@@ -39,32 +39,41 @@ impl Table {
         let pinned = self.pin();
         let guard = &pinned.guard;
         let shard = &self.shards[cursor.shard % self.shards.len()];
-        shard.help_move(self.shape, guard);
+        shard.help_move(self.layout, guard);
+
         let array = shard.array(guard);
         let len = array.slots().len();
-        let last = cursor.slot.saturating_add(slots_max).min(len);
-        let slots = cursor.slot.min(last)..last;
+        let end = cursor.slot.saturating_add(slots_max).min(len);
+        let slots = cursor.slot.min(end)..end;
         let swept = slots.len();
         let has_rings = self.rings.bytes() > 0;
+
         for from in slots.step_by(STEP_SLOTS) {
-            let step = || array.slots().range(from..last.min(from + STEP_SLOTS));
+            let step = || array.slots().range(from..end.min(from + STEP_SLOTS));
             if has_rings {
-                step().for_each(|slot| self.prefetch_ring(slot));
+                for slot in step() {
+                    self.prefetch_ring(slot);
+                }
             }
-            step().for_each(|slot| self.sweep_slot(&pinned, shard, slot, now));
+            for slot in step() {
+                self.sweep_slot(&pinned, shard, slot, now);
+            }
             // Without checks, nobody else would finish the move.
             if array.next(guard).is_some() {
-                step().for_each(|slot| shard.move_slot(array, slot, self.shape, guard));
+                for slot in step() {
+                    shard.move_slot(array, slot, self.layout, guard);
+                }
             }
         }
-        cursor.slot = last;
-        if last == len {
+
+        cursor.slot = end;
+        if end == len {
             let is_moving = !cursor.is_moving && self.should_replace(shard, array);
             if is_moving {
                 shard.begin_move(array, guard);
             }
-            let next = (cursor.shard + usize::from(!is_moving)) % self.shards.len();
-            *cursor = SweepCursor { shard: next, slot: 0, is_moving };
+            let next = if is_moving { cursor.shard } else { cursor.shard + 1 };
+            *cursor = SweepCursor { shard: next % self.shards.len(), slot: 0, is_moving };
         }
         swept
     }
@@ -99,8 +108,12 @@ impl Table {
         let meta = slot.meta();
         // The sweep removes a permit's share when it sweeps the share's counter.
         let Contents::Counter(kind) = meta.contents() else {
-            return payload.cell().into_iter().for_each(|link| pinned.move_share_down(slot, link));
+            if let Some(link) = payload.cell() {
+                pinned.move_share_down(slot, link);
+            }
+            return;
         };
+
         // A counter that is fresh now may not have been fresh when the active snapshot began.
         // Expired permits are saved before they are removed. Other counters stay until the snapshot
         // has read them.
@@ -108,6 +121,7 @@ impl Table {
         if kind != Kind::Concurrent && needs_before_image {
             return;
         }
+
         if !payload.is_wide() {
             // If another thread charges the counter in between, the swap fails and the counter
             // stays.
@@ -116,6 +130,7 @@ impl Table {
             }
             return;
         }
+
         if !slot.swap(word, Word::locked(payload)) {
             return;
         }
@@ -159,13 +174,13 @@ impl Pinned<'_> {
             }
         } else if let Some(cell) = locked.payload.cell() {
             let words = table.cells.read(cell);
-            let fresh = match kind {
+            let is_fresh = match kind {
                 Kind::Bucket => Bucket::wide_is_fresh(words, now),
                 Kind::Fixed => Fixed::wide_is_fresh(words, now),
                 Kind::Calendar => Calendar::wide_is_fresh(words, now),
                 _ => false,
             };
-            if fresh {
+            if is_fresh {
                 locked.payload = Payload::FRESH;
                 table.cells.put_back(cell);
             }

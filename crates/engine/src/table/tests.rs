@@ -58,7 +58,7 @@ fn a_cap_refuses_new_keys_and_keeps_the_old() {
     assert_eq!(check(1, LimitId(2), 1), Ok(true));
     assert_eq!(check(1, LimitId(2), 1), Ok(false));
     assert_eq!((table.usage().keys, table.keys_of(LimitId(2))), (3, 1));
-    // Two minutes later all buckets are full again. After a sweep there is room.
+    // Two minutes later all buckets are full again. After a sweep there is capacity.
     let later = 121 * SECOND;
     assert_eq!(check(5, LimitId(1), later), Err(all));
     sweep_all(&table, moment(later));

@@ -3,8 +3,8 @@
 //!
 //! A wide counter can only be read under its lock. A check here takes the lock by one swap or gives
 //! up, so it needs no order of keys. It is decided at the time it came with, like a check of narrow
-//! counters. If another thread has moved the counter on to a later window or sub-window, it gives up
-//! too: the way that waits reads the clock again.
+//! counters. If another thread has moved the counter on to a later window or sub-window, it gives
+//! up too: the way that waits reads the clock again.
 
 use crate::charge::Charge;
 use crate::decision::Reading;
@@ -40,13 +40,15 @@ impl Pinned<'_> {
     /// Decides a check of one wide counter. `None`: no answer, and nothing was charged.
     #[inline(always)]
     pub(super) fn try_one_wide(&self, shard: &Shard, charge: &Charge, now: Now) -> Option<Reading> {
-        let slot = shard.find_unless_growing(SlotId::of(charge), self.table.shape, &self.guard)?;
+        let slot = shard.find_unless_growing(SlotId::of(charge), self.table.layout, &self.guard)?;
         let wide = self.try_lock_wide(slot, charge, now)?;
+
         // Ask under the lock (see `before_images`). The way that waits saves the counter first.
         if self.active_snapshot() != SnapshotTag::NONE {
             wide.unlock();
             return None;
         }
+
         let fill = self.finish_wide(wide, charge, wide.fits, now);
         Some(Reading { fits: wide.fits, ..reading(charge, fill) })
     }
@@ -67,6 +69,7 @@ impl Pinned<'_> {
         if !slot.swap(Word::live(payload), Word::locked(payload)) {
             return None;
         }
+
         let fits = self.fits_wide(&LockedCounter::new(slot, payload), charge, now);
         let wide = WideCounter { slot, payload, fits: fits == Some(true) };
         if !wide.fits && (fits.is_none() || charge.on.goes_on_if_full()) {
@@ -76,8 +79,8 @@ impl Pinned<'_> {
         Some(wide)
     }
 
-    /// Whether a charge fits. `None`: the counter is of a later time or of another quota, or the
-    /// charge may begin a block.
+    /// Whether a charge fits. `None`: the counter was last charged at a later time or by another
+    /// quota, or the charge may begin a lockout's block.
     #[inline(always)]
     fn fits_wide(&self, locked: &LockedCounter<'_>, charge: &Charge, now: Now) -> Option<bool> {
         let quota = &charge.quota;
@@ -85,8 +88,9 @@ impl Pinned<'_> {
         if let Quota::Sliding(sliding) = quota {
             return self.table.rings.at(locked.payload.ring_id()?).fits(sliding, cost, now);
         }
+
         let fill = self.fill(locked, quota, cost, now);
-        let is_other = match (quota, fill) {
+        let needs_slow_way = match (quota, fill) {
             (Quota::Fixed(fixed), Fill::Window { opened, .. }) => {
                 fixed.align() == Align::First && opened > now.time.as_nanos()
             }
@@ -96,7 +100,7 @@ impl Pinned<'_> {
             }
             _ => false,
         };
-        (!is_other).then(|| quota.fits(fill, cost))
+        (!needs_slow_way).then(|| quota.fits(fill, cost))
     }
 
     /// Makes the charge if `is_charged`, and ends the lock. Returns how full the counter is then.
@@ -115,13 +119,16 @@ impl Pinned<'_> {
             wide.unlock();
             return fill;
         }
+
         let rings = &self.table.rings;
-        if let (Quota::Sliding(sliding), Some(id)) = (&charge.quota, wide.payload.ring_id())
+        if let Quota::Sliding(sliding) = &charge.quota
+            && let Some(id) = wide.payload.ring_id()
             && let Some(fill) = rings.at(id).try_charge(sliding, cost, now)
         {
             wide.unlock();
             return fill;
         }
+
         let fill = self.change(&mut locked, charge, CounterChange::Charge(cost), cost, now);
         self.unlock(&locked, charge.key);
         fill

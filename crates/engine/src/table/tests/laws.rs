@@ -127,11 +127,11 @@ fn step() -> impl Strategy<Value = Step> {
         3 => (-1..=1_i8).prop_map(Step::UntilRetry),
         1 => (0..2 * SECOND).prop_map(Step::Back),
         2 => Just(Step::Sweep),
-        2 => (0..4_usize, 0..5_u8, 0..=12_u64).prop_map(|(place, amend, eighths)| {
-            Step::Amend(place, amend, eighths)
+        2 => (0..4_usize, 0..5_u8, 0..=12_u64).prop_map(|(rule_index, amend, eighths)| {
+            Step::Amend(rule_index, amend, eighths)
         }),
         1 => (0..4_usize, 1..=16_u64)
-            .prop_map(|(place, eighths)| Step::ChangeUnits(place, eighths)),
+            .prop_map(|(rule_index, eighths)| Step::ChangeUnits(rule_index, eighths)),
         2 => (0..8_usize).prop_map(Step::Release),
         1 => (0..8_usize, prop::option::of(1_000_000..100 * SECOND))
             .prop_map(|(permit, lease)| Step::Renew(permit, lease)),
@@ -178,16 +178,16 @@ impl TableAndModel {
 
     /// The number of a limit's key. Limits of different kinds share keys: a log, a file or another
     /// node may bring such charges, and they once divided by zero, or used memory of another kind.
-    fn key_of(&self, place: usize) -> u64 {
+    fn key_of(&self, rule_index: usize) -> u64 {
         let kind_of = |rule: &Rule| rule.spec.quota(moment(0)).kind();
-        let kind = kind_of(&self.rules[place]);
-        self.rules[..place].iter().filter(|rule| kind_of(rule) == kind).count() as u64
+        let kind = kind_of(&self.rules[rule_index]);
+        self.rules[..rule_index].iter().filter(|rule| kind_of(rule) == kind).count() as u64
     }
 
     /// A charge as if it had been resolved at the last check, if its calendar window was open then
     /// or is the next one.
-    fn charge(&self, place: usize, cost: u64, now: Now) -> Charge {
-        let Rule { spec, effect, on } = self.rules[place];
+    fn charge(&self, rule_index: usize, cost: u64, now: Now) -> Charge {
+        let Rule { spec, effect, on } = self.rules[rule_index];
         let resolved_at = match spec {
             QuotaSpec::Calendar { hours, .. }
                 if self.nanos - self.before < hours * 3600 * SECOND =>
@@ -196,7 +196,7 @@ impl TableAndModel {
             }
             _ => now,
         };
-        let charge = charge(self.key_of(place), spec.quota(resolved_at), cost);
+        let charge = charge(self.key_of(rule_index), spec.quota(resolved_at), cost);
         Charge { effect, on, limit: self.limit, ..charge }
     }
 
@@ -223,8 +223,8 @@ impl TableAndModel {
                     prop_assert!(read.fits);
                 }
             }
-            Step::ChangeUnits(place, eighths) => {
-                let rule = place % self.rules.len();
+            Step::ChangeUnits(rule_index, eighths) => {
+                let rule = rule_index % self.rules.len();
                 let spec = &mut self.rules[rule].spec;
                 if spec.limit() != UNLIMITED {
                     let units = (spec.limit().div_ceil(8) * eighths).clamp(1, UNITS_MAX);
@@ -233,7 +233,7 @@ impl TableAndModel {
                 // An edited policy may also number its limits anew.
                 self.limit = LimitId(1 + self.limit.0 % 3);
             }
-            Step::Amend(place, how, eighths) => self.amend(place, how, eighths, now)?,
+            Step::Amend(rule_index, how, eighths) => self.amend(rule_index, how, eighths, now)?,
             Step::Release(which) => self.release(which, now)?,
             Step::Renew(which, lease) => self.renew(which, lease, now)?,
             Step::Check(ref parts) => {
@@ -244,9 +244,9 @@ impl TableAndModel {
         Ok(())
     }
 
-    fn amend(&mut self, place: usize, how: u8, eighths: u64, now: Now) -> LawResult {
-        let place = place % self.rules.len();
-        let spec = self.rules[place].spec;
+    fn amend(&mut self, rule_index: usize, how: u8, eighths: u64, now: Now) -> LawResult {
+        let rule_index = rule_index % self.rules.len();
+        let spec = self.rules[rule_index].spec;
         let limit = if spec.limit() == UNLIMITED { UNITS_MAX } else { spec.limit() };
         let units = (limit.div_ceil(8) * eighths).min(UNITS_MAX);
         let amend = match how {
@@ -255,7 +255,7 @@ impl TableAndModel {
             2 => Amend::Set(units),
             _ => Amend::AddCost,
         };
-        let mut charges = [self.charge(place, if how == 3 { units } else { 0 }, now)];
+        let mut charges = [self.charge(rule_index, if how == 3 { units } else { 0 }, now)];
         let clears = how == 4;
         if clears {
             charges[0].on = ChargeOn::Clear;
@@ -277,11 +277,11 @@ impl TableAndModel {
                 Amend::AddCost => Amend::Add(units),
                 _ => amend,
             };
-            let model = self.models[place].at(spec, now).amended(spec, amend, now);
-            self.models[place] = model.or_fresh(spec, now);
+            let model = self.models[rule_index].at(spec, now).amended(spec, amend, now);
+            self.models[rule_index] = model.or_fresh(spec, now);
         }
         if let Some(reading) = self.readings.first() {
-            let after = self.models[place].at(spec, now);
+            let after = self.models[rule_index].at(spec, now);
             prop_assert_eq!(reading.remaining(), after.remaining(spec, now));
         }
         Ok(())
@@ -325,50 +325,51 @@ impl TableAndModel {
 
     fn check(&mut self, parts: &[(usize, u64)], now: Now) -> LawResult {
         let mut costs: HashMap<usize, u64> = HashMap::new();
-        let (mut places, mut charges) = (Vec::new(), Vec::new());
-        for (place, eighths) in parts {
-            let place = place % self.rules.len();
-            let cost = cost_of(self.rules[place].spec, *eighths);
-            *costs.entry(place).or_default() += cost;
-            places.push(place);
-            charges.push(self.charge(place, cost, now));
+        let (mut rule_indexes, mut charges) = (Vec::new(), Vec::new());
+        for (rule_index, eighths) in parts {
+            let rule_index = rule_index % self.rules.len();
+            let cost = cost_of(self.rules[rule_index].spec, *eighths);
+            *costs.entry(rule_index).or_default() += cost;
+            rule_indexes.push(rule_index);
+            charges.push(self.charge(rule_index, cost, now));
         }
         let pinned = self.table.pin();
         let decision = pinned.check(&charges, &mut Stamp::new(|| now), &mut self.readings).unwrap();
-        for &place in costs.keys() {
+        for &rule_index in costs.keys() {
             // A look at a counter removes the permits that have expired.
-            let spec = self.rules[place].spec;
+            let spec = self.rules[rule_index].spec;
             if matches!(spec, QuotaSpec::Concurrent { .. }) {
-                self.models[place] = self.models[place].at(spec, now);
+                self.models[rule_index] = self.models[rule_index].at(spec, now);
             }
         }
-        let at = |place: usize| self.models[place].at(self.rules[place].spec, now);
+        let at = |rule_index: usize| self.models[rule_index].at(self.rules[rule_index].spec, now);
         // A limit is asked for everything that the check takes from its counter. Charges without a
         // counter do not add up.
         let cost_at = |index: usize| {
-            let Rule { spec, on, .. } = self.rules[places[index]];
-            let cost = if spec.has_counter() { costs[&places[index]] } else { charges[index].cost };
+            let Rule { spec, on, .. } = self.rules[rule_indexes[index]];
+            let cost =
+                if spec.has_counter() { costs[&rule_indexes[index]] } else { charges[index].cost };
             if on == ChargeOn::Report { cost.max(1) } else { cost }
         };
         let fits = |index: usize| {
-            let (place, spec) = (places[index], self.rules[places[index]].spec);
-            at(place).fits(spec, cost_at(index), now)
+            let (rule_index, spec) = (rule_indexes[index], self.rules[rule_indexes[index]].spec);
+            at(rule_index).fits(spec, cost_at(index), now)
         };
-        let allow = (0..places.len())
-            .all(|index| fits(index) || self.rules[places[index]].effect == Effect::Shadow);
+        let allow = (0..rule_indexes.len())
+            .all(|index| fits(index) || self.rules[rule_indexes[index]].effect == Effect::Shadow);
         let verdict = if allow { Verdict::Allow } else { Verdict::Deny };
         prop_assert_eq!(decision.verdict, verdict, "at {} of {:?}", self.nanos, charges);
         let mut after: HashMap<usize, ModelCounter> = HashMap::new();
         let mut given = Vec::new();
-        for (index, &place) in places.iter().enumerate() {
-            let (Rule { spec, on, .. }, cost) = (self.rules[place], cost_at(index));
-            let model = at(place);
+        for (index, &rule_index) in rule_indexes.iter().enumerate() {
+            let (Rule { spec, on, .. }, cost) = (self.rules[rule_index], cost_at(index));
+            let model = at(rule_index);
             let charged = match (allow && fits(index), on) {
                 _ if cost == 0 => None,
                 (_, ChargeOn::Report) => None,
                 (_, ChargeOn::Debt) => unreachable!("the laws of reservations test debt"),
                 (true, _) if matches!(spec, QuotaSpec::Concurrent { .. }) => {
-                    given.push(place);
+                    given.push(rule_index);
                     None
                 }
                 (true, _) => Some(model.clone().charged(spec, cost, now)),
@@ -379,17 +380,19 @@ impl TableAndModel {
                 ) => None,
             };
             if let Some(charged) = charged {
-                after.insert(place, charged);
+                after.insert(rule_index, charged);
             }
         }
         prop_assert_eq!(decision.permit.is_some(), !given.is_empty());
         if let Some(permit) = decision.permit {
             self.permits.push(permit.id);
             let mut first = u64::MAX;
-            for &place in &given {
-                let QuotaSpec::Concurrent { lease, .. } = self.rules[place].spec else { continue };
-                let (units, expires_at) = (costs[&place], now.time.as_nanos() + lease);
-                let model = after.entry(place).or_insert_with(|| at(place));
+            for &rule_index in &given {
+                let QuotaSpec::Concurrent { lease, .. } = self.rules[rule_index].spec else {
+                    continue;
+                };
+                let (units, expires_at) = (costs[&rule_index], now.time.as_nanos() + lease);
+                let model = after.entry(rule_index).or_insert_with(|| at(rule_index));
                 if !model.leases.iter().any(|lease| lease.id == permit.id) {
                     model.leases.push(Lease { id: permit.id, units, expires_at, lease });
                 }
@@ -398,9 +401,9 @@ impl TableAndModel {
             prop_assert_eq!(permit.expires_after, Nanos::new(first));
         }
         for (index, reading) in self.readings.iter().enumerate() {
-            let (place, cost) = (places[index], cost_at(index));
-            let spec = self.rules[place].spec;
-            let model = after.get(&place).cloned().unwrap_or_else(|| at(place));
+            let (rule_index, cost) = (rule_indexes[index], cost_at(index));
+            let spec = self.rules[rule_index].spec;
+            let model = after.get(&rule_index).cloned().unwrap_or_else(|| at(rule_index));
             prop_assert_eq!((reading.cost, reading.fits), (cost, fits(index)));
             prop_assert_eq!(reading.remaining(), model.remaining(spec, now));
             let retry = match fits(index) {
@@ -415,8 +418,8 @@ impl TableAndModel {
                 self.retry_at = self.nanos.saturating_add(span.get());
             }
         }
-        for (place, model) in after {
-            self.models[place] = model;
+        for (rule_index, model) in after {
+            self.models[rule_index] = model;
         }
         Ok(())
     }
@@ -425,8 +428,8 @@ impl TableAndModel {
     fn end(mut self) -> LawResult {
         let now = moment(self.nanos);
         self.before = self.nanos;
-        for place in 0..self.rules.len() {
-            let one = [self.charge(place, 0, now)];
+        for rule_index in 0..self.rules.len() {
+            let one = [self.charge(rule_index, 0, now)];
             let mut stamp = Stamp::new(|| now);
             let pinned = self.table.pin();
             pinned.amend(&one, Amend::Set(0), &mut stamp, &mut self.readings).unwrap();

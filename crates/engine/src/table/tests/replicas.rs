@@ -30,7 +30,7 @@ enum Step {
     Wait(u64),
     /// One of the two nodes sweeps its table.
     Sweep(usize),
-    /// Makes these charges, perhaps with a request id. The leader may have no room for new
+    /// Makes these charges, perhaps with a request id. The leader may have no capacity for new
     /// counters.
     Check(Vec<Part>, Option<u64>, bool),
     Amend(Part, Amend),

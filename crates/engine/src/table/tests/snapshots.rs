@@ -364,7 +364,7 @@ fn sweeping_waits_for_the_snapshot() {
     assert_eq!(table.usage().keys, 0);
 }
 
-/// Regression: a shard got more counters from a snapshot than it had room for. They
+/// Regression: a shard got more counters from a snapshot than it had capacity for. They
 /// were not counted yet, so its new arrays were far too small, and their chain grew with each move.
 #[test]
 fn a_shard_that_grows_while_it_is_loaded_gets_an_array_that_fits() {
