@@ -1,5 +1,6 @@
-//! A call of a program, as a value and as bytes, and its reply. Log entries contain these bytes, so
-//! the number and the behaviour of a released program never change.
+//! A call of a program, as a value and as bytes, and its reply. A *program* is a Redis command or a
+//! well-known limiter's script, built in. Log entries contain these bytes, so the number and the
+//! behaviour of a released program never change.
 
 use alloc::vec::Vec;
 
@@ -84,7 +85,7 @@ impl Program {
         Traefik, Spring,
     ];
 
-    /// How many names it takes.
+    /// How many names of keys the program takes.
     pub const fn keys(self) -> usize {
         match self {
             Time => 0,
@@ -115,11 +116,11 @@ impl Program {
 pub mod option {
     /// Only if there is no key, or no expiry.
     pub const NX: i64 = 1;
-    /// Only if there is one.
+    /// Only if there is a key, or an expiry.
     pub const XX: i64 = 2;
     /// Only if the new expiry is later.
     pub const GT: i64 = 4;
-    /// Only if it is earlier.
+    /// Only if the new expiry is earlier.
     pub const LT: i64 = 8;
     /// Keep the expiry.
     pub const KEEPTTL: i64 = 16;
@@ -128,26 +129,27 @@ pub mod option {
 /// A program with its arguments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Call<'a> {
-    /// What it does.
+    /// The command or script to run.
     pub program: Program,
     /// The project under which operators see its keys. It is less than [`PROJECTS_MAX`]. With 0, a
     /// key keeps its project.
     pub project: u8,
     /// The names of its keys, each of at most [`CALL_NAME_BYTES_MAX`] if the call is encoded.
     pub names: [&'a [u8]; 2],
-    /// See [`Program`].
+    /// The numeric arguments, as each [`Program`] lists them.
     pub numbers: [i64; 5],
 }
 
 impl<'a> Call<'a> {
     /// Appends the call's bytes.
     pub fn encode(&self, out: &mut Vec<u8>) {
+        // Zeros at the end of the numbers are left out.
         let count = self.numbers.iter().rposition(|number| *number != 0).map_or(0, |last| last + 1);
         out.extend([self.program as u8, self.project, count as u8]);
-        for number in self.numbers[..count].iter() {
+        for number in &self.numbers[..count] {
             out.extend(number.to_le_bytes());
         }
-        for name in self.names[..self.program.keys()].iter() {
+        for name in &self.names[..self.program.keys()] {
             put_name(out, name);
         }
     }
@@ -156,6 +158,7 @@ impl<'a> Call<'a> {
     pub fn decode(bytes: &mut &'a [u8]) -> Option<Self> {
         let [program, project, count] = take(bytes)?;
         let program = *Program::ALL.get(usize::from(program))?;
+
         let mut call = Self { program, project, names: [&[]; 2], numbers: [0; 5] };
         for number in call.numbers.get_mut(..usize::from(count))? {
             *number = i64::from_le_bytes(take(bytes)?);
@@ -218,7 +221,7 @@ pub enum StoreReply {
 impl StoreReply {
     /// An array of up to four values.
     pub fn list(fields: &[ReplyField]) -> Self {
-        Self::List(core::array::from_fn(|at| fields.get(at).copied()))
+        Self::List(core::array::from_fn(|index| fields.get(index).copied()))
     }
 }
 
@@ -238,7 +241,8 @@ impl ClearId {
         Self(self.0.wrapping_sub(1))
     }
 
-    /// Each clear marks the keys that it leaves, so two ids are never far apart.
+    /// Whether this clear began later. The wrap-around does no harm: each clear marks the keys that
+    /// it leaves, so two ids are never far apart.
     pub(super) const fn is_after(self, other: Self) -> bool {
         self.0.wrapping_sub(other.0).cast_signed() > 0
     }
@@ -247,13 +251,13 @@ impl ClearId {
 /// A value in a reply.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum ReplyField {
-    /// Nothing.
+    /// Redis' nil.
     Null,
     /// The status `OK`.
     Done,
     /// The text `true`.
     True,
-    /// An integer.
+    /// A number in Redis' integer type.
     Integer(i64),
     /// An integer as text.
     Digits(i64),
@@ -270,9 +274,9 @@ pub enum StoreError {
     Overflow,
     /// Caller: a script got a window, a rate or a cost that it cannot use.
     OutOfRange,
-    /// Operator: there is no room for more.
+    /// Operator: the store has reached its maximum.
     Full {
-        /// The maximum.
+        /// The most bytes that the store may hold.
         bytes_max: u64,
     },
 }

@@ -17,7 +17,7 @@ use super::entry::StoreEntry;
 /// The most clears that are unfinished. The counts of as many finished ones are remembered.
 pub(super) const CLEARS_MAX: usize = 256;
 
-/// Whether the clear of a database and a prefix deletes the key of a database and a name.
+/// Whether a clear of `prefix` in the database `cleared` deletes the key `name` in `database`.
 pub fn is_cleared(cleared: u8, prefix: &[u8], database: u8, name: &[u8]) -> bool {
     (cleared == database || cleared == ALL_DATABASES && database < DATABASES)
         && name.starts_with(prefix)
@@ -46,6 +46,7 @@ impl Clear {
 pub(super) struct Clears {
     pub(super) latest: ClearId,
     unfinished: VecDeque<Clear>,
+    /// Each finished clear with the number of keys that it has deleted.
     finished: Arc<VecDeque<(ClearId, i64)>>,
 }
 
@@ -53,10 +54,13 @@ impl Clears {
     /// Begins a clear that is finished once this many pages were swept.
     pub(super) fn begin(
         &mut self,
-        (database, prefix): (u8, &[u8]),
+        database: u8,
+        prefix: &[u8],
         at: Timestamp,
         pages_left: usize,
     ) -> ClearId {
+        debug_assert!(self.unfinished.len() < CLEARS_MAX, "the oldest clear must finish first");
+
         self.latest = ClearId(self.latest.0.wrapping_add(1));
         let id = self.latest;
         let prefix = prefix.into();
@@ -80,16 +84,19 @@ impl Clears {
 
     /// Counts a key that leaves its page, if a clear has deleted it.
     pub(super) fn count(&mut self, entry: &StoreEntry) {
-        if let Some(first) = self.unfinished.iter_mut().find(|clear| clear.covers(entry)) {
-            first.deleted += i64::from(entry.is_live(first.at));
+        if let Some(first) = self.unfinished.iter_mut().find(|clear| clear.covers(entry))
+            && entry.is_live(first.at)
+        {
+            first.deleted += 1;
         }
     }
 
     /// Notes that the next page was swept.
     pub(super) fn note_page(&mut self) {
-        for clear in self.unfinished.iter_mut() {
+        for clear in &mut self.unfinished {
             clear.pages_left -= 1;
         }
+
         while let Some(clear) = self.unfinished.pop_front_if(|clear| clear.pages_left == 0) {
             let finished = Arc::make_mut(&mut self.finished);
             if finished.len() == CLEARS_MAX {
@@ -103,6 +110,7 @@ impl Clears {
         if self.unfinished.iter().any(|clear| clear.id == id) {
             return Poll::Pending;
         }
-        Poll::Ready(self.finished.iter().find(|(of, _)| *of == id).map(|(_, deleted)| *deleted))
+        let finished = self.finished.iter().find(|(clear, _)| *clear == id);
+        Poll::Ready(finished.map(|(_, deleted)| *deleted))
     }
 }

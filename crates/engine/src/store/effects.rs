@@ -20,35 +20,40 @@ const CLEAR: u8 = 4;
 /// A splice whose range ends here has no items, but a bitmap of those that it removes.
 const BITMAP: usize = usize::MAX;
 
+/// The bytes of a splice before its content: its start, its count, and the content's length.
+const SPLICE_HEADER_BYTES: usize = 20;
+
 /// In a clear, this stands for all databases of clients.
 pub const ALL_DATABASES: u8 = u8::MAX;
 
-/// The highest link.
+/// The highest link that a valid record may have.
 pub const LINK_MAX: u64 = u64::MAX / 2;
 
-/// One change.
+/// One change of the store. A `value` in it has no items.
 pub(super) enum Effect<'a> {
-    /// A key has this value, whatever it had before.
-    Put(u8, &'a [u8], Value, &'a [u8]),
+    /// A key gets this value with the `packed` items, whatever it had before.
+    Put { database: u8, name: &'a [u8], value: Value, packed: &'a [u8] },
     /// A key keeps its items but for these splices, and has the rest of this value.
-    Splice(u8, &'a [u8], Value, &'a [u8]),
-    Delete(u8, &'a [u8]),
-    /// The keys of a database that begin with these bytes are deleted.
-    Clear(u8, &'a [u8]),
+    Splice { database: u8, name: &'a [u8], value: Value, splices: &'a [u8] },
+    /// One key is deleted.
+    Delete { database: u8, name: &'a [u8] },
+    /// The keys of a database that begin with `prefix` are deleted.
+    Clear { database: u8, prefix: &'a [u8] },
 }
 
-/// The effects of the commands of one request, and their place in the chain.
+/// The effects of the commands of one request, and their position in the chain of records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Record<'a> {
     /// The link of the record before it, or 0 for the first.
     pub after: u64,
     /// Its own link, which is higher.
     pub link: u64,
-    /// The last millisecond at which all keys that it splices exist. Later a node may have freed one.
+    /// The last millisecond at which all keys that it splices exist. Later a node may have freed
+    /// one.
     pub valid_until: i64,
     /// The encoded effects.
     pub effects: &'a [u8],
-    /// For the node that was asked. The store does not read it.
+    /// The reply, for the node that the client has asked. The store does not read it.
     pub answer: &'a [u8],
 }
 
@@ -56,8 +61,7 @@ impl<'a> Record<'a> {
     /// Appends the record's bytes.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.reserve(28 + self.effects.len() + self.answer.len());
-        let numbers = [self.after, self.link, self.valid_until as u64];
-        for number in numbers.iter() {
+        for number in [self.after, self.link, self.valid_until as u64] {
             out.extend(number.to_le_bytes());
         }
         put_bytes(out, self.effects);
@@ -79,11 +83,8 @@ impl<'a> Record<'a> {
         let mut bytes = self.effects;
         while !bytes.is_empty() {
             let is_whole = match Effect::decode(&mut bytes) {
-                Some(Effect::Put(.., packed)) => is_packed(packed),
-                Some(Effect::Splice(.., mut splices)) => {
-                    let is_valid = |of: &(Range<usize>, _)| of.0.end == BITMAP || is_packed(of.1);
-                    consumes(&mut splices, |rest| take_splice(rest).filter(is_valid))
-                }
+                Some(Effect::Put { packed, .. }) => is_packed(packed),
+                Some(Effect::Splice { splices, .. }) => are_splices(splices),
                 effect => effect.is_some(),
             };
             if !is_whole {
@@ -94,9 +95,11 @@ impl<'a> Record<'a> {
     }
 }
 
-fn consumes<'a, T>(bytes: &mut &'a [u8], next: impl Fn(&mut &'a [u8]) -> Option<T>) -> bool {
+/// Whether the bytes are a list of well-formed splices, and nothing else.
+fn are_splices(mut bytes: &[u8]) -> bool {
     while !bytes.is_empty() {
-        if next(bytes).is_none() {
+        let Some((range, content)) = take_splice(&mut bytes) else { return false };
+        if range.end != BITMAP && !is_packed(content) {
             return false;
         }
     }
@@ -110,29 +113,42 @@ fn is_packed(bytes: &[u8]) -> bool {
 impl<'a> Effect<'a> {
     pub(super) fn decode(bytes: &mut &'a [u8]) -> Option<Self> {
         let [code] = take(bytes)?;
-        if let PUT | SPLICE = code {
-            let (database, name, value) = decode_front(bytes)?;
-            let more = take_bytes(bytes)?;
-            return Some(if code == PUT { Self::Put } else { Self::Splice }(
-                database, name, value, more,
-            ));
-        }
-        match (code, take(bytes)?, take_name(bytes)?) {
-            (DELETE, [database @ ..=DATABASES], name) => Some(Self::Delete(database, name)),
-            (CLEAR, [database @ (..=DATABASES | ALL_DATABASES)], prefix) => {
-                Some(Self::Clear(database, prefix))
+        match code {
+            PUT => {
+                let (database, name, value) = decode_front(bytes)?;
+                Some(Self::Put { database, name, value, packed: take_bytes(bytes)? })
+            }
+            SPLICE => {
+                let (database, name, value) = decode_front(bytes)?;
+                Some(Self::Splice { database, name, value, splices: take_bytes(bytes)? })
+            }
+            DELETE => {
+                let [database] = take(bytes)?;
+                let name = take_name(bytes)?;
+                (database <= DATABASES).then_some(Self::Delete { database, name })
+            }
+            CLEAR => {
+                let [database] = take(bytes)?;
+                let prefix = take_name(bytes)?;
+                let is_valid = database <= DATABASES || database == ALL_DATABASES;
+                is_valid.then_some(Self::Clear { database, prefix })
             }
             _ => None,
         }
     }
 }
 
-/// Appends the effect that a key becomes `entry`. With `splices`, these turn its items into the new ones.
+/// Appends the effect that a key becomes `entry`. With `splices`, these turn its items into the new
+/// ones.
 pub fn encode_put(out: &mut Vec<u8>, entry: &StoreEntry, splices: Option<&[u8]>) {
-    out.push(if splices.is_some() { SPLICE } else { PUT });
-    let Some(splices) = splices else { return entry.encode(out) };
-    entry.encode_front(out);
-    put_bytes(out, splices);
+    if let Some(splices) = splices {
+        out.push(SPLICE);
+        entry.encode_front(out);
+        put_bytes(out, splices);
+    } else {
+        out.push(PUT);
+        entry.encode(out);
+    }
 }
 
 /// Appends the effect that a key is deleted.
@@ -153,26 +169,33 @@ pub fn encode_splice<'a>(
     range: Range<usize>,
     items: impl Iterator<Item = Repeated<'a>>,
 ) {
-    for of in [range.start, range.len()].iter() {
-        out.extend((*of as u64).to_le_bytes());
-    }
-    put_written(out, |out| items.for_each(|item| pack(out, item)));
+    out.extend((range.start as u64).to_le_bytes());
+    out.extend((range.len() as u64).to_le_bytes());
+    put_written(out, |out| {
+        for (item, times) in items {
+            pack(out, item, times);
+        }
+    });
 }
 
-/// Replaces the splices from a byte on by one with a bitmap, if that is shorter. They must have
-/// removed the items at these ascending indexes.
+/// Replaces the splices from the offset `from` on by one with a bitmap, if that is shorter. They
+/// must have removed the items at these ascending indexes.
 pub fn shorten_removals(splices: &mut Vec<u8>, from: usize, indexes: &[usize]) {
     let [first, .., last] = *indexes else { return };
     let length = (last - first) / 8 + 1;
-    if from + 20 + length < splices.len() {
-        splices.truncate(from);
-        splices.extend([first as u64, u64::MAX].map(u64::to_le_bytes).as_flattened());
-        let mut bitmap = alloc::vec![0; length];
-        for at in indexes.iter() {
-            bitmap[(at - first) / 8] |= 1 << ((at - first) % 8);
-        }
-        put_bytes(splices, &bitmap);
+    if from + SPLICE_HEADER_BYTES + length >= splices.len() {
+        return;
     }
+
+    let mut bitmap = alloc::vec![0; length];
+    for index in indexes {
+        let bit = index - first;
+        bitmap[bit / 8] |= 1 << (bit % 8);
+    }
+
+    splices.truncate(from);
+    splices.extend([first as u64, u64::MAX].map(u64::to_le_bytes).as_flattened());
+    put_bytes(splices, &bitmap);
 }
 
 /// The ranges that ascending indexes make, from the last to the first.
@@ -187,17 +210,31 @@ fn take_splice<'a>(bytes: &mut &'a [u8]) -> Option<(Range<usize>, &'a [u8])> {
     Some((start..start.saturating_add(count), take_bytes(bytes)?))
 }
 
-/// Makes the splices of a list.
+/// Applies encoded splices to `items`, in their order.
 pub(super) fn splice_all(items: &mut Items, mut splices: &[u8]) {
     while let Some((range, mut packed)) = take_splice(&mut splices)
         && items.len() <= ITEMS_MAX
     {
         if range.end == BITMAP {
-            let bits = packed.iter().flat_map(|byte| (0..8).map(move |bit| byte >> bit & 1 == 1));
-            let indexes = (range.start..items.len()).zip(bits).filter(|of| of.1).map(|of| of.0);
-            ranges_backwards(&indexes.collect::<Vec<_>>()).for_each(|of| items.splice(of, []));
+            remove_by_bitmap(items, range.start, packed);
         } else {
             items.splice_repeated(range, core::iter::from_fn(|| unpack(&mut packed)));
         }
+    }
+}
+
+/// Removes the items whose bits are set. The lowest bit stands for the index `first`.
+fn remove_by_bitmap(items: &mut Items, first: usize, bitmap: &[u8]) {
+    let bits = bitmap.iter().flat_map(|byte| (0..8).map(move |bit| byte >> bit & 1 == 1));
+    let mut indexes = Vec::new();
+    for (index, is_removed) in (first..items.len()).zip(bits) {
+        if is_removed {
+            indexes.push(index);
+        }
+    }
+
+    // From the back, so that the indexes before a removal stay valid.
+    for range in ranges_backwards(&indexes) {
+        items.splice(range, []);
     }
 }

@@ -1,4 +1,5 @@
-//! What a key of the store holds, as a value and as bytes. Snapshots and the log contain these bytes.
+//! What a key of the store holds, as a value and as bytes. Snapshots and the log contain these
+//! bytes.
 
 use alloc::boxed::Box;
 use alloc::sync::Arc;
@@ -12,20 +13,21 @@ use super::items::{Items, RUN_BYTES_MAX, unpack};
 use super::legacy::format_3::{self, OldValue};
 use super::{DATABASES, NEVER, PROJECTS_MAX, millis};
 
-/// The bytes that an entry takes besides its head: its place in a page, and what an allocation adds.
+/// The bytes that an entry takes besides its head: its slot in a page, and what an allocation adds.
 const ENTRY_BYTES: usize = 72;
 
-/// The bytes of a head before its label: kind, project, database, the label's length, and the name's.
+/// The bytes of a head before its label: kind, project, database, the label's length, and the
+/// name's.
 const FIXED_BYTES: usize = 6;
 
 /// What the items of a value mean. `crates/redis/src/commands` says how each kind orders them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// A string.
+    /// A string, which is a single item.
     String = 4,
-    /// A list.
+    /// A list, whose items may repeat.
     List = 5,
-    /// A set.
+    /// A set, with an item for each member.
     Set = 6,
     /// A hash with few fields.
     Hash = 7,
@@ -54,7 +56,7 @@ impl Kind {
 pub struct Value {
     /// What the items mean.
     pub kind: Kind,
-    /// The items.
+    /// The content, as a sequence of byte strings.
     pub items: Items,
     /// Its last millisecond of cluster time, or [`NEVER`].
     pub expires_at: i64,
@@ -67,22 +69,39 @@ pub struct Value {
 pub struct StoreEntry {
     body: Body,
     pub(super) expires_at: i64,
-    /// Its place in its page. The store sets it.
+    /// The bits of its name's hash by which its page is sorted. The store sets them.
     pub(super) order: u32,
-    /// Only later clears can have deleted it. Snapshots do not have this.
+    /// The latest clear that has left this key. Only later clears can have deleted it. Snapshots do
+    /// not have this.
     pub(super) survived: ClearId,
 }
 
 const _: () = assert!(size_of::<StoreEntry>() <= 32);
 
-/// Both begin with the *head*: [`FIXED_BYTES`], the label's numbers, the name, and the packed items if
-/// they are few.
+/// The bytes of an entry. Both forms have a *head*: [`FIXED_BYTES`], the label's numbers, the name,
+/// and the packed items if they are few.
 #[derive(Clone, Debug)]
 enum Body {
     Short(Box<[u8]>),
-    Long(Arc<(Box<[u8]>, Rest)>),
+    Long(Arc<LongBody>),
 }
 
+#[derive(Clone, Debug)]
+struct LongBody {
+    head: Box<[u8]>,
+    rest: Rest,
+}
+
+/// The parts of a head that follow its [`FIXED_BYTES`].
+struct HeadParts<'a> {
+    /// The label's numbers.
+    label: &'a [u8],
+    name: &'a [u8],
+    /// The packed items. A long body has none here.
+    packed: &'a [u8],
+}
+
+/// A value that is kept outside the head.
 #[derive(Clone, Debug)]
 enum Rest {
     Items(Items),
@@ -90,27 +109,31 @@ enum Rest {
 }
 
 impl StoreEntry {
-    /// A key with a value. `scratch` is memory to use.
+    /// A key with a value. The head is put together in `scratch`, which saves allocations.
     pub fn new(database: u8, name: &[u8], value: Value, scratch: &mut Vec<u8>) -> Self {
         let Value { kind, items, expires_at, label } = value;
-        begin_head(scratch, [kind as u8, database], label, name);
-        let is_short = items.size() <= RUN_BYTES_MAX;
-        if is_short {
+        begin_head(scratch, kind as u8, database, label, name);
+
+        let rest = if items.size() <= RUN_BYTES_MAX {
             items.pack_all(scratch);
-        }
-        Self::of_parts(scratch, (!is_short).then(|| Rest::Items(items.shared())), expires_at)
+            None
+        } else {
+            Some(Rest::Items(items.shared()))
+        };
+        Self::of_parts(scratch, rest, expires_at)
     }
 
+    /// A key with a value of data format 3. It has no kind, and is in database 0.
     pub(super) fn of_old(name: &[u8], value: OldValue, expires_at: i64, label: Label) -> Self {
         let mut head = Vec::new();
-        begin_head(&mut head, [0, 0], label, name);
+        begin_head(&mut head, 0, 0, label, name);
         Self::of_parts(&head, Some(Rest::Old(value)), expires_at)
     }
 
     fn of_parts(head: &[u8], rest: Option<Rest>, expires_at: i64) -> Self {
         let body = match rest {
             None => Body::Short(head.into()),
-            Some(rest) => Body::Long(Arc::new((head.into(), rest))),
+            Some(rest) => Body::Long(Arc::new(LongBody { head: head.into(), rest })),
         };
         Self { body, expires_at, order: 0, survived: ClearId::default() }
     }
@@ -118,25 +141,25 @@ impl StoreEntry {
     fn head(&self) -> &[u8] {
         match &self.body {
             Body::Short(head) => head,
-            Body::Long(long) => &long.0,
+            Body::Long(long) => &long.head,
         }
     }
 
     fn rest(&self) -> Option<&Rest> {
-        if let Body::Long(long) = &self.body { Some(&long.1) } else { None }
+        if let Body::Long(long) = &self.body { Some(&long.rest) } else { None }
     }
 
-    /// The label's numbers, the name and the packed items.
-    fn parts(&self) -> [&[u8]; 3] {
-        let (label, rest) = self.head()[FIXED_BYTES..].split_at(self.head()[3].into());
-        let (name, packed) =
-            rest.split_at(u16::from_le_bytes([self.head()[4], self.head()[5]]).into());
-        [label, name, packed]
+    fn parts(&self) -> HeadParts<'_> {
+        let head = self.head();
+        let (label, rest) = head[FIXED_BYTES..].split_at(head[3].into());
+        let name_length = u16::from_le_bytes([head[4], head[5]]);
+        let (name, packed) = rest.split_at(name_length.into());
+        HeadParts { label, name, packed }
     }
 
     /// The name that the client gave it.
     pub fn name(&self) -> &[u8] {
-        self.parts()[1]
+        self.parts().name
     }
 
     /// The number of its database.
@@ -151,7 +174,7 @@ impl StoreEntry {
 
     /// What operators are told.
     pub fn label(&self) -> Label {
-        let mut numbers = self.parts()[0];
+        let mut numbers = self.parts().label;
         let mut next = || take(&mut numbers).map(u64::from_le_bytes);
         Label { project: self.project(), quota: next(), used: next() }
     }
@@ -161,7 +184,7 @@ impl StoreEntry {
         self.expires_at
     }
 
-    /// Its value.
+    /// A copy of its value that can be changed. Long values share their items with the entry.
     ///
     /// # Errors
     /// It has the form of data format 3, and must be converted.
@@ -169,9 +192,10 @@ impl StoreEntry {
         let items = match self.rest() {
             Some(Rest::Old(old)) => return Err(old),
             Some(Rest::Items(items)) => items.clone(),
-            None => Items::of_packed(self.parts()[2]).unwrap_or_default(),
+            None => Items::of_packed(self.parts().packed).unwrap_or_default(),
         };
         let kind = Kind::of_number(self.head()[0]).unwrap_or(Kind::String);
+
         // Only a list can have long rows of equal items. Commands would never end on such damage.
         let is_sound = kind == Kind::List || items.len() <= items.size();
         let items = if is_sound { items } else { Items::default() };
@@ -186,7 +210,7 @@ impl StoreEntry {
     /// Its old value. Unlike a clone of it, this can be changed without a copy.
     pub(super) fn into_old(self) -> Option<OldValue> {
         let Body::Long(long) = self.body else { return None };
-        if let Rest::Old(old) = Arc::unwrap_or_clone(long).1 { Some(old) } else { None }
+        if let Rest::Old(old) = Arc::unwrap_or_clone(long).rest { Some(old) } else { None }
     }
 
     /// Whether its items are a part of its head, so that it is cheap to copy.
@@ -196,11 +220,11 @@ impl StoreEntry {
 
     /// Its first item, which is all that a string has.
     pub fn text(&self) -> &[u8] {
-        match self.rest() {
+        let first = match self.rest() {
             Some(Rest::Items(items)) => items.get(0),
-            _ => unpack(&mut self.parts()[2]).map(|(item, _)| item),
-        }
-        .unwrap_or_default()
+            _ => unpack(&mut self.parts().packed).map(|(item, _)| item),
+        };
+        first.unwrap_or_default()
     }
 
     /// Its quota, if a script has passed one.
@@ -211,23 +235,27 @@ impl StoreEntry {
     /// The units that it has used: a string's number, or the members of a list or a set. Buckets of
     /// known scripts show them as of their last request.
     pub fn used(&self, now: Timestamp) -> u64 {
-        let number = || core::str::from_utf8(self.text()).ok()?.parse().ok();
-        self.label().used.unwrap_or_else(|| match self.value() {
-            Err(old) => old.used(self.quota(), now),
-            Ok(Value { kind, items, .. }) => match kind {
-                Kind::String => number().unwrap_or(0),
-                // A moving window has times in seconds, and expires when the first leaves it.
-                Kind::List if self.quota().is_some() => {
-                    let time = |of: &[u8]| core::str::from_utf8(of).ok()?.parse::<f64>().ok();
-                    let left = self.expires_at.saturating_sub(millis(now)) as f64;
-                    let start = time(self.text()).map(|newest| newest - (left + 0.5) / 1e3);
-                    items.partition_point(0..items.len(), |of| time(of) >= start) as u64
-                }
-                Kind::Hash | Kind::LargeHash => 0,
-                Kind::LargeSortedSet => items.len() as u64 / 2,
-                Kind::List | Kind::Set | Kind::SortedSet => items.len() as u64,
-            },
-        })
+        if let Some(used) = self.label().used {
+            return used;
+        }
+        let Value { kind, items, .. } = match self.value() {
+            Ok(value) => value,
+            Err(old) => return old.used(self.quota(), now),
+        };
+
+        match kind {
+            Kind::String => parse(self.text()).unwrap_or(0),
+            // A moving window has times in seconds, and expires when the first leaves it.
+            Kind::List if self.quota().is_some() => {
+                let millis_left = self.expires_at.saturating_sub(millis(now)) as f64;
+                let start =
+                    parse::<f64>(self.text()).map(|newest| newest - (millis_left + 0.5) / 1e3);
+                items.partition_point(0..items.len(), |time| parse::<f64>(time) >= start) as u64
+            }
+            Kind::Hash | Kind::LargeHash => 0,
+            Kind::LargeSortedSet => items.len() as u64 / 2,
+            Kind::List | Kind::Set | Kind::SortedSet => items.len() as u64,
+        }
     }
 
     /// The time until it expires. `None` if it has no expiry.
@@ -241,7 +269,7 @@ impl StoreEntry {
         self.expires_at >= millis(now)
     }
 
-    /// About the memory that it takes.
+    /// An estimate of the memory that the entry takes.
     pub fn bytes(&self) -> u64 {
         let beside = match self.rest() {
             None => 0,
@@ -253,7 +281,7 @@ impl StoreEntry {
 
     /// Appends the entry's bytes.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        let [_, name, packed] = self.parts();
+        let HeadParts { name, packed, .. } = self.parts();
         let items = match self.rest() {
             Some(Rest::Old(old)) => {
                 return format_3::encode(out, name, old, self.expires_at, self.label());
@@ -261,15 +289,18 @@ impl StoreEntry {
             Some(Rest::Items(items)) => Some(items),
             None => None,
         };
+
         self.encode_front(out);
         out.extend((items.map_or(packed.len(), Items::size) as u32).to_le_bytes());
         out.extend_from_slice(packed);
-        items.inspect(|items| items.pack_all(out));
+        if let Some(items) = items {
+            items.pack_all(out);
+        }
     }
 
     /// Appends all but the items.
     pub(super) fn encode_front(&self, out: &mut Vec<u8>) {
-        let [label, name, _] = self.parts();
+        let HeadParts { label, name, .. } = self.parts();
         out.extend_from_slice(&self.head()[..4]);
         out.extend_from_slice(label);
         put_name(out, name);
@@ -282,6 +313,7 @@ impl StoreEntry {
             let (name, old, expires_at, label) = format_3::decode(bytes)?;
             return Some(Self::of_old(name, old, expires_at, label));
         }
+
         let (database, name, value) = decode_front(bytes)?;
         let items = Items::of_packed(take_bytes(bytes)?)?;
         Some(Self::new(database, name, Value { items, ..value }, &mut Vec::new()))
@@ -297,16 +329,27 @@ pub(super) fn decode_front<'a>(bytes: &mut &'a [u8]) -> Option<(u8, &'a [u8], Va
     let label = Label { project, quota: next(), used: next() };
     let name = take_name(bytes)?;
     let expires_at = i64::from_le_bytes(take(bytes)?);
+
     let is_valid =
         numbers.is_empty() && usize::from(project) < PROJECTS_MAX && database <= DATABASES;
     is_valid.then(|| (database, name, Value { kind, items: Items::default(), expires_at, label }))
 }
 
-fn begin_head(head: &mut Vec<u8>, [kind, database]: [u8; 2], label: Label, name: &[u8]) {
+/// Reads an item as a decimal number.
+fn parse<T: core::str::FromStr>(item: &[u8]) -> Option<T> {
+    core::str::from_utf8(item).ok()?.parse().ok()
+}
+
+/// Overwrites `head` with all of a head but its items.
+fn begin_head(head: &mut Vec<u8>, kind: u8, database: u8, label: Label, name: &[u8]) {
+    // The used units are stored only after a quota.
     let numbers = [label.quota, label.used].into_iter().map_while(|number| number);
+
     head.clear();
     head.extend([kind, label.project, database, 8 * numbers.clone().count() as u8]);
     head.extend((name.len() as u16).to_le_bytes());
-    numbers.for_each(|number| head.extend(number.to_le_bytes()));
+    for number in numbers {
+        head.extend(number.to_le_bytes());
+    }
     head.extend_from_slice(name);
 }

@@ -17,10 +17,10 @@ pub fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
 /// As [`put_bytes`], with the bytes that `write` appends.
 pub fn put_written(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
     out.extend([0; 4]);
-    let from = out.len();
+    let start = out.len();
     write(out);
-    let length = (out.len() - from) as u32;
-    out[from - 4..from].copy_from_slice(&length.to_le_bytes());
+    let length = (out.len() - start) as u32;
+    out[start - 4..start].copy_from_slice(&length.to_le_bytes());
 }
 
 /// The reverse of [`put_bytes`].

@@ -1,11 +1,11 @@
 //! A sequence of byte strings. Every value of the store is one, whatever its kind.
 //!
-//! A short sequence is one run of packed bytes. A long one is a tree of such runs, whose clones share
-//! all that has not changed. So a change costs about the same, however long the sequence is.
+//! A short sequence is one run of packed bytes. A long one is a tree of such runs, whose clones
+//! share all that has not changed. So a change costs about the same, however long the sequence is.
 //!
 //! Some limiters add an item for each unit of a cost. So equal items that come together are packed
-//! once, with their count. The packed bytes follow from the splices alone, and not from the shape of
-//! the tree, so all replicas have the same.
+//! once, with their count. The packed bytes follow from the splices alone, and not from the shape
+//! of the tree, so all replicas have the same.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -22,10 +22,11 @@ const CHILDREN_MAX: usize = 32;
 /// An item of this length or more has its length in the next four bytes.
 const LONG: u8 = u8::MAX;
 
-/// After this byte come a count in six bytes, and an item that the sequence has so many times.
+/// After this byte come a count in six bytes, and an item that the sequence has that many times.
 const REPEAT: u8 = LONG - 1;
 
-/// A longer item is not packed with a count, so that the work on an item stays small or is paid for.
+/// A longer item is not packed with a count, so that the work on an item stays small or is paid
+/// for.
 pub const REPEATED_BYTES_MAX: usize = 32;
 
 /// The most items of a sequence.
@@ -58,11 +59,12 @@ impl Default for Node {
 }
 
 /// Appends an item with its count and its length.
-pub(super) fn pack(out: &mut Vec<u8>, (item, times): Repeated<'_>) {
+pub(super) fn pack(out: &mut Vec<u8>, item: &[u8], times: usize) {
     if times > 1 {
         out.push(REPEAT);
         out.extend_from_slice(&(times as u64).to_le_bytes()[..6]);
     }
+
     match u8::try_from(item.len()) {
         Ok(length) if length < REPEAT => out.push(length),
         _ => {
@@ -80,8 +82,10 @@ pub(super) fn unpack<'a>(bytes: &mut &'a [u8]) -> Option<Repeated<'a>> {
         REPEAT => {
             let [a, b, c, d, e, f, length] = take(bytes)?;
             let times = u64::from_le_bytes([a, b, c, d, e, f, 0, 0]) as usize;
-            let is_valid = times > 1 && usize::from(length) <= REPEATED_BYTES_MAX;
-            is_valid.then_some((length.into(), times))?
+            if times <= 1 || usize::from(length) > REPEATED_BYTES_MAX {
+                return None;
+            }
+            (length.into(), times)
         }
         length => (length.into(), 1),
     };
@@ -92,12 +96,17 @@ pub(super) fn unpack<'a>(bytes: &mut &'a [u8]) -> Option<Repeated<'a>> {
 pub(super) fn count_packed(mut bytes: &[u8]) -> Option<usize> {
     let mut count = 0;
     while !bytes.is_empty() {
-        count = Some(count + unpack(&mut bytes)?.1).filter(|count| *count <= ITEMS_MAX)?;
+        let (_, times) = unpack(&mut bytes)?;
+        count += times;
+        if count > ITEMS_MAX {
+            return None;
+        }
     }
     Some(count)
 }
 
-/// The packed bytes from the item at an index on, and how many times that item comes before the index.
+/// The packed bytes from the item at an index on, and how many times that item comes before the
+/// index.
 fn seek(mut bytes: &[u8], mut index: usize) -> (&[u8], usize) {
     while index > 0 {
         let from = bytes;
@@ -110,18 +119,20 @@ fn seek(mut bytes: &[u8], mut index: usize) -> (&[u8], usize) {
     (bytes, 0)
 }
 
-/// Where the item at an index begins. If it is one of several equal ones, these are parted there.
+/// The offset at which the item at an index begins. If that item is one of several that are packed
+/// with a count, they are split there.
 fn cut(bytes: &mut Vec<u8>, index: usize) -> usize {
     let (mut rest, before) = seek(bytes, index);
     let from = bytes.len() - rest.len();
     let Some((item, times)) = unpack(&mut rest).filter(|_| before > 0) else { return from };
     let to = bytes.len() - rest.len();
+
     let mut parts = Vec::new();
-    pack(&mut parts, (item, before));
-    let at = from + parts.len();
-    pack(&mut parts, (item, times - before));
+    pack(&mut parts, item, before);
+    let offset = from + parts.len();
+    pack(&mut parts, item, times - before);
     bytes.splice(from..to, parts);
-    at
+    offset
 }
 
 impl Items {
@@ -131,6 +142,8 @@ impl Items {
         if bytes.len() <= RUN_BYTES_MAX {
             return Some(Self { count, size: bytes.len(), node: Node::Run(bytes.to_vec()) });
         }
+
+        // Cut the bytes into runs, and then build the tree from them, level by level.
         let mut level = Vec::new();
         while !bytes.is_empty() {
             let run = bytes;
@@ -145,10 +158,11 @@ impl Items {
             bytes = &run[size..];
             level.push(Self { count, size, node: Node::Run(run[..size].to_vec()) }.counted());
         }
+
         while level.len() > CHILDREN_MAX {
             level = level
                 .chunks(CHILDREN_MAX)
-                .map(|of| Self::of_children(of.to_vec()).counted())
+                .map(|children| Self::of_children(children.to_vec()).counted())
                 .collect();
         }
         Some(Self::of_children(level))
@@ -162,12 +176,12 @@ impl Items {
         }
     }
 
-    /// The number of items.
+    /// The number of items. A repeated item counts each time.
     pub fn len(&self) -> usize {
         self.count
     }
 
-    /// Whether there is none.
+    /// Whether the sequence has no items.
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
@@ -179,29 +193,31 @@ impl Items {
 
     /// The item at an index.
     pub fn get(&self, index: usize) -> Option<&[u8]> {
-        unpack(&mut self.run_from(index).0).map(|(item, _)| item)
+        let (mut run, _) = self.run_from(index);
+        unpack(&mut run).map(|(item, _)| item)
     }
 
     /// The items in a range, as far as they exist.
     pub fn range(&self, range: Range<usize>) -> impl ExactSizeIterator<Item = &[u8]> {
         let mut run = &[][..];
         let mut item = &[][..];
-        let mut left = 0;
+        let mut repeats_left = 0;
         (range.start..range.end.min(self.count)).map(move |index| {
-            if left == 0 {
+            if repeats_left == 0 {
                 let mut before = 0;
                 if run.is_empty() {
                     (run, before) = self.run_from(index);
                 }
-                (item, left) = unpack(&mut run).unwrap_or((&[], 1));
-                left -= before;
+                (item, repeats_left) = unpack(&mut run).unwrap_or((&[], 1));
+                repeats_left -= before;
             }
-            left -= 1;
+            repeats_left -= 1;
             item
         })
     }
 
-    /// The first index in a range whose item is not `is_before`. The range must have those first.
+    /// The first index in a range whose item is not `is_before`. All items that are must come first
+    /// in the range.
     pub fn partition_point(
         &self,
         Range { mut start, mut end }: Range<usize>,
@@ -210,11 +226,13 @@ impl Items {
         // Within a run, reading on is quicker than beginning again.
         while end.saturating_sub(start) > 16 {
             let middle = start + (end - start) / 2;
-            match self.get(middle).is_some_and(&mut is_before) {
-                true => start = middle + 1,
-                false => end = middle,
+            if self.get(middle).is_some_and(&mut is_before) {
+                start = middle + 1;
+            } else {
+                end = middle;
             }
         }
+
         start + self.range(start..end).take_while(|item| is_before(item)).count()
     }
 
@@ -223,7 +241,7 @@ impl Items {
         self.splice_repeated(range, items.into_iter().map(|item| (item, 1)));
     }
 
-    /// The same for items with their counts.
+    /// Like [`Items::splice`], for items with their counts.
     pub fn splice_repeated<'a>(
         &mut self,
         range: Range<usize>,
@@ -231,22 +249,30 @@ impl Items {
     ) {
         let start = range.start.min(self.count);
         self.remove(start..range.end.clamp(start, self.count));
+
+        // The removal may have left levels with a single child at the top of the tree.
         while let Node::Branch(children) = &mut self.node
             && children.len() <= 1
         {
             *self = children.pop().map(|(_, only)| Arc::unwrap_or_clone(only)).unwrap_or_default();
         }
-        items.into_iter().fold(start, |index, item| {
-            self.insert(index, item);
-            index + item.1
-        });
+
+        let mut index = start;
+        for (item, times) in items {
+            self.insert(index, item, times);
+            index += times;
+        }
     }
 
     /// Appends all items, packed.
     pub(super) fn pack_all(&self, out: &mut Vec<u8>) {
         match &self.node {
             Node::Run(bytes) => out.extend_from_slice(bytes),
-            Node::Branch(children) => children.iter().for_each(|(_, child)| child.pack_all(out)),
+            Node::Branch(children) => {
+                for (_, child) in children {
+                    child.pack_all(out);
+                }
+            }
         }
     }
 
@@ -266,30 +292,34 @@ impl Items {
         }
     }
 
-    fn insert(&mut self, index: usize, item: Repeated<'_>) {
-        if let Some(right) = self.insert_below(index, item) {
+    fn insert(&mut self, index: usize, item: &[u8], times: usize) {
+        if let Some(right) = self.insert_below(index, item, times) {
             *self = Self::of_children(vec![core::mem::take(self).counted(), right.counted()]);
         }
     }
 
-    /// Returns the right part, if this node had to be split.
-    fn insert_below(&mut self, mut index: usize, item: Repeated<'_>) -> Option<Self> {
-        self.count += item.1;
+    /// Inserts into this subtree. Returns the right part, if this node had to be split.
+    fn insert_below(&mut self, mut index: usize, item: &[u8], times: usize) -> Option<Self> {
+        debug_assert!(index <= self.count, "the index must lie within this subtree");
+        self.count += times;
+
         let right = match &mut self.node {
             Node::Run(bytes) => {
-                let at = cut(bytes, index);
+                // Append the item, and then rotate it to its offset.
+                let offset = cut(bytes, index);
                 let end = bytes.len();
-                if bytes.capacity() <= end + item.0.len() {
-                    bytes.reserve_exact(item.0.len() + 33);
+                if bytes.capacity() <= end + item.len() {
+                    bytes.reserve_exact(item.len() + 33);
                 }
-                pack(bytes, item);
+                pack(bytes, item, times);
                 self.size = bytes.len();
-                bytes[at..].rotate_right(self.size - end);
+                bytes[offset..].rotate_right(self.size - end);
                 if self.size <= RUN_BYTES_MAX {
                     return None;
                 }
+
                 // A sequence that grows at its end leaves full runs behind.
-                let wanted = if at == end { self.size - end } else { self.size / 2 };
+                let wanted = if offset == end { self.size - end } else { self.size / 2 };
                 let mut rest = &bytes[..];
                 let mut size = self.size;
                 let mut count = self.count;
@@ -303,40 +333,48 @@ impl Items {
                 if size == self.size {
                     return None;
                 }
+
                 let right = bytes.split_off(self.size - size);
                 bytes.shrink_to_fit();
                 Self { count, size, node: Node::Run(right) }
             }
             Node::Branch(children) => {
-                let mut at = 0;
-                while index > children[at].0 {
-                    index -= children[at].0;
-                    at += 1;
+                let mut position = 0;
+                while index > children[position].0 {
+                    index -= children[position].0;
+                    position += 1;
                 }
-                let (count, child) = &mut children[at];
+
+                let (count, child) = &mut children[position];
                 self.size -= child.size;
-                let right = Arc::make_mut(child).insert_below(index, item);
+                let right = Arc::make_mut(child).insert_below(index, item, times);
                 self.size += child.size + right.as_ref().map_or(0, Self::size);
                 *count = child.count;
-                children.insert(at + 1, right?.counted());
+
+                children.insert(position + 1, right?.counted());
                 if children.len() <= CHILDREN_MAX {
                     return None;
                 }
                 Self::of_children(children.split_off(children.len() / 2))
             }
         };
-        (self.count, self.size) = (self.count - right.count, self.size - right.size);
+
+        self.count -= right.count;
+        self.size -= right.size;
         Some(right)
     }
 
     fn remove(&mut self, range: Range<usize>) {
+        debug_assert!(range.end <= self.count, "the range must lie within this subtree");
         if range.is_empty() {
             return;
         }
+
         self.count -= range.len();
         match &mut self.node {
             Node::Run(bytes) => {
-                let [from, to] = [range.start, range.end].map(|at| cut(bytes, at));
+                let from = cut(bytes, range.start);
+                let to = cut(bytes, range.end);
                 bytes.drain(from..to);
                 self.size = bytes.len();
                 if bytes.capacity() > 2 * self.size + 128 {
@@ -359,6 +397,7 @@ impl Items {
                     }
                     *count > 0
                 });
+
                 children.dedup_by(|(_, right), (count, left)| {
                     let is_merged = Self::merge(left, right);
                     *count = left.count;
@@ -369,23 +408,28 @@ impl Items {
     }
 
     /// Appends a node to its neighbour if both are small, so that removals leave no sparse tree.
+    /// Returns whether it did.
     fn merge(left: &mut Arc<Self>, right: &Self) -> bool {
         let fits = match (&left.node, &right.node) {
             (Node::Branch(one), Node::Branch(other)) => one.len() + other.len() <= CHILDREN_MAX / 2,
             _ => left.size + right.size <= RUN_BYTES_MAX * 3 / 4,
         };
-        if fits {
-            let left = Arc::make_mut(left);
-            match (&mut left.node, &right.node) {
-                (Node::Run(one), Node::Run(other)) => *one = [&one[..], other].concat(),
-                (Node::Branch(one), Node::Branch(other)) => one.extend_from_slice(other),
-                _ => return false,
-            }
-            (left.count, left.size) = (left.count + right.count, left.size + right.size);
+        if !fits {
+            return false;
         }
-        fits
+
+        let left = Arc::make_mut(left);
+        match (&mut left.node, &right.node) {
+            (Node::Run(one), Node::Run(other)) => *one = [&one[..], other].concat(),
+            (Node::Branch(one), Node::Branch(other)) => one.extend_from_slice(other),
+            _ => return false,
+        }
+        left.count += right.count;
+        left.size += right.size;
+        true
     }
 
+    /// This node as the child of a branch.
     fn counted(self) -> (usize, Arc<Self>) {
         (self.count, Arc::new(self))
     }
@@ -458,7 +502,7 @@ mod tests {
     fn counts_that_no_sequence_has_are_refused() {
         let packed = |items: &[Repeated<'_>]| {
             let mut bytes = Vec::new();
-            items.iter().for_each(|item| pack(&mut bytes, *item));
+            items.iter().for_each(|(item, times)| pack(&mut bytes, item, *times));
             count_packed(&bytes)
         };
         assert_eq!(packed(&[(b"a", ITEMS_MAX - 1), (b"b", 1)]), Some(ITEMS_MAX));

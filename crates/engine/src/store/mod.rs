@@ -1,7 +1,7 @@
 //! The store: the keys of Redis clients, each with a value and an expiry.
 //!
-//! It knows no command. The program's `redis` evaluates commands and scripts, and the store gets only
-//! what they have changed.
+//! It knows no command. The program's `redis` evaluates commands and scripts, and the store gets
+//! only what they have changed.
 //!
 //! | file | owns |
 //! | --- | --- |
@@ -78,10 +78,12 @@ const PAGE_BYTES: u64 = 512;
 /// About how many keys one step of a clear reads. A store with no more keys is cleared at once.
 const STEP_KEYS: usize = 1024;
 
-/// What a key with more bytes held is not freed by the one who changes it.
+/// An old value with more bytes is *retired*: the next sweep frees it, so that the request that
+/// changes its key does not wait for that.
 const RETIRED_BYTES_MIN: u64 = 1 << 20;
 
-/// The most of those between two sweeps. Further ones mostly share their items with these.
+/// The most values that are retired between two sweeps. Further ones mostly share their items with
+/// these.
 const RETIRED_MAX: usize = 16;
 
 /// All keys of Redis clients.
@@ -99,7 +101,9 @@ pub struct Store {
     /// The time of the last change. Threads may get the lock in another order than they read the
     /// clock.
     latest: Timestamp,
+    /// The page after which the next sweep goes on.
     next_swept: usize,
+    /// The page after which unfinished clears go on.
     next_cleared: usize,
     /// No entry of any page expires before this millisecond.
     earliest: i64,
@@ -124,7 +128,7 @@ pub struct PageKeys {
 impl PageKeys {
     /// The entries that have neither expired nor been cleared.
     pub fn live(&self, now: Timestamp) -> impl Iterator<Item = &StoreEntry> {
-        self.entries.iter().filter(move |of| of.is_live(now) && !self.clears.cover(of))
+        self.entries.iter().filter(move |entry| entry.is_live(now) && !self.clears.cover(entry))
     }
 }
 
@@ -142,13 +146,17 @@ pub struct Size {
 impl Size {
     fn add(&mut self, entry: &StoreEntry) {
         self.bytes += entry.bytes();
-        self.lasting += u64::from(entry.expires_at == NEVER);
+        if entry.expires_at == NEVER {
+            self.lasting += 1;
+        }
         self.keys[usize::from(entry.project())] += 1;
     }
 
     fn remove(&mut self, entry: &StoreEntry) {
         self.bytes -= entry.bytes();
-        self.lasting -= u64::from(entry.expires_at == NEVER);
+        if entry.expires_at == NEVER {
+            self.lasting -= 1;
+        }
         self.keys[usize::from(entry.project())] -= 1;
     }
 }
@@ -157,7 +165,7 @@ impl Size {
 struct Sizes {
     /// All that is in the pages.
     all: Size,
-    /// The same for each database, without what a clear of the whole database has deleted.
+    /// The size of each database, without what a clear of the whole database has deleted.
     databases: Box<[Size; DATABASES as usize + 1]>,
 }
 
@@ -172,8 +180,8 @@ impl Sizes {
     }
 }
 
-/// Where a key is: its page, and its order in that page. It is a keyed hash of 64 bits, so among the
-/// few keys that are being changed at a time, it stands for the key.
+/// Where a key is: its page, and its order in that page. It is a keyed hash of 64 bits, so among
+/// the few keys that are being changed at a time, it stands for the key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Place(pub u64);
 
@@ -185,7 +193,7 @@ impl Place {
         (self.0 >> Self::PAGE_SHIFT) as usize
     }
 
-    /// All places of a page.
+    /// The locations of all keys that a page can have.
     pub fn of_page(index: usize) -> RangeInclusive<Self> {
         let first = (index as u64) << Self::PAGE_SHIFT;
         Self(first)..=Self(first | u64::MAX >> PAGES.ilog2())
@@ -198,17 +206,21 @@ impl Place {
     /// Finds a key in its page, or where it belongs.
     fn search(self, entries: &[StoreEntry], database: u8, name: &[u8]) -> Result<usize, usize> {
         // Orders are evenly spread, so the key is near this index.
-        let mut at = ((u64::from(self.order()) * entries.len() as u64) >> 32) as usize;
-        at -= entries[..at].iter().rev().take_while(|of| of.order >= self.order()).count();
-        at += entries[at..].iter().take_while(|of| of.order < self.order()).count();
-        let mut alike = entries[at..].iter().take_while(|of| of.order == self.order());
-        let found = alike.position(|of| of.name() == name && of.database() == database);
-        found.map(|more| at + more).ok_or(at)
+        let mut index = ((u64::from(self.order()) * entries.len() as u64) >> 32) as usize;
+        index -=
+            entries[..index].iter().rev().take_while(|entry| entry.order >= self.order()).count();
+        index += entries[index..].iter().take_while(|entry| entry.order < self.order()).count();
+
+        let mut alike = entries[index..].iter().take_while(|entry| entry.order == self.order());
+        match alike.position(|entry| entry.name() == name && entry.database() == database) {
+            Some(offset) => Ok(index + offset),
+            None => Err(index),
+        }
     }
 }
 
 /// From this size on, the store refuses a call that adds keys if none of its keys exists yet. The
-/// remaining room is for calls that have a key already.
+/// remaining headroom is for calls that have a key already.
 pub const fn bytes_for_new_keys(bytes_max: u64) -> u64 {
     bytes_max - bytes_max / 8
 }
@@ -226,26 +238,23 @@ pub fn millis(time: Timestamp) -> i64 {
 impl Store {
     /// An empty store.
     pub fn new(seed: &Seed) -> Self {
-        let space = KeySpace::derive(seed, [&b"store"[..]]);
-        let (pages, sizes, latest, next_swept, earliest) = Default::default();
-        let (link, refused, clears, next_cleared) = Default::default();
         Self {
-            space,
-            pages,
-            sizes,
-            link,
-            refused,
-            clears,
-            latest,
-            next_swept,
-            next_cleared,
-            earliest,
+            space: KeySpace::derive(seed, [&b"store"[..]]),
+            pages: Vec::new(),
+            sizes: Sizes::default(),
+            link: 0,
+            refused: 0,
+            clears: Clears::default(),
+            latest: Timestamp::default(),
+            next_swept: 0,
+            next_cleared: 0,
+            earliest: 0,
             retired: Vec::new(),
         }
     }
 
-    /// Takes what large keys held before they were changed. To free it may take many milliseconds, so the
-    /// caller does that without the store, on a thread for which no check waits.
+    /// Takes what large keys held before they were changed. To free it may take many milliseconds,
+    /// so the caller does that without the store, on a thread for which no check waits.
     pub fn take_retired(&mut self) -> Vec<StoreEntry> {
         core::mem::take(&mut self.retired)
     }
@@ -274,34 +283,37 @@ impl Store {
             return false;
         }
         self.link = record.link;
+
         let mut effects = record.effects;
         let scratch = &mut Vec::new();
         while let Some(effect) = Effect::decode(&mut effects) {
-            let (database, name, value) = match effect {
-                Effect::Put(database, name, value, packed) => {
-                    let items = Items::of_packed(packed).unwrap_or_default();
-                    (database, name, Value { items, ..value })
-                }
-                Effect::Splice(database, name, mut value, splices) => {
-                    let old = self.take(self.place(database, name), database, name);
-                    if let Some(old) = old.filter(|old| old.is_live(now)) {
-                        value.items = old.value().map(|old| old.items).unwrap_or_default();
-                    }
-                    effects::splice_all(&mut value.items, splices);
-                    (database, name, value)
-                }
-                Effect::Delete(database, name) => {
-                    self.take(self.place(database, name), database, name);
-                    continue;
-                }
-                Effect::Clear(database, prefix) => {
-                    self.clear(database, prefix);
-                    continue;
-                }
-            };
-            self.load(StoreEntry::new(database, name, value, scratch));
+            self.apply_effect(effect, now, scratch);
         }
         true
+    }
+
+    #[inline]
+    fn apply_effect(&mut self, effect: Effect<'_>, now: Timestamp, scratch: &mut Vec<u8>) {
+        match effect {
+            Effect::Put { database, name, mut value, packed } => {
+                value.items = Items::of_packed(packed).unwrap_or_default();
+                self.load(StoreEntry::new(database, name, value, scratch));
+            }
+            Effect::Splice { database, name, mut value, splices } => {
+                let old = self.take(self.place(database, name), database, name);
+                if let Some(old) = old.filter(|old| old.is_live(now)) {
+                    value.items = old.value().map(|old| old.items).unwrap_or_default();
+                }
+                effects::splice_all(&mut value.items, splices);
+                self.load(StoreEntry::new(database, name, value, scratch));
+            }
+            Effect::Delete { database, name } => {
+                self.take(self.place(database, name), database, name);
+            }
+            Effect::Clear { database, prefix } => {
+                self.clear(database, prefix);
+            }
+        }
     }
 
     /// Performs a call as in format 3. It adds nothing if the live keys take `bytes_max` already.
@@ -316,36 +328,49 @@ impl Store {
             };
             return CallOutcome { reply: Ok(reply), usage: None };
         }
+
+        // The call's keys leave the store while it runs, and are put back afterwards.
         let count = call.program.keys();
         let mut labels = [Label::default(); 2];
-        let mut found = 0;
-        let mut bytes = 0;
-        let mut open = [0, 1].map(|at| {
-            let name = call.names[at];
-            let entry = (at < count).then(|| self.take(self.place(0, name), 0, name)).flatten();
-            let old = entry.filter(|entry| entry.is_live(now.time)).and_then(|entry| {
-                found += 1;
-                bytes += entry.bytes();
-                labels[at] = entry.label();
-                Some(OldEntry { expires_at: entry.expires_at, value: entry.into_old()? })
-            });
-            OpenKey::new(old, now.time)
-        });
-        let headroom = match found {
-            _ if !call.program.adds_keys() => u64::MAX,
-            0 => bytes_for_new_keys(bytes_max),
-            _ if found < count || format_3::grows(call, &open[0], now) => bytes_max,
-            _ => u64::MAX,
+        let mut open = [OpenKey::new(None, now.time), OpenKey::new(None, now.time)];
+        let mut live_keys = 0;
+        let mut taken_bytes = 0;
+        for (index, name) in call.names.into_iter().enumerate().take(count) {
+            let entry = self.take(self.place(0, name), 0, name);
+            let Some(entry) = entry.filter(|entry| entry.is_live(now.time)) else { continue };
+            live_keys += 1;
+            taken_bytes += entry.bytes();
+            labels[index] = entry.label();
+
+            let expires_at = entry.expires_at;
+            let old = entry.into_old().map(|value| OldEntry { value, expires_at });
+            open[index] = OpenKey::new(old, now.time);
+        }
+
+        let capacity = if !call.program.adds_keys() {
+            u64::MAX
+        } else if live_keys == 0 {
+            bytes_for_new_keys(bytes_max)
+        } else if live_keys < count || format_3::grows(call, &open[0], now) {
+            bytes_max
+        } else {
+            u64::MAX
         };
         let mut usage = None;
-        let reply = match self.is_below(headroom.saturating_sub(bytes)) {
-            true => format_3::run(call, &mut open, now, &mut usage),
-            false => Err(StoreError::Full { bytes_max }),
+        let reply = if self.is_below(capacity.saturating_sub(taken_bytes)) {
+            format_3::run(call, &mut open, now, &mut usage)
+        } else {
+            Err(StoreError::Full { bytes_max })
         };
+
         for ((name, mut label), open) in call.names.into_iter().zip(labels).zip(open).take(count) {
             if reply.is_ok() && !call.program.only_reads() {
-                label.project = if call.project == 0 { label.project } else { call.project };
-                label.quota = usage.map(|usage| usage.quota as u64).or(label.quota);
+                if call.project != 0 {
+                    label.project = call.project;
+                }
+                if let Some(usage) = usage {
+                    label.quota = Some(usage.quota as u64);
+                }
             }
             if let Some(OldEntry { value, expires_at }) = open.entry {
                 self.load(StoreEntry::of_old(name, value, expires_at, label));
@@ -370,13 +395,13 @@ impl Store {
     }
 
     /// A key that was not cleared. It may have expired.
-    pub fn get(&self, place: Place, database: u8, name: &[u8]) -> Option<&StoreEntry> {
-        let entries = &self.pages.get(place.page())?.entries;
-        Some(&entries[place.search(entries, database, name).ok()?])
-            .filter(|of| !self.clears.cover(of))
+    pub fn get(&self, location: Place, database: u8, name: &[u8]) -> Option<&StoreEntry> {
+        let entries = &self.pages.get(location.page())?.entries;
+        let entry = &entries[location.search(entries, database, name).ok()?];
+        (!self.clears.cover(entry)).then_some(entry)
     }
 
-    /// The last clear.
+    /// The id of the clear that began last, for [`Store::deleted_by`].
     pub fn last_clear(&self) -> ClearId {
         self.clears.latest
     }
@@ -406,17 +431,21 @@ impl Store {
         self.clears.deleted_by(clear)
     }
 
-    /// The keys of clients, and their bytes with those of scripts. Keys that were cleared by their prefix count until they are freed.
+    /// The keys of clients, and their bytes with those of scripts. Keys that were cleared by their
+    /// prefix count until they are freed.
     pub fn size(&self) -> Size {
-        let scripts = Size { bytes: self.size_of(DATABASES).bytes, ..Size::default() };
-        self.sizes.databases[..DATABASES.into()].iter().fold(scripts, |sum, of| Size {
-            bytes: sum.bytes + of.bytes,
-            lasting: sum.lasting + of.lasting,
-            keys: core::array::from_fn(|at| sum.keys[at] + of.keys[at]),
-        })
+        let mut total = Size { bytes: self.size_of(DATABASES).bytes, ..Size::default() };
+        for database in &self.sizes.databases[..DATABASES.into()] {
+            total.bytes += database.bytes;
+            total.lasting += database.lasting;
+            for (sum, keys) in total.keys.iter_mut().zip(&database.keys) {
+                *sum += keys;
+            }
+        }
+        total
     }
 
-    /// The same for one database.
+    /// Like [`Store::size`], for one database.
     pub fn size_of(&self, database: u8) -> Size {
         self.sizes.databases.get(usize::from(database)).copied().unwrap_or_default()
     }
@@ -425,7 +454,8 @@ impl Store {
     /// but keys that have expired or were cleared count until they are freed.
     pub fn bytes(&self) -> u64 {
         let pages = self.sizes.all.keys.iter().sum::<u64>().min(PAGES as u64);
-        // `Size` has what keys usually take. Half as much again covers the emptiest trees and lists.
+        // `Size` has what keys usually take. Half as much again covers the emptiest trees and
+        // lists.
         self.sizes.all.bytes + self.sizes.all.bytes / 2 + pages * PAGE_BYTES
     }
 
@@ -435,7 +465,7 @@ impl Store {
         (bytes.saturating_sub(PAGES as u64 * PAGE_BYTES) / 3 * 2).max(bytes / 8)
     }
 
-    /// The key with this name.
+    /// The keyed hash of a name.
     pub fn key(&self, name: &[u8]) -> Key {
         self.space.key_of_one(name)
     }
@@ -448,25 +478,28 @@ impl Store {
 
     /// The entries that have neither expired nor been cleared.
     pub fn live(&self, now: Timestamp) -> impl Iterator<Item = &StoreEntry> {
-        let all = self.pages.iter().flat_map(|page| page.entries.iter());
-        all.filter(move |entry| entry.is_live(now) && !self.clears.cover(entry))
+        let entries = self.pages.iter().flat_map(|page| page.entries.iter());
+        entries.filter(move |entry| entry.is_live(now) && !self.clears.cover(entry))
     }
 
     /// A hash of the live entries, by which replicas compare them. 0 if there are none.
     pub fn hash(&self, now: Timestamp) -> u64 {
         let mut bytes = Vec::new();
-        self.live(now).fold(0, |sum, entry| {
+        let mut sum: u64 = 0;
+        for entry in self.live(now) {
             bytes.clear();
             entry.encode(&mut bytes);
-            sum.wrapping_add(self.key(&bytes).short())
-        })
+            sum = sum.wrapping_add(self.key(&bytes).short());
+        }
+        sum
     }
 
-    /// Whether the live keys take less than this. Sweeps until that is known.
+    /// Whether the live keys take less than `bytes`. Sweeps until that is known.
     pub fn is_below(&mut self, bytes: u64) -> bool {
         while self.sizes.all.bytes >= bytes && self.clears.unfinished() > 0 {
             self.clear_next_page();
         }
+
         if self.sizes.all.bytes >= bytes && self.earliest < millis(self.latest) {
             for _ in 0..self.pages.len() {
                 self.sweep(self.latest, 1);
@@ -493,13 +526,16 @@ impl Store {
         while self.clears.unfinished() >= CLEARS_MAX {
             self.clear_next_page();
         }
+
+        // A clear that covers the empty name covers its whole database.
         for (number, size) in (0..).zip(self.sizes.databases.iter_mut()) {
             if is_cleared(database, prefix, number, b"") {
                 *size = Size::default();
             }
         }
+
         self.make_pages();
-        self.clears.begin((database, prefix), self.latest, PAGES)
+        self.clears.begin(database, prefix, self.latest, PAGES)
     }
 
     /// Does the work of all unfinished clears on one page. Returns how many keys the page had.
@@ -519,54 +555,63 @@ impl Store {
         if entries.is_empty() {
             return;
         }
+
         let entries = Arc::make_mut(entries);
         entries.retain_mut(|entry| {
             let is_kept = entry.is_live(now) && !clears.cover(entry);
-            match is_kept {
-                true => {
-                    (*earliest, entry.survived) = (entry.expires_at.min(*earliest), clears.latest)
-                }
-                false => sizes.remove(entry, clears),
+            if is_kept {
+                *earliest = entry.expires_at.min(*earliest);
+                entry.survived = clears.latest;
+            } else {
+                sizes.remove(entry, clears);
             }
             is_kept
         });
+
         if entries.capacity() > entries.len() + entries.len() / 4 {
             entries.shrink_to(entries.len() + entries.len() / 8);
         }
     }
 
     /// Removes a key. Returns it unless it was cleared.
-    pub fn take(&mut self, place: Place, database: u8, name: &[u8]) -> Option<StoreEntry> {
-        let entries = &mut self.pages.get_mut(place.page())?.entries;
-        let at = place.search(entries, database, name).ok()?;
-        let entry = Arc::make_mut(entries).remove(at);
+    pub fn take(&mut self, location: Place, database: u8, name: &[u8]) -> Option<StoreEntry> {
+        let entries = &mut self.pages.get_mut(location.page())?.entries;
+        let index = location.search(entries, database, name).ok()?;
+        let entry = Arc::make_mut(entries).remove(index);
+
         self.sizes.remove(&entry, &mut self.clears);
         Self::retire(&mut self.retired, &entry);
         (!self.clears.cover(&entry)).then_some(entry)
     }
 
-    /// As [`Store::load`], for a caller that knows the key's place.
-    pub fn put(&mut self, place: Place, mut entry: StoreEntry) {
+    /// Like [`Store::load`], for a caller that knows the key's location.
+    pub fn put(&mut self, location: Place, mut entry: StoreEntry) {
         self.make_pages();
-        entry.order = place.order();
+        entry.order = location.order();
         entry.survived = self.clears.latest;
+
         self.earliest = self.earliest.min(entry.expires_at);
         self.sizes.all.add(&entry);
         self.sizes.databases[usize::from(entry.database())].add(&entry);
-        let page = &mut self.pages[place.page()];
+
+        let page = &mut self.pages[location.page()];
         page.earliest = page.earliest.min(entry.expires_at);
         let entries = Arc::make_mut(&mut page.entries);
-        match place.search(entries, entry.database(), entry.name()) {
-            Ok(at) => {
-                let old = core::mem::replace(&mut entries[at], entry);
+        match location.search(entries, entry.database(), entry.name()) {
+            Ok(index) => {
+                let old = core::mem::replace(&mut entries[index], entry);
                 self.sizes.remove(&old, &mut self.clears);
                 Self::retire(&mut self.retired, &old);
             }
-            Err(at) => {
+            Err(index) => {
                 if entries.len() == entries.capacity() {
                     entries.reserve_exact(entries.len() / 8 + 4);
                 }
-                entries.insert(at, entry);
+                debug_assert!(
+                    entries.get(index).is_none_or(|next| entry.order <= next.order),
+                    "a page must stay sorted"
+                );
+                entries.insert(index, entry);
             }
         }
     }

@@ -28,9 +28,9 @@ pub enum OldValue {
     Number(i64),
     /// A token bucket.
     Bucket {
-        /// What it had.
+        /// The tokens that the last request has left.
         tokens: f64,
-        /// When it had that, in microseconds of cluster time.
+        /// The time of that request, in microseconds of cluster time.
         at: i64,
     },
     /// A moving window.
@@ -77,21 +77,31 @@ impl OldValue {
     }
 }
 
-pub(crate) fn encode(out: &mut Vec<u8>, name: &[u8], old: &OldValue, expires_at: i64, of: Label) {
+pub(crate) fn encode(
+    out: &mut Vec<u8>,
+    name: &[u8],
+    old: &OldValue,
+    expires_at: i64,
+    label: Label,
+) {
     let (kind, numbers): (u8, &[i64]) = match old {
         OldValue::Number(number) => (1, &[*number]),
         OldValue::Bucket { tokens, at } => (2, &[tokens.to_bits() as i64, *at]),
         OldValue::Hits(hits) => (3, &[hits.window, hits.total, hits.list.len() as i64]),
     };
-    out.extend([kind, of.project]);
+
+    out.extend([kind, label.project]);
     put_name(out, name);
-    let mut put = |number: &i64| out.extend(number.to_le_bytes());
-    [expires_at, of.quota.map_or(-1, |quota| quota as i64)]
-        .iter()
-        .chain(numbers)
-        .for_each(&mut put);
+    out.extend(expires_at.to_le_bytes());
+    out.extend(label.quota.map_or(-1, |quota| quota as i64).to_le_bytes());
+    for number in numbers {
+        out.extend(number.to_le_bytes());
+    }
+
     if let OldValue::Hits(hits) = old {
-        hits.list.iter().flatten().for_each(put);
+        for number in hits.list.iter().flatten() {
+            out.extend(number.to_le_bytes());
+        }
     }
 }
 
@@ -101,6 +111,7 @@ pub(crate) fn decode<'a>(bytes: &mut &'a [u8]) -> Option<(&'a [u8], OldValue, i6
     let mut next = || take(bytes).map(i64::from_le_bytes);
     let expires_at = next()?;
     let quota = u64::try_from(next()?).ok();
+
     let value = match kind {
         1 => OldValue::Number(next()?),
         2 => {
@@ -117,6 +128,7 @@ pub(crate) fn decode<'a>(bytes: &mut &'a [u8]) -> Option<(&'a [u8], OldValue, i6
         }
         _ => return None,
     };
+
     let label = Label { project, quota, used: None };
     (usize::from(project) < PROJECTS_MAX).then_some((name, value, expires_at, label))
 }
@@ -124,7 +136,7 @@ pub(crate) fn decode<'a>(bytes: &mut &'a [u8]) -> Option<(&'a [u8], OldValue, i6
 /// A value with its expiry.
 #[derive(Clone, Debug, PartialEq)]
 pub struct OldEntry {
-    /// The value.
+    /// The counter, bucket or moving window.
     pub value: OldValue,
     /// Its last millisecond of cluster time, or [`NEVER`].
     pub expires_at: i64,
@@ -132,7 +144,7 @@ pub struct OldEntry {
 
 /// A key during one call. Its methods are Redis' commands, with times in milliseconds.
 pub struct OpenKey {
-    /// What it holds.
+    /// What the key holds. `None`: it does not exist.
     pub entry: Option<OldEntry>,
     now: i64,
 }
@@ -195,9 +207,11 @@ impl OpenKey {
 
     /// `SET` with options. Returns whether it has set the value.
     fn set_if(&mut self, number: i64, ttl: i64, options: i64) -> bool {
-        if options & if self.entry.is_some() { option::NX } else { option::XX } != 0 {
+        let forbidding = if self.entry.is_some() { option::NX } else { option::XX };
+        if options & forbidding != 0 {
             return false;
         }
+
         let entry = self.put(OldValue::Number(number));
         if ttl > 0 {
             self.expire(ttl);
@@ -227,6 +241,7 @@ impl OpenKey {
             old if ttl < old => option::XX | option::LT,
             _ => option::XX,
         };
+
         let is_met = options & !met == 0;
         if is_met {
             self.expire(ttl);
@@ -250,13 +265,15 @@ type Decided = Result<(StoreReply, QuotaUsage), StoreError>;
 /// request, and no old one has left it. So a full store still denies, and still replaces old
 /// requests with new ones. A call that changes the window's length always counts as growing.
 pub(crate) fn grows(call: &Call<'_>, key: &OpenKey, now: Now) -> bool {
-    let (Program::MovingWindow, Some(OldValue::Hits(hits))) = (call.program, key.value()) else {
+    let Some(OldValue::Hits(hits)) = key.value() else { return false };
+    if call.program != Program::MovingWindow {
         return false;
-    };
+    }
+
     let [quota, seconds, cost, ..] = call.numbers;
     let (gone, used) = hits.current(micros(now.time));
-    hits.window != seconds.saturating_mul(SECOND)
-        || gone == 0 && !acquired(used, cost, quota).1.is_denied
+    let (_, usage) = acquired(used, cost, quota);
+    hits.window != seconds.saturating_mul(SECOND) || gone == 0 && !usage.is_denied
 }
 
 /// Runs a call on its keys. Sets `usage` if the call has a quota.
@@ -268,10 +285,11 @@ pub fn run(
 ) -> Result<StoreReply, StoreError> {
     let time = micros(now.time);
     let wall = (now.utc.as_nanos() / 1000) as i64;
-    let mut decided = |(reply, found): (StoreReply, QuotaUsage)| {
-        *usage = Some(found).filter(|found| found.quota >= 0);
+    let mut decided = |(reply, quota_usage): (StoreReply, QuotaUsage)| {
+        *usage = Some(quota_usage).filter(|quota_usage| quota_usage.quota >= 0);
         reply
     };
+
     Ok(match (call.program, call.numbers) {
         (Program::Add, [units, ..]) => key.add(units)?.into(),
         (Program::Get, _) => StoreReply::One(key.text()?),
@@ -310,28 +328,14 @@ pub fn run(
             integers([key.number()?.unwrap_or(0), key.ttl().max(0)])
         }
         (Program::Throttler, numbers) => decided(throttler(key, other, numbers)?),
-        (Program::FixedWindow, [seconds, cost, ..]) => {
-            let count = key.add(cost)?;
-            if count == cost {
-                key.expire(seconds.saturating_mul(1000));
-            }
-            count.into()
-        }
+        (Program::FixedWindow, [seconds, cost, ..]) => fixed_window(key, seconds, cost)?,
         (Program::MovingWindow | Program::SlidingWindow, [quota, _, cost, ..]) if cost > quota => {
             decided(acquired(0, cost, quota))
         }
         (Program::MovingWindow, numbers) => decided(moving_window(key, numbers, time)?),
         (Program::MovingWindowRead, numbers) => read_moving_window(key, numbers, time)?,
         (Program::SlidingWindow, numbers) => decided(sliding_window(key, other, numbers)?),
-        (Program::SlidingWindowRead, [seconds, ..]) => {
-            slide(key, other, window(seconds)?)?;
-            StoreReply::list(&[
-                key.text()?,
-                Integer(key.ttl()),
-                other.text()?,
-                Integer(other.ttl()),
-            ])
-        }
+        (Program::SlidingWindowRead, [seconds, ..]) => read_sliding_window(key, other, seconds)?,
         (Program::Traefik, numbers) => decided(traefik(key, numbers, time)?),
         (Program::Spring, numbers) => decided(spring(key, numbers, time)?),
     })
@@ -361,6 +365,7 @@ fn counted(used: i64, quota: i64) -> QuotaUsage {
     QuotaUsage { used, quota, is_denied: used > quota }
 }
 
+/// The reply of Python's limits to a request for `cost` units, after `before` were used.
 fn acquired(before: i64, cost: i64, quota: i64) -> (StoreReply, QuotaUsage) {
     let usage = counted(before.saturating_add(cost), quota);
     (StoreReply::One(boolean(!usage.is_denied)), usage)
@@ -378,6 +383,7 @@ fn fastify(key: &mut OpenKey, call: &Call<'_>) -> Decided {
     let count = key.add(1)?;
     let denials = count.saturating_sub(quota);
     let is_new = if call.program == Program::Fastify { count == 1 } else { key.ttl() == -1 };
+
     let ttl = if is_new || renews != 0 && denials > 0 {
         key.expire(window)
     } else if doubles != 0 && denials > 0 {
@@ -385,6 +391,7 @@ fn fastify(key: &mut OpenKey, call: &Call<'_>) -> Decided {
     } else {
         key.ttl()
     };
+
     let banned = (call.program == Program::FastifyBan).then(|| boolean(ban != -1 && denials > ban));
     Ok((
         StoreReply::List([Some(Integer(count)), Some(Integer(ttl)), banned, None]),
@@ -402,6 +409,7 @@ fn throttler(
     if block.number()?.is_none() && used > quota {
         block.set(1, block_time)?;
     }
+
     let blocked_for = if block.entry.is_some() { block.ttl() } else { 0 };
     let is_denied = blocked_for > 0;
     if block.entry.take_if(|_| !is_denied).is_some() {
@@ -415,6 +423,14 @@ fn throttler(
     ))
 }
 
+fn fixed_window(key: &mut OpenKey, seconds: i64, cost: i64) -> Result<StoreReply, StoreError> {
+    let count = key.add(cost)?;
+    if count == cost {
+        key.expire(seconds.saturating_mul(1000));
+    }
+    Ok(count.into())
+}
+
 fn moving_window(key: &mut OpenKey, [quota, seconds, cost, ..]: [i64; 5], now: i64) -> Decided {
     let window = window(seconds)?;
     if key.entry.is_none() && cost > 0 {
@@ -425,12 +441,14 @@ fn moving_window(key: &mut OpenKey, [quota, seconds, cost, ..]: [i64; 5], now: i
         Some(OldValue::Hits(hits)) => Arc::make_mut(hits),
         Some(_) => return Err(StoreError::WrongType),
     };
+
     hits.window = window.saturating_mul(1000);
     let (first, before) = hits.current(now);
     hits.list.drain(..first);
     if hits.list.capacity() / 3 > hits.list.len() {
         hits.list.shrink_to_fit();
     }
+
     let (reply, usage) = acquired(before, cost, quota);
     if !usage.is_denied {
         if cost > 0 {
@@ -453,9 +471,11 @@ fn read_moving_window(
         Some(OldValue::Hits(hits)) => hits,
         Some(_) => return Err(StoreError::WrongType),
     };
+
     let (first, used) = hits.current(now);
     let hit = if form == 2 { hits.list.back() } else { hits.list.get(first) };
     let Some([at, _]) = hit.filter(|_| used > 0) else { return Ok(nothing) };
+
     // The request is as far from the window's start on the caller's clock as on ours.
     let at = callers_start.saturating_add(at.saturating_sub(now.saturating_sub(hits.window)));
     let at = if form == 0 { Decimal(at as f64 / SECOND as f64) } else { Integer(at / SECOND) };
@@ -480,15 +500,29 @@ fn sliding_window(
 ) -> Decided {
     let window = window(seconds)?;
     slide(last, this, window)?;
+
     let share = last.number()?.unwrap_or(0) as f64 * last.ttl().max(0) as f64 / window as f64;
     let before = (share.floor() as i64).saturating_add(this.number()?.unwrap_or(0));
     let (reply, usage) = acquired(before, cost, quota);
-    match this.entry {
-        _ if usage.is_denied => {}
-        Some(_) => _ = this.add(cost)?,
-        None => this.set(cost, window.saturating_mul(2))?,
+    if usage.is_denied {
+        return Ok((reply, usage));
+    }
+
+    if this.entry.is_some() {
+        this.add(cost)?;
+    } else {
+        this.set(cost, window.saturating_mul(2))?;
     }
     Ok((reply, usage))
+}
+
+fn read_sliding_window(
+    last: &mut OpenKey,
+    this: &mut OpenKey,
+    seconds: i64,
+) -> Result<StoreReply, StoreError> {
+    slide(last, this, window(seconds)?)?;
+    Ok(StoreReply::list(&[last.text()?, Integer(last.ttl()), this.text()?, Integer(this.ttl())]))
 }
 
 /// The tokens in a bucket. `refill` says how many have come since a time.
@@ -509,10 +543,12 @@ fn traefik(key: &mut OpenKey, [rate, burst, delay_max, ttl, _]: [i64; 5], now: i
     let rate = float(rate)?;
     let burst = float(burst)?;
     let delay_max = float(delay_max)?;
+
     let left = tokens(key, burst, |at| rate * now.saturating_sub(at).max(0) as f64)? - 1.0;
     let delay = if left < 0.0 { -left / rate } else { 0.0 };
     let is_denied = delay > delay_max;
     let tokens = if is_denied { (left + 1.0).min(burst) } else { left };
+
     key.put(OldValue::Bucket { tokens, at: now });
     key.expire(ttl.saturating_mul(1000));
     let reply = StoreReply::list(&[ReplyField::True, Decimal(delay), Decimal(tokens)]);
@@ -527,14 +563,17 @@ fn spring(key: &mut OpenKey, [rate, burst, cost, ..]: [i64; 5], now: i64) -> Dec
     if rate == 0.0 && burst > 0.0 {
         return Err(StoreError::OutOfRange);
     }
-    let found = tokens(key, burst, |at| rate * (now / SECOND - at / SECOND).max(0) as f64)?;
-    let is_denied = found < cost;
-    let tokens = if is_denied { found } else { found - cost };
+
+    let available = tokens(key, burst, |at| rate * (now / SECOND - at / SECOND).max(0) as f64)?;
+    let is_denied = available < cost;
+    let tokens = if is_denied { available } else { available - cost };
+
     let ttl = (burst / rate * 2.0) as i64;
     if ttl > 0 {
         key.put(OldValue::Bucket { tokens, at: now });
         key.expire(ttl.saturating_mul(1000));
     }
+
     let reply = integers([(!is_denied).into(), tokens as i64]);
     Ok((reply, QuotaUsage { is_denied, ..of_bucket(tokens, burst) }))
 }
