@@ -9,15 +9,17 @@ use crate::totals::{Span, seconds_of, time_of};
 /// What one request has added to private counters, or the sum of several.
 #[derive(Clone, Debug)]
 pub struct Admission {
-    /// One for each counter. Its cost is what was added. Only a later link keeps its place in its chain.
+    /// One charge for each counter, whose cost is what was added. The first link of a chain becomes
+    /// a plain charge here, and only later links stay links.
     pub(super) charges: Vec<Charge>,
     /// The first links of those chains, without a cost. They get what no longer fits the later one.
     pub(super) first_links: Vec<Charge>,
     /// When the last of its requests was admitted.
     pub(super) at: Now,
-    /// The second in which the first one came.
+    /// The second in which the first of its requests came.
     pub(super) since: u32,
-    /// Counters that were made after this admission have none of its units. 0: none has.
+    /// Its number among the node's admissions. Private counters that were made later have none of
+    /// its units. 0: no private counter has them.
     pub(super) serial: u64,
 }
 
@@ -40,6 +42,7 @@ impl Admission {
         for charge in paid.iter_mut().filter(|charge| is_first_link(charge)) {
             *charge = charge.apart();
         }
+
         let has_fallen_back =
             |first: &Charge| paid.iter().any(|payer| chain_of(payer) == chain_of(first));
         let first_links = asked.filter(is_first_link).filter(has_fallen_back);
@@ -47,7 +50,8 @@ impl Admission {
         Self { charges: paid, first_links, at, since: seconds_of(at.calendar()), serial }
     }
 
-    /// An admission that no private counter has: the repeat of a request, or the debt of an earlier run.
+    /// An admission that no private counter has: the repeat of a request, or the debt of an earlier
+    /// run.
     pub fn uncounted(paid: Vec<Charge>, asked: &[Charge], at: Now) -> Self {
         Self::new(paid, asked.iter().copied(), at, 0)
     }
@@ -57,7 +61,8 @@ impl Admission {
         self.since = self.since.min(second);
     }
 
-    /// Has it charged to the windows of a later second. Its private units stay in the earlier ones.
+    /// Makes the log charge it to the windows of a later second. Its private units stay in the
+    /// earlier ones.
     pub fn move_to(&mut self, second: u32) {
         self.at.utc = time_of(second);
         self.since = second;
@@ -74,6 +79,7 @@ impl Admission {
         self.charges.iter().any(|paid| paid.key == charge.key)
     }
 
+    /// The seconds from its first request to its last.
     pub(super) fn span(&self) -> Span {
         Span::at(self.since).joined(Span::at(seconds_of(self.at.calendar())))
     }
@@ -92,7 +98,8 @@ impl Admission {
         }
     }
 
-    /// Splits it into parts that the log can charge by themselves: single counters, and whole chains.
+    /// Splits it into parts that the log can charge by themselves: single counters, and whole
+    /// chains.
     pub(super) fn into_parts(mut self) -> impl Iterator<Item = Self> {
         core::iter::from_fn(move || {
             let next = *self.charges.first()?;

@@ -25,11 +25,12 @@ use super::stats::Uncharged;
 pub enum Correction {
     /// Charges the windows of what the node has admitted, unless the request with this id is done.
     Charge(Admission, Option<RequestId>),
-    /// Refunds what the log charged at this cluster time for a request that the node has denied. The span
-    /// reaches from the request to that charge. It has one charge, or the links of a split chain.
+    /// Refunds what the log charged at this cluster time for a request that the node has denied.
+    /// The span reaches from the request to that charge. It has one charge, or the links of a split
+    /// chain.
     Refund(Vec<Charge>, Timestamp, Span),
-    /// The same for a request that may come again with its id, see [`Command::Revoke`]. The charges of a
-    /// reservation have no cost. The flag says whether the try was a repeat.
+    /// The same for a request that may come again with its id, see [`Command::Revoke`]. The charges
+    /// of a reservation have no cost. The flag says whether the try was a repeat.
     Revoke(Vec<Charge>, TextId, Span, bool),
     /// Releases a permit that nobody was told of.
     Release(PermitId),
@@ -57,16 +58,18 @@ impl Correction {
             Self::Cancel(..) => Vec::new(),
             _ => self.charges(),
         };
+
         let count = charges.len() as u16;
         let (command, step) = match *self {
             Self::Charge(Admission { at, .. }, id) => {
                 (Command::Amend { charges: count, amend: Amend::Late(at.into()), id }, None)
             }
             Self::Refund(_, charged_at, span) => {
-                let window = charges
-                    .iter()
-                    .find_map(|charge| Window::at(charge, span.to))
-                    .filter(|_| !has_old_rules);
+                let window = if has_old_rules {
+                    None
+                } else {
+                    charges.iter().find_map(|charge| Window::at(charge, span.to))
+                };
                 let units = charges.first().map_or(0, |charge| charge.cost);
                 let charged_on =
                     window.and_then(|window| NonZeroU32::new(span.moved_into(window).to));
@@ -95,7 +98,7 @@ impl Correction {
         }
     }
 
-    /// When those totals went wrong.
+    /// When the totals of its charges went wrong.
     fn span(&self) -> Span {
         match *self {
             Self::Charge(ref admission, _) => admission.span(),
@@ -106,7 +109,8 @@ impl Correction {
         }
     }
 
-    /// Leaves a gap if it ends a reservation that may be gone at this second, with its estimate billed.
+    /// Leaves a gap if the correction ends a reservation, and may come too late at `second`. The
+    /// reservation is gone then, and its estimate was billed.
     pub(super) fn note_delay(&self, second: u32, ledger: &mut Ledger) {
         if let Self::Revoke(charges, _, span, _) | Self::Cancel(_, charges, span) = self
             && charges.iter().all(|charge| charge.cost == 0)
@@ -128,6 +132,7 @@ impl Correction {
     /// Counts its units and leaves a gap, because it will not be sent again.
     pub(super) fn give_up(self, reason: Uncharged, ledger: &mut Ledger) {
         let charges = self.charges();
+
         let span = self.span();
         let cause = match self {
             Self::Charge(..) if reason != Uncharged::NoCapacity => {
@@ -141,13 +146,13 @@ impl Correction {
                 ledger.stats.count_unrefunded(&charges);
                 Cause::InDoubt
             }
-            // They end with their leases.
+            // Permits and reservations end with their leases.
             Self::Release(_) | Self::Cancel(..) => Cause::InDoubt,
         };
         ledger.note_gap(&charges, Gap { cause, span });
     }
 
-    /// About what it takes in a map whose nodes are half full.
+    /// An estimate of the memory that it takes in a map whose nodes are half full.
     fn bytes(&self) -> u64 {
         (2 * size_of::<Self>() + size_of_val(&*self.charges())) as u64
     }
@@ -175,12 +180,13 @@ impl SumId {
     }
 }
 
+/// The corrections that wait to be sent, within their part of the node's memory.
 pub(super) struct Corrections {
     /// Charges without an id.
     sums: BTreeMap<SumId, Correction>,
-    /// Charges with an id. They go first, because their sessions soon forget them.
+    /// Charges with an id. They go before the sums, because their sessions soon forget them.
     with_id: VecDeque<Correction>,
-    /// All others.
+    /// Refunds, revocations, releases and cancellations.
     others: VecDeque<Correction>,
     units: u128,
     bytes: u64,
@@ -189,11 +195,22 @@ pub(super) struct Corrections {
 
 impl Corrections {
     pub(super) fn new(bytes_max: u64) -> Self {
-        let (sums, with_id, others) = Default::default();
-        Self { sums, with_id, others, units: 0, bytes: 0, bytes_max }
+        Self {
+            sums: BTreeMap::new(),
+            with_id: VecDeque::new(),
+            others: VecDeque::new(),
+            units: 0,
+            bytes: 0,
+            bytes_max,
+        }
     }
 
     pub(super) fn is_empty(&self) -> bool {
+        debug_assert_eq!(
+            self.bytes == 0,
+            self.sums.is_empty() && self.with_id.is_empty() && self.others.is_empty(),
+            "exactly the stored corrections are counted"
+        );
         self.bytes == 0
     }
 
@@ -204,12 +221,18 @@ impl Corrections {
 
     pub(super) fn push(&mut self, correction: Correction, ledger: &mut Ledger) {
         ledger.note_debt(&correction.charges(), correction.span());
-        let Correction::Charge(admission, None) = correction else {
-            let Some(correction) = self.enter(correction, ledger) else { return };
-            let is_charge = matches!(correction, Correction::Charge(..));
-            return if is_charge { &mut self.with_id } else { &mut self.others }
-                .push_back(correction);
-        };
+        if let Correction::Charge(admission, None) = correction {
+            return self.add_to_sums(admission, ledger);
+        }
+
+        match self.enter(correction, ledger) {
+            Some(charge @ Correction::Charge(..)) => self.with_id.push_back(charge),
+            Some(other) => self.others.push_back(other),
+            None => {}
+        }
+    }
+
+    fn add_to_sums(&mut self, admission: Admission, ledger: &mut Ledger) {
         for mut sum in admission.into_parts() {
             let id = SumId::of(&sum);
             if let Some(known) = self.remove(&id).and_then(Correction::into_admission) {
@@ -221,7 +244,8 @@ impl Corrections {
         }
     }
 
-    /// Counts a correction that is about to be stored. `None`: there is no room.
+    /// Counts a correction that is about to be stored. `None`: there is no memory for it, and it
+    /// was given up.
     fn enter(&mut self, correction: Correction, ledger: &mut Ledger) -> Option<Correction> {
         if self.bytes + correction.bytes() > self.bytes_max {
             correction.give_up(Uncharged::Dropped, ledger);
@@ -232,6 +256,7 @@ impl Corrections {
         Some(correction)
     }
 
+    /// The reverse of [`Corrections::enter`], for a correction that is no longer stored.
     fn leave(&mut self, correction: Correction) -> Correction {
         self.bytes -= correction.bytes();
         self.units -= correction.owed_units();
@@ -248,21 +273,26 @@ impl Corrections {
         let first = SumId { counters: vec![counter], is_counted_privately: false };
         let ids = self.sums.range(first..).map(|(id, _)| id);
         let ids: Vec<SumId> = ids.take_while(|id| id.counters[0] == counter).cloned().collect();
-        for sum in ids.iter().filter_map(|id| self.remove(id)) {
-            sum.give_up(Uncharged::Reset, ledger);
+
+        for id in &ids {
+            if let Some(sum) = self.remove(id) {
+                sum.give_up(Uncharged::Reset, ledger);
+            }
         }
     }
 
-    /// Takes corrections, until they have about `most` commands and charges.
-    pub(super) fn take(&mut self, most: usize, may_charge: bool) -> Vec<Correction> {
+    /// Takes corrections, until they have about `parts_max` commands and charges.
+    pub(super) fn take(&mut self, parts_max: usize, may_charge: bool) -> Vec<Correction> {
         let mut taken = Vec::new();
         let mut parts = 0;
-        while parts < most {
-            let next = self.others.pop_front().or_else(|| {
-                may_charge.then_some(())?;
-                self.with_id.pop_front().or_else(|| self.sums.pop_first().map(|(_, sum)| sum))
-            });
+        while parts < parts_max {
+            let mut next = self.others.pop_front();
+            if next.is_none() && may_charge {
+                next =
+                    self.with_id.pop_front().or_else(|| self.sums.pop_first().map(|(_, sum)| sum));
+            }
             let Some(next) = next else { break };
+
             parts += 1 + next.charges().len();
             taken.push(self.leave(next));
         }
@@ -270,10 +300,12 @@ impl Corrections {
     }
 }
 
-/// The sum of two admissions on the same counters. If their fixed windows differ, the earlier one has ended.
+/// The sum of two admissions on the same counters. If their fixed windows differ, the earlier one
+/// has ended.
 fn added(one: Admission, other: Admission, ledger: &mut Ledger) -> Admission {
     let (earlier, mut later) =
         if one.at.time <= other.at.time { (one, other) } else { (other, one) };
+
     let mut has_earlier_units = false;
     for (old, new) in earlier.charges.iter().zip(&mut later.charges) {
         if old.quota.window_at(earlier.at.into()) == new.quota.window_at(later.at.into()) {
@@ -283,6 +315,7 @@ fn added(one: Admission, other: Admission, ledger: &mut Ledger) -> Admission {
             ledger.count_lost(Uncharged::WindowEnded, &[*old], earlier.span());
         }
     }
+
     if has_earlier_units {
         later.serial = later.serial.min(earlier.serial);
         later.note_asked(earlier.since);

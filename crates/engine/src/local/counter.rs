@@ -10,6 +10,7 @@ use crate::time::{Nanos, Now, UtcTime};
 
 use super::{LocalTime, Part};
 
+/// The bits for each sub-window in the ring of a sliding window.
 const RING_BITS: u32 = 64;
 const RING_WORDS: usize = Packed::words(RING_BITS);
 
@@ -24,7 +25,7 @@ pub(super) struct Counter {
     charged: LocalTime,
     /// The serial number of the admission that made it.
     pub(super) serial: u64,
-    /// How many requests have asked it.
+    /// How many requests have read it. The counters with the fewest are dropped first.
     pub(super) uses: u32,
 }
 
@@ -42,9 +43,10 @@ impl Counter {
         Self { quota, cell, ring, charged: time, serial, uses: 1 }
     }
 
-    /// About what it takes in a map whose nodes are half full.
+    /// An estimate of the memory that it takes in a map whose nodes are half full.
     pub(super) fn bytes(&self) -> u64 {
-        (2 * (size_of::<Self>() + 24) + self.ring.as_ref().map_or(0, |_| 8 * RING_WORDS)) as u64
+        let ring_bytes = if self.ring.is_some() { 8 * RING_WORDS } else { 0 };
+        (2 * (size_of::<Self>() + 24) + ring_bytes) as u64
     }
 
     fn ring(&self) -> Option<(Packed<'_>, &Sliding)> {
@@ -69,25 +71,26 @@ impl Counter {
     /// Takes the quota of a request, and keeps the units.
     pub(super) fn catch_up(&mut self, quota: Quota, LocalTime { now, is_early }: LocalTime) {
         let old = core::mem::replace(&mut self.quota, quota);
-        let fill = match (&old, &quota) {
-            (Quota::Bucket(past), Quota::Bucket(bucket)) if past != bucket => {
-                let Fill::Bucket { backlog } = old.fill_wide(self.cell, now) else { return };
-                Fill::Bucket { backlog: bucket.keeping_units(past, backlog) }
-            }
-            // Wall time has jumped since the last charge, which was really made in the present window.
-            _ if self.charged.is_early
-                && quota.window_at(now.into()).is_some_and(|opening| {
-                    Some(opening) != old.window_at(self.charged.now.into())
-                        && self.age(now) < wall_time(&quota, now) - opening
-                }) =>
-            {
-                let used = old.fill_wide(self.cell, self.charged.now).used().unwrap_or(0);
-                self.charged = LocalTime { now, is_early };
-                quota.charged(quota.fill_narrow(0, now), used)
-            }
-            _ => return,
-        };
-        self.cell = quota.wide(fill, now);
+
+        if let Quota::Bucket(past) = &old
+            && let Quota::Bucket(bucket) = &quota
+            && past != bucket
+        {
+            let Fill::Bucket { backlog } = old.fill_wide(self.cell, now) else { return };
+            let fill = Fill::Bucket { backlog: bucket.keeping_units(past, backlog) };
+            self.cell = quota.wide(fill, now);
+        } else if self.charged.is_early
+            && let Some(opening) = quota.window_at(now.into())
+            && Some(opening) != old.window_at(self.charged.now.into())
+            && self.age(now) < wall_time(&quota, now) - opening
+        {
+            // Wall time has jumped since the last charge, which was really made in the present
+            // window.
+            let used = old.fill_wide(self.cell, self.charged.now).used().unwrap_or(0);
+            let fill = quota.charged(quota.fill_narrow(0, now), used);
+            self.charged = LocalTime { now, is_early };
+            self.cell = quota.wide(fill, now);
+        }
     }
 
     /// How full the counter is together with that of the table.
@@ -95,11 +98,12 @@ impl Counter {
         if let Some((ring, sliding)) = self.ring() {
             return with_ring(known.fill, ring, sliding.units(), known.cost, now);
         }
+
         match (known.fill, self.quota.fill_wide(self.cell, now)) {
             (Fill::Bucket { backlog: known }, Fill::Bucket { backlog }) => {
                 Fill::Bucket { backlog: backlog.saturating_add(known) }
             }
-            (Fill::Window { used: 0, .. }, own) => own,
+            (Fill::Window { used: 0, .. }, private) => private,
             (
                 Fill::Window { used: known, ends_after: known_end, .. },
                 Fill::Window { used, opened, ends_after },
@@ -113,11 +117,13 @@ impl Counter {
     }
 
     /// Adds what lies between two fills, which both include the table's units.
-    pub(super) fn add(&mut self, [before, after]: [Fill; 2], time: LocalTime) {
+    pub(super) fn add(&mut self, before: Fill, after: Fill, time: LocalTime) {
         let now = time.now;
-        let [used_before, used] = [before, after].map(|fill| fill.used());
+        let used_before = before.used();
+        let used = after.used();
         let units = used.unwrap_or(0) - used_before.unwrap_or(0);
         self.charged = time;
+
         if let Some((ring, sliding)) = self.ring() {
             ring.advance(sliding, now);
             ring.charge(units);
@@ -129,13 +135,14 @@ impl Counter {
             }
             return;
         }
+
         let fill = match (self.quota.fill_wide(self.cell, now), before, after) {
             (
                 Fill::Bucket { backlog },
                 Fill::Bucket { backlog: from },
                 Fill::Bucket { backlog: to },
             ) => Fill::Bucket { backlog: backlog.saturating_add(to - from) },
-            (own, ..) => self.quota.charged(own, units),
+            (private, ..) => self.quota.charged(private, units),
         };
         self.cell = self.quota.wide(fill, now);
     }
@@ -146,12 +153,14 @@ impl Counter {
             ring.advance(sliding, now);
             return ring.refund(sliding, charge.cost, at.time, now);
         }
+
         let fill = self.quota.fill_wide(self.cell, now);
         let window = match (charge.quota.window_at(at.into()), fill) {
-            (own, _) if own != self.quota.window_at(now.into()) => return,
+            (opening, _) if opening != self.quota.window_at(now.into()) => return,
             (Some(_), Fill::Window { opened, .. }) => Some(opened),
             _ => None,
         };
+
         let past = PastCharge { units: charge.cost, at: at.time, window };
         let fill = self.quota.refunded(fill, charge.cost, past, Nanos::ZERO, now);
         self.cell = self.quota.wide(fill, now);
@@ -172,29 +181,35 @@ fn wall_time(quota: &Quota, now: Now) -> UtcTime {
     if matches!(quota, Quota::Calendar(_)) { now.calendar() } else { now.aligned() }
 }
 
-/// The table's sliding window together with a private one. The table does not say when each of its units
-/// ends, so a wait may be longer than it has to be, but never shorter.
+/// The table's sliding window together with a private one. The table does not say when each of its
+/// units ends, so a wait may be longer than it has to be, but never shorter.
 fn with_ring(known: Fill, ring: Packed<'_>, units: u64, cost: u64, now: Now) -> Fill {
-    let own_within = |units| match ring.fill(units, cost, now) {
-        Fill::Sliding { used, fits_after, next_after, full_after } if used > 0 => {
-            Some((used, fits_after, next_after, full_after))
-        }
-        _ => None,
-    };
-    let (Fill::Sliding { used, fits_after, next_after, full_after }, Some(own)) =
-        (known, own_within(units))
+    let Fill::Sliding { used, fits_after, next_after, full_after } = known else { return known };
+    let Fill::Sliding {
+        used: private_used @ 1..,
+        fits_after: private_fits_after,
+        next_after: private_next_after,
+        full_after: private_full_after,
+    } = ring.fill(units, cost, now)
     else {
         return known;
     };
-    let (own_used, own_fits_after, own_next_after, own_full_after) = own;
+
+    // The cost fits once enough private units have ended beside those of the table, or once the
+    // table is empty and the private counter alone admits it.
     let beside_table = match units.checked_sub(used).filter(|left| *left >= cost) {
-        Some(left) => own_within(left).map_or(Nanos::ZERO, |(_, fits_after, ..)| fits_after),
-        None => fits_after.max(own_full_after),
+        Some(left) => match ring.fill(left, cost, now) {
+            Fill::Sliding { used: 1.., fits_after, .. } => fits_after,
+            _ => Nanos::ZERO,
+        },
+        None => fits_after.max(private_full_after),
     };
+    let after_table = full_after.max(private_fits_after);
+
     Fill::Sliding {
-        used: used.saturating_add(own_used),
-        fits_after: beside_table.min(full_after.max(own_fits_after)),
-        next_after: if used == 0 { own_next_after } else { next_after.min(own_next_after) },
-        full_after: full_after.max(own_full_after),
+        used: used.saturating_add(private_used),
+        fits_after: beside_table.min(after_table),
+        next_after: if used == 0 { private_next_after } else { next_after.min(private_next_after) },
+        full_after: full_after.max(private_full_after),
     }
 }

@@ -14,27 +14,38 @@ use super::{LocalTime, Part};
 /// How many counters one sweep looks at.
 const SWEEP_COUNTERS: usize = 4096;
 
-/// If there is no room, the least used of so many counters are dropped. Every request that waits for a
-/// local answer waits for that too, so not all are looked at.
+/// If memory is short, the least used in a sample of this many counters are dropped. Every request
+/// that waits for a local answer waits for that too, so not all are looked at.
 const SAMPLE_COUNTERS: usize = 256;
 
-/// One of so many in that sample is dropped.
+/// One counter is dropped for every this many in the sample.
 const SAMPLE_PER_DROPPED: usize = 8;
 
 /// Names a counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct CounterId(Key, u8);
+pub(super) struct CounterId {
+    key: Key,
+    kind: u8,
+}
 
 impl CounterId {
-    const FIRST: Self = Self(Key::from_words([0, 0]), 0);
+    const FIRST: Self = Self { key: Key::from_words([0, 0]), kind: 0 };
 
     pub(super) fn of(charge: &Charge) -> Self {
-        Self(charge.key, charge.quota.kind() as u8)
+        Self { key: charge.key, kind: charge.quota.kind() as u8 }
     }
 }
 
+/// A counter that could be dropped. The least used sort first, and among those the oldest.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Candidate {
+    uses: u32,
+    serial: u64,
+    id: CounterId,
+}
+
 pub(super) struct Counters {
-    all: BTreeMap<CounterId, Counter>,
+    by_id: BTreeMap<CounterId, Counter>,
     bytes: u64,
     bytes_max: u64,
     /// Where the next sweep or sample begins.
@@ -44,17 +55,17 @@ pub(super) struct Counters {
 
 impl Counters {
     pub(super) fn new(bytes_max: u64) -> Self {
-        Self { all: BTreeMap::new(), bytes: 0, bytes_max, cursor: CounterId::FIRST, dropped: 0 }
+        Self { by_id: BTreeMap::new(), bytes: 0, bytes_max, cursor: CounterId::FIRST, dropped: 0 }
     }
 
-    /// How many there are, and how many were dropped.
+    /// How many counters there are, and how many were dropped for lack of memory.
     pub(super) fn size(&self) -> (u64, u64) {
-        (self.all.len() as u64, self.dropped)
+        (self.by_id.len() as u64, self.dropped)
     }
 
     /// How full the table's counter and the private one are together.
     pub(super) fn read(&mut self, part: &Part, time: LocalTime) -> Fill {
-        let Some(counter) = self.all.get_mut(&CounterId::of(&part.charge)) else {
+        let Some(counter) = self.by_id.get_mut(&CounterId::of(&part.charge)) else {
             return part.known.fill;
         };
         counter.uses = counter.uses.saturating_add(1);
@@ -66,29 +77,37 @@ impl Counters {
     pub(super) fn add(
         &mut self,
         part: &Part,
-        fills: [Fill; 2],
+        before: Fill,
+        after: Fill,
         time: LocalTime,
         serial: u64,
     ) -> Fill {
-        let counter = self.all.entry(CounterId::of(&part.charge)).or_insert_with(|| {
+        let counter = self.by_id.entry(CounterId::of(&part.charge)).or_insert_with(|| {
             let counter = Counter::new(part.charge.quota, time, serial);
             self.bytes += counter.bytes();
             counter
         });
-        counter.add(fills, time);
+        counter.add(before, after, time);
         counter.read(part, time.now)
     }
 
     /// Removes the units of an admission, unless its counter was dropped or reset since.
     pub(super) fn take_back(&mut self, charge: &Charge, at: Now, serial: u64, now: Now) {
-        let counter = self.all.get_mut(&CounterId::of(charge));
+        let counter = self.by_id.get_mut(&CounterId::of(charge));
         if let Some(counter) = counter.filter(|counter| counter.serial <= serial) {
             counter.take_back(charge, at, now);
         }
     }
 
     pub(super) fn remove(&mut self, id: CounterId) {
-        self.bytes -= self.all.remove(&id).map_or(0, |counter| counter.bytes());
+        if let Some(counter) = self.by_id.remove(&id) {
+            self.bytes -= counter.bytes();
+        }
+        debug_assert_eq!(
+            self.bytes == 0,
+            self.by_id.is_empty(),
+            "only stored counters take memory"
+        );
     }
 
     pub(super) fn sweep(&mut self, now: Now) {
@@ -102,27 +121,32 @@ impl Counters {
             if self.bytes <= self.bytes_max {
                 break;
             }
+
             sample.sort_unstable();
-            for (_, _, id) in &sample[..sample.len().div_ceil(SAMPLE_PER_DROPPED)] {
-                self.remove(*id);
+            for candidate in &sample[..sample.len().div_ceil(SAMPLE_PER_DROPPED)] {
+                self.remove(candidate.id);
                 self.dropped += 1;
             }
         }
     }
 
-    /// Looks at the next counters, and frees those that are fresh. Returns the uses, the serial number
-    /// and the name of each other one.
-    fn visit(&mut self, count: usize, now: Now) -> Vec<(u32, u64, CounterId)> {
-        let mut next = self.all.range(self.cursor..).chain(self.all.range(..self.cursor));
-        let (fresh, used): (Vec<_>, Vec<_>) =
-            next.by_ref().take(count).partition(|(_, counter)| counter.is_fresh(now));
-        let cursor = next.next().map_or(CounterId::FIRST, |(id, _)| *id);
-        let used = used.iter().map(|(id, counter)| (counter.uses, counter.serial, **id)).collect();
-        let fresh: Vec<CounterId> = fresh.iter().map(|(id, _)| **id).collect();
+    /// Looks at the next `count` counters, frees those that are fresh, and returns the others.
+    fn visit(&mut self, count: usize, now: Now) -> Vec<Candidate> {
+        let mut next = self.by_id.range(self.cursor..).chain(self.by_id.range(..self.cursor));
+        let mut fresh = Vec::new();
+        let mut candidates = Vec::new();
+        for (&id, counter) in next.by_ref().take(count) {
+            if counter.is_fresh(now) {
+                fresh.push(id);
+            } else {
+                candidates.push(Candidate { uses: counter.uses, serial: counter.serial, id });
+            }
+        }
+        self.cursor = next.next().map_or(CounterId::FIRST, |(id, _)| *id);
+
         for id in fresh {
             self.remove(id);
         }
-        self.cursor = cursor;
-        used
+        candidates
     }
 }

@@ -1,7 +1,7 @@
 //! What a node owes the log, as it pays it and as it stores it.
 //!
-//! Both have the form of groups. A node that stops stores the groups that it would have sent. While it runs
-//! in debt, it stores only the gaps that its crash would leave.
+//! Both have the form of groups. A node that stops stores the groups that it would have sent. While
+//! it runs in debt, it stores only the gaps that its crash would leave.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -35,18 +35,18 @@ pub struct Payment {
 }
 
 impl Payment {
-    /// Whether more is likely to wait.
+    /// Whether the group has reached its size, so that more debts are likely to wait.
     pub fn is_full(&self) -> bool {
         self.group.commands.len() + self.group.charges.len() >= GROUP_PARTS_MAX
     }
 }
 
 impl Local {
-    /// Takes some debts, to send them to the log. The caller returns them with [`Local::note_paid`]. Charges
-    /// stay unless `may_charge`.
+    /// Takes some debts, to send them to the log. The caller returns them with
+    /// [`Local::note_paid`]. Charges stay unless `may_charge`.
     ///
-    /// The log refuses a charge that does not know the window at `now`. `window_of` finds that for a limit,
-    /// unless it depends on the request.
+    /// The log refuses a charge that does not know the window at `now`. `window_of` finds that for
+    /// a limit, unless it depends on the request.
     pub fn pay(
         &mut self,
         totals: &Totals,
@@ -55,15 +55,18 @@ impl Local {
         window_of: impl Fn(LimitId) -> Option<Boundaries>,
     ) -> Payment {
         let mut payment = Payment::default();
-        let updated = |charge: &Charge| match charge.quota {
+
+        // The quota of a charge, moved on to the present window. `None`: that window is unknown.
+        let current_quota = |charge: &Charge| match charge.quota {
             Quota::Calendar(mut calendar) if !calendar.is_for(now) => {
                 calendar.move_to(window_of(charge.limit).filter(|_| !totals.has_old_rules())?);
                 Some(Quota::Calendar(calendar))
             }
             quota => Some(quota),
         };
+
         for correction in self.corrections.take(GROUP_PARTS_MAX, may_charge) {
-            if correction.charges().iter().all(|charge| updated(charge).is_some()) {
+            if correction.charges().iter().all(|charge| current_quota(charge).is_some()) {
                 correction.note_delay(seconds_of(now.calendar()), &mut self.ledger);
                 correction.push_to(&mut payment.group, totals);
                 self.units_sent += correction.owed_units();
@@ -73,7 +76,7 @@ impl Local {
             }
         }
         for charge in &mut payment.group.charges {
-            charge.quota = updated(charge).unwrap_or(charge.quota);
+            charge.quota = current_quota(charge).unwrap_or(charge.quota);
         }
 
         self.push_notes(totals, &mut payment.group);
@@ -100,17 +103,19 @@ impl Local {
         now: Now,
     ) {
         self.is_paying = false;
-        for (number, correction) in payment.corrections.into_iter().enumerate() {
-            let outcome =
-                outcomes.and_then(|all| all.list.get(number).copied().ok_or(Undecided::Unknown));
+        for (index, correction) in payment.corrections.into_iter().enumerate() {
+            let outcome = outcomes
+                .and_then(|outcomes| outcomes.list.get(index).copied().ok_or(Undecided::Unknown));
             self.note_outcome(correction, outcome, now);
         }
+
         if outcomes.is_err() {
             self.owe_notes(&payment.group.calls);
         }
     }
 
-    /// A correction is sent again only if that cannot perform it twice.
+    /// Acts on the outcome of one correction. It is sent again only if that cannot perform it
+    /// twice.
     fn note_outcome(
         &mut self,
         correction: Correction,
@@ -148,12 +153,14 @@ impl Local {
         self.awaited > 0 || self.is_paying
     }
 
-    /// Whether something is under way that a little time may end. Doubts take longer.
+    /// Whether something is under way that a little time may end. In-doubt requests take longer,
+    /// and do not count.
     pub fn is_settling(&self) -> bool {
         self.awaits_log() || !self.corrections.is_empty() || self.ledger.has_gaps()
     }
 
-    /// For each calendar limit, when its totals would be wrong if this node were lost at the second `now`.
+    /// For each calendar limit, when its totals would be wrong if this node were lost at the second
+    /// `now`.
     pub fn at_risk(&mut self, now: u32) -> BTreeMap<LimitId, Span> {
         if !self.is_settling() {
             self.ledger.owed.clear();
@@ -168,7 +175,8 @@ impl Local {
         self.ledger.owed.clone()
     }
 
-    /// Takes all debts, for [`Local::resume`] in the next run. Nothing may be awaited or being paid.
+    /// Takes all debts, for [`Local::resume`] in the next run. Nothing may be awaited or being
+    /// paid.
     pub fn take_debts(&mut self, totals: &Totals) -> Vec<Group> {
         let mut groups = Vec::new();
         loop {
@@ -177,15 +185,18 @@ impl Local {
                 correction.note_delay(u32::MAX, &mut self.ledger);
                 correction.push_to(&mut group, totals);
             }
-            // No correction is a refund with an id, so that can stand for a doubt.
-            for InDoubtRequest { id, charges, at, second } in
-                core::iter::from_fn(|| self.in_doubt.pop()).take(GROUP_PARTS_MAX)
-            {
+
+            // No correction is a refund with an id, so that can stand for an in-doubt request.
+            for _ in 0..GROUP_PARTS_MAX {
+                let Some(InDoubtRequest { id, charges, at, second }) = self.in_doubt.pop() else {
+                    break;
+                };
                 let amend =
                     Amend::Refund { units: 0, charged_at: at, charged_on: NonZeroU32::new(second) };
                 let command = Command::Amend { charges: charges.len() as u16, amend, id: Some(id) };
                 group.push(command, Operands { charges: &charges, ..Operands::default() });
             }
+
             self.push_notes(totals, &mut group);
             if group.commands.is_empty() {
                 return groups;
@@ -218,7 +229,8 @@ impl Local {
     }
 }
 
-/// The correction that a command was made from. When its requests came is known only by their windows.
+/// The correction that a command was made from. When its requests came is known only by their
+/// windows.
 fn stored_correction(
     command: Command,
     charges: &[Charge],
@@ -232,11 +244,8 @@ fn stored_correction(
                 calendar_at: 0,
             };
             let paid = charges.iter().filter(|charge| !is_first_link(charge)).copied().collect();
-            let mut admission = Admission::uncounted(
-                paid,
-                charges,
-                Now { time: Timestamp::default(), utc: at.calendar, lead },
-            );
+            let admitted_at = Now { time: Timestamp::default(), utc: at.calendar, lead };
+            let mut admission = Admission::uncounted(paid, charges, admitted_at);
             admission.note_asked(window.from);
             Correction::Charge(admission, id)
         }

@@ -1,5 +1,5 @@
-//! Requests with an id that a node has denied by itself, while an earlier try may be on its way through the
-//! log from any node. What follows if this node's table comes to have the id as done:
+//! Requests with an id that a node has denied by itself, while an earlier try may be on its way
+//! through the log from any node. What follows if this node's table comes to have the id as done:
 //!
 //! | id | what follows |
 //! | --- | --- |
@@ -17,24 +17,26 @@ use crate::totals::{Cause, Gap, Span, Window, seconds_of};
 use super::corrections::Correction;
 use super::ledger::Ledger;
 
-/// A node has room for at least so many doubts. A session remembers no more ids than this.
+/// A node can watch at least this many in-doubt requests. A session remembers no more ids than
+/// this.
 const IN_DOUBT_MIN: u64 = 1024;
 
-/// About what one takes.
+/// An estimate of the memory that one in-doubt request takes.
 const IN_DOUBT_BYTES: u64 = 256;
 
-/// A doubt ends once the node has been well for this long. No node forwards a request for longer.
+/// A request is no longer in doubt once the node has been well for this long. No node forwards a
+/// request for longer.
 const WATCHED_FOR: Nanos = Nanos::from_secs(4);
 
 /// A request that the log may have allowed without anybody hearing of it.
 #[derive(Debug)]
 pub struct InDoubtRequest {
-    /// Its id.
+    /// The id that all tries of the request share.
     pub id: RequestId,
     /// What it would have been charged.
     pub charges: Vec<Charge>,
-    /// With an id of a session: a charge is no older than this cluster time. With a text: a later charge
-    /// is that of a later try.
+    /// With an id of a session: a charge is no older than this cluster time. With a text: a later
+    /// charge is that of a later try.
     pub at: Timestamp,
     /// The second of the denial.
     pub second: u32,
@@ -55,7 +57,10 @@ impl InDoubtRequest {
 
     /// Takes back what an earlier try has got.
     fn undo(&self, done: Done, now: Now, ledger: &mut Ledger, corrections: &mut Vec<Correction>) {
-        corrections.extend(done.permit.map(|given| Correction::Release(given.id)));
+        if let Some(given) = done.permit {
+            corrections.push(Correction::Release(given.id));
+        }
+
         let charged = self.span().joined(Span::at(seconds_of(now.calendar())));
         let mut paid = Vec::new();
         for charge in &self.charges {
@@ -63,57 +68,67 @@ impl InDoubtRequest {
             if has_paid == Some(true) {
                 paid.push(*charge);
             }
+
             let knows_window = Window::at(charge, self.second)
                 .is_none_or(|window| Span::of(window).covers(charged));
             if has_paid.is_none() || !knows_window {
                 self.leave_gap(charged, ledger);
             }
         }
+
         corrections.extend(Correction::refunds(&paid, self.at, self.span()));
     }
 }
 
+struct Watched {
+    request: InDoubtRequest,
+    /// Since when the node has been well, by its own clock.
+    well_since: Option<Timestamp>,
+}
+
+/// The requests that a node watches for an earlier try.
 pub(super) struct InDoubtRequests {
-    /// Each with the time since which the node has been well, by its own clock.
-    all: BTreeMap<RequestId, (InDoubtRequest, Option<Timestamp>)>,
-    most: usize,
+    by_id: BTreeMap<RequestId, Watched>,
+    capacity: usize,
 }
 
 impl InDoubtRequests {
     pub(super) fn new(bytes_max: u64) -> Self {
-        Self { all: BTreeMap::new(), most: (bytes_max / IN_DOUBT_BYTES).max(IN_DOUBT_MIN) as usize }
+        let capacity = (bytes_max / IN_DOUBT_BYTES).max(IN_DOUBT_MIN) as usize;
+        Self { by_id: BTreeMap::new(), capacity }
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.all.is_empty()
+        self.by_id.is_empty()
     }
 
-    pub(super) fn push(&mut self, in_doubt_request: InDoubtRequest, ledger: &mut Ledger) {
-        ledger.note_debt(&in_doubt_request.charges, in_doubt_request.span());
+    pub(super) fn push(&mut self, request: InDoubtRequest, ledger: &mut Ledger) {
+        ledger.note_debt(&request.charges, request.span());
+
         // Two last tries with one id must not both be refunded.
-        if let Some((known, _)) = self.all.get_mut(&in_doubt_request.id) {
-            if let RequestId::Text(_) = in_doubt_request.id {
-                known.at = known.at.max(in_doubt_request.at);
+        if let Some(Watched { request: known, .. }) = self.by_id.get_mut(&request.id) {
+            if let RequestId::Text(_) = request.id {
+                known.at = known.at.max(request.at);
             }
-        } else if self.all.len() < self.most {
-            self.all.insert(in_doubt_request.id, (in_doubt_request, None));
+        } else if self.by_id.len() < self.capacity {
+            self.by_id.insert(request.id, Watched { request, well_since: None });
         } else {
-            ledger.stats.count_unrefunded(&in_doubt_request.charges);
-            in_doubt_request.leave_gap(in_doubt_request.span(), ledger);
+            ledger.stats.count_unrefunded(&request.charges);
+            request.leave_gap(request.span(), ledger);
         }
     }
 
     pub(super) fn note_debts(&self, ledger: &mut Ledger) {
-        for (in_doubt_request, _) in self.all.values() {
-            ledger.note_debt(&in_doubt_request.charges, in_doubt_request.span())
+        for Watched { request, .. } in self.by_id.values() {
+            ledger.note_debt(&request.charges, request.span());
         }
     }
 
     pub(super) fn pop(&mut self) -> Option<InDoubtRequest> {
-        self.all.pop_first().map(|(_, (in_doubt_request, _))| in_doubt_request)
+        self.by_id.pop_first().map(|(_, watched)| watched.request)
     }
 
-    /// Ends the doubts that are resolved, and returns what corrects them.
+    /// Stops watching the requests that are resolved, and returns their corrections.
     pub(super) fn resolve(
         &mut self,
         done: impl Fn(RequestId) -> Option<Done>,
@@ -122,21 +137,25 @@ impl InDoubtRequests {
         ledger: &mut Ledger,
     ) -> Vec<Correction> {
         let mut corrections = Vec::new();
-        self.all.retain(|id, (in_doubt_request, well_since)| {
-            *well_since = well_since.or(Some(now.time)).filter(|_| is_well);
-            let is_watched = well_since.is_none_or(|since| now.time.since(since) < WATCHED_FOR);
-            match (id, is_well.then(|| done(*id)).flatten()) {
-                (_, None) => return is_watched,
-                (RequestId::Numbered { .. }, Some(done)) => {
-                    in_doubt_request.undo(done, now, ledger, &mut corrections)
-                }
-                (RequestId::Text(_), Some(done)) if done.at > in_doubt_request.at => {}
+        self.by_id.retain(|id, Watched { request, well_since }| {
+            if !is_well {
+                *well_since = None;
+                return true;
+            }
+
+            let since = *well_since.get_or_insert(now.time);
+            let is_watched = now.time.since(since) < WATCHED_FOR;
+            let Some(done) = done(*id) else { return is_watched };
+
+            match id {
+                RequestId::Numbered { .. } => request.undo(done, now, ledger, &mut corrections),
+                // The charge is that of a later try.
+                RequestId::Text(_) if done.at > request.at => {}
                 // A repeat that its caller was not told of is revoked meanwhile.
-                (RequestId::Text(_), Some(_)) if is_watched => return true,
-                (RequestId::Text(_), Some(done)) if done.repeats > 0 => {}
-                (RequestId::Text(_), Some(_)) => {
-                    in_doubt_request.leave_gap(in_doubt_request.span(), ledger)
-                }
+                RequestId::Text(_) if is_watched => return true,
+                // The caller has asked again, and has heard of the allow.
+                RequestId::Text(_) if done.repeats > 0 => {}
+                RequestId::Text(_) => request.leave_gap(request.span(), ledger),
             }
             false
         });

@@ -1,4 +1,5 @@
-//! What a node knows about totals and the log does not: gaps, names, and when it ran into debt.
+//! What a node knows about totals and the log does not: gaps, names, and when it ran into debt. A
+//! *gap* is a span of time for which a total may be wrong.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -16,7 +17,7 @@ const NAMES_MAX: usize = 16_384;
 /// The most gaps of single customers that wait. Further ones concern all customers of their limits.
 const GAPS_MAX: usize = 16_384;
 
-/// The figures, and the notes that wait for the log.
+/// The stats, and the notes that wait for the log.
 #[derive(Default)]
 pub(super) struct Ledger {
     pub(super) stats: LocalStats,
@@ -25,15 +26,18 @@ pub(super) struct Ledger {
     gaps: BTreeMap<(Concerned, Cause), Span>,
     /// The names of customers whose totals have none, with the parts that they show.
     names: BTreeMap<Key, (u16, Vec<u8>)>,
+    /// The latest [`Note::Away`] for each node.
     away: BTreeMap<u64, Option<u32>>,
 }
 
+/// The charges that have calendar windows.
 fn in_calendar(charges: &[Charge]) -> impl Iterator<Item = &Charge> {
     charges.iter().filter(|charge| Window::first(charge).is_some())
 }
 
 impl Ledger {
-    /// Counts units that were admitted in this span, and that the node will not try to charge again.
+    /// Counts units that were admitted in this span, and that the node will not try to charge
+    /// again.
     pub(super) fn count_lost(&mut self, reason: Uncharged, charges: &[Charge], span: Span) {
         self.stats.count_uncharged(reason, charges);
         let cause = match reason {
@@ -57,9 +61,12 @@ impl Ledger {
 
     /// Notes that the totals of these charges depend on something that only this node knows.
     pub(super) fn note_debt(&mut self, charges: &[Charge], span: Span) {
-        in_calendar(charges).for_each(|charge| widen(&mut self.owed, charge.limit, span));
+        for charge in in_calendar(charges) {
+            widen(&mut self.owed, charge.limit, span);
+        }
     }
 
+    /// Queues a note for the log. Gaps of the same totals and cause are joined.
     pub(super) fn owe(&mut self, note: Note<'_>) {
         match note {
             Note::Name { key, shown, name } if self.names.len() < NAMES_MAX => {
@@ -89,20 +96,24 @@ impl Ledger {
         self.has_gaps() || !self.names.is_empty() || !self.away.is_empty()
     }
 
-    /// Moves gaps to `notes`, while that has room.
+    /// Encodes gaps into `notes` and forgets them, until `notes` is full.
     pub(super) fn take_gaps(&mut self, totals: &Totals, notes: &mut Vec<u8>) {
         while notes.len() < NOTES_BYTES_MAX
             && let Some(((concerned, cause), span)) = self.gaps.pop_first()
         {
-            match totals.has_old_rules() {
-                _ if !totals.has(concerned) => {}
-                true => Note::Mark(concerned.limit, span).encode(notes),
-                false => Note::Gap(concerned, Gap { cause, span }).encode(notes),
+            if !totals.has(concerned) {
+                continue;
+            }
+
+            if totals.has_old_rules() {
+                Note::Mark(concerned.limit, span).encode(notes);
+            } else {
+                Note::Gap(concerned, Gap { cause, span }).encode(notes);
             }
         }
     }
 
-    /// The same for the notes that must follow all gaps and charges.
+    /// Like [`Ledger::take_gaps`], for the notes that must follow all gaps and charges.
     pub(super) fn take_last_notes(&mut self, notes: &mut Vec<u8>) {
         while notes.len() < NOTES_BYTES_MAX {
             if let Some((node, since)) = self.away.pop_first() {

@@ -5,18 +5,18 @@
 //! | --- | --- |
 //! | private counter | the units of one key that this node has admitted by itself |
 //! | admission | what one request has added to private counters |
-//! | fate | what the log has made of that request |
+//! | resolution | what the log has made of that request |
 //! | correction | a command that makes the table agree with an answer that was given |
 //!
 //! All of it is outside [`State`](crate::state::State), so no hash, snapshot or other node sees it.
 //!
-//! **The bound.** A request passes if the node's table, its private units and the cost fit together.
-//! A private unit stays until it has come back by time, or until the node's table has it. So the units
-//! that a node admits by itself obey the limit as the log's units do, and each run of a node adds at
-//! most one further limit. It adds another whenever it has to drop that counter.
+//! **The bound.** A request passes if the node's table, its private units and the cost fit
+//! together. A private unit stays until it has come back by time, or until the node's table has it.
+//! So the units that a node admits by itself obey the limit as the log's units do, and each run of
+//! a node adds at most one further limit. It adds another whenever it has to drop that counter.
 //!
-//! **Time.** Every [`Now`] here has the cluster's wall time, but the node's own monotonic time. Cluster
-//! time jumps when a node catches up, and a bucket would refill by that jump.
+//! **Time.** Every [`Now`] here has the cluster's wall time, but the node's own monotonic time.
+//! Cluster time jumps when a node catches up, and a bucket would refill by that jump.
 
 mod admission;
 mod corrections;
@@ -53,7 +53,7 @@ pub use debts::Payment;
 pub use in_doubt::InDoubtRequest;
 pub use stats::{LocalStats, Uncharged};
 
-/// About what one remembered request id takes.
+/// An estimate of the memory that one remembered request id takes.
 const ID_BYTES: u64 = 64;
 
 /// What one node has answered by itself.
@@ -63,8 +63,10 @@ pub struct Local {
     /// The units of the corrections that are on their way through the log.
     units_sent: u128,
     in_doubt: InDoubtRequests,
-    /// The ids of admitted requests, as a set and with the oldest first.
-    ids: (BTreeSet<RequestId>, VecDeque<RequestId>),
+    /// The ids of admitted requests.
+    ids: BTreeSet<RequestId>,
+    /// The same ids, the oldest first.
+    ids_by_age: VecDeque<RequestId>,
     ids_max: usize,
     /// How many admissions there were.
     serial: u64,
@@ -79,7 +81,7 @@ pub struct Local {
 pub struct Part {
     /// What the request charges.
     pub charge: Charge,
-    /// What this node's table says of that.
+    /// The reading of that charge in this node's table.
     pub known: Reading,
     /// Whether the limit allows every request that gets no exact decision.
     pub is_waived: bool,
@@ -88,7 +90,7 @@ pub struct Part {
 /// What a local answer counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Counting {
-    /// Nothing.
+    /// Nothing: the counters are only read.
     Peek,
     /// What a check charges.
     Check,
@@ -101,8 +103,8 @@ pub enum Counting {
 pub struct LocalTime {
     /// The node's own monotonic time, and the cluster's wall time as far as the node knows it.
     pub now: Now,
-    /// Whether the node has applied no new entry since it started. Its table and its wall time may be
-    /// far behind.
+    /// Whether the node has applied no new entry since it started. Its table and its wall time may
+    /// be far behind.
     pub is_early: bool,
 }
 
@@ -121,15 +123,29 @@ pub enum Resolution {
     Withdrawn,
 }
 
+impl Part {
+    /// Whether a private counter counts it.
+    fn is_counted(&self) -> bool {
+        !self.is_waived && Local::can_count(&self.charge.quota)
+    }
+
+    /// The same part, as if the table had no units for it.
+    fn with_fresh_counter(&self, now: Now) -> Self {
+        let fill = self.charge.quota.fill_narrow(0, now);
+        Self { known: Reading { fill, ..self.known }, ..*self }
+    }
+}
+
 impl Local {
-    /// Nothing was answered yet. All that is remembered takes about `bytes_max` at most.
+    /// Starts without answers. All that is remembered later takes about `bytes_max` at most.
     pub fn new(bytes_max: u64) -> Self {
         Self {
             counters: Counters::new(bytes_max / 2),
             corrections: Corrections::new(bytes_max / 8 * 3),
             units_sent: 0,
             in_doubt: InDoubtRequests::new(bytes_max / 8),
-            ids: Default::default(),
+            ids: BTreeSet::new(),
+            ids_by_age: VecDeque::new(),
             ids_max: (bytes_max / 8 / ID_BYTES) as usize,
             serial: 0,
             ledger: Ledger::default(),
@@ -154,52 +170,35 @@ impl Local {
         time: LocalTime,
         readings: &mut Vec<Reading>,
     ) -> (Decision, Admission) {
-        let is_counted = |part: &Part| !part.is_waived && Self::can_count(&part.charge.quota);
         // The table of a node that has just started may be days old.
-        let fresh = |part: &Part| {
-            let fill = part.charge.quota.fill_narrow(0, time.now);
-            Part { known: Reading { fill, ..part.known }, ..*part }
-        };
+        let fresh = |part: &Part| part.with_fresh_counter(time.now);
         let early: Option<Vec<Part>> = time.is_early.then(|| parts.iter().map(fresh).collect());
         let parts = early.as_deref().unwrap_or(parts);
-        let clears = |charge: &Charge| counting == Counting::Report && charge.on == ChargeOn::Clear;
-        // The log never gets this afterwards. It would also erase the attempts that came later.
-        for charge in parts.iter().map(|part| part.charge).filter(clears) {
-            self.reset(&[charge]);
+
+        // The log never gets a clear afterwards. It would also erase the attempts that came later.
+        for part in parts {
+            if counting == Counting::Report && part.charge.on == ChargeOn::Clear {
+                self.reset(&[part.charge]);
+            }
         }
+
         readings.clear();
         for part @ Part { charge, known, .. } in parts {
-            let fill = if is_counted(part) { self.counters.read(part, time) } else { known.fill };
-            let fits = part.is_waived || counting == Counting::Report;
-            readings.push(Reading { fill, fits: fits || charge.fits(fill, known.cost), ..*known });
+            let fill = if part.is_counted() { self.counters.read(part, time) } else { known.fill };
+            let fits =
+                part.is_waived || counting == Counting::Report || charge.fits(fill, known.cost);
+            readings.push(Reading { fill, fits, ..*known });
         }
         choose_links(parts, readings);
+
         let passes = readings.iter().all(Reading::passes);
         let turns = parts.iter().zip(&*readings).filter(|(part, _)| passes && !part.is_waived);
         let delay = turns.map(|(_, reading)| reading.turn()).max().unwrap_or_default();
+
         self.serial += 1;
-        let mut paid = Vec::new();
-        for (index, part) in parts.iter().enumerate().filter(|(_, part)| is_counted(part)) {
-            let is_same =
-                |other: &Part| CounterId::of(&other.charge) == CounterId::of(&part.charge);
-            if let Some(first) = parts[..index].iter().position(is_same) {
-                readings[index].fill = readings[first].fill;
-                continue;
-            }
-            let paying = parts.iter().zip(&*readings).filter(|(_, read)| !read.is_on_standby());
-            let paying = paying.filter(|(other, _)| is_same(other));
-            let Some(fits) = paying.clone().map(|(_, read)| read.fits).min() else { continue };
-            let costs = paying.map(|(other, _)| other.charge.cost);
-            let charge = Charge { cost: costs.fold(0, u64::saturating_add), ..part.charge };
-            let before = as_numbers(readings[index].fill);
-            let turn = Some(delay).filter(|_| passes && fits);
-            let (after, cost) = charged(&charge, before, counting, turn);
-            if after != before {
-                readings[index].fill = self.counters.add(part, [before, after], time, self.serial);
-                paid.extend((cost > 0).then_some(Charge { cost, ..charge }));
-            }
-        }
+        let paid = self.charge_counters(parts, counting, passes.then_some(delay), time, readings);
         self.counters.free_capacity(time.now);
+
         let verdict = if passes { Verdict::Allow } else { Verdict::Deny };
         let decision = Decision::plain(verdict, binding(verdict, readings), time.now);
         let admission =
@@ -207,7 +206,56 @@ impl Local {
         (Decision { delay, ..decision }, admission)
     }
 
-    /// Counts an answer to a check in the figures.
+    /// Adds a decided request to the private counters, and brings `readings` up to date. `delay` is
+    /// `None` if the request is denied. Returns a charge for each counter that took units.
+    fn charge_counters(
+        &mut self,
+        parts: &[Part],
+        counting: Counting,
+        delay: Option<Nanos>,
+        time: LocalTime,
+        readings: &mut [Reading],
+    ) -> Vec<Charge> {
+        debug_assert_eq!(parts.len(), readings.len(), "each part has one reading");
+
+        let mut paid = Vec::new();
+        for (index, part) in parts.iter().enumerate().filter(|(_, part)| part.is_counted()) {
+            // The first part on a counter charges it for all parts that share it.
+            let is_same =
+                |other: &Part| CounterId::of(&other.charge) == CounterId::of(&part.charge);
+            if let Some(first) = parts[..index].iter().position(is_same) {
+                readings[index].fill = readings[first].fill;
+                continue;
+            }
+
+            let mut charge = Charge { cost: 0, ..part.charge };
+            let mut has_payer = false;
+            let mut fits = true;
+            for (other, reading) in parts.iter().zip(&*readings) {
+                if !reading.is_on_standby() && is_same(other) {
+                    charge.cost = charge.cost.saturating_add(other.charge.cost);
+                    has_payer = true;
+                    fits &= reading.fits;
+                }
+            }
+            if !has_payer {
+                continue;
+            }
+
+            let before = as_numbers(readings[index].fill);
+            let turn = if fits { delay } else { None };
+            let (after, cost) = charged(&charge, before, counting, turn);
+            if after != before {
+                readings[index].fill = self.counters.add(part, before, after, time, self.serial);
+                if cost > 0 {
+                    paid.push(Charge { cost, ..charge });
+                }
+            }
+        }
+        paid
+    }
+
+    /// Counts an answer to a check in the stats.
     pub fn count_answer(&mut self, verdict: Verdict) {
         match verdict {
             Verdict::Allow => self.ledger.stats.allowed += 1,
@@ -217,18 +265,21 @@ impl Local {
 
     /// Whether this node has admitted the request with this id by itself.
     pub fn has_admitted(&self, id: RequestId) -> bool {
-        self.ids.0.contains(&id)
+        self.ids.contains(&id)
     }
 
-    /// Remembers that, and forgets the oldest id if there are too many.
+    /// Remembers that this node has admitted a request, and forgets the oldest id if there are too
+    /// many.
     pub fn note_admitted(&mut self, id: RequestId) {
-        let (set, order) = &mut self.ids;
-        order.extend(set.insert(id).then_some(id));
-        if order.len() > self.ids_max
-            && let Some(oldest) = order.pop_front()
-        {
-            set.remove(&oldest);
+        if self.ids.insert(id) {
+            self.ids_by_age.push_back(id);
         }
+        if self.ids_by_age.len() > self.ids_max
+            && let Some(oldest) = self.ids_by_age.pop_front()
+        {
+            self.ids.remove(&oldest);
+        }
+        debug_assert_eq!(self.ids.len(), self.ids_by_age.len(), "both hold the same ids");
     }
 
     /// Acts on what the log has made of a request.
@@ -241,6 +292,8 @@ impl Local {
             Resolution::Owed(id) => (admission.split_off(|_| true), id),
             Resolution::Charged | Resolution::Withdrawn => (admission.split_off(|_| false), None),
         };
+
+        // What is not owed leaves the private counters: the table has it, or it was withdrawn.
         let Admission { charges, at, serial, .. } = admission;
         for charge in &charges {
             self.counters.take_back(charge, at, serial, now);
@@ -249,6 +302,7 @@ impl Local {
             }
         }
 
+        // Only windows by the calendar or the clock can be charged afterwards.
         let in_windows = owed.split_off(|charge| charge.quota.window_at(at.into()).is_some());
         self.ledger.stats.count_uncharged(Uncharged::Kind, &owed.charges);
         if !in_windows.is_empty() {
@@ -269,16 +323,17 @@ impl Local {
 
     /// Notes that the node has acted on what the log has made of such a request.
     pub fn end_wait(&mut self) {
-        debug_assert!(self.awaited > 0);
+        debug_assert!(self.awaited > 0, "a wait must begin before it ends");
         self.awaited = self.awaited.saturating_sub(1);
     }
 
     /// Watches for an earlier try of a request.
-    pub fn in_doubt_request(&mut self, in_doubt_request: InDoubtRequest) {
-        self.in_doubt.push(in_doubt_request, &mut self.ledger);
+    pub fn in_doubt_request(&mut self, request: InDoubtRequest) {
+        self.in_doubt.push(request, &mut self.ledger);
     }
 
-    /// Turns doubts into corrections if their requests are done, and ends those that never will be.
+    /// Queues corrections for the in-doubt requests that are done, and forgets those that never
+    /// will be.
     pub fn resolve_in_doubt(
         &mut self,
         done: impl Fn(RequestId) -> Option<Done>,
@@ -324,7 +379,7 @@ impl Local {
         self.counters.sweep(now);
     }
 
-    /// What it has counted.
+    /// The stats of all local answers since the node started.
     pub fn stats(&self) -> LocalStats {
         let (counters, dropped) = self.counters.size();
         let open = u64::try_from(self.corrections.units() + self.units_sent).unwrap_or(u64::MAX);
@@ -332,12 +387,13 @@ impl Local {
     }
 }
 
-/// Chooses the links of chains. A level cannot be counted alone, and bought units must not be spent twice.
-/// So a level or a balance that would pay denies the request.
+/// Chooses the links of chains. A level cannot be counted alone, and bought units must not be spent
+/// twice. So a level or a balance that would pay denies the request.
 fn choose_links(parts: &[Part], readings: &mut [Reading]) {
     if parts.iter().all(|part| part.charge.on.link().is_none()) {
         return;
     }
+
     chain::choose(&parts.iter().map(|part| part.charge).collect::<Vec<_>>(), readings);
     for (part, reading) in parts.iter().zip(readings) {
         let is_bought = part.charge.is_credit() || part.charge.is_prepaid() && reading.cost > 0;
@@ -351,8 +407,8 @@ fn as_numbers(fill: Fill) -> Fill {
     if let Fill::Sliding { used, .. } = fill { Fill::Level { used } } else { fill }
 }
 
-/// A fill after a request, as the table would have it, and the units that the request took. `turn` is the
-/// request's delay if it passes and fits this counter.
+/// A fill after a request, as the table would have it, and the units that the request took. `turn`
+/// is the request's delay if it passes and fits this counter.
 fn charged(charge: &Charge, fill: Fill, counting: Counting, turn: Option<Nanos>) -> (Fill, u64) {
     let Charge { quota, cost, on, .. } = *charge;
     match (counting, on, turn) {

@@ -14,9 +14,9 @@ pub enum Uncharged {
     UnknownOutcome,
     /// Their window ended first.
     WindowEnded,
-    /// The table had no room for their counter.
+    /// The table had no capacity for their counter.
     NoCapacity,
-    /// The node had no room to remember them.
+    /// The node had no memory to keep them.
     Dropped,
     /// An operator has set or reset their counter.
     Reset,
@@ -74,18 +74,21 @@ pub struct LocalStats {
     pub unrefunded: u64,
     /// How many private counters it has.
     pub counters: u64,
-    /// How many it has dropped for lack of room, while their units still counted.
+    /// How many it has dropped for lack of memory, while their units still counted.
     pub dropped: u64,
 }
 
 impl LocalStats {
     pub(super) fn count_unrefunded(&mut self, charges: &[Charge]) {
-        self.unrefunded =
-            charges.iter().fold(self.unrefunded, |sum, charge| sum.saturating_add(charge.cost));
+        for charge in charges {
+            self.unrefunded = self.unrefunded.saturating_add(charge.cost);
+        }
     }
 
     pub(super) fn count_uncharged(&mut self, reason: Uncharged, charges: &[Charge]) {
         let count = &mut self.uncharged[reason as usize];
-        *count = charges.iter().fold(*count, |sum, charge| sum.saturating_add(charge.cost));
+        for charge in charges {
+            *count = count.saturating_add(charge.cost);
+        }
     }
 }
