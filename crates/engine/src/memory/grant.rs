@@ -15,13 +15,13 @@ use super::marks::Mark;
 use super::pending::{Journal, Pending};
 use super::share::Share;
 
-/// A holder may have this part of a limit's most counters pending as new ones.
+/// A holder may have new counters pending up to the limit's cap on counters divided by this.
 const NEW_KEYS_PARTS: u64 = 64;
 
 /// The most new counters that a holder may have pending.
 const NEW_KEYS_MAX: u64 = 65_536;
 
-/// The longest that a report waits if it is not [urgent](Journal::is_urgent).
+/// The longest that a flush waits if it is not [urgent](Journal::is_urgent).
 pub const REPORT_DELAY_MAX: Nanos = Nanos::from_millis(100);
 
 /// Units that count for less time would lose more than 1 % of their rate by that delay.
@@ -48,11 +48,11 @@ impl Grant {
         pinned.prefetch(Mark::Closed.key_for(charge.key));
     }
 
-    /// Allows a check at the node's time `now`, and records it in the journal. `readings` becomes one
-    /// reading for each charge. `None`: the check must use the log, and nothing was recorded.
+    /// Allows a check at the node's time `now`, and records it in the journal. `readings` becomes
+    /// one reading for each charge. `None`: the check must use the log, and nothing was recorded.
     ///
-    /// The leader's clock shows at most `latest`. That may be much later than `now`, which goes back
-    /// whenever the node applies an old entry.
+    /// The leader's clock shows at most `latest`. That may be much later than `now`, which goes
+    /// back whenever the node applies an old entry.
     ///
     /// Take the grant after the journal's lock, and the table after the grant.
     pub fn admit(
@@ -68,13 +68,17 @@ impl Grant {
         journal.all_or_none(|journal| {
             for charge in charges {
                 let Charge { quota, cost, effect, on, .. } = *charge;
+                if on != ChargeOn::Allow {
+                    return None;
+                }
+
                 let fill = match quota.storage() {
-                    _ if on != ChargeOn::Allow => return None,
                     CounterStorage::None => {
                         quota.fits(Fill::Stateless, cost).then_some(Fill::Stateless)?
                     }
                     _ => self.admit_one(charge, journal, pinned, now, latest)?,
                 };
+
                 readings.push(Reading {
                     quota,
                     fill,
@@ -84,14 +88,17 @@ impl Grant {
                     max_delay: on.max_delay(),
                 });
             }
-            // Last: the table may be of an entry at which another holder has joined.
+
+            // This must come last: the table may be of an entry at which another holder has joined.
             self.margins.is_current().then_some(())
         })?;
+
         let verdict = Verdict::Allow;
         Some(Decision::plain(verdict, binding(verdict, readings), now))
     }
 
-    /// Returns how full the counter is at `now`, as far as this node knows.
+    /// Admits one charge. Returns how full its counter is at `now`, as far as this node knows.
+    /// After `None`, the caller must take back what was added to the journal.
     #[inline]
     fn admit_one(
         &self,
@@ -104,36 +111,48 @@ impl Grant {
         let margins = &*self.margins;
         let quota = &charge.quota;
         let applied = self.applied;
-        let share = self.shares.binary_search_by_key(&charge.limit, |share| share.limit).ok()?;
-        let share = Some(&self.shares[share]).filter(|share| share.serves(quota))?;
+
+        let index = self.shares.binary_search_by_key(&charge.limit, |share| share.limit).ok()?;
+        let share = &self.shares[index];
+        if !share.serves(quota) {
+            return None;
+        }
         let pending = journal.add(charge, share.units)?;
-        // The mark before the counter. It may end in between, after the log has used up the counter.
-        if margins.marks.end((Mark::Closed, charge.key), pinned, applied).ok()?.is_some() {
+        debug_assert!(pending <= share.units, "pending units must stay within the granted share");
+
+        // Read the mark before the counter. In the other order, the log could use up the counter
+        // and the mark could end between the two reads.
+        if margins.marks.end(Mark::Closed, charge.key, pinned, applied).ok()?.is_some() {
             return None;
         }
         let owed = margins.owed(charge, pinned, applied).ok()?;
         let fill = pinned.read(charge, applied).ok()?;
         let age = now.time.since(applied.time);
+
         let margin = margins.of(charge)?.units;
         let leaves = |units: u64| quota.fits(fill, units.saturating_add(owed));
-        let reportable_for = match (quota, fill) {
+
+        // For how many nanoseconds a flush would still put the units into the right window.
+        let flushable_for = match (quota, fill) {
             (Quota::Calendar(calendar), _) if calendar.opening(applied) > applied.calendar() => 0,
-            // A report counts it in the window for which it was resolved.
+            // A flush counts it in the window for which it was resolved.
             (Quota::Calendar(calendar), _) if calendar.has_ended(applied) => 0,
             (_, Fill::Window { ends_after, .. }) => {
-                let reported_by = latest.max(now.time).after(self.window_end);
-                applied.time.after(ends_after).since(reported_by).get()
+                let flushed_by = latest.max(now.time).after(self.window_end);
+                applied.time.after(ends_after).since(flushed_by).get()
             }
             _ => u64::MAX,
         };
-        if !leaves(margin) || reportable_for == 0 {
+        if !leaves(margin) || flushable_for == 0 {
             return None;
         }
+
         journal.is_urgent |= share.lasts < LASTS_MIN
-            || reportable_for <= REPORT_DELAY_MAX.get()
+            || flushable_for <= REPORT_DELAY_MAX.get()
             || !leaves(margin.saturating_mul(2));
+
         if fill.is_fresh() && charge.cost > 0 {
-            // Reports are never refused, so the table must have room for those of all holders.
+            // Flushes are never refused, so the table must have capacity for those of all holders.
             let allowance =
                 (pinned.table().keys_max(charge.limit) / NEW_KEYS_PARTS).min(NEW_KEYS_MAX);
             journal.add_key(if pinned.table().is_tight() { 0 } else { allowance })?;

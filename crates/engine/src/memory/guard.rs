@@ -1,4 +1,4 @@
-//! Makes the commands of the log leave room for what holders may have admitted.
+//! Makes the commands of the log leave headroom for what holders may have admitted.
 //!
 //! | after a check or a reservation, a counter would have | what happens |
 //! | --- | --- |
@@ -13,13 +13,14 @@
 use alloc::vec::Vec;
 
 use crate::charge::{Amend, Charge, Effect, PastCharge};
+use crate::command::Outcome;
 use crate::decision::{Reading, Refusal, Verdict};
 use crate::kinds::{Fill, SUB_WINDOWS};
 use crate::quota::Quota;
 use crate::table::{Pinned, Stamp};
 use crate::time::{Nanos, Now};
 
-use super::ledger::{Closing, Holder, Ledger};
+use super::ledger::{Closing, Ledger};
 use super::margins::Margins;
 use super::step::{Lease, Recall};
 
@@ -34,21 +35,30 @@ pub(crate) struct Waits {
 }
 
 impl Waits {
-    /// What the next command waits for, given its `own` wait. Checks may overtake each other, but an
-    /// amendment keeps its place among the commands around it.
-    pub(crate) fn next(&mut self, own: Option<Recall>, is_amendment: bool) -> Option<Recall> {
+    /// What the next command waits for, given what it needs itself. Checks may overtake each other,
+    /// but an amendment keeps its position among the commands around it.
+    pub(crate) fn next(&mut self, needed: Option<Recall>, is_amendment: bool) -> Option<Recall> {
         let earlier = self.recall.filter(|_| is_amendment || self.has_amendment);
-        let recall = own.or(earlier)?;
+        let recall = needed.or(earlier)?;
         self.recall = Some(recall.and(self.recall));
         self.has_amendment |= is_amendment;
         Some(recall)
     }
 }
 
+/// How much of the cost of its charges a command takes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Taking {
+    /// All or nothing, as a check does.
+    WholeCost,
+    /// Possibly less, as a reservation does.
+    UpToCost,
+}
+
 /// How a command may go on.
 #[derive(Default)]
 pub(crate) struct Passage {
-    /// What it must wait for.
+    /// The closing that holders must confirm before the command is applied.
     pub(crate) recall: Option<Recall>,
     aside: Vec<Aside>,
 }
@@ -56,48 +66,61 @@ pub(crate) struct Passage {
 /// Units that a command must not take, although the counter does not contain them.
 struct Aside {
     charge: Charge,
-    /// Those of write-offs.
+    /// The units of write-offs.
     owed: u64,
-    /// Those of holders that do not answer.
+    /// The shares of holders that have not confirmed the closing.
     held: u64,
 }
 
 impl Ledger {
-    /// Prepares a check or a reservation. `takes_less` says whether the command may take less than its
-    /// charges cost. `readings` is memory to use.
+    /// Prepares a check or a reservation, by the table at the top of this file. `readings` is
+    /// scratch memory.
     pub(crate) fn guard_charges(
         &mut self,
-        (charges, takes_less): (&[Charge], bool),
-        (margins, pinned): (&Margins, &Pinned<'_>),
+        charges: &[Charge],
+        taking: Taking,
+        margins: &Margins,
+        pinned: &Pinned<'_>,
         now: Now,
         readings: &mut Vec<Reading>,
     ) -> Result<Passage, Refusal> {
-        charges.iter().try_for_each(|charge| margins.pay(charge, pinned, now))?;
+        for charge in charges {
+            margins.pay(charge, pinned, now)?;
+        }
         let may_pass = margins.peek(charges, pinned, now, readings)?.verdict == Verdict::Allow;
+        let may_take = may_pass || taking == Taking::UpToCost;
+
         let mut passage = Passage::default();
         for (index, (charge, reading)) in charges.iter().zip(readings).enumerate() {
-            let is_first = || charges[..index].iter().all(|other| other.key != charge.key);
-            let Some(margin) = margins.of(charge).filter(|_| is_first()) else { continue };
-            let takes =
-                (may_pass || takes_less) && reading.cost > 0 && charge.effect == Effect::Enforce;
+            let Some(margin) = margins.of(charge) else { continue };
+            if charges[..index].iter().any(|earlier| earlier.key == charge.key) {
+                continue;
+            }
+
+            let takes = may_take && reading.cost > 0 && charge.effect == Effect::Enforce;
             let leaves = |units: u64| reading.remaining() >= reading.cost.saturating_add(units);
             let concerns = |share: &u64| *share <= margins.share_max(&charge.quota);
+
             let mut held = 0;
             if takes
                 && !leaves(margin.units)
                 && let units @ 1.. = margin.shares.iter().copied().filter(concerns).sum()
                 && !leaves(units)
             {
-                let closing = self.close(charge.key, (margins, pinned), now)?;
-                let shares = self.unconfirmed(closing.number).map(|it| it.share(charge.limit));
-                held =
-                    Some(shares.filter(concerns).sum()).filter(|held| !leaves(*held)).unwrap_or(0);
+                let closing = self.close(charge.key, margins, pinned, now)?;
+                let shares =
+                    self.unconfirmed(closing.number).map(|holder| holder.share(charge.limit));
+                let unconfirmed_units = shares.filter(concerns).sum();
+                if !leaves(unconfirmed_units) {
+                    held = unconfirmed_units;
+                }
                 if held > 0
                     && let Some(recall) = self.recall(closing, Lease::max_delay, now)
                 {
                     passage.recall = Some(recall.and(passage.recall));
                 }
             }
+
             let owed = margins.owed(charge, pinned, now)?;
             if held > 0 || owed > 0 {
                 passage.aside.push(Aside { charge: *charge, owed, held });
@@ -106,11 +129,14 @@ impl Ledger {
         Ok(passage)
     }
 
-    /// Prepares an amendment. It waits until no holder can answer from memory without knowing of it.
+    /// Prepares an amendment. It waits until no holder can answer from memory without knowing of
+    /// it.
     pub(crate) fn guard_amendment(
         &mut self,
-        (charges, amend): (&[Charge], Amend),
-        (margins, pinned): (&Margins, &Pinned<'_>),
+        charges: &[Charge],
+        amend: Amend,
+        margins: &Margins,
+        pinned: &Pinned<'_>,
         now: Now,
     ) -> Result<Passage, Refusal> {
         let mut passage = Passage::default();
@@ -118,7 +144,7 @@ impl Ledger {
             margins.pay(charge, pinned, now)?;
             if margins.of(charge).is_some_and(|margin| margin.units > 0)
                 && !matches!(amend, Amend::Add(_) | Amend::AddCost | Amend::Late(_))
-                && let closing = self.close(charge.key, (margins, pinned), now)?
+                && let closing = self.close(charge.key, margins, pinned, now)?
                 && let Some(recall) = self.recall(closing, |lease| lease.0, now)
             {
                 passage.recall = Some(recall.and(passage.recall));
@@ -127,55 +153,61 @@ impl Ledger {
         Ok(passage)
     }
 
-    /// The wait for the holders that have yet to confirm a closing. `None`: none is worth waiting for.
+    /// The wait for the holders that have yet to confirm a closing. `None`: none is worth waiting
+    /// for.
     fn recall(&self, closing: Closing, max_delay: fn(Lease) -> Nanos, now: Now) -> Option<Recall> {
-        let awaited = self.unconfirmed(closing.number).filter(|it| !it.is_silent(now.time));
-        let end = awaited.map(|it: &Holder| closing.at.after(max_delay(it.lease))).max()?;
+        let awaited = self.unconfirmed(closing.number).filter(|holder| !holder.is_silent(now.time));
+        let end = awaited.map(|holder| closing.at.after(max_delay(holder.lease))).max()?;
         (end > now.time).then(|| Recall { closing: closing.number, max_delay: end.since(now.time) })
     }
 
-    /// Performs an amendment by calling `perform`, which returns whether it took effect. Returns
-    /// whether the counters have changed again since.
+    /// Performs an amendment by calling `perform`, and returns its outcome.
     ///
-    /// A counter that is set owes nothing for write-offs. A refund to a sliding window also looks in
-    /// the sub-windows after that of its charge, where a report may have put the units.
+    /// A counter that is set owes nothing for write-offs. A refund to a sliding window also looks
+    /// in the sub-windows after that of its charge, where a flush may have put the units.
     pub(crate) fn amend(
         &self,
-        (charges, amend): (&[Charge], Amend),
-        (margins, pinned): (&Margins, &Pinned<'_>),
+        charges: &[Charge],
+        amend: Amend,
+        margins: &Margins,
+        pinned: &Pinned<'_>,
         now: Now,
-        perform: impl FnOnce() -> bool,
-    ) -> Result<bool, Refusal> {
+        perform: impl FnOnce() -> Outcome,
+    ) -> Result<Outcome, Refusal> {
         let used = |charge: &Charge| pinned.read(charge, now).map(|fill| fill.used().unwrap_or(0));
         let shared = || charges.iter().filter(|charge| margins.of(charge).is_some());
         let before: Vec<u64> = shared().map(used).collect::<Result<_, _>>()?;
-        if !perform() {
-            return Ok(false);
+
+        let outcome = perform();
+        if !matches!(outcome, Outcome::Amended(_)) {
+            return Ok(outcome);
         }
+
         let lease = self.longest_lease();
         for (charge, before) in shared().zip(before) {
             match (amend, charge.quota) {
                 (Amend::Set(_), _) => _ = margins.mark_paid(charge, pinned, now),
                 (Amend::Refund { units, charged_at, .. }, Quota::Sliding(sliding)) => {
-                    let own = sliding.sub_window(charged_at);
+                    let first = sliding.sub_window(charged_at);
                     let last = sliding.sub_window(charged_at.after(lease).min(now.time));
-                    let counts = sliding.sub_window(now.time) < own + SUB_WINDOWS as u64;
-                    for later in (own + 1..=last).take_while(|_| counts) {
-                        let units = units.saturating_sub(before.saturating_sub(used(charge)?));
-                        let at = charged_at
-                            .after(Nanos::new((later - own) * sliding.sub_window_length().get()));
-                        pinned.refund(
-                            charge,
-                            units,
-                            PastCharge { units, at, window: None },
-                            &mut Stamp::at(now),
-                        );
+                    let has_expired = sliding.sub_window(now.time) >= first + SUB_WINDOWS as u64;
+                    if has_expired {
+                        continue;
+                    }
+
+                    for later in first + 1..=last {
+                        let refunded = before.saturating_sub(used(charge)?);
+                        let units = units.saturating_sub(refunded);
+                        let offset =
+                            Nanos::new((later - first) * sliding.sub_window_length().get());
+                        let past = PastCharge { units, at: charged_at.after(offset), window: None };
+                        pinned.refund(charge, units, past, &mut Stamp::at(now));
                     }
                 }
                 _ => {}
             }
         }
-        Ok(matches!(amend, Amend::Refund { .. }))
+        Ok(outcome)
     }
 }
 
@@ -185,22 +217,28 @@ impl Passage {
         self.recall.is_none() && self.aside.is_empty()
     }
 
-    /// Calls `perform` while the counters contain the units that are set aside. So it decides, grants
-    /// and reads as if they were used. Nothing else may change these counters meanwhile.
+    /// Calls `perform` while the counters contain the units that are set aside. So it decides,
+    /// grants and reads as if they were used. Nothing else may change these counters meanwhile.
     pub(crate) fn with_units_aside<R>(
         &self,
         pinned: &Pinned<'_>,
         now: Now,
         perform: impl FnOnce() -> R,
     ) -> Result<R, Refusal> {
+        debug_assert!(self.recall.is_none(), "a command that must wait is not performed");
+
         let stamp = &mut Stamp::at(now);
         let mut added = 0;
         let result = self.aside.iter().try_for_each(|aside| {
             // A bucket takes nothing back under another quota than its own.
             pinned.amend(&[aside.charge], Amend::Add(0), stamp, &mut Vec::new())?;
-            pinned.overrun(&aside.charge, aside.units(), stamp).map(|()| added += 1)
+            pinned.overrun(&aside.charge, aside.units(), stamp)?;
+            added += 1;
+            Ok(())
         });
         let result = result.map(|()| perform());
+
+        // What was added is taken back even if a later counter was refused.
         for aside in &self.aside[..added] {
             let past = PastCharge { units: aside.units(), at: now.time, window: None };
             pinned.refund(&aside.charge, past.units, past, stamp);
@@ -208,9 +246,10 @@ impl Passage {
         result
     }
 
-    /// Shortens the wait of windows that deny only because of a holder. It may answer at any moment.
+    /// Shortens the wait of windows that deny only because of a holder, which may answer at any
+    /// moment.
     pub(crate) fn shorten_waits(&self, charges: &[Charge], readings: &mut [Reading]) {
-        for (charge, reading) in charges.iter().zip(readings).filter(|(_, it)| !it.fits) {
+        for (charge, reading) in charges.iter().zip(readings).filter(|(_, reading)| !reading.fits) {
             let aside = self.aside.iter().find(|aside| aside.charge.key == charge.key);
             if let Fill::Window { used, ends_after: wait, .. }
             | Fill::Sliding { used, fits_after: wait, .. } = &mut reading.fill

@@ -6,7 +6,6 @@ use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
 use crate::charge::{Charge, ChargeOn, LimitId};
-
 use crate::decision::Refusal;
 use crate::key::Key;
 use crate::quota::Quota;
@@ -16,7 +15,7 @@ use crate::time::{Nanos, Now, Timestamp};
 use super::margins::{Margin, Margins};
 use super::marks::Mark;
 use super::share::Share;
-use super::step::{HolderId, HolderStep, Lease, Recall, StepOutcome};
+use super::step::{HolderCommand, HolderId, HolderStep, Lease, Recall, StepOutcome};
 use super::write_off::{Bound, WriteOff};
 
 /// The most holders. With more, a margin would be larger than the quota.
@@ -40,12 +39,14 @@ pub struct Ledger {
     last_closing: u64,
     /// Closings that some holder has yet to confirm.
     closings: BTreeMap<Key, Closing>,
-    /// Stands for the closing of every other closed counter: none of those is later.
+    /// Stands for the closing of every closed counter that is not in `closings`. None of them was
+    /// closed later.
     forgotten: Closing,
     /// The last holders that were written off: their nodes, and when.
     losses: Vec<(u64, Timestamp)>,
     /// How many holders were ever written off.
     written_off: u64,
+    /// The holders are asked to stay away until this time.
     dismissed_until: Timestamp,
     tidied_at: Timestamp,
 }
@@ -53,19 +54,19 @@ pub struct Ledger {
 /// A run of a node that answers from memory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Holder {
-    /// Its name.
+    /// The name under which it has joined.
     pub id: HolderId,
-    /// Its node.
+    /// The id of the node on which it runs.
     pub node: u64,
-    /// Its lease.
+    /// For how long it answers from memory after a flush.
     pub lease: Lease,
     /// Whether silence is no reason to write it off while it is a member.
     pub may_sleep: bool,
     /// The number of its last command.
     pub number: u64,
-    /// When that was applied.
+    /// When its last flush was applied, or its join if it has not flushed yet.
     pub reported_at: Timestamp,
-    /// Whether it has sent a report. Before that it admits nothing.
+    /// Whether it has sent a flush. Before that it admits nothing.
     has_begun: bool,
     /// The last closing that it has confirmed.
     seen: u64,
@@ -75,15 +76,16 @@ pub struct Holder {
 /// A limit whose write-offs leave no share for some of the voters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Shortage {
-    /// The limit.
+    /// The limit that has the write-offs.
     pub limit: LimitId,
     /// For how many nodes there is a share.
     pub shares: usize,
-    /// When there is one for each voter again.
+    /// When there is a share for each voter again.
     pub until: Timestamp,
 }
 
-/// When a counter was closed.
+/// The event that closed a counter. Closings are numbered, so that a holder confirms all up to one
+/// number at once.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Closing {
     pub(super) number: u64,
@@ -108,7 +110,7 @@ impl Holder {
 }
 
 impl Ledger {
-    /// The holders.
+    /// The holders, in the order in which they have joined.
     pub fn holders(&self) -> &[Holder] {
         &self.holders
     }
@@ -130,7 +132,7 @@ impl Ledger {
 
     /// The longest lease of any holder.
     pub(crate) fn longest_lease(&self) -> Nanos {
-        self.holders().iter().map(|holder| holder.lease.0).max().unwrap_or_default()
+        self.lease().0
     }
 
     /// Whether a command may be waiting for some holder to confirm a closing.
@@ -148,19 +150,20 @@ impl Ledger {
         self.unconfirmed(closing).all(|holder| holder.is_silent(now))
     }
 
+    /// The holders that have not confirmed the closing with this number.
     pub(super) fn unconfirmed(&self, closing: u64) -> impl Iterator<Item = &Holder> + Clone {
         self.holders.iter().filter(move |holder| holder.seen < closing)
     }
 
-    /// The longest lease of a holder.
+    /// The longest lease of any holder. The waits that concern all holders follow from it.
     fn lease(&self) -> Lease {
         self.holders.iter().map(|holder| holder.lease).max().unwrap_or_default()
     }
 
     /// The write-offs of a limit that are not forgiven, the oldest first.
     fn write_offs_of(&self, limit: LimitId) -> &[WriteOff] {
-        let all = self.write_offs.get(&limit).map_or(&[][..], Vec::as_slice);
-        if all.iter().all(|write_off| write_off.units == 0) { &[] } else { all }
+        let write_offs = self.write_offs.get(&limit).map_or(&[][..], Vec::as_slice);
+        if write_offs.iter().all(|write_off| write_off.units == 0) { &[] } else { write_offs }
     }
 
     /// How many write-offs a limit has now.
@@ -170,26 +173,37 @@ impl Ledger {
 
     /// Whether one more node can get a share of a limit.
     pub fn has_share_left(&self, limit: LimitId, bound: Option<Bound>) -> bool {
+        bound.is_none_or(|bound| self.shares_taken(limit) < bound.shares_max())
+    }
+
+    /// How many shares of a limit are held or written off.
+    fn shares_taken(&self, limit: LimitId) -> usize {
         let held = self.holders.iter().filter(|holder| holder.shares.contains_key(&limit));
-        bound.is_none_or(|bound| held.count() + self.write_offs(limit) < bound.shares_max())
+        held.count() + self.write_offs(limit)
     }
 
     /// The limits whose write-offs leave no share for some of the voters.
     pub fn shortages(&self, bound: Bound) -> impl Iterator<Item = Shortage> {
         self.write_offs.keys().filter_map(move |&limit| {
-            let all = self.write_offs_of(limit);
-            let too_many = (all.len() + bound.voters).saturating_sub(bound.shares_max());
-            let until = all.iter().take(too_many).map(WriteOff::weighs_until).max()?;
-            Some(Shortage { limit, shares: bound.shares_max().saturating_sub(all.len()), until })
+            let write_offs = self.write_offs_of(limit);
+            let too_many = (write_offs.len() + bound.voters).saturating_sub(bound.shares_max());
+            let until = write_offs.iter().take(too_many).map(WriteOff::weighs_until).max()?;
+            Some(Shortage {
+                limit,
+                shares: bound.shares_max().saturating_sub(write_offs.len()),
+                until,
+            })
         })
     }
 
     /// The margins that follow from the ledger.
     pub fn margins(&self, bound: Option<Bound>) -> Margins {
-        let mut limits: Vec<Margin> = Vec::new();
-        let shares = self.holders.iter().filter(|it| it.has_begun).flat_map(|it| &it.shares);
-        let last = shares.clone().map(|(limit, _)| limit).chain(self.write_offs.keys()).max();
-        limits.resize(last.map_or(0, |last| usize::from(last.0) + 1), Margin::default());
+        let begun = self.holders.iter().filter(|holder| holder.has_begun);
+        let shares = begun.flat_map(|holder| &holder.shares);
+        let last_limit = shares.clone().map(|(limit, _)| limit).chain(self.write_offs.keys()).max();
+        let limit_count = last_limit.map_or(0, |last| usize::from(last.0) + 1);
+
+        let mut limits = vec![Margin::default(); limit_count];
         for (limit, share) in shares {
             let margin = &mut limits[usize::from(limit.0)];
             margin.units += share.units;
@@ -204,18 +218,22 @@ impl Ledger {
     /// Performs a command of a holder.
     pub(crate) fn perform(
         &mut self,
-        (id, number, step): (HolderId, u64, HolderStep),
+        HolderCommand { holder: id, number, step }: HolderCommand,
         charges: &[Charge],
-        (margins, pinned): (&Margins, &Pinned<'_>),
+        margins: &Margins,
+        pinned: &Pinned<'_>,
         now: Now,
     ) -> StepOutcome {
-        let found = self.holders.iter().position(|holder| holder.id == id);
-        let next = found.filter(|at| self.holders[*at].number.checked_add(1) == Some(number));
-        let is_silent = |at: &usize| {
-            let holder = &self.holders[*at];
+        let known = self.holders.iter().position(|holder| holder.id == id);
+        // A numbered step counts only if it directly follows the holder's last one.
+        let in_order =
+            known.filter(|index| self.holders[*index].number.checked_add(1) == Some(number));
+        let is_silent = |index: &usize| {
+            let holder = &self.holders[*index];
             now.time.since(holder.reported_at) >= holder.lease.silence()
         };
-        match (step, next) {
+
+        match (step, in_order) {
             (HolderStep::Recall, _) => {
                 self.last_closing += 1;
                 let recall = Recall { closing: self.last_closing, max_delay: self.lease().0 };
@@ -226,7 +244,7 @@ impl Ledger {
             }
             (HolderStep::Forgive(limit), _) => self.forgive(limit),
             (HolderStep::Join { node, lease, may_sleep }, _)
-                if found.is_none() && self.has_place(node, margins.bound, now.time) =>
+                if known.is_none() && self.may_join(node, margins.bound, now.time) =>
             {
                 self.holders.push(Holder {
                     id,
@@ -240,58 +258,87 @@ impl Ledger {
                     shares: BTreeMap::new(),
                 });
             }
-            (HolderStep::Hold(share), Some(at)) => {
-                self.holders[at].number = number;
-                if !self.holders[at].has_begun && self.has_share_left(share.limit, margins.bound) {
-                    self.holders[at].shares.insert(share.limit, share);
-                }
+            (HolderStep::Hold(share), Some(index)) => {
+                self.holders[index].number = number;
+                self.grant_share(index, share, margins.bound);
                 return StepOutcome::Done;
             }
-            (HolderStep::Report { seen }, Some(at))
+            (HolderStep::Report { seen }, Some(index))
                 if charge_all(charges, margins, pinned, now) =>
             {
-                let holder = &mut self.holders[at];
-                holder.number = number;
-                holder.reported_at = now.time;
-                let begins = !core::mem::replace(&mut holder.has_begun, true);
-                if seen > holder.seen {
-                    holder.seen = seen.min(self.last_closing);
-                    self.forget_closings(now.time);
-                }
-                return if begins { StepOutcome::Changed } else { StepOutcome::Done };
+                return self.note_flush(index, number, seen, now.time);
             }
             // Units that cannot be charged are written off.
-            (HolderStep::Report { .. }, Some(at)) => self.write_off(at, now),
-            (HolderStep::Leave, Some(at)) => drop(self.holders.remove(at)),
-            (HolderStep::Silent, _) if let Some(at) = found.filter(is_silent) => {
-                self.write_off(at, now)
+            (HolderStep::Report { .. }, Some(index)) => self.write_off(index, now),
+            (HolderStep::Leave, Some(index)) => drop(self.holders.remove(index)),
+            (HolderStep::Silent, _) if let Some(index) = known.filter(is_silent) => {
+                self.write_off(index, now)
             }
-            (HolderStep::Ended, _) if let Some(at) = found => self.write_off(at, now),
+            (HolderStep::Ended, _) if let Some(index) = known => self.write_off(index, now),
             _ => return StepOutcome::Ignored,
         }
         StepOutcome::Changed
     }
 
-    fn has_place(&self, node: u64, bound: Option<Bound>, now: Timestamp) -> bool {
+    /// Gives a share to the holder at `index`, unless it has begun or the bound is reached.
+    fn grant_share(&mut self, index: usize, share: Share, bound: Option<Bound>) {
+        if self.holders[index].has_begun || !self.has_share_left(share.limit, bound) {
+            return;
+        }
+
+        self.holders[index].shares.insert(share.limit, share);
+        debug_assert!(
+            bound.is_none_or(|bound| self.shares_taken(share.limit) <= bound.shares_max()),
+            "held and written-off shares must stay within the bound"
+        );
+    }
+
+    /// Notes a flush of the holder at `index`, which confirms the closings up to `seen`.
+    fn note_flush(&mut self, index: usize, number: u64, seen: u64, now: Timestamp) -> StepOutcome {
+        let holder = &mut self.holders[index];
+        debug_assert_eq!(holder.number + 1, number, "flushes are applied once and in order");
+        let is_first = !holder.has_begun;
+        holder.has_begun = true;
+        holder.number = number;
+        holder.reported_at = now;
+
+        if seen > holder.seen {
+            holder.seen = seen.min(self.last_closing);
+            self.forget_closings(now);
+        }
+
+        // The holder's shares count in the margins from its first flush on.
+        if is_first { StepOutcome::Changed } else { StepOutcome::Done }
+    }
+
+    fn may_join(&self, node: u64, bound: Option<Bound>, now: Timestamp) -> bool {
         self.holders.len() < HOLDERS_MAX
             && self.holders.iter().all(|holder| holder.node != node)
             && !(bound.is_some() && self.is_dismissed(now))
     }
 
+    /// Drops the write-offs of a limit. The last one stays without units, see [`WriteOff::units`].
     fn forgive(&mut self, limit: LimitId) {
-        if let Some(all) = self.write_offs.get_mut(&limit) {
-            all.drain(..all.len().saturating_sub(1));
-            for last in all.iter_mut() {
-                last.units = 0;
-            }
+        let Some(write_offs) = self.write_offs.get_mut(&limit) else { return };
+        write_offs.drain(..write_offs.len().saturating_sub(1));
+        if let Some(last) = write_offs.last_mut() {
+            last.units = 0;
         }
     }
 
-    fn write_off(&mut self, at: usize, now: Now) {
-        let Holder { node, shares, has_begun, .. } = self.holders.remove(at);
-        for (limit, share) in shares.into_iter().filter(|_| has_begun) {
-            WriteOff::add(self.write_offs.entry(limit).or_default(), share, now);
+    /// Removes the holder at `index`, and counts its shares as spent.
+    fn write_off(&mut self, index: usize, now: Now) {
+        let Holder { node, shares, has_begun, .. } = self.holders.remove(index);
+        if has_begun {
+            for (limit, share) in &shares {
+                WriteOff::add(self.write_offs.entry(*limit).or_default(), *share, now);
+            }
         }
+        debug_assert!(
+            !has_begun || shares.keys().all(|limit| self.write_offs.contains_key(limit)),
+            "each share that may have been spent must leave a write-off"
+        );
+
         if self.losses.len() == LOSSES_MAX {
             self.losses.remove(0);
         }
@@ -301,8 +348,8 @@ impl Ledger {
 
     /// Writes off all holders, because another instance goes on with this state.
     pub fn write_off_all(&mut self, now: Now) {
-        for at in (0..self.holders.len()).rev() {
-            self.write_off(at, now);
+        for index in (0..self.holders.len()).rev() {
+            self.write_off(index, now);
         }
         self.losses.clear();
     }
@@ -311,11 +358,13 @@ impl Ledger {
     pub(super) fn close(
         &mut self,
         key: Key,
-        (margins, pinned): (&Margins, &Pinned<'_>),
+        margins: &Margins,
+        pinned: &Pinned<'_>,
         now: Now,
     ) -> Result<Closing, Refusal> {
         let end = now.time.after(self.lease().closed());
-        if margins.marks.extend((Mark::Closed, key), end, pinned, now)? {
+        let was_open = margins.marks.extend(Mark::Closed, key, end, pinned, now)?;
+        if was_open {
             self.last_closing += 1;
             let closing = Closing { number: self.last_closing, at: now.time };
             if self.closings.len() < CLOSINGS_MAX {
@@ -332,7 +381,9 @@ impl Ledger {
     fn forget_closings(&mut self, now: Timestamp) {
         let seen = self.holders.iter().map(|holder| holder.seen).min().unwrap_or(u64::MAX);
         let lease = self.lease().0;
-        let is_over = |_: &Key, it: &mut Closing| it.number <= seen || now.since(it.at) >= lease;
+        let is_over = |_: &Key, closing: &mut Closing| {
+            closing.number <= seen || now.since(closing.at) >= lease
+        };
         let latest = self.closings.extract_if(.., is_over).map(|(_, closing)| closing).max();
         self.forgotten = self.forgotten.max(latest.unwrap_or_default());
     }
@@ -342,29 +393,35 @@ impl Ledger {
         if now.time.since(self.tidied_at) < TIDY_EVERY {
             return false;
         }
+
         self.tidied_at = now.time;
         self.forget_closings(now.time);
+
         let before = self.write_offs.clone();
-        self.write_offs.retain(|_, all| {
-            all.retain_mut(|write_off| !write_off.has_ended(now));
-            !all.is_empty()
+        self.write_offs.retain(|_, write_offs| {
+            write_offs.retain_mut(|write_off| !write_off.has_ended(now));
+            !write_offs.is_empty()
         });
         before != self.write_offs
     }
 
     /// Gives the limits the numbers that they have in another policy.
     pub fn renumber(&mut self, number_of: impl Fn(LimitId) -> LimitId) {
-        let write_offs = core::mem::take(&mut self.write_offs).into_iter();
-        let write_offs = write_offs.map(|(limit, all)| (number_of(limit), all));
-        self.write_offs = write_offs.filter(|(limit, _)| is_of_policy(*limit)).collect();
+        for (limit, write_offs) in core::mem::take(&mut self.write_offs) {
+            let limit = number_of(limit);
+            if is_of_policy(limit) {
+                self.write_offs.insert(limit, write_offs);
+            }
+        }
     }
 }
 
+/// Whether a limit of a policy can have this number.
 fn is_of_policy(limit: LimitId) -> bool {
     limit != LimitId::INLINE && usize::from(limit.0) < LIMITS_MAX
 }
 
-/// Charges the units of a report. Returns false if some cannot be charged: the clock was set since
+/// Charges the units of a flush. Returns false if some cannot be charged: the clock was set since
 /// they were admitted, so their calendar window is unknown.
 fn charge_all(charges: &[Charge], margins: &Margins, pinned: &Pinned<'_>, now: Now) -> bool {
     charges.iter().all(|charge| {
@@ -378,7 +435,9 @@ fn charge_all(charges: &[Charge], margins: &Margins, pinned: &Pinned<'_>, now: N
 /// Charges units that fit an existing counter, which is the usual case and needs no lock.
 #[inline]
 fn is_charged_at_once(charge: &Charge, pinned: &Pinned<'_>, now: Now) -> bool {
-    let try_one =
-        || pinned.try_one_bucket(charge, now).or_else(|| pinned.try_one_other(charge, now));
-    charge.on == ChargeOn::Allow && try_one().is_some_and(|reading| reading.fits)
+    if charge.on != ChargeOn::Allow {
+        return false;
+    }
+    let reading = pinned.try_one_bucket(charge, now).or_else(|| pinned.try_one_other(charge, now));
+    reading.is_some_and(|reading| reading.fits)
 }

@@ -16,8 +16,9 @@ use super::write_off::{Bound, WRITE_OFFS_MAX, WriteOff};
 
 /// The margins and write-offs of all limits. When they change, new ones replace these.
 pub struct Margins {
-    /// By the number of the limit.
+    /// The margin of each limit, indexed by the limit's number.
     limits: Vec<Margin>,
+    /// How many holders there are.
     pub(super) holders: u64,
     pub(super) bound: Option<Bound>,
     pub(super) marks: Marks,
@@ -27,9 +28,9 @@ pub struct Margins {
 /// What one limit leaves to holders.
 #[derive(Clone, Default)]
 pub(super) struct Margin {
-    /// The shares of all holders.
+    /// The sum of the shares of all holders.
     pub(super) units: u64,
-    /// The same, one by one.
+    /// The units of each of those shares.
     pub(super) shares: Vec<u64>,
     pub(super) write_offs: Vec<WriteOff>,
 }
@@ -50,14 +51,19 @@ impl Margins {
         self.is_current.load(Ordering::Relaxed)
     }
 
-    /// The bound on shares, unless a member of the cluster is older.
+    /// The bound on shares. `None`: a member of the cluster runs an older release, which has no
+    /// bound.
     pub fn bound(&self) -> Option<Bound> {
         self.bound
     }
 
     /// The limits that have a margin or a write-off.
     pub fn limits(&self) -> impl Iterator<Item = LimitId> {
-        (0..).map(LimitId).zip(&self.limits).filter(|(_, it)| it.is_any()).map(|(limit, _)| limit)
+        (0..)
+            .map(LimitId)
+            .zip(&self.limits)
+            .filter(|(_, margin)| margin.is_any())
+            .map(|(limit, _)| limit)
     }
 
     /// What a charge's counter leaves to holders, if anything.
@@ -68,7 +74,9 @@ impl Margins {
             Quota::Sliding(sliding) => sliding.block() == Nanos::ZERO,
             quota => quota.storage() == CounterStorage::Numbers,
         };
-        self.limits.get(usize::from(charge.limit.0)).filter(|it| counts_units && it.is_any())
+        self.limits
+            .get(usize::from(charge.limit.0))
+            .filter(|margin| counts_units && margin.is_any())
     }
 
     /// The largest share that concerns a quota.
@@ -83,40 +91,46 @@ impl Margins {
     /// See [`Refusal`].
     #[inline]
     pub fn owed(&self, charge: &Charge, pinned: &Pinned<'_>, now: Now) -> Result<u64, Refusal> {
-        let all = self.of(charge).map_or(&[][..], |margin| &margin.write_offs);
+        let write_offs = self.of(charge).map_or(&[][..], |margin| &margin.write_offs);
         // A link may have write-offs from an earlier policy. They must not become overage.
         if charge.on.link().is_some()
-            || !all.iter().any(|write_off| write_off.counts(&charge.quota, now))
+            || !write_offs.iter().any(|write_off| write_off.counts(&charge.quota, now))
         {
             return Ok(0);
         }
+
         let share_max = self.share_max(&charge.quota);
-        let is_full = all.len() == WRITE_OFFS_MAX;
-        let counting = all.iter().enumerate().filter(|(place, write_off)| {
+        let is_full = write_offs.len() == WRITE_OFFS_MAX;
+        let counting = write_offs.iter().enumerate().filter(|(index, write_off)| {
             // The first of a full list may be a sum, of shares like the next one.
-            let share = if *place == 0 && is_full { all[1].units } else { write_off.units };
+            let share = if *index == 0 && is_full { write_offs[1].units } else { write_off.units };
             share <= share_max && write_off.counts(&charge.quota, now)
         });
-        let paid = self.marks.end((Mark::Paid, charge.key), pinned, now)?;
+
+        let paid = self.marks.end(Mark::Paid, charge.key, pinned, now)?;
         let unpaid = counting.filter(|(_, write_off)| Some(write_off.end()) > paid);
         Ok(unpaid.fold(0, |sum, (_, write_off)| sum.saturating_add(write_off.units)))
     }
 
-    /// Notes that a counter owes nothing any more. That fails only on a single node whose table is full.
+    /// Notes that a counter owes nothing any more. Returns false if the mark cannot be set, which
+    /// happens only on a single node whose table is full.
     pub(super) fn mark_paid(&self, charge: &Charge, pinned: &Pinned<'_>, now: Now) -> bool {
         let last = self.of(charge).and_then(|margin| margin.write_offs.last());
         last.is_none_or(|last| {
-            self.marks.extend((Mark::Paid, charge.key), last.end(), pinned, now).is_ok()
+            self.marks.extend(Mark::Paid, charge.key, last.end(), pinned, now).is_ok()
         })
     }
 
     /// Whether one of the charges is on a limit with a write-off.
     pub fn has_write_off(&self, charges: &[Charge]) -> bool {
-        charges.iter().filter_map(|charge| self.of(charge)).any(|it| !it.write_offs.is_empty())
+        charges
+            .iter()
+            .filter_map(|charge| self.of(charge))
+            .any(|margin| !margin.write_offs.is_empty())
     }
 
-    /// Whether a plain check surely leaves all margins, so that the holders do not concern it. Write-offs
-    /// are not looked at.
+    /// Whether a plain check surely leaves all margins, so that the holders do not concern it.
+    /// Write-offs are not looked at.
     #[inline]
     pub(crate) fn are_left_by(&self, charges: &[Charge], pinned: &Pinned<'_>, now: Now) -> bool {
         let leaves = |(index, charge): (usize, &Charge)| {
@@ -130,7 +144,7 @@ impl Margins {
         charges.len() <= CHARGES_MAX && charges.iter().enumerate().all(leaves)
     }
 
-    /// Charges a bucket what it owes.
+    /// Charges a bucket the written-off units that it owes. Other kinds hold them back instead.
     pub(super) fn pay(
         &self,
         charge: &Charge,
@@ -140,18 +154,15 @@ impl Margins {
         if let Quota::Bucket(_) = charge.quota
             && let owed @ 1.. = self.owed(charge, pinned, now)?
         {
-            // An override may be far smaller than a share, if there is no bound. A new quota leaves no more
-            // debt either.
+            // An override may be far smaller than a share, if there is no bound. A new quota leaves
+            // no more debt either.
             let units = owed.min(charge.quota.limit());
             let stamp = &mut Stamp::at(now);
             pinned.overrun(charge, units, stamp)?;
             if !self.mark_paid(charge, pinned, now) {
-                pinned.refund(
-                    charge,
-                    units,
-                    PastCharge { units, at: now.time, window: None },
-                    stamp,
-                );
+                // Without its mark, the bucket would pay again at its next use.
+                let past = PastCharge { units, at: now.time, window: None };
+                pinned.refund(charge, units, past, stamp);
             }
         }
         Ok(())
@@ -177,9 +188,10 @@ impl Margins {
                 reading.fits = charge.fits(reading.fill, reading.cost);
             }
         }
+
         let passes = readings.iter().all(Reading::passes);
         let verdict = if passes { Verdict::Allow } else { Verdict::Deny };
-        let delay = if passes { decision.delay } else { Default::default() };
+        let delay = if passes { decision.delay } else { Nanos::ZERO };
         Ok(Decision { verdict, binding: binding(verdict, readings), delay, ..decision })
     }
 }

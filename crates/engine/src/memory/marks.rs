@@ -15,7 +15,7 @@ use crate::time::{Nanos, Now, Timestamp};
 #[derive(Clone, Copy)]
 #[repr(u64)]
 pub(super) enum Mark {
-    /// The counter is closed.
+    /// The counter is near its limit, so holders must not answer from memory for it.
     Closed = 0xC105_ED5F_3B91_27A3,
     /// The counter owes nothing for write-offs that end no later than the mark.
     Paid = 0x9A1D_74E6_08CB_D215,
@@ -31,43 +31,49 @@ impl Mark {
 
 /// Reads and sets marks.
 #[derive(Clone, Copy)]
-pub(super) struct Marks(Quota);
+pub(super) struct Marks {
+    /// A bucket that refills one unit each nanosecond, so its used units are the time that a mark
+    /// has left.
+    quota: Quota,
+}
 
 impl Marks {
     pub(super) fn new() -> Self {
         let quota = Quota::bucket(WINDOW_MIN.get(), WINDOW_MIN, UNITS_MAX / 2);
-        Self(quota.expect("a unit each nanosecond is a valid rate"))
+        Self { quota: quota.expect("a unit each nanosecond is a valid rate") }
     }
 
     fn charge(&self, mark: Mark, key: Key) -> Charge {
-        Charge::new(mark.key_for(key), self.0, 0, LimitId::INLINE)
+        Charge::new(mark.key_for(key), self.quota, 0, LimitId::INLINE)
     }
 
     /// When the mark of a counter ends. `None`: it has none at `now`.
     #[inline]
     pub(super) fn end(
         &self,
-        (mark, key): (Mark, Key),
+        mark: Mark,
+        key: Key,
         pinned: &Pinned<'_>,
         now: Now,
     ) -> Result<Option<Timestamp>, Refusal> {
         let fill = pinned.read(&self.charge(mark, key), now)?;
-        let left = self.0.full_after(fill).filter(|left| *left > Nanos::ZERO);
+        let left = self.quota.full_after(fill).filter(|left| *left > Nanos::ZERO);
         Ok(left.map(|left| now.time.after(left)))
     }
 
     /// Makes a mark last until `end` at least. Returns whether it is new.
     pub(super) fn extend(
         &self,
-        (mark, key): (Mark, Key),
+        mark: Mark,
+        key: Key,
         end: Timestamp,
         pinned: &Pinned<'_>,
         now: Now,
     ) -> Result<bool, Refusal> {
-        let old = self.end((mark, key), pinned, now)?;
-        let more = end.since(old.unwrap_or(now.time)).get();
-        if more > 0 {
-            pinned.overrun(&self.charge(mark, key), more, &mut Stamp::at(now))?;
+        let old = self.end(mark, key, pinned, now)?;
+        let missing_nanos = end.since(old.unwrap_or(now.time)).get();
+        if missing_nanos > 0 {
+            pinned.overrun(&self.charge(mark, key), missing_nanos, &mut Stamp::at(now))?;
         }
         Ok(old.is_none())
     }

@@ -7,26 +7,27 @@
 //! | share | what a holder may admit on each counter of a limit before the log has it |
 //! | margin | the shares of all holders together |
 //! | pending | admitted by a holder, and not in its table yet |
-//! | report | a command that brings pending units to the log. It is never refused |
+//! | flush | a command that brings pending units to the log. It is never refused |
 //! | closed | a counter near its limit. No holder that knows of this answers from memory for it |
-//! | write-off | the share of a holder that is gone without a last report. It counts as spent |
+//! | write-off | the share of a holder that is gone without a last flush. It counts as spent |
 //!
 //! A holder admits a check if its pending units stay within its share, and its table has the margin
 //! left ([`Grant`]). The log admits a check if that leaves the margin. Otherwise it closes the
-//! counter, and then needs to leave room only for the holders that have not confirmed the closing
-//! (`guard`). They confirm with their next report, and the check waits for that.
+//! counter, and then needs to leave headroom only for the holders that have not confirmed the
+//! closing (`guard`). They confirm with their next flush, and the check waits for that.
 //!
-//! **Why no limit is exceeded.** Take one counter and its admissions in any interval. One of them was
-//! decided on the longest prefix of the log. Each other one is in that prefix, or a holder made it
-//! from memory. Such a holder has at most its share outside the prefix, and nothing if it has
-//! confirmed the closing. The decision left room for just that. A report is stamped after its
+//! **Why no limit is exceeded.** Take one counter and its admissions in any interval. One of them
+//! was decided on the longest prefix of the log. Each other one is in that prefix, or a holder made
+//! it from memory. Such a holder has at most its share outside the prefix, and nothing if it has
+//! confirmed the closing. The decision left headroom for just that. A flush is stamped after its
 //! admissions, so its units count for at least as long as they must.
 //!
-//! **What crashes can cost.** A share concerns only quotas of which it is at most a 16th, or a 256th
-//! ([`Share::units_max`]). Smaller ones use the log, leave no room for it, and pay no write-off. So the
-//! proof does not hold them to units that were admitted under a larger quota. A share is granted only
-//! within the [`Bound`]. Of the write-offs that one counter pays in one window, take the one whose share
-//! was granted last. All others were held then, or written off and not over. So the bound holds for them.
+//! **What crashes can cost.** A share concerns only quotas of which it is at most a 16th, or a
+//! 256th ([`Share::units_max`]). Smaller ones use the log, leave no headroom for it, and pay no
+//! write-off. So the proof does not hold them to units that were admitted under a larger quota. A
+//! share is granted only within the [`Bound`]. Of the write-offs that one counter pays in one
+//! window, take the one whose share was granted last. All others were held then, or written off and
+//! not over. So the bound holds for them.
 //!
 //! The [`Ledger`] is the replicated part. Closings and paid write-offs are `marks` in the table, so
 //! that threads read them like counters. [`Pending`] belongs to one node.
@@ -45,10 +46,11 @@ mod write_off;
 mod tests;
 
 pub use grant::{Grant, REPORT_DELAY_MAX};
-pub(super) use guard::{Passage, Waits};
+pub(super) use guard::{Passage, Taking, Waits};
 pub use ledger::{HOLDERS_MAX, Holder, Ledger, Shortage};
 pub use margins::Margins;
 pub use pending::{Admitted, Journal, Pending};
 pub use share::{SHARE_MAX, Share};
+pub(super) use step::HolderCommand;
 pub use step::{HolderId, HolderStep, Lease, Recall, StepOutcome};
 pub use write_off::Bound;

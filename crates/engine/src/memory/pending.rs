@@ -1,14 +1,16 @@
 //! The units that one node has admitted from memory, and that its table does not contain yet.
 //!
 //! They are kept twice. A *cell* has their sum for each counter, so that all threads together stay
-//! within the share. Each thread's *journal* has the admissions themselves, until a report takes them.
+//! within the share. Each thread's *journal* has the admissions themselves, until a flush takes
+//! them.
 //!
-//! Three orders make the bound hold between threads, and `table/loom/memory.rs` has a model of each:
+//! Three orders make the bound hold between threads, and `table/loom/memory.rs` has a model of
+//! each:
 //!
 //! 1. A check adds to its cell before it reads the table.
-//! 2. A report is charged to the table before its units are freed.
-//! 3. A check locks its journal before it reads anything. A report notes the last closing, and then
-//!    takes each journal's lock. So every check has seen that closing, or is in the report.
+//! 2. A flush is charged to the table before its units are freed.
+//! 3. A check locks its journal before it reads anything. A flush notes the last closing, and then
+//!    takes each journal's lock. So every check has seen that closing, or is in the flush.
 
 use alloc::boxed::Box;
 use alloc::vec::Vec;
@@ -31,26 +33,28 @@ const JOURNALS: usize = if cfg!(table_model) { 2 } else { 64 };
 /// The most charges in a journal.
 const JOURNAL_CHARGES_MAX: usize = if cfg!(table_model) { 4 } else { 16_384 };
 
-/// The *backlog* is the charges in a thread's journal and in the reports that are not applied yet. Beyond its
-/// limit a thread uses the log, so its callers wait. Otherwise they could make more work than the nodes can
-/// apply. This is that limit at first. Nodes apply so many in time even with little CPU.
+/// The *backlog* is the charges in a thread's journal and in the flushes that are not applied yet.
+/// Beyond its limit a thread uses the log, so its callers wait. Otherwise they could make more work
+/// than the nodes can apply. The limit begins at this number of charges, which nodes apply in time
+/// even with little CPU.
 const BACKLOG_USUAL: u64 = JOURNAL_CHARGES_MAX as u64;
 
-/// The least that the limit shrinks to while reports are late.
+/// The least that the limit shrinks to while flushes are late.
 const BACKLOG_MIN: u64 = BACKLOG_USUAL / 16;
 
-/// The most that it grows to while the nodes show that they apply more.
+/// The most that the limit grows to while the nodes show that they apply more.
 const BACKLOG_MAX: u64 = BACKLOG_USUAL * 4;
 
-/// The limit grows only as far as the node's queue has so many bytes for each charge, which is about the memory
-/// that one takes until it is applied. So small nodes keep the usual limit.
+/// About the memory that a charge takes until it is applied. The limit grows only as far as the
+/// node's queue has this many bytes for each charge, so small nodes keep the usual limit.
 const BACKLOG_CHARGE_BYTES: u64 = 256;
 
-/// A report is urgent once one of so many parts of a share, or of any other maximum, is taken. Otherwise
-/// a burst would find less room than with prompt reports.
+/// A flush is urgent once `1 / URGENT_PARTS` of a share, or of any other maximum, is taken.
+/// Otherwise a burst would find less headroom than with prompt flushes.
 const URGENT_PARTS: u64 = 4;
 
-/// The bits of a cell with its units. Those above tell whose they are.
+/// The bits of a cell that hold its units. Above them come [`MIXED`] and a *tag*: the upper bits of
+/// the short key of the counter that has the units.
 const UNITS: u64 = 2 * SHARE_MAX - 1;
 
 /// Set in a cell that has units of several counters.
@@ -60,11 +64,11 @@ const MIXED: u64 = UNITS + 1;
 pub struct Pending {
     cells: Box<[AtomicU64]>,
     journals: Box<[Padded]>,
-    /// How many pending admissions found their counter fresh. Each may need room in the table.
+    /// How many pending admissions found their counter fresh. Each may need capacity in the table.
     new_keys: AtomicU64,
     /// How many charges were collected and are not freed yet. Relaxed: no bound depends on it.
-    reported: AtomicU64,
-    /// The limit of the backlog now. Relaxed too.
+    in_flight: AtomicU64,
+    /// The current limit of the backlog. Relaxed, like `in_flight`.
     backlog_limit: AtomicU64,
 }
 
@@ -76,8 +80,9 @@ struct Padded(Mutex<Admitted>);
 /// Admissions whose units are pending.
 #[derive(Debug, Default)]
 pub struct Admitted {
-    /// Their charges.
+    /// The charges that a flush must bring to the log.
     pub charges: Vec<Charge>,
+    /// How many of the charges found their counter fresh.
     new_keys: u64,
     /// How many charges there were before those of each counter were added up.
     collected: u64,
@@ -91,7 +96,7 @@ pub struct Journal<'p> {
 }
 
 impl Admitted {
-    /// Whether there are none.
+    /// Whether there is nothing to flush.
     pub fn is_empty(&self) -> bool {
         self.charges.is_empty()
     }
@@ -103,7 +108,7 @@ impl Default for Pending {
             cells: (0..CELLS).map(|_| AtomicU64::new(0)).collect(),
             journals: (0..JOURNALS).map(|_| Padded::default()).collect(),
             new_keys: AtomicU64::new(0),
-            reported: AtomicU64::new(0),
+            in_flight: AtomicU64::new(0),
             backlog_limit: AtomicU64::new(BACKLOG_USUAL),
         }
     }
@@ -127,7 +132,7 @@ impl Pending {
         prefetch(self.cell(key));
     }
 
-    /// Locks the journal of the thread with this number. Only a report ever waits for that lock.
+    /// Locks the journal of the thread with this number. Only a flush ever waits for that lock.
     #[inline]
     pub fn journal(&self, thread: usize) -> Journal<'_> {
         Journal {
@@ -149,7 +154,8 @@ impl Pending {
         if is_own { cell & UNITS } else { 0 }
     }
 
-    /// Whether [`Pending::collect`] would hardly wait now: no thread is stuck with its journal locked.
+    /// Whether [`Pending::collect`] would hardly wait now: no thread is stuck with its journal
+    /// locked.
     pub fn is_free(&self) -> bool {
         self.journals.iter().all(|journal| {
             let mut spin = SpinWait::new();
@@ -165,41 +171,52 @@ impl Pending {
 
     /// Empties all journals, and adds up the charges of each counter. Waits for checks under way.
     pub fn collect(&self) -> Admitted {
-        let mut all = Admitted::default();
+        let mut flush = Admitted::default();
         for journal in &self.journals {
             let mut admitted = journal.lock();
-            all.charges.append(&mut admitted.charges);
-            all.new_keys += core::mem::take(&mut admitted.new_keys);
+            flush.charges.append(&mut admitted.charges);
+            flush.new_keys += core::mem::take(&mut admitted.new_keys);
         }
-        all.collected = all.charges.len() as u64;
-        all.charges.sort_unstable_by_key(|charge| (charge.limit, charge.key));
-        all.charges.dedup_by(|next, first| {
+
+        flush.collected = flush.charges.len() as u64;
+        flush.charges.sort_unstable_by_key(|charge| (charge.limit, charge.key));
+        flush.charges.dedup_by(|next, first| {
             let is_same = (next.key, next.quota) == (first.key, first.quota);
-            first.cost += if is_same { next.cost } else { 0 };
+            if is_same {
+                first.cost += next.cost;
+            }
             is_same
         });
-        self.reported.fetch_add(all.charges.len() as u64, Ordering::Relaxed);
-        all
+
+        self.in_flight.fetch_add(flush.charges.len() as u64, Ordering::Relaxed);
+        flush
     }
 
     /// Frees the units of admissions, once the table contains them or they are written off.
     pub fn free(&self, admitted: &Admitted) {
+        #[cfg(not(table_model))]
+        debug_assert!(
+            admitted.charges.iter().all(|charge| self.units(charge.key) >= charge.cost),
+            "units must stay pending until they are freed"
+        );
+
         self.subtract(&admitted.charges, admitted.new_keys);
-        self.reported.fetch_sub(admitted.charges.len() as u64, Ordering::Relaxed);
+        self.in_flight.fetch_sub(admitted.charges.len() as u64, Ordering::Relaxed);
     }
 
-    /// Notes that a report was late. Checks that use the log wait behind such reports, so this halves the
-    /// limit of the backlog.
+    /// Notes that a flush was late. Checks that use the log wait behind such flushes, so this
+    /// halves the limit of the backlog.
     pub fn note_late_report(&self) {
         let limit = self.backlog_limit.load(Ordering::Relaxed);
         self.backlog_limit.store((limit / 2).max(BACKLOG_MIN), Ordering::Relaxed);
     }
 
-    /// Notes that a report was applied within `late_after`. It was sent `since_last` after the one before, to a
-    /// queue of `queue_bytes`.
+    /// Notes that a flush was applied within `late_after`. It was sent `since_last` after the one
+    /// before, to a queue of `queue_bytes`.
     ///
-    /// Up to the usual limit of the backlog, each admission raises it. Above that only counters do, and they
-    /// fade with time. So that part is about what the nodes have lately applied within `late_after`.
+    /// Up to the usual limit of the backlog, each admission raises it. Above that only counters do,
+    /// and they fade with time. So that part is about what the nodes have lately applied within
+    /// `late_after`.
     pub fn note_timely_report(
         &self,
         admitted: &Admitted,
@@ -209,11 +226,13 @@ impl Pending {
     ) {
         let limit = self.backlog_limit.load(Ordering::Relaxed);
         let recovered = (limit + admitted.collected).min(BACKLOG_USUAL);
+
         let above = limit.saturating_sub(BACKLOG_USUAL);
         let faded = (above * since_last.min(late_after).get()).div_ceil(late_after.get().max(1));
         let earned = limit - faded + admitted.charges.len() as u64;
-        let most = (queue_bytes / BACKLOG_CHARGE_BYTES).clamp(BACKLOG_USUAL, BACKLOG_MAX);
-        self.backlog_limit.store(earned.clamp(recovered, most), Ordering::Relaxed);
+
+        let limit_max = (queue_bytes / BACKLOG_CHARGE_BYTES).clamp(BACKLOG_USUAL, BACKLOG_MAX);
+        self.backlog_limit.store(earned.clamp(recovered, limit_max), Ordering::Relaxed);
     }
 
     fn subtract(&self, charges: &[Charge], new_keys: u64) {
@@ -226,8 +245,8 @@ impl Pending {
 }
 
 impl Journal<'_> {
-    /// Whether what was admitted under this lock should be reported soon: a share is filling up, a counter
-    /// is near its limit, or a window is short or about to end. No bound depends on it.
+    /// Whether what was admitted under this lock should be flushed soon: a share is filling up, a
+    /// counter is near its limit, or a window is short or about to end. No bound depends on it.
     pub fn is_urgent(&self) -> bool {
         self.is_urgent
     }
@@ -240,39 +259,46 @@ impl Journal<'_> {
     ) -> Option<()> {
         let charges = self.admitted.charges.len();
         let new_keys = self.admitted.new_keys;
-        admit(self).or_else(|| {
-            let admitted = &mut *self.admitted;
-            self.pending.subtract(&admitted.charges[charges..], admitted.new_keys - new_keys);
-            admitted.charges.truncate(charges);
-            admitted.new_keys = new_keys;
-            None
-        })
+
+        if admit(self).is_some() {
+            return Some(());
+        }
+
+        let admitted = &mut *self.admitted;
+        self.pending.subtract(&admitted.charges[charges..], admitted.new_keys - new_keys);
+        admitted.charges.truncate(charges);
+        admitted.new_keys = new_keys;
+        None
     }
 
-    /// Adds a charge if the counter's pending units stay within `share`. Returns how many of them are
-    /// known to be this counter's.
+    /// Adds a charge if the counter's pending units stay within `share`. Returns how many of them
+    /// are known to be this counter's.
     #[inline]
     pub(super) fn add(&mut self, charge: &Charge, share: u64) -> Option<u64> {
         let charges = &mut self.admitted.charges;
-        let backlog = charges.len() as u64 + self.pending.reported.load(Ordering::Relaxed);
+        let backlog = charges.len() as u64 + self.pending.in_flight.load(Ordering::Relaxed);
         let limit = self.pending.backlog_limit.load(Ordering::Relaxed);
         if backlog >= limit || charges.len() == JOURNAL_CHARGES_MAX || charge.cost > share {
             return None;
         }
+
         let tag = charge.key.short() & !(MIXED | UNITS);
         let with_cost = |cell: u64| match cell & UNITS {
             0 => tag | charge.cost,
             _ if cell & !UNITS == tag => cell + charge.cost,
             _ => (cell | MIXED) + charge.cost,
         };
-        let within = |cell: u64| ((cell & UNITS) + charge.cost <= share).then(|| with_cost(cell));
+        let add_within_share =
+            |cell: u64| ((cell & UNITS) + charge.cost <= share).then(|| with_cost(cell));
+
         // Acquire: pairs with `Pending::subtract`.
         let cell = self.pending.cell(charge.key).fetch_update(
             Ordering::Acquire,
             Ordering::Acquire,
-            within,
+            add_within_share,
         );
         let cell = with_cost(cell.ok()?);
+
         self.is_urgent |= (cell & UNITS) * URGENT_PARTS > share
             || backlog * URGENT_PARTS > limit.min(BACKLOG_USUAL);
         if charge.cost > 0 {
@@ -283,7 +309,8 @@ impl Journal<'_> {
         Some(if cell & MIXED == 0 { cell & UNITS } else { charge.cost })
     }
 
-    /// Counts a counter that may be new, if fewer than `allowance` are pending.
+    /// Counts a counter that may be new. Returns `None` if `allowance` such counters were pending
+    /// already. [`Journal::all_or_none`] then takes the count back.
     #[inline]
     pub(super) fn add_key(&mut self, allowance: u64) -> Option<()> {
         self.admitted.new_keys += 1;

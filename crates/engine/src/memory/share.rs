@@ -10,8 +10,8 @@ use crate::time::Nanos;
 /// A share is one of this many parts of a quota.
 const PARTS: u64 = 16;
 
-/// The same for a quota that takes longer than [`SHORT_MAX`] to come back. A crash costs a share
-/// until then.
+/// Like [`PARTS`], for a quota that takes longer than [`SHORT_MAX`] to come back. A crash costs a
+/// share until then.
 const PARTS_IF_LONG: u64 = 256;
 
 const SHORT_MAX: Nanos = Nanos::from_secs(300);
@@ -22,27 +22,28 @@ pub const SHARE_MAX: u64 = 1 << 40;
 /// What one node may admit from memory on each counter of a limit, before the log has it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Share {
-    /// The limit.
+    /// The limit on whose counters the share holds.
     pub limit: LimitId,
     /// The units, `1..=SHARE_MAX`.
     pub units: u64,
     /// For how long such units count at most.
     pub lasts: Nanos,
-    /// Whether the limit is a bucket, which pays a write-off up to `lasts` after it was made. It is not
-    /// set while a member is older.
+    /// Whether the limit is a bucket, which pays a write-off up to `lasts` after it was made. It is
+    /// not set while a member of the cluster runs an older release.
     pub is_paid_late: bool,
 }
 
 impl Share {
     /// The share of a limit whose tiers have these quotas: that of the smallest one that has any.
     /// It is at most half of a tier that has none, because a write-off counts against every tier
-    /// while a member is older.
+    /// while a member of the cluster runs an older release.
     pub fn of<'q>(limit: LimitId, quotas: impl IntoIterator<Item = &'q Quota>) -> Option<Self> {
         let quotas: Vec<&Quota> =
             quotas.into_iter().filter(|quota| lasts(quota).is_some()).collect();
-        let most = quotas.iter().map(|quota| (quota.limit() / 2).clamp(1, SHARE_MAX)).min()?;
-        let of_one = |quota: &Quota| {
-            let units = (quota.limit() / Self::quota_min(quota)?).min(most);
+        let units_max = quotas.iter().map(|quota| (quota.limit() / 2).clamp(1, SHARE_MAX)).min()?;
+
+        let share_of_tier = |quota: &Quota| {
+            let units = (quota.limit() / Self::quota_min(quota)?).min(units_max);
             let is_paid_late = matches!(quota, Quota::Bucket(_));
             Some(Self { limit, units, lasts: lasts(quota)?, is_paid_late }).filter(|_| units > 0)
         };
@@ -51,17 +52,17 @@ impl Share {
             lasts: one.lasts.max(other.lasts),
             ..one
         };
-        quotas.into_iter().filter_map(of_one).reduce(join)
+        quotas.into_iter().filter_map(share_of_tier).reduce(join)
     }
 
-    /// The fewest units that a quota of this kind and window needs to have a share. `None`: no number
-    /// is enough.
+    /// The fewest units that a quota of this kind and window needs to have a share. `None`: no
+    /// number is enough.
     pub fn quota_min(quota: &Quota) -> Option<u64> {
         lengths(quota).map(|(length, _)| parts(length))
     }
 
-    /// The largest share that concerns a quota. A larger one admits nothing under that quota, so its
-    /// requests leave no room for it, and do not pay for its loss.
+    /// The largest share that concerns a quota. A larger one admits nothing under that quota, so
+    /// its requests leave no headroom for it, and do not pay for its loss.
     pub fn units_max(quota: &Quota) -> u64 {
         Self::quota_min(quota).map_or(0, |parts| quota.limit() / parts)
     }
@@ -76,6 +77,7 @@ impl Share {
     }
 }
 
+/// Into how many shares a quota divides that comes back within `length`.
 fn parts(length: Nanos) -> u64 {
     if length > SHORT_MAX { PARTS_IF_LONG } else { PARTS }
 }

@@ -9,46 +9,55 @@ use super::share::Share;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HolderId(pub u64);
 
-/// A command of a holder, or about one.
+/// A step together with the holder that it concerns.
+#[derive(Clone, Copy)]
+pub(crate) struct HolderCommand {
+    pub(crate) holder: HolderId,
+    /// Its number among the commands of that holder.
+    pub(crate) number: u64,
+    pub(crate) step: HolderStep,
+}
+
+/// What a command of a holder, or about one, does.
 ///
-/// The first four kinds are *numbered* from 1. They are applied once, in order and without gaps, so a
-/// holder can send them again until it has applied them itself.
+/// The first four kinds are *numbered* from 1. They are applied once, in order and without gaps, so
+/// a holder can send them again until it has applied them itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HolderStep {
     /// Becomes the holder of a node that has none.
     Join {
-        /// The node.
+        /// The id of the node on which the holder runs.
         node: u64,
-        /// Its lease.
+        /// For how long the holder will answer from memory after a flush.
         lease: Lease,
         /// Whether silence is no reason to write it off while it is a member.
         may_sleep: bool,
     },
-    /// Takes a share of a limit. It counts from the first report on, and none can be taken later. It is
-    /// refused if the limit's [`Bound`](super::Bound) is reached.
+    /// Takes a share of a limit. It counts from the first flush on, and none can be taken later. It
+    /// is refused if the limit's [`Bound`](super::Bound) is reached.
     Hold(Share),
-    /// Charges what the holder has admitted.
+    /// A flush: charges what the holder has admitted.
     Report {
         /// The number of the last closing that it knew before it collected its pending units.
         seen: u64,
     },
-    /// Gives up all shares. Everything was reported.
+    /// Gives up all shares. Everything was flushed.
     Leave,
     /// Writes off a holder that has been silent for [`Lease::silence`].
     Silent,
     /// Writes off a holder whose process has ended, as the next run of its node knows.
     Ended,
-    /// Asks all holders to report, as a closing does. It names no holder.
+    /// Asks all holders to flush, as a closing does. It names no holder.
     Recall,
-    /// Asks all holders to leave for a while, because the cluster is about to lose its majority or a
-    /// member.
+    /// Asks all holders to leave for a while, because the cluster is about to lose its majority or
+    /// a member.
     Dismiss,
     /// Lets no counter pay for the write-offs that a limit has so far. It names no holder.
     Forgive(LimitId),
 }
 
 impl HolderStep {
-    /// Its name in `log inspect`.
+    /// The name under which `log inspect` shows the step.
     pub const fn name(&self) -> &'static str {
         match self {
             Self::Join { .. } => "join",
@@ -63,22 +72,22 @@ impl HolderStep {
     }
 }
 
-/// For how long a holder answers from memory after it has sent a report that it has since applied.
+/// For how long a holder answers from memory after it has sent a flush that it has since applied.
 /// All other waits follow from it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Lease(pub Nanos);
 
 impl Lease {
-    const fn times(self, parts: u64, of: u64) -> Nanos {
-        Nanos::new((self.0.get() / of).saturating_mul(parts))
+    const fn times(self, numerator: u64, denominator: u64) -> Nanos {
+        Nanos::new((self.0.get() / denominator).saturating_mul(numerator))
     }
 
-    /// The holder reports this often if it has nothing to report.
+    /// How often an idle holder sends an empty flush, to renew its lease.
     pub const fn renewal(self) -> Nanos {
         self.times(1, 4)
     }
 
-    /// Shortly before a window ends, checks use the log. A report would put them into the next one.
+    /// Shortly before a window ends, checks use the log. A flush would put them into the next one.
     pub const fn window_end(self) -> Nanos {
         self.times(1, 40)
     }
@@ -98,8 +107,8 @@ impl Lease {
         self.times(5, 1).min(Nanos::from_secs(5))
     }
 
-    /// After this long without a report, the holder may be written off. Its clock must count the lease
-    /// before the cluster counts this.
+    /// After this long without a flush, the holder may be written off. Its clock must count the
+    /// lease before the cluster counts this.
     pub const fn silence(self) -> Nanos {
         self.times(10, 1)
     }
@@ -114,7 +123,7 @@ pub enum StepOutcome {
     Done,
     /// It took effect, and the margins must be made again.
     Changed,
-    /// The holders are asked to report.
+    /// The holders are asked to flush.
     Recalled(Recall),
 }
 

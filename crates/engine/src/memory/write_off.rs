@@ -1,4 +1,5 @@
-//! Write-offs: every counter of a limit counts one share as spent, even one that does not exist yet.
+//! Write-offs: every counter of a limit counts one share as spent, even one that does not exist
+//! yet.
 //!
 //! A window *holds the units back* for as long as a charge at that time would count. A bucket must
 //! really be charged: if it got the units back after some time, it would admit more than its rate.
@@ -12,15 +13,15 @@ use crate::time::{Nanos, Now, Timestamp};
 
 use super::share::Share;
 
-/// The most write-offs of one limit. Beyond that, the oldest one is added to the next. Only a cluster
-/// without a [`Bound`] gets that far.
+/// The most write-offs of one limit. Beyond that, the oldest one is added to the next. Only a
+/// cluster without a [`Bound`] gets that far.
 pub(super) const WRITE_OFFS_MAX: usize = 32;
 
-/// How many shares of one limit may be held and written off together, in a cluster with so many voters.
-/// A cluster has no bound while one of its members is older. Its write-offs then count for all quotas.
+/// How many shares of one limit may be held and written off together. A cluster has no bound while
+/// one of its members runs an older release. Its write-offs then count for all quotas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Bound {
-    /// The voters.
+    /// How many voters the cluster has.
     pub voters: usize,
 }
 
@@ -28,7 +29,7 @@ impl Bound {
     /// For a node that runs alone. It has no holders, but may have the write-offs of a cluster.
     pub const WIDEST: Self = Self { voters: WRITE_OFFS_MAX / 2 };
 
-    /// Two for each voter.
+    /// The most shares of one limit: two for each voter.
     pub fn shares_max(self) -> usize {
         2 * self.voters.min(Self::WIDEST.voters)
     }
@@ -37,7 +38,8 @@ impl Bound {
 /// The share of one limit that a lost holder may have spent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct WriteOff {
-    /// Zero once it is forgiven. It stays, so that the next one ends after all marks for this one.
+    /// The units that count as spent, or zero once the write-off is forgiven. A forgiven write-off
+    /// stays, so that the next one ends after all marks for this one.
     pub(super) units: u64,
     /// When they count as spent.
     pub(super) at: Now,
@@ -49,23 +51,25 @@ pub(super) struct WriteOff {
 
 impl WriteOff {
     /// Adds a write-off to those of its limit.
-    pub(super) fn add(all: &mut Vec<Self>, share: Share, at: Now) {
+    pub(super) fn add(write_offs: &mut Vec<Self>, share: Share, at: Now) {
         let Share { units, lasts, is_paid_late, .. } = share;
-        let after_last = all.last().map_or(0, |last| last.end().since(at.time).get() + 1);
-        all.retain(|write_off| write_off.units > 0);
-        all.push(Self { units, at, lasts: lasts.max(Nanos::new(after_last)), is_paid_late });
-        if all.len() > WRITE_OFFS_MAX {
-            let oldest = all.remove(0);
-            all[0].units = all[0].units.saturating_add(oldest.units);
+        let after_last = write_offs.last().map_or(0, |last| last.end().since(at.time).get() + 1);
+        write_offs.retain(|write_off| write_off.units > 0);
+        write_offs.push(Self { units, at, lasts: lasts.max(Nanos::new(after_last)), is_paid_late });
+
+        if write_offs.len() > WRITE_OFFS_MAX {
+            let oldest = write_offs.remove(0);
+            write_offs[0].units = write_offs[0].units.saturating_add(oldest.units);
         }
+        debug_assert!(write_offs.len() <= WRITE_OFFS_MAX, "a limit has too many write-offs");
     }
 
     pub(super) fn end(&self) -> Timestamp {
         self.at.time.after(self.lasts)
     }
 
-    /// Until when it keeps a node from getting a share. A bucket that pays at the last moment lacks the
-    /// units for as long again.
+    /// Until when it keeps a node from getting a share. A bucket that pays at the last moment lacks
+    /// the units for as long again.
     pub(super) fn weighs_until(&self) -> Timestamp {
         self.end().after(if self.is_paid_late { self.lasts } else { Nanos::ZERO })
     }

@@ -1,5 +1,5 @@
-//! Commands that change counters and totals after the fact: reports, adjustments, late charges, and the
-//! revocation of an allow that its caller never got.
+//! Commands that change counters and totals after the fact: reports, adjustments, late charges, and
+//! the revocation of an allow that its caller never got.
 
 use alloc::vec::Vec;
 use core::num::NonZeroU32;
@@ -45,7 +45,10 @@ impl State {
             }
             return Ok(Outcome::Repeated(allowed_before(now, None, &[])));
         }
-        if let (RequestId::Text(id), Amend::Late(admitted)) = (id, amend)
+
+        // An id that may have been forgotten cannot show that a late charge is no repeat.
+        if let RequestId::Text(id) = id
+            && let Amend::Late(admitted) = amend
             && sessions.text_ids.may_have_forgotten(id, now.calendar() - admitted.calendar)
         {
             return Err(SessionError::Forgotten);
@@ -62,6 +65,8 @@ impl State {
         Ok(outcome)
     }
 
+    /// Performs an amendment without regard to its id. Late charges and payments have their own
+    /// rules.
     fn amend<F: FnMut() -> Now>(
         &self,
         charges: &[Charge],
@@ -83,6 +88,8 @@ impl State {
         amended.map_or_else(Outcome::Refused, Outcome::Amended)
     }
 
+    /// Amends counters in the table, and books the change in their totals. Returns how many
+    /// counters it has amended.
     pub(super) fn change_counters<F: FnMut() -> Now>(
         &self,
         charges: &[Charge],
@@ -92,25 +99,29 @@ impl State {
         details: &mut Details,
     ) -> Result<usize, Refusal> {
         let Details { readings, adjusted, allowance, .. } = details;
+
         // No reservation may be refunded between the two steps of a set.
-        let set = matches!(amend, Amend::Set(_)).then(|| lock(&self.reservations));
+        let locked_for_set = matches!(amend, Amend::Set(_)).then(|| lock(&self.reservations));
         let skipped = &|now| self.skipped_for(amend, now);
         let mut before = Vec::new();
         let (counters, now) =
             pinned.amend_after_skips(charges, amend, skipped, stamp, readings, &mut before)?;
-        if let Some(mut reservations) = set {
+        if let Some(mut reservations) = locked_for_set {
             reservations.note_set(charges);
         }
 
-        let mut fills = before.iter().zip(&*readings);
+        // Only the charges whose counters have units have readings.
+        let mut changes = before.iter().zip(&*readings);
         for charge in charges {
-            let total = match self.totals.is_in_use() {
-                true => self.totals.count_amendment(charge, amend, skipped(now), now, allowance),
-                false => None,
+            let total = if self.totals.is_in_use() {
+                self.totals.count_amendment(charge, amend, skipped(now), now, allowance)
+            } else {
+                None
             };
+
             let has_units =
                 matches!(charge.quota.storage(), CounterStorage::Numbers | CounterStorage::Ring);
-            let counter = if has_units { fills.next() } else { None };
+            let counter = if has_units { changes.next() } else { None };
             if amend.is_adjustment() && (counter.is_some() || total.is_some()) {
                 adjusted.push(Adjusted {
                     key: charge.key.short(),
@@ -130,8 +141,8 @@ impl State {
         self.skips().since(charged_at, now)
     }
 
-    /// Charges what a node has admitted by itself. A later link of a chain pays only what still fits it.
-    /// The rest goes to the totals of the first link, which comes with a cost of 0.
+    /// Charges what a node has admitted by itself. A later link of a chain pays only what still
+    /// fits it. The rest goes to the totals of the first link, which comes with a cost of 0.
     #[inline(never)]
     fn charge_late(
         &self,
@@ -144,11 +155,12 @@ impl State {
         let mut billed = charges.to_vec();
         for charge in &mut billed {
             let Some(Link { chain, rank, .. }) = charge.on.link() else { continue };
-            let pays = |other: &&Charge| {
+            let is_later_link = |other: &&Charge| {
                 other.on.link().is_some_and(|link| link.chain == chain && link.rank > 0)
             };
+
             let mut excess = 0;
-            for payer in charges.iter().filter(pays) {
+            for payer in charges.iter().filter(is_later_link) {
                 let left = self.left_for(payer, admitted, pinned, now)?;
                 excess = excess.max(payer.cost.saturating_sub(left));
                 if rank == 0 && Window::first(charge).is_none() {
@@ -156,23 +168,27 @@ impl State {
                     charge.quota = payer.quota;
                 }
             }
+
             charge.cost = if rank == 0 { excess } else { charge.cost.saturating_sub(excess) };
         }
 
-        let payers =
-            billed.iter().filter(|charge| charge.on.link().is_none_or(|link| link.rank > 0));
-        let in_counter = |charge: &Charge| Charge {
-            cost: if is_running(charge, admitted, now) { charge.cost } else { 0 },
-            ..*charge
-        };
-        let counted: Vec<Charge> = payers.map(in_counter).collect();
+        // A counter takes the units only while their window runs. The totals take them in any case.
+        let mut counted = Vec::new();
+        for charge in &billed {
+            if charge.on.link().is_none_or(|link| link.rank > 0) {
+                let cost = if is_running(charge, admitted, now) { charge.cost } else { 0 };
+                counted.push(Charge { cost, ..*charge });
+            }
+        }
         let amend = Amend::Late(admitted);
         let (counters, _) =
             pinned.amend(&counted, amend, &mut Stamp::at(now), &mut details.readings)?;
 
         let allowance = Allowance { may_be_for_account: true, ..details.allowance };
-        for charge in billed.iter().filter(|_| self.totals.is_in_use()) {
-            self.totals.count_amendment(charge, amend, Nanos::ZERO, now, &allowance);
+        if self.totals.is_in_use() {
+            for charge in &billed {
+                self.totals.count_amendment(charge, amend, Nanos::ZERO, now, &allowance);
+            }
         }
         Ok(counters)
     }
@@ -185,13 +201,13 @@ impl State {
         pinned: &Pinned<'_>,
         now: Now,
     ) -> Result<u64, Refusal> {
-        Ok(match finite(charge.quota.limit()) {
-            None => u64::MAX,
-            Some(_) if is_running(charge, admitted, now) => {
-                charge.quota.remaining(pinned.read(charge, now)?)
-            }
-            Some(_) => self.totals.left_at(charge, seconds_of(admitted.calendar), now),
-        })
+        if finite(charge.quota.limit()).is_none() {
+            return Ok(u64::MAX);
+        }
+        if is_running(charge, admitted, now) {
+            return Ok(charge.quota.remaining(pinned.read(charge, now)?));
+        }
+        Ok(self.totals.left_at(charge, seconds_of(admitted.calendar), now))
     }
 
     /// Performs [`Command::Revoke`](crate::command::Command::Revoke).
@@ -220,9 +236,11 @@ impl State {
         self.take_step(&Step::Cancel(reservation), &[], None, pinned, stamp, details);
         details.receipt = None;
 
-        for paid in
-            refund_groups(charges).iter().filter(|group| done.payers.has(&group[0]) == Some(true))
-        {
+        for paid in &refund_groups(charges) {
+            if done.payers.has(&paid[0]) != Some(true) {
+                continue;
+            }
+
             let charged_on = NonZeroU32::new(done.on);
             let refund = Amend::Refund { units: paid[0].cost, charged_at: done.at, charged_on };
             if let refused @ Outcome::Refused(_) = self.amend(paid, refund, pinned, stamp, details)

@@ -1,5 +1,6 @@
-//! A limit with `charge = "debt"` takes its cost even from a check that is denied. That check is decided
-//! anew if it comes again, but its debt must be charged once. So the debt has a request id of its own.
+//! A limit with `charge = "debt"` takes its cost even from a check that is denied. That check is
+//! decided anew if it comes again, but its debt must be charged once. So the debt has a request id
+//! of its own.
 
 use alloc::borrow::Cow;
 
@@ -31,13 +32,17 @@ pub(super) fn note_denial(charges: &[Charge], id: RequestId, sessions: &mut Sess
     }
 }
 
-/// The id of a denied request is free for another one, so the name depends on the request too.
+/// The id under which the debt of a request is remembered. `None`: the request has no debt, or no
+/// text id.
+///
+/// A caller may use the id of a denied request for another request, so the name depends on the
+/// request too.
 #[inline]
 fn id_of_debt(charges: &[Charge], id: RequestId) -> Option<TextId> {
     let RequestId::Text(mut id) = id else { return None };
     id.name[4] ^= 1;
-    for (byte, of_request) in id.name.iter_mut().zip(id.request.to_le_bytes()) {
-        *byte ^= of_request;
+    for (byte, request_byte) in id.name.iter_mut().zip(id.request.to_le_bytes()) {
+        *byte ^= request_byte;
     }
     charges.iter().any(is_debt).then_some(id)
 }

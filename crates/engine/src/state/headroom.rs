@@ -1,8 +1,9 @@
 //! How much memory the state may take, and which commands still get some.
 //!
 //! [`State::apply`] never refuses for want of memory, because replicas must agree. Whoever decides
-//! asks [`Headroom::admit`] first: a single node before it applies a command, a leader before it proposes
-//! one. The more a command has to do with customers that are known, the longer it gets memory:
+//! asks [`Headroom::admit`] first: a single node before it applies a command, a leader before it
+//! proposes one. The more a command has to do with customers that are known, the longer it gets
+//! memory:
 //!
 //! | up to this part of the maximum | there is memory for |
 //! | --- | --- |
@@ -11,11 +12,11 @@
 //! | all | a limit within its reserve, and a store that has next to nothing |
 //!
 //! What the limits have not taken of their [reserves](super::reserves) is kept back: the first two
-//! lines come so much earlier, as far as the last one has no room for it. So is what the APIs have not taken of
-//! their reserves for totals.
+//! thresholds are lower by that amount, as far as it does not fit above them. The same holds for
+//! what the APIs have not taken of their reserves for totals.
 //!
-//! The count includes the copy that a snapshot may cause. Outside the table that is as much again. The
-//! table of a replica also counts twice: it stays in use while the leader's snapshot is loaded.
+//! The count includes the copy that a snapshot may cause, so all outside the table counts twice.
+//! The table of a replica also counts twice: it stays in use while the leader's snapshot is loaded.
 
 use alloc::vec::Vec;
 use core::array::from_fn;
@@ -40,27 +41,31 @@ use super::{State, lock};
 /// Below this part of the maximum, commands need not be admitted one by one.
 pub const TIGHT_PERCENT: u64 = 70;
 
-/// From here on, new keys are refused.
+/// From this percentage of the maximum on, new keys are refused.
 pub const NEW_PERCENT: u64 = 80;
 
-/// From here on, nothing grows but reserves.
+/// From this percentage on, nothing grows but reserves.
 pub const KNOWN_PERCENT: u64 = 90;
 
-/// Until here, a counter with few permits gets another, and known customers get reservations. So
-/// counters that take thousands of permits leave them some room.
+/// Up to this percentage, a counter with few permits gets another, and known customers get
+/// reservations. So counters that take thousands of permits leave them some headroom.
 const MODEST_PERCENT: u64 = 92;
 
-/// The most for identities and overrides. Their customers need counters too.
+/// The percentage that identities and overrides may take. Their customers need counters too.
 const RECORDS_PERCENT: u64 = 50;
 
-/// Beside 0.3.0 all APIs share the memory for totals. While those take less than this, new customers get
-/// some, and while they take less than the second, known customers get more.
-const OLD_TOTALS_PERCENTS: [u64; 2] = [40, 50];
+/// While a node runs 0.3.0, all APIs share the memory for totals. New customers get totals while
+/// all totals take less than this percentage.
+const OLD_TOTALS_NEW_PERCENT: u64 = 40;
 
-/// The most for the reserves of all limits together.
+/// Like [`OLD_TOTALS_NEW_PERCENT`], for further totals of known customers.
+const OLD_TOTALS_KNOWN_PERCENT: u64 = 50;
+
+/// The percentage that the reserves of all limits may take together.
 const RESERVES_PERCENT: u64 = NEW_PERCENT / 2;
 
-/// So much of them lies above all that anything else can take, and need not be kept back.
+/// This percentage lies above all that anything else can take. Reserves that fit into it need not
+/// be kept back.
 const RESERVES_ON_TOP_PERCENT: u64 = 100 - MODEST_PERCENT - 2 * STORE_RESERVE_PERCENT;
 
 /// The reserve of reservations with sessions, and that of the keys of Redis clients.
@@ -73,9 +78,11 @@ pub const SNAPSHOT_DIVISOR: u64 = 6;
 /// number is read by itself.
 pub struct Budget {
     max: AtomicU64,
-    /// Zero on a single node.
+    /// The maximum that this replica alone could have. It is zero on a single node.
     replica_max: AtomicU64,
+    /// For each pool of the table, the most bytes that any other replica holds.
     held_elsewhere: [AtomicU64; 6],
+    /// The bytes of identities and overrides.
     records: AtomicU64,
     reserves: Reserves,
     /// What the APIs have not taken of their reserves for totals.
@@ -83,7 +90,7 @@ pub struct Budget {
 }
 
 impl Budget {
-    /// No maximum.
+    /// A budget without a maximum.
     pub(super) fn new() -> Self {
         Self {
             max: AtomicU64::new(u64::MAX),
@@ -106,7 +113,7 @@ impl Budget {
     }
 
     fn table_copies(&self) -> u64 {
-        1 + u64::from(self.replica_max().is_some())
+        if self.replica_max().is_some() { 2 } else { 1 }
     }
 
     /// Makes the table count twice. `own_max` is the maximum that this replica alone could have.
@@ -134,14 +141,14 @@ impl Budget {
 /// Memory that is taken, or about to be.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Demand {
-    /// In the table's pools.
+    /// The bytes in the table's pools.
     pub pooled: Footprint,
-    /// Anywhere else.
+    /// The bytes anywhere else.
     pub heap: u64,
 }
 
 impl Demand {
-    /// So many bytes outside the table.
+    /// A demand for bytes outside the table only.
     pub fn of_heap(heap: u64) -> Self {
         Self { heap, ..Self::default() }
     }
@@ -149,7 +156,8 @@ impl Demand {
 
 impl AddAssign for Demand {
     fn add_assign(&mut self, other: Self) {
-        (self.pooled, self.heap) = (self.pooled + other.pooled, self.heap + other.heap);
+        self.pooled = self.pooled + other.pooled;
+        self.heap += other.heap;
     }
 }
 
@@ -158,26 +166,36 @@ pub struct Headroom<'s> {
     state: &'s State,
     max: u64,
     table_copies: u64,
+    /// What the state uses, together with what was admitted.
     needed: Demand,
-    /// The part of that in the pools which the table does not have yet.
+    /// The part of `needed.pooled` that the table does not have yet.
     added: Footprint,
+    /// What the pools hold with their free pieces, here or on the replica that holds the most.
     held: Footprint,
     /// How many counters each limit was given from its reserve.
     from_reserves: Vec<(LimitId, u64)>,
 }
 
+/// A part of a command for which there is no memory.
+#[derive(Clone, Copy)]
+struct Shortfall {
+    /// The limit whose counter does not fit. `None`: the memory is wanted outside the table.
+    limit: Option<LimitId>,
+    is_new_counter: bool,
+}
+
 impl State {
-    /// The maximum of memory.
+    /// The maximum of memory, and the reserves within it.
     pub fn budget(&self) -> &Budget {
         &self.budget
     }
 
-    /// Sets the maximum, and the most that the pools of any other replica hold. Call it about once a
-    /// second, because it also counts what the limits have left of their reserves.
+    /// Sets the maximum, and the most that the pools of any other replica hold. Call it about once
+    /// a second, because it also counts what the limits have left of their reserves.
     pub fn set_memory_max(&self, max: u64, held_elsewhere: Footprint) {
         self.budget.max.store(max, Ordering::Relaxed);
-        for (to, bytes) in self.budget.held_elsewhere.iter().zip(held_elsewhere.0) {
-            to.store(bytes, Ordering::Relaxed);
+        for (pool, bytes) in self.budget.held_elsewhere.iter().zip(held_elsewhere.0) {
+            pool.store(bytes, Ordering::Relaxed);
         }
         self.settle_reserves();
     }
@@ -188,15 +206,16 @@ impl State {
         self.settle_reserves();
     }
 
+    /// Divides the memory among the reserves again, and counts how much of them is unused.
     fn settle_reserves(&self) {
         let budget = &self.budget;
         budget.reserves.divide(budget.max() / 100 * RESERVES_PERCENT / budget.table_copies());
         budget.reserves.count_unused(&self.table());
 
         let head = self.totals.lock_head();
-        let rooms = head.rooms(&Allowance { max: budget.max(), ..Allowance::default() });
+        let headrooms = head.rooms(&Allowance { max: budget.max(), ..Allowance::default() });
         let unused =
-            rooms.values().map(|headroom| headroom.reserve.saturating_sub(headroom.used)).sum();
+            headrooms.values().map(|headroom| headroom.reserve.saturating_sub(headroom.used)).sum();
         budget.kept_for_totals.store(unused, Ordering::Relaxed);
     }
 
@@ -205,6 +224,7 @@ impl State {
         let Budget { held_elsewhere, records, .. } = &self.budget;
         let stores = self.sessions.bytes() + self.reservations.bytes() + self.store.bytes();
         let elsewhere = Footprint(from_fn(|pool| held_elsewhere[pool].load(Ordering::Relaxed)));
+
         let headroom = Headroom {
             state: self,
             max: self.budget.max(),
@@ -220,6 +240,7 @@ impl State {
             held: table.held().max(elsewhere),
             from_reserves: Vec::new(),
         };
+
         table.set_tight(!headroom.has_plenty(Demand::default()));
         headroom
     }
@@ -236,17 +257,18 @@ impl<'s> Headroom<'s> {
         self.used_with(Demand::default())
     }
 
-    /// The same without the free pieces of pools, which only counters of their kind can use again.
+    /// Like [`Headroom::used`], but without the free pieces of pools, which only counters of their
+    /// kind can use again.
     pub fn needed(&self) -> u64 {
         self.table_copies * self.needed.pooled.total() + 2 * self.needed.heap
     }
 
-    /// So many percent of the maximum.
+    /// The bytes that make up `percent` percent of the maximum.
     pub fn percent(&self, percent: u64) -> u64 {
         self.max / 100 * percent
     }
 
-    /// The same, less what is kept back for reserves.
+    /// Like [`Headroom::percent`], less what is kept back for reserves.
     pub fn unreserved(&self, percent: u64) -> u64 {
         let unused = self.table_copies * self.state.budget.reserves.unused();
         let kept_back = unused.saturating_sub(self.percent(RESERVES_ON_TOP_PERCENT));
@@ -259,7 +281,7 @@ impl<'s> Headroom<'s> {
         self.used_with(more) <= self.unreserved(TIGHT_PERCENT)
     }
 
-    /// Whether operators may add records of so many bytes.
+    /// Whether operators may add identities or overrides that take `bytes`.
     pub fn takes_records(&self, bytes: u64) -> bool {
         let records = self.state.budget.records.load(Ordering::Relaxed).saturating_add(bytes);
         records <= self.percent(RECORDS_PERCENT) / 2
@@ -269,16 +291,21 @@ impl<'s> Headroom<'s> {
     /// The memory for totals and request ids.
     pub fn allowance(&self) -> Allowance {
         let has_old_rules = self.state.totals.has_old_rules();
-        let totals = 2 * self.state.totals.bytes();
+        let totals_bytes = 2 * self.state.totals.bytes();
         let used = self.used();
-        let fits = |own, all| {
-            used < self.unreserved(all) && (!has_old_rules || totals < self.percent(own))
+        let fits = |totals_percent, state_percent| {
+            used < self.unreserved(state_percent)
+                && (!has_old_rules || totals_bytes < self.percent(totals_percent))
         };
-        let totals = match OLD_TOTALS_PERCENTS {
-            [new, _] if fits(new, NEW_PERCENT) => TotalsHeadroom::Any,
-            [_, known] if fits(known, KNOWN_PERCENT) => TotalsHeadroom::Known,
-            _ => TotalsHeadroom::None,
+
+        let totals = if fits(OLD_TOTALS_NEW_PERCENT, NEW_PERCENT) {
+            TotalsHeadroom::Any
+        } else if fits(OLD_TOTALS_KNOWN_PERCENT, KNOWN_PERCENT) {
+            TotalsHeadroom::Known
+        } else {
+            TotalsHeadroom::None
         };
+
         Allowance {
             totals,
             max: if has_old_rules { 0 } else { self.max },
@@ -293,14 +320,16 @@ impl<'s> Headroom<'s> {
         self.added = self.added + more.pooled;
     }
 
-    /// The maximum for [`Command::Call`]. With it, the store takes new keys as long as the table does,
-    /// and lets values grow for longer.
+    /// The maximum for [`Command::Call`]. With it, the store takes new keys as long as the table
+    /// does, and lets values grow for longer.
     pub fn store_bytes_max(&self) -> u64 {
-        let own = self.state.store.bytes();
-        let others = self.used().saturating_sub(2 * own);
+        let store_bytes = self.state.store.bytes();
+        let other_bytes = self.used().saturating_sub(2 * store_bytes);
         let reserve = self.percent(STORE_RESERVE_PERCENT);
-        let up_to = |percent| self.unreserved(percent).saturating_sub(others).max(reserve) / 2;
-        let for_new_keys = Store::size_within(up_to(NEW_PERCENT).max(own));
+        let up_to = |percent| self.unreserved(percent).saturating_sub(other_bytes).max(reserve) / 2;
+
+        let for_new_keys = Store::size_within(up_to(NEW_PERCENT).max(store_bytes));
+        // The store gives new keys seven eighths of its maximum.
         (for_new_keys / 7 * 8).min(Store::size_within(up_to(KNOWN_PERCENT)))
     }
 
@@ -315,85 +344,105 @@ impl<'s> Headroom<'s> {
         pinned: &Pinned<'_>,
         now: Now,
     ) -> Result<Demand, Refusal> {
-        let mut demand = Demand::default();
-        let mut units = None;
-        match (command, step) {
+        // The units that each counter gets, if that is not the cost of its charge.
+        let units = match (command, step) {
             (
                 Command::Check { .. }
                 | Command::Amend { amend: Amend::AddCost | Amend::Late(_), .. },
                 _,
-            ) => {}
-            (Command::Amend { amend: Amend::Add(more) | Amend::Set(more), .. }, _) => {
-                units = Some(more);
-            }
+            ) => None,
+            (Command::Amend { amend: Amend::Add(units) | Amend::Set(units), .. }, _) => Some(units),
             (_, Some(Step::Reserve { amounts, .. })) => {
-                units = Some(amounts.iter().map(|of| of.amount).fold(1, u64::max));
-                demand.heap = Reservations::bytes_of_new(amounts.len(), charges.len());
+                Some(amounts.iter().map(|meter| meter.amount).fold(1, u64::max))
             }
-            _ => return Ok(demand),
-        }
-        let gets_permit = |of: &Charge| of.quota.storage() == CounterStorage::Permits;
-        if let Command::Check { id: Some(RequestId::Numbered { session, .. }), .. } = command
-            && charges.iter().any(gets_permit)
-            && lock(&self.state.sessions).grows_by_permit(session)
-        {
-            demand.heap = PERMIT_BYTES;
-        }
-        let heap = demand;
-        let mut is_known = true;
-        // The limit that finds no memory, and whether its counter is new.
-        let mut lacking: Option<(Option<LimitId>, bool)> = None;
+            _ => return Ok(Demand::default()),
+        };
+        let heap = Demand::of_heap(self.heap_bytes(command, charges, step));
+
+        let mut demand = heap;
+        let mut has_new_counter = false;
+        let mut shortfall: Option<Shortfall> = None;
         let plain = self.state.plain_charges(charges, pinned, now);
         for (_, charge) in pinned.needing_capacity(&plain, now) {
-            let (pooled, is_new) = pinned.demand(charge, units.unwrap_or(charge.cost), now);
-            let own = Demand { pooled, heap: 0 };
-            let fits = match is_new {
-                true => self.takes_counter(own, pinned.table()),
-                false => self.lets_grow(own, charge, pinned, now),
-            } || self.take_from_reserve(own, charge, pinned.table());
-            if !fits && lacking.is_none_or(|(_, was_new)| !was_new) {
-                lacking = Some((Some(charge.limit), is_new));
+            let (pooled, is_new_counter) = pinned.demand(charge, units.unwrap_or(charge.cost), now);
+            let counter = Demand { pooled, heap: 0 };
+            let fits_unreserved = if is_new_counter {
+                self.takes_counter(counter, pinned.table())
+            } else {
+                self.lets_grow(counter, charge, pinned, now)
+            };
+            let fits = fits_unreserved || self.take_from_reserve(counter, charge, pinned.table());
+            if !fits && shortfall.is_none_or(|earlier| !earlier.is_new_counter) {
+                shortfall = Some(Shortfall { limit: Some(charge.limit), is_new_counter });
             }
-            demand += own;
-            is_known &= !is_new;
+
+            demand += counter;
+            has_new_counter |= is_new_counter;
         }
-        let stores = self.state.sessions.bytes() + self.state.reservations.bytes();
-        let most = match is_known {
-            _ if 2 * stores < self.percent(STORE_RESERVE_PERCENT) => self.max,
-            true => self.unreserved(MODEST_PERCENT),
-            false => self.unreserved(KNOWN_PERCENT),
+
+        let percent = if has_new_counter { KNOWN_PERCENT } else { MODEST_PERCENT };
+        if shortfall.is_none() && !self.takes_heap(heap, percent) {
+            shortfall = Some(Shortfall { limit: None, is_new_counter: false });
+        }
+        let Some(Shortfall { limit, is_new_counter }) = shortfall else {
+            self.add(demand);
+            return Ok(demand);
         };
-        let lacking = lacking.or((!self.fits(heap, most)).then_some((None, false)));
-        match lacking {
-            // A refusal may let the request pass. A denial takes no memory, so let it be denied. Only a
-            // check with a new key is tried again without the full limit.
-            Some((_, is_new))
-                if (!is_new || step.is_some() && !charges.iter().any(Charge::counts_denials))
-                    && self.is_denied(command, charges, step, pinned, now) =>
-            {
-                Ok(Demand::default())
-            }
-            Some((limit, _)) => Err(Refusal::TableFull { limit, keys_max: 0 }),
-            None => {
-                self.add(demand);
-                Ok(demand)
-            }
+
+        // A refusal may let the request pass. A denial takes no memory, so let it be denied. Only a
+        // check with a new key is tried again without the full limit.
+        let prefers_denial =
+            !is_new_counter || step.is_some() && !charges.iter().any(Charge::counts_denials);
+        if prefers_denial && self.is_denied(command, charges, step, pinned, now) {
+            return Ok(Demand::default());
         }
+        Err(Refusal::TableFull { limit, keys_max: 0 })
+    }
+
+    /// What a command takes outside the table: a permit that its session remembers, or a
+    /// reservation.
+    #[inline]
+    fn heap_bytes(&self, command: Command, charges: &[Charge], step: Option<&Step>) -> u64 {
+        let gets_permit = |charge: &Charge| charge.quota.storage() == CounterStorage::Permits;
+        match (command, step) {
+            (Command::Check { id: Some(RequestId::Numbered { session, .. }), .. }, _)
+                if charges.iter().any(gets_permit)
+                    && lock(&self.state.sessions).grows_by_permit(session) =>
+            {
+                PERMIT_BYTES
+            }
+            (Command::Reservation { .. }, Some(Step::Reserve { amounts, .. })) => {
+                Reservations::bytes_of_new(amounts.len(), charges.len())
+            }
+            _ => 0,
+        }
+    }
+
+    /// Whether sessions and reservations may take `more`. They get memory up to `percent` of the
+    /// maximum, or up to all of it while they are within their reserve.
+    #[inline]
+    fn takes_heap(&self, more: Demand, percent: u64) -> bool {
+        let stores = self.state.sessions.bytes() + self.state.reservations.bytes();
+        let is_within_reserve = 2 * stores < self.percent(STORE_RESERVE_PERCENT);
+        let bytes_max = if is_within_reserve { self.max } else { self.unreserved(percent) };
+        self.fits(more, bytes_max)
     }
 
     fn used_with(&self, more: Demand) -> u64 {
         self.bytes_of(self.needed.pooled + more.pooled, self.needed.heap + more.heap)
     }
 
+    /// What counts against the maximum if the state needs these bytes: free pieces and copies count
+    /// too.
     fn bytes_of(&self, pooled: Footprint, heap: u64) -> u64 {
         let copies = (self.table_copies - 1) * pooled.total() + 2 * heap;
         pooled.max(self.held).total().saturating_add(copies)
     }
 
-    /// Whether `more` stays within `most` bytes, or only takes free pieces.
-    fn fits(&self, more: Demand, most: u64) -> bool {
+    /// Whether `more` stays within `bytes_max`, or only takes free pieces.
+    fn fits(&self, more: Demand, bytes_max: u64) -> bool {
         let used = self.used_with(more);
-        used <= most || used == self.used()
+        used <= bytes_max || used == self.used()
     }
 
     /// Whether a new counter fits beside the reserves.
@@ -412,20 +461,24 @@ impl<'s> Headroom<'s> {
     /// Whether the charge's limit stays within its reserve with one more counter, and counts that.
     fn take_from_reserve(&mut self, more: Demand, charge: &Charge, table: &Table) -> bool {
         let Charge { limit, quota, .. } = *charge;
-        let at = self.from_reserves.iter().position(|(other, _)| *other == limit);
-        let keys = table.keys_of(limit) + at.map_or(0, |at| self.from_reserves[at].1) + 1;
-        // Without the permits that are charged in advance. They multiply when a larger limit gives its
-        // first one, although the counters that exist cannot take them.
+        let index = self.from_reserves.iter().position(|(other, _)| *other == limit);
+        let keys = table.keys_of(limit) + index.map_or(0, |index| self.from_reserves[index].1) + 1;
+
+        // This leaves out the permits that are charged in advance. They multiply when a larger
+        // limit gives its first one, although the counters that exist cannot take them.
         let pooled = table.needed_now() + self.added + more.pooled;
         let fits = self.bytes_of(pooled, self.needed.heap) <= self.max
             && keys * Footprint::key_bytes(quota.kind(), quota.limit())
                 <= self.state.budget.reserves.bytes_of(limit);
-        match at {
-            _ if !fits => {}
-            Some(at) => self.from_reserves[at].1 += 1,
+        if !fits {
+            return false;
+        }
+
+        match index {
+            Some(index) => self.from_reserves[index].1 += 1,
             None => self.from_reserves.push((limit, 1)),
         }
-        fits
+        true
     }
 
     /// Whether the table denies a check, or the least that a reservation accepts.
@@ -439,12 +492,13 @@ impl<'s> Headroom<'s> {
     ) -> bool {
         let mut least = step.cloned();
         if let Some(Step::Reserve { amounts, .. }) = &mut least {
-            for of in amounts.iter_mut() {
-                of.amount = of.at_least.min(of.amount);
+            for meter in amounts.iter_mut() {
+                meter.amount = meter.at_least.min(meter.amount);
             }
         }
         let wanted =
             least.map(|step| lock(&self.state.reservations).wanted(&step, charges, pinned, now));
+
         let charges = &self.state.plain_charges(wanted.as_deref().unwrap_or(charges), pinned, now);
         let peeked = pinned.peek(charges, &mut Stamp::at(now), &mut Vec::new());
         !matches!(command, Command::Amend { .. })

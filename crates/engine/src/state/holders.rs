@@ -1,4 +1,5 @@
-//! The ledger of the nodes that answer from memory, and the commands that must respect it.
+//! The ledger of the *holders*, the nodes that answer from memory, and the commands that must
+//! respect it. [`crate::memory`] explains the terms.
 
 use alloc::boxed::Box;
 use alloc::sync::Arc;
@@ -10,7 +11,9 @@ use crate::charge::{Amend, Charge, LimitId};
 use crate::command::{Command, Outcome};
 use crate::decision::{Decision, Reading, Refusal, Verdict, binding};
 use crate::group::{Details, Operands};
-use crate::memory::{Bound, HolderId, HolderStep, Ledger, Margins, Passage, StepOutcome};
+use crate::memory::{
+    Bound, HolderCommand, HolderId, Ledger, Margins, Passage, StepOutcome, Taking,
+};
 use crate::payment::has_payment;
 use crate::sync::{ArcSwap, AtomicBool, AtomicU64, Mutex, Ordering};
 use crate::table::{LIMITS_MAX, Pinned, Stamp};
@@ -18,8 +21,8 @@ use crate::time::Now;
 
 use super::{State, lock};
 
-/// The ledger, and what threads read of it without its lock. The flags are relaxed: they change only
-/// on the thread that applies the log, or to false.
+/// The ledger, and what threads read of it without its lock. The flags are relaxed: they change
+/// only on the thread that applies the log, or to false.
 pub(super) struct Holders {
     ledger: Box<Mutex<Ledger>>,
     margins: ArcSwap<Margins>,
@@ -52,17 +55,19 @@ impl Holders {
 
     /// Whether a command may touch a counter with a margin.
     #[inline(always)]
-    pub(super) fn is_concerned(&self, (command, operands): &(Command, Operands<'_>)) -> bool {
+    pub(super) fn is_concerned(&self, command: &Command, charges: &[Charge]) -> bool {
         self.has_margins()
             && match command {
                 Command::Check { .. } | Command::Amend { .. } => {
-                    operands.charges.iter().any(|charge| self.has_margin(charge.limit))
+                    charges.iter().any(|charge| self.has_margin(charge.limit))
                 }
-                _ => matches!(command, Command::Reservation { .. }),
+                Command::Reservation { .. } => true,
+                _ => false,
             }
     }
 
-    /// Changes the ledger or replaces the table, and then the margins.
+    /// Runs `change`, which changes the ledger or replaces the table, and then publishes new
+    /// margins. The old margins are retired first, so that no thread uses them with the new table.
     pub(super) fn change(&self, change: impl FnOnce(&mut Ledger)) {
         let mut ledger = lock(&self.ledger);
         self.margins.load().retire();
@@ -74,31 +79,36 @@ impl Holders {
         self.renew_with(ledger, self.margins.load().bound());
     }
 
+    /// Publishes the margins and the flags that follow from the ledger.
     fn renew_with(&self, ledger: &Ledger, bound: Option<Bound>) {
         let margins = ledger.margins(bound);
         let mut words = [0_u64; LIMITS_MAX / 64];
-        margins.limits().for_each(|LimitId(at)| words[usize::from(at / 64)] |= 1 << (at % 64));
-        self.margins.swap(Arc::new(margins)).retire();
-        for (to, word) in self.limits.iter().zip(words) {
-            to.store(word, Ordering::Relaxed);
+        for LimitId(limit) in margins.limits() {
+            words[usize::from(limit / 64)] |= 1 << (limit % 64);
         }
-        let is_any = !ledger.holders().is_empty() || words.iter().any(|word| *word != 0);
-        self.has_margins.store(is_any, Ordering::Relaxed);
+
+        self.margins.swap(Arc::new(margins)).retire();
+        for (published, word) in self.limits.iter().zip(words) {
+            published.store(word, Ordering::Relaxed);
+        }
+        let has_margins = !ledger.holders().is_empty() || words.iter().any(|word| *word != 0);
+        self.has_margins.store(has_margins, Ordering::Relaxed);
     }
 
     #[inline(never)]
     pub(super) fn perform(
         &self,
-        command: (HolderId, u64, HolderStep),
+        command: HolderCommand,
         charges: &[Charge],
         pinned: &Pinned<'_>,
         now: Now,
     ) -> Outcome {
         let mut ledger = lock(&self.ledger);
-        let outcome = ledger.perform(command, charges, (&self.margins.load(), pinned), now);
+        let outcome = ledger.perform(command, charges, &self.margins.load(), pinned, now);
         if outcome == StepOutcome::Changed {
             self.renew(&ledger);
         }
+
         match outcome {
             StepOutcome::Recalled(recall) => Outcome::Waiting(recall),
             _ => Outcome::Held(outcome != StepOutcome::Ignored),
@@ -149,7 +159,8 @@ impl State {
         self.holders.change(|ledger| ledger.write_off_all(now));
     }
 
-    /// Runs `perform`, which is a command of a holder with these charges, and brings the totals up to date.
+    /// Runs `perform`, which is a command of a holder with these charges, and brings the totals up
+    /// to date.
     pub(super) fn counting_holder(
         &self,
         holder: HolderId,
@@ -161,18 +172,19 @@ impl State {
         if !self.totals.is_in_use() {
             return perform();
         }
+
         let ledger = self.ledger();
         let before = ledger.holders().iter().find(|known| known.id == holder).cloned();
         let written_off = ledger.written_off();
         drop(ledger);
+
         let outcome = perform();
         let is_written_off = self.ledger().written_off() > written_off;
-        match before {
-            Some(lost) if is_written_off => self.totals.note_write_off(&lost, now, allowance),
-            _ if outcome == Outcome::Held(true) => {
-                self.totals.count_reported(charges, now, allowance)
-            }
-            _ => {}
+
+        if is_written_off && let Some(lost) = before {
+            self.totals.note_write_off(&lost, now, allowance);
+        } else if outcome == Outcome::Held(true) {
+            self.totals.count_reported(charges, now, allowance);
         }
         outcome
     }
@@ -192,6 +204,7 @@ impl State {
         if has_payment(charges) {
             return self.peek_payments(charges, pinned, stamp.now(), readings);
         }
+
         if self.has_margin(charges)
             && let margins = self.holders.margins.load()
             && margins.has_write_off(charges)
@@ -200,27 +213,28 @@ impl State {
             if decision.verdict == Verdict::Allow {
                 return Ok(decision);
             }
-            // A command may have had the units in the counter just now, so that they counted twice.
+
+            // A command may have set the written-off units aside in the counter just now, so that
+            // they counted twice. No command does so while the ledger is locked.
             let _ledger = self.ledger();
             return margins.peek(charges, pinned, stamp.now(), readings);
         }
         pinned.peek(charges, stamp, readings)
     }
 
-    /// Applies a command for which [`Holders::is_concerned`] holds. An overloaded cluster sends the log
-    /// many checks that are far from their limits, so those take a short way.
+    /// Applies a command for which [`Holders::is_concerned`] holds. An overloaded cluster sends the
+    /// log many checks that are far from their limits, so those take a short way.
     #[inline(never)]
     pub(super) fn apply_beside_holders(
         &self,
-        kind: Command,
+        command: Command,
         operands: Operands<'_>,
         pinned: &Pinned<'_>,
         time: &mut dyn FnMut() -> Now,
         details: &mut Details,
     ) -> Outcome {
-        let command = (kind, operands);
         let charges = operands.charges;
-        if let Command::Check { id: None, .. } = kind
+        if let Command::Check { id: None, .. } = command
             && let margins = self.holders.margins.load()
             && !margins.has_write_off(charges)
             && details.waits.next(None, false).is_none()
@@ -229,73 +243,82 @@ impl State {
         {
             debug_assert!(
                 lock(&self.holders.ledger)
-                    .guard_charges((charges, false), (&margins, pinned), now, &mut Vec::new())
-                    .is_ok_and(|passage| passage.is_free())
+                    .guard_charges(
+                        charges,
+                        Taking::WholeCost,
+                        &margins,
+                        pinned,
+                        now,
+                        &mut Vec::new()
+                    )
+                    .is_ok_and(|passage| passage.is_free()),
+                "the short way must agree with the guard"
             );
-            return self.apply_directly(command, pinned, &mut Stamp::at(now), details);
+            return self.apply_directly(command, operands, pinned, &mut Stamp::at(now), details);
         }
-        self.apply_guarded(command, pinned, time, details)
+
+        self.apply_guarded(command, operands, pinned, time, details)
+            .unwrap_or_else(Outcome::Refused)
     }
 
+    /// Applies a command under the ledger's lock, so that it leaves what holders may have admitted.
+    /// The command may have to wait for them instead.
     #[inline(never)]
     fn apply_guarded(
         &self,
-        command @ (kind, Operands { charges, step, .. }): (Command, Operands<'_>),
+        command: Command,
+        operands: Operands<'_>,
         pinned: &Pinned<'_>,
         time: &mut dyn FnMut() -> Now,
         details: &mut Details,
-    ) -> Outcome {
+    ) -> Result<Outcome, Refusal> {
+        let Operands { charges, step, .. } = operands;
         let mut ledger = lock(&self.holders.ledger);
         let margins = self.holders.margins.load();
         let now = time();
-        let view = (&**margins, pinned);
         let stamp = &mut Stamp::at(now);
         let mut apply =
-            |details: &mut Details| self.apply_directly(command, pinned, stamp, details);
-        let passage = match (kind, step) {
-            _ if kind.id().is_some_and(|id| self.is_done(id, now.time)) => Ok(Passage::default()),
-            (Command::Amend { amend, .. }, _) => {
-                ledger.guard_amendment((charges, amend), view, now)
+            |details: &mut Details| self.apply_directly(command, operands, pinned, stamp, details);
+
+        let readings = &mut details.readings;
+        let passage = if command.id().is_some_and(|id| self.is_done(id, now.time)) {
+            Ok(Passage::default())
+        } else if let Command::Amend { amend, .. } = command {
+            ledger.guard_amendment(charges, amend, &margins, pinned, now)
+        } else if let Some(step) = step {
+            let wanted = lock(&self.reservations).wanted(step, charges, pinned, now);
+            if !self.has_margin(&wanted) {
+                return Ok(apply(details));
             }
-            (_, Some(step)) => {
-                let wanted = lock(&self.reservations).wanted(step, charges, pinned, now);
-                if !self.has_margin(&wanted) {
-                    return apply(details);
-                }
-                ledger.guard_charges((&wanted, true), view, now, &mut details.readings)
-            }
-            _ => {
-                let plain = self.plain_charges(charges, pinned, now);
-                ledger.guard_charges((&plain, false), view, now, &mut details.readings)
-            }
+            ledger.guard_charges(&wanted, Taking::UpToCost, &margins, pinned, now, readings)
+        } else {
+            let plain = self.plain_charges(charges, pinned, now);
+            ledger.guard_charges(&plain, Taking::WholeCost, &margins, pinned, now, readings)
         };
+
+        // A command that is refused or waits must leave no details behind.
         details.readings.clear();
         details.receipt = None;
-        let outcome = passage.and_then(|passage| {
-            let is_amendment = matches!(kind, Command::Amend { .. });
-            let mut outcome =
-                details.waits.next(passage.recall, is_amendment).map(Outcome::Waiting);
-            if let (None, Command::Amend { amend, .. }) = (outcome, kind) {
-                let perform = || matches!(outcome.insert(apply(details)), Outcome::Amended(_));
-                if ledger.amend((charges, amend), view, now, perform)? {
-                    pinned.amend(
-                        charges,
-                        Amend::Add(0),
-                        &mut Stamp::at(now),
-                        &mut details.readings,
-                    )?;
-                }
+        let passage = passage?;
+        let is_amendment = matches!(command, Command::Amend { .. });
+        if let Some(recall) = details.waits.next(passage.recall, is_amendment) {
+            return Ok(Outcome::Waiting(recall));
+        }
+
+        if let Command::Amend { amend, .. } = command {
+            let outcome = ledger.amend(charges, amend, &margins, pinned, now, || apply(details))?;
+            if matches!((amend, outcome), (Amend::Refund { .. }, Outcome::Amended(_))) {
+                // The ledger may have refunded more, so read the counters again.
+                pinned.amend(charges, Amend::Add(0), &mut Stamp::at(now), &mut details.readings)?;
             }
-            if let Some(outcome) = outcome {
-                return Ok(outcome);
-            }
-            let mut outcome = passage.with_units_aside(pinned, now, || apply(details))?;
-            if let Outcome::Decided(decision) = &mut outcome {
-                passage.shorten_waits(charges, &mut details.readings);
-                decision.binding = binding(decision.verdict, &details.readings);
-            }
-            Ok(outcome)
-        });
-        outcome.unwrap_or_else(Outcome::Refused)
+            return Ok(outcome);
+        }
+
+        let mut outcome = passage.with_units_aside(pinned, now, || apply(details))?;
+        if let Outcome::Decided(decision) = &mut outcome {
+            passage.shorten_waits(charges, &mut details.readings);
+            decision.binding = binding(decision.verdict, &details.readings);
+        }
+        Ok(outcome)
     }
 }

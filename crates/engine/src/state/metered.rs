@@ -38,7 +38,7 @@ impl Measured for Store {
     }
 }
 
-/// A mutex, metered or not. A thread that has panicked does not spoil it.
+/// A mutex, metered or not. A thread that has panicked does not poison it.
 pub(super) trait Lock {
     type Guard<'a>
     where
@@ -69,7 +69,7 @@ impl<T: Measured> Metered<T> {
         Self { bytes: AtomicU64::new(value.measure()), value: Mutex::new(value) }
     }
 
-    /// The size as of the last unlock. Relaxed: nothing else is read by it.
+    /// The bytes of the value as of the last unlock. Relaxed: no other read depends on this one.
     pub(super) fn bytes(&self) -> u64 {
         self.bytes.load(Ordering::Relaxed)
     }

@@ -2,8 +2,8 @@
 //!
 //! A single node, Raft, the simulation, `log inspect` and the tests in policies all use the same
 //! four methods: [`State::apply`], [`State::capture`], [`State::restore`] and [`State::hash`].
-//! Only a check without an id may go straight to the table, and only unless it has a
-//! [payment](crate::payment) or [`State::has_margins`].
+//! A check may go straight to the table only if it has no id and no [payment](crate::payment), and
+//! [`State::has_margins`] is false.
 //!
 //! A command locks only the stores that it needs, in the order of the fields of [`State`]. No
 //! other lock is taken meanwhile but the clock's, so callers may hold theirs.
@@ -34,7 +34,7 @@ use super::credits::{Credits, SavedCredits};
 use super::decision::{Decision, Refusal, Verdict};
 use super::group::{Details, Group, Operands, Outcomes, PLACES_OF_ALLOWANCE};
 use super::key::Seed;
-use super::memory::{Ledger, Waits};
+use super::memory::{HolderCommand, Ledger, Waits};
 use super::payment::{Payments, has_payment};
 use super::reservation::{Reservations, SavedReservations, Step};
 use super::session::{
@@ -57,15 +57,18 @@ pub use totals::Finality;
 /// How many slots of the table one sweep looks at.
 const SWEEP_SLOTS: usize = 8192;
 
-/// The free memory that each pool of the table keeps for new counters: the maximum of the state divided
-/// by the first, and at most the second.
+/// Each pool of the table keeps free memory for new counters: the maximum of the state divided by
+/// this.
 const SPARE_DIVISOR: u64 = 256;
+
+/// The most free memory that a pool keeps.
 const SPARE_BYTES_MAX: u64 = 1 << 20;
 
 /// How many pages of the store one sweep looks at.
 const SWEEP_PAGES: usize = 8;
 
-/// The counters, holders, sessions, reservations, credits, totals and keys of Redis clients of one instance.
+/// The counters, holders, sessions, reservations, credits, totals and keys of Redis clients of one
+/// instance.
 pub struct State {
     seed: Seed,
     /// It is replaced only by a restore, and when the clock is set.
@@ -91,7 +94,7 @@ pub struct Saved {
     pub sessions: Vec<SavedSession>,
     /// The request ids that callers have chosen.
     pub text_ids: SavedTextIds,
-    /// The reservations.
+    /// The reservations that are still kept.
     pub reservations: SavedReservations,
     /// The prepaid balances.
     pub credits: SavedCredits,
@@ -101,24 +104,24 @@ pub struct Saved {
     pub ledger: Ledger,
     /// When wall time has skipped.
     pub skips: Skips,
-    /// What kept limits were charged.
+    /// What the limits that keep totals were charged.
     pub totals: SavedTotals,
 }
 
-/// The state of one instant. The counters are read later, while decisions go on: the table keeps the
-/// old value of each one that changes first. To abandon the snapshot, drop this.
+/// The state of one instant. The counters are read later, while decisions go on: the table keeps
+/// the old value of each one that changes first. To abandon the snapshot, drop this.
 pub struct Capture {
     /// The counters, which are read while the table goes on.
     pub counters: Snapshot<Arc<Table>>,
-    /// All the rest.
+    /// Everything but the counters.
     pub saved: Saved,
 }
 
 /// What [`State::restore`] puts in force.
 pub struct Contents {
-    /// The counters.
+    /// The counters, in a table that no thread uses yet.
     pub table: Table,
-    /// All the rest.
+    /// Everything but the counters.
     pub saved: Saved,
 }
 
@@ -128,8 +131,8 @@ fn lock<L: Lock>(mutex: &L) -> L::Guard<'_> {
 
 /// The allowance that a leader has stated among its refusals.
 fn stated_allowance(refused: &impl Fn(usize) -> Option<Refusal>) -> Allowance {
-    for (place, totals) in PLACES_OF_ALLOWANCE {
-        if let Some(Refusal::TableFull { keys_max: max, .. }) = refused(place) {
+    for (index, totals) in PLACES_OF_ALLOWANCE {
+        if let Some(Refusal::TableFull { keys_max: max, .. }) = refused(index) {
             return Allowance { totals, max, is_for_account: false, may_be_for_account: false };
         }
     }
@@ -137,7 +140,7 @@ fn stated_allowance(refused: &impl Fn(usize) -> Option<Refusal>) -> Allowance {
 }
 
 impl State {
-    /// An empty state with room for `keys_max` counters. All keys and ids derive from `seed`.
+    /// An empty state with capacity for `keys_max` counters. All keys and ids derive from `seed`.
     pub fn new(keys_max: u64, seed: &Seed) -> Self {
         Self {
             seed: *seed,
@@ -179,13 +182,14 @@ impl State {
         lock(&self.store)
     }
 
-    /// What kept limits were charged.
+    /// What the limits that keep totals were charged.
     #[inline]
     pub fn totals(&self) -> &Totals {
         &self.totals
     }
 
-    /// Notes that a command was refused. Its request may pass all the same, and no total has its units.
+    /// Notes that a command was refused. Its request may pass all the same, and no total has its
+    /// units.
     #[cold]
     pub fn note_refusal(
         &self,
@@ -199,6 +203,7 @@ impl State {
         let gap = Gap { cause: Cause::NoCapacity, span: Span::at(second) };
         // A key without a counter is likely to be made up, and gets no total for its gap.
         let allowance = if allowance.is_for_account { allowance } else { &Allowance::NONE };
+
         for charge in charges.iter().filter(|charge| full.is_none_or(|full| full == charge.limit)) {
             let concerned = Concerned::by(charge, second);
             if self.totals.series_of(charge.limit).is_some()
@@ -224,7 +229,8 @@ impl State {
         }
     }
 
-    /// Lets refunds ignore skips until the time is noted, as all nodes do while one has older rules.
+    /// Lets refunds ignore skips until the time is noted, as all nodes do while one has older
+    /// rules.
     pub fn forget_skips(&self) {
         *lock(&self.skips) = Skips::default();
     }
@@ -258,15 +264,15 @@ impl State {
         lock(&self.sessions).text_ids.peek(id).is_err()
     }
 
-    /// Figures of the request ids that callers have chosen.
+    /// Stats of the request ids that callers have chosen.
     pub fn id_stats(&self, now: Timestamp) -> IdStats {
         lock(&self.sessions).text_ids.stats(now)
     }
 
     /// Applies a command. `pinned` must be of [`State::table`].
     ///
-    /// A request with an id keeps the sessions locked until it is applied. If the client has sent it
-    /// on another connection too, that one waits and is then recognized.
+    /// A request with an id keeps the sessions locked until it is applied. If the client has sent
+    /// it on another connection too, that one waits and is then recognized.
     #[inline(always)]
     pub fn apply<F: FnMut() -> Now>(
         &self,
@@ -276,7 +282,7 @@ impl State {
         stamp: &mut Stamp<F>,
         details: &mut Details,
     ) -> Outcome {
-        if self.holders.is_concerned(&(command, operands)) {
+        if self.holders.is_concerned(&command, operands.charges) {
             return self.apply_beside_holders(
                 command,
                 operands,
@@ -285,13 +291,15 @@ impl State {
                 details,
             );
         }
-        self.apply_directly((command, operands), pinned, stamp, details)
+
+        self.apply_directly(command, operands, pinned, stamp, details)
     }
 
     /// Applies a command without regard to what nodes answer from memory.
     fn apply_directly<F: FnMut() -> Now>(
         &self,
-        (command, Operands { charges, step, calls }): (Command, Operands<'_>),
+        command: Command,
+        Operands { charges, step, calls }: Operands<'_>,
         pinned: &Pinned<'_>,
         stamp: &mut Stamp<F>,
         details: &mut Details,
@@ -299,6 +307,7 @@ impl State {
         let Details { readings, receipt, allowance, .. } = details;
         readings.clear();
         *receipt = None;
+
         match command {
             Command::Check { id: None, .. } if has_payment(charges) => {
                 self.check_payments(charges, pinned, stamp, details)
@@ -335,7 +344,7 @@ impl State {
                 self.apply_to_store(command, calls, stamp.now(), details)
             }
             Command::Holder { holder, number, step, .. } => {
-                let command = (holder, number, step);
+                let command = HolderCommand { holder, number, step };
                 self.counting_holder(holder, charges, stamp.now(), allowance, || {
                     self.holders.perform(command, charges, pinned, stamp.now())
                 })
@@ -359,12 +368,15 @@ impl State {
     ) -> Result<(MeteredGuard<'_, Sessions>, Option<Done>), SessionError> {
         let mut sessions = lock(&self.sessions);
         let done = sessions.find(id, now.time)?;
-        if let (None, RequestId::Text(id)) = (done, id) {
+        if done.is_none()
+            && let RequestId::Text(id) = id
+        {
             sessions.text_ids.free_capacity(id, seconds_of(now.calendar()), allowance)?;
         }
         Ok((sessions, done))
     }
 
+    /// Decides a check with an id. The totals count it only if it was not done before.
     fn check_once<F: FnMut() -> Now>(
         &self,
         charges: &[Charge],
@@ -395,6 +407,7 @@ impl State {
         Ok(outcome)
     }
 
+    /// Makes, prolongs, settles or cancels a reservation, and books the changes in the totals.
     fn take_step<F: FnMut() -> Now>(
         &self,
         step: &Step,
@@ -410,9 +423,11 @@ impl State {
                 Ok((sessions, _)) => Some(sessions),
                 Err(error) => return Outcome::BadId(error),
             },
-            id => id.map(|_| lock(&self.sessions)),
+            Some(RequestId::Numbered { .. }) => Some(lock(&self.sessions)),
+            None => None,
         };
         let once = id.zip(sessions.as_deref_mut());
+
         let mut reservations = lock(&self.reservations);
         let mut credits = lock(&self.credits);
         let payments = &mut Payments::new(pinned, &mut credits, &self.totals, allowance);
@@ -436,16 +451,18 @@ impl State {
         command: Command,
         bytes: &[u8],
         now: Now,
-        to: &mut Details,
+        details: &mut Details,
     ) -> Outcome {
         let mut store = lock(&self.store);
+        let (applied_link, _) = store.links();
         match (command, Record::decode(bytes)) {
-            (Command::Call { bytes_max, .. }, _) if store.links().0 == 0 => {
-                to.called =
+            // Calls are of data format 3, and are ignored once a record of effects was applied.
+            (Command::Call { bytes_max, .. }, _) if applied_link == 0 => {
+                details.called =
                     Call::all(bytes).map(|call| store.perform(&call, now, bytes_max)).collect();
             }
             (Command::Effects { .. }, Some(record)) if store.apply(&record, now.time) => {
-                record.answer.clone_into(&mut to.answer);
+                record.answer.clone_into(&mut details.answer);
             }
             _ => return Outcome::Held(false),
         }
@@ -476,48 +493,56 @@ impl State {
         let table = self.table();
         let stamp = &mut Stamp::at(now);
         let pinned = table.pin();
-        let mut ahead = Lookahead::default();
-        let mut charges_end = 0;
+
         if let Some(outcomes) = &mut outcomes {
             outcomes.now = now;
             outcomes.reserve(group);
         }
         details.waits = Waits::default();
         details.allowance = stated_allowance(&refused);
-        // A request that was done before needs no room now, unless it has lost its permit.
+
+        // A request that was done before needs no capacity now, unless it has lost its permit.
         let needs_capacity = |id| match lock(&self.sessions).find(id, now.time) {
             Ok(None) => true,
             Ok(Some(done)) => done.permit.is_some_and(|given| !pinned.holds(given.id, now)),
             Err(_) => false,
         };
-        for (place, command) in group.iter().enumerate() {
-            charges_end += command.1.charges.len();
+
+        let mut ahead = Lookahead::default();
+        let mut charges_end = 0;
+        for (index, (command, operands)) in group.iter().enumerate() {
+            charges_end += operands.charges.len();
             pinned.look_ahead(&group.charges, charges_end, &mut ahead, now);
-            if let Some(refusal) =
-                refused(place).filter(|_| command.0.id().is_none_or(needs_capacity))
+
+            if let Some(refusal) = refused(index)
+                && command.id().is_none_or(needs_capacity)
             {
-                self.note_refusal(command.1.charges, refusal, now, &details.allowance);
+                self.note_refusal(operands.charges, refusal, now, &details.allowance);
                 details.allowance.is_for_account = false;
-                for all in outcomes.iter_mut() {
-                    all.push(Outcome::Refused(refusal), &[]);
+                if let Some(outcomes) = &mut outcomes {
+                    outcomes.push(Outcome::Refused(refusal), &[]);
                 }
                 continue;
             }
-            let outcome = self.apply(command.0, command.1, &pinned, stamp, details);
-            details.allowance.is_for_account &= matches!(command.0, Command::Notes { .. });
-            for all in outcomes.iter_mut() {
-                all.push_applied(outcome, details);
+
+            let outcome = self.apply(command, operands, &pinned, stamp, details);
+            // A note sets this flag, and it holds only for the command after the notes.
+            details.allowance.is_for_account &= matches!(command, Command::Notes { .. });
+            if let Some(outcomes) = &mut outcomes {
+                outcomes.push_applied(outcome, details);
             }
         }
     }
 
-    /// Ends write-offs, request ids, reservations and totals that are due. It may leave some for the next call.
+    /// Ends write-offs, request ids, reservations and totals that are due. It may leave some for
+    /// the next call.
     pub fn expire<F: FnMut() -> Now>(&self, stamp: &mut Stamp<F>) {
         self.table().reach(stamp.now());
         self.holders.expire(stamp.now());
         if self.sessions.bytes() > 0 {
             lock(&self.sessions).text_ids.expire(stamp.now().time);
         }
+
         let mut reservations = lock(&self.reservations);
         if reservations.is_due(stamp.now().time) {
             let table = self.table();
@@ -530,6 +555,7 @@ impl State {
             self.totals.count_reserved(reservations.take_changes(), stamp.now(), &Allowance::NONE);
         }
         drop(reservations);
+
         if self.credits.bytes() > 0 {
             lock(&self.credits).tidy(seconds_of(stamp.now().calendar()));
         }
@@ -538,17 +564,21 @@ impl State {
         }
     }
 
-    /// Frees some counters and keys that equal fresh ones, which changes no decision. `time` returns a
-    /// time before which nothing is decided any more.
+    /// Frees some counters and keys that equal fresh ones, which changes no decision. `time`
+    /// returns a time before which nothing is decided any more.
     pub fn sweep(&self, cursor: &mut SweepCursor, time: impl FnOnce() -> Now) {
-        // The stores before the time. Whoever replaces them sets the time first, so the new ones are
-        // never judged by the old time, which may be later.
+        // Take the stores before the time. Whoever replaces them sets the time first, so the new
+        // ones are never judged by the old time, which may be later.
         let table = self.table();
         let mut store = lock(&self.store);
         let now = time();
+
         store.sweep(now.time, SWEEP_PAGES);
         let retired = store.take_retired();
-        drop((store, retired));
+        // Large values take long to free, so unlock the store first.
+        drop(store);
+        drop(retired);
+
         let mut slots = 0;
         // One step stays within a shard, so small shards take several.
         for _ in 0..64 {
@@ -557,6 +587,7 @@ impl State {
                 break;
             }
         }
+
         table.shrink((self.budget.max() / SPARE_DIVISOR).min(SPARE_BYTES_MAX));
     }
 
@@ -567,13 +598,14 @@ impl State {
 
     /// Captures the state of this instant. Returns `None` if another snapshot is being written.
     ///
-    /// It first waits for the threads in the table, so the caller must not be in the table, nor hold a
-    /// lock for which such a thread may wait. It can take such a lock in `just_before`.
+    /// It first waits for the threads in the table, so the caller must not be in the table, nor
+    /// hold a lock for which such a thread may wait. It can take such a lock in `just_before`.
     pub fn capture<T>(&self, just_before: impl FnOnce() -> T) -> Option<(Capture, T)> {
         let table = self.table.load_full();
         let changes_max = self.budget.before_images_max(&table);
         let prepared = PreparedSnapshot::take(table)?;
         let before = just_before();
+
         // With these locks, a snapshot has both the charge of a request and the record of it, or
         // neither.
         let ledger = self.ledger();
@@ -581,14 +613,17 @@ impl State {
         let reservations = lock(&self.reservations);
         let locked_credits = lock(&self.credits);
         let credits = locked_credits.balances().clone();
+
         let counters = prepared.begin(changes_max);
-        let (next_permit, store) = (counters.next_permit(), lock(&self.store).clone());
+        let next_permit = counters.next_permit();
+        let store = lock(&self.store).clone();
         let text_ids = sessions.text_ids.saved();
         let (sessions_opened, sessions) = sessions.saved();
         let reservations = reservations.saved();
         let ledger = ledger.clone();
         let skips = self.skips().clone();
         let totals = self.totals.saved();
+
         let saved = Saved {
             next_permit,
             sessions_opened,
@@ -606,21 +641,17 @@ impl State {
 
     /// Empty contents, into which a snapshot is loaded.
     pub fn empty(&self) -> Contents {
-        let (next_permit, sessions_opened, sessions, text_ids, reservations, ledger, skips, totals) =
-            Default::default();
-        let credits = SavedCredits::default();
-        let store = Store::new(&self.seed);
         let saved = Saved {
-            next_permit,
-            sessions_opened,
-            sessions,
-            text_ids,
-            reservations,
-            credits,
-            store,
-            ledger,
-            skips,
-            totals,
+            next_permit: 0,
+            sessions_opened: 0,
+            sessions: Vec::new(),
+            text_ids: SavedTextIds::default(),
+            reservations: SavedReservations::default(),
+            credits: SavedCredits::default(),
+            store: Store::new(&self.seed),
+            ledger: Ledger::default(),
+            skips: Skips::default(),
+            totals: SavedTotals::default(),
         };
         Contents { table: Table::new(self.table().usage().keys_max, &self.seed), saved }
     }
@@ -639,18 +670,21 @@ impl State {
             skips,
             totals,
         } = saved;
+
         *lock(&self.skips) = skips;
         self.totals.restore(totals);
         table.number_permits_from(next_permit);
-        self.holders.change(|known| {
+        self.holders.change(|current| {
             self.replace_table(table);
-            *known = ledger;
+            *current = ledger;
         });
+
         let mut restored = Sessions::new(&self.seed);
         restored.restore(sessions_opened, sessions);
         restored.text_ids = text_ids.into();
         let reservations = Reservations::restored(&self.seed, reservations);
         let credits = Credits::new(&self.seed, credits);
+
         // The old contents are freed at the end, without the locks.
         let _sessions = core::mem::replace(&mut *lock(&self.sessions), restored);
         let _reservations = lock(&self.reservations).replace(reservations);
@@ -658,8 +692,8 @@ impl State {
         let _store = core::mem::replace(&mut *lock(&self.store), store);
     }
 
-    /// The slow part of setting the clock: a copy of the table for the wall time `to`. Returns `None`
-    /// while a snapshot is written.
+    /// The slow part of setting the clock: a copy of the table for the wall time `to`. Returns
+    /// `None` while a snapshot is written.
     pub fn table_for_clock(&self, now: Now, to: UtcTime) -> Option<Table> {
         self.table.load_full().with_clock_set(now, to, self.empty().table)
     }
@@ -676,20 +710,22 @@ impl State {
         self.table.store(Arc::new(table));
     }
 
-    /// A hash by which replicas compare their states. Returns `None` while a snapshot is written. The
-    /// rules of [`Table::hash`] apply.
+    /// A hash by which replicas compare their states. Returns `None` while a snapshot is written.
+    /// The rules of [`Table::hash`] apply.
     pub fn hash(&self, now: Now) -> Option<u64> {
         self.begin_hash(now).map(|finish| finish())
     }
 
     /// Begins [`State::hash`]. The result finishes it, on any thread and while the state changes.
     pub fn begin_hash(&self, now: Now) -> Option<impl FnOnce() -> u64 + Send + use<>> {
-        let (counters, store) = (self.table().hash(now)?, lock(&self.store).clone());
+        let counters = self.table().hash(now)?;
+        let store = lock(&self.store).clone();
         let holders = self.ledger().hash() ^ self.skips().hash();
         let ids = lock(&self.sessions).text_ids.hash();
         let others = holders ^ ids ^ lock(&self.reservations).hash();
         let totals = self.totals.saved();
         let credits = lock(&self.credits).balances().clone();
+
         Some(move || {
             counters.wrapping_add(store.hash(now.time)) ^ others ^ totals.hash() ^ credits.hash()
         })

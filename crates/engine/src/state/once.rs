@@ -21,7 +21,7 @@ use crate::time::Now;
 /// | the permit | the check gets |
 /// | --- | --- |
 /// | is held | the same permit, renewed for as long as it was first given |
-/// | ended with its lease or its connections | a new one if there is room, else a denial |
+/// | ended with its lease or its connections | a new one if there is capacity, else a denial |
 /// | was released | none, because the client is done: an old frame has arrived late |
 pub(super) fn check<F: FnMut() -> Now>(
     payments: &mut Payments<'_>,
@@ -44,27 +44,34 @@ pub(super) fn check<F: FnMut() -> Now>(
             Err(refusal) => Outcome::Refused(refusal),
         };
     };
+
     let pinned = payments.pinned;
     let held = given.and_then(|given| Some((given, renew_whole(pinned, given.id, stamp)?)));
-    // If the permit is gone, another thread may have removed it at a later time than this one knows.
+    // If the permit is gone, another thread may have removed it at a later time than this one
+    // knows.
     let now = if held.is_some() { stamp.now() } else { stamp.renew() };
     if let Err(refusal) = payments.peek(charges, &mut Stamp::at(now), readings) {
         return Outcome::Refused(refusal);
     }
+
     // The request has passed all of its limits, however full they are now.
     for reading in readings.iter_mut() {
         reading.fits = true;
     }
     payers.show(charges, readings);
+
     if let Some((given, permit)) = held {
         let holders = given.holders.saturating_add(1);
         let given = GivenPermit { holders, ..GivenPermit::new(permit, now.time) };
         sessions.mark_done(id, Some(given));
         return Outcome::Repeated(allowed_before(now, Some(permit), readings));
     }
+
+    // A permit that is gone before its end was released by the client.
     if given.is_some_and(|given| given.ends_at > now.time) {
         return Outcome::Repeated(allowed_before(now, None, readings));
     }
+
     match decide_permit_again(pinned, charges, now, readings) {
         Ok(decision) if decision.verdict == Verdict::Allow => {
             mark_allowed(sessions, id, &decision);
@@ -108,17 +115,20 @@ fn decide_permit_again(
     now: Now,
     readings: &mut [Reading],
 ) -> Result<Decision, Refusal> {
-    let limits: Vec<Charge> = charges.iter().filter(|of| is_concurrent(of)).copied().collect();
+    let limits: Vec<Charge> =
+        charges.iter().filter(|charge| is_concurrent(charge)).copied().collect();
     let mut decided = Vec::new();
     let decision = pinned.check(&limits, &mut Stamp::at(now), &mut decided)?;
-    let of_limits = charges.iter().zip(&mut *readings).filter(|(charge, _)| is_concurrent(charge));
-    for ((_, reading), decided) in of_limits.zip(decided) {
+
+    let concurrent = charges.iter().zip(&mut *readings).filter(|(charge, _)| is_concurrent(charge));
+    for ((_, reading), decided) in concurrent.zip(decided) {
         *reading = decided;
     }
     Ok(Decision { binding: binding(decision.verdict, readings), ..decision })
 }
 
-/// Releases a permit whose connection has closed, unless another one has it too. Returns how many units were released.
+/// Releases a permit whose connection has closed, unless another connection has it too. Returns how
+/// many units were released.
 pub(super) fn untie<F: FnMut() -> Now>(
     pinned: &Pinned<'_>,
     sessions: &mut Sessions,
@@ -128,12 +138,17 @@ pub(super) fn untie<F: FnMut() -> Now>(
 ) -> u64 {
     let done = sessions.find(id, stamp.now().time).ok().flatten();
     let given = done.and_then(|done| done.permit).filter(|given| given.id == permit);
-    if let Some(given) = given.filter(|given| given.holders > 1) {
+    if let Some(given) = given
+        && given.holders > 1
+    {
         sessions.mark_done(id, Some(GivenPermit { holders: given.holders - 1, ..given }));
         return 0;
     }
+
     let units = pinned.release(permit, stamp);
-    if let Some(given) = given.filter(|_| units > 0) {
+    if let Some(given) = given
+        && units > 0
+    {
         // If the client sends the check again, it needs a new permit.
         sessions.mark_done(id, Some(GivenPermit { ends_at: stamp.now().time, ..given }));
     }

@@ -26,8 +26,8 @@ impl State {
         lock(&self.credits)
     }
 
-    /// The charges that the table would get for a check now, at the same places. The caller must not hold
-    /// the credits.
+    /// The charges that the table would get for a check now, at the same indexes. The caller must
+    /// not hold the credits.
     pub fn plain_charges<'c>(
         &self,
         charges: &'c [Charge],
@@ -43,6 +43,7 @@ impl State {
         division.map_or(Cow::Borrowed(charges), |division| Cow::Owned(division.with_debts()))
     }
 
+    /// [`State::peek`] for a check with payments.
     #[inline(never)]
     pub(super) fn peek_payments(
         &self,
@@ -98,42 +99,50 @@ impl State {
         now: Now,
         details: &mut Details,
     ) -> Result<usize, Refusal> {
-        let (own, others): (Vec<Charge>, Vec<Charge>) =
+        let (payment_charges, others): (Vec<Charge>, Vec<Charge>) =
             charges.iter().partition(|charge| charge.is_payment());
         let mut credits = lock(&self.credits);
         let mut payments = Payments::new(pinned, &mut credits, &self.totals, &details.allowance);
-        let chains = refund_groups(&own);
+
+        let chains = refund_groups(&payment_charges);
         let has_debtor =
             |links: &Vec<Charge>| links.iter().any(|link| payments.can_have_debt(link));
         if matches!(amend, Amend::Add(1..)) && !chains.iter().all(has_debtor) {
             return Err(Refusal::NoGrant);
         }
 
-        // First, because only these can be refused.
+        // The other charges go first, because only they can be refused.
         let mut changed =
             self.change_counters(&others, amend, pinned, &mut Stamp::at(now), details)?;
 
         for links in chains {
             let adjusted = self.amend_chain(links, amend, now, &mut payments);
             changed += adjusted.len();
-            details.adjusted.extend(adjusted.into_iter().filter(|_| amend.is_adjustment()));
+            if amend.is_adjustment() {
+                details.adjusted.extend(adjusted);
+            }
         }
 
         // An amendment has a reading for each counter.
-        let mut of_others = core::mem::take(&mut details.readings).into_iter();
-        for charge in charges.iter().filter(|charge| {
-            matches!(charge.quota.storage(), CounterStorage::Numbers | CounterStorage::Ring)
-        }) {
+        let mut other_readings = core::mem::take(&mut details.readings).into_iter();
+        for charge in charges {
+            if !matches!(charge.quota.storage(), CounterStorage::Numbers | CounterStorage::Ring) {
+                continue;
+            }
             let reading = if charge.is_payment() {
                 payments.read(charge, now).ok()
             } else {
-                of_others.next()
+                other_readings.next()
             };
-            details.readings.extend(reading);
+            if let Some(reading) = reading {
+                details.readings.push(reading);
+            }
         }
         Ok(changed)
     }
 
+    /// Amends one split chain. Returns an entry for each link that has changed, or for all links if
+    /// none has.
     fn amend_chain(
         &self,
         links: Vec<Charge>,
@@ -148,15 +157,19 @@ impl State {
         let before: Vec<_> = links.iter().map(|link| payments.read(link, now)).collect();
 
         let mut chain = SplitChain::new(links, added.window);
-        let changes = match added.units {
-            ..0 => payments.refund(&mut chain, added.units.unsigned_abs(), now),
-            _ => payments.overrun(&mut chain, added.units.unsigned_abs(), now),
+        let units = added.units.unsigned_abs();
+        let changes = if added.units < 0 {
+            payments.refund(&mut chain, units, now)
+        } else {
+            payments.overrun(&mut chain, units, now)
         };
 
         let has_changed = changes.iter().any(|change| change.units != 0);
         let mut adjusted = Vec::new();
         for ((link, before), change) in chain.links.iter().zip(before).zip(changes) {
-            if let (Ok(before), Ok(after)) = (before, payments.read(link, now))
+            let after = payments.read(link, now);
+            if let Ok(before) = before
+                && let Ok(after) = after
                 && (change.units != 0 || !has_changed)
             {
                 let quota = signed(after.used()) - signed(before.used());
@@ -173,7 +186,8 @@ impl State {
     }
 }
 
-/// Whether a reset or a SET can only mean a balance. One that has other limits too leaves the balance out.
+/// Whether a reset or a SET can only mean a balance. One that has other limits too leaves the
+/// balance out.
 pub(super) fn are_balances(charges: &[Charge]) -> bool {
     charges.iter().any(|charge| charge.quota.kind() == Kind::Prepaid)
         && charges.iter().all(|charge| charge.quota.storage() == CounterStorage::None)

@@ -12,10 +12,11 @@ use crate::quota::Kind;
 use crate::sync::{ArcSwap, AtomicU64, Ordering};
 use crate::table::{Footprint, Table};
 
-/// Bits after the point in [`Reserves::key_bytes_max`]. A budget may have less than a byte for a key.
+/// Bits after the point in [`Reserves::key_bytes_max`]. A budget may have less than a byte for a
+/// key.
 const FRACTION_BITS: u32 = 32;
 
-/// The counters that no other limit may take from one.
+/// The counters that one limit is sure of, however many the other limits take.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Reserve {
     limit: LimitId,
@@ -24,25 +25,25 @@ pub struct Reserve {
 }
 
 impl Reserve {
-    /// So many counters of a limit of this kind, whose largest quota has `units`.
+    /// A reserve of `keys` counters for a limit of this kind, whose largest quota has `units`.
     pub fn new(limit: LimitId, keys: u64, kind: Kind, units: u64) -> Self {
         Self { limit, keys, key_bytes: Footprint::key_bytes(kind, units) }
     }
 
     fn bytes(&self, key_bytes_max: u64) -> u64 {
-        let each = (self.key_bytes << FRACTION_BITS).min(key_bytes_max);
-        let bytes = (u128::from(self.keys) * u128::from(each)) >> FRACTION_BITS;
+        let per_key = (self.key_bytes << FRACTION_BITS).min(key_bytes_max);
+        let bytes = (u128::from(self.keys) * u128::from(per_key)) >> FRACTION_BITS;
         bytes.try_into().unwrap_or(u64::MAX)
     }
 }
 
-/// The reserves of all limits. Bytes are those of one table. All operations are relaxed: each number
-/// is read by itself, and is soon computed again.
+/// The reserves of all limits. Bytes are those of one table. All operations are relaxed: each
+/// number is read by itself, and is soon computed again.
 #[derive(Default)]
 pub struct Reserves {
-    /// Those with the smallest counters come first.
-    all: ArcSwap<Vec<Reserve>>,
-    /// The most that a reserve gets for each of its counters.
+    /// The reserves with the smallest counters come first.
+    by_size: ArcSwap<Vec<Reserve>>,
+    /// The most bytes that a reserve gets for each of its counters, with [`FRACTION_BITS`].
     key_bytes_max: AtomicU64,
     unused: AtomicU64,
 }
@@ -50,28 +51,31 @@ pub struct Reserves {
 impl Reserves {
     /// How many counters of its reserve a limit has memory for, and how many the reserve has.
     pub fn keys_of(&self, limit: LimitId) -> [u64; 2] {
-        let keys = |reserve: Reserve| [self.bytes_of(limit) / reserve.key_bytes, reserve.keys];
-        self.find(limit).map_or([0; 2], keys)
+        let Some(reserve) = self.find(limit) else { return [0; 2] };
+        [self.bytes_of(limit) / reserve.key_bytes, reserve.keys]
     }
 
-    pub(super) fn replace(&self, mut all: Vec<Reserve>) {
-        all.sort_by_key(|reserve| reserve.key_bytes);
-        self.all.store(Arc::new(all));
+    pub(super) fn replace(&self, mut reserves: Vec<Reserve>) {
+        reserves.sort_by_key(|reserve| reserve.key_bytes);
+        self.by_size.store(Arc::new(reserves));
     }
 
-    /// Divides so many bytes among the reserves.
+    /// Divides `bytes` among the reserves. Those with small counters get all that they need, and
+    /// the others share the rest equally for each counter.
     pub(super) fn divide(&self, mut bytes: u64) {
-        let all = self.all.load();
-        let mut keys: u128 = all.iter().map(|reserve| u128::from(reserve.keys)).sum();
-        let key_bytes_max = all.iter().find_map(|reserve| {
+        let reserves = self.by_size.load();
+        let mut keys: u128 = reserves.iter().map(|reserve| u128::from(reserve.keys)).sum();
+
+        let mut key_bytes_max = u64::MAX;
+        for reserve in reserves.iter() {
             if keys * u128::from(reserve.key_bytes) > u128::from(bytes) {
-                return Some(((u128::from(bytes) << FRACTION_BITS) / keys) as u64);
+                key_bytes_max = ((u128::from(bytes) << FRACTION_BITS) / keys) as u64;
+                break;
             }
             bytes -= reserve.keys * reserve.key_bytes;
             keys -= u128::from(reserve.keys);
-            None
-        });
-        self.key_bytes_max.store(key_bytes_max.unwrap_or(u64::MAX), Ordering::Relaxed);
+        }
+        self.key_bytes_max.store(key_bytes_max, Ordering::Relaxed);
     }
 
     /// The memory of a limit's reserve.
@@ -85,14 +89,15 @@ impl Reserves {
         self.unused.load(Ordering::Relaxed)
     }
 
-    /// Counts that again. This reads the count of every limit.
+    /// Brings [`Reserves::unused`] up to date. This reads the count of every limit.
     pub(super) fn count_unused(&self, table: &Table) {
         let key_bytes_max = self.key_bytes_max.load(Ordering::Relaxed);
-        let unused = |reserve: &Reserve| {
+        let mut unused: u64 = 0;
+        for reserve in self.by_size.load().iter() {
             let taken = table.keys_of(reserve.limit) * reserve.key_bytes;
-            reserve.bytes(key_bytes_max).saturating_sub(taken)
-        };
-        let unused = self.all.load().iter().map(unused).fold(0, u64::saturating_add);
+            unused = unused.saturating_add(reserve.bytes(key_bytes_max).saturating_sub(taken));
+        }
+
         // Other threads read this cache line for each check while memory is tight.
         if unused != self.unused() {
             self.unused.store(unused, Ordering::Relaxed);
@@ -100,6 +105,6 @@ impl Reserves {
     }
 
     fn find(&self, limit: LimitId) -> Option<Reserve> {
-        self.all.load().iter().find(|reserve| reserve.limit == limit).copied()
+        self.by_size.load().iter().find(|reserve| reserve.limit == limit).copied()
     }
 }

@@ -1,10 +1,10 @@
 //! Remembers when wall time skipped ahead of cluster time, so that a refund finds its window.
 //!
-//! A client names its charge by cluster time, but fixed and calendar windows follow wall time. Usually
-//! both clocks advance together, so the age of a charge says in which window it was. A *skip* breaks
-//! this: wall time makes up for a downtime, follows a step of a clock, or is repaired. A refund adds
-//! the skips since its charge to the age. Where they are not known exactly, it adds more, and so it
-//! may give back nothing, but never gives to a later window.
+//! A client names its charge by cluster time, but fixed and calendar windows follow wall time.
+//! Usually both clocks advance together, so the age of a charge says in which window it was. A
+//! *skip* breaks this: wall time makes up for a downtime, follows a step of a clock, or is
+//! repaired. A refund adds the skips since its charge to the age. Where they are not known exactly,
+//! it adds more, and so it may give back nothing, but never gives to a later window.
 
 use alloc::vec::Vec;
 
@@ -45,12 +45,14 @@ impl Skips {
         if self.all.len() > SKIPS_MAX {
             let oldest = self.all.remove(0);
             let next = &mut self.all[0];
-            (next.at, next.span) = (next.at.max(oldest.at), sum(next.span, oldest.span));
+            next.at = next.at.max(oldest.at);
+            next.span = sum(next.span, oldest.span);
         }
+        debug_assert!(self.all.len() <= SKIPS_MAX, "too many skips are kept");
     }
 
-    /// Notes the time, and records a skip if there was one since the last call. Nodes that answer from
-    /// memory may have told clients a cluster time that is up to `lease` later.
+    /// Notes the time, and records a skip if there was one since the last call. Nodes that answer
+    /// from memory may have told clients a cluster time that is up to `lease` later.
     pub fn note(&mut self, now: Now, lease: Nanos) {
         if let Some(span) = self.gain(now) {
             self.push(Skip { at: now.time.after(lease), span });
@@ -60,8 +62,8 @@ impl Skips {
         }
     }
 
-    /// Notes that the clock was set. Windows have moved, so no earlier charge can be found any more.
-    /// That counts as a skip from 1970 to the present.
+    /// Notes that the clock was set. Windows have moved, so no earlier charge can be found any
+    /// more. That counts as a skip from 1970 to the present.
     pub(super) fn note_clock_set(&mut self) {
         self.last = Now { time: self.last.time, ..Now::default() };
     }
@@ -78,8 +80,10 @@ impl Skips {
         let last = self.last;
         let passed = now.time.since(self.last.time);
         let moved = (now.aligned() - last.aligned()).max(now.calendar() - last.calendar());
-        (last != Now::default() && moved > sum(passed.on_wall_max(), NOISE))
-            .then(|| Nanos::new(moved.get() - passed.get()))
+        if last == Now::default() || moved <= sum(passed.on_wall_max(), NOISE) {
+            return None;
+        }
+        Some(Nanos::new(moved.get() - passed.get()))
     }
 
     /// A hash that is 0 without skips.

@@ -7,11 +7,13 @@ use crate::state::State;
 use crate::time::Now;
 use crate::totals::{SavedTotals, Series, Window, seconds_of};
 
-/// What says whether totals are final, at one instant. Totals that are read after it agree with it.
+/// Tells which totals were final at one instant. Totals that are read after that instant agree with
+/// it.
 pub struct Finality {
     /// All of the totals but their pages.
     pub head: SavedTotals,
-    /// The totals of ended windows that reservations can change, each with the second at which those are gone.
+    /// The totals of ended windows that reservations can change, each with the second at which the
+    /// last of those reservations is gone.
     held: BTreeMap<(Key, Window), u32>,
 }
 
@@ -20,6 +22,7 @@ impl State {
     pub fn finality(&self, now: Now) -> Finality {
         let head = self.totals.head();
         let reservations = self.reservations().saved();
+
         let mut held = BTreeMap::new();
         for (key, window, gone_at) in reservations.held_totals() {
             if window.ends_at <= head.reached {
@@ -40,8 +43,8 @@ impl Finality {
             && !self.held.contains_key(&(key, window))
     }
 
-    /// The totals that wait for reservations, each with the second until which it does so at most, unless one
-    /// is prolonged.
+    /// The totals that wait for reservations, each with the second at which its wait ends at the
+    /// latest, unless a reservation is prolonged.
     pub fn held(&self) -> impl Iterator<Item = (Key, Window, u32)> {
         self.held.iter().map(|(&(key, window), &until)| (key, window, until))
     }

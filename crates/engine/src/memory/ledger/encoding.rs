@@ -18,6 +18,7 @@ const NUMBER_MAX: u64 = 1 << 62;
 /// The bit in the word of the units that stands for `is_paid_late`.
 const PAID_LATE: u64 = 1 << 63;
 
+/// Yields the next word of the input, or `None` at its end.
 type Next<'a> = &'a mut dyn FnMut() -> Option<u64>;
 
 fn number(next: Next<'_>) -> Option<u64> {
@@ -28,13 +29,14 @@ fn time(next: Next<'_>) -> Option<Timestamp> {
     number(next).map(Timestamp::from_nanos)
 }
 
-/// A count of at most `max`, and so many items.
+/// Reads a count of at most `max`, and then that many items.
 fn list<T, C: FromIterator<T>>(
     next: Next<'_>,
     max: usize,
     item: impl Fn(Next<'_>) -> Option<T>,
 ) -> Option<C> {
-    (0..next().filter(|count| *count <= max as u64)?).map(|_| item(next)).collect()
+    let count = next().filter(|count| *count <= max as u64)?;
+    (0..count).map(|_| item(next)).collect()
 }
 
 fn limit(word: u64) -> Option<LimitId> {
@@ -42,7 +44,7 @@ fn limit(word: u64) -> Option<LimitId> {
 }
 
 fn units_word(units: u64, is_paid_late: bool) -> u64 {
-    units | if is_paid_late { PAID_LATE } else { 0 }
+    if is_paid_late { units | PAID_LATE } else { units }
 }
 
 fn units_of(word: u64) -> (u64, bool) {
@@ -96,84 +98,116 @@ impl HolderStep {
     }
 }
 
+impl Closing {
+    fn words(self) -> [u64; 2] {
+        [self.number, self.at.as_nanos()]
+    }
+
+    fn read(next: Next<'_>) -> Option<Self> {
+        Some(Self { number: number(next)?, at: time(next)? })
+    }
+}
+
+impl Holder {
+    fn write(&self, out: &mut Vec<u64>) {
+        out.extend([self.id.0, self.node, self.lease.0.get(), self.may_sleep.into(), self.number]);
+        out.extend([self.reported_at.as_nanos(), self.has_begun.into(), self.seen]);
+
+        out.push(self.shares.len() as u64);
+        for share in self.shares.values() {
+            out.extend(share.words());
+        }
+    }
+
+    fn read(next: Next<'_>) -> Option<Self> {
+        Some(Self {
+            id: HolderId(next()?),
+            node: next()?,
+            lease: Lease(Nanos::new(next()?)),
+            may_sleep: next()? != 0,
+            number: next()?,
+            reported_at: time(next)?,
+            has_begun: next()? != 0,
+            seen: next()?,
+            shares: list(next, LIMITS_MAX, |next| {
+                let share = Share::from_words([next()?, next()?, next()?])?;
+                Some((share.limit, share))
+            })?,
+        })
+    }
+}
+
+impl WriteOff {
+    fn words(self) -> [u64; 5] {
+        let Self { units, at, lasts, is_paid_late } = self;
+        let units = units_word(units, is_paid_late);
+        let lead = u64::from(at.lead.seconds) | u64::from(at.lead.calendar_at) << 32;
+        [units, at.time.as_nanos(), at.utc.as_nanos(), lead, lasts.get()]
+    }
+
+    fn read(next: Next<'_>) -> Option<Self> {
+        let (units, is_paid_late) = units_of(next()?);
+        let time = time(next)?;
+        let utc = UtcTime::from_nanos(next()?);
+        let lead = next()?;
+        let lasts = Nanos::new(number(next)?);
+
+        let lead = Lead { seconds: lead as u32, calendar_at: (lead >> 32) as u32 };
+        Some(Self { units, at: Now { time, utc, lead }, lasts, is_paid_late })
+    }
+}
+
 impl Ledger {
     /// The ledger as words. `None`: the instance never had a holder.
     pub fn words(&self) -> Option<Vec<u64>> {
         if *self == Self::default() {
             return None;
         }
-        let closing = |it: &Closing| [it.number, it.at.as_nanos()];
+
         let mut out = Vec::from([self.last_closing, self.written_off, self.tidied_at.as_nanos()]);
         out.push(self.dismissed_until.as_nanos());
-        out.extend(closing(&self.forgotten));
+        out.extend(self.forgotten.words());
+
         out.push(self.holders.len() as u64);
-        for it in &self.holders {
-            out.extend([it.id.0, it.node, it.lease.0.get(), it.may_sleep.into(), it.number]);
-            out.extend([
-                it.reported_at.as_nanos(),
-                it.has_begun.into(),
-                it.seen,
-                it.shares.len() as u64,
-            ]);
-            out.extend(it.shares.values().flat_map(|share| share.words()));
+        for holder in &self.holders {
+            holder.write(&mut out);
         }
+
         out.push(self.write_offs.len() as u64);
-        for (limit, all) in &self.write_offs {
-            out.extend([limit.0.into(), all.len() as u64]);
-            for WriteOff { units, at, lasts, is_paid_late } in all {
-                let units = units_word(*units, *is_paid_late);
-                let lead = u64::from(at.lead.seconds) | u64::from(at.lead.calendar_at) << 32;
-                out.extend([units, at.time.as_nanos(), at.utc.as_nanos(), lead, lasts.get()]);
+        for (limit, write_offs) in &self.write_offs {
+            out.extend([limit.0.into(), write_offs.len() as u64]);
+            for write_off in write_offs {
+                out.extend(write_off.words());
             }
         }
+
         out.push(self.closings.len() as u64);
-        out.extend(self.closings.iter().flat_map(|(key, it)| [key.words(), closing(it)]).flatten());
+        for (key, closing) in &self.closings {
+            out.extend(key.words());
+            out.extend(closing.words());
+        }
+
         out.push(self.losses.len() as u64);
-        out.extend(self.losses.iter().flat_map(|(node, at)| [*node, at.as_nanos()]));
+        for (node, lost_at) in &self.losses {
+            out.extend([*node, lost_at.as_nanos()]);
+        }
         Some(out)
     }
 
     /// Reads what [`Ledger::words`] returned. `None`: the words end too early, or are not valid.
     pub fn read(next: Next<'_>) -> Option<Self> {
-        let closing = |next: Next<'_>| Some(Closing { number: number(next)?, at: time(next)? });
-        let share = |next: Next<'_>| {
-            Share::from_words([next()?, next()?, next()?]).map(|share| (share.limit, share))
-        };
-        let holder = |next: Next<'_>| {
-            Some(Holder {
-                id: HolderId(next()?),
-                node: next()?,
-                lease: Lease(Nanos::new(next()?)),
-                may_sleep: next()? != 0,
-                number: next()?,
-                reported_at: time(next)?,
-                has_begun: next()? != 0,
-                seen: next()?,
-                shares: list(next, LIMITS_MAX, share)?,
-            })
-        };
-        let write_off = |next: Next<'_>| {
-            let units = next()?;
-            let time = time(next)?;
-            let utc = next()?;
-            let lead = next()?;
-            let lead = Lead { seconds: lead as u32, calendar_at: (lead >> 32) as u32 };
-            let at = Now { time, utc: UtcTime::from_nanos(utc), lead };
-            let (units, is_paid_late) = units_of(units);
-            Some(WriteOff { units, at, lasts: Nanos::new(number(next)?), is_paid_late })
-        };
         Some(Self {
             last_closing: number(next)?,
             written_off: next()?,
             tidied_at: time(next)?,
             dismissed_until: Timestamp::from_nanos(next()?),
-            forgotten: closing(next)?,
-            holders: list(next, HOLDERS_MAX, holder)?,
+            forgotten: Closing::read(next)?,
+            holders: list(next, HOLDERS_MAX, Holder::read)?,
             write_offs: list(next, LIMITS_MAX, |next| {
-                Some((limit(next()?)?, list::<_, Vec<_>>(next, WRITE_OFFS_MAX, write_off)?))
+                Some((limit(next()?)?, list::<_, Vec<_>>(next, WRITE_OFFS_MAX, WriteOff::read)?))
             })?,
             closings: list(next, CLOSINGS_MAX, |next| {
-                Some((Key::from_words([next()?, next()?]), closing(next)?))
+                Some((Key::from_words([next()?, next()?]), Closing::read(next)?))
             })?,
             losses: list(next, LOSSES_MAX, |next| Some((next()?, time(next)?)))?,
         })

@@ -7,8 +7,8 @@ use loom::thread;
 
 use crate::charge::{Charge, LimitId};
 use crate::memory::{
-    Admitted, Bound, Grant, HolderId, HolderStep, Lease, Ledger, Margins, Pending, Share,
-    StepOutcome,
+    Admitted, Bound, Grant, HolderCommand, HolderId, HolderStep, Lease, Ledger, Margins, Pending,
+    Share, StepOutcome, Taking,
 };
 use crate::table::Table;
 use crate::time::Nanos;
@@ -46,9 +46,10 @@ impl Replica {
     }
 
     fn perform(&mut self, holder: u64, number: u64, step: HolderStep, charges: &[Charge]) {
-        let (command, pinned) = ((HolderId(holder), number, step), self.table.pin());
+        let command = HolderCommand { holder: HolderId(holder), number, step };
+        let pinned = self.table.pin();
         if let StepOutcome::Changed =
-            self.ledger.perform(command, charges, (&self.margins, &pinned), moment(1))
+            self.ledger.perform(command, charges, &self.margins, &pinned, moment(1))
         {
             self.margins.retire();
             self.margins = Arc::new(self.ledger.margins(Some(Bound::WIDEST)));
@@ -75,9 +76,15 @@ impl Replica {
 
     /// Whether a check of the log must wait for the holders.
     fn waits(&mut self, cost: u64) -> bool {
-        let view = (&*self.margins, &self.table.pin());
-        let passage =
-            self.ledger.guard_charges((&[units(cost)], false), view, moment(1), &mut Vec::new());
+        let pinned = self.table.pin();
+        let passage = self.ledger.guard_charges(
+            &[units(cost)],
+            Taking::WholeCost,
+            &self.margins,
+            &pinned,
+            moment(1),
+            &mut Vec::new(),
+        );
         passage.unwrap().recall.is_some()
     }
 }
