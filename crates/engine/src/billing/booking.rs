@@ -4,13 +4,13 @@
 //! | --- | --- | --- |
 //! | check | its cost, if it [is billed](is_billed) | the current one |
 //! | report, adjustment | as it says | the current one |
-//! | late charge, report of a holder | its cost | that of the admission |
+//! | late charge, flush of a holder | its cost | that of the admission |
 //! | refund | as it says, even below zero | that of the charge |
 //! | step of a reservation | the difference | the reservation's first |
 //! | set, clear, write-off | none | |
 //!
-//! Units for a window that is closed are *carried*: they go to the current one. Only a reservation stays
-//! with its window, whose total is not final until the reservation is gone.
+//! Units for a window that is closed are *carried*: they go to the current one. Only a reservation
+//! stays with its window, whose total is not final until the reservation is gone.
 
 use alloc::borrow::Cow;
 use alloc::sync::Arc;
@@ -22,7 +22,6 @@ use crate::decision::{Decision, Reading};
 use crate::key::Key;
 use crate::kinds::Boundaries;
 use crate::quota::Quota;
-
 use crate::time::{Nanos, Now, SECOND, Timestamp};
 use crate::totals::{
     Booking, Cause, Customer, Gap, SavedTotals, SeriesId, Span, Window, has_capacity_everywhere,
@@ -31,12 +30,14 @@ use crate::totals::{
 
 use super::{Totals, lock};
 
-/// Units for a total.
+/// Units that a command adds to a total.
 #[derive(Clone, Copy)]
 pub(crate) struct Units {
     /// The window to which they belong, if that is known.
     pub(crate) window: Option<Window>,
+    /// Negative for a refund.
     pub(crate) units: i64,
+    /// Whether they belong to a reservation, which can still change the total of a closed window.
     pub(crate) is_reserved: bool,
 }
 
@@ -48,14 +49,14 @@ pub(super) struct TotalName {
     pub(super) window: Window,
 }
 
-/// Units as a total counts them.
+/// Converts units to the signed number that a total holds. It saturates.
 pub(crate) fn signed(units: u64) -> i64 {
     i64::try_from(units).unwrap_or(i64::MAX)
 }
 
 impl Totals {
-    /// Adds units to a customer's last total, if that is the one at the second `now` and the customer's
-    /// name has these parts. Otherwise it changes nothing, and returns false.
+    /// Adds units to a customer's last total, if its window has the second `now` and the customer's
+    /// name has the parts `shown`. Otherwise it changes nothing, and returns false.
     #[inline(never)]
     pub fn count_again(&self, key: Key, units: u64, now: u32, shown: u16) -> bool {
         let mut page = self.lock_page(page_of(key));
@@ -75,15 +76,12 @@ impl Totals {
         if self.series_of(charge.limit).is_some()
             && let window @ Some(_) = Window::at(charge, seconds_of(now.calendar()))
         {
-            self.add(
-                charge,
-                Units { window, units: signed(units), is_reserved: false },
-                now,
-                allowance,
-            );
+            let added = Units { window, units: signed(units), is_reserved: false };
+            self.add(charge, added, now, allowance);
         }
     }
 
+    /// Adds what a decided check has charged to the totals of its kept limits.
     #[inline(never)]
     pub(crate) fn count_check(
         &self,
@@ -100,7 +98,8 @@ impl Totals {
         }
     }
 
-    /// Counts an amendment. `skipped` is how far wall time has skipped since the charge of a refund.
+    /// Counts an amendment. `skipped` is how far wall time has skipped since the charge of a
+    /// refund.
     #[inline(never)]
     pub(crate) fn count_amendment(
         &self,
@@ -115,7 +114,8 @@ impl Totals {
             return None;
         }
 
-        self.add(charge, self.units_of(charge, amend, skipped, at)?, at, allowance)
+        let added = self.units_of(charge, amend, skipped, at)?;
+        self.add(charge, added, at, allowance)
     }
 
     /// What an amendment adds to the totals of a charge. `None`: it sets the counter.
@@ -135,8 +135,10 @@ impl Totals {
                 (self.window_at(charge, seconds_of(admitted.calendar)), signed(charge.cost))
             }
             Amend::Refund { units, charged_on: Some(second), .. } => {
-                let own = Window::at(charge, second.get()).filter(|own| own.has(second.get()));
-                (own.or_else(|| self.stored_window_at(charge.key, second.get())), -signed(units))
+                let resolved =
+                    Window::at(charge, second.get()).filter(|window| window.has(second.get()));
+                let window = resolved.or_else(|| self.stored_window_at(charge.key, second.get()));
+                (window, -signed(units))
             }
             Amend::Refund { units, charged_at, charged_on: None } => {
                 (self.window_of(charge.key, charged_at, skipped, at), -signed(units))
@@ -146,8 +148,9 @@ impl Totals {
         Some(Units { window, units, is_reserved: false })
     }
 
-    /// The charges of a reservation, with kept ones moved on if their window has ended since they were
-    /// resolved. All later steps count in the window that they have then.
+    /// Returns the charges of a reservation. A charge of a kept limit is moved to the current
+    /// window if its own has ended since it was resolved. All later steps count in the returned
+    /// windows.
     pub(crate) fn in_current_windows<'c>(
         &self,
         charges: &'c [Charge],
@@ -155,12 +158,12 @@ impl Totals {
     ) -> Cow<'c, [Charge]> {
         let mut moved = Cow::Borrowed(charges);
         let second = seconds_of(now.calendar());
-        for (place, charge) in charges.iter().enumerate() {
+        for (index, charge) in charges.iter().enumerate() {
             if self.series_of(charge.limit).is_some()
                 && let Some(window) = Window::at(charge, second).filter(|window| window.has(second))
                 && Window::first(charge) != Some(window)
                 && let Quota::Calendar(calendar) | Quota::Prepaid(calendar) =
-                    &mut moved.to_mut()[place].quota
+                    &mut moved.to_mut()[index].quota
             {
                 // No reservation is open for so long that the end of the next window matters.
                 let Window { opens_at, ends_at } = window;
@@ -182,17 +185,14 @@ impl Totals {
         let takes_unkept = self.is_in_use() && !self.has_old_rules();
         for (charge, units) in changes {
             if takes_unkept || self.series_of(charge.limit).is_some() {
-                self.add(
-                    &charge,
-                    Units { window: Window::first(&charge), units, is_reserved: true },
-                    now,
-                    allowance,
-                );
+                let added = Units { window: Window::first(&charge), units, is_reserved: true };
+                self.add(&charge, added, now, allowance);
             }
         }
     }
 
-    /// Counts what a holder has admitted, in the windows in which it resolved the charges.
+    /// Counts the flush of a holder, a node that answers from memory. The units go to the windows
+    /// in which the holder resolved the charges.
     #[inline(never)]
     pub(crate) fn count_reported(&self, charges: &[Charge], now: Now, allowance: &Allowance) {
         for charge in charges.iter().filter(|charge| self.series_of(charge.limit).is_some()) {
@@ -205,8 +205,8 @@ impl Totals {
         }
     }
 
-    /// What is left of a charge's quota in the window of `second`, by its total. Nothing if that is closed,
-    /// because it does not show what was carried out of it.
+    /// What is left of a charge's quota in the window of `second`, according to the total. A closed
+    /// window has nothing left, because its total does not show what was carried out of it.
     pub(crate) fn left_at(&self, charge: &Charge, second: u32, now: Now) -> u64 {
         let Some(id) = self.series_of(charge.limit) else { return u64::MAX };
         let now = seconds_of(now.calendar());
@@ -215,18 +215,20 @@ impl Totals {
         let window =
             self.window_at(charge, second).filter(|window| Some(window.ends_at) > closed_through);
         let Some(window) = window else { return 0 };
+
         let used = self.with_customer(charge.key, |customer| {
             customer.units(window).unwrap_or(0).saturating_sub(customer.carried(window))
         });
         charge.quota.limit().saturating_sub(used.unwrap_or(0).max(0).unsigned_abs())
     }
 
-    /// What the key of a charge has paid in a window, if it has a total. Refunds for a closed window are
-    /// carried to later ones, and all of those may be for this one.
+    /// What the key of a charge has paid in a window, if it has a total. Refunds for a closed
+    /// window are carried to later ones, and all of those may be for this one.
     pub(crate) fn paid_in(&self, charge: &Charge, window: Window, now: Now) -> Option<u64> {
         let series = self.series_of_total(charge.key, Some(window))?;
         let closed_through =
             lock(&self.head).series.get(&series)?.closed_through(seconds_of(now.calendar()));
+
         self.with_customer(charge.key, |customer| {
             let mut paid = customer.units(window)?.saturating_sub(customer.carried(window));
             if window.ends_at <= closed_through {
@@ -263,6 +265,8 @@ impl Totals {
         self.with_customer(key, |customer| customer.window_of(charged_at, earliest as u32))?
     }
 
+    /// Adds units to the total of a charge, and returns where they went, if anywhere. A charge on
+    /// the customer's last total, while its window runs, takes only the lock of the page.
     #[inline(always)]
     pub(crate) fn add(
         &self,
@@ -286,6 +290,7 @@ impl Totals {
         if units == 0 { None } else { self.add_slowly(charge, added, now, allowance) }
     }
 
+    /// Adds units under the lock of the head, so that it can create a total or carry the units.
     #[inline(never)]
     fn add_slowly(
         &self,
@@ -296,29 +301,32 @@ impl Totals {
     ) -> Option<Booking> {
         let Units { window, units, is_reserved } = added;
         let key = charge.key;
+        debug_assert_ne!(units, 0, "a booking of nothing must not create a total");
+
         if self.has_old_rules() {
             let name = TotalName { series: self.series_of(charge.limit)?, key, window: window? };
             return self.add_as_format_5(name, units, at, allowance.totals);
         }
 
-        // A limit that has lost its `keep` still takes corrections of the totals that it has. And what a
-        // reservation gives back is gone already if its total was erased.
+        // A limit that has lost its `keep` still takes corrections of the totals that it has. And
+        // what a reservation gives back is gone already if its total was erased.
         let series = match self.series_of_total(key, window) {
             None if is_reserved && units < 0 => return None,
-            found => found.or(self.series_of(charge.limit))?,
+            existing => existing.or(self.series_of(charge.limit))?,
         };
 
         let now = seconds_of(at.calendar());
         let mut head = lock(&self.head);
         let closed_through =
             head.series.get(&series).map_or(0, |series| series.closed_through(now));
-        let own = window.filter(|window| is_reserved || window.ends_at > closed_through);
-        let window = own.or_else(|| self.window_at(charge, now));
+        let original_window =
+            window.filter(|window| is_reserved || window.ends_at > closed_through);
+        let window = original_window.or_else(|| self.window_at(charge, now));
         if let Some(window) = window {
             self.open(&mut head, TotalName { series, key, window }, Span::at(now), at, allowance)?;
         }
 
-        let booking = Booking { window, units, is_carried: own.is_none() };
+        let booking = Booking { window, units, is_carried: original_window.is_none() };
         self.change(&mut head, key, |customer| {
             let customer = customer.as_mut()?;
             customer.book(booking);
@@ -335,7 +343,8 @@ impl Totals {
         self.with_customer(key, |customer| customer.units(window?).map(|_| customer.series))?
     }
 
-    /// Makes a total, unless it exists. `None`: there is no room, and so there is a gap at `used`.
+    /// Creates a total, unless it exists. Without memory for it, this records a gap for the span
+    /// `used` and returns `None`.
     pub(super) fn open(
         &self,
         head: &mut SavedTotals,
@@ -345,12 +354,14 @@ impl Totals {
         allowance: &Allowance,
     ) -> Option<()> {
         let TotalName { series, key, window } = name;
-        let found = self.with_customer(key, |customer| customer.units(window));
-        if found.flatten().is_some() {
+        let has_total = self.with_customer(key, |customer| customer.units(window).is_some());
+        if has_total == Some(true) {
             return Some(());
         }
 
-        let is_stranger = found.is_none() && !allowance.is_for_account;
+        // A stranger has neither totals nor an account that an operator has recorded.
+        let is_new_customer = has_total.is_none();
+        let is_stranger = is_new_customer && !allowance.is_for_account;
         let needed = if is_stranger { TotalsHeadroom::Any } else { TotalsHeadroom::Known };
         let has_capacity = self.headroom_of(head, series, allowance) <= needed;
         let record = &mut head.series.get_mut(&series)?.record;
@@ -378,7 +389,7 @@ impl Totals {
         Some(())
     }
 
-    /// Which totals the API of a series has room for.
+    /// Which new totals still fit into the memory for the API of a series.
     fn headroom_of(
         &self,
         head: &SavedTotals,
@@ -388,8 +399,9 @@ impl Totals {
         if allowance.max == 0 || has_capacity_everywhere(self.bytes(), allowance) {
             return allowance.totals;
         }
-        let rooms = head.rooms(allowance);
-        let headroom = head.series.get(&series).and_then(|series| rooms.get(&*series.api));
-        headroom.map_or(TotalsHeadroom::None, |headroom| headroom.left(allowance.totals))
+
+        let by_api = head.rooms(allowance);
+        let memory = head.series.get(&series).and_then(|series| by_api.get(&*series.api));
+        memory.map_or(TotalsHeadroom::None, |memory| memory.left(allowance.totals))
     }
 }

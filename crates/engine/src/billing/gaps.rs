@@ -6,7 +6,6 @@ use crate::allowance::Allowance;
 use crate::charge::Charge;
 use crate::key::Key;
 use crate::memory::Holder;
-
 use crate::time::{Now, UtcTime};
 use crate::totals::{Cause, Concerned, Gap, Note, SavedTotals, Span, Unflushed, seconds_of};
 
@@ -17,39 +16,33 @@ use super::{Totals, lock};
 const AWAY_MAX: usize = 1024;
 
 impl Totals {
-    /// Acts on encoded notes.
+    /// Applies the encoded notes of a command, up to the first that is not valid.
     pub fn take_notes(&self, mut notes: &[u8], now: Now, allowance: &mut Allowance) {
         while let Some(note) = Note::decode(&mut notes) {
             self.take_note(note, now, allowance);
         }
     }
 
-    /// Acts on a note.
+    /// Applies one note. [`Note::Account`] changes only the allowance, for the next command.
     pub fn take_note(&self, note: Note<'_>, now: Now, allowance: &mut Allowance) {
         match note {
             Note::Name { key, shown, name } => self.name(key, shown, name),
             Note::Mark(limit, span) => {
-                self.note_gap(
-                    Concerned::all(limit),
-                    Gap { cause: Cause::Unknown, span },
-                    now,
-                    allowance,
-                );
+                let gap = Gap { cause: Cause::Unknown, span };
+                self.note_gap(Concerned::all(limit), gap, now, allowance);
             }
             Note::Erase(key) => self.erase(key),
-            Note::Gap(concerned, gap) => self.note_gap(
-                concerned,
-                gap,
-                now,
-                &Allowance { may_be_for_account: true, ..*allowance },
-            ),
+            Note::Gap(concerned, gap) => {
+                let allowance = Allowance { may_be_for_account: true, ..*allowance };
+                self.note_gap(concerned, gap, now, &allowance);
+            }
             Note::Account => allowance.is_for_account = true,
             Note::Away(node, None) => _ = lock(&self.head).away.remove(&node),
             Note::Away(node, Some(since)) => {
                 let mut head = lock(&self.head);
                 if head.away.len() < AWAY_MAX && !head.series.is_empty() {
-                    let known = head.away.entry(node).or_insert(since);
-                    *known = since.min(*known);
+                    let earliest = head.away.entry(node).or_insert(since);
+                    *earliest = since.min(*earliest);
                 }
             }
         }
@@ -60,6 +53,7 @@ impl Totals {
         if self.with_customer(key, |_| ()).is_none() {
             return;
         }
+
         self.change(&mut lock(&self.head), key, |customer| {
             if let Some(customer) = customer {
                 customer.shown = Some(shown);
@@ -68,7 +62,8 @@ impl Totals {
         });
     }
 
-    /// Gives a customer without a name that of another link of its split chain. A settlement brings none.
+    /// If a customer has no name, copies the name from another link of its split chain. A
+    /// settlement can create a customer, but brings no name.
     pub(crate) fn copy_name(&self, key: Key, links: &[Charge]) {
         let name_of = |key| {
             self.with_customer(key, |customer| Some((customer.shown?, customer.name.clone())))?
@@ -120,26 +115,28 @@ impl Totals {
             return;
         };
 
-        if let Some(series) = self.series_of_total(key, Some(window)).or(kept)
-            && self
-                .open(&mut head, TotalName { series, key, window }, gap.span, now, allowance)
-                .is_some()
-        {
-            self.change(&mut head, key, |customer| {
-                for customer in customer.iter_mut() {
-                    customer.note_gap(window, gap);
-                }
-            });
+        let Some(series) = self.series_of_total(key, Some(window)).or(kept) else { return };
+        let name = TotalName { series, key, window };
+        if self.open(&mut head, name, gap.span, now, allowance).is_none() {
+            return;
         }
+
+        self.change(&mut head, key, |customer| {
+            if let Some(customer) = customer {
+                customer.note_gap(window, gap);
+            }
+        });
     }
 
-    /// Notes that these holders may answer by the entry with the time `now`.
+    /// Notes that these holders may answer from memory on the basis of the log entry with the time
+    /// `now`, and forgets all other holders.
     pub(crate) fn follow_holders(&self, holders: &[Holder], now: Now) {
         if self.has_old_rules() {
             return;
         }
+
         let mut head = lock(&self.head);
-        // Without a series, a snapshot would not have them.
+        // A snapshot stores holders only if there is a series, so none are tracked without one.
         let holders = if head.series.is_empty() { &[] } else { holders };
 
         head.unflushed.retain(|id, _| holders.iter().any(|holder| holder.id == *id));
@@ -149,13 +146,13 @@ impl Totals {
         }
     }
 
-    /// Gives the totals of a lost holder's limits a gap for what it has not reported.
+    /// Gives the totals of a lost holder's limits a gap for what it has not flushed.
     pub(crate) fn note_write_off(&self, lost: &Holder, now: Now, allowance: &Allowance) {
         let unflushed = lock(&self.head).unflushed.remove(&lost.id);
         let mut spans: Vec<Span> = unflushed.iter().flat_map(Unflushed::spans).collect();
         if spans.is_empty() {
             // Its lease ended under the rules of 0.3.0, or before any limit was kept.
-            spans.push(around_last_report(lost, now));
+            spans.push(around_last_flush(lost, now));
         }
 
         for span in spans {
@@ -166,15 +163,17 @@ impl Totals {
         }
     }
 
-    /// Notes that a single node has crashed, and so lacks all charges from the time of this state until `now`.
+    /// Notes that a single node has crashed, and so lacks all charges from the time of this state
+    /// until `now`.
     pub fn note_crash(&self, now: UtcTime) {
         note_loss(&mut lock(&self.head), Cause::Crash, seconds_of(now));
     }
 
-    /// Notes that this state takes the place of a later one. It lacks all charges from its own time until
-    /// `now`, and from then until it serves.
+    /// Notes that this state takes the place of a later one. It lacks all charges from its own time
+    /// until `now`, and from then until it serves.
     pub fn note_restore(&self, now: UtcTime) {
         let mut head = lock(&self.head);
+
         // What a node of the old cluster owed is lost too.
         let away = core::mem::take(&mut head.away);
         let unflushed = core::mem::take(&mut head.unflushed);
@@ -182,6 +181,7 @@ impl Totals {
         if let Some(since) = away.into_values().chain(admitted_from).min() {
             note_loss(&mut head, Cause::Restore, since);
         }
+
         note_loss(&mut head, Cause::Restore, seconds_of(now));
         head.is_restored = !head.series.is_empty();
     }
@@ -196,13 +196,14 @@ pub(super) fn note_loss(head: &mut SavedTotals, cause: Cause, second: u32) {
     }
 }
 
-/// A lease before and after a holder's last report, if the calendar has run evenly since.
-fn around_last_report(holder: &Holder, now: Now) -> Span {
+/// The span from one lease before a holder's last flush to at most one lease after it. This assumes
+/// that the calendar has run evenly since.
+fn around_last_flush(holder: &Holder, now: Now) -> Span {
     let lease = holder.lease.0;
     let silent_for = now.time.since(holder.reported_at);
-    let reported = now.calendar().as_nanos().saturating_sub(silent_for.get());
+    let flushed_nanos = now.calendar().as_nanos().saturating_sub(silent_for.get());
     Span {
-        from: seconds_of(UtcTime::from_nanos(reported.saturating_sub(lease.get()))),
-        to: seconds_of(UtcTime::from_nanos(reported).after(lease.min(silent_for))),
+        from: seconds_of(UtcTime::from_nanos(flushed_nanos.saturating_sub(lease.get()))),
+        to: seconds_of(UtcTime::from_nanos(flushed_nanos).after(lease.min(silent_for))),
     }
 }

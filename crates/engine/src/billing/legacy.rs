@@ -1,7 +1,6 @@
 //! Books units as 0.3.0 does. `totals/legacy/format_5.rs` says when, and has the rules.
 
 use crate::allowance::TotalsHeadroom;
-
 use crate::time::Now;
 use crate::totals::{Booking, Customer, Span, seconds_of};
 

@@ -1,8 +1,9 @@
-//! The totals of a state. `booking` says what each command adds to them, and `gaps` notes where they may
-//! be wrong.
+//! The totals of a state. `booking` says what each command adds to them, and `gaps` notes where
+//! they may be wrong.
 //!
-//! The head and each page have a lock of their own. The head's comes first, and a charge that finds its
-//! total takes only the page's.
+//! Customers are spread over *pages*, and the *head* has everything else. The head and each page
+//! have a lock of their own. The head is locked first. A charge whose total exists locks only the
+//! page.
 
 mod booking;
 mod gaps;
@@ -26,7 +27,7 @@ use crate::totals::{
 pub(crate) use booking::Units;
 pub(crate) use booking::signed;
 
-/// Old totals are removed from one page for each second that passes, and from at most so many at once.
+/// One page is swept of old totals for each second that passes, but at most this many in one call.
 const SWEPT_PAGES_MAX: u32 = 4;
 
 /// The totals of all kept limits. Its atomics are relaxed: each is read by itself.
@@ -37,7 +38,7 @@ pub struct Totals {
     is_in_use: AtomicBool,
     has_old_rules: AtomicBool,
     bytes: AtomicU64,
-    /// All but the pages.
+    /// Everything but the customers. Its own field `pages` stays empty.
     head: Box<Mutex<SavedTotals>>,
     pages: Box<[Mutex<Option<Arc<Page>>>; PAGES]>,
 }
@@ -71,12 +72,12 @@ impl Totals {
         self.has_old_rules.store(true, Ordering::Relaxed);
     }
 
-    /// Ends that for good. All nodes of a cluster must do so at the same entry.
+    /// Ends the rules of 0.3.0 for good. All nodes of a cluster must do so at the same entry.
     pub fn end_old_rules(&self) {
         self.has_old_rules.store(false, Ordering::Relaxed);
     }
 
-    /// An upper bound of their memory. All machines count the same.
+    /// An upper bound of the memory of all totals. It is the same on all machines.
     pub fn bytes(&self) -> u64 {
         self.bytes.load(Ordering::Relaxed)
     }
@@ -101,17 +102,17 @@ impl Totals {
         lock(&self.pages[number % PAGES])
     }
 
-    /// A page as it is now. A change copies it, so drop it soon.
+    /// A page as it is now. Drop it soon: while it is held, a change has to copy the page.
     pub fn page(&self, number: usize) -> Option<Arc<Page>> {
         self.lock_page(number).clone()
     }
 
-    /// All but the pages.
+    /// A copy of everything but the pages.
     pub fn head(&self) -> SavedTotals {
         lock(&self.head).clone()
     }
 
-    /// Locks the same, for a short look.
+    /// Locks the head for reading. No total can be created until the guard is dropped.
     pub fn lock_head(&self) -> impl Deref<Target = SavedTotals> {
         lock(&self.head)
     }
@@ -128,14 +129,15 @@ impl Totals {
         self.with_customer(key, |customer| customer.shown) == Some(Some(shown))
     }
 
-    /// Keeps these limits from `now` on, and no others. All nodes of a cluster must do that at the same
-    /// entry.
+    /// Keeps these limits from `now` on, and no others. All nodes of a cluster must do that at the
+    /// same entry.
     pub fn keep(&self, limits: Vec<KeptLimit>, now: u32) {
         let mut head = lock(&self.head);
         let mut kept = vec![0; LIMITS_MAX];
         for KeptLimit { limit, id, mut series, charged_since } in limits {
             let earlier = head.series.remove(&id);
             let ended_at = earlier.as_ref().and_then(|earlier| earlier.ended_at);
+            // From this second until now, the limit may have been charged without totals.
             let missed_from = if earlier.is_some() { ended_at } else { charged_since };
             if let Some(mut earlier) = earlier {
                 if !self.has_old_rules() {
@@ -143,6 +145,7 @@ impl Totals {
                 }
                 series.succeed(earlier, now);
             }
+
             match missed_from {
                 None => {}
                 Some(_) if self.has_old_rules() => {
@@ -153,14 +156,17 @@ impl Totals {
                     series.record.gaps.insert(Gap { cause: Cause::NotKept, span });
                 }
             }
+
             head.series.insert(id, series);
             if let Some(slot) = kept.get_mut(usize::from(limit.0)) {
                 *slot = id.0;
             }
         }
+
         for (_, series) in head.series.iter_mut().filter(|(id, _)| !kept.contains(&id.0)) {
             series.ended_at.get_or_insert(now);
         }
+
         for (slot, id) in self.kept.iter().zip(kept) {
             slot.store(id, Ordering::Relaxed);
         }
@@ -178,7 +184,9 @@ impl Totals {
         let page = Arc::make_mut(page.get_or_insert_default());
         let mut customer = page.remove(&key);
         let before = customer.as_ref().map(|customer| (customer.series, customer.bytes()));
+
         let result = change(&mut customer);
+
         if let Some(customer) = customer {
             self.count_bytes(head, customer.series, customer.bytes().cast_signed());
             page.insert(key, customer);
@@ -189,10 +197,10 @@ impl Totals {
         result
     }
 
-    fn count_bytes(&self, head: &mut SavedTotals, series: SeriesId, more: i64) {
-        self.bytes.fetch_add(more.cast_unsigned(), Ordering::Relaxed);
+    fn count_bytes(&self, head: &mut SavedTotals, series: SeriesId, difference: i64) {
+        self.bytes.fetch_add(difference.cast_unsigned(), Ordering::Relaxed);
         if let Some(series) = head.series.get_mut(&series) {
-            series.bytes = series.bytes.saturating_add_signed(more);
+            series.bytes = series.bytes.saturating_add_signed(difference);
         }
     }
 
@@ -201,38 +209,32 @@ impl Totals {
     pub(crate) fn reach(&self, now: Now) {
         let mut head = lock(&self.head);
         let now = seconds_of(now.calendar());
-        let pages = now.saturating_sub(head.reached).min(SWEPT_PAGES_MAX);
+        let pages_to_sweep = now.saturating_sub(head.reached).min(SWEPT_PAGES_MAX);
         if core::mem::take(&mut head.is_restored) {
             gaps::note_loss(&mut head, Cause::Restore, now);
         }
         head.reached = now;
-        for _ in 0..pages {
+
+        for _ in 0..pages_to_sweep {
             self.sweep(&mut head);
             head.next_page = (head.next_page + 1) % PAGES as u32;
             if head.next_page == 0 {
-                let longest = (Period::Year.longest().get() / SECOND) as u32;
-                head.series.retain(|_, series| {
-                    let oldest = now.saturating_sub(series.keep).saturating_sub(longest);
-                    series.forget_before(oldest);
-                    series.ended_at.is_none_or(|ended_at| ended_at >= oldest)
-                });
-                if head.series.is_empty() {
-                    // A snapshot would not have them.
-                    head.away.clear();
-                }
+                forget_old_series(&mut head, now);
             }
         }
     }
 
+    /// Removes the totals that are no longer kept from the page whose turn it is, and the customers
+    /// that have none left.
     fn sweep(&self, head: &mut SavedTotals) {
         let is_due = |customer: &Customer| {
-            customer
-                .totals
-                .first()
-                .is_none_or(|first| first.window.ends_at < oldest_end(head, customer))
+            let oldest = customer.totals.first();
+            oldest.is_none_or(|total| total.window.ends_at < oldest_end(head, customer))
         };
         let mut page = self.lock_page(head.next_page as usize);
+        // Look before changing, so that a page that a snapshot shares is not copied for nothing.
         let Some(page) = page.as_mut().filter(|page| page.values().any(is_due)) else { return };
+
         let page = Arc::make_mut(page);
         page.retain(|_, customer| {
             let before = customer.bytes();
@@ -246,11 +248,12 @@ impl Totals {
 
     /// All totals, for a snapshot. It copies none of them.
     pub fn saved(&self) -> SavedTotals {
-        let numbers = 0..if self.is_in_use() { PAGES } else { 0 };
-        let pages = numbers.filter_map(|number| Some((number, self.page(number)?)));
+        let page_count = if self.is_in_use() { PAGES } else { 0 };
+        let pages = (0..page_count).filter_map(|number| Some((number, self.page(number)?)));
         SavedTotals { pages: pages.collect(), ..self.head() }
     }
 
+    /// Replaces all totals by those of a snapshot, and counts their memory anew.
     pub(crate) fn restore(&self, mut saved: SavedTotals) {
         let mut pages = core::mem::take(&mut saved.pages);
         self.bytes.store(0, Ordering::Relaxed);
@@ -260,12 +263,28 @@ impl Totals {
         for customer in pages.values().flat_map(|page| page.values()) {
             self.count_bytes(&mut saved, customer.series, customer.bytes().cast_signed());
         }
+
         for number in 0..PAGES {
-            // It is freed without the lock.
+            // The binding outlives the guard, so the old page is freed without the lock.
             let _old = core::mem::replace(&mut *self.lock_page(number), pages.remove(&number));
         }
         self.is_in_use.store(!saved.series.is_empty(), Ordering::Relaxed);
         *lock(&self.head) = saved;
+    }
+}
+
+/// Removes the gaps, and the ended series, that are too old to concern a kept total.
+fn forget_old_series(head: &mut SavedTotals, now: u32) {
+    let longest_window = (Period::Year.longest().get() / SECOND) as u32;
+    head.series.retain(|_, series| {
+        let oldest = now.saturating_sub(series.keep).saturating_sub(longest_window);
+        series.forget_before(oldest);
+        series.ended_at.is_none_or(|ended_at| ended_at >= oldest)
+    });
+
+    // A snapshot stores the nodes that are away only if there is a series.
+    if head.series.is_empty() {
+        head.away.clear();
     }
 }
 

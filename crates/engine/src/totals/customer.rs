@@ -10,13 +10,13 @@ use super::series::{Series, SeriesId};
 use super::window::Window;
 use super::{seconds_of, time_of};
 
-/// A customer's list grows by so many totals at a time.
+/// A customer's list grows by this many totals at a time.
 const GROWTH: usize = 4;
 
 /// The most gaps that one total has for itself.
 const GAPS_MAX: usize = 16;
 
-/// Replicas refuse totals by these sizes, so they must not depend on a compiler.
+// Replicas refuse totals by these sizes, so they must not depend on a compiler.
 const REMARK_BYTES: usize = 40;
 const GAP_BYTES: usize = 12;
 
@@ -25,11 +25,11 @@ const GAP_BYTES: usize = 12;
 pub struct Total {
     /// The window.
     pub window: Window,
-    /// It is negative if more was refunded than charged.
+    /// The units charged, less refunds. They are negative if more was refunded than charged.
     pub units: i64,
 }
 
-/// What few totals have besides their units.
+/// What a total has besides its units. Few totals need this, so it is stored apart from them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Remark {
     /// The window of the total.
@@ -43,18 +43,18 @@ pub struct Remark {
 /// Where totals have put some units.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Booking {
-    /// The window of the total. `None`: the customer's next one.
+    /// The window of the total. `None`: the units wait for the customer's next total.
     pub window: Option<Window>,
-    /// By how much it has changed.
+    /// By how much the total has changed.
     pub units: i64,
-    /// Whether they belong to an earlier window.
+    /// Whether the units correct an earlier window.
     pub is_carried: bool,
 }
 
 /// One key of a kept limit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Customer {
-    /// Its limit.
+    /// The limit to which the key belongs.
     pub series: SeriesId,
     /// Which parts of the key `name` has, one bit each. `None`: no request has brought a name yet.
     pub shown: Option<u16>,
@@ -64,27 +64,37 @@ pub struct Customer {
     pub waiting: i64,
     /// The cluster time from which charges have gone to its last total.
     pub last_added_at: Timestamp,
-    /// In the order of their windows.
+    /// The customer's totals, in the order of their windows.
     pub totals: Vec<Total>,
-    /// How many customers of its limit were erased before it came. That is a part of the ids of its totals.
+    /// How many customers of its limit were erased before it came. That is a part of the ids of its
+    /// totals.
     pub generation: u32,
-    /// In the order of their windows.
+    /// The remarks on some of the totals, in the order of their windows.
     pub remarks: Box<[Remark]>,
 }
 
 impl Customer {
-    /// What a customer takes besides name, totals and remarks, with the free slots of its page.
+    /// The memory of a customer without name, totals and remarks, with its share of the free slots
+    /// of its page.
     pub const BYTES: u64 = 240;
 
-    /// What a total takes.
+    /// The memory of one total.
     pub const TOTAL_BYTES: u64 = size_of::<Total>() as u64;
 
     pub(crate) fn new(series: SeriesId, generation: u32) -> Self {
-        let (name, last_added_at, totals, remarks) = Default::default();
-        Self { series, shown: None, name, waiting: 0, last_added_at, totals, generation, remarks }
+        Self {
+            series,
+            shown: None,
+            name: Box::default(),
+            waiting: 0,
+            last_added_at: Timestamp::default(),
+            totals: Vec::new(),
+            generation,
+            remarks: Box::default(),
+        }
     }
 
-    /// An upper bound of its memory. All machines count the same.
+    /// An upper bound of the customer's memory. It is the same on all machines.
     pub fn bytes(&self) -> u64 {
         let totals = self.totals.len().next_multiple_of(GROWTH) as u64;
         let gaps: usize = self.remarks.iter().map(|remark| 2 * remark.gaps.all().len() + 2).sum();
@@ -94,10 +104,10 @@ impl Customer {
 
     /// The units of a window, if it has a total.
     pub fn units(&self, window: Window) -> Option<i64> {
-        self.find(window).ok().map(|place| self.totals[place].units)
+        self.find(window).ok().map(|index| self.totals[index].units)
     }
 
-    /// The part of those that corrects earlier windows.
+    /// The part of a window's units that corrects earlier windows.
     pub fn carried(&self, window: Window) -> i64 {
         self.remark(window).map_or(0, |remark| remark.carried)
     }
@@ -109,8 +119,8 @@ impl Customer {
 
     /// All gaps of a window, the earliest first.
     pub fn gaps(&self, window: Window, series: &Series) -> Vec<Gap> {
-        let all = series.gaps(window).chain(self.own_gaps(window).iter().copied());
-        let mut gaps = all.collect::<Gaps<{ 2 * GAPS_MAX }>>().all().to_vec();
+        let unmerged = series.gaps(window).chain(self.own_gaps(window).iter().copied());
+        let mut gaps = unmerged.collect::<Gaps<{ 2 * GAPS_MAX }>>().all().to_vec();
         gaps.sort_by_key(|gap| gap.span);
         gaps
     }
@@ -120,36 +130,40 @@ impl Customer {
     }
 
     fn remark(&self, window: Window) -> Option<&Remark> {
-        let place = self.remarks.binary_search_by_key(&window, |remark| remark.window).ok()?;
-        Some(&self.remarks[place])
+        let index = self.remarks.binary_search_by_key(&window, |remark| remark.window).ok()?;
+        Some(&self.remarks[index])
     }
 
     fn remark_mut(&mut self, window: Window) -> &mut Remark {
-        let found = self.remarks.binary_search_by_key(&window, |remark| remark.window);
-        if let Err(place) = found {
+        let searched = self.remarks.binary_search_by_key(&window, |remark| remark.window);
+        if let Err(index) = searched {
             let mut remarks = core::mem::take(&mut self.remarks).into_vec();
-            remarks.insert(place, Remark { window, carried: 0, gaps: Gaps::default() });
+            remarks.insert(index, Remark { window, carried: 0, gaps: Gaps::default() });
             self.remarks = remarks.into();
         }
-        let (Ok(place) | Err(place)) = found;
-        &mut self.remarks[place]
+
+        let (Ok(index) | Err(index)) = searched;
+        &mut self.remarks[index]
     }
 
-    pub(super) fn insert(&mut self, place: usize, total: Total, counts_from: Timestamp) {
+    /// Inserts a total. If it is the last one, it has the charges from `counts_from` on.
+    pub(super) fn insert(&mut self, index: usize, total: Total, counts_from: Timestamp) {
+        debug_assert_eq!(self.find(total.window), Err(index), "totals stay in order, one a window");
+
         let length = self.totals.len();
         self.totals.reserve_exact((length + 1).next_multiple_of(GROWTH) - length);
-        self.totals.insert(place, total);
-        if place == length {
+        self.totals.insert(index, total);
+        if index == length {
             self.last_added_at = counts_from;
         }
     }
 
     /// Gives a window a total, unless it has one.
     pub(crate) fn open(&mut self, window: Window, now: Now) {
-        let Err(place) = self.find(window) else { return };
+        let Err(index) = self.find(window) else { return };
         // A total that is opened ahead of its window has none of the charges until then.
         let early = time_of(window.opens_at) - now.calendar();
-        self.insert(place, Total { window, units: 0 }, now.time.after(early));
+        self.insert(index, Total { window, units: 0 }, now.time.after(early));
 
         if self.waiting != 0 && now.calendar() < time_of(window.ends_at) {
             let units = core::mem::take(&mut self.waiting);
@@ -157,8 +171,8 @@ impl Customer {
         }
     }
 
-    /// Notes that a window is being charged. If a later one was opened early, that has none of these charges,
-    /// however long the calendar stands still.
+    /// Notes that a window is being charged. If the total of a later window was opened early, it
+    /// must not seem to have this charge, however long the calendar stands still.
     pub(crate) fn note_charge(&mut self, window: Window, now: Now) {
         let is_last = self.totals.last().is_some_and(|last| last.window == window);
         if !is_last && window.has(seconds_of(now.calendar())) {
@@ -166,16 +180,17 @@ impl Customer {
         }
     }
 
-    /// Changes a total, which must be open.
+    /// Changes a total, which must exist. Units without a window wait for the next total.
     pub(crate) fn book(&mut self, Booking { window, units, is_carried }: Booking) {
-        let Some((window, place)) =
+        let Some((window, index)) =
             window.and_then(|window| Some((window, self.find(window).ok()?)))
         else {
             debug_assert_eq!(window, None);
             self.waiting = self.waiting.saturating_add(units);
             return;
         };
-        self.totals[place].units = self.totals[place].units.saturating_add(units);
+
+        self.totals[index].units = self.totals[index].units.saturating_add(units);
         if is_carried {
             let remark = self.remark_mut(window);
             remark.carried = remark.carried.saturating_add(units);
@@ -192,11 +207,13 @@ impl Customer {
         self.totals.iter().map(|total| total.window).rfind(|window| window.has(second))
     }
 
-    /// The window of a charge. `earliest` is its second, or an earlier one if wall time has skipped.
+    /// The window of a charge. `earliest` is its second, or an earlier one if wall time has
+    /// skipped.
     pub(crate) fn window_of(&self, charged_at: Timestamp, earliest: u32) -> Option<Window> {
-        match charged_at >= self.last_added_at {
-            true => self.totals.last().map(|total| total.window),
-            false => self.window_at(earliest),
+        if charged_at >= self.last_added_at {
+            self.totals.last().map(|total| total.window)
+        } else {
+            self.window_at(earliest)
         }
     }
 

@@ -2,8 +2,8 @@
 //! `docs/internals/formats/disk.md` describe them. Readers take a record from the front of their
 //! bytes, and return `None` if it is not valid.
 //!
-//! What data format 6 has added stands in records of its own, the *additions*. Totals that have none are
-//! stored and hashed as 0.3.0 does it.
+//! What data format 6 has added stands in records of its own, the *additions*. Totals that have
+//! none are stored and hashed as 0.3.0 does it.
 
 use alloc::string::String;
 use alloc::sync::Arc;
@@ -28,7 +28,7 @@ use super::window::Window;
 use super::{NAME_BYTES_MAX, PAGES, SavedTotals, page_of};
 
 impl<'a> Note<'a> {
-    /// Appends the note.
+    /// Appends the note: a byte for its kind, and then its fields.
     pub fn encode(&self, out: &mut Vec<u8>) {
         match *self {
             Self::Name { key, shown, name } => {
@@ -65,7 +65,7 @@ impl<'a> Note<'a> {
         }
     }
 
-    /// Reads a note.
+    /// Reads a note. A name in it borrows from `bytes`.
     pub fn decode(bytes: &mut &'a [u8]) -> Option<Self> {
         Some(match take(bytes)? {
             [1] => Self::Name {
@@ -78,9 +78,10 @@ impl<'a> Note<'a> {
             [4] => {
                 let limit = LimitId(u16::from_le_bytes(take(bytes)?));
                 let gap = take_gap(bytes)?;
-                let total = match take_flag(bytes)? {
-                    true => Some((take_key(bytes)?, take_window(bytes)?)),
-                    false => None,
+                let total = if take_flag(bytes)? {
+                    Some((take_key(bytes)?, take_window(bytes)?))
+                } else {
+                    None
                 };
                 Self::Gap(Concerned { limit, total }, gap)
             }
@@ -92,15 +93,15 @@ impl<'a> Note<'a> {
 }
 
 impl SavedTotals {
-    /// Appends all but the pages.
+    /// Appends the head, which is everything but the pages, without its additions.
     pub fn encode_head(&self, out: &mut Vec<u8>) {
         put_numbers(&[self.reached, self.next_page, self.series.len() as u32], out);
-        for (id, series) in self.series.iter() {
+        for (id, series) in &self.series {
             series.encode(*id, out);
         }
     }
 
-    /// Reads all but the pages.
+    /// Reads what [`SavedTotals::encode_head`] has written. The result has no customers yet.
     pub fn decode_head(bytes: &mut &[u8]) -> Option<Self> {
         let reached = take_number(bytes)?;
         let next_page = take_number(bytes).filter(|page| (*page as usize) < PAGES)?;
@@ -116,7 +117,7 @@ impl SavedTotals {
             || self.series.values().any(|series| series.record != SeriesRecord::default())
     }
 
-    /// Appends those.
+    /// Appends the additions of the head.
     pub fn encode_additions(&self, out: &mut Vec<u8>) {
         out.push(self.is_restored.into());
         put_numbers(&[self.away.len() as u32], out);
@@ -124,6 +125,7 @@ impl SavedTotals {
             out.extend(node.to_le_bytes());
             put_numbers(&[*since], out);
         }
+
         for Series { record, .. } in self.series.values() {
             put_numbers(
                 &[record.final_after.unwrap_or(NONE), record.was_closed_through, record.erasures],
@@ -138,6 +140,7 @@ impl SavedTotals {
                 put_bytes(meter.as_bytes(), out);
             }
         }
+
         put_numbers(&[self.unflushed.len() as u32], out);
         for (holder, unflushed) in &self.unflushed {
             out.extend(holder.0.to_le_bytes());
@@ -145,10 +148,13 @@ impl SavedTotals {
         }
     }
 
-    /// Reads those, after the head.
+    /// Reads the additions of the head. The head must be read first, because they follow the order
+    /// of its series.
     pub fn decode_additions(&mut self, bytes: &mut &[u8]) -> Option<()> {
         self.is_restored = take_flag(bytes)?;
-        self.away.extend(take_list(bytes, |bytes| Some((take_word(bytes)?, take_number(bytes)?)))?);
+        let away = take_list(bytes, |bytes| Some((take_word(bytes)?, take_number(bytes)?)))?;
+        self.away.extend(away);
+
         for series in self.series.values_mut() {
             series.record = SeriesRecord {
                 final_after: take_optional(bytes)?,
@@ -161,6 +167,7 @@ impl SavedTotals {
                 earlier_meters: take_list(bytes, take_meter)?,
             };
         }
+
         let holders = take_list(bytes, |bytes| {
             Some((HolderId(take_word(bytes)?), Unflushed::decode(bytes)?))
         })?;
@@ -185,20 +192,20 @@ impl Series {
             put_bytes(text.as_bytes(), out);
         }
         put_numbers(&[self.keep, self.ended_at.unwrap_or(NONE), self.marks.len() as u32], out);
-        for mark in self.marks.iter() {
+        for mark in &self.marks {
             put_numbers(&[mark.from, mark.to], out);
         }
     }
 
     fn decode(bytes: &mut &[u8]) -> Option<(SeriesId, Self)> {
         let id = SeriesId(u64::from_le_bytes(take(bytes)?));
-        let mut text = || String::from_utf8(take_bytes(bytes)?.to_vec()).ok();
-        let api = text()?;
-        let limit = text()?;
-        let meter = text()?;
+        let api = take_string(bytes)?;
+        let limit = take_string(bytes)?;
+        let meter = take_string(bytes)?;
         let keep = take_number(bytes)?;
         let ended_at = take_optional(bytes)?;
         let marks = take_list(bytes, take_span).filter(|marks| marks.len() <= MARKS_MAX)?;
+
         let are_apart = marks.is_sorted_by(|earlier, later| earlier.to < later.from);
         are_apart
             .then_some((id, Self { api, limit, meter, keep, ended_at, marks, ..Self::default() }))
@@ -206,7 +213,7 @@ impl Series {
 }
 
 impl Customer {
-    /// Appends the customer.
+    /// Appends the customer with its key and its totals, without its additions.
     pub fn encode(&self, key: Key, out: &mut Vec<u8>) {
         put_key(key, out);
         out.extend(self.series.0.to_le_bytes());
@@ -220,7 +227,7 @@ impl Customer {
         }
     }
 
-    /// Reads a customer.
+    /// Reads a customer with its key, and accepts it only if its totals are in order.
     pub fn decode(bytes: &mut &[u8]) -> Option<(Key, Self)> {
         let key = take_key(bytes)?;
         let series = SeriesId(u64::from_le_bytes(take(bytes)?));
@@ -228,23 +235,25 @@ impl Customer {
         let last_added_at = Timestamp::from_nanos(u64::from_le_bytes(take(bytes)?));
         let name = take_bytes(bytes)?.into();
         let shown = take_optional(bytes)?.map(u16::try_from).transpose().ok()?;
+
         let count = take_number(bytes)? as usize;
         let mut totals = Vec::with_capacity(count.min(bytes.len() / size_of::<Total>()));
         for _ in 0..count {
             let window = take_window(bytes)?;
             totals.push(Total { window, units: i64::from_le_bytes(take(bytes)?) });
         }
+
         let is_sorted = totals.is_sorted_by(|earlier, later| earlier.window < later.window);
         let customer = Self { shown, name, waiting, last_added_at, totals, ..Self::new(series, 0) };
         is_sorted.then_some((key, customer))
     }
 
-    /// Whether it has additions.
+    /// Whether the customer has anything that data format 5 cannot store.
     pub fn has_additions(&self) -> bool {
         self.generation > 0 || !self.remarks.is_empty()
     }
 
-    /// Appends those.
+    /// Appends the customer's generation and remarks.
     pub fn encode_additions(&self, key: Key, out: &mut Vec<u8>) {
         put_key(key, out);
         put_numbers(&[self.generation, self.remarks.len() as u32], out);
@@ -258,7 +267,7 @@ impl Customer {
 
 impl Unflushed {
     fn encode(&self, out: &mut Vec<u8>) {
-        out.extend(self.reported_at.as_nanos().to_le_bytes());
+        out.extend(self.flushed_at.as_nanos().to_le_bytes());
         put_numbers(&[self.spans.len() as u32], out);
         for (began_at, span) in &self.spans {
             out.extend(began_at.as_nanos().to_le_bytes());
@@ -267,9 +276,9 @@ impl Unflushed {
     }
 
     fn decode(bytes: &mut &[u8]) -> Option<Self> {
-        let reported_at = take_time(bytes)?;
+        let flushed_at = take_time(bytes)?;
         let spans = take_list(bytes, |bytes| Some((take_time(bytes)?, take_span(bytes)?)))?;
-        (spans.len() <= SPANS_MAX).then_some(Self { reported_at, spans })
+        (spans.len() <= SPANS_MAX).then_some(Self { flushed_at, spans })
     }
 }
 
@@ -284,7 +293,7 @@ fn put_gap(Gap { cause, span }: Gap, out: &mut Vec<u8>) {
 
 fn put_gaps(gaps: &[Gap], out: &mut Vec<u8>) {
     put_numbers(&[gaps.len() as u32], out);
-    for gap in gaps.iter() {
+    for gap in gaps {
         put_gap(*gap, out);
     }
 }
@@ -299,13 +308,15 @@ pub(crate) fn take_window(bytes: &mut &[u8]) -> Option<Window> {
 }
 
 fn take_span(bytes: &mut &[u8]) -> Option<Span> {
-    Some(Span { from: take_number(bytes)?, to: take_number(bytes)? })
-        .filter(|span| span.from <= span.to)
+    let from = take_number(bytes)?;
+    let to = take_number(bytes)?;
+    (from <= to).then_some(Span { from, to })
 }
 
 fn take_gap(bytes: &mut &[u8]) -> Option<Gap> {
     let [number] = take(bytes)?;
-    Some(Gap { cause: Cause::ALL.get(usize::from(number))?.0, span: take_span(bytes)? })
+    let &(cause, _) = Cause::ALL.get(usize::from(number))?;
+    Some(Gap { cause, span: take_span(bytes)? })
 }
 
 fn take_gaps<const MAX: usize>(bytes: &mut &[u8]) -> Option<Gaps<MAX>> {
@@ -313,7 +324,11 @@ fn take_gaps<const MAX: usize>(bytes: &mut &[u8]) -> Option<Gaps<MAX>> {
 }
 
 fn take_meter(bytes: &mut &[u8]) -> Option<(u32, String)> {
-    Some((take_number(bytes)?, String::from_utf8(take_bytes(bytes)?.to_vec()).ok()?))
+    Some((take_number(bytes)?, take_string(bytes)?))
+}
+
+fn take_string(bytes: &mut &[u8]) -> Option<String> {
+    String::from_utf8(take_bytes(bytes)?.to_vec()).ok()
 }
 
 fn take_remark(bytes: &mut &[u8]) -> Option<Remark> {

@@ -4,7 +4,7 @@ use alloc::vec::Vec;
 
 use super::window::Window;
 
-/// Gaps of one cause become one if no more seconds lie between them.
+/// Gaps of one cause are merged if they are at most this many seconds apart.
 const NEIGHBOURS_WITHIN: u32 = 60;
 
 /// A span of time, in seconds since the epoch. Both of its ends belong to it.
@@ -42,14 +42,15 @@ impl Span {
         (self.from < window.ends_at && self.to >= window.opens_at).then(|| self.moved_into(window))
     }
 
-    /// The same, or else the nearest second of the window.
+    /// The part of the span in a window, or else the nearest second of the window.
     pub fn moved_into(self, window: Window) -> Self {
         let Self { from, to } = Self::of(window);
         Self { from: self.from.clamp(from, to), to: self.to.clamp(from, to) }
     }
 }
 
-/// Why there is a gap. Logs and snapshots have these numbers, and `docs/guides/history.md` explains each.
+/// Why there is a gap. Logs and snapshots have these numbers, and `docs/guides/history.md` explains
+/// each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Cause {
     /// 0.3.0 has marked the window, and has recorded no cause.
@@ -97,16 +98,17 @@ impl Cause {
 
     /// Its word in exports.
     pub const fn name(self) -> &'static str {
-        Self::ALL[self as usize].1
+        let (_, name) = Self::ALL[self as usize];
+        name
     }
 }
 
 /// A time in which a total may lack units, or have too many.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Gap {
-    /// Why.
+    /// Why the total may be wrong.
     pub cause: Cause,
-    /// When.
+    /// The seconds whose units may be wrong.
     pub span: Span,
 }
 
@@ -122,19 +124,22 @@ impl Gap {
 pub struct Gaps<const MAX: usize>(Vec<Gap>);
 
 impl<const MAX: usize> Gaps<MAX> {
-    /// All of them.
+    /// All gaps, by cause and then by time.
     pub fn all(&self) -> &[Gap] {
         &self.0
     }
 
-    /// Their parts in a window.
+    /// The parts of the gaps that lie in a window.
     pub fn within(&self, window: Window) -> impl Iterator<Item = Gap> {
         self.0.iter().filter_map(move |gap| gap.within(window))
     }
 
     /// Adds a gap. If there are too many then, the two nearest of one cause become one.
     pub fn insert(&mut self, Gap { cause, span }: Gap) {
+        // So a list that is too long always has two gaps of one cause.
         const { assert!(MAX >= Cause::ALL.len()) };
+
+        // The new gap absorbs its neighbours of the same cause.
         let near_from = (cause, span.from.saturating_sub(NEIGHBOURS_WITHIN));
         let near_to = (cause, span.to.saturating_add(NEIGHBOURS_WITHIN));
         let first = self.0.partition_point(|known| (known.cause, known.span.to) < near_from);
@@ -146,6 +151,7 @@ impl<const MAX: usize> Gaps<MAX> {
         if self.0.len() > MAX {
             self.join_nearest();
         }
+        debug_assert!(self.0.len() <= MAX, "two gaps of one cause could be joined");
     }
 
     fn join_nearest(&mut self) {
@@ -159,16 +165,16 @@ impl<const MAX: usize> Gaps<MAX> {
         }
     }
 
-    /// Removes those that ended before this second.
+    /// Removes the gaps that ended before this second.
     pub(crate) fn forget_before(&mut self, second: u32) {
         self.0.retain(|gap| gap.span.to >= second);
     }
 }
 
 impl<const MAX: usize> FromIterator<Gap> for Gaps<MAX> {
-    fn from_iter<I: IntoIterator<Item = Gap>>(all: I) -> Self {
+    fn from_iter<I: IntoIterator<Item = Gap>>(unmerged: I) -> Self {
         let mut gaps = Self::default();
-        for gap in all {
+        for gap in unmerged {
             gaps.insert(gap);
         }
         gaps

@@ -1,10 +1,11 @@
-//! Totals: what each key of a kept limit has used in each calendar window. A final total equals what callers
-//! were told, or has a [`Gap`].
-//! `docs/guides/history.md` explains them to users.
+//! Totals: what each key of a kept limit has used in each calendar window. A limit is *kept* if its
+//! policy has `keep`. Its totals form a [`Series`], and each of its keys is a [`Customer`]. A final
+//! total equals what callers were told, or has a [`Gap`]. `docs/guides/history.md` explains totals
+//! to users.
 //!
-//! They are rows of their own, and are never derived from counters. So a reset does not change them,
-//! and they outlive the limit. This module has the data, and `billing/mod.rs` says which commands
-//! change it.
+//! They are rows of their own, and are never derived from counters. So a reset does not change
+//! them, and they outlive the limit. This module has the data, and `billing/mod.rs` says which
+//! commands change it.
 
 mod customer;
 pub(crate) mod encoding;
@@ -37,21 +38,21 @@ pub use series::{KeptLimit, Series, SeriesId, SeriesRecord};
 pub use unflushed::Unflushed;
 pub use window::Window;
 
-/// By default a total is final so many seconds after its window has ended. That is longer than any
-/// reservation can be settled.
+/// By default a total is final this many seconds after its window has ended. That is longer than
+/// any reservation can be settled.
 pub const FINAL_AFTER: u32 = 13 * 3600;
 
-/// The `keep` of a balance or of a link of a split chain whose policy has none, in seconds. Refunds and late
-/// settlements need its totals until they are final. No policy can ask for so little.
+/// The `keep` of a balance or of a link of a split chain whose policy has none, in seconds. Refunds
+/// and late settlements need its totals until they are final. No policy can ask for so little.
 pub const UNLISTED_KEEP: u32 = FINAL_AFTER;
 
 /// The most bytes of a customer's name.
 pub const NAME_BYTES_MAX: usize = 6144;
 
-/// A group takes no more notes once they have so many bytes.
+/// A group takes no more notes once they have this many bytes.
 pub const NOTES_BYTES_MAX: usize = 64 << 10;
 
-/// Customers are spread over so many pages. A snapshot shares each page until it changes.
+/// Customers are spread over this many pages. A snapshot shares each page until it changes.
 pub const PAGES: usize = 1024;
 
 /// The customers whose keys begin alike.
@@ -107,8 +108,9 @@ pub fn units_of_check(charge: &Charge, reading: &Reading, verdict: Verdict) -> u
     if is_charged { charge.part(reading) } else { 0 }
 }
 
-/// Whether such units count in a total too. A denied request was not served, even if it costs quota. Only
-/// a debt is the cost of an earlier request.
+/// Whether the [units of a check](units_of_check) count in a total too. A denied request was not
+/// served, even if it costs quota. A debt counts anyway, because it is the cost of an earlier
+/// request.
 #[inline]
 pub fn is_billed(charge: &Charge, verdict: Verdict) -> bool {
     verdict == Verdict::Allow || charge.on.is_debt()
@@ -127,7 +129,7 @@ pub struct SavedTotals {
     pub is_restored: bool,
     /// Since when each node that was out of contact may owe the log.
     pub away: BTreeMap<u64, u32>,
-    /// When each holder may have admitted units that it has not reported.
+    /// When each holder may have admitted units that it has not flushed.
     pub unflushed: BTreeMap<HolderId, Unflushed>,
     /// The pages that have customers, by their numbers.
     pub pages: BTreeMap<usize, Arc<Page>>,
@@ -153,6 +155,7 @@ impl SavedTotals {
             encode(&mut bytes);
             sip.hash(&bytes).0
         };
+
         let mut sum = 0_u64;
         for (id, series) in &self.series {
             sum = sum.wrapping_add(hash_of(&|out| series.encode(*id, out)));
@@ -172,8 +175,9 @@ impl SavedTotals {
 
 /// Those customers of a page that are wanted, in the order of their keys.
 pub fn sorted(page: &Page, is_wanted: impl Fn(Key, &Customer) -> bool) -> Vec<(Key, &Customer)> {
-    let all = page.iter().map(|(key, customer)| (*key, customer));
-    let mut wanted: Vec<_> = all.filter(|(key, customer)| is_wanted(*key, customer)).collect();
+    let customers = page.iter().map(|(key, customer)| (*key, customer));
+    let mut wanted: Vec<_> =
+        customers.filter(|(key, customer)| is_wanted(*key, customer)).collect();
     wanted.sort_unstable_by_key(|(key, _)| *key);
     wanted
 }

@@ -21,7 +21,8 @@ impl Concerned {
         Self { limit, total: None }
     }
 
-    /// The total for a charge that was made at `second`, or all if that is not known.
+    /// The total for a charge that was made at `second`, or all totals of its limit if the window
+    /// is not known.
     pub fn by(charge: &Charge, second: u32) -> Self {
         let window = Window::counting(charge, second);
         Self { limit: charge.limit, total: window.map(|window| (charge.key, window)) }
@@ -48,6 +49,7 @@ pub enum Note<'a> {
     Gap(Concerned, Gap),
     /// The next command is for an account that an operator has recorded.
     Account,
-    /// A node may have answered by itself since this second. `None`: it owes nothing for that any more.
+    /// A node may have answered by itself since this second. `None`: it owes nothing for that any
+    /// more.
     Away(u64, Option<u32>),
 }

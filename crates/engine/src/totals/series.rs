@@ -16,8 +16,8 @@ const GAPS_MAX: usize = 1024;
 /// The most earlier meters that a limit remembers.
 const METERS_MAX: usize = 256;
 
-/// Identifies the keys of one limit. A limit that gets other keys, by another `per` for instance, gets
-/// another series.
+/// Identifies the keys of one limit. A limit that gets other keys, by another `per` for instance,
+/// gets another series.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SeriesId(pub u64);
 
@@ -31,13 +31,14 @@ impl SeriesId {
 /// A limit of the policy in force that has `keep`.
 #[derive(Clone, Debug)]
 pub struct KeptLimit {
-    /// Its number.
+    /// The limit's number in the policy.
     pub limit: LimitId,
-    /// Its keys.
+    /// The series to which its keys belong.
     pub id: SeriesId,
     /// What is stored about it.
     pub series: Series,
-    /// If it may have been charged before it had `keep`: when its running windows opened at the earliest.
+    /// The earliest second at which its running windows opened, if the limit may have been charged
+    /// before it had `keep`.
     pub charged_since: Option<u32>,
 }
 
@@ -62,24 +63,28 @@ pub struct Series {
     pub bytes: u64,
 }
 
-/// What has happened to a limit's totals. A limit that has the default can be stored in data format 5.
+/// What has happened to a limit's totals. A limit that has the default can be stored in data format
+/// 5.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SeriesRecord {
     /// The policy's `final_after`, in seconds.
     pub final_after: Option<u32>,
-    /// [`Series::closed_through`] when that last changed. A longer time opens no window again.
+    /// [`Series::closed_through`] when `final_after` last changed. So a longer `final_after` opens
+    /// no window again.
     pub was_closed_through: u32,
     /// [`Series::kept_from`] when `keep` last grew. A longer time brings no total back.
     pub was_kept_from: u32,
-    /// What it has counted before, each with the second at which that ended.
+    /// The meters that the limit has counted before, each with the second at which it was replaced.
     pub earlier_meters: Vec<(u32, String)>,
     /// How many customers were erased.
     pub erasures: u32,
     /// The gaps of all customers.
     pub gaps: Gaps<GAPS_MAX>,
-    /// When strangers got no total. Only one who gets a total later in the same window has this gap.
+    /// When strangers got no total. Only one who gets a total later in the same window has this
+    /// gap.
     pub refused_strangers: Gaps<GAPS_MAX>,
-    /// The same for any customer.
+    /// When other customers got no total. Anyone who gets a total later in the same window has this
+    /// gap.
     pub refused: Gaps<GAPS_MAX>,
 }
 
@@ -89,13 +94,13 @@ impl Series {
         self.keep != UNLISTED_KEEP
     }
 
-    /// So many seconds after its end, a window is closed.
+    /// How many seconds after its end a window is closed.
     pub fn final_after(&self) -> u32 {
         self.record.final_after.unwrap_or(FINAL_AFTER)
     }
 
-    /// The latest end of a window that is closed at `now`. Only the reservations that were made in such a
-    /// window can still change its totals.
+    /// The latest end of a window that is closed at `now`. Only the reservations that were made in
+    /// such a window can still change its totals.
     pub fn closed_through(&self, now: u32) -> u32 {
         // A repair of the clock may have set the time back.
         let before = Some(self.record.was_closed_through).filter(|before| *before < now);
@@ -113,7 +118,7 @@ impl Series {
         now.saturating_sub(self.keep).max(before.unwrap_or(0))
     }
 
-    /// What it counted at the end of a window.
+    /// The meter that the limit counted at the end of a window.
     pub fn meter_of(&self, window: Window) -> &str {
         let earlier = self.record.earlier_meters.iter().find(|(until, _)| window.ends_at <= *until);
         earlier.map_or(&self.meter, |(_, meter)| meter)
@@ -123,13 +128,16 @@ impl Series {
     pub fn gaps(&self, window: Window) -> impl Iterator<Item = Gap> {
         let is_marked = self.marks.iter().any(|mark| mark.within(window).is_some());
         let marked = is_marked.then_some(Gap { cause: Cause::Unknown, span: Span::of(window) });
+
         let ended = self.ended_at.and_then(|from| Span { from, to: u32::MAX }.within(window));
         let ended = ended.map(|span| Gap { cause: Cause::NotKept, span });
+
         let changed = self.record.earlier_meters.iter().rfind(|(until, _)| window.has(*until));
         let mixed = changed.map(|&(to, _)| Gap {
             cause: Cause::OtherMeter,
             span: Span { from: window.opens_at, to },
         });
+
         self.record.gaps.within(window).chain(marked).chain(ended).chain(mixed)
     }
 
@@ -140,7 +148,8 @@ impl Series {
         [gaps, refused_strangers, refused].into_iter().flat_map(Gaps::all).copied().chain(marked)
     }
 
-    /// Records what must stay true of its totals once the policy has `next` in its place.
+    /// Records what must stay true of the existing totals once the policy replaces this series by
+    /// `next`.
     pub(crate) fn note_edit(&mut self, next: &Self, now: u32) {
         if next.keep > self.keep {
             self.record.was_kept_from = self.kept_from(now);
@@ -154,9 +163,10 @@ impl Series {
 
     /// Takes over from the same limit of an earlier policy.
     pub(crate) fn succeed(&mut self, earlier: Self, now: u32) {
-        let was_closed_through = match self.record.final_after == earlier.record.final_after {
-            true => earlier.record.was_closed_through,
-            false => earlier.closed_through(now),
+        let was_closed_through = if self.record.final_after == earlier.record.final_after {
+            earlier.record.was_closed_through
+        } else {
+            earlier.closed_through(now)
         };
         let final_after = self.record.final_after;
         self.record = SeriesRecord { final_after, was_closed_through, ..earlier.record };

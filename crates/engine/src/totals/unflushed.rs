@@ -1,8 +1,9 @@
-//! When a holder may have admitted units that the log lacks. If it is written off, these times are gaps.
+//! When a holder may have admitted units that the log lacks. A *holder* is a node that answers from
+//! memory, and flushes its charges to the log later. If it is written off, these times are gaps.
 //!
-//! They cannot be computed afterwards: between the holder's last report and its write-off, the calendar
-//! may skip, stand still or be repaired. So each entry of the log notes its own time for every holder
-//! that could answer by it.
+//! They cannot be computed afterwards: between the holder's last flush and its write-off, the
+//! calendar may skip, stand still or be repaired. So each entry of the log notes its own time for
+//! every holder that could answer by it.
 
 use alloc::vec::Vec;
 
@@ -14,11 +15,12 @@ use super::seconds_of;
 /// The most spans of one holder. Beyond that, the two oldest become one.
 pub(super) const SPANS_MAX: usize = 64;
 
-/// Those times of one holder.
+/// The times at which one holder may have admitted units that it has not flushed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Unflushed {
-    pub(super) reported_at: Timestamp,
-    /// In the order of the log, each with the cluster time at which it took over from the one before.
+    pub(super) flushed_at: Timestamp,
+    /// In the order of the log, each with the cluster time at which it took over from the one
+    /// before.
     pub(super) spans: Vec<(Timestamp, Span)>,
 }
 
@@ -29,13 +31,14 @@ impl Unflushed {
     }
 
     /// Notes an entry of the log. A second call for the same entry changes nothing.
-    pub(crate) fn note_entry(&mut self, reported_at: Timestamp, lease: Nanos, now: Now) {
-        self.note_report(reported_at, lease);
+    pub(crate) fn note_entry(&mut self, flushed_at: Timestamp, lease: Nanos, now: Now) {
+        self.note_flush(flushed_at, lease);
 
-        let lease_left = reported_at.after(lease).since(now.time);
+        let lease_left = flushed_at.after(lease).since(now.time);
         if lease_left == Nanos::ZERO {
             return;
         }
+
         let from = seconds_of(now.calendar());
         let to = seconds_of(now.calendar().after(lease_left));
         match self.spans.last_mut() {
@@ -50,17 +53,18 @@ impl Unflushed {
         }
     }
 
-    /// A report that comes in time has all that was admitted a lease before it.
-    fn note_report(&mut self, reported_at: Timestamp, lease: Nanos) {
-        if reported_at.since(self.reported_at) >= lease {
-            // It may have been on its way for long, with other reports behind it.
+    /// Forgets the spans that a flush covers. A flush that comes in time has all that was admitted
+    /// a lease before it.
+    fn note_flush(&mut self, flushed_at: Timestamp, lease: Nanos) {
+        if flushed_at.since(self.flushed_at) >= lease {
+            // This flush may have been on its way for long, with other flushes behind it.
             for (began_at, _) in &mut self.spans {
-                *began_at = reported_at;
+                *began_at = flushed_at;
             }
         }
-        self.reported_at = reported_at;
+        self.flushed_at = flushed_at;
 
-        let old = self.spans.partition_point(|(began_at, _)| began_at.after(lease) <= reported_at);
+        let old = self.spans.partition_point(|(began_at, _)| began_at.after(lease) <= flushed_at);
         self.spans.drain(..old.saturating_sub(1));
     }
 }

@@ -3,7 +3,8 @@
 use crate::charge::Charge;
 use crate::quota::Quota;
 
-/// A node whose clock is ahead may resolve a charge for a window that opens up to so many seconds later.
+/// A node whose clock is ahead may resolve a charge for a window that opens up to this many seconds
+/// later.
 const AHEAD_MAX: u32 = 12 * 3600;
 
 /// A calendar window, in seconds since the epoch.
@@ -22,25 +23,26 @@ impl Window {
         Self::at(charge, 0)
     }
 
-    /// The same, or the next one if `second` is after it.
+    /// The window in which a calendar charge was resolved, or the next one if `second` is after it.
     #[inline]
     pub fn at(charge: &Charge, second: u32) -> Option<Self> {
         let (Quota::Calendar(calendar) | Quota::Prepaid(calendar)) = &charge.quota else {
             return None;
         };
         let known = calendar.boundaries();
-        Some(match second < known.ends_at {
-            true => Self { opens_at: known.opens_at, ends_at: known.ends_at },
-            false => Self { opens_at: known.ends_at, ends_at: known.next_ends_at },
+        Some(if second < known.ends_at {
+            Self { opens_at: known.opens_at, ends_at: known.ends_at }
+        } else {
+            Self { opens_at: known.ends_at, ends_at: known.next_ends_at }
         })
     }
 
-    /// The window that has counted a charge which was made at `second`. `None`: the charge does not know it.
+    /// The window that has counted a charge which was made at `second`. `None`: the charge does not
+    /// know it.
     pub fn counting(charge: &Charge, second: u32) -> Option<Self> {
         let window = Self::at(charge, second)?;
-        (window.opens_at.saturating_sub(AHEAD_MAX)..window.ends_at)
-            .contains(&second)
-            .then_some(window)
+        let earliest = window.opens_at.saturating_sub(AHEAD_MAX);
+        (earliest..window.ends_at).contains(&second).then_some(window)
     }
 
     /// Whether a second lies in it.
