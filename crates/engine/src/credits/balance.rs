@@ -8,7 +8,7 @@ use crate::totals::{SeriesId, Total, Window};
 
 use super::grant::{Grant, Ledger};
 
-/// A balance knows what it has paid in so many windows. No reservation is older.
+/// A balance remembers what it has paid in this many windows. No reservation is older.
 pub(super) const WINDOWS_MAX: usize = 2;
 
 /// Units that one grant has paid.
@@ -16,39 +16,40 @@ pub(super) const WINDOWS_MAX: usize = 2;
 pub struct Draw {
     /// The [number](Grant::number) of the grant.
     pub grant: u32,
-    /// How many.
+    /// The units that were taken from the grant and not refunded.
     pub units: u64,
 }
 
 /// The credits of one key of a prepaid limit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Balance {
-    /// Its limit.
+    /// The prepaid limit to which the balance belongs.
     pub series: SeriesId,
     /// The name of its customer, as the first grant has given it.
     pub name: Box<[u8]>,
-    /// In the order of their numbers.
+    /// The grants that are remembered, in the order of their numbers.
     pub(super) grants: Vec<Grant>,
     pub(super) next_number: u32,
     /// What overruns have used beyond all grants.
     pub(super) debt: u64,
-    /// What the grants have paid, the latest last. Those of a grant add up to its `used`.
+    /// What the grants have paid, the latest last. The draws of a grant add up to its `used`.
     pub(super) draws: Vec<Draw>,
-    /// What it has paid in its latest windows, in their order. Unlike totals, these are never refused or erased.
+    /// What the balance has paid in its latest windows, the oldest first. Unlike totals, these sums
+    /// are never refused or erased.
     pub(super) paid: Vec<Total>,
     /// The sum of the grants that are forgotten.
     pub(super) forgotten: Ledger,
     /// Expiries up to this second have been looked at.
     pub(super) tidied_at: u32,
-    /// Whether a notice has said that it is low, and no grant has lifted it since.
+    /// Whether a notice has said that the balance is low, and no grant has lifted it since.
     pub(super) is_low: bool,
 }
 
 impl Balance {
-    /// What a balance takes besides its name and its grants, with its places in the indexes.
+    /// The memory of a balance and its entries in the indexes, without its name and its grants.
     pub const BYTES: u64 = 368;
 
-    /// The same for a grant, besides its id and its reason.
+    /// The memory of a grant and its entries in the indexes, without its id and its reason.
     pub const GRANT_BYTES: u64 = 208;
 
     pub(super) fn new(series: SeriesId, name: Box<[u8]>) -> Self {
@@ -81,7 +82,8 @@ impl Balance {
         self.forgotten
     }
 
-    /// Whether it belongs to no customer, and only remembers an id that was revoked before its grant came.
+    /// Whether it belongs to no customer, and only remembers an id that was revoked before its
+    /// grant came.
     pub fn is_tombstone(&self) -> bool {
         matches!(&self.grants[..], [Grant { amount: 0, .. }])
     }
@@ -103,7 +105,7 @@ impl Balance {
         Ledger { used: self.debt, balance: -self.debt.cast_signed(), ..Ledger::default() }
     }
 
-    /// What it has paid in a window. `None`: it knows only later ones.
+    /// What the balance has paid in a window. `None` if it remembers only later windows.
     pub(crate) fn paid_in(&self, window: Window) -> Option<u64> {
         match self.paid.binary_search_by_key(&window, |paid| paid.window) {
             Ok(index) => Some(self.paid[index].units.max(0).unsigned_abs()),
@@ -112,7 +114,8 @@ impl Balance {
         }
     }
 
-    /// An upper bound of its memory. All machines count the same, and no charge changes it.
+    /// An upper bound of the balance's memory. It is the same on all machines, and no charge
+    /// changes it.
     pub fn bytes(&self) -> u64 {
         let texts: usize =
             self.grants.iter().map(|grant| grant.id.len() + grant.reason.len()).sum();
@@ -121,7 +124,8 @@ impl Balance {
             + (self.name.len() + texts) as u64
     }
 
-    /// Adds a grant, which pays the debt first. Its `used` may exceed its amount by a debt that it brings.
+    /// Adds a grant, which pays the debt first. Its `used` may exceed its amount by a debt that it
+    /// brings.
     pub(super) fn add(&mut self, grant: Grant, now: u32) {
         let number = self.next_number;
         let used = grant.used.min(grant.amount);
@@ -131,27 +135,36 @@ impl Balance {
         self.grants.reserve_exact(1);
         self.grants.push(Grant { number, used, ..grant });
         push_draw(&mut self.draws, Draw { grant: number, units: used });
-        self.spend(debt, now, &mut Vec::new());
+
+        let mut drawn = Vec::new();
+        self.spend(debt, now, &mut drawn);
+        debug_assert!(debt == 0 || self.debt > 0 || !drawn.is_empty(), "debt is paid or stays");
     }
 
-    /// Takes units from the grant that expires first, and then from the oldest. The rest is debt.
+    /// Takes units from the grants in the order in which they expire, and among equals from the
+    /// oldest. Appends to `drawn` what each has paid. The rest becomes debt.
     pub(super) fn spend(&mut self, mut units: u64, now: u32, drawn: &mut Vec<Draw>) {
         while units > 0 {
             let open = self.grants.iter_mut().filter(|grant| grant.left(now) > 0);
             let Some(grant) = open.min_by_key(|grant| grant.expires_at.unwrap_or(u32::MAX)) else {
                 break;
             };
+            debug_assert!(grant.revoked_at.is_none(), "a revoked grant pays nothing");
+
             let draw = Draw { grant: grant.number, units: units.min(grant.left(now)) };
             grant.used += draw.units;
             units -= draw.units;
             push_draw(&mut self.draws, draw);
             push_draw(drawn, draw);
         }
+
         self.debt = self.debt.saturating_add(units).min(USED_MAX);
     }
 
-    /// Gives units of a window back, and returns how many there were. `reserved` has the draws of the reservation
-    /// whose refund this is.
+    /// Gives back up to `units` that were paid in `window`, and returns how many it gave back. If
+    /// the refund is for a reservation, `reserved` has the draws of that reservation.
+    ///
+    /// Each step takes what it can, and leaves the rest to the next one.
     pub(super) fn refund(
         &mut self,
         units: u64,
@@ -160,40 +173,60 @@ impl Balance {
         now: u32,
     ) -> u64 {
         let mut left = units;
-        // Otherwise credits that have ended would come back as live ones.
-        for own in reserved.iter_mut().rev() {
-            let lapsed = self.undo_draws(left.min(own.units), 0, |grant| {
-                grant.number == own.grant && grant.has_ended(now)
-            });
-            own.units -= lapsed;
-            left -= lapsed;
-        }
 
+        // Units that the reservation took from grants that have since ended go back there, and
+        // lapse. Any later step could turn them into live credits.
+        left -= self.return_to_ended_grants(left, reserved, now);
+
+        // Debt is the last thing that was charged, so it goes before any other draw.
         let forgiven = left.min(self.debt);
         self.debt -= forgiven;
         left -= forgiven;
 
+        // The reservation's other units were live credits that were only set aside. They must not
+        // lapse with an ended grant that has paid for another request.
         if !reserved.is_empty() {
-            // And live credits that were only set aside must not lapse with the grant of another request.
             left -= self.undo_draws(left, 0, |grant| !grant.has_ended(now));
         }
-        let later = window.map_or(0, |window| self.paid_after(window));
-        left -= self.undo_draws(left, later, |_| true);
+
+        // The newest draws may belong to later windows. Skip them to reach those of `window`.
+        let paid_later = window.map_or(0, |window| self.paid_after(window));
+        left -= self.undo_draws(left, paid_later, |_| true);
+
+        // If that was not enough, the skipped draws give the rest.
         left -= self.undo_draws(left, 0, |_| true);
+
+        debug_assert!(left == 0 || self.draws.is_empty(), "a short refund undoes all draws");
         units - left
     }
 
+    /// Undoes up to `units` of a reservation's draws on grants that have ended, the latest first.
+    /// Takes them off `reserved` too, and returns how many they were.
+    fn return_to_ended_grants(&mut self, units: u64, reserved: &mut [Draw], now: u32) -> u64 {
+        let mut left = units;
+        for reserved_draw in reserved.iter_mut().rev() {
+            let wanted = left.min(reserved_draw.units);
+            let lapsed = self.undo_draws(wanted, 0, |grant| {
+                grant.number == reserved_draw.grant && grant.has_ended(now)
+            });
+            reserved_draw.units -= lapsed;
+            left -= lapsed;
+        }
+        units - left
+    }
+
+    /// What the balance has paid in the windows after this one.
     fn paid_after(&self, window: Window) -> u64 {
         let later = self.paid.iter().filter(|paid| paid.window > window);
         later.map(|paid| paid.units.max(0).unsigned_abs()).sum()
     }
 
-    /// Returns up to `units` to the chosen grants that have paid last, and says how many. The `later`
-    /// units that were paid after those stay.
+    /// Undoes up to `units` of the draws on the chosen grants, the latest first, and returns how
+    /// many units it has undone. The latest `units_to_skip` stay, whichever grants have paid them.
     fn undo_draws(
         &mut self,
         units: u64,
-        mut later: u64,
+        mut units_to_skip: u64,
         is_chosen: impl Fn(&Grant) -> bool,
     ) -> u64 {
         let mut left = units;
@@ -203,19 +236,22 @@ impl Balance {
             }
             let index = self.grants.binary_search_by_key(&draw.grant, |grant| grant.number);
             let grant = &mut self.grants[index.expect("a draw goes with its grant")];
-            let staying = later.min(draw.units);
-            later -= staying;
+
+            let skipped = units_to_skip.min(draw.units);
+            units_to_skip -= skipped;
             if is_chosen(grant) {
-                let returned = left.min(draw.units - staying);
+                let returned = left.min(draw.units - skipped);
                 draw.units -= returned;
                 grant.used -= returned;
                 left -= returned;
             }
         }
+
         self.draws.retain(|draw| draw.units > 0);
         units - left
     }
 
+    /// Adds to what the balance has paid in a window. A refund is negative, and stops at zero.
     pub(super) fn note_paid(&mut self, window: Window, units: i64) {
         match self.paid.binary_search_by_key(&window, |paid| paid.window) {
             Ok(index) => {
@@ -226,6 +262,7 @@ impl Balance {
                 self.paid.insert(index, Total { window, units: units.max(0) });
             }
         }
+
         if self.paid.len() > WINDOWS_MAX {
             self.paid.remove(0);
         }
@@ -243,6 +280,7 @@ impl Balance {
         self.tidied_at = now;
         let is_old = |grant: &mut Grant| grant.forgotten_at().is_some_and(|at| at <= now);
         let old: Vec<Grant> = self.grants.extract_if(.., is_old).collect();
+
         for grant in &old {
             self.forgotten = self.forgotten + grant.ledger(now);
             self.draws.retain(|draw| draw.grant != grant.number);
@@ -260,19 +298,22 @@ impl Balance {
                 _ => return false,
             }
         }
-        unexplained.iter().all(|units| *units == 0)
-            && self.grants.is_sorted_by(|earlier, later| earlier.number < later.number)
-            && self
-                .grants
-                .iter()
-                .all(|grant| grant.used <= grant.amount && grant.number < self.next_number)
-            && self.debt <= USED_MAX
+
+        let is_explained = unexplained.iter().all(|units| *units == 0);
+        let is_sorted = self.grants.is_sorted_by(|earlier, later| earlier.number < later.number);
+        let is_valid =
+            |grant: &Grant| grant.used <= grant.amount && grant.number < self.next_number;
+        is_explained && is_sorted && self.grants.iter().all(is_valid) && self.debt <= USED_MAX
     }
 }
 
+/// Appends a draw, or merges it into the last one if both are on the same grant.
 fn push_draw(draws: &mut Vec<Draw>, draw: Draw) {
+    if draw.units == 0 {
+        return;
+    }
+
     match draws.last_mut() {
-        _ if draw.units == 0 => {}
         Some(last) if last.grant == draw.grant => last.units += draw.units,
         _ => {
             draws.reserve_exact(1);

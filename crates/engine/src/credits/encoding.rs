@@ -1,5 +1,5 @@
-//! Balances and orders as bytes. `docs/internals/formats/disk.md` describes them. Readers take a record
-//! from the front of their bytes, and return `None` if it is not valid.
+//! Balances and orders as bytes. `docs/internals/formats/disk.md` describes them. Readers take a
+//! record from the front of their bytes, and return `None` if it is not valid.
 
 use alloc::boxed::Box;
 use alloc::vec::Vec;
@@ -39,7 +39,7 @@ impl Order {
         }
     }
 
-    /// Reads an order.
+    /// Reads an order, and accepts it only if it passes [`Order::check`].
     pub fn decode(bytes: &mut &[u8]) -> Option<Self> {
         let series = SeriesId(take_word(bytes)?);
         let order = match take(bytes)? {
@@ -62,7 +62,7 @@ impl Order {
 }
 
 impl Balance {
-    /// Appends the balance.
+    /// Appends the record that a snapshot has for the balance of `key`.
     pub fn encode(&self, key: Key, out: &mut Vec<u8>) {
         let Ledger { used, expired, revoked, .. } = self.forgotten;
         put_key(key, out);
@@ -75,11 +75,13 @@ impl Balance {
         for grant in &self.grants {
             put_grant(grant, out);
         }
+
         put_numbers(&[self.draws.len() as u32], out);
         for draw in &self.draws {
             put_numbers(&[draw.grant], out);
             put_words(&[draw.units], out);
         }
+
         put_numbers(&[self.paid.len() as u32], out);
         for Total { window, units } in &self.paid {
             put_numbers(&[window.opens_at, window.ends_at], out);
@@ -87,7 +89,7 @@ impl Balance {
         }
     }
 
-    /// Reads a balance.
+    /// Reads a balance with its key, and accepts it only if its grants and draws agree.
     pub fn decode(bytes: &mut &[u8]) -> Option<(Key, Self)> {
         let key = take_key(bytes)?;
         let mut balance = Self {
@@ -104,6 +106,7 @@ impl Balance {
             })?,
             paid: take_list(bytes, take_paid).filter(|paid| paid.len() <= WINDOWS_MAX)?,
         };
+
         balance.grants.shrink_to_fit();
         balance.draws.shrink_to_fit();
         balance.paid.shrink_to_fit();

@@ -1,29 +1,29 @@
-//! One grant of credits, and the books that grants add up to.
+//! One grant of credits, and the ledger that grants add up to.
 
 use alloc::boxed::Box;
 use core::ops::Add;
 
-/// An id is remembered for so many seconds after its grant has ended.
+/// An id is remembered for this many seconds after its grant has ended.
 pub const REMEMBERED_FOR: u32 = 400 * 86_400;
 
 /// Credits that a customer has got at one time. Times are seconds since the epoch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Grant {
-    /// It is unique within the limit.
+    /// The seller's id for the grant. It is unique within the limit.
     pub id: Box<str>,
     /// Why it was given. It may be empty.
     pub reason: Box<str>,
     /// How many grants the customer had before it.
     pub number: u32,
-    /// Its units. Zero: the id was revoked before any grant had it.
+    /// The granted units. Zero means that the id was revoked before any grant had it.
     pub amount: u64,
     /// What it has paid, less refunds. That includes what open reservations hold.
     pub used: u64,
-    /// When it came.
+    /// When the order for the grant was accepted.
     pub granted_at: u32,
     /// The first second in which it pays nothing.
     pub expires_at: Option<u32>,
-    /// When it was revoked. A grant that has expired stays so.
+    /// When the grant was revoked. A grant that has expired cannot be revoked any more.
     pub revoked_at: Option<u32>,
 }
 
@@ -43,7 +43,8 @@ pub struct Ledger {
 }
 
 impl Grant {
-    /// Whether it has expired or is revoked. To be used up is no end, because a refund may come.
+    /// Whether the grant has expired or is revoked. A grant that is used up has not ended, because
+    /// a refund may fill it again.
     pub fn has_ended(&self, now: u32) -> bool {
         self.revoked_at.is_some() || self.expires_at.is_some_and(|expires_at| expires_at <= now)
     }
@@ -53,7 +54,7 @@ impl Grant {
         if self.has_ended(now) { 0 } else { self.amount - self.used }
     }
 
-    /// Its line in a statement.
+    /// What has become of the grant's units by `now`: its line in a statement.
     pub fn ledger(&self, now: u32) -> Ledger {
         let unused = self.amount - self.used;
         let ledger = Ledger { granted: self.amount, used: self.used, ..Ledger::default() };
@@ -64,11 +65,11 @@ impl Grant {
         }
     }
 
-    /// When its id may be used again. One that came after its expiry may come again too.
+    /// When the grant's id may be used again. An order that arrived after its own expiry may be
+    /// repeated too, so for it the time counts from its arrival.
     pub(super) fn forgotten_at(&self) -> Option<u32> {
-        self.revoked_at
-            .or(self.expires_at)
-            .map(|end| end.max(self.granted_at).saturating_add(REMEMBERED_FOR))
+        let ends_at = self.revoked_at.or(self.expires_at)?;
+        Some(ends_at.max(self.granted_at).saturating_add(REMEMBERED_FOR))
     }
 }
 

@@ -1,8 +1,9 @@
 //! Prepaid credits: the balances of customers, and the grants that fill them.
 //! `docs/guides/selling.md` explains them to users.
 //!
-//! A balance is customers' money. It is no counter of the table, so nothing evicts or resets it, and a
-//! charge needs no room. Only an [`Order`] adds to it, and only [`payment`](crate::payment) takes from it.
+//! A balance is customers' money. It is not a counter of the table, so nothing evicts or resets it,
+//! and a charge needs no free memory. Only an [`Order`] adds to it, and only
+//! [`payment`](crate::payment) takes from it.
 //!
 //! An expiry changes nothing that is stored: whoever reads a grant says what time it is. So credits
 //! survive a clock that was ahead for a while.
@@ -40,10 +41,11 @@ const FALLS_MAX: usize = 16_384;
 
 /// The balances of an instance. Times are seconds of the calendar.
 pub struct Credits {
-    all: SavedCredits,
+    balances: SavedCredits,
     ids: KeySpace,
     /// For the hash of each id, the key of its balance.
     owners: BTreeMap<Key, Key>,
+    /// The balances in the order in which [`Credits::tidy`] must look at them.
     by_time: BTreeSet<(u32, Key)>,
     /// How many customers each limit has. No count is 0.
     customers: BTreeMap<SeriesId, u64>,
@@ -51,7 +53,7 @@ pub struct Credits {
     watch: LowWatch,
 }
 
-/// A balance that has fallen to the level of its limit.
+/// A balance that has fallen to the level at which its limit counts it as low.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fall {
     /// The limit.
@@ -60,21 +62,22 @@ pub struct Fall {
     pub key: Key,
     /// How many grants the customer has had. No two falls of a key have the same number.
     pub grants: u32,
-    /// The balance then.
+    /// The units that were left after the fall.
     pub balance: i64,
-    /// When.
+    /// The second of the fall.
     pub at: u32,
 }
 
 /// The falls since somebody last took them. Each replica finds the same ones.
 #[derive(Debug, Default)]
 pub struct Falls {
-    /// In their order.
+    /// The falls, the oldest first.
     pub all: Vec<Fall>,
-    /// How many more there were.
+    /// How many further falls did not fit into the list.
     pub dropped: u64,
 }
 
+/// Notices when balances become low.
 #[derive(Default)]
 struct LowWatch {
     levels: BTreeMap<SeriesId, u64>,
@@ -83,9 +86,9 @@ struct LowWatch {
 
 impl Credits {
     /// The balances of a snapshot. The hashes of ids derive from `seed`.
-    pub fn new(seed: &Seed, all: SavedCredits) -> Self {
+    pub fn new(seed: &Seed, balances: SavedCredits) -> Self {
         let mut credits = Self {
-            all: SavedCredits::default(),
+            balances: SavedCredits::default(),
             ids: KeySpace::derive(seed, [&b"grant"[..]]),
             owners: BTreeMap::new(),
             by_time: BTreeSet::new(),
@@ -93,28 +96,26 @@ impl Credits {
             bytes: 0,
             watch: LowWatch::default(),
         };
+
         let mut owners = Vec::new();
-        for (key, balance) in all.iter() {
+        for (key, balance) in balances.iter() {
             credits.count(key, balance);
-            owners.extend(
-                balance
-                    .grants
-                    .iter()
-                    .map(|grant| (credits.hash_of(balance.series, &grant.id), key)),
-            );
+            for grant in &balance.grants {
+                owners.push((credits.hash_of(balance.series, &grant.id), key));
+            }
         }
-        Self { all, owners: owners.into_iter().collect(), ..credits }
+        Self { balances, owners: owners.into_iter().collect(), ..credits }
     }
 
     /// All balances. To walk them, clone this and unlock the credits.
     pub fn balances(&self) -> &SavedCredits {
-        &self.all
+        &self.balances
     }
 
     /// The grant with an id, and the key of its balance.
     pub fn find(&self, series: SeriesId, id: &str) -> Option<(Key, &Grant)> {
         let key = *self.owners.get(&self.hash_of(series, id))?;
-        Some((key, self.all.get(key)?.grants.iter().rfind(|grant| *grant.id == *id)?))
+        Some((key, self.balances.get(key)?.grants.iter().rfind(|grant| *grant.id == *id)?))
     }
 
     /// The limits that have balances, and how many.
@@ -122,13 +123,13 @@ impl Credits {
         &self.customers
     }
 
-    /// An upper bound of their memory. All machines count the same.
+    /// An upper bound of the memory of all balances. It is the same on all machines.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Sets the level at which the balances of each limit are low. All nodes of a cluster must do that at
-    /// the same entry.
+    /// Sets the level at which the balances of each limit are low. All nodes of a cluster must do
+    /// that at the same entry.
     pub fn watch(&mut self, levels: BTreeMap<SeriesId, u64>) {
         self.watch.levels = levels;
     }
@@ -167,12 +168,14 @@ impl Credits {
         }
     }
 
+    /// Checks that a new grant keeps its customer within the maxima.
     fn check_capacity(&self, new: &NewGrant, now: u32) -> Result<(), OrderError> {
-        let Some(balance) = self.all.get(new.key) else { return Ok(()) };
+        let Some(balance) = self.balances.get(new.key) else { return Ok(()) };
         let is_open =
             new.used < new.amount && new.expires_at.is_none_or(|expires_at| now < expires_at);
-        let open = balance.grants.iter().filter(|grant| grant.left(now) > 0).count();
-        if is_open && open >= OPEN_GRANTS_MAX {
+        let open_grants = balance.grants.iter().filter(|grant| grant.left(now) > 0).count();
+
+        if is_open && open_grants >= OPEN_GRANTS_MAX {
             Err(OrderError::TooManyOpen)
         } else if balance.grants.len() >= GRANTS_MAX {
             Err(OrderError::TooManyRemembered)
@@ -193,8 +196,8 @@ impl Credits {
         Ok(ordered)
     }
 
-    /// Performs an order that was accepted at `now`, on this state or a later one. No maximum refuses it:
-    /// the grants that were used up then may be open here.
+    /// Performs an order that was accepted at `now`, on this state or a later one. No maximum
+    /// refuses it: the grants that were used up then may be open here.
     pub fn replay(&mut self, order: &Order, now: u32) {
         match order {
             Order::Grant(new) if self.find(new.series, &new.id).is_some() => {}
@@ -217,8 +220,10 @@ impl Credits {
         }
     }
 
-    /// Adds a grant to the balance of a key, or else to `empty`.
+    /// Adds a grant to the balance of a key. A key without a balance starts with `empty`.
     fn add(&mut self, key: Key, empty: Balance, grant: Grant, now: u32) {
+        debug_assert!(self.find(empty.series, &grant.id).is_none(), "an id is granted only once");
+
         let mut balance = self.remove(key).unwrap_or(empty);
         self.owners.insert(self.hash_of(balance.series, &grant.id), key);
         balance.add(grant, now);
@@ -228,26 +233,25 @@ impl Credits {
 
     fn revoke(&mut self, series: SeriesId, id: &str, now: u32) {
         let Some((key, _)) = self.find(series, id) else {
+            // The grant may still be on its way. A tombstone holds the id, so that it will be void.
             let void =
                 Grant { id: id.into(), granted_at: now, revoked_at: Some(now), ..Grant::default() };
-            return self.add(
-                self.hash_of(series, id),
-                Balance::new(series, Box::default()),
-                void,
-                now,
-            );
+            let tombstone = Balance::new(series, Box::default());
+            self.add(self.hash_of(series, id), tombstone, void, now);
+            return;
         };
+
         let mut balance = self.remove(key).expect("it was just found");
-        for grant in
-            balance.grants.iter_mut().filter(|grant| *grant.id == *id && !grant.has_ended(now))
-        {
-            grant.revoked_at = Some(now);
+        for grant in &mut balance.grants {
+            if *grant.id == *id && !grant.has_ended(now) {
+                grant.revoked_at = Some(now);
+            }
         }
         self.insert(key, balance, now);
     }
 
     fn give_up(&mut self, series: SeriesId) {
-        let balances = self.all.iter().filter(|(_, balance)| balance.series == series);
+        let balances = self.balances.iter().filter(|(_, balance)| balance.series == series);
         let keys: Vec<Key> = balances.map(|(key, _)| key).collect();
         for key in keys {
             let balance = self.remove(key).expect("it was just listed");
@@ -264,7 +268,7 @@ impl Credits {
         now: u32,
         drawn: &mut Vec<Draw>,
     ) {
-        let Some(balance) = self.all.get_mut(key) else { return };
+        let Some(balance) = self.balances.get_mut(key) else { return };
         balance.spend(units, now, drawn);
         if let Some(window) = window {
             balance.note_paid(window, units.cast_signed());
@@ -283,7 +287,7 @@ impl Credits {
         now: u32,
         reserved: &mut [Draw],
     ) -> u64 {
-        let Some(balance) = self.all.get_mut(key) else { return 0 };
+        let Some(balance) = self.balances.get_mut(key) else { return 0 };
         let returned = balance.refund(units, window, reserved, now);
         if let Some(window) = window {
             balance.note_paid(window, -returned.cast_signed());
@@ -292,12 +296,14 @@ impl Credits {
         returned
     }
 
-    /// Notices expiries, and forgets grants that ended long ago. It may leave some for the next call.
+    /// Notices expiries, and forgets grants that ended long ago. It may leave some for the next
+    /// call.
     pub(crate) fn tidy(&mut self, now: u32) {
         for _ in 0..TIDIED_MAX {
             let Some(&(_, key)) = self.by_time.first().filter(|(due_at, _)| *due_at <= now) else {
                 return;
             };
+
             let mut balance = self.remove(key).expect("only a balance that exists is due");
             let old = balance.tidy(now);
             self.forget_ids(balance.series, &old);
@@ -327,19 +333,22 @@ impl Credits {
         debug_assert!(balance.is_consistent());
         self.watch.look_at(key, &mut balance, now);
         self.count(key, &balance);
-        self.all.insert(key, balance);
+        self.balances.insert(key, balance);
     }
 
+    /// Adds a balance to the sums and to the index by time. [`Credits::remove`] undoes this.
     fn count(&mut self, key: Key, balance: &Balance) {
         self.bytes += balance.bytes();
-        self.by_time.extend(balance.due_at().map(|due_at| (due_at, key)));
+        if let Some(due_at) = balance.due_at() {
+            self.by_time.insert((due_at, key));
+        }
         if !balance.is_tombstone() {
             *self.customers.entry(balance.series).or_default() += 1;
         }
     }
 
     fn remove(&mut self, key: Key) -> Option<Balance> {
-        let balance = self.all.remove(key)?;
+        let balance = self.balances.remove(key)?;
         self.bytes -= balance.bytes();
         if let Some(due_at) = balance.due_at() {
             self.by_time.remove(&(due_at, key));
@@ -358,11 +367,13 @@ impl LowWatch {
         level.is_some_and(|level| balance.running(now).balance <= level.cast_signed())
     }
 
+    /// Records a fall if the balance has just become low.
     fn look_at(&mut self, key: Key, balance: &mut Balance, now: u32) {
         if balance.is_low || balance.is_tombstone() || !self.is_low(balance, now) {
             return;
         }
         balance.is_low = true;
+
         if self.falls.all.len() == FALLS_MAX {
             self.falls.dropped += 1;
             return;

@@ -37,11 +37,12 @@ pub struct NewGrant {
     pub key: Key,
     /// See [`Balance::name`].
     pub name: Box<[u8]>,
-    /// It is unique within the limit.
+    /// The seller's id for the grant. It is unique within the limit.
     pub id: Box<str>,
-    /// Its units.
+    /// The units to grant, at least 1.
     pub amount: u64,
-    /// What it has paid elsewhere, if it is imported. More than `amount` is debt. A repeat ignores this.
+    /// What it has paid elsewhere, if it is imported. More than `amount` is debt. A repeat ignores
+    /// this.
     pub used: u64,
     /// The first second in which it pays nothing.
     pub expires_at: Option<u32>,
@@ -52,7 +53,7 @@ pub struct NewGrant {
 /// What came of an [`Order`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ordered {
-    /// It has changed something.
+    /// The order has changed something.
     Done,
     /// It was done before. A grant may have ended since.
     Repeated,
@@ -79,13 +80,13 @@ pub enum OrderError {
     /// Caller: an amount is out of range.
     #[error("an amount must be between 1 and {UNITS_MAX}, but is {0}")]
     BadAmount(u64),
-    /// Caller: another grant has the id.
+    /// Caller: a grant for another customer has the id.
     #[error("this id belongs to a grant for another customer")]
     OtherCustomer,
-    /// Caller: the same.
+    /// Caller: a grant of another amount has the id.
     #[error("this id belongs to a grant of another amount, {0}")]
     OtherAmount(u64),
-    /// Caller: the same.
+    /// Caller: a grant with another expiry has the id.
     #[error("this id belongs to a grant with another expiry")]
     OtherExpiry,
     /// Operator: see [`OPEN_GRANTS_MAX`].
@@ -104,7 +105,7 @@ pub enum OrderError {
 }
 
 impl Order {
-    /// Its limit.
+    /// The limit whose credits the order changes.
     pub fn series(&self) -> SeriesId {
         match self {
             Self::Grant(NewGrant { series, .. })

@@ -15,12 +15,12 @@ type Page = BTreeMap<Key, Arc<Balance>>;
 /// The balances of all prepaid limits.
 #[derive(Clone, Debug, Default)]
 pub struct SavedCredits {
-    /// By their numbers. None is empty.
+    /// The pages by their numbers. No page is empty.
     pages: BTreeMap<usize, Arc<Page>>,
 }
 
 impl SavedCredits {
-    /// Whether there are none.
+    /// Whether no key has a balance.
     pub fn is_empty(&self) -> bool {
         self.pages.is_empty()
     }
@@ -35,13 +35,13 @@ impl SavedCredits {
         self.starting_at(0)
     }
 
-    /// The same, from the [page](page_of) with this number on.
+    /// The balances from the [page](page_of) with this number on, in the order of their keys.
     pub fn starting_at(&self, number: usize) -> impl Iterator<Item = (Key, &Balance)> {
         let pages = self.pages.range(number..);
         pages.flat_map(|(_, page)| page.iter()).map(|(key, balance)| (*key, &**balance))
     }
 
-    /// Adds a balance.
+    /// Sets the balance of a key. This copies the page if a clone shares it.
     pub fn insert(&mut self, key: Key, balance: Balance) {
         Arc::make_mut(self.pages.entry(page_of(key)).or_default()).insert(key, Arc::new(balance));
     }

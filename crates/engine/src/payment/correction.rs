@@ -1,7 +1,7 @@
 //! Overruns and refunds on a split chain. They are never refused, and they book their own totals.
 //!
-//! Once a window has ended, its counters are gone. Corrections for it then follow the same rules on what
-//! the links have paid in it.
+//! Once a window has ended, its counters are gone. Corrections for it then follow the same rules on
+//! what the links have paid in it.
 
 use alloc::vec::Vec;
 
@@ -18,7 +18,7 @@ use super::Payments;
 
 /// One customer's split chain in one window.
 pub(crate) struct SplitChain {
-    /// In the order of their ranks. Their costs mean nothing.
+    /// The links in the order of their ranks. The costs in these charges are ignored.
     pub(crate) links: Vec<Charge>,
     /// The window of the charge that is corrected. `None`: it is not known, and has ended.
     window: Option<Window>,
@@ -31,8 +31,9 @@ pub(crate) struct SplitChain {
 /// What a correction has done to one link.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct LinkChange {
-    /// What it has paid. A refund is negative.
+    /// What the link has paid. A refund is negative.
     pub(crate) units: i64,
+    /// Where the totals have booked the units, if they have.
     pub(crate) total: Option<Booking>,
 }
 
@@ -52,7 +53,8 @@ impl Payments<'_> {
         chain.links.iter().fold(0, |sum, link| sum.saturating_add(self.left(link, chain, now)))
     }
 
-    /// Charges units that were used already. If no link can have debt, what does not fit is dropped.
+    /// Charges units that were used already. If no link can have debt, what does not fit is
+    /// dropped.
     pub(crate) fn overrun(
         &mut self,
         chain: &mut SplitChain,
@@ -60,6 +62,7 @@ impl Payments<'_> {
         now: Now,
     ) -> Vec<LinkChange> {
         let parts = self.parts_of_overrun(chain, units, now);
+
         let second = seconds_of(now.calendar());
         let mut changes = vec![LinkChange::default(); parts.len()];
         for (rank, part) in parts.into_iter().enumerate().filter(|(_, part)| *part > 0) {
@@ -67,7 +70,7 @@ impl Payments<'_> {
             if link.is_prepaid() {
                 self.credits.spend(link.key, part, chain.window, second, &mut chain.draws[rank]);
             } else if chain.is_running(now) {
-                // Without room for the counter, the total has the units all the same.
+                // If the table has no capacity for the counter, the total still gets the units.
                 let _ = self.pinned.overrun(&link, part, &mut Stamp::at(now));
             }
             changes[rank] = self.book(&link, chain, part.cast_signed(), now);
@@ -83,13 +86,15 @@ impl Payments<'_> {
             *part = rest.min(self.left(link, chain, now));
             rest -= *part;
         }
+
         if let Some(debtor) = chain.links.iter().rposition(|link| self.can_have_debt(link)) {
             parts[debtor] += rest;
         }
         parts
     }
 
-    /// Gives units back. What no link has paid in the window comes off the first one.
+    /// Gives units back, beginning with the last link that has paid. What no link has paid in the
+    /// window comes off the first link that can have debt.
     pub(crate) fn refund(
         &mut self,
         chain: &mut SplitChain,
@@ -102,20 +107,16 @@ impl Payments<'_> {
             *part = rest.min(self.paid(link, chain, now));
             rest -= *part;
         }
-        parts[chain.links.iter().position(|link| self.can_have_debt(link)).unwrap_or(0)] += rest;
+        let first_debtor = chain.links.iter().position(|link| self.can_have_debt(link));
+        parts[first_debtor.unwrap_or(0)] += rest;
 
         let second = seconds_of(now.calendar());
         let mut changes = vec![LinkChange::default(); parts.len()];
         for (rank, mut part) in parts.into_iter().enumerate().filter(|(_, part)| *part > 0) {
             let link = chain.links[rank];
             if link.quota.kind() == Kind::Prepaid {
-                part = self.credits.refund(
-                    link.key,
-                    part,
-                    chain.window,
-                    second,
-                    &mut chain.draws[rank],
-                );
+                let draws = &mut chain.draws[rank];
+                part = self.credits.refund(link.key, part, chain.window, second, draws);
             } else if let Some(Fill::Window { opened, .. }) = self.counter(&link, chain, now) {
                 let past = PastCharge { units: part, at: now.time, window: Some(opened) };
                 self.pinned.refund(&link, part, past, &mut Stamp::at(now));
@@ -125,6 +126,7 @@ impl Payments<'_> {
         changes
     }
 
+    /// Adds a link's part of a correction to its total.
     fn book(&self, link: &Charge, chain: &SplitChain, units: i64, now: Now) -> LinkChange {
         let added = Units { window: chain.window, units, is_reserved: chain.is_reserved };
         let total = self.totals.add(link, added, now, &self.allowance);
@@ -132,6 +134,7 @@ impl Payments<'_> {
         LinkChange { units, total }
     }
 
+    /// Whether a link can be overdrawn. A blocked one cannot, nor a prepaid one without a balance.
     pub(crate) fn can_have_debt(&self, link: &Charge) -> bool {
         match link.quota {
             Quota::Blocked(_) => false,
@@ -157,11 +160,11 @@ impl Payments<'_> {
     fn paid(&self, link: &Charge, chain: &SplitChain, now: Now) -> u64 {
         let Some(window) = chain.window else { return 0 };
         let by_total = self.totals.paid_in(link, window, now);
-        let known = match self.credits.balances().get(link.key) {
+        let paid = match self.credits.balances().get(link.key) {
             Some(balance) => balance.paid_in(window).or(by_total),
-            // There may have been no room for a total.
+            // There may have been no memory for a total.
             None => by_total.or_else(|| self.counter(link, chain, now)?.used()),
         };
-        known.unwrap_or(0)
+        paid.unwrap_or(0)
     }
 }

@@ -1,17 +1,21 @@
 //! Payments: charges on split chains and prepaid balances. The table knows neither.
 //!
+//! A *chain* is a list of limits, its *links*, that pay in order: a plan and then credits, for
+//! example. In a *split* chain, several links may each pay a part of one cost. An *overrun* is a
+//! cost that was used already, and so cannot be denied.
+//!
 //! | what happens | who pays |
 //! | --- | --- |
 //! | a check | each link what it has, in order, if all together have enough |
 //! | an overrun | the same, and the rest is debt of the last link that can have debt |
 //! | a refund | the last link that has paid for this key in that window, and then the one before |
 //!
-//! So the first link has min(used, quota) and the next one the next units, in whatever order requests,
-//! estimates and settlements came.
+//! So the first link has min(used, quota) and the next one the next units, in whatever order
+//! requests, estimates and settlements came.
 //!
-//! `check` turns a check into plain charges for the table, and `correction` has overruns and refunds.
-//! All run under the lock of the credits, so no link changes between being read and being charged. What a
-//! link has paid in a window is in its totals, which every link has.
+//! `check` turns a check into plain charges for the table, and `correction` has overruns and
+//! refunds. All run under the lock of the credits, so no link changes between being read and being
+//! charged. What a link has paid in a window is in its totals, which every link has.
 
 mod check;
 mod correction;
@@ -45,23 +49,26 @@ pub fn has_payment(charges: &[Charge]) -> bool {
 /// Divides charges into what can be refunded by itself: whole split chains, and single charges.
 pub fn refund_groups(charges: &[Charge]) -> Vec<Vec<Charge>> {
     let single = charges.iter().filter(|charge| charge.on.split_chain().is_none());
-    let chains = split_chains(charges).into_iter().map(|places| pick(charges, &places));
+    let chains = split_chains(charges).into_iter().map(|indices| pick(charges, &indices));
     single.map(|charge| vec![*charge]).chain(chains).collect()
 }
 
-/// The places of the links of each split chain, in the order of their ranks.
+/// For each split chain, the indices of its links in `charges`, in the order of their ranks.
 pub(crate) fn split_chains<'c>(charges: impl IntoIterator<Item = &'c Charge>) -> Vec<Vec<usize>> {
     let mut links = Vec::new();
-    for (place, charge) in charges.into_iter().enumerate() {
-        links.extend(charge.on.split_chain().map(|chain| (chain, place)));
+    for (index, charge) in charges.into_iter().enumerate() {
+        if let Some(chain) = charge.on.split_chain() {
+            links.push((chain, index));
+        }
     }
+
     links.sort_unstable();
     let chains = links.chunk_by(|(one, _), (other, _)| one == other);
-    chains.map(|chain| chain.iter().map(|(_, place)| *place).collect()).collect()
+    chains.map(|chain| chain.iter().map(|(_, index)| *index).collect()).collect()
 }
 
-fn pick(charges: &[Charge], places: &[usize]) -> Vec<Charge> {
-    places.iter().map(|place| charges[*place]).collect()
+fn pick(charges: &[Charge], indices: &[usize]) -> Vec<Charge> {
+    indices.iter().map(|index| charges[*index]).collect()
 }
 
 /// All that the payments of one command read and change.
@@ -89,7 +96,7 @@ impl<'a> Payments<'a> {
         self.draws.extract_if(.., |(known, _)| *known == key).flat_map(|(_, draws)| draws).collect()
     }
 
-    /// Reads one link by itself.
+    /// Reads one link by itself. A balance reads as a level whose quota is its running grants.
     pub(crate) fn read(&self, charge: &Charge, now: Now) -> Result<Reading, Refusal> {
         let Charge { key, mut quota, cost, effect, .. } = *charge;
         let fill = match quota {
@@ -108,6 +115,7 @@ impl<'a> Payments<'a> {
             _ if quota.storage() == CounterStorage::None => Fill::Stateless,
             _ => self.pinned.read(charge, now)?,
         };
+
         Ok(Reading {
             quota,
             fill,

@@ -26,18 +26,25 @@ const NONE: u64 = u64::MAX;
 /// The bit of terms that says that a list of weights follows.
 const HAS_WEIGHTS: u64 = 1 << 54;
 
+/// The bit of terms that stands for [`Unsettled::Returned`].
+const IS_RETURNED: u64 = 1 << 55;
+
+/// The index of the meter is the highest byte of terms.
+const METER_SHIFT: u32 = 56;
+
 impl Step {
     /// Writes the step.
     pub fn write(&self, put: &mut Writer<'_>) {
-        let word = |lease: &Option<Nanos>| lease.map_or(NONE, |lease| lease.get().min(NONE - 1));
+        let lease_word =
+            |lease: &Option<Nanos>| lease.map_or(NONE, |lease| lease.get().min(NONE - 1));
         match self {
             Self::Reserve { amounts, terms, lease } => {
-                put(&[1, word(lease)]);
+                put(&[1, lease_word(lease)]);
                 write_list(put, amounts, write_amount);
                 write_list(put, terms, write_terms);
             }
             Self::Prolong { id, totals, lease } => {
-                put(&[2, word(lease)]);
+                put(&[2, lease_word(lease)]);
                 put(&halves(id.0));
                 write_list(put, totals, write_amount);
             }
@@ -59,7 +66,8 @@ impl Step {
             (1, _) => Self::Reserve {
                 lease: optional(next()?).map(Nanos::new),
                 amounts: read_list(next, METERS_MAX, read_amount)?,
-                terms: read_list(next, charges, read_terms).filter(|all| all.len() == charges)?,
+                terms: read_list(next, charges, read_terms)
+                    .filter(|terms| terms.len() == charges)?,
             },
             (2, 0) => Self::Prolong {
                 lease: optional(next()?).map(Nanos::new),
@@ -105,21 +113,17 @@ impl Reservation {
 
 fn write_hold(put: &mut Writer<'_>, Hold { charge, terms, refundable, draws }: &Hold) {
     let (code, quota) = charge.quota.words();
-    let [low, high] = charge.limit.0.to_le_bytes();
+    let [limit_low, limit_high] = charge.limit.0.to_le_bytes();
     let shadow = charge.effect == Effect::Shadow;
     let always = charge.on == ChargeOn::Always;
     let queues = matches!(charge.on, ChargeOn::Turn(_)).into();
-    let [place, chain] = charge.on.link().map_or([0, 0], |link| [link.rank + 1, link.chain]);
-    put(&[u64::from_le_bytes([
-        low,
-        high,
-        code,
-        shadow.into(),
-        always.into(),
-        queues,
-        place,
-        chain,
-    ])]);
+    // The position in a chain counts from 1. Zero stands for a charge that is not a link.
+    let link = charge.on.link();
+    let position = link.map_or(0, |link| link.rank + 1);
+    let chain = link.map_or(0, |link| link.chain);
+    let head = [limit_low, limit_high, code, shadow.into(), always.into(), queues, position, chain];
+
+    put(&[u64::from_le_bytes(head)]);
     put(&charge.key.words());
     put(&quota);
     put(&[charge.cost]);
@@ -133,22 +137,26 @@ fn write_hold(put: &mut Writer<'_>, Hold { charge, terms, refundable, draws }: &
 }
 
 fn read_hold(next: &mut Reader<'_>) -> Option<Hold> {
-    let [low, high, code, shadow, always, queues, place, chain] = next()?.to_le_bytes();
+    let [limit_low, limit_high, code, shadow, always, queues, position, chain] =
+        next()?.to_le_bytes();
+    let on = if position > 0 {
+        ChargeOn::Link(Link { chain, rank: position - 1, sharing: Sharing::Split })
+    } else if always != 0 {
+        ChargeOn::Always
+    } else if queues != 0 {
+        ChargeOn::Turn(Default::default())
+    } else {
+        ChargeOn::Allow
+    };
     let charge = Charge {
         key: Key::from_words([next()?, next()?]),
         quota: Quota::from_words(code, [next()?, next()?, next()?])?,
         cost: units(next()?)?,
-        limit: LimitId(u16::from_le_bytes([low, high])),
+        limit: LimitId(u16::from_le_bytes([limit_low, limit_high])),
         effect: if shadow == 0 { Effect::Enforce } else { Effect::Shadow },
-        on: match (always, queues) {
-            _ if place > 0 => {
-                ChargeOn::Link(Link { chain, rank: place - 1, sharing: Sharing::Split })
-            }
-            (0, 0) => ChargeOn::Allow,
-            (0, _) => ChargeOn::Turn(Default::default()),
-            _ => ChargeOn::Always,
-        },
+        on,
     };
+
     let terms = read_terms(next)?;
     let refundable = read_list(next, REFUNDABLE_MAX, |next| {
         let units = units(next()?)?;
@@ -173,8 +181,8 @@ fn read_amount(next: &mut Reader<'_>) -> Option<Amount> {
 }
 
 fn write_terms(put: &mut Writer<'_>, terms: &Terms) {
-    let returned = u64::from(terms.unsettled == Unsettled::Returned);
-    let word = terms.each | returned << 55 | u64::from(terms.meter) << 56;
+    let returned = if terms.unsettled == Unsettled::Returned { IS_RETURNED } else { 0 };
+    let word = terms.each | returned | u64::from(terms.meter) << METER_SHIFT;
     if terms.weights.is_empty() {
         put(&[word]);
     } else {
@@ -185,8 +193,11 @@ fn write_terms(put: &mut Writer<'_>, terms: &Terms) {
 
 fn read_terms(next: &mut Reader<'_>) -> Option<Terms> {
     let word = next()?;
-    let unsettled = if word >> 55 & 1 == 0 { Unsettled::Kept } else { Unsettled::Returned };
-    let mut terms = Terms::plain((word >> 56) as u8, units(word & (HAS_WEIGHTS - 1))?, unsettled);
+    let unsettled = if word & IS_RETURNED == 0 { Unsettled::Kept } else { Unsettled::Returned };
+    let meter = (word >> METER_SHIFT) as u8;
+    let each = units(word & (HAS_WEIGHTS - 1))?;
+    let mut terms = Terms::plain(meter, each, unsettled);
+
     if word & HAS_WEIGHTS != 0 {
         let parts = read_list(next, METERS_MAX, read_part)?;
         terms.weights = Weights::new(parts.clone());
@@ -207,7 +218,7 @@ fn read_part(next: &mut Reader<'_>) -> Option<WeightedPart> {
 
 fn write_list<T>(put: &mut Writer<'_>, list: &[T], write: fn(&mut Writer<'_>, &T)) {
     put(&[list.len() as u64]);
-    for item in list.iter() {
+    for item in list {
         write(put, item);
     }
 }

@@ -47,15 +47,17 @@ impl Hold {
         self.charge.on.split_chain().is_some()
     }
 
-    /// Makes all later steps stay with this link, if its chain does not split. A balance is then a split
-    /// chain of one link.
+    /// Makes all later steps stay with this link, if its chain does not split. A balance is then a
+    /// split chain of one link.
     pub(super) fn leave_chain(&mut self) {
-        self.charge = match self.charge.is_payment() {
-            true => self.charge.sharing(Sharing::Split),
-            false => self.charge.apart(),
+        self.charge = if self.charge.is_payment() {
+            self.charge.sharing(Sharing::Split)
+        } else {
+            self.charge.apart()
         };
     }
 
+    /// Remembers the grants that have paid for the hold, unless it has cost nothing.
     pub(super) fn keep_draws(&mut self, mut draws: Vec<Draw>) {
         draws.truncate(if self.charge.cost == 0 { 0 } else { DRAWS_MAX });
         self.draws = draws;
@@ -90,8 +92,8 @@ impl Hold {
     }
 
     fn amount_within(&self, available: u64) -> u64 {
-        let most = available.saturating_add(self.charge.cost).checked_div(self.terms.each);
-        most.filter(|_| self.charge.effect == Effect::Enforce).unwrap_or(u64::MAX)
+        let amount_max = available.saturating_add(self.charge.cost).checked_div(self.terms.each);
+        amount_max.filter(|_| self.charge.effect == Effect::Enforce).unwrap_or(u64::MAX)
     }
 
     /// Lowers the amounts to the largest that cost at most `available` units more than the hold has
@@ -100,12 +102,12 @@ impl Hold {
         self.fit(amounts, self.amount_within(available));
     }
 
-    /// Lowers the amount of the limit's meter to `most`, but not below what the client needs.
-    pub(super) fn fit(&self, amounts: &mut [Amount], most: u64) {
+    /// Lowers the amount of the limit's meter to `amount_max`, but not below what the client needs.
+    pub(super) fn fit(&self, amounts: &mut [Amount], amount_max: u64) {
         if !self.terms.weights.is_empty() {
-            self.terms.weights.fit(amounts, most);
+            self.terms.weights.fit(amounts, amount_max);
         } else if let Some(wanted) = amounts.get_mut(usize::from(self.terms.meter)) {
-            wanted.amount = wanted.amount.min(most.max(wanted.at_least));
+            wanted.amount = wanted.amount.min(amount_max.max(wanted.at_least));
         }
     }
 
@@ -113,13 +115,17 @@ impl Hold {
     /// and each step compares the whole total with the cap.
     pub(super) fn note(&mut self, units: u64, reading: &Reading, at: Timestamp) {
         if self.charge.is_payment() {
-            self.charge.cost += if reading.pays() { reading.cost.min(units) } else { 0 };
+            if reading.pays() {
+                self.charge.cost += reading.cost.min(units);
+            }
             return;
         }
         if units == 0 || !reading.pays() || reading.quota.storage() == CounterStorage::None {
             return;
         }
         self.charge.cost += units;
+
+        // Charges that stop counting at the same time share one entry.
         let window = match reading.fill {
             Fill::Window { opened, .. } => Some(opened),
             _ => None,
@@ -139,12 +145,13 @@ impl Hold {
                 self.refundable.push(PastCharge { units, at, window });
             }
         }
+        debug_assert!(self.refundable.len() <= REFUNDABLE_MAX, "a snapshot can hold the charges");
     }
 
     /// Refunds or charges, so that the hold has cost `units` in all.
     ///
     /// # Errors
-    /// The table has no room for the counter. The hold is unchanged then.
+    /// The table has no capacity for the counter. The hold is unchanged then.
     pub(super) fn settle<F: FnMut() -> Now>(
         &mut self,
         units: u64,
@@ -154,6 +161,7 @@ impl Hold {
         if units > self.charge.cost {
             pinned.overrun(&self.charge, units - self.charge.cost, stamp)?;
         }
+
         // A stream uses its units in the order of the charges, so refunds begin with the latest.
         let mut unused = self.charge.cost.saturating_sub(units);
         for past in self.refundable.iter_mut().rev() {
@@ -164,6 +172,7 @@ impl Hold {
             past.units -= units;
             unused -= units;
         }
+
         self.charge.cost = units;
         Ok(())
     }

@@ -74,7 +74,7 @@ pub struct Reservations {
     all: SavedReservations,
     by_time: BTreeSet<(Timestamp, ReservationId)>,
     ids: KeySpace,
-    /// Only those of the reservations that have ended.
+    /// Counts only the reservations that have ended. `all` has the sums of the others.
     counts: ReservationCounts,
     /// See [`Reservations::take_changes`].
     changes: Vec<(Charge, i64)>,
@@ -96,7 +96,7 @@ pub struct Reservation {
     notes_seen: u64,
 }
 
-/// Figures for operators.
+/// How many reservations there are and how they have ended, for operators.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReservationCounts {
     /// Reservations that are open now.
@@ -105,9 +105,9 @@ pub struct ReservationCounts {
     pub records: usize,
     /// Reservations that were settled in time.
     pub settled: u64,
-    /// Those that were cancelled in time.
+    /// Reservations that were cancelled in time.
     pub cancelled: u64,
-    /// Those that expired.
+    /// Reservations whose lease ended before they were settled or cancelled.
     pub expired: u64,
 }
 
@@ -123,7 +123,8 @@ impl Reservations {
 
     /// The reservations of a snapshot.
     pub fn restored(seed: &Seed, all: SavedReservations) -> Self {
-        let by_time = all.unnoted().map(|found| (found.due_at, found.id)).collect();
+        let by_time =
+            all.unnoted().map(|reservation| (reservation.due_at, reservation.id)).collect();
         let ids = KeySpace::derive(seed, [&b"reservation"[..]]);
         Self { all, by_time, ids, counts: ReservationCounts::default(), changes: Vec::new() }
     }
@@ -146,6 +147,7 @@ impl Reservations {
     ) -> Answer {
         readings.clear();
         self.changes.clear();
+
         let followed_up = |receipt| (Outcome::FollowedUp, Some(receipt));
         let answer = match step {
             Step::Reserve { lease: Some(lease), .. } | Step::Prolong { lease: Some(lease), .. }
@@ -158,10 +160,6 @@ impl Reservations {
                 Ok((Outcome::Decided(allowed_before(stamp.now(), None, &[])), None))
             }
             Step::Reserve { amounts, terms, lease } => {
-                let holds = charges
-                    .iter()
-                    .zip(terms)
-                    .map(|(charge, terms)| Hold::new(charge, terms.clone()));
                 let wanted = Reservation {
                     // It gets its id if it is allowed.
                     id: ReservationId([0; 16]),
@@ -171,11 +169,13 @@ impl Reservations {
                     has_expired: false,
                     permit: None,
                     amounts: amounts.clone(),
-                    holds: holds.collect(),
+                    holds: new_holds(charges, terms).collect(),
                     notes_seen: 0,
                 };
                 match once {
-                    Some(once) => self.reserve_once(wanted, once, payments, stamp, readings),
+                    Some((request, sessions)) => {
+                        self.reserve_once(wanted, request, sessions, payments, stamp, readings)
+                    }
                     None => self.reserve(wanted, None, payments, stamp, readings),
                 }
             }
@@ -200,28 +200,27 @@ impl Reservations {
     ) -> Vec<Charge> {
         match step {
             Step::Reserve { amounts, terms, .. } => {
-                let holds = charges
-                    .iter()
-                    .zip(terms)
-                    .map(|(charge, terms)| Hold::new(charge, terms.clone()));
-                holds.map(|hold| hold.missing_charge(amounts)).collect()
+                new_holds(charges, terms).map(|hold| hold.missing_charge(amounts)).collect()
             }
             Step::Prolong { id, totals, .. }
-                if let Some(found) = self.all.find(*id).filter(|found| !found.has_expired)
-                    && let Ok(amounts) = found.amounts_with(totals) =>
+                if let Some(reservation) =
+                    self.all.find(*id).filter(|reservation| !reservation.has_expired)
+                    && let Ok(amounts) = reservation.amounts_with(totals) =>
             {
-                let single = found.holds.iter().filter(|hold| !hold.is_split());
+                let single = reservation.holds.iter().filter(|hold| !hold.is_split());
                 let charges = single.map(|hold| hold.missing_charge(&amounts));
-                let may_grow =
-                    |of: &Charge| of.cost > 0 && !pinned.is_outdated(of, &mut Stamp::at(now));
+                let may_grow = |charge: &Charge| {
+                    charge.cost > 0 && !pinned.is_outdated(charge, &mut Stamp::at(now))
+                };
                 charges.filter(may_grow).collect()
             }
             _ => Vec::new(),
         }
     }
 
-    /// The id of the reservation that a request has made at `done_at`. So a repeat finds it. A text can be
-    /// used again once it is forgotten, and then names another.
+    /// The id of the reservation that a request has made at `done_at`. It derives from the
+    /// request's id, so that a repeat finds the reservation. A text id can be used again once it is
+    /// forgotten, and then names another reservation.
     pub fn id_of(&self, request: RequestId, done_at: Timestamp) -> ReservationId {
         let key = match request {
             RequestId::Numbered { session, sequence } => {
@@ -232,6 +231,7 @@ impl Reservations {
         ReservationId(encoding::joined(key.words()))
     }
 
+    /// Charges the estimate of `new`. If all limits allow it, gives `new` an id and stores it.
     fn reserve<F: FnMut() -> Now>(
         &mut self,
         mut new: Reservation,
@@ -243,18 +243,22 @@ impl Reservations {
         let is_full = self.all.sums.records + new.records() > RECORDS_MAX;
         fit_chains(&new.holds, &mut new.amounts, payments, stamp.now());
         let mut holds: Vec<&mut Hold> = new.holds.iter_mut().collect();
-        let charges = fitted(&holds, &mut new.amounts, payments, stamp, readings)?;
+        let charges = fitted_charges(&holds, &mut new.amounts, payments, stamp, readings)?;
         if is_full {
             // A refusal may let the request pass. So limits that are used up still deny it.
             let peeked = payments.peek(&charges, stamp, readings)?;
-            let denial = (peeked.verdict == Verdict::Deny).then_some(Outcome::Decided(peeked));
-            return Ok((denial.ok_or(Refusal::TooManyReservations)?, None));
+            if peeked.verdict == Verdict::Deny {
+                return Ok((Outcome::Decided(peeked), None));
+            }
+            return Err(Refusal::TooManyReservations);
         }
+
         let decision = charge(&mut holds, &charges, payments, stamp, readings)?;
         self.note_reserved(&charges, readings, decision.verdict);
         if decision.verdict == Verdict::Deny {
             return Ok((Outcome::Decided(decision), None));
         }
+
         let mut readings = readings.iter();
         new.holds
             .retain(|hold| readings.next().is_some_and(|reading| hold.is_needed_later(reading)));
@@ -263,6 +267,7 @@ impl Reservations {
             hold.leave_chain();
             hold.keep_draws(payments.take_draws(hold.charge.key));
         }
+
         // A denial takes no serial number, because a node may deny without the log.
         // No request has the sequence number 0.
         let request = request.unwrap_or_else(|| RequestId::Numbered {
@@ -272,24 +277,30 @@ impl Reservations {
         new.id = self.id_of(request, new.began_at);
         new.permit = decision.permit.map(|permit| permit.id);
         new.renew(None, payments.pinned, stamp);
+
         let receipt = new.receipt(ReservationState::Open, stamp.now());
         self.insert(Arc::new(new));
         Ok((Outcome::Decided(Decision { permit: None, ..decision }), Some(receipt)))
     }
 
+    /// Notes for the totals what a new reservation has charged on calendar limits.
     fn note_reserved(&mut self, charges: &[Charge], readings: &[Reading], verdict: Verdict) {
-        for (charge, reading) in
-            charges.iter().zip(readings).filter(|(charge, _)| is_calendar(charge))
-        {
-            match units_of_check(charge, reading, verdict) {
-                // Even an estimate of nothing opens a total, because only this request brings its name.
-                0 if verdict == Verdict::Allow
-                    && reading.pays()
-                    && charge.on != ChargeOn::Report =>
-                {
-                    self.changes.extend([(*charge, 1), (*charge, -1)]);
-                }
-                units => self.changes.push((*charge, units as i64)),
+        for (charge, reading) in charges.iter().zip(readings) {
+            if !is_calendar(charge) {
+                continue;
+            }
+
+            let units = units_of_check(charge, reading, verdict);
+            if units == 0
+                && verdict == Verdict::Allow
+                && reading.pays()
+                && charge.on != ChargeOn::Report
+            {
+                // Even an estimate of nothing opens a total, because only this request brings the
+                // customer's name. Totals ignore a change of 0, so one unit is added and taken off.
+                self.changes.extend([(*charge, 1), (*charge, -1)]);
+            } else {
+                self.changes.push((*charge, units as i64));
             }
         }
     }
@@ -298,7 +309,8 @@ impl Reservations {
     fn reserve_once<F: FnMut() -> Now>(
         &mut self,
         new: Reservation,
-        (request, sessions): (RequestId, &mut Sessions),
+        request: RequestId,
+        sessions: &mut Sessions,
         payments: &mut Payments<'_>,
         stamp: &mut Stamp<F>,
         readings: &mut Vec<Reading>,
@@ -309,18 +321,20 @@ impl Reservations {
                 let id = self.id_of(request, done.at);
                 let known = self.all.find(id).filter(|known| !known.has_expired);
                 let known = known.ok_or(Refusal::ReservationEnded)?;
+
                 let charges: Vec<_> =
-                    new.holds.iter().map(|of| of.missing_charge(&known.amounts)).collect();
+                    new.holds.iter().map(|hold| hold.missing_charge(&known.amounts)).collect();
                 let now = payments.peek(&charges, stamp, readings)?.now;
                 for reading in readings.iter_mut() {
                     reading.fits = true;
                 }
                 done.payers.show(&charges, readings);
+
                 sessions.note_repeat(request);
                 let receipt = known.receipt(ReservationState::Open, now);
                 Ok((Outcome::Repeated(allowed_before(now, None, readings)), Some(receipt)))
             }
-            Ok(_) => {
+            Ok(None) => {
                 let charges: Vec<Charge> = new.holds.iter().map(|hold| hold.charge).collect();
                 let (outcome, receipt) =
                     self.reserve(new, Some(request), payments, stamp, readings)?;
@@ -342,14 +356,19 @@ impl Reservations {
         stamp: &mut Stamp<F>,
     ) -> Result<Receipt, Refusal> {
         let Some(mut taken) = self.remove(id) else { return Ok(unknown(id)) };
-        let found = Arc::make_mut(&mut taken);
-        let state = match found.has_expired {
-            true => Ok(ReservationState::Expired),
-            false => found
-                .noting(&mut self.changes, |found| found.raise(totals, payments, stamp))
-                .inspect(|_| found.renew(lease, payments.pinned, stamp)),
+        let reservation = Arc::make_mut(&mut taken);
+        let state = if reservation.has_expired {
+            Ok(ReservationState::Expired)
+        } else {
+            let raised = reservation
+                .track_changes(&mut self.changes, |open| open.raise(totals, payments, stamp));
+            if raised.is_ok() {
+                reservation.renew(lease, payments.pinned, stamp);
+            }
+            raised
         };
-        let receipt = state.map(|state| found.receipt(state, stamp.now()));
+
+        let receipt = state.map(|state| reservation.receipt(state, stamp.now()));
         self.insert(taken);
         receipt
     }
@@ -364,11 +383,13 @@ impl Reservations {
         stamp: &mut Stamp<F>,
     ) -> Result<Receipt, Refusal> {
         let Some(mut taken) = self.remove(id) else { return Ok(unknown(id)) };
-        let found = Arc::make_mut(&mut taken);
+        let reservation = Arc::make_mut(&mut taken);
+
         match used {
             Some(used) => {
-                let settle = |found: &mut Reservation| found.settle(used, payments, stamp);
-                if let Err(refusal) = found.noting(&mut self.changes, settle) {
+                let settle =
+                    |reservation: &mut Reservation| reservation.settle(used, payments, stamp);
+                if let Err(refusal) = reservation.track_changes(&mut self.changes, settle) {
                     self.insert(taken);
                     return Err(refusal);
                 }
@@ -376,20 +397,25 @@ impl Reservations {
             None => {
                 // A limit that counts denied requests counts cancelled ones too.
                 let returns = |hold: &Hold| hold.charge.on != ChargeOn::Always;
-                found.noting(&mut self.changes, |found| found.give_back(returns, payments, stamp));
-                for of in found.amounts.iter_mut() {
-                    of.amount = 0;
+                reservation.track_changes(&mut self.changes, |reservation| {
+                    reservation.give_back(returns, payments, stamp)
+                });
+                for reserved in &mut reservation.amounts {
+                    reserved.amount = 0;
                 }
             }
         }
-        found.release_permit(payments.pinned, stamp);
-        let mut state = ReservationState::Closed;
+        reservation.release_permit(payments.pinned, stamp);
+
+        // An expired reservation was counted when it expired.
+        if reservation.has_expired {
+            return Ok(reservation.receipt(ReservationState::Expired, stamp.now()));
+        }
         match used {
-            _ if found.has_expired => state = ReservationState::Expired,
             Some(_) => self.counts.settled += 1,
             None => self.counts.cancelled += 1,
         }
-        Ok(found.receipt(state, stamp.now()))
+        Ok(reservation.receipt(ReservationState::Closed, stamp.now()))
     }
 
     /// Whether `expire` has work to do.
@@ -411,14 +437,19 @@ impl Reservations {
                 return;
             };
             if due.has_expired {
+                // The time for a late settlement is over too, so the reservation stays removed.
                 continue;
             }
+
             let expired = Arc::make_mut(&mut due);
             let returns = |hold: &Hold| hold.terms.unsettled == Unsettled::Returned;
-            expired
-                .noting(&mut self.changes, |expired| expired.give_back(returns, payments, stamp));
+            expired.track_changes(&mut self.changes, |expired| {
+                expired.give_back(returns, payments, stamp)
+            });
             expired.release_permit(payments.pinned, stamp);
-            (expired.has_expired, expired.due_at) = (true, expired.due_at.after(LATE_MAX));
+
+            expired.has_expired = true;
+            expired.due_at = expired.due_at.after(LATE_MAX);
             self.counts.expired += 1;
             self.insert(due);
         }
@@ -427,7 +458,7 @@ impl Reservations {
     /// Notes that an operator has set these counters. What they hold now is not what was reserved,
     /// so none of it can be refunded.
     pub fn note_set(&mut self, charges: &[Charge]) {
-        for charge in charges.iter() {
+        for charge in charges {
             self.all.note_set(charge.key);
         }
     }
@@ -443,7 +474,7 @@ impl Reservations {
         self.all.reserved(key)
     }
 
-    /// Figures for operators.
+    /// How many reservations there are now, and how the earlier ones have ended.
     pub fn counts(&self) -> ReservationCounts {
         ReservationCounts {
             open: self.all.sums.open,
@@ -452,7 +483,7 @@ impl Reservations {
         }
     }
 
-    /// An upper bound of the memory that they take. All machines count the same.
+    /// An upper bound of the memory of all reservations. It is the same on all machines.
     pub fn bytes(&self) -> u64 {
         self.all.bytes()
     }
@@ -491,7 +522,8 @@ impl Reservations {
 
     fn remove(&mut self, id: ReservationId) -> Option<Arc<Reservation>> {
         let old = self.all.take(id)?;
-        self.by_time.remove(&(old.due_at, id));
+        let was_indexed = self.by_time.remove(&(old.due_at, id));
+        debug_assert!(was_indexed, "each reservation is indexed by the time when it is due");
         Some(old)
     }
 }
@@ -505,7 +537,8 @@ impl Reservation {
     /// Whether one of its limits is a calendar quarter or year.
     pub fn has_long_period(&self) -> bool {
         let mut quotas = self.holds.iter().map(|hold| &hold.charge.quota);
-        quotas.any(|quota| matches!(quota, Quota::Calendar(it) if it.period().is_long()))
+        quotas
+            .any(|quota| matches!(quota, Quota::Calendar(calendar) if calendar.period().is_long()))
     }
 
     /// Whether one of its limits charges a weighted sum.
@@ -520,13 +553,13 @@ impl Reservation {
 
     /// Gives its limits the numbers that they have in another policy.
     pub fn renumber(&mut self, number_of: impl Fn(LimitId) -> LimitId) {
-        for hold in self.holds.iter_mut() {
+        for hold in &mut self.holds {
             hold.charge.limit = number_of(hold.charge.limit);
         }
     }
 
     /// Runs `step`, and adds to `changes` by how much the cost of each calendar limit has changed.
-    fn noting<T>(
+    fn track_changes<T>(
         &mut self,
         changes: &mut Vec<(Charge, i64)>,
         step: impl FnOnce(&mut Self) -> T,
@@ -540,7 +573,8 @@ impl Reservation {
         result
     }
 
-    /// Split chains are left out, because they book their own totals.
+    /// The charges on calendar limits. Split chains are left out, because they book their own
+    /// totals.
     fn calendar_charges(&self) -> impl Iterator<Item = &Charge> {
         self.holds
             .iter()
@@ -553,8 +587,8 @@ impl Reservation {
         let mut amounts = self.amounts.clone();
         for new in named {
             let known = amounts.iter_mut().find(|known| known.meter == new.meter);
-            *known.ok_or(Refusal::UnknownMeter)? =
-                Amount { amount: new.amount.min(UNITS_MAX), ..*new };
+            let known = known.ok_or(Refusal::UnknownMeter)?;
+            *known = Amount { amount: new.amount.min(UNITS_MAX), ..*new };
         }
         Ok(amounts)
     }
@@ -567,10 +601,11 @@ impl Reservation {
         stamp: &mut Stamp<F>,
     ) -> Result<ReservationState, Refusal> {
         let mut amounts = self.amounts_with(totals)?;
-        let readings = &mut Vec::new();
         for (new, old) in amounts.iter_mut().zip(&self.amounts) {
-            (new.amount, new.at_least) = (new.amount.max(old.amount), new.at_least.max(old.amount));
+            new.amount = new.amount.max(old.amount);
+            new.at_least = new.at_least.max(old.amount);
         }
+
         let now = stamp.now();
         fit_chains(&self.holds, &mut amounts, payments, now);
         let lacks_units = |chain: HeldChain| {
@@ -587,19 +622,23 @@ impl Reservation {
         if holds.iter().any(|hold| payments.pinned.is_outdated(&hold.charge, stamp)) {
             return Ok(ReservationState::Denied);
         }
-        let mut charges = fitted(&holds, &mut amounts, payments, stamp, readings)?;
+
+        let readings = &mut Vec::new();
+        let mut charges = fitted_charges(&holds, &mut amounts, payments, stamp, readings)?;
         // This is no new request, so a denial is not charged.
-        for charge in charges.iter_mut() {
+        for charge in &mut charges {
             charge.on = ChargeOn::Allow;
         }
         if charge(&mut holds, &charges, payments, stamp, readings)?.verdict == Verdict::Deny {
             return Ok(ReservationState::Denied);
         }
+
         self.amounts = amounts;
         self.settle_chains(payments, stamp.now());
         Ok(ReservationState::Open)
     }
 
+    /// Replaces the estimate by what was used, and charges or refunds the difference on each limit.
     fn settle<F: FnMut() -> Now>(
         &mut self,
         used: &[Amount],
@@ -610,6 +649,7 @@ impl Reservation {
         for hold in self.holds.iter_mut().filter(|hold| !hold.terms.weights.is_empty()) {
             hold.terms.choose_sum_or_parts(&mut amounts, used);
         }
+
         for hold in self.holds.iter_mut().filter(|hold| !hold.is_split()) {
             hold.settle(hold.units(&amounts), payments.pinned, stamp)?;
         }
@@ -618,7 +658,7 @@ impl Reservation {
         Ok(())
     }
 
-    /// Brings its split chains to its amounts.
+    /// Charges or refunds each split chain, so that it has paid for the reservation's amounts.
     fn settle_chains(&mut self, payments: &mut Payments<'_>, now: Now) {
         for chain in HeldChain::all(&self.holds) {
             let units = chain.first(&self.holds).units(&self.amounts);
@@ -635,12 +675,13 @@ impl Reservation {
     ) {
         let lease = lease.unwrap_or(self.lease);
         if let Some(permit) = self.permit {
-            // Each lease of a reservation is valid for a permit.
+            // This cannot be refused: each lease of a reservation is valid for a permit too.
             let _ = pinned.renew(permit, Some(lease), stamp);
         }
         self.due_at = stamp.now().time.after(lease).min(self.began_at.after(LIFE_MAX));
     }
 
+    /// Refunds all units of the holds that `returns` chooses.
     fn give_back<F: FnMut() -> Now>(
         &mut self,
         returns: impl Fn(&Hold) -> bool,
@@ -669,10 +710,15 @@ impl Reservation {
         Receipt {
             id: self.id,
             state,
-            granted: self.amounts.iter().map(|of| (of.meter, of.amount)).collect(),
+            granted: self.amounts.iter().map(|granted| (granted.meter, granted.amount)).collect(),
             expires_after: if is_open { self.due_at.since(now.time) } else { Nanos::ZERO },
         }
     }
+}
+
+/// An uncharged hold for each charge of a new reservation.
+fn new_holds(charges: &[Charge], terms: &[Terms]) -> impl Iterator<Item = Hold> {
+    charges.iter().zip(terms).map(|(charge, terms)| Hold::new(charge, terms.clone()))
 }
 
 fn is_calendar(charge: &Charge) -> bool {
@@ -693,35 +739,46 @@ fn fit_chains(holds: &[Hold], amounts: &mut [Amount], payments: &Payments<'_>, n
     }
 }
 
-/// The same for all other limits. Returns the charges for the amounts.
-fn fitted<F: FnMut() -> Now>(
+/// Lowers the amounts to what the limits outside split chains have left, as far as the client
+/// allows it. Returns the charges for the resulting amounts.
+fn fitted_charges<F: FnMut() -> Now>(
     holds: &[&mut Hold],
     amounts: &mut [Amount],
     payments: &mut Payments<'_>,
     stamp: &mut Stamp<F>,
     readings: &mut Vec<Reading>,
 ) -> Result<Vec<Charge>, Refusal> {
-    let charges =
-        |amounts: &[Amount]| holds.iter().map(|of| of.missing_charge(amounts)).collect::<Vec<_>>();
     if amounts.iter().any(|wanted| wanted.at_least < wanted.amount) {
-        payments.peek(&charges(amounts), stamp, readings)?;
-        let all = || holds.iter().zip(&*readings).filter(|(hold, _)| !hold.is_split());
-        // A chain has as much as its fullest link, and a link as much as its emptiest window.
-        let of_link = |link| {
-            let windows = all().filter(|(hold, _)| hold.charge.on == ChargeOn::Link(link));
-            windows.map(|(hold, reading)| hold.amount_max(reading)).min()
-        };
-        for (hold, reading) in all() {
-            let links = hold.charge.on.link().into_iter();
-            let links =
-                links.flat_map(|link| (0..LINKS_MAX).map(move |rank| Link { rank, ..link }));
-            match links.filter_map(of_link).max() {
-                Some(most) => hold.fit(amounts, most),
+        payments.peek(&missing_charges(holds, amounts), stamp, readings)?;
+        for (hold, reading) in holds.iter().zip(&*readings) {
+            if hold.is_split() {
+                continue;
+            }
+            match hold.charge.on.link().and_then(|link| chain_amount_max(link, holds, readings)) {
+                Some(amount_max) => hold.fit(amounts, amount_max),
                 None => hold.fit_units(amounts, reading.remaining()),
             }
         }
     }
-    Ok(charges(amounts))
+    Ok(missing_charges(holds, amounts))
+}
+
+fn missing_charges(holds: &[&mut Hold], amounts: &[Amount]) -> Vec<Charge> {
+    holds.iter().map(|hold| hold.missing_charge(amounts)).collect()
+}
+
+/// The largest amount that the chain of `link` can pay without splitting. A chain has as much as
+/// its fullest link, and a link as much as its emptiest window.
+fn chain_amount_max(link: Link, holds: &[&mut Hold], readings: &[Reading]) -> Option<u64> {
+    let mut chain_max = None;
+    for rank in 0..LINKS_MAX {
+        let on = ChargeOn::Link(Link { rank, ..link });
+        let windows =
+            holds.iter().zip(readings).filter(|(hold, _)| !hold.is_split() && hold.charge.on == on);
+        let link_max = windows.map(|(hold, reading)| hold.amount_max(reading)).min();
+        chain_max = chain_max.max(link_max);
+    }
+    chain_max
 }
 
 /// Charges all holds, or none of them.

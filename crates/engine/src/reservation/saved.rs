@@ -1,4 +1,4 @@
-//! The reservations by id, and their sums. No change and no question walks them.
+//! The reservations by id, and their sums. Neither a change nor a query of the sums walks them.
 //!
 //! A clone shares its pages until one of them changes, so a snapshot begins without a copy. If an
 //! operator sets a counter or the clock, only a note is made. A reservation learns of it when it is
@@ -18,16 +18,16 @@ use super::{LATE_MAX, Reservation, encoding};
 /// How many pages a map has at most. A page is copied in some microseconds.
 const PAGES: u16 = 4096;
 
-/// The most bytes of a reservation without its lists, with its places in the indexes.
+/// The most bytes of a reservation without its lists, with its entries in the indexes.
 const RESERVATION_BYTES: usize = 320;
 
-/// The same for one of its amounts.
+/// The most bytes of one amount of a reservation.
 const AMOUNT_BYTES: usize = 32;
 
-/// The same for one of its holds, with all the charges that it may come to remember.
+/// The most bytes of one hold, with all the charges that it may come to remember.
 const HOLD_BYTES: usize = 512;
 
-/// The same for one weight of a hold, and for one of its grants.
+/// The most bytes of one weight of a hold, and of one of its draws.
 const WEIGHT_BYTES: usize = 32;
 
 /// The bytes that a page takes as soon as it has one entry.
@@ -54,7 +54,7 @@ struct HeldCounter {
     holds: u64,
     /// The units of the open reservations.
     reserved: u128,
-    /// The number of the last note that it was set.
+    /// The number of the last note that an operator has set this counter.
     note: u64,
 }
 
@@ -73,47 +73,61 @@ impl SavedReservations {
     pub fn push(&mut self, mut new: Arc<Reservation>) {
         self.take(new.id);
         Arc::make_mut(&mut new).notes_seen = self.notes;
+
         for hold in &new.holds {
             let key = hold.charge.key;
             let page = Arc::make_mut(self.counters.entry(page_of_key(key)).or_default());
             let counter = page.entry(key).or_default();
             counter.holds += 1;
-            counter.reserved += if new.has_expired { 0 } else { hold.charge.cost.into() };
+            if !new.has_expired {
+                counter.reserved += u128::from(hold.charge.cost);
+            }
         }
+
         self.sums.kept += 1;
-        self.sums.open += u64::from(!new.has_expired);
+        if !new.has_expired {
+            self.sums.open += 1;
+        }
         self.sums.records += new.records();
         self.sums.hash = self.sums.hash.wrapping_add(hash_of(&new));
         self.sums.bytes += bytes_of(&new);
+
         Arc::make_mut(self.by_id.entry(page_of_id(new.id)).or_default()).insert(new.id, new);
     }
 
     /// All reservations, in the order of their ids.
     pub fn iter(&self) -> impl Iterator<Item = Cow<'_, Reservation>> {
-        self.unnoted().map(|found| {
-            let mut found = Cow::Borrowed(found);
-            if found.notes_seen < self.notes {
-                self.apply_notes(found.to_mut());
+        self.unnoted().map(|reservation| {
+            let mut reservation = Cow::Borrowed(reservation);
+            if reservation.notes_seen < self.notes {
+                self.apply_notes(reservation.to_mut());
             }
-            found
+            reservation
         })
     }
 
-    /// The keys and windows of the totals that reservations can still change, each with the cluster time
-    /// at which its reservation is gone unless it is prolonged.
+    /// The keys and windows of the totals that reservations can still change, each with the cluster
+    /// time at which its reservation is gone unless it is prolonged.
     pub fn held_totals(&self) -> impl Iterator<Item = (Key, Window, Timestamp)> {
-        self.unnoted().flat_map(|found| {
-            let gone_at =
-                if found.has_expired { found.due_at } else { found.due_at.after(LATE_MAX) };
-            let charges = found.holds.iter().map(|hold| &hold.charge);
+        self.unnoted().flat_map(|reservation| {
+            let gone_at = if reservation.has_expired {
+                reservation.due_at
+            } else {
+                reservation.due_at.after(LATE_MAX)
+            };
+            let charges = reservation.holds.iter().map(|hold| &hold.charge);
             charges.filter_map(move |charge| Some((charge.key, Window::first(charge)?, gone_at)))
         })
     }
 
-    /// What open reservations hold of each grant, by the key of its balance and its number. It walks them all.
+    /// What open reservations hold of each grant, by the key of its balance and its number. It
+    /// walks them all.
     pub fn reserved_by_grant(&self) -> BTreeMap<(Key, u32), u64> {
         let mut reserved = BTreeMap::new();
-        for hold in self.unnoted().filter(|found| !found.has_expired).flat_map(|found| &found.holds)
+        for hold in self
+            .unnoted()
+            .filter(|reservation| !reservation.has_expired)
+            .flat_map(|reservation| &reservation.holds)
         {
             for draw in &hold.draws {
                 let units: &mut u64 = reserved.entry((hold.charge.key, draw.grant)).or_default();
@@ -123,34 +137,42 @@ impl SavedReservations {
         reserved
     }
 
-    /// All reservations. What they can refund may be outdated.
+    /// All reservations, without the latest notes applied. What they can refund may be outdated.
     pub(super) fn unnoted(&self) -> impl Iterator<Item = &Reservation> {
-        self.by_id.values().flat_map(|page| page.values()).map(|found| &**found)
+        self.by_id.values().flat_map(|page| page.values()).map(|reservation| &**reservation)
     }
 
-    /// A reservation. What it can refund may be outdated.
+    /// A reservation, without the latest notes applied. What it can refund may be outdated.
     pub(super) fn find(&self, id: ReservationId) -> Option<&Reservation> {
-        self.by_id.get(&page_of_id(id))?.get(&id).map(|found| &**found)
+        self.by_id.get(&page_of_id(id))?.get(&id).map(|reservation| &**reservation)
     }
 
     /// Removes a reservation, and tells it what operators have set meanwhile.
     pub(super) fn take(&mut self, id: ReservationId) -> Option<Arc<Reservation>> {
+        // Look first, so that an unknown id does not copy a shared page.
         self.find(id)?;
         let mut old = remove(&mut self.by_id, page_of_id(id), &id)?;
         if old.notes_seen < self.notes {
             self.apply_notes(Arc::make_mut(&mut old));
         }
+
         for hold in &old.holds {
             let key = hold.charge.key;
             let Some(counter) = self.counter_mut(key) else { continue };
             counter.holds -= 1;
-            counter.reserved -= if old.has_expired { 0 } else { hold.charge.cost.into() };
+            if !old.has_expired {
+                counter.reserved -= u128::from(hold.charge.cost);
+            }
             if counter.holds == 0 {
+                debug_assert_eq!(counter.reserved, 0, "only holds reserve units");
                 remove(&mut self.counters, page_of_key(key), &key);
             }
         }
+
         self.sums.kept -= 1;
-        self.sums.open -= u64::from(!old.has_expired);
+        if !old.has_expired {
+            self.sums.open -= 1;
+        }
         self.sums.records -= old.records();
         self.sums.hash = self.sums.hash.wrapping_sub(hash_of(&old));
         self.sums.bytes -= bytes_of(&old);
@@ -178,11 +200,15 @@ impl SavedReservations {
         (self.sums.bytes + (self.by_id.len() + self.counters.len()) * PAGE_BYTES) as u64
     }
 
-    fn apply_notes(&self, found: &mut Reservation) {
-        for hold in &mut found.holds {
-            if self.counter(hold.charge.key).is_some_and(|of| of.note > found.notes_seen) {
+    /// Drops the charges that cannot be refunded since an operator has set a counter or the clock.
+    fn apply_notes(&self, reservation: &mut Reservation) {
+        for hold in &mut reservation.holds {
+            if self
+                .counter(hold.charge.key)
+                .is_some_and(|counter| counter.note > reservation.notes_seen)
+            {
                 hold.refundable.clear();
-            } else if self.clock_note > found.notes_seen {
+            } else if self.clock_note > reservation.notes_seen {
                 hold.refundable.retain(|past| past.window.is_none());
             }
         }

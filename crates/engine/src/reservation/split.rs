@@ -1,7 +1,9 @@
-//! What a reservation holds of split chains. It keeps all their links, because a later step may reach any.
+//! What a reservation holds of split chains. It keeps all their links, because a later step may
+//! reach any.
 //!
-//! The costs of a chain's holds add up to what the reservation was charged. Which link gets a refund does
-//! not depend on them: another refund may have emptied the link that has paid for this reservation.
+//! The costs of a chain's holds add up to what the reservation was charged. Which link gets a
+//! refund does not depend on them: another refund may have emptied the link that has paid for this
+//! reservation.
 
 use alloc::vec::Vec;
 
@@ -12,17 +14,21 @@ use crate::totals::Window;
 use super::amount::Amount;
 use super::hold::Hold;
 
-/// The holds of one split chain, by their places in the reservation.
-pub(super) struct HeldChain(Vec<usize>);
+/// The holds of one split chain.
+pub(super) struct HeldChain {
+    /// Where the holds are among those of the reservation, in the order of their ranks.
+    indices: Vec<usize>,
+}
 
 impl HeldChain {
     pub(super) fn all(holds: &[Hold]) -> impl Iterator<Item = Self> + use<> {
-        split_chains(holds.iter().map(|hold| &hold.charge)).into_iter().map(Self)
+        let chains = split_chains(holds.iter().map(|hold| &hold.charge));
+        chains.into_iter().map(|indices| Self { indices })
     }
 
     /// The hold of its first link. All links have the same terms.
     pub(super) fn first<'h>(&self, holds: &'h [Hold]) -> &'h Hold {
-        &holds[self.0[0]]
+        &holds[self.indices[0]]
     }
 
     /// The most units that the reservation could have in all.
@@ -54,34 +60,35 @@ impl HeldChain {
         let mut chain = self.chain(holds);
         if units > charged {
             let changes = payments.overrun(&mut chain, units - charged, now);
-            for (&place, change) in self.0.iter().zip(changes) {
-                holds[place].charge.cost += change.units.unsigned_abs();
+            for (&index, change) in self.indices.iter().zip(changes) {
+                holds[index].charge.cost += change.units.unsigned_abs();
             }
         } else {
             payments.refund(&mut chain, charged - units, now);
             let mut rest = units;
-            for &place in &self.0 {
-                let cost = &mut holds[place].charge.cost;
+            for &index in &self.indices {
+                let cost = &mut holds[index].charge.cost;
                 *cost = rest.min(*cost);
                 rest -= *cost;
             }
+            debug_assert_eq!(rest, 0, "the holds add up to the settled units");
         }
 
-        for (&place, draws) in self.0.iter().zip(chain.draws) {
-            holds[place].keep_draws(draws);
+        for (&index, draws) in self.indices.iter().zip(chain.draws) {
+            holds[index].keep_draws(draws);
         }
     }
 
     fn charged(&self, holds: &[Hold]) -> u64 {
-        self.0.iter().map(|place| holds[*place].charge.cost).sum()
+        self.indices.iter().map(|index| holds[*index].charge.cost).sum()
     }
 
     fn chain(&self, holds: &[Hold]) -> SplitChain {
-        let own = self.0.iter().map(|place| &holds[*place]);
-        let window = own.clone().find_map(|hold| Window::first(&hold.charge));
-        let mut chain = SplitChain::new(own.clone().map(|hold| hold.charge).collect(), window);
+        let links = self.indices.iter().map(|index| &holds[*index]);
+        let window = links.clone().find_map(|hold| Window::first(&hold.charge));
+        let mut chain = SplitChain::new(links.clone().map(|hold| hold.charge).collect(), window);
         chain.is_reserved = true;
-        chain.draws = own.map(|hold| hold.draws.clone()).collect();
+        chain.draws = links.map(|hold| hold.draws.clone()).collect();
         chain
     }
 }

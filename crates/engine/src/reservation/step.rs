@@ -57,7 +57,9 @@ impl Terms {
         Self { meter, each, unsettled, weights: Weights::default() }
     }
 
-    /// Lets what a settlement has `named` replace the estimate, if one has the sum and the other its parts.
+    /// Keeps a sum and its parts from being counted twice. If a settlement has `named` only the
+    /// sum, the estimates of the parts no longer count. If it has named only parts, the estimate of
+    /// the sum no longer counts.
     pub(super) fn choose_sum_or_parts(&mut self, amounts: &mut [Amount], named: &[Amount]) {
         let is_named = |meter: u8| {
             amounts
@@ -65,17 +67,18 @@ impl Terms {
                 .is_some_and(|known| named.iter().any(|new| new.meter == known.meter))
         };
         let names_sum = is_named(self.meter);
+
         // A fee for each request comes on top of both.
         let requests = amounts.iter().position(|known| known.meter == Meter::named(b"requests"));
         let is_part =
             |part: &WeightedPart| part.meter != self.meter && Some(part.meter.into()) != requests;
         let names_part =
             self.weights.parts().iter().any(|part| is_part(part) && is_named(part.meter));
+
         if names_sum && !names_part {
             // The parts stay as they are for their own limits.
-            self.weights = Weights::new(
-                self.weights.parts().iter().copied().filter(|part| !is_part(part)).collect(),
-            );
+            let other_parts = self.weights.parts().iter().copied().filter(|part| !is_part(part));
+            self.weights = Weights::new(other_parts.collect());
         } else if names_part
             && !names_sum
             && let Some(sum) = amounts.get_mut(usize::from(self.meter))

@@ -42,7 +42,7 @@ impl fmt::Display for Weight {
 pub struct WeightedPart {
     /// Its meter, as an index in the reservation's amounts.
     pub meter: u8,
-    /// Its weight.
+    /// What one unit of that meter adds to the sum.
     pub weight: Weight,
 }
 
@@ -74,23 +74,24 @@ impl Weights {
         Weight::sum(self.0.iter().map(|part| (part.weight, amount(part.meter))))
     }
 
-    /// Lowers the amounts until their sum is at most `most`. Each part keeps its `at_least`, and
+    /// Lowers the amounts until their sum is at most `sum_max`. Each part keeps its `at_least`, and
     /// the rest goes to the cheapest parts first.
-    pub(super) fn fit(&self, amounts: &mut [Amount], most: u64) {
+    pub(super) fn fit(&self, amounts: &mut [Amount], sum_max: u64) {
         let least = |wanted: &Amount| wanted.at_least.min(wanted.amount);
-        let mut spare = Weight::ONE.times(most);
+        let mut spare_billionths = Weight::ONE.times(sum_max);
         for part in self.parts() {
             let needed = amounts.get(usize::from(part.meter)).map_or(0, least);
-            spare = spare.saturating_sub(part.weight.times(needed));
+            spare_billionths = spare_billionths.saturating_sub(part.weight.times(needed));
         }
 
         for part in self.parts() {
             let Some(wanted) = amounts.get_mut(usize::from(part.meter)) else { continue };
             let needed = least(wanted);
-            let affordable = u64::try_from(spare / u128::from(part.weight.0)).unwrap_or(u64::MAX);
-            let more = affordable.min(wanted.amount - needed);
-            wanted.amount = needed + more;
-            spare -= part.weight.times(more);
+            let affordable =
+                u64::try_from(spare_billionths / u128::from(part.weight.0)).unwrap_or(u64::MAX);
+            let extra = affordable.min(wanted.amount - needed);
+            wanted.amount = needed + extra;
+            spare_billionths -= part.weight.times(extra);
         }
     }
 }
