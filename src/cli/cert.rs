@@ -180,8 +180,8 @@ impl NodeArgs {
     /// Finds errors before the first certificate is written, so that the command does not fail
     /// halfway.
     fn check(&self) -> Result<(), String> {
-        for (place, server) in self.servers.iter().enumerate() {
-            let is_twice = self.servers[..place].iter().any(|other| other.node == server.node);
+        for (index, server) in self.servers.iter().enumerate() {
+            let is_twice = self.servers[..index].iter().any(|other| other.node == server.node);
             let why = match server.node {
                 node if node.is_some() != self.cluster.is_some() => {
                     "the nodes of a cluster need both --cluster NAME and their numbers, as in \
@@ -218,7 +218,9 @@ impl NodeArgs {
             let address = hosts.iter().find_map(|host| host.parse().ok());
             let address = address.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
             let mut flags = format!("--listen {}", SocketAddr::new(address, 7440));
-            if let (Some(node), Some(cluster)) = (node, &self.cluster) {
+            if let Some(node) = node
+                && let Some(cluster) = &self.cluster
+            {
                 names.extend(authority.ca.iter().map(|ca| peer_name(ca, cluster, *node)));
                 flags = format!(
                     "--cluster {cluster} --node-id {node} --data DIR {flags} --peer-listen {}",

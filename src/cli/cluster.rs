@@ -256,9 +256,9 @@ impl ClusterCommand {
             ClusterAction::Recover(recover) => recover.run(),
             ClusterAction::Snapshot(ask) => {
                 let answer = ask.post_within("/v1/cluster/snapshot", &json!({}), TIME_MAX);
-                ask.show(answer, |it: Compacted| {
-                    let before = size(it.log_bytes_before);
-                    let after = size(it.log_bytes);
+                ask.show(answer, |compacted: Compacted| {
+                    let before = size(compacted.log_bytes_before);
+                    let after = size(compacted.log_bytes);
                     format!("took a snapshot; the log had {before}, and now has {after}")
                 })
             }
@@ -314,14 +314,24 @@ fn as_text(status: &ClusterStatus, admin: &str) -> String {
     );
     let head = ["node", "role", "peer", "applied", "lag", "clock ms", "shares", "state hash"];
     let mut rows = vec![head.map(str::to_owned)];
-    for of in status.nodes.iter().cloned() {
-        let hash = of.state_hash.zip(of.state_hash_at).map(|(hash, at)| format!("{hash} at {at}"));
-        let hash = dash(hash) + if of.reachable { "" } else { "  unreachable" };
-        let clock = dash(of.clock_offset_ms.map(|ms| format!("{ms:.1}")));
-        let applied = dash(of.applied);
-        let lag = dash(of.lag);
-        let shares = if of.holds_shares { "yes" } else { "no" }.to_owned();
-        rows.push([of.node.to_string(), of.role, of.peer, applied, lag, clock, shares, hash]);
+    for member in status.nodes.iter().cloned() {
+        let hash =
+            member.state_hash.zip(member.state_hash_at).map(|(hash, at)| format!("{hash} at {at}"));
+        let hash = dash(hash) + if member.reachable { "" } else { "  unreachable" };
+        let clock = dash(member.clock_offset_ms.map(|ms| format!("{ms:.1}")));
+        let applied = dash(member.applied);
+        let lag = dash(member.lag);
+        let shares = if member.holds_shares { "yes" } else { "no" }.to_owned();
+        rows.push([
+            member.node.to_string(),
+            member.role,
+            member.peer,
+            applied,
+            lag,
+            clock,
+            shares,
+            hash,
+        ]);
     }
     if status.holders.is_empty() && status.write_offs == 0 {
         let without_shares = |[a, b, c, d, e, f, _, hash]: [String; 8]| [a, b, c, d, e, f, hash];

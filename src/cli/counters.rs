@@ -120,7 +120,7 @@ impl ReportArgs {
         block_on(async {
             let prepared = self.request.prepare(&self.costs).await?.with_id(&self.id);
             let done = prepared.client.report(&prepared.handle, &prepared.args, None).await?;
-            Ok(prepared.print(&done, ("charged", "charge")))
+            Ok(prepared.print(&done, "charged", "charge"))
         })
     }
 }
@@ -143,7 +143,7 @@ impl Adjust {
                 }
                 done => done?,
             };
-            Ok(prepared.print(&done, ("adjusted", "adjust")))
+            Ok(prepared.print(&done, "adjusted", "adjust"))
         })
     }
 }
@@ -159,7 +159,7 @@ impl SetArgs {
             let CheckSender { client, handle, args, .. } = &prepared;
             let limit = self.limit.index(&handle.description())?;
             let done = client.set(handle, args, limit, self.used, None).await?;
-            Ok(prepared.print(&done, (word, word)))
+            Ok(prepared.print(&done, word, word))
         })
     }
 }
@@ -211,7 +211,7 @@ impl LimitArg {
 impl CheckSender {
     /// Prints how many counters changed. `past` and `verb` are the command's word: "adjusted 1
     /// counter", or "nothing to adjust".
-    fn print(&self, done: &SetAnswer, (past, verb): (&str, &str)) -> ExitCode {
+    fn print(&self, done: &SetAnswer, past: &str, verb: &str) -> ExitCode {
         let effects = self.take_effects();
         if self.json {
             let policy_version = version_text(done.provenance.policy_version);

@@ -176,8 +176,8 @@ fn explained(report: &ExplainReport) -> String {
             };
             why = format!("{why}, denies: {retry}");
         }
-        let [name, quota, key, used, of, left, full] = row(limit, &mut why);
-        [mark.to_owned(), name, quota, key, used, of, left, full, why]
+        let [name, quota, key, used, maximum, left, full] = row(limit, &mut why);
+        [mark.to_owned(), name, quota, key, used, maximum, left, full, why]
     }));
     text.push('\n');
     text.push_str(&table(&rows, &[4, 5, 6]));
@@ -210,8 +210,8 @@ pub(super) fn used(report: &UsageReport) -> String {
             Some(Forecast::RunsOutNs(nanos @ 1..)) => format!("runs out in {}", duration(nanos)),
             _ => String::new(),
         };
-        let [name, quota, key, used, of, left, full] = row(limit, &mut why);
-        [name, quota, key, used, of, left, full, why]
+        let [name, quota, key, used, maximum, left, full] = row(limit, &mut why);
+        [name, quota, key, used, maximum, left, full, why]
     }));
     text.push('\n');
     text.push_str(&table(&rows, &[3, 4, 5]));
@@ -232,7 +232,7 @@ fn row(limit: &LimitState, why: &mut String) -> [String; 7] {
         notes.extend((debt > 0).then(|| format!("debt {debt}")));
     }
     notes.extend(limit.otherwise.as_ref().map(|next| format!("otherwise {next}")));
-    notes.extend(limit.overridden.as_ref().map(|of| format!("override: {of}")));
+    notes.extend(limit.overridden.as_ref().map(|overridden| format!("override: {overridden}")));
     if !notes.is_empty() {
         let gap = if why.is_empty() { "" } else { " · " };
         why.push_str(&format!("{gap}{}", notes.join(" · ")));
@@ -254,7 +254,7 @@ fn row(limit: &LimitState, why: &mut String) -> [String; 7] {
         },
         match limit.of {
             None if has_counter && limit.kind != "redis" => "unlimited".to_owned(),
-            of => dash(of),
+            maximum => dash(maximum),
         },
         dash(limit.remaining),
         match limit.full_ns {

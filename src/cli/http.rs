@@ -24,9 +24,9 @@ use crate::tls::{Credentials, KEY, explain, provider};
 
 use super::connection::{TlsArgs, TokenArgs};
 use super::text::duration;
-use super::{fail, patience, succeed};
+use super::{fail, liveness, succeed};
 
-/// Longest wait for a server that shows no sign of life. See [`patience`].
+/// Longest wait for a server that shows no sign of life. See [`liveness`].
 const TIME_MAX: Duration = Duration::from_secs(5);
 
 /// A download is synced after this many bytes. One long sync would hold up a node's log on the same disk.
@@ -190,7 +190,7 @@ impl AdminClient {
             .max_redirects(0)
             .http_status_as_error(false)
             .user_agent(concat!("tollkeeper/", env!("CARGO_PKG_VERSION")));
-        let agent = |config| patience::agent(config, self.url("/livez"), time_max);
+        let agent = |config| liveness::agent(config, self.url("/livez"), time_max);
         let Some(directory) = &self.tls.directory else { return Ok(agent(config.build())) };
         let tls = tls_config(directory)
             .map_err(|why| AdminError::Refused(format!("--tls {}: {why}", directory.display())))?;

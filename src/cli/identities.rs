@@ -205,12 +205,12 @@ fn list(IdentityList { identities, all, next }: &IdentityList) -> String {
         return "no identities recorded".to_owned();
     }
     let mut rows = vec![["api", "identity", "account", "tier"].map(str::to_owned)];
-    rows.extend(identities.iter().map(|of| {
-        let identity = match &of.value {
-            Some(value) => format!("{}={value}", of.attribute),
-            None => format!("{} {}", of.attribute, of.hash),
+    rows.extend(identities.iter().map(|identity| {
+        let identity = match &identity.value {
+            Some(value) => format!("{}={value}", identity.attribute),
+            None => format!("{} {}", identity.attribute, identity.hash),
         };
-        [of.api.clone(), identity, of.account.clone(), dash(of.tier.as_ref())]
+        [identity.api.clone(), identity, identity.account.clone(), dash(identity.tier.as_ref())]
     }));
     table(&rows, &[]) + &more(identities.len(), *all, next.as_deref())
 }

@@ -118,7 +118,8 @@ fn take(arguments: &mut Vec<OsString>, flag: &str) -> Result<Vec<String>, OldFla
 pub(super) fn with_diff_fields(
     mut line: Value,
     change: &Change,
-    (old, new): (&Policy, &Policy),
+    old: &Policy,
+    new: &Policy,
 ) -> Value {
     let found = WindowChange::of(change, old, new);
     let found = found.as_ref();

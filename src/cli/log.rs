@@ -138,10 +138,11 @@ fn role(votes: bool) -> &'static str {
 fn report(inspected: &Inspected) -> Value {
     let replayed = &inspected.replayed;
     let position = |position: &Option<Position>| {
-        position.map(|it| json!({ "index": it.index, "term": it.term, "leader": it.node }))
+        position
+            .map(|entry| json!({ "index": entry.index, "term": entry.term, "leader": entry.node }))
     };
-    let terms = replayed.terms.iter().map(|(of, first, last)| {
-        json!({ "term": of.term, "leader": of.leader, "first": first, "last": last })
+    let terms = replayed.terms.iter().map(|(leader, first, last)| {
+        json!({ "term": leader.term, "leader": leader.leader, "first": first, "last": last })
     });
     let members = replayed.members.iter();
     let members = members
@@ -217,8 +218,9 @@ fn as_text(inspected: &Inspected) -> String {
         "node {node} of {cluster} · {segments} segments, {bytes} bytes · entries {first} to {last} \
          · purged {purged} · committed {committed}"
     )];
-    lines
-        .extend(inspected.vote.map(|it| format!("voted for node {} in term {}", it.node, it.term)));
+    lines.extend(
+        inspected.vote.map(|vote| format!("voted for node {} in term {}", vote.node, vote.term)),
+    );
     if let Some((file, offset, what)) = &inspected.cut {
         lines.push(format!("the next start will truncate {file} to {offset} bytes: {what}"));
     }
@@ -240,8 +242,11 @@ fn as_text(inspected: &Inspected) -> String {
         some.map(|(name, count)| format!("{count} {name}")).collect::<Vec<_>>().join(" · ")
     });
     lines.push(format!("entries: {entries}\ncommands: {commands}"));
-    for (of, first, last) in &replayed.terms {
-        lines.push(format!("term {}: node {} led entries {first} to {last}", of.term, of.leader));
+    for (leader, first, last) in &replayed.terms {
+        lines.push(format!(
+            "term {}: node {} led entries {first} to {last}",
+            leader.term, leader.leader
+        ));
     }
     for (node, peer, votes) in &replayed.members {
         lines.push(format!("member {node} at {peer}, {}", role(*votes)));
@@ -253,8 +258,15 @@ fn as_text(inspected: &Inspected) -> String {
     if !inspected.limits.is_empty() {
         lines.push(row([&"limit", &"kind", &"asked", &"allowed", &"units", &"reported"]));
     }
-    for of in &inspected.limits {
-        lines.push(row([&of.name, &of.kind, &of.asked, &of.allowed, &of.units, &of.reported]));
+    for limit in &inspected.limits {
+        lines.push(row([
+            &limit.name,
+            &limit.kind,
+            &limit.asked,
+            &limit.allowed,
+            &limit.units,
+            &limit.reported,
+        ]));
     }
     if inspected.has_holders() {
         lines.push(holders_text(&inspected.holders, inspected.write_offs));

@@ -27,7 +27,7 @@ mod import;
 
 mod http;
 
-mod patience;
+mod liveness;
 
 mod status;
 

@@ -249,7 +249,8 @@ impl RemoveOverrideArgs {
             layer: self.layer,
         };
         let answer: Answer<Removed<bool>> = self.node.post("/v1/overrides/remove", &body);
-        let answer = answer.map(|(it, _)| (it.removed, json!({ word: it.removed }).to_string()));
+        let answer =
+            answer.map(|(answer, _)| (answer.removed, json!({ word: answer.removed }).to_string()));
         Ok(self.node.conclude(answer, |removed| match removed {
             true => (word.to_owned(), 0),
             false => ("there is no such override".to_owned(), ABSENT),
@@ -266,22 +267,22 @@ fn list(OverrideList { overrides, all, next }: OverrideList) -> String {
     table(&rows, &[]) + &more(overrides.len(), all, next.as_deref())
 }
 
-fn override_row(of: &OverrideReport) -> [String; 7] {
-    let key = of.key.as_ref().map_or("*".to_owned(), pairs);
-    let on_top = of.layer.map(|layer| format!("(on top, layer {layer})"));
+fn override_row(report: &OverrideReport) -> [String; 7] {
+    let key = report.key.as_ref().map_or("*".to_owned(), pairs);
+    let on_top = report.layer.map(|layer| format!("(on top, layer {layer})"));
     let is: Vec<&str> =
-        of.quota.iter().chain(&of.mode).chain(&on_top).map(String::as_str).collect();
-    let mut why = of.reason.clone();
-    if let Some(problem) = &of.problem {
+        report.quota.iter().chain(&report.mode).chain(&on_top).map(String::as_str).collect();
+    let mut why = report.reason.clone();
+    if let Some(problem) = &report.problem {
         why = format!("{why} (not in force: {problem})");
     }
     [
-        format!("{}.{}", of.api, of.limit),
+        format!("{}.{}", report.api, report.limit),
         key,
         is.join(" "),
-        of.until.clone().unwrap_or_else(|| "no end".to_owned()),
-        of.set_at.clone(),
-        dash_if_empty(&of.who),
+        report.until.clone().unwrap_or_else(|| "no end".to_owned()),
+        report.set_at.clone(),
+        dash_if_empty(&report.who),
         dash_if_empty(why.trim()),
     ]
 }

@@ -488,7 +488,7 @@ fn diff(old: &Path, new: &Path, json: bool) -> ExitCode {
         }
     };
     let changes = policy::diff(&old, &new);
-    let as_json = |change| with_diff_fields(change_as_json(change), change, (&old, &new));
+    let as_json = |change| with_diff_fields(change_as_json(change), change, &old, &new);
     print(&match json {
         true => changes.iter().map(|change| format!("{}\n", as_json(change))).collect(),
         false => policy::render_changes(&changes),
@@ -594,7 +594,8 @@ fn describe(name: &str, policy: &Policy) -> Value {
         });
         let limits = handle.limits().iter().map(|limit| {
             let answer = limit.share.map_or(AnswerFrom::Log, |_| AnswerFrom::Memory);
-            let left = limit.left_on_log().map(|of| json!({ "why": of.why, "help": of.help }));
+            let left =
+                limit.left_on_log().map(|reason| json!({ "why": reason.why, "help": reason.help }));
             json!({
                 "name": limit.name,
                 "window": Some(&*limit.window).filter(|window| !window.is_empty()),

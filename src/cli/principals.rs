@@ -108,7 +108,9 @@ impl AddPrincipalArgs {
         };
         let mut answer: Answer<Recorded<PrincipalReport>> = self.node.post("/v1/principals", &body);
         let token = token.filter(|_| is_new);
-        if let (Ok((_, json)), Some(token)) = (&mut answer, &token) {
+        if let Ok((_, json)) = &mut answer
+            && let Some(token) = &token
+        {
             *json = json!({ "name": self.name, "token": token }).to_string();
         }
         Ok(self.node.show(answer, |_| token.unwrap_or_else(|| "added".to_owned())))
@@ -119,9 +121,11 @@ impl RemovePrincipalArgs {
     fn run(self) -> ExitCode {
         let body = RemovePrincipal { name: Some(self.name) };
         let answer = self.node.post("/v1/principals/remove", &body);
-        self.node.conclude(answer, |it: Removed<Option<PrincipalReport>>| match it.removed {
-            Some(_) => ("removed".to_owned(), 0),
-            None => ("there is no such principal".to_owned(), ABSENT),
+        self.node.conclude(answer, |answer: Removed<Option<PrincipalReport>>| {
+            match answer.removed {
+                Some(_) => ("removed".to_owned(), 0),
+                None => ("there is no such principal".to_owned(), ABSENT),
+            }
         })
     }
 }
@@ -131,9 +135,15 @@ fn list(PrincipalList { principals }: PrincipalList) -> String {
         return "no principals: whoever may connect to a port may do all that it offers".to_owned();
     }
     let mut rows = vec![["name", "may", "apis", "token"].map(str::to_owned)];
-    rows.extend(principals.into_iter().map(|of| {
-        let apis = if of.apis.is_empty() { "all".to_owned() } else { of.apis.join(",") };
-        [of.name, of.rights, apis, if of.has_token { "yes" } else { "no" }.to_owned()]
+    rows.extend(principals.into_iter().map(|principal| {
+        let apis =
+            if principal.apis.is_empty() { "all".to_owned() } else { principal.apis.join(",") };
+        [
+            principal.name,
+            principal.rights,
+            apis,
+            if principal.has_token { "yes" } else { "no" }.to_owned(),
+        ]
     }));
     table(&rows, &[])
 }

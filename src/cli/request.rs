@@ -191,11 +191,11 @@ impl RequestArgs {
             .filter(|slot| slot.usage != SlotUse::Route)
             .map(|slot| slot.name.as_str())
             .collect();
-        for (place, Attribute { name, value }) in self.attributes.iter().enumerate() {
+        for (index, Attribute { name, value }) in self.attributes.iter().enumerate() {
             if !slots.contains(&name.as_str()) {
                 return Err(unknown("attribute", name, &slots));
             }
-            if self.attributes[..place].iter().any(|before| before.name == *name) {
+            if self.attributes[..index].iter().any(|before| before.name == *name) {
                 return Err(format!("attribute `{name}` is given twice"));
             }
             args = args.value(name.clone(), value.as_str());
@@ -220,11 +220,11 @@ impl Costs {
 /// but here a person has probably misspelt it.
 pub(super) fn check_meters(costs: &[Cost], description: &Description) -> Result<(), String> {
     let meters: Vec<&str> = description.meters.iter().map(String::as_str).collect();
-    for (place, Cost { meter, .. }) in costs.iter().enumerate() {
+    for (index, Cost { meter, .. }) in costs.iter().enumerate() {
         if description.meter(meter).is_none() {
             return Err(unknown("meter", meter, &meters));
         }
-        if costs[..place].iter().any(|before| before.meter == *meter) {
+        if costs[..index].iter().any(|before| before.meter == *meter) {
             return Err(format!("the cost of meter `{meter}` is given twice"));
         }
     }

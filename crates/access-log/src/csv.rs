@@ -52,8 +52,8 @@ impl CsvSplitter {
         self.open_lines = if has_ended { 0 } else { self.open_lines + 1 };
         let text = &self.text;
         let ends = &self.ends;
-        let cell = move |place: usize| {
-            &text[place.checked_sub(1).map_or(0, |before| ends[before])..ends[place]]
+        let cell = move |index: usize| {
+            &text[index.checked_sub(1).map_or(0, |before| ends[before])..ends[index]]
         };
         has_ended.then(|| (0..self.cells).map(cell))
     }

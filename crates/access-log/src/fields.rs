@@ -86,7 +86,9 @@ impl Fields {
             if index == STATUS || column.is_amount {
                 value = value.strip_suffix(b".0").unwrap_or(value);
             }
-            if let (IP, [b'"', quoted @ .., b'"']) = (index, value) {
+            if index == IP
+                && let [b'"', quoted @ .., b'"'] = value
+            {
                 value = quoted;
             }
             // Caddy writes this for credentials. The request had a value, and the log does not tell it.

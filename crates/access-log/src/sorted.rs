@@ -131,8 +131,8 @@ impl Sorter {
 
     fn write_run(&mut self, out: &mut impl Write) -> io::Result<()> {
         self.index.sort_by_key(|(start, _)| *start);
-        for (_, place) in self.index.drain(..) {
-            out.write_all(&self.records[place.start as usize..place.end as usize])?;
+        for (_, span) in self.index.drain(..) {
+            out.write_all(&self.records[span.start as usize..span.end as usize])?;
         }
         self.records.clear();
         out.flush()
@@ -196,7 +196,7 @@ impl Run<'_> {
 /// Gives the requests one by one.
 pub struct Entries<'s> {
     runs: Vec<Run<'s>>,
-    /// The next start of each run, with its place.
+    /// The next start of each run, with its index.
     next: BinaryHeap<Reverse<(u64, usize)>>,
     /// Whether the first of `next` was returned already.
     is_taken: bool,
@@ -220,8 +220,8 @@ impl Sorted {
         };
         let mut runs: Vec<Run<'_>> = all.map(run).collect();
         let mut next = BinaryHeap::new();
-        for (place, run) in runs.iter_mut().enumerate() {
-            next.extend(run.advance()?.map(|start| Reverse((start, place))));
+        for (index, run) in runs.iter_mut().enumerate() {
+            next.extend(run.advance()?.map(|start| Reverse((start, index))));
         }
         Ok(Entries { runs, next, is_taken: false })
     }
@@ -244,6 +244,6 @@ impl Entries<'_> {
         Ok(self
             .next
             .peek()
-            .and_then(|Reverse((_, place))| Entry::decode(&self.runs[*place].record)))
+            .and_then(|Reverse((_, index))| Entry::decode(&self.runs[*index].record)))
     }
 }

@@ -274,7 +274,9 @@ impl TimeReader {
         for index in 0..parts.len() {
             let separator = rest.take(|byte| b" ,./-".contains(byte));
             has_dots |= separator == b".";
-            if let (2, b" ", [_, b':', ..] | [_, _, b':', ..]) = (index, separator, rest.0) {
+            let is_at_clock =
+                separator == b" " && matches!(rest.0, [_, b':', ..] | [_, _, b':', ..]);
+            if index == 2 && is_at_clock {
                 let date = Date { year: None, month: parts[0], day: parts[1] };
                 return if named_month == Some(0) { Ok(date) } else { Err(LineError::Time) };
             }

@@ -23,7 +23,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::connection::Shared;
 use super::{
-    Answer, CheckArgs, Client, ClientError, Counters, Handle, Options, Question, Receipt,
+    Answer, CheckArgs, Client, ClientError, Counters, DecisionRequest, Handle, Options, Receipt,
     Reservation, SecretFiles, ServerInfo,
 };
 use crate::header::Flags;
@@ -161,10 +161,10 @@ impl Cluster {
 
     /// The sum of the counters of all nodes' clients.
     pub fn counters(&self) -> Counters {
-        self.0.nodes.iter().map(Client::counters).fold(Counters::default(), |sum, of| Counters {
-            failed_open: sum.failed_open + of.failed_open,
-            failed_closed: sum.failed_closed + of.failed_closed,
-            reconnects: sum.reconnects + of.reconnects,
+        self.0.nodes.iter().map(Client::counters).fold(Counters::default(), |sum, node| Counters {
+            failed_open: sum.failed_open + node.failed_open,
+            failed_closed: sum.failed_closed + node.failed_closed,
+            reconnects: sum.reconnects + node.reconnects,
         })
     }
 
@@ -195,9 +195,9 @@ impl Cluster {
     /// # Errors
     /// Those of [`Client::check`].
     pub async fn check(&self, handle: &Handle, args: &CheckArgs) -> Result<Answer, ClientError> {
-        let charge = Question::Check(Intent::Charge);
+        let charge = DecisionRequest::Check(Intent::Charge);
         // A caller that sets an id wants the check to be charged once.
-        let first = if args.id.is_some() { charge } else { Question::FirstTry };
+        let first = if args.id.is_some() { charge } else { DecisionRequest::FirstTry };
         let outcome = self.ask(handle, args, first).await;
         self.preferred().or_fallback(handle, outcome)
     }
@@ -216,7 +216,7 @@ impl Cluster {
         let handle = handle.clone();
         let args = args.clone();
         let task = tokio::spawn(async move {
-            let outcome = cluster.ask(&handle, &args, Question::Reserve).await;
+            let outcome = cluster.ask(&handle, &args, DecisionRequest::Reserve).await;
             let answer = cluster.preferred().or_fallback(&handle, outcome)?;
             Ok(Reservation::guard(answer, cluster))
         });
@@ -241,10 +241,10 @@ impl Cluster {
         &self,
         handle: &Handle,
         args: &CheckArgs,
-        question: Question,
+        decision_request: DecisionRequest,
     ) -> Result<Answer, ClientError> {
-        let call = |node, args, question| self.try_at(node, handle, args, question);
-        self.exact_or_local(args, question, call).await
+        let call = |node, args, decision_request| self.try_at(node, handle, args, decision_request);
+        self.exact_or_local(args, decision_request, call).await
     }
 
     /// Makes one try. An older node without a quorum may fail open. For a steady cluster that is an
@@ -254,9 +254,9 @@ impl Cluster {
         node: &Client,
         handle: &Handle,
         args: CheckArgs,
-        question: Question,
+        decision_request: DecisionRequest,
     ) -> Result<Answer, ClientError> {
-        let answer = node.decide_or_fail(handle, &args, question).await?;
+        let answer = node.decide_or_fail(handle, &args, decision_request).await?;
         let is_logged = answer.provenance.log_index != 0;
         let is_last = args.hints.contains(Flags::LAST_TRY);
         if is_last && is_logged {
@@ -275,7 +275,7 @@ impl Cluster {
     /// # Errors
     /// Those of [`Client::peek`].
     pub async fn peek(&self, handle: &Handle, args: &CheckArgs) -> Result<Answer, ClientError> {
-        let outcome = self.ask(handle, args, Question::Check(Intent::Peek)).await;
+        let outcome = self.ask(handle, args, DecisionRequest::Check(Intent::Peek)).await;
         self.preferred().or_fallback(handle, outcome)
     }
 

@@ -164,7 +164,7 @@ impl Description {
     /// Values in the order of the slots, such that encoding refuses one that is too long for its slot.
     pub(super) fn sparse<'a>(&self, values: &'a [Option<&'a [u8]>]) -> Sparse<'a> {
         let mut each = self.slots.iter().zip(values);
-        match each.all(|(slot, value)| value.is_none_or(|it| it.len() <= slot.bytes_max())) {
+        match each.all(|(slot, value)| value.is_none_or(|bytes| bytes.len() <= slot.bytes_max())) {
             true => Sparse::long(values),
             false => Sparse::from(values),
         }

@@ -160,7 +160,7 @@ impl Client {
     /// [`ClientError`]. Without [`OnUnavailable::Report`], only those that are the caller's
     /// mistake.
     pub async fn check(&self, handle: &Handle, args: &CheckArgs) -> Result<Answer, ClientError> {
-        self.decide(handle, args, Question::Check(Intent::Charge)).await
+        self.decide(handle, args, DecisionRequest::Check(Intent::Charge)).await
     }
 
     /// Like [`check`](Self::check), but charges nothing.
@@ -168,7 +168,7 @@ impl Client {
     /// # Errors
     /// Those of [`check`](Self::check).
     pub async fn peek(&self, handle: &Handle, args: &CheckArgs) -> Result<Answer, ClientError> {
-        self.decide(handle, args, Question::Check(Intent::Peek)).await
+        self.decide(handle, args, DecisionRequest::Check(Intent::Peek)).await
     }
 
     /// Like [`check`](Self::check), but the costs are estimates, which the [`Reservation`]
@@ -182,7 +182,7 @@ impl Client {
         handle: &Handle,
         args: &CheckArgs,
     ) -> Result<(Answer, Option<Reservation>), ClientError> {
-        let answer = self.decide(handle, args, Question::Reserve).await?;
+        let answer = self.decide(handle, args, DecisionRequest::Reserve).await?;
         Ok(Reservation::guard(answer, Cluster::of_one(self.clone())))
     }
 
@@ -209,9 +209,9 @@ impl Client {
         &self,
         handle: &Handle,
         args: &CheckArgs,
-        question: Question,
+        decision_request: DecisionRequest,
     ) -> Result<Answer, ClientError> {
-        let outcome = self.decide_or_fail(handle, args, question).await;
+        let outcome = self.decide_or_fail(handle, args, decision_request).await;
         self.or_fallback(handle, outcome)
     }
 
@@ -246,16 +246,16 @@ impl Client {
         &self,
         handle: &Handle,
         args: &CheckArgs,
-        question: Question,
+        decision_request: DecisionRequest,
     ) -> Result<Answer, ClientError> {
         let known = handle.description();
-        let outcome = self.decide_once(&known, &known, args, question).await;
+        let outcome = self.decide_once(&known, &known, args, decision_request).await;
         let Err(ClientError::Refused(error)) = &outcome else { return outcome };
         if !matches!(error.code, Code::StaleHandle | Code::UnknownHandle) {
             return outcome;
         }
         let fresh = self.refresh(handle, &known, error).await?;
-        self.decide_once(&known, &fresh, args, question).await
+        self.decide_once(&known, &fresh, args, decision_request).await
     }
 
     /// Gets the new description of a handle, after `error` said that `known` is stale.
@@ -281,7 +281,7 @@ impl Client {
         written_for: &Description,
         description: &Description,
         args: &CheckArgs,
-        question: Question,
+        decision_request: DecisionRequest,
     ) -> Result<Answer, ClientError> {
         let values = args.values_for(written_for, description)?;
         let costs = args.costs_for(description);
@@ -289,10 +289,12 @@ impl Client {
         let check = |intent| args.request(description, intent, &costs, &values);
         let envelope = Envelope::Call(0);
         let mut frame = Vec::new();
-        match question {
-            Question::Check(intent) => check(intent).encode(envelope, &mut frame)?,
-            Question::FirstTry => check(Intent::Charge).encode_first_try(envelope, &mut frame)?,
-            Question::Reserve => {
+        match decision_request {
+            DecisionRequest::Check(intent) => check(intent).encode(envelope, &mut frame)?,
+            DecisionRequest::FirstTry => {
+                check(Intent::Charge).encode_first_try(envelope, &mut frame)?
+            }
+            DecisionRequest::Reserve => {
                 let lease_nanos = args.lease.map(lease_nanos);
                 let at_least = minimums[..].into();
                 let reserve = Reserve { lease_nanos, at_least, check: check(Intent::Charge) };
@@ -621,7 +623,8 @@ impl Client {
         known: Option<&Description>,
         outcome: Result<Answer, ClientError>,
     ) -> Result<Answer, ClientError> {
-        let (BatchItem::Handle { handle, args, intent }, Some(known)) = (item, known) else {
+        let Some(known) = known else { return outcome };
+        let BatchItem::Handle { handle, args, intent } = item else {
             return outcome;
         };
         let outcome = match outcome {
@@ -630,7 +633,7 @@ impl Client {
             {
                 match self.refresh(handle, known, &error).await {
                     Ok(fresh) => {
-                        self.decide_once(known, &fresh, args, Question::Check(*intent)).await
+                        self.decide_once(known, &fresh, args, DecisionRequest::Check(*intent)).await
                     }
                     Err(error) => Err(error),
                 }
@@ -701,14 +704,14 @@ impl Client {
 
 /// A request by handle whose answer is a decision.
 #[derive(Clone, Copy)]
-enum Question {
+enum DecisionRequest {
     Check(Intent),
     /// The first try of a charge. The server may answer it from memory, and then forgets its id.
     FirstTry,
     Reserve,
 }
 
-impl Question {
+impl DecisionRequest {
     /// What a later try asks.
     fn again(self) -> Self {
         if matches!(self, Self::FirstTry) { Self::Check(Intent::Charge) } else { self }

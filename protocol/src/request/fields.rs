@@ -176,7 +176,8 @@ pub(super) fn read_values<'a>(
 }
 
 pub(super) fn write_values(writer: &mut Writer<'_>, values: &Sparse<'_>) {
-    let is_long = values.may_be_long() && values.iter().any(|(_, it)| it.len() > VALUE_BYTES_MAX);
+    let is_long =
+        values.may_be_long() && values.iter().any(|(_, value)| value.len() > VALUE_BYTES_MAX);
     let flags = Flags::LONG_VALUES.only_if(is_long);
     writer.add_flags(flags);
     values.write(writer, "value", value_bytes_max(flags));

@@ -61,7 +61,7 @@ impl<'a> Element<'a> for LimitInfo<'a> {
         let at = *reader;
         let kind = reader.u8("limit kind")?;
         let mode = reader.u8("limit mode")?;
-        let (Some(kind), Some(mode)) = (Kind::from_wire(kind), Mode::from_wire(mode)) else {
+        let Some((kind, mode)) = Kind::from_wire(kind).zip(Mode::from_wire(mode)) else {
             return Err(at.unknown("limit kind or mode", u64::from(kind)));
         };
         let limit = reader.u64("limit number")?;

@@ -52,7 +52,8 @@ impl<'t> Records<'t> {
                     stated = Some(*separator);
                 }
                 // A header may begin with a column for the numbers of the rows.
-                [b'#', rest @ ..] if !rest.first().is_some_and(|it| SEPARATORS.contains(it)) => {}
+                [b'#', rest @ ..]
+                    if !rest.first().is_some_and(|next| SEPARATORS.contains(next)) => {}
                 _ if trim(first).is_empty() && !rest.is_empty() => {}
                 _ => break first,
             }

@@ -44,7 +44,7 @@ enum Format {
 /// One record as text.
 struct Line {
     /// Lines are sorted by this.
-    place: u64,
+    position: u64,
     text: Box<str>,
     /// How many cells it has for [`Kind::RARE`].
     rare: u8,
@@ -80,8 +80,9 @@ impl ExportArgs {
 
     fn format(&self) -> Format {
         let ending = self.path.extension().unwrap_or_default();
-        let is_json = ["jsonl", "ndjson", "json"].iter().any(|it| ending.eq_ignore_ascii_case(it))
-            || (self.node.json && self.path.as_os_str() == STANDARD);
+        let is_json =
+            ["jsonl", "ndjson", "json"].iter().any(|known| ending.eq_ignore_ascii_case(known))
+                || (self.node.json && self.path.as_os_str() == STANDARD);
         self.format.unwrap_or(if is_json { Format::Jsonl } else { Format::Csv })
     }
 
@@ -89,7 +90,7 @@ impl ExportArgs {
         let mut server = Server::new(&self.node, K::PATH)?;
         let scope = Scope::ask(&mut server, self.api.as_deref(), "")?;
         let mut lines = Vec::new();
-        K::export(&mut server, &scope, &mut |place, values| {
+        K::export(&mut server, &scope, &mut |position, values| {
             let last = values[K::EXPORTED.len()..].iter().rposition(|value| !value.is_null());
             let rare = last.map_or(0, |last| last as u8 + 1);
             let values = &values[..K::EXPORTED.len() + usize::from(rare)];
@@ -97,11 +98,11 @@ impl ExportArgs {
                 Format::Csv => csv_line(values),
                 Format::Jsonl => json_line(K::EXPORTED.iter().chain(K::RARE).copied(), values),
             };
-            lines.push(Line { place, text: text.as_str().into(), rare });
+            lines.push(Line { position, text: text.as_str().into(), rare });
         })
         .map_err(|error| error.to_string())?;
         // Two exports of the same records are equal, so that they can be compared.
-        lines.sort_unstable_by(|a, b| (a.place, &a.text).cmp(&(b.place, &b.text)));
+        lines.sort_unstable_by(|a, b| (a.position, &a.text).cmp(&(b.position, &b.text)));
         Ok(lines)
     }
 }

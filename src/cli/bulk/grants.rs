@@ -96,7 +96,7 @@ impl Kind for Grants {
         write: &mut dyn FnMut(u64, &[Value]),
     ) -> Result<(), GrantsError> {
         let bar = progress("listing credits", 1);
-        let mut place = 0;
+        let mut position = 0;
         let mut unnamed = 0;
         let listed = server.list(&[("api", scope.api.as_deref())], |page: CreditList| {
             bar.set_length(page.all as u64);
@@ -105,8 +105,8 @@ impl Kind for Grants {
                 unnamed += u64::from(!statement.named);
                 prepare_for_import(&mut statement);
                 for grant in &statement.grants {
-                    place += 1;
-                    write(place, &cells(&statement, grant));
+                    position += 1;
+                    write(position, &cells(&statement, grant));
                 }
             }
             for voided in page.voided {

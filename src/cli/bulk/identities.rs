@@ -28,7 +28,8 @@ impl Kind for Identities {
     fn read(mut row: Row<'_>, scope: &Scope) -> Result<Vec<Record>, String> {
         let api = scope.api_of(row.take("api"))?;
         let [attribute, value, hash, account, tier, key_tier] =
-            ["attribute", "value", "hash", "account", "tier", "key_tier"].map(|it| row.take(it));
+            ["attribute", "value", "hash", "account", "tier", "key_tier"]
+                .map(|column| row.take(column));
         let incomplete = |name: &str, what| match scope.skips_incomplete {
             true => Ok(Vec::new()),
             false => Err(format!("`{name}` is {what}")),
@@ -76,18 +77,22 @@ impl Kind for Identities {
         write: &mut dyn FnMut(u64, &[Value]),
     ) -> Result<(), String> {
         let mut written = HashSet::new();
-        list(server, scope, None, |of| {
-            let tier = of.tier.filter(|_| of.key_tier.is_none());
+        list(server, scope, None, |identity| {
+            let tier = identity.tier.filter(|_| identity.key_tier.is_none());
             if tier.is_some() {
-                written.insert(digest((&of.api, &of.account)));
+                written.insert(digest((&identity.api, &identity.account)));
             }
-            let named = [of.api, of.attribute, of.id, of.account].map(Some);
-            let cells = named.into_iter().chain([tier, of.key_tier]);
+            let named = [identity.api, identity.attribute, identity.id, identity.account].map(Some);
+            let cells = named.into_iter().chain([tier, identity.key_tier]);
             write(0, &cells.map(Value::from).collect::<Vec<_>>());
         })?;
-        list(server, scope, Some(ACCOUNT), |of| {
-            if !written.contains(&digest((&of.api, &of.account))) {
-                write(0, &[Some(of.api), None, None, Some(of.account), of.tier].map(Value::from));
+        list(server, scope, Some(ACCOUNT), |record| {
+            if !written.contains(&digest((&record.api, &record.account))) {
+                write(
+                    0,
+                    &[Some(record.api), None, None, Some(record.account), record.tier]
+                        .map(Value::from),
+                );
             }
         })?;
         list(server, scope, Some(OF_ACCOUNTS), |record| {
@@ -115,14 +120,15 @@ impl Kind for Identities {
         // The accounts of identities that the file cannot have keep their tiers.
         let mut spared = HashSet::new();
         if has_identities {
-            list(server, scope, None, |of| {
-                if !covers(&of.attribute) {
-                    spared.insert(digest((&of.api, &of.account)));
+            list(server, scope, None, |identity| {
+                if !covers(&identity.attribute) {
+                    spared.insert(digest((&identity.api, &identity.account)));
                     return;
                 }
                 surplus.records.compared += 1;
-                if !is_in_file(&of.id) {
-                    let [api, attribute, hash] = [of.api, of.attribute, of.id].map(Some);
+                if !is_in_file(&identity.id) {
+                    let [api, attribute, hash] =
+                        [identity.api, identity.attribute, identity.id].map(Some);
                     let row = IdentityRow { api, attribute, hash, ..removal() };
                     surplus.records.rows.push(json(&row));
                 }
@@ -144,16 +150,19 @@ impl Kind for Identities {
             }
         })?;
         if columns.contains("tier") {
-            list(server, scope, Some(ACCOUNT), |of| {
-                let mut attributes = scope.attributes.get(&of.api).into_iter().flatten();
+            list(server, scope, Some(ACCOUNT), |record| {
+                let mut attributes = scope.attributes.get(&record.api).into_iter().flatten();
                 let is_covered = !has_identities || attributes.any(|name| covers(name));
-                if !is_covered || spared.contains(&digest((&of.api, &of.account))) {
+                if !is_covered || spared.contains(&digest((&record.api, &record.account))) {
                     return;
                 }
                 surplus.tiers.compared += 1;
-                if !is_in_file(&of.id) {
-                    let row =
-                        IdentityRow { api: Some(of.api), account: Some(of.account), ..removal() };
+                if !is_in_file(&record.id) {
+                    let row = IdentityRow {
+                        api: Some(record.api),
+                        account: Some(record.account),
+                        ..removal()
+                    };
                     surplus.tiers.rows.push(json(&row));
                 }
             })?;
@@ -176,7 +185,9 @@ fn list(
     server.list(&[("api", scope.api.as_deref()), ("attribute", attribute)], |page: IdentityList| {
         bar.set_length(page.all as u64);
         bar.inc(page.identities.len() as u64);
-        page.identities.into_iter().for_each(&mut visit);
+        for identity in page.identities {
+            visit(identity);
+        }
         page.next
     })
 }

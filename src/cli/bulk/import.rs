@@ -188,9 +188,14 @@ impl ImportArgs {
     }
 
     /// An empty or cut file must not wipe the server.
-    fn check_removals(&self, of: &Removals, what: &str, plan: &Plan<'_>) -> Result<(), String> {
-        let removals = of.rows.len();
-        let all = of.compared;
+    fn check_removals(
+        &self,
+        surplus: &Removals,
+        what: &str,
+        plan: &Plan<'_>,
+    ) -> Result<(), String> {
+        let removals = surplus.rows.len();
+        let all = surplus.compared;
         let usual = match plan.to_send.is_empty() {
             true => 0,
             false => (all / 10).max(FEW_REMOVALS.min(all.div_ceil(2))),
@@ -236,7 +241,7 @@ impl ImportArgs {
             report["warnings"] = plan.warnings.json();
             succeed(&report.to_string());
         } else if *is_planned && (done.is_ok() || self.dry_run) {
-            let shown = counts.iter().enumerate().filter(|(at, it)| *at < 4 || it.2 > 0);
+            let shown = counts.iter().enumerate().filter(|(at, count)| *at < 4 || count.2 > 0);
             let shown: Vec<_> =
                 shown.map(|(_, (_, what, number))| format!("{number} {what}")).collect();
             let dry_run = if self.dry_run { "dry run, which changes nothing: " } else { "" };
@@ -275,7 +280,7 @@ impl Import<'_> {
         bar: &ProgressBar,
     ) -> Result<(), String> {
         let mut batch = Batch::default();
-        let mut place = 0;
+        let mut index = 0;
         let mut whole_line = None;
         while let Some(row) = rows.next(&mut Problems::default()) {
             let line = row.line;
@@ -284,10 +289,10 @@ impl Import<'_> {
                     self.send(std::mem::take(&mut batch), server, bar)?;
                     self.applied_to_line = whole_line;
                 }
-                if self.plan.to_send.get(place) == Some(&true) {
+                if self.plan.to_send.get(index) == Some(&true) {
                     batch.push(record.json);
                 }
-                place += 1;
+                index += 1;
             }
             whole_line = Some(line);
         }
@@ -336,8 +341,8 @@ fn net(growth: BatchGrowth, surplus: &Surplus) -> BatchGrowth {
         overrides,
         ..growth
     };
-    let sum = |of: BatchGrowth| {
-        [of.identities, of.accounts, of.overrides].map(u64::from).iter().sum::<u64>()
+    let sum = |growth: BatchGrowth| {
+        [growth.identities, growth.accounts, growth.overrides].map(u64::from).iter().sum::<u64>()
     };
     BatchGrowth { bytes: growth.bytes / sum(growth).max(1) * sum(net), ..net }
 }

@@ -40,7 +40,7 @@ pub(super) fn read(text: &str) -> Option<Map<String, Value>> {
             let mut strings = serde_json::Deserializer::from_str(after).into_iter::<String>();
             (strings.next()?.ok()?, strings.byte_offset())
         } else {
-            let value = after.split(char::is_whitespace).next().filter(|it| !it.is_empty())?;
+            let value = after.split(char::is_whitespace).next().filter(|word| !word.is_empty())?;
             (value.to_owned(), value.len())
         };
         let is_name = !name.is_empty() && !name.contains(char::is_whitespace);

@@ -36,10 +36,10 @@ impl Kind for Overrides {
         let layer = layer.map_err(|_| "`layer` must be empty, or a number as an export has it")?;
         // As in `override set`, a mode may stand in the place of the quota.
         let is_mode =
-            |text: &mut String| Mode::ALL.iter().any(|it| it.name().eq_ignore_ascii_case(text));
+            |text: &mut String| Mode::ALL.iter().any(|mode| mode.name().eq_ignore_ascii_case(text));
         let mode = mode.or_else(|| quota.take_if(is_mode)).map(|mode| mode.to_lowercase());
         // Spreadsheets begin words with a capital.
-        if let Some(word) = quota.as_mut().filter(|it| it.chars().all(char::is_alphabetic)) {
+        if let Some(word) = quota.as_mut().filter(|quota| quota.chars().all(char::is_alphabetic)) {
             word.make_ascii_lowercase();
         }
         let mut key = whom(key, row)?;
@@ -67,16 +67,20 @@ impl Kind for Overrides {
         scope: &Scope,
         write: &mut dyn FnMut(u64, &[Value]),
     ) -> Result<(), String> {
-        list(server, scope, |of| {
-            let mut key = key_value(of.key);
+        list(server, scope, |record| {
+            let mut key = key_value(record.key);
             if let Some(Value::String(hash)) = key.get_mut(HASH) {
                 // The hash of a subject means nothing to another cluster.
                 hash.extend(["-", &scope.origin]);
             }
-            let [quota, mode, until] = [of.quota, of.mode, of.until].map(Value::from);
-            let [api, limit, who, reason] = [of.api, of.limit, of.who, of.reason].map(Value::from);
+            let [quota, mode, until] = [record.quota, record.mode, record.until].map(Value::from);
+            let [api, limit, who, reason] =
+                [record.api, record.limit, record.who, record.reason].map(Value::from);
             // Of two overrides for one counter the later wins, so the file keeps their order.
-            write(of.order, &[api, limit, key, quota, mode, until, who, reason, of.layer.into()]);
+            write(
+                record.order,
+                &[api, limit, key, quota, mode, until, who, reason, record.layer.into()],
+            );
         })
     }
 
@@ -87,17 +91,17 @@ impl Kind for Overrides {
         is_in_file: &dyn Fn(&str) -> bool,
     ) -> Result<Surplus, String> {
         let mut surplus = Surplus::default();
-        list(server, scope, |of| {
+        list(server, scope, |record| {
             surplus.records.compared += 1;
-            if !is_in_file(&of.id) {
-                let [api, limit, who] = [of.api, of.limit, scope.who.clone()].map(Some);
-                let key = Some(key_value(of.key));
+            if !is_in_file(&record.id) {
+                let [api, limit, who] = [record.api, record.limit, scope.who.clone()].map(Some);
+                let key = Some(key_value(record.key));
                 let row = OverrideRow {
                     api,
                     limit,
                     key,
                     who,
-                    layer: of.layer,
+                    layer: record.layer,
                     remove: true,
                     ..Default::default()
                 };
@@ -109,7 +113,8 @@ impl Kind for Overrides {
         while rows.peek().is_some() {
             let batch = Batch::fill(&mut rows);
             let checked = batch.rows().iter().zip(server.check(&batch)?.rows);
-            let stray = checked.filter(|(_, of)| !of.id.as_deref().is_some_and(is_in_file));
+            let stray =
+                checked.filter(|(_, outcome)| !outcome.id.as_deref().is_some_and(is_in_file));
             surplus.records.rows.extend(stray.map(|(row, _)| row.clone()));
         }
         Ok(surplus)
@@ -174,7 +179,9 @@ fn list(
     server.list(&[("api", scope.api.as_deref())], |page: OverrideList| {
         bar.set_length(page.all as u64);
         bar.inc(page.overrides.len() as u64);
-        page.overrides.into_iter().for_each(&mut visit);
+        for record in page.overrides {
+            visit(record);
+        }
         page.next
     })
 }

@@ -105,7 +105,8 @@ impl<'c> Plan<'c> {
     /// What the file adds. The batches may count a record several times, which this corrects.
     pub(super) fn growth(&self) -> BatchGrowth {
         let BatchGrowth { identities, accounts, overrides, bytes } = self.growth;
-        let [identities, overrides] = [identities, overrides].map(|it| it.min(self.added as u32));
+        let [identities, overrides] =
+            [identities, overrides].map(|count| count.min(self.added as u32));
         BatchGrowth {
             identities,
             accounts: accounts.min((self.tiers.0.len() + self.added) as u32),

@@ -119,7 +119,9 @@ impl Columns {
         let header = names.and_then(|names| self.resolve(names.iter().map(String::as_str)));
         let header = header
             .and_then(|header| self.lacking(&header).map_or(Ok(header), |why| Err(vec![why])));
-        header.map_err(|all| all.into_iter().for_each(|it| problems.add(record.line, it))).ok()
+        header
+            .map_err(|all| all.into_iter().for_each(|error| problems.add(record.line, error)))
+            .ok()
     }
 
     fn json_cells(&self, line: &str) -> Result<Vec<(&str, String)>, String> {

@@ -165,7 +165,10 @@ impl Members {
             }
         }
         let first = &revision.pods[0];
-        if let (Some(backup), Some(data), Some(node)) = (&self.backup, &self.data, first.seat) {
+        if let Some(backup) = &self.backup
+            && let Some(data) = &self.data
+            && let Some(node) = first.seat
+        {
             let name = self.release.name.clone();
             let peer = first.peer.clone();
             if !has_instance(data) {

@@ -11,7 +11,7 @@ use std::task::Poll;
 /// The client sends a request when its future is first polled. Each poll goes from the oldest
 /// future to the newest, so requests are sent, and decided, in order.
 pub(super) struct InOrder<F: Future> {
-    places: VecDeque<FutureState<F>>,
+    indexes: VecDeque<FutureState<F>>,
 }
 
 enum FutureState<F: Future> {
@@ -21,33 +21,33 @@ enum FutureState<F: Future> {
 
 impl<F: Future> Default for InOrder<F> {
     fn default() -> Self {
-        Self { places: VecDeque::new() }
+        Self { indexes: VecDeque::new() }
     }
 }
 
 impl<F: Future> InOrder<F> {
     pub(super) fn len(&self) -> usize {
-        self.places.len()
+        self.indexes.len()
     }
 
     pub(super) fn push(&mut self, future: F) {
-        self.places.push_back(FutureState::Waiting(Box::pin(future)));
+        self.indexes.push_back(FutureState::Waiting(Box::pin(future)));
     }
 
     /// The output of the oldest future; `None` if the queue is empty.
     pub(super) async fn next(&mut self) -> Option<F::Output> {
         poll_fn(|context| {
-            for place in &mut self.places {
-                if let FutureState::Waiting(future) = place
+            for index in &mut self.indexes {
+                if let FutureState::Waiting(future) = index
                     && let Poll::Ready(output) = future.as_mut().poll(context)
                 {
-                    *place = FutureState::Done(output);
+                    *index = FutureState::Done(output);
                 }
             }
-            match self.places.pop_front() {
+            match self.indexes.pop_front() {
                 Some(FutureState::Done(output)) => Poll::Ready(Some(output)),
                 Some(waiting) => {
-                    self.places.push_front(waiting);
+                    self.indexes.push_front(waiting);
                     Poll::Pending
                 }
                 None => Poll::Ready(None),

@@ -237,7 +237,8 @@ impl Copier {
             };
         }
 
-        if let (Miss::Gone, Some(slot)) = (&miss, moved_slot)
+        if matches!(miss, Miss::Gone)
+            && let Some(slot) = moved_slot
             && is_stranded(sources.scanned, slot, key)?
         {
             let node = &sources.scanned.client.route.endpoint;

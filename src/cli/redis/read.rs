@@ -184,7 +184,9 @@ fn value(key_type: &'static KeyType, reply: Reply, read_at: Instant) -> Reading 
         return Err(unclear());
     }
     if key_type.name == "zset" {
-        words.chunks_mut(2).for_each(<[_]>::reverse);
+        for pair in words.chunks_mut(2) {
+            pair.reverse();
+        }
     }
     Ok(Value { key_type, words, time_to_live, read_at })
 }

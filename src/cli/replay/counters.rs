@@ -46,15 +46,14 @@ pub(super) struct Counters {
 
 impl Counters {
     pub(super) fn new(origin: u64, seed: &Seed) -> Self {
-        let (details, running, cursor) = Default::default();
         Self {
             state: State::new(KEYS_MAX_HIGHEST, seed),
-            details,
+            details: Default::default(),
             origin,
             time: origin,
             checks: 0,
-            running,
-            cursor,
+            running: Default::default(),
+            cursor: Default::default(),
         }
     }
 

@@ -78,13 +78,13 @@ fn distribution(found: &Suggestion) -> Markup {
                 span .muted { "Peaks of " (many(found.customers as u64, "customer")) }
             }
             ol .distribution {
-                @for (place, (end, customers)) in found.distribution.iter().enumerate() {
+                @for (index, (end, customers)) in found.distribution.iter().enumerate() {
                     @let is_limit = *end == found.units;
                     li .(if *end > found.units { "bad" } else { "good" }) .limit[is_limit] {
-                        @if is_limit { em .left[place * 2 > last] { (found.quota) } }
+                        @if is_limit { em .left[index * 2 > last] { (found.quota) } }
                         span { @if *customers > 0 { (grouped(*customers as u64)) } }
                         div style=(format!("height: {:.0}px", height(*customers))) {}
-                        small { @if *customers > 0 || place < last { "≤" (short(*end)) } }
+                        small { @if *customers > 0 || index < last { "≤" (short(*end)) } }
                     }
                 }
             }

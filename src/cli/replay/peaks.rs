@@ -43,8 +43,8 @@ pub(super) struct Peaks {
     widened: Vec<(Quota, Option<Quota>)>,
     charges: Vec<Charge>,
     report: Vec<Charge>,
-    /// For each of `charges`, its place in the request.
-    places: Vec<usize>,
+    /// For each of `charges`, its index in the request.
+    positions: Vec<usize>,
 }
 
 /// The quotas that would have been enough for one limit and tier.
@@ -91,8 +91,14 @@ fn with_units(quota: &Quota, units: u64) -> Option<Quota> {
 
 impl Peaks {
     pub(super) fn new(counters: Counters) -> Self {
-        let (groups, widened, charges, report, places) = Default::default();
-        Self { counters, groups, widened, charges, report, places }
+        Self {
+            counters,
+            groups: Default::default(),
+            widened: Default::default(),
+            charges: Default::default(),
+            report: Default::default(),
+            positions: Default::default(),
+        }
     }
 
     /// The charge with the largest quota. Of a chain, only the first link is needed then.
@@ -124,12 +130,12 @@ impl Peaks {
         owners: &[Owner<'_>],
     ) -> Result<(), ReplayError> {
         self.charges.clear();
-        self.places.clear();
+        self.positions.clear();
         self.report.clear();
-        for (place, charge) in call.charges.iter().enumerate() {
+        for (position, charge) in call.charges.iter().enumerate() {
             if let Some(widest) = self.widen(charge) {
                 self.charges.push(widest);
-                self.places.push(place);
+                self.positions.push(position);
             }
         }
         for charge in call.report {
@@ -139,12 +145,12 @@ impl Peaks {
         self.counters
             .check(time, &Call { charges: &self.charges, report: &self.report, ..*call })?;
         for index in 0..self.charges.len() {
-            let place = self.places[index];
+            let position = self.positions[index];
             let needed = self.needed(index, call)?;
-            if let Some(customer) = owners[place].customer {
-                let limit = &handle.limits()[usize::from(owners[place].limit)];
+            if let Some(customer) = owners[position].customer {
+                let limit = &handle.limits()[usize::from(owners[position].limit)];
                 let peak = self
-                    .group(limit, &owners[place], &call.charges[place].quota)
+                    .group(limit, &owners[position], &call.charges[position].quota)
                     .entry(customer)
                     .or_default();
                 *peak = needed.max(*peak);
@@ -155,7 +161,7 @@ impl Peaks {
 
     /// The smallest quota with which a charge of the last check would have passed.
     fn needed(&mut self, index: usize, call: &Call<'_>) -> Result<u64, ReplayError> {
-        let charge = &call.charges[self.places[index]];
+        let charge = &call.charges[self.positions[index]];
         let reading = self.counters.readings()[index];
         let used = UNITS_MAX - reading.remaining();
         // The request that takes the last unit of a lockout begins its block.
@@ -183,7 +189,7 @@ impl Peaks {
                 && group.tier.as_deref() == owner.tier
                 && is_like(&group.quota)
         });
-        let place = found.unwrap_or_else(|| {
+        let position = found.unwrap_or_else(|| {
             let tier = owner.tier.map(str::to_owned);
             let text = limit.format_quota(quota);
             self.groups.push(Group {
@@ -195,7 +201,7 @@ impl Peaks {
             });
             self.groups.len() - 1
         });
-        &mut self.groups[place].peaks
+        &mut self.groups[position].peaks
     }
 
     /// For each limit and tier, in the order of the policy.
@@ -239,8 +245,8 @@ impl Group {
         let above =
             (1..BARS_MAX).map(|doublings| middle << doublings).filter(|end| *end < nobody.units);
         let ends: Vec<u64> = below.chain(above).chain([nobody.units.max(middle + 1)]).collect();
-        let bar = |(place, end): (usize, &u64)| {
-            (*end, up_to(*end) - place.checked_sub(1).map_or(0, |before| up_to(ends[before])))
+        let bar = |(position, end): (usize, &u64)| {
+            (*end, up_to(*end) - position.checked_sub(1).map_or(0, |before| up_to(ends[before])))
         };
         Suggestion {
             limit: limit.full_name(),

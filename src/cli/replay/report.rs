@@ -194,8 +194,8 @@ impl Run<'_> {
             })
         };
         let all = self.tally.names.iter();
-        all.filter_map(|(name, place)| {
-            Some((&**name, row(name, &self.tally.customers[*place as usize])?))
+        all.filter_map(|(name, index)| {
+            Some((&**name, row(name, &self.tally.customers[*index as usize])?))
         })
         .collect()
     }

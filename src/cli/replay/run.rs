@@ -49,7 +49,7 @@ struct Buffers {
     limits: Vec<u16>,
     report: Vec<Charge>,
     report_limits: Vec<u16>,
-    /// For each charge, the place of its customer.
+    /// For each charge, the index of its customer.
     customers: Vec<u32>,
     name: Vec<u8>,
 }
@@ -331,7 +331,8 @@ impl<'p> Run<'p> {
             Err(ResolveError::BadAttribute { slot, .. }) => Cause::Attribute(slot),
             Err(_) => Cause::Invalid,
         };
-        let (context, name) = (self.customers.at(logged.entry.start), &mut self.buffers.name);
+        let context = self.customers.at(logged.entry.start);
+        let name = &mut self.buffers.name;
         self.handle.write_customer(None, request, &context, logged.value(IP), name);
         let customer = self.tally.customer(name)?;
         self.tally.count(customer, cause, Outcome::Denied, logged.entry.start);

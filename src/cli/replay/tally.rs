@@ -68,7 +68,7 @@ pub(super) struct Tally {
     pub(super) denied: u64,
     pub(super) delayed: u64,
     pub(super) uncovered: u64,
-    /// The place of each customer. The empty name is that of requests without one.
+    /// The index of each customer. The empty name is that of requests without one.
     pub(super) names: HashMap<Box<[u8]>, u32>,
     pub(super) customers: Vec<Customer>,
     /// Requests that no limit covers. If there are very many endpoints, rare ones are forgotten.
@@ -98,10 +98,10 @@ impl Tally {
         }
     }
 
-    /// The place of a customer, who has made the current request.
+    /// The index of a customer, who has made the current request.
     pub(super) fn customer(&mut self, name: &[u8]) -> Result<u32, ReplayError> {
-        let place = match self.names.get(name) {
-            Some(place) => *place,
+        let index = match self.names.get(name) {
+            Some(index) => *index,
             None if self.customers.len() == CUSTOMERS_MAX => {
                 return Err(ReplayError::TooManyCustomers);
             }
@@ -110,15 +110,15 @@ impl Tally {
                 *self.names.entry(name.into()).or_insert(self.customers.len() as u32 - 1)
             }
         };
-        let customer = &mut self.customers[place as usize];
+        let customer = &mut self.customers[index as usize];
         customer.requests += u64::from(customer.last_request <= self.requests);
         customer.last_request = self.requests + 1;
-        Ok(place)
+        Ok(index)
     }
 
     pub(super) fn count(&mut self, customer: u32, cause: Cause, outcome: Outcome, time: u64) {
         let causes = &mut self.customers[customer as usize].causes;
-        let place = causes.iter().position(|counts| counts.cause == cause).unwrap_or_else(|| {
+        let index = causes.iter().position(|counts| counts.cause == cause).unwrap_or_else(|| {
             causes.reserve_exact(1);
             causes.push(Counts {
                 cause,
@@ -130,7 +130,7 @@ impl Tally {
             });
             causes.len() - 1
         });
-        let counts = &mut causes[place];
+        let counts = &mut causes[index];
         counts.requests += 1;
         counts.denied += u64::from(outcome == Outcome::Denied);
         counts.would_deny += u64::from(outcome == Outcome::WouldBeDenied);

@@ -1,4 +1,4 @@
-//! Says what speaks against the way in which the logs were read. Each doubt is a note of the report.
+//! Says what speaks against the way in which the logs were read. Each warning is a note of the report.
 
 use std::collections::HashMap;
 
@@ -18,7 +18,7 @@ const YEAR: u64 = 365 * 86_400 * SECOND;
 /// The most proxies that a note names, and the most files that get notes of one kind.
 const NAMED_MAX: usize = 5;
 
-/// All doubts about a replay.
+/// All warnings about a replay.
 pub(super) fn all(run: &Run<'_>, log: &Log) -> Vec<String> {
     let survey = &log.survey;
     let limits = run.handle.limits();
@@ -58,7 +58,7 @@ pub(super) fn all(run: &Run<'_>, log: &Log) -> Vec<String> {
     warnings
 }
 
-/// The doubts that single lines raise.
+/// The warnings that single lines raise.
 pub(super) fn of_values(log: &Log) -> Vec<String> {
     let survey = &log.survey;
     let check =

@@ -178,13 +178,15 @@ fn press(screen: &mut Screen, key: &Key) {
         Key::Char('h') => query.span = Lookback::Hour,
         Key::Char('d') => query.span = Lookback::Day,
         Key::Enter if *tab == Tab::Limits => {
-            query.limit = report.limits.get(*row).map(|of| of.name.clone()).unwrap_or_default();
+            query.limit =
+                report.limits.get(*row).map(|limit| limit.name.clone()).unwrap_or_default();
             *tab = Tab::Denied;
             *row = 0;
         }
         Key::Enter if *tab != Tab::Nodes => {
             let list = if *tab == Tab::Denied { &report.denied } else { &report.nearest };
-            query.subject = list.get(*row).map(|of| (of.api.clone(), of.hash.clone()));
+            query.subject =
+                list.get(*row).map(|offender| (offender.api.clone(), offender.hash.clone()));
         }
         _ => {}
     }

@@ -58,8 +58,8 @@ pub(super) struct Screen {
 
 impl Screen {
     pub(super) fn as_text(&self) -> String {
-        let rates =
-            OUTCOMES.map(|(name, _, of)| format!("{} {name}/s", rate(of(&self.report.rates))));
+        let rates = OUTCOMES
+            .map(|(name, _, rate_in)| format!("{} {name}/s", rate(rate_in(&self.report.rates))));
         let head = [self.title(), rates.join(" · ")].into_iter().chain(self.memory());
         let head = head.chain(self.report.trouble.clone());
         let tables =
@@ -115,11 +115,11 @@ impl Screen {
     /// The rate of each outcome above a chart of its last seconds, side by side.
     fn charts(&self, width: usize) -> Vec<String> {
         let width = width.saturating_sub(4) / 3;
-        let charts = OUTCOMES.map(|(name, colour, of)| {
-            let now = format!("{}/s", rate(of(&self.report.rates)));
+        let charts = OUTCOMES.map(|(name, colour, rate_in)| {
+            let now = format!("{}/s", rate(rate_in(&self.report.rates)));
             let label = format!("{} {}", style(name).fg(colour), style(now).bold());
             let history = &self.report.history;
-            let seconds = history[history.len().saturating_sub(width)..].iter().map(of);
+            let seconds = history[history.len().saturating_sub(width)..].iter().map(rate_in);
             let most = seconds.clone().fold(1.0, f32::max);
             // A chart is two cells high, which is 16 eighths.
             let eighths = seconds.map(|rate| (rate / most * 16.0).ceil() as usize);
@@ -151,8 +151,9 @@ impl Screen {
     /// Figures come first, so that a narrow terminal cuts only long names.
     fn table(&self, tab: Tab) -> String {
         let TopReport { denied, nearest, limits, nodes, .. } = &self.report;
-        let offender =
-            |score, of: &OffenderRow| [score, of.limit_title(), of.hash.clone(), of.name.clone()];
+        let offender = |score, offender: &OffenderRow| {
+            [score, offender.limit_title(), offender.hash.clone(), offender.name.clone()]
+        };
         match tab {
             Tab::Denied if denied.is_empty() => "no key stands out".to_owned(),
             Tab::Nearest if nearest.is_empty() => {
@@ -161,12 +162,12 @@ impl Screen {
             Tab::Nodes if nodes.is_empty() => "this node runs alone".to_owned(),
             Tab::Denied => headed(
                 ["  denials", "limit", "@hash", "subject"],
-                denied.iter().map(|of| offender(of.denials(), of)),
+                denied.iter().map(|row| offender(row.denials(), row)),
                 &[0],
             ),
             Tab::Nearest => headed(
                 ["     used", "limit", "@hash", "subject"],
-                nearest.iter().map(|of| offender(format!("{}%", of.score), of)),
+                nearest.iter().map(|row| offender(format!("{}%", row.score), row)),
                 &[0],
             ),
             Tab::Limits => headed(

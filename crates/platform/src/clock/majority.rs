@@ -101,7 +101,8 @@ impl MajorityClock {
 
     /// Notes the time by this node's log, at the raw time `raw`.
     pub fn note_own(&mut self, now: Now, raw: u64) {
-        let (Some(agreed), own) = (self.agreement(raw), now.aligned().as_nanos()) else { return };
+        let Some(agreed) = self.agreement(raw) else { return };
+        let own = now.aligned().as_nanos();
         self.doubts_since = agreed.is_doubtful(now).then(|| self.doubts_since.unwrap_or(raw));
         // If machines boot with their clocks in 1970, the downtime is unknown until they are set.
         let is_known =

@@ -67,8 +67,15 @@ impl Clock {
     /// earlier than the saved one, windows stay ahead of it.
     pub fn resume(saved: Now, ClockReading { raw, wall }: ClockReading) -> Arc<Self> {
         let base = Mutex::new(TimeBase::at(at_wall(saved, UtcTime::from_nanos(wall)), raw));
-        let (changes, last_entry, last_jump, machine, pauses, is_for_tests) = Default::default();
-        Arc::new(Self { base, changes, last_entry, last_jump, machine, pauses, is_for_tests })
+        Arc::new(Self {
+            base,
+            changes: Default::default(),
+            last_entry: Default::default(),
+            last_jump: Default::default(),
+            machine: Default::default(),
+            pauses: Default::default(),
+            is_for_tests: Default::default(),
+        })
     }
 
     /// Leaves the time to tests from now on.

@@ -262,19 +262,19 @@ impl Cells {
     }
 
     /// The total of a count over all threads.
-    pub fn sum(&self, of: impl Fn(&Worker) -> &Cell) -> u64 {
-        self.sum_where(|_| true, of)
+    pub fn sum(&self, cell: impl Fn(&Worker) -> &Cell) -> u64 {
+        self.sum_where(|_| true, cell)
     }
 
     /// The total of a count over the threads of one protocol.
-    pub fn sum_of(&self, protocol: Protocol, of: impl Fn(&Worker) -> &Cell) -> u64 {
-        self.sum_where(|worker| worker.protocol == protocol, of)
+    pub fn sum_of(&self, protocol: Protocol, cell: impl Fn(&Worker) -> &Cell) -> u64 {
+        self.sum_where(|worker| worker.protocol == protocol, cell)
     }
 
-    fn sum_where(&self, which: impl Fn(&Worker) -> bool, of: impl Fn(&Worker) -> &Cell) -> u64 {
+    fn sum_where(&self, which: impl Fn(&Worker) -> bool, cell: impl Fn(&Worker) -> &Cell) -> u64 {
         let workers = self.workers.lock().unwrap_or_else(PoisonError::into_inner);
         let chosen = workers.iter().filter(|worker| which(worker));
-        chosen.map(|worker| of(worker).count()).fold(0, u64::wrapping_add)
+        chosen.map(|worker| cell(worker).count()).fold(0, u64::wrapping_add)
     }
 
     /// The number of checks of an API with this outcome.

@@ -640,8 +640,23 @@ const START_TIME: Metric =
 /// Writes the page.
 pub fn render(stats: &Stats) -> String {
     let mut page = MetricsPage::default();
-    let Stats { apis, limits, protocols, process, .. } = stats;
+    put_apis(&mut page, &stats.apis);
+    put_local(&mut page, &stats.local);
+    put_limits(&mut page, stats);
+    put_stores(&mut page, stats);
+    put_requests(&mut page, stats);
+    put_versions(&mut page, stats);
+    if let Some(cluster) = &stats.cluster {
+        put_cluster(&mut page, cluster);
+    }
+    if let Some(snapshots) = stats.snapshots {
+        put_snapshots(&mut page, snapshots);
+    }
+    put_process(&mut page, stats);
+    page.text
+}
 
+fn put_apis(page: &mut MetricsPage, apis: &[ApiStats]) {
     page.begin(&CHECKS);
     for ApiStats { api, allow, deny, unavailable, error, .. } in apis {
         let decisions =
@@ -660,8 +675,10 @@ pub fn render(stats: &Stats) -> String {
             page.line(&API_ALARM, &[("api", api), ("alarm", alarm)], u64::from(*is_raised));
         }
     }
-    put_local(&mut page, &stats.local);
+}
 
+fn put_limits(page: &mut MetricsPage, stats: &Stats) {
+    let limits = &stats.limits;
     page.begin(&DECISIONS);
     for LimitStats { api, limit, allow, deny, shadow_deny, .. } in limits {
         for (outcome, count) in [("allow", allow), ("deny", deny), ("shadow_deny", shadow_deny)] {
@@ -678,6 +695,9 @@ pub fn render(stats: &Stats) -> String {
     });
     page.each(&KEYS, limits, |row| (row.labels(), row.keys));
     page.each(&REFUSED_KEYS, limits, |row| (row.labels(), row.refused_keys));
+}
+
+fn put_stores(page: &mut MetricsPage, stats: &Stats) {
     page.single(&KEYS_MAX, stats.keys_max);
     for (metric, bytes) in MEMORY_BYTES.iter().zip(stats.memory_bytes) {
         page.single(metric, bytes);
@@ -698,12 +718,15 @@ pub fn render(stats: &Stats) -> String {
     page.each(&REDIS_REQUESTS, &stats.redis_requests, |&(project, outcome, count)| {
         ([("project", project), ("outcome", outcome)], count)
     });
+}
 
-    let of = |row: &ProtocolStats, value: u64| ([("protocol", row.protocol)], value);
-    page.each(&REQUESTS, protocols, |row| of(row, row.requests));
-    page.each(&REQUEST_ERRORS, protocols, |row| of(row, row.errors));
-    page.each(&WRONG_TOKENS, protocols, |row| of(row, row.wrong_tokens));
-    page.each(&FAILED_HANDSHAKES, protocols, |row| of(row, row.failed_handshakes));
+fn put_requests(page: &mut MetricsPage, stats: &Stats) {
+    let protocols = &stats.protocols;
+    let labelled = |row: &ProtocolStats, value: u64| ([("protocol", row.protocol)], value);
+    page.each(&REQUESTS, protocols, |row| labelled(row, row.requests));
+    page.each(&REQUEST_ERRORS, protocols, |row| labelled(row, row.errors));
+    page.each(&WRONG_TOKENS, protocols, |row| labelled(row, row.wrong_tokens));
+    page.each(&FAILED_HANDSHAKES, protocols, |row| labelled(row, row.failed_handshakes));
     page.begin(&UNSERVED);
     for ProtocolStats { protocol, unserved, .. } in protocols {
         for (cause, count) in unserved {
@@ -711,8 +734,8 @@ pub fn render(stats: &Stats) -> String {
         }
     }
     page.each(&CERTIFICATES, &stats.certificates, |(file, at)| ([("file", *file)], *at));
-    page.each(&CONNECTIONS, protocols, |row| of(row, row.connections));
-    page.each(&CONNECTIONS_MAX, protocols, |row| of(row, row.connections_max));
+    page.each(&CONNECTIONS, protocols, |row| labelled(row, row.connections));
+    page.each(&CONNECTIONS_MAX, protocols, |row| labelled(row, row.connections_max));
     page.single(&CONNECTIONS_DROPPED, stats.connections_dropped);
     page.begin(&NOTICES);
     for (outcome, count) in ["delivered", "failed", "dropped"].into_iter().zip(stats.notices) {
@@ -726,9 +749,16 @@ pub fn render(stats: &Stats) -> String {
     }
     page.begin(&DURATION);
     for row in protocols {
-        page.histogram(&DURATION, ("protocol", row.protocol), &row.durations, row.duration_nanos);
+        page.histogram(
+            &DURATION,
+            &[("protocol", row.protocol)],
+            &row.durations,
+            row.duration_nanos,
+        );
     }
+}
 
+fn put_versions(page: &mut MetricsPage, stats: &Stats) {
     page.begin(&POLICY_INFO);
     let policy = [("version", &*stats.policy_version), ("origin", &*stats.policy_origin)];
     page.line(&POLICY_INFO, &policy, 1);
@@ -741,29 +771,28 @@ pub fn render(stats: &Stats) -> String {
     page.line(&BUILD_INFO, &[("version", stats.build_version)], 1);
     page.single(&UPTIME, stats.uptime_seconds);
     page.single(&WALL_OFFSET, stats.wall_offset_seconds);
+}
 
-    if let Some(cluster) = &stats.cluster {
-        put_cluster(&mut page, cluster);
+fn put_snapshots(page: &mut MetricsPage, snapshots: SnapshotStats) {
+    page.begin(&SNAPSHOTS);
+    for (outcome, count) in [("written", snapshots.written), ("failed", snapshots.failed)] {
+        page.line(&SNAPSHOTS, &[("outcome", outcome)], count);
     }
-    if let Some(snapshots) = stats.snapshots {
-        page.begin(&SNAPSHOTS);
-        for (outcome, count) in [("written", snapshots.written), ("failed", snapshots.failed)] {
-            page.line(&SNAPSHOTS, &[("outcome", outcome)], count);
-        }
-        if let Some(age) = snapshots.age_seconds {
-            page.single(&SNAPSHOT_AGE, age);
-        }
-        page.single(&SNAPSHOT_DURATION, snapshots.duration_seconds);
-        page.single(&SNAPSHOT_BYTES, snapshots.bytes);
-        page.single(&SNAPSHOT_NOTED, snapshots.before_images);
+    if let Some(age) = snapshots.age_seconds {
+        page.single(&SNAPSHOT_AGE, age);
     }
+    page.single(&SNAPSHOT_DURATION, snapshots.duration_seconds);
+    page.single(&SNAPSHOT_BYTES, snapshots.bytes);
+    page.single(&SNAPSHOT_NOTED, snapshots.before_images);
+}
 
+fn put_process(page: &mut MetricsPage, stats: &Stats) {
+    let process = &stats.process;
     page.single(&RESIDENT, process.resident_bytes);
     page.single(&CPU, process.cpu_seconds);
     page.single(&OPEN_FDS, process.open_fds);
     page.single(&MAX_FDS, process.max_fds);
     page.single(&START_TIME, process.start_time_seconds);
-    page.text
 }
 
 impl LimitStats {
@@ -801,11 +830,11 @@ impl MetricsPage {
         &mut self,
         metric: &Metric,
         rows: &'r [R],
-        of: impl Fn(&'r R) -> ([(&'static str, &'r str); N], V),
+        sample: impl Fn(&'r R) -> ([(&'static str, &'r str); N], V),
     ) {
         self.begin(metric);
         for row in rows {
-            let (labels, value) = of(row);
+            let (labels, value) = sample(row);
             self.line(metric, &labels, value);
         }
     }
@@ -815,11 +844,11 @@ impl MetricsPage {
     fn histogram(
         &mut self,
         metric: &Metric,
-        label: (&'static str, &str),
+        labels: &[(&'static str, &str)],
         counts: &[u64; DURATION_BOUNDS.len() + 1],
         sum_nanos: u64,
     ) {
-        let labels = label_set(metric, &[label]);
+        let labels = label_set(metric, labels);
         let text = &mut self.text;
         let mut cumulative = 0;
         let bounds = DURATION_BOUNDS.iter().map(|&bound| seconds(bound).to_string());

@@ -152,7 +152,7 @@ impl Tls {
     /// Why it failed, in plain words.
     pub async fn connect_to_node(&self, node: u64, stream: TcpStream) -> io::Result<Stream> {
         let client = self.current().client.clone();
-        let (Some(client), Some(name)) = (client, self.name_of_node(node)) else {
+        let Some((client, name)) = client.zip(self.name_of_node(node)) else {
             return Err(io::Error::other("this server is not a node of a cluster with TLS"));
         };
         let stream = connect(client, &name, stream).await?;
@@ -279,7 +279,8 @@ pub fn is_for(certificate: &CertificateDer<'_>, name: &str) -> bool {
 pub fn name_matcher(certificate: &CertificateDer<'_>) -> impl Fn(&str) -> bool {
     let parsed = ParsedCertificate::try_from(certificate).ok();
     move |name| {
-        let (Some(parsed), Ok(name)) = (&parsed, ServerName::try_from(name)) else { return false };
+        let Some(parsed) = &parsed else { return false };
+        let Ok(name) = ServerName::try_from(name) else { return false };
         verify_server_name(parsed, &name).is_ok()
     }
 }

@@ -71,9 +71,16 @@ struct NoticeQueue {
 
 impl Notices {
     pub(crate) fn new(seed: &Seed) -> Self {
-        let (queue, failure, unqueued, delivered, failed, dropped) = Default::default();
         let ids = KeySpace::derive(seed, [&b"notice"[..]]);
-        Self { ids, queue, failure, unqueued, delivered, failed, dropped }
+        Self {
+            ids,
+            queue: Default::default(),
+            failure: Default::default(),
+            unqueued: Default::default(),
+            delivered: Default::default(),
+            failed: Default::default(),
+            dropped: Default::default(),
+        }
     }
 
     /// Begins to queue notices. Only the receiver of the first call gets them.

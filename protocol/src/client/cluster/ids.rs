@@ -91,8 +91,8 @@ impl IdGuard<'_> {
 impl Drop for IdGuard<'_> {
     fn drop(&mut self) {
         let mut sessions = self.ids.lock();
-        let of = |tracked: &&mut TrackedSession| tracked.session.number() == self.id.session;
-        if let Some(tracked) = sessions.iter_mut().find(of) {
+        let is_own = |tracked: &&mut TrackedSession| tracked.session.number() == self.id.session;
+        if let Some(tracked) = sessions.iter_mut().find(is_own) {
             tracked.in_progress.remove(&self.id.sequence);
         }
         drop(sessions);

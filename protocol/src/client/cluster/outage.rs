@@ -12,7 +12,7 @@ use std::sync::{MutexGuard, PoisonError};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{Cluster, IdGuard, Inner, Tries, may_try_again};
-use crate::client::{CheckArgs, Client, ClientError, Question};
+use crate::client::{CheckArgs, Client, ClientError, DecisionRequest};
 use crate::request::Intent;
 use crate::status::Code;
 
@@ -40,8 +40,8 @@ impl Cluster {
     pub(super) async fn exact_or_local<'c, T, F: Future<Output = Result<T, ClientError>>>(
         &'c self,
         args: &CheckArgs,
-        mut question: Question,
-        call: impl Fn(&'c Client, CheckArgs, Question) -> F,
+        mut decision_request: DecisionRequest,
+        call: impl Fn(&'c Client, CheckArgs, DecisionRequest) -> F,
     ) -> Result<T, ClientError> {
         let deadline = args.deadline.unwrap_or(self.0.deadline);
         let until = Instant::now() + deadline;
@@ -53,7 +53,8 @@ impl Cluster {
             let outcome = if let Some(node) = tries.last_node() {
                 let after = tries.left();
                 let last = args.clone().last_try(id.filter(|_| tries.charged)).deadline(after);
-                let outcome = timeout(after, call(&self.0.nodes[node], last, question.again()));
+                let outcome =
+                    timeout(after, call(&self.0.nodes[node], last, decision_request.again()));
                 let outcome = outcome.await.unwrap_or(Err(ClientError::TimedOut { after }));
                 let Some(error) = outcome.as_ref().err().filter(|error| may_try_again(error))
                 else {
@@ -68,11 +69,13 @@ impl Cluster {
                     return outcome;
                 }
                 continue;
-            } else if taken.is_none() && !matches!(question, Question::Check(Intent::Peek)) {
+            } else if taken.is_none()
+                && !matches!(decision_request, DecisionRequest::Check(Intent::Peek))
+            {
                 match self.take_id(until, last_within).await {
                     Ok(guard) => {
                         if !taken.insert(guard).may_be_forgotten() {
-                            question = question.again();
+                            decision_request = decision_request.again();
                         }
                         tries = Tries { last_within, ..self.tries(until) };
                         continue;
@@ -81,11 +84,11 @@ impl Cluster {
                 }
             } else {
                 at_any_node!(tries, |node, within| {
-                    let again = question.again();
-                    let question = core::mem::replace(&mut question, again);
+                    let again = decision_request.again();
+                    let decision_request = core::mem::replace(&mut decision_request, again);
                     let mut args = args.clone().deadline(within);
                     args.id = id;
-                    call(node, args, question)
+                    call(node, args, decision_request)
                 })
             };
             if id.is_some_and(|id| tries.is_forgotten(&outcome, id)) {

@@ -11,7 +11,8 @@ use tokio::time::{Instant, timeout};
 use super::{Cluster, Steady};
 use crate::client::connection::{self, Command, Shared};
 use crate::client::{
-    CheckArgs, Client, ClientError, Handle, Options, QUEUE_MAX, Question, SecretFiles, response,
+    CheckArgs, Client, ClientError, DecisionRequest, Handle, Options, QUEUE_MAX, SecretFiles,
+    response,
 };
 use crate::header::{Envelope, Flags};
 use crate::permit::PermitId;
@@ -62,7 +63,7 @@ impl Cluster {
         let call = |node: &'c Client, args: CheckArgs, _| async move {
             node.report(handle, &args, args.id).await
         };
-        self.exact_or_local(args, Question::Check(Intent::Charge), call).await
+        self.exact_or_local(args, DecisionRequest::Check(Intent::Charge), call).await
     }
 
     /// Queues a RELEASE before it returns, so that later checks find the permit free. The future

@@ -47,6 +47,37 @@ pub struct Builder {
     certs: Option<PathBuf>,
 }
 
+/// What is wrong with the settings of a [`Builder`].
+#[derive(Debug)]
+enum SettingsError {
+    Api(String),
+    NoServers,
+    Server(String),
+    Timeout(Duration),
+    Token { bytes: usize },
+}
+
+impl std::fmt::Display for SettingsError {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Api(api) => write!(
+                out,
+                "the API must be API or API/CLASS, with names of 1 to {NAME_BYTES_MAX} bytes, but \
+                 is {api:?}"
+            ),
+            Self::NoServers => out.write_str("the list of servers is empty"),
+            Self::Server(server) => write!(out, "a server must be HOST:PORT, but is {server:?}"),
+            Self::Timeout(timeout) => {
+                write!(out, "the timeout must be above 0 and at most a day, but is {timeout:?}")
+            }
+            Self::Token { bytes } => write!(
+                out,
+                "the token must have 1 to {CREDENTIAL_BYTES_MAX} bytes, but has {bytes}"
+            ),
+        }
+    }
+}
+
 impl Builder {
     pub(super) fn new(api: String) -> Self {
         Self {
@@ -79,20 +110,20 @@ impl Builder {
 
     /// Sets the function from a request to its attributes. One without a value is left out. The
     /// others win over `method`, `path` and `ip`, which the layer sends by itself.
-    pub fn attributes<I, K, V>(self, of: impl Fn(&Parts) -> I + Send + Sync + 'static) -> Self
+    pub fn attributes<I, K, V>(self, extract: impl Fn(&Parts) -> I + Send + Sync + 'static) -> Self
     where
         I: IntoIterator<Item = (K, Option<V>)>,
         K: Into<Cow<'static, str>>,
         V: AsRef<[u8]>,
     {
-        self.try_attributes(move |request| Ok::<_, Infallible>(of(request)))
+        self.try_attributes(move |request| Ok::<_, Infallible>(extract(request)))
     }
 
     /// Like [`attributes`](Self::attributes). If the function fails, the caller gets a 500 and the
     /// log has the error.
     pub fn try_attributes<I, K, V, E>(
         mut self,
-        of: impl Fn(&Parts) -> Result<I, E> + Send + Sync + 'static,
+        extract: impl Fn(&Parts) -> Result<I, E> + Send + Sync + 'static,
     ) -> Self
     where
         I: IntoIterator<Item = (K, Option<V>)>,
@@ -102,26 +133,26 @@ impl Builder {
     {
         self.attributes = Box::new(move |request| {
             let own = |(name, value): (K, Option<V>)| Some((name.into(), value?.as_ref().to_vec()));
-            Ok(of(request).map_err(Into::into)?.into_iter().filter_map(own).collect())
+            Ok(extract(request).map_err(Into::into)?.into_iter().filter_map(own).collect())
         });
         self
     }
 
     /// Sets the function from a request to its cost on each meter. A meter without a cost costs 0,
     /// except that `requests` costs 1.
-    pub fn costs<I, K>(self, of: impl Fn(&Parts) -> I + Send + Sync + 'static) -> Self
+    pub fn costs<I, K>(self, extract: impl Fn(&Parts) -> I + Send + Sync + 'static) -> Self
     where
         I: IntoIterator<Item = (K, u64)>,
         K: Into<Cow<'static, str>>,
     {
-        self.try_costs(move |request| Ok::<_, Infallible>(of(request)))
+        self.try_costs(move |request| Ok::<_, Infallible>(extract(request)))
     }
 
     /// Like [`costs`](Self::costs). If the function fails, the caller gets a 500 and the log has
     /// the error.
     pub fn try_costs<I, K, E>(
         mut self,
-        of: impl Fn(&Parts) -> Result<I, E> + Send + Sync + 'static,
+        extract: impl Fn(&Parts) -> Result<I, E> + Send + Sync + 'static,
     ) -> Self
     where
         I: IntoIterator<Item = (K, u64)>,
@@ -130,7 +161,7 @@ impl Builder {
     {
         self.costs = Box::new(move |request| {
             let own = |(meter, units): (K, u64)| (meter.into(), units);
-            Ok(of(request).map_err(Into::into)?.into_iter().map(own).collect())
+            Ok(extract(request).map_err(Into::into)?.into_iter().map(own).collect())
         });
         self
     }
@@ -200,7 +231,7 @@ impl Builder {
     /// A setting is wrong, or the certificates cannot be used. A server that is down is no error.
     pub fn build(mut self) -> io::Result<Limiter> {
         let wrong = |why| io::Error::new(io::ErrorKind::InvalidInput, format!("tollkeeper: {why}"));
-        self.validate().map_err(wrong)?;
+        self.validate().map_err(|error| wrong(error.to_string()))?;
         let off = std::env::var_os("TOLLKEEPER_OFF").unwrap_or_default();
         let is_off = off == "1" || off == "true";
         if !is_off && !["", "0", "false"].iter().any(|on| off == *on) {
@@ -226,32 +257,26 @@ impl Builder {
         self.api.split_once('/').map_or((&self.api, None), |(api, class)| (api, Some(class)))
     }
 
-    fn validate(&self) -> Result<(), String> {
+    fn validate(&self) -> Result<(), SettingsError> {
         let (api, class) = self.api_and_class();
         let is_name = |name: &str| (1..=NAME_BYTES_MAX).contains(&name.len());
         if !is_name(api) || !class.is_none_or(is_name) {
-            let names = format!("names of 1 to {NAME_BYTES_MAX} bytes");
-            return Err(format!(
-                "the API must be API or API/CLASS, with {names}, but is {:?}",
-                self.api
-            ));
+            return Err(SettingsError::Api(self.api.to_string()));
         }
         if self.servers.is_empty() {
-            return Err("the list of servers is empty".into());
+            return Err(SettingsError::NoServers);
         }
         if let Some(server) = self.servers.iter().find(|server| !is_address(server)) {
-            return Err(format!("a server must be HOST:PORT, but is {server:?}"));
+            return Err(SettingsError::Server(server.to_string()));
         }
         let timeout = self.options.deadline;
         if timeout.is_zero() || timeout > TIMEOUT_MAX {
-            return Err(format!(
-                "the timeout must be above 0 and at most a day, but is {timeout:?}"
-            ));
+            return Err(SettingsError::Timeout(timeout));
         }
         match self.options.token.as_ref().map(String::len) {
-            Some(bytes) if !(1..=CREDENTIAL_BYTES_MAX).contains(&bytes) => Err(format!(
-                "the token must have 1 to {CREDENTIAL_BYTES_MAX} bytes, but has {bytes}"
-            )),
+            Some(bytes) if !(1..=CREDENTIAL_BYTES_MAX).contains(&bytes) => {
+                Err(SettingsError::Token { bytes })
+            }
             _ => Ok(()),
         }
     }

@@ -18,7 +18,7 @@ use super::log::{Log, Warning};
 use super::report::ABANDONED_MAX;
 use super::{Builder, HeldPermit};
 use crate::client::{
-    Answer, CheckArgs, ClientError, Cluster, Description, Event, Handle, OnEvent, Question,
+    Answer, CheckArgs, ClientError, Cluster, DecisionRequest, Description, Event, Handle, OnEvent,
     Reservation, SecretFiles, answer,
 };
 use crate::request::Intent;
@@ -108,9 +108,9 @@ impl Limiter {
         &self,
         args: CheckArgs,
     ) -> Result<(Answer, Option<HeldPermit>), ClientError> {
-        let charge = Question::Check(Intent::Charge);
-        let question = if args.id.is_some() { charge } else { Question::FirstTry };
-        let (answer, permit, _) = self.ask(args, question).await?;
+        let charge = DecisionRequest::Check(Intent::Charge);
+        let decision_request = if args.id.is_some() { charge } else { DecisionRequest::FirstTry };
+        let (answer, permit, _) = self.ask(args, decision_request).await?;
         Ok((answer, permit))
     }
 
@@ -119,7 +119,7 @@ impl Limiter {
     /// # Errors
     /// [`ClientError`].
     pub async fn peek(&self, args: CheckArgs) -> Result<Answer, ClientError> {
-        Ok(self.ask(args, Question::Check(Intent::Peek)).await?.0)
+        Ok(self.ask(args, DecisionRequest::Check(Intent::Peek)).await?.0)
     }
 
     /// Like [`Cluster::usage`].
@@ -142,7 +142,7 @@ impl Limiter {
         &self,
         args: CheckArgs,
     ) -> Result<(Answer, Option<Reservation>), ClientError> {
-        let (answer, _, reservation) = self.ask(args, Question::Reserve).await?;
+        let (answer, _, reservation) = self.ask(args, DecisionRequest::Reserve).await?;
         Ok((answer, reservation))
     }
 
@@ -151,7 +151,7 @@ impl Limiter {
     async fn ask(
         &self,
         mut args: CheckArgs,
-        question: Question,
+        decision_request: DecisionRequest,
     ) -> Result<(Answer, Option<HeldPermit>, Option<Reservation>), ClientError> {
         self.start();
         let shared = self.shared.clone();
@@ -160,8 +160,10 @@ impl Limiter {
             args.grants = Some(grants);
             args.ignores_unknown_slots = true;
             let is_hasty = args.deadline.is_some_and(|own| own < shared.settings.options.deadline);
-            let outcome =
-                shared.health.call(shared.cluster(), is_hasty, shared.decide(args, question)).await;
+            let outcome = shared
+                .health
+                .call(shared.cluster(), is_hasty, shared.decide(args, decision_request))
+                .await;
             let has_grant = |answer: &Answer| answer.permit.is_some() || answer.receipt.is_some();
             let is_over = granted.is_closed() && granted.is_empty();
             if !is_over && !outcome.as_ref().is_ok_and(has_grant) {
@@ -187,7 +189,9 @@ impl Limiter {
 
 fn log_events(shared: Weak<Shared>) -> Arc<OnEvent> {
     Arc::new(move |event| {
-        if let (Event::SecretsNotRead { reason }, Some(shared)) = (event, shared.upgrade()) {
+        if let Event::SecretsNotRead { reason } = event
+            && let Some(shared) = shared.upgrade()
+        {
             let text = "cannot read the certificates or the token, so the old ones stay";
             shared.warn(Warning::Secrets, format!("{text}: {reason}"));
         }
@@ -258,11 +262,15 @@ impl Shared {
         }
     }
 
-    async fn decide(&self, args: CheckArgs, question: Question) -> Result<Answer, ClientError> {
+    async fn decide(
+        &self,
+        args: CheckArgs,
+        decision_request: DecisionRequest,
+    ) -> Result<Answer, ClientError> {
         let until = Instant::now() + args.deadline.unwrap_or(self.settings.options.deadline);
         let handle = self.prepared().await?;
         let args = args.deadline(until.saturating_duration_since(Instant::now()));
-        let answer = self.cluster().ask(handle, &args, question).await?;
+        let answer = self.cluster().ask(handle, &args, decision_request).await?;
         // A new policy may keep the layout, and still change `when_unavailable` or the reports.
         if answer.provenance.policy_version != handle.description().policy_version {
             self.outdated.notify_one();

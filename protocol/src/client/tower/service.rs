@@ -181,7 +181,9 @@ impl Limiter {
                 Verdict::Refuse(own)
             }
             (decided, verdict) => {
-                decided.into_iter().for_each(|decided| _ = head.extensions.insert(decided));
+                if let Some(decided) = decided {
+                    head.extensions.insert(decided);
+                }
                 verdict
             }
         }
@@ -247,8 +249,8 @@ impl Limiter {
     fn header_map(&self, headers: &[(String, Vec<u8>)]) -> HeaderMap {
         let mut map = HeaderMap::with_capacity(headers.len());
         for (name, value) in headers {
-            if let (Ok(name), Ok(value)) =
-                (HeaderName::try_from(name), HeaderValue::from_bytes(value))
+            if let Ok(name) = HeaderName::try_from(name)
+                && let Ok(value) = HeaderValue::from_bytes(value)
             {
                 map.append(name, value);
             } else {

@@ -99,8 +99,13 @@ pub(super) struct Summary {
 
 impl Summary {
     pub(super) fn new(ranking: Ranking) -> Self {
-        let (offenders, indexes, floors, ranks) = Default::default();
-        Self { ranking, offenders, indexes, floors, ranks }
+        Self {
+            ranking,
+            offenders: Default::default(),
+            indexes: Default::default(),
+            floors: Default::default(),
+            ranks: Default::default(),
+        }
     }
 
     /// A summary with preallocated memory, for a thread that decides requests.

@@ -244,9 +244,14 @@ impl Pending {
 
 impl DenialSpans {
     pub(super) fn new(seed: &Seed) -> Self {
-        let (mailboxes, sketch, queries, failure) = Default::default();
         let names = KeySpace::derive(seed, [&b"name"[..]]);
-        Self { mailboxes, sketch, queries, names, failure }
+        Self {
+            mailboxes: Default::default(),
+            sketch: Default::default(),
+            queries: Default::default(),
+            names,
+            failure: Default::default(),
+        }
     }
 
     /// A recorder for one more thread.

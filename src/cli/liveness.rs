@@ -21,42 +21,42 @@ const PROBES: u32 = 10;
 
 /// A client whose reads fail once neither they nor `probe_url` got an answer for `silence_max`.
 pub(super) fn agent(config: Config, probe_url: String, silence_max: Duration) -> Agent {
-    let patience = Patience { prober: config.new_agent(), probe_url, silence_max };
-    Agent::with_parts(config, DefaultConnector::new().chain(patience), DefaultResolver::default())
+    let liveness = LivenessProbe { prober: config.new_agent(), probe_url, silence_max };
+    Agent::with_parts(config, DefaultConnector::new().chain(liveness), DefaultResolver::default())
 }
 
 #[derive(Clone, Debug)]
-struct Patience {
+struct LivenessProbe {
     prober: Agent,
     probe_url: String,
     silence_max: Duration,
 }
 
-impl Patience {
+impl LivenessProbe {
     fn is_alive(&self, time_max: Duration) -> bool {
         let probe = self.prober.get(&self.probe_url).config().timeout_global(Some(time_max));
         probe.build().call().is_ok_and(|answer| answer.status().is_success())
     }
 }
 
-impl<T: Transport> Connector<T> for Patience {
-    type Out = PatientTransport<T>;
+impl<T: Transport> Connector<T> for LivenessProbe {
+    type Out = ProbedTransport<T>;
 
     fn connect(&self, _: &ConnectionDetails, inner: Option<T>) -> Result<Option<Self::Out>, Error> {
-        Ok(inner.map(|inner| PatientTransport { inner, patience: self.clone() }))
+        Ok(inner.map(|inner| ProbedTransport { inner, liveness: self.clone() }))
     }
 }
 
 #[derive(Debug)]
-struct PatientTransport<T> {
+struct ProbedTransport<T> {
     inner: T,
-    patience: Patience,
+    liveness: LivenessProbe,
 }
 
-impl<T: Transport> Transport for PatientTransport<T> {
+impl<T: Transport> Transport for ProbedTransport<T> {
     fn await_input(&mut self, timeout: NextTimeout) -> Result<bool, Error> {
         let began = Instant::now();
-        let silence_max = self.patience.silence_max;
+        let silence_max = self.liveness.silence_max;
         let pause = silence_max / PROBES;
         let mut heard_at = began;
         loop {
@@ -69,7 +69,7 @@ impl<T: Transport> Transport for PatientTransport<T> {
                 let why = "it is alive, but has not answered this request for an hour";
                 return Err(Error::Other(why.into()));
             }
-            if left > pause && self.patience.is_alive(left - pause) {
+            if left > pause && self.liveness.is_alive(left - pause) {
                 heard_at = Instant::now();
             }
         }
