@@ -1,7 +1,7 @@
 //! The node's budget of memory: how `--max-memory` is divided, and how much of it the state may take.
 //!
 //! [`Plan`] sets aside what the program, connections, a cluster's queues and a snapshot need. The rest
-//! is the maximum of the state, to which [`Headroom`](tollkeeper_engine::state::room::Room) keeps. Two things
+//! is the maximum of the state, to which [`Headroom`](tollkeeper_engine::state::headroom::Headroom) keeps. Two things
 //! lower it while the node runs: a member of the cluster that has less, and memory that the process
 //! holds although nothing counts it, such as what an allocator cannot give back.
 
@@ -24,7 +24,7 @@ use connections::ConnectionMemory;
 /// What the program takes with its policy, its metrics and an empty table.
 const PROGRAM_BYTES: u64 = 12_000_000;
 
-/// The part of that for a policy. One of this size is taken however full the state is.
+/// The part of [`PROGRAM_BYTES`] for a policy. A policy of this size is accepted however full the state is.
 const POLICY_BYTES: u64 = 6_000_000;
 
 /// What a thread of a frontend takes with its stack and its buffers.
@@ -50,24 +50,25 @@ pub struct Plan {
     pub log_cache: u64,
     /// The open connections of clients.
     pub connections: u64,
-    /// What they borrow for long requests and replies. The admin port may borrow as much again.
+    /// What connections borrow for long requests and replies. The admin port may borrow as much again.
     pub buffers: u64,
-    /// The state.
+    /// The counters, the records, and all else that requests and operators create.
     pub state: u64,
-    /// Whether it is for a node of a cluster.
+    /// Whether the plan is for a node of a cluster.
     pub is_cluster: bool,
 }
 
 impl Plan {
-    /// Divides a budget for a node with so many threads of frontends.
+    /// Divides `total` bytes for a node whose frontends have `threads` threads.
     pub fn divide(total: u64, threads: u64, is_cluster: bool) -> Self {
         let part = |divisor: u64, mebibytes_max: u64| (total / divisor).min(mebibytes_max << 20);
-        let (log_cache, raft) =
-            if is_cluster { (part(32, 64), RAFT_BYTES + part(16, 256)) } else { (0, 0) };
+        let log_cache = if is_cluster { part(32, 64) } else { 0 };
+        let raft = if is_cluster { RAFT_BYTES + part(16, 256) } else { 0 };
         let private = part(128, 64);
         let fixed = PROGRAM_BYTES + threads * THREAD_BYTES + private + log_cache + raft;
         let connections = total / 8;
         let buffers = part(24, 1024);
+
         let left = total.saturating_sub(fixed + connections + 2 * buffers);
         // A replica's state counts twice, and that covers its snapshots.
         let state = if is_cluster { left } else { left - left / (SNAPSHOT_DIVISOR + 1) };
@@ -95,8 +96,9 @@ pub(super) struct MemoryBudget {
 struct OwnBudget {
     plan: Plan,
     source: String,
-    /// Those of the ports for clients, and of the admin port.
-    pools: [Arc<ConnectionMemory>; 2],
+    /// The memory of the connections to all ports but the admin port.
+    client_pool: Arc<ConnectionMemory>,
+    admin_pool: Arc<ConnectionMemory>,
 }
 
 #[derive(Default)]
@@ -112,11 +114,11 @@ struct Known {
 pub struct MemoryStats {
     /// This node's budget.
     pub budget: u64,
-    /// Where that comes from.
+    /// Where the budget comes from, for people.
     pub source: String,
     /// What the state counts.
     pub used: u64,
-    /// What it holds besides, until the table has shrunk. Only counters of the same kind can use it.
+    /// What the state holds besides, until the table has shrunk. Only counters of the same kind can use it.
     pub idle: u64,
     /// From here on, only limits within their reserves get new keys.
     pub max: u64,
@@ -132,32 +134,39 @@ pub fn megabytes(bytes: u64) -> String {
 impl Service {
     /// Puts a budget in force, before the ports open. `source` says where it comes from.
     pub fn set_budget(&self, plan: Plan, source: String, has_tls: bool) {
-        let pools =
-            [plan.connections, u64::MAX].map(|max| ConnectionMemory::new(max, plan.buffers));
+        let client_pool = ConnectionMemory::new(plan.connections, plan.buffers);
+        let admin_pool = ConnectionMemory::new(u64::MAX, plan.buffers);
         for protocol in Protocol::ALL {
-            let pool = &pools[usize::from(protocol == Protocol::Admin)];
+            let pool = if protocol == Protocol::Admin { &admin_pool } else { &client_pool };
             self.connections(protocol).share(pool, protocol, has_tls);
         }
+
         self.set_private_bytes(plan.private);
         if plan.is_cluster {
             self.state.budget().count_as_replica(plan.state);
         }
-        let _ = self.memory.own.set(OwnBudget { plan, source, pools });
+
+        let _ = self.memory.own.set(OwnBudget { plan, source, client_pool, admin_pool });
         self.settle_budget(&lock(&self.memory.known));
     }
 
     /// Notes how much memory the process really has, files aside. Returns whether the state has taken
-    /// half of its room, so that this should be done often.
+    /// half of its capacity, so that this should be done often.
     pub fn note_resident(&self, resident: u64) -> bool {
-        let Some(OwnBudget { plan, pools, .. }) = self.memory.own.get() else { return false };
+        let Some(OwnBudget { plan, client_pool, admin_pool, .. }) = self.memory.own.get() else {
+            return false;
+        };
         self.state.budget().set_records(self.record_bytes());
+
         let table = self.state.table();
         let before_images = table.before_images_held();
-        let connections: u64 = pools.iter().map(|pool| pool.bytes()).sum();
+        let connections = client_pool.bytes() + admin_pool.bytes();
         let counted = plan.fixed + connections + before_images + self.state.headroom(&table).used();
+
         let mut known = lock(&self.memory.known);
         known.uncounted = resident.saturating_sub(counted);
         self.settle_budget(&known);
+
         let headroom = self.state.headroom(&table);
         headroom.used() >= headroom.unreserved(50)
     }
@@ -171,6 +180,7 @@ impl Service {
     /// the maximum that each has planned for the state, or `None` if there is no cluster to ask.
     pub async fn ask_budgets(&self) -> Option<BTreeMap<u64, u64>> {
         let answers = self.peers().ask_others(PeerRequest::Budget).await.ok()?;
+
         let mut known = lock(&self.memory.known);
         known.members.retain(|node, _| answers.iter().any(|(member, _)| member == node));
         for (node, answer) in answers {
@@ -181,6 +191,7 @@ impl Service {
                 silent.held = [0; _];
             }
         }
+
         self.settle_budget(&known);
         Some(known.members.iter().map(|(node, budget)| (*node, budget.planned)).collect())
     }
@@ -200,7 +211,7 @@ impl Service {
         MemberBudget { planned, max, held: self.state.table().held().0 }
     }
 
-    /// The maximum for a call of a Redis client.
+    /// The size up to which a call of a Redis client may fill the store.
     pub fn redis_bytes_max(&self) -> u64 {
         let setting = self.redis.bytes_max.load(Ordering::Relaxed);
         setting.min(self.state.headroom(&self.state.table()).store_bytes_max())
@@ -230,11 +241,10 @@ impl Service {
     /// # Errors
     /// What is wrong with the policy, or that it is too large.
     pub fn compile_policy(&self, texts: &[(String, String)]) -> Result<Policy, LoadErrors> {
-        let free = self
-            .state
-            .budget()
-            .max()
-            .saturating_sub(self.state.headroom(&self.state.table()).used());
+        let max = self.state.budget().max();
+        let used = self.state.headroom(&self.state.table()).used();
+        let free = max.saturating_sub(used);
+
         let sources: Vec<Source<'_>> =
             texts.iter().map(|(name, text)| Source { name, text }).collect();
         Policy::compile_within(&sources, self.state.seed(), free.saturating_add(POLICY_BYTES))
@@ -246,6 +256,7 @@ impl Service {
         let headroom = self.state.headroom(&self.state.table());
         let known = lock(&self.memory.known);
         let smallest = known.members.iter().min_by_key(|(_, budget)| budget.planned);
+
         MemoryStats {
             budget: own.plan.total,
             source: own.source.clone(),
@@ -279,15 +290,15 @@ impl Service {
         self.memory.own.get().map_or(u64::MAX, |own| own.plan.state)
     }
 
+    /// Gives the state the smallest maximum and the largest footprint of any member, because every member
+    /// must be able to hold it.
     fn settle_budget(&self, known: &Known) {
-        let own = self.planned_state();
-        let members = known.members.values();
-        let max = members
-            .clone()
-            .map(|member| member.max)
-            .fold(own.saturating_sub(known.uncounted), u64::min);
-        let held =
-            members.map(|member| Footprint(member.held)).fold(Footprint::default(), Footprint::max);
+        let mut max = self.planned_state().saturating_sub(known.uncounted);
+        let mut held = Footprint::default();
+        for member in known.members.values() {
+            max = max.min(member.max);
+            held = Footprint::max(held, Footprint(member.held));
+        }
         self.state.set_memory_max(max, held);
     }
 }

@@ -3,7 +3,7 @@
 //!
 //! | trait | what it is for | on a single node |
 //! | --- | --- | --- |
-//! | [`Peers`] | questions about this node and the others | answers that there are no others |
+//! | [`Peers`] | queries about this node and the others | answers that there are no others |
 //! | [`Consensus`] | the log, which decides requests | absent, see `check/way.rs` |
 //! | [`ClusterControl`] | the commands of operators | absent: [`ClusterError::Alone`] |
 
@@ -83,7 +83,7 @@ impl Service {
     }
 }
 
-/// Why a command or a question for the cluster has failed.
+/// Why a command or a query for the cluster has failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ClusterError {
     /// Caller: this node is in no cluster.

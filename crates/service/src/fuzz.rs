@@ -36,7 +36,7 @@ body = '{\"error\": \"{binding.name}\", \"after\": {retry_after}}'
 ",
 };
 
-/// A service is replaced after so many uses. Each use adds the counts of one more thread, and they
+/// The number of uses after which a service is replaced. Each use adds the counts of one more thread, and they
 /// are never freed.
 const USES_MAX: u32 = 1000;
 
@@ -49,7 +49,7 @@ pub struct Kind {
     pub is_overridden: bool,
 }
 
-/// A service as if it had just started, with room for `keys_max` counters.
+/// A service as if it had just started, with capacity for `keys_max` counters.
 pub fn service(kind: Kind, keys_max: u64) -> Arc<Service> {
     type Cache = [Option<(u32, Arc<Service>)>; 4];
     thread_local!(static CACHE: RefCell<Cache> = const { RefCell::new([const { None }; 4]) });
@@ -63,6 +63,7 @@ pub fn service(kind: Kind, keys_max: u64) -> Arc<Service> {
         *uses += 1;
         Arc::clone(service)
     });
+
     service.state.restore(State::new(keys_max, &SEED).empty());
     cap_inline(&service.state.table());
     cap_limits(&service.state, &service.policy.load().policy);

@@ -1,8 +1,8 @@
-//! How the limits share the table, and which of them have run out of room.
+//! How the limits share the table, and which of them are full.
 //!
 //! Callers can make up keys, so any limit may be flooded. Each limit therefore has a maximum, and a
 //! reserve that no other limit can take. `check/request/no_capacity.rs` says what becomes of a request
-//! that finds no room.
+//! that finds no capacity.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -46,16 +46,23 @@ pub(crate) fn cap_limits(state: &State, policy: &Policy) {
     for limit in policy.limits() {
         table.set_limit_cap(limit.id, limit.keys_max.unwrap_or(share));
     }
+
     let counting =
         || policy.limits().iter().filter(|limit| !matches!(limit.kind, Kind::Cap | Kind::Prepaid));
-    let mut limits_of: BTreeMap<&str, u64> = BTreeMap::new();
-    counting().for_each(|limit| *limits_of.entry(&limit.api).or_default() += 1);
-    let of_api = (keys_max - share) / (limits_of.len() as u64 + 1);
+    let mut limits_per_api: BTreeMap<&str, u64> = BTreeMap::new();
+    for limit in counting() {
+        *limits_per_api.entry(&limit.api).or_default() += 1;
+    }
+    let api_reserve = (keys_max - share) / (limits_per_api.len() as u64 + 1);
     let reserve = |limit: &LimitInfo| {
-        (limit.id, (of_api / limits_of[&*limit.api]).min(limit.keys_max.unwrap_or(u64::MAX)))
+        (
+            limit.id,
+            (api_reserve / limits_per_api[&*limit.api]).min(limit.keys_max.unwrap_or(u64::MAX)),
+        )
     };
-    let keys = counting().map(reserve).chain([(LimitId::INLINE, of_api)]).collect();
+    let keys = counting().map(reserve).chain([(LimitId::INLINE, api_reserve)]).collect();
     table.set_reserves(&keys);
+
     let limits = policy.handles().iter().flat_map(Handle::limits);
     let limits: BTreeMap<_, _> = limits.map(|limit| (limit.id, limit)).collect();
     let in_memory = |(id, keys)| match limits.get(&id) {
@@ -88,6 +95,7 @@ pub(crate) fn keep_totals(
             },
             ..Series::default()
         };
+
         let opened_at = seconds_of(now).saturating_sub(limit.longest_window().map_or(0, seconds));
         let may_be_renamed =
             ending.iter().any(|old| old.api == series.api && old.meter == series.meter);
@@ -103,35 +111,43 @@ pub(crate) fn keep_totals(
 
 /// The limits that have kept totals so far, and that a policy no longer has.
 fn ending_series(state: &State, policy: &Policy) -> Vec<Series> {
-    let mut all = state.totals().head().series;
+    let mut dropped = state.totals().head().series;
     for (_, limit) in policy.api_limits() {
-        all.remove(&limit.series());
+        dropped.remove(&limit.series());
     }
+
     // 0.3.0 marks no row after a rename, and all nodes must mark the same.
     let is_ending = |series: &Series| series.ended_at.is_none() && !state.totals().has_old_rules();
-    all.into_values().filter(is_ending).collect()
+    dropped.into_values().filter(is_ending).collect()
 }
 
-/// For each limit, how many keys it has refused for want of room, and when it last did. All
-/// operations are relaxed: each number is read by itself.
-pub(super) struct RefusedKeys(Box<[[AtomicU64; 2]]>);
+/// For each limit, the keys that it has refused for lack of capacity. All operations are relaxed: each
+/// number is read by itself.
+pub(super) struct RefusedKeys(Box<[Refusals]>);
+
+#[derive(Default)]
+struct Refusals {
+    count: AtomicU64,
+    /// The [`Timestamp`] of the last refusal, in nanoseconds.
+    last_at: AtomicU64,
+}
 
 impl RefusedKeys {
     pub(super) fn new() -> Self {
-        Self((0..LIMITS_MAX).map(|_| Default::default()).collect())
+        Self((0..LIMITS_MAX).map(|_| Refusals::default()).collect())
     }
 
     pub(super) fn note(&self, limit: LimitId, now: Timestamp) {
-        if let Some([count, at]) = self.0.get(usize::from(limit.0)) {
+        if let Some(Refusals { count, last_at }) = self.0.get(usize::from(limit.0)) {
             count.fetch_add(1, Ordering::Relaxed);
-            at.store(now.as_nanos(), Ordering::Relaxed);
+            last_at.store(now.as_nanos(), Ordering::Relaxed);
         }
     }
 
     fn is_recent(&self, limit: LimitId, now: Timestamp) -> bool {
-        self.0.get(usize::from(limit.0)).is_some_and(|[count, at]| {
-            let at = Timestamp::from_nanos(at.load(Ordering::Relaxed));
-            count.load(Ordering::Relaxed) > 0 && now.since(at) < FULL_FOR
+        self.0.get(usize::from(limit.0)).is_some_and(|Refusals { count, last_at }| {
+            let last_at = Timestamp::from_nanos(last_at.load(Ordering::Relaxed));
+            count.load(Ordering::Relaxed) > 0 && now.since(last_at) < FULL_FOR
         })
     }
 }
@@ -150,13 +166,14 @@ impl Service {
         self.state.finality(self.now())
     }
 
-    /// For each API, how full its room for totals is. From 1 on, strangers get none.
+    /// For each API, the used part of its capacity for totals. From 1 on, unknown customers get no totals.
     pub fn totals_fullness(&self) -> Vec<(String, f64)> {
         let allowance = self.allowance();
         let totals = self.state.totals();
         let head = totals.lock_head();
-        let rooms = head.rooms(&allowance);
-        let fullness = |api: &str| match rooms.get(api) {
+        let capacities = head.rooms(&allowance);
+
+        let fullness = |api: &str| match capacities.get(api) {
             None => 0.0,
             Some(_) if totals.has_old_rules() => f64::from(allowance.totals != TotalsHeadroom::Any),
             Some(headroom) => {
@@ -168,8 +185,8 @@ impl Service {
 
     /// How many keys a limit has refused since the start.
     pub fn refused_keys(&self, limit: LimitId) -> u64 {
-        let counts = self.refused_keys.0.get(usize::from(limit.0));
-        counts.map_or(0, |[count, _]| count.load(Ordering::Relaxed))
+        let refusals = self.refused_keys.0.get(usize::from(limit.0));
+        refusals.map_or(0, |refusals| refusals.count.load(Ordering::Relaxed))
     }
 
     /// What to tell operators if the budget of memory is too small for the reserves of all limits.
@@ -177,15 +194,16 @@ impl Service {
         let loaded = self.policy.load();
         let reserves = self.state.budget().reserves();
         let keys = loaded.policy.limits().iter().map(|limit| (reserves.keys_of(limit.id), limit));
-        let short = keys.filter(|([kept, all], _)| kept < all);
-        let (whose, [kept, all]) = match short.min_by_key(|([kept, _], _)| *kept) {
+        let short = keys.filter(|([kept, wanted], _)| kept < wanted);
+        let (whose, [kept, wanted]) = match short.min_by_key(|([kept, _], _)| *kept) {
             Some((keys, limit)) => (format!("the limit `{}.{}` is", limit.api, limit.name), keys),
             None => ("inline limits are".to_owned(), reserves.keys_of(LimitId::INLINE)),
         };
-        (kept < all).then(|| {
+
+        (kept < wanted).then(|| {
             format!(
                 "the memory is too small for the reserves of counters, so in a flood {whose} sure \
-                 of only {kept} counters instead of {all}: lower `--max-keys`, or raise {}",
+                 of only {kept} counters instead of {wanted}: lower `--max-keys`, or raise {}",
                 self.memory_stats().setting()
             )
         })
@@ -197,39 +215,45 @@ impl Service {
         let table = self.state.table();
         let now = self.now().time;
         let is_full = |limit: LimitId| self.refused_keys.is_recent(limit, now);
+
         let usage = table.usage();
-        let overall = match table.is_tight() && usage.keys < usage.keys_max / 4 * 3 {
-            true => self.memory_stats().setting(),
-            false => "`--max-keys`".to_owned(),
+        let is_short_of_memory = table.is_tight() && usage.keys < usage.keys_max / 4 * 3;
+        let node_setting = if is_short_of_memory {
+            self.memory_stats().setting()
+        } else {
+            "`--max-keys`".to_owned()
         };
-        let alarm = |limit: &LimitInfo| {
+
+        let mut alarms = Vec::new();
+        for limit in loaded.policy.limits().iter().filter(|limit| is_full(limit.id)) {
             let LimitInfo { id, api, name, window, .. } = limit;
             let keys = table.keys_of(limit.id);
             let dot = if window.is_empty() { "" } else { "." };
-            let is_own = limit.keys_max.is_some_and(|max| keys >= max / 10 * 9);
-            let setting = if is_own { "its `max_keys`" } else { &overall };
-            let [kept, all] = self.state.budget().reserves().keys_of(*id);
-            let reserve = match kept < all && keys < all {
-                true => format!(" (the memory is too small for its reserve of {all})"),
-                false => String::new(),
+            let is_at_own_max = limit.keys_max.is_some_and(|max| keys >= max / 10 * 9);
+            let setting = if is_at_own_max { "its `max_keys`" } else { &node_setting };
+            let [kept, wanted] = self.state.budget().reserves().keys_of(*id);
+            let reserve = if kept < wanted && keys < wanted {
+                format!(" (the memory is too small for its reserve of {wanted})")
+            } else {
+                String::new()
             };
             let text = format!(
                 "the limit `{api}.{name}{dot}{window}` is full with {keys} counters{reserve}, so its \
                  `when_unavailable` answers for new keys: find out who makes up keys, \
                  or raise {setting}"
             );
-            (*id, text)
-        };
-        let inline = is_full(LimitId::INLINE).then(|| {
+            alarms.push((*id, text));
+        }
+
+        if is_full(LimitId::INLINE) {
             let keys = table.keys_of(LimitId::INLINE);
             let text = format!(
                 "inline limits are full with {keys} counters, and refuse new keys: find out who \
-                 makes up keys, or raise {overall}"
+                 makes up keys, or raise {node_setting}"
             );
-            (LimitId::INLINE, text)
-        });
-        let limits = loaded.policy.limits().iter().filter(|limit| is_full(limit.id));
-        limits.map(alarm).chain(inline).collect()
+            alarms.push((LimitId::INLINE, text));
+        }
+        alarms
     }
 }
 

@@ -9,7 +9,7 @@
 //! | [`observe`] | tells people what happens |
 //!
 //! Each of them imports only those below it. Beside them stands what they share: the policy in force
-//! (`loaded_policy.rs`), the cluster (`cluster.rs`), the [`budget`] of memory, the room of
+//! (`loaded_policy.rs`), the cluster (`cluster.rs`), the [`budget`] of memory, the capacity of
 //! each limit in the table (`headroom.rs`), and the state for Redis clients (`redis_state.rs`).
 
 // Fuzz builds include the helpers of unit tests, but use only some of them.
@@ -132,12 +132,14 @@ impl Service {
         let table = state.table();
         let seed = *state.seed();
         cap_inline(&table);
+
         // The counters of a restored table refer to limits by number. So the first policy must keep
         // the numbers that it was compiled with.
         let operator = OperatorPart::begin(&mut loaded)?;
         cap_limits(&state, &loaded.policy);
         state.credits().watch(loaded.policy.low_levels());
         keep_totals(&state, &loaded.policy, loaded.loaded_at, |limit| table.keys_of(limit) > 0);
+
         Ok(Arc::new(Self {
             state,
             policy: ArcSwap::from_pointee(loaded),
@@ -168,7 +170,7 @@ impl Service {
         self.policy.load()
     }
 
-    /// The same, for a caller that keeps it while it waits.
+    /// As [`Service::loaded`], for a caller that keeps the policy while it waits.
     pub fn loaded_full(&self) -> Arc<LoadedPolicy> {
         self.policy.load_full()
     }
@@ -179,7 +181,7 @@ impl Service {
         &self.clock
     }
 
-    /// The time by that clock.
+    /// The time by [`Service::clock`].
     #[inline]
     pub fn now(&self) -> Now {
         self.clock.now()

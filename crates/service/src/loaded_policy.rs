@@ -42,8 +42,8 @@ impl LoadedPolicy {
     }
 
     /// Replaces the overrides. They must be compiled for this policy.
-    pub(super) fn set_overrides(&mut self, book: OverrideIndex) {
-        let overrides = book.compiled();
+    pub(super) fn set_overrides(&mut self, index: OverrideIndex) {
+        let overrides = index.compiled();
         self.overridden.clear();
         if !overrides.is_empty() {
             let handles = self.policy.handles();
@@ -54,7 +54,7 @@ impl LoadedPolicy {
                 self.overridden[handle.number() as usize - 1] = touched;
             }
         }
-        self.overrides = book;
+        self.overrides = index;
     }
 
     /// A copy, for the next operator change to modify and put in force.

@@ -41,15 +41,14 @@ pub struct RedisState {
 
 impl RedisState {
     pub(super) fn new() -> Self {
-        let (scripts, own, others, requests) = Default::default();
         Self {
             bytes_max: AtomicU64::new(u64::MAX),
             evaluator: Mutex::new(Evaluator::alone()),
             turn: Arc::default(),
-            scripts,
-            own,
-            others,
-            requests,
+            scripts: OnceLock::new(),
+            own: OnceLock::new(),
+            others: Mutex::default(),
+            requests: Default::default(),
         }
     }
 

@@ -18,7 +18,7 @@ const CONNECTIONS_MIN: u64 = 32;
 const TLS_BYTES: u64 = 32 << 10;
 
 /// Buffers above this size only get three quarters of what there is to borrow. So a flood of long
-/// requests leaves room for many short ones.
+/// requests leaves memory for many short ones.
 const SHORT_BYTES_MAX: u64 = 16 << 10;
 
 /// The memory of the connections of one or several ports. All operations are relaxed: each number is
@@ -53,7 +53,7 @@ pub struct Connections {
     memory: OnceLock<(Arc<ConnectionMemory>, u64)>,
     /// Notified when a connection closes.
     ended: Notify,
-    /// Its callers that got no decision.
+    /// The frontend's callers that got no decision.
     pub unserved: Unserved,
 }
 
@@ -72,7 +72,7 @@ impl Connections {
         })
     }
 
-    /// Counts their memory in `pool`. Call it before the port opens.
+    /// Counts the memory of the connections in `pool`. Call it before the port opens.
     pub(super) fn share(&self, pool: &Arc<ConnectionMemory>, protocol: Protocol, has_tls: bool) {
         let kibibytes = match protocol {
             Protocol::Binary => 12,
@@ -80,17 +80,21 @@ impl Connections {
             Protocol::Http | Protocol::Admin => 32,
             Protocol::Envoy => 48,
         };
-        let each = (kibibytes << 10) + if has_tls { TLS_BYTES } else { 0 };
-        let _ = self.memory.set((Arc::clone(pool), each));
+        let bytes_each = (kibibytes << 10) + if has_tls { TLS_BYTES } else { 0 };
+        let _ = self.memory.set((Arc::clone(pool), bytes_each));
     }
 
     /// Counts a new connection. Returns `None` if there are too many, or there is no memory for it.
     pub fn admit(self: &Arc<Self>) -> Option<ConnectionGuard> {
         let before = self.open.fetch_add(1, Ordering::Relaxed);
-        let has_memory = self.memory.get().is_none_or(|(pool, each)| {
-            pool.open.fetch_add(*each, Ordering::Relaxed) + each <= pool.open_max
-        });
-        if before >= self.max() || !has_memory && before >= CONNECTIONS_MIN {
+        let has_memory = match self.memory.get() {
+            Some((pool, bytes_each)) => {
+                pool.open.fetch_add(*bytes_each, Ordering::Relaxed) + bytes_each <= pool.open_max
+            }
+            None => true,
+        };
+
+        if before >= self.max() || (!has_memory && before >= CONNECTIONS_MIN) {
             self.uncount();
             return None;
         }
@@ -99,8 +103,8 @@ impl Connections {
 
     fn uncount(&self) {
         self.open.fetch_sub(1, Ordering::Relaxed);
-        if let Some((pool, each)) = self.memory.get() {
-            pool.open.fetch_sub(*each, Ordering::Relaxed);
+        if let Some((pool, bytes_each)) = self.memory.get() {
+            pool.open.fetch_sub(*bytes_each, Ordering::Relaxed);
         }
     }
 
@@ -117,9 +121,8 @@ impl Connections {
     /// Whether half of what there is to borrow is gone.
     #[inline]
     pub fn is_short(&self) -> bool {
-        let is_short =
-            |pool: &ConnectionMemory| pool.borrowed.load(Ordering::Relaxed) > pool.borrowed_max / 2;
-        self.memory.get().is_some_and(|(pool, _)| is_short(pool))
+        let Some((pool, _)) = self.memory.get() else { return false };
+        pool.borrowed.load(Ordering::Relaxed) > pool.borrowed_max / 2
     }
 
     /// How many handshakes of TLS there is memory for.

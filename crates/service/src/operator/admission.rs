@@ -1,7 +1,7 @@
-//! Decides whether there is room for more identities, accounts and overrides.
+//! Decides whether the node has capacity for more identities, accounts and overrides.
 //!
 //! Every change that adds records is admitted here, by the node that was asked, before it is made or
-//! proposed. Applying a change refuses nothing for want of room, because nodes could differ in that.
+//! proposed. Applying a change never tests the capacity, because nodes could differ in that.
 
 use core::ops::AddAssign;
 
@@ -20,7 +20,7 @@ pub struct Growth {
     pub accounts: u64,
     /// New overrides.
     pub overrides: u64,
-    /// What they add to [`Service::record_bytes`].
+    /// What the new records add to [`Service::record_bytes`].
     pub bytes: u64,
 }
 
@@ -35,13 +35,13 @@ impl AddAssign for Growth {
 
 impl Service {
     /// The most memory that identities, accounts and overrides take. Nodes with the same records
-    /// have the same figure.
+    /// compute the same number.
     pub fn record_bytes(&self) -> u64 {
         let loaded = self.policy.load();
         loaded.identities.bytes() + loaded.overrides().bytes()
     }
 
-    /// Tests whether the records may grow by so much.
+    /// Tests whether there is capacity for `growth`.
     ///
     /// # Errors
     /// Which maximum they would exceed, or that there is no memory for them.
@@ -64,6 +64,7 @@ impl Service {
                 )));
             }
         }
+
         self.has_memory_for_records(growth.bytes).map_err(ChangeError::TooMany)
     }
 }

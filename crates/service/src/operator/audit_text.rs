@@ -5,16 +5,25 @@ use tollkeeper_policy::{
     account_attribute, is_transition, layer_id, override_id, printable_quoted, short_hash,
 };
 
-use crate::Service;
+use crate::{LoadedPolicy, Service};
 
 use super::order_text::describe_orders;
 
-/// What a change leads to that the cluster has not answered: it may be in force or not.
+/// One change, in words.
+pub(super) struct ChangeText {
+    /// The record that changes.
+    pub(super) what: String,
+    pub(super) before: String,
+    pub(super) after: String,
+}
+
+/// Words the result of a change that the cluster has not answered, and that may be in force or not.
 pub fn perhaps(after: &str) -> String {
     format!("perhaps {after}, because the cluster did not answer")
 }
 
-/// The words for many changes like this one, to follow their number.
+/// The words for many changes like this one, to follow their number. They come in pieces, so that
+/// labels can be compared without an allocation.
 pub(super) fn label(change: &OperatorChange) -> [&str; 5] {
     match change {
         OperatorChange::SetOverride(OverrideRecord { api, limit, .. }) => {
@@ -49,8 +58,8 @@ pub(super) fn label(change: &OperatorChange) -> [&str; 5] {
     }
 }
 
-/// Three texts: what is changed, its state before, and its state after.
-pub(super) fn describe(service: &Service, change: &OperatorChange) -> [String; 3] {
+/// Describes a change that is not made yet.
+pub(super) fn describe(service: &Service, change: &OperatorChange) -> ChangeText {
     let loaded = service.policy.load();
     let override_of = |api: &str, limit: &str, key: Option<&[(String, String)]>, layer| {
         let before =
@@ -61,21 +70,11 @@ pub(super) fn describe(service: &Service, change: &OperatorChange) -> [String; 3
         let on_top = if layer > 0 { " on top" } else { "" };
         (format!("override{on_top} of {api}.{limit} for {whom}"), before)
     };
-    let identity = |api: &str, attribute: &str, value: &[u8]| {
-        let before = loaded.identities.get(api, attribute, value);
-        let before = before.map_or_else(none, |before| account_text(attribute, &before.into()));
-        match attribute {
-            ACCOUNT => (format!("tier of an account of {api}"), before),
-            _ if let Some(name) = account_attribute(attribute) => {
-                (format!("{name} of an account of {api}"), before)
-            }
-            _ => (format!("identity {api}.{attribute} {}", short_hash(value)), before),
-        }
-    };
     let principal = |name: &str| {
         let before = loaded.principals.named(name).map_or_else(none, principal_text);
         (format!("principal {name}"), before)
     };
+
     let ((what, before), after) = match change {
         OperatorChange::SetOverride(record) => {
             let OverrideRecord { api, limit, key, layer, .. } = record;
@@ -90,10 +89,10 @@ pub(super) fn describe(service: &Service, change: &OperatorChange) -> [String; 3
             ((what, String::new()), "kept to its end".to_owned())
         }
         OperatorChange::PutIdentity(Identity { api, attribute, value, account }) => {
-            (identity(api, attribute, value), account_text(attribute, account))
+            (identity_before(&loaded, api, attribute, value), account_text(attribute, account))
         }
         OperatorChange::RemoveIdentity { api, attribute, value } => {
-            (identity(api, attribute, value), none())
+            (identity_before(&loaded, api, attribute, value), none())
         }
         OperatorChange::PutPrincipal(put) => (principal(&put.name), principal_text(put)),
         OperatorChange::RemovePrincipal(name) => (principal(name), none()),
@@ -107,7 +106,27 @@ pub(super) fn describe(service: &Service, change: &OperatorChange) -> [String; 3
             (("counters".to_owned(), String::new()), format!("{} used", set.used))
         }
     };
-    [what, before, after]
+    ChangeText { what, before, after }
+}
+
+/// The name of an identity or of an account's record, and its present state.
+fn identity_before(
+    loaded: &LoadedPolicy,
+    api: &str,
+    attribute: &str,
+    hash: &[u8],
+) -> (String, String) {
+    let before = loaded.identities.get(api, attribute, hash);
+    let before = before.map_or_else(none, |before| account_text(attribute, &before.into()));
+
+    let what = if attribute == ACCOUNT {
+        format!("tier of an account of {api}")
+    } else if let Some(name) = account_attribute(attribute) {
+        format!("{name} of an account of {api}")
+    } else {
+        format!("identity {api}.{attribute} {}", short_hash(hash))
+    };
+    (what, before)
 }
 
 fn none() -> String {
@@ -118,22 +137,24 @@ fn none() -> String {
 /// because they may be secrets.
 fn whom(policy: &Policy, api: &str, key: Option<&[(String, String)]>) -> String {
     let Some(key) = key else { return "*".to_owned() };
-    let is_secret = |name: &str| {
-        let handle = policy.handle_of(api, None);
-        handle.is_some_and(|handle| {
-            let origin = handle.slot(name).and_then(|slot| handle.origin(slot));
-            matches!(origin, Some(Origin::Cookie(_) | Origin::Query(_) | Origin::Bearer))
-                || handle.identities().any(|known| known == name)
-        })
-    };
-    let parts = key.iter().map(|(name, value)| match is_secret(name) {
-        true => {
+
+    let mut parts = Vec::new();
+    for (name, value) in key {
+        if is_secret(policy, api, name) {
             let hash = policy.identity_hash(api, name, value.as_bytes());
-            format!("{name} {}", short_hash(&hash))
+            parts.push(format!("{name} {}", short_hash(&hash)));
+        } else {
+            parts.push(format!("{name}={value}"));
         }
-        false => format!("{name}={value}"),
-    });
-    parts.collect::<Vec<_>>().join(" ")
+    }
+    parts.join(" ")
+}
+
+fn is_secret(policy: &Policy, api: &str, attribute: &str) -> bool {
+    let Some(handle) = policy.handle_of(api, None) else { return false };
+    let origin = handle.slot(attribute).and_then(|slot| handle.origin(slot));
+    matches!(origin, Some(Origin::Cookie(_) | Origin::Query(_) | Origin::Bearer))
+        || handle.identities().any(|known| known == attribute)
 }
 
 fn override_text(record: &OverrideRecord) -> String {

@@ -1,7 +1,7 @@
 //! The queue of operator changes that wait to be written to disk.
 //!
 //! A frontend makes a change and pushes it to this queue. One thread (`node`) takes everything that
-//! waits, writes it, syncs once, and then replies to all callers. So many changes share one sync.
+//! waits, writes it, syncs once, and then replies to all callers. Thus many changes share one sync.
 //!
 //! Without a data directory nothing is saved, and nobody waits.
 
@@ -16,7 +16,7 @@ use tollkeeper_policy::OperatorChange;
 
 use crate::lock;
 
-/// The most changes that may wait. While so many wait, further ones are refused.
+/// The most changes that may wait. Further ones are refused.
 const WAITING_MAX: usize = 65_536;
 
 /// Operator changes that wait to be written to disk.
@@ -120,7 +120,8 @@ impl ChangeBatch {
     pub fn append(&mut self, mut later: Self) {
         self.changes.append(&mut later.changes);
         self.replies.append(&mut later.replies);
-        (self.last, self.is_last) = (later.last, self.is_last | later.is_last);
+        self.last = later.last;
+        self.is_last |= later.is_last;
     }
 }
 
@@ -142,7 +143,7 @@ impl ChangeQueue {
         self.waits_for_capacity.load(Ordering::Relaxed)
     }
 
-    /// Notes what came of writing the whole file.
+    /// Notes whether the whole file of changes could be written.
     pub fn note_write(&self, saved: Result<(), NotSaved>) {
         if saved.is_ok() {
             self.waits_for_capacity.store(false, Ordering::Relaxed);
@@ -256,6 +257,7 @@ impl ChangeLock<'_> {
         let queue = &mut *self.queue;
         queue.last += 1;
         queue.waiting.push((queue.last, change));
+
         let (reply, saved) = oneshot::channel();
         queue.replies.push(reply);
         self.filled.notify_all();

@@ -13,10 +13,11 @@ use crate::{Author, Changed, ClusterError, ClusterStatus, Service};
 /// After this time, every batch of checks that has read the old time is done.
 const BATCH_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// How often a repair looks whether a snapshot has ended. It cannot copy the table before.
+/// How often a repair looks whether a snapshot has ended. Until then it cannot copy the table.
 const COPY_RETRY: Duration = Duration::from_millis(50);
 
-/// Permits that are given during the copy are not in it. Their numbers must not be used again.
+/// How many permit numbers a repair skips. The table's copy lacks the permits that are given while it
+/// is made, and their numbers must not be used again.
 const SKIPPED_PERMITS: u64 = 1 << 32;
 
 /// Held during a repair.
@@ -25,7 +26,10 @@ static REPAIRING: Mutex<()> = Mutex::new(());
 impl Service {
     /// Makes a single node follow a step of its machine's clock, and returns the step.
     pub fn follow_system_clock(&self) -> Option<ClockStep> {
-        self.follows_own_machine().then(|| self.clock.follow_system())?
+        if !self.follows_own_machine() {
+            return None;
+        }
+        self.clock.follow_system()
     }
 
     fn follows_own_machine(&self) -> bool {
@@ -41,10 +45,12 @@ impl Service {
         if !self.follows_own_machine() || ahead.max(behind) <= LEAD_NANOS_MIN {
             return None;
         }
+
         if behind > ahead {
             let seconds = behind / SECOND;
             return Some(format!("the system's clock is {seconds} s ahead of this node: check it"));
         }
+
         let effect =
             if now.calendar() > now.utc { ", so calendar windows stand still" } else { "" };
         Some(format!(
@@ -65,25 +71,31 @@ impl Service {
             let after = format_time(service.now().aligned());
             service.audit().push(Changed { by, what: what.to_owned(), before, after });
         };
+
         if let Ok(cluster) = self.cluster_control() {
             cluster.repair_clock().await?;
             log(self, "clock of the cluster");
             return cluster.status().await;
         }
+
         // On a thread of its own, the repair also ends if the client leaves.
         let repair = tokio::task::spawn_blocking(move || {
-            service.set_windows_back().then(|| log(&service, "clock of the node"))?;
+            if !service.set_windows_back() {
+                return None;
+            }
+            log(&service, "clock of the node");
             service.request_snapshot()
         });
-        if let Some(saved) =
-            repair.await.map_err(|error| ClusterError::Refused(error.to_string()))?
-            && let Ok(Err(why)) = saved.await
+        let snapshot = repair.await.map_err(|error| ClusterError::Refused(error.to_string()))?;
+        if let Some(saved) = snapshot
+            && let Ok(Err(error)) = saved.await
         {
             return Err(ClusterError::Refused(format!(
-                "the clock is repaired, but a restart would undo that: {why}; run `tollkeeper \
+                "the clock is repaired, but a restart would undo that: {error}; run `tollkeeper \
                  snapshot now`"
             )));
         }
+
         let now = self.now();
         Ok(ClusterStatus {
             state: "alone".to_owned(),
@@ -100,13 +112,15 @@ impl Service {
     ///
     /// Checks go on, but the table is replaced by a copy. What they charge during the copy is lost.
     fn set_windows_back(&self) -> bool {
-        let _only = REPAIRING.lock().unwrap_or_else(PoisonError::into_inner);
+        let _repairing = REPAIRING.lock().unwrap_or_else(PoisonError::into_inner);
         if self.now().aligned() - wall_now() <= Nanos::from_secs(1) {
             return false;
         }
+
         // The clock first, so that no check opens a window of the old time in the copy.
         self.clock.set_back();
         std::thread::sleep(BATCH_TIME_MAX);
+
         loop {
             let now = self.now();
             if let Some(table) = self.state.table_for_clock(now, now.utc) {

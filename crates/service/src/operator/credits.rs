@@ -1,7 +1,7 @@
 //! Grants and revokes prepaid credits.
 //!
 //! The node that is asked first rehearses the orders on a copy of their balances, which shows what is
-//! wrong and how much memory they need. Applying them refuses nothing for want of room.
+//! wrong and how much memory they need. Applying them never fails for lack of memory.
 
 use std::time::Duration;
 
@@ -17,21 +17,22 @@ use super::operator_changes::{ChangeError, Made};
 use super::order_text::id_of;
 use super::submit::RowsError;
 
-/// A change ends once its orders have so many [bytes](Order::bytes_max). They take fewer on disk.
+/// A change takes no more orders once their [sizes](Order::bytes_max) add up to this. They are
+/// smaller on disk.
 const CHANGE_BYTES: u64 = 192 << 10;
 
-/// While too many orders are in no snapshot, further ones pause for so long, at most so often.
+/// While too many orders are in no snapshot yet, further ones wait in pauses of this length.
 const SNAPSHOT_PAUSE: Duration = Duration::from_millis(50);
 const SNAPSHOT_PAUSES_MAX: usize = 6000;
 
 /// What orders would do.
 #[derive(Clone, Debug, Default)]
 pub struct Rehearsal {
-    /// One for each order.
+    /// The outcome of each order.
     pub outcomes: Vec<Result<Ordered, OrderError>>,
     /// For each order, whether its id is new.
     pub are_new: Vec<bool>,
-    /// The most memory that they add.
+    /// The most memory that the orders add.
     pub bytes: u64,
 }
 
@@ -82,7 +83,7 @@ impl Service {
         Rehearsal { bytes: copy.bytes().saturating_sub(before), ..rehearsal }
     }
 
-    /// Tests whether the balances may grow by so many bytes.
+    /// Tests whether the balances may grow by `bytes`.
     ///
     /// # Errors
     /// There is no memory for them.
@@ -139,7 +140,7 @@ impl Service {
         }
         self.change_queue().has_capacity()?;
 
-        // With this lock, a snapshot has the orders just if it has their number.
+        // Under this lock, a snapshot has either the orders and the number of their change, or neither.
         let queue = self.change_queue().lock();
         let mut credits = self.state.credits();
         self.operator.low_balances.collect(&mut credits);

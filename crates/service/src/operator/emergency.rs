@@ -15,39 +15,51 @@ use crate::{ArcSwap, Service};
 /// The longest time for an emergency answer. Anything longer belongs in the policy.
 const SPAN_MAX: Nanos = Nanos::from_secs(86_400);
 
-/// The emergency answers of a node by API, each with the raw time at which it ends.
+/// The emergency answers of a node, by API.
 #[derive(Default)]
-pub struct Emergencies(ArcSwap<BTreeMap<String, (WhenUnavailable, u64)>>);
+pub struct Emergencies(ArcSwap<BTreeMap<String, Emergency>>);
+
+#[derive(Clone, Copy)]
+struct Emergency {
+    answer: WhenUnavailable,
+    /// By the system's raw clock, in nanoseconds.
+    ends_at: u64,
+}
 
 impl Emergencies {
     /// What replaces `when_unavailable` for an API.
     pub fn answer(&self, api: &str) -> Option<WhenUnavailable> {
-        let (answer, ends_at) = *self.0.load().get(api)?;
+        let Emergency { answer, ends_at } = *self.0.load().get(api)?;
         (SystemClock::raw() < ends_at).then_some(answer)
     }
 
     /// Describes the answers for people, if there are any.
     pub fn describe(&self) -> Option<String> {
-        let all = self.0.load();
+        let by_api = self.0.load();
+        if by_api.is_empty() {
+            return None;
+        }
+
         let now = SystemClock::raw();
-        let each = all.iter().map(|(api, (answer, ends_at))| {
+        let mut answers = Vec::new();
+        for (api, Emergency { answer, ends_at }) in by_api.iter() {
             let seconds = Nanos::new(ends_at.saturating_sub(now)).as_secs_ceil();
-            format!("`{}` for API {api}, for another {seconds} s", answer.name())
-        });
-        let each = each.collect::<Vec<_>>().join("; ");
-        (!all.is_empty()).then(|| format!("without a majority, this node answers {each}"))
+            answers.push(format!("`{}` for API {api}, for another {seconds} s", answer.name()));
+        }
+        Some(format!("without a majority, this node answers {}", answers.join("; ")))
     }
 
     /// Removes the answers that have ended, and returns them.
     pub fn take_ended(&self) -> Vec<(String, WhenUnavailable)> {
         let now = SystemClock::raw();
-        let before = self.0.rcu(|all| {
-            let mut all = BTreeMap::clone(all);
-            all.retain(|_, (_, ends_at)| now < *ends_at);
-            all
+        let before = self.0.rcu(|by_api| {
+            let mut by_api = BTreeMap::clone(by_api);
+            by_api.retain(|_, emergency| now < emergency.ends_at);
+            by_api
         });
-        let ended = before.iter().filter(|(_, (_, ends_at))| *ends_at <= now);
-        ended.map(|(api, (answer, _))| (api.clone(), *answer)).collect()
+
+        let ended = before.iter().filter(|(_, emergency)| emergency.ends_at <= now);
+        ended.map(|(api, emergency)| (api.clone(), emergency.answer)).collect()
     }
 }
 
@@ -74,12 +86,16 @@ impl Service {
             let found = format_duration(span);
             return Err(format!("an emergency answer may last at most {max}, but not {found}"));
         }
-        let entry = emergency.map(|(answer, span)| (answer, SystemClock::raw() + span.get()));
-        self.emergencies().0.rcu(|all| {
-            let mut all = BTreeMap::clone(all);
-            all.remove(api);
-            all.extend(entry.map(|entry| (api.to_owned(), entry)));
-            all
+
+        let emergency = emergency
+            .map(|(answer, span)| Emergency { answer, ends_at: SystemClock::raw() + span.get() });
+        self.emergencies().0.rcu(|by_api| {
+            let mut by_api = BTreeMap::clone(by_api);
+            match emergency {
+                Some(emergency) => by_api.insert(api.to_owned(), emergency),
+                None => by_api.remove(api),
+            };
+            by_api
         });
         Ok(())
     }

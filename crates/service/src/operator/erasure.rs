@@ -16,7 +16,7 @@ pub enum EraseError {
     /// Caller: the customer has totals that nobody can have billed yet.
     #[error("{0} units are not final yet, so nothing was erased")]
     NotFinal(u64),
-    /// Operator: they are gone from memory, but no snapshot says so.
+    /// Operator: the totals are gone from memory, but the snapshots still have them.
     #[error("the totals are erased, but a restart would bring them back: {0}")]
     NotSaved(String),
 }
@@ -24,9 +24,9 @@ pub enum EraseError {
 /// The totals of a customer who is erased.
 #[derive(Debug, Default)]
 pub struct ErasedTotals {
-    /// How many there were.
+    /// How many totals the customer had.
     pub totals: usize,
-    /// The units of those that were not final. A refund counts by its size.
+    /// The units of the totals that were not final. A refund counts by its size.
     pub open_units: u64,
     keys: Vec<Key>,
 }
@@ -46,29 +46,31 @@ impl Service {
             // A node that lags would miss the customer's latest totals.
             self.perform_notes(Vec::new()).await?;
         }
-        let found = self.find_totals(api, whom).await;
-        if only_if_final && found.open_units > 0 {
-            return Err(EraseError::NotFinal(found.open_units));
+
+        let erased = self.find_totals(api, whom).await;
+        if only_if_final && erased.open_units > 0 {
+            return Err(EraseError::NotFinal(erased.open_units));
         }
 
-        for keys in found.keys.chunks(NOTES_BYTES_MAX / (1 + size_of::<Key>())) {
+        for keys in erased.keys.chunks(NOTES_BYTES_MAX / (1 + size_of::<Key>())) {
             let mut notes = Vec::new();
-            for key in keys.iter() {
+            for key in keys {
                 Note::Erase(*key).encode(&mut notes);
             }
             self.perform_notes(notes).await?;
         }
-        if !found.keys.is_empty() && !self.is_in_cluster() {
-            // The second one replaces the older snapshot, which has the name too.
+
+        if !erased.keys.is_empty() && !self.is_in_cluster() {
+            // Two snapshots are kept, and both have the customer's name.
             self.save_erasure().await?;
             self.save_erasure().await?;
         }
-        Ok(found)
+        Ok(erased)
     }
 
     async fn find_totals(&self, api: &str, whom: &Whom) -> ErasedTotals {
         let finality = self.finality();
-        let mut found = ErasedTotals::default();
+        let mut erased = ErasedTotals::default();
         for number in 0..PAGES {
             for (key, customer) in
                 self.state.totals().page(number).iter().flat_map(|page| page.iter())
@@ -82,15 +84,15 @@ impl Service {
                         .iter()
                         .filter(|total| !finality.is_final(series, *key, total.window));
                     let units = open.map(|total| total.units).chain([customer.waiting]);
-                    found.open_units =
-                        units.map(i64::unsigned_abs).fold(found.open_units, u64::saturating_add);
-                    found.totals += customer.totals.len();
-                    found.keys.push(*key);
+                    erased.open_units =
+                        units.map(i64::unsigned_abs).fold(erased.open_units, u64::saturating_add);
+                    erased.totals += customer.totals.len();
+                    erased.keys.push(*key);
                 }
             }
             tokio::task::yield_now().await;
         }
-        found
+        erased
     }
 
     async fn perform_notes(&self, notes: Vec<u8>) -> Result<(), EraseError> {

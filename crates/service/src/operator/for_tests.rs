@@ -43,12 +43,14 @@ impl Service {
     pub fn reset_for_tests(&self) -> Result<UtcTime, ForTestsError> {
         let now =
             self.advance_for_tests(Nanos::new(MINUTE - self.now().utc.as_nanos() % MINUTE))?;
+
         let mut empty = self.state.empty();
         // Clients may still have permits and sessions. New ones must get other numbers.
         let unused = self.now().time.as_nanos();
         empty.saved.next_permit = unused;
         empty.saved.sessions_opened = unused;
         self.state.restore(empty);
+
         keep_totals(&self.state, &self.loaded().policy, now, |_| false);
         self.restore_operator_state(OperatorRecords::default());
         Ok(now)

@@ -1,7 +1,7 @@
 //! Chooses the node that tells the webhook of a low balance.
 //!
-//! Every replica finds the same falls, and the leader sends them. The others keep theirs for a while, in
-//! case the leader dies before it has sent them.
+//! A *fall* is the moment at which a balance becomes low. Every replica finds the same falls, and the
+//! leader sends them. The others keep theirs for a while, in case the leader dies before it has sent them.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Mutex;
@@ -12,7 +12,7 @@ use tollkeeper_engine::totals::SeriesId;
 
 use crate::{Service, lock};
 
-/// A follower keeps a fall for so many seconds.
+/// How long a follower keeps a fall, in seconds.
 const KEPT_FOR: u32 = 30;
 
 /// The most falls that wait.
@@ -34,7 +34,7 @@ impl LowBalances {
         self.add(credits.take_falls());
     }
 
-    /// The same, but only of balances that are still low. In an import, a customer's first grant may be
+    /// Takes only the falls of balances that are still low. In an import, a customer's first grant may be
     /// used up and the next one full.
     pub(super) fn collect_lasting(&self, credits: &mut Credits, levels: &BTreeMap<SeriesId, u64>) {
         let mut falls = credits.take_falls();

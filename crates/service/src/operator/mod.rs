@@ -113,15 +113,15 @@ impl OperatorPart {
             numbers.assign(policy)?;
             rule_numbers.assign(policy);
         }
+
         let state = Mutex::new(ChangeState { numbers, rule_numbers });
-        let (reloads, change_queue, emergencies, snapshots) = Default::default();
         Ok(Self {
             state,
-            reloads,
-            change_queue,
-            emergencies,
+            reloads: Reloads::default(),
+            change_queue: ChangeQueue::default(),
+            emergencies: Emergencies::default(),
             low_balances: low_balances::LowBalances::default(),
-            snapshots,
+            snapshots: OnceLock::new(),
             apply_policy: OnceLock::new(),
         })
     }

@@ -24,7 +24,7 @@ use super::change_queue::{ChangeBatch, NoCapacity, PendingSave};
 use super::orphans::{OrphanedBalances, check_balances};
 use super::record_rules::{api_named, check_for_older_nodes, check_identity, check_override};
 
-/// Overrides that have ended are removed in steps of about so many counters.
+/// About how many counters the overrides name that one step removes after their end.
 const ENDED_PER_STEP: usize = 256;
 
 /// The most steps of one call, and the pause after each, in which other changes get the lock.
@@ -54,7 +54,7 @@ impl PreparedPolicy {
         Ok(Self { overrides: OverrideIndex::new(overrides, &policy), policy, restored: None })
     }
 
-    /// The same with the records of a snapshot.
+    /// As [`PreparedPolicy::new`], with the records of a snapshot. They will replace those in force.
     ///
     /// # Errors
     /// As [`PreparedPolicy::new`].
@@ -75,7 +75,7 @@ impl PreparedPolicy {
 
 /// What operators have recorded, and the changes that are not saved yet.
 pub struct OperatorState {
-    /// All records.
+    /// The overrides, identities and principals in force.
     pub records: OperatorRecords,
     /// The changes that waited to be saved. The records include them.
     pub unsaved: ChangeBatch,
@@ -110,7 +110,7 @@ pub enum ReplaceError {
     /// There are no numbers left for new names.
     #[error(transparent)]
     Numbers(#[from] OutOfNumbers),
-    /// It has no limit for some prepaid balances.
+    /// The policy has no limit for some prepaid balances.
     #[error(transparent)]
     Orphans(#[from] OrphanedBalances),
 }
@@ -135,9 +135,9 @@ impl Reloads {
     }
 
     /// Counts a reload that failed, and remembers why.
-    pub fn note_failure(&self, why: String, at: UtcTime) {
+    pub fn note_failure(&self, reason: String, at: UtcTime) {
         self.failed.fetch_add(1, Ordering::Relaxed);
-        *lock(&self.last) = Some((why, at));
+        *lock(&self.last) = Some((reason, at));
     }
 
     fn note_success(&self) {
@@ -202,31 +202,38 @@ impl Service {
         if restored.is_none() {
             check_balances(&self.state, &policy)?;
         }
+
         let before = self.policy.load_full();
-        let expected: Vec<_> = policy.limits().iter().map(|limit| limit.id).collect();
+        let prepared_ids: Vec<_> = policy.limits().iter().map(|limit| limit.id).collect();
         numbers.assign(&mut policy)?;
         state.rule_numbers.assign(&mut policy);
+
         cap_limits(&self.state, &policy);
         self.state.credits().watch(policy.low_levels());
-        let old: BTreeSet<_> =
+        let old_names: BTreeSet<_> =
             before.policy.limits().iter().map(|limit| (&limit.api, &limit.name)).collect();
         let kept_from = if self.clock.is_for_tests() { self.now().calendar() } else { now };
         keep_totals(&self.state, &policy, kept_from, |id| {
-            policy.limit(id).is_some_and(|limit| old.contains(&(&limit.api, &limit.name)))
+            policy.limit(id).is_some_and(|limit| old_names.contains(&(&limit.api, &limit.name)))
         });
         state.numbers = numbers;
-        if !policy.limits().iter().map(|limit| limit.id).eq(expected) {
+
+        // Compiled overrides name limits by number.
+        if !policy.limits().iter().map(|limit| limit.id).eq(prepared_ids) {
             overrides = OverrideIndex::new(overrides.records(), &policy);
         }
+
         let mut loaded = LoadedPolicy::new(policy, origin, now);
-        (loaded.identities, loaded.principals) = match restored {
-            Some((identities, principals)) => (identities, Arc::new(principals)),
-            None => {
-                overrides.follow(before.overrides().records(), &loaded.policy);
-                (before.identities.clone(), Arc::clone(&before.principals))
-            }
-        };
+        if let Some((identities, principals)) = restored {
+            loaded.identities = identities;
+            loaded.principals = Arc::new(principals);
+        } else {
+            overrides.follow(before.overrides().records(), &loaded.policy);
+            loaded.identities = before.identities.clone();
+            loaded.principals = Arc::clone(&before.principals);
+        }
         loaded.set_overrides(overrides);
+
         self.policy.store(Arc::new(loaded));
         self.reloads().note_success();
         free(before);
@@ -240,7 +247,7 @@ impl Service {
     }
 
     /// Makes an operator change on this node only. Returns the result, and a future that resolves
-    /// once the change is on disk. Whether there is room for it must be known already: see
+    /// once the change is on disk. The caller must have tested the capacity for it: see
     /// [`Service::admit_records`].
     ///
     /// # Errors
@@ -258,6 +265,7 @@ impl Service {
     fn change_records(&self, mut change: OperatorChange) -> Result<Made, ChangeError> {
         let _state = self.operator.lock();
         let loaded = self.policy.load_full();
+
         let mut changed = loaded.copy();
         let mut overrides = None;
         let mut apply = |change: &mut OperatorChange| {
@@ -276,6 +284,7 @@ impl Service {
         {
             return Ok((result, PendingSave::default()));
         }
+
         self.change_queue().has_capacity()?;
         if let Some(overrides) = overrides {
             changed.set_overrides(overrides);
@@ -323,12 +332,13 @@ impl Service {
         }
     }
 
-    /// Returns whether it has removed any.
+    /// One step of [`Service::remove_expired_overrides`]. Returns whether any override had ended.
     pub(super) fn remove_some_expired(&self) -> bool {
         let now = self.now().utc;
         if self.policy.load().overrides().records().ended(now).next().is_none() {
             return false;
         }
+
         let _state = self.operator.lock();
         let loaded = self.policy.load_full();
         let mut overrides = loaded.overrides().clone();
@@ -339,6 +349,7 @@ impl Service {
                 break;
             }
         }
+
         let mut changed = loaded.copy();
         changed.set_overrides(overrides);
         self.policy.store(Arc::new(changed));
@@ -353,23 +364,25 @@ impl Service {
         for api in &principal.apis {
             api_named(&loaded.policy, api).map_err(ChangeError::Invalid)?;
         }
+
         let mut principals = Principals::clone(&loaded.principals);
-        let same = principal.token.as_ref().and_then(|token| principals.with_token(token));
-        if let Some(other) = same.filter(|other| other.name != principal.name) {
+        let token_owner = principal.token.as_ref().and_then(|token| principals.with_token(token));
+        if let Some(other) = token_owner.filter(|other| other.name != principal.name) {
             let message = format!("`{}` has this token already; choose another", other.name);
             return Err(ChangeError::Invalid(message));
         }
+
         let before = principals.put(principal.clone());
         if principals.iter().len() > PRINCIPALS_MAX {
             return Err(ChangeError::TooMany(format!(
                 "there may be at most {PRINCIPALS_MAX} principals; remove one to add another"
             )));
         }
+
         let save = self.replace_principals(principals, OperatorChange::PutPrincipal(principal))?;
         Ok((ChangeResult::PrincipalPut(before), save))
     }
 
-    /// Removes a principal.
     fn remove_principal(&self, name: Box<str>) -> Result<Made, ChangeError> {
         let _state = self.operator.lock();
         let mut principals = Principals::clone(&self.policy.load().principals);
@@ -391,6 +404,7 @@ impl Service {
                            principals any more: add one with `--rights all` first";
             return Err(ChangeError::Invalid(message.to_owned()));
         }
+
         self.change_queue().has_capacity()?;
         let mut changed = self.policy.load().copy();
         changed.principals = Arc::new(principals);
@@ -409,23 +423,17 @@ fn change_record(
 ) -> Result<ChangeResult, String> {
     let policy = &*loaded.policy;
     let copy = || loaded.overrides().clone();
-    let recorded = |identities: &Identities, api: &str, attribute: &str, hash: &[u8]| {
-        let found = identities.get(api, attribute, hash)?;
-        if account_attribute(attribute).is_some() {
-            return Some(found.into());
-        }
-        Some(Account::from(identities.with_tier(&policy.identity_hasher(api, ACCOUNT), found)))
-    };
+
     Ok(match change {
         OperatorChange::SetOverride(record) => {
-            for key in record.key.iter_mut() {
+            if let Some(key) = &mut record.key {
                 key.sort_unstable();
             }
             check_override(record)?;
             ChangeResult::OverrideSet(overrides.get_or_insert_with(copy).set(record, policy)?)
         }
         OperatorChange::RemoveOverride { api, limit, key, layer, .. } => {
-            for key in key.iter_mut() {
+            if let Some(key) = key {
                 key.sort_unstable();
             }
             let id = layer_id(override_id(api, limit, key.as_deref()), *layer);
@@ -434,12 +442,18 @@ fn change_record(
         }
         OperatorChange::PutIdentity(identity) => {
             check_identity(policy, identity)?;
-            let before = recorded(identities, &identity.api, &identity.attribute, &identity.value);
+            let before = recorded_account(
+                policy,
+                identities,
+                &identity.api,
+                &identity.attribute,
+                &identity.value,
+            );
             identities.put(identity);
             ChangeResult::IdentityPut { api: identity.api.clone(), before }
         }
         OperatorChange::RemoveIdentity { api, attribute, value } => {
-            let removed = recorded(identities, api, attribute, value);
+            let removed = recorded_account(policy, identities, api, attribute, value);
             identities.remove(api, attribute, value);
             ChangeResult::IdentityRemoved { api: api.clone(), removed }
         }
@@ -448,4 +462,20 @@ fn change_record(
         }
         _ => return Err("a batch may change only overrides, identities and accounts".to_owned()),
     })
+}
+
+/// The account of an identity, with the tier that is in force for it. The record of an attribute has its
+/// value where others have the tier, so it is returned as it is.
+fn recorded_account(
+    policy: &Policy,
+    identities: &Identities,
+    api: &str,
+    attribute: &str,
+    hash: &[u8],
+) -> Option<Account> {
+    let stored = identities.get(api, attribute, hash)?;
+    if account_attribute(attribute).is_some() {
+        return Some(stored.into());
+    }
+    Some(Account::from(identities.with_tier(&policy.identity_hasher(api, ACCOUNT), stored)))
 }

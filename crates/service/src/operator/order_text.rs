@@ -6,10 +6,10 @@ use tollkeeper_policy::{CreditOrders, HASH, format_time, printable_quoted};
 
 use crate::Service;
 
-/// The audit log spells out so many orders of a change.
+/// The most orders of one change that the audit log spells out.
 const DESCRIBED_MAX: usize = 20;
 
-/// It is empty for an order without an id, and no grant has that.
+/// The id of the grant that an order concerns. An order without one gets the empty id, which no grant has.
 pub(super) fn id_of(order: &Order) -> &str {
     match order {
         Order::Grant(grant) => &grant.id,
@@ -22,6 +22,7 @@ pub(super) fn id_of(order: &Order) -> &str {
 pub(super) fn describe_orders(service: &Service, change: &CreditOrders) -> String {
     let loaded = service.loaded();
     let prepaid = loaded.policy.prepaid_by_series();
+
     let mut texts = Vec::new();
     for order in change.orders.iter().take(DESCRIBED_MAX) {
         let limit = prepaid.get(&order.series()).map(|prepaid| prepaid.title()).unwrap_or_default();
@@ -41,6 +42,7 @@ pub(super) fn describe_orders(service: &Service, change: &CreditOrders) -> Strin
             Order::Revoke(..) => format!("revocation of {id}"),
             Order::GiveUp(_) => "all balances given up".to_owned(),
         };
+
         let outcome = service.state.credits().peek(order, change.at);
         let note = if matches!(outcome, Ok(Ordered::Done | Ordered::UnknownId)) {
             ""
@@ -49,6 +51,7 @@ pub(super) fn describe_orders(service: &Service, change: &CreditOrders) -> Strin
         };
         texts.push(format!("{limit}: {what}{note}"));
     }
+
     if change.orders.len() > DESCRIBED_MAX {
         texts.push(format!("{} more orders", change.orders.len() - DESCRIBED_MAX));
     }

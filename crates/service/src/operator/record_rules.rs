@@ -27,6 +27,7 @@ pub(super) fn check_identity(policy: &Policy, identity: &Identity) -> Result<(),
         // Only nodes make these. One that fits no calendar is never read.
         return Ok(());
     }
+
     if handle.identities().next().is_none() {
         let attribute = if identity.is_account() { "api_key" } else { attribute };
         return Err(format!(
@@ -45,6 +46,7 @@ pub(super) fn check_identity(policy: &Policy, identity: &Identity) -> Result<(),
              are {known}{of_accounts}"
         ));
     }
+
     if let Some(name) = account_attribute(attribute) {
         check_account_value(handle, name, account.tier.as_deref().unwrap_or_default())
             .map_err(|error| error.to_string())?;
@@ -54,6 +56,7 @@ pub(super) fn check_identity(policy: &Policy, identity: &Identity) -> Result<(),
         let tiers = handle.tiers().collect::<Vec<_>>().join(", ");
         return Err(format!("API `{api}` has no tier `{tier}`; its tiers are {tiers}"));
     }
+
     let bytes = account.account.len();
     if !(1..=VALUE_BYTES_MAX).contains(&bytes) {
         return Err(format!("`account` must have 1 to {VALUE_BYTES_MAX} bytes, but has {bytes}"));

@@ -24,7 +24,7 @@ pub const ROWS_MAX: usize = 10_000;
 pub enum IdentityValue {
     /// The value itself, such as an API key.
     Plain(String),
-    /// Its hash, as lists show it: see [`IdentityHasher::id`](tollkeeper_policy::IdentityHasher::id).
+    /// The value's hash, as lists show it: see [`IdentityHasher::id`](tollkeeper_policy::IdentityHasher::id).
     Id(String),
 }
 
@@ -91,9 +91,9 @@ impl Row {
 /// Which overrides of a limit and a key a row means.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Layers {
-    /// The one in the layer of its record. Others that are on top stay there.
+    /// The override in the layer that the row's record names. Others that are on top stay there.
     Own,
-    /// All of them.
+    /// The overrides in all layers.
     All,
     /// A new one on top of the others. For a removal, the latest of those on top.
     Top,
@@ -134,7 +134,7 @@ pub struct RowReport {
     pub id: String,
     /// The id of the account's record, if the row of an identity has a tier.
     pub account_id: Option<String>,
-    /// What it does to the records as they were before all rows.
+    /// What the row does to the records as they were before all rows.
     pub effect: RowEffect,
     /// What the row probably does not mean as it is written, or when it takes effect.
     pub warning: Option<String>,
@@ -145,7 +145,7 @@ pub struct RowReport {
 pub struct RowsReport {
     /// For each row what it does, or what is wrong with it.
     pub rows: Vec<Result<RowReport, String>>,
-    /// What they add.
+    /// What the rows add to the records.
     pub growth: Growth,
 }
 
@@ -160,7 +160,7 @@ impl RowsReport {
 pub struct HashedIdentity {
     /// Name of the API.
     pub api: Box<str>,
-    /// The attribute.
+    /// The attribute, such as `api_key`.
     pub attribute: Box<str>,
     /// The hash of the value in its usual spelling.
     pub usual: Box<[u8]>,
@@ -204,11 +204,11 @@ impl IdentityName {
 fn only_api(policy: &Policy, attribute: &str) -> Result<String, String> {
     let apis = policy.handles().iter().filter(|handle| handle.class().is_none());
     let is_meant = |known: &str| known == attribute || attribute == ACCOUNT;
-    let found: Vec<&str> = apis
+    let candidates: Vec<&str> = apis
         .filter(|api| api.identities().chain(api.account_attributes()).any(is_meant))
         .map(|api| api.api())
         .collect();
-    match found.as_slice() {
+    match candidates.as_slice() {
         [api] => Ok((*api).to_owned()),
         [] => Err(format!("`{attribute}` identifies accounts in no API of the policy")),
         apis => Err(format!(
@@ -231,7 +231,7 @@ pub(super) enum Keep {
 pub(super) struct Plan<'a> {
     loaded: &'a LoadedPolicy,
     keep: Keep,
-    /// Each with its weight.
+    /// Each change with its weight, by which changes are divided into batches.
     pub(super) changes: Vec<(OperatorChange, usize)>,
     pub(super) growth: Growth,
     /// What the changes make of identities and accounts, by their hashes.
@@ -246,8 +246,16 @@ pub(super) struct Plan<'a> {
 
 impl<'a> Plan<'a> {
     pub(super) fn new(loaded: &'a LoadedPolicy, keep: Keep) -> Self {
-        let (changes, growth, identities, overrides, subjects, displaced) = Default::default();
-        Self { loaded, keep, changes, growth, identities, overrides, subjects, displaced }
+        Self {
+            loaded,
+            keep,
+            changes: Vec::new(),
+            growth: Growth::default(),
+            identities: HashMap::new(),
+            overrides: HashSet::new(),
+            subjects: HashSet::new(),
+            displaced: Vec::new(),
+        }
     }
 
     /// Adds the changes of a row.
@@ -288,7 +296,8 @@ impl<'a> Plan<'a> {
         }
     }
 
-    /// The API, if a name is that of an attribute of its accounts. It may be one of an earlier policy.
+    /// The API, if a name is that of an attribute of its accounts. An attribute of an earlier policy counts
+    /// too, while it has records.
     fn api_of_attribute(
         &self,
         IdentityName { api, attribute, .. }: &IdentityName,
@@ -300,8 +309,9 @@ impl<'a> Plan<'a> {
             handle.is_some_and(|handle| handle.identities().any(|known| known == attribute));
         let is_declared = handle
             .is_some_and(|handle| handle.account_attributes().any(|known| known == attribute));
-        (is_declared || !is_identity && identities.has_identity_index(&api, &of_account(attribute)))
-            .then_some(api)
+        let is_of_accounts = is_declared
+            || (!is_identity && identities.has_identity_index(&api, &of_account(attribute)));
+        is_of_accounts.then_some(api)
     }
 
     /// Gives an attribute of an account the value in `name`, and the account a tier.
@@ -340,8 +350,9 @@ impl<'a> Plan<'a> {
     ) -> Result<RowReport, String> {
         let policy = &*self.loaded.policy;
         account.account = policy.normal_text(&api, ACCOUNT, &account.account).into();
-        let of_account = tier.map(|tier| policy.account_record(&api, &account.account, tier));
+        let tier_record = tier.map(|tier| policy.account_record(&api, &account.account, tier));
         let mut identity = Identity { api, attribute, value: usual, account };
+
         let stored = |record: &Identity| {
             let stored = self.loaded.identities.get(&record.api, &record.attribute, &record.value);
             stored.map(Account::from).filter(|_| self.keep == Keep::Differences)
@@ -352,40 +363,50 @@ impl<'a> Plan<'a> {
                 stored(&identity).filter(|stored| stored.account == identity.account.account);
             identity.account.tier = stored.and_then(|stored| stored.tier);
         }
+
         // A record that stays as it is need not fit today's policy. So any export can be imported.
-        for record in [&identity].into_iter().chain(&of_account) {
+        for record in [&identity].into_iter().chain(&tier_record) {
             if stored(record).as_ref() != Some(&record.account) {
                 check_identity(policy, record)?;
             }
         }
+
         let id_of = |record: &Identity| self.id_of(&record.api, &record.attribute, &record.value);
         let id = id_of(&identity);
-        let account_id = of_account.as_ref().map(id_of);
+        let account_id = tier_record.as_ref().map(id_of);
         let warning = is_placeholder(&identity.account.account).then(|| {
             format!(
                 "the account is called `{}`, so all keys without an account may share it",
                 identity.account.account
             )
         });
+
         let respelled =
             as_sent.map(|hash| (identity.api.clone(), identity.attribute.clone(), hash));
-        let own = self.put(identity);
-        let was_respelled =
-            respelled.is_some_and(|(api, attribute, hash)| self.remove(api, attribute, hash));
-        let has_new_tier = of_account.is_some_and(|record| self.put(record) != RowEffect::Same);
-        let is_changed = was_respelled || (own == RowEffect::Same && has_new_tier);
-        let effect = if is_changed { RowEffect::Changed } else { own };
+        let identity_effect = self.put(identity);
+        let was_respelled = match respelled {
+            Some((api, attribute, hash)) => self.remove(api, attribute, hash),
+            None => false,
+        };
+        let has_new_tier = match tier_record {
+            Some(record) => self.put(record) != RowEffect::Same,
+            None => false,
+        };
+
+        let is_changed = was_respelled || (identity_effect == RowEffect::Same && has_new_tier);
+        let effect = if is_changed { RowEffect::Changed } else { identity_effect };
         Ok(RowReport { id, account_id, effect, warning })
     }
 
     fn put(&mut self, identity: Identity) -> RowEffect {
         let Identity { api, attribute, value, account } = &identity;
-        let all = &self.loaded.identities;
-        let before = all.get(api, attribute, value).map(Account::from);
+        let identities = &self.loaded.identities;
+        let before = identities.get(api, attribute, value).map(Account::from);
         // The tier of one identity does not count once its account has one.
         let has_tier = || {
             let accounts = self.loaded.policy.identity_hasher(api, ACCOUNT);
-            account.tier.is_none() && all.find(&accounts, account.account.as_bytes()).is_some()
+            account.tier.is_none()
+                && identities.find(&accounts, account.account.as_bytes()).is_some()
         };
         let effect = match &before {
             None => RowEffect::New,
@@ -393,17 +414,21 @@ impl<'a> Plan<'a> {
             Some(before) if before.account == account.account && has_tier() => RowEffect::Same,
             Some(_) => RowEffect::Changed,
         };
+
         let planned = self.identities.get(value);
         let differs =
             planned.map_or(effect != RowEffect::Same, |planned| planned.as_ref() != Some(account));
         if differs || self.keep == Keep::All {
-            let is_new = u64::from(before.is_none() && planned.is_none());
-            match identity.is_account() {
-                true => self.growth.accounts += is_new,
-                false => self.growth.identities += is_new,
+            if before.is_none() && planned.is_none() {
+                if identity.is_account() {
+                    self.growth.accounts += 1;
+                } else {
+                    self.growth.identities += 1;
+                }
             }
-            let had = before.as_ref().map_or(0, Identities::bytes_of);
-            self.growth.bytes += Identities::bytes_of(account).saturating_sub(had);
+            let bytes_before = before.as_ref().map_or(0, Identities::bytes_of);
+            self.growth.bytes += Identities::bytes_of(account).saturating_sub(bytes_before);
+
             self.identities.insert(value.clone(), Some(account.clone()));
             self.push(OperatorChange::PutIdentity(identity), 0);
         }
@@ -414,17 +439,21 @@ impl<'a> Plan<'a> {
         let HashedIdentity { api, attribute, usual, as_sent } = identity;
         let id = self.id_of(&api, &attribute, &usual);
         let planned = self.changes.len();
-        let hashes = [usual.clone()].into_iter().chain(as_sent);
-        let removed =
-            hashes.filter(|hash| self.remove(api.clone(), attribute.clone(), hash.clone()));
-        let effect = if removed.count() > 0 { RowEffect::Removed } else { RowEffect::Absent };
+
+        let mut effect = RowEffect::Absent;
+        for hash in [usual.clone()].into_iter().chain(as_sent) {
+            if self.remove(api.clone(), attribute.clone(), hash) {
+                effect = RowEffect::Removed;
+            }
+        }
+
         if self.keep == Keep::All && self.changes.len() == planned {
             self.push(OperatorChange::RemoveIdentity { api, attribute, value: usual }, 0);
         }
         RowReport { id, account_id: None, effect, warning: None }
     }
 
-    /// Returns whether the identity is recorded.
+    /// Plans the removal of one record. Returns whether it existed before all rows.
     fn remove(&mut self, api: Box<str>, attribute: Box<str>, value: Box<[u8]>) -> bool {
         let is_recorded = self.loaded.identities.get(&api, &attribute, &value).is_some();
         if self.identities.get(&value).map_or(is_recorded, Option::is_some) {

@@ -16,7 +16,7 @@ use tollkeeper_policy::{ChangeResult, OperatorChange, StoredOverride, batches};
 use crate::observe::audit::{Author, Changed};
 use crate::{LoadedPolicy, NewerChange, Service};
 
-use super::audit_text::{describe, label, perhaps};
+use super::audit_text::{ChangeText, describe, label, perhaps};
 use super::change_queue::{NotSaved, PendingSave};
 use super::operator_changes::{ChangeError, Made};
 use super::record_rules::check_for_older_nodes;
@@ -26,7 +26,7 @@ use super::transitions::Transitions;
 /// More changes than this at once share one line of the audit log.
 const LINES_MAX: usize = 20;
 
-/// So many other changes may be on their way to the log, and be applied first.
+/// How many other changes may be on their way to the log, and be applied first.
 const OTHERS_MAX: usize = 2000;
 
 /// Why rows or a change were not carried out, or perhaps only in part.
@@ -53,13 +53,13 @@ fn invalid(why: String) -> RowsError {
 /// What came of a single row.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RowMade {
-    /// The result.
+    /// The result of the row's first change, which is that of the record that it names.
     pub result: ChangeResult,
     /// Why a tier was recorded only with the identity, and not for its account.
     pub note: Option<String>,
     /// See [`RowReport::warning`](super::rows::RowReport::warning).
     pub warning: Option<String>,
-    /// The overrides that it has replaced or removed, as this node knew them.
+    /// The overrides that the row has replaced or removed, as this node knew them.
     pub displaced: Vec<StoredOverride>,
 }
 
@@ -99,15 +99,17 @@ impl Service {
         }
         self.check_for_members(&changes)?;
         self.admit_records(report.growth)?;
+
         let mut lines = AuditLines::new(self, by, changes.len());
-        let mut last = None;
+        let mut last_save = PendingSave::default();
         for batch in batches(changes) {
-            // Changes reach the disk in order, so it is enough to wait for the last one.
-            last = Some(lines.submit(OperatorChange::Batch(batch)).await?.1);
+            (_, last_save) = lines.submit(OperatorChange::Batch(batch)).await?;
             tokio::task::yield_now().await;
         }
         drop(lines);
-        last.unwrap_or_default().await.map_err(RowsError::NotSaved)?;
+
+        // Changes reach the disk in order, so it is enough to wait for the last one.
+        last_save.await.map_err(RowsError::NotSaved)?;
         Ok(report)
     }
 
@@ -128,6 +130,7 @@ impl Service {
                 "a batch may have at most {ROWS_MAX} rows, but has {found}"
             )));
         }
+
         let loaded = self.policy.load_full();
         let service = Arc::clone(self);
         let work = move || {
@@ -148,7 +151,7 @@ impl Service {
             }
 
             // The sort is stable, so the changes of one record stay in their order.
-            plan.changes.sort_by(|(a, _), (b, _)| place(a).cmp(&place(b)));
+            plan.changes.sort_by(|(a, _), (b, _)| sort_key(a).cmp(&sort_key(b)));
             let mut changes = transitions.changes;
             changes.append(&mut plan.changes);
             (RowsReport { rows: reports, growth: plan.growth }, changes)
@@ -168,11 +171,12 @@ impl Service {
             // This node must know all that the account has used.
             self.catch_up().await?;
         }
+
         let loaded = self.policy.load_full();
         let mut plan = Plan::new(&loaded, Keep::All);
         let mut warning = plan.add(row).map_err(invalid)?.warning;
 
-        // They go into one batch with the row, whose result must be the first.
+        // The transitions go into one batch with the row, whose result must be the first.
         let transitions = Transitions::plan(self, &loaded, &plan.changes);
         plan.growth += transitions.growth;
         plan.changes.extend(transitions.changes);
@@ -185,10 +189,11 @@ impl Service {
         let mut results = Vec::new();
         for change in changes {
             match self.make_change(by.clone(), change).await? {
-                ChangeResult::Batch(all) => results.extend(all),
+                ChangeResult::Batch(parts) => results.extend(parts),
                 result => results.push(result),
             }
         }
+
         let result = results.into_iter().reduce(with_respelled);
         Ok(RowMade {
             result: result.unwrap_or(ChangeResult::Batch(Vec::new())),
@@ -236,6 +241,7 @@ impl Service {
     ) -> Result<(Vec<OperatorChange>, Option<String>), RowsError> {
         self.check_for_members(&plan.changes)?;
         self.admit_records(plan.growth)?;
+
         let mut changes: Vec<_> = plan.changes.into_iter().map(|(change, _)| change).collect();
         let check = |changes: &[OperatorChange], others| {
             changes.iter().try_for_each(|change| check_for_older_nodes(loaded, change, others))
@@ -246,12 +252,14 @@ impl Service {
         let Some(older) = self.peers().obstacle_to(NewerChange::Batch) else {
             return Ok((vec![OperatorChange::Batch(changes)], None));
         };
+
+        // Older members know no tiers of accounts, so a new account's tier goes with its identity.
         let mut note = None;
-        if let [OperatorChange::PutIdentity(own), .., OperatorChange::PutIdentity(account)] =
+        if let [OperatorChange::PutIdentity(identity), .., OperatorChange::PutIdentity(account)] =
             &mut changes[..]
             && plan.growth.accounts > 0
         {
-            own.account.tier = account.account.tier.take();
+            identity.account.tier = account.account.tier.take();
             changes.pop();
             note =
                 Some(format!("the tier is only for this identity, not for its account: {older}"));
@@ -293,7 +301,7 @@ fn add_note(warning: &mut Option<String>, note: String) {
 
 /// Where a change goes among others. Accounts come first, so that no identity is in force without
 /// its tier. Identities in the order of their hashes share more of the copies that a batch makes.
-fn place(change: &OperatorChange) -> (bool, &[u8]) {
+fn sort_key(change: &OperatorChange) -> (bool, &[u8]) {
     let hash = match change {
         OperatorChange::PutIdentity(identity) => &identity.value[..],
         OperatorChange::RemoveIdentity { value, .. } => value,
@@ -319,7 +327,7 @@ struct AuditLines<'a> {
     service: &'a Service,
     by: Author,
     /// Lines about the change that is on its way.
-    pending: Vec<[String; 3]>,
+    pending: Vec<ChangeText>,
     /// `None` if each change gets a line.
     summary: Option<Summary>,
 }
@@ -347,54 +355,64 @@ impl<'a> AuditLines<'a> {
     }
 
     async fn submit(&mut self, change: OperatorChange) -> Result<Made, RowsError> {
-        let all = change.parts();
+        let parts = change.parts();
         match &mut self.summary {
-            None => self.pending = all.iter().map(|part| describe(self.service, part)).collect(),
+            None => self.pending = parts.iter().map(|part| describe(self.service, part)).collect(),
             Some(summary) => {
-                for alike in all.chunk_by(|a, b| label(a) == label(b)) {
+                for alike in parts.chunk_by(|a, b| label(a) == label(b)) {
                     *summary.pending.entry(label(&alike[0]).concat()).or_default() += alike.len();
                 }
             }
         }
+
         let made = self.service.submit(change).await;
-        if made.as_ref().err() != Some(&RowsError::Undecided(Undecided::Unknown)) {
-            let lines = core::mem::take(&mut self.pending);
-            let counts = self
-                .summary
-                .as_mut()
-                .map(|summary| (core::mem::take(&mut summary.pending), &mut summary.made));
-            if made.is_ok() {
-                if let Some((counts, all)) = counts {
-                    for (kind, count) in counts {
-                        *all.entry(kind).or_default() += count;
-                    }
-                }
-                for line in lines {
-                    self.log(line);
-                }
-            }
+        match &made {
+            Ok(_) => self.confirm_pending(),
+            // The lines stay pending, so `drop` logs that the change was perhaps made.
+            Err(RowsError::Undecided(Undecided::Unknown)) => {}
+            Err(_) => self.discard_pending(),
         }
         made
     }
 
-    fn log(&self, [what, before, after]: [String; 3]) {
+    fn confirm_pending(&mut self) {
+        if let Some(summary) = &mut self.summary {
+            for (kind, count) in core::mem::take(&mut summary.pending) {
+                *summary.made.entry(kind).or_default() += count;
+            }
+        }
+        for line in core::mem::take(&mut self.pending) {
+            self.log(line);
+        }
+    }
+
+    fn discard_pending(&mut self) {
+        self.pending.clear();
+        if let Some(summary) = &mut self.summary {
+            summary.pending.clear();
+        }
+    }
+
+    fn log(&self, ChangeText { what, before, after }: ChangeText) {
         self.service.audit().push(Changed { by: self.by.clone(), what, before, after });
     }
 }
 
 impl Drop for AuditLines<'_> {
     fn drop(&mut self) {
-        for [what, before, after] in core::mem::take(&mut self.pending) {
-            self.log([what, before, perhaps(&after)]);
+        for line in core::mem::take(&mut self.pending) {
+            self.log(ChangeText { after: perhaps(&line.after), ..line });
         }
+
         let Some(Summary { before, made, pending }) = self.summary.take() else { return };
         for (counts, is_sure) in [(made, true), (pending, false)] {
-            let all: usize = counts.values().sum();
+            let total: usize = counts.values().sum();
             let counts: Vec<_> =
                 counts.iter().map(|(kind, count)| format!("{count} {kind}")).collect();
             let after = if is_sure { counts.join(", ") } else { perhaps(&counts.join(", ")) };
-            if all > 0 {
-                self.log([format!("{all} records at once"), before.clone(), after]);
+            if total > 0 {
+                let what = format!("{total} records at once");
+                self.log(ChangeText { what, before: before.clone(), after });
             }
         }
     }

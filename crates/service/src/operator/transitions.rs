@@ -26,7 +26,7 @@ use super::admission::Growth;
 /// The records that the changes of some rows need.
 #[derive(Default)]
 pub(super) struct Transitions {
-    /// Each with its weight. They must be in force no later than the rows.
+    /// Each change with its weight. These changes must be in force no later than the rows.
     pub(super) changes: Vec<(OperatorChange, usize)>,
     pub(super) growth: Growth,
     /// For people, when changes take effect. Each has the index of its change.
@@ -36,7 +36,7 @@ pub(super) struct Transitions {
 }
 
 impl Transitions {
-    /// Finds them for changes that are not made yet.
+    /// Finds the transitions for changes that are not made yet.
     pub(super) fn plan(
         service: &Service,
         loaded: &LoadedPolicy,
@@ -91,10 +91,12 @@ impl Transitions {
         {
             return;
         }
+
         if stored.is_none() {
             self.growth.accounts += 1;
             self.growth.bytes += Identities::bytes_of(&record.account);
         }
+
         let change = OperatorChange::PutIdentity(record);
         let weight = change.weight(0);
         self.changes.push((change, weight));
@@ -143,7 +145,7 @@ struct PastUsage<'a> {
 }
 
 impl<'a> PastUsage<'a> {
-    /// When the last window ends that an account has used, or may have used.
+    /// The end of the last window that an account has used or may have used, in seconds.
     fn end(&self, running: &RunningWindow, api: &'a str, account: &'a [u8]) -> Option<u32> {
         let window = running.boundaries();
         if running.unreadable.iter().any(|limit| self.has_any_usage(*limit))
@@ -151,6 +153,7 @@ impl<'a> PastUsage<'a> {
         {
             return Some(window.ends_at);
         }
+
         let ends = running.counters.iter().filter_map(|charge| self.end_of_key(charge, window));
         ends.chain(running.earlier_end()).max()
     }
@@ -177,11 +180,11 @@ impl<'a> PastUsage<'a> {
     }
 
     fn find_used_series(&self) -> BTreeSet<SeriesId> {
-        let mut all = BTreeSet::new();
+        let mut used = BTreeSet::new();
         for page in (0..PAGES).filter_map(|number| self.service.state.totals().page(number)) {
-            all.extend(page.values().map(|customer| customer.series));
+            used.extend(page.values().map(|customer| customer.series));
         }
-        all
+        used
     }
 
     fn find_new_accounts(&self) -> HashSet<(&'a str, &'a [u8])> {

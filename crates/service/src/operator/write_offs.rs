@@ -1,5 +1,7 @@
 //! Write-offs as operators see them and forgive them. A single node has those of the cluster from whose
 //! backup it was restored.
+//!
+//! A *write-off* counts as spent what a lost node may have admitted from memory without a flush.
 
 use tollkeeper_engine::charge::{Charge, LimitId};
 use tollkeeper_engine::group::{Command, Details, Group, Undecided};
@@ -43,12 +45,14 @@ impl Service {
     pub async fn forgive(&self, name: &str) -> Result<usize, ForgiveError> {
         let (policy, windows) = self.windows_of(name)?;
         let count = windows.iter().map(|limit| self.state.ledger().write_offs(*limit)).max();
+
         let forgive = |limit: LimitId| {
             let step = HolderStep::Forgive(limit);
             Command::Holder { charges: 0, holder: HolderId(0), number: 0, step }
         };
         let group =
             Group { commands: windows.into_iter().map(forgive).collect(), ..Group::default() };
+
         match self.log() {
             Some(_) if self.state.margins().bound().is_none() => {
                 return Err(ForgiveError::Undecided(Undecided::OlderNode));
@@ -60,9 +64,9 @@ impl Service {
             None => {
                 self.state.apply_group(&group, self.now(), |_| None, None, &mut Details::default());
                 if let Some(saved) = self.request_snapshot()
-                    && let Ok(Err(why)) = saved.await
+                    && let Ok(Err(error)) = saved.await
                 {
-                    return Err(ForgiveError::NotSaved(why));
+                    return Err(ForgiveError::NotSaved(error));
                 }
             }
         }

@@ -14,12 +14,12 @@ impl Plan<'_> {
     /// The overrides of the limit and the key of a record that have not ended when it is made, the latest
     /// last.
     fn layers_of(&self, record: &OverrideRecord) -> Vec<StoredOverride> {
-        let book = self.loaded.overrides();
+        let index = self.loaded.overrides();
         let id = override_id(&record.api, &record.limit, record.key.as_deref());
-        let mut all: Vec<_> = book.records().layers(id).chain(book.respelled(id)).collect();
-        all.retain(|stored| !stored.record.has_ended(record.set_at));
-        all.sort_unstable_by_key(|stored| stored.order);
-        all
+        let mut layers: Vec<_> = index.records().layers(id).chain(index.respelled(id)).collect();
+        layers.retain(|stored| !stored.record.has_ended(record.set_at));
+        layers.sort_unstable_by_key(|stored| stored.order);
+        layers
     }
 
     pub(super) fn set_override(
@@ -36,9 +36,11 @@ impl Plan<'_> {
                 format!("{LAYERS_MAX} overrides are on top already; remove one with --on-top")
             })?;
         }
+
         check_override(&record)?;
         check_size(&record)?;
         let counters = record.counters(policy)?;
+
         let id = record.id();
         let warning = record.warning(policy);
         let who = record.who.clone();
@@ -49,6 +51,7 @@ impl Plan<'_> {
             };
             self.displaced.extend(others.iter().filter(differs).cloned());
         }
+
         let effect = self.put_override(record, counters);
         for StoredOverride { record, .. } in
             others.into_iter().filter(|other| other.record.layer > 0)
@@ -73,28 +76,34 @@ impl Plan<'_> {
 
     fn put_override(&mut self, record: OverrideRecord, counters: usize) -> RowEffect {
         let policy = &*self.loaded.policy;
-        let book = self.loaded.overrides();
+        let index = self.loaded.overrides();
         let id = record.id();
-        let before = book.records().get(id).map(|stored| stored.record);
-        let respelled: Vec<_> = book.respelled(id).map(|stored| stored.record).collect();
+        let before = index.records().get(id).map(|stored| stored.record);
+        let respelled: Vec<_> = index.respelled(id).map(|stored| stored.record).collect();
+
         // The later of two overrides of one counter wins. So once one of a subject is set, those after
         // it are set again.
         let subject = override_id(&record.api, "", record.key.as_deref());
-        let keeps_place = !self.subjects.contains(&subject);
+        let keeps_position = !self.subjects.contains(&subject);
         let effect = match &before {
             _ if !respelled.is_empty() => RowEffect::Changed,
-            Some(before) if keeps_place && is_same(before, &record) => RowEffect::Same,
+            Some(before) if keeps_position && is_same(before, &record) => RowEffect::Same,
             Some(before) if !before.has_ended(record.set_at) => RowEffect::Changed,
             _ => RowEffect::New,
         };
+
         if effect != RowEffect::Same || self.keep == Keep::All || self.overrides.contains(&id) {
             self.subjects.insert(subject);
             let is_first = self.overrides.insert(id);
-            self.growth.overrides += u64::from(is_first && before.is_none());
-            let had = before.map_or(0, |before| {
+            if is_first && before.is_none() {
+                self.growth.overrides += 1;
+            }
+            let bytes_before = before.map_or(0, |before| {
                 OverrideIndex::bytes_of(&before, before.counters(policy).unwrap_or_default())
             });
-            self.growth.bytes += OverrideIndex::bytes_of(&record, counters).saturating_sub(had);
+            self.growth.bytes +=
+                OverrideIndex::bytes_of(&record, counters).saturating_sub(bytes_before);
+
             let who = record.who.clone();
             self.push(OperatorChange::SetOverride(record), counters);
             for record in respelled {
@@ -110,9 +119,10 @@ impl Plan<'_> {
         layers: Layers,
     ) -> Result<RowReport, OverrideError> {
         let policy = &*self.loaded.policy;
-        let book = self.loaded.overrides();
+        let index = self.loaded.overrides();
         named.key = named.key.map(|key| policy.usual_key(&named.api, &named.limit, &key));
         check_size(&named)?;
+
         let mut on_top = self.layers_of(&named);
         on_top.retain(|stored| stored.record.layer > 0);
         match layers {
@@ -123,18 +133,24 @@ impl Plan<'_> {
                 named.layer = on_top.drain(..).next_back().map_or(1, |stored| stored.record.layer)
             }
         }
+
         let id = named.id();
         let who = named.who.clone();
-        let own = book.records().get(id);
-        let is_planned = own.is_none() && self.overrides.contains(&id);
-        let all: Vec<_> = book.respelled(id).chain(own).chain(on_top).collect();
-        let effect = if all.is_empty() { RowEffect::Absent } else { RowEffect::Removed };
-        let is_asked = is_planned || (all.is_empty() && self.keep == Keep::All);
+        let exact = index.records().get(id);
+        let is_planned = exact.is_none() && self.overrides.contains(&id);
+        let removed: Vec<_> = index.respelled(id).chain(exact).chain(on_top).collect();
+        let effect = if removed.is_empty() { RowEffect::Absent } else { RowEffect::Removed };
+        let is_asked = is_planned || (removed.is_empty() && self.keep == Keep::All);
+
         if self.keep == Keep::All {
-            self.displaced.extend(all.iter().cloned());
+            self.displaced.extend(removed.iter().cloned());
         }
-        let records = all.into_iter().map(|stored| stored.record).chain(is_asked.then_some(named));
-        records.for_each(|record| self.push_removal(record, &who));
+        for stored in removed {
+            self.push_removal(stored.record, &who);
+        }
+        if is_asked {
+            self.push_removal(named, &who);
+        }
         Ok(RowReport { id: format!("{id:032x}"), account_id: None, effect, warning: None })
     }
 
@@ -150,5 +166,5 @@ impl Plan<'_> {
 /// Whether two overrides of one limit and key say the same. Lists show times to the second.
 fn is_same(a: &OverrideRecord, b: &OverrideRecord) -> bool {
     let until = |record: &OverrideRecord| record.until.map(|until| until.as_nanos() / SECOND);
-    (&a.quota, a.mode, until(a), &a.reason) == (&b.quota, b.mode, until(b), &b.reason)
+    a.quota == b.quota && a.mode == b.mode && until(a) == until(b) && a.reason == b.reason
 }
