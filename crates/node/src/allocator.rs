@@ -1,6 +1,6 @@
 //! The program's allocator: mimalloc, because it is quicker than the system's. But it maps a gigabyte
 //! that it may never touch, and that counts against `ulimit -v` and `ulimit -d`. So under a low limit
-//! the program uses the system's allocator, and the room stays for counters.
+//! the program uses the system's allocator, and the memory stays for counters.
 
 #![allow(unsafe_code)]
 
@@ -10,7 +10,7 @@ use std::sync::LazyLock;
 use libmimalloc_sys as mi;
 use rustix::process::{Resource, getrlimit};
 
-/// A lower limit of address space or of data has no room for mimalloc.
+/// A lower limit of address space or of data is too tight for mimalloc.
 const LIMIT_BYTES_MIN: u64 = 16 << 30;
 
 /// It is decided at the first allocation and never changes. Deciding allocates nothing.

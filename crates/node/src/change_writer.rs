@@ -33,7 +33,7 @@ pub(super) struct ChangeWriter {
 impl ChangeWriter {
     /// Rewrites the file with the restored changes, and starts the thread. The next change gets the
     /// number after `last`. If the disk is full, changes are refused until the thread has written the
-    /// file, and it then calls `on_capacity`.
+    /// file, and it then calls `on_disk_space`.
     ///
     /// # Errors
     /// If the file cannot be written for another reason, or the thread cannot be started.
@@ -42,7 +42,7 @@ impl ChangeWriter {
         service: &Arc<Service>,
         last: u64,
         sets: impl IntoIterator<Item = ChangeRecord>,
-        on_capacity: Box<dyn FnOnce() + Send>,
+        on_disk_space: Box<dyn FnOnce() + Send>,
     ) -> std::io::Result<Self> {
         service.change_queue().start_saving(last);
         let service = Arc::clone(service);
@@ -51,7 +51,7 @@ impl ChangeWriter {
             service: Arc::clone(&service),
             sets: VecDeque::new(),
             counters: 0,
-            on_capacity: None,
+            on_disk_space: None,
             snapshot: None,
         };
         writer.remember(sets);
@@ -64,7 +64,7 @@ impl ChangeWriter {
                      stored, but refuses operator changes, and cannot save new charges; make room"
                 );
                 service.change_queue().wait_for_capacity();
-                writer.on_capacity = Some(on_capacity);
+                writer.on_disk_space = Some(on_disk_space);
             }
             rewritten => rewritten?,
         }
@@ -93,7 +93,7 @@ struct ChangeSaver {
     /// The number of counters in `sets`.
     counters: usize,
     /// It is there from a start on a full disk until the file is written.
-    on_capacity: Option<Box<dyn FnOnce() + Send>>,
+    on_disk_space: Option<Box<dyn FnOnce() + Send>>,
     /// Receives the result of the snapshot that was requested last.
     snapshot: Option<SnapshotReply>,
 }
@@ -160,8 +160,8 @@ impl ChangeSaver {
         }
         let saved = rewritten.map_err(|_| NotSaved);
         if saved.is_ok() && has_failed {
-            if let Some(on_capacity) = self.on_capacity.take() {
-                on_capacity();
+            if let Some(on_disk_space) = self.on_disk_space.take() {
+                on_disk_space();
             }
             // The snapshots have probably failed too.
             drop(self.service.request_snapshot());

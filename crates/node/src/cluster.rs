@@ -225,7 +225,7 @@ fn start_member(
                 .map_err(system("cluster"))?,
             listen: cluster.peer_listen.to_string(),
             home: Arc::clone(&home),
-            log: Arc::new(open_log(&data.join(LOG), identity, &cluster, (bytes_max, log_cache))?),
+            log: Arc::new(open_log(&data.join(LOG), identity, &cluster, bytes_max, log_cache)?),
             log_budget: LogBudget {
                 bytes_max: (!cluster.keeps_log).then_some(bytes_max),
                 free_bytes: Box::new(move || DiskSpace::of(&volume).map(|disk| disk.free)),
@@ -277,7 +277,8 @@ fn open_log(
     path: &Path,
     identity: InstanceIdentity,
     cluster: &ClusterConfig,
-    (bytes_max, cache_bytes): (u64, u64),
+    bytes_max: u64,
+    cache_bytes: u64,
 ) -> Result<Log<Directory>, StartError> {
     let boot = boot_id().map_err(system("boot id"))?;
     let salt = u64::from_le_bytes(first_half(random_bytes()?));
@@ -390,18 +391,18 @@ async fn propose(node: &Node, change: Bytes) -> Result<Result<ChangeResult, Stri
 /// A policy in a newer language waits until all members are connected and know that language.
 async fn propose_first_policy(node: Arc<Node>, host: Arc<ServiceHost>, policy: PolicySources) {
     let seed = Seed::new(host.identity().seed);
-    let sources = policy.clone();
-    let mut sources = Some(sources);
+    let mut sources = Some(policy.clone());
     let mut announcement = None;
     let mut told = None;
     while !host.has_policy() {
         if node.raft.is_leader() && node.proposals.applied().now.time.as_nanos() > 0 {
             if let Some(sources) = sources.take() {
-                let compile = move || sources.compile(&seed).map_or(1, |it| it.language());
+                let compile = move || sources.compile(&seed).map_or(1, |policy| policy.language());
                 let language = tokio::task::spawn_blocking(compile).await.unwrap_or(1);
                 announcement = for_language(language, &Bytes::new()).into_iter().next();
             }
-            let known = || announcement.as_ref().map_or(Ok(()), |it| node.is_known_to_all(it));
+            let known =
+                || announcement.as_ref().map_or(Ok(()), |change| node.is_known_to_all(change));
             if let Err(why) = known() {
                 if told.as_ref() != Some(&why) {
                     logging::warn!(why, "the first policy waits for another node");

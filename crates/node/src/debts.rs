@@ -105,7 +105,7 @@ impl DebtsFile {
             self.service.resume_debts(&debts);
         }
         let at_risk = self.service.totals_at_risk();
-        // To remove the file takes no room on a full disk.
+        // To remove the file takes no space on a full disk.
         if !self.note(at_risk.clone()).await && !self.write(Vec::new()).await {
             // The next start may find the same debts, so this run must not pay them.
             self.service.take_debts();
@@ -185,7 +185,9 @@ impl DebtsFile {
         let path = self.path.clone();
         let written = spawn_blocking(move || replace(&path, &debts)).await;
         let written = written.unwrap_or_else(|error| Err(io::Error::other(error)));
-        if let (Err(error), false) = (&written, self.is_failing) {
+        if let Err(error) = &written
+            && !self.is_failing
+        {
             logging::error!(%error, "cannot write {}: if this node ends now, totals lack units and show no gap", self.path.display());
         }
         self.is_failing = written.is_err();

@@ -1,5 +1,5 @@
 //! The thread that keeps the history of denials: it collects them, writes them to the store
-//! (`history/store.rs`), and answers questions.
+//! (`history/store.rs`), and answers queries.
 //!
 //! Nothing that happens to the store stops the node. A damaged one is replaced by an empty one. If it
 //! cannot be written, the denials are counted as dropped, and it is opened again a little later.
@@ -37,7 +37,7 @@ const FOLDER: &str = "history";
 /// This file is there while a single node runs. If it is there at the start, the node has crashed.
 const RUNNING: &str = "running";
 
-/// The name of that file after a clean stop. To rename it takes no room on a full disk.
+/// The name of that file after a clean stop. To rename it takes no space on a full disk.
 const STOPPED: &str = "stopped";
 
 /// How often the thread looks for tallies that are filling up.
@@ -223,7 +223,9 @@ impl Keeper {
                 .and_then(|()| self.with_open_store(&work));
         }
         let failure = done.as_ref().err().map(|error| format!("denials are not kept: {error}"));
-        if let (Some(failure), None) = (&failure, self.service.denial_spans().failure()) {
+        if let Some(failure) = &failure
+            && self.service.denial_spans().failure().is_none()
+        {
             logging::error!(file = %self.path.display(), "{failure}");
         }
         self.service.denial_spans().set_failure(failure);

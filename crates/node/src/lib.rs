@@ -45,6 +45,7 @@ use std::time::Duration;
 
 use tokio::signal::unix::SignalKind;
 use tokio::sync::watch;
+use tokio::task::JoinHandle;
 use tollkeeper_disk::{DataDirectory, Directory, DiskError, InstanceIdentity};
 use tollkeeper_engine::key::Seed;
 use tollkeeper_engine::state::State;
@@ -69,14 +70,14 @@ pub use tollkeeper_disk::Restore;
 use applied_policy::AppliedPolicy;
 use certificates::Setup;
 use change_writer::ChangeWriter;
-use cluster::legacy::format_2::{upgrade, upgrade_if_capacity};
+use cluster::legacy::format_2::{upgrade, upgrade_unless_disk_full};
 use history::History;
 use restore::Restored;
 use signals::{ShutdownSignals, signals_of};
 use snapshotter::Snapshotter;
 
 /// How often the process tells the clock that it runs.
-const BEAT_EVERY: Duration = Duration::from_millis(20);
+const TICK_EVERY: Duration = Duration::from_millis(20);
 
 /// How often the wall clock is slewed towards the system's.
 const SLEW_EVERY: Duration = Duration::from_secs(1);
@@ -248,15 +249,22 @@ pub fn run(config: &Config, restore: Restore, ready: fn(&str)) -> Result<(), Sta
     if cfg!(target_os = "macos") {
         logging::warn!("{}", tollkeeper_platform::macos::NOT_PROMISED);
     }
+
     let config = &with_possible_addresses(memory::with_fitting_workers(config));
     let setup = Setup::load(config)?;
-    if let Some(cluster) = &config.cluster {
-        return run_in_cluster(&setup, cluster, restore, ready);
+    match &config.cluster {
+        Some(cluster) => run_in_cluster(&setup, cluster, restore, ready),
+        None => run_alone(&setup, restore, ready),
     }
+}
+
+fn run_alone(setup: &Setup<'_>, restore: Restore, ready: fn(&str)) -> Result<(), StartError> {
+    let config = setup.config;
     if let Some(data) = &config.data {
-        upgrade_if_capacity(data, config.policy.as_deref())?;
+        upgrade_unless_disk_full(data, config.policy.as_deref())?;
         cluster::expect_alone(data)?;
     }
+
     // Both times go on from this reading. Otherwise wall time would skip the time of the restore.
     let started = clock::SystemClock::read_together();
     let wall = UtcTime::from_nanos(started.wall);
@@ -266,6 +274,7 @@ pub fn run(config: &Config, restore: Restore, ready: fn(&str)) -> Result<(), Sta
              right, and then run `tollkeeper cluster clock --repair`"
         );
     }
+
     let fresh = InstanceIdentity { id: random_bytes()?, seed: random_bytes()?, made_at: wall };
     let home = config.data.as_ref().map(|path| DataDirectory::open_even_if_full(path, fresh));
     let mut home = home.transpose()?;
@@ -274,11 +283,15 @@ pub fn run(config: &Config, restore: Restore, ready: fn(&str)) -> Result<(), Sta
     let mut own = load_policy(config.policy.as_deref(), &seed)?;
     let applied = Arc::new(AppliedPolicy::open(config.data.as_deref(), &mut own, &seed)?);
     let (policy, origin) = own;
-    home.as_ref().map(|home| setup.memory.expect_capacity(home)).transpose()?;
+
+    if let Some(home) = &home {
+        setup.memory.expect_capacity(home)?;
+    }
     let state = State::new(config.keys_max, &seed);
     let restored = home.as_mut().map(|home| restore::restore(home, restore, &policy, &state, wall));
     let mut restored = restored.transpose()?.unwrap_or_default();
     applied.forget_replaced()?;
+
     let clock = Clock::resume(restored.now(), started);
     if config.is_for_tests {
         logging::warn!("this server is for tests: clients may reset it, and move its clock");
@@ -291,11 +304,12 @@ pub fn run(config: &Config, restore: Restore, ready: fn(&str)) -> Result<(), Sta
         .map_err(|error| StartError::Policy(error.to_string()))?;
     setup.memory.enforce(config, &service);
     service.restore_operator_state(std::mem::take(&mut restored.records));
-    for data in config.data.iter() {
+    if let Some(data) = &config.data {
         history::note_start(data, &service);
     }
     clock_steps::warn_of_lead(&service);
     service.cells().snapshots.taken_at.store(restored.taken_at.as_nanos(), Ordering::Relaxed);
+
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -306,7 +320,7 @@ pub fn run(config: &Config, restore: Restore, ready: fn(&str)) -> Result<(), Sta
     };
     let home = home.map(|home| (home, restored));
     applied.connect(&service);
-    runtime.block_on(serve(&setup, service, home, Some(applied), None, &mut shutdown, ready))
+    runtime.block_on(serve(setup, service, home, Some(applied), None, &mut shutdown, ready))
 }
 
 fn run_in_cluster(
@@ -337,6 +351,7 @@ fn with_possible_addresses(config: Config) -> Config {
     if has_ipv6 { config } else { config.without_ipv6() }
 }
 
+/// Opens the ports, serves until a signal comes, and then drains.
 async fn serve(
     setup: &Setup<'_>,
     service: Arc<Service>,
@@ -346,63 +361,23 @@ async fn serve(
     shutdown: &mut ShutdownSignals,
     ready: fn(&str),
 ) -> Result<(), StartError> {
-    let listen = |frontend, address| move |source| StartError::Listen { frontend, address, source };
-
     let config = setup.config;
     service.redis().bytes_max.store(config.resp_bytes_max, Ordering::Relaxed);
     service.redis().scripts.get_or_init(|| config.resp_scripts.clone());
-    let hosts = hosts(config)?;
-    let port_access = setup.port_access("admin")?;
-    let vitals = Arc::new(admin::Vitals::start(&service, Arc::clone(&port_access)));
-    vitals.is_replaying.store(cluster.is_some(), Ordering::Release);
-    let scheme = if port_access.is_open { "http" } else { "https" };
-    let of = Arc::clone(&service);
-    let seen = Arc::clone(&vitals);
-    let admin = admin::open(config.admin, port_access, of, seen, hosts)
-        .map_err(listen("admin", config.admin))?;
-    let admin_address = admin.address().map_err(listen("admin", config.admin))?;
-    let stopping = |mut stopped: watch::Receiver<bool>| async move {
-        let _ = stopped.wait_for(|stop| *stop).await;
-    };
-    let (stop_admin, stopped) = watch::channel(false);
-    let admin = tokio::spawn(admin.serve(stopping(stopped)));
-    let started = async {
-        let Some(starting) = cluster else { return Ok(None) };
-        let stopped = |_| StartError::Refused("the replay of the log has stopped".to_owned());
-        let cluster = starting.await.map_err(stopped)??;
-        vitals.is_replaying.store(false, Ordering::Release);
-        // A node that has just joined would tell clients that their APIs do not exist.
-        cluster.has_policy().await;
-        Ok::<_, StartError>(Some(cluster))
-    };
+    let admin = AdminPort::start(setup, &service, cluster.as_ref())?;
     let cluster = tokio::select! {
         biased;
-        started = started => started?,
+        started = await_replay(cluster, &admin.vitals) => started?,
         () = shutdown.next() => return Ok(()),
     };
+
     webhook::start(config, &service)?;
     let history = History::start(config, &service);
     service.set_id_lifetimes(config.id_lifetimes);
     if let Some(within) = config.answer_within {
         service.set_answer_within(Nanos::from_millis(within.as_millis() as u64));
     }
-    let port_access = setup.port_access("binary")?;
-    let threads = config.workers;
-    let binary = binary::open(config.listen, port_access, threads, config.drain_grace, &service)
-        .map_err(listen("the binary protocol", config.listen))?;
-    let binary_address = binary.address().map_err(listen("the binary protocol", config.listen))?;
-
-    let frontends = [
-        ("resp", open_redis(setup, &service)?),
-        ("http", open_http(setup, &service)?),
-        ("rls", open_envoy(setup, &service)?),
-    ];
-    let mut other_addresses = String::new();
-    for (name, frontend) in &frontends {
-        if let Some((_, address)) = frontend {
-            other_addresses.push_str(&format!(" · {name} {address}"));
-        }
-    }
+    let (listeners, addresses) = open_frontends(setup, &service, &admin.url)?;
 
     // Started before the frontends answer, so that the first change is already saved.
     let savers = home.map(|(home, restored)| start_savers(config, &service, home, restored));
@@ -412,55 +387,21 @@ async fn serve(
         None => None,
     };
 
-    let (stop_binary, stopped) = watch::channel(false);
-    let binary = tokio::spawn(binary.serve(stopping(stopped)));
-    let frontends = frontends.into_iter().filter_map(|(_, frontend)| frontend);
-    let frontends: Vec<_> = frontends
-        .map(|(frontend, _)| tokio::spawn(frontend.serve(stopping(stop_binary.subscribe()))))
-        .collect();
-    vitals.is_serving.store(true, Ordering::Relaxed);
-    start_pulse(&service);
-    let upkeep = tokio::spawn(upkeep(Arc::clone(&service), vitals));
-    let sweeper = tokio::spawn(sweeper::run(Arc::clone(&service)));
-    let memory = tokio::spawn(memory::run(Arc::clone(&service), memory::budgets_file(config)));
-    let denials = tokio::spawn(log::run(Arc::clone(&service)));
-    let hang_up = signals_of(SignalKind::hangup())?;
-    let reload =
-        tokio::spawn(reload::run(config.policy.clone(), applied, Arc::clone(&service), hang_up));
-    let tls = setup.tls.clone();
-    let hang_up = signals_of(SignalKind::hangup())?;
-    let certificates = tls.map(|tls| tokio::spawn(certificates::watch(tls, hang_up)));
-    ready(&format!(
-        "tollkeeper {} ready · binary {binary_address} · admin \
-         {scheme}://{admin_address}{other_addresses} · policy: {} · at most {} keys and {}",
-        env!("CARGO_PKG_VERSION"),
-        service.policy_origin(),
-        config.keys_max,
-        setup.memory.describe(),
-    ));
+    let mut frontends = RunningFrontends::start(listeners);
+    admin.vitals.is_serving.store(true, Ordering::Relaxed);
+    let background_tasks = start_background_tasks(setup, &service, admin.vitals, applied)?;
+    ready(&ready_line(setup, &service, &addresses));
 
     shutdown.next().await;
     logging::info!("draining; a second signal exits at once");
     service.drain();
-    let _ = stop_binary.send(true);
+    frontends.begin_drain();
+    let mut admin = admin.frontend;
     let drained = async {
-        let frontends = async {
-            let _ = binary.await;
-            for frontend in frontends {
-                let _ = frontend.await;
-            }
-            if let Some(debts) = debts {
-                debts.stop().await;
-            }
-        };
-        // At the same time, because together they could take too long.
-        match &cluster {
-            Some(cluster) => _ = tokio::join!(frontends, cluster.leave()),
-            None => frontends.await,
-        }
+        drain_and_leave(&mut frontends, debts, cluster.as_ref()).await;
         // The admin frontend closes last. Until then `/readyz` reports that the node drains.
-        let _ = stop_admin.send(true);
-        let _ = admin.await;
+        admin.begin_drain();
+        admin.drained().await;
         let data = config.data.clone();
         let _ = tokio::task::spawn_blocking(|| stop_savers(savers, history, data)).await;
     };
@@ -468,11 +409,170 @@ async fn serve(
         () = drained => {}
         () = shutdown.next() => exit_at_once(),
     }
-    for task in [upkeep, sweeper, memory, denials, reload].into_iter().chain(certificates) {
+
+    for task in background_tasks {
         task.abort();
     }
     log::log_changes(&service);
     Ok(())
+}
+
+/// Frontends that serve their ports, and that stop together.
+struct RunningFrontends {
+    stop: watch::Sender<bool>,
+    tasks: Vec<JoinHandle<io::Result<()>>>,
+}
+
+impl RunningFrontends {
+    fn start(listeners: Vec<Listener>) -> Self {
+        let stop = watch::Sender::new(false);
+        let mut tasks = Vec::new();
+        for listener in listeners {
+            let mut stopped = stop.subscribe();
+            tasks.push(tokio::spawn(listener.serve(async move {
+                let _ = stopped.wait_for(|stop| *stop).await;
+            })));
+        }
+        Self { stop, tasks }
+    }
+
+    fn begin_drain(&self) {
+        let _ = self.stop.send(true);
+    }
+
+    async fn drained(&mut self) {
+        for task in self.tasks.drain(..) {
+            let _ = task.await;
+        }
+    }
+}
+
+/// The admin frontend. It opens first, so that it answers probes while the node replays its log.
+struct AdminPort {
+    frontend: RunningFrontends,
+    vitals: Arc<admin::Vitals>,
+    url: String,
+}
+
+impl AdminPort {
+    fn start(
+        setup: &Setup<'_>,
+        service: &Arc<Service>,
+        cluster: Option<&cluster::Starting>,
+    ) -> Result<Self, StartError> {
+        let config = setup.config;
+        let hosts = hosts(config)?;
+        let port_access = setup.port_access("admin")?;
+        let scheme = if port_access.is_open { "http" } else { "https" };
+        let vitals = Arc::new(admin::Vitals::start(service, Arc::clone(&port_access)));
+        vitals.is_replaying.store(cluster.is_some(), Ordering::Release);
+
+        let listener =
+            admin::open(config.admin, port_access, Arc::clone(service), Arc::clone(&vitals), hosts);
+        let (listener, address) = opened("admin", config.admin, listener)?;
+        let frontend = RunningFrontends::start(vec![listener]);
+        Ok(Self { frontend, vitals, url: format!("{scheme}://{address}") })
+    }
+}
+
+/// Waits until a node of a cluster has replayed its log and has a policy.
+async fn await_replay(
+    cluster: Option<cluster::Starting>,
+    vitals: &admin::Vitals,
+) -> Result<Option<cluster::ClusterThread>, StartError> {
+    let Some(starting) = cluster else { return Ok(None) };
+    let stopped = |_| StartError::Refused("the replay of the log has stopped".to_owned());
+    let cluster = starting.await.map_err(stopped)??;
+    vitals.is_replaying.store(false, Ordering::Release);
+
+    // A node that has just joined would tell clients that their APIs do not exist.
+    cluster.has_policy().await;
+    Ok(Some(cluster))
+}
+
+/// Opens the ports for clients. Also returns the addresses of all ports, for [`ready_line`].
+fn open_frontends(
+    setup: &Setup<'_>,
+    service: &Arc<Service>,
+    admin_url: &str,
+) -> Result<(Vec<Listener>, String), StartError> {
+    let config = setup.config;
+    let port_access = setup.port_access("binary")?;
+    let binary =
+        binary::open(config.listen, port_access, config.workers, config.drain_grace, service);
+    let (binary, binary_address) = opened("the binary protocol", config.listen, binary)?;
+    let optional_frontends = [
+        ("resp", open_redis(setup, service)?),
+        ("http", open_http(setup, service)?),
+        ("rls", open_envoy(setup, service)?),
+    ];
+
+    let mut listeners = vec![binary];
+    let mut addresses = format!("binary {binary_address} · admin {admin_url}");
+    for (name, frontend) in optional_frontends {
+        if let Some((listener, address)) = frontend {
+            listeners.push(listener);
+            addresses.push_str(&format!(" · {name} {address}"));
+        }
+    }
+    Ok((listeners, addresses))
+}
+
+/// Starts the regular work of a node. The caller aborts the tasks once the node has drained.
+fn start_background_tasks(
+    setup: &Setup<'_>,
+    service: &Arc<Service>,
+    vitals: Arc<admin::Vitals>,
+    applied: Option<Arc<AppliedPolicy>>,
+) -> Result<Vec<JoinHandle<()>>, StartError> {
+    let config = setup.config;
+    start_pulse(service);
+    let mut tasks = vec![
+        tokio::spawn(upkeep(Arc::clone(service), vitals)),
+        tokio::spawn(sweeper::run(Arc::clone(service))),
+        tokio::spawn(memory::run(Arc::clone(service), memory::budgets_file(config))),
+        tokio::spawn(log::run(Arc::clone(service))),
+    ];
+
+    let hang_up = signals_of(SignalKind::hangup())?;
+    let reload = reload::run(config.policy.clone(), applied, Arc::clone(service), hang_up);
+    tasks.push(tokio::spawn(reload));
+
+    let hang_up = signals_of(SignalKind::hangup())?;
+    if let Some(tls) = setup.tls.clone() {
+        tasks.push(tokio::spawn(certificates::watch(tls, hang_up)));
+    }
+    Ok(tasks)
+}
+
+/// The line with which a node tells people that it serves.
+fn ready_line(setup: &Setup<'_>, service: &Service, addresses: &str) -> String {
+    format!(
+        "tollkeeper {} ready · {addresses} · policy: {} · at most {} keys and {}",
+        env!("CARGO_PKG_VERSION"),
+        service.policy_origin(),
+        setup.config.keys_max,
+        setup.memory.describe(),
+    )
+}
+
+/// Waits for the frontends to drain while the node leaves its cluster. One after the other, the two
+/// could take too long.
+async fn drain_and_leave(
+    frontends: &mut RunningFrontends,
+    debts: Option<debts::Debts>,
+    cluster: Option<&cluster::ClusterThread>,
+) {
+    let drained = async {
+        frontends.drained().await;
+        if let Some(debts) = debts {
+            debts.stop().await;
+        }
+    };
+    match cluster {
+        Some(cluster) => _ = tokio::join!(drained, cluster.leave()),
+        None => drained.await,
+    }
 }
 
 /// Starts the threads that write snapshots and operator changes to the data directory.
@@ -484,10 +584,19 @@ fn start_savers(
 ) -> Result<(Snapshotter, ChangeWriter), StartError> {
     let failed = |what| move |source| StartError::System { what, source };
     let data = config.data.clone();
-    let on_capacity = Box::new(move || data.iter().for_each(|data| history::note_running(data)));
-    let writer =
-        ChangeWriter::start(home.change_file(), service, restored.last, restored.sets, on_capacity)
-            .map_err(failed("file of operator changes"))?;
+    let on_disk_space = Box::new(move || {
+        if let Some(data) = &data {
+            history::note_running(data);
+        }
+    });
+    let writer = ChangeWriter::start(
+        home.change_file(),
+        service,
+        restored.last,
+        restored.sets,
+        on_disk_space,
+    )
+    .map_err(failed("file of operator changes"))?;
     let snapshotter = Snapshotter::start(home, service, config.snapshot_interval)
         .map_err(failed("thread for snapshots"))?;
     if service.change_queue().waits_for_capacity() {
@@ -506,9 +615,13 @@ fn stop_savers(
     if let Some((snapshotter, writer)) = savers {
         let is_saved = snapshotter.stop();
         writer.stop();
-        data.filter(|_| is_saved).inspect(|data| history::note_clean_stop(data));
+        if is_saved && let Some(data) = &data {
+            history::note_clean_stop(data);
+        }
     }
-    history.into_iter().for_each(History::stop);
+    if let Some(history) = history {
+        history.stop();
+    }
 }
 
 /// Opens the frontend for Redis clients, if it has an address.
@@ -521,8 +634,9 @@ fn open_redis(
     let threads = config.workers;
     let grace = config.drain_grace;
     let frontend = redis::open(address, setup.port_access("resp")?, threads, grace, service);
-    let opened = opened("Redis clients", address, frontend)?;
-    Ok(opened.inspect(|(_, address)| redis_nodes::start(config, *address, Arc::clone(service))))
+    let (listener, address) = opened("Redis clients", address, frontend)?;
+    redis_nodes::start(config, address, Arc::clone(service));
+    Ok(Some((listener, address)))
 }
 
 /// Opens the HTTP frontend, if it has an address.
@@ -542,7 +656,7 @@ fn open_http(
     let port_access = setup.port_access("http")?;
     let hosts = hosts(config)?;
     let frontend = api::open(address, port_access, threads, grace, forwarded, hosts, service);
-    opened("HTTP", address, frontend)
+    opened("HTTP", address, frontend).map(Some)
 }
 
 /// Opens the frontend for Envoy, if it has an address.
@@ -554,11 +668,8 @@ fn open_envoy(
     let Some(address) = config.rls else { return Ok(None) };
     let threads = config.workers;
     let grace = config.drain_grace;
-    opened(
-        "Envoy",
-        address,
-        envoy::open(address, setup.port_access("rls")?, threads, grace, service),
-    )
+    let frontend = envoy::open(address, setup.port_access("rls")?, threads, grace, service);
+    opened("Envoy", address, frontend).map(Some)
 }
 
 /// Returns a frontend with the address that it has taken: the port may have been 0.
@@ -566,11 +677,11 @@ fn opened(
     frontend: &'static str,
     address: SocketAddr,
     listener: io::Result<Listener>,
-) -> Result<Option<(Listener, SocketAddr)>, StartError> {
+) -> Result<(Listener, SocketAddr), StartError> {
     let listen = |source| StartError::Listen { frontend, address, source };
     let listener = listener.map_err(listen)?;
     let address = listener.address().map_err(listen)?;
-    Ok(Some((listener, address)))
+    Ok((listener, address))
 }
 
 /// Reads the names by which clients may address the HTTP frontends.
@@ -596,22 +707,22 @@ fn exit_at_once() -> ! {
 }
 
 /// Tells the clock that the process runs. It has a thread of its own, because no other work may delay
-/// it: a late beat looks as if the process had stood still.
+/// it: a late tick looks as if the process had stood still.
 fn start_pulse(service: &Service) {
     let clock = Arc::downgrade(service.clock());
-    let (has_beaten, first_beat) = std::sync::mpsc::channel::<()>();
-    let mut has_beaten = Some(has_beaten);
-    let beat = move || {
+    let (has_ticked, first_tick) = std::sync::mpsc::channel::<()>();
+    let mut has_ticked = Some(has_ticked);
+    let tick = move || {
         while let Some(clock) = clock.upgrade() {
             clock.beat();
-            drop(has_beaten.take());
-            std::thread::sleep(BEAT_EVERY);
+            drop(has_ticked.take());
+            std::thread::sleep(TICK_EVERY);
         }
     };
     // Without the thread, deadlines only count from the read.
-    let _ = std::thread::Builder::new().name("pulse".to_owned()).spawn(beat);
-    // Nobody would notice a pause before the first beat.
-    let _ = first_beat.recv();
+    let _ = std::thread::Builder::new().name("pulse".to_owned()).spawn(tick);
+    // Nobody would notice a pause before the first tick.
+    let _ = first_tick.recv();
 }
 
 /// Regular work: slews the wall clock, takes samples for the admin frontend, logs unserved callers, ends

@@ -44,7 +44,7 @@ pub(super) async fn run(service: Arc<Service>) {
     tokio::join!(changes, log_policies(&service), log_denials(&service), log_full(&service));
 }
 
-/// Writes a line when a limit runs out of room, and another each minute while that lasts.
+/// Writes a line when a limit runs out of capacity, and another each minute while that lasts.
 async fn log_full(service: &Service) {
     let mut seconds = tokio::time::interval(LOOK_EVERY);
     let mut logged_at = HashMap::new();
@@ -71,7 +71,9 @@ pub(super) fn log_changes(service: &Service) {
 }
 
 fn write_changes(service: &Service) {
-    service.audit().take().into_iter().for_each(log_change);
+    for change in service.audit().take() {
+        log_change(change);
+    }
 }
 
 /// Writes a line for each emergency answer that has ended.
@@ -119,7 +121,7 @@ pub(super) fn log_warnings_of_checks(service: &Service) {
 async fn log_policies(service: &Arc<Service>) {
     // In a cluster the log brings the first policy, so there is none to compare it with.
     let mut policy = (!service.is_in_cluster()).then(|| Arc::clone(&service.loaded().policy));
-    for policy in policy.iter() {
+    if let Some(policy) = &policy {
         log_warnings(policy);
     }
     loop {

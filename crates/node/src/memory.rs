@@ -23,7 +23,7 @@ use super::{StartError, allocator};
 /// for the state. So a member's budget also holds if it is down when this node starts.
 const BUDGETS: &str = "budgets";
 
-/// How often the node looks at its memory, and how often once the state has half of its room.
+/// How often the node looks at its memory, and how often once the state has half of its capacity.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 const TIGHT_LOOK_EVERY: Duration = Duration::from_millis(100);
 
@@ -74,14 +74,14 @@ impl Budget {
                  {bytes} bytes"
             ));
         }
-        let of = |limit: &Limit| format!("{} of {}", limit.name, megabytes(limit.bytes));
+        let describe = |limit: &Limit| format!("{} of {}", limit.name, megabytes(limit.bytes));
         let ceiling = limits.iter().min_by_key(|limit| limit.bytes);
         let safest = limits.iter().min_by_key(|limit| limit.safe);
         let safest_own = limits.iter().filter(|limit| limit.is_own).min_by_key(|limit| limit.safe);
         let is_lowered = setting.zip(ceiling).is_some_and(|(bytes, limit)| bytes >= limit.bytes);
         let (total, source) = match (setting, safest) {
             (Some(bytes), _) if !is_lowered => (bytes, "--max-memory".to_owned()),
-            (_, Some(limit)) => (limit.safe, of(limit)),
+            (_, Some(limit)) => (limit.safe, describe(limit)),
             (_, None) => (u64::MAX / 4, "no limit that the node could find".to_owned()),
         };
         let warning = match (ceiling, safest_own) {
@@ -93,12 +93,12 @@ impl Budget {
             (Some(limit), _) if is_lowered => Some(format!(
                 "--max-memory must be below {}, so the node keeps to {}: lower the setting, or raise \
                  the limit",
-                of(limit),
+                describe(limit),
                 megabytes(total)
             )),
             (_, Some(limit)) if total > limit.safe => Some(format!(
                 "--max-memory is so near {} that the node may run out of memory: set at most {}",
-                of(limit),
+                describe(limit),
                 megabytes(limit.safe)
             )),
             _ => None,
@@ -129,7 +129,9 @@ impl Budget {
         &self,
         home: &DataDirectory<Directory>,
     ) -> Result<(), StartError> {
-        let (Some(limit), Some(number)) = (&self.ceiling, home.last()) else { return Ok(()) };
+        let Some(limit) = &self.ceiling else { return Ok(()) };
+        let Some(number) = home.last() else { return Ok(()) };
+
         // No counter takes eight times as much in memory, and most starts need not read the file twice.
         let bytes = std::fs::metadata(home.path_of(number)).map_or(0, |file| file.len());
         let verified = (bytes > limit.bytes / 8).then(|| home.read(number).ok()).flatten();

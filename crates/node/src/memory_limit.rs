@@ -18,7 +18,7 @@ pub(super) struct Limit {
     /// What sets it, for people.
     pub(super) name: String,
     pub(super) bytes: u64,
-    /// The budget that leaves room for what the limit counts besides.
+    /// The budget that leaves headroom for what the limit counts besides.
     pub(super) safe: u64,
     /// Whether the node ends at it. The machine's memory is only shared with others.
     pub(super) is_own: bool,
@@ -27,7 +27,8 @@ pub(super) struct Limit {
 /// All limits of a process with so many threads of frontends. Also fits the allocator to them.
 pub(super) fn limits(threads: u64) -> Vec<Limit> {
     let read = |path: &Path| std::fs::read_to_string(path).ok();
-    let [data, address_space] = [Resource::Data, Resource::As].map(|of| getrlimit(of).current);
+    let data = getrlimit(Resource::Data).current;
+    let address_space = getrlimit(Resource::As).current;
     let waste = data.into_iter().chain(address_space).min().map_or(0, allocator::fit_into);
     let stacks = (threads + OTHER_THREADS) * STACK_BYTES;
     let mapped = own_bytes(&["VmSize"]).unwrap_or_default();
@@ -70,11 +71,12 @@ fn field_bytes(text: &str, name: &str) -> Option<u64> {
 
 /// The limits of this process's cgroups and of their parents, in both versions, with their names.
 fn cgroup_limits(read: &dyn Fn(&Path) -> Option<String>) -> Vec<(&'static str, u64)> {
-    let [groups, mounts] = ["/proc/self/cgroup", "/proc/self/mountinfo"]
-        .map(|of| read(of.as_ref()).unwrap_or_default());
+    let groups = read(Path::new("/proc/self/cgroup")).unwrap_or_default();
+    let mounts = read(Path::new("/proc/self/mountinfo")).unwrap_or_default();
+
     let mut limits = Vec::new();
     for (top, directory) in mounts.lines().filter_map(|mount| own_cgroup(mount, &groups)) {
-        for directory in directory.ancestors().take_while(|it| it.starts_with(&top)) {
+        for directory in directory.ancestors().take_while(|ancestor| ancestor.starts_with(&top)) {
             for file in ["memory.max", "memory.high", "memory.limit_in_bytes"] {
                 let bytes = read(&directory.join(file)).and_then(|text| text.trim().parse().ok());
                 limits.extend(bytes.map(|bytes: u64| (file, bytes)));
@@ -92,7 +94,7 @@ fn cgroup_limits(read: &dyn Fn(&Path) -> Option<String>) -> Vec<(&'static str, u
 /// If this line of `mountinfo` is of cgroups with memory: where they are mounted, and the directory of
 /// this process's group. See proc_pid_mountinfo(5) and cgroups(7).
 fn own_cgroup(mount: &str, groups: &str) -> Option<(PathBuf, PathBuf)> {
-    let (place, system) = mount.split_once(" - ")?;
+    let (location, system) = mount.split_once(" - ")?;
     let has_memory = |list: &str| list.split(',').any(|name| name == "memory");
     let is_second = system.starts_with("cgroup2 ");
     if !is_second && !has_memory(system.strip_prefix("cgroup ")?.rsplit(' ').next()?) {
@@ -102,7 +104,7 @@ fn own_cgroup(mount: &str, groups: &str) -> Option<(PathBuf, PathBuf)> {
         let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
         (if is_second { controllers.is_empty() } else { has_memory(controllers) }).then_some(path)
     })?;
-    let mut fields = place.split(' ').skip(3);
+    let mut fields = location.split(' ').skip(3);
     let root = fields.next()?;
     let top = PathBuf::from(fields.next()?);
     // A container may see its own group as the top, under another name.

@@ -12,7 +12,7 @@ pub(crate) fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let mut file =
         File::options().write(true).create(true).truncate(true).mode(0o600).open(&unfinished)?;
     let written = file.write_all(bytes).and_then(|()| file.sync_all());
-    // The part that was written must not keep the last room of a full disk.
+    // The part that was written must not keep the last free bytes of a full disk.
     written.inspect_err(|_| _ = fs::remove_file(&unfinished))?;
     fs::rename(unfinished, path)
 }

@@ -11,20 +11,21 @@ use tollkeeper_service::Service;
 /// The time between two steps.
 const STEP_EVERY: Duration = Duration::from_millis(20);
 
-/// The same while the table has only a few counters and much room, and so is swept in about a second.
+/// The same while the table has only a few counters and much headroom, and so is swept in
+/// about a second.
 const SMALL_STEP_EVERY: Duration = Duration::from_millis(100);
 const SMALL_KEYS_MAX: u64 = 50_000;
 
-/// The same while there is much room, and for [`IDLE_AFTER`] steps no request has come and nothing was
-/// removed.
+/// The same while there is much headroom, and for [`IDLE_AFTER`] steps no request has come and
+/// nothing was removed.
 const IDLE_STEP_EVERY: Duration = Duration::from_millis(250);
 const IDLE_AFTER: u32 = 10;
 
 /// The pause between two steps that free cleared keys of Redis clients.
 const CLEAR_PAUSE: Duration = Duration::from_millis(1);
 
-/// Much room is room for this many more counters, on any limit.
-const CAPACITY_KEYS: u64 = 200_000;
+/// The table has much headroom if any limit can take this many more counters.
+const HEADROOM_KEYS: u64 = 200_000;
 
 /// A step uses a time that is this much earlier than now. A batch of checks uses the time at which it
 /// began, and no batch takes this long.
@@ -60,7 +61,7 @@ pub(super) async fn run(service: Arc<Service>) {
         let found = Some((service.cells().sum(|worker| &worker.requests), last_entry, size));
         let is_same = std::mem::replace(&mut seen, found) == found;
         unchanged = if is_same { unchanged.saturating_add(1) } else { 0 };
-        let is_urgent = keys > 0 && !state.table().surely_has_capacity(CAPACITY_KEYS)
+        let is_urgent = keys > 0 && !state.table().surely_has_capacity(HEADROOM_KEYS)
             || state.table().is_tight() && unchanged < IDLE_AFTER
             || state.table().is_shrinking()
             || last_entry.is_none() && state.reservations().kept() > 0;

@@ -44,7 +44,7 @@ const OUTBOX_BYTES_MAX: u64 = 32 << 20;
 /// How long the receiver may take.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(5);
 
-// Attempts that hang never take all places.
+// Attempts that hang never take all slots.
 const _: () = assert!(ANSWER_TIME_MAX.as_nanos() < (ATTEMPTS_MAX as u64 * SLOW_NANOS) as u128);
 
 /// The stack of an attempt's thread.
@@ -131,7 +131,7 @@ struct Courier {
     /// How many notices were dropped for each reason and are not in the log yet, and the last id.
     unlogged: BTreeMap<&'static str, (u64, Option<u128>)>,
     log_at: u64,
-    /// Notices that lost their place in the outbox. The service still counts them as queued.
+    /// Notices that lost their slot in the outbox. The service still counts them as queued.
     displaced: Vec<u128>,
     /// When the service may queue these again.
     release_at: u64,
@@ -145,19 +145,17 @@ impl Courier {
             logging::warn!(%error, "cannot read {OUTBOX}, so its notices are lost");
             None
         });
-        let (outbox, save_at, unlogged, log_at, displaced, release_at) = Default::default();
-        let is_saved = true;
         let mut courier = Self {
             service,
             file,
-            outbox,
-            is_saved,
+            outbox: Outbox::default(),
+            is_saved: true,
             save_failure: None,
-            save_at,
-            unlogged,
-            log_at,
-            displaced,
-            release_at,
+            save_at: 0,
+            unlogged: BTreeMap::new(),
+            log_at: 0,
+            displaced: Vec::new(),
+            release_at: 0,
         };
         for line in text.iter().flat_map(|text| text.lines()) {
             match serde_json::from_str(line).ok().and_then(message) {
@@ -208,7 +206,7 @@ impl Courier {
         }
     }
 
-    /// Takes only as many as the outbox has room for, because no request brings a dropped one back.
+    /// Takes only as many as the outbox can hold, because no request brings a dropped one back.
     fn add_low_balances(&mut self) {
         let falls = self.service.take_low_balances(NOTICES_MAX.saturating_sub(self.outbox.len()));
         if falls.dropped > 0 {
@@ -311,7 +309,8 @@ impl Courier {
         if !path.parent().is_some_and(has_instance) {
             return Err(io::Error::other("the data directory has no file `instance` yet"));
         }
-        let text: String = self.outbox.messages().flat_map(|it| [&*it.text, "\n"]).collect();
+        let text: String =
+            self.outbox.messages().flat_map(|message| [&*message.text, "\n"]).collect();
         crate::small_file::replace(path, text.as_bytes())
     }
 }

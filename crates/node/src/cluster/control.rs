@@ -51,7 +51,7 @@ pub(super) fn connect(
     service.save_snapshots_with(snapshots);
 }
 
-/// Sends the service's groups to the log, and runs its questions and commands for the cluster.
+/// Sends the service's groups to the log, and runs its peer requests and commands for the cluster.
 struct ClusterLink {
     node: Arc<Node>,
     service: Arc<Service>,
@@ -234,12 +234,12 @@ impl Peers for ClusterLink {
         Some(DiskReport { log_bytes: disk.log, free_bytes: disk.free })
     }
 
-    fn ask_others(&self, question: PeerRequest) -> ClusterFuture<Vec<(u64, Option<Answer>)>> {
+    fn ask_others(&self, request: PeerRequest) -> ClusterFuture<Vec<(u64, Option<Answer>)>> {
         self.on_cluster_thread(|node| async move {
             let view = node.raft_status();
             let others = view.members.iter().map(|(id, ..)| *id).filter(|id| *id != view.node);
-            let within = matches!(question, PeerRequest::History(_)).then_some(HISTORY_TIME_MAX);
-            Ok(ask_hosts(&node.peers, others.collect(), &question, within).await)
+            let within = matches!(request, PeerRequest::History(_)).then_some(HISTORY_TIME_MAX);
+            Ok(ask_hosts(&node.peers, others.collect(), &request, within).await)
         })
     }
 

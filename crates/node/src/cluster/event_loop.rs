@@ -48,8 +48,14 @@ impl<W: Fn() -> Option<C> + Sync, C: FnOnce()> EventLoop<W> {
         };
         let runtime =
             Builder::new_current_thread().enable_all().on_thread_park(before_pause).build()?;
-        let (edges, has_written, is_asleep) = Default::default();
-        Ok(Self { runtime, is_due, write, edges, has_written, is_asleep })
+        Ok(Self {
+            runtime,
+            is_due,
+            write,
+            edges: AtomicU64::new(0),
+            has_written: Notify::new(),
+            is_asleep: AtomicBool::new(false),
+        })
     }
 
     /// For spawning tasks on the loop.

@@ -319,7 +319,9 @@ impl PolicySources {
         let mut out = vec![1];
         self.encode(&mut out);
         put_numbers(&mut out, numbers);
-        changes.for_each(|change| put_framed(&mut out, &change));
+        for change in changes {
+            put_framed(&mut out, &change);
+        }
         out
     }
 
@@ -351,7 +353,7 @@ fn put_numbers(out: &mut Vec<u8>, numbers: &Numbers) {
         match numbered {
             NumberedName::Limit(names, number, kind) => {
                 out.put_u8(1);
-                for name in names.iter() {
+                for name in &names {
                     put_text(out, name);
                 }
                 out.put_u8(kind as u8);
@@ -445,7 +447,7 @@ impl Host for ServiceHost {
 
     fn prepare(&self, change: &Bytes) -> Option<Box<dyn FnOnce() + Send>> {
         let mut bytes = &change[..];
-        let is_policy = bytes.try_get_u8().is_ok_and(|it| kind_of_change(it) == POLICY_CHANGE);
+        let is_policy = bytes.try_get_u8().is_ok_and(|kind| kind_of_change(kind) == POLICY_CHANGE);
         let sources = is_policy.then(|| PolicySources::decode(&mut bytes)).flatten()?;
         Some(Box::new(self.compile_ahead(sources)))
     }
@@ -509,17 +511,17 @@ impl Host for ServiceHost {
         Ok(())
     }
 
-    fn answer(&self, question: &[u8]) -> Option<Bytes> {
-        wire::encode_host_message(&self.service.answer(wire::decode_host_message(question)?))
+    fn answer(&self, request: &[u8]) -> Option<Bytes> {
+        wire::encode_host_message(&self.service.answer(wire::decode_host_message(request)?))
     }
 
-    fn answer_later(&self, question: &[u8]) -> Option<Pin<Box<dyn Future<Output = Bytes> + Send>>> {
-        let PeerRequest::History(question) = wire::decode_host_message(question)? else {
+    fn answer_later(&self, request: &[u8]) -> Option<Pin<Box<dyn Future<Output = Bytes> + Send>>> {
+        let PeerRequest::History(query) = wire::decode_host_message(request)? else {
             return None;
         };
-        // A store that hangs must not take the places of votes for ever.
+        // A store that hangs must not take the slots of votes for ever.
         let answer =
-            tokio::time::timeout(HISTORY_TIME_MAX, self.service.denial_spans().ask(*question));
+            tokio::time::timeout(HISTORY_TIME_MAX, self.service.denial_spans().ask(*query));
         Some(Box::pin(async {
             let answer = answer.await.ok().map(Answer::History);
             answer.and_then(|answer| wire::encode_host_message(&answer)).unwrap_or_default()

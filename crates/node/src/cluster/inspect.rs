@@ -150,7 +150,7 @@ pub struct LimitTotals {
     pub allowed: u64,
     /// Units that the allowed checks were charged, and those in `reported`.
     pub units: u64,
-    /// Units that holders allowed from memory, and reported. The log does not have their checks.
+    /// Units that holders allowed from memory, and flushed. The log does not have their checks.
     pub reported: u64,
 }
 
@@ -188,7 +188,7 @@ impl StoppedNode {
 
 /// A host without state, for the log or a snapshot of an instance that is not running.
 pub(super) fn empty_host(identity: InstanceIdentity) -> Result<ServiceHost, StartError> {
-    // The largest possible table, so that it never lacks room. If the cluster's table was full, the
+    // The largest possible table, so that it is never full. If the cluster's table was full, the
     // leader refused the request, and the log records that.
     ServiceHost::empty(identity, config::KEYS_MAX_HIGHEST, 1)
 }
@@ -280,11 +280,18 @@ impl Audit for Auditor {
     fn performed(&self, _: &ProposalId, group: &Group, performed: &AppliedGroup) {
         let mut found = self.found.lock().unwrap_or_else(PoisonError::into_inner);
         let applied = group.iter().zip(&performed.outcomes.list).enumerate();
-        for (place, ((ref command, Operands { charges, .. }), outcome)) in applied {
+        for (offset, ((ref command, Operands { charges, .. }), outcome)) in applied {
             found.note(command, outcome, charges);
             if let Some(mut each) = found.each.take() {
-                let place = (performed.index, performed.position + place as u32);
-                each(found.line(&self.service, place, command, outcome, charges));
+                let position = performed.position + offset as u32;
+                each(found.line(
+                    &self.service,
+                    performed.index,
+                    position,
+                    command,
+                    outcome,
+                    charges,
+                ));
                 found.each = Some(each);
             }
         }
@@ -332,7 +339,8 @@ impl Found {
     fn line(
         &mut self,
         service: &Service,
-        (index, position): (u64, u32),
+        index: u64,
+        position: u32,
         command: &Command,
         outcome: &Outcome,
         charges: &[Charge],

@@ -76,7 +76,7 @@ pub(super) async fn invite_all(
         for (node, answer) in nodes.iter().zip(answers) {
             match answer {
                 Ok(()) => _ = reasons.remove(node),
-                // Questions also time out between two attempts to connect. That must not hide why
+                // Requests also time out between two attempts to connect. That must not hide why
                 // these fail.
                 Err(why) if why.kind() == io::ErrorKind::TimedOut => {
                     reasons.entry(*node).or_insert(why);
@@ -91,7 +91,7 @@ pub(super) async fn invite_all(
     }
 }
 
-/// Checks that a node which was just invited has memory for a state of `used` bytes. The question makes
+/// Checks that a node which was just invited has memory for a state of `used` bytes. The request makes
 /// it join. One of an older release does not tell, and is taken as it is.
 pub(super) async fn expect_memory(
     peers: &Peers,

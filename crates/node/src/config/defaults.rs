@@ -15,7 +15,7 @@ pub const CLUSTER_NAME_BYTES_MAX: usize = 64;
 /// The default maximum size of a node's log, unless its disk is small.
 pub const LOG_BYTES_MAX: u64 = 1 << 30;
 
-/// The lowest value of `log-max-bytes`: eight segments, each with room for two of the largest
+/// The lowest value of `log-max-bytes`: eight segments, each large enough for two of the largest
 /// entries.
 pub const LOG_BYTES_MAX_LOWEST: u64 = 32 << 20;
 

@@ -172,6 +172,37 @@ pub enum Fsync {
     Os,
 }
 
+impl PeerTls {
+    fn resolve(
+        flags: &RawSettings,
+        file: &RawSettings,
+        peer_listen: SocketAddr,
+    ) -> Result<Self, ConfigError> {
+        let has_tls = flags.tls.is_some() || file.tls.is_some();
+        let peer_tls = match flags.peer_tls.as_deref().or(file.peer_tls.as_deref()) {
+            None if has_tls => PeerTls::Require,
+            None | Some("off") => PeerTls::Off,
+            Some("accept") if has_tls => PeerTls::Accept,
+            Some("require") if has_tls => PeerTls::Require,
+            Some("accept" | "require") => {
+                return Err(raw::error("`peer-tls` needs `tls`, the certificates of this node"));
+            }
+            Some(found) => {
+                let allowed = "off, accept or require";
+                return Err(raw::error(&format!("`peer-tls` must be {allowed}, but is `{found}`")));
+            }
+        };
+
+        if peer_tls == PeerTls::Off && has_tls && !peer_listen.ip().is_loopback() {
+            return Err(raw::error(&format!(
+                "`peer-tls` must be accept or require, because others can connect to `peer-listen` \
+                 {peer_listen}"
+            )));
+        }
+        Ok(peer_tls)
+    }
+}
+
 impl ClusterConfig {
     fn resolve(flags: &RawSettings, file: &RawSettings) -> Result<Option<Self>, ConfigError> {
         let text =
@@ -194,32 +225,15 @@ impl ClusterConfig {
         let node_id =
             node_id.ok_or_else(|| raw::error("`cluster` needs `node-id`, the id of this node"))?;
         raw::in_range("node-id", node_id, 1, u64::from(u32::MAX))?;
+
         let peer_listen = flags.peer_listen.or(file.peer_listen).unwrap_or(PEER_LISTEN);
         let fsync = match text(&flags.fsync, &file.fsync).as_deref() {
             None | Some("always") => Fsync::Always,
             Some("os") => Fsync::Os,
             Some(interval) => Fsync::Interval(raw::fsync_interval(interval)?),
         };
-        let has_tls = flags.tls.is_some() || file.tls.is_some();
-        let peer_tls = match text(&flags.peer_tls, &file.peer_tls).as_deref() {
-            None if has_tls => PeerTls::Require,
-            None | Some("off") => PeerTls::Off,
-            Some("accept") if has_tls => PeerTls::Accept,
-            Some("require") if has_tls => PeerTls::Require,
-            Some("accept" | "require") => {
-                return Err(raw::error("`peer-tls` needs `tls`, the certificates of this node"));
-            }
-            Some(found) => {
-                let allowed = "off, accept or require";
-                return Err(raw::error(&format!("`peer-tls` must be {allowed}, but is `{found}`")));
-            }
-        };
-        if peer_tls == PeerTls::Off && has_tls && !peer_listen.ip().is_loopback() {
-            return Err(raw::error(&format!(
-                "`peer-tls` must be accept or require, because others can connect to `peer-listen` \
-                 {peer_listen}"
-            )));
-        }
+        let peer_tls = PeerTls::resolve(flags, file, peer_listen)?;
+
         let keeps_log = flags.keep_log.or(file.keep_log).unwrap_or_default();
         let log_bytes_max = text(&flags.log_max_bytes, &file.log_max_bytes);
         let log_bytes_max = log_bytes_max.as_deref().map(raw::log_bytes_max).transpose()?;

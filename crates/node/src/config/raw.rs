@@ -1,6 +1,7 @@
 //! The settings as an operator has written them, in flags or in the config file.
 
 use std::net::SocketAddr;
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -145,7 +146,7 @@ pub struct ConfigError(String);
 
 /// Parses the time between snapshots, such as `500ms`, `60s` or `1h`.
 pub(super) fn snapshot_interval(text: &str) -> Result<Duration, ConfigError> {
-    let allowed = (SNAPSHOT_INTERVAL_MIN, SNAPSHOT_INTERVAL_MAX);
+    let allowed = SNAPSHOT_INTERVAL_MIN..=SNAPSHOT_INTERVAL_MAX;
     duration("`snapshot-interval` must be a duration", &legacy::snapshot_interval(text), allowed)
 }
 
@@ -167,7 +168,7 @@ pub(super) fn init_by(name: String) -> Result<String, ConfigError> {
 
 /// Parses a setting that says how long an answer may wait.
 pub(super) fn wait(name: &str, text: Option<String>) -> Result<Option<Duration>, ConfigError> {
-    let allowed = (Duration::from_millis(1), Duration::from_secs(600));
+    let allowed = Duration::from_millis(1)..=Duration::from_secs(600);
     text.map(|text| duration(&format!("`{name}` must be a duration"), &text, allowed)).transpose()
 }
 
@@ -178,7 +179,7 @@ pub(super) fn id_lifetimes(
 ) -> Result<IdLifetimes, ConfigError> {
     let lifetime = |name: &str, text: Option<&String>, default: Nanos| {
         let Some(text) = text else { return Ok(default) };
-        let allowed = (Duration::from_secs(1), Duration::from_secs(90 * 86_400));
+        let allowed = Duration::from_secs(1)..=Duration::from_secs(90 * 86_400);
         duration(&format!("`{name}` must be a duration"), text, allowed)
             .map(|found| Nanos::from_secs(found.as_secs()))
     };
@@ -192,7 +193,7 @@ pub(super) fn id_lifetimes(
 }
 
 /// The shortest and the longest interval at which a log may be synced.
-const FSYNC_INTERVAL: (Duration, Duration) = (Duration::from_millis(1), Duration::from_secs(10));
+const FSYNC_INTERVAL: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::from_secs(10);
 
 /// Parses the interval at which a log is synced.
 pub(super) fn fsync_interval(text: &str) -> Result<Duration, ConfigError> {
@@ -201,16 +202,12 @@ pub(super) fn fsync_interval(text: &str) -> Result<Duration, ConfigError> {
 
 /// Parses the shortest election timeout.
 pub(super) fn election_timeout(text: &str) -> Result<Duration, ConfigError> {
-    duration(
-        "`election-timeout` must be a duration",
-        text,
-        (ELECTION_TIMEOUT, ELECTION_TIMEOUT_MAX),
-    )
+    duration("`election-timeout` must be a duration", text, ELECTION_TIMEOUT..=ELECTION_TIMEOUT_MAX)
 }
 
 /// Parses the maximum size of the log.
 pub(super) fn log_bytes_max(text: &str) -> Result<u64, ConfigError> {
-    let bytes = parse_amount("log_bytes", text).ok().filter(|it| *it >= LOG_BYTES_MAX_LOWEST);
+    let bytes = parse_amount("log_bytes", text).ok().filter(|bytes| *bytes >= LOG_BYTES_MAX_LOWEST);
     bytes.ok_or_else(|| {
         let min = LOG_BYTES_MAX_LOWEST >> 20;
         ConfigError(format!("`log-max-bytes` must be a size of at least {min}MiB, but is `{text}`"))
@@ -221,18 +218,18 @@ pub(super) fn log_bytes_max(text: &str) -> Result<u64, ConfigError> {
 fn duration(
     what: &str,
     text: &str,
-    (min, max): (Duration, Duration),
+    allowed: RangeInclusive<Duration>,
 ) -> Result<Duration, ConfigError> {
     let written = |duration: Duration| format_duration(Nanos::new(duration.as_nanos() as u64));
     let why = match parse_duration(text) {
         Ok(found) => match Duration::from_nanos(found.get()) {
-            found if (min..=max).contains(&found) => return Ok(found),
+            found if allowed.contains(&found) => return Ok(found),
             _ => String::new(),
         },
         Err(why) => format!(": {why}"),
     };
-    let min = written(min);
-    let max = written(max);
+    let min = written(*allowed.start());
+    let max = written(*allowed.end());
     Err(ConfigError(format!("{what} from {min} to {max}, but is `{text}`{why}")))
 }
 

@@ -2,7 +2,7 @@
 //!
 //! | table | a row for each |
 //! | --- | --- |
-//! | `denial_spans` | denial span, in the order of API and hour, so that a write changes few pages |
+//! | `episodes` | denial span, in the order of API and hour, so that a write changes few pages |
 //! | `hours` | hour and cause, with the number of all denials and of those that were dropped |
 //! | `shares` | hour and API, with the bytes of its denial spans |
 //!

@@ -83,7 +83,7 @@ impl Outbox {
         self.attempts.iter().filter(|attempt| attempt.failures > 0).count()
     }
 
-    /// Adds a message. If there is no room, returns the one that it has displaced.
+    /// Adds a message. If the outbox is full, returns the one that it has displaced.
     pub(super) fn add(&mut self, message: Message, now: u64) -> Option<Message> {
         self.waiting[0].push_back((now, message));
         if self.len() <= NOTICES_MAX {
@@ -119,8 +119,8 @@ impl Outbox {
         now: u64,
         stays: impl FnOnce(&Message) -> bool,
     ) -> Option<Message> {
-        let place = self.attempts.iter().position(|attempt| attempt.number == number)?;
-        let Attempt { message, failures, .. } = self.attempts.remove(place);
+        let index = self.attempts.iter().position(|attempt| attempt.number == number)?;
+        let Attempt { message, failures, .. } = self.attempts.remove(index);
         if !stays(&message) {
             return Some(message);
         }

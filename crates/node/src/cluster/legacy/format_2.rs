@@ -55,7 +55,10 @@ pub(crate) fn upgrade(data: &Path, policy: Option<&Path>) -> Result<(), StartErr
 }
 
 /// The same for a single node. On a full disk it starts from the old files, and upgrades them later.
-pub(crate) fn upgrade_if_capacity(data: &Path, policy: Option<&Path>) -> Result<(), StartError> {
+pub(crate) fn upgrade_unless_disk_full(
+    data: &Path,
+    policy: Option<&Path>,
+) -> Result<(), StartError> {
     match upgrade(data, policy) {
         Err(StartError::Data(error)) if error.is_full() && has_instance(data) => {
             logging::warn!(
@@ -128,7 +131,7 @@ fn convert_log(data: &Path, upgrade: &Upgrade) -> Result<u64, StartError> {
         let is_replayed = entry.position.index >= replay_from;
         format_2::upgrade_entry(entry, |action| match action {
             Action::Groups(groups) if is_replayed => {
-                for group in groups.iter() {
+                for group in groups {
                     policies.note_in_force(group.policy);
                 }
             }

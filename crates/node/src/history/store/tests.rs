@@ -45,7 +45,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
     #[test]
-    fn an_episode_ends_with_a_pause_or_with_its_hour(
+    fn a_denial_span_ends_with_a_pause_or_with_its_hour(
         denials in prop::collection::vec((0..3_i64, 0..90_u32), 1..100),
         most in 1..20_u32,
     ) {
@@ -79,7 +79,7 @@ fn floods_keep_the_bound_and_push_out_no_frequent_subject() {
 }
 
 #[test]
-fn old_and_erased_episodes_are_gone() {
+fn old_and_erased_denial_spans_are_gone() {
     let mut store = open(8_000_000);
     for day in 0..20 {
         deny(&mut store, 1..3, FIRST + day * 24 * HOUR, false);
