@@ -58,7 +58,7 @@ pub struct AuditLog {
 #[derive(Default)]
 struct AuditState {
     waiting: Vec<Changed>,
-    /// By name. There are few: only principals make changes.
+    /// The counts of each principal, by its name. The map stays small, as principals are few.
     principals: HashMap<Arc<str>, Lines>,
 }
 
@@ -79,7 +79,7 @@ impl AuditState {
 }
 
 impl AuditLog {
-    /// Logs a change.
+    /// Queues a change for a line of its own, or only counts it if the queue is full.
     pub fn push(&self, mut changed: Changed) {
         for text in [&mut changed.what, &mut changed.before, &mut changed.after] {
             if text.len() > TEXT_BYTES_MAX {
@@ -87,6 +87,7 @@ impl AuditLog {
                 text.push('…');
             }
         }
+
         let mut state = lock(&self.state);
         if state.waiting.len() < WAITING_MAX {
             state.waiting.push(changed);
@@ -110,6 +111,7 @@ impl AuditLog {
         }
         lines.listed += 1;
         drop(state);
+
         let [what, before, after] = describe();
         self.push(Changed { by: by.clone(), what, before, after });
     }

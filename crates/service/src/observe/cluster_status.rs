@@ -27,15 +27,15 @@ pub struct ClusterStatus {
     pub cluster_time_ns: u64,
     /// Wall time, as clients are told it.
     pub wall_time: String,
-    /// The time for calendar windows. If it is later, they stand still.
+    /// The time for calendar windows. While it is ahead of the wall time, those windows stand still.
     pub calendar_time: String,
-    /// By how much windows are ahead of the clocks of a majority, if one answers.
+    /// By how much calendar time is ahead of the clocks of a majority of nodes, if a majority answers.
     pub clock_lead_seconds: Option<f64>,
     /// Size of this node's log.
     pub log_bytes: u64,
-    /// Its budget, if it has one.
+    /// The size to which the log may grow, if that is limited.
     pub log_bytes_max: Option<u64>,
-    /// What is left on its disk.
+    /// The free space on the disk with the log.
     pub disk_free_bytes: Option<u64>,
     /// Version of the policy in force.
     pub policy: String,

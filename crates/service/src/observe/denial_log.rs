@@ -24,6 +24,9 @@ const WAITING_MAX: usize = 8192;
 /// Values of attributes are cut to this length in the log.
 const VALUE_BYTES_MAX: usize = 128;
 
+/// How many topics of advice come before those of attributes.
+const FIXED_TOPICS: u16 = 6;
+
 /// An event to be logged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LogEvent {
@@ -63,8 +66,8 @@ pub enum Cause {
     Shadow(LimitId),
     /// A rule, by its number in the metrics.
     Rule(u16),
-    /// An attribute that a limit needs, and that was missing or could not be used. By its number in
-    /// the metrics, which are those of rules.
+    /// An attribute that a limit needs, and that was missing or could not be used. Attributes are
+    /// numbered together with the rules.
     Attribute(u16),
 }
 
@@ -132,8 +135,9 @@ pub struct AttributeDenials {
 }
 
 impl AttributeDenials {
-    pub(crate) fn note(&self, attribute: u16, found: ValueProblem, now: Timestamp) {
-        if found == ValueProblem::Missing {
+    /// Records that an attribute has made a check fail. `is_due` is called only to store the time.
+    pub(crate) fn note(&self, attribute: u16, problem: ValueProblem, now: Timestamp) {
+        if problem == ValueProblem::Missing {
             self.missing.is_due(attribute, now);
         } else if let Some(count) = self.invalid_counts.get(usize::from(attribute)) {
             count.fetch_add(1, Ordering::Relaxed);
@@ -141,12 +145,12 @@ impl AttributeDenials {
         }
     }
 
-    /// When it was last missing, and when it was last invalid, to the second.
+    /// When an attribute was last missing, and when it was last invalid, to the second.
     pub fn last(&self, attribute: u16) -> [Option<Timestamp>; 2] {
         [self.missing.at(attribute), self.invalid.at(attribute)]
     }
 
-    /// How often it had a value that could not be used.
+    /// How often an attribute had a value that could not be used.
     pub fn invalid(&self, attribute: u16) -> u64 {
         self.invalid_counts
             .get(usize::from(attribute))
@@ -173,6 +177,7 @@ impl LastLogged {
         self.is_due_every(SECOND, number, now)
     }
 
+    /// Whether `nanos` have passed since the last line. If so, `now` becomes the time of the last line.
     #[inline]
     fn is_due_every(&self, nanos: u64, number: u16, now: Timestamp) -> bool {
         let Some(logged_at) = self.0.get(usize::from(number)) else { return false };
@@ -196,7 +201,7 @@ impl DenialLog {
             shadows: LastLogged::new(LIMITS_MAX),
             rules: LastLogged::new(RULES_MAX),
             wrong_tokens: LastLogged::new(1),
-            advice: LastLogged::new(6 + RULES_MAX),
+            advice: LastLogged::new(usize::from(FIXED_TOPICS) + RULES_MAX),
             attributes: AttributeDenials {
                 missing: LastLogged::new(RULES_MAX),
                 invalid: LastLogged::new(RULES_MAX),
@@ -239,12 +244,14 @@ impl DenialLog {
             Cause::Rule(_) => handle.rules().get(index).map(|rule| rule.title()),
             _ => handle.limits().get(index).map(|limit| limit.full_name()),
         });
+
         let attribute = |slot: usize| Some(handle.slots().get(slot)?.name.to_string());
         let logged = handle.logged().filter_map(|slot| {
             let value = handle.attribute(slot, request, &loaded.identities)?;
             let cut = &value[..value.len().min(VALUE_BYTES_MAX)];
             Some((attribute(slot)?, String::from_utf8_lossy(cut).into_owned()))
         });
+
         let context = Context { identities: Some(&loaded.identities), ..Context::default() };
         let by = DeniedBy::Policy {
             api: handle.api().to_owned(),
@@ -281,7 +288,7 @@ impl DenialLog {
             AdviceTopic::Hold => 3,
             AdviceTopic::Reply => 4,
             AdviceTopic::Permits => 5,
-            AdviceTopic::Attribute(number) => number.saturating_add(6),
+            AdviceTopic::Attribute(number) => number.saturating_add(FIXED_TOPICS),
         };
         if self.advice.is_due_every(60 * SECOND, number, now) {
             self.push(LogEvent::Advice(text()));

@@ -23,13 +23,13 @@ impl<T> Default for Mailboxes<T> {
 }
 
 /// A thread's end of its mailbox.
-pub(super) struct Counter<T> {
+pub(super) struct TallyHandle<T> {
     mailbox: Arc<Mutex<Mailbox<T>>>,
     /// Taken when a batch first needs it. Most batches do not.
     tally: Option<Box<T>>,
 }
 
-impl<T> Counter<T> {
+impl<T> TallyHandle<T> {
     /// The tally of this batch. `None` if the mailbox has never had one.
     #[inline]
     pub(super) fn tally(&mut self) -> Option<&mut T> {
@@ -49,18 +49,22 @@ impl<T> Counter<T> {
     pub(super) fn end_batch(&mut self) {
         if let Some(tally) = self.tally.take() {
             let Mailbox { next, late } = &mut *lock(&self.mailbox);
-            // If `next` is full, `collect` has filled it, and has emptied `late` at the same time.
-            *(if next.is_none() { next } else { late }) = Some(tally);
+            if next.is_none() {
+                *next = Some(tally);
+            } else {
+                // `collect` has filled `next`, and has emptied `late` at the same time.
+                *late = Some(tally);
+            }
         }
     }
 }
 
 impl<T> Mailboxes<T> {
     /// A mailbox for one more thread.
-    pub(super) fn open(&self, first: Option<Box<T>>) -> Counter<T> {
+    pub(super) fn open(&self, first: Option<Box<T>>) -> TallyHandle<T> {
         let mailbox = Arc::new(Mutex::new(Mailbox { next: first, late: None }));
         lock(&self.0).push(Arc::clone(&mailbox));
-        Counter { mailbox, tally: None }
+        TallyHandle { mailbox, tally: None }
     }
 
     /// Takes the tallies of all threads but those that `may_stay`. A tally that is in use comes with the

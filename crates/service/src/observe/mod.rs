@@ -1,4 +1,4 @@
-//! Tells people what happens. It owns the figures of the console, and the queues from which `node`
+//! Tells people what happens. It owns the stats of the console, and the queues from which `node`
 //! writes log lines and sends notices. No decision depends on it, and it changes no counter and no
 //! record.
 //!
@@ -56,16 +56,13 @@ pub(super) struct ObservePart {
 
 impl ObservePart {
     pub(super) fn new(seed: &Seed) -> Self {
-        let activity = Activity::default();
-        let audit = AuditLog::default();
-        let notices = Notices::new(seed);
         Self {
             cells: Cells::new(),
-            activity,
+            activity: Activity::default(),
             denials: DenialLog::new(),
             denial_spans: DenialSpans::new(seed),
-            audit,
-            notices,
+            audit: AuditLog::default(),
+            notices: Notices::new(seed),
         }
     }
 }

@@ -42,7 +42,7 @@ pub struct Notice {
     pub percent: u8,
     /// Whose counter it is.
     pub subject: Subject,
-    /// The counter.
+    /// The counter as the request found or left it.
     pub reading: Reading,
     /// When it was read.
     pub at: UtcTime,
@@ -124,34 +124,41 @@ impl Notices {
     /// Queues a notice for each of these shares that a counter has reached.
     pub(crate) fn note(
         &self,
-        shares: &[u8],
+        thresholds: &[u8],
         charge: &Charge,
         reading: &Reading,
         now: Now,
         subject: &dyn Fn() -> Subject,
     ) {
-        // A link that is passed over is used up, although it denies nothing.
+        // A link of a chain that the next link pays for is used up, although it denies nothing.
         let is_passed_over = reading.is_on_standby() && !reading.fits;
-        let notifies = !shares.is_empty() && (reading.effect == Effect::Enforce || is_passed_over);
+        let notifies =
+            !thresholds.is_empty() && (reading.effect == Effect::Enforce || is_passed_over);
         let Some(queue) = self.queue.get().filter(|_| notifies) else { return };
+
         // Requests with large costs are denied before the last unit is used.
         let is_used_up = !reading.fits && reading.cost <= reading.limit();
         let used = reading.percent_used();
-        for &percent in shares.iter().filter(|share| **share <= used || is_used_up) {
+        for &percent in thresholds.iter().filter(|threshold| **threshold <= used || is_used_up) {
             let [high, low] = charge.key.words();
             let words = [high, low, window_of(reading, now), percent.into(), reading.limit()];
             let [high, low] =
                 self.ids.key_of_one(words.map(u64::to_le_bytes).as_flattened()).words();
+
             // Relaxed: if two threads race, a notice is sent twice, which is allowed.
             let set = &queue.known[high as usize % SETS];
             if set.iter().any(|known| known.load(Ordering::Relaxed) == low) {
                 continue;
             }
+
             let id = u128::from(high) << 64 | u128::from(low);
             let notice = Notice { id, percent, subject: subject(), reading: *reading, at: now.utc };
             if queue.sender.try_send(notice).is_ok() {
                 // The new id comes first, and the oldest one is forgotten.
-                set.iter().fold(low, |id, place| place.swap(id, Ordering::Relaxed));
+                let mut moved = low;
+                for slot in set {
+                    moved = slot.swap(moved, Ordering::Relaxed);
+                }
             } else {
                 self.unqueued.fetch_add(1, Ordering::Relaxed);
             }

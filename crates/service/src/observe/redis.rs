@@ -27,27 +27,30 @@ impl Service {
         if !nodes.is_empty() || peers.is_in_contact() {
             nodes.extend(self.redis.own.get().cloned());
         }
+
         let leader = peers.other_leader();
         nodes.sort_by_key(|node| (Some(node.number) != leader, node.number != peers.node()));
         nodes
     }
 
-    /// The `count` keys with the highest usage, among those that `is_meant` accepts. It reads all
+    /// The `count` keys with the highest usage, among those that `is_selected` accepts. It reads all
     /// keys, but holds the store's lock only to fetch each page.
     pub fn fullest_keys(
         &self,
         count: usize,
-        is_meant: impl Fn(Key, &StoreEntry) -> bool,
+        is_selected: impl Fn(Key, &StoreEntry) -> bool,
     ) -> Vec<(Key, StoreEntry)> {
         let now = self.now().time;
         let keys = Store::new(self.state.seed());
+
         let mut found: Vec<(Key, StoreEntry)> = Vec::new();
         for page in (0..PAGES).map_while(|index| self.state.store().page(index)) {
             for entry in page.live(now).filter(|entry| entry.database() < DATABASES) {
                 let key = keys.key(entry.name());
-                if !is_meant(key, entry) || known::is_only_a_time(entry) {
+                if !is_selected(key, entry) || known::is_only_a_time(entry) {
                     continue;
                 }
+
                 let is_before = |(_, other): &(Key, StoreEntry)| other.used(now) >= entry.used(now);
                 if found.len() < count || !found.last().is_some_and(is_before) {
                     found.insert(found.partition_point(is_before), (key, entry.clone()));

@@ -220,9 +220,11 @@ impl Unserved {
             tally.count.fetch_add(1, Ordering::Relaxed);
             return;
         }
+
         let visible = |char: char| if char.is_ascii_graphic() { char } else { ' ' };
         let detail: String =
             detail.to_string().chars().take(DETAIL_CHARS_MAX).map(visible).collect();
+
         let mut cases = lock(&tally.cases);
         let case = if cause.is_itemized() { cases.count_item(&detail) } else { &mut cases.rest };
         case.client = client;
@@ -270,18 +272,19 @@ impl Unserved {
 }
 
 impl Cases {
-    /// Counts a caller in the item with this detail, if there is room for one. Returns its case.
+    /// Counts a caller in the item with this detail, unless there are too many. Returns its case.
     fn count_item(&mut self, detail: &str) -> &mut Case {
-        let place = self.items.iter().position(|(case, _)| case.detail == detail);
-        let place = place.unwrap_or(self.items.len());
-        if place == ITEMS_MAX {
+        let index = self.items.iter().position(|(case, _)| case.detail == detail);
+        let index = index.unwrap_or(self.items.len());
+        if index == ITEMS_MAX {
             return &mut self.rest;
         }
-        if place == self.items.len() {
+
+        if index == self.items.len() {
             self.items.push(Default::default());
         }
-        let (case, count) = &mut self.items[place];
-        *count = *count + 1;
+        let (case, count) = &mut self.items[index];
+        *count += 1;
         self.itemized += 1;
         case
     }

@@ -11,20 +11,21 @@ use tollkeeper_policy::{Handle, Limit, Mode, Override, Overrides};
 
 use crate::Service;
 
-/// An alarm needs this many checks in a row without what they lack: a limit, or a report.
+/// An alarm needs this many checks in a row that match no limit, or that no report follows.
 const CHECKS_MIN: u64 = 50;
 
-/// It also needs this many times as many as there used to be for each match or report. An API may
-/// limit only one rare route, and a gateway may report only failures.
+/// The run must also be this many times as long as the API's usual run between two matches or
+/// reports. An API may limit only one rare route, and a gateway may report only failures.
 const USUAL_RUNS_MIN: u64 = 20;
 
-/// A few of them say little about the usual run. With one, it is taken to be so many times as long.
-const IN_DOUBT_MAX: u64 = 5;
+/// A few matches or reports say little about the usual run. After only one, the usual run is taken
+/// to be this many times as long as it was.
+const MARGIN_MAX: u64 = 5;
 
-/// And this many seconds since the first of them, because a report follows the answer.
+/// The run must have lasted this many seconds, because a report follows the answer.
 const SECONDS_MIN: u64 = 10;
 
-/// The seconds if there have been matches or reports before.
+/// Replaces [`SECONDS_MIN`] if the API has had matches or reports before.
 const SECONDS_MIN_AGAIN: u64 = 60;
 
 /// An alarm about checks ends if there are none for this many seconds.
@@ -47,7 +48,7 @@ pub enum ApiAlarm {
 }
 
 impl ApiAlarm {
-    /// All alarms.
+    /// In the order in which the console lists them.
     pub const ALL: [Self; 4] =
         [Self::Unmatched, Self::SwitchedOff, Self::NoReports, Self::DroppedCosts];
 
@@ -79,8 +80,9 @@ pub(super) struct ApiAlarms {
 #[derive(Default)]
 struct Run {
     signs: u64,
-    /// The count of checks at the last sign, and at the last look.
+    /// The count of checks at the last sign.
     checks_before: u64,
+    /// The count of checks when the counts were last read.
     checks: u64,
     /// The times of the run's first and last check.
     first_at: Option<u64>,
@@ -94,18 +96,22 @@ impl ApiAlarms {
         let mut due = Vec::new();
         let loaded = service.policy.load();
         let dropping = service.observe.activity.dropped_costs.look(now);
+
         for api in loaded.policy.handles().iter().filter(|handle| handle.class().is_none()) {
             let off = switched_off(api, loaded.overrides().compiled(), service.now().utc);
             let unmatched = self.unmatched(service.cells(), api, off.is_some(), now);
             let unreported = self.unreported(service, api, now);
             let dropped = dropped_costs(api, &dropping);
             let found = [Vec::from_iter(unmatched), Vec::from_iter(off), unreported, dropped];
+
             for (alarm, sentences) in ApiAlarm::ALL.into_iter().zip(found) {
                 let key = (alarm, api.api_number());
                 for sentence in sentences {
                     let logged_at = before.get(&key).and_then(|logged| logged.get(&sentence));
                     let logged_at = logged_at.filter(|at| now < *at + LOG_EVERY_SECONDS).copied();
-                    due.extend(logged_at.is_none().then(|| sentence.clone()));
+                    if logged_at.is_none() {
+                        due.push(sentence.clone());
+                    }
                     self.raised.entry(key).or_default().insert(sentence, logged_at.unwrap_or(now));
                 }
             }
@@ -128,17 +134,20 @@ impl ApiAlarms {
         if checks == 0 || api.limits().is_empty() {
             return None;
         }
+
         // The API's own counts would not do: they include the probes that a rule lets pass.
         let matches = api.limits().iter().map(|Limit { id: LimitId(id), .. }| {
             cells.sum(|worker| &worker.limit(*id).allow)
                 + cells.sum(|worker| &worker.limit(*id).deny)
                 + cells.sum(|worker| &worker.limit(*id).shadow_deny)
         });
+
         let run = self.unmatched.entry(api.api_number()).or_default();
         if is_off {
             // A limit that is off matches nothing, which is not the gateway's fault.
             *run = Run { signs: run.signs, checks_before: checks, checks, ..Run::default() };
         }
+
         run.is_too_long(checks, matches.sum(), now).then(|| {
             format!(
                 "requests to `{}` match no limit, so they all pass: give `tollkeeper explain` the \
@@ -151,20 +160,23 @@ impl ApiAlarms {
     fn unreported(&mut self, service: &Service, api: &Handle, now: u64) -> Vec<String> {
         let cells = service.cells();
         let mut sentences = Vec::new();
-        for limit in api
-            .limits()
-            .iter()
-            .filter(|limit| limit.counts_reports() || limit.is_cleared_by_reports())
-        {
+        for limit in api.limits() {
+            if !limit.counts_reports() && !limit.is_cleared_by_reports() {
+                continue;
+            }
+
             let checks = cells.sum(|worker| &worker.limit(limit.id.0).allow);
             let reports = cells.sum(|worker| worker.reports(api.api_number()));
             // A counter shows that the limit is charged, if only through another node.
             let is_charged_elsewhere = reports == 0 && service.state.table().keys_of(limit.id) > 0;
             let run = self.unreported.entry(limit.id).or_default();
-            let (needs, harm) = match limit.counts_reports() {
-                true => ("counts only", "denies nothing"),
-                false => ("is cleared by", "counts good attempts too"),
+
+            let (needs, harm) = if limit.counts_reports() {
+                ("counts only", "denies nothing")
+            } else {
+                ("is cleared by", "counts good attempts too")
             };
+
             if run.is_too_long(checks, reports, now)
                 && !(is_charged_elsewhere && limit.counts_reports())
             {
@@ -177,6 +189,7 @@ impl ApiAlarms {
                 ));
             }
         }
+
         // The windows of a limit have one sentence.
         sentences.dedup();
         sentences
@@ -189,10 +202,13 @@ impl Run {
         if signs != self.signs {
             *self = Self { signs, checks_before: checks, checks, ..Self::default() };
         } else if checks != self.checks {
-            (self.checks, self.first_at, self.last_at) = (checks, self.first_at.or(Some(now)), now);
+            self.checks = checks;
+            self.first_at.get_or_insert(now);
+            self.last_at = now;
         }
-        let in_doubt_request = (IN_DOUBT_MAX / signs.max(1)).max(1);
-        let usual = (self.checks_before / signs.max(1)).saturating_mul(in_doubt_request);
+
+        let margin = (MARGIN_MAX / signs.max(1)).max(1);
+        let usual = (self.checks_before / signs.max(1)).saturating_mul(margin);
         let checks_min = CHECKS_MIN.max(usual.saturating_mul(USUAL_RUNS_MIN));
         let seconds_min = if signs == 0 { SECONDS_MIN } else { SECONDS_MIN_AGAIN };
         checks.saturating_sub(self.checks_before) >= checks_min
@@ -225,15 +241,11 @@ fn dropped_costs(api: &Handle, dropping: &[LimitId]) -> Vec<String> {
 
 /// The sentence for an API that has limits which can deny, but none with its overrides for all keys.
 fn switched_off(api: &Handle, overrides: &Overrides, now: UtcTime) -> Option<String> {
-    let can_deny = |limit: &Limit, changed: Option<Override>| {
-        let Override { quota, mode, .. } = changed.unwrap_or_default();
-        let is_unlimited = quota.or(limit.common_quota()).is_some_and(|is| is.limit() == UNLIMITED);
-        mode.unwrap_or(limit.mode) == Mode::Enforce && !is_unlimited
-    };
     // A request reaches the later links of a chain only if the first would deny it.
     let limits = || api.limits().iter().filter(|limit| !limit.is_fallback);
     let is_off = limits().any(|limit| can_deny(limit, None))
         && !limits().any(|limit| can_deny(limit, overrides.find_for_all(limit.id, now)));
+
     is_off.then(|| {
         format!(
             "overrides have switched off all limits of `{}`, so they deny nothing: `tollkeeper \
@@ -241,6 +253,14 @@ fn switched_off(api: &Handle, overrides: &Overrides, now: UtcTime) -> Option<Str
             api.api()
         )
     })
+}
+
+/// Whether a limit can deny a request, with this override or without one.
+fn can_deny(limit: &Limit, overridden: Option<Override>) -> bool {
+    let Override { quota, mode, .. } = overridden.unwrap_or_default();
+    let is_unlimited =
+        quota.or(limit.common_quota()).is_some_and(|quota| quota.limit() == UNLIMITED);
+    mode.unwrap_or(limit.mode) == Mode::Enforce && !is_unlimited
 }
 
 #[cfg(test)]

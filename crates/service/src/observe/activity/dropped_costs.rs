@@ -31,7 +31,8 @@ const ALARM_SECONDS: u64 = 600;
 /// An alarm needs this many rounds that begin at cost 0.
 const FREE_ROUNDS_MIN: u64 = 5;
 
-/// Or this many that begin at cost 1. A client with cheap and costly requests also has a few.
+/// It needs this many instead if they begin at cost 1, because a client with cheap and costly
+/// requests also has a few such rounds.
 const PAID_ROUNDS_MIN: u64 = 16;
 
 /// After a check at cost 1, a smaller cost is more likely the price of a request than its tokens.
@@ -40,7 +41,7 @@ const TOKENS_MIN: u64 = 20;
 /// What a limit did with a check from a gateway.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GatewayCheck {
-    /// The limit.
+    /// The limit that has decided.
     pub limit: LimitId,
     /// The cost that the gateway sent.
     pub cost: u64,
@@ -58,7 +59,7 @@ pub(super) struct DroppedCosts {
     findings: Mutex<Findings>,
 }
 
-/// Times are seconds of uptime.
+/// What the watches have found so far. Times are seconds of uptime.
 #[derive(Default)]
 struct Findings {
     watches: [Option<CostWatch>; WATCHES_MAX],
@@ -80,7 +81,9 @@ struct Rounds {
     opening_cost: Option<u64>,
     cheap_checks: u64,
     costly_checks: u64,
+    /// Rounds that began at cost 0.
     free: u64,
+    /// Rounds that began at cost 1.
     paid: u64,
 }
 
@@ -113,6 +116,7 @@ impl DroppedCosts {
         findings.seen_at.keys().copied().collect()
     }
 
+    /// Starts a watch on a subject, or counts the check in its watch.
     #[cold]
     fn follow(&self, check: GatewayCheck, hash: u64) {
         let subject = hash.wrapping_add(u64::from(check.limit.0)).max(1);

@@ -23,13 +23,13 @@ use tollkeeper_engine::time::{Nanos, SECOND, Timestamp};
 const WATCHED_MAX: usize = 1024;
 
 /// A reading is forgotten after this time.
-const MEMORY: Nanos = Nanos::from_secs(60);
+const SAMPLE_AGE_MAX: Nanos = Nanos::from_secs(60);
 
 /// Two readings must be at least this far apart to give a rate.
-const GAP: Nanos = Nanos::from_secs(1);
+const SAMPLE_GAP_MIN: Nanos = Nanos::from_secs(1);
 
 /// A counter must be watched for this long before it is said to last.
-const WATCH: Nanos = Nanos::from_secs(10);
+const WATCH_TIME_MIN: Nanos = Nanos::from_secs(10);
 
 /// A smaller change is no trend. A bucket that is used at its own rate goes up and down by one.
 const CHANGE_MIN: u64 = 2;
@@ -64,23 +64,29 @@ impl Forecasts {
         let Some(remaining) = finite(reading.remaining()) else { return Forecast::Lasts };
         let first =
             self.remember(key, CounterSample { at: now, remaining, limit: reading.limit() });
-        let change = first
-            .map(|sample| (sample.remaining.saturating_sub(remaining), now.since(sample.at).get()));
-        let rate = change.filter(|(units, _)| *units >= CHANGE_MIN).or_else(|| average(reading));
-        let is_watched = first.is_some_and(|first| now.since(first.at) >= WATCH);
+
+        if remaining == 0 {
+            return Forecast::RunsOutNs(0);
+        }
+
+        let is_watched = first.is_some_and(|first| now.since(first.at) >= WATCH_TIME_MIN);
         let lasts = if is_watched { Forecast::Lasts } else { Forecast::Unknown };
-        let (units, nanos) = match rate {
-            _ if remaining == 0 => return Forecast::RunsOutNs(0),
-            Some(rate) => rate,
-            None => return lasts,
-        };
-        let after = u128::from(remaining) * u128::from(nanos) / u128::from(units);
-        let horizon = match (reading.fill, reading.quota) {
+        let growth = first
+            .map(|sample| (sample.remaining.saturating_sub(remaining), now.since(sample.at).get()));
+        let rate = growth.filter(|(units, _)| *units >= CHANGE_MIN).or_else(|| average(reading));
+        let Some((units, nanos)) = rate else { return lasts };
+
+        let runs_out_after = u128::from(remaining) * u128::from(nanos) / u128::from(units);
+        let resets_after = match (reading.fill, reading.quota) {
             (Fill::Window { ends_after, .. }, _) => ends_after.get(),
             (_, Quota::Sliding(sliding)) => sliding.window().get(),
             _ => u64::MAX,
         };
-        if after < u128::from(horizon) { Forecast::RunsOutNs((after as u64).max(1)) } else { lasts }
+        if runs_out_after < u128::from(resets_after) {
+            Forecast::RunsOutNs((runs_out_after as u64).max(1))
+        } else {
+            lasts
+        }
     }
 
     /// Records a reading, and returns the earliest one that it can be compared with.
@@ -89,12 +95,13 @@ impl Forecasts {
         if self.0.len() >= WATCHED_MAX && !self.0.contains_key(&key) {
             self.0.clear();
         }
+
         let samples = self.0.entry(key).or_default();
-        samples.retain(|earlier| age(earlier) <= MEMORY && earlier.limit == sample.limit);
-        if samples.back().is_none_or(|last| age(last) >= GAP) {
+        samples.retain(|earlier| age(earlier) <= SAMPLE_AGE_MAX && earlier.limit == sample.limit);
+        if samples.back().is_none_or(|last| age(last) >= SAMPLE_GAP_MIN) {
             samples.push_back(sample);
         }
-        samples.front().copied().filter(|first| age(first) >= GAP)
+        samples.front().copied().filter(|first| age(first) >= SAMPLE_GAP_MIN)
     }
 }
 
@@ -103,6 +110,7 @@ fn average(reading: &Reading) -> Option<(u64, u64)> {
     let Fill::Window { used: used @ CHANGE_MIN.., ends_after, .. } = reading.fill else {
         return None;
     };
+
     let length = match reading.quota {
         Quota::Fixed(fixed) => fixed.window().get(),
         Quota::Calendar(calendar) => {

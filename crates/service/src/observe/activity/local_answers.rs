@@ -12,7 +12,8 @@ const RECENT_SECONDS: u64 = 60;
 pub const LOCAL_ANSWERS: &str = "checks get local answers, so a limit may admit more than its quota: \
                                  look for a lost majority, a slow disk or a full table";
 
-/// What was told of local answers. Counts are of allows and denials, and times are seconds of uptime.
+/// What the log and the console have said about local answers. Each pair counts allows and denials,
+/// and times are seconds of uptime.
 #[derive(Default)]
 pub(super) struct LocalAnswers {
     seen: [u64; 2],
@@ -22,21 +23,23 @@ pub(super) struct LocalAnswers {
 }
 
 impl LocalAnswers {
-    /// Notes the counts. If a line is due in the log, returns those since the last one.
+    /// Notes the counts. If a line is due in the log, returns the allows and denials since the last one.
     pub(super) fn look(&mut self, stats: &LocalStats, now: u64) -> Option<[u64; 2]> {
         let counts = [stats.allowed, stats.denied];
         if core::mem::replace(&mut self.seen, counts) != counts {
             self.recent_until = now + RECENT_SECONDS;
         }
+
         if counts == self.logged || now < self.quiet_until {
             return None;
         }
+
         self.quiet_until = now + LOG_EVERY_SECONDS;
         let before = core::mem::replace(&mut self.logged, counts);
         Some([0, 1].map(|at| counts[at].saturating_sub(before[at])))
     }
 
-    /// Whether the console tells of them.
+    /// Whether the console should still show that this node has answered by itself.
     pub(super) fn are_recent(&self, now: u64) -> bool {
         now < self.recent_until
     }

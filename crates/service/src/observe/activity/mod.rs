@@ -1,4 +1,4 @@
-//! What is going on: the figures behind the console and `tollkeeper top`. No decision depends on
+//! What is going on: the stats behind the console and `tollkeeper top`. No decision depends on
 //! them.
 //!
 //! | file | question |
@@ -12,7 +12,7 @@
 //! | `trouble` | What is wrong? |
 //!
 //! Each node counts the requests that it has answered, in memory only. When an operator looks, the
-//! node asks the others a [`PeerRequest`], and adds up their answers.
+//! node sends the others a [`PeerRequest`], and adds up their answers.
 
 mod traffic;
 
@@ -56,7 +56,7 @@ pub(crate) use offenders::Recorder;
 pub use summary::{Offender, Ranking, TopList};
 pub use traffic::{HISTORY_SECONDS, MemoryUse, Rates};
 
-/// How long a question waits for the store of denials of a node.
+/// How long a query waits for the store of denials of a node.
 pub const HISTORY_TIME_MAX: Duration = Duration::from_secs(4);
 
 // An answer to a node of an older release may have 16 KiB. These maxima keep it below.
@@ -120,7 +120,7 @@ pub struct MemberBudget {
     pub planned: u64,
     /// What it can take now.
     pub max: u64,
-    /// What the pools of its table hold.
+    /// The bytes that each memory pool of the node's table holds.
     pub held: [u64; 6],
 }
 
@@ -149,7 +149,7 @@ pub struct DiskReport {
 /// How busy a limit is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Load {
-    /// Its checks.
+    /// The checks a second that the limit has decided.
     pub rates: Rates,
     /// The most that a key has used of its quota in the last minute. 0: no key is known to be over
     /// half.
@@ -174,16 +174,16 @@ impl MemoryReport {
     }
 }
 
-/// What all nodes say.
+/// The combined answers of all nodes.
 pub struct Survey<T> {
-    /// What they have found.
+    /// What the nodes that answered have found.
     pub found: T,
     /// The nodes that have not answered. Their checks are missing.
     pub silent: Vec<u64>,
 }
 
 impl Service {
-    /// What one thread counts its offenders with.
+    /// A recorder with which one more thread counts its offenders.
     pub(crate) fn recorder(&self) -> Recorder {
         self.observe.activity.offenders.recorder()
     }
@@ -226,21 +226,21 @@ impl Service {
         lock(&self.observe.activity.local_answers).look(&stats, now)
     }
 
-    /// This node's answer.
-    pub fn answer(&self, question: PeerRequest) -> Answer {
+    /// Answers a request of another node, or of this node's own console.
+    pub fn answer(&self, request: PeerRequest) -> Answer {
         let offenders = &self.observe.activity.offenders;
-        match question {
+        match request {
             PeerRequest::RedisNode => Answer::RedisNode(self.redis.own.get().cloned()),
             PeerRequest::MemoryUse => {
                 Answer::MemoryUse(lock(&self.observe.activity.traffic).memory_use())
             }
             PeerRequest::Budget => Answer::Budget(self.own_budget()),
             PeerRequest::Report => Answer::Report(self.report()),
-            PeerRequest::Offenders(span, ranking, limit) => {
-                Answer::Offenders(offenders.summary(span, ranking).top(limit.map(LimitId)))
+            PeerRequest::Offenders(lookback, ranking, limit) => {
+                Answer::Offenders(offenders.summary(lookback, ranking).top(limit.map(LimitId)))
             }
-            PeerRequest::Denials(span, hash) => {
-                Answer::Offenders(offenders.summary(span, Ranking::Denied).of_subject(hash))
+            PeerRequest::Denials(lookback, hash) => {
+                Answer::Offenders(offenders.summary(lookback, Ranking::Denied).of_subject(hash))
             }
             PeerRequest::Subject(hash) => Answer::Offenders(offenders.find(hash)),
             PeerRequest::History(_) => {
@@ -250,14 +250,12 @@ impl Service {
     }
 
     /// What the store of denials of each node says, by its number. `None`: it has not answered.
-    pub async fn ask_histories(
-        &self,
-        question: StoreQuery,
-    ) -> BTreeMap<u64, Option<HistoryAnswer>> {
-        let own = self.denial_spans().ask(question.clone());
+    pub async fn ask_histories(&self, request: StoreQuery) -> BTreeMap<u64, Option<HistoryAnswer>> {
+        let own = self.denial_spans().ask(request.clone());
         let own = tokio::time::timeout(HISTORY_TIME_MAX, own);
         let (own, others) =
-            tokio::join!(own, self.peers().ask_others(PeerRequest::History(question.into())));
+            tokio::join!(own, self.peers().ask_others(PeerRequest::History(request.into())));
+
         let others = others.unwrap_or_default().into_iter().map(|(node, answer)| match answer {
             Some(Answer::History(answer)) => (node, Some(answer)),
             _ => (node, None),
@@ -276,6 +274,7 @@ impl Service {
         }
         let mut loads: Vec<_> = loads.into_iter().collect();
         loads.sort_unstable_by_key(|(_, load)| load.urgency());
+
         let mut trouble = trouble::trouble(self);
         if trouble.len() > SENTENCES_MAX {
             let more = trouble.drain(SENTENCES_MAX - 1..).len();
@@ -284,6 +283,7 @@ impl Service {
         for (sentence, _) in &mut trouble {
             sentence.truncate(sentence.floor_char_boundary(SENTENCE_BYTES_MAX));
         }
+
         let history = lock(&self.observe.activity.traffic).history.iter().copied().collect();
         let disk = self.peers().disk();
         if disk.is_some() {
@@ -293,13 +293,13 @@ impl Service {
     }
 
     /// The answers of all nodes, by their numbers. A node that runs alone has number 0.
-    async fn ask_all(&self, question: PeerRequest) -> Survey<BTreeMap<u64, Answer>> {
+    async fn ask_all(&self, request: PeerRequest) -> Survey<BTreeMap<u64, Answer>> {
         let own = self.peers().node();
         let mut survey = Survey {
-            found: BTreeMap::from([(own, self.answer(question.clone()))]),
+            found: BTreeMap::from([(own, self.answer(request.clone()))]),
             silent: Vec::new(),
         };
-        for (node, answer) in self.peers().ask_others(question).await.unwrap_or_default() {
+        for (node, answer) in self.peers().ask_others(request).await.unwrap_or_default() {
             match answer {
                 Some(answer) => _ = survey.found.insert(node, answer),
                 None => survey.silent.push(node),
@@ -332,6 +332,7 @@ impl Service {
         if !self.is_in_cluster() || policy.shares().is_empty() {
             return None;
         }
+
         let (holders, write_offs) = self.holders_and_write_offs();
         let answers = self.ask_all(PeerRequest::MemoryUse).await.found.into_values();
         let percent = MemoryUse::percent(answers.filter_map(|answer| match answer {
@@ -344,11 +345,11 @@ impl Service {
     /// The worst offenders of one limit, or of all limits, at all nodes together.
     pub async fn offenders(
         &self,
-        span: Lookback,
+        lookback: Lookback,
         ranking: Ranking,
         limit: Option<LimitId>,
     ) -> Survey<Vec<Offender>> {
-        self.merged(PeerRequest::Offenders(span, ranking, limit.map(|limit| limit.0)), ranking)
+        self.merged(PeerRequest::Offenders(lookback, ranking, limit.map(|limit| limit.0)), ranking)
             .await
     }
 
@@ -360,17 +361,19 @@ impl Service {
     }
 
     /// How often each limit has denied the subject with this hash, as far as it is listed.
-    pub async fn denials_of(&self, span: Lookback, hash: u64) -> Vec<Offender> {
-        self.merged(PeerRequest::Denials(span, hash), Ranking::Denied).await.found
+    pub async fn denials_of(&self, lookback: Lookback, hash: u64) -> Vec<Offender> {
+        self.merged(PeerRequest::Denials(lookback, hash), Ranking::Denied).await.found
     }
 
-    async fn merged(&self, question: PeerRequest, ranking: Ranking) -> Survey<Vec<Offender>> {
-        let Survey { found, silent } = self.ask_all(question).await;
+    /// Asks all nodes for a list of offenders, and merges their lists.
+    async fn merged(&self, request: PeerRequest, ranking: Ranking) -> Survey<Vec<Offender>> {
+        let Survey { found, silent } = self.ask_all(request).await;
         let lists = found.into_values().filter_map(|answer| match answer {
             Answer::Offenders(list) => Some(list),
             _ => None,
         });
         let mut found = TopList::merge(ranking, &lists.collect::<Vec<_>>()).offenders;
+
         // A new policy may have removed a limit, or given it other keys.
         let loaded = self.policy.load();
         let limits: BTreeMap<_, _> =

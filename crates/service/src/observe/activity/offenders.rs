@@ -13,7 +13,7 @@ use tollkeeper_engine::quota::Kind;
 use tollkeeper_engine::store::QuotaUsage;
 use tollkeeper_policy::Subject;
 
-use crate::observe::mailbox::{Counter, Mailboxes};
+use crate::observe::mailbox::{Mailboxes, TallyHandle};
 
 use super::lock;
 use super::summary::{LISTED_MAX, Offender, Ranking, Summary, TopList};
@@ -28,7 +28,7 @@ const RANKINGS: [Ranking; 2] = [Ranking::Denied, Ranking::Nearest];
 type Tally = [Summary; 2];
 
 fn new_tally() -> Box<Tally> {
-    Box::new(RANKINGS.map(Summary::with_headroom))
+    Box::new(RANKINGS.map(Summary::preallocated))
 }
 
 /// How far a list of offenders looks back.
@@ -48,7 +48,7 @@ impl Lookback {
     /// All spans, the shortest first.
     pub const ALL: [Self; 3] = [Self::Minute, Self::Hour, Self::Day];
 
-    /// The word for it.
+    /// Its name in the console and in queries.
     pub const fn name(self) -> &'static str {
         ["minute", "hour", "day"][self as usize]
     }
@@ -59,7 +59,7 @@ impl Lookback {
 }
 
 /// Counts the offenders of one thread.
-pub(crate) struct Recorder(Counter<Tally>);
+pub(crate) struct Recorder(TallyHandle<Tally>);
 
 impl Recorder {
     /// Whether a counter may belong in a list. Most checks only pay for this.
@@ -77,13 +77,15 @@ impl Recorder {
         subject: &dyn Fn() -> Subject,
     ) {
         let Some([denied, nearest]) = self.0.tally() else { return };
-        match reading.fits {
-            // A cap has no keys.
-            _ if charge.quota.kind() == Kind::Cap => {}
-            false => denied.count(charge.limit, charge.key.short(), subject),
-            true => {
-                nearest.raise(charge.limit, charge.key.short(), reading.percent_used(), subject)
-            }
+        // A cap has no keys.
+        if charge.quota.kind() == Kind::Cap {
+            return;
+        }
+
+        if reading.fits {
+            nearest.raise(charge.limit, charge.key.short(), reading.percent_used(), subject);
+        } else {
+            denied.count(charge.limit, charge.key.short(), subject);
         }
     }
 
@@ -91,9 +93,10 @@ impl Recorder {
     pub(crate) fn note_redis_key(&mut self, subject: &Subject, usage: QuotaUsage) {
         let Some([denied, nearest]) = self.0.tally() else { return };
         let percent = (usage.used.saturating_mul(100) / usage.quota.max(1)).min(100) as u8;
-        match usage.is_denied {
-            true => denied.count(subject.limit(), subject.hash(), &|| *subject),
-            false => nearest.raise(subject.limit(), subject.hash(), percent, &|| *subject),
+        if usage.is_denied {
+            denied.count(subject.limit(), subject.hash(), &|| *subject);
+        } else {
+            nearest.raise(subject.limit(), subject.hash(), percent, &|| *subject);
         }
     }
 
@@ -112,7 +115,9 @@ pub(crate) struct Offenders {
     spans: [Mutex<VecDeque<Slice>>; 3],
 }
 
+/// The offenders of one sixth of a span.
 struct Slice {
+    /// The node's uptime, divided by the length of a slice.
     number: u64,
     summaries: [Summary; 2],
 }
@@ -128,6 +133,7 @@ impl Offenders {
         let mut new = RANKINGS.map(Summary::new);
         let is_unused = |tally: &Tally| tally.iter().all(Summary::is_empty);
         self.mailboxes.collect(is_unused, new_tally, |tally| add(&mut new, tally));
+
         for (span, slices) in Lookback::ALL.into_iter().zip(&self.spans) {
             let number = second / span.slice_seconds();
             let mut slices = lock(slices);
@@ -168,13 +174,15 @@ impl Offenders {
     pub(super) fn peaks(&self) -> Vec<(LimitId, u8)> {
         let nearest = self.summary(Lookback::Minute, Ranking::Nearest);
         let denied = self.summary(Lookback::Minute, Ranking::Denied);
-        let peaks = nearest
-            .offenders()
-            .iter()
-            .map(|offender| (offender.subject.limit(), offender.percent()));
+
+        let mut peaks = Vec::new();
+        for offender in nearest.offenders() {
+            peaks.push((offender.subject.limit(), offender.percent()));
+        }
+        for offender in denied.offenders() {
+            peaks.push((offender.subject.limit(), 100));
+        }
         peaks
-            .chain(denied.offenders().iter().map(|offender| (offender.subject.limit(), 100)))
-            .collect()
     }
 
     /// The memory of all slices and tallies.

@@ -29,7 +29,7 @@ pub enum Ranking {
 }
 
 impl Ranking {
-    /// The most keys that are left after a trim. A summary has room for twice as many.
+    /// The most keys that are left after a trim. A summary has capacity for twice as many.
     const fn kept(self) -> usize {
         match self {
             Self::Denied => 512,
@@ -79,8 +79,11 @@ impl Offender {
     /// Adds the denials that the key may have had while it was not listed.
     fn with_unseen(self, ranking: Ranking, floor: u64) -> Self {
         let unseen = if ranking == Ranking::Denied { floor } else { 0 };
-        let [score, error] = [self.score, self.error].map(|count| count.saturating_add(unseen));
-        Self { score, error, ..self }
+        Self {
+            score: self.score.saturating_add(unseen),
+            error: self.error.saturating_add(unseen),
+            ..self
+        }
     }
 }
 
@@ -93,7 +96,7 @@ pub(super) struct Summary {
     /// them.
     indexes: AHashMap<u64, usize>,
     floors: AHashMap<LimitId, u64>,
-    /// A buffer for [`Summary::trim`].
+    /// A buffer for [`Summary::trim`]. For each key: its rank within its limit, its score and the limit.
     ranks: Vec<(u16, Reverse<u64>, LimitId)>,
 }
 
@@ -109,13 +112,13 @@ impl Summary {
     }
 
     /// A summary with preallocated memory, for a thread that decides requests.
-    pub(super) fn with_headroom(ranking: Ranking) -> Self {
+    pub(super) fn preallocated(ranking: Ranking) -> Self {
         let mut summary = Self::new(ranking);
-        let headroom = 2 * ranking.kept();
-        summary.offenders.reserve_exact(headroom);
-        summary.indexes.reserve(headroom);
+        let capacity = 2 * ranking.kept();
+        summary.offenders.reserve_exact(capacity);
+        summary.indexes.reserve(capacity);
         summary.floors.reserve(ranking.kept());
-        summary.ranks.reserve_exact(headroom);
+        summary.ranks.reserve_exact(capacity);
         summary
     }
 
@@ -177,6 +180,7 @@ impl Summary {
         for own in self.offenders.iter_mut().filter(|own| !other.indexes.contains_key(&own.key)) {
             *own = own.with_unseen(ranking, other.floor(own.subject.limit()));
         }
+
         for new in &other.offenders {
             match self.indexes.get(&new.key).map(|index| &mut self.offenders[*index]) {
                 Some(own) => {
@@ -186,18 +190,20 @@ impl Summary {
                 None => self.push(new.with_unseen(ranking, self.floor(new.subject.limit()))),
             }
         }
+
         for (limit, floor) in &other.floors {
             self.floors.insert(*limit, ranking.combine(self.floor(*limit), *floor));
         }
     }
 
-    /// Drops keys until few enough are left. First the best key of each limit gets a place, then
+    /// Drops keys until few enough are left. First the best key of each limit is kept, then
     /// the second best, and so on.
     fn trim(&mut self) {
         let Self { ranking, offenders, indexes, floors, ranks } = self;
         if offenders.len() <= ranking.kept() {
             return;
         }
+
         ranks.clear();
         ranks.extend(
             offenders.iter().map(|offender| (0, Reverse(offender.score), offender.subject.limit())),
@@ -211,11 +217,13 @@ impl Summary {
                 }
             }
         }
+
         ranks.select_nth_unstable(ranking.kept());
         for (_, Reverse(score), limit) in &ranks[ranking.kept()..] {
             let floor = floors.entry(*limit).or_default();
             *floor = *score.max(floor);
         }
+
         offenders.retain(|offender| {
             floors.get(&offender.subject.limit()).is_none_or(|floor| offender.score > *floor)
         });
@@ -233,13 +241,15 @@ impl Summary {
 
     /// The worst offenders of one limit, or of all. They are sorted by score minus error.
     pub(super) fn top(self, limit: Option<LimitId>) -> TopList {
-        let is_meant = |id: LimitId| limit.is_none_or(|limit| id == limit);
+        let is_selected = |id: LimitId| limit.is_none_or(|limit| id == limit);
         let mut offenders = self.offenders;
-        offenders.retain(|offender| is_meant(offender.subject.limit()));
+        offenders.retain(|offender| is_selected(offender.subject.limit()));
         offenders.sort_unstable_by_key(|offender| {
             (Reverse(offender.score.saturating_sub(offender.error)), offender.key)
         });
-        let floors = self.floors.iter().filter(|(id, _)| is_meant(**id)).map(|(_, floor)| *floor);
+
+        let floors =
+            self.floors.iter().filter(|(id, _)| is_selected(**id)).map(|(_, floor)| *floor);
         let floor =
             floors.chain(offenders.iter().skip(LISTED_MAX).map(|offender| offender.score)).max();
         offenders.truncate(LISTED_MAX);
@@ -255,7 +265,7 @@ impl Summary {
     /// The memory that it has.
     #[cfg(test)]
     pub(super) fn bytes(&self) -> usize {
-        // A map has 8 places of 17 bytes for 7 entries.
+        // A map has 8 slots of 17 bytes for 7 entries.
         let maps = (self.indexes.capacity() + self.floors.capacity()) * 17 * 8 / 7;
         self.offenders.capacity() * size_of::<Offender>() + self.ranks.capacity() * 16 + maps
     }
@@ -278,10 +288,11 @@ impl TopList {
         let limits = || {
             lists.iter().flat_map(|list| &list.offenders).map(|offender| offender.subject.limit())
         };
+
         let mut all = Summary::new(ranking);
         for list in lists {
             let mut summary = Summary::new(ranking);
-            for offender in list.offenders.iter() {
+            for offender in &list.offenders {
                 summary.push(*offender);
             }
             summary.floors = limits().map(|limit| (limit, list.floor)).collect();

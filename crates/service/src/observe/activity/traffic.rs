@@ -19,11 +19,11 @@ const LOAD_SECONDS: usize = 10;
 /// Checks a second, by what became of them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Rates {
-    /// They passed.
+    /// Checks that passed.
     pub allowed: f32,
-    /// A limit or a rule denied them.
+    /// Checks that a limit or a rule denied.
     pub denied: f32,
-    /// They got an error, or the answer of `when_unavailable`. A local denial counts as denied.
+    /// Checks that got an error, or the answer of `when_unavailable`. A local denial counts as denied.
     pub undecided: f32,
 }
 
@@ -37,7 +37,7 @@ impl Rates {
             .over(recent.len().max(1) as f32)
     }
 
-    /// All checks.
+    /// Checks a second, whatever became of them.
     pub fn total(self) -> f32 {
         self.allowed + self.denied + self.undecided
     }
@@ -84,9 +84,13 @@ impl MemoryUse {
     /// The percentage of allowed checks that were answered from memory at these nodes together. `None`
     /// if they allowed none.
     pub fn percent(nodes: impl Iterator<Item = Self>) -> Option<f32> {
-        let (allowed, from_memory) = nodes.fold((0.0, 0.0), |(allowed, from_memory), node| {
-            (allowed + node.allowed as f64, from_memory + node.from_memory as f64)
-        });
+        let mut allowed = 0.0;
+        let mut from_memory = 0.0;
+        for node in nodes {
+            allowed += node.allowed as f64;
+            from_memory += node.from_memory as f64;
+        }
+
         // The two counts are not read at the same instant.
         (allowed > 0.0).then(|| (from_memory * 100.0 / allowed).min(100.0) as f32)
     }
@@ -119,24 +123,27 @@ impl Traffic {
         policy: &Policy,
         uptime: Nanos,
     ) {
-        let of_limit = |LimitId(id)| {
-            let denied = cells.sum(|worker| &worker.limit(id).deny)
-                + cells.sum(|worker| &worker.limit(id).shadow_deny);
-            [cells.sum(|worker| &worker.limit(id).allow), denied, 0]
-        };
         let from_memory = cells.memory_answers_of_all();
-        let inline = of_limit(LimitId::INLINE);
+        let inline = limit_totals(cells, LimitId::INLINE);
         let checks = |outcome| cells.checks_of_all(outcome);
-        let all = [
+        let mut all = [
             checks(OutcomeLabel::Allow) + checks(OutcomeLabel::Unmatched) + inline[0],
             checks(OutcomeLabel::Deny) + inline[1],
             checks(OutcomeLabel::Unavailable) + checks(OutcomeLabel::Error),
         ];
-        let projects =
-            || RedisLimiter::all().map(|project| (project.limit(), redis.requests(project)));
-        let all = projects().fold(all, |all, (_, more)| [0, 1, 2].map(|at| all[at] + more[at]));
-        let limits = policy.limits().iter().map(|limit| (limit.id, of_limit(limit.id)));
-        let limits = limits.chain(projects()).collect();
+
+        let mut limits = BTreeMap::new();
+        for limit in policy.limits() {
+            limits.insert(limit.id, limit_totals(cells, limit.id));
+        }
+        for limiter in RedisLimiter::all() {
+            let requests = redis.requests(limiter);
+            for (total, count) in all.iter_mut().zip(requests) {
+                *total += count;
+            }
+            limits.insert(limiter.limit(), requests);
+        }
+
         let uptime = uptime.get();
         if let Some(last) = self.samples.back() {
             self.history.push_back(Rates::between(
@@ -165,17 +172,34 @@ impl Traffic {
     /// limit seems to have more checks than the node.
     pub(super) fn loads(&self) -> Vec<(LimitId, Rates)> {
         let Some(last) = self.samples.back() else { return Vec::new() };
-        let steps = || self.samples.iter().zip(self.samples.iter().skip(1));
-        let load = |limit: &LimitId| {
-            let of_step = |(then, now): (&TrafficSample, &TrafficSample)| {
-                let nanos = now.uptime.saturating_sub(then.uptime);
-                Some(Rates::between(*then.limits.get(limit)?, *now.limits.get(limit)?, nanos))
-            };
-            let sum = steps().filter_map(of_step).fold(Rates::default(), |sum, rates| sum + rates);
-            (sum.total() > 0.0).then(|| (*limit, sum.over(steps().len() as f32)))
-        };
-        last.limits.keys().filter_map(load).collect()
+        let rates = last.limits.keys().map(|limit| (*limit, self.summed_rates(*limit)));
+        let steps = (self.samples.len() - 1) as f32;
+        rates
+            .filter(|(_, sum)| sum.total() > 0.0)
+            .map(|(limit, sum)| (limit, sum.over(steps)))
+            .collect()
     }
+
+    /// The sum of a limit's rates between each two successive samples that have the limit.
+    fn summed_rates(&self, limit: LimitId) -> Rates {
+        let mut sum = Rates::default();
+        for (earlier, later) in self.samples.iter().zip(self.samples.iter().skip(1)) {
+            if let Some(then) = earlier.limits.get(&limit)
+                && let Some(now) = later.limits.get(&limit)
+            {
+                sum =
+                    sum + Rates::between(*then, *now, later.uptime.saturating_sub(earlier.uptime));
+            }
+        }
+        sum
+    }
+}
+
+/// The checks of a limit since the start. What it would have denied in shadow mode counts as denied.
+fn limit_totals(cells: &Cells, LimitId(id): LimitId) -> Totals {
+    let denied = cells.sum(|worker| &worker.limit(id).deny)
+        + cells.sum(|worker| &worker.limit(id).shadow_deny);
+    [cells.sum(|worker| &worker.limit(id).allow), denied, 0]
 }
 
 #[cfg(test)]

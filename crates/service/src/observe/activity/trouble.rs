@@ -22,12 +22,13 @@ pub(super) fn trouble(service: &Service) -> Vec<(String, u64)> {
     let refused = service.reloads().last_failure();
     let refused =
         refused.map(|(why, _)| format!("a new policy was refused, the old one stays: {why}"));
-    let all = conditions(service).into_iter().chain(refused).map(|sentence| (sentence, 0));
-    all.chain(missing_attributes(service)).chain(unserved(service)).collect()
+    let alarms = conditions(service).into_iter().chain(refused).map(|sentence| (sentence, 0));
+    alarms.chain(missing_attributes(service)).chain(unserved(service)).collect()
 }
 
 impl Service {
-    /// The node's problems, except for a refused policy and missing attributes. Its status has figures of those.
+    /// The node's problems, except for a refused policy and missing attributes. Its status has fields
+    /// of their own for those two.
     pub fn alarms(&self) -> Vec<String> {
         conditions(self).into_iter().chain(unserved(self).map(|(sentence, _)| sentence)).collect()
     }
@@ -54,7 +55,7 @@ fn disk_alarm(service: &Service) -> Option<&'static str> {
     }
 }
 
-/// The alarm for an API whose room for totals is so full.
+/// The alarm for an API that has used this fraction of its memory for totals.
 fn totals_alarm(api: &str, fullness: f64) -> Option<String> {
     let what = match fullness {
         1.0.. => "there is no memory for the totals of new customers",
@@ -64,66 +65,86 @@ fn totals_alarm(api: &str, fullness: f64) -> Option<String> {
     Some(format!("{what} of `{api}`: find out who makes up keys, or raise `--max-memory`"))
 }
 
+/// The problems that do not concern single requests.
 fn conditions(service: &Service) -> Vec<String> {
-    let mut all = Vec::new();
     let loaded = service.policy.load();
-    let table = service.state.table();
-    all.extend(service.peers().problem().map(|why| format!("gets no exact decisions: {why}")));
     let activity = &service.observe.activity;
     let uptime = service.uptime().get() / SECOND;
-    all.extend(lock(&activity.local_answers).are_recent(uptime).then(|| LOCAL_ANSWERS.to_owned()));
-    all.extend(service.peers().alarms());
-    all.extend(service.clock_alarm());
-    all.extend(service.memory_alarm());
-    all.extend(disk_alarm(service).map(str::to_owned));
-    all.extend(service.denial_spans().failure());
-    all.extend(
-        service
-            .totals_fullness()
-            .into_iter()
-            .filter_map(|(api, fullness)| totals_alarm(&api, fullness)),
-    );
-    all.extend(service.state.id_stats(service.now().time).lasted.map(|_| {
-        "request ids are forgotten early, so a late retry may be charged twice: raise `--max-memory`, or \
-         lower `--request-id-ttl`".to_owned()
-    }));
-    let is_full =
-        |keys: u64, max: u64| keys.saturating_mul(100) >= max.saturating_mul(FULL_PERCENT);
+
+    let mut alarms = Vec::new();
+    if let Some(problem) = service.peers().problem() {
+        alarms.push(format!("gets no exact decisions: {problem}"));
+    }
+    if lock(&activity.local_answers).are_recent(uptime) {
+        alarms.push(LOCAL_ANSWERS.to_owned());
+    }
+    alarms.extend(service.peers().alarms());
+    alarms.extend(service.clock_alarm());
+    alarms.extend(service.memory_alarm());
+    alarms.extend(disk_alarm(service).map(str::to_owned));
+    alarms.extend(service.denial_spans().failure());
+    alarms.extend(capacity_alarms(service));
+
+    let notifies = loaded.policy.handles().iter().any(|handle| handle.notifies())
+        || !loaded.policy.low_levels().is_empty();
+    if notifies && let Some(failure) = service.notices().failure() {
+        alarms.push(format!("notices are not delivered: {failure}"));
+    }
+    alarms.extend(lock(&activity.api_alarms).sentences());
+    alarms
+}
+
+fn is_nearly_full(used: u64, max: u64) -> bool {
+    used.saturating_mul(100) >= max.saturating_mul(FULL_PERCENT)
+}
+
+/// The alarms for all parts of the state that are nearly full.
+fn capacity_alarms(service: &Service) -> Vec<String> {
+    let loaded = service.policy.load();
+    let table = service.state.table();
+
+    let mut alarms = Vec::new();
+    for (api, fullness) in service.totals_fullness() {
+        alarms.extend(totals_alarm(&api, fullness));
+    }
+    if service.state.id_stats(service.now().time).lasted.is_some() {
+        let alarm = "request ids are forgotten early, so a late retry may be charged twice: raise \
+                     `--max-memory`, or lower `--request-id-ttl`";
+        alarms.push(alarm.to_owned());
+    }
+
     let usage = table.usage();
-    if is_full(usage.keys, usage.keys_max) {
-        all.push(format!(
+    if is_nearly_full(usage.keys, usage.keys_max) {
+        alarms.push(format!(
             "the table has {} of at most {} counters, and has no room for new keys when it is full: \
              raise `--max-keys`",
             usage.keys, usage.keys_max
         ));
     }
-    let headroom = bytes_for_new_keys(service.redis_bytes_max());
-    if is_full(service.state.store().size().bytes, headroom) {
-        all.push(
+
+    let redis_bytes_max = bytes_for_new_keys(service.redis_bytes_max());
+    if is_nearly_full(service.state.store().size().bytes, redis_bytes_max) {
+        alarms.push(
             "the keys of Redis clients have little room left, and new ones are refused when it is \
              used up: raise `--resp-max-bytes` or `--max-memory`"
                 .to_owned(),
         );
     }
+
     let full = service.full_limits();
-    all.extend(full.iter().map(|(_, alarm)| alarm.clone()));
+    alarms.extend(full.iter().map(|(_, alarm)| alarm.clone()));
     for limit in loaded.policy.limits() {
         let keys = table.keys_of(limit.id);
         let max = limit.keys_max.unwrap_or(default_limit_keys_max(usage.keys_max));
-        if is_full(keys, max) && full.iter().all(|(id, _)| *id != limit.id) {
-            all.push(format!(
+        if is_nearly_full(keys, max) && full.iter().all(|(id, _)| *id != limit.id) {
+            alarms.push(format!(
                 "the limit `{}.{}` has {keys} of at most {max} counters, and has no room for new keys \
                  when it is full: raise its `max_keys`",
                 limit.api, limit.name
             ));
         }
     }
-    let notifies = loaded.policy.handles().iter().any(|handle| handle.notifies())
-        || !loaded.policy.low_levels().is_empty();
-    let failure = service.notices().failure().filter(|_| notifies);
-    all.extend(failure.map(|why| format!("notices are not delivered: {why}")));
-    all.extend(lock(&activity.api_alarms).sentences());
-    all
+    alarms
 }
 
 fn unserved(service: &Service) -> impl Iterator<Item = (String, u64)> {
@@ -137,7 +158,7 @@ fn missing_attributes(service: &Service) -> Vec<(String, u64)> {
     let loaded = service.policy.load();
     let now = service.now().time;
     let apis = loaded.policy.handles().iter().filter(|handle| handle.class().is_none());
-    let mut all = Vec::new();
+    let mut alarms = Vec::new();
     for (handle, AttributeSlot { name, number, .. }) in
         apis.flat_map(|api| api.slots().iter().map(move |slot| (api, slot)))
     {
@@ -145,26 +166,29 @@ fn missing_attributes(service: &Service) -> Vec<(String, u64)> {
         let denials = &service.denials().attributes;
         let [is_missing, is_invalid] =
             denials.last(*number).map(|at| at.is_some_and(|at| now.since(at) < RECENT));
+
         if is_missing {
             let sentence = format!(
                 "requests to `{api}` are denied because they lack the attribute `{name}`: have the \
                  gateway send it"
             );
-            let both = service.cells().sum(|worker| worker.rule(*number));
-            all.push((sentence, both.saturating_sub(denials.invalid(*number))));
+            let missing_or_invalid = service.cells().sum(|worker| worker.rule(*number));
+            alarms.push((sentence, missing_or_invalid.saturating_sub(denials.invalid(*number))));
         }
+
         if is_invalid {
             let tiers: Vec<_> = handle.tiers().filter(|_| **name == *"tier").collect();
-            let advice = match tiers.is_empty() {
-                true => "`tollkeeper explain` says what is wrong with a value".to_owned(),
-                false => format!("the policy has the tiers {}", tiers.join(", ")),
+            let advice = if tiers.is_empty() {
+                "`tollkeeper explain` says what is wrong with a value".to_owned()
+            } else {
+                format!("the policy has the tiers {}", tiers.join(", "))
             };
             let sentence = format!(
                 "requests to `{api}` are denied because their attribute `{name}` has an invalid \
                  value: {advice}"
             );
-            all.push((sentence, denials.invalid(*number)));
+            alarms.push((sentence, denials.invalid(*number)));
         }
     }
-    all
+    alarms
 }

@@ -1,8 +1,9 @@
-//! Who was denied when, and by what. `docs/guides/history.md` explains it to users.
+//! Who was denied when, and by what. A *denial span* is the denials of one subject by one cause,
+//! without a long pause between them. `docs/guides/history.md` explains it to users.
 //!
 //! Most denials never reach the log, so each node keeps its own. Threads count them in tallies
 //! (`tally.rs`). A thread of `node` collects those into a [`Pending`], writes that to its store, and
-//! answers questions (`query.rs`). No check waits for it.
+//! answers queries (`query.rs`). No check waits for that thread.
 
 mod query;
 mod tally;
@@ -22,7 +23,7 @@ use tollkeeper_policy::Policy;
 use crate::{Service, lock};
 
 use super::denial_log::Cause;
-use super::mailbox::{Counter, Mailboxes};
+use super::mailbox::{Mailboxes, TallyHandle};
 
 pub use query::{
     DenialSpan, DenialSpanId, DenialSpanPage, Denier, HOUR, HistoryAnswer, HourSum, PAUSE_MAX,
@@ -31,16 +32,16 @@ pub use query::{
 pub(crate) use tally::Hit;
 use tally::{Sketch, Tally};
 
-/// The most questions that wait for the store.
+/// The most queries that wait for the store.
 const QUERIES_MAX: usize = 32;
 
-/// A question, and where its answer goes.
+/// A query, and where its answer goes.
 pub type Asked = (StoreQuery, oneshot::Sender<HistoryAnswer>);
 
 /// What threads share with the store.
 pub struct DenialSpans {
     mailboxes: Mailboxes<Tally>,
-    /// It is there once the store has started.
+    /// Tells which keys are denied often. It is set once the store has started.
     sketch: Arc<OnceLock<Sketch>>,
     queries: OnceLock<SyncSender<Asked>>,
     /// Hashes the names of subjects without a key.
@@ -50,7 +51,7 @@ pub struct DenialSpans {
 
 /// Counts the denials of one thread.
 pub(crate) struct DenialRecorder {
-    counter: Counter<Tally>,
+    tallies: TallyHandle<Tally>,
     sketch: Arc<OnceLock<Sketch>>,
     names: KeySpace,
     name: Vec<u8>,
@@ -60,17 +61,18 @@ impl DenialRecorder {
     /// Counts a denial of a key that this thread has lately denied. Returns false for any other key.
     #[inline(always)]
     pub(crate) fn note_again(&mut self, hit: Hit) -> bool {
-        self.counter.tally().is_none_or(|tally| tally.count_again(hit).is_ok())
+        self.tallies.tally().is_none_or(|tally| tally.count_again(hit).is_ok())
     }
 
-    /// Counts a denial of a key. For its first one, `describe` appends its name, and returns its hash.
+    /// Counts a denial of a key. For the key's first denial, `describe` appends the subject's name and
+    /// returns its hash.
     pub(crate) fn note_key(
         &mut self,
         hit: Hit,
         describe: &mut dyn FnMut(&mut Vec<u8>) -> Option<u64>,
     ) {
         if let Some(sketch) = self.sketch.get()
-            && let Some(tally) = self.counter.tally()
+            && let Some(tally) = self.tallies.tally()
         {
             tally.count(hit, sketch, describe);
         }
@@ -79,7 +81,8 @@ impl DenialRecorder {
     /// Counts a denial of a request without a key of its own, whose name `write` appends.
     pub(crate) fn note_name(&mut self, hit: Hit, write: &mut dyn FnMut(&mut Vec<u8>)) {
         let Some(sketch) = self.sketch.get() else { return };
-        let Some(tally) = self.counter.tally() else { return };
+        let Some(tally) = self.tallies.tally() else { return };
+
         self.name.clear();
         write(&mut self.name);
         let key = if self.name.is_empty() { 0 } else { self.names.key_of_one(&self.name).short() };
@@ -92,16 +95,16 @@ impl DenialRecorder {
     /// Lets the store collect what a batch has counted.
     #[inline]
     pub(crate) fn end_batch(&mut self) {
-        self.counter.end_batch();
+        self.tallies.end_batch();
     }
 }
 
 /// A denial span that waits for the store.
 #[derive(Clone, Debug)]
 pub struct PendingDenialSpan {
-    /// Its API.
+    /// The name of the API that has denied.
     pub api: Arc<str>,
-    /// The denial span.
+    /// The denials so far. Later tallies may add to them.
     pub denial_span: DenialSpan,
     /// Whether its subject is denied often. Such a denial span is dropped last.
     pub is_frequent: bool,
@@ -110,26 +113,27 @@ pub struct PendingDenialSpan {
 /// The sums of one API and one cause in one hour, since the last write.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Sums {
-    /// All denials.
+    /// Denials in that hour, whether a span has them or not.
     pub denials: u64,
-    /// Those of them that no denial span has.
+    /// Denials that are in no span, for lack of memory.
     pub dropped: u64,
 }
 
 /// What has denied, in words.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct NamedCause {
-    /// The API.
+    /// The name of the API.
     pub api: Arc<str>,
-    /// What it is.
+    /// Whether it is a limit, a rule or an attribute.
     pub denier: Denier,
-    /// Its name.
+    /// The name of that limit, rule or attribute.
     pub by: Arc<str>,
 }
 
 /// The denials that were collected, and are not written yet.
 #[derive(Default)]
 pub struct Pending {
+    /// By cause, subject, version of the policy and hour.
     denial_spans: HashMap<(Cause, u64, u64, u32), PendingDenialSpan>,
     /// By their hours and causes.
     sums: HashMap<(u32, Cause), Sums>,
@@ -142,21 +146,22 @@ pub struct Pending {
 }
 
 impl Pending {
-    /// Its denial spans get one in so many parts of the node's memory, within these bounds.
-    const PARTS: u64 = 128;
+    /// Pending spans may take the node's memory divided by this, within the next two bounds.
+    const BUDGET_DIVISOR: u64 = 128;
     const BYTES_MIN: u64 = 1 << 20;
     const BYTES_MAX: u64 = 8 << 20;
 
     /// What a denial span takes besides its texts.
     const DENIAL_SPAN_BYTES: usize = 256;
 
-    /// Nothing yet, at a node with this budget of memory.
+    /// An empty collection, for a node whose state may take `budget` bytes.
     pub fn new(budget: u64) -> Self {
-        let bytes_max = (budget / Self::PARTS).clamp(Self::BYTES_MIN, Self::BYTES_MAX) as usize;
+        let bytes_max =
+            (budget / Self::BUDGET_DIVISOR).clamp(Self::BYTES_MIN, Self::BYTES_MAX) as usize;
         Self { bytes_max, ..Self::default() }
     }
 
-    /// Whether it should be written now.
+    /// Whether so much has been collected that the store should write it now.
     pub fn is_urgent(&self) -> bool {
         self.bytes > self.bytes_max / 4
     }
@@ -166,21 +171,25 @@ impl Pending {
         let mut denial_spans: Vec<_> =
             core::mem::take(&mut self.denial_spans).into_values().collect();
         denial_spans.sort_unstable_by(|one, other| one.denial_span.id.cmp(&other.denial_span.id));
+
         let mut named: BTreeMap<_, Sums> = BTreeMap::new();
         for ((hour, cause), sums) in self.sums.drain() {
             let Some(cause) = self.causes.get(&cause) else { continue };
             let known = named.entry((hour, cause.clone())).or_default();
-            (known.denials, known.dropped) =
-                (known.denials + sums.denials, known.dropped + sums.dropped);
+            known.denials += sums.denials;
+            known.dropped += sums.dropped;
         }
+
         self.bytes = 0;
         (denial_spans, named)
     }
 
+    /// Remembers the names of a policy's limits, rules and attributes. Tallies have only their numbers.
     fn learn_causes(&mut self, policy: &Policy) {
         if core::mem::replace(&mut self.policy, policy.version()) == policy.version() {
             return;
         }
+
         for handle in policy.handles().iter().filter(|handle| handle.class().is_none()) {
             let api: Arc<str> = handle.api().into();
             let mut learn = |cause, denier, by: &str| {
@@ -203,8 +212,10 @@ impl Pending {
     fn add(&mut self, tally: &Tally, sketch: &Sketch) {
         for (hit, count) in &tally.dropped {
             let sums = self.sums.entry((hit.second / HOUR, hit.cause)).or_default();
-            (sums.denials, sums.dropped) = (sums.denials + count, sums.dropped + count);
+            sums.denials += count;
+            sums.dropped += count;
         }
+
         for (entry, name) in tally.entries() {
             let Hit { cause, key, policy, second } = entry.first;
             let Some(NamedCause { api, denier, by }) = self.causes.get(&cause) else { continue };
@@ -212,14 +223,16 @@ impl Pending {
             let subject = entry.subject.unwrap_or(key);
             let sums = self.sums.entry((hour, cause)).or_default();
             sums.denials += entry.count;
+
             let is_frequent = entry.finish(sketch);
+            let bytes_max = if is_frequent { 2 * self.bytes_max } else { self.bytes_max };
             if let Some(known) = self.denial_spans.get_mut(&(cause, subject, policy, hour)) {
                 let DenialSpan { id, last, count, .. } = &mut known.denial_span;
                 id.first = id.first.min(second);
                 *last = entry.last.max(*last);
-                *count = *count + entry.count;
+                *count += entry.count;
                 known.is_frequent |= is_frequent;
-            } else if self.bytes < self.bytes_max * (1 + usize::from(is_frequent)) {
+            } else if self.bytes < bytes_max {
                 self.bytes += Self::DENIAL_SPAN_BYTES + name.len();
                 let denier = *denier;
                 let by = by.to_string();
@@ -257,21 +270,21 @@ impl DenialSpans {
     /// A recorder for one more thread.
     pub(crate) fn recorder(&self) -> DenialRecorder {
         DenialRecorder {
-            counter: self.mailboxes.open(self.sketch.get().map(|_| Tally::new())),
+            tallies: self.mailboxes.open(self.sketch.get().map(|_| Tally::new())),
             sketch: Arc::clone(&self.sketch),
             names: self.names,
             name: Vec::with_capacity(NAME_BYTES_MAX),
         }
     }
 
-    /// Takes questions, and counts no denials. Only the receiver of the first call gets them.
+    /// The queries for the store, without counting denials. Only the first call's receiver gets them.
     pub fn take_queries(&self) -> Receiver<Asked> {
         let (sender, receiver) = sync_channel(QUERIES_MAX);
         self.queries.get_or_init(|| sender);
         receiver
     }
 
-    /// Takes questions, and begins to count denials.
+    /// Begins to count denials, and returns the queries for the store.
     pub fn subscribe(&self) -> Receiver<Asked> {
         self.sketch.get_or_init(Sketch::new);
         self.mailboxes.collect(|_| true, Tally::new, |_| {});
@@ -291,16 +304,23 @@ impl DenialSpans {
     /// Asks this node's store.
     pub fn ask(&self, query: StoreQuery) -> impl Future<Output = HistoryAnswer> + Send + use<> {
         let (reply, answer) = oneshot::channel();
-        let queries = self.queries.get();
-        // If the queue is full, `reply` is dropped, and that answers.
-        let is_on = queries.map(|queries| drop(queries.try_send((query, reply)))).is_some();
+        let is_on = match self.queries.get() {
+            Some(queries) => {
+                // If the queue is full, `reply` is dropped, which ends the wait below.
+                let _ = queries.try_send((query, reply));
+                true
+            }
+            None => false,
+        };
+
         async move {
-            answer.await.unwrap_or_else(|_| match is_on {
-                true => HistoryAnswer::Unavailable(
+            match answer.await {
+                Ok(answer) => answer,
+                Err(_) if is_on => HistoryAnswer::Unavailable(
                     "its store of denials is busy, or has stopped".to_owned(),
                 ),
-                false => HistoryAnswer::Off,
-            })
+                Err(_) => HistoryAnswer::Off,
+            }
         }
     }
 }

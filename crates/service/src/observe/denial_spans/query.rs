@@ -4,18 +4,18 @@
 use serde::{Deserialize, Serialize};
 use tollkeeper_policy::name_has;
 
-/// Denials belong to one denial span unless there are more than so many seconds between them.
+/// A pause of more than this many seconds between two denials ends a span.
 pub const PAUSE_MAX: u32 = 60;
 
-/// The store is ordered by hours, and a denial span ends with its hour.
+/// The seconds of an hour. The store is ordered by hours, and a span ends with its hour.
 pub const HOUR: u32 = 3600;
 
-/// The customer that a question is about.
+/// The customer that a query is about.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Whom {
     /// The hashes of its keys.
     pub hashes: Vec<u64>,
-    /// It is also meant by a name that has all attributes of one of these lists.
+    /// A subject is also this customer if its name has all attributes of one of these lists.
     pub attributes: Vec<Vec<(String, String)>>,
 }
 
@@ -47,7 +47,7 @@ impl Denier {
     /// All of them, in the order of their numbers.
     pub const ALL: [Self; 4] = [Self::Limit, Self::Shadow, Self::Rule, Self::Attribute];
 
-    /// The word for it.
+    /// Its name in the API and in exports.
     pub const fn name(self) -> &'static str {
         ["limit", "shadow", "rule", "attribute"][self as usize]
     }
@@ -58,13 +58,13 @@ impl Denier {
 pub struct DenialSpanId {
     /// The hour in which it began, counted from the epoch.
     pub hour: u32,
-    /// The hash by which people know its subject, as the store orders it.
+    /// The hash by which people know its subject. It is signed, because SQLite orders it so.
     pub subject: i64,
     /// What has denied.
     pub denier: Denier,
-    /// The name of that.
+    /// The name of that limit, rule or attribute.
     pub by: String,
-    /// The version of the policy, as the store orders it.
+    /// The version of the policy, which is signed for the same reason.
     pub policy: i64,
     /// The second of its first denial.
     pub first: u32,
@@ -84,13 +84,13 @@ pub struct DenialSpan {
 }
 
 impl DenialSpan {
-    /// Takes in a later denial span if that continues it.
+    /// Adds a later span to this one if it continues it, and returns whether it did.
     pub fn absorbs(&mut self, later: &Self) -> bool {
         let continues =
             self.id.is_like(&later.id) && later.id.first <= self.last.saturating_add(PAUSE_MAX);
         if continues {
-            (self.last, self.count) =
-                (self.last.max(later.last), self.count.saturating_add(later.count));
+            self.last = self.last.max(later.last);
+            self.count = self.count.saturating_add(later.count);
         }
         continues
     }
@@ -124,12 +124,12 @@ pub struct Selection {
     pub most: u32,
 }
 
-/// A question for the store of each node.
+/// A query for the store of each node.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum StoreQuery {
     /// A page of denial spans.
     DenialSpans(Selection),
-    /// The sums of all APIs from this hour on, over so many hours each.
+    /// The sums of all APIs. The numbers are the first hour, and the hours that each sum covers.
     Sums(u32, u32),
     /// Removes the denial spans of a customer of this API.
     Erase(String, Whom),
@@ -144,7 +144,7 @@ pub struct HourSum {
     pub api: String,
     /// What has denied.
     pub denier: Denier,
-    /// The name of that.
+    /// The name of that limit, rule or attribute.
     pub by: String,
     /// How many denials there were, with those that no denial span has.
     pub denials: u64,
@@ -157,7 +157,7 @@ pub struct DenialSpanPage {
     pub denial_spans: Vec<DenialSpan>,
     /// Where the next page begins.
     pub next: Option<DenialSpanId>,
-    /// How many denials of the API in those hours are in no denial span, for lack of room.
+    /// How many denials of the API in those hours are in no span, for lack of memory.
     pub dropped: u64,
     /// The second from which on the store has denials.
     pub since: u32,
@@ -166,11 +166,11 @@ pub struct DenialSpanPage {
 /// The answer to a [`StoreQuery`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum HistoryAnswer {
-    /// The denial spans.
+    /// Answers [`StoreQuery::DenialSpans`].
     DenialSpans(DenialSpanPage),
-    /// The sums.
+    /// Answers [`StoreQuery::Sums`].
     Sums(Vec<HourSum>),
-    /// So many denial spans were removed.
+    /// How many spans [`StoreQuery::Erase`] has removed.
     Erased(u64),
     /// The node is not meant to keep denials.
     Off,
@@ -179,32 +179,33 @@ pub enum HistoryAnswer {
 }
 
 impl DenialSpanPage {
-    /// One page of all nodes' pages, with at most `most` denial spans. Denial spans of several nodes that continue
-    /// each other become one.
+    /// Merges the pages of all nodes into one with at most `most` spans. Spans of several nodes that
+    /// continue each other become one.
     pub fn merged(pages: Vec<Self>, most: usize) -> Self {
-        let mut all = Self::default();
+        let mut merged = Self::default();
         for page in pages {
-            all.denial_spans.extend(page.denial_spans);
-            all.next = all.next.into_iter().chain(page.next).min();
-            all.dropped = all.dropped.saturating_add(page.dropped);
-            all.since = all.since.max(page.since);
+            merged.denial_spans.extend(page.denial_spans);
+            merged.next = merged.next.into_iter().chain(page.next).min();
+            merged.dropped = merged.dropped.saturating_add(page.dropped);
+            merged.since = merged.since.max(page.since);
         }
-        all.denial_spans.sort_unstable_by(|one, other| one.id.cmp(&other.id));
-        if let Some(next) = &mut all.next {
-            // So that the parts of a denial span are on the same page, unless they are all that it has.
-            if all
-                .denial_spans
-                .first()
-                .is_some_and(|first| first.id < *next && !first.id.is_like(next))
-            {
+        merged.denial_spans.sort_unstable_by(|one, other| one.id.cmp(&other.id));
+
+        if let Some(next) = &mut merged.next {
+            // Move all parts of a span to the next page, unless that would leave this one empty.
+            let first = merged.denial_spans.first();
+            if first.is_some_and(|first| first.id < *next && !first.id.is_like(next)) {
                 next.first = 0;
             }
-            all.denial_spans.retain(|denial_span| denial_span.id < *next);
+            merged.denial_spans.retain(|denial_span| denial_span.id < *next);
         }
-        all.denial_spans.dedup_by(|later, earlier| earlier.absorbs(later));
-        if let Some(left_out) = all.denial_spans.drain(most.min(all.denial_spans.len())..).next() {
-            all.next = Some(left_out.id);
+
+        merged.denial_spans.dedup_by(|later, earlier| earlier.absorbs(later));
+        if let Some(left_out) =
+            merged.denial_spans.drain(most.min(merged.denial_spans.len())..).next()
+        {
+            merged.next = Some(left_out.id);
         }
-        all
+        merged
     }
 }

@@ -1,8 +1,8 @@
 //! The denials of one thread, until they are collected. Counting one allocates nothing.
 //!
-//! Callers can make up keys, so a tally can fill up. Its last places are kept for *frequent* keys: those
-//! that a sketch of all threads has seen often. So a flood does not hide a customer who is denied again
-//! and again.
+//! Callers can make up keys, so a tally can fill up. Its last entries are kept for *frequent* keys:
+//! those that a count-min sketch of all threads has seen often. So a flood does not hide a customer
+//! who is denied again and again.
 
 use std::sync::atomic::{AtomicU8, AtomicU32, Ordering};
 
@@ -14,25 +14,25 @@ use crate::observe::denial_log::Cause;
 const ENTRIES_MAX: usize = 16_384;
 const NAMES_BYTES_MAX: usize = 1 << 20;
 
-/// The places of a tally's index.
-const PLACES: usize = 2 * ENTRIES_MAX;
+/// The slots of a tally's hash index.
+const SLOTS: usize = 2 * ENTRIES_MAX;
 
-/// Other keys than frequent ones may fill so many of eight parts.
+/// Keys that are not frequent may fill this many eighths of a tally.
 const RARE_EIGHTHS: usize = 7;
 
-/// A tally is collected early once it has filled one of so many parts.
-const URGENT_PARTS: usize = 8;
+/// A tally is collected early once it has more than its maximum divided by this.
+const URGENT_DIVISOR: usize = 8;
 
-/// A tally counts what it has dropped for at most so many causes. Others count for the last one.
+/// The most causes for which a tally counts dropped denials. Further ones count for the last.
 const CAUSES_MAX: usize = 16;
 
-/// A key is frequent once it was denied so often.
-const FREQUENT: u8 = 20;
+/// A key is frequent after this many denials.
+const FREQUENT_DENIALS_MIN: u8 = 20;
 
 /// The cells of the sketch. Each key has two.
 const CELLS: usize = 1 << 21;
 
-/// All cells are halved after so many denials. Keys that came once then leave 4 to 8 in each.
+/// All cells are halved after this many denials. Keys that came once then leave 4 to 8 in each.
 const HALVED_AFTER: u32 = 2 * CELLS as u32;
 
 /// Counts about how often each key was denied. All accesses are relaxed, and a race may lose a count.
@@ -54,10 +54,10 @@ impl Sketch {
             cell.store(count, Ordering::Relaxed);
             count
         };
-        raise(id >> 16).min(raise(id >> 40)) >= FREQUENT
+        raise(id >> 16).min(raise(id >> 40)) >= FREQUENT_DENIALS_MIN
     }
 
-    /// Lets the sketch forget, after so many more denials.
+    /// Counts `added` more denials, and halves all cells when there were enough, so that old ones fade.
     pub(super) fn age(&self, added: u32) {
         if self.added.fetch_add(added, Ordering::Relaxed).saturating_add(added) >= HALVED_AFTER {
             self.added.store(0, Ordering::Relaxed);
@@ -102,6 +102,7 @@ pub(super) struct Entry {
     /// The hash by which people know the subject. `None`: it has no key, and is known by its name.
     pub(super) subject: Option<u64>,
     is_frequent: bool,
+    /// Where its name ends in the tally's `names`. It begins where that of the entry before ends.
     name_end: u32,
 }
 
@@ -114,11 +115,11 @@ impl Entry {
 }
 
 pub(super) struct Tally {
-    /// For each hash, the number of its entry from 1. It is at most half full.
-    index: [u16; PLACES],
+    /// A hash table with linear probing, at most half full. A slot has an entry's index plus 1, or 0.
+    index: [u16; SLOTS],
     entries: Vec<Entry>,
     names: Vec<u8>,
-    /// How many denials have found no room, with the first of each cause.
+    /// For each cause, the first denial that found the tally full, and how many did.
     pub(super) dropped: Vec<(Hit, u64)>,
 }
 
@@ -126,7 +127,7 @@ impl Tally {
     /// An empty tally. The system gives it memory only as it is used.
     pub(super) fn new() -> Box<Self> {
         Box::new(Self {
-            index: [0; PLACES],
+            index: [0; SLOTS],
             entries: Vec::with_capacity(ENTRIES_MAX),
             names: Vec::with_capacity(NAMES_BYTES_MAX + NAME_BYTES_MAX),
             dropped: Vec::with_capacity(CAUSES_MAX),
@@ -138,24 +139,25 @@ impl Tally {
     }
 
     pub(super) fn is_urgent(&self) -> bool {
-        self.entries.len() > ENTRIES_MAX / URGENT_PARTS
-            || self.names.len() > NAMES_BYTES_MAX / URGENT_PARTS
+        self.entries.len() > ENTRIES_MAX / URGENT_DIVISOR
+            || self.names.len() > NAMES_BYTES_MAX / URGENT_DIVISOR
     }
 
-    /// Counts a denial if it has an entry already. Otherwise the error is a free place in the index.
+    /// Counts a denial if it has an entry already. Otherwise the error is a free slot of the index.
     #[inline(always)]
     pub(super) fn count_again(&mut self, hit: Hit) -> Result<(), usize> {
         let id = hit.id();
-        let mut place = id as usize % PLACES;
-        while let Some(entry) = self.entries.get_mut(usize::from(self.index[place]).wrapping_sub(1))
+        let mut slot = id as usize % SLOTS;
+        while let Some(entry) = self.entries.get_mut(usize::from(self.index[slot]).wrapping_sub(1))
         {
             if entry.id == id {
-                (entry.last, entry.count) = (entry.last.max(hit.second), entry.count + 1);
+                entry.last = entry.last.max(hit.second);
+                entry.count += 1;
                 return Ok(());
             }
-            place = (place + 1) % PLACES;
+            slot = (slot + 1) % SLOTS;
         }
-        Err(place)
+        Err(slot)
     }
 
     /// Counts a denial. For a new entry, `describe` appends the name, and returns [`Entry::subject`].
@@ -165,9 +167,10 @@ impl Tally {
         sketch: &Sketch,
         describe: &mut dyn FnMut(&mut Vec<u8>) -> Option<u64>,
     ) {
-        let Err(place) = self.count_again(hit) else { return };
+        let Err(slot) = self.count_again(hit) else { return };
+
         let id = hit.id();
-        let is_frequent = sketch.add(hit.id(), 1);
+        let is_frequent = sketch.add(id, 1);
         let eighths = if is_frequent { 8 } else { RARE_EIGHTHS };
         if self.entries.len() < ENTRIES_MAX / 8 * eighths
             && self.names.len() < NAMES_BYTES_MAX / 8 * eighths
@@ -184,12 +187,14 @@ impl Tally {
                 is_frequent,
                 name_end,
             });
-            self.index[place] = self.entries.len() as u16;
+            self.index[slot] = self.entries.len() as u16;
             return;
         }
+
         let known = self.dropped.iter().position(|(first, _)| first.cause == hit.cause);
-        match known.or((self.dropped.len() == CAUSES_MAX).then_some(CAUSES_MAX - 1)) {
-            Some(known) => self.dropped[known].1 += 1,
+        match known {
+            Some(index) => self.dropped[index].1 += 1,
+            None if self.dropped.len() == CAUSES_MAX => self.dropped[CAUSES_MAX - 1].1 += 1,
             None => self.dropped.push((hit, 1)),
         }
     }
