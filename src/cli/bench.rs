@@ -14,6 +14,11 @@ use serde_json::json;
 use super::connection::{TlsArgs, TokenArgs};
 use crate::load::{self, LoadPlan, LoadProgress, LoadReport, LoadTarget, Until};
 
+/// A `--rate` that the load generator cannot keep.
+#[derive(Debug, thiserror::Error)]
+#[error("must be a whole number of checks a second, from 1 to {}", load::RATE_MAX)]
+struct RateError;
+
 /// Sends checks, at a fixed rate or as fast as they are answered, and prints throughput and latency.
 ///
 /// Without --rate, each connection keeps a fixed number of checks in flight and sends a new one for
@@ -94,7 +99,7 @@ impl Bench {
         let read = self.tls.config().and_then(|tls| Ok((tls, self.token.read()?)));
         let (tls, token) = match read {
             Ok(read) => read,
-            Err(why) => return super::fail(&why),
+            Err(why) => return super::fail(&why.to_string()),
         };
         let load = LoadPlan {
             servers: self.server.clone(),
@@ -192,11 +197,9 @@ impl Bench {
     }
 }
 
-fn parse_rate(text: &str) -> Result<NonZeroU64, String> {
+fn parse_rate(text: &str) -> Result<NonZeroU64, RateError> {
     let rate = text.parse().ok().filter(|rate: &NonZeroU64| rate.get() <= load::RATE_MAX);
-    rate.ok_or_else(|| {
-        format!("must be a whole number of checks a second, from 1 to {}", load::RATE_MAX)
-    })
+    rate.ok_or(RateError)
 }
 
 /// Starts a progress bar on a thread of its own, so that drawing it does not slow the load.

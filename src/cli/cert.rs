@@ -26,6 +26,38 @@ const CA_KEY: &str = "ca.key";
 /// use TLS. The last is for gateways such as nginx, which expect one name of all nodes.
 const USUAL_NAMES: [&str; 4] = ["localhost", "127.0.0.1", "::1", "tollkeeper"];
 
+/// Why no certificate is made.
+#[derive(Debug, thiserror::Error)]
+enum CertError {
+    #[error("a node's number must be 1 or more, but is `{0}`")]
+    NodeNumber(String),
+    #[error("`{0}` is not a DNS name or IP address; leave out the port")]
+    Host(String),
+    #[error("must have 1 to 63 letters, digits and hyphens")]
+    ClientName,
+    #[error("the nodes of a cluster need both --cluster NAME and their numbers, as in 1=10.0.0.1")]
+    IncompleteCluster,
+    #[error("node {0} is listed twice")]
+    NodeTwice(u64),
+    #[error(
+        "several servers, but no --cluster; if these are names of one server, write them with \
+         commas between, and if not, make one certificate at a time"
+    )]
+    SeveralServers,
+    #[error("{0} exists already, and is left as it is; move it away")]
+    Exists(PathBuf),
+    #[error("cannot read {0}: {1}; `tollkeeper cert ca` makes a CA")]
+    Read(PathBuf, io::Error),
+    #[error(transparent)]
+    Credentials(io::Error),
+    #[error(transparent)]
+    Ca(issue::Error),
+    #[error("cannot make the certificate: {0}")]
+    Issue(issue::Error),
+    #[error("cannot write {0}: {1}")]
+    Write(PathBuf, io::Error),
+}
+
 /// Makes certificates for TLS: a private CA, and certificates that it signs for servers and
 /// clients.
 ///
@@ -112,31 +144,31 @@ fn days() -> clap::builder::RangedI64ValueParser<u32> {
 }
 
 impl FromStr for ServerHosts {
-    type Err = String;
+    type Err = CertError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, CertError> {
         let (node, hosts) = match text.split_once('=') {
             None => (None, text),
             Some((node, hosts)) => {
-                let wrong = || format!("a node's number must be 1 or more, but is `{node}`");
+                let wrong = || CertError::NodeNumber(node.to_owned());
                 let node = node.parse().ok().filter(|node| *node > 0).ok_or_else(wrong)?;
                 (Some(node), hosts)
             }
         };
         let hosts: Vec<String> = hosts.split(',').map(str::to_owned).collect();
         if let Some(wrong) = hosts.iter().find(|host| !issue::is_host(host)) {
-            return Err(format!("`{wrong}` is not a DNS name or IP address; leave out the port"));
+            return Err(CertError::Host(wrong.clone()));
         }
         Ok(Self { node, hosts })
     }
 }
 
-fn client_name(text: &str) -> Result<String, String> {
+fn client_name(text: &str) -> Result<String, CertError> {
     let is_name = |character: char| character.is_ascii_alphanumeric() || character == '-';
     if (1..=63).contains(&text.len()) && text.chars().all(is_name) && issue::is_host(text) {
         return Ok(text.to_owned());
     }
-    Err("must have 1 to 63 letters, digits and hyphens".to_owned())
+    Err(CertError::ClientName)
 }
 
 impl CertCommand {
@@ -148,15 +180,14 @@ impl CertCommand {
         };
         match made {
             Ok(text) => succeed(&text),
-            Err(why) => fail(&why),
+            Err(why) => fail(&why.to_string()),
         }
     }
 }
 
 impl Ca {
-    fn make(&self) -> Result<String, String> {
-        let Issued { certificate, key } =
-            issue::ca(validity(self.days)).map_err(|why| why.to_string())?;
+    fn make(&self) -> Result<String, CertError> {
+        let Issued { certificate, key } = issue::ca(validity(self.days)).map_err(CertError::Ca)?;
         let directory = &self.authority.directory;
         write(directory, &[(CA, &certificate), (CA_KEY, &key)])?;
         Ok(format!(
@@ -179,22 +210,16 @@ impl ServerHosts {
 impl NodeArgs {
     /// Finds errors before the first certificate is written, so that the command does not fail
     /// halfway.
-    fn check(&self) -> Result<(), String> {
+    fn check(&self) -> Result<(), CertError> {
         for (index, server) in self.servers.iter().enumerate() {
             let is_twice = self.servers[..index].iter().any(|other| other.node == server.node);
             let why = match server.node {
-                node if node.is_some() != self.cluster.is_some() => {
-                    "the nodes of a cluster need both --cluster NAME and their numbers, as in \
-                     1=10.0.0.1"
-                        .to_owned()
+                node if node.is_some() != self.cluster.is_some() => CertError::IncompleteCluster,
+                Some(node) if is_twice => CertError::NodeTwice(node),
+                None if is_twice => CertError::SeveralServers,
+                _ if Path::new(&server.directory()).exists() => {
+                    CertError::Exists(server.directory().into())
                 }
-                Some(node) if is_twice => format!("node {node} is listed twice"),
-                None if is_twice => {
-                    "several servers, but no --cluster; if these are names of one server, write \
-                     them with commas between, and if not, make one certificate at a time"
-                        .to_owned()
-                }
-                _ if Path::new(&server.directory()).exists() => exists(server.directory().as_ref()),
                 _ => continue,
             };
             return Err(why);
@@ -202,7 +227,7 @@ impl NodeArgs {
         Ok(())
     }
 
-    fn make(&self) -> Result<String, String> {
+    fn make(&self) -> Result<String, CertError> {
         self.check()?;
         let mut made = Vec::new();
         let mut text = String::new();
@@ -245,7 +270,7 @@ impl NodeArgs {
 }
 
 impl ClientArgs {
-    fn make(&self) -> Result<String, String> {
+    fn make(&self) -> Result<String, CertError> {
         let Self { name, authority, expiry } = self;
         authority.read()?.issue(&CertificateHolder::Client(name), expiry.days, name.as_ref())?;
         Ok(format!(
@@ -264,17 +289,15 @@ struct LoadedAuthority {
 }
 
 impl Authority {
-    fn read(&self) -> Result<LoadedAuthority, String> {
+    fn read(&self) -> Result<LoadedAuthority, CertError> {
         let directory = &self.directory;
         let read = |name: &str| {
             let path = directory.join(name);
-            text_file::read(&path).map_err(|why| {
-                format!("cannot read {}: {why}; `tollkeeper cert ca` makes a CA", path.display())
-            })
+            text_file::read(&path).map_err(|why| CertError::Read(path, why))
         };
         let key = read(CA_KEY)?;
         let certificate = read(CA)?;
-        let ca = Credentials::read(directory).map_err(|why| why.to_string())?.ca;
+        let ca = Credentials::read(directory).map_err(CertError::Credentials)?.ca;
         Ok(LoadedAuthority { ca: ca.iter().map(|ca| ca.to_vec()).collect(), certificate, key })
     }
 }
@@ -286,10 +309,9 @@ impl LoadedAuthority {
         subject: &CertificateHolder<'_>,
         days: u32,
         directory: &Path,
-    ) -> Result<(), String> {
+    ) -> Result<(), CertError> {
         let issued = issue::certificate(subject, validity(days), &self.key);
-        let Issued { certificate, key } =
-            issued.map_err(|why| format!("cannot make the certificate: {why}"))?;
+        let Issued { certificate, key } = issued.map_err(CertError::Issue)?;
         write(directory, &[(CERTIFICATE, &certificate), (KEY, &key), (CA, &self.certificate)])
     }
 }
@@ -298,12 +320,8 @@ fn validity(days: u32) -> Validity {
     Validity { now: Duration::from_nanos(wall_now().as_nanos()), days }
 }
 
-fn exists(directory: &Path) -> String {
-    format!("{} exists already, and is left as it is; move it away", directory.display())
-}
-
 /// Writes files to a new directory that only its owner can read.
-fn write(directory: &Path, files: &[(&str, &String)]) -> Result<(), String> {
+fn write(directory: &Path, files: &[(&str, &String)]) -> Result<(), CertError> {
     let write = || {
         DirBuilder::new().mode(0o700).create(directory)?;
         for (name, text) in files {
@@ -315,7 +333,7 @@ fn write(directory: &Path, files: &[(&str, &String)]) -> Result<(), String> {
         Ok(())
     };
     write().map_err(|error: io::Error| match error.kind() {
-        io::ErrorKind::AlreadyExists => exists(directory),
-        _ => format!("cannot write {}: {error}", directory.display()),
+        io::ErrorKind::AlreadyExists => CertError::Exists(directory.to_owned()),
+        _ => CertError::Write(directory.to_owned(), error),
     })
 }

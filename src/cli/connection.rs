@@ -1,6 +1,7 @@
 //! What the commands that speak the binary protocol share: the connection and the errors. Also the
 //! flag for TLS, which all commands that ask a server have.
 
+use std::io;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -10,11 +11,21 @@ use clap::Args;
 use tollkeeper_protocol::client::tls::{ClientConfig, Credentials};
 use tollkeeper_protocol::client::{Client, ClientError, OnUnavailable, Options, text_file};
 
+use super::argument_error::ArgumentError;
 use super::fail;
 
 /// Longest wait for an answer. It is longer than a gateway's, since a person would rather wait than
 /// try again.
 const DEADLINE: Duration = Duration::from_secs(5);
+
+/// Why a command cannot prove who it is.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum CredentialsError {
+    #[error("--tls {0}: {1}")]
+    Tls(PathBuf, io::Error),
+    #[error("cannot read token {0}: {1}")]
+    Token(PathBuf, io::Error),
+}
 
 /// The server to ask.
 #[derive(Args, Clone, Default)]
@@ -41,12 +52,12 @@ impl TlsArgs {
     ///
     /// # Errors
     /// The certificates cannot be used.
-    pub(super) fn config(&self) -> Result<Option<Arc<ClientConfig>>, String> {
+    pub(super) fn config(&self) -> Result<Option<Arc<ClientConfig>>, CredentialsError> {
         let Some(directory) = &self.directory else { return Ok(None) };
         let config = Credentials::read(directory).and_then(|found| found.client_config());
         config
             .map(|config| Some(Arc::new(config)))
-            .map_err(|why| format!("--tls {}: {why}", directory.display()))
+            .map_err(|why| CredentialsError::Tls(directory.clone(), why))
     }
 }
 
@@ -69,12 +80,11 @@ impl TokenArgs {
     ///
     /// # Errors
     /// The file cannot be read.
-    pub(super) fn read(&self) -> Result<Option<String>, String> {
+    pub(super) fn read(&self) -> Result<Option<String>, CredentialsError> {
         // The name of the variable before there were other tokens.
         let old = || std::env::var_os("TOLLKEEPER_ADMIN_TOKEN_FILE").map(PathBuf::from);
         let Some(file) = self.file.clone().or_else(old) else { return Ok(None) };
-        let token = text_file::read(&file)
-            .map_err(|error| format!("cannot read token {}: {error}", file.display()))?;
+        let token = text_file::read(&file).map_err(|error| CredentialsError::Token(file, error))?;
         Ok(Some(token.trim().to_owned()))
     }
 }
@@ -82,7 +92,8 @@ impl TokenArgs {
 /// Why a command failed.
 pub(super) enum CommandError {
     /// The caller must act: an argument does not fit the policy.
-    BadArgument(String),
+    BadArgument(ArgumentError),
+    Credentials(CredentialsError),
     /// The client library failed; its error says who must act.
     Client(ClientError),
 }
@@ -96,7 +107,8 @@ impl From<ClientError> for CommandError {
 impl CommandError {
     fn print(&self) -> ExitCode {
         match self {
-            Self::BadArgument(message) => fail(message),
+            Self::BadArgument(error) => fail(&error.to_string()),
+            Self::Credentials(error) => fail(&error.to_string()),
             Self::Client(ClientError::Unreachable { addr, source }) => {
                 super::unreachable(addr, source)
             }
@@ -122,8 +134,8 @@ impl ServerArgs {
             client: concat!("tollkeeper-cli/", env!("CARGO_PKG_VERSION")).into(),
             deadline: DEADLINE,
             on_unavailable: OnUnavailable::Report,
-            tls: self.tls.config().map_err(CommandError::BadArgument)?,
-            token: self.token.read().map_err(CommandError::BadArgument)?,
+            tls: self.tls.config().map_err(CommandError::Credentials)?,
+            token: self.token.read().map_err(CommandError::Credentials)?,
             ..Options::default()
         };
         Ok(Client::connect(&*self.server, options).await?)

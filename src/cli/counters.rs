@@ -12,8 +12,9 @@ use tollkeeper_protocol::status::Code;
 use tollkeeper_protocol::trailer::Trailer;
 
 use crate::frontends::effects::{Amended, LimitChange, TotalChange};
-use crate::policy::{did_you_mean, parse_time, version_text};
+use crate::policy::{parse_time, version_text};
 
+use super::argument_error::ArgumentError;
 use super::connection::{CommandError, block_on};
 use super::request::{CheckSender, Costs, IdArg, RequestArgs};
 use super::{succeed, text};
@@ -103,16 +104,14 @@ struct LimitArg {
     limit: Option<String>,
 }
 
-fn units(text: &str) -> Result<i64, String> {
+fn units(text: &str) -> Result<i64, ArgumentError> {
     let most = COST_MAX as i64;
     let found = text.parse().ok().filter(|units: &i64| (-most..=most).contains(units));
-    found.ok_or_else(|| format!("must be a whole number from -{most} to {most}"))
+    found.ok_or(ArgumentError::Units)
 }
 
-fn wall_nanos(text: &str) -> Result<u64, &'static str> {
-    parse_time(text)
-        .map(|time| time.as_nanos().max(1))
-        .ok_or("must be a time such as 2026-11-30T14:00:00Z")
+fn wall_nanos(text: &str) -> Result<u64, ArgumentError> {
+    parse_time(text).map(|time| time.as_nanos().max(1)).ok_or(ArgumentError::Time)
 }
 
 impl ReportArgs {
@@ -188,22 +187,14 @@ impl LimitArg {
             .collect();
         match found.as_slice() {
             [index] => Ok(Some(*index as u16)),
-            [] => {
-                let guess = did_you_mean(named, all.iter().map(String::as_str));
-                let guess = guess.map_or(String::new(), |guess| format!("; {guess}"));
-                let message = format!("there is no limit `{named}`{guess}");
-                Err(CommandError::BadArgument(format!(
-                    "{message} (the limits are {})",
-                    all.join(", ")
-                )))
-            }
-            [first, ..] => {
-                let message = format!("limit `{named}` has several windows");
-                Err(CommandError::BadArgument(format!(
-                    "{message}; name one, such as `{}`",
-                    all[*first]
-                )))
-            }
+            [] => Err(CommandError::BadArgument(ArgumentError::UnknownLimit {
+                name: named.to_owned(),
+                known: all,
+            })),
+            [first, ..] => Err(CommandError::BadArgument(ArgumentError::SeveralWindows {
+                name: named.to_owned(),
+                first: all[*first].clone(),
+            })),
         }
     }
 }

@@ -9,6 +9,7 @@ use serde_json::{Map, Value, json};
 use crate::frontends::http::admin::bodies::{ExplainReport, Forecast, LimitState, UsageReport};
 use crate::policy::maxima::VALUE_BYTES_MAX;
 
+use super::argument_error::ArgumentError;
 use super::fail;
 use super::http::AdminClient;
 use super::overrides::pairs;
@@ -72,11 +73,11 @@ const DENIED: u8 = 1;
 /// Exit code if the server could not decide.
 const UNDECIDED: u8 = 2;
 
-pub(super) fn object(attributes: &[Attribute]) -> Result<Map<String, Value>, String> {
+pub(super) fn object(attributes: &[Attribute]) -> Result<Map<String, Value>, ArgumentError> {
     let mut all = Map::new();
     for Attribute { name, value } in attributes {
         if all.insert(name.clone(), json!(value)).is_some() {
-            return Err(format!("attribute `{name}` is given twice"));
+            return Err(ArgumentError::AttributeTwice(name.clone()));
         }
     }
     Ok(all)
@@ -86,7 +87,7 @@ impl Explain {
     pub(super) fn run(self) -> ExitCode {
         let attributes = match object(&self.attributes) {
             Ok(attributes) => attributes,
-            Err(error) => return fail(&error),
+            Err(error) => return fail(&error.to_string()),
         };
         let mut body = json!({ "api": self.api, "attributes": attributes });
         match &self.target {
@@ -115,7 +116,7 @@ impl UsageArgs {
     pub(super) fn run(self) -> ExitCode {
         let mut attributes = match object(&self.attributes) {
             Ok(attributes) => attributes,
-            Err(error) => return fail(&error),
+            Err(error) => return fail(&error.to_string()),
         };
         let mut body = json!({ "api": self.api });
         for field in ["method", "path"] {

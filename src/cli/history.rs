@@ -227,7 +227,7 @@ impl ListArgs {
 
 impl CustomerArgs {
     fn query(&self) -> Result<HistoryQuery, ExitCode> {
-        let attributes = object(&self.attributes).map_err(|why| fail(&why))?;
+        let attributes = object(&self.attributes).map_err(|why| fail(&why.to_string()))?;
         Ok(HistoryQuery { api: self.api.clone(), attributes, ..HistoryQuery::default() })
     }
 

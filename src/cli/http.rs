@@ -168,7 +168,7 @@ impl AdminClient {
         &self,
         request: ureq::RequestBuilder<B>,
     ) -> Result<ureq::RequestBuilder<B>, AdminError> {
-        Ok(match self.token.read().map_err(AdminError::Refused)? {
+        Ok(match self.token.read().map_err(|error| AdminError::Refused(error.to_string()))? {
             Some(token) => request.header("authorization", format!("Bearer {token}")),
             None => request,
         })

@@ -12,12 +12,27 @@ use crate::frontends::http::admin::bodies::{
 };
 use crate::policy::ACCOUNT;
 
+use super::argument_error::ArgumentError;
 use super::bulk::{ExportArgs, Identities, ImportArgs};
 use super::fail;
 use super::http::{ABSENT, AdminClient};
 use super::pages::{Paging, more};
 use super::request::Attribute;
 use super::text::{dash, table};
+
+/// Why the words of a command name no single identity or account.
+#[derive(Debug, thiserror::Error)]
+enum IdentityArgsError {
+    #[error("`{0}`: {1}")]
+    Word(String, ArgumentError),
+    #[error("`{0}` is a second identity; give one at a time")]
+    Second(String),
+    #[error(
+        "an identity is missing: name=value, such as api_key=k1; or {other} for the tier of \
+         an account"
+    )]
+    Missing { other: &'static str },
+}
 
 /// Records which account an API key or session belongs to, and which tier and attributes an account has.
 #[derive(Args)]
@@ -104,13 +119,13 @@ impl IdentityCommand {
             IdentityAction::Export(export) => Ok(export.run::<Identities>()),
             IdentityAction::Remove(identity) => identity.remove(),
         };
-        done.unwrap_or_else(|error| fail(&error))
+        done.unwrap_or_else(|error| fail(&error.to_string()))
     }
 }
 
 impl IdentityArgs {
     /// The request, and for `put` the pairs after its first one.
-    fn body(&self, with_tier: bool) -> Result<(NamedIdentity, Vec<Attribute>), String> {
+    fn body(&self, with_tier: bool) -> Result<(NamedIdentity, Vec<Attribute>), IdentityArgsError> {
         let mut body = NamedIdentity::default();
         let mut more = Vec::new();
         let mut words = self.words.as_slice();
@@ -122,7 +137,7 @@ impl IdentityArgs {
         }
         for word in words {
             let Attribute { name, value } =
-                word.parse().map_err(|error| format!("`{word}`: {error}"))?;
+                word.parse().map_err(|error| IdentityArgsError::Word(word.clone(), error))?;
             match &*name {
                 "account" => body.account = Some(value),
                 "tier" if with_tier => body.tier = Some(value),
@@ -130,20 +145,17 @@ impl IdentityArgs {
                     (body.attribute, body.value) = (Some(name), Some(value))
                 }
                 _ if with_tier => more.push(Attribute { name, value }),
-                _ => return Err(format!("`{word}` is a second identity; give one at a time")),
+                _ => return Err(IdentityArgsError::Second(word.clone())),
             }
         }
         if body.value.is_none() && (body.account.is_none() || with_tier && body.tier.is_none()) {
             let other = if with_tier { "account=… tier=…" } else { "account=…" };
-            return Err(format!(
-                "an identity is missing: name=value, such as api_key=k1; or {other} for the tier of \
-                 an account"
-            ));
+            return Err(IdentityArgsError::Missing { other });
         }
         Ok((body, more))
     }
 
-    fn put(self) -> Result<ExitCode, String> {
+    fn put(self) -> Result<ExitCode, IdentityArgsError> {
         let (body, more) = self.body(true)?;
         if !more.is_empty() || body.value.as_deref() == Some("") {
             return Ok(self.put_all(body, more));
@@ -180,7 +192,7 @@ impl IdentityArgs {
         })
     }
 
-    fn remove(self) -> Result<ExitCode, String> {
+    fn remove(self) -> Result<ExitCode, IdentityArgsError> {
         let answer = self.node.post("/v1/identities/remove", &self.body(false)?.0);
         Ok(self.node.conclude(answer, |done: Removed<Option<AccountReport>>| match done.removed {
             Some(_) => (with_notes("removed", done.note), 0),
@@ -188,7 +200,7 @@ impl IdentityArgs {
         }))
     }
 
-    fn get(self) -> Result<ExitCode, String> {
+    fn get(self) -> Result<ExitCode, IdentityArgsError> {
         let answer = self.node.post("/v1/identities/find", &self.body(false)?.0);
         Ok(self.node.conclude(answer, |found: IdentityList| {
             (list(&found), if found.identities.is_empty() { ABSENT } else { 0 })

@@ -19,6 +19,11 @@ pub(super) const TIME_MAX: Duration = Duration::from_secs(30);
 /// How often a command asks whether what it waits for is done.
 pub(super) const ASK_EVERY: Duration = Duration::from_millis(250);
 
+/// An argument that lacks a node's number, host or port.
+#[derive(Debug, thiserror::Error)]
+#[error("`{0}` is not a node; write N=HOST:PORT, such as 1=10.0.0.1:7441")]
+pub(super) struct MemberError(String);
+
 #[derive(Args)]
 pub(super) struct AddNodeArgs {
     /// The node's number, and the address at which the other nodes reach it
@@ -62,8 +67,8 @@ struct Successor {
 }
 
 /// Parses a node's number and address.
-pub(super) fn member(text: &str) -> Result<(u64, String), String> {
-    let wrong = || format!("`{text}` is not a node; write N=HOST:PORT, such as 1=10.0.0.1:7441");
+pub(super) fn member(text: &str) -> Result<(u64, String), MemberError> {
+    let wrong = || MemberError(text.to_owned());
     let (node, peer) = text.split_once('=').ok_or_else(wrong)?;
     let node = node.parse().map_err(|_| wrong())?;
     if peer.rsplit_once(':').is_none_or(|(_, port)| port.parse::<u16>().is_err()) {

@@ -8,6 +8,7 @@ mod log_format;
 
 mod text;
 
+mod argument_error;
 mod connection;
 
 mod redis;

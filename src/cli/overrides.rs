@@ -10,6 +10,7 @@ use crate::frontends::http::admin::bodies::{
     NamedOverride, OverrideList, OverrideReport, OverrideSet, Removed, SetOverride,
 };
 
+use super::argument_error::ArgumentError;
 use super::bulk::{ExportArgs, ImportArgs, Overrides};
 use super::http::{ABSENT, AdminClient, Answer};
 use super::legacy::OldNames;
@@ -17,6 +18,21 @@ use super::pages::{Paging, more};
 use super::request::Attribute;
 use super::text::{dash_if_empty, printable, table};
 use super::{fail, warn};
+
+/// Why the words of a command name no override.
+#[derive(Debug, thiserror::Error)]
+enum OverrideArgsError {
+    #[error("`{0}` is not a limit; write API.LIMIT, such as media.read")]
+    Limit(String),
+    #[error("`{0}`: {1}; for all keys, write only '*'")]
+    Word(String, ArgumentError),
+    #[error("`{0}` is given twice")]
+    Twice(String),
+    #[error("a key is missing: name=value, or '*' for all keys")]
+    NoKey,
+    #[error("the quota is missing")]
+    NoQuota,
+}
 
 /// Changes or switches off a limit for some keys or for all, until a date if you set one.
 #[derive(Args)]
@@ -147,42 +163,37 @@ impl OverrideCommand {
             OverrideAction::Export(export) => Ok(export.run::<Overrides>()),
             OverrideAction::Remove(remove) => remove.run(old_names.removed()),
         };
-        done.unwrap_or_else(|error| fail(&error))
+        done.unwrap_or_else(|error| fail(&error.to_string()))
     }
 }
 
 /// Splits `API.LIMIT`.
-fn split(limit: &str) -> Result<(&str, &str), String> {
+fn split(limit: &str) -> Result<(&str, &str), OverrideArgsError> {
     let parts = limit.split_once('.').filter(|(api, limit)| !api.is_empty() && !limit.is_empty());
-    parts.ok_or_else(|| format!("`{limit}` is not a limit; write API.LIMIT, such as media.read"))
+    parts.ok_or_else(|| OverrideArgsError::Limit(limit.to_owned()))
 }
 
 /// A key as JSON: `"*"`, or an object.
-fn key_of(words: &[String]) -> Result<Value, String> {
+fn key_of(words: &[String]) -> Result<Value, OverrideArgsError> {
     if words.len() == 1 && words[0] == "*" {
         return Ok(json!("*"));
     }
     let mut key = Map::new();
     for word in words {
-        let Attribute { name, value } = word
-            .parse()
-            .map_err(|error| format!("`{word}`: {error}; for all keys, write only '*'"))?;
+        let Attribute { name, value } =
+            word.parse().map_err(|error| OverrideArgsError::Word(word.clone(), error))?;
         if key.insert(name.clone(), Value::String(value)).is_some() {
-            return Err(format!("`{name}` is given twice"));
+            return Err(OverrideArgsError::Twice(name));
         }
     }
-    if key.is_empty() {
-        Err("a key is missing: name=value, or '*' for all keys".to_owned())
-    } else {
-        Ok(key.into())
-    }
+    if key.is_empty() { Err(OverrideArgsError::NoKey) } else { Ok(key.into()) }
 }
 
 impl SetOverrideArgs {
-    fn run(self) -> Result<ExitCode, String> {
+    fn run(self) -> Result<ExitCode, OverrideArgsError> {
         let (api, limit) = split(&self.limit)?;
         let Some((what, whom)) = self.words.split_last() else {
-            return Err("the quota is missing".into());
+            return Err(OverrideArgsError::NoQuota);
         };
         let is_mode = MODES.contains(&what.as_str());
         let body = SetOverride {
@@ -237,7 +248,7 @@ fn shell_word(word: &str) -> String {
 }
 
 impl RemoveOverrideArgs {
-    fn run(self, word: &str) -> Result<ExitCode, String> {
+    fn run(self, word: &str) -> Result<ExitCode, OverrideArgsError> {
         let (api, limit) = split(&self.limit)?;
         let [api, limit, who] = [api, limit, &self.by.who].map(|text| Some(text.to_owned()));
         let body = NamedOverride {

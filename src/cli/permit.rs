@@ -11,6 +11,7 @@ use tollkeeper_protocol::PermitId;
 use crate::policy;
 use crate::policy::version_text;
 
+use super::argument_error::ArgumentError;
 use super::connection::{CommandError, ServerArgs, block_on};
 use super::{succeed, text};
 
@@ -57,8 +58,8 @@ struct PermitArgs {
     json: bool,
 }
 
-pub(super) fn span(text: &str) -> Result<Duration, String> {
-    policy::parse_duration(text).map(|span| Duration::from_nanos(span.get()))
+pub(super) fn span(text: &str) -> Result<Duration, ArgumentError> {
+    Ok(Duration::from_nanos(policy::parse_duration(text)?.get()))
 }
 
 impl Release {

@@ -1,6 +1,7 @@
 //! `tollkeeper principal`: says which clients may do what, through the admin address. It makes their
 //! tokens, and sends the server only hashes of them.
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -12,12 +13,23 @@ use crate::frontends::http::admin::bodies::{
     PrincipalList, PrincipalReport, PutPrincipal, Recorded, RemovePrincipal, Removed,
 };
 use crate::node;
-use crate::policy::{ANONYMOUS, Rights, parse_token};
+use crate::policy::{ANONYMOUS, PrincipalError, Rights, parse_token};
 use crate::tls::digest;
 
 use super::fail;
 use super::http::{ABSENT, AdminClient, Answer};
 use super::text::table;
+
+/// Why a new principal has no token.
+#[derive(Debug, thiserror::Error)]
+enum SecretError {
+    #[error("cannot read token {0}: {1}")]
+    Read(PathBuf, io::Error),
+    #[error(transparent)]
+    Invalid(#[from] PrincipalError),
+    #[error(transparent)]
+    Random(#[from] node::StartError),
+}
 
 /// Says which clients may do what.
 ///
@@ -84,7 +96,7 @@ struct RemovePrincipalArgs {
 impl PrincipalCommand {
     pub(super) fn run(self) -> ExitCode {
         match self.action {
-            PrincipalAction::Add(add) => add.run().unwrap_or_else(|error| fail(&error)),
+            PrincipalAction::Add(add) => add.run().unwrap_or_else(|error| fail(&error.to_string())),
             PrincipalAction::List(node) => node.show(node.get("/v1/principals"), list),
             PrincipalAction::Remove(remove) => remove.run(),
         }
@@ -92,7 +104,7 @@ impl PrincipalCommand {
 }
 
 impl AddPrincipalArgs {
-    fn run(self) -> Result<ExitCode, String> {
+    fn run(self) -> Result<ExitCode, SecretError> {
         let (token, is_new) = match &self.secret {
             Some(path) => (Some(read_secret(path)?), false),
             None if self.certificate || self.name == ANONYMOUS => (None, false),
@@ -148,16 +160,16 @@ fn list(PrincipalList { principals }: PrincipalList) -> String {
     table(&rows, &[])
 }
 
-fn new_token() -> Result<String, String> {
-    let random = node::random_bytes().map_err(|error| error.to_string())?;
+fn new_token() -> Result<String, SecretError> {
+    let random = node::random_bytes()?;
     Ok(format!("toll_{}", crate::engine::hex::text(&random)))
 }
 
-fn read_secret(path: &Path) -> Result<String, String> {
+fn read_secret(path: &Path) -> Result<String, SecretError> {
     let read = match path.to_str() {
         Some("-") => text_file::read_from(std::io::stdin()),
         _ => text_file::read(path),
     };
-    let text = read.map_err(|error| format!("cannot read token {}: {error}", path.display()))?;
-    parse_token(&text).map(str::to_owned)
+    let text = read.map_err(|error| SecretError::Read(path.to_owned(), error))?;
+    Ok(parse_token(&text)?.to_owned())
 }

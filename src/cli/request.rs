@@ -10,8 +10,9 @@ use tollkeeper_protocol::status::SlotUse;
 use tollkeeper_protocol::trailer::{REQUEST_ID_BYTES_MAX, Trailer};
 
 use crate::frontends::effects::Effects;
-use crate::policy::{REQUESTS, did_you_mean, parse_amount};
+use crate::policy::{REQUESTS, parse_amount};
 
+use super::argument_error::ArgumentError;
 use super::connection::{CommandError, ServerArgs};
 
 /// The request to ask about, and the server to ask.
@@ -40,9 +41,9 @@ pub(super) struct IdArg {
     pub(super) request_id: Option<String>,
 }
 
-fn request_id(text: &str) -> Result<String, &'static str> {
+fn request_id(text: &str) -> Result<String, ArgumentError> {
     let fits = (1..=REQUEST_ID_BYTES_MAX).contains(&text.len());
-    fits.then(|| text.to_owned()).ok_or("must have 1 to 255 bytes")
+    fits.then(|| text.to_owned()).ok_or(ArgumentError::RequestId)
 }
 
 impl IdArg {
@@ -69,18 +70,18 @@ pub(super) enum Target {
 }
 
 impl std::str::FromStr for Target {
-    type Err = String;
+    type Err = ArgumentError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, ArgumentError> {
         let text = text.trim();
         let (method, path) = match text.split_once(char::is_whitespace) {
             Some((method, path)) => (method, path.trim_start()),
             None if text.starts_with('/') => ("GET", text),
-            None if text.is_empty() => return Err("must not be empty".into()),
+            None if text.is_empty() => return Err(ArgumentError::Empty),
             None => return Ok(Self::Class(text.to_owned())),
         };
         if !path.starts_with('/') {
-            return Err(format!("`{path}` is not a path: a path begins with `/`"));
+            return Err(ArgumentError::Path(path.to_owned()));
         }
         Ok(Self::Route { method: method.to_ascii_uppercase(), path: path.to_owned() })
     }
@@ -93,28 +94,28 @@ pub(super) struct Attribute {
 }
 
 impl std::str::FromStr for Attribute {
-    type Err = String;
+    type Err = ArgumentError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, ArgumentError> {
         match text.split_once('=') {
             Some((name, value)) if !name.is_empty() => {
                 Ok(Self { name: name.to_owned(), value: read_value(value)? })
             }
-            _ => Err("must have the form name=value".into()),
+            _ => Err(ArgumentError::NoPair),
         }
     }
 }
 
 /// The text in a file for `@FILE`, that on standard input for `@-`, and else the value itself. `@@x`
 /// is the value `@x`.
-fn read_value(value: &str) -> Result<String, String> {
+fn read_value(value: &str) -> Result<String, ArgumentError> {
     let read = match value.strip_prefix('@') {
         None => return Ok(value.to_owned()),
         Some(rest) if rest.starts_with('@') => return Ok(rest.to_owned()),
         Some("-") => text_file::read_from(std::io::stdin()),
         Some(path) => text_file::read(path),
     };
-    let text = read.map_err(|error| format!("cannot read the value {value}: {error}"))?;
+    let text = read.map_err(|error| ArgumentError::Value(value.to_owned(), error))?;
     Ok(text.trim_end_matches(['\r', '\n']).to_owned())
 }
 
@@ -125,9 +126,9 @@ pub(super) struct Cost {
 }
 
 impl std::str::FromStr for Cost {
-    type Err = String;
+    type Err = ArgumentError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, ArgumentError> {
         let (meter, units) = text.split_once('=').unwrap_or((REQUESTS, text));
         Ok(Self { meter: meter.to_owned(), units: parse_amount(meter, units)? })
     }
@@ -180,7 +181,7 @@ impl RequestArgs {
     /// Puts the attributes in the slots of `description`. An attribute that no limit reads is an
     /// error here, because a person has probably misspelt it. Frontends ignore it, because a
     /// gateway sends all the attributes that it has.
-    fn values(&self, description: &Description) -> Result<CheckArgs, String> {
+    fn values(&self, description: &Description) -> Result<CheckArgs, ArgumentError> {
         let mut args = CheckArgs::new();
         if let Target::Route { method, path } = &self.target {
             args = args.value("method", method.as_str()).value("path", path.as_str());
@@ -193,10 +194,10 @@ impl RequestArgs {
             .collect();
         for (index, Attribute { name, value }) in self.attributes.iter().enumerate() {
             if !slots.contains(&name.as_str()) {
-                return Err(unknown("attribute", name, &slots));
+                return Err(ArgumentError::unread("attribute", name, &slots));
             }
             if self.attributes[..index].iter().any(|before| before.name == *name) {
-                return Err(format!("attribute `{name}` is given twice"));
+                return Err(ArgumentError::AttributeTwice(name.clone()));
             }
             args = args.value(name.clone(), value.as_str());
         }
@@ -218,30 +219,17 @@ impl Costs {
 
 /// Checks that each cost names another meter of `description`. The client ignores an unknown meter,
 /// but here a person has probably misspelt it.
-pub(super) fn check_meters(costs: &[Cost], description: &Description) -> Result<(), String> {
+pub(super) fn check_meters(costs: &[Cost], description: &Description) -> Result<(), ArgumentError> {
     let meters: Vec<&str> = description.meters.iter().map(String::as_str).collect();
     for (index, Cost { meter, .. }) in costs.iter().enumerate() {
         if description.meter(meter).is_none() {
-            return Err(unknown("meter", meter, &meters));
+            return Err(ArgumentError::unread("meter", meter, &meters));
         }
         if costs[..index].iter().any(|before| before.meter == *meter) {
-            return Err(format!("the cost of meter `{meter}` is given twice"));
+            return Err(ArgumentError::CostTwice(meter.clone()));
         }
     }
     Ok(())
-}
-
-fn unknown(thing: &str, name: &str, known: &[&str]) -> String {
-    let mut message = format!("no limit reads the {thing} `{name}`");
-    if let Some(guess) = did_you_mean(name, known.iter().copied()) {
-        message.push_str("; ");
-        message.push_str(&guess);
-    }
-    match known {
-        [] => message.push_str(&format!(" (there are no {thing}s)")),
-        _ => message.push_str(&format!(" (the {thing}s are {})", known.join(", "))),
-    }
-    message
 }
 
 #[cfg(test)]

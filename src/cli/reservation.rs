@@ -14,6 +14,7 @@ use crate::engine::quota::WINDOW_MIN;
 use crate::engine::reservation::LIFE_MAX;
 use crate::policy::parse_duration;
 
+use super::argument_error::ArgumentError;
 use super::check::print_decision;
 use super::connection::{CommandError, ServerArgs, block_on};
 use super::request::{Cost, Costs, IdArg, RequestArgs, check_meters};
@@ -108,9 +109,9 @@ struct ReservationArgs {
     json: bool,
 }
 
-fn lease_nanos(text: &str) -> Result<u64, String> {
+fn lease_nanos(text: &str) -> Result<u64, ArgumentError> {
     let lease = Some(parse_duration(text)?).filter(|lease| (WINDOW_MIN..=LIFE_MAX).contains(lease));
-    Ok(lease.ok_or("must be between 1 ms and 12 hours")?.get())
+    Ok(lease.ok_or(ArgumentError::Lease)?.get())
 }
 
 impl Reserve {

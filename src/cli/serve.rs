@@ -8,11 +8,20 @@ use std::process::ExitCode;
 use clap::{Args, ValueEnum};
 use tollkeeper_protocol::client::text_file;
 
-use crate::config::{Config, RawSettings};
+use crate::config::{Config, ConfigError, RawSettings};
 use crate::node::{self, Restore};
 
 use super::fail;
 use super::legacy::{OldNames, warn_of_log_levels};
+
+/// Why the flags and the config file give no settings.
+#[derive(Debug, thiserror::Error)]
+enum SettingsError {
+    #[error("cannot read config {0}: {1}")]
+    Read(PathBuf, std::io::Error),
+    #[error(transparent)]
+    Invalid(#[from] ConfigError),
+}
 
 /// Runs the server until SIGTERM or SIGINT. It then tells clients to leave, answers the requests it
 /// has read, and exits 0 within 4 seconds. A second signal exits at once.
@@ -235,7 +244,7 @@ impl Serve {
         log_to_stderr();
         let config = match self.config(old_names) {
             Ok(config) => config,
-            Err(error) => return fail(&error),
+            Err(error) => return fail(&error.to_string()),
         };
         let restore = match self.restore {
             Which::Latest => Restore::Latest,
@@ -247,15 +256,15 @@ impl Serve {
         }
     }
 
-    fn config(&self, old_names: OldNames) -> Result<Config, String> {
+    fn config(&self, old_names: OldNames) -> Result<Config, SettingsError> {
         let mut text = String::new();
         let file = match &self.config {
             None => RawSettings::default(),
             Some(path) => {
                 let name = path.display().to_string();
                 text = text_file::read(path)
-                    .map_err(|error| format!("cannot read config {name}: {error}"))?;
-                RawSettings::parse(&name, &text).map_err(|error| error.to_string())?
+                    .map_err(|error| SettingsError::Read(path.clone(), error))?;
+                RawSettings::parse(&name, &text)?
             }
         };
         old_names.warn(&text);
@@ -304,7 +313,7 @@ impl Serve {
         };
         let config = Config::resolve(flags, file);
         let config = if self.for_tests { config.and_then(Config::for_tests) } else { config };
-        config.map_err(|error| error.to_string())
+        Ok(config?)
     }
 }
 

@@ -1,6 +1,7 @@
 //! What a node counts about its cluster, for metrics and status. Also holds what its tasks tell
 //! each other about clocks and checksums.
 
+use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -65,7 +66,7 @@ pub struct NodeCounts {
     /// fast.
     pub clock_handovers: AtomicU64,
     /// The last snapshot that this node has written, or why it could not.
-    pub(super) own_snapshot: watch::Sender<Option<Result<OwnSnapshot, String>>>,
+    pub(super) own_snapshot: watch::Sender<Option<Result<OwnSnapshot, Arc<io::Error>>>>,
     /// A committed entry that this node has on disk.
     pub(super) kept: AtomicU64,
     /// The peer that knows that this node must not go on, and why.

@@ -55,13 +55,13 @@ pub trait Host: Send + Sync + 'static {
     ///
     /// # Errors
     /// What is wrong with the change, for people. Nothing has changed then.
-    fn change(&self, change: &[u8], now: Now) -> Result<ChangeResult, String>;
+    fn change(&self, change: &[u8], now: Now) -> Result<ChangeResult, ChangeRefusal>;
 
     /// Checks that a change can be read. The leader does so before it puts the change into the log.
     ///
     /// # Errors
     /// What is wrong with the bytes, for people.
-    fn check_change(&self, change: &[u8]) -> Result<(), String>;
+    fn check_change(&self, change: &[u8]) -> Result<(), ChangeRefusal>;
 
     /// The records, for a snapshot. It must be quick: their bytes are made when they are written.
     fn save_records(&self) -> SavedRecords;
@@ -70,13 +70,13 @@ pub trait Host: Send + Sync + 'static {
     ///
     /// # Errors
     /// Why they cannot be used, for people.
-    fn load_records(&self, bytes: &[u8]) -> Result<LoadedRecords, String>;
+    fn load_records(&self, bytes: &[u8]) -> Result<LoadedRecords, RestoreError>;
 
     /// Replaces the records by those that this host has loaded.
     ///
     /// # Errors
     /// Why they cannot be used, for people. The node cannot continue then.
-    fn restore_records(&self, records: LoadedRecords, now: Now) -> Result<(), String>;
+    fn restore_records(&self, records: LoadedRecords, now: Now) -> Result<(), RestoreError>;
 
     /// Answers what the host of another node asks by [`ask_hosts`](super::ask_hosts). It changes nothing,
     /// and must be quick. `None`: the question is unknown.
@@ -95,6 +95,47 @@ pub trait Host: Send + Sync + 'static {
     /// Receives the outcome of every group that is applied. Only set while a log is replayed.
     fn audit(&self) -> Option<&dyn Audit> {
         None
+    }
+}
+
+/// Why a change was not made.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ChangeRefusal {
+    /// The change is invalid, or does not fit the present records.
+    #[error(transparent)]
+    Invalid(HostReason),
+    /// The change needs newer rules than its log entry has.
+    #[error("a node runs an older version that does not know this change; upgrade all nodes first")]
+    OlderNode,
+    /// The host cannot decode the change.
+    #[error(transparent)]
+    Unreadable(HostReason),
+}
+
+/// Why the records of a snapshot cannot be used.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RestoreError {
+    /// The host cannot load the records.
+    #[error(transparent)]
+    Unreadable(HostReason),
+    /// The host has loaded the records, but cannot put them in force.
+    #[error(transparent)]
+    Invalid(HostReason),
+    /// The [`LoadedRecords`] have a type that this host does not know.
+    #[error("another host has loaded the records")]
+    OtherHost,
+}
+
+/// What a host says about a change or about records. Only the host understands their bytes, so the
+/// cluster passes its words on to the operator.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct HostReason(String);
+
+impl HostReason {
+    /// Keeps the message of one of the host's own errors.
+    pub fn new(error: impl core::fmt::Display) -> Self {
+        Self(error.to_string())
     }
 }
 

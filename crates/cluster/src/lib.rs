@@ -148,11 +148,17 @@ pub use common_rules::{OlderMember, begun_rules};
 pub use counts::{Durations, NodeCounts, OwnSnapshot};
 pub use entry::ProposalId;
 pub use holder::LocalHolder;
-pub use host::{Audit, Clocks, Host, LoadedRecords, SavedRecords, SystemClocks};
+pub use host::{
+    Audit, ChangeRefusal, Clocks, Host, HostReason, LoadedRecords, RestoreError, SavedRecords,
+    SystemClocks,
+};
 pub use links::Links;
 pub use log_budget::{DiskUse, LogBudget};
-pub use membership::{CAUGHT_UP_ENTRIES, CatchUp};
-pub use node::{ClusterNode, NodeParts, NodeStatus, RaftStatus, TooLargeToHash, ask_hosts};
+pub use membership::{CAUGHT_UP_ENTRIES, CatchUp, MembershipError, NotLeader, TransferError};
+pub use node::{
+    ClockRepairError, ClusterNode, FoundingError, NodeParts, NodeStatus, NotReady,
+    OwnSnapshotError, RaftStatus, TooLargeToHash, ask_hosts,
+};
 pub use proposals::{AppliedState, Proposals};
 pub use replay::{EntryCounts, ReplayInput, ReplayReport, Term, replay};
 pub use seats::{SeatError, keep_seats};

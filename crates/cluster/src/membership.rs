@@ -1,7 +1,9 @@
 //! Changes that operators make: adding and removing nodes, and transferring the leadership.
 
+use std::time::Duration;
+
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::errors::{ClientWriteError, RaftError};
+use openraft::errors::{ClientWriteError, Fatal, RaftError};
 use openraft::{ChangeMembers, RaftMetrics};
 use tollkeeper_platform::logging;
 
@@ -26,13 +28,74 @@ pub enum CatchUp {
     },
 }
 
+/// This node was asked for something that only the leader can do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NotLeader {
+    /// This other node leads.
+    #[error("this node does not lead; ask node {0}")]
+    OtherLeader(NodeId),
+    /// This node knows no leader.
+    #[error("no leader with a majority can be reached, so nothing can be changed")]
+    NoLeader,
+}
+
+/// Why the members were not changed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum MembershipError {
+    /// Only the leader changes the members.
+    #[error(transparent)]
+    NotLeader(#[from] NotLeader),
+    /// The node that should get a vote is not a learner.
+    #[error("node {0} is not a member of the cluster; add it first")]
+    NotAdded(NodeId),
+    /// The node that should be removed is neither a voter nor a learner.
+    #[error("node {node} is not a member; the voters are {voters:?}")]
+    NotMember {
+        /// The node that the operator named.
+        node: NodeId,
+        /// The present voters.
+        voters: Vec<NodeId>,
+    },
+    /// A cluster needs at least one voter.
+    #[error("node {0} is the only voter, so it cannot be removed")]
+    OnlyVoter(NodeId),
+    /// Raft refused the change, or has stopped.
+    #[error(transparent)]
+    Raft(Box<RaftError<TypeConfig, ClientWriteError<TypeConfig>>>),
+}
+
+/// Why the leadership was not transferred.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum TransferError {
+    /// This node has no leadership to transfer.
+    #[error(transparent)]
+    NotLeader(#[from] NotLeader),
+    /// The node that the operator named is not a voter.
+    #[error("node {0} has no vote, so it cannot lead")]
+    NoVote(NodeId),
+    /// This node is the only voter.
+    #[error("there is no other node to lead")]
+    NoSuccessor,
+    /// No other node leads yet. The successor may still take over.
+    #[error("node {to} has not taken over within {} ms", within.as_millis())]
+    TimedOut {
+        /// The successor.
+        to: NodeId,
+        /// How long this node has waited.
+        within: Duration,
+    },
+    /// Raft has stopped.
+    #[error(transparent)]
+    Stopped(#[from] Box<Fatal<TypeConfig>>),
+}
+
 impl<S: Disk> ClusterNode<S> {
     /// Adds a node as a learner, without waiting until it has caught up. Does nothing if it is a
     /// learner already.
     ///
     /// # Errors
-    /// Why not. If this node does not lead, the text names the leader.
-    pub async fn add_learner(&self, node: NodeId, member: Member) -> Result<(), String> {
+    /// See [`MembershipError`].
+    pub async fn add_learner(&self, node: NodeId, member: Member) -> Result<(), MembershipError> {
         self.await_first_commit().await;
         let added = self.raft.add_learner(node, member, false).await;
         added.map(drop).map_err(|error| self.refused(error))
@@ -42,15 +105,15 @@ impl<S: Disk> ClusterNode<S> {
     /// Else returns how many it lacks. A voter on the same seat is removed in the same change.
     ///
     /// # Errors
-    /// Why not. If this node does not lead, the text names the leader.
-    pub async fn promote(&self, node: NodeId) -> Result<CatchUp, String> {
+    /// See [`MembershipError`].
+    pub async fn promote(&self, node: NodeId) -> Result<CatchUp, MembershipError> {
         let _only = self.changing.lock().await;
         self.must_lead()?;
         if self.is_voter(node) {
             return Ok(CatchUp::Votes);
         }
         if self.learner(node).is_none() {
-            return Err(format!("node {node} is not a member of the cluster; add it first"));
+            return Err(MembershipError::NotAdded(node));
         }
         let status = self.ask_status(node).await;
         let applied = self.proposals.applied().log_id.map_or(0, |log_id| log_id.index);
@@ -76,15 +139,15 @@ impl<S: Disk> ClusterNode<S> {
     /// Removes a voter or a learner.
     ///
     /// # Errors
-    /// Why not. If this node does not lead, the text names the leader.
-    pub async fn remove(&self, node: NodeId) -> Result<(), String> {
+    /// See [`MembershipError`].
+    pub async fn remove(&self, node: NodeId) -> Result<(), MembershipError> {
         let voters: Vec<NodeId> = self.raft.voter_ids().collect();
         let change = if self.learner(node).is_some() {
             ChangeMembers::RemoveNodes([node].into())
         } else if !voters.contains(&node) {
-            return Err(format!("node {node} is not a member; the voters are {voters:?}"));
+            return Err(MembershipError::NotMember { node, voters });
         } else if voters.len() == 1 {
-            return Err(format!("node {node} is the only voter, so it cannot be removed"));
+            return Err(MembershipError::OnlyVoter(node));
         } else {
             ChangeMembers::RemoveVoters([node].into())
         };
@@ -117,9 +180,9 @@ impl<S: Disk> ClusterNode<S> {
     /// Fails unless this node leads.
     ///
     /// # Errors
-    /// The text names the leader.
-    pub fn must_lead(&self) -> Result<(), String> {
-        if self.leader() == Some(self.proposals.node()) { Ok(()) } else { Err(self.ask_leader()) }
+    /// The error names the leader.
+    pub fn must_lead(&self) -> Result<(), NotLeader> {
+        if self.leader() == Some(self.proposals.node()) { Ok(()) } else { Err(self.not_leader()) }
     }
 
     /// Raft refuses to change the members until a new leader has committed an entry. This waits for
@@ -137,27 +200,24 @@ impl<S: Disk> ClusterNode<S> {
     /// new leader once it leads.
     ///
     /// # Errors
-    /// Why not.
-    pub async fn transfer(&self, to: Option<NodeId>) -> Result<NodeId, String> {
+    /// See [`TransferError`].
+    pub async fn transfer(&self, to: Option<NodeId>) -> Result<NodeId, TransferError> {
         self.must_lead()?;
         let own = self.proposals.node();
         let to = match to {
             Some(to) if to == own => return Ok(own),
             Some(to) if !self.is_voter(to) => {
-                return Err(format!("node {to} has no vote, so it cannot lead"));
+                return Err(TransferError::NoVote(to));
             }
-            to => to.or_else(|| self.successor()).ok_or("there is no other node to lead")?,
+            to => to.or_else(|| self.successor()).ok_or(TransferError::NoSuccessor)?,
         };
-        self.raft.trigger().transfer_leader(to).await.map_err(|error| error.to_string())?;
+        self.raft.trigger().transfer_leader(to).await.map_err(Box::new)?;
         let wait = self.raft.wait(Some(self.timing.transfer()));
         let is_transferred =
             |metrics: &RaftMetrics<TypeConfig>| metrics.current_leader.is_some_and(|it| it != own);
         let transferred = wait.metrics(is_transferred, "another node leads").await;
         let leader = transferred.ok().and_then(|metrics| metrics.current_leader);
-        leader.ok_or_else(|| {
-            let millis = self.timing.transfer().as_millis();
-            format!("node {to} has not taken over within {millis} ms")
-        })
+        leader.ok_or(TransferError::TimedOut { to, within: self.timing.transfer() })
     }
 
     /// The voter that can take over soonest: it answers, and has most of the log.
@@ -176,19 +236,20 @@ impl<S: Disk> ClusterNode<S> {
     }
 
     /// Tells the operator which node to ask instead.
-    fn ask_leader(&self) -> String {
+    fn not_leader(&self) -> NotLeader {
         match self.leader().filter(|leader| *leader != self.proposals.node()) {
-            Some(leader) => format!("this node does not lead; ask node {leader}"),
-            None => {
-                "no leader with a majority can be reached, so nothing can be changed".to_owned()
-            }
+            Some(leader) => NotLeader::OtherLeader(leader),
+            None => NotLeader::NoLeader,
         }
     }
 
-    fn refused(&self, error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> String {
+    fn refused(
+        &self,
+        error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>,
+    ) -> MembershipError {
         match error {
-            RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => self.ask_leader(),
-            error => error.to_string(),
+            RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => self.not_leader().into(),
+            error => MembershipError::Raft(Box::new(error)),
         }
     }
 }

@@ -31,6 +31,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use openraft::async_runtime::watch::WatchReceiver;
+use openraft::errors::{Fatal, InitializeError, RaftError};
 use openraft::{Config, Raft, SnapshotPolicy};
 use tokio::time::timeout;
 use tollkeeper_engine::group::{Group, LogHealth, Undecided};
@@ -61,6 +62,7 @@ use messages::{MessageHandler, PeerLinks};
 use monitor::monitor;
 use status::ASK_FULL_STATUS;
 
+pub use clock::ClockRepairError;
 pub use messages::ask_hosts;
 pub use monitor::TooLargeToHash;
 pub use raft_status::RaftStatus;
@@ -83,6 +85,54 @@ const SNAPSHOT_RETRY: Duration = Duration::from_millis(200);
 
 /// The Raft instance of a node.
 pub(super) type NodeRaft<S> = Raft<TypeConfig, StateMachine<S>>;
+
+/// Why a node cannot decide requests.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NotReady {
+    /// No snapshot has freed space in the log.
+    #[error("its log is full")]
+    LogFull,
+    /// This node has not heard from such a leader lately.
+    #[error("no leader with a majority can be reached")]
+    NoLeader,
+    /// This node cannot forward its proposals.
+    #[error("there is no connection to node {0}, which leads")]
+    NoLink(NodeId),
+    /// This node's table is out of date.
+    #[error("the node has yet to catch up with the leader")]
+    CatchingUp,
+    /// The log commits too slowly, or not at all.
+    #[error("its requests wait too long for the log: look at the disks")]
+    SlowLog,
+    /// This node has replaced itself, and is still a learner.
+    #[error("the node has a new number, and no vote yet")]
+    NoVote,
+}
+
+/// Why a node could not begin a cluster.
+#[derive(Debug, thiserror::Error)]
+pub enum FoundingError {
+    /// Raft did not accept the first members.
+    #[error(transparent)]
+    Refused(Box<RaftError<TypeConfig, InitializeError<TypeConfig>>>),
+    /// Raft has stopped.
+    #[error(transparent)]
+    Stopped(#[from] Box<Fatal<TypeConfig>>),
+}
+
+/// Why a node has not taken a snapshot.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum OwnSnapshotError {
+    /// The node could not make sure that it has applied all acknowledged charges.
+    #[error("{}", .0.describe())]
+    Undecided(Undecided),
+    /// The file could not be written.
+    #[error(transparent)]
+    Write(Arc<io::Error>),
+    /// Raft has stopped.
+    #[error(transparent)]
+    Stopped(Box<Fatal<TypeConfig>>),
+}
 
 /// The parts of which a node is made.
 pub struct NodeParts<S: Disk> {
@@ -239,11 +289,11 @@ impl<S: Disk> ClusterNode<S> {
     ///
     /// # Errors
     /// Why Raft refuses.
-    pub async fn initialize(&self, members: BTreeMap<NodeId, Member>) -> Result<(), String> {
-        if self.raft.is_initialized().await.map_err(|error| error.to_string())? {
+    pub async fn initialize(&self, members: BTreeMap<NodeId, Member>) -> Result<(), FoundingError> {
+        if self.raft.is_initialized().await.map_err(Box::new)? {
             return Ok(());
         }
-        self.raft.initialize(members).await.map_err(|error| error.to_string())
+        self.raft.initialize(members).await.map_err(|error| FoundingError::Refused(Box::new(error)))
     }
 
     /// Runs `work`, and keeps a link to `node` meanwhile although it is not a member yet.
@@ -259,15 +309,19 @@ impl<S: Disk> ClusterNode<S> {
     ///
     /// # Errors
     /// Raft has stopped.
-    pub async fn snapshot(&self) -> Result<(), String> {
-        self.raft.trigger().snapshot().await.map_err(|error| error.to_string())
+    pub async fn snapshot(&self) -> Result<(), OwnSnapshotError> {
+        self.raft
+            .trigger()
+            .snapshot()
+            .await
+            .map_err(|error| OwnSnapshotError::Stopped(Box::new(error)))
     }
 
     /// Writes a snapshot with every charge that any node has acknowledged before this call.
     ///
     /// # Errors
     /// There is no majority, or the snapshot could not be written.
-    pub async fn snapshot_now(&self) -> Result<OwnSnapshot, String> {
+    pub async fn snapshot_now(&self) -> Result<OwnSnapshot, OwnSnapshotError> {
         self.holder.recall_all().await;
         // Once this node has applied an empty group, it has applied all that came before.
         let least = loop {
@@ -278,7 +332,7 @@ impl<S: Disk> ClusterNode<S> {
                 Err(Undecided::Stale) => {}
                 // A slow disk holds the group up. Another one does no harm.
                 Err(Undecided::Unknown) if self.is_in_contact() => {}
-                Err(undecided) => return Err(undecided.describe().to_owned()),
+                Err(undecided) => return Err(OwnSnapshotError::Undecided(undecided)),
             }
         };
         self.snapshot_at(least).await
@@ -288,7 +342,7 @@ impl<S: Disk> ClusterNode<S> {
     ///
     /// # Errors
     /// The snapshot could not be written.
-    pub async fn snapshot_at(&self, least: u64) -> Result<OwnSnapshot, String> {
+    pub async fn snapshot_at(&self, least: u64) -> Result<OwnSnapshot, OwnSnapshotError> {
         let mut written = self.counts.own_snapshot.subscribe();
         loop {
             // Raft ignores this while it writes a snapshot. That one may have begun too early.
@@ -298,7 +352,7 @@ impl<S: Disk> ClusterNode<S> {
             }
             match &*written.borrow_and_update() {
                 Some(Ok(snapshot)) if snapshot.index >= least => return Ok(*snapshot),
-                Some(Err(why)) => return Err(why.clone()),
+                Some(Err(error)) => return Err(OwnSnapshotError::Write(Arc::clone(error))),
                 _ => {}
             }
         }
@@ -334,27 +388,27 @@ impl<S: Disk> ClusterNode<S> {
     /// Checks whether requests that arrive here can be decided.
     ///
     /// # Errors
-    /// Why not, for people.
-    pub fn readiness(&self) -> Result<(), String> {
+    /// The first obstacle that it finds.
+    pub fn readiness(&self) -> Result<(), NotReady> {
         if self.disk_use().is_stuck {
-            return Err("its log is full".to_owned());
+            return Err(NotReady::LogFull);
         }
         let Some(leader) = self.leader() else {
-            return Err("no leader with a majority can be reached".to_owned());
+            return Err(NotReady::NoLeader);
         };
         if leader != self.proposals.node() && !self.links.is_up(leader) {
-            return Err(format!("there is no connection to node {leader}, which leads"));
+            return Err(NotReady::NoLink(leader));
         }
         if !self.was_in_contact(self.timing.out_of_contact()) {
-            return Err("the node has yet to catch up with the leader".to_owned());
+            return Err(NotReady::CatchingUp);
         }
         if self.proposals.log_health(None) != LogHealth::Well {
-            return Err("its requests wait too long for the log: look at the disks".to_owned());
+            return Err(NotReady::SlowLog);
         }
         // Whoever restarts nodes one by one must not count on it yet.
         let own = self.proposals.node();
         if own != seat_of(own) && !self.is_voter(own) {
-            return Err("the node has a new number, and no vote yet".to_owned());
+            return Err(NotReady::NoVote);
         }
         Ok(())
     }
@@ -362,9 +416,9 @@ impl<S: Disk> ClusterNode<S> {
     /// Checks that all members know a change. Those that run an older version may not.
     ///
     /// # Errors
-    /// Which node must be upgraded or started first, for people.
-    pub fn is_known_to_all(&self, change: &[u8]) -> Result<(), String> {
-        self.all_know(self.host.rules_of(change)).map_err(|older| older.to_string())
+    /// Which node must be upgraded or started first.
+    pub fn is_known_to_all(&self, change: &[u8]) -> Result<(), OlderMember> {
+        self.all_know(self.host.rules_of(change))
     }
 
     /// Checks that all members know these rules.

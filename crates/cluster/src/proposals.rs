@@ -43,7 +43,7 @@ use tollkeeper_engine::time::{Nanos, Now, UtcTime};
 use tollkeeper_policy::ChangeResult;
 
 use super::entry::{CHANGE_BYTES_MAX, GROUP_BYTES_MAX, ProposalId, encode_group};
-use super::host::Clocks;
+use super::host::{ChangeRefusal, Clocks};
 use super::pace::{GATHER_NANOS_MAX, Pace, were_all_in_entry};
 use super::progress::Progress;
 use super::timing::Timing;
@@ -119,7 +119,7 @@ enum Responder {
     Group(oneshot::Sender<Result<AppliedGroup, Undecided>>),
     /// See [`Group::is_followed`].
     Followed(oneshot::Sender<Result<AppliedGroup, Undecided>>),
-    Change(oneshot::Sender<Result<Result<ChangeResult, String>, Undecided>>),
+    Change(oneshot::Sender<Result<Result<ChangeResult, ChangeRefusal>, Undecided>>),
     /// The caller does not wait for an answer.
     None,
 }
@@ -371,7 +371,7 @@ impl Proposals {
     pub fn change(
         &self,
         change: Bytes,
-    ) -> oneshot::Receiver<Result<Result<ChangeResult, String>, Undecided>> {
+    ) -> oneshot::Receiver<Result<Result<ChangeResult, ChangeRefusal>, Undecided>> {
         let (reply, answer) = oneshot::channel();
         self.submit(
             ProposalPayload::Change(change),
@@ -634,7 +634,11 @@ impl Proposals {
 
     /// Answers the caller of a change that this node has applied. Ignores the changes of other
     /// nodes.
-    pub(super) fn answer_change(&self, id: &ProposalId, outcome: Result<ChangeResult, String>) {
+    pub(super) fn answer_change(
+        &self,
+        id: &ProposalId,
+        outcome: Result<ChangeResult, ChangeRefusal>,
+    ) {
         if let Some(Pending { reply: Responder::Change(reply), .. }) = self.take(id) {
             let _ = reply.send(Ok(outcome));
         }

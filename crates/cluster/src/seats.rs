@@ -23,6 +23,7 @@ use tollkeeper_disk::InstanceIdentity;
 use tollkeeper_platform::logging;
 
 use super::host::Disk;
+use super::membership::MembershipError;
 use super::node::ClusterNode;
 use super::types::{Flaw, LogId, Member, Membership, NodeId, SEATS, seat_of};
 use super::versions::SKIPS_RULES;
@@ -46,9 +47,9 @@ pub enum SeatError {
     /// The node did not confirm its number. It may have taken it.
     #[error("the node at {0} has not confirmed its number")]
     Unconfirmed(String),
-    /// Raft refused the change.
-    #[error("{0}")]
-    Refused(String),
+    /// The change of the members was refused.
+    #[error(transparent)]
+    Refused(MembershipError),
 }
 
 impl<S: Disk> ClusterNode<S> {
@@ -121,7 +122,9 @@ impl<S: Disk> ClusterNode<S> {
             Precondition::LastMembershipLogId { last_membership_log_id: *from.log_id() };
         self.await_first_commit().await;
         let changed = self.raft.change_membership_if(change, false, [unchanged]).await;
-        changed.map(drop).map_err(|error| SeatError::Refused(error.to_string()))
+        changed
+            .map(drop)
+            .map_err(|error| SeatError::Refused(MembershipError::Raft(Box::new(error))))
     }
 
     /// Does the next step for a member that has the highest number on its seat, if one is due.

@@ -30,7 +30,7 @@ use super::entry::{
     Action, EntryData, Malformed, ProposedGroup, TOO_NEW, decode_group, has_groups,
 };
 use super::holder::LocalHolder;
-use super::host::{Clocks, Disk, Host};
+use super::host::{ChangeRefusal, Clocks, Disk, Host};
 use super::proposals::{Proposals, refusal_at};
 use super::section::decode_cluster_section;
 use super::types::{
@@ -294,9 +294,7 @@ impl<S: Disk> StateMachine<S> {
             Action::Change { id, change } => {
                 let before = self.host.policy_version();
                 let outcome = if self.host.rules_of(&change) > data.rules {
-                    Err("a node runs an older version that does not know this change; upgrade all \
-                         nodes first"
-                        .to_owned())
+                    Err(ChangeRefusal::OlderNode)
                 } else {
                     self.host.change(&change, now)
                 };
@@ -578,11 +576,11 @@ impl<S: Disk> RaftSnapshotBuilder<TypeConfig> for SnapshotWriter<S> {
     type SnapshotData = SnapshotFile;
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
-        let written = self.write().await;
+        let written = self.write().await.map_err(Arc::new);
         let index = self.meta.last_log_id.map_or(0, |log_id| log_id.index);
         self.counts.own_snapshot.send_replace(Some(match &written {
             Ok((number, totals)) => Ok(OwnSnapshot { number: *number, index, totals: *totals }),
-            Err(error) => Err(error.to_string()),
+            Err(error) => Err(Arc::clone(error)),
         }));
         match written {
             Ok((number, _)) => {

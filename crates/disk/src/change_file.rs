@@ -80,6 +80,27 @@ pub struct ChangeFileDamage {
     pub what: String,
 }
 
+/// Why the records of the file cannot be read any further.
+#[derive(Debug, thiserror::Error)]
+enum RecordError {
+    #[error("no valid record begins here")]
+    InvalidHeader,
+    #[error("the chained {}", checksum_mismatch(*.expected, *.found))]
+    ChainedChecksum { expected: u32, found: u32 },
+    #[error("the payload has {length} bytes, but the file has only {left} more")]
+    PayloadCutOff { length: usize, left: usize },
+    #[error("{}", checksum_mismatch(*.expected, *.found))]
+    PayloadChecksum { expected: u32, found: u32 },
+    #[error("a sync marker has a payload")]
+    MarkerWithPayload,
+    #[error("{0}")]
+    MalformedChange(&'static str),
+    #[error("the record has a lower number than the one before")]
+    OutOfOrder,
+    #[error("the file ends before its first sync marker")]
+    NoMarker,
+}
+
 /// A file of operator changes whose bytes are verified, except for an unfinished end.
 pub struct VerifiedChanges<B> {
     bytes: B,
@@ -191,23 +212,22 @@ fn verify(bytes: &[u8], instance: [u8; 16]) -> Result<(usize, ChangeStamp), Chan
         match verify_record(bytes, offset, file_checksum, chain) {
             Ok((header, next_offset, next_chain)) => {
                 if header.stamp.number < last.number {
-                    break Some("the record has a lower number than the one before".to_owned());
+                    break Some(RecordError::OutOfOrder);
                 }
                 has_marker |= header.kind == SYNC_MARKER;
                 offset = next_offset;
                 chain = next_chain;
                 last = header.stamp;
             }
-            Err(what) => break Some(what),
+            Err(error) => break Some(error),
         }
     };
     // A file gets its name only after its first records and the marker behind them are synced. So a
     // file without a marker is damaged.
-    let problem = problem
-        .or_else(|| (!has_marker).then(|| "the file ends before its first sync marker".to_owned()));
     match problem {
-        Some(what) if !has_marker || was_synced(bytes, offset, file_checksum) => {
-            Err(damage(offset, what))
+        None if !has_marker => Err(damage(offset, RecordError::NoMarker.to_string())),
+        Some(error) if !has_marker || was_synced(bytes, offset, file_checksum) => {
+            Err(damage(offset, error.to_string()))
         }
         _ => Ok((offset, last)),
     }
@@ -220,31 +240,32 @@ fn verify_record(
     offset: usize,
     file_checksum: u32,
     chain: u32,
-) -> Result<(RecordHeader, usize, u32), String> {
+) -> Result<(RecordHeader, usize, u32), RecordError> {
     let Some(header) = RecordHeader::read_verified(bytes, offset, file_checksum) else {
-        return Err("no valid record begins here".to_owned());
+        return Err(RecordError::InvalidHeader);
     };
     let raw = &bytes[offset..offset + RECORD_HEADER_BYTES];
     let expected = crc32c::crc32c_append(chain, &raw[..RECORD_HEADER_BYTES - 4]);
     let found = u32_at(raw, RECORD_HEADER_BYTES - 4);
     if found != expected {
-        return Err(format!("the chained {}", checksum_mismatch(expected, found)));
+        return Err(RecordError::ChainedChecksum { expected, found });
     }
     let start = offset + RECORD_HEADER_BYTES;
     let payload = start.checked_add(header.payload_bytes).and_then(|end| bytes.get(start..end));
     let Some(payload) = payload else {
         let length = header.payload_bytes;
         let left = bytes.len() - start;
-        return Err(format!("the payload has {length} bytes, but the file has only {left} more"));
+        return Err(RecordError::PayloadCutOff { length, left });
     };
     let checksum = crc32c::crc32c(payload);
     if checksum != header.payload_checksum {
-        return Err(checksum_mismatch(header.payload_checksum, checksum));
+        let expected = header.payload_checksum;
+        return Err(RecordError::PayloadChecksum { expected, found: checksum });
     }
     match header.kind {
         SYNC_MARKER if payload.is_empty() => {}
-        SYNC_MARKER => return Err("a sync marker has a payload".to_owned()),
-        kind => _ = read_change(kind, payload)?,
+        SYNC_MARKER => return Err(RecordError::MarkerWithPayload),
+        kind => _ = read_change(kind, payload).map_err(RecordError::MalformedChange)?,
     }
     let end = start + payload.len();
     Ok((header, end, found))

@@ -5,6 +5,7 @@
 //! the file is renamed and the directory synced. Only after that is the oldest snapshot removed. So
 //! there always is a complete snapshot: the old one or the new one.
 
+use core::fmt;
 use std::io;
 use std::ops::Deref;
 use std::path::Path;
@@ -323,18 +324,16 @@ impl<S: Storage> DataDirectory<S> {
     ///
     /// # Errors
     /// See [`WriteError`]. The snapshot is removed, and the one before it stays the last.
-    pub fn received(
+    pub fn received<E: fmt::Display>(
         &mut self,
         number: u64,
         index: u64,
-        check: impl FnOnce(&VerifiedSnapshot<S::Bytes>) -> Result<(), String>,
+        check: impl FnOnce(&VerifiedSnapshot<S::Bytes>) -> Result<(), E>,
     ) -> Result<u64, WriteError> {
         let unfinished = format!("{number:012}{UNFINISHED}");
-        let verified = self.read_file(number, &unfinished).map_err(|error| error.to_string());
-        let kept = verified
-            .and_then(|verified| check(&verified))
-            .map_err(|why| WriteError::Io(io::Error::new(io::ErrorKind::InvalidData, why)))
-            .and_then(|()| {
+        let verified = self.read_file(number, &unfinished).map_err(invalid_data);
+        let kept =
+            verified.and_then(|verified| check(&verified).map_err(invalid_data)).and_then(|()| {
                 let storage = Arc::clone(&self.storage);
                 let instance = Arc::clone(&self.instance);
                 self.keep_at(&Draft { storage, instance, number }, index)
@@ -543,6 +542,11 @@ fn verify_file<S: Storage>(
         }
     }
     Ok(())
+}
+
+/// The error for a received snapshot that this node cannot use.
+fn invalid_data(reason: impl fmt::Display) -> WriteError {
+    WriteError::Io(io::Error::new(io::ErrorKind::InvalidData, reason.to_string()))
 }
 
 fn snapshot_name(number: u64) -> String {

@@ -5,7 +5,7 @@ use std::io;
 
 use super::change_file::ChangeFileDamage;
 use super::files::is_full;
-use super::instance::{FILE_NAME, format_id};
+use super::instance::{FILE_NAME, IdentityError, format_id};
 use super::layout::Damage;
 
 /// Why a data directory, or a file in it, cannot be used. Nothing was loaded.
@@ -45,7 +45,7 @@ pub enum DiskError {
         /// The file.
         path: String,
         /// What is wrong with it.
-        what: String,
+        what: IdentityError,
     },
     /// Operator: the file belongs to another instance.
     #[error(

@@ -39,6 +39,28 @@ pub struct InstanceIdentity {
     pub made_at: UtcTime,
 }
 
+/// Why bytes are not the file of an instance.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum IdentityError {
+    /// The file is too short or too long.
+    #[error("the file has {0} bytes, expected {BYTES}")]
+    Length(usize),
+    /// The file is of another kind.
+    #[error("the file does not begin with `TKINST`")]
+    Magic,
+    /// This program does not read the file's version.
+    #[error("format version is {0}, but this program reads {VERSION_MAX}")]
+    Version(u32),
+    /// The file has changed since it was written.
+    #[error("{}", checksum_mismatch(*.expected, *.found))]
+    Checksum {
+        /// The checksum that was computed from the bytes.
+        expected: u32,
+        /// The checksum at the end of the file.
+        found: u32,
+    },
+}
+
 /// Leaves out the seed, which is secret.
 impl fmt::Debug for InstanceIdentity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -154,24 +176,22 @@ impl InstanceIdentity {
     /// Decodes the file.
     ///
     /// # Errors
-    /// What is wrong with the bytes.
-    pub fn decode(bytes: &[u8]) -> Result<Self, String> {
+    /// See [`IdentityError`].
+    pub fn decode(bytes: &[u8]) -> Result<Self, IdentityError> {
         let Ok(bytes) = <&[u8; BYTES]>::try_from(bytes) else {
-            return Err(format!("the file has {} bytes, expected {BYTES}", bytes.len()));
+            return Err(IdentityError::Length(bytes.len()));
         };
         if bytes[..8] != MAGIC {
-            return Err("the file does not begin with `TKINST`".to_owned());
+            return Err(IdentityError::Magic);
         }
         let version = u32_at(bytes, 8);
         if !(FORMAT_2..=VERSION_MAX).contains(&version) {
-            return Err(format!(
-                "format version is {version}, but this program reads {VERSION_MAX}"
-            ));
+            return Err(IdentityError::Version(version));
         }
         let found = u32_at(bytes, 60);
         let expected = crc32c::crc32c(&bytes[..60]);
         if found != expected {
-            return Err(checksum_mismatch(expected, found));
+            return Err(IdentityError::Checksum { expected, found });
         }
         Ok(Self {
             id: core::array::from_fn(|byte| bytes[16 + byte]),

@@ -69,7 +69,7 @@ pub use data_directory::{DataDirectory, Draft, Restore, SNAPSHOTS_KEPT, lock, lo
 pub use error::{DiskError, how_to_replace};
 pub use files::{Directory, DiskSpace, MappedFile, boot_id, is_full};
 pub use format::Format;
-pub use instance::{InstanceIdentity, format_id};
+pub use instance::{IdentityError, InstanceIdentity, format_id};
 pub use layout::{
     Damage, LimitName, Outline, Section, SectionKind, SnapshotHeader, Totals, VERSION, verify,
 };

@@ -49,6 +49,17 @@ pub(super) struct Access {
     apis: Box<[Box<str>]>,
 }
 
+/// Why a client may not do what it asks for.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum AccessError {
+    #[error("the client must show a certificate or a token: see `tollkeeper principal`")]
+    UnknownClient,
+    #[error("this needs the right `{needed}`, which `{principal}` lacks")]
+    LacksRight { principal: Box<str>, needed: Rights },
+    #[error("`{principal}` may not use the API `{api}`")]
+    LacksApi { principal: Box<str>, api: Box<str> },
+}
+
 impl Access {
     /// The access of everybody, while there are no principals.
     pub(super) fn of_everybody(rights: Rights) -> Self {
@@ -88,15 +99,14 @@ impl Access {
     }
 
     /// Checks that the client may do this with the API of a handle.
-    ///
-    /// # Errors
-    /// Why not, for people.
-    pub(super) fn check(&self, needed: Rights, handle: &Handle) -> Result<(), String> {
-        match () {
-            () if !self.may(needed) => Err(self.lacks(needed)),
-            () if !self.may_use(handle) => Err(self.lacks_api(handle)),
-            () => Ok(()),
+    pub(super) fn check(&self, needed: Rights, handle: &Handle) -> Result<(), AccessError> {
+        if !self.may(needed) {
+            return Err(self.lacks(needed));
         }
+        if !self.may_use(handle) {
+            return Err(self.lacks_api(handle));
+        }
+        Ok(())
     }
 
     /// Whether the client has shown nothing that belongs to a principal.
@@ -110,18 +120,16 @@ impl Access {
     }
 
     /// Says that the client needs a right that it lacks.
-    pub(super) fn lacks(&self, needed: Rights) -> String {
+    pub(super) fn lacks(&self, needed: Rights) -> AccessError {
         match &*self.name {
-            "" => {
-                "the client must show a certificate or a token: see `tollkeeper principal`".into()
-            }
-            name => format!("this needs the right `{needed}`, which `{name}` lacks"),
+            "" => AccessError::UnknownClient,
+            name => AccessError::LacksRight { principal: name.into(), needed },
         }
     }
 
     /// Says that the client may not use the API of a handle.
-    pub(super) fn lacks_api(&self, handle: &Handle) -> String {
-        format!("`{}` may not use the API `{}`", self.name, handle.api())
+    pub(super) fn lacks_api(&self, handle: &Handle) -> AccessError {
+        AccessError::LacksApi { principal: Box::from(&*self.name), api: handle.api().into() }
     }
 }
 
@@ -222,7 +230,7 @@ impl Client {
             }
             (None, Some(shown)) => {
                 let is_for = name_matcher(shown);
-                principals.iter().find(|of| is_for(&of.name))
+                principals.iter().find(|principal| is_for(&principal.name))
             }
             (None, None) => None,
         };

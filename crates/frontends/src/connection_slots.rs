@@ -1,4 +1,4 @@
-//! Keeps room for new connections. Whoever reaches a port can open connections and then send
+//! Keeps capacity for new connections. Whoever reaches a port can open connections and then send
 //! nothing, or half a request. If these kept others out, a health probe would get no answer, and an
 //! orchestrator would restart a healthy node. So a new connection takes the slot of an old one.
 
@@ -61,8 +61,11 @@ impl ConnectionSlots {
         if slots.len() >= max {
             let mut all: Vec<u64> = slots.iter().map(|(client, _)| *client).collect();
             all.sort_unstable();
-            let count = |of| all.partition_point(|it| it <= of) - all.partition_point(|it| it < of);
-            let free = |of| if familiar.contains(of) { FAMILIAR_SLOTS } else { 0 };
+            let count = |address| {
+                all.partition_point(|other| other <= address)
+                    - all.partition_point(|other| other < address)
+            };
+            let free = |address| if familiar.contains(address) { FAMILIAR_SLOTS } else { 0 };
             let oldest = slots.iter().enumerate().min_by_key(|&(_, (client, slot))| {
                 (
                     slot.upgrade().is_some_and(|slot| slot.is_working.get()),
@@ -142,7 +145,7 @@ mod tests {
         assert!(!is_lost(&waits));
         let second = slots.take(3, address(0));
         assert_eq!(
-            [works, waits, first, second].map(|of| is_lost(&of)),
+            [works, waits, first, second].map(|slot| is_lost(&slot)),
             [false, true, false, false]
         );
     }

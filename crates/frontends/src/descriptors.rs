@@ -35,7 +35,9 @@ impl Descriptors {
 
     /// Takes the descriptor for a connection, if one is left.
     pub(super) fn take(&self) -> Option<OwnedSemaphorePermit> {
-        [&self.own, &self.shared].into_iter().find_map(|of| Arc::clone(of).try_acquire_owned().ok())
+        [&self.own, &self.shared]
+            .into_iter()
+            .find_map(|pool| Arc::clone(pool).try_acquire_owned().ok())
     }
 }
 

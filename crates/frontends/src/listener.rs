@@ -45,7 +45,7 @@ const QUEUED_CONNECTIONS_MAX: usize = 1024;
 /// a while, and retrying in a tight loop would only burn the processor.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(20);
 
-/// The most connections of one thread that wait for their client's handshake, or for room. One
+/// The most connections of one thread that wait for their client's handshake, or for capacity. One
 /// more takes the slot of an older one.
 const ENTERING_MAX: usize = 256;
 
@@ -60,7 +60,7 @@ const STRANGERS_SHARE: u64 = 4;
 /// How long a client may take for its first byte, and then for the handshake of TLS.
 const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// How often a connection that has done its handshake looks for room.
+/// How often a connection that has done its handshake looks for capacity.
 const CAPACITY_PAUSE: Duration = Duration::from_millis(10);
 
 /// How long a client that is turned away has to read why. One of HTTP/1 has as long to begin its
@@ -164,7 +164,7 @@ pub(super) struct Frontend {
     pub(super) connections: Arc<Connections>,
     /// The protocols that clients may choose in the handshake of TLS, the best one first.
     pub(super) protocols: &'static [&'static str],
-    /// The last bytes for a client that is turned away. `None`: it is not. It waits for room, or
+    /// The last bytes for a client that is turned away. `None`: it is not. It waits for capacity, or
     /// may still show a token.
     pub(super) refuse: Arc<dyn Fn(ConnectionRefusal) -> Option<Vec<u8>> + Send + Sync>,
     /// Runs once on each thread, and returns what serves that thread's connections. Its argument
@@ -189,7 +189,7 @@ struct Entrance {
     connections: Arc<Connections>,
     /// The most strangers of one thread.
     strangers_max: usize,
-    /// The most connections of one thread that wait for their handshake, or for room.
+    /// The most connections of one thread that wait for their handshake, or for capacity.
     entering_max: usize,
     protocols: &'static [&'static str],
     refuse: Arc<dyn Fn(ConnectionRefusal) -> Option<Vec<u8>> + Send + Sync>,
@@ -317,7 +317,11 @@ impl Listener {
         }
         drop(listener);
         let _ = self.stop.send(true);
-        let join = || self.threads.into_iter().for_each(|thread| drop(thread.join()));
+        let join = || {
+            for thread in self.threads {
+                let _ = thread.join();
+            }
+        };
         let _ = tokio::task::spawn_blocking(join).await;
         Ok(())
     }
@@ -325,7 +329,7 @@ impl Listener {
 
 impl Entrance {
     /// Does the handshake of TLS if the client begins one, and finds out who the client is and
-    /// whether there is room. Returns `None` if the client was turned away.
+    /// whether there is capacity. Returns `None` if the client was turned away.
     async fn enter(&self, stream: tokio::net::TcpStream, peer: SocketAddr) -> Option<Entered> {
         let reporter = Reporter::new(self.protocol, Arc::clone(&self.connections), peer.ip());
         let stream = match &self.port_access.tls {
@@ -416,7 +420,7 @@ impl Entrance {
 struct Entered {
     stream: Stream,
     client: Client,
-    /// Its descriptor, and its place among the connections.
+    /// Its descriptor, and its slot among the connections.
     guards: (OwnedSemaphorePermit, ConnectionGuard),
 }
 

@@ -75,7 +75,7 @@ impl Loan {
         }
     }
 
-    /// How many bytes the next read may take, if the connection has room for `headroom`.
+    /// How many bytes the next read may take, if the buffer has `headroom` bytes free.
     #[inline]
     pub(super) fn read_max(&self, headroom: usize) -> usize {
         if self.reporter.is_short() { headroom.min(SHORT_READ_BYTES) } else { headroom }
@@ -114,14 +114,15 @@ enum Spoken {
 
 impl Reporter {
     pub(super) fn new(protocol: Protocol, connections: Arc<Connections>, address: IpAddr) -> Self {
-        let (is_foreign, buffers) = Default::default();
+        let is_foreign = AtomicBool::new(false);
+        let buffers = AtomicU64::new(0);
         Self(Some(Arc::new(Caller { protocol, connections, address, is_foreign, buffers })))
     }
 
     /// Whether connections have little memory left to borrow.
     #[inline]
     pub(super) fn is_short(&self) -> bool {
-        self.0.as_ref().is_some_and(|of| of.connections.is_short())
+        self.0.as_ref().is_some_and(|caller| caller.connections.is_short())
     }
 
     /// An empty buffer of this connection.
@@ -132,7 +133,9 @@ impl Reporter {
     /// Reports a failure. `detail` is a sentence that says what happened.
     #[cold]
     pub(super) fn report(&self, cause: UnservedCause, detail: &dyn Display) {
-        if let Some(caller) = self.0.as_ref().filter(|of| !of.is_foreign.load(Ordering::Relaxed)) {
+        if let Some(caller) =
+            self.0.as_ref().filter(|caller| !caller.is_foreign.load(Ordering::Relaxed))
+        {
             caller.connections.unserved.note(cause, Some(caller.address), detail);
         }
     }

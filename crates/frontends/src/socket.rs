@@ -212,7 +212,7 @@ impl<S: FnMut(&[u8]) + Unpin> AsyncRead for Socket<S> {
         if let Poll::Ready(Ok(())) = polled {
             self.note_received(&buffer.filled()[before..]);
             self.unanswered += buffer.filled().len() - before;
-            // A buffer that grows has room for up to twice as much.
+            // A buffer that grows has capacity for up to twice as much.
             let bytes = self.kept.max(self.unanswered + self.unanswered / 2);
             if !self.loan.hold(bytes) {
                 return Poll::Ready(Err(io::ErrorKind::OutOfMemory.into()));

@@ -11,7 +11,7 @@ use tollkeeper_engine::key::Seed;
 use tollkeeper_platform::clock;
 use tollkeeper_platform::logging;
 use tollkeeper_policy::{ChangeResult, LoadErrors, OutOfNumbers, Policy};
-use tollkeeper_service::{NoCapacity, ReplaceError, Service, check_balances, lock};
+use tollkeeper_service::{NoCapacity, NodeReason, ReplaceError, Service, check_balances, lock};
 
 use super::StartError;
 use super::cluster::host::PolicySources;
@@ -90,7 +90,8 @@ impl AppliedPolicy {
         if over != version {
             return Ok(applied);
         }
-        *own = (policy.compile(seed).map_err(unusable)?, policy.origin);
+        let compiled = policy.compile(seed).map_err(|errors| unusable(errors.to_string()))?;
+        *own = (compiled, policy.origin);
         Ok(Self { own: Mutex::new((version, true)), ..applied })
     }
 
@@ -121,7 +122,7 @@ impl AppliedPolicy {
                 tokio::task::spawn_blocking(move || Some(applied.apply(&*service?, origin, files)));
             Box::pin(async {
                 let done = work.await.ok().flatten().ok_or(Undecided::Stopping)?;
-                Ok(done.map(ChangeResult::Policy).map_err(|error| error.to_string()))
+                Ok(done.map(ChangeResult::Policy).map_err(NodeReason::new))
             })
         }));
     }

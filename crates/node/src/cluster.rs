@@ -43,7 +43,8 @@ use tokio::signal::unix::SignalKind;
 use tokio::sync::oneshot;
 use tollkeeper_cluster::peer::{LocalNode, Tcp};
 use tollkeeper_cluster::{
-    ClusterNode, Host, LogBudget, NodeParts, SharedHome, SystemClocks, Timing, Tuning,
+    ChangeRefusal, ClusterNode, Host, LogBudget, NodeParts, OlderMember, SharedHome, SystemClocks,
+    Timing, Tuning,
 };
 use tollkeeper_cluster::{keep_seats, seat_of};
 use tollkeeper_disk::log::{Durability, Log, SEGMENT_BYTES, Settings, Tail};
@@ -55,7 +56,7 @@ use tollkeeper_engine::group::Undecided;
 use tollkeeper_engine::key::Seed;
 use tollkeeper_platform::clock::SystemClock;
 use tollkeeper_platform::logging;
-use tollkeeper_policy::ChangeResult;
+use tollkeeper_policy::{ChangeResult, LoadErrors};
 use tollkeeper_service::Service;
 
 use crate::config::{
@@ -66,7 +67,7 @@ use super::certificates::Setup;
 use super::signals::{ShutdownSignals, signals_of};
 use super::{EXIT_LOG_FAILED, StartError, load_policy, random_bytes, serve};
 
-use host::{PolicySources, ServiceHost, for_language};
+use host::{PolicySources, PolicyTooLong, ServiceHost, for_language};
 use join::join;
 use node_file::NodeFile;
 use retirement::{Retirement, start_again, until_retired};
@@ -209,7 +210,7 @@ fn start_member(
     setup.memory.enforce(config, &service);
     let log_cache = setup.memory.plan.log_cache;
     let policy = first_policy(config.policy.as_deref())?;
-    policy.to_change().map_err(StartError::Policy)?;
+    policy.to_change().map_err(|error| StartError::Policy(error.to_string()))?;
     let addresses = Arc::new(address_file::open(data));
     let net = Arc::new(Tcp { addresses, ..setup.peer_network(cluster) });
     let data = data.to_owned();
@@ -341,6 +342,20 @@ fn first_policy(path: Option<&Path>) -> Result<PolicySources, StartError> {
     Ok(PolicySources { origin: path.display().to_string(), texts })
 }
 
+/// Why a cluster has not put a policy in force.
+#[derive(Debug, thiserror::Error)]
+enum PolicyRefusal {
+    #[error(transparent)]
+    TooLong(PolicyTooLong),
+    #[error(transparent)]
+    Invalid(LoadErrors),
+    #[error(transparent)]
+    OlderMember(OlderMember),
+    /// The nodes refused the change when they applied the log.
+    #[error(transparent)]
+    NotApplied(ChangeRefusal),
+}
+
 /// Puts a policy in force on all nodes at one entry of the log.
 ///
 /// Compiling a large policy takes a second, and no check should wait for it. So this node compiles
@@ -350,10 +365,10 @@ async fn put_in_force(
     node: &Node,
     host: &ServiceHost,
     policy: PolicySources,
-) -> Result<Result<ChangeResult, String>, Undecided> {
+) -> Result<Result<ChangeResult, PolicyRefusal>, Undecided> {
     let change = match policy.to_change() {
         Ok(change) => change,
-        Err(too_long) => return Ok(Err(too_long)),
+        Err(too_long) => return Ok(Err(PolicyRefusal::TooLong(too_long))),
     };
     let stopped = |_| Undecided::Stopping;
     let service = Arc::clone(&host.service);
@@ -361,15 +376,16 @@ async fn put_in_force(
     let compiled = tokio::task::spawn_blocking(compile);
     let language = match compiled.await.map_err(stopped)? {
         Ok(language) => language,
-        Err(errors) => return Ok(Err(errors.to_string())),
+        Err(errors) => return Ok(Err(PolicyRefusal::Invalid(errors))),
     };
     let [announcement, change] = for_language(language, &change);
-    if let Err(why) = node.is_known_to_all(&announcement) {
-        return Ok(Err(why));
+    if let Err(older) = node.is_known_to_all(&announcement) {
+        return Ok(Err(PolicyRefusal::OlderMember(older)));
     }
-    if let Err(why) = propose(node, announcement).await? {
-        return Ok(Err(why));
+    if let Err(refusal) = propose(node, announcement).await? {
+        return Ok(Err(PolicyRefusal::NotApplied(refusal)));
     }
+
     if let Some(compile) = host.prepare(&change) {
         let began = SystemClock::read().raw;
         tokio::task::spawn_blocking(compile).await.map_err(stopped)?;
@@ -379,10 +395,13 @@ async fn put_in_force(
     let result = propose(node, change).await?;
     // So that no node answers from memory by the old policy once the operator hears of the new one.
     node.holder.recall_all().await;
-    Ok(result)
+    Ok(result.map_err(PolicyRefusal::NotApplied))
 }
 
-async fn propose(node: &Node, change: Bytes) -> Result<Result<ChangeResult, String>, Undecided> {
+async fn propose(
+    node: &Node,
+    change: Bytes,
+) -> Result<Result<ChangeResult, ChangeRefusal>, Undecided> {
     node.proposals.change(change).await.unwrap_or(Err(Undecided::Unknown))
 }
 
@@ -403,16 +422,17 @@ async fn propose_first_policy(node: Arc<Node>, host: Arc<ServiceHost>, policy: P
             }
             let known =
                 || announcement.as_ref().map_or(Ok(()), |change| node.is_known_to_all(change));
-            if let Err(why) = known() {
+            if let Err(older) = known() {
+                let why = older.to_string();
                 if told.as_ref() != Some(&why) {
                     logging::warn!(why, "the first policy waits for another node");
                 }
                 told = Some(why);
-            } else if let Ok(Err(why)) = put_in_force(&node, &host, policy.clone()).await
+            } else if let Ok(Err(refusal)) = put_in_force(&node, &host, policy.clone()).await
                 && known().is_ok()
             {
                 logging::error!(
-                    why,
+                    why = refusal.to_string(),
                     "the first policy is not valid; apply another with `tollkeeper policy apply`"
                 );
                 return;

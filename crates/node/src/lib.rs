@@ -61,7 +61,7 @@ use tollkeeper_service::{LoadedPolicy, Service};
 use crate::config::Config;
 
 pub use allocator::Allocator;
-pub use cluster::host::{OPERATOR_CHANGE, PolicySources, ServiceHost};
+pub use cluster::host::{OPERATOR_CHANGE, PolicySources, PolicyTooLong, ServiceHost};
 pub use cluster::inspect::{Commands, EachLine, Inspected, Inspection, LimitTotals, Line, inspect};
 pub use cluster::recover::{NewInstance, Successor, records_of_backup, recover, restore_backup};
 pub use tollkeeper_cluster::seat_of;
@@ -646,7 +646,7 @@ fn open_http(
 ) -> Result<Option<(Listener, SocketAddr)>, StartError> {
     let config = setup.config;
     let forwarded = api::Forwarded::parse(&config.http_trusted, &config.http_headers);
-    let forwarded = forwarded.map_err(StartError::Http)?;
+    let forwarded = forwarded.map_err(|error| StartError::Http(error.to_string()))?;
     let Some(address) = config.http else { return Ok(None) };
     if let Some(hold) = config.http_hold {
         service.set_http_hold_max(Nanos::from_millis(hold.as_millis() as u64));
@@ -686,7 +686,7 @@ fn opened(
 
 /// Reads the names by which clients may address the HTTP frontends.
 fn hosts(config: &Config) -> Result<Hosts, StartError> {
-    Hosts::parse(&config.allowed_hosts).map_err(StartError::Http)
+    Hosts::parse(&config.allowed_hosts).map_err(|error| StartError::Http(error.to_string()))
 }
 
 /// Warns if other users can read a file or directory with secrets. It is no error, because

@@ -33,6 +33,17 @@ const BYTES_PER_THREAD: u64 = 8_000_000;
 /// While an alarm lasts, it is logged once in so many seconds.
 const ALARM_SECONDS: u32 = 60;
 
+/// `--max-memory` is less than any node with these settings needs.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "`max-memory` must be at least {}MB for this node's ports and --workers, but is {bytes} bytes",
+    bytes_min / 1_000_000
+)]
+struct BudgetTooLow {
+    bytes: u64,
+    bytes_min: u64,
+}
+
 /// The budget of this node.
 #[derive(Debug)]
 pub(super) struct Budget {
@@ -53,7 +64,7 @@ impl Budget {
         let threads = threads(config, config.workers.get());
         let limits = memory_limit::limits(threads);
         let budget = Self::within(config.memory_max, &limits, threads, config.cluster.is_some());
-        let budget = budget.map_err(StartError::Refused)?;
+        let budget = budget.map_err(|error| StartError::Refused(error.to_string()))?;
         if let Some(warning) = &budget.warning {
             logging::warn!("{warning}");
         }
@@ -65,15 +76,12 @@ impl Budget {
         limits: &[Limit],
         threads: u64,
         is_cluster: bool,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, BudgetTooLow> {
         let least = Plan::least(threads, is_cluster).total;
         if let Some(bytes) = setting.filter(|bytes| *bytes < least) {
-            let least = least / 1_000_000;
-            return Err(format!(
-                "`max-memory` must be at least {least}MB for this node's ports and --workers, but is \
-                 {bytes} bytes"
-            ));
+            return Err(BudgetTooLow { bytes, bytes_min: least });
         }
+
         let describe = |limit: &Limit| format!("{} of {}", limit.name, megabytes(limit.bytes));
         let ceiling = limits.iter().min_by_key(|limit| limit.bytes);
         let safest = limits.iter().min_by_key(|limit| limit.safe);
@@ -272,7 +280,8 @@ mod tests {
             Limit { name: "a cgroup".into(), bytes: cgroup, safe: cgroup / 4 * 3, is_own: true },
             Limit { name: "a machine".into(), bytes: 1000 * MB, safe: 500 * MB, is_own: false },
         ];
-        let budget = Budget::within(setting, &limits, 3, false)?;
+        let budget =
+            Budget::within(setting, &limits, 3, false).map_err(|error| error.to_string())?;
         Ok((budget.plan.total / MB, budget.source, budget.warning.unwrap_or_default()))
     }
 

@@ -26,7 +26,8 @@ impl Setup<'_> {
         if let Some(path) = &config.admin_token_file {
             let wrong = |why: String| StartError::Token { path: path.clone(), why };
             let text = text_file::read(path).map_err(|error| wrong(error.to_string()))?;
-            own.put(principal("admin", parse_token(&text).map_err(wrong)?, Rights::ALL));
+            let token = parse_token(&text).map_err(|error| wrong(error.to_string()))?;
+            own.put(principal("admin", token, Rights::ALL));
         }
         let rights = match (port, &config.resp_password_file) {
             // Read-only: there is an admin token, or anybody in the network can connect.

@@ -1,6 +1,7 @@
 //! Reloads the policy: on SIGHUP, and when the contents of its files have changed. A node of a cluster
 //! gets its policy from the log, and only warns then.
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -14,7 +15,22 @@ use super::applied_policy::AppliedPolicy;
 use super::watcher::Watcher;
 
 /// Names and contents of the files, or the reason why they cannot be read.
-type Texts = Result<Vec<(String, String)>, String>;
+type Texts = Result<Vec<(String, String)>, UnreadablePolicy>;
+
+/// The files of the policy cannot be read.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("cannot read policy {}: {source}", path.display())]
+struct UnreadablePolicy {
+    path: PathBuf,
+    source: Arc<io::Error>,
+}
+
+/// The watcher reports a failure again only if its message has changed.
+impl PartialEq for UnreadablePolicy {
+    fn eq(&self, other: &Self) -> bool {
+        self.to_string() == other.to_string()
+    }
+}
 
 /// Reloads the policy until the task is aborted. A node of a cluster has no `applied`.
 pub(super) async fn run(
@@ -67,7 +83,7 @@ async fn warn_of_ignored_files(path: PathBuf, service: &Service, hang_up: Signal
 
 fn read(path: &Path) -> Texts {
     super::read_policy(path)
-        .map_err(|error| format!("cannot read policy {}: {error}", path.display()))
+        .map_err(|error| UnreadablePolicy { path: path.to_owned(), source: Arc::new(error) })
 }
 
 fn version(texts: &Texts) -> Option<u64> {
@@ -83,7 +99,7 @@ fn reload(path: &Path, texts: Texts, applied: &AppliedPolicy, service: &Service)
         Ok(texts) => texts,
         Err(error) => {
             logging::error!("the policy in force stays: {error}");
-            return failed(error);
+            return failed(error.to_string());
         }
     };
     let policy = match service.compile_policy(&texts) {

@@ -16,7 +16,9 @@ use tollkeeper_disk::{DataDirectory, Directory, SNAPSHOTS_KEPT, pacer};
 use tollkeeper_engine::time::Now;
 use tollkeeper_platform::clock::{self, SystemClock};
 use tollkeeper_platform::logging;
-use tollkeeper_service::{ChangeLock, Service, SnapshotReport, TakenSnapshot};
+use tollkeeper_service::{
+    ChangeLock, NodeReason, Service, SnapshotFailure, SnapshotReport, TakenSnapshot,
+};
 
 use super::cluster::host::ServiceHost;
 
@@ -25,7 +27,7 @@ use super::cluster::host::ServiceHost;
 /// wait for it.
 const NICE: i32 = 5;
 
-type Reply = oneshot::Sender<Result<TakenSnapshot, String>>;
+type Reply = oneshot::Sender<Result<TakenSnapshot, SnapshotFailure>>;
 
 enum SnapshotRequest {
     /// Write a snapshot now, and reply with it.
@@ -98,6 +100,10 @@ fn activity(service: &Service) -> u64 {
     service.cells().sum(|worker| &worker.requests)
 }
 
+fn not_written(error: impl core::fmt::Display) -> SnapshotFailure {
+    SnapshotFailure::NotWritten(NodeReason::new(error))
+}
+
 impl SnapshotSaver {
     fn run(mut self, interval: Duration, received: &Receiver<SnapshotRequest>) -> bool {
         // Only on Linux does it apply to one thread. If the system refuses, the thread just runs at
@@ -143,14 +149,17 @@ impl SnapshotSaver {
         true
     }
 
-    fn take(&mut self) -> Result<TakenSnapshot, String> {
+    fn take(&mut self) -> Result<TakenSnapshot, SnapshotFailure> {
         let report = self.save(&mut pacer())?;
         let bytes = self.home.bytes(self.home.last().unwrap_or_default());
-        let bytes = bytes.map_err(|error| format!("cannot read {}: {error}", report.file))?;
+        let bytes = bytes.map_err(|error| SnapshotFailure::Unreadable {
+            file: report.file.clone(),
+            reason: NodeReason::new(error),
+        })?;
         Ok(TakenSnapshot { report, bytes: Box::new(bytes) })
     }
 
-    fn save(&mut self, pace: &mut dyn FnMut()) -> Result<SnapshotReport, String> {
+    fn save(&mut self, pace: &mut dyn FnMut()) -> Result<SnapshotReport, SnapshotFailure> {
         let began = SystemClock::raw();
         let saved_activity = activity(&self.service);
         let written = self.write(pace);
@@ -174,13 +183,19 @@ impl SnapshotSaver {
             }
             Err(error) => {
                 cells.failed.fetch_add(1, Ordering::Relaxed);
-                logging::error!(error, "no snapshot was written; the last one is still valid");
+                logging::error!(
+                    error = error.to_string(),
+                    "no snapshot was written; the last one is still valid"
+                );
                 Err(error)
             }
         }
     }
 
-    fn write(&mut self, pace: &mut dyn FnMut()) -> Result<(SnapshotReport, Now, u64), String> {
+    fn write(
+        &mut self,
+        pace: &mut dyn FnMut(),
+    ) -> Result<(SnapshotReport, Now, u64), SnapshotFailure> {
         let service = &self.service;
         let point = || {
             // With this lock, the snapshot has the counters that operators have set up to
@@ -192,11 +207,11 @@ impl SnapshotSaver {
             (SnapshotPoint::alone(service.now(), clock::wall_now(), last_change), lock)
         };
         let host = ServiceHost::alone(Arc::clone(service), self.home.identity());
-        let snapshot = capture(&host, point).map_err(|error| error.to_string())?;
+        let snapshot = capture(&host, point).map_err(not_written)?;
         let number = self.home.next_number();
         let now = snapshot.now;
         let last_change = snapshot.applied.0;
-        let written = self.home.write(snapshot, pace).map_err(|error| error.to_string())?;
+        let written = self.home.write(snapshot, pace).map_err(not_written)?;
         self.last_changes.push_back(last_change);
         if self.last_changes.len() >= SNAPSHOTS_KEPT {
             // The oldest snapshot on disk has the counters set up to this change, and so do all

@@ -72,12 +72,15 @@ const SAVES_APART_NANOS: u64 = SECOND / 5;
 /// The fewest bytes of the secret, as in the specification.
 const SECRET_BYTES_MIN: usize = 24;
 
+const SECRET_HELP: &str = "make one with `openssl rand -base64 32`";
+
 /// Starts the thread that delivers notices. It ends with the process.
 pub(super) fn start(config: &Config, service: &Arc<Service>) -> Result<(), StartError> {
     let webhook = match (&config.webhook, &config.webhook_secret_file) {
         (None, _) => None,
         (Some(url), secret) => {
-            Some(Webhook::new(url, secret.as_deref()).map_err(StartError::Refused)?)
+            let webhook = Webhook::new(url, secret.as_deref());
+            Some(webhook.map_err(|error| StartError::Refused(error.to_string()))?)
         }
     };
     let notices = service.notices().subscribe();
@@ -201,7 +204,7 @@ impl Courier {
             let thread = std::thread::Builder::new().name("notice".to_owned());
             let send = move || drop(ended.send((number, webhook.send(&message))));
             if let Err(error) = thread.stack_size(STACK_BYTES).spawn(send) {
-                self.end(number, Err(format!("cannot start a thread: {error}")));
+                self.end(number, Err(DeliveryError::Thread(error)));
             }
         }
     }
@@ -241,7 +244,7 @@ impl Courier {
         }
     }
 
-    fn end(&mut self, number: u64, outcome: Result<(), String>) {
+    fn end(&mut self, number: u64, outcome: Result<(), DeliveryError>) {
         let utc = self.service.now().utc;
         let stays = |message: &Message| outcome.is_err() && message.made_at.after(AGE_MAX) >= utc;
         let gone = self.outbox.end(number, SystemClock::raw(), stays);
@@ -253,7 +256,7 @@ impl Courier {
             (Some(old), Err(_)) => self.note_dropped("they have failed for a day", 1, Some(old.id)),
         }
         if outcome.is_err() || !self.outbox.has_failures() {
-            report(&self.service, outcome.err());
+            report(&self.service, outcome.err().map(|error| error.to_string()));
         }
     }
 
@@ -345,6 +348,33 @@ fn body(notice: &Notice, policy: &Policy) -> Option<Value> {
     }))
 }
 
+/// Why the settings of the webhook cannot be used.
+#[derive(Debug, thiserror::Error)]
+enum WebhookSettingsError {
+    #[error("--webhook must be a URL that begins with https:// or http://")]
+    Url,
+    #[error("--webhook needs a --webhook-secret-file: {SECRET_HELP}")]
+    NoSecret,
+    #[error("cannot read --webhook-secret-file {}: {source}", path.display())]
+    ReadSecret { path: PathBuf, source: io::Error },
+    #[error(
+        "{} must have a secret of at least {SECRET_BYTES_MIN} bytes, in base64: {SECRET_HELP}",
+        .0.display()
+    )]
+    InvalidSecret(PathBuf),
+}
+
+/// Why one attempt to deliver a notice has failed.
+#[derive(Debug, thiserror::Error)]
+enum DeliveryError {
+    #[error("the webhook answers {0}")]
+    Status(ureq::http::StatusCode),
+    #[error("cannot reach the webhook: {0}")]
+    Unreachable(ureq::Error),
+    #[error("cannot start a thread: {0}")]
+    Thread(io::Error),
+}
+
 /// The receiver.
 struct Webhook {
     /// It may contain a secret, so it must not appear in errors or logs.
@@ -354,21 +384,18 @@ struct Webhook {
 }
 
 impl Webhook {
-    fn new(url: &str, secret_file: Option<&Path>) -> Result<Self, String> {
+    fn new(url: &str, secret_file: Option<&Path>) -> Result<Self, WebhookSettingsError> {
         let url = url
             .parse::<Uri>()
             .ok()
             .filter(|url| matches!(url.scheme_str(), Some("http" | "https")));
-        let url = url.ok_or("--webhook must be a URL that begins with https:// or http://")?;
-        let help = "make one with `openssl rand -base64 32`";
-        let path = secret_file.ok_or(format!("--webhook needs a --webhook-secret-file: {help}"))?;
-        let secret = text_file::read(path).map_err(|error| {
-            format!("cannot read --webhook-secret-file {}: {error}", path.display())
-        })?;
-        let key = key_of(&secret).ok_or(format!(
-            "{} must have a secret of at least {SECRET_BYTES_MIN} bytes, in base64: {help}",
-            path.display()
-        ))?;
+        let url = url.ok_or(WebhookSettingsError::Url)?;
+        let path = secret_file.ok_or(WebhookSettingsError::NoSecret)?;
+        let secret = text_file::read(path)
+            .map_err(|source| WebhookSettingsError::ReadSecret { path: path.to_owned(), source })?;
+        let key =
+            key_of(&secret).ok_or_else(|| WebhookSettingsError::InvalidSecret(path.to_owned()))?;
+
         let trusted = rustls_native_certs::load_native_certs().certs;
         if trusted.is_empty() && url.scheme_str() == Some("https") {
             logging::warn!(
@@ -390,7 +417,7 @@ impl Webhook {
         Ok(Self { url, key, agent: config.build().new_agent() })
     }
 
-    fn send(&self, message: &Message) -> Result<(), String> {
+    fn send(&self, message: &Message) -> Result<(), DeliveryError> {
         let id = &format!("{:032x}", message.id);
         let text = &*message.text;
         let second = clock::wall_now().as_nanos() / SECOND;
@@ -403,8 +430,8 @@ impl Webhook {
             .header("webhook-signature", signature(&self.key, id, second, text));
         match request.send(text).map(|answer| answer.status()) {
             Ok(status) if status.is_success() => Ok(()),
-            Ok(status) => Err(format!("the webhook answers {status}")),
-            Err(error) => Err(format!("cannot reach the webhook: {error}")),
+            Ok(status) => Err(DeliveryError::Status(status)),
+            Err(error) => Err(DeliveryError::Unreachable(error)),
         }
     }
 }

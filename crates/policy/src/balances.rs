@@ -5,7 +5,7 @@ use alloc::collections::BTreeMap;
 use tollkeeper_engine::key::Key;
 use tollkeeper_engine::totals::SeriesId;
 
-use crate::compile::overrides::{OverrideText, is_called};
+use crate::compile::overrides::{OverrideError, OverrideText, is_called};
 use crate::compiled::Policy;
 use crate::runtime::bytes::lossy_text;
 use crate::runtime::handle::Handle;
@@ -29,9 +29,9 @@ pub struct PrepaidLimit<'p> {
 /// Caller: the attributes do not name one customer.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CustomerError {
-    /// They do not fit the limit's `per`. The text says why.
+    /// They do not fit the limit's `per`.
     #[error("{0}")]
-    Unfit(String),
+    Unfit(OverrideError),
     /// They fit several balances.
     #[error("this is not one customer: give one value for each of {0}")]
     Several(String),

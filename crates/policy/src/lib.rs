@@ -77,7 +77,7 @@ mod testing;
 
 pub use allowed_scripts::AllowedScripts;
 pub use balances::{CustomerError, PrepaidLimit};
-pub use compile::overrides::OverrideText;
+pub use compile::overrides::{OverrideError, OverrideText};
 pub use compiled::{BUILT_IN, LimitInfo, Policy, Source, version_text};
 pub use datetime::month::Month;
 pub use datetime::{format_time, parse_time};
@@ -94,7 +94,9 @@ pub use override_records::{
     OverrideId, OverrideRecord, OverrideRecords, StoredOverride, layer_id, override_id,
 };
 pub use path::is_same_path;
-pub use principals::{ANONYMOUS, Principal, Principals, Rights, TokenHash, parse_token};
+pub use principals::{
+    ANONYMOUS, Principal, PrincipalError, Principals, Rights, TokenHash, parse_token,
+};
 pub use proxies::{HopSyntax, ProxyNetwork, ProxyNetworkError, TrustedProxies};
 pub use runtime::address::{UNKNOWN_ADDRESS, parse_address};
 pub use runtime::answer::NoShare;
@@ -119,12 +121,12 @@ pub use runtime::roles::Role;
 pub use runtime::running::{AttributeChange, RunningWindow};
 pub use runtime::single_limit::SingleLimit;
 pub use runtime::structured::window_secs;
-pub use runtime::subject::{HASH, Subject, parse_hash};
+pub use runtime::subject::{HASH, ParseHashError, Subject, parse_hash};
 pub use runtime::usage::{CounterUsage, UnknownCounter, Usage};
 pub use script::report::{TestFailure, TestOutcome, TestReport, render_report};
 pub use script::test::Test;
 pub use text::amount::{Measure, format_duration};
-pub use text::amount::{parse_amount, parse_duration};
+pub use text::amount::{ValueTextError, parse_amount, parse_duration};
 pub use text::attribute::{CARRIERS, Origin};
 pub use text::code::ErrorCode;
 pub use text::document::REQUESTS;

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use super::compile::overrides::OverrideError;
 use super::compiled::Policy;
 use super::override_records::{
     OverrideId, OverrideRecord, OverrideRecords, StoredOverride, layer_id, order_key, override_id,
@@ -42,7 +43,11 @@ impl OverrideIndex {
     ///
     /// # Errors
     /// Why it does not fit the policy. It is recorded all the same.
-    pub fn set(&mut self, record: &OverrideRecord, policy: &Policy) -> Result<usize, String> {
+    pub fn set(
+        &mut self,
+        record: &OverrideRecord,
+        policy: &Policy,
+    ) -> Result<usize, OverrideError> {
         let (order, before) = self.records.put(record);
         before.inspect(|before| _ = self.retract(before, policy));
         self.enact(order, record, policy)
@@ -54,7 +59,12 @@ impl OverrideIndex {
         Some(self.retract(&removed, policy))
     }
 
-    fn enact(&mut self, order: u64, of: &OverrideRecord, policy: &Policy) -> Result<usize, String> {
+    fn enact(
+        &mut self,
+        order: u64,
+        of: &OverrideRecord,
+        policy: &Policy,
+    ) -> Result<usize, OverrideError> {
         if let Some(usual) = usual_id(of, policy) {
             let all = [self.respelled.get(usual).unwrap_or_default(), &[of.id()]].concat();
             self.respelled.insert(usual, &all);
@@ -104,7 +114,7 @@ impl OverrideIndex {
     /// another spelling.
     pub fn problem(&self, stored: &StoredOverride, policy: &Policy) -> Option<String> {
         if self.unfit.get(order_key(stored.order)).is_some() {
-            return stored.record.counters(policy).err();
+            return stored.record.counters(policy).err().map(|error| error.to_string());
         }
         let usual = usual_id(&stored.record, policy).unwrap_or_else(|| stored.record.id());
         self.respelled.get(usual)?;

@@ -5,7 +5,7 @@
 use tollkeeper_engine::key::{KeySpace, Seed};
 use tollkeeper_engine::time::UtcTime;
 
-use super::compile::overrides::{OverrideText, is_called};
+use super::compile::overrides::{OverrideError, OverrideText, is_called};
 use super::compiled::Policy;
 use super::maxima::LAYERS_MAX;
 use super::runtime::key::KeyPart;
@@ -130,12 +130,12 @@ impl OverrideRecord {
     /// override for all keys.
     ///
     /// # Errors
-    /// What is wrong with the override, in words.
-    pub fn counters(&self, policy: &Policy) -> Result<usize, String> {
+    /// The override does not fit the policy.
+    pub fn counters(&self, policy: &Policy) -> Result<usize, OverrideError> {
         self.targets(policy).map(|targets| targets.len())
     }
 
-    pub(super) fn targets(&self, policy: &Policy) -> Result<Vec<Target>, String> {
+    pub(super) fn targets(&self, policy: &Policy) -> Result<Vec<Target>, OverrideError> {
         let key: Option<Vec<(&str, &[u8])>> = self
             .key
             .as_ref()

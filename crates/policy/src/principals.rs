@@ -101,17 +101,22 @@ impl Rights {
     ///
     /// # Errors
     /// A name is unknown. The text lists the known ones.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    pub fn parse(text: &str) -> Result<Self, PrincipalError> {
         text.split(',').map(str::trim).try_fold(Self::NONE, |rights, name| {
-            let known = Self::NAMES.into_iter().chain([("all", Self::ALL)]);
-            match known.clone().find(|(known, _)| *known == name) {
+            match Self::by_name().find(|(known, _)| *known == name) {
                 Some((_, right)) => Ok(rights.union(right).completed()),
-                None => {
-                    let known: Vec<&str> = known.map(|(name, _)| name).collect();
-                    Err(format!("a right must be one of {}, but is `{name}`", known.join(", ")))
-                }
+                None => Err(PrincipalError::UnknownRight(name.to_owned())),
             }
         })
+    }
+
+    /// Every name that [`Self::parse`] accepts, with its rights.
+    fn by_name() -> impl Iterator<Item = (&'static str, Self)> {
+        Self::NAMES.into_iter().chain([("all", Self::ALL)])
+    }
+
+    fn list_of_names() -> String {
+        Self::by_name().map(|(name, _)| name).collect::<Vec<_>>().join(", ")
     }
 }
 
@@ -139,24 +144,43 @@ impl Principal {
     /// Checks what does not depend on the policy.
     ///
     /// # Errors
-    /// What is wrong, for people.
-    pub fn check(&self) -> Result<(), String> {
+    /// The name is not allowed, or there are too many APIs.
+    pub fn check(&self) -> Result<(), PrincipalError> {
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
         if !(1..=NAME_BYTES_MAX).contains(&self.name.len()) || !self.name.bytes().all(is_allowed) {
-            return Err(format!(
-                "the name of a principal must have 1 to {NAME_BYTES_MAX} letters, digits, `-`, `_` \
-                 or `.`"
-            ));
+            return Err(PrincipalError::InvalidName);
         }
         let found = self.apis.len();
         if found > PRINCIPAL_APIS_MAX {
-            return Err(format!(
-                "a principal may have at most {PRINCIPAL_APIS_MAX} APIs, but has {found}; without \
-                 a list it may use all"
-            ));
+            return Err(PrincipalError::TooManyApis(found));
         }
         Ok(())
     }
+}
+
+/// What is wrong with a principal, its rights or its token.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum PrincipalError {
+    /// No right has this name.
+    #[error("a right must be one of {known}, but is `{0}`", known = Rights::list_of_names())]
+    UnknownRight(String),
+    /// The name would not fit into a certificate.
+    #[error(
+        "the name of a principal must have 1 to {NAME_BYTES_MAX} letters, digits, `-`, `_` or `.`"
+    )]
+    InvalidName,
+    /// The list of APIs has this length.
+    #[error(
+        "a principal may have at most {PRINCIPAL_APIS_MAX} APIs, but has {0}; without a list it \
+         may use all"
+    )]
+    TooManyApis(usize),
+    /// A token of this many bytes could be guessed.
+    #[error("a token must have at least {TOKEN_BYTES_MIN} bytes, but has {0}")]
+    TokenTooShort(usize),
+    /// The token could not be sent in a header.
+    #[error("the token has characters other than visible ASCII")]
+    TokenNotVisibleAscii,
 }
 
 /// All principals, sorted by name.
@@ -231,15 +255,15 @@ fn are_equal(a: &TokenHash, b: &TokenHash) -> bool {
 /// Reads the text of a file with a token.
 ///
 /// # Errors
-/// Why the text cannot be a token, for people.
-pub fn parse_token(text: &str) -> Result<&str, String> {
+/// The token is too short, or cannot be sent in a header.
+pub fn parse_token(text: &str) -> Result<&str, PrincipalError> {
     let token = text.trim();
     let bytes = token.len();
     if bytes < TOKEN_BYTES_MIN {
-        return Err(format!("a token must have at least {TOKEN_BYTES_MIN} bytes, but has {bytes}"));
+        return Err(PrincipalError::TokenTooShort(bytes));
     }
     if !token.bytes().all(|byte| byte.is_ascii_graphic()) {
-        return Err("the token has characters other than visible ASCII".to_owned());
+        return Err(PrincipalError::TokenNotVisibleAscii);
     }
     Ok(token)
 }
@@ -263,7 +287,9 @@ mod tests {
         }
         assert_eq!(Rights::from_bits(0x80), Some(Rights::CREDITS));
         assert_eq!(Rights::parse("all"), Ok(Rights::ALL));
-        assert!(Rights::parse("check,write").unwrap_err().contains("check, peek, inline"));
+        assert!(
+            Rights::parse("check,write").unwrap_err().to_string().contains("check, peek, inline")
+        );
     }
 
     #[test]
@@ -302,7 +328,12 @@ mod tests {
     #[test]
     fn short_and_unsendable_tokens_are_refused() {
         assert_eq!(parse_token("0123456789abcdef\n"), Ok("0123456789abcdef"));
-        assert!(parse_token("short\n").unwrap_err().contains("at least 16 bytes, but has 5"));
+        assert!(
+            parse_token("short\n")
+                .unwrap_err()
+                .to_string()
+                .contains("at least 16 bytes, but has 5")
+        );
         assert!(parse_token("0123456789 bcdef").is_err());
     }
 }

@@ -6,7 +6,7 @@ use tollkeeper_engine::store::{Call, DATABASES, Kind, Program, StoreEntry, milli
 use super::budget::Budget;
 use super::commands::{self, Access};
 use super::draft::Draft;
-use super::known::{self, Known};
+use super::known::{self, CallError, Known, READ_ONLY};
 use super::lua::{self, Script, World};
 use super::projects::RedisLimiter;
 use super::reply::{Reply, shown};
@@ -23,8 +23,6 @@ const SENT_MILLIS: i64 = 86_400_000;
 
 /// How long a script is kept after `SCRIPT LOAD`, and at least half as long after each `EVALSHA`.
 const LOADED_MILLIS: i64 = 90 * SENT_MILLIS;
-
-const READ_ONLY: &str = "ERR Write commands are not allowed from read-only scripts.";
 
 /// An `EVAL` or `EVALSHA` in a request. Its words are those of `EVALSHA`, with the hash in lower case.
 /// `EVAL` has the script's text after them.
@@ -54,9 +52,9 @@ impl<'a> Evaluation<'a> {
     }
 
     /// The call of a known script.
-    pub(super) fn call(&self, known: &Known) -> Result<Call<'a>, String> {
+    pub(super) fn call(&self, known: &Known) -> Result<Call<'a>, CallError> {
         if self.only_reads && !known.program.only_reads() {
-            return Err(READ_ONLY.to_owned());
+            return Err(CallError::ReadOnly);
         }
         known.call(self.lists)
     }
@@ -73,7 +71,7 @@ impl<'a> Evaluation<'a> {
         };
         let call = match self.call(known) {
             Ok(call) => call,
-            Err(message) => return Some(failed(self.hash, message, notes)),
+            Err(error) => return Some(failed(self.hash, error.to_string(), notes)),
         };
         if call.program == Program::Clear {
             draft.clear(draft.database, call.names[0]);
@@ -103,7 +101,7 @@ impl<'a> Evaluation<'a> {
         draft.database = database;
         let reply = match ran {
             Ok(reply) => reply,
-            Err(message) => return refused(hash, message, notes),
+            Err(error) => return refused(hash, error.to_string(), notes),
         };
         keep(script, stored.as_ref(), self.text.map_or(LOADED_MILLIS, |_| SENT_MILLIS), draft);
         // An error that a script returns on purpose does not say where it was raised.
@@ -148,8 +146,8 @@ pub(super) fn script(words: &[&[u8]], draft: &mut Draft<'_>, notes: &mut Vec<u8>
         [_, b"load", hash, text] if let Ok(hash) = hash.try_into() => {
             let script = Script { hash, text };
             let stored = find(hash, draft);
-            if let Err(message) = lua::compile(script, &mut draft.budget) {
-                return refused(hash, message, notes);
+            if let Err(error) = lua::compile(script, &mut draft.budget) {
+                return refused(hash, error.to_string(), notes);
             }
             if keep(script, stored.as_ref(), LOADED_MILLIS, draft) {
                 return Reply::Bulk(hash.to_vec());

@@ -126,6 +126,31 @@ pub struct MemoryStats {
     pub smallest_node: Option<u64>,
 }
 
+/// Operator: the budget has no memory for more records.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "there is no memory for more identities and overrides{}: {} of {} are used, and they may take \
+     only five eighths; remove some, or raise {setting}",
+    need_clause(*bytes),
+    megabytes(*used),
+    megabytes(*max)
+)]
+pub struct NoMemoryForRecords {
+    bytes: u64,
+    used: u64,
+    max: u64,
+    /// See [`MemoryStats::setting`].
+    setting: String,
+}
+
+/// Says how much memory records of this size need, unless that is little.
+fn need_clause(bytes: u64) -> String {
+    if bytes < 1_000_000 {
+        return String::new();
+    }
+    format!(", which need {}", megabytes(2 * bytes))
+}
+
 /// A size for people.
 pub fn megabytes(bytes: u64) -> String {
     format!("{} MB", bytes.saturating_add(500_000) / 1_000_000)
@@ -220,20 +245,19 @@ impl Service {
     /// Checks that there is memory for more identities and overrides.
     ///
     /// # Errors
-    /// That there is none, for people.
-    pub fn has_memory_for_records(&self, bytes: u64) -> Result<(), String> {
+    /// There is none.
+    pub fn has_memory_for_records(&self, bytes: u64) -> Result<(), NoMemoryForRecords> {
         self.state.budget().set_records(self.record_bytes());
         if bytes == 0 || self.state.headroom(&self.state.table()).takes_records(bytes) {
             return Ok(());
         }
         let stats = self.memory_stats();
-        let [more, used, max] = [2 * bytes, stats.used + stats.idle, stats.max].map(megabytes);
-        let more = if bytes < 1_000_000 { String::new() } else { format!(", which need {more}") };
-        Err(format!(
-            "there is no memory for more identities and overrides{more}: {used} of {max} are used, \
-             and they may take only five eighths; remove some, or raise {}",
-            stats.setting()
-        ))
+        Err(NoMemoryForRecords {
+            bytes,
+            used: stats.used + stats.idle,
+            max: stats.max,
+            setting: stats.setting(),
+        })
     }
 
     /// Compiles a new policy, unless a member has no memory for it beside the one in force. This blocks.

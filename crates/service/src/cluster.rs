@@ -8,6 +8,7 @@
 //! | [`ClusterControl`] | the commands of operators | absent: [`ClusterError::Alone`] |
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::future::ready;
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
@@ -92,12 +93,36 @@ pub enum ClusterError {
     Refused(String),
 }
 
+/// The message of an error that `node` has met. Such errors have types of the crates for disks and
+/// peers, which the service does not depend on.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct NodeReason(String);
+
+impl NodeReason {
+    /// Keeps the message of `error`.
+    pub fn new(error: impl Display) -> Self {
+        Self(error.to_string())
+    }
+}
+
+/// Why a node of a cluster cannot decide requests.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ReadinessError {
+    /// The node cannot use the cluster's log.
+    #[error(transparent)]
+    Cluster(NodeReason),
+    /// The cluster is new.
+    #[error("the log does not contain a policy yet")]
+    NoPolicy,
+}
+
 /// Resolves to the result of a command, or to the reason why it failed.
 pub type ClusterFuture<T, E = ClusterError> = Pin<Box<dyn Future<Output = Result<T, E>> + Send>>;
 
 /// Resolves once a change is replicated and this node has applied it. The outer error says that the
 /// cluster did not decide; the inner one says, for people, why the change is not valid.
-pub type ChangeReply = ClusterFuture<Result<ChangeResult, String>, Undecided>;
+pub type ChangeReply = ClusterFuture<Result<ChangeResult, NodeReason>, Undecided>;
 
 /// Resolves to the outcomes of a group once this node has performed it.
 pub type GroupReply = oneshot::Receiver<Result<AppliedGroup, Undecided>>;
@@ -134,13 +159,13 @@ pub trait Peers: Send + Sync {
 
     /// Whether the cluster lets this node decide requests: a sentence about its state, or what it is
     /// waiting for.
-    fn readiness(&self) -> Option<Result<String, String>> {
+    fn readiness(&self) -> Option<Result<String, ReadinessError>> {
         None
     }
 
     /// Why this node cannot decide requests. `None`: it can.
     fn problem(&self) -> Option<String> {
-        self.readiness()?.err()
+        self.readiness()?.err().map(|error| error.to_string())
     }
 
     /// Each member, with whether it is this node or connected to it.
@@ -290,8 +315,9 @@ pub trait ClusterControl: Peers {
 
 /// Starts a new cluster of these members: node ids with their addresses for peers. Also logs who
 /// has started it.
-pub type InitCluster =
-    Box<dyn Fn(Author, BTreeMap<u64, String>) -> ClusterFuture<NewCluster, String> + Send + Sync>;
+pub type InitCluster = Box<
+    dyn Fn(Author, BTreeMap<u64, String>) -> ClusterFuture<NewCluster, NodeReason> + Send + Sync,
+>;
 
 /// A cluster that was just started.
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -62,7 +62,7 @@ pub use check::round::Round;
 pub use check::wrong_tokens::{ShownToken, client_number};
 pub use cluster::{
     ChangeReply, ClusterControl, ClusterError, ClusterFuture, Consensus, GroupReply, InitCluster,
-    NewCluster, NewerChange, Peers, Promotion,
+    NewCluster, NewerChange, NodeReason, Peers, Promotion, ReadinessError,
 };
 pub use headroom::{FULL_FOR, LIMIT_KEYS_PERCENT, default_limit_keys_max};
 pub use loaded_policy::LoadedPolicy;
@@ -73,24 +73,27 @@ pub use observe::denial_log::{
 };
 pub use observe::notices::{Notice, Notices};
 pub use observe::unserved::{LEFT_EARLY, Unserved, UnservedCause, UnservedLine};
-pub use operator::admission::Growth;
+pub use operator::admission::{CapacityError, Growth};
 pub use operator::audit_text::perhaps;
 pub use operator::change_queue::{
     ChangeBatch, ChangeLock, ChangeQueue, NoCapacity, NotSaved, PendingSave,
 };
 pub use operator::credits::Rehearsal;
-pub use operator::emergency::Emergencies;
+pub use operator::emergency::{Emergencies, EmergencyError};
 pub use operator::erasure::{EraseError, ErasedTotals};
 pub use operator::for_tests::ForTestsError;
 pub use operator::operator_changes::{
-    ChangeError, OperatorState, PreparedPolicy, Reloads, ReplaceError,
+    ChangeError, InvalidChange, OperatorState, PreparedPolicy, Reloads, ReplaceError,
 };
 pub use operator::orphans::{OrphanedBalances, check_balances};
+pub use operator::record_rules::{NeedsUpgrade, RecordError};
 pub use operator::rows::{
-    HashedIdentity, IdentityName, IdentityValue, Layers, ROWS_MAX, Row, RowEffect, RowReport,
-    RowsReport,
+    HashedIdentity, IdentityName, IdentityValue, Layers, ROWS_MAX, Row, RowEffect, RowError,
+    RowReport, RowsReport,
 };
-pub use operator::snapshots::{RequestSnapshot, SnapshotReply, SnapshotReport, TakenSnapshot};
+pub use operator::snapshots::{
+    RequestSnapshot, SnapshotFailure, SnapshotReply, SnapshotReport, TakenSnapshot,
+};
 pub use operator::submit::{RowMade, RowsError};
 pub use operator::write_offs::ForgiveError;
 pub use redis_state::{RedisNode, RedisState};

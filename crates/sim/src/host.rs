@@ -10,7 +10,9 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Buf;
 use tollkeeper_cluster::entry::ProposalId;
-use tollkeeper_cluster::{Audit, Host, LoadedRecords, SavedRecords};
+use tollkeeper_cluster::{
+    Audit, ChangeRefusal, Host, HostReason, LoadedRecords, RestoreError, SavedRecords,
+};
 use tollkeeper_disk::encode_change;
 use tollkeeper_engine::charge::{Amend, Charge};
 use tollkeeper_engine::group::{AppliedGroup, Command, Group, Outcome};
@@ -179,7 +181,7 @@ impl Host for SimHost {
         }
     }
 
-    fn change(&self, mut change: &[u8], now: Now) -> Result<ChangeResult, String> {
+    fn change(&self, mut change: &[u8], now: Now) -> Result<ChangeResult, ChangeRefusal> {
         if self.is_order(change) {
             return self.real.change(change, now);
         }
@@ -187,20 +189,26 @@ impl Host for SimHost {
             let why = format!("old node {} got a change that it does not know", self.node);
             self.oracle.lock().unwrap().require(Err(why));
         }
-        let version = change.try_get_u64_le().map_err(|_| "the change is cut off")?;
+        let version = change
+            .try_get_u64_le()
+            .map_err(|_| ChangeRefusal::Unreadable(HostReason::new("the change is cut off")))?;
         if version <= self.policy_version() {
-            return Err("an older policy".to_owned());
+            return Err(ChangeRefusal::Invalid(HostReason::new("an older policy")));
         }
         self.put_in_force(version, now);
         self.oracle.lock().unwrap().switched(version, now);
         Ok(ChangeResult::Policy(version))
     }
 
-    fn check_change(&self, change: &[u8]) -> Result<(), String> {
+    fn check_change(&self, change: &[u8]) -> Result<(), ChangeRefusal> {
         if self.is_order(change) {
             return self.real.check_change(change);
         }
-        if change.len() == 8 { Ok(()) } else { Err("the change has another length".to_owned()) }
+        if change.len() == 8 {
+            Ok(())
+        } else {
+            Err(ChangeRefusal::Unreadable(HostReason::new("the change has another length")))
+        }
     }
 
     fn save_records(&self) -> SavedRecords {
@@ -213,11 +221,11 @@ impl Host for SimHost {
         }
     }
 
-    fn load_records(&self, bytes: &[u8]) -> Result<LoadedRecords, String> {
+    fn load_records(&self, bytes: &[u8]) -> Result<LoadedRecords, RestoreError> {
         self.real.load_records(bytes)
     }
 
-    fn restore_records(&self, records: LoadedRecords, now: Now) -> Result<(), String> {
+    fn restore_records(&self, records: LoadedRecords, now: Now) -> Result<(), RestoreError> {
         self.real.restore_records(records, now)?;
         self.hash_records();
         self.oracle.lock().unwrap().restored(self.node);

@@ -4,6 +4,7 @@
 use bytes::Bytes;
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
+use tollkeeper_cluster::ChangeRefusal;
 use tollkeeper_disk::encode_change;
 use tollkeeper_engine::charge::Charge;
 use tollkeeper_engine::credits::{NewGrant, Order};
@@ -50,7 +51,7 @@ enum Request {
 
 enum Reply {
     Group(Answer),
-    Order(oneshot::Receiver<Result<Result<ChangeResult, String>, Undecided>>),
+    Order(oneshot::Receiver<Result<Result<ChangeResult, ChangeRefusal>, Undecided>>),
 }
 
 struct Attempt {

@@ -42,9 +42,9 @@ fn an_old_node_never_gets_a_change_that_it_does_not_know() {
                 break;
             }
             let (known, answer) = offer(&mut cluster, random.below(3) as usize);
-            assert!(known.unwrap_err().contains("older version"));
+            assert!(known.unwrap_err().to_string().contains("older version"));
             if let Ok(Ok(made)) = answer {
-                assert!(made.unwrap_err().contains("older version"));
+                assert!(made.unwrap_err().to_string().contains("older version"));
             }
         }
         cluster.require_decisions();
@@ -101,7 +101,7 @@ fn highest_taken(cluster: &mut Majority, serials: &mut RangeFrom<u64>) -> u8 {
         let is_made = answer.try_recv().unwrap().unwrap().is_ok();
         for known in foreseen {
             assert_eq!(known.is_ok(), is_made, "rules {rules}");
-            assert!(known.err().is_none_or(|why| why.starts_with("node 3 ")));
+            assert!(known.err().is_none_or(|older| older.to_string().starts_with("node 3 ")));
         }
         taken.push(is_made);
     }

@@ -5,7 +5,23 @@ use std::str::FromStr;
 use crate::policy::did_you_mean;
 
 use super::cell;
+use super::csv::CsvError;
 use super::problems::repeatable;
+
+/// What is wrong with the names in a header, or in a line of JSON.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum HeaderError {
+    #[error(transparent)]
+    Csv(CsvError),
+    #[error("this line must name its columns; choose from {known}")]
+    NoHeader { known: String },
+    #[error("column `{0}` appears twice")]
+    Twice(String),
+    #[error("column {number} has the unknown name `{name}`; {help} To skip it, use --ignore")]
+    Unknown { number: usize, name: String, help: String },
+    #[error("the header has no column `{0}`, which --column names")]
+    Lacks(String),
+}
 
 /// The columns that a file may have.
 pub(super) struct Columns {
@@ -112,7 +128,7 @@ impl Columns {
     pub(super) fn resolve<'n>(
         &self,
         names: impl Iterator<Item = &'n str> + Clone,
-    ) -> Result<Vec<Column<'_>>, Vec<String>> {
+    ) -> Result<Vec<Column<'_>>, Vec<HeaderError>> {
         let find = |name| match self.find(name) {
             None | Some(Column::Unnamed) if self.ignores_others => Some(Column::Ignored),
             found => found,
@@ -120,16 +136,13 @@ impl Columns {
         let found: Vec<_> = names.clone().map(find).collect();
         // It may be a row of data, with a secret.
         if !found.iter().any(|column| matches!(column, Some(Column::Known(_)))) {
-            return Err(vec![format!(
-                "this line must name its columns; choose from {}",
-                self.all()
-            )]);
+            return Err(vec![HeaderError::NoHeader { known: self.all() }]);
         }
         let mut wrong = Vec::new();
         for (at, (name, column)) in names.zip(&found).enumerate() {
             match column {
                 Some(Column::Known(name)) if found[..at].contains(column) => {
-                    wrong.push(format!("column `{name}` appears twice"));
+                    wrong.push(HeaderError::Twice((*name).to_owned()));
                 }
                 Some(_) => {}
                 None => {
@@ -137,10 +150,11 @@ impl Columns {
                     let help = did_you_mean(name, self.names());
                     let help = help.unwrap_or_else(|| format!("choose from {}.", self.all()));
                     let name = repeatable(name);
-                    wrong.push(format!(
-                        "column {} has the unknown name `{name}`; {help} To skip it, use --ignore",
-                        at + 1
-                    ));
+                    wrong.push(HeaderError::Unknown {
+                        number: at + 1,
+                        name: name.to_owned(),
+                        help,
+                    });
                 }
             }
         }
@@ -148,11 +162,11 @@ impl Columns {
     }
 
     /// What is wrong if a header lacks a name that the operator has given.
-    pub(super) fn lacking(&self, header: &[Column<'_>]) -> Option<String> {
+    pub(super) fn lacking(&self, header: &[Column<'_>]) -> Option<HeaderError> {
         let lacking = self
             .renamed
             .iter()
             .find(|renamed| !header.contains(&Column::Known(&renamed.column)))?;
-        Some(format!("the header has no column `{}`, which --column names", lacking.in_file))
+        Some(HeaderError::Lacks(lacking.in_file.clone()))
     }
 }

@@ -15,14 +15,23 @@ const CELL_BYTES_MAX: usize = 128 << 10;
 /// The most cells of a record: the columns of a spreadsheet.
 const CELLS_MAX: usize = 16_384;
 
-const UNCLOSED: &str = "a quote is not closed, or text follows it; write a quote in a cell as \"\"";
+/// Why a record cannot be divided into cells.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum CsvError {
+    #[error("a quote is not closed, or text follows it; write a quote in a cell as \"\"")]
+    Unclosed,
+    #[error("a cell is longer than 128 KiB")]
+    LongCell,
+    #[error("the line has more columns than a spreadsheet can have")]
+    TooManyCells,
+}
 
 /// One record that is not blank.
 pub(super) struct Record {
     /// The line in which it begins.
     pub(super) line: u64,
     /// After an error there are no more records.
-    pub(super) cells: Result<Vec<String>, &'static str>,
+    pub(super) cells: Result<Vec<String>, CsvError>,
     /// Whether the text ends without ending its line.
     pub(super) is_unfinished: bool,
 }
@@ -76,7 +85,7 @@ impl<'t> Records<'t> {
         self.rest.len()
     }
 
-    fn cells(&mut self) -> Result<Vec<String>, &'static str> {
+    fn cells(&mut self) -> Result<Vec<String>, CsvError> {
         let mut cells = Vec::new();
         while cells.len() < CELLS_MAX {
             // A quote counts only as the first character of its cell.
@@ -87,9 +96,9 @@ impl<'t> Records<'t> {
             }
             let (mut result, read, written) =
                 self.reader.read_field(self.rest.as_bytes(), &mut self.cell);
-            let (raw, rest) = self.rest.split_at_checked(read).ok_or(UNCLOSED)?;
+            let (raw, rest) = self.rest.split_at_checked(read).ok_or(CsvError::Unclosed)?;
             if raw.starts_with('"') && !is_closed(raw.trim_end_matches(self.separator)) {
-                return Err(UNCLOSED);
+                return Err(CsvError::Unclosed);
             }
             if result == ReadFieldResult::InputEmpty {
                 result = self.reader.read_field(&[], &mut []).0;
@@ -98,11 +107,11 @@ impl<'t> Records<'t> {
             cells.push(String::from_utf8_lossy(&self.cell[..written]).into_owned());
             match result {
                 ReadFieldResult::Field { record_end: false } => {}
-                ReadFieldResult::OutputFull => return Err("a cell is longer than 128 KiB"),
+                ReadFieldResult::OutputFull => return Err(CsvError::LongCell),
                 _ => return Ok(cells),
             }
         }
-        Err("the line has more columns than a spreadsheet can have")
+        Err(CsvError::TooManyCells)
     }
 }
 

@@ -8,6 +8,21 @@ const ACCENTS_MAX: usize = 2;
 
 const SAVE_AS: &str = "save it as CSV UTF-8";
 
+/// Why the bytes of a file are no text that can be read.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum EncodingError {
+    #[error("it is a workbook or an archive; {SAVE_AS}")]
+    Workbook,
+    #[error("it is compressed; unpack it first")]
+    Compressed,
+    #[error("it is UTF-32; {SAVE_AS}")]
+    Utf32,
+    #[error("line {line} is not UTF-8; {SAVE_AS}")]
+    NotUtf8 { line: u64 },
+    #[error("it is UTF-16, but damaged or cut off")]
+    DamagedUtf16,
+}
+
 /// The text of a file.
 #[derive(Debug)]
 pub(super) struct Decoded {
@@ -17,14 +32,14 @@ pub(super) struct Decoded {
 }
 
 /// Reads UTF-8, UTF-16 or Windows-1252. A byte order mark stays in the text.
-pub(super) fn decode(bytes: Vec<u8>) -> Result<Decoded, String> {
+pub(super) fn decode(bytes: Vec<u8>) -> Result<Decoded, EncodingError> {
     let text = match bytes[..] {
         [b'P', b'K', 3, 4, ..] | [0xD0, 0xCF, 0x11, 0xE0, ..] => {
-            return Err(format!("it is a workbook or an archive; {SAVE_AS}"));
+            return Err(EncodingError::Workbook);
         }
-        [0x1F, 0x8B, ..] => return Err("it is compressed; unpack it first".to_owned()),
+        [0x1F, 0x8B, ..] => return Err(EncodingError::Compressed),
         [0xFF, 0xFE, 0, 0, ..] | [0, 0, 0xFE, 0xFF, ..] => {
-            return Err(format!("it is UTF-32; {SAVE_AS}"));
+            return Err(EncodingError::Utf32);
         }
         // Without a mark, the zeros in two characters of ASCII give UTF-16 away.
         [0xFF, 0xFE, ..] | [1..=0x7F, 0, 1..=0x7F, 0, ..] => utf16(&bytes, u16::from_le_bytes)?,
@@ -36,7 +51,7 @@ pub(super) fn decode(bytes: Vec<u8>) -> Result<Decoded, String> {
                 let valid = error.utf8_error().valid_up_to();
                 let line = 1 + line_ends(&bytes[..valid]);
                 let text = windows_1252(bytes).filter(|_| bytes[..valid].is_ascii());
-                let text = text.ok_or_else(|| format!("line {line} is not UTF-8; {SAVE_AS}"))?;
+                let text = text.ok_or(EncodingError::NotUtf8 { line })?;
                 return Ok(Decoded { text, guessed_at: Some(line) });
             }
         },
@@ -52,11 +67,10 @@ pub(super) fn line_ends(bytes: &[u8]) -> u64 {
     bytes.iter().enumerate().filter(ends).count() as u64
 }
 
-fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, String> {
-    let damaged = || "it is UTF-16, but damaged or cut off".to_owned();
-    let (pairs, []) = bytes.as_chunks() else { return Err(damaged()) };
+fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, EncodingError> {
+    let (pairs, []) = bytes.as_chunks() else { return Err(EncodingError::DamagedUtf16) };
     let text: Result<String, _> = char::decode_utf16(pairs.iter().copied().map(unit)).collect();
-    text.map_err(|_| damaged())
+    text.map_err(|_| EncodingError::DamagedUtf16)
 }
 
 /// `None` if the bytes look like another code page, or like a mix with UTF-8.

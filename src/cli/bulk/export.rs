@@ -16,7 +16,7 @@ use crate::cli::{fail, succeed};
 use crate::policy::printable;
 
 use super::kind::{Kind, Scope};
-use super::server::Server;
+use super::server::{Server, ServerError};
 use super::{STANDARD, cell, key};
 
 #[derive(Args)]
@@ -56,7 +56,7 @@ impl ExportArgs {
         let name = self.path.display().to_string();
         let lines = match self.list::<K>(format) {
             Ok(lines) => lines,
-            Err(why) => return fail(&why),
+            Err(error) => return fail(&error.to_string()),
         };
         let write = |out: &mut dyn Write| write::<K>(&lines, format, out);
         if self.path.as_os_str() == STANDARD {
@@ -86,7 +86,7 @@ impl ExportArgs {
         self.format.unwrap_or(if is_json { Format::Jsonl } else { Format::Csv })
     }
 
-    fn list<K: Kind>(&self, format: Format) -> Result<Vec<Line>, String> {
+    fn list<K: Kind>(&self, format: Format) -> Result<Vec<Line>, ServerError> {
         let mut server = Server::new(&self.node, K::PATH)?;
         let scope = Scope::ask(&mut server, self.api.as_deref(), "")?;
         let mut lines = Vec::new();
@@ -99,8 +99,7 @@ impl ExportArgs {
                 Format::Jsonl => json_line(K::EXPORTED.iter().chain(K::RARE).copied(), values),
             };
             lines.push(Line { position, text: text.as_str().into(), rare });
-        })
-        .map_err(|error| error.to_string())?;
+        })?;
         // Two exports of the same records are equal, so that they can be compared.
         lines.sort_unstable_by(|a, b| (a.position, &a.text).cmp(&(b.position, &b.text)));
         Ok(lines)

@@ -10,41 +10,15 @@ use crate::frontends::http::admin::bodies::{CreditList, CreditRow, CreditStateme
 use crate::policy::{HASH, parse_time};
 
 use super::key::EVERYBODY;
-use super::kind::{Kind, Record, Scope, Surplus, digest, json};
+use super::kind::{Kind, Record, RecordError, Scope, Surplus, SurplusError, digest, json};
 use super::overrides::{limit, whom};
 use super::rows::Row;
-use super::server::{Server, progress};
+use super::server::{Server, ServerError, progress};
 
 /// Grants of prepaid credits.
 pub(in crate::cli) struct Grants;
 
-/// Why grants were not read or listed.
-#[derive(Debug, thiserror::Error)]
-pub(in crate::cli) enum GrantsError {
-    #[error("`{0}` is missing")]
-    Missing(&'static str),
-    #[error("the customer is missing: fill a column for each attribute in the limit's `per`")]
-    NoCustomer,
-    #[error(
-        "without `amount`, a row revokes its id whoever has it: give the amount, or leave out the customer"
-    )]
-    CustomerWithoutAmount,
-    #[error("`{0}` must be a whole number without separators, such as 5000")]
-    Number(&'static str),
-    #[error("`revoked` must be yes, no or empty")]
-    Revoked,
-    /// The limit or the key of a row.
-    #[error("{0}")]
-    Name(String),
-    #[error("--replace is not for credits, which are customers' money: mark rows as `revoked`")]
-    Replace,
-    #[error("{0}")]
-    Server(String),
-}
-
 impl Kind for Grants {
-    type Error = GrantsError;
-
     const PATH: &str = "/v1/credits";
     const NOUN: &str = "grant";
     const COLUMNS: &[&str] =
@@ -52,14 +26,13 @@ impl Kind for Grants {
     const EXPORTED: &[&str] = Self::COLUMNS;
     const RARE: &[&str] = &[];
 
-    fn read(mut row: Row<'_>, scope: &Scope) -> Result<Vec<Record>, GrantsError> {
-        let (api, limit) =
-            limit(row.take("api"), row.take("limit"), scope).map_err(GrantsError::Name)?;
+    fn read(mut row: Row<'_>, scope: &Scope) -> Result<Vec<Record>, RecordError> {
+        let (api, limit) = limit(row.take("api"), row.take("limit"), scope)?;
         let mut grant = CreditRow {
             api: Some(api),
             limit: Some(limit),
             key: None,
-            id: Some(row.take("id").ok_or(GrantsError::Missing("id"))?),
+            id: Some(row.take("id").ok_or(RecordError::Missing("id"))?),
             amount: number(&mut row, "amount")?,
             expires: row.take("expires"),
             reason: row.take("reason"),
@@ -67,21 +40,21 @@ impl Kind for Grants {
             revoked: is_revoked(&mut row)?.then_some(true),
         };
         if grant.amount.is_none() && grant.revoked.is_none() {
-            return Err(GrantsError::Missing("amount"));
+            return Err(RecordError::Missing("amount"));
         }
         if grant.amount.is_some() {
             if row.cells.iter().all(|(_, text)| text.is_empty()) {
                 return if scope.skips_incomplete {
                     Ok(Vec::new())
                 } else {
-                    Err(GrantsError::NoCustomer)
+                    Err(RecordError::NoCustomer)
                 };
             }
-            let mut key = whom(row.take("key"), row).map_err(GrantsError::Name)?;
+            let mut key = whom(row.take("key"), row)?;
             key.sort_all_objects();
             grant.key = Some(key);
         } else if row.cells.iter().any(|(_, text)| !text.is_empty()) {
-            return Err(GrantsError::CustomerWithoutAmount);
+            return Err(RecordError::CustomerWithoutAmount);
         }
 
         let expires_at = grant.expires.as_deref().and_then(parse_time).map(|at| at.as_nanos());
@@ -94,7 +67,7 @@ impl Kind for Grants {
         server: &mut Server<'_>,
         scope: &Scope,
         write: &mut dyn FnMut(u64, &[Value]),
-    ) -> Result<(), GrantsError> {
+    ) -> Result<(), ServerError> {
         let bar = progress("listing credits", 1);
         let mut position = 0;
         let mut unnamed = 0;
@@ -131,7 +104,7 @@ impl Kind for Grants {
                 count(unnamed, "customer")
             ));
         }
-        listed.map_err(GrantsError::Server)
+        listed
     }
 
     fn surplus(
@@ -139,23 +112,23 @@ impl Kind for Grants {
         _: &Scope,
         _: &BTreeSet<&str>,
         _: &dyn Fn(&str) -> bool,
-    ) -> Result<Surplus, GrantsError> {
-        Err(GrantsError::Replace)
+    ) -> Result<Surplus, SurplusError> {
+        Err(SurplusError::Credits)
     }
 }
 
-fn number(row: &mut Row<'_>, column: &'static str) -> Result<Option<u64>, GrantsError> {
+fn number(row: &mut Row<'_>, column: &'static str) -> Result<Option<u64>, RecordError> {
     row.take(column)
         .map(|text| text.parse::<u64>())
         .transpose()
-        .map_err(|_| GrantsError::Number(column))
+        .map_err(|_| RecordError::Number(column))
 }
 
-fn is_revoked(row: &mut Row<'_>) -> Result<bool, GrantsError> {
+fn is_revoked(row: &mut Row<'_>) -> Result<bool, RecordError> {
     match row.take("revoked").unwrap_or_default().to_lowercase().as_str() {
         "yes" | "true" | "1" => Ok(true),
         "no" | "false" | "0" | "" => Ok(false),
-        _ => Err(GrantsError::Revoked),
+        _ => Err(RecordError::Revoked),
     }
 }
 

@@ -9,33 +9,31 @@ use crate::frontends::http::admin::bodies::{
 };
 use crate::policy::ACCOUNT;
 
-use super::kind::{Kind, Record, Scope, Surplus, digest, json};
+use super::kind::{Kind, Record, RecordError, Scope, Surplus, SurplusError, digest, json};
 use super::rows::Row;
-use super::server::{Server, progress};
+use super::server::{Server, ServerError, progress};
 
 /// Identities, and the tiers of their accounts.
 pub(in crate::cli) struct Identities;
 
 impl Kind for Identities {
-    type Error = String;
-
     const PATH: &str = "/v1/identities";
     const NOUN: &str = "identity";
     const COLUMNS: &[&str] = &["api", "attribute", "value", "hash", "account", "tier", "key_tier"];
     const EXPORTED: &[&str] = &["api", "attribute", "hash", "account", "tier"];
     const RARE: &[&str] = &["key_tier", "value"];
 
-    fn read(mut row: Row<'_>, scope: &Scope) -> Result<Vec<Record>, String> {
+    fn read(mut row: Row<'_>, scope: &Scope) -> Result<Vec<Record>, RecordError> {
         let api = scope.api_of(row.take("api"))?;
         let [attribute, value, hash, account, tier, key_tier] =
             ["attribute", "value", "hash", "account", "tier", "key_tier"]
                 .map(|column| row.take(column));
-        let incomplete = |name: &str, what| match scope.skips_incomplete {
+        let incomplete = |error| match scope.skips_incomplete {
             true => Ok(Vec::new()),
-            false => Err(format!("`{name}` is {what}")),
+            false => Err(error),
         };
         if account.is_none() {
-            return incomplete("account", "missing");
+            return incomplete(RecordError::Missing("account"));
         }
         let is_of_account = |name: &str| scope.account_attributes.contains(name);
         let mut identities = row.cells.iter().filter(|(name, _)| !is_of_account(name));
@@ -50,7 +48,7 @@ impl Kind for Identities {
             _ if attribute.is_some() || value.is_some() || hash.is_some() => {
                 named.push((attribute, value, hash))
             }
-            Some(name) if !has_identity => return incomplete(name, "empty"),
+            Some(name) if !has_identity => return incomplete(RecordError::Empty(name.to_owned())),
             _ if named.is_empty() && (tier.is_some() || key_tier.is_some()) => {
                 named.push((None, None, None))
             }
@@ -75,7 +73,7 @@ impl Kind for Identities {
         server: &mut Server<'_>,
         scope: &Scope,
         write: &mut dyn FnMut(u64, &[Value]),
-    ) -> Result<(), String> {
+    ) -> Result<(), ServerError> {
         let mut written = HashSet::new();
         list(server, scope, None, |identity| {
             let tier = identity.tier.filter(|_| identity.key_tier.is_none());
@@ -110,7 +108,7 @@ impl Kind for Identities {
         scope: &Scope,
         columns: &BTreeSet<&str>,
         is_in_file: &dyn Fn(&str) -> bool,
-    ) -> Result<Surplus, String> {
+    ) -> Result<Surplus, SurplusError> {
         let covers = |attribute: &str| columns.contains("attribute") || columns.contains(attribute);
         let has_identities = columns.iter().any(|name| {
             *name == "attribute"
@@ -180,7 +178,7 @@ fn list(
     scope: &Scope,
     attribute: Option<&str>,
     mut visit: impl FnMut(IdentityReport),
-) -> Result<(), String> {
+) -> Result<(), ServerError> {
     let bar = progress(if attribute.is_some() { "listing tiers" } else { "listing identities" }, 1);
     server.list(&[("api", scope.api.as_deref()), ("attribute", attribute)], |page: IdentityList| {
         bar.set_length(page.all as u64);

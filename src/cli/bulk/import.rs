@@ -16,19 +16,44 @@ use crate::cli::{fail, print_lines, succeed, warn};
 use crate::frontends::http::admin::bodies::BatchGrowth;
 
 use super::STANDARD;
-use super::columns::{Columns, Renamed};
+use super::columns::{Columns, Renamed, RenamedError};
 use super::encoding::{Decoded, decode};
-use super::kind::{Kind, Removals, Scope, Surplus};
+use super::kind::{Kind, RecordError, Removals, Scope, Surplus, SurplusError};
 use super::plan::Plan;
 use super::problems::Problems;
 use super::rows::Rows;
-use super::server::{Batch, Server, progress};
+use super::server::{Batch, Server, ServerError, progress};
 
 /// The most bytes of a file. It is kept in memory, so both readings see the same.
 const FILE_BYTES_MAX: u64 = 1 << 30;
 
 /// `--replace` may remove so many records even if they are more than a tenth.
 const FEW_REMOVALS: usize = 10;
+
+/// Why an import has stopped.
+#[derive(Debug, thiserror::Error)]
+enum ImportError {
+    #[error("cannot read {file}: {error}")]
+    Unreadable { file: String, error: io::Error },
+    #[error(transparent)]
+    Renamed(#[from] RenamedError),
+    #[error("{file} has {}", count(*.errors, "error"))]
+    Rows { file: String, errors: u64 },
+    #[error(transparent)]
+    Record(#[from] RecordError),
+    #[error(transparent)]
+    Surplus(#[from] SurplusError),
+    #[error(
+        "--replace would remove {removals} of {all} {what}, but may remove {allowed}. If the \
+         file is complete, allow more with --max-removals"
+    )]
+    TooManyRemovals { removals: usize, all: usize, what: String, allowed: usize },
+    /// The server has given this reason.
+    #[error("{0}")]
+    NoCapacity(String),
+    #[error(transparent)]
+    Server(#[from] ServerError),
+}
 
 #[derive(Args)]
 pub(in crate::cli) struct ImportArgs {
@@ -104,7 +129,7 @@ impl ImportArgs {
     pub(in crate::cli) fn run<K: Kind>(self, who: &str) -> ExitCode {
         let begin = || {
             let text = read_text(&self.path, &self.name())
-                .map_err(|why| format!("cannot read {}: {why}", self.name()))?;
+                .map_err(|why| ImportError::Unreadable { file: self.name(), error: why })?;
             let mut server = Server::new(&self.node, K::PATH)?;
             let scope = Scope::ask(&mut server, self.api.as_deref(), who)?;
             let scope = Scope { skips_incomplete: self.skip_incomplete, ..scope };
@@ -126,7 +151,7 @@ impl ImportArgs {
         };
         let mut import = Import::default();
         if let Err(error) = columns.check() {
-            return self.report(&import, Err(error.to_string()));
+            return self.report(&import, Err(error.into()));
         }
         let done = self.import::<K>(&text, &columns, &scope, &mut server, &mut import);
         self.report(&import, done)
@@ -146,11 +171,11 @@ impl ImportArgs {
         scope: &Scope,
         server: &mut Server<'_>,
         import: &mut Import<'c>,
-    ) -> Result<(), String> {
+    ) -> Result<(), ImportError> {
         import.plan = Plan::make::<K>(text, columns, scope, server)?;
         let plan = &mut import.plan;
         if plan.problems.count() > 0 {
-            return Err(format!("{} has {}", self.name(), count(plan.problems.count(), "error")));
+            return Err(ImportError::Rows { file: self.name(), errors: plan.problems.count() });
         }
         if plan.to_send.is_empty() {
             // An export of nothing in JSON lines is empty. It stands for all records.
@@ -161,20 +186,21 @@ impl ImportArgs {
             }
         }
         if self.replace {
-            import.surplus = K::surplus(server, scope, &plan.columns, &|id| plan.has(id))
-                .map_err(|error| error.to_string())?;
+            import.surplus = K::surplus(server, scope, &plan.columns, &|id| plan.has(id))?;
         }
         import.is_planned = true;
         let Surplus { records, tiers } = &import.surplus;
         self.check_removals(records, &format!("{} records", K::NOUN), plan)?;
         self.check_removals(tiers, "tiers of accounts", plan)?;
         // Removals come last, so that a customer's new key works before the old one stops.
-        let must_remove_first = match server.no_room(plan.growth())? {
+        let must_remove_first = match server.lack_of_capacity(plan.growth())? {
             None => false,
-            Some(why) if records.rows.is_empty() && tiers.rows.is_empty() => return Err(why),
-            Some(_) => {
-                server.no_room(net(plan.growth(), &import.surplus))?.map_or(Ok(true), Err)?
+            Some(why) if records.rows.is_empty() && tiers.rows.is_empty() => {
+                return Err(ImportError::NoCapacity(why));
             }
+            Some(_) => server
+                .lack_of_capacity(net(plan.growth(), &import.surplus))?
+                .map_or(Ok(true), |why| Err(ImportError::NoCapacity(why)))?,
         };
         if self.dry_run {
             return Ok(());
@@ -193,7 +219,7 @@ impl ImportArgs {
         surplus: &Removals,
         what: &str,
         plan: &Plan<'_>,
-    ) -> Result<(), String> {
+    ) -> Result<(), ImportError> {
         let removals = surplus.rows.len();
         let all = surplus.compared;
         let usual = match plan.to_send.is_empty() {
@@ -202,14 +228,13 @@ impl ImportArgs {
         };
         match self.max_removals.unwrap_or(usual) {
             allowed if removals <= allowed => Ok(()),
-            allowed => Err(format!(
-                "--replace would remove {removals} of {all} {what}, but may remove {allowed}. If \
-                 the file is complete, allow more with --max-removals"
-            )),
+            allowed => {
+                Err(ImportError::TooManyRemovals { removals, all, what: what.to_owned(), allowed })
+            }
         }
     }
 
-    fn report(&self, import: &Import<'_>, done: Result<(), String>) -> ExitCode {
+    fn report(&self, import: &Import<'_>, done: Result<(), ImportError>) -> ExitCode {
         let Import { plan, surplus, applied, uncertain, applied_to_line, is_planned } = import;
         let counts = [
             ("added", "added", plan.added),
@@ -236,7 +261,7 @@ impl ImportArgs {
             report["applied"] = json!(applied);
             report["uncertain"] = json!(uncertain);
             report["applied_to_line"] = json!(applied_to_line);
-            report["error"] = json!(done.as_ref().err());
+            report["error"] = json!(done.as_ref().err().map(ToString::to_string));
             report["errors"] = plan.problems.json();
             report["warnings"] = plan.warnings.json();
             succeed(&report.to_string());
@@ -278,13 +303,13 @@ impl Import<'_> {
         scope: &Scope,
         server: &mut Server<'_>,
         bar: &ProgressBar,
-    ) -> Result<(), String> {
+    ) -> Result<(), ImportError> {
         let mut batch = Batch::default();
         let mut index = 0;
         let mut whole_line = None;
         while let Some(row) = rows.next(&mut Problems::default()) {
             let line = row.line;
-            for record in K::read(row, scope).map_err(|error| error.to_string())? {
+            for record in K::read(row, scope)? {
                 if batch.is_full() {
                     self.send(std::mem::take(&mut batch), server, bar)?;
                     self.applied_to_line = whole_line;
@@ -301,7 +326,7 @@ impl Import<'_> {
         Ok(())
     }
 
-    fn remove(&mut self, server: &mut Server<'_>, bar: &ProgressBar) -> Result<(), String> {
+    fn remove(&mut self, server: &mut Server<'_>, bar: &ProgressBar) -> Result<(), ImportError> {
         let Surplus { records, tiers } = &mut self.surplus;
         // The lists keep their lengths, for the report.
         let rows: Vec<_> =
@@ -318,7 +343,7 @@ impl Import<'_> {
         batch: Batch,
         server: &mut Server<'_>,
         bar: &ProgressBar,
-    ) -> Result<(), String> {
+    ) -> Result<(), ImportError> {
         self.uncertain = batch.rows().len();
         if self.uncertain > 0 {
             server.apply(&batch)?;

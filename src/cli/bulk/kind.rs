@@ -10,13 +10,57 @@ use crate::frontends::http::admin::bodies::BatchReport;
 use crate::policy::did_you_mean;
 
 use super::rows::Row;
-use super::server::{Batch, Server};
+use super::server::{Batch, Server, ServerError};
+
+/// Why the cells of a row are no record.
+#[derive(Debug, thiserror::Error)]
+pub(in crate::cli) enum RecordError {
+    #[error("`{0}` is missing")]
+    Missing(&'static str),
+    #[error("`{0}` is empty")]
+    Empty(String),
+    #[error("`{0}` is given twice")]
+    Twice(String),
+    #[error("the API is missing: write the limit as API.LIMIT, or add a column `api`")]
+    NoApi,
+    #[error("the row is not for `{0}`, which --api names")]
+    OtherApi(String),
+    #[error("the key is missing; for all keys, write `*` in a column `key`")]
+    NoKey,
+    #[error("`key` must be `*`, or pairs such as `team=t9 route=\"GET /v1/a\"`")]
+    Key,
+    #[error("`key` is `*`, but the row also names a subject")]
+    EverybodyAndSubject,
+    #[error("`{0}` is `*`; for all keys, write that in a column `key`")]
+    EverybodyInAttribute(String),
+    #[error("`@hash` is from another cluster; name the subject instead")]
+    ForeignHash,
+    #[error("`layer` must be empty, or a number as an export has it")]
+    Layer,
+    #[error("the customer is missing: fill a column for each attribute in the limit's `per`")]
+    NoCustomer,
+    #[error(
+        "without `amount`, a row revokes its id whoever has it: give the amount, or leave out \
+         the customer"
+    )]
+    CustomerWithoutAmount,
+    #[error("`{0}` must be a whole number without separators, such as 5000")]
+    Number(&'static str),
+    #[error("`revoked` must be yes, no or empty")]
+    Revoked,
+}
+
+/// Why `--replace` cannot find what to remove.
+#[derive(Debug, thiserror::Error)]
+pub(in crate::cli) enum SurplusError {
+    #[error(transparent)]
+    Server(#[from] ServerError),
+    #[error("--replace is not for credits, which are customers' money: mark rows as `revoked`")]
+    Credits,
+}
 
 /// A kind of record.
 pub(in crate::cli) trait Kind {
-    /// What is wrong with a row, or why the server gave no list.
-    type Error: std::fmt::Display;
-
     /// The route that lists the records.
     const PATH: &str;
     /// What one record is called.
@@ -29,14 +73,14 @@ pub(in crate::cli) trait Kind {
     const RARE: &[&str];
 
     /// The records in a row of a file.
-    fn read(row: Row<'_>, scope: &Scope) -> Result<Vec<Record>, Self::Error>;
+    fn read(row: Row<'_>, scope: &Scope) -> Result<Vec<Record>, RecordError>;
 
     /// Gives `write` each record of the server: its index in the file, and a value for each column.
     fn export(
         server: &mut Server<'_>,
         scope: &Scope,
         write: &mut dyn FnMut(u64, &[Value]),
-    ) -> Result<(), Self::Error>;
+    ) -> Result<(), ServerError>;
 
     /// Finds the records of the server that a file with these columns could have, but lacks.
     fn surplus(
@@ -44,7 +88,7 @@ pub(in crate::cli) trait Kind {
         scope: &Scope,
         columns: &BTreeSet<&str>,
         is_in_file: &dyn Fn(&str) -> bool,
-    ) -> Result<Surplus, Self::Error>;
+    ) -> Result<Surplus, SurplusError>;
 }
 
 /// One record of a file.
@@ -97,14 +141,14 @@ impl Scope {
         server: &mut Server<'_>,
         api: Option<&str>,
         who: &str,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, ServerError> {
         let BatchReport { attributes, account_attributes, origin, .. } =
             server.check(&Batch::default())?;
         if let Some(api) = api.filter(|api| !attributes.contains_key(*api)) {
             let apis: Vec<&str> = attributes.keys().map(String::as_str).collect();
             let help = did_you_mean(api, apis.iter().copied());
             let help = help.unwrap_or_else(|| format!("choose from {}", apis.join(", ")));
-            return Err(format!("unknown API `{api}`; {help}"));
+            return Err(ServerError::UnknownApi { api: api.to_owned(), help });
         }
         Ok(Self {
             api: api.map(str::to_owned),
@@ -123,11 +167,9 @@ impl Scope {
     }
 
     /// The API of a row that names this one, or none.
-    pub(super) fn api_of(&self, named: Option<String>) -> Result<Option<String>, String> {
+    pub(super) fn api_of(&self, named: Option<String>) -> Result<Option<String>, RecordError> {
         match (named, &self.api) {
-            (Some(named), Some(only)) if named != *only => {
-                Err(format!("the row is not for `{only}`, which --api names"))
-            }
+            (Some(named), Some(only)) if named != *only => Err(RecordError::OtherApi(only.clone())),
             (named, only) => Ok(named.or_else(|| only.clone())),
         }
     }

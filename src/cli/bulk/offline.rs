@@ -13,8 +13,7 @@ use crate::policy::{self, Account, Handle, Identity, OverrideRecords, Policy};
 
 use super::columns::Columns;
 use super::import::read_text;
-use super::kind::{Kind, Scope};
-use super::overrides::FOREIGN_HASH;
+use super::kind::{Kind, RecordError, Scope};
 use super::problems::Problems;
 use super::rows::Rows;
 use super::{Identities, Overrides};
@@ -53,15 +52,13 @@ fn read<K: Kind, R: DeserializeOwned>(
     let mut foreign = 0;
     while let Some(row) = rows.next(&mut problems) {
         let line = row.line;
-        let records =
-            K::read(row, scope).map_err(|error| error.to_string()).unwrap_or_else(|why| {
-                if why == FOREIGN_HASH {
-                    foreign += 1
-                } else {
-                    problems.add(line, why)
-                }
-                Vec::new()
-            });
+        let records = K::read(row, scope).unwrap_or_else(|error| {
+            match error {
+                RecordError::ForeignHash => foreign += 1,
+                other => problems.add(line, other),
+            }
+            Vec::new()
+        });
         for record in records.iter().filter_map(|record| serde_json::from_str(&record.json).ok()) {
             match take(record) {
                 Ok(is_own) => foreign += u64::from(!is_own),

@@ -8,19 +8,15 @@ use crate::frontends::http::admin::bodies::{OverrideList, OverrideReport, Overri
 use crate::policy::{HASH, Mode, parse_time};
 
 use super::key::{self, EVERYBODY};
-use super::kind::{Kind, Record, Scope, Surplus, digest, json};
+use super::kind::{Kind, Record, RecordError, Scope, Surplus, SurplusError, digest, json};
 use super::problems::repeatable;
 use super::rows::Row;
-use super::server::{Batch, Server, progress};
-
-pub(super) const FOREIGN_HASH: &str = "`@hash` is from another cluster; name the subject instead";
+use super::server::{Batch, Server, ServerError, progress};
 
 /// Overrides.
 pub(in crate::cli) struct Overrides;
 
 impl Kind for Overrides {
-    type Error = String;
-
     const PATH: &str = "/v1/overrides";
     const NOUN: &str = "override";
     const COLUMNS: &[&str] =
@@ -28,12 +24,12 @@ impl Kind for Overrides {
     const EXPORTED: &[&str] = Self::COLUMNS.split_at(8).0;
     const RARE: &[&str] = &["layer"];
 
-    fn read(mut row: Row<'_>, scope: &Scope) -> Result<Vec<Record>, String> {
+    fn read(mut row: Row<'_>, scope: &Scope) -> Result<Vec<Record>, RecordError> {
         let (api, limit) = limit(row.take("api"), row.take("limit"), scope)?;
         let [key, mut quota, mode, until, who, reason] =
             ["key", "quota", "mode", "until", "who", "reason"].map(|column| row.take(column));
         let layer = row.take("layer").map(|layer| layer.parse()).transpose();
-        let layer = layer.map_err(|_| "`layer` must be empty, or a number as an export has it")?;
+        let layer = layer.map_err(|_| RecordError::Layer)?;
         // As in `override set`, a mode may stand in the place of the quota.
         let is_mode =
             |text: &mut String| Mode::ALL.iter().any(|mode| mode.name().eq_ignore_ascii_case(text));
@@ -47,7 +43,7 @@ impl Kind for Overrides {
             && let Some((hash, origin)) = text.split_once('-')
         {
             if origin != scope.origin {
-                return Err(FOREIGN_HASH.to_owned());
+                return Err(RecordError::ForeignHash);
             }
             text.truncate(hash.len());
         }
@@ -66,7 +62,7 @@ impl Kind for Overrides {
         server: &mut Server<'_>,
         scope: &Scope,
         write: &mut dyn FnMut(u64, &[Value]),
-    ) -> Result<(), String> {
+    ) -> Result<(), ServerError> {
         list(server, scope, |record| {
             let mut key = key_value(record.key);
             if let Some(Value::String(hash)) = key.get_mut(HASH) {
@@ -89,7 +85,7 @@ impl Kind for Overrides {
         scope: &Scope,
         _: &BTreeSet<&str>,
         is_in_file: &dyn Fn(&str) -> bool,
-    ) -> Result<Surplus, String> {
+    ) -> Result<Surplus, SurplusError> {
         let mut surplus = Surplus::default();
         list(server, scope, |record| {
             surplus.records.compared += 1;
@@ -126,42 +122,41 @@ pub(super) fn limit(
     api: Option<String>,
     limit: Option<String>,
     scope: &Scope,
-) -> Result<(String, String), String> {
-    let limit = limit.ok_or("`limit` is missing")?;
+) -> Result<(String, String), RecordError> {
+    let limit = limit.ok_or(RecordError::Missing("limit"))?;
     let is_api = |api: &str| scope.api.is_none() || scope.attributes.contains_key(api);
     let (api, limit) =
         match limit.split_once('.').filter(|(first, _)| api.is_none() && is_api(first)) {
             Some((api, limit)) => (Some(api.to_owned()), limit.to_owned()),
             None => (api, limit),
         };
-    let missing = "the API is missing: write the limit as API.LIMIT, or add a column `api`";
-    Ok((scope.api_of(api)?.ok_or(missing)?, limit))
+    Ok((scope.api_of(api)?.ok_or(RecordError::NoApi)?, limit))
 }
 
 /// The key of a row, from the column `key` and from those with the names of attributes.
-pub(super) fn whom(key: Option<String>, row: Row<'_>) -> Result<Value, String> {
+pub(super) fn whom(key: Option<String>, row: Row<'_>) -> Result<Value, RecordError> {
     let mut filled = row.cells.into_iter().filter(|(_, value)| !value.is_empty()).peekable();
     let mut pairs = match key.as_deref() {
         Some(EVERYBODY) if filled.peek().is_none() => return Ok(EVERYBODY.into()),
-        Some(EVERYBODY) => return Err("`key` is `*`, but the row also names a subject".to_owned()),
+        Some(EVERYBODY) => return Err(RecordError::EverybodyAndSubject),
         // A secret that ends in `=` looks like a name.
         Some(text) => key::read(text)
             .filter(|pairs| {
                 pairs.iter().all(|(name, value)| value != "=" || repeatable(name) == name)
             })
-            .ok_or("`key` must be `*`, or pairs such as `team=t9 route=\"GET /v1/a\"`")?,
+            .ok_or(RecordError::Key)?,
         None => Map::new(),
     };
     for (name, value) in filled {
         if value == EVERYBODY {
-            return Err(format!("`{name}` is `*`; for all keys, write that in a column `key`"));
+            return Err(RecordError::EverybodyInAttribute(name.to_owned()));
         }
         if pairs.insert(name.to_owned(), value.into()).is_some() {
-            return Err(format!("`{name}` is given twice"));
+            return Err(RecordError::Twice(name.to_owned()));
         }
     }
     match pairs.is_empty() {
-        true => Err("the key is missing; for all keys, write `*` in a column `key`".to_owned()),
+        true => Err(RecordError::NoKey),
         false => Ok(pairs.into()),
     }
 }
@@ -174,7 +169,7 @@ fn list(
     server: &mut Server<'_>,
     scope: &Scope,
     mut visit: impl FnMut(OverrideReport),
-) -> Result<(), String> {
+) -> Result<(), ServerError> {
     let bar = progress("listing overrides", 1);
     server.list(&[("api", scope.api.as_deref())], |page: OverrideList| {
         bar.set_length(page.all as u64);

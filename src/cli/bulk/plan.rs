@@ -10,7 +10,16 @@ use super::columns::Columns;
 use super::kind::{Kind, Record, Scope, digest};
 use super::problems::{Problems, without_secrets};
 use super::rows::Rows;
-use super::server::{Batch, ROW_BYTES_MAX, Server, progress};
+use super::server::{Batch, ROW_BYTES_MAX, Server, ServerError, progress};
+
+/// How a row contradicts the one in the line `first`.
+#[derive(Debug, thiserror::Error)]
+enum Contradiction {
+    #[error("line {first} has the same {noun}, but says something else about it")]
+    Record { first: u32, noun: &'static str },
+    #[error("line {first} gives this account another tier; an account has only one")]
+    Tier { first: u32 },
+}
 
 /// What a file would do to the server.
 #[derive(Default)]
@@ -67,7 +76,7 @@ impl<'c> Plan<'c> {
         columns: &'c Columns,
         scope: &Scope,
         server: &mut Server<'_>,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, ServerError> {
         let mut plan = Self::default();
         let mut rows = Rows::new(text, columns);
         let mut batch = Batch::default();
@@ -120,7 +129,7 @@ impl<'c> Plan<'c> {
         server: &mut Server<'_>,
         batch: &Batch,
         waiting: &mut Vec<(u64, Record)>,
-    ) -> Result<(), String> {
+    ) -> Result<(), ServerError> {
         let report = server.check(batch)?;
         let sum = &mut self.growth;
         let more = report.growth;
@@ -148,22 +157,22 @@ impl<'c> Plan<'c> {
         line: u64,
         record: &Record,
         outcome: &RowOutcome,
-        noun: &str,
-    ) -> Result<(), String> {
+        noun: &'static str,
+    ) -> Result<(), Contradiction> {
         let Some(id) = &outcome.id else {
             self.ended += 1;
             self.first_ended.get_or_insert(line);
             return Ok(());
         };
-        let is_first =
-            self.records.claim(id, line, record.content).map_err(|Contradicts(first)| {
-                format!("line {first} has the same {noun}, but says something else about it")
-            })?;
+        let is_first = self
+            .records
+            .claim(id, line, record.content)
+            .map_err(|Contradicts(first)| Contradiction::Record { first, noun })?;
         let account = outcome.account_id.as_ref().unwrap_or(id);
         let is_first_tier = record.tier.map(|tier| self.tiers.claim(account, line, tier));
-        let is_first_tier = is_first_tier.transpose().map_err(|Contradicts(first)| {
-            format!("line {first} gives this account another tier; an account has only one")
-        })?;
+        let is_first_tier = is_first_tier
+            .transpose()
+            .map_err(|Contradicts(first)| Contradiction::Tier { first })?;
         *match outcome.effect {
             Effect::Changed if is_first || is_first_tier == Some(true) => &mut self.changed,
             _ if !is_first => &mut self.repeated,

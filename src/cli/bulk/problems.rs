@@ -19,8 +19,8 @@ pub(super) struct Problems {
 }
 
 impl Problems {
-    pub(super) fn add(&mut self, line: u64, message: impl Into<String>) {
-        self.first.insert((line, self.count), message.into());
+    pub(super) fn add(&mut self, line: u64, message: impl ToString) {
+        self.first.insert((line, self.count), message.to_string());
         self.count += 1;
         if self.first.len() > SHOWN_MAX {
             self.first.pop_last();

@@ -7,13 +7,47 @@ use serde_json::Value;
 
 use crate::policy::{is_null, is_placeholder};
 
-use super::columns::{Column, Columns};
-use super::csv::{Record, Records};
+use super::columns::{Column, Columns, HeaderError};
+use super::csv::{CsvError, Record, Records};
 use super::problems::Problems;
 use super::{cell, key};
 
 /// Columns with prose or quantities. Any other cell is a name, a key or a time.
 const FREE_TEXT: [&str; 3] = ["quota", "who", "reason"];
+
+/// Why a line does not give a text for each of its columns.
+#[derive(Debug, thiserror::Error)]
+enum CellError {
+    #[error(transparent)]
+    Csv(#[from] CsvError),
+    #[error("{}", .0.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))]
+    Names(Vec<HeaderError>),
+    #[error("the line ends in the middle of its object")]
+    UnfinishedObject,
+    #[error("the line is not one JSON object; see character {character}")]
+    NoObject { character: usize },
+    #[error("a field has no name")]
+    UnnamedField,
+    #[error("`{0}` must be a string or a whole number of 64 bits")]
+    NoScalar(String),
+    #[error("the file ends in the middle of this row; is it cut off?")]
+    UnfinishedRow,
+    #[error(
+        "`{name}` is `{text}`, which programs write for no value. If the cell is right, begin \
+         it with an apostrophe"
+    )]
+    Placeholder { name: String, text: String },
+    #[error(
+        "a spreadsheet has ruined `{0}`: it is a number such as 1.23E+15, 42.0 or 1,234, an \
+         error, or has a lost character. Format the column as text and fill it again. If the \
+         cell is right, begin it with an apostrophe"
+    )]
+    Ruined(String),
+    #[error("`{0}` has a line break or another hidden character in it")]
+    Control(String),
+    #[error("column {0} has a value, but no name; a cell with a separator needs quotes")]
+    UnnamedColumn(usize),
+}
 
 /// One row of a file.
 pub(in crate::cli) struct Row<'c> {
@@ -115,31 +149,32 @@ impl<'t, 'c> Rows<'t, 'c> {
 
 impl Columns {
     fn header(&self, record: Record, problems: &mut Problems) -> Option<Vec<Column<'_>>> {
-        let names = record.cells.map_err(|message| vec![message.to_owned()]);
+        let names = record.cells.map_err(|error| vec![HeaderError::Csv(error)]);
         let header = names.and_then(|names| self.resolve(names.iter().map(String::as_str)));
         let header = header
             .and_then(|header| self.lacking(&header).map_or(Ok(header), |why| Err(vec![why])));
-        header
-            .map_err(|all| all.into_iter().for_each(|error| problems.add(record.line, error)))
-            .ok()
+        for error in header.as_ref().err().into_iter().flatten() {
+            problems.add(record.line, error);
+        }
+        header.ok()
     }
 
-    fn json_cells(&self, line: &str) -> Result<Vec<(&str, String)>, String> {
+    fn json_cells(&self, line: &str) -> Result<Vec<(&str, String)>, CellError> {
         let mut parser = serde_json::Deserializer::from_str(line);
         let fields = parser.deserialize_map(Fields).and_then(|all| parser.end().map(|()| all));
         // serde's own message may repeat a value.
         let fields = fields.map_err(|error| match error.is_eof() {
-            true => "the line ends in the middle of its object".to_owned(),
-            false => format!("the line is not one JSON object; see character {}", error.column()),
+            true => CellError::UnfinishedObject,
+            false => CellError::NoObject { character: error.column() },
         })?;
         let columns = self.resolve(fields.iter().map(|(name, _)| name.as_str()));
-        let columns = columns.map_err(|all| all.join("; "))?;
+        let columns = columns.map_err(CellError::Names)?;
         let mut cells = Vec::new();
         for (column, (_, value)) in columns.into_iter().zip(fields) {
             let name = match column {
                 Column::Known(name) => name,
                 Column::Ignored => continue,
-                Column::Unnamed => return Err("a field has no name".to_owned()),
+                Column::Unnamed => return Err(CellError::UnnamedField),
             };
             let text = match value {
                 Value::Null => Some(String::new()),
@@ -147,19 +182,22 @@ impl Columns {
                 Value::Bool(flag) if name == "revoked" => Some(flag.to_string()),
                 other => key::scalar(&other),
             };
-            let wrong = || format!("`{name}` must be a string or a whole number of 64 bits");
+            let wrong = || CellError::NoScalar(name.to_owned());
             cells.push((name, text.ok_or_else(wrong)?));
         }
         Ok(cells)
     }
 }
 
-fn csv_cells<'c>(record: Record, header: &[Column<'c>]) -> Result<Vec<(&'c str, String)>, String> {
+fn csv_cells<'c>(
+    record: Record,
+    header: &[Column<'c>],
+) -> Result<Vec<(&'c str, String)>, CellError> {
     let found = record.cells?;
     // Spreadsheets may leave out empty cells at the end of a row, but they end its line.
     let named = header.iter().rposition(|column| *column != Column::Unnamed).map_or(0, |at| at + 1);
     if record.is_unfinished && found.len() < named {
-        return Err("the file ends in the middle of this row; is it cut off?".to_owned());
+        return Err(CellError::UnfinishedRow);
     }
     let mut cells = Vec::new();
     for at in 0..found.len().max(named) {
@@ -171,29 +209,22 @@ fn csv_cells<'c>(record: Record, header: &[Column<'c>]) -> Result<Vec<(&'c str, 
                     && *name != "tier"
                     && is_placeholder(cell::trim(text)) =>
             {
-                return Err(format!(
-                    "`{name}` is `{}`, which programs write for no value. If the cell is right, begin it with an apostrophe",
-                    cell::trim(text)
-                ));
+                return Err(CellError::Placeholder {
+                    name: (*name).to_owned(),
+                    text: cell::trim(text).to_owned(),
+                });
             }
             Column::Known(name) if !FREE_TEXT.contains(name) && cell::check(text).is_err() => {
-                return Err(format!(
-                    "a spreadsheet has ruined `{name}`: it is a number such as 1.23E+15, 42.0 or \
-                     1,234, an error, or has a lost character. Format the column as text and fill \
-                     it again. If the cell is right, begin it with an apostrophe"
-                ));
+                return Err(CellError::Ruined((*name).to_owned()));
             }
             Column::Known(name)
                 if !FREE_TEXT.contains(name) && cell::trim(text).contains(char::is_control) =>
             {
-                return Err(format!("`{name}` has a line break or another hidden character in it"));
+                return Err(CellError::Control((*name).to_owned()));
             }
             Column::Known(name) => cells.push((*name, cell::read(text).into_owned())),
             Column::Unnamed if !cell::trim(text).is_empty() => {
-                return Err(format!(
-                    "column {} has a value, but no name; a cell with a separator needs quotes",
-                    at + 1
-                ));
+                return Err(CellError::UnnamedColumn(at + 1));
             }
             Column::Unnamed | Column::Ignored => {}
         }

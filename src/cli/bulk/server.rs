@@ -16,6 +16,23 @@ const ROWS_MAX: usize = 5_000;
 /// The most bytes of one row, and those at which a batch is full. So the last row always fits.
 pub(super) const ROW_BYTES_MAX: usize = BATCH_BYTES_MAX / 2 - 1024;
 
+/// Why the server at the address `admin` has given no usable answer.
+#[derive(Debug, thiserror::Error)]
+pub(in crate::cli) enum ServerError {
+    #[error("cannot reach {admin}; is `tollkeeper serve` running?")]
+    NotRunning { admin: String },
+    #[error("{admin}: {error}")]
+    Unreachable { admin: String, error: io::Error },
+    #[error("{admin} is not an admin address, or its server is too old for this command")]
+    NoRoute { admin: String },
+    #[error("{admin}: {reason}")]
+    Refused { admin: String, reason: String },
+    #[error("{admin}: the answer is not about the rows sent")]
+    OtherRows { admin: String },
+    #[error("unknown API `{api}`; {help}")]
+    UnknownApi { api: String, help: String },
+}
+
 /// The server, and the route of one kind of record.
 pub(in crate::cli) struct Server<'n> {
     node: &'n AdminClient,
@@ -57,22 +74,25 @@ impl Batch {
 }
 
 impl<'n> Server<'n> {
-    pub(super) fn new(node: &'n AdminClient, path: &'static str) -> Result<Self, String> {
-        let client = KeptClient::new(node).map_err(|error| describe(node, error))?;
+    pub(super) fn new(node: &'n AdminClient, path: &'static str) -> Result<Self, ServerError> {
+        let client = KeptClient::new(node).map_err(|error| classify(node, error))?;
         Ok(Self { node, client, path })
     }
 
     /// Asks what rows would do.
-    pub(super) fn check(&mut self, batch: &Batch) -> Result<BatchReport, String> {
+    pub(super) fn check(&mut self, batch: &Batch) -> Result<BatchReport, ServerError> {
         self.send(batch, r#""dry_run":true"#)
     }
 
-    pub(super) fn apply(&mut self, batch: &Batch) -> Result<BatchReport, String> {
+    pub(super) fn apply(&mut self, batch: &Batch) -> Result<BatchReport, ServerError> {
         self.send(batch, r#""dry_run":false"#)
     }
 
-    /// Why the server has no room for more records.
-    pub(super) fn no_room(&mut self, growth: BatchGrowth) -> Result<Option<String>, String> {
+    /// Why the server has no capacity for more records.
+    pub(super) fn lack_of_capacity(
+        &mut self,
+        growth: BatchGrowth,
+    ) -> Result<Option<String>, ServerError> {
         // A server that is full still takes what adds nothing.
         if growth == BatchGrowth::default() {
             return Ok(None);
@@ -81,12 +101,12 @@ impl<'n> Server<'n> {
         Ok(self.send(&Batch::default(), &fields)?.no_room)
     }
 
-    fn send(&mut self, batch: &Batch, fields: &str) -> Result<BatchReport, String> {
+    fn send(&mut self, batch: &Batch, fields: &str) -> Result<BatchReport, ServerError> {
         let body = format!(r#"{{{fields},"rows":[{}]}}"#, batch.rows.join(","));
         let report = self.client.ask(&format!("{}/batch", self.path), Some(&body));
-        let report: BatchReport = report.map_err(|error| describe(self.node, error))?;
+        let report: BatchReport = report.map_err(|error| classify(self.node, error))?;
         if report.rows.len() != batch.rows.len() {
-            return Err(format!("{}: the answer is not about the rows sent", self.node.admin));
+            return Err(ServerError::OtherRows { admin: self.node.admin.clone() });
         }
         Ok(report)
     }
@@ -97,14 +117,14 @@ impl<'n> Server<'n> {
         &mut self,
         filters: &[(&str, Option<&str>)],
         mut visit: impl FnMut(T) -> Option<String>,
-    ) -> Result<(), String> {
+    ) -> Result<(), ServerError> {
         let mut after = None;
         loop {
             let mut path = format!("{}?limit={ROWS_MAX}", self.path);
             for (name, value) in filters.iter().chain(&[("after", after.as_deref())]) {
                 path.extend(value.iter().flat_map(|value| ["&", name, "=", value]));
             }
-            let page = self.client.ask(&path, None).map_err(|error| describe(self.node, error))?;
+            let page = self.client.ask(&path, None).map_err(|error| classify(self.node, error))?;
             after = visit(page);
             if after.is_none() {
                 return Ok(());
@@ -113,17 +133,17 @@ impl<'n> Server<'n> {
     }
 }
 
-fn describe(node: &AdminClient, error: AdminError) -> String {
-    let admin = &node.admin;
+fn classify(node: &AdminClient, error: AdminError) -> ServerError {
+    let admin = node.admin.clone();
     match error {
         AdminError::Unreachable(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
-            format!("cannot reach {admin}; is `tollkeeper serve` running?")
+            ServerError::NotRunning { admin }
         }
-        AdminError::Unreachable(error) => format!("{admin}: {error}"),
+        AdminError::Unreachable(error) => ServerError::Unreachable { admin, error },
         AdminError::Refused(what) if what.starts_with("there is no path") => {
-            format!("{admin} is not an admin address, or its server is too old for this command")
+            ServerError::NoRoute { admin }
         }
-        AdminError::Refused(what) => format!("{admin}: {what}"),
+        AdminError::Refused(what) => ServerError::Refused { admin, reason: what },
     }
 }
 

@@ -26,7 +26,7 @@ pub(in crate::cli) struct KeptClient<'n> {
 
 impl<'n> KeptClient<'n> {
     pub(in crate::cli) fn new(node: &'n AdminClient) -> Result<Self, AdminError> {
-        let token = node.token.read().map_err(AdminError::Refused)?;
+        let token = node.token.read().map_err(|error| AdminError::Refused(error.to_string()))?;
         Ok(Self { node, agent: node.agent(TIME_MAX)?, token, has_answered: false })
     }
 

@@ -139,8 +139,8 @@ impl Import {
         let mut dialer = Dialer::new(&address, self.source_tls(&address)?, password);
         let server = source::open(&address, &mut dialer)?;
 
-        let tls = self.tls.config().map_err(Error::Flag)?;
-        let token = self.token.read().map_err(Error::Flag)?;
+        let tls = self.tls.config()?;
+        let token = self.token.read()?;
         let target = Target::connect(&to, tls, token.as_deref())?;
 
         let choice = Choice {

@@ -24,9 +24,9 @@ use tollkeeper_platform::logging;
 use crate::counts::NodeCounts;
 use crate::entry::{
     Action, CHANGE_BYTES_MAX, COMMANDS_PER_ENTRY, ENTRY_BYTES_MAX, GROUPS_MAX, HEADER_BYTES,
-    ProposalId, ProposedGroup, TOO_NEW, decode_group, has_other_window, is_of_holder,
+    Malformed, ProposalId, ProposedGroup, TOO_NEW, decode_group, has_other_window, is_of_holder,
 };
-use crate::host::Host;
+use crate::host::{ChangeRefusal, Host};
 use crate::pace::{GATHER_NANOS_MAX, Gathering, Pace};
 use crate::tuning::Tuning;
 use crate::types::{LeaderId, NodeId};
@@ -153,8 +153,12 @@ impl LeaderState {
             last.sequence = sequence;
             match check(&proposal, host, &mut self.checked) {
                 Ok(()) => self.push(proposal),
-                Err(why) if counts.malformed.is_due() => {
-                    logging::warn!(peer = node, why, "refused a forwarded proposal");
+                Err(invalid) if counts.malformed.is_due() => {
+                    logging::warn!(
+                        peer = node,
+                        why = invalid.to_string(),
+                        "refused a forwarded proposal"
+                    );
                 }
                 Err(_) => {}
             }
@@ -265,17 +269,27 @@ impl LeaderState {
     }
 }
 
+/// Why the leader keeps a forwarded proposal out of the log.
+#[derive(Debug, thiserror::Error)]
+enum InvalidProposal {
+    #[error(transparent)]
+    Group(Malformed),
+    #[error("a change must have at most {CHANGE_BYTES_MAX} bytes, but has {0}")]
+    ChangeTooLong(usize),
+    #[error(transparent)]
+    Change(ChangeRefusal),
+}
+
 /// Checks that every node can perform a proposal. `group` is memory to use.
-fn check(proposal: &Proposal, host: &dyn Host, group: &mut Group) -> Result<(), String> {
+fn check(proposal: &Proposal, host: &dyn Host, group: &mut Group) -> Result<(), InvalidProposal> {
     match proposal {
         Proposal::Group(proposed) => {
-            decode_group(proposed.body.clone(), group).map_err(|malformed| malformed.to_string())
+            decode_group(proposed.body.clone(), group).map_err(InvalidProposal::Group)
         }
-        Proposal::Change(_, change) if change.len() > CHANGE_BYTES_MAX => Err(format!(
-            "a change must have at most {CHANGE_BYTES_MAX} bytes, but has {}",
-            change.len()
-        )),
-        Proposal::Change(_, change) => host.check_change(change),
+        Proposal::Change(_, change) if change.len() > CHANGE_BYTES_MAX => {
+            Err(InvalidProposal::ChangeTooLong(change.len()))
+        }
+        Proposal::Change(_, change) => host.check_change(change).map_err(InvalidProposal::Change),
     }
 }
 

@@ -8,7 +8,9 @@ use tokio::time::sleep;
 use tollkeeper_engine::time::{Now, SECOND};
 use tollkeeper_platform::clock::Correction;
 
+use crate::common_rules::OlderMember;
 use crate::host::Disk;
+use crate::membership::NotLeader;
 use crate::versions::CLOCK_RULES;
 
 use super::ClusterNode;
@@ -18,6 +20,23 @@ const REPAIR_TIME_MAX: Duration = Duration::from_secs(15);
 
 /// How often to look whether it is done.
 const REPAIR_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Why the wall time of the cluster was not repaired.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ClockRepairError {
+    /// Only the leader sets the clock.
+    #[error(transparent)]
+    NotLeader(#[from] NotLeader),
+    /// The leader cannot tell which time is right.
+    #[error("the nodes that answer do not agree on the time; set their clocks first")]
+    NoAgreement,
+    /// A member may not know the entry that sets the clock.
+    #[error(transparent)]
+    OlderMember(#[from] OlderMember),
+    /// The clock was still wrong at the end of the wait.
+    #[error("the clock was not set in time; run the command again")]
+    TimedOut,
+}
 
 impl<S: Disk> ClusterNode<S> {
     /// The time by this node's log, and what the clocks of a majority say about it.
@@ -37,13 +56,11 @@ impl<S: Disk> ClusterNode<S> {
     /// current ones, and keep their usage.
     ///
     /// # Errors
-    /// Why not. If this node does not lead, the text names the leader.
-    pub async fn repair_clock(&self) -> Result<(), String> {
+    /// See [`ClockRepairError`].
+    pub async fn repair_clock(&self) -> Result<(), ClockRepairError> {
         self.must_lead()?;
         let Some((now, _)) = self.clock().filter(|(_, found)| found.is_certain) else {
-            return Err(
-                "the nodes that answer do not agree on the time; set their clocks first".into()
-            );
+            return Err(ClockRepairError::NoAgreement);
         };
         let is_right = || {
             self.clock()
@@ -53,7 +70,7 @@ impl<S: Disk> ClusterNode<S> {
             return Ok(());
         }
         if now.lead.seconds == 0 {
-            self.all_know(CLOCK_RULES).map_err(|older| older.to_string())?;
+            self.all_know(CLOCK_RULES)?;
         }
         self.counts.clock_repair_due.store(true, Ordering::Relaxed);
         let mut waited = Duration::ZERO;
@@ -68,8 +85,6 @@ impl<S: Disk> ClusterNode<S> {
             }
         }
         self.counts.clock_repair_due.store(false, Ordering::Relaxed);
-        is_right()
-            .then_some(())
-            .ok_or_else(|| "the clock was not set in time; run the command again".to_owned())
+        if is_right() { Ok(()) } else { Err(ClockRepairError::TimedOut) }
     }
 }

@@ -19,8 +19,8 @@ use crate::log_budget::{DiskUse, LogCapacity};
 use crate::state_machine::SharedHome;
 use crate::tick::Tick;
 
-use super::ClusterNode;
 use super::handover::Handover;
+use super::{ClusterNode, OwnSnapshotError};
 
 /// How often a node measures its log and its disk. While they stay the same, each slow tick is enough.
 const MEASURE_INTERVAL: Duration = Tick::FAST;
@@ -55,7 +55,7 @@ impl<S: Disk> ClusterNode<S> {
     ///
     /// # Errors
     /// The snapshot could not be written.
-    pub async fn compact(&self) -> Result<(), String> {
+    pub async fn compact(&self) -> Result<(), OwnSnapshotError> {
         let index = self.snapshot_at(self.status().applied).await?.index;
         let purge = async {
             while self.disk_use().log_max.is_some() && self.raft_status().purged < Some(index) {

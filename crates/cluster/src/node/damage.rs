@@ -108,7 +108,7 @@ impl<S: Disk> ClusterNode<S> {
         let _ = self.compact().await;
         if self.raft_status().purged < damaged_until && self.must_lead().is_ok() {
             // A leader keeps the entries that a follower waits for, and cannot send this one.
-            let error = self.transfer(None).await.err();
+            let error = self.transfer(None).await.err().map(|error| error.to_string());
             logging::warn!(error, "this node's log is damaged, and it transfers the leadership");
         }
         // The segment may have got more entries before it ended.

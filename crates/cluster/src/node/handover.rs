@@ -52,7 +52,7 @@ async fn hand_over<S: Disk>(node: Arc<ClusterNode<S>>) {
     let statuses = others.into_iter().zip(answers).filter_map(|(other, it)| Some((other, it?)));
     if let Some(to) = successor(&statuses.collect()) {
         let why = "its log is full";
-        let error = node.transfer(Some(to)).await.err();
+        let error = node.transfer(Some(to)).await.err().map(|error| error.to_string());
         logging::warn!(why, to, error, "this node cannot serve, and transfers the leadership");
     }
     drop(node);

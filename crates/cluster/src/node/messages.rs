@@ -14,7 +14,7 @@ use tollkeeper_platform::logging;
 use crate::batcher::Inbox;
 use crate::common_rules::begun_rules;
 use crate::counts::NodeCounts;
-use crate::entry::{ENTRY_BYTES_MAX, EntryData};
+use crate::entry::{ENTRY_BYTES_MAX, EntryData, Malformed};
 use crate::host::{Clocks, Host};
 use crate::links::Links;
 use crate::log_budget::LogCapacity;
@@ -128,8 +128,8 @@ impl peer::PeerHandler for MessageHandler {
         self.host.answer_later(question.strip_prefix(&[ASK_HOST])?)
     }
 
-    fn check_entry(&self, data: &[u8]) -> Result<(), String> {
-        EntryData::check_version(data).map_err(|other| other.to_string())
+    fn check_entry(&self, data: &[u8]) -> Result<(), Malformed> {
+        EntryData::check_version(data)
     }
 
     fn begun_rules(&self) -> u8 {

@@ -149,7 +149,10 @@ impl<S: Disk> ClusterNode<S> {
         );
         match self.transfer(None).await {
             Ok(_) => _ = self.counts.clock_handovers.fetch_add(1, Ordering::Relaxed),
-            Err(error) => logging::error!(error, "the leadership could not be transferred"),
+            Err(error) => logging::error!(
+                error = error.to_string(),
+                "the leadership could not be transferred"
+            ),
         }
     }
 }
@@ -245,7 +248,7 @@ pub(super) async fn monitor<S: Disk>(running: Weak<ClusterNode<S>>, tick: Tick) 
         let better = running.must_lead().ok().and_then(|()| better_leader(&voters, statuses));
         unserved_rounds = if better.is_some() { unserved_rounds + 1 } else { 0 };
         if let Some((why, to)) = better.filter(|_| unserved_rounds >= UNSERVED_ROUNDS_MAX) {
-            let error = running.transfer(Some(to)).await.err();
+            let error = running.transfer(Some(to)).await.err().map(|error| error.to_string());
             logging::warn!(why, to, error, "this node cannot serve, and transfers the leadership");
         }
         running.check_complaints(&metrics, &voters).await;

@@ -8,6 +8,8 @@ use tollkeeper_platform::logging;
 
 use crate::types::NodeId;
 
+use super::NotReady;
+
 /// A shorter outage is not logged. A usual election takes less time, and the line about the new
 /// leader is enough.
 const OUTAGE_NANOS_MIN: u64 = SECOND;
@@ -56,7 +58,7 @@ impl StatusLogger {
     }
 
     /// Notes whether this node can decide requests at `now`, by its raw clock.
-    pub(super) fn note_readiness(&mut self, now: u64, readiness: Result<(), String>) {
+    pub(super) fn note_readiness(&mut self, now: u64, readiness: Result<(), NotReady>) {
         let is_long = |outage: &Outage| now.saturating_sub(outage.since) >= OUTAGE_NANOS_MIN;
         match (readiness, &mut self.outage) {
             (Ok(()), None) => {}
@@ -67,10 +69,10 @@ impl StatusLogger {
                 }
             }
             (Err(_), None) => self.outage = Some(Outage { since: now, is_told: false }),
-            (Err(why), Some(outage)) if !outage.is_told && is_long(outage) => {
+            (Err(not_ready), Some(outage)) if !outage.is_told && is_long(outage) => {
                 outage.is_told = true;
                 logging::warn!(
-                    why,
+                    why = not_ready.to_string(),
                     "this node gets no exact decisions: requests get the answer of `when_unavailable`. \
                      Only if most nodes are lost for good, see `tollkeeper cluster recover`"
                 );

@@ -45,6 +45,7 @@ use bytes::Bytes;
 use tokio::task::AbortHandle;
 use tollkeeper_platform::logging;
 
+use super::entry::Malformed;
 use super::tick::Tick;
 use super::timing::Timing;
 use super::types::{Flaw, Member, NodeId};
@@ -107,8 +108,8 @@ pub trait PeerHandler: Send + Sync + 'static {
     /// Checks that this node can apply the data of a log entry, before it takes the entry.
     ///
     /// # Errors
-    /// Why not, for people.
-    fn check_entry(&self, _data: &[u8]) -> Result<(), String> {
+    /// Another version wrote the entry.
+    fn check_entry(&self, _data: &[u8]) -> Result<(), Malformed> {
         Ok(())
     }
 

@@ -75,6 +75,7 @@ use super::storage::Storage;
 
 use record::Record;
 use shared::{QueueItem, SharedLog};
+use state::{LogState, WrongIndex};
 
 pub use copy::copy;
 pub use layout::{Tail, VERSION};
@@ -113,6 +114,15 @@ pub struct LogSize {
     pub growth: u64,
 }
 
+/// Why [`Log::append`] refuses entries.
+#[derive(Debug, thiserror::Error)]
+enum AppendError {
+    #[error("entry {index} must have at most {max} bytes, but has {found}")]
+    TooLong { index: u64, max: usize, found: usize },
+    #[error(transparent)]
+    WrongIndex(#[from] WrongIndex),
+}
+
 impl<S: Storage> Log<S> {
     /// Opens a log, or begins a new one in an empty directory, and starts the thread that writes
     /// it.
@@ -148,19 +158,8 @@ impl<S: Storage> Log<S> {
             return done(Err(closed()));
         }
         let mut state = shared.log;
-        let checked = entries.iter().try_for_each(|entry| {
-            if entry.payload.len() > self.payload_max {
-                let index = entry.position.index;
-                let max = self.payload_max;
-                let found = entry.payload.len();
-                return Err(format!(
-                    "entry {index} must have at most {max} bytes, but has {found}"
-                ));
-            }
-            state.push(entry.position)
-        });
-        if let Err(what) = checked {
-            let refused = Some(io::Error::new(io::ErrorKind::InvalidInput, what));
+        if let Err(error) = self.check_entries(&entries, &mut state) {
+            let refused = Some(io::Error::new(io::ErrorKind::InvalidInput, error));
             shared.enqueue(QueueItem { record: None, refused, done: Some(done) });
         } else {
             shared.log = state;
@@ -182,6 +181,19 @@ impl<S: Storage> Log<S> {
             drop(shared);
             self.shared.notify_writer();
         }
+    }
+
+    /// Checks that the entries can be appended to a log with this state, and advances the state.
+    fn check_entries(&self, entries: &[Entry], state: &mut LogState) -> Result<(), AppendError> {
+        let max = self.payload_max;
+        for entry in entries {
+            let found = entry.payload.len();
+            if found > max {
+                return Err(AppendError::TooLong { index: entry.position.index, max, found });
+            }
+            state.push(entry.position)?;
+        }
+        Ok(())
     }
 
     /// From now on, [`Log::append`] may leave short batches to its caller, while the disk is quick.

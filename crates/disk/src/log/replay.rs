@@ -135,7 +135,7 @@ pub(super) fn replay<B: Deref<Target = [u8]>>(
             let Some(record) = header.record(raw) else {
                 return Err(invalid(format!("record {} is of an unknown kind", next.record)));
             };
-            state.apply(&record).map_err(invalid)?;
+            state.apply(&record).map_err(|error| invalid(error.to_string()))?;
             highest_index = highest_index.max(header.entry_index());
             each(next, &record, &state);
             last_synced = last_synced.max(header.last_synced);

@@ -18,6 +18,14 @@ pub(super) struct LogState {
     start: u64,
 }
 
+/// An entry does not directly follow the last one.
+#[derive(Debug, thiserror::Error)]
+#[error("the next entry must have index {expected}, but has {found}")]
+pub(super) struct WrongIndex {
+    expected: u64,
+    found: u64,
+}
+
 impl LogState {
     /// The state from a segment header. Entries of earlier segments do not count for
     /// [`LogState::first`].
@@ -45,7 +53,7 @@ impl LogState {
     ///
     /// # Errors
     /// The record is an entry, but not the next one.
-    pub(super) fn apply(&mut self, record: &Record) -> Result<(), String> {
+    pub(super) fn apply(&mut self, record: &Record) -> Result<(), WrongIndex> {
         match record {
             Record::Entry(entry) => return self.push(entry.position),
             Record::Vote(vote) => self.vote = Some(*vote),
@@ -61,14 +69,11 @@ impl LogState {
     ///
     /// # Errors
     /// It is not the next one.
-    pub(super) fn push(&mut self, position: Position) -> Result<(), String> {
+    pub(super) fn push(&mut self, position: Position) -> Result<(), WrongIndex> {
         if let Some(next) = self.next()
             && position.index != next
         {
-            return Err(format!(
-                "the next entry must have index {next}, but has {}",
-                position.index
-            ));
+            return Err(WrongIndex { expected: next, found: position.index });
         }
         if self.first().is_none() {
             self.start = position.index;

@@ -40,7 +40,7 @@ use super::worker::WorkerState;
 /// GOAWAY get an error reply in this time.
 const LINGER: Duration = Duration::from_millis(100);
 
-/// The most room that a connection keeps for the start of a frame. A buffer that grew larger is
+/// The most capacity that a connection keeps for the start of a frame. A buffer that grew larger is
 /// freed, so that an idle connection costs little whatever it once sent.
 const UNREAD_BYTES_KEPT: usize = 4096;
 
@@ -172,7 +172,7 @@ struct Waiting {
     since: u64,
 }
 
-/// How a read keeps its place among the others.
+/// How a read is ordered among the others.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Order {
     /// Later reads go on beside it.
@@ -263,7 +263,7 @@ impl Connection {
         let unread = self.unread.capacity();
         let is_whole = self.has_unread_frames || !self.waiting.is_empty();
         let (whole, begun) = if is_whole { (unread, 0) } else { (0, self.unread.len()) };
-        let waiting: usize = self.waiting.iter().map(|of| of.parsed.1.consumed).sum();
+        let waiting: usize = self.waiting.iter().map(|read| read.parsed.1.consumed).sum();
         self.loans[1].note(whole + waiting * WAITING_BYTES_PER_BYTE);
         if self.loans[0].hold_if_long(begun + self.unsent.capacity()) {
             return Ok(());
@@ -386,11 +386,9 @@ impl Connection {
         if state.workspace.decider.service.is_draining()
             && self.deadline.waits_for.get() != WaitsFor::ClientToLeave
         {
-            self.session.leave(state.grace_millis(), &mut state.out);
-            let now = state.clock.now().time;
-            self.deadline.restart(WaitsFor::ClientToLeave, now);
-            return Poll::Ready(self.send(&state.out));
+            return Poll::Ready(self.send_goaway(state));
         }
+
         let kept = self.unread.len();
         state.input[..kept].copy_from_slice(&self.unread);
         let mut arrived = kept;
@@ -413,21 +411,14 @@ impl Connection {
             self.arrived_at = began_at;
         }
         workspace.arrived_at = Some(self.arrived_at);
+
         if workspace.decider.service.is_in_cluster() {
             let mut parsed = self.session.parse_frames(workspace, &mut stamp, input);
             let (round, progress) = &mut parsed;
             self.keep_unread(&input[progress.consumed..]);
             let service = &workspace.decider.service;
             let requests = &mut workspace.queue.requests;
-            let order = match requests.may_overtake(service.state())
-                && !progress.closes
-                && !self.session.has_pause()
-                && self.deadline.waits_for.get() != WaitsFor::ClientToLeave
-            {
-                true => Order::Any,
-                false if self.waiting.is_empty() => Order::Kept,
-                false => Order::Behind,
-            };
+            let order = self.order_of(requests.may_overtake(service.state()), progress);
             if order == Order::Behind || round.submit(service, requests, &mut stamp) {
                 self.is_busy = false;
                 if order == Order::Any {
@@ -444,6 +435,7 @@ impl Connection {
             self.finish_read(&parsed.1, arrived == state.input.len(), stamp.now().time);
             return Poll::Ready(self.send(&state.out));
         }
+
         let progress = self.session.handle_bytes(workspace, &mut stamp, input, &mut state.out);
         drop(stamp);
         let ended_at = state.clock.now().time;
@@ -456,6 +448,31 @@ impl Connection {
             return Poll::Ready(Ok(()));
         }
         Poll::Ready(self.send(&state.out))
+    }
+
+    /// Tells the client that this node stops, and begins to wait for the client to leave.
+    #[inline(always)]
+    fn send_goaway(&mut self, state: &mut WorkerState) -> io::Result<()> {
+        self.session.leave(state.grace_millis(), &mut state.out);
+        let now = state.clock.now().time;
+        self.deadline.restart(WaitsFor::ClientToLeave, now);
+        self.send(&state.out)
+    }
+
+    /// How a read is ordered among those that wait. `may_overtake` is what its requests allow.
+    #[inline(always)]
+    fn order_of(&self, may_overtake: bool, progress: &Progress) -> Order {
+        if may_overtake
+            && !progress.closes
+            && !self.session.has_pause()
+            && self.deadline.waits_for.get() != WaitsFor::ClientToLeave
+        {
+            Order::Any
+        } else if self.waiting.is_empty() {
+            Order::Kept
+        } else {
+            Order::Behind
+        }
     }
 
     /// Whether the next read may go on beside those that wait.

@@ -46,7 +46,8 @@ pub fn open(
     service: &Arc<Service>,
 ) -> io::Result<Listener> {
     let connections = Arc::clone(service.connections(Protocol::Binary));
-    let (service, asked) = (Arc::clone(service), Arc::clone(service));
+    let asked = Arc::clone(service);
+    let service = Arc::clone(service);
     let serve = move |stopped| worker::serve(Arc::clone(&service), grace, stopped);
     let shown = Arc::clone(&port_access);
     let refuse = move |why| match why {

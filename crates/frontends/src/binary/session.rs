@@ -261,8 +261,8 @@ impl Session {
         loop {
             queue.clear();
             let rest = &input[progress.consumed..];
-            let maxima = (IN_FLIGHT_MAX - progress.replies, LONG_REPLIES_MAX);
-            let parsed = self.parse(queue, &mut context, rest, maxima);
+            let replies_max = IN_FLIGHT_MAX - progress.replies;
+            let parsed = self.parse(queue, &mut context, rest, replies_max, LONG_REPLIES_MAX);
             self.reply(queue, &mut context, out);
             self.pending_save = queue.requests.take_pending_save().or(self.pending_save.take());
             progress.consumed += parsed.consumed;
@@ -290,7 +290,7 @@ impl Session {
         let pinned = table.pin();
         let (queue, mut context) = workspace.split(&round.loaded, &pinned, stamp, input, true);
         queue.clear();
-        let progress = self.parse(queue, &mut context, input, (IN_FLIGHT_MAX, GROUP_MAX));
+        let progress = self.parse(queue, &mut context, input, IN_FLIGHT_MAX, GROUP_MAX);
         context.count(progress.frames, progress.closes);
         (round, progress)
     }
@@ -332,7 +332,8 @@ impl Session {
         queue: &mut ReplyQueue,
         context: &mut Context<'_, F>,
         input: &[u8],
-        (replies_max, long_max): (usize, usize),
+        replies_max: usize,
+        long_max: usize,
     ) -> Progress {
         let mut progress = Progress::default();
         self.client.access(&context.view.loaded.principals);

@@ -133,7 +133,7 @@ fn overwrite_frames(bytes: &mut [u8], skip: &mut usize) -> usize {
     loop {
         let skipped = (bytes.len() - at).min(*skip);
         at += skipped;
-        *skip = *skip - skipped;
+        *skip -= skipped;
         let Some((header, rest)) = bytes[at..].split_first_chunk_mut::<HEADER_BYTES>() else {
             return at;
         };
@@ -222,7 +222,8 @@ fn overwrite_codes(value: &mut [u8]) {
         let bit = |at: usize| value.get(at / 8).map(|byte| u16::from(byte >> (7 - at % 8) & 1));
         let code = |bits: usize| (at..at + bits).try_fold(0, |code, at| Some(code << 1 | bit(at)?));
         // The code is canonical: a longer one begins with bits above all shorter ones.
-        let found = CODES.iter().find(|(bits, last, _)| code(*bits).is_some_and(|it| it <= *last));
+        let found =
+            CODES.iter().find(|(bits, last, _)| code(*bits).is_some_and(|prefix| prefix <= *last));
         let Some(&(bits, _, Some(harmless))) = found else { return };
         for shift in (0..bits).rev() {
             let mask = 0x80 >> (at % 8);

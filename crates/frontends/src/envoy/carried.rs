@@ -16,7 +16,9 @@ pub(super) fn values<'a>(
     entries: &[(Cow<'a, str>, &'a [u8])],
     handle: &Handle,
 ) -> Values<'a> {
-    for (slot, value) in handle.slots().iter().zip(&mut values).filter(|of| of.0.is_carrier()) {
+    for (slot, value) in
+        handle.slots().iter().zip(&mut values).filter(|(slot, _)| slot.is_carrier())
+    {
         let separator: &[u8] = if &*slot.name == "@query" { b"&" } else { b"," };
         let found = entries.iter().filter(|(key, _)| **key == *slot.name);
         let found: Vec<&[u8]> = found.map(|(_, value)| *value).collect();

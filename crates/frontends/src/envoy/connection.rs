@@ -373,7 +373,7 @@ async fn identify(
     let access = access::identify(&state.client, token, &principals, pause).await;
     let access = access.ok_or_else(|| CallError::new(Code::Unauthenticated, WRONG_TOKEN))?;
     if !access.is_known() {
-        return Err(CallError::new(Code::Unauthenticated, access.lacks(Rights::NONE)));
+        return Err(CallError::new(Code::Unauthenticated, access.lacks(Rights::NONE).to_string()));
     }
     Ok(access)
 }

@@ -153,7 +153,7 @@ impl Caller<'_> {
         let loaded = Arc::clone(batch.loaded());
         let handle = parse::handle(usage.domain, &loaded.policy)?;
         let allowed = self.access.check(right, handle);
-        allowed.map_err(|message| CallError::new(Code::PermissionDenied, message))?;
+        allowed.map_err(|error| CallError::new(Code::PermissionDenied, error.to_string()))?;
         let context = parse::context(self.decider, &loaded);
         let descriptor = parse::first_descriptor(usage.descriptors, usage.amount, handle, &context)
             .map_err(|error| CallError::invalid(format!("descriptors[0]: {error}")))?;

@@ -55,9 +55,39 @@ pub(super) struct ParsedCall<'a> {
 impl ParsedCall<'_> {
     /// Whether the call may bring costs that were already spent. Such a call looks like a check.
     pub(super) fn may_charge_afterwards(&self) -> bool {
-        self.descriptors.iter().flatten().flat_map(|it| &it.costs).any(|cost| *cost > 0)
+        self.descriptors
+            .iter()
+            .flatten()
+            .flat_map(|descriptor| &descriptor.costs)
+            .any(|cost| *cost > 0)
             && self.handle.limits().iter().any(Limit::makes_debt)
     }
+}
+
+/// What is wrong with a descriptor. Its text follows `descriptors[N]: `.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Flaw {
+    #[error("is missing")]
+    Missing,
+    #[error("must have only attributes in a call of this method")]
+    NotOnlyAttributes,
+    #[error("`limit.unit` must be one of SECOND to YEAR, but is {found}")]
+    Unit { found: i32 },
+    #[error("must have 1 to {ENTRIES_MAX} entries, but has {found}")]
+    EntryCount { found: usize },
+    #[error("entry `permit` must be 32 hexadecimal digits, but is `{found}`")]
+    PermitId { found: String },
+    #[error("entry `limit` is `{found}`, but must be one of {known}")]
+    UnknownLimit { found: String, known: String },
+    #[error("the meter is `{found}`, but must be one of {known}")]
+    UnknownMeter { found: String, known: String },
+    #[error("the cost of `{meter}` must be a whole number, but is `{found}`")]
+    Cost { meter: String, found: String },
+    #[error(
+        "`hits_addend` is {hits}, but no limit counts requests: send an entry \
+         `@cost.METER`, where METER is one of {known}"
+    )]
+    HitsWithoutMeter { hits: u64, known: String },
 }
 
 /// A parsed descriptor.
@@ -181,21 +211,24 @@ pub(super) fn first_descriptor<'a>(
     hits: u64,
     handle: &Handle,
     context: &Context<'_>,
-) -> Result<Descriptor<'a>, String> {
-    let first = descriptors.first().ok_or("is missing")?;
+) -> Result<Descriptor<'a>, Flaw> {
+    let first = descriptors.first().ok_or(Flaw::Missing)?;
     let has_reserved = !handle.has_plain_keys()
         && first.entries.iter().any(|entry| is_reserved(&String::from_utf8_lossy(&entry.key)));
     if has_reserved || first.limit.is_some() || first.is_negative_hits {
-        return Err("must have only attributes in a call of this method".to_owned());
+        return Err(Flaw::NotOnlyAttributes);
     }
     let mut flaw = None;
     let descriptor = parse_descriptor(first, Some(hits), handle, context, &mut flaw);
-    descriptor.filter(|_| flaw.is_none()).ok_or_else(|| flaw.unwrap_or_default())
+    match flaw {
+        Some(flaw) => Err(flaw),
+        None => descriptor.ok_or(Flaw::Missing),
+    }
 }
 
-fn stated_rate(limit: RateLimitOverride) -> Result<StatedRate, String> {
+fn stated_rate(limit: RateLimitOverride) -> Result<StatedRate, Flaw> {
     let Some((secs, _)) = UNITS.iter().find(|(_, unit)| *unit as i32 == limit.unit) else {
-        return Err(format!("`limit.unit` must be one of SECOND to YEAR, but is {}", limit.unit));
+        return Err(Flaw::Unit { found: limit.unit });
     };
     Ok(StatedRate { units: limit.requests_per_unit, window_secs: *secs as u32 })
 }
@@ -206,13 +239,13 @@ fn parse_descriptor<'a>(
     hits: Option<u64>,
     handle: &Handle,
     context: &Context<'_>,
-    flaw: &mut Option<String>,
+    flaw: &mut Option<Flaw>,
 ) -> Option<Descriptor<'a>> {
     let found = descriptor.entries.len();
     // With plain keys, a descriptor without entries is one that matches nothing.
     let is_empty = found == 0 && !handle.has_plain_keys();
     if is_empty || found > ENTRIES_MAX {
-        *flaw = Some(format!("must have 1 to {ENTRIES_MAX} entries, but has {found}"));
+        *flaw = Some(Flaw::EntryCount { found });
     }
     if is_empty {
         return None;
@@ -265,7 +298,7 @@ fn parse_descriptor<'a>(
 }
 
 /// The value, or `None` and a flaw.
-fn or_flaw<T>(result: Result<T, String>, flaw: &mut Option<String>) -> Option<T> {
+fn or_flaw<T>(result: Result<T, Flaw>, flaw: &mut Option<Flaw>) -> Option<T> {
     result.map_err(|found| _ = flaw.get_or_insert(found)).ok()
 }
 
@@ -273,15 +306,16 @@ fn or_flaw<T>(result: Result<T, String>, flaw: &mut Option<String>) -> Option<T>
 fn values<'a>(entries: &[Entry<'a>], handle: &Handle) -> Vec<Option<Cow<'a, [u8]>>> {
     let keys = || entries.iter().map(|(key, _)| &**key);
     let mut values = vec![None; handle.slots().len()];
-    for (place, (key, found)) in entries.iter().enumerate() {
-        let name = attribute_name(key, keys().take(place).filter(|other| other == key).count());
+    for (index, (key, found)) in entries.iter().enumerate() {
+        let name = attribute_name(key, keys().take(index).filter(|other| other == key).count());
         for (slot, value) in handle.slots().iter().zip(&mut values) {
             if value.is_none() && *slot.name == *name {
                 *value = Some(Cow::Borrowed(*found));
             }
         }
     }
-    for (slot, value) in handle.slots().iter().zip(&mut values).filter(|(_, it)| it.is_none()) {
+    for (slot, value) in handle.slots().iter().zip(&mut values).filter(|(_, value)| value.is_none())
+    {
         *value = match entries.iter().find(|(key, _)| is_old_attribute_name(&slot.name, key)) {
             Some((_, found)) => Some(Cow::Borrowed(*found)),
             None => (&*slot.name == DESCRIPTOR)
@@ -297,7 +331,7 @@ fn plain_values<'a>(entries: &[Entry<'a>], handle: &Handle) -> Vec<Option<Cow<'a
     let names = PlainNames::of(&keys);
     let value = |attribute: &str| match attribute {
         DESCRIPTOR => Some(plain_descriptor(keys.iter().copied()).into_bytes().into()),
-        _ => names.place_of(attribute).map(|place| Cow::Borrowed(entries[place].1)),
+        _ => names.place_of(attribute).map(|index| Cow::Borrowed(entries[index].1)),
     };
     handle.slots().iter().map(|slot| value(&slot.name)).collect()
 }
@@ -313,16 +347,16 @@ impl ReservedEntries<'_> {
         self.0.iter().find(|(known, _)| *known == key).map(|(_, value)| *value)
     }
 
-    fn permit(&self) -> Result<Option<PermitId>, String> {
+    fn permit(&self) -> Result<Option<PermitId>, Flaw> {
         let Some(value) = self.value(PERMIT) else { return Ok(None) };
         hex::parse(value).map(PermitId).map(Some).ok_or_else(|| {
             let found = shown(&String::from_utf8_lossy(value));
-            format!("entry `permit` must be 32 hexadecimal digits, but is `{found}`")
+            Flaw::PermitId { found }
         })
     }
 
     /// The indexes of the named limits, with all their windows. `None` if no limit is named.
-    fn limits(&self, handle: &Handle, flaw: &mut Option<String>) -> Option<Vec<u16>> {
+    fn limits(&self, handle: &Handle, flaw: &mut Option<Flaw>) -> Option<Vec<u16>> {
         let mut all: Option<Vec<u16>> = None;
         for (_, value) in self.0.iter().filter(|(key, _)| *key == LIMIT) {
             let name = String::from_utf8_lossy(value);
@@ -330,10 +364,11 @@ impl ReservedEntries<'_> {
             let before = all.len();
             all.extend(handle.limits_named(&name));
             if all.len() == before && flaw.is_none() {
-                let known: Vec<String> = handle.limits().iter().map(|it| it.full_name()).collect();
+                let known: Vec<String> =
+                    handle.limits().iter().map(|limit| limit.full_name()).collect();
                 let found = shown(&name);
                 let known = known.join(", ");
-                *flaw = Some(format!("entry `limit` is `{found}`, but must be one of {known}"));
+                *flaw = Some(Flaw::UnknownLimit { found, known });
             }
         }
         if let Some(all) = &mut all {
@@ -350,7 +385,7 @@ impl ReservedEntries<'_> {
         handle: &Handle,
         limits: Option<&[u16]>,
         hits: Option<u64>,
-        flaw: &mut Option<String>,
+        flaw: &mut Option<Flaw>,
     ) -> Vec<u64> {
         let amounts = self.0.iter().filter_map(|(key, value)| Some((cost_meter(key)?, *value)));
         let amounts: Vec<(&str, &[u8])> = amounts.collect();
@@ -371,10 +406,7 @@ impl ReservedEntries<'_> {
                 Some(meter) => costs[meter] = hits,
                 None => {
                     let known = meters.join(", ");
-                    flaw.get_or_insert(format!(
-                        "`hits_addend` is {hits}, but no limit counts requests: send an entry \
-                         `@cost.METER`, where METER is one of {known}"
-                    ));
+                    flaw.get_or_insert(Flaw::HitsWithoutMeter { hits, known });
                 }
             },
             (None, None) => {}
@@ -389,11 +421,11 @@ impl ReservedEntries<'_> {
 }
 
 /// The index of a meter, and the amount in an entry for it.
-fn cost(handle: &Handle, meter: &str, value: &[u8]) -> Result<(usize, u64), String> {
+fn cost(handle: &Handle, meter: &str, value: &[u8]) -> Result<(usize, u64), Flaw> {
     let Some(index) = handle.meter(meter) else {
         let found = shown(meter);
         let known = handle.meters().join(", ");
-        return Err(format!("the meter is `{found}`, but must be one of {known}"));
+        return Err(Flaw::UnknownMeter { found, known });
     };
     let text = String::from_utf8_lossy(value);
     match text.parse::<u64>() {
@@ -401,7 +433,7 @@ fn cost(handle: &Handle, meter: &str, value: &[u8]) -> Result<(usize, u64), Stri
         Err(error) if *error.kind() == IntErrorKind::PosOverflow => Ok((index, UNITS_MAX)),
         Err(_) => {
             let found = shown(&text);
-            Err(format!("the cost of `{meter}` must be a whole number, but is `{found}`"))
+            Err(Flaw::Cost { meter: meter.to_owned(), found })
         }
     }
 }

@@ -22,7 +22,8 @@ pub(super) fn authorize(call: &mut ParsedCall<'_>, access: &Access) -> Result<Ri
     let needed = |all: &[Option<Descriptor<'_>>]| {
         all.iter().flatten().map(rights_for).fold(Rights::NONE, Rights::union)
     };
-    if let Err(message) = access.check(needed(&call.descriptors), call.handle) {
+    if let Err(error) = access.check(needed(&call.descriptors), call.handle) {
+        let message = error.to_string();
         let may = |descriptor: &Descriptor<'_>| access.may(rights_for(descriptor));
         if !access.may_use(call.handle) || !call.descriptors.iter().flatten().any(may) {
             return Err(CallError::new(Code::PermissionDenied, message));
@@ -51,7 +52,7 @@ fn rights_for(descriptor: &Descriptor<'_>) -> Rights {
 /// A descriptor that is not left out.
 struct Planned<'a> {
     /// Its index in the call.
-    place: usize,
+    position: usize,
     action: DescriptorAction,
     rate: Option<StatedRate>,
     part: RequestPart<'a>,
@@ -70,20 +71,31 @@ pub(super) fn add(
     let handle = call.handle;
     let count = call.descriptors.len();
     let descriptors = call.descriptors.iter().enumerate();
-    let descriptors = descriptors.filter_map(|(place, it)| Some((place, it.as_ref()?)));
-    let descriptors: Vec<_> = descriptors.map(|(place, it)| (place, it, it.values())).collect();
+    let descriptors =
+        descriptors.filter_map(|(position, descriptor)| Some((position, descriptor.as_ref()?)));
+    let descriptors: Vec<_> = descriptors
+        .map(|(position, descriptor)| (position, descriptor, descriptor.values()))
+        .collect();
+
     let needs_names =
         count > 1 && (handle.has_replacements() || count * handle.limits().len() > CHARGES_MAX);
-    let planned = descriptors.iter().map(|(place, descriptor, values)| {
+    let planned = descriptors.iter().map(|(position, descriptor, values)| {
         let part = descriptor.part(values);
         let has_names = needs_names && !matches!(descriptor.action, DescriptorAction::Release(_));
         let names = if has_names { handle.names_for(&part, context) } else { Vec::new() };
-        Planned { place: *place, action: descriptor.action, rate: descriptor.rate, part, names }
+        Planned {
+            position: *position,
+            action: descriptor.action,
+            rate: descriptor.rate,
+            part,
+            names,
+        }
     });
     let mut planned: Vec<Planned<'_>> = planned.collect();
     if handle.has_replacements() {
         leave_out_replaced(&mut planned, handle);
     }
+
     let mut outcomes = vec![OutcomeIndex::LeftOut; count];
     // Adjustments and releases come before the check in the batch, so the check sees their effect.
     planned.retain(|descriptor| {
@@ -97,19 +109,33 @@ pub(super) fn add(
         if let Some(rate) = descriptor.rate {
             batch.set_rate(index, 0, rate);
         }
-        outcomes[descriptor.place] = OutcomeIndex::Request(index);
+        outcomes[descriptor.position] = OutcomeIndex::Request(index);
         false
     });
+
     // Only checks have a deadline. Adjustments and releases are performed however late they are,
     // because the proxy would not send them again. So are costs that were already spent.
     let late_at = late_at.filter(|_| !call.may_charge_afterwards());
-    let mut rest = planned.as_slice();
+    add_checks(batch, handle, &planned, late_at, &mut outcomes);
+    outcomes
+}
+
+/// Adds the descriptors as parts of as few checks as they fit into.
+#[inline(always)]
+fn add_checks(
+    batch: &mut Batch,
+    handle: &Handle,
+    planned: &[Planned<'_>],
+    late_at: Option<Timestamp>,
+    outcomes: &mut [OutcomeIndex],
+) {
+    let mut rest = planned;
     while !rest.is_empty() {
         let together;
         (together, rest) = rest.split_at(fit_into_one_check(rest));
         let parts = match together {
             [only] => Cow::Borrowed(core::slice::from_ref(&only.part)),
-            _ => together.iter().map(|it| it.part).collect(),
+            _ => together.iter().map(|planned| planned.part).collect(),
         };
         let check = batch.check_together(handle, &parts, Intent::Charge);
         if let Some(late_at) = late_at {
@@ -119,17 +145,17 @@ pub(super) fn add(
             if let Some(rate) = descriptor.rate {
                 batch.set_rate(check, part, rate);
             }
-            outcomes[descriptor.place] = OutcomeIndex::Part { check, part };
+            outcomes[descriptor.position] = OutcomeIndex::Part { check, part };
         }
     }
-    outcomes
 }
 
 /// Leaves out each descriptor all of whose limits are replaced. One that is left out still replaces
 /// others. One that states its own rate neither replaces nor is replaced.
 fn leave_out_replaced(planned: &mut Vec<Planned<'_>>, handle: &Handle) {
     let by_policy = planned.iter().filter(|descriptor| descriptor.rate.is_none());
-    let matched: BTreeSet<&str> = by_policy.flat_map(|it| it.names.iter().copied()).collect();
+    let matched: BTreeSet<&str> =
+        by_policy.flat_map(|planned| planned.names.iter().copied()).collect();
     let replaced = handle.replaced_by(&matched);
     planned.retain(|Planned { rate, names, .. }| {
         rate.is_some() || names.is_empty() || names.iter().any(|name| !replaced.contains(name))

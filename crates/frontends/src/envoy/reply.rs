@@ -235,7 +235,8 @@ fn status(handle: &Handle, limits: &[u16], readings: &[Reading]) -> DescriptorSt
     let verdict = if passes { Verdict::Allow } else { Verdict::Deny };
     // A limit in shadow mode never binds. If there are no others, the first is shown.
     let index = binding(verdict, readings).unwrap_or(0);
-    let (Some(reading), Some(limit)) = (readings.get(index), limits.get(index)) else {
+    let Some(reading) = readings.get(index) else { return ok() };
+    let Some(limit) = limits.get(index) else {
         return ok();
     };
     let mut status = if passes { ok() } else { over_limit() };

@@ -287,12 +287,12 @@ impl Model {
     /// Whether the whole call passes, and then each descriptor.
     fn call(&mut self, call: &[TestDescriptor]) -> Vec<bool> {
         let mut asked: BTreeMap<(&'static str, u8), u64> = BTreeMap::new();
-        let of = |&(team, user, hits): &TestDescriptor| {
+        let charges_of = |&(team, user, hits): &TestDescriptor| {
             let team = team.map(|team| (("teams", team), hits.unwrap_or(1)));
             let user = user.map(|user| (("users", user), hits.unwrap_or(1)));
             [team, user]
         };
-        for (counter, hits) in call.iter().flat_map(of).flatten() {
+        for (counter, hits) in call.iter().flat_map(charges_of).flatten() {
             *asked.entry(counter).or_default() += hits;
         }
         let most = |counter: &(&str, u8)| if counter.0 == "teams" { 5 } else { 3 };
@@ -306,7 +306,7 @@ impl Model {
         let any_banned = call.iter().any(banned);
         let passes = |ask: &TestDescriptor| match any_banned {
             true => !banned(ask),
-            false => of(ask).into_iter().flatten().all(|(counter, _)| fits(&counter)),
+            false => charges_of(ask).into_iter().flatten().all(|(counter, _)| fits(&counter)),
         };
         let each: Vec<bool> = call.iter().map(passes).collect();
         let all = each.iter().all(|passes| *passes);
@@ -403,9 +403,9 @@ proptest! {
         method in 0_usize..3,
     ) {
         let mut changed = full_call();
-        for (place, byte) in &changes {
-            let place = place.index(changed.len());
-            changed[place] = *byte;
+        for (position, byte) in &changes {
+            let position = position.index(changed.len());
+            changed[position] = *byte;
         }
         changed.truncate(cut.index(changed.len() + 1));
         let client = TestClient::new(POLICY);

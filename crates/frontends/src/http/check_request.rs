@@ -13,7 +13,7 @@ use super::{legacy, usual_check};
 /// The fields of a check.
 pub(super) const FIELDS: [&str; 6] = ["api", "method", "path", "class", "attributes", "cost"];
 
-/// The fields of a question about a subject.
+/// The fields of a query about a subject.
 const SUBJECT_FIELDS: [&str; 4] = ["api", "method", "path", "attributes"];
 
 /// A check as the client wrote it. Peeks, adjustments and explanations have the same fields.
@@ -72,7 +72,7 @@ impl<'b> CheckRequest<'b> {
         })
     }
 
-    /// Reads a question about a subject: an API, attributes, and maybe a method or path.
+    /// Reads a query about a subject: an API, attributes, and maybe a method or path.
     pub(super) fn of_subject(fields: Fields) -> Result<Self, HttpError> {
         let mut fields = fields.only(&SUBJECT_FIELDS)?;
         let api = fields.take_needed_text("api")?.into();
@@ -88,16 +88,19 @@ impl<'b> CheckRequest<'b> {
 
     /// Takes the hash that stands for all attributes, if the request has one.
     pub(super) fn take_hash(&mut self) -> Result<Option<u64>, HttpError> {
+        let bad = |message| HttpError::bad_request("BAD_ATTRIBUTE", message);
         let hash = match &self.attributes[..] {
-            [(name, hash)] if name == HASH => parse_hash(hash.as_bytes()),
+            [(name, hash)] if name == HASH => {
+                parse_hash(hash.as_bytes()).map_err(|error| bad(error.to_string()))
+            }
             all if all.iter().all(|(name, _)| name != HASH) => return Ok(None),
-            _ => Err(format!("`{HASH}` stands for all attributes, so leave the others out")),
+            _ => Err(bad(format!("`{HASH}` stands for all attributes, so leave the others out"))),
         };
         self.attributes.clear();
-        hash.map(Some).map_err(|why| HttpError::bad_request("BAD_ATTRIBUTE", why))
+        hash.map(Some)
     }
 
-    /// Refuses an attribute that no limit of the handle reads. For questions of people, who
+    /// Refuses an attribute that no limit of the handle reads. For queries from people, who
     /// mistype; gateways may send all attributes that they have.
     pub(super) fn refuse_unknown_attributes(&self, handle: &Handle) -> Result<(), HttpError> {
         let slots = || handle.slots().iter().filter(|slot| slot.slot_use != SlotUse::Route);

@@ -134,7 +134,7 @@ pub(super) fn ask_for_report(response: &mut HttpResponse, handle: Option<&Handle
     }
 }
 
-/// Adds a check to a batch, and returns its place there.
+/// Adds a check to a batch, and returns its index there.
 fn add(
     batch: &mut Batch,
     request: &HttpRequest,
@@ -166,7 +166,7 @@ fn flag(fields: &mut Fields, name: &str) -> Result<bool, HttpError> {
 /// `"peek": true` charges nothing.
 pub(super) async fn batch<P: Decides>(port: &P, request: HttpRequest) -> HttpResult {
     if !request.access.is_known() {
-        return Err(HttpError::unauthenticated(request.access.lacks(Rights::NONE)));
+        return Err(HttpError::unauthenticated(request.access.lacks(Rights::NONE).to_string()));
     }
     let checks = match Fields::parse(&request.body)?.only(&["checks"])?.take("checks") {
         Some(Value::Array(checks)) if (1..=ITEMS_MAX).contains(&checks.len()) => checks,

@@ -3,6 +3,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::convert::Infallible;
+use std::error::Error;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -16,6 +17,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use serde_json::json;
+use tokio::sync::watch;
 use tokio::time::sleep;
 use tollkeeper_service::{LEFT_EARLY, UnservedCause};
 
@@ -23,6 +25,7 @@ use crate::Client;
 use crate::access::lifetime_over;
 use crate::connection_slots::{ConnectionSlot, ConnectionSlots};
 use crate::listener::{AcceptedConnection, ConnectionHandler, ConnectionRefusal};
+use crate::reporter::Reporter;
 use crate::socket::Socket;
 use crate::wakes::when_woken;
 
@@ -146,23 +149,8 @@ async fn connection(
     let AcceptedConnection { stream, client, mut stopped } = accepted;
     let reporter = client.reporter.clone();
     let client = Rc::new(RefCell::new(client));
-    let mut builder = auto::Builder::new(OnThisThread);
-    builder
-        .http1()
-        .timer(TokioTimer::new())
-        .header_read_timeout(maxima.head_time)
-        .max_buf_size(maxima.head_bytes)
-        .max_headers(maxima.headers);
-    builder
-        .http2()
-        .timer(TokioTimer::new())
-        .max_concurrent_streams(STREAMS_MAX)
-        .max_header_list_size(HTTP2_HEAD_BYTES_MAX)
-        .keep_alive_interval(PING_EVERY)
-        .keep_alive_timeout(PING_TIME_MAX);
-    if !maxima.http2 {
-        builder = builder.http1_only();
-    }
+    let builder = builder_for(maxima);
+
     let requests = Cell::new(0_usize);
     let service = service_fn(|request| {
         requests.set(requests.get().wrapping_add(1));
@@ -185,12 +173,7 @@ async fn connection(
     // A proxy takes a reset for a dead node, and lets its request pass. It must get the 431 or 413.
     let lingers = Arc::new(AtomicBool::new(true));
     let io = io.lingering(maxima.close_time, Arc::clone(&lingers));
-    let silent = async {
-        sleep(GREETING_TIME_MAX).await;
-        if received.get() >= GREETING_BYTES {
-            std::future::pending().await
-        }
-    };
+    let silent = greeting_missed(&received);
     let lived = async {
         lifetime_over(&client, maxima.connection_time).await;
         slot.may_end(maxima.connection_time).await;
@@ -206,15 +189,7 @@ async fn connection(
     tokio::select! {
         served = served.as_mut() => {
             if let Err(error) = served {
-                if error.downcast_ref().is_some_and(hyper::Error::is_parse) {
-                    let detail = format_args!("a request cannot be read as HTTP: {error}");
-                    reporter.report(UnservedCause::BadRequest, &detail);
-                }
-                // A request that has begun is counted by its batch, which knows if it is decided.
-                let has_left = error.downcast_ref().is_some_and(hyper::Error::is_incomplete_message);
-                if has_left && !slot.is_working.get() {
-                    reporter.report_request(UnservedCause::GivenUp, &LEFT_EARLY);
-                }
+                report_failure(&*error, &reporter, &slot);
                 port.note_dropped();
             }
             return;
@@ -223,20 +198,70 @@ async fn connection(
             return port.note_dropped();
         },
     }
+
     // An idle client may not notice for long that the connection ends.
     lingers.store(false, Ordering::Relaxed);
     served.as_mut().graceful_shutdown();
-    let is_over = async {
-        tokio::select! {
-            () = work_done(&slot, maxima.close_time) => {}
-            _ = stopped.wait_for(|stopped| *stopped) => {}
-        }
-        sleep(maxima.close_time).await;
-    };
     tokio::select! {
         _ = served => {}
-        () = is_over => {}
+        () = close_time_over(&slot, maxima, &mut stopped) => {}
     }
+}
+
+/// Configures hyper with the maxima of a port.
+fn builder_for(maxima: &Maxima) -> auto::Builder<OnThisThread> {
+    let mut builder = auto::Builder::new(OnThisThread);
+    builder
+        .http1()
+        .timer(TokioTimer::new())
+        .header_read_timeout(maxima.head_time)
+        .max_buf_size(maxima.head_bytes)
+        .max_headers(maxima.headers);
+    builder
+        .http2()
+        .timer(TokioTimer::new())
+        .max_concurrent_streams(STREAMS_MAX)
+        .max_header_list_size(HTTP2_HEAD_BYTES_MAX)
+        .keep_alive_interval(PING_EVERY)
+        .keep_alive_timeout(PING_TIME_MAX);
+    if !maxima.http2 {
+        builder = builder.http1_only();
+    }
+    builder
+}
+
+/// Tells the operator why a connection failed, if its client is the cause.
+fn report_failure(error: &(dyn Error + 'static), reporter: &Reporter, slot: &ConnectionSlot) {
+    if error.downcast_ref().is_some_and(hyper::Error::is_parse) {
+        let detail = format_args!("a request cannot be read as HTTP: {error}");
+        reporter.report(UnservedCause::BadRequest, &detail);
+    }
+    // A request that has begun is counted by its batch, which knows if it is decided.
+    let has_left = error.downcast_ref().is_some_and(hyper::Error::is_incomplete_message);
+    if has_left && !slot.is_working.get() {
+        reporter.report_request(UnservedCause::GivenUp, &LEFT_EARLY);
+    }
+}
+
+/// Completes only if the client does not send its greeting in time. `received` counts its bytes.
+async fn greeting_missed(received: &Cell<usize>) {
+    sleep(GREETING_TIME_MAX).await;
+    if received.get() >= GREETING_BYTES {
+        std::future::pending().await
+    }
+}
+
+/// Completes when a closing connection has had its time for the last request and its answer.
+async fn close_time_over(
+    slot: &ConnectionSlot,
+    maxima: &Maxima,
+    stopped: &mut watch::Receiver<bool>,
+) {
+    tokio::select! {
+        () = work_done(slot, maxima.close_time) => {}
+        _ = stopped.wait_for(|stopped| *stopped) => {}
+    }
+    sleep(maxima.close_time).await;
 }
 
 /// Completes once the server does not work on a request. Checks it every `interval`.

@@ -18,6 +18,20 @@ const NAMES_MAX: usize = 256;
 /// Domain suffixes that nobody can own on the internet. Containers and clusters have such names.
 const PRIVATE: [&str; 3] = [".localhost", ".internal", ".cluster.local"];
 
+/// What is wrong with the setting `allowed-hosts`.
+#[derive(Debug, thiserror::Error)]
+pub enum HostsError {
+    /// The list is too long.
+    #[error("allowed-hosts must have at most {NAMES_MAX} names, but has {0}")]
+    TooMany(usize),
+    /// This entry is empty, or has a character that no host name has.
+    #[error(
+        "allowed-hosts must have names without scheme and port, such as toll.example.com, but has \
+         `{0}`"
+    )]
+    NotAName(String),
+}
+
 /// The names by which clients may address a server. Addresses are always allowed, and so are names
 /// that no web page can have: those without a dot, and `PRIVATE` ones.
 #[derive(Clone, Debug, Default)]
@@ -28,22 +42,16 @@ impl Hosts {
     ///
     /// # Errors
     /// Shows the first entry that is not a name.
-    pub fn parse(names: &[String]) -> Result<Self, String> {
+    pub fn parse(names: &[String]) -> Result<Self, HostsError> {
         if names.len() > NAMES_MAX {
-            let found = names.len();
-            return Err(format!(
-                "allowed-hosts must have at most {NAMES_MAX} names, but has {found}"
-            ));
+            return Err(HostsError::TooMany(names.len()));
         }
         let has_wrong_byte = |name: &str| {
-            name.bytes().any(|it| !it.is_ascii_alphanumeric() && !b"-._".contains(&it))
+            name.bytes().any(|byte| !byte.is_ascii_alphanumeric() && !b"-._".contains(&byte))
         };
         match names.iter().find(|name| name.is_empty() || has_wrong_byte(name)) {
             None => Ok(Self(names.to_vec())),
-            Some(wrong) => Err(format!(
-                "allowed-hosts must have names without scheme and port, such as toll.example.com, \
-                 but has `{wrong}`"
-            )),
+            Some(wrong) => Err(HostsError::NotAName(wrong.clone())),
         }
     }
 
@@ -177,7 +185,7 @@ mod tests {
     #[test]
     fn a_setting_must_be_a_name() {
         for wrong in ["", "http://toll.example.com", "toll.example.com:7443", "*.example.com"] {
-            let error = Hosts::parse(&[wrong.to_owned()]).unwrap_err();
+            let error = Hosts::parse(&[wrong.to_owned()]).unwrap_err().to_string();
             assert!(error.contains(&format!("`{wrong}`")), "{error}");
         }
     }

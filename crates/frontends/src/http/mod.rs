@@ -47,4 +47,4 @@ mod permits;
 
 mod reservations;
 
-pub use hosts::Hosts;
+pub use hosts::{Hosts, HostsError};

@@ -125,10 +125,10 @@ impl ErrorReport {
 /// Appends fields of a struct as JSON, each with a comma after it. Their names need no escapes, and
 /// serde would spend most of its time to find that out.
 macro_rules! write_fields {
-    ($out:ident, $of:ident: $($field:ident)*) => {$(
+    ($out:ident, $source:ident: $($field:ident)*) => {$(
         $out.extend_from_slice(concat!('"', stringify!($field), "\":").as_bytes());
         // Text, numbers and lists of them cannot fail.
-        let _ = serde_json::to_writer(&mut $out, &$of.$field);
+        let _ = serde_json::to_writer(&mut $out, &$source.$field);
         $out.push(b',');
     )*};
 }
@@ -146,15 +146,15 @@ impl CheckReport {
         out.push(b'{');
         write_fields!(out, self: decision status binding);
         out.extend_from_slice(b"\"limits\":[");
-        for of in &self.limits {
+        for limit in &self.limits {
             out.push(b'{');
-            write_fields!(out, of: name window kind limit remaining);
-            write_fields!(out, of: retry_after_ns next_ns full_ns mode retry);
-            if of.standby {
-                write_fields!(out, of: standby);
+            write_fields!(out, limit: name window kind limit remaining);
+            write_fields!(out, limit: retry_after_ns next_ns full_ns mode retry);
+            if limit.standby {
+                write_fields!(out, limit: standby);
             }
-            if of.paid.is_some() {
-                write_fields!(out, of: paid);
+            if limit.paid.is_some() {
+                write_fields!(out, limit: paid);
             }
             close(&mut out, b'}');
             out.push(b',');
@@ -238,7 +238,7 @@ impl CheckReport {
         decision: &Decision,
     ) -> Self {
         let limit_at = |index: &u16| handle.limits().get(usize::from(*index));
-        let binding = decision.binding.and_then(|place| limits.get(place)).and_then(limit_at);
+        let binding = decision.binding.and_then(|index| limits.get(index)).and_then(limit_at);
         let reports = limits.iter().zip(readings);
         let is_charged = decision.verdict == Verdict::Allow && !self.repeated;
         let reports = reports.filter_map(|(index, reading)| {
@@ -258,7 +258,9 @@ impl CheckReport {
                 .map(|limit| Binding { name: String::from(&*limit.name), window: window(limit) }),
             limits: reports.collect(),
             permit: decision.permit.map(|permit| permit.id.to_string()),
-            permit_expires_after_ms: decision.permit.map(|it| it.expires_after.get() / 1_000_000),
+            permit_expires_after_ms: decision
+                .permit
+                .map(|permit| permit.expires_after.get() / 1_000_000),
             delay_ms: Some(decision.delay.get().div_ceil(1_000_000)).filter(|delay| *delay > 0),
             paid_by: handle.payers(limits, decision, readings).map(str::to_owned).collect(),
             ..self
@@ -354,7 +356,7 @@ mod tests {
                 local: status % 2 == 0,
                 repeated: status % 3 == 0,
                 permit_expires_after_ms,
-                delay_ms: permit_expires_after_ms.filter(|it| it % 2 == 0),
+                delay_ms: permit_expires_after_ms.filter(|millis| millis % 2 == 0),
             };
             prop_assert_eq!(report.to_json().contains("\"from_memory\":"), from_memory);
             prop_assert_eq!(report.to_json(), serde_json::to_string(&report).unwrap());

@@ -13,6 +13,8 @@ use tollkeeper_engine::session::SessionError;
 use tollkeeper_policy::{Handle, printable, printable_lines};
 use tollkeeper_service::{ChangeError, NotSaved, Problem, RowsError};
 
+use crate::access::AccessError;
+
 use super::report::{ErrorAnswer, ErrorReport};
 
 /// An answer whose whole body is known.
@@ -127,15 +129,21 @@ impl HttpError {
     }
 }
 
+impl From<AccessError> for HttpError {
+    fn from(error: AccessError) -> Self {
+        Self::forbidden(error.to_string())
+    }
+}
+
 impl From<ChangeError> for HttpError {
     fn from(failure: ChangeError) -> Self {
         match failure {
-            ChangeError::Invalid(message) => Self::bad_request("BAD_REQUEST", message),
-            ChangeError::TooMany(message) => {
-                Self::new(StatusCode::CONFLICT, "TOO_MANY_ITEMS", message)
+            ChangeError::Invalid(error) => Self::bad_request("BAD_REQUEST", error.to_string()),
+            ChangeError::TooMany(error) => {
+                Self::new(StatusCode::CONFLICT, "TOO_MANY_ITEMS", error.to_string())
             }
-            ChangeError::DiskFull(message) => {
-                Self::new(StatusCode::INSUFFICIENT_STORAGE, "NO_ROOM", message)
+            ChangeError::DiskFull(error) => {
+                Self::new(StatusCode::INSUFFICIENT_STORAGE, "NO_ROOM", error.to_string())
             }
         }
     }

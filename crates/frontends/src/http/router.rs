@@ -42,7 +42,7 @@ const STREAM_BYTES: usize = 4096;
 /// The same for a change. What it stores must fit into a record of 256 KiB.
 const CHANGE_BYTES_MAX: usize = 240 * 1024;
 
-/// A connection keeps no room for more headers than this, because no loan counts that memory.
+/// A connection keeps no capacity for more headers than this, because no loan counts that memory.
 const KEPT_HEADERS_MAX: usize = 48;
 
 /// How long a request's body may take.
@@ -97,7 +97,7 @@ pub(super) struct HttpRequest {
 impl HttpRequest {
     /// Checks that the client may do this with the API of a handle.
     pub(super) fn may(&self, needed: Rights, handle: &Handle) -> Result<(), HttpError> {
-        self.access.check(needed, handle).map_err(HttpError::forbidden)
+        self.access.check(needed, handle).map_err(HttpError::from)
     }
 
     /// Takes the headers away, and returns an empty map for those of the answer. hyper keeps an answer's
@@ -413,7 +413,7 @@ async fn identify<P: Port>(
         return Err(HttpError::forbidden(who));
     }
     if !access.is_anonymous() {
-        return Err(HttpError::forbidden(access.lacks(route.needs)));
+        return Err(access.lacks(route.needs).into());
     }
     let how = if route.method.is_some() { "Authorization: Bearer" } else { "Tollkeeper-Token:" };
     Err(match client.port_has_tokens(&principals) {
@@ -425,7 +425,7 @@ async fn identify<P: Port>(
         false if client.is_stranger() => {
             HttpError::unauthenticated(ConnectionRefusal::NeedsCertificate.message())
         }
-        false if !principals.is_empty() => HttpError::forbidden(access.lacks(route.needs)),
+        false if !principals.is_empty() => access.lacks(route.needs).into(),
         false => HttpError::forbidden(
             "changes and checks need a token, because the port is open to the network: start the \
              daemon with --admin-token-file",
@@ -538,7 +538,7 @@ fn percent_decoded(text: &str) -> Vec<u8> {
 mod tests {
     use super::*;
 
-    /// Regression: after one request with a thousand headers, an idle connection kept room for them.
+    /// Regression: after one request with a thousand headers, an idle connection kept capacity for them.
     #[test]
     fn an_answer_gets_the_empty_map_of_its_request_unless_that_is_large() {
         for (count, is_reused) in [(20, true), (1000, false)] {

@@ -68,15 +68,17 @@ fn check<'a>(
     };
     let attributes = match attributes {
         None => Vec::new(),
-        Some(Json::Object(fields)) => {
-            fields.into_iter().map(|(name, of)| Some((name, of.text()?))).collect::<Option<_>>()?
-        }
+        Some(Json::Object(fields)) => fields
+            .into_iter()
+            .map(|(name, value)| Some((name, value.text()?)))
+            .collect::<Option<_>>()?,
         Some(_) => return None,
     };
     let costs = match cost {
         None => Vec::new(),
         Some(Json::Object(fields)) => {
-            let cost = |(name, of): (Cow<'a, str>, Json<'a>)| Some((name.into(), of.units()?));
+            let cost =
+                |(name, value): (Cow<'a, str>, Json<'a>)| Some((name.into(), value.units()?));
             fields.into_iter().map(cost).collect::<Option<_>>()?
         }
         Some(cost) => vec![(REQUESTS.to_owned(), cost.units()?)],
@@ -166,7 +168,8 @@ mod tests {
     }
 
     fn object(fields: &[(&str, String)]) -> String {
-        let fields: Vec<_> = fields.iter().map(|(name, of)| format!("\"{name}\": {of}")).collect();
+        let fields: Vec<_> =
+            fields.iter().map(|(name, value)| format!("\"{name}\": {value}")).collect();
         format!("{{{}}}", fields.join(","))
     }
 

@@ -12,7 +12,8 @@ impl Session {
     /// Replaces the answer of a request by the one to its next units.
     pub(super) async fn ask_store(
         &mut self,
-        (service, decider): (&Arc<Service>, &SharedDecider),
+        service: &Arc<Service>,
+        decider: &SharedDecider,
         request: &mut StoreRequest,
         now: impl Fn() -> Now,
     ) {

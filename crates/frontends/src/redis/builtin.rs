@@ -11,10 +11,11 @@ use tollkeeper_policy::Principals;
 use tollkeeper_redis::commands;
 use tollkeeper_service::{Service, ShownToken, UnservedCause};
 
+use super::error::{CommandError, QUOTED_ARGUMENTS_MAX};
 use super::parse::Arguments;
 use super::queue::ReplyQueue;
 use super::reply::{self, Version};
-use super::session::{Session, Then, shown, wrong_argument_count};
+use super::session::{Session, Then, shown};
 use super::{topology, transaction};
 
 /// The version of Redis that this frontend claims to be. Clients use it to decide which commands to
@@ -121,29 +122,24 @@ impl Session {
             }
             b"PING" | b"ECHO" | b"AUTH" | b"SELECT" | b"CLIENT" | b"CONFIG" | b"TIME"
             | b"READONLY" | b"RESET" | b"UNWATCH" | b"WAIT" => {
-                queue.push_error(&wrong_argument_count(arguments))
+                queue.push_refusal(&CommandError::argument_count(arguments))
             }
-            _ => queue.push_error(&self.unknown_command(arguments)),
+            _ => queue.push_refusal(&self.unknown_command(arguments)),
         }
         Then::Continue
     }
 
     /// Reports a command that does not exist here, and returns the error for it.
-    pub(super) fn unknown_command(&self, arguments: Arguments<'_>) -> String {
+    pub(super) fn unknown_command(&self, arguments: Arguments<'_>) -> CommandError {
         let name = shown(arguments.get(0));
         let detail = format_args!("the command `{}` is unknown", name.to_ascii_uppercase());
         self.client.reporter.report(UnservedCause::UnknownCommand, &detail);
-        let mut text = format!("ERR unknown command '{name}', with args beginning with: ");
-        for argument in arguments.from(1) {
-            if text.len() > 128 {
-                break;
-            }
-            let _ = write!(text, "'{}' ", shown(argument));
+
+        CommandError::Unknown {
+            name,
+            arguments: arguments.from(1).take(QUOTED_ARGUMENTS_MAX).map(shown).collect(),
+            family: commands::left_out(arguments.get(0)),
         }
-        let lacks =
-            commands::left_out(arguments.get(0)).map(|family| format!(", and has no {family}"));
-        let lacks = lacks.unwrap_or_default();
-        text + &format!("(Tollkeeper is a rate limiter{lacks}. COMMAND LIST names its commands.)")
     }
 
     fn hello(
@@ -166,6 +162,7 @@ impl Session {
                 }
             };
         }
+
         let mut at = 2;
         let mut name = None;
         while at < arguments.len() {
@@ -179,7 +176,8 @@ impl Session {
                 }
                 at += 3;
             } else if option.eq_ignore_ascii_case(b"SETNAME") && rest >= 1 {
-                (at, name) = (at + 2, Some(arguments.get(at + 1)));
+                name = Some(arguments.get(at + 1));
+                at += 2;
             } else {
                 let option = shown(option);
                 return queue.push_error(&format!("ERR Syntax error in HELLO option '{option}'"));
@@ -197,25 +195,10 @@ impl Session {
         {
             return queue.push_error(message);
         }
+
         self.version = version;
         let id = i64::try_from(self.id).unwrap_or(i64::MAX);
-        queue.push_encoded(|out| {
-            reply::map(out, version, 7);
-            let mut text = |name: &str, value: &str| {
-                reply::bulk(out, name.as_bytes());
-                reply::bulk(out, value.as_bytes());
-            };
-            text("server", "redis");
-            text("version", REDIS_VERSION);
-            text("mode", "standalone");
-            text("role", "master");
-            reply::bulk(out, b"proto");
-            reply::integer(out, if version == Version::Three { 3 } else { 2 });
-            reply::bulk(out, b"id");
-            reply::integer(out, id);
-            reply::bulk(out, b"modules");
-            reply::array(out, 0);
-        });
+        queue.push_encoded(|out| write_hello(out, version, id));
     }
 
     fn auth(
@@ -307,9 +290,9 @@ impl Session {
                 b"ID" | b"SETNAME" | b"GETNAME" | b"SETINFO" | b"NO-EVICT" | b"NO-TOUCH" | b"INFO",
                 _,
             ) => {
-                queue.push_error(&wrong_subcommand_arguments(arguments));
+                queue.push_refusal(&CommandError::subcommand_argument_count(arguments));
             }
-            _ => queue.push_error(&unknown_subcommand(arguments)),
+            _ => queue.push_refusal(&CommandError::unknown_subcommand(arguments)),
         }
     }
 
@@ -318,7 +301,8 @@ impl Session {
         let own = COMMANDS.into_iter().map(|name| (name, -1, [i64::from(name.contains('.')); 3]));
         let keys = |name| if name == "watch" { [1, -1, 1] } else { [0; 3] };
         let own = own.chain(transaction::COMMANDS.map(|(name, arity)| (name, arity, keys(name))));
-        let all = own.chain(commands::all().map(|of| (of.name, of.arity, of.keys)));
+        let all =
+            own.chain(commands::all().map(|command| (command.name, command.arity, command.keys)));
         let version = self.version;
         match (&arguments.get(1).to_ascii_uppercase()[..], arguments.len()) {
             // Clients in cluster mode find the keys of a command by this.
@@ -338,7 +322,9 @@ impl Session {
             (b"COUNT", 2) => queue.push_encoded(|out| reply::integer(out, all.count() as i64)),
             (b"LIST", 2) => queue.push_encoded(|out| {
                 reply::array(out, all.clone().count());
-                all.for_each(|(name, ..)| reply::bulk(out, name.as_bytes()));
+                for (name, ..) in all {
+                    reply::bulk(out, name.as_bytes());
+                }
             }),
             // Clients use these to complete what people type. They also work with empty replies.
             (b"DOCS", _) => queue.push_encoded(|out| reply::map(out, version, 0)),
@@ -351,7 +337,7 @@ impl Session {
                     }
                 }
             }),
-            _ => queue.push_error(&unknown_subcommand(arguments)),
+            _ => queue.push_refusal(&CommandError::unknown_subcommand(arguments)),
         }
     }
 
@@ -372,8 +358,8 @@ impl Session {
                     reply::bulk(out, value.as_bytes());
                 }
             }),
-            (b"GET", _) => queue.push_error(&wrong_subcommand_arguments(arguments)),
-            _ => queue.push_error(&unknown_subcommand(arguments)),
+            (b"GET", _) => queue.push_refusal(&CommandError::subcommand_argument_count(arguments)),
+            _ => queue.push_refusal(&CommandError::unknown_subcommand(arguments)),
         }
     }
 }
@@ -387,23 +373,15 @@ pub(super) fn database(arguments: Arguments<'_>) -> Result<u8, &'static str> {
     let number = i32::try_from(commands::integer(arguments.get(1))?);
     let number = number
         .or(Err("ERR value is out of range, value must between -2147483648 and 2147483647"))?;
-    u8::try_from(number).ok().filter(|of| *of < DATABASES).ok_or("ERR DB index is out of range")
+    u8::try_from(number)
+        .ok()
+        .filter(|index| *index < DATABASES)
+        .ok_or("ERR DB index is out index range")
 }
 
 fn is_number(text: &[u8]) -> bool {
     let text = text.strip_prefix(b"-").unwrap_or(text);
     !text.is_empty() && text.len() < 10 && text.iter().all(u8::is_ascii_digit)
-}
-
-pub(super) fn wrong_subcommand_arguments(arguments: Arguments<'_>) -> String {
-    let name = |index| shown(arguments.get(index)).to_ascii_lowercase();
-    format!("ERR wrong number of arguments for '{}|{}' command", name(0), name(1))
-}
-
-pub(super) fn unknown_subcommand(arguments: Arguments<'_>) -> String {
-    let name = shown(arguments.get(0)).to_ascii_uppercase();
-    let sub = shown(arguments.get(1));
-    format!("ERR unknown subcommand '{sub}'. Try {name} HELP.")
 }
 
 /// The reply to `INFO`. It is the same for every section.
@@ -443,4 +421,23 @@ fn info(service: &Service) -> String {
         connections.open(),
         connections.max(),
     )
+}
+
+/// Writes the reply to `HELLO` for the connection `id`.
+fn write_hello(out: &mut Vec<u8>, version: Version, id: i64) {
+    reply::map(out, version, 7);
+    let mut text = |name: &str, value: &str| {
+        reply::bulk(out, name.as_bytes());
+        reply::bulk(out, value.as_bytes());
+    };
+    text("server", "redis");
+    text("version", REDIS_VERSION);
+    text("mode", "standalone");
+    text("role", "master");
+    reply::bulk(out, b"proto");
+    reply::integer(out, if version == Version::Three { 3 } else { 2 });
+    reply::bulk(out, b"id");
+    reply::integer(out, id);
+    reply::bulk(out, b"modules");
+    reply::array(out, 0);
 }

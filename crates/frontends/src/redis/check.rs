@@ -9,6 +9,7 @@ use tollkeeper_engine::hex;
 use tollkeeper_engine::kinds::finite;
 use tollkeeper_engine::permit::PermitId;
 use tollkeeper_engine::quota::UNITS_MAX;
+use tollkeeper_engine::reservation::Receipt;
 use tollkeeper_engine::time::Nanos;
 use tollkeeper_engine::turn::MaxDelay;
 use tollkeeper_policy::maxima::SLOTS_MAX;
@@ -17,11 +18,12 @@ use tollkeeper_service::{Batch, Intent, ItemOutcome, Problem, REQUEST_ID_BYTES_M
 
 use crate::access::Access;
 
+use super::error::{ArgumentError, CommandError, OutcomeError, how_to_send};
 use super::parse::Arguments;
-use super::queue::{QueuedReply, undecided};
+use super::queue::QueuedReply;
 use super::reply::{self, Version};
 use super::reservation::write_receipt;
-use super::session::{shown, wrong_argument_count};
+use super::session::shown;
 
 /// The option by which a caller says that it waits for its turn itself.
 const CAN_WAIT: &[u8] = b"@can_wait";
@@ -31,21 +33,21 @@ const REQUEST_ID: &[u8] = b"@request_id";
 
 /// Parses `TOLL.CHECK API METHOD PATH [name value ...]`. The names `@cost` and `@cost.METER` give
 /// costs, all others attributes. Without an intent it is a `TOLL.REPORT`, which has the same
-/// arguments. An error is the text of the reply, here and below.
+/// arguments.
 pub(super) fn check(
     arguments: Arguments<'_>,
     access: &Access,
     batch: &mut Batch,
     intent: Option<Intent>,
     version: Version,
-) -> Result<QueuedReply, String> {
+) -> Result<QueuedReply, CommandError> {
     let pairs = pairs(arguments, 4)?;
     let is_wait = |(name, _): &Pair<'_>| intent.is_some() && *name == CAN_WAIT;
     let can_wait = match pairs.clone().find(is_wait) {
         None | Some((_, b"0")) => false,
         Some((_, b"1")) => true,
         Some((_, other)) => {
-            return Err(format!("ERR @can_wait must be 0 or 1, but is '{}'", shown(other)));
+            return Err(ArgumentError::CanWait { found: shown(other) }.into());
         }
     };
     with_request(
@@ -73,19 +75,19 @@ pub(super) type Pair<'a> = (&'a [u8], &'a [u8]);
 pub(super) fn pairs(
     arguments: Arguments<'_>,
     from: usize,
-) -> Result<impl Iterator<Item = Pair<'_>> + Clone, String> {
+) -> Result<impl Iterator<Item = Pair<'_>> + Clone, CommandError> {
     if arguments.len() < from {
-        return Err(wrong_argument_count(arguments));
+        return Err(CommandError::argument_count(arguments));
     }
     if !(arguments.len() - from).is_multiple_of(2) {
-        return Err("ERR syntax error: the last name has no value".to_owned());
+        return Err(ArgumentError::MissingValue.into());
     }
     let all = (from..arguments.len())
         .step_by(2)
         .map(move |at| (arguments.get(at), arguments.get(at + 1)));
     for (index, (name, _)) in all.clone().enumerate() {
         if all.clone().take(index).any(|(earlier, _)| earlier == name) {
-            return Err(format!("ERR '{}' is given twice", shown(name)));
+            return Err(ArgumentError::Repeated { name: shown(name) }.into());
         }
     }
     Ok(all)
@@ -97,18 +99,18 @@ pub(super) fn with_request<'a>(
     pairs: impl Iterator<Item = Pair<'a>> + Clone,
     access: &Access,
     batch: &mut Batch,
-    add: impl FnOnce(&mut Batch, &Handle, Request<'_>) -> Result<QueuedReply, String>,
-) -> Result<QueuedReply, String> {
+    add: impl FnOnce(&mut Batch, &Handle, Request<'_>) -> Result<QueuedReply, CommandError>,
+) -> Result<QueuedReply, CommandError> {
     let loaded = Arc::clone(batch.loaded());
     let api = core::str::from_utf8(arguments.get(1)).ok();
     let handle = api.and_then(|api| loaded.policy.handle_of(api, None)).ok_or_else(|| {
         let known: Vec<&str> = loaded.policy.apis().collect();
         let found = shown(arguments.get(1));
         let known = known.join(", ");
-        format!("ERR API is '{found}', but must be one of {known}")
+        ArgumentError::UnknownApi { found, known }
     })?;
     if !access.may_use(handle) {
-        return Err(format!("NOPERM {}", access.lacks_api(handle)));
+        return Err(access.lacks_api(handle).into());
     }
     let mut values = [None; SLOTS_MAX];
     for (value, slot) in values.iter_mut().zip(handle.slots()) {
@@ -122,9 +124,7 @@ pub(super) fn with_request<'a>(
     let (costs, id) = costs_and_id(handle, pairs)?;
     let reply = add(batch, handle, Request { values, costs: &costs })?;
     if let Some(id) = id {
-        batch
-            .identify_last(handle, access.chosen(id))
-            .map_err(|problem| format!("ERR {problem}"))?;
+        batch.identify_last(handle, access.chosen(id)).map_err(ArgumentError::RequestIdRefused)?;
     }
     Ok(reply)
 }
@@ -134,7 +134,7 @@ pub(super) fn with_request<'a>(
 fn costs_and_id<'a>(
     handle: &Handle,
     pairs: impl Iterator<Item = Pair<'a>>,
-) -> Result<(Vec<u64>, Option<&'a [u8]>), String> {
+) -> Result<(Vec<u64>, Option<&'a [u8]>), ArgumentError> {
     let mut id = None;
     let mut costs = Vec::new();
     for (name, value) in pairs {
@@ -143,16 +143,13 @@ fn costs_and_id<'a>(
             None if CARRIERS.iter().any(|known| known.as_bytes() == name) => continue,
             None if name == REQUEST_ID => {
                 if !(1..=REQUEST_ID_BYTES_MAX).contains(&value.len()) {
-                    return Err(format!(
-                        "ERR @request_id must have 1 to {REQUEST_ID_BYTES_MAX} bytes"
-                    ));
+                    return Err(ArgumentError::RequestIdLength);
                 }
                 id = Some(value);
                 continue;
             }
             None if name.starts_with(b"@") => {
-                let name = shown(name);
-                return Err(format!("ERR option must be @cost or @cost.METER, but is '{name}'"));
+                return Err(ArgumentError::UnknownCheckOption { found: shown(name) });
             }
             _ => continue,
         };
@@ -174,33 +171,39 @@ pub(super) fn meter_in<'a>(name: &'a [u8], option: &str) -> Option<&'a str> {
     }
 }
 
-pub(super) fn unknown_meter(handle: &Handle, meter: &str) -> String {
+pub(super) fn unknown_meter(handle: &Handle, meter: &str) -> ArgumentError {
     let found = shown(meter.as_bytes());
     let known = handle.meters().join(", ");
-    format!("ERR meter is '{found}', but must be one of {known}")
+    ArgumentError::UnknownMeter { found, known }
 }
 
-pub(super) fn number(what: &str, value: &[u8]) -> Result<u64, String> {
+pub(super) fn number(name: &'static str, value: &[u8]) -> Result<u64, ArgumentError> {
     let number = core::str::from_utf8(value).ok().and_then(|text| text.parse().ok());
     number.filter(|number| *number <= UNITS_MAX).ok_or_else(|| {
         let found = shown(value);
-        format!("ERR {what} must be a whole number from 0 to {UNITS_MAX}, but is '{found}'")
+        ArgumentError::Number { name, found }
     })
 }
 
 /// Parses `TOLL.RELEASE PERMIT`.
-pub(super) fn release(arguments: Arguments<'_>, batch: &mut Batch) -> Result<QueuedReply, String> {
+pub(super) fn release(
+    arguments: Arguments<'_>,
+    batch: &mut Batch,
+) -> Result<QueuedReply, CommandError> {
     let permit = permit(arguments, 2..=2)?;
     Ok(QueuedReply::Number(batch.release(permit)))
 }
 
 /// Parses `TOLL.RENEW PERMIT [milliseconds]`.
-pub(super) fn renew(arguments: Arguments<'_>, batch: &mut Batch) -> Result<QueuedReply, String> {
+pub(super) fn renew(
+    arguments: Arguments<'_>,
+    batch: &mut Batch,
+) -> Result<QueuedReply, CommandError> {
     let permit = permit(arguments, 2..=3)?;
     let lease = match arguments.len() {
         3 => {
             let millis = core::str::from_utf8(arguments.get(2)).ok().and_then(|ms| ms.parse().ok());
-            let millis: u64 = millis.ok_or("ERR value is not an integer or out of range")?;
+            let millis: u64 = millis.ok_or(ArgumentError::Lease)?;
             Some(Nanos::from_millis(millis))
         }
         _ => None,
@@ -209,28 +212,31 @@ pub(super) fn renew(arguments: Arguments<'_>, batch: &mut Batch) -> Result<Queue
 }
 
 /// The permit in the first argument of a command that has `count` arguments, its name included.
-fn permit(arguments: Arguments<'_>, count: RangeInclusive<usize>) -> Result<PermitId, String> {
+fn permit(
+    arguments: Arguments<'_>,
+    count: RangeInclusive<usize>,
+) -> Result<PermitId, CommandError> {
     if !count.contains(&arguments.len()) {
-        return Err(wrong_argument_count(arguments));
+        return Err(CommandError::argument_count(arguments));
     }
     hex::parse(arguments.get(1)).map(PermitId).ok_or_else(|| {
         let found = shown(arguments.get(1));
-        format!("ERR permit must be 32 hexadecimal digits, but is '{found}'")
+        ArgumentError::PermitId { found }.into()
     })
 }
 
 /// How many names the reply to every check has.
 const REPLY_NAMES: usize = 9;
 
-/// Writes the reply to a check. An error is the text of an error reply, and nothing is written
-/// then. `rendered` is memory to use.
-pub(super) fn write(
-    batch: &Batch,
-    (index, version): (usize, Version),
+/// Writes the reply to a check, or nothing if it returns an error. `rendered` is memory to use.
+pub(super) fn write<'a>(
+    batch: &'a Batch,
+    index: usize,
+    version: Version,
     rendered: &mut Rendered,
     out: &mut Vec<u8>,
-) -> Result<(), String> {
-    let handle = batch.handle(index).ok_or_else(undecided)?;
+) -> Result<(), OutcomeError<'a>> {
+    let handle = batch.handle(index).ok_or(OutcomeError::Mismatch)?;
     let (verdict, binding, permit, problem) = match batch.outcome(index) {
         ItemOutcome::Decided { decision, readings, limits } => {
             let binding = decision.binding.and_then(|at| {
@@ -241,23 +247,16 @@ pub(super) fn write(
         }
         ItemOutcome::FailedOpen(problem) => (Verdict::Allow, None, None, Some(problem)),
         ItemOutcome::Failed(problem) if problem.is_caller_error() => {
-            return Err(format!("ERR {}", problem.describe(handle, how_to_send)));
+            return Err(OutcomeError::Caller { problem, handle });
         }
         ItemOutcome::Failed(problem) => (Verdict::Deny, None, None, Some(problem)),
-        _ => return Err(undecided()),
+        _ => return Err(OutcomeError::Mismatch),
     };
-    batch.render(index, rendered).ok_or_else(undecided)?;
-    let receipt = batch.receipt(index);
-    let (delay, payers) = match batch.outcome(index) {
-        ItemOutcome::Decided { decision, readings, limits } => (
-            decision.delay.get().div_ceil(1_000_000),
-            handle.payers(limits, decision, readings).collect(),
-        ),
-        _ => (0, Vec::new()),
-    };
-    let is_repeated = batch.is_repeated(index);
-    let optional = [delay > 0, !payers.is_empty(), receipt.is_some(), is_repeated];
-    reply::map(out, version, REPLY_NAMES + optional.map(usize::from).iter().sum::<usize>());
+    batch.render(index, rendered).ok_or(OutcomeError::Mismatch)?;
+
+    let optional = OptionalFields::new(batch, index, handle);
+    reply::map(out, version, REPLY_NAMES + optional.count());
+
     // These names are written as bulk strings already, which saves a sixth of a check's instructions.
     out.extend_from_slice(b"$8\r\ndecision\r\n");
     reply::bulk(out, if verdict == Verdict::Allow { b"allow" } else { b"deny" });
@@ -284,27 +283,60 @@ pub(super) fn write(
     let describe =
         |problem: Problem| format!("{} {}", problem.code(), problem.describe(handle, how_to_send));
     write_text(out, version, problem.map(describe));
-    if delay > 0 {
-        reply::bulk(out, b"delay_ms");
-        write_number(out, version, Some(delay));
-    }
-    if !payers.is_empty() {
-        reply::bulk(out, b"paid_by");
-        reply::bulk(out, payers.join(",").as_bytes());
-    }
-    if let Some(receipt) = receipt {
-        reply::bulk(out, b"reservation");
-        write_receipt(receipt, handle.meters(), version, out);
-    }
-    if is_repeated {
-        reply::bulk(out, b"repeated");
-        reply::integer(out, 1);
-    }
+
+    optional.write(handle, version, out);
     Ok(())
 }
 
-pub(super) fn how_to_send(attribute: &str) -> String {
-    format!("add `{attribute} VALUE` to the command")
+/// The fields that the reply to a check has only if they say something.
+struct OptionalFields<'a> {
+    delay_ms: u64,
+    payers: Vec<&'a str>,
+    receipt: Option<&'a Receipt>,
+    is_repeated: bool,
+}
+
+impl<'a> OptionalFields<'a> {
+    #[inline(always)]
+    fn new(batch: &'a Batch, index: usize, handle: &'a Handle) -> Self {
+        let receipt = batch.receipt(index);
+        let (delay_ms, payers) = match batch.outcome(index) {
+            ItemOutcome::Decided { decision, readings, limits } => (
+                decision.delay.get().div_ceil(1_000_000),
+                handle.payers(limits, decision, readings).collect(),
+            ),
+            _ => (0, Vec::new()),
+        };
+        Self { delay_ms, payers, receipt, is_repeated: batch.is_repeated(index) }
+    }
+
+    /// How many fields [`Self::write`] writes.
+    #[inline(always)]
+    fn count(&self) -> usize {
+        let are_present =
+            [self.delay_ms > 0, !self.payers.is_empty(), self.receipt.is_some(), self.is_repeated];
+        are_present.map(usize::from).iter().sum()
+    }
+
+    #[inline(always)]
+    fn write(&self, handle: &Handle, version: Version, out: &mut Vec<u8>) {
+        if self.delay_ms > 0 {
+            reply::bulk(out, b"delay_ms");
+            write_number(out, version, Some(self.delay_ms));
+        }
+        if !self.payers.is_empty() {
+            reply::bulk(out, b"paid_by");
+            reply::bulk(out, self.payers.join(",").as_bytes());
+        }
+        if let Some(receipt) = self.receipt {
+            reply::bulk(out, b"reservation");
+            write_receipt(receipt, handle.meters(), version, out);
+        }
+        if self.is_repeated {
+            reply::bulk(out, b"repeated");
+            reply::integer(out, 1);
+        }
+    }
 }
 
 /// How long until the same request is allowed, if it only takes time.

@@ -135,20 +135,12 @@ impl Connection {
                     continue;
                 }
                 _ = ticks.tick() => {
-                    (idle, unknown) = (idle + CHECK_EVERY, unknown + CHECK_EVERY);
-                    if self.session.client.access(&self.decider.principals()).is_known() {
-                        unknown = Duration::ZERO;
-                    }
-                    let is_late = unknown > COMMAND_TIME_MAX + CHECK_EVERY;
-                    let late = is_late.then_some("NOAUTH no password arrived in time");
-                    match self.overdue(idle).or(late) {
-                        None => continue,
-                        Some(message) => {
-                            self.decider.count_dropped();
-                            reply::error(&mut self.out, message);
-                            return self.send().await;
-                        }
-                    }
+                    idle += CHECK_EVERY;
+                    let late = self.password_overdue(&mut unknown);
+                    let Some(message) = self.overdue(idle).or(late) else { continue };
+                    self.decider.count_dropped();
+                    reply::error(&mut self.out, message);
+                    return self.send().await;
                 }
             };
             let Some(Parsed { mut batch, progress }) = parsed else { return Ok(()) };
@@ -156,15 +148,8 @@ impl Connection {
             if progress.consumed > 0 || was_empty {
                 idle = Duration::ZERO;
             }
-            if !batch.is_empty() || !self.queue.store.is_answered() {
-                // Commands for the store wait as they are, and get no larger.
-                let waiting = match batch.is_empty() {
-                    true => 3 * self.queue.store.units.len(),
-                    false => progress.consumed * WAITING_BYTES_PER_BYTE,
-                };
-                self.loan.note(self.unread.len() + waiting);
-                self.has_just_decided = !progress.closes;
-            }
+
+            self.note_waiting(&batch, progress);
             if !batch.is_empty() {
                 batch.decide().await;
             }
@@ -178,6 +163,7 @@ impl Connection {
                 self.queue.clear();
                 self.send().await?;
             }
+
             if progress.more {
                 self.loan.note(self.unread.len());
             } else if !self.hold(self.session.transaction.bytes()) {
@@ -195,14 +181,40 @@ impl Connection {
         }
     }
 
+    /// Counts the memory of the requests that are about to wait for a decision, if there are any.
+    #[inline(always)]
+    fn note_waiting(&mut self, batch: &Batch, progress: Progress) {
+        if !batch.is_empty() || !self.queue.store.is_answered() {
+            // Commands for the store wait as they are, and get no larger.
+            let waiting = match batch.is_empty() {
+                true => 3 * self.queue.store.units.len(),
+                false => progress.consumed * WAITING_BYTES_PER_BYTE,
+            };
+            self.loan.note(self.unread.len() + waiting);
+            self.has_just_decided = !progress.closes;
+        }
+    }
+
+    /// Adds a tick to the time for which the client has been `unknown`, or resets that time if the
+    /// client is known. Returns the error for a client that is too late with its password.
+    fn password_overdue(&mut self, unknown: &mut Duration) -> Option<&'static str> {
+        *unknown += CHECK_EVERY;
+        if self.session.client.access(&self.decider.principals()).is_known() {
+            *unknown = Duration::ZERO;
+        }
+        let is_late = *unknown > COMMAND_TIME_MAX + CHECK_EVERY;
+        is_late.then_some("NOAUTH no password arrived in time")
+    }
+
     /// Writes the replies of the queue, and asks the store for those that are its. Returns how many
     /// are errors.
     async fn write_replies(&mut self, batch: &Batch) -> io::Result<u64> {
         loop {
             if !self.queue.store.is_answered() {
-                let asked = (&self.service, &*self.decider);
                 let now = || self.decider.moment();
-                self.session.ask_store(asked, &mut self.queue.store, now).await;
+                self.session
+                    .ask_store(&self.service, &self.decider, &mut self.queue.store, now)
+                    .await;
             }
             if let Some(errors) = self.queue.write(batch, &mut self.out) {
                 return Ok(errors);

@@ -7,6 +7,7 @@
 //! | `connection` | the loop on one socket |
 //! | `session` | a function of bytes: commands in, requests to the service, replies out |
 //! | `parse` | bytes to commands |
+//! | `error` | why a command fails, with the text of each error reply |
 //! | `throttle` | `CL.THROTTLE`, and `DEL` for its keys |
 //! | `check` | `TOLL.CHECK` and the other commands that use the policy |
 //! | `reservation` | `TOLL.RESERVE`, `TOLL.PROLONG`, `TOLL.SETTLE` and `TOLL.CANCEL` |
@@ -17,6 +18,8 @@
 //! | `queue` | the replies to one read, in order; writes them once the service has decided |
 
 mod parse;
+
+mod error;
 
 mod queue;
 
@@ -109,7 +112,8 @@ pub fn open(
     service: &Arc<Service>,
 ) -> io::Result<Listener> {
     let connections = Arc::clone(service.connections(Protocol::Resp));
-    let (service, asked) = (Arc::clone(service), Arc::clone(service));
+    let asked = Arc::clone(service);
+    let service = Arc::clone(service);
     let serve = move |_| {
         connection::serve(SharedDecider::new(Protocol::Resp, &service), Arc::clone(&service))
     };

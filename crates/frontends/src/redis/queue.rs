@@ -7,11 +7,12 @@ use tollkeeper_policy::Rendered;
 use tollkeeper_redis::request::Note;
 use tollkeeper_service::{Batch, ItemOutcome, Problem, ShownToken, StoreRequest};
 
+use super::error::{CommandError, OutcomeError};
 use super::reply::{self, Version};
 use super::reservation::write_receipt;
 use super::{CHECKS_MAX, COMMANDS_MAX, REPLY_BYTES_MAX, check, throttle};
 
-/// The most room that each buffer of a connection keeps. One that grew larger is freed.
+/// The most capacity that each buffer of a connection keeps. One that grew larger is freed.
 pub(super) const KEPT_BYTES: usize = 4096;
 
 /// The replies that the client has not got yet.
@@ -108,6 +109,12 @@ impl ReplyQueue {
         self.push_encoded(|out| reply::error(out, message));
     }
 
+    /// Adds the error reply for a command that is refused.
+    #[cold]
+    pub(super) fn push_refusal(&mut self, error: &CommandError) {
+        self.push_error(&error.to_string());
+    }
+
     /// Appends replies, once the batch is decided. Returns how many of all are errors, or `None` if the
     /// others need the store's next answer.
     pub(super) fn write(&mut self, batch: &Batch, out: &mut Vec<u8>) -> Option<u64> {
@@ -124,18 +131,18 @@ impl ReplyQueue {
                 }
                 QueuedReply::Throttle(index) => write_throttle(batch, index, out),
                 QueuedReply::Check(index, version) => {
-                    check::write(batch, (index, version), &mut self.rendered, out)
+                    check::write(batch, index, version, &mut self.rendered, out)
                 }
                 QueuedReply::Receipt(index, ref meters, version) => match batch.outcome(index) {
                     ItemOutcome::Reservation(receipt) => {
                         write_receipt(receipt, meters, version, out);
                         Ok(())
                     }
-                    ItemOutcome::Failed(problem) => Err(problem_message(problem)),
-                    _ => Err(undecided()),
+                    ItemOutcome::Failed(problem) => Err(problem.into()),
+                    _ => Err(OutcomeError::Mismatch),
                 },
                 QueuedReply::Deleted { first, keys } => {
-                    write_deleted(batch, (first, keys), stored.next()?, out)
+                    write_deleted(batch, first, keys, stored.next()?, out)
                 }
                 QueuedReply::EndOfPart { is_last } => {
                     add_part(&mut self.parts, is_last, out);
@@ -149,8 +156,8 @@ impl ReplyQueue {
                 }
                 QueuedReply::Number(index) => write_number(batch, index, out),
             };
-            if let Err(message) = written {
-                reply::error(out, &message);
+            if let Err(error) = written {
+                reply::error(out, &error.to_string());
                 self.errors += 1;
             }
             self.written.0 += 1;
@@ -180,24 +187,11 @@ fn add_part(parts: &mut Vec<u8>, is_last: bool, out: &mut Vec<u8>) {
     }
 }
 
-/// The error for a request that got no decision. Its first word is Redis' own where Redis has one
-/// for the case, because clients know how to react to it.
-pub(super) fn problem_message(problem: Problem) -> String {
-    match problem {
-        // Like Redis when its memory is full: new keys are refused, and the others go on.
-        Problem::Refused(refusal @ Refusal::TableFull { .. }) => format!("OOM {refusal}"),
-        // Like Redis when its cluster has no majority.
-        Problem::Undecided(undecided) => format!("CLUSTERDOWN {}", undecided.describe()),
-        problem => format!("ERR {problem}"),
-    }
-}
-
-/// The error for an outcome that does not belong to the command. This should not happen.
-pub(super) fn undecided() -> String {
-    "ERR the command was not decided".to_owned()
-}
-
-fn write_throttle(batch: &Batch, index: usize, out: &mut Vec<u8>) -> Result<(), String> {
+fn write_throttle<'a>(
+    batch: &'a Batch,
+    index: usize,
+    out: &mut Vec<u8>,
+) -> Result<(), OutcomeError<'a>> {
     match batch.outcome(index) {
         ItemOutcome::Decided { decision, readings: [reading], .. } => {
             throttle::write(out, decision.verdict, reading);
@@ -207,30 +201,31 @@ fn write_throttle(batch: &Batch, index: usize, out: &mut Vec<u8>) -> Result<(), 
             throttle::write(out, Verdict::Allow, reading);
             Ok(())
         }
-        ItemOutcome::Failed(problem) => Err(problem_message(problem)),
-        _ => Err(undecided()),
+        ItemOutcome::Failed(problem) => Err(problem.into()),
+        _ => Err(OutcomeError::Mismatch),
     }
 }
 
-fn write_deleted(
+fn write_deleted<'a>(
     batch: &Batch,
-    (first, keys): (usize, usize),
-    stored: &[u8],
+    first: usize,
+    keys: usize,
+    stored: &'a [u8],
     out: &mut Vec<u8>,
-) -> Result<(), String> {
+) -> Result<(), OutcomeError<'a>> {
     if let Some(error) = stored.strip_prefix(b"-") {
-        return Err(String::from_utf8_lossy(error.trim_ascii_end()).into_owned());
+        return Err(OutcomeError::Store(error.trim_ascii_end()));
     }
     let mut lines = stored.split(|byte| *byte == b'\n').skip(1);
     let mut deleted = 0;
     for key in 0..keys {
         let check = first + 2 * key;
         let reset = first + 2 * key + 1;
-        // If the table has no room for the counter, there was none to reset.
+        // If the table has no capacity for the counter, there was none to reset.
         if let ItemOutcome::Failed(problem) = batch.outcome(reset)
             && !matches!(problem, Problem::Refused(Refusal::TableFull { .. }))
         {
-            return Err(problem_message(problem));
+            return Err(problem.into());
         }
         if lines.next() == Some(b":1\r") {
             deleted += 1;
@@ -242,18 +237,22 @@ fn write_deleted(
     Ok(())
 }
 
-fn write_number(batch: &Batch, index: usize, out: &mut Vec<u8>) -> Result<(), String> {
+fn write_number<'a>(
+    batch: &'a Batch,
+    index: usize,
+    out: &mut Vec<u8>,
+) -> Result<(), OutcomeError<'a>> {
     let number = match batch.outcome(index) {
         ItemOutcome::Amended(counters, _) => Some(counters as u64),
         ItemOutcome::Released(units) => Some(units),
         ItemOutcome::Renewed(kept) => kept.map(|span| span.get().div_ceil(1_000_000)),
-        ItemOutcome::BadLease(error) => return Err(format!("ERR {error}")),
+        ItemOutcome::BadLease(error) => return Err(OutcomeError::Lease(error)),
         ItemOutcome::Failed(problem @ Problem::Resolve(_)) => {
-            let handle = batch.handle(index).ok_or_else(undecided)?;
-            return Err(format!("ERR {}", problem.describe(handle, check::how_to_send)));
+            let handle = batch.handle(index).ok_or(OutcomeError::Mismatch)?;
+            return Err(OutcomeError::Caller { problem, handle });
         }
-        ItemOutcome::Failed(problem) => return Err(problem_message(problem)),
-        _ => return Err(undecided()),
+        ItemOutcome::Failed(problem) => return Err(problem.into()),
+        _ => return Err(OutcomeError::Mismatch),
     };
     reply::integer(out, number.map_or(-1, |number| i64::try_from(number).unwrap_or(i64::MAX)));
     Ok(())

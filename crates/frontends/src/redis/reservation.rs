@@ -1,4 +1,4 @@
-//! The commands for reservations. An `Err` has the text of the error reply.
+//! The commands for reservations.
 
 use tollkeeper_engine::reservation::{Meter, Receipt, ReservationId, Step};
 use tollkeeper_engine::time::Nanos;
@@ -8,6 +8,7 @@ use tollkeeper_service::Batch;
 use crate::access::Access;
 
 use super::check::{Pair, meter_in, number, pairs, unknown_meter, with_request};
+use super::error::{ArgumentError, CommandError};
 use super::parse::Arguments;
 use super::queue::QueuedReply;
 use super::reply::{self, Version};
@@ -19,7 +20,7 @@ pub(super) fn reserve(
     access: &Access,
     batch: &mut Batch,
     version: Version,
-) -> Result<QueuedReply, String> {
+) -> Result<QueuedReply, CommandError> {
     let mut pairs: Vec<_> = pairs(arguments, 4)?.collect();
     let least = take_amounts(&mut pairs, "@at_least")?;
     let lease = take_lease(&mut pairs)?;
@@ -35,17 +36,17 @@ pub(super) fn follow_up(
     arguments: Arguments<'_>,
     batch: &mut Batch,
     version: Version,
-) -> Result<QueuedReply, String> {
+) -> Result<QueuedReply, CommandError> {
     let mut pairs: Vec<_> = pairs(arguments, 2)?.collect();
     let id = ReservationId::parse(arguments.get(1)).ok_or_else(|| {
         let found = shown(arguments.get(1));
-        format!("ERR reservation must be 32 hexadecimal digits, but is '{found}'")
+        ArgumentError::ReservationId { found }
     })?;
     let named = if command == b"TOLL.CANCEL" { vec![] } else { take_amounts(&mut pairs, "@cost")? };
     let least =
         if command == b"TOLL.PROLONG" { take_amounts(&mut pairs, "@at_least")? } else { vec![] };
-    let amounts = follow_up_amounts(&named, &least)
-        .map_err(|_| "ERR each @at_least.METER needs its @cost.METER")?;
+    let amounts =
+        follow_up_amounts(&named, &least).map_err(|_| ArgumentError::MinimumWithoutCost)?;
     let (step, options) = match command {
         b"TOLL.CANCEL" => (Step::Cancel(id), "none"),
         b"TOLL.SETTLE" => (Step::Settle { id, amounts }, "@cost.METER"),
@@ -55,7 +56,7 @@ pub(super) fn follow_up(
         }
     };
     if let Some((name, _)) = pairs.first() {
-        return Err(format!("ERR unknown option '{}': this command has {options}", shown(name)));
+        return Err(ArgumentError::UnknownReservationOption { found: shown(name), options }.into());
     }
     let meters = named.into_iter().map(|(name, _)| name.into()).collect();
     Ok(QueuedReply::Receipt(batch.follow_up(step), meters, version))
@@ -63,15 +64,15 @@ pub(super) fn follow_up(
 
 fn take_amounts<'a>(
     pairs: &mut Vec<Pair<'a>>,
-    option: &str,
-) -> Result<Vec<(&'a str, u64)>, String> {
+    option: &'static str,
+) -> Result<Vec<(&'a str, u64)>, ArgumentError> {
     let named = pairs.iter().filter_map(|(name, value)| Some((meter_in(name, option)?, value)));
     let amounts = named.map(|(meter, value)| Ok((meter, number(option, value)?))).collect();
     pairs.retain(|(name, _)| meter_in(name, option).is_none());
     amounts
 }
 
-fn take_lease(pairs: &mut Vec<Pair<'_>>) -> Result<Option<Nanos>, String> {
+fn take_lease(pairs: &mut Vec<Pair<'_>>) -> Result<Option<Nanos>, ArgumentError> {
     let Some(at) = pairs.iter().position(|(name, _)| *name == b"@lease") else { return Ok(None) };
     Ok(Some(Nanos::from_millis(number("@lease", pairs.remove(at).1)?)))
 }

@@ -7,9 +7,9 @@ use tollkeeper_redis::lua::hash_of;
 use tollkeeper_redis::request::put_command;
 use tollkeeper_service::{Batch, Service, UnservedCause};
 
-use super::builtin::{unknown_subcommand, wrong_subcommand_arguments};
+use super::error::{CommandError, ScriptError, ScriptRefusal, TransactionError};
 use super::parse::Arguments;
-use super::reply::{Reply, shown};
+use super::reply::Reply;
 use super::session::Session;
 
 /// The most bytes of a script that a connection remembers.
@@ -35,14 +35,14 @@ impl LastScript {
 }
 
 /// Encodes the command for the evaluator, and returns the rights that it needs. The inner `Err` is a
-/// reply that needs no evaluator, and the outer one has the text of an error reply.
+/// reply that needs no evaluator.
 pub(super) fn put(
     session: &mut Session,
     name: &'static str,
     service: &Service,
     arguments: Arguments<'_>,
     batch: &Batch,
-) -> Result<Result<Rights, Reply>, String> {
+) -> Result<Result<Rights, Reply>, CommandError> {
     if name == "script" {
         return put_script(session, service, arguments, batch);
     }
@@ -58,15 +58,13 @@ pub(super) fn put(
     let program = Known::of_hash(&hash).map(|known| known.program);
     let needed = match program {
         Some(Program::Clear) if session.transaction.is_open => {
-            return Err(
-                "ERR a transaction cannot count the keys of a clear: send it by itself".into()
-            );
+            return Err(TransactionError::Clear.into());
         }
         Some(Program::Clear) => Rights::ADJUST,
         Some(program) if program.only_reads() => Rights::PEEK,
         Some(_) => Rights::CHECK,
         None => {
-            admit(session, service, (&hash, text.is_some()), batch)?;
+            admit(session, service, &hash, text.is_some(), batch)?;
             if only_reads { Rights::PEEK } else { Rights::CHECK }
         }
     };
@@ -84,7 +82,7 @@ fn put_script(
     service: &Service,
     arguments: Arguments<'_>,
     batch: &Batch,
-) -> Result<Result<Rights, Reply>, String> {
+) -> Result<Result<Rights, Reply>, CommandError> {
     let is_alone = !session.transaction.is_open;
     let may_send = session.client.access(&batch.loaded().principals).may(Rights::SCRIPTS);
     let is_mode = |mode: &[u8]| matches!(&mode.to_ascii_lowercase()[..], b"sync" | b"async");
@@ -95,7 +93,7 @@ fn put_script(
             match Known::of_hash(&hash) {
                 Some(_) if is_alone => return Ok(Err(Reply::Bulk(hash.to_vec()))),
                 Some(_) => {}
-                None => admit(session, service, (&hash, true), batch)?,
+                None => admit(session, service, &hash, true, batch)?,
             }
             words.extend([b"load", &hash[..], arguments.get(2)]);
         }
@@ -111,13 +109,15 @@ fn put_script(
                 true => words.push(b"flush"),
                 // Such a client has sent no script, and must not remove those of others.
                 false if is_alone => return Ok(Err(Reply::OK)),
-                false => return Err("NOPERM SCRIPT FLUSH needs the right `scripts`".to_owned()),
+                false => return Err(ScriptError::MayNotFlush.into()),
             }
         }
-        (b"flush", _) => return Err("ERR SCRIPT FLUSH only support SYNC|ASYNC option".to_owned()),
-        (b"kill", 2) => return Err("NOTBUSY No scripts in execution right now.".to_owned()),
-        (b"load" | b"exists" | b"kill", _) => return Err(wrong_subcommand_arguments(arguments)),
-        _ => return Err(unknown_subcommand(arguments)),
+        (b"flush", _) => return Err(ScriptError::FlushOption.into()),
+        (b"kill", 2) => return Err(ScriptError::NothingToKill.into()),
+        (b"load" | b"exists" | b"kill", _) => {
+            return Err(CommandError::subcommand_argument_count(arguments));
+        }
+        _ => return Err(CommandError::unknown_subcommand(arguments)),
     }
     put_command(&mut session.transaction.commands, words);
     Ok(Ok(Rights::NONE))
@@ -127,17 +127,19 @@ fn put_script(
 fn admit(
     session: &mut Session,
     service: &Service,
-    (hash, is_sent): (&[u8; 40], bool),
+    hash: &[u8; 40],
+    is_sent: bool,
     batch: &Batch,
-) -> Result<(), String> {
+) -> Result<(), ScriptError> {
     let access = session.client.access(&batch.loaded().principals);
-    let why = match service.redis().scripts.get().filter(|allowed| !allowed.allows(hash)) {
-        Some(allowed) if allowed.are_off() => "`--resp-scripts` turns scripts off".to_owned(),
-        Some(_) => "it is not in `--resp-scripts`".to_owned(),
-        None if is_sent && !access.may(Rights::SCRIPTS) => access.lacks(Rights::SCRIPTS),
+    let refusal = match service.redis().scripts.get().filter(|allowed| !allowed.allows(hash)) {
+        Some(allowed) if allowed.are_off() => ScriptRefusal::ScriptsOff { hash: *hash },
+        Some(_) => ScriptRefusal::NotListed { hash: *hash },
+        None if is_sent && !access.may(Rights::SCRIPTS) => {
+            ScriptRefusal::Access { hash: *hash, source: access.lacks(Rights::SCRIPTS) }
+        }
         None => return Ok(()),
     };
-    let detail = format!("the script {} is refused: {why}", shown(hash));
-    session.client.reporter.report(UnservedCause::RefusedScript, &detail);
-    Err(format!("NOPERM {detail}"))
+    session.client.reporter.report(UnservedCause::RefusedScript, &refusal);
+    Err(ScriptError::Refused(refusal))
 }

@@ -12,6 +12,7 @@ use tollkeeper_service::{Batch, Intent, Service, UnservedCause};
 use crate::Client;
 
 use super::check;
+use super::error::CommandError;
 use super::parse::{Arguments, LongCommand, ProtocolError, RedisCommand};
 use super::queue::{QueuedReply, ReplyQueue};
 use super::reply::Version;
@@ -168,20 +169,23 @@ impl Session {
         if is_known && !self.transaction.is_open && name.eq_ignore_ascii_case(b"CL.THROTTLE") {
             match self.throttle(service, arguments, batch) {
                 Ok(index) => queue.push(QueuedReply::Throttle(index)),
-                Err(message) => queue.push_error(&message),
+                Err(error) => queue.push_refusal(&error),
             }
             return Then::Continue;
         }
+
         // An HTTP request. Perhaps a web page made a browser send it here, so nothing in its body
         // may run as a command.
         if name.eq_ignore_ascii_case(b"POST") || name.eq_ignore_ascii_case(b"HOST:") {
             queue.push_error("ERR this is not an HTTP server");
             return Then::Close;
         }
+
         let may_be_stored = self.transaction.is_open || name.get("TOLL".len()) != Some(&b'.');
         if is_known && may_be_stored && self.run_stored(service, arguments, batch, queue) {
             return Then::Continue;
         }
+
         let upper = match name.eq_ignore_ascii_case(b"TOLL.CHECK") {
             // The usual command allocates nothing.
             true => Cow::Borrowed(&b"TOLL.CHECK"[..]),
@@ -196,7 +200,20 @@ impl Session {
             queue.push_error("NOAUTH Authentication required.");
             return Then::Continue;
         }
-        let needed = match &upper[..] {
+        self.run_named(&upper, service, arguments, batch, queue)
+    }
+
+    /// Runs a `TOLL.*` command, a `DEL`, or one of Redis' own. `name` is in capitals.
+    #[inline(always)]
+    fn run_named(
+        &mut self,
+        name: &[u8],
+        service: &Service,
+        arguments: Arguments<'_>,
+        batch: &mut Batch,
+        queue: &mut ReplyQueue,
+    ) -> Then {
+        let needed = match name {
             b"TOLL.CHECK" | b"TOLL.REPORT" => Rights::CHECK,
             b"TOLL.RESERVE" | b"TOLL.PROLONG" | b"TOLL.SETTLE" | b"TOLL.CANCEL" => Rights::CHECK,
             b"TOLL.PEEK" => Rights::PEEK,
@@ -204,7 +221,7 @@ impl Session {
             b"DEL" | b"UNLINK" => Rights::ADJUST.union(Rights::INLINE),
             _ => {
                 return self.run_builtin(
-                    &upper,
+                    name,
                     service,
                     arguments,
                     &batch.loaded().principals,
@@ -215,24 +232,25 @@ impl Session {
         if needed.contains(Rights::ADJUST) {
             batch.set_author(self.client.author());
         }
+
         let version = self.version;
         let access = self.client.access(&batch.loaded().principals);
-        let added = match &upper[..] {
-            _ if !access.may(needed) => Err(format!("NOPERM {}", access.lacks(needed))),
+        let added = match name {
+            _ if !access.may(needed) => Err(access.lacks(needed).into()),
             b"TOLL.CHECK" => check::check(arguments, access, batch, Some(Intent::Charge), version),
             b"TOLL.PEEK" => check::check(arguments, access, batch, Some(Intent::Peek), version),
             b"TOLL.REPORT" => check::check(arguments, access, batch, None, version),
             b"TOLL.RESERVE" => reservation::reserve(arguments, access, batch, version),
             b"TOLL.PROLONG" | b"TOLL.SETTLE" | b"TOLL.CANCEL" => {
-                reservation::follow_up(&upper, arguments, batch, version)
+                reservation::follow_up(name, arguments, batch, version)
             }
             b"TOLL.RELEASE" => check::release(arguments, batch),
             b"TOLL.RENEW" => check::renew(arguments, batch),
-            _ => throttle::delete(arguments, (service, self.database), batch, queue),
+            _ => throttle::delete(arguments, service, self.database, batch, queue),
         };
         match added {
             Ok(reply) => queue.push(reply),
-            Err(message) => queue.push_error(&message),
+            Err(error) => queue.push_refusal(&error),
         }
         Then::Continue
     }
@@ -242,7 +260,7 @@ impl Session {
         service: &Service,
         arguments: Arguments<'_>,
         batch: &mut Batch,
-    ) -> Result<usize, String> {
+    ) -> Result<usize, CommandError> {
         let command = throttle::parse(arguments, &service.inline().bucket, &mut self.last_quota)?;
         let needed = Rights::INLINE.union(match command {
             Throttle::Take(_) => Rights::CHECK,
@@ -250,7 +268,7 @@ impl Session {
         });
         let access = self.client.access(&batch.loaded().principals);
         if !access.may(needed) {
-            return Err(format!("NOPERM {}", access.lacks(needed)));
+            return Err(access.lacks(needed).into());
         }
         Ok(match command {
             Throttle::Take(charge) => batch.inline(&[charge], Intent::Charge),
@@ -260,12 +278,6 @@ impl Session {
             }
         })
     }
-}
-
-/// Redis' error for a command with too many or too few arguments.
-pub(super) fn wrong_argument_count(arguments: Arguments<'_>) -> String {
-    let name = shown(arguments.get(0)).to_ascii_lowercase();
-    format!("ERR wrong number of arguments for '{name}' command")
 }
 
 #[cfg(any(test, fuzzing))]

@@ -9,9 +9,9 @@ use tollkeeper_engine::time::{Nanos, SECOND};
 use tollkeeper_redis::request::{Unit, flag, put_command};
 use tollkeeper_service::{Batch, Intent, Service};
 
+use super::error::{CommandError, ThrottleError};
 use super::parse::Arguments;
 use super::queue::{QueuedReply, ReplyQueue};
-use super::session::wrong_argument_count;
 use super::{KEY_BYTES_MAX, reply};
 
 /// The numbers as the client sent them: `max_burst`, which is the burst less one, units, and
@@ -33,7 +33,7 @@ pub(super) enum Throttle {
 pub(super) struct LastQuota(Option<(Numbers, Quota)>);
 
 impl LastQuota {
-    fn quota(&mut self, numbers: Numbers) -> Result<Quota, String> {
+    fn quota(&mut self, numbers: Numbers) -> Result<Quota, ThrottleError> {
         if let Some((last, quota)) = self.0
             && last == numbers
         {
@@ -41,28 +41,26 @@ impl LastQuota {
         }
         let [max_burst, count, period] = numbers;
         if count == 0 || period == 0 {
-            return Err("Cell error: Zero rates are not supported".to_owned());
+            return Err(ThrottleError::ZeroRate);
         }
         let burst = in_range("max_burst", max_burst, 0, UNITS_MAX - 1)? + 1;
         let units = in_range("count per period", count, 1, UNITS_MAX)?;
         let seconds = in_range("period", period, 1, WINDOW_MAX.get() / SECOND)?;
         let quota = Quota::bucket(units, Nanos::from_secs(seconds), burst);
-        let quota = quota.map_err(|error| format!("ERR {error}"))?;
+        let quota = quota.map_err(ThrottleError::Quota)?;
         self.0 = Some((numbers, quota));
         Ok(quota)
     }
 }
 
-/// Parses `CL.THROTTLE key max_burst count period [quantity]`. An error is the text of the reply.
+/// Parses `CL.THROTTLE key max_burst count period [quantity]`.
 pub(super) fn parse(
     arguments: Arguments<'_>,
     space: &KeySpace,
     last: &mut LastQuota,
-) -> Result<Throttle, String> {
+) -> Result<Throttle, ThrottleError> {
     if arguments.len() != 5 && arguments.len() != 6 {
-        let usage = "Cell error: Usage: cl.throttle <key> <max_burst> <count per period> <period> \
-                     [<quantity>]";
-        return Err(usage.to_owned());
+        return Err(ThrottleError::Usage);
     }
     let key = key(arguments.get(1), space)?;
     let numbers =
@@ -80,17 +78,18 @@ pub(super) fn parse(
 /// was a counter, and a reset. A transaction deletes the keys from the database.
 pub(super) fn delete(
     arguments: Arguments<'_>,
-    (service, database): (&Service, u8),
+    service: &Service,
+    database: u8,
     batch: &mut Batch,
     queue: &mut ReplyQueue,
-) -> Result<QueuedReply, String> {
+) -> Result<QueuedReply, CommandError> {
     if arguments.len() < 2 {
-        return Err(wrong_argument_count(arguments));
+        return Err(CommandError::argument_count(arguments));
     }
     let first = batch.len();
     // `DEL` does not know the key's quota. This one refills so slowly that any used counter still
     // shows some use.
-    let quota = Quota::bucket(1, WINDOW_MAX, UNITS_MAX).map_err(|error| format!("ERR {error}"))?;
+    let quota = Quota::bucket(1, WINDOW_MAX, UNITS_MAX).map_err(ThrottleError::Quota)?;
     let mut commands = Vec::new();
     for name in arguments.from(1) {
         put_command(&mut commands, [b"del", name]);
@@ -106,15 +105,15 @@ pub(super) fn delete(
 }
 
 /// The counter's key for the name that the client gave.
-fn key(name: &[u8], space: &KeySpace) -> Result<Key, String> {
+fn key(name: &[u8], space: &KeySpace) -> Result<Key, ThrottleError> {
     if name.len() > KEY_BYTES_MAX {
         let found = name.len();
-        return Err(format!("ERR key must have at most {KEY_BYTES_MAX} bytes, but has {found}"));
+        return Err(ThrottleError::LongKey { found });
     }
     Ok(space.key_of_one(name))
 }
 
-fn integer(text: &[u8]) -> Result<i64, String> {
+fn integer(text: &[u8]) -> Result<i64, ThrottleError> {
     // Nearly all numbers are a few digits, which cannot overflow.
     if (1..=18).contains(&text.len()) && text.iter().all(u8::is_ascii_digit) {
         return Ok(text.iter().fold(0, |number, digit| number * 10 + i64::from(digit - b'0')));
@@ -122,13 +121,15 @@ fn integer(text: &[u8]) -> Result<i64, String> {
     let number = core::str::from_utf8(text).ok().and_then(|text| text.parse().ok());
     number.ok_or_else(|| {
         let text = String::from_utf8_lossy(&text[..text.len().min(64)]);
-        format!("Cell error: Couldn't parse as integer: {text}")
+        ThrottleError::NotInteger { found: text.into_owned() }
     })
 }
 
-fn in_range(name: &str, found: i64, min: u64, max: u64) -> Result<u64, String> {
-    let number = u64::try_from(found).ok().filter(|number| (min..=max).contains(number));
-    number.ok_or_else(|| format!("ERR {name} must be between {min} and {max}, but is {found}"))
+fn in_range(name: &'static str, found: i64, min: u64, max: u64) -> Result<u64, ThrottleError> {
+    match u64::try_from(found) {
+        Ok(number) if (min..=max).contains(&number) => Ok(number),
+        _ => Err(ThrottleError::OutOfRange { name, min, max, found }),
+    }
 }
 
 /// Writes the five integers: whether the request is limited, the limit, the remaining units, the

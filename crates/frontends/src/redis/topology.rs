@@ -6,7 +6,7 @@
 
 use tollkeeper_service::{RedisNode, Service};
 
-use super::builtin::unknown_subcommand;
+use super::error::CommandError;
 use super::parse::Arguments;
 use super::queue::ReplyQueue;
 use super::reply::{self, Version};
@@ -26,8 +26,8 @@ enum Tree {
 
 use Tree::{List, Map, Number};
 
-fn text(of: impl ToString) -> Tree {
-    Tree::Text(of.to_string())
+fn text(value: impl ToString) -> Tree {
+    Tree::Text(value.to_string())
 }
 
 impl Tree {
@@ -69,13 +69,14 @@ pub(super) fn run(
     let asked = shown(arguments.get(2));
     let tree = match (name, &arguments.get(1).to_ascii_uppercase()[..], &nodes[..]) {
         (b"ROLE", ..) => {
-            let replicas = others.map(|of| List(vec![text(&of.host), text(of.port), text(0)]));
+            let replicas =
+                others.map(|node| List(vec![text(&node.host), text(node.port), text(0)]));
             List(vec![text("master"), Number(0), List(replicas.collect())])
         }
         (.., []) => return queue.push_error("CLUSTERDOWN this node is cut off: ask another one"),
         (b"CLUSTER", b"SLOTS", _) => {
-            let node = |of: &RedisNode| {
-                List(vec![text(&of.host), Number(of.port.into()), text(id(of.number))])
+            let node = |node: &RedisNode| {
+                List(vec![text(&node.host), Number(node.port.into()), text(id(node.number))])
             };
             let slots = [Number(0), Number(LAST_SLOT)].into_iter();
             List(vec![List(slots.chain(nodes.iter().map(node)).collect())])
@@ -103,13 +104,13 @@ pub(super) fn run(
         (b"SENTINEL", b"MASTERS", [master, ..]) => {
             List(MASTER_NAMES.map(|name| watched(master, name, "master", &nodes)).into())
         }
-        (b"SENTINEL", b"REPLICAS" | b"SLAVES", [_, replicas @ ..]) => {
-            List(replicas.iter().map(|of| watched(of, &id(of.number), "slave", &nodes)).collect())
-        }
+        (b"SENTINEL", b"REPLICAS" | b"SLAVES", [_, replicas @ ..]) => List(
+            replicas.iter().map(|node| watched(node, &id(node.number), "slave", &nodes)).collect(),
+        ),
         (b"SENTINEL", b"SENTINELS", _) => {
-            List(others.map(|of| watched(of, &id(of.number), "sentinel", &nodes)).collect())
+            List(others.map(|node| watched(node, &id(node.number), "sentinel", &nodes)).collect())
         }
-        _ => return queue.push_error(&unknown_subcommand(arguments)),
+        _ => return queue.push_refusal(&CommandError::unknown_subcommand(arguments)),
     };
     queue.push_encoded(|out| tree.write(session.version, out));
 }
@@ -150,7 +151,7 @@ fn in_shard(node: &RedisNode, master: &RedisNode) -> Tree {
 }
 
 /// A node as Sentinel describes it. `all` begins with the master. Nothing here pings or replicates
-/// as Redis does, so those figures are the ones of a healthy node with Redis' default settings.
+/// as Redis does, so those stats are the ones of a healthy node with Redis' default settings.
 fn watched(node: &RedisNode, name: &str, role: &str, all: &[RedisNode]) -> Tree {
     let mut fields = vec![
         ("name", text(name)),

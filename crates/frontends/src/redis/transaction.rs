@@ -10,11 +10,12 @@ use tollkeeper_redis::watches::WATCH_BYTES;
 use tollkeeper_service::{Batch, Service, UnservedCause};
 
 use super::builtin::{self, ok};
+use super::error::{CommandError, TransactionError};
 use super::parse::Arguments;
 use super::queue::{QueuedReply, ReplyQueue};
 use super::reply::{self, Version, shown};
 use super::scripts::{self, LastScript};
-use super::session::{Session, wrong_argument_count};
+use super::session::Session;
 use super::{COMMANDS_MAX, TRANSACTION_BYTES_MAX, WATCHED_MAX};
 
 /// The commands that are handled here, with their arities as [`commands::Command`] has them.
@@ -105,34 +106,37 @@ impl Session {
         let is_open = self.transaction.is_open;
         let done = if let Some(&(name, arity)) = COMMANDS.iter().find(|(name, _)| is(name)) {
             match count < arity.abs() || arity > 0 && count > arity {
-                true => Err(wrong_argument_count(arguments)),
+                true => Err(CommandError::argument_count(arguments)),
                 false => self.run_own(name, service, arguments, batch, queue),
             }
         } else {
             match commands::find(given) {
                 // By themselves, these need no decision, and `DEL` also resets keys of `CL.THROTTLE`.
-                Some(of) if !is_open && matches!(of.access, Access::None | Access::Delete) => {
+                Some(command)
+                    if !is_open && matches!(command.access, Access::None | Access::Delete) =>
+                {
                     return false;
                 }
                 Some(command) if command.takes(arguments.len()) => {
                     put_command(&mut self.transaction.commands, arguments.from(0));
-                    if let ("select", Ok(database)) = (command.name, builtin::database(arguments)) {
+                    if command.name == "select"
+                        && let Ok(database) = builtin::database(arguments)
+                    {
                         self.transaction.selected = Some(database);
                     }
                     self.queue_or_submit(rights_for(command.access), batch, queue)
                 }
-                Some(_) => Err(wrong_argument_count(arguments)),
+                Some(_) => Err(CommandError::argument_count(arguments)),
                 None if !is_open || is("quit") || is("reset") => return false,
-                None if builtin::COMMANDS.into_iter().any(is) => Err(format!(
-                    "ERR a transaction takes only commands on keys, and scripts: send '{}' by itself",
-                    shown(given)
-                )),
+                None if builtin::COMMANDS.into_iter().any(is) => {
+                    Err(TransactionError::NotOnKeys { name: shown(given) }.into())
+                }
                 None => Err(self.unknown_command(arguments)),
             }
         };
-        if let Err(message) = done {
+        if let Err(error) = done {
             self.transaction.has_failed = true;
-            queue.push_error(&message);
+            queue.push_refusal(&error);
         }
         if !self.transaction.is_open {
             self.transaction.discard();
@@ -147,7 +151,7 @@ impl Session {
         arguments: Arguments<'_>,
         batch: &Batch,
         queue: &mut ReplyQueue,
-    ) -> Result<(), String> {
+    ) -> Result<(), CommandError> {
         match (name, self.transaction.is_open) {
             ("multi", true) => queue.push_error("ERR MULTI calls can not be nested"),
             ("watch", true) => queue.push_error("ERR WATCH inside MULTI is not allowed"),
@@ -160,13 +164,11 @@ impl Session {
                 ok(queue);
             }
             ("exec" | "discard", false) => {
-                return Err(format!("ERR {} without MULTI", name.to_ascii_uppercase()));
+                return Err(TransactionError::NotOpen { name }.into());
             }
             ("exec", true) => {
                 let submitted = match self.transaction.has_failed {
-                    true => {
-                        Err("EXECABORT Transaction discarded because of previous errors.".into())
-                    }
+                    true => Err(TransactionError::Aborted.into()),
                     false => self.submit(batch, queue),
                 };
                 self.transaction.discard();
@@ -195,31 +197,28 @@ impl Session {
         needed: Rights,
         batch: &Batch,
         queue: &mut ReplyQueue,
-    ) -> Result<(), String> {
+    ) -> Result<(), CommandError> {
         let transaction = &mut self.transaction;
-        (transaction.needed, transaction.count) =
-            (transaction.needed.union(needed), transaction.count + 1);
+        transaction.needed = transaction.needed.union(needed);
+        transaction.count += 1;
         if !transaction.is_open {
             return self.submit(batch, queue);
         }
         if transaction.count > COMMANDS_MAX || transaction.commands.len() > TRANSACTION_BYTES_MAX {
             transaction.commands = Vec::new();
-            return Err(format!(
-                "ERR a transaction has at most {COMMANDS_MAX} commands and {TRANSACTION_BYTES_MAX} \
-                 bytes: split it"
-            ));
+            return Err(TransactionError::TooLong.into());
         }
         queue.push_encoded(|out| reply::simple(out, "QUEUED"));
         Ok(())
     }
 
-    fn submit(&mut self, batch: &Batch, queue: &mut ReplyQueue) -> Result<(), String> {
+    fn submit(&mut self, batch: &Batch, queue: &mut ReplyQueue) -> Result<(), CommandError> {
         let Transaction { is_open, commands, needed, selected, watched, .. } = &self.transaction;
         let access = self.client.access(&batch.loaded().principals);
         if !access.may(*needed) {
             let lacks = access.lacks(*needed);
             self.client.reporter.report(UnservedCause::NotAllowed, &lacks);
-            return Err(format!("NOPERM {lacks}"));
+            return Err(lacks.into());
         }
         let bit = |is_set: bool, flag: u8| if is_set { flag } else { 0 };
         let flags = bit(self.version == Version::Three, flag::RESP3)

@@ -10,8 +10,9 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 use tollkeeper_cluster::versions::{BATCH_RULES, BILLING_RULES, OVERRIDE_RULES};
 use tollkeeper_cluster::{
-    CAUGHT_UP_ENTRIES, CatchUp, Member, NodeId, NodeStatus, OwnSnapshot, SharedHome, ask_hosts,
-    confirm, seat_of,
+    CAUGHT_UP_ENTRIES, CatchUp, ClockRepairError, Member, MembershipError, NodeId, NodeStatus,
+    NotLeader, OwnSnapshot, OwnSnapshotError, SeatError, SharedHome, TooLargeToHash, TransferError,
+    ask_hosts, confirm, seat_of,
 };
 use tollkeeper_disk::{Directory, encode_change};
 use tollkeeper_engine::charge::Charge;
@@ -26,8 +27,8 @@ use tollkeeper_policy::{ChangeResult, OperatorChange, format_time, version_text}
 use tollkeeper_service::observe::activity::{Answer, DiskReport, HISTORY_TIME_MAX, PeerRequest};
 use tollkeeper_service::{
     ChangeReply, ClusterControl, ClusterCounts, ClusterError, ClusterFuture, ClusterStatus,
-    Consensus, GroupReply, MemberStatus, NewerChange, Peers, Promotion, RequestSnapshot, Service,
-    SnapshotReport, TakenSnapshot,
+    Consensus, GroupReply, MemberStatus, NewerChange, NodeReason, Peers, Promotion, ReadinessError,
+    RequestSnapshot, Service, SnapshotFailure, SnapshotReport, TakenSnapshot,
 };
 
 use super::host::{OPERATOR_CHANGE, PolicySources, ServiceHost};
@@ -118,10 +119,44 @@ impl Consensus for ClusterLink {
     }
 }
 
+/// Why an operator's command for the cluster has failed.
+#[derive(Debug, thiserror::Error)]
+enum CommandError {
+    #[error("node {0} is a member already, and node ids cannot be used again; choose another")]
+    AlreadyMember(NodeId),
+    #[error("node {node} is on seat {seat} already")]
+    SeatTaken { node: NodeId, seat: NodeId },
+    #[error("node {0} was removed, and node ids cannot be used again; choose another")]
+    WasRemoved(NodeId),
+    #[error(
+        "node {node} is a learner already, with address {address}; remove it first, and then add \
+         the node with another id"
+    )]
+    AlreadyLearner { node: NodeId, address: String },
+    #[error(transparent)]
+    NotLeader(#[from] NotLeader),
+    #[error(transparent)]
+    Invite(#[from] InviteError),
+    #[error(transparent)]
+    Seat(#[from] SeatError),
+    #[error(transparent)]
+    Membership(#[from] MembershipError),
+    #[error(transparent)]
+    Transfer(#[from] TransferError),
+    #[error(transparent)]
+    Snapshot(#[from] OwnSnapshotError),
+    #[error(transparent)]
+    Clock(#[from] ClockRepairError),
+    #[error(transparent)]
+    Hash(#[from] TooLargeToHash),
+    #[error("the node is stopping")]
+    Stopping,
+}
+
 impl ClusterLink {
     fn change(&self, change: Bytes) -> ChangeReply {
-        if let Err(why) = self.node.is_known_to_all(&change) {
-            return Box::pin(core::future::ready(Ok(Err(why))));
+        if let Err(older) = self.node.is_known_to_all(&change) {
+            return Box::pin(core::future::ready(Ok(Err(NodeReason::new(older)))));
         }
         let answer = self.node.proposals.change(change);
         let node = Arc::clone(&self.node);
@@ -130,7 +165,7 @@ impl ClusterLink {
             if result.as_ref().is_ok_and(ChangeResult::has_changed_overrides) {
                 node.holder.recall_all().await;
             }
-            Ok(result)
+            Ok(result.map_err(NodeReason::new))
         })
     }
 
@@ -138,11 +173,13 @@ impl ClusterLink {
     fn on_cluster_thread<T, F>(&self, work: impl FnOnce(Arc<Node>) -> F) -> ClusterFuture<T>
     where
         T: Send + 'static,
-        F: Future<Output = Result<T, String>> + Send + 'static,
+        F: Future<Output = Result<T, CommandError>> + Send + 'static,
     {
         let work = self.runtime.spawn(work(Arc::clone(&self.node)));
-        let stopping = |_| Err("the node is stopping".to_owned());
-        Box::pin(async move { work.await.unwrap_or_else(stopping).map_err(ClusterError::Refused) })
+        Box::pin(async move {
+            let result = work.await.unwrap_or(Err(CommandError::Stopping));
+            result.map_err(|error| ClusterError::Refused(error.to_string()))
+        })
     }
 }
 
@@ -243,11 +280,12 @@ impl Peers for ClusterLink {
         })
     }
 
-    fn readiness(&self) -> Option<Result<String, String>> {
-        Some(self.node.readiness().and_then(|_| match self.host.has_policy() {
-            true => Ok("in contact with a majority".to_owned()),
-            false => Err("the log does not contain a policy yet".to_owned()),
-        }))
+    fn readiness(&self) -> Option<Result<String, ReadinessError>> {
+        Some(match self.node.readiness() {
+            Err(not_ready) => Err(ReadinessError::Cluster(NodeReason::new(not_ready))),
+            Ok(()) if self.host.has_policy() => Ok("in contact with a majority".to_owned()),
+            Ok(()) => Err(ReadinessError::NoPolicy),
+        })
     }
 }
 
@@ -263,7 +301,10 @@ impl ClusterControl for ClusterLink {
         let host = Arc::clone(&self.host);
         let policy = PolicySources { origin, texts };
         let work = self.runtime.spawn(async move { put_in_force(&node, &host, policy).await });
-        Box::pin(async { work.await.unwrap_or(Err(Undecided::Unknown)) })
+        Box::pin(async {
+            let result = work.await.unwrap_or(Err(Undecided::Unknown))?;
+            Ok(result.map_err(NodeReason::new))
+        })
     }
 
     fn add(&self, node: u64, peer: String) -> ClusterFuture<u64> {
@@ -273,44 +314,36 @@ impl ClusterControl for ClusterLink {
         self.on_cluster_thread(|running| async move {
             running.must_lead()?;
             if running.is_voter(node) {
-                return Err(format!(
-                    "node {node} is a member already, and node ids cannot be used again; choose \
-                     another"
-                ));
+                return Err(CommandError::AlreadyMember(node));
             }
             let mut members = running.raft_status().members.into_iter();
             match members.find(|(other, ..)| *other != node && seat_of(*other) == node) {
                 Some((learner, address, false)) if address == peer => return Ok(learner),
-                Some((other, ..)) => return Err(format!("node {other} is on seat {node} already")),
+                Some((other, ..)) => {
+                    return Err(CommandError::SeatTaken { node: other, seat: node });
+                }
                 None => {}
             }
             if running.was_removed(node) && self_replaces && node == seat_of(node) {
                 let member = Member { peer, clients: String::new() };
-                let filled = running.fill_seat(node, member, identity).await;
-                return filled.map_err(|error| error.to_string());
+                return Ok(running.fill_seat(node, member, identity).await?);
             }
             if running.was_removed(node) {
-                return Err(format!(
-                    "node {node} was removed, and node ids cannot be used again; choose another"
-                ));
+                return Err(CommandError::WasRemoved(node));
             }
+
             match running.learner(node) {
                 Some(member) if member.peer == peer => {}
                 Some(member) => {
-                    return Err(format!(
-                        "node {node} is a learner already, with address {}; remove it first, and \
-                         then add the node with another id",
-                        member.peer
-                    ));
+                    return Err(CommandError::AlreadyLearner { node, address: member.peer });
                 }
                 None => {
-                    let failed = |error: InviteError| error.to_string();
-                    let member = inviting::member(node, &peer).map_err(failed)?;
+                    let member = inviting::member(node, &peer)?;
                     let joins = async {
                         let invited = [(node, member.clone())].into();
-                        invite_all(&running.peers, &invited, identity).await.map_err(failed)?;
-                        expect_memory(&running.peers, node, used).await.map_err(failed)?;
-                        running.add_learner(node, member.clone()).await
+                        invite_all(&running.peers, &invited, identity).await?;
+                        expect_memory(&running.peers, node, used).await?;
+                        running.add_learner(node, member.clone()).await.map_err(CommandError::from)
                     };
                     running.while_joining(node, joins).await?;
                     confirm(&running.peers, &[node]).await;
@@ -330,25 +363,25 @@ impl ClusterControl for ClusterLink {
     }
 
     fn remove(&self, node: u64) -> ClusterFuture<()> {
-        self.on_cluster_thread(|running| async move { running.remove(node).await })
+        self.on_cluster_thread(|running| async move { Ok(running.remove(node).await?) })
     }
 
     fn transfer(&self, to: Option<u64>) -> ClusterFuture<u64> {
-        self.on_cluster_thread(|running| async move { running.transfer(to).await })
+        self.on_cluster_thread(|running| async move { Ok(running.transfer(to).await?) })
     }
 
     fn snapshot(&self) -> ClusterFuture<()> {
-        self.on_cluster_thread(|running| async move { running.compact().await })
+        self.on_cluster_thread(|running| async move { Ok(running.compact().await?) })
     }
 
     fn repair_clock(&self) -> ClusterFuture<()> {
-        self.on_cluster_thread(|running| async move { running.repair_clock().await })
+        self.on_cluster_thread(|running| async move { Ok(running.repair_clock().await?) })
     }
 
     fn request_hash(&self) -> ClusterFuture<()> {
         self.on_cluster_thread(|running| async move {
             running.must_lead()?;
-            running.request_hash().map_err(|error| error.to_string())
+            Ok(running.request_hash()?)
         })
     }
 }
@@ -371,17 +404,27 @@ fn request_snapshot(
     })
 }
 
-async fn take_snapshot(node: &Node, home: SharedHome<Directory>) -> Result<TakenSnapshot, String> {
+async fn take_snapshot(
+    node: &Node,
+    home: SharedHome<Directory>,
+) -> Result<TakenSnapshot, SnapshotFailure> {
     let began = SystemClock::raw();
-    let OwnSnapshot { number, totals, .. } = node.snapshot_now().await?;
+    let OwnSnapshot { number, totals, .. } = node
+        .snapshot_now()
+        .await
+        .map_err(|error| SnapshotFailure::NotWritten(NodeReason::new(error)))?;
     let seconds = SystemClock::raw().saturating_sub(began) as f64 / 1e9;
     // Another snapshot may be written now, and keeps the lock.
     let read = tokio::task::spawn_blocking(move || {
         let home = home.lock().unwrap_or_else(PoisonError::into_inner);
         (home.path_of(number), home.bytes(number))
     });
-    let (file, bytes) = read.await.map_err(|error| error.to_string())?;
-    let bytes = bytes.map_err(|error| format!("cannot read {file}: {error}"))?;
+    let (file, bytes) =
+        read.await.map_err(|error| SnapshotFailure::NotWritten(NodeReason::new(error)))?;
+    let bytes = bytes.map_err(|error| SnapshotFailure::Unreadable {
+        file: file.clone(),
+        reason: NodeReason::new(error),
+    })?;
     let counters = totals.counters();
     let length = totals.bytes;
     let report = SnapshotReport { file, counters, bytes: length, seconds };

@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 use tollkeeper_cluster::peer::Peers;
 use tollkeeper_cluster::{Founding, Member, NodeId, Refusal, WaitingState, confirm};
 use tollkeeper_disk::{InstanceIdentity, format_id};
-use tollkeeper_service::{Author, Changed, InitCluster, NewCluster};
+use tollkeeper_service::{Author, Changed, InitCluster, NewCluster, NodeReason};
 
 use crate::config::ClusterConfig;
 use crate::log::log_change;
@@ -69,7 +69,7 @@ impl Founder {
             let task = tokio::spawn(async move { founder.create(by, members).await });
             Box::pin(async move {
                 let created = task.await.unwrap_or(Err(Refusal::Done.into()));
-                created.map_err(|error| error.to_string())
+                created.map_err(NodeReason::new)
             })
         })
     }

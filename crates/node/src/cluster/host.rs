@@ -8,7 +8,9 @@ use std::sync::{Arc, Mutex};
 use bytes::{Buf, BufMut, Bytes};
 use tollkeeper_cluster::entry::CHANGE_BYTES_MAX;
 use tollkeeper_cluster::versions::{kind_of_change, language_bit, rules_of_change};
-use tollkeeper_cluster::{Audit, Host, LoadedRecords, SavedRecords, wire};
+use tollkeeper_cluster::{
+    Audit, ChangeRefusal, Host, HostReason, LoadedRecords, RestoreError, SavedRecords, wire,
+};
 use tollkeeper_disk::{
     Format, InstanceIdentity, LimitName, Pieces, decode_change, encode_records, put_framed,
 };
@@ -22,10 +24,11 @@ use tollkeeper_engine::totals::seconds_of;
 use tollkeeper_platform::clock::{self, Clock};
 use tollkeeper_policy::maxima::{HANDLE_NUMBERS_MAX, LIMITS_MAX};
 use tollkeeper_policy::{
-    ChangeResult, NumberedName, Numbers, OperatorChange, OperatorRecords, Policy, Source,
+    ChangeResult, LoadErrors, NumberedName, Numbers, OperatorChange, OperatorRecords, OutOfNumbers,
+    Policy, Source,
 };
 use tollkeeper_service::observe::activity::{Answer, HISTORY_TIME_MAX, PeerRequest};
-use tollkeeper_service::{ChangeError, LoadedPolicy, PreparedPolicy, Service, lock};
+use tollkeeper_service::{LoadedPolicy, PreparedPolicy, ReplaceError, Service, lock};
 
 use crate::{StartError, load_policy};
 
@@ -51,7 +54,7 @@ pub struct ServiceHost {
 }
 
 /// The files of a policy, and what they and the overrides compile to.
-type Compiled = (PolicySources, Result<PreparedPolicy, String>);
+type Compiled = (PolicySources, Result<PreparedPolicy, HostError>);
 
 /// The files of a policy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -74,6 +77,37 @@ struct SavedPolicy {
     policy: PreparedPolicy,
     sources: PolicySources,
     numbers: Numbers,
+}
+
+/// Why the bytes of a change or of a snapshot cannot be put in force.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum HostError {
+    #[error("the change is empty")]
+    EmptyChange,
+    #[error("the change is incomplete")]
+    IncompleteChange,
+    #[error("unknown kind of change: {0}")]
+    UnknownChange(u8),
+    /// [`decode_change`] has refused an operator change.
+    #[error("{0}")]
+    MalformedChange(&'static str),
+    #[error("the policy in the snapshot is incomplete")]
+    IncompleteSavedPolicy,
+    #[error("a change in the snapshot is incomplete")]
+    IncompleteSavedChange,
+    #[error("it has a later data format than this program reads: use the one that wrote it")]
+    LaterFormat,
+    #[error(transparent)]
+    InvalidPolicy(#[from] LoadErrors),
+    #[error(transparent)]
+    OutOfNumbers(#[from] OutOfNumbers),
+}
+
+/// A policy does not fit into one entry of the log.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+#[error("a cluster's policy may have at most {CHANGE_BYTES_MAX} bytes, but has {bytes}")]
+pub struct PolicyTooLong {
+    bytes: usize,
 }
 
 impl ServiceHost {
@@ -156,7 +190,7 @@ impl ServiceHost {
     }
 
     /// The policy, if it was compiled ahead. Otherwise compiles it now.
-    fn compiled(&self, sources: &PolicySources) -> Result<PreparedPolicy, String> {
+    fn compiled(&self, sources: &PolicySources) -> Result<PreparedPolicy, HostError> {
         let ahead = lock(&self.compiled).take_if(|(known, _)| known == sources);
         ahead.map_or_else(|| sources.prepare(&self.service, self.numbers()), |(_, policy)| policy)
     }
@@ -167,16 +201,15 @@ impl ServiceHost {
         sources: PolicySources,
         now: Now,
         numbers: Numbers,
-    ) -> Result<ChangeResult, String> {
+    ) -> Result<ChangeResult, ReplaceError> {
         let version = policy.version();
-        let replaced = self.service.replace(policy, sources.origin, now.utc, numbers);
-        replaced.map_err(|error| error.to_string())?;
+        self.service.replace(policy, sources.origin, now.utc, numbers)?;
         self.has_policy.store(true, Ordering::Release);
         Ok(ChangeResult::Policy(version))
     }
 
     /// Decodes the bytes of [`Host::save_records`]. `None`: the log had brought no policy yet.
-    fn decode_saved(&self, bytes: &[u8]) -> Result<Option<SavedPolicy>, String> {
+    fn decode_saved(&self, bytes: &[u8]) -> Result<Option<SavedPolicy>, HostError> {
         let Some(SavedState { sources, numbers, changes }) = SavedState::decode(bytes)? else {
             return Ok(None);
         };
@@ -185,12 +218,8 @@ impl ServiceHost {
         for change in changes {
             records.replay(change?);
         }
-        let policy = PreparedPolicy::restoring(policy, numbers.clone(), records);
-        Ok(Some(SavedPolicy {
-            policy: policy.map_err(|error| error.to_string())?,
-            sources,
-            numbers,
-        }))
+        let policy = PreparedPolicy::restoring(policy, numbers.clone(), records)?;
+        Ok(Some(SavedPolicy { policy, sources, numbers }))
     }
 }
 
@@ -205,51 +234,50 @@ pub(super) struct SavedState<'a> {
 pub(super) struct SavedChanges<'a>(&'a [u8]);
 
 impl Iterator for SavedChanges<'_> {
-    type Item = Result<OperatorChange, &'static str>;
+    type Item = Result<OperatorChange, HostError>;
 
     fn next(&mut self) -> Option<Self::Item> {
         if self.0.len() == Format::LATEST.mark().len()
             && let Some(format) = Format::marked_in(self.0)
         {
             self.0 = &[];
-            let later =
-                "it has a later data format than this program reads: use the one that wrote it";
-            return (format > Format::LATEST.number()).then_some(Err(later));
+            return (format > Format::LATEST.number()).then_some(Err(HostError::LaterFormat));
         }
         let length = self.0.try_get_u32_le().ok()? as usize;
-        let change = self.0.split_off(..length).ok_or("a change in the snapshot is incomplete");
-        Some(change.and_then(decode_change))
+        let Some(change) = self.0.split_off(..length) else {
+            return Some(Err(HostError::IncompleteSavedChange));
+        };
+        Some(decode_change(change).map_err(HostError::MalformedChange))
     }
 }
 
 impl<'a> SavedState<'a> {
     /// `None`: the log had brought no policy yet.
-    pub(super) fn decode(mut bytes: &'a [u8]) -> Result<Option<Self>, String> {
-        let broken = || "the policy in the snapshot is incomplete".to_owned();
-        if bytes.try_get_u8().map_err(|_| broken())? != 1 {
+    pub(super) fn decode(mut bytes: &'a [u8]) -> Result<Option<Self>, HostError> {
+        if bytes.try_get_u8().map_err(|_| HostError::IncompleteSavedPolicy)? != 1 {
             return Ok(None);
         }
-        let sources = PolicySources::decode(&mut bytes).ok_or_else(broken)?;
-        let numbers = numbers(&mut bytes).ok_or_else(broken)?;
+        let sources = PolicySources::decode(&mut bytes).ok_or(HostError::IncompleteSavedPolicy)?;
+        let numbers = numbers(&mut bytes).ok_or(HostError::IncompleteSavedPolicy)?;
         Ok(Some(Self { sources, numbers, changes: SavedChanges(bytes) }))
     }
 }
 
-pub(super) fn decode_logged(mut bytes: &[u8]) -> Result<LoggedChange, String> {
+pub(super) fn decode_logged(mut bytes: &[u8]) -> Result<LoggedChange, HostError> {
     match bytes.try_get_u8() {
         Ok(OPERATOR_CHANGE) => {
-            decode_change(bytes).map(LoggedChange::Operator).map_err(str::to_owned)
+            decode_change(bytes).map(LoggedChange::Operator).map_err(HostError::MalformedChange)
         }
         Ok(kind) => {
             let of_sources = match kind_of_change(kind) {
                 POLICY_CHANGE => LoggedChange::Policy,
                 POLICY_AHEAD => LoggedChange::Announcement,
-                _ => return Err(format!("unknown kind of change: {kind}")),
+                _ => return Err(HostError::UnknownChange(kind)),
             };
-            let sources = PolicySources::decode(&mut bytes).ok_or("the change is incomplete")?;
+            let sources = PolicySources::decode(&mut bytes).ok_or(HostError::IncompleteChange)?;
             Ok(of_sources(sources))
         }
-        Err(_) => Err("the change is empty".to_owned()),
+        Err(_) => Err(HostError::EmptyChange),
     }
 }
 
@@ -271,32 +299,28 @@ impl PolicySources {
     ///
     /// # Errors
     /// What is wrong with it, for people.
-    pub(crate) fn compile(&self, seed: &Seed) -> Result<Policy, String> {
+    pub(crate) fn compile(&self, seed: &Seed) -> Result<Policy, LoadErrors> {
         let texts: Vec<Source<'_>> =
             self.texts.iter().map(|(name, text)| Source { name, text }).collect();
-        Policy::compile(&texts, seed).map_err(|errors| errors.to_string())
+        Policy::compile(&texts, seed)
     }
 
     /// Compiles the policy, and the overrides of a service for it.
-    fn prepare(&self, service: &Service, numbers: Numbers) -> Result<PreparedPolicy, String> {
+    fn prepare(&self, service: &Service, numbers: Numbers) -> Result<PreparedPolicy, HostError> {
         let policy = self.compile(service.state().seed())?;
         let overrides = service.loaded().overrides().records().clone();
-        PreparedPolicy::new(policy, numbers, &overrides).map_err(|error| error.to_string())
+        Ok(PreparedPolicy::new(policy, numbers, &overrides)?)
     }
 
     /// Encodes the change that puts this policy in force.
     ///
     /// # Errors
     /// If the policy is too large for a log entry.
-    pub fn to_change(&self) -> Result<Bytes, String> {
+    pub fn to_change(&self) -> Result<Bytes, PolicyTooLong> {
         let mut out = vec![POLICY_CHANGE];
         self.encode(&mut out);
-        let found = out.len();
-        if found > CHANGE_BYTES_MAX {
-            let max = CHANGE_BYTES_MAX;
-            return Err(format!(
-                "a cluster's policy may have at most {max} bytes, but has {found}"
-            ));
+        if out.len() > CHANGE_BYTES_MAX {
+            return Err(PolicyTooLong { bytes: out.len() });
         }
         Ok(out.into())
     }
@@ -415,6 +439,14 @@ pub(super) fn limit_names(numbers: &Numbers) -> Vec<LimitName> {
     numbers.limits().map(name_of).collect()
 }
 
+fn unreadable_change(error: HostError) -> ChangeRefusal {
+    ChangeRefusal::Unreadable(HostReason::new(error))
+}
+
+fn invalid_change(error: impl core::fmt::Display) -> ChangeRefusal {
+    ChangeRefusal::Invalid(HostReason::new(error))
+}
+
 impl Host for ServiceHost {
     fn state(&self) -> &State {
         self.service.state()
@@ -456,33 +488,29 @@ impl Host for ServiceHost {
         rules_of_change(change)
     }
 
-    fn change(&self, change: &[u8], now: Now) -> Result<ChangeResult, String> {
-        match decode_logged(change)? {
+    fn change(&self, change: &[u8], now: Now) -> Result<ChangeResult, ChangeRefusal> {
+        match decode_logged(change).map_err(unreadable_change)? {
             LoggedChange::Announcement(sources) => Ok(self.announce(sources)),
             LoggedChange::Policy(sources) if self.sources().as_ref() == Some(&sources) => {
                 Ok(ChangeResult::Policy(self.policy_version()))
             }
             LoggedChange::Policy(sources) => {
-                self.take_policy(self.compiled(&sources)?, sources, now, self.numbers())
+                let policy = self.compiled(&sources).map_err(invalid_change)?;
+                self.take_policy(policy, sources, now, self.numbers()).map_err(invalid_change)
             }
             LoggedChange::Operator(mut change) => {
                 if let OperatorChange::Credits(orders) = &mut change {
                     orders.at = seconds_of(now.calendar());
                 }
                 // The change is in the log, so there is no need to wait until it is saved.
-                self.service.apply_change(change).map(|(made, _)| made).map_err(|failure| {
-                    match failure {
-                        ChangeError::Invalid(why)
-                        | ChangeError::TooMany(why)
-                        | ChangeError::DiskFull(why) => why,
-                    }
-                })
+                let (made, _) = self.service.apply_change(change).map_err(invalid_change)?;
+                Ok(made)
             }
         }
     }
 
-    fn check_change(&self, change: &[u8]) -> Result<(), String> {
-        decode_logged(change).map(drop)
+    fn check_change(&self, change: &[u8]) -> Result<(), ChangeRefusal> {
+        decode_logged(change).map(drop).map_err(unreadable_change)
     }
 
     fn save_records(&self) -> SavedRecords {
@@ -499,14 +527,18 @@ impl Host for ServiceHost {
         SavedRecords { policy, limits: limit_names(&numbers), bytes }
     }
 
-    fn load_records(&self, bytes: &[u8]) -> Result<LoadedRecords, String> {
-        Ok(Box::new(self.decode_saved(bytes)?))
+    fn load_records(&self, bytes: &[u8]) -> Result<LoadedRecords, RestoreError> {
+        let saved = self
+            .decode_saved(bytes)
+            .map_err(|error| RestoreError::Unreadable(HostReason::new(error)))?;
+        Ok(Box::new(saved))
     }
 
-    fn restore_records(&self, records: LoadedRecords, now: Now) -> Result<(), String> {
-        let saved = records.downcast().map_err(|_| "another host has loaded the records")?;
+    fn restore_records(&self, records: LoadedRecords, now: Now) -> Result<(), RestoreError> {
+        let saved = records.downcast().map_err(|_| RestoreError::OtherHost)?;
         if let Some(SavedPolicy { policy, sources, numbers }) = *saved {
-            self.take_policy(policy, sources, now, numbers)?;
+            self.take_policy(policy, sources, now, numbers)
+                .map_err(|error| RestoreError::Invalid(HostReason::new(error)))?;
         }
         Ok(())
     }
@@ -546,7 +578,7 @@ mod tests {
             PolicySources { origin: "a test".to_owned(), texts }.to_change()
         };
         assert!(sources(CHANGE_BYTES_MAX - 100).is_ok());
-        let why = sources(CHANGE_BYTES_MAX).unwrap_err();
+        let why = sources(CHANGE_BYTES_MAX).unwrap_err().to_string();
         assert!(why.starts_with("a cluster's policy may have at most 819200 bytes"), "{why}");
     }
 

@@ -91,8 +91,8 @@ pub(super) async fn invite_all(
     }
 }
 
-/// Checks that a node which was just invited has memory for a state of `used` bytes. The request makes
-/// it join. One of an older release does not tell, and is taken as it is.
+/// Checks that a node which was just invited has memory for a state of `used` bytes. The request
+/// makes it join. One of an older release does not tell, and is taken as it is.
 pub(super) async fn expect_memory(
     peers: &Peers,
     node: NodeId,

@@ -49,7 +49,8 @@ impl NodeFile {
         let bytes: Vec<u8> = (0..bytes.len() / 2)
             .filter_map(|at| u8::from_str_radix(bytes.get(2 * at..2 * at + 2)?, 16).ok())
             .collect();
-        let identity = InstanceIdentity::decode(&bytes).map_err(damaged)?;
+        let identity =
+            InstanceIdentity::decode(&bytes).map_err(|error| damaged(error.to_string()))?;
         let members = lines
             .filter_map(|line| {
                 let (node, peer) = line.split_once(' ')?;

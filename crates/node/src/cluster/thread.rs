@@ -75,7 +75,10 @@ impl ClusterThread {
                 if !members.is_empty()
                     && let Err(error) = node.initialize(members).await
                 {
-                    logging::error!(error, "the new cluster could not be started");
+                    logging::error!(
+                        error = error.to_string(),
+                        "the new cluster could not be started"
+                    );
                 }
                 let _ = started.send(Ok(Arc::clone(&node)));
                 tokio::select! {
@@ -113,7 +116,9 @@ impl ClusterThread {
         let transferred = self.runtime.spawn(async move { node.transfer(None).await });
         match tokio::time::timeout(TRANSFER_TIME_MAX, transferred).await {
             Ok(Ok(Ok(leader))) => logging::info!(leader, "transferred leadership"),
-            Ok(Ok(Err(why))) => logging::warn!(why, "could not transfer leadership"),
+            Ok(Ok(Err(error))) => {
+                logging::warn!(why = error.to_string(), "could not transfer leadership")
+            }
             _ => logging::warn!("could not transfer leadership in time"),
         }
     }

@@ -65,3 +65,6 @@ pub(super) const HISTORY_DAYS_MAX: u32 = 400;
 /// The most bytes of the store of denials, and the lowest value of `history-max-bytes`.
 pub(super) const HISTORY_BYTES_MAX: u64 = 256_000_000;
 pub(super) const HISTORY_BYTES_MAX_LOWEST: u64 = 8_000_000;
+
+/// The names of the ports for clients, as `insecure` takes them.
+pub(super) const PORT_NAMES: [&str; 5] = ["binary", "admin", "resp", "http", "rls"];

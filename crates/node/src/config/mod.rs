@@ -2,6 +2,7 @@
 //! `TOLLKEEPER_*` environment variable, the config file, the default.
 
 mod defaults;
+mod error;
 mod legacy;
 mod network;
 mod raw;
@@ -21,9 +22,10 @@ pub use defaults::{
     PEER_LISTEN, RESP_BYTES_MAX, SNAPSHOT_INTERVAL, SNAPSHOT_INTERVAL_MAX, SNAPSHOT_INTERVAL_MIN,
     WORKERS_MAX,
 };
+pub use error::ConfigError;
 pub use legacy::IGNORED_KEYS;
 pub use network::ClientPort;
-pub use raw::{ConfigError, RawSettings, host_and_port};
+pub use raw::{RawSettings, host_and_port};
 
 /// The settings of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -141,8 +143,7 @@ impl WriteOff {
             None | Some("after-silence") => Ok(Self::AfterSilence),
             Some("on-restart") => Ok(Self::OnRestart),
             Some(found) => {
-                let allowed = "after-silence or on-restart";
-                Err(raw::error(&format!("`write-off` must be {allowed}, but is `{found}`")))
+                Err(ConfigError::value("write-off", "after-silence or on-restart", found))
             }
         }
     }
@@ -185,19 +186,15 @@ impl PeerTls {
             Some("accept") if has_tls => PeerTls::Accept,
             Some("require") if has_tls => PeerTls::Require,
             Some("accept" | "require") => {
-                return Err(raw::error("`peer-tls` needs `tls`, the certificates of this node"));
+                return Err(ConfigError::PeerTlsWithoutTls);
             }
             Some(found) => {
-                let allowed = "off, accept or require";
-                return Err(raw::error(&format!("`peer-tls` must be {allowed}, but is `{found}`")));
+                return Err(ConfigError::value("peer-tls", "off, accept or require", found));
             }
         };
 
         if peer_tls == PeerTls::Off && has_tls && !peer_listen.ip().is_loopback() {
-            return Err(raw::error(&format!(
-                "`peer-tls` must be accept or require, because others can connect to `peer-listen` \
-                 {peer_listen}"
-            )));
+            return Err(ConfigError::PeerTlsOff(peer_listen));
         }
         Ok(peer_tls)
     }
@@ -211,19 +208,14 @@ impl ClusterConfig {
         let node_id = flags.node_id.or(file.node_id);
         let Some(name) = name else {
             return match node_id {
-                Some(_) => Err(raw::error("`node-id` needs `cluster`, the name of the cluster")),
+                Some(_) => Err(ConfigError::NodeIdWithoutCluster),
                 None => Ok(None),
             };
         };
         if name.is_empty() || name.len() > CLUSTER_NAME_BYTES_MAX {
-            let message = format!(
-                "`cluster` must have 1 to {CLUSTER_NAME_BYTES_MAX} bytes, but has {}",
-                name.len()
-            );
-            return Err(raw::error(&message));
+            return Err(ConfigError::ClusterNameLength(name.len()));
         }
-        let node_id =
-            node_id.ok_or_else(|| raw::error("`cluster` needs `node-id`, the id of this node"))?;
+        let node_id = node_id.ok_or(ConfigError::ClusterWithoutNodeId)?;
         raw::in_range("node-id", node_id, 1, u64::from(u32::MAX))?;
 
         let peer_listen = flags.peer_listen.or(file.peer_listen).unwrap_or(PEER_LISTEN);
@@ -238,9 +230,7 @@ impl ClusterConfig {
         let log_bytes_max = text(&flags.log_max_bytes, &file.log_max_bytes);
         let log_bytes_max = log_bytes_max.as_deref().map(raw::log_bytes_max).transpose()?;
         if keeps_log && log_bytes_max.is_some() {
-            return Err(raw::error(
-                "`keep-log` keeps the whole log, so it cannot be used with `log-max-bytes`",
-            ));
+            return Err(ConfigError::KeptLogWithMaximum);
         }
         let election_timeout = text(&flags.election_timeout, &file.election_timeout);
         let election_timeout =
@@ -289,7 +279,7 @@ impl Config {
         };
         let data = flags.data.or(file.data);
         if cluster.is_some() && data.is_none() {
-            return Err(raw::error("`cluster` needs `data`, a directory for the node's log"));
+            return Err(ConfigError::ClusterWithoutData);
         }
         let resp_advertise = flags.resp_advertise.or(file.resp_advertise);
         let resp_bytes_max = flags.resp_max_bytes.or(file.resp_max_bytes);
@@ -344,7 +334,7 @@ impl Config {
     /// It could be one that serves real clients.
     pub fn for_tests(self) -> Result<Self, ConfigError> {
         if self.data.is_some() || self.ports().any(|port| !port.address.ip().is_loopback()) {
-            return Err(raw::error("`--for-tests` needs loopback addresses, and no `data`"));
+            return Err(ConfigError::UnfitForTests);
         }
         Ok(Self { is_for_tests: true, ..self })
     }

@@ -4,7 +4,8 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 
-use super::{ClusterConfig, Config, ConfigError, raw};
+use super::defaults::PORT_NAMES;
+use super::{Config, ConfigError};
 
 /// A port for clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -17,14 +18,12 @@ pub struct ClientPort {
     pub address: SocketAddr,
 }
 
-const NAMES: [&str; 5] = ["binary", "admin", "resp", "http", "rls"];
-
 impl Config {
     /// The ports for clients that are opened.
     pub fn ports(&self) -> impl Iterator<Item = ClientPort> {
         let settings = ["listen", "admin", "resp", "http", "rls"];
         let addresses = [Some(self.listen), Some(self.admin), self.resp, self.http, self.rls];
-        let ports = NAMES.into_iter().zip(settings).zip(addresses);
+        let ports = PORT_NAMES.into_iter().zip(settings).zip(addresses);
         ports.filter_map(|((name, setting), address)| {
             address.map(|address| ClientPort { name, setting, address })
         })
@@ -57,47 +56,28 @@ impl Config {
 
     /// Refuses to open a port to the network without TLS.
     pub(super) fn check_ports(&self) -> Result<(), ConfigError> {
-        if let Some(found) = self.insecure.iter().find(|name| !NAMES.contains(&name.as_str())) {
-            let names = NAMES.join(", ");
-            return Err(raw::error(&format!("`insecure` must name {names}, but has `{found}`")));
+        if let Some(found) = self.insecure.iter().find(|name| !PORT_NAMES.contains(&name.as_str()))
+        {
+            return Err(ConfigError::UnknownPort(found.clone()));
         }
         if self.tls.is_some() {
             return Ok(());
         }
         let exposed: Vec<ClientPort> =
             self.ports().filter(|port| !self.is_open(port.name)).collect();
-        if let Some(ClientPort { setting, address, .. }) = exposed.first() {
-            let names: Vec<&str> = exposed.iter().map(|port| port.name).collect();
-            let found = format!("`{setting}` is {address}, where others can connect");
-            let instead = format!(
-                "\n\nIf you trust everybody in that network, start with `--insecure {}` instead",
-                names.join(",")
-            );
-            return Err(self.without_tls(&found, &instead));
+        if let Some(&ClientPort { setting, address, .. }) = exposed.first() {
+            let ports = exposed.iter().map(|port| port.name).collect();
+            let member =
+                self.cluster.as_ref().map(|cluster| (cluster.name.clone(), cluster.node_id));
+            return Err(ConfigError::ExposedClientPort { setting, address, ports, member });
         }
+
         match &self.cluster {
             Some(cluster) if !cluster.peer_listen.ip().is_loopback() => {
-                let address = cluster.peer_listen;
-                let found = format!("`peer-listen` is {address}, where others can connect");
-                let moving = "\n\nIf the cluster runs already, restart one node after the other with \
-                              `--peer-tls accept` too, and then once more without it";
-                Err(self.without_tls(&found, moving))
+                let member = (cluster.name.clone(), cluster.node_id);
+                Err(ConfigError::ExposedPeerPort { address: cluster.peer_listen, member })
             }
             _ => Ok(()),
         }
-    }
-
-    fn without_tls(&self, found: &str, instead: &str) -> ConfigError {
-        let (node, directory) = match &self.cluster {
-            None => ("HOST".to_owned(), "node".to_owned()),
-            Some(ClusterConfig { name, node_id, .. }) => {
-                (format!("--cluster {name} {node_id}=HOST"), format!("node-{node_id}"))
-            }
-        };
-        raw::error(&format!(
-            "{found}, so it needs certificates. Make them, where HOST is the name or address of \
-             this server:\n\n    tollkeeper cert ca\n    tollkeeper cert node {node}\n    \
-             tollkeeper serve --tls {directory} ...{instead}"
-        ))
     }
 }

@@ -9,7 +9,7 @@ use serde::Deserialize;
 use tollkeeper_engine::session::IdLifetimes;
 use tollkeeper_engine::time::Nanos;
 use tollkeeper_policy::{
-    ANONYMOUS, AllowedScripts, Principal, Rights, format_duration, parse_amount, parse_duration,
+    ANONYMOUS, AllowedScripts, Principal, Rights, parse_amount, parse_duration,
 };
 use toml::de::{DeTable, Deserializer};
 
@@ -20,6 +20,7 @@ use super::defaults::{
 use super::defaults::{
     HISTORY_BYTES_MAX, HISTORY_BYTES_MAX_LOWEST, HISTORY_DAYS, HISTORY_DAYS_MAX,
 };
+use super::error::ConfigError;
 use super::legacy::{self, IGNORED_KEYS};
 use super::size;
 
@@ -129,7 +130,7 @@ impl RawSettings {
         });
         settings.map_err(|mut error| {
             error.set_input(Some(text));
-            ConfigError(format!("{name}: {error}"))
+            ConfigError::File { name: name.to_owned(), error: Box::new(error) }
         })
     }
 
@@ -139,37 +140,33 @@ impl RawSettings {
     }
 }
 
-/// Operator: a setting is not valid. The text says which, and what is allowed.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{}", .0.trim_end())]
-pub struct ConfigError(String);
-
 /// Parses the time between snapshots, such as `500ms`, `60s` or `1h`.
 pub(super) fn snapshot_interval(text: &str) -> Result<Duration, ConfigError> {
     let allowed = SNAPSHOT_INTERVAL_MIN..=SNAPSHOT_INTERVAL_MAX;
-    duration("`snapshot-interval` must be a duration", &legacy::snapshot_interval(text), allowed)
+    duration("snapshot-interval", "a duration", &legacy::snapshot_interval(text), allowed)
 }
 
 /// Checks the name of the certificate that may create a cluster.
 pub(super) fn init_by(name: String) -> Result<String, ConfigError> {
-    let wrong =
-        |why: &str| error(&format!("`init-by` must name a certificate, but is `{name}`: {why}"));
     // A DNS name, such as that of a pod, can be longer than a principal's name. Its labels cannot.
     for label in name.split('.') {
         let principal =
             Principal { name: label.into(), token: None, rights: Rights::ALL, apis: [].into() };
-        principal.check().map_err(|why| wrong(&why))?;
+        principal.check().map_err(|cause| ConfigError::InitByName { name: name.clone(), cause })?;
     }
     if name == ANONYMOUS {
-        return Err(wrong("that name stands for all clients"));
+        return Err(ConfigError::InitByAnonymous(name));
     }
     Ok(name)
 }
 
 /// Parses a setting that says how long an answer may wait.
-pub(super) fn wait(name: &str, text: Option<String>) -> Result<Option<Duration>, ConfigError> {
+pub(super) fn wait(
+    name: &'static str,
+    text: Option<String>,
+) -> Result<Option<Duration>, ConfigError> {
     let allowed = Duration::from_millis(1)..=Duration::from_secs(600);
-    text.map(|text| duration(&format!("`{name}` must be a duration"), &text, allowed)).transpose()
+    text.map(|text| duration(name, "a duration", &text, allowed)).transpose()
 }
 
 /// Parses the settings that say how long request ids are remembered.
@@ -177,11 +174,10 @@ pub(super) fn id_lifetimes(
     flags: &RawSettings,
     file: &RawSettings,
 ) -> Result<IdLifetimes, ConfigError> {
-    let lifetime = |name: &str, text: Option<&String>, default: Nanos| {
+    let lifetime = |name: &'static str, text: Option<&String>, default: Nanos| {
         let Some(text) = text else { return Ok(default) };
         let allowed = Duration::from_secs(1)..=Duration::from_secs(90 * 86_400);
-        duration(&format!("`{name}` must be a duration"), text, allowed)
-            .map(|found| Nanos::from_secs(found.as_secs()))
+        duration(name, "a duration", text, allowed).map(|found| Nanos::from_secs(found.as_secs()))
     };
     let requests = flags.request_id_ttl.as_ref().or(file.request_id_ttl.as_ref());
     let adjustments = flags.adjustment_id_ttl.as_ref().or(file.adjustment_id_ttl.as_ref());
@@ -197,52 +193,45 @@ const FSYNC_INTERVAL: RangeInclusive<Duration> = Duration::from_millis(1)..=Dura
 
 /// Parses the interval at which a log is synced.
 pub(super) fn fsync_interval(text: &str) -> Result<Duration, ConfigError> {
-    duration("`fsync` must be always, os, or a duration", text, FSYNC_INTERVAL)
+    duration("fsync", "always, os, or a duration", text, FSYNC_INTERVAL)
 }
 
 /// Parses the shortest election timeout.
 pub(super) fn election_timeout(text: &str) -> Result<Duration, ConfigError> {
-    duration("`election-timeout` must be a duration", text, ELECTION_TIMEOUT..=ELECTION_TIMEOUT_MAX)
+    duration("election-timeout", "a duration", text, ELECTION_TIMEOUT..=ELECTION_TIMEOUT_MAX)
 }
 
 /// Parses the maximum size of the log.
 pub(super) fn log_bytes_max(text: &str) -> Result<u64, ConfigError> {
     let bytes = parse_amount("log_bytes", text).ok().filter(|bytes| *bytes >= LOG_BYTES_MAX_LOWEST);
-    bytes.ok_or_else(|| {
-        let min = LOG_BYTES_MAX_LOWEST >> 20;
-        ConfigError(format!("`log-max-bytes` must be a size of at least {min}MiB, but is `{text}`"))
-    })
+    bytes.ok_or_else(|| ConfigError::LogSize(text.to_owned()))
 }
 
-/// Parses a duration, written as in a policy. `what` is the start of the error message.
+/// Parses a duration, written as in a policy. `forms` tells the operator what the setting may be.
 fn duration(
-    what: &str,
+    setting: &'static str,
+    forms: &'static str,
     text: &str,
     allowed: RangeInclusive<Duration>,
 ) -> Result<Duration, ConfigError> {
-    let written = |duration: Duration| format_duration(Nanos::new(duration.as_nanos() as u64));
-    let why = match parse_duration(text) {
-        Ok(found) => match Duration::from_nanos(found.get()) {
-            found if allowed.contains(&found) => return Ok(found),
-            _ => String::new(),
-        },
-        Err(why) => format!(": {why}"),
+    let cause = match parse_duration(text).map(|nanos| Duration::from_nanos(nanos.get())) {
+        Ok(duration) if allowed.contains(&duration) => return Ok(duration),
+        Ok(_) => None,
+        Err(cause) => Some(Box::new(cause)),
     };
-    let min = written(*allowed.start());
-    let max = written(*allowed.end());
-    Err(ConfigError(format!("{what} from {min} to {max}, but is `{text}`{why}")))
+    Err(ConfigError::Duration { setting, forms, allowed, found: text.to_owned(), cause })
 }
 
-/// An error with this message.
-pub(super) fn error(message: &str) -> ConfigError {
-    ConfigError(message.to_owned())
-}
-
-pub(super) fn in_range(name: &str, found: u64, min: u64, max: u64) -> Result<(), ConfigError> {
+pub(super) fn in_range(
+    name: &'static str,
+    found: u64,
+    min: u64,
+    max: u64,
+) -> Result<(), ConfigError> {
     if (min..=max).contains(&found) {
         return Ok(());
     }
-    Err(ConfigError(format!("`{name}` must be between {min} and {max}, but is {found}")))
+    Err(ConfigError::OutOfRange { setting: name, found, min, max })
 }
 
 /// Splits `HOST:PORT`. An IPv6 address loses its brackets.
@@ -254,14 +243,12 @@ pub fn host_and_port(text: &str) -> Option<(String, u16)> {
 }
 
 pub(super) fn resp_advertise(text: &str) -> Result<(String, u16), ConfigError> {
-    host_and_port(text)
-        .ok_or_else(|| ConfigError(format!("`resp-advertise` must be HOST:PORT, but is `{text}`")))
+    host_and_port(text).ok_or_else(|| ConfigError::value("resp-advertise", "HOST:PORT", text))
 }
 
 pub(super) fn resp_bytes_max(text: &str) -> Result<u64, ConfigError> {
-    parse_amount("resp_bytes", text).map_err(|_| {
-        ConfigError(format!("`resp-max-bytes` must be a size such as 500MB, but is `{text}`"))
-    })
+    parse_amount("resp_bytes", text)
+        .map_err(|_| ConfigError::value("resp-max-bytes", "a size such as 500MB", text))
 }
 
 pub(super) fn history_days(days: Option<u64>) -> Result<u32, ConfigError> {
@@ -272,22 +259,16 @@ pub(super) fn history_days(days: Option<u64>) -> Result<u32, ConfigError> {
 pub(super) fn history_bytes_max(text: Option<String>) -> Result<u64, ConfigError> {
     let Some(text) = text else { return Ok(HISTORY_BYTES_MAX) };
     let bytes = parse_amount("history_bytes", &text).ok();
-    bytes.filter(|bytes| *bytes >= HISTORY_BYTES_MAX_LOWEST).ok_or_else(|| {
-        ConfigError(format!("`history-max-bytes` must be a size of at least 8MB, but is `{text}`"))
-    })
+    bytes
+        .filter(|bytes| *bytes >= HISTORY_BYTES_MAX_LOWEST)
+        .ok_or_else(|| ConfigError::value("history-max-bytes", "a size of at least 8MB", &text))
 }
 
 pub(super) fn resp_scripts(text: &str) -> Result<AllowedScripts, ConfigError> {
-    AllowedScripts::parse(text).map_err(|part| {
-        ConfigError(format!(
-            "`resp-scripts` must be `all`, `none`, or SHA-1 hashes of 40 hexadecimal digits with \
-             commas between them, but has `{part}`"
-        ))
-    })
+    AllowedScripts::parse(text).map_err(|part| ConfigError::ScriptHash(part.to_owned()))
 }
 
 pub(super) fn memory_max(text: &str) -> Result<u64, ConfigError> {
-    size::parse(text).ok_or_else(|| {
-        ConfigError(format!("`max-memory` must be a size such as 512MB or 2GiB, but is `{text}`"))
-    })
+    size::parse(text)
+        .ok_or_else(|| ConfigError::value("max-memory", "a size such as 512MB or 2GiB", text))
 }

@@ -14,7 +14,7 @@ use crate::runtime::handle::Handle;
 use crate::runtime::key::{self, KeyPart, NetworkPart};
 use crate::runtime::limit::{Limit, without_window};
 use crate::runtime::overrides::{Override, Target};
-use crate::runtime::subject::{HASH, parse_hash};
+use crate::runtime::subject::{HASH, ParseHashError, parse_hash};
 use crate::text::amount::ValueTextError;
 use crate::text::error::did_you_mean;
 use crate::text::quota::QuotaText;
@@ -39,6 +39,60 @@ pub struct OverrideText<'a> {
     pub until: Option<UtcTime>,
 }
 
+/// Why an override does not fit a policy.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages explain the fields")]
+pub enum OverrideError {
+    /// The policy has no such API.
+    #[error("unknown API `{api}`; {help}")]
+    UnknownApi { api: String, help: String },
+    /// The API has no such limit.
+    #[error("API `{api}` has no limit `{limit}`; {help}")]
+    UnknownLimit { api: String, limit: String, help: String },
+    /// The quota is for a window that the limit lacks.
+    #[error("limit `{limit}` has no window `{window}`, its windows are {}", windows.join(", "))]
+    UnknownWindow { limit: String, window: String, windows: Vec<Box<str>> },
+    /// The quota cannot be read.
+    #[error(transparent)]
+    Quota(#[from] ValueTextError),
+    /// The override has neither a quota nor a mode.
+    #[error("the override changes nothing")]
+    NoChange,
+    /// An override of all limits has a key, or a quota with numbers.
+    #[error(
+        "all limits together can only be off, shadow, enforce, unlimited or block, and only for `*`"
+    )]
+    NotForAllLimits,
+    /// The hash that stands for the key cannot be read.
+    #[error(transparent)]
+    Hash(#[from] ParseHashError),
+    /// The key has an attribute that the limit does not count by.
+    #[error("limit `{limit}` is per {}, not per {attribute}", per.join(", "))]
+    UnknownAttribute { limit: String, per: Vec<Box<str>>, attribute: String },
+    /// The key lacks an attribute that the limit counts by.
+    #[error("limit `{limit}` is per {}, and `{attribute}` is missing", per.join(", "))]
+    MissingAttribute { limit: String, per: Vec<Box<str>>, attribute: String },
+    /// The network is only a part of the addresses that share a counter.
+    #[error("limit `{limit}` is per {attribute}, so it cannot tell a narrower network apart")]
+    NetworkTooNarrow { limit: String, attribute: String },
+    /// The limit counts by address, and the value is something else.
+    #[error("`{attribute}` is not an IP address")]
+    NotAnAddress { attribute: String },
+    /// The limit counts by host, and the value is something else.
+    #[error(
+        "`{attribute}` is a host, such as `shop.example`, and no request has the host `{value}`"
+    )]
+    NotAHost { attribute: String, value: String },
+    /// The value is not among those that the policy lists.
+    #[error("`{attribute}` has no entry `{value}`, its entries are {}", entries.join(", "))]
+    UnknownEntry { attribute: String, value: String, entries: Vec<String> },
+    /// The attributes that the key leaves out have too many combinations of values.
+    #[error(
+        "these are more than {OVERRIDE_COUNTERS_MAX} counters of limit `{limit}`; say `{attribute}`"
+    )]
+    TooManyCounters { limit: String, attribute: String },
+}
+
 #[cfg(any(test, fuzzing))]
 impl crate::Overrides {
     /// Adds an override without a record. Returns the number of its targets.
@@ -46,7 +100,7 @@ impl crate::Overrides {
         &mut self,
         policy: &Policy,
         text: &OverrideText<'_>,
-    ) -> Result<usize, String> {
+    ) -> Result<usize, OverrideError> {
         let targets = text.targets(policy)?;
         for target in targets.iter() {
             self.set(target, 0, Some(target.value));
@@ -57,13 +111,10 @@ impl crate::Overrides {
 
 impl OverrideText<'_> {
     /// One target for each window and key.
-    ///
-    /// # Errors
-    /// What is wrong with the override, in words.
-    pub(crate) fn targets(&self, policy: &Policy) -> Result<Vec<Target>, String> {
+    pub(crate) fn targets(&self, policy: &Policy) -> Result<Vec<Target>, OverrideError> {
         let Some(handle) = policy.handle_of(self.api, None) else {
             let help = did_you_mean(self.api, policy.apis()).unwrap_or_default();
-            return Err(format!("unknown API `{}`; {help}", self.api));
+            return Err(OverrideError::UnknownApi { api: self.api.to_owned(), help });
         };
         if self.limit == EVERY {
             return self.targets_in_all(policy, handle);
@@ -73,7 +124,11 @@ impl OverrideText<'_> {
         let Some(first) = limits.first() else {
             let names = handle.limits.iter().map(|limit| &*limit.name);
             let help = did_you_mean(without_window(self.limit), names).unwrap_or_default();
-            return Err(format!("API `{}` has no limit `{}`; {help}", self.api, self.limit));
+            return Err(OverrideError::UnknownLimit {
+                api: self.api.to_owned(),
+                limit: self.limit.to_owned(),
+                help,
+            });
         };
         let quotas = quotas(&limits, self.quota)?;
         let hash = |values: Vec<Vec<u8>>| {
@@ -107,20 +162,18 @@ impl OverrideText<'_> {
                 value,
             }));
         }
-        if targets.is_empty() {
-            Err("the override changes nothing".to_owned())
-        } else {
-            Ok(targets)
-        }
+        if targets.is_empty() { Err(OverrideError::NoChange) } else { Ok(targets) }
     }
 
     /// The targets of an override of every limit of an API. It must be for all keys and without
     /// numbers, since limits differ in both.
-    fn targets_in_all(&self, policy: &Policy, handle: &Handle) -> Result<Vec<Target>, String> {
+    fn targets_in_all(
+        &self,
+        policy: &Policy,
+        handle: &Handle,
+    ) -> Result<Vec<Target>, OverrideError> {
         if self.key.is_some() || self.quota.is_some_and(|quota| !FOR_EVERY.contains(&quota)) {
-            let message = "all limits together can only be off, shadow, enforce, unlimited or \
-                           block, and only for `*`";
-            return Err(message.to_owned());
+            return Err(OverrideError::NotForAllLimits);
         }
         // A limit that is off stays off. It can only be turned on by its own name.
         let on = handle.limits.iter().filter(|limit| limit.mode != Mode::Off);
@@ -149,11 +202,11 @@ const EVERY: &str = "*";
 const FOR_EVERY: [&str; 2] = ["unlimited", "block"];
 
 /// The new quota for each window of a limit. `None` for windows that the text does not name.
-fn quotas(limits: &[&Limit], text: Option<&str>) -> Result<Vec<Option<Quota>>, String> {
+fn quotas(limits: &[&Limit], text: Option<&str>) -> Result<Vec<Option<Quota>>, OverrideError> {
     let (Some(text), Some(first)) = (text, limits.first()) else {
         return Ok(vec![None; limits.len()]);
     };
-    let read = first.quota_context.read(text).map_err(ValueTextError::in_words)?;
+    let read = first.quota_context.read(text)?;
     let windows = match read {
         QuotaText::Unlimited => {
             let unlimited = |limit: &&Limit| Some(limit.quota_context.unlimited(limit.window_kind));
@@ -168,13 +221,11 @@ fn quotas(limits: &[&Limit], text: Option<&str>) -> Result<Vec<Option<Quota>>, S
         limits.iter().all(|limit| limit.window_kind != window.kind)
     };
     if let Some(odd) = windows.iter().find(known) {
-        let names: Vec<&str> = limits.iter().map(|limit| &*limit.window).collect();
-        return Err(format!(
-            "limit `{}` has no window `{}`, its windows are {}",
-            first.name,
-            odd.name,
-            names.join(", ")
-        ));
+        return Err(OverrideError::UnknownWindow {
+            limit: first.name.to_string(),
+            window: odd.name.to_string(),
+            windows: limits.iter().map(|limit| limit.window.clone()).collect(),
+        });
     }
     let quota_of = |limit: &&Limit| {
         let window = windows.iter().find(|window| window.kind == limit.window_kind);
@@ -192,7 +243,7 @@ fn keys_of(
     handle: &Handle,
     limit: &Limit,
     key: &[(&str, &[u8])],
-) -> Result<Vec<KeyValues>, String> {
+) -> Result<Vec<KeyValues>, OverrideError> {
     let as_written =
         || Ok(values_of(handle, limit, key)?.into_iter().map(|values| (values, None)).collect());
     let network_in = |place: usize| {
@@ -217,11 +268,10 @@ fn keys_of(
         KeyPart::Address { bits, .. }
             if network.prefix.0 > if first.is_ipv4() { bits.v4 } else { bits.v6 } =>
         {
-            let name = &limit.name;
-            let per = &limit.per_names[place];
-            return Err(format!(
-                "limit `{name}` is per {per}, so it cannot tell a narrower network apart"
-            ));
+            return Err(OverrideError::NetworkTooNarrow {
+                limit: limit.name.to_string(),
+                attribute: limit.per_names[place].to_string(),
+            });
         }
         KeyPart::Address { .. } => {}
         _ => all = as_written()?,
@@ -241,11 +291,14 @@ fn values_of(
     handle: &Handle,
     limit: &Limit,
     key: &[(&str, &[u8])],
-) -> Result<Vec<Vec<Vec<u8>>>, String> {
+) -> Result<Vec<Vec<Vec<u8>>>, OverrideError> {
     let names: Vec<&str> = limit.per_names.iter().map(|name| &**name).collect();
-    let by = names.join(", ");
     if let Some((odd, _)) = key.iter().find(|(name, _)| !names.iter().any(|n| is_called(n, name))) {
-        return Err(format!("limit `{}` is per {by}, not per {odd}", limit.name));
+        return Err(OverrideError::UnknownAttribute {
+            limit: limit.name.to_string(),
+            per: limit.per_names.to_vec(),
+            attribute: (*odd).to_owned(),
+        });
     }
     debug_assert!(names.len() <= KEY_ATTRIBUTES_MAX);
     let mut all: Vec<Vec<Vec<u8>>> = vec![Vec::new()];
@@ -255,7 +308,8 @@ fn values_of(
         let values: Vec<Vec<u8>> = match (part, given) {
             (KeyPart::Address { bits, .. }, Some(value)) => {
                 let address = address::parse(value);
-                let address = address.ok_or_else(|| format!("`{name}` is not an IP address"))?;
+                let address = address
+                    .ok_or_else(|| OverrideError::NotAnAddress { attribute: name.to_owned() })?;
                 vec![address::key_form(address, *bits, &mut [0; KEY_BYTES]).to_vec()]
             }
             (KeyPart::Ip(_), Some(value)) => {
@@ -267,11 +321,11 @@ fn values_of(
                 if let Some(value) = normal.as_deref() {
                     // Only names, so that an override never moves to another entry with the policy.
                     if !all.contains(&value) {
-                        let value = lossy_text(value);
-                        let all = lossy_text(&all.join(&b", "[..]));
-                        return Err(format!(
-                            "`{name}` has no entry `{value}`, its entries are {all}"
-                        ));
+                        return Err(OverrideError::UnknownEntry {
+                            attribute: name.to_owned(),
+                            value: lossy_text(value),
+                            entries: all.into_iter().map(lossy_text).collect(),
+                        });
                     }
                     all = vec![value];
                 }
@@ -284,23 +338,27 @@ fn values_of(
                 let normal = handle.normal_value(name, value).into_owned();
                 // Only hosts can lack a normal form.
                 if handle.declaration(name).is_some_and(|declared| !declared.is_normal(&normal)) {
-                    return Err(format!(
-                        "`{name}` is a host, such as `shop.example`, and no request has the host `{}`",
-                        lossy_text(value)
-                    ));
+                    return Err(OverrideError::NotAHost {
+                        attribute: name.to_owned(),
+                        value: lossy_text(value),
+                    });
                 }
                 vec![normal]
             }
             (KeyPart::Set(sets), None) => sets.iter().map(|(_, name)| name.to_vec()).collect(),
             (_, None) => {
-                return Err(format!("limit `{}` is per {by}, and `{name}` is missing", limit.name));
+                return Err(OverrideError::MissingAttribute {
+                    limit: limit.name.to_string(),
+                    per: limit.per_names.to_vec(),
+                    attribute: name.to_owned(),
+                });
             }
         };
         if all.len() * values.len() > OVERRIDE_COUNTERS_MAX {
-            return Err(format!(
-                "these are more than {OVERRIDE_COUNTERS_MAX} counters of limit `{}`; say `{name}`",
-                limit.name
-            ));
+            return Err(OverrideError::TooManyCounters {
+                limit: limit.name.to_string(),
+                attribute: name.to_owned(),
+            });
         }
         all = all
             .iter()
@@ -502,7 +560,13 @@ plan = { per = ["account"], except = "/login", fixed.tier = { free = "5/min, 50/
             assert!(charges(&policy, &context, path, &free).is_empty(), "{path}");
         }
         let numbered = OverrideText { quota: Some("1/min"), ..all };
-        assert!(overrides.add(&policy, &numbered).unwrap_err().contains("all limits together"));
+        assert!(
+            overrides
+                .add(&policy, &numbered)
+                .unwrap_err()
+                .to_string()
+                .contains("all limits together")
+        );
 
         let text = POLICY.replace("bucket = \"9/min\"", "bucket = \"9/min\", mode = \"off\"");
         let policy = compile_text(&text);
@@ -588,7 +652,7 @@ plan = { per = ["account"], except = "/login", fixed.tier = { free = "5/min, 50/
         };
         assert_eq!(add("B.example:443"), Ok(1));
         assert_eq!(
-            add("https://b.example").unwrap_err(),
+            add("https://b.example").unwrap_err().to_string(),
             "`site` is a host, such as `shop.example`, and no request has the host `https://b.example`"
         );
     }
@@ -629,7 +693,7 @@ plan = { per = ["account"], except = "/login", fixed.tier = { free = "5/min, 50/
                 "the override changes nothing",
             ),
         ] {
-            assert_eq!(overrides.add(&policy, &text).unwrap_err(), message);
+            assert_eq!(overrides.add(&policy, &text).unwrap_err().to_string(), message);
         }
         assert!(overrides.is_empty());
     }

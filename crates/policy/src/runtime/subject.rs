@@ -30,11 +30,14 @@ pub const HASH: &str = "@hash";
 ///
 /// # Errors
 /// The text is not 16 hexadecimal digits.
-pub fn parse_hash(text: &[u8]) -> Result<u64, String> {
-    hex::parse(text).map(u64::from_be_bytes).ok_or_else(|| {
-        format!("`{HASH}` must be 16 hexadecimal digits, as `tollkeeper top` shows them")
-    })
+pub fn parse_hash(text: &[u8]) -> Result<u64, ParseHashError> {
+    hex::parse(text).map(u64::from_be_bytes).ok_or(ParseHashError)
 }
+
+/// A value of [`HASH`] is malformed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("`{HASH}` must be 16 hexadecimal digits, as `tollkeeper top` shows them")]
+pub struct ParseHashError;
 
 /// The owner of one counter. It has a fixed size, so that making one allocates nothing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -271,7 +271,7 @@ fn signed(node: &TomlNode, measure: Measure, errors: &mut Errors) -> Option<(u64
             match amount_alone(rest, measure) {
                 Ok(amount) => Some((amount, negative)),
                 Err(error) => {
-                    errors.push(ErrorCode::Quota, text.span, error.in_words());
+                    errors.push(ErrorCode::Quota, text.span, error.to_string());
                     return None;
                 }
             }

@@ -2,6 +2,7 @@
 //!
 //! A space before a unit is optional. Many units have several spellings, and output uses the first.
 
+use core::fmt;
 use core::ops::Range;
 
 use tollkeeper_engine::quota::UNITS_MAX;
@@ -49,8 +50,8 @@ const SIZES: [(&str, u64); 9] = [
 pub(super) const MINUTE_OR_MONTH: &str = "did you mean `min` or `month`?";
 
 /// An error in a text: where it is, what is wrong, and what to write instead.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct ValueTextError {
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub struct ValueTextError {
     pub(crate) at: Range<usize>,
     pub(crate) message: String,
     pub(crate) help: Option<String>,
@@ -70,12 +71,14 @@ impl ValueTextError {
     pub(super) fn or_help(self, help: &str) -> Self {
         if self.help.is_some() { self } else { self.with_help(help) }
     }
+}
 
-    /// The error in one line, for texts that are not in a policy.
-    pub(crate) fn in_words(self) -> String {
-        match self.help {
-            Some(help) => format!("{}; {help}", self.message),
-            None => self.message,
+/// The error in one line, for texts that are not in a policy.
+impl fmt::Display for ValueTextError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.help {
+            Some(help) => write!(f, "{}; {help}", self.message),
+            None => f.write_str(&self.message),
         }
     }
 }
@@ -183,9 +186,9 @@ pub(crate) fn amount_alone(text: &str, measure: Measure) -> Result<u64, ValueTex
 /// Reads an amount of the meter with this name, from outside a policy.
 ///
 /// # Errors
-/// What is wrong with the text, in words.
-pub fn parse_amount(meter: &str, text: &str) -> Result<u64, String> {
-    amount_alone(text, Measure::of(meter)).map_err(ValueTextError::in_words)
+/// The text is malformed, or its unit does not fit.
+pub fn parse_amount(meter: &str, text: &str) -> Result<u64, ValueTextError> {
+    amount_alone(text, Measure::of(meter))
 }
 
 /// Reads a duration: `1500ms`, `10s`, `2 hours`.
@@ -202,9 +205,9 @@ pub(crate) fn read_duration(text: &str) -> Result<Nanos, ValueTextError> {
 /// Reads a duration, such as `90s` or `2min`, from outside a policy.
 ///
 /// # Errors
-/// What is wrong with the text, in words.
-pub fn parse_duration(text: &str) -> Result<Nanos, String> {
-    read_duration(text).map_err(ValueTextError::in_words)
+/// The text is malformed, or its unit does not fit.
+pub fn parse_duration(text: &str) -> Result<Nanos, ValueTextError> {
+    read_duration(text)
 }
 
 /// Writes a duration in policy syntax, in the longest unit that fits: `90s`, `2min`.
@@ -479,7 +482,7 @@ mod tests {
             ("1h30min", "`30` is not expected here; a duration is one number and one unit"),
             ("1.5h", "`1.5` is not a whole number; take a longer window"),
         ] {
-            let found = parse_duration(text).unwrap_err();
+            let found = parse_duration(text).unwrap_err().to_string();
             assert!(found.starts_with(message), "{text}: {found}");
         }
     }

@@ -84,6 +84,21 @@ pub struct Known {
     sources: &'static [Argument],
 }
 
+pub(super) const READ_ONLY: &str = "ERR Write commands are not allowed from read-only scripts.";
+
+/// Why a known script cannot be called. The message is the error reply for the client.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum CallError {
+    #[error("{READ_ONLY}")]
+    ReadOnly,
+    #[error("ERR the number of different keys must be {needed} for this script")]
+    TooFewKeys { needed: usize },
+    #[error("ERR pattern must be PREFIX*, but is '{0}'")]
+    NotAPrefix(String),
+    #[error("ERR ARGV[{index}] must be {allowed}, but is '{found}'")]
+    WrongArgument { index: usize, allowed: &'static str, found: String },
+}
+
 const TABLE: &str = include_str!("scripts.txt");
 
 static KNOWN: LazyLock<BTreeMap<&[u8], Known>> = LazyLock::new(|| {
@@ -111,16 +126,17 @@ impl Known {
         self.project.number()
     }
 
-    /// The call for the script's `KEYS` and `ARGV`. An `Err` has the text of the error reply.
-    pub(super) fn call<'a>(&self, [keys, arguments]: [&[&'a [u8]]; 2]) -> Result<Call<'a>, String> {
+    /// The call for the script's `KEYS` and `ARGV`.
+    pub(super) fn call<'a>(
+        &self,
+        [keys, arguments]: [&[&'a [u8]]; 2],
+    ) -> Result<Call<'a>, CallError> {
         let Self { project, program, sources, .. } = *self;
         let mut call =
             Call { program, project: project.number(), names: [b""; 2], numbers: [0; 5] };
         let needed = program.keys();
         if keys.len() < needed || needed == 2 && keys[0] == keys[1] {
-            return Err(format!(
-                "ERR the number of different keys must be {needed} for this script"
-            ));
+            return Err(CallError::TooFewKeys { needed });
         }
         for (name, given) in call.names.iter_mut().zip(keys).take(needed) {
             *name = if program == Program::Clear { prefix(given)? } else { given };
@@ -136,15 +152,17 @@ impl Known {
     }
 }
 
-fn prefix(pattern: &[u8]) -> Result<&[u8], String> {
+fn prefix(pattern: &[u8]) -> Result<&[u8], CallError> {
     let prefix = pattern.strip_suffix(b"*").filter(|of| !of.iter().any(|it| b"*?[\\".contains(it)));
-    prefix.ok_or_else(|| format!("ERR pattern must be PREFIX*, but is '{}'", shown(pattern)))
+    prefix.ok_or_else(|| CallError::NotAPrefix(shown(pattern)))
 }
 
 impl Argument {
-    fn read<'a>(self, argument: impl Fn(usize) -> &'a [u8]) -> Result<i64, String> {
-        let wrong = |index, allowed| {
-            format!("ERR ARGV[{index}] must be {allowed}, but is '{}'", shown(argument(index)))
+    fn read<'a>(self, argument: impl Fn(usize) -> &'a [u8]) -> Result<i64, CallError> {
+        let wrong = |index, allowed| CallError::WrongArgument {
+            index,
+            allowed,
+            found: shown(argument(index)),
         };
         let parsed = |index| core::str::from_utf8(argument(index)).ok()?.parse::<f64>().ok();
         let float = |at| parsed(at).filter(|of| !of.is_nan()).ok_or_else(|| wrong(at, "a number"));

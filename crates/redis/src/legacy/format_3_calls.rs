@@ -141,7 +141,9 @@ fn translate(words: &[&[u8]], calls: &mut Vec<u8>) -> Result<Shape, Refusal> {
         fits.then(|| call.encode(calls)).ok_or(Refusal::Unknown)
     };
     if let Some(evaluation) = Evaluation::of(words).transpose()? {
-        let call = evaluation.call(Known::of_hash(evaluation.hash).ok_or(Refusal::Unknown)?)?;
+        let known = Known::of_hash(evaluation.hash).ok_or(Refusal::Unknown)?;
+        let call =
+            evaluation.call(known).map_err(|error| Refusal::Wrong(error.to_string().into()))?;
         push(call)?;
         return Ok(if call.program == Program::Clear { Shape::Count } else { Shape::One });
     }

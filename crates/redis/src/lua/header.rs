@@ -14,27 +14,44 @@ pub(super) struct Parts<'a> {
     pub(super) code: &'a [u8],
 }
 
-/// Reads the first line. The error is Redis' for the client.
-pub(super) fn split(text: &[u8]) -> Result<Parts<'_>, String> {
+/// What is wrong with the first line of a script. The messages are those of Redis.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum HeaderError {
+    /// The line has no end.
+    #[error("ERR Invalid script shebang")]
+    Unterminated,
+    /// The line begins with this word instead of `#!lua`.
+    #[error("ERR Unexpected engine in script shebang: {0}")]
+    UnknownEngine(String),
+    /// This word does not begin with `flags=`.
+    #[error("ERR Unknown lua shebang option: {0}")]
+    UnknownOption(String),
+    /// Redis has no such flag.
+    #[error("ERR Unexpected flag in script shebang: {0}")]
+    UnknownFlag(String),
+}
+
+/// Reads the first line.
+pub(super) fn split(text: &[u8]) -> Result<Parts<'_>, HeaderError> {
     if !text.starts_with(b"#!") {
         return Ok(Parts { is_read_only: false, code: text });
     }
-    let end = text.iter().position(|&byte| byte == b'\n').ok_or("ERR Invalid script shebang")?;
+    let end = text.iter().position(|&byte| byte == b'\n').ok_or(HeaderError::Unterminated)?;
     let (line, code) = text.split_at(end);
     let mut words = line.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty());
     if let Some(engine) = words.next().filter(|engine| engine != b"#!lua") {
-        return Err(format!("ERR Unexpected engine in script shebang: {}", quoted(engine)));
+        return Err(HeaderError::UnknownEngine(quoted(engine)));
     }
     let mut is_read_only = false;
     for word in words {
         let Some(flags) = word.strip_prefix(b"flags=") else {
-            return Err(format!("ERR Unknown lua shebang option: {}", quoted(word)));
+            return Err(HeaderError::UnknownOption(quoted(word)));
         };
         for flag in flags.split(|&byte| byte == b',').filter(|_| !flags.is_empty()) {
             if flag == b"no-writes" {
                 is_read_only = true;
             } else if !IGNORED_FLAGS.contains(&flag) {
-                return Err(format!("ERR Unexpected flag in script shebang: {}", quoted(flag)));
+                return Err(HeaderError::UnknownFlag(quoted(flag)));
             }
         }
     }

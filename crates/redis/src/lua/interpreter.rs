@@ -4,6 +4,7 @@ use std::cell::Cell;
 use std::collections::{HashMap, VecDeque};
 
 use super::arguments::quoted;
+use super::header::HeaderError;
 use super::machine::{Failure, Lua, Machine, Value};
 use super::{Script, World, globals, header, replies};
 use crate::budget::Budget;
@@ -59,6 +60,20 @@ pub(super) struct Compiled {
     largest: usize,
 }
 
+/// Why a script was not compiled. The message is the error reply for the client.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum CompileError {
+    /// The line `#!lua` is malformed.
+    #[error(transparent)]
+    Header(#[from] HeaderError),
+    /// Lua has rejected the code with this message.
+    #[error("ERR Error compiling script (new function): {0}")]
+    Syntax(String),
+    /// No client sees this, since the caller asks the budget first.
+    #[error("ERR the script has exceeded its budget")]
+    OverBudget,
+}
+
 /// Lends the thread's interpreter, and cleans up afterwards.
 pub(super) fn with<T>(work: impl FnOnce(&mut Interpreter) -> T) -> T {
     let mut interpreter = INTERPRETER.take().unwrap_or_else(|| Box::new(Interpreter::new()));
@@ -101,7 +116,7 @@ impl Interpreter {
         &mut self,
         script: Script<'_>,
         budget: &mut Budget,
-    ) -> Result<Compiled, String> {
+    ) -> Result<Compiled, CompileError> {
         if let Some(compiled) = self.scripts.get(script.hash) {
             return Ok(*compiled);
         }
@@ -109,26 +124,26 @@ impl Interpreter {
         budget.extend((length as u64 * NANOS_PER_COMPILED_BYTE).min(EXTRA_NANOS_MAX));
         budget
             .spend((STEPS_PER_RUN + length / COMPILED_BYTES_PER_STEP) as u64)
-            .map_err(|_| over())?;
+            .map_err(|_| CompileError::OverBudget)?;
         let header::Parts { is_read_only, code } = header::split(script.text)?;
         let Self { machine, scripts, order, script_bytes, next_place, .. } = self;
         machine.enter(&mut Idle(budget), |lua| {
             let kept = globals::KEPT + *next_place;
             let before = lua.meter().used();
             lua.push_compiled(code).map_err(|failure| match (failure, lua.get(lua.top())) {
-                (Failure::Thrown, Value::Text(text)) => {
-                    format!("ERR Error compiling script (new function): {}", quoted(text))
-                }
-                _ => over(),
+                (Failure::Thrown, Value::Text(text)) => CompileError::Syntax(quoted(text)),
+                _ => CompileError::OverBudget,
             })?;
             let bytes = lua.meter().used().saturating_sub(before).max(length);
             while (order.len() >= SCRIPTS_MAX.into() || *script_bytes + bytes > COMPILED_BYTES_MAX)
                 && let Some(oldest) = order.pop_front().and_then(|hash| scripts.remove(&hash))
             {
                 *script_bytes -= oldest.bytes;
-                lua.push(Value::Nil).and_then(|_| lua.keep(oldest.kept)).map_err(|_| over())?;
+                lua.push(Value::Nil)
+                    .and_then(|_| lua.keep(oldest.kept))
+                    .map_err(|_| CompileError::OverBudget)?;
             }
-            lua.keep(kept).map_err(|_| over())?;
+            lua.keep(kept).map_err(|_| CompileError::OverBudget)?;
             let largest = lua.meter().largest().min(length);
             let compiled = Compiled { kept, is_read_only, bytes, largest };
             scripts.insert(*script.hash, compiled);
@@ -144,7 +159,7 @@ impl Interpreter {
         script: Script<'_>,
         keys_and_arguments: [&[&[u8]]; 2],
         world: &mut dyn World,
-    ) -> Result<Reply, String> {
+    ) -> Result<Reply, CompileError> {
         let compiled = self.compile(script, world.budget())?;
         if compiled.is_read_only {
             world.forbid_writes();
@@ -162,7 +177,7 @@ impl Interpreter {
         };
         Ok(self.machine.enter(world, call).unwrap_or_else(|failure| match failure {
             Failure::Message(text) => Reply::Error(format!("ERR {text}").into()),
-            _ => Reply::Error(over().into()),
+            _ => Reply::Error(CompileError::OverBudget.to_string().into()),
         }))
     }
 
@@ -183,9 +198,4 @@ impl Interpreter {
     pub(super) fn bytes(&self) -> usize {
         self.machine.meter().used()
     }
-}
-
-/// No client sees this, since the caller asks the budget first.
-fn over() -> String {
-    "ERR the script has exceeded its budget".to_owned()
 }

@@ -45,6 +45,9 @@ mod tests;
 use super::budget::Budget;
 use super::reply::Reply;
 
+pub use header::HeaderError;
+pub use interpreter::CompileError;
+
 /// A script, with its SHA-1 in lower-case hex.
 #[derive(Clone, Copy)]
 pub struct Script<'a> {
@@ -76,19 +79,19 @@ pub fn hash_of(text: &[u8]) -> [u8; 40] {
 /// Compiles a script, for `SCRIPT LOAD`. The result means nothing if the budget is exceeded.
 ///
 /// # Errors
-/// Redis' error for the client.
-pub fn compile(script: Script<'_>, budget: &mut Budget) -> Result<(), String> {
+/// See [`CompileError`].
+pub fn compile(script: Script<'_>, budget: &mut Budget) -> Result<(), CompileError> {
     interpreter::with(|interpreter| interpreter.compile(script, budget).map(drop))
 }
 
 /// Runs a script. The result means nothing if the budget is exceeded.
 ///
 /// # Errors
-/// It does not compile, so it has not begun. This is Redis' error for the client.
+/// It does not compile, so it has not begun.
 pub fn run(
     script: Script<'_>,
     keys_and_arguments: [&[&[u8]]; 2],
     world: &mut dyn World,
-) -> Result<Reply, String> {
+) -> Result<Reply, CompileError> {
     interpreter::with(|interpreter| interpreter.run(script, keys_and_arguments, world))
 }

@@ -50,7 +50,9 @@ fn run_as(script: Script<'_>, budget: Budget) -> (String, Fake) {
     let mut world = Fake { budget, is_read_only: false };
     let result = run(script, [&[b"k"], &[b"a", b"2"]], &mut world);
     let mut out = Vec::new();
-    result.unwrap_or_else(|error| Reply::Error(error.into())).write(Version::Two, &mut out);
+    result
+        .unwrap_or_else(|error| Reply::Error(error.to_string().into()))
+        .write(Version::Two, &mut out);
     let place = format!("script: {}, on @user_script:", script.hash.escape_ascii());
     let text = out.escape_ascii().to_string().replace("\\r\\n", " ").replace(&place, "@");
     (text.replace("\\'", "'").replace("\\\"", "\"").trim_end().to_owned(), world)

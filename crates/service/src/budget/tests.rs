@@ -70,7 +70,7 @@ fn a_flood_is_refused_at_the_budget_and_known_customers_are_counted() {
     let admit = |bytes| node.service.admit_records(Growth { bytes, ..Growth::default() });
     assert!(admit(1000).is_ok());
     assert!(
-        matches!(admit(150_000), Err(ChangeError::TooMany(why)) if why.contains("--max-memory"))
+        matches!(admit(150_000), Err(ChangeError::TooMany(why)) if why.to_string().contains("--max-memory"))
     );
 }
 

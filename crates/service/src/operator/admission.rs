@@ -5,11 +5,32 @@
 
 use core::ops::AddAssign;
 
-use tollkeeper_policy::maxima::{IDENTITIES_MAX, OVERRIDES_MAX};
+use tollkeeper_policy::maxima::{IDENTITIES_MAX, OVERRIDES_MAX, PRINCIPALS_MAX};
 
 use crate::Service;
+use crate::budget::NoMemoryForRecords;
 
+use super::change_queue::NoCapacity;
 use super::operator_changes::ChangeError;
+
+/// Operator: the maximum that a change would exceed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum CapacityError {
+    #[error(
+        "there may be at most {max} {what}, and there are {count}; remove some to add {more} \
+         more"
+    )]
+    Records { what: &'static str, count: usize, more: u64, max: usize },
+    #[error(transparent)]
+    RecordMemory(NoMemoryForRecords),
+    #[error("there is no memory for more grants, which need {bytes} bytes; raise {setting}")]
+    GrantMemory { bytes: u64, setting: String },
+    #[error("there may be at most {PRINCIPALS_MAX} principals; remove one to add another")]
+    Principals,
+    #[error(transparent)]
+    Queue(NoCapacity),
+}
 
 /// What changes add to the records. What they remove is not subtracted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -58,13 +79,11 @@ impl Service {
             ("overrides", loaded.overrides().records().count(), growth.overrides, OVERRIDES_MAX),
         ] {
             if more > max.saturating_sub(count) as u64 {
-                return Err(ChangeError::TooMany(format!(
-                    "there may be at most {max} {what}, and there are {count}; remove some to add \
-                     {more} more"
-                )));
+                return Err(CapacityError::Records { what, count, more, max }.into());
             }
         }
 
-        self.has_memory_for_records(growth.bytes).map_err(ChangeError::TooMany)
+        self.has_memory_for_records(growth.bytes).map_err(CapacityError::RecordMemory)?;
+        Ok(())
     }
 }

@@ -20,7 +20,7 @@ const COPY_RETRY: Duration = Duration::from_millis(50);
 /// is made, and their numbers must not be used again.
 const SKIPPED_PERMITS: u64 = 1 << 32;
 
-/// Held during a repair.
+/// Admits one repair at a time.
 static REPAIRING: Mutex<()> = Mutex::new(());
 
 impl Service {

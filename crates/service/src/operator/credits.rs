@@ -12,8 +12,9 @@ use tollkeeper_policy::{ChangeResult, CreditOrders, OperatorChange};
 use crate::observe::audit::Author;
 use crate::{NewerChange, Service};
 
+use super::admission::CapacityError;
 use super::change_queue::NoCapacity;
-use super::operator_changes::{ChangeError, Made};
+use super::operator_changes::{ChangeError, InvalidChange, Made};
 use super::order_text::id_of;
 use super::submit::RowsError;
 
@@ -47,11 +48,8 @@ impl Service {
     /// # Errors
     /// A member does not know credits, or the cluster did not decide.
     pub async fn catch_up_on_credits(&self) -> Result<(), RowsError> {
-        if let Some(why) = self.peers().obstacle_to(NewerChange::Credits) {
-            return Err(ChangeError::Invalid(format!(
-                "prepaid credits need version 0.4.0 on all nodes: {why}"
-            ))
-            .into());
+        if let Some(obstacle) = self.peers().obstacle_to(NewerChange::Credits) {
+            return Err(InvalidChange::CreditsNeedUpgrade { obstacle }.into());
         }
         self.catch_up().await
     }
@@ -90,9 +88,7 @@ impl Service {
     pub fn admit_credits(&self, bytes: u64) -> Result<(), ChangeError> {
         self.has_memory_for_records(bytes).map_err(|_| {
             let setting = self.memory_stats().setting();
-            ChangeError::TooMany(format!(
-                "there is no memory for more grants, which need {bytes} bytes; raise {setting}"
-            ))
+            CapacityError::GrantMemory { bytes, setting }.into()
         })
     }
 
@@ -134,9 +130,7 @@ impl Service {
         let loaded = self.policy.load_full();
         let prepaid = loaded.policy.prepaid_by_series();
         if orders.iter().any(|order| !prepaid.contains_key(&order.series())) {
-            return Err(ChangeError::Invalid(
-                "a new policy has removed the prepaid limit".to_owned(),
-            ));
+            return Err(InvalidChange::PrepaidLimitRemoved.into());
         }
         self.change_queue().has_capacity()?;
 

@@ -15,6 +15,17 @@ use crate::{ArcSwap, Service};
 /// The longest time for an emergency answer. Anything longer belongs in the policy.
 const SPAN_MAX: Nanos = Nanos::from_secs(86_400);
 
+/// Caller: why an emergency answer was not set.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum EmergencyError {
+    #[error("the policy has no API `{api}`: choose one of {}", known.join(", "))]
+    UnknownApi { api: String, known: Vec<String> },
+    #[error("an emergency answer may last at most {}, but not {}",
+        format_duration(SPAN_MAX), format_duration(*span))]
+    TooLong { span: Nanos },
+}
+
 /// The emergency answers of a node, by API.
 #[derive(Default)]
 pub struct Emergencies(ArcSwap<BTreeMap<String, Emergency>>);
@@ -72,19 +83,14 @@ impl Service {
         &self,
         api: &str,
         emergency: Option<(WhenUnavailable, Nanos)>,
-    ) -> Result<(), String> {
+    ) -> Result<(), EmergencyError> {
         let loaded = self.policy.load();
         if loaded.policy.handle_of(api, None).is_none() {
-            let known: Vec<&str> = loaded.apis().map(|(name, _)| name).collect();
-            return Err(format!(
-                "the policy has no API `{api}`: choose one of {}",
-                known.join(", ")
-            ));
+            let known = loaded.apis().map(|(name, _)| name.to_owned()).collect();
+            return Err(EmergencyError::UnknownApi { api: api.to_owned(), known });
         }
         if let Some((_, span)) = emergency.filter(|(_, span)| *span > SPAN_MAX) {
-            let max = format_duration(SPAN_MAX);
-            let found = format_duration(span);
-            return Err(format!("an emergency answer may last at most {max}, but not {found}"));
+            return Err(EmergencyError::TooLong { span });
         }
 
         let emergency = emergency

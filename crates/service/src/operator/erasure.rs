@@ -4,8 +4,8 @@ use tollkeeper_engine::group::{Command, Details, Group, Undecided};
 use tollkeeper_engine::key::Key;
 use tollkeeper_engine::totals::{NOTES_BYTES_MAX, Note, PAGES};
 
-use crate::Service;
 use crate::observe::denial_spans::Whom;
+use crate::{Service, SnapshotFailure};
 
 /// Why totals were not erased.
 #[derive(Debug, thiserror::Error)]
@@ -18,7 +18,7 @@ pub enum EraseError {
     NotFinal(u64),
     /// Operator: the totals are gone from memory, but the snapshots still have them.
     #[error("the totals are erased, but a restart would bring them back: {0}")]
-    NotSaved(String),
+    NotSaved(SnapshotFailure),
 }
 
 /// The totals of a customer who is erased.
@@ -107,7 +107,10 @@ impl Service {
 
     async fn save_erasure(&self) -> Result<(), EraseError> {
         let Some(saved) = self.request_snapshot() else { return Ok(()) };
-        let stopping = |_| Err("the node is stopping".to_owned());
-        saved.await.unwrap_or_else(stopping).map(drop).map_err(EraseError::NotSaved)
+        saved
+            .await
+            .unwrap_or(Err(SnapshotFailure::Stopping))
+            .map(drop)
+            .map_err(EraseError::NotSaved)
     }
 }

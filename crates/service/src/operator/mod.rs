@@ -15,7 +15,7 @@
 
 pub(super) mod rows;
 
-mod record_rules;
+pub(super) mod record_rules;
 
 mod transitions;
 

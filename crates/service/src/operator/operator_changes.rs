@@ -14,15 +14,19 @@ use tollkeeper_engine::time::UtcTime;
 use tollkeeper_policy::maxima::PRINCIPALS_MAX;
 use tollkeeper_policy::{
     ACCOUNT, Account, ChangeResult, Identities, Numbers, OperatorChange, OperatorRecords,
-    OutOfNumbers, OverrideIndex, OverrideRecords, Policy, Principal, Principals, account_attribute,
-    layer_id, override_id,
+    OutOfNumbers, OverrideError, OverrideIndex, OverrideRecords, Policy, Principal, PrincipalError,
+    Principals, account_attribute, layer_id, override_id,
 };
 
-use crate::{LoadedPolicy, Service, cap_limits, keep_totals, lock};
+use crate::{LoadedPolicy, NodeReason, Service, cap_limits, keep_totals, lock};
 
+use super::admission::CapacityError;
 use super::change_queue::{ChangeBatch, NoCapacity, PendingSave};
 use super::orphans::{OrphanedBalances, check_balances};
-use super::record_rules::{api_named, check_for_older_nodes, check_identity, check_override};
+use super::record_rules::{
+    NeedsUpgrade, RecordError, api_named, check_for_older_nodes, check_identity, check_override,
+};
+use super::rows::{ROWS_MAX, RowError};
 
 /// About how many counters the overrides name that one step removes after their end.
 const ENDED_PER_STEP: usize = 256;
@@ -85,21 +89,63 @@ pub struct OperatorState {
 pub(super) type Made = (ChangeResult, PendingSave);
 
 /// Why a change was not made.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Debug, thiserror::Error)]
 pub enum ChangeError {
-    /// Caller: the change is not valid; the text says why.
-    Invalid(String),
-    /// Operator: a maximum is reached; the text says which.
-    TooMany(String),
+    /// Caller: the change is not valid.
+    #[error(transparent)]
+    Invalid(#[from] InvalidChange),
+    /// Operator: a maximum is reached.
+    #[error(transparent)]
+    TooMany(#[from] CapacityError),
     /// Operator: the node has started on a full disk.
-    DiskFull(String),
+    #[error(transparent)]
+    DiskFull(NoCapacity),
+}
+
+/// Why a change is not valid. An `obstacle` comes from [`crate::Peers::obstacle_to`].
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum InvalidChange {
+    #[error(transparent)]
+    Row(RowError),
+    #[error("a batch may have at most {ROWS_MAX} rows, but has {0}")]
+    TooManyRows(usize),
+    #[error(transparent)]
+    Record(#[from] RecordError),
+    #[error(transparent)]
+    Override(#[from] OverrideError),
+    #[error("counters cannot be set here; send a request that sets them")]
+    SetsCounters,
+    #[error("a batch may change only overrides, identities and accounts")]
+    NotForBatches,
+    #[error(transparent)]
+    Principal(PrincipalError),
+    #[error("`{owner}` has this token already; choose another")]
+    TokenTaken { owner: Box<str> },
+    #[error(
+        "one principal must keep the right `admin`, or nobody could change principals any more: \
+         add one with `--rights all` first"
+    )]
+    NoAdminLeft,
+    #[error("a new policy has removed the prepaid limit")]
+    PrepaidLimitRemoved,
+    #[error(transparent)]
+    NeedsUpgrade(NeedsUpgrade),
+    #[error("{cause}: {obstacle}")]
+    RowNeedsUpgrade { cause: NeedsUpgrade, obstacle: String },
+    #[error("prepaid credits need version 0.4.0 on all nodes: {obstacle}")]
+    CreditsNeedUpgrade { obstacle: String },
+    #[error("{obstacle}")]
+    OlderMember { obstacle: String },
+    #[error(transparent)]
+    RefusedByCluster(NodeReason),
 }
 
 impl From<NoCapacity> for ChangeError {
     fn from(no_capacity: NoCapacity) -> Self {
         match no_capacity {
-            NoCapacity::InQueue => Self::TooMany(no_capacity.to_string()),
-            NoCapacity::OnDisk => Self::DiskFull(no_capacity.to_string()),
+            NoCapacity::InQueue => Self::TooMany(CapacityError::Queue(no_capacity)),
+            NoCapacity::OnDisk => Self::DiskFull(no_capacity),
         }
     }
 }
@@ -273,12 +319,14 @@ impl Service {
         };
         let result = match &mut change {
             OperatorChange::Batch(changes) => {
-                changes.iter_mut().map(apply).collect::<Result<_, _>>().map(ChangeResult::Batch)
+                ChangeResult::Batch(changes.iter_mut().map(apply).collect::<Result<_, _>>()?)
             }
-            change => apply(change)
-                .and_then(|result| check_for_older_nodes(&loaded, change, 0).map(|()| result)),
+            change => {
+                let result = apply(change)?;
+                check_for_older_nodes(&loaded, change, 0).map_err(InvalidChange::NeedsUpgrade)?;
+                result
+            }
         };
-        let result = result.map_err(ChangeError::Invalid)?;
         if let ChangeResult::OverrideRemoved(false)
         | ChangeResult::IdentityRemoved { removed: None, .. } = result
         {
@@ -360,23 +408,20 @@ impl Service {
     fn put_principal(&self, principal: Principal) -> Result<Made, ChangeError> {
         let _state = self.operator.lock();
         let loaded = self.policy.load_full();
-        principal.check().map_err(ChangeError::Invalid)?;
+        principal.check().map_err(InvalidChange::Principal)?;
         for api in &principal.apis {
-            api_named(&loaded.policy, api).map_err(ChangeError::Invalid)?;
+            api_named(&loaded.policy, api).map_err(InvalidChange::Record)?;
         }
 
         let mut principals = Principals::clone(&loaded.principals);
         let token_owner = principal.token.as_ref().and_then(|token| principals.with_token(token));
         if let Some(other) = token_owner.filter(|other| other.name != principal.name) {
-            let message = format!("`{}` has this token already; choose another", other.name);
-            return Err(ChangeError::Invalid(message));
+            return Err(InvalidChange::TokenTaken { owner: other.name.clone() }.into());
         }
 
         let before = principals.put(principal.clone());
         if principals.iter().len() > PRINCIPALS_MAX {
-            return Err(ChangeError::TooMany(format!(
-                "there may be at most {PRINCIPALS_MAX} principals; remove one to add another"
-            )));
+            return Err(CapacityError::Principals.into());
         }
 
         let save = self.replace_principals(principals, OperatorChange::PutPrincipal(principal))?;
@@ -400,9 +445,7 @@ impl Service {
         change: OperatorChange,
     ) -> Result<PendingSave, ChangeError> {
         if !principals.is_empty() && !principals.have_admin() {
-            let message = "one principal must keep the right `admin`, or nobody could change \
-                           principals any more: add one with `--rights all` first";
-            return Err(ChangeError::Invalid(message.to_owned()));
+            return Err(InvalidChange::NoAdminLeft.into());
         }
 
         self.change_queue().has_capacity()?;
@@ -420,7 +463,7 @@ fn change_record(
     identities: &mut Identities,
     overrides: &mut Option<OverrideIndex>,
     change: &mut OperatorChange,
-) -> Result<ChangeResult, String> {
+) -> Result<ChangeResult, InvalidChange> {
     let policy = &*loaded.policy;
     let copy = || loaded.overrides().clone();
 
@@ -457,10 +500,8 @@ fn change_record(
             identities.remove(api, attribute, value);
             ChangeResult::IdentityRemoved { api: api.clone(), removed }
         }
-        OperatorChange::SetCounters(_) => {
-            return Err("counters cannot be set here; send a request that sets them".to_owned());
-        }
-        _ => return Err("a batch may change only overrides, identities and accounts".to_owned()),
+        OperatorChange::SetCounters(_) => return Err(InvalidChange::SetsCounters),
+        _ => return Err(InvalidChange::NotForBatches),
     })
 }
 

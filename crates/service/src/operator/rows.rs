@@ -5,16 +5,16 @@ mod overrides;
 
 use std::collections::{HashMap, HashSet};
 
-use tollkeeper_policy::maxima::KEY_VALUE_BYTES_MAX;
+use tollkeeper_policy::maxima::{KEY_VALUE_BYTES_MAX, LAYERS_MAX};
 use tollkeeper_policy::{
-    ACCOUNT, Account, Identities, Identity, OperatorChange, OverrideId, OverrideRecord, Policy,
-    StoredOverride, is_about_accounts, is_placeholder, of_account,
+    ACCOUNT, Account, Identities, Identity, OperatorChange, OverrideError, OverrideId,
+    OverrideRecord, Policy, StoredOverride, is_about_accounts, is_placeholder, of_account,
 };
 
 use crate::LoadedPolicy;
 
 use super::admission::Growth;
-use super::record_rules::check_identity;
+use super::record_rules::{RecordError, check_identity};
 
 /// The most rows in one call.
 pub const ROWS_MAX: usize = 10_000;
@@ -127,6 +127,30 @@ impl RowEffect {
     }
 }
 
+/// Caller: what is wrong with a row.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum RowError {
+    #[error("`{attribute}` identifies accounts in no API of the policy")]
+    NoApi { attribute: String },
+    #[error("`{attribute}` identifies accounts in {}: say which `api`", apis.join(", "))]
+    SeveralApis { attribute: String, apis: Vec<String> },
+    #[error("{0}")]
+    BadId(&'static str),
+    #[error("`{field}` must have 1 to {KEY_VALUE_BYTES_MAX} bytes, but has {bytes}")]
+    ValueLength { field: &'static str, bytes: usize },
+    #[error("`{ACCOUNT}` is not an identity; to set a tier, give only the account and the tier")]
+    AccountAsIdentity,
+    #[error("an attribute of an account needs a `value`, and no `hash`")]
+    HashedAttribute,
+    #[error("{LAYERS_MAX} overrides are on top already; remove one with --on-top")]
+    NoFreeLayer,
+    #[error(transparent)]
+    Record(#[from] RecordError),
+    #[error(transparent)]
+    Override(#[from] OverrideError),
+}
+
 /// A row that is valid.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RowReport {
@@ -141,10 +165,10 @@ pub struct RowReport {
 }
 
 /// What rows do.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Debug, Default)]
 pub struct RowsReport {
     /// For each row what it does, or what is wrong with it.
-    pub rows: Vec<Result<RowReport, String>>,
+    pub rows: Vec<Result<RowReport, RowError>>,
     /// What the rows add to the records.
     pub growth: Growth,
 }
@@ -177,23 +201,23 @@ impl IdentityName {
     /// Finds the API, and hashes the value.
     ///
     /// # Errors
-    /// What is wrong with the name, in words.
-    pub fn hashed(self, policy: &Policy) -> Result<HashedIdentity, String> {
+    /// What is wrong with the name.
+    pub fn hashed(self, policy: &Policy) -> Result<HashedIdentity, RowError> {
         let Self { api, attribute, value } = self;
         let api = api.map_or_else(|| only_api(policy, &attribute), Ok)?;
         let (usual, as_sent) = match value {
-            IdentityValue::Id(id) => (policy.identity_hasher(&api, &attribute).hash_in(&id)?, None),
+            IdentityValue::Id(id) => (
+                policy.identity_hasher(&api, &attribute).hash_in(&id).map_err(RowError::BadId)?,
+                None,
+            ),
             IdentityValue::Plain(value) if (1..=KEY_VALUE_BYTES_MAX).contains(&value.len()) => {
                 let [usual, as_sent] = policy.identity_hashes(&api, &attribute, value.as_bytes());
                 let as_sent = (as_sent != usual).then_some(as_sent);
                 (usual, as_sent)
             }
             IdentityValue::Plain(value) => {
-                let what = if attribute == ACCOUNT { ACCOUNT } else { "value" };
-                let bytes = value.len();
-                return Err(format!(
-                    "`{what}` must have 1 to {KEY_VALUE_BYTES_MAX} bytes, but has {bytes}"
-                ));
+                let field = if attribute == ACCOUNT { ACCOUNT } else { "value" };
+                return Err(RowError::ValueLength { field, bytes: value.len() });
             }
         };
         Ok(HashedIdentity { api: api.into(), attribute: attribute.into(), usual, as_sent })
@@ -201,7 +225,7 @@ impl IdentityName {
 }
 
 /// The API of an identity that names none. The attribute must identify accounts in one API only.
-fn only_api(policy: &Policy, attribute: &str) -> Result<String, String> {
+fn only_api(policy: &Policy, attribute: &str) -> Result<String, RowError> {
     let apis = policy.handles().iter().filter(|handle| handle.class().is_none());
     let is_meant = |known: &str| known == attribute || attribute == ACCOUNT;
     let candidates: Vec<&str> = apis
@@ -210,11 +234,11 @@ fn only_api(policy: &Policy, attribute: &str) -> Result<String, String> {
         .collect();
     match candidates.as_slice() {
         [api] => Ok((*api).to_owned()),
-        [] => Err(format!("`{attribute}` identifies accounts in no API of the policy")),
-        apis => Err(format!(
-            "`{attribute}` identifies accounts in {}: say which `api`",
-            apis.join(", ")
-        )),
+        [] => Err(RowError::NoApi { attribute: attribute.to_owned() }),
+        apis => Err(RowError::SeveralApis {
+            attribute: attribute.to_owned(),
+            apis: apis.iter().copied().map(str::to_owned).collect(),
+        }),
     }
 }
 
@@ -261,13 +285,13 @@ impl<'a> Plan<'a> {
     /// Adds the changes of a row.
     ///
     /// # Errors
-    /// What is wrong with the row, in words. The plan is unchanged then.
-    pub(super) fn add(&mut self, row: Row) -> Result<RowReport, String> {
+    /// What is wrong with the row. The plan is unchanged then.
+    pub(super) fn add(&mut self, row: Row) -> Result<RowReport, RowError> {
         let policy = &*self.loaded.policy;
         match row {
-            Row::PutIdentity { name, .. } if is_about_accounts(&name.attribute) => Err(format!(
-                "`{ACCOUNT}` is not an identity; to set a tier, give only the account and the tier"
-            )),
+            Row::PutIdentity { name, .. } if is_about_accounts(&name.attribute) => {
+                Err(RowError::AccountAsIdentity)
+            }
             Row::PutIdentity { name, account, tier, .. }
                 if let Some(api) = self.api_of_attribute(&name) =>
             {
@@ -292,7 +316,7 @@ impl<'a> Plan<'a> {
                 Ok(self.remove_identity(IdentityName::of_account(api, account).hashed(policy)?))
             }
             Row::SetOverride(record, layers) => self.set_override(record, layers),
-            Row::RemoveOverride(named, layers) => Ok(self.remove_override(named, layers)?),
+            Row::RemoveOverride(named, layers) => self.remove_override(named, layers),
         }
     }
 
@@ -321,9 +345,10 @@ impl<'a> Plan<'a> {
         name: IdentityName,
         account: &str,
         tier: Option<&str>,
-    ) -> Result<RowReport, String> {
-        let value = if let IdentityValue::Plain(value) = &name.value { Some(value) } else { None };
-        let value = value.ok_or("an attribute of an account needs a `value`, and no `hash`")?;
+    ) -> Result<RowReport, RowError> {
+        let IdentityValue::Plain(value) = &name.value else {
+            return Err(RowError::HashedAttribute);
+        };
         let Identity { api, attribute, value: usual, account } =
             self.loaded.policy.attribute_record(api, account, &name.attribute, value);
         let hashed = HashedIdentity { api, attribute, usual, as_sent: None };
@@ -347,7 +372,7 @@ impl<'a> Plan<'a> {
         HashedIdentity { api, attribute, usual, as_sent }: HashedIdentity,
         mut account: Account,
         tier: Option<&str>,
-    ) -> Result<RowReport, String> {
+    ) -> Result<RowReport, RowError> {
         let policy = &*self.loaded.policy;
         account.account = policy.normal_text(&api, ACCOUNT, &account.account).into();
         let tier_record = tier.map(|tier| policy.account_record(&api, &account.account, tier));

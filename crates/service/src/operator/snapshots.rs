@@ -5,7 +5,7 @@ use std::ops::Deref;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
-use crate::Service;
+use crate::{NodeReason, Service};
 
 /// A snapshot that was written.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -34,8 +34,20 @@ impl AsRef<[u8]> for TakenSnapshot {
     }
 }
 
+/// Operator: why a request for a snapshot has failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum SnapshotFailure {
+    #[error(transparent)]
+    NotWritten(NodeReason),
+    #[error("cannot read {file}: {reason}")]
+    Unreadable { file: String, reason: NodeReason },
+    #[error("the node is stopping")]
+    Stopping,
+}
+
 /// Resolves to a snapshot, or to the reason why none was written.
-pub type SnapshotReply = oneshot::Receiver<Result<TakenSnapshot, String>>;
+pub type SnapshotReply = oneshot::Receiver<Result<TakenSnapshot, SnapshotFailure>>;
 
 /// Asks for a snapshot now.
 pub type RequestSnapshot = Box<dyn Fn() -> SnapshotReply + Send + Sync>;

@@ -18,7 +18,7 @@ use crate::{LoadedPolicy, NewerChange, Service};
 
 use super::audit_text::{ChangeText, describe, label, perhaps};
 use super::change_queue::{NotSaved, PendingSave};
-use super::operator_changes::{ChangeError, Made};
+use super::operator_changes::{ChangeError, InvalidChange, Made};
 use super::record_rules::check_for_older_nodes;
 use super::rows::{Keep, Layers, Plan, ROWS_MAX, Row, RowsReport};
 use super::transitions::Transitions;
@@ -30,7 +30,7 @@ const LINES_MAX: usize = 20;
 const OTHERS_MAX: usize = 2000;
 
 /// Why rows or a change were not carried out, or perhaps only in part.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Debug)]
 pub enum RowsError {
     /// Caller or operator: see the error.
     Refused(ChangeError),
@@ -46,8 +46,10 @@ impl From<ChangeError> for RowsError {
     }
 }
 
-fn invalid(why: String) -> RowsError {
-    ChangeError::Invalid(why).into()
+impl From<InvalidChange> for RowsError {
+    fn from(error: InvalidChange) -> Self {
+        Self::Refused(error.into())
+    }
 }
 
 /// What came of a single row.
@@ -125,10 +127,7 @@ impl Service {
 
     async fn plan(self: &Arc<Self>, rows: Vec<Row>) -> Result<(RowsReport, Weighed), RowsError> {
         if rows.len() > ROWS_MAX {
-            let found = rows.len();
-            return Err(invalid(format!(
-                "a batch may have at most {ROWS_MAX} rows, but has {found}"
-            )));
+            return Err(InvalidChange::TooManyRows(rows.len()).into());
         }
 
         let loaded = self.policy.load_full();
@@ -174,7 +173,7 @@ impl Service {
 
         let loaded = self.policy.load_full();
         let mut plan = Plan::new(&loaded, Keep::All);
-        let mut warning = plan.add(row).map_err(invalid)?.warning;
+        let mut warning = plan.add(row).map_err(InvalidChange::Row)?.warning;
 
         // The transitions go into one batch with the row, whose result must be the first.
         let transitions = Transitions::plan(self, &loaded, &plan.changes);
@@ -219,7 +218,10 @@ impl Service {
 
     /// Checks that all members know such changes.
     fn require_of_members(&self, change: NewerChange) -> Result<(), RowsError> {
-        self.peers().obstacle_to(change).map_or(Ok(()), |why| Err(invalid(why)))
+        match self.peers().obstacle_to(change) {
+            Some(obstacle) => Err(InvalidChange::OlderMember { obstacle }.into()),
+            None => Ok(()),
+        }
     }
 
     /// Refuses overrides that older members would not apply.
@@ -249,7 +251,7 @@ impl Service {
         if check(&changes, OTHERS_MAX).is_ok() {
             return Ok((changes, None));
         }
-        let Some(older) = self.peers().obstacle_to(NewerChange::Batch) else {
+        let Some(obstacle) = self.peers().obstacle_to(NewerChange::Batch) else {
             return Ok((vec![OperatorChange::Batch(changes)], None));
         };
 
@@ -261,10 +263,11 @@ impl Service {
         {
             identity.account.tier = account.account.tier.take();
             changes.pop();
-            note =
-                Some(format!("the tier is only for this identity, not for its account: {older}"));
+            note = Some(format!(
+                "the tier is only for this identity, not for its account: {obstacle}"
+            ));
         }
-        check(&changes, 0).map_err(|why| invalid(format!("{why}: {older}")))?;
+        check(&changes, 0).map_err(|cause| InvalidChange::RowNeedsUpgrade { cause, obstacle })?;
         Ok((changes, note))
     }
 
@@ -288,7 +291,7 @@ impl Service {
             return Ok(self.apply_change(change)?);
         };
         let made = cluster.apply_change(&change).await.map_err(RowsError::Undecided)?;
-        Ok((made.map_err(invalid)?, PendingSave::default()))
+        Ok((made.map_err(InvalidChange::RefusedByCluster)?, PendingSave::default()))
     }
 }
 

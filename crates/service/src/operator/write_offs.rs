@@ -9,7 +9,7 @@ use tollkeeper_engine::memory::{HolderId, HolderStep};
 use tollkeeper_engine::time::Now;
 use tollkeeper_policy::did_you_mean;
 
-use crate::Service;
+use crate::{Service, SnapshotFailure};
 
 /// Why write-offs were not forgiven.
 #[derive(Debug, thiserror::Error)]
@@ -27,7 +27,7 @@ pub enum ForgiveError {
     Undecided(Undecided),
     /// Operator: a single node could not save the result.
     #[error("they are forgiven, but a restart would undo that: {0}; run `tollkeeper snapshot now`")]
-    NotSaved(String),
+    NotSaved(SnapshotFailure),
 }
 
 impl Service {

@@ -182,10 +182,11 @@ impl World {
                 // A leader purges nothing that it is sending. So the followers do, and one takes over.
                 self.soon_at_all(|running| async move {
                     if !running.raft.is_leader() {
-                        return running.compact().await;
+                        let _ = running.compact().await;
+                        return;
                     }
                     tokio::time::sleep(Duration::from_millis(300)).await;
-                    running.transfer(None).await.map(drop)
+                    let _ = running.transfer(None).await;
                 });
             }
             Fault::Restart => {
@@ -212,7 +213,7 @@ impl World {
             Fault::Away => {
                 // Meanwhile the others take snapshots and purge their logs.
                 self.crash(some, random.between(900, 1500));
-                self.soon_at_all(|running| async move { running.snapshot().await });
+                self.soon_at_all(|running| async move { _ = running.snapshot().await });
             }
         }
         true
@@ -243,13 +244,13 @@ impl World {
     /// Lets all running nodes do something in a while.
     fn soon_at_all<F>(&self, work: fn(Arc<ClusterNode<faulty::FaultyDisk>>) -> F)
     where
-        F: Future<Output = Result<(), String>> + Send + 'static,
+        F: Future<Output = ()> + Send + 'static,
     {
         for up in self.nodes.iter().flat_map(|node| &node.up) {
             let running = Arc::clone(&up.running);
             up.spawn(async move {
                 tokio::time::sleep(Duration::from_millis(800)).await;
-                let _ = work(running).await;
+                work(running).await;
             });
         }
     }

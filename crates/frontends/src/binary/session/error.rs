@@ -43,7 +43,7 @@ pub(super) enum RequestError {
     /// This node is not the leader, and may not forward the request. The node with this number
     /// leads.
     NotLeader(u64),
-    /// The connection has no room for another tied permit.
+    /// The connection has no capacity for another tied permit.
     TooManyTied,
     /// The time in a trailer does not fit its request.
     ChargeTime(BadChargeTime),
@@ -93,7 +93,6 @@ impl RequestError {
         encode: &mut dyn FnMut(&ErrorAnswer<'_>),
     ) {
         let code = self.code();
-        let handle_of = |number| loaded.policy.handle(number);
         match self {
             Self::Decode(error) => {
                 encode(&ErrorAnswer::from_decode(&error, cut(&error.to_string())))
@@ -107,22 +106,8 @@ impl RequestError {
                 let message = format!("there is no handle {number}: send PREPARE to get one");
                 encode(&ErrorAnswer::new(code, &message))
             }
-            Self::Problem(_, Problem::StaleHandle(number)) => {
-                Self::StaleHandle(number).pass_reply(loaded, None, encode)
-            }
-            Self::StaleHandle(number) => {
-                let message = "the policy changed what this handle needs: see the detail";
-                let error = ErrorAnswer::new(Code::StaleHandle, message);
-                let Some(handle) = handle_of(number) else { return encode(&error) };
-                let mut body = Vec::new();
-                let version = loaded.policy.version();
-                let encoded = convert::with_prepared(handle, version, |prepared| {
-                    prepared.encode_body(&mut body)
-                });
-                match encoded {
-                    Ok(()) => encode(&error.with_detail(Detail::Layout(&body))),
-                    Err(_) => encode(&error),
-                }
+            Self::StaleHandle(number) | Self::Problem(_, Problem::StaleHandle(number)) => {
+                pass_stale_handle(loaded, number, encode)
             }
             Self::UnknownSlot { presence, slots } => {
                 let message =
@@ -131,35 +116,10 @@ impl RequestError {
                 let detail = Detail::Range { field: "presence", found: presence, min: 0, max };
                 encode(&ErrorAnswer::new(Code::BadFrame, &message).with_detail(detail))
             }
-            Self::TooManyCosts { found, max } | Self::TooManyMinimums { found, max } => {
-                let what = if let Self::TooManyCosts { .. } = self { "costs" } else { "minimums" };
-                let field = &format!("count of {what}");
-                let found = found as u64;
-                let max = max as u64;
-                let message = format!("the handle has {max} meters, but there are {found} {what}");
-                let detail = Detail::Range { field, found, min: 0, max };
-                encode(&ErrorAnswer::new(Code::BadCost, &message).with_detail(detail))
-            }
+            Self::TooManyCosts { found, max } => pass_too_many("costs", found, max, encode),
+            Self::TooManyMinimums { found, max } => pass_too_many("minimums", found, max, encode),
             Self::Problem(number, Problem::Resolve(error)) => {
-                let Some(handle) = handle_of(number) else {
-                    return encode(&ErrorAnswer::new(code, "the policy no longer has this handle"));
-                };
-                let message = error.describe(handle).to_string();
-                let reply = ErrorAnswer::new(code, cut(&message));
-                let policy::ResolveError::BadAttribute { limit, slot, .. } = error else {
-                    return encode(&reply);
-                };
-                let limit = limit.and_then(|limit| handle.limits().get(usize::from(limit)));
-                let detail = Detail::Attribute {
-                    limit: limit.map(|limit| &*limit.name).unwrap_or_default(),
-                    attribute: handle
-                        .slots()
-                        .get(usize::from(slot))
-                        .map(|slot| &*slot.name)
-                        .unwrap_or_default(),
-                    found,
-                };
-                encode(&reply.with_detail(detail))
+                pass_misfit(loaded, number, code, error, found, encode)
             }
             Self::Problem(_, problem) => encode(&ErrorAnswer::new(code, cut(&problem.to_string()))),
             Self::Quota(error) => {
@@ -189,6 +149,61 @@ impl RequestError {
             }
         }
     }
+}
+
+/// Passes the reply for a stale handle. It has the new layout, which saves the client a PREPARE.
+fn pass_stale_handle(loaded: &LoadedPolicy, number: u32, encode: &mut dyn FnMut(&ErrorAnswer<'_>)) {
+    let message = "the policy changed what this handle needs: see the detail";
+    let error = ErrorAnswer::new(Code::StaleHandle, message);
+    let Some(handle) = loaded.policy.handle(number) else { return encode(&error) };
+    let mut body = Vec::new();
+    let version = loaded.policy.version();
+    let encoded =
+        convert::with_prepared(handle, version, |prepared| prepared.encode_body(&mut body));
+    match encoded {
+        Ok(()) => encode(&error.with_detail(Detail::Layout(&body))),
+        Err(_) => encode(&error),
+    }
+}
+
+/// Passes the reply to a request that has more of `what` than its handle has meters.
+fn pass_too_many(what: &str, found: usize, max: usize, encode: &mut dyn FnMut(&ErrorAnswer<'_>)) {
+    let field = &format!("count of {what}");
+    let found = found as u64;
+    let max = max as u64;
+    let message = format!("the handle has {max} meters, but there are {found} {what}");
+    let detail = Detail::Range { field, found, min: 0, max };
+    encode(&ErrorAnswer::new(Code::BadCost, &message).with_detail(detail))
+}
+
+/// Passes the reply to a request that does not fit the policy. Its detail names a bad attribute.
+fn pass_misfit(
+    loaded: &LoadedPolicy,
+    number: u32,
+    code: Code,
+    error: policy::ResolveError,
+    found: Option<&[u8]>,
+    encode: &mut dyn FnMut(&ErrorAnswer<'_>),
+) {
+    let Some(handle) = loaded.policy.handle(number) else {
+        return encode(&ErrorAnswer::new(code, "the policy no longer has this handle"));
+    };
+    let message = error.describe(handle).to_string();
+    let reply = ErrorAnswer::new(code, cut(&message));
+    let policy::ResolveError::BadAttribute { limit, slot, .. } = error else {
+        return encode(&reply);
+    };
+    let limit = limit.and_then(|limit| handle.limits().get(usize::from(limit)));
+    let detail = Detail::Attribute {
+        limit: limit.map(|limit| &*limit.name).unwrap_or_default(),
+        attribute: handle
+            .slots()
+            .get(usize::from(slot))
+            .map(|slot| &*slot.name)
+            .unwrap_or_default(),
+        found,
+    };
+    encode(&reply.with_detail(detail))
 }
 
 /// Cuts a message to the length that the protocol allows.

@@ -61,7 +61,7 @@ impl Session {
         if self.stage == Stage::Leaving {
             let has_reply = message.wants_reply();
             if has_reply {
-                self.reject(queue, (call, message.op), RequestError::Leaving, has_reply);
+                self.reject(queue, call, message.op, RequestError::Leaving, has_reply);
             }
             return has_reply;
         }

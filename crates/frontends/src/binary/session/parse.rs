@@ -43,13 +43,13 @@ impl Session {
         }
         let has_reply = message.wants_reply();
         let parsed = match Request::decode(&message) {
-            Ok(request) => self.parse_request(queue, context, (call, &message), request),
+            Ok(request) => self.parse_request(queue, context, call, &message, request),
             Err(_) if message.op == Op::USAGE => self.answer_usage(queue, context, frame),
             Err(_) if Trailer::is_in(&message) => self.parse_with_trailer(queue, context, frame),
             Err(error) => Err(RequestError::Decode(error)),
         };
         if let Err(error) = parsed {
-            self.reject(queue, (call, message.op), error, has_reply);
+            self.reject(queue, call, message.op, error, has_reply);
         }
         has_reply
     }
@@ -75,7 +75,7 @@ impl Session {
         let refund = refund.transpose().map_err(RequestError::ChargeTime)?;
 
         let at = queue.requests.len();
-        self.add_request(queue, context, (frame.header.call, &message), &request)?;
+        self.add_request(queue, context, frame.header.call, &message, &request)?;
         if let Some(refund) = refund {
             queue.requests.set_amend(at, refund);
             // If it does not fit the policy, the item says so.
@@ -128,7 +128,8 @@ impl Session {
     pub(super) fn reject(
         &mut self,
         queue: &mut ReplyQueue,
-        (call, op): (u64, Op),
+        call: u64,
+        op: Op,
         error: RequestError,
         has_reply: bool,
     ) {
@@ -165,7 +166,8 @@ impl Session {
         &mut self,
         queue: &mut ReplyQueue,
         context: &mut Context<'_, F>,
-        (call, message): (u64, &Message<'_>),
+        call: u64,
+        message: &Message<'_>,
         request: Request<'_>,
     ) -> Result<(), RequestError> {
         let envelope = Envelope::Call(call);
@@ -196,7 +198,7 @@ impl Session {
                     }
                     let request = decode_item(&item).map_err(RequestError::Decode);
                     let added = request.and_then(|request| {
-                        self.add_request(queue, context, (call, &item), &request)
+                        self.add_request(queue, context, call, &item, &request)
                     });
                     if let Err(error) = added {
                         self.protocol_errors += usize::from(error.code().is_protocol_error());
@@ -208,7 +210,7 @@ impl Session {
                 }
             }
             Request::Hello(_) => return Err(RequestError::SecondHello),
-            request => return self.add_request(queue, context, (call, message), &request),
+            request => return self.add_request(queue, context, call, message, &request),
         }
         Ok(())
     }
@@ -218,43 +220,26 @@ impl Session {
         &mut self,
         queue: &mut ReplyQueue,
         context: &mut Context<'_, F>,
-        (call, message): (u64, &Message<'_>),
+        call: u64,
+        message: &Message<'_>,
         request: &Request<'_>,
     ) -> Result<(), RequestError> {
         let access = self.client.last_access();
         check_rights(access, message.op)?;
-        let handle_of = |number, layout| {
-            let handle = handle_of(context.view.loaded, number, layout)?;
-            if access.may_use(handle) { Ok(handle) } else { Err(RequestError::OtherApi) }
-        };
         let requests = &mut queue.requests;
         if convert::rights(message.op).contains(Rights::ADJUST) {
             requests.set_author(self.client.author());
         }
+
         let mut form = Form::TERSE;
         let mut tied = false;
         let mut deadline_nanos = None;
         let at = match *request {
             Request::Check(ref check) => {
-                context.check_forwarding(check.no_forward)?;
-                let handle = handle_of(check.handle, check.layout)?;
-                let mut costs = [0; METERS_MAX];
-                let costs = costs_of(check.costs, handle, &mut costs)?;
-                let intent = intent(check.intent, check.id);
                 form = check.form;
                 tied = check.tied;
                 deadline_nanos = check.deadline_nanos;
-                let at = with_values(handle, &check.values, |values| {
-                    requests.check(handle, &policy::Request { values, costs }, intent)
-                })?;
-                if message.flags.contains(Flags::MAY_FORGET_ID) {
-                    requests.may_forget_id(at);
-                }
-                if message.flags.contains(Flags::CAN_WAIT) {
-                    // The client waits, so only the policy bounds the delay.
-                    requests.set_max_delay(at, Nanos::new(u64::MAX));
-                }
-                at
+                context.add_check(access, requests, message, check)?
             }
             Request::CheckInline(ref check) => {
                 context.check_forwarding(check.no_forward)?;
@@ -265,63 +250,15 @@ impl Session {
                 deadline_nanos = check.deadline_nanos;
                 requests.inline(&charges?, intent(check.intent, check.id))
             }
-            Request::Set(set) => {
-                let handle = handle_of(set.handle, set.layout)?;
-                let id = set.id.map(convert::request_id);
-                with_values(handle, &set.values, |values| {
-                    requests.amend(handle, &part(values), set.limit, Amend::Set(set.used), id)
-                })?
+            Request::Reserve(ref reserve) => {
+                form = reserve.check.form;
+                deadline_nanos = reserve.check.deadline_nanos;
+                context.add_reserve(access, requests, reserve)?
             }
-            Request::Adjust(adjust) => {
-                let handle = handle_of(adjust.handle, adjust.layout)?;
-                let id = adjust.id.map(convert::request_id);
-                let amend = convert::amend(adjust.units, adjust.charged_at);
-                with_values(handle, &adjust.values, |values| {
-                    requests.amend(handle, &part(values), adjust.limit, amend, id)
-                })?
-            }
-            Request::Report(report) => {
-                let handle = handle_of(report.handle, report.layout)?;
-                let mut costs = [0; METERS_MAX];
-                let costs = costs_of(report.costs, handle, &mut costs)?;
-                let id = report.id.map(convert::request_id);
-                with_values(handle, &report.values, |values| {
-                    requests.report(handle, policy::Request { values, costs }, id)
-                })?
-            }
-            Request::SetInline(set) => {
-                let charge = context.charge(&set.limit)?;
-                let id = set.id.map(convert::request_id);
-                requests.amend_inline(charge, Amend::Set(charge.cost), id)
-            }
-            Request::AdjustInline(adjust) => {
-                let charge = context.charge(&adjust.limit)?;
-                let id = adjust.id.map(convert::request_id);
-                requests.amend_inline(charge, convert::amend(adjust.units, adjust.charged_at), id)
-            }
-            Request::Release(Release { permit, .. }) => requests.release(PermitId(permit.0)),
-            Request::Renew(Renew { permit, lease_nanos, .. }) => {
-                requests.renew(PermitId(permit.0), lease_nanos.map(Nanos::new))
-            }
-            Request::Reserve(Reserve { lease_nanos, at_least, ref check }) => {
-                context.check_forwarding(check.no_forward)?;
-                let handle = handle_of(check.handle, check.layout)?;
-                let mut costs = [0; METERS_MAX];
-                let costs = costs_of(check.costs, handle, &mut costs)?;
-                let at_least = minimums_of(at_least, handle)?;
-                let lease = lease_nanos.map(Nanos::new);
-                let id = check.id.map(convert::request_id);
-                form = check.form;
-                deadline_nanos = check.deadline_nanos;
-                with_values(handle, &check.values, |values| {
-                    let request = policy::Request { values, costs };
-                    requests.reserve(handle, &request, &at_least, lease, id)
-                })?
-            }
-            Request::FollowUp(ref follow_up) => requests.follow_up(convert::step(follow_up)),
             Request::Session => requests.open_session(self.client.address_key()),
-            _ => return Err(RequestError::Decode(message.unsupported_op())),
+            _ => context.add_change(access, requests, message, request)?,
         };
+
         // A request that does not fit the policy has its outcome now, and will get no permit.
         tied &= context.decider.resolve(requests, at, context.view).is_ok();
         let is_last = message.flags.contains(Flags::LAST_TRY);
@@ -334,6 +271,7 @@ impl Session {
             requests.set_attempt(at, attempt);
             self.set_deadline(requests, at, deadline_nanos.map(Nanos::new), context);
         }
+
         if tied {
             if let Err(error) = self.reserve_tied(queue.tied, context) {
                 queue.requests.withdraw(at);
@@ -342,6 +280,7 @@ impl Session {
             queue.tied += 1;
             queue.requests.tie(at);
         }
+
         let source = ReplySource::Request { at: at as u32, form, silent: !message.wants_reply() };
         queue.replies.push(QueuedReply { call, source, op: message.op });
         Ok(())
@@ -359,10 +298,10 @@ impl Session {
     ) {
         let read_at = context.arrived_at.unwrap_or(context.stamp.now().time);
         let Some(within) = within else {
-            return self
-                .retries_after
-                .into_iter()
-                .for_each(|wait| requests.answer_before(read_at.after(wait)));
+            if let Some(wait) = self.retries_after {
+                requests.answer_before(read_at.after(wait));
+            }
+            return;
         };
         let deadline = context.decider.service.clock().arrival(read_at).after(within);
         requests.set_deadline(at, deadline);
@@ -372,7 +311,7 @@ impl Session {
         }
     }
 
-    /// Checks that the connection has room for one more tied permit, beside the `queued` ones that
+    /// Checks that the connection has capacity for one more tied permit, beside the `queued` ones that
     /// this read may bring. If it has none, permits that have expired are dropped first.
     fn reserve_tied<F: FnMut() -> Now>(
         &mut self,
@@ -389,6 +328,120 @@ impl Session {
 }
 
 impl<F: FnMut() -> Now> Context<'_, F> {
+    /// Adds a CHECK or a PEEK, and returns its index.
+    #[inline(always)]
+    fn add_check(
+        &self,
+        access: &Access,
+        requests: &mut Requests,
+        message: &Message<'_>,
+        check: &request::Check<'_>,
+    ) -> Result<usize, RequestError> {
+        self.check_forwarding(check.no_forward)?;
+        let handle = self.allowed_handle(access, check.handle, check.layout)?;
+        let mut costs = [0; METERS_MAX];
+        let costs = costs_of(check.costs, handle, &mut costs)?;
+        let intent = intent(check.intent, check.id);
+        let at = with_values(handle, &check.values, |values| {
+            requests.check(handle, &policy::Request { values, costs }, intent)
+        })?;
+        if message.flags.contains(Flags::MAY_FORGET_ID) {
+            requests.may_forget_id(at);
+        }
+        if message.flags.contains(Flags::CAN_WAIT) {
+            // The client waits, so only the policy bounds the delay.
+            requests.set_max_delay(at, Nanos::new(u64::MAX));
+        }
+        Ok(at)
+    }
+
+    /// Adds a RESERVE, and returns its index.
+    #[inline(always)]
+    fn add_reserve(
+        &self,
+        access: &Access,
+        requests: &mut Requests,
+        reserve: &Reserve<'_>,
+    ) -> Result<usize, RequestError> {
+        let Reserve { lease_nanos, at_least, ref check } = *reserve;
+        self.check_forwarding(check.no_forward)?;
+        let handle = self.allowed_handle(access, check.handle, check.layout)?;
+        let mut costs = [0; METERS_MAX];
+        let costs = costs_of(check.costs, handle, &mut costs)?;
+        let at_least = minimums_of(at_least, handle)?;
+        let lease = lease_nanos.map(Nanos::new);
+        let id = check.id.map(convert::request_id);
+        with_values(handle, &check.values, |values| {
+            let request = policy::Request { values, costs };
+            requests.reserve(handle, &request, &at_least, lease, id)
+        })
+    }
+
+    /// Adds a request that changes a counter, a permit or a reservation, and returns its index.
+    #[inline(always)]
+    fn add_change(
+        &self,
+        access: &Access,
+        requests: &mut Requests,
+        message: &Message<'_>,
+        request: &Request<'_>,
+    ) -> Result<usize, RequestError> {
+        Ok(match *request {
+            Request::Set(set) => {
+                let handle = self.allowed_handle(access, set.handle, set.layout)?;
+                let id = set.id.map(convert::request_id);
+                with_values(handle, &set.values, |values| {
+                    requests.amend(handle, &part(values), set.limit, Amend::Set(set.used), id)
+                })?
+            }
+            Request::Adjust(adjust) => {
+                let handle = self.allowed_handle(access, adjust.handle, adjust.layout)?;
+                let id = adjust.id.map(convert::request_id);
+                let amend = convert::amend(adjust.units, adjust.charged_at);
+                with_values(handle, &adjust.values, |values| {
+                    requests.amend(handle, &part(values), adjust.limit, amend, id)
+                })?
+            }
+            Request::Report(report) => {
+                let handle = self.allowed_handle(access, report.handle, report.layout)?;
+                let mut costs = [0; METERS_MAX];
+                let costs = costs_of(report.costs, handle, &mut costs)?;
+                let id = report.id.map(convert::request_id);
+                with_values(handle, &report.values, |values| {
+                    requests.report(handle, policy::Request { values, costs }, id)
+                })?
+            }
+            Request::SetInline(set) => {
+                let charge = self.charge(&set.limit)?;
+                let id = set.id.map(convert::request_id);
+                requests.amend_inline(charge, Amend::Set(charge.cost), id)
+            }
+            Request::AdjustInline(adjust) => {
+                let charge = self.charge(&adjust.limit)?;
+                let id = adjust.id.map(convert::request_id);
+                requests.amend_inline(charge, convert::amend(adjust.units, adjust.charged_at), id)
+            }
+            Request::Release(Release { permit, .. }) => requests.release(PermitId(permit.0)),
+            Request::Renew(Renew { permit, lease_nanos, .. }) => {
+                requests.renew(PermitId(permit.0), lease_nanos.map(Nanos::new))
+            }
+            Request::FollowUp(ref follow_up) => requests.follow_up(convert::step(follow_up)),
+            _ => return Err(RequestError::Decode(message.unsupported_op())),
+        })
+    }
+
+    /// The handle that a request names, if the client may use its API.
+    #[inline]
+    fn allowed_handle(
+        &self,
+        access: &Access,
+        number: u32,
+        layout: u64,
+    ) -> Result<&Handle, RequestError> {
+        let handle = handle_of(self.view.loaded, number, layout)?;
+        if access.may_use(handle) { Ok(handle) } else { Err(RequestError::OtherApi) }
+    }
+
     /// Fails if the request must not be forwarded and another node leads.
     fn check_forwarding(&self, no_forward: bool) -> Result<(), RequestError> {
         let leader = no_forward.then(|| self.decider.service.peers().other_leader()).flatten();
@@ -422,8 +475,8 @@ impl<F: FnMut() -> Now> Context<'_, F> {
         if !access.is_known() || !access.may_use(handle) {
             self.decider.cells.errors.add(1);
             let message = match access.is_known() {
-                true => access.lacks_api(handle),
-                false => access.lacks(Rights::NONE),
+                true => access.lacks_api(handle).to_string(),
+                false => access.lacks(Rights::NONE).to_string(),
             };
             return encode_error(&ErrorAnswer::new(Code::Forbidden, cut(&message)), envelope, out);
         }

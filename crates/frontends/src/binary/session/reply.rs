@@ -102,13 +102,7 @@ impl Session {
                     let begin = out.len();
                     let mut response = BatchResponse::begin(reply.call, items as usize, out);
                     for item in replies.by_ref().take(items as usize) {
-                        self.reply_to_item(
-                            (requests, direct),
-                            errors,
-                            context,
-                            item,
-                            &mut response,
-                        );
+                        self.reply_to_item(requests, direct, errors, context, item, &mut response);
                     }
                     response.finish();
                     if silent {
@@ -173,7 +167,8 @@ impl Session {
     #[inline(never)]
     fn reply_to_item<F: FnMut() -> Now>(
         &mut self,
-        (requests, direct): (&mut Requests, &mut DirectChecks),
+        requests: &mut Requests,
+        direct: &mut DirectChecks,
         errors: &[RequestError],
         context: &mut Context<'_, F>,
         item: &QueuedReply,
@@ -206,13 +201,11 @@ impl Session {
             // The table has refused it.
             ReplySource::Direct(plain) => (context.add_plain(requests, plain), Form::TERSE, false),
             ReplySource::Error(index) => {
-                context.decider.cells.errors.add(1);
-                let error = errors[index as usize];
-                return error
-                    .with_reply(context.view.loaded, None, |error| take(ReplyBody::Error(error)));
+                return context.reply_with_error(errors[index as usize], None, false, take);
             }
             ReplySource::Encoded(_) | ReplySource::Batch { .. } => return,
         };
+
         context.decider.decide(requests, at, context.view, context.stamp);
         let provenance = context.provenance(requests.log_position(at));
         let body = match requests.outcome(at) {
@@ -221,45 +214,21 @@ impl Session {
                     self.tied.push(TiedPermit { permit: permit.id, id: requests.id(at) });
                 }
                 let receipt = if reply.op == Op::RESERVE { requests.receipt(at) } else { None };
-                return context.reply_to_check(requests, at, form, (decision, receipt), take);
+                return context.reply_to_check(requests, at, form, decision, receipt, take);
             }
             // After an error, the client would follow the handle's `when_unavailable`.
             ItemOutcome::FailedOpen(_) | ItemOutcome::Failed(Problem::DeniedInEmergency) => {
                 return context.reply_to_undecided_check(requests, at, form, provenance, take);
             }
             ItemOutcome::Failed(problem) => {
-                context.decider.cells.errors.add(1);
-                let handle = requests.handle(context.view.loaded, at).map(policy::Handle::number);
-                let found = match problem {
-                    Problem::Resolve(ResolveError::BadAttribute { slot, .. }) => {
-                        requests.value(at, slot)
-                    }
-                    _ => None,
-                };
-                let error = RequestError::Problem(handle.unwrap_or_default(), problem);
-                return error.with_reply(context.view.loaded, found, |error| {
-                    if !silent {
-                        take(ReplyBody::Error(error));
-                    }
-                });
+                return context.reply_with_problem(requests, at, problem, silent, take);
             }
             ItemOutcome::BadLease(error) => {
-                context.decider.cells.errors.add(1);
-                return RequestError::Quota(error).with_reply(context.view.loaded, None, |error| {
-                    if !silent {
-                        take(ReplyBody::Error(error));
-                    }
-                });
+                return context.reply_with_error(RequestError::Quota(error), None, silent, take);
             }
             ItemOutcome::Reservation(_) if silent => return,
             ItemOutcome::Reservation(receipt) => {
-                let state = convert::reservation_state(receipt.state);
-                let totals = requests.totals(at).iter().filter(|_| state.is_open());
-                let granted: Vec<u64> = totals.map(|total| receipt.amount(total.meter)).collect();
-                let expires_nanos = receipt.expires_after.get();
-                let granted = granted[..].into();
-                let answer = FollowUpAnswer { state, provenance, expires_nanos, granted };
-                return take(ReplyBody::FollowUp(&answer));
+                return reply_to_follow_up(requests, at, receipt, provenance, take);
             }
             ItemOutcome::Amended(counters, _) => {
                 ReplyBody::Amend(SetAnswer { counters: counters as u32, provenance })
@@ -284,6 +253,24 @@ impl Session {
             take(body);
         }
     }
+}
+
+/// Replies to a request that prolongs, settles or cancels a reservation.
+#[inline(always)]
+fn reply_to_follow_up(
+    requests: &Requests,
+    at: usize,
+    receipt: &Receipt,
+    provenance: Provenance,
+    take: impl FnOnce(ReplyBody<'_>),
+) {
+    let state = convert::reservation_state(receipt.state);
+    let totals = requests.totals(at).iter().filter(|_| state.is_open());
+    let granted: Vec<u64> = totals.map(|total| receipt.amount(total.meter)).collect();
+    let expires_nanos = receipt.expires_after.get();
+    let granted = granted[..].into();
+    let answer = FollowUpAnswer { state, provenance, expires_nanos, granted };
+    take(ReplyBody::FollowUp(&answer));
 }
 
 fn is_last(replies: &Iter<'_, QueuedReply>) -> bool {
@@ -319,6 +306,42 @@ impl<F: FnMut() -> Now> Context<'_, F> {
         decided.is_some()
     }
 
+    /// Replies to a request that the service could not decide.
+    #[inline(always)]
+    fn reply_with_problem(
+        &self,
+        requests: &Requests,
+        at: usize,
+        problem: Problem,
+        silent: bool,
+        take: impl FnOnce(ReplyBody<'_>),
+    ) {
+        let handle = requests.handle(self.view.loaded, at).map(policy::Handle::number);
+        let found = match problem {
+            Problem::Resolve(ResolveError::BadAttribute { slot, .. }) => requests.value(at, slot),
+            _ => None,
+        };
+        let error = RequestError::Problem(handle.unwrap_or_default(), problem);
+        self.reply_with_error(error, found, silent, take);
+    }
+
+    /// Counts an error, and replies with it unless the request is `silent`.
+    #[inline(always)]
+    fn reply_with_error(
+        &self,
+        error: RequestError,
+        found: Option<&[u8]>,
+        silent: bool,
+        take: impl FnOnce(ReplyBody<'_>),
+    ) {
+        self.decider.cells.errors.add(1);
+        error.with_reply(self.view.loaded, found, |error| {
+            if !silent {
+                take(ReplyBody::Error(error));
+            }
+        });
+    }
+
     /// Where and when a request was decided: by the cluster's log, or by this node just now.
     fn provenance(&self, at: Option<LogPosition>) -> Provenance {
         let here = || LogPosition { now: self.stamp.now(), ..LogPosition::default() };
@@ -332,7 +355,8 @@ impl<F: FnMut() -> Now> Context<'_, F> {
         requests: &Requests,
         at: usize,
         form: Form,
-        (decision, receipt): (&Decision, Option<&Receipt>),
+        decision: &Decision,
+        receipt: Option<&Receipt>,
         take: impl FnOnce(ReplyBody<'_>),
     ) {
         let readings = requests.readings(at);
@@ -362,12 +386,12 @@ impl<F: FnMut() -> Now> Context<'_, F> {
             let expires_nanos = receipt.expires_after.get();
             let receipt = Some(WireReceipt { id, expires_nanos, granted: granted[..].into() });
             let answer = Answer { receipt, ..answer };
-            return self.reply_in_full(requests, at, form, (answer, decision.now), take);
+            return self.reply_in_full(requests, at, form, answer, decision.now, take);
         }
         if form == Form::TERSE {
             return take(ReplyBody::Check(&answer));
         }
-        self.reply_in_full(requests, at, form, (answer, decision.now), take);
+        self.reply_in_full(requests, at, form, answer, decision.now, take);
     }
 
     /// Adds account and tier to the reply at `start`, if that is a decision with numbers.
@@ -419,7 +443,7 @@ impl<F: FnMut() -> Now> Context<'_, F> {
             retry: if failed_open { WireRetry::None } else { WireRetry::OnOthers(None) },
             provenance,
         };
-        self.reply_in_full(requests, at, form, (terse.into(), self.stamp.now()), take);
+        self.reply_in_full(requests, at, form, terse.into(), self.stamp.now(), take);
     }
 
     /// Adds what the client asked for with `form`: the limits' numbers, the rendered response for a
@@ -429,7 +453,8 @@ impl<F: FnMut() -> Now> Context<'_, F> {
         requests: &Requests,
         at: usize,
         form: Form,
-        (answer, now): (Answer<'_>, Now),
+        answer: Answer<'_>,
+        now: Now,
         take: impl FnOnce(ReplyBody<'_>),
     ) {
         self.numbers.clear();

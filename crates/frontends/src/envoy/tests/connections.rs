@@ -227,8 +227,8 @@ fn a_health_watch_lasts_until_the_frontend_shuts_down() {
         };
         let request = |service: &str| HealthCheckRequest { service: service.to_owned() };
         let mut watching = Vec::new();
-        for place in 0..WATCHES_MAX {
-            let (service, expected) = if place == 0 { ("x", 3) } else { ("", 1) };
+        for index in 0..WATCHES_MAX {
+            let (service, expected) = if index == 0 { ("x", 3) } else { ("", 1) };
             let response = client.start(WATCH, "", &request(service)).await.await.unwrap();
             let mut body = response.into_body();
             assert_eq!(health(body.data().await), expected);

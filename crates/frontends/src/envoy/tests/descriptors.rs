@@ -26,12 +26,15 @@ impl TestClient {
     }
 }
 
-fn with_rate(requests_per_unit: u32, unit: i32, of: &RateLimitDescriptor) -> RateLimitDescriptor {
-    RateLimitDescriptor { limit: Some(RateLimitOverride { requests_per_unit, unit }), ..of.clone() }
+fn with_rate(requests_per_unit: u32, unit: i32, base: &RateLimitDescriptor) -> RateLimitDescriptor {
+    RateLimitDescriptor {
+        limit: Some(RateLimitOverride { requests_per_unit, unit }),
+        ..base.clone()
+    }
 }
 
-fn with_hits(value: u64, of: &RateLimitDescriptor) -> RateLimitDescriptor {
-    RateLimitDescriptor { hits_addend: Some(UInt64Value { value }), ..of.clone() }
+fn with_hits(value: u64, base: &RateLimitDescriptor) -> RateLimitDescriptor {
+    RateLimitDescriptor { hits_addend: Some(UInt64Value { value }), ..base.clone() }
 }
 
 /// Regression: each of these made the whole call an error, and so the proxy let the request pass.

@@ -31,7 +31,7 @@ pub(super) struct Batch<T> {
     pub(super) rows: Vec<T>,
     #[serde(default)]
     pub(super) dry_run: bool,
-    /// Asks whether the server has room for this much more.
+    /// Asks whether the server has capacity for this much more.
     pub(super) room_for: Option<BatchGrowth>,
 }
 
@@ -100,7 +100,7 @@ async fn run<T: DeserializeOwned + 'static>(
     };
     let mut reported = report.rows.into_iter().map(RowOutcome::from);
     let rows: Vec<_> =
-        settled.into_iter().filter_map(|it| it.or_else(|| reported.next())).collect();
+        settled.into_iter().filter_map(|outcome| outcome.or_else(|| reported.next())).collect();
     let mut errors = rows.iter().zip(1..).filter_map(|(row, at)| Some((at, row.error.as_ref()?)));
     if let Some((at, error)) = errors.next().filter(|_| !batch.dry_run) {
         return Err(wrong(format!("the batch has changed nothing, because of row {at}: {error}")));
@@ -142,7 +142,7 @@ fn read<T: DeserializeOwned>(
     now: UtcTime,
 ) -> Result<Batch<Read>, HttpError> {
     let Batch { rows, dry_run, room_for } = parse_batch::<T>(body)?;
-    let refused = |error: HttpError| Read::Settled(Err(error.report.message).into());
+    let refused = |error: HttpError| Read::Settled(RowOutcome::wrong(&error.report.message));
     let rows = rows.into_iter().map(|row| convert(row, loaded, now).unwrap_or_else(refused));
     Ok(Batch { rows: rows.collect(), dry_run, room_for })
 }
@@ -189,8 +189,8 @@ fn identity_row(row: IdentityRow, _: &LoadedPolicy, _: UtcTime) -> Result<Read, 
 
 /// What is wrong with a row.
 #[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub struct RowError(String);
+#[error("{}", .0.report.message)]
+pub struct RowError(HttpError);
 
 impl OverrideRow {
     /// The override that the row sets at this time.
@@ -202,8 +202,7 @@ impl OverrideRow {
         let span = None;
         let on_top = false;
         let set = SetOverride { api, limit, key, quota, mode, until, span, who, reason, on_top };
-        let mut record =
-            override_record(set, now).map_err(|error| RowError(error.report.message))?;
+        let mut record = override_record(set, now).map_err(RowError)?;
         for key in record.key.iter_mut() {
             key.sort_unstable();
         }
@@ -216,7 +215,7 @@ fn override_row(row: OverrideRow, loaded: &LoadedPolicy, now: UtcTime) -> Result
         let named = NamedOverride { api, limit, key, who, on_top: false, layer: layer.or(Some(0)) };
         return Ok(Read::ForService(removal(named, now)?));
     }
-    let record = row.into_record(now).map_err(|RowError(message)| wrong(message))?;
+    let record = row.into_record(now).map_err(wrong)?;
     Ok(if record.has_ended(now) {
         Read::Settled(RowOutcome::of(Effect::Ended))
     } else if is_left_over(&record, loaded) {
@@ -231,8 +230,8 @@ fn override_row(row: OverrideRow, loaded: &LoadedPolicy, now: UtcTime) -> Result
 /// policy any more, or has an address in an unusual spelling. An export has such overrides.
 fn is_left_over(record: &OverrideRecord, loaded: &LoadedPolicy) -> bool {
     let OverrideRecord { api, limit, key, .. } = record;
-    let says = |of: &OverrideRecord| {
-        (of.quota.clone(), of.mode, of.until.map(format_time), of.reason.clone())
+    let says = |record: &OverrideRecord| {
+        (record.quota.clone(), record.mode, record.until.map(format_time), record.reason.clone())
     };
     let stored = loaded.overrides().records().get(record.id());
     stored.is_some_and(|stored| says(&stored.record) == says(record))
@@ -252,17 +251,19 @@ impl RowOutcome {
     pub(super) fn of(effect: Effect) -> Self {
         Self { effect, id: None, account_id: None, error: None, warning: None }
     }
+
+    fn wrong(message: &str) -> Self {
+        // A row has the `id` of an identity as its `hash`.
+        let error = Some(short(message.replacen("`id` ", "`hash` ", 1)));
+        Self { error, ..Self::of(Effect::Wrong) }
+    }
 }
 
-impl From<Result<RowReport, String>> for RowOutcome {
-    fn from(report: Result<RowReport, String>) -> Self {
+impl From<Result<RowReport, tollkeeper_service::RowError>> for RowOutcome {
+    fn from(report: Result<RowReport, tollkeeper_service::RowError>) -> Self {
         let RowReport { id, account_id, effect, warning } = match report {
             Ok(report) => report,
-            Err(error) => {
-                // A row has the `id` of an identity as its `hash`.
-                let error = Some(short(error.replacen("`id` ", "`hash` ", 1)));
-                return Self { error, ..Self::of(Effect::Wrong) };
-            }
+            Err(error) => return Self::wrong(&error.to_string()),
         };
         let effect = match effect {
             RowEffect::New => Effect::Added,

@@ -68,7 +68,8 @@ impl IdentityReport {
         api: &'a str,
         attribute: &'a str,
     ) -> impl Fn(&[u8], AccountRef<'a>) -> Self {
-        let [own, accounts] = [attribute, ACCOUNT].map(|of| loaded.policy.identity_hasher(api, of));
+        let [own, accounts] =
+            [attribute, ACCOUNT].map(|name| loaded.policy.identity_hasher(api, name));
         move |hash, recorded| {
             let of_account = loaded.identities.find(&accounts, recorded.account);
             let Account { account, tier } = of_account.unwrap_or(recorded).into();
@@ -185,9 +186,9 @@ pub(super) async fn reset(port: &AdminPort, request: HttpRequest) -> HttpResult 
     let mut batch = Batch::new(&port.decider);
     let loaded = Arc::clone(batch.loaded());
     let (api, usage, _) = counters(port, &request, &loaded, fields).await?;
-    let counter = usage.uses.into_iter().filter(|of| of.place == place).find_map(|of| {
-        let limit = api.limits().get(usize::from(of.limit))?;
-        Some((limit, of.charge.ok().filter(|_| limit.full_name() == name)?))
+    let counter = usage.uses.into_iter().filter(|used| used.place == place).find_map(|used| {
+        let limit = api.limits().get(usize::from(used.limit))?;
+        Some((limit, used.charge.ok().filter(|_| limit.full_name() == name)?))
     });
     let Some((limit, charge)) = counter else {
         return Err(wrong(format!("`usage` shows no such counter of `{}`", excerpt(&name))));
@@ -306,7 +307,7 @@ fn respond(request: &HttpRequest, made: ChangeResult) -> HttpResponse {
 }
 
 pub(super) fn respond_made(made: ChangeResult) -> HttpResponse {
-    let principal = |of: Option<Principal>| of.as_ref().map(PrincipalReport::from);
+    let principal = |principal: Option<Principal>| principal.as_ref().map(PrincipalReport::from);
     match made {
         ChangeResult::OverrideSet(counters) => {
             respond_json(&OverrideSet { counters, replaced: Vec::new(), warning: None })
@@ -335,8 +336,8 @@ pub(super) fn respond_made(made: ChangeResult) -> HttpResponse {
     }
 }
 
-pub(super) fn wrong(message: impl Into<String>) -> HttpError {
-    HttpError::bad_request("BAD_REQUEST", message)
+pub(super) fn wrong(message: impl ToString) -> HttpError {
+    HttpError::bad_request("BAD_REQUEST", message.to_string())
 }
 
 /// Reads the fields of a change. One that is `null` counts as absent.

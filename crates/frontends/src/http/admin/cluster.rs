@@ -227,7 +227,7 @@ pub(super) async fn set_policy(port: &AdminPort, request: HttpRequest) -> HttpRe
         Err(Undecided::Unknown) => log(perhaps(&format!("another from {origin}"))),
         _ => {}
     }
-    Ok(respond_made(made?.map_err(refused)?))
+    Ok(respond_made(made?.map_err(|error| refused(error.to_string()))?))
 }
 
 #[cfg(test)]

@@ -10,11 +10,11 @@ use tollkeeper_engine::decision::{Reading, Verdict};
 use tollkeeper_engine::kinds::finite;
 use tollkeeper_engine::quota::Quota;
 use tollkeeper_engine::table::Stamp;
-use tollkeeper_engine::time::Nanos;
+use tollkeeper_engine::time::{Nanos, Now};
 use tollkeeper_engine::turn::MaxDelay;
 use tollkeeper_policy::{
-    Applicability, Handle, Limit, LimitExplanation, Override, REQUESTS, Request, Rights, Role,
-    RuleEffect, Scratch, Usage, version_text,
+    Applicability, Explanation, Handle, Limit, LimitExplanation, Override, REQUESTS, Request,
+    Rights, Role, RuleEffect, Scratch, Usage, version_text,
 };
 use tollkeeper_service::LoadedPolicy;
 use tollkeeper_service::observe::activity::Survey;
@@ -48,7 +48,7 @@ pub(super) async fn explain(port: &AdminPort, request: HttpRequest) -> HttpResul
 }
 
 /// A meter without a cost counts 0, which even a spent limit allows. That is not what people ask about.
-/// So if a limit has no room for 1 of such a meter, the explanation is for that cost, and says so.
+/// So if a limit has no headroom for 1 of such a meter, the explanation is for that cost, and says so.
 pub(super) fn explanation(
     port: &AdminPort,
     request: &HttpRequest,
@@ -99,29 +99,27 @@ fn explanation_as_given(
         handle.explain(&prepared.request(), &context, &mut Scratch::default()).map_err(
             |error| HttpError::bad_request("BAD_ATTRIBUTE", error.describe(handle).to_string()),
         )?;
-    let charged = explained.limits.iter().filter_map(|of| Some((charge_of(of)?, of.limit)));
-    let (mut charges, indexes): (Vec<Charge>, Vec<u16>) = charged.unzip();
-    handle.let_wait(MaxDelay::MAX, &mut charges, &indexes);
-    if charges.len() > CHARGES_MAX {
-        let found = charges.len();
-        let message = format!("at most {CHARGES_MAX} limits may apply to a request, not {found}");
-        return Err(HttpError::bad_request("TOO_MANY_ITEMS", message));
-    }
+    let charges = charges_of(handle, &explained)?;
+
     let rule = explained.rule.and_then(|rule| handle.rules().get(usize::from(rule)));
     let undecided =
         explained.limits.iter().any(|limit| matches!(limit.part, Applicability::TooCostly));
-    // Index of the first limit that denies the request because it lacks an attribute.
     let lacks = |limit: &LimitExplanation| matches!(limit.part, Applicability::Lacks(_));
     let lacking = explained.limits.iter().position(lacks).filter(|_| rule.is_none());
     let cluster = port.service.peers().stats();
     let nodes = cluster.map_or(USUAL_NODES, |cluster| cluster.peers.len() as u64 + 1);
     let answer = handle.explain_answer(&explained, nodes);
+
     let mut readings = Vec::new();
     let state = port.service.state();
     let mut peeked = state.peek(&charges, &state.table().pin(), &mut Stamp::at(now), &mut readings);
     if let Ok(decision) = &mut peeked {
-        let charged = explained.limits.iter().filter(|of| charge_of(of).is_some());
-        handle.show_free(&charged.map(|of| of.limit).collect::<Vec<_>>(), decision, &mut readings);
+        let charged = explained.limits.iter().filter(|limit| charge_of(limit).is_some());
+        handle.show_free(
+            &charged.map(|limit| limit.limit).collect::<Vec<_>>(),
+            decision,
+            &mut readings,
+        );
     }
     let decision = match (rule.map(|rule| rule.effect), &peeked) {
         (Some(RuleEffect::Deny), _) => Some(Verdict::Deny),
@@ -132,41 +130,9 @@ fn explanation_as_given(
     };
     let binding = peeked.ok().and_then(|decision| decision.binding);
     let binding = binding.filter(|_| rule.is_none() && lacking.is_none());
-    // Only limits with a charge have a reading, in the same order.
-    let mut readings = readings.iter().enumerate();
-    let mut limits = Vec::new();
-    for (index, explained) in explained.limits.into_iter().enumerate() {
-        let limit = &handle.limits()[usize::from(explained.limit)];
-        let charge = charge_of(&explained);
-        let reading = charge.and_then(|_| readings.next());
-        let reserved = reserved(port, charge);
-        let counter = reading.map(|(_, reading)| reading);
-        let state = LimitState::new(handle, limit, explained.key, explained.overridden, counter);
-        limits.push(LimitState {
-            why: match rule {
-                Some(_) => "not asked: a rule answers first".to_owned(),
-                None => match counter.map(Reading::turn).filter(|turn| *turn != Nanos::ZERO) {
-                    Some(turn) => format!(
-                        "{}; delays it by {} ms, or denies a caller that cannot wait",
-                        explained.part,
-                        turn.get().div_ceil(1_000_000)
-                    ),
-                    None => explained.part.to_string(),
-                },
-            },
-            applies: rule.is_none() && reading.is_some(),
-            binds: lacking == Some(index)
-                || binding.is_some() && reading.map(|(place, _)| place) == binding,
-            cost: counter.map(|reading| reading.cost),
-            pays: decision == Some(Verdict::Allow)
-                && rule.is_none()
-                && limit.is_link()
-                && counter.is_some_and(|reading| !reading.is_on_standby()),
-            reserved,
-            written_off: charge.map_or(0, |charge| port.service.written_off(&charge, now)),
-            ..state
-        });
-    }
+    let peek = Peek { now, readings, decision, binding, lacking, is_ruled: rule.is_some() };
+    let limits = peek.limit_states(port, handle, explained.limits);
+
     Ok(ExplainReport {
         api: handle.api().to_owned(),
         decision: decision.map(|verdict| match verdict {
@@ -181,6 +147,89 @@ fn explanation_as_given(
         policy_version: version_text(loaded.policy.version()),
         limits,
     })
+}
+
+/// The charges of a request whose caller can wait for its turn.
+fn charges_of(handle: &Handle, explained: &Explanation) -> Result<Vec<Charge>, HttpError> {
+    let charged =
+        explained.limits.iter().filter_map(|limit| Some((charge_of(limit)?, limit.limit)));
+    let (mut charges, indexes): (Vec<Charge>, Vec<u16>) = charged.unzip();
+    handle.let_wait(MaxDelay::MAX, &mut charges, &indexes);
+    if charges.len() > CHARGES_MAX {
+        let found = charges.len();
+        let message = format!("at most {CHARGES_MAX} limits may apply to a request, not {found}");
+        return Err(HttpError::bad_request("TOO_MANY_ITEMS", message));
+    }
+    Ok(charges)
+}
+
+/// What a request would get, found without charging it.
+struct Peek {
+    now: Now,
+    readings: Vec<Reading>,
+    decision: Option<Verdict>,
+    /// The index of the reading that binds.
+    binding: Option<usize>,
+    /// The index of the first limit that denies the request because it lacks an attribute.
+    lacking: Option<usize>,
+    /// Whether a rule answers before any limit is asked.
+    is_ruled: bool,
+}
+
+impl Peek {
+    /// Joins what the policy says about each limit with the reading of its counter.
+    fn limit_states(
+        self,
+        port: &AdminPort,
+        handle: &Handle,
+        explanations: Vec<LimitExplanation>,
+    ) -> Vec<LimitState> {
+        let Self { now, readings, decision, binding, lacking, is_ruled } = self;
+
+        // Only limits with a charge have a reading, in the same order.
+        let mut readings = readings.iter().enumerate();
+        let mut limits = Vec::new();
+        for (index, explained) in explanations.into_iter().enumerate() {
+            let limit = &handle.limits()[usize::from(explained.limit)];
+            let charge = charge_of(&explained);
+            let reading = charge.and_then(|_| readings.next());
+            let reserved = reserved(port, charge);
+            let counter = reading.map(|(_, reading)| reading);
+            let state =
+                LimitState::new(handle, limit, explained.key, explained.overridden, counter);
+            limits.push(LimitState {
+                why: if is_ruled {
+                    "not asked: a rule answers first".to_owned()
+                } else {
+                    why_text(&explained.part, counter)
+                },
+                applies: !is_ruled && reading.is_some(),
+                binds: lacking == Some(index)
+                    || binding.is_some() && reading.map(|(position, _)| position) == binding,
+                cost: counter.map(|reading| reading.cost),
+                pays: decision == Some(Verdict::Allow)
+                    && !is_ruled
+                    && limit.is_link()
+                    && counter.is_some_and(|reading| !reading.is_on_standby()),
+                reserved,
+                written_off: charge.map_or(0, |charge| port.service.written_off(&charge, now)),
+                ..state
+            });
+        }
+        limits
+    }
+}
+
+/// Says why a limit applies or not, and how long it delays the request.
+fn why_text(part: &Applicability, counter: Option<&Reading>) -> String {
+    match counter.map(Reading::turn).filter(|turn| *turn != Nanos::ZERO) {
+        Some(turn) => format!(
+            "{}; delays it by {} ms, or denies a caller that cannot wait",
+            part,
+            turn.get().div_ceil(1_000_000)
+        ),
+        None => part.to_string(),
+    }
 }
 
 fn reserved(port: &AdminPort, charge: Option<Charge>) -> u64 {
@@ -228,7 +277,9 @@ pub(super) async fn counters<'l>(
     let Survey { found, silent } = port.service.find_subject(hash).await;
     let seen = found.into_iter().filter(|subject| handle.limit(subject.limit()).is_some());
     let seen: Vec<_> = seen.map(|subject| visible(subject, request)).collect();
-    if let ([], [node, ..]) = (&seen[..], &silent[..]) {
+    if seen.is_empty()
+        && let Some(node) = silent.first()
+    {
         let message = format!("node {node} does not answer, and no other knows this hash");
         return Err(HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "NO_ANSWER", message));
     }
@@ -311,7 +362,7 @@ impl LimitState {
                 .or_else(|| limit.common_quota())
                 .filter(|quota| !matches!(quota, Quota::Prepaid(_)))
                 .map(|quota| limit.format_quota(&quota)),
-            mode: overridden.and_then(|it| it.mode).unwrap_or(limit.mode).name().to_owned(),
+            mode: overridden.and_then(|active| active.mode).unwrap_or(limit.mode).name().to_owned(),
             applies: false,
             binds: false,
             why: String::new(),
@@ -330,7 +381,7 @@ impl LimitState {
             retry_after_ns: retry.and_then(|(_, span)| span).map(Nanos::get),
             full_ns: reading.and_then(|reading| reading.full_after()).map(Nanos::get),
             share: limit.share.map(|share| share.units),
-            overridden: overridden.map(|it| it.describe(limit)),
+            overridden: overridden.map(|active| active.describe(limit)),
             otherwise: handle.fallback_of(limit).next().map(|(_, next)| next.name.to_string()),
             pays: false,
             standby: reading.is_some_and(Reading::is_on_standby),

@@ -54,13 +54,13 @@ pub(crate) fn admin(input: &[u8]) {
         let length = usize::from(u16::from_le_bytes([*low, *high])).min(after.len());
         let (body, later) = after.split_at(length);
         rest = later;
-        let place = usize::from(*path) % PATHS.len();
+        let index = usize::from(*path) % PATHS.len();
         let request = match core::str::from_utf8(body) {
-            Ok(query) if place >= POSTED || *path >= 240 => {
-                let request = Request::get(format!("{}?{query}", PATHS[place]));
+            Ok(query) if index >= POSTED || *path >= 240 => {
+                let request = Request::get(format!("{}?{query}", PATHS[index]));
                 request.header("host", "localhost").body(Full::default())
             }
-            _ => Request::post(PATHS[place])
+            _ => Request::post(PATHS[index])
                 .header("host", "localhost")
                 .header("content-type", "application/json")
                 .body(Full::new(Bytes::copy_from_slice(body))),

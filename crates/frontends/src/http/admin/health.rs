@@ -4,7 +4,7 @@ use std::fmt::Write;
 use std::sync::atomic::Ordering;
 
 use hyper::StatusCode;
-use tollkeeper_service::Service;
+use tollkeeper_service::{ReadinessError, Service};
 
 use crate::http::response::{HttpResponse, HttpResult, respond};
 use crate::http::router::{HttpRequest, Port};
@@ -12,7 +12,22 @@ use crate::http::router::{HttpRequest, Port};
 use super::AdminPort;
 
 /// What one health check found: its name, and how it is, or what is wrong.
-pub(super) type Check<'a> = (&'a str, Result<String, String>);
+pub(super) type Check<'a> = (&'a str, Result<String, NotReady>);
+
+/// Why a health check fails.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum NotReady {
+    #[error("{why}")]
+    NotJoined { why: String },
+    #[error("{REPLAYING}")]
+    Replaying,
+    #[error("the ports for clients are not open yet")]
+    PortsClosed,
+    #[error("the node is draining")]
+    Draining,
+    #[error(transparent)]
+    Cluster(ReadinessError),
+}
 
 /// Why a node that has just started answers only probes.
 pub(super) const REPLAYING: &str = "the node is replaying its log: try again in a moment";
@@ -25,7 +40,7 @@ pub(in crate::http) async fn live<P>(_: &P, request: HttpRequest) -> HttpResult 
 /// Passes while the node takes requests.
 pub(super) async fn ready(port: &AdminPort, request: HttpRequest) -> HttpResult {
     if port.check_started().is_err() {
-        return Ok(report("readyz", &[("cluster", Err(REPLAYING.to_owned()))], &request));
+        return Ok(report("readyz", &[("cluster", Err(NotReady::Replaying))], &request));
     }
     Ok(readiness(&port.service, port.vitals.is_serving.load(Ordering::Relaxed), &request))
 }
@@ -38,11 +53,14 @@ pub(in crate::http) fn readiness(
 ) -> HttpResponse {
     let policy = Ok(service.policy_origin());
     let serving = match service.is_draining() {
-        false if !is_serving => Err("the ports for clients are not open yet".to_owned()),
+        false if !is_serving => Err(NotReady::PortsClosed),
         false => Ok("the binary protocol is answered".to_owned()),
-        true => Err("the node is draining".to_owned()),
+        true => Err(NotReady::Draining),
     };
-    let cluster = service.peers().readiness().map(|readiness| ("cluster", readiness));
+    let cluster = service
+        .peers()
+        .readiness()
+        .map(|readiness| ("cluster", readiness.map_err(NotReady::Cluster)));
     let checks = [("policy", policy), ("serving", serving)];
     let checks: Vec<Check<'_>> = checks.into_iter().chain(cluster).collect();
     report("readyz", &checks, request)

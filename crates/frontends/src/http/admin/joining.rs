@@ -88,7 +88,7 @@ async fn not_joined(port: &JoiningPort, _: HttpRequest) -> HttpResult {
 }
 
 async fn not_ready(port: &JoiningPort, request: HttpRequest) -> HttpResult {
-    let checks = [("cluster", Err(port.why_not_joined()))];
+    let checks = [("cluster", Err(health::NotReady::NotJoined { why: port.why_not_joined() }))];
     Ok(health::report("readyz", &checks, &request))
 }
 
@@ -110,6 +110,8 @@ async fn status(port: &JoiningPort, _: HttpRequest) -> HttpResult {
 
 async fn init(port: &JoiningPort, request: HttpRequest) -> HttpResult {
     let Init { members } = cluster::parse(&request)?;
-    let begun = (port.initialize)(request.author(), members).await.map_err(cluster::refused)?;
+    let begun = (port.initialize)(request.author(), members)
+        .await
+        .map_err(|error| cluster::refused(error.to_string()))?;
     Ok(respond_json(&begun))
 }

@@ -26,7 +26,7 @@ const LISTED_MAX: usize = 10_000;
 /// many, and the commands read up to 8 MiB.
 const TEXT_BYTES_MAX: usize = 768 << 10;
 
-/// What a page still has room for.
+/// What a page still has capacity for.
 pub(super) struct Headroom {
     records: usize,
     bytes: usize,
@@ -52,7 +52,7 @@ impl Headroom {
         Self { bytes: TEXT_BYTES_MAX, ..self }
     }
 
-    /// Takes the room for a record, unless the page is full.
+    /// Takes the capacity for a record, unless the page is full.
     pub(super) fn take(&mut self, bytes: usize) -> bool {
         let has_capacity = self.records > 0 && self.bytes > 0;
         (self.records, self.bytes) =
@@ -103,7 +103,7 @@ pub(super) async fn overrides(port: &AdminPort, request: HttpRequest) -> HttpRes
                 break;
             }
             if !stored.record.has_ended(now)
-                && api.as_ref().is_none_or(|it| *it == stored.record.api)
+                && api.as_ref().is_none_or(|api| *api == stored.record.api)
             {
                 list.overrides.push(OverrideReport::new(loaded, stored));
             }

@@ -1,6 +1,6 @@
 //! The port for operators, Prometheus and probes.
 //!
-//! Anybody may ask whether the node is healthy. Whoever may connect may read the figures. All other
+//! Anybody may ask whether the node is healthy. Whoever may connect may read the stats. All other
 //! routes need a right, and what shows the keys of customers needs the right `admin`, or `credits` for
 //! their statements.
 
@@ -229,7 +229,9 @@ impl Decides for AdminPort {
 impl AdminPort {
     fn new(service: Arc<Service>, vitals: Arc<Vitals>, hosts: Hosts) -> Self {
         let decider = SharedDecider::new(Protocol::Admin, &service);
-        let (compiling, reporting, searching) = Default::default();
+        let compiling = Aside::default();
+        let reporting = Aside::default();
+        let searching = Aside::default();
         Self { service, vitals, decider, hosts, compiling, reporting, searching }
     }
 }
@@ -313,9 +315,9 @@ async fn take_snapshot(port: &AdminPort) -> Result<TakenSnapshot, HttpError> {
     };
     match reply.await {
         Ok(Ok(taken)) => Ok(taken),
-        Ok(Err(message)) => {
+        Ok(Err(failure)) => {
             let status = StatusCode::INTERNAL_SERVER_ERROR;
-            Err(HttpError::new(status, "SNAPSHOT_FAILED", message))
+            Err(HttpError::new(status, "SNAPSHOT_FAILED", failure.to_string()))
         }
         Err(_) => {
             let message = "the node is stopping, and writes its last snapshot";

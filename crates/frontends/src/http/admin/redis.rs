@@ -45,7 +45,8 @@ pub(super) fn limit_row(port: &AdminPort, project: RedisLimiter, load: Load) -> 
 pub(super) fn offender_row(
     project: RedisLimiter,
     subject: &Subject,
-    [score, error]: [u64; 2],
+    score: u64,
+    error: u64,
 ) -> OffenderRow {
     let api = API.to_owned();
     let limit = project.name().to_owned();
@@ -73,21 +74,12 @@ pub(super) async fn usage(
     let mut hash = None;
     for (name, value) in attributes {
         match (&**name, value.as_str()) {
-            ("project", Some(value)) => {
-                project =
-                    Some(RedisLimiter::all().find(|of| of.name() == value).ok_or_else(|| {
-                        let known = RedisLimiter::all()
-                            .map(RedisLimiter::name)
-                            .collect::<Vec<_>>()
-                            .join(", ");
-                        wrong(format!(
-                            "`project` must be one of {known}, but is `{}`",
-                            excerpt(value)
-                        ))
-                    })?);
-            }
+            ("project", Some(value)) => project = Some(project_named(value)?),
             ("key", Some(value)) => part = Some(value.to_owned()),
-            (HASH, Some(value)) => hash = Some(parse_hash(value.as_bytes()).map_err(wrong)?),
+            (HASH, Some(value)) => {
+                let parsed = parse_hash(value.as_bytes());
+                hash = Some(parsed.map_err(|error| wrong(error.to_string()))?);
+            }
             _ => {
                 let name = excerpt(name);
                 return Err(wrong(format!(
@@ -96,6 +88,7 @@ pub(super) async fn usage(
             }
         }
     }
+
     let is_admin = request.access.may(Rights::ADMIN);
     let is_meant = move |key: Key, entry: &StoreEntry| {
         // If a part were enough, a client could guess hidden names letter by letter.
@@ -131,4 +124,12 @@ pub(super) async fn usage(
     let limits = found.into_iter().map(state).collect();
     let policy_version = version_text(port.service.loaded().policy.version());
     Ok(UsageReport { api: API.to_owned(), policy_version, limits, ..UsageReport::default() })
+}
+
+fn project_named(name: &str) -> Result<RedisLimiter, HttpError> {
+    RedisLimiter::all().find(|limiter| limiter.name() == name).ok_or_else(|| {
+        let known = RedisLimiter::all().map(RedisLimiter::name).collect::<Vec<_>>().join(", ");
+        let message = format!("`project` must be one of {known}, but is `{}`", excerpt(name));
+        HttpError::bad_request("BAD_ATTRIBUTE", message)
+    })
 }

@@ -1,4 +1,4 @@
-//! Collects the figures that `GET /metrics` exports from the service's counts.
+//! Collects the stats that `GET /metrics` exports from the service's counts.
 
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,7 +19,7 @@ use tollkeeper_service::{LoadedPolicy, RedisLimiter, Service, UnservedCause};
 
 use super::vitals::Vitals;
 
-/// Collects all figures.
+/// Collects all stats.
 pub(super) fn stats(service: &Service, vitals: &Vitals) -> Stats {
     let stored = service.state().store().size();
     let of_project = |project: RedisLimiter| {
@@ -80,7 +80,7 @@ pub(super) fn stats(service: &Service, vitals: &Vitals) -> Stats {
         build_version: env!("CARGO_PKG_VERSION"),
         uptime_seconds: service.uptime().get() as f64 / 1e9,
         wall_offset_seconds: vitals.wall_offset_nanos() as f64 / 1e9,
-        // Those of a cluster's node are among its figures.
+        // Those of a cluster's node are among its stats.
         snapshots: (service.saves_snapshots() && cluster.is_none())
             .then(|| snapshot_stats(service)),
         cluster,

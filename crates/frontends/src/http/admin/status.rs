@@ -1,6 +1,7 @@
 //! A node at a glance: `GET /v1/status`, and what `tollkeeper status` prints.
 
 use tollkeeper_engine::charge::LimitId;
+use tollkeeper_engine::time::UtcTime;
 use tollkeeper_platform::metrics::cells::Protocol;
 use tollkeeper_policy::version_text;
 use tollkeeper_service::{Service, default_limit_keys_max};
@@ -20,6 +21,7 @@ impl Status {
         let now = service.now();
         let share = default_limit_keys_max(usage.keys_max);
         let [checks, denials] = vitals.rates(VitalsSample::take(service));
+
         let limits = loaded.policy.limits().iter().map(|limit| LimitStatus {
             api: limit.api.to_string(),
             name: limit.name.to_string(),
@@ -38,6 +40,7 @@ impl Status {
             let invalid = service.denials().attributes.invalid(slot.number).min(denials);
             Some(MissingAttribute { api, attribute, denials, invalid, age_seconds })
         });
+
         let memory = service.memory_stats();
         let binary = service.connections(Protocol::Binary);
         Self {
@@ -75,15 +78,16 @@ impl Status {
             alarms: service.alarms(),
             wrong_tokens: service.cells().sum(|worker| &worker.wrong_tokens),
             connections: Used { now: binary.open(), max: binary.max() },
-            certificates: vitals
-                .certificates()
-                .into_iter()
-                .map(|(file, expires_at)| CertificateStatus {
-                    file: file.to_owned(),
-                    expires_seconds: (expires_at.as_nanos() as f64 - now.utc.as_nanos() as f64)
-                        / 1e9,
-                })
-                .collect(),
+            certificates: certificates(vitals, now.utc),
         }
     }
+}
+
+/// How long each certificate is still valid. The time is negative for one that has expired.
+fn certificates(vitals: &Vitals, now: UtcTime) -> Vec<CertificateStatus> {
+    let statuses = vitals.certificates().into_iter().map(|(file, expires_at)| CertificateStatus {
+        file: file.to_owned(),
+        expires_seconds: (expires_at.as_nanos() as f64 - now.as_nanos() as f64) / 1e9,
+    });
+    statuses.collect()
 }

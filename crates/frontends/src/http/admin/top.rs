@@ -40,7 +40,7 @@ pub(super) fn visible(subject: Subject, request: &HttpRequest) -> Subject {
 }
 
 /// `API.LIMIT`, with the window if the limit has one.
-pub(super) fn name_of((api, limit): (&Handle, &Limit)) -> String {
+pub(super) fn name_of(api: &Handle, limit: &Limit) -> String {
     format!("{}.{}", api.api(), limit.full_name())
 }
 
@@ -53,22 +53,14 @@ impl TopReport {
         let service = &port.service;
         let loaded = port.service.loaded_full();
         let limits = loaded.policy.api_limits().filter(|(api, _)| request.access.may_use(api));
-        let mut limits: Vec<_> = limits.filter(|of| query.takes(&name_of(*of))).collect();
-        let is_meant = |of: &RedisLimiter| {
-            redis::is_visible(port, request) && query.takes(&redis::name_of(*of))
+        let mut limits: Vec<_> =
+            limits.filter(|(api, limit)| query.takes(&name_of(api, limit))).collect();
+        let is_meant = |project: &RedisLimiter| {
+            redis::is_visible(port, request) && query.takes(&redis::name_of(*project))
         };
         let projects: Vec<_> = RedisLimiter::all().filter(is_meant).collect();
-        let only = match (&*query.limit, &limits[..]) {
-            ("", _) => vec![None],
-            (_, [_, ..]) => limits.iter().map(|(_, limit)| Some(limit.id)).collect(),
-            _ if let [project] = projects[..] => vec![Some(project.limit())],
-            (name, _) => {
-                let name = excerpt(name);
-                return Err(wrong(format!(
-                    "there is no limit `{name}`: write API.LIMIT, or API.LIMIT.WINDOW"
-                )));
-            }
-        };
+        let only = query.limit_ids(&limits, &projects)?;
+
         let offenders = |ranking| offenders_of(service, query.span, ranking, &only);
         let (memory, reports, denied, nearest) = tokio::join!(
             service.memory_report(&loaded.policy),
@@ -77,35 +69,33 @@ impl TopReport {
             offenders(Ranking::Nearest)
         );
         let rows = |offenders: &[Offender], score: fn(&Offender) -> u64| {
-            let rows = offenders.iter().filter(|of| of.stands_out()).filter_map(|of| {
-                let subject = visible(of.subject, request);
-                let stats = [score(of), of.error];
-                if let Some(project) = projects.iter().find(|of| of.limit() == subject.limit()) {
-                    return Some(redis::offender_row(*project, &subject, stats));
-                }
-                let limit = limits.iter().find(|(_, limit)| limit.id == of.subject.limit())?;
-                Some(OffenderRow::new(*limit, &subject, stats, service))
+            let offenders = offenders.iter().filter(|offender| offender.stands_out());
+            let rows = offenders.filter_map(|offender| {
+                offender_row(service, request, &limits, &projects, offender, score(offender))
             });
             rows.take(OFFENDERS_MAX).collect()
         };
         let silent = [reports.silent, denied.silent, nearest.silent].concat();
         let reports = Survey { found: reports.found, silent };
-        let is_denied = |near: &Offender| denied.found.iter().any(|of| of.key == near.key);
+        let is_denied =
+            |near: &Offender| denied.found.iter().any(|offender| offender.key == near.key);
         let nearest: Vec<_> = nearest.found.into_iter().filter(|near| !is_denied(near)).collect();
-        let denied = rows(&denied.found, |of| of.score);
-        let nearest = rows(&nearest, |of| of.percent().into());
+        let denied = rows(&denied.found, |offender| offender.score);
+        let nearest = rows(&nearest, |offender| offender.percent().into());
+
         let (rates, history, loads) = add_up(&reports.found);
         let load_of = |limit: &Limit| loads.get(&limit.id).copied().unwrap_or_default();
         limits.sort_by_cached_key(|(_, limit)| load_of(limit).urgency());
         let row = |&(api, limit): &(&Handle, &Limit)| LimitLoad {
-            name: name_of((api, limit)),
+            name: name_of(api, limit),
             quota: format!("{} {}", limit.kind().name(), limit.quota_range()),
             mode: limit.mode.name().to_owned(),
             keys: service.state().table().keys_of(limit.id),
             load: load_of(limit),
         };
-        let of_project = |of: &RedisLimiter| {
-            redis::limit_row(port, *of, loads.get(&of.limit()).copied().unwrap_or_default())
+        let of_project = |project: &RedisLimiter| {
+            let load = loads.get(&project.limit()).copied().unwrap_or_default();
+            redis::limit_row(port, *project, load)
         };
         let mut listed: Vec<_> = projects.iter().map(of_project).collect();
         listed.retain(|row| only != [None] || row.keys > 0 || row.load != Load::default());
@@ -127,7 +117,43 @@ impl TopReport {
     }
 }
 
+/// The row of an offender, if its limit is among `limits` or `projects`.
+fn offender_row(
+    service: &Service,
+    request: &HttpRequest,
+    limits: &[(&Handle, &Limit)],
+    projects: &[RedisLimiter],
+    offender: &Offender,
+    score: u64,
+) -> Option<OffenderRow> {
+    let subject = visible(offender.subject, request);
+    if let Some(project) = projects.iter().find(|project| project.limit() == subject.limit()) {
+        return Some(redis::offender_row(*project, &subject, score, offender.error));
+    }
+    let (api, limit) = limits.iter().find(|(_, limit)| limit.id == offender.subject.limit())?;
+    Some(OffenderRow::new(api, limit, &subject, score, offender.error, service))
+}
+
 impl TopQuery {
+    /// The limits whose offenders are asked for, of those that the query takes. `None` means all.
+    fn limit_ids(
+        &self,
+        limits: &[(&Handle, &Limit)],
+        projects: &[RedisLimiter],
+    ) -> Result<Vec<Option<LimitId>>, HttpError> {
+        Ok(match (&*self.limit, limits) {
+            ("", _) => vec![None],
+            (_, [_, ..]) => limits.iter().map(|(_, limit)| Some(limit.id)).collect(),
+            _ if let [project] = projects[..] => vec![Some(project.limit())],
+            (name, _) => {
+                let name = excerpt(name);
+                return Err(wrong(format!(
+                    "there is no limit `{name}`: write API.LIMIT, or API.LIMIT.WINDOW"
+                )));
+            }
+        })
+    }
+
     fn takes(&self, name: &str) -> bool {
         // A limit without its window means all its windows.
         let is_window = |rest: &str| rest.starts_with('.') && self.limit.contains('.');
@@ -194,8 +220,12 @@ fn trouble(
     for node in &reports.silent {
         say(format!("node {node} does not answer, so its checks are missing in these figures"));
     }
-    let said =
-        || reports.found.iter().flat_map(|(node, of)| of.trouble.iter().map(move |it| (node, it)));
+    let said = || {
+        reports
+            .found
+            .iter()
+            .flat_map(|(node, report)| report.trouble.iter().map(move |problem| (node, problem)))
+    };
     for (_, (sentence, _)) in said() {
         let alike = || said().filter(|(_, (other, _))| other == sentence);
         let nodes: Vec<_> = alike().map(|(node, _)| format!("node {node}")).collect();
@@ -210,8 +240,8 @@ fn trouble(
     let own = &port.service.connections(Protocol::Admin).unserved;
     // Browsers cause the other failures on their way to the console.
     let recent = own.recent(Protocol::Admin).into_iter();
-    for of in recent.filter(|of| of.cause == UnservedCause::WrongProtocol) {
-        say(of.sentence);
+    for unserved in recent.filter(|unserved| unserved.cause == UnservedCause::WrongProtocol) {
+        say(unserved.sentence);
     }
     let soon = port.service.now().utc.after(CERTIFICATE_NOTICE);
     for (file, at) in port.vitals.certificates().into_iter().filter(|(_, at)| *at < soon) {
@@ -253,9 +283,11 @@ impl LimitLoad {
 
 impl OffenderRow {
     pub(super) fn new(
-        (api, limit): (&Handle, &Limit),
+        api: &Handle,
+        limit: &Limit,
         subject: &Subject,
-        [score, error]: [u64; 2],
+        score: u64,
+        error: u64,
         service: &Service,
     ) -> Self {
         let loaded = service.loaded();
@@ -293,10 +325,10 @@ impl OffenderRow {
 }
 
 impl NodeRow {
-    /// The names of its [figures](Self::figures).
+    /// The names of its [stats](Self::stats).
     pub const STATS: [&str; 5] = ["Checks/s", "Entries behind", "Clock", "Log", "Disk free"];
 
-    /// Its figures in words.
+    /// Its stats in words.
     pub fn stats(&self) -> [String; 5] {
         let stats = [
             self.checks.map(rate),
@@ -305,6 +337,6 @@ impl NodeRow {
             self.disk.map(|disk| bytes(disk.log_bytes)),
             self.disk.and_then(|disk| disk.free_bytes).map(bytes),
         ];
-        stats.map(|figure| figure.unwrap_or_else(|| "–".to_owned()))
+        stats.map(|stat| stat.unwrap_or_else(|| "–".to_owned()))
     }
 }

@@ -53,7 +53,8 @@ pub(super) async fn authorize(port: &ApiPort, mut request: HttpRequest) -> HttpR
         return Ok(refuse(
             port,
             handle,
-            (&asked, &loaded.identities),
+            &asked,
+            &loaded.identities,
             HttpError::bad_request(&error.report.code, message),
         ));
     }
@@ -67,7 +68,7 @@ pub(super) async fn authorize(port: &ApiPort, mut request: HttpRequest) -> HttpR
                 advise(port, AdviceTopic::Attribute(handle.slots()[slot].number), &text);
             }
             let error = HttpError::bad_request(problem.code(), error.describe(handle).to_string());
-            return Ok(refuse(port, handle, (&asked, &loaded.identities), error));
+            return Ok(refuse(port, handle, &asked, &loaded.identities, error));
         }
         ItemOutcome::Failed(problem) | ItemOutcome::FailedOpen(problem) => (None, Some(problem)),
         _ => (None, None),
@@ -162,7 +163,9 @@ fn append_headers(headers: &mut HeaderMap, handle: &Handle, rendered: &Rendered)
     for (name, value) in handle.headers(rendered) {
         // The policy's compiler has checked names and values. But a value may contain a client's
         // attribute, which may have bytes that no header can carry: that header is left out.
-        if let (Ok(name), Ok(value)) = (name.parse::<HeaderName>(), HeaderValue::from_str(value)) {
+        if let Ok(name) = name.parse::<HeaderName>()
+            && let Ok(value) = HeaderValue::from_str(value)
+        {
             headers.append(name, value);
         }
     }
@@ -173,7 +176,8 @@ fn append_headers(headers: &mut HeaderMap, handle: &Handle, rendered: &Rendered)
 fn refuse(
     port: &ApiPort,
     handle: &Handle,
-    (request, identities): (&Request<'_>, &Identities),
+    request: &Request<'_>,
+    identities: &Identities,
     error: HttpError,
 ) -> HttpResponse {
     port.decider.count_requests(0, 1);
@@ -200,7 +204,7 @@ pub(super) async fn report(port: &ApiPort, request: HttpRequest) -> HttpResult {
     let (api, status) = match parameters(&request).split_once('/') {
         None => (parameters(&request), None),
         Some((api, status))
-            if status.len() == 3 && status.bytes().all(|of| of.is_ascii_digit()) =>
+            if status.len() == 3 && status.bytes().all(|byte| byte.is_ascii_digit()) =>
         {
             (api, Some(status))
         }

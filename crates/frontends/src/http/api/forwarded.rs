@@ -11,7 +11,8 @@ use std::net::{IpAddr, SocketAddr};
 use hyper::header::{AUTHORIZATION, COOKIE, FORWARDED, HeaderMap, HeaderName, HeaderValue};
 use tollkeeper_engine::quota::UNITS_MAX;
 use tollkeeper_policy::{
-    CARRIERS, Handle, HopSyntax, REQUESTS, SlotUse, TrustedProxies, UNKNOWN_ADDRESS, is_same_path,
+    CARRIERS, Handle, HopSyntax, ProxyNetworkError, REQUESTS, SlotUse, TrustedProxies,
+    UNKNOWN_ADDRESS, is_same_path,
 };
 use tollkeeper_service::AdviceTopic;
 
@@ -53,6 +54,25 @@ pub struct Forwarded {
     prefix: Option<String>,
 }
 
+/// What is wrong with the settings `http-trusted` and `http-headers`.
+#[derive(Debug, thiserror::Error)]
+pub enum ForwardedError {
+    /// One of the two lists is too long.
+    #[error("{name} must have at most {ENTRIES_MAX} entries, but has {found}")]
+    TooMany {
+        /// The setting.
+        name: &'static str,
+        /// How many entries it has.
+        found: usize,
+    },
+    /// The list of proxies has an entry that cannot be used.
+    #[error("http-trusted: {0}")]
+    Trusted(ProxyNetworkError),
+    /// This entry names no header, or is a second prefix.
+    #[error("http-headers: `{0}` must have the form team=X-Team, or once X-Toll-*")]
+    Header(String),
+}
+
 impl Forwarded {
     /// Reads the settings. `trusted` has addresses and networks. `headers` has entries
     /// `what=Header`, where `what` is `method`, `uri`, `ip`, `cost`, `cost.METER` or the name of an
@@ -60,17 +80,14 @@ impl Forwarded {
     ///
     /// # Errors
     /// Names the first entry that is wrong.
-    pub fn parse(trusted: &[String], headers: &[String]) -> Result<Self, String> {
+    pub fn parse(trusted: &[String], headers: &[String]) -> Result<Self, ForwardedError> {
         for (name, list) in [("http-trusted", trusted), ("http-headers", headers)] {
             if list.len() > ENTRIES_MAX {
                 let found = list.len();
-                return Err(format!(
-                    "{name} must have at most {ENTRIES_MAX} entries, but has {found}"
-                ));
+                return Err(ForwardedError::TooMany { name, found });
             }
         }
-        let trusted =
-            TrustedProxies::parse(trusted).map_err(|error| format!("http-trusted: {error}"))?;
+        let trusted = TrustedProxies::parse(trusted).map_err(ForwardedError::Trusted)?;
         let mut forwarded = Self { trusted, ..Self::default() };
         let name = |text: &str| {
             let name = text.trim().parse::<HeaderName>().ok();
@@ -86,9 +103,7 @@ impl Forwarded {
             let pair = entry.split_once('=');
             let pair = pair.and_then(|(what, header)| Some((what.trim(), name(header)?)));
             let Some((what, header)) = pair.filter(|(what, _)| !what.is_empty()) else {
-                return Err(format!(
-                    "http-headers: `{entry}` must have the form team=X-Team, or once X-Toll-*"
-                ));
+                return Err(ForwardedError::Header(entry.clone()));
             };
             match what {
                 "method" => forwarded.method = Some(header),
@@ -313,7 +328,9 @@ fn carrier_header(carrier: &str) -> Option<(HeaderName, u8)> {
 pub fn header_of(attribute: &str) -> String {
     match attribute {
         _ if CARRIERS.contains(&attribute) => capitalized(
-            carrier_header(attribute).as_ref().map_or("x-forwarded-uri", |of| of.0.as_str()),
+            carrier_header(attribute)
+                .as_ref()
+                .map_or("x-forwarded-uri", |(name, ..)| name.as_str()),
         ),
         "ip" => capitalized(FORWARDED_FOR.as_str()),
         _ => capitalized(&with_prefix("x-toll-", attribute)),
@@ -510,7 +527,7 @@ mod tests {
         assert!(parse("team=X-Team").is_ok() && parse("X-Toll-*").is_ok());
         for wrong in ["team", "=X", "team=", "team=a b", "*", "-*", "X-*-*", "team=X-*"] {
             let error = parse(wrong).unwrap_err();
-            assert!(error.contains(&format!("`{wrong}`")), "{error}");
+            assert!(error.to_string().contains(&format!("`{wrong}`")), "{error}");
         }
     }
 

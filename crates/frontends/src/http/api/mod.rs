@@ -35,7 +35,7 @@ use super::reservations;
 use super::response::HttpResult;
 use super::router::{HttpRequest, HttpRoute, Port};
 
-pub use forwarded::{Forwarded, header_of};
+pub use forwarded::{Forwarded, ForwardedError, header_of};
 
 /// What the handlers of one thread share.
 struct ApiPort {

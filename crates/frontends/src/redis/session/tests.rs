@@ -108,8 +108,12 @@ impl TestClient {
             let (commands, before) = (self.queue.commands, out.len());
             let errors = loop {
                 if !self.queue.store.is_answered() {
-                    let asked = (&self.service, &*self.decider);
-                    wait(self.session.ask_store(asked, &mut self.queue.store, || now));
+                    wait(self.session.ask_store(
+                        &self.service,
+                        &self.decider,
+                        &mut self.queue.store,
+                        || now,
+                    ));
                 }
                 if let Some(errors) = self.queue.write(&batch, &mut out) {
                     break errors;

@@ -176,7 +176,9 @@ struct Policies {
 impl Policies {
     fn note_policy(&mut self, sources: &PolicySources, seed: &Seed) {
         self.last = Some(sources.version());
-        self.errors.extend(sources.compile(seed).err().map(|errors| (sources.version(), errors)));
+        if let Err(errors) = sources.compile(seed) {
+            self.errors.insert(sources.version(), errors.to_string());
+        }
     }
 
     fn note_in_force(&mut self, version: u64) {

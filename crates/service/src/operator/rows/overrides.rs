@@ -6,9 +6,9 @@ use tollkeeper_policy::{
     OperatorChange, OverrideIndex, OverrideRecord, StoredOverride, override_id,
 };
 
-use crate::operator::record_rules::{OverrideError, check_override, check_size};
+use crate::operator::record_rules::{check_override, check_size};
 
-use super::{Keep, Layers, Plan, RowEffect, RowReport};
+use super::{Keep, Layers, Plan, RowEffect, RowError, RowReport};
 
 impl Plan<'_> {
     /// The overrides of the limit and the key of a record that have not ended when it is made, the latest
@@ -26,15 +26,13 @@ impl Plan<'_> {
         &mut self,
         mut record: OverrideRecord,
         layers: Layers,
-    ) -> Result<RowReport, String> {
+    ) -> Result<RowReport, RowError> {
         let policy = &*self.loaded.policy;
         record.key = record.key.map(|key| policy.usual_key(&record.api, &record.limit, &key));
         let others = self.layers_of(&record);
         if layers == Layers::Top {
             let is_free = |layer: &u8| others.iter().all(|other| other.record.layer != *layer);
-            record.layer = (1..=LAYERS_MAX).find(is_free).ok_or_else(|| {
-                format!("{LAYERS_MAX} overrides are on top already; remove one with --on-top")
-            })?;
+            record.layer = (1..=LAYERS_MAX).find(is_free).ok_or(RowError::NoFreeLayer)?;
         }
 
         check_override(&record)?;
@@ -117,7 +115,7 @@ impl Plan<'_> {
         &mut self,
         mut named: OverrideRecord,
         layers: Layers,
-    ) -> Result<RowReport, OverrideError> {
+    ) -> Result<RowReport, RowError> {
         let policy = &*self.loaded.policy;
         let index = self.loaded.overrides();
         named.key = named.key.map(|key| policy.usual_key(&named.api, &named.limit, &key));

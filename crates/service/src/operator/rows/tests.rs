@@ -72,9 +72,12 @@ fn removal(OverrideRecord { api, limit, key, who, .. }: OverrideRecord) -> Row {
 /// The effect of each row, or what is wrong with it.
 async fn apply(service: &Arc<Service>, rows: Vec<Row>) -> Vec<String> {
     let checked = service.check_rows(rows.clone()).await.unwrap();
-    assert_eq!(service.apply_rows(by(), rows).await.unwrap(), checked);
+    assert_eq!(
+        format!("{:?}", service.apply_rows(by(), rows).await.unwrap()),
+        format!("{checked:?}")
+    );
     let word = |row: RowReport| row.effect.name().to_owned();
-    checked.rows.into_iter().map(|row| row.map_or_else(|why| why, word)).collect()
+    checked.rows.into_iter().map(|row| row.map_or_else(|error| error.to_string(), word)).collect()
 }
 
 /// The quotas that a request with one attribute gets.
@@ -157,7 +160,7 @@ async fn a_limit_that_does_not_count_by_account_has_the_tier_of_the_account() {
 async fn one_wrong_row_changes_nothing_and_an_id_is_only_for_its_own_cluster() {
     let (own, other) = (service(7), service(8));
     let report = own.check_rows(vec![put(key("k1"), "a1", None)]).await.unwrap();
-    let id = IdentityValue::Id(report.rows[0].clone().unwrap().id);
+    let id = IdentityValue::Id(report.rows[0].as_ref().unwrap().id.clone());
     let by_id = put(IdentityName { value: id, ..key("") }, "a1", Some("pro"));
     let rows = vec![put(key("k2"), "a2", None), by_id.clone(), put(key("k3"), "a3", Some("gold"))];
     let found = apply(&other, rows).await;
@@ -281,11 +284,22 @@ async fn an_override_for_a_network_waits_for_all_members_however_its_limit_count
             log.set_format_4_member(has_older);
             let key = Some(vec![(name.to_owned(), value.to_owned())]);
             let row = set(OverrideRecord { key, ..record("l", "", "block") });
-            let refusal = RowsError::Refused(ChangeError::Invalid("a member is older".to_owned()));
+            let refusal = "a member is older".to_owned();
+            let message = |error| match error {
+                RowsError::Refused(ChangeError::Invalid(invalid)) => invalid.to_string(),
+                other => panic!("{other:?}"),
+            };
             let expected = (has_older && value.contains('/')).then_some(refusal);
-            assert_eq!(service.check_rows(vec![row.clone()]).await.err(), expected);
-            assert_eq!(service.apply_rows(by(), vec![row.clone()]).await.err(), expected);
-            assert_eq!(service.apply_row(by(), row).await.err(), expected, "{per} {value}");
+            assert_eq!(service.check_rows(vec![row.clone()]).await.err().map(message), expected);
+            assert_eq!(
+                service.apply_rows(by(), vec![row.clone()]).await.err().map(message),
+                expected
+            );
+            assert_eq!(
+                service.apply_row(by(), row).await.err().map(message),
+                expected,
+                "{per} {value}"
+            );
         }
         assert_eq!(service.loaded().overrides().records().count(), 2);
     }

@@ -111,8 +111,10 @@ fn run(reads: &[Read], keys_max: u64, deadline: Option<u64>) -> (Vec<u8>, Vec<u6
     client.assert_replies();
     let mut counts = OutcomeLabel::ALL.map(|label| service.cells().checks_of_all(label)).to_vec();
     for limit in loaded.policy.handles().iter().flat_map(|handle| handle.limits()) {
-        let of = client.workspace.decider.cells.limit(limit.id.0);
-        counts.extend([&of.allow, &of.deny, &of.shadow_deny, &of.units].map(|cell| cell.count()));
+        let cells = client.workspace.decider.cells.limit(limit.id.0);
+        counts.extend(
+            [&cells.allow, &cells.deny, &cells.shadow_deny, &cells.units].map(|cell| cell.count()),
+        );
     }
     (client.out, counts, events)
 }

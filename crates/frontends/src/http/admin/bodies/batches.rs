@@ -73,7 +73,7 @@ pub struct BatchReport {
     pub rows: Vec<RowOutcome>,
     /// What the rows add.
     pub growth: BatchGrowth,
-    /// Why there is no room for what `room_for` asks.
+    /// Why there is no capacity for what `room_for` asks.
     pub no_room: Option<String>,
     /// By API, the attributes that a row may name.
     pub attributes: BTreeMap<String, BTreeSet<String>>,

@@ -13,7 +13,7 @@ pub struct ExplainReport {
     /// is full.
     pub decision: Option<String>,
     /// The rule of the policy that answers before any limit. It is `deny` or `bypass` with the
-    /// rule's code, or with its place in that list (`deny #2`).
+    /// rule's code, or with its position in that list (`deny #2`).
     pub rule: Option<String>,
     /// The customer's tier.
     pub tier: Option<String>,
@@ -71,7 +71,7 @@ pub struct LimitState {
     pub binds: bool,
     /// Why it applies, or why not.
     pub why: String,
-    /// What a question about a subject must add so that the counter can be found: attributes,
+    /// What a query about a subject must add so that the counter can be found: attributes,
     /// `method`, `path`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub needs: Vec<String>,

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use tollkeeper_service::observe::denial_spans::Denier;
 
-/// The body of a question about the history.
+/// The body of a query about the history.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct HistoryQuery {
@@ -46,7 +46,7 @@ pub struct Erased {
     /// The units of those that were not final.
     #[serde(default)]
     pub units_not_final: u64,
-    /// The account that was erased along with the key that the question names.
+    /// The account that was erased along with the key that the query names.
     #[serde(default)]
     pub account: Option<String>,
     /// How many denial spans of denials, at all nodes together.
@@ -92,7 +92,7 @@ pub struct DenialList {
     pub denials: Vec<DenialRow>,
     /// The attributes that `log_attrs` lists.
     pub attributes: Vec<String>,
-    /// How many denials of the API in those hours are in no denial span, for lack of room.
+    /// How many denials of the API in those hours are in no denial span, for lack of capacity.
     pub dropped: u64,
     /// Before this time, some node has kept no denials.
     pub since: String,

@@ -51,7 +51,7 @@ pub struct MemoryStatus {
     pub budget_bytes: u64,
     /// The setting or the limit of the system from which it comes.
     pub source: String,
-    /// What counters and other state count, and from where on there is no room for new keys.
+    /// What counters and other state count, and from where on there is no capacity for new keys.
     pub state_bytes: Used,
     /// What removed counters have left, for others of their kind.
     pub idle_bytes: u64,

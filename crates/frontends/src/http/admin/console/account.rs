@@ -124,11 +124,12 @@ async fn keys(visit: &Visit<'_>, api: &str, account: &str) -> Result<Markup, Htt
         let mut count = 0;
         for identity_index in identity_indexes(&loaded, &api) {
             let report = IdentityReport::maker(&loaded, &api, &identity_index.attribute);
-            for (hash, of) in
-                identity_index.starting_at(0).filter(|(_, of)| of.account == account.as_bytes())
+            for (hash, identity) in identity_index
+                .starting_at(0)
+                .filter(|(_, identity)| identity.account == account.as_bytes())
             {
                 count += 1;
-                keys.extend((count <= KEYS_MAX).then(|| report(&hash, of)));
+                keys.extend((count <= KEYS_MAX).then(|| report(&hash, identity)));
             }
         }
         (keys, count)

@@ -17,7 +17,7 @@ pub(super) fn page(visit: &Visit<'_>, top: &TopReport) -> Markup {
         h1 { "Cluster" }
         (trouble(top))
         @if service.is_in_cluster() {
-            dl .card.stats {
+            dl .card.figures {
                 (figure("plain", "Leader", &leader, ""))
                 (figure("plain", "Nodes up", &answering.to_string(), &format!("of {}", top.nodes.len())))
                 (figure("plain", "Counters", &grouped(service.state().table().usage().keys), ""))
@@ -42,7 +42,8 @@ pub(super) fn page(visit: &Visit<'_>, top: &TopReport) -> Markup {
 }
 
 fn row(node: &NodeRow, top: &TopReport) -> Markup {
-    let holds_shares = top.memory.as_ref().is_some_and(|of| of.holders.contains(&node.node));
+    let holds_shares =
+        top.memory.as_ref().is_some_and(|memory| memory.holders.contains(&node.node));
     html! {
         tr {
             td .wide {
@@ -51,8 +52,8 @@ fn row(node: &NodeRow, top: &TopReport) -> Markup {
                 @if holds_shares { " " span .tag { "holds shares" } }
                 p .muted { (node.peer) }
             }
-            @for (name, figure) in NodeRow::STATS.iter().zip(node.stats()) {
-                td data-label=(name) { (figure) }
+            @for (name, stat) in NodeRow::STATS.iter().zip(node.stats()) {
+                td data-label=(name) { (stat) }
             }
         }
     }

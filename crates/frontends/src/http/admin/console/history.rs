@@ -68,7 +68,7 @@ fn totals_chart(rows: &[TotalRow]) -> Markup {
     for row in rows {
         let ago = (opens_at.saturating_sub(second_of(&row.from)).saturating_add(step / 2) / step)
             as usize;
-        let Some(bar) = count.checked_sub(ago + 1).map(|place| &mut shown[place]) else { continue };
+        let Some(bar) = count.checked_sub(ago + 1).map(|index| &mut shown[index]) else { continue };
         sum = sum.saturating_add(row.units);
         gaps.extend(&row.gaps);
         bar.title =
@@ -199,7 +199,7 @@ pub(super) async fn of_customer(
     denial_spans.sort_by_key(|denial_span| core::cmp::Reverse(denial_span.last));
     Ok(html! {
         div #totals .halves hidden[keys.is_empty()] { @for rows in keys.iter().take(CHARTS_MAX) { (totals_chart(rows)) } }
-        section #denial_spans .card hidden[denial_spans.is_empty() && nodes.is_empty()] {
+        section #episodes .card hidden[denial_spans.is_empty() && nodes.is_empty()] {
             h3 { "Denials in two weeks" }
             (missing(&nodes))
             (denials_chart(first, count, step, denial_spans.iter().map(|denial_span| (denial_span.id.hour, denial_span.id.denier, denial_span.count))))

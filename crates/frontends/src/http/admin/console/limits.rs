@@ -67,7 +67,9 @@ fn row(limit: &LimitLoad, policy: &Policy) -> Markup {
 
 fn one(visit: &Visit<'_>, top: &TopReport, shown: &LimitLoad) -> Markup {
     let policy = &visit.port.service.loaded().policy;
-    let Some((api, limit)) = policy.api_limits().find(|of| name_of(*of) == shown.name) else {
+    let Some((api, limit)) =
+        policy.api_limits().find(|(api, limit)| name_of(api, limit) == shown.name)
+    else {
         return list(visit, top);
     };
     let names = ["*", &limit.name, &limit.full_name()];

@@ -37,11 +37,11 @@ pub fn figure(class: &str, name: &str, value: &str, unit: &str) -> Markup {
     html! { div .(class) { dt { (name) } dd { (value) " " small { (unit) } } } }
 }
 
-/// The figures of answers from memory, if the policy has them.
+/// The stats of answers from memory, if the policy has them.
 pub(super) fn memory(top: &TopReport) -> Markup {
     html! {
         @if let Some(memory) = &top.memory {
-            dl #memory .card.stats {
+            dl #memory .card.figures {
                 (figure("plain", "From memory", &memory.percent_text(), "of allowed"))
                 (figure("plain", "Hold shares", &memory.holders.len().to_string(), &format!("of {} nodes", top.nodes.len())))
                 (figure("plain", "Write-offs", &grouped(memory.write_offs), "so far"))
@@ -215,7 +215,8 @@ pub(super) fn named_override(
     limit: &str,
     key: Option<Map<String, Value>>,
 ) -> NamedOverride {
-    let [api, limit, who] = [api, limit, &visit.request.access.name].map(|it| Some(it.to_owned()));
+    let [api, limit, who] =
+        [api, limit, &visit.request.access.name].map(|name| Some(name.to_owned()));
     let key = Some(key.map_or("*".into(), Value::Object));
     NamedOverride { api, limit, key, who, on_top: false, layer: None }
 }

@@ -99,16 +99,21 @@ pub(super) async fn search<'a>(
     };
     let who = if seen.is_empty() { who.to_owned() } else { format!("{HASH}={hash}") };
     let mut apis = apis.to_vec();
-    apis.retain(|api| seen.is_empty() || seen.iter().any(|of| api.limit(of.limit()).is_some()));
+    apis.retain(|api| {
+        seen.is_empty() || seen.iter().any(|subject| api.limit(subject.limit()).is_some())
+    });
     apis.sort_by_cached_key(|api| {
-        let denies = hour.found.iter().any(|of| api.limit(of.subject.limit()).is_some());
-        let is_idle = api.limits().iter().all(|of| service.state().table().keys_of(of.id) == 0);
+        let denies =
+            hour.found.iter().any(|offender| api.limit(offender.subject.limit()).is_some());
+        let is_idle =
+            api.limits().iter().all(|limit| service.state().table().keys_of(limit.id) == 0);
         (api.api() != visit.query.api, !denies, is_idle)
     });
     let fits = |api: &Handle, name: &str| {
         name == HASH || api.slot(name).is_some() || (name == ACCOUNT && has_accounts(api))
     };
-    let all = apis.iter().flat_map(|api| readings(api, &who).into_iter().map(|of| (*api, of)));
+    let all =
+        apis.iter().flat_map(|api| readings(api, &who).into_iter().map(|typed| (*api, typed)));
     let fitting = all.filter(|(api, typed)| typed.keys().all(|name| fits(api, name)));
     let mut search =
         Search { visit, loaded, minute: minute.found, hour: hour.found, counters_read: 0 };
@@ -184,18 +189,22 @@ impl Search<'_> {
             }
         }
         // A key may have more attributes than were typed. Then only its name tells whose it is.
-        let is_theirs = |of: &&Offender| {
-            let Some(limit) = api.limit(of.subject.limit()) else { return false };
-            let subject = visible(of.subject, self.visit.request);
+        let is_theirs = |offender: &&Offender| {
+            let Some(limit) = api.limit(offender.subject.limit()) else { return false };
+            let subject = visible(offender.subject, self.visit.request);
             let shared =
                 subject.attributes(limit).filter_map(|(name, is)| Some(typed.get(name)? == is));
-            hashes.contains(&subject.hash()) || keys.contains(&of.key) || shared.min() == Some(true)
+            hashes.contains(&subject.hash())
+                || keys.contains(&offender.key)
+                || shared.min() == Some(true)
         };
         let count = |list: &[Offender], mode: Mode| {
-            let has_mode =
-                |of: &&Offender| api.limit(of.subject.limit()).is_some_and(|of| of.mode == mode);
+            let has_mode = |offender: &&Offender| {
+                api.limit(offender.subject.limit()).is_some_and(|limit| limit.mode == mode)
+            };
             let own = list.iter().filter(is_theirs).filter(has_mode);
-            own.map(|of| of.score.saturating_sub(of.error)).fold(0, u64::saturating_add)
+            own.map(|offender| offender.score.saturating_sub(offender.error))
+                .fold(0, u64::saturating_add)
         };
         signs.denials_of_minute = count(&self.minute, Mode::Enforce);
         signs.denials_of_hour = count(&self.hour, Mode::Enforce);

@@ -21,7 +21,7 @@ use crate::http::words::{duration, grouped};
 use super::amounts::{amount, quota_of};
 use super::parts::{gauge, key_text, mode, named_override, offender, overrides, prose};
 use super::search::{Guess, Signs, has_accounts, main_attribute, readings, search, subject_fields};
-use super::verdict::{after, doubts, verdict};
+use super::verdict::{Unchecked, after, unchecked, verdict};
 use super::{Page, Visit, account, credits, history};
 
 /// The most APIs that the help lists, and the most links in other lists.
@@ -46,7 +46,7 @@ pub(super) async fn page(visit: &Visit<'_>) -> Page {
         return Ok(help(&apis));
     };
     let mut others = search(visit, &loaded, &apis, who).await;
-    let best = others.iter().position(|of| named.is_none_or(|api| api.api() == of.api.api()));
+    let best = others.iter().position(|guess| named.is_none_or(|api| api.api() == guess.api.api()));
     let guess = best.map(|at| others.remove(at)).unwrap_or_else(|| {
         let api = named.unwrap_or(first);
         let typed = readings(api, who).into_iter().next().unwrap_or_default();
@@ -193,61 +193,33 @@ async fn found(
             (account::card(visit, loaded, api, account).await?)
         });
     }
+
     let asks_tier = !is_hashed && !typed.contains_key("tier") && api.slot("tier").is_some();
     let mut subject = subject_fields(api, typed.clone());
     let Listed { hashes, mut seen, mut denials } =
         Listed::find(&visit.port.service, loaded, &subject).await?;
-    denials.retain(|of| api.limit(of.subject.limit()).is_some());
+    denials.retain(|offender| api.limit(offender.subject.limit()).is_some());
     // Keys that have more than the typed attributes, such as a route or an address.
     let mut wider = offenders;
-    wider.retain(|of| denials.iter().all(|known| known.key != of.key));
-    seen.extend(wider.iter().map(|of| of.subject));
-    let mut usage = usage_report(visit.port, visit.request, Fields(subject.clone())).await?;
-    let account = usage.account.clone().filter(|_| has_accounts(api));
-    // Operators rarely know the tier, and with the wrong tier all figures would be wrong. The lists
-    // of offenders may be older than the tier of an account.
-    let is_recorded = account.as_ref().is_some_and(|of| account::tier(loaded, api, of).is_some());
-    let chosen = api.tiers().find(|tier| *tier == visit.query.tier);
-    let tier = chosen.or(api.tier_in(&seen).filter(|_| !is_recorded));
-    if let Some(tier) = tier.filter(|tier| asks_tier && usage.tier.as_deref() != Some(tier)) {
-        subject["attributes"]["tier"] = tier.into();
-        usage = usage_report(visit.port, visit.request, Fields(subject.clone())).await?;
-    }
-    let mut counters: Vec<_> =
-        usage.limits.iter().filter(|limit| limit.kind != "cap" && limit.fits.is_some()).collect();
-    let certain = |of: &Offender| of.score.saturating_sub(of.error);
-    let denials_by = |counter: &LimitState| {
-        let is_its = |id| api.limit(id).is_some_and(|limit| limit.full_name() == counter.limit);
-        denials.iter().find(|of| is_its(of.subject.limit())).map_or(0, certain)
-    };
-    counters.sort_by_cached_key(|counter| {
-        (counter.fits != Some(false), denials_by(counter) == 0, counter.key.is_empty())
-    });
+    wider.retain(|offender| denials.iter().all(|known| known.key != offender.key));
+    seen.extend(wider.iter().map(|offender| offender.subject));
+    let (usage, account) =
+        usage_in_tier(visit, loaded, api, &mut subject, &seen, asks_tier).await?;
+
+    let counters = sorted_counters(api, &usage, &denials);
     if let Some(first) = counters.iter().find(|counter| is_hashed && !counter.key.is_empty()) {
         title = key_text(&first.key);
     }
-    let is_enforced = |of: &&Offender| {
-        let limit = api.limit(of.subject.limit()).map(Limit::full_name);
-        usage.limits.iter().all(|of| Some(&of.limit) != limit.as_ref() || of.mode == "enforce")
-    };
-    let all_denials = denials.iter().chain(&wider).filter(is_enforced).map(certain);
-    let all_denials = all_denials.fold(0, u64::saturating_add);
-    let doubts = doubts(&usage, |counter| {
-        let limit = api.limits().iter().find(|limit| limit.full_name() == counter.limit)?;
-        let is_known = |name: &str| {
-            typed.contains_key(name)
-                || counter.key.contains_key(name)
-                || name == ACCOUNT && account.is_some()
-        };
-        api.quota_attributes(limit).find(|name| !is_known(name))
-    });
+    let all_denials = enforced_denials(api, &usage, denials.iter().chain(&wider));
+    let unchecked =
+        unchecked(&usage, |counter| unnamed_attribute(api, counter, &typed, account.as_deref()));
     let card = match &account {
         Some(account) => account::card(visit, loaded, api, account).await?,
         None => Markup::default(),
     };
     let is_theirs = |(name, value): &(String, String)| {
         hashes.contains(value)
-            || usage.limits.iter().any(|of| of.key.get(name).is_some_and(|is| is == value))
+            || usage.limits.iter().any(|state| state.key.get(name).is_some_and(|is| is == value))
     };
     let is_meant = |set: &OverrideRecord| {
         let key = set.key.as_deref().unwrap_or_default();
@@ -259,39 +231,150 @@ async fn found(
             h1 { (title) }
             div .row { (tiers(api, &usage, asks_tier)) (choice) }
         }
-        (verdict(visit, &usage, all_denials, &doubts))
+        (verdict(visit, &usage, all_denials, &unchecked))
         (elsewhere(others))
         (card)
+        (wider_card(visit, api, &wider))
+        (counter_cards(visit, api, &subject, &counters, &denials))
+        (credits::statements(visit, loaded, api, &subject).await?)
+        (history::of_customer(visit, api, typed.clone()).await?)
+        (overrides(visit, &likely_overrides(loaded, api, &usage.limits, &hashes), &is_meant))
+        (unchecked_card(&unchecked))
+        @if counters.len().max(unchecked.len()) > COUNTERS_MAX { p .muted { code { "tollkeeper usage" } " shows more." } }
+    })
+}
+
+/// The subject's usage and its account. With `asks_tier`, the usage is for the tier that the
+/// operator has chosen or in which the subject was `seen`, and `subject` gets that tier.
+async fn usage_in_tier(
+    visit: &Visit<'_>,
+    loaded: &LoadedPolicy,
+    api: &Handle,
+    subject: &mut Map<String, Value>,
+    seen: &[Subject],
+    asks_tier: bool,
+) -> Result<(UsageReport, Option<String>), HttpError> {
+    let mut usage = usage_report(visit.port, visit.request, Fields(subject.clone())).await?;
+    let account = usage.account.clone().filter(|_| has_accounts(api));
+
+    // Operators rarely know the tier, and with the wrong tier all stats would be wrong. The lists
+    // of offenders may be older than the tier of an account.
+    let is_recorded =
+        account.as_ref().is_some_and(|name| account::tier(loaded, api, name).is_some());
+    let chosen = api.tiers().find(|tier| *tier == visit.query.tier);
+    let tier = chosen.or(api.tier_in(seen).filter(|_| !is_recorded));
+    if let Some(tier) = tier.filter(|tier| asks_tier && usage.tier.as_deref() != Some(tier)) {
+        subject["attributes"]["tier"] = tier.into();
+        usage = usage_report(visit.port, visit.request, Fields(subject.clone())).await?;
+    }
+    Ok((usage, account))
+}
+
+/// The counters to show: first those that deny now, then those that denied in the last hour.
+fn sorted_counters<'a>(
+    api: &Handle,
+    usage: &'a UsageReport,
+    denials: &[Offender],
+) -> Vec<&'a LimitState> {
+    let mut counters: Vec<_> =
+        usage.limits.iter().filter(|limit| limit.kind != "cap" && limit.fits.is_some()).collect();
+    counters.sort_by_cached_key(|counter| {
+        (
+            counter.fits != Some(false),
+            denials_by(api, denials, counter) == 0,
+            counter.key.is_empty(),
+        )
+    });
+    counters
+}
+
+/// An offender's score is an estimate. It was denied at least this often.
+fn certain_denials(offender: &Offender) -> u64 {
+    offender.score.saturating_sub(offender.error)
+}
+
+/// How often the limit of a counter has denied the subject.
+fn denials_by(api: &Handle, denials: &[Offender], counter: &LimitState) -> u64 {
+    let is_its = |id| api.limit(id).is_some_and(|limit| limit.full_name() == counter.limit);
+    denials.iter().find(|offender| is_its(offender.subject.limit())).map_or(0, certain_denials)
+}
+
+/// The sum of the denials, without those of limits that are not enforced for the subject.
+fn enforced_denials<'a>(
+    api: &Handle,
+    usage: &UsageReport,
+    denials: impl Iterator<Item = &'a Offender>,
+) -> u64 {
+    let is_enforced = |offender: &&Offender| {
+        let limit = api.limit(offender.subject.limit()).map(Limit::full_name);
+        usage
+            .limits
+            .iter()
+            .all(|state| Some(&state.limit) != limit.as_ref() || state.mode == "enforce")
+    };
+    denials.filter(is_enforced).map(certain_denials).fold(0, u64::saturating_add)
+}
+
+/// An attribute that chooses the quota of a counter, and whose value the page does not know.
+fn unnamed_attribute<'a>(
+    api: &'a Handle,
+    counter: &LimitState,
+    typed: &Map<String, Value>,
+    account: Option<&str>,
+) -> Option<&'a str> {
+    let limit = api.limits().iter().find(|limit| limit.full_name() == counter.limit)?;
+    let is_known = |name: &str| {
+        typed.contains_key(name)
+            || counter.key.contains_key(name)
+            || name == ACCOUNT && account.is_some()
+    };
+    api.quota_attributes(limit).find(|name| !is_known(name))
+}
+
+fn wider_card(visit: &Visit<'_>, api: &Handle, wider: &[Offender]) -> Markup {
+    html! {
         section #wider .card hidden[wider.is_empty()] {
             h3 { "Denied in the last hour, by keys with more parts" }
             ol .ranking {
-                @for of in wider.iter().take(APIS_MAX) {
-                    @if let Some(limit) = api.limit(of.subject.limit()) {
-                        @let row = OffenderRow::new((api, limit), &visible(of.subject, visit.request), [of.score, of.error], &visit.port.service);
+                @for denied in wider.iter().take(APIS_MAX) {
+                    @if let Some(limit) = api.limit(denied.subject.limit()) {
+                        @let row = OffenderRow::new(api, limit, &visible(denied.subject, visit.request), denied.score, denied.error, &visit.port.service);
                         (offender(&row, &row.denials(), &Markup::default()))
                     }
                 }
             }
         }
+    }
+}
+
+fn counter_cards(
+    visit: &Visit<'_>,
+    api: &Handle,
+    subject: &Map<String, Value>,
+    counters: &[&LimitState],
+    denials: &[Offender],
+) -> Markup {
+    html! {
         div .stack {
             @for counter in counters.iter().take(COUNTERS_MAX) {
                 section .card.counter id={ (counter.limit) "/" (counter.place.as_deref().unwrap_or_default()) } {
-                    (stats(visit, api, counter, denials_by(counter)))
-                    (forms(visit, api, &subject, counter))
+                    (stats(visit, api, counter, denials_by(api, denials, counter)))
+                    (forms(visit, api, subject, counter))
                 }
             }
         }
-        (credits::statements(visit, loaded, api, &subject).await?)
-        (history::of_customer(visit, api, typed.clone()).await?)
-        (overrides(visit, &likely_overrides(loaded, api, &usage.limits, &hashes), &is_meant))
-        section #unchecked .card hidden[doubts.is_empty()] {
+    }
+}
+
+fn unchecked_card(unchecked: &[Unchecked]) -> Markup {
+    html! {
+        section #unchecked .card hidden[unchecked.is_empty()] {
             h3 { "Not checked" }
             dl .settings.words {
-                @for doubt in doubts.iter().take(COUNTERS_MAX) { dt { (doubt.name) } dd { (prose(&doubt.why)) } }
+                @for entry in unchecked.iter().take(COUNTERS_MAX) { dt { (entry.name) } dd { (prose(&entry.why)) } }
             }
         }
-        @if counters.len().max(doubts.len()) > COUNTERS_MAX { p .muted { code { "tollkeeper usage" } " shows more." } }
-    })
+    }
 }
 
 fn tiers(api: &Handle, usage: &UsageReport, can_choose: bool) -> Markup {
@@ -312,7 +395,7 @@ fn tiers(api: &Handle, usage: &UsageReport, can_choose: bool) -> Markup {
 fn stats(visit: &Visit<'_>, api: &Handle, counter: &LimitState, denials: u64) -> Markup {
     let used = counter.used.unwrap_or_default();
     let percent =
-        counter.of.map_or(0, |of| used.saturating_mul(100).checked_div(of).unwrap_or(100));
+        counter.of.map_or(0, |quota| used.saturating_mul(100).checked_div(quota).unwrap_or(100));
     html! {
         div .heading {
             h3 {

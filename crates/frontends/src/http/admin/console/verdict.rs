@@ -1,4 +1,4 @@
-//! The first sentence about a subject. It says that there is room only if the page has looked at
+//! The first sentence about a subject. It says that there is headroom only if the page has looked at
 //! everything that can deny.
 
 use maud::{Markup, html};
@@ -13,20 +13,20 @@ use super::amounts::quota_of;
 use super::parts::time;
 
 /// Something that may deny the subject, and why the page cannot tell.
-pub(super) struct Doubt {
+pub(super) struct Unchecked {
     pub(super) name: String,
     pub(super) why: String,
     pub(super) can_deny: bool,
 }
 
 /// `unnamed` gives an attribute that chooses a limit's quota, and that the operator has not named.
-pub(super) fn doubts<'a>(
+pub(super) fn unchecked<'a>(
     usage: &UsageReport,
     unnamed: impl Fn(&LimitState) -> Option<&'a str>,
-) -> Vec<Doubt> {
-    let doubt = |name: String, why: &str| Doubt { name, why: why.to_owned(), can_deny: true };
+) -> Vec<Unchecked> {
+    let entry = |name: String, why: &str| Unchecked { name, why: why.to_owned(), can_deny: true };
     let why = "denies some requests, by their route or by other attributes";
-    let rules = usage.may_deny.iter().map(|rule| doubt(format!("rule {rule}"), why));
+    let rules = usage.may_deny.iter().map(|rule| entry(format!("rule {rule}"), why));
     let limits = usage.limits.iter().filter_map(|limit| {
         let why = match (limit.fits, unnamed(limit)) {
             _ if limit.kind == "cap" => "denies requests that are too large".to_owned(),
@@ -34,11 +34,11 @@ pub(super) fn doubts<'a>(
             (_, Some(name)) => format!("its quota depends on `{name}`: add {name}=…"),
             _ => return None,
         };
-        Some(Doubt { name: limit.limit.clone(), why, can_deny: limit.mode == "enforce" })
+        Some(Unchecked { name: limit.limit.clone(), why, can_deny: limit.mode == "enforce" })
     });
     let is_cut = usage.limits.len() >= OVERRIDE_COUNTERS_MAX;
     let rest =
-        is_cut.then(|| doubt("others".to_owned(), "there are too many counters to read all"));
+        is_cut.then(|| entry("others".to_owned(), "there are too many counters to read all"));
     rules.chain(limits).chain(rest).collect()
 }
 
@@ -47,14 +47,15 @@ pub(super) fn verdict(
     visit: &Visit<'_>,
     usage: &UsageReport,
     denials: u64,
-    doubts: &[Doubt],
+    unchecked: &[Unchecked],
 ) -> Markup {
-    let denying = usage.limits.iter().filter(|of| of.kind != "cap" && of.mode == "enforce");
+    let denying =
+        usage.limits.iter().filter(|limit| limit.kind != "cap" && limit.mode == "enforce");
     // The limit that holds the subject back longest.
     let denying = denying
-        .filter(|of| of.fits == Some(false) && !of.standby)
-        .max_by_key(|of| of.retry_after_ns.unwrap_or(u64::MAX));
-    let has_doubts = doubts.iter().any(|doubt| doubt.can_deny);
+        .filter(|limit| limit.fits == Some(false) && !limit.standby)
+        .max_by_key(|limit| limit.retry_after_ns.unwrap_or(u64::MAX));
+    let may_be_denied = unchecked.iter().any(|entry| entry.can_deny);
     html! {
         @if let Some(rule) = &usage.denied_by {
             p #verdict .notice.bad { strong { "Denied by the rule " (rule) "." } " Waiting does not help." }
@@ -63,10 +64,10 @@ pub(super) fn verdict(
         } @else if denials > 0 {
             p #verdict .notice.warn {
                 strong { "Denied " @if denials == 1 { "once" } @else { (grouped(denials)) " times" } " in the last hour." }
-                @if has_doubts { " The page could not check everything: see the list below." }
+                @if may_be_denied { " The page could not check everything: see the list below." }
                 @else { " Right now, each limit has at least one unit left." }
             }
-        } @else if has_doubts {
+        } @else if may_be_denied {
             p #verdict .notice.warn {
                 strong { "No denial was found," } " but the page could not check everything: see the list below."
             }

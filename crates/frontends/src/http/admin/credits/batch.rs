@@ -60,11 +60,11 @@ pub(in crate::http::admin) async fn batch(port: &AdminPort, request: HttpRequest
 fn check(service: &Service, access: &Access, rows: &[CreditRow]) -> (Vec<Order>, BatchReport) {
     let loaded = service.loaded_full();
     let mut orders: Vec<Order> = Vec::new();
-    let mut places = Vec::new();
+    let mut ranges = Vec::new();
     for row in rows {
         let first = orders.len();
         let added = add_orders(service, &loaded, access, row, &mut orders);
-        places.push(added.map(|()| first..orders.len()));
+        ranges.push(added.map(|()| first..orders.len()));
     }
 
     let now = service.credits_time();
@@ -77,8 +77,8 @@ fn check(service: &Service, access: &Access, rows: &[CreditRow]) -> (Vec<Order>,
         account_attributes: Default::default(),
         origin: origin(&loaded.policy),
     };
-    for (row, place) in rows.iter().zip(places) {
-        let outcome = place.and_then(|place| outcome_of(row, &orders, &rehearsal, place, now));
+    for (row, range) in rows.iter().zip(ranges) {
+        let outcome = range.and_then(|range| outcome_of(row, &orders, &rehearsal, range, now));
         report.rows.push(outcome.unwrap_or_else(|error| RowOutcome {
             error: Some(short(error.report.message)),
             ..RowOutcome::of(Effect::Wrong)
@@ -112,18 +112,18 @@ fn add_orders(
     Ok(())
 }
 
-/// What a row does, whose orders are at `place`.
+/// What a row does, whose orders are at `range`.
 fn outcome_of(
     row: &CreditRow,
     orders: &[Order],
     rehearsal: &Rehearsal,
-    place: Range<usize>,
+    range: Range<usize>,
     now: u32,
 ) -> Result<RowOutcome, HttpError> {
     let names = [&row.api, &row.limit, &row.id].map(|name| name.as_deref().unwrap_or_default());
     let mut outcome = RowOutcome { id: Some(names.join(".")), ..RowOutcome::of(Effect::Unchanged) };
-    let is_new = rehearsal.are_new[place.start];
-    for (order, ordered) in orders[place.clone()].iter().zip(&rehearsal.outcomes[place]) {
+    let is_new = rehearsal.are_new[range.start];
+    for (order, ordered) in orders[range.clone()].iter().zip(&rehearsal.outcomes[range]) {
         let ordered = (*ordered)?;
         if is_new {
             outcome.effect = Effect::Added;

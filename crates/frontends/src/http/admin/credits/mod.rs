@@ -60,7 +60,7 @@ pub(super) async fn grant(port: &AdminPort, request: HttpRequest) -> HttpResult 
     let loaded = port.service.loaded_full();
     let prepaid = find_limit(&loaded.policy, &request.access, &row)?;
     let new = new_grant(&port.service, &loaded, prepaid, &row)?;
-    let ordered = place(port, &request, Order::Grant(new.clone())).await?;
+    let ordered = place_order(port, &request, Order::Grant(new.clone())).await?;
 
     let mut receipt = receipt_of(port, new.series, new.id.to_string()).await?;
     let balance = receipt.balance.unwrap_or_default();
@@ -81,7 +81,7 @@ pub(super) async fn revoke(port: &AdminPort, request: HttpRequest) -> HttpResult
     port.service.catch_up_on_credits().await?;
     let series = find_limit(&port.service.loaded().policy, &request.access, &row)?.limit.series();
     let id = needed("id", row.id)?;
-    let ordered = place(port, &request, Order::Revoke(series, id.as_str().into())).await?;
+    let ordered = place_order(port, &request, Order::Revoke(series, id.as_str().into())).await?;
 
     let mut receipt = receipt_of(port, series, id).await?;
     let balance = receipt.balance.unwrap_or_default();
@@ -110,11 +110,11 @@ pub(super) async fn give_up(port: &AdminPort, request: HttpRequest) -> HttpResul
     port.service.catch_up_on_credits().await?;
     let series = find_limit(&port.service.loaded().policy, &request.access, &row)?.limit.series();
     let customers = port.service.state().credits().customers().get(&series).copied().unwrap_or(0);
-    place(port, &request, Order::GiveUp(series)).await?;
+    place_order(port, &request, Order::GiveUp(series)).await?;
     Ok(respond_json(&CreditsGivenUp { customers }))
 }
 
-async fn place(
+async fn place_order(
     port: &AdminPort,
     request: &HttpRequest,
     order: Order,
@@ -129,7 +129,7 @@ async fn place(
     Ok(outcomes.pop().ok_or(Undecided::Unknown)??)
 }
 
-/// A receipt with the figures of a grant, and no words yet.
+/// A receipt with the stats of a grant, and no words yet.
 async fn receipt_of(
     port: &AdminPort,
     series: SeriesId,
@@ -184,7 +184,7 @@ fn find_limit<'p>(
     let api = needed("api", row.api.clone())?;
     let name = needed("limit", row.limit.clone())?;
     if let Some(handle) = policy.handle_of(&api, None) {
-        access.check(Rights::CREDITS, handle).map_err(HttpError::forbidden)?;
+        access.check(Rights::CREDITS, handle)?;
     }
     let found = policy
         .prepaid_limits()

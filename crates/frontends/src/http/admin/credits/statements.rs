@@ -18,7 +18,7 @@ use crate::http::admin::bodies::{
 use crate::http::admin::changes::wrong;
 use crate::http::admin::lists::{Headroom, text};
 use crate::http::json::excerpt;
-use crate::http::response::{HttpError, HttpResult, respond_json};
+use crate::http::response::{HttpResult, respond_json};
 use crate::http::router::HttpRequest;
 
 use super::{attributes_of, find_limit, hash_in, no_limit, read};
@@ -179,7 +179,7 @@ fn find_page(service: &Service, access: &Access, query: CreditQuery) -> HttpResu
     let api = query.api.as_deref();
     let limit = query.limit.as_deref();
     if let Some(handle) = api.and_then(|api| loaded.policy.handle_of(api, None)) {
-        access.check(Rights::CREDITS, handle).map_err(HttpError::forbidden)?;
+        access.check(Rights::CREDITS, handle)?;
     }
     let mut limits = loaded.policy.prepaid_by_series();
     limits.retain(|_, prepaid| {
@@ -219,17 +219,17 @@ fn fill_page(
             let id = ids.key_of_one(key.words().map(u64::to_le_bytes).as_flattened()).short();
             wanted.push(((number as u128) << 64 | u128::from(id), key, balance, *prepaid));
         }
-        wanted.sort_unstable_by_key(|(place, ..)| *place);
+        wanted.sort_unstable_by_key(|(position, ..)| *position);
 
-        for (place, key, balance, prepaid) in
-            wanted.into_iter().filter(|(place, ..)| *place >= start)
+        for (position, key, balance, prepaid) in
+            wanted.into_iter().filter(|(position, ..)| *position >= start)
         {
             let statement = bookkeeper.statement(prepaid, key);
             let texts: usize =
                 statement.grants.iter().map(|grant| grant.id.len() + grant.reason.len()).sum();
             let entries = 1 + statement.grants.len() + statement.gaps.len();
             if !headroom.take(balance.name.len() + texts + entries * ENTRY_BYTES) {
-                return CreditList { next: Some(format!("{place:032x}")), ..list };
+                return CreditList { next: Some(format!("{position:032x}")), ..list };
             }
             if balance.is_tombstone() {
                 let id = statement.grants[0].id.clone();

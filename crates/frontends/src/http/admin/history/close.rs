@@ -14,7 +14,7 @@ use crate::http::response::HttpError;
 
 use super::{Scope, read_time};
 
-/// Which totals a question is about, by the ends of their windows.
+/// Which totals a query is about, by the ends of their windows.
 #[derive(Clone, Copy)]
 pub(in crate::http::admin) enum Ends {
     Any,
@@ -40,7 +40,7 @@ impl Ends {
     }
 }
 
-/// The totals that a question is about, at one instant.
+/// The totals that a query is about, at one instant.
 pub(super) struct Close {
     pub(super) finality: Finality,
     /// For each limit that is asked for: when the last second of a total must be.
@@ -62,7 +62,7 @@ struct Held {
     until: u32,
 }
 
-/// The totals of one limit that a question is about.
+/// The totals of one limit that a query is about.
 struct Selection<'a> {
     series: &'a Series,
     /// When the last second of a total must be.

@@ -38,7 +38,7 @@ const ROWS_MAX: u32 = 10_000;
 /// Parts of keys that many customers share.
 const SHARED: [&str; 4] = ["tier", "class", "route", "method"];
 
-/// A question that is valid, and that its client may ask.
+/// A query that is valid, and that its client may ask.
 #[derive(Clone)]
 pub(super) struct Scope {
     pub(super) api: String,
@@ -137,7 +137,7 @@ fn find_api<'l>(
     Err(HttpError::bad_request("UNKNOWN_API", message))
 }
 
-/// How a question names a customer.
+/// How a query names a customer.
 enum Named {
     Hash(u64),
     Attributes(Vec<(String, String)>),
@@ -157,7 +157,7 @@ impl Named {
             if name == HASH && query.attributes.len() == 1 {
                 return parse_hash(value.as_bytes())
                     .map(|hash| Some(Self::Hash(hash)))
-                    .map_err(bad);
+                    .map_err(|error| bad(error.to_string()));
             }
             if let Some(api) =
                 handle.filter(|api| api.slot(name).is_none() && !SHARED.contains(&&**name))
@@ -196,7 +196,8 @@ impl Named {
 
     /// The account whose recorded key this is, if it is nothing else.
     fn account(&self, loaded: &LoadedPolicy, handle: Option<&Handle>) -> Option<String> {
-        let (Self::Attributes(given), Some(api)) = (self, handle) else { return None };
+        let Self::Attributes(given) = self else { return None };
+        let api = handle?;
         given
             .iter()
             .all(|(name, _)| api.identities().any(|identity| identity == name))
@@ -253,7 +254,7 @@ fn read_time(field: &str, text: &str) -> Result<u32, HttpError> {
     })
 }
 
-/// Whether a question has a field that only totals know.
+/// Whether a query has a field that only totals know.
 fn selects_totals(query: &HistoryQuery) -> bool {
     query.month.is_some() || query.ended_after.is_some() || query.limit_name.is_some()
 }

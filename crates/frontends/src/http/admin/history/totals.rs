@@ -33,7 +33,7 @@ pub(in crate::http::admin) struct Cursor {
     /// With `ended_after`, the latest end that the first page has taken.
     through: u32,
     /// The number of a page of the state, and a customer's id.
-    place: (usize, u64),
+    position: (usize, u64),
 }
 
 impl Cursor {
@@ -42,12 +42,12 @@ impl Cursor {
             hex::parse(text.as_bytes()).map(u128::from_be_bytes).ok_or_else(|| bad_cursor(text))?;
         Ok(Self {
             through: (bits >> 96) as u32,
-            place: ((bits >> 64) as u32 as usize, bits as u64),
+            position: ((bits >> 64) as u32 as usize, bits as u64),
         })
     }
 
     fn text(self) -> String {
-        format!("{:08x}{:08x}{:016x}", self.through, self.place.0, self.place.1)
+        format!("{:08x}{:08x}{:016x}", self.through, self.position.0, self.position.1)
     }
 }
 
@@ -62,7 +62,7 @@ pub(in crate::http::admin) async fn totals(port: &AdminPort, request: HttpReques
         .await?
 }
 
-/// Refuses a question that no total could ever answer, because an empty list would bill nobody.
+/// Refuses a query that no total could ever answer, because an empty list would bill nobody.
 fn expect_totals(service: &Service, scope: &Scope) -> Result<(), HttpError> {
     let head = service.state().totals().lock_head();
     if head.series.values().any(|series| scope.has(series)) {
@@ -121,7 +121,7 @@ pub(in crate::http::admin) fn find_totals(
     })
 }
 
-/// Some rows from a place on, and the place of the next ones.
+/// Some rows from a position on, and the position of the next ones.
 fn page_of_rows(
     service: &Service,
     scope: &Scope,
@@ -134,16 +134,16 @@ fn page_of_rows(
     };
     let mut found = Vec::new();
     let mut bytes = 0;
-    for number in start.place.0..PAGES {
+    for number in start.position.0..PAGES {
         let Some(page) = service.state().totals().page(number) else { continue };
         let with_id = |(key, customer)| (id_of(&ids, key, customer), key, customer);
         let mut wanted: Vec<_> = sorted(&page, is_wanted).into_iter().map(with_id).collect();
         wanted.sort_unstable_by_key(|(id, ..)| *id);
         for (id, key, customer) in
-            wanted.into_iter().filter(|(id, ..)| (number, *id) >= start.place)
+            wanted.into_iter().filter(|(id, ..)| (number, *id) >= start.position)
         {
             if found.len() >= scope.rows as usize || bytes > NAME_BYTES_MAX {
-                return (found, Some(Cursor { place: (number, id), ..start }));
+                return (found, Some(Cursor { position: (number, id), ..start }));
             }
             for row in rows(id, key, customer, close, scope) {
                 bytes += customer.name.len() + row.gaps.len() * GAP_BYTES;

@@ -1,0 +1,206 @@
+//! Why a command fails. Each error's text is the whole error reply. Its first word is Redis' own
+//! where Redis has one for the case, because clients know how to react to it.
+
+use tollkeeper_engine::decision::Refusal;
+use tollkeeper_engine::group::Undecided;
+use tollkeeper_engine::quota::{QuotaError, UNITS_MAX};
+use tollkeeper_policy::Handle;
+use tollkeeper_service::{Problem, REQUEST_ID_BYTES_MAX};
+
+use crate::access::AccessError;
+
+use super::parse::Arguments;
+use super::reply::shown;
+use super::{COMMANDS_MAX, KEY_BYTES_MAX, TRANSACTION_BYTES_MAX};
+
+/// Why a command is refused before anything is decided.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum CommandError {
+    /// `family` is the group of Redis' commands that it belongs to, if we leave that group out.
+    #[error("{}", describe_unknown(name, arguments, *family))]
+    Unknown { name: String, arguments: Vec<String>, family: Option<&'static str> },
+    #[error("ERR unknown subcommand '{sub}'. Try {name} HELP.")]
+    UnknownSubcommand { name: String, sub: String },
+    #[error("ERR wrong number of arguments for '{name}' command")]
+    ArgumentCount { name: String },
+    #[error("NOPERM {0}")]
+    Access(#[from] AccessError),
+    #[error(transparent)]
+    Argument(#[from] ArgumentError),
+    #[error(transparent)]
+    Throttle(#[from] ThrottleError),
+    #[error(transparent)]
+    Transaction(#[from] TransactionError),
+    #[error(transparent)]
+    Script(#[from] ScriptError),
+}
+
+impl CommandError {
+    /// The command has too many or too few arguments.
+    pub(super) fn argument_count(arguments: Arguments<'_>) -> Self {
+        Self::ArgumentCount { name: shown(arguments.get(0)).to_ascii_lowercase() }
+    }
+
+    /// The subcommand has too many or too few arguments.
+    pub(super) fn subcommand_argument_count(arguments: Arguments<'_>) -> Self {
+        let word = |index| shown(arguments.get(index)).to_ascii_lowercase();
+        Self::ArgumentCount { name: format!("{}|{}", word(0), word(1)) }
+    }
+
+    pub(super) fn unknown_subcommand(arguments: Arguments<'_>) -> Self {
+        let name = shown(arguments.get(0)).to_ascii_uppercase();
+        Self::UnknownSubcommand { name, sub: shown(arguments.get(1)) }
+    }
+}
+
+/// Like Redis, the error for an unknown command quotes arguments until it is longer than this.
+const QUOTED_BYTES: usize = 128;
+
+/// No more arguments than this are quoted, because each takes at least three bytes.
+pub(super) const QUOTED_ARGUMENTS_MAX: usize = QUOTED_BYTES / 3;
+
+fn describe_unknown(name: &str, arguments: &[String], family: Option<&str>) -> String {
+    let mut text = format!("ERR unknown command '{name}', with args beginning with: ");
+    for argument in arguments {
+        if text.len() > QUOTED_BYTES {
+            break;
+        }
+        text.extend(["'", argument, "' "]);
+    }
+
+    let lacks = family.map(|family| format!(", and has no {family}")).unwrap_or_default();
+    text + &format!("(Tollkeeper is a rate limiter{lacks}. COMMAND LIST names its commands.)")
+}
+
+/// What is wrong with an argument of a `TOLL.*` command.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ArgumentError {
+    #[error("ERR syntax error: the last name has no value")]
+    MissingValue,
+    #[error("ERR '{name}' is given twice")]
+    Repeated { name: String },
+    #[error("ERR API is '{found}', but must be one of {known}")]
+    UnknownApi { found: String, known: String },
+    #[error("ERR meter is '{found}', but must be one of {known}")]
+    UnknownMeter { found: String, known: String },
+    #[error("ERR option must be @cost or @cost.METER, but is '{found}'")]
+    UnknownCheckOption { found: String },
+    #[error("ERR unknown option '{found}': this command has {options}")]
+    UnknownReservationOption { found: String, options: &'static str },
+    #[error("ERR @can_wait must be 0 or 1, but is '{found}'")]
+    CanWait { found: String },
+    #[error("ERR @request_id must have 1 to {REQUEST_ID_BYTES_MAX} bytes")]
+    RequestIdLength,
+    #[error("ERR {0}")]
+    RequestIdRefused(Problem),
+    #[error("ERR {name} must be a whole number from 0 to {UNITS_MAX}, but is '{found}'")]
+    Number { name: &'static str, found: String },
+    #[error("ERR value is not an integer or out of range")]
+    Lease,
+    #[error("ERR permit must be 32 hexadecimal digits, but is '{found}'")]
+    PermitId { found: String },
+    #[error("ERR reservation must be 32 hexadecimal digits, but is '{found}'")]
+    ReservationId { found: String },
+    #[error("ERR each @at_least.METER needs its @cost.METER")]
+    MinimumWithoutCost,
+}
+
+/// What is wrong with the arguments of `CL.THROTTLE`. A `Cell error` has redis-cell's text.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ThrottleError {
+    #[error(
+        "Cell error: Usage: cl.throttle <key> <max_burst> <count per period> <period> [<quantity>]"
+    )]
+    Usage,
+    #[error("Cell error: Couldn't parse as integer: {found}")]
+    NotInteger { found: String },
+    #[error("Cell error: Zero rates are not supported")]
+    ZeroRate,
+    #[error("ERR key must have at most {KEY_BYTES_MAX} bytes, but has {found}")]
+    LongKey { found: usize },
+    #[error("ERR {name} must be between {min} and {max}, but is {found}")]
+    OutOfRange { name: &'static str, min: u64, max: u64, found: i64 },
+    #[error("ERR {0}")]
+    Quota(QuotaError),
+}
+
+/// Why a transaction does not take a command, or is not performed.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum TransactionError {
+    #[error("ERR {} without MULTI", name.to_ascii_uppercase())]
+    NotOpen { name: &'static str },
+    #[error("ERR a transaction takes only commands on keys, and scripts: send '{name}' by itself")]
+    NotOnKeys { name: String },
+    #[error("ERR a transaction cannot count the keys of a clear: send it by itself")]
+    Clear,
+    #[error(
+        "ERR a transaction has at most {COMMANDS_MAX} commands and {TRANSACTION_BYTES_MAX} bytes: \
+         split it"
+    )]
+    TooLong,
+    #[error("EXECABORT Transaction discarded because of previous errors.")]
+    Aborted,
+}
+
+/// Why `EVAL`, `EVALSHA` or `SCRIPT` does not reach the evaluator.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ScriptError {
+    #[error("ERR SCRIPT FLUSH only support SYNC|ASYNC option")]
+    FlushOption,
+    #[error("NOTBUSY No scripts in execution right now.")]
+    NothingToKill,
+    #[error("NOPERM SCRIPT FLUSH needs the right `scripts`")]
+    MayNotFlush,
+    #[error("NOPERM {0}")]
+    Refused(ScriptRefusal),
+}
+
+/// Why a script in Lua may not run. The operator is told too, so the text has no error code.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ScriptRefusal {
+    #[error("the script {} is refused: `--resp-scripts` turns scripts off", shown(hash))]
+    ScriptsOff { hash: [u8; 40] },
+    #[error("the script {} is refused: it is not in `--resp-scripts`", shown(hash))]
+    NotListed { hash: [u8; 40] },
+    #[error("the script {} is refused: {source}", shown(hash))]
+    Access { hash: [u8; 40], source: AccessError },
+}
+
+/// Why a command that was accepted has no result.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum OutcomeError<'a> {
+    /// The request does not fit the policy. The text says what to send instead.
+    #[error("ERR {}", problem.describe(handle, how_to_send))]
+    Caller { problem: Problem, handle: &'a Handle },
+    #[error("ERR {0}")]
+    Lease(QuotaError),
+    /// Like Redis when its memory is full: new keys are refused, and the others go on.
+    #[error("OOM {0}")]
+    TableFull(Refusal),
+    /// Like Redis when its cluster has no majority.
+    #[error("CLUSTERDOWN {}", .0.describe())]
+    Undecided(Undecided),
+    #[error("ERR {0}")]
+    Failed(Problem),
+    /// The store has answered with this error reply.
+    #[error("{}", String::from_utf8_lossy(.0))]
+    Store(&'a [u8]),
+    /// The outcome does not belong to the command. This should not happen.
+    #[error("ERR the command was not decided")]
+    Mismatch,
+}
+
+impl From<Problem> for OutcomeError<'_> {
+    fn from(problem: Problem) -> Self {
+        match problem {
+            Problem::Refused(refusal @ Refusal::TableFull { .. }) => Self::TableFull(refusal),
+            Problem::Undecided(undecided) => Self::Undecided(undecided),
+            problem => Self::Failed(problem),
+        }
+    }
+}
+
+/// Tells a Redis client how to send an attribute that its request lacks.
+pub(super) fn how_to_send(attribute: &str) -> String {
+    format!("add `{attribute} VALUE` to the command")
+}

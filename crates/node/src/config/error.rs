@@ -1,0 +1,113 @@
+//! What can be wrong with the settings of a node.
+
+use std::net::SocketAddr;
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use tollkeeper_engine::time::Nanos;
+use tollkeeper_policy::{PrincipalError, ValueTextError, format_duration};
+
+use super::defaults::{CLUSTER_NAME_BYTES_MAX, LOG_BYTES_MAX_LOWEST, PORT_NAMES};
+
+/// Operator: a setting is not valid. The message says which, and what is allowed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum ConfigError {
+    #[error("{name}: {}", error.to_string().trim_end())]
+    File { name: String, error: Box<toml::de::Error> },
+    #[error("`{setting}` must be {allowed}, but is `{found}`")]
+    Value { setting: &'static str, allowed: &'static str, found: String },
+    #[error("`{setting}` must be between {min} and {max}, but is {found}")]
+    OutOfRange { setting: &'static str, found: u64, min: u64, max: u64 },
+    #[error(
+        "`{setting}` must be {forms} from {} to {}, but is `{found}`{}",
+        duration_text(*allowed.start()),
+        duration_text(*allowed.end()),
+        cause.as_ref().map_or_else(String::new, |cause| format!(": {cause}"))
+    )]
+    Duration {
+        setting: &'static str,
+        forms: &'static str,
+        allowed: RangeInclusive<Duration>,
+        found: String,
+        cause: Option<Box<ValueTextError>>,
+    },
+    #[error(
+        "`log-max-bytes` must be a size of at least {min}MiB, but is `{0}`",
+        min = LOG_BYTES_MAX_LOWEST >> 20
+    )]
+    LogSize(String),
+    #[error(
+        "`resp-scripts` must be `all`, `none`, or SHA-1 hashes of 40 hexadecimal digits with \
+         commas between them, but has `{0}`"
+    )]
+    ScriptHash(String),
+    #[error("`init-by` must name a certificate, but is `{name}`: {cause}")]
+    InitByName { name: String, cause: PrincipalError },
+    #[error("`init-by` must name a certificate, but is `{0}`: that name stands for all clients")]
+    InitByAnonymous(String),
+    #[error("`cluster` must have 1 to {CLUSTER_NAME_BYTES_MAX} bytes, but has {0}")]
+    ClusterNameLength(usize),
+    #[error("`insecure` must name {names}, but has `{0}`", names = PORT_NAMES.join(", "))]
+    UnknownPort(String),
+    #[error("`peer-tls` needs `tls`, the certificates of this node")]
+    PeerTlsWithoutTls,
+    #[error("`node-id` needs `cluster`, the name of the cluster")]
+    NodeIdWithoutCluster,
+    #[error("`cluster` needs `node-id`, the id of this node")]
+    ClusterWithoutNodeId,
+    #[error("`keep-log` keeps the whole log, so it cannot be used with `log-max-bytes`")]
+    KeptLogWithMaximum,
+    #[error("`cluster` needs `data`, a directory for the node's log")]
+    ClusterWithoutData,
+    #[error("`--for-tests` needs loopback addresses, and no `data`")]
+    UnfitForTests,
+    #[error(
+        "`peer-tls` must be accept or require, because others can connect to `peer-listen` {0}"
+    )]
+    PeerTlsOff(SocketAddr),
+    /// `member` has the cluster's name and this node's id, unless the node runs alone.
+    #[error(
+        "`{setting}` is {address}, where others can connect, so it needs certificates. {}\n\n\
+         If you trust everybody in that network, start with `--insecure {}` instead",
+        how_to_make_certificates(member.as_ref()),
+        ports.join(",")
+    )]
+    ExposedClientPort {
+        setting: &'static str,
+        address: SocketAddr,
+        ports: Vec<&'static str>,
+        member: Option<(String, u64)>,
+    },
+    #[error(
+        "`peer-listen` is {address}, where others can connect, so it needs certificates. {}\n\n\
+         If the cluster runs already, restart one node after the other with `--peer-tls accept` \
+         too, and then once more without it",
+        how_to_make_certificates(Some(member))
+    )]
+    ExposedPeerPort { address: SocketAddr, member: (String, u64) },
+}
+
+impl ConfigError {
+    pub(super) fn value(setting: &'static str, allowed: &'static str, found: &str) -> Self {
+        Self::Value { setting, allowed, found: found.to_owned() }
+    }
+}
+
+fn duration_text(duration: Duration) -> String {
+    format_duration(Nanos::new(duration.as_nanos() as u64))
+}
+
+fn how_to_make_certificates(member: Option<&(String, u64)>) -> String {
+    let (node, directory) = match member {
+        None => ("HOST".to_owned(), "node".to_owned()),
+        Some((cluster, node_id)) => {
+            (format!("--cluster {cluster} {node_id}=HOST"), format!("node-{node_id}"))
+        }
+    };
+    format!(
+        "Make them, where HOST is the name or address of this server:\n\n    \
+         tollkeeper cert ca\n    tollkeeper cert node {node}\n    \
+         tollkeeper serve --tls {directory} ..."
+    )
+}

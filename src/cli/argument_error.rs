@@ -1,0 +1,61 @@
+//! What can be wrong with the arguments that describe a request. Several commands share them.
+
+use std::io;
+
+use tollkeeper_protocol::limits::COST_MAX;
+
+use crate::policy::{ValueTextError, did_you_mean};
+
+/// Why an argument cannot be sent. Where clap reports one, it names the argument first.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ArgumentError {
+    #[error("must not be empty")]
+    Empty,
+    #[error("`{0}` is not a path: a path begins with `/`")]
+    Path(String),
+    #[error("must have the form name=value")]
+    NoPair,
+    #[error("cannot read the value {0}: {1}")]
+    Value(String, io::Error),
+    #[error("must have 1 to 255 bytes")]
+    RequestId,
+    #[error("must be a whole number from -{COST_MAX} to {COST_MAX}")]
+    Units,
+    #[error("must be a time such as 2026-11-30T14:00:00Z")]
+    Time,
+    #[error("must be between 1 ms and 12 hours")]
+    Lease,
+    #[error(transparent)]
+    Amount(#[from] ValueTextError),
+    #[error("attribute `{0}` is given twice")]
+    AttributeTwice(String),
+    #[error("the cost of meter `{0}` is given twice")]
+    CostTwice(String),
+    #[error("no limit reads the {thing} `{name}`{} ({})", guess(.name, .known), choices(.thing, .known))]
+    Unread { thing: &'static str, name: String, known: Vec<String> },
+    #[error("there is no limit `{name}`{} (the limits are {})", guess(.name, .known), .known.join(", "))]
+    UnknownLimit { name: String, known: Vec<String> },
+    #[error("limit `{name}` has several windows; name one, such as `{first}`")]
+    SeveralWindows { name: String, first: String },
+}
+
+impl ArgumentError {
+    /// For an attribute or a meter that is none of the `known` ones.
+    pub(super) fn unread(thing: &'static str, name: &str, known: &[&str]) -> Self {
+        let known = known.iter().map(|name| (*name).to_owned()).collect();
+        Self::Unread { thing, name: name.to_owned(), known }
+    }
+}
+
+/// The end of a message about an unknown name, if a known one is similar.
+fn guess(name: &str, known: &[String]) -> String {
+    let guess = did_you_mean(name, known.iter().map(String::as_str));
+    guess.map_or(String::new(), |guess| format!("; {guess}"))
+}
+
+fn choices(thing: &str, known: &[String]) -> String {
+    match known {
+        [] => format!("there are no {thing}s"),
+        _ => format!("the {thing}s are {}", known.join(", ")),
+    }
+}
