@@ -29,6 +29,7 @@ use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use openraft::Raft;
+use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::ClientWriteError;
 use openraft::impls::ProgressResponder;
 use openraft::storage::RaftStateMachine;
@@ -65,7 +66,7 @@ const QUEUE_MAX: usize = 16_384;
 const FRAME_BYTES_MAX: usize = 900 << 10;
 
 /// How often the batcher looks for changes that nobody notifies it of: deadlines and the node's
-/// role. An idle one looks at each [slow tick](Beat::slow).
+/// role. An idle one looks at each [slow tick](Tick::slow).
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// How long a leader waits before it proposes an entry again that Raft did not append.
@@ -97,10 +98,18 @@ pub struct Batcher<SM: RaftStateMachine<TypeConfig>> {
     /// Set while this node leads. It stays while the leader has no majority, because the leader may
     /// go on in the same term.
     leading: Option<LeaderState>,
-    /// The term in which this node was elected last, and the raw time when it could begin.
-    elected: (u64, u64),
+    /// The last election that this node has won.
+    elected: Election,
     /// Set while this node forwards to a leader.
     forwarding: Option<Forwarding>,
+}
+
+/// An election that this node has won.
+#[derive(Default)]
+struct Election {
+    term: u64,
+    /// The raw time at which the node was first ready to lead in that term.
+    ready_at: u64,
 }
 
 /// How far this node has forwarded its proposals to one leader.
@@ -123,8 +132,6 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         clocks: Arc<dyn Clocks>,
         counts: Arc<NodeCounts>,
     ) -> Self {
-        let leading = None;
-        let forwarding = None;
         Self {
             raft,
             proposals,
@@ -133,64 +140,49 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
             host,
             clocks,
             counts,
-            leading,
-            elected: (0, 0),
-            forwarding,
+            leading: None,
+            elected: Election::default(),
+            forwarding: None,
         }
     }
 
     /// Runs until Raft stops.
     pub(super) async fn run(mut self, log: Arc<dyn LogCapacity>, tick: Tick) {
-        let mut check = pin!(sleep(Duration::ZERO));
-        let mut gathered = pin!(sleep(Duration::ZERO));
+        let mut check_timer = pin!(sleep(Duration::ZERO));
+        let mut gather_timer = pin!(sleep(Duration::ZERO));
         let mut was_woken = false;
         let mut is_idle = false;
         let mut gathers_until = None;
+
         loop {
             let is_check = select! {
                 () = self.proposals.wake.notified() => false,
-                () = &mut check => true,
-                () = &mut gathered, if gathers_until.is_some() => {
+                () = &mut check_timer => true,
+                () = &mut gather_timer, if gathers_until.is_some() => {
                     gathers_until = None;
                     false
                 }
             };
-            let (role, raw) = (self.role(), self.clocks.read().raw);
+            let role = self.role();
+            let raw = self.clocks.read().raw;
+
             if is_check {
-                self.proposals.expire(match role {
-                    Role::Leader(_) => true,
-                    Role::Follower(_, term) => !self.proposals.has_undecided_before(term),
-                    Role::UnreadyLeader | Role::NoLeader => false,
-                });
+                self.proposals.expire(self.has_leader_for_proposals(role));
             }
             if is_check || is_idle {
                 is_idle = is_check && !was_woken && self.is_idle(role) && log.has_capacity_for(0);
-                check.as_mut().reset(if is_idle { tick.slow() } else { after(CHECK_INTERVAL) });
+                check_timer.as_mut().reset(if is_idle {
+                    tick.slow()
+                } else {
+                    after(CHECK_INTERVAL)
+                });
             }
             was_woken = !is_check;
+
             match role {
                 Role::Leader(leader) => {
-                    if self.leading.as_ref().is_none_or(|leading| leading.leader != leader) {
-                        self.start_leading(leader);
-                    } else if is_check {
-                        self.correct_clock();
-                        self.end_due_reservations();
-                        self.announce_rules();
-                    }
-                    // Proposals that the leader has not taken expire soon, and surely uncharged.
-                    let mut has_more = false;
-                    if log.has_capacity_for(0) {
-                        self.collect();
-                        has_more = self.evaluate(raw);
-                    } else {
-                        self.return_unproposed();
-                    }
-                    if self.propose(&*log).await.is_err() {
+                    if self.lead(leader, is_check, raw, &*log).await.is_err() {
                         break;
-                    }
-                    if has_more {
-                        self.proposals.wake.notify_one();
-                        tokio::task::yield_now().await;
                     }
                 }
                 Role::Follower(leader, term) => {
@@ -198,24 +190,80 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
                     // The other nodes forward their proposals again, to the new leader.
                     self.leading = None;
                     self.inbox.drain();
-                    // Without room, this node could not apply the entry and answer its callers.
+                    // With a full log, this node could not apply the entry and answer its callers.
                     if log.has_capacity_for(0) {
                         self.forward(leader, term);
                     }
                 }
                 Role::UnreadyLeader | Role::NoLeader => self.return_unproposed(),
             }
-            let gathering =
-                self.leading.as_ref().and_then(|it| it.gathering.until().or(it.reports_until));
-            let ends = [gathering.filter(|until| *until > raw), self.proposals.gathers_until(raw)];
-            let until = ends.into_iter().flatten().min();
+
+            let until = self.gathers_until(raw);
             if core::mem::replace(&mut gathers_until, until) != until
                 && let Some(until) = until
             {
-                gathered.as_mut().reset(after(Duration::from_nanos(until - raw)));
+                gather_timer.as_mut().reset(after(Duration::from_nanos(until - raw)));
             }
         }
+
         self.proposals.stop();
+    }
+
+    /// Does one round of a leader's work. `is_check` says that the periodic check is due.
+    ///
+    /// # Errors
+    /// Raft has stopped.
+    async fn lead(
+        &mut self,
+        leader: LeaderId,
+        is_check: bool,
+        raw: u64,
+        log: &dyn LogCapacity,
+    ) -> Result<(), ()> {
+        if self.leading.as_ref().is_none_or(|leading| leading.leader != leader) {
+            self.start_leading(leader);
+        } else if is_check {
+            self.correct_clock();
+            self.end_due_reservations();
+            self.announce_rules();
+        }
+
+        // Proposals that the leader has not taken expire soon, and surely uncharged.
+        let mut has_more = false;
+        if log.has_capacity_for(0) {
+            self.collect();
+            has_more = self.evaluate(raw);
+        } else {
+            self.return_unproposed();
+        }
+
+        self.propose(log).await?;
+        if has_more {
+            self.proposals.wake.notify_one();
+            tokio::task::yield_now().await;
+        }
+        Ok(())
+    }
+
+    /// Whether some leader would take a new proposal of this node now.
+    fn has_leader_for_proposals(&self, role: Role) -> bool {
+        match role {
+            Role::Leader(_) => true,
+            Role::Follower(_, term) => !self.proposals.has_undecided_before(term),
+            Role::UnreadyLeader | Role::NoLeader => false,
+        }
+    }
+
+    /// The first raw time after `raw` at which proposals stop waiting for others to share their
+    /// entry.
+    fn gathers_until(&self, raw: u64) -> Option<u64> {
+        let at_leader = self
+            .leading
+            .as_ref()
+            .and_then(|leading| leading.gathering.until().or(leading.flushes_until))
+            .filter(|until| *until > raw);
+        let at_callers = self.proposals.gathers_until(raw);
+        at_leader.into_iter().chain(at_callers).min()
     }
 
     fn role(&self) -> Role {
@@ -226,8 +274,9 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
             let is_ready = has_quorum && self.proposals.applied().leader() == Some(leader);
             return if is_ready { Role::Leader(leader) } else { Role::UnreadyLeader };
         }
+
         let metrics = self.raft.metrics();
-        let metrics = openraft::async_runtime::watch::WatchReceiver::borrow_watched(&metrics);
+        let metrics = metrics.borrow_watched();
         match metrics.current_leader {
             Some(leader) if leader != self.proposals.node() && self.is_in_contact_with(leader) => {
                 Role::Follower(leader, metrics.current_term)
@@ -240,8 +289,10 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
     fn is_idle(&self, role: Role) -> bool {
         let is_settled = match role {
             Role::Leader(leader) => {
-                self.leading.as_ref().is_some_and(|it| {
-                    it.leader == leader && it.queue.is_empty() && it.evaluation.is_idle()
+                self.leading.as_ref().is_some_and(|leading| {
+                    leading.leader == leader
+                        && leading.queue.is_empty()
+                        && leading.evaluation.is_idle()
                 }) && !self.is_reservation_due(Tick::SLOW)
             }
             Role::Follower(..) => true,
@@ -262,13 +313,16 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
     /// Begins to lead, once this node knows the time.
     fn start_leading(&mut self, leader: LeaderId) {
         let reading = self.clocks.read();
-        if self.elected.0 != leader.term {
-            self.elected = (leader.term, reading.raw);
+        if self.elected.term != leader.term {
+            self.elected = Election { term: leader.term, ready_at: reading.raw };
         }
+
         let applied = self.proposals.applied();
         let timing = self.proposals.timing();
-        let clocks = (reading, self.clocks.first_time());
-        let stamper = clock::start(&applied, &self.counts, clocks, self.elected.1, timing);
+        let first_time = self.clocks.first_time();
+        let since = self.elected.ready_at;
+        let stamper = clock::start(&applied, &self.counts, reading, first_time, since, timing);
+
         self.forwarding = None;
         let tuning = self.proposals.tuning();
         self.leading = stamper.map(|stamper| LeaderState::new(leader, stamper, tuning));
@@ -284,7 +338,8 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         }
     }
 
-    /// Asks for an entry once the last member is upgraded. By its rules all nodes learn of that.
+    /// Asks for an entry once the last member is upgraded. That entry has the new rules, which
+    /// tells all nodes of the upgrade.
     fn announce_rules(&self) {
         let common = CommonRules::new(&self.raft, &*self.links, &*self.host);
         if common.of_every_entry() > begun_rules(&*self.host) {
@@ -294,17 +349,25 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
 
     /// Evaluates requests of Redis clients. Returns whether it should go on soon.
     fn evaluate(&mut self, raw: u64) -> bool {
-        let Some(leading) = self.leading.as_mut().filter(|it| !it.evaluation.is_idle()) else {
+        let Some(leading) = self.leading.as_mut().filter(|leading| !leading.evaluation.is_idle())
+        else {
             return false;
         };
+
         let now = self.proposals.applied().now.advanced_to(leading.stamper.now(raw));
         let common = CommonRules::new(&self.raft, &*self.links, &*self.host);
-        let are_all_new =
+        let are_all_upgraded =
             common.require(UNITS_RULES).is_ok() || self.host.state().store().links().0 > 0;
-        let node = (&self.host, &self.proposals);
+
         let clocks = Arc::clone(&self.clocks);
         let clock = move || now.after(Nanos::new(clocks.read().raw.saturating_sub(raw)));
-        leading.evaluation.go_on(node, clock, are_all_new, &mut leading.queue)
+        leading.evaluation.go_on(
+            &self.host,
+            &self.proposals,
+            clock,
+            are_all_upgraded,
+            &mut leading.queue,
+        )
     }
 
     fn is_reservation_due(&self, within: Duration) -> bool {
@@ -315,13 +378,17 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
 
     /// Makes wall time follow the clocks of a majority.
     fn correct_clock(&mut self) {
-        let Some(leading) = self.leading.as_mut().filter(|it| !it.awaits_clock) else { return };
+        let Some(leading) = self.leading.as_mut().filter(|leading| !leading.awaits_clock) else {
+            return;
+        };
         if matches!(leading.clock_entry, Some(Action::SetClock(_))) {
             return;
         }
-        let (applied, raw) = (self.proposals.applied().now, self.clocks.read().raw);
+
+        let applied = self.proposals.applied().now;
+        let raw = self.clocks.read().raw;
         let common = CommonRules::new(&self.raft, &*self.links, &*self.host);
-        // If there is a lead, the log has such an entry already.
+        // A lead came from an entry with the clock's rules, so all members know those rules then.
         if let Some(entry) = clock::correct(&mut leading.stamper, applied, &self.counts, raw)
             && (matches!(entry, Action::Fence)
                 || applied.lead.seconds > 0
@@ -348,21 +415,24 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
                 0
             }
         };
+
         loop {
             let mut frame = ForwardFrame { term, after: last_sequence, proposals: Vec::new() };
             let mut bytes = 0;
-            let fits = |bytes: usize, more: usize| bytes == 0 || bytes + more < FRAME_BYTES_MAX;
-            while let Some((id, payload)) =
-                self.proposals.next_to_forward(term, |more| fits(bytes, more))
+            while let Some((id, payload)) = self
+                .proposals
+                .next_to_forward(term, |more| bytes == 0 || bytes + more < FRAME_BYTES_MAX)
             {
                 let proposal = Proposal::new(id, payload);
                 bytes += proposal.bytes() + 64;
                 last_sequence = last_sequence.max(id.sequence);
                 frame.proposals.push(proposal);
             }
+
             if frame.proposals.is_empty() {
                 break;
             }
+
             let count = frame.proposals.len() as u64;
             if !self.links.send(leader, frame.encode()) {
                 // The next round forwards everything again.
@@ -371,6 +441,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
             }
             self.counts.forwarded.fetch_add(count, Ordering::Relaxed);
         }
+
         self.forwarding = Some(Forwarding { leader, term, last_sequence });
     }
 
@@ -379,8 +450,9 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         let Some(leading) = &mut self.leading else { return };
         leading.requeue_rejected();
         let term = leading.leader.term;
-        // Without room, own proposals stay in `Proposals` until they expire. Forwarded ones stay in
-        // the inbox, which then stops the links.
+
+        // If the queue is full, this node's proposals stay in `Proposals` until they expire.
+        // Forwarded ones stay in the inbox, which then stops the links.
         while leading.queue.len() < QUEUE_MAX
             && let Some((id, payload)) = self.proposals.next_to_forward(term, |_| true)
         {
@@ -388,17 +460,23 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
             // was returned.
             leading.push(Proposal::new(id, payload));
         }
+
         if leading.queue.len() >= QUEUE_MAX {
             return;
         }
+
         let metrics = self.raft.metrics();
-        // Only members have a share in the log. A node that joins hears from its leader only once
-        // it is one.
+        // Only members may write to the log. A node that joins hears from its leader only once it
+        // is a member.
         let is_of_member = |frame: &ForwardFrame| {
-            let metrics = openraft::async_runtime::watch::WatchReceiver::borrow_watched(&metrics);
+            let metrics = metrics.borrow_watched();
             let members = metrics.membership_config.membership();
-            frame.proposals.first().is_some_and(|of| members.get_node(&of.id().node).is_some())
+            frame
+                .proposals
+                .first()
+                .is_some_and(|first| members.get_node(&first.id().node).is_some())
         };
+
         for frame in self.inbox.drain().into_iter().filter(is_of_member) {
             leading.receive(frame, &*self.host, &self.counts);
         }
@@ -409,13 +487,30 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
     fn return_unproposed(&mut self) {
         let Some(leading) = &mut self.leading else { return };
         leading.requeue_rejected();
+
         let node = self.proposals.node();
-        let (mut own, forwarded) = core::mem::take(&mut leading.queue)
+        let (mut returned, forwarded) = core::mem::take(&mut leading.queue)
             .into_iter()
             .partition::<VecDeque<Proposal>, _>(|proposal| proposal.id().node == node);
         leading.queue = forwarded;
-        own.extend(leading.evaluation.take_of(node));
-        self.proposals.return_unproposed(own.iter().map(|proposal| proposal.id().sequence));
+
+        returned.extend(leading.evaluation.take_of(node));
+        self.proposals.return_unproposed(returned.iter().map(|proposal| proposal.id().sequence));
+    }
+
+    /// Whether the next entry need not wait, neither for earlier entries nor for more proposals.
+    fn may_propose(&mut self) -> bool {
+        let Some(leading) = &mut self.leading else { return false };
+        let unapplied = leading.unapplied.load(Ordering::Acquire);
+        debug_assert!(unapplied <= UNAPPLIED_MAX, "too many entries are on their way");
+        if unapplied >= UNAPPLIED_MAX || leading.awaits_clock && unapplied > 0 {
+            return false;
+        }
+
+        let pace = *self.counts.pace();
+        let raw = self.clocks.read().raw;
+        !leading.is_held_back(pace, unapplied, raw)
+            && !leading.gathers_flushes(self.host.state(), pace, raw)
     }
 
     /// Proposes entries until the queue is empty or [`UNAPPLIED_MAX`] entries are on their way.
@@ -424,23 +519,17 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
     /// Raft has stopped.
     async fn propose(&mut self, log: &dyn LogCapacity) -> Result<(), ()> {
         loop {
+            if !self.may_propose() {
+                return Ok(());
+            }
             let Some(leading) = &mut self.leading else { return Ok(()) };
-            let unapplied = leading.unapplied.load(Ordering::Acquire);
-            if unapplied >= UNAPPLIED_MAX || leading.awaits_clock && unapplied > 0 {
-                return Ok(());
-            }
-            let pace = *self.counts.pace();
-            let raw = self.clocks.read().raw;
-            if leading.is_held_back(pace, unapplied, raw)
-                || leading.gathers_reports(self.host.state(), pace, raw)
-            {
-                return Ok(());
-            }
+
             if core::mem::take(&mut leading.awaits_clock) {
                 // The log says whether the clock was set: Raft may have rejected the entry.
                 let applied = self.proposals.applied();
                 leading.stamper = Stamper::begin(applied.now, applied.raw);
             }
+
             let mut action = leading.next_action(&self.counts);
             if action.is_none() && !leading.queue.is_empty() && log.has_capacity_for(0) {
                 let stamp = leading.stamper.now(self.clocks.read().raw);
@@ -448,23 +537,16 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
                 action = leading.next_groups(&*self.host, log.entry_bytes_max(), now);
             }
             let Some(mut action) = action else { return Ok(()) };
+
             let proposed_at = self.clocks.read().raw;
             let now = leading.stamper.stamp(proposed_at);
             let common = CommonRules::new(&self.raft, &*self.links, &*self.host);
-            let needed = match &mut action {
-                Action::Change { change, .. } => {
-                    let needed = self.host.rules_of(change);
-                    // With lower rules than it needs, all nodes refuse the change.
-                    common.require(needed).map_or(1, |()| needed)
-                }
-                Action::Groups(groups) => common.of_groups(groups),
-                Action::Fence | Action::Checksum => 1,
-                Action::Lead(_) | Action::SetClock(_) => CLOCK_RULES,
-            };
+            let needed = rules_needed(&mut action, &common, &*self.host);
             let rules = leading.keep_rules(needed.max(common.of_every_entry()));
             let data = EntryData { now, rules, action };
             let bytes = data.encode();
             self.counts.proposed(&data, bytes.len());
+
             let (responder, done) = ProgressResponder::complete_only();
             let write = self.raft.write(EncodedEntry(bytes));
             let write = write.with_leader(leading.leader).responder(responder);
@@ -472,6 +554,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
             if write.await.is_err() {
                 return Err(());
             }
+
             // If the leadership ends before this task does, nobody reads the list of rejected ones.
             let unapplied = Arc::clone(&leading.unapplied);
             let rejected = Arc::clone(&leading.rejected);
@@ -489,11 +572,30 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
                 } else if let Ok(Ok(_)) = outcome {
                     counts.committed(clocks.read().raw.saturating_sub(proposed_at));
                 }
-                // The batcher wakes and finds room for an entry, and the rejected proposals.
+                // The batcher can now propose another entry, with the rejected proposals first.
                 unapplied.fetch_sub(1, Ordering::AcqRel);
                 proposals.wake.notify_one();
             });
         }
+    }
+}
+
+/// The rules that the entry for an action needs. Groups that some member could not read are marked,
+/// so that all nodes skip them.
+fn rules_needed<SM: RaftStateMachine<TypeConfig>>(
+    action: &mut Action,
+    common: &CommonRules<'_, SM>,
+    host: &dyn Host,
+) -> u8 {
+    match action {
+        Action::Change { change, .. } => {
+            let needed = host.rules_of(change);
+            // With lower rules than it needs, all nodes refuse the change.
+            common.require(needed).map_or(1, |()| needed)
+        }
+        Action::Groups(groups) => common.of_groups(groups),
+        Action::Fence | Action::Checksum => 1,
+        Action::Lead(_) | Action::SetClock(_) => CLOCK_RULES,
     }
 }
 

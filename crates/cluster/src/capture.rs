@@ -1,5 +1,5 @@
-//! Captures a host's state and records for a snapshot, and restores them. Single nodes, Raft, backups
-//! and recovery all do it here.
+//! Captures a host's state and records for a snapshot, and restores them. Single nodes, Raft,
+//! backups and recovery all do it here.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -18,6 +18,7 @@ use super::wire::Members;
 pub struct SnapshotPoint {
     pub(super) now: Now,
     pub(super) wall: UtcTime,
+    /// The index and the term of the last entry in the snapshot.
     pub(super) applied: (u64, u64),
     pub(super) meta: SnapshotMeta,
     pub(super) removed: BTreeSet<NodeId>,
@@ -26,8 +27,13 @@ pub struct SnapshotPoint {
 impl SnapshotPoint {
     /// For a node that runs alone, whose counters include the operator changes up to `last_change`.
     pub fn alone(now: Now, wall: UtcTime, last_change: u64) -> Self {
-        let (meta, removed) = Default::default();
-        Self { now, wall, applied: (last_change, 0), meta, removed }
+        Self {
+            now,
+            wall,
+            applied: (last_change, 0),
+            meta: SnapshotMeta::default(),
+            removed: BTreeSet::new(),
+        }
     }
 
     /// Makes it the first snapshot of a cluster with a single node. It takes the place of the log
@@ -44,8 +50,9 @@ impl SnapshotPoint {
     }
 }
 
-/// Captures all that a snapshot has. `point` is called just before, and may return a lock that is held
-/// until the state is captured: see [`State::capture`](tollkeeper_engine::state::State::capture).
+/// Captures all that a snapshot has. `point` is called just before, and may return a lock that is
+/// held until the state is captured: see
+/// [`State::capture`](tollkeeper_engine::state::State::capture).
 ///
 /// # Errors
 /// Another snapshot is being written.
@@ -56,8 +63,10 @@ pub fn capture<L>(
     let captured = host.state().capture(point).map(|(state, (point, _))| (state, point));
     let (mut state, SnapshotPoint { now, wall, applied, meta, removed }) =
         captured.ok_or_else(|| io::Error::other("another snapshot is being written"))?;
+
     // A single node may not have noted the last step of its clock yet.
     state.saved.skips.note(now, Nanos::ZERO);
+
     // Read after the state, so that every counter in it has a name.
     let SavedRecords { policy, limits, bytes } = host.save_records();
     let cluster = bytes.after(encode_cluster_section(&meta, &removed, now.lead, &[]));
@@ -70,7 +79,8 @@ pub struct LoadedSnapshot {
     records: LoadedRecords,
     pub(super) meta: SnapshotMeta,
     pub(super) removed: BTreeSet<NodeId>,
-    /// The number of the format with which it is marked. No member runs a release of an earlier one.
+    /// The number of the format with which it is marked. No member runs a release of an earlier
+    /// one.
     pub(super) format: Option<u32>,
     now: Now,
 }
@@ -90,6 +100,7 @@ impl LoadedSnapshot {
         let loaded = verified.load(host.state(), |limit| Some(limit.id));
         let (contents, _) = loaded.map_err(|damage| io::Error::other(damage.to_string()))?;
         let records = host.load_records(records).map_err(io::Error::other)?;
+
         let now = Now { time: header.time, utc: header.utc, lead };
         let format = Format::marked_in(verified.cluster());
         Ok(Self { contents, records, meta, removed, format, now })

@@ -1,10 +1,11 @@
-//! Decides which rules all members know, and so what may go into the log.
+//! Decides which rules all members know, and so what may go into the log. *Rules* are a number in
+//! each entry that says how to apply it. `versions` lists them.
 //!
 //! A member that is connected has told its version. One that is not may have gone back to an older
-//! release meanwhile, unless the log has closed that way. It does so once all members are connected and
-//! know [`UNITS_RULES`] or later ones: these rules *begin*, and every later entry has them. Every
-//! snapshot shows them too. From then on each member counts as knowing them, also while it is down, and
-//! the transport refuses nodes that do not.
+//! release meanwhile, unless the log has closed that way. It does so once all members are connected
+//! and know [`UNITS_RULES`] or later ones: these rules *begin*, and every later entry has them.
+//! Every snapshot shows them too. From then on each member counts as knowing them, also while it is
+//! down, and the transport refuses nodes that do not.
 
 use openraft::Raft;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -20,7 +21,7 @@ use super::versions::{BILLING_RULES, OLDEST_RELEASED_RULES, SKIPS_RULES, UNITS_R
 /// A member that keeps the cluster from using newer rules.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OlderMember {
-    /// It has told its version.
+    /// The member is connected, and has told its version.
     #[error("node {0} runs an older version, which does not know this change; upgrade it first")]
     Connected(NodeId),
     /// The log does not show that it was upgraded.
@@ -33,11 +34,16 @@ pub enum OlderMember {
 
 /// The rules that have begun as of the last applied entry, or 1 if none have.
 pub fn begun_rules(host: &dyn Host) -> u8 {
-    match host.state().skips().all() {
-        _ if !host.state().totals().has_old_rules() => BILLING_RULES,
-        [_, ..] => SKIPS_RULES,
-        [] if host.state().table().keeps_units() => UNITS_RULES,
-        [] => 1,
+    let state = host.state();
+    let has_skips = !state.skips().all().is_empty();
+    if !state.totals().has_old_rules() {
+        BILLING_RULES
+    } else if has_skips {
+        SKIPS_RULES
+    } else if state.table().keeps_units() {
+        UNITS_RULES
+    } else {
+        1
     }
 }
 
@@ -62,6 +68,7 @@ impl<'a, SM: RaftStateMachine<TypeConfig>> CommonRules<'a, SM> {
         if rules <= self.begun {
             return Ok(());
         }
+
         match self.find_member(|node| self.sure_rules(node) < rules) {
             None => Ok(()),
             Some(node) if self.links.is_up(node) => Err(OlderMember::Connected(node)),
@@ -69,17 +76,19 @@ impl<'a, SM: RaftStateMachine<TypeConfig>> CommonRules<'a, SM> {
         }
     }
 
-    /// The rules that the next entry has at least. If they are above those that have begun, it begins them.
+    /// The rules that the next entry has at least. If they are above those that have begun, it
+    /// begins them.
     pub(super) fn of_every_entry(&self) -> u8 {
         let are_known = |rules: &u8| self.require(*rules).is_ok();
         [BILLING_RULES, SKIPS_RULES, UNITS_RULES].into_iter().find(are_known).unwrap_or(1)
     }
 
-    /// The rules for an entry with these groups. Those that a member cannot read are marked, and all
-    /// nodes skip them.
+    /// The rules for an entry with these groups. Groups that a member cannot read are marked, and
+    /// all nodes skip them.
     ///
-    /// Here a member that is down counts as it was last seen, and as new if it never was. A request needs
-    /// newer rules only by a policy that all members knew, and an older leader may have let the log forget that.
+    /// Here a member that is down counts as it was last seen, and as new if it never was. A request
+    /// needs newer rules only by a policy that all members knew, and an older leader may have let
+    /// the log forget that.
     pub(super) fn of_groups(&self, groups: &mut [ProposedGroup]) -> u8 {
         for group in groups.iter_mut() {
             let needed = group.rules();
@@ -94,8 +103,9 @@ impl<'a, SM: RaftStateMachine<TypeConfig>> CommonRules<'a, SM> {
         groups.iter().map(ProposedGroup::rules).max().unwrap_or(1)
     }
 
-    /// A member for whose rules `is_meant` holds. They are those that it knew when this node last saw it,
-    /// unless later ones have begun, or `None` if this node never has.
+    /// Finds a member whose rules satisfy `is_meant`. A member counts with the rules that it knew
+    /// when this node last saw it, or with later ones that have begun. `is_meant` gets `None` for a
+    /// member that this node has never seen.
     pub(super) fn member_last_seen(&self, is_meant: impl Fn(Option<u8>) -> bool) -> Option<NodeId> {
         let rules_of = |node| self.links.last_rules(node).map(|last| last.max(self.begun));
         self.find_member(|node| is_meant(rules_of(node)))

@@ -43,7 +43,7 @@ pub struct NodeCounts {
     commits: Durations,
     /// How quick this node's entries have been.
     pace: Mutex<Pace>,
-    /// Whether they, or its proposals, have lately been slow.
+    /// Whether this node's entries or proposals have lately been slow.
     slow_commits: Mutex<SlowCommits>,
     /// What the nodes reported about their wall clocks.
     majority_clock: Mutex<MajorityClock>,
@@ -67,13 +67,13 @@ pub struct NodeCounts {
     pub clock_handovers: AtomicU64,
     /// The last snapshot that this node has written, or why it could not.
     pub(super) own_snapshot: watch::Sender<Option<Result<OwnSnapshot, Arc<io::Error>>>>,
-    /// A committed entry that this node has on disk.
+    /// The index of a committed entry that this node has on disk.
     pub(super) kept: AtomicU64,
     /// The peer that knows that this node must not go on, and why.
     pub(super) flaw: watch::Sender<Option<(NodeId, Flaw)>>,
     /// The last file of this node that was found damaged.
     pub(super) damage: watch::Sender<Option<DamagedFile>>,
-    /// For log lines about proposals that cannot be performed.
+    /// Limits the log lines about proposals that cannot be performed.
     pub(super) malformed: OncePerSecond,
 }
 
@@ -128,7 +128,7 @@ impl Default for Durations {
 }
 
 impl Durations {
-    /// Adds a duration.
+    /// Adds a duration, clamped to between a microsecond and a minute.
     pub fn note(&self, nanos: u64) {
         let nanos = nanos.clamp(1000, DURATION_MAX_NANOS);
         self.0.lock().unwrap_or_else(PoisonError::into_inner).saturating_record(nanos);
@@ -142,7 +142,8 @@ impl Durations {
     }
 }
 
-/// For how long a leader tries again to read a damaged entry. Then Raft gets the error, and the node ends.
+/// For how long a leader tries again to read a damaged entry. Then Raft gets the error, and the
+/// node ends.
 const DAMAGE_NANOS_MAX: u64 = 60 * SECOND;
 
 /// Raises the alarm about a damaged entry that a leader reads for a follower.
@@ -159,7 +160,8 @@ impl DamageReporter {
         Self { counts, clocks, failing: None }
     }
 
-    /// Reports that a read from `index` on has found damage. Returns whether the node may still mend it.
+    /// Reports that a read from `index` on has found damage. Returns whether the node may still
+    /// mend it.
     pub(super) fn report(&mut self, index: u64, what: String) -> bool {
         let found_at = self.clocks.read().raw;
         self.counts.damage.send_replace(Some(DamagedFile { snapshot: None, what, found_at }));
@@ -206,7 +208,6 @@ impl NodeCounts {
         self.commits.at(quantiles)
     }
 
-    /// Counts applied commands.
     pub(super) fn applied_commands(&self, commands: u64) {
         self.commands.fetch_add(commands, Ordering::Relaxed);
     }
@@ -225,6 +226,7 @@ impl NodeCounts {
         self.checksum_due.store(true, Ordering::Release);
     }
 
+    /// Whether a checksum was requested since the last call.
     pub(super) fn checksum_is_due(&self) -> bool {
         self.checksum_due.swap(false, Ordering::AcqRel)
     }

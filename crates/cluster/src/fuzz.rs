@@ -120,7 +120,7 @@ fn group(bytes: Bytes, refused: &[(u32, Refusal)]) {
     let (state, mut outcomes) = (State::new(200, &Seed::new([3; 16])), Outcomes::default());
     let now =
         Now::new(Timestamp::from_nanos(7 * SECOND), UtcTime::from_nanos(1_714_752_907 * SECOND));
-    let refusal = |place| refusal_at(refused, place);
+    let refusal = |position| refusal_at(refused, position);
     state.apply_group(&found, now, refusal, Some(&mut outcomes), &mut Details::default());
     assert_eq!(outcomes.list.len(), found.commands.len());
     state.hash(now);

@@ -15,10 +15,11 @@ use tollkeeper_policy::ChangeResult;
 
 use super::entry::ProposalId;
 
-/// The replicated state, and the operators' records: policy, overrides, identities and principals. Only
-/// the log changes them, so they are equal on all nodes that have applied it up to the same index.
+/// The replicated state, and the operators' records: policy, overrides, identities and principals.
+/// Only the log changes them, so they are equal on all nodes that have applied it up to the same
+/// index.
 pub trait Host: Send + Sync + 'static {
-    /// The state.
+    /// The counters and all else that the commands in the log change.
     fn state(&self) -> &State;
 
     /// The version of the policy in force. A group that was resolved by another version is not
@@ -37,17 +38,18 @@ pub trait Host: Send + Sync + 'static {
     /// Sets the time of the cluster: that of the entry or snapshot that is applied.
     fn set_time(&self, now: Now);
 
-    /// Notes that the log has set or cleared these counters, which ends what this node has counted by itself.
+    /// Notes that the log has set or cleared these counters, which ends what this node has counted
+    /// by itself.
     fn note_set(&self, charges: &[Charge]);
 
     /// The slow part of a change, if it has one, such as compiling a policy. A running node does it
-    /// on a thread for blocking work, and then calls [`Host::change`]. Without it, that takes longer.
+    /// on a thread for blocking work, and then calls [`Host::change`], which is quicker for it.
     fn prepare(&self, _change: &Bytes) -> Option<Box<dyn FnOnce() + Send>> {
         None
     }
 
-    /// The number of the rules that a change needs, see `docs/internals/formats/cluster.md`. Older
-    /// nodes do not know it.
+    /// The number of the rules that a change needs, see `docs/internals/formats/cluster.md`. Nodes
+    /// with older rules do not know the change.
     fn rules_of(&self, change: &[u8]) -> u8;
 
     /// Makes a change of the policy, of overrides or of identities. It must come to the same on
@@ -78,17 +80,15 @@ pub trait Host: Send + Sync + 'static {
     /// Why they cannot be used, for people. The node cannot continue then.
     fn restore_records(&self, records: LoadedRecords, now: Now) -> Result<(), RestoreError>;
 
-    /// Answers what the host of another node asks by [`ask_hosts`](super::ask_hosts). It changes nothing,
-    /// and must be quick. `None`: the question is unknown.
-    fn answer(&self, _question: &[u8]) -> Option<Bytes> {
+    /// Answers what the host of another node asks by [`ask_hosts`](super::ask_hosts). It changes
+    /// nothing, and must be quick. `None`: the peer request is unknown.
+    fn answer(&self, _request: &[u8]) -> Option<Bytes> {
         None
     }
 
-    /// Begins to answer such a question if that takes a while. `None`: [`Host::answer`] has the answer.
-    fn answer_later(
-        &self,
-        _question: &[u8],
-    ) -> Option<Pin<Box<dyn Future<Output = Bytes> + Send>>> {
+    /// Begins to answer such a peer request if that takes a while. `None`: [`Host::answer`] has the
+    /// answer.
+    fn answer_later(&self, _request: &[u8]) -> Option<Pin<Box<dyn Future<Output = Bytes> + Send>>> {
         None
     }
 
@@ -168,7 +168,8 @@ impl<S: Storage<File: Send + Sync, Bytes: Send + 'static> + Send + Sync + 'stati
 
 /// The clocks of a node: those of the operating system, or simulated ones.
 pub trait Clocks: Send + Sync + 'static {
-    /// Reads the clocks. The raw one drives cluster time, so setting the wall clock does not move it.
+    /// Reads the clocks. The raw one drives cluster time, so setting the wall clock does not move
+    /// it.
     fn read(&self) -> ClockReading;
 
     /// Nanoseconds by a clock that goes on while the machine is suspended. Leases end by it.

@@ -24,11 +24,16 @@
 //!
 //! **No client waits forever.** If no leader takes the proposal within 0.3 s, there is no quorum,
 //! and nothing was charged. If a leader took it, but its entry does not arrive within 3 s, the
-//! outcome is unknown. In both cases `when_unavailable` answers: by default the node decides by itself.
-//! Once it has waited for 1 s, it does so at once (`progress`). These times grow with the election timeout (`timing`).
+//! outcome is unknown. In both cases `when_unavailable` answers: by default the node decides by
+//! itself. Once it has waited for 1 s, it does so at once (`progress`). These times grow with the
+//! election timeout (`timing`).
+//!
+//! A *raw* time is a reading of one node's monotonic clock, in nanoseconds. Unlike cluster time, it
+//! means nothing at another node.
 //!
 //! An entry costs much more than a request in it. `pace` says when proposals wait to share one, and
-//! `peer::outbox` when a follower gets several at once. `tick` keeps an idle node from waking often.
+//! `peer::outbox` when a follower gets several at once. `tick` keeps an idle node from waking
+//! often.
 //!
 //! A limit with `answer = "memory"` skips all of this while it is far from its quota: see `holder`.
 //!
@@ -59,8 +64,8 @@
 #![cfg_attr(all(fuzzing, not(test)), allow(dead_code, unused_imports, unused_macros))]
 
 /// `tokio::select!`, which polls its branches in random order, so that none starves. Tokio's random
-/// numbers cannot be seeded, so a [repeatable](runtime::make_repeatable) thread polls them in the order
-/// of the source.
+/// numbers cannot be seeded, so a [repeatable](runtime::make_repeatable) thread polls them in the
+/// order of the source.
 macro_rules! select {
     ($($branches:tt)*) => {
         if $crate::runtime::is_repeatable() {

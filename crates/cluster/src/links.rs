@@ -15,6 +15,7 @@ pub trait Links: Send + Sync + 'static {
     /// Whether a node is this one, or its link is up.
     fn is_present(&self, node: NodeId) -> bool;
 
-    /// The highest rules for log entries that a node knew when it was last connected, if it ever was.
+    /// The highest rules for log entries that a node knew when it was last connected, if it ever
+    /// was.
     fn last_rules(&self, node: NodeId) -> Option<u8>;
 }

@@ -1,5 +1,5 @@
-//! How large the log may grow, so that it keeps its budget and leaves room on the disk for the next
-//! snapshot.
+//! How large the log may grow, so that it keeps its budget and leaves space on the disk for the
+//! next snapshot.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -8,7 +8,8 @@ use tollkeeper_disk::log::{Log, LogSize};
 
 use super::host::Disk;
 
-/// Room on the disk for small files, and for counters that are created before the next snapshot.
+/// Headroom on the disk for small files, and for counters that are created before the next
+/// snapshot.
 const SPARE_BYTES: u64 = 4 << 20;
 
 /// A log counts as stuck once it has been full for this long. Until then, requests are only
@@ -28,7 +29,7 @@ pub struct LogBudget {
 pub struct DiskUse {
     /// The files of the log.
     pub log: u64,
-    /// Their budget.
+    /// The budget for those files; `None` if the log keeps all entries.
     pub log_max: Option<u64>,
     /// What is left on the disk.
     pub free: Option<u64>,
@@ -36,7 +37,7 @@ pub struct DiskUse {
     pub snapshot: u64,
     /// Whether the log has been full for some seconds.
     pub is_stuck: bool,
-    /// Whether an operator should make room on the disk.
+    /// Whether an operator should free space on the disk.
     pub is_low: bool,
 }
 
@@ -47,11 +48,12 @@ impl DiskUse {
         free.saturating_add(self.log).saturating_sub(self.snapshot + SPARE_BYTES)
     }
 
-    /// Whether a file fits on the disk, and leaves room for small ones.
+    /// Whether a file fits on the disk, and leaves headroom for small ones.
     pub(super) fn has_capacity_for_file(&self, bytes: u64) -> bool {
         self.free.is_none_or(|free| free.saturating_sub(bytes) > SPARE_BYTES / 2)
     }
 
+    /// Whether both the budget and the disk allow the growth of a log of this size.
     fn allows(&self, size: LogSize) -> bool {
         let bytes = size.bytes + size.growth;
         // Segments from a run with a larger budget can be deleted only once there are newer ones.
@@ -77,7 +79,7 @@ impl DiskUse {
 
 /// Says whether the log may grow.
 pub(super) trait LogCapacity: Send + Sync {
-    /// Whether it can take an entry with requests, after `bytes` more.
+    /// Whether the log can take an entry with requests after it has grown by `bytes`.
     fn has_capacity_for(&self, bytes: usize) -> bool;
 
     /// The most bytes of one entry. It must fit into a segment.
@@ -101,8 +103,10 @@ impl<S: Disk> BudgetedLog<S> {
         new
     }
 
+    /// Measures the log and the disk, and keeps the result. `snapshot` is the expected size of the
+    /// next snapshot, and `full_for` how long the log has been full.
     pub(super) fn measure(&self, snapshot: u64, full_for: Duration) -> DiskUse {
-        let found = DiskUse {
+        let measured = DiskUse {
             log: self.log.size(0).bytes,
             log_max: self.budget.bytes_max,
             free: (self.budget.free_bytes)(),
@@ -110,12 +114,12 @@ impl<S: Disk> BudgetedLog<S> {
             is_stuck: full_for >= STUCK_AFTER,
             is_low: false,
         };
-        let found = found.with_low_flag(self.disk_use());
-        *self.last_measured.lock().unwrap_or_else(PoisonError::into_inner) = found;
-        found
+        let measured = measured.with_low_flag(self.disk_use());
+        *self.last_measured.lock().unwrap_or_else(PoisonError::into_inner) = measured;
+        measured
     }
 
-    /// Whether the disk has no room for the log to grow, whatever its budget.
+    /// Whether the disk is too full for the log to grow, whatever its budget.
     pub(super) fn lacks_disk(&self) -> bool {
         !DiskUse { log_max: None, ..self.disk_use() }.allows(self.log.size(0))
     }

@@ -121,9 +121,10 @@ where
         end: u64,
     ) -> Result<Vec<LogEntry>, io::Error> {
         let read = self.read_some(start, end, READ_BYTES_MAX).await;
-        // An error would end Raft, although the state is in memory. Without entries it tries again, and
-        // meanwhile `node/damage.rs` puts a snapshot in their place.
-        if let (Err(error), Some(damage)) = (&read, &mut self.damage)
+        // An error would end Raft, although the state is in memory. Without entries it tries again,
+        // and meanwhile `node/damage.rs` puts a snapshot in their place.
+        if let Err(error) = &read
+            && let Some(damage) = &mut self.damage
             && error.kind() == io::ErrorKind::InvalidData
             && damage.report(start, error.to_string())
         {
@@ -173,6 +174,7 @@ where
             // The caller may no longer wait.
             let _ = sender.send(outcome);
         });
+
         if self.log.has_capacity() {
             self.log.save_vote(vote, done);
         } else {
@@ -206,12 +208,14 @@ where
         if let Some(last) = entries.iter().rfind(|entry| entry.kind == NORMAL) {
             self.proposals.note_received(log_id_of(last.position));
         }
+
         let proposals = Arc::clone(&self.proposals);
         let done: log::Done = Box::new(move |outcome| {
             // A later batch may have told openraft already. It then ignores this one.
             callback.io_completed(outcome);
             proposals.note_written();
         });
+
         if self.log.has_capacity() {
             self.log.append(entries, done);
             return Ok(());
@@ -276,9 +280,9 @@ pub(super) fn from_disk(entry: log::Entry) -> io::Result<LogEntry> {
         NORMAL => EntryPayload::Normal(EncodedEntry(entry.payload)),
         MEMBERSHIP => EntryPayload::Membership(wire::decode_membership(&entry.payload)?),
         kind => {
-            let what =
+            let message =
                 format!("entry {} of the log has the unknown kind {kind}", entry.position.index);
-            return Err(io::Error::new(io::ErrorKind::InvalidData, what));
+            return Err(io::Error::new(io::ErrorKind::InvalidData, message));
         }
     };
     Ok(LogEntry { log_id: log_id_of(entry.position), payload })

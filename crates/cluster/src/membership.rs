@@ -16,7 +16,7 @@ use super::types::{Member, NodeId, TypeConfig, seat_of};
 /// lacks.
 pub const CAUGHT_UP_ENTRIES: u64 = APPEND_ENTRIES_MAX;
 
-/// How far a node is that was added.
+/// How far a node that was added has caught up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CatchUp {
     /// It is a voter.
@@ -107,7 +107,7 @@ impl<S: Disk> ClusterNode<S> {
     /// # Errors
     /// See [`MembershipError`].
     pub async fn promote(&self, node: NodeId) -> Result<CatchUp, MembershipError> {
-        let _only = self.changing.lock().await;
+        let _changing = self.changing.lock().await;
         self.must_lead()?;
         if self.is_voter(node) {
             return Ok(CatchUp::Votes);
@@ -115,6 +115,7 @@ impl<S: Disk> ClusterNode<S> {
         if self.learner(node).is_none() {
             return Err(MembershipError::NotAdded(node));
         }
+
         let status = self.ask_status(node).await;
         let applied = self.proposals.applied().log_id.map_or(0, |log_id| log_id.index);
         let lag = status.map(|status| applied.saturating_sub(status.applied));
@@ -124,6 +125,7 @@ impl<S: Disk> ClusterNode<S> {
         if !has_begun || lag.is_none_or(|lag| lag > CAUGHT_UP_ENTRIES) {
             return Ok(CatchUp::Learns { lag });
         }
+
         let old = self.raft.voter_ids().find(|voter| seat_of(*voter) == seat_of(node));
         let change = ChangeMembers::Batch(vec![
             ChangeMembers::AddVoterIds([node].into()),
@@ -132,6 +134,7 @@ impl<S: Disk> ClusterNode<S> {
         self.await_first_commit().await;
         let changed = self.raft.change_membership(change, false).await;
         changed.map_err(|error| self.refused(error))?;
+
         logging::info!(node, in_place_of = old, "a node has caught up, and votes");
         Ok(CatchUp::Votes)
     }
@@ -151,6 +154,7 @@ impl<S: Disk> ClusterNode<S> {
         } else {
             ChangeMembers::RemoveVoters([node].into())
         };
+
         self.must_lead()?;
         self.take_shares_back(node).await;
         self.await_first_commit().await;
@@ -196,25 +200,27 @@ impl<S: Disk> ClusterNode<S> {
         let _ = wait.metrics(is_over, "the leader has committed an entry").await;
     }
 
-    /// Transfers the leadership to a voter: to `to`, or to the one that is best prepared. Returns the
-    /// new leader once it leads.
+    /// Transfers the leadership to a voter: to `to`, or to the one that is best prepared. Returns
+    /// the new leader once it leads.
     ///
     /// # Errors
     /// See [`TransferError`].
     pub async fn transfer(&self, to: Option<NodeId>) -> Result<NodeId, TransferError> {
         self.must_lead()?;
-        let own = self.proposals.node();
+        let this_node = self.proposals.node();
         let to = match to {
-            Some(to) if to == own => return Ok(own),
+            Some(to) if to == this_node => return Ok(this_node),
             Some(to) if !self.is_voter(to) => {
                 return Err(TransferError::NoVote(to));
             }
             to => to.or_else(|| self.successor()).ok_or(TransferError::NoSuccessor)?,
         };
+
         self.raft.trigger().transfer_leader(to).await.map_err(Box::new)?;
         let wait = self.raft.wait(Some(self.timing.transfer()));
-        let is_transferred =
-            |metrics: &RaftMetrics<TypeConfig>| metrics.current_leader.is_some_and(|it| it != own);
+        let is_transferred = |metrics: &RaftMetrics<TypeConfig>| {
+            metrics.current_leader.is_some_and(|leader| leader != this_node)
+        };
         let transferred = wait.metrics(is_transferred, "another node leads").await;
         let leader = transferred.ok().and_then(|metrics| metrics.current_leader);
         leader.ok_or(TransferError::TimedOut { to, within: self.timing.transfer() })

@@ -140,24 +140,51 @@ pub struct NodeParts<S: Disk> {
     pub local: LocalNode,
     /// The address on which it listens for peers.
     pub listen: String,
-    /// Its snapshots.
+    /// The data directory with its snapshots.
     pub home: SharedHome<S>,
-    /// Its log.
+    /// Its Raft log, which is open already.
     pub log: Arc<tollkeeper_disk::log::Log<S>>,
     /// How large the log may grow.
     pub log_budget: LogBudget,
     /// The state to which the log is applied.
     pub host: Arc<dyn Host>,
-    /// Its clocks.
+    /// The clocks of its machine, or simulated ones.
     pub clocks: Arc<dyn Clocks>,
-    /// Its network.
+    /// The network over which it reaches its peers.
     pub net: Arc<dyn Net>,
     /// A random number that distinguishes this run of the node from earlier ones.
     pub incarnation: u64,
     /// How long it waits for other nodes.
     pub timing: Timing,
-    /// Its thresholds.
+    /// When it batches, yields and forgets.
     pub tuning: Tuning,
+}
+
+impl<S: Disk> NodeParts<S> {
+    /// Makes the node's state machine, and the holder that it tells of applied entries.
+    fn state_machine(
+        &self,
+        proposals: &Arc<Proposals>,
+        counts: &Arc<NodeCounts>,
+    ) -> io::Result<(StateMachine<S>, Arc<LocalHolder>)> {
+        let holder = Arc::new(LocalHolder::new(
+            Arc::clone(&self.host),
+            Arc::clone(proposals),
+            Arc::clone(&self.clocks),
+            self.timing,
+        ));
+        let machine = StateMachine::new(
+            Arc::clone(&self.host),
+            Arc::clone(proposals),
+            Arc::clone(counts),
+            Arc::clone(&self.clocks),
+            Arc::clone(&self.home),
+            Arc::clone(&self.local.removed),
+        );
+
+        let first = first_snapshot(&self.home, &self.log, self.local.node)?;
+        Ok((machine.for_node(Arc::clone(&holder), first), holder))
+    }
 }
 
 /// A running node.
@@ -168,9 +195,9 @@ pub struct ClusterNode<S: Disk> {
     pub proposals: Arc<Proposals>,
     /// Its part in answers from memory.
     pub holder: Arc<LocalHolder>,
-    /// What it counts.
+    /// What it counts for metrics and status.
     pub counts: Arc<NodeCounts>,
-    /// Its transport.
+    /// Its connections to the other nodes.
     pub peers: Peers,
     /// How long it waits for other nodes.
     pub timing: Timing,
@@ -192,44 +219,20 @@ impl<S: Disk> ClusterNode<S> {
     /// # Errors
     /// Raft does not accept what is on disk, or the address is not free.
     pub async fn start(parts: NodeParts<S>) -> io::Result<Arc<Self>> {
-        let NodeParts {
-            mut local,
-            listen,
-            home,
-            log,
-            log_budget,
-            host,
-            clocks,
-            net,
-            incarnation,
-            timing,
-            tuning,
-        } = parts;
-        let node = local.node;
-        local.incarnation = incarnation;
+        let NodeParts { incarnation, timing, tuning, .. } = parts;
+        let node = parts.local.node;
         let counts = Arc::new(NodeCounts::new(&tuning));
         let proposals =
-            Arc::new(Proposals::new(node, incarnation, Arc::clone(&clocks), timing, tuning));
-        let holder = LocalHolder::new(
-            Arc::clone(&host),
-            Arc::clone(&proposals),
-            Arc::clone(&clocks),
-            timing,
-        );
-        let holder = Arc::new(holder);
-        let machine = StateMachine::new(
-            Arc::clone(&host),
-            Arc::clone(&proposals),
-            Arc::clone(&counts),
-            Arc::clone(&clocks),
-            Arc::clone(&home),
-            Arc::clone(&local.removed),
-        )
-        .for_node(Arc::clone(&holder), first_snapshot(&home, &log, node)?);
+            Arc::new(Proposals::new(node, incarnation, Arc::clone(&parts.clocks), timing, tuning));
+        let (machine, holder) = parts.state_machine(&proposals, &counts)?;
+
+        let NodeParts { mut local, listen, home, log, log_budget, host, clocks, net, .. } = parts;
+        local.incarnation = incarnation;
         let config = Arc::new(config(timing).map_err(io::Error::other)?);
         let log = Arc::new(BudgetedLog::new(log, log_budget));
         let store = LogStore::new(Arc::clone(&log.log), Arc::clone(&proposals))
             .reporting_damage(DamageReporter::new(Arc::clone(&counts), Arc::clone(&clocks)));
+
         let inbox: Arc<Inbox> = Arc::default();
         let connections: Arc<Mutex<HashMap<NodeId, u64>>> = Arc::default();
         let handler = MessageHandler {
@@ -249,35 +252,53 @@ impl<S: Disk> ClusterNode<S> {
         let listener = net.listen(&listen).await?;
         let peers = Peers::new(Arc::clone(&net), local, snapshots, Arc::new(handler), timing);
         let links = Arc::new(PeerLinks { peers: peers.clone(), connections });
+
         let raft = Raft::new(node, config, peers.network_factory(), store, machine).await;
         let raft = raft.map_err(io::Error::other)?;
+
         let running = Arc::new(Self {
-            raft: raft.clone(),
-            proposals: Arc::clone(&proposals),
+            raft,
+            proposals,
             holder,
-            counts: Arc::clone(&counts),
-            peers: peers.clone(),
+            counts,
+            peers,
             timing,
-            host: Arc::clone(&host),
-            clocks: Arc::clone(&clocks),
-            log: Arc::clone(&log),
+            host,
+            clocks,
+            log,
             peer_statuses: Mutex::default(),
-            inbox: Arc::clone(&inbox),
-            links: Arc::clone(&links),
+            inbox,
+            links,
             joining: Mutex::default(),
             changing: tokio::sync::Mutex::default(),
         });
-        let served = raft.clone();
-        let tick = peers.tick();
-        tokio::spawn(async move { peers.serve(listener, served).await });
-        let batcher = Batcher::new(raft, proposals, inbox, links, host, clocks, counts);
-        tokio::spawn(batcher.run(log, tick));
-        tokio::spawn(keep_heartbeats(Arc::downgrade(&running), tick));
-        tokio::spawn(keep_files_whole(Arc::downgrade(&running), Arc::clone(&home)));
-        tokio::spawn(keep_budget(Arc::downgrade(&running), home, tick));
-        tokio::spawn(keep_holding(Arc::downgrade(&running), incarnation));
-        tokio::spawn(monitor(Arc::downgrade(&running), tick));
+
+        let peers = running.peers.clone();
+        let raft = running.raft.clone();
+        tokio::spawn(async move { peers.serve(listener, raft).await });
+        running.spawn_tasks(home, incarnation);
         Ok(running)
+    }
+
+    /// Starts the batcher, and the tasks that do the node's regular work until it is dropped.
+    fn spawn_tasks(self: &Arc<Self>, home: SharedHome<S>, incarnation: u64) {
+        let tick = self.peers.tick();
+        let batcher = Batcher::new(
+            self.raft.clone(),
+            Arc::clone(&self.proposals),
+            Arc::clone(&self.inbox),
+            Arc::clone(&self.links) as Arc<dyn Links>,
+            Arc::clone(&self.host),
+            Arc::clone(&self.clocks),
+            Arc::clone(&self.counts),
+        );
+        tokio::spawn(batcher.run(Arc::clone(&self.log) as Arc<dyn LogCapacity>, tick));
+
+        tokio::spawn(keep_heartbeats(Arc::downgrade(self), tick));
+        tokio::spawn(keep_files_whole(Arc::downgrade(self), Arc::clone(&home)));
+        tokio::spawn(keep_budget(Arc::downgrade(self), home, tick));
+        tokio::spawn(keep_holding(Arc::downgrade(self), incarnation));
+        tokio::spawn(monitor(Arc::downgrade(self), tick));
     }
 
     /// Where this node would put the snapshots that it receives, if `home` were its directory.
@@ -305,7 +326,7 @@ impl<S: Disk> ClusterNode<S> {
         done
     }
 
-    /// Takes a snapshot.
+    /// Asks Raft for a snapshot, and does not wait until it is written.
     ///
     /// # Errors
     /// Raft has stopped.
@@ -323,8 +344,9 @@ impl<S: Disk> ClusterNode<S> {
     /// There is no majority, or the snapshot could not be written.
     pub async fn snapshot_now(&self) -> Result<OwnSnapshot, OwnSnapshotError> {
         self.holder.recall_all().await;
+
         // Once this node has applied an empty group, it has applied all that came before.
-        let least = loop {
+        let index_min = loop {
             let version = self.host.policy_version();
             let performed = self.proposals.perform(&Group::default(), version, None).await;
             match performed.unwrap_or(Err(Undecided::Stopping)) {
@@ -335,14 +357,14 @@ impl<S: Disk> ClusterNode<S> {
                 Err(undecided) => return Err(OwnSnapshotError::Undecided(undecided)),
             }
         };
-        self.snapshot_at(least).await
+        self.snapshot_at(index_min).await
     }
 
-    /// Writes a snapshot that has at least the entry with the index `least`.
+    /// Writes a snapshot that covers the log at least up to `index_min`.
     ///
     /// # Errors
     /// The snapshot could not be written.
-    pub async fn snapshot_at(&self, least: u64) -> Result<OwnSnapshot, OwnSnapshotError> {
+    pub async fn snapshot_at(&self, index_min: u64) -> Result<OwnSnapshot, OwnSnapshotError> {
         let mut written = self.counts.own_snapshot.subscribe();
         loop {
             // Raft ignores this while it writes a snapshot. That one may have begun too early.
@@ -351,7 +373,7 @@ impl<S: Disk> ClusterNode<S> {
                 continue;
             }
             match &*written.borrow_and_update() {
-                Some(Ok(snapshot)) if snapshot.index >= least => return Ok(*snapshot),
+                Some(Ok(snapshot)) if snapshot.index >= index_min => return Ok(*snapshot),
                 Some(Err(error)) => return Err(OwnSnapshotError::Write(Arc::clone(error))),
                 _ => {}
             }
@@ -372,9 +394,11 @@ impl<S: Disk> ClusterNode<S> {
             return applied.leader() == Some(leader.to_committed_leader_id())
                 && has_quorum(&self.raft, acked, span);
         }
+
         if !self.inbox.has_heard_leader(self.clocks.read().raw, span) {
             return false;
         }
+
         // A node that is catching up has an old table. Its own log does not show how old, because
         // missed entries may not have arrived yet. The leader's commit index does.
         let metrics = self.raft.metrics();
@@ -405,9 +429,10 @@ impl<S: Disk> ClusterNode<S> {
         if self.proposals.log_health(None) != LogHealth::Well {
             return Err(NotReady::SlowLog);
         }
-        // Whoever restarts nodes one by one must not count on it yet.
-        let own = self.proposals.node();
-        if own != seat_of(own) && !self.is_voter(own) {
+
+        // Whoever restarts nodes one by one must not count on a node that has no vote yet.
+        let this_node = self.proposals.node();
+        if this_node != seat_of(this_node) && !self.is_voter(this_node) {
             return Err(NotReady::NoVote);
         }
         Ok(())
@@ -424,7 +449,7 @@ impl<S: Disk> ClusterNode<S> {
     /// Checks that all members know these rules.
     ///
     /// # Errors
-    /// A member that may not.
+    /// A member that may not know them.
     pub fn all_know(&self, rules: u8) -> Result<(), OlderMember> {
         CommonRules::new(&self.raft, &*self.links, &*self.host).require(rules)
     }
@@ -450,8 +475,9 @@ impl<S: Disk> ClusterNode<S> {
             .collect()
     }
 
-    /// A member for whose rules `is_meant` holds. They are those that it knew when this node last
-    /// saw it, unless the log shows later ones, or `None` if this node never has.
+    /// Finds a member whose rules satisfy `is_meant`. A member counts with the rules that it knew
+    /// when this node last saw it, unless the log shows later ones. `is_meant` gets `None` for a
+    /// member that this node has never seen.
     pub fn member_with_rules(&self, is_meant: impl Fn(Option<u8>) -> bool) -> Option<NodeId> {
         CommonRules::new(&self.raft, &*self.links, &*self.host).member_last_seen(is_meant)
     }
@@ -464,6 +490,7 @@ impl<S: Disk> ClusterNode<S> {
         if answer.is_empty() {
             self.peers.note_empty(node);
         }
+
         let mut status = NodeStatus::decode(answer, raw)?;
         self.peers.note_status(node, status.incarnation, status.kept);
         if status.clock.is_none() && status.applied > 0 {
@@ -472,9 +499,10 @@ impl<S: Disk> ClusterNode<S> {
             let system = time.map(|time| time.saturating_add(status.ahead_nanos));
             status.clock = system.map(|system| ClockReport { system, counted: None, raw });
         }
+
         // If this process stood still meanwhile, the answer is old.
-        (Duration::from_nanos(raw.saturating_sub(asked_at)) < 2 * self.timing.ask())
-            .then_some(status)
+        let took = Duration::from_nanos(raw.saturating_sub(asked_at));
+        (took < 2 * self.timing.ask()).then_some(status)
     }
 
     /// The status of this node.
@@ -482,7 +510,7 @@ impl<S: Disk> ClusterNode<S> {
         NodeStatus::of(&self.proposals, &self.counts, &*self.host, &*self.clocks)
     }
 
-    /// The status of each other node that answered the last question.
+    /// The status of each other node that answered the last peer request.
     pub fn peer_statuses(&self) -> BTreeMap<NodeId, NodeStatus> {
         self.peer_statuses.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -499,6 +527,7 @@ impl<S: Disk> ClusterNode<S> {
             return has_quorum
                 .then(|| (self.proposals.node(), leader.to_committed_leader_id().term));
         }
+
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let leader = (metrics.current_leader?, metrics.current_term);
@@ -510,20 +539,20 @@ impl<S: Disk> ClusterNode<S> {
     /// Waits until Raft has stopped, and returns why. Raft stops by itself at the first error of
     /// the log or of the state machine. The node is of no use then.
     pub async fn ended(&self) -> String {
-        // These change rarely, and end with Raft's task.
+        // Votes change rarely, and their channel closes when Raft's task ends.
         let mut changes = self.raft.watch_vote_progress();
         while changes.changed().await.is_ok() {}
         let state = self.raft.metrics().borrow_watched().running_state.clone();
-        state.map_or_else(|why| why.to_string(), |()| "its task ended".to_owned())
+        state.map_or_else(|error| error.to_string(), |()| "its task ended".to_owned())
     }
 
-    /// Waits until a peer knows that this node has lost entries, or is a clone. Returns that peer, and
-    /// which it is. The node must stop then.
+    /// Waits until a peer knows that this node has lost entries, or is a clone. Returns that peer,
+    /// and the flaw. The node must stop then.
     pub async fn flawed(&self) -> (NodeId, Flaw) {
         let mut flaws = self.counts.flaw.subscribe();
         loop {
-            if let Some(found) = flaws.borrow_and_update().clone() {
-                return found;
+            if let Some(flaw) = flaws.borrow_and_update().clone() {
+                return flaw;
             }
             // The sender lives as long as this node.
             let _ = flaws.changed().await;

@@ -1,24 +1,26 @@
 //! When proposals should wait for others, to share an entry with them. Pure.
 //!
-//! An entry costs the nodes as much as some dozens of checks. So while the cluster is quick, proposals
-//! wait until the entry before them is applied, and then share the next one. That takes less time than
-//! the entries that it saves. Where an entry needs long, as between regions, they do not wait.
+//! An entry costs the nodes as much as some dozens of checks. So while the cluster is quick,
+//! proposals wait until the entry before them is applied, and then share the next one. That takes
+//! less time than the entries that it saves. Where an entry needs long, as between regions, they do
+//! not wait.
 //!
-//! If all connections of the clients' pools are busy, each answer brings a new request at once. Some
-//! connections then always wait for the entry of the others, and each request takes two entries' time.
-//! It is quicker and cheaper to wait until those that were just answered are back: see [`Gathering`].
+//! If all connections of the clients' pools are busy, each answer brings a new request at once.
+//! Some connections then always wait for the entry of the others, and each request takes two
+//! entries' time. It is quicker and cheaper to wait until those that were just answered are back:
+//! see [`Gathering`].
 
 use super::tuning::Tuning;
 
-/// So many bytes of proposals are worth an entry of their own, so they never wait.
+/// Proposals with this many bytes together are worth an entry of their own, so they never wait.
 const ENOUGH_BYTES: usize = 8 << 10;
 
 /// The times that recent entries took, in nanoseconds.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Pace {
     quick_nanos_max: u64,
-    /// An average would not do: it grows with the load, so a busy cluster would look slow, and be given
-    /// more entries.
+    /// The shortest recent time. An average would not do: it grows with the load, so a busy cluster
+    /// would look slow, and be given more entries.
     shortest: u64,
     longest: Option<u64>,
 }
@@ -34,7 +36,8 @@ impl Pace {
         Self { quick_nanos_max: tuning.quick_nanos_max, shortest: 0, longest: None }
     }
 
-    /// Notes the time of an entry. An earlier, shorter one is forgotten within some hundred entries.
+    /// Notes the time of an entry. An earlier, shorter one is forgotten within some hundred
+    /// entries.
     pub(super) fn note(&mut self, nanos: u64) {
         self.shortest = nanos.min(self.shortest + self.quick_nanos_max / 256);
         self.longest = self.longest.max(Some(nanos));
@@ -45,7 +48,7 @@ impl Pace {
         self.longest.take()
     }
 
-    /// Whether proposals with so many bytes should wait for the entry that is on its way.
+    /// Whether proposals with this many bytes should wait for the entry that is on its way.
     pub(super) fn holds_back(self, bytes: usize) -> bool {
         self.shortest < self.quick_nanos_max && bytes < ENOUGH_BYTES
     }
@@ -57,13 +60,26 @@ pub(super) const GATHER_NANOS_MAX: u64 = 2_000_000;
 /// How many entries in a row a leader delays to find out whether that pays.
 const TRIES_MAX: u32 = 3;
 
-/// How many entries pass before the next try. It doubles after each failure.
-const PAUSES: (u32, u32) = (4, 1024);
+/// The fewest entries that pass between a failure and the next try. Each failure doubles the pause.
+const PAUSE_MIN: u32 = 4;
 
-/// Whether nearly all callers were in the entry that has just answered some. So they cannot ask more
+/// The pause does not grow beyond this many entries.
+const PAUSE_MAX: u32 = 1024;
+
+/// Whether nearly all callers were in the entry that was just applied. Then callers cannot ask more
 /// often than they are answered.
 pub(super) fn were_all_in_entry(waiting: usize, answered: usize) -> bool {
     waiting <= answered / 8
+}
+
+/// A wait for the callers that an entry has just answered, so that their next proposals share an
+/// entry too.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct CallerWait {
+    /// The wait ends once there are this many proposals.
+    pub(super) wanted: usize,
+    /// The raw time at which it ends at the latest.
+    pub(super) until: u64,
 }
 
 /// A leader's wait for the callers that the last entry has answered.
@@ -73,18 +89,19 @@ pub(super) fn were_all_in_entry(waiting: usize, answered: usize) -> bool {
 #[derive(Debug)]
 pub(super) struct Gathering {
     callers_min: usize,
-    /// How many proposals it waits for, and until which raw time.
-    wait: Option<(usize, u64)>,
+    wait: Option<CallerWait>,
     /// Whether the callers came back in time at the last wait.
     were_back: bool,
     /// Waits in a row that did not pay.
     tries: u32,
+    /// The length of the last pause, in entries.
     pause: u32,
+    /// How many more entries pass without a wait.
     pause_left: u32,
 }
 
 impl Gathering {
-    /// It does not wait for fewer callers than `callers_min`.
+    /// A gathering that does not wait for fewer callers than `callers_min`.
     pub(super) fn new(callers_min: usize) -> Self {
         Self { callers_min, wait: None, were_back: false, tries: 0, pause: 0, pause_left: 0 }
     }
@@ -95,30 +112,37 @@ impl Gathering {
             self.pause_left = self.pause_left.saturating_sub(1);
             return;
         }
+
         if core::mem::take(&mut self.were_back) && were_all_in_entry(waiting, answered) {
-            (self.tries, self.pause) = (0, self.pause / 2);
+            self.tries = 0;
+            self.pause /= 2;
         }
+
         self.tries += 1;
-        self.wait = Some((waiting + answered - answered / 16, raw + GATHER_NANOS_MAX));
+        let wanted = waiting + answered - answered / 16;
+        self.wait = Some(CallerWait { wanted, until: raw + GATHER_NANOS_MAX });
         if self.tries > TRIES_MAX {
-            let pause = (2 * self.pause).clamp(PAUSES.0, PAUSES.1);
+            let pause = (2 * self.pause).clamp(PAUSE_MIN, PAUSE_MAX);
             *self = Self { pause, pause_left: pause, ..Self::new(self.callers_min) };
         }
     }
 
-    /// Whether so many proposals should wait for more. `is_short` says that they have few bytes.
+    /// Whether the `waiting` proposals should wait for more. `is_short` says that they have few
+    /// bytes.
     pub(super) fn goes_on(&mut self, waiting: usize, is_short: bool, raw: u64) -> bool {
-        match self.wait {
-            Some((wanted, _)) if waiting >= wanted => (self.wait, self.were_back) = (None, true),
-            Some((_, until)) if raw >= until || !is_short => self.wait = None,
-            _ => {}
+        let Some(wait) = self.wait else { return false };
+        if waiting >= wait.wanted {
+            self.wait = None;
+            self.were_back = true;
+        } else if raw >= wait.until || !is_short {
+            self.wait = None;
         }
         self.wait.is_some()
     }
 
     /// The raw time at which the wait ends.
     pub(super) fn until(&self) -> Option<u64> {
-        self.wait.map(|(_, until)| until)
+        self.wait.map(|wait| wait.until)
     }
 }
 

@@ -16,6 +16,7 @@ pub(super) struct Progress {
 }
 
 impl Progress {
+    /// Publishes the raw time at which the longest wait began, or that nothing waits.
     pub(super) fn note_wait(&self, since: Option<u64>, has_leader: bool) {
         self.is_leaderless.store(!has_leader, Ordering::Relaxed);
         // Pairs with the load in `log_health`: whoever sees a wait sees its reason.
@@ -42,13 +43,18 @@ impl Progress {
         let Some(since) = self.waits_since.load(Ordering::Acquire).checked_sub(1) else {
             return LogHealth::Well;
         };
+
         let waited = raw().saturating_sub(since);
         let is_leaderless = self.is_leaderless.load(Ordering::Relaxed);
-        let why = if is_leaderless { Undecided::NoQuorum } else { Undecided::Slow };
-        match within {
-            _ if u128::from(waited) >= timing.stalled().as_nanos() => LogHealth::Stalled(why),
-            Some(within) if waited >= within.get() => LogHealth::Late(why),
-            _ => LogHealth::Well,
+        let reason = if is_leaderless { Undecided::NoQuorum } else { Undecided::Slow };
+        if u128::from(waited) >= timing.stalled().as_nanos() {
+            LogHealth::Stalled(reason)
+        } else if let Some(within) = within
+            && waited >= within.get()
+        {
+            LogHealth::Late(reason)
+        } else {
+            LogHealth::Well
         }
     }
 }

@@ -14,9 +14,10 @@
 //! | `Stopping` | the node stops, and no leader took the proposal | no |
 //! | `Unknown` | a leader took it, and this node cannot know what happened | perhaps |
 //!
-//! **Once a proposal has waited in vain**, or the node has started, it submits an empty group whenever
-//! nothing else waits. Until it has applied one of its own again, its [`LogHealth`] counts from that wait. So
-//! no caller has to wait to find out whether the log is back.
+//! **After a start, or once a proposal has timed out**, the node submits an empty group, a *probe*,
+//! whenever nothing else waits. Until it has applied a proposal of its own again, its [`LogHealth`]
+//! counts from the wait that timed out. So no caller has to wait to find out whether the log is
+//! back.
 //!
 //! **If the leader dies**, a forwarded proposal may be in the log or lost. All entries of a term
 //! come before those of the next one. So when this node applies an entry of a newer term, every
@@ -24,7 +25,8 @@
 //! charged. The node then forwards it to the new leader. Until then, it forwards nothing new: a
 //! leader takes the proposals of a node only in the order of their sequence numbers.
 //!
-//! **A followed group** gets no `Unknown` for being late. It waits on in `overdue`.
+//! **A followed group** is one whose outcome still matters after its client has had an answer. It
+//! gets no `Unknown` for being late, but waits on in `overdue`.
 
 mod overdue;
 
@@ -44,7 +46,7 @@ use tollkeeper_policy::ChangeResult;
 
 use super::entry::{CHANGE_BYTES_MAX, GROUP_BYTES_MAX, ProposalId, encode_group};
 use super::host::{ChangeRefusal, Clocks};
-use super::pace::{GATHER_NANOS_MAX, Pace, were_all_in_entry};
+use super::pace::{CallerWait, GATHER_NANOS_MAX, Pace, were_all_in_entry};
 use super::progress::Progress;
 use super::timing::Timing;
 use super::tuning::Tuning;
@@ -101,7 +103,8 @@ pub(super) enum ProposalPayload {
 }
 
 impl ProposalPayload {
-    /// Whether it is a request of Redis clients. A probe needs no policy either, but has no command.
+    /// Whether it is a request of Redis clients. A probe needs no policy either, but has no
+    /// command.
     fn is_for_store(&self) -> bool {
         matches!(self, Self::Group { policy: ANY_POLICY, body } if !body.starts_with(&[0; 4]))
     }
@@ -125,16 +128,17 @@ enum Responder {
 }
 
 impl Responder {
-    fn refuse(self, why: Undecided) {
+    fn refuse(self, reason: Undecided) {
         // The caller may have gone.
         match self {
-            Self::Group(reply) | Self::Followed(reply) => _ = reply.send(Err(why)),
-            Self::Change(reply) => _ = reply.send(Err(why)),
+            Self::Group(reply) | Self::Followed(reply) => _ = reply.send(Err(reason)),
+            Self::Change(reply) => _ = reply.send(Err(reason)),
             Self::None => {}
         }
     }
 }
 
+/// A proposal that waits for its outcome. Its times are those of the raw clock.
 struct Pending {
     payload: ProposalPayload,
     reply: Responder,
@@ -153,6 +157,14 @@ struct Forwarded {
     first_at: u64,
 }
 
+/// The proposals of this node that one entry has answered.
+#[derive(Default)]
+struct Answered {
+    count: usize,
+    /// When the last of them was first forwarded.
+    forwarded_at: Option<u64>,
+}
+
 struct ProposalsState {
     next_sequence: u64,
     /// By sequence number.
@@ -161,7 +173,7 @@ struct ProposalsState {
     overdue: Overdue,
     /// The sequence number of the last proposal that was applied in time.
     last_applied: u64,
-    /// Those with a lower sequence number are all for the store.
+    /// All pending proposals with a lower sequence number are requests of Redis clients.
     watched_from: u64,
     /// Sequence numbers of the proposals to forward, in order. Some may have been answered since.
     unsent: VecDeque<u64>,
@@ -169,19 +181,18 @@ struct ProposalsState {
     held_bytes: usize,
     /// How long proposals take from here to the leader and back.
     pace: Pace,
-    /// How many proposals the entry that is being applied has answered, and when the last of them was
-    /// forwarded.
-    answered: (usize, Option<u64>),
-    /// The batcher is not woken until so many proposals are pending, or until this raw time.
-    gathers: Option<(usize, u64)>,
+    /// What the entry that is being applied has answered so far.
+    answered: Answered,
+    /// While this wait lasts, small proposals do not wake the batcher.
+    gathers: Option<CallerWait>,
     applied: AppliedState,
     /// The last entry with a time that this node has received, and its raw clock then.
     received: Option<(LogId, u64)>,
     /// When this node last found that no leader takes proposals.
     leaderless_at: Option<u64>,
-    /// Since when it has found that at every look.
+    /// Since when every check has found that no leader takes proposals.
     leaderless_since: Option<u64>,
-    /// When the first proposal was submitted that has waited in vain since one was last applied.
+    /// When the first proposal that timed out was submitted. An applied proposal clears it.
     failing_since: Option<u64>,
     is_stopping: bool,
 }
@@ -231,7 +242,7 @@ impl Proposals {
             unsent: VecDeque::new(),
             held_bytes: 0,
             pace: Pace::new(&tuning),
-            answered: (0, None),
+            answered: Answered::default(),
             gathers: None,
             applied: AppliedState { log_id: None, now: Now::default(), raw: 0 },
             received: None,
@@ -240,19 +251,17 @@ impl Proposals {
             failing_since: None,
             is_stopping: false,
         };
-        let state = Mutex::new(state);
-        let wake = Notify::new();
-        let pending_bytes_max = AtomicUsize::new(PENDING_BYTES_MAX);
+
         Self {
             node,
             incarnation,
-            pending_bytes_max,
+            pending_bytes_max: AtomicUsize::new(PENDING_BYTES_MAX),
             clocks,
             timing,
             tuning,
-            state,
+            state: Mutex::new(state),
             progress: Progress::default(),
-            wake,
+            wake: Notify::new(),
         }
     }
 
@@ -260,7 +269,7 @@ impl Proposals {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// This node.
+    /// The number of this node, which is part of the id of each of its proposals.
     pub fn node(&self) -> u64 {
         self.node
     }
@@ -299,6 +308,7 @@ impl Proposals {
         let mut unseen = state.pending.range(state.watched_from..);
         let oldest = unseen.find(|(_, pending)| !pending.payload.is_for_store());
         state.watched_from = oldest.map_or(state.next_sequence, |(sequence, _)| *sequence);
+
         let oldest = oldest.map(|(_, pending)| pending.submitted_at);
         let waits = [oldest, state.failing_since, state.leaderless_since];
         let since = waits.into_iter().flatten().min();
@@ -313,7 +323,8 @@ impl Proposals {
 
     /// The longest wait of a proposal that was applied since the last call, or that still waits.
     pub(super) fn take_longest_wait(&self) -> Option<u64> {
-        let (raw, mut state) = (self.clocks.read().raw, self.lock());
+        let raw = self.clocks.read().raw;
+        let mut state = self.lock();
         let oldest = state.pending.values().next().map(|pending| pending.submitted_at);
         oldest.map(|at| raw.saturating_sub(at)).max(state.pace.take_longest())
     }
@@ -327,7 +338,7 @@ impl Proposals {
         deadline_nanos: Option<u64>,
     ) -> oneshot::Receiver<Result<AppliedGroup, Undecided>> {
         let (reply, answer) = oneshot::channel();
-        self.perform_for(reply, (group, policy), deadline_nanos);
+        self.perform_for(reply, group, policy, deadline_nanos);
         answer
     }
 
@@ -335,7 +346,8 @@ impl Proposals {
     pub(super) fn perform_for(
         &self,
         reply: oneshot::Sender<Result<AppliedGroup, Undecided>>,
-        (group, policy): (&Group, u64),
+        group: &Group,
+        policy: u64,
         deadline_nanos: Option<u64>,
     ) {
         let reply =
@@ -343,8 +355,8 @@ impl Proposals {
         self.submit_group(group, policy, reply, deadline_nanos);
     }
 
-    /// Like [`Proposals::perform`], but nobody waits for the outcome. The group must have no charges,
-    /// so that it means the same under every policy.
+    /// Like [`Proposals::perform`], but nobody waits for the outcome. The group must have no
+    /// charges, so that it means the same under every policy.
     pub fn perform_unheard(&self, group: &Group, policy: u64) {
         self.submit_group(group, policy, Responder::None, None);
     }
@@ -356,11 +368,12 @@ impl Proposals {
         reply: Responder,
         deadline_nanos: Option<u64>,
     ) {
-        // All nodes would skip a group with more.
+        // All nodes would skip a group that exceeds these limits.
         let is_too_long = |command: &Command| command.charges() > CHARGES_MAX;
         if group.commands.len() > COMMANDS_MAX || group.commands.iter().any(is_too_long) {
             return reply.refuse(Undecided::Overloaded);
         }
+
         let mut body = BytesMut::new();
         encode_group(group, &mut body);
         let payload = ProposalPayload::Group { policy, body: body.freeze() };
@@ -392,6 +405,7 @@ impl Proposals {
         let submitted_at = self.clocks.read().raw;
         let deadline_at =
             deadline_nanos.map_or(u64::MAX, |nanos| submitted_at.saturating_add(nanos));
+
         let mut state = self.lock();
         let bytes = payload.bytes();
         let is_full = state.pending.len() >= PENDING_MAX
@@ -402,6 +416,7 @@ impl Proposals {
         if is_full || bytes > bytes_max {
             return reply.refuse(Undecided::Overloaded);
         }
+
         let sequence = state.next_sequence;
         state.next_sequence += 1;
         state.pending_bytes += bytes;
@@ -409,11 +424,13 @@ impl Proposals {
         state.pending.insert(sequence, pending);
         state.unsent.push_back(sequence);
         state.held_bytes += bytes;
+
         let pending = state.pending.len();
         if pending == 1 {
             self.publish(&mut state);
         }
-        state.gathers.take_if(|(wanted, until)| pending >= *wanted || submitted_at >= *until);
+
+        state.gathers.take_if(|wait| pending >= wait.wanted || submitted_at >= wait.until);
         // An entry that is on its way wakes the batcher soon enough.
         let is_entry_open = state.received.map(|(log_id, _)| log_id) > state.applied.log_id;
         let is_held = (is_entry_open && pending > state.unsent.len() || state.gathers.is_some())
@@ -424,18 +441,18 @@ impl Proposals {
         }
     }
 
-    /// The raw time at which the batcher must look for proposals that did not wake it. If that is `raw`
-    /// or earlier, the wait ends here.
+    /// The raw time at which the batcher must look for proposals that did not wake it. If that is
+    /// `raw` or earlier, the wait ends here.
     pub(super) fn gathers_until(&self, raw: u64) -> Option<u64> {
         let mut state = self.lock();
-        if state.gathers.take_if(|(_, until)| *until <= raw).is_some() && !state.unsent.is_empty() {
+        if state.gathers.take_if(|wait| wait.until <= raw).is_some() && !state.unsent.is_empty() {
             self.wake.notify_one();
         }
-        state.gathers.map(|(_, until)| until)
+        state.gathers.map(|wait| wait.until)
     }
 
-    /// Notes that this node has written entries. The leader makes the next one as soon as it hears of
-    /// that, so this is the moment to forward what waits.
+    /// Notes that this node has written entries. The leader makes the next one as soon as it hears
+    /// of that, so this is the moment to forward what waits.
     pub(super) fn note_written(&self) {
         if !self.lock().unsent.is_empty() {
             self.wake.notify_one();
@@ -445,7 +462,7 @@ impl Proposals {
     /// Takes the next proposal for the leader of `term`, if `fits` accepts its size. Answers those
     /// whose deadline has passed.
     ///
-    /// Returns `None` while the fate of proposals that were forwarded in earlier terms is unknown,
+    /// Returns `None` while proposals that were forwarded in earlier terms are in doubt,
     /// because they may have to go first.
     pub(super) fn next_to_forward(
         &self,
@@ -458,6 +475,7 @@ impl Proposals {
         if state.has_undecided_before(term) {
             return None;
         }
+
         while let Some(&sequence) = state.unsent.front() {
             let Some(pending) = state.pending.get_mut(&sequence) else {
                 state.unsent.pop_front();
@@ -471,8 +489,14 @@ impl Proposals {
             if !fits(pending.payload.bytes()) {
                 return None;
             }
+
             state.unsent.pop_front();
             state.held_bytes = 0;
+            debug_assert!(
+                pending.forwarded.is_none_or(|forwarded| forwarded.term >= term)
+                    || state.applied.leader().is_some_and(|leader| leader.term >= term),
+                "an earlier leader may still commit this proposal"
+            );
             let first_at = pending.forwarded.map_or(now, |forwarded| forwarded.first_at);
             pending.forwarded = Some(Forwarded { term, first_at });
             let id = ProposalId { node: self.node, incarnation: self.incarnation, sequence };
@@ -487,12 +511,14 @@ impl Proposals {
         let mut state = self.lock();
         let state = &mut *state;
         let unsent = state.unsent.len();
+
         for sequence in sequences {
             if let Some(pending) = state.pending.get_mut(&sequence) {
                 pending.forwarded = None;
                 state.unsent.push_back(sequence);
             }
         }
+
         if state.unsent.len() > unsent {
             state.unsent.make_contiguous().sort_unstable();
         }
@@ -507,8 +533,8 @@ impl Proposals {
         state.requeue_if(|forwarded_in| forwarded_in == term || forwarded_in < applied);
     }
 
-    /// Whether this node forwarded proposals before `term` whose fate is unknown. Nothing is
-    /// forwarded in `term` until it is known.
+    /// Whether proposals that this node forwarded before `term` are still in doubt. Nothing is
+    /// forwarded in `term` until they are resolved.
     pub(super) fn has_undecided_before(&self, term: u64) -> bool {
         self.lock().has_undecided_before(term)
     }
@@ -523,20 +549,23 @@ impl Proposals {
     pub(super) fn expire(&self, has_leader: bool) {
         let now = self.clocks.read().raw;
         let mut state = self.lock();
-        if !has_leader {
+        if has_leader {
+            state.leaderless_since = None;
+        } else {
             state.leaderless_at = Some(now);
+            state.leaderless_since.get_or_insert(now);
         }
-        state.leaderless_since = state.leaderless_since.or(Some(now)).filter(|_| !has_leader);
+
+        let mut expired = Vec::new();
         let leaderless_max = self.timing.leaderless().as_nanos() as u64;
         let forwarded_max = self.timing.forwarded().as_nanos() as u64;
-        let mut expired = Vec::new();
         for (&sequence, pending) in &state.pending {
             let age = now.saturating_sub(pending.submitted_at);
             // A leader that has only just come is not the reason why the proposal has waited.
             let had_leader = state.leaderless_at.is_none_or(|at| at < pending.submitted_at);
             let may_wait = has_leader && matches!(pending.reply, Responder::Change(_));
             let forwarded_max = forwarded_max * if may_wait { CHANGE_TIMEOUT_FACTOR } else { 1 };
-            let why = match pending.forwarded {
+            let reason = match pending.forwarded {
                 None if now >= pending.deadline_at => Undecided::Late,
                 None if age >= leaderless_max && had_leader => Undecided::Overloaded,
                 None if age >= leaderless_max => Undecided::NoQuorum,
@@ -547,11 +576,13 @@ impl Proposals {
                 }
                 _ => continue,
             };
-            expired.push((sequence, why, pending.submitted_at));
+            expired.push((sequence, reason, pending.submitted_at));
         }
-        for (sequence, why, submitted_at) in expired {
-            state.failing_since =
-                state.failing_since.or((why != Undecided::Late).then_some(submitted_at));
+
+        for (sequence, reason, submitted_at) in expired {
+            if reason != Undecided::Late {
+                state.failing_since.get_or_insert(submitted_at);
+            }
             match state.remove(sequence) {
                 Some(Pending {
                     reply: Responder::Followed(reply),
@@ -560,18 +591,20 @@ impl Proposals {
                 }) => {
                     state.overdue.push(sequence, term, reply);
                 }
-                Some(pending) => pending.reply.refuse(why),
+                Some(pending) => pending.reply.refuse(reason),
                 None => {}
             }
         }
+
         let ProposalsState { overdue, applied, last_applied, .. } = &mut *state;
         overdue.end_before_term(applied.leader().map_or(0, |leader| leader.term));
         if has_leader {
             overdue.end_passed(*last_applied, now, leaderless_max);
         }
+
         self.publish(&mut state);
-        let is_in_doubt = state.failing_since.is_some() || !self.has_caught_up();
-        if has_leader && is_in_doubt && state.pending.is_empty() {
+        let needs_probe = state.failing_since.is_some() || !self.has_caught_up();
+        if has_leader && needs_probe && state.pending.is_empty() {
             drop(state);
             self.perform_unheard(&Group::default(), ANY_POLICY);
         }
@@ -582,20 +615,22 @@ impl Proposals {
         let mut state = self.lock();
         state.is_stopping = true;
         state.overdue.give_up();
+
         for (_, pending) in core::mem::take(&mut state.pending) {
             let is_forwarded = pending.forwarded.is_some();
-            let why = if is_forwarded { Undecided::Unknown } else { Undecided::Stopping };
-            pending.reply.refuse(why);
+            let reason = if is_forwarded { Undecided::Unknown } else { Undecided::Stopping };
+            pending.reply.refuse(reason);
         }
         state.pending_bytes = 0;
     }
 
     /// Whether a proposal is of this run of this node and still pending.
     pub(super) fn is_awaited(&self, id: &ProposalId) -> bool {
-        let state = self.is_own(id).then(|| self.lock());
-        state.is_some_and(|state| {
-            state.pending.contains_key(&id.sequence) || state.overdue.has(id.sequence)
-        })
+        if !self.is_own(id) {
+            return false;
+        }
+        let state = self.lock();
+        state.pending.contains_key(&id.sequence) || state.overdue.has(id.sequence)
     }
 
     fn is_own(&self, id: &ProposalId) -> bool {
@@ -644,18 +679,25 @@ impl Proposals {
         }
     }
 
+    /// Removes a proposal that this node has found in the log, and notes that the log works.
     fn take(&self, id: &ProposalId) -> Option<Pending> {
-        let mut state = self.is_own(id).then(|| self.lock())?;
+        if !self.is_own(id) {
+            return None;
+        }
+
+        let mut state = self.lock();
         let pending = state.remove(id.sequence)?;
         state.failing_since = None;
         state.last_applied = id.sequence;
         self.publish(&mut state);
-        state.answered = (state.answered.0 + 1, pending.forwarded.map(|it| it.first_at));
+
+        state.answered.count += 1;
+        state.answered.forwarded_at = pending.forwarded.map(|forwarded| forwarded.first_at);
         Some(pending)
     }
 
-    /// Notes that an entry with a time has arrived. If the leader dies now, this node applies it only
-    /// after the election, and the time until then must not be lost.
+    /// Notes that an entry with a time has arrived. If the leader dies now, this node applies it
+    /// only after the election, and the time until then must not be lost.
     pub(super) fn note_received(&self, log_id: LogId) {
         self.lock().received = Some((log_id, self.clocks.read().raw));
     }
@@ -668,20 +710,25 @@ impl Proposals {
         let term = log_id.leader_id.term;
         let is_new_term = state.applied.leader().is_none_or(|leader| leader.term < term);
         state.applied.log_id = Some(log_id);
-        let (answered, forwarded_at) = core::mem::take(&mut state.answered);
+
+        let Answered { count: answered, forwarded_at } = core::mem::take(&mut state.answered);
         if let Some(forwarded_at) = forwarded_at {
             self.progress.note_caught_up();
             state.pace.note(raw.saturating_sub(forwarded_at));
         }
+
         let pending = state.pending.len();
-        state.gathers = (answered >= self.tuning.gathered_min
-            && were_all_in_entry(pending, answered))
-        .then_some((pending + answered, raw + GATHER_NANOS_MAX / 2));
+        let awaits_callers =
+            answered >= self.tuning.gathered_min && were_all_in_entry(pending, answered);
+        let wait = CallerWait { wanted: pending + answered, until: raw + GATHER_NANOS_MAX / 2 };
+        state.gathers = awaits_callers.then_some(wait);
+
         if let Some(now) = now {
             let received = state.received.filter(|(received, _)| *received == log_id);
             state.applied.now = now;
             state.applied.raw = received.map_or(raw, |(_, raw)| raw);
         }
+
         if is_new_term {
             state.requeue_if(|forwarded_in| forwarded_in < term);
         }
@@ -697,6 +744,7 @@ impl Proposals {
         let mut state = self.lock();
         state.applied = AppliedState { log_id, now, raw };
         state.overdue.give_up();
+
         let forwarded: Vec<u64> = state
             .pending
             .iter()
@@ -713,12 +761,16 @@ impl ProposalsState {
     fn remove(&mut self, sequence: u64) -> Option<Pending> {
         let pending = self.pending.remove(&sequence)?;
         self.pending_bytes -= pending.payload.bytes();
+        debug_assert!(
+            !self.pending.is_empty() || self.pending_bytes == 0,
+            "bytes are counted for no proposal"
+        );
         Some(pending)
     }
 
-    fn refuse(&mut self, sequence: u64, why: Undecided) {
+    fn refuse(&mut self, sequence: u64, reason: Undecided) {
         if let Some(pending) = self.remove(sequence) {
-            pending.reply.refuse(why);
+            pending.reply.refuse(reason);
         }
     }
 
@@ -740,11 +792,11 @@ impl ProposalsState {
     }
 }
 
-/// Why the leader refused the command at this place of a group, if it did.
-pub(super) fn refusal_at(refused: &[(u32, Refusal)], place: usize) -> Option<Refusal> {
-    let place = u32::try_from(place).ok()?;
-    let at = refused.binary_search_by_key(&place, |(place, _)| *place).ok()?;
-    Some(refused[at].1)
+/// Why the leader refused the command at this position of a group, if it did.
+pub(super) fn refusal_at(refused: &[(u32, Refusal)], position: usize) -> Option<Refusal> {
+    let position = u32::try_from(position).ok()?;
+    let index = refused.binary_search_by_key(&position, |(position, _)| *position).ok()?;
+    Some(refused[index].1)
 }
 
 #[cfg(test)]

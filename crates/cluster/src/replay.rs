@@ -4,11 +4,10 @@
 use std::io;
 use std::sync::Arc;
 
+use futures_util::FutureExt;
 use openraft::EntryPayload;
 use tollkeeper_disk::log::{Entry, Position, ReadOnlyLog};
 use tollkeeper_engine::time::Now;
-
-use futures_util::FutureExt;
 
 use super::counts::NodeCounts;
 use super::entry::{Action, EntryData};
@@ -91,8 +90,8 @@ pub struct Term {
 /// # Errors
 /// The remaining entries begin after the last snapshot, a snapshot cannot be read, or an entry
 /// cannot be applied.
-pub fn replay<S: Disk>(plan: ReplayInput<S>) -> io::Result<ReplayReport> {
-    let ReplayInput { node, home, log, host, to } = plan;
+pub fn replay<S: Disk>(input: ReplayInput<S>) -> io::Result<ReplayReport> {
+    let ReplayInput { node, home, log, host, to } = input;
     let clocks = Arc::new(SystemClocks);
     let counts: Arc<NodeCounts> = Arc::default();
     // No caller waits for these proposals.
@@ -106,6 +105,7 @@ pub fn replay<S: Disk>(plan: ReplayInput<S>) -> io::Result<ReplayReport> {
         Arc::clone(&home),
         Arc::default(),
     );
+
     let mut replayed = ReplayReport {
         from: restore_snapshot(&mut machine, &home, &log)?,
         ..ReplayReport::default()
@@ -121,14 +121,16 @@ pub fn replay<S: Disk>(plan: ReplayInput<S>) -> io::Result<ReplayReport> {
             replayed.not_applied += 1;
             return Ok(());
         }
+
         replayed.note(&entry)?;
         let applied = machine.apply_entry(from_disk(entry)?).now_or_never();
         applied.ok_or_else(|| io::Error::other("the replay of an entry has stalled"))??;
         if let Some(checksum) = counts.checksum().filter(|(at, _)| *at == index) {
-            push(&mut replayed.hashes, checksum);
+            push_bounded(&mut replayed.hashes, checksum);
         }
         Ok::<_, io::Error>(())
     })?;
+
     replayed.to = machine.applied().map(|applied| applied.index);
     let membership = machine.membership().membership();
     let voters: Vec<NodeId> = membership.voter_ids().collect();
@@ -147,7 +149,8 @@ fn restore_snapshot<S: Disk>(
     home: &SharedHome<S>,
     log: &ReadOnlyLog<S>,
 ) -> io::Result<Option<(u64, u64)>> {
-    // A node that begins with a snapshot has an empty log for a moment, before it records the purge.
+    // A node that begins with a snapshot has an empty log for a moment, before it records the
+    // purge.
     if log.purged().is_none() && log.last().is_some() {
         return Ok(None);
     }
@@ -164,10 +167,10 @@ fn restore_snapshot<S: Disk>(
     }
 
     let Some(purged) = purged else { return Ok(None) };
-    let what = format!(
+    let message = format!(
         "entries up to {purged} are purged and no snapshot covers them, so the log cannot be replayed"
     );
-    Err(io::Error::new(io::ErrorKind::NotFound, what))
+    Err(io::Error::new(io::ErrorKind::NotFound, message))
 }
 
 impl ReplayReport {
@@ -177,8 +180,9 @@ impl ReplayReport {
         let term = Term { term, leader };
         match self.terms.last_mut() {
             Some((last, _, to)) if *last == term => *to = index,
-            _ => push(&mut self.terms, (term, index, index)),
+            _ => push_bounded(&mut self.terms, (term, index, index)),
         }
+
         let LogEntry { payload, .. } = from_disk(entry.clone())?;
         let kind = match payload {
             EntryPayload::Blank => &mut self.kinds.blank,
@@ -202,9 +206,9 @@ impl ReplayReport {
 }
 
 /// Appends to a list of at most [`LIST_MAX`] elements, and drops the oldest one if it is full.
-fn push<T>(list: &mut Vec<T>, one: T) {
+fn push_bounded<T>(list: &mut Vec<T>, element: T) {
     if list.len() == LIST_MAX {
         list.remove(0);
     }
-    list.push(one);
+    list.push(element);
 }

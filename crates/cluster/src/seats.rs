@@ -1,16 +1,16 @@
 //! Self-replacement: the leader brings back a node that has lost its data, under a new number.
 //!
-//! Raft trusts that a number keeps its votes and entries. So an empty node gets the next number of its
-//! [seat](seat_of), in four steps:
+//! Raft trusts that a number keeps its votes and entries. So an empty node gets the next number of
+//! its [seat](seat_of), in four steps:
 //!
 //! 1. The leader takes a *ticket* from the empty node, which voids all earlier tickets.
 //! 2. It commits the new number as a learner, in place of any other learner on that seat.
 //! 3. It sends the node the number with the ticket.
 //! 4. Once the node has caught up, one change gives it the vote of the seat's old number.
 //!
-//! Step 2 fails if the members have changed since before step 1. So no number is committed twice, only
-//! one process can take it, and a learner that is dropped can no longer be taken. After a crash at any
-//! step, a leader begins again with another number, or goes on with step 4.
+//! Step 2 fails if the members have changed since before step 1. So no number is committed twice,
+//! only one process can take it, and a learner that is dropped can no longer be taken. After a
+//! crash at any step, a leader begins again with another number, or goes on with step 4.
 
 use std::sync::Weak;
 use std::sync::atomic::Ordering;
@@ -63,7 +63,7 @@ impl<S: Disk> ClusterNode<S> {
         member: Member,
         identity: InstanceIdentity,
     ) -> Result<NodeId, SeatError> {
-        let _only = self.changing.lock().await;
+        let _changing = self.changing.lock().await;
         let members = self.settled_members().ok_or(SeatError::Unsettled)?;
         let is_older = |rules: Option<u8>| {
             rules.map_or_else(|| !self.takes_late_charges(), |rules| rules < SKIPS_RULES)
@@ -71,14 +71,16 @@ impl<S: Disk> ClusterNode<S> {
         if let Some(node) = self.member_with_rules(is_older) {
             return Err(SeatError::OlderMember(node));
         }
+
         let node = self.next_number(&members, seat);
         let address = member.peer.clone();
-        // The first question also waits for its connection.
+        // The first peer request also waits for its connection.
         let within = 2 * self.timing.greeting();
         let steps = async {
             let no_ticket = || SeatError::NoTicket(address.clone());
             self.peers.add_peer(node, &member).map_err(|_| no_ticket())?;
             let ticket = ask_ticket(&self.peers, node, within).await.ok_or_else(no_ticket)?;
+
             let dropped =
                 members.membership().non_write_voter_ids().filter(|old| seat_of(*old) == seat);
             let change = ChangeMembers::Batch(vec![
@@ -87,11 +89,9 @@ impl<S: Disk> ClusterNode<S> {
             ]);
             self.change_from(&members, change).await?;
             logging::info!(seat, node, "gives an empty node a new number");
-            match self
-                .peers
-                .ask_within(node, succession(ticket, node, identity), Some(within))
-                .await
-            {
+
+            let request = succession(ticket, node, identity);
+            match self.peers.ask_within(node, request, Some(within)).await {
                 Ok(answer) if answer == ACCEPTED => Ok(node),
                 _ => Err(SeatError::Unconfirmed(address)),
             }
@@ -99,17 +99,26 @@ impl<S: Disk> ClusterNode<S> {
         self.while_joining(node, steps).await
     }
 
-    /// The members, if this node leads and has applied their entry. Then it also knows all that were removed.
+    /// The members, if this node leads and has applied their entry. Then it also knows all that
+    /// were removed.
     fn settled_members(&self) -> Option<Membership> {
         self.must_lead().ok()?;
         let members = Membership::clone(&self.raft.metrics().borrow_watched().membership_config);
         (self.proposals.applied().log_id >= *members.log_id()).then_some(members)
     }
 
+    /// A number on this seat that is above those of all members and all removed nodes.
     fn next_number(&self, members: &Membership, seat: NodeId) -> NodeId {
         let removed = self.peers.local().removed.borrow();
         let used = members.nodes().map(|(node, _)| *node).chain(removed.iter().copied());
-        used.filter(|node| seat_of(*node) == seat).fold(seat, NodeId::max).saturating_add(SEATS)
+        let highest = used.filter(|node| seat_of(*node) == seat).fold(seat, NodeId::max);
+
+        let next = highest.saturating_add(SEATS);
+        debug_assert!(
+            next == NodeId::MAX || members.get_node(&next).is_none() && !removed.contains(&next),
+            "a number is given out only once"
+        );
+        next
     }
 
     /// Changes the members, unless they are no longer those of `from`.
@@ -145,7 +154,9 @@ impl<S: Disk> ClusterNode<S> {
         if self.peer_statuses().contains_key(&node) {
             return self.promote(node).await.map(drop).map_err(SeatError::Refused);
         }
-        // The old data may be back, as after a volume that was not mounted. Only a new answer shows that.
+
+        // The old data may be back, as after a volume that was not mounted. Only a new answer shows
+        // that.
         match members.voter_ids().find(|voter| seat_of(*voter) == seat) {
             Some(old) if self.ask_status(old).await.is_some() => {
                 self.change_from(members, ChangeMembers::RemoveNodes([node].into())).await
@@ -171,6 +182,7 @@ impl<S: Disk> ClusterNode<S> {
                 Ok(())
             };
         }
+
         let numbers = || members.nodes().map(|(node, _)| *node);
         let is_newest = |node: &NodeId| {
             !numbers().any(|other| other > *node && seat_of(other) == seat_of(*node))
@@ -189,17 +201,21 @@ pub async fn keep_seats<S: Disk>(running: Weak<ClusterNode<S>>, identity: Instan
     peers.local().reuses_seats.store(true, Ordering::Relaxed);
     let tick = peers.tick();
     drop(peers);
+
     let mut before = None;
-    let mut told = None;
+    let mut logged = None;
     loop {
         sleep_until(tick.next(ROUND)).await;
         let Some(running) = running.upgrade() else { return };
         let Some(members) = running.settled_members() else { continue };
+
         let error = running.tend_seats(&members, before, identity).await.err();
-        if let Some(why) = error.as_ref().filter(|_| error != told) {
-            logging::warn!("an empty node is not replaced yet: {why}");
+        if error != logged
+            && let Some(error) = &error
+        {
+            logging::warn!("an empty node is not replaced yet: {error}");
         }
         before = *members.log_id();
-        told = error;
+        logged = error;
     }
 }

@@ -1,5 +1,5 @@
-//! The section of a snapshot that only `cluster` reads. Every snapshot has it, so each can be restored
-//! as a cluster or as a single node.
+//! The section of a snapshot that only `cluster` reads. Every snapshot has it, so each can be
+//! restored as a cluster or as a single node.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -22,28 +22,37 @@ pub(super) fn encode_cluster_section(
     meta: &SnapshotMeta,
     removed: &BTreeSet<NodeId>,
     lead: Lead,
-    opaque: &[u8],
+    records: &[u8],
 ) -> Vec<u8> {
     // Raft's proposals bound the size of a membership, so this cannot fail.
     let meta = wire::encode_snapshot_meta(meta).unwrap_or_default();
-    let mut out = Vec::with_capacity(4 + meta.len() + opaque.len());
-    let flag = if removed.is_empty() { 0 } else { HAS_REMOVED_NODES };
-    let flag = if lead == Lead::NONE { flag } else { flag | HAS_LEAD };
-    out.extend_from_slice(&(meta.len() as u32 | flag).to_le_bytes());
+
+    let mut out = Vec::with_capacity(4 + meta.len() + records.len());
+    let mut length = meta.len() as u32;
+    if !removed.is_empty() {
+        length |= HAS_REMOVED_NODES;
+    }
+    if lead != Lead::NONE {
+        length |= HAS_LEAD;
+    }
+    out.extend_from_slice(&length.to_le_bytes());
     out.extend_from_slice(&meta);
+
     if !removed.is_empty() {
         out.extend_from_slice(&(removed.len() as u32).to_le_bytes());
-        for node in removed.iter() {
+        for node in removed {
             out.extend_from_slice(&node.to_le_bytes());
         }
     }
     if lead != Lead::NONE {
-        out.extend([lead.seconds, lead.calendar_at].map(u32::to_le_bytes).as_flattened());
+        out.extend_from_slice(&lead.seconds.to_le_bytes());
+        out.extend_from_slice(&lead.calendar_at.to_le_bytes());
     }
-    out.extend_from_slice(opaque);
+    out.extend_from_slice(records);
     out
 }
 
+/// Returns the meta, the removed nodes, the lead, and the records as bytes for the host.
 pub(super) fn decode_cluster_section(
     bytes: &[u8],
 ) -> io::Result<(SnapshotMeta, BTreeSet<NodeId>, Lead, &[u8])> {
@@ -51,23 +60,25 @@ pub(super) fn decode_cluster_section(
     let (length, rest) = bytes.split_first_chunk::<4>().ok_or_else(damaged)?;
     let length = u32::from_le_bytes(*length);
     let meta_length = (length & !(HAS_REMOVED_NODES | HAS_LEAD)) as usize;
-    let (meta, mut opaque) = rest.split_at_checked(meta_length).ok_or_else(damaged)?;
+    let (meta, mut records) = rest.split_at_checked(meta_length).ok_or_else(damaged)?;
     let meta = wire::decode_snapshot_meta(meta).map_err(io::Error::other)?;
+
     let mut removed = BTreeSet::new();
     if length & HAS_REMOVED_NODES != 0 {
-        let (count, rest) = opaque.split_first_chunk::<4>().ok_or_else(damaged)?;
+        let (count, rest) = records.split_first_chunk::<4>().ok_or_else(damaged)?;
         let bytes = 8 * u64::from(u32::from_le_bytes(*count));
         let bytes = usize::try_from(bytes).map_err(|_| damaged())?;
         let (nodes, rest) = rest.split_at_checked(bytes).ok_or_else(damaged)?;
         removed.extend(nodes.as_chunks().0.iter().map(|node| NodeId::from_le_bytes(*node)));
-        opaque = rest;
+        records = rest;
     }
+
     let mut lead = Lead::NONE;
     if length & HAS_LEAD != 0 {
-        let mut number = || opaque.try_get_u32_le().map_err(|_| damaged());
+        let mut number = || records.try_get_u32_le().map_err(|_| damaged());
         lead = Lead { seconds: number()?, calendar_at: number()? };
     }
-    Ok((meta, removed, lead, opaque))
+    Ok((meta, removed, lead, records))
 }
 
 /// The lead in a snapshot's cluster section. Old snapshots of single nodes have no such section.

@@ -10,14 +10,14 @@ const SLOW_MIN: Duration = Duration::from_millis(200);
 /// Of the last eight seconds with proposals, this many slow ones raise the alarm.
 const RAISE_AT: u32 = 5;
 
-/// It ends when only this many of them are slow.
+/// The alarm ends when only this many of those seconds are slow.
 const END_AT: u32 = 2;
 
-/// It also ends after this many seconds without a slow proposal.
+/// The alarm also ends after this many seconds without a slow proposal.
 const QUIET_SECONDS_MAX: u32 = 60;
 
-/// From this wait on, a proposal is slow. Between regions, a round trip may take a third of the election
-/// timeout.
+/// From this wait on, a proposal is slow. Between regions, a round trip may take a third of the
+/// election timeout.
 pub(super) fn slow_wait(timing: Timing) -> Duration {
     SLOW_MIN.max(timing.election / 3)
 }
@@ -38,10 +38,12 @@ impl SlowCommits {
         if longest.is_some() {
             self.seconds = self.seconds << 1 | u8::from(is_slow);
         }
+
         self.quiet_seconds = if is_slow { 0 } else { self.quiet_seconds + 1 };
         if self.quiet_seconds == QUIET_SECONDS_MAX {
             *self = Self::default();
         }
+
         let slow = self.seconds.count_ones();
         self.is_raised = slow >= RAISE_AT || self.is_raised && slow > END_AT;
     }

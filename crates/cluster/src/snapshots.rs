@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tollkeeper_disk::log::Log;
-use tollkeeper_disk::{DiskError, File};
+use tollkeeper_disk::{DiskError, File, VerifiedSnapshot};
 use tollkeeper_platform::logging;
 
 use super::capture::LoadedSnapshot;
@@ -22,8 +22,8 @@ pub(super) struct HomeSnapshots<S: Disk> {
     pub(super) log: Arc<BudgetedLog<S>>,
 }
 
-/// Finds the snapshot from which a node starts. If the last one cannot be used, an earlier one does as well,
-/// provided that the log has all entries since. The later ones are then set aside.
+/// Finds the snapshot from which a node starts. If the last one cannot be used, an earlier one does
+/// as well, provided that the log has all entries since. The later ones are then set aside.
 ///
 /// # Errors
 /// The snapshots and the log together lack entries that the node has had.
@@ -37,21 +37,24 @@ pub(super) fn first_snapshot<S: Disk>(
     let mut first = None;
     for &number in home.numbers().iter().rev() {
         match meta_of(&home, number) {
-            Ok(meta) => first = Some(Snapshot { meta, snapshot: SnapshotFile { number } }),
+            Ok(meta) => {
+                first = Some(Snapshot { meta, snapshot: SnapshotFile { number } });
+                break;
+            }
             Err(error) => unusable.push((number, error)),
         }
-        if first.is_some() {
-            break;
-        }
     }
+
     let covered = first.as_ref().and_then(|first| first.meta.last_log_id).map(|last| last.index);
     let purged = log.purged().map(|purged| purged.index);
     let last = log.last().map(|last| last.index);
     if covered < purged || !unusable.is_empty() && last <= covered {
-        let what =
-            unusable.first().map_or("a snapshot is missing".to_owned(), |(_, why)| why.to_string());
+        let what = unusable
+            .first()
+            .map_or("a snapshot is missing".to_owned(), |(_, error)| error.to_string());
         return Err(io::Error::other(DiskError::StateLost { what, node }));
     }
+
     for (number, error) in unusable {
         logging::error!(%error, "a snapshot is set aside, and the log replays it: check the disk");
         home.set_aside(number).map_err(io::Error::other)?;
@@ -59,14 +62,47 @@ pub(super) fn first_snapshot<S: Disk>(
     Ok(first)
 }
 
+/// The bytes of a snapshot that is being sent.
 struct Sent<B>(B);
 
+/// A snapshot that is being received. If it is dropped before its end, its file is forgotten.
 struct Received<S: Disk> {
     home: SharedHome<S>,
     host: Arc<dyn Host>,
     meta: SnapshotMeta,
     number: u64,
     file: Option<S::File>,
+}
+
+/// Why a node does not keep a snapshot that it has received whole.
+#[derive(Debug, thiserror::Error)]
+enum UnusableSnapshot {
+    #[error(
+        "the snapshot needs more than {} MB, which the node that receives it does not have: raise \
+         its --max-memory",
+        bytes_min / 1_000_000
+    )]
+    TooLarge { bytes_min: u64 },
+    #[error("the snapshot is not the one that was announced")]
+    NotAnnounced,
+    #[error(transparent)]
+    Unreadable(#[from] io::Error),
+}
+
+impl<S: Disk> Received<S> {
+    /// Checks that this node could install the snapshot.
+    fn check(&self, verified: &VerifiedSnapshot<S::Bytes>) -> Result<(), UnusableSnapshot> {
+        let bytes_min = verified.outline().totals.memory_min();
+        if self.host.state().budget().replica_max().is_some_and(|max| bytes_min > max) {
+            return Err(UnusableSnapshot::TooLarge { bytes_min });
+        }
+
+        let loaded = LoadedSnapshot::load(verified, &*self.host)?;
+        if loaded.meta != self.meta {
+            return Err(UnusableSnapshot::NotAnnounced);
+        }
+        Ok(())
+    }
 }
 
 impl<S: Disk> SnapshotStore for HomeSnapshots<S> {
@@ -76,9 +112,10 @@ impl<S: Disk> SnapshotStore for HomeSnapshots<S> {
 
     fn receive(&self, meta: &SnapshotMeta, length: u64) -> io::Result<Box<dyn IncomingSnapshot>> {
         if !self.log.disk_use().has_capacity_for_file(length) {
-            let why = format!("the disk has no room for a snapshot of {length} bytes");
-            return Err(io::Error::new(io::ErrorKind::StorageFull, why));
+            let message = format!("the disk has no room for a snapshot of {length} bytes");
+            return Err(io::Error::new(io::ErrorKind::StorageFull, message));
         }
+
         let (number, file) = lock(&self.home).receive()?;
         let home = Arc::clone(&self.home);
         let host = Arc::clone(&self.host);
@@ -110,28 +147,16 @@ impl<S: Disk> IncomingSnapshot for Received<S> {
         if let Some(file) = &mut self.file.take() {
             file.sync()?;
         }
+
         let index = self.meta.last_log_id.map_or(0, |log_id| log_id.index);
-        // If the node could not use the snapshot, it would end when it installs it, and at each start.
+        // If the node could not use the snapshot, it would end when it installs it, and at each
+        // start.
         let mut home = lock(&self.home);
-        let kept = home.received(self.number, index, |verified| {
-            let least = verified.outline().totals.memory_min();
-            if self.host.state().budget().replica_max().is_some_and(|max| least > max) {
-                let least = least / 1_000_000;
-                return Err(format!(
-                    "the snapshot needs more than {least} MB, which the node that receives it does \
-                     not have: raise its --max-memory"
-                ));
-            }
-            let loaded = LoadedSnapshot::load(verified, &*self.host);
-            let loaded = loaded.map_err(|error| error.to_string())?;
-            if loaded.meta != self.meta {
-                return Err("the snapshot is not the one that was announced".to_owned());
-            }
-            Ok(())
-        });
+        let kept = home.received(self.number, index, |verified| self.check(verified));
         let number = kept.map_err(|error| io::Error::other(error.to_string()))?;
-        // A later snapshot stays the last one. Under the announced meta, Raft would apply some of its
-        // entries a second time.
+
+        // A later snapshot stays the last one. Under the announced meta, Raft would apply some of
+        // its entries a second time.
         Ok(Snapshot { meta: meta_of(&home, number)?, snapshot: SnapshotFile { number } })
     }
 }

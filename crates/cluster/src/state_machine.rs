@@ -27,7 +27,7 @@ use super::capture::{LoadedSnapshot, SnapshotPoint, capture};
 use super::common_rules::begun_rules;
 use super::counts::{DamagedFile, NodeCounts, OwnSnapshot};
 use super::entry::{
-    Action, EntryData, Malformed, ProposedGroup, TOO_NEW, decode_group, has_groups,
+    Action, EntryData, Malformed, ProposalId, ProposedGroup, TOO_NEW, decode_group, has_groups,
 };
 use super::holder::LocalHolder;
 use super::host::{ChangeRefusal, Clocks, Disk, Host};
@@ -73,8 +73,9 @@ pub struct StateMachine<S: Disk> {
     now: Now,
     /// The table for the next entry, which sets the clock.
     next_table: Option<Box<Table>>,
-    /// The bytes that it has applied since other tasks last had the thread.
+    /// The bytes that were applied since other tasks last had the thread.
     turn_bytes: usize,
+    // Scratch space, which saves allocations for each group.
     group: Group,
     details: Details,
 }
@@ -113,8 +114,8 @@ impl<S: Disk> StateMachine<S> {
         }
     }
 
-    /// Makes it that of a running node, which starts from this snapshot. Its holder is told of each entry
-    /// that may concern it.
+    /// Prepares the state machine for a running node, which starts from the snapshot `first`. The
+    /// holder is told of each entry that may concern it.
     pub(super) fn for_node(self, holder: Arc<LocalHolder>, first: Option<Snapshot>) -> Self {
         Self {
             holder: Some(holder),
@@ -144,6 +145,8 @@ impl<S: Disk> StateMachine<S> {
     /// Another version wrote the entry. The node cannot go on, because it would differ from nodes
     /// that know what the entry means.
     pub(super) async fn apply_entry(&mut self, entry: LogEntry) -> io::Result<()> {
+        debug_assert!(!self.is_holder_behind, "the holder has not seen the entry before");
+
         let log_id = entry.log_id;
         let now = match entry.payload {
             EntryPayload::Blank => None,
@@ -155,6 +158,7 @@ impl<S: Disk> StateMachine<S> {
                 None
             }
         };
+
         self.applied = Some(log_id);
         self.proposals.note_applied(log_id, now);
         Ok(())
@@ -196,22 +200,27 @@ impl<S: Disk> StateMachine<S> {
         let removed = loaded.removed.clone();
         let format = loaded.format;
         self.now = loaded.restore(&*self.host)?;
-        // Each entry sets this. Until the next one, it tells a leader that the members were upgraded.
+
+        // Each entry sets these flags. Until the next one, they tell a leader that the members were
+        // upgraded.
         let table = self.host.state().table();
         table.set_keeps_units(format >= Some(Format::Four.number()) || table.has_loaded_rates());
         if format >= Some(Format::Six.number()) {
             self.host.state().totals().end_old_rules();
         }
+
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
         self.set_bound(begun_rules(&*self.host) >= SKIPS_RULES);
         self.removed.send_replace(removed);
+
         self.note_time();
         self.proposals.note_snapshot(self.applied, self.now);
         self.tell_holder();
         Ok(())
     }
 
+    /// Tells the holder of the last entry. If that would block, `await_holder` does it later.
     fn tell_holder(&mut self) {
         self.is_holder_behind =
             self.holder.as_ref().is_some_and(|holder| !holder.try_note_applied(self.now));
@@ -220,8 +229,9 @@ impl<S: Disk> StateMachine<S> {
     /// Waits until the holder has taken note of the last entry. Raft goes on meanwhile.
     async fn await_holder(&mut self) -> io::Result<()> {
         if core::mem::take(&mut self.is_holder_behind)
-            && let (Some(holder), now) = (self.holder.clone(), self.now)
+            && let Some(holder) = self.holder.clone()
         {
+            let now = self.now;
             run_blocking(move || holder.note_applied(now)).await?;
         }
         Ok(())
@@ -230,7 +240,9 @@ impl<S: Disk> StateMachine<S> {
     fn note_time(&self) {
         self.host.set_time(self.now);
         self.host.state().note_time(self.now);
-        self.host.audit().inspect(|audit| audit.reached(self.now));
+        if let Some(audit) = self.host.audit() {
+            audit.reached(self.now);
+        }
     }
 
     /// Makes the state count by the rules of the next entry. Returns whether the bound has changed.
@@ -246,6 +258,7 @@ impl<S: Disk> StateMachine<S> {
         } else {
             state.forget_skips()
         }
+
         let has_changed = has_skips != self.bound.is_some();
         if has_changed {
             self.set_bound(has_skips);
@@ -253,8 +266,8 @@ impl<S: Disk> StateMachine<S> {
         has_changed
     }
 
-    /// Applies an entry that a leader made, and returns its time. Skips what is malformed. All nodes
-    /// have the same bytes, so they all skip the same, also when they start again.
+    /// Applies an entry that a leader made, and returns its time. Skips what is malformed. All
+    /// nodes have the same bytes, so they all skip the same, also when they start again.
     async fn apply_data(&mut self, log_id: LogId, bytes: Bytes) -> io::Result<Option<Now>> {
         let data = match EntryData::decode(bytes) {
             Ok(data) => data,
@@ -267,6 +280,7 @@ impl<S: Disk> StateMachine<S> {
                 return Ok(None);
             }
         };
+
         // Leaders stamp rising times. If one did not, time would still not go back.
         self.now = self.now.advanced_to(data.now);
         let now = self.now;
@@ -275,10 +289,12 @@ impl<S: Disk> StateMachine<S> {
         let concerns_holder = self.follow_rules(data.rules)
             || state.has_margins()
             || !matches!(data.action, Action::Groups(_));
-        // The table for another clock has been copied already, so that entry must change no counter.
+        // The table for another clock has been copied already, so that entry must change no
+        // counter.
         if !matches!(data.action, Action::SetClock(_)) {
             state.expire(&mut Stamp::at(now));
         }
+
         match data.action {
             Action::Groups(groups) => self.apply_groups(log_id, groups).await,
             Action::Fence => {}
@@ -291,41 +307,10 @@ impl<S: Disk> StateMachine<S> {
                 host.set_time(self.now);
                 state.set_clock(table);
             }
-            Action::Change { id, change } => {
-                let before = self.host.policy_version();
-                let outcome = if self.host.rules_of(&change) > data.rules {
-                    Err(ChangeRefusal::OlderNode)
-                } else {
-                    self.host.change(&change, now)
-                };
-                // An announced policy is not in force yet.
-                let is_made = match outcome {
-                    Ok(ChangeResult::Policy(_)) => self.host.policy_version() != before,
-                    Ok(ChangeResult::Batch(ref all)) => !all.is_empty(),
-                    ref outcome => outcome.is_ok(),
-                };
-                if is_made && id.node != self.proposals.node() {
-                    logging::info!(
-                        entry = log_id.index,
-                        node = id.node,
-                        "changed at another node: its log says who changed what"
-                    );
-                }
-                self.proposals.answer_change(&id, outcome);
-            }
-            Action::Checksum => {
-                // There is no hash while a snapshot is written. That is not a difference.
-                if let Some(finish) = state.begin_hash(now) {
-                    let counts = Arc::clone(&self.counts);
-                    let note = move || match finish() {
-                        0 => {}
-                        hash => counts.note_checksum(log_id.index, hash),
-                    };
-                    // A replay needs the hash before its next entry.
-                    if self.holder.is_some() { start_blocking(note) } else { note() }
-                }
-            }
+            Action::Change { id, change } => self.apply_change(log_id, &id, &change, data.rules),
+            Action::Checksum => self.hash_state(log_id),
         }
+
         self.note_time();
         if concerns_holder || state.has_margins() {
             self.tell_holder();
@@ -333,7 +318,48 @@ impl<S: Disk> StateMachine<S> {
         Ok(Some(self.now))
     }
 
-    /// Comes before so many bytes are applied. It lets other tasks go first if it is their turn.
+    /// Makes an operator's change, unless it needs newer rules than the `rules` of its entry.
+    fn apply_change(&self, log_id: LogId, id: &ProposalId, change: &[u8], rules: u8) {
+        let policy_before = self.host.policy_version();
+        let outcome = if self.host.rules_of(change) > rules {
+            Err(ChangeRefusal::OlderNode)
+        } else {
+            self.host.change(change, self.now)
+        };
+
+        // An announced policy is not in force yet.
+        let is_made = match outcome {
+            Ok(ChangeResult::Policy(_)) => self.host.policy_version() != policy_before,
+            Ok(ChangeResult::Batch(ref results)) => !results.is_empty(),
+            ref outcome => outcome.is_ok(),
+        };
+        if is_made && id.node != self.proposals.node() {
+            logging::info!(
+                entry = log_id.index,
+                node = id.node,
+                "changed at another node: its log says who changed what"
+            );
+        }
+
+        self.proposals.answer_change(id, outcome);
+    }
+
+    /// Hashes the state at this entry, so that the nodes can compare theirs.
+    fn hash_state(&self, log_id: LogId) {
+        // There is no hash while a snapshot is written. That is not a difference.
+        let Some(finish) = self.host.state().begin_hash(self.now) else { return };
+        let counts = Arc::clone(&self.counts);
+        let note = move || match finish() {
+            0 => {}
+            hash => counts.note_checksum(log_id.index, hash),
+        };
+
+        // A replay needs the hash before its next entry.
+        if self.holder.is_some() { start_blocking(note) } else { note() }
+    }
+
+    /// Counts `bytes` that are about to be applied. It first yields to other tasks if this one has
+    /// used up its turn.
     async fn take_turn(&mut self, bytes: usize) {
         if self.turn_bytes > self.proposals.tuning().turn_bytes_max && self.holder.is_some() {
             tokio::task::yield_now().await;
@@ -342,11 +368,13 @@ impl<S: Disk> StateMachine<S> {
         self.turn_bytes += bytes;
     }
 
+    /// Performs the groups of an entry in order, and answers those whose callers wait at this node.
     async fn apply_groups(&mut self, log_id: LogId, groups: Vec<ProposedGroup>) {
         let host = Arc::clone(&self.host);
         let now = self.now;
         let state = host.state();
         let version = host.policy_version();
+
         let mut position = 0;
         for proposed in groups {
             self.take_turn(proposed.bytes()).await;
@@ -363,12 +391,14 @@ impl<S: Disk> StateMachine<S> {
                 self.proposals.answer_group(&proposed.id, Err(Undecided::Overloaded));
                 continue;
             }
+
             let audit = host.audit();
             let needs_outcomes = audit.is_some() || self.proposals.is_awaited(&proposed.id);
             let mut outcomes = needs_outcomes.then(Outcomes::default);
-            let refused = |place| refusal_at(&proposed.refused, place);
+            let refused = |command_index| refusal_at(&proposed.refused, command_index);
             state.apply_group(&self.group, now, refused, outcomes.as_mut(), &mut self.details);
             note_sets(&*host, &self.group);
+
             if let Some(outcomes) = outcomes {
                 let performed = AppliedGroup { outcomes, index: log_id.index, position };
                 if let Some(audit) = audit {
@@ -443,6 +473,7 @@ impl<S: Disk> RaftStateMachine<TypeConfig> for StateMachine<S> {
                 self.take_turn(bytes.len()).await;
                 self.prepare(entry.log_id.index, data).await?;
             }
+
             self.apply_entry(entry).await?;
             if let Some(responder) = responder {
                 responder.send(ApplyResponse);
@@ -468,6 +499,7 @@ impl<S: Disk> RaftStateMachine<TypeConfig> for StateMachine<S> {
             meta: meta.clone(),
             removed: self.removed.borrow().clone(),
         };
+
         // Its format lets the snapshot show that these rules have begun, whatever else is in it.
         let format = match begun_rules(&*self.host) {
             BILLING_RULES.. => Format::Six,
@@ -477,6 +509,7 @@ impl<S: Disk> RaftStateMachine<TypeConfig> for StateMachine<S> {
             cluster: pending.cluster.at_least(format),
             ..pending
         }));
+
         let home = Arc::clone(&self.home);
         let counts = Arc::clone(&self.counts);
         SnapshotWriter { pending, meta, home, counts }
@@ -499,6 +532,7 @@ impl<S: Disk> RaftStateMachine<TypeConfig> for StateMachine<S> {
         if self.applied.is_none() {
             return Ok(self.first.clone().map(|(meta, snapshot)| Snapshot { meta, snapshot }));
         }
+
         let home = Arc::clone(&self.home);
         let read = move || {
             let home = lock(&home);
@@ -507,13 +541,13 @@ impl<S: Disk> RaftStateMachine<TypeConfig> for StateMachine<S> {
         Ok(run_blocking(read).await?.map(|(number, meta)| match meta {
             Ok(meta) => Snapshot { meta, snapshot: SnapshotFile { number } },
             Err(error) => {
-                // Raft would stop with an error, although the state is in memory. No snapshot has the
-                // number 0, so it tries again, and by then `node/damage.rs` has written a new one.
-                let (what, found_at) = (error.to_string(), self.clocks.read().raw);
+                // Raft would stop with an error, although the state is in memory. No snapshot has
+                // the number 0, so it tries again, and by then `node/damage.rs` has written a new
+                // one.
                 self.counts.damage.send_replace(Some(DamagedFile {
                     snapshot: Some(number),
-                    what,
-                    found_at,
+                    what: error.to_string(),
+                    found_at: self.clocks.read().raw,
                 }));
                 Snapshot { meta: SnapshotMeta::default(), snapshot: SnapshotFile { number: 0 } }
             }
@@ -527,11 +561,14 @@ fn note_sets(host: &dyn Host, group: &Group) {
     if !group.commands.iter().any(|command| matches!(command, Command::Amend { .. })) {
         return;
     }
+
     for (command, operands) in group.iter() {
         let is_set = matches!(command, Command::Amend { amend: Amend::Set(_), .. });
-        let emptied =
-            operands.charges.iter().filter(|charge| is_set || charge.on == ChargeOn::Clear);
-        emptied.for_each(|charge| host.note_set(core::slice::from_ref(charge)));
+        for charge in operands.charges {
+            if is_set || charge.on == ChargeOn::Clear {
+                host.note_set(core::slice::from_ref(charge));
+            }
+        }
     }
 }
 
@@ -544,8 +581,8 @@ pub fn meta_of<S: Disk>(home: &DataDirectory<S>, number: u64) -> io::Result<Snap
     if verified.cluster().is_empty() {
         // Earlier versions let a cluster's node run alone.
         let path = home.path_of(number);
-        let why = format!("{path} was written while this node ran alone");
-        return Err(io::Error::other(why));
+        let message = format!("{path} was written while this node ran alone");
+        return Err(io::Error::other(message));
     }
     decode_cluster_section(verified.cluster()).map(|(meta, ..)| meta)
 }
@@ -556,10 +593,11 @@ fn load_snapshot<S: Disk>(
     host: &dyn Host,
     number: u64,
 ) -> io::Result<LoadedSnapshot> {
-    let (verified, path) = {
-        let home = lock(home);
-        (home.read(number).map_err(io::Error::other)?, home.path_of(number))
-    };
+    let home = lock(home);
+    let verified = home.read(number).map_err(io::Error::other)?;
+    let path = home.path_of(number);
+    drop(home);
+
     let loaded = LoadedSnapshot::load(&verified, host);
     loaded.map_err(|error| io::Error::other(format!("{path}: {error}")))
 }
@@ -582,6 +620,7 @@ impl<S: Disk> RaftSnapshotBuilder<TypeConfig> for SnapshotWriter<S> {
             Ok((number, totals)) => Ok(OwnSnapshot { number: *number, index, totals: *totals }),
             Err(error) => Err(Arc::clone(error)),
         }));
+
         match written {
             Ok((number, _)) => {
                 Ok(Snapshot { meta: self.meta.clone(), snapshot: SnapshotFile { number } })
@@ -606,10 +645,11 @@ impl<S: Disk> SnapshotWriter<S> {
         let home = Arc::clone(&self.home);
         let written = run_blocking(move || {
             let began = SystemClock::raw();
-            let index = pending.applied.0;
+            let (index, _) = pending.applied;
             let draft = lock(&home).draft();
             let totals = draft.write(pending, &mut pacer())?.totals;
             let number = lock(&home).keep_at(&draft, index)?;
+
             let seconds = SystemClock::raw().saturating_sub(began) as f64 / SECOND as f64;
             let counters = totals.counters();
             let bytes = totals.bytes;

@@ -1,4 +1,5 @@
-//! Groups in a file of their own: a tag, each group's length and bytes as in the log, and a CRC-32C of all that.
+//! Groups in a file of their own: a tag, each group's length and bytes as in the log, and a CRC-32C
+//! of all that.
 
 use bytes::{Bytes, BytesMut};
 use tollkeeper_engine::group::Group;
@@ -23,8 +24,11 @@ pub fn encode(groups: &[Group]) -> Vec<u8> {
 /// The groups of a file. `None`: it is damaged.
 pub fn decode(file: &[u8]) -> Option<Vec<Group>> {
     let (checked, sum) = file.split_last_chunk()?;
-    let mut rest =
-        checked.strip_prefix(TAG).filter(|_| crc32c::crc32c(checked).to_le_bytes() == *sum)?;
+    let mut rest = checked.strip_prefix(TAG)?;
+    if crc32c::crc32c(checked).to_le_bytes() != *sum {
+        return None;
+    }
+
     let mut groups = Vec::new();
     while let Some((length, after)) = rest.split_first_chunk() {
         let (bytes, after) = after.split_at_checked(u32::from_le_bytes(*length) as usize)?;

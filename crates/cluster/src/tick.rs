@@ -22,7 +22,8 @@ impl Tick {
     pub(super) const SLOW: Duration = Self::FAST.saturating_mul(4);
 
     /// A grid that begins now. If the runtime has just started, its ticks are the moments at which
-    /// tokio sorts its timers, for which it would wake anyway. It rounds deadlines up to milliseconds.
+    /// tokio sorts its timers, for which it would wake anyway. It rounds deadlines up to
+    /// milliseconds.
     pub(super) fn start() -> Self {
         let now = Instant::now();
         Self { origin: now.checked_sub(Duration::from_millis(1)).unwrap_or(now) }

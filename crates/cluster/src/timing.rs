@@ -1,12 +1,12 @@
 //! How long a node waits for other nodes. All these waits follow from its election timeout.
 //!
-//! The setting changes only how long a node waits, never how often it sends: heartbeats and pings keep
-//! to the [tick](super::tick). So nodes with different settings work together.
+//! The setting changes only how long a node waits, never how often it sends: heartbeats and pings
+//! keep to the [tick](super::tick). So nodes with different settings work together.
 
 use std::time::Duration;
 
-/// The longest wait for the reply to a question. The clocks of the nodes are collected in rounds that
-/// wait for every reply, and count only for three seconds.
+/// The longest wait for the reply to a peer request. The clocks of the nodes are collected in
+/// rounds that wait for every reply, and count only for three seconds.
 const ASK_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// What a node assumes about its network and its machine.
@@ -35,14 +35,14 @@ impl Timing {
         Duration::from_nanos(nanos as u64)
     }
 
-    /// The longest election timeout, which is also the leader's lease. A follower waits out the lease
-    /// and then a random election timeout before it starts an election.
+    /// The longest election timeout, which is also the leader's lease. A follower waits out the
+    /// lease and then a random election timeout before it starts an election.
     pub const fn election_max(self) -> Duration {
         self.election.saturating_mul(2)
     }
 
-    /// After this long, the answer to a heartbeat is late, though it still counts. openraft wants it
-    /// shorter than an election timeout.
+    /// After this long, the answer to a heartbeat is late, though it still counts. openraft wants
+    /// it shorter than an election timeout.
     pub const fn heartbeat(self) -> Duration {
         self.election.saturating_sub(Duration::from_millis(100))
     }
@@ -58,35 +58,36 @@ impl Timing {
         self.election_max()
     }
 
-    /// A leader that no majority has answered for this long proposes nothing. A follower that has not
-    /// heard from its leader for this long forwards nothing. A proposal that was kept back in this
-    /// way is known not to be charged.
+    /// A leader that no majority has answered for this long proposes nothing. A follower that has
+    /// not heard from its leader for this long forwards nothing. A proposal that was kept back in
+    /// this way is known not to be charged.
     pub const fn out_of_contact(self) -> Duration {
         self.leaderless()
     }
 
     /// How long a proposal waits for its outcome once a leader took it.
     ///
-    /// If a new leader can be elected at all, it is elected within this time: a leader that loses its
-    /// majority falls silent after its lease, and several elections fit into the rest. A caller waits
-    /// at most for this long, plus [`Timing::leaderless`], plus one check interval of the batcher.
+    /// If a new leader can be elected at all, it is elected within this time: a leader that loses
+    /// its majority falls silent after its lease, and several elections fit into the rest. A caller
+    /// waits at most for this long, plus [`Timing::leaderless`], plus one check interval of the
+    /// batcher.
     pub fn forwarded(self) -> Duration {
         (5 * self.election_max()).max(Duration::from_secs(3))
     }
 
-    /// A node that has waited this long for a leader, or for a proposal, lets no caller wait any more.
-    /// An election ends sooner.
+    /// A node that has waited this long for a leader, or for a proposal, lets no caller wait any
+    /// more. An election ends sooner.
     pub fn stalled(self) -> Duration {
         self.stall(Duration::from_secs(1))
     }
 
-    /// How long another node may take to become the leader after a transfer. The others elect one of
-    /// themselves if it does not.
+    /// How long another node may take to become the leader after a transfer. The others elect one
+    /// of themselves if it does not.
     pub const fn transfer(self) -> Duration {
         self.election_max().saturating_mul(3)
     }
 
-    /// How long to wait for the reply to a question. It is shorter than [`Timing::leaderless`].
+    /// How long to wait for the reply to a peer request. It is shorter than [`Timing::leaderless`].
     pub fn ask(self) -> Duration {
         self.scale(Duration::from_millis(200)).min(ASK_TIME_MAX)
     }
@@ -96,8 +97,8 @@ impl Timing {
         5 * self.ask()
     }
 
-    /// How long a peer or a disk may stall before this node gives up on it: at least `least`, and as
-    /// long as followers wait for a silent leader.
+    /// How long a peer or a disk may stall before this node gives up on it: at least `least`, and
+    /// as long as followers wait for a silent leader.
     pub fn stall(self, least: Duration) -> Duration {
         (2 * self.election_max()).max(least)
     }

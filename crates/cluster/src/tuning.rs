@@ -1,7 +1,7 @@
 //! Thresholds that operators cannot set.
 //!
-//! The program always runs with [`Tuning::DEFAULT`]. A simulation has few requests and lasts for seconds,
-//! so it passes smaller numbers, with which it reaches both sides of each threshold.
+//! The program always runs with [`Tuning::DEFAULT`]. A simulation has few requests and lasts for
+//! seconds, so it passes smaller numbers, with which it reaches both sides of each threshold.
 
 use std::time::Duration;
 
@@ -15,13 +15,14 @@ pub struct Tuning {
     pub quick_nanos_max: u64,
     /// A leader does not wait for fewer callers than this.
     pub callers_min: usize,
-    /// If an entry answers this many proposals, and hardly any are left, the next ones wait for each other.
+    /// If an entry answers this many proposals, and hardly any are left, the next ones wait for
+    /// each other.
     pub gathered_min: usize,
-    /// After it has applied so many bytes, the state machine lets heartbeats have the thread, also between
-    /// the groups of an entry.
+    /// After it has applied this many bytes, the state machine lets heartbeats have the thread,
+    /// also between the groups of an entry.
     pub turn_bytes_max: usize,
-    /// The most entries that the log keeps although a snapshot covers them. A node that was away for a
-    /// moment can then catch up without a snapshot.
+    /// The most entries that the log keeps although a snapshot covers them. A node that was away
+    /// for a moment can then catch up without a snapshot.
     pub log_entries_kept: u64,
     /// The lease of a holder with the default election timeout.
     pub lease: Duration,
@@ -39,7 +40,7 @@ impl Tuning {
         quick_nanos_max: 2_000_000,
         callers_min: 20,
         gathered_min: 8,
-        // They take about a millisecond.
+        // Applying this many bytes takes about a millisecond.
         turn_bytes_max: 64 << 10,
         log_entries_kept: 20_000,
         lease: Duration::from_secs(1),

@@ -14,8 +14,8 @@ use super::runtime::Runtime;
 /// removed.
 pub type NodeId = u64;
 
-/// All seats are below this. A node that replaces itself adds it to its number, so the nodes on seat 3
-/// are 3, 10000000003, 20000000003 and so on.
+/// All seats are below this. A node that replaces itself adds it to its number, so the nodes on
+/// seat 3 are 3, 10000000003, 20000000003 and so on.
 pub const SEATS: NodeId = 10_000_000_000;
 
 /// The seat of a node: its `--node-id`, and what its certificate names.
@@ -61,13 +61,13 @@ pub const REMOVED_NODES_MAX: usize = 10_000;
 pub type LogId = openraft::type_config::alias::LogIdOf<TypeConfig>;
 /// A leader, as log entries name it: term and node.
 pub type LeaderId = openraft::type_config::alias::CommittedLeaderIdOf<TypeConfig>;
-/// A vote.
+/// The term and the node for which a node has voted, and whether a majority has done so.
 pub type Vote = openraft::type_config::alias::VoteOf<TypeConfig>;
 /// The members, and the entry that made them so.
 pub type Membership = openraft::type_config::alias::StoredMembershipOf<TypeConfig>;
 /// What Raft needs to know about a snapshot.
 pub type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<TypeConfig>;
-/// A snapshot.
+/// A snapshot file, with what Raft needs to know about it.
 pub type Snapshot = openraft::type_config::alias::SnapshotOf<TypeConfig, SnapshotFile>;
 /// A log entry with its position.
 pub type LogEntry = openraft::type_config::alias::EntryOf<TypeConfig>;

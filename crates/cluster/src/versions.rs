@@ -130,24 +130,25 @@ pub(super) const OLDEST_RELEASED_RULES: u8 = 4;
 /// The rules that entries need which set the clock or its lead.
 pub(super) const CLOCK_RULES: u8 = 3;
 
-/// From these rules on, buckets keep the units used when their quota changes. That concerns all entries,
-/// so all have these rules once every member knows them.
+/// From these rules on, buckets keep the units used when their quota changes. That concerns all
+/// entries, so all have these rules once every member knows them.
 pub(super) const UNITS_RULES: u8 = 6;
 
-/// From these rules on, a refund allows for the skips of wall time since its charge. Any entry may be a
-/// skip, so all have these rules too once every member knows them. They also have late charges, and a
-/// bound on write-offs.
+/// From these rules on, a refund allows for the skips of wall time since its charge. Any entry may
+/// be a skip, so all have these rules too once every member knows them. They also have late
+/// charges, and a bound on write-offs.
 pub(super) const SKIPS_RULES: u8 = 7;
 
-/// From these rules on, totals are kept as `engine::totals` describes it, and not as 0.3.0 kept them. Any
-/// entry may change a total, so all have these rules once every member knows them.
+/// From these rules on, totals are kept as `engine::totals` describes it, and not as 0.3.0 kept
+/// them. Any entry may change a total, so all have these rules once every member knows them.
 pub const BILLING_RULES: u8 = 8;
 
 /// The rules that a batch of operator changes needs.
 pub const BATCH_RULES: u8 = 6;
 
-/// The rules that an override needs which is on top of another, or for a network. The bytes of a change do
-/// not show the second, because it depends on the policy. So the node that is asked must check it.
+/// The rules that an override needs which is on top of another, or for a network. The bytes of a
+/// change do not show the second, because it depends on the policy. So the node that is asked must
+/// check it.
 pub const OVERRIDE_RULES: u8 = 7;
 
 /// Whether an encoded change is a batch of operator changes.
@@ -162,7 +163,8 @@ fn gives_scripts(change: &[u8]) -> bool {
             if principal.rights.written().contains(Rights::SCRIPTS))
 }
 
-/// Whether an encoded change has orders for credits, or a principal with the bit of the right `credits`.
+/// Whether an encoded change has orders for credits, or a principal with the bit of the right
+/// `credits`.
 fn concerns_credits(change: &[u8]) -> bool {
     match change {
         [2, 10, 0, ..] => true,
@@ -192,7 +194,9 @@ fn has_long_period(change: &[u8]) -> bool {
         Ok(OperatorChange::SetOverride(record)) => {
             record.quota.is_some_and(|text| text.contains("quarter") || text.contains("year"))
         }
-        Ok(OperatorChange::SetCounters(set)) => set.counters.iter().any(|of| is_long(&of.quota)),
+        Ok(OperatorChange::SetCounters(set)) => {
+            set.counters.iter().any(|counter| is_long(&counter.quota))
+        }
         _ => false,
     }
 }
@@ -231,15 +235,14 @@ pub fn kind_of_change(first: u8) -> u8 {
 /// The mark in the header of a group, which says what rules it needs.
 pub(super) fn mark_of(group: &Group) -> u8 {
     // Most groups have only plain checks, which every version knows.
-    if group.commands.iter().all(|command| {
+    let is_plain_check = |command: &Command| {
         matches!(command, Command::Check { id: None | Some(RequestId::Numbered { .. }), .. })
-    }) && group
-        .charges
-        .iter()
-        .all(|charge| charge.on == ChargeOn::Allow && !is_long(&charge.quota))
-    {
+    };
+    let is_plain_charge = |charge: &Charge| charge.on == ChargeOn::Allow && !is_long(&charge.quota);
+    if group.commands.iter().all(is_plain_check) && group.charges.iter().all(is_plain_charge) {
         return 0;
     }
+
     let rules = newest(|version| {
         group.commands.iter().any(version.command)
             || group.steps.iter().any(version.step)

@@ -1,6 +1,6 @@
-//! Connects a node with an empty data directory to other nodes. It has no Raft, so it never votes. It
-//! waits for an invitation, or for a new number on its seat (`seats.rs`). `states` decides what each
-//! message does, and this file reads and writes their bytes.
+//! Connects a node with an empty data directory to other nodes. It has no Raft, so it never votes.
+//! It waits for an invitation, or for a new number on its seat (`seats.rs`). `states` decides what
+//! each message does, and this file reads and writes their bytes.
 
 mod states;
 
@@ -25,10 +25,11 @@ use states::{EmptyNode, Message, Outcome, Sender};
 
 pub use states::{Invitation, Refusal};
 
-/// The question for a ticket. The answer has 8 bytes.
+/// The peer request for a ticket. The answer has 8 bytes.
 const ASK_TICKET: u8 = 4;
 
-/// First byte of an invitation under a new number. The ticket, the number and the cluster's id and seed follow.
+/// First byte of an invitation under a new number. The ticket, the number and the cluster's id and
+/// seed follow.
 const SUCCESSION: u8 = 5;
 
 /// The answer to an invitation that the node follows.
@@ -42,15 +43,15 @@ pub struct Newcomer {
     pub name: String,
     /// A random number from which its tickets count. `None`: it takes no new number.
     pub first_ticket: Option<u64>,
-    /// Its clocks.
+    /// The clocks by which a cluster's hold on the node ends.
     pub clocks: Arc<dyn Clocks>,
 }
 
 /// A node that waits.
 pub struct Waiting {
-    /// Its transport, which must [serve questions](Peers::serve_questions).
+    /// Its transport, which must [serve peer requests](Peers::serve_questions).
     pub peers: Peers,
-    /// Its state.
+    /// What the node has heard from peers and operators so far.
     pub state: Arc<WaitingState>,
     /// Resolves when it joins the cluster of another node.
     pub invited: oneshot::Receiver<Invitation>,
@@ -67,7 +68,8 @@ pub struct WaitingState {
     pub problem: Arc<OnceLock<String>>,
 }
 
-/// A `cluster init` that runs at this node. If this is dropped before its end, the node is empty again.
+/// A `cluster init` that runs at this node. If this is dropped before its end, the node is empty
+/// again.
 pub struct Founding<'s>(&'s WaitingState);
 
 impl Newcomer {
@@ -95,8 +97,8 @@ impl Newcomer {
     }
 }
 
-/// Invites these nodes, all at the same time. Returns for each whether it accepts, or why not. A node
-/// saves nothing until [`confirm`], or another question for a member, reaches it.
+/// Invites these nodes, all at the same time. Returns for each whether it accepts, or why not. A
+/// node saves nothing until [`confirm`], or another peer request for a member, reaches it.
 pub async fn invite(
     peers: &Peers,
     nodes: &[NodeId],
@@ -106,19 +108,19 @@ pub async fn invite(
 }
 
 async fn invite_one(peers: &Peers, node: NodeId, identity: InstanceIdentity) -> io::Result<()> {
-    let question = [&[INVITATION][..], &identity.encode()].concat();
-    match peers.ask(node, question.into()).await? {
+    let request = [&[INVITATION][..], &identity.encode()].concat();
+    match peers.ask(node, request.into()).await? {
         answer if answer == ACCEPTED => Ok(()),
         answer if answer.is_empty() => Err(io::Error::other("it does not take the invitation")),
         answer => Err(io::Error::other(read_text(&answer))),
     }
 }
 
-/// Tells nodes that were invited that they are members now. If this is lost, the next question for their
-/// status does the same.
+/// Tells nodes that were invited that they are members now. If this is lost, the next request for
+/// their status does the same.
 pub async fn confirm(peers: &Peers, nodes: &[NodeId]) {
-    let question = Bytes::from_static(&[ASK_STATUS]);
-    join_all(nodes.iter().map(|node| peers.ask(*node, question.clone()))).await;
+    let request = Bytes::from_static(&[ASK_STATUS]);
+    join_all(nodes.iter().map(|node| peers.ask(*node, request.clone()))).await;
 }
 
 /// Takes a ticket from the waiting node that answers as `node`.
@@ -127,16 +129,16 @@ pub(super) async fn ask_ticket(peers: &Peers, node: NodeId, within: Duration) ->
     answer.ok()?.try_get_u64_le().ok()
 }
 
-/// The question that gives a number to the node whose last ticket this is.
+/// The peer request that gives a number to the node whose last ticket this is.
 pub(super) fn succession(ticket: u64, node: NodeId, identity: InstanceIdentity) -> Bytes {
     let ticket = ticket.to_le_bytes();
     let node = node.to_le_bytes();
     [&[SUCCESSION][..], &ticket, &node, &identity.encode()].concat().into()
 }
 
-/// Reads a question. Returns `None` if it is malformed.
-fn read_message(question: &[u8]) -> Option<Message> {
-    let (&kind, mut rest) = question.split_first()?;
+/// Reads a peer request. Returns `None` if it is malformed.
+fn read_message(request: &[u8]) -> Option<Message> {
+    let (&kind, mut rest) = request.split_first()?;
     Some(match kind {
         INVITATION => Message::Invite(InstanceIdentity::decode(rest).ok()?),
         ASK_TICKET => Message::AskTicket,
@@ -177,10 +179,7 @@ impl WaitingState {
     fn note_lost(&self, peer: NodeId) {
         let node = self.seat;
         self.problem.get_or_init(|| {
-            let remedy = match self.takes_new_number {
-                true => "a leader with --self-replace gives it a new number by itself".to_owned(),
-                false => how_to_replace(node),
-            };
+let remedy = if self.takes_new_number { "a leader with --self-replace gives it a new number by itself".to_owned() } else { how_to_replace(node) };
             let problem = format!(
                 "node {peer} knows node {node} as a member, but this data directory is empty, so the \
                  node takes no part; {remedy}. {WITHOUT_MAJORITY}"
@@ -193,8 +192,10 @@ impl WaitingState {
     fn join(&self, peer: NodeId, invitation: Invitation) {
         logging::info!(peer, node = invitation.node, "joins a cluster");
         let join = self.join.lock().unwrap_or_else(PoisonError::into_inner).take();
-        // Nobody listens if the node is stopping.
-        let _ = join.map(|join| join.send(invitation));
+        if let Some(join) = join {
+            // Nobody listens if the node is stopping.
+            let _ = join.send(invitation);
+        }
     }
 }
 
@@ -207,7 +208,8 @@ impl Founding<'_> {
         self.0.lock().expect_founding()
     }
 
-    /// Creates the cluster with `save`, unless the node may no longer. No message is handled meanwhile.
+    /// Creates the cluster with `save`, unless the node may no longer. No message is handled
+    /// meanwhile.
     ///
     /// # Errors
     /// Those of [`Founding::check`] and of `save`.
@@ -239,8 +241,8 @@ impl peer::PeerHandler for WaitingState {
 
     fn on_link_down(&self, _: NodeId, _: LinkDirection, _: u64) {}
 
-    fn answer_peer_request(&self, from: Caller, question: Bytes) -> Bytes {
-        let Some(message) = read_message(&question) else { return Bytes::new() };
+    fn answer_peer_request(&self, from: Caller, request: Bytes) -> Bytes {
+        let Some(message) = read_message(&request) else { return Bytes::new() };
         let sender = Sender { cluster: from.cluster, node: from.node, at: self.now() };
         let outcome = self.lock().handle(sender, message);
         match outcome {

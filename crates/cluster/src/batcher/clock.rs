@@ -12,12 +12,13 @@ use crate::entry::Action;
 use crate::proposals::AppliedState;
 use crate::timing::Timing;
 
-/// The first leader of a cluster waits for clocks that agree as long as for this many questions.
+/// The first leader of a cluster waits for clocks that agree, but for at most this many timeouts of
+/// a peer request.
 const FIRST_ASKS_MAX: u32 = 10;
 
-/// A leader that has restarted waits for the clocks as long as for this many questions. They tell it how
-/// much time to skip, and what it admitted before the skip would leave its windows too early. Its majority
-/// answers unless the machines stand still.
+/// A leader that has restarted waits for the other clocks for at most this many timeouts of a peer
+/// request. The clocks tell it how much time to skip, and what it admitted before the skip would
+/// leave its windows too early. Its majority answers unless the machines stand still.
 const RESTARTED_ASKS_MAX: u32 = 150;
 
 /// Starts the clock of a node that has led since the raw time `since`. Returns `None` if it should
@@ -25,22 +26,32 @@ const RESTARTED_ASKS_MAX: u32 = 150;
 pub(super) fn start(
     applied: &AppliedState,
     counts: &NodeCounts,
-    (reading, first_time): (ClockReading, Timestamp),
+    reading: ClockReading,
+    first_time: Timestamp,
     since: u64,
     timing: Timing,
 ) -> Option<Stamper> {
     let majority = counts.majority_clock();
     let raw = reading.raw;
     let waited = Duration::from_nanos(raw.saturating_sub(since));
+
     if let Some(now) = applied.now_at(raw) {
         let asks_max = if majority.has_caught_up() { 1 } else { RESTARTED_ASKS_MAX };
-        return (majority.correction(now, raw).is_some() || waited >= asks_max * timing.ask())
-            .then(|| Stamper::begin(applied.now, applied.raw));
+        let may_begin =
+            majority.correction(now, raw).is_some() || waited >= asks_max * timing.ask();
+        return may_begin.then(|| Stamper::begin(applied.now, applied.raw));
     }
-    let at = |wall| Now::new(first_time, UtcTime::from_nanos(wall));
-    let found = majority.correction(at(reading.wall), raw);
-    (found.is_some_and(|found| found.is_certain) || waited >= FIRST_ASKS_MAX * timing.ask())
-        .then(|| Stamper::begin(at(found.map_or(reading.wall, |found| found.target)), raw))
+
+    // No entry has a time yet, so this leader chooses the first one.
+    let local_now = Now::new(first_time, UtcTime::from_nanos(reading.wall));
+    let correction = majority.correction(local_now, raw);
+    let is_certain = correction.is_some_and(|correction| correction.is_certain);
+    if !is_certain && waited < FIRST_ASKS_MAX * timing.ask() {
+        return None;
+    }
+
+    let wall = correction.map_or(reading.wall, |correction| correction.target);
+    Some(Stamper::begin(Now::new(first_time, UtcTime::from_nanos(wall)), raw))
 }
 
 /// Corrects wall time. Returns the action for a log entry if the other nodes must learn of the
@@ -52,18 +63,21 @@ pub(super) fn correct(
     raw: u64,
 ) -> Option<Action> {
     let now = applied.advanced_to(stamper.now(raw));
-    let found = counts.majority_clock().correction(now, raw)?;
-    if found.is_certain && counts.clock_repair_due.swap(false, Ordering::Relaxed) {
-        return Some(Action::SetClock(UtcTime::from_nanos(found.target)));
+    let correction = counts.majority_clock().correction(now, raw)?;
+
+    if correction.is_certain && counts.clock_repair_due.swap(false, Ordering::Relaxed) {
+        return Some(Action::SetClock(UtcTime::from_nanos(correction.target)));
     }
-    if let Some(wall) = found.skip_to {
+
+    if let Some(wall) = correction.skip_to {
         let seconds = wall.saturating_sub(now.aligned().as_nanos()) / SECOND;
         logging::info!(seconds, "wall time skips the time that this node has missed");
         stamper.skip(ClockReading { raw, wall });
         return Some(Action::Fence);
     }
-    stamper.slew(ClockReading { raw, wall: found.target });
-    (found.lead_seconds != now.lead.seconds).then_some(Action::Lead(found.lead_seconds))
+
+    stamper.slew(ClockReading { raw, wall: correction.target });
+    (correction.lead_seconds != now.lead.seconds).then_some(Action::Lead(correction.lead_seconds))
 }
 
 #[cfg(test)]
@@ -72,15 +86,17 @@ mod tests {
 
     use super::*;
 
-    /// Regression: after a second without an answer, it went on from its last stamp and skipped later.
+    /// Regression: after a second without an answer, it went on from its last stamp and skipped
+    /// later.
     #[test]
     fn a_restarted_leader_stamps_nothing_before_it_knows_how_much_time_it_has_missed() {
         let (stopped_at, raw) = (1_000 * SECOND, 20 * SECOND);
         let now = Now::new(Timestamp::from_nanos(1), UtcTime::from_nanos(stopped_at));
         let applied = AppliedState { now, raw: SECOND, log_id: None };
         let (counts, wall) = (NodeCounts::default(), stopped_at + 100 * SECOND);
-        let clocks = (ClockReading { raw, wall }, Timestamp::default());
-        let begin = || start(&applied, &counts, clocks, SECOND, Timing::DEFAULT);
+        let reading = ClockReading { raw, wall };
+        let begin =
+            || start(&applied, &counts, reading, Timestamp::default(), SECOND, Timing::DEFAULT);
         assert!(begin().is_none());
         let report = ClockReport { system: wall, counted: None, raw };
         counts.majority_clock().note_reports(vec![report; 2], 3);

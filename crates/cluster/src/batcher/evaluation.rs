@@ -1,5 +1,6 @@
-//! The requests of Redis clients at the leader. Each is evaluated, and its effects take its place in
-//! the queue. A long one runs on another thread. Later requests wait for it, and nothing else does.
+//! The requests of Redis clients at the leader. Each is evaluated, and its effects take its place
+//! in the queue. A long one runs on another thread. Later requests wait for it, and nothing else
+//! does.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -21,26 +22,27 @@ use crate::types::NodeId;
 use super::QUEUE_MAX;
 use super::forwarding::Proposal;
 
-/// No request is evaluated while the queue has so many bytes.
+/// No request is evaluated while the leader's queue has at least this many bytes.
 const QUEUED_BYTES_MAX: usize = 4 << 20;
 
+/// The requests of Redis clients that a leader has taken, and whose effects it does not know yet.
 pub(super) struct Evaluation {
-    /// Each with the time when it was first seen here.
+    /// The requests in order, each with the time at which [`Evaluation::go_on`] first saw it.
     waiting: VecDeque<(ProposedGroup, Option<Timestamp>)>,
-    /// `None` while it is on the other thread.
+    /// `None` while a long request has the evaluator on another thread.
     evaluator: Option<Box<Evaluator>>,
-    /// By this it comes back, with what it has made of the request.
-    back: Option<oneshot::Receiver<(Box<Evaluator>, ProposedGroup)>>,
+    /// Brings the evaluator back from that thread, with the effects of the request.
+    slow_result: Option<oneshot::Receiver<(Box<Evaluator>, ProposedGroup)>>,
 }
 
 impl Evaluation {
     pub(super) fn new(term: u64, sizes: Sizes) -> Self {
         let evaluator = Some(Box::new(Evaluator::leading(term).with_sizes(sizes)));
-        Self { waiting: VecDeque::new(), evaluator, back: None }
+        Self { waiting: VecDeque::new(), evaluator, slow_result: None }
     }
 
     pub(super) fn is_idle(&self) -> bool {
-        self.waiting.is_empty() && self.back.is_none()
+        self.waiting.is_empty() && self.slow_result.is_none()
     }
 
     pub(super) fn push(&mut self, group: ProposedGroup) {
@@ -55,52 +57,75 @@ impl Evaluation {
         taken.into_iter().map(|(group, _)| Proposal::Group(group))
     }
 
-    /// Evaluates some requests, and appends them to the queue. Returns whether it should go on soon.
-    pub(super) fn go_on(
-        &mut self,
-        (host, proposals): (&Arc<dyn Host>, &Arc<Proposals>),
-        clock: impl Fn() -> Now + Clone + Send + 'static,
-        are_all_new: bool,
-        queue: &mut VecDeque<Proposal>,
-    ) -> bool {
-        if let Some((evaluator, group)) = self.back.as_mut().and_then(|back| back.try_recv().ok()) {
+    /// Queues the effects of the long request, if the other thread has finished it.
+    fn collect_slow_result(&mut self, queue: &mut VecDeque<Proposal>) {
+        if let Some((evaluator, group)) =
+            self.slow_result.as_mut().and_then(|slow_result| slow_result.try_recv().ok())
+        {
             self.evaluator = Some(evaluator);
-            self.back = None;
+            self.slow_result = None;
             queue.push_back(Proposal::Group(group));
         }
-        // Their callers must hear of it before they stop waiting. Then nothing is done behind their backs.
+
+        debug_assert!(
+            self.evaluator.is_some() != self.slow_result.is_some(),
+            "the evaluator is either here or on the other thread"
+        );
+    }
+
+    /// Evaluates some requests, and appends them to the queue. Returns whether it should go on
+    /// soon.
+    pub(super) fn go_on(
+        &mut self,
+        host: &Arc<dyn Host>,
+        proposals: &Arc<Proposals>,
+        clock: impl Fn() -> Now + Clone + Send + 'static,
+        are_all_upgraded: bool,
+        queue: &mut VecDeque<Proposal>,
+    ) -> bool {
+        self.collect_slow_result(queue);
+
+        // A late request is refused while its caller still waits. So no request takes effect after
+        // its caller has given up.
         let now = clock();
         let max_delay = proposals.timing().forwarded().as_nanos() as u64 / 2;
-        let new = self.waiting.iter_mut().rev().take_while(|(_, since)| since.is_none());
-        new.for_each(|(_, since)| *since = Some(now.time));
+        for (_, since) in self.waiting.iter_mut().rev().take_while(|(_, since)| since.is_none()) {
+            *since = Some(now.time);
+        }
+
         let mut steps = 0;
         let mut bytes = queue.iter().map(Proposal::bytes).sum::<usize>();
         while let Some((mut group, since)) = self.waiting.pop_front() {
             let is_late = since.is_some_and(|since| now.time.since(since).get() > max_delay);
-            if !are_all_new || is_late || self.waiting.len() >= QUEUE_MAX {
-                group.policy = if are_all_new { group.policy } else { TOO_NEW };
+            if !are_all_upgraded || is_late || self.waiting.len() >= QUEUE_MAX {
+                if !are_all_upgraded {
+                    group.policy = TOO_NEW;
+                }
                 set_command(&mut group, Command::Evaluate { bytes: 0, bytes_max: 0 }, Vec::new());
                 queue.push_back(Proposal::Group(group));
                 continue;
             }
+
             let may_begin = steps < ANSWER_STEPS && bytes < QUEUED_BYTES_MAX;
             let Some(mut evaluator) = self.evaluator.take_if(|_| may_begin) else {
                 self.waiting.push_front((group, since));
                 break;
             };
-            if let Some(more) =
+
+            if let Some(steps_taken) =
                 evaluate(&mut evaluator, host.state(), &mut group, &clock, Effort::Quick)
             {
-                steps += more;
+                steps += steps_taken;
                 bytes += group.bytes();
                 queue.push_back(Proposal::Group(group));
                 self.evaluator = Some(evaluator);
                 continue;
             }
-            let (sender, back) = oneshot::channel();
+
+            let (sender, slow_result) = oneshot::channel();
             let host = Arc::clone(host);
             let proposals = Arc::clone(proposals);
-            self.back = Some(back);
+            self.slow_result = Some(slow_result);
             let clock = clock.clone();
             start_slow(move || {
                 evaluate(&mut evaluator, host.state(), &mut group, &clock, Effort::Full);
@@ -109,11 +134,13 @@ impl Evaluation {
                 proposals.wake.notify_one();
             });
         }
+
         steps >= ANSWER_STEPS && !self.waiting.is_empty()
     }
 }
 
-/// Replaces a request by its effects, as [`Evaluator::evaluate`] does it.
+/// Replaces a request by its effects, and returns how many steps that took. Returns `None` if the
+/// request needs more than this effort.
 fn evaluate(
     evaluator: &mut Evaluator,
     state: &State,
@@ -131,11 +158,13 @@ fn evaluate(
             return Some(0);
         }
     };
+
     let steps = evaluator.evaluate(state, &group.calls, bytes_max, now, effort, &mut record)?;
     set_command(proposed, Command::Effects { bytes: record.len() as u32 }, record);
     Some(steps)
 }
 
+/// Replaces the body of a group by a single command for the Redis store.
 fn set_command(proposed: &mut ProposedGroup, command: Command, bytes: Vec<u8>) {
     let mut body = BytesMut::new();
     encode_group(&Group::for_store(command, bytes), &mut body);

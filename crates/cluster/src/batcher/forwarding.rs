@@ -6,6 +6,14 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use crate::entry::{Action, EntryData, Malformed, ProposalId, ProposedGroup};
 use crate::proposals::ProposalPayload;
 
+/// The bytes of a frame before its proposals: `term`, `after` and the number of proposals.
+const FRAME_HEADER_BYTES: usize = 20;
+
+// The first byte of each proposal in a frame.
+const KIND_GROUP: u8 = 1;
+const KIND_CHANGE: u8 = 2;
+
+/// A group or a change that has an id, and is in no log entry yet.
 pub(super) enum Proposal {
     Group(ProposedGroup),
     Change(ProposalId, Bytes),
@@ -48,18 +56,19 @@ pub(super) struct ForwardFrame {
 impl ForwardFrame {
     pub(super) fn encode(&self) -> Bytes {
         let bytes: usize = self.proposals.iter().map(|proposal| 1 + proposal.bytes()).sum();
-        let mut out = BytesMut::with_capacity(20 + bytes);
+        let mut out = BytesMut::with_capacity(FRAME_HEADER_BYTES + bytes);
         out.put_u64_le(self.term);
         out.put_u64_le(self.after);
         out.put_u32_le(self.proposals.len() as u32);
+
         for proposal in &self.proposals {
             match proposal {
                 Proposal::Group(group) => {
-                    out.put_u8(1);
+                    out.put_u8(KIND_GROUP);
                     group.encode(&mut out);
                 }
                 Proposal::Change(id, change) => {
-                    out.put_u8(2);
+                    out.put_u8(KIND_CHANGE);
                     id.encode(&mut out);
                     out.put_u32_le(change.len() as u32);
                     out.put_slice(change);
@@ -70,20 +79,21 @@ impl ForwardFrame {
     }
 
     pub(super) fn decode(mut bytes: Bytes) -> Result<Self, Malformed> {
-        if bytes.len() < 20 {
+        if bytes.len() < FRAME_HEADER_BYTES {
             return Err(Malformed::Short);
         }
         let term = bytes.get_u64_le();
         let after = bytes.get_u64_le();
         let count = bytes.get_u32_le();
+
         let mut proposals = Vec::new();
         for _ in 0..count {
             if bytes.is_empty() {
                 return Err(Malformed::Short);
             }
             proposals.push(match bytes.get_u8() {
-                1 => Proposal::Group(ProposedGroup::decode(&mut bytes)?),
-                2 => {
+                KIND_GROUP => Proposal::Group(ProposedGroup::decode(&mut bytes)?),
+                KIND_CHANGE => {
                     let id = ProposalId::decode(&mut bytes)?;
                     let length = bytes.try_get_u32_le().map_err(|_| Malformed::Short)? as usize;
                     if bytes.len() < length {
@@ -105,6 +115,7 @@ impl ForwardFrame {
 }
 
 impl EntryData {
+    /// Takes the proposals out of an entry that Raft did not append.
     pub(super) fn into_proposals(self) -> Vec<Proposal> {
         match self.action {
             Action::Groups(groups) => groups.into_iter().map(Proposal::Group).collect(),

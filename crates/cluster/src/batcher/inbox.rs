@@ -23,12 +23,13 @@ pub struct Inbox {
     frames: Mutex<VecDeque<ForwardFrame>>,
     bytes: AtomicUsize,
     pub(super) is_reconnected: AtomicBool,
+    /// The raw time of the leader's last heartbeat; 0 if there was none.
     heard_at: AtomicU64,
     committed: AtomicU64,
 }
 
 impl Inbox {
-    /// Adds a frame that the node `from` sent. Returns whether there is room for more.
+    /// Adds a frame that the node `from` sent. Returns whether the inbox has capacity for more.
     ///
     /// # Errors
     /// The frame is malformed, or has a proposal of another node.
@@ -39,6 +40,7 @@ impl Inbox {
         if let Some(found) = nodes.find(|node| *node != from) {
             return Err(Malformed::Field { field: "the node of a forwarded proposal", found });
         }
+
         self.frames.lock().unwrap_or_else(PoisonError::into_inner).push_back(frame);
         let before = self.bytes.fetch_add(bytes, Ordering::Relaxed);
         Ok(before + bytes < INBOX_BYTES_MAX)
@@ -69,7 +71,7 @@ impl Inbox {
         heard_at > 0 && u128::from(raw.saturating_sub(heard_at)) < span.as_nanos()
     }
 
-    /// Whether there is room for another frame.
+    /// Whether the transport may read another frame from the links.
     pub fn has_capacity(&self) -> bool {
         self.bytes.load(Ordering::Relaxed) < INBOX_BYTES_MAX
     }

@@ -53,17 +53,18 @@ pub(super) struct LeaderState {
     pub(super) unapplied: Arc<AtomicUsize>,
     /// Proposals of entries that Raft did not append. They are proposed again.
     pub(super) rejected: Arc<Mutex<Vec<Proposal>>>,
-    /// An entry about the time that goes before all others. The first one is the fence.
+    /// An entry about the time that goes before all others. The first one is a *fence*, an entry
+    /// that carries only the time.
     pub(super) clock_entry: Option<Action>,
     /// Whether an entry that changes the clock is on its way. The next stamp depends on it.
     pub(super) awaits_clock: bool,
     /// The wait for the callers of the last entry.
     pub(super) gathering: Gathering,
-    /// Until which raw time reports wait for those of other holders.
-    pub(super) reports_until: Option<u64>,
+    /// Until which raw time flushes wait for those of other holders.
+    pub(super) flushes_until: Option<u64>,
     /// The rules that its entries have begun. They may not be applied yet.
     begun_rules: u8,
-    /// The groups in the last entry, until that wait begins.
+    /// The number of groups in the last entry, until `gathering` has been told of them.
     last_groups: usize,
     /// The memory that the last entries may take once they are applied, the newest first.
     demands: [Demand; UNAPPLIED_MAX],
@@ -91,7 +92,7 @@ impl LeaderState {
             clock_entry: Some(Action::Fence),
             awaits_clock: false,
             gathering: Gathering::new(tuning.callers_min),
-            reports_until: None,
+            flushes_until: None,
             begun_rules: 1,
             last_groups: 0,
             demands: Default::default(),
@@ -99,8 +100,8 @@ impl LeaderState {
         }
     }
 
-    /// The rules for the next entry, which needs these. Rules that have begun never end, even if a member
-    /// goes down while the first entry with them is on its way.
+    /// The rules for the next entry, which are at least the `needed` ones. Rules that have begun
+    /// never end, even if a member goes down while the first entry with them is on its way.
     pub(super) fn keep_rules(&mut self, needed: u8) -> u8 {
         let rules = needed.max(self.begun_rules);
         if rules >= UNITS_RULES {
@@ -141,6 +142,7 @@ impl LeaderState {
         if frame.term != self.leader.term || frame.after > last {
             return;
         }
+
         for proposal in frame.proposals {
             let ProposalId { node, incarnation, sequence } = *proposal.id();
             let last = self.received.entry(node).or_insert(Received { incarnation, sequence: 0 });
@@ -151,6 +153,7 @@ impl LeaderState {
                 continue;
             }
             last.sequence = sequence;
+
             match check(&proposal, host, &mut self.checked) {
                 Ok(()) => self.push(proposal),
                 Err(invalid) if counts.malformed.is_due() => {
@@ -165,17 +168,18 @@ impl LeaderState {
         }
     }
 
-    /// Whether the queue should wait: for entries that are `unapplied`, or for the callers that the last
-    /// one has answered.
+    /// Whether the queue should wait: for entries that are `unapplied`, or for the callers that the
+    /// last one has answered.
     pub(super) fn is_held_back(&mut self, pace: Pace, unapplied: usize, raw: u64) -> bool {
-        let mut sizes = self.queue.iter().scan(0, |bytes, proposal| {
-            *bytes += proposal.bytes();
-            Some(*bytes)
+        let mut bytes = 0;
+        let is_short = self.queue.iter().all(|proposal| {
+            bytes += proposal.bytes();
+            pace.holds_back(bytes)
         });
-        let is_short = sizes.all(|bytes| pace.holds_back(bytes));
         if unapplied > 0 {
             return is_short && pace.holds_back(0);
         }
+
         if self.last_groups > 0 && pace.holds_back(0) {
             self.gathering.begin(self.queue.len(), self.last_groups, raw);
         }
@@ -183,19 +187,19 @@ impl LeaderState {
         self.gathering.goes_on(self.queue.len(), is_short, raw)
     }
 
-    /// Whether the queue has only reports, which should wait for those of the other holders. All holders
-    /// report at the same moments, so that one entry can have them all.
-    pub(super) fn gathers_reports(&mut self, state: &State, pace: Pace, raw: u64) -> bool {
-        let is_report =
-            |it: &Proposal| matches!(it, Proposal::Group(group) if is_of_holder(&group.body));
+    /// Whether the queue has only flushes, which should wait for those of the other holders. All
+    /// holders flush at the same moments, so that one entry can have them all.
+    pub(super) fn gathers_flushes(&mut self, state: &State, pace: Pace, raw: u64) -> bool {
+        let is_flush = |proposal: &Proposal| matches!(proposal, Proposal::Group(group) if is_of_holder(&group.body));
         let gathers = state.has_margins() && pace.holds_back(0) && !self.queue.is_empty() && {
             let ledger = state.ledger();
             self.queue.len() < ledger.holders().len()
-                && self.queue.iter().all(is_report)
+                && self.queue.iter().all(is_flush)
                 && !ledger.is_recalling()
         };
-        self.reports_until = gathers.then(|| self.reports_until.unwrap_or(raw + GATHER_NANOS_MAX));
-        self.reports_until.is_some_and(|until| raw < until)
+
+        self.flushes_until = gathers.then(|| self.flushes_until.unwrap_or(raw + GATHER_NANOS_MAX));
+        self.flushes_until.is_some_and(|until| raw < until)
     }
 
     /// What the next entry does, if there is anything but requests to do.
@@ -217,8 +221,9 @@ impl LeaderState {
         None
     }
 
-    /// The requests for the next entry, which is applied at about `now`. It has at most `bytes_max`,
-    /// unless a single group has more. The segments of a real node have room for the largest one.
+    /// The requests for the next entry, which is applied at about `now`. It has at most
+    /// `bytes_max`, unless a single group has more. The largest group fits into a segment of a real
+    /// node.
     pub(super) fn next_groups(
         &mut self,
         host: &dyn Host,
@@ -227,9 +232,11 @@ impl LeaderState {
     ) -> Option<Action> {
         let table = host.state().table();
         let mut headroom = host.state().headroom(&table);
+        for unapplied in self.demands.iter().take(self.unapplied.load(Ordering::Acquire)) {
+            headroom.add(*unapplied);
+        }
+
         let mut demand = Demand::default();
-        let unapplied = self.demands.iter().take(self.unapplied.load(Ordering::Acquire));
-        unapplied.for_each(|demand| headroom.add(*demand));
         let mut groups = Vec::new();
         let mut bytes = HEADER_BYTES;
         let mut commands = 0;
@@ -239,15 +246,18 @@ impl LeaderState {
             let mut needs = Demand::default();
             if !is_of_holder(&group.body) && !matches!(group.policy, ANY_POLICY | TOO_NEW) {
                 if has_other_window(&group.body, now) {
-                    // The clock was set since. All nodes find the group stale, and it is resolved again.
+                    // The clock was set since. All nodes find the group stale, and it is resolved
+                    // again.
                     group.policy = NO_POLICY;
                 }
-                needs = refuse_without_capacity(&table, &mut headroom, (&mut group, count), now);
+                needs = refuse_without_capacity(&table, &mut headroom, &mut group, count, now);
             }
             if host.state().totals().is_in_use() || group.rules() >= BILLING_RULES {
                 state_allowance(host.state(), &headroom, &mut group);
             }
-            // Only now, because its refusals may have far more bytes than the group itself.
+
+            // The group is measured last, because its refusals may have far more bytes than its
+            // body.
             bytes += group.bytes();
             commands += count;
             let is_over = bytes > bytes_max.min(ENTRY_BYTES_MAX)
@@ -257,15 +267,19 @@ impl LeaderState {
                 self.queue.push_front(Proposal::Group(group));
                 break;
             }
+
             demand += needs;
             groups.push(group);
         }
+
         self.last_groups = groups.len();
-        if !groups.is_empty() {
-            self.demands.rotate_right(1);
-            self.demands[0] = demand;
+        if groups.is_empty() {
+            return None;
         }
-        (!groups.is_empty()).then_some(Action::Groups(groups))
+        debug_assert!(groups.len() <= GROUPS_MAX, "no node could decode the entry");
+        self.demands.rotate_right(1);
+        self.demands[0] = demand;
+        Some(Action::Groups(groups))
     }
 }
 
@@ -280,11 +294,11 @@ enum InvalidProposal {
     Change(ChangeRefusal),
 }
 
-/// Checks that every node can perform a proposal. `group` is memory to use.
-fn check(proposal: &Proposal, host: &dyn Host, group: &mut Group) -> Result<(), InvalidProposal> {
+/// Checks that every node can perform a proposal. `scratch` saves allocating a group for each one.
+fn check(proposal: &Proposal, host: &dyn Host, scratch: &mut Group) -> Result<(), InvalidProposal> {
     match proposal {
         Proposal::Group(proposed) => {
-            decode_group(proposed.body.clone(), group).map_err(InvalidProposal::Group)
+            decode_group(proposed.body.clone(), scratch).map_err(InvalidProposal::Group)
         }
         Proposal::Change(_, change) if change.len() > CHANGE_BYTES_MAX => {
             Err(InvalidProposal::ChangeTooLong(change.len()))
@@ -296,51 +310,60 @@ fn check(proposal: &Proposal, host: &dyn Host, group: &mut Group) -> Result<(), 
 /// The most new counters that entries on their way may bring. The table has not counted them yet.
 const HEADROOM: u64 = (UNAPPLIED_MAX * COMMANDS_PER_ENTRY) as u64;
 
-/// What a group is taken to need if it is not looked at: so much for each of its bytes, and for each
-/// command, because equal ones are encoded once.
+/// An estimate of the memory that a group needs, which saves decoding it. It counts each encoded
+/// byte, and also each command, because equal commands are encoded once.
 const DEMAND_OF_BYTE: usize = 32;
 const DEMAND_OF_COMMAND: usize = 1024;
 
-/// Says in a group how much memory there is for totals and request ids, unless that cannot matter. Its
-/// requests are decided all the same.
+/// Says in a group how much memory there is for totals and request ids, unless that cannot matter.
+/// Its requests are decided all the same.
 fn state_allowance(state: &State, headroom: &Headroom<'_>, proposed: &mut ProposedGroup) {
-    proposed.refused.retain(|(place, _)| (*place as usize) < COMMANDS_MAX);
+    proposed.refused.retain(|(position, _)| (*position as usize) < COMMANDS_MAX);
     let allowance = headroom.allowance();
     let may_have_ids = proposed.rules() >= BILLING_RULES;
     if !may_have_ids && has_capacity_everywhere(state.totals().bytes(), &allowance) {
         return;
     }
-    let place = PLACES_OF_ALLOWANCE.into_iter().find(|(_, totals)| *totals == allowance.totals);
-    let refusal = Refusal::TableFull { limit: None, keys_max: allowance.max };
-    proposed.refused.extend(place.map(|(place, _)| (place as u32, refusal)));
+
+    if let Some((position, _)) =
+        PLACES_OF_ALLOWANCE.into_iter().find(|(_, totals)| *totals == allowance.totals)
+    {
+        let refusal = Refusal::TableFull { limit: None, keys_max: allowance.max };
+        proposed.refused.push((position as u32, refusal));
+    }
 }
 
-/// Marks the commands of a group with `count` commands for which there may be no room, in the table or
-/// in memory. Returns the memory that the others may take.
+/// Marks those of a group's `count` commands for which the table or the memory may have no
+/// capacity. Returns the memory that the other commands may take.
 ///
-/// Only the leader refuses for want of room, before it proposes. Applying an entry never does, so
-/// all nodes apply the same.
+/// Only the leader refuses for lack of capacity, before it proposes. Applying an entry never does,
+/// so all nodes apply the same.
 fn refuse_without_capacity(
     table: &Table,
     headroom: &mut Headroom<'_>,
-    (proposed, count): (&mut ProposedGroup, usize),
+    proposed: &mut ProposedGroup,
+    count: usize,
     now: Now,
 ) -> Demand {
-    // A group comes here again if Raft rejected it, or its entry was full. The refusals of the first time no longer count.
+    // A group comes here again if Raft rejected it, or its entry was full. The refusals of the
+    // first time no longer count.
     proposed.refused.clear();
-    let most = proposed.body.len() * DEMAND_OF_BYTE + count * DEMAND_OF_COMMAND;
-    let most = Demand::of_heap(most as u64);
-    if table.surely_has_capacity(HEADROOM) && headroom.has_plenty(most) {
-        headroom.add(most);
-        return most;
+
+    let estimate = proposed.body.len() * DEMAND_OF_BYTE + count * DEMAND_OF_COMMAND;
+    let estimate = Demand::of_heap(estimate as u64);
+    if table.surely_has_capacity(HEADROOM) && headroom.has_plenty(estimate) {
+        headroom.add(estimate);
+        return estimate;
     }
+
     let mut group = Group::default();
     let mut demand = Demand::default();
     if decode_group(proposed.body.clone(), &mut group).is_err() {
         return demand;
     }
+
     let pinned = table.pin();
-    for (place, (command, operands @ Operands { charges, .. })) in group.iter().enumerate() {
+    for (position, (command, operands @ Operands { charges, .. })) in group.iter().enumerate() {
         // A check that charges nothing on a limit makes no counter there. Some limits have none.
         let may_charge = matches!(command, Command::Amend { .. } | Command::Reservation { .. });
         let needs_counter = |charge: &&Charge| {
@@ -349,12 +372,17 @@ fn refuse_without_capacity(
         let plain = headroom.state().plain_charges(charges, &pinned, now);
         let charges = pinned.needing_capacity(&plain, now).map(|(_, charge)| charge);
         let refusal = charges.filter(needs_counter).find_map(|charge| {
-            let headroom = table.capacity_for(charge.limit, 1).err()?;
-            (!pinned.has_counter(charge)).then_some(headroom)
+            let refusal = table.capacity_for(charge.limit, 1).err()?;
+            (!pinned.has_counter(charge)).then_some(refusal)
         });
-        match refusal.map_or_else(|| headroom.admit(command, operands, &pinned, now), Err) {
-            Ok(more) => demand += more,
-            Err(refusal) => proposed.refused.push((place as u32, refusal)),
+
+        let admitted = match refusal {
+            Some(refusal) => Err(refusal),
+            None => headroom.admit(command, operands, &pinned, now),
+        };
+        match admitted {
+            Ok(needed) => demand += needed,
+            Err(refusal) => proposed.refused.push((position as u32, refusal)),
         }
     }
     demand

@@ -1,5 +1,5 @@
-//! The commands of one holder, from its joining to its leaving. They are numbered, and kept until this
-//! node has applied them. Whatever stops one of them, all are sent again under the same numbers.
+//! The commands of one holder, from its joining to its leaving. They are numbered, and kept until
+//! this node has applied them. If one of them fails, all are sent again under the same numbers.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -15,16 +15,18 @@ use tollkeeper_engine::time::Nanos;
 
 use crate::proposals::Proposals;
 
-/// The most commands and charges in one group. It stays below the most bytes of a group.
+/// The most commands and charges in one group. Such a group stays below the limit on a group's
+/// bytes.
 const GROUP_PARTS_MAX: usize = 2048;
 
-/// With so many batches unapplied, units stay in the journals. Once those are full, checks use the log.
+/// While this many batches are unapplied, units stay in the journals. Once the journals are full,
+/// checks use the log.
 const UNAPPLIED_MAX: usize = 1024;
 
 /// How often to look whether unapplied commands must be sent again, in nanoseconds.
 const RESEND_NANOS: u64 = 50_000_000;
 
-/// A report that takes longer is late, with the default election timeout.
+/// A flush that takes longer than this is late. The time scales with the election timeout.
 const LATE_AFTER: Duration = Duration::from_millis(200);
 
 /// Where commands go, and when.
@@ -33,32 +35,42 @@ pub(super) struct Log<'a> {
     pub(super) proposals: &'a Proposals,
     /// The version of the policy in force.
     pub(super) policy: u64,
-    /// The time since the machine started.
+    /// Nanoseconds since the machine started.
     pub(super) now: u64,
 }
 
+/// The time in which this node is a holder under one id.
 pub(super) struct LeasePeriod {
     pub(super) id: HolderId,
-    /// The shares that it has asked for.
+    /// The shares that the holder has asked for.
     pub(super) shares: Arc<[Share]>,
-    /// Those that the log has granted, once that is known.
+    /// The shares that the log has granted, once that is known.
     pub(super) granted: Option<Arc<[Share]>>,
     /// Whether it should make way for a new lease period, which asks for its shares again.
     pub(super) is_outdated: bool,
     /// The number of the last command.
     number: u64,
-    /// The last closing that it has confirmed.
+    /// The last closing that the holder has confirmed.
     seen: u64,
     unapplied: VecDeque<Batch>,
-    /// When the last applied batch was first sent, and how long it took.
-    applied: Option<(u64, u64)>,
+    /// The round trip of the last applied batch. `None` until the joining is applied.
+    applied: Option<RoundTrip>,
     is_leaving: bool,
+}
+
+/// The way of a batch through the log.
+#[derive(Clone, Copy)]
+struct RoundTrip {
+    /// When the batch was first sent.
+    sent_at: u64,
+    /// Nanoseconds from then until this node applied it.
+    took: u64,
 }
 
 /// Commands that were made together.
 struct Batch {
     groups: Vec<Group>,
-    /// The number of the last one.
+    /// The number of the last command.
     number: u64,
     admitted: Admitted,
     sent_at: u64,
@@ -75,82 +87,101 @@ impl Batch {
 }
 
 impl LeasePeriod {
-    /// Sends the step `join`, the shares and a first report.
+    /// Sends the step `join`, the shares and a first flush.
     pub(super) fn begin(
         id: HolderId,
         join: HolderStep,
         shares: Arc<[Share]>,
         log: Log<'_>,
     ) -> Self {
-        let (number, seen, unapplied, applied, is_leaving) = Default::default();
-        let steps: Vec<_> =
-            [join].into_iter().chain(shares.iter().copied().map(HolderStep::Hold)).collect();
-        let granted = None;
-        let is_outdated = false;
-        let mut lease_period =
-            Self { id, shares, granted, is_outdated, number, seen, unapplied, applied, is_leaving };
-        lease_period.send(&steps, Admitted::default(), HolderStep::Report { seen }, log);
+        let mut steps = vec![join];
+        steps.extend(shares.iter().copied().map(HolderStep::Hold));
+
+        let mut lease_period = Self {
+            id,
+            shares,
+            granted: None,
+            is_outdated: false,
+            number: 0,
+            seen: 0,
+            unapplied: VecDeque::new(),
+            applied: None,
+            is_leaving: false,
+        };
+        lease_period.send(&steps, Admitted::default(), HolderStep::Report { seen: 0 }, log);
         lease_period
     }
 
     /// Sends some steps, then the admissions, and a last step.
     fn send(&mut self, first: &[HolderStep], admitted: Admitted, last: HolderStep, log: Log<'_>) {
         let mut groups = vec![Group::default()];
-        let mut push = |step, charges: &[Charge]| {
-            if groups
-                .last()
-                .is_some_and(|it| it.commands.len() + it.charges.len() >= GROUP_PARTS_MAX)
-            {
-                groups.push(Group::default());
-            }
-            self.number += 1;
-            let holder = self.id;
-            let number = self.number;
-            let command = Command::Holder { charges: charges.len() as u16, holder, number, step };
-            let operands = Operands { charges, ..Operands::default() };
-            if let Some(group) = groups.last_mut() {
-                group.push(command, operands);
-            }
-        };
-        for step in first.iter() {
-            push(*step, &[]);
+        for step in first {
+            self.push_step(&mut groups, *step, &[]);
         }
         // Only the last step confirms a closing: the log may have other commands in between.
-        for some in admitted.charges.chunks(CHARGES_MAX) {
-            push(HolderStep::Report { seen: 0 }, some);
+        for charges in admitted.charges.chunks(CHARGES_MAX) {
+            self.push_step(&mut groups, HolderStep::Report { seen: 0 }, charges);
         }
-        push(last, &[]);
+        self.push_step(&mut groups, last, &[]);
+
         let mut batch =
             Batch { groups, number: self.number, admitted, sent_at: log.now, answer: None };
         batch.send(log);
         self.unapplied.push_back(batch);
     }
 
-    fn may_report(&self) -> bool {
+    /// Gives a step the next number, and appends it to the last group, or to a new one if that is
+    /// full.
+    fn push_step(&mut self, groups: &mut Vec<Group>, step: HolderStep, charges: &[Charge]) {
+        if groups
+            .last()
+            .is_some_and(|group| group.commands.len() + group.charges.len() >= GROUP_PARTS_MAX)
+        {
+            groups.push(Group::default());
+        }
+
+        self.number += 1;
+        let holder = self.id;
+        let number = self.number;
+        let command = Command::Holder { charges: charges.len() as u16, holder, number, step };
+        let operands = Operands { charges, ..Operands::default() };
+        if let Some(group) = groups.last_mut() {
+            group.push(command, operands);
+        }
+    }
+
+    fn may_flush(&self) -> bool {
         !self.is_leaving && self.unapplied.len() < UNAPPLIED_MAX
     }
 
-    /// Reports what the journals have. Returns whether they had anything.
-    pub(super) fn report_units(&mut self, pending: &Pending, log: Log<'_>) -> bool {
-        let admitted = self.may_report().then(|| pending.collect());
-        let Some(admitted) = admitted.filter(|it| !it.is_empty()) else { return false };
+    /// Flushes the units in the journals. Returns whether there were any.
+    pub(super) fn flush_units(&mut self, pending: &Pending, log: Log<'_>) -> bool {
+        if !self.may_flush() {
+            return false;
+        }
+        let admitted = pending.collect();
+        if admitted.is_empty() {
+            return false;
+        }
+
         self.send(&[], admitted, HolderStep::Report { seen: self.seen }, log);
         true
     }
 
-    /// Whether it has yet to confirm this closing, and can.
+    /// Whether the holder has yet to confirm this closing, and can do so now.
     pub(super) fn must_confirm(&self, closing: u64) -> bool {
-        closing > self.seen && self.may_report()
+        closing > self.seen && self.may_flush()
     }
 
     /// Confirms the closings up to this one.
     pub(super) fn confirm(&mut self, closing: u64, pending: &Pending, log: Log<'_>) {
+        debug_assert!(self.must_confirm(closing), "each closing is confirmed once, in order");
         self.seen = closing;
         self.send(&[], pending.collect(), HolderStep::Report { seen: closing }, log);
     }
 
-    /// Sends a report if one is due, or again what got lost. `next_after` says when a report is due after
-    /// one at a given time. Returns when to call this next.
+    /// Sends lost commands again, or renews the lease by a flush if one is due. `next_after` maps
+    /// the time of one flush to that of the next. Returns when to call this again.
     pub(super) fn renew(
         &mut self,
         next_after: impl Fn(u64) -> u64,
@@ -158,7 +189,7 @@ impl LeasePeriod {
         log: Log<'_>,
     ) -> u64 {
         self.send_again(log);
-        match self.reported_at().filter(|_| self.unapplied.is_empty()) {
+        match self.flushed_at().filter(|_| self.unapplied.is_empty()) {
             Some(at) if log.now < next_after(at) => return next_after(at),
             Some(_) => {
                 self.send(&[], pending.collect(), HolderStep::Report { seen: self.seen }, log)
@@ -168,15 +199,16 @@ impl LeasePeriod {
         next_after(log.now)
     }
 
-    /// Sends the last report. Nothing may be admitted any more. It does nothing before the joining is
-    /// applied: the node could then not tell a holder that has left from one that never joined.
+    /// Sends the last flush. Nothing may be admitted any more. It does nothing before the joining
+    /// is applied: the node could then not tell a holder that has left from one that never joined.
     pub(super) fn leave(&mut self, pending: &Pending, log: Log<'_>) {
-        if self.applied.is_some() && !core::mem::replace(&mut self.is_leaving, true) {
+        if self.applied.is_some() && !self.is_leaving {
+            self.is_leaving = true;
             self.send(&[], pending.collect(), HolderStep::Leave, log);
         }
     }
 
-    /// The shares that it has asked for in vain.
+    /// The shares that the holder has asked for, and the log has not granted.
     pub(super) fn refused(&self) -> impl Iterator<Item = &Share> {
         let granted = self.granted.as_deref().filter(|granted| granted.len() < self.shares.len());
         granted.into_iter().flat_map(|granted| {
@@ -200,45 +232,53 @@ impl LeasePeriod {
             if took > late_after {
                 pending.note_late_report();
             } else {
-                let since_last = batch.sent_at.saturating_sub(self.reported_at().unwrap_or(0));
-                let [since_last, late_after] = [since_last, late_after].map(Nanos::new);
+                let since_last = batch.sent_at.saturating_sub(self.flushed_at().unwrap_or(0));
+                let since_last = Nanos::new(since_last);
+                let late_after = Nanos::new(late_after);
                 let queue_bytes = log.proposals.pending_bytes_max.load(Ordering::Relaxed) as u64;
                 pending.note_timely_report(&batch.admitted, since_last, late_after, queue_bytes);
             }
-            self.applied = Some((batch.sent_at, took));
+            self.applied = Some(RoundTrip { sent_at: batch.sent_at, took });
         }
+
         if number > 0 {
             self.send_again(log);
         }
     }
 
+    /// Sends all unapplied batches again if the oldest one has failed.
     fn send_again(&mut self, log: Log<'_>) {
         let Some(first) = self.unapplied.front_mut() else { return };
         match first.answer.as_mut().map(oneshot::Receiver::try_recv) {
             None | Some(Err(TryRecvError::Empty)) => {}
-            // The state machine is about to say so.
+            // The batch was applied, and the state machine is about to call `note_applied`.
             Some(Ok(Ok(applied))) if applied.outcomes.list.last() == Some(&Outcome::Held(true)) => {
                 first.answer = None;
             }
-            Some(_) => self.unapplied.iter_mut().for_each(|batch| batch.send(log)),
+            Some(_) => {
+                for batch in &mut self.unapplied {
+                    batch.send(log);
+                }
+            }
         }
     }
 
     /// Frees all units, because the holder has left or is written off.
     pub(super) fn end(self, pending: &Pending) {
-        for batch in self.unapplied.iter() {
+        for batch in &self.unapplied {
             pending.free(&batch.admitted);
         }
         pending.free(&pending.collect());
     }
 
-    /// When the last applied report was sent. The lease counts from there. `None`: it has not joined yet.
-    pub(super) fn reported_at(&self) -> Option<u64> {
-        self.applied.map(|(sent_at, _)| sent_at)
+    /// When the last applied flush was sent. The lease counts from there. `None` if the holder has
+    /// not joined yet.
+    pub(super) fn flushed_at(&self) -> Option<u64> {
+        self.applied.map(|round_trip| round_trip.sent_at)
     }
 
-    /// How long that report took, in nanoseconds.
+    /// How long the last applied flush took, in nanoseconds.
     pub(super) fn round_trip(&self) -> u64 {
-        self.applied.map_or(0, |(_, took)| took)
+        self.applied.map_or(0, |round_trip| round_trip.took)
     }
 }

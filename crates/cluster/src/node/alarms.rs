@@ -32,6 +32,7 @@ impl<S: Disk> ClusterNode<S> {
                 disk.free_min() >> 20
             )
         });
+
         let log_full = disk.is_stuck.then(|| {
             format!(
                 "the log has {} MiB and cannot grow, so this node takes no requests: make room on the \
@@ -39,14 +40,17 @@ impl<S: Disk> ClusterNode<S> {
                 disk.log >> 20
             )
         });
+
         let failure = self.counts.own_snapshot.borrow().clone().and_then(Result::err);
-        let snapshot_failed =
-            failure.map(|why| format!("the last snapshot failed, so the log cannot shrink: {why}"));
+        let snapshot_failed = failure
+            .map(|error| format!("the last snapshot failed, so the log cannot shrink: {error}"));
+
         let diverged = self.counts.diverged.load(Ordering::Relaxed).then(|| {
             "two nodes have different counters at the same log entry: replace the one that differs \
              from the majority"
                 .to_owned()
         });
+
         let slow_commits = self.counts.slow_commits().is_raised().then(|| {
             format!(
                 "requests keep waiting over {} ms for the log, so gateways give up or get local \
@@ -54,6 +58,7 @@ impl<S: Disk> ClusterNode<S> {
                 slow_wait(self.timing).as_millis()
             )
         });
+
         [
             ("disk_low", disk_low),
             ("log_full", log_full),
@@ -84,12 +89,14 @@ impl<S: Disk> ClusterNode<S> {
         flawed.filter(move |flawed| members.iter().any(|(member, ..)| *member == flawed.node))
     }
 
+    /// The alarm about a member that has lost all or part of its data.
     fn lost_data(&self, FlawedNode { node, flaw }: FlawedNode) -> Option<String> {
         let what = match flaw {
             Flaw::Empty => "has an empty data directory",
             Flaw::Older => "has started from an older copy of its data",
             Flaw::Cloned(_) => return None,
         };
+
         let self_replaces = self.peers.local().reuses_seats.load(Ordering::Relaxed);
         let remedy = match flaw {
             Flaw::Empty if self_replaces => {
@@ -98,23 +105,27 @@ impl<S: Disk> ClusterNode<S> {
             }
             _ => how_to_replace(node),
         };
+
         let text = format!("node {node} {what}, and takes no part any more; {remedy}");
         Some(if self.leader().is_some() { text } else { format!("{text}. {WITHOUT_MAJORITY}") })
     }
 
+    /// The alarm about a cluster whose wall time is far from the clocks of a majority.
     fn clock_alarm(&self) -> Option<String> {
-        let (now, found) = self.clock()?;
-        let own = now.aligned().as_nanos();
-        let way = if own > found.target { "ahead of" } else { "behind" };
+        let (now, correction) = self.clock()?;
+        let cluster_wall = now.aligned().as_nanos();
+        let way = if cluster_wall > correction.target { "ahead of" } else { "behind" };
         let effect =
             if now.calendar() > now.utc { ", so calendar windows stand still" } else { "" };
+
         // No alarm while this node catches up: its own time is old, but the cluster's may be right.
-        let is_off = own.abs_diff(found.target) > LEAD_NANOS_MIN && found.skip_to.is_none();
+        let is_off = cluster_wall.abs_diff(correction.target) > LEAD_NANOS_MIN
+            && correction.skip_to.is_none();
         is_off.then(|| {
             format!(
                 "the cluster is {} s {way} the clocks of most machines{effect}: check these clocks. If \
                  they are right, run `tollkeeper cluster clock --repair`",
-                own.abs_diff(found.target) / SECOND
+                cluster_wall.abs_diff(correction.target) / SECOND
             )
         })
     }
@@ -125,6 +136,7 @@ struct FlawedNode {
     flaw: Flaw,
 }
 
+/// The alarm about a second process with a member's number.
 fn cloned(FlawedNode { node, flaw }: FlawedNode) -> Option<String> {
     let Flaw::Cloned(address) = flaw else { return None };
     Some(format!(

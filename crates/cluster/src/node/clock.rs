@@ -18,7 +18,7 @@ use super::ClusterNode;
 /// How long a repair may take, besides the time in which this node copies its table.
 const REPAIR_TIME_MAX: Duration = Duration::from_secs(15);
 
-/// How often to look whether it is done.
+/// How often to look whether a repair is done.
 const REPAIR_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Why the wall time of the cluster was not repaired.
@@ -48,8 +48,8 @@ impl<S: Disk> ClusterNode<S> {
 
     /// By how many seconds windows are ahead of the clocks of a majority, if one answers.
     pub fn clock_lead_seconds(&self) -> Option<f64> {
-        let (now, found) = self.clock()?;
-        Some((i128::from(now.aligned().as_nanos()) - i128::from(found.target)) as f64 / 1e9)
+        let (now, correction) = self.clock()?;
+        Some((i128::from(now.aligned().as_nanos()) - i128::from(correction.target)) as f64 / 1e9)
     }
 
     /// Sets wall time to the clocks of a majority. Windows that then lie in the future become the
@@ -59,23 +59,20 @@ impl<S: Disk> ClusterNode<S> {
     /// See [`ClockRepairError`].
     pub async fn repair_clock(&self) -> Result<(), ClockRepairError> {
         self.must_lead()?;
-        let Some((now, _)) = self.clock().filter(|(_, found)| found.is_certain) else {
+        let Some((now, _)) = self.clock().filter(|(_, correction)| correction.is_certain) else {
             return Err(ClockRepairError::NoAgreement);
         };
-        let is_right = || {
-            self.clock()
-                .is_some_and(|(now, it)| now.aligned().as_nanos().abs_diff(it.target) < SECOND)
-        };
-        if is_right() {
+        if self.is_clock_right() {
             return Ok(());
         }
         if now.lead.seconds == 0 {
             self.all_know(CLOCK_RULES)?;
         }
+
         self.counts.clock_repair_due.store(true, Ordering::Relaxed);
         let mut waited = Duration::ZERO;
         let mut applied = None;
-        while !is_right() && waited < REPAIR_TIME_MAX {
+        while !self.is_clock_right() && waited < REPAIR_TIME_MAX {
             sleep(REPAIR_INTERVAL).await;
             let before = core::mem::replace(&mut applied, self.proposals.applied().log_id);
             let last = self.raft.metrics().borrow_watched().last_log_index;
@@ -84,7 +81,15 @@ impl<S: Disk> ClusterNode<S> {
                 waited += REPAIR_INTERVAL;
             }
         }
+
         self.counts.clock_repair_due.store(false, Ordering::Relaxed);
-        if is_right() { Ok(()) } else { Err(ClockRepairError::TimedOut) }
+        if self.is_clock_right() { Ok(()) } else { Err(ClockRepairError::TimedOut) }
+    }
+
+    /// Whether wall time is within a second of the clocks of a majority.
+    fn is_clock_right(&self) -> bool {
+        self.clock().is_some_and(|(now, correction)| {
+            now.aligned().as_nanos().abs_diff(correction.target) < SECOND
+        })
     }
 }

@@ -1,12 +1,12 @@
-//! Keeps the log within its budget, and leaves room on the disk for the next snapshot.
+//! Keeps the log within its budget, and leaves space on the disk for the next snapshot.
 //!
 //! | when | the node |
 //! | --- | --- |
 //! | the log has grown by a step since the last snapshot | takes a snapshot |
 //! | there is a new snapshot | deletes the entries that the previous snapshot covers; a node that was away for a moment still finds the newer ones |
 //! | the log reaches three quarters of its allowed size | deletes all entries that the last snapshot covers |
-//! | the disk is short of room | keeps only its last snapshot |
-//! | the log is full | appends no requests until a snapshot has made room, and [hands over](super::handover) if it leads |
+//! | the disk is short of space | keeps only its last snapshot |
+//! | the log is full | appends no requests until a snapshot lets it shrink, and [hands over](super::handover) if it leads |
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -14,6 +14,7 @@ use std::time::Duration;
 use tokio::time::{sleep, sleep_until, timeout};
 
 use crate::blocking::run_blocking;
+use crate::counts::OwnSnapshot;
 use crate::host::Disk;
 use crate::log_budget::{DiskUse, LogCapacity};
 use crate::state_machine::SharedHome;
@@ -22,7 +23,8 @@ use crate::tick::Tick;
 use super::handover::Handover;
 use super::{ClusterNode, OwnSnapshotError};
 
-/// How often a node measures its log and its disk. While they stay the same, each slow tick is enough.
+/// How often a node measures its log and its disk. While they stay the same, each slow tick is
+/// enough.
 const MEASURE_INTERVAL: Duration = Tick::FAST;
 
 /// How much the log grows between two snapshots. A node replays this much in less than a second. If
@@ -70,6 +72,22 @@ impl<S: Disk> ClusterNode<S> {
     }
 }
 
+/// The indices of the last entries in a node's two newest snapshots.
+#[derive(Default)]
+struct RecentSnapshots {
+    last: Option<u64>,
+    previous: Option<u64>,
+}
+
+impl RecentSnapshots {
+    fn note(&mut self, newest: Option<u64>) {
+        if newest != self.last {
+            self.previous = self.last;
+            self.last = newest;
+        }
+    }
+}
+
 /// Takes snapshots and deletes entries until the node is dropped.
 pub(super) async fn keep_budget<S: Disk>(
     node: Weak<ClusterNode<S>>,
@@ -82,25 +100,25 @@ pub(super) async fn keep_budget<S: Disk>(
     // The bytes of the last snapshot besides its usual counters: sliding windows, sessions, the
     // policy.
     let mut other_bytes = 0;
-    let mut last = None;
-    let mut previous = None;
+    let mut snapshots = RecentSnapshots::default();
     let mut full_for = Duration::ZERO;
     let mut pause = Duration::ZERO;
     let mut seen = None;
     let mut is_idle = false;
     let mut handover = Handover::default();
+
     loop {
         sleep_until(if is_idle { tick.slow() } else { tick.fast() }).await;
         let Some(node) = node.upgrade() else { return };
         if written.has_changed().unwrap_or_default() {
             match &*written.borrow_and_update() {
-                Some(Ok(of)) => {
-                    other_bytes =
-                        of.totals.bytes.saturating_sub(of.totals.counters() * COUNTER_BYTES);
+                Some(Ok(OwnSnapshot { totals, .. })) => {
+                    other_bytes = totals.bytes.saturating_sub(totals.counters() * COUNTER_BYTES);
                 }
                 _ => pause = FAILURE_PAUSE,
             }
         }
+
         let is_full = !node.log.has_capacity_for(0);
         full_for = if is_full { full_for + MEASURE_INTERVAL } else { Duration::ZERO };
         pause = pause.saturating_sub(MEASURE_INTERVAL);
@@ -109,17 +127,16 @@ pub(super) async fn keep_budget<S: Disk>(
             handover.note_full(&node, full_for);
         }
         if disk.free.is_some_and(|free| free < disk.free_min()) {
-            let home = Arc::clone(&home);
-            // A snapshot that is being written has the lock, and a handover must not wait for it.
-            let _ = run_blocking(move || home.try_lock().map(|mut it| it.keep_only(1)).ok()).await;
+            drop_older_snapshots(Arc::clone(&home)).await;
         }
+
         let raft = node.raft_status();
-        let found = Some((raft.applied, raft.snapshot, raft.purged, disk.log));
-        is_idle = core::mem::replace(&mut seen, found) == found && !is_full && pause.is_zero();
-        if raft.snapshot != last {
-            previous = last;
-            last = raft.snapshot;
-        }
+        let progress = Some((raft.applied, raft.snapshot, raft.purged, disk.log));
+        is_idle =
+            core::mem::replace(&mut seen, progress) == progress && !is_full && pause.is_zero();
+        snapshots.note(raft.snapshot);
+
+        let RecentSnapshots { last, previous } = snapshots;
         let allowed = disk.headroom().min(disk.log_max.unwrap_or(u64::MAX));
         let purge = if is_full || disk.log >= allowed / 4 * 3 { last } else { previous };
         let kept = node.proposals.tuning().log_entries_kept;
@@ -127,6 +144,7 @@ pub(super) async fn keep_budget<S: Disk>(
         if let Some(index) = purge.filter(|_| disk.log_max.is_some() && purge > raft.purged) {
             let _ = node.raft.trigger().purge_log(index).await;
         }
+
         let step = STEP_BYTES.max(disk.snapshot).min(allowed.max(disk.log) / 4);
         if (is_full || node.bytes_to_replay() >= step)
             && Some(raft.applied) > last
@@ -137,4 +155,10 @@ pub(super) async fn keep_budget<S: Disk>(
             let _ = node.snapshot().await;
         }
     }
+}
+
+/// Removes all snapshots but the last, unless the directory is in use.
+async fn drop_older_snapshots<S: Disk>(home: SharedHome<S>) {
+    // A snapshot that is being written has the lock, and a handover must not wait for it.
+    let _ = run_blocking(move || home.try_lock().map(|mut home| home.keep_only(1)).ok()).await;
 }

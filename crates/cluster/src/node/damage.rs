@@ -1,5 +1,5 @@
-//! Verifies the node's snapshots and its log now and then, before a restart or a follower needs them. The
-//! state is in memory, so a new snapshot takes the place of whatever is damaged.
+//! Verifies the node's snapshots and its log now and then, before a restart or a follower needs
+//! them. The state is in memory, so a new snapshot takes the place of whatever is damaged.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -20,7 +20,8 @@ use super::ClusterNode;
 /// The shortest pause between two rounds.
 const PAUSE_MIN: Duration = Duration::from_secs(30);
 
-/// Otherwise the pause is so many times as long as the last round, so that large files cost no more.
+/// The pause is at least this many times as long as the last round took. So verifying takes a
+/// bounded part of the time, however large the files are.
 const PAUSE_FACTOR: u32 = 200;
 
 /// The pause after a mend. If the disk damages each new snapshot too, it is not kept busy.
@@ -29,36 +30,44 @@ const MEND_PAUSE: Duration = Duration::from_secs(5);
 /// For how long the alarm stays after the last damage was found, in nanoseconds.
 const ALARM_NANOS: u64 = 3600 * SECOND;
 
-/// Runs until the node is dropped.
+/// Looks for damaged files, and mends those that it or another task finds, until the node is
+/// dropped.
 pub(super) async fn keep_files_whole<S: Disk>(node: Weak<ClusterNode<S>>, home: SharedHome<S>) {
-    let Some(mut found) = node.upgrade().map(|node| node.counts.damage.subscribe()) else { return };
+    let Some(mut damages) = node.upgrade().map(|node| node.counts.damage.subscribe()) else {
+        return;
+    };
     let mut pause = PAUSE_MIN;
     loop {
-        let is_due = timeout(pause, found.changed()).await.is_err();
+        let is_due = timeout(pause, damages.changed()).await.is_err();
         let Some(node) = node.upgrade() else { return };
+
         if is_due {
             let found_at = node.clocks.read().raw;
             let home = Arc::clone(&home);
             let log = Arc::clone(&node.log.log);
-            if let Ok(damage @ Some(_)) = run_blocking(move || find(&home, &log, found_at)).await {
+            if let Ok(damage @ Some(_)) =
+                run_blocking(move || find_damage(&home, &log, found_at)).await
+            {
                 node.counts.damage.send_replace(damage);
             }
             let took = Duration::from_nanos(node.clocks.read().raw.saturating_sub(found_at));
             pause = PAUSE_MIN.max(took * PAUSE_FACTOR);
             continue;
         }
-        let Some(damage) = found.borrow_and_update().clone() else { continue };
+
+        let Some(damage) = damages.borrow_and_update().clone() else { continue };
         node.mend(damage, &home).await;
-        // Those who found the same file meanwhile.
-        found.mark_unchanged();
+        // Other tasks may have found the same damage while it was mended.
+        damages.mark_unchanged();
         drop(node);
         sleep(MEND_PAUSE).await;
     }
 }
 
 /// Returns the first damaged file. This blocks.
-fn find<S: Disk>(home: &SharedHome<S>, log: &Log<S>, found_at: u64) -> Option<DamagedFile> {
-    let (numbers, mut pace) = (lock(home).numbers().to_vec(), pacer());
+fn find_damage<S: Disk>(home: &SharedHome<S>, log: &Log<S>, found_at: u64) -> Option<DamagedFile> {
+    let numbers = lock(home).numbers().to_vec();
+    let mut pace = pacer();
     for number in numbers.into_iter().rev() {
         let verify = lock(home).verifier(number);
         // A newer snapshot may have taken its place meanwhile.
@@ -72,11 +81,13 @@ fn find<S: Disk>(home: &SharedHome<S>, log: &Log<S>, found_at: u64) -> Option<Da
             });
         }
     }
+
     let mut next = log.first()?;
     let last = log.last()?.index;
     while next <= last {
         next = match log.verify_from(next) {
             Ok(next) => next?,
+            // The entry was purged meanwhile.
             Err(_) if log.first().is_none_or(|first| first > next) => break,
             Err(error) => {
                 return Some(DamagedFile { snapshot: None, what: error.to_string(), found_at });
@@ -88,8 +99,8 @@ fn find<S: Disk>(home: &SharedHome<S>, log: &Log<S>, found_at: u64) -> Option<Da
 }
 
 impl<S: Disk> ClusterNode<S> {
-    /// Writes a new snapshot, and removes the damaged one or the entries that it covers. A failure has an
-    /// alarm of its own, and the next round finds the damage again.
+    /// Writes a new snapshot, and removes the damaged one or the entries that it covers. A failure
+    /// has an alarm of its own, and the next round finds the damage again.
     async fn mend(&self, damage: DamagedFile, home: &SharedHome<S>) {
         let Some(number) = damage.snapshot else { return self.mend_log().await };
         if self.snapshot_at(self.status().applied).await.is_ok() {
@@ -98,24 +109,27 @@ impl<S: Disk> ClusterNode<S> {
         }
     }
 
-    /// Gets rid of all segments that the log has now. The next start would read their damage, even in an
-    /// entry that is purged.
+    /// Gets rid of all segments that the log has now. The next start would read their damage, even
+    /// in an entry that is purged.
     async fn mend_log(&self) {
         let damaged_until = self.log.log.last().map(|last| last.index);
         if self.disk_use().log_max.is_some() {
             self.log.log.end_segment();
         }
+
         let _ = self.compact().await;
         if self.raft_status().purged < damaged_until && self.must_lead().is_ok() {
             // A leader keeps the entries that a follower waits for, and cannot send this one.
             let error = self.transfer(None).await.err().map(|error| error.to_string());
             logging::warn!(error, "this node's log is damaged, and it transfers the leadership");
         }
+
         // The segment may have got more entries before it ended.
         let _ = self.compact().await;
     }
 
-    /// The alarm about a damaged file.
+    /// The alarm about a damaged file. It stays after the file is mended, because the disk may be
+    /// failing.
     pub(super) fn damage_alarm(&self) -> Option<String> {
         let DamagedFile { what, found_at, .. } = self.counts.damage.borrow().clone()?;
         (self.clocks.read().raw.saturating_sub(found_at) < ALARM_NANOS).then(|| {

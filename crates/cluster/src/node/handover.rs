@@ -1,5 +1,5 @@
-//! A leader whose log is full gives the leadership to a node that has room. Its heartbeats go on, so
-//! the others would never elect a new one by themselves.
+//! A leader whose log is full gives the leadership to a node whose log is not. Its heartbeats go
+//! on, so the others would never elect a new one by themselves.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use crate::types::NodeId;
 use super::ClusterNode;
 use super::status::NodeStatus;
 
-/// How long the log may be full for want of disk. A purge that is on its way takes less.
+/// How long a full disk may keep the log from growing. A purge that is on its way takes less.
 const PURGE_TIME: Duration = Tick::FAST.saturating_mul(3);
 
 /// The attempts of one node to hand over. There is one at a time.
@@ -30,11 +30,13 @@ impl Handover {
     /// Notes that the log has been full for this long, and hands over if waiting is no use.
     pub(super) fn note_full<S: Disk>(&mut self, node: &Arc<ClusterNode<S>>, full_for: Duration) {
         let has_failed = matches!(*node.counts.own_snapshot.borrow(), Some(Err(_)));
-        let max_delay = match has_failed || node.log.lacks_disk() {
-            true => PURGE_TIME,
-            // The log is at its budget, and a snapshot is about to make room.
-            false => node.timing.stall(PURGE_TIME),
+        let max_delay = if has_failed || node.log.lacks_disk() {
+            PURGE_TIME
+        } else {
+            // The log is at its budget, and a snapshot is about to let it shrink.
+            node.timing.stall(PURGE_TIME)
         };
+
         if full_for >= max_delay
             && node.must_lead().is_ok()
             && self.attempt.as_ref().is_none_or(JoinHandle::is_finished)
@@ -44,17 +46,21 @@ impl Handover {
     }
 }
 
+/// Tries once to transfer the leadership. The pause at the end delays the next attempt.
 async fn hand_over<S: Disk>(node: Arc<ClusterNode<S>>) {
     // The statuses of the last round may be a second old.
     let others = node.raft.voter_ids().filter(|voter| *voter != node.proposals.node());
     let others: Vec<NodeId> = others.collect();
     let answers = join_all(others.iter().map(|other| node.ask_status(*other))).await;
-    let statuses = others.into_iter().zip(answers).filter_map(|(other, it)| Some((other, it?)));
+    let statuses =
+        others.into_iter().zip(answers).filter_map(|(other, status)| Some((other, status?)));
+
     if let Some(to) = successor(&statuses.collect()) {
         let why = "its log is full";
         let error = node.transfer(Some(to)).await.err().map(|error| error.to_string());
         logging::warn!(why, to, error, "this node cannot serve, and transfers the leadership");
     }
+
     drop(node);
     sleep(Tick::SLOW).await;
 }

@@ -11,20 +11,22 @@ use crate::types::Vote;
 
 use super::ClusterNode;
 
-/// Runs until the node is dropped.
+/// Sends heartbeats whenever this node leads, until the node is dropped.
 pub(super) async fn keep_heartbeats<S: Disk>(node: Weak<ClusterNode<S>>, tick: Tick) {
     while let Some(node) = node.upgrade() {
         let mut votes = node.raft.watch_vote_progress();
-        let own = node.proposals.node();
+        let this_node = node.proposals.node();
         // Raft ignores the request if the node no longer leads with this vote.
         let is_own = |vote: &Option<Vote>| {
-            vote.is_some_and(|vote| vote.committed && vote.leader_id.node_id == own)
+            vote.is_some_and(|vote| vote.committed && vote.leader_id.node_id == this_node)
         };
         let leads = is_own(&votes.get());
+
         if leads {
             let _ = node.raft.trigger().heartbeat().await;
         }
         drop(node);
+
         if leads {
             sleep_until(tick.fast()).await;
         } else if votes.wait_until(is_own).await.is_err() {

@@ -1,4 +1,7 @@
 //! When this node becomes a holder of shares and stops being one, and when it writes off others.
+//!
+//! A holder that is gone without a last flush is *written off*: each counter of its limits counts
+//! one share as spent.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -19,25 +22,35 @@ use crate::types::NodeId;
 
 use super::ClusterNode;
 
-/// In a cluster without a bound, a node does not join while it has lately been written off so many
-/// times. So a node that crashes again and again uses up its customers' quotas more slowly.
+/// In a cluster without a bound on write-offs, a node does not join while it has this many recent
+/// ones. So a node that crashes again and again uses up its customers' quotas more slowly.
 const LOSSES_MAX: usize = 2;
 
 /// How often a stopping node looks whether the holders have left.
 const LEAVE_INTERVAL: Duration = Duration::from_millis(2);
 
-/// What the task remembers.
+/// What [`keep_holding`] remembers between its rounds.
 #[derive(Default)]
 struct Watch {
-    /// For each other holder, the number of its last command, and for how long this node has had
-    /// contact with a majority since.
-    silence: BTreeMap<HolderId, (u64, u64)>,
+    silence: BTreeMap<HolderId, Silence>,
+    /// When the task last looked at the ledger, in nanoseconds since boot.
     looked_at: u64,
+    /// How many write-offs the ledger had counted at the last look.
     written_off: Option<u64>,
+    /// How often this run has joined. Each time needs a new holder id.
     joins: u64,
 }
 
-/// Runs until the node is dropped. `incarnation` is a random number of this run.
+/// For how long a holder has sent nothing.
+struct Silence {
+    /// The number of its last command.
+    number: u64,
+    /// For how long this node has had contact with a majority since that command.
+    nanos: u64,
+}
+
+/// Tends this node's shares until the node is dropped. `incarnation` is a random number of this
+/// run.
 pub(super) async fn keep_holding<S: Disk>(node: Weak<ClusterNode<S>>, incarnation: u64) {
     let mut watch = Watch::default();
     while let Some(node) = node.upgrade() {
@@ -62,6 +75,7 @@ impl<S: Disk> ClusterNode<S> {
         let wants_to_join = holder.wants_to_join();
         let every = if wants_to_join { Tick::FAST } else { Tick::SLOW };
         let passed = Duration::from_nanos(now.saturating_sub(watch.looked_at));
+
         if passed >= every || wants_to_join {
             watch.looked_at = now;
             if self.readiness().is_ok() {
@@ -85,44 +99,51 @@ impl<S: Disk> ClusterNode<S> {
         let ledger = self.host.state().ledger();
         let node = self.proposals.node();
         let count_for = self.proposals.tuning().losses_count_for;
-        let is_recent = |(of, at): &&(u64, Timestamp)| *of == node && now.since(*at) < count_for;
+        let is_recent =
+            |(lost_node, at): &&(u64, Timestamp)| *lost_node == node && now.since(*at) < count_for;
         ledger.holders().len() < HOLDERS_MAX
             && ledger.holders().iter().all(|holder| holder.node != node)
             && (self.has_bound() || ledger.losses().iter().filter(is_recent).count() < LOSSES_MAX)
             && !ledger.is_dismissed(now)
     }
 
-    /// Writes off an earlier run of this node, and holders that are silent. This node has had contact
-    /// with a majority for the time that has `passed` since the last call.
+    /// Writes off an earlier run of this node, and holders that are silent. This node has had
+    /// contact with a majority for the time that has `passed` since the last call.
     fn write_off_others(&self, watch: &mut Watch, passed: Duration) {
-        let own = self.holder.id();
+        let own_id = self.holder.id();
         let members = self.raft_status().members;
         let ledger = self.host.state().ledger();
+
         let mut silence = BTreeMap::new();
         let mut steps = Vec::new();
         for holder @ Holder { id, node, number, .. } in ledger.holders() {
-            let known = watch.silence.get(id).filter(|(known, _)| known == number);
-            let silent_for = known.map_or(0, |(_, nanos)| nanos + passed.as_nanos() as u64);
-            silence.insert(*id, (*number, silent_for));
+            let known = watch.silence.get(id).filter(|known| known.number == *number);
+            let silent_for = known.map_or(0, |known| known.nanos + passed.as_nanos() as u64);
+            silence.insert(*id, Silence { number: *number, nanos: silent_for });
+
             if *node == self.proposals.node() {
-                steps.extend((Some(*id) != own).then_some((*id, HolderStep::Ended)));
+                if Some(*id) != own_id {
+                    steps.push((*id, HolderStep::Ended));
+                }
             } else if silent_for >= holder.lease.silence().get()
                 && !(holder.may_sleep && members.iter().any(|(member, ..)| member == node))
             {
                 steps.push((*id, HolderStep::Silent));
             }
         }
+
         watch.silence = silence;
         log_write_offs(&ledger, &mut watch.written_off);
         drop(ledger);
+
         // What fails is sent again at the next call.
         for (id, step) in steps {
             drop(self.holder.submit(id, step));
         }
     }
 
-    /// Gives up this node's shares, so that nothing is written off when it stops. If the holders that
-    /// remain are no majority, they could not do that later. So it makes them leave too.
+    /// Gives up this node's shares, so that nothing is written off when it stops. If the holders
+    /// that remain are no majority, they could not do that later. So it makes them leave too.
     ///
     /// It returns when that is done. Without a majority it never does.
     pub async fn give_up_shares(&self) {
@@ -130,12 +151,14 @@ impl<S: Disk> ClusterNode<S> {
         while self.holder.id().is_some() {
             sleep(LEAVE_INTERVAL).await;
         }
+
         let voters: Vec<u64> = self.raft.voter_ids().collect();
         let remaining = || {
             let ledger = self.host.state().ledger();
             let nodes = ledger.holders().iter().map(|holder| holder.node);
             nodes.filter(|node| voters.contains(node) && self.links.is_up(*node)).count()
         };
+
         if voters.contains(&self.proposals.node()) && (1..=voters.len() / 2).contains(&remaining())
         {
             let _ = self.holder.submit(HolderId(0), HolderStep::Dismiss).await;
@@ -145,14 +168,15 @@ impl<S: Disk> ClusterNode<S> {
         }
     }
 
-    /// Makes a node give up its shares before it is removed. Afterwards it could not report any more. One
-    /// that does not do so in time is written off.
+    /// Makes a node give up its shares before it is removed. Afterwards it could not flush any
+    /// more. A node that does not do so in time is written off.
     pub(crate) async fn take_shares_back(&self, node: NodeId) {
         let holders = || self.host.state().ledger().holders().to_vec();
         let holds = || holders().iter().any(|holder| holder.node == node);
         if holders().is_empty() || node != self.proposals.node() && !self.links.is_up(node) {
             return;
         }
+
         let left = async {
             while let Ok(Err(_)) = self.holder.submit(HolderId(0), HolderStep::Dismiss).await {
                 sleep(LEAVE_INTERVAL).await;
@@ -161,6 +185,7 @@ impl<S: Disk> ClusterNode<S> {
                 sleep(LEAVE_INTERVAL).await;
             }
         };
+
         let dismissal = LocalHolder::lease_of(self.timing, self.proposals.tuning()).dismissal();
         if timeout(Duration::from_nanos(dismissal.get() / 4 * 3), left).await.is_err() {
             logging::warn!(
@@ -175,12 +200,14 @@ impl<S: Disk> ClusterNode<S> {
         let state = self.host.state();
         let now = self.proposals.applied().now;
         let bound = state.margins().bound()?;
-        let mut all: Vec<Shortage> = state.ledger().shortages(bound).collect();
-        let shares = if all.is_empty() { Vec::new() } else { self.host.shares() };
-        all.retain(|short| shares.iter().any(|share| share.limit == short.limit));
-        let worst = all.iter().max_by_key(|short| short.until)?;
+
+        let mut shortages: Vec<Shortage> = state.ledger().shortages(bound).collect();
+        let shares = if shortages.is_empty() { Vec::new() } else { self.host.shares() };
+        shortages.retain(|shortage| shares.iter().any(|share| share.limit == shortage.limit));
+        let worst = shortages.iter().max_by_key(|shortage| shortage.until)?;
         let name = self.host.limit_name(worst.limit)?;
-        let others = match all.len() - 1 {
+
+        let others = match shortages.len() - 1 {
             0 => String::new(),
             1 => ", and so does 1 other limit".to_owned(),
             more => format!(", and so do {more} other limits"),
@@ -195,11 +222,12 @@ impl<S: Disk> ClusterNode<S> {
     }
 }
 
-/// Logs the write-offs that are new since there were `known` ones.
+/// Logs the write-offs since the last call. `known` keeps their count. The first call logs none.
 fn log_write_offs(ledger: &Ledger, known: &mut Option<u64>) {
-    let new = ledger
-        .written_off()
-        .saturating_sub(known.replace(ledger.written_off()).unwrap_or(u64::MAX));
+    let written_off = ledger.written_off();
+    let Some(before) = known.replace(written_off) else { return };
+
+    let new = written_off.saturating_sub(before);
     for (node, _) in ledger.losses().iter().rev().take(new as usize) {
         logging::warn!(
             node,

@@ -1,4 +1,4 @@
-//! Connects the batcher to the transport: forwarded proposals and questions come in, forwarded
+//! Connects the batcher to the transport: forwarded proposals and peer requests come in, forwarded
 //! proposals go out.
 
 use std::collections::HashMap;
@@ -25,7 +25,7 @@ use crate::wire;
 
 use super::status::{ASK_STATUS, INVITATION, NodeStatus};
 
-/// First byte of a question for [`Host::answer`].
+/// First byte of a peer request for [`Host::answer`].
 const ASK_HOST: u8 = 3;
 
 /// The most bytes of a node's proposals that wait, and of the entries that wait for its log. The
@@ -35,18 +35,18 @@ pub(super) fn queue_bytes_max(host: &dyn Host) -> usize {
     part.clamp(ENTRY_BYTES_MAX, PENDING_BYTES_MAX)
 }
 
-/// Asks the hosts of these nodes, all at the same time. A node has no answer if it is late, or does not
-/// know the question.
+/// Asks the hosts of these nodes, all at the same time. A node has no answer if it is late, or does
+/// not know the peer request.
 pub async fn ask_hosts<A: DeserializeOwned>(
     peers: &Peers,
     nodes: Vec<NodeId>,
-    question: &impl Serialize,
+    request: &impl Serialize,
     within: Option<Duration>,
 ) -> Vec<(NodeId, Option<A>)> {
-    let question = wire::encode_host_message(question).unwrap_or_default();
-    let question = Bytes::from([&[ASK_HOST][..], &question].concat());
+    let request = wire::encode_host_message(request).unwrap_or_default();
+    let request = Bytes::from([&[ASK_HOST][..], &request].concat());
     let answers =
-        join_all(nodes.iter().map(|node| peers.ask_within(*node, question.clone(), within))).await;
+        join_all(nodes.iter().map(|node| peers.ask_within(*node, request.clone(), within))).await;
     let answers = answers.into_iter().map(|answer| wire::decode_host_message(&answer.ok()?));
     nodes.into_iter().zip(answers).collect()
 }
@@ -76,6 +76,8 @@ impl peer::PeerHandler for MessageHandler {
                 if has_capacity {
                     return None;
                 }
+
+                // The link is not read until this future is done.
                 let inbox = Arc::clone(&self.inbox);
                 Some(Box::pin(async move {
                     while !inbox.has_capacity() {
@@ -92,18 +94,19 @@ impl peer::PeerHandler for MessageHandler {
         }
     }
 
-    fn on_link_up(&self, peer: NodeId, way: LinkDirection, connection: u64) {
-        if way == LinkDirection::Out {
+    fn on_link_up(&self, peer: NodeId, direction: LinkDirection, connection: u64) {
+        if direction == LinkDirection::Out {
             let mut connections = self.connections.lock().unwrap_or_else(PoisonError::into_inner);
             connections.insert(peer, connection);
-            // Only now: once the batcher sees the flag, it sends over the new connection.
+            // The flag is set after the connection is stored, so a batcher that sees it sends over
+            // the new one.
             self.inbox.note_reconnected();
             self.proposals.wake.notify_one();
         }
     }
 
-    fn on_link_down(&self, peer: NodeId, way: LinkDirection, connection: u64) {
-        if way == LinkDirection::Out {
+    fn on_link_down(&self, peer: NodeId, direction: LinkDirection, connection: u64) {
+        if direction == LinkDirection::Out {
             let mut connections = self.connections.lock().unwrap_or_else(PoisonError::into_inner);
             if connections.get(&peer) == Some(&connection) {
                 connections.remove(&peer);
@@ -111,21 +114,21 @@ impl peer::PeerHandler for MessageHandler {
         }
     }
 
-    fn answer_peer_request(&self, _from: Caller, question: Bytes) -> Bytes {
-        match question.first() {
+    fn answer_peer_request(&self, _from: Caller, request: Bytes) -> Bytes {
+        match request.first() {
             Some(&ASK_STATUS) => {
                 NodeStatus::of(&self.proposals, &self.counts, &*self.host, &*self.clocks)
-                    .encode(&question)
+                    .encode(&request)
             }
             // Only nodes of this cluster can ask, so this is an invitation that was repeated.
             Some(&INVITATION) => Bytes::from_static(b"ok"),
-            Some(&ASK_HOST) => self.host.answer(&question[1..]).unwrap_or_default(),
+            Some(&ASK_HOST) => self.host.answer(&request[1..]).unwrap_or_default(),
             _ => Bytes::new(),
         }
     }
 
-    fn answer_later(&self, question: &[u8]) -> Option<BoxFuture<'static, Bytes>> {
-        self.host.answer_later(question.strip_prefix(&[ASK_HOST])?)
+    fn answer_later(&self, request: &[u8]) -> Option<BoxFuture<'static, Bytes>> {
+        self.host.answer_later(request.strip_prefix(&[ASK_HOST])?)
     }
 
     fn check_entry(&self, data: &[u8]) -> Result<(), Malformed> {

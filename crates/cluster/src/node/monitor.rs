@@ -1,8 +1,8 @@
 //! What a node checks again and again while it runs.
 //!
-//! At each slow tick, and more often while anything changes, it makes sure that it has a link to each
-//! member, and logs what has changed in the cluster. Every second it asks each member for its [status](NodeStatus), and uses the answers for
-//! four things:
+//! At each slow tick, and more often while anything changes, it makes sure that it has a link to
+//! each member, and logs what has changed in the cluster. Every second it asks each member for its
+//! [status](NodeStatus), and uses the answers for four things:
 //!
 //! - the wall clock of the cluster, which follows the clocks of a majority;
 //! - a leader whose clock runs fast, which gives up the leadership if a majority complains;
@@ -39,10 +39,11 @@ use super::status_logger::StatusLogger;
 /// How often a node asks the others for their status.
 const STATUS_INTERVAL: Duration = Tick::SLOW.saturating_mul(4);
 
-/// After this many rounds of questions, the leader has all nodes hash their tables.
+/// After this many rounds of status requests, the leader has all nodes hash their tables.
 const ROUNDS_PER_CHECKSUM: u64 = 30;
 
-/// A leader hands over after it could not serve for this many rounds. Links take a moment to come up.
+/// A leader hands over after it could not serve for this many rounds. Links take a moment to come
+/// up.
 const UNSERVED_ROUNDS_MAX: u64 = 2;
 
 /// A larger state is not hashed, because all nodes stop applying entries meanwhile.
@@ -81,8 +82,10 @@ impl<S: Disk> ClusterNode<S> {
                 let _ = self.peers.add_peer(*node, member);
             }
         }
+
         *self.peers.local().members.lock().unwrap_or_else(PoisonError::into_inner) =
             membership.nodes().map(|(node, _)| *node).collect();
+
         // A node that does not find itself among the members keeps its links: it may have been
         // added and not have heard of it yet.
         if membership.get_node(&metrics.id).is_some() {
@@ -96,14 +99,20 @@ impl<S: Disk> ClusterNode<S> {
     /// Asks all other members for their status, and notes the clocks of the voters.
     async fn ask_all(&self, others: &[NodeId], voters: &[NodeId]) -> BTreeMap<NodeId, NodeStatus> {
         let answers = join_all(others.iter().map(|node| self.ask_status(*node))).await;
-        let answers = others.iter().zip(answers).filter_map(|(node, it)| Some((*node, it?)));
+        let answers =
+            others.iter().zip(answers).filter_map(|(node, status)| Some((*node, status?)));
         let statuses: BTreeMap<NodeId, NodeStatus> = answers.collect();
-        let clock = |node: &NodeId| match *node == self.proposals.node() {
-            true => self.status().clock,
-            false => statuses.get(node)?.clock,
+
+        let clock = |node: &NodeId| {
+            if *node == self.proposals.node() {
+                self.status().clock
+            } else {
+                statuses.get(node)?.clock
+            }
         };
         let reports = voters.iter().filter_map(clock).collect();
         self.counts.majority_clock().note_reports(reports, voters.len());
+
         self.peer_statuses.lock().unwrap_or_else(PoisonError::into_inner).clone_from(&statuses);
         statuses
     }
@@ -116,10 +125,12 @@ impl<S: Disk> ClusterNode<S> {
         self.peers.local().leads.store(self.must_lead().is_ok(), Ordering::Relaxed);
         let cannot_forward = self.leader().is_some_and(|leader| !is_linked(&leader));
         self.counts.cannot_forward.store(cannot_forward, Ordering::Relaxed);
+
         let flushed = self.raft.watch_log_progress().get().and_then(|point| point.last_log_id);
         // Ids compare by their leaders first. Entries of an earlier leader may be on their way out.
         let kept = self.proposals.applied().log_id.filter(|applied| Some(*applied) <= flushed);
         self.counts.kept.fetch_max(kept.map_or(0, |kept| kept.index), Ordering::Relaxed);
+
         let raw = self.clocks.read().raw;
         if let Some(now) = self.proposals.applied().now_at(raw) {
             self.counts.majority_clock().note_own(now, raw);
@@ -132,6 +143,7 @@ impl<S: Disk> ClusterNode<S> {
         if metrics.state != ServerState::Leader {
             return;
         }
+
         let complaints = {
             let statuses = self.peer_statuses.lock().unwrap_or_else(PoisonError::into_inner);
             let complains = |node: &&NodeId| {
@@ -142,6 +154,7 @@ impl<S: Disk> ClusterNode<S> {
         if complaints <= voters.len() / 2 {
             return;
         }
+
         logging::error!(
             complaints,
             "most nodes find that this node's clock runs fast: it transfers the leadership; check \
@@ -190,26 +203,27 @@ pub(super) async fn monitor<S: Disk>(running: Weak<ClusterNode<S>>, tick: Tick) 
         return;
     };
     let mut round_at = tick.next(STATUS_INTERVAL);
-    let mut rounds = 0_u64;
-    let mut unserved_rounds = 0;
-    let mut watchdog = Watchdog::default();
-    let mut logger = StatusLogger::default();
+    let mut monitor = Monitor::default();
     let mut is_calm = false;
+
     loop {
         select! {
             () = sleep_until(if is_calm { tick.slow() } else { tick.fast() }) => {}
             Ok(()) = changes.changed() => {}
         }
         let Some(running) = running.upgrade() else { return };
+
         running.update_links();
         running
             .proposals
             .pending_bytes_max
             .store(queue_bytes_max(&*running.host), Ordering::Relaxed);
+
         let readiness = running.readiness();
         is_calm = readiness.is_ok() && running.counts.majority_clock().has_caught_up();
-        logger.note_leader(running.proposals.node(), running.leader_and_term());
-        logger.note_readiness(running.clocks.read().raw, readiness);
+        monitor.logger.note_leader(running.proposals.node(), running.leader_and_term());
+        monitor.logger.note_readiness(running.clocks.read().raw, readiness);
+
         let metrics = running.raft.metrics().borrow_watched().clone();
         let membership = metrics.membership_config.membership();
         let voters: Vec<NodeId> = membership.voter_ids().collect();
@@ -218,6 +232,7 @@ pub(super) async fn monitor<S: Disk>(running: Weak<ClusterNode<S>>, tick: Tick) 
         let others = membership.nodes().map(|(node, _)| *node).filter(is_other);
         let others: Vec<NodeId> = others.collect();
         running.note_own(&voters);
+
         let next_round = tick.next(STATUS_INTERVAL);
         if core::mem::replace(&mut round_at, next_round) == next_round {
             // A node that has just started, or was cut off, needs the clocks before it can lead.
@@ -226,34 +241,62 @@ pub(super) async fn monitor<S: Disk>(running: Weak<ClusterNode<S>>, tick: Tick) 
             }
             continue;
         }
+
+        monitor.run_round(&running, &metrics, &voters, &others).await;
+    }
+}
+
+/// What [`monitor`] remembers between its rounds of status requests.
+#[derive(Default)]
+struct Monitor {
+    rounds: u64,
+    /// The rounds in a row in which this node has led, but could not serve.
+    unserved_rounds: u64,
+    watchdog: Watchdog,
+    logger: StatusLogger,
+}
+
+impl Monitor {
+    /// Asks the other members for their status, and acts on the answers.
+    async fn run_round<S: Disk>(
+        &mut self,
+        running: &ClusterNode<S>,
+        metrics: &RaftMetrics<TypeConfig>,
+        voters: &[NodeId],
+        others: &[NodeId],
+    ) {
         let applied = running.proposals.applied();
         if let Some(leader) = applied.leader() {
-            watchdog.note(leader.term, applied.now.time.as_nanos(), applied.raw);
-            running.counts.note_fast_clock(watchdog.fast());
+            self.watchdog.note(leader.term, applied.now.time.as_nanos(), applied.raw);
+            running.counts.note_fast_clock(self.watchdog.fast());
         }
-        let own = running.status();
-        logger.retain_members(|node| others.contains(&node));
-        let statuses = running.ask_all(&others, &voters).await;
+
+        let own_status = running.status();
+        self.logger.retain_members(|node| others.contains(&node));
+        let statuses = running.ask_all(others, voters).await;
         let raw = running.clocks.read().raw;
-        for node in others.iter() {
-            logger.note_answer(raw, *node, statuses.contains_key(node));
+        for node in others {
+            self.logger.note_answer(raw, *node, statuses.contains_key(node));
         }
-        for (node, peer) in statuses.iter() {
-            compare_tables(&running.counts, &own, *node, peer);
+        for (node, peer) in &statuses {
+            compare_tables(&running.counts, &own_status, *node, peer);
         }
+
         running.note_waits();
         for (alarm, text) in running.alarms() {
-            logger.note_alarm(raw, alarm, text);
+            self.logger.note_alarm(raw, alarm, text);
         }
-        let better = running.must_lead().ok().and_then(|()| better_leader(&voters, statuses));
-        unserved_rounds = if better.is_some() { unserved_rounds + 1 } else { 0 };
-        if let Some((why, to)) = better.filter(|_| unserved_rounds >= UNSERVED_ROUNDS_MAX) {
+
+        let better = running.must_lead().ok().and_then(|()| better_leader(voters, statuses));
+        self.unserved_rounds = if better.is_some() { self.unserved_rounds + 1 } else { 0 };
+        if let Some((why, to)) = better.filter(|_| self.unserved_rounds >= UNSERVED_ROUNDS_MAX) {
             let error = running.transfer(Some(to)).await.err().map(|error| error.to_string());
             logging::warn!(why, to, error, "this node cannot serve, and transfers the leadership");
         }
-        running.check_complaints(&metrics, &voters).await;
-        rounds += 1;
-        if rounds.is_multiple_of(ROUNDS_PER_CHECKSUM) {
+        running.check_complaints(metrics, voters).await;
+
+        self.rounds += 1;
+        if self.rounds.is_multiple_of(ROUNDS_PER_CHECKSUM) {
             // Without requests, only these entries tell the sweepers that counters have expired.
             if running.request_hash().is_err() {
                 running.counts.fence_due.store(true, Ordering::Relaxed);
@@ -263,14 +306,18 @@ pub(super) async fn monitor<S: Disk>(running: Weak<ClusterNode<S>>, tick: Tick) 
     }
 }
 
-/// If the leader cannot serve: why not, and a node that can. A node that does not answer is no reason.
+/// Returns why this leader cannot serve, and a node that can. `None` if it should go on leading.
+/// Nodes that do not answer do not count against it.
 fn better_leader(
     voters: &[NodeId],
     mut others: BTreeMap<NodeId, NodeStatus>,
 ) -> Option<(&'static str, NodeId)> {
     others.retain(|node, _| voters.contains(node));
     let is_cut_off = others.values().filter(|peer| peer.cannot_forward).count() > voters.len() / 2;
-    Some(("most nodes cannot send it requests", successor(&others).filter(|_| is_cut_off)?))
+    if !is_cut_off {
+        return None;
+    }
+    Some(("most nodes cannot send it requests", successor(&others)?))
 }
 
 /// Raises an alarm if this node and another one hashed different tables at the same log index.

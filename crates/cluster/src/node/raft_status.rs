@@ -39,6 +39,7 @@ impl<S: Disk> ClusterNode<S> {
             .nodes()
             .map(|(node, member)| (*node, member.peer.clone(), voters.contains(node)));
         let index = |log_id: Option<LogId>| log_id.map(|log_id| log_id.index);
+
         RaftStatus {
             node: metrics.id,
             state: match metrics.state {

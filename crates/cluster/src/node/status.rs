@@ -18,32 +18,36 @@ pub struct NodeStatus {
     pub applied: u64,
     /// The log index at which it last hashed its table; 0 if it never did.
     pub hashed_at: u64,
-    /// That hash.
+    /// The hash of its table at `hashed_at`.
     pub hash: u64,
     /// The number of counters in its table.
     pub keys: u64,
     /// The leader's term, if this node finds that the leader's clock runs fast; otherwise 0.
     pub fast_clock: u64,
-    /// Its clocks. Older versions report neither these nor the rest.
+    /// The readings of its clocks. Older versions send neither these nor the following fields.
     pub clock: Option<ClockReport>,
-    /// Whether it could serve as the leader: it is connected to a majority, and its log has room.
+    /// Whether it could serve as the leader: it is connected to a majority, and its log can grow.
     pub can_lead: bool,
     /// Whether it hears from a leader, but cannot send it requests.
     pub cannot_forward: bool,
-    /// Its run. Older versions say 0 for this and the next.
+    /// The random number of its present run. Older versions give 0 for this and for `kept`.
     pub incarnation: u64,
-    /// A committed entry that it has on disk.
+    /// The index of a committed entry that it has on disk.
     pub kept: u64,
 }
 
-/// First byte of the question that asks a node for its status.
+/// First byte of the peer request that asks a node for its status.
 pub(crate) const ASK_STATUS: u8 = 1;
 
-/// The whole question. Older versions send only the first byte, and take only the first six numbers.
+/// The whole request. Older versions send only the first byte, and take only the first six numbers.
 pub(super) const ASK_FULL_STATUS: &[u8] = &[ASK_STATUS, 1];
 
 /// First byte of an invitation to join a cluster. The id and the seed of the cluster follow.
 pub(crate) const INVITATION: u8 = 2;
+
+// The bits in the word of flags.
+const CAN_LEAD: u64 = 1;
+const CANNOT_FORWARD: u64 = 2;
 
 impl NodeStatus {
     /// This node's status now.
@@ -58,9 +62,11 @@ impl NodeStatus {
         let passed = reading.raw.saturating_sub(applied.raw);
         let time = applied.now.time.as_nanos().saturating_add(passed);
         let (hashed_at, hash) = counts.checksum().unwrap_or_default();
+
         let counted =
             applied.now_at(reading.raw).filter(|_| counts.majority_clock().has_caught_up());
         let counted = counted.map(|now| now.aligned().as_nanos());
+
         Self {
             ahead_nanos: reading.wall.saturating_sub(time),
             applied: applied.log_id.map_or(0, |log_id| log_id.index),
@@ -76,17 +82,20 @@ impl NodeStatus {
         }
     }
 
-    /// The answer to `question`.
-    pub(super) fn encode(&self, question: &[u8]) -> Bytes {
+    /// The answer to `request`.
+    pub(super) fn encode(&self, request: &[u8]) -> Bytes {
         let mut out = BytesMut::new();
         let Self { ahead_nanos, applied, hashed_at, hash, keys, fast_clock, .. } = *self;
         for word in [ahead_nanos, applied, hashed_at, hash, keys, fast_clock] {
             out.put_u64_le(word);
         }
-        if let Some(clock) = self.clock.filter(|_| question.starts_with(ASK_FULL_STATUS)) {
+
+        if let Some(clock) = self.clock.filter(|_| request.starts_with(ASK_FULL_STATUS)) {
             out.put_u64_le(clock.system);
             out.put_u64_le(clock.counted.unwrap_or_default());
-            out.put_u64_le(u64::from(self.can_lead) | u64::from(self.cannot_forward) << 1);
+            let can_lead = if self.can_lead { CAN_LEAD } else { 0 };
+            let cannot_forward = if self.cannot_forward { CANNOT_FORWARD } else { 0 };
+            out.put_u64_le(can_lead | cannot_forward);
             out.put_u64_le(self.incarnation);
             out.put_u64_le(self.kept);
         }
@@ -95,24 +104,29 @@ impl NodeStatus {
 
     /// Decodes an answer that has arrived at the raw time `raw`. Later versions may say more.
     pub(super) fn decode(mut bytes: Bytes, raw: u64) -> Option<Self> {
-        let [ahead_nanos, applied, hashed_at, hash, keys, fast_clock, system, counted, flags] =
-            [(); 9].map(|()| bytes.try_get_u64_le().ok());
-        let [incarnation, kept] = [(); 2].map(|()| bytes.try_get_u64_le().unwrap_or_default());
-        let counted = counted.filter(|at| *at > 0);
-        let flags = flags.unwrap_or_default();
-        Some(Self {
-            ahead_nanos: ahead_nanos?,
-            applied: applied?,
-            hashed_at: hashed_at?,
-            hash: hash?,
-            keys: keys?,
-            fast_clock: fast_clock?,
-            clock: system.map(|system| ClockReport { system, counted, raw }),
-            can_lead: flags & 1 != 0,
-            cannot_forward: flags & 2 != 0,
-            incarnation,
-            kept,
-        })
+        let mut next_word = || bytes.try_get_u64_le().ok();
+        let mut status = Self {
+            ahead_nanos: next_word()?,
+            applied: next_word()?,
+            hashed_at: next_word()?,
+            hash: next_word()?,
+            keys: next_word()?,
+            fast_clock: next_word()?,
+            ..Self::default()
+        };
+
+        // An older version sends none of the rest, or only its first words.
+        let system = next_word();
+        let counted = next_word().filter(|at| *at > 0);
+        status.clock = system.map(|system| ClockReport { system, counted, raw });
+
+        let flags = next_word().unwrap_or_default();
+        status.can_lead = flags & CAN_LEAD != 0;
+        status.cannot_forward = flags & CANNOT_FORWARD != 0;
+
+        status.incarnation = next_word().unwrap_or_default();
+        status.kept = next_word().unwrap_or_default();
+        Some(status)
     }
 
     /// By how many seconds the node's clock is ahead of another one's.

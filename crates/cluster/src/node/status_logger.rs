@@ -37,9 +37,10 @@ pub(super) struct StatusLogger {
 /// This node cannot decide requests.
 struct Outage {
     since: u64,
-    is_told: bool,
+    is_logged: bool,
 }
 
+/// Another node does not answer status requests.
 struct Silence {
     since: u64,
     missed: u64,
@@ -47,10 +48,10 @@ struct Silence {
 
 impl StatusLogger {
     /// Notes who leads, and in which term.
-    pub(super) fn note_leader(&mut self, own: NodeId, leader: Option<(NodeId, u64)>) {
+    pub(super) fn note_leader(&mut self, this_node: NodeId, leader: Option<(NodeId, u64)>) {
         let Some((node, term)) = leader.filter(|_| leader != self.leader) else { return };
         self.leader = leader;
-        if node == own {
+        if node == this_node {
             logging::info!(node, term, "this node leads the cluster");
         } else {
             logging::info!(node, term, "another node leads the cluster");
@@ -63,14 +64,14 @@ impl StatusLogger {
         match (readiness, &mut self.outage) {
             (Ok(()), None) => {}
             (Ok(()), outage) => {
-                if let Some(Outage { since, is_told: true }) = outage.take() {
+                if let Some(Outage { since, is_logged: true }) = outage.take() {
                     let seconds = seconds_between(since, now);
                     logging::info!(seconds, "this node decides requests again");
                 }
             }
-            (Err(_), None) => self.outage = Some(Outage { since: now, is_told: false }),
-            (Err(not_ready), Some(outage)) if !outage.is_told && is_long(outage) => {
-                outage.is_told = true;
+            (Err(_), None) => self.outage = Some(Outage { since: now, is_logged: false }),
+            (Err(not_ready), Some(outage)) if !outage.is_logged && is_long(outage) => {
+                outage.is_logged = true;
                 logging::warn!(
                     why = not_ready.to_string(),
                     "this node gets no exact decisions: requests get the answer of `when_unavailable`. \

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use tokio::sync::oneshot::Sender;
 use tollkeeper_engine::group::{AppliedGroup, Undecided};
 
-/// The most such groups. The outcome of one more is unknown.
+/// The most overdue groups. Any further one is answered with `Unknown`.
 const OVERDUE_MAX: usize = 16_384;
 
 type Reply = Sender<Result<AppliedGroup, Undecided>>;
@@ -21,7 +21,7 @@ struct Followed {
     passed_at: Option<u64>,
 }
 
-/// All of them, by sequence number.
+/// The overdue groups, by sequence number.
 #[derive(Default)]
 pub(super) struct Overdue(BTreeMap<u64, Followed>);
 
@@ -44,13 +44,15 @@ impl Overdue {
         }
     }
 
-    /// Ends those that were forwarded before the term of an applied entry. They are lost.
+    /// Ends the groups that were forwarded before the term of an applied entry. They are lost.
     pub(super) fn end_before_term(&mut self, term: u64) {
         self.end_if(Undecided::NoQuorum, |followed| followed.term < term);
     }
 
-    /// Ends those that the proposal `applied` has passed `wait` ago. A leader takes a node's proposals in
-    /// order, so they are lost. The wait is for an entry that the leader has to propose twice.
+    /// Ends the groups that a later proposal overtook at least `wait` nanoseconds ago. `applied` is
+    /// the sequence number of the last applied proposal. A leader takes a node's proposals in
+    /// order, so these groups are lost. The wait allows for an entry that the leader has to propose
+    /// twice.
     pub(super) fn end_passed(&mut self, applied: u64, now: u64, wait: u64) {
         for (_, followed) in self.0.range_mut(..applied) {
             followed.passed_at.get_or_insert(now);
@@ -60,14 +62,14 @@ impl Overdue {
         });
     }
 
-    /// Ends all, because this node will not see the entries that may have them.
+    /// Ends all groups, because this node will not see the entries that may have them.
     pub(super) fn give_up(&mut self) {
         self.end_if(Undecided::Unknown, |_| true);
     }
 
-    fn end_if(&mut self, why: Undecided, is_over: impl Fn(&Followed) -> bool) {
+    fn end_if(&mut self, reason: Undecided, is_over: impl Fn(&Followed) -> bool) {
         for (_, followed) in self.0.extract_if(.., |_, followed| is_over(followed)) {
-            let _ = followed.reply.send(Err(why));
+            let _ = followed.reply.send(Err(reason));
         }
     }
 }

@@ -1,5 +1,5 @@
-//! A watch channel for Raft. It wakes its receivers in the order in which they began to wait. Tokio's
-//! wakes them in random order, so a simulation could not repeat a run.
+//! A watch channel for Raft. It wakes its receivers in the order in which they began to wait.
+//! Tokio's wakes them in random order, so a simulation could not repeat a run.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};

@@ -2,8 +2,8 @@
 //! peer does in each. Pure. `docs/internals/lifecycle.md` has this table, and the later states.
 //!
 //! Nothing here is on disk, so a restart leads back to `Empty`, and a command that fails leaves
-//! nothing behind. A cluster *holds* the node for [`HOLD`] after it has invited it or has asked it as a
-//! member. Meanwhile no other cluster gets the node.
+//! nothing behind. A cluster *holds* the node for [`HOLD`] after it has invited it or has asked it
+//! as a member. Meanwhile no other cluster gets the node.
 
 use std::time::Duration;
 
@@ -11,10 +11,11 @@ use tollkeeper_disk::{InstanceIdentity, format_id};
 
 use crate::types::{NodeId, seat_of};
 
-/// For how long a message of a cluster keeps other clusters away. Members ask each other once a second.
+/// For how long a message of a cluster keeps other clusters away. Members ask each other once a
+/// second.
 pub(super) const HOLD: Duration = Duration::from_secs(5);
 
-/// As what a node joins.
+/// The cluster that a node joins, and its number there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Invitation {
     /// Its number.
@@ -37,7 +38,7 @@ pub(super) struct Sender {
 pub(super) enum Message {
     /// `cluster init` or `cluster add` wants the node. The command may still fail.
     Invite(InstanceIdentity),
-    /// A question that nodes only ask their members.
+    /// A peer request that nodes only ask their members.
     AskMember,
     /// A leader wants to give the node a new number.
     AskTicket,
@@ -108,8 +109,8 @@ enum Phase {
 pub(super) struct EmptyNode {
     seat: NodeId,
     phase: Phase,
-    /// The last peer that has taken it for a member. Once there is one, the node is *lost*: it creates
-    /// no cluster until it starts again, even if that peer falls silent.
+    /// The last peer that has taken it for a member. Once there is one, the node is *lost*: it
+    /// creates no cluster until it starts again, even if that peer falls silent.
     claim: Option<Sender>,
     /// The only ticket that is valid. `None`: the node takes no new number.
     ticket: Option<u64>,
