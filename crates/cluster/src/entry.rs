@@ -1,6 +1,9 @@
 //! The binary layout of log entries, and of the groups of commands in them. Pure.
 //! `docs/internals/formats/cluster.md` describes the layout by byte offset.
 //!
+//! A *group* has the commands that one node proposes together. It is encoded as a header, its
+//! templates (see [`encode_group`]), and a *record* for each command or run of equal checks.
+//!
 //! Every node reads an entry, perhaps years after it was written. So the layout depends on no
 //! library, and the meaning of a byte changes only with the format number.
 
@@ -30,9 +33,14 @@ use super::versions::{RULES_MAX, mark_of, rules_of_mark};
 /// The number of the layout.
 pub const FORMAT: u8 = 1;
 
-/// The bytes of an entry besides what it does.
+/// The length of an entry's header, which comes before the data of its [`Action`].
 pub(super) const HEADER_BYTES: usize = 32;
 const GROUP_HEADER_BYTES: usize = 40;
+/// The body of a group begins with the numbers of its records and templates, and the mark of its
+/// rules.
+const BODY_HEADER_BYTES: usize = 8;
+/// A record begins with its op, its number of charges, and its count.
+const RECORD_HEADER_BYTES: usize = 4;
 pub(super) const TEMPLATE_BYTES: usize = 32;
 pub(super) const CHARGE_BYTES: usize = 26;
 const REFUSAL_BYTES: usize = 16;
@@ -53,17 +61,18 @@ pub const GROUPS_MAX: usize = 8192;
 /// The most bytes of a change. A change may be a whole policy, and is forwarded in one frame.
 pub const CHANGE_BYTES_MAX: usize = 800 << 10;
 
-/// The latest time in an entry. As wall time it is in the year 2262, where the system's clock ends too.
+/// The latest time in an entry. As wall time it is in the year 2262, where the system's clock ends
+/// too.
 const TIME_NANOS_MAX: u64 = i64::MAX as u64;
 
 /// What the leader writes into a log entry.
 #[derive(Clone, Debug)]
 pub struct EntryData {
-    /// The time at which all nodes apply it. The leader stamps it.
+    /// The time at which all nodes apply the entry. The leader stamps it.
     pub now: Now,
-    /// The number of the rules by which all nodes apply it.
+    /// The number of the rules by which all nodes apply the entry.
     pub rules: u8,
-    /// What it does.
+    /// What applying the entry does.
     pub action: Action,
 }
 
@@ -92,7 +101,7 @@ pub enum Action {
 /// Identifies a proposal in the whole cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ProposalId {
-    /// The node that proposed it, and that answers the caller.
+    /// The node that made the proposal, and that answers the caller.
     pub node: u64,
     /// The run of that node: a random number, new at each start.
     pub incarnation: u64,
@@ -103,14 +112,14 @@ pub struct ProposalId {
 /// A group of commands as a node proposed it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProposedGroup {
-    /// The proposal.
+    /// Tells the proposing node which caller waits for the outcomes.
     pub id: ProposalId,
     /// The version of the policy by which the group was resolved.
     pub policy: u64,
-    /// The commands that the leader refused for want of room: their places in the group, ascending,
-    /// and why.
+    /// The commands that the leader refused because the table is full: their positions in the
+    /// group, ascending, each with its reason.
     pub refused: Vec<(u32, Refusal)>,
-    /// The encoded group.
+    /// The commands, as [`encode_group`] writes them.
     pub body: Bytes,
 }
 
@@ -138,9 +147,9 @@ pub enum Malformed {
     /// A field with an invalid value.
     #[error("{field} has the invalid value {found}")]
     Field {
-        /// The field.
+        /// The field's name, as the message shows it.
         field: &'static str,
-        /// Its value.
+        /// The value that the field must not have.
         found: u64,
     },
 }
@@ -171,7 +180,7 @@ fn take_time(header: &mut Bytes, field: &'static str) -> Result<u64, Malformed> 
 }
 
 impl EntryData {
-    /// Encodes the entry.
+    /// Returns the bytes that the log stores for this entry.
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(HEADER_BYTES + self.action.bytes());
         let (kind, parts) = match &self.action {
@@ -182,13 +191,19 @@ impl EntryData {
             Action::Lead(seconds) => (KIND_LEAD, *seconds),
             Action::SetClock(_) => (KIND_SET_CLOCK, 0),
         };
+
         out.put_slice(&[FORMAT, self.rules, kind, 0]);
         out.put_u32_le(parts);
         out.put_u64_le(self.now.time.as_nanos());
         out.put_u64_le(self.now.utc.as_nanos());
         out.put_u64_le(if let Action::SetClock(to) = self.action { to.as_nanos() } else { 0 });
+
         match &self.action {
-            Action::Groups(groups) => groups.iter().for_each(|group| group.encode(&mut out)),
+            Action::Groups(groups) => {
+                for group in groups {
+                    group.encode(&mut out);
+                }
+            }
             Action::Change { id, change } => {
                 id.encode(&mut out);
                 out.put_slice(change);
@@ -217,6 +232,7 @@ impl EntryData {
     /// See [`Malformed`].
     pub fn decode(mut bytes: Bytes) -> Result<Self, Malformed> {
         Self::check_version(&bytes)?;
+
         let mut header = take(&mut bytes, HEADER_BYTES)?;
         header.advance(1);
         let rules = header.get_u8();
@@ -225,6 +241,7 @@ impl EntryData {
         let parts = header.get_u32_le() as usize;
         let time = Timestamp::from_nanos(take_time(&mut header, "cluster time")?);
         let now = Now::new(time, UtcTime::from_nanos(take_time(&mut header, "wall time")?));
+
         let action = match kind {
             KIND_GROUPS => {
                 if parts > GROUPS_MAX {
@@ -245,6 +262,7 @@ impl EntryData {
             }
             other => return Err(malformed("the entry's kind", other)),
         };
+
         if !bytes.is_empty() {
             return Err(Malformed::Long(bytes.len()));
         }
@@ -259,25 +277,37 @@ pub fn has_groups(entry: &[u8]) -> bool {
 
 /// Whether an encoded entry has nothing but checks, and `node` has proposed none of them.
 pub(super) fn has_only_checks_of_others(entry: &Bytes, node: u64) -> bool {
-    let has_only_checks = |mut body: &[u8]| {
-        let records = body.try_get_u32_le().ok()?;
-        let templates = body.try_get_u16_le().ok()?;
-        body = body.get(2 + usize::from(templates) * TEMPLATE_BYTES..)?;
-        for _ in 0..records {
-            let &[op, charges] = body.first_chunk().filter(|[op, _]| op & !WITH_ID == OP_CHECK)?;
-            let id = if op & WITH_ID == 0 { 0 } else { 16 };
-            body = body.get(4 + id + usize::from(charges) * CHARGE_BYTES..)?;
-        }
-        Some(())
-    };
-    let Some(mut groups) = has_groups(entry).then(|| entry.clone()) else { return false };
+    if !has_groups(entry) {
+        return false;
+    }
+
+    let mut groups = entry.clone();
     let _ = take(&mut groups, HEADER_BYTES);
     while let Ok(group) = ProposedGroup::decode(&mut groups) {
-        if group.id.node == node || has_only_checks(&group.body).is_none() {
+        if group.id.node == node || skip_checks(&group.body).is_none() {
             return false;
         }
     }
     true
+}
+
+/// Skips all records of an encoded group. Returns `None` if one is incomplete, is not a check, or
+/// has an id that the caller chose.
+#[inline]
+fn skip_checks(mut body: &[u8]) -> Option<()> {
+    let records = body.try_get_u32_le().ok()?;
+    let templates = body.try_get_u16_le().ok()?;
+    body = body.get(2 + usize::from(templates) * TEMPLATE_BYTES..)?;
+
+    for _ in 0..records {
+        let &[op, charges] = body.first_chunk()?;
+        if op & !WITH_ID != OP_CHECK {
+            return None;
+        }
+        let id_bytes = if op & WITH_ID == 0 { 0 } else { 16 };
+        body = body.get(RECORD_HEADER_BYTES + id_bytes + usize::from(charges) * CHARGE_BYTES..)?;
+    }
+    Some(())
 }
 
 impl Action {
@@ -318,7 +348,11 @@ impl ProposedGroup {
 
     /// The rules that a node must know to perform the group, or to skip it.
     pub(super) fn rules(&self) -> u8 {
-        rules_of_mark(self.body.get(6).filter(|_| self.policy != TOO_NEW).map_or(0, |mark| *mark))
+        let mark = match self.body.get(6) {
+            Some(&mark) if self.policy != TOO_NEW => mark,
+            _ => 0,
+        };
+        rules_of_mark(mark)
     }
 
     /// Appends the encoded group with its header.
@@ -327,13 +361,14 @@ impl ProposedGroup {
         out.put_u64_le(self.policy);
         out.put_u32_le(self.body.len() as u32);
         out.put_u32_le(self.refused.len() as u32);
-        for (place, refusal) in &self.refused {
+
+        for (position, refusal) in &self.refused {
             // The leader refuses commands for no other reason.
             let (limit, keys_max) = match *refusal {
                 Refusal::TableFull { limit, keys_max } => (limit, keys_max),
                 _ => (None, 0),
             };
-            out.put_u32_le(*place);
+            out.put_u32_le(*position);
             out.put_u32_le(limit.map_or(u32::MAX, |limit| u32::from(limit.0)));
             out.put_u64_le(keys_max);
         }
@@ -348,24 +383,27 @@ impl ProposedGroup {
         let id = ProposalId::decode(bytes)?;
         let mut header = take(bytes, GROUP_HEADER_BYTES - ProposalId::BYTES)?;
         let policy = header.get_u64_le();
-        let body = header.get_u32_le() as usize;
+        let body_bytes = header.get_u32_le() as usize;
         let refused = header.get_u32_le() as usize;
-        if body > if policy == ANY_POLICY { ENTRY_BYTES_MAX } else { GROUP_BYTES_MAX } {
-            return Err(malformed("the bytes of a group", body as u64));
+
+        let body_bytes_max = if policy == ANY_POLICY { ENTRY_BYTES_MAX } else { GROUP_BYTES_MAX };
+        if body_bytes > body_bytes_max {
+            return Err(malformed("the bytes of a group", body_bytes as u64));
         }
-        // One more may state the allowance.
+        // Each command may be refused, and one more record may state the allowance.
         if refused > COMMANDS_MAX + 1 {
             return Err(malformed("the number of refused commands", refused as u64));
         }
+
         let mut records = take(bytes, refused * REFUSAL_BYTES)?;
         let refused = (0..refused).map(|_| {
-            let place = records.get_u32_le();
+            let position = records.get_u32_le();
             let limit = records.get_u32_le();
             let limit = u16::try_from(limit).ok().map(LimitId);
-            (place, Refusal::TableFull { limit, keys_max: records.get_u64_le() })
+            (position, Refusal::TableFull { limit, keys_max: records.get_u64_le() })
         });
         let refused = refused.collect();
-        Ok(Self { id, policy, refused, body: take(bytes, body)? })
+        Ok(Self { id, policy, refused, body: take(bytes, body_bytes)? })
     }
 }
 
@@ -385,7 +423,7 @@ const OP_EFFECTS: u8 = 18;
 /// The bit of an op that says that the id of a session follows.
 pub(super) const WITH_ID: u8 = 0x80;
 
-/// The same for an id that a caller has chosen.
+/// The bit of an op that says that an id follows which the caller has chosen.
 const WITH_TEXT_ID: u8 = 0x40;
 
 /// Encodes a group of commands.
@@ -398,20 +436,28 @@ pub fn encode_group(group: &Group, out: &mut BytesMut) {
     let mut records = 0_u32;
     // Where the last check without a request id begins in `body`, and its count.
     let mut last: Option<(usize, u16)> = None;
+
     for (command, Operands { charges, step, calls }) in group.iter() {
         let begin = body.len();
         encode_command(&command, charges, &mut templates, &mut body);
         if let Some(step) = step {
-            step.write(&mut |words| words.iter().for_each(|word| body.put_u64_le(*word)));
+            step.write(&mut |words| {
+                for word in words {
+                    body.put_u64_le(*word);
+                }
+            });
         } else if !calls.is_empty() {
             body.put_slice(calls);
         }
+
+        // A check that differs from the record before it only in the count raises that count.
         let folds = matches!(command, Command::Check { id: None, .. });
         match last {
             Some((from, count))
                 if folds
                     && count < u16::MAX
-                    && body[from + 4..begin] == body[begin + 4..]
+                    && body[from + RECORD_HEADER_BYTES..begin]
+                        == body[begin + RECORD_HEADER_BYTES..]
                     && body[from..from + 2] == body[begin..begin + 2] =>
             {
                 let count = count + 1;
@@ -425,7 +471,8 @@ pub fn encode_group(group: &Group, out: &mut BytesMut) {
             }
         }
     }
-    out.reserve(8 + templates.len() * TEMPLATE_BYTES + body.len());
+
+    out.reserve(BODY_HEADER_BYTES + templates.len() * TEMPLATE_BYTES + body.len());
     out.put_u32_le(records);
     // A group with more templates is too long to be proposed.
     out.put_u16_le(templates.len() as u16);
@@ -436,7 +483,7 @@ pub fn encode_group(group: &Group, out: &mut BytesMut) {
     out.put_slice(&body);
 }
 
-/// Layout: op, number of charges, count, the fields of the op, the charges.
+/// Appends a record: op, number of charges, count, request id, the fields of the op, the charges.
 fn encode_command(
     command: &Command,
     charges: &[Charge],
@@ -470,6 +517,7 @@ fn encode_command(
             id.encode(out);
         }
     }
+
     match *command {
         Command::Amend { amend, .. } => encode_amendment(amend, out),
         Command::Release(permit) | Command::Untie { permit, .. } => out.put_slice(&permit.0),
@@ -486,28 +534,37 @@ fn encode_command(
         Command::Holder { holder, number, step, .. } => {
             let (code, [first, second, third]) = step.words();
             out.put_u8(code);
-            for it in [holder.0, number, first, second, third] {
-                out.put_u64_le(it);
+            for word in [holder.0, number, first, second, third] {
+                out.put_u64_le(word);
             }
         }
         Command::Check { .. } | Command::Reservation { .. } => {}
         Command::Revoke { is_repeat, .. } => out.put_u8(is_repeat.into()),
     }
+
     for charge in charges {
-        let template = template_of(charge);
-        let place = templates.iter().rposition(|known| *known == template).unwrap_or_else(|| {
-            templates.push(template);
-            templates.len() - 1
-        });
-        let [high, low] = charge.key.words();
-        let mut record = [0; CHARGE_BYTES];
-        record[..24].copy_from_slice([high, low, charge.cost].map(u64::to_le_bytes).as_flattened());
-        record[24..].copy_from_slice(&(place as u16).to_le_bytes());
-        out.extend_from_slice(&record);
+        encode_charge(charge, templates, out);
     }
 }
 
-/// Layout: its kind, and then one to three words.
+/// Appends the key, the cost, and the index of the charge's template. Adds the template if it is
+/// new.
+#[inline(always)]
+fn encode_charge(charge: &Charge, templates: &mut Vec<[u8; TEMPLATE_BYTES]>, out: &mut Vec<u8>) {
+    let template = template_of(charge);
+    let index = templates.iter().rposition(|known| *known == template).unwrap_or_else(|| {
+        templates.push(template);
+        templates.len() - 1
+    });
+
+    let [high, low] = charge.key.words();
+    let mut encoded = [0; CHARGE_BYTES];
+    encoded[..24].copy_from_slice([high, low, charge.cost].map(u64::to_le_bytes).as_flattened());
+    encoded[24..].copy_from_slice(&(index as u16).to_le_bytes());
+    out.extend_from_slice(&encoded);
+}
+
+/// Appends the kind of an amendment, and then one to three words.
 fn encode_amendment(amend: Amend, out: &mut Vec<u8>) {
     let (kind, words): (u8, &[u64]) = match amend {
         Amend::Add(units) => (1, &[units]),
@@ -523,7 +580,7 @@ fn encode_amendment(amend: Amend, out: &mut Vec<u8>) {
         }
     };
     out.put_u8(kind);
-    for word in words.iter() {
+    for word in words {
         out.put_u64_le(*word);
     }
 }
@@ -567,6 +624,7 @@ fn decode_id(op: u8, bytes: &mut &[u8]) -> Result<Option<RequestId>, Malformed> 
     }
 }
 
+/// Encodes all of a charge but its key and cost.
 fn template_of(charge: &Charge) -> [u8; TEMPLATE_BYTES] {
     let (code, words) = charge.quota.words();
     let shadow = u8::from(charge.effect == Effect::Shadow);
@@ -579,6 +637,7 @@ fn template_of(charge: &Charge) -> [u8; TEMPLATE_BYTES] {
         ChargeOn::Clear => 10,
         ChargeOn::Link(_) => 12,
     };
+
     let mut template = [0; TEMPLATE_BYTES];
     template[0] = code;
     template[1] = shadow | on;
@@ -601,6 +660,7 @@ fn decode_template(mut template: &[u8]) -> Result<Charge, Malformed> {
     let detail = template.get_u32_le();
     let [chain, rank, sharing, _] = detail.to_le_bytes();
     let words = [template.get_u64_le(), template.get_u64_le(), template.get_u64_le()];
+
     let quota = Quota::from_words(code, words);
     let quota = quota.ok_or_else(|| malformed("the kind or a number of a quota", code))?;
     let effect = if flags & 1 == 0 { Effect::Enforce } else { Effect::Shadow };
@@ -621,16 +681,23 @@ fn decode_template(mut template: &[u8]) -> Result<Charge, Malformed> {
     Ok(Charge { key: Key::from_words([0; 2]), quota, cost: 0, limit, effect, on })
 }
 
-/// Whether an encoded group is one of a holder. The leader refuses nothing in it.
+/// The number of templates in an encoded group, or 0 if the group is too short to say.
+#[inline]
+fn template_count(group: &[u8]) -> usize {
+    group.get(4..6).map_or(0, |mut count| usize::from(count.get_u16_le()))
+}
+
+/// Whether an encoded group comes from a holder, which is a node that decides checks from memory.
+/// The leader refuses nothing in such a group.
 pub(super) fn is_of_holder(group: &[u8]) -> bool {
-    let templates = group.get(4..6).map_or(0, |mut count| usize::from(count.get_u16_le()));
-    group.get(8 + templates * TEMPLATE_BYTES) == Some(&OP_HOLDER)
+    group.get(BODY_HEADER_BYTES + template_count(group) * TEMPLATE_BYTES) == Some(&OP_HOLDER)
 }
 
 /// Whether an encoded group has a calendar window that is not the one at `now`.
 pub(super) fn has_other_window(group: &Bytes, now: Now) -> bool {
-    let count = group.get(4..6).map_or(0, |mut count| usize::from(count.get_u16_le()));
-    let mut templates = group.get(8..).unwrap_or_default().chunks_exact(TEMPLATE_BYTES).take(count);
+    let count = template_count(group);
+    let after_header = group.get(BODY_HEADER_BYTES..).unwrap_or_default();
+    let mut templates = after_header.chunks_exact(TEMPLATE_BYTES).take(count);
     templates.any(|template| match decode_template(template) {
         Ok(Charge { quota: Quota::Calendar(calendar) | Quota::Prepaid(calendar), .. }) => {
             !calendar.is_for(now)
@@ -646,13 +713,15 @@ pub(super) fn has_other_window(group: &Bytes, now: Now) -> bool {
 pub fn decode_group(bytes: Bytes, group: &mut Group) -> Result<(), Malformed> {
     let mut bytes = &bytes[..];
     group.clear();
-    let mut header = borrow(&mut bytes, 8)?;
+
+    let mut header = borrow(&mut bytes, BODY_HEADER_BYTES)?;
     let records = header.get_u32_le();
     let templates = header.get_u16_le();
-    let newer = header.get_u16_le();
+    let mark = header.get_u16_le();
     let templates: Vec<Charge> = (0..templates)
         .map(|_| decode_template(borrow(&mut bytes, TEMPLATE_BYTES)?))
         .collect::<Result<_, _>>()?;
+
     for _ in 0..records {
         match *bytes {
             // Every node decodes every check, and nearly all are single ones without an id.
@@ -666,8 +735,9 @@ pub fn decode_group(bytes: Bytes, group: &mut Group) -> Result<(), Malformed> {
             _ => decode_command(&mut bytes, &templates, group)?,
         }
     }
-    if newer != u16::from(mark_of(group)) {
-        return Err(malformed("the mark for newer rules", newer));
+
+    if mark != u16::from(mark_of(group)) {
+        return Err(malformed("the mark for newer rules", mark));
     }
     if bytes.is_empty() { Ok(()) } else { Err(Malformed::Long(bytes.len())) }
 }
@@ -677,12 +747,13 @@ fn borrow<'b>(bytes: &mut &'b [u8], count: usize) -> Result<&'b [u8], Malformed>
     bytes.split_off(..count).ok_or(Malformed::Short)
 }
 
+/// Decodes one record, and appends its command to `group` as often as the record's count says.
 fn decode_command(
     bytes: &mut &[u8],
     templates: &[Charge],
     group: &mut Group,
 ) -> Result<(), Malformed> {
-    let mut front = borrow(bytes, 4)?;
+    let mut front = borrow(bytes, RECORD_HEADER_BYTES)?;
     let op = front.get_u8();
     let charges = front.get_u8();
     let count = front.get_u16_le();
@@ -690,6 +761,7 @@ fn decode_command(
     if usize::from(charges) > CHARGES_MAX {
         return Err(malformed("the number of charges", charges));
     }
+
     let charges = u16::from(charges);
     let command = match op & !(WITH_ID | WITH_TEXT_ID) {
         OP_CHECK => Command::Check { charges, id },
@@ -698,16 +770,18 @@ fn decode_command(
             Command::Revoke { charges, id, is_repeat: borrow(bytes, 1)?.get_u8() != 0 }
         }
         OP_RESERVATION if count == 1 => Command::Reservation { charges, id },
-        OP_RELEASE => Command::after_close(permit(bytes)?, id),
+        OP_RELEASE => Command::after_close(decode_permit(bytes)?, id),
         OP_RENEW => {
-            let permit = permit(bytes)?;
+            let permit = decode_permit(bytes)?;
             let lease = borrow(bytes, 8)?.get_u64_le();
             Command::Renew(permit, (lease != 0).then(|| Nanos::new(lease)))
         }
         OP_HOLDER if count == 1 && id.is_none() => {
             let mut fields = borrow(bytes, 41)?;
             let code = fields.get_u8();
-            let [holder, number, words @ ..] = [(); 5].map(|()| fields.get_u64_le());
+            let holder = fields.get_u64_le();
+            let number = fields.get_u64_le();
+            let words = [fields.get_u64_le(), fields.get_u64_le(), fields.get_u64_le()];
             let step = HolderStep::from_words(code, words);
             let step = step.ok_or_else(|| malformed("the step of a holder", code))?;
             Command::Holder { charges, holder: HolderId(holder), number, step }
@@ -717,17 +791,21 @@ fn decode_command(
         OP_OPEN => Command::Open { owner: borrow(bytes, 8)?.get_u64_le() },
         other => return Err(malformed("the op of a command", other)),
     };
+
     if group.commands.len() + usize::from(count) > COMMANDS_MAX || count == 0 {
         return Err(malformed("the count of a command", count));
     }
+
     let begin = group.charges.len();
     decode_charges(bytes, command.charges(), templates, &mut group.charges)?;
     if let Command::Reservation { .. } = command {
         let step = Step::read(&mut || bytes.try_get_u64_le().ok(), command.charges());
-        let place = group.commands.len() as u64;
-        group.steps.push(step.ok_or_else(|| malformed("the step of the command", place))?);
+        let position = group.commands.len() as u64;
+        group.steps.push(step.ok_or_else(|| malformed("the step of the command", position))?);
     }
+
     let end = group.charges.len();
+    debug_assert_eq!(end - begin, command.charges(), "a command has all its charges");
     group.commands.push(command);
     for _ in 1..count {
         group.commands.push(command);
@@ -746,28 +824,39 @@ fn decode_charges(
     for mut charge in borrow(bytes, count * CHARGE_BYTES)?.chunks_exact(CHARGE_BYTES) {
         let key = Key::from_words([charge.get_u64_le(), charge.get_u64_le()]);
         let cost = charge.get_u64_le();
-        let place = charge.get_u16_le();
+        let index = charge.get_u16_le();
         if cost > UNITS_MAX {
             return Err(malformed("a cost", cost));
         }
-        let template = templates.get(usize::from(place));
-        let template = template.ok_or_else(|| malformed("the template of a charge", place))?;
+
+        let template = templates.get(usize::from(index));
+        let template = template.ok_or_else(|| malformed("the template of a charge", index))?;
         charges.push(Charge { key, cost, ..*template });
     }
     Ok(())
 }
 
-fn decode_for_store(op: u8, bytes: &mut &[u8], all: &mut Vec<u8>) -> Result<Command, Malformed> {
+/// Decodes a command for the store of Redis keys, and appends its data to `group_calls`.
+fn decode_for_store(
+    op: u8,
+    bytes: &mut &[u8],
+    group_calls: &mut Vec<u8>,
+) -> Result<Command, Malformed> {
+    debug_assert!((OP_CALL..=OP_EFFECTS).contains(&op), "the op is one of the store");
+
     let bytes_max = if op == OP_EFFECTS { 0 } else { borrow(bytes, 8)?.get_u64_le() };
     let length = borrow(bytes, 4)?.get_u32_le();
     let mut calls = borrow(bytes, length as usize)?;
-    all.extend_from_slice(calls);
+    group_calls.extend_from_slice(calls);
+
     match op {
         OP_EVALUATE => Ok(Command::Evaluate { bytes: length, bytes_max }),
-        OP_EFFECTS => match Record::decode(calls).is_some_and(|record| record.is_valid()) {
-            true => Ok(Command::Effects { bytes: length }),
-            false => Err(malformed("the length of malformed effects", length)),
-        },
+        OP_EFFECTS => {
+            if !Record::decode(calls).is_some_and(|record| record.is_valid()) {
+                return Err(malformed("the length of malformed effects", length));
+            }
+            Ok(Command::Effects { bytes: length })
+        }
         _ => {
             while let Some(&program) = calls.first() {
                 Call::decode(&mut calls)
@@ -778,17 +867,19 @@ fn decode_for_store(op: u8, bytes: &mut &[u8], all: &mut Vec<u8>) -> Result<Comm
     }
 }
 
-fn decode_notes(bytes: &mut &[u8], all: &mut Vec<u8>) -> Result<Command, Malformed> {
+/// Decodes a command with notes about totals, and appends the notes to `group_calls`.
+fn decode_notes(bytes: &mut &[u8], group_calls: &mut Vec<u8>) -> Result<Command, Malformed> {
     let length = borrow(bytes, 4)?.get_u32_le();
     let mut notes = borrow(bytes, length as usize)?;
-    all.extend_from_slice(notes);
+    group_calls.extend_from_slice(notes);
+
     while let Some(&kind) = notes.first() {
         Note::decode(&mut notes).ok_or_else(|| malformed("a note about totals", kind))?;
     }
     Ok(Command::Notes { bytes: length })
 }
 
-fn permit(bytes: &mut &[u8]) -> Result<PermitId, Malformed> {
+fn decode_permit(bytes: &mut &[u8]) -> Result<PermitId, Malformed> {
     let mut id = [0; 16];
     borrow(bytes, 16)?.copy_to_slice(&mut id);
     Ok(PermitId(id))

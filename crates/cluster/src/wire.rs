@@ -78,11 +78,11 @@ pub const HELLO_BYTES_MAX: usize = 768;
 pub const NAME_BYTES_MAX: usize = 64;
 /// The longest text in a refusal or a failure.
 pub const TEXT_BYTES_MAX: usize = 512;
-/// The longest question and reply of [`ask`](super::peer::Peers::ask).
+/// The longest request and reply of [`ask`](super::peer::Peers::ask).
 pub const ASK_BYTES_MAX: usize = 16 << 10;
 
-/// The most bytes of an answer to a question that is new in protocol 8. Older nodes take no more than
-/// [`ASK_BYTES_MAX`].
+/// The most bytes of an answer to a peer request that is new in protocol 8. Older nodes take no
+/// more than [`ASK_BYTES_MAX`].
 pub const ASK_ANSWER_BYTES_MAX: usize = 256 << 10;
 /// The longest frame of a link.
 pub const LINK_BYTES_MAX: usize = 1 << 20;
@@ -93,6 +93,7 @@ pub const MEMBERSHIP_BYTES_MAX: usize = 64 << 10;
 /// The longest encoded [`SnapshotMeta`](super::types::SnapshotMeta).
 pub const SNAPSHOT_META_BYTES_MAX: usize = MEMBERSHIP_BYTES_MAX + 128;
 
+/// Defines [`FrameKind`] from a table with the name, the code and the longest body of each kind.
 macro_rules! kinds {
     ($($name:ident = $code:literal, $max:expr;)*) => {
         /// The kind of a frame.
@@ -148,9 +149,7 @@ kinds! {
 /// A complete frame with a valid checksum.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Frame {
-    /// Its kind.
     pub(super) kind: FrameKind,
-    /// Its body.
     pub(super) body: Bytes,
 }
 
@@ -162,36 +161,32 @@ pub(super) fn put_frame(
 ) -> Result<(), WireError> {
     let start = out.len();
     out.put_bytes(0, HEADER_BYTES);
-    let filled = fill(out).and_then(|()| {
-        let found = out.len() - start - HEADER_BYTES;
-        let max = kind.body_bytes_max();
-        if found > max {
-            Err(WireError::Length { what: name(kind), found, max })
-        } else {
-            Ok(found)
-        }
-    });
-    match filled {
-        Ok(length) => {
-            let frame = &mut out[start..];
-            // All maxima are far below 4 GiB.
-            frame[..4].copy_from_slice(&(length as u32).to_le_bytes());
-            frame[4] = VERSION;
-            frame[5] = kind as u8;
-            let crc = crc32c::crc32c_append(crc32c::crc32c(&frame[..8]), &frame[HEADER_BYTES..]);
-            frame[8..12].copy_from_slice(&crc.to_le_bytes());
-            Ok(())
-        }
-        Err(error) => {
-            out.truncate(start);
-            Err(error)
-        }
+    if let Err(error) = fill(out) {
+        out.truncate(start);
+        return Err(error);
     }
+    debug_assert!(out.len() >= start + HEADER_BYTES, "`fill` only appends");
+
+    let length = out.len() - start - HEADER_BYTES;
+    let max = kind.body_bytes_max();
+    if length > max {
+        out.truncate(start);
+        return Err(WireError::Length { what: name(kind), found: length, max });
+    }
+
+    let frame = &mut out[start..];
+    // All maxima are far below 4 GiB.
+    frame[..4].copy_from_slice(&(length as u32).to_le_bytes());
+    frame[4] = VERSION;
+    frame[5] = kind as u8;
+    let crc = crc32c::crc32c_append(crc32c::crc32c(&frame[..8]), &frame[HEADER_BYTES..]);
+    frame[8..12].copy_from_slice(&crc.to_le_bytes());
+    Ok(())
 }
 
-/// Takes a frame from the front of `buffer`, once it is complete. Until then, reserves room for the
-/// rest. Any kind that is not `expected` is an error, so a peer cannot make this node reserve more
-/// than it needs.
+/// Takes a frame from the front of `buffer`, once it is complete. Until then, reserves capacity for
+/// the rest. Any kind that is not `expected` is an error, so a peer cannot make this node reserve
+/// more than it needs.
 pub(super) fn take_frame(
     buffer: &mut BytesMut,
     expected: &[FrameKind],
@@ -201,29 +196,35 @@ pub(super) fn take_frame(
     if header[4] != VERSION {
         return Err(WireError::Version(header[4]));
     }
-    let kind = FrameKind::from_code(header[5]).filter(|kind| expected.contains(kind));
-    let Some(kind) = kind.filter(|_| header[6] == 0 && header[7] == 0) else {
-        return Err(WireError::Kind(header[5]));
+    let is_padding_zero = header[6] == 0 && header[7] == 0;
+    let kind = match FrameKind::from_code(header[5]) {
+        Some(kind) if expected.contains(&kind) && is_padding_zero => kind,
+        _ => return Err(WireError::Kind(header[5])),
     };
+
     let length = word(0) as usize;
     let max = kind.body_bytes_max();
     if length > max {
         return Err(WireError::Length { what: name(kind), found: length, max });
     }
+
+    let frame_bytes = HEADER_BYTES + length;
+    if buffer.len() < frame_bytes {
+        buffer.reserve(frame_bytes - buffer.len());
+        return Ok(None);
+    }
+
     let checksum = word(8);
-    let head = crc32c::crc32c(&header[..8]);
-    let Some(missing) = (HEADER_BYTES + length).checked_sub(buffer.len()).filter(|&m| m > 0) else {
-        let mut frame = buffer.split_to(HEADER_BYTES + length).freeze();
-        frame.advance(HEADER_BYTES);
-        if crc32c::crc32c_append(head, &frame) != checksum {
-            return Err(WireError::Checksum);
-        }
-        return Ok(Some(Frame { kind, body: frame }));
-    };
-    buffer.reserve(missing);
-    Ok(None)
+    let header_crc = crc32c::crc32c(&header[..8]);
+    let mut body = buffer.split_to(frame_bytes).freeze();
+    body.advance(HEADER_BYTES);
+    if crc32c::crc32c_append(header_crc, &body) != checksum {
+        return Err(WireError::Checksum);
+    }
+    Ok(Some(Frame { kind, body }))
 }
 
+/// What error messages call a frame of this kind.
 fn name(kind: FrameKind) -> &'static str {
     match kind {
         FrameKind::Append => "an AppendEntries request",

@@ -15,14 +15,18 @@ use crate::log_store::NORMAL;
 use crate::section::{decode_cluster_section, encode_cluster_section};
 
 /// Converts the groups of an entry. Then `host` sees what the entry does, and converts a change.
-/// What is malformed stays as it is, and all nodes skip it.
+/// A malformed entry or group stays as it is, and all nodes skip it.
 pub fn upgrade_entry(entry: Entry, host: impl FnOnce(&mut Action)) -> Entry {
-    let (NORMAL, Ok(mut data)) = (entry.kind, EntryData::decode(entry.payload.clone())) else {
+    if entry.kind != NORMAL {
         return entry;
-    };
+    }
+    let Ok(mut data) = EntryData::decode(entry.payload.clone()) else { return entry };
+
     if let Action::Groups(groups) = &mut data.action {
         for group in groups {
-            group.body = add_owners(group.body.clone()).unwrap_or_else(|_| group.body.clone());
+            if let Ok(body) = add_owners(group.body.clone()) {
+                group.body = body;
+            }
         }
     }
     host(&mut data.action);
@@ -58,28 +62,37 @@ pub fn host_bytes(section: &[u8]) -> io::Result<&[u8]> {
 /// See [`Malformed`].
 fn add_owners(mut old: Bytes) -> Result<Bytes, Malformed> {
     let mut new = BytesMut::with_capacity(old.len());
-    let mut copy =
-        |new: &mut BytesMut, count| take(&mut old, count).inspect(|bytes| new.put_slice(bytes));
-    let mut header = copy(&mut new, 8)?;
+
+    let mut header = copy(&mut old, &mut new, 8)?;
     let records = header.get_u32_le();
     let templates = header.get_u16_le();
-    copy(&mut new, usize::from(templates) * TEMPLATE_BYTES)?;
+    copy(&mut old, &mut new, usize::from(templates) * TEMPLATE_BYTES)?;
+
     for _ in 0..records {
-        let mut front = copy(&mut new, 4)?;
+        let mut front = copy(&mut old, &mut new, 4)?;
         let op = front.get_u8();
         let charges = usize::from(front.get_u8());
-        let id = if op & WITH_ID == 0 { 0 } else { 16 };
-        let fields = match op & !WITH_ID {
+        let id_bytes = if op & WITH_ID == 0 { 0 } else { 16 };
+        let field_bytes = match op & !WITH_ID {
             OP_CHECK | OP_OPEN => 0,
             OP_AMEND => 9,
             OP_RELEASE => 16,
             OP_RENEW => 24,
             other => return Err(malformed("the op of a command", other)),
         };
-        copy(&mut new, id + fields + CHARGE_BYTES * charges)?;
+
+        copy(&mut old, &mut new, id_bytes + field_bytes + CHARGE_BYTES * charges)?;
         if op == OP_OPEN {
             new.put_u64_le(NO_OWNER);
         }
     }
+
     if old.is_empty() { Ok(new.freeze()) } else { Err(Malformed::Long(old.len())) }
+}
+
+/// Moves `count` bytes from the front of `old` to the end of `new`, and returns them.
+fn copy(old: &mut Bytes, new: &mut BytesMut, count: usize) -> Result<Bytes, Malformed> {
+    let bytes = take(old, count)?;
+    new.put_slice(&bytes);
+    Ok(bytes)
 }

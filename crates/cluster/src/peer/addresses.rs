@@ -1,8 +1,8 @@
 //! Remembers the addresses behind the names of peers, so that no election waits for DNS.
 //!
-//! A connection goes to the last known addresses at once. Meanwhile another thread looks the name up
-//! again. A lookup that fails changes nothing. An old address does no harm, because the handshake
-//! checks which node has answered.
+//! A connection goes to the last known addresses at once. Meanwhile another thread looks the name
+//! up again. A lookup that fails changes nothing. An old address does no harm, because the
+//! handshake checks which node has answered.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -40,15 +40,15 @@ pub struct AddressBook {
 
 #[derive(Default)]
 struct Name {
-    found: watch::Sender<Found>,
-    is_looked_up: bool,
+    resolved: watch::Sender<Resolved>,
+    is_lookup_running: bool,
     /// The raw time from which the next lookup may begin.
     due_at: u64,
 }
 
 /// What the lookups of a name have found.
 #[derive(Clone, Default)]
-struct Found {
+struct Resolved {
     /// From the last lookup that succeeded.
     addresses: Vec<SocketAddr>,
     /// Why the last lookup failed, if it did.
@@ -63,15 +63,20 @@ impl Default for AddressBook {
 }
 
 impl AddressBook {
-    /// A book with the text that an earlier one has passed to `save`. Each line has a name and its
-    /// addresses. What is no address is skipped.
+    /// Loads a book from the text that an earlier one has passed to `save`. Each line has a name
+    /// and its addresses. A word that is not an address is skipped.
     pub fn new(text: &str, save: impl Fn(&str) -> io::Result<()> + Send + Sync + 'static) -> Self {
         let names = text.lines().take(NAMES_MAX).filter_map(|line| {
             let (name, words) = line.split_once(' ')?;
             let addresses = words.split(' ').filter_map(|word| word.parse().ok());
-            let found = Found { addresses: addresses.take(ADDRESSES_MAX).collect(), failure: None };
-            Some((name.to_owned(), Name { found: watch::Sender::new(found), ..Name::default() }))
+            let resolved =
+                Resolved { addresses: addresses.take(ADDRESSES_MAX).collect(), failure: None };
+            Some((
+                name.to_owned(),
+                Name { resolved: watch::Sender::new(resolved), ..Name::default() },
+            ))
         });
+
         Self {
             names: Mutex::new(names.collect()),
             look_up: Box::new(|name| Ok(name.to_socket_addrs()?.collect())),
@@ -90,18 +95,21 @@ impl AddressBook {
         if let Ok(address) = name.parse() {
             return open(vec![address]).await;
         }
-        let mut found = self.refresh(name)?;
+
+        let mut resolved = self.refresh(name)?;
         loop {
-            let Found { addresses, failure } = found.borrow_and_update().clone();
+            let Resolved { addresses, failure } = resolved.borrow_and_update().clone();
             if addresses.is_empty() {
-                if let Some(why) = failure {
-                    return Err(io::Error::other(format!("cannot look up {name}: {why}")));
+                if let Some(reason) = failure {
+                    return Err(io::Error::other(format!("cannot look up {name}: {reason}")));
                 }
-                found.changed().await.map_err(io::Error::other)?;
+                resolved.changed().await.map_err(io::Error::other)?;
                 continue;
             }
+
             let opened = open(addresses.clone());
-            let has_moved = async { found.wait_for(|it| it.addresses != addresses).await.is_ok() };
+            let has_moved =
+                async { resolved.wait_for(|latest| latest.addresses != addresses).await.is_ok() };
             select! {
                 opened = opened => return opened,
                 true = has_moved => {}
@@ -110,50 +118,61 @@ impl AddressBook {
     }
 
     /// Begins a lookup, unless one is running or has just begun.
-    fn refresh(self: &Arc<Self>, name: &str) -> io::Result<watch::Receiver<Found>> {
+    fn refresh(self: &Arc<Self>, name: &str) -> io::Result<watch::Receiver<Resolved>> {
         let mut names = lock(&self.names);
         if names.len() >= NAMES_MAX && !names.contains_key(name) {
-            let idle = names.iter().filter(|(_, it)| !it.is_looked_up);
-            let oldest = idle.min_by_key(|(_, it)| it.due_at).map(|(name, _)| name.clone());
+            let idle = names.iter().filter(|(_, known)| !known.is_lookup_running);
+            let oldest = idle.min_by_key(|(_, known)| known.due_at).map(|(name, _)| name.clone());
             let busy = || io::Error::other(format!("{NAMES_MAX} lookups are waiting for DNS"));
             names.remove(&oldest.ok_or_else(busy)?);
         }
+
+        debug_assert!(names.len() < NAMES_MAX || names.contains_key(name), "the name has a slot");
         let known = names.entry(name.to_owned()).or_default();
         let raw = SystemClock::raw();
-        if !known.is_looked_up && raw >= known.due_at {
+        if !known.is_lookup_running && raw >= known.due_at {
             let book = Arc::clone(self);
             let name = name.to_owned();
-            let found = known.found.clone();
-            // Not on the runtime's threads for blocking work: the log and snapshots need those.
+            let resolved = known.resolved.clone();
+            // The lookup gets a thread of its own, because the log and snapshots need the runtime's
+            // threads for blocking work.
             let thread = std::thread::Builder::new().name("lookup".to_owned());
-            match thread.spawn(move || book.run_lookup(&name, &found)) {
-                Ok(_) => known.is_looked_up = true,
-                Err(error) => known.found.send_modify(|it| it.failure = Some(error.to_string())),
+            match thread.spawn(move || book.run_lookup(&name, &resolved)) {
+                Ok(_) => known.is_lookup_running = true,
+                Err(error) => known
+                    .resolved
+                    .send_modify(|resolved| resolved.failure = Some(error.to_string())),
             }
             known.due_at = raw + LOOKUPS_APART_NANOS;
         }
-        Ok(known.found.subscribe())
+        Ok(known.resolved.subscribe())
     }
 
-    fn run_lookup(&self, name: &str, found: &watch::Sender<Found>) {
-        let before = found.borrow().clone();
+    fn run_lookup(&self, name: &str, resolved: &watch::Sender<Resolved>) {
+        let before = resolved.borrow().clone();
         let addresses = (self.look_up)(name).and_then(|mut addresses| {
             addresses.truncate(ADDRESSES_MAX);
-            let none = || io::Error::other("the name has no address");
-            Some(addresses).filter(|all| !all.is_empty()).ok_or_else(none)
+            if addresses.is_empty() {
+                return Err(io::Error::other("the name has no address"));
+            }
+            Ok(addresses)
         });
+
         let known = before.addresses;
-        found.send_replace(match addresses {
+        resolved.send_replace(match addresses {
             // Servers rotate their answers. That is no change.
-            Ok(new) if new.len() == known.len() && new.iter().all(|it| known.contains(it)) => {
+            Ok(new)
+                if new.len() == known.len()
+                    && new.iter().all(|address| known.contains(address)) =>
+            {
                 if before.failure.is_some() {
                     logging::info!(name, "the name of a peer can be looked up again");
                 }
-                Found { addresses: known, failure: None }
+                Resolved { addresses: known, failure: None }
             }
             Ok(addresses) => {
                 logging::info!(name, ?addresses, "found the address of a peer");
-                Found { addresses, failure: None }
+                Resolved { addresses, failure: None }
             }
             Err(error) => {
                 if before.failure.is_none() {
@@ -164,12 +183,13 @@ impl AddressBook {
                         "cannot look up the name of a peer; its known addresses stay in use"
                     );
                 }
-                Found { addresses: known, failure: Some(error.to_string()) }
+                Resolved { addresses: known, failure: Some(error.to_string()) }
             }
         });
+
         self.save_changes();
         if let Some(known) = lock(&self.names).get_mut(name) {
-            known.is_looked_up = false;
+            known.is_lookup_running = false;
         }
     }
 
@@ -177,17 +197,21 @@ impl AddressBook {
         let mut saved = lock(&self.saved);
         let mut text = String::new();
         for (name, known) in lock(&self.names).iter() {
-            let found = known.found.borrow();
-            let addresses: Vec<_> = found.addresses.iter().map(ToString::to_string).collect();
+            let resolved = known.resolved.borrow();
+            let addresses: Vec<_> = resolved.addresses.iter().map(ToString::to_string).collect();
             if !addresses.is_empty() {
                 let _ = writeln!(text, "{name} {}", addresses.join(" "));
             }
         }
+
         if saved.as_ref() == Ok(&text) {
             return;
         }
+
         let outcome = (self.save)(&text);
-        if let (Err(error), Ok(_)) = (&outcome, &*saved) {
+        if let Err(error) = &outcome
+            && saved.is_ok()
+        {
             logging::warn!(%error, "cannot save the addresses of peers, so a restart needs DNS");
         }
         *saved = outcome.map(|()| text).map_err(|error| error.kind());

@@ -29,7 +29,7 @@ pub(super) type ConnectRequests = mpsc::Sender<Purpose>;
 pub(super) struct Callbacks {
     /// The links that peers keep to this node.
     links: Mutex<BTreeMap<NodeId, ConnectRequests>>,
-    /// Who waits for a connection.
+    /// The tasks of this node that have asked a peer to connect, and wait for the connection.
     waiting: Mutex<BTreeMap<(NodeId, Purpose), oneshot::Sender<PeerConnection>>>,
     request_sender: mpsc::Sender<(Arc<Peer>, Purpose)>,
     /// The requests from peers. The server locks this receiver and opens the connections.
@@ -50,11 +50,11 @@ impl Callbacks {
     /// Registers a link that a peer has opened. Returns the requests that the link must send to the
     /// peer.
     pub(super) fn begin_link(&self, peer: NodeId) -> mpsc::Receiver<Purpose> {
-        let (link, wanted) = mpsc::channel(WAITING_MAX);
+        let (link, requests) = mpsc::channel(WAITING_MAX);
         let mut links = lock(&self.links);
         links.retain(|_, link| !link.is_closed());
         links.insert(peer, link);
-        wanted
+        requests
     }
 
     /// The link that a peer keeps to this node. `None` also if the peer runs a version that does
@@ -80,6 +80,7 @@ impl Callbacks {
             waiting.retain(|_, waiter| !waiter.is_closed());
             waiting.insert((peer, purpose), waiter);
         }
+
         link.try_send(purpose).map_err(|_| io::ErrorKind::NotConnected)?;
         let called = async {
             select! {

@@ -18,21 +18,20 @@ pub(super) const TERMS_AHEAD_MAX: u64 = 1 << 32;
 /// The highest term that a new node accepts. It has no term of its own to compare with.
 const FIRST_TERM_MAX: u64 = 1 << 62;
 
-/// What a node knows by itself.
+/// What this node's own Raft knows. The claims of peers are compared with it.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LocalRaftState {
-    /// Its vote.
     pub(super) vote: Vote,
-    /// The last entry that it has committed.
+    /// The last entry that this node has committed.
     pub(super) committed: Option<LogId>,
 }
 
 impl LocalRaftState {
     /// Checks the vote in a request from `peer`. A peer may only send a vote for itself.
     pub(super) fn check_vote(&self, peer: NodeId, vote: &Vote) -> io::Result<()> {
-        let found = vote.leader_id.node_id;
-        if found != peer {
-            return Err(invalid(format!("node {peer} sent a request in the name of node {found}")));
+        let named = vote.leader_id.node_id;
+        if named != peer {
+            return Err(invalid(format!("node {peer} sent a request in the name of node {named}")));
         }
         check_term(vote, self.vote.leader_id.term)
     }
@@ -50,14 +49,16 @@ impl LocalRaftState {
         if *leader < self.vote {
             return Ok(());
         }
+
         // The entries have no gap. So it is enough to check the one whose index is nearest to that
         // of the committed entry.
         let nearest = entries.first().and_then(|first| {
-            let place = committed.index.checked_sub(first.log_id.index)?;
+            let offset = committed.index.checked_sub(first.log_id.index)?;
             let last = entries.len() - 1;
-            Some(entries[usize::try_from(place).map_or(last, |place| place.min(last))].log_id)
+            Some(entries[usize::try_from(offset).map_or(last, |offset| offset.min(last))].log_id)
         });
         let Some(nearest) = nearest.or(prev) else { return Ok(()) };
+
         // A later entry must have the same leader, or a later one.
         let by_index = nearest.index.cmp(&committed.index);
         let by_leader = nearest.leader_id.cmp(&committed.leader_id);
@@ -70,24 +71,22 @@ impl LocalRaftState {
 
 /// Checks the vote in an answer to a request with the vote `sent`. It may be a vote for any node.
 /// But a vote for this node cannot be later than the one that this node sent.
-pub(super) fn check_answer(sent: &Vote, found: &Vote) -> io::Result<()> {
-    let own = sent.leader_id;
-    let other = found.leader_id;
-    if other.node_id == own.node_id && other > own {
-        return Err(invalid(format!("the answer has vote {found}, which this node never cast")));
+pub(super) fn check_answer(sent: &Vote, received: &Vote) -> io::Result<()> {
+    let is_for_this_node = received.leader_id.node_id == sent.leader_id.node_id;
+    if is_for_this_node && received.leader_id > sent.leader_id {
+        return Err(invalid(format!("the answer has vote {received}, which this node never cast")));
     }
-    check_term(found, own.term)
+    check_term(received, sent.leader_id.term)
 }
 
-fn check_term(vote: &Vote, own: u64) -> io::Result<()> {
-    let (found, max) = match own {
-        0 => (vote.leader_id.term, FIRST_TERM_MAX),
-        _ => (vote.leader_id.term, own.saturating_add(TERMS_AHEAD_MAX)),
-    };
-    if found <= max {
+fn check_term(vote: &Vote, local_term: u64) -> io::Result<()> {
+    let term = vote.leader_id.term;
+    let max =
+        if local_term == 0 { FIRST_TERM_MAX } else { local_term.saturating_add(TERMS_AHEAD_MAX) };
+    if term <= max {
         return Ok(());
     }
-    Err(invalid(format!("the term must be at most {max}, but is {found}")))
+    Err(invalid(format!("the term must be at most {max}, but is {term}")))
 }
 
 fn invalid(text: String) -> io::Error {

@@ -18,12 +18,14 @@ use crate::wire::{self, Frame, FrameKind, WireError};
 use super::net::{Stream, timed_out};
 use super::{Environment, TransportCounts};
 
-/// The node that uses a connection closes it after this many slow ticks without any input. The other
-/// end sends a ping at each. A long election timeout raises this number and the next.
+/// The node that uses a connection closes it after this many slow ticks without any input. The
+/// other end sends a ping at each tick. A long election timeout raises this number and the next.
 const SILENT_MAX_DIALED: u32 = 4;
-/// The node that serves a connection waits longer, because the other end may pause between two uses.
+/// The node that serves a connection waits longer, because the other end may pause between two
+/// uses.
 const SILENT_MAX_ACCEPTED: u32 = 20;
-/// So the node that uses it sends a ping only at one of this many slow ticks.
+/// The node that uses a connection sends one ping in this many slow ticks. That is enough, because
+/// the other end waits longer.
 const DIALED_TICKS_PER_PING: u32 = 4;
 
 /// How many bytes one read asks for. The rest of a longer frame is read at once.
@@ -44,9 +46,10 @@ pub(super) struct PeerConnection {
     has_read: bool,
     /// The highest version of the protocol that both nodes speak; 0 until the handshake is done.
     pub(super) version: u16,
-    /// The id of the cluster in whose name it was opened; zeros until the handshake is done.
+    /// The id of the cluster for which the connection was opened; zeros until the handshake is
+    /// done.
     pub(super) cluster: [u8; 16],
-    /// The run of the other end, if it has said.
+    /// The run of the other end, if it has sent an introduction.
     pub(super) incarnation: Option<u64>,
 }
 
@@ -57,12 +60,10 @@ impl PeerConnection {
         expected: &'static [FrameKind],
         counts: Arc<TransportCounts>,
     ) -> Self {
-        let input = BytesMut::new();
-        let output = BytesMut::new();
         Self {
             stream,
-            input,
-            output,
+            input: BytesMut::new(),
+            output: BytesMut::new(),
             expected,
             counts,
             has_read: false,
@@ -77,7 +78,7 @@ impl PeerConnection {
         self.expected = expected;
     }
 
-    /// Whether enough bytes wait to be written.
+    /// Whether the caller should stop encoding frames, see [`WRITE_BYTES`].
     pub(super) fn is_full(&self) -> bool {
         self.output.len() >= WRITE_BYTES
     }
@@ -102,7 +103,7 @@ impl PeerConnection {
         Ok(value)
     }
 
-    /// Writes what waits.
+    /// Writes the buffered output.
     pub(super) fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !self.output.is_empty() {
             let written = ready!(Pin::new(&mut self.stream).poll_write(cx, &self.output))?;
@@ -112,6 +113,8 @@ impl PeerConnection {
             self.counts.bytes_sent.fetch_add(written as u64, Relaxed);
             self.output.advance(written);
         }
+
+        // One long frame must not keep its memory for the life of the connection.
         if self.output.capacity() > 4 * WRITE_BYTES {
             self.output = BytesMut::new();
         }
@@ -125,6 +128,7 @@ impl PeerConnection {
                 self.counts.frames_received.fetch_add(1, Relaxed);
                 return Poll::Ready(Ok(Some(frame)));
             }
+
             if self.input.capacity() - self.input.len() < READ_BYTES / 16 {
                 self.input.reserve(READ_BYTES);
             }
@@ -146,13 +150,13 @@ impl PeerConnection {
         Poll::Ready(Ok(read))
     }
 
-    /// Writes what waits.
+    /// Writes the buffered output.
     pub(super) async fn flush(&mut self) -> io::Result<()> {
         poll_fn(|cx| self.poll_flush(cx)).await
     }
 
-    /// Reads the next frame, and writes what waits meanwhile. Returns `None` at the end of the
-    /// stream.
+    /// Reads the next frame, and writes the buffered output meanwhile. Returns `None` at the end of
+    /// the stream.
     pub(super) async fn frame(&mut self) -> io::Result<Option<Frame>> {
         poll_fn(|cx| {
             if let Poll::Ready(Err(error)) = self.poll_flush(cx) {
@@ -179,8 +183,8 @@ impl PeerConnection {
         .await
     }
 
-    /// Writes what waits. If `reads`, also waits for the next frame, else it never returns without
-    /// an error.
+    /// Writes the buffered output. If `reads`, also waits for the next frame. Otherwise it returns
+    /// only with an error.
     pub(super) async fn frame_if(&mut self, reads: bool) -> io::Result<Frame> {
         poll_fn(|cx| match self.poll_flush(cx) {
             Poll::Ready(Err(error)) => Poll::Ready(Err(error)),
@@ -208,8 +212,10 @@ pub(super) enum Event {
 pub(super) struct KeepAlive {
     tick: Tick,
     next: Pin<Box<Sleep>>,
+    /// The slow ticks since a ping was last due.
     ticks: u32,
     ticks_per_ping: u32,
+    /// The slow ticks in a row in which nothing has arrived.
     silent: u32,
     silent_max: u32,
 }
@@ -229,14 +235,14 @@ impl KeepAlive {
         Self { tick, next, ticks: 0, ticks_per_ping: 1, silent: 0, silent_max }
     }
 
-    /// Waits until the next ping is due.
+    /// Waits for the next slow tick, at which the caller must call [`KeepAlive::ping`].
     pub(super) fn poll_due(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         ready!(self.next.as_mut().poll(cx));
         self.next.as_mut().reset(self.tick.slow());
         Poll::Ready(())
     }
 
-    /// Waits until the next ping is due.
+    /// Waits for the next slow tick, at which the caller must call [`KeepAlive::ping`].
     pub(super) async fn due(&mut self) {
         poll_fn(|cx| self.poll_due(cx)).await;
     }
@@ -255,6 +261,7 @@ impl KeepAlive {
         if self.silent >= self.silent_max {
             return Err(timed_out(Tick::SLOW * self.silent_max));
         }
+
         self.ticks = (self.ticks + 1) % self.ticks_per_ping;
         // While the peer does not read, one ping in the buffer is enough.
         if self.ticks == 0 && connection.is_flushed() {

@@ -1,5 +1,5 @@
-//! The control connection to each peer. It carries votes, leadership transfers and questions. Each
-//! call has one answer, and many calls may be open at a time.
+//! The control connection to each peer. It carries votes, leadership transfers and peer requests.
+//! Each call has one answer, and many calls may be open at a time.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -59,6 +59,12 @@ struct PendingCall {
     answer: oneshot::Sender<io::Result<Frame>>,
 }
 
+impl PendingCall {
+    fn fail(self, error: &io::Error) {
+        let _ = self.answer.send(Err(io::Error::new(error.kind(), error.to_string())));
+    }
+}
+
 impl CallSender {
     pub(super) fn new() -> (Self, CallReceiver) {
         let (calls, receiver) = mpsc::channel(CALLS_MAX);
@@ -74,6 +80,7 @@ impl CallSender {
             );
             io::Error::new(io::ErrorKind::WouldBlock, text)
         })?;
+
         let answered = async {
             answered.await.unwrap_or_else(|_| Err(io::Error::other("the connection closed")))
         };
@@ -96,6 +103,7 @@ pub(super) async fn run(environment: Arc<Environment>, peer: Arc<Peer>, mut call
         if first.answer.is_closed() {
             continue;
         }
+
         match dial(&environment, &peer, Purpose::Control).await {
             Ok(mut connection) => {
                 backoff.reset();
@@ -106,10 +114,9 @@ pub(super) async fn run(environment: Arc<Environment>, peer: Arc<Peer>, mut call
             }
             Err(error) => {
                 logging::debug!(peer = peer.node, %error, "cannot reach the peer");
-                let waiting = core::iter::from_fn(|| calls.0.try_recv().ok());
-                for waiting in core::iter::once(first).chain(waiting) {
-                    let _ =
-                        waiting.answer.send(Err(io::Error::new(error.kind(), error.to_string())));
+                first.fail(&error);
+                while let Ok(waiting) = calls.0.try_recv() {
+                    waiting.fail(&error);
                 }
                 backoff.wait().await;
             }
@@ -124,20 +131,23 @@ async fn carry(
     calls: &mut CallReceiver,
     first: PendingCall,
 ) -> io::Result<()> {
-    let mut under_way = BTreeMap::new();
+    let mut in_flight = BTreeMap::new();
     let mut keep_alive = KeepAlive::dialed(environment);
     let mut number = 0;
     let mut next = Some(first);
+
     loop {
         if let Some(PendingCall { call, answer }) = next.take() {
             match connection.put(|out| call.put(number, out)) {
-                Ok(()) => _ = under_way.insert(number, answer),
+                Ok(()) => _ = in_flight.insert(number, answer),
                 Err(error) => _ = answer.send(Err(error.into())),
             }
             number += 1;
         }
+
+        debug_assert!(in_flight.len() <= CALLS_MAX, "open calls are bounded");
         select! {
-            waiting = calls.0.recv(), if under_way.len() < CALLS_MAX => match waiting {
+            waiting = calls.0.recv(), if in_flight.len() < CALLS_MAX => match waiting {
                 Some(waiting) => next = Some(waiting),
                 None => return Ok(()),
             },
@@ -148,12 +158,12 @@ async fn carry(
                 }
                 let (number, _) = wire::read_numbered(frame.body.clone())?;
                 // The caller may have given up.
-                if let Some(answer) = under_way.remove(&number) {
+                if let Some(answer) = in_flight.remove(&number) {
                     let _ = answer.send(Ok(frame));
                 }
             }
             () = keep_alive.due() => {
-                under_way.retain(|_, answer: &mut oneshot::Sender<_>| !answer.is_closed());
+                in_flight.retain(|_, answer: &mut oneshot::Sender<_>| !answer.is_closed());
                 keep_alive.ping(connection)?;
             }
         }

@@ -7,9 +7,9 @@ use crate::counts::OncePerSecond;
 /// Counts since the start, over all peers.
 #[derive(Debug, Default)]
 pub struct TransportCounts {
-    /// Bytes written.
+    /// Bytes written to connections, without the overhead of TLS.
     pub bytes_sent: AtomicU64,
-    /// Bytes read.
+    /// Bytes read from connections, without the overhead of TLS.
     pub bytes_received: AtomicU64,
     /// Frames encoded for connections.
     pub frames_sent: AtomicU64,
@@ -29,6 +29,6 @@ pub struct TransportCounts {
     pub snapshots_sent: AtomicU64,
     /// Snapshots received completely and verified.
     pub snapshots_received: AtomicU64,
-    /// For log lines about connections that were refused or closed because of invalid data.
+    /// Limits the log lines about connections that were refused, or closed because of invalid data.
     pub(super) faults: OncePerSecond,
 }

@@ -1,6 +1,6 @@
 //! The handshake at the start of each connection. The node that connects says which cluster and
 //! node it is, which protocol versions it speaks, and which node it wants. If anything does not
-//! match, the other node refuses. Why is in its log only, because whoever connected may be a
+//! match, the other node refuses. The reason is only in its log, because whoever connected may be a
 //! stranger.
 
 use std::collections::BTreeSet;
@@ -34,27 +34,29 @@ pub struct LocalNode {
     /// The name of the cluster, at most 64 bytes. It must be the same on all nodes, so that a node
     /// with a wrong configuration does not join by mistake.
     pub name: String,
-    /// The highest protocol version that it speaks. A simulation lowers it.
+    /// The highest protocol version that this node speaks. A simulation lowers it.
     pub version_max: u16,
     /// A random number that distinguishes this run of the node from others.
     pub incarnation: u64,
     cluster: RwLock<[u8; 16]>,
-    /// The nodes whose connections it refuses.
+    /// The nodes whose connections this node refuses.
     pub(crate) removed: Arc<RemovedNodes>,
     /// A leader that has refused this node because it was removed.
     pub(crate) removal_told_by: watch::Sender<Option<NodeId>>,
-    /// Whether it leads, with a majority. Only then does it confirm a removal.
+    /// Whether this node leads, with a majority. Only then does it confirm a removal.
     pub(crate) leads: AtomicBool,
-    /// Whether it lets a seat be used again. If not, the certificate of a removed node holds only for
-    /// numbers among the `members`.
+    /// Whether a seat may be used again. A *seat* is the `--node-id` that a node shares with those
+    /// that replace it. If not, the certificate of a removed node holds only for numbers among the
+    /// `members`.
     pub(crate) reuses_seats: AtomicBool,
     pub(crate) members: Mutex<BTreeSet<NodeId>>,
-    /// Whether it has no data yet. Then it answers every cluster of its name, for every number on its seat.
+    /// Whether this node has no data yet. Then it answers every cluster of its name, for every
+    /// number on its seat.
     pub(crate) is_waiting: bool,
 }
 
 impl LocalNode {
-    /// `cluster` may be [`NO_CLUSTER`].
+    /// Describes a node that speaks the newest protocol. `cluster` may be [`NO_CLUSTER`].
     ///
     /// # Errors
     /// The name is longer than 64 bytes.
@@ -66,6 +68,7 @@ impl LocalNode {
             let text = format!("the cluster's name must have at most {max} bytes, but has {found}");
             return Err(io::Error::new(io::ErrorKind::InvalidInput, text));
         }
+
         Ok(Self {
             node,
             name,
@@ -111,21 +114,26 @@ async fn dial_or_ask(
 ) -> io::Result<PeerConnection> {
     let callbacks = &environment.callbacks;
     let time = environment.timing.greeting();
+
     // If the peer has a link to this node, it is up. So a failure means that the way is blocked.
     let Some(link) = callbacks.link_of(peer.node) else {
         return connect(environment, peer, purpose, UsedBy::Dialer).await;
     };
-    // One after the other: if both came, the second one would replace the first one at the peer.
+
+    // The two ways are tried one after the other. If both connections opened, the second one would
+    // replace the first one at the peer.
     if peer.is_blocked.load(Relaxed)
         && let Ok(connection) = callbacks.ask(&link, peer.node, purpose, time).await
     {
         return Ok(connection);
     }
+
     let dialed = connect(environment, peer, purpose, UsedBy::Dialer).await;
     let called = match dialed {
         Ok(_) => None,
         Err(_) => callbacks.ask(&link, peer.node, purpose, time).await.ok(),
     };
+
     let was_blocked = peer.is_blocked.swap(called.is_some(), Relaxed);
     if let Err(error) = &dialed
         && called.is_some()
@@ -148,7 +156,7 @@ pub(super) async fn connect(
     purpose: Purpose,
     used_by: UsedBy,
 ) -> io::Result<PeerConnection> {
-    let Environment { net, local, counts, .. } = environment;
+    let Environment { local, counts, .. } = environment;
     let node = peer.node;
     let address = peer.address();
     let cluster = local.cluster();
@@ -162,45 +170,20 @@ pub(super) async fn connect(
             "that number is on this node's own seat, and has its address",
         ));
     }
-    let greet = async {
-        let about = environment.runs.about(node);
-        let stream = net.connect(node, &address).await?;
-        let mut connection = PeerConnection::new(
-            stream,
-            &[FrameKind::Welcome, FrameKind::Refusal],
-            Arc::clone(counts),
-        );
-        let hello = Hello {
-            version_min: PROTOCOL_MIN,
-            version_max: local.version_max,
-            cluster,
-            name: local.name.clone(),
-            from: local.node,
-            to: node,
-            purpose,
-            used_by,
-        };
-        connection.put(|out| wire::put_hello(&hello, out))?;
-        let answer = connection.expect_frame().await?;
-        if answer.kind == FrameKind::Refusal {
-            let refusal = wire::read_refusal(&answer.body)?;
-            if refusal.is_confirmed_removal() {
-                local.removal_told_by.send_replace(Some(node));
-            }
-            return Err(io::Error::new(io::ErrorKind::ConnectionRefused, refusal));
-        }
-        let welcome = wire::read_welcome(&answer.body)?;
-        connection.version = check_welcome(&welcome, &hello, &address)?;
-        connection.cluster = cluster;
-        check_release(environment, node, connection.version).map_err(io::Error::other)?;
-        if connection.version >= INTRODUCTION_PROTOCOL {
-            let theirs = hear_introduction(&mut connection).await?;
-            let own = introduce(&mut connection, environment, about).await?;
-            meet(environment, node, [own, theirs], None)?;
-        }
-        Ok(connection)
+
+    let hello = Hello {
+        version_min: PROTOCOL_MIN,
+        version_max: local.version_max,
+        cluster,
+        name: local.name.clone(),
+        from: local.node,
+        to: node,
+        purpose,
+        used_by,
     };
-    let dialed = within(environment.timing.greeting(), greet).await.map_err(explain);
+    let greeting = greet(environment, &address, &hello);
+    let dialed = within(environment.timing.greeting(), greeting).await.map_err(explain);
+
     let trouble = dialed.as_ref().err().filter(|error| {
         let is_refused = error.get_ref().is_some_and(|cause| cause.is::<HandshakeRefusal>());
         is_refused || error.kind() == io::ErrorKind::InvalidData
@@ -209,6 +192,42 @@ pub(super) async fn connect(
     let count = if dialed.is_ok() { &counts.dialed } else { &counts.dial_failures };
     count.fetch_add(1, Relaxed);
     dialed
+}
+
+/// Connects to `address`, and does the dialer's part of the handshake. The caller sets a timeout.
+async fn greet(
+    environment: &Environment,
+    address: &str,
+    hello: &Hello,
+) -> io::Result<PeerConnection> {
+    let Environment { net, local, counts, .. } = environment;
+    let node = hello.to;
+    let about = environment.runs.about(node);
+    let stream = net.connect(node, address).await?;
+    let expected = &[FrameKind::Welcome, FrameKind::Refusal];
+    let mut connection = PeerConnection::new(stream, expected, Arc::clone(counts));
+
+    connection.put(|out| wire::put_hello(hello, out))?;
+    let answer = connection.expect_frame().await?;
+    if answer.kind == FrameKind::Refusal {
+        let refusal = wire::read_refusal(&answer.body)?;
+        if refusal.is_confirmed_removal() {
+            local.removal_told_by.send_replace(Some(node));
+        }
+        return Err(io::Error::new(io::ErrorKind::ConnectionRefused, refusal));
+    }
+
+    let welcome = wire::read_welcome(&answer.body)?;
+    connection.version = check_welcome(&welcome, hello, address)?;
+    connection.cluster = hello.cluster;
+    check_release(environment, node, connection.version).map_err(io::Error::other)?;
+
+    if connection.version >= INTRODUCTION_PROTOCOL {
+        let theirs = hear_introduction(&mut connection).await?;
+        let ours = introduce(&mut connection, environment, about).await?;
+        meet(environment, node, &ours, &theirs, None)?;
+    }
+    Ok(connection)
 }
 
 /// Returns the protocol version to speak, if the node at `address` is the one that was wanted.
@@ -236,11 +255,14 @@ async fn introduce(
     environment: &Environment,
     about: Introduction,
 ) -> io::Result<Introduction> {
+    debug_assert!(connection.version >= INTRODUCTION_PROTOCOL, "the peer expects an introduction");
+
     let incarnation = environment.local.incarnation;
     let has = environment.handler.last_index();
-    let own = Introduction { incarnation, has, ..about };
-    connection.put(|out| wire::put_introduction(&own, out))?;
-    connection.flush().await.map(|()| own)
+    let ours = Introduction { incarnation, has, ..about };
+    connection.put(|out| wire::put_introduction(&ours, out))?;
+    connection.flush().await?;
+    Ok(ours)
 }
 
 async fn hear_introduction(connection: &mut PeerConnection) -> io::Result<Introduction> {
@@ -250,25 +272,26 @@ async fn hear_introduction(connection: &mut PeerConnection) -> io::Result<Introd
     Ok(theirs)
 }
 
-/// Fails unless both ends are what they were, see [`Runs::meet`](super::runs::Runs::meet).
+/// Fails if either end has lost data or is a clone, see [`Runs::meet`](super::runs::Runs::meet).
 fn meet(
     environment: &Environment,
     node: NodeId,
-    both: [Introduction; 2],
+    ours: &Introduction,
+    theirs: &Introduction,
     caller: Option<&str>,
 ) -> io::Result<()> {
-    let met = environment.runs.meet(node, &both[0], &both[1], caller);
+    let met = environment.runs.meet(node, ours, theirs, caller);
     if let Err(Unfit::Own(flaw)) = &met {
         environment.handler.on_flaw(node, flaw.clone());
     }
     met.map_err(io::Error::other)
 }
 
-/// All that a refused node is told.
-const TOLD: &str = "the log of the node that refused says why";
+/// The text of a refusal for a node that may be a stranger.
+const DETAIL_FOR_STRANGERS: &str = "the log of the node that refused says why";
 
-/// Does the handshake on a connection that a peer opened from `address`. Afterwards, the caller must say which
-/// frames it expects.
+/// Does the handshake on a connection that a peer opened from `address`. Afterwards, the caller
+/// must say which frames it expects.
 pub(super) async fn accept(
     connection: &mut PeerConnection,
     is_node: &Identity,
@@ -276,58 +299,57 @@ pub(super) async fn accept(
     environment: &Environment,
 ) -> io::Result<Hello> {
     let local = &environment.local;
-    let hear = async {
-        let frame = connection.frame().await?.ok_or_else(closed_by_peer)?;
-        let hello = wire::read_hello(&frame.body)?;
-        if !is_node(hello.from) {
-            // It gets no answer, not even a refusal.
-            let text = format!("it has no certificate of node {}", hello.from);
-            return Err(io::Error::new(io::ErrorKind::PermissionDenied, text));
-        }
-        let checked = check_hello(&hello, local);
-        let is_of_cluster = checked.is_ok();
-        let checked = checked.and_then(|version| check_release(environment, hello.from, version));
-        if hello.used_by == UsedBy::Acceptor
-            && !environment.callbacks.awaits(hello.from, hello.purpose)
-        {
-            return Err(io::Error::other("this node no longer needs the connection"));
-        }
-        match checked {
-            Ok(version) => {
-                let welcome = Welcome { version, cluster: hello.cluster, from: hello.to };
-                connection.put(|out| wire::put_welcome(&welcome, out))?;
-                connection.version = version;
-                connection.cluster = hello.cluster;
-                if version >= INTRODUCTION_PROTOCOL {
-                    let about = environment.runs.about(hello.from);
-                    let own = introduce(connection, environment, about).await?;
-                    let theirs = hear_introduction(connection).await?;
-                    meet(environment, hello.from, [own, theirs], Some(address))?;
-                }
-                connection.flush().await.map(|()| hello)
+    let frame = connection.frame().await?.ok_or_else(closed_by_peer)?;
+    let hello = wire::read_hello(&frame.body)?;
+    if !is_node(hello.from) {
+        // A caller without the certificate gets no answer, not even a refusal.
+        let text = format!("it has no certificate of node {}", hello.from);
+        return Err(io::Error::new(io::ErrorKind::PermissionDenied, text));
+    }
+
+    let checked = check_hello(&hello, local);
+    let is_of_cluster = checked.is_ok();
+    let checked = checked.and_then(|version| check_release(environment, hello.from, version));
+    if hello.used_by == UsedBy::Acceptor && !environment.callbacks.awaits(hello.from, hello.purpose)
+    {
+        return Err(io::Error::other("this node no longer needs the connection"));
+    }
+
+    match checked {
+        Ok(version) => {
+            let welcome = Welcome { version, cluster: hello.cluster, from: hello.to };
+            connection.put(|out| wire::put_welcome(&welcome, out))?;
+            connection.version = version;
+            connection.cluster = hello.cluster;
+            if version >= INTRODUCTION_PROTOCOL {
+                let about = environment.runs.about(hello.from);
+                let ours = introduce(connection, environment, about).await?;
+                let theirs = hear_introduction(connection).await?;
+                meet(environment, hello.from, &ours, &theirs, Some(address))?;
             }
-            Err(refusal) => {
-                // Only a node that knows the cluster's name and id can have been removed.
-                let detail = match refusal.reason {
-                    Reason::Removed => refusal.detail.clone(),
-                    Reason::Version if is_of_cluster => refusal.detail.clone(),
-                    _ => TOLD.to_owned(),
-                };
-                let told = HandshakeRefusal { reason: refusal.reason.told(), detail };
-                connection.put(|out| wire::put_refusal(&told, out))?;
-                connection.flush().await?;
-                Err(io::Error::new(io::ErrorKind::PermissionDenied, refusal))
-            }
+            connection.flush().await.map(|()| hello)
         }
-    };
-    hear.await
+        Err(refusal) => {
+            // Only a node that knows the cluster's name and id can have been removed.
+            let detail = match refusal.reason {
+                Reason::Removed => refusal.detail.clone(),
+                Reason::Version if is_of_cluster => refusal.detail.clone(),
+                _ => DETAIL_FOR_STRANGERS.to_owned(),
+            };
+            let told = HandshakeRefusal { reason: refusal.reason.told(), detail };
+            connection.put(|out| wire::put_refusal(&told, out))?;
+            connection.flush().await?;
+            Err(io::Error::new(io::ErrorKind::PermissionDenied, refusal))
+        }
+    }
 }
 
 /// Returns the protocol version to speak, or why to refuse.
 pub(super) fn check_hello(hello: &Hello, local: &LocalNode) -> Result<u16, HandshakeRefusal> {
     let refuse = |reason, detail| Err(HandshakeRefusal { reason, detail });
     let Hello { version_min, version_max, cluster, name: ref theirs, from, to, .. } = *hello;
-    let own = local.cluster();
+    let local_cluster = local.cluster();
+
     if *theirs != local.name {
         let detail = format!(
             "node {from} belongs to the cluster named {theirs:?}, but node {} to {:?}",
@@ -335,12 +357,15 @@ pub(super) fn check_hello(hello: &Hello, local: &LocalNode) -> Result<u16, Hands
         );
         return refuse(Reason::Name, detail);
     }
+
     // A connection that this node will use itself must lead to its own cluster.
     let takes_any_cluster = local.is_waiting && hello.used_by == UsedBy::Dialer;
-    if cluster == NO_CLUSTER || (cluster != own && !takes_any_cluster) {
-        return Err(other_cluster(hello, own));
+    if cluster == NO_CLUSTER || (cluster != local_cluster && !takes_any_cluster) {
+        return Err(other_cluster(hello, local_cluster));
     }
-    if local.node != if local.is_waiting { seat_of(to) } else { to } {
+
+    let wanted = if local.is_waiting { seat_of(to) } else { to };
+    if local.node != wanted {
         let detail = format!("node {from} wants node {to}, but has reached node {}", local.node);
         return refuse(Reason::WrongNode, detail);
     }
@@ -348,6 +373,7 @@ pub(super) fn check_hello(hello: &Hello, local: &LocalNode) -> Result<u16, Hands
         let detail = format!("two nodes have the id of node {from}, or it connects to itself");
         return refuse(Reason::Itself, detail);
     }
+
     if local.removed.borrow().contains(&from) {
         return Err(removed(from, local));
     }
@@ -355,33 +381,34 @@ pub(super) fn check_hello(hello: &Hello, local: &LocalNode) -> Result<u16, Hands
         && !local.reuses_seats.load(Relaxed)
         && !lock(&local.members).contains(&from)
     {
-        // Not `Removed`, at which a node may delete its data: this node may just be behind.
+        // This node may just be behind. So the reason is not `Removed`, at which the peer may
+        // delete its data.
         let detail = format!(
             "node {from} is on the seat of a removed node, and node {} runs without --self-replace",
             local.node
         );
         return refuse(Reason::WrongNode, detail);
     }
-    // Only now, so that no stranger is told the reason.
-    let own_max = local.version_max;
-    if version_min > own_max || version_max < PROTOCOL_MIN || version_min > version_max {
+
+    // Versions are compared last, so that no stranger is told this reason.
+    let local_max = local.version_max;
+    if version_min > local_max || version_max < PROTOCOL_MIN || version_min > version_max {
         let detail = format!(
             "node {from} speaks protocol versions {version_min} to {version_max}, but node {} \
-              speaks {PROTOCOL_MIN} to {own_max}",
+              speaks {PROTOCOL_MIN} to {local_max}",
             local.node
         );
         return refuse(Reason::Version, detail);
     }
-    Ok(version_max.min(own_max))
+    Ok(version_max.min(local_max))
 }
 
 fn removed(node: NodeId, local: &LocalNode) -> HandshakeRefusal {
-    let remedy = match local.reuses_seats.load(Relaxed) {
-        true => {
-            "with --self-replace it deletes its data once it reaches the leader. If it knows no node \
-             that leads, empty its --data"
-        }
-        false => "start it with an empty --data and a --node-id that was never used",
+    let remedy = if local.reuses_seats.load(Relaxed) {
+        "with --self-replace it deletes its data once it reaches the leader. If it knows no node \
+         that leads, empty its --data"
+    } else {
+        "start it with an empty --data and a --node-id that was never used"
     };
     let detail = format!("node {node} was removed from the cluster; {remedy}");
     let refusal = HandshakeRefusal { reason: Reason::Removed, detail };
@@ -399,6 +426,7 @@ fn check_release(
     if known >= needed {
         return Ok(version);
     }
+
     let detail = format!(
         "node {node} runs an older version, but all members have been upgraded: the log needs rules \
          {needed}, and that node knows only rules {known}. Start it with the version of the others"
@@ -406,9 +434,9 @@ fn check_release(
     Err(HandshakeRefusal { reason: Reason::Version, detail })
 }
 
-fn other_cluster(hello: &Hello, own: [u8; 16]) -> HandshakeRefusal {
+fn other_cluster(hello: &Hello, local_cluster: [u8; 16]) -> HandshakeRefusal {
     let found = id_text(hello.cluster);
-    let expected = id_text(own);
+    let expected = id_text(local_cluster);
     let detail = format!(
         "node {} belongs to the cluster with id {found}, but this node to {expected}",
         hello.from
@@ -416,7 +444,6 @@ fn other_cluster(hello: &Hello, own: [u8; 16]) -> HandshakeRefusal {
     HandshakeRefusal { reason: Reason::Cluster, detail }
 }
 
-/// A cluster's id, as text.
 fn id_text(cluster: [u8; 16]) -> String {
     if cluster == NO_CLUSTER { "none".to_owned() } else { tollkeeper_disk::format_id(cluster) }
 }

@@ -27,7 +27,7 @@ pub const LINK_QUEUE_BYTES_MAX: usize = 8 << 20;
 /// Why a frame was not queued.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LinkError {
-    /// The queue is full.
+    /// The peer does not read as fast as this node sends.
     #[error(
         "the link's queue is full: it takes {LINK_QUEUE_FRAMES_MAX} frames or \
          {LINK_QUEUE_BYTES_MAX} bytes"
@@ -59,6 +59,7 @@ pub(super) struct LinkQueue {
 
 #[derive(Default)]
 struct FrameQueue {
+    /// The number of the link's connection. It is `None` while the link is down.
     connection: Option<u64>,
     frames: VecDeque<Bytes>,
     bytes: usize,
@@ -69,6 +70,7 @@ impl LinkQueue {
         if frame.len() > LINK_BYTES_MAX {
             return Err(LinkError::TooLong);
         }
+
         let mut queue = self.lock();
         if queue.connection != Some(connection) {
             return Err(LinkError::Down);
@@ -77,6 +79,7 @@ impl LinkQueue {
         if queue.frames.len() >= LINK_QUEUE_FRAMES_MAX || bytes > LINK_QUEUE_BYTES_MAX {
             return Err(LinkError::Full);
         }
+
         queue.bytes = bytes;
         queue.frames.push_back(frame);
         drop(queue);
@@ -98,6 +101,10 @@ impl LinkQueue {
         while !connection.is_full() {
             let Some(frame) = queue.frames.pop_front() else { return Ok(false) };
             queue.bytes -= frame.len();
+            debug_assert!(
+                !queue.frames.is_empty() || queue.bytes == 0,
+                "an empty queue has no bytes"
+            );
             connection.put(|out| wire::put_link(&frame, out))?;
         }
         Ok(!queue.frames.is_empty())
@@ -109,7 +116,7 @@ pub(super) struct LinkConnection {
     handler: Arc<dyn PeerHandler>,
     peer: NodeId,
     way: LinkDirection,
-    /// The number of the connection.
+    /// The number by which the handler tells this connection from earlier ones.
     pub(super) connection: u64,
 }
 
@@ -120,7 +127,7 @@ impl LinkConnection {
         Self { handler, peer, way, connection }
     }
 
-    pub(super) fn begins(&self) {
+    pub(super) fn announce(&self) {
         logging::debug!(peer = self.peer, way = ?self.way, connection = self.connection, "link up");
         self.handler.on_link_up(self.peer, self.way, self.connection);
     }
@@ -140,11 +147,12 @@ pub(super) async fn run(environment: Arc<Environment>, peer: Arc<Peer>) {
         match dial(&environment, &peer, Purpose::Link).await {
             Ok(mut connection) => {
                 connection.expect(&[FrameKind::Ping, FrameKind::Callback]);
-                let known = LinkConnection::new(&environment, peer.node, LinkDirection::Out);
-                let down = DownOnDrop(&environment, &peer);
+                let link = LinkConnection::new(&environment, peer.node, LinkDirection::Out);
+                let down = DownOnDrop { environment: &environment, peer: &peer };
                 environment.runs.note_link(peer.node, connection.incarnation);
-                peer.link.reset(Some(known.connection));
-                known.begins();
+                peer.link.reset(Some(link.connection));
+                link.announce();
+
                 let carried = carry(&environment, &peer, &mut connection, &mut backoff);
                 if let Err(error) = carried.await {
                     logging::debug!(peer = peer.node, %error, "link closed");
@@ -160,11 +168,14 @@ pub(super) async fn run(environment: Arc<Environment>, peer: Arc<Peer>) {
 }
 
 /// Marks the link as down when dropped, also if its task is aborted.
-struct DownOnDrop<'a>(&'a Environment, &'a Peer);
+struct DownOnDrop<'a> {
+    environment: &'a Environment,
+    peer: &'a Peer,
+}
 
 impl Drop for DownOnDrop<'_> {
     fn drop(&mut self) {
-        let Self(environment, peer) = self;
+        let Self { environment, peer } = self;
         peer.link.reset(None);
         environment.runs.note_link(peer.node, None);
     }
@@ -179,17 +190,17 @@ async fn carry(
 ) -> io::Result<()> {
     let mut keep_alive = KeepAlive::dialed(environment);
     loop {
-        let is_more = peer.link.fill(connection)?;
+        let has_more = peer.link.fill(connection)?;
         select! {
-            event = connection.next_event(is_more) => match event? {
+            event = connection.next_event(has_more) => match event? {
                 Event::Frame(frame) if frame.kind == FrameKind::Callback => {
                     let purpose = wire::read_callback(&frame.body)?;
                     environment.callbacks.note_request(peer, purpose);
                 }
-                // There is room for more frames, or a ping came.
+                // The buffer can take more frames, or a ping came.
                 Event::Flushed | Event::Frame(_) => {}
             },
-            () = peer.link.wake.notified(), if !is_more => {}
+            () = peer.link.wake.notified(), if !has_more => {}
             () = keep_alive.due() => {
                 keep_alive.ping(connection)?;
                 backoff.reset();

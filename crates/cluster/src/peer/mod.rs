@@ -7,14 +7,14 @@
 //! | append | log entries from the leader |
 //! | heartbeat | heartbeats from the leader |
 //! | snapshot | snapshots from the leader |
-//! | control | votes, leadership transfers, and questions with one reply each |
+//! | control | votes, leadership transfers, and peer requests with one reply each |
 //! | link, one each way | frames of other parts of the node, in order |
 //!
 //! The node that needs a connection opens it. If it cannot, it asks the other one to (`callbacks`).
 //! A new connection for the same purpose replaces the old one. With TLS, a certificate proves which
 //! node is at the other end, and whoever has none learns nothing. `wire` defines the bytes. This
-//! module decides nothing. No bytes of a peer cause a panic, or make a buffer larger than the maxima
-//! of `wire`. Every queue has a maximum.
+//! module decides nothing. No bytes of a peer cause a panic, or make a buffer larger than the
+//! maxima of `wire`. Every queue has a maximum.
 
 mod addresses;
 mod callbacks;
@@ -68,12 +68,13 @@ use runs::{HAS_NO_LOG, Runs};
 /// The most peers that a node knows.
 pub const PEERS_MAX: usize = 32;
 
-/// A node that asks a question.
+/// The node that has sent a peer request.
 #[derive(Clone, Copy, Debug)]
 pub struct Caller {
-    /// The id of its cluster. Only a node that waits to join hears from other clusters than its own.
+    /// The id of its cluster. Only a node that waits to join hears from other clusters than its
+    /// own.
     pub cluster: [u8; 16],
-    /// Its number there.
+    /// The node's number in that cluster.
     pub node: NodeId,
 }
 
@@ -97,11 +98,11 @@ pub trait PeerHandler: Send + Sync + 'static {
     /// This connection of a link is closed. No more frames arrive or leave over it.
     fn on_link_down(&self, peer: NodeId, way: LinkDirection, connection: u64);
 
-    /// Answers a question. The reply has at most 16 KiB.
-    fn answer_peer_request(&self, from: Caller, question: Bytes) -> Bytes;
+    /// Answers a request that a peer has sent with [`Peers::ask`]. The reply has at most 16 KiB.
+    fn answer_peer_request(&self, from: Caller, request: Bytes) -> Bytes;
 
-    /// Begins to answer a question that takes a while. `None`: it is not one of those.
-    fn answer_later(&self, _question: &[u8]) -> Option<BoxFuture<'static, Bytes>> {
+    /// Begins to answer a request that takes a while. Returns `None` for any other request.
+    fn answer_later(&self, _request: &[u8]) -> Option<BoxFuture<'static, Bytes>> {
         None
     }
 
@@ -181,12 +182,14 @@ impl Peer {
 
     /// Logs why a connection failed if an operator must act. Each reason is logged once, until a
     /// connection succeeds.
-    fn note_trouble(&self, found: Option<String>) {
+    fn note_trouble(&self, latest: Option<String>) {
         let mut trouble = lock(&self.trouble);
-        if let Some(why) = found.as_ref().filter(|_| *trouble != found) {
-            logging::warn!(peer = self.node, address = self.address(), "cannot connect: {why}");
+        if let Some(reason) = &latest
+            && *trouble != latest
+        {
+            logging::warn!(peer = self.node, address = self.address(), "cannot connect: {reason}");
         }
-        *trouble = found;
+        *trouble = latest;
     }
 }
 
@@ -198,7 +201,9 @@ struct KnownPeer {
 
 impl Drop for KnownPeer {
     fn drop(&mut self) {
-        self.tasks.iter().for_each(AbortHandle::abort);
+        for task in &self.tasks {
+            task.abort();
+        }
     }
 }
 
@@ -211,20 +216,16 @@ impl Peers {
         handler: Arc<dyn PeerHandler>,
         timing: Timing,
     ) -> Self {
-        let counts = Arc::default();
-        let callbacks = Callbacks::new();
-        let connections = AtomicU64::new(1);
-        let tick = Tick::start();
         let environment = Environment {
             net,
             local,
             snapshots,
             handler,
-            counts,
-            callbacks,
+            counts: Arc::default(),
+            callbacks: Callbacks::new(),
             runs: Runs::default(),
-            connections,
-            tick,
+            connections: AtomicU64::new(1),
+            tick: Tick::start(),
             timing,
         };
         Self(Arc::new(SharedPeers { environment: Arc::new(environment), known: RwLock::default() }))
@@ -235,7 +236,8 @@ impl Peers {
         &self.0.environment.local
     }
 
-    /// The moments of its pings, to which the node's other regular work should keep.
+    /// The moments at which the transport sends pings. The node's other regular work should keep to
+    /// them.
     pub(super) fn tick(&self) -> Tick {
         self.0.environment.tick
     }
@@ -268,10 +270,12 @@ impl Peers {
         let known = self.0.known.read().unwrap_or_else(PoisonError::into_inner);
         let all_are_members = known.keys().all(|node| is_member(*node));
         drop(known);
+
         if !all_are_members {
             let mut known = self.0.known.write().unwrap_or_else(PoisonError::into_inner);
-            let gone = known.extract_if(.., |node, _| !is_member(*node));
-            gone.for_each(|(node, _)| self.0.environment.runs.forget(node));
+            for (node, _peer) in known.extract_if(.., |node, _| !is_member(*node)) {
+                self.0.environment.runs.forget(node);
+            }
         }
     }
 
@@ -280,7 +284,8 @@ impl Peers {
         self.0.environment.runs.note_status(node, incarnation, kept);
     }
 
-    /// Notes that a member has answered as a node does that waits to join.
+    /// Notes that a member has answered like a node that waits to join, and so may have lost its
+    /// data.
     pub(super) fn note_empty(&self, node: NodeId) {
         self.0.environment.runs.note_empty(node);
     }
@@ -296,6 +301,7 @@ impl Peers {
         if node == self.local().node {
             return Some(rules_of_protocol(self.local().version_max));
         }
+
         let known = self.0.known.read().unwrap_or_else(PoisonError::into_inner);
         let version = known.get(&node).map(|known| known.peer.version.load(Ordering::Relaxed));
         version.filter(|version| *version != 0).map(rules_of_protocol)
@@ -312,30 +318,31 @@ impl Peers {
         known.get(&node).ok_or(LinkError::Down)?.peer.link.send(connection, frame)
     }
 
-    /// Asks `node` a question of at most 16 KiB, and waits at most [`Timing::ask`] for the reply.
+    /// Sends `node` a request of at most 16 KiB, and waits at most [`Timing::ask`] for the reply.
     ///
     /// # Errors
     /// The node is unknown, cannot be reached, or does not reply in time.
-    pub async fn ask(&self, node: NodeId, question: Bytes) -> io::Result<Bytes> {
-        self.ask_within(node, question, None).await
+    pub async fn ask(&self, node: NodeId, request: Bytes) -> io::Result<Bytes> {
+        self.ask_within(node, request, None).await
     }
 
-    /// The same, with another time limit than the usual one.
+    /// Like [`Peers::ask`], but `within` replaces the usual timeout.
     ///
     /// # Errors
     /// As [`Peers::ask`].
     pub async fn ask_within(
         &self,
         node: NodeId,
-        question: Bytes,
+        request: Bytes,
         within: Option<Duration>,
     ) -> io::Result<Bytes> {
-        if question.len() > ASK_BYTES_MAX {
-            let found = question.len();
+        if request.len() > ASK_BYTES_MAX {
+            let found = request.len();
             let text =
                 format!("the question must have at most {ASK_BYTES_MAX} bytes, but has {found}");
             return Err(io::Error::new(io::ErrorKind::InvalidInput, text));
         }
+
         let peer = {
             let known = self.0.known.read().unwrap_or_else(PoisonError::into_inner);
             known.get(&node).map(|known| Arc::clone(&known.peer))
@@ -346,17 +353,19 @@ impl Peers {
                 format!("node {node} is not a known peer"),
             ));
         };
-        let answer = peer
-            .control
-            .call(PeerCall::Ask(question), within.unwrap_or(self.0.environment.timing.ask()))
-            .await?;
-        Ok(read_numbered(answer.body)?.1)
+
+        let timeout = within.unwrap_or(self.0.environment.timing.ask());
+        let answer = peer.control.call(PeerCall::Ask(request), timeout).await?;
+        let (_, reply) = read_numbered(answer.body)?;
+        Ok(reply)
     }
 
     /// Returns a peer, and adds it if it is new.
     fn peer(&self, node: NodeId, member: &Member) -> io::Result<Arc<Peer>> {
         let mut known = self.0.known.write().unwrap_or_else(PoisonError::into_inner);
         let count = known.len();
+        debug_assert!(count <= PEERS_MAX, "known peers are bounded");
+
         match known.entry(node) {
             Entry::Occupied(known) => {
                 let peer = &known.get().peer;
@@ -372,18 +381,24 @@ impl Peers {
                     format!("this node already knows {count} peers, which is the most allowed");
                 Err(io::Error::new(io::ErrorKind::QuotaExceeded, text))
             }
-            Entry::Vacant(place) => {
+            Entry::Vacant(slot) => {
                 let (control, calls) = CallSender::new();
-                let address = RwLock::new(member.peer.clone());
-                let (version, trouble, is_blocked, link) = Default::default();
-                let peer =
-                    Arc::new(Peer { node, address, version, trouble, is_blocked, control, link });
+                let peer = Arc::new(Peer {
+                    node,
+                    address: RwLock::new(member.peer.clone()),
+                    version: AtomicU16::new(0),
+                    trouble: Mutex::default(),
+                    is_blocked: AtomicBool::new(false),
+                    control,
+                    link: LinkQueue::default(),
+                });
+
                 let environment = &self.0.environment;
                 let control = control::run(Arc::clone(environment), Arc::clone(&peer), calls);
                 let link = link::run(Arc::clone(environment), Arc::clone(&peer));
                 let tasks =
                     [tokio::spawn(control), tokio::spawn(link)].map(|task| task.abort_handle());
-                place.insert(KnownPeer { peer: Arc::clone(&peer), tasks });
+                slot.insert(KnownPeer { peer: Arc::clone(&peer), tasks });
                 Ok(peer)
             }
         }

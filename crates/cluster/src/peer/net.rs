@@ -16,7 +16,7 @@ use crate::types::{NodeId, seat_of};
 
 use super::addresses::AddressBook;
 
-/// A boxed future.
+/// A future that the method of a trait object can return.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// Both directions of a connection.
@@ -24,7 +24,7 @@ pub trait Wire: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Wire for T {}
 
-/// A connection.
+/// An open connection of any [`Net`].
 pub type Stream = Box<dyn Wire>;
 
 /// Tells whether the other end of a connection can be a certain node, by its certificate.
@@ -34,7 +34,7 @@ pub type Identity = Box<dyn Fn(NodeId) -> bool + Send + Sync>;
 /// a timeout.
 pub type Handshake = BoxFuture<'static, io::Result<(Stream, Identity)>>;
 
-/// A network.
+/// Opens and accepts connections: over [`Tcp`], or in a simulation.
 pub trait Net: Send + Sync + 'static {
     /// Connects to `node` at `HOST:PORT`. The caller sets a timeout.
     fn connect<'a>(&'a self, node: NodeId, address: &'a str) -> BoxFuture<'a, io::Result<Stream>>;
@@ -51,7 +51,7 @@ pub trait Listen: Send + Sync {
     /// The address, as `HOST:PORT`.
     ///
     /// # Errors
-    /// Those of the operating system.
+    /// The operating system cannot tell the address.
     fn address(&self) -> io::Result<String>;
 }
 
@@ -128,6 +128,7 @@ impl Tcp {
             }
             return Err(io::Error::new(io::ErrorKind::InvalidData, "it does not speak TLS"));
         }
+
         let stream = tls.accept_node(stream).await?;
         let certificate = stream.certificate().cloned();
         let is_node = move |node| {
@@ -173,11 +174,11 @@ impl Backoff {
         Self { next: Self::MIN }
     }
 
-    /// The time to wait now.
+    /// Returns the time to wait after this failure, and doubles the next one.
     pub(super) fn next(&mut self) -> Duration {
-        let now = self.next;
-        self.next = (now * 2).min(Self::MAX);
-        now
+        let delay = self.next;
+        self.next = (delay * 2).min(Self::MAX);
+        delay
     }
 
     pub(super) async fn wait(&mut self) {

@@ -1,7 +1,8 @@
 //! Sends a follower fewer requests, where waiting delays no answer.
 //!
-//! openraft makes a request for each entry, and another one for each commit. Each wakes the follower,
-//! and each with entries makes it sync. A later request can bring the same, so some may wait:
+//! openraft makes a request for each entry, and another one for each commit. Each wakes the
+//! follower, and each with entries makes it sync. A later request can bring the same, so some may
+//! wait:
 //!
 //! | a request with | waits |
 //! | --- | --- |
@@ -9,11 +10,12 @@
 //! | any other commit | until the leader has nothing else to do, which may be making an entry |
 //! | short entries, if the follower is not concerned and is *spare* | at most [`DELAY`] |
 //!
-//! A follower is not concerned while entries follow each other closely, and all that it has not applied
-//! are checks that other nodes answer. Its table then lacks only charges, so it denies nothing that the
-//! leader's would allow. It is spare if a majority had its last entry before it did. Entries that have
-//! waited go out together with a new one, so a follower that is quicker than the others wins that race,
-//! and is no longer spare. If the others fail, one entry takes [`DELAY`] longer.
+//! A follower is not concerned while entries follow each other closely, and all that it has not
+//! applied are checks that other nodes answer. Its table then lacks only charges, so it denies
+//! nothing that the leader's would allow. It is spare if a majority had its last entry before it
+//! did. Entries that have waited go out together with a new one, so a follower that is quicker than
+//! the others wins that race, and is no longer spare. If the others fail, one entry takes [`DELAY`]
+//! longer.
 
 use core::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
@@ -39,10 +41,11 @@ type Request = AppendEntriesRequest<TypeConfig>;
 
 /// The requests of one stream to one follower.
 pub(super) struct Outbox<S> {
-    /// `None` once it has ended.
+    /// The requests from openraft. It is `None` once their stream has ended.
     input: Option<S>,
     follower: NodeId,
-    /// The requests that wait, merged into one. Each request of a stream continues the one before it.
+    /// The requests that wait, merged into one. Each request of a stream continues the one before
+    /// it.
     held: Option<Request>,
     held_bytes: usize,
     /// Ends the wait. `None` until a request has waited.
@@ -51,12 +54,14 @@ pub(super) struct Outbox<S> {
     /// The leader's commit index, as the last request has it.
     committed: u64,
     /// The commit index that was sent. `None` before the first request, which must not wait.
-    told: Option<u64>,
-    /// The last entry that concerns the follower.
+    commit_sent: Option<u64>,
+    /// The index of the last entry that concerns the follower.
     concerned: u64,
     /// An entry before this time follows the last one closely.
     close_until: Moment,
+    /// Whether the last entry followed the one before it closely.
     is_busy: bool,
+    /// Whether a majority had the follower's last entry before the follower did.
     is_spare: bool,
 }
 
@@ -71,7 +76,7 @@ impl<S> Outbox<S> {
             timer: None,
             due_at: now,
             committed: 0,
-            told: None,
+            commit_sent: None,
             concerned: 0,
             close_until: now,
             is_busy: false,
@@ -85,17 +90,20 @@ impl<S> Outbox<S> {
     }
 
     fn is_unconcerned(&self) -> bool {
-        self.is_busy && self.told >= Some(self.concerned)
+        self.is_busy && self.commit_sent >= Some(self.concerned)
     }
 
     /// Adds a request to the one that is held. Returns whether they may wait.
     fn hold(&mut self, mut request: Request) -> bool {
+        debug_assert!(self.held.is_some() || self.held_bytes == 0, "only held entries count");
+
         let now = after(Duration::ZERO);
         self.committed = request.leader_commit.map_or(0, |log_id| log_id.index);
-        if self.told.is_none() {
+        if self.commit_sent.is_none() {
             // An earlier stream may have sent entries that concern the follower.
             self.concerned = request.prev_log_id.map_or(0, |log_id| log_id.index);
         }
+
         for entry in &request.entries {
             let bytes = match &entry.payload {
                 EntryPayload::Normal(EncodedEntry(bytes)) => Some(bytes),
@@ -106,11 +114,13 @@ impl<S> Outbox<S> {
             }
             self.held_bytes += bytes.map_or(0, |bytes| bytes.len());
         }
+
         let has_entries = !request.entries.is_empty();
         if has_entries {
             self.is_busy = now < self.close_until;
             self.close_until = now + DELAY;
         }
+
         match &mut self.held {
             Some(held) => {
                 debug_assert_eq!(last_of(held.prev_log_id, &held.entries), request.prev_log_id);
@@ -122,16 +132,18 @@ impl<S> Outbox<S> {
                 self.due_at = now + DELAY;
             }
         }
+
         let entries_may_wait = self.is_spare
             && self.is_unconcerned()
             && self.held_bytes <= HELD_BYTES_MAX
             && now + DELAY / 5 < self.due_at;
-        self.told.is_some() && (!has_entries || entries_may_wait)
+        self.commit_sent.is_some() && (!has_entries || entries_may_wait)
     }
 
+    /// Ends the wait, and returns the merged request.
     fn release(&mut self) -> Option<Request> {
         let request = self.held.take()?;
-        self.told = Some(request.leader_commit.map_or(0, |log_id| log_id.index));
+        self.commit_sent = Some(request.leader_commit.map_or(0, |log_id| log_id.index));
         self.held_bytes = 0;
         Some(request)
     }
@@ -143,6 +155,7 @@ impl<S: Stream<Item = Request> + Unpin> Stream for Outbox<S> {
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Request>> {
         let this = self.get_mut();
         let has_waited = this.held.is_some();
+
         while let Some(input) = &mut this.input {
             match Pin::new(input).poll_next(cx) {
                 Poll::Ready(Some(request)) => {

@@ -62,10 +62,14 @@ pub struct PeerNetwork {
 
 impl NetworkFactory {
     fn network(&self, node: NodeId, member: &Member, purpose: Purpose) -> PeerNetwork {
-        let peer = self.0.peer(node, member);
-        let peer = peer
-            .inspect_err(|error| logging::error!(peer = node, %error, "the peer is ignored"))
-            .ok();
+        let peer = match self.0.peer(node, member) {
+            Ok(peer) => Some(peer),
+            Err(error) => {
+                logging::error!(peer = node, %error, "the peer is ignored");
+                None
+            }
+        };
+
         let environment = Arc::clone(&self.0.0.environment);
         let dialer = Mutex::new(Dialer::new(purpose, &environment));
         PeerNetwork { environment, peer, dialer }
@@ -95,6 +99,7 @@ struct Dialer {
     state: DialState,
     backoff: net::Backoff,
     keep_alive: KeepAlive,
+    /// The number of the newest stream of requests. Answers to earlier streams are skipped.
     session: u64,
 }
 
@@ -128,14 +133,7 @@ impl Dialer {
             match &mut self.state {
                 DialState::Up(connection) => {
                     // The peer may have closed it since it was last used.
-                    let is_closed = loop {
-                        match connection.poll_frame(cx) {
-                            Poll::Ready(Ok(Some(_))) => {}
-                            Poll::Ready(_) => break true,
-                            Poll::Pending => break false,
-                        }
-                    };
-                    if !is_closed {
+                    if !drain_and_check_closed(connection, cx) {
                         break;
                     }
                     self.state = DialState::Down;
@@ -152,16 +150,7 @@ impl Dialer {
                     Ok(mut connection) => {
                         self.backoff.reset();
                         self.keep_alive = KeepAlive::dialed(environment);
-                        connection.expect(match self.purpose {
-                            Purpose::Snapshot => &[
-                                FrameKind::SnapshotReady,
-                                FrameKind::SnapshotWorking,
-                                FrameKind::SnapshotDone,
-                                FrameKind::SnapshotFailed,
-                                FrameKind::Ping,
-                            ],
-                            _ => &[FrameKind::AppendAnswer, FrameKind::Ping],
-                        });
+                        connection.expect(answer_kinds(self.purpose));
                         self.state = DialState::Up(connection);
                         break;
                     }
@@ -178,6 +167,7 @@ impl Dialer {
                 }
             }
         }
+
         match &mut self.state {
             DialState::Up(connection) => Poll::Ready(Ok(connection)),
             _ => Poll::Ready(Err(closed_by_peer())),
@@ -193,6 +183,31 @@ impl Dialer {
             return Err(io::Error::other("this node already knows the most peers allowed"));
         };
         core::future::poll_fn(|cx| self.poll_connect(cx, environment, peer).map_ok(drop)).await
+    }
+}
+
+/// Discards the frames that have arrived. Returns whether the connection has ended or failed.
+fn drain_and_check_closed(connection: &mut PeerConnection, cx: &mut Context<'_>) -> bool {
+    loop {
+        match connection.poll_frame(cx) {
+            Poll::Ready(Ok(Some(_))) => {}
+            Poll::Ready(_) => return true,
+            Poll::Pending => return false,
+        }
+    }
+}
+
+/// The frames that a follower may send back on a connection with this purpose.
+fn answer_kinds(purpose: Purpose) -> &'static [FrameKind] {
+    match purpose {
+        Purpose::Snapshot => &[
+            FrameKind::SnapshotReady,
+            FrameKind::SnapshotWorking,
+            FrameKind::SnapshotDone,
+            FrameKind::SnapshotFailed,
+            FrameKind::Ping,
+        ],
+        _ => &[FrameKind::AppendAnswer, FrameKind::Ping],
     }
 }
 
@@ -216,11 +231,12 @@ impl NetStreamAppend<TypeConfig> for PeerNetwork {
             let dialer = self.dialer.get_mut().unwrap_or_else(PoisonError::into_inner);
             dialer.connect(&self.environment, self.peer.as_ref()).await.map_err(unreachable)?;
             dialer.session += 1;
-            let own = self.environment.local.node;
-            let peer = self.peer.as_ref().map_or(0, |p| p.node);
+
+            let local = self.environment.local.node;
+            let peer = self.peer.as_ref().map_or(0, |peer| peer.node);
             let time_max = self.environment.timing.stall(APPEND_TIME_MAX);
             Ok(Box::pin(AppendStream {
-                own,
+                local,
                 peer,
                 dialer,
                 runs: &self.environment.runs,
@@ -242,7 +258,7 @@ type Appended = Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>;
 /// A stream of AppendEntries requests to one peer. Many are in flight, and the answers come in
 /// order.
 struct AppendStream<'s, S> {
-    own: NodeId,
+    local: NodeId,
     peer: NodeId,
     dialer: &'s mut Dialer,
     runs: &'s Runs,
@@ -250,6 +266,7 @@ struct AppendStream<'s, S> {
     input: Option<Outbox<S>>,
     /// A request that did not fit into one frame: the entries that are yet to be sent.
     partly_sent: Option<AppendEntriesRequest<TypeConfig>>,
+    /// The number of the next request in this session.
     next: u64,
     in_flight: VecDeque<InFlight>,
     in_flight_bytes: usize,
@@ -260,6 +277,7 @@ struct AppendStream<'s, S> {
     is_over: bool,
 }
 
+/// A request that waits for its answer, with what the answer is checked against.
 struct InFlight {
     vote: Vote,
     prev: Option<LogId>,
@@ -281,6 +299,7 @@ where
         if this.is_over {
             return Poll::Ready(None);
         }
+
         match ready!(this.poll_answer(cx)) {
             Ok(Some(answer)) => {
                 // After an error, openraft ends the stream. It does not need the other answers.
@@ -294,7 +313,7 @@ where
             Err(error) => {
                 this.is_over = true;
                 this.dialer.disconnect();
-                Poll::Ready(Some(Err(failed(error, this.own, this.peer, this.time_max))))
+                Poll::Ready(Some(Err(failed(error, this.local, this.peer, this.time_max))))
             }
         }
     }
@@ -319,6 +338,7 @@ where
             if self.input.is_none() && self.partly_sent.is_none() && self.in_flight.is_empty() {
                 return Poll::Ready(Ok(None));
             }
+
             match connection.poll_frame(cx)? {
                 Poll::Ready(None) => return Poll::Ready(Err(closed_by_peer())),
                 Poll::Ready(Some(frame)) if frame.kind == FrameKind::AppendAnswer => {
@@ -328,7 +348,7 @@ where
                     }
                 }
                 Poll::Ready(Some(_)) => {}
-                // Everything is written, so there is room for more.
+                // Everything is written, so the buffer can take more.
                 Poll::Pending if was_full && connection.is_flushed() => {}
                 Poll::Pending => {
                     if !self.in_flight.is_empty() && self.deadline.as_mut().poll(cx).is_ready() {
@@ -355,6 +375,7 @@ where
             if connection.is_full() {
                 return Ok(true);
             }
+
             let mut request = match (self.partly_sent.take(), &mut self.input) {
                 (Some(request), _) => request,
                 (None, None) => return Ok(false),
@@ -367,6 +388,7 @@ where
                     Poll::Pending => return Ok(false),
                 },
             };
+
             let sequence = Sequence { session: self.dialer.session, number: self.next };
             let envelope = Envelope { vote: request.vote, commit: request.leader_commit };
             let prev = request.prev_log_id;
@@ -376,12 +398,14 @@ where
                 let count = wire::put_append(sequence, &envelope, prev, entries, out)?;
                 Ok((count, out.len() - before))
             })?;
+
             let last = wire::last_of(prev, &entries[..count]);
             if count < entries.len() {
                 request.entries.drain(..count);
                 request.prev_log_id = last;
                 self.partly_sent = Some(request);
             }
+
             self.next += 1;
             self.in_flight_bytes += bytes;
             if self.in_flight.is_empty() {
@@ -408,12 +432,20 @@ where
         sequence: Sequence,
         result: StreamAppendResult<TypeConfig>,
     ) -> io::Result<StreamAppendResult<TypeConfig>> {
+        debug_assert!(self.in_flight.len() <= IN_FLIGHT_MAX, "requests in flight are bounded");
+
         let first = self.next - self.in_flight.len() as u64;
         let Some(append) = self.in_flight.pop_front().filter(|_| sequence.number == first) else {
             return Err(invalid_answer("the peer answered a request that was not sent"));
         };
         self.in_flight_bytes -= append.bytes;
+        debug_assert_eq!(
+            self.in_flight.is_empty(),
+            self.in_flight_bytes == 0,
+            "only requests in flight count"
+        );
         self.deadline.as_mut().reset(after(self.time_max));
+
         let fits = match &result {
             Ok(matched) => *matched == append.last,
             Err(StreamAppendError::Conflict(log_id)) => Some(*log_id) == append.prev,
@@ -422,8 +454,10 @@ where
                 true
             }
         };
-        if let Some(last) = append.last.filter(|_| append.last != append.prev) {
-            for outbox in self.input.iter_mut() {
+
+        let had_entries = append.last != append.prev;
+        if had_entries && let Some(last) = append.last {
+            if let Some(outbox) = &mut self.input {
                 outbox.note_written(last);
             }
             if fits && result.is_ok() {
@@ -431,7 +465,8 @@ where
                 self.runs.note_acknowledged(self.peer, append.vote, last.index, committed);
             }
         }
-        // openraft would send such a follower nothing any more, and say nothing.
+
+        // openraft would silently stop sending to a follower that has lost an acknowledged entry.
         if append.was_acknowledged && matches!(result, Err(StreamAppendError::Conflict(_))) {
             self.runs.note_lost(self.peer);
             return Err(invalid_answer("the peer lacks an entry that it has acknowledged"));
@@ -498,6 +533,7 @@ impl PeerNetwork {
                 "this node already knows the most peers allowed",
             )));
         };
+
         let timeout = option.soft_ttl();
         match peer.control.call(call, timeout).await {
             Ok(frame) => match read(&frame.body) {
@@ -527,11 +563,14 @@ impl NetSnapshot<TypeConfig> for PeerNetwork {
         let dialer = self.dialer.get_mut().unwrap_or_else(PoisonError::into_inner);
         let environment = &self.environment;
         let peer = self.peer.as_ref();
+
         let send = async {
             dialer.connect(environment, peer).await?;
             let DialState::Up(connection) = &mut dialer.state else { return Err(closed_by_peer()) };
             let Snapshot { meta, snapshot: file } = snapshot;
-            // A machine that loses power closes no connection, and a receiver may be silent for long.
+
+            // A machine that loses power closes no connection, and a receiver may be silent for
+            // long.
             let node = peer.map_or(0, |peer| peer.node);
             let restarted = environment.runs.replaced(node, connection.incarnation);
             let answer = tokio::select! {
@@ -541,17 +580,19 @@ impl NetSnapshot<TypeConfig> for PeerNetwork {
             };
             check_answer(&vote, &answer).map(|()| answer)
         };
+
         let sent = select! {
             closed = cancel => Err(StreamingError::Closed(closed)),
             sent = send => sent.map_err(|error| StreamingError::from(unreachable(error))),
         };
+
         // After an error, the connection may be in the middle of a snapshot. The next snapshot
         // needs a new one.
         dialer.disconnect();
         let node = self.peer.as_ref().map(|peer| peer.node);
-        let _ = sent
-            .as_ref()
-            .inspect_err(|error| logging::warn!(?node, %error, "the snapshot was not sent"));
+        if let Err(error) = &sent {
+            logging::warn!(?node, %error, "the snapshot was not sent");
+        }
         sent.map(SnapshotResponse::new)
     }
 }

@@ -1,8 +1,12 @@
 //! Notices when a peer is not the node that it was: it has lost part of its disk, or it is a clone.
 //!
-//! Raft trusts that a node keeps what it has acknowledged, and that a number names one process. So each
-//! node remembers, in memory, an index that each peer has had on disk, and the two ends of a connection
-//! compare before they use it. Only committed entries count, because a later leader may remove others.
+//! Raft trusts that a node keeps what it has acknowledged, and that a number names one process. So
+//! each node remembers, in memory, an index that each peer has had on disk, and the two ends of a
+//! connection compare before they use it. Only committed entries count, because a later leader may
+//! remove others.
+//!
+//! A *run* is one process of a node, from its start to its end. Its random number is its
+//! *incarnation*.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -13,17 +17,20 @@ use crate::wire::Introduction;
 
 use super::{PEERS_MAX, lock};
 
-/// What a node that waits to join says of its log. It is not judged, because it has no vote.
+/// The last index that a node reports while it waits to join. Such a node passes every comparison,
+/// because it has no vote.
 pub(super) const HAS_NO_LOG: u64 = u64::MAX;
 
-/// A member is empty once it has waited to join for so many questions. A new one does so for a moment.
+/// A member counts as empty once this many of its answers in a row say that it waits to join. A new
+/// member says so for a moment.
 const EMPTY_ANSWERS_MIN: u32 = 3;
 
-/// So many answers of the true node prove that it lives beside a refused run. The first one may have
-/// been on its way already.
+/// This many answers of the true node prove that it lives beside a refused run. The first one may
+/// have been on its way already.
 const PROOFS_MIN: u32 = 2;
 
-/// A clone is named for so many answers of the true node after it was last seen. That is ten minutes.
+/// A clone is reported until the true node has answered this often since the clone was last seen.
+/// That is ten minutes.
 const NAMED_ANSWERS_MAX: u32 = 600;
 
 /// Which end of a connection must not go on.
@@ -37,68 +44,75 @@ pub(super) enum Unfit {
 
 /// What this node knows about the runs of its peers.
 #[derive(Default)]
-pub(super) struct Runs(Mutex<BTreeMap<NodeId, Known>>);
+pub(super) struct Runs(Mutex<BTreeMap<NodeId, PeerRecord>>);
 
 #[derive(Default)]
-struct Known {
+struct PeerRecord {
     /// A committed entry that the peer has had on disk.
     kept: u64,
     /// The last entry that it has acknowledged to this node, and this node's vote then.
     acknowledged: Option<(Vote, u64)>,
     /// The run at the other end of this node's link.
     linked: Option<u64>,
+    /// Whether the peer lacks entries that it once had.
     is_older: bool,
+    /// How many answers in a row have said that the peer waits to join.
     empty_answers: u32,
     rival: Option<Rival>,
 }
 
-/// A run that has connected while the link led to another one. It is a clone, or the other one is dead.
+/// A run that has connected while the link led to another one. It is a clone, or the other one is
+/// dead.
 struct Rival {
     incarnation: u64,
     address: String,
     is_older: bool,
-    /// How often another run has answered since. When it connects again, only enough for a proof remain.
+    /// How often another run has answered since the rival connected. When the rival connects again,
+    /// this falls to at most [`PROOFS_MIN`].
     proofs: u32,
 }
 
 impl Runs {
-    fn with<R: Default>(&self, node: NodeId, change: impl FnOnce(&mut Known) -> R) -> R {
-        let mut all = lock(&self.0);
-        if all.len() >= PEERS_MAX && !all.contains_key(&node) {
-            return R::default();
+    /// Changes what is known of a peer. Does nothing for a new peer if [`PEERS_MAX`] are known.
+    fn update(&self, node: NodeId, change: impl FnOnce(&mut PeerRecord)) {
+        let mut peers = lock(&self.0);
+        if peers.len() < PEERS_MAX || peers.contains_key(&node) {
+            change(peers.entry(node).or_default());
         }
-        change(all.entry(node).or_default())
     }
 
-    /// The part of an introduction that is about the peer. It must be made before the peer says what it
-    /// has, or it could know of entries that came later.
+    /// The part of an introduction that is about the peer. It must be made before the peer says
+    /// what it has, or it could know of entries that came later.
     pub(super) fn about(&self, node: NodeId) -> Introduction {
-        let all = lock(&self.0);
-        let known = all.get(&node);
-        let clone = known.and_then(|known| known.rival.as_ref()).filter(|rival| rival.is_clone());
-        let knows = known.map(|known| known.kept);
-        let clone = clone.map(|clone| clone.incarnation);
-        Introduction { knows: knows.unwrap_or(0), clone: clone.unwrap_or(0), ..Default::default() }
+        let peers = lock(&self.0);
+        let Some(known) = peers.get(&node) else { return Introduction::default() };
+        let clone = match &known.rival {
+            Some(rival) if rival.is_clone() => rival.incarnation,
+            _ => 0,
+        };
+        Introduction { knows: known.kept, clone, ..Introduction::default() }
     }
 
-    /// Compares the introductions of both ends. `caller` is the peer's address if it has connected. A
-    /// process that this node has reached at the member's address is never a rival.
+    /// Compares the introductions of both ends. `caller` is the peer's address if it has connected.
+    /// A process that this node has reached at the member's address is never a rival.
     pub(super) fn meet(
         &self,
         node: NodeId,
-        own: &Introduction,
+        ours: &Introduction,
         theirs: &Introduction,
         caller: Option<&str>,
     ) -> Result<(), Unfit> {
-        if theirs.clone != 0 && theirs.clone == own.incarnation {
+        if theirs.clone != 0 && theirs.clone == ours.incarnation {
             return Err(Unfit::Own(Flaw::Cloned(String::new())));
         }
-        if theirs.knows > own.has {
+        if theirs.knows > ours.has {
             return Err(Unfit::Own(Flaw::Older));
         }
-        let mut all = lock(&self.0);
-        let is_older = own.knows > theirs.has;
-        let Some(known) = all.get_mut(&node) else { return Ok(()) };
+
+        let mut peers = lock(&self.0);
+        let is_older = ours.knows > theirs.has;
+        let Some(known) = peers.get_mut(&node) else { return Ok(()) };
+
         let is_rival = known.linked.is_some_and(|linked| linked != theirs.incarnation);
         let Some(address) = caller.filter(|_| is_rival) else {
             known.is_older = is_older;
@@ -107,6 +121,7 @@ impl Runs {
                 .take_if(|rival| rival.incarnation == theirs.incarnation && !rival.is_clone());
             return if is_older { Err(Unfit::Peer) } else { Ok(()) };
         };
+
         let same = known.rival.take().filter(|rival| rival.incarnation == theirs.incarnation);
         known.rival = Some(Rival {
             incarnation: theirs.incarnation,
@@ -122,14 +137,17 @@ impl Runs {
         if incarnation.is_none() && !lock(&self.0).contains_key(&node) {
             return;
         }
-        self.with(node, |known| {
+
+        self.update(node, |known| {
             known.linked = incarnation;
             let successor = known.rival.take_if(|rival| !rival.is_clone());
-            known.is_older |= successor.is_some_and(|successor| successor.is_older);
+            if successor.is_some_and(|successor| successor.is_older) {
+                known.is_older = true;
+            }
         });
     }
 
-    /// Returns once the link has come to lead to another run than this one.
+    /// Waits until the link leads to a newer run than `incarnation`.
     pub(super) async fn replaced(&self, node: NodeId, incarnation: Option<u64>) {
         let linked = || lock(&self.0).get(&node).and_then(|known| known.linked);
         // At first, the link may still lead to an earlier run.
@@ -141,7 +159,7 @@ impl Runs {
 
     /// Notes the status of a peer: its run, and a committed entry that it has on disk.
     pub(super) fn note_status(&self, node: NodeId, incarnation: u64, kept: u64) {
-        self.with(node, |known| {
+        self.update(node, |known| {
             known.kept = known.kept.max(kept);
             known.empty_answers = 0;
             let rival = known.rival.as_mut().filter(|rival| rival.incarnation != incarnation);
@@ -151,14 +169,14 @@ impl Runs {
         });
     }
 
-    /// Notes that a member has answered as a node does that waits to join.
+    /// Notes that a member has answered like a node that waits to join.
     pub(super) fn note_empty(&self, node: NodeId) {
-        self.with(node, |known| known.empty_answers = known.empty_answers.saturating_add(1));
+        self.update(node, |known| known.empty_answers = known.empty_answers.saturating_add(1));
     }
 
     /// Notes that a follower has the entries up to `index` on disk, of which some are `committed`.
     pub(super) fn note_acknowledged(&self, node: NodeId, vote: Vote, index: u64, committed: u64) {
-        self.with(node, |known| {
+        self.update(node, |known| {
             known.kept = known.kept.max(index.min(committed));
             known.acknowledged = Some((vote, index));
         });
@@ -170,9 +188,13 @@ impl Runs {
         acknowledged.is_some_and(|(then, last)| then == vote && index <= last)
     }
 
-    /// Notes that a follower lacks such an entry. No log of its number is long enough any more.
+    /// Notes that a follower lacks an entry that it has acknowledged. From now on, no log is long
+    /// enough for a node with its number to be accepted.
     pub(super) fn note_lost(&self, node: NodeId) {
-        self.with(node, |known| (known.kept, known.is_older) = (HAS_NO_LOG - 1, true));
+        self.update(node, |known| {
+            known.kept = HAS_NO_LOG - 1;
+            known.is_older = true;
+        });
     }
 
     pub(super) fn forget(&self, node: NodeId) {
@@ -181,15 +203,22 @@ impl Runs {
 
     /// The peers with which something is wrong.
     pub(super) fn flaws(&self) -> Vec<(NodeId, Flaw)> {
-        let flaw = |known: &Known| match &known.rival {
-            _ if known.empty_answers >= EMPTY_ANSWERS_MIN => Some(Flaw::Empty),
-            _ if known.is_older => Some(Flaw::Older),
-            Some(rival) if rival.is_clone() && rival.proofs < NAMED_ANSWERS_MAX => {
-                Some(Flaw::Cloned(rival.address.clone()))
-            }
-            _ => None,
-        };
-        lock(&self.0).iter().filter_map(|(node, known)| Some((*node, flaw(known)?))).collect()
+        lock(&self.0).iter().filter_map(|(node, known)| Some((*node, known.flaw()?))).collect()
+    }
+}
+
+impl PeerRecord {
+    fn flaw(&self) -> Option<Flaw> {
+        if self.empty_answers >= EMPTY_ANSWERS_MIN {
+            return Some(Flaw::Empty);
+        }
+        if self.is_older {
+            return Some(Flaw::Older);
+        }
+
+        let rival = self.rival.as_ref()?;
+        let is_recent_clone = rival.is_clone() && rival.proofs < NAMED_ANSWERS_MAX;
+        is_recent_clone.then(|| Flaw::Cloned(rival.address.clone()))
     }
 }
 
@@ -205,10 +234,10 @@ mod tests {
 
     /// Node 2 connects in the run `incarnation`. Returns what it is told, and whether it is let in.
     fn call(runs: &Runs, incarnation: u64, has: u64) -> (Result<(), Unfit>, bool) {
-        let own = Introduction { incarnation: 1, has: 100, ..runs.about(2) };
+        let ours = Introduction { incarnation: 1, has: 100, ..runs.about(2) };
         let theirs = Introduction { incarnation, has, ..Introduction::default() };
-        let told = Runs::default().meet(1, &theirs, &own, None);
-        (told, runs.meet(2, &own, &theirs, Some("10.0.0.9:1")).is_ok())
+        let told = Runs::default().meet(1, &theirs, &ours, None);
+        (told, runs.meet(2, &ours, &theirs, Some("10.0.0.9:1")).is_ok())
     }
 
     fn linked() -> Runs {

@@ -31,7 +31,7 @@ use super::{Environment, PEERS_MAX, Peer, Peers};
 
 /// The most connections of peers at a time: one for each purpose.
 const CONNECTIONS_MAX: usize = 5 * PEERS_MAX;
-/// The most connections that are in the handshake. One more takes the place of the oldest.
+/// The most connections that are in the handshake. One more evicts the oldest.
 const HANDSHAKES_MAX: usize = 32;
 /// How long to wait after accepting failed, for instance because there are no more file
 /// descriptors.
@@ -49,7 +49,7 @@ impl Peers {
     }
 
     /// Like [`Peers::serve`], for a node that has not joined a cluster. It has no Raft, so it only
-    /// answers questions.
+    /// answers peer requests.
     pub async fn serve_queries<M>(&self, listener: Box<dyn Listen>)
     where
         M: RaftStateMachine<TypeConfig, SnapshotData = SnapshotFile>,
@@ -69,6 +69,7 @@ impl Peers {
             unanswered: Arc::default(),
             connections: Semaphore::new(CONNECTIONS_MAX),
         });
+
         // The newest connections. One that is dropped from here gives up, unless its handshake is
         // done. So whoever never ends a handshake keeps no peer out.
         let mut newest: VecDeque<oneshot::Sender<_>> = VecDeque::new();
@@ -76,6 +77,7 @@ impl Peers {
         // Dropping this set ends all its tasks.
         let mut tasks = JoinSet::new();
         let mut connect_requests = self.0.environment.callbacks.request_receiver.lock().await;
+
         loop {
             let accepted = select! {
                 accepted = listener.accept() => accepted,
@@ -89,24 +91,29 @@ impl Peers {
             let (handshake, from) = match accepted {
                 Ok(accepted) => accepted,
                 Err(error) => {
-                    if !std::mem::replace(&mut is_failing, true) {
+                    if !is_failing {
                         logging::warn!(%error, "cannot accept peers");
                     }
+                    is_failing = true;
                     sleep(ACCEPT_PAUSE).await;
                     continue;
                 }
             };
             is_failing = false;
-            let (place, lost_place) = oneshot::channel();
+
+            let (slot, evicted) = oneshot::channel();
             if newest.len() >= HANDSHAKES_MAX
                 && newest.pop_front().is_some_and(|oldest| !oldest.is_closed())
             {
-                // The oldest closes its socket first. Otherwise a flood could use up all descriptors.
+                // The oldest closes its socket first. Otherwise a flood could use up all
+                // descriptors.
                 tokio::task::yield_now().await;
             }
-            newest.push_back(place);
+            newest.push_back(slot);
+            debug_assert!(newest.len() <= HANDSHAKES_MAX, "handshakes are bounded");
+
             let server = Arc::clone(&server);
-            tasks.spawn(async move { server.greet(handshake, &from, lost_place).await });
+            tasks.spawn(async move { server.greet(handshake, &from, evicted).await });
         }
     }
 }
@@ -116,8 +123,10 @@ where
     M: RaftStateMachine<TypeConfig, SnapshotData = SnapshotFile>,
 {
     environment: Arc<Environment>,
+    /// `None` while this node waits to join a cluster.
     raft: Option<Raft<M>>,
     incoming: Mutex<BTreeMap<(NodeId, Purpose), Incoming>>,
+    /// Has a permit for each snapshot that may arrive at a time.
     receiving: Semaphore,
     unanswered: append_entries::Unanswered,
     connections: Semaphore,
@@ -126,6 +135,7 @@ where
 /// A connection of a peer.
 struct Incoming {
     number: u64,
+    /// Tells the task of the connection that a newer one replaces it.
     replace: oneshot::Sender<()>,
     /// Closes once the task of the connection has released everything.
     ended: oneshot::Receiver<()>,
@@ -165,9 +175,9 @@ where
         local.await.map_err(io::Error::other)
     }
 
-    /// Does the handshake with whoever connected, unless `lost_place` ends before, and serves the
+    /// Does the handshake with whoever connected, unless `evicted` ends before, and serves the
     /// peer until the connection ends.
-    async fn greet(&self, handshake: Handshake, from: &str, lost_place: oneshot::Receiver<()>) {
+    async fn greet(&self, handshake: Handshake, from: &str, evicted: oneshot::Receiver<()>) {
         let Environment { counts, callbacks, .. } = &*self.environment;
         let greet = async {
             let (stream, is_node) = handshake.await?;
@@ -179,31 +189,17 @@ where
         };
         let greeted = select! {
             greeted = within(self.environment.timing.greeting(), greet) => greeted,
-            _ = lost_place => Err(io::Error::other("newer connections took its place")),
+            _ = evicted => Err(io::Error::other("newer connections took its place")),
         };
+
         let (connection, hello) = match greeted {
             Ok(greeted) => greeted,
-            Err(error) => {
-                let refused = counts.refused.fetch_add(1, Relaxed) + 1;
-                match error.get_ref().and_then(|cause| cause.downcast_ref::<HandshakeRefusal>()) {
-                    Some(refusal) if counts.faults.is_due() => {
-                        logging::warn!(from, reason = ?refusal.reason, refused, "peer {refusal}");
-                    }
-                    None if matches!(
-                        error.kind(),
-                        io::ErrorKind::InvalidData | io::ErrorKind::PermissionDenied
-                    ) && counts.faults.is_due() =>
-                    {
-                        logging::warn!(from, refused, "refused a connection: {error}");
-                    }
-                    _ => logging::debug!(from, %error, "the connection is not from a peer"),
-                }
-                return;
-            }
+            Err(error) => return self.note_refused(from, &error),
         };
         if hello.used_by == UsedBy::Acceptor {
             return callbacks.hand_over(hello.from, hello.purpose, connection);
         }
+
         // Peers do not open this many connections. If one of them is a peer, it tries again.
         let Ok(_permit) = self.connections.try_acquire() else {
             counts.refused.fetch_add(1, Relaxed);
@@ -213,7 +209,27 @@ where
         self.attend(connection, hello.from, hello.purpose, from).await;
     }
 
-    /// Connects to a peer that cannot connect to this node, and serves it until the connection ends.
+    /// Counts and logs a handshake that has failed.
+    fn note_refused(&self, from: &str, error: &io::Error) {
+        let counts = &self.environment.counts;
+        let refused = counts.refused.fetch_add(1, Relaxed) + 1;
+
+        let refusal = error.get_ref().and_then(|cause| cause.downcast_ref::<HandshakeRefusal>());
+        let is_fault =
+            matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::PermissionDenied);
+        match refusal {
+            Some(refusal) if counts.faults.is_due() => {
+                logging::warn!(from, reason = ?refusal.reason, refused, "peer {refusal}");
+            }
+            None if is_fault && counts.faults.is_due() => {
+                logging::warn!(from, refused, "refused a connection: {error}");
+            }
+            _ => logging::debug!(from, %error, "the connection is not from a peer"),
+        }
+    }
+
+    /// Connects to a peer that cannot connect to this node, and serves it until the connection
+    /// ends.
     async fn call_back(&self, peer: &Peer, purpose: Purpose) {
         let Ok(_permit) = self.connections.try_acquire() else { return };
         match handshake::connect(&self.environment, peer, purpose, UsedBy::Acceptor).await {
@@ -232,7 +248,8 @@ where
     ) {
         let Environment { local, counts, connections, .. } = &*self.environment;
         let number = connections.fetch_add(1, Relaxed);
-        // Dropped last. It tells the newer connection that nothing of this one is left.
+
+        // `_ended` is dropped last. That tells a newer connection that nothing of this one is left.
         let (_ended, ended) = oneshot::channel();
         let (replace, replaced) = oneshot::channel();
         let registered =
@@ -245,6 +262,7 @@ where
             let _ = old.replace.send(());
             let _ = old.ended.await;
         }
+
         logging::debug!(peer, at, %purpose, "connected");
         let mut removals = local.removed.subscribe();
         let removed = async { drop(removals.wait_for(|nodes| nodes.contains(&peer)).await) };
@@ -253,6 +271,7 @@ where
             _ = replaced => Err(io::Error::other("the peer opened a newer connection")),
             () = removed => Err(io::Error::other("the node was removed from the cluster")),
         };
+
         let Err(error) = served else { return };
         if error.kind() == io::ErrorKind::InvalidData {
             let broken = counts.broken.fetch_add(1, Relaxed) + 1;
@@ -300,6 +319,7 @@ where
         }
     }
 
+    /// Receives and installs the snapshot that the frame `begin` announces.
     async fn snapshot(
         &self,
         connection: &mut PeerConnection,
@@ -311,14 +331,17 @@ where
             let text = "another snapshot is being received";
             return Err(io::Error::new(io::ErrorKind::WouldBlock, text));
         };
+
         self.check_snapshot(peer, &begin).await?;
         let snapshot = snapshots::receive(&self.environment, connection, &begin).await?;
         if snapshot.meta.last_log_id.is_some_and(|last| last.leader_id > begin.vote.leader_id) {
             return Err(io::Error::other("this node has a snapshot of a later leader"));
         }
+
         // This node may have committed more meanwhile.
         begin.meta = snapshot.meta.clone();
         self.check_snapshot(peer, &begin).await?;
+
         let install = self.raft()?.install_full_snapshot(begin.vote, snapshot);
         let answer = snapshots::working(connection, install).await?.map_err(io::Error::other)?;
         connection.put(|out| wire::put_snapshot_done(answer.vote, out))?;
@@ -332,20 +355,22 @@ where
         local.check_log(&begin.vote, begin.meta.last_log_id, &[])
     }
 
-    /// Passes frames to the handler, in order. Stops reading while the handler has no room.
+    /// Passes frames to the handler, in order. Stops reading while the handler is busy.
     async fn link(&self, connection: &mut PeerConnection, peer: NodeId) -> io::Result<()> {
         connection.expect(&[FrameKind::Link, FrameKind::Ping]);
         let mut keep_alive = KeepAlive::accepted(&self.environment);
-        let known = LinkConnection::new(&self.environment, peer, LinkDirection::In);
-        known.begins();
+        let link = LinkConnection::new(&self.environment, peer, LinkDirection::In);
+        link.announce();
+
         let calls_back = connection.version >= CALLBACK_PROTOCOL;
-        let mut wanted = calls_back.then(|| self.environment.callbacks.begin_link(peer));
-        let mut headroom: Option<BoxFuture<'static, ()>> = None;
+        let mut connect_requests = calls_back.then(|| self.environment.callbacks.begin_link(peer));
+        let mut handler_ready: Option<BoxFuture<'static, ()>> = None;
+
         loop {
-            let is_free = headroom.is_none();
+            let is_free = handler_ready.is_none();
             let wait = async {
-                match headroom.as_mut() {
-                    Some(headroom) => headroom.await,
+                match handler_ready.as_mut() {
+                    Some(handler_ready) => handler_ready.await,
                     None => core::future::pending().await,
                 }
             };
@@ -354,14 +379,14 @@ where
                     let frame = frame?;
                     if frame.kind == FrameKind::Link {
                         let handler = &self.environment.handler;
-                        headroom = handler.on_frame(peer, known.connection, frame.body);
+                        handler_ready = handler.on_frame(peer, link.connection, frame.body);
                     }
                 }
-                () = wait => headroom = None,
-                Some(purpose) = async { wanted.as_mut()?.recv().await } => {
+                () = wait => handler_ready = None,
+                Some(purpose) = async { connect_requests.as_mut()?.recv().await } => {
                     connection.put(|out| wire::put_callback(purpose, out))?;
                 }
-                // While the handler has no room, nothing is read. So silence says nothing about the
+                // While the handler is busy, nothing is read. So silence says nothing about the
                 // peer.
                 () = keep_alive.due() => {
                     if !is_free {

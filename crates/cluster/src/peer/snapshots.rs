@@ -38,28 +38,28 @@ pub trait SnapshotStore: Send + Sync + 'static {
     /// Begins to receive a snapshot of `length` bytes. It is not in use yet.
     ///
     /// # Errors
-    /// There is no room for it.
+    /// The disk has no space for the snapshot.
     fn receive(&self, meta: &SnapshotMeta, length: u64) -> io::Result<Box<dyn IncomingSnapshot>>;
 }
 
 /// A snapshot that is being sent.
 pub trait OutgoingSnapshot: Send {
-    /// Its length in bytes.
+    /// The bytes of all chunks together.
     fn length(&self) -> u64;
 
     /// Reads at least one and at most `length` bytes at `offset`. Called with rising offsets.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// The disk cannot be read.
     fn chunk(&mut self, offset: u64, length: usize) -> io::Result<Bytes>;
 }
 
 /// A snapshot that is being received. Dropping it discards it.
 pub trait IncomingSnapshot: Send {
-    /// Appends bytes.
+    /// Appends the next chunk.
     ///
     /// # Errors
-    /// Those of the disk. The snapshot must then be dropped.
+    /// The disk cannot be written. The snapshot must then be dropped.
     fn write(&mut self, bytes: &[u8]) -> io::Result<()>;
 
     /// Verifies the snapshot and syncs it to disk. Returns the node's last snapshot: this one, or a
@@ -81,38 +81,45 @@ pub(super) async fn send(
     let snapshots = Arc::clone(&environment.snapshots);
     let mut reading = run_blocking(move || snapshots.read(file)).await??;
     let length = reading.length();
+
     connection.put(|out| wire::put_snapshot_begin(&SnapshotBegin { vote, length, meta }, out))?;
     let frame = answer(connection).await?;
     if frame.kind != FrameKind::SnapshotReady {
         return outcome(&frame);
     }
+
     let mut offset = 0;
     let mut checksum = 0;
     while offset < length {
-        let want = CHUNK_BYTES_MAX.min(usize::try_from(length - offset).unwrap_or(usize::MAX));
-        let (back, chunk) = run_blocking(move || {
-            let chunk = reading.chunk(offset, want);
+        let chunk_bytes_max =
+            CHUNK_BYTES_MAX.min(usize::try_from(length - offset).unwrap_or(usize::MAX));
+        let (returned, chunk) = run_blocking(move || {
+            let chunk = reading.chunk(offset, chunk_bytes_max);
             (reading, chunk)
         })
         .await?;
-        reading = back;
+        reading = returned;
         let chunk = chunk?;
-        if chunk.is_empty() || chunk.len() > want {
+        if chunk.is_empty() || chunk.len() > chunk_bytes_max {
             let text = format!(
                 "reading the snapshot gave {} bytes at offset {offset} of {length}",
                 chunk.len()
             );
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         }
+
         checksum = crc32c::crc32c_append(checksum, &chunk);
         connection.put(|out| wire::put_numbered(FrameKind::SnapshotChunk, offset, &chunk, out))?;
         offset += chunk.len() as u64;
+
         // The receiver sends a frame here only if it gives up.
         match within(CHUNK_TIME_MAX, connection.next_event(true)).await? {
             Event::Flushed => {}
             Event::Frame(frame) => return outcome(&frame),
         }
     }
+
+    debug_assert_eq!(offset, length, "the chunks add up to the announced length");
     connection.put(|out| wire::put_snapshot_end(checksum, out))?;
     loop {
         let frame = answer(connection).await?;
@@ -148,6 +155,7 @@ pub(super) async fn receive(
     let length = begin.length;
     let mut receiving = run_blocking(move || snapshots.receive(&meta, length)).await??;
     connection.put(|out| wire::put_empty(FrameKind::SnapshotReady, out))?;
+
     let mut received = 0;
     let mut checksum = 0;
     let expected = loop {
@@ -157,25 +165,28 @@ pub(super) async fn receive(
             FrameKind::SnapshotEnd => break wire::read_snapshot_end(&frame.body)?,
             kind => return Err(wire::WireError::Kind(kind as u8).into()),
         }
+
         let (offset, chunk) = wire::read_numbered(frame.body)?;
-        let after = received + chunk.len() as u64;
-        if offset != received || chunk.is_empty() || after > length {
+        let chunk_end = received + chunk.len() as u64;
+        if offset != received || chunk.is_empty() || chunk_end > length {
             let text = format!(
                 "a chunk of {} bytes came for offset {offset} of {length}, expected {received}",
                 chunk.len()
             );
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         }
+
         checksum = crc32c::crc32c_append(checksum, &chunk);
-        received = after;
-        let (back, written) = run_blocking(move || {
+        received = chunk_end;
+        let (returned, written) = run_blocking(move || {
             let written = receiving.write(&chunk);
             (receiving, written)
         })
         .await?;
-        receiving = back;
+        receiving = returned;
         written?;
     };
+
     if received != length || checksum != expected {
         let text = format!(
             "a snapshot of {received} bytes with checksum {checksum:#010x} came, expected {length} \
@@ -183,7 +194,10 @@ pub(super) async fn receive(
         );
         return Err(io::Error::new(io::ErrorKind::InvalidData, text));
     }
-    let snapshot = working(connection, run_blocking(move || receiving.finish())).await???;
+
+    let finishing = run_blocking(move || receiving.finish());
+    // The connection, the blocking task and the snapshot itself can each fail.
+    let snapshot = working(connection, finishing).await???;
     environment.counts.snapshots_received.fetch_add(1, Relaxed);
     Ok(snapshot)
 }

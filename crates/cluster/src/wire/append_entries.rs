@@ -8,12 +8,17 @@ use serde::{Deserialize, Serialize};
 use crate::types::{EncodedEntry, LeaderId, LogEntry, LogId, TypeConfig, Vote};
 
 use super::error::{WireError, wrong};
-use super::membership::{bounded, decode_membership, put_membership};
-use super::values::{decode, decode_front, encode, ends};
+use super::membership::{check_index, decode_membership, put_membership};
+use super::values::{decode, decode_front, encode, expect_end};
 use super::{ANSWER_BYTES_MAX, APPEND_BYTES_MAX, ENTRY_BYTES_MAX, FrameKind, put_frame};
+
+/// What error messages call a request.
+const WHAT: &str = "an AppendEntries request";
 
 pub(super) const APPEND_HEAD_BYTES_MAX: usize = 128;
 pub(super) const ENTRY_HEAD_BYTES: usize = 8 + 8 + 8 + 1 + 4;
+
+// The kinds of entries.
 const BLANK: u8 = 0;
 const NORMAL: u8 = 1;
 const MEMBERSHIP: u8 = 2;
@@ -37,7 +42,7 @@ struct AppendHead {
     count: u32,
 }
 
-/// What is equal in all frames of one request.
+/// The fields that all frames of one request share. A long request needs several frames.
 pub struct Envelope {
     /// The leader's vote.
     pub vote: Vote,
@@ -62,8 +67,10 @@ pub fn put_append(
         let start = out.len();
         let Envelope { vote, commit } = *envelope;
         let head = AppendHead { sequence, vote, prev, commit, count: 0 };
-        encode::<APPEND_HEAD_BYTES_MAX>("an AppendEntries request", &head, out)?;
+        encode::<APPEND_HEAD_BYTES_MAX>(WHAT, &head, out)?;
+        // The count is the last field of the head. It is filled in once it is known.
         let count_at = out.len() - 4;
+
         for entry in entries {
             let before = out.len();
             put_entry(entry, out)?;
@@ -78,18 +85,22 @@ pub fn put_append(
             }
             count += 1;
         }
+
         out[count_at..count_at + 4].copy_from_slice(&(count as u32).to_le_bytes());
         Ok(())
     })?;
+
+    debug_assert!(count > 0 || entries.is_empty(), "each frame makes progress");
     Ok(count)
 }
 
-/// Layout: term 8 bytes, node 8, index 8, kind 1, length 4, data.
+/// Appends an entry: term 8 bytes, node 8, index 8, kind 1, length 4, data.
 fn put_entry(entry: &LogEntry, out: &mut BytesMut) -> Result<(), WireError> {
     let LogId { leader_id, index } = entry.log_id;
     out.put_u64_le(leader_id.term);
     out.put_u64_le(leader_id.node_id);
     out.put_u64_le(index);
+
     match &entry.payload {
         EntryPayload::Blank => {
             out.put_u8(BLANK);
@@ -117,42 +128,53 @@ fn put_entry(entry: &LogEntry, out: &mut BytesMut) -> Result<(), WireError> {
     Ok(())
 }
 
+/// Takes what [`put_entry`] wrote from the front of `rest`.
+#[inline(always)]
+fn take_entry(rest: &mut Bytes) -> Result<LogEntry, WireError> {
+    let short = |_| wrong(WHAT, "it ends early");
+    let term = rest.try_get_u64_le().map_err(short)?;
+    let node_id = rest.try_get_u64_le().map_err(short)?;
+    let index = rest.try_get_u64_le().map_err(short)?;
+    let kind = rest.try_get_u8().map_err(short)?;
+    let length = rest.try_get_u32_le().map_err(short)? as usize;
+    if length > rest.len() {
+        return Err(wrong(WHAT, "an entry is longer than the rest of it"));
+    }
+
+    let bytes = rest.split_to(length);
+    let payload = match kind {
+        BLANK if bytes.is_empty() => EntryPayload::Blank,
+        NORMAL => EntryPayload::Normal(EncodedEntry(bytes)),
+        MEMBERSHIP => EntryPayload::Membership(decode_membership(&bytes)?),
+        _ => return Err(wrong(WHAT, format_args!("an entry has the unknown kind {kind}"))),
+    };
+    let log_id = LogId { leader_id: LeaderId { term, node_id }, index };
+    Ok(LogEntry { log_id, payload })
+}
+
 /// Reads a request, and verifies what openraft relies on: the vote is a leader's, the entries have
 /// no gap, and none is newer than the leader.
 pub(crate) fn read_append(
     body: &Bytes,
 ) -> Result<(Sequence, AppendEntriesRequest<TypeConfig>), WireError> {
-    const WHAT: &str = "an AppendEntries request";
-    let short = |_| wrong(WHAT, "it ends early");
     let (head, taken): (AppendHead, usize) = decode_front::<APPEND_HEAD_BYTES_MAX, _>(WHAT, body)?;
     let AppendHead { sequence, vote, prev, commit, count } = head;
     if !vote.committed {
         return Err(wrong(WHAT, "it does not come from a leader"));
     }
+
     let mut rest = body.slice(taken..);
     let count = count as usize;
     if count > rest.len() / ENTRY_HEAD_BYTES {
         return Err(wrong(WHAT, format_args!("{count} entries cannot fit into it")));
     }
+
     let mut entries = Vec::with_capacity(count);
     let mut last = prev;
     for _ in 0..count {
-        let term = rest.try_get_u64_le().map_err(short)?;
-        let node_id = rest.try_get_u64_le().map_err(short)?;
-        let index = rest.try_get_u64_le().map_err(short)?;
-        let kind = rest.try_get_u8().map_err(short)?;
-        let length = rest.try_get_u32_le().map_err(short)? as usize;
-        if length > rest.len() {
-            return Err(wrong(WHAT, "an entry is longer than the rest of it"));
-        }
-        let bytes = rest.split_to(length);
-        let payload = match kind {
-            BLANK if bytes.is_empty() => EntryPayload::Blank,
-            NORMAL => EntryPayload::Normal(EncodedEntry(bytes)),
-            MEMBERSHIP => EntryPayload::Membership(decode_membership(&bytes)?),
-            _ => return Err(wrong(WHAT, format_args!("an entry has the unknown kind {kind}"))),
-        };
-        let log_id = LogId { leader_id: LeaderId { term, node_id }, index };
+        let entry = take_entry(&mut rest)?;
+        let log_id = entry.log_id;
+        let index = log_id.index;
         let is_next = match last {
             None => index == 0,
             Some(last) => {
@@ -166,15 +188,17 @@ pub(crate) fn read_append(
             ));
         }
         last = Some(log_id);
-        entries.push(LogEntry { log_id, payload });
+        entries.push(entry);
     }
+
     if prev.is_some_and(|prev| prev.leader_id > vote.leader_id) {
         return Err(wrong(WHAT, "the entry before it has a later leader"));
     }
-    ends(WHAT, &rest)?;
-    bounded(WHAT, prev)?;
-    bounded(WHAT, last)?;
-    bounded(WHAT, commit)?;
+    expect_end(WHAT, &rest)?;
+    check_index(WHAT, prev)?;
+    check_index(WHAT, last)?;
+    check_index(WHAT, commit)?;
+
     let request = AppendEntriesRequest { vote, prev_log_id: prev, entries, leader_commit: commit };
     Ok((sequence, request))
 }

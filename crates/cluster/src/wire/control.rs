@@ -1,4 +1,4 @@
-//! Votes, leadership transfers and questions. Each has a number that its answer repeats. Also
+//! Votes, leadership transfers and peer requests. Each has a number that its answer repeats. Also
 //! frames whose body is plain bytes.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::types::{LogId, NodeId, TypeConfig, Vote};
 
 use super::error::{WireError, wrong};
-use super::membership::bounded;
+use super::membership::check_index;
 use super::values::{decode, encode, put_text};
 use super::{ANSWER_BYTES_MAX, FrameKind, put_frame};
 
@@ -21,7 +21,7 @@ struct VoteBody {
     is_transfer: bool,
 }
 
-/// `kind` is [`FrameKind::Vote`] or [`FrameKind::PreVote`].
+/// Appends a candidate's request. `kind` is [`FrameKind::Vote`] or [`FrameKind::PreVote`].
 pub fn put_vote(
     kind: FrameKind,
     number: u64,
@@ -34,21 +34,24 @@ pub fn put_vote(
     put_frame(out, kind, |out| encode::<ANSWER_BYTES_MAX>("a vote", &(number, body), out))
 }
 
-/// `own` is the receiver's vote. A candidate does not say which leader transferred to it, only that
-/// one did. That leader had the term before the candidate's, so the transfer ends the lease of `own`
-/// unless `own` is from a later term.
+/// Reads a candidate's request.
+///
+/// `local_vote` is the receiver's vote. A candidate does not say which leader transferred to it,
+/// only that one did. That leader had the term before the candidate's, so the transfer ends the
+/// lease of `local_vote` unless `local_vote` is from a later term.
 pub(crate) fn read_vote(
     body: &[u8],
-    own: Vote,
+    local_vote: Vote,
 ) -> Result<(u64, VoteRequest<TypeConfig>), WireError> {
     let (number, body) = decode::<ANSWER_BYTES_MAX, (u64, VoteBody)>("a vote", body)?;
     if body.vote.committed {
         return Err(wrong("a vote", "a candidate must ask for it, not a leader"));
     }
-    bounded("a vote", body.last)?;
+    check_index("a vote", body.last)?;
+
     let mut request = VoteRequest::new(body.vote, body.last);
-    let ends_lease = body.is_transfer && own.leader_id.term < body.vote.leader_id.term;
-    request.leadership_transfer_from = ends_lease.then_some(own);
+    let ends_lease = body.is_transfer && local_vote.leader_id.term < body.vote.leader_id.term;
+    request.leadership_transfer_from = ends_lease.then_some(local_vote);
     Ok((number, request))
 }
 
@@ -73,7 +76,7 @@ pub(crate) fn put_vote_answer(
 
 pub(crate) fn read_vote_answer(body: &[u8]) -> Result<(u64, VoteResponse<TypeConfig>), WireError> {
     let (number, body) = decode::<ANSWER_BYTES_MAX, (u64, VoteAnswerBody)>("a vote", body)?;
-    bounded("a vote", body.last)?;
+    check_index("a vote", body.last)?;
     Ok((number, VoteResponse::new(body.vote, body.last, body.is_granted)))
 }
 
@@ -104,7 +107,7 @@ pub(crate) fn read_transfer(
     if !body.from.committed {
         return Err(wrong("a transfer", "it does not come from a leader"));
     }
-    bounded("a transfer", body.last)?;
+    check_index("a transfer", body.last)?;
     Ok((number, TransferLeaderRequest::new(body.from, body.to, body.last)))
 }
 
@@ -150,7 +153,7 @@ pub(crate) fn read_transfer_answer(
     Ok((number, answer))
 }
 
-/// A number and bytes, for [`FrameKind::Ask`], [`FrameKind::AskAnswer`] and
+/// Appends a frame with a number and bytes, for [`FrameKind::Ask`], [`FrameKind::AskAnswer`] and
 /// [`FrameKind::SnapshotChunk`]. For a chunk, the number is its offset.
 pub fn put_numbered(
     kind: FrameKind,
@@ -170,10 +173,10 @@ pub(crate) fn read_numbered(mut body: Bytes) -> Result<(u64, Bytes), WireError> 
     Ok((number, body))
 }
 
-pub(crate) fn put_failure(number: u64, why: &str, out: &mut BytesMut) -> Result<(), WireError> {
+pub(crate) fn put_failure(number: u64, reason: &str, out: &mut BytesMut) -> Result<(), WireError> {
     put_frame(out, FrameKind::Failure, |out| {
         out.put_u64_le(number);
-        put_text(why, out);
+        put_text(reason, out);
         Ok(())
     })
 }

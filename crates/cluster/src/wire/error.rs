@@ -18,7 +18,7 @@ pub enum WireError {
     Length {
         /// What is too long.
         what: &'static str,
-        /// Its length.
+        /// The length that it has, in bytes.
         found: usize,
         /// The longest length allowed.
         max: usize,
@@ -31,7 +31,7 @@ pub enum WireError {
     Body {
         /// What is invalid.
         what: &'static str,
-        /// Why.
+        /// What is wrong with it, for people.
         why: String,
     },
 }

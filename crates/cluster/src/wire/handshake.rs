@@ -7,7 +7,7 @@ use bytes::{Buf, BufMut, BytesMut};
 use crate::types::NodeId;
 
 use super::error::{WireError, wrong};
-use super::values::{ends, put_text, read_text};
+use super::values::{expect_end, put_text, read_text};
 use super::{FrameKind, NAME_BYTES_MAX, put_frame};
 
 const MAGIC: [u8; 8] = *b"TKPEER\r\n";
@@ -21,7 +21,7 @@ pub enum Purpose {
     Heartbeat = 2,
     /// Snapshots, one after the other.
     Snapshot = 3,
-    /// Votes, leadership transfers and questions.
+    /// Votes, leadership transfers and peer requests.
     Control = 4,
     /// Frames of other parts of the node, in one direction.
     Link = 5,
@@ -72,7 +72,7 @@ impl fmt::Display for Purpose {
 pub struct Hello {
     /// The lowest protocol version that the node speaks.
     pub version_min: u16,
-    /// The highest one.
+    /// The highest protocol version that the node speaks.
     pub version_max: u16,
     /// The id of its cluster.
     pub cluster: [u8; 16],
@@ -82,9 +82,9 @@ pub struct Hello {
     pub from: NodeId,
     /// The node that it wants to reach.
     pub to: NodeId,
-    /// The purpose of the connection.
+    /// What the connection is going to carry.
     pub purpose: Purpose,
-    /// Who uses the connection.
+    /// Which end sends the requests.
     pub used_by: UsedBy,
 }
 
@@ -99,12 +99,13 @@ pub(crate) struct Welcome {
     pub(crate) from: NodeId,
 }
 
-/// What each end says after the welcome, the node that accepts first: four numbers of 8 bytes.
+/// What each end sends after the welcome, so that a node which has lost data or has a clone is
+/// noticed. The node that accepts sends it first. It has four numbers of 8 bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Introduction {
-    /// The run of the node that says it.
+    /// The run of the sender: a random number, new at each start.
     pub incarnation: u64,
-    /// The index of its last entry. A node that waits to join says the highest number.
+    /// The index of the sender's last entry. A node that waits to join sends the highest number.
     pub has: u64,
     /// An index that the other end has had on disk, and can never have lost.
     pub knows: u64,
@@ -147,19 +148,19 @@ impl Reason {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("refused: {detail}")]
 pub struct HandshakeRefusal {
-    /// Why.
+    /// The cause, on which the refused node may act.
     pub reason: Reason,
     /// What was found and what was expected, for people. It stays in the log of the node that
     /// refuses.
     pub detail: String,
 }
 
-/// The end of the text with which a leader refuses a removed node. It is no reason of its own, because
-/// nodes before 0.4.0 would not understand that.
+/// The end of the text with which a leader refuses a removed node. It is no reason of its own,
+/// because nodes before 0.4.0 would not understand that.
 const CONFIRMED: &str = " (confirmed by the leader)";
 
 impl HandshakeRefusal {
-    /// The same refusal, with a leader's word for it.
+    /// Marks the refusal as coming from a leader.
     pub(crate) fn confirmed(mut self) -> Self {
         self.detail.push_str(CONFIRMED);
         self
@@ -178,6 +179,7 @@ pub fn put_hello(hello: &Hello, out: &mut BytesMut) -> Result<(), WireError> {
         let what = "the cluster's name";
         return Err(WireError::Length { what, found, max: NAME_BYTES_MAX });
     }
+
     put_frame(out, FrameKind::Hello, |out| {
         out.put_slice(&MAGIC);
         out.put_u16_le(hello.version_min);
@@ -203,17 +205,20 @@ pub(crate) fn read_hello(mut body: &[u8]) -> Result<Hello, WireError> {
     if magic != MAGIC {
         return Err(wrong(WHAT, "it does not begin as the hello of a node does"));
     }
+
     let version_min = body.try_get_u16_le().map_err(short)?;
     let version_max = body.try_get_u16_le().map_err(short)?;
     let mut cluster = [0; 16];
     body.try_copy_to_slice(&mut cluster).map_err(short)?;
     let from = body.try_get_u64_le().map_err(short)?;
     let to = body.try_get_u64_le().map_err(short)?;
+
     let code = body.try_get_u8().map_err(short)?;
     let Some(purpose) = Purpose::from_code(code & !USED_BY_ACCEPTOR) else {
         return Err(wrong(WHAT, format_args!("the purpose must be 1 to 5, but is {code}")));
     };
     let used_by = if code & USED_BY_ACCEPTOR == 0 { UsedBy::Dialer } else { UsedBy::Acceptor };
+
     let length = usize::from(body.try_get_u8().map_err(short)?);
     if length > NAME_BYTES_MAX || length != body.len() {
         return Err(wrong(WHAT, "the name's length is wrong"));
@@ -221,6 +226,7 @@ pub(crate) fn read_hello(mut body: &[u8]) -> Result<Hello, WireError> {
     let Ok(name) = core::str::from_utf8(body) else {
         return Err(wrong(WHAT, "the name is not UTF-8"));
     };
+
     let name = name.to_owned();
     Ok(Hello { version_min, version_max, cluster, name, from, to, purpose, used_by })
 }
@@ -236,7 +242,7 @@ pub(crate) fn put_callback(purpose: Purpose, out: &mut BytesMut) -> Result<(), W
 pub(crate) fn read_callback(mut body: &[u8]) -> Result<Purpose, WireError> {
     const WHAT: &str = "a request to connect";
     let code = body.try_get_u8().unwrap_or(0);
-    ends(WHAT, body)?;
+    expect_end(WHAT, body)?;
     let unknown = || wrong(WHAT, format_args!("the purpose must be 1 to 5, but is {code}"));
     Purpose::from_code(code).ok_or_else(unknown)
 }
@@ -256,7 +262,7 @@ pub(crate) fn read_welcome(mut body: &[u8]) -> Result<Welcome, WireError> {
     let mut cluster = [0; 16];
     body.try_copy_to_slice(&mut cluster).map_err(short)?;
     let from = body.try_get_u64_le().map_err(short)?;
-    ends("a welcome", body)?;
+    expect_end("a welcome", body)?;
     Ok(Welcome { version, cluster, from })
 }
 

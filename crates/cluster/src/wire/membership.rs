@@ -28,8 +28,8 @@ pub fn encode_membership(members: &Members) -> Result<Bytes, WireError> {
 /// # Errors
 /// The bytes are damaged, or a voter is not a member.
 pub fn decode_membership(bytes: &[u8]) -> Result<Members, WireError> {
-    let read: Members = decode::<MEMBERSHIP_BYTES_MAX, _>("a membership", bytes)?;
-    valid(&read)
+    let decoded: Members = decode::<MEMBERSHIP_BYTES_MAX, _>("a membership", bytes)?;
+    validate(&decoded)
 }
 
 /// Encodes a membership together with the position of its log entry.
@@ -47,9 +47,9 @@ pub fn encode_stored_membership(membership: &Membership) -> Result<Bytes, WireEr
 /// # Errors
 /// The bytes are damaged, or a voter is not a member.
 pub fn decode_stored_membership(bytes: &[u8]) -> Result<Membership, WireError> {
-    let read: Membership = decode::<SNAPSHOT_META_BYTES_MAX, _>("a membership", bytes)?;
-    valid_stored(&read)?;
-    Ok(read)
+    let decoded: Membership = decode::<SNAPSHOT_META_BYTES_MAX, _>("a membership", bytes)?;
+    validate_stored(&decoded)?;
+    Ok(decoded)
 }
 
 /// Encodes the meta of a snapshot.
@@ -67,33 +67,34 @@ pub fn encode_snapshot_meta(meta: &SnapshotMeta) -> Result<Bytes, WireError> {
 /// # Errors
 /// The bytes are damaged, or a voter is not a member.
 pub fn decode_snapshot_meta(bytes: &[u8]) -> Result<SnapshotMeta, WireError> {
-    let read: SnapshotMeta = decode::<SNAPSHOT_META_BYTES_MAX, _>("a snapshot's meta", bytes)?;
-    valid_stored(&read.last_membership)?;
-    Ok(read)
+    let decoded: SnapshotMeta = decode::<SNAPSHOT_META_BYTES_MAX, _>("a snapshot's meta", bytes)?;
+    validate_stored(&decoded.last_membership)?;
+    Ok(decoded)
 }
 
 pub(super) fn put_membership(members: &Members, out: &mut BytesMut) -> Result<(), WireError> {
     encode::<MEMBERSHIP_BYTES_MAX>("a membership", members, out)
 }
 
-/// openraft relies on every voter being a member.
-fn valid(members: &Members) -> Result<Members, WireError> {
+/// Checks that every voter is a member, because openraft relies on that.
+fn validate(members: &Members) -> Result<Members, WireError> {
     let voters: Vec<BTreeSet<NodeId>> = members.get_joint_config().clone();
     let nodes: BTreeMap<NodeId, Member> =
         members.nodes().map(|(id, member)| (*id, member.clone())).collect();
     Members::new(voters, nodes).map_err(|error| wrong("a membership", error))
 }
 
-/// A node that has not joined a cluster has an empty membership. No log entry may contain one.
-pub(super) fn valid_stored(membership: &Membership) -> Result<(), WireError> {
+/// Like [`validate`], but allows the empty membership of a node that has not joined a cluster. No
+/// log entry may contain that one.
+pub(super) fn validate_stored(membership: &Membership) -> Result<(), WireError> {
     if *membership == Membership::default() {
         return Ok(());
     }
-    valid(membership.membership()).map(drop)
+    validate(membership.membership()).map(drop)
 }
 
 /// Refuses an index above [`INDEX_MAX`].
-pub(super) fn bounded(what: &'static str, log_id: Option<LogId>) -> Result<(), WireError> {
+pub(super) fn check_index(what: &'static str, log_id: Option<LogId>) -> Result<(), WireError> {
     match log_id {
         Some(LogId { index, .. }) if index > INDEX_MAX => {
             Err(wrong(what, format_args!("an index must be at most {INDEX_MAX}, but is {index}")))

@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 use crate::types::{SnapshotMeta, Vote};
 
 use super::error::{WireError, wrong};
-use super::membership::{bounded, valid_stored};
-use super::values::{decode, encode, ends, put_text};
+use super::membership::{check_index, validate_stored};
+use super::values::{decode, encode, expect_end, put_text};
 use super::{ANSWER_BYTES_MAX, FrameKind, put_frame};
 
 /// Announces a snapshot.
@@ -16,7 +16,7 @@ use super::{ANSWER_BYTES_MAX, FrameKind, put_frame};
 pub struct SnapshotBegin {
     /// The leader's vote.
     pub vote: Vote,
-    /// The length of the snapshot.
+    /// The bytes of all chunks together.
     pub length: u64,
     /// What Raft needs to know about the snapshot.
     pub meta: SnapshotMeta,
@@ -33,8 +33,9 @@ pub(crate) fn read_snapshot_begin(body: &[u8]) -> Result<SnapshotBegin, WireErro
     let begin: SnapshotBegin = decode::<MAX, _>("a snapshot", body)?;
     let last = begin.meta.last_log_id;
     let membership = &begin.meta.last_membership;
-    valid_stored(membership)?;
-    bounded("a snapshot", last)?;
+
+    validate_stored(membership)?;
+    check_index("a snapshot", last)?;
     if !begin.vote.committed {
         return Err(wrong("a snapshot", "it does not come from a leader"));
     }
@@ -58,7 +59,7 @@ pub fn put_snapshot_end(checksum: u32, out: &mut BytesMut) -> Result<(), WireErr
 pub(crate) fn read_snapshot_end(mut body: &[u8]) -> Result<u32, WireError> {
     let checksum = body.try_get_u64_le().ok().and_then(|checksum| u32::try_from(checksum).ok());
     let checksum = checksum.ok_or_else(|| wrong("a snapshot's end", "it ends early"))?;
-    ends("a snapshot's end", body)?;
+    expect_end("a snapshot's end", body)?;
     Ok(checksum)
 }
 
@@ -70,9 +71,9 @@ pub(crate) fn read_snapshot_done(body: &[u8]) -> Result<Vote, WireError> {
     decode::<ANSWER_BYTES_MAX, _>("a vote", body)
 }
 
-pub(crate) fn put_snapshot_failed(why: &str, out: &mut BytesMut) -> Result<(), WireError> {
+pub(crate) fn put_snapshot_failed(reason: &str, out: &mut BytesMut) -> Result<(), WireError> {
     put_frame(out, FrameKind::SnapshotFailed, |out| {
-        put_text(why, out);
+        put_text(reason, out);
         Ok(())
     })
 }

@@ -43,7 +43,7 @@ pub(super) fn decode<const MAX: usize, T: DeserializeOwned>(
     Ok(value)
 }
 
-/// Encodes a question between hosts, or its answer. `None`: it is too long.
+/// Encodes a peer request, or its answer. Returns `None` if it is too long.
 pub fn encode_host_message(value: &impl Serialize) -> Option<Bytes> {
     let mut out = BytesMut::new();
     encode::<ASK_ANSWER_BYTES_MAX>("a question", value, &mut out).ok().map(|()| out.freeze())
@@ -75,19 +75,21 @@ impl std::io::Write for BoundedWriter<'_> {
     }
 }
 
-pub(super) fn ends(what: &'static str, rest: &[u8]) -> Result<(), WireError> {
+/// Fails if any bytes are left after `what` has been read.
+pub(super) fn expect_end(what: &'static str, rest: &[u8]) -> Result<(), WireError> {
     if rest.is_empty() {
         return Ok(());
     }
     Err(wrong(what, format_args!("{} bytes follow it", rest.len())))
 }
 
-/// A text that is too long is cut, not refused.
+/// Appends a text for people. A text that is too long is cut, not refused.
 pub(crate) fn put_text(text: &str, out: &mut BytesMut) {
     let end = text.floor_char_boundary(TEXT_BYTES_MAX);
     out.put_slice(&text.as_bytes()[..end]);
 }
 
+/// Reads a peer's text. Control characters become spaces, so that the text is safe to log.
 pub(crate) fn read_text(body: &[u8]) -> String {
     let text = String::from_utf8_lossy(&body[..body.len().min(TEXT_BYTES_MAX)]);
     text.chars().map(|char| if char.is_control() { ' ' } else { char }).collect()

@@ -30,9 +30,10 @@ const APPENDS_MAX: usize = 64;
 /// The most bytes of these requests.
 const APPENDS_BYTES_MAX: usize = 32 << 20;
 
-/// How often a node with a full log looks for room.
+/// How often a node with a full log checks whether the log has capacity again.
 const CAPACITY_INTERVAL: Duration = Duration::from_millis(5);
-/// How long it does so. Then it hangs up, because the leader cannot delete entries that it is sending.
+/// How long the node waits for capacity. Then it hangs up, because the leader cannot delete entries
+/// that it is sending.
 const CAPACITY_TIME_MAX: Duration = Duration::from_millis(500);
 
 /// The most heartbeats that are answered while the log flushes nothing. They come within about a
@@ -40,8 +41,13 @@ const CAPACITY_TIME_MAX: Duration = Duration::from_millis(500);
 /// the number.
 const STALLED_HEARTBEATS_MAX: u32 = 16;
 
-/// The last flushed entry, and how many heartbeats in a row have found appends waiting behind it.
-type Stall = (Option<LogId>, u32);
+/// For how long the log has flushed nothing although appends wait.
+#[derive(Clone, Copy, Default)]
+struct Stall {
+    last_flushed: Option<LogId>,
+    /// How many heartbeats in a row have found appends waiting behind `last_flushed`.
+    heartbeats: u32,
+}
 
 /// Each append that Raft has yet to answer holds a clone of the server's token.
 pub(super) type Unanswered = Arc<()>;
@@ -64,14 +70,17 @@ where
         let mut keep_alive = KeepAlive::accepted(&self.environment);
         let mut session = AppendSession::default();
         let mut next: Option<Append> = None;
+
         loop {
             // The next session begins once the last answer of this one is sent.
             if session.answers.is_none()
                 && let Some(first) = next.take()
             {
+                debug_assert!(session.pending.is_empty(), "an ended session owes no answer");
                 session = AppendSession::begin(self.raft()?, first.sequence.session);
                 session.append(first, &self.unanswered)?;
             }
+
             let reads = next.is_none()
                 && session.has_capacity()
                 && (session.pending.is_empty()
@@ -95,9 +104,10 @@ where
                     }
                 }
                 answer = answer => {
+                    // Takes all answers that are ready, so that they go out in one write.
                     let mut answer = Some(answer);
-                    while let Some(now) = answer.take() {
-                        session.answer(now, connection)?;
+                    while let Some(ready) = answer.take() {
+                        session.answer(ready, connection)?;
                         let answers = session.answers.as_mut();
                         answer = answers.and_then(|answers| answers.next().now_or_never());
                     }
@@ -122,6 +132,7 @@ where
         let mut answering: Option<BoxFuture<'_, io::Result<(Sequence, _)>>> = None;
         let mut committed = 0;
         let mut stall = Stall::default();
+
         loop {
             let is_free = answering.is_none();
             let answer = async {
@@ -153,44 +164,47 @@ where
             }
         }
     }
-}
 
-impl<M> Server<M>
-where
-    M: RaftStateMachine<TypeConfig, SnapshotData = SnapshotFile>,
-{
-    /// Passes a heartbeat to Raft, which answers it whether the disk works or not. A leader would thus
-    /// count on a node that can store nothing. So the answer waits once the log has stalled for long.
+    /// Passes a heartbeat to Raft, which answers it whether the disk works or not. A leader would
+    /// thus count on a node that can store nothing. So the answer waits once the log has stalled
+    /// for long.
     async fn heartbeat(
         &self,
         request: AppendEntriesRequest<TypeConfig>,
-        (last_flushed, ticks): Stall,
+        stall: Stall,
     ) -> io::Result<(StreamAppendResult<TypeConfig>, Stall)> {
         let raft = self.raft()?;
         let answer = raft.append_entries(request).await.map_err(io::Error::other)?;
         let answer = answer.map_err(StreamAppendError::from);
+
         let progress = raft.watch_log_progress();
         let flushed = || progress.get().and_then(|point| point.last_log_id);
-        let is_stalled = || Arc::strong_count(&self.unanswered) > 1 && flushed() == last_flushed;
+        let is_stalled =
+            || Arc::strong_count(&self.unanswered) > 1 && flushed() == stall.last_flushed;
         if !is_stalled() {
-            return Ok((answer, (flushed(), 0)));
+            return Ok((answer, Stall { last_flushed: flushed(), heartbeats: 0 }));
         }
-        let ticks_max = self.environment.timing.stall_ticks(STALLED_HEARTBEATS_MAX, Tick::FAST);
-        if ticks < ticks_max || answer.is_err() {
-            return Ok((answer, (last_flushed, ticks.saturating_add(1))));
+
+        let heartbeats_max =
+            self.environment.timing.stall_ticks(STALLED_HEARTBEATS_MAX, Tick::FAST);
+        if stall.heartbeats < heartbeats_max || answer.is_err() {
+            return Ok((answer, Stall { heartbeats: stall.heartbeats.saturating_add(1), ..stall }));
         }
+
         while is_stalled() {
             tokio::time::sleep(Tick::FAST).await;
         }
-        Ok((answer, (flushed(), 0)))
+        Ok((answer, Stall { last_flushed: flushed(), heartbeats: 0 }))
     }
 
-    /// Waits until the log has room for the requests of clients in `append`. Other entries are few,
-    /// and elections need them.
+    /// Waits until the log has capacity for the requests of clients in `append`. Other entries are
+    /// few, and elections need them.
     async fn await_capacity(&self, append: &Append) -> io::Result<()> {
-        let has_requests = append.request.entries.iter().any(
-            |entry| matches!(&entry.payload, EntryPayload::Normal(EncodedEntry(data)) if has_groups(data)),
-        );
+        let has_requests = append.request.entries.iter().any(|entry| match &entry.payload {
+            EntryPayload::Normal(EncodedEntry(data)) => has_groups(data),
+            _ => false,
+        });
+
         let mut waited = Duration::ZERO;
         while has_requests && !self.environment.handler.has_capacity_for(0) {
             if waited >= CAPACITY_TIME_MAX {
@@ -213,18 +227,21 @@ where
         let leader = request.vote.leader_id;
         // Once an entry of this leader is committed, all entries after it must be the leader's too.
         // So there is no need to ask Raft again.
-        let is_enough =
-            |local: &LocalRaftState| local.committed.is_some_and(|of| of.leader_id == leader);
+        let is_enough = |local: &LocalRaftState| {
+            local.committed.is_some_and(|committed| committed.leader_id == leader)
+        };
         let local = match local {
             Some(local) if is_enough(local) => local,
             local => local.insert(self.local_raft_state().await?),
         };
         local.check_vote(peer, &request.vote)?;
         local.check_log(&request.vote, request.prev_log_id, &request.entries)?;
-        // openraft takes the smaller one of this and the last entry that it has, and compares their
-        // leaders first. So an old leader with a high index would name an entry that does not
-        // exist. And a deposed leader of release 0.3.0 or earlier may pass on its successor's commit.
-        // Nothing is lost: a leader commits older entries together with its own first one.
+
+        // openraft takes the smaller one of the leader's commit and its own last entry, and
+        // compares their leaders first. So an old leader with a high index would name an entry that
+        // does not exist. And a deposed leader of release 0.3.0 or earlier may pass on its
+        // successor's commit. Nothing is lost: a leader commits older entries together with its own
+        // first one.
         request.leader_commit = request.leader_commit.filter(|commit| commit.leader_id == leader);
         for entry in &request.entries {
             if let EntryPayload::Normal(EncodedEntry(data)) = &entry.payload {
@@ -244,6 +261,7 @@ struct Append {
 }
 
 impl Append {
+    /// Returns `None` for a ping.
     fn read(frame: &Frame) -> Result<Option<Self>, WireError> {
         if frame.kind != FrameKind::Append {
             return Ok(None);
@@ -255,6 +273,14 @@ impl Append {
 
 type Answers = BoxStream<'static, Result<AppendResult<TypeConfig>, Fatal<TypeConfig>>>;
 
+/// A request that Raft has yet to answer.
+struct PendingAppend {
+    sequence: Sequence,
+    bytes: usize,
+    has_entries: bool,
+    _token: Unanswered,
+}
+
 /// The requests of one session. They are answered in order, up to the first error.
 #[derive(Default)]
 struct AppendSession {
@@ -264,11 +290,10 @@ struct AppendSession {
     input: Option<mpsc::Sender<AppendEntriesRequest<TypeConfig>>>,
     /// `None` once no more answers come.
     answers: Option<Answers>,
-    /// Each with its bytes, and whether it has entries.
-    pending: VecDeque<(Sequence, usize, bool, Unanswered)>,
+    pending: VecDeque<PendingAppend>,
     pending_bytes: usize,
-    /// The answer to a request that only brought a commit. The leader does not wait for it, so it goes
-    /// with the next answer or ping.
+    /// The answer to a request that only brought a commit. The leader does not wait for it, so it
+    /// goes with the next answer or ping.
     held: Option<(Sequence, Option<LogId>)>,
 }
 
@@ -294,16 +319,18 @@ impl AppendSession {
         let Some(input) = self.input.as_ref().filter(|_| self.answers.is_some()) else {
             return Ok(());
         };
+
         let has_entries = !append.request.entries.is_empty();
         match input.try_send(append.request) {
             Ok(()) => {
-                self.pending.push_back((
-                    append.sequence,
-                    append.bytes,
+                self.pending.push_back(PendingAppend {
+                    sequence: append.sequence,
+                    bytes: append.bytes,
                     has_entries,
-                    Arc::clone(token),
-                ));
+                    _token: Arc::clone(token),
+                });
                 self.pending_bytes += append.bytes;
+                debug_assert!(self.pending.len() <= APPENDS_MAX, "a full session is not read");
                 Ok(())
             }
             // Raft ended the stream with an error, which is the next answer.
@@ -325,11 +352,18 @@ impl AppendSession {
             return Ok(());
         };
         let result = answer.map_err(io::Error::other)?.map_err(StreamAppendError::from);
-        let Some((sequence, bytes, has_entries, _)) = self.pending.pop_front() else {
+        let Some(PendingAppend { sequence, bytes, has_entries, .. }) = self.pending.pop_front()
+        else {
             return Err(io::Error::other("an answer to no append"));
         };
         self.pending_bytes -= bytes;
-        // The first request of a session asks where the logs match.
+        debug_assert_eq!(
+            self.pending.is_empty(),
+            self.pending_bytes == 0,
+            "only pending requests count"
+        );
+
+        // The first request of a session asks where the logs match, so its answer is never held.
         if let Ok(matched) = result
             && !has_entries
             && sequence.number > 0
@@ -338,6 +372,7 @@ impl AppendSession {
             self.held = Some((sequence, matched));
             return Ok(());
         }
+
         self.put_held(connection)?;
         connection.put(|out| wire::put_append_answer(sequence, &result, out))?;
         if result.is_err() {
@@ -351,9 +386,9 @@ impl AppendSession {
         Ok(connection.put(|out| wire::put_append_answer(sequence, &Ok(matched), out))?)
     }
 
+    /// Drops all requests and answers. The number stays, so that later requests of this session are
+    /// ignored.
     fn end(&mut self) {
-        let number = self.number;
-        let has_begun = self.has_begun;
-        *self = Self { number, has_begun, ..Self::default() };
+        *self = Self { number: self.number, has_begun: self.has_begun, ..Self::default() };
     }
 }

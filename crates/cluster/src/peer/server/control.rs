@@ -1,4 +1,4 @@
-//! Answers the calls of a peer: votes, leadership transfers and questions.
+//! Answers the calls of a peer: votes, leadership transfers and peer requests.
 
 use std::io;
 
@@ -38,20 +38,21 @@ where
         ]);
         let mut keep_alive = KeepAlive::accepted(&self.environment);
         let mut answering = FuturesUnordered::new();
+
         loop {
             select! {
                            frame = connection.frame_if(answering.len() < CALLS_MAX) => {
                                let frame = frame?;
                                match frame.kind {
                                    FrameKind::Ask => {
-                                       let (number, question) = wire::read_numbered(frame.body)?;
+                                       let (number, request) = wire::read_numbered(frame.body)?;
                                        let handler = &self.environment.handler;
-                                       if let Some(reply) = handler.answer_later(&question) {
+                                       if let Some(reply) = handler.answer_later(&request) {
                                            let answer = async move { Answer::Reply(number, reply.await) };
                                            answering.push(Box::pin(answer) as BoxFuture<'_, Answer>);
                                        } else {
                                            let caller = Caller { cluster: connection.cluster, node: peer };
-            let reply = handler.answer_peer_request(caller, question);
+            let reply = handler.answer_peer_request(caller, request);
                                            put_reply(connection, number, &reply)?;
                                        }
                                    }
@@ -68,6 +69,7 @@ where
         }
     }
 
+    /// Checks a vote or a transfer, and returns the work of passing it to Raft.
     fn answer(
         &self,
         peer: NodeId,
@@ -79,19 +81,24 @@ where
             kind @ (FrameKind::Vote | FrameKind::PreVote) => {
                 let (number, request) = wire::read_vote(&frame.body, local.vote)?;
                 local.check_vote(peer, &request.vote)?;
-                // A node without a vote and entries may have lost them. It helps only to begin a cluster.
+
+                // A node without a vote and entries may have lost them. It helps only to begin a
+                // cluster.
                 let is_empty =
                     local.vote.leader_id.term == 0 && self.environment.handler.last_index() == 0;
                 let refusal = VoteResponse::new(local.vote, None, false);
                 Box::pin(async move {
-                    let answer = match kind {
-                        _ if is_empty && request.last_log_id.is_some_and(|last| last.index > 0) => {
-                            Ok(refusal)
-                        }
-                        FrameKind::Vote => raft.vote(request).await,
-                        _ => raft.pre_vote(request).await,
+                    let candidate_has_log = request.last_log_id.is_some_and(|last| last.index > 0);
+                    let answer = if is_empty && candidate_has_log {
+                        Ok(refusal)
+                    } else if kind == FrameKind::Vote {
+                        raft.vote(request).await
+                    } else {
+                        raft.pre_vote(request).await
                     };
-                    answer.map_or_else(Answer::failed(number), |a| Answer::Vote(number, a))
+                    answer.map_or_else(Answer::failed(number), |response| {
+                        Answer::Vote(number, response)
+                    })
                 })
             }
             FrameKind::Transfer => {
@@ -99,7 +106,9 @@ where
                 local.check_vote(peer, request.from_leader())?;
                 Box::pin(async move {
                     let answer = raft.handle_transfer_leader(request).await;
-                    answer.map_or_else(Answer::failed(number), |a| Answer::Transfer(number, a))
+                    answer.map_or_else(Answer::failed(number), |response| {
+                        Answer::Transfer(number, response)
+                    })
                 })
             }
             kind => return Err(WireError::Kind(kind as u8).into()),
@@ -107,6 +116,7 @@ where
     }
 }
 
+/// Encodes the reply to a peer request, or a failure if the reply is too long.
 fn put_reply(connection: &mut PeerConnection, number: u64, reply: &Bytes) -> io::Result<()> {
     let put = connection.put(|out| wire::put_numbered(FrameKind::AskAnswer, number, reply, out));
     if let Err(error) = put {
@@ -115,7 +125,7 @@ fn put_reply(connection: &mut PeerConnection, number: u64, reply: &Bytes) -> io:
     Ok(())
 }
 
-/// The answer to a call.
+/// The answer to a call, with the number of that call.
 enum Answer {
     Vote(u64, VoteResponse<TypeConfig>),
     Transfer(u64, TransferLeaderResponse<TypeConfig>),
@@ -137,8 +147,8 @@ impl Answer {
                 connection.put(|out| wire::put_transfer_answer(*number, answer, out))
             }
             Self::Reply(number, reply) => return put_reply(connection, *number, reply),
-            Self::Failure(number, why) => {
-                connection.put(|out| wire::put_failure(*number, why, out))
+            Self::Failure(number, reason) => {
+                connection.put(|out| wire::put_failure(*number, reason, out))
             }
         }?)
     }
