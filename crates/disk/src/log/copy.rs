@@ -30,6 +30,7 @@ where
     let path = settings.path.clone();
     let failed = |source| DiskError::Io { doing: "write", path: path.clone(), source };
     let (log, _) = Log::open(open()?, settings)?;
+
     // `close` returns the error of a write, so the callbacks need not.
     if let Some(purged) = old.purged() {
         log.purge_to(purged);
@@ -44,20 +45,22 @@ where
     if let Some(committed) = old.committed() {
         log.save_committed(committed);
     }
+
     log.close().map_err(failed)?;
     if log.last() != old.last() {
         return Err(failed(io::Error::other("the copy has refused an entry")));
     }
     drop(log);
+
     if old.tail() == Tail::MaybeLost {
         // The copy lacks what the old log lacks, so its node must not vote either.
         let storage = open()?;
         let mark = files::read_mark(&storage, &[MARK_NAME.to_owned()], &path, id)?;
-        let unfinished = format!("{MARK_NAME}{UNFINISHED}");
-        let mark = mark.map(|mark| Mark { may_have_lost_acks: true, ..mark }.encode());
-        mark.map(|mark| replace_file(&storage, &unfinished, MARK_NAME, &mark))
-            .transpose()
-            .map_err(failed)?;
+        if let Some(mark) = mark {
+            let mark = Mark { may_have_lost_acks: true, ..mark };
+            let unfinished = format!("{MARK_NAME}{UNFINISHED}");
+            replace_file(&storage, &unfinished, MARK_NAME, &mark.encode()).map_err(failed)?;
+        }
     }
     Ok(())
 }

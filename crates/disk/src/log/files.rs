@@ -1,5 +1,6 @@
 //! The files of a log's directory: lists them, reads them, and creates segments.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
@@ -19,6 +20,9 @@ pub(super) struct Segment<F> {
     pub(super) file: F,
 }
 
+/// The open segments of a log, by their numbers.
+pub(super) type Segments<F> = BTreeMap<u64, Arc<Segment<F>>>;
+
 /// Reads the file `mark`, if there is one.
 pub(super) fn read_mark<S: Storage>(
     storage: &S,
@@ -29,6 +33,7 @@ pub(super) fn read_mark<S: Storage>(
     if !names.iter().any(|name| name == MARK_NAME) {
         return Ok(None);
     }
+
     let path = format!("{path}/{MARK_NAME}");
     let bytes = storage.read(MARK_NAME).map_err(DiskError::io("read", &path))?;
     match Mark::decode(&bytes) {
@@ -62,13 +67,14 @@ pub(super) fn read_segments<S: Storage>(
     numbers: Vec<u64>,
     path: &str,
 ) -> Result<Vec<(u64, S::Bytes)>, DiskError> {
-    let read = |number| {
+    let mut segments = Vec::with_capacity(numbers.len());
+    for number in numbers {
         let name = segment_name(number);
         let bytes =
             storage.read(&name).map_err(DiskError::io("read", format_args!("{path}/{name}")))?;
-        Ok((number, bytes))
-    };
-    numbers.into_iter().map(read).collect()
+        segments.push((number, bytes));
+    }
+    Ok(segments)
 }
 
 /// Creates a segment and syncs it. The file gets its name last, so every segment has a complete
@@ -84,8 +90,10 @@ pub(super) fn create_segment<S: Storage>(
     let bytes = header.encode();
     file.write_all_at(&bytes, 0)?;
     file.sync()?;
+
     storage.rename(&unfinished, &name)?;
     storage.sync_names()?;
+
     let (_, header_checksum) = SegmentHeader::decode(&bytes).expect("it was just encoded");
     Ok(Arc::new(Segment { number: header.number, header_checksum, bytes: header.bytes, file }))
 }

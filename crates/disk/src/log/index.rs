@@ -6,8 +6,8 @@ use std::collections::VecDeque;
 use super::layout::Location;
 use super::record::Entry;
 
-/// The index has about one point for each of these many bytes. A reader scans the segment from the
-/// point before the entry.
+/// The distance between two points of the index is about this many bytes. A reader scans the
+/// segment from the point before the entry.
 pub(super) const INDEX_STEP_BYTES: u64 = 64 << 10;
 
 /// Approximate size of an entry in memory without its payload.

@@ -43,13 +43,13 @@ const NUMBER_MAX: u64 = u64::MAX >> 1;
 /// Records begin at multiples of this.
 pub(super) const ALIGN: usize = 8;
 
-/// Names of segments end so.
+/// Ending of the names of segments.
 pub(super) const SEGMENT_ENDING: &str = ".log";
 
 /// Name of the file that contains the [`Mark`].
 pub(super) const MARK_NAME: &str = "mark";
 
-/// Names of unfinished files end so. A start removes them.
+/// Ending of the names of unfinished files. A start removes them.
 pub(super) const UNFINISHED: &str = ".tmp";
 
 /// The name of a segment's file.
@@ -125,7 +125,7 @@ pub(super) struct Mark {
 /// Whether the log has every record that the node has acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Tail {
-    /// It has.
+    /// No acknowledged record can be missing.
     Complete,
     /// Perhaps not. Now or earlier, the machine restarted while the node acknowledged records
     /// before it synced them. The node must neither vote nor lead under its number, because it does
@@ -148,6 +148,18 @@ const KIND_TRUNCATE: u8 = 3;
 const KIND_PURGE: u8 = 4;
 const KIND_COMMITTED: u8 = 5;
 const KIND_OPENED: u8 = 6;
+
+// The flags of a segment header say which parts of the log's state are set.
+const HAS_VOTE: u32 = 1 << 0;
+const VOTE_IS_COMMITTED: u32 = 1 << 1;
+const HAS_LAST: u32 = 1 << 2;
+const HAS_PURGED: u32 = 1 << 3;
+const HAS_COMMITTED: u32 = 1 << 4;
+
+/// A position in the order in which files have its fields.
+fn numbers_of(position: &Position) -> [u64; 3] {
+    [position.term, position.node, position.index]
+}
 
 /// Bytes of a record with a payload of this length.
 const fn record_bytes(payload_bytes: usize) -> usize {
@@ -176,16 +188,16 @@ impl Record {
         location: Location,
         last_synced: u64,
     ) -> u32 {
-        let at = |position: &Position| [position.term, position.node, position.index];
         let (kind, detail, [term, node, index]) = match self {
-            Self::Entry(entry) => (KIND_ENTRY, entry.kind, at(&entry.position)),
+            Self::Entry(entry) => (KIND_ENTRY, entry.kind, numbers_of(&entry.position)),
             Self::Vote(vote) => (KIND_VOTE, vote.is_committed.into(), [vote.term, vote.node, 0]),
-            Self::Truncate(Some(kept)) => (KIND_TRUNCATE, 1, at(kept)),
+            Self::Truncate(Some(kept)) => (KIND_TRUNCATE, 1, numbers_of(kept)),
             Self::Truncate(None) => (KIND_TRUNCATE, 0, [0; 3]),
-            Self::Purge(position) => (KIND_PURGE, 0, at(position)),
-            Self::Committed(position) => (KIND_COMMITTED, 0, at(position)),
+            Self::Purge(position) => (KIND_PURGE, 0, numbers_of(position)),
+            Self::Committed(position) => (KIND_COMMITTED, 0, numbers_of(position)),
             Self::Opened(salt) => (KIND_OPENED, 0, [*salt, 0, 0]),
         };
+
         let payload = self.payload();
         let start = out.len();
         out.extend_from_slice(&(payload.len() as u32).to_le_bytes());
@@ -195,6 +207,7 @@ impl Record {
         out.extend_from_slice(&[0; 8]);
         out.extend_from_slice(payload);
         out.resize(start + self.bytes(), 0);
+
         let chain = crc32c::crc32c_append(location.chain, &out[start..checksums]);
         let chain = crc32c::crc32c_append(chain, &out[start + RECORD_HEADER_BYTES..]);
         out[checksums..checksums + 4].copy_from_slice(&chain.to_le_bytes());
@@ -265,15 +278,13 @@ impl SegmentHeader {
     /// record of another segment does not pass for one of this.
     pub(super) fn encode(&self) -> [u8; SEGMENT_HEADER_BYTES] {
         let LogState { vote, last, purged, committed, .. } = self.state;
-        let is_set = [
-            vote.is_some(),
-            vote.is_some_and(|vote| vote.is_committed),
-            last.is_some(),
-            purged.is_some(),
-            committed.is_some(),
-        ];
-        let flags =
-            (0_u32..).zip(is_set).fold(0_u32, |flags, (bit, set)| flags | u32::from(set) << bit);
+        let flag = |bit: u32, is_set: bool| if is_set { bit } else { 0 };
+        let flags = flag(HAS_VOTE, vote.is_some())
+            | flag(VOTE_IS_COMMITTED, vote.is_some_and(|vote| vote.is_committed))
+            | flag(HAS_LAST, last.is_some())
+            | flag(HAS_PURGED, purged.is_some())
+            | flag(HAS_COMMITTED, committed.is_some());
+
         let mut out = Vec::with_capacity(SEGMENT_HEADER_BYTES);
         out.extend_from_slice(&MAGIC);
         out.extend_from_slice(&VERSION.to_le_bytes());
@@ -284,8 +295,9 @@ impl SegmentHeader {
         out.extend_from_slice(&flags.to_le_bytes());
         put_u64s(&mut out, &vote.map_or([0; 2], |vote| [vote.term, vote.node]));
         for position in [last, purged, committed] {
-            put_u64s(&mut out, &position.map_or([0; 3], |at| [at.term, at.node, at.index]));
+            put_u64s(&mut out, &position.as_ref().map_or([0; 3], numbers_of));
         }
+
         out.resize(SEGMENT_HEADER_BYTES - 4, 0);
         out.extend_from_slice(&crc32c::crc32c(&out).to_le_bytes());
         out.try_into().expect("the fields fill the header exactly")
@@ -303,6 +315,7 @@ impl SegmentHeader {
             return Err(HeaderError::Damaged(what));
         };
         let checksum = verify(bytes, MAGIC, "TKLOGS")?;
+
         let segment_bytes = u64_at(bytes, 48);
         if segment_bytes < SEGMENT_HEADER_BYTES as u64 {
             let what = format!(
@@ -311,6 +324,7 @@ impl SegmentHeader {
             );
             return Err(HeaderError::Damaged(what));
         }
+
         let number = u64_at(bytes, 32);
         let first_record = u64_at(bytes, 40);
         if number.max(first_record) > NUMBER_MAX {
@@ -320,28 +334,35 @@ impl SegmentHeader {
             );
             return Err(HeaderError::Damaged(what));
         }
-        let flags = u32_at(bytes, 60);
-        let has = |bit: u32| flags & (1 << bit) != 0;
-        let position = |bit: u32, offset: usize| {
-            let [term, node, index] = [0, 8, 16].map(|field| u64_at(bytes, offset + field));
-            has(bit).then_some(Position { term, node, index })
-        };
-        let vote = Vote { term: u64_at(bytes, 64), node: u64_at(bytes, 72), is_committed: has(1) };
-        let state = LogState::at_segment(
-            has(0).then_some(vote),
-            position(2, 80),
-            position(3, 104),
-            position(4, 128),
-        );
+
         let header = Self {
             id: core::array::from_fn(|byte| bytes[16 + byte]),
             number,
             first_record,
             bytes: segment_bytes,
             chain: u32_at(bytes, 56),
-            state,
+            state: Self::decode_state(bytes),
         };
         Ok((header, checksum))
+    }
+
+    fn decode_state(bytes: &[u8; SEGMENT_HEADER_BYTES]) -> LogState {
+        let flags = u32_at(bytes, 60);
+        let has = |flag: u32| flags & flag != 0;
+        let position_at = |offset: usize| Position {
+            term: u64_at(bytes, offset),
+            node: u64_at(bytes, offset + 8),
+            index: u64_at(bytes, offset + 16),
+        };
+
+        let is_committed = has(VOTE_IS_COMMITTED);
+        let vote = Vote { term: u64_at(bytes, 64), node: u64_at(bytes, 72), is_committed };
+        LogState::at_segment(
+            has(HAS_VOTE).then_some(vote),
+            has(HAS_LAST).then_some(position_at(80)),
+            has(HAS_PURGED).then_some(position_at(104)),
+            has(HAS_COMMITTED).then_some(position_at(128)),
+        )
     }
 }
 
@@ -398,12 +419,14 @@ fn verify(bytes: &[u8], magic: [u8; 8], magic_text: &str) -> Result<u32, HeaderE
         let what = format!("the file does not begin with `{magic_text}`");
         return Err(HeaderError::Damaged(what));
     }
+
     let end = bytes.len() - 4;
     let found = u32_at(bytes, end);
     let expected = crc32c::crc32c(&bytes[..end]);
     if found != expected {
         return Err(HeaderError::Damaged(checksum_mismatch(expected, found)));
     }
+
     let version = u32_at(bytes, 8);
     if version != VERSION {
         return Err(HeaderError::Version(version));

@@ -6,10 +6,10 @@
 //! the log writes nothing more, because nobody knows which bytes are on the disk. All callers get
 //! that error, and the process has to stop.
 //!
-//! [`Log::open`] starts a thread that writes. On a quick disk, handing a batch to that thread and back
-//! costs more than the batch, so a caller can offer to write such batches: [`Log::let_caller_write`].
-//! [`open_without_thread`] returns the [`Writer`] instead, so that the simulation and the tests decide
-//! when it writes.
+//! [`Log::open`] starts a thread that writes. On a quick disk, handing a batch to that thread and
+//! back costs more than the batch, so a caller can offer to write such batches:
+//! [`Log::let_caller_write`]. [`open_without_thread`] returns the [`Writer`] instead, so that the
+//! simulation and the tests decide when it writes.
 //!
 //! Read the files in this order. Each imports only from those above it:
 //!
@@ -137,7 +137,9 @@ impl<S: Storage> Log<S> {
         let path = settings.path.clone();
         let (mut log, writer, recovered) = open_without_thread(storage, settings)?;
         log.shared.lock().has_thread = true;
-        let writer = Arc::clone(log.writer.insert(Arc::new(Mutex::new(writer))));
+        let writer = Arc::new(Mutex::new(writer));
+        log.writer = Some(Arc::clone(&writer));
+
         let thread = std::thread::Builder::new().name("log".to_owned());
         let thread = thread.spawn(move || Writer::run(&writer));
         let thread = thread.map_err(DiskError::io("start a thread to write", path))?;
@@ -157,6 +159,7 @@ impl<S: Storage> Log<S> {
             drop(shared);
             return done(Err(closed()));
         }
+
         let mut state = shared.log;
         if let Err(error) = self.check_entries(&entries, &mut state) {
             let refused = Some(io::Error::new(io::ErrorKind::InvalidInput, error));
@@ -177,6 +180,7 @@ impl<S: Storage> Log<S> {
                 shared.enqueue(QueueItem { record: None, refused: None, done });
             }
         }
+
         if !shared.leave_to_caller() {
             drop(shared);
             self.shared.notify_writer();
@@ -205,20 +209,21 @@ impl<S: Storage> Log<S> {
 
     /// Whether a batch waits for [`Log::write_here`].
     pub fn is_left_to_caller(&self) -> bool {
-        self.shared.lock().is_left
+        self.shared.lock().is_left_to_caller
     }
 
-    /// Writes the next batch on this thread, and returns what runs its remaining callbacks. The caller
-    /// must call that. Neither later batches nor [`Log::close`] wait for it. If the log's thread is at
-    /// work, it gets this batch too.
+    /// Writes the next batch on this thread, and returns what runs its remaining callbacks. The
+    /// caller must call that. Neither later batches nor [`Log::close`] wait for it. If the log's
+    /// thread is at work, it gets this batch too.
     #[must_use]
     pub fn write_here(&self) -> Option<impl FnOnce() + use<S>> {
         let writer = self.writer.as_ref().and_then(|writer| writer.try_lock().ok());
         let mut shared = self.shared.lock();
-        if !core::mem::take(&mut shared.is_left) {
+        if !core::mem::take(&mut shared.is_left_to_caller) {
             return None;
         }
         drop(shared);
+
         let mut written = None;
         match writer.filter(|writer| !writer.needs_thread()) {
             Some(mut writer) => writer.write_timed(|callbacks| written = Some(callbacks)),
@@ -235,6 +240,7 @@ impl<S: Storage> Log<S> {
             drop(shared);
             return done(Err(closed()));
         }
+
         shared.log.vote = Some(vote);
         let record = Some(Record::Vote(vote));
         shared.enqueue(QueueItem { record, refused: None, done: Some(done) });
@@ -259,6 +265,7 @@ impl<S: Storage> Log<S> {
                 io::Error::new(io::ErrorKind::InvalidInput, what)
             })?),
         };
+
         let mut shared = self.shared.lock();
         shared.log.truncate(kept);
         let next = shared.log.next().unwrap_or_default();
@@ -322,7 +329,7 @@ impl<S: Storage> Log<S> {
         self.payload_max
     }
 
-    /// Whether the queue has room, so that [`Log::append`] and [`Log::save_vote`] do not wait.
+    /// Whether the queue has capacity, so that [`Log::append`] and [`Log::save_vote`] do not wait.
     pub fn has_capacity(&self) -> bool {
         self.shared.lock().has_capacity()
     }
@@ -366,8 +373,8 @@ impl<S: Storage> Log<S> {
         read::read_entries(&self.shared, &self.path, indices, bytes_max)
     }
 
-    /// Verifies some entries from this index on in their file, even if they are in memory. Returns the
-    /// index at which to go on, or `None` if that entry is not written.
+    /// Verifies some entries from this index on in their file, even if they are in memory. Returns
+    /// the index at which to go on, or `None` if that entry is not written.
     ///
     /// # Errors
     /// See [`Log::read`].
@@ -427,20 +434,15 @@ pub fn open_without_thread<S: Storage>(
 ) -> Result<(Log<S>, Writer<S>, Recovered), DiskError> {
     let path = settings.path.clone();
     let (writer, recovered) = recovery::recover(storage, settings)?;
-    let shared = Arc::clone(&writer.shared);
-    let payload_max = writer.payload_max();
-    Ok((
-        Log {
-            shared,
-            path,
-            payload_max,
-            segment_bytes: writer.segment_bytes,
-            thread: Mutex::new(None),
-            writer: None,
-        },
-        writer,
-        recovered,
-    ))
+    let log = Log {
+        shared: Arc::clone(&writer.shared),
+        path,
+        payload_max: writer.payload_max(),
+        segment_bytes: writer.segment_bytes,
+        thread: Mutex::new(None),
+        writer: None,
+    };
+    Ok((log, writer, recovered))
 }
 
 fn closed() -> io::Error {

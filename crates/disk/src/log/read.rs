@@ -21,14 +21,14 @@ struct Batch {
 }
 
 impl Batch {
-    /// Adds an entry if there is room. There is always room for the first one.
+    /// Adds an entry if it fits, and returns whether it did. The first one always fits.
     fn try_push(&mut self, entry: Entry) -> bool {
         self.bytes = self.bytes.saturating_add(entry.payload.len());
-        let has_capacity = self.entries.is_empty() || self.bytes <= self.bytes_max;
-        if has_capacity {
+        let fits = self.entries.is_empty() || self.bytes <= self.bytes_max;
+        if fits {
             self.entries.push(entry);
         }
-        has_capacity
+        fits
     }
 }
 
@@ -43,18 +43,19 @@ pub(super) fn read_entries<F: File>(
     let mut next = indices.start;
     loop {
         let state = shared.lock();
-        let (Some(first), Some(last)) = (state.log.first(), state.log.last) else {
-            return Ok(batch.entries);
-        };
+        let Some(first) = state.log.first() else { return Ok(batch.entries) };
+        let Some(last) = state.log.last else { return Ok(batch.entries) };
         if next < first && !batch.entries.is_empty() {
             // The log was purged since the last round, so the rest is gone.
             return Ok(batch.entries);
         }
+
         next = next.max(first);
         let end = indices.end.min(last.index.saturating_add(1));
         if next >= end {
             return Ok(batch.entries);
         }
+
         let first_in_memory = state.recent.first().unwrap_or(u64::MAX);
         if next >= first_in_memory {
             for entry in state.recent.from(next).take((end - next) as usize) {
@@ -64,12 +65,14 @@ pub(super) fn read_entries<F: File>(
             }
             return Ok(batch.entries);
         }
-        let found = state.index.find(next).and_then(|(point, next_point)| {
+
+        let located = state.index.find(next).and_then(|(point, next_point)| {
             let segment = state.segments.get(&point.location.segment)?;
             Some((point, next_point, Arc::clone(segment)))
         });
         drop(state);
-        let Some((point, next_point, segment)) = found else {
+
+        let Some((point, next_point, segment)) = located else {
             let what = format!("entry {next} is in no segment; this is a bug in tollkeeper");
             return Err(io::Error::other(what));
         };
@@ -118,6 +121,7 @@ fn read_from_segment<F: File>(
             let what = format!("{path} is damaged at offset {}: {what}", location.offset);
             io::Error::new(io::ErrorKind::InvalidData, what)
         };
+
         let header = buffer.get(location.offset, RECORD_HEADER_BYTES)?;
         let header = header.and_then(|bytes| RecordHeader::decode(bytes, segment.header_checksum));
         let Some(header) = header.filter(|header| header.number == location.record) else {
@@ -127,6 +131,7 @@ fn read_from_segment<F: File>(
         let Some(record) = record.filter(|record| header.is_chained(record, location.chain)) else {
             return Err(damaged("a record has changed since it was written"));
         };
+
         if header.entry_index() == Some(next_index) {
             if next_index >= indices.start
                 && let Some(Record::Entry(entry)) = header.record(record)
@@ -136,6 +141,7 @@ fn read_from_segment<F: File>(
             }
             next_index += 1;
         }
+
         location.offset += record.len() as u64;
         location.record += 1;
         location.chain = header.chain;
@@ -154,28 +160,36 @@ struct ReadBuffer<'a, F> {
 impl<F: File> ReadBuffer<'_, F> {
     /// Returns this many bytes of the file from `offset` on, or `None` if the file ends before.
     fn get(&mut self, offset: u64, length: usize) -> io::Result<Option<&[u8]>> {
-        let has_range = |buffer: &Self| {
-            offset >= buffer.offset
-                && offset - buffer.offset + length as u64 <= buffer.bytes.len() as u64
-        };
-        if !has_range(self) {
-            self.offset = offset;
-            self.bytes.resize(length.max(INDEX_STEP_BYTES as usize), 0);
-            let mut read = 0;
-            while read < self.bytes.len() {
-                match self.file.read_at(&mut self.bytes[read..], offset + read as u64) {
-                    Ok(0) => break,
-                    Ok(some) => read += some,
-                    Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                    Err(error) => return Err(error),
-                }
-            }
-            self.bytes.truncate(read);
+        if !self.has_range(offset, length) {
+            self.refill(offset, length.max(INDEX_STEP_BYTES as usize))?;
         }
-        if !has_range(self) {
+        if !self.has_range(offset, length) {
             return Ok(None);
         }
+
         let start = (offset - self.offset) as usize;
         Ok(Some(&self.bytes[start..start + length]))
+    }
+
+    fn has_range(&self, offset: u64, length: usize) -> bool {
+        offset >= self.offset && offset - self.offset + length as u64 <= self.bytes.len() as u64
+    }
+
+    /// Replaces the buffer by this range of the file, or by as much of it as the file has.
+    fn refill(&mut self, offset: u64, length: usize) -> io::Result<()> {
+        self.offset = offset;
+        self.bytes.resize(length, 0);
+
+        let mut filled = 0;
+        while filled < length {
+            match self.file.read_at(&mut self.bytes[filled..], offset + filled as u64) {
+                Ok(0) => break,
+                Ok(count) => filled += count,
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) => return Err(error),
+            }
+        }
+        self.bytes.truncate(filled);
+        Ok(())
     }
 }

@@ -38,6 +38,7 @@ impl<S: Storage> ReadOnlyLog<S> {
         let mark = read_mark(storage, &names, path, id)?;
         let current = take_current(&mut segment_numbers(&names));
         let segments = read_segments(storage, current, path)?;
+
         let mut entries = BTreeMap::new();
         let replayed = replay(path, id, mark, &segments, |location, record, state| match record {
             Record::Entry(entry) => _ = entries.insert(entry.position.index, location.record),
@@ -47,6 +48,7 @@ impl<S: Storage> ReadOnlyLog<S> {
             }
             Record::Vote(_) | Record::Committed(_) | Record::Opened(_) => {}
         })?;
+
         let Replayed { state, next, cut, .. } = replayed;
         Ok(Self {
             path: path.to_owned(),

@@ -5,7 +5,7 @@ use bytes::Bytes;
 /// The position of an entry in the log, with the leader that wrote it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Position {
-    /// The term.
+    /// The Raft term in which the entry was written.
     pub term: u64,
     /// The leader of that term.
     pub node: u64,
@@ -16,7 +16,7 @@ pub struct Position {
 /// A node's vote for a leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Vote {
-    /// The term.
+    /// The Raft term in which the vote holds.
     pub term: u64,
     /// The node that gets the vote.
     pub node: u64,

@@ -9,12 +9,12 @@ use crate::own_files::is_unfinished_in_log;
 use crate::storage::{File, Storage};
 
 use super::files::{
-    Segment, create_segment, read_mark, read_segments, segment_numbers, take_current,
+    Segment, Segments, create_segment, read_mark, read_segments, segment_numbers, take_current,
 };
 use super::index::{RecentEntries, SparseIndex};
 use super::layout::{Location, Mark, SegmentHeader, Tail, segment_name};
 use super::record::Record;
-use super::replay::{Replayed, UnfinishedEnd, replay};
+use super::replay::{Replayed, ReplayedSegment, UnfinishedEnd, replay};
 use super::settings::{Durability, SEGMENT_BYTES_MIN, Settings};
 use super::shared::{SharedLog, SharedState};
 use super::state::LogState;
@@ -40,26 +40,20 @@ pub(super) fn recover<S: Storage>(
     storage: S,
     settings: Settings,
 ) -> Result<(Writer<S>, Recovered), DiskError> {
-    let path = settings.path;
-    let failed = |doing, name: &str| DiskError::io(doing, format!("{path}/{name}"));
+    let path = settings.path.clone();
     let segment_bytes = settings.segment_bytes.max(SEGMENT_BYTES_MIN);
+    let settings = Settings { segment_bytes, ..settings };
+
     let names = storage.names().map_err(DiskError::io("list", &path))?;
     for name in names.iter().filter(|name| is_unfinished_in_log(name)) {
-        storage.remove(name).map_err(failed("remove", name))?;
+        storage.remove(name).map_err(failed("remove", &path, name))?;
     }
+
     let old_mark = read_mark(&storage, &names, &path, settings.id)?;
     let tail = old_mark.map_or(Tail::Complete, |mark| mark.tail(settings.boot));
     let mut numbers = segment_numbers(&names);
     if numbers.is_empty() && old_mark.is_none() {
-        let header = SegmentHeader {
-            id: settings.id,
-            number: 1,
-            first_record: 1,
-            bytes: segment_bytes,
-            chain: 0,
-            state: LogState::default(),
-        };
-        create_segment(&storage, &header).map_err(failed("create", &segment_name(1)))?;
+        create_first_segment(&storage, &settings)?;
         numbers.push(1);
     }
     let current = take_current(&mut numbers);
@@ -70,78 +64,133 @@ pub(super) fn recover<S: Storage>(
     let replayed = replay(&path, settings.id, old_mark, &segments, |location, record, state| {
         index_record(&mut recent, &mut index, location, record, state);
     })?;
-    let Replayed { state, last_segment, next, unsynced_from, cut, .. } = replayed;
+
     let (_, bytes) = segments.last().expect("replay fails without segments");
     let length = bytes.len() as u64;
-    let unsynced = bytes[unsynced_from as usize..next.offset as usize].to_vec();
+    let unsynced = bytes[replayed.unsynced_from as usize..replayed.next.offset as usize].to_vec();
     let mut sizes: BTreeMap<u64, u64> =
         segments.iter().map(|(number, bytes)| (*number, bytes.len() as u64)).collect();
-    sizes.insert(last_segment.number, last_segment.bytes);
+    sizes.insert(replayed.last_segment.number, replayed.last_segment.bytes);
     // A file must not change while it is mapped.
     drop(segments);
 
-    let mut files = BTreeMap::new();
-    for segment in &replayed.segments {
-        let name = segment_name(segment.number);
-        let file = storage.open(&name).map_err(failed("open", &name))?;
-        let number = segment.number;
-        let header_checksum = segment.header_checksum;
-        files.insert(
-            number,
-            Arc::new(Segment {
-                number,
-                header_checksum,
-                bytes: sizes.get(&number).copied().unwrap_or_default(),
-                file,
-            }),
-        );
-    }
-    let active = Arc::clone(&files[&last_segment.number]);
-    let name = segment_name(last_segment.number);
-    let repair = || -> io::Result<()> {
-        let file = &active.file;
-        if cut.is_some() {
-            file.truncate(next.offset)?;
-        }
-        if cut.is_some() || length < last_segment.bytes {
-            file.allocate(last_segment.bytes)?;
-        }
-        // After a failed sync, the page cache may have data that the disk lacks, and still treat it
-        // as written. A sync alone would not write it again.
-        file.write_all_at(&unsynced, unsynced_from)?;
-        file.sync()?;
-        storage.sync_names()
-    };
-    repair().map_err(failed("repair", &name))?;
+    let files = open_segments(&storage, &replayed, &sizes, &path)?;
+    let active = Arc::clone(&files[&replayed.last_segment.number]);
+    let active_name = segment_name(active.number);
+    repair_end(&storage, &active.file, length, &unsynced, &replayed).map_err(failed(
+        "repair",
+        &path,
+        &active_name,
+    ))?;
+
     // The segments that are left in `numbers` were purged earlier.
     for number in numbers {
         let name = segment_name(number);
-        storage.remove(&name).map_err(failed("remove", &name))?;
+        storage.remove(&name).map_err(failed("remove", &path, &name))?;
     }
 
-    let recovered = Recovered { records: next.record - 1, cut, tail };
+    let salt = settings.salt;
+    let shared = SharedState::new(replayed.state, recent, index, files);
+    let mut writer = new_writer(storage, settings, shared, active, &replayed, tail);
+    write_opened(&mut writer, salt).map_err(failed("write", &path, &active_name))?;
+
+    let recovered = Recovered { records: replayed.next.record - 1, cut: replayed.cut, tail };
+    Ok((writer, recovered))
+}
+
+/// [`DiskError::io`] for a file in the directory of the log.
+fn failed(doing: &'static str, path: &str, name: &str) -> impl FnOnce(io::Error) -> DiskError {
+    DiskError::io(doing, format!("{path}/{name}"))
+}
+
+fn create_first_segment<S: Storage>(storage: &S, settings: &Settings) -> Result<(), DiskError> {
+    let header = SegmentHeader {
+        id: settings.id,
+        number: 1,
+        first_record: 1,
+        bytes: settings.segment_bytes,
+        chain: 0,
+        state: LogState::default(),
+    };
+    create_segment(storage, &header).map_err(failed("create", &settings.path, &segment_name(1)))?;
+    Ok(())
+}
+
+/// Opens the segments that were replayed. `sizes` has their bytes, by their numbers.
+fn open_segments<S: Storage>(
+    storage: &S,
+    replayed: &Replayed,
+    sizes: &BTreeMap<u64, u64>,
+    path: &str,
+) -> Result<Segments<S::File>, DiskError> {
+    let mut segments = BTreeMap::new();
+    for &ReplayedSegment { number, header_checksum, .. } in &replayed.segments {
+        let name = segment_name(number);
+        let file = storage.open(&name).map_err(failed("open", path, &name))?;
+        let bytes = sizes.get(&number).copied().unwrap_or_default();
+        segments.insert(number, Arc::new(Segment { number, header_checksum, bytes, file }));
+    }
+    Ok(segments)
+}
+
+/// Cuts an unfinished end off the last segment, gives the file its full size, and syncs it.
+/// `length` is its present size, and `unsynced` has the records that are not known to be synced.
+fn repair_end<S: Storage>(
+    storage: &S,
+    file: &S::File,
+    length: u64,
+    unsynced: &[u8],
+    replayed: &Replayed,
+) -> io::Result<()> {
+    let Replayed { last_segment, next, unsynced_from, cut, .. } = replayed;
+    if cut.is_some() {
+        file.truncate(next.offset)?;
+    }
+    if cut.is_some() || length < last_segment.bytes {
+        file.allocate(last_segment.bytes)?;
+    }
+
+    // After a failed sync, the page cache may have data that the disk lacks, and still treat it as
+    // written. A sync alone would not write it again.
+    file.write_all_at(unsynced, *unsynced_from)?;
+    file.sync()?;
+    storage.sync_names()
+}
+
+/// The writer that continues a log. All replayed records must be synced.
+fn new_writer<S: Storage>(
+    storage: S,
+    settings: Settings,
+    shared: SharedState<S::File>,
+    active: Arc<Segment<S::File>>,
+    replayed: &Replayed,
+    tail: Tail,
+) -> Writer<S> {
+    let Replayed { state, last_segment, next, .. } = *replayed;
+    let last_synced = next.record - 1;
     let mut full: Vec<_> =
         replayed.segments.iter().map(|segment| (segment.number, segment.highest_index)).collect();
     let highest_index = full.pop().and_then(|(_, highest_index)| highest_index);
+
     let mark = Mark {
         id: settings.id,
         boot: settings.boot,
         segment: last_segment.number,
-        last_synced: next.record - 1,
+        last_synced,
         acks_before_sync: settings.durability != Durability::Always,
         may_have_lost_acks: tail == Tail::MaybeLost,
     };
-    let mut writer = Writer {
+    Writer {
         storage,
-        shared: SharedLog::new(SharedState::new(state, recent, index, files)),
+        shared: SharedLog::new(shared),
         durability: settings.durability,
-        segment_bytes,
+        segment_bytes: settings.segment_bytes,
         on_failure: settings.on_failure,
         mark,
         active,
         active_bytes: last_segment.bytes,
         next,
-        last_synced: next.record - 1,
+        last_synced,
         state,
         full,
         highest_index,
@@ -150,15 +199,18 @@ pub(super) fn recover<S: Storage>(
         filled: 0,
         sync_at: None,
         batch_nanos: 0,
-    };
-    let opened = writer.write_mark().and_then(|()| {
-        writer.encode(&Record::Opened(settings.salt))?;
-        writer.flush()
-    });
-    opened.map_err(failed("write", &name))?;
+    }
+}
+
+/// Notes in the file `mark` and in a record that the log is open.
+fn write_opened<S: Storage>(writer: &mut Writer<S>, salt: u64) -> io::Result<()> {
+    writer.write_mark()?;
+    writer.encode(&Record::Opened(salt))?;
+    writer.flush()?;
+
     // Callers number their records after this one.
     writer.shared.lock().next_record = writer.next.record;
-    Ok((writer, recovered))
+    Ok(())
 }
 
 /// Adds a record that was read to the recent entries and the index. `state` is the state of the log

@@ -74,101 +74,170 @@ pub(super) fn replay<B: Deref<Target = [u8]>>(
     mut each: impl FnMut(Location, &Record, &LogState),
 ) -> Result<Replayed, DiskError> {
     let headers = read_headers(path, id, segments)?;
-    let (marked_segment, mut last_synced) =
-        mark.map_or((1, 0), |mark| (mark.segment, mark.last_synced));
+    let marked_segment = mark.map_or(1, |mark| mark.segment);
     let ends = headers.first().zip(headers.last());
     let Some((&(first, _), &(last, _))) =
         ends.filter(|(_, (last, _))| last.number >= marked_segment)
     else {
         return Err(missing(path, marked_segment, "it was the last segment of the log".to_owned()));
     };
-    let mut state = first.state;
-    let mut next = Location {
-        segment: first.number,
-        offset: 0,
-        record: first.first_record,
-        chain: first.chain,
+
+    let mut cursor = Cursor {
+        path,
+        state: first.state,
+        next: Location {
+            segment: first.number,
+            offset: 0,
+            record: first.first_record,
+            chain: first.chain,
+        },
+        last_synced: mark.map_or(0, |mark| mark.last_synced),
+        unsynced: VecDeque::new(),
+        cut: None,
     };
     let mut replayed = Vec::with_capacity(segments.len());
-    // Number and offset of the records in the present segment that are not known to be synced.
-    let mut unsynced = VecDeque::new();
-    // Why the record at `next` cannot be read. `None`: only zeros follow.
-    let mut problem = None;
-    for (index, ((number, bytes), (header, header_checksum))) in
-        segments.iter().zip(&headers).enumerate()
-    {
-        let number = *number;
-        let header_checksum = *header_checksum;
-        let following = headers.get(index + 1).map(|(header, _)| header);
-        if next.record != header.first_record || next.chain != header.chain {
-            let before = next.record.saturating_sub(1);
-            let what = format!("the segment does not follow record {before}");
-            return Err(damaged(path, number, 40, what));
-        }
-        last_synced = last_synced.max(header.first_record.saturating_sub(1));
-        next.segment = number;
-        next.offset = SEGMENT_HEADER_BYTES as u64;
-        let mut highest_index = None;
+    for (index, (_, bytes)) in segments.iter().enumerate() {
+        let (header, header_checksum) = &headers[index];
+        let end_record = headers.get(index + 1).map(|(following, _)| following.first_record);
         let length = bytes.len().min(usize::try_from(header.bytes).unwrap_or(usize::MAX));
-        let bytes = &bytes[..length];
-        unsynced.clear();
-        while following.is_none_or(|following| next.record < following.first_record) {
-            let rest = &bytes[next.offset as usize..];
-            let (header, raw) = match read_record(rest, header_checksum, next.chain) {
-                Ok(found) => found,
-                Err(what) if following.is_none() => {
-                    problem = what;
-                    break;
-                }
-                Err(what) => {
-                    let what = lost(next.record, what.as_deref());
-                    return Err(damaged(path, number, next.offset, what));
-                }
-            };
-            // The checksums match. If a value is wrong from here on, it was already written wrong.
-            let invalid = |what: String| damaged(path, number, next.offset, what);
-            if header.number != next.record || header.last_synced >= header.number {
-                let found = header.number;
-                let expected = next.record;
-                return Err(invalid(format!("the record has number {found}, expected {expected}")));
-            }
-            let Some(record) = header.record(raw) else {
-                return Err(invalid(format!("record {} is of an unknown kind", next.record)));
-            };
-            state.apply(&record).map_err(|error| invalid(error.to_string()))?;
-            highest_index = highest_index.max(header.entry_index());
-            each(next, &record, &state);
-            last_synced = last_synced.max(header.last_synced);
-            unsynced.push_back((header.number, next.offset));
-            while unsynced.front().is_some_and(|(number, _)| *number <= last_synced) {
-                unsynced.pop_front();
-            }
-            next.record += 1;
-            next.chain = header.chain;
-            next.offset += raw.len() as u64;
-        }
-        replayed.push(ReplayedSegment { number, header_checksum, highest_index });
-        if following.is_none() {
-            let rest = &bytes[next.offset as usize..];
-            check_end(path, rest, header_checksum, next, last_synced, problem.as_deref())?;
-        }
+
+        cursor.enter_segment(header)?;
+        let segment =
+            cursor.read_segment(&bytes[..length], *header_checksum, end_record, &mut each)?;
+        replayed.push(segment);
     }
-    // Entries from before the first segment must be purged. Otherwise segments are missing.
-    if let Some(needed) = first.state.last
-        && state.purged.is_none_or(|purged| purged.index < needed.index)
-    {
-        let what = match state.purged {
-            Some(purged) => format!("only entries up to {} are purged", purged.index),
-            None => "no entry is purged".to_owned(),
-        };
-        let what = format!("entries up to {} were in it and before it, but {what}", needed.index);
-        return Err(missing(path, first.number.saturating_sub(1), what));
-    }
+
+    let Cursor { state, next, last_synced, unsynced, cut, .. } = cursor;
+    check_start(path, &first, &state)?;
+
     let unsynced_from = unsynced.front().map_or(next.offset, |(_, offset)| *offset);
-    let path = format!("{path}/{}", segment_name(next.segment));
-    let cut = problem.map(|what| UnfinishedEnd { path, offset: next.offset, what });
     let segments = replayed;
     Ok(Replayed { state, last_segment: last, next, last_synced, unsynced_from, cut, segments })
+}
+
+/// How far a replay has come. [`Replayed`] explains the fields that both have.
+struct Cursor<'a> {
+    /// The directory, for messages.
+    path: &'a str,
+    state: LogState,
+    next: Location,
+    last_synced: u64,
+    /// Number and offset of the records in the present segment that are not known to be synced.
+    unsynced: VecDeque<(u64, u64)>,
+    cut: Option<UnfinishedEnd>,
+}
+
+impl Cursor<'_> {
+    /// Moves to the first record of a segment, which must follow the last record that was read.
+    fn enter_segment(&mut self, header: &SegmentHeader) -> Result<(), DiskError> {
+        if self.next.record != header.first_record || self.next.chain != header.chain {
+            let before = self.next.record.saturating_sub(1);
+            let what = format!("the segment does not follow record {before}");
+            return Err(damaged(self.path, header.number, 40, what));
+        }
+
+        // A segment is created only after all records before it are synced.
+        self.last_synced = self.last_synced.max(header.first_record.saturating_sub(1));
+        self.unsynced.clear();
+        self.next.segment = header.number;
+        self.next.offset = SEGMENT_HEADER_BYTES as u64;
+        Ok(())
+    }
+
+    /// Reads the records of the present segment. `end_record` is the first record of the following
+    /// one. The last segment has none, and ends where no valid record follows.
+    fn read_segment(
+        &mut self,
+        bytes: &[u8],
+        header_checksum: u32,
+        end_record: Option<u64>,
+        each: &mut impl FnMut(Location, &Record, &LogState),
+    ) -> Result<ReplayedSegment, DiskError> {
+        let mut highest_index = None;
+        while end_record.is_none_or(|end| self.next.record < end) {
+            let rest = &bytes[self.next.offset as usize..];
+            match read_record(rest, header_checksum, self.next.chain) {
+                Ok((header, raw)) => {
+                    let record = self.apply(&header, raw)?;
+                    highest_index = highest_index.max(header.entry_index());
+                    each(self.next, &record, &self.state);
+                    self.advance(&header);
+                }
+                Err(problem) if end_record.is_some() => {
+                    return Err(self.damaged_here(lost(self.next.record, problem)));
+                }
+                Err(problem) => {
+                    check_end(
+                        self.path,
+                        rest,
+                        header_checksum,
+                        self.next,
+                        self.last_synced,
+                        problem,
+                    )?;
+                    self.cut = self.unfinished_end(problem);
+                    break;
+                }
+            }
+        }
+        Ok(ReplayedSegment { number: self.next.segment, header_checksum, highest_index })
+    }
+
+    /// Decodes the next record and applies it to the state. Its checksums match, so a value that is
+    /// wrong here was already written wrong.
+    fn apply(&mut self, header: &RecordHeader, raw: &[u8]) -> Result<Record, DiskError> {
+        let expected = self.next.record;
+        if header.number != expected || header.last_synced >= header.number {
+            let what = format!("the record has number {}, expected {expected}", header.number);
+            return Err(self.damaged_here(what));
+        }
+        let Some(record) = header.record(raw) else {
+            return Err(self.damaged_here(format!("record {expected} is of an unknown kind")));
+        };
+
+        self.state.apply(&record).map_err(|error| self.damaged_here(error.to_string()))?;
+        Ok(record)
+    }
+
+    /// Moves past the record with this header, and learns from it which records were synced.
+    fn advance(&mut self, header: &RecordHeader) {
+        self.last_synced = self.last_synced.max(header.last_synced);
+        self.unsynced.push_back((header.number, self.next.offset));
+        while self.unsynced.front().is_some_and(|(number, _)| *number <= self.last_synced) {
+            self.unsynced.pop_front();
+        }
+
+        self.next.record += 1;
+        self.next.chain = header.chain;
+        self.next.offset += header.bytes() as u64;
+    }
+
+    /// What must be cut off if the log ends here. Zeros can stay.
+    fn unfinished_end(&self, problem: NoRecord) -> Option<UnfinishedEnd> {
+        if problem == NoRecord::OnlyZeros {
+            return None;
+        }
+        let path = format!("{}/{}", self.path, segment_name(self.next.segment));
+        Some(UnfinishedEnd { path, offset: self.next.offset, what: problem.to_string() })
+    }
+
+    fn damaged_here(&self, what: String) -> DiskError {
+        damaged(self.path, self.next.segment, self.next.offset, what)
+    }
+}
+
+/// Checks that the entries from before the `first` segment are purged in the final `state`.
+/// Otherwise segments are missing.
+fn check_start(path: &str, first: &SegmentHeader, state: &LogState) -> Result<(), DiskError> {
+    let Some(needed) = first.state.last else { return Ok(()) };
+    let what = match state.purged {
+        Some(purged) if purged.index >= needed.index => return Ok(()),
+        Some(purged) => format!("only entries up to {} are purged", purged.index),
+        None => "no entry is purged".to_owned(),
+    };
+
+    let what = format!("entries up to {} were in it and before it, but {what}", needed.index);
+    Err(missing(path, first.number.saturating_sub(1), what))
 }
 
 /// Reads and verifies the headers of all segments. Returns each with its checksum.
@@ -177,7 +246,8 @@ fn read_headers<B: Deref<Target = [u8]>>(
     id: [u8; 16],
     segments: &[(u64, B)],
 ) -> Result<Vec<(SegmentHeader, u32)>, DiskError> {
-    let read = |(number, bytes): &(u64, B)| {
+    let mut headers = Vec::with_capacity(segments.len());
+    for (number, bytes) in segments {
         let file = || format!("{path}/{}", segment_name(*number));
         let (header, checksum) = SegmentHeader::decode(bytes).map_err(|error| match error {
             HeaderError::Damaged(what) => damaged(path, *number, 0, format!("header: {what}")),
@@ -185,48 +255,56 @@ fn read_headers<B: Deref<Target = [u8]>>(
                 DiskError::OtherVersion { path: file(), found, supported: VERSION }
             }
         })?;
+
         if header.id != id {
-            let found = header.id;
-            let expected = id;
-            return Err(DiskError::OtherInstance { path: file(), found, expected });
+            return Err(DiskError::OtherInstance { path: file(), found: header.id, expected: id });
         }
         if header.number != *number {
             let what = format!("header: the segment has number {}", header.number);
             return Err(damaged(path, *number, 32, what));
         }
-        Ok((header, checksum))
-    };
-    segments.iter().map(read).collect()
+        headers.push((header, checksum));
+    }
+    Ok(headers)
+}
+
+/// Why there is no valid record at an offset.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+enum NoRecord {
+    /// The rest of the segment is zeros, as at the end of a log.
+    #[error("there is nothing")]
+    OnlyZeros,
+    #[error("the segment ends in the middle of a record header")]
+    HeaderCutOff,
+    #[error("the checksum of the record header is wrong")]
+    HeaderChecksum,
+    #[error("the record has {length} bytes, but the segment has only {left} more")]
+    CutOff { length: usize, left: usize },
+    #[error("the checksum is wrong, or the record does not follow the one before")]
+    NotChained,
 }
 
 /// Returns the record at the start of these bytes, with its header.
-///
-/// # Errors
-/// There is no valid record. The error is the reason, or `None` if only zeros follow, as at the end
-/// of a log.
 fn read_record(
     bytes: &[u8],
     header_checksum: u32,
     chain: u32,
-) -> Result<(RecordHeader, &[u8]), Option<String>> {
+) -> Result<(RecordHeader, &[u8]), NoRecord> {
     let Some(header) = RecordHeader::decode(bytes, header_checksum) else {
-        let is_end = is_zero(bytes);
-        let what = if bytes.len() < RECORD_HEADER_BYTES {
-            "the segment ends in the middle of a record header"
+        return Err(if is_zero(bytes) {
+            NoRecord::OnlyZeros
+        } else if bytes.len() < RECORD_HEADER_BYTES {
+            NoRecord::HeaderCutOff
         } else {
-            "the checksum of the record header is wrong"
-        };
-        return Err((!is_end).then(|| what.to_owned()));
+            NoRecord::HeaderChecksum
+        });
     };
+
     let Some(record) = bytes.get(..header.bytes()) else {
-        let found = header.bytes();
-        let left = bytes.len();
-        let what = format!("the record has {found} bytes, but the segment has only {left} more");
-        return Err(Some(what));
+        return Err(NoRecord::CutOff { length: header.bytes(), left: bytes.len() });
     };
     if !header.is_chained(record, chain) {
-        let what = "the checksum is wrong, or the record does not follow the one before";
-        return Err(Some(what.to_owned()));
+        return Err(NoRecord::NotChained);
     }
     Ok((header, record))
 }
@@ -242,13 +320,14 @@ fn check_end(
     header_checksum: u32,
     next: Location,
     last_synced: u64,
-    problem: Option<&str>,
+    problem: NoRecord,
 ) -> Result<(), DiskError> {
     let later = find_later_record(rest, header_checksum, next.record);
     let proof = later.filter(|(_, header)| header.last_synced >= next.record);
     if proof.is_none() && next.record > last_synced {
         return Ok(());
     }
+
     let mut what = lost(next.record, problem);
     if let Some((distance, RecordHeader { number, last_synced, .. })) = proof {
         let offset = next.offset + distance as u64;
@@ -270,6 +349,7 @@ fn find_later_record(
     if is_zero(bytes) {
         return None;
     }
+
     let numbers = damaged..=damaged.saturating_add((bytes.len() / RECORD_HEADER_BYTES) as u64);
     let offsets = (0..bytes.len().saturating_sub(RECORD_HEADER_BYTES - 1)).step_by(ALIGN);
     offsets
@@ -286,14 +366,15 @@ fn find_later_record(
         .max_by_key(|(_, header)| header.last_synced)
 }
 
-/// Whether all bytes are zero. Each start asks this about most of a segment, so it compares whole blocks.
+/// Whether all bytes are zero. Each start asks this about most of a segment, so it compares whole
+/// blocks.
 fn is_zero(bytes: &[u8]) -> bool {
     static ZEROS: [u8; 4096] = [0; _];
     bytes.chunks(ZEROS.len()).all(|block| block == &ZEROS[..block.len()])
 }
 
-fn lost(record: u64, problem: Option<&str>) -> String {
-    format!("record {record} was synced, but is lost: {}", problem.unwrap_or("there is nothing"))
+fn lost(record: u64, problem: NoRecord) -> String {
+    format!("record {record} was synced, but is lost: {problem}")
 }
 
 fn damaged(path: &str, segment: u64, offset: u64, what: String) -> DiskError {

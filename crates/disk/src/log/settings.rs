@@ -23,7 +23,7 @@ pub const QUEUE_BYTES_MAX: usize = 64 << 20;
 /// The writer closes a batch once it has about this many bytes.
 pub const BATCH_BYTES_MAX: usize = 8 << 20;
 
-/// Is called with the first error.
+/// The log calls this with its first error.
 pub type OnFailure = Box<dyn FnOnce(&io::Error) + Send>;
 
 /// When the log acknowledges a record, that is, calls the caller back.

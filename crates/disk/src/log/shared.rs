@@ -1,14 +1,14 @@
 //! The state of an open log that its callers, its readers and its writer share, behind one lock.
 //! Callers put records into a queue, and the writer takes them out in batches.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::io;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tollkeeper_platform::clock::SystemClock;
 
-use super::files::Segment;
+use super::files::Segments;
 use super::index::{RecentEntries, SparseIndex};
 use super::record::Record;
 use super::settings::{BATCH_BYTES_MAX, QUEUE_BYTES_MAX};
@@ -71,26 +71,26 @@ pub(super) struct SharedState<F> {
     /// Where the written entries are.
     pub(super) index: SparseIndex,
     /// All segments, by number.
-    pub(super) segments: BTreeMap<u64, Arc<Segment<F>>>,
+    pub(super) segments: Segments<F>,
     queue: VecDeque<QueueItem>,
     queue_bytes: usize,
     /// Bytes of the records in the queue and in the writer's batch.
     pub(super) unwritten_bytes: u64,
-    /// Room that is left in the last segment.
+    /// Bytes that are left in the last segment.
     pub(super) unused_bytes: u64,
     /// Number of urgent items in the queue.
     urgent: usize,
     /// The number that the next record in the queue gets.
     pub(super) next_record: u64,
     pub(super) failure: Option<WriteFailure>,
-    /// Whether a thread writes the log. Without one, callers never wait for room in the queue.
+    /// Whether a thread writes the log. Without one, callers never wait for capacity in the queue.
     pub(super) has_thread: bool,
     /// The raw time until which small batches are left to the caller, see `Writer::write_timed`.
     pub(super) quick_until: u64,
     /// Whether the caller writes the batches that are left to it.
     pub(super) caller_writes: bool,
     /// Whether a batch is left to the caller now.
-    pub(super) is_left: bool,
+    pub(super) is_left_to_caller: bool,
     /// Whether the next batch begins a new segment.
     pub(super) ends_segment: bool,
     /// Whether the writer should write what is left, and then end.
@@ -103,8 +103,8 @@ pub(super) struct SharedLog<F> {
     state: Mutex<SharedState<F>>,
     /// Wakes the writer when there is something to write.
     work: Condvar,
-    /// Wakes callers when there is room in the queue.
-    headroom: Condvar,
+    /// Wakes callers when there is capacity in the queue.
+    capacity: Condvar,
 }
 
 /// Why the writer was woken.
@@ -121,7 +121,7 @@ impl<F> SharedState<F> {
         log: LogState,
         recent: RecentEntries,
         index: SparseIndex,
-        segments: BTreeMap<u64, Arc<Segment<F>>>,
+        segments: Segments<F>,
     ) -> Self {
         Self {
             log,
@@ -138,7 +138,7 @@ impl<F> SharedState<F> {
             has_thread: false,
             quick_until: 0,
             caller_writes: false,
-            is_left: false,
+            is_left_to_caller: false,
             ends_segment: false,
             is_closing: false,
             is_closed: false,
@@ -150,10 +150,15 @@ impl<F> SharedState<F> {
         if self.is_closed {
             return;
         }
+
         self.queue_bytes += item.bytes();
         self.unwritten_bytes += item.bytes() as u64;
-        self.urgent += usize::from(item.is_urgent());
-        self.next_record += u64::from(item.record.is_some());
+        if item.is_urgent() {
+            self.urgent += 1;
+        }
+        if item.record.is_some() {
+            self.next_record += 1;
+        }
         self.queue.push_back(item);
     }
 
@@ -167,40 +172,45 @@ impl<F> SharedState<F> {
 
     /// Leaves the queue to the caller, if it will be written quickly. Returns whether it does.
     pub(super) fn leave_to_caller(&mut self) -> bool {
-        self.is_left = self.caller_writes
+        self.is_left_to_caller = self.caller_writes
             && self.queue_bytes <= QUICK_BYTES_MAX
             && SystemClock::raw() < self.quick_until;
-        self.is_left
+        self.is_left_to_caller
     }
 
     /// Moves the next batch from the queue to `items`.
     pub(super) fn take_batch(&mut self, items: &mut Vec<QueueItem>) {
-        self.is_left = false;
+        self.is_left_to_caller = false;
         let mut bytes = 0;
         while bytes < BATCH_BYTES_MAX
             && let Some(item) = self.queue.pop_front()
         {
             bytes += item.bytes();
-            self.urgent -= usize::from(item.is_urgent());
+            if item.is_urgent() {
+                self.urgent -= 1;
+            }
             items.push(item);
         }
         self.queue_bytes -= bytes;
+
+        debug_assert!(self.urgent <= self.queue.len(), "only queued items count as urgent");
+        debug_assert!(self.queue_bytes == 0 || !self.queue.is_empty(), "only queued bytes count");
     }
 }
 
 impl<F> SharedLog<F> {
     pub(super) fn new(state: SharedState<F>) -> Arc<Self> {
-        Arc::new(Self { state: Mutex::new(state), work: Condvar::new(), headroom: Condvar::new() })
+        Arc::new(Self { state: Mutex::new(state), work: Condvar::new(), capacity: Condvar::new() })
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, SharedState<F>> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits for room in the queue, and locks.
+    /// Waits for capacity in the queue, and locks.
     pub(super) fn lock_with_capacity(&self) -> MutexGuard<'_, SharedState<F>> {
         let state = self.lock();
-        self.headroom
+        self.capacity
             .wait_while(state, |state| state.has_thread && !state.has_capacity())
             .unwrap_or_else(PoisonError::into_inner)
     }
@@ -210,14 +220,14 @@ impl<F> SharedLog<F> {
     }
 
     pub(super) fn notify_callers(&self) {
-        self.headroom.notify_all();
+        self.capacity.notify_all();
     }
 
     /// Waits until there is urgent work or the log is closing, but at most for `timeout`.
     pub(super) fn wait_for_work(&self, timeout: Duration) -> Wakeup {
         let is_idle = |state: &mut SharedState<F>| state.urgent == 0 && !state.is_closing;
         let waited = self.work.wait_timeout_while(self.lock(), timeout, is_idle);
-        let state = waited.unwrap_or_else(PoisonError::into_inner).0;
+        let (state, _) = waited.unwrap_or_else(PoisonError::into_inner);
         if state.urgent == 0 && state.is_closing { Wakeup::Closing } else { Wakeup::Work }
     }
 }

@@ -75,6 +75,7 @@ impl LogState {
         {
             return Err(WrongIndex { expected: next, found: position.index });
         }
+
         if self.first().is_none() {
             self.start = position.index;
         }

@@ -29,8 +29,9 @@ const QUICK_NANOS_MAX: u64 = 1_000_000;
 /// is cheaper for the log's thread, because a caller that writes needs another thread to watch it.
 const QUICK_GAP_NANOS_MAX: u64 = 5_000_000;
 
-/// Before a short batch is synced, the segment is filled with zeros up to the next multiple of this.
-/// The file system then has to record only once that these blocks are in use, and not at each sync.
+/// Before a short batch is synced, the segment is filled with zeros up to the next multiple of
+/// this. The file system then has to record only once that these blocks are in use, and not at each
+/// sync.
 const ZEROS_BYTES: u64 = 64 << 10;
 
 /// Writes a log. Its owner decides when: a thread, or a test step by step.
@@ -81,25 +82,35 @@ impl<S: Storage> Writer<S> {
     /// Writes batches until the log is closed.
     pub(super) fn run(writer: &Mutex<Self>) -> io::Result<()> {
         let lock = || writer.lock().unwrap_or_else(PoisonError::into_inner);
-        let (shared, mut timeout) = (Arc::clone(&lock().shared), IDLE_MAX);
+        let shared = Arc::clone(&lock().shared);
+
+        let mut timeout = IDLE_MAX;
         while shared.wait_for_work(timeout) == Wakeup::Work {
             let mut writer = lock();
             writer.write_timed(Callbacks::run);
-            if writer.sync_at.is_some_and(|at| at <= SystemClock::raw()) {
-                writer.sync();
-                writer.sync_at = None;
-            }
-            if let Durability::Interval(interval) = writer.durability
-                && writer.sync_at.is_none()
-                && writer.has_unsynced()
-            {
-                let interval = u64::try_from(interval.as_nanos()).unwrap_or(u64::MAX);
-                writer.sync_at = Some(SystemClock::raw().saturating_add(interval));
-            }
-            let until = |at: u64| Duration::from_nanos(at.saturating_sub(SystemClock::raw()));
-            timeout = writer.sync_at.map_or(IDLE_MAX, |at| until(at).min(IDLE_MAX));
+            timeout = writer.sync_if_due();
         }
         lock().close()
+    }
+
+    /// Does the sync that [`Durability::Interval`] asks for if it is due, and plans the next one.
+    /// Returns how long the thread may sleep.
+    fn sync_if_due(&mut self) -> Duration {
+        if self.sync_at.is_some_and(|at| at <= SystemClock::raw()) {
+            self.sync();
+            self.sync_at = None;
+        }
+
+        if let Durability::Interval(interval) = self.durability
+            && self.sync_at.is_none()
+            && self.has_unsynced()
+        {
+            let interval = u64::try_from(interval.as_nanos()).unwrap_or(u64::MAX);
+            self.sync_at = Some(SystemClock::raw().saturating_add(interval));
+        }
+
+        let Some(sync_at) = self.sync_at else { return IDLE_MAX };
+        Duration::from_nanos(sync_at.saturating_sub(SystemClock::raw())).min(IDLE_MAX)
     }
 
     /// Whether only the log's thread may write the next batch, because it must then plan a sync.
@@ -112,6 +123,7 @@ impl<S: Storage> Writer<S> {
         let began = SystemClock::raw();
         self.write_batch_for(take);
         let ended = SystemClock::raw();
+
         self.batch_nanos = (self.batch_nanos * 15 + ended.saturating_sub(began)) / 16;
         let is_quick = self.batch_nanos < QUICK_NANOS_MAX;
         self.shared.lock().quick_until = if is_quick { ended + QUICK_GAP_NANOS_MAX } else { 0 };
@@ -125,21 +137,24 @@ impl<S: Storage> Writer<S> {
         self.write_batch_for(Callbacks::run);
     }
 
-    /// The same, but `take` gets the callbacks, unless the batch has a purge.
+    /// Like [`Writer::write_batch`], but hands the callbacks to `take`. If the batch has a purge,
+    /// it runs them itself.
     fn write_batch_for(&mut self, take: impl FnOnce(Callbacks)) {
         let mut items = Vec::new();
-        let (had_capacity, failure, ends_segment) = {
-            let mut state = self.shared.lock();
-            let had_capacity = state.has_capacity();
-            state.take_batch(&mut items);
-            (had_capacity, state.failure.clone(), std::mem::take(&mut state.ends_segment))
-        };
+        let mut state = self.shared.lock();
+        let had_capacity = state.has_capacity();
+        state.take_batch(&mut items);
+        let failure = state.failure.clone();
+        let ends_segment = std::mem::take(&mut state.ends_segment);
+        drop(state);
+
         if !had_capacity {
             self.shared.notify_callers();
         }
         if let Some(failure) = failure {
             return take(Callbacks { items, outcome: Err(failure) });
         }
+
         let begun = if ends_segment { self.start_segment() } else { Ok(()) };
         let outcome =
             begun.and_then(|()| self.write_items(&items)).map_err(|error| self.fail(&error));
@@ -147,6 +162,7 @@ impl<S: Storage> Writer<S> {
         if !has_purge || outcome.is_err() {
             return take(Callbacks { items, outcome });
         }
+
         // Nobody should wait for the removal.
         Callbacks { items, outcome }.run();
         if let Err(error) = self.remove_purged_segments() {
@@ -156,8 +172,8 @@ impl<S: Storage> Writer<S> {
 
     /// The most bytes that the payload of an entry may have.
     pub(super) fn payload_max(&self) -> usize {
-        let headroom = self.segment_bytes as usize - SEGMENT_HEADER_BYTES - RECORD_HEADER_BYTES;
-        headroom.min(PAYLOAD_BYTES_MAX)
+        let capacity = self.segment_bytes as usize - SEGMENT_HEADER_BYTES - RECORD_HEADER_BYTES;
+        capacity.min(PAYLOAD_BYTES_MAX)
     }
 
     /// Syncs everything that is written.
@@ -187,13 +203,19 @@ impl<S: Storage> Writer<S> {
             }
         }
         self.shared.notify_callers();
+
         self.sync();
         let failure = self.shared.lock().failure.clone();
         if let Some(failure) = failure {
             return Err(failure.to_error());
         }
+
         self.mark.acks_before_sync = false;
-        self.write_mark().inspect_err(|error| drop(self.fail(error)))
+        let marked = self.write_mark();
+        if let Err(error) = &marked {
+            self.fail(error);
+        }
+        marked
     }
 
     /// The last vote that was written. After [`Writer::write_batch`] it is also acknowledged.
@@ -224,8 +246,19 @@ impl<S: Storage> Writer<S> {
                 self.encode(record)?;
             }
         }
+
         self.flush()?;
-        if needs_sync { self.sync_active() } else { Ok(()) }
+        if needs_sync {
+            self.sync_active()?;
+        }
+
+        debug_assert!(
+            self.durability != Durability::Always
+                || !self.has_unsynced()
+                || items.iter().all(|item| item.done.is_none()),
+            "a record is synced before it is acknowledged"
+        );
+        Ok(())
     }
 
     /// Adds a record to the buffer. If the active segment is full, starts a new one first.
@@ -233,6 +266,7 @@ impl<S: Storage> Writer<S> {
         if self.next.offset + record.bytes() as u64 > self.active_bytes {
             self.start_segment()?;
         }
+
         let location = self.next;
         // This cannot fail, because the log has checked the record before it queued it. If it does
         // fail, writing must end, since readers may already have seen the entry.
@@ -247,6 +281,7 @@ impl<S: Storage> Writer<S> {
             Record::Purge(_) => self.index_changes.push(IndexChange::Purge(self.state)),
             Record::Vote(_) | Record::Committed(_) | Record::Opened(_) => {}
         }
+
         let header_checksum = self.active.header_checksum;
         self.next.chain =
             record.encode(&mut self.buffer, header_checksum, location, self.last_synced);
@@ -260,8 +295,10 @@ impl<S: Storage> Writer<S> {
         if self.buffer.is_empty() {
             return Ok(());
         }
+
         let bytes = self.buffer.len() as u64;
         let offset = self.next.offset - bytes;
+        // Pad a short batch with zeros, see `ZEROS_BYTES`.
         if self.next.offset > self.filled
             && self.durability == Durability::Always
             && bytes < ZEROS_BYTES / 4
@@ -270,6 +307,7 @@ impl<S: Storage> Writer<S> {
             self.buffer.resize((self.filled - offset) as usize, 0);
         }
         self.active.file.write_all_at(&self.buffer, offset)?;
+
         let mut shared = self.shared.lock();
         shared.unwritten_bytes = shared.unwritten_bytes.saturating_sub(bytes);
         shared.unused_bytes = self.active_bytes.saturating_sub(self.next.offset);
@@ -292,6 +330,7 @@ impl<S: Storage> Writer<S> {
 
     fn sync_active(&mut self) -> io::Result<()> {
         if self.has_unsynced() {
+            debug_assert!(self.buffer.is_empty(), "only written records can count as synced");
             self.active.file.sync()?;
             self.last_synced = self.next.record - 1;
         }
@@ -302,6 +341,8 @@ impl<S: Storage> Writer<S> {
     fn start_segment(&mut self) -> io::Result<()> {
         self.flush()?;
         self.sync_active()?;
+        debug_assert!(!self.has_unsynced(), "a segment follows only synced records");
+
         let header = SegmentHeader {
             id: self.mark.id,
             number: self.next.segment + 1,
@@ -311,11 +352,13 @@ impl<S: Storage> Writer<S> {
             state: self.state,
         };
         let active = create_segment(&self.storage, &header)?;
+
         self.full.push((self.active.number, self.highest_index.take()));
         let mut shared = self.shared.lock();
         shared.segments.insert(active.number, Arc::clone(&active));
         shared.unused_bytes = header.bytes;
         drop(shared);
+
         self.active = active;
         self.active_bytes = header.bytes;
         self.filled = 0;
@@ -335,6 +378,8 @@ impl<S: Storage> Writer<S> {
     /// Removes the segments at the start of the log whose entries are all purged. The purge must be
     /// synced.
     fn remove_purged_segments(&mut self) -> io::Result<()> {
+        debug_assert!(!self.has_unsynced(), "segments are removed only after the purge is synced");
+
         let Some(purged) = self.state.purged else { return Ok(()) };
         let is_needed = |highest: &Option<u64>| highest.is_some_and(|index| index > purged.index);
         let first_needed = self.full.iter().position(|(_, highest)| is_needed(highest));
