@@ -3,6 +3,8 @@
 //!
 //! The file of operator changes uses this, and so do the log entries of a cluster.
 
+use std::io;
+
 use tollkeeper_engine::charge::CHARGES_MAX;
 use tollkeeper_engine::credits::Order;
 use tollkeeper_engine::key::Key;
@@ -16,10 +18,10 @@ use tollkeeper_policy::{
     OverrideRecord, Principal, Rights, SetCounter, SetCounters,
 };
 
-use super::encoding::{ByteReader, put_u64s};
+use super::encoding::put_u64s;
 use super::format::Format;
 use super::layout::limit_kind;
-use super::pieces::{PIECE_BYTES, Pieces};
+use super::pieces::{PIECE_BYTES, Pieces, Sink};
 
 /// The most bytes of one change. The frontends refuse a change well before it has so many.
 pub(super) const CHANGE_BYTES_MAX: usize = 256 << 10;
@@ -38,7 +40,7 @@ mod kind {
     pub(super) const CREDITS: u16 = 10;
 }
 
-/// Encodes a change with its kind, for a place outside the file of operator changes.
+/// Encodes a change with its kind, for use outside the file of operator changes.
 pub fn encode_change(change: &OperatorChange) -> Vec<u8> {
     let mut out = vec![0; 2];
     let kind = put_change(&mut out, change);
@@ -51,11 +53,12 @@ pub fn put_framed(out: &mut Vec<u8>, change: &OperatorChange) {
     put_frame(out, |out| put_change(out, change));
 }
 
-/// `put` adds a payload, and returns the number of its kind.
+/// Appends a length, a kind and a payload. `put` adds the payload, and returns its kind.
 fn put_frame(out: &mut Vec<u8>, put: impl FnOnce(&mut Vec<u8>) -> u16) {
     let start = out.len();
     out.extend_from_slice(&[0; 6]);
     let kind = put(out);
+
     let length = (out.len() - start - 4) as u32;
     out[start..start + 4].copy_from_slice(&length.to_le_bytes());
     out[start + 4..start + 6].copy_from_slice(&kind.to_le_bytes());
@@ -64,39 +67,40 @@ fn put_frame(out: &mut Vec<u8>, put: impl FnOnce(&mut Vec<u8>) -> u16) {
 /// The changes that lead to these records, each as [`put_framed`] has it. None is a batch, so that
 /// they have format 3 unless a record needs more.
 pub fn encode_records(records: OperatorRecords) -> Pieces {
-    let same = records.clone();
-    let pieces = Pieces::new(move |sink| {
-        let mut piece = Vec::new();
-        let mut add = |put: &dyn Fn(&mut Vec<u8>) -> u16| {
-            put_frame(&mut piece, put);
-            if piece.len() >= PIECE_BYTES {
-                sink(&piece)?;
-                piece.clear();
-            }
-            std::io::Result::Ok(())
-        };
-        for stored in records.overrides.oldest_first() {
-            let change = OperatorChange::SetOverride(stored.record);
-            add(&|out| put_change(out, &change))?;
+    let for_format = records.clone();
+    let pieces = Pieces::new(move |sink| write_records(&records, sink));
+    pieces.needing(move || Format::of_records(&for_format))
+}
+
+fn write_records(records: &OperatorRecords, sink: Sink<'_>) -> io::Result<()> {
+    let mut piece = Vec::new();
+    for stored in records.overrides.oldest_first() {
+        put_framed(&mut piece, &OperatorChange::SetOverride(stored.record));
+        flush_if_full(&mut piece, sink)?;
+    }
+
+    for index in records.identities.identity_indexes() {
+        for (hash, account) in index.starting_at(0) {
+            put_frame(&mut piece, |out| {
+                put_identity(out, &index.api, &index.attribute, &hash, account)
+            });
+            flush_if_full(&mut piece, sink)?;
         }
-        for identity_index in records.identities.identity_indexes() {
-            for (hash, account) in identity_index.starting_at(0) {
-                add(&|out| {
-                    put_identity(
-                        out,
-                        [&identity_index.api, &identity_index.attribute],
-                        &hash,
-                        account,
-                    )
-                })?;
-            }
-        }
-        for principal in records.principals.iter() {
-            add(&|out| put_change(out, &OperatorChange::PutPrincipal(principal.clone())))?;
-        }
-        sink(&piece)
-    });
-    pieces.needing(move || Format::of_records(&same))
+    }
+
+    for principal in records.principals.iter() {
+        put_framed(&mut piece, &OperatorChange::PutPrincipal(principal.clone()));
+        flush_if_full(&mut piece, sink)?;
+    }
+    sink(&piece)
+}
+
+fn flush_if_full(piece: &mut Vec<u8>, sink: Sink<'_>) -> io::Result<()> {
+    if piece.len() >= PIECE_BYTES {
+        sink(piece)?;
+        piece.clear();
+    }
+    Ok(())
 }
 
 /// Decodes what [`encode_change`] has encoded.
@@ -127,11 +131,11 @@ pub(super) fn put_change(out: &mut Vec<u8>, change: &OperatorChange) -> u16 {
             let tier = account.tier.as_deref();
             let account = account.account.as_bytes();
             let account = AccountRef { account, tier: tier.map(str::as_bytes) };
-            put_identity(out, [api, attribute], value, account)
+            put_identity(out, api, attribute, value, account)
         }
         OperatorChange::Batch(changes) => {
             out.extend_from_slice(&(changes.len() as u32).to_le_bytes());
-            for change in changes.iter() {
+            for change in changes {
                 put_framed(out, change);
             }
             kind::BATCH
@@ -161,7 +165,7 @@ pub(super) fn put_change(out: &mut Vec<u8>, change: &OperatorChange) -> u16 {
             out.push(token.is_some().into());
             out.extend_from_slice(token.as_ref().map_or(&[], |token| token));
             out.extend_from_slice(&[rights.bits(), apis.len() as u8]);
-            for api in apis.iter() {
+            for api in apis {
                 put_text(out, api.as_bytes());
             }
             kind::PUT_PRINCIPAL
@@ -185,11 +189,18 @@ fn put_orders(out: &mut Vec<u8>, credits: &CreditOrders) {
     }
 }
 
-fn put_identity(out: &mut Vec<u8>, names: [&str; 2], hash: &[u8], of: AccountRef<'_>) -> u16 {
-    for text in [names[0].as_bytes(), names[1].as_bytes(), hash, of.account] {
-        put_text(out, text);
-    }
-    put_optional(out, of.tier);
+fn put_identity(
+    out: &mut Vec<u8>,
+    api: &str,
+    attribute: &str,
+    hash: &[u8],
+    owner: AccountRef<'_>,
+) -> u16 {
+    put_text(out, api.as_bytes());
+    put_text(out, attribute.as_bytes());
+    put_text(out, hash);
+    put_text(out, owner.account);
+    put_optional(out, owner.tier);
     kind::PUT_IDENTITY
 }
 
@@ -209,8 +220,9 @@ fn put_key(out: &mut Vec<u8>, key: Option<&[(String, String)]>) {
     out.push(key.is_some().into());
     if let Some(key) = key {
         out.push(key.len() as u8);
-        for text in key.iter().flat_map(|(name, value)| [name, value]) {
-            put_text(out, text.as_bytes());
+        for (name, value) in key {
+            put_text(out, name.as_bytes());
+            put_text(out, value.as_bytes());
         }
     }
 }
@@ -220,11 +232,14 @@ fn put_override(out: &mut Vec<u8>, record: &OverrideRecord) {
     put_text(out, record.limit.as_bytes());
     put_key(out, record.key.as_deref());
     put_optional(out, record.quota.as_deref().map(str::as_bytes));
+
     let mode = record.mode.and_then(|mode| Mode::ALL.into_iter().position(|known| known == mode));
     out.push(mode.map_or(0, |index| index as u8 + 1));
+
     out.push(record.until.is_some().into());
     let until = record.until.unwrap_or_default();
     put_u64s(out, &[until.as_nanos(), record.set_at.as_nanos()]);
+
     put_text(out, record.who.as_bytes());
     put_text(out, record.reason.as_bytes());
     put_layer(out, record.layer);
@@ -232,7 +247,9 @@ fn put_override(out: &mut Vec<u8>, record: &OverrideRecord) {
 
 /// Layer 0 has no byte, so that releases without layers can read it.
 fn put_layer(out: &mut Vec<u8>, layer: u8) {
-    out.extend((layer > 0).then_some(layer));
+    if layer > 0 {
+        out.push(layer);
+    }
 }
 
 fn put_counter(out: &mut Vec<u8>, counter: &SetCounter) {
@@ -245,8 +262,8 @@ fn put_counter(out: &mut Vec<u8>, counter: &SetCounter) {
     }
 }
 
-/// The five numbers that describe a quota. `quota_from` is the inverse. A cap, a balance and an unlimited
-/// quota have no counter that could be set, so they have no numbers.
+/// The five numbers that describe a quota. `quota_from` is the inverse. A cap, a balance and an
+/// unlimited quota have no counter that could be set, so they have no numbers.
 fn quota_numbers(quota: &Quota) -> [u64; 5] {
     match quota {
         Quota::Bucket(bucket) => {
@@ -259,8 +276,8 @@ fn quota_numbers(quota: &Quota) -> [u64; 5] {
         Quota::Fixed(fixed) => [fixed.units(), fixed.window().get(), fixed.align() as u64, 0, 0],
         Quota::Calendar(calendar) => {
             let Boundaries { opens_at, ends_at, next_ends_at } = calendar.boundaries();
-            let at = [opens_at, ends_at, next_ends_at].map(u64::from);
-            [calendar.units(), calendar.period() as u64, at[0], at[1], at[2]]
+            let period = calendar.period() as u64;
+            [calendar.units(), period, opens_at.into(), ends_at.into(), next_ends_at.into()]
         }
         Quota::Concurrent(concurrent) => [concurrent.units(), concurrent.lease().get(), 0, 0, 0],
         Quota::Level(level) => [level.units(), 0, 0, 0, 0],
@@ -273,7 +290,7 @@ fn quota_numbers(quota: &Quota) -> [u64; 5] {
 /// # Errors
 /// What is wrong with the bytes.
 pub(super) fn read_change(kind: u16, payload: &[u8]) -> Result<OperatorChange, &'static str> {
-    let mut fields = FieldReader(ByteReader(payload));
+    let mut fields = FieldReader { rest: payload };
     let change = match kind {
         kind::SET_OVERRIDE => OperatorChange::SetOverride(fields.override_record()?),
         kind::REMOVE_OVERRIDE => OperatorChange::RemoveOverride {
@@ -304,18 +321,26 @@ pub(super) fn read_change(kind: u16, payload: &[u8]) -> Result<OperatorChange, &
         kind::BATCH => OperatorChange::Batch(fields.batch()?),
         _ => return Err("the kind of change is unknown"),
     };
-    if fields.0.0.is_empty() { Ok(change) } else { Err("bytes follow after the end of the change") }
+
+    if fields.rest.is_empty() {
+        Ok(change)
+    } else {
+        Err("bytes follow after the end of the change")
+    }
 }
 
-/// Reads the fields of a change. Unlike [`ByteReader`], it returns an error at the end of the
-/// bytes.
-struct FieldReader<'a>(ByteReader<'a>);
+/// Reads the fields of a change, and returns an error at the end of the bytes.
+struct FieldReader<'a> {
+    rest: &'a [u8],
+}
 
 const CUT_OFF: &str = "the change is cut off";
 
 impl<'a> FieldReader<'a> {
     fn array<const N: usize>(&mut self) -> Result<[u8; N], &'static str> {
-        if self.0.0.len() < N { Err(CUT_OFF) } else { Ok(self.0.array()) }
+        let (array, rest) = self.rest.split_first_chunk().ok_or(CUT_OFF)?;
+        self.rest = rest;
+        Ok(*array)
     }
 
     fn u8(&mut self) -> Result<u8, &'static str> {
@@ -337,8 +362,8 @@ impl<'a> FieldReader<'a> {
     fn bytes(&mut self) -> Result<&'a [u8], &'static str> {
         let length = u32::from_le_bytes(self.array()?);
         let length = usize::try_from(length).map_err(|_| CUT_OFF)?;
-        let (bytes, rest) = self.0.0.split_at_checked(length).ok_or(CUT_OFF)?;
-        self.0.0 = rest;
+        let (bytes, rest) = self.rest.split_at_checked(length).ok_or(CUT_OFF)?;
+        self.rest = rest;
         Ok(bytes)
     }
 
@@ -371,25 +396,18 @@ impl<'a> FieldReader<'a> {
             None => None,
             Some(index) => Some(*Mode::ALL.get(index).ok_or("the mode is unknown")?),
         };
+
         let has_end = self.bool()?;
-        let until = Some(UtcTime::from_nanos(self.u64()?)).filter(|_| has_end);
+        let end = UtcTime::from_nanos(self.u64()?);
+        let until = has_end.then_some(end);
         let set_at = UtcTime::from_nanos(self.u64()?);
         let who = self.text()?;
         let reason = self.text()?;
-        Ok(OverrideRecord {
-            api,
-            limit,
-            key,
-            quota,
-            mode,
-            until,
-            set_at,
-            who,
-            reason,
-            layer: self.layer()?,
-        })
+        let layer = self.layer()?;
+        Ok(OverrideRecord { api, limit, key, quota, mode, until, set_at, who, reason, layer })
     }
 
+    /// Reads the last field of a change. Layer 0 has no byte.
     fn layer(&mut self) -> Result<u8, &'static str> {
         match self.u8() {
             Ok(layer @ 1..=LAYERS_MAX) => Ok(layer),
@@ -416,9 +434,10 @@ impl<'a> FieldReader<'a> {
         if count > CreditOrders::MAX {
             return Err("a change has too many orders for credits");
         }
+
         let mut orders = Vec::new();
         for _ in 0..count {
-            orders.push(Order::decode(&mut self.0.0).ok_or("an order for credits is malformed")?);
+            orders.push(Order::decode(&mut self.rest).ok_or("an order for credits is malformed")?);
         }
         Ok(CreditOrders { at, orders })
     }
@@ -427,6 +446,7 @@ impl<'a> FieldReader<'a> {
         let name = self.text()?.into();
         let token = if self.bool()? { Some(self.array()?) } else { None };
         let rights = Rights::from_bits(self.u8()?).ok_or("a right is unknown")?;
+
         let count = usize::from(self.u8()?);
         if count > PRINCIPAL_APIS_MAX {
             return Err("a principal has too many APIs");
@@ -441,6 +461,7 @@ impl<'a> FieldReader<'a> {
         let session = self.u64()?;
         let sequence = self.u64()?;
         let id = (sequence != 0).then_some(RequestId::Numbered { session, sequence });
+
         let count = usize::from(u16::from_le_bytes(self.array()?));
         if used > UNITS_MAX || !(1..=CHARGES_MAX).contains(&count) {
             return Err("one request cannot set so many units, or so many counters");
@@ -457,6 +478,7 @@ impl<'a> FieldReader<'a> {
             *number = self.u64()?;
         }
         let quota = quota_from(kind, numbers).ok_or("the numbers of a quota are not allowed")?;
+
         let api = self.text()?.into();
         let limit = self.text()?.into();
         let window = self.text()?.into();
@@ -464,25 +486,32 @@ impl<'a> FieldReader<'a> {
     }
 }
 
-fn quota_from(kind: Kind, [a, b, c, d, e]: [u64; 5]) -> Option<Quota> {
-    let seconds = |number| u32::try_from(number).ok();
-    let quota = match kind {
-        Kind::Bucket => Quota::bucket(a, Nanos::new(b), c),
-        Kind::Sliding => Quota::lockout(a, Nanos::new(b), Nanos::new(c)),
-        Kind::Fixed => {
-            let align = [Align::Clock, Align::First].into_iter().find(|it| *it as u64 == c)?;
-            Quota::fixed(a, Nanos::new(b), align)
+/// The inverse of [`quota_numbers`]. `None` if no quota of this kind has these numbers.
+fn quota_from(kind: Kind, numbers: [u64; 5]) -> Option<Quota> {
+    let quota = match (kind, numbers) {
+        (Kind::Bucket, [units, window, burst, ..]) => {
+            Quota::bucket(units, Nanos::new(window), burst)
         }
-        Kind::Calendar => {
-            let period = Period::of_number(b)?;
-            let opens_at = seconds(c)?;
-            let ends_at = seconds(d)?;
-            let next_ends_at = seconds(e)?;
-            Quota::calendar(a, period, Boundaries { opens_at, ends_at, next_ends_at })
+        (Kind::Sliding, [units, window, block, ..]) => {
+            Quota::lockout(units, Nanos::new(window), Nanos::new(block))
         }
-        Kind::Concurrent => Quota::concurrent(a, Nanos::new(b)),
-        Kind::Level => Quota::level(a),
-        Kind::Cap | Kind::Prepaid => return None,
+        (Kind::Fixed, [units, window, align, ..]) => {
+            let align =
+                [Align::Clock, Align::First].into_iter().find(|known| *known as u64 == align)?;
+            Quota::fixed(units, Nanos::new(window), align)
+        }
+        (Kind::Calendar, [units, period, opens_at, ends_at, next_ends_at]) => {
+            let period = Period::of_number(period)?;
+            let boundaries = Boundaries {
+                opens_at: opens_at.try_into().ok()?,
+                ends_at: ends_at.try_into().ok()?,
+                next_ends_at: next_ends_at.try_into().ok()?,
+            };
+            Quota::calendar(units, period, boundaries)
+        }
+        (Kind::Concurrent, [units, lease, ..]) => Quota::concurrent(units, Nanos::new(lease)),
+        (Kind::Level, [units, ..]) => Quota::level(units),
+        (Kind::Cap | Kind::Prepaid, _) => return None,
     };
     quota.ok()
 }

@@ -70,7 +70,7 @@ pub struct ChangeStamp {
     pub wall: UtcTime,
 }
 
-/// A damaged place in the file.
+/// Where the file of operator changes is damaged, and how.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("offset {offset}: {what}")]
 pub struct ChangeFileDamage {
@@ -175,6 +175,7 @@ impl RecordHeader {
         let wall = UtcTime::from_nanos(reader.u64());
         let offset = reader.u64();
         let synced = reader.u64();
+
         let is_record = header[..4] == RECORD_MAGIC && zero == 0;
         let stamp = ChangeStamp { number, time, wall };
         let payload_bytes = usize::try_from(length).ok()?;
@@ -201,6 +202,7 @@ fn verify(bytes: &[u8], instance: [u8; 16]) -> Result<(usize, ChangeStamp), Chan
     if reader.array() != instance {
         return Err(damage(16, "the file belongs to another instance".to_owned()));
     }
+
     let mut offset = HEADER_BYTES;
     let mut chain = file_checksum;
     let mut last = ChangeStamp::default();
@@ -222,6 +224,7 @@ fn verify(bytes: &[u8], instance: [u8; 16]) -> Result<(usize, ChangeStamp), Chan
             Err(error) => break Some(error),
         }
     };
+
     // A file gets its name only after its first records and the marker behind them are synced. So a
     // file without a marker is damaged.
     match problem {
@@ -244,12 +247,14 @@ fn verify_record(
     let Some(header) = RecordHeader::read_verified(bytes, offset, file_checksum) else {
         return Err(RecordError::InvalidHeader);
     };
+
     let raw = &bytes[offset..offset + RECORD_HEADER_BYTES];
     let expected = crc32c::crc32c_append(chain, &raw[..RECORD_HEADER_BYTES - 4]);
     let found = u32_at(raw, RECORD_HEADER_BYTES - 4);
     if found != expected {
         return Err(RecordError::ChainedChecksum { expected, found });
     }
+
     let start = offset + RECORD_HEADER_BYTES;
     let payload = start.checked_add(header.payload_bytes).and_then(|end| bytes.get(start..end));
     let Some(payload) = payload else {
@@ -262,6 +267,7 @@ fn verify_record(
         let expected = header.payload_checksum;
         return Err(RecordError::PayloadChecksum { expected, found: checksum });
     }
+
     match header.kind {
         SYNC_MARKER if payload.is_empty() => {}
         SYNC_MARKER => return Err(RecordError::MarkerWithPayload),
@@ -340,11 +346,13 @@ impl<S: Storage> ChangeFile<S> {
         let Some(mut open) = self.open.take() else {
             return Err(io::Error::other("the file must be rewritten first"));
         };
+
         for record in records {
             self.instance.raise_to(Format::of_change(&record.change))?;
             open.put(record)?;
         }
         open.sync()?;
+
         // The marker says that these changes are synced. The next sync covers the marker itself.
         open.put_marker();
         if open.flush().is_ok() {
@@ -365,14 +373,16 @@ impl<S: Storage> ChangeFile<S> {
     ) -> io::Result<()> {
         self.open = None;
         self.instance.prepare()?;
+
         // An earlier attempt may have left a file.
         match self.storage.remove(UNFINISHED) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
+
         let open = self.replace(stamp, records).inspect_err(|_| {
-            // The part that was written must not keep the last room of a full disk. If this fails, the
-            // next attempt removes it.
+            // The part that was written must not keep the last space of a full disk. If this fails,
+            // the next attempt removes it.
             let _ = self.storage.remove(UNFINISHED);
         })?;
         self.open = Some(open);
@@ -389,6 +399,7 @@ impl<S: Storage> ChangeFile<S> {
             self.instance.raise_to(Format::of_change(&record.change))?;
             open.put(&record)?;
         }
+
         open.last = stamp;
         // The marker says that all records are synced. That is not so yet, but it is by the time
         // that the file gets its name.
@@ -396,6 +407,7 @@ impl<S: Storage> ChangeFile<S> {
         open.put_marker();
         open.sync()?;
         open.rewritten = open.bytes;
+
         self.storage.rename(UNFINISHED, FILE_NAME)?;
         self.storage.sync_names()?;
         Ok(open)
@@ -412,6 +424,7 @@ impl<F: File> OpenFile<F> {
         buffer.extend_from_slice(&[0; 4]);
         let checksum = crc32c::crc32c(&buffer);
         buffer.extend_from_slice(&checksum.to_le_bytes());
+
         Self {
             file,
             header_checksum: checksum,
@@ -433,6 +446,7 @@ impl<F: File> OpenFile<F> {
                 format!("a change must have at most {CHANGE_BYTES_MAX} bytes, but has {found}");
             return Err(io::Error::other(what));
         }
+
         self.last = ChangeStamp { number: record.number, time: record.time, wall: record.wall };
         self.put_record(kind, &payload);
         if self.buffer.len() >= WRITE_BYTES { self.flush() } else { Ok(()) }
@@ -442,6 +456,7 @@ impl<F: File> OpenFile<F> {
         self.put_record(SYNC_MARKER, &[]);
     }
 
+    /// Adds a record with the stamp `self.last` to the buffer.
     fn put_record(&mut self, kind: u16, payload: &[u8]) {
         let start = self.buffer.len();
         self.buffer.extend_from_slice(&RECORD_MAGIC);
@@ -452,10 +467,13 @@ impl<F: File> OpenFile<F> {
         let ChangeStamp { number, time, wall } = self.last;
         let numbers = [number, time.as_nanos(), wall.as_nanos(), self.bytes, self.synced];
         put_u64s(&mut self.buffer, &numbers);
+
         let checksum = crc32c::crc32c_append(self.header_checksum, &self.buffer[start..]);
         self.buffer.extend_from_slice(&checksum.to_le_bytes());
         self.chain = crc32c::crc32c_append(self.chain, &self.buffer[start..]);
         self.buffer.extend_from_slice(&self.chain.to_le_bytes());
+        debug_assert_eq!(self.buffer.len() - start, RECORD_HEADER_BYTES, "the header is complete");
+
         self.buffer.extend_from_slice(payload);
         self.bytes += (RECORD_HEADER_BYTES + payload.len()) as u64;
     }

@@ -62,7 +62,7 @@ pub struct Draft<S: Storage> {
 /// The data directory of an instance.
 pub struct DataDirectory<S: Storage> {
     storage: Arc<S>,
-    /// For messages.
+    /// The path of the directory, for messages.
     path: String,
     instance: Arc<InstanceFile<S>>,
     /// Numbers of the snapshots, in ascending order.
@@ -83,8 +83,9 @@ impl DataDirectory<Directory> {
         Self::open_storage(lock(path)?, path.display().to_string(), fresh)
     }
 
-    /// Opens the directory of a single node, also if the disk has no room for the lock, for a new
-    /// instance, or for the upgrade from format 2. These are made up for before the first write.
+    /// Opens the directory of a single node, even if the disk has no space for the lock, for a new
+    /// instance, or for the upgrade from format 2. Those steps are then done before the first
+    /// write.
     ///
     /// # Errors
     /// See [`DiskError`].
@@ -95,6 +96,7 @@ impl DataDirectory<Directory> {
         };
         let path = data.display().to_string();
         let names = own_names(&directory, &path)?;
+
         if let Some(identity) = format_2::identity_in(data)? {
             let mut home = Self::new(directory.clone(), path, &names, identity);
             let data = data.to_owned();
@@ -116,7 +118,8 @@ impl DataDirectory<Directory> {
         }
     }
 
-    /// Whether it had format 2 when it was opened, so that its changes have identities in plain text.
+    /// Whether the directory had format 2 when it was opened, so that its changes have identities
+    /// in plain text.
     pub fn is_format_2(&self) -> bool {
         self.is_format_2
     }
@@ -145,13 +148,15 @@ pub fn lock_empty(path: &Path) -> Result<Directory, DiskError> {
     let directory = lock(path)?;
     // If this fails, the folder is found below.
     let _ = remove_unfinished(path);
-    let list = DiskError::io("list", path.display());
+
+    let listing_failed = DiskError::io("listing_failed", path.display());
     let names = if path.join(EMPTIED).exists() {
-        let own = own_files(path).map_err(list)?;
-        own.iter().map(|file| file.display().to_string()).collect()
+        let files = own_files(path).map_err(listing_failed)?;
+        files.iter().map(|file| file.display().to_string()).collect()
     } else {
-        directory.names().map_err(list)?
+        directory.names().map_err(listing_failed)?
     };
+
     let path = path.display().to_string();
     let is_file = |name: &String| !EMPTY.contains(&&**name) && !name.ends_with(UNFINISHED);
     match names.into_iter().find(is_file) {
@@ -186,6 +191,7 @@ impl<S: Storage> DataDirectory<S> {
         numbers.sort_unstable();
         let set_aside = names.iter().filter_map(|name| number_in(name, SET_ASIDE));
         let last_number = numbers.iter().copied().chain(set_aside).max().unwrap_or_default();
+
         let storage = Arc::new(storage);
         let instance = Arc::new(InstanceFile::new(Arc::clone(&storage), identity));
         Self { storage, path, instance, numbers, last_number, last_index: 0, is_format_2: false }
@@ -242,15 +248,18 @@ impl<S: Storage> DataDirectory<S> {
                 .checked_sub(2)
                 .ok_or_else(|| DiskError::NoPrevious { path: self.path.clone() })?,
         };
+
         let verified = self.read(self.numbers[index])?;
-        if let Some(skipped) = self.last().filter(|_| which == Restore::Previous) {
+        if which == Restore::Previous
+            && let Some(skipped) = self.last()
+        {
             self.set_aside(skipped)?;
         }
         Ok(Some(verified))
     }
 
-    /// Renames a snapshot, so that it is never used again. Otherwise the next start could restore it, or it
-    /// would count as the previous one once there is a new snapshot.
+    /// Renames a snapshot, so that it is never used again. Otherwise the next start could restore
+    /// it, or it would count as the previous one once there is a new snapshot.
     ///
     /// # Errors
     /// The operating system's.
@@ -272,8 +281,8 @@ impl<S: Storage> DataDirectory<S> {
         }
     }
 
-    /// The work of verifying a kept snapshot again. Others can use the data directory meanwhile. Its
-    /// argument is called between steps of work.
+    /// Returns a function that verifies a kept snapshot again. Others can use the data directory
+    /// while it runs. The function calls its argument between steps of work.
     pub fn verifier(
         &self,
         number: u64,
@@ -319,8 +328,8 @@ impl<S: Storage> DataDirectory<S> {
         Ok((number, self.storage.create(&format!("{number:012}{UNFINISHED}"))?))
     }
 
-    /// Verifies a snapshot that another node has sent, which ends at this log index. If `check` finds
-    /// nothing wrong with it, goes on as [`DataDirectory::keep_at`].
+    /// Verifies a snapshot that another node has sent, which ends at this log index. If `check`
+    /// finds nothing wrong with it, goes on as [`DataDirectory::keep_at`].
     ///
     /// # Errors
     /// See [`WriteError`]. The snapshot is removed, and the one before it stays the last.
@@ -363,6 +372,7 @@ impl<S: Storage> DataDirectory<S> {
         let bytes = self.storage.read(name).map_err(DiskError::io("read", &path))?;
         let verified = VerifiedSnapshot::verify(bytes);
         let verified = verified.map_err(|damage| self.damaged(number, damage))?;
+
         let header = verified.outline().header;
         let identity = self.identity();
         if header.instance != identity.id || header.seed != identity.seed {
@@ -424,7 +434,8 @@ impl<S: Storage> DataDirectory<S> {
         }
     }
 
-    /// Makes a verified snapshot the last one, and removes the oldest. Returns the number of the last.
+    /// Makes a verified snapshot the last one, and removes the oldest. Returns the number of the
+    /// last.
     ///
     /// A cluster's node may write a snapshot while another one arrives. The one with the higher log
     /// `index` must be the last, because the log is purged up to there.
@@ -437,12 +448,18 @@ impl<S: Storage> DataDirectory<S> {
                 self.forget(draft.number);
                 return Ok(last);
             }
+            // A snapshot that began later was kept first, so this one needs a higher number.
             Some(last) if draft.number < last => self.draft().number,
             _ => draft.number,
         };
-        let renamed = self.storage.rename(&draft.name(), &snapshot_name(number));
-        renamed.inspect_err(|_| self.forget(draft.number))?;
+        debug_assert!(self.last().is_none_or(|last| last <= number), "the numbers stay in order");
+
+        if let Err(error) = self.storage.rename(&draft.name(), &snapshot_name(number)) {
+            self.forget(draft.number);
+            return Err(error.into());
+        }
         self.storage.sync_names()?;
+
         self.numbers.push(number);
         self.last_index = index;
         self.keep_only(SNAPSHOTS_KEPT);
@@ -480,9 +497,11 @@ impl<S: Storage> Draft<S> {
         pace: &mut dyn FnMut(),
     ) -> Result<WrittenSnapshot, WriteError> {
         self.instance.prepare()?;
+
         let name = self.name();
-        let whose = (self.instance.identity(), self.number);
-        let written = write(&*self.storage, &name, whose, snapshot, pace).and_then(|written| {
+        let identity = self.instance.identity();
+        let written = write(&*self.storage, &name, identity, self.number, snapshot, pace);
+        let written = written.and_then(|written| {
             verify_file(&*self.storage, &name, pace)?;
             self.instance.raise_to(written.format)?;
             Ok(written)
@@ -502,6 +521,7 @@ fn own_names<S: Storage>(storage: &S, path: &str) -> Result<Vec<String>, DiskErr
     for name in names.iter().filter(|name| is_unfinished(name)) {
         storage.remove(name).map_err(DiskError::io("remove", format!("{path}/{name}")))?;
     }
+
     names.retain(|name| !name.ends_with(UNFINISHED) && !HARMLESS.contains(&&**name));
     if names.iter().any(|name| name == EMPTIED) {
         names.retain(|name| is_state(name));
@@ -509,7 +529,8 @@ fn own_names<S: Storage>(storage: &S, path: &str) -> Result<Vec<String>, DiskErr
     Ok(names)
 }
 
-/// Reads the identity of the instance in a directory with these names. `None` if there are no names.
+/// Reads the identity of the instance in a directory with these names. `None` if there are no
+/// names.
 fn read_identity<S: Storage>(
     storage: &S,
     path: &str,
@@ -519,6 +540,7 @@ fn read_identity<S: Storage>(
     if !names.iter().any(|name| name == instance::FILE_NAME) {
         return Err(DiskError::Foreign { path: path.to_owned(), found: first.clone() });
     }
+
     let path = format!("{path}/{}", instance::FILE_NAME);
     let bytes = storage.read(instance::FILE_NAME).map_err(DiskError::io("read", &path))?;
     if let Some(found) = instance::other_version(&bytes) {
@@ -527,6 +549,7 @@ fn read_identity<S: Storage>(
     InstanceIdentity::decode(&bytes).map(Some).map_err(|what| DiskError::Identity { path, what })
 }
 
+/// Verifies every byte of a snapshot's file, and calls `pace` after each section.
 fn verify_file<S: Storage>(
     storage: &S,
     name: &str,
@@ -559,8 +582,9 @@ mod tests {
 
     use super::*;
 
-    /// Regression: the last snapshot was the one that was begun last. A node that had received a newer
-    /// one meanwhile would restart from the older, with a log that no longer reached back to it.
+    /// Regression: the last snapshot was the one that was begun last. A node that had received a
+    /// newer one meanwhile would restart from the older, with a log that no longer reached back to
+    /// it.
     #[test]
     fn the_last_snapshot_is_the_one_with_the_highest_index() {
         let path = std::env::temp_dir().join(format!("tollkeeper-order-{}", std::process::id()));

@@ -41,6 +41,11 @@ impl<'a> ByteReader<'a> {
         u64::from_le_bytes(self.array())
     }
 
+    /// Reads a number, or returns `None` if too few bytes are left.
+    pub(super) fn try_u64(&mut self) -> Option<u64> {
+        if self.0.len() < size_of::<u64>() { None } else { Some(self.u64()) }
+    }
+
     pub(super) fn key(&mut self) -> Key {
         Key::from_words([self.u64(), self.u64()])
     }

@@ -106,7 +106,8 @@ pub enum DiskError {
         /// Why the file should be there.
         what: String,
     },
-    /// Operator: the snapshots and the log of a cluster's node together lack entries that it has had.
+    /// Operator: the snapshots and the log of a cluster's node together lack entries that it has
+    /// had.
     #[error("{what}, and the log cannot make up for it; {}", how_to_replace(.node))]
     StateLost {
         /// What is wrong with the last snapshot.
@@ -153,7 +154,7 @@ pub fn how_to_replace(node: impl fmt::Display) -> String {
 }
 
 impl DiskError {
-    /// Whether it has failed only because the disk has no room.
+    /// Whether the operation has failed only because the disk is full.
     pub fn is_full(&self) -> bool {
         matches!(self, Self::Io { source, .. } if is_full(source))
     }

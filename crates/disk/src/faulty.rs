@@ -26,17 +26,17 @@ pub enum Fault {
     None,
     /// Power fails during this operation. If it is a write, half of it is done.
     Crash {
-        /// Its number.
+        /// The number of the operation.
         at: usize,
     },
     /// This operation fails. If it is a sync, the data is lost.
     Fail {
-        /// Its number.
+        /// The number of the operation.
         at: usize,
     },
     /// The disk is full after this many bytes.
     Full {
-        /// The room that is left.
+        /// How many bytes can be written in all.
         bytes: usize,
     },
 }
@@ -142,6 +142,7 @@ impl FaultyDisk {
         if state.has_crashed {
             return Err(io::Error::other("power is off"));
         }
+
         let number = state.operations;
         state.operations += 1;
         match state.fault {
@@ -179,6 +180,7 @@ impl Inode {
             let grown = [0, grown, part][random.below(3) as usize];
             bytes.resize(self.synced.len() + grown, 0);
         }
+
         for sector in &self.unsynced {
             let from = (sector * SECTOR).min(bytes.len());
             let whole = (from + SECTOR).min(bytes.len());
@@ -290,22 +292,24 @@ impl FaultyFile {
             state.files[self.inode].write(at, &bytes[..bytes.len() / 2]);
             return Err(error.unwrap_or_else(|| io::ErrorKind::Other.into()));
         };
-        let mut headroom = bytes.len();
-        if state.writes_short && headroom > 0 {
+
+        let mut length = bytes.len();
+        if state.writes_short && length > 0 {
             let mut random = Random(state.random ^ 0xD1B5_4A32_D192_ED03);
-            headroom = 1 + random.below(headroom as u64) as usize;
+            length = 1 + random.below(length as u64) as usize;
             state.random = random.0;
         }
         if let Fault::Full { bytes } = state.fault {
-            headroom = headroom.min(bytes.saturating_sub(state.written));
-            if headroom == 0 {
+            length = length.min(bytes.saturating_sub(state.written));
+            if length == 0 {
                 return Err(io::ErrorKind::StorageFull.into());
             }
         }
-        state.written += headroom;
+
+        state.written += length;
         let at = at(&state);
-        state.files[self.inode].write(at, &bytes[..headroom]);
-        Ok(headroom)
+        state.files[self.inode].write(at, &bytes[..length]);
+        Ok(length)
     }
 }
 
@@ -366,9 +370,9 @@ impl File for FaultyFile {
         let state = self.disk.state();
         let file = &state.files[self.inode].bytes;
         let from = (offset as usize).min(file.len());
-        let headroom = bytes.len().min(file.len() - from);
-        bytes[..headroom].copy_from_slice(&file[from..from + headroom]);
-        Ok(headroom)
+        let length = bytes.len().min(file.len() - from);
+        bytes[..length].copy_from_slice(&file[from..from + length]);
+        Ok(length)
     }
 }
 
@@ -377,9 +381,9 @@ struct Random(u64);
 
 impl Random {
     fn below(&mut self, bound: u64) -> u64 {
-        for (left, shift) in [(true, 13), (false, 7), (true, 17)] {
-            self.0 ^= if left { self.0 << shift } else { self.0 >> shift };
-        }
+        self.0 ^= self.0 << 13;
+        self.0 ^= self.0 >> 7;
+        self.0 ^= self.0 << 17;
         (self.0 >> 11) % bound
     }
 }

@@ -21,11 +21,11 @@ pub(super) const LOCK: &str = "lock";
 #[derive(Clone)]
 pub struct Directory {
     path: PathBuf,
-    /// Holds the lock as long as it is open. `None` while the disk has no room for this file.
+    /// Holds the lock as long as it is open. `None` while the disk has no space for this file.
     lock: Arc<Mutex<Option<fs::File>>>,
 }
 
-/// Whether an error says that there is no room: no blocks, no inodes, or a quota is used up.
+/// Whether an error says that there is no space: no blocks, no inodes, or a quota is used up.
 pub fn is_full(error: &io::Error) -> bool {
     use io::ErrorKind::{FileTooLarge, QuotaExceeded, StorageFull};
     matches!(error.kind(), StorageFull | QuotaExceeded | FileTooLarge)
@@ -49,6 +49,7 @@ impl Directory {
         if !path.exists() {
             create_directory(path).map_err(OpenError::Io)?;
         }
+
         let lock = options().create(true).write(true).truncate(false).open(path.join(LOCK));
         let lock = lock.map_err(OpenError::Io)?;
         match lock.try_lock() {
@@ -58,7 +59,7 @@ impl Directory {
         }
     }
 
-    /// A directory for whose lock the disk has no room. It may not exist yet. It can be read, and
+    /// A directory for whose lock the disk has no space. It may not exist yet. It can be read, and
     /// takes the lock before its first change.
     pub(super) fn unlocked(path: &Path) -> Self {
         Self { path: path.to_owned(), lock: Arc::default() }
@@ -70,14 +71,17 @@ impl Directory {
         if lock.is_some() {
             return Ok(());
         }
+
         if !self.path.exists() {
             create_directory(&self.path)?;
         }
+
         // If another process has made the file, what this one has read may be out of date.
         let file = match options().create_new(true).write(true).open(self.path.join(LOCK)) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
-                let why = "another process has opened the data directory since this node started";
-                return Err(io::Error::other(why));
+                let message =
+                    "another process has opened the data directory since this node started";
+                return Err(io::Error::other(message));
             }
             created => created?,
         };
@@ -140,7 +144,8 @@ impl Storage for Directory {
     fn read(&self, name: &str) -> io::Result<MappedFile> {
         let path = self.path.join(name);
         let mapped = MappedFile::open(&path)?;
-        // If the file was removed while it was being opened, `removal` may have taken it for unused.
+        // If the file was removed while it was being opened, `removal` may have taken it for
+        // unused.
         fs::symlink_metadata(path).map(|_| mapped)
     }
 
@@ -152,7 +157,7 @@ impl Storage for Directory {
     fn remove(&self, name: &str) -> io::Result<()> {
         match self.ensure_locked() {
             Err(error) if !is_full(&error) => Err(error),
-            // Without room for the lock, no other process has it either.
+            // Without space for the lock, no other process has it either.
             _ => removal::remove_file(&self.path, name),
         }
     }
@@ -175,7 +180,7 @@ impl File for fs::File {
     fn allocate(&self, bytes: u64) -> io::Result<()> {
         match fallocate(self, FallocateFlags::empty(), 0, bytes) {
             // Some file systems cannot reserve space. A full disk then shows only at a write.
-            Err(why) if [Errno::OPNOTSUPP, Errno::NOTSUP].contains(&why) => self.set_len(bytes),
+            Err(errno) if [Errno::OPNOTSUPP, Errno::NOTSUP].contains(&errno) => self.set_len(bytes),
             allocated => Ok(allocated?),
         }
     }
@@ -196,21 +201,22 @@ impl File for fs::File {
 /// The size of a file system.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskSpace {
-    /// All bytes.
+    /// The capacity in bytes.
     pub total: u64,
-    /// Those that are left, or that removed files are about to leave.
+    /// The bytes that are free, or that removed files are about to free.
     pub free: u64,
 }
 
 impl DiskSpace {
     /// Asks the file system that has this path. `None` if it reports no size.
     pub fn of(path: &Path) -> Option<Self> {
-        let found = rustix::fs::statvfs(path).ok().filter(|found| found.f_blocks > 0)?;
-        let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
-        let soon = fs::metadata(path).map_or(0, |metadata| removal::waiting_bytes(metadata.dev()));
+        let stats = rustix::fs::statvfs(path).ok().filter(|stats| stats.f_blocks > 0)?;
+        let bytes = |blocks: u64| blocks.saturating_mul(stats.f_frsize);
+        let soon_free =
+            fs::metadata(path).map_or(0, |metadata| removal::waiting_bytes(metadata.dev()));
         Some(Self {
-            total: bytes(found.f_blocks),
-            free: bytes(found.f_bavail).saturating_add(soon),
+            total: bytes(stats.f_blocks),
+            free: bytes(stats.f_bavail).saturating_add(soon_free),
         })
     }
 }
@@ -220,10 +226,12 @@ impl DiskSpace {
 /// # Errors
 /// The operating system's.
 pub fn boot_id() -> io::Result<[u8; 16]> {
-    let text = match cfg!(target_os = "macos") {
-        true => tollkeeper_platform::macos::sysctl("kern.bootsessionuuid")?,
-        false => fs::read_to_string("/proc/sys/kernel/random/boot_id")?,
+    let text = if cfg!(target_os = "macos") {
+        tollkeeper_platform::macos::sysctl("kern.bootsessionuuid")?
+    } else {
+        fs::read_to_string("/proc/sys/kernel/random/boot_id")?
     };
+
     let digits: String = text.trim().chars().filter(|digit| *digit != '-').collect();
     match u128::from_str_radix(&digits, 16) {
         Ok(id) if digits.len() == 32 => Ok(id.to_be_bytes()),
@@ -236,9 +244,10 @@ pub fn boot_id() -> io::Result<[u8; 16]> {
 
 /// The content of a file, mapped into memory.
 pub struct MappedFile {
-    /// An empty file has none.
+    /// `None` for an empty file, which cannot be mapped.
     mapped: Option<Mmap>,
-    /// Tells `removal` that the file is in use. On an overlay file system, a mapping alone does not.
+    /// Tells `removal` that the file is in use. On an overlay file system, a mapping alone does
+    /// not.
     _file: fs::File,
 }
 
@@ -252,16 +261,18 @@ impl MappedFile {
         if file.metadata()?.len() == 0 {
             return Ok(Self { mapped: None, _file: file });
         }
+
         // Safety: nobody changes the mapped bytes. This process writes a file under another name
         // first. After that, it only appends to it, and the mapping does not cover the appended
         // part. It does write into segments of the log, but it maps them only while it opens the
         // log, and unmaps them before it writes. It shortens a removed file only if nobody has it
-        // open. The directory's lock keeps other processes of ours from writing. Other programs must
-        // not write to the directory, and its mode keeps other users away: see
-        // `docs/internals/formats/disk.md`. No kind of mapping could replace this rule, because even a
-        // private one shows later changes of its file. If somebody shortens the file all the same, a
-        // signal ends this process.
+        // open. The directory's lock keeps other processes of ours from writing. Other programs
+        // must not write to the directory, and its mode keeps other users away: see
+        // `docs/internals/formats/disk.md`. No kind of mapping could replace this rule, because
+        // even a private one shows later changes of its file. If somebody shortens the file all the
+        // same, a signal ends this process.
         let mapped = unsafe { Mmap::map(&file)? };
+
         // Hints to read ahead. Without them, a file that is not cached is read page by page.
         let _ = mapped.advise(Advice::Sequential);
         let _ = mapped.advise(Advice::WillNeed);

@@ -2,10 +2,12 @@
 //!
 //! The release of format 3 reads no later one. A directory has format 3 for as long as that release
 //! can read all of it, so that a node can go back. So nothing may count as format 4 that a cluster
-//! allows beside a node of that release. The same holds for each later format and the release before it.
+//! allows beside a node of that release. The same holds for each later format and the release
+//! before it.
 //!
-//! A snapshot says its format by a [mark](Format::mark) after its records. A version in its header would
-//! make the command `backup` of older releases refuse it, but they read the records only to restore them.
+//! A snapshot says its format by a [mark](Format::mark) after its records. A version in its header
+//! would make the command `backup` of older releases refuse it, but they read the records only to
+//! restore them.
 
 use tollkeeper_engine::quota::{Kind, Quota, WINDOW_MAX};
 use tollkeeper_engine::table::{Counter, CounterState};
@@ -23,11 +25,11 @@ pub enum Format {
     Three,
     /// What that release would call damaged, or read only in part.
     Four,
-    /// What the release of format 4 would call damaged, or misread: skips of wall time, totals, payers,
-    /// overrides on top and attributes of accounts.
+    /// What the release of format 4 would call damaged, or misread: skips of wall time, totals,
+    /// payers, overrides on top and attributes of accounts.
     Five,
-    /// What the release of format 5 would call damaged, or misread: gaps, carried units, request ids of
-    /// callers, prepaid credits, and a change of a billing day.
+    /// What the release of format 5 would call damaged, or misread: gaps, carried units, request
+    /// ids of callers, prepaid credits, and a change of a billing day.
     Six,
 }
 
@@ -45,9 +47,9 @@ impl Format {
         }
     }
 
-    /// The last record of a snapshot of this format, with its length. Releases that do not know the format
-    /// do not know its kind. For format 4 it is a batch of no changes, which that release skips. Later
-    /// ones have the kind 9 and their number.
+    /// The last record of a snapshot of this format, with its length. Releases that do not know the
+    /// format do not know its kind. For format 4 it is a batch of no changes, which that release
+    /// skips. Later ones have the kind 9 and their number.
     pub const fn mark(self) -> &'static [u8] {
         match self {
             Self::Three => &[],
@@ -57,8 +59,8 @@ impl Format {
         }
     }
 
-    /// The number in the mark with which a snapshot's records end. `None`: it has format 3, or is from a
-    /// release that made no marks.
+    /// The number in the mark with which a snapshot's records end. `None`: it has format 3, or is
+    /// from a release that made no marks.
     pub fn marked_in(records: &[u8]) -> Option<u32> {
         match *records.last_chunk()? {
             [6, 0, 0, 0, 8, 0, 0, 0, 0, 0] => Some(4),
@@ -74,57 +76,55 @@ impl Format {
 
     /// The format that a change needs.
     pub(super) fn of_change(change: &OperatorChange) -> Self {
-        let puts_transition = |part: &OperatorChange| match part {
-            OperatorChange::PutIdentity(put) => is_transition(&put.attribute),
-            _ => false,
-        };
         if change.parts().iter().any(puts_transition) {
             return Self::Six;
         }
-        let is_attribute = |part: &OperatorChange| matches!(part, OperatorChange::PutIdentity(put) if account_attribute(&put.attribute).is_some());
-        if change.has_layer() || change.parts().iter().any(is_attribute) {
+        if change.has_layer() || change.parts().iter().any(puts_account_attribute) {
             return Self::Five;
         }
-        Self::four_if(match change {
-            OperatorChange::Credits(_) => return Self::Six,
-            OperatorChange::PutPrincipal(principal) if has_credits(principal) => return Self::Six,
-            OperatorChange::Batch(_) => true,
+
+        match change {
+            OperatorChange::Credits(_) => Self::Six,
+            OperatorChange::PutPrincipal(principal) if has_credits(principal) => Self::Six,
+            OperatorChange::PutPrincipal(principal) => Self::four_if(has_scripts(principal)),
+            OperatorChange::Batch(_) => Self::Four,
             OperatorChange::PutIdentity(_) | OperatorChange::RemoveIdentity { .. } => {
-                change.is_of_account()
+                Self::four_if(change.is_of_account())
             }
-            OperatorChange::SetOverride(record) => names_long_period(record),
-            OperatorChange::SetCounters(set) => set.counters.iter().any(
-                |of| matches!(&of.quota, Quota::Calendar(calendar) if calendar.period().is_long()),
-            ),
-            OperatorChange::PutPrincipal(principal) => has_new_right(principal),
-            OperatorChange::RemoveOverride { .. } | OperatorChange::RemovePrincipal(_) => false,
-        })
+            OperatorChange::SetOverride(record) => Self::four_if(names_long_period(record)),
+            OperatorChange::SetCounters(set) => {
+                Self::four_if(set.counters.iter().any(|counter| has_long_period(&counter.quota)))
+            }
+            OperatorChange::RemoveOverride { .. } | OperatorChange::RemovePrincipal(_) => {
+                Self::Three
+            }
+        }
     }
 
-    /// The format that these records need in a snapshot. A node of format 3 would drop the identities
-    /// above its maximum, and would never find the tiers of accounts.
+    /// The format that these records need in a snapshot. A node of format 3 would drop the
+    /// identities above its maximum, and would never find the tiers of accounts.
     pub(super) fn of_records(records: &OperatorRecords) -> Self {
         let OperatorRecords { overrides, identities, principals } = records;
         if identities.has_transitions() || principals.iter().any(has_credits) {
             return Self::Six;
         }
-        if identities
-            .identity_indexes()
-            .iter()
-            .any(|identity_index| account_attribute(&identity_index.attribute).is_some())
+
+        let indexes = identities.identity_indexes();
+        if indexes.iter().any(|index| account_attribute(&index.attribute).is_some())
             || overrides.oldest_first().any(|stored| stored.record.layer > 0)
         {
             return Self::Five;
         }
+
         Self::four_if(
             identities.accounts() > 0
                 || identities.count() > FORMAT_3_IDENTITIES_MAX
-                || principals.iter().any(has_new_right)
+                || principals.iter().any(has_scripts)
                 || overrides.oldest_first().any(|stored| names_long_period(&stored.record)),
         )
     }
 
-    /// The format that a window of so many nanoseconds needs. Only calendar years are too long.
+    /// The format that a window of this many nanoseconds needs. Only calendar years are too long.
     pub(super) const fn of_window(nanos: u64) -> Self {
         Self::four_if(nanos > WINDOW_MAX.get())
     }
@@ -138,6 +138,19 @@ impl Format {
     }
 }
 
+fn puts_transition(change: &OperatorChange) -> bool {
+    matches!(change, OperatorChange::PutIdentity(put) if is_transition(&put.attribute))
+}
+
+fn puts_account_attribute(change: &OperatorChange) -> bool {
+    let OperatorChange::PutIdentity(put) = change else { return false };
+    account_attribute(&put.attribute).is_some()
+}
+
+fn has_long_period(quota: &Quota) -> bool {
+    matches!(quota, Quota::Calendar(calendar) if calendar.period().is_long())
+}
+
 fn names_long_period(record: &OverrideRecord) -> bool {
     record.quota.as_ref().is_some_and(|text| text.contains("quarter") || text.contains("year"))
 }
@@ -146,6 +159,6 @@ fn has_credits(principal: &Principal) -> bool {
     principal.rights.written().contains(Rights::CREDITS)
 }
 
-fn has_new_right(principal: &Principal) -> bool {
+fn has_scripts(principal: &Principal) -> bool {
     principal.rights.written().contains(Rights::SCRIPTS)
 }

@@ -102,8 +102,8 @@ impl<S: Storage> InstanceFile<S> {
         *self.preparation.lock().unwrap_or_else(PoisonError::into_inner) = Some(preparation);
     }
 
-    /// Does the work that was put off, if there is any. This must succeed before a snapshot or a change
-    /// is written, because no start could read them otherwise.
+    /// Does the work that was put off, if there is any. This must succeed before a snapshot or a
+    /// change is written, because no start could read them otherwise.
     ///
     /// # Errors
     /// The operating system's. The next call tries again.
@@ -129,13 +129,14 @@ impl<S: Storage> InstanceFile<S> {
         if format == Format::Three {
             return Ok(());
         }
+
         let mut synced = self.synced.lock().unwrap_or_else(PoisonError::into_inner);
         if *synced < format {
             let found = self.storage.read(FILE_NAME)?;
-            let mut as_high = [Format::Four, Format::Five, Format::Six]
+            let is_high_enough = [Format::Four, Format::Five, Format::Six]
                 .into_iter()
-                .filter(|other| *other >= format);
-            if as_high.any(|high| *found == self.identity.encode_as(high)) {
+                .any(|other| other >= format && *found == self.identity.encode_as(other));
+            if is_high_enough {
                 // An earlier attempt may have ended right after its rename.
                 self.storage.sync_names()?;
             } else {
@@ -188,11 +189,13 @@ impl InstanceIdentity {
         if !(FORMAT_2..=VERSION_MAX).contains(&version) {
             return Err(IdentityError::Version(version));
         }
+
         let found = u32_at(bytes, 60);
         let expected = crc32c::crc32c(&bytes[..60]);
         if found != expected {
             return Err(IdentityError::Checksum { expected, found });
         }
+
         Ok(Self {
             id: core::array::from_fn(|byte| bytes[16 + byte]),
             seed: core::array::from_fn(|byte| bytes[32 + byte]),

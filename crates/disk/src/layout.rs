@@ -120,15 +120,15 @@ pub enum SectionKind {
     RedisLink = 17,
     /// One record with the gaps of kept limits, and what else format 6 has added to them.
     GapsOfLimits = 18,
-    /// The same for customers, with a record for each one that has any.
+    /// What format 6 has added to customers, with a record for each one that has any of it.
     GapsOfCustomers = 19,
     /// The request ids that callers have chosen.
     TextIds = 20,
-    /// For each principal, how far those are forgotten.
+    /// For each principal, the time up to which its request ids are forgotten.
     ForgottenIds = 21,
     /// Prepaid credits, with a record for each balance.
     Balances = 22,
-    /// Totals.
+    /// The last section, with the [`Totals`] of the snapshot.
     End = 255,
 }
 
@@ -254,7 +254,9 @@ impl Totals {
             SectionKind::Sessions => self.sessions += records,
             _ => {}
         }
-        self.before_images += if is_before_image { records } else { 0 };
+        if is_before_image {
+            self.before_images += records;
+        }
         self.sections += 1;
     }
 }
@@ -275,7 +277,7 @@ pub struct LimitName {
     pub window: String,
 }
 
-/// A damaged place in a snapshot.
+/// Where a snapshot is damaged, and how.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Damage {
     /// Number and kind of the section, if they could be read.
@@ -286,8 +288,9 @@ pub struct Damage {
     pub what: String,
 }
 
-/// Verifies the header of a snapshot or of the file of changes. It has `N` bytes, begins with `magic`
-/// and `version`, and ends with its checksum. Returns its bytes from offset 16 on, and that checksum.
+/// Verifies the header of a snapshot or of the file of changes. It has `N` bytes, begins with
+/// `magic` and `version`, and ends with its checksum. Returns its bytes from offset 16 on, and that
+/// checksum.
 pub(super) fn verify_header<'a, const N: usize>(
     bytes: &'a [u8],
     magic: [u8; 8],
@@ -301,10 +304,12 @@ pub(super) fn verify_header<'a, const N: usize>(
     if header[..8] != magic {
         return damage(0, other_kind.to_owned());
     }
+
     let found = u32_at(header, 8);
     if found != version {
         return damage(8, format!("format version is {found}, but this program reads {version}"));
     }
+
     let checksum = crc32c::crc32c(&header[..N - 4]);
     let found = u32_at(header, N - 4);
     if found != checksum {
@@ -345,6 +350,7 @@ impl SnapshotHeader {
         ];
         put_u64s(&mut out, &numbers);
         out.extend_from_slice(&instance::KEYS_VERSION.to_le_bytes());
+
         let checksum = crc32c::crc32c(&out);
         out.extend_from_slice(&checksum.to_le_bytes());
         out.try_into().expect("the fields fill the header exactly")
@@ -371,6 +377,7 @@ impl SnapshotHeader {
             applied: (reader.u64(), reader.u64()),
             sessions_opened: reader.u64(),
         };
+
         match reader.u32() {
             // Format 2 left it out.
             0 | instance::KEYS_VERSION => Ok((header, checksum)),

@@ -1,10 +1,10 @@
 //! Everything that survives a restart: snapshots of the table, operator changes, the identity of
 //! the instance, and the log of a cluster's node.
 //!
-//! This module owns the file formats (`docs/internals/formats/disk.md` describes them by byte offset)
-//! and the order in which files are written, synced and renamed. It makes no decisions about
-//! requests and knows no frontend; `node` and `cluster` call it. Bytes from a disk never cause a
-//! panic, and no field is used before the checksum that covers it was compared.
+//! This module owns the file formats (`docs/internals/formats/disk.md` describes them by byte
+//! offset) and the order in which files are written, synced and renamed. It makes no decisions
+//! about requests and knows no frontend; `node` and `cluster` call it. Bytes from a disk never
+//! cause a panic, and no field is used before the checksum that covers it was compared.
 //!
 //! Read the files in the order in which they are declared below. `storage` is the interface to the
 //! file system, with two implementations: `files` for real files, and in tests `faulty`, a disk
@@ -12,7 +12,8 @@
 
 // Fuzz builds include the helpers of unit tests, but use only some of them.
 #![cfg_attr(all(fuzzing, not(test)), allow(dead_code, unused_imports, unused_macros))]
-// Mapping a file and asking for a lease need unsafe code. `files` and `removal` explain why it is sound.
+// Mapping a file and asking for a lease need unsafe code. `files` and `removal` explain why it is
+// sound.
 #![allow(unsafe_code)]
 
 mod storage;

@@ -1,5 +1,5 @@
-//! Which files of a data directory a node has written. It deletes and moves only those: operators and
-//! their tools keep files there too, also inside the node's folders.
+//! Which files of a data directory a node has written. It deletes and moves only those: operators
+//! and their tools keep files there too, also inside the node's folders.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -35,12 +35,13 @@ const UNFINISHED_FILES: [&str; 8] = [
 /// The folders of a data directory.
 const FOLDERS: [&str; 2] = ["log", "history"];
 
-/// Whether a node writes a file of this name at the top of its directory, and renames it once it is whole.
+/// Whether a node writes a file of this name at the top of its directory, and renames it once it is
+/// whole.
 pub(super) fn is_unfinished(name: &str) -> bool {
     UNFINISHED_FILES.contains(&name) || number_in(name, ".tmp").is_some()
 }
 
-/// The same in the folder of the log.
+/// Whether a file of this name in the folder of the log is still being written.
 pub(super) fn is_unfinished_in_log(name: &str) -> bool {
     name == "mark.tmp" || number_in(name, ".log.tmp").is_some()
 }
@@ -66,8 +67,9 @@ fn is_own(folder: &str, name: &str) -> bool {
     }
 }
 
-/// The paths of a node's files, relative to its directory, without the lock on that. `instance` is the
-/// first, because no node starts from the others without it, and `node` is the last.
+/// The paths of a node's files, relative to its directory, without the lock file of that directory.
+/// `instance` is the first, because no node starts from the others without it, and `node` is the
+/// last.
 pub(super) fn own_files(data: &Path) -> io::Result<Vec<PathBuf>> {
     let mut files = Vec::new();
     for folder in FOLDERS.into_iter().chain([""]) {
@@ -82,6 +84,8 @@ pub(super) fn own_files(data: &Path) -> io::Result<Vec<PathBuf>> {
             }
         }
     }
+
+    // `false` sorts before `true`.
     files.sort_by_key(|file| (file != Path::new(INSTANCE), file == Path::new(NODE)));
     Ok(files)
 }
@@ -102,7 +106,8 @@ pub fn delete_own_files(data: &Path) -> io::Result<()> {
     remove_empty_folders(data)
 }
 
-/// Moves a node's files to the folder `to`, which it creates if need be. After a crash, it can go on.
+/// Moves a node's files to the folder `to`, which it creates if need be. After a crash, it can go
+/// on.
 ///
 /// # Errors
 /// The operating system's.
@@ -114,6 +119,7 @@ pub fn move_own_files(data: &Path, to: &Path) -> io::Result<()> {
         let old_folder = from.parent().unwrap_or(data);
         let new_folder = target.parent().unwrap_or(to);
         create_directory(new_folder)?;
+
         match fs::rename(&from, &target) {
             // The log may have a disk of its own.
             Err(error) if error.kind() == io::ErrorKind::CrossesDevices => {
@@ -123,6 +129,7 @@ pub fn move_own_files(data: &Path, to: &Path) -> io::Result<()> {
             }
             renamed => renamed?,
         }
+
         // The order of the files must hold after a loss of power too.
         sync(new_folder)?;
         sync(old_folder)?;

@@ -4,7 +4,7 @@ use std::io;
 
 use super::format::Format;
 
-/// A piece is full with so many bytes. Making one takes well below a millisecond.
+/// A piece is full with this many bytes. Making one takes well below a millisecond.
 pub(super) const PIECE_BYTES: usize = 64 << 10;
 
 /// Takes one piece after the other.
@@ -32,27 +32,27 @@ impl Pieces {
         Self { make: Box::new(make), format: None }
     }
 
-    /// These pieces, which need the format that `format` finds.
+    /// Marks the pieces as operators' records. `format` finds the format that they need.
     pub(super) fn needing(self, format: impl Fn() -> Format + Send + Sync + 'static) -> Self {
         Self { format: Some(Box::new(format)), ..self }
     }
 
-    /// These pieces, which need this format or a later one, if they end with operators' records.
+    /// Raises the format that the pieces need to `least`, if they end with operators' records.
     #[must_use]
     pub fn at_least(self, least: Format) -> Self {
         let Self { make, format: Some(format) } = self else { return self };
         Self { make, format: Some(Box::new(move || format().max(least))) }
     }
 
-    /// The format of a snapshot with these bytes, whose other sections need `least`. Also the bytes,
-    /// followed by the [mark](Format::mark) of that format if they end with operators' records.
+    /// Appends the [mark](Format::mark) of the snapshot's format, if the pieces end with operators'
+    /// records. Also returns that format. `least` is what the other sections need.
     pub(super) fn marked(self, least: Format) -> (Self, Format) {
         let Self { make, format: Some(format) } = self else { return (self, least) };
         let format = format().max(least);
         (Self::new(move |sink| make(sink).and_then(|()| sink(format.mark()))), format)
     }
 
-    /// These pieces, after `first`.
+    /// Puts `first` before the pieces.
     #[must_use]
     pub fn after(self, first: Vec<u8>) -> Self {
         let Self { make, format } = self;
@@ -70,8 +70,8 @@ impl Pieces {
     /// All bytes.
     #[cfg(any(test, feature = "testing"))]
     pub fn to_vec(&self) -> Vec<u8> {
-        let mut all = Vec::new();
-        self.each(&mut |piece| io::Write::write_all(&mut all, piece)).expect("a `Vec` has room");
-        all
+        let mut bytes = Vec::new();
+        self.each(&mut |piece| io::Write::write_all(&mut bytes, piece)).expect("a `Vec` has room");
+        bytes
     }
 }

@@ -18,8 +18,8 @@ pub fn has_instance(data: &Path) -> bool {
     data.join(INSTANCE).exists()
 }
 
-/// Removes what an interrupted attempt has left in [`UNFINISHED_FOLDER`]. A folder of that name that has
-/// files, but no lock, is somebody else's.
+/// Removes what an interrupted attempt has left in [`UNFINISHED_FOLDER`]. A folder of that name
+/// that has files, but no lock, is somebody else's.
 ///
 /// # Errors
 /// The operating system's, also for such a folder.

@@ -1,9 +1,9 @@
 //! Removes files, and frees the space of large ones a little at a time.
 //!
-//! A file system that is mounted with `discard` tells the disk about each block that it frees, and all
-//! syncs on that disk wait meanwhile. For a few segments of the log, that takes longer than a gateway
-//! waits for an answer. So a large file loses its name at once, and a thread then shortens it in steps.
-//! If the process ends before that, the system frees the rest.
+//! A file system that is mounted with `discard` tells the disk about each block that it frees, and
+//! all syncs on that disk wait meanwhile. For a few segments of the log, that takes longer than a
+//! gateway waits for an answer. So a large file loses its name at once, and a thread then shortens
+//! it in steps. If the process ends before that, the system frees the rest.
 
 use std::collections::VecDeque;
 use std::fs::{self, File, OpenOptions};
@@ -23,10 +23,12 @@ const PAUSE: Duration = Duration::from_millis(10);
 /// segments beyond the log's budget are enough for these.
 const FILES_MAX: usize = 16;
 
-/// Files wait only while their disk has this many times their size free, so no write fails for them.
+/// Files wait only while their disk has this many times their size free, so no write fails for
+/// them.
 const CAPACITY_FACTOR: u64 = 8;
 
-/// While there are any, a thread shortens the first.
+/// The removed files whose space is not freed yet. While there are any, a thread shortens the
+/// first.
 static WAITING: Mutex<VecDeque<Arc<RemovedFile>>> = Mutex::new(VecDeque::new());
 
 /// A file without a name. Closing it frees all that is left of it.
@@ -46,14 +48,21 @@ pub(super) fn remove_file(directory: &Path, name: &str) -> io::Result<()> {
     let is_large = fs::symlink_metadata(&path)?.len() > STEP_BYTES;
     let opened = is_large.then(|| OpenOptions::new().write(true).open(&path));
     fs::remove_file(&path)?;
+
     let Some(Ok(file)) = opened else { return Ok(()) };
     if file.metadata().is_ok_and(|metadata| metadata.nlink() == 0) && may_shorten(&file) {
         let mut waiting = waiting();
-        let thread = || std::thread::Builder::new().name("removal".to_owned()).spawn(free_all);
-        if waiting.len() < FILES_MAX && (!waiting.is_empty() || thread().is_ok()) {
+        // The thread ends when no file waits, so the first file needs a new one.
+        let has_thread = !waiting.is_empty() || start_thread().is_ok();
+        if has_thread && waiting.len() < FILES_MAX {
             waiting.push_back(Arc::new(RemovedFile { file, directory: directory.to_owned() }));
         }
     }
+    Ok(())
+}
+
+fn start_thread() -> io::Result<()> {
+    std::thread::Builder::new().name("removal".to_owned()).spawn(free_all)?;
     Ok(())
 }
 
@@ -91,10 +100,11 @@ fn may_shorten(file: &File) -> bool {
     has_capacity(file) && is_only_use(file)
 }
 
+/// Whether the file's disk has so much free space that the file can wait, see [`CAPACITY_FACTOR`].
 fn has_capacity(file: &File) -> bool {
-    let (Ok(metadata), Ok(disk)) = (file.metadata(), rustix::fs::fstatvfs(file)) else {
-        return false;
-    };
+    let Ok(metadata) = file.metadata() else { return false };
+    let Ok(disk) = rustix::fs::fstatvfs(file) else { return false };
+
     let bytes = metadata.len().max(waiting_bytes(metadata.dev()));
     disk.f_bavail.saturating_mul(disk.f_frsize) / CAPACITY_FACTOR >= bytes
 }
@@ -106,7 +116,8 @@ fn is_only_use(file: &File) -> bool {
     let descriptor = std::os::fd::AsRawFd::as_raw_fd(file);
     // Safety: the descriptor is open, and these commands take a number and touch no memory.
     let set = |command, value: libc::c_int| unsafe { libc::fcntl(descriptor, command, value) } == 0;
-    // If somebody opens the file during the lease, a signal comes. The usual one would end the process.
+    // If somebody opens the file during the lease, a signal comes. The usual one would end the
+    // process.
     set(F_SETSIG, libc::SIGURG)
         && set(libc::F_SETLEASE, libc::F_WRLCK)
         && set(libc::F_SETLEASE, libc::F_UNLCK)

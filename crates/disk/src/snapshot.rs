@@ -1,6 +1,5 @@
 //! Writes a captured state as a snapshot while decisions go on, and loads one.
 
-use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::ops::Deref;
@@ -12,12 +11,14 @@ use tollkeeper_engine::charge::LimitId;
 use tollkeeper_engine::credits::{Balance, SavedCredits};
 use tollkeeper_engine::memory::Ledger;
 use tollkeeper_engine::quota::Kind;
-use tollkeeper_engine::reservation::{RECORDS_MAX, Reservation};
+use tollkeeper_engine::reservation::{RECORDS_MAX, Reservation, SavedReservations};
 use tollkeeper_engine::session::{GivenPermit, SavedSession, SavedTextIds};
 use tollkeeper_engine::state::{Capture, Contents, Saved, Skip, State};
-use tollkeeper_engine::store::StoreEntry;
 use tollkeeper_engine::store::effects::LINK_MAX;
-use tollkeeper_engine::table::{Counter, FoundIn, Loader, Table, TooManyChanges, WalkProgress};
+use tollkeeper_engine::store::{Store, StoreEntry};
+use tollkeeper_engine::table::{
+    Counter, FoundIn, Loader, Snapshot, Table, TooManyChanges, WalkProgress,
+};
 use tollkeeper_engine::time::{Nanos, Now, Timestamp, UtcTime};
 use tollkeeper_engine::totals::{Customer, SavedTotals, sorted};
 use tollkeeper_platform::clock::SystemClock;
@@ -74,7 +75,7 @@ impl From<TooManyChanges> for WriteError {
 
 /// A snapshot that is not written yet. [`SnapshotHeader`] explains the fields that go there.
 pub struct PendingSnapshot {
-    /// The state.
+    /// The counters and all other state, as they were at `now`.
     pub state: Capture,
     /// When it was captured.
     pub now: Now,
@@ -98,7 +99,8 @@ pub struct PendingSnapshot {
 pub(super) fn write<S: Storage>(
     storage: &S,
     name: &str,
-    (identity, number): (InstanceIdentity, u64),
+    identity: InstanceIdentity,
+    number: u64,
     pending: PendingSnapshot,
     pace: &mut dyn FnMut(),
 ) -> Result<WrittenSnapshot, WriteError> {
@@ -107,8 +109,7 @@ pub(super) fn write<S: Storage>(
     while !snapshot.can_walk() {
         pace();
     }
-    let format = Cell::new(Format::Three);
-    let need = |needed: Format| format.set(format.get().max(needed));
+
     let header = SnapshotHeader {
         instance: identity.id,
         seed: identity.seed,
@@ -124,68 +125,31 @@ pub(super) fn write<S: Storage>(
     let header = header.encode();
     let mut file = storage.create(name)?;
     file.write_all(&header)?;
+
     let mut out = SectionWriter { file, encoder: Encoder::new(&header), unsynced: 0 };
+
     out.put_all(SectionKind::Limits, &limits, pace, |out, limit| put_limit(out, limit).into())?;
+
+    // The snapshot has the highest format that any of its records needs.
+    let mut format = Format::Three;
     out.put_each(SectionKind::Windows, snapshot.windows(), pace, |out, window| {
-        need(Format::of_window(window.get()));
+        format = format.max(Format::of_window(window.get()));
         put_window(out, window);
     })?;
-    out.put_each(SectionKind::Sessions, &saved.sessions, pace, put_session)?;
-    out.put_all(SectionKind::SessionPermits, &saved.sessions, pace, put_session_permits)?;
-    let with_payers = saved.sessions.iter().filter(|session| !session.payers.is_empty());
-    out.put_each(SectionKind::SessionPayers, with_payers, pace, |out, session| {
-        need(Format::Five);
-        put_u64s(out, &[session.name]);
-        out.extend(session.payers.iter().flat_map(|payers| payers.0.to_le_bytes()));
-    })?;
-    out.put_each(
-        SectionKind::Reservations,
-        saved.reservations.iter(),
-        pace,
-        |out, reservation| {
-            need(Format::four_if(reservation.has_long_period()));
-            if reservation.has_weights() || reservation.has_payments() {
-                need(Format::Six);
-            }
-            reservation.write(&mut |words| put_u64s(out, words));
-        },
-    )?;
-    out.put_each(SectionKind::Holders, saved.ledger.words(), pace, |out, all| {
-        need(Format::Four);
-        put_u64s(out, &all);
-    })?;
-    out.put_each(SectionKind::Skips, saved.skips.all(), pace, |out, skip| {
-        need(Format::Five);
-        put_u64s(out, &[skip.at.as_nanos(), skip.span.get()]);
-    })?;
-    let mut counters = CounterRecords::default();
-    loop {
-        let walked = snapshot.walk(SLOTS_PER_STEP, |found, counter| {
-            need(Format::of_counter(counter));
-            counters.add(found, counter);
-        })?;
-        counters
-            .flush(if walked == WalkProgress::Complete { 0 } else { SECTION_BYTES }, &mut out)?;
-        if walked == WalkProgress::Complete {
-            break;
-        }
-        pace();
-    }
+    format = format.max(out.put_sessions(&saved.sessions, pace)?);
+    format = format.max(out.put_reservations(&saved.reservations, pace)?);
+    format = format.max(out.put_holders_and_skips(&saved, pace)?);
+
+    format = format.max(out.put_counters(&mut snapshot, pace)?);
     let before_images = snapshot.changes();
     drop(snapshot);
-    need(out.put_totals(saved.totals, pace)?);
-    need(out.put_credits(saved.credits, &limits, pace)?);
-    need(out.put_text_ids(saved.text_ids, pace)?);
-    out.put_each(SectionKind::RedisKeys, saved.store.live(now.time), pace, |out, entry| {
-        need(Format::four_if(!entry.is_old()));
-        entry.encode(out);
-    })?;
-    let link = Some(saved.store.links().0).filter(|link| *link > 0);
-    out.put_each(SectionKind::RedisLink, link, pace, |out, link| {
-        need(Format::Four);
-        put_u64s(out, &[link]);
-    })?;
-    let (cluster, format) = cluster.marked(format.get());
+
+    format = format.max(out.put_totals(saved.totals, pace)?);
+    format = format.max(out.put_credits(saved.credits, &limits, pace)?);
+    format = format.max(out.put_text_ids(saved.text_ids, pace)?);
+    format = format.max(out.put_redis_keys(&saved.store, now.time, pace)?);
+
+    let (cluster, format) = cluster.marked(format);
     out.put_pieces(SectionKind::Cluster, &cluster, pace)?;
     let (totals, end) = out.encoder.end();
     out.file.write_all(&end)?;
@@ -231,14 +195,14 @@ impl<F: File> SectionWriter<F> {
         kind: SectionKind,
         items: impl IntoIterator<Item = T>,
         pace: &mut dyn FnMut(),
-        encode: impl Fn(&mut Vec<u8>, T) -> u32,
+        mut encode: impl FnMut(&mut Vec<u8>, T) -> u32,
     ) -> io::Result<()> {
-        let is_whole =
+        let has_one_section =
             matches!(kind, SectionKind::Limits | SectionKind::Windows | SectionKind::Sessions);
         let mut records = Records::default();
         for item in items {
             records.count += encode(&mut records.payload, item);
-            if records.payload.len() >= SECTION_BYTES && !is_whole {
+            if records.payload.len() >= SECTION_BYTES && !has_one_section {
                 self.put(kind, false, &mut records)?;
                 pace();
             }
@@ -252,7 +216,7 @@ impl<F: File> SectionWriter<F> {
         kind: SectionKind,
         items: impl IntoIterator<Item = T>,
         pace: &mut dyn FnMut(),
-        encode: impl Fn(&mut Vec<u8>, T),
+        mut encode: impl FnMut(&mut Vec<u8>, T),
     ) -> io::Result<()> {
         self.put_all(kind, items, pace, |out, item| {
             encode(out, item);
@@ -260,11 +224,113 @@ impl<F: File> SectionWriter<F> {
         })
     }
 
+    /// Writes the sessions with their permits and payers, and returns the format that they need.
+    fn put_sessions(
+        &mut self,
+        sessions: &[SavedSession],
+        pace: &mut dyn FnMut(),
+    ) -> io::Result<Format> {
+        self.put_each(SectionKind::Sessions, sessions, pace, put_session)?;
+        self.put_all(SectionKind::SessionPermits, sessions, pace, put_session_permits)?;
+
+        let mut format = Format::Three;
+        let with_payers = sessions.iter().filter(|session| !session.payers.is_empty());
+        self.put_each(SectionKind::SessionPayers, with_payers, pace, |out, session| {
+            format = Format::Five;
+            put_u64s(out, &[session.name]);
+            out.extend(session.payers.iter().flat_map(|payers| payers.0.to_le_bytes()));
+        })?;
+        Ok(format)
+    }
+
+    /// Writes the reservations, and returns the format that they need.
+    fn put_reservations(
+        &mut self,
+        reservations: &SavedReservations,
+        pace: &mut dyn FnMut(),
+    ) -> io::Result<Format> {
+        let mut format = Format::Three;
+        self.put_each(SectionKind::Reservations, reservations.iter(), pace, |out, reservation| {
+            format = format.max(Format::four_if(reservation.has_long_period()));
+            if reservation.has_weights() || reservation.has_payments() {
+                format = format.max(Format::Six);
+            }
+            reservation.write(&mut |words| put_u64s(out, words));
+        })?;
+        Ok(format)
+    }
+
+    /// Writes the holders and the skips of wall time, and returns the format that they need.
+    fn put_holders_and_skips(
+        &mut self,
+        saved: &Saved,
+        pace: &mut dyn FnMut(),
+    ) -> io::Result<Format> {
+        let mut format = Format::Three;
+        self.put_each(SectionKind::Holders, saved.ledger.words(), pace, |out, words| {
+            format = format.max(Format::Four);
+            put_u64s(out, &words);
+        })?;
+        self.put_each(SectionKind::Skips, saved.skips.all(), pace, |out, skip| {
+            format = format.max(Format::Five);
+            put_u64s(out, &[skip.at.as_nanos(), skip.span.get()]);
+        })?;
+        Ok(format)
+    }
+
+    /// Walks the table in steps and writes its counters. Returns the format that they need.
+    fn put_counters(
+        &mut self,
+        snapshot: &mut Snapshot<Arc<Table>>,
+        pace: &mut dyn FnMut(),
+    ) -> Result<Format, WriteError> {
+        let mut format = Format::Three;
+        let mut counters = CounterRecords::default();
+        loop {
+            let progress = snapshot.walk(SLOTS_PER_STEP, |found_in, counter| {
+                format = format.max(Format::of_counter(counter));
+                counters.add(found_in, counter);
+            })?;
+            if progress == WalkProgress::Complete {
+                counters.flush(0, self)?;
+                return Ok(format);
+            }
+
+            counters.flush(SECTION_BYTES, self)?;
+            pace();
+        }
+    }
+
+    /// Writes the keys of Redis clients that are live at `now`, and returns the format that they
+    /// need.
+    fn put_redis_keys(
+        &mut self,
+        store: &Store,
+        now: Timestamp,
+        pace: &mut dyn FnMut(),
+    ) -> io::Result<Format> {
+        let mut format = Format::Three;
+        self.put_each(SectionKind::RedisKeys, store.live(now), pace, |out, entry| {
+            format = format.max(Format::four_if(!entry.is_old()));
+            entry.encode(out);
+        })?;
+
+        let (link, _) = store.links();
+        if link > 0 {
+            format = format.max(Format::Four);
+            self.put_each(SectionKind::RedisLink, [link], pace, |out, link| {
+                put_u64s(out, &[link])
+            })?;
+        }
+        Ok(format)
+    }
+
     /// Writes the totals, and returns the format that they need.
     fn put_totals(&mut self, totals: SavedTotals, pace: &mut dyn FnMut()) -> io::Result<Format> {
         if totals.series.is_empty() {
             return Ok(Format::Three);
         }
+
         self.put_each(SectionKind::KeptLimits, [&totals], pace, |out, totals| {
             totals.encode_head(out)
         })?;
@@ -282,6 +348,7 @@ impl<F: File> SectionWriter<F> {
         } else {
             Format::Five
         };
+
         self.put_each(SectionKind::GapsOfLimits, head, pace, |out, head| {
             head.encode_additions(out)
         })?;
@@ -329,6 +396,7 @@ impl<F: File> SectionWriter<F> {
         if records.count == 0 {
             return Ok(());
         }
+
         let Records { payload, count } = records;
         self.file.write_all(&self.encoder.section(kind, is_before_image, *count, payload))?;
         self.write(payload)?;
@@ -347,18 +415,22 @@ impl<F: File> SectionWriter<F> {
     ) -> io::Result<()> {
         let mut length = 0;
         let mut checksum = 0;
-        let mut pace = |piece: &[u8]| (piece.len() >= PIECE_BYTES).then(&mut *pace);
         pieces.each(&mut |piece| {
             length += piece.len();
             checksum = crc32c::crc32c_append(checksum, piece);
-            pace(piece);
+            if piece.len() >= PIECE_BYTES {
+                pace();
+            }
             Ok(())
         })?;
         if length > 0 {
-            self.file.write_all(&self.encoder.section_of(kind, false, 1, (length, checksum)))?;
+            self.file.write_all(&self.encoder.section_of(kind, false, 1, length, checksum))?;
         }
+
         pieces.each(&mut |piece| {
-            pace(piece);
+            if piece.len() >= PIECE_BYTES {
+                pace();
+            }
             self.write(piece)
         })
     }
@@ -384,25 +456,34 @@ struct Records {
 const COUNTER_KINDS: [SectionKind; 4] =
     [SectionKind::Narrow, SectionKind::Cells, SectionKind::Rings, SectionKind::Shares];
 
-/// Records of counters, by kind: first those for ordinary sections, then the before-images.
+/// Records of counters that are not written yet, for each of [`COUNTER_KINDS`].
 #[derive(Default)]
-struct CounterRecords([[Records; COUNTER_KINDS.len()]; 2]);
+struct CounterRecords {
+    ordinary: [Records; COUNTER_KINDS.len()],
+    before_images: [Records; COUNTER_KINDS.len()],
+}
 
 impl CounterRecords {
-    fn add(&mut self, found: FoundIn, counter: &Counter<'_>) {
+    fn add(&mut self, found_in: FoundIn, counter: &Counter<'_>) {
         let kind = section_of(counter);
         let index = COUNTER_KINDS.iter().position(|known| *known == kind).unwrap_or_default();
-        let records = &mut self.0[usize::from(found == FoundIn::BeforeImage)][index];
+        let records = if found_in == FoundIn::BeforeImage {
+            &mut self.before_images[index]
+        } else {
+            &mut self.ordinary[index]
+        };
         put_counter(&mut records.payload, counter);
         records.count += 1;
     }
 
     /// Writes a section for each kind that has at least this many bytes.
     fn flush<F: File>(&mut self, bytes_min: usize, out: &mut SectionWriter<F>) -> io::Result<()> {
-        for (before_image, kinds) in self.0.iter_mut().enumerate() {
+        for (is_before_image, kinds) in
+            [(false, &mut self.ordinary), (true, &mut self.before_images)]
+        {
             for (kind, records) in COUNTER_KINDS.into_iter().zip(kinds) {
                 if records.payload.len() >= bytes_min {
-                    out.put(kind, before_image == 1, records)?;
+                    out.put(kind, is_before_image, records)?;
                 }
             }
         }
@@ -448,7 +529,8 @@ impl<B: Deref<Target = [u8]> + Sync> VerifiedSnapshot<B> {
     pub fn limits(&self) -> Result<Vec<LimitName>, Damage> {
         let mut limits = Vec::new();
         self.read_each(SectionKind::Limits, "the names of a limit are malformed", |reader| {
-            reader.limit().map(|limit| limits.push(limit))
+            limits.push(reader.limit()?);
+            Some(())
         })?;
         Ok(limits)
     }
@@ -461,9 +543,11 @@ impl<B: Deref<Target = [u8]> + Sync> VerifiedSnapshot<B> {
                 permits.entry(session).or_default().push((sequence, permit));
             }
         }
+
         let sections = self.sections_of(SectionKind::SessionPayers);
         let mut payers: BTreeMap<_, _> =
             sections.flat_map(|section| section.session_payers(&self.bytes)).collect();
+
         let sections = self.sections_of(SectionKind::Sessions);
         let mut sessions: Vec<SavedSession> =
             sections.flat_map(|section| section.sessions(&self.bytes)).collect();
@@ -486,24 +570,24 @@ impl<B: Deref<Target = [u8]> + Sync> VerifiedSnapshot<B> {
     ) -> io::Result<()> {
         let header = header.encode();
         out.write_all(&header)?;
+
         let mut encoder = Encoder::new(&header);
         for section in &self.outline.sections {
             let kind = section.kind;
             let payload = section.payload_of(&self.bytes);
             let payload = if kind == SectionKind::Cluster { cluster } else { &payload };
-            out.write_all(&encoder.section(
-                kind,
-                section.is_before_image,
-                section.records,
-                payload,
-            ))?;
+            let section_header =
+                encoder.section(kind, section.is_before_image, section.records, payload);
+            out.write_all(&section_header)?;
             out.write_all(payload)?;
         }
-        out.write_all(&encoder.end().1)
+
+        let (_, end) = encoder.end();
+        out.write_all(&end)
     }
 
-    /// The bytes that only `cluster` reads. Empty if a node that ran alone wrote the snapshot in data
-    /// format 2.
+    /// The bytes that only `cluster` reads. Empty if a node that ran alone wrote the snapshot in
+    /// data format 2.
     pub fn cluster(&self) -> &[u8] {
         let section = self.sections_of(SectionKind::Cluster).next();
         section.map_or(&[], |section| &self.bytes[section.payload.clone()])
@@ -535,6 +619,7 @@ impl<B: Deref<Target = [u8]> + Sync> VerifiedSnapshot<B> {
             limits[index] = id.unwrap_or(LimitId::INLINE);
             is_known[index] = id.is_some();
         }
+
         let Contents { mut table, mut saved } = state.empty();
         self.load_saved(&mut saved, &limits)?;
         let counts = self.load_counters(&mut table, &limits, &is_known)?;
@@ -542,15 +627,18 @@ impl<B: Deref<Target = [u8]> + Sync> VerifiedSnapshot<B> {
         Ok((Contents { table, saved }, counts))
     }
 
+    /// Loads all but the counters. `limits` maps the numbers of limits in the snapshot to those in
+    /// the policy in force.
     fn load_saved(&self, saved: &mut Saved, limits: &[LimitId]) -> Result<(), Damage> {
         let SnapshotHeader { next_permit, sessions_opened, .. } = self.outline.header;
         saved.next_permit = next_permit;
         saved.sessions_opened = sessions_opened;
         saved.sessions = self.sessions();
+
         let number_of =
             |old: LimitId| limits.get(usize::from(old.0)).copied().unwrap_or(LimitId::INLINE);
         self.read_each(SectionKind::Holders, "the holders are malformed", |reader| {
-            saved.ledger = Ledger::read(&mut || (reader.0.len() >= 8).then(|| reader.u64()))?;
+            saved.ledger = Ledger::read(&mut || reader.try_u64())?;
             saved.ledger.renumber(number_of);
             Some(())
         })?;
@@ -560,47 +648,73 @@ impl<B: Deref<Target = [u8]> + Sync> VerifiedSnapshot<B> {
             saved.skips.push(Skip { at, span });
             Some(())
         })?;
+
         let malformed = "a reservation is malformed, or one too many";
         let mut records = 0;
         self.read_each(SectionKind::Reservations, malformed, |reader| {
-            let mut read = Reservation::read(&mut || (reader.0.len() >= 8).then(|| reader.u64()))?;
-            read.renumber(number_of);
-            records += read.records();
-            (records <= RECORDS_MAX).then(|| saved.reservations.push(Arc::new(read)))
+            let mut reservation = Reservation::read(&mut || reader.try_u64())?;
+            reservation.renumber(number_of);
+            records += reservation.records();
+            if records > RECORDS_MAX {
+                return None;
+            }
+            saved.reservations.push(Arc::new(reservation));
+            Some(())
         })?;
+
+        self.load_totals(&mut saved.totals)?;
+        self.read_each(SectionKind::Balances, "a prepaid balance is malformed", |reader| {
+            let (key, balance) = Balance::decode(&mut reader.0)?;
+            saved.credits.insert(key, balance);
+            Some(())
+        })?;
+        self.load_text_ids(&mut saved.text_ids)?;
+        self.load_redis_keys(&mut saved.store)
+    }
+
+    /// The order matters: the head replaces all totals, and gaps are added to what is loaded.
+    fn load_totals(&self, totals: &mut SavedTotals) -> Result<(), Damage> {
         self.read_each(SectionKind::KeptLimits, "the kept limits are malformed", |reader| {
-            SavedTotals::decode_head(&mut reader.0).map(|head| saved.totals = head)
+            *totals = SavedTotals::decode_head(&mut reader.0)?;
+            Some(())
         })?;
         self.read_each(SectionKind::Customers, "the totals of a key are malformed", |reader| {
-            Customer::decode(&mut reader.0)
-                .map(|(key, customer)| saved.totals.insert(key, customer))
+            let (key, customer) = Customer::decode(&mut reader.0)?;
+            totals.insert(key, customer);
+            Some(())
         })?;
+
         self.read_each(SectionKind::GapsOfLimits, "the gaps of limits are malformed", |reader| {
-            saved.totals.decode_additions(&mut reader.0)
+            totals.decode_additions(&mut reader.0)
         })?;
-        self.read_each(
-            SectionKind::GapsOfCustomers,
-            "the gaps of a key are malformed",
-            |reader| saved.totals.decode_additions_of_customer(&mut reader.0),
-        )?;
-        self.read_each(SectionKind::Balances, "a prepaid balance is malformed", |reader| {
-            Balance::decode(&mut reader.0).map(|(key, balance)| saved.credits.insert(key, balance))
-        })?;
+        self.read_each(SectionKind::GapsOfCustomers, "the gaps of a key are malformed", |reader| {
+            totals.decode_additions_of_customer(&mut reader.0)
+        })
+    }
+
+    fn load_text_ids(&self, ids: &mut SavedTextIds) -> Result<(), Damage> {
         self.read_each(SectionKind::TextIds, "a request id is malformed", |reader| {
-            saved.text_ids.decode(&mut reader.0)
+            ids.decode(&mut reader.0)
         })?;
         self.read_each(SectionKind::ForgottenIds, "the owner of ids is malformed", |reader| {
             let owner = reader.u64().try_into().ok()?;
-            saved.text_ids.forgotten_through.insert(owner, Timestamp::from_nanos(reader.u64()));
+            ids.forgotten_through.insert(owner, Timestamp::from_nanos(reader.u64()));
+            Some(())
+        })
+    }
+
+    fn load_redis_keys(&self, store: &mut Store) -> Result<(), Damage> {
+        self.read_each(SectionKind::RedisLink, "the link of effects is too high", |reader| {
+            let link = reader.u64();
+            if link > LINK_MAX {
+                return None;
+            }
+            store.load_link(link);
             Some(())
         })?;
-        self.read_each(SectionKind::RedisLink, "the link of effects is too high", |reader| {
-            Some(reader.u64())
-                .filter(|link| *link <= LINK_MAX)
-                .map(|link| saved.store.load_link(link))
-        })?;
         self.read_each(SectionKind::RedisKeys, "the key is malformed", |reader| {
-            StoreEntry::decode(&mut reader.0).map(|entry| saved.store.load(entry))
+            store.load(StoreEntry::decode(&mut reader.0)?);
+            Some(())
         })
     }
 
@@ -617,6 +731,7 @@ impl<B: Deref<Target = [u8]> + Sync> VerifiedSnapshot<B> {
         let totals = self.outline.totals;
         table.reserve(totals.counters() - totals.stored);
         let table = &*table;
+
         let sections: Vec<Section> = self
             .outline
             .sections
@@ -624,6 +739,7 @@ impl<B: Deref<Target = [u8]> + Sync> VerifiedSnapshot<B> {
             .filter(|section| COUNTER_KINDS.contains(&section.kind))
             .cloned()
             .collect();
+
         let sums = Mutex::new(LoadCounts { counters: totals.stored, of_unknown_limits: 0 });
         in_parallel(&sections, |section| {
             let loader = Loader::new(table, limits, &windows);
@@ -631,12 +747,18 @@ impl<B: Deref<Target = [u8]> + Sync> VerifiedSnapshot<B> {
             let mut counts = LoadCounts::default();
             section.for_each_counter(&self.bytes, |counter| {
                 let is_new = loader.load(counter).map_err(|invalid| invalid.0)?;
-                counts.counters += u64::from(is_new);
+                if !is_new {
+                    return Ok(());
+                }
+
+                counts.counters += 1;
                 let known = is_known.get(usize::from(counter.limit.0)).copied();
-                let is_unknown = known.map_or(counter.limit != LimitId::INLINE, |known| !known);
-                counts.of_unknown_limits += u64::from(is_new && is_unknown);
+                if !known.unwrap_or(counter.limit == LimitId::INLINE) {
+                    counts.of_unknown_limits += 1;
+                }
                 Ok(())
             })?;
+
             let mut sums = sums.lock().unwrap_or_else(PoisonError::into_inner);
             sums.counters += counts.counters;
             sums.of_unknown_limits += counts.of_unknown_limits;
@@ -645,16 +767,18 @@ impl<B: Deref<Target = [u8]> + Sync> VerifiedSnapshot<B> {
         Ok(sums.into_inner().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Reads the records of one kind. If `read` returns `None`, the record is damaged as `what` says.
+    /// Reads the records of one kind. If `read` returns `None`, the record is damaged as `what`
+    /// says.
     fn read_each(
         &self,
         kind: SectionKind,
         what: &'static str,
         mut read: impl FnMut(&mut ByteReader<'_>) -> Option<()>,
     ) -> Result<(), Damage> {
-        self.sections_of(kind).try_for_each(|section| {
-            section.for_each_record(&self.bytes, |reader| read(reader).ok_or(what))
-        })
+        for section in self.sections_of(kind) {
+            section.for_each_record(&self.bytes, |reader| read(reader).ok_or(what))?;
+        }
+        Ok(())
     }
 
     fn sections_of(&self, kind: SectionKind) -> impl Iterator<Item = &Section> {
@@ -673,6 +797,7 @@ fn in_parallel(
     if threads <= 1 {
         return sections.iter().try_for_each(work);
     }
+
     let next = AtomicUsize::new(0);
     let first = Mutex::new(None::<Damage>);
     std::thread::scope(|scope| {
@@ -690,5 +815,6 @@ fn in_parallel(
             });
         }
     });
+
     first.into_inner().unwrap_or_else(PoisonError::into_inner).map_or(Ok(()), Err)
 }

@@ -141,5 +141,5 @@ pub(super) fn replace_file<S: Storage>(
 pub(super) fn number_in(name: &str, ending: &str) -> Option<u64> {
     let digits = name.strip_suffix(ending)?;
     let is_number = digits.len() == 12 && digits.bytes().all(|byte| byte.is_ascii_digit());
-    is_number.then(|| digits.parse().ok()).flatten()
+    if is_number { digits.parse().ok() } else { None }
 }

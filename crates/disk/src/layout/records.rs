@@ -32,6 +32,7 @@ pub(crate) fn put_counter(out: &mut Vec<u8>, counter: &Counter<'_>) {
     // A node of format 3 ignores the byte before the detail, and refuses a detail above 24 bits.
     let detail = counter.detail & 0xff_ffff;
     let detail_high = (counter.detail >> 24) as u8;
+
     match counter.state {
         CounterState::Narrow(value) => {
             let mut record = [0; NARROW_BYTES];
@@ -44,8 +45,9 @@ pub(crate) fn put_counter(out: &mut Vec<u8>, counter: &Counter<'_>) {
             record[28..].copy_from_slice(&detail.to_le_bytes());
             out.extend_from_slice(&record);
         }
-        CounterState::Cell([a, b, c, d]) => {
-            put_u64s(out, &[high, low, a, b, c, d]);
+        CounterState::Cell(words) => {
+            put_u64s(out, &[high, low]);
+            put_u64s(out, &words);
             out.extend_from_slice(&limit);
             out.extend_from_slice(&[counter.kind as u8, detail_high]);
             out.extend_from_slice(&detail.to_le_bytes());
@@ -57,6 +59,7 @@ pub(crate) fn put_counter(out: &mut Vec<u8>, counter: &Counter<'_>) {
                 0x1_0000..=0xffff_ffff => 4,
                 _ => 8,
             };
+
             put_u64s(out, &[high, low]);
             out.extend_from_slice(&limit);
             out.extend_from_slice(&[counter.kind as u8, width as u8]);
@@ -83,6 +86,7 @@ pub(crate) fn put_limit(out: &mut Vec<u8>, limit: &LimitName) -> bool {
     if names.iter().any(|name| name.len() > usize::from(u16::MAX)) {
         return false;
     }
+
     out.extend_from_slice(&limit.id.0.to_le_bytes());
     out.extend_from_slice(&[limit.kind as u8, 0]);
     for name in names {
@@ -144,6 +148,7 @@ impl ByteReader<'_> {
         if self.0.len() < RING_HEAD_BYTES {
             return Err(CUT_OFF);
         }
+
         let key = self.key();
         let limit = LimitId(self.u16());
         let kind = self.kind()?;
@@ -152,12 +157,14 @@ impl ByteReader<'_> {
         ring.newest = self.u64();
         ring.sub_ns = self.u64();
         ring.total = 0;
+
         if ![2, 4, 8].contains(&width) {
             return Err("the counts of a sliding window must be 2, 4 or 8 bytes wide");
         }
         if self.0.len() < SUB_WINDOWS * width {
             return Err(CUT_OFF);
         }
+
         for count in &mut ring.counts {
             *count = match width {
                 2 => self.u16().into(),
@@ -178,7 +185,7 @@ impl ByteReader<'_> {
         let lease = Nanos::new(self.u64());
         let limit = LimitId(self.u16());
         let number = self.u8();
-        self.array::<5>();
+        let _padding = self.array::<5>();
         let state =
             CounterState::PermitShare(PermitShare { serial, number, units, expires_at, lease });
         Counter { key, kind: Kind::Concurrent, limit, detail: u16::MAX.into(), state }
@@ -190,15 +197,21 @@ impl ByteReader<'_> {
         }
         let id = LimitId(self.u16());
         let kind = limit_kind(self.u8())?;
-        self.u8();
-        let lengths = [self.u16(), self.u16(), self.u16()];
-        let mut text = |length: u16| {
-            let (text, rest) = self.0.split_at_checked(length.into())?;
-            self.0 = rest;
-            Some(core::str::from_utf8(text).ok()?.to_owned())
-        };
-        let [api, name, window] = [text(lengths[0])?, text(lengths[1])?, text(lengths[2])?];
+        let _padding = self.u8();
+
+        let api_bytes = self.u16();
+        let name_bytes = self.u16();
+        let window_bytes = self.u16();
+        let api = self.text(api_bytes)?;
+        let name = self.text(name_bytes)?;
+        let window = self.text(window_bytes)?;
         Some(LimitName { id, kind, api, name, window })
+    }
+
+    fn text(&mut self, length: u16) -> Option<String> {
+        let (text, rest) = self.0.split_at_checked(length.into())?;
+        self.0 = rest;
+        Some(core::str::from_utf8(text).ok()?.to_owned())
     }
 
     pub(super) fn session(&mut self) -> SavedSession {
@@ -217,12 +230,13 @@ impl ByteReader<'_> {
         }
     }
 
+    /// Reads the session and the sequence number of a request, and the permit that it was given.
     pub(super) fn session_permit(&mut self) -> ([u64; 2], GivenPermit) {
         let request = [self.u64(), self.u64()];
         let id = PermitId(self.array());
         let ends_at = Timestamp::from_nanos(self.u64());
         let holders = self.u32();
-        let _ = self.u32();
+        let _padding = self.u32();
         (request, GivenPermit { id, ends_at, holders })
     }
 }

@@ -74,20 +74,22 @@ impl Encoder {
         records: u32,
         payload: &[u8],
     ) -> [u8; SECTION_HEADER_BYTES] {
-        self.section_of(kind, is_before_image, records, (payload.len(), crc32c::crc32c(payload)))
+        self.section_of(kind, is_before_image, records, payload.len(), crc32c::crc32c(payload))
     }
 
-    /// The same for a payload with this length and checksum.
+    /// Returns the header of the next section, whose payload has this length and checksum.
     pub(crate) fn section_of(
         &mut self,
         kind: SectionKind,
         is_before_image: bool,
         records: u32,
-        (length, checksum): (usize, u32),
+        length: usize,
+        checksum: u32,
     ) -> [u8; SECTION_HEADER_BYTES] {
         let number = self.totals.sections as u32;
         self.totals.add_section(kind, is_before_image, records.into());
         self.totals.bytes += (SECTION_HEADER_BYTES + length) as u64;
+
         let mut out = Vec::with_capacity(SECTION_HEADER_BYTES);
         out.extend_from_slice(&SECTION_MAGIC);
         out.extend_from_slice(&(kind as u16).to_le_bytes());
@@ -96,6 +98,7 @@ impl Encoder {
         out.extend_from_slice(&records.to_le_bytes());
         out.extend_from_slice(&(length as u64).to_le_bytes());
         out.extend_from_slice(&checksum.to_le_bytes());
+
         self.chain = crc32c::crc32c_append(self.chain, &out);
         out.extend_from_slice(&self.chain.to_le_bytes());
         out.try_into().expect("the fields fill the header exactly")
@@ -106,6 +109,7 @@ impl Encoder {
         let mut totals = self.totals;
         totals.sections += 1;
         totals.bytes += (SECTION_HEADER_BYTES + END_BYTES) as u64;
+
         let numbers = [
             totals.narrow,
             totals.cells,
@@ -133,7 +137,9 @@ pub(crate) fn read_outline(bytes: &[u8]) -> Result<Outline, Damage> {
     let mut sections = Vec::new();
     let mut counted = Totals::default();
     let mut offset = HEADER_BYTES;
+    // Format 2 has zeros where later ones have the version of their keys.
     let is_format_2 = u32_at(bytes, HEADER_BYTES - 8) == 0;
+
     loop {
         let number = sections.len() as u32;
         let section = read_section(bytes, offset, number, &mut chain)?;
@@ -144,6 +150,7 @@ pub(crate) fn read_outline(bytes: &[u8]) -> Result<Outline, Damage> {
             sections.push(section);
             continue;
         }
+
         section.verify(bytes)?;
         let totals = read_totals(&bytes[section.payload.clone()], counted.stored);
         counted.bytes = offset as u64;
@@ -165,7 +172,9 @@ pub(crate) fn read_outline(bytes: &[u8]) -> Result<Outline, Damage> {
 /// The first damage.
 pub fn verify(bytes: &[u8]) -> Result<Outline, Damage> {
     let outline = read_outline(bytes)?;
-    outline.sections.iter().try_for_each(|section| section.verify(bytes))?;
+    for section in &outline.sections {
+        section.verify(bytes)?;
+    }
     Ok(outline)
 }
 
@@ -182,6 +191,7 @@ fn read_section(
         offset: offset as u64,
         what: if kind.is_some() { what } else { format!("section {number}: {what}") },
     };
+
     let Some(header) = bytes[offset..].first_chunk::<SECTION_HEADER_BYTES>() else {
         return Err(damage(None, offset, "the file ends before the section".to_owned()));
     };
@@ -192,6 +202,7 @@ fn read_section(
         return Err(damage(None, offset, what));
     }
     *chain = found;
+
     let mut reader = ByteReader(&header[4..]);
     let kind = reader.u16();
     let before_image = reader.u16();
@@ -205,6 +216,7 @@ fn read_section(
         let what = "the header has a wrong magic, number or before-image field";
         return Err(damage(Some(kind), offset, what.to_owned()));
     }
+
     let start = offset + SECTION_HEADER_BYTES;
     let end = usize::try_from(length).ok().and_then(|length| start.checked_add(length));
     let Some(end) = end.filter(|end| *end <= bytes.len()) else {
@@ -212,6 +224,7 @@ fn read_section(
         let what = format!("the payload has {length} bytes, but the file has only {left} more");
         return Err(damage(Some(kind), offset, what));
     };
+
     let is_before_image = before_image == 1;
     let checksum = reader.u32();
     Ok(Section { number, kind, is_before_image, records, payload: start..end, checksum })
@@ -247,6 +260,7 @@ impl Section {
         if fits || (is_format_2 && short_record_bytes(kind).is_some_and(fills)) {
             return Ok(());
         }
+
         let what = format!("{records} records do not fit a payload of {length} bytes");
         let offset = (self.payload.start - SECTION_HEADER_BYTES) as u64;
         Err(Damage { section: Some((self.number, kind)), offset, what })
@@ -288,13 +302,14 @@ impl Section {
     ) -> Result<(), Damage> {
         let mut ring = Ring { sub_ns: 0, newest: 0, counts: [0; SUB_WINDOWS], total: 0 };
         self.for_each_record(bytes, |reader| {
-            each(&match self.kind {
-                SectionKind::Narrow => reader.narrow(),
-                SectionKind::Cells => reader.cell(),
-                SectionKind::Shares => Ok(reader.share()),
-                SectionKind::Rings => reader.ring(&mut ring),
-                _ => Err("the section holds no counters"),
-            }?)
+            let counter = match self.kind {
+                SectionKind::Narrow => reader.narrow()?,
+                SectionKind::Cells => reader.cell()?,
+                SectionKind::Shares => reader.share(),
+                SectionKind::Rings => reader.ring(&mut ring)?,
+                _ => return Err("the section holds no counters"),
+            };
+            each(&counter)
         })
     }
 
@@ -339,6 +354,7 @@ impl Section {
             let offset = payload.len() - reader.0.len();
             read(&mut reader).map_err(|what| self.damage(offset, what.to_owned()))?;
         }
+
         if reader.0.is_empty() {
             return Ok(());
         }

@@ -65,6 +65,7 @@ impl Upgrade {
         // Another process may have upgraded the directory before this one got the lock.
         let Some(identity) = identity_in(data)? else { return Ok(None) };
         let upgrade = Self { data: data.to_owned(), old, identity, is_decided: false };
+
         let new = upgrade.folder();
         if new.exists() {
             fs::remove_dir_all(&new).map_err(failed("remove", &new))?;
@@ -114,6 +115,7 @@ impl Upgrade {
             write(&mut files).map_err(failed("upgrade", &path))?;
         }
         drop(new);
+
         if names.iter().any(|name| name == change_file::FILE_NAME) {
             files.changes = self.convert_changes()?;
         }
@@ -125,6 +127,7 @@ impl Upgrade {
         let bytes = self.old.read(change_file::FILE_NAME).map_err(failed("read", &path))?;
         let old = VerifiedChanges::verify(bytes, self.identity.id)
             .map_err(|damage| DiskError::Changes { path: path.display().to_string(), damage })?;
+
         let seed = Seed::new(self.identity.seed);
         let mut count = 0;
         let records = old.records().map(|record| {
@@ -144,9 +147,10 @@ impl Upgrade {
         let new = self.folder();
         let old = self.data.join(OLD_FOLDER);
         if names(&old).is_ok_and(|names| !names.is_empty()) {
-            let why = io::Error::other("it is left from an earlier upgrade; move it away");
-            return Err(failed("keep the old files in", &old)(why));
+            let error = io::Error::other("it is left from an earlier upgrade; move it away");
+            return Err(failed("keep the old files in", &old)(error));
         }
+
         create_directory(&old).and_then(|()| sync(&new)).map_err(failed("create", &old))?;
         let instance = self.data.join(INSTANCE);
         fs::rename(&instance, old.join(INSTANCE)).map_err(failed("move", &instance))?;
@@ -180,12 +184,14 @@ pub fn finish_upgrade(data: &Path) -> Result<bool, DiskError> {
     Ok(true)
 }
 
-/// Upgrades the directory of a single node that runs already, because the disk was full at its start.
+/// Upgrades the directory of a single node that runs already, because the disk was full at its
+/// start.
 pub(crate) fn upgrade_in_use(data: &Path, directory: &Directory) -> io::Result<()> {
     directory.ensure_locked()?;
     if is_interrupted(data) {
         return swap(data);
     }
+
     let run = || -> Result<(), DiskError> {
         let Some(upgrade) = Upgrade::begin_locked(data, directory.clone())? else { return Ok(()) };
         // The snapshots of a single node have an empty section of the cluster.
@@ -205,8 +211,8 @@ pub(crate) fn identity_in(data: &Path) -> Result<Option<InstanceIdentity>, DiskE
     InstanceIdentity::decode(&bytes).map(Some).map_err(|what| DiskError::Identity { path, what })
 }
 
-/// The file `instance`, if it is of format 2. Whoever opens the directory next reports why it cannot be
-/// read.
+/// The file `instance`, if it is of format 2. Whoever opens the directory next reports why it
+/// cannot be read.
 fn read_instance(data: &Path) -> Option<Vec<u8>> {
     let bytes = fs::read(data.join(INSTANCE)).ok()?;
     (instance::other_version(&bytes) == Some(instance::FORMAT_2)).then_some(bytes)
@@ -224,6 +230,7 @@ fn swap(data: &Path) -> io::Result<()> {
     let old = data.join(OLD_FOLDER);
     let sync_both = || sync(&old).and_then(|()| sync(data));
     sync_both()?;
+
     for name in names(&new)?.iter().filter(|name| *name != LOCK && data.join(name).exists()) {
         fs::rename(data.join(name), old.join(name))?;
     }

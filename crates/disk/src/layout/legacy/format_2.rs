@@ -28,9 +28,10 @@ pub(in crate::layout) fn short_record_bytes(kind: SectionKind) -> Option<usize> 
 
 /// The payload of a section with records of today's length. `None`: it has them already.
 pub(in crate::layout) fn widen(kind: SectionKind, records: u32, payload: &[u8]) -> Option<Vec<u8>> {
-    let each = short_record_bytes(kind).filter(|each| each * records as usize == payload.len())?;
+    let record_bytes = short_record_bytes(kind)
+        .filter(|record_bytes| record_bytes * records as usize == payload.len())?;
     let mut wide = Vec::new();
-    for record in payload.chunks_exact(each) {
+    for record in payload.chunks_exact(record_bytes) {
         wide.extend_from_slice(record);
         put_u64s(&mut wide, missing_words(kind));
     }
