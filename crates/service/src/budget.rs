@@ -1,9 +1,11 @@
-//! The node's budget of memory: how `--max-memory` is divided, and how much of it the state may take.
+//! The node's budget of memory: how `--max-memory` is divided, and how much of it the state may
+//! take.
 //!
-//! [`Plan`] sets aside what the program, connections, a cluster's queues and a snapshot need. The rest
-//! is the maximum of the state, to which [`Headroom`](tollkeeper_engine::state::headroom::Headroom) keeps. Two things
-//! lower it while the node runs: a member of the cluster that has less, and memory that the process
-//! holds although nothing counts it, such as what an allocator cannot give back.
+//! [`Plan`] sets aside what the program, connections, a cluster's queues and a snapshot need. The
+//! rest is the maximum of the state, to which
+//! [`Headroom`](tollkeeper_engine::state::headroom::Headroom) keeps. Two things lower it while the
+//! node runs: a member of the cluster that has less, and memory that the process holds although
+//! nothing counts it, such as what an allocator cannot give back.
 
 pub(super) mod connections;
 
@@ -24,13 +26,15 @@ use connections::ConnectionMemory;
 /// What the program takes with its policy, its metrics and an empty table.
 const PROGRAM_BYTES: u64 = 12_000_000;
 
-/// The part of [`PROGRAM_BYTES`] for a policy. A policy of this size is accepted however full the state is.
+/// The part of [`PROGRAM_BYTES`] for a policy. A policy of this size is accepted however full the
+/// state is.
 const POLICY_BYTES: u64 = 6_000_000;
 
 /// What a thread of a frontend takes with its stack and its buffers.
 const THREAD_BYTES: u64 = 300_000;
 
-/// What Raft takes before it has done anything: nearly all of it is tables for openraft's histograms.
+/// What Raft takes before it has done anything: nearly all of it is tables for openraft's
+/// histograms.
 const RAFT_BYTES: u64 = 28_000_000;
 
 /// The least that must be left for the state.
@@ -41,8 +45,8 @@ pub const STATE_BYTES_MIN: u64 = 2_000_000;
 pub struct Plan {
     /// The whole budget.
     pub total: u64,
-    /// The program, its threads, private counters, and in a cluster Raft, its queues and the cache of
-    /// the log.
+    /// The program, its threads, private counters, and in a cluster Raft, its queues and the cache
+    /// of the log.
     pub fixed: u64,
     /// The private counters of local answers.
     pub private: u64,
@@ -50,7 +54,8 @@ pub struct Plan {
     pub log_cache: u64,
     /// The open connections of clients.
     pub connections: u64,
-    /// What connections borrow for long requests and replies. The admin port may borrow as much again.
+    /// What connections borrow for long requests and replies. The admin port may borrow as much
+    /// again.
     pub buffers: u64,
     /// The counters, the records, and all else that requests and operators create.
     pub state: u64,
@@ -118,7 +123,8 @@ pub struct MemoryStats {
     pub source: String,
     /// What the state counts.
     pub used: u64,
-    /// What the state holds besides, until the table has shrunk. Only counters of the same kind can use it.
+    /// What the state holds besides, until the table has shrunk. Only counters of the same kind can
+    /// use it.
     pub idle: u64,
     /// From here on, only limits within their reserves get new keys.
     pub max: u64,
@@ -175,8 +181,8 @@ impl Service {
         self.settle_budget(&lock(&self.memory.known));
     }
 
-    /// Notes how much memory the process really has, files aside. Returns whether the state has taken
-    /// half of its capacity, so that this should be done often.
+    /// Notes how much memory the process really has, files aside. Returns whether the state has
+    /// taken half of its capacity, so that this should be done often.
     pub fn note_resident(&self, resident: u64) -> bool {
         let Some(OwnBudget { plan, client_pool, admin_pool, .. }) = self.memory.own.get() else {
             return false;
@@ -201,8 +207,9 @@ impl Service {
         lock(&self.memory.known).uncounted > 0
     }
 
-    /// Asks the other members for their budgets. One that does not answer keeps its last one. Returns
-    /// the maximum that each has planned for the state, or `None` if there is no cluster to ask.
+    /// Asks the other members for their budgets. One that does not answer keeps its last one.
+    /// Returns the maximum that each has planned for the state, or `None` if there is no cluster to
+    /// ask.
     pub async fn ask_budgets(&self) -> Option<BTreeMap<u64, u64>> {
         let answers = self.peers().ask_others(PeerRequest::Budget).await.ok()?;
 
@@ -260,7 +267,8 @@ impl Service {
         })
     }
 
-    /// Compiles a new policy, unless a member has no memory for it beside the one in force. This blocks.
+    /// Compiles a new policy, unless a member has no memory for it beside the one in force. This
+    /// blocks.
     ///
     /// # Errors
     /// What is wrong with the policy, or that it is too large.
@@ -314,8 +322,8 @@ impl Service {
         self.memory.own.get().map_or(u64::MAX, |own| own.plan.state)
     }
 
-    /// Gives the state the smallest maximum and the largest footprint of any member, because every member
-    /// must be able to hold it.
+    /// Gives the state the smallest maximum and the largest footprint of any member, because every
+    /// member must be able to hold it.
     fn settle_budget(&self, known: &Known) {
         let mut max = self.planned_state().saturating_sub(known.uncounted);
         let mut held = Footprint::default();

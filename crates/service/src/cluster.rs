@@ -138,7 +138,8 @@ pub enum NewerChange {
     Credits,
 }
 
-/// What a node knows about itself and the other nodes. The provided methods answer for a single node.
+/// What a node knows about itself and the other nodes. The provided methods answer for a single
+/// node.
 pub trait Peers: Send + Sync {
     /// The number of this node. A single node has number 0.
     fn node(&self) -> u64 {
@@ -157,8 +158,8 @@ pub trait Peers: Send + Sync {
         true
     }
 
-    /// Whether the cluster lets this node decide requests: a sentence about its state, or what it is
-    /// waiting for.
+    /// Whether the cluster lets this node decide requests: a sentence about its state, or what it
+    /// is waiting for.
     fn readiness(&self) -> Option<Result<String, ReadinessError>> {
         None
     }
@@ -214,7 +215,8 @@ struct Alone;
 
 impl Peers for Alone {}
 
-/// The cluster's log. In all methods, `policy` is the version of the policy that resolved the requests.
+/// The cluster's log. In all methods, `policy` is the version of the policy that resolved the
+/// requests.
 pub trait Consensus: Peers {
     /// Sends a group to the log. If no leader takes the group within `deadline_nanos`, it is not
     /// performed. A group that has had to wait is sent once the `recall` is over.
@@ -226,7 +228,8 @@ pub trait Consensus: Peers {
         recall: Option<Recall>,
     ) -> GroupReply;
 
-    /// Allows a check from this node's memory, and gives it its readings. `None`: the log must decide.
+    /// Allows a check from this node's memory, and gives it its readings. `None`: the log must
+    /// decide.
     fn allow(
         &self,
         charges: &[Charge],
@@ -254,7 +257,8 @@ pub trait Consensus: Peers {
         Duration::from_secs(3)
     }
 
-    /// What this machine's wall clock shows. The node's time lags behind that after a start without the others.
+    /// What this machine's wall clock shows. The node's time lags behind that after a start without
+    /// the others.
     fn wall_clock(&self) -> UtcTime {
         UtcTime::default()
     }

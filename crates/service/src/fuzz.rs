@@ -36,8 +36,8 @@ body = '{\"error\": \"{binding.name}\", \"after\": {retry_after}}'
 ",
 };
 
-/// The number of uses after which a service is replaced. Each use adds the counts of one more thread, and they
-/// are never freed.
+/// The number of uses after which a service is replaced. Each use adds the counts of one more
+/// thread, and they are never freed.
 const USES_MAX: u32 = 1000;
 
 /// Which service a fuzz target asks for.

@@ -1,8 +1,8 @@
 //! How the limits share the table, and which of them are full.
 //!
 //! Callers can make up keys, so any limit may be flooded. Each limit therefore has a maximum, and a
-//! reserve that no other limit can take. `check/request/no_capacity.rs` says what becomes of a request
-//! that finds no capacity.
+//! reserve that no other limit can take. `check/request/no_capacity.rs` says what becomes of a
+//! request that finds no capacity.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -73,8 +73,8 @@ pub(crate) fn cap_limits(state: &State, policy: &Policy) {
     state.set_reserves(keys.into_iter().map(in_memory).collect());
 }
 
-/// Makes the state keep the totals that a policy asks for, from `now` on. `was_charged` says whether a
-/// limit may have been charged before.
+/// Makes the state keep the totals that a policy asks for, from `now` on. `was_charged` says
+/// whether a limit may have been charged before.
 pub(crate) fn keep_totals(
     state: &State,
     policy: &Policy,
@@ -121,8 +121,8 @@ fn ending_series(state: &State, policy: &Policy) -> Vec<Series> {
     dropped.into_values().filter(is_ending).collect()
 }
 
-/// For each limit, the keys that it has refused for lack of capacity. All operations are relaxed: each
-/// number is read by itself.
+/// For each limit, the keys that it has refused for lack of capacity. All operations are relaxed:
+/// each number is read by itself.
 pub(super) struct RefusedKeys(Box<[Refusals]>);
 
 #[derive(Default)]
@@ -166,7 +166,8 @@ impl Service {
         self.state.finality(self.now())
     }
 
-    /// For each API, the used part of its capacity for totals. From 1 on, unknown customers get no totals.
+    /// For each API, the used part of its capacity for totals. From 1 on, unknown customers get no
+    /// totals.
     pub fn totals_fullness(&self) -> Vec<(String, f64)> {
         let allowance = self.allowance();
         let totals = self.state.totals();

@@ -8,9 +8,9 @@
 //! | [`operator`] | changes records: the policy, overrides, identities and principals |
 //! | [`observe`] | tells people what happens |
 //!
-//! Each of them imports only those below it. Beside them stands what they share: the policy in force
-//! (`loaded_policy.rs`), the cluster (`cluster.rs`), the [`budget`] of memory, the capacity of
-//! each limit in the table (`headroom.rs`), and the state for Redis clients (`redis_state.rs`).
+//! Each of them imports only those below it. Beside them stands what they share: the policy in
+//! force (`loaded_policy.rs`), the cluster (`cluster.rs`), the [`budget`] of memory, the capacity
+//! of each limit in the table (`headroom.rs`), and the state for Redis clients (`redis_state.rs`).
 
 // Fuzz builds include the helpers of unit tests, but use only some of them.
 #![cfg_attr(all(fuzzing, not(test)), allow(dead_code, unused_imports, unused_macros))]
@@ -99,8 +99,8 @@ pub use operator::write_offs::ForgiveError;
 pub use redis_state::{RedisNode, RedisState};
 pub use tollkeeper_redis::projects::RedisLimiter;
 
-/// The running limiter, which all frontends share. Each folder keeps its own part private, and has the
-/// methods for it.
+/// The running limiter, which all frontends share. Each folder keeps its own part private, and has
+/// the methods for it.
 pub struct Service {
     state: State,
     /// Operator changes replace it as a whole.
@@ -205,8 +205,8 @@ impl Service {
         &self.connections[protocol as usize]
     }
 
-    /// How long the service has run. Its own clock may be much older: a node that joins a cluster takes
-    /// over the cluster's time.
+    /// How long the service has run. Its own clock may be much older: a node that joins a cluster
+    /// takes over the cluster's time.
     pub fn uptime(&self) -> Nanos {
         Nanos::new(SystemClock::raw().saturating_sub(self.started_at))
     }

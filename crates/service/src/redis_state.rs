@@ -1,5 +1,6 @@
 //! What the service knows about limiters that were written for Redis: how busy each
-//! project is, and where their clients find the nodes. Their counters are in [`tollkeeper_engine::store`].
+//! project is, and where their clients find the nodes. Their counters are in
+//! [`tollkeeper_engine::store`].
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};

@@ -1,7 +1,7 @@
 //! Counts the open connections of a frontend, and limits them and their memory.
 //!
-//! An open connection counts with what it usually takes. For a long request or reply it borrows more,
-//! and is refused if other connections have borrowed all that there is.
+//! An open connection counts with what it usually takes. For a long request or reply it borrows
+//! more, and is refused if other connections have borrowed all that there is.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -21,8 +21,8 @@ const TLS_BYTES: u64 = 32 << 10;
 /// requests leaves memory for many short ones.
 const SHORT_BYTES_MAX: u64 = 16 << 10;
 
-/// The memory of the connections of one or several ports. All operations are relaxed: each number is
-/// read by itself.
+/// The memory of the connections of one or several ports. All operations are relaxed: each number
+/// is read by itself.
 pub(super) struct ConnectionMemory {
     open: AtomicU64,
     open_max: u64,

@@ -1,8 +1,8 @@
 //! Notices members that may owe the log something, and never pay.
 //!
-//! A node that is out of contact may answer by itself, and only its own disk knows. So the leader notes in the
-//! log that it is away. The node takes that back once it has returned and paid. If it is removed before,
-//! all totals get a gap for the time of its absence.
+//! A node that is out of contact may answer by itself, and only its own disk knows. So the leader
+//! notes in the log that it is away. The node takes that back once it has returned and paid. If it
+//! is removed before, all totals get a gap for the time of its absence.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use crate::{Service, lock};
 
 use super::debts::is_well;
 
-/// A node may have lost contact so many seconds before the others miss it.
+/// How long a node may have been out of contact before the others miss it, in seconds.
 const NOTICED_WITHIN: u32 = 10;
 
 impl Service {
@@ -36,6 +36,9 @@ impl Service {
         if log.other_leader().is_some() {
             return;
         }
+
+        // The rest is the leader's task: nodes that have gone away, and then those that were
+        // removed.
         for (node, since) in missed.into_iter().filter(|(node, _)| !away.contains_key(node)) {
             self.note(Note::Away(node, Some(since.saturating_sub(NOTICED_WITHIN))));
         }
@@ -50,7 +53,8 @@ impl Service {
         }
     }
 
-    /// The nodes that were absent at the last look and have not returned, each with when that began.
+    /// The nodes that were absent at the last look and have not returned, each with when that
+    /// began.
     fn missed_twice(&self, presence: &BTreeMap<u64, bool>, now: u32) -> BTreeMap<u64, u32> {
         let mut absent_since = lock(&self.check.absent_since);
         let mut missed = core::mem::take(&mut *absent_since);

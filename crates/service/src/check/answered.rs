@@ -1,4 +1,5 @@
-//! Finds what makes the log agree with an answer that this node gave without it. `debts.rs` sends that.
+//! Finds what makes the log agree with an answer that this node gave without it. `debts.rs` sends
+//! that.
 //!
 //! A request may be on its way through the log when the node answers it. When its outcome comes:
 //!
@@ -13,6 +14,8 @@
 //! | any | never says | a gap, unless a request id makes it safe to charge afterwards |
 //!
 //! A permit or a reservation that the log gave is always ended, because nobody was told of it.
+//!
+//! A *gap* marks a span of time for which a total may be wrong. A limit is *kept* if it has totals.
 
 use tollkeeper_engine::chain::are_linked;
 use tollkeeper_engine::charge::{Amend, Charge, ChargeOn, Effect};
@@ -31,16 +34,17 @@ use crate::{Consensus, LoadedPolicy, Service};
 
 use super::request::Requests;
 
-/// If a machine's clock is further ahead of a node that has caught up, in seconds, it may be wrong.
+/// How far a machine's clock may be ahead of a node that has caught up, in seconds. A clock that is
+/// further ahead may be wrong.
 const TRUSTED_LEAD_MAX: u32 = 300;
 
 /// A request whose caller got an answer that is not the log's.
 pub(super) struct Answered {
     command: Command,
     charges: Vec<Charge>,
-    /// Those of them whose limits keep totals, and that have a cost or are adjusted.
+    /// The charges whose limits keep totals, and that have a cost or are adjusted.
     pub(super) kept: Vec<Charge>,
-    /// `None`: the caller got an error.
+    /// The verdict that the caller got. `None`: it got an error.
     told: Option<Verdict>,
     pub(super) admission: Option<Admission>,
     /// Whether its client will not send it again by itself.
@@ -50,20 +54,20 @@ pub(super) struct Answered {
     /// The second of the answer by the machine's clock, if that is later and could not be followed.
     by_machine: Option<u32>,
     /// See [`InDoubtRequest::at`].
-    doubted_at: Timestamp,
+    in_doubt_since: Timestamp,
     /// The notes that name its totals.
     pub(super) names: Vec<u8>,
 }
 
-/// What the log has made of such a request.
+/// What the log has made of an [`Answered`] request.
 #[derive(Clone, Copy)]
 pub(super) enum Logged<'a> {
-    /// It has charged it.
+    /// The log has charged the request.
     Charged(Given<'a>),
-    /// It has allowed it as a repeat.
+    /// The log has allowed the request as a repeat.
     Repeated,
     Denied,
-    /// It has not performed it, and never will.
+    /// The log has not performed the request, and never will.
     Nothing,
     Unknown,
 }
@@ -95,6 +99,7 @@ impl<'a> Logged<'a> {
             Some(Outcome::Repeated(_)) => return Self::Repeated,
             _ => return Self::Nothing,
         };
+
         let reservation = outcomes.receipt(number).map(|receipt| receipt.id);
         Self::Charged(Given {
             decision,
@@ -106,11 +111,11 @@ impl<'a> Logged<'a> {
 }
 
 impl Given<'_> {
-    /// Those of the request's charges whose units it has taken.
+    /// Those of the request's charges whose units the log has taken.
     fn paid(&self, charges: &[Charge]) -> Vec<Charge> {
-        let is_paid = |(place, charge): &(usize, &Charge)| {
+        let is_paid = |(position, charge): &(usize, &Charge)| {
             // A split chain pays, and is refunded, as a whole.
-            let pays = self.readings.get(*place).is_some_and(Reading::pays)
+            let pays = self.readings.get(*position).is_some_and(Reading::pays)
                 || charge.on.split_chain().is_some();
             self.decision.is_none() || charge.on.is_debt() || (pays && is_charged_by_checks(charge))
         };
@@ -139,14 +144,15 @@ impl Answered {
         self.admission.as_ref().is_some_and(|admission| admission.pays(charge))
     }
 
-    /// Dates the answer by the machine's clock if that is later. A node's time is that of its last entry, so it
-    /// lags after a start without the others, and while the node applies old entries.
+    /// Dates the answer by the machine's clock if that is later. A node's time is that of its last
+    /// entry, so it lags after a start without the others, and while the node applies old entries.
     fn follow_machine(&mut self, log: &dyn Consensus) {
         let by_node = self.span.to;
         let by_machine = seconds_of(log.wall_clock());
         if by_machine <= by_node {
             return;
         }
+
         let windows_at = |second| {
             self.kept
                 .iter()
@@ -158,10 +164,11 @@ impl Answered {
             self.by_machine = Some(by_machine);
             return;
         }
-        if windows_at(by_machine).ne(windows_at(by_node)) {
-            for admission in self.admission.iter_mut() {
-                admission.move_to(by_machine);
-            }
+
+        if windows_at(by_machine).ne(windows_at(by_node))
+            && let Some(admission) = &mut self.admission
+        {
+            admission.move_to(by_machine);
         }
         self.span = Span::at(by_machine);
     }
@@ -171,7 +178,8 @@ impl Answered {
         Span { from: self.span.from.min(given.second()), to: given.second() }
     }
 
-    /// Whether the log has put a charge into a window that had not opened at the time of the answer.
+    /// Whether the log has put a charge into a window that had not opened at the time of the
+    /// answer.
     fn is_charged_later(&self, charge: &Charge, given: &Given<'_>) -> bool {
         Window::at(charge, given.second()) > Window::at(charge, self.span.to)
     }
@@ -182,7 +190,7 @@ impl Answered {
         let may_be_charged = matches!(logged, Logged::Charged(_) | Logged::Unknown);
         let is_served = match (self.command, self.told) {
             (Command::Amend { amend: Amend::Set(_), .. }, _) => return None,
-            // Its caller asks again.
+            // The caller asks again.
             (_, None | Some(Verdict::Deny)) if has_id && !self.is_last => return None,
             (_, None) if has_id => return None,
             (_, None) if may_be_charged => return Some(Cause::InDoubt),
@@ -192,7 +200,8 @@ impl Answered {
         };
 
         if !is_served {
-            // Such a limit keeps the quota of a denial, and no refund leaves that and takes the total.
+            // Such a limit keeps the quota of a denial, and no refund leaves that and takes the
+            // total.
             let is_counted =
                 charge.on == ChargeOn::Always && (may_be_charged || self.is_admitted(charge));
             let is_lost = match logged {
@@ -232,6 +241,7 @@ impl Answered {
             Logged::Repeated => None,
             _ => return,
         };
+
         let span = given.map_or(self.span, |given| self.span_until(&given));
         let is_denied = self.told == Some(Verdict::Deny);
         let refunds = match given {
@@ -248,6 +258,7 @@ impl Answered {
         {
             return local.correct(Correction::Revoke(refunds, id, span, given.is_none()));
         }
+
         let Some(given) = given else { return };
         if let Some(id) = given.reservation {
             local.correct(Correction::Cancel(id, refunds, span));
@@ -267,7 +278,8 @@ impl Answered {
         self.charges.iter().copied().filter(is_sure).collect()
     }
 
-    /// What to look for, if a try with its id may be in the log without anybody having heard of it.
+    /// What to look for in the log, if a try with the request's id may be there without anybody
+    /// having heard of it.
     fn in_doubt_request(&self, logged: Logged<'_>) -> Option<InDoubtRequest> {
         let (Command::Check { id: Some(id), .. } | Command::Reservation { id: Some(id), .. }) =
             self.command
@@ -277,22 +289,25 @@ impl Answered {
         if !self.is_last || matches!(logged, Logged::Charged(_)) {
             return None;
         }
+
         let is_denied = self.told == Some(Verdict::Deny);
         let in_doubt_request =
-            |charges| InDoubtRequest { id, charges, at: self.doubted_at, second: self.span.to };
+            |charges| InDoubtRequest { id, charges, at: self.in_doubt_since, second: self.span.to };
         if let RequestId::Text(_) = id {
             return (is_denied && !self.kept.is_empty())
                 .then(|| in_doubt_request(self.kept.clone()));
         }
+
         let has_permit =
             self.charges.iter().any(|charge| charge.quota.storage() == CounterStorage::Permits);
-        match is_denied && !self.is_reservation() {
-            true => Some(in_doubt_request(self.sure_refunds())),
-            false => has_permit.then(|| in_doubt_request(Vec::new())),
+        if is_denied && !self.is_reservation() {
+            return Some(in_doubt_request(self.sure_refunds()));
         }
+        has_permit.then(|| in_doubt_request(Vec::new()))
     }
 
-    /// If the log has billed another window or link than the caller was told, moves the units there.
+    /// If the log has billed another window or link than the caller was told, moves the units
+    /// there.
     fn move_units(&mut self, given: &Given<'_>, local: &mut Local, now: Now) {
         let paid = given.paid(&self.charges);
         let is_paid = |charge: &Charge| paid.iter().any(|paid| paid.key == charge.key);
@@ -326,6 +341,7 @@ impl Answered {
         }
     }
 
+    /// What becomes of the units that private counters have admitted.
     fn resolution(&self, logged: Logged<'_>) -> Resolution {
         let id = self.command.id();
         // A late charge marks its id as done. That must not be taken for an allowed try.
@@ -339,16 +355,15 @@ impl Answered {
         }
     }
 
-    /// Queues the gaps of its totals. Returns whether there are any.
+    /// Queues the gaps of the request's totals. Returns whether there are any.
     fn note_gaps(&self, logged: Logged<'_>, local: &mut Local, now: Now) -> bool {
         let charged_by = match logged {
             Logged::Charged(given) => given.second(),
             Logged::Unknown => seconds_of(now.calendar()),
             _ => self.span.to,
         };
-        let spans = [self.span.joined(Span::at(charged_by))]
-            .into_iter()
-            .chain(self.by_machine.map(Span::at));
+        let span = self.span.joined(Span::at(charged_by));
+
         let mut has_gaps = false;
         for charge in &self.kept {
             // The node has counted it in a window that may have been over.
@@ -360,7 +375,10 @@ impl Answered {
             if let Some(cause) =
                 self.cause_of_gap(charge, logged).or(is_misplaced.then_some(Cause::InDoubt))
             {
-                spans.clone().for_each(|span| local.note_gap(&[*charge], Gap { cause, span }));
+                local.note_gap(&[*charge], Gap { cause, span });
+                if let Some(second) = self.by_machine {
+                    local.note_gap(&[*charge], Gap { cause, span: Span::at(second) });
+                }
                 has_gaps = true;
             }
         }
@@ -369,20 +387,33 @@ impl Answered {
 
     /// Queues all that makes the log agree with the answer.
     pub(super) fn reconcile(mut self, logged: Logged<'_>, local: &mut Local, now: Now) {
-        let mut needs_names =
-            self.note_gaps(logged, local, now) || self.told != Some(Verdict::Deny);
+        let has_gaps = self.note_gaps(logged, local, now);
+        let mut needs_names = has_gaps || self.told != Some(Verdict::Deny);
+
         self.undo(logged, local);
         if let Some(in_doubt_request) = self.in_doubt_request(logged) {
             local.in_doubt_request(in_doubt_request);
         }
-        if let (Logged::Charged(given), Some(Verdict::Allow)) = (logged, self.told) {
+        if let Logged::Charged(given) = logged
+            && self.told == Some(Verdict::Allow)
+        {
             self.move_units(&given, local, now);
         }
+
         if let Some(mut admission) = self.admission.take() {
             needs_names |= !admission.is_empty();
             admission.note_asked(self.span.from);
-            local.settle(admission, self.resolution(logged), now);
+            let resolution = self.resolution(logged);
+            if let Resolution::Owed(id) = resolution {
+                debug_assert_eq!(id, self.command.id(), "a late charge has its request's id");
+                debug_assert!(
+                    id.is_some() || matches!(logged, Logged::Nothing),
+                    "only an id keeps a late charge from counting twice"
+                );
+            }
+            local.settle(admission, resolution, now);
         }
+
         if needs_names {
             local.owe_notes(&self.names);
         }
@@ -408,8 +439,10 @@ impl Service {
         let is_kept = |charge: &Charge| {
             totals.series_of(charge.limit).is_some() && (charge.cost > 0 || is_adjustment)
         };
+
         let mut names = Vec::new();
         requests.name(index, loaded, totals, now, &mut |note| note.encode(&mut names));
+
         let mut answered = Answered {
             command,
             kept: charges.iter().copied().filter(is_kept).collect(),
@@ -419,7 +452,7 @@ impl Service {
             is_last: requests.is_last_attempt(index),
             span: Span::at(seconds_of(now.calendar())),
             by_machine: None,
-            doubted_at: match command.id() {
+            in_doubt_since: match command.id() {
                 Some(RequestId::Numbered { .. }) => self.clock.sweep_time(0).time,
                 _ => now.time,
             },

@@ -22,8 +22,8 @@ use super::decide::Decider;
 use super::request::{PartOutcome, Requests, ServiceView};
 use super::round::Round;
 
-/// The most buffers that a thread keeps for later batches. In a cluster, each of its connections may
-/// have a batch that waits.
+/// The most buffers that a thread keeps for later batches. In a cluster, each of its connections
+/// may have a batch that waits.
 const SPARE_MAX: usize = 64;
 
 /// A decider and a clock that all connections of one thread share. A connection locks them while it
@@ -74,7 +74,8 @@ impl SharedDecider {
         self.lock().clock.now()
     }
 
-    /// When a request arrived that is read now, see [`Clock::arrival`](tollkeeper_platform::clock::Clock::arrival).
+    /// When a request arrived that is read now, see
+    /// [`Clock::arrival`](tollkeeper_platform::clock::Clock::arrival).
     pub fn arrival(&self) -> Timestamp {
         let mut inner = self.lock();
         let now = inner.clock.now().time;
@@ -181,11 +182,13 @@ impl Batch {
             let Inner { decider, clock, .. } = &mut *shared.lock();
             begin(decider, round, requests, &mut clock.stamp())
         };
+
         if waits {
             poll_fn(|context| round.poll_log(requests, context)).await;
             let Inner { decider, clock, .. } = &mut *shared.lock();
             finish(decider, round, requests, &mut clock.stamp());
         }
+
         if let Some(save) = requests.take_pending_save()
             && let Err(not_saved) = save.await
         {
@@ -216,8 +219,8 @@ impl Batch {
     }
 }
 
-/// Resolves all items, and decides them unless they must wait for the cluster's log. Returns whether
-/// they must.
+/// Resolves all items, and decides them unless they must wait for the cluster's log. Returns
+/// whether they must.
 fn begin<F: FnMut() -> Now>(
     decider: &mut Decider,
     round: &mut Round,
@@ -233,13 +236,15 @@ fn begin<F: FnMut() -> Now>(
             let _ = decider.resolve(requests, index, view);
         }
     }
+
     if let Some(within) = decider.service.check.local.answer_within.get()
         && matches!(decider.cells.protocol(), Protocol::Http | Protocol::Resp)
         && (0..requests.len()).any(|index| requests.has_fallback(index))
     {
-        // The answer comes after three quarters of the time.
+        // The answer comes after three quarters of the time until this deadline, which is `within`.
         requests.answer_before(round.began_at.after(Nanos::new(within.get() / 3 * 4)));
     }
+
     let waits = round.submit(&decider.service, requests, stamp);
     if !waits {
         finish(decider, round, requests, stamp);

@@ -16,13 +16,14 @@ use tokio::runtime;
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 use tollkeeper_engine::charge::LimitId;
-use tollkeeper_engine::decision::Refusal;
+use tollkeeper_engine::decision::{Decision, Reading, Refusal};
 use tollkeeper_engine::group::{
     COMMANDS_MAX, Command, Details, Group, LogHealth, Operands, Outcome, Undecided,
 };
 use tollkeeper_engine::memory::Recall;
 use tollkeeper_engine::quota::Quota;
 use tollkeeper_engine::session::RequestId;
+use tollkeeper_engine::state::Totals;
 use tollkeeper_engine::table::Stamp;
 use tollkeeper_engine::time::{Nanos, Now};
 use tollkeeper_engine::totals::{NOTES_BYTES_MAX, seconds_of};
@@ -52,6 +53,7 @@ impl Service {
             let group = Group { commands, ..Group::default() };
             return consensus.perform_without_reply(&group, self.policy.load().policy.version());
         }
+
         let table = self.state.table();
         let details = &mut Details::default();
         for command in commands {
@@ -70,9 +72,10 @@ pub(super) struct PendingRequests {
     pub(super) requests: Requests,
     reply: GroupReply,
     tries: u32,
-    /// When they were first submitted.
+    /// When the requests were first submitted.
     asked: Now,
-    /// The node's uptime at which they are answered without the log, because a caller is about to give up.
+    /// The node's uptime at which they are answered without the log, because a caller is about to
+    /// give up.
     answer_at: Option<Duration>,
     /// Whether the timer of the requests says when they are answered without the log.
     is_timed: bool,
@@ -94,10 +97,12 @@ impl PendingRequests {
             requests.gives_up_at.map(|at| Nanos::new(at.since(stamp.now().time).get() / 4 * 3));
         let log_health = log.log_health(within);
         let reply = submit(service, loaded, requests, stamp, log_health)?;
+
         let answer_at = within.map(|within| {
             let wait = if log_health == LogHealth::Well { within.get() } else { 0 };
             uptime(service) + Duration::from_nanos(wait).min(TIMER_MAX)
         });
+
         let mut pending = Box::new(Self {
             service: Arc::clone(service),
             loaded: Arc::clone(loaded),
@@ -112,13 +117,15 @@ impl PendingRequests {
         Some(pending)
     }
 
-    /// Sets the timer for the group that was just submitted. The log ends no wait for a followed one.
+    /// Sets the timer for the group that was just submitted. The log sets no time limit for a group
+    /// that is followed to its outcome, so this timer must.
     fn set_timer(&mut self, recall: Option<Recall>) {
         let log = self.service.log().filter(|_| self.requests.group.is_followed);
         let held_back = Duration::from_nanos(recall.map_or(0, |recall| recall.max_delay.get()));
         let longest = log.map(|log| held_back + log.longest_wait());
         let left = self.answer_at.map(|at| at.saturating_sub(uptime(&self.service)));
         let wait = longest.into_iter().chain(left).min();
+
         self.is_timed = wait.is_some();
         match (&mut self.requests.timer, wait) {
             (_, None) => {}
@@ -141,6 +148,7 @@ impl PendingRequests {
         let view = ServiceView { loaded, pinned: &table.pin() };
         let mut overtaken = Vec::new();
         let now = service.now();
+
         for index in 0..requests.len() {
             let ItemStage::Submitted(number) = requests.items[index].progress else { continue };
             requests.items[index].progress = ItemStage::Rejected(problem);
@@ -149,13 +157,17 @@ impl PendingRequests {
                 continue;
             }
             let (_, answered) = service.answer_inexactly(requests, index, view, problem, now);
-            if !matches!(requests.items[index].operation, Operation::FollowUp) {
-                overtaken.extend(answered.map(|answered| (number, answered)));
+            if !matches!(requests.items[index].operation, Operation::FollowUp)
+                && let Some(answered) = answered
+            {
+                overtaken.push((number, answered));
             }
         }
+
         let overtaken =
             Overtaken::new(Arc::clone(service), overtaken, seconds_of(self.asked.calendar()));
-        tokio::spawn(overtaken.follow(core::mem::replace(&mut self.reply, oneshot::channel().1)));
+        let reply = core::mem::replace(&mut self.reply, oneshot::channel().1);
+        tokio::spawn(overtaken.follow(reply));
     }
 }
 
@@ -173,6 +185,7 @@ impl Future for PendingRequests {
                 this.overtake_log();
                 break;
             };
+
             // The sender is dropped without a reply when the node stops.
             let performed = performed.unwrap_or(Err(Undecided::Unknown));
             if matches!(performed, Err(Undecided::Unknown)) && this.requests.group.is_followed {
@@ -180,6 +193,7 @@ impl Future for PendingRequests {
                 this.overtake_log();
                 break;
             }
+
             let is_stale = matches!(performed, Err(Undecided::Stale));
             let mut stamp = this.service.clock.stamp();
             let newer =
@@ -196,16 +210,15 @@ impl Future for PendingRequests {
                 }
                 let from = this.requests.outcomes.list.len();
                 this.requests.record_performed(performed);
-                if this.requests.outcomes.list[from..]
-                    .iter()
-                    .any(|outcome| lacks_capacity(outcome).is_some())
-                {
+                let new_outcomes = &this.requests.outcomes.list[from..];
+                if new_outcomes.iter().any(|outcome| lacks_capacity(outcome).is_some()) {
                     go_on_without_capacity(&this.service, &this.loaded, &mut this.requests, from);
                 }
                 if !this.requests.has_more {
                     break;
                 }
             }
+
             let recall = this.requests.recall;
             match submit(
                 &this.service,
@@ -228,7 +241,7 @@ fn uptime(service: &Service) -> Duration {
     Duration::from_nanos(service.uptime().get())
 }
 
-/// If a command was refused for want of room: the limit that is full, or `None` for the table.
+/// If a command was refused for lack of capacity: the limit that is full, or `None` for the table.
 fn lacks_capacity(outcome: &Outcome) -> Option<Option<LimitId>> {
     if let Outcome::Refused(Refusal::TableFull { limit, .. }) = outcome {
         Some(*limit)
@@ -237,7 +250,8 @@ fn lacks_capacity(outcome: &Outcome) -> Option<Option<LimitId>> {
     }
 }
 
-/// Prepares a second try for the items that found no room, among the outcomes from this index on.
+/// Prepares a second try for the items that found no capacity, among the outcomes from this index
+/// on.
 #[cold]
 fn go_on_without_capacity(
     service: &Service,
@@ -261,22 +275,16 @@ fn go_on_without_capacity(
 
 impl Drop for PendingRequests {
     fn drop(&mut self) {
-        let release = |outcome: &Outcome, id: Option<RequestId>| match outcome {
-            Outcome::Decided(decision) | Outcome::Repeated(decision) => {
-                decision.permit.map(|permit| Command::after_close(permit.id, id))
-            }
-            _ => None,
-        };
         let mut releases = Vec::new();
         let mut awaited = Vec::new();
         for (index, item) in self.requests.items.iter().enumerate() {
             let Command::Check { id, .. } = self.requests.command(index) else { continue };
             if id.is_some() && !item.is_tied {
-                // It keeps its permit: the client can send it again, and gets the same.
+                // The check keeps its permit: the client can send it again, and gets the same one.
                 continue;
             }
             if let ItemStage::Performed(outcome) = item.progress {
-                releases.extend(release(&self.requests.outcomes.list[outcome], id));
+                releases.extend(release_of(&self.requests.outcomes.list[outcome], id));
             }
             let charges = &self.requests.charges[item.charges.clone()];
             if let ItemStage::Submitted(number) = item.progress
@@ -285,18 +293,22 @@ impl Drop for PendingRequests {
                 awaited.push((number, id));
             }
         }
+
         if awaited.is_empty() && releases.is_empty() {
             return;
         }
+
         // Without a runtime the thread is ending. The permits then end with their leases.
         let Ok(runtime) = runtime::Handle::try_current() else { return };
         let service = Arc::clone(&self.service);
         let reply = core::mem::replace(&mut self.reply, oneshot::channel().1);
         runtime.spawn(async move {
             if let Ok(Ok(performed)) = reply.await {
-                let outcome = |at: usize| performed.outcomes.list.get(at);
-                let awaited = awaited.into_iter();
-                releases.extend(awaited.filter_map(|(at, id)| release(outcome(at)?, id)));
+                for (number, id) in awaited {
+                    if let Some(outcome) = performed.outcomes.list.get(number) {
+                        releases.extend(release_of(outcome, id));
+                    }
+                }
             }
             if !releases.is_empty() {
                 service.perform_without_reply(releases, &mut service.clock.stamp());
@@ -305,12 +317,20 @@ impl Drop for PendingRequests {
     }
 }
 
+/// The command that releases the permit of an outcome, if it has one.
+#[inline]
+fn release_of(outcome: &Outcome, id: Option<RequestId>) -> Option<Command> {
+    let (Outcome::Decided(decision) | Outcome::Repeated(decision)) = outcome else { return None };
+    decision.permit.map(|permit| Command::after_close(permit.id, id))
+}
+
 /// Submits the items that need the log, as one group. Returns `None` if there are none.
 ///
-/// `way.rs` says which items those are. Items that it answers without the log get their outcome here.
+/// `way.rs` says which items those are. Items that it answers without the log get their outcome
+/// here.
 ///
-/// A group has the earliest deadline of its items. If it misses that, the items with more time go with
-/// the next group. So no item is refused because of another one's shorter deadline.
+/// A group has the earliest deadline of its items. If it misses that, the items with more time go
+/// with the next group. So no item is refused because of another one's shorter deadline.
 fn submit<F: FnMut() -> Now>(
     service: &Service,
     loaded: &LoadedPolicy,
@@ -323,22 +343,22 @@ fn submit<F: FnMut() -> Now>(
     let table = service.state.table();
     let pinned = table.pin();
     let mut chooser = Chooser::new(consensus, &service.state, &pinned, version, log_health);
+
     let mut group = core::mem::take(&mut requests.group);
     group.clear();
     let mut readings = core::mem::take(&mut requests.readings);
     let mut denied = 0;
-    let mut group_deadline = None;
+    let mut deadline = None;
     let mut names = Vec::new();
     let totals = service.state.totals();
     requests.has_more = false;
+
     for index in 0..requests.len() {
         if !matches!(requests.items[index].progress, ItemStage::New) {
             continue;
         }
         chooser.brings_name = requests.lacks_name(index, loaded, totals);
-        if (chooser.brings_name || !names.is_empty())
-            && (names.len() >= NOTES_BYTES_MAX || group.commands.len() + 3 > COMMANDS_MAX)
-        {
+        if (chooser.brings_name || !names.is_empty()) && is_too_full_for_names(&group, &names) {
             requests.has_more = true;
             break;
         }
@@ -347,19 +367,16 @@ fn submit<F: FnMut() -> Now>(
             Ok(Way::Memory(decision)) => {
                 requests.items[index].is_from_memory = true;
                 requests.has_memory_answers = true;
-                requests.outcomes.push(Outcome::Decided(decision), &readings);
-                ItemStage::Performed(requests.outcomes.list.len() - 1)
+                record_decision(requests, decision, &readings)
             }
             Ok(Way::TableDenial(decision)) => {
                 denied += 1;
-                requests.outcomes.push(Outcome::Decided(decision), &readings);
-                ItemStage::Performed(requests.outcomes.list.len() - 1)
+                record_decision(requests, decision, &readings)
             }
-            Ok(Way::WithoutLog(why)) => ItemStage::Rejected(Problem::Undecided(why)),
+            Ok(Way::WithoutLog(cause)) => ItemStage::Rejected(Problem::Undecided(cause)),
             Ok(Way::Log(command)) => {
                 requests.note_before(index, &pinned, stamp);
-                group_deadline =
-                    requests.items[index].deadline.into_iter().chain(group_deadline).min();
+                deadline = requests.items[index].deadline.into_iter().chain(deadline).min();
                 if chooser.brings_name {
                     requests.introduce(index, loaded, totals, stamp.now(), &mut group, &mut names);
                 }
@@ -370,17 +387,37 @@ fn submit<F: FnMut() -> Now>(
         };
         requests.items[index].progress = progress;
     }
+
     group.push_notes(&names);
-    group.is_followed = totals.is_in_use()
-        && group.charges.iter().any(|charge| totals.series_of(charge.limit).is_some());
+    group.is_followed = changes_totals(&group, totals);
     if denied > 0 {
         consensus.count_shortcuts(denied);
     }
-    let left = group_deadline.map(|deadline| deadline.since(stamp.now().time).get());
+    let left = deadline.map(|deadline| deadline.since(stamp.now().time).get());
     let recall = requests.recall.take();
     let reply =
         (!group.commands.is_empty()).then(|| consensus.perform(&group, version, left, recall));
     requests.group = group;
     requests.readings = readings;
     reply
+}
+
+/// Whether a group could not take another item together with its notes. That needs up to three
+/// commands: the note of an account, the item's own, and the names that end the group.
+#[inline(always)]
+fn is_too_full_for_names(group: &Group, names: &[u8]) -> bool {
+    names.len() >= NOTES_BYTES_MAX || group.commands.len() + 3 > COMMANDS_MAX
+}
+
+/// Stores a decision that was made without the log, and returns the new stage of its item.
+#[inline(always)]
+fn record_decision(requests: &mut Requests, decision: Decision, readings: &[Reading]) -> ItemStage {
+    requests.outcomes.push(Outcome::Decided(decision), readings);
+    ItemStage::Performed(requests.outcomes.list.len() - 1)
+}
+
+#[inline(always)]
+fn changes_totals(group: &Group, totals: &Totals) -> bool {
+    totals.is_in_use()
+        && group.charges.iter().any(|charge| totals.series_of(charge.limit).is_some())
 }

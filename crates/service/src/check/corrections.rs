@@ -1,5 +1,5 @@
-//! Has each answer that this node gave without the log reconciled: at once, or when the request's outcome
-//! comes. `answered.rs` has the rules.
+//! Reconciles the log with each answer that this node gave without it: at once, or when the
+//! request's outcome comes. `answered.rs` has the rules.
 
 use std::sync::Arc;
 
@@ -16,11 +16,11 @@ use super::answered::{Answered, Logged};
 use super::problem::Problem;
 use super::request::Requests;
 
-/// Requests that were answered while they are on their way through the log. If this is dropped, their
-/// outcomes count as unknown.
+/// Requests that were answered while they are on their way through the log. If this is dropped,
+/// their outcomes count as unknown.
 pub(super) struct Overtaken {
     service: Arc<Service>,
-    /// Each with the index of its command in the group.
+    /// Each request with the index of its command in the group.
     requests: Vec<(usize, Answered)>,
 }
 
@@ -41,10 +41,10 @@ impl Overtaken {
         Self { service, requests }
     }
 
-    /// Waits for their outcomes, and acts on them.
+    /// Waits for the outcomes of the requests, and acts on them.
     pub(super) async fn follow(mut self, reply: GroupReply) {
         let performed = reply.await.unwrap_or(Err(Undecided::Unknown));
-        self.reconcile(performed.as_ref().map(|applied| &applied.outcomes).map_err(|why| *why));
+        self.reconcile(performed.as_ref().map(|applied| &applied.outcomes).map_err(|cause| *cause));
     }
 
     fn reconcile(&mut self, outcomes: Result<&Outcomes, Undecided>) {
@@ -79,16 +79,15 @@ impl Service {
                 local.settle(admission, Resolution::Uncharged(Uncharged::NoCapacity), now)
             }
         }
+
         if !self.is_in_cluster() {
             drop(local);
             return self.settle_alone(answered);
         }
+
         let is_unknown = matches!(problem, Problem::Undecided(Undecided::Unknown));
-        answered.reconcile(
-            if is_unknown { Logged::Unknown } else { Logged::Nothing },
-            &mut local,
-            now,
-        );
+        let logged = if is_unknown { Logged::Unknown } else { Logged::Nothing };
+        answered.reconcile(logged, &mut local, now);
         self.check.local.announce_debt();
     }
 
@@ -97,36 +96,35 @@ impl Service {
         answered.admission = None;
         for charge in &answered.kept {
             if let Some(cause) = answered.cause_of_gap(charge, Logged::Nothing) {
-                self.note(Note::Gap(
-                    Concerned::by(charge, answered.span.to),
-                    Gap { cause, span: answered.span },
-                ));
+                let gap = Gap { cause, span: answered.span };
+                self.note(Note::Gap(Concerned::by(charge, answered.span.to), gap));
             }
         }
         self.state.totals().take_notes(&answered.names, self.now(), &mut self.allowance());
     }
 
-    /// Takes a check out of the totals. It was allowed at the time `charged`, and is denied after all.
+    /// Takes a check out of the totals. It was allowed at the time `charged`, and is denied after
+    /// all.
     pub(super) fn unbill(&self, requests: &Requests, index: usize, charged: Now) {
         let totals = self.state.totals();
         let span = Span::at(seconds_of(charged.calendar()));
         let is_exact = requests.local_problem(index).is_none();
+
         let mut refunds = Vec::new();
         for (charge, reading) in
             requests.operands(index).charges.iter().zip(requests.readings(index))
         {
             if totals.series_of(charge.limit).is_none()
-                || !reading.pays() && charge.on.split_chain().is_none()
+                || (!reading.pays() && charge.on.split_chain().is_none())
                 || charge.on.is_afterwards()
             {
                 continue;
             }
-            match is_exact {
-                true => refunds.push(*charge),
-                false => self.note(Note::Gap(
-                    Concerned::by(charge, span.to),
-                    Gap { cause: Cause::InDoubt, span },
-                )),
+            if is_exact {
+                refunds.push(*charge);
+            } else {
+                let gap = Gap { cause: Cause::InDoubt, span };
+                self.note(Note::Gap(Concerned::by(charge, span.to), gap));
             }
         }
 
@@ -142,8 +140,9 @@ impl Service {
             }
             return self.check.local.announce_debt();
         }
+
         let mut group = Group::default();
-        for correction in corrections.iter() {
+        for correction in &corrections {
             correction.push_to(&mut group, totals);
         }
         self.state.apply_group(&group, self.now(), |_| None, None, &mut Details::default());

@@ -1,4 +1,5 @@
-//! Pays what this node owes the log, and hands the rest to its next run.
+//! Pays what this node owes the log, and hands the rest to its next run. Its *debts* are the
+//! corrections and notes that follow from answers which it gave without the log.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -55,8 +56,9 @@ impl Service {
         }
     }
 
-    /// Sends corrections to the log whenever it takes them, until the service is dropped. It waits for a
-    /// lock that frontends hold for each local answer, so it must not share a thread with Raft.
+    /// Sends corrections to the log whenever it takes them, until the service is dropped. It waits
+    /// for a lock that frontends hold for each local answer, so it must not share a thread with
+    /// Raft.
     pub async fn keep_correcting(service: Weak<Self>) {
         while let Some(service) = service.upgrade() {
             let Some(log) = service.log() else { return };
@@ -82,7 +84,7 @@ impl Service {
         let Some(reply) = reply else { return false };
 
         let performed = reply.await.unwrap_or(Err(Undecided::Unknown));
-        paying.finish(performed.as_ref().map(|applied| &applied.outcomes).map_err(|why| *why));
+        paying.finish(performed.as_ref().map(|applied| &applied.outcomes).map_err(|cause| *cause));
         performed.is_ok() && is_full
     }
 
@@ -94,9 +96,13 @@ impl Service {
             let (_, limit) = loaded.policy.api_limits().find(|(_, limit)| limit.id == id)?;
             limit.window_for_all(now.calendar())
         };
+
         let mut local = self.check.local.lock();
         local.resolve_in_doubt(|id| self.state.done(id), is_well, self.own_time(now));
-        is_well.then(|| local.pay(self.state.totals(), log.takes_late_charges(), now, window_of))
+        if !is_well {
+            return None;
+        }
+        Some(local.pay(self.state.totals(), log.takes_late_charges(), now, window_of))
     }
 
     /// Resolves once this node may have run into debt, at once if that was since the last call.

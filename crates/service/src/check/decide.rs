@@ -1,8 +1,8 @@
 //! Decides items, in their order, and counts the outcomes in the metrics.
 //!
 //! It performs the items that take this node's own table: all of them on a single node, and in a
-//! cluster peeks and those that a rule answers. `way.rs` has the other ways. Their outcomes are only
-//! counted here.
+//! cluster peeks and those that a rule answers. `way.rs` has the other ways. Their outcomes are
+//! only counted here.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -46,6 +46,14 @@ pub struct Decider {
 
 /// Passes the request of a check to a function: the one that has the charge at this position.
 pub type WithRequest<'a> = &'a dyn Fn(usize, &mut dyn FnMut(&Request<'_>));
+
+/// Leads to the request that a charge was made from.
+#[derive(Clone, Copy)]
+struct ChargeSource<'a> {
+    with_request: WithRequest<'a>,
+    /// The charge's position among those of its check.
+    position: usize,
+}
 
 /// The charges of a check or a report that was performed.
 #[derive(Clone, Copy)]
@@ -105,7 +113,7 @@ impl Decider {
     pub fn prefetch(&self, requests: &Requests, index: usize, view: ServiceView<'_>) {
         let Some(item) = requests.items.get(index) else { return };
         let charges = &requests.charges[item.charges.clone()];
-        for charge in charges.iter() {
+        for charge in charges {
             view.pinned.prefetch(charge.key);
         }
         if self.service.state.has_margin(charges)
@@ -115,7 +123,8 @@ impl Decider {
         }
     }
 
-    /// Hands in the offenders and denials that were counted. Call it when the requests of a read are decided.
+    /// Hands in the offenders and denials that were counted. Call it when the requests of a read
+    /// are decided.
     #[inline]
     pub fn end_batch(&mut self) {
         self.offenders.end_batch();
@@ -157,7 +166,7 @@ impl Decider {
             {
                 Err(Problem::Undecided(Undecided::Late))
             }
-            // It was to follow a group that the log has not decided in time.
+            // The item was to follow a group that the log has not decided in time.
             ItemStage::New if !takes_own_table(self.service.log(), item) => {
                 Err(Problem::Undecided(Undecided::Slow))
             }
@@ -167,6 +176,7 @@ impl Decider {
             group::Outcome::Refused(refusal) => Err(Problem::Refused(refusal)),
             _ => Ok(outcome),
         });
+
         match performed {
             Ok(outcome) => {
                 requests.items[index].progress = ItemStage::Counted(outcome);
@@ -219,9 +229,11 @@ impl Decider {
                 self.set_counters(requests, index, view, stamp, used)?
             }
             _ => {
-                let command = (requests.command(index), requests.operands(index));
+                let command = requests.command(index);
+                let operands = requests.operands(index);
                 let state = &self.service.state;
-                self.gate.admit(state, command, view.pinned, stamp.now())?;
+                self.gate.admit(state, command, operands, view.pinned, stamp.now())?;
+
                 self.details.allowance = self.gate.allowance;
                 if requests.is_account_in_need(
                     index,
@@ -231,9 +243,10 @@ impl Decider {
                 ) {
                     self.details.allowance.is_for_account = true;
                 }
-                state.apply(command.0, command.1, view.pinned, stamp, &mut self.details)
+                state.apply(command, operands, view.pinned, stamp, &mut self.details)
             }
         };
+
         requests.outcomes.push_applied(outcome, &mut self.details);
         Ok(requests.outcomes.list.len() - 1)
     }
@@ -254,15 +267,20 @@ impl Decider {
         let change_queue = self.service.change_queue();
         let id = requests.id(index);
         let lock = match change_queue.lock_to_set_counters() {
-            // A repeated request saves nothing, so it needs no room in the queue.
+            // A repeated request saves nothing, so it needs no capacity in the queue.
             Err(_) if id.is_some_and(|id| state.is_done(id, stamp.now().time)) => None,
             lock => lock.map_err(Problem::TooManyChanges)?,
         };
-        let command @ (_, operands) = (requests.command(index), requests.operands(index));
+
+        let command = requests.command(index);
+        let operands = requests.operands(index);
         self.service.reset_private(operands.charges);
-        self.gate.admit(state, command, view.pinned, stamp.now())?;
-        let outcome = state.apply(command.0, command.1, view.pinned, stamp, &mut self.details);
-        if let (group::Outcome::Amended(_), Some(mut lock)) = (outcome, lock) {
+        self.gate.admit(state, command, operands, view.pinned, stamp.now())?;
+        let outcome = state.apply(command, operands, view.pinned, stamp, &mut self.details);
+
+        if let Some(mut lock) = lock
+            && matches!(outcome, group::Outcome::Amended(_))
+        {
             let policy = &view.loaded.policy;
             let counters =
                 operands.charges.iter().filter_map(|charge| SetCounter::of(charge, policy));
@@ -275,8 +293,9 @@ impl Decider {
         Ok(outcome)
     }
 
-    /// Decides what becomes of an item for which no exact decision was possible. Returns whether it must
-    /// be decided once more: it has a local answer now, or goes on without a limit that has no room.
+    /// Decides what becomes of an item for which no exact decision was possible. Returns whether it
+    /// must be decided once more: it has a local answer now, or goes on without a limit that is
+    /// full.
     #[cold]
     fn without_decision(
         &mut self,
@@ -288,6 +307,7 @@ impl Decider {
     ) -> bool {
         let service = &*self.service;
         let loaded = view.loaded;
+
         // In a cluster, applying the log and `PendingRequests` have done this.
         if let Problem::Refused(refusal @ Refusal::TableFull { limit, .. }) = problem
             && !service.is_in_cluster()
@@ -299,11 +319,13 @@ impl Decider {
                 return true;
             }
         }
+
         requests.items[index].progress = ItemStage::Rejected(problem);
         let (fallback, answered) = service.answer_inexactly(requests, index, view, problem, now);
         if let Some(answered) = answered {
             service.settle(answered, problem, now);
         }
+
         let progress = match fallback {
             Fallback::Local => return true,
             Fallback::Pass => {
@@ -313,21 +335,28 @@ impl Decider {
             Fallback::Fail(problem) => ItemStage::Failed(problem),
         };
         requests.items[index].progress = progress;
+
         if requests.has_private(index) {
             service.finish_without_capacity(requests, index, now);
         }
         if matches!(problem, Problem::Undecided(Undecided::Unknown)) {
             self.log_change(requests, index, None, loaded);
         }
+
         let Some(handle) = requests.handle(loaded, index) else { return false };
-        let mut lacks = || self.count_lack(requests, index, handle, &problem, now, loaded);
         match requests.items[index].operation {
-            Operation::Amend { amend: Amend::AddCost, .. } => _ = lacks(),
+            Operation::Amend { amend: Amend::AddCost, .. } => {
+                self.count_lack(requests, index, handle, &problem, now, loaded);
+            }
             Operation::Check { .. } | Operation::CheckOne { .. } if requests.is_charged(index) => {
-                let outcome = match problem {
-                    _ if lacks() => cells::OutcomeLabel::Deny,
-                    _ if problem.is_caller_error() => cells::OutcomeLabel::Error,
-                    _ => cells::OutcomeLabel::Unavailable,
+                let lacks_attribute =
+                    self.count_lack(requests, index, handle, &problem, now, loaded);
+                let outcome = if lacks_attribute {
+                    cells::OutcomeLabel::Deny
+                } else if problem.is_caller_error() {
+                    cells::OutcomeLabel::Error
+                } else {
+                    cells::OutcomeLabel::Unavailable
                 };
                 self.cells.check(handle.api_number(), outcome);
             }
@@ -354,8 +383,7 @@ impl Decider {
             self.service.denials().attributes.note(*number, found, now.time);
             self.cells.rule(*number).add(1);
             let cause = Cause::Attribute(*number);
-            let missing = Some(slot);
-            let due = DueDenial { cause, index: limit, missing };
+            let due = DueDenial { cause, index: limit, missing: Some(slot) };
             self.log_lack(requests, index, handle, due, now, loaded);
         }
         true
@@ -372,7 +400,9 @@ impl Decider {
         match (&item.operation, requests.outcomes.list[outcome]) {
             (Operation::CheckOne { limit, .. }, group::Outcome::Decided(decision)) => {
                 let Some(handle) = requests.handle(loaded, index) else { return };
-                let ([_], [_]) = (charges, readings) else { return };
+                if charges.len() != 1 || readings.len() != 1 {
+                    return;
+                }
                 // Such handles log no attributes, so the request itself is not needed.
                 let with_request =
                     &|_, take: &mut dyn FnMut(&Request<'_>)| take(&Request::default());
@@ -406,8 +436,7 @@ impl Decider {
                 {
                     self.cells.limit(limit.id.0).shadow_deny.add(1);
                     let cause = Cause::Shadow(limit.id);
-                    let missing = Some(slot);
-                    let due = DueDenial { cause, index: Some(at), missing };
+                    let due = DueDenial { cause, index: Some(at), missing: Some(slot) };
                     self.log_lack(requests, index, handle, due, decision.now, loaded);
                 }
             }
@@ -454,13 +483,16 @@ impl Decider {
                 self.service.reset_private(core::slice::from_ref(charge));
             }
         }
+
         let Some(handle) = requests.handle(loaded, index) else { return };
         self.cells.reports(handle.api_number()).add(1);
+
         let now = requests.log_position(index).map_or_else(|| self.service.now(), |at| at.now);
         for (position, (charge, reading)) in charges.iter().zip(readings).enumerate() {
             // A report is never denied.
-            let counter = (charge, &Reading { fits: true, ..*reading });
-            self.note_subject(handle, counter, (with_request, position), loaded, now);
+            let reading = Reading { fits: true, ..*reading };
+            let source = ChargeSource { with_request, position };
+            self.note_subject(handle, charge, &reading, source, loaded, now);
         }
     }
 
@@ -473,6 +505,7 @@ impl Decider {
             cells.units.add(charges.iter().map(|charge| charge.cost).sum());
             return;
         }
+
         cells.deny.add(1);
         let denials = self.service.denials();
         if denials.is_due(Cause::Limit(LimitId::INLINE), decision.now.time)
@@ -487,8 +520,9 @@ impl Decider {
     fn note_subject(
         &mut self,
         handle: &Handle,
-        (charge, reading): (&Charge, &Reading),
-        (with_request, position): (WithRequest<'_>, usize),
+        charge: &Charge,
+        reading: &Reading,
+        ChargeSource { with_request, position }: ChargeSource<'_>,
         loaded: &LoadedPolicy,
         now: Now,
     ) {
@@ -499,6 +533,7 @@ impl Decider {
             });
             subject
         };
+
         if Recorder::is_notable(reading) && !reading.is_on_standby() {
             self.offenders.note(charge, reading, &subject);
         }
@@ -524,8 +559,8 @@ impl Decider {
         }
     }
 
-    /// Counts the charges of a decided check, and notes its offenders. `limits` has the index in the
-    /// handle of each charge's limit.
+    /// Counts the charges of a decided check, and notes its offenders. `limits` has the index in
+    /// the handle of each charge's limit.
     ///
     /// It also logs the limit that denied the check, and the limits in shadow mode that would have.
     /// Each of them is logged at most once a second.
@@ -542,9 +577,11 @@ impl Decider {
         for (position, (charge, reading)) in charges.iter().zip(readings).enumerate() {
             if Recorder::is_notable(reading) || handle.notifies() {
                 // A copy, so that only this branch needs the reading in memory.
-                let counter = (charge, &{ *reading });
-                self.note_subject(handle, counter, (with_request, position), loaded, now);
+                let reading = *reading;
+                let source = ChargeSource { with_request, position };
+                self.note_subject(handle, charge, &reading, source, loaded, now);
             }
+
             let cells = self.cells.limit(charge.limit.0);
             let cause = match (reading.fits, reading.effect) {
                 (_, Effect::Standby) => continue,
@@ -569,6 +606,7 @@ impl Decider {
                     Cause::Shadow(charge.limit)
                 }
             };
+
             if !self.note_denied_again(cause, charge.key, loaded, now)
                 && let Some(limit) =
                     limits.get(position).and_then(|index| handle.limits().get(usize::from(*index)))
@@ -576,6 +614,7 @@ impl Decider {
                 let denied = Denied { handle, limit, key: charge.key, with_request, position };
                 self.note_denied(cause, &denied, loaded, now);
             }
+
             let denials = self.service.denials();
             if denials.is_due(cause, now.time) {
                 let due = DueDenial { cause, index: limits.get(position).copied(), missing: None };
@@ -606,6 +645,7 @@ impl Decider {
                 now,
             );
         }
+
         let denials = self.service.denials();
         if denials.is_due(due.cause, now.time) {
             requests.with_lacking(index, |request| {
@@ -630,6 +670,7 @@ impl Decider {
         if decision.verdict == Verdict::Allow {
             return;
         }
+
         let cause = Cause::Rule(rule.number);
         self.note_keyless(
             cause,
@@ -638,6 +679,7 @@ impl Decider {
             loaded,
             decision.now,
         );
+
         let denials = self.service.denials();
         if denials.is_due(cause, decision.now.time) {
             let due = DueDenial { cause, index: Some(rule_index), missing: None };

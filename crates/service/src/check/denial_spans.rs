@@ -20,7 +20,8 @@ fn hit(cause: Cause, key: u64, loaded: &LoadedPolicy, now: Now) -> Hit {
 }
 
 impl Decider {
-    /// Counts a denial by a limit if that is cheap. Otherwise it returns false.
+    /// Counts a denial by a limit without naming its key. If this returns false, nothing was
+    /// counted, and the caller must use [`Decider::note_denied`].
     #[inline(always)]
     pub(super) fn note_denied_again(
         &mut self,
@@ -52,6 +53,7 @@ impl Decider {
                 now,
             );
         }
+
         let scratch = &mut self.scratch;
         self.denial_spans.note_key(hit(cause, key.short(), loaded, now), &mut |name| {
             if limit.shown != 0 {

@@ -25,7 +25,7 @@ pub struct DirectChecks {
     /// For each charge, the index of its limit in the handle.
     limits: Vec<u16>,
     ahead: Lookahead,
-    /// Those of the check that was decided last.
+    /// The readings of the check that was decided last.
     readings: Vec<Reading>,
 }
 
@@ -38,7 +38,7 @@ pub struct DirectCheck {
 
 /// A direct check with the request that it was made from.
 pub struct DirectRequest<'a> {
-    /// Its charges.
+    /// Where the check's charges are.
     pub check: DirectCheck,
     /// The handle that it asks.
     pub handle: &'a Handle,
@@ -135,7 +135,9 @@ impl Decider {
         // If a rule answers the request or no limit matches it, it has no charges.
         checks.add(|charges, limits| {
             let resolved = handle.resolve(request, context, &mut self.scratch, charges, limits);
-            resolved.is_ok_and(|found| found.lacks.is_none() && !found.is_unbilled).then_some(())
+            resolved
+                .is_ok_and(|resolved| resolved.lacks.is_none() && !resolved.is_unbilled)
+                .then_some(())
         })
     }
 
@@ -157,10 +159,14 @@ impl Decider {
         let DirectChecks { charges, limits, ahead, readings } = checks;
         let range = check.from as usize..check.to as usize;
         let now = stamp.now();
+
         view.pinned.look_ahead(charges, range.end, ahead, now);
         let charges = charges.get(range.clone())?;
         let limits = limits.get(range)?;
-        self.gate.is_open(&self.service.state, charges.len(), view.pinned).then_some(())?;
+        if !self.gate.is_open(&self.service.state, charges.len(), view.pinned) {
+            return None;
+        }
+
         if let [charge] = charges {
             if let Some(reading) = view.pinned.try_one_bucket(charge, now) {
                 let charged = Charged { handle, charges, readings: &[reading], with_request };
@@ -177,6 +183,7 @@ impl Decider {
                 return Some(());
             }
         }
+
         let decision = view.pinned.check(charges, stamp, readings).ok()?;
         let charged = Charged { handle, charges, readings, with_request };
         if handle.keeps() {
@@ -197,6 +204,7 @@ impl Decider {
         let Decision { verdict, binding, permit, now, .. } = *decision;
         self.cells.check(charged.handle.api_number(), label(verdict));
         self.count_charges(charged, limits, decision, view.loaded);
+
         let retry = match (verdict, binding.and_then(|binding| charged.readings.get(binding))) {
             (Verdict::Allow, _) => Retry::Now,
             // A copy, so that only this branch needs the reading in memory.

@@ -1,5 +1,5 @@
-//! How the threads of a single node keep to the budget of memory, without a look at it for each check.
-//! In a cluster the leader does that.
+//! How the threads of a single node keep to the budget of memory, without a look at it for each
+//! check. In a cluster the leader does that.
 
 use tollkeeper_engine::allowance::Allowance;
 use tollkeeper_engine::command::Command;
@@ -53,18 +53,20 @@ impl Gate {
     pub(super) fn admit(
         &mut self,
         state: &State,
-        command: (Command, Operands<'_>),
+        command: Command,
+        operands: Operands<'_>,
         pinned: &Pinned<'_>,
         now: Now,
     ) -> Result<(), Problem> {
-        // A request that was done before takes no more.
-        let is_done = || command.0.id().is_some_and(|id| state.is_done(id, now.time));
-        if self.is_open(state, command.1.charges.len(), pinned) {
+        if self.is_open(state, operands.charges.len(), pinned) {
             return Ok(());
         }
+
         let mut headroom = state.headroom(pinned.table());
         self.allowance = headroom.allowance();
-        match headroom.admit(command.0, command.1, pinned, now) {
+        // A request that was done before takes no more memory.
+        let is_done = || command.id().is_some_and(|id| state.is_done(id, now.time));
+        match headroom.admit(command, operands, pinned, now) {
             Err(refusal) if !is_done() => Err(Problem::Refused(refusal)),
             _ => Ok(()),
         }

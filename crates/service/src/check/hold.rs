@@ -26,24 +26,27 @@ use super::request::{ItemOutcome, ItemStage, ServiceView};
 /// The most answers that a node holds. Envoy fails calls beyond 1,024 open ones.
 const HELD_MAX: u64 = 512;
 
-/// Held answers may take one in so many of a port's connections.
+/// Held answers may take a port's maximum of connections, divided by this.
 const CONNECTIONS_PER_HELD: u64 = 4;
 
 /// How often a held answer looks whether the node is stopping.
 const LOOK_EVERY: Nanos = Nanos::from_millis(500);
 
-/// The place of one held answer, until it is sent or its caller has left.
-struct Held(Arc<Service>, Waiter);
+/// The slot of one held answer, until it is sent or its caller has left.
+struct Held {
+    service: Arc<Service>,
+    waiter: Waiter,
+}
 
 impl Drop for Held {
     fn drop(&mut self) {
-        lock(&self.0.check.held).give_back(&self.1);
+        lock(&self.service.check.held).give_back(&self.waiter);
     }
 }
 
 impl Batch {
-    /// Decides all items, and returns once the turn of each has come, after `longest` at the latest.
-    /// `None` means as long as the HTTP port may hold an answer.
+    /// Decides all items, and returns once the turn of each has come, after `longest` at the
+    /// latest. `None` means as long as the HTTP port may hold an answer.
     pub async fn decide_and_hold(&mut self, longest: impl FnOnce() -> Option<Nanos>) {
         let delays = |index| self.handle(index).is_some_and(Handle::delays);
         if !(0..self.len()).any(delays) {
@@ -53,19 +56,20 @@ impl Batch {
         Box::pin(self.hold(longest())).await;
     }
 
-    /// Takes a place for the answer, if its API and its keys may have another.
-    fn take_place(&mut self, service: &Arc<Service>) -> Option<Held> {
+    /// Takes a slot for the answer, if its API and its keys may have another.
+    fn take_slot(&mut self, service: &Arc<Service>) -> Option<Held> {
         let loaded = Arc::clone(self.loaded());
         let table = service.state.table();
         let view = ServiceView { loaded: &loaded, pinned: &table.pin() };
+
         let mut waiter = Waiter { api: 0, keys: BTreeSet::new() };
         for index in 0..self.len() {
             let Some(handle) = (**self).handle(&loaded, index).filter(|handle| handle.delays())
             else {
                 continue;
             };
-            // Only for its keys. The item is resolved again when its patience is known, and if it does
-            // not fit the policy, it says so then.
+            // Only the keys are needed. The item is resolved again when its maximum delay is known,
+            // and if it does not fit the policy, it says so then.
             let _ = self.resolve(index, view, &mut Scratch::default(), || service.now());
             let delays = |charge: &&Charge| {
                 charge.effect == Effect::Enforce
@@ -75,10 +79,15 @@ impl Batch {
             waiter.keys.extend(charges.iter().filter(delays).map(|charge| charge.key));
             waiter.api = handle.api_number();
         }
-        let most = HELD_MAX.min(service.connections(Protocol::Http).max() / CONNECTIONS_PER_HELD);
-        let mut places = lock(&service.check.held);
-        places.follow(&loaded.policy);
-        places.take(&waiter, most).then(|| Held(Arc::clone(service), waiter))
+
+        let slots_max =
+            HELD_MAX.min(service.connections(Protocol::Http).max() / CONNECTIONS_PER_HELD);
+        let mut slots = lock(&service.check.held);
+        slots.follow(&loaded.policy);
+        if !slots.take(&waiter, slots_max) {
+            return None;
+        }
+        Some(Held { service: Arc::clone(service), waiter })
     }
 
     /// Denies all checks that were allowed with a delay, and returns their permits.
@@ -100,12 +109,15 @@ impl Batch {
         let service = self.service();
         let longest = longest.or(service.check.http_hold_max.get().copied()).unwrap_or_default();
         let may_hold = longest != Nanos::ZERO && !service.is_draining();
-        let place = may_hold.then(|| self.take_place(&service)).flatten();
-        let is_full = may_hold && place.is_none();
-        for index in (0..self.len()).filter(|_| place.is_some()) {
-            self.set_max_delay(index, longest);
+        let slot = if may_hold { self.take_slot(&service) } else { None };
+        let is_full = may_hold && slot.is_none();
+        if slot.is_some() {
+            for index in 0..self.len() {
+                self.set_max_delay(index, longest);
+            }
         }
         self.decide().await;
+
         let mut delay = Nanos::ZERO;
         for index in 0..self.len() {
             let ItemOutcome::Decided { decision, limits, .. } = self.outcome(index) else {
@@ -117,24 +129,16 @@ impl Batch {
             if let Some(limit) = limit.filter(|_| decision.verdict == Verdict::Deny)
                 && limit.delay.is_some_and(|delay| delay > longest || is_full)
             {
-                service.denials().advise(AdviceTopic::Hold, decision.now.time, || {
-                    let why = if is_full {
-                        "the node holds as many answers as it may for this key or its API"
-                    } else {
-                        "the gateway is not known to wait that long: raise --http-hold, or Envoy's \
-                         timeout"
-                    };
-                    format!(
-                        "limit `{}` denies requests that its `delay` would let wait, because {why}",
-                        limit.name
-                    )
-                });
+                let advice = || hold_advice(&limit.name, is_full);
+                service.denials().advise(AdviceTopic::Hold, decision.now.time, advice);
             }
         }
+
         let turn = service.now().time.after(delay);
         while delay != Nanos::ZERO {
             if service.is_draining() && delay > LOOK_EVERY {
-                // The node would be gone before the turn, and the gateway might let the request pass.
+                // The node would be gone before the turn, and the gateway might let the request
+                // pass.
                 let mut releases = self.sibling();
                 for permit in self.fail_delayed(&service) {
                     releases.release(permit);
@@ -147,6 +151,16 @@ impl Batch {
             let left = delay.get().saturating_sub(LOOK_EVERY.get());
             delay = turn.since(service.now().time).min(Nanos::new(left));
         }
-        drop(place);
+        drop(slot);
     }
+}
+
+/// Tells operators why a limit with a `delay` has denied a request.
+fn hold_advice(limit: &str, is_full: bool) -> String {
+    let reason = if is_full {
+        "the node holds as many answers as it may for this key or its API"
+    } else {
+        "the gateway is not known to wait that long: raise --http-hold, or Envoy's timeout"
+    };
+    format!("limit `{limit}` denies requests that its `delay` would let wait, because {reason}")
 }

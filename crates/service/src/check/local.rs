@@ -1,6 +1,7 @@
-//! What becomes of a request that gets no exact decision: `when_unavailable` passes it, fails it, or
-//! has this node decide. [`engine::local`](tollkeeper_engine::local) has the arithmetic and the bound, and
-//! `corrections.rs` makes the log agree afterwards.
+//! What becomes of a request that gets no exact decision: `when_unavailable` passes it, fails it,
+//! or has this node decide. [`engine::local`](tollkeeper_engine::local) has the arithmetic and the
+//! bound, and `corrections.rs` makes the log agree afterwards. Until then, the units that the node
+//! has admitted are in *private counters*, which no other node knows.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
@@ -33,10 +34,12 @@ const RESETS_MAX: usize = 256;
 /// What the service keeps for local answers.
 pub(super) struct LocalPart {
     local: Mutex<Local>,
-    /// Raft's thread leaves resets here, because a thread with the lock may have lost its processor.
+    /// Raft's thread leaves resets here, because a thread with the lock may have lost its
+    /// processor.
     reset: SyncSender<Charge>,
     resets: Mutex<Receiver<Charge>>,
-    /// The latest time that a single node has used for them. Relaxed: the lock orders its uses.
+    /// The latest time that a single node has used for private counters. Relaxed: the lock orders
+    /// its uses.
     latest: AtomicU64,
     /// Wakes the task that sends corrections.
     pub(super) wake: Arc<Notify>,
@@ -88,7 +91,8 @@ pub(super) enum Fallback {
 }
 
 impl Service {
-    /// Sets how long checks on the HTTP and Redis ports wait for the log. Only the first call counts.
+    /// Sets how long checks on the HTTP and Redis ports wait for the log. Only the first call
+    /// counts.
     pub fn set_answer_within(&self, longest: Nanos) {
         let _ = self.check.local.answer_within.set(longest);
     }
@@ -119,12 +123,15 @@ impl Service {
         self.check.local.lock().sweep(self.own_time(self.now()));
     }
 
-    /// The time of private counters, which neither jumps nor goes back. Cluster time jumps when a member
-    /// catches up, so that takes its uptime. On a single node only the stamps of threads differ a little.
+    /// The time of private counters, which neither jumps nor goes back. Cluster time jumps when a
+    /// member catches up, so a member takes its uptime. On a single node only the stamps of threads
+    /// differ a little.
     pub(super) fn own_time(&self, now: Now) -> Now {
-        let nanos = match now.time.as_nanos() {
-            _ if self.has_jumping_time() => self.uptime().get(),
-            nanos => self.check.local.latest.fetch_max(nanos, Ordering::Relaxed).max(nanos),
+        let nanos = if self.has_jumping_time() {
+            self.uptime().get()
+        } else {
+            let nanos = now.time.as_nanos();
+            self.check.local.latest.fetch_max(nanos, Ordering::Relaxed).max(nanos)
         };
         Now { time: Timestamp::from_nanos(nanos), ..now }
     }
@@ -133,8 +140,9 @@ impl Service {
         self.log().is_some_and(|log| log.has_jumping_time())
     }
 
-    /// Answers an item that gets no exact decision. After [`Fallback::Local`] it has an outcome. The first call
-    /// for an item also returns what its caller is told, which the log must come to agree with.
+    /// Answers an item that gets no exact decision. After [`Fallback::Local`] it has an outcome.
+    /// The first call for an item also returns what its caller is told, which the log must come to
+    /// agree with.
     #[cold]
     pub(super) fn answer_inexactly(
         &self,
@@ -158,6 +166,7 @@ impl Service {
         if is_wrong || !requests.is_charged(index) || (is_reconciled && local.is_none()) {
             return (fallback, None);
         }
+
         let is_denied = requests.is_check(index) && requests.has_fallback(index);
         let (verdict, admission) = local.unzip();
         let told = match fallback {
@@ -182,20 +191,20 @@ impl Service {
         else {
             return Fallback::Fail(problem);
         };
+        if let Some(RequestId::Text(id)) = requests.id(index)
+            && self.state.is_reused(id)
+        {
+            return Fallback::Fail(Problem::BadId(SessionError::Reused));
+        }
+
         match problem {
-            _ if matches!(requests.id(index), Some(RequestId::Text(id)) if self.state.is_reused(id)) =>
-            {
-                return Fallback::Fail(Problem::BadId(SessionError::Reused));
-            }
             Problem::Undecided(Undecided::NoQuorum | Undecided::Slow)
                 if !is_report && let Some(answer) = self.emergencies().answer(handle.api()) =>
             {
-                let is_closed = answer == WhenUnavailable::Deny;
-                return if is_closed {
-                    Fallback::Fail(Problem::DeniedInEmergency)
-                } else {
-                    Fallback::Pass
-                };
+                if answer == WhenUnavailable::Deny {
+                    return Fallback::Fail(Problem::DeniedInEmergency);
+                }
+                return Fallback::Pass;
             }
             // The client no longer waits, or must send another request.
             Problem::Undecided(Undecided::Late)
@@ -208,37 +217,36 @@ impl Service {
             _ if problem.is_caller_error() => return Fallback::Fail(problem),
             _ => {}
         }
-        let mut words = requests
-            .operands(index)
-            .charges
-            .iter()
-            .map(|charge| requests.when_unavailable(loaded, index, charge));
+
+        let charges = requests.operands(index).charges;
+        let mut settings =
+            charges.iter().map(|charge| requests.when_unavailable(loaded, index, charge));
         let may_decide = item.local.is_none();
         if is_report {
-            let counts = may_decide && words.any(|word| word == WhenUnavailable::Local);
+            let counts = may_decide && settings.any(|setting| setting == WhenUnavailable::Local);
             return if counts { Fallback::Local } else { Fallback::Fail(problem) };
         }
-        // A node cannot count a reservation by itself, and these would be served for nothing.
+
+        // A node cannot count a reservation by itself, so such a payment would be served for
+        // nothing.
         let is_unpayable = |charge: &Charge| {
             charge.is_payment()
                 && (item.step.is_some() || !may_decide)
                 && requests.when_unavailable(loaded, index, charge) == WhenUnavailable::Local
         };
-        match words.max() {
+        match settings.max() {
             Some(WhenUnavailable::Deny) => Fallback::Fail(problem),
-            _ if requests.operands(index).charges.iter().any(is_unpayable) => {
-                Fallback::Fail(problem)
-            }
+            _ if charges.iter().any(is_unpayable) => Fallback::Fail(problem),
             Some(WhenUnavailable::Local) if may_decide => Fallback::Local,
             _ => Fallback::Pass,
         }
     }
 
-    /// Decides an item by this node's table and its private counters, and gives it that outcome. The
-    /// caller must settle the admission. `None`: the table cannot be read for it.
+    /// Decides an item by this node's table and its private counters, and gives it that outcome.
+    /// The caller must settle the admission. `None`: the table cannot be read for it.
     ///
-    /// An allowed reservation gets no outcome, because it has no receipt. Nor does a report that its
-    /// client will send again.
+    /// An allowed reservation gets no outcome, because it has no receipt. Nor does a report that
+    /// its client will send again.
     #[cold]
     fn answer_locally(
         &self,
@@ -254,40 +262,36 @@ impl Service {
         let is_report = matches!(item.operation, Operation::Amend { .. });
         let is_reservation = item.step.is_some();
         let is_final = requests.is_last_attempt(index);
-        // The lock comes before the table is read. Units leave a private counter only once the table has them.
+
+        // The lock comes before the table is read. Units leave a private counter only once the
+        // table has them.
         let mut local = self.check.local.lock();
         let is_repeated =
             id.is_some_and(|id| local.has_admitted(id) || self.state.done(id).is_some());
-        let counting = match () {
-            () if is_repeated || is_reservation || !requests.is_charged(index) => Counting::Peek,
-            () if is_report => Counting::Report,
-            () => Counting::Check,
+        let counting = if is_repeated || is_reservation || !requests.is_charged(index) {
+            Counting::Peek
+        } else if is_report {
+            Counting::Report
+        } else {
+            Counting::Check
         };
         let charges = requests.operands(index).charges;
         let (mut parts, time, now) = self.read_parts(charges, view, now)?;
         for part in &mut parts {
-            let word = requests.when_unavailable(view.loaded, index, &part.charge);
-            part.is_waived = word != WhenUnavailable::Local;
+            let setting = requests.when_unavailable(view.loaded, index, &part.charge);
+            part.is_waived = setting != WhenUnavailable::Local;
         }
         let mut readings = Vec::new();
         let (mut decision, mut admission) = local.decide(&parts, counting, time, &mut readings);
+
         let is_chosen_again =
             is_repeated && !is_reservation && matches!(id, Some(RequestId::Text(_)));
         if is_repeated {
             decision = Decision::allowed_again(now, &mut readings);
             if is_chosen_again {
                 // Another node may have denied the first try, and be about to refund it.
-                let paying = charges.iter().zip(&readings).filter(|(charge, reading)| {
-                    reading.pays()
-                        && charge.cost > 0
-                        && !charge.is_prepaid()
-                        && (is_report || is_charged_by_checks(charge))
-                });
-                admission = Admission::uncounted(
-                    paying.map(|(charge, _)| *charge).collect(),
-                    charges,
-                    time.now,
-                );
+                let paying = paying_charges(charges, &readings, is_report);
+                admission = Admission::uncounted(paying, charges, time.now);
             }
         } else if let Some(id) =
             id.filter(|_| decision.verdict == Verdict::Allow && !is_reservation)
@@ -298,11 +302,15 @@ impl Service {
         if !is_report {
             local.count_answer(verdict);
         }
-        let outcome = match () {
-            () if is_chosen_again => Some(Outcome::Repeated(decision)),
-            () if is_report => is_final.then_some(Outcome::Amended(parts.len())),
-            () if is_reservation && verdict == Verdict::Allow => None,
-            () => Some(Outcome::Decided(Decision { now, ..decision })),
+
+        let outcome = if is_chosen_again {
+            Some(Outcome::Repeated(decision))
+        } else if is_report {
+            is_final.then_some(Outcome::Amended(parts.len()))
+        } else if is_reservation && verdict == Verdict::Allow {
+            None
+        } else {
+            Some(Outcome::Decided(Decision { now, ..decision }))
         };
         if let Some(outcome) = outcome {
             requests.outcomes.push(outcome, &readings);
@@ -311,25 +319,27 @@ impl Service {
         Some((verdict, admission))
     }
 
-    /// Reads this node's table, with what it has admitted from memory and not reported.
+    /// Reads this node's table, with what it has admitted from memory and not flushed.
     fn read_parts(
         &self,
         charges: &[Charge],
         view: ServiceView<'_>,
         now: Now,
     ) -> Option<(Vec<Part>, LocalTime, Now)> {
-        // In this order: the clock has jumped before the node has caught up, and the table has units
-        // before they count as reported.
+        // In this order: the clock has jumped before the node has caught up, and the table has
+        // units before they count as flushed.
         let is_early = self.log().is_some_and(|log| !log.has_caught_up());
-        let unreported = |charge| self.log().map_or(0, |log| log.unreported(charge));
-        let unreported: Vec<u64> = charges.iter().map(unreported).collect();
+        let unflushed = |charge| self.log().map_or(0, |log| log.unreported(charge));
+        let unflushed: Vec<u64> = charges.iter().map(unflushed).collect();
         let now = if self.has_jumping_time() { self.now() } else { now };
+
         // No entry moves the table's horizon while the node is alone.
         view.pinned.table().reach(now);
         let mut readings = Vec::new();
         let wholes: Vec<Charge> = charges.iter().map(as_whole).collect();
         self.state.peek(&wholes, view.pinned, &mut Stamp::at(now), &mut readings).ok()?;
-        let parts = charges.iter().zip(readings).zip(unreported).map(|((charge, known), units)| {
+
+        let parts = charges.iter().zip(readings).zip(unflushed).map(|((charge, known), units)| {
             let fill = charge.quota.with_units(known.fill, units, now);
             // Only the reading of a balance has its units.
             let charge = Charge { quota: known.quota, ..*charge };
@@ -338,8 +348,8 @@ impl Service {
         Some((parts.collect(), LocalTime { now: self.own_time(now), is_early }, now))
     }
 
-    /// Decides the charges of an item for which the table has no room, while its other limits go on.
-    /// `None`: they deny it, and nothing was counted.
+    /// Decides the charges of an item for which the table has no capacity, while its other limits
+    /// go on. `None`: they deny it, and nothing was counted.
     pub(super) fn admit_without_capacity(
         &self,
         charges: &[Charge],
@@ -351,19 +361,22 @@ impl Service {
         let mut readings = Vec::new();
         let (parts, time, _) = self.read_parts(charges, view, now)?;
         let (peeked, _) = local.decide(&parts, Counting::Peek, time, &mut readings);
-        (peeked.verdict == Verdict::Allow || counting == Counting::Report).then(|| {
-            let (decision, admission) = local.decide(&parts, counting, time, &mut readings);
-            (decision, readings, admission)
-        })
+        if peeked.verdict != Verdict::Allow && counting != Counting::Report {
+            return None;
+        }
+
+        let (decision, admission) = local.decide(&parts, counting, time, &mut readings);
+        Some((decision, readings, admission))
     }
 
-    /// Completes an item that went on without some limits, because those had no room.
+    /// Completes an item that went on without some limits, because those were full.
     #[cold]
     pub(super) fn finish_without_capacity(&self, requests: &mut Requests, index: usize, now: Now) {
         let passes = match requests.items[index].progress {
             ItemStage::Counted(outcome) => requests.show_private(index, outcome),
             progress => matches!(progress, ItemStage::FailedOpen(_)),
         };
+
         let mut local = self.check.local.lock();
         let now = self.own_time(now);
         let is_check = !matches!(requests.items[index].operation, Operation::Amend { .. });
@@ -382,7 +395,23 @@ impl Service {
     }
 }
 
-/// A link as a node reads it that decides alone: one link pays the whole cost, and a debt needs a unit.
+/// The charges whose counters an allowed check or a report takes units from. Balances are left out.
+fn paying_charges(charges: &[Charge], readings: &[Reading], is_report: bool) -> Vec<Charge> {
+    let mut paying = Vec::new();
+    for (charge, reading) in charges.iter().zip(readings) {
+        if reading.pays()
+            && charge.cost > 0
+            && !charge.is_prepaid()
+            && (is_report || is_charged_by_checks(charge))
+        {
+            paying.push(*charge);
+        }
+    }
+    paying
+}
+
+/// The link of a chain, for a node that decides alone: one link pays the whole cost, and a debt
+/// needs a unit.
 fn as_whole(charge: &Charge) -> Charge {
     let cost = match charge.on.split_chain() {
         Some(_) if charge.on.is_debt() => 1,

@@ -1,5 +1,5 @@
-//! Decides the requests of clients. It owns them from when a frontend has parsed them until it reads
-//! their outcomes. It changes counters, but never the policy or an operator's records.
+//! Decides the requests of clients. It owns them from when a frontend has parsed them until it
+//! reads their outcomes. It changes counters, but never the policy or an operator's records.
 //!
 //! A request passes through it in four steps:
 //!
@@ -8,8 +8,8 @@
 //! 2. **Resolve** (`request/resolve.rs`). The policy says which counters each request charges, and
 //!    how many units.
 //! 3. **Decide**. `way.rs` chooses how each request is answered: by this node's table, from memory,
-//!    or through the cluster's log. Requests for the log are sent as one group (`consensus.rs`), and a
-//!    [`Round`](super::Round) waits until this node has performed it (`round.rs`). A
+//!    or through the cluster's log. Requests for the log are sent as one group (`consensus.rs`),
+//!    and a [`Round`](super::Round) waits until this node has performed it (`round.rs`). A
 //!    [`Decider`](super::Decider) performs the rest, and counts all outcomes (`decide.rs`). If no
 //!    exact decision comes in time, the node decides by itself (`local.rs`), and tells the log
 //!    afterwards (`corrections.rs` and `debts.rs`).
@@ -21,8 +21,8 @@
 //! (`batch.rs`), which does steps 2 and 3 in one call. It can also hold the answer to a delayed
 //! request (`hold.rs`).
 //!
-//! Commands and scripts of Redis limiters have no policy, and go to the store (`redis_requests.rs`).
-//! `redis.rs` counts them.
+//! Commands and scripts of Redis limiters have no policy, and go to the store
+//! (`redis_requests.rs`). `redis.rs` counts them.
 
 pub(super) mod request;
 
@@ -81,7 +81,7 @@ use tollkeeper_engine::time::{Nanos, Now};
 use super::Service;
 
 use local::LocalPart;
-use places::Places;
+use places::HoldSlots;
 use wrong_tokens::WrongTokens;
 
 /// What the service keeps for checks, besides the state.
@@ -90,7 +90,7 @@ pub(super) struct CheckPart {
     wrong_tokens: WrongTokens,
     local: LocalPart,
     /// The answers that wait for the turn of their request.
-    held: Mutex<Places>,
+    held: Mutex<HoldSlots>,
     /// The longest that the HTTP port holds an answer.
     http_hold_max: OnceLock<Nanos>,
     /// Hashes the request ids that callers choose.
@@ -102,11 +102,9 @@ pub(super) struct CheckPart {
 
 impl CheckPart {
     pub(super) fn new(seed: &Seed) -> Self {
-        let inline = InlineSpaces::derive(seed);
-        let wrong_tokens = WrongTokens::new();
         Self {
-            inline,
-            wrong_tokens,
+            inline: InlineSpaces::derive(seed),
+            wrong_tokens: WrongTokens::new(),
             local: LocalPart::new(),
             held: Mutex::default(),
             http_hold_max: OnceLock::new(),

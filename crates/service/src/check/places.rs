@@ -1,8 +1,9 @@
-//! The places for held answers, and how APIs and keys share them.
+//! The slots for held answers, and how APIs and keys share them.
 //!
-//! Half of the places are reserves, an equal one for each API that has a `delay`. An API may take
-//! all but the unused reserves of the others. A key gets another place only while it has fewer than
-//! its API could still take. So one key gets at most half, the next one half of the rest, and so on.
+//! Half of the slots are reserves, an equal one for each API that has a `delay`. An API may take
+//! all but the unused reserves of the others. A key gets another slot only while it has fewer than
+//! its API could still take. So one key gets at most half, the next one half of the rest, and so
+//! on.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,9 +19,9 @@ pub(super) struct Waiter {
     pub(super) keys: BTreeSet<Key>,
 }
 
-/// The places that are taken. An API or a key without a place has no entry.
+/// The slots that are taken. An API or a key without a slot has no entry.
 #[derive(Default)]
-pub(super) struct Places {
+pub(super) struct HoldSlots {
     of_api: BTreeMap<usize, u64>,
     of_key: BTreeMap<Key, u64>,
     /// The version of the last policy, and how many of its APIs have a `delay`.
@@ -28,8 +29,8 @@ pub(super) struct Places {
     apis: u64,
 }
 
-impl Places {
-    /// Shares the places among the APIs of this policy from now on.
+impl HoldSlots {
+    /// Shares the slots among the APIs of this policy from now on.
     pub(super) fn follow(&mut self, policy: &Policy) {
         if self.version != policy.version() {
             let delaying = policy.handles().iter().filter(|handle| handle.delays());
@@ -39,42 +40,45 @@ impl Places {
         }
     }
 
-    /// Takes one of `most` places. Returns whether the waiter may have it.
-    pub(super) fn take(&mut self, waiter: &Waiter, most: u64) -> bool {
-        let headroom = self.headroom_of(waiter.api, most);
+    /// Takes one of `slots_max` slots. Returns whether the waiter may have it.
+    pub(super) fn take(&mut self, waiter: &Waiter, slots_max: u64) -> bool {
+        let headroom = self.headroom_of(waiter.api, slots_max);
         let has_capacity = |key| self.of_key.get(key).is_none_or(|taken| *taken < headroom);
         if headroom == 0 || !waiter.keys.iter().all(has_capacity) {
             return false;
         }
+
         *self.of_api.entry(waiter.api).or_default() += 1;
-        for key in waiter.keys.iter() {
+        for key in &waiter.keys {
             *self.of_key.entry(*key).or_default() += 1;
         }
         true
     }
 
-    /// Gives back the place that [`Places::take`] gave to this waiter.
+    /// Gives back the slot that [`HoldSlots::take`] gave to this waiter.
     pub(super) fn give_back(&mut self, waiter: &Waiter) {
         count_down(&mut self.of_api, &waiter.api);
-        for key in waiter.keys.iter() {
+        for key in &waiter.keys {
             count_down(&mut self.of_key, key);
         }
     }
 
-    /// How many more places an API may take.
-    fn headroom_of(&self, api: usize, most: u64) -> u64 {
-        let reserve = most / 2 / self.apis.max(1);
+    /// How many more slots an API may take.
+    fn headroom_of(&self, api: usize, slots_max: u64) -> u64 {
+        let reserve = slots_max / 2 / self.apis.max(1);
         let others = self.of_api.iter().filter(|(other, _)| **other != api);
         let used: u64 = others.map(|(_, taken)| reserve.min(*taken)).sum();
         let unused = (self.apis.saturating_sub(1) * reserve).saturating_sub(used);
-        let free = most.saturating_sub(self.of_api.values().sum::<u64>() + unused);
-        // With more APIs than reserved places, an API gets half at most, as a key does.
-        let own = self.of_api.get(&api).copied().unwrap_or_default();
-        if reserve == 0 && self.apis > 1 { free.saturating_sub(own) } else { free }
+        let free = slots_max.saturating_sub(self.of_api.values().sum::<u64>() + unused);
+
+        // With more APIs than reserved slots, an API gets half at most, as a key does.
+        let taken = self.of_api.get(&api).copied().unwrap_or_default();
+        if reserve == 0 && self.apis > 1 { free.saturating_sub(taken) } else { free }
     }
 }
 
 fn count_down<K: Ord>(counts: &mut BTreeMap<K, u64>, key: &K) {
+    debug_assert!(counts.contains_key(key), "only a slot that was taken is given back");
     match counts.get_mut(key) {
         Some(count) if *count > 1 => *count -= 1,
         _ => _ = counts.remove(key),
@@ -93,15 +97,15 @@ mod tests {
 
     #[test]
     fn a_key_gets_half_of_what_the_others_have_left() {
-        let mut places = Places { apis: 2, ..Places::default() };
-        let mut flood = |api, key| (0..600).filter(|_| places.take(&waiter(api, key), 512)).count();
+        let mut slots = HoldSlots { apis: 2, ..HoldSlots::default() };
+        let mut flood = |api, key| (0..600).filter(|_| slots.take(&waiter(api, key), 512)).count();
         assert_eq!([flood(0, 1), flood(0, 2), flood(1, 1)], [192, 96, 112]);
     }
 
     #[test]
     fn without_reserves_an_api_gets_half() {
-        let mut places = Places { apis: 300, ..Places::default() };
-        let mut flood = |api| (0..600).filter(|key| places.take(&waiter(api, *key), 512)).count();
+        let mut slots = HoldSlots { apis: 300, ..HoldSlots::default() };
+        let mut flood = |api| (0..600).filter(|key| slots.take(&waiter(api, *key), 512)).count();
         assert_eq!([flood(0), flood(1)], [256, 128]);
     }
 
@@ -113,24 +117,24 @@ mod tests {
             most in 8..60_usize,
             steps in prop::collection::vec((0..4_usize, 0..8_u64, 0..30_u64, 0..6_usize), 1..30),
         ) {
-            let mut places = Places { apis: apis as u64, ..Places::default() };
+            let mut slots = HoldSlots { apis: apis as u64, ..HoldSlots::default() };
             let mut held: Vec<Waiter> = Vec::new();
             for (api, keys, count, leaving) in steps {
                 for number in 0..count {
                     let new = waiter(api % apis, number % (keys * keys + 1));
                     let of_api = held.iter().filter(|other| other.api == new.api).count();
                     let of_key = held.iter().filter(|other| other.keys == new.keys).count();
-                    if places.take(&new, most as u64) {
+                    if slots.take(&new, most as u64) {
                         prop_assert!(held.len() < most && 2 * of_key < most);
                         held.push(new);
                     } else {
                         prop_assert!(of_api + of_key >= most / 2 / apis);
                     }
                 }
-                held.drain(..leaving.min(held.len())).for_each(|gone| places.give_back(&gone));
+                held.drain(..leaving.min(held.len())).for_each(|gone| slots.give_back(&gone));
             }
-            held.iter().for_each(|gone| places.give_back(gone));
-            prop_assert!(places.of_api.is_empty() && places.of_key.is_empty());
+            held.iter().for_each(|gone| slots.give_back(gone));
+            prop_assert!(slots.of_api.is_empty() && slots.of_key.is_empty());
         }
     }
 }

@@ -89,28 +89,32 @@ impl Problem {
     pub fn describe(&self, handle: &Handle, how_to_send: impl FnOnce(&str) -> String) -> String {
         let Self::Resolve(error) = self else { return self.to_string() };
         let text = error.describe(handle).to_string();
+
         // If the policy says where an attribute comes from, the text has that already.
         let has_origin = |name: &&str| handle.slot(name).and_then(|at| handle.origin(at)).is_some();
+        let Some(missing) = error.missing(handle).filter(|name| !has_origin(name)) else {
+            return text;
+        };
+
         // The account comes from an identity. A client that could send it would choose its own.
-        let identity = handle.identities().next();
-        match error.missing(handle).filter(|name| !has_origin(name)).map(|name| (name, identity)) {
-            Some(("account", Some(identity))) => {
-                let unsent = Some(identity).filter(|name| !has_origin(name)).map(how_to_send);
-                let unsent =
-                    unsent.map(|how| format!("; if the request has no `{identity}`, {how}"));
-                format!(
-                    "{text}: record it with `tollkeeper identity put`, or answer unknown keys with \
-                     a rule (docs/guides/api-keys.md#unknown-keys){}",
-                    unsent.unwrap_or_default()
-                )
-            }
-            Some((attribute, _)) => format!("{text}: {}", how_to_send(attribute)),
-            None => text,
+        if missing == "account"
+            && let Some(identity) = handle.identities().next()
+        {
+            let unsent = if has_origin(&identity) {
+                String::new()
+            } else {
+                format!("; if the request has no `{identity}`, {}", how_to_send(identity))
+            };
+            return format!(
+                "{text}: record it with `tollkeeper identity put`, or answer unknown keys with \
+                 a rule (docs/guides/api-keys.md#unknown-keys){unsent}"
+            );
         }
+        format!("{text}: {}", how_to_send(missing))
     }
 
-    /// Whether the request itself is wrong, as with a cost that is too large. The client must send another request,
-    /// and gets an error instead of a denial.
+    /// Whether the request itself is wrong, as with a cost that is too large. The client must send
+    /// another request, and gets an error instead of a denial.
     pub fn is_caller_error(&self) -> bool {
         matches!(
             self,

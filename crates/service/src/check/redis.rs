@@ -7,21 +7,27 @@ use tollkeeper_redis::request::Note;
 
 use crate::{Author, Decider, RedisLimiter};
 
+// The positions of a project's counts, see `RedisState::requests`.
+const ALLOWED: usize = 0;
+const DENIED: usize = 1;
+const UNDECIDED: usize = 2;
+
 impl Decider {
     /// Counts what an answer of the store tells about requests, and logs what `author` has deleted.
     pub fn count_note(&mut self, note: Note<'_>, author: impl FnOnce() -> Author) {
         let (project, result) = match note {
-            Note::Counted(project, is_done) => (project, if is_done { 0 } else { 2 }),
+            Note::Counted(project, is_done) => (project, if is_done { ALLOWED } else { UNDECIDED }),
             Note::Used(project, usage, name) => {
                 let limit = RedisLimiter::of_number(project).limit();
                 let key = self.service.state.store().key(name);
                 self.offenders.note_redis_key(&Subject::of_name(limit, key, name), usage);
-                (project, usage.is_denied.into())
+                (project, if usage.is_denied { DENIED } else { ALLOWED })
             }
             Note::Deleted { is_clear, is_sure } => {
-                let what = match is_clear {
-                    true => "all keys of Redis clients, or those with one prefix",
-                    false => "key of a Redis client",
+                let what = if is_clear {
+                    "all keys of Redis clients, or those with one prefix"
+                } else {
+                    "key of a Redis client"
                 };
                 let after =
                     if is_sure { "unused" } else { "unknown, because the cluster did not answer" };
@@ -30,6 +36,7 @@ impl Decider {
             }
             _ => return,
         };
+
         let project = usize::from(RedisLimiter::of_number(project).number());
         self.service.redis.requests[project][result].fetch_add(1, Ordering::Relaxed);
     }

@@ -1,5 +1,5 @@
-//! Gets the answers to requests for the store of Redis clients: from this node's evaluator, or through
-//! the cluster's log.
+//! Gets the answers to requests for the store of Redis clients: from this node's evaluator, or
+//! through the cluster's log.
 
 use std::sync::Arc;
 use std::task::Poll;
@@ -21,11 +21,11 @@ use crate::{Consensus, Service, lock};
 /// lost, or if long scripts keep the leader busy.
 const TRIES_MAX: u32 = 6;
 
-/// The pause between two steps of freeing cleared keys. Without it, a thread that waits for the store
-/// might not get it.
+/// The pause between two steps of freeing cleared keys. Without it, a thread that waits for the
+/// store might not get it.
 const STEP_PAUSE: Duration = Duration::from_millis(1);
 
-/// Each buffer of a request keeps up to so many bytes for the next one.
+/// The most bytes that each buffer of a request keeps for the next one.
 const KEPT_BYTES: usize = 2048;
 
 /// The commands of one read that use the store, and what came of them.
@@ -68,32 +68,40 @@ impl Service {
             Some(consensus) => self.ask_cluster(consensus, request).await,
             None => self.ask_evaluator(request, now).await,
         };
+
         let StoreRequest { units, answer, answered } = request;
         let mut rest = &units[*answered..];
         let clear = match asked {
             Ok(clear) => clear,
-            Err(why) => {
+            Err(cause) => {
                 // Like Redis when its cluster has no majority. Clients know how to react to that.
-                let message = format!("CLUSTERDOWN {}", why.describe());
-                let may_be_done = why == Undecided::Unknown;
-                Unit::all(rest).for_each(|unit| unit::refuse(&unit, &message, may_be_done, answer));
+                let message = format!("CLUSTERDOWN {}", cause.describe());
+                let may_be_done = cause == Undecided::Unknown;
+                for unit in Unit::all(rest) {
+                    unit::refuse(&unit, &message, may_be_done, answer);
+                }
                 *answered = units.len();
                 return;
             }
         };
+
         let mut awaited = None;
         for note in Note::all(answer) {
             match note {
-                Note::Reply(_) | Note::ClearCount => _ = Unit::decode(&mut rest),
+                Note::Reply(_) => _ = Unit::decode(&mut rest),
+                Note::ClearCount => {
+                    _ = Unit::decode(&mut rest);
+                    awaited = Some(clear);
+                }
                 // One client must not pile up clears.
                 Note::Deleted { is_clear: true, .. } | Note::Flushed => {
                     awaited = Some(clear.previous())
                 }
                 _ => {}
             }
-            awaited = if note == Note::ClearCount { Some(clear) } else { awaited };
         }
         *answered = units.len() - rest.len();
+
         let Some(awaited) = awaited else { return };
         let deleted = loop {
             if let Poll::Ready(deleted) = self.state.store().deleted_by(awaited) {
@@ -109,6 +117,7 @@ impl Service {
         }
     }
 
+    /// Evaluates a request on a single node: at once if that is quick, and else on another thread.
     /// Returns the store's last clear.
     async fn ask_evaluator(
         self: &Arc<Self>,
@@ -116,19 +125,21 @@ impl Service {
         now: &dyn Fn() -> Now,
     ) -> Result<ClearId, Undecided> {
         let turn = self.redis.turn.read().await;
-        if let Some(clear) = self.evaluate(request, (now, Effort::Quick)) {
+        if let Some(clear) = self.evaluate(request, now, Effort::Quick) {
             return Ok(clear);
         }
         drop(turn);
+
         let turn = Arc::clone(&self.redis.turn).write_owned().await;
         let mut moved = StoreRequest { units: request.rest().to_vec(), ..StoreRequest::default() };
         let (sender, done) = oneshot::channel();
         let service = Arc::clone(self);
         slow::start(move || {
-            let clear = service.evaluate(&mut moved, (&|| service.now(), Effort::Full));
+            let clear = service.evaluate(&mut moved, &|| service.now(), Effort::Full);
             drop(turn);
             let _ = sender.send(clear.map(|clear| (clear, moved.answer)));
         });
+
         let (clear, answer) = done.await.ok().flatten().ok_or(Undecided::Unknown)?;
         request.answer = answer;
         Ok(clear)
@@ -137,12 +148,13 @@ impl Service {
     fn evaluate(
         &self,
         request: &mut StoreRequest,
-        how: (&dyn Fn() -> Now, Effort),
+        now: &dyn Fn() -> Now,
+        effort: Effort,
     ) -> Option<ClearId> {
         let units = &request.units[request.answered..];
         let bytes_max = self.redis_bytes_max();
         let mut evaluator = lock(&self.redis.evaluator);
-        evaluator.evaluate(&self.state, units, bytes_max, how.0, how.1, &mut request.answer)?;
+        evaluator.evaluate(&self.state, units, bytes_max, now, effort, &mut request.answer)?;
         Some(self.state.store().last_clear())
     }
 
@@ -161,6 +173,7 @@ impl Service {
                 _ => Err(Undecided::Stale),
             }
         };
+
         let rest = &request.units[request.answered..];
         let bytes_max = self.redis_bytes_max();
         let mut has_older_node =
@@ -181,6 +194,7 @@ impl Service {
                 let performed = perform(command, rest.to_vec(), ANY_POLICY).await;
                 performed.map(|(clear, _, answer)| (clear, answer))
             };
+
             match performed {
                 Ok((clear, answer)) if !answer.is_empty() => {
                     request.answer = answer;
@@ -188,7 +202,7 @@ impl Service {
                 }
                 Err(Undecided::OlderNode) if !has_older_node => has_older_node = true,
                 Ok(_) | Err(Undecided::Stale) => {}
-                Err(why) => return Err(why),
+                Err(cause) => return Err(cause),
             }
         }
         Err(Undecided::Overloaded)

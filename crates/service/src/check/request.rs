@@ -81,11 +81,11 @@ impl Intent {
 /// Whether a client sends a request again if it gets no exact decision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Attempt {
-    /// It has not said. If the request has an id, it may.
+    /// The client has not said. If the request has an id, it may come again.
     Unmarked,
-    /// It does, so it prefers an error to any other answer.
+    /// The client sends it again, and so prefers an error to any other answer.
     NotLast,
-    /// It does not.
+    /// The client does not send it again.
     Last,
 }
 
@@ -105,7 +105,7 @@ pub struct Requests {
     parts: Vec<StoredPart>,
     /// Bytes of all values.
     text: Vec<u8>,
-    /// Room in which the policy decodes a parameter, a cookie or a token.
+    /// The buffer in which the policy decodes a parameter, a cookie or a token.
     decoded: Vec<u8>,
     /// For each slot of each part, where its value lies in `text`.
     values: Vec<Option<ValueRange>>,
@@ -123,8 +123,8 @@ pub struct Requests {
     logged: Vec<LoggedGroup>,
     /// The commands that go to the cluster's log next.
     pub(super) group: Group,
-    /// Whether some items of `group` must go with the next one: it came too late and they have time,
-    /// one of their limits had no room, or they wait for holders.
+    /// Whether some items of `group` must go with the next one: it came too late and they have
+    /// time, one of their limits was full, or they wait for holders.
     pub(super) has_more: bool,
     /// Whether some item was allowed from memory.
     pub(super) has_memory_answers: bool,
@@ -145,7 +145,7 @@ pub struct Requests {
     pub(super) gives_up_at: Option<Timestamp>,
     /// Ends the wait for the log. It is kept, because moving a timer costs less than making one.
     pub(super) timer: Option<Pin<Box<Sleep>>>,
-    /// What private counters have admitted for limits that had no room.
+    /// What private counters have admitted for limits that were full.
     private: Vec<PrivateCharges>,
 }
 
@@ -193,9 +193,10 @@ pub(super) struct Item {
     pub(super) is_reconciled: bool,
     /// How often it was performed again unchanged, see `no_capacity.rs`.
     repeats: u8,
-    /// How often it has waited for holders.
+    /// How often it has waited for holders, the nodes that may answer from memory.
     waits: u8,
-    /// Its index in [`Requests::steps`], if it is about a reservation. A check with a step reserves.
+    /// Its index in [`Requests::steps`], if it is about a reservation. A check with a step
+    /// reserves.
     pub(super) step: Option<u32>,
 }
 
@@ -209,8 +210,8 @@ pub(super) enum Operation {
     Check { parts: Range<usize>, resolved: Option<Resolved>, intent: Intent },
     /// Check limits that the caller brought along.
     CheckInline(Intent),
-    /// Amend the counters of a part: all of them, or only those of so many `windows` of a limit, from the
-    /// one with this index on.
+    /// Amend the counters of a part: all of them, or only those of `windows` windows of a limit,
+    /// from the one with this index on.
     Amend { part: usize, limit: Option<u16>, windows: u8, amend: Amend, id: Option<RequestId> },
     /// Amend the counter of a limit that the caller brought along.
     AmendInline(Amend, Option<RequestId>),
@@ -265,17 +266,15 @@ struct StoredPart {
 impl Requests {
     /// Removes all items. Their memory is reused.
     pub fn clear(&mut self) {
-        let Self { items, parts, text, values, costs, picked, charges, limits, outcomes, .. } =
-            self;
-        items.clear();
-        parts.clear();
-        text.clear();
-        values.clear();
-        costs.clear();
-        picked.clear();
-        charges.clear();
-        limits.clear();
-        outcomes.clear();
+        self.items.clear();
+        self.parts.clear();
+        self.text.clear();
+        self.values.clear();
+        self.costs.clear();
+        self.picked.clear();
+        self.charges.clear();
+        self.limits.clear();
+        self.outcomes.clear();
         self.logged.clear();
         self.has_memory_answers = false;
         self.steps.clear();
@@ -298,7 +297,8 @@ impl Requests {
         bytes <= REUSED_BYTES_MAX
     }
 
-    /// Whether the cluster's log has performed some of the items, or this node has allowed some from memory.
+    /// Whether the cluster's log has performed some of the items, or this node has allowed some
+    /// from memory.
     pub(super) fn has_charged(&self) -> bool {
         !self.logged.is_empty() || self.has_memory_answers
     }
@@ -321,7 +321,7 @@ impl Requests {
         }
     }
 
-    /// Has all items answered well before this time, without the log if that is late.
+    /// Asks that all items are answered well before this time, without the log if that is late.
     pub fn answer_before(&mut self, deadline: Timestamp) {
         self.gives_up_at = Some(self.gives_up_at.map_or(deadline, |known| known.min(deadline)));
     }
@@ -376,21 +376,20 @@ impl Requests {
 
     /// If this node has decided an item by itself: why there was no exact decision.
     pub fn local_problem(&self, index: usize) -> Option<Problem> {
-        self.items
-            .get(index)?
-            .local
-            .filter(|_| matches!(self.items[index].progress, ItemStage::Counted(_)))
+        let item = self.items.get(index)?;
+        item.local.filter(|_| matches!(item.progress, ItemStage::Counted(_)))
     }
 
-    /// The same, if it has allowed the item. Frontends mark that as they mark an item that failed open.
+    /// As [`Requests::local_problem`], but only if the node has allowed the item. Frontends mark
+    /// that as they mark an item that failed open.
     pub fn local_allow(&self, index: usize) -> Option<Problem> {
         let problem = self.local_problem(index)?;
         let ItemOutcome::Decided { decision, .. } = self.outcome(index) else { return None };
         (decision.verdict == Verdict::Allow).then_some(problem)
     }
 
-    /// Lets limits with a `delay` make a check wait up to this long, in place of denying it. The item
-    /// must not be resolved yet. A reservation is never delayed.
+    /// Lets limits with a `delay` make a check wait up to this long, in place of denying it. The
+    /// item must not be resolved yet. A reservation is never delayed.
     pub fn set_max_delay(&mut self, index: usize, max_delay: Nanos) {
         if let Some(item) = self.items.get_mut(index) {
             item.max_delay = MaxDelay::of(max_delay);
@@ -428,8 +427,9 @@ impl Requests {
         }
     }
 
-    /// Whether the items may be decided before earlier ones of their connection, and after later ones.
-    /// That holds for checks that may be answered from memory, and for those that charge nothing.
+    /// Whether the items may be decided before earlier ones of their connection, and after later
+    /// ones. That holds for checks that may be answered from memory, and for those that charge
+    /// nothing.
     pub fn may_overtake(&self, state: &State) -> bool {
         let is_shared = |charge: &Charge| {
             charge.quota.storage() == CounterStorage::None
@@ -456,7 +456,8 @@ impl Requests {
     /// Whether an item was done before, and so was not charged again.
     #[inline]
     pub fn is_repeated(&self, index: usize) -> bool {
-        matches!(self.items[index].progress, ItemStage::Counted(outcome) if matches!(self.outcomes.list[outcome], Outcome::Repeated(_)))
+        let ItemStage::Counted(outcome) = self.items[index].progress else { return false };
+        matches!(self.outcomes.list[outcome], Outcome::Repeated(_))
     }
 
     /// Calls `take` with each part of an item for which a kept limit is off.
@@ -472,6 +473,7 @@ impl Requests {
             }
             _ => return,
         };
+
         for part in &self.parts[parts] {
             if let Some(Ok(Resolved { is_unbilled: true, .. })) = part.resolved {
                 with_values(&self.text, &self.values[part.values.clone()], |values| {
@@ -502,8 +504,8 @@ impl Requests {
         self.push(Operation::Check { parts: part..part + 1, resolved: None, intent })
     }
 
-    /// Adds a check of a handle that has a [`Handle::single_limit`]. `key` is the key that it has for
-    /// `value`. Such a check needs no other values, and its answer shows only the decision.
+    /// Adds a check of a handle that has a [`Handle::single_limit`]. `key` is the key that it has
+    /// for `value`. Such a check needs no other values, and its answer shows only the decision.
     pub fn check_one(
         &mut self,
         handle: &Handle,
@@ -559,7 +561,8 @@ impl Requests {
         }
     }
 
-    /// Lets the amendment of one limit concern so many of its windows. They follow each other in the handle.
+    /// Lets the amendment of one limit concern `count` of its windows. They follow each other in
+    /// the handle.
     pub fn set_windows(&mut self, index: usize, count: u8) {
         if let Operation::Amend { windows, .. } = &mut self.items[index].operation {
             *windows = count;
@@ -636,12 +639,14 @@ impl Requests {
                 self.values.push(value);
             }
         }
+
         self.costs.extend_from_slice(request.costs);
         let picked = picked.map(|picked| {
             let from = self.picked.len();
             self.picked.extend_from_slice(picked);
             from..self.picked.len()
         });
+
         self.parts.push(StoredPart {
             handle: handle.number(),
             values: values..self.values.len(),

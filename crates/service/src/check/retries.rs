@@ -1,4 +1,5 @@
-//! What lets a caller ask again, or correct a charge later: an id that it has chosen, and the time of a charge.
+//! What lets a caller ask again, or correct a charge later: an id that it has chosen, and the time
+//! of a charge.
 
 use core::num::NonZeroU32;
 
@@ -28,14 +29,14 @@ const AGE_MAX: Nanos = Nanos::from_secs(3660 * 86_400);
 pub struct ChosenId<'a> {
     /// Who the caller is.
     pub principal: &'a str,
-    /// The id.
+    /// The id as the caller has sent it.
     pub text: &'a [u8],
 }
 
 /// Why an adjustment cannot have the time of a charge.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 pub enum BadChargeTime {
-    /// Caller: it charges more.
+    /// Caller: the adjustment adds units.
     #[error("only a refund has the time of a charge: leave that out, or give negative units")]
     NoRefund,
     /// Caller: no total can have that time.
@@ -75,11 +76,14 @@ impl Service {
             .key([principal, handle.api().as_bytes(), chosen.text])
             .words()
             .map(u64::to_le_bytes);
-        let is_adjustment = matches!(requests.items[index].operation, Operation::Amend { amend, .. } if amend.is_adjustment());
+        let is_adjustment = match requests.items[index].operation {
+            Operation::Amend { amend, .. } => amend.is_adjustment(),
+            _ => false,
+        };
         let lifetimes = self.check.id_lifetimes.get().copied().unwrap_or_default();
         let lasts = if is_adjustment { lifetimes.adjustments } else { lifetimes.requests };
         let chosen = RequestId::Text(TextId {
-            name: core::array::from_fn(|place| hash.as_flattened()[place]),
+            name: core::array::from_fn(|position| hash.as_flattened()[position]),
             request: requests.fingerprint(index, handle, space),
             lasts: lasts.as_secs_ceil() as u32,
             owner: space.key_of_one(principal).short() as u16,
@@ -94,12 +98,13 @@ impl Service {
             _ => {}
         }
         requests.items[index].may_forget_id = false;
-        // Its caller may act on any answer.
+        // The caller may act on any answer.
         requests.set_attempt(index, Attempt::Last);
         Ok(())
     }
 
-    /// The adjustment by so many units. `charged` is the wall time of the charge that it refunds.
+    /// The adjustment that adds `by` units, or gives units back if that is negative. `charged` is
+    /// the wall time of the charge that it refunds.
     ///
     /// # Errors
     /// See [`BadChargeTime`].
@@ -108,6 +113,7 @@ impl Service {
         let Some(charged) = charged else {
             return Ok(if by < 0 { Amend::GiveBack(units) } else { Amend::Add(units) });
         };
+
         let now = self.now();
         if by > 0 {
             return Err(BadChargeTime::NoRefund);
@@ -118,6 +124,7 @@ impl Service {
         if self.state.totals().has_old_rules() {
             return Err(BadChargeTime::OlderNode);
         }
+
         let ago = now.calendar() - charged;
         Ok(Amend::Refund {
             units,

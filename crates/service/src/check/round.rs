@@ -18,7 +18,7 @@ use super::request::{Requests, ServiceView};
 pub struct Round {
     /// The policy by which the requests were resolved last.
     pub loaded: Arc<LoadedPolicy>,
-    /// When they were read.
+    /// When the requests were read.
     pub began_at: Timestamp,
     /// Boxed, because most rounds are decided at once and should not reserve this space.
     pending: Option<Box<PendingRequests>>,
@@ -51,8 +51,8 @@ impl Round {
         decider: &mut Decider,
         decide: impl FnOnce(&mut Requests, &mut Decider, ServiceView<'_>),
     ) {
-        if let Some(pending) =
-            self.pending.as_mut().filter(|pending| pending.requests.has_memory_answers)
+        if let Some(pending) = &mut self.pending
+            && pending.requests.has_memory_answers
         {
             let table = decider.service.state.table();
             decide(

@@ -1,5 +1,5 @@
-//! Gives the totals of kept limits their names, counts direct checks in them, and notes the requests that
-//! pass a kept limit without a charge because of its mode.
+//! Gives the totals of kept limits their names, counts direct checks in them, and notes the
+//! requests that pass a kept limit without a charge because of its mode.
 //!
 //! The engine knows a customer only by a key. So a request whose key has no name yet brings one:
 //!
@@ -29,7 +29,7 @@ use crate::{LoadedPolicy, Service};
 use super::decide::{Charged, Decider, WithRequest};
 use super::request::Requests;
 
-/// A gap that a mode causes is rounded to so many seconds, so that few requests need a note.
+/// The seconds to which a gap is rounded that a mode causes, so that few requests need a note.
 const GAP_STEP: u32 = 60;
 
 /// Makes the names of one request.
@@ -90,8 +90,8 @@ impl Requests {
             })
     }
 
-    /// Prepares a group for an item whose customer is new: says whether that is a recorded account, and appends
-    /// its names to those that will end the group.
+    /// Prepares a group for an item whose customer is new: says whether that is a recorded account,
+    /// and appends its names to those that will end the group.
     #[cold]
     pub(super) fn introduce(
         &self,
@@ -121,7 +121,8 @@ impl Requests {
         })
     }
 
-    /// The same, if it matters: the item may need a total that a stranger would not get.
+    /// As [`Requests::is_for_account`], but only if that matters: the item may need a total that an
+    /// unknown customer would not get.
     #[inline]
     pub(super) fn is_account_in_need(
         &self,
@@ -136,7 +137,7 @@ impl Requests {
             && self.is_for_account(index, loaded)
     }
 
-    /// Passes the notes to `take` that give those totals their names.
+    /// Passes to `take` a note with the name of each of an item's totals that has none.
     #[cold]
     pub(super) fn name(
         &self,
@@ -157,8 +158,8 @@ impl Requests {
 }
 
 impl Decider {
-    /// Counts a check that was decided straight on the table. `limits` has the index in the handle of each
-    /// charge's limit.
+    /// Counts a check that was decided straight on the table. `limits` has the index in the handle
+    /// of each charge's limit.
     #[inline(always)]
     pub(super) fn keep_direct(
         &self,
@@ -171,36 +172,26 @@ impl Decider {
         let totals = self.service.state.totals();
         let now = decision.now;
         let second = seconds_of(now.calendar());
+
         for (position, ((charge, reading), index)) in
             charges.iter().zip(readings).zip(limits).enumerate()
         {
             let Some(limit) = handle.limits().get(usize::from(*index)) else { continue };
             let units = units_of_check(charge, reading, decision.verdict);
             if is_blocked_debt(charge, charges) {
-                self.service.note_blocked_debt(
-                    &Namer { handle, with_request, loaded, now },
-                    position,
-                    charge,
-                );
+                let namer = Namer { handle, with_request, loaded, now };
+                self.service.note_blocked_debt(&namer, position, charge);
             } else if units == 0 {
                 if is_beyond_shadow(charge, reading) && decision.verdict == Verdict::Allow {
-                    self.service.note_beyond_shadow(
-                        &Namer { handle, with_request, loaded, now },
-                        position,
-                        charges,
-                    );
+                    let namer = Namer { handle, with_request, loaded, now };
+                    self.service.note_beyond_shadow(&namer, position, charges);
                 }
             } else if limit.keep.is_some()
                 && is_billed(charge, decision.verdict)
                 && !totals.count_again(charge.key, units, second, limit.shown)
             {
-                self.keep_first(
-                    &Namer { handle, with_request, loaded, now },
-                    position,
-                    *charge,
-                    limit,
-                    units,
-                );
+                let namer = Namer { handle, with_request, loaded, now };
+                self.keep_first(&namer, position, *charge, limit, units);
             }
         }
     }
@@ -225,9 +216,10 @@ impl Decider {
             });
         }
         totals.count_charge(&charge, units, now, &allowance);
-        if totals.with_customer(charge.key, |customer| customer.shown != Some(limit.shown))
-            == Some(true)
-        {
+
+        let lacks_name =
+            totals.with_customer(charge.key, |customer| customer.shown != Some(limit.shown));
+        if lacks_name == Some(true) {
             namer.name(position, charge.key, limit, &mut |note| {
                 totals.take_note(note, now, &mut allowance)
             });
@@ -245,12 +237,11 @@ impl Decider {
     ) {
         let service = &*self.service;
         let totals = service.state.totals();
-        let Some(handle) = requests
-            .handle(loaded, index)
-            .filter(|handle| handle.keeps() && requests.is_charged(index))
-        else {
+        let Some(handle) = requests.handle(loaded, index) else { return };
+        if !handle.keeps() || !requests.is_charged(index) {
             return;
-        };
+        }
+
         if !service.is_in_cluster() && requests.unnamed(index, handle, totals).next().is_some() {
             let now = service.now();
             requests.name(index, loaded, totals, now, &mut |note| {
@@ -260,18 +251,14 @@ impl Decider {
 
         match requests.outcomes.list[outcome] {
             Outcome::Decided(Decision { verdict: Verdict::Allow, now, .. }) => {
-                let charges = requests.operands(index).charges.iter();
-                for (position, (charge, reading)) in
-                    charges.zip(requests.outcomes.readings(outcome)).enumerate()
-                {
+                let charges = requests.operands(index).charges;
+                let readings = requests.outcomes.readings(outcome);
+                for (position, (charge, reading)) in charges.iter().zip(readings).enumerate() {
                     if is_beyond_shadow(charge, reading) {
                         let with_request: WithRequest<'_> =
                             &|position, take| requests.with_request(index, Some(position), take);
-                        service.note_beyond_shadow(
-                            &Namer { handle, with_request, loaded, now },
-                            position,
-                            requests.operands(index).charges,
-                        );
+                        let namer = Namer { handle, with_request, loaded, now };
+                        service.note_beyond_shadow(&namer, position, charges);
                     }
                 }
             }
@@ -279,16 +266,11 @@ impl Decider {
                 let with_request: WithRequest<'_> =
                     &|position, take| requests.with_request(index, Some(position), take);
                 let charges = requests.operands(index).charges;
-                for (position, charge) in charges
-                    .iter()
-                    .enumerate()
-                    .filter(|(_, charge)| is_blocked_debt(charge, charges))
-                {
-                    service.note_blocked_debt(
-                        &Namer { handle, with_request, loaded, now },
-                        position,
-                        charge,
-                    );
+                for (position, charge) in charges.iter().enumerate() {
+                    if is_blocked_debt(charge, charges) {
+                        let namer = Namer { handle, with_request, loaded, now };
+                        service.note_blocked_debt(&namer, position, charge);
+                    }
                 }
                 return;
             }
@@ -308,10 +290,11 @@ fn is_beyond_shadow(charge: &Charge, reading: &Reading) -> bool {
         && !charge.on.is_afterwards()
 }
 
-/// Whether a check brings the cost of an earlier request to a quota that has no window to count it in.
+/// Whether a check brings the cost of an earlier request to a quota that has no window to count it
+/// in.
 #[inline(always)]
-fn is_blocked_debt(charge: &Charge, all: &[Charge]) -> bool {
-    is_all_blocked(charge, all) && charge.on.is_debt() && charge.cost > 0
+fn is_blocked_debt(charge: &Charge, charges: &[Charge]) -> bool {
+    is_all_blocked(charge, charges) && charge.on.is_debt() && charge.cost > 0
 }
 
 impl Service {
@@ -324,6 +307,7 @@ impl Service {
             counting =
                 namer.handle.counting_quota(limit, request, &context, &mut Scratch::default());
         });
+
         if let Some(quota) = counting {
             let concerned =
                 Concerned::by(&Charge { quota, ..*charge }, seconds_of(namer.now.calendar()));
@@ -344,7 +328,8 @@ impl Service {
         }
     }
 
-    /// Gives a gap to the totals that a served item would have reached if their limits were not off.
+    /// Gives a gap to the totals that a served item would have reached if their limits were not
+    /// off.
     #[inline]
     pub(super) fn note_unbilled(
         &self,
@@ -354,11 +339,11 @@ impl Service {
         scratch: &mut Scratch,
     ) {
         requests.with_unbilled_parts(index, &mut |part| {
-            let Some(handle) =
-                requests.handle(loaded, index).filter(|_| requests.is_charged(index))
-            else {
+            let Some(handle) = requests.handle(loaded, index) else { return };
+            if !requests.is_charged(index) {
                 return;
-            };
+            }
+
             let namer = Namer {
                 handle,
                 with_request: &|_, take| take(&part.request),
@@ -385,9 +370,10 @@ impl Service {
         if totals.has_gap(concerned, gap) {
             return;
         }
+
         self.note(Note::Gap(concerned, gap));
-        if let Some((key, _)) =
-            concerned.total.filter(|(key, _)| !totals.is_named(*key, limit.shown))
+        if let Some((key, _)) = concerned.total
+            && !totals.is_named(key, limit.shown)
         {
             namer.name(position, key, limit, &mut |name| self.note(name));
         }

@@ -10,8 +10,9 @@
 //!
 //! A request that is too late or too large for the log takes no way, and is rejected.
 //!
-//! `decide.rs` carries out the first way, `local.rs` the one without the log, and `consensus.rs` the others. On a single node the first row
-//! always fits, so no chooser is made there, and plain checks need not even be stored (`direct.rs`).
+//! `decide.rs` carries out the first way, `local.rs` the one without the log, and `consensus.rs`
+//! the others. On a single node the first row always fits, so no chooser is made there, and plain
+//! checks need not even be stored (`direct.rs`).
 
 use tollkeeper_engine::charge::{Amend, CHARGES_MAX, Charge};
 use tollkeeper_engine::decision::{Decision, Reading, Refusal, Verdict};
@@ -49,7 +50,8 @@ pub(super) struct Chooser<'a> {
     policy: u64,
     /// Whether an earlier request goes to the log. It could free units, so the table cannot deny.
     has_logged: bool,
-    /// Whether all of those are checks. No answer from memory may overtake another command.
+    /// Whether all earlier requests for the log are checks. No answer from memory may overtake
+    /// another command.
     has_only_checks: bool,
     /// Asked once, and only when needed, because it takes a lock.
     is_in_contact: Option<bool>,
@@ -67,17 +69,14 @@ impl<'a> Chooser<'a> {
         policy: u64,
         log_health: LogHealth,
     ) -> Self {
-        let has_logged = false;
-        let has_only_checks = true;
-        let is_in_contact = None;
         Self {
             log,
             state,
             pinned,
             policy,
-            has_logged,
-            has_only_checks,
-            is_in_contact,
+            has_logged: false,
+            has_only_checks: true,
+            is_in_contact: None,
             log_health,
             brings_name: false,
         }
@@ -96,6 +95,7 @@ impl<'a> Chooser<'a> {
         if takes_own_table(Some(self.log), item) {
             return Ok(Way::OwnTable);
         }
+
         let charges = &requests.charges[item.charges.clone()];
         let command = requests.command(index);
         if item.deadline.is_some_and(|deadline| stamp.renew().time >= deadline) {
@@ -105,6 +105,7 @@ impl<'a> Chooser<'a> {
             // Refused here, because no node could apply a log entry with such a command.
             return Err(Problem::Refused(Refusal::TooManyCharges { found: charges.len() }));
         }
+
         let is_plain =
             matches!(command, Command::Check { id, .. } if id.is_none() || item.may_forget_id);
         if self.state.has_margin(charges)
@@ -115,6 +116,7 @@ impl<'a> Chooser<'a> {
         {
             return Ok(Way::Memory(decision));
         }
+
         if !self.has_logged
             && (is_plain || matches!(command, Command::Reservation { id: None, .. }))
             && !charges.iter().any(Charge::counts_denials)
@@ -126,11 +128,13 @@ impl<'a> Chooser<'a> {
         {
             return Ok(Way::TableDenial(decision));
         }
+
         if self.log_health != LogHealth::Well
-            && let Some(why) = without_log(self.log_health, item, charges)
+            && let Some(cause) = without_log(self.log_health, item, charges)
         {
-            return Ok(Way::WithoutLog(why));
+            return Ok(Way::WithoutLog(cause));
         }
+
         self.has_logged = true;
         self.has_only_checks &= matches!(command, Command::Check { .. });
         Ok(Way::Log(command))
@@ -140,7 +144,7 @@ impl<'a> Chooser<'a> {
 /// Why an item stays out of a log that is not well. `None`: it is better decided late than never.
 #[cold]
 fn without_log(log_health: LogHealth, item: &Item, charges: &[Charge]) -> Option<Undecided> {
-    let (LogHealth::Late(why) | LogHealth::Stalled(why)) = log_health else { return None };
+    let (LogHealth::Late(cause) | LogHealth::Stalled(cause)) = log_health else { return None };
     // These are units that were used already. Only windows could be charged for them afterwards.
     let is_spent = charges.iter().any(|charge| charge.on.is_debt() && charge.cost > 0);
     let is_stalled = matches!(log_health, LogHealth::Stalled(_));
@@ -152,7 +156,7 @@ fn without_log(log_health: LogHealth, item: &Item, charges: &[Charge]) -> Option
         }
         _ => false,
     };
-    stays_out.then_some(why)
+    stays_out.then_some(cause)
 }
 
 /// Whether an item takes [`Way::OwnTable`] on a node with this log, or without one. All nodes of a

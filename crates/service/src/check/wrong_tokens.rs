@@ -42,10 +42,10 @@ impl WrongTokens {
         let now = now.as_nanos();
         let cost = if token == ShownToken::Wrong { PAUSE } else { 0 };
         let next = |end: u64| (end.max(now) + cost).min(now + PAUSE_MAX);
-        // Relaxed, because no other memory depends on it.
-        let add = |end| Some(next(end));
+
         let slot = &self.0[slot_of(client)];
-        let end = slot.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
+        // Relaxed, because no other memory depends on the slot.
+        let end = slot.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |end| Some(next(end)));
         Nanos::new(next(end.unwrap_or_default()) - now)
     }
 }

@@ -1,7 +1,7 @@
 //! Decides whether the node has capacity for more identities, accounts and overrides.
 //!
-//! Every change that adds records is admitted here, by the node that was asked, before it is made or
-//! proposed. Applying a change never tests the capacity, because nodes could differ in that.
+//! Every change that adds records is admitted here, by the node that was asked, before it is made
+//! or proposed. Applying a change never tests the capacity, because nodes could differ in that.
 
 use core::ops::AddAssign;
 

@@ -133,8 +133,8 @@ fn none() -> String {
     "none".to_owned()
 }
 
-/// The key of an override. Values that identify accounts, cookies, parameters and tokens are hashed,
-/// because they may be secrets.
+/// The key of an override. Values that identify accounts, cookies, parameters and tokens are
+/// hashed, because they may be secrets.
 fn whom(policy: &Policy, api: &str, key: Option<&[(String, String)]>) -> String {
     let Some(key) = key else { return "*".to_owned() };
 

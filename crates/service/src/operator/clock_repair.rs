@@ -16,8 +16,8 @@ const BATCH_TIME_MAX: Duration = Duration::from_secs(1);
 /// How often a repair looks whether a snapshot has ended. Until then it cannot copy the table.
 const COPY_RETRY: Duration = Duration::from_millis(50);
 
-/// How many permit numbers a repair skips. The table's copy lacks the permits that are given while it
-/// is made, and their numbers must not be used again.
+/// How many permit numbers a repair skips. The table's copy lacks the permits that are given while
+/// it is made, and their numbers must not be used again.
 const SKIPPED_PERMITS: u64 = 1 << 32;
 
 /// Admits one repair at a time.
@@ -107,8 +107,9 @@ impl Service {
         })
     }
 
-    /// Sets windows back to the system's clock. Those that then lie in the future become the current
-    /// ones, and keep their usage. Returns whether they were ahead. This blocks for some seconds.
+    /// Sets windows back to the system's clock. Those that then lie in the future become the
+    /// current ones, and keep their usage. Returns whether they were ahead. This blocks for some
+    /// seconds.
     ///
     /// Checks go on, but the table is replaced by a copy. What they charge during the copy is lost.
     fn set_windows_back(&self) -> bool {

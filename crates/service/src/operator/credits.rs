@@ -1,7 +1,7 @@
 //! Grants and revokes prepaid credits.
 //!
-//! The node that is asked first rehearses the orders on a copy of their balances, which shows what is
-//! wrong and how much memory they need. Applying them never fails for lack of memory.
+//! The node that is asked first rehearses the orders on a copy of their balances, which shows what
+//! is wrong and how much memory they need. Applying them never fails for lack of memory.
 
 use std::time::Duration;
 
@@ -134,7 +134,8 @@ impl Service {
         }
         self.change_queue().has_capacity()?;
 
-        // Under this lock, a snapshot has either the orders and the number of their change, or neither.
+        // Under this lock, a snapshot has either the orders and the number of their change, or
+        // neither.
         let queue = self.change_queue().lock();
         let mut credits = self.state.credits();
         self.operator.low_balances.collect(&mut credits);

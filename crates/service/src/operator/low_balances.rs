@@ -1,7 +1,8 @@
 //! Chooses the node that tells the webhook of a low balance.
 //!
-//! A *fall* is the moment at which a balance becomes low. Every replica finds the same falls, and the
-//! leader sends them. The others keep theirs for a while, in case the leader dies before it has sent them.
+//! A *fall* is the moment at which a balance becomes low. Every replica finds the same falls, and
+//! the leader sends them. The others keep theirs for a while, in case the leader dies before it has
+//! sent them.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Mutex;
@@ -34,8 +35,8 @@ impl LowBalances {
         self.add(credits.take_falls());
     }
 
-    /// Takes only the falls of balances that are still low. In an import, a customer's first grant may be
-    /// used up and the next one full.
+    /// Takes only the falls of balances that are still low. In an import, a customer's first grant
+    /// may be used up and the next one full.
     pub(super) fn collect_lasting(&self, credits: &mut Credits, levels: &BTreeMap<SeriesId, u64>) {
         let mut falls = credits.take_falls();
         falls.all.retain(|fall| {
@@ -59,7 +60,8 @@ impl LowBalances {
 }
 
 impl Service {
-    /// Takes up to `count_max` falls for which this node must send notices. Every node must call it often.
+    /// Takes up to `count_max` falls for which this node must send notices. Every node must call it
+    /// often.
     pub fn take_low_balances(&self, count_max: usize) -> Falls {
         self.operator.low_balances.collect(&mut self.state.credits());
         if !self.peers().is_in_contact() {

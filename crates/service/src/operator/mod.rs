@@ -9,9 +9,9 @@
 //! 3. Each node changes a copy of the policy in force, and swaps it in (`operator_changes.rs`).
 //! 4. On a single node, the changes wait in a queue until they are on disk (`change_queue.rs`).
 //!
-//! Operators also set emergency answers (`emergency.rs`), repair the clock (`clock_repair.rs`), forgive
-//! write-offs (`write_offs.rs`), and ask for snapshots (`snapshots.rs`).
-//! Sellers grant prepaid credits (`credits.rs`), and hear when those run low (`low_balances.rs`).
+//! Operators also set emergency answers (`emergency.rs`), repair the clock (`clock_repair.rs`),
+//! forgive write-offs (`write_offs.rs`), and ask for snapshots (`snapshots.rs`). Sellers grant
+//! prepaid credits (`credits.rs`), and hear when those run low (`low_balances.rs`).
 
 pub(super) mod rows;
 
@@ -60,7 +60,8 @@ use super::{
 
 /// What the service keeps for operators, besides the policy in force.
 pub(super) struct OperatorPart {
-    /// Its lock admits one change at a time. Whoever also locks `change_queue` must lock this first.
+    /// Its lock admits one change at a time. Whoever also locks `change_queue` must lock this
+    /// first.
     state: Mutex<ChangeState>,
     change_queue: ChangeQueue,
     reloads: Reloads,
@@ -72,7 +73,8 @@ pub(super) struct OperatorPart {
     apply_policy: OnceLock<ApplyPolicy>,
 }
 
-/// Puts a policy in force on a node that runs alone. It gets the policy's origin, and its files by name.
+/// Puts a policy in force on a node that runs alone. It gets the policy's origin, and its files by
+/// name.
 pub type ApplyPolicy = Box<dyn Fn(String, Vec<(String, String)>) -> ChangeReply + Send + Sync>;
 
 impl Service {

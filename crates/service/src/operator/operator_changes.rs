@@ -58,7 +58,8 @@ impl PreparedPolicy {
         Ok(Self { overrides: OverrideIndex::new(overrides, &policy), policy, restored: None })
     }
 
-    /// As [`PreparedPolicy::new`], with the records of a snapshot. They will replace those in force.
+    /// As [`PreparedPolicy::new`], with the records of a snapshot. They will replace those in
+    /// force.
     ///
     /// # Errors
     /// As [`PreparedPolicy::new`].
@@ -200,8 +201,8 @@ impl Reloads {
 /// How often to look whether a replaced policy is still in use.
 const FREE_EVERY: Duration = Duration::from_millis(10);
 
-/// Frees a replaced policy with its overrides, on a thread of its own. Otherwise the thread that uses
-/// it last would do so, and let its clients wait.
+/// Frees a replaced policy with its overrides, on a thread of its own. Otherwise the thread that
+/// uses it last would do so, and let its clients wait.
 fn free(loaded: Arc<LoadedPolicy>) {
     let work = move || {
         while Arc::strong_count(&loaded) > 1 || Arc::strong_count(&loaded.policy) > 1 {
@@ -505,8 +506,8 @@ fn change_record(
     })
 }
 
-/// The account of an identity, with the tier that is in force for it. The record of an attribute has its
-/// value where others have the tier, so it is returned as it is.
+/// The account of an identity, with the tier that is in force for it. The record of an attribute
+/// has its value where others have the tier, so it is returned as it is.
 fn recorded_account(
     policy: &Policy,
     identities: &Identities,

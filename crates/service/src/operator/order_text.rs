@@ -9,7 +9,8 @@ use crate::Service;
 /// The most orders of one change that the audit log spells out.
 const DESCRIBED_MAX: usize = 20;
 
-/// The id of the grant that an order concerns. An order without one gets the empty id, which no grant has.
+/// The id of the grant that an order concerns. An order without one gets the empty id, which no
+/// grant has.
 pub(super) fn id_of(order: &Order) -> &str {
     match order {
         Order::Grant(grant) => &grant.id,

@@ -24,7 +24,8 @@ pub const ROWS_MAX: usize = 10_000;
 pub enum IdentityValue {
     /// The value itself, such as an API key.
     Plain(String),
-    /// The value's hash, as lists show it: see [`IdentityHasher::id`](tollkeeper_policy::IdentityHasher::id).
+    /// The value's hash, as lists show it: see
+    /// [`IdentityHasher::id`](tollkeeper_policy::IdentityHasher::id).
     Id(String),
 }
 
@@ -42,8 +43,8 @@ pub struct IdentityName {
 /// What an operator asks for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Row {
-    /// Records an identity. If the name is that of an attribute of accounts, it gives the account that
-    /// value, or removes it if the value is empty.
+    /// Records an identity. If the name is that of an attribute of accounts, it gives the account
+    /// that value, or removes it if the value is empty.
     PutIdentity {
         /// The identity.
         name: IdentityName,
@@ -320,8 +321,8 @@ impl<'a> Plan<'a> {
         }
     }
 
-    /// The API, if a name is that of an attribute of its accounts. An attribute of an earlier policy counts
-    /// too, while it has records.
+    /// The API, if a name is that of an attribute of its accounts. An attribute of an earlier
+    /// policy counts too, while it has records.
     fn api_of_attribute(
         &self,
         IdentityName { api, attribute, .. }: &IdentityName,
@@ -383,7 +384,8 @@ impl<'a> Plan<'a> {
             stored.map(Account::from).filter(|_| self.keep == Keep::Differences)
         };
         if tier.is_none() && identity.account.tier.is_none() {
-            // A row without a tier also leaves the one that an earlier release has stored with the key.
+            // A row without a tier also leaves the one that an earlier release has stored with the
+            // key.
             let stored =
                 stored(&identity).filter(|stored| stored.account == identity.account.account);
             identity.account.tier = stored.and_then(|stored| stored.tier);

@@ -53,7 +53,8 @@ pub type SnapshotReply = oneshot::Receiver<Result<TakenSnapshot, SnapshotFailure
 pub type RequestSnapshot = Box<dyn Fn() -> SnapshotReply + Send + Sync>;
 
 impl Service {
-    /// Says how to ask for a snapshot, if the node has a data directory. Only the first call counts.
+    /// Says how to ask for a snapshot, if the node has a data directory. Only the first call
+    /// counts.
     pub fn save_snapshots_with(&self, request: RequestSnapshot) {
         let _ = self.operator.snapshots.set(request);
     }

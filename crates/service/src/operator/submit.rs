@@ -1,5 +1,5 @@
-//! Carries out what operators ask for: on this node, or through the log on all nodes of its cluster.
-//! It also writes the lines of the audit log.
+//! Carries out what operators ask for: on this node, or through the log on all nodes of its
+//! cluster. It also writes the lines of the audit log.
 //!
 //! | what is asked | how it is made | in the audit log |
 //! | --- | --- | --- |
@@ -202,8 +202,8 @@ impl Service {
         })
     }
 
-    /// Prepares a row that sets an override on top. This node must know which layers are taken. Beside
-    /// older members it is a plain one, if nothing is below it.
+    /// Prepares a row that sets an override on top. This node must know which layers are taken.
+    /// Beside older members it is a plain one, if nothing is below it.
     async fn for_members(&self, row: Row) -> Row {
         let Row::SetOverride(record, Layers::Top) = row else { return row };
         // If this fails, so does the change.

@@ -1,5 +1,5 @@
-//! Decides when another anchor or zone of an account takes effect. The node that is asked decides, and
-//! adds records to the change. So applying it reads neither a counter nor a clock.
+//! Decides when another anchor or zone of an account takes effect. The node that is asked decides,
+//! and adds records to the change. So applying it reads neither a counter nor a clock.
 //!
 //! | the account has used | its new windows begin |
 //! | --- | --- |

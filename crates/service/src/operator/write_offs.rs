@@ -1,5 +1,5 @@
-//! Write-offs as operators see them and forgive them. A single node has those of the cluster from whose
-//! backup it was restored.
+//! Write-offs as operators see them and forgive them. A single node has those of the cluster from
+//! whose backup it was restored.
 //!
 //! A *write-off* counts as spent what a lost node may have admitted from memory without a flush.
 
@@ -31,14 +31,14 @@ pub enum ForgiveError {
 }
 
 impl Service {
-    /// The units that a counter counts as spent because of write-offs. What a bucket has paid already
-    /// cannot be told from its other use.
+    /// The units that a counter counts as spent because of write-offs. What a bucket has paid
+    /// already cannot be told from its other use.
     pub fn written_off(&self, charge: &Charge, now: Now) -> u64 {
         self.state.margins().owed(charge, &self.state.table().pin(), now).unwrap_or_default()
     }
 
-    /// Forgives all customers the write-offs of a limit, which is named `API.LIMIT`. Returns how many
-    /// there were, in the window that had the most.
+    /// Forgives all customers the write-offs of a limit, which is named `API.LIMIT`. Returns how
+    /// many there were, in the window that had the most.
     ///
     /// # Errors
     /// See [`ForgiveError`].

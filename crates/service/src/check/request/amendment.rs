@@ -21,7 +21,7 @@ impl Requests {
         &mut self,
         index: usize,
         handle: &Handle,
-        found: Resolved,
+        resolved: Resolved,
         context: &Context<'_>,
         scratch: &mut Scratch,
     ) -> Result<(), Problem> {
@@ -30,8 +30,8 @@ impl Requests {
             return Ok(());
         };
         let named = limit.map(|first| first..first.saturating_add(windows.into()));
-        let limits = &self.limits[found.limits()];
-        if found.is_unbilled && handle.keeps() && misses_total(amend, named.as_ref(), limits) {
+        let limits = &self.limits[resolved.limits()];
+        if resolved.is_unbilled && handle.keeps() && misses_total(amend, named.as_ref(), limits) {
             return Err(Problem::LimitOff);
         }
 
@@ -69,9 +69,10 @@ impl Requests {
     ) -> Vec<u16> {
         let Range { start, end } = self.items[index].charges;
         debug_assert_eq!(end, self.charges.len());
+
         let mut added = Vec::new();
-        let mut place = start;
-        while let Some(charge) = self.charges.get(place) {
+        let mut position = start;
+        while let Some(charge) = self.charges.get(position) {
             let next = self.with_request(index, None, |request| {
                 handle.link_after(charge, request, context, scratch)
             });
@@ -81,7 +82,7 @@ impl Requests {
                 self.charges.push(next);
                 added.push(limit);
             }
-            place += 1;
+            position += 1;
         }
         self.items[index].charges.end = self.charges.len();
         added
@@ -96,23 +97,23 @@ impl Requests {
         context: &Context<'_>,
         scratch: &mut Scratch,
     ) {
-        for place in self.items[index].charges.clone() {
-            let charge = self.charges[place];
-            let all = &self.charges[self.items[index].charges.clone()];
+        for position in self.items[index].charges.clone() {
+            let charge = self.charges[position];
+            let charges = &self.charges[self.items[index].charges.clone()];
             if matches!(charge.quota, Quota::Blocked(_))
-                && (is_refund(amend) || is_all_blocked(&charge, all))
+                && (is_refund(amend) || is_all_blocked(&charge, charges))
                 && let Some(limit) = handle.limit(charge.limit)
                 && let Some(quota) = self.with_request(index, None, |request| {
                     handle.counting_quota(limit, request, context, scratch)
                 })
             {
-                self.charges[place].quota = quota;
+                self.charges[position].quota = quota;
             }
         }
     }
 
-    /// Lets an amendment find a fallback by its name, wherever the request's chain ends. The name of a link
-    /// of a split chain stands for that chain from there on.
+    /// Lets an amendment find a fallback by its name, wherever the request's chain ends. The name
+    /// of a link of a split chain stands for that chain from there on.
     pub(super) fn pick_link(&mut self, index: usize, handle: &Handle, windows: Range<u16>) {
         let Operation::Amend { amend, limit, part, .. } = self.items[index].operation else {
             return;
@@ -125,29 +126,30 @@ impl Requests {
         }
     }
 
-    /// An amendment changes a fallback only if it names it. An adjustment that names no limit could mean
-    /// any link, so it is refused. A split chain knows which of its links to adjust.
+    /// An amendment changes a fallback only if it names it. An adjustment that names no limit could
+    /// mean any link, so it is refused. A split chain knows which of its links to adjust.
     pub(super) fn drop_fallbacks(
         &mut self,
         index: usize,
-        found: Option<Resolved>,
+        resolved: Option<Resolved>,
     ) -> Result<Option<Resolved>, ResolveError> {
-        if let (&Operation::Amend { part, limit, amend, .. }, Some(found)) =
-            (&self.items[index].operation, found)
-            && let Some(first) =
-                self.charges[found.charges()].iter().position(|charge| is_left_out(charge, amend))
+        if let Operation::Amend { part, limit, amend, .. } = self.items[index].operation
+            && let Some(resolved) = resolved
+            && let Some(first) = self.charges[resolved.charges()]
+                .iter()
+                .position(|charge| is_left_out(charge, amend))
         {
-            self.charges.truncate(found.charges().start + first);
+            self.charges.truncate(resolved.charges().start + first);
             if limit.is_none()
                 && self.parts[part].picked.is_none()
                 && !matches!(amend, Amend::Set(_))
             {
                 return Err(ResolveError::UnknownPayer {
-                    limit: self.limits[found.limits()][first],
+                    limit: self.limits[resolved.limits()][first],
                 });
             }
         }
-        Ok(found)
+        Ok(resolved)
     }
 }
 
@@ -165,12 +167,13 @@ fn is_refund(amend: Amend) -> bool {
     matches!(amend, Amend::GiveBack(_) | Amend::Refund { .. })
 }
 
-/// Whether an amendment is a refund that a limit which is off would lose. `found` has the limits that are on.
-/// One that names neither a limit nor a time is likely for a request that was not billed, and leaves a gap.
-fn misses_total(amend: Amend, named: Option<&Range<u16>>, found: &[u16]) -> bool {
+/// Whether an amendment is a refund that a limit which is off would lose. `active` has the limits
+/// that are on. A refund that names neither a limit nor a time is likely for a request that was not
+/// billed, and leaves a gap.
+fn misses_total(amend: Amend, named: Option<&Range<u16>>, active: &[u16]) -> bool {
     match (amend, named) {
         (Amend::GiveBack(_) | Amend::Refund { .. }, Some(named)) => {
-            !found.iter().any(|index| named.contains(index))
+            !active.iter().any(|index| named.contains(index))
         }
         (Amend::Refund { charged_on, .. }, None) => charged_on.is_some(),
         _ => false,

@@ -13,7 +13,7 @@ use crate::{Author, LoadedPolicy};
 
 use super::{ItemStage, Operation, Requests, with_values};
 
-/// The most bytes of an attribute's value.
+/// The most bytes of an attribute's value that the audit log shows.
 const VALUE_BYTES_MAX: usize = 128;
 
 impl Requests {
@@ -22,7 +22,8 @@ impl Requests {
         self.author = Some(author);
     }
 
-    /// What an adjustment has changed on each limit. For a repeat, it is what its first try has changed.
+    /// What an adjustment has changed on each limit. For a repeat, it is what its first try has
+    /// changed.
     pub fn changes<'h>(
         &self,
         handle: &'h Handle,
@@ -61,6 +62,7 @@ impl Requests {
         if self.author_of(index).is_none() {
             return;
         }
+
         let mut readings = Vec::new();
         let charges = self.items[index].charges.clone();
         if let Ok(decision) = pinned.peek(&self.charges[charges], stamp, &mut readings) {
@@ -87,6 +89,7 @@ impl Requests {
             }
             _ => "counter of an inline limit".to_owned(),
         };
+
         let text = |readings: Option<&[Reading]>| match (readings, operation) {
             (None, _) => "unknown, because the cluster did not answer".to_owned(),
             // A client may reset such a counter without its quota.
@@ -94,7 +97,7 @@ impl Requests {
                 let is_unused = readings.iter().all(|reading| reading.fill.is_fresh());
                 if is_unused { "unused" } else { "used" }.to_owned()
             }
-            (Some(readings), _) => left(readings),
+            (Some(readings), _) => describe_remaining(readings),
         };
         [what, text(before), text(after)]
     }
@@ -117,6 +120,7 @@ impl Requests {
             Some(limit) if windows > 1 => format!(".{}", limit.name),
             Some(limit) => format!(".{}", limit.full_name()),
         };
+
         let mut text = format!("counters of {}{limit}", handle.api());
         with_values(&self.text, &self.values[part.values.clone()], |values| {
             for (index, (slot, value)) in handle.slots().iter().zip(values).enumerate() {
@@ -134,7 +138,7 @@ impl Requests {
     }
 }
 
-fn left(readings: &[Reading]) -> String {
+fn describe_remaining(readings: &[Reading]) -> String {
     let counters =
         readings.iter().filter(|reading| reading.quota.storage() != CounterStorage::None);
     let counters =

@@ -9,8 +9,8 @@ use tollkeeper_policy::{Handle, Limit};
 use super::{Operation, Requests};
 
 impl Requests {
-    /// A hash of what an item asks for. It goes by names and ignores their order, so it is the same on all
-    /// ports, and under a policy that has moved things around.
+    /// A hash of what an item asks for. It goes by names and ignores their order, so it is the same
+    /// on all ports, and under a policy that has moved things around.
     pub(crate) fn fingerprint(&self, index: usize, handle: &Handle, space: &KeySpace) -> u32 {
         let mut sum = 0_u64;
         let mut add = |kind: &str, name: &str, value: &[u8]| {
@@ -36,7 +36,7 @@ impl Requests {
 
         self.with_request(index, None, |request| {
             for (slot, value) in handle.slots().iter().zip(request.values) {
-                for value in value.iter() {
+                if let Some(value) = value {
                     add("value", &slot.name, value);
                 }
             }

@@ -92,13 +92,15 @@ impl Requests {
             self.logged.push(LoggedGroup { outcomes: range.clone(), begin });
             range
         });
+
         let missed_deadline = matches!(performed, Err(Undecided::Late)).then(|| {
             let submitted =
                 self.items.iter().filter(|item| matches!(item.progress, ItemStage::Submitted(_)));
             submitted.filter_map(|item| item.deadline).min()
         });
+
         for item in &mut self.items {
-            let undecided = |why| ItemStage::Rejected(Problem::Undecided(why));
+            let undecided = |cause| ItemStage::Rejected(Problem::Undecided(cause));
             item.progress = match (item.progress, &performed) {
                 (ItemStage::Submitted(number), Ok(range)) if range.contains(&(from + number)) => {
                     match self.outcomes.list[from + number] {
@@ -106,7 +108,8 @@ impl Requests {
                             undecided(Undecided::Overloaded)
                         }
                         group::Outcome::Waiting(recall) => {
-                            (self.has_more, self.recall) = (true, Some(recall.and(self.recall)));
+                            self.has_more = true;
+                            self.recall = Some(recall.and(self.recall));
                             item.waits += 1;
                             ItemStage::New
                         }
@@ -121,7 +124,7 @@ impl Requests {
                     self.has_more = true;
                     ItemStage::New
                 }
-                (ItemStage::Submitted(_), Err(why)) => undecided(*why),
+                (ItemStage::Submitted(_), Err(cause)) => undecided(*cause),
                 (progress, _) => progress,
             };
         }
@@ -167,6 +170,7 @@ impl Requests {
             ItemStage::Failed(problem) => return ItemOutcome::Failed(problem),
             _ => return ItemOutcome::Pending,
         };
+
         let readings = self.outcomes.readings(outcome);
         match self.outcomes.list.get(outcome) {
             Some(group::Outcome::Repeated(_))
@@ -258,21 +262,23 @@ impl Requests {
             return PartOutcome::Undecided;
         };
         let part = self.parts[parts.clone()].get(part);
-        let Some(found) = part.and_then(|part| part.resolved?.ok()) else {
+        let Some(resolved_part) = part.and_then(|part| part.resolved?.ok()) else {
             return PartOutcome::Undecided;
         };
-        let (ItemOutcome::Decided { readings, limits, .. }, Some(whole)) =
-            (self.outcome(index), resolved)
-        else {
+        let ItemOutcome::Decided { readings, limits, .. } = self.outcome(index) else {
             return PartOutcome::Undecided;
         };
-        let rule = found.rule.and_then(|rule| {
+        let Some(whole) = resolved else { return PartOutcome::Undecided };
+
+        let rule = resolved_part.rule.and_then(|rule| {
             let handle = self.handle(loaded, index)?;
             Some(handle.rules().get(usize::from(rule))?.effect)
         });
+
         // If a rule denied the whole check, there are no readings.
-        let from = found.charges().start - charges.start;
-        let range = if whole.rule.is_some() { 0..0 } else { from..from + found.charges().len() };
+        let from = resolved_part.charges().start - charges.start;
+        let range =
+            if whole.rule.is_some() { 0..0 } else { from..from + resolved_part.charges().len() };
         let readings = readings.get(range.clone()).unwrap_or_default();
         PartOutcome::Decided { readings, limits: limits.get(range).unwrap_or_default(), rule }
     }
@@ -285,14 +291,8 @@ impl Requests {
             ItemOutcome::Decided { decision, readings, limits } => {
                 let resolved = self.resolved(index)?;
                 self.with_request(index, decision.binding, |request| {
-                    handle.render(
-                        resolved,
-                        limits,
-                        Requester { request, identities: &loaded.identities },
-                        decision,
-                        readings,
-                        out,
-                    );
+                    let requester = Requester { request, identities: &loaded.identities };
+                    handle.render(resolved, limits, requester, decision, readings, out);
                 });
             }
             ItemOutcome::FailedOpen(_) => handle.render_unavailable(WhenUnavailable::Allow, out),
@@ -330,7 +330,7 @@ impl Requests {
     ) -> R {
         let binds = |part: &StoredPart, charges: &Range<usize>| {
             let charge = binding.map(|binding| charges.start + binding);
-            let charges = part.resolved.and_then(Result::ok).map(|found| found.charges());
+            let charges = part.resolved.and_then(Result::ok).map(|resolved| resolved.charges());
             charge.is_some_and(|charge| charges.is_some_and(|charges| charges.contains(&charge)))
         };
         self.with_part(index, binds, take)
@@ -339,7 +339,7 @@ impl Requests {
     /// As [`Requests::with_request`], but with the part that this rule answered.
     pub(crate) fn with_ruled(&self, index: usize, rule: u16, take: impl FnOnce(&Request<'_>)) {
         let is_ruled = |part: &StoredPart, _: &Range<usize>| {
-            part.resolved.and_then(Result::ok).is_some_and(|found| found.rule == Some(rule))
+            part.resolved.and_then(Result::ok).is_some_and(|resolved| resolved.rule == Some(rule))
         };
         self.with_part(index, is_ruled, take);
     }
@@ -347,7 +347,8 @@ impl Requests {
     /// As [`Requests::with_request`], but with the part that lacks an attribute.
     pub(crate) fn with_lacking(&self, index: usize, take: impl FnOnce(&Request<'_>)) {
         let lacks = |part: &StoredPart, _: &Range<usize>| {
-            part.resolved.is_some_and(|found| found.map_or(true, |found| found.lacks.is_some()))
+            part.resolved
+                .is_some_and(|resolved| resolved.map_or(true, |resolved| resolved.lacks.is_some()))
         };
         self.with_part(index, lacks, take);
     }
@@ -366,6 +367,7 @@ impl Requests {
             Operation::Amend { part, .. } => &self.parts[*part..part + 1],
             _ => return R::default(),
         };
+
         let meant = match parts {
             [_] => parts.first(),
             _ => parts.iter().find(|part| is_meant(part, charges)).or(parts.first()),

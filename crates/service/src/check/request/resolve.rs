@@ -9,7 +9,7 @@ use tollkeeper_engine::reservation::Weights;
 use tollkeeper_engine::table::Pinned;
 use tollkeeper_engine::time::Now;
 use tollkeeper_engine::turn::MaxDelay;
-use tollkeeper_policy::{Handle, Request, ResolveError, Resolved, Scratch};
+use tollkeeper_policy::{Context, Handle, Request, ResolveError, Resolved, Scratch};
 
 use crate::{LoadedPolicy, Problem};
 
@@ -55,13 +55,8 @@ impl Requests {
             self.items[index].progress = ItemStage::Rejected(problem);
             return Err(problem);
         };
-        let calendar_time = match self.calendar_time {
-            Some(time) => time,
-            None if handle.follows_calendar() || view.loaded.has_overrides() => {
-                *self.calendar_time.insert(now())
-            }
-            None => Now::default(),
-        };
+
+        let calendar_time = self.calendar_time_for(handle, view.loaded, now);
         let from = self.charges.len();
         if let Some(limit) = limit.filter(|_| handle.has_chains()) {
             self.pick_link(index, handle, limit);
@@ -72,43 +67,31 @@ impl Requests {
             resolved = resolved.and_then(|found| self.drop_fallbacks(index, found));
         }
         let resolved = resolved.map_err(Problem::Resolve);
-        let item = &mut self.items[index];
+
+        let mut item = &mut self.items[index];
         item.charges = from..self.charges.len();
-        if let (Some(step), Ok(Some(found))) = (item.step, &resolved) {
-            let charges = &mut self.charges[from..];
-            let limits = &self.limits[found.limits()];
-            let weights_at = |position: usize| {
-                let at = found.limits().start + position;
-                let part = self.parts[parts.clone()].iter().find(
-                    |part| matches!(part.resolved, Some(Ok(own)) if own.limits().contains(&at)),
-                );
-                let Some(part) = part else { return Weights::default() };
-                let context = view.loaded.context(calendar_time);
-                with_values(&self.text, &self.values[part.values.clone()], |values| {
-                    handle.weights(limits[position], &Request { values, costs: &[] }, &context)
-                })
-            };
-            handle.complete_reservation(
-                &mut self.steps[step as usize],
-                charges,
-                limits,
-                weights_at,
-            );
-        } else if item.max_delay != MaxDelay::NONE
-            && let (Operation::Check { .. }, Ok(Some(found))) = (&item.operation, &resolved)
+        if let Some(step) = item.step
+            && let Ok(Some(found)) = &resolved
         {
-            let charges = &mut self.charges[from..];
+            let context = view.loaded.context(calendar_time);
+            self.complete_reservation(handle, step, parts, from, found, &context);
+            item = &mut self.items[index];
+        } else if item.max_delay != MaxDelay::NONE
+            && let Operation::Check { .. } = item.operation
+            && let Ok(Some(found)) = &resolved
+        {
             let limits = &self.limits[found.limits()];
-            handle.let_wait(item.max_delay.span(), charges, limits);
+            handle.let_wait(item.max_delay.span(), &mut self.charges[from..], limits);
         }
+
         match (&mut item.operation, resolved) {
             (Operation::Check { resolved, .. }, Ok(found)) => *resolved = found,
             (Operation::Amend { .. }, Ok(Some(found))) => {
                 let context = view.loaded.context(calendar_time);
-                let narrowed = self.narrow(index, handle, found, &context, scratch);
-                return narrowed.inspect_err(|problem| {
-                    self.items[index].progress = ItemStage::Rejected(*problem)
-                });
+                if let Err(problem) = self.narrow(index, handle, found, &context, scratch) {
+                    self.items[index].progress = ItemStage::Rejected(problem);
+                    return Err(problem);
+                }
             }
             (_, Ok(_)) => {}
             (_, Err(problem)) => {
@@ -117,6 +100,50 @@ impl Requests {
             }
         }
         Ok(())
+    }
+
+    /// The time that chooses calendar windows and overrides. The clock is read only if it matters.
+    #[inline(always)]
+    fn calendar_time_for(
+        &mut self,
+        handle: &Handle,
+        loaded: &LoadedPolicy,
+        now: impl FnOnce() -> Now,
+    ) -> Now {
+        match self.calendar_time {
+            Some(time) => time,
+            None if handle.follows_calendar() || loaded.has_overrides() => {
+                *self.calendar_time.insert(now())
+            }
+            None => Now::default(),
+        }
+    }
+
+    /// Completes the step of a new reservation, whose charges are those from `first_charge` on.
+    #[inline(always)]
+    fn complete_reservation(
+        &mut self,
+        handle: &Handle,
+        step: u32,
+        parts: Range<usize>,
+        first_charge: usize,
+        resolved: &Resolved,
+        context: &Context<'_>,
+    ) {
+        let charges = &mut self.charges[first_charge..];
+        let limits = &self.limits[resolved.limits()];
+        let weights_at = |position: usize| {
+            let at = resolved.limits().start + position;
+            let part = self.parts[parts.clone()].iter().find(
+                |part| matches!(part.resolved, Some(Ok(part)) if part.limits().contains(&at)),
+            );
+            let Some(part) = part else { return Weights::default() };
+            with_values(&self.text, &self.values[part.values.clone()], |values| {
+                handle.weights(limits[position], &Request { values, costs: &[] }, context)
+            })
+        };
+
+        handle.complete_reservation(&mut self.steps[step as usize], charges, limits, weights_at);
     }
 
     /// Resolves the parts of an item one after the other, so that their charges lie side by side.
@@ -144,6 +171,7 @@ impl Requests {
         if let [part] = &self.parts[parts.clone()] {
             return part.resolved.transpose();
         }
+
         let joined = handle.join(self.parts[parts].iter().filter_map(|part| part.resolved?.ok()));
         if let Some(joined) = joined {
             let charges = &mut self.charges[joined.charges()];
@@ -196,13 +224,14 @@ impl Requests {
         // An item that is counted has had its answer.
         let is_open = |index: &usize| !matches!(self.items[*index].progress, ItemStage::Counted(_));
         (0..self.items.len()).filter(is_open).filter(|index| self.is_final(*index)).all(|index| {
-            let [before, after] = [before, after].map(|loaded| self.handle(loaded, index));
-            before.map(Handle::layout) == after.map(Handle::layout)
+            let layout_before = self.handle(before, index).map(Handle::layout);
+            let layout_after = self.handle(after, index).map(Handle::layout);
+            layout_before == layout_after
         })
     }
 
-    /// Rejects the submitted items of handles, which cannot go on under a new policy beside those that
-    /// were allowed from memory. Unlike a group that is stale, they then do not fail open.
+    /// Rejects the submitted items of handles, which cannot go on under a new policy beside those
+    /// that were allowed from memory. Unlike a group that is stale, they then do not fail open.
     pub(crate) fn reject_submitted(&mut self, loaded: &LoadedPolicy) {
         for index in 0..self.items.len() {
             if let ItemStage::Submitted(_) = self.items[index].progress
@@ -225,6 +254,7 @@ impl Requests {
             self.private.clear();
             self.before.clear();
         }
+
         let layout =
             |loaded: &LoadedPolicy, number| loaded.policy.handle(number).map(Handle::layout);
         let mut scratch = Scratch::default();
@@ -237,7 +267,7 @@ impl Requests {
                 Some(number) => {
                     self.items[index].progress = ItemStage::Rejected(Problem::StaleHandle(number));
                 }
-                // It does not depend on the policy, so a rejection stands.
+                // A follow-up does not depend on the policy, so its rejection stands.
                 None if matches!(
                     self.items[index],
                     Item { operation: Operation::FollowUp, progress: ItemStage::Rejected(_), .. }
@@ -264,6 +294,7 @@ impl Requests {
         let Operation::CheckOne { handle: number, limit, value } = &mut item.operation else {
             return false;
         };
+
         let one_of = |loaded: &LoadedPolicy| {
             loaded.policy.handle(*number).and_then(Handle::single_limit).copied()
         };

@@ -35,18 +35,19 @@ impl StatedRate {
     }
 }
 
-/// Gives all charges on one counter the smallest of their quotas. The parts of a check may differ in
-/// their rates or tiers, and the engine would refuse to decide such a check.
+/// Gives all charges on one counter the smallest of their quotas. The parts of a check may differ
+/// in their rates or tiers, and the engine would refuse to decide such a check.
 pub(super) fn agree_on_quotas(charges: &mut [Charge]) {
     if charges.len() > CHARGES_MAX {
         return;
     }
+
     let counts = |charge: &Charge| charge.quota.storage() != CounterStorage::None;
     for index in 0..charges.len() {
-        let own = charges[index];
-        let same = charges.iter().filter(|other| other.key == own.key && counts(other));
+        let charge = charges[index];
+        let same = charges.iter().filter(|other| other.key == charge.key && counts(other));
         let smallest = same.map(|other| other.quota).min_by_key(Quota::limit);
-        charges[index].quota = smallest.filter(|_| counts(&own)).unwrap_or(own.quota);
+        charges[index].quota = smallest.filter(|_| counts(&charge)).unwrap_or(charge.quota);
     }
 }
 

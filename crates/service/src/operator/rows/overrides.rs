@@ -11,8 +11,8 @@ use crate::operator::record_rules::{check_override, check_size};
 use super::{Keep, Layers, Plan, RowEffect, RowError, RowReport};
 
 impl Plan<'_> {
-    /// The overrides of the limit and the key of a record that have not ended when it is made, the latest
-    /// last.
+    /// The overrides of the limit and the key of a record that have not ended when it is made, the
+    /// latest last.
     fn layers_of(&self, record: &OverrideRecord) -> Vec<StoredOverride> {
         let index = self.loaded.overrides();
         let id = override_id(&record.api, &record.limit, record.key.as_deref());
@@ -79,8 +79,8 @@ impl Plan<'_> {
         let before = index.records().get(id).map(|stored| stored.record);
         let respelled: Vec<_> = index.respelled(id).map(|stored| stored.record).collect();
 
-        // The later of two overrides of one counter wins. So once one of a subject is set, those after
-        // it are set again.
+        // The later of two overrides of one counter wins. So once one of a subject is set, those
+        // after it are set again.
         let subject = override_id(&record.api, "", record.key.as_deref());
         let keeps_position = !self.subjects.contains(&subject);
         let effect = match &before {
