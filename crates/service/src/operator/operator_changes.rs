@@ -28,7 +28,7 @@ use super::record_rules::{
 };
 use super::rows::{ROWS_MAX, RowError};
 
-/// About how many counters the overrides name that one step removes after their end.
+/// One step removes ended overrides until they add up to this many counters.
 const ENDED_PER_STEP: usize = 256;
 
 /// The most steps of one call, and the pause after each, in which other changes get the lock.
