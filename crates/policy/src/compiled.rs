@@ -166,7 +166,7 @@ impl Policy {
         key: &[(String, String)],
     ) -> Vec<(String, String)> {
         let limits = self.handle_of(api, None).map_or(&[][..], Handle::limits);
-        let limit = limits.iter().find(|of| Some(&*of.name) == limit.split('.').next());
+        let limit = limits.iter().find(|known| Some(&*known.name) == limit.split('.').next());
         let mut key = key.to_vec();
         for (name, value) in &mut key {
             *value = self.normal_text(api, name, value);
@@ -248,7 +248,8 @@ impl Policy {
     /// The share of every limit that has one, sorted by the limit's number. Limits that are off are
     /// among them, since an override can switch them on.
     pub fn shares(&self) -> Vec<Share> {
-        let mut shares: Vec<Share> = self.api_limits().filter_map(|(_, of)| of.share).collect();
+        let mut shares: Vec<Share> =
+            self.api_limits().filter_map(|(_, limit)| limit.share).collect();
         shares.sort_unstable_by_key(|share| share.limit.0);
         shares
     }
@@ -285,6 +286,6 @@ impl Policy {
 /// A policy's version as people see it: 16 hexadecimal digits.
 pub fn version_text(version: u64) -> String {
     // Each answer in JSON has it, and `format!` takes four times as long.
-    let digit = |place: u64| b"0123456789abcdef"[(version >> (4 * place)) as usize & 15];
+    let digit = |position: u64| b"0123456789abcdef"[(version >> (4 * position)) as usize & 15];
     String::from_utf8((0..16).rev().map(digit).collect()).unwrap_or_default()
 }

@@ -121,8 +121,8 @@ impl Anchor {
                 }
             },
             Period::Week => {
-                let place = WEEKDAYS.iter().position(|day| day.eq_ignore_ascii_case(text))?;
-                Some(Self::Weekday(place as u8 + 1))
+                let index = WEEKDAYS.iter().position(|day| day.eq_ignore_ascii_case(text))?;
+                Some(Self::Weekday(index as u8 + 1))
             }
             Period::Month => number(text, 1..=31).map(Self::Day).or_else(|| Self::date(text)),
             // A number alone could be a month or a day.
@@ -155,7 +155,7 @@ impl Anchor {
             let is_it = |month: &&str| {
                 month.eq_ignore_ascii_case(name) || month[..3].eq_ignore_ascii_case(name)
             };
-            MONTHS.iter().position(is_it).map(|place| place as u8 + 1)
+            MONTHS.iter().position(is_it).map(|index| index as u8 + 1)
         };
         let (month, day) = match (text.split_once(' '), text.split_once('-')) {
             (Some((day, month)), _) if named(month).is_some() => (named(month)?, day),

@@ -41,7 +41,9 @@ impl Policy {
         let texts = texts.flat_map(|text| &text.limits).filter(|text| text.name.value == limit);
         let settings = texts.flat_map(|text| super::page::limit(text, api).settings);
         let written = settings.filter(|setting| !setting.is_default);
-        written.map(|of| (of.name, of.rows.iter().map(Row::phrase).collect())).collect()
+        written
+            .map(|setting| (setting.name, setting.rows.iter().map(Row::phrase).collect()))
+            .collect()
     }
 
     fn write_summary(&self, handle: &Handle, out: &mut String) -> core::fmt::Result {
@@ -80,24 +82,27 @@ fn count(number: usize, thing: &str) -> String {
 }
 
 fn write_page(page: &Page<'_>) -> String {
-    let of = |section: PageSection| page.entries.iter().filter(move |of| of.section == section);
+    let entries_in =
+        |section: PageSection| page.entries.iter().filter(move |entry| entry.section == section);
     let routes = |class: &PageEntry<'_>| class.settings.iter().map(PageSetting::values).collect();
     let mut classes: Rows =
-        of(PageSection::Class).map(|class| (class.name.clone(), routes(class))).collect();
+        entries_in(PageSection::Class).map(|class| (class.name.clone(), routes(class))).collect();
     let short_classes = short_classes(&page.entries);
-    let api =
-        of(PageSection::Api).flat_map(|api| &api.settings).filter(|setting| !setting.is_default);
+    let api = entries_in(PageSection::Api)
+        .flat_map(|api| &api.settings)
+        .filter(|setting| !setting.is_default);
     let api = api.map(|setting| (setting.name.to_owned(), setting.values())).collect();
-    let limits: Rows =
-        of(PageSection::Limit).map(|of| (of.name.clone(), limit(of, &short_classes))).collect();
+    let limits: Rows = entries_in(PageSection::Limit)
+        .map(|entry| (entry.name.clone(), limit(entry, &short_classes)))
+        .collect();
     // In the order in which they are tried.
-    let rules: Rows = of(PageSection::Deny)
-        .chain(of(PageSection::Bypass))
-        .map(|of| {
-            let settings = of.settings.iter().filter(|setting| !setting.is_default);
+    let rules: Rows = entries_in(PageSection::Deny)
+        .chain(entries_in(PageSection::Bypass))
+        .map(|rule| {
+            let settings = rule.settings.iter().filter(|setting| !setting.is_default);
             let settings = settings.map(|setting| phrase(setting, &short_classes));
             let text = settings.collect::<Vec<_>>().join(" · ");
-            (format!("{} {}", of.section.name(), of.name), text)
+            (format!("{} {}", rule.section.name(), rule.name), text)
         })
         .collect();
     let texts = limits.iter().chain(&rules).flat_map(|(name, text)| [name, text]);
@@ -108,10 +113,10 @@ fn write_page(page: &Page<'_>) -> String {
             let value = header.settings.get(of_reply).filter(|value| !value.is_default)?;
             Some((header.name.clone(), value.values()))
         };
-        of(PageSection::Header).filter_map(value).collect::<Rows>()
+        entries_in(PageSection::Header).filter_map(value).collect::<Rows>()
     };
-    let by_denial = |of: &PageEntry<'_>, name: &str| -> Rows {
-        let rows = of.settings.iter().flat_map(|setting| &setting.rows);
+    let by_denial = |entry: &PageEntry<'_>, name: &str| -> Rows {
+        let rows = entry.settings.iter().flat_map(|setting| &setting.rows);
         let is_one = rows.clone().count() == 1;
         rows.map(|Row { case, value }| match case.as_str() {
             "" if is_one => (name.to_owned(), value.clone()),
@@ -123,11 +128,12 @@ fn write_page(page: &Page<'_>) -> String {
     let mut denials =
         vec![("status".to_owned(), "429, if the limit or rule names no other".to_owned())];
     denials.extend(headers(2));
-    denials.extend(of(PageSection::Body).flat_map(|body| by_denial(body, "body")));
-    if of(PageSection::Body).next().is_none() {
+    denials.extend(entries_in(PageSection::Body).flat_map(|body| by_denial(body, "body")));
+    if entries_in(PageSection::Body).next().is_none() {
         denials.push(("body".to_owned(), "none".to_owned()));
     }
-    let texts = of(PageSection::Text).flat_map(|text| by_denial(text, &text.name)).collect();
+    let texts =
+        entries_in(PageSection::Text).flat_map(|text| by_denial(text, &text.name)).collect();
     let sections: [(&str, Rows); 8] = [
         ("", api),
         ("limits", limits),

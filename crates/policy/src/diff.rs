@@ -321,8 +321,9 @@ fn changed_keys((before, after): (&Handle, &Handle), old: &Limit, new: &Limit) -
         }
         let old = names(old);
         let new = names(new);
-        for (what, of, other) in [("start anew", &new, &old), ("vanish", &old, &new)] {
-            let only: Vec<String> = of.difference(other).map(|entry| lossy_text(entry)).collect();
+        for (what, entries, other) in [("start anew", &new, &old), ("vanish", &old, &new)] {
+            let only: Vec<String> =
+                entries.difference(other).map(|entry| lossy_text(entry)).collect();
             if !only.is_empty() {
                 let only = part(&only.join("|"), 0, PHRASE_CHARS_MAX);
                 found.push(format!("the counters of {name}={only} {what}"));

@@ -361,7 +361,7 @@ pub fn texts(input: &[u8]) {
     }
 }
 
-/// A quota reads the same after it was written. Errors have their place in the text.
+/// A quota reads the same after it was written. Errors have their location in the text.
 fn quota(text: &str) {
     let kinds = [
         Kind::Bucket,
@@ -373,7 +373,7 @@ fn quota(text: &str) {
         Kind::Cap,
     ];
     let measures = [Measure::Count, Measure::Bytes, Measure::Seconds, Measure::Millis];
-    let has_place = |at| assert!(text.get(at).is_some(), "an error outside {text:?}");
+    let has_location = |at| assert!(text.get(at).is_some(), "an error outside {text:?}");
     for (measure, kind) in measures.into_iter().flat_map(|m| kinds.map(|kind| (m, kind))) {
         for align in [Align::Clock, Align::First] {
             let (lease, block) = (Nanos::from_secs(60), Nanos::ZERO);
@@ -382,7 +382,7 @@ fn quota(text: &str) {
                 Ok(QuotaText::Windows(windows)) => windows,
                 Ok(QuotaText::Unlimited | QuotaText::Blocked | QuotaText::Zero) => continue,
                 Err(error) => {
-                    has_place(error.at);
+                    has_location(error.at);
                     continue;
                 }
             };
@@ -398,11 +398,11 @@ fn quota(text: &str) {
             }
         }
         if let Err(error) = amount_alone(text, measure) {
-            has_place(error.at);
+            has_location(error.at);
         }
     }
     if let Err(error) = read_duration(text) {
-        has_place(error.at);
+        has_location(error.at);
     }
 }
 

@@ -3,7 +3,7 @@
 //!
 //! How a policy's text becomes a decision:
 //!
-//! 1. `text/` reads TOML into a typed document. Each error knows its place in the text.
+//! 1. `text/` reads TOML into a typed document. Each error knows its location in the text.
 //! 2. `compile/` looks up all names, finds errors that take more than one line to see, and writes
 //!    flat tables: a [`Policy`] with one [`Handle`] for each API and each class of routes.
 //! 3. `runtime/` answers requests from these tables. [`Handle::resolve`] finds the limits that

@@ -160,17 +160,19 @@ impl OperatorRecords {
             OperatorChange::RemoveIdentity { api, attribute, value } => {
                 self.identities.remove(&api, &attribute, &value);
             }
-            OperatorChange::Batch(changes) => changes.into_iter().for_each(|it| self.replay(it)),
+            OperatorChange::Batch(changes) => {
+                changes.into_iter().for_each(|change| self.replay(change))
+            }
             OperatorChange::PutPrincipal(principal) => _ = self.principals.put(principal),
             OperatorChange::RemovePrincipal(name) => _ = self.principals.remove(&name),
             OperatorChange::SetCounters(_) | OperatorChange::Credits(_) => {}
         }
     }
 
-    /// The changes that lead to these records. Many come in batches, which take half the room.
+    /// The changes that lead to these records. Many come in batches, which take half the space.
     pub fn changes(&self) -> impl Iterator<Item = OperatorChange> {
         let overrides =
-            self.overrides.oldest_first().map(|of| OperatorChange::SetOverride(of.record));
+            self.overrides.oldest_first().map(|stored| OperatorChange::SetOverride(stored.record));
         let mut records = overrides.chain(self.identities.iter().map(OperatorChange::PutIdentity));
         let single: Vec<_> = records.by_ref().take(FORMAT_3_OVERRIDES_MAX).collect();
         let weighed = records.map(|change| {
@@ -261,7 +263,8 @@ impl SetCounter {
             return None;
         }
         let named = policy.limit(charge.limit);
-        let name = |of: fn(&super::LimitInfo) -> &str| named.map(of).unwrap_or_default().into();
+        let name =
+            |field: fn(&super::LimitInfo) -> &str| named.map(field).unwrap_or_default().into();
         Some(Self {
             key: charge.key,
             quota: charge.quota,

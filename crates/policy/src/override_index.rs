@@ -26,9 +26,9 @@ pub struct OverrideIndex {
 impl OverrideIndex {
     /// Compiles all records. Those that do not fit the policy stay, but are not in force.
     pub fn new(records: &OverrideRecords, policy: &Policy) -> Self {
-        let mut book = Self::default();
-        book.follow(records, policy);
-        book
+        let mut index = Self::default();
+        index.follow(records, policy);
+        index
     }
 
     /// Replaces the records by a later version. Only what differs is compiled.
@@ -62,17 +62,18 @@ impl OverrideIndex {
     fn enact(
         &mut self,
         order: u64,
-        of: &OverrideRecord,
+        record: &OverrideRecord,
         policy: &Policy,
     ) -> Result<usize, OverrideError> {
-        if let Some(usual) = usual_id(of, policy) {
-            let all = [self.respelled.get(usual).unwrap_or_default(), &[of.id()]].concat();
+        if let Some(usual) = usual_id(record, policy) {
+            let all = [self.respelled.get(usual).unwrap_or_default(), &[record.id()]].concat();
             self.respelled.insert(usual, &all);
         }
-        let targets = of.targets(policy);
-        let targets = targets.inspect_err(|_| self.unfit.insert(order_key(order), &[of.id()]))?;
+        let targets = record.targets(policy);
+        let targets =
+            targets.inspect_err(|_| self.unfit.insert(order_key(order), &[record.id()]))?;
         for target in &targets {
-            let value = Override { is_on_top: of.layer > 0, ..target.value };
+            let value = Override { is_on_top: record.layer > 0, ..target.value };
             self.compiled.set(target, order, Some(value));
         }
         Ok(targets.len())
@@ -119,11 +120,11 @@ impl OverrideIndex {
         let usual = usual_id(&stored.record, policy).unwrap_or_else(|| stored.record.id());
         self.respelled.get(usual)?;
         // The later one may be for fewer windows.
-        let windows = |of: &StoredOverride| -> BTreeSet<u16> {
-            of.record.targets(policy).iter().flatten().map(|target| target.limit.0).collect()
+        let windows = |candidate: &StoredOverride| -> BTreeSet<u16> {
+            candidate.record.targets(policy).iter().flatten().map(|target| target.limit.0).collect()
         };
-        let hides = |of: &StoredOverride| {
-            of.order > stored.order && windows(of).is_superset(&windows(stored))
+        let hides = |candidate: &StoredOverride| {
+            candidate.order > stored.order && windows(candidate).is_superset(&windows(stored))
         };
         let later = self.respelled(usual).chain(self.records.get(usual)).find(hides)?;
         Some(format!("the later override for {} has the same key", later.record.whom()))
@@ -140,7 +141,7 @@ impl OverrideIndex {
         self.respelled.get(usual).into_iter().flatten().filter_map(|id| self.records.get(*id))
     }
 
-    /// The most memory that they take. Equal records have an equal figure under the same policy.
+    /// The most memory that they take. The result is the same for equal records under the same policy.
     pub fn bytes(&self) -> u64 {
         self.records.bytes() + self.compiled.bytes() + self.unfit.bytes() + self.respelled.bytes()
     }
@@ -196,9 +197,10 @@ mod tests {
         let problems = |more: &str| -> Vec<String> {
             let limit = "limit.l = { per = ['u'], fixed = '1/min, 9/day' }";
             let policy = compile_text(&format!("schema = 1\n[api.a]\n{limit}\n{more}"));
-            let book = OverrideIndex::new(&records, &policy);
-            let line =
-                |of| Some(format!("{1}: {0}", book.problem(&of, &policy)?, of.record.whom()));
+            let index = OverrideIndex::new(&records, &policy);
+            let line = |stored| {
+                Some(format!("{1}: {0}", index.problem(&stored, &policy)?, stored.record.whom()))
+            };
             records.oldest_first().filter_map(line).collect()
         };
         assert!(problems("").is_empty());

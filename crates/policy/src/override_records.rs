@@ -326,7 +326,7 @@ impl OverrideRecords {
         });
     }
 
-    /// The most memory that they take. Equal records have an equal figure.
+    /// The most memory that they take. The result is the same for equal records.
     pub(super) fn bytes(&self) -> u64 {
         let chains = CHAIN_BYTES * self.by_end.len() as u64;
         self.by_id.bytes() + self.by_order.bytes() + self.by_end.bytes() + chains

@@ -243,7 +243,7 @@ fn rule<'a>(RuleText { denies, when, unless, status, code }: &RuleText) -> PageE
     let name = match code {
         Some(code) => code.value.clone(),
         None => {
-            let conditions = [&when, &unless].into_iter().filter(|of| !of.is_default);
+            let conditions = [&when, &unless].into_iter().filter(|setting| !setting.is_default);
             let name = conditions.map(PageSetting::phrase).collect::<Vec<_>>().join(" ");
             when.is_default = true;
             unless.is_default = true;
@@ -301,7 +301,7 @@ pub(super) fn limit<'a>(text: &'a LimitText, handle: &'a Handle) -> PageEntry<'a
     } = text;
     let QuotaContext { kind: _, measure, align, lease, block } = quota_context;
     let windows: Vec<&Limit> =
-        handle.limits().iter().filter(|of| *of.name == *name.value).collect();
+        handle.limits().iter().filter(|limit| *limit.name == *name.value).collect();
     let quota = |quota: &QuotaText| match quota {
         QuotaText::Unlimited => "unlimited".to_owned(),
         QuotaText::Zero if windows.iter().any(|window| window.is_link()) => "0".to_owned(),
@@ -331,11 +331,14 @@ pub(super) fn limit<'a>(text: &'a LimitText, handle: &'a Handle) -> PageEntry<'a
         }
     };
     let returns = *unsettled == Some(Unsettled::Returned) && *kind != Kind::Level;
-    let from = |of: &Limit| of.share.map_or(AnswerFrom::Log, |_| AnswerFrom::Memory).name().into();
+    let from =
+        |window: &Limit| window.share.map_or(AnswerFrom::Log, |_| AnswerFrom::Memory).name().into();
     let mut answers = by_window("answer", &windows, from, AnswerFrom::Log.name());
     // Under an API that answers from memory, the log is worth a word.
-    answers.is_default &= answer.is_none() && windows.iter().all(|of| of.left_on_log().is_none());
-    let share = |of: &Limit| of.share.map_or(NONE.to_owned(), |share| measure.write(share.units));
+    answers.is_default &=
+        answer.is_none() && windows.iter().all(|window| window.left_on_log().is_none());
+    let share =
+        |window: &Limit| window.share.map_or(NONE.to_owned(), |share| measure.write(share.units));
     let is_head_apart = handle.normal_method(b"HEAD") == b"HEAD"
         && per.iter().any(|part| matches!(&*part.value, "method" | "endpoint"));
     let settings = vec![
@@ -417,7 +420,8 @@ fn by_window(
     value: impl Fn(&Limit) -> String,
     default: &str,
 ) -> PageSetting {
-    let rows: Vec<Row> = windows.iter().map(|of| Row::new(&*of.window, value(of))).collect();
+    let rows: Vec<Row> =
+        windows.iter().map(|window| Row::new(&*window.window, value(window))).collect();
     let first = rows.first().map_or(default, |row| &row.value);
     if rows.iter().all(|row| row.value == first) {
         return PageSetting::new(name, first, default);
@@ -428,14 +432,16 @@ fn by_window(
 /// What each entry of `on`, `except`, `when` or `unless` matches: a route, a class, or a condition
 /// such as `auth=api_key and tier=free|pro`.
 fn matches(entries: &[MatchText]) -> Vec<String> {
-    let clause = |(key, of): &(Text, Vec<Text>)| {
-        let mut of = values(of);
-        of.sort_unstable();
+    let clause = |(key, alternatives): &(Text, Vec<Text>)| {
+        let mut alternatives = values(alternatives);
+        alternatives.sort_unstable();
         match key.value.as_str() {
-            name if of.is_empty() => format!("no {name}"),
-            "route" => of.join("|"),
-            "class" => of.iter().map(|name| class_named(name)).collect::<Vec<_>>().join("|"),
-            name => format!("{name}={}", of.join("|")),
+            name if alternatives.is_empty() => format!("no {name}"),
+            "route" => alternatives.join("|"),
+            "class" => {
+                alternatives.iter().map(|name| class_named(name)).collect::<Vec<_>>().join("|")
+            }
+            name => format!("{name}={}", alternatives.join("|")),
         }
     };
     let entry = |entry: &MatchText| match entry {
@@ -511,7 +517,7 @@ impl Templates<'_> {
         &self,
         ReplyHeader { name, always, warned, denied }: &ReplyHeader,
     ) -> PageEntry<'a> {
-        let value = |of: &Option<Option<Template>>| match of {
+        let value = |template: &Option<Option<Template>>| match template {
             None => NONE.to_owned(),
             Some(None) => "left out".to_owned(),
             Some(Some(template)) => template.parts.iter().map(|part| self.part(part)).collect(),
@@ -527,7 +533,7 @@ impl Templates<'_> {
     fn part(&self, part: &TemplatePart) -> String {
         let placeholder = match part {
             TemplatePart::Literal(text) => return text.clone(),
-            TemplatePart::Value { placeholder, place: _ } => placeholder,
+            TemplatePart::Value { placeholder, placement: _ } => placeholder,
         };
         let text = match *placeholder {
             Placeholder::Limit(shown, quantity) => {

@@ -52,7 +52,7 @@ steps = [
 struct Shop {
     policy: Policy,
     state: State,
-    book: OverrideIndex,
+    overrides: OverrideIndex,
     now: Now,
 }
 
@@ -62,7 +62,7 @@ impl Shop {
         if let Some(handle) = policy.handle_of("shop", None) {
             handle.keep_payment_totals(&state, Now::default().utc);
         }
-        Self { policy, state, book: OverrideIndex::default(), now: Now::default() }
+        Self { policy, state, overrides: OverrideIndex::default(), now: Now::default() }
     }
 
     fn with_limits(limits: &str) -> Self {
@@ -84,7 +84,7 @@ impl Shop {
             layer,
             ..OverrideRecord::default()
         };
-        self.book.set(&record, &self.policy).unwrap();
+        self.overrides.set(&record, &self.policy).unwrap();
         record
     }
 
@@ -99,7 +99,7 @@ impl Shop {
         let (request, mut charges, mut limits) =
             (Request { values: &values, costs: &[] }, vec![], vec![]);
         let context =
-            Context { overrides: Some(self.book.compiled()), ..Context::at(self.now.utc) };
+            Context { overrides: Some(self.overrides.compiled()), ..Context::at(self.now.utc) };
         let scratch = &mut Scratch::default();
         handle.resolve(&request, &context, scratch, &mut charges, &mut limits).unwrap();
         let explained = handle.explain(&request, &context, scratch).unwrap().limits;
@@ -291,7 +291,7 @@ fn the_narrowest_network_counts_for_each_of_its_addresses() {
         {
             set(key, quota);
         }
-        shop.book.remove(removed.id(), &shop.policy);
+        shop.overrides.remove(removed.id(), &shop.policy);
         assert!(narrow.is_for_network(&shop.policy), "{per}");
         for (address, units) in [
             ("11.0.0.1", 1),

@@ -208,27 +208,31 @@ impl Principals {
         self.0.iter().any(|principal| principal.rights.contains(Rights::ADMIN))
     }
 
-    fn place(&self, name: &str) -> Result<usize, usize> {
+    fn position(&self, name: &str) -> Result<usize, usize> {
         self.0.binary_search_by(|principal| (*principal.name).cmp(name))
     }
 
     /// The principal with this name.
     pub fn named(&self, name: &str) -> Option<&Principal> {
-        self.place(name).ok().map(|place| &self.0[place])
+        self.position(name).ok().map(|position| &self.0[position])
     }
 
     /// The principal with this token. The time that it takes does not depend on the token.
     pub fn with_token(&self, token: &TokenHash) -> Option<&Principal> {
-        let has_it = |of: &Principal| of.token.is_some_and(|known| are_equal(&known, token));
-        self.0.iter().fold(None, |found, of| if has_it(of) { Some(of) } else { found })
+        let has_token =
+            |principal: &Principal| principal.token.is_some_and(|known| are_equal(&known, token));
+        self.0.iter().fold(
+            None,
+            |found, principal| if has_token(principal) { Some(principal) } else { found },
+        )
     }
 
     /// Adds a principal. Returns the one that it replaces, if the name was taken.
     pub fn put(&mut self, principal: Principal) -> Option<Principal> {
-        match self.place(&principal.name) {
-            Ok(place) => Some(core::mem::replace(&mut self.0[place], principal)),
-            Err(place) => {
-                self.0.insert(place, principal);
+        match self.position(&principal.name) {
+            Ok(position) => Some(core::mem::replace(&mut self.0[position], principal)),
+            Err(position) => {
+                self.0.insert(position, principal);
                 None
             }
         }
@@ -236,7 +240,7 @@ impl Principals {
 
     /// Removes a principal.
     pub fn remove(&mut self, name: &str) -> Option<Principal> {
-        self.place(name).ok().map(|place| self.0.remove(place))
+        self.position(name).ok().map(|position| self.0.remove(position))
     }
 }
 

@@ -43,7 +43,7 @@ impl Ahead {
 
     pub(super) fn clear(&mut self, link: u64, database: u8, prefix: &[u8]) {
         for (_, entry) in self.keys.values_mut() {
-            entry.take_if(|of| is_cleared(database, prefix, of.database(), of.name()));
+            entry.take_if(|entry| is_cleared(database, prefix, entry.database(), entry.name()));
         }
         self.clears.push((link, database, prefix.to_vec()));
     }
@@ -59,9 +59,9 @@ impl Ahead {
     /// Forgets what the store has, now that it has applied the record with this link.
     pub(super) fn note_applied(&mut self, link: u64) {
         if core::mem::replace(&mut self.applied, link) != link {
-            self.keys.retain(|_, (of, _)| *of > link);
-            self.clears.retain(|(of, ..)| *of > link);
-            self.growth.retain(|(of, _)| *of > link);
+            self.keys.retain(|_, (changed_in, _)| *changed_in > link);
+            self.clears.retain(|(changed_in, ..)| *changed_in > link);
+            self.growth.retain(|(changed_in, _)| *changed_in > link);
         }
     }
 }

@@ -181,14 +181,16 @@ impl<'a> Draft<'a> {
             self.buffers.keys[at].value.take_if(|value| value.items.is_empty());
             return KeyId(at);
         }
-        let stored = || store.get(place, database, name).filter(|of| !self.ahead.clears(id_of(of)));
-        let entry = self.ahead.get(place).unwrap_or_else(stored).filter(|of| self.is_visible(of));
+        let stored =
+            || store.get(place, database, name).filter(|entry| !self.ahead.clears(id_of(entry)));
+        let entry =
+            self.ahead.get(place).unwrap_or_else(stored).filter(|entry| self.is_visible(entry));
         let before = entry.map(|entry| (entry.bytes(), entry.expires_at()));
         let value = entry.map(|entry| entry.value().map_err(|old| (old.clone(), entry.clone())));
         let is_long = entry.is_some_and(|entry| !entry.is_short());
         drop(store);
-        let (value, old) = value.map_or((None, None), |of| {
-            of.map_or_else(|old| (None, Some(old)), |new| (Some(new), None))
+        let (value, old) = value.map_or((None, None), |value| {
+            value.map_or_else(|old| (None, Some(old)), |new| (Some(new), None))
         });
         let splices = (is_long && old.is_none()).then(Vec::new);
         let Buffers { keys, names, .. } = &mut *self.buffers;
@@ -248,8 +250,9 @@ impl<'a> Draft<'a> {
     pub(super) fn peek(&self, database: u8, name: &[u8]) -> Option<StoreEntry> {
         let store = self.state.store();
         let place = store.place(database, name);
-        let stored = || store.get(place, database, name).filter(|of| !self.ahead.clears(id_of(of)));
-        self.ahead.get(place).unwrap_or_else(stored).filter(|of| self.is_visible(of)).cloned()
+        let stored =
+            || store.get(place, database, name).filter(|entry| !self.ahead.clears(id_of(entry)));
+        self.ahead.get(place).unwrap_or_else(stored).filter(|entry| self.is_visible(entry)).cloned()
     }
 
     fn is_visible(&self, entry: &StoreEntry) -> bool {
@@ -378,7 +381,10 @@ impl<'a> Draft<'a> {
 
     /// Tells operators the quota of an existing key, and what is used unless its value says that.
     pub fn set_label(&mut self, key: KeyId, quota: Option<u64>, used: Option<u64>) {
-        if self.value(key).is_some_and(|of| (of.label.quota, of.label.used) != (quota, used)) {
+        if self
+            .value(key)
+            .is_some_and(|value| (value.label.quota, value.label.used) != (quota, used))
+        {
             self.change(key, |value| value.label = Label { quota, used, ..value.label });
         }
     }
@@ -406,7 +412,7 @@ impl<'a> Draft<'a> {
                 key.splices = None;
             }
         }
-        if !self.clears.iter().any(|(of, known)| *of == database && known == prefix) {
+        if !self.clears.iter().any(|(cleared, known)| *cleared == database && known == prefix) {
             self.clears.push((database, prefix.to_vec()));
         }
     }
@@ -416,11 +422,13 @@ impl<'a> Draft<'a> {
     pub fn names_in(&mut self, page: usize, mut show: impl FnMut(&[u8])) {
         let Buffers { keys, names, .. } = &*self.buffers;
         let mut steps = 2;
-        let is_shown = |of: &&StoreEntry| of.database() == self.database && self.is_visible(of);
+        let is_shown =
+            |entry: &&StoreEntry| entry.database() == self.database && self.is_visible(entry);
         let mut newer: BTreeMap<Place, Option<&[u8]>> = (self.ahead.page(page))
             .map(|(place, entry)| (place, entry.filter(is_shown).map(StoreEntry::name)))
             .collect();
-        for key in keys.iter().filter(|of| of.place.page() == page && of.database == self.database)
+        for key in
+            keys.iter().filter(|key| key.place.page() == page && key.database == self.database)
         {
             let exists = key.value.as_ref().is_some_and(|value| !value.items.is_empty());
             newer.insert(key.place, exists.then(|| &names[key.name.clone()]));
@@ -468,7 +476,8 @@ impl<'a> Draft<'a> {
             let soon = millis(self.now.time) + self.sizes.soon_millis;
             let ends_soon = before.is_some_and(|(_, at)| at < soon);
             let whole_max = if ends_soon { SOON_BYTES_MAX } else { 0 };
-            let splices = splices.filter(|of| value.items.size() > of.len().max(whole_max));
+            let splices =
+                splices.filter(|splices| value.items.size() > splices.len().max(whole_max));
             let entry = StoreEntry::new(database, &names[name], value, head);
             changes.push(Change { place, entry, is_deleted, before, splices });
         }

@@ -209,15 +209,15 @@ impl Evaluator {
         }
 
         if is_leader {
-            for (of, prefix) in clears.iter() {
-                effects::encode_clear(effects, *of, prefix);
+            for (database, prefix) in clears.iter() {
+                effects::encode_clear(effects, *database, prefix);
             }
             for change in self.changes.iter() {
                 change.encode(effects);
             }
         }
         let growth = u64::try_from(growth).unwrap_or(0);
-        let headroom = match (has_new_key, is_known) {
+        let capacity = match (has_new_key, is_known) {
             (true, false) => bytes_for_new_keys(bytes_max),
             (false, _) if growth <= SLIGHT_BYTES => bytes_max.saturating_add(bytes_max / 16),
             _ => bytes_max,
@@ -234,7 +234,7 @@ impl Evaluator {
         if !is_leader {
             store.advance(self.latest);
         }
-        let fits = growth == 0 || store.is_below(headroom.saturating_sub(self.ahead.growth()));
+        let fits = growth == 0 || store.is_below(capacity.saturating_sub(self.ahead.growth()));
         if !fits {
             effects.truncate(from);
             return Err(Refusal::Full(bytes_max));

@@ -261,7 +261,7 @@ impl Caller<'_, '_> {
                 "ERR Unknown Redis command called from script (Tollkeeper is a rate limiter, and has no {family})"
             )
             .into(),
-            None if NOT_FOR_SCRIPTS.iter().any(|of| name.eq_ignore_ascii_case(of)) => {
+            None if NOT_FOR_SCRIPTS.iter().any(|known| name.eq_ignore_ascii_case(known)) => {
                 "ERR This Redis command is not allowed from script".into()
             }
             None => "ERR Unknown Redis command called from script".into(),

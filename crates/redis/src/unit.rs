@@ -58,7 +58,8 @@ fn run_command(
             Err(message) => Some(Reply::Error(message.into())),
         };
     }
-    let Some(command) = commands::find(words[0]).filter(|of| of.takes(words.len())) else {
+    let Some(command) = commands::find(words[0]).filter(|command| command.takes(words.len()))
+    else {
         if words[0] != b"watch" {
             return Some(scripts::script(words, draft, notes));
         }

@@ -68,7 +68,7 @@ impl Watches {
     }
 
     pub(super) fn note_change(&mut self, place: Place) {
-        for generation in self.generations.iter_mut().filter(|of| !of.is_empty()) {
+        for generation in self.generations.iter_mut().filter(|generation| !generation.is_empty()) {
             generation.remove(&place);
         }
     }

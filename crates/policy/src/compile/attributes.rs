@@ -64,7 +64,8 @@ impl<'a> Compiler<'a> {
             }
         }
         let Some(declared) = self.declared(TIER) else { return };
-        for tier in text.tiers.iter().filter(|it| !declared.is_normal(it.name.value.as_bytes())) {
+        for tier in text.tiers.iter().filter(|tier| !declared.is_normal(tier.name.value.as_bytes()))
+        {
             let message = format!("no request has the tier `{}`", tier.name.value);
             let help = "the attribute `tier` ignores case, so write the tier in lower case";
             self.errors.push_with_help(ErrorCode::NoMatch, tier.name.span, message, help);
@@ -121,7 +122,7 @@ impl<'a> Compiler<'a> {
     pub(super) fn declare(&self, slots: &mut Vec<AttributeSlot>) -> Box<[Option<AttributeText>]> {
         let declared = slots.iter().map(|slot| self.declared(&slot.name).cloned());
         let declared: Box<[_]> = declared.collect();
-        for origin in declared.iter().flatten().filter_map(|it| it.origin.as_ref()) {
+        for origin in declared.iter().flatten().filter_map(|attribute| attribute.origin.as_ref()) {
             if slots.iter().all(|slot| *slot.name != *origin.carrier()) {
                 let name = origin.carrier().into();
                 let slot_use = SlotUse::Select;

@@ -37,7 +37,7 @@ pub(super) struct Budget {
     /// The steps of the search for unreachable limits. They are counted separately, because earlier
     /// versions do not take them, and all nodes must refuse the same policies.
     pub(super) reach_steps: u64,
-    /// The place in the text that exceeded the maximum, and help on how to need fewer steps.
+    /// The location in the text that exceeded the maximum, and help on how to need fewer steps.
     excess: Option<(Span, String)>,
     /// The memory that the policy may take, if that allows fewer steps than any policy may have.
     bytes_max: Option<u64>,
@@ -66,7 +66,7 @@ impl Budget {
         !self.is_spent()
     }
 
-    /// Reports that compiling stopped at the API with this name and place.
+    /// Reports that compiling stopped at the API with this name and location.
     pub(super) fn report(self, api: &str, span: Span, errors: &mut Errors) {
         let (span, help) = self.excess.unwrap_or_else(|| {
             let help = format!(

@@ -131,8 +131,8 @@ impl Compiler<'_> {
             .collect();
         heads.dedup_by_key(|limit| limit.number);
         let reached: Vec<Vec<u16>> = heads.iter().map(|head| self.fallbacks(head.number)).collect();
-        for (place, (head, links)) in heads.iter().zip(&reached).enumerate() {
-            for (other, others) in heads.iter().zip(&reached).take(place) {
+        for (position, (head, links)) in heads.iter().zip(&reached).enumerate() {
+            for (other, others) in heads.iter().zip(&reached).take(position) {
                 let Some(shared) = links.iter().find(|link| others.contains(link)) else {
                     continue;
                 };

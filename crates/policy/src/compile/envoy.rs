@@ -25,10 +25,11 @@ impl Compiler<'_> {
     fn reads_special_keys(&self) -> bool {
         let mut rules =
             self.rule_matchers.iter().flat_map(|(when, unless)| when.iter().chain([unless]));
-        let reads_route = |of: &Matcher| of.reads_path() || of.all_sets().next().is_some();
+        let reads_route =
+            |matcher: &Matcher| matcher.reads_path() || matcher.all_sets().next().is_some();
         !self.tiers.is_empty()
             || rules.any(reads_route)
-            || self.limits.iter().any(|of| !of.needs.is_empty())
+            || self.limits.iter().any(|compiled| !compiled.needs.is_empty())
     }
 
     fn check_replaces(&mut self) {

@@ -108,9 +108,11 @@ impl Compiler<'_> {
         let all = core::mem::take(&mut self.limits);
         let of_class = |class: &Class| {
             // A limit that others name names none itself, so this finds all that they can mean.
-            let named = all.iter().filter(|of| may_apply(of, class, &[]));
-            let named = BitSet::new(named.map(|of| of.limit.number));
-            without_unreached(all.iter().filter(|of| may_apply(of, class, named.bits())).collect())
+            let named = all.iter().filter(|compiled| may_apply(compiled, class, &[]));
+            let named = BitSet::new(named.map(|compiled| compiled.limit.number));
+            without_unreached(
+                all.iter().filter(|compiled| may_apply(compiled, class, named.bits())).collect(),
+            )
         };
         let limits: Vec<Vec<&ApiLimit>> =
             core::iter::once(all.iter().collect()).chain(classes.iter().map(of_class)).collect();
@@ -121,8 +123,8 @@ impl Compiler<'_> {
             return Vec::new();
         }
         let logged = self.text.log_attributes.iter().filter_map(|name| {
-            let place = self.attributes.iter().position(|known| *known == name.value)?;
-            Some(place as u16)
+            let index = self.attributes.iter().position(|known| *known == name.value)?;
+            Some(index as u16)
         });
         let mut shown: Vec<u16> = reply.attributes().chain(logged).collect();
         shown.sort_unstable();
@@ -149,7 +151,7 @@ impl Compiler<'_> {
             )
         });
         let steps = limits.iter().map(|limits| {
-            let entries: usize = limits.iter().map(|of| of.needs.entries).sum();
+            let entries: usize = limits.iter().map(|compiled| compiled.needs.entries).sum();
             let charges = PreparedCharges::count(limits.len(), self.tiers.len());
             LIMIT_STEPS * limits.len()
                 + CHARGE_STEPS * charges
@@ -186,17 +188,18 @@ impl Compiler<'_> {
         let (mut slots, attribute_slots) = self.slots(needs_router, limits, shared);
         let declared = self.declare(&mut slots);
         let meters = meters(limits);
-        let deciding = || limits.iter().filter(|of| of.decides());
-        let unavailable = deciding().map(|of| of.limit.when_unavailable).max();
-        let mut statuses = deciding().map(|of| of.limit.status);
+        let deciding = || limits.iter().filter(|compiled| compiled.decides());
+        let unavailable = deciding().map(|compiled| compiled.limit.when_unavailable).max();
+        let mut statuses = deciding().map(|compiled| compiled.limit.status);
         // Without a decision there is no body that says what is wrong, so 200 would mislead.
         let status = statuses.next().filter(|first| *first != 200);
         let status = status.filter(|first| statuses.all(|other| other == *first));
         // Only limits that apply to every request. How many others apply depends on the request.
         let at_once = deciding()
-            .filter(|of| of.limit.quotas.same().is_some())
-            .filter(|of| {
-                of.limit
+            .filter(|compiled| compiled.limit.quotas.same().is_some())
+            .filter(|compiled| {
+                compiled
+                    .limit
                     .on
                     .as_ref()
                     .is_none_or(|on| !needs_router && on.sets.intersects(known.bits()))
@@ -211,10 +214,10 @@ impl Compiler<'_> {
         let mut limit_indexes = vec![None; limits_of_api];
         let mut key_groups = vec![None; limits_of_api];
         let mut flat = Vec::with_capacity(limits.len());
-        for (index, of) in limits.iter().enumerate() {
-            limit_indexes[of.index] = Some(index as u16);
-            let mut limit = with_slots(&of.limit, slot_of);
-            let meter = meters.iter().position(|meter| **meter == *of.meter);
+        for (index, compiled) in limits.iter().enumerate() {
+            limit_indexes[compiled.index] = Some(index as u16);
+            let mut limit = with_slots(&compiled.limit, slot_of);
+            let meter = meters.iter().position(|meter| **meter == *compiled.meter);
             limit.meter = meter.unwrap_or_default() as u16;
             for part in &mut limit.parts {
                 let meter = meters.iter().position(|meter| *meter == part.name);
@@ -223,7 +226,7 @@ impl Compiler<'_> {
             if !needs_router {
                 drop_known_conditions(&mut limit, &known);
             }
-            let group = &mut key_groups[usize::from(of.limit.key_group)];
+            let group = &mut key_groups[usize::from(compiled.limit.key_group)];
             limit.key_group = *group.get_or_insert(index as u16);
             flat.push(limit);
         }
@@ -232,8 +235,8 @@ impl Compiler<'_> {
             .iter()
             .cloned()
             .map(|(mut when, mut unless)| {
-                for of in when.iter_mut().chain([&mut unless]) {
-                    of.move_slots(slot_of);
+                for matcher in when.iter_mut().chain([&mut unless]) {
+                    matcher.move_slots(slot_of);
                 }
                 (when, unless)
             })
@@ -266,7 +269,7 @@ impl Compiler<'_> {
         let is_read = |slot: &u16| {
             let of_rules = self.rule_matchers.iter();
             let of_rules = of_rules.flat_map(|(when, unless)| when.iter().chain([unless]));
-            of_rules.flat_map(Matcher::attributes).any(|of| slot_of(of) == Some(*slot))
+            of_rules.flat_map(Matcher::attributes).any(|index| slot_of(index) == Some(*slot))
                 || flat.iter().any(|limit| selecting(limit).contains(slot))
         };
         let address_slot = attribute(IP).filter(|slot| self.is_address(IP) && is_read(slot));
@@ -279,7 +282,7 @@ impl Compiler<'_> {
             .filter(|_| !needs_router && !has_rules && logged.is_empty() && !notifies)
             .filter(|_| declared.is_empty() && !flat.iter().any(Limit::is_link))
             .and_then(|_| SingleLimit::of(&flat))
-            .filter(|single| account.as_ref().is_none_or(|of| of.account != single.slot));
+            .filter(|single| account.as_ref().is_none_or(|slots| slots.account != single.slot));
         let keeps = flat.iter().any(|limit| limit.keep.is_some());
         let follows_calendar = flat.iter().any(|limit| limit.calendar.is_some());
         let has_endpoint_keys = flat.iter().any(|limit| limit.per.contains(&KeyPart::Endpoint));
@@ -344,16 +347,16 @@ impl Compiler<'_> {
         }
         let selects: Vec<u16> = limits
             .iter()
-            .flat_map(|of| selecting(&of.limit))
+            .flat_map(|compiled| selecting(&compiled.limit))
             .chain(self.rule_matchers.iter().flat_map(|(when, unless)| {
                 when.iter().chain(core::iter::once(unless)).flat_map(|m| m.attributes())
             }))
             .collect();
         let keys: Vec<u16> = limits
             .iter()
-            .flat_map(|of| of.limit.per.iter().filter_map(|part| part.slot()))
+            .flat_map(|compiled| compiled.limit.per.iter().filter_map(|part| part.slot()))
             .collect();
-        let reads_tier = limits.iter().any(|of| reads_tier(&of.limit))
+        let reads_tier = limits.iter().any(|compiled| reads_tier(&compiled.limit))
             || reply.shows_tier()
             || self.rule_matchers.iter().any(|(when, unless)| {
                 when.as_ref().is_some_and(Matcher::reads_tier) || unless.reads_tier()
@@ -381,12 +384,12 @@ impl Compiler<'_> {
             } else {
                 continue;
             };
-            let needs = |of: &&&ApiLimit| {
-                of.limit.per.iter().any(|part| part.slot() == Some(index))
-                    || of.limit.calendar.as_ref().is_some_and(|calendar| {
+            let needs = |compiled: &&&ApiLimit| {
+                compiled.limit.per.iter().any(|part| part.slot() == Some(index))
+                    || compiled.limit.calendar.as_ref().is_some_and(|calendar| {
                         [calendar.zone.slot(), calendar.anchor.slot()].contains(&Some(index))
                     })
-                    || (name == TIER && needs_tier(&of.limit))
+                    || (name == TIER && needs_tier(&compiled.limit))
             };
             let is_needed = !(name == TIER && self.tier_default.is_some())
                 && limits.iter().filter(needs).any(|compiled| compiled.needs_its_attributes());
@@ -406,17 +409,17 @@ impl Compiler<'_> {
 
 /// Whether a limit may apply to requests of a class. `named` has the numbers of those limits that do,
 /// and that others may name.
-fn may_apply(of: &ApiLimit, class: &Class, named: &[u64]) -> bool {
+fn may_apply(compiled: &ApiLimit, class: &Class, named: &[u64]) -> bool {
     let meets = |sets: &BitSet| sets.intersects(&class.overlapping);
     let condition = |condition: &Condition| {
         condition.sets().all(meets) && condition.limits().all(|limits| limits.intersects(named))
     };
-    let on = of
+    let on = compiled
         .limit
         .on
         .as_ref()
         .is_none_or(|on| meets(&on.sets) || on.conditions.iter().any(condition));
-    on && !of.limit.except.sets.intersects(&class.containing)
+    on && !compiled.limit.except.sets.intersects(&class.containing)
 }
 
 /// Leaves out the fallbacks that no other of these limits leads to.
@@ -431,11 +434,12 @@ fn without_unreached(mut limits: Vec<&ApiLimit>) -> Vec<&ApiLimit> {
 /// Finds out what the class tells about the route, for all conditions, tables and keys.
 fn known_routes(class: &Class, limits: &[&ApiLimit], rules: &RouteNeeds) -> KnownRoutes {
     let itself = RouteNeeds { sets: BitSet::new([class.set]), path: false, entries: 0 };
-    let needs = || limits.iter().map(|of| &of.needs).chain([rules, &itself]);
-    let mut is_complete = !needs().any(|of| of.path);
+    let needs = || limits.iter().map(|compiled| &compiled.needs).chain([rules, &itself]);
+    let mut is_complete = !needs().any(|needs| needs.path);
     let words = class.containing.iter().zip(&class.overlapping).enumerate();
     let sets = words.map(|(word, (containing, overlapping))| {
-        let named = needs().filter_map(|of| of.sets.bits().get(word)).fold(0, |all, of| all | of);
+        let named =
+            needs().filter_map(|needs| needs.sets.bits().get(word)).fold(0, |all, bits| all | bits);
         is_complete &= named & overlapping & !containing == 0;
         named & containing
     });
@@ -497,7 +501,7 @@ fn drop_known_conditions(limit: &mut Limit, known: &BitSet) {
 
 /// The meters that these limits charge: first `requests`, then the others by name.
 fn meters(limits: &[&ApiLimit]) -> Vec<Box<str>> {
-    let mut meters: Vec<&str> = limits.iter().map(|of| of.meter.as_str()).collect();
+    let mut meters: Vec<&str> = limits.iter().map(|compiled| compiled.meter.as_str()).collect();
     meters.extend(limits.iter().flat_map(|known| &known.limit.parts).map(|part| &*part.name));
     meters.sort_unstable_by_key(|meter| (*meter != REQUESTS, *meter));
     meters.dedup();

@@ -57,7 +57,7 @@ struct LimitWindow {
 }
 
 impl<'a> Compiler<'a> {
-    /// Compiles the limit with this place in [`Compiler::limit_texts`].
+    /// Compiles the limit with this position in [`Compiler::limit_texts`].
     pub(super) fn read_limit(
         &mut self,
         number: usize,
@@ -212,12 +212,12 @@ impl<'a> Compiler<'a> {
     }
 
     /// Reports a limit that itself asks for answers from memory, if one of its windows cannot have
-    /// them. `first` is the place of its first window in [`Compiler::limits`].
+    /// them. `first` is the position of its first window in [`Compiler::limits`].
     fn check_answer(&mut self, text: &LimitText, first: usize) {
         let Some((AnswerFrom::Memory, span)) = text.answer else { return };
-        let mut windows = self.limits[first..].iter().map(|of| &of.limit);
+        let mut windows = self.limits[first..].iter().map(|compiled| &compiled.limit);
         let Some((limit, NoShare { why, help })) =
-            windows.find_map(|of| Some((of, of.no_share()?)))
+            windows.find_map(|window| Some((window, window.no_share()?)))
         else {
             return;
         };
@@ -399,11 +399,11 @@ impl<'a> Compiler<'a> {
     /// Compiles a segment of the path, such as `:id`.
     fn segment(&mut self, part: &Text, segment: &str, text: &LimitText) -> Option<KeyPart> {
         let sets = self.routes_of(text);
-        let mut places = Vec::new();
+        let mut segments = Vec::new();
         for (set, name) in &sets {
             let route = self.routes.routes_of(*set).first();
-            match route.and_then(|route| route.place_of(segment)) {
-                Some(place) => places.push((*set, part.span, name.clone(), place as u16)),
+            match route.and_then(|route| route.position_of(segment)) {
+                Some(position) => segments.push((*set, part.span, name.clone(), position as u16)),
                 None => {
                     let message = format!("route `{name}` has no segment `:{segment}`");
                     let help = "every route of the limit must have the segment";
@@ -412,16 +412,16 @@ impl<'a> Compiler<'a> {
                 }
             }
         }
-        if places.is_empty() {
+        if segments.is_empty() {
             let message = format!("`:{segment}` is a segment of a route, but the limit has none");
             let help = format!("name the routes: `on = \"/things/:{segment}\"`");
             self.errors.push_with_help(ErrorCode::Segment, part.span, message, help);
             return None;
         }
         let with_spans: Vec<_> =
-            places.iter().map(|(set, span, name, _)| (*set, *span, name.clone())).collect();
+            segments.iter().map(|(set, span, name, _)| (*set, *span, name.clone())).collect();
         let order = self.narrowest_first(&with_spans, text)?;
-        let sets = order.into_iter().map(|index| (places[index].0, places[index].3));
+        let sets = order.into_iter().map(|index| (segments[index].0, segments[index].3));
         Some(KeyPart::Segment(sets.collect()))
     }
 
@@ -500,7 +500,7 @@ impl<'a> Compiler<'a> {
         if let Some(name) = value.strip_prefix(OF_ATTRIBUTE) {
             // One date suits months, quarters and years.
             if periods.len() > 1
-                && periods.iter().any(|of| matches!(of, Period::Day | Period::Week))
+                && periods.iter().any(|period| matches!(period, Period::Day | Period::Week))
             {
                 let message = format!(
                     "a request has one value for `{name}`, but this limit has {} periods",
@@ -615,7 +615,9 @@ fn key_bits(name: &str, text: &str) -> Result<KeyBits, TextProblem> {
 }
 
 fn has_table_by<T>(tree: &ValueTree<T>, attribute: &str) -> bool {
-    tree.branches().iter().any(|of| of.by == Selector::Attribute && of.at.value == attribute)
+    tree.branches()
+        .iter()
+        .any(|table| table.by == Selector::Attribute && table.at.value == attribute)
 }
 
 fn values_of<'t>(all: &'t [(Text, Vec<Text>)], key: &str) -> impl Iterator<Item = &'t str> {
@@ -696,14 +698,14 @@ fn window_identity(text: &LimitText, kind: WindowKind, periods: &[Period]) -> St
 /// written, even if it does not suit their period. So these stay, and a time or a date becomes the
 /// number that means the same, if there is one.
 fn anchor_identity(text: &str, period: Period, periods: &[Period]) -> String {
-    let is_time_or_date = |of: &Period| {
-        matches!(Anchor::parse(*of, text), Some(Anchor::Minute(..) | Anchor::Date(..)))
+    let is_time_or_date = |period: &Period| {
+        matches!(Anchor::parse(*period, text), Some(Anchor::Minute(..) | Anchor::Date(..)))
     };
     if text.starts_with(OF_ATTRIBUTE) || !(period.is_long() || periods.iter().any(is_time_or_date))
     {
         return text.to_owned();
     }
-    let spelled = |of: &Period| Some(Anchor::parse(*of, text)?.spelling(*of));
+    let spelled = |period: &Period| Some(Anchor::parse(*period, text)?.spelling(*period));
     let means_the_same = |number: &String| {
         !period.is_long() && number.parse::<u8>().is_ok() && Anchor::parse(period, number).is_none()
     };

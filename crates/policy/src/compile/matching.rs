@@ -51,7 +51,8 @@ impl<'a> Compiler<'a> {
             DescriptorKeys::Plain => Pattern::plain,
         };
         for (key, values) in all {
-            let normal: Vec<_> = values.iter().map(|it| self.normal_text(&key.value, it)).collect();
+            let normal: Vec<_> =
+                values.iter().map(|value| self.normal_text(&key.value, value)).collect();
             let patterns = || normal.iter().map(|value| pattern(value)).collect::<Arc<[_]>>();
             self.tests_absence |= values.is_empty();
             tests.push(match key.value.as_str() {
@@ -113,7 +114,7 @@ impl<'a> Compiler<'a> {
     fn limit_named(&mut self, name: &Text) -> Option<u16> {
         let known = &self.limit_texts;
         match known.binary_search_by(|(limit, _)| limit.name.value.cmp(&name.value)) {
-            Ok(place) if !known[place].1 => return Some(place as u16),
+            Ok(index) if !known[index].1 => return Some(index as u16),
             Ok(_) => {
                 let message =
                     format!("limit `{}` is itself for the requests of other limits", name.value);
@@ -174,6 +175,6 @@ impl<'a> Compiler<'a> {
                 help,
             );
         }
-        known.map(|place| place as u16)
+        known.map(|index| index as u16)
     }
 }

@@ -211,7 +211,7 @@ struct Compiler<'a> {
 struct ApiLimit {
     /// Its `key_group` is the index of the first limit of the API with the same `per`.
     limit: Limit,
-    /// Its place in [`Compiler::limits`].
+    /// Its position in [`Compiler::limits`].
     index: usize,
     meter: String,
     needs: RouteNeeds,
@@ -282,7 +282,12 @@ impl<'a> Compiler<'a> {
         if self.routes.are_ordered_by_path || notifies || reply.are_newer() {
             policy.language = policy.language.max(2);
         }
-        if self.text.limits.iter().any(|of| of.unsettled.is_some() || of.charge == ChargeOn::Debt) {
+        if self
+            .text
+            .limits
+            .iter()
+            .any(|limit| limit.unsettled.is_some() || limit.charge == ChargeOn::Debt)
+        {
             policy.language = policy.language.max(3);
         }
         if self.text.limits.iter().any(|limit| limit.delay.is_some()) {
@@ -355,16 +360,16 @@ impl<'a> Compiler<'a> {
                 self.note_denied_tiers(&rule.when);
             }
             self.rule_matchers.push((Some(when).filter(|_| !rule.when.is_empty()), unless));
-            let (effect, place) = match rule.denies {
+            let (effect, position) = match rule.denies {
                 true => (RuleEffect::Deny, &mut denying),
                 false => (RuleEffect::Bypass, &mut bypassing),
             };
-            *place += 1;
+            *position += 1;
             rules.push(Rule {
                 effect,
                 status: rule.status,
                 code: rule.code.as_ref().map_or("", |code| &code.value).into(),
-                place: *place,
+                position: *position,
                 number: 0,
             });
         }
@@ -380,8 +385,8 @@ impl<'a> Compiler<'a> {
                 continue;
             }
             for tier in tiers {
-                let place = self.tiers.iter().position(|known| *known.name == *tier.value);
-                if let Some(denied) = place.and_then(|place| self.tiers_denied.get_mut(place)) {
+                let index = self.tiers.iter().position(|known| *known.name == *tier.value);
+                if let Some(denied) = index.and_then(|index| self.tiers_denied.get_mut(index)) {
                     *denied = true;
                 }
             }

@@ -246,15 +246,15 @@ fn keys_of(
 ) -> Result<Vec<KeyValues>, OverrideError> {
     let as_written =
         || Ok(values_of(handle, limit, key)?.into_iter().map(|values| (values, None)).collect());
-    let network_in = |place: usize| {
-        let part = &limit.per[place];
-        let name = &limit.per_names[place];
-        let place = place as u8;
+    let network_in = |position: usize| {
+        let part = &limit.per[position];
+        let name = &limit.per_names[position];
+        let position = position as u8;
         let given = key.iter().position(|(known, _)| is_called(name, known))?;
         let network = IpNetwork::parse(core::str::from_utf8(key[given].1).ok()?)?;
         let may_be_address = part.is_address() || matches!(part, KeyPart::Slot(_));
         may_be_address.then_some((
-            NetworkPart { prefix: Reverse(network.prefix), place },
+            NetworkPart { prefix: Reverse(network.prefix), position },
             network.address,
             given,
         ))
@@ -262,15 +262,15 @@ fn keys_of(
     let Some((network, first, given)) = (0..limit.per.len()).find_map(network_in) else {
         return as_written();
     };
-    let place = usize::from(network.place);
+    let position = usize::from(network.position);
     let mut all = Vec::new();
-    match limit.per[place] {
+    match limit.per[position] {
         KeyPart::Address { bits, .. }
             if network.prefix.0 > if first.is_ipv4() { bits.v4 } else { bits.v6 } =>
         {
             return Err(OverrideError::NetworkTooNarrow {
                 limit: limit.name.to_string(),
-                attribute: limit.per_names[place].to_string(),
+                attribute: limit.per_names[position].to_string(),
             });
         }
         KeyPart::Address { .. } => {}
@@ -280,7 +280,7 @@ fn keys_of(
     let text = first.to_string();
     key[given].1 = text.as_bytes();
     for mut values in values_of(handle, limit, &key)? {
-        values[place] = address::key_form(first, network.bits(), &mut [0; KEY_BYTES]).to_vec();
+        values[position] = address::key_form(first, network.bits(), &mut [0; KEY_BYTES]).to_vec();
         all.push((values, Some(network)));
     }
     Ok(all)

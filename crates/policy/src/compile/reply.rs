@@ -27,9 +27,13 @@ const NEVER: &str = "never";
 impl Compiler<'_> {
     pub(super) fn read_reply(&mut self) -> ReplyTemplates {
         let text = self.text;
-        let limits = self.limits.iter().map(|of| &of.limit);
+        let limits = self.limits.iter().map(|compiled| &compiled.limit);
         let limits: Vec<NamedLimit<'_>> = limits
-            .map(|of| NamedLimit { name: &of.name, window: &of.window, kind: of.kind() })
+            .map(|limit| NamedLimit {
+                name: &limit.name,
+                window: &limit.window,
+                kind: limit.kind(),
+            })
             .collect();
         let roles = text.headers.from.iter().map(|from| from.role.as_ref());
         let roles: Vec<Option<&str>> = roles.map(|role| role.map(|role| &*role.value)).collect();
@@ -68,17 +72,17 @@ impl Compiler<'_> {
         let mut sources: Vec<LimitCandidates> =
             from.map(|from| source(from, &names, errors)).collect();
         let mut headers = preset_headers(&text.headers, &names, &mut sources);
-        for of in &text.headers.always {
-            let value = header_value(of, &headers, &mut names, errors);
-            header_named(&mut headers, &of.name.value).always = Some(value);
+        for header in &text.headers.always {
+            let value = header_value(header, &headers, &mut names, errors);
+            header_named(&mut headers, &header.name.value).always = Some(value);
         }
-        for of in &text.headers.warned {
-            let value = header_value(of, &headers, &mut names, errors);
-            header_named(&mut headers, &of.name.value).warned = Some(value);
+        for header in &text.headers.warned {
+            let value = header_value(header, &headers, &mut names, errors);
+            header_named(&mut headers, &header.name.value).warned = Some(value);
         }
-        for of in &text.headers.denied {
-            let value = header_value(of, &headers, &mut names, errors);
-            header_named(&mut headers, &of.name.value).denied = Some(value);
+        for header in &text.headers.denied {
+            let value = header_value(header, &headers, &mut names, errors);
+            header_named(&mut headers, &header.name.value).denied = Some(value);
         }
         let retry_after = Template::header_value(Placeholder::RetryAfter(Form::Seconds));
         let no_store = Template::header_text("no-store");
@@ -111,9 +115,9 @@ impl Compiler<'_> {
     /// Reports settings that have no effect or that mislead, and warns of texts with gaps.
     fn check_reply(&mut self, reply: &ReplyTemplates) {
         let text = self.text;
-        for (place, from) in text.headers.from.iter().enumerate() {
-            let source = ShownLimit::From(place as u16);
-            let shows = |shown| matches!(shown, Placeholder::Limit(of, _) if of == source);
+        for (index, from) in text.headers.from.iter().enumerate() {
+            let source = ShownLimit::From(index as u16);
+            let shows = |shown| matches!(shown, Placeholder::Limit(limit, _) if limit == source);
             if reply.placeholders().any(shows) {
                 continue;
             }
@@ -144,9 +148,11 @@ impl Compiler<'_> {
             _ => {}
         }
         let limits = self.limits.iter().zip(&reply.bodies.by_limit);
-        let limits = limits.filter(|(of, body)| of.limit.status == 200 && body.is_none());
-        let names = limits.map(|(of, _)| &*of.limit.name);
-        let limits = names.filter_map(|name| text.limits.iter().find(|of| of.name.value == name));
+        let limits =
+            limits.filter(|(compiled, body)| compiled.limit.status == 200 && body.is_none());
+        let names = limits.map(|(compiled, _)| &*compiled.limit.name);
+        let limits =
+            names.filter_map(|name| text.limits.iter().find(|limit| limit.name.value == name));
         let rules = text.rules.iter().zip(&reply.bodies.by_rule);
         let rules = rules.filter(|(rule, body)| rule.status == 200 && body.is_none());
         let rules = rules.map(|(rule, _)| rule.code.as_ref().unwrap_or(&text.name));
@@ -167,25 +173,25 @@ impl Compiler<'_> {
             "write another text for such denials, as in `{ never = \"…\", \"*\" = \"…\" }`";
         for (index, ((_, text), template)) in texts.iter().zip(&templates.templates).enumerate() {
             // A number outside quotes becomes `null`, which is correct.
-            let has_gap = template.placeholders().any(|(shown, place)| {
-                matches!(shown, Placeholder::RetryAfter(_)) && place != Placement::JsonBare
+            let has_gap = template.placeholders().any(|(shown, placement)| {
+                matches!(shown, Placeholder::RetryAfter(_)) && placement != Placement::JsonBare
             });
             if !has_gap {
                 continue;
             }
             let is_used = |used: Option<u16>| used == Some(index as u16);
             let limits = self.limits.iter().zip(&templates.by_limit).zip(&templates.never_by_limit);
-            let mut limits = limits.filter(|((of, _), _)| of.decides());
-            let of_limit = limits.find_map(|((of, used), used_for_never)| {
-                let limit = &of.limit;
-                let name = of.limit.full_name();
+            let mut limits = limits.filter(|((compiled, _), _)| compiled.decides());
+            let of_limit = limits.find_map(|((compiled, used), used_for_never)| {
+                let limit = &compiled.limit;
+                let name = compiled.limit.full_name();
                 let waits_on_others =
                     matches!(limit.kind(), Kind::Concurrent | Kind::Level | Kind::Prepaid);
                 if waits_on_others && limit.retry_after.is_none() && is_used(*used) {
                     let help = "tell clients how long to wait: `retry_after = \"5s\"` in the limit";
                     return Some((format!("limit `{name}` denies"), help));
                 }
-                let varies = limit.kind() == Kind::Cap || of.meter != REQUESTS;
+                let varies = limit.kind() == Kind::Cap || compiled.meter != REQUESTS;
                 (varies && is_used(*used_for_never))
                     .then(|| (format!("a request costs more than limit `{name}` has"), NEVER_HELP))
             });
@@ -251,7 +257,7 @@ fn preset_headers(
     sources: &mut Vec<LimitCandidates>,
 ) -> Vec<ReplyHeader> {
     let of_role = |role: Option<&str>| names.roles.iter().position(|known| *known == role);
-    let from = of_role(None).map_or(Vec::new(), |place| sources[place].limits.clone());
+    let from = of_role(None).map_or(Vec::new(), |index| sources[index].limits.clone());
     let of_window = |window: &str| -> Vec<ShownLimit> {
         let has_window = |shown: &ShownLimit| match shown {
             ShownLimit::Limit(index) => {
@@ -270,11 +276,11 @@ fn preset_headers(
     for header in text.preset.iter().flat_map(|preset| preset.headers) {
         let shown = match header.source {
             PresetSource::From => match of_role(None) {
-                Some(place) => ShownLimit::From(place as u16),
+                Some(index) => ShownLimit::From(index as u16),
                 None => ShownLimit::Binding,
             },
             PresetSource::Role(role) => match of_role(Some(role)) {
-                Some(place) => ShownLimit::From(place as u16),
+                Some(index) => ShownLimit::From(index as u16),
                 None => continue,
             },
             PresetSource::Window(window) => match of_window(window) {
@@ -373,15 +379,18 @@ fn check_key(key: &Text, codes: &[&str], names: &Names<'_>, errors: &mut Errors)
     let known = [OTHERS, NEVER].contains(&name)
         || codes.contains(&name)
         || match name.split_once('.') {
-            Some((limit, window)) => limits().any(|of| of.name == limit && of.window == window),
-            None => limits().any(|of| of.name == name || of.window == name),
+            Some((limit, window)) => {
+                limits().any(|known| known.name == limit && known.window == window)
+            }
+            None => limits().any(|known| known.name == name || known.window == name),
         };
     if known || names.incomplete {
         return;
     }
-    let whole: Vec<String> = limits().map(|of| format!("{}.{}", of.name, of.window)).collect();
+    let whole: Vec<String> =
+        limits().map(|known| format!("{}.{}", known.name, known.window)).collect();
     let candidates = limits()
-        .flat_map(|of| [of.name, of.window])
+        .flat_map(|known| [known.name, known.window])
         .chain(whole.iter().map(String::as_str))
         .chain(codes.iter().copied())
         .chain([NEVER]);

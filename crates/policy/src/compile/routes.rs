@@ -209,7 +209,7 @@ impl RouteSets {
         let mut order = Vec::with_capacity(sets.len());
         let mut is_placed = vec![false; sets.len()];
         for index in 0..sets.len() {
-            place(index, &narrower, &mut is_placed, &mut order);
+            push_after_narrower(index, &narrower, &mut is_placed, &mut order);
         }
         order
     }
@@ -236,12 +236,17 @@ impl RouteSets {
 
 /// Appends the index of a set to `order`, after those of all narrower sets. They make no circle,
 /// because each is narrower than the next.
-fn place(index: usize, narrower: &[Vec<u16>], is_placed: &mut [bool], order: &mut Vec<usize>) {
+fn push_after_narrower(
+    index: usize,
+    narrower: &[Vec<u16>],
+    is_placed: &mut [bool],
+    order: &mut Vec<usize>,
+) {
     if core::mem::replace(&mut is_placed[index], true) {
         return;
     }
     for first in &narrower[index] {
-        place(usize::from(*first), narrower, is_placed, order);
+        push_after_narrower(usize::from(*first), narrower, is_placed, order);
     }
     order.push(index);
 }
@@ -309,8 +314,8 @@ mod tests {
             let sets: Vec<_> = routes.iter().map(single).collect();
             let order = all.narrowest_first(&sets, &mut 0, &mut errors);
             let mut is_unclear = false;
-            for (place, later) in order.iter().enumerate() {
-                for earlier in &order[..place] {
+            for (position, later) in order.iter().enumerate() {
+                for earlier in &order[..position] {
                     let (earlier, later) = (&routes[*earlier], &routes[*later]);
                     if earlier.overlap(later).is_some() {
                         prop_assert!(!is_narrower(later, earlier), "{:?} {:?}", earlier, later);

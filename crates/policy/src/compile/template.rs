@@ -101,9 +101,9 @@ impl Template {
             return None;
         }
         let within = within_strings(&text.value);
-        let place =
+        let placement =
             |at: usize| if within[at] { Placement::JsonString } else { Placement::JsonBare };
-        let template = Self::read(text, place, names, errors);
+        let template = Self::read(text, placement, names, errors);
         if errors.len() == before {
             check_json(text, &within, errors);
         }
@@ -115,7 +115,7 @@ impl Template {
 
     fn read(
         text: &Text,
-        place: impl Fn(usize) -> Placement,
+        placement: impl Fn(usize) -> Placement,
         names: &mut Names<'_>,
         errors: &mut Errors,
     ) -> Self {
@@ -143,10 +143,10 @@ impl Template {
                 text.value[literal_from..found.range.start].to_owned(),
             ));
             literal_from = found.range.end;
-            let place = place(found.range.start);
+            let placement = placement(found.range.start);
             match resolve(inner, names) {
                 Ok(placeholder) => {
-                    if place == Placement::JsonBare && !placeholder.is_number() {
+                    if placement == Placement::JsonBare && !placeholder.is_number() {
                         errors.push_with_help(
                             ErrorCode::UnquotedText,
                             text.span_of(found.range.clone()),
@@ -163,7 +163,7 @@ impl Template {
                             why,
                         );
                     }
-                    parts.push(TemplatePart::Value { placeholder, place });
+                    parts.push(TemplatePart::Value { placeholder, placement });
                 }
                 Err((message, help)) => match help {
                     Some(help) => {
@@ -327,10 +327,10 @@ fn quantity(name: &str) -> Result<Quantity, Problem> {
 /// A field of the limit with this index.
 fn field_of(limit: u16, name: &str, names: &Names<'_>) -> Result<Placeholder, Problem> {
     let field = named_field(name, [])?;
-    if let (Field::Rate(_), Some(of)) = (field, names.limits.get(usize::from(limit)))
-        && let Some(why) = field.missing_in(of.kind)
+    if let (Field::Rate(_), Some(named)) = (field, names.limits.get(usize::from(limit)))
+        && let Some(why) = field.missing_in(named.kind)
     {
-        return Err((format!("limit `{}` has no `{name}`", of.name), Some(why.to_owned())));
+        return Err((format!("limit `{}` has no `{name}`", named.name), Some(why.to_owned())));
     }
     Ok(Placeholder::Limit(ShownLimit::Limit(limit), Quantity::Field(field)))
 }
@@ -346,8 +346,8 @@ fn why_empty(placeholder: Placeholder, names: &Names<'_>) -> Option<&'static str
 
 /// The limit that `from` picks, or the one for this role.
 fn shown_from(role: Option<&str>, names: &Names<'_>) -> Result<ShownLimit, Problem> {
-    if let Some(place) = names.roles.iter().position(|known| *known == role) {
-        return Ok(ShownLimit::From(place as u16));
+    if let Some(index) = names.roles.iter().position(|known| *known == role) {
+        return Ok(ShownLimit::From(index as u16));
     }
     let written = |role: &Option<&str>| match role {
         Some(role) => format!("from.{role}"),
@@ -575,7 +575,7 @@ mod tests {
     }
 
     /// Gives every text placeholder this value, and every number the value 7. Limits have no
-    /// figures.
+    /// stats.
     struct Fixed<'a>(&'a str);
 
     impl PlaceholderValues for Fixed<'_> {

@@ -21,17 +21,17 @@ use super::{Compiler, TIER};
 pub(super) enum ResolvedTree<T> {
     Leaf(T),
     Tier {
-        of: Vec<(u16, ResolvedTree<T>)>,
+        entries: Vec<(u16, ResolvedTree<T>)>,
         other: Option<Box<ResolvedTree<T>>>,
     },
     Routes {
-        of: Vec<(RouteSetId, ResolvedTree<T>)>,
+        entries: Vec<(RouteSetId, ResolvedTree<T>)>,
         other: Option<Box<ResolvedTree<T>>>,
     },
     Attribute {
         attribute: u16,
         is_address: bool,
-        of: Vec<(Vec<u8>, ResolvedTree<T>)>,
+        entries: Vec<(Vec<u8>, ResolvedTree<T>)>,
         other: Option<Box<ResolvedTree<T>>>,
     },
 }
@@ -105,18 +105,18 @@ impl<'a> Compiler<'a> {
         let outer = OuterTables { tier: true, ..outer.clone() };
         self.attribute(TIER);
         let other = self.other(branch, what, &outer);
-        let mut of = Vec::new();
+        let mut entries = Vec::new();
         for (key, tree) in branch.entries.iter().filter(|(key, _)| key.value != OTHERS) {
             let tier = self.tier_named(key);
             let value = self.read_level(tree, what, &outer);
-            of.extend(tier.zip(value));
+            entries.extend(tier.zip(value));
         }
         if other.is_none() {
-            let unknown = branch.entries.len() > of.len();
+            let unknown = branch.entries.len() > entries.len();
             let gaps: Vec<String> = (0..self.tiers.len())
                 .filter(|tier| {
                     !self.tiers_denied[*tier]
-                        && of.iter().all(|(known, _)| known != &(*tier as u16))
+                        && entries.iter().all(|(known, _)| known != &(*tier as u16))
                 })
                 .map(|tier| self.tiers[tier].name.to_string())
                 .collect();
@@ -129,7 +129,7 @@ impl<'a> Compiler<'a> {
                 self.errors.push_with_help(ErrorCode::TierGap, branch.at.span, message, help);
             }
         }
-        Some(ResolvedTree::Tier { of, other })
+        Some(ResolvedTree::Tier { entries, other })
     }
 
     fn read_by_route<T: Clone>(
@@ -153,8 +153,8 @@ impl<'a> Compiler<'a> {
             return None;
         }
         let order = self.routes.narrowest_first(&sets, &mut self.budget.steps, self.errors);
-        let of = order.into_iter().filter_map(|index| values[index].take()).collect();
-        Some(ResolvedTree::Routes { of, other })
+        let entries = order.into_iter().filter_map(|index| values[index].take()).collect();
+        Some(ResolvedTree::Routes { entries, other })
     }
 
     fn set_named(&mut self, by: Selector, key: &Text) -> Option<RouteSetId> {
@@ -195,7 +195,7 @@ impl<'a> Compiler<'a> {
             let help = "requests may say anything: `\"*\" = …` is for all other values, and none";
             self.errors.push_with_help(ErrorCode::Missing, branch.at.span, message, help);
         }
-        let mut of = Vec::new();
+        let mut entries = Vec::new();
         let mut keys = BTreeSet::new();
         for (key, tree) in branch.entries.iter().filter(|(key, _)| key.value != OTHERS) {
             self.check_attribute_key(&branch.at.value, key);
@@ -205,11 +205,11 @@ impl<'a> Compiler<'a> {
                 let message = format!("the table has `{normal}` twice, in different spellings");
                 self.errors.push(ErrorCode::Duplicate, key.span, message);
             }
-            of.extend(value.map(|value| (normal.into_bytes(), value)));
+            entries.extend(value.map(|value| (normal.into_bytes(), value)));
         }
-        of.sort_unstable_by(|(a, _), (b, _)| a.cmp(b));
+        entries.sort_unstable_by(|(a, _), (b, _)| a.cmp(b));
         let is_address = self.is_address(&branch.at.value);
-        Some(ResolvedTree::Attribute { attribute, is_address, of, other })
+        Some(ResolvedTree::Attribute { attribute, is_address, entries, other })
     }
 
     /// Reports a key that fits no value of the attribute.
@@ -241,10 +241,14 @@ impl<T> ResolvedTree<T> {
         fn gather<'t, T>(tree: &'t ResolvedTree<T>, found: &mut Vec<&'t T>) {
             let (below, other): (Vec<&ResolvedTree<T>>, _) = match tree {
                 ResolvedTree::Leaf(value) => return found.push(value),
-                ResolvedTree::Tier { of, other } => (of.iter().map(|(_, t)| t).collect(), other),
-                ResolvedTree::Routes { of, other } => (of.iter().map(|(_, t)| t).collect(), other),
-                ResolvedTree::Attribute { of, other, .. } => {
-                    (of.iter().map(|(_, t)| t).collect(), other)
+                ResolvedTree::Tier { entries, other } => {
+                    (entries.iter().map(|(_, t)| t).collect(), other)
+                }
+                ResolvedTree::Routes { entries, other } => {
+                    (entries.iter().map(|(_, t)| t).collect(), other)
+                }
+                ResolvedTree::Attribute { entries, other, .. } => {
+                    (entries.iter().map(|(_, t)| t).collect(), other)
                 }
             };
             for tree in below.into_iter().chain(other.as_deref()) {
@@ -261,20 +265,26 @@ impl<T> ResolvedTree<T> {
     pub(super) fn entry_names(&self, by: u16, name: &Arc<[u8]>) -> ResolvedTree<Arc<[u8]>> {
         let below = |tree: &Self| tree.entry_names(by, name);
         let rest = |other: &Option<Box<Self>>| other.as_deref().map(below).map(Box::new);
-        let each = |of: &[(u16, Self)]| of.iter().map(|(key, tree)| (*key, below(tree))).collect();
+        let each = |entries: &[(u16, Self)]| {
+            entries.iter().map(|(key, tree)| (*key, below(tree))).collect()
+        };
         match self {
             Self::Leaf(_) => ResolvedTree::Leaf(name.clone()),
-            Self::Tier { of, other } => ResolvedTree::Tier { of: each(of), other: rest(other) },
-            Self::Routes { of, other } => ResolvedTree::Routes { of: each(of), other: rest(other) },
-            &Self::Attribute { attribute, is_address, ref of, ref other } => {
-                let of = of.iter().map(|(key, tree)| match attribute == by {
+            Self::Tier { entries, other } => {
+                ResolvedTree::Tier { entries: each(entries), other: rest(other) }
+            }
+            Self::Routes { entries, other } => {
+                ResolvedTree::Routes { entries: each(entries), other: rest(other) }
+            }
+            &Self::Attribute { attribute, is_address, ref entries, ref other } => {
+                let entries = entries.iter().map(|(key, tree)| match attribute == by {
                     true => (key.clone(), tree.entry_names(by, &key.as_slice().into())),
                     false => (key.clone(), below(tree)),
                 });
                 ResolvedTree::Attribute {
                     attribute,
                     is_address,
-                    of: of.collect(),
+                    entries: entries.collect(),
                     other: rest(other),
                 }
             }
@@ -282,12 +292,12 @@ impl<T> ResolvedTree<T> {
     }
 
     /// Flattens the tree. `of` converts each value.
-    pub(super) fn values<U>(&self, of: &mut impl FnMut(&T) -> U) -> Values<U> {
+    pub(super) fn values<U>(&self, convert: &mut impl FnMut(&T) -> U) -> Values<U> {
         if let Self::Leaf(value) = self {
-            return Values::Same(of(value));
+            return Values::Same(convert(value));
         }
         let mut flat = Flat { choices: Vec::new(), values: Vec::new() };
-        let root = flat.add(self, of);
+        let root = flat.add(self, convert);
         Values::Chosen {
             root,
             choices: flat.choices.into_iter().flatten().collect(),
@@ -302,40 +312,40 @@ struct Flat<U> {
 }
 
 impl<U> Flat<U> {
-    fn add<T>(&mut self, tree: &ResolvedTree<T>, of: &mut impl FnMut(&T) -> U) -> Next {
+    fn add<T>(&mut self, tree: &ResolvedTree<T>, convert: &mut impl FnMut(&T) -> U) -> Next {
         if let ResolvedTree::Leaf(value) = tree {
-            self.values.push(of(value));
+            self.values.push(convert(value));
             return Next::Value((self.values.len() - 1) as u16);
         }
         // A choice comes before those that it leads to, so lookups end.
-        let place = self.choices.len();
+        let index = self.choices.len();
         self.choices.push(None);
-        let other = |flat: &mut Self, other: &Option<Box<ResolvedTree<T>>>, of: &mut _| {
-            other.as_ref().map(|tree| flat.add(tree, of))
+        let other = |flat: &mut Self, other: &Option<Box<ResolvedTree<T>>>, convert: &mut _| {
+            other.as_ref().map(|tree| flat.add(tree, convert))
         };
         let choice = match tree {
             ResolvedTree::Leaf(_) => return Next::Nothing,
-            ResolvedTree::Tier { of: list, other: rest } => {
+            ResolvedTree::Tier { entries: list, other: rest } => {
                 let tiers = list.iter().map(|(tier, _)| usize::from(*tier) + 1).max().unwrap_or(0);
-                let rest = other(self, rest, of);
+                let rest = other(self, rest, convert);
                 // A tier without a value here is denied by a rule before any limit is looked at.
                 let mut of_tiers = vec![rest.unwrap_or(Next::Nothing); tiers];
                 for (tier, tree) in list {
-                    of_tiers[usize::from(*tier)] = self.add(tree, of);
+                    of_tiers[usize::from(*tier)] = self.add(tree, convert);
                 }
-                Choice::Tier { of: of_tiers.into(), other: rest }
+                Choice::Tier { entries: of_tiers.into(), other: rest }
             }
-            ResolvedTree::Routes { of: list, other: rest } => {
-                let rest = other(self, rest, of);
-                let sets = list.iter().map(|(set, tree)| (*set, self.add(tree, of))).collect();
-                Choice::Routes { of: sets, other: rest.unwrap_or(Next::Nothing) }
+            ResolvedTree::Routes { entries: list, other: rest } => {
+                let rest = other(self, rest, convert);
+                let sets = list.iter().map(|(set, tree)| (*set, self.add(tree, convert))).collect();
+                Choice::Routes { entries: sets, other: rest.unwrap_or(Next::Nothing) }
             }
-            ResolvedTree::Attribute { attribute, is_address, of: list, other: rest } => {
-                let rest = other(self, rest, of);
+            ResolvedTree::Attribute { attribute, is_address, entries: list, other: rest } => {
+                let rest = other(self, rest, convert);
                 let mut exact = Vec::new();
                 let mut begins = Vec::new();
                 for (value, tree) in list {
-                    let next = self.add(tree, of);
+                    let next = self.add(tree, convert);
                     match value.strip_suffix(b"*") {
                         Some(begin) => begins.push((begin.into(), next)),
                         None => exact.push((value.as_slice().into(), next)),
@@ -343,12 +353,18 @@ impl<U> Flat<U> {
                 }
                 begins.sort_unstable_by_key(|(begin, _): &(Box<[u8]>, Next)| Reverse(begin.len()));
                 let other = rest.unwrap_or(Next::Nothing);
-                let of = exact.into();
+                let entries = exact.into();
                 let begins = begins.into();
-                Choice::Attribute { slot: *attribute, is_address: *is_address, of, begins, other }
+                Choice::Attribute {
+                    slot: *attribute,
+                    is_address: *is_address,
+                    entries,
+                    begins,
+                    other,
+                }
             }
         };
-        self.choices[place] = Some(choice);
-        Next::Choice(place as u16)
+        self.choices[index] = Some(choice);
+        Next::Choice(index as u16)
     }
 }

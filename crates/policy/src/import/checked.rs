@@ -49,7 +49,7 @@ impl Table {
         }
     }
 
-    fn place(self) -> &'static str {
+    fn location(self) -> &'static str {
         match self {
             Self::Root => "at the top",
             Self::Descriptor => "beside `key`",
@@ -139,8 +139,9 @@ impl Checker<'_> {
 
     /// Warns if the `last` entry of a key overrides a value that the same table has written out.
     fn note_overridden(&mut self, key: &str, earlier: &[YamlEntry<'_>], last: &YamlEntry<'_>) {
-        let differs =
-            |it: &YamlEntry<'_>| it.node.text().is_none() || it.node.text() != last.node.text();
+        let differs = |earlier: &YamlEntry<'_>| {
+            earlier.node.text().is_none() || earlier.node.text() != last.node.text()
+        };
         if !earlier.iter().any(|entry| entry.merged_at.is_none() && differs(entry)) {
             return;
         }
@@ -169,12 +170,13 @@ impl Checker<'_> {
         if table == Table::Root && (name == "name" || (is_values && similar.is_none())) {
             return Ok(None);
         }
-        let home =
-            Table::ALL.into_iter().find(|it| it.keys().iter().copied().any(|key| is_meant(&key)));
+        let home = Table::ALL
+            .into_iter()
+            .find(|other| other.keys().iter().copied().any(|key| is_meant(&key)));
         let Some(home) = home else {
             let all = Table::ALL.into_iter().flat_map(|table| table.keys()).copied();
             let help = similar.or_else(|| did_you_mean(name, all)).unwrap_or_else(|| {
-                format!("the keys {} are `{}`", table.place(), table.keys().join("`, `"))
+                format!("the keys {} are `{}`", table.location(), table.keys().join("`, `"))
             });
             let name: String = name.chars().take(64).collect();
             let text =
@@ -183,8 +185,8 @@ impl Checker<'_> {
         };
         let text = format!(
             "`{name}` is left out: envoyproxy/ratelimit ignores it {}, and reads it {}",
-            table.place(),
-            home.place()
+            table.location(),
+            home.location()
         );
         let is_label = matches!(name, "name" | "metadata" | "detailed_metric" | "value_to_metric");
         self.notes.push(if is_label {

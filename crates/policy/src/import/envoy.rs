@@ -80,8 +80,8 @@ struct Level {
     key: String,
     /// What fits the entries of its list with this key, in their order.
     entries: Arc<[Fits]>,
-    /// Its place among them.
-    place: usize,
+    /// Its position among them.
+    position: usize,
     /// Whether all values that match a pattern share one counter.
     shares: bool,
 }
@@ -158,9 +158,9 @@ impl Import {
         }
         let by_key: HashMap<String, Arc<[Fits]>> =
             by_key.into_iter().map(|(key, entries)| (key, entries.into())).collect();
-        for (line, key, place, fields) in entries {
+        for (line, key, position, fields) in entries {
             let entries = Arc::clone(&by_key[&key]);
-            let level = Level { key, entries, place, shares: false };
+            let level = Level { key, entries, position, shares: false };
             self.descriptor(line, above, level, fields)?;
         }
         Ok(())
@@ -264,7 +264,7 @@ impl Import {
         }
         let keys: Vec<&str> = levels.iter().map(|level| &*level.key).collect();
         let names = PlainNames::of(&keys);
-        let attributes = (0..keys.len()).map(|place| names.name_of(place)).collect();
+        let attributes = (0..keys.len()).map(|position| names.name_of(position)).collect();
         let line = node.line;
         let levels = levels.to_vec();
         self.rules.push(Rule {
@@ -282,7 +282,8 @@ impl Import {
 
     /// Notes the names in `replaces` that no rule has. Envoy ignores them, too.
     fn tell_replaced(&mut self) {
-        let known: HashSet<&str> = self.rules.iter().filter_map(|it| it.name.as_deref()).collect();
+        let known: HashSet<&str> =
+            self.rules.iter().filter_map(|rule| rule.name.as_deref()).collect();
         for (line, name) in self.rules.iter().flat_map(|rule| &rule.replaces) {
             if !known.contains(&**name) {
                 let text = format!("`replaces` is left out: no rule is called `{name}`");
@@ -307,7 +308,8 @@ impl Import {
     fn write_replaces(&self, rule: &Rule, name: &str, names: &[String]) -> String {
         let wanted: BTreeSet<&String> = rule.replaces.iter().map(|(_, name)| name).collect();
         let all = self.rules.iter().zip(names);
-        let replaced = all.filter(|(of, _)| of.name.as_ref().is_some_and(|it| wanted.contains(it)));
+        let replaced =
+            all.filter(|(other, _)| other.name.as_ref().is_some_and(|name| wanted.contains(name)));
         let replaced: Vec<String> = replaced.map(|(_, name)| quoted(name)).collect();
         match replaced.is_empty() {
             true => String::new(),
@@ -347,14 +349,16 @@ impl Import {
             let except = rule.except();
             match rule.rate {
                 ImportedRate::Fixed(0, _) => {
-                    let unless = except.map_or(String::new(), |it| format!(", unless = {it}"));
+                    let unless =
+                        except.map_or(String::new(), |matcher| format!(", unless = {matcher}"));
                     rules.push_str(&format!(
                         "  {{ when = {on}{unless}, status = 429, code = {} }},\n",
                         quoted(name)
                     ));
                 }
                 ImportedRate::Unlimited | ImportedRate::Fixed(..) => {
-                    let except = except.map_or(String::new(), |it| format!(", except = {it}"));
+                    let except =
+                        except.map_or(String::new(), |matcher| format!(", except = {matcher}"));
                     let kind = match rule.rate {
                         ImportedRate::Fixed(units, window) => {
                             format!("fixed = \"{units}/{window}\"{charge}")
@@ -390,14 +394,14 @@ impl Import {
 
 impl Level {
     fn fits(&self) -> &Fits {
-        &self.entries[self.place]
+        &self.entries[self.position]
     }
 
     /// The values and patterns of better entries, if they may match a value that fits this one.
     fn except(&self) -> Vec<&str> {
         let better = self.entries.iter().enumerate().filter_map(|(at, other)| match other {
             Fits::Value(text) => Some(text),
-            Fits::Pattern(text) if self.fits() == &Fits::Any || at < self.place => Some(text),
+            Fits::Pattern(text) if self.fits() == &Fits::Any || at < self.position => Some(text),
             Fits::Pattern(_) | Fits::Any => None,
         });
         match self.fits() {
@@ -490,8 +494,8 @@ impl<'a> Fields<'a> {
 
     fn take(&mut self, name: &str) -> Option<&'a YamlNode> {
         let is = |(key, _): &&(YamlNode, YamlNode)| matches!(&key.value, YamlValue::Text(text) if text == name);
-        let place = self.entries.iter().position(is)?;
-        Some(&self.entries.remove(place).1)
+        let position = self.entries.iter().position(is)?;
+        Some(&self.entries.remove(position).1)
     }
 
     fn rest(&self) -> impl Iterator<Item = &'a YamlNode> {

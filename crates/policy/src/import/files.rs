@@ -43,7 +43,7 @@ impl<'a> EnvoyFiles<'a> {
     /// The first line that is wrong.
     pub fn import(&self, overrun: Overrun, domain: Option<&str>) -> Result<Imported, Note> {
         self.convert(overrun, domain).map_err(|mut error| {
-            let (source, line) = self.place(error.line);
+            let (source, line) = self.location(error.line);
             // The parser notices a template only in the line after it.
             let near = || source.text.lines().skip(line.saturating_sub(2)).take(2);
             if near().any(|line| line.contains("{{")) {
@@ -59,16 +59,18 @@ impl<'a> EnvoyFiles<'a> {
 
     /// A note on one line, after its file and line.
     pub fn describe(&self, note: &Note) -> String {
-        let (Source { name, .. }, line) = self.place(note.line);
+        let (Source { name, .. }, line) = self.location(note.line);
         let colon = if name.is_empty() { "line " } else { ":" };
         printable(&format!("{name}{colon}{line}: {}", note.text)).into_owned()
     }
 
     /// The file that has a line, and the number of the line there.
-    fn place(&self, line: usize) -> (Source<'a>, usize) {
+    fn location(&self, line: usize) -> (Source<'a>, usize) {
         let after = self.files.partition_point(|(before, _)| *before < line);
         let file = self.files.get(after.saturating_sub(1));
-        file.map_or((Source { name: "", text: "" }, line), |(before, it)| (*it, line - before))
+        file.map_or((Source { name: "", text: "" }, line), |(before, source)| {
+            (*source, line - before)
+        })
     }
 
     fn convert(&self, overrun: Overrun, domain: Option<&str>) -> Result<Imported, Note> {
@@ -119,7 +121,8 @@ impl<'a> EnvoyFiles<'a> {
             (true, "WARNING: rules are left out, or do not mean what they say."),
             (false, "Notes that change no decision:"),
         ] {
-            let notes: Vec<_> = notes.iter().filter(|it| it.changes_rule == changes_rule).collect();
+            let notes: Vec<_> =
+                notes.iter().filter(|note| note.changes_rule == changes_rule).collect();
             if notes.is_empty() {
                 continue;
             }
@@ -144,15 +147,15 @@ fn by_domain(
     notes: &mut Vec<Note>,
 ) -> Result<Vec<(String, RuleSet)>, Note> {
     let mut domains: Vec<(String, RuleSet)> = Vec::new();
-    let mut places = HashMap::new();
+    let mut domain_indexes = HashMap::new();
     for set in sets {
         let Some(domain) = set.domain.as_deref().or(default).map(str::to_owned) else {
             let text = "`domain` is missing; if a chart sets it, name it with `--domain`";
             return Err(Note::warning(set.line, text));
         };
         let api = api_name(&domain);
-        let place = *places.entry(api.clone()).or_insert(domains.len());
-        match domains.get_mut(place) {
+        let index = *domain_indexes.entry(api.clone()).or_insert(domains.len());
+        match domains.get_mut(index) {
             Some((first, _)) if *first != domain => {
                 let text =
                     format!("the domains `{first}` and `{domain}` would both be the API `{api}`");
@@ -166,7 +169,7 @@ fn by_domain(
                 notes.push(Note::remark(set.line, text));
                 first.descriptors.extend(set.descriptors);
             }
-            None if place == HANDLES_MAX => {
+            None if index == HANDLES_MAX => {
                 return Err(Note::warning(set.line, format!("more than {HANDLES_MAX} domains")));
             }
             None => domains.push((domain, set)),

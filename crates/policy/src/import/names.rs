@@ -44,8 +44,8 @@ pub struct PlainNames<'a>(Vec<Cow<'a, str>>);
 impl<'a> PlainNames<'a> {
     /// The names for a descriptor with these keys. The time grows with the square of their number.
     pub fn of(keys: &[&'a str]) -> Self {
-        let names = keys.iter().enumerate().map(|(place, key)| {
-            let earlier = keys[..place].iter().filter(|other| *other == key).count();
+        let names = keys.iter().enumerate().map(|(position, key)| {
+            let earlier = keys[..position].iter().filter(|other| *other == key).count();
             match KEPT_FROM_PLAIN.contains(key) {
                 true => attribute_name(&format!("{key}_"), earlier).into_owned().into(),
                 false => attribute_name(key, earlier),
@@ -57,29 +57,29 @@ impl<'a> PlainNames<'a> {
     /// The index of the entry that an attribute stands for.
     pub fn place_of(&self, attribute: &str) -> Option<usize> {
         match attribute.strip_prefix(ENTRY).and_then(|number| number.parse::<usize>().ok()) {
-            Some(number) => number.checked_sub(1).filter(|place| *place < self.0.len()),
+            Some(number) => number.checked_sub(1).filter(|position| *position < self.0.len()),
             None => self.0.iter().position(|name| name == attribute),
         }
     }
 
     /// The name from the key of the entry with this index, or else its name by position.
-    pub(super) fn name_of(&self, place: usize) -> String {
-        let name = self.0.get(place).filter(|name| self.place_of(name) == Some(place));
-        name.map_or_else(|| entry_name(place), ToString::to_string)
+    pub(super) fn name_of(&self, position: usize) -> String {
+        let name = self.0.get(position).filter(|name| self.place_of(name) == Some(position));
+        name.map_or_else(|| entry_name(position), ToString::to_string)
     }
 }
 
 /// The name by position of the entry with this index.
-pub(super) fn entry_name(place: usize) -> String {
-    format!("{ENTRY}{}", place + 1)
+pub(super) fn entry_name(position: usize) -> String {
+    format!("{ENTRY}{}", position + 1)
 }
 
 /// The value of [`DESCRIPTOR`] in an API with plain keys. `,` and `*` in a key are escaped, so that a
 /// condition matches one list of keys and no other.
 pub fn plain_descriptor<'a>(keys: impl IntoIterator<Item = &'a str>) -> String {
     let mut out = String::new();
-    for (place, key) in keys.into_iter().enumerate() {
-        if place > 0 {
+    for (position, key) in keys.into_iter().enumerate() {
+        if position > 0 {
             out.push(',');
         }
         for c in key.chars() {
@@ -137,10 +137,10 @@ mod tests {
     #[test]
     fn each_plain_entry_has_a_name_of_its_own() {
         let names = PlainNames::of(&["path", "path_", "a.b", "a_b", "entry_1", "path", "user"]);
-        let found: Vec<String> = (0..7).map(|place| names.name_of(place)).collect();
+        let found: Vec<String> = (0..7).map(|position| names.name_of(position)).collect();
         assert_eq!(found, ["path_", "entry_2", "a_b", "entry_4", "entry_5", "path__2", "user"]);
-        for (place, name) in found.iter().enumerate() {
-            assert_eq!(names.place_of(name), Some(place));
+        for (position, name) in found.iter().enumerate() {
+            assert_eq!(names.place_of(name), Some(position));
         }
         assert_eq!(["path", "entry_0", "entry_8"].map(|name| names.place_of(name)), [None; 3]);
         assert_eq!(plain_descriptor(["", "a,b", "c/*", "%2C"]), ",a%2Cb,c/%2A,%252C");

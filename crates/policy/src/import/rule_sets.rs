@@ -51,7 +51,7 @@ impl Search {
             } else {
                 self.within(document, None)?;
                 // Nothing else was found, so the document itself is meant, perhaps with a typo.
-                let names = |key| document.entries().iter().any(|it| resembles(it.name, key));
+                let names = |key| document.entries().iter().any(|entry| resembles(entry.name, key));
                 if self.sets.len() == sets && (names("domain") || names("descriptors")) {
                     self.notes.truncate(notes);
                     self.add(document, Origin::File, None)?;
@@ -82,7 +82,9 @@ impl Search {
                 let root = YamlNode::new(node.line, YamlValue::Table(vec![(key, node.clone())]));
                 self.add(&root, Origin::Values, domain)
             }
-            (YamlValue::List(items), _) => items.iter().try_for_each(|it| self.values(it, None)),
+            (YamlValue::List(items), _) => {
+                items.iter().try_for_each(|item| self.values(item, None))
+            }
             (YamlValue::Table(_), _) => {
                 // `kubectl apply` keeps a copy of an object in its annotations.
                 let is_object = node.find("kind").is_some();

@@ -101,7 +101,8 @@ impl YamlNode {
             if key.plain() == Some("<<") && tables.iter().all(Self::is_table) {
                 // Of several merged tables, the first one holds.
                 let merged = tables.iter().rev().flat_map(Self::entries);
-                entries.extend(merged.map(|it| YamlEntry { merged_at: Some(key.line), ..it }));
+                entries
+                    .extend(merged.map(|entry| YamlEntry { merged_at: Some(key.line), ..entry }));
             } else {
                 let name = key.plain().or(key.text()).unwrap_or_default();
                 entries.push(YamlEntry { name, line: key.line, node, merged_at: None });

@@ -49,7 +49,7 @@ impl Limit {
         let units = measure.write(share.units);
         let is_small = Share::units_max(&charge.quota) < share.units;
         if is_small || charge.quota.limit() < share.units.saturating_mul(nodes) {
-            let whose = match overridden.and_then(|of| of.quota) {
+            let whose = match overridden.and_then(|overridden| overridden.quota) {
                 Some(_) => "the override's",
                 None if self.quotas.reads_tier() => "this tier's",
                 None => "this request's",

@@ -65,15 +65,15 @@ impl<T> Setting<T> {
 
 /// The windows that one thread found last. A check in a known window does no calendar arithmetic.
 ///
-/// Each window has one place, by its hash. If two share a place, the cache keeps the later one.
+/// Each window has one entry, by its hash. If two share an entry, the cache keeps the later one.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct CalendarCache {
-    /// Empty before the first use, then [`PLACES`] long.
+    /// Empty before the first use, then [`CACHE_ENTRIES`] long.
     found: Vec<Option<CachedWindow>>,
 }
 
 /// Enough for a few zones with all days of a month as anchors.
-const PLACES: usize = 256;
+const CACHE_ENTRIES: usize = 256;
 
 #[derive(Clone, Debug)]
 struct CachedWindow {
@@ -85,29 +85,29 @@ struct CachedWindow {
 
 impl CalendarCache {
     #[inline]
-    fn place(spec: u64, zone: &[u8], anchor: &[u8]) -> usize {
+    fn index(spec: u64, zone: &[u8], anchor: &[u8]) -> usize {
         if zone.is_empty() && anchor.is_empty() {
             // The policy fixes both, and `spec` is a hash already.
-            return spec as usize % PLACES;
+            return spec as usize % CACHE_ENTRIES;
         }
         let mut hash = Fingerprint::new();
         hash.part(&spec.to_le_bytes()).part(zone).part(anchor);
-        hash.finish() as usize % PLACES
+        hash.finish() as usize % CACHE_ENTRIES
     }
 
-    /// The window in this place, if it was found for the same values.
+    /// The window at this index, if it was found for the same values.
     #[inline]
-    fn known(&self, place: usize, spec: u64, zone: &[u8], anchor: &[u8]) -> Option<Boundaries> {
-        let found = self.found.get(place)?.as_ref()?;
+    fn known(&self, index: usize, spec: u64, zone: &[u8], anchor: &[u8]) -> Option<Boundaries> {
+        let found = self.found.get(index)?.as_ref()?;
         let same = found.spec == spec && bytes_equal(&found.zone, zone);
         (same && bytes_equal(&found.anchor, anchor)).then_some(found.at)
     }
 
-    fn keep(&mut self, place: usize, found: CachedWindow) {
+    fn keep(&mut self, index: usize, found: CachedWindow) {
         if self.found.is_empty() {
-            self.found.resize_with(PLACES, || None);
+            self.found.resize_with(CACHE_ENTRIES, || None);
         }
-        if let Some(known) = self.found.get_mut(place) {
+        if let Some(known) = self.found.get_mut(index) {
             *known = Some(found);
         }
     }
@@ -233,8 +233,8 @@ impl CalendarWindow {
         now: UtcTime,
         cache: &mut CalendarCache,
     ) -> Result<Boundaries, NoWindow> {
-        let place = CalendarCache::place(spec, zone, anchor);
-        if let Some(at) = cache.known(place, spec, zone, anchor) {
+        let index = CalendarCache::index(spec, zone, anchor);
+        if let Some(at) = cache.known(index, spec, zone, anchor) {
             let begins = |secs: u32| UtcTime::from_nanos(u64::from(secs) * SECOND);
             if begins(at.opens_at) <= now && now < begins(at.ends_at) {
                 return Ok(at);
@@ -243,7 +243,7 @@ impl CalendarWindow {
         let at = self.find(zone, anchor, now)?;
         let zone = zone.to_vec();
         let anchor = anchor.to_vec();
-        cache.keep(place, CachedWindow { spec, zone, anchor, at });
+        cache.keep(index, CachedWindow { spec, zone, anchor, at });
         Ok(at)
     }
 

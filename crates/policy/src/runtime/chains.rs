@@ -27,13 +27,13 @@ pub(super) struct OwnCharges<'a> {
 }
 
 impl OwnCharges<'_> {
-    fn limit(&self, place: usize) -> usize {
-        self.limits[self.limits.len() - self.count + place].into()
+    fn limit(&self, position: usize) -> usize {
+        self.limits[self.limits.len() - self.count + position].into()
     }
 
-    fn charge(&mut self, place: usize) -> &mut Charge {
+    fn charge(&mut self, position: usize) -> &mut Charge {
         let first = self.charges.len() - self.count;
-        &mut self.charges[first + place]
+        &mut self.charges[first + position]
     }
 
     /// Makes a chain split, unless one of its links is in shadow mode or free.
@@ -89,13 +89,13 @@ impl Handle {
     ) -> impl Iterator<Item = &'a str> {
         let count =
             if self.has_chains && decision.verdict == Verdict::Allow { limits.len() } else { 0 };
-        let payer = move |place: usize| {
-            let limit = self.limits.get(usize::from(limits[place]))?;
-            let has_paid = limit.is_link() && !readings.get(place)?.is_on_standby();
-            (has_paid && !self.has_later_payer(place, limits, readings)).then_some(&*limit.name)
+        let payer = move |position: usize| {
+            let limit = self.limits.get(usize::from(limits[position]))?;
+            let has_paid = limit.is_link() && !readings.get(position)?.is_on_standby();
+            (has_paid && !self.has_later_payer(position, limits, readings)).then_some(&*limit.name)
         };
-        (0..count).filter_map(move |place| {
-            payer(place).filter(|name| (0..place).all(|earlier| payer(earlier) != Some(name)))
+        (0..count).filter_map(move |position| {
+            payer(position).filter(|name| (0..position).all(|earlier| payer(earlier) != Some(name)))
         })
     }
 
@@ -115,15 +115,16 @@ impl Handle {
         let mut has_free = false;
         while from < heads {
             let head = &self.limits[own.limit(from)];
-            let is_other = |place: &usize| self.limits[own.limit(*place)].number != head.number;
+            let is_other =
+                |position: &usize| self.limits[own.limit(*position)].number != head.number;
             let mut windows = from..(from..heads).find(is_other).unwrap_or(heads);
             from = windows.end;
             for rank in (0..LINKS_MAX).filter(|_| head.is_link()) {
                 let mut next = None;
                 let mut is_last = false;
-                for place in windows {
-                    let limit = &self.limits[own.limit(place)];
-                    let charge = own.charge(place);
+                for position in windows {
+                    let limit = &self.limits[own.limit(position)];
+                    let charge = own.charge(position);
                     charge.on = ChargeOn::Link(Link { chain, rank, sharing: Sharing::Whole });
                     let is_free = limit.is_free(charge.effect, charge.cost);
                     is_last |= is_free || limit.is_blocked(charge, facts, context);
@@ -141,7 +142,7 @@ impl Handle {
         Ok(has_free)
     }
 
-    /// Appends the charges of the link after `limit`, and returns their places.
+    /// Appends the charges of the link after `limit`, and returns their positions.
     fn append_fallback(
         &self,
         limit: &Limit,

@@ -17,7 +17,9 @@ impl Handle {
     /// most for `max_delay`. `limits` has the index of each charge's limit.
     pub fn let_wait(&self, max_delay: Nanos, charges: &mut [Charge], limits: &[u16]) {
         for (charge, index) in charges.iter_mut().zip(limits) {
-            if let Some(delay) = self.limits().get(usize::from(*index)).and_then(|of| of.delay) {
+            if let Some(delay) =
+                self.limits().get(usize::from(*index)).and_then(|limit| limit.delay)
+            {
                 charge.on = ChargeOn::Turn(MaxDelay::of(delay.min(max_delay)));
             }
         }

@@ -186,7 +186,7 @@ impl Handle {
         })
     }
 
-    /// Gives links their places in chains, and takes the charges from those that the request does not reach.
+    /// Gives links their positions in chains, and takes the charges from those that the request does not reach.
     fn explain_chains(
         &self,
         facts: &Facts<'_>,
@@ -209,7 +209,7 @@ impl Handle {
         for (found, limit) in explained.iter_mut().zip(&self.limits) {
             found.part = match (limits.iter().position(|index| *index == found.limit), &found.part)
             {
-                (Some(place), _) => Applicability::Charged(charges[place]),
+                (Some(position), _) => Applicability::Charged(charges[position]),
                 (
                     None,
                     Applicability::Charged(_) | Applicability::Lacks(_) | Applicability::TooCostly,
@@ -224,11 +224,12 @@ impl Handle {
         let mut shares = Vec::new();
         let mut reasons = Vec::new();
         let mut charges_nothing = explained.rule.is_some();
-        for (limit, of) in self.limits.iter().zip(&explained.limits) {
-            match &of.part {
+        for (limit, explanation) in self.limits.iter().zip(&explained.limits) {
+            match &explanation.part {
                 Applicability::Charged(charge) if keeps_counter(&charge.quota) => {
-                    reasons.extend(limit.needs_log(charge, of.overridden, nodes));
-                    let units = limit.share.map(|of| limit.quota_context.measure.write(of.units));
+                    reasons.extend(limit.needs_log(charge, explanation.overridden, nodes));
+                    let units =
+                        limit.share.map(|share| limit.quota_context.measure.write(share.units));
                     shares.extend(units.map(|units| format!("{units} of `{}`", limit.full_name())));
                 }
                 Applicability::Lacks(_) | Applicability::TooCostly => charges_nothing = true,
@@ -253,9 +254,12 @@ impl Handle {
     /// Says in words what is wrong with the value in a slot.
     pub(crate) fn describe_problem(&self, slot: u16, found: ValueProblem) -> String {
         let name = self.slots.get(usize::from(slot)).map_or("?", |slot| &*slot.name);
-        let origin = self.origin(slot.into()).map_or(String::new(), |of| format!(" ({of})"));
+        let origin =
+            self.origin(slot.into()).map_or(String::new(), |origin| format!(" ({origin})"));
         match found {
-            ValueProblem::Missing if self.account.as_ref().is_some_and(|of| of.account == slot) => {
+            ValueProblem::Missing
+                if self.account.as_ref().is_some_and(|slots| slots.account == slot) =>
+            {
                 let identities: Vec<&str> = self.identities().collect();
                 let identities = identities.join(" or ");
                 format!("attribute `{name}` is missing, and none is recorded for {identities}")

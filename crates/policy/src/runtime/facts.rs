@@ -55,7 +55,7 @@ impl Handle {
 
     /// The method of a request as conditions and keys have it.
     pub(crate) fn normal_method<'m>(&self, method: &'m [u8]) -> &'m [u8] {
-        self.router.as_ref().map_or(normalize_method(method), |of| of.normal_method(method))
+        self.router.as_ref().map_or(normalize_method(method), |router| router.normal_method(method))
     }
 
     /// Finds the customer of a request, but not its route sets.
@@ -76,7 +76,8 @@ impl Handle {
         request: &Request<'f>,
         identities: &'f Identities,
     ) -> Option<&'f [u8]> {
-        let is_account = self.account.as_ref().is_some_and(|of| usize::from(of.account) == slot);
+        let is_account =
+            self.account.as_ref().is_some_and(|slots| usize::from(slots.account) == slot);
         let context = Context { identities: Some(identities), ..Context::default() };
         let is_recorded = || is_account || self.is_of_account(slot as u16);
         let found =
@@ -161,8 +162,8 @@ impl Handle {
     }
 
     pub(super) fn tier_named(&self, name: &[u8]) -> Option<u16> {
-        let place = self.tiers.iter().position(|tier| bytes_equal(tier.name.as_bytes(), name));
-        place.map(|place| place as u16)
+        let index = self.tiers.iter().position(|tier| bytes_equal(tier.name.as_bytes(), name));
+        index.map(|index| index as u16)
     }
 
     /// The tier that the request names, or else the default tier.
@@ -228,7 +229,11 @@ impl Handle {
         let needs = self.limits.iter().position(|limit| {
             let needs = match &limit.on {
                 Some(on) if !on.holds(facts) => on.holds_for_some_address(facts),
-                _ => limit.quotas.attributes().chain(limit.cost_attributes()).any(|of| of == slot),
+                _ => limit
+                    .quotas
+                    .attributes()
+                    .chain(limit.cost_attributes())
+                    .any(|read| read == slot),
             };
             needs && !limit.except.holds(facts) && limit.mode_for(facts, context) == Mode::Enforce
         });

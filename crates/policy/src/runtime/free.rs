@@ -1,6 +1,6 @@
 //! Free requests: those for which a limit's `cost` is 0.
 //!
-//! Such a request only reads the counter, so that its reply has the usual figures. For the engine that
+//! Such a request only reads the counter, so that its reply has the usual stats. For the engine that
 //! is a charge of 0 units in shadow mode, which takes nothing, makes no counter and never denies. After
 //! the decision, [`Handle::show_free`] gives the reading the mode of its limit.
 
@@ -52,13 +52,15 @@ impl Handle {
     /// because the engine decides once for each counter. `limits` has the limit of each charge.
     #[cold]
     pub fn join_free(&self, charges: &mut [Charge], limits: &[u16]) {
-        for (place, index) in limits.iter().enumerate() {
+        for (position, index) in limits.iter().enumerate() {
             let Some(limit) = self.limits.get(usize::from(*index)) else { continue };
             let is_free = |charge: &Charge| limit.is_free(charge.effect, charge.cost);
-            let Some(own) = charges.get(place).copied().filter(is_free) else { continue };
-            let pays = |of: &&Charge| (of.limit, of.key) == (own.limit, own.key) && !is_free(of);
+            let Some(own) = charges.get(position).copied().filter(is_free) else { continue };
+            let pays = |other: &&Charge| {
+                (other.limit, other.key) == (own.limit, own.key) && !is_free(other)
+            };
             if let Some(paying) = charges.iter().find(pays) {
-                charges[place] = match paying.on.split_chain() {
+                charges[position] = match paying.on.split_chain() {
                     // It stays a chain of its own, or its cost would count for the other one.
                     Some(_) => Charge { effect: paying.effect, ..own.sharing(Sharing::Split) },
                     None => Charge { cost: 0, ..*paying },

@@ -118,7 +118,7 @@ pub struct Rule {
     /// Its name in bodies and metrics; empty if it has none.
     pub code: Box<str>,
     /// Its position among the API's rules with the same effect, from 1.
-    pub place: u16,
+    pub position: u16,
     /// Its index in metrics: see [`RuleNumbers`](crate::RuleNumbers).
     pub number: u16,
 }
@@ -126,7 +126,7 @@ pub struct Rule {
 impl Rule {
     /// The rule's code, or its position, as in `#2`, if it has none.
     pub fn title(&self) -> String {
-        if self.code.is_empty() { format!("#{}", self.place) } else { self.code.to_string() }
+        if self.code.is_empty() { format!("#{}", self.position) } else { self.code.to_string() }
     }
 }
 

@@ -108,7 +108,7 @@ impl<'a> AccountRef<'a> {
 
 impl From<AccountRef<'_>> for Account {
     fn from(AccountRef { account, tier }: AccountRef<'_>) -> Self {
-        Self { account: lossy_text(account).into(), tier: tier.map(|it| lossy_text(it).into()) }
+        Self { account: lossy_text(account).into(), tier: tier.map(|tier| lossy_text(tier).into()) }
     }
 }
 
@@ -271,45 +271,48 @@ impl Identities {
 
     fn change(&mut self, api: &str, attribute: &str, change: impl FnOnce(&mut Trie<u8>)) {
         let number = identity_index_number(api, attribute);
-        let place = self.place(number).unwrap_or_else(|place| {
+        let position = self.position(number).unwrap_or_else(|position| {
             self.transition_indexes += usize::from(is_transition(attribute));
             let api = api.into();
             let attribute = attribute.into();
-            self.identity_indexes
-                .insert(place, IdentityIndex { number, api, attribute, accounts: Trie::default() });
+            self.identity_indexes.insert(
+                position,
+                IdentityIndex { number, api, attribute, accounts: Trie::default() },
+            );
             self.bytes += IDENTITY_INDEX_BYTES;
-            place
+            position
         });
         let count = if is_about_accounts(attribute) { &mut self.accounts } else { &mut self.count };
-        let accounts = &mut self.identity_indexes[place].accounts;
+        let accounts = &mut self.identity_indexes[position].accounts;
         let had = accounts.len();
         let had_bytes = accounts.bytes();
         change(accounts);
         *count = *count + accounts.len() - had;
         self.bytes = self.bytes + accounts.bytes() - had_bytes;
         if accounts.is_empty() {
-            self.identity_indexes.remove(place);
+            self.identity_indexes.remove(position);
             self.transition_indexes -= usize::from(is_transition(attribute));
             self.bytes -= IDENTITY_INDEX_BYTES;
         }
     }
 
     #[inline]
-    fn place(&self, number: u64) -> Result<usize, usize> {
+    fn position(&self, number: u64) -> Result<usize, usize> {
         self.identity_indexes.binary_search_by_key(&number, |identity_index| identity_index.number)
     }
 
     /// What is recorded for the identity with this hash.
     pub fn get(&self, api: &str, attribute: &str, hash: &[u8]) -> Option<AccountRef<'_>> {
         let identity_index =
-            &self.identity_indexes[self.place(identity_index_number(api, attribute)).ok()?];
+            &self.identity_indexes[self.position(identity_index_number(api, attribute)).ok()?];
         AccountRef::decode(identity_index.accounts.get(key_of(hash)?)?)
     }
 
     /// What is recorded for a value.
     #[inline]
     pub fn find(&self, hasher: &IdentityHasher, value: &[u8]) -> Option<AccountRef<'_>> {
-        let identity_index = self.identity_indexes.get(self.place(hasher.identity_index).ok()?)?;
+        let identity_index =
+            self.identity_indexes.get(self.position(hasher.identity_index).ok()?)?;
         AccountRef::decode(identity_index.accounts.get(hasher.key(value))?)
     }
 
@@ -323,7 +326,7 @@ impl Identities {
     ) -> (Option<&[u8]>, Option<&[u8]>) {
         let mut key = None;
         let mut text_on = |identity_index: u64| {
-            let identity_index = self.identity_indexes.get(self.place(identity_index).ok()?)?;
+            let identity_index = self.identity_indexes.get(self.position(identity_index).ok()?)?;
             let key = *key.get_or_insert_with(|| hasher.key(account));
             AccountRef::decode(identity_index.accounts.get(key)?)?.tier
         };
@@ -353,9 +356,9 @@ impl Identities {
     pub fn with_tier<'a>(
         &'a self,
         accounts: &IdentityHasher,
-        of: AccountRef<'a>,
+        recorded: AccountRef<'a>,
     ) -> AccountRef<'a> {
-        self.find(accounts, of.account).unwrap_or(of)
+        self.find(accounts, recorded.account).unwrap_or(recorded)
     }
 
     /// Whether there is neither an identity nor an account.
@@ -374,7 +377,7 @@ impl Identities {
         self.accounts
     }
 
-    /// The most memory that they take. Equal records have an equal figure.
+    /// The most memory that they take. The result is the same for equal records.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
@@ -399,7 +402,7 @@ impl Identities {
 
     /// Whether anything is recorded under this name.
     pub fn has_identity_index(&self, api: &str, attribute: &str) -> bool {
-        self.place(identity_index_number(api, attribute)).is_ok()
+        self.position(identity_index_number(api, attribute)).is_ok()
     }
 
     /// All identities and accounts, sorted by API and attribute.

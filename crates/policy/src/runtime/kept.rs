@@ -83,7 +83,7 @@ impl Handle {
             found => found.ok()?,
         };
         if limit.is_prepaid() {
-            // A calendar quota would book the units in the table, and miss the balance.
+            // A calendar quota would count the units in the table, and miss the balance.
             return Quota::prepaid(calendar.period, window).ok();
         }
         Quota::calendar(UNLIMITED, calendar.period, window).ok()

@@ -45,13 +45,13 @@ pub(crate) enum KeyPart {
 pub(crate) struct NetworkPart {
     /// The bits of the network. Narrow ones are ordered first.
     pub(crate) prefix: Reverse<u8>,
-    /// Its place in `per`.
-    pub(crate) place: u8,
+    /// Its position in `per`.
+    pub(crate) position: u8,
 }
 
 impl NetworkPart {
     /// It is ordered before all others.
-    pub(crate) const FIRST: Self = Self { prefix: Reverse(u8::MAX), place: 0 };
+    pub(crate) const FIRST: Self = Self { prefix: Reverse(u8::MAX), position: 0 };
 
     pub(crate) fn bits(self) -> KeyBits {
         KeyBits { v4: self.prefix.0, v6: self.prefix.0 }
@@ -111,8 +111,8 @@ impl KeyPart {
             }
             Self::Segment(sets) => {
                 let first = sets.iter().find(|(set, _)| is_in(*set));
-                let segment = first.and_then(|(_, place)| {
-                    facts.path.split(|byte| *byte == b'/').nth(usize::from(*place) + 1)
+                let segment = first.and_then(|(_, position)| {
+                    facts.path.split(|byte| *byte == b'/').nth(usize::from(*position) + 1)
                 });
                 match segment {
                     None => Ok(NO_ROUTE),
@@ -246,8 +246,8 @@ pub(super) fn hash_several(
     network: Option<NetworkPart>,
 ) -> Option<ValuesHash> {
     let mut values: [&[u8]; KEY_ATTRIBUTES_MAX] = [&[]; KEY_ATTRIBUTES_MAX];
-    for (part, place) in parts.iter().zip(&mut values) {
-        *place = part.value(facts).ok()?;
+    for (part, value) in parts.iter().zip(&mut values) {
+        *value = part.value(facts).ok()?;
     }
     // Few keys have addresses, so only those pay for the buffers.
     if parts.iter().any(KeyPart::is_address) || network.is_some() {
@@ -265,11 +265,12 @@ fn hash_with_addresses(
 ) -> Option<ValuesHash> {
     let mut addresses = [[0; TEXT_BYTES]; KEY_ATTRIBUTES_MAX];
     let mut values: [&[u8]; KEY_ATTRIBUTES_MAX] = found;
-    for (((part, value), bytes), place) in
+    for (((part, value), bytes), position) in
         parts.iter().zip(&mut values).zip(&mut addresses).zip(0..)
     {
         let own = if let KeyPart::Address { bits, .. } = part { Some(*bits) } else { None };
-        let of_network = network.filter(|network| network.place == place).map(NetworkPart::bits);
+        let of_network =
+            network.filter(|network| network.position == position).map(NetworkPart::bits);
         if let Some(bits) = of_network.or(own) {
             let bytes = bytes.first_chunk_mut::<KEY_BYTES>()?;
             *value = address::key_form(address::parse(value)?, bits, bytes);

@@ -35,7 +35,7 @@ pub struct Limit {
     pub quota: Quota,
     /// Number under which the table counts this limit's keys.
     pub id: LimitId,
-    /// Its place among the limits of the API, sorted by name. All its windows have the same.
+    /// Its position among the limits of the API, sorted by name. All its windows have the same.
     pub(crate) number: u16,
     /// Whether the limit is in force.
     pub mode: Mode,
@@ -238,8 +238,12 @@ impl Limit {
     /// Its quota for people. If it has several, the smallest and the largest: `5/min to 90/min`.
     pub fn quota_range(&self) -> String {
         let quotas = || self.quotas.all().iter().flatten();
-        let ends = [quotas().min_by_key(|of| of.limit()), quotas().max_by_key(|of| of.limit())];
-        let mut ends: Vec<_> = ends.into_iter().flatten().map(|of| self.format_quota(of)).collect();
+        let ends = [
+            quotas().min_by_key(|quota| quota.limit()),
+            quotas().max_by_key(|quota| quota.limit()),
+        ];
+        let mut ends: Vec<_> =
+            ends.into_iter().flatten().map(|quota| self.format_quota(quota)).collect();
         ends.dedup();
         ends.join(" to ")
     }

@@ -152,7 +152,9 @@ impl Clause {
             Self::Address(slot, patterns) => facts.value(*slot).is_some_and(|value| {
                 let mut text = [0; TEXT_BYTES];
                 let usual = address::usual(value, &mut text);
-                patterns.iter().any(|of| of.holds(usual) || (usual != value && of.holds(value)))
+                patterns
+                    .iter()
+                    .any(|pattern| pattern.holds(usual) || (usual != value && pattern.holds(value)))
             }),
             Self::Claim(slot, patterns) => facts
                 .value(*slot)

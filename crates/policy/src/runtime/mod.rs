@@ -41,7 +41,7 @@ pub(crate) mod reply;
 pub(crate) mod structured;
 pub(crate) mod template;
 
-// Handles, and the questions that they answer.
+// Handles, and the queries that they answer.
 mod attributes;
 mod chains;
 

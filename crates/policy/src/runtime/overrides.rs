@@ -85,8 +85,8 @@ fn entry_key(limit: LimitId, key: Option<Key>) -> u128 {
 
 /// The bits of an entry's key that tell networks from each other, and from addresses.
 fn network_bits(network: Option<NetworkPart>) -> u128 {
-    network.map_or(0, |NetworkPart { prefix, place }| {
-        (u128::from(prefix.0) + 1) << 40 | u128::from(place) << 32
+    network.map_or(0, |NetworkPart { prefix, position }| {
+        (u128::from(prefix.0) + 1) << 40 | u128::from(position) << 32
     })
 }
 

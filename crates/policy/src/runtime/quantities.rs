@@ -1,4 +1,4 @@
-//! Writes the figures of a limit into headers and bodies.
+//! Writes the stats of a limit into headers and bodies.
 
 use core::fmt::{self, Write};
 

@@ -83,8 +83,11 @@ pub struct Requester<'a> {
 
 impl Handle {
     /// The names and values of the headers that a reply has, without its content type.
-    pub fn headers<'a>(&'a self, of: &'a Rendered) -> impl Iterator<Item = (&'a str, &'a str)> {
-        self.header_names().zip(of.headers()).filter_map(|(name, value)| Some((name, value?)))
+    pub fn headers<'a>(
+        &'a self,
+        rendered: &'a Rendered,
+    ) -> impl Iterator<Item = (&'a str, &'a str)> {
+        self.header_names().zip(rendered.headers()).filter_map(|(name, value)| Some((name, value?)))
     }
 
     /// Writes the reply to a request. `resolved` comes from [`Handle::resolve`], and `limits` are
@@ -207,7 +210,7 @@ impl Handle {
     }
 
     /// Writes the reply to a request that could not be decided. A denial has only the headers with
-    /// constant values, and no body: there are no figures to show.
+    /// constant values, and no body: there are no stats to show.
     pub fn render_unavailable(&self, when_unavailable: WhenUnavailable, out: &mut Rendered) {
         let denied = when_unavailable == WhenUnavailable::Deny;
         out.begin(if denied { self.denial_status } else { 200 });
@@ -254,8 +257,8 @@ impl<'a> ReplyValues<'a> {
     /// A limit of the API, by its index there, with its reading. `None` if it does not apply.
     fn limit(&self, limit: u16) -> Option<(&'a Limit, &'a Reading)> {
         let index = (*self.handle.limit_indexes.get(usize::from(limit))?)?;
-        let place = self.limits.iter().position(|known| *known == index)?;
-        Some((self.handle.limits.get(usize::from(index))?, self.readings.get(place)?))
+        let position = self.limits.iter().position(|known| *known == index)?;
+        Some((self.handle.limits.get(usize::from(index))?, self.readings.get(position)?))
     }
 
     fn shown(&self, which: ShownLimit) -> Option<(&'a Limit, &'a Reading)> {
@@ -340,7 +343,7 @@ impl PlaceholderValues for ReplyValues<'_> {
         match placeholder {
             Placeholder::Limit(which, quantity) => {
                 let Some((limit, reading)) = self.shown(which) else {
-                    // A rule has a name, but no figures.
+                    // A rule has a name, but no stats.
                     let has_name = (which, quantity) == (ShownLimit::Binding, Quantity::Name);
                     let rule = self.rule.filter(|_| has_name);
                     let rule = rule.and_then(|rule| self.handle.rules.get(usize::from(rule)));

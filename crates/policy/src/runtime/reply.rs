@@ -61,7 +61,7 @@ impl ReplyHeader {
         denied.or(warned).or(self.always.as_ref())?.as_ref()
     }
 
-    /// Its value on a denial without figures, if it is the same for all requests.
+    /// Its value on a denial without stats, if it is the same for all requests.
     pub(crate) fn constant_on_denial(&self) -> Option<&str> {
         self.on(Verdict::Deny, false).and_then(Template::as_text)
     }
@@ -75,8 +75,10 @@ impl ReplyTemplates {
     /// Everything that the templates show.
     pub(crate) fn placeholders(&self) -> impl Iterator<Item = Placeholder> {
         let headers = self.headers.iter();
-        let headers =
-            headers.flat_map(|of| [&of.always, &of.warned, &of.denied]).flatten().flatten();
+        let headers = headers
+            .flat_map(|header| [&header.always, &header.warned, &header.denied])
+            .flatten()
+            .flatten();
         let keyed = self.texts.iter().chain([&self.bodies]).flat_map(|keyed| &keyed.templates);
         headers.chain(keyed).flat_map(Template::placeholders).map(|(placeholder, _)| placeholder)
     }

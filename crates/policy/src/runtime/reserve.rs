@@ -31,8 +31,8 @@ pub fn follow_up_amounts<'n, N: AsRef<str>>(
         |(name, cost): &(N, u64)| Amount::exactly(Meter::named(name.as_ref().as_bytes()), *cost);
     let mut amounts: Vec<Amount> = costs.iter().map(amount).collect();
     for (name, least) in at_least {
-        let place = costs.iter().position(|(known, _)| known.as_ref() == name.as_ref());
-        amounts[place.ok_or(name.as_ref())?].at_least = *least;
+        let position = costs.iter().position(|(known, _)| known.as_ref() == name.as_ref());
+        amounts[position.ok_or(name.as_ref())?].at_least = *least;
     }
     Ok(amounts)
 }
@@ -60,7 +60,7 @@ impl Handle {
             Amount { meter: Meter::named(name.as_bytes()), amount, at_least }
         });
         let amounts: Vec<Amount> = amounts.collect();
-        let costs = amounts.iter().map(|of| of.amount.max(1)).collect();
+        let costs = amounts.iter().map(|reserved| reserved.amount.max(1)).collect();
         (Step::Reserve { amounts, terms: Vec::new(), lease }, costs)
     }
 

@@ -252,7 +252,8 @@ impl Router {
     /// The route sets of which only the method can say whether a request with this path is in them.
     pub(crate) fn depending_on_method(&self, path: &[u8]) -> Vec<u64> {
         let each = self.matches_of(b"", path);
-        let differing = |word| each.iter().fold(0, |bits, of| bits | (of[word] ^ each[0][word]));
+        let differing =
+            |word| each.iter().fold(0, |bits, sets| bits | (sets[word] ^ each[0][word]));
         (0..self.words).map(differing).collect()
     }
 

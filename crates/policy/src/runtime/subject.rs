@@ -148,9 +148,9 @@ impl Handle {
             };
             let mut text = [0; TEXT_BYTES];
             let value = part.spelled(value, &mut text);
-            if let Some([length, headroom @ ..]) = values.get_mut(at..=at + value.len()) {
+            if let Some([length, bytes @ ..]) = values.get_mut(at..=at + value.len()) {
                 *length = value.len() as u8;
-                headroom.copy_from_slice(value);
+                bytes.copy_from_slice(value);
                 at += value.len();
             }
             at += 1;
@@ -200,7 +200,7 @@ impl Handle {
     /// The values of a request, as far as the lists of offenders know them.
     pub fn values_in<'a>(&'a self, seen: &'a [Subject]) -> Vec<Option<&'a [u8]>> {
         let tier = self.tier_in(seen);
-        let seen = seen.iter().filter_map(|of| Some((of, self.limit(of.limit())?)));
+        let seen = seen.iter().filter_map(|subject| Some((subject, self.limit(subject.limit())?)));
         let attributes = seen.flat_map(|(subject, limit)| subject.attributes(limit));
         let mut values = vec![None; self.slots.len()];
         for (name, value) in attributes.chain(tier.map(|tier| ("tier", tier))) {
@@ -215,13 +215,15 @@ impl Handle {
     /// each limit that lists the subject as an offender.
     pub fn usage_of(&self, seen: &[Subject], context: &Context<'_>) -> Usage {
         let values = self.values_in(seen);
-        let seen = || seen.iter().filter_map(|of| Some((of, self.limit(of.limit())?)));
+        let seen =
+            || seen.iter().filter_map(|subject| Some((subject, self.limit(subject.limit())?)));
         let request = Request { values: &values, costs: &[] };
         let mut usage = self.usage(&request, context, &mut Scratch::default());
         let facts = self.subject_facts(&request, context);
         for (index, limit) in (0..).zip(&self.limits) {
-            let own = seen().find(|(_, of)| of.id == limit.id);
-            let alike = own.or_else(|| seen().find(|(_, of)| of.per_names == limit.per_names));
+            let own = seen().find(|(_, other)| other.id == limit.id);
+            let alike =
+                own.or_else(|| seen().find(|(_, other)| other.per_names == limit.per_names));
             let Some((subject, _)) = alike.filter(|_| limit.kind() != Kind::Cap) else { continue };
             let key = subject.key(limit);
             let overridden = context.overrides.and_then(|all| all.find(limit.id, key, context.now));

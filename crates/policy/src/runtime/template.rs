@@ -74,7 +74,7 @@ pub(crate) struct Template {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum TemplatePart {
     Literal(String),
-    Value { placeholder: Placeholder, place: Placement },
+    Value { placeholder: Placeholder, placement: Placement },
 }
 
 /// Where a placeholder stands. This decides how its value is written.
@@ -97,7 +97,7 @@ impl Template {
     ) -> Self {
         let part = |part| match part {
             Ok(text) => TemplatePart::Literal(str::to_owned(text)),
-            Err(placeholder) => TemplatePart::Value { placeholder, place: Placement::Header },
+            Err(placeholder) => TemplatePart::Value { placeholder, placement: Placement::Header },
         };
         Self { parts: parts.into_iter().map(part).collect() }
     }
@@ -116,10 +116,10 @@ impl Template {
         }
     }
 
-    /// The placeholders, each with its place.
+    /// The placeholders, each with its placement.
     pub(crate) fn placeholders(&self) -> impl Iterator<Item = (Placeholder, Placement)> {
         self.parts.iter().filter_map(|part| match part {
-            TemplatePart::Value { placeholder, place } => Some((*placeholder, *place)),
+            TemplatePart::Value { placeholder, placement } => Some((*placeholder, *placement)),
             TemplatePart::Literal(_) => None,
         })
     }
@@ -161,7 +161,7 @@ impl Template {
         for part in &self.parts {
             match part {
                 TemplatePart::Literal(literal) => out.push_str(literal),
-                TemplatePart::Value { placeholder, place: Placement::JsonBare } => {
+                TemplatePart::Value { placeholder, placement: Placement::JsonBare } => {
                     if !values.write(*placeholder, out).unwrap_or(false) {
                         out.push_str("null");
                     }

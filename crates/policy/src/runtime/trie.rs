@@ -91,7 +91,7 @@ impl<T: Copy> Trie<T> {
                     (node, rest) = (&branch.children[child(rest)], rest << BITS)
                 }
                 Node::Leaf(leaf) => {
-                    let (found, value) = leaf.entry(leaf.place(key, rest))?;
+                    let (found, value) = leaf.entry(leaf.position(key, rest))?;
                     return (found == key).then_some(value);
                 }
             }
@@ -112,10 +112,10 @@ impl<T: Copy> Trie<T> {
     pub(crate) fn starting_at(&self, key: u128) -> impl Iterator<Item = (u128, &[T])> {
         let mut next = self.root.first_from(key, key);
         core::iter::from_fn(move || {
-            let (leaf, place) = next?;
-            let (key, value) = leaf.entry(place)?;
-            next = match place + 1 < leaf.slots.len() {
-                true => Some((leaf, place + 1)),
+            let (leaf, position) = next?;
+            let (key, value) = leaf.entry(position)?;
+            next = match position + 1 < leaf.slots.len() {
+                true => Some((leaf, position + 1)),
                 false => key.checked_add(1).and_then(|key| self.root.first_from(key, key)),
             };
             Some((key, value))
@@ -191,10 +191,10 @@ impl<T: Copy> Node<T> {
                 None
             }
             Self::Leaf(leaf) => {
-                let place = leaf.place(key, rest);
-                let before = leaf.entry(place).filter(|(found, _)| *found == key);
+                let position = leaf.position(key, rest);
+                let before = leaf.entry(position).filter(|(found, _)| *found == key);
                 let before = before.map(|(_, value)| value.len());
-                let replaced = place..place + usize::from(before.is_some());
+                let replaced = position..position + usize::from(before.is_some());
                 let changed = leaf.with(replaced, value.map(|value| (key, value)));
                 *self = match changed.slots.len() {
                     1..=LEAF_MAX => Self::Leaf(Arc::new(changed)),
@@ -218,12 +218,12 @@ impl<T: Copy> Node<T> {
         }
     }
 
-    /// The leaf with the first entry from this key on, and the place of that entry.
+    /// The leaf with the first entry from this key on, and the position of that entry.
     fn first_from(&self, key: u128, rest: u128) -> Option<(&Leaf<T>, usize)> {
         match self {
             Self::Empty => None,
-            Self::Leaf(leaf) => Some((&**leaf, leaf.place(key, rest)))
-                .filter(|(_, place)| *place < leaf.slots.len()),
+            Self::Leaf(leaf) => Some((&**leaf, leaf.position(key, rest)))
+                .filter(|(_, position)| *position < leaf.slots.len()),
             Self::Branch(branch) => {
                 let (own, later) = branch.children[child(rest)..].split_first()?;
                 let found = own.first_from(key, rest << BITS);
@@ -279,34 +279,38 @@ impl<T: Copy> Leaf<T> {
         Self { slots: slots.into(), items: items.into() }
     }
 
-    /// The place of the first entry from this key on. Most keys are hashes, so their next bits say
+    /// The position of the first entry from this key on. Most keys are hashes, so their next bits say
     /// about where that is.
     #[inline]
-    fn place(&self, key: u128, rest: u128) -> usize {
-        let key_at = |place: usize| self.slots.get(place).map(|slot| u128::from_ne_bytes(slot.key));
-        let mut place = ((rest >> (u128::BITS - 16)) as usize * self.slots.len()) >> 16;
-        while key_at(place.wrapping_sub(1)).is_some_and(|found| found >= key) {
-            place -= 1;
+    fn position(&self, key: u128, rest: u128) -> usize {
+        let key_at =
+            |position: usize| self.slots.get(position).map(|slot| u128::from_ne_bytes(slot.key));
+        let mut position = ((rest >> (u128::BITS - 16)) as usize * self.slots.len()) >> 16;
+        while key_at(position.wrapping_sub(1)).is_some_and(|found| found >= key) {
+            position -= 1;
         }
-        while key_at(place).is_some_and(|found| found < key) {
-            place += 1;
+        while key_at(position).is_some_and(|found| found < key) {
+            position += 1;
         }
-        place
+        position
     }
 
     #[inline]
-    fn start(&self, place: usize) -> usize {
-        self.slots.get(place.wrapping_sub(1)).map_or(0, |slot| slot.end as usize)
+    fn start(&self, position: usize) -> usize {
+        self.slots.get(position.wrapping_sub(1)).map_or(0, |slot| slot.end as usize)
     }
 
     #[inline]
-    fn entry(&self, place: usize) -> Option<(u128, &[T])> {
-        let slot = self.slots.get(place)?;
-        Some((u128::from_ne_bytes(slot.key), self.items.get(self.start(place)..slot.end as usize)?))
+    fn entry(&self, position: usize) -> Option<(u128, &[T])> {
+        let slot = self.slots.get(position)?;
+        Some((
+            u128::from_ne_bytes(slot.key),
+            self.items.get(self.start(position)..slot.end as usize)?,
+        ))
     }
 
     fn entries(&self) -> impl DoubleEndedIterator<Item = (u128, &[T])> {
-        (0..self.slots.len()).filter_map(|place| self.entry(place))
+        (0..self.slots.len()).filter_map(|position| self.entry(position))
     }
 }
 

@@ -194,7 +194,7 @@ impl Handle {
             return Vec::new();
         }
         let mut uses: Vec<CounterUsage> = Vec::new();
-        let mut add = |uses: &mut Vec<CounterUsage>, facts: &Facts<'_>, place: Option<String>| {
+        let mut add = |uses: &mut Vec<CounterUsage>, facts: &Facts<'_>, scope: Option<String>| {
             let charge = match limit.charge(
                 facts,
                 context,
@@ -212,8 +212,10 @@ impl Handle {
                 Err(ChargeError::Cost(_)) => Err(UnknownCounter::because("the cost is too high")),
             };
             let key = limit.key_parts(facts);
-            let quota = |of: &Result<Charge, UnknownCounter>| of.as_ref().ok().map(|of| of.quota);
-            match uses.iter_mut().find(|of| of.place == place && of.key == key) {
+            let quota = |charge: &Result<Charge, UnknownCounter>| {
+                charge.as_ref().ok().map(|charge| charge.quota)
+            };
+            match uses.iter_mut().find(|known| known.place == scope && known.key == key) {
                 // The method is unknown, and the quota depends on it.
                 Some(known) if quota(&known.charge) != quota(&charge) => {
                     known.charge = Err(self.missing_route(limit, subject, vec!["method"]));
@@ -226,7 +228,7 @@ impl Handle {
                         .is_ok_and(|charge| limit.is_blocked(charge, facts, context));
                     uses.push(CounterUsage {
                         limit: index as u16,
-                        place,
+                        place: scope,
                         key,
                         charge,
                         overridden,
@@ -256,14 +258,14 @@ impl Handle {
             match routed.path.is_empty() {
                 // Only the method is part of the key, not the path.
                 true => {
-                    for (sets, place) in limit.key_sets(words) {
+                    for (sets, scope) in limit.key_sets(words) {
                         let method = routed.method;
                         let facts = Facts { matched: &sets, method, ..*subject };
-                        if limit.has_one_quota(place.as_deref(), &facts) {
-                            add(&mut uses, &facts, place);
+                        if limit.has_one_quota(scope.as_deref(), &facts) {
+                            add(&mut uses, &facts, scope);
                         } else {
                             let unknown = self.missing_route(limit, subject, vec!["path"]);
-                            uses.push(limit.unknown(index, place, &facts, unknown));
+                            uses.push(limit.unknown(index, scope, &facts, unknown));
                         }
                     }
                 }
@@ -275,19 +277,20 @@ impl Handle {
                 }
             }
         } else {
-            for (sets, place) in limit.key_sets(words) {
+            for (sets, scope) in limit.key_sets(words) {
                 let facts = Facts { matched: &sets, ..*subject };
-                let of_place = exact.iter().filter(|of| limit.key_set_of(of.matched) == place);
+                let of_place =
+                    exact.iter().filter(|facts| limit.key_set_of(facts.matched) == scope);
                 let before = uses.len();
-                of_place.for_each(|facts| add(&mut uses, facts, place.clone()));
+                of_place.for_each(|facts| add(&mut uses, facts, scope.clone()));
                 if uses.len() > before {
                     continue;
                 }
-                if place.as_deref() == Some(NO_ROUTE) && !limit.may_apply(self, &facts) {
+                if scope.as_deref() == Some(NO_ROUTE) && !limit.may_apply(self, &facts) {
                     continue;
                 }
-                if limit.has_one_quota(place.as_deref(), &facts) {
-                    add(&mut uses, &facts, place);
+                if limit.has_one_quota(scope.as_deref(), &facts) {
+                    add(&mut uses, &facts, scope);
                 } else if routed.path.is_empty() {
                     let unknown_parts = if routed.method.is_empty() {
                         vec!["method", "path"]
@@ -295,7 +298,7 @@ impl Handle {
                         vec!["path"]
                     };
                     let unknown = self.missing_route(limit, subject, unknown_parts);
-                    uses.push(limit.unknown(index, place, &facts, unknown));
+                    uses.push(limit.unknown(index, scope, &facts, unknown));
                 } else {
                     has_other_routes = true;
                 }
@@ -362,12 +365,12 @@ const NO_ROUTE: &str = "*";
 const OTHER_ROUTES: &str = "is for other methods and paths";
 
 impl Limit {
-    /// Adds to the place of a counter the entries of tables that tell it from others.
+    /// Adds to the scope of a counter the entries of tables that tell it from others.
     fn name_entries(&self, counter: &mut CounterUsage) {
         let parts = self.per.iter().zip(&counter.key).filter(|(part, _)| part.entries().is_some());
         let names = parts.map(|(_, (_, name))| name.clone());
-        let place: Vec<String> = counter.place.take().into_iter().chain(names).collect();
-        counter.place = Some(place.join(" "));
+        let scope: Vec<String> = counter.place.take().into_iter().chain(names).collect();
+        counter.place = Some(scope.join(" "));
     }
 
     /// The classes or routes that tell the limit's counters apart, with their names.
@@ -381,16 +384,19 @@ impl Limit {
 
     /// Whether the quota is the same for all requests of one class or route, whichever other route
     /// sets they are in.
-    fn has_one_quota(&self, place: Option<&str>, facts: &Facts<'_>) -> bool {
+    fn has_one_quota(&self, scope: Option<&str>, facts: &Facts<'_>) -> bool {
         let named = self.named_sets();
         // The first set that a request is in names its counter, so it is in none of the earlier
         // ones.
-        let is_place =
-            |(_, name): &(RouteSetId, Box<[u8]>)| place.is_some_and(|of| **name == *of.as_bytes());
-        let earlier = named.iter().take_while(|of| !is_place(of)).map(|(set, _)| *set);
+        let is_scope = |(_, name): &(RouteSetId, Box<[u8]>)| {
+            scope.is_some_and(|scope| **name == *scope.as_bytes())
+        };
+        let earlier = named.iter().take_while(|set| !is_scope(set)).map(|(set, _)| *set);
         let earlier = BitSet::new(earlier);
         self.quotas.are_same_for(facts, |set| !earlier.has(set))
-            && self.entries().all(|of| of.names.are_same_for(facts, |set| !earlier.has(set)))
+            && self
+                .entries()
+                .all(|entries| entries.names.are_same_for(facts, |set| !earlier.has(set)))
     }
 
     /// The parts of the route that the key needs and the caller has not named.
@@ -412,7 +418,7 @@ impl Limit {
         if sets.is_empty() {
             return vec![(vec![0; words], None)];
         }
-        let place = |(set, name): &(RouteSetId, Box<[u8]>)| {
+        let scope = |(set, name): &(RouteSetId, Box<[u8]>)| {
             let mut bits = vec![0; words];
             if let Some(word) = bits.get_mut(usize::from(*set / 64)) {
                 *word |= 1 << (*set % 64);
@@ -420,15 +426,15 @@ impl Limit {
             (bits, Some(lossy_text(name)))
         };
         let none = (vec![0; words], Some(NO_ROUTE.to_owned()));
-        sets.iter().map(place).chain([none]).collect()
+        sets.iter().map(scope).chain([none]).collect()
     }
 
     /// The name for requests in these route sets.
     fn key_set_of(&self, matched: &[u64]) -> Option<String> {
         let sets = self.named_sets();
         let first = sets.iter().find(|(set, _)| Router::is_in(*set, matched));
-        let place = first.map_or(NO_ROUTE.to_owned(), |(_, name)| lossy_text(name));
-        Some(place).filter(|_| !sets.is_empty())
+        let scope = first.map_or(NO_ROUTE.to_owned(), |(_, name)| lossy_text(name));
+        Some(scope).filter(|_| !sets.is_empty())
     }
 
     /// Whether the limit is for some path in these route sets, with some values of unnamed attributes.
@@ -461,7 +467,7 @@ impl Limit {
     fn unknown(
         &self,
         index: usize,
-        place: Option<String>,
+        scope: Option<String>,
         facts: &Facts<'_>,
         unknown: UnknownCounter,
     ) -> CounterUsage {
@@ -473,7 +479,7 @@ impl Limit {
                 | KeyPart::Address { .. }
                 | KeyPart::Tier { .. } => true,
                 KeyPart::Entry(entries) => entries.names.sets().next().is_none(),
-                KeyPart::Set(_) => place.is_some(),
+                KeyPart::Set(_) => scope.is_some(),
                 KeyPart::Method => !facts.method.is_empty(),
                 KeyPart::Path | KeyPart::Segment(_) => !facts.path.is_empty(),
                 KeyPart::Endpoint => !facts.endpoint.is_empty(),
@@ -485,7 +491,7 @@ impl Limit {
         CounterUsage {
             is_blocked: false,
             limit: index as u16,
-            place,
+            place: scope,
             key,
             charge: Err(unknown),
             overridden: None,

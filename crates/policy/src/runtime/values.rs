@@ -34,16 +34,16 @@ pub(crate) enum Next {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Choice {
     /// By the index of the tier.
-    Tier { of: Arc<[Next]>, other: Option<Next> },
+    Tier { entries: Arc<[Next]>, other: Option<Next> },
     /// By the first route set that the request is in. Narrower sets come first.
-    Routes { of: Arc<[(RouteSetId, Next)]>, other: Next },
+    Routes { entries: Arc<[(RouteSetId, Next)]>, other: Next },
     /// By the value of the attribute in this slot: first by whole values, which are sorted, and then
     /// by how a value begins, the longest beginning first.
     Attribute {
         slot: u16,
         /// Whether the value is an address. Its usual spelling is looked up first.
         is_address: bool,
-        of: Arc<[(Box<[u8]>, Next)]>,
+        entries: Arc<[(Box<[u8]>, Next)]>,
         begins: Arc<[(Box<[u8]>, Next)]>,
         other: Next,
     },
@@ -61,8 +61,8 @@ impl<T> Values<T> {
             Self::Same(value) => Ok(Some(value)),
             Self::Chosen { root, choices, values } => {
                 // Most tables are by tier only.
-                if let (Some(tier), [Choice::Tier { of, .. }]) = (facts.tier, &**choices)
-                    && let Some(Next::Value(index)) = of.get(usize::from(tier))
+                if let (Some(tier), [Choice::Tier { entries, .. }]) = (facts.tier, &**choices)
+                    && let Some(Next::Value(index)) = entries.get(usize::from(tier))
                 {
                     return Ok(values.get(usize::from(*index)));
                 }
@@ -90,9 +90,9 @@ impl<T> Values<T> {
                 Next::Value(index) => values.get(usize::from(index)),
                 Next::Nothing => None,
                 Next::Choice(index) => match choices.get(usize::from(index)) {
-                    Some(choice @ Choice::Routes { of, .. }) => {
+                    Some(choice @ Choice::Routes { entries, .. }) => {
                         let is_known = |set: RouteSetId| Router::is_in(set, facts.matched);
-                        let possible = of.iter().take_while(|(set, _)| !is_known(*set));
+                        let possible = entries.iter().take_while(|(set, _)| !is_known(*set));
                         let possible = possible.filter(|(set, _)| may_be_in(*set));
                         open.extend(possible.map(|(_, next)| *next));
                         open.extend(choice.next(facts));
@@ -174,8 +174,8 @@ impl<T> Values<T> {
     /// For each table by the attribute in this slot, the key of the entry for a value.
     pub(crate) fn keys_for(&self, attribute: u16, value: &[u8]) -> impl Iterator<Item = Vec<u8>> {
         self.choices().iter().filter_map(move |choice| match choice {
-            Choice::Attribute { slot, of, begins, .. } if *slot == attribute => {
-                if of.iter().any(|(known, _)| **known == *value) {
+            Choice::Attribute { slot, entries, begins, .. } if *slot == attribute => {
+                if entries.iter().any(|(known, _)| **known == *value) {
                     return Some(value.to_vec());
                 }
                 let begin = begins.iter().find(|(begin, _)| value.starts_with(begin));
@@ -188,7 +188,7 @@ impl<T> Values<T> {
     /// Route sets that choose a value.
     pub(crate) fn sets(&self) -> impl Iterator<Item = RouteSetId> {
         self.choices().iter().flat_map(|choice| match choice {
-            Choice::Routes { of, .. } => of.iter().map(|(set, _)| *set).collect(),
+            Choice::Routes { entries, .. } => entries.iter().map(|(set, _)| *set).collect(),
             _ => Vec::new(),
         })
     }
@@ -230,22 +230,23 @@ impl Choice {
     #[inline(always)]
     fn next(&self, facts: &Facts<'_>) -> Result<Next, NoTier> {
         Ok(match self {
-            Self::Tier { of, other } => {
-                match facts.tier.and_then(|tier| of.get(usize::from(tier))) {
+            Self::Tier { entries, other } => {
+                match facts.tier.and_then(|tier| entries.get(usize::from(tier))) {
                     Some(next) => *next,
                     None => other.ok_or(NoTier)?,
                 }
             }
-            Self::Routes { of, other } => {
-                let first = of.iter().find(|(set, _)| Router::is_in(*set, facts.matched));
+            Self::Routes { entries, other } => {
+                let first = entries.iter().find(|(set, _)| Router::is_in(*set, facts.matched));
                 first.map_or(*other, |(_, next)| *next)
             }
-            Self::Attribute { slot, is_address, of, begins, other } => {
-                let find =
-                    |value: &[u8]| match of.binary_search_by(|(known, _)| (**known).cmp(value)) {
-                        Ok(place) => of.get(place),
-                        Err(_) => begins.iter().find(|(begin, _)| value.starts_with(begin)),
-                    };
+            Self::Attribute { slot, is_address, entries, begins, other } => {
+                let find = |value: &[u8]| match entries
+                    .binary_search_by(|(known, _)| (**known).cmp(value))
+                {
+                    Ok(index) => entries.get(index),
+                    Err(_) => begins.iter().find(|(begin, _)| value.starts_with(begin)),
+                };
                 let found = facts.value(*slot).and_then(|value| match is_address {
                     true => {
                         find(address::usual(value, &mut [0; TEXT_BYTES])).or_else(|| find(value))

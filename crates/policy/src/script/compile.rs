@@ -235,7 +235,8 @@ fn by_meter(
 ) -> Vec<Option<u64>> {
     let mut amounts = vec![None; handle.meters().len()];
     for (meter, amount) in written {
-        let (name, span) = meter.as_ref().map_or((REQUESTS, text.span), |of| (&of.value, of.span));
+        let (name, span) =
+            meter.as_ref().map_or((REQUESTS, text.span), |meter| (&meter.value, meter.span));
         match handle.meter(name) {
             Some(index) => amounts[index] = unsigned(amount, Measure::of(name), errors),
             None => {
@@ -346,7 +347,7 @@ fn compile_send(
     quotes: Quotes,
     errors: &mut Errors,
 ) -> Option<Vec<Option<Vec<u8>>>> {
-    let place = |word: &str| {
+    let location = |word: &str| {
         let start = word.as_ptr() as usize - text.value.as_ptr() as usize;
         text.span_of(start..start + word.len())
     };
@@ -361,7 +362,7 @@ fn compile_send(
         return None;
     };
     if !path.starts_with('/') {
-        errors.push(ErrorCode::Test, place(path), format!("`{path}` is not a path"));
+        errors.push(ErrorCode::Test, location(path), format!("`{path}` is not a path"));
     }
     let mut values: Vec<Option<Vec<u8>>> = vec![None; handle.slots().len()];
     for (slot, value) in values.iter_mut().zip([method, path]) {
@@ -372,7 +373,7 @@ fn compile_send(
             let help = "an attribute is written as `name=value`, or `name=\"two words\"`";
             errors.push_with_help(
                 ErrorCode::Test,
-                place(word),
+                location(word),
                 format!("`{word}` is not an attribute"),
                 help,
             );
@@ -381,14 +382,18 @@ fn compile_send(
         let attributes = || handle.slots().iter().filter(|slot| slot.slot_use != SlotUse::Route);
         match attributes().any(|slot| *slot.name == *name).then(|| handle.slot(name)).flatten() {
             Some(slot) if values[slot].is_some() => {
-                errors.push(ErrorCode::Duplicate, place(word), format!("`{name}` is listed twice"));
+                errors.push(
+                    ErrorCode::Duplicate,
+                    location(word),
+                    format!("`{name}` is listed twice"),
+                );
             }
             Some(slot) => values[slot] = Some(quotes.value(value).as_bytes().to_vec()),
             None => {
                 let known = || attributes().map(|slot| &*slot.name);
                 let help = similar_or_all(name, "attributes are", known());
                 let message = format!("no limit reads the attribute `{name}`");
-                errors.push_with_help(ErrorCode::UnknownAttribute, place(name), message, help);
+                errors.push_with_help(ErrorCode::UnknownAttribute, location(name), message, help);
             }
         }
     }

@@ -69,6 +69,6 @@ impl NamedReservations {
 
     /// How much of a meter a reservation has.
     pub(super) fn granted(&self, name: &str, meter: &str) -> u64 {
-        self.receipts.get(name).map_or(0, |it| it.amount(Meter::named(meter.as_bytes())))
+        self.receipts.get(name).map_or(0, |receipt| receipt.amount(Meter::named(meter.as_bytes())))
     }
 }

@@ -261,7 +261,7 @@ impl Run<'_> {
         }
         let limit = match resolved {
             Err(ResolveError::BadAttribute { limit, .. }) => *limit,
-            _ => decision.binding.and_then(|place| self.buffers.limits.get(place)).copied(),
+            _ => decision.binding.and_then(|position| self.buffers.limits.get(position)).copied(),
         };
         let limit = limit.map(|index| &self.handle.limits()[usize::from(index)]);
         FoundDecision {
@@ -300,7 +300,8 @@ impl Buffers {
     ) -> Result<SentRequest, String> {
         let mut costs = Vec::new();
         let reserves = reserves.map(|(ReservationStep { name, at_least, .. }, all)| {
-            let at_least: Vec<u64> = at_least.iter().map(|of| of.unwrap_or(u64::MAX)).collect();
+            let at_least: Vec<u64> =
+                at_least.iter().map(|amount| amount.unwrap_or(u64::MAX)).collect();
             let step;
             (step, costs) = handle.begin_reservation(request.costs, &at_least, None);
             (name, step, all)
@@ -385,8 +386,8 @@ impl Buffers {
 
     /// Units that are left in a limit that the last request was checked on.
     fn remaining(&self, handle: &Handle, limit: &str) -> Option<u64> {
-        let place = self.limits.iter().position(|index| is_of(handle, *index, limit))?;
-        self.details.readings.get(place).map(Reading::remaining)
+        let position = self.limits.iter().position(|index| is_of(handle, *index, limit))?;
+        self.details.readings.get(position).map(Reading::remaining)
     }
 
     fn render(&mut self, handle: &Handle, requester: Requester<'_>, sent: &SentRequest) {

@@ -262,7 +262,7 @@ impl<'t> Tokenizer<'t> {
         self.at
     }
 
-    /// What was taken from this place on.
+    /// What was taken from this position on.
     pub(super) fn text_from(&self, start: usize) -> &'t str {
         &self.text[start..self.at]
     }

@@ -89,7 +89,9 @@ pub(super) fn api(entry: &TomlEntry, errors: &mut Errors) -> Option<ApiText> {
         texts: Vec::new(),
         body: TextsByDenial::new(),
         body_type: BodyType::default(),
-        envoy: Arc::new(keys.take("envoy").map(|it| envoy::envoy(it, errors)).unwrap_or_default()),
+        envoy: Arc::new(
+            keys.take("envoy").map(|entry| envoy::envoy(entry, errors)).unwrap_or_default(),
+        ),
     };
     if let Some(entry) = keys.take("tiers") {
         api.tiers = tiers(&entry.node, errors);

@@ -98,7 +98,7 @@ pub(crate) struct ClassText {
     pub(crate) routes: Vec<RouteText>,
 }
 
-/// A route, with its place in the text.
+/// A route, with its location in the text.
 #[derive(Debug)]
 pub(crate) struct RouteText {
     pub(crate) text: Text,

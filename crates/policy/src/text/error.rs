@@ -1,4 +1,4 @@
-//! Errors in a policy, shown at their place in the text.
+//! Errors in a policy, shown at their location in the text.
 //!
 //! The compiler collects all errors of all sources, and reports them together. Only this file uses
 //! `annotate-snippets`.
@@ -71,7 +71,7 @@ impl LoadErrors {
         self.errors.iter()
     }
 
-    /// Each error with its line of the source, and marks under the place. Without colour.
+    /// Each error with its line of the source, and marks under the location. Without colour.
     pub fn render_plain(&self) -> String {
         self.render(&Renderer::plain())
     }
@@ -143,7 +143,7 @@ pub(crate) struct Errors {
     pub(crate) has_tolerated: bool,
 }
 
-/// An error or a warning with its place, and how to fix it.
+/// An error or a warning with its location, and how to fix it.
 type Finding = (Span, ErrorCode, String, Option<String>);
 
 impl Errors {
@@ -244,7 +244,7 @@ pub(crate) fn line_and_column(text: &str, at: usize) -> (usize, usize) {
 }
 
 /// The line on which a span begins, and the part of the span on that line. Marks under several
-/// lines would hide the place. A BOM and the CR of a CRLF are no part of a line.
+/// lines would hide the location. A BOM and the CR of a CRLF are no part of a line.
 fn line_and_range(text: &str, span: Span) -> (&str, core::ops::Range<usize>) {
     let start = text.floor_char_boundary(span.start as usize);
     let end = text.floor_char_boundary(span.end as usize).max(start);
@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn a_place_inside_a_character_or_after_the_end_can_be_shown() {
+    fn a_location_inside_a_character_or_after_the_end_can_be_shown() {
         let text = "é = 'ü'";
         for start in 0..12 {
             for end in start..14 {

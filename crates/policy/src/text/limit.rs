@@ -275,7 +275,9 @@ pub(super) fn limit(
         QuotaText::Windows(windows) => windows.len(),
         QuotaText::Unlimited | QuotaText::Blocked | QuotaText::Zero => 1,
     };
-    if let Some(entry) = block_entry.filter(|_| quotas.leaves().iter().any(|of| windows(of) > 1)) {
+    if let Some(entry) =
+        block_entry.filter(|_| quotas.leaves().iter().any(|leaf| windows(leaf) > 1))
+    {
         let message = "`block` beside several windows";
         let help = "after a block all units are back, so give each window a limit of its own";
         errors.push_with_help(ErrorCode::Misplaced, entry.key.span, message, help);

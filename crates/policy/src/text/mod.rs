@@ -1,5 +1,5 @@
 //! Reads the policy language: TOML text becomes a typed [`Document`](document), and every
-//! error has its place in the text.
+//! error has its location in the text.
 
 pub(crate) mod amount;
 pub(crate) mod api;

@@ -163,7 +163,7 @@ impl QuotaContext {
             }
             (Kind::Calendar, WindowKind::Period(period)) => PERIODS
                 .iter()
-                .find(|(_, of)| *of as u8 == period)
+                .find(|(_, known)| *known as u8 == period)
                 .and_then(|(_, period)| calendar_quota(UNLIMITED, *period).ok()),
             (Kind::Level, _) => Quota::level(UNLIMITED).ok(),
             _ => None,
@@ -321,7 +321,7 @@ impl fmt::Display for CalendarRate {
     }
 }
 
-/// Reads what is between commas. Each result comes with its place in the text.
+/// Reads what is between commas. Each result comes with its location in the text.
 fn list<T>(
     text: &str,
     read: impl Fn(&mut Tokenizer<'_>) -> Result<T, ValueTextError>,
@@ -629,7 +629,7 @@ mod tests {
         }
 
         #[test]
-        fn no_text_panics_and_errors_have_their_place_in_it(text in "[0-9a-zMB/., _éµ]{0,24}|([0-9,_.]{1,6}|/|per| |min|burst|hours|MB|,){0,9}") {
+        fn no_text_panics_and_errors_have_their_location_in_it(text in "[0-9a-zMB/., _éµ]{0,24}|([0-9,_.]{1,6}|/|per| |min|burst|hours|MB|,){0,9}") {
             for measure in [Measure::Count, Measure::Bytes, Measure::Seconds, Measure::Millis] {
                 let results = KINDS.map(|kind| context(kind, measure).read(&text).err());
                 for error in results.into_iter().flatten().chain(read_duration(&text).err()) {

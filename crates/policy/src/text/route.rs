@@ -104,7 +104,7 @@ impl Route {
     }
 
     /// The position of the segment with this name, from 0.
-    pub(crate) fn place_of(&self, name: &str) -> Option<usize> {
+    pub(crate) fn position_of(&self, name: &str) -> Option<usize> {
         let is_called =
             |segment: &PathSegment| matches!(segment, PathSegment::Any(known) if known == name);
         self.segments.iter().position(is_called)

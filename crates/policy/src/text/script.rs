@@ -180,7 +180,10 @@ fn step(node: &TomlNode, before: Nanos, errors: &mut Errors) -> Option<StepText>
     let sends = matches!(action, Some(ActionText::Send { .. }));
     let reports = matches!(action, Some(ActionText::Report { .. }));
     for (key, given) in [
-        ("reserve", reservation.as_ref().is_some_and(|it| it.verb == Verb::Reserve)),
+        (
+            "reserve",
+            reservation.as_ref().is_some_and(|reservation| reservation.verb == Verb::Reserve),
+        ),
         ("expect", expect.is_some()),
         ("status", status.is_some()),
         ("body", body.is_some()),

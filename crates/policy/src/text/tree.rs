@@ -1,4 +1,4 @@
-//! Reads TOML into a tree in which every key and value has its place in the text.
+//! Reads TOML into a tree in which every key and value has its location in the text.
 //!
 //! Only this file uses the crate `toml`.
 
@@ -7,7 +7,7 @@ use toml::de::{DeTable, DeValue};
 use super::code::ErrorCode;
 use super::error::{Errors, Span};
 
-/// A value and its place.
+/// A value and its location.
 #[derive(Clone, Debug)]
 pub(crate) struct TomlNode {
     pub(crate) span: Span,
@@ -50,12 +50,12 @@ impl TomlValue {
     }
 }
 
-/// A string and its place.
+/// A string and its location.
 #[derive(Clone, Debug)]
 pub(crate) struct Text {
     pub(crate) value: String,
     pub(crate) span: Span,
-    /// The place of its first character. `None` if the string has escapes: then a position in the
+    /// The location of its first character. `None` if the string has escapes: then a position in the
     /// value is not the same position in the source.
     verbatim_at: Option<u32>,
     /// The positions in the value of each LF that is a CRLF in the source.
@@ -68,12 +68,12 @@ impl Text {
         Self { value, span, verbatim_at: None, crlf_at: Vec::new() }
     }
 
-    /// A part of the string, at the same place.
+    /// A part of the string, at the same location.
     pub(crate) fn part_named(&self, part: &str) -> Self {
         Self { value: part.to_owned(), ..self.clone() }
     }
 
-    /// The place of a part of the string. If the string has escapes, it is the place of the whole.
+    /// The location of a part of the string. If the string has escapes, it is the location of the whole.
     pub(crate) fn span_of(&self, part: core::ops::Range<usize>) -> Span {
         let offset = |at: usize| with_crs(at, &self.crlf_at) as u32;
         match self.verbatim_at {
@@ -257,12 +257,12 @@ fn check_inline_node(text: &str, node: &TomlNode, errors: &mut Errors) {
     }
 }
 
-/// The places of an inline table's values, also under dotted keys, in the order of the text.
+/// The locations of an inline table's values, also under dotted keys, in the order of the text.
 fn values_within(table: &TomlTable) -> Vec<Span> {
     let mut spans = Vec::new();
     for entry in &table.entries {
         match &entry.node.value {
-            // The table of a dotted key has the same place as the key.
+            // The table of a dotted key has the same location as the key.
             TomlValue::Table(inner) if entry.node.span == entry.key.span => {
                 spans.extend(values_within(inner));
             }

@@ -94,7 +94,7 @@ fn is_range(value: &str) -> bool {
 /// Warns of limits that a `delay` would make behave unexpectedly. Limits for different routes, or
 /// for different classes, count as apart.
 pub(super) fn check_delays(limits: &[LimitText], errors: &mut Errors) {
-    for (place, limit) in limits.iter().enumerate() {
+    for (position, limit) in limits.iter().enumerate() {
         let Some(delay) = limit.delay else { continue };
         let meets = |other: &&LimitText| match (&limit.on, &other.on) {
             (Some(one), Some(other)) => {
@@ -104,9 +104,13 @@ pub(super) fn check_delays(limits: &[LimitText], errors: &mut Errors) {
         };
         let differs = |other: &&LimitText| {
             other.delay.is_some()
-                && !other.per.iter().map(|it| &it.value).eq(limit.per.iter().map(|it| &it.value))
+                && !other
+                    .per
+                    .iter()
+                    .map(|part| &part.value)
+                    .eq(limit.per.iter().map(|part| &part.value))
         };
-        let earlier = || limits[..place].iter().filter(meets);
+        let earlier = || limits[..position].iter().filter(meets);
         if let Some(other) = earlier().find(differs) {
             let message = format!(
                 "a request that waits at this limit or at `{}` holds up the queues of both",
@@ -114,7 +118,9 @@ pub(super) fn check_delays(limits: &[LimitText], errors: &mut Errors) {
             );
             let help = "they differ in `per`, so one caller can have others delayed or denied: give only one a `delay`";
             errors.warn(ErrorCode::Misplaced, limit.name.span, message, help);
-        } else if let Some(other) = earlier().find(|of| of.delay.is_some_and(|it| it != delay)) {
+        } else if let Some(other) =
+            earlier().find(|other| other.delay.is_some_and(|its_delay| its_delay != delay))
+        {
             let (short, long) =
                 if other.delay < limit.delay { (other, limit) } else { (limit, other) };
             let message = format!(
@@ -124,8 +130,9 @@ pub(super) fn check_delays(limits: &[LimitText], errors: &mut Errors) {
             let help = "give both the same `delay`, or give only one a `delay`";
             errors.warn(ErrorCode::Misplaced, limit.name.span, message, help);
         }
-        let is_short =
-            |of: &&LimitText| of.kind == Kind::Concurrent && of.quota_context.lease <= delay;
+        let is_short = |other: &&LimitText| {
+            other.kind == Kind::Concurrent && other.quota_context.lease <= delay
+        };
         if let Some(other) = limits.iter().filter(meets).find(is_short) {
             let message =
                 format!("a permit of `{}` can end while its request waits", other.name.value);

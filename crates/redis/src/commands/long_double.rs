@@ -67,7 +67,7 @@ impl LongDouble {
     /// At most the steps of reading a text as a number of any kind.
     pub(super) fn parse_steps(text: &[u8]) -> usize {
         let has_long_power =
-            text.iter().rev().skip(4).take(TEXT_BYTES_MAX).any(|of| of | 32 == b'e');
+            text.iter().rev().skip(4).take(TEXT_BYTES_MAX).any(|byte| byte | 32 == b'e');
         text.len() + if has_long_power { 1500 } else { 0 }
     }
 
@@ -111,7 +111,7 @@ impl LongDouble {
     fn plus(self, other: Self) -> Self {
         let is_larger = (self.exponent, self.mantissa) >= (other.exponent, other.mantissa);
         let (large, small) = if is_larger { (self, other) } else { (other, self) };
-        let [one, two] = [large, small].map(|of| u128::from(of.mantissa) << 63);
+        let [one, two] = [large, small].map(|number| u128::from(number.mantissa) << 63);
         let two = shift_to_odd(two, large.exponent.abs_diff(small.exponent));
         let bits = if large.is_negative == small.is_negative { one + two } else { one - two };
         Self::rounded(large.is_negative, bits, large.exponent - 63)
@@ -158,7 +158,7 @@ fn parse_power(text: &str) -> Option<i32> {
 /// The product as bits and a binary exponent. `None`: it is out of range.
 fn times_power_of_ten(mut bits: u128, power: i32) -> Option<(u128, i32)> {
     const FIVES: u32 = 8;
-    let mut left = Some(power.unsigned_abs()).filter(|of| *of < 5000)?;
+    let mut left = Some(power.unsigned_abs()).filter(|power| *power < 5000)?;
     let mut exponent = power;
     while left > 0 {
         let factor = 5_u128.pow(left.min(FIVES));

@@ -206,6 +206,7 @@ pub fn call(draft: &mut Draft<'_>, words: &[&[u8]]) -> Replied {
 
 /// If Redis has a command that a limiter does without, the name of its family, such as "streams".
 pub fn left_out(name: &[u8]) -> Option<&'static str> {
-    let has = |names: &str| names.split(' ').any(|of| name.eq_ignore_ascii_case(of.as_bytes()));
+    let has =
+        |names: &str| names.split(' ').any(|known| name.eq_ignore_ascii_case(known.as_bytes()));
     LEFT_OUT.into_iter().find(|(_, names)| has(names)).map(|(family, _)| family)
 }

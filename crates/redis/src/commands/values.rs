@@ -100,9 +100,14 @@ impl ReplySize {
     }
 
     /// Counts the items in a range.
-    pub(super) fn add_range(&mut self, draft: &mut Draft, key: KeyId, of: Range<usize>) -> Checked {
-        self.add(draft, of.len(), 0)?;
-        let bytes = draft.items(key).range(of).map(<[u8]>::len).sum();
+    pub(super) fn add_range(
+        &mut self,
+        draft: &mut Draft,
+        key: KeyId,
+        range: Range<usize>,
+    ) -> Checked {
+        self.add(draft, range.len(), 0)?;
+        let bytes = draft.items(key).range(range).map(<[u8]>::len).sum();
         self.add(draft, 0, bytes)
     }
 
@@ -119,9 +124,13 @@ pub(super) fn copy(draft: &mut Draft, key: KeyId, at: usize) -> Checked<Reply> {
 }
 
 /// The items in a range as the elements of a reply.
-pub(super) fn copy_range(draft: &mut Draft, key: KeyId, of: Range<usize>) -> Checked<Vec<Reply>> {
-    ReplySize::default().add_range(draft, key, of.clone())?;
-    Ok(draft.items(key).range(of).map(bulk).collect())
+pub(super) fn copy_range(
+    draft: &mut Draft,
+    key: KeyId,
+    range: Range<usize>,
+) -> Checked<Vec<Reply>> {
+    ReplySize::default().add_range(draft, key, range.clone())?;
+    Ok(draft.items(key).range(range).map(bulk).collect())
 }
 
 pub(super) fn bulk(bytes: &[u8]) -> Reply {

@@ -143,7 +143,7 @@ impl Known {
         }
         if program == Program::Spring {
             // The frozen program has one key, so the bytes of the call do not have this one.
-            call.names[1] = keys.get(1).filter(|of| **of != keys[0]).copied().unwrap_or_default();
+            call.names[1] = keys.get(1).filter(|key| **key != keys[0]).copied().unwrap_or_default();
         }
         for (number, source) in call.numbers.iter_mut().zip(sources) {
             *number = source.read(|index| arguments.get(index - 1).copied().unwrap_or_default())?;
@@ -153,7 +153,9 @@ impl Known {
 }
 
 fn prefix(pattern: &[u8]) -> Result<&[u8], CallError> {
-    let prefix = pattern.strip_suffix(b"*").filter(|of| !of.iter().any(|it| b"*?[\\".contains(it)));
+    let prefix = pattern
+        .strip_suffix(b"*")
+        .filter(|prefix| !prefix.iter().any(|byte| b"*?[\\".contains(byte)));
     prefix.ok_or_else(|| CallError::NotAPrefix(shown(pattern)))
 }
 
@@ -165,7 +167,8 @@ impl Argument {
             found: shown(argument(index)),
         };
         let parsed = |index| core::str::from_utf8(argument(index)).ok()?.parse::<f64>().ok();
-        let float = |at| parsed(at).filter(|of| !of.is_nan()).ok_or_else(|| wrong(at, "a number"));
+        let float =
+            |at| parsed(at).filter(|number| !number.is_nan()).ok_or_else(|| wrong(at, "a number"));
         Ok(match self {
             Whole(index) => match parsed(index) {
                 Some(number) if number == number as i64 as f64 => number as i64,
@@ -188,7 +191,7 @@ pub(super) fn note(
     out: &mut Vec<u8>,
 ) {
     let name = call.names[usize::from(call.program == Program::SlidingWindow)];
-    match usage.filter(|of| is_done && (of.is_denied || of.used > of.quota / 2)) {
+    match usage.filter(|usage| is_done && (usage.is_denied || usage.used > usage.quota / 2)) {
         Some(usage) => Note::Used(call.project, usage, name).encode(out),
         None if call.program.counts_request() => Note::Counted(call.project, is_done).encode(out),
         None => {}

@@ -34,8 +34,8 @@ pub(crate) fn run(call: &Call<'_>, draft: &mut Draft<'_>) -> (Reply, Option<Quot
             let other = if program.keys() == 2 { draft.open(call.names[1]) } else { key };
             count(&mut Keys(draft), [key, other], call).inspect(|(_, usage)| {
                 if let Some(quota) = usage.and_then(|usage| u64::try_from(usage.quota).ok()) {
-                    for of in [key, other] {
-                        draft.set_label(of, Some(quota), None);
+                    for opened in [key, other] {
+                        draft.set_label(opened, Some(quota), None);
                     }
                 }
             })

@@ -114,9 +114,14 @@ impl<'a> Lua<'a> {
     }
 
     /// Sets a field of a table to what a slot has.
-    pub(super) fn put_copy(&mut self, table: Slot, name: &str, of: Slot) -> Result<(), Failure> {
+    pub(super) fn put_copy(
+        &mut self,
+        table: Slot,
+        name: &str,
+        source: Slot,
+    ) -> Result<(), Failure> {
         self.push(Value::Text(name.as_bytes()))?;
-        self.push_copy(of)?;
+        self.push_copy(source)?;
         self.set(table)
     }
 
@@ -132,7 +137,7 @@ impl<'a> Lua<'a> {
         self.spend(1 + bytes / BYTES_PER_STEP)
     }
 
-    /// Adds to a buffer, within the budget. A buffer may have twice the room that it uses.
+    /// Adds to a buffer, within the budget. A buffer may have twice the capacity that it uses.
     pub(super) fn append(&self, out: &mut Vec<u8>, bytes: &[u8]) -> Result<(), Failure> {
         self.meter().admits(2 * (out.len() + bytes.len()));
         self.spend(1 + bytes.len() / BYTES_PER_STEP)?;

@@ -43,8 +43,8 @@ pub(super) struct Interpreter {
     /// Their hashes, the oldest first.
     order: VecDeque<[u8; 40]>,
     script_bytes: usize,
-    /// The place of the next script, below [`SCRIPTS_MAX`].
-    next_place: u16,
+    /// The index of the next script, below [`SCRIPTS_MAX`].
+    next_index: u16,
     /// The memory after the last full collection.
     live_bytes: usize,
 }
@@ -108,7 +108,7 @@ impl Interpreter {
         installed.expect("the globals are always the same, and fit the budget");
         let live_bytes = machine.meter().used();
         let (scripts, order) = Default::default();
-        Self { machine, scripts, order, script_bytes: 0, next_place: 0, live_bytes }
+        Self { machine, scripts, order, script_bytes: 0, next_index: 0, live_bytes }
     }
 
     /// Finds a script by its hash, or compiles it.
@@ -126,9 +126,9 @@ impl Interpreter {
             .spend((STEPS_PER_RUN + length / COMPILED_BYTES_PER_STEP) as u64)
             .map_err(|_| CompileError::OverBudget)?;
         let header::Parts { is_read_only, code } = header::split(script.text)?;
-        let Self { machine, scripts, order, script_bytes, next_place, .. } = self;
+        let Self { machine, scripts, order, script_bytes, next_index, .. } = self;
         machine.enter(&mut Idle(budget), |lua| {
-            let kept = globals::KEPT + *next_place;
+            let kept = globals::KEPT + *next_index;
             let before = lua.meter().used();
             lua.push_compiled(code).map_err(|failure| match (failure, lua.get(lua.top())) {
                 (Failure::Thrown, Value::Text(text)) => CompileError::Syntax(quoted(text)),
@@ -149,7 +149,7 @@ impl Interpreter {
             scripts.insert(*script.hash, compiled);
             order.push_back(*script.hash);
             *script_bytes += bytes;
-            *next_place = (*next_place + 1) % SCRIPTS_MAX;
+            *next_index = (*next_index + 1) % SCRIPTS_MAX;
             Ok(compiled)
         })
     }

@@ -125,7 +125,9 @@ fn write_plain(lua: &Lua<'_>, value: Value<'_>, out: &mut Vec<u8>) -> Result<(),
 fn write_text(lua: &Lua<'_>, mut text: &[u8], out: &mut Vec<u8>) -> Result<(), Failure> {
     lua.spend(text.len() / 4)?;
     out.push(b'"');
-    while let Some(at) = text.iter().position(|of| of.is_ascii_control() || b"\"\\/".contains(of)) {
+    while let Some(at) =
+        text.iter().position(|byte| byte.is_ascii_control() || b"\"\\/".contains(byte))
+    {
         lua.append(out, &text[..at])?;
         let hex = |digit: u8| b"0123456789abcdef"[usize::from(digit)];
         match ESCAPES.iter().find(|(_, byte)| *byte == text[at]) {
@@ -278,7 +280,7 @@ impl Reader<'_> {
     }
 
     fn next(&mut self) -> Token {
-        self.at += self.text[self.at..].iter().take_while(|of| b" \t\r\n".contains(of)).count();
+        self.at += self.text[self.at..].iter().take_while(|byte| b" \t\r\n".contains(byte)).count();
         self.start = self.at;
         let rest = &self.text[self.at..];
         let (token, length) = match rest {
@@ -345,7 +347,7 @@ fn unicode(text: &[u8]) -> Option<char> {
 /// The number at the start of a text, and its length. Like C, this reads `+1`, `0x1f`, `inf` and `nan`.
 fn number(text: &[u8]) -> Option<(f64, usize)> {
     let sign = |at: usize| usize::from(matches!(text.get(at), Some(b'+' | b'-')));
-    let digits = |at: usize| text.iter().skip(at).take_while(|of| of.is_ascii_digit()).count();
+    let digits = |at: usize| text.iter().skip(at).take_while(|byte| byte.is_ascii_digit()).count();
     let has = |at: usize, word: &str| {
         text.get(at..at + word.len()).is_some_and(|part| part.eq_ignore_ascii_case(word.as_bytes()))
     };

@@ -43,7 +43,7 @@ const ALIGN: usize = 8;
 /// The registry has the handler of errors under this number. [`Lua::keep`] uses those above it.
 const HANDLER: c_int = 1;
 
-/// A place on the stack of the current function. Its first argument is at 1.
+/// A position on the stack of the current function. Its first argument is at 1.
 pub(super) type Slot = c_int;
 
 /// A function that scripts can call.
@@ -416,10 +416,10 @@ impl Lua<'_> {
     }
 
     /// Pushes what a slot has.
-    pub(super) fn push_copy(&self, of: Slot) -> Result<Slot, Failure> {
-        require((1..=self.top()).contains(&of))?;
+    pub(super) fn push_copy(&self, source: Slot) -> Result<Slot, Failure> {
+        require((1..=self.top()).contains(&source))?;
         // Safety: there is room, and the slot exists.
-        self.push_with(|state| unsafe { c::lua_pushvalue(state, of) })
+        self.push_with(|state| unsafe { c::lua_pushvalue(state, source) })
     }
 
     /// Pushes an element of a table.
@@ -537,11 +537,11 @@ impl Lua<'_> {
     }
 
     /// Takes a table, and makes it the metatable of a table, or of all strings.
-    pub(super) fn set_metatable(&mut self, of: Slot) -> Result<(), Failure> {
+    pub(super) fn set_metatable(&mut self, target: Slot) -> Result<(), Failure> {
         self.changes(self.takes(1)?)?;
-        require(matches!(self.get(of), Value::Table | Value::Text(_)))?;
+        require(matches!(self.get(target), Value::Table | Value::Text(_)))?;
         // Safety: both slots have the right types.
-        unsafe { c::lua_setmetatable(self.state, of) };
+        unsafe { c::lua_setmetatable(self.state, target) };
         Ok(())
     }
 

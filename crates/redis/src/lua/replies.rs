@@ -94,7 +94,7 @@ pub(super) fn from_value(lua: &mut Lua<'_>, at: Slot) -> Result<Reply, Failure> 
 }
 
 fn convert(lua: &mut Lua<'_>, at: Slot, depth: usize) -> Result<Reply, Failure> {
-    // A list may have twice the room that it uses.
+    // A list may have twice the capacity that it uses.
     lua.hold(2 * size_of::<Reply>())?;
     Ok(match lua.get(at) {
         Value::Text(text) => Reply::Bulk(copy(lua, text)?),

@@ -104,7 +104,7 @@ fn find(lua: &mut Lua<'_>) -> Returned {
     let pattern = pattern(lua)?;
     let from = start(lua, text)?;
     let is_plain =
-        lua.argument(4).is_true() || !pattern.iter().any(|of| b"^$*+?.([%-".contains(of));
+        lua.argument(4).is_true() || !pattern.iter().any(|byte| b"^$*+?.([%-".contains(byte));
     let found = if is_plain {
         find_plain(lua, text, lua.text(2)?, from)?
     } else {

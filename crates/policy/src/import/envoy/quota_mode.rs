@@ -64,7 +64,7 @@ fn overlap(first: &Rule, second: &Rule) -> Overlap {
     }
 
     let pairs = first.levels.iter().zip(&second.levels);
-    let shared = pairs.take_while(|(a, b)| a.key == b.key && a.place == b.place).count();
+    let shared = pairs.take_while(|(a, b)| a.key == b.key && a.position == b.position).count();
     let has_group = |levels: &[Level]| levels.iter().any(names_group);
     let first_rest = &first.levels[shared..];
     let second_rest = &second.levels[shared..];

@@ -76,7 +76,7 @@ fn jwt(headers: &[u8]) -> Result<Option<&[u8]>, Unclear> {
         // The gateway has verified only one of them.
         Some(token) if each().any(|other| bearer(other) != Some(token)) => Err(Unclear::Ambiguous),
         // Some gateways find a token in any scheme. Its header begins with `{"` in Base64.
-        None if has_parts(headers) && headers.windows(3).any(|it| it == b"eyJ") => {
+        None if has_parts(headers) && headers.windows(3).any(|bytes| bytes == b"eyJ") => {
             Err(Unclear::Unreadable)
         }
         token => Ok(token),

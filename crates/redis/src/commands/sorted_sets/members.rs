@@ -174,7 +174,8 @@ impl SortedSet {
         spend(draft, searching.min(reading))?;
         let items = draft.items(self.0);
         if searches {
-            let search = |of| items.partition_point(half.clone(), |item| member_of(item) < of);
+            let search =
+                |member| items.partition_point(half.clone(), |item| member_of(item) < member);
             let mut twins: Vec<_> = items.range(ranks).map(member_of).map(search).collect();
             twins.sort_unstable();
             return Ok(twins);

@@ -236,9 +236,10 @@ fn combine(draft: &mut Draft, words: Words, keep: Keep) -> Replied {
     sources.sort_by_key(|(_, length, ..)| *length);
     let mut scores = BTreeMap::new();
     for (items, length, is_plain, weight) in &sources {
-        for of in items.range(0..*length) {
-            spend(draft, search_steps(scores.len(), of) / 2)?;
-            let (member, score) = if *is_plain { (of, 1.0) } else { (member_of(of), score_of(of)) };
+        for item in items.range(0..*length) {
+            spend(draft, search_steps(scores.len(), item) / 2)?;
+            let (member, score) =
+                if *is_plain { (item, 1.0) } else { (member_of(item), score_of(item)) };
             let score = score * weight;
             let later = if keep == Keep::Any { or_zero(score) } else { score };
             (scores.entry(member))

@@ -25,7 +25,7 @@ pub(super) enum Order {
     Descending,
 }
 
-/// A place between two members.
+/// A position between two members.
 #[derive(Clone, Copy)]
 enum Cut<'a> {
     First,
@@ -47,13 +47,19 @@ impl<'a> Cut<'a> {
         match (by, word) {
             (By::Lex, b"-") => Ok([Self::First; 2]),
             (By::Lex, b"+") => Ok([Self::Last; 2]),
-            (By::Lex, [b'[', of @ ..]) => Ok([Self::BelowMember(of), Self::AboveMember(of)]),
-            (By::Lex, [b'(', of @ ..]) => Ok([Self::AboveMember(of), Self::BelowMember(of)]),
-            (By::Lex, _) => Err("ERR min or max not valid string range item"),
-            (_, [b'(', of @ ..]) => {
-                score(of).map(|of| [Self::AboveScore(of), Self::BelowScore(of)])
+            (By::Lex, [b'[', member @ ..]) => {
+                Ok([Self::BelowMember(member), Self::AboveMember(member)])
             }
-            (_, of) => score(of).map(|of| [Self::BelowScore(of), Self::AboveScore(of)]),
+            (By::Lex, [b'(', member @ ..]) => {
+                Ok([Self::AboveMember(member), Self::BelowMember(member)])
+            }
+            (By::Lex, _) => Err("ERR min or max not valid string range item"),
+            (_, [b'(', bound @ ..]) => {
+                score(bound).map(|bound| [Self::AboveScore(bound), Self::BelowScore(bound)])
+            }
+            (_, bound) => {
+                score(bound).map(|bound| [Self::BelowScore(bound), Self::AboveScore(bound)])
+            }
         }
     }
 
@@ -62,10 +68,14 @@ impl<'a> Cut<'a> {
         match self {
             Self::First | Self::BelowScore(f64::NEG_INFINITY) => Ok(0),
             Self::Last | Self::AboveScore(f64::INFINITY) => Ok(set.len(draft)),
-            Self::BelowScore(of) => set.count_while(draft, b"", |item| score_of(item) < of),
-            Self::AboveScore(of) => set.count_while(draft, b"", |item| score_of(item) <= of),
-            Self::BelowMember(of) => set.count_while(draft, of, |item| member_of(item) < of),
-            Self::AboveMember(of) => set.count_while(draft, of, |item| member_of(item) <= of),
+            Self::BelowScore(bound) => set.count_while(draft, b"", |item| score_of(item) < bound),
+            Self::AboveScore(bound) => set.count_while(draft, b"", |item| score_of(item) <= bound),
+            Self::BelowMember(bound) => {
+                set.count_while(draft, bound, |item| member_of(item) < bound)
+            }
+            Self::AboveMember(bound) => {
+                set.count_while(draft, bound, |item| member_of(item) <= bound)
+            }
         }
     }
 }
@@ -136,7 +146,8 @@ pub(super) fn list(draft: &mut Draft, words: Words, form: Option<(By, Order)>) -
     }
     let (set, mut ranks) = select(draft, words, by, order)?;
     if by != By::Rank {
-        let [offset, limit] = [offset, limit].map(|of| usize::try_from(of).unwrap_or(usize::MAX));
+        let [offset, limit] =
+            [offset, limit].map(|number| usize::try_from(number).unwrap_or(usize::MAX));
         ranks = order.part(ranks, offset..offset.saturating_add(limit));
     }
     let listing = Listing { is_reversed: order == Order::Descending, has_scores };
