@@ -28,8 +28,10 @@ impl Ahead {
     }
 
     /// Whether a key of the store is about to be cleared.
-    pub(super) fn clears(&self, key: (u8, &[u8])) -> bool {
-        self.clears.iter().any(|(_, database, prefix)| is_cleared(*database, prefix, key.0, key.1))
+    pub(super) fn clears(&self, entry: &StoreEntry) -> bool {
+        self.clears.iter().any(|(_, database, prefix)| {
+            is_cleared(*database, prefix, entry.database(), entry.name())
+        })
     }
 
     /// The bytes that the store is about to gain.

@@ -108,9 +108,11 @@ pub struct Draft<'a> {
 
 impl<'a> Draft<'a> {
     pub(super) fn new(
-        (state, ahead): (&'a State, &'a Ahead),
+        state: &'a State,
+        ahead: &'a Ahead,
         buffers: &'a mut Buffers,
-        (now, clock): (Now, &'a dyn Fn() -> Now),
+        now: Now,
+        clock: &'a dyn Fn() -> Now,
         budget: Budget,
     ) -> Self {
         if buffers.names.capacity() + buffers.keys.capacity() * KEY_BYTES > NAME_BYTES_MAX {
@@ -181,8 +183,7 @@ impl<'a> Draft<'a> {
             self.buffers.keys[at].value.take_if(|value| value.items.is_empty());
             return KeyId(at);
         }
-        let stored =
-            || store.get(place, database, name).filter(|entry| !self.ahead.clears(id_of(entry)));
+        let stored = || store.get(place, database, name).filter(|entry| !self.ahead.clears(entry));
         let entry =
             self.ahead.get(place).unwrap_or_else(stored).filter(|entry| self.is_visible(entry));
         let before = entry.map(|entry| (entry.bytes(), entry.expires_at()));
@@ -250,13 +251,13 @@ impl<'a> Draft<'a> {
     pub(super) fn peek(&self, database: u8, name: &[u8]) -> Option<StoreEntry> {
         let store = self.state.store();
         let place = store.place(database, name);
-        let stored =
-            || store.get(place, database, name).filter(|entry| !self.ahead.clears(id_of(entry)));
+        let stored = || store.get(place, database, name).filter(|entry| !self.ahead.clears(entry));
         self.ahead.get(place).unwrap_or_else(stored).filter(|entry| self.is_visible(entry)).cloned()
     }
 
     fn is_visible(&self, entry: &StoreEntry) -> bool {
-        let (own_database, name) = id_of(entry);
+        let own_database = entry.database();
+        let name = entry.name();
         let clears =
             |(database, prefix): &(u8, Vec<u8>)| is_cleared(*database, prefix, own_database, name);
         entry.is_live(self.now.time) && !self.clears.iter().any(clears)
@@ -346,7 +347,7 @@ impl<'a> Draft<'a> {
         if range.len() == value.items.len() {
             *splices = None;
         }
-        for out in splices.iter_mut() {
+        if let Some(out) = splices {
             encode_splice(out, range.clone(), items.clone());
         }
         value.items.splice_repeated(range, items);
@@ -360,9 +361,12 @@ impl<'a> Draft<'a> {
     /// for each item of the key.
     pub fn remove_all(&mut self, key: KeyId, indexes: &[usize]) {
         let from = self.buffers.keys[key.0].splices.as_ref().map_or(0, Vec::len);
-        ranges_backwards(indexes).for_each(|range| self.splice(key, range, &[]));
-        let splices = self.buffers.keys[key.0].splices.iter_mut();
-        splices.for_each(|splices| shorten_removals(splices, from, indexes));
+        for range in ranges_backwards(indexes) {
+            self.splice(key, range, &[]);
+        }
+        if let Some(splices) = &mut self.buffers.keys[key.0].splices {
+            shorten_removals(splices, from, indexes);
+        }
     }
 
     /// Changes the kind of an existing key, and keeps the rest.
@@ -438,14 +442,16 @@ impl<'a> Draft<'a> {
             steps += 4;
             let place = || self.state.store().place(entry.database(), entry.name());
             if is_shown(&entry)
-                && !self.ahead.clears(id_of(entry))
+                && !self.ahead.clears(entry)
                 && (newer.is_empty() || !newer.contains_key(&place()))
             {
                 show(entry.name());
             }
         }
         steps += newer.len() * 4 + keys.len() / 8;
-        newer.into_values().flatten().for_each(show);
+        for name in newer.into_values().flatten() {
+            show(name);
+        }
         self.spend(steps);
     }
 
@@ -466,9 +472,11 @@ impl<'a> Draft<'a> {
             let OpenKey { place, database, name, value, before, splices, .. } = key;
             let value = value.filter(|value| !value.items.is_empty());
             let is_deleted = value.is_none();
-            let mut value = value.unwrap_or_else(|| {
-                let (items, label) = Default::default();
-                Value { kind: Kind::String, items, expires_at: NEVER, label }
+            let mut value = value.unwrap_or_else(|| Value {
+                kind: Kind::String,
+                items: Items::default(),
+                expires_at: NEVER,
+                label: Label::default(),
             });
             if self.project != 0 {
                 value.label.project = self.project;
@@ -485,10 +493,6 @@ impl<'a> Draft<'a> {
     }
 }
 
-fn id_of(entry: &StoreEntry) -> (u8, &[u8]) {
-    (entry.database(), entry.name())
-}
-
 /// A store of its own, for tests of commands and scripts.
 #[cfg(any(test, fuzzing))]
 pub(super) fn with_draft<T>(state: &State, now: Now, run: impl FnOnce(&mut Draft<'_>) -> T) -> T {
@@ -496,12 +500,14 @@ pub(super) fn with_draft<T>(state: &State, now: Now, run: impl FnOnce(&mut Draft
     let mut buffers = Buffers::default();
     let mut changes = Vec::new();
     let clock = || now;
-    let mut draft = Draft::new((state, &ahead), &mut buffers, (now, &clock), Budget::full());
+    let mut draft = Draft::new(state, &ahead, &mut buffers, now, &clock, Budget::full());
     draft.sizes = Sizes::SMALL;
     let result = run(&mut draft);
     draft.finish(&mut changes);
     let mut store = state.store_mut();
-    draft.clears.iter().for_each(|(database, prefix)| _ = store.clear(*database, prefix));
+    for (database, prefix) in &draft.clears {
+        store.clear(*database, prefix);
+    }
     for change in changes {
         change.make(&mut store);
     }

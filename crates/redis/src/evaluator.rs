@@ -49,6 +49,49 @@ struct Chain {
     valid_until: i64,
 }
 
+/// What the changes of a unit ask of the store's memory, in bytes.
+struct Demand {
+    /// How much the store would grow.
+    growth: u64,
+    /// The store takes changes that make it grow only while it is smaller than this.
+    capacity: u64,
+}
+
+impl Demand {
+    #[inline(always)]
+    fn new(changes: &[Change], is_known: bool, bytes_max: u64) -> Self {
+        let mut growth = 0;
+        let mut has_new_key = false;
+        for Change { entry, before, is_deleted, .. } in changes {
+            // Scripts have a maximum of their own.
+            if entry.database() != DATABASES {
+                growth += if *is_deleted { 0 } else { entry.bytes() as i64 };
+                growth -= before.map_or(0, |(bytes, _)| bytes as i64);
+                has_new_key |= before.is_none() && !is_deleted;
+            }
+        }
+
+        let growth = u64::try_from(growth).unwrap_or(0);
+        let capacity = match (has_new_key, is_known) {
+            (true, false) => bytes_for_new_keys(bytes_max),
+            (false, _) if growth <= SLIGHT_BYTES => bytes_max.saturating_add(bytes_max / 16),
+            _ => bytes_max,
+        };
+        Self { growth, capacity }
+    }
+}
+
+/// Appends what a unit does to the effects of a record.
+#[inline(always)]
+fn encode_effects(clears: &[(u8, Vec<u8>)], changes: &[Change], effects: &mut Vec<u8>) {
+    for (database, prefix) in clears {
+        effects::encode_clear(effects, *database, prefix);
+    }
+    for change in changes {
+        change.encode(effects);
+    }
+}
+
 /// Evaluates all requests of a single node, or those of a leader in one term.
 pub struct Evaluator {
     /// `None` on a single node.
@@ -64,14 +107,13 @@ pub struct Evaluator {
 impl Evaluator {
     /// For a node without a cluster.
     pub fn alone() -> Self {
-        let (chain, ahead, buffers, changes, latest) = Default::default();
         Self {
-            chain,
-            ahead,
+            chain: None,
+            ahead: Ahead::default(),
             watches: Watches::new(0),
-            buffers,
-            changes,
-            latest,
+            buffers: Buffers::default(),
+            changes: Vec::new(),
+            latest: Timestamp::default(),
             sizes: Sizes::DEFAULT,
         }
     }
@@ -103,13 +145,14 @@ impl Evaluator {
         out: &mut Vec<u8>,
     ) -> Option<u64> {
         let Some(chain) = &mut self.chain else {
-            return self.evaluate_units(state, (request, bytes_max), (clock, effort), out);
+            return self.evaluate_units(state, request, bytes_max, clock, effort, out);
         };
         let (applied, refused) = state.store().links();
         if chain.last == 0 || refused >= chain.first {
             // All records behind a refused one are refused too, and their requests come again.
             chain.next = chain.next.max(applied.max(refused) + 1);
-            (chain.last, chain.first) = (applied, chain.next);
+            chain.last = applied;
+            chain.first = chain.next;
             self.ahead = Ahead::default();
         }
         self.ahead.note_applied(applied);
@@ -117,8 +160,7 @@ impl Evaluator {
         let mut steps = 0;
         // The first record of a cluster is empty. Calls of older nodes may change keys until it is applied.
         if applied > 0 {
-            steps =
-                self.evaluate_units(state, (request, bytes_max), (clock, effort), &mut answer)?;
+            steps = self.evaluate_units(state, request, bytes_max, clock, effort, &mut answer)?;
         }
         let chain = self.chain.as_mut()?;
         let effects = core::mem::take(&mut chain.effects);
@@ -134,8 +176,10 @@ impl Evaluator {
     fn evaluate_units(
         &mut self,
         state: &State,
-        (request, bytes_max): (&[u8], u64),
-        (clock, effort): (&dyn Fn() -> Now, Effort),
+        request: &[u8],
+        bytes_max: u64,
+        clock: &dyn Fn() -> Now,
+        effort: Effort,
         answer: &mut Vec<u8>,
     ) -> Option<u64> {
         let begin = answer.len();
@@ -146,8 +190,7 @@ impl Evaluator {
             let now = now.after(self.latest.since(now.time));
             self.latest = now.time;
             let budget = if effort == Effort::Quick { Budget::quick() } else { Budget::full() };
-            let mut draft =
-                Draft::new((state, &self.ahead), &mut self.buffers, (now, clock), budget);
+            let mut draft = Draft::new(state, &self.ahead, &mut self.buffers, now, clock, budget);
             draft.script_bytes_max = scripts::bytes_max(bytes_max);
             draft.sizes = self.sizes;
             let from = answer.len();
@@ -164,7 +207,7 @@ impl Evaluator {
                     let is_known = draft.finish(&mut self.changes);
                     let clears = draft.clears;
                     let done =
-                        self.commit(state, &clears, (is_known, bytes_max), answer.len() - from);
+                        self.commit(state, &clears, is_known, bytes_max, answer.len() - from);
                     self.changes.clear();
                     // A node finds the count of a clear by its being the last one.
                     steps += if clears.is_empty() { 0 } else { ANSWER_STEPS };
@@ -190,38 +233,19 @@ impl Evaluator {
         &mut self,
         state: &State,
         clears: &[(u8, Vec<u8>)],
-        (is_known, bytes_max): (bool, u64),
+        is_known: bool,
+        bytes_max: u64,
         answer_bytes: usize,
     ) -> Result<(), Refusal> {
         let is_leader = self.chain.is_some();
         let mut unused = Vec::new();
         let effects = self.chain.as_mut().map_or(&mut unused, |chain| &mut chain.effects);
         let from = effects.len();
-        let mut growth = 0;
-        let mut has_new_key = false;
-        for Change { entry, before, is_deleted, .. } in &self.changes {
-            // Scripts have a maximum of their own.
-            if entry.database() != DATABASES {
-                growth += if *is_deleted { 0 } else { entry.bytes() as i64 };
-                growth -= before.map_or(0, |(bytes, _)| bytes as i64);
-                has_new_key |= before.is_none() && !is_deleted;
-            }
-        }
+        let Demand { growth, capacity } = Demand::new(&self.changes, is_known, bytes_max);
 
         if is_leader {
-            for (database, prefix) in clears.iter() {
-                effects::encode_clear(effects, *database, prefix);
-            }
-            for change in self.changes.iter() {
-                change.encode(effects);
-            }
+            encode_effects(clears, &self.changes, effects);
         }
-        let growth = u64::try_from(growth).unwrap_or(0);
-        let capacity = match (has_new_key, is_known) {
-            (true, false) => bytes_for_new_keys(bytes_max),
-            (false, _) if growth <= SLIGHT_BYTES => bytes_max.saturating_add(bytes_max / 16),
-            _ => bytes_max,
-        };
         let output_max = if is_leader { OUTPUT_BYTES_MAX } else { BYTES_MAX };
         if answer_bytes + effects.len() - from > output_max {
             effects.truncate(from);
@@ -230,6 +254,7 @@ impl Evaluator {
         if clears.is_empty() && self.changes.is_empty() {
             return Ok(());
         }
+
         let mut store = state.store_mut();
         if !is_leader {
             store.advance(self.latest);
@@ -239,26 +264,32 @@ impl Evaluator {
             effects.truncate(from);
             return Err(Refusal::Full(bytes_max));
         }
-        for (database, _) in clears.iter() {
+
+        for (database, _) in clears {
             self.watches.note_clear(*database);
         }
-        for change in self.changes.iter() {
+        for change in &self.changes {
             self.watches.note_change(change.place);
         }
         let Some(chain) = &mut self.chain else {
-            clears.iter().for_each(|(database, prefix)| _ = store.clear(*database, prefix));
+            for (database, prefix) in clears {
+                store.clear(*database, prefix);
+            }
             for change in self.changes.drain(..) {
                 change.make(&mut store);
             }
             return Ok(());
         };
+
         drop(store);
-        for (database, prefix) in clears.iter() {
+        for (database, prefix) in clears {
             self.ahead.clear(chain.next, *database, prefix);
         }
         self.ahead.grow(chain.next, growth);
         for Change { place, entry, is_deleted, before, splices } in self.changes.drain(..) {
-            if let (Some(_), Some((_, expires_at))) = (splices, before) {
+            if splices.is_some()
+                && let Some((_, expires_at)) = before
+            {
                 chain.valid_until = chain.valid_until.min(expires_at);
             }
             self.ahead.put(chain.next, place, (!is_deleted).then_some(entry));

@@ -49,8 +49,11 @@ impl Reply {
     /// Appends the reply's bytes.
     pub fn write(&self, version: Version, out: &mut Vec<u8>) {
         let is_three = version == Version::Three;
-        let all =
-            |list: &[Self], out: &mut Vec<u8>| list.iter().for_each(|of| of.write(version, out));
+        let all = |list: &[Self], out: &mut Vec<u8>| {
+            for reply in list {
+                reply.write(version, out);
+            }
+        };
         match self {
             Self::NullArray if !is_three => out.extend_from_slice(b"*-1\r\n"),
             Self::Null | Self::NullArray => null(out, version),
@@ -209,7 +212,7 @@ pub fn bulk(out: &mut Vec<u8>, bytes: &[u8]) {
 /// A bulk string that is made of several texts.
 pub fn joined(out: &mut Vec<u8>, parts: &[&str]) {
     head(out, b'$', parts.iter().map(|part| part.len()).sum());
-    for part in parts.iter() {
+    for part in parts {
         out.extend_from_slice(part.as_bytes());
     }
     out.extend_from_slice(b"\r\n");

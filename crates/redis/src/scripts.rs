@@ -80,7 +80,7 @@ impl<'a> Evaluation<'a> {
         }
         draft.project = call.project;
         let (reply, usage) = known::run(&call, draft);
-        known::note(&call, (!matches!(reply, Reply::Error(_)), usage), notes);
+        known::note(&call, !matches!(reply, Reply::Error(_)), usage, notes);
         Some(match reply {
             Reply::Error(message) => failed(self.hash, message.into_owned(), notes),
             reply => reply,
@@ -90,7 +90,7 @@ impl<'a> Evaluation<'a> {
     fn run_lua(&self, unit: &Unit<'_>, draft: &mut Draft<'_>, notes: &mut Vec<u8>) -> Reply {
         let stored = find(self.hash, draft);
         let text = self.text.or(stored.as_ref().map(StoreEntry::text));
-        let (Ok(hash), Some(text)) = (self.hash.try_into(), text) else {
+        let Some((hash, text)) = self.hash.try_into().ok().zip(text) else {
             return Reply::Error("NOSCRIPT No matching script. Please use EVAL.".into());
         };
         let script = Script { hash, text };

@@ -71,7 +71,8 @@ fn open_list(draft: &mut Draft, words: Words) -> Checked<(KeyId, usize)> {
 /// elements.
 fn positions(
     draft: &mut Draft,
-    (key, word): (KeyId, &[u8]),
+    key: KeyId,
+    word: &[u8],
     end: End,
     most: usize,
     reach: usize,
@@ -145,7 +146,7 @@ fn lpos(draft: &mut Draft, words: Words) -> Replied {
     let (key, _) = open_list(draft, words)?;
     let skipped = rank.unsigned_abs() as usize - 1;
     let most = count.map_or(1, or_all).saturating_add(skipped);
-    let found = positions(draft, (key, words[2]), End::of_sign(rank), most, or_all(reach))?;
+    let found = positions(draft, key, words[2], End::of_sign(rank), most, or_all(reach))?;
     let mut found = found.into_iter().skip(skipped).map(number);
     ReplySize::default().add(draft, found.len(), 0)?;
     Ok(match count {
@@ -209,7 +210,7 @@ fn linsert(draft: &mut Draft, words: Words) -> Replied {
         _ => return Err(SYNTAX.into()),
     };
     let (key, length @ 1..) = open_list(draft, words)? else { return Ok(Reply::Integer(0)) };
-    let [at] = positions(draft, (key, words[3]), Left, 1, length)?[..] else {
+    let [at] = positions(draft, key, words[3], Left, 1, length)?[..] else {
         return Ok(Reply::Integer(-1));
     };
     draft.splice(key, at + after..at + after, &words[4..]);
@@ -231,7 +232,7 @@ fn lrem(draft: &mut Draft, words: Words) -> Replied {
     let count = integer(words[2])?;
     let (key, length) = open_list(draft, words)?;
     let most = or_all(count.unsigned_abs() as usize);
-    let mut found = positions(draft, (key, words[3]), End::of_sign(count), most, length)?;
+    let mut found = positions(draft, key, words[3], End::of_sign(count), most, length)?;
     if count < 0 {
         found.reverse();
     }

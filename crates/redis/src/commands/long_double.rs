@@ -137,7 +137,9 @@ impl LongDouble {
             left -= shift;
         }
         let mut digits = String::with_capacity(17 * limbs.len());
-        limbs.iter().rev().for_each(|limb| _ = write!(digits, "{:017}", *limb as u64));
+        for limb in limbs.iter().rev() {
+            _ = write!(digits, "{:017}", *limb as u64);
+        }
         let (whole, fraction) = digits.split_at(digits.len() - 17);
         let whole = whole.trim_start_matches('0');
         let fraction = fraction.trim_end_matches('0');
@@ -163,8 +165,8 @@ fn times_power_of_ten(mut bits: u128, power: i32) -> Option<(u128, i32)> {
     while left > 0 {
         let factor = 5_u128.pow(left.min(FIVES));
         let zeros = bits.leading_zeros();
-        bits = bits << zeros;
-        exponent = exponent - zeros as i32;
+        bits <<= zeros;
+        exponent -= zeros as i32;
         (bits, exponent) = match power > 0 {
             true => (shift_to_odd(bits, 19) * factor, exponent + 19),
             false => ((bits / factor) | u128::from(!bits.is_multiple_of(factor)), exponent),

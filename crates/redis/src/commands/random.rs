@@ -83,7 +83,7 @@ fn show(draft: &mut Draft, words: Words, kind: Kind) -> Replied {
     let mut size = ReplySize::default();
     let mut elements = Vec::new();
     for at in choose(draft, length, count.unwrap_or(1))? {
-        let pair = element(draft, &mut size, (key, kind), at)?;
+        let pair = element(draft, &mut size, key, kind, at)?;
         elements.extend(pair.into_iter().take(1 + usize::from(has_pairs)));
     }
     Ok(match count {
@@ -97,7 +97,8 @@ fn show(draft: &mut Draft, words: Words, kind: Kind) -> Replied {
 fn element(
     draft: &mut Draft,
     size: &mut ReplySize,
-    (key, kind): (KeyId, Kind),
+    key: KeyId,
+    kind: Kind,
     at: usize,
 ) -> Checked<[Reply; 2]> {
     Ok(match kind {

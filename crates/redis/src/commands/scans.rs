@@ -97,8 +97,12 @@ struct Names<'a> {
 
 impl<'a> Names<'a> {
     fn new(pattern: &'a [u8], draft: &Draft) -> Self {
-        let (size, found, read) = Default::default();
-        Self { glob: Glob::new(pattern, draft), size, found, read }
+        Self {
+            glob: Glob::new(pattern, draft),
+            size: ReplySize::default(),
+            found: Vec::new(),
+            read: 0,
+        }
     }
 
     fn read_page(&mut self, draft: &mut Draft, page: usize) -> Checked {

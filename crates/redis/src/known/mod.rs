@@ -185,11 +185,7 @@ impl Argument {
 }
 
 /// Tells operators about a call: whether it was done, and its key's usage.
-pub(super) fn note(
-    call: &Call<'_>,
-    (is_done, usage): (bool, Option<QuotaUsage>),
-    out: &mut Vec<u8>,
-) {
+pub(super) fn note(call: &Call<'_>, is_done: bool, usage: Option<QuotaUsage>, out: &mut Vec<u8>) {
     let name = call.names[usize::from(call.program == Program::SlidingWindow)];
     match usage.filter(|usage| is_done && (usage.is_denied || usage.used > usage.quota / 2)) {
         Some(usage) => Note::Used(call.project, usage, name).encode(out),

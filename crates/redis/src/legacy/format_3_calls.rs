@@ -98,7 +98,7 @@ impl<'a> Format3Calls<'a> {
                 let Some((call, CallOutcome { reply, usage })) = called.next() else {
                     return Reply::Error(OLDER.into());
                 };
-                known::note(&call, (reply.is_ok(), *usage), notes);
+                known::note(&call, reply.is_ok(), *usage, notes);
                 if matches!(call.program, Program::Delete | Program::Clear)
                     && *reply != Ok(0.into())
                 {

@@ -82,7 +82,10 @@ fn wrong_arguments(lua: &mut Lua<'_>) -> Returned {
 }
 
 fn error_reply(lua: &mut Lua<'_>) -> Returned {
-    let (1, Value::Text(text)) = (lua.arguments(), lua.argument(1)) else {
+    if lua.arguments() != 1 {
+        return wrong_arguments(lua);
+    }
+    let Value::Text(text) = lua.argument(1) else {
         return wrong_arguments(lua);
     };
     let text = quoted(text.strip_prefix(b"-").unwrap_or(text));
@@ -90,9 +93,9 @@ fn error_reply(lua: &mut Lua<'_>) -> Returned {
 }
 
 fn status_reply(lua: &mut Lua<'_>) -> Returned {
-    let (1, Value::Text(_)) = (lua.arguments(), lua.argument(1)) else {
+    if lua.arguments() != 1 || !matches!(lua.argument(1), Value::Text(_)) {
         return wrong_arguments(lua);
-    };
+    }
     let table = lua.push(Value::Table)?;
     lua.put_copy(table, "ok", 1).map(|()| Outcome::Values(1))
 }

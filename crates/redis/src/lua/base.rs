@@ -64,7 +64,8 @@ pub(super) fn reads_text(lua: &mut Lua<'_>) -> Returned {
 
 /// Limiters mostly read plain decimals. Rust gives the same number for those, and much sooner.
 fn tonumber(lua: &mut Lua<'_>) -> Returned {
-    if let (1, Value::Text(text)) = (lua.arguments(), lua.argument(1))
+    if lua.arguments() == 1
+        && let Value::Text(text) = lua.argument(1)
         && text.len() <= DECIMAL_BYTES_MAX
         && text.iter().all(|byte| matches!(byte, b'0'..=b'9' | b'.' | b'-'))
         && let Some(number) = str::from_utf8(text).ok().and_then(|text| text.parse().ok())

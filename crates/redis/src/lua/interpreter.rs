@@ -107,8 +107,14 @@ impl Interpreter {
         let installed = machine.enter(&mut Idle(&mut Budget::of_steps(u64::MAX)), globals::install);
         installed.expect("the globals are always the same, and fit the budget");
         let live_bytes = machine.meter().used();
-        let (scripts, order) = Default::default();
-        Self { machine, scripts, order, script_bytes: 0, next_index: 0, live_bytes }
+        Self {
+            machine,
+            scripts: HashMap::new(),
+            order: VecDeque::new(),
+            script_bytes: 0,
+            next_index: 0,
+            live_bytes,
+        }
     }
 
     /// Finds a script by its hash, or compiles it.

@@ -144,7 +144,8 @@ fn from_fields(lua: &mut Lua<'_>, table: Slot, depth: usize) -> Result<Option<Re
             ("verbatim_string", Value::Table) => {
                 let format = lua.push_field(field, "format")?;
                 let text = lua.push_field(field, "string")?;
-                let (Value::Text(_), Value::Text(text)) = (lua.get(format), lua.get(text)) else {
+                let Value::Text(_) = lua.get(format) else { continue };
+                let Value::Text(text) = lua.get(text) else {
                     continue;
                 };
                 Reply::Bulk(copy(lua, text)?)

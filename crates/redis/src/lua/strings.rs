@@ -160,9 +160,12 @@ fn gmatch(lua: &mut Lua<'_>) -> Returned {
 fn next_match(lua: &mut Lua<'_>) -> Returned {
     let own = lua.push_own()?;
     let field = |index| lua.push_element(own, index).map(|slot| lua.get(slot));
-    let (Value::Text(text), Value::Text(pattern), Value::Number(from)) =
-        (field(1)?, field(2)?, field(3)?)
-    else {
+    let text = field(1)?;
+    let pattern = field(2)?;
+    let from = field(3)?;
+    let Value::Text(text) = text else { return Ok(Outcome::Values(0)) };
+    let Value::Text(pattern) = pattern else { return Ok(Outcome::Values(0)) };
+    let Value::Number(from) = from else {
         return Ok(Outcome::Values(0));
     };
     let Some(found) = Found::search(lua, text, pattern, from as usize..text.len() + 1)? else {
@@ -273,7 +276,9 @@ fn rep(lua: &mut Lua<'_>) -> Returned {
 }
 
 fn byte(lua: &mut Lua<'_>) -> Returned {
-    if let (Value::Text(text), false) = (lua.argument(1), lua.argument(3).is_nil()) {
+    if let Value::Text(text) = lua.argument(1)
+        && !lua.argument(3).is_nil()
+    {
         let first = lua.to_integer(2);
         let last = lua.to_integer(3);
         let range =
