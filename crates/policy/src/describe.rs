@@ -108,22 +108,13 @@ fn write_page(page: &Page<'_>) -> String {
     let texts = limits.iter().chain(&rules).flat_map(|(name, text)| [name, text]);
     let named: HashSet<&str> = texts.flat_map(|text| classes_in(text)).collect();
     classes.retain(|(name, _)| named.contains(&**name));
+
     let headers = |of_reply: usize| {
         let value = |header: &PageEntry<'_>| {
             let value = header.settings.get(of_reply).filter(|value| !value.is_default)?;
             Some((header.name.clone(), value.values()))
         };
         entries_in(PageSection::Header).filter_map(value).collect::<Rows>()
-    };
-    let by_denial = |entry: &PageEntry<'_>, name: &str| -> Rows {
-        let rows = entry.settings.iter().flat_map(|setting| &setting.rows);
-        let is_one = rows.clone().count() == 1;
-        rows.map(|Row { case, value }| match case.as_str() {
-            "" if is_one => (name.to_owned(), value.clone()),
-            "" => (format!("{name} for others"), value.clone()),
-            case => (format!("{name} for {case}"), value.clone()),
-        })
-        .collect()
     };
     let mut denials =
         vec![("status".to_owned(), "429, if the limit or rule names no other".to_owned())];
@@ -134,6 +125,7 @@ fn write_page(page: &Page<'_>) -> String {
     }
     let texts =
         entries_in(PageSection::Text).flat_map(|text| by_denial(text, &text.name)).collect();
+
     let sections: [(&str, Rows); 8] = [
         ("", api),
         ("limits", limits),
@@ -153,6 +145,18 @@ fn write_page(page: &Page<'_>) -> String {
         out.push_str(&columns(&rows));
     }
     out
+}
+
+/// The rows of a body or text, which may differ by the limit or rule that denies.
+fn by_denial(entry: &PageEntry<'_>, name: &str) -> Rows {
+    let rows = entry.settings.iter().flat_map(|setting| &setting.rows);
+    let is_one = rows.clone().count() == 1;
+    rows.map(|Row { case, value }| match case.as_str() {
+        "" if is_one => (name.to_owned(), value.clone()),
+        "" => (format!("{name} for others"), value.clone()),
+        case => (format!("{name} for {case}"), value.clone()),
+    })
+    .collect()
 }
 
 /// A limit in words: `bucket 60/min burst 120 · per team · on POST /v1/images`. If it has several

@@ -166,52 +166,26 @@ fn compare(
     for (index, entry) in old.iter().enumerate() {
         unpaired.entry(id(entry)).or_default().push_back(index);
     }
+
     let classes = short_classes(new);
     let mut rules = Vec::new();
     let mut class_changes = Vec::new();
     for entry in new {
         let Some(index) = unpaired.get_mut(&id(entry)).and_then(VecDeque::pop_front) else {
             let counter_effect = counter_effect(&[], &entry.windows);
-            changes.push(change(
-                api,
-                entry,
-                ChangeSort::Added,
-                phrases(entry, &classes),
-                counter_effect,
-            ));
+            let details = phrases(entry, &classes);
+            changes.push(change(api, entry, ChangeSort::Added, details, counter_effect));
             continue;
         };
         let before = &old[index];
         if matches!(entry.section, PageSection::Deny | PageSection::Bypass) {
             rules.push(index);
         }
-        let settings = before.settings.iter().zip(&entry.settings);
-        let mut details: Vec<String> =
-            settings.filter_map(|(old, new)| difference(old, new)).collect();
-        let mut counter_effect = counter_effect(&before.windows, &entry.windows);
-        if let (
-            Some(handles),
-            [old, ..],
-            [new, ..],
-            Some(CounterEffect::Kept | CounterEffect::Partly(_)),
-        ) = (handles, &*before.windows, &*entry.windows, &counter_effect)
-        {
-            let mut keys = changed_keys(handles, old, new);
-            keys.extend(changed_defaults(handles.0, handles.1, new));
-            if !keys.is_empty() && counter_effect == Some(CounterEffect::Kept) {
-                counter_effect = Some(CounterEffect::Partly(Vec::new()));
-            }
-            details.extend(keys);
-        }
-        if details.is_empty() && counter_effect == Some(CounterEffect::New(Kind::Prepaid)) {
-            details.push("an attribute in `per` is read in another way".to_owned());
-        }
-        details.extend(moved_totals(&before.windows, &entry.windows));
-        if !details.is_empty() {
+        if let Some(change) = compare_entry(api, handles, before, entry) {
             if entry.section == PageSection::Class {
                 class_changes.push(changes.len());
             }
-            changes.push(change(api, entry, ChangeSort::Changed, details, counter_effect));
+            changes.push(change);
         }
     }
     if !rules.is_sorted() {
@@ -224,29 +198,60 @@ fn compare(
             counters: None,
         });
     }
+
     let classes = short_classes(old);
     let mut gone: Vec<usize> = unpaired.into_values().flatten().collect();
     gone.sort_unstable();
     for entry in gone.into_iter().map(|index| &old[index]) {
         let counter_effect = counter_effect(&entry.windows, &[]);
-        changes.push(change(
-            api,
-            entry,
-            ChangeSort::Removed,
-            phrases(entry, &classes),
-            counter_effect,
-        ));
+        let details = phrases(entry, &classes);
+        changes.push(change(api, entry, ChangeSort::Removed, details, counter_effect));
     }
     if !class_changes.is_empty() {
-        let users = users_of_classes(new);
-        for index in class_changes {
-            let change = &mut changes[index];
-            let Some(users) = users.get(change.name.as_str()) else { continue };
-            change.details.push(format!("used by {}", users.join(", ")));
-            // A limit keeps its counters if its routes change.
-            let limits = users.iter().any(|user| user.starts_with(PageSection::Limit.name()));
-            change.counters = limits.then_some(CounterEffect::Kept);
+        note_users_of_classes(new, &class_changes, changes);
+    }
+}
+
+/// How an entry that both policies have has changed, if it has.
+fn compare_entry(
+    api: &str,
+    handles: Option<(&Handle, &Handle)>,
+    before: &PageEntry<'_>,
+    entry: &PageEntry<'_>,
+) -> Option<Change> {
+    let settings = before.settings.iter().zip(&entry.settings);
+    let mut details: Vec<String> = settings.filter_map(|(old, new)| difference(old, new)).collect();
+    let mut counter_effect = counter_effect(&before.windows, &entry.windows);
+    if let Some((old_handle, new_handle)) = handles
+        && let [old, ..] = &*before.windows
+        && let [new, ..] = &*entry.windows
+        && matches!(counter_effect, Some(CounterEffect::Kept | CounterEffect::Partly(_)))
+    {
+        let mut keys = changed_keys(old_handle, new_handle, old, new);
+        keys.extend(changed_defaults(old_handle, new_handle, new));
+        if !keys.is_empty() && counter_effect == Some(CounterEffect::Kept) {
+            counter_effect = Some(CounterEffect::Partly(Vec::new()));
         }
+        details.extend(keys);
+    }
+    if details.is_empty() && counter_effect == Some(CounterEffect::New(Kind::Prepaid)) {
+        details.push("an attribute in `per` is read in another way".to_owned());
+    }
+    details.extend(moved_totals(&before.windows, &entry.windows));
+
+    (!details.is_empty()).then(|| change(api, entry, ChangeSort::Changed, details, counter_effect))
+}
+
+/// Adds to each change of a class who uses that class. `class_changes` are indexes in `changes`.
+fn note_users_of_classes(new: &[PageEntry<'_>], class_changes: &[usize], changes: &mut [Change]) {
+    let users = users_of_classes(new);
+    for &index in class_changes {
+        let change = &mut changes[index];
+        let Some(users) = users.get(change.name.as_str()) else { continue };
+        change.details.push(format!("used by {}", users.join(", ")));
+        // A limit keeps its counters if its routes change.
+        let limits = users.iter().any(|user| user.starts_with(PageSection::Limit.name()));
+        change.counters = limits.then_some(CounterEffect::Kept);
     }
 }
 
@@ -303,7 +308,7 @@ fn counter_effect(old: &[&Limit], new: &[&Limit]) -> Option<CounterEffect> {
 }
 
 /// Says which keys have other counters, in a limit whose `per` stays the same.
-fn changed_keys((before, after): (&Handle, &Handle), old: &Limit, new: &Limit) -> Vec<String> {
+fn changed_keys(before: &Handle, after: &Handle, old: &Limit, new: &Limit) -> Vec<String> {
     fn names(part: &KeyPart) -> BTreeSet<&[u8]> {
         part.entries().into_iter().flat_map(|entries| entries.all()).collect()
     }

@@ -82,7 +82,9 @@ pub fn batches(
     core::iter::from_fn(move || {
         let (first, mut all) = changes.next()?;
         let mut batch = vec![first];
-        while let Some((next, weight)) = changes.next_if(|of| all + of.1 <= BATCH_WEIGHT_MAX) {
+        while let Some((next, weight)) =
+            changes.next_if(|(_, weight)| all + weight <= BATCH_WEIGHT_MAX)
+        {
             all += weight;
             batch.push(next);
         }
@@ -161,7 +163,9 @@ impl OperatorRecords {
                 self.identities.remove(&api, &attribute, &value);
             }
             OperatorChange::Batch(changes) => {
-                changes.into_iter().for_each(|change| self.replay(change))
+                for change in changes {
+                    self.replay(change);
+                }
             }
             OperatorChange::PutPrincipal(principal) => _ = self.principals.put(principal),
             OperatorChange::RemovePrincipal(name) => _ = self.principals.remove(&name),

@@ -94,7 +94,7 @@ impl OverrideIndex {
         }
         let targets = record.targets(policy).inspect_err(|_| self.unfit.remove(order_key(*order)));
         let targets = targets.unwrap_or_default();
-        for target in targets.iter() {
+        for target in &targets {
             self.compiled.set(target, *order, None);
         }
         targets.len()
@@ -141,7 +141,8 @@ impl OverrideIndex {
         self.respelled.get(usual).into_iter().flatten().filter_map(|id| self.records.get(*id))
     }
 
-    /// The most memory that they take. The result is the same for equal records under the same policy.
+    /// The most memory that they take. The result is the same for equal records under the same
+    /// policy.
     pub fn bytes(&self) -> u64 {
         self.records.bytes() + self.compiled.bytes() + self.unfit.bytes() + self.respelled.bytes()
     }

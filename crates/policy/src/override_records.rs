@@ -322,7 +322,9 @@ impl OverrideRecords {
     /// Calls `each` with the overrides that `other` does not have as they are here.
     pub(super) fn each_not_in(&self, other: &Self, mut each: impl FnMut(StoredOverride)) {
         self.by_id.each_not_in(&other.by_id, |_, bytes| {
-            StoredOverride::decode(bytes).into_iter().for_each(&mut each);
+            if let Some(stored) = StoredOverride::decode(bytes) {
+                each(stored);
+            }
         });
     }
 

@@ -15,7 +15,7 @@ use super::runtime::handle::Handle;
 use super::runtime::limit::Limit;
 use super::runtime::reply::ReplyHeader;
 use super::runtime::template::{Placeholder, Quantity, ShownLimit, Template, TemplatePart};
-use super::text::amount::format_duration;
+use super::text::amount::{Measure, format_duration};
 use super::text::document::{
     ApiText, ClassText, EnvoyText, LimitText, MatchText, PartText, REQUESTS, RuleText,
     TextsByDenial, TierText,
@@ -266,6 +266,7 @@ fn heads(name: &Text, handle: &Handle) -> Vec<String> {
 }
 
 pub(super) fn limit<'a>(text: &'a LimitText, handle: &'a Handle) -> PageEntry<'a> {
+    // No `..` here: a new setting must not compile until the page shows it.
     let LimitText {
         name,
         on,
@@ -300,35 +301,16 @@ pub(super) fn limit<'a>(text: &'a LimitText, handle: &'a Handle) -> PageEntry<'a
         payment,
     } = text;
     let QuotaContext { kind: _, measure, align, lease, block } = quota_context;
+
     let windows: Vec<&Limit> =
         handle.limits().iter().filter(|limit| *limit.name == *name.value).collect();
-    let quota = |quota: &QuotaText| match quota {
-        QuotaText::Unlimited => "unlimited".to_owned(),
-        QuotaText::Zero if windows.iter().any(|window| window.is_link()) => "0".to_owned(),
-        QuotaText::Blocked | QuotaText::Zero => "block".to_owned(),
-        QuotaText::Windows(windows) => {
-            let windows = windows.iter().map(|window| format_quota(&window.quota, *measure));
-            windows.collect::<Vec<_>>().join(", ")
-        }
-    };
-    let quotas = PageSetting { name: kind.name(), rows: rows(quotas, &quota), is_default: false };
+    let quotas = quota_setting(*kind, quotas, *measure, &windows);
     let costs = rows(costs, &u64::to_string);
     let is_one = costs.iter().all(|row| row.case.is_empty() && row.value == "1");
     let duration = |span: Option<Nanos>| span.map_or(NONE.to_owned(), format_duration);
     let align = match align {
         Align::Clock => "clock",
         Align::First => "first",
-    };
-    let charge = match (charge, reports) {
-        (ChargeOn::Allow | ChargeOn::Turn(_) | ChargeOn::Clear | ChargeOn::Link(_), _) => {
-            "allowed".to_owned()
-        }
-        (ChargeOn::Always, _) => "always".to_owned(),
-        (ChargeOn::Debt, _) => "debt".to_owned(),
-        (ChargeOn::Report, None) => "reported".to_owned(),
-        (ChargeOn::Report, Some(reports)) => {
-            format!("reported if {}", matches(reports).join(" or "))
-        }
     };
     let returns = *unsettled == Some(Unsettled::Returned) && *kind != Kind::Level;
     let from =
@@ -341,6 +323,7 @@ pub(super) fn limit<'a>(text: &'a LimitText, handle: &'a Handle) -> PageEntry<'a
         |window: &Limit| window.share.map_or(NONE.to_owned(), |share| measure.write(share.units));
     let is_head_apart = handle.normal_method(b"HEAD") == b"HEAD"
         && per.iter().any(|part| matches!(&*part.value, "method" | "endpoint"));
+
     let settings = vec![
         quotas,
         PageSetting::new("meter", meter.as_ref().map_or(REQUESTS, |meter| &meter.value), REQUESTS),
@@ -367,7 +350,7 @@ pub(super) fn limit<'a>(text: &'a LimitText, handle: &'a Handle) -> PageEntry<'a
         PageSetting::new("block", duration((*block != Nanos::ZERO).then_some(*block)), NONE),
         PageSetting::new("delay", duration(*delay), NONE),
         PageSetting::new("retry_after", duration(*retry_after), NONE),
-        PageSetting::new("charge", charge, "allowed"),
+        PageSetting::new("charge", charge_text(*charge, reports.as_deref()), "allowed"),
         PageSetting::list("clear", clears.as_deref().map_or(Vec::new(), matches), NONE),
         PageSetting::new("unsettled", if returns { "returned" } else { "kept" }, "kept"),
         PageSetting::new("status", status.to_string(), "429"),
@@ -386,10 +369,43 @@ pub(super) fn limit<'a>(text: &'a LimitText, handle: &'a Handle) -> PageEntry<'a
         by_window("share", &windows, share, NONE),
         PageSetting::new("mode", mode.name(), Mode::Enforce.name()),
     ];
+
     let counts = *mode != Mode::Off && *kind != Kind::Cap;
     PageEntry {
         windows: if counts { windows } else { Vec::new() },
         ..PageEntry::new(PageSection::Limit, &name.value, settings)
+    }
+}
+
+fn quota_setting(
+    kind: Kind,
+    quotas: &ValueTree<QuotaText>,
+    measure: Measure,
+    windows: &[&Limit],
+) -> PageSetting {
+    let quota = |quota: &QuotaText| match quota {
+        QuotaText::Unlimited => "unlimited".to_owned(),
+        QuotaText::Zero if windows.iter().any(|window| window.is_link()) => "0".to_owned(),
+        QuotaText::Blocked | QuotaText::Zero => "block".to_owned(),
+        QuotaText::Windows(windows) => {
+            let windows = windows.iter().map(|window| format_quota(&window.quota, measure));
+            windows.collect::<Vec<_>>().join(", ")
+        }
+    };
+    PageSetting { name: kind.name(), rows: rows(quotas, &quota), is_default: false }
+}
+
+fn charge_text(charge: ChargeOn, reports: Option<&[MatchText]>) -> String {
+    match (charge, reports) {
+        (ChargeOn::Allow | ChargeOn::Turn(_) | ChargeOn::Clear | ChargeOn::Link(_), _) => {
+            "allowed".to_owned()
+        }
+        (ChargeOn::Always, _) => "always".to_owned(),
+        (ChargeOn::Debt, _) => "debt".to_owned(),
+        (ChargeOn::Report, None) => "reported".to_owned(),
+        (ChargeOn::Report, Some(reports)) => {
+            format!("reported if {}", matches(reports).join(" or "))
+        }
     }
 }
 

@@ -247,7 +247,9 @@ impl Principals {
 impl FromIterator<Principal> for Principals {
     fn from_iter<I: IntoIterator<Item = Principal>>(principals: I) -> Self {
         let mut all = Self::default();
-        principals.into_iter().for_each(|principal| _ = all.put(principal));
+        for principal in principals {
+            all.put(principal);
+        }
         all
     }
 }

@@ -96,7 +96,7 @@ fn an_override_can_block_a_balance_but_not_fill_it() {
 
     for quota in ["0", "5", "unlimited"] {
         let refused = overrides.add(&policy, &OverrideText { quota: Some(quota), ..block });
-        assert!(refused.unwrap_err().contains("tollkeeper credits grant"));
+        assert!(refused.unwrap_err().to_string().contains("tollkeeper credits grant"));
     }
     let all = OverrideText { limit: "*", quota: Some("unlimited"), ..block };
     assert_eq!(overrides.add(&policy, &all), Ok(1));

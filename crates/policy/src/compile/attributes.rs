@@ -89,7 +89,8 @@ impl<'a> Compiler<'a> {
             }
             let index = self.attributes.iter().position(|known| *known == name.value);
             let mut limits = self.limits.iter().map(|compiled| &compiled.limit);
-            if let (Some(default), Some(index)) = (default, index)
+            if let Some(default) = default
+                && let Some(index) = index
                 && let Some(error) =
                     limits.find_map(|limit| limit.check_value(index as u16, &default.value).err())
             {

@@ -179,114 +179,21 @@ impl Compiler<'_> {
     ) -> Handle {
         let text = self.text;
         let CommonToHandles { router, reply, .. } = shared;
-        let known = match class {
-            None => KnownRoutes { sets: BitSet::default(), is_complete: false },
-            Some(class) => known_routes(class, limits, &shared.rules),
-        };
+        let known = known_routes(class, limits, &shared.rules);
         let needs_router = !known.is_complete;
-        let known = known.sets;
         let (mut slots, attribute_slots) = self.slots(needs_router, limits, shared);
         let declared = self.declare(&mut slots);
         let meters = meters(limits);
-        let deciding = || limits.iter().filter(|compiled| compiled.decides());
-        let unavailable = deciding().map(|compiled| compiled.limit.when_unavailable).max();
-        let mut statuses = deciding().map(|compiled| compiled.limit.status);
-        // Without a decision there is no body that says what is wrong, so 200 would mislead.
-        let status = statuses.next().filter(|first| *first != 200);
-        let status = status.filter(|first| statuses.all(|other| other == *first));
-        // Only limits that apply to every request. How many others apply depends on the request.
-        let at_once = deciding()
-            .filter(|compiled| compiled.limit.quotas.same().is_some())
-            .filter(|compiled| {
-                compiled
-                    .limit
-                    .on
-                    .as_ref()
-                    .is_none_or(|on| !needs_router && on.sets.intersects(known.bits()))
-            })
-            .count();
-        too_many("attributes", slots.len(), SLOTS_MAX, text.name.span, self.errors);
-        too_many("meters", meters.len(), METERS_MAX, text.name.span, self.errors);
-        too_many("limits that apply at once", at_once, CHARGES_MAX, text.name.span, self.errors);
-        let slot_of = |attribute: u16| -> Option<u16> {
-            attribute_slots.get(usize::from(attribute)).copied().flatten()
-        };
-        let mut limit_indexes = vec![None; limits_of_api];
-        let mut key_groups = vec![None; limits_of_api];
-        let mut flat = Vec::with_capacity(limits.len());
-        for (index, compiled) in limits.iter().enumerate() {
-            limit_indexes[compiled.index] = Some(index as u16);
-            let mut limit = with_slots(&compiled.limit, slot_of);
-            let meter = meters.iter().position(|meter| **meter == *compiled.meter);
-            limit.meter = meter.unwrap_or_default() as u16;
-            for part in &mut limit.parts {
-                let meter = meters.iter().position(|meter| *meter == part.name);
-                part.meter = meter.unwrap_or_default() as u16;
-            }
-            if !needs_router {
-                drop_known_conditions(&mut limit, &known);
-            }
-            let group = &mut key_groups[usize::from(compiled.limit.key_group)];
-            limit.key_group = *group.get_or_insert(index as u16);
-            flat.push(limit);
-        }
-        let rule_matchers = self
-            .rule_matchers
-            .iter()
-            .cloned()
-            .map(|(mut when, mut unless)| {
-                for matcher in when.iter_mut().chain([&mut unless]) {
-                    matcher.move_slots(slot_of);
-                }
-                (when, unless)
-            })
-            .collect();
-        let constant = |header: &ReplyHeader| {
-            let value = header.constant_on_denial()?;
-            Some((header.name.clone(), Box::from(value)))
-        };
-        let attribute = |name: &str| {
-            let index = self.attributes.iter().position(|known| known == name)?;
-            slot_of(index as u16)
-        };
-        let account = attribute(ACCOUNT).or(attribute(TIER).map(|_| AccountSlots::NO_SLOT));
-        let account = account.filter(|_| !text.identities.is_empty()).map(|account| AccountSlots {
-            account,
-            accounts: IdentityHasher::new(self.seed, &text.name.value, ACCOUNT),
-            address: attribute(IP).filter(|_| self.is_address(IP)),
-            attributes: self.account_attributes(&slots),
-            identities: text
-                .identities
-                .iter()
-                .filter_map(|name| {
-                    let name = name.value.as_str();
-                    let hasher = IdentityHasher::new(self.seed, &text.name.value, name);
-                    Some((attribute(name)?, name.into(), hasher))
-                })
-                .collect(),
-        });
-        let tier_slot = attribute(TIER);
-        let is_read = |slot: &u16| {
-            let of_rules = self.rule_matchers.iter();
-            let of_rules = of_rules.flat_map(|(when, unless)| when.iter().chain([unless]));
-            of_rules.flat_map(Matcher::attributes).any(|index| slot_of(index) == Some(*slot))
-                || flat.iter().any(|limit| selecting(limit).contains(slot))
-        };
-        let address_slot = attribute(IP).filter(|slot| self.is_address(IP) && is_read(slot));
-        let has_rules = !self.rule_matchers.is_empty();
-        let logged: Box<[u16]> =
-            text.log_attributes.iter().filter_map(|name| attribute(&name.value)).collect();
-        let notifies = flat.iter().any(|limit| !limit.notify.is_empty());
-        // A check on a single limit keeps only one value, and logging would need the others.
-        let single_limit = class
-            .filter(|_| !needs_router && !has_rules && logged.is_empty() && !notifies)
-            .filter(|_| declared.is_empty() && !flat.iter().any(Limit::is_link))
-            .and_then(|_| SingleLimit::of(&flat))
-            .filter(|single| account.as_ref().is_none_or(|slots| slots.account != single.slot));
-        let keeps = flat.iter().any(|limit| limit.keep.is_some());
-        let follows_calendar = flat.iter().any(|limit| limit.calendar.is_some());
-        let has_endpoint_keys = flat.iter().any(|limit| limit.per.contains(&KeyPart::Endpoint));
-        let has_shares = flat.iter().any(|limit| limit.share.is_some());
+        self.check_maxima(limits, &known, &slots, &meters);
+
+        let slot_of = |index: u16| attribute_slots.get(usize::from(index)).copied().flatten();
+        let attribute = |name: &str| self.slot_named(name, &attribute_slots);
+        let flat = limits_of_handle(limits, limits_of_api, &meters, &known, slot_of);
+        let account = self.account_slots(&slots, &attribute_slots);
+        let is_selected_by = |slot: &u16| self.selects_by(*slot, &flat, slot_of);
+        let address_slot = attribute(IP).filter(|slot| self.is_address(IP) && is_selected_by(slot));
+        let unavailable = deciding(limits).map(|limit| limit.when_unavailable).max();
+
         let mut handle = Handle {
             number: 0,
             api_number: 0,
@@ -296,38 +203,122 @@ impl Compiler<'_> {
             slots: slots.into(),
             declared,
             meters: meters.into(),
-            route_index: RouteIndex::new(&flat, known.bits()),
+            route_index: RouteIndex::new(&flat, known.sets.bits()),
             prepared: PreparedCharges::new(&flat, self.tiers.len()),
             delays: flat.iter().any(|limit| limit.delay.is_some()),
             has_chains: flat.iter().any(Limit::is_link),
             has_payments: flat.iter().any(Limit::is_payment),
+            follows_calendar: flat.iter().any(|limit| limit.calendar.is_some()),
+            has_endpoint_keys: flat.iter().any(|limit| limit.per.contains(&KeyPart::Endpoint)),
+            notifies: flat.iter().any(|limit| !limit.notify.is_empty()),
+            keeps: flat.iter().any(|limit| limit.keep.is_some()),
+            has_shares: flat.iter().any(|limit| limit.share.is_some()),
             limits: flat.into(),
             when_unavailable: unavailable.unwrap_or(WhenUnavailable::Allow),
-            denial_status: status.unwrap_or(429),
-            denial_headers: reply.headers.iter().filter_map(constant).collect(),
+            denial_status: denial_status(limits),
+            denial_headers: denial_headers(reply),
             router: needs_router.then(|| router.clone()),
-            known_sets: known,
+            known_sets: known.sets,
             rules: self.rules.clone(),
-            rule_matchers,
+            rule_matchers: self.rule_matchers_with_slots(slot_of),
             tiers: self.tiers.clone(),
-            tier_slot,
+            tier_slot: attribute(TIER),
             address_slot,
             tier_default: self.tier_default,
             account,
-            follows_calendar,
-            has_endpoint_keys,
-            logged,
-            notifies,
-            keeps,
-            has_shares,
-            single_limit,
+            logged: text.log_attributes.iter().filter_map(|name| attribute(&name.value)).collect(),
+            single_limit: None,
             reply: reply.clone(),
             envoy: text.envoy.clone(),
             attribute_slots: attribute_slots.into(),
-            limit_indexes: limit_indexes.into(),
+            limit_indexes: limit_indexes(limits, limits_of_api),
         };
+        handle.single_limit = single_limit(&handle);
         handle.layout = layout(&handle);
         handle
+    }
+
+    /// Reports if a handle needs more attributes, meters or charges than a check can have.
+    fn check_maxima(
+        &mut self,
+        limits: &[&ApiLimit],
+        known: &KnownRoutes,
+        slots: &[AttributeSlot],
+        meters: &[Box<str>],
+    ) {
+        // Only limits that apply to every request. How many others apply depends on the request.
+        let always_matches =
+            |on: &Matcher| known.is_complete && on.sets.intersects(known.sets.bits());
+        let at_once = deciding(limits)
+            .filter(|limit| limit.quotas.same().is_some())
+            .filter(|limit| limit.on.as_ref().is_none_or(always_matches))
+            .count();
+
+        let span = self.text.name.span;
+        too_many("attributes", slots.len(), SLOTS_MAX, span, self.errors);
+        too_many("meters", meters.len(), METERS_MAX, span, self.errors);
+        too_many("limits that apply at once", at_once, CHARGES_MAX, span, self.errors);
+    }
+
+    fn slot_named(&self, name: &str, attribute_slots: &[Option<u16>]) -> Option<u16> {
+        let index = self.attributes.iter().position(|known| known == name)? as u16;
+        attribute_slots.get(usize::from(index)).copied().flatten()
+    }
+
+    /// The conditions of all rules, with the slots of a handle instead of the API's attributes.
+    fn rule_matchers_with_slots(
+        &self,
+        slot_of: impl Fn(u16) -> Option<u16> + Copy,
+    ) -> Box<[(Option<Matcher>, Matcher)]> {
+        self.rule_matchers
+            .iter()
+            .cloned()
+            .map(|(mut when, mut unless)| {
+                for matcher in when.iter_mut().chain([&mut unless]) {
+                    matcher.move_slots(slot_of);
+                }
+                (when, unless)
+            })
+            .collect()
+    }
+
+    /// Where a handle finds the account of a request, if it needs one and the API has identities.
+    fn account_slots(
+        &self,
+        slots: &[AttributeSlot],
+        attribute_slots: &[Option<u16>],
+    ) -> Option<AccountSlots> {
+        let text = self.text;
+        let attribute = |name: &str| self.slot_named(name, attribute_slots);
+        let account = attribute(ACCOUNT).or(attribute(TIER).map(|_| AccountSlots::NO_SLOT));
+        account.filter(|_| !text.identities.is_empty()).map(|account| AccountSlots {
+            account,
+            accounts: IdentityHasher::new(self.seed, &text.name.value, ACCOUNT),
+            address: attribute(IP).filter(|_| self.is_address(IP)),
+            attributes: self.account_attributes(slots),
+            identities: text
+                .identities
+                .iter()
+                .filter_map(|name| {
+                    let name = name.value.as_str();
+                    let hasher = IdentityHasher::new(self.seed, &text.name.value, name);
+                    Some((attribute(name)?, name.into(), hasher))
+                })
+                .collect(),
+        })
+    }
+
+    /// Whether a rule, or a condition or table of one of these limits, reads a slot.
+    fn selects_by(
+        &self,
+        slot: u16,
+        limits: &[Limit],
+        slot_of: impl Fn(u16) -> Option<u16> + Copy,
+    ) -> bool {
+        let rules = self.rule_matchers.iter();
+        let matchers = rules.flat_map(|(when, unless)| when.iter().chain([unless]));
+        matchers.flat_map(Matcher::attributes).any(|index| slot_of(index) == Some(slot))
+            || limits.iter().any(|limit| selecting(limit).contains(&slot))
     }
 
     /// The slots of a handle with these limits, and for each attribute of the API its slot.
@@ -345,6 +336,7 @@ impl Compiler<'_> {
                 slots.push(AttributeSlot { name: name.into(), slot_use, need, number: 0 });
             }
         }
+
         let selects: Vec<u16> = limits
             .iter()
             .flat_map(|compiled| selecting(&compiled.limit))
@@ -361,6 +353,7 @@ impl Compiler<'_> {
             || self.rule_matchers.iter().any(|(when, unless)| {
                 when.as_ref().is_some_and(Matcher::reads_tier) || unless.reads_tier()
             });
+
         let identities = &self.text.identities;
         let is_identity = |name: &str| identities.iter().any(|known| known.value == name);
         let account = self.attributes.iter().position(|name| name == ACCOUNT);
@@ -368,6 +361,7 @@ impl Compiler<'_> {
         let reads_records = read().any(|index| self.is_of_account(*index));
         let needs_account =
             reads_records || read().any(|index| Some(usize::from(*index)) == account);
+
         let mut attribute_slots = vec![None; self.attributes.len()];
         for (index, name) in self.attributes.iter().enumerate() {
             let index = index as u16;
@@ -384,26 +378,32 @@ impl Compiler<'_> {
             } else {
                 continue;
             };
-            let needs = |compiled: &&&ApiLimit| {
-                compiled.limit.per.iter().any(|part| part.slot() == Some(index))
-                    || compiled.limit.calendar.as_ref().is_some_and(|calendar| {
-                        [calendar.zone.slot(), calendar.anchor.slot()].contains(&Some(index))
-                    })
-                    || (name == TIER && needs_tier(&compiled.limit))
-            };
-            let is_needed = !(name == TIER && self.tier_default.is_some())
-                && limits.iter().filter(needs).any(|compiled| compiled.needs_its_attributes());
-            let is_recorded = !identities.is_empty() && (name == ACCOUNT || name == TIER)
-                || self.is_of_account(index);
-            let need = match (is_needed, is_recorded) {
-                (false, _) => Need::Optional,
-                (true, true) => Need::Recorded,
-                (true, false) => Need::Required,
-            };
+            let need = self.need(index, name, limits);
             attribute_slots[usize::from(index)] = Some(slots.len() as u16);
             slots.push(AttributeSlot { name: name.as_str().into(), slot_use, need, number: 0 });
         }
         (slots, attribute_slots)
+    }
+
+    /// Whether a request on these limits must bring an attribute of the API.
+    fn need(&self, index: u16, name: &str, limits: &[&ApiLimit]) -> Need {
+        let needs = |compiled: &&&ApiLimit| {
+            compiled.limit.per.iter().any(|part| part.slot() == Some(index))
+                || compiled.limit.calendar.as_ref().is_some_and(|calendar| {
+                    [calendar.zone.slot(), calendar.anchor.slot()].contains(&Some(index))
+                })
+                || (name == TIER && needs_tier(&compiled.limit))
+        };
+        let is_needed = !(name == TIER && self.tier_default.is_some())
+            && limits.iter().filter(needs).any(|compiled| compiled.needs_its_attributes());
+        let is_recorded = !self.text.identities.is_empty() && (name == ACCOUNT || name == TIER)
+            || self.is_of_account(index);
+
+        match (is_needed, is_recorded) {
+            (false, _) => Need::Optional,
+            (true, true) => Need::Recorded,
+            (true, false) => Need::Required,
+        }
     }
 }
 
@@ -432,7 +432,10 @@ fn without_unreached(mut limits: Vec<&ApiLimit>) -> Vec<&ApiLimit> {
 }
 
 /// Finds out what the class tells about the route, for all conditions, tables and keys.
-fn known_routes(class: &Class, limits: &[&ApiLimit], rules: &RouteNeeds) -> KnownRoutes {
+fn known_routes(class: Option<&Class>, limits: &[&ApiLimit], rules: &RouteNeeds) -> KnownRoutes {
+    let Some(class) = class else {
+        return KnownRoutes { sets: BitSet::default(), is_complete: false };
+    };
     let itself = RouteNeeds { sets: BitSet::new([class.set]), path: false, entries: 0 };
     let needs = || limits.iter().map(|compiled| &compiled.needs).chain([rules, &itself]);
     let mut is_complete = !needs().any(|needs| needs.path);
@@ -445,6 +448,82 @@ fn known_routes(class: &Class, limits: &[&ApiLimit], rules: &RouteNeeds) -> Know
     });
     let sets = BitSet::of_words(sets);
     KnownRoutes { sets, is_complete }
+}
+
+/// Copies limits of the API for a handle, with its slots, its meters and its key groups.
+fn limits_of_handle(
+    limits: &[&ApiLimit],
+    limits_of_api: usize,
+    meters: &[Box<str>],
+    known: &KnownRoutes,
+    slot_of: impl Fn(u16) -> Option<u16> + Copy,
+) -> Vec<Limit> {
+    let mut key_groups = vec![None; limits_of_api];
+    let mut flat = Vec::with_capacity(limits.len());
+    for (index, compiled) in limits.iter().enumerate() {
+        let mut limit = with_slots(&compiled.limit, slot_of);
+        let meter = meters.iter().position(|meter| **meter == *compiled.meter);
+        limit.meter = meter.unwrap_or_default() as u16;
+        for part in &mut limit.parts {
+            let meter = meters.iter().position(|meter| *meter == part.name);
+            part.meter = meter.unwrap_or_default() as u16;
+        }
+        if known.is_complete {
+            drop_known_conditions(&mut limit, &known.sets);
+        }
+        let group = &mut key_groups[usize::from(compiled.limit.key_group)];
+        limit.key_group = *group.get_or_insert(index as u16);
+        flat.push(limit);
+    }
+    flat
+}
+
+/// For each limit of the API, its index among the limits of a handle.
+fn limit_indexes(limits: &[&ApiLimit], limits_of_api: usize) -> Box<[Option<u16>]> {
+    let mut indexes = vec![None; limits_of_api];
+    for (index, compiled) in limits.iter().enumerate() {
+        indexes[compiled.index] = Some(index as u16);
+    }
+    indexes.into()
+}
+
+fn deciding<'a>(limits: &[&'a ApiLimit]) -> impl Iterator<Item = &'a Limit> {
+    limits.iter().filter(|compiled| compiled.decides()).map(|compiled| &compiled.limit)
+}
+
+/// The status of a denial without a decision: the one that all limits agree on, or else 429.
+fn denial_status(limits: &[&ApiLimit]) -> u16 {
+    let mut statuses = deciding(limits).map(|limit| limit.status);
+    // Without a decision there is no body that says what is wrong, so 200 would mislead.
+    let status = statuses.next().filter(|first| *first != 200);
+    let status = status.filter(|first| statuses.all(|other| other == *first));
+    status.unwrap_or(429)
+}
+
+/// The names and values of the headers that are the same in every denial.
+fn denial_headers(reply: &ReplyTemplates) -> Box<[(Box<str>, Box<str>)]> {
+    let constant = |header: &ReplyHeader| {
+        let value = header.constant_on_denial()?;
+        Some((header.name.clone(), Box::from(value)))
+    };
+    reply.headers.iter().filter_map(constant).collect()
+}
+
+/// The shortcut for a class whose checks need nothing but one limit.
+fn single_limit(handle: &Handle) -> Option<SingleLimit> {
+    // A check on a single limit keeps only one value, and logging would need the others.
+    let is_plain = handle.class.is_some()
+        && handle.router.is_none()
+        && handle.rule_matchers.is_empty()
+        && handle.logged.is_empty()
+        && !handle.notifies
+        && handle.declared.is_empty()
+        && !handle.has_chains;
+    if !is_plain {
+        return None;
+    }
+    SingleLimit::of(&handle.limits)
+        .filter(|single| handle.account.as_ref().is_none_or(|slots| slots.account != single.slot))
 }
 
 /// Attributes that select the limit, its quota or its window.
@@ -469,19 +548,21 @@ fn needs_tier(limit: &Limit) -> bool {
 
 fn with_slots(limit: &Limit, slot_of: impl Fn(u16) -> Option<u16> + Copy) -> Limit {
     let mut moved = limit.clone();
-    for part in moved.per.iter_mut() {
+    for part in &mut moved.per {
         part.move_slot(slot_of);
     }
     moved.quotas.move_slots(slot_of);
     moved.costs.move_slots(slot_of);
-    for part in moved.parts.iter_mut() {
+    for part in &mut moved.parts {
         part.weights.move_slots(slot_of);
     }
-    for blocks in moved.blocks.iter_mut() {
+    if let Some(blocks) = &mut moved.blocks {
         blocks.move_slots(slot_of);
     }
     let matchers = moved.on.iter_mut().chain([&mut moved.except]).chain(&mut moved.reports);
-    matchers.chain(&mut moved.clears).for_each(|matcher| matcher.move_slots(slot_of));
+    for matcher in matchers.chain(&mut moved.clears) {
+        matcher.move_slots(slot_of);
+    }
     moved.tier_slot = slot_of(limit.tier_slot).unwrap_or_default();
     if let Some(calendar) = &mut moved.calendar {
         calendar.move_slots(slot_of);

@@ -25,6 +25,7 @@ use crate::runtime::limit::Limit;
 use crate::runtime::matcher::{Condition, Matcher};
 use crate::runtime::name::shown_parts;
 use crate::runtime::router::{BitSet, RouteSetId};
+use crate::runtime::sum::SumPart;
 use crate::runtime::values::Values;
 use crate::text::code::ErrorCode;
 use crate::text::document::{LimitText, MatchText, REQUESTS};
@@ -56,6 +57,40 @@ struct LimitWindow {
     quotas: Values<Option<Quota>>,
 }
 
+/// What is compiled once for all windows of a limit. [`Limit`] explains the fields.
+struct CommonToWindows<'a> {
+    text: &'a LimitText,
+    number: u16,
+    on: Option<Matcher>,
+    except: Matcher,
+    reports: Option<Matcher>,
+    clears: Option<Matcher>,
+    parts: Vec<SumPart>,
+    per: Box<[KeyPart]>,
+    key_group: u16,
+    role: Role,
+    blocks: Option<Values<bool>>,
+    costs: Values<u64>,
+    tier_slot: u16,
+    answer: AnswerFrom,
+    /// The periods of its calendar windows.
+    periods: Vec<Period>,
+    anchor: Option<Box<str>>,
+}
+
+impl CommonToWindows<'_> {
+    /// The share of a window, if the limit's settings let nodes answer from memory.
+    fn share(&self, id: LimitId, window: &LimitWindow) -> Option<Share> {
+        let may_share = self.answer == AnswerFrom::Memory
+            && self.text.charge == ChargeOn::Allow
+            && self.text.delay.is_none()
+            && self.clears.is_none()
+            && !self.text.is_payment()
+            && !self.role.is_link();
+        if may_share { Share::of(id, window.quotas.all().iter().flatten()) } else { None }
+    }
+}
+
 impl<'a> Compiler<'a> {
     /// Compiles the limit with this position in [`Compiler::limit_texts`].
     pub(super) fn read_limit(
@@ -71,16 +106,19 @@ impl<'a> Compiler<'a> {
         let reports = text.reports.as_ref().map(|reports| self.read_matches(reports));
         let clears = text.clears.as_ref().map(|clears| self.read_matches(clears));
         self.check_reach(text, on.as_ref(), &except);
+
         let what = format!("limit `{name}`");
         let quotas = self.read_tree(&text.quotas, &what);
         let costs = self.read_tree(&text.costs, &format!("the cost of {what}"));
-        let (Some(quotas), Some(costs)) = (quotas, costs) else { return };
+        let Some(quotas) = quotas else { return };
+        let Some(costs) = costs else { return };
         let Some(parts) = self.read_parts(text) else { return };
+
         let per: Box<[KeyPart]> = text
             .per
             .iter()
             .filter_map(|part| match part.value.split_once('/') {
-                Some((name, ENTRY)) => self.entry(part, name, text, (&quotas, &costs)),
+                Some((name, ENTRY)) => self.entry(part, name, text, &quotas, &costs),
                 _ => self.part(part, text),
             })
             .collect();
@@ -88,16 +126,52 @@ impl<'a> Compiler<'a> {
         let key_group = same_key.unwrap_or(self.limits.len());
         let role = self.roles[number];
         self.check_units(text, role, &quotas, &costs);
-        let blocks = role.otherwise.map(|_| quotas.values(&mut |leaf| *leaf == QuotaText::Blocked));
-        let costs = costs.values(&mut |cost| *cost);
-        let tier_slot = if text.quotas.branches().iter().any(|branch| branch.by == Selector::Tier)
+        let tier_slot = self.tier_slot(text);
+
+        let Some(windows) = self.windows(text, &quotas) else { return };
+        let periods: Vec<Period> =
+            windows.iter().filter_map(|window| period_of(window.kind)).collect();
+        let anchor = self.anchor(text, &periods);
+        let common = CommonToWindows {
+            text,
+            number: number as u16,
+            on,
+            except,
+            reports,
+            clears,
+            parts,
+            per,
+            key_group: key_group as u16,
+            role,
+            blocks: role.otherwise.map(|_| quotas.values(&mut |leaf| *leaf == QuotaText::Blocked)),
+            costs: costs.values(&mut |cost| *cost),
+            tier_slot,
+            answer: text.answer.map(|(answer, _)| answer).or(self.text.answer).unwrap_or_default(),
+            periods,
+            anchor,
+        };
+        self.add_windows(&common, windows, customers, policy);
+    }
+
+    /// The slot of the tier if the limit has a table by tier, or else 0.
+    fn tier_slot(&mut self, text: &LimitText) -> u16 {
+        if text.quotas.branches().iter().any(|branch| branch.by == Selector::Tier)
             || text.costs.branches().iter().any(|branch| branch.by == Selector::Tier)
         {
             self.attribute(TIER)
         } else {
             0
-        };
-        let kinds = window_kinds(&quotas);
+        }
+    }
+
+    /// Splits the quotas by window. `None` if that would exceed the budget.
+    fn windows(
+        &mut self,
+        text: &LimitText,
+        quotas: &ResolvedTree<QuotaText>,
+    ) -> Option<Vec<LimitWindow>> {
+        let name = &text.name.value;
+        let kinds = window_kinds(quotas);
         let values = quotas.leaves().len();
         let help = || {
             format!(
@@ -107,20 +181,20 @@ impl<'a> Compiler<'a> {
             )
         };
         if !self.budget.take(kinds.len() * values * ENTRY_STEPS, text.name.span, help) {
-            return;
+            return None;
         }
-        let windows = limit_windows(text, &quotas, kinds);
-        let periods: Vec<Period> =
-            windows.iter().filter_map(|window| period_of(window.kind)).collect();
-        let anchor = self.anchor(text, &periods);
-        let answer = text.answer.map(|(answer, _)| answer).or(self.text.answer).unwrap_or_default();
-        let may_share = answer == AnswerFrom::Memory
-            && text.charge == ChargeOn::Allow
-            && text.delay.is_none()
-            && clears.is_none()
-            && !text.is_payment()
-            && !role.is_link();
-        let unlisted_keep = text.is_payment().then_some(Nanos::from_secs(UNLISTED_KEEP.into()));
+        Some(limit_windows(text, quotas, kinds))
+    }
+
+    /// Adds each window to the policy and to the API, as a limit of its own.
+    fn add_windows(
+        &mut self,
+        common: &CommonToWindows<'_>,
+        windows: Vec<LimitWindow>,
+        customers: &Customers<'_>,
+        policy: &mut Policy,
+    ) {
+        let text = common.text;
         let first = self.limits.len();
         for window in windows {
             if policy.limits.len() >= LIMITS_MAX {
@@ -128,87 +202,103 @@ impl<'a> Compiler<'a> {
                 self.errors.push(ErrorCode::Maximum, text.name.span, message);
                 return;
             }
-            let calendar = self.calendar(text, window.kind, anchor.as_deref());
-            let quota = window.quotas.all().iter().flatten().next().copied();
-            let quota = quota.unwrap_or(Quota::Unlimited(text.kind));
             let id = LimitId(policy.limits.len() as u16 + 1);
-            let api = self.text.name.value.as_str();
             policy.limits.push(LimitInfo {
                 id,
-                api: api.into(),
-                name: name.into(),
+                api: self.text.name.value.as_str().into(),
+                name: text.name.value.as_str().into(),
                 window: window.name.as_str().into(),
                 kind: text.kind,
                 mode: text.mode,
                 keys_max: text.keys_max,
             });
-            let identity = match text.kind {
-                Kind::Prepaid => self.balance_identity(text),
-                _ => window_identity(text, window.kind, &periods),
-            };
-            let fixed = ["policy", api, text.key_name(), &identity, text.kind.name()];
-            let names = text.per.iter().map(|name| name.value.as_str());
-            let per_text = names.clone().collect::<Vec<_>>().join(" ");
-            let space =
-                LimitSpace::derive(self.seed, fixed.into_iter().chain(names).map(str::as_bytes));
-            let share = may_share.then(|| Share::of(id, window.quotas.all().iter().flatten()));
-            let limit = Limit {
-                name: name.into(),
-                window: window.name.as_str().into(),
-                quota,
-                id,
-                number: number as u16,
-                mode: text.mode,
-                status: text.status,
-                warn: text.warn,
-                notify: text.notify.as_slice().into(),
-                low: text.payment.low,
-                is_split: text.payment.is_split,
-                keep: text.keep.or(unlisted_keep),
-                final_after: text.final_after,
-                shown: shown_parts(&per, |position| self.text.logs(&text.per[position])),
-                when_unavailable: text.when_unavailable.unwrap_or_default(),
-                answer,
-                share: share.flatten(),
-                meter: 0,
-                parts: parts.as_slice().into(),
-                counts_requests: text.meter.as_ref().is_none_or(|meter| meter.value == REQUESTS),
-                costs: costs.clone(),
-                quotas: window.quotas,
-                tier_slot,
-                calendar,
-                charge_on: text.charge,
-                unsettled: match text.kind {
-                    Kind::Level => Unsettled::Returned,
-                    _ => text.unsettled.unwrap_or(Unsettled::Kept),
-                },
-                reports: reports.clone(),
-                clears: clears.clone(),
-                retry_after: text.retry_after,
-                delay: text.delay,
-                per: per.clone(),
-                customer_parts: customers.parts(text, &per),
-                is_customer_guessed: customers.is_guess(text),
-                per_fingerprint: Fingerprint::new().part(per_text.as_bytes()).finish(),
-                key_group: key_group as u16,
-                per_names: text.per.iter().map(|name| name.value.as_str().into()).collect(),
-                window_kind: window.kind,
-                window_identity: identity.into(),
-                quota_context: text.quota_context,
-                skip_missing: text.skip_missing,
-                space,
-                on: on.clone(),
-                except: except.clone(),
-                otherwise: role.otherwise,
-                is_fallback: role.is_fallback,
-                blocks: blocks.clone(),
-            };
+
+            let limit = self.window_limit(common, window, id, customers);
             let meter = text.meter.as_ref().map_or(REQUESTS, |meter| &meter.value).to_owned();
             let index = self.limits.len();
             let needs = RouteNeeds::of_limit(&limit);
             self.limits.push(ApiLimit { limit, index, meter, needs });
         }
         self.check_answer(text, first);
+    }
+
+    fn window_limit(
+        &mut self,
+        common: &CommonToWindows<'_>,
+        window: LimitWindow,
+        id: LimitId,
+        customers: &Customers<'_>,
+    ) -> Limit {
+        let text = common.text;
+        let calendar = self.calendar(text, window.kind, common.anchor.as_deref());
+        let quota = window.quotas.all().iter().flatten().next().copied();
+        let identity = match text.kind {
+            Kind::Prepaid => self.balance_identity(text),
+            _ => window_identity(text, window.kind, &common.periods),
+        };
+        let space = self.key_space(text, &identity);
+        let per_names: Vec<&str> = text.per.iter().map(|name| name.value.as_str()).collect();
+        let unlisted_keep = text.is_payment().then_some(Nanos::from_secs(UNLISTED_KEEP.into()));
+
+        Limit {
+            name: text.name.value.as_str().into(),
+            window: window.name.as_str().into(),
+            quota: quota.unwrap_or(Quota::Unlimited(text.kind)),
+            id,
+            number: common.number,
+            mode: text.mode,
+            status: text.status,
+            warn: text.warn,
+            notify: text.notify.as_slice().into(),
+            low: text.payment.low,
+            is_split: text.payment.is_split,
+            keep: text.keep.or(unlisted_keep),
+            final_after: text.final_after,
+            shown: shown_parts(&common.per, |position| self.text.logs(&text.per[position])),
+            when_unavailable: text.when_unavailable.unwrap_or_default(),
+            answer: common.answer,
+            share: common.share(id, &window),
+            meter: 0,
+            parts: common.parts.as_slice().into(),
+            counts_requests: text.meter.as_ref().is_none_or(|meter| meter.value == REQUESTS),
+            costs: common.costs.clone(),
+            quotas: window.quotas,
+            tier_slot: common.tier_slot,
+            calendar,
+            charge_on: text.charge,
+            unsettled: match text.kind {
+                Kind::Level => Unsettled::Returned,
+                _ => text.unsettled.unwrap_or(Unsettled::Kept),
+            },
+            reports: common.reports.clone(),
+            clears: common.clears.clone(),
+            retry_after: text.retry_after,
+            delay: text.delay,
+            per: common.per.clone(),
+            customer_parts: customers.parts(text, &common.per),
+            is_customer_guessed: customers.is_guess(text),
+            per_fingerprint: Fingerprint::new().part(per_names.join(" ").as_bytes()).finish(),
+            key_group: common.key_group,
+            per_names: text.per.iter().map(|name| name.value.as_str().into()).collect(),
+            window_kind: window.kind,
+            window_identity: identity.into(),
+            quota_context: text.quota_context,
+            skip_missing: text.skip_missing,
+            space,
+            on: common.on.clone(),
+            except: common.except.clone(),
+            otherwise: common.role.otherwise,
+            is_fallback: common.role.is_fallback,
+            blocks: common.blocks.clone(),
+        }
+    }
+
+    /// The space of a window's keys. If one of its inputs changes, the counters start anew.
+    fn key_space(&self, text: &LimitText, identity: &str) -> LimitSpace {
+        let api = self.text.name.value.as_str();
+        let fixed = ["policy", api, text.key_name(), identity, text.kind.name()];
+        let names = text.per.iter().map(|name| name.value.as_str());
+        LimitSpace::derive(self.seed, fixed.into_iter().chain(names).map(str::as_bytes))
     }
 
     /// Reports a limit that itself asks for answers from memory, if one of its windows cannot have
@@ -333,7 +423,8 @@ impl<'a> Compiler<'a> {
         part: &Text,
         name: &str,
         text: &LimitText,
-        (quotas, costs): (&ResolvedTree<QuotaText>, &ResolvedTree<u64>),
+        quotas: &ResolvedTree<QuotaText>,
+        costs: &ResolvedTree<u64>,
     ) -> Option<KeyPart> {
         let slot = self.attribute(name);
         let others = OTHERS.as_bytes().into();

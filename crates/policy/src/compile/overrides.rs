@@ -102,7 +102,7 @@ impl crate::Overrides {
         text: &OverrideText<'_>,
     ) -> Result<usize, OverrideError> {
         let targets = text.targets(policy)?;
-        for target in targets.iter() {
+        for target in &targets {
             self.set(target, 0, Some(target.value));
         }
         Ok(targets.len())
@@ -203,7 +203,7 @@ const FOR_EVERY: [&str; 2] = ["unlimited", "block"];
 
 /// The new quota for each window of a limit. `None` for windows that the text does not name.
 fn quotas(limits: &[&Limit], text: Option<&str>) -> Result<Vec<Option<Quota>>, OverrideError> {
-    let (Some(text), Some(first)) = (text, limits.first()) else {
+    let Some((text, first)) = text.zip(limits.first()) else {
         return Ok(vec![None; limits.len()]);
     };
     let read = first.quota_context.read(text)?;
@@ -304,56 +304,7 @@ fn values_of(
     let mut all: Vec<Vec<Vec<u8>>> = vec![Vec::new()];
     for (part, name) in limit.per.iter().zip(names) {
         let given = key.iter().find(|(known, _)| is_called(name, known)).map(|(_, value)| *value);
-        let attribute = name.split_once('/').map_or(name, |(attribute, _)| attribute);
-        let values: Vec<Vec<u8>> = match (part, given) {
-            (KeyPart::Address { bits, .. }, Some(value)) => {
-                let address = address::parse(value);
-                let address = address
-                    .ok_or_else(|| OverrideError::NotAnAddress { attribute: name.to_owned() })?;
-                vec![address::key_form(address, *bits, &mut [0; KEY_BYTES]).to_vec()]
-            }
-            (KeyPart::Ip(_), Some(value)) => {
-                vec![address::usual(value, &mut [0; TEXT_BYTES]).to_vec()]
-            }
-            (KeyPart::Entry(entries), given) => {
-                let mut all = entries.all();
-                let normal = given.map(|value| handle.normal_value(attribute, value));
-                if let Some(value) = normal.as_deref() {
-                    // Only names, so that an override never moves to another entry with the policy.
-                    if !all.contains(&value) {
-                        return Err(OverrideError::UnknownEntry {
-                            attribute: name.to_owned(),
-                            value: lossy_text(value),
-                            entries: all.into_iter().map(lossy_text).collect(),
-                        });
-                    }
-                    all = vec![value];
-                }
-                all.into_iter().map(<[u8]>::to_vec).collect()
-            }
-            (KeyPart::Endpoint, Some(value)) => vec![endpoint_of(handle, value)],
-            (KeyPart::Method, Some(value)) => vec![handle.normal_method(value).to_vec()],
-            (KeyPart::Path, Some(value)) => vec![normalize(value, &mut Vec::new()).to_vec()],
-            (_, Some(value)) => {
-                let normal = handle.normal_value(name, value).into_owned();
-                // Only hosts can lack a normal form.
-                if handle.declaration(name).is_some_and(|declared| !declared.is_normal(&normal)) {
-                    return Err(OverrideError::NotAHost {
-                        attribute: name.to_owned(),
-                        value: lossy_text(value),
-                    });
-                }
-                vec![normal]
-            }
-            (KeyPart::Set(sets), None) => sets.iter().map(|(_, name)| name.to_vec()).collect(),
-            (_, None) => {
-                return Err(OverrideError::MissingAttribute {
-                    limit: limit.name.to_string(),
-                    per: limit.per_names.to_vec(),
-                    attribute: name.to_owned(),
-                });
-            }
-        };
+        let values = values_of_part(handle, limit, part, name, given)?;
         if all.len() * values.len() > OVERRIDE_COUNTERS_MAX {
             return Err(OverrideError::TooManyCounters {
                 limit: limit.name.to_string(),
@@ -370,6 +321,68 @@ fn values_of(
             .collect();
     }
     Ok(all)
+}
+
+/// The values that an override means for one entry of `per`: the given one in its normal form, or
+/// else all that the policy lists.
+fn values_of_part(
+    handle: &Handle,
+    limit: &Limit,
+    part: &KeyPart,
+    name: &str,
+    given: Option<&[u8]>,
+) -> Result<Vec<Vec<u8>>, OverrideError> {
+    let attribute = name.split_once('/').map_or(name, |(attribute, _)| attribute);
+    let values: Vec<Vec<u8>> = match (part, given) {
+        (KeyPart::Address { bits, .. }, Some(value)) => {
+            let address = address::parse(value);
+            let address = address
+                .ok_or_else(|| OverrideError::NotAnAddress { attribute: name.to_owned() })?;
+            vec![address::key_form(address, *bits, &mut [0; KEY_BYTES]).to_vec()]
+        }
+        (KeyPart::Ip(_), Some(value)) => {
+            vec![address::usual(value, &mut [0; TEXT_BYTES]).to_vec()]
+        }
+        (KeyPart::Entry(entries), given) => {
+            let mut all = entries.all();
+            let normal = given.map(|value| handle.normal_value(attribute, value));
+            if let Some(value) = normal.as_deref() {
+                // Only names, so that an override never moves to another entry with the policy.
+                if !all.contains(&value) {
+                    return Err(OverrideError::UnknownEntry {
+                        attribute: name.to_owned(),
+                        value: lossy_text(value),
+                        entries: all.into_iter().map(lossy_text).collect(),
+                    });
+                }
+                all = vec![value];
+            }
+            all.into_iter().map(<[u8]>::to_vec).collect()
+        }
+        (KeyPart::Endpoint, Some(value)) => vec![endpoint_of(handle, value)],
+        (KeyPart::Method, Some(value)) => vec![handle.normal_method(value).to_vec()],
+        (KeyPart::Path, Some(value)) => vec![normalize(value, &mut Vec::new()).to_vec()],
+        (_, Some(value)) => {
+            let normal = handle.normal_value(name, value).into_owned();
+            // Only hosts can lack a normal form.
+            if handle.declaration(name).is_some_and(|declared| !declared.is_normal(&normal)) {
+                return Err(OverrideError::NotAHost {
+                    attribute: name.to_owned(),
+                    value: lossy_text(value),
+                });
+            }
+            vec![normal]
+        }
+        (KeyPart::Set(sets), None) => sets.iter().map(|(_, name)| name.to_vec()).collect(),
+        (_, None) => {
+            return Err(OverrideError::MissingAttribute {
+                limit: limit.name.to_string(),
+                per: limit.per_names.to_vec(),
+                attribute: name.to_owned(),
+            });
+        }
+    };
+    Ok(values)
 }
 
 /// The endpoint of a request that is written as `GET /users/7`.

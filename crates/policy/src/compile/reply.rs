@@ -16,7 +16,7 @@ use crate::text::value_tree::OTHERS;
 use crate::text::words::{BodyType, Pick, RuleEffect};
 
 use super::template::{NamedLimit, Names, limit_named};
-use super::{Compiler, TIER};
+use super::{ApiLimit, Compiler, TIER};
 
 /// Headers that every denial has, unless the policy says otherwise.
 const DENIAL_HEADERS: [&str; 2] = ["Retry-After", "Cache-Control"];
@@ -27,14 +27,7 @@ const NEVER: &str = "never";
 impl Compiler<'_> {
     pub(super) fn read_reply(&mut self) -> ReplyTemplates {
         let text = self.text;
-        let limits = self.limits.iter().map(|compiled| &compiled.limit);
-        let limits: Vec<NamedLimit<'_>> = limits
-            .map(|limit| NamedLimit {
-                name: &limit.name,
-                window: &limit.window,
-                kind: limit.kind(),
-            })
-            .collect();
+        let limits = named_limits(&self.limits);
         let roles = text.headers.from.iter().map(|from| from.role.as_ref());
         let roles: Vec<Option<&str>> = roles.map(|role| role.map(|role| &*role.value)).collect();
         let text_names: Vec<String> =
@@ -49,6 +42,7 @@ impl Compiler<'_> {
                 text.name.value
             )
         });
+
         let mut names = Names {
             limits: &limits,
             roles: &roles,
@@ -68,33 +62,17 @@ impl Compiler<'_> {
             .map(|(_, keyed)| denial_templates(keyed, &codes, &mut names, errors, Template::text))
             .collect();
         names.texts = &text_names;
+
         let from = text.headers.from.iter();
         let mut sources: Vec<LimitCandidates> =
             from.map(|from| source(from, &names, errors)).collect();
         let mut headers = preset_headers(&text.headers, &names, &mut sources);
-        for header in &text.headers.always {
-            let value = header_value(header, &headers, &mut names, errors);
-            header_named(&mut headers, &header.name.value).always = Some(value);
-        }
-        for header in &text.headers.warned {
-            let value = header_value(header, &headers, &mut names, errors);
-            header_named(&mut headers, &header.name.value).warned = Some(value);
-        }
-        for header in &text.headers.denied {
-            let value = header_value(header, &headers, &mut names, errors);
-            header_named(&mut headers, &header.name.value).denied = Some(value);
-        }
-        let retry_after = Template::header_value(Placeholder::RetryAfter(Form::Seconds));
-        let no_store = Template::header_text("no-store");
-        for (name, template) in DENIAL_HEADERS.into_iter().zip([retry_after, no_store]) {
-            let header = header_named(&mut headers, name);
-            if header.always.is_none() {
-                header.denied.get_or_insert(Some(template));
-            }
-        }
+        add_own_headers(&text.headers, &mut headers, &mut names, errors);
+        add_denial_headers(&mut headers);
         let constant = headers.iter().filter(|h| h.constant_on_denial().is_some()).count();
         too_many("headers of constant value", constant, STATIC_HEADERS_MAX, text.name.span, errors);
         too_many("headers", headers.len(), HEADERS_MAX, text.name.span, errors);
+
         let read = match text.body_type {
             BodyType::Json => Template::json,
             BodyType::Text => Template::plain,
@@ -227,6 +205,51 @@ fn header_value(
         errors.push_with_help(ErrorCode::UnknownName, text.name.span, message, help);
     }
     None
+}
+
+/// What templates know about each limit of an API.
+fn named_limits(limits: &[ApiLimit]) -> Vec<NamedLimit<'_>> {
+    limits
+        .iter()
+        .map(|ApiLimit { limit, .. }| NamedLimit {
+            name: &limit.name,
+            window: &limit.window,
+            kind: limit.kind(),
+        })
+        .collect()
+}
+
+/// Adds the headers that the policy spells out. They take precedence over those of the preset.
+fn add_own_headers(
+    text: &HeadersText,
+    headers: &mut Vec<ReplyHeader>,
+    names: &mut Names<'_>,
+    errors: &mut Errors,
+) {
+    for header in &text.always {
+        let value = header_value(header, headers, names, errors);
+        header_named(headers, &header.name.value).always = Some(value);
+    }
+    for header in &text.warned {
+        let value = header_value(header, headers, names, errors);
+        header_named(headers, &header.name.value).warned = Some(value);
+    }
+    for header in &text.denied {
+        let value = header_value(header, headers, names, errors);
+        header_named(headers, &header.name.value).denied = Some(value);
+    }
+}
+
+/// Adds [`DENIAL_HEADERS`], unless the policy says something else about them.
+fn add_denial_headers(headers: &mut Vec<ReplyHeader>) {
+    let retry_after = Template::header_value(Placeholder::RetryAfter(Form::Seconds));
+    let no_store = Template::header_text("no-store");
+    for (name, template) in DENIAL_HEADERS.into_iter().zip([retry_after, no_store]) {
+        let header = header_named(headers, name);
+        if header.always.is_none() {
+            header.denied.get_or_insert(Some(template));
+        }
+    }
 }
 
 /// The limits of `from`, or of one of its roles.

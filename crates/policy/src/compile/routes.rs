@@ -221,7 +221,8 @@ impl RouteSets {
 
     /// Whether both sets are single routes, and the path of the first is narrower than the other's.
     fn is_path_within(&self, inner: RouteSetId, outer: RouteSetId) -> bool {
-        let ([inner], [outer]) = (self.routes_of(inner), self.routes_of(outer)) else {
+        let [inner] = self.routes_of(inner) else { return false };
+        let [outer] = self.routes_of(outer) else {
             return false;
         };
         outer.covers_path(inner) && !inner.covers_path(outer)

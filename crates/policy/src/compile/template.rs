@@ -327,7 +327,8 @@ fn quantity(name: &str) -> Result<Quantity, Problem> {
 /// A field of the limit with this index.
 fn field_of(limit: u16, name: &str, names: &Names<'_>) -> Result<Placeholder, Problem> {
     let field = named_field(name, [])?;
-    if let (Field::Rate(_), Some(named)) = (field, names.limits.get(usize::from(limit)))
+    if let Field::Rate(_) = field
+        && let Some(named) = names.limits.get(usize::from(limit))
         && let Some(why) = field.missing_in(named.kind)
     {
         return Err((format!("limit `{}` has no `{name}`", named.name), Some(why.to_owned())));

@@ -144,7 +144,9 @@ impl<'a> Compiler<'a> {
         for (key, tree) in branch.entries.iter().filter(|(key, _)| key.value != OTHERS) {
             let set = self.set_named(branch.by, key);
             let value = self.read_level(tree, what, outer);
-            if let (Some(set), Some(value)) = (set, value) {
+            if let Some(set) = set
+                && let Some(value) = value
+            {
                 sets.push((set, key.span, key.value.clone()));
                 values.push(Some((set, value)));
             }

@@ -220,6 +220,7 @@ impl Import {
         for key in fields.rest() {
             self.leave_out(key);
         }
+
         let rate = if unlimited {
             ImportedRate::Unlimited
         } else {
@@ -245,23 +246,8 @@ impl Import {
             }
             rate => rate,
         };
-        let denies = |rate: &ImportedRate| matches!(rate, ImportedRate::Fixed(0, _));
-        let alike = self.rules.iter().filter(|rule| denies(&rule.rate) == denies(&rate)).count();
-        let too_many = match denies(&rate) {
-            true if alike >= RULES_MAX => format!(
-                "more than {RULES_MAX} rules with a rate of 0, but an API may have at most so many \
-                 in `deny`; one of those can name many values: `when = {{ user = [\"a\", \"b\"] }}`"
-            ),
-            false if alike >= HANDLE_LIMITS_MAX => format!(
-                "more than {HANDLE_LIMITS_MAX} rules with a rate, but an API may have at most so \
-                 many limits; where only a value differs, write one limit with a table: \
-                 `fixed.attr.user = {{ a = \"5/s\", b = \"9/s\", \"*\" = \"1/s\" }}`"
-            ),
-            _ => String::new(),
-        };
-        if !too_many.is_empty() {
-            return Err(note(node.line, too_many));
-        }
+        self.check_rule_count(&rate, node.line)?;
+
         let keys: Vec<&str> = levels.iter().map(|level| &*level.key).collect();
         let names = PlainNames::of(&keys);
         let attributes = (0..keys.len()).map(|position| names.name_of(position)).collect();
@@ -278,6 +264,25 @@ impl Import {
             quota_mode,
         });
         Ok(())
+    }
+
+    /// Fails if an API cannot have one more rule with such a rate.
+    fn check_rule_count(&self, rate: &ImportedRate, line: usize) -> Result<(), Note> {
+        let denies = |rate: &ImportedRate| matches!(rate, ImportedRate::Fixed(0, _));
+        let alike = self.rules.iter().filter(|rule| denies(&rule.rate) == denies(rate)).count();
+        let too_many = match denies(rate) {
+            true if alike >= RULES_MAX => format!(
+                "more than {RULES_MAX} rules with a rate of 0, but an API may have at most so many \
+                 in `deny`; one of those can name many values: `when = {{ user = [\"a\", \"b\"] }}`"
+            ),
+            false if alike >= HANDLE_LIMITS_MAX => format!(
+                "more than {HANDLE_LIMITS_MAX} rules with a rate, but an API may have at most so \
+                 many limits; where only a value differs, write one limit with a table: \
+                 `fixed.attr.user = {{ a = \"5/s\", b = \"9/s\", \"*\" = \"1/s\" }}`"
+            ),
+            _ => return Ok(()),
+        };
+        Err(note(line, too_many))
     }
 
     /// Notes the names in `replaces` that no rule has. Envoy ignores them, too.
@@ -334,13 +339,8 @@ impl Import {
              [api.{api}]\nenvoy.keys = \"plain\"\n",
             domain.replace(|c: char| c.is_control(), " "),
         );
-        let mut taken = HashSet::new();
-        let mut names = Vec::new();
-        for rule in &self.rules {
-            let name = rule.free_name(&taken);
-            taken.insert(name.clone());
-            names.push(name);
-        }
+
+        let names = self.unique_names();
         let mut rules = String::new();
         let mut limits = String::new();
         for (rule, name) in self.rules.iter().zip(&names) {
@@ -382,6 +382,7 @@ impl Import {
                 return Err(note(rule.line, text));
             }
         }
+
         if !rules.is_empty() {
             out.push_str(&format!("# A rate of 0 denies.\ndeny = [\n{rules}]\n"));
         }
@@ -389,6 +390,18 @@ impl Import {
             out.push_str(&format!("\n[api.{api}.limit]\n{limits}"));
         }
         Ok(out)
+    }
+
+    /// A name for each rule that no other rule has.
+    fn unique_names(&self) -> Vec<String> {
+        let mut taken = HashSet::new();
+        let mut names = Vec::new();
+        for rule in &self.rules {
+            let name = rule.free_name(&taken);
+            taken.insert(name.clone());
+            names.push(name);
+        }
+        names
     }
 }
 

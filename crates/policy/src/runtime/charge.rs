@@ -198,8 +198,8 @@ impl Limit {
                 None => {}
             }
         }
-        if let (Quota::Calendar(quota) | Quota::Prepaid(quota), Some(calendar)) =
-            (&mut quota, &self.calendar)
+        if let Quota::Calendar(quota) | Quota::Prepaid(quota) = &mut quota
+            && let Some(calendar) = &self.calendar
         {
             match cache.window(calendar.spec, self, facts, context.calendar) {
                 Some(Ok(window)) => quota.move_to(window),

@@ -186,7 +186,8 @@ impl Handle {
         })
     }
 
-    /// Gives links their positions in chains, and takes the charges from those that the request does not reach.
+    /// Gives links their positions in chains, and takes the charges from those that the request
+    /// does not reach.
     fn explain_chains(
         &self,
         facts: &Facts<'_>,

@@ -277,7 +277,9 @@ impl Handle {
     /// The indexes of the limits that a client means by `name`, see [`Limit::is_named`].
     pub fn limits_named(&self, name: &str) -> impl Iterator<Item = u16> {
         let limits = self.limits.iter().zip(0..);
-        limits.filter(move |(limit, _)| limit.is_named(name) && !name.ends_with('.')).map(|of| of.1)
+        limits
+            .filter(move |(limit, _)| limit.is_named(name) && !name.ends_with('.'))
+            .map(|(_, index)| index)
     }
 
     /// All limits that may apply, ordered by name and window.

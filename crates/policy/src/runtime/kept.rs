@@ -32,8 +32,8 @@ impl Limit {
     /// Its calendar window at `now`, unless that depends on the request.
     pub fn window_for_all(&self, now: UtcTime) -> Option<Boundaries> {
         let calendar = self.calendar.as_ref()?;
-        let (Setting::Fixed(zone), Setting::Fixed(anchor)) = (&calendar.zone, &calendar.anchor)
-        else {
+        let Setting::Fixed(zone) = &calendar.zone else { return None };
+        let Setting::Fixed(anchor) = &calendar.anchor else {
             return None;
         };
         let window = datetime::boundaries(zone, calendar.period, *anchor, now)?;
@@ -51,7 +51,8 @@ impl Handle {
     /// Whether an operator has recorded the account of a request, or one of its identities.
     #[cold]
     pub fn has_recorded_account(&self, request: &Request<'_>, context: &Context<'_>) -> bool {
-        let (Some(slots), Some(identities)) = (&self.account, context.identities) else {
+        let Some(slots) = &self.account else { return false };
+        let Some(identities) = context.identities else {
             return false;
         };
         let Some(account) = self.subject_facts(request, context).account else { return false };
@@ -144,7 +145,8 @@ impl Handle {
         for (index, limit) in (0..).zip(&self.limits).filter(|(_, limit)| limit.keep.is_some()) {
             // No later link of a chain pays while the first one is off.
             if (off.contains(&index) || self.reaches(&off, limit) && limit.applies(&facts))
-                && let (Some(key), Some(calendar)) = (limit.key(&facts), &limit.calendar)
+                && let Some(key) = limit.key(&facts)
+                && let Some(calendar) = &limit.calendar
             {
                 let found = calendar.at(&facts, context.calendar, calendars).ok();
                 let total = found.map(|found| {

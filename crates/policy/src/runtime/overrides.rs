@@ -169,9 +169,10 @@ impl Overrides {
         let key = entry_key(target.limit, target.key) | network_bits(target.network);
         let limit = usize::from(target.limit.0);
         let before = entries.get(key).unwrap_or_default();
-        let mut ranked: Vec<Ranked> = before.iter().filter(|of| of.0 != rank).copied().collect();
+        let mut ranked: Vec<Ranked> =
+            before.iter().filter(|(other, _)| *other != rank).copied().collect();
         if let Some(value) = value {
-            ranked.insert(ranked.partition_point(|of| of.0 > rank), (rank, value));
+            ranked.insert(ranked.partition_point(|(other, _)| *other > rank), (rank, value));
         }
         self.counts.resize(self.counts.len().max(limit + 1), 0);
         self.counts[limit] += u32::from(!ranked.is_empty());

@@ -189,7 +189,9 @@ impl PreparedCharge {
         *charge = self.charge;
         charge.key = key;
         charge.cost = cost;
-        if let (Some(window), Quota::Calendar(calendar)) = (window, &mut charge.quota) {
+        if let Some(window) = window
+            && let Quota::Calendar(calendar) = &mut charge.quota
+        {
             calendar.move_to(window);
         }
     }

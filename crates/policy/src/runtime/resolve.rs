@@ -20,10 +20,22 @@ use super::limit::Limit;
 use super::request::{Facts, Request, ValueProblem};
 
 /// What a request is resolved for.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Purpose {
-    Check,
-    Report,
+#[derive(Clone, Copy)]
+enum Purpose<'a> {
+    /// A check on the limits with these indexes.
+    Check(&'a [u16]),
+    /// A report on the limits with these indexes, or else on all that count it.
+    Report(Option<&'a [u16]>),
+}
+
+impl<'a> Purpose<'a> {
+    #[inline(always)]
+    fn named_limits(self) -> Option<&'a [u16]> {
+        match self {
+            Self::Check(named) => Some(named),
+            Self::Report(named) => named,
+        }
+    }
 }
 
 /// One request of a check that has several.
@@ -84,6 +96,22 @@ pub struct Lack {
 }
 
 impl Resolved {
+    /// A request without charges so far. They will be appended at these positions.
+    #[inline(always)]
+    fn empty(charges_at: usize, limits_at: usize) -> Self {
+        Self {
+            charges_at,
+            limits_at,
+            count: 0,
+            unmatched: true,
+            rule: None,
+            tier: None,
+            lacks: None,
+            has_free: false,
+            is_unbilled: false,
+        }
+    }
+
     /// Positions of the charges in the buffer that [`Handle::resolve`] appended to.
     pub fn charges(&self) -> Range<usize> {
         self.charges_at..self.charges_at + self.count
@@ -200,17 +228,7 @@ impl Handle {
     ) -> Result<Resolved, ResolveError> {
         let charges_at = charges.len();
         let limits_at = limits.len();
-        let mut resolved = Resolved {
-            charges_at,
-            limits_at,
-            count: 0,
-            unmatched: true,
-            rule: None,
-            tier: None,
-            lacks: None,
-            has_free: false,
-            is_unbilled: false,
-        };
+        let mut resolved = Resolved::empty(charges_at, limits_at);
         match self.append(request, context, scratch, charges, limits, &mut resolved) {
             Ok(()) if charges.len() - charges_at <= CHARGES_MAX => {
                 resolved.count = charges.len() - charges_at;
@@ -253,11 +271,7 @@ impl Handle {
         }
         let mut cache = RequestCache::new(calendars);
         let row = self.prepared.of_tier(facts.tier);
-        let applicable = match self.router {
-            Some(_) => self.route_index.limits(facts.matched),
-            None => self.route_index.limits_of_known(facts.matched),
-        };
-        for (index, has_conditions) in applicable {
+        for (index, has_conditions) in self.limits_of_route(facts.matched) {
             let Some(limit) = self.limits.get(index) else { break };
             if has_conditions && !limit.applies(&facts) {
                 continue;
@@ -282,7 +296,7 @@ impl Handle {
                 }
                 Err(ChargeError::Value(bad)) => {
                     resolved.unmatched = false;
-                    let lack = without_value((limit, index as u16), bad, &facts, context)?;
+                    let lack = without_value(limit, index as u16, bad, &facts, context)?;
                     resolved.lacks = resolved.lacks.or(lack);
                     continue;
                 }
@@ -300,6 +314,16 @@ impl Handle {
         Ok(())
     }
 
+    /// The indexes of the limits that may apply to a request in these route sets, and whether each
+    /// has further conditions.
+    #[inline(always)]
+    fn limits_of_route<'a>(&'a self, matched: &'a [u64]) -> impl Iterator<Item = (usize, bool)> {
+        match self.router {
+            Some(_) => self.route_index.limits(matched),
+            None => self.route_index.limits_of_known(matched),
+        }
+    }
+
     /// Resolves one request on the limits that the caller picked, by their indexes in
     /// [`Handle::limits`]. They are charged even if they are for other requests. Rules still come
     /// first. The request may lack both method and path.
@@ -315,8 +339,7 @@ impl Handle {
         charges: &mut Vec<Charge>,
         limits: &mut Vec<u16>,
     ) -> Result<Resolved, ResolveError> {
-        let named = (Some(named), Purpose::Check);
-        self.resolve_each(named, request, context, scratch, charges, limits)
+        self.resolve_each(Purpose::Check(named), request, context, scratch, charges, limits)
     }
 
     /// Resolves the report of a request that was answered, on the limits that count it, or on those
@@ -334,18 +357,19 @@ impl Handle {
         charges: &mut Vec<Charge>,
         limits: &mut Vec<u16>,
     ) -> Result<Resolved, ResolveError> {
-        self.resolve_each((named, Purpose::Report), request, context, scratch, charges, limits)
+        self.resolve_each(Purpose::Report(named), request, context, scratch, charges, limits)
     }
 
     fn resolve_each(
         &self,
-        (named, purpose): (Option<&[u16]>, Purpose),
+        purpose: Purpose<'_>,
         request: &Request<'_>,
         context: &Context<'_>,
         scratch: &mut Scratch,
         charges: &mut Vec<Charge>,
         limits: &mut Vec<u16>,
     ) -> Result<Resolved, ResolveError> {
+        let named = purpose.named_limits();
         let charges_at = charges.len();
         let limits_at = limits.len();
         let Scratch { route, calendars } = scratch;
@@ -361,67 +385,48 @@ impl Handle {
         let indexes = named.unwrap_or_default().iter().copied().chain(all);
         let rule = self.rule_for(&facts)?;
         let mut cache = RequestCache::new(calendars);
-        let mut lacks = None;
-        let mut has_free = false;
-        let mut is_unbilled = false;
-        let is_in_named_chain =
-            |limit: &Limit| limit.is_fallback && named.is_some_and(|all| self.reaches(all, limit));
+        let empty = Resolved::empty(charges_at, limits_at);
+        let mut resolved = Resolved { unmatched: false, rule, tier: facts.tier, ..empty };
         for index in indexes.filter(|_| rule.is_none()) {
             let Some(limit) = self.limits.get(usize::from(index)) else { continue };
-            let charge = match (purpose, named) {
-                (Purpose::Check, _) if is_in_named_chain(limit) => continue,
-                (Purpose::Check, _) => limit.checked_charge(&facts, context, &mut cache),
-                (Purpose::Report, Some(_)) => {
+            let charge = match purpose {
+                Purpose::Check(named) if limit.is_fallback && self.reaches(named, limit) => {
+                    continue;
+                }
+                Purpose::Check(_) => limit.checked_charge(&facts, context, &mut cache),
+                Purpose::Report(Some(_)) => {
                     limit.named_reported_charge(&facts, context, &mut cache)
                 }
-                (Purpose::Report, None) => limit.reported_charge(&facts, context, &mut cache),
+                Purpose::Report(None) => limit.reported_charge(&facts, context, &mut cache),
             };
-            let error = match charge {
+            match charge {
                 Ok(Some(charge)) => {
-                    has_free |= limit.is_free(charge.effect, charge.cost);
+                    resolved.has_free |= limit.is_free(charge.effect, charge.cost);
                     charges.push(charge);
                     limits.push(index);
-                    continue;
                 }
-                Ok(None) => {
-                    is_unbilled |= limit.is_kept_but_off(&facts, context);
-                    continue;
+                Ok(None) => resolved.is_unbilled |= limit.is_kept_but_off(&facts, context),
+                Err(error) => {
+                    let lack =
+                        without_charge(limit, index, error, &facts, context).inspect_err(|_| {
+                            charges.truncate(charges_at);
+                            limits.truncate(limits_at);
+                        })?;
+                    resolved.lacks = resolved.lacks.or(lack);
                 }
-                Err(ChargeError::Value(bad)) => {
-                    match without_value((limit, index), bad, &facts, context) {
-                        Ok(lack) => {
-                            lacks = lacks.or(lack);
-                            continue;
-                        }
-                        Err(error) => error,
-                    }
-                }
-                Err(ChargeError::Cost(found)) => ResolveError::CostTooLarge { limit: index, found },
-            };
-            charges.truncate(charges_at);
-            limits.truncate(limits_at);
-            return Err(error);
+            }
         }
-        if self.has_chains && purpose == Purpose::Check {
+
+        if self.has_chains && matches!(purpose, Purpose::Check(_)) {
             let own = OwnCharges { count: charges.len() - charges_at, charges, limits };
-            has_free |= self.append_links(&facts, context, &mut cache, own).inspect_err(|_| {
-                charges.truncate(charges_at);
-                limits.truncate(limits_at);
-            })?;
+            resolved.has_free |=
+                self.append_links(&facts, context, &mut cache, own).inspect_err(|_| {
+                    charges.truncate(charges_at);
+                    limits.truncate(limits_at);
+                })?;
         }
-        let count = charges.len() - charges_at;
-        let tier = facts.tier;
-        Ok(Resolved {
-            charges_at,
-            limits_at,
-            count,
-            unmatched: false,
-            rule,
-            tier,
-            lacks,
-            has_free,
-            is_unbilled,
-        })
+        resolved.count = charges.len() - charges_at;
+        Ok(resolved)
     }
 
     /// Joins several requests of this handle into one check. Their charges must be next to each
@@ -450,11 +455,27 @@ impl Handle {
     }
 }
 
+/// Decides about a request that a limit could not make a charge for. An error denies the request.
+#[inline(always)]
+fn without_charge(
+    limit: &Limit,
+    index: u16,
+    error: ChargeError,
+    facts: &Facts<'_>,
+    context: &Context<'_>,
+) -> Result<Option<Lack>, ResolveError> {
+    match error {
+        ChargeError::Value(bad) => without_value(limit, index, bad, facts, context),
+        ChargeError::Cost(found) => Err(ResolveError::CostTooLarge { limit: index, found }),
+    }
+}
+
 /// Decides about a request that has no usable value for a limit, which is given with its index. An
 /// error denies the request.
 #[cold]
 fn without_value(
-    (limit, index): (&Limit, u16),
+    limit: &Limit,
+    index: u16,
     (slot, found): BadSlot,
     facts: &Facts<'_>,
     context: &Context<'_>,

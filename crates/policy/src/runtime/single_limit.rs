@@ -51,7 +51,10 @@ impl SingleLimit {
             .iter()
             .enumerate()
             .filter(|(_, limit)| limit.mode != Mode::Off || limit.keep.is_some());
-        let (Some((index, limit)), None) = (charged.next(), charged.next()) else { return None };
+        let (index, limit) = charged.next()?;
+        if charged.next().is_some() {
+            return None;
+        }
         let plain = limit.mode == Mode::Enforce
             && limit.charge_on == ChargeOn::Allow
             && matches!(limit.kind(), Kind::Bucket | Kind::Fixed | Kind::Sliding)

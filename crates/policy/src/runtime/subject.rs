@@ -288,8 +288,8 @@ impl Limit {
             context.overrides.and_then(|all| all.find(self.id, key, context.now)?.quota);
         let unknown = || UnknownCounter::because("its quota depends on more than this key");
         let mut quota = overridden.or(seen).ok_or_else(unknown)?;
-        if let (Quota::Calendar(quota) | Quota::Prepaid(quota), Some(calendar)) =
-            (&mut quota, &self.calendar)
+        if let Quota::Calendar(quota) | Quota::Prepaid(quota) = &mut quota
+            && let Some(calendar) = &self.calendar
         {
             match (calendar.at(facts, context.calendar, cache.calendars), seen) {
                 (Ok(window), _) => quota.move_to(window),

@@ -88,7 +88,8 @@ impl<T: Copy> Trie<T> {
             match node {
                 Node::Empty => return None,
                 Node::Branch(branch) => {
-                    (node, rest) = (&branch.children[child(rest)], rest << BITS)
+                    node = &branch.children[child(rest)];
+                    rest <<= BITS;
                 }
                 Node::Leaf(leaf) => {
                     let (found, value) = leaf.entry(leaf.position(key, rest))?;
@@ -237,14 +238,19 @@ impl<T: Copy> Node<T> {
         match (self, other) {
             (Self::Empty, _) => {}
             (Self::Leaf(own), Self::Leaf(other)) if Arc::ptr_eq(own, other) => {}
-            (Self::Leaf(own), _) => own.entries().for_each(|(key, value)| each(key, value)),
+            (Self::Leaf(own), _) => {
+                for (key, value) in own.entries() {
+                    each(key, value);
+                }
+            }
             (Self::Branch(own), Self::Branch(other)) if Arc::ptr_eq(own, other) => {}
             (Self::Branch(own), Self::Branch(other)) => {
-                let pairs = own.children.iter().zip(&other.children);
-                pairs.for_each(|(own, other)| own.each_unshared(other, each));
+                for (own, other) in own.children.iter().zip(&other.children) {
+                    own.each_unshared(other, each);
+                }
             }
             (Self::Branch(own), _) => {
-                for own in own.children.iter() {
+                for own in &own.children {
                     own.each_unshared(&Self::Empty, each);
                 }
             }
@@ -279,8 +285,8 @@ impl<T: Copy> Leaf<T> {
         Self { slots: slots.into(), items: items.into() }
     }
 
-    /// The position of the first entry from this key on. Most keys are hashes, so their next bits say
-    /// about where that is.
+    /// The position of the first entry from this key on. Most keys are hashes, so their next bits
+    /// say about where that is.
     #[inline]
     fn position(&self, key: u128, rest: u128) -> usize {
         let key_at =

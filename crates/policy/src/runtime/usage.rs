@@ -131,7 +131,7 @@ impl Handle {
                 let facts = Facts { request: Request { values: &values, ..request }, ..subject };
                 let mut more = self.counters_of(index, limit, &facts, &routed, context, scratch);
                 if values != request.values {
-                    for counter in more.iter_mut() {
+                    for counter in &mut more {
                         limit.name_entries(counter);
                     }
                     // The entries of another tier fall to those of the customer's.
@@ -193,50 +193,7 @@ impl Handle {
         if !limit.may_apply_to(self, subject, words) {
             return Vec::new();
         }
-        let mut uses: Vec<CounterUsage> = Vec::new();
-        let mut add = |uses: &mut Vec<CounterUsage>, facts: &Facts<'_>, scope: Option<String>| {
-            let charge = match limit.charge(
-                facts,
-                context,
-                &mut RequestCache::new(&mut scratch.calendars),
-            ) {
-                Ok(Some(charge)) => Ok(charge),
-                Ok(None) if limit.mode_for(facts, context) == Mode::Off => {
-                    Err(UnknownCounter::because("off"))
-                }
-                Ok(None) => return,
-                Err(ChargeError::Value((slot, found))) => Err(UnknownCounter {
-                    why: self.describe_problem(slot, found),
-                    needs: self.missing_attributes(limit, facts, (slot, found)),
-                }),
-                Err(ChargeError::Cost(_)) => Err(UnknownCounter::because("the cost is too high")),
-            };
-            let key = limit.key_parts(facts);
-            let quota = |charge: &Result<Charge, UnknownCounter>| {
-                charge.as_ref().ok().map(|charge| charge.quota)
-            };
-            match uses.iter_mut().find(|known| known.place == scope && known.key == key) {
-                // The method is unknown, and the quota depends on it.
-                Some(known) if quota(&known.charge) != quota(&charge) => {
-                    known.charge = Err(self.missing_route(limit, subject, vec!["method"]));
-                }
-                Some(_) => {}
-                None => {
-                    let overridden = limit.overridden(facts, context);
-                    let is_blocked = charge
-                        .as_ref()
-                        .is_ok_and(|charge| limit.is_blocked(charge, facts, context));
-                    uses.push(CounterUsage {
-                        limit: index as u16,
-                        place: scope,
-                        key,
-                        charge,
-                        overridden,
-                        is_blocked,
-                    });
-                }
-            }
-        };
+
         // Requests with the method and path that the caller named.
         let exact: Vec<Facts<'_>> = routed
             .matched
@@ -247,7 +204,18 @@ impl Handle {
             })
             .filter(|facts| limit.applies(facts))
             .collect();
-        let mut has_other_routes = false;
+
+        let mut search = CounterSearch {
+            handle: self,
+            index,
+            limit,
+            subject,
+            routed,
+            context,
+            scratch,
+            uses: Vec::new(),
+            has_other_routes: false,
+        };
         if limit.per.iter().any(KeyPart::reads_path) {
             let unknown_parts = limit.unknown_parts(routed);
             if !unknown_parts.is_empty() {
@@ -255,56 +223,20 @@ impl Handle {
                 let known = Facts { method: routed.method, ..*subject };
                 return vec![limit.unknown(index, None, &known, unknown)];
             }
-            match routed.path.is_empty() {
-                // Only the method is part of the key, not the path.
-                true => {
-                    for (sets, scope) in limit.key_sets(words) {
-                        let method = routed.method;
-                        let facts = Facts { matched: &sets, method, ..*subject };
-                        if limit.has_one_quota(scope.as_deref(), &facts) {
-                            add(&mut uses, &facts, scope);
-                        } else {
-                            let unknown = self.missing_route(limit, subject, vec!["path"]);
-                            uses.push(limit.unknown(index, scope, &facts, unknown));
-                        }
-                    }
+            if routed.path.is_empty() {
+                search.add_by_method(words);
+            } else {
+                for facts in &exact {
+                    search.add(facts, limit.key_set_of(facts.matched));
                 }
-                false => {
-                    for facts in &exact {
-                        add(&mut uses, facts, limit.key_set_of(facts.matched));
-                    }
-                    has_other_routes = exact.is_empty();
-                }
+                search.has_other_routes = exact.is_empty();
             }
         } else {
-            for (sets, scope) in limit.key_sets(words) {
-                let facts = Facts { matched: &sets, ..*subject };
-                let of_place =
-                    exact.iter().filter(|facts| limit.key_set_of(facts.matched) == scope);
-                let before = uses.len();
-                of_place.for_each(|facts| add(&mut uses, facts, scope.clone()));
-                if uses.len() > before {
-                    continue;
-                }
-                if scope.as_deref() == Some(NO_ROUTE) && !limit.may_apply(self, &facts) {
-                    continue;
-                }
-                if limit.has_one_quota(scope.as_deref(), &facts) {
-                    add(&mut uses, &facts, scope);
-                } else if routed.path.is_empty() {
-                    let unknown_parts = if routed.method.is_empty() {
-                        vec!["method", "path"]
-                    } else {
-                        vec!["path"]
-                    };
-                    let unknown = self.missing_route(limit, subject, unknown_parts);
-                    uses.push(limit.unknown(index, scope, &facts, unknown));
-                } else {
-                    has_other_routes = true;
-                }
-            }
+            search.add_by_route_set(&exact, words);
         }
-        if has_other_routes && uses.is_empty() {
+
+        let mut uses = search.uses;
+        if search.has_other_routes && uses.is_empty() {
             uses.push(limit.unknown(index, None, subject, UnknownCounter::because(OTHER_ROUTES)));
         }
         uses
@@ -341,9 +273,9 @@ impl Handle {
         &self,
         limit: &Limit,
         facts: &Facts<'_>,
-        first: (u16, ValueProblem),
+        slot: u16,
+        found: ValueProblem,
     ) -> Vec<String> {
-        let (slot, found) = first;
         if found != ValueProblem::Missing {
             return Vec::new();
         }
@@ -363,6 +295,114 @@ const NO_ROUTE: &str = "*";
 
 /// Why a limit has no counter for the route that the caller named.
 const OTHER_ROUTES: &str = "is for other methods and paths";
+
+/// Collects the counters that one customer has in one limit.
+///
+/// The scope of a counter is the route or class that tells it from the customer's other counters.
+struct CounterSearch<'a> {
+    handle: &'a Handle,
+    /// The index of `limit` in [`Handle::limits`].
+    index: usize,
+    limit: &'a Limit,
+    subject: &'a Facts<'a>,
+    routed: &'a Routed<'a>,
+    context: &'a Context<'a>,
+    scratch: &'a mut Scratch,
+    uses: Vec<CounterUsage>,
+    /// Whether counters were left out because they are not for the route that the caller named.
+    has_other_routes: bool,
+}
+
+impl CounterSearch<'_> {
+    /// Adds the counter of a request with these facts, unless it is listed already.
+    fn add(&mut self, facts: &Facts<'_>, scope: Option<String>) {
+        let Self { handle, index, limit, subject, context, .. } = *self;
+        let charge =
+            match limit.charge(facts, context, &mut RequestCache::new(&mut self.scratch.calendars))
+            {
+                Ok(Some(charge)) => Ok(charge),
+                Ok(None) if limit.mode_for(facts, context) == Mode::Off => {
+                    Err(UnknownCounter::because("off"))
+                }
+                Ok(None) => return,
+                Err(ChargeError::Value((slot, found))) => Err(UnknownCounter {
+                    why: handle.describe_problem(slot, found),
+                    needs: handle.missing_attributes(limit, facts, slot, found),
+                }),
+                Err(ChargeError::Cost(_)) => Err(UnknownCounter::because("the cost is too high")),
+            };
+
+        let key = limit.key_parts(facts);
+        let quota = |charge: &Result<Charge, UnknownCounter>| {
+            charge.as_ref().ok().map(|charge| charge.quota)
+        };
+        match self.uses.iter_mut().find(|known| known.place == scope && known.key == key) {
+            // The method is unknown, and the quota depends on it.
+            Some(known) if quota(&known.charge) != quota(&charge) => {
+                known.charge = Err(handle.missing_route(limit, subject, vec!["method"]));
+            }
+            Some(_) => {}
+            None => {
+                let overridden = limit.overridden(facts, context);
+                let is_blocked =
+                    charge.as_ref().is_ok_and(|charge| limit.is_blocked(charge, facts, context));
+                self.uses.push(CounterUsage {
+                    limit: index as u16,
+                    place: scope,
+                    key,
+                    charge,
+                    overridden,
+                    is_blocked,
+                });
+            }
+        }
+    }
+
+    /// Adds the counters of a limit whose key has the method, but not the path.
+    fn add_by_method(&mut self, words: usize) {
+        let Self { handle, index, limit, subject, routed, .. } = *self;
+        for (sets, scope) in limit.key_sets(words) {
+            let method = routed.method;
+            let facts = Facts { matched: &sets, method, ..*subject };
+            if limit.has_one_quota(scope.as_deref(), &facts) {
+                self.add(&facts, scope);
+            } else {
+                let unknown = handle.missing_route(limit, subject, vec!["path"]);
+                self.uses.push(limit.unknown(index, scope, &facts, unknown));
+            }
+        }
+    }
+
+    /// Adds the counters of a limit whose key has neither method nor path. `exact` are the requests
+    /// with the route that the caller named.
+    fn add_by_route_set(&mut self, exact: &[Facts<'_>], words: usize) {
+        let Self { handle, index, limit, subject, routed, .. } = *self;
+        for (sets, scope) in limit.key_sets(words) {
+            let facts = Facts { matched: &sets, ..*subject };
+            let in_scope = exact.iter().filter(|facts| limit.key_set_of(facts.matched) == scope);
+            let before = self.uses.len();
+            for facts in in_scope {
+                self.add(facts, scope.clone());
+            }
+            if self.uses.len() > before {
+                continue;
+            }
+            if scope.as_deref() == Some(NO_ROUTE) && !limit.may_apply(handle, &facts) {
+                continue;
+            }
+            if limit.has_one_quota(scope.as_deref(), &facts) {
+                self.add(&facts, scope);
+            } else if routed.path.is_empty() {
+                let unknown_parts =
+                    if routed.method.is_empty() { vec!["method", "path"] } else { vec!["path"] };
+                let unknown = handle.missing_route(limit, subject, unknown_parts);
+                self.uses.push(limit.unknown(index, scope, &facts, unknown));
+            } else {
+                self.has_other_routes = true;
+            }
+        }
+    }
+}
 
 impl Limit {
     /// Adds to the scope of a counter the entries of tables that tell it from others.

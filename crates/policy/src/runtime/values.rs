@@ -61,7 +61,8 @@ impl<T> Values<T> {
             Self::Same(value) => Ok(Some(value)),
             Self::Chosen { root, choices, values } => {
                 // Most tables are by tier only.
-                if let (Some(tier), [Choice::Tier { entries, .. }]) = (facts.tier, &**choices)
+                if let Some(tier) = facts.tier
+                    && let [Choice::Tier { entries, .. }] = &**choices
                     && let Some(Next::Value(index)) = entries.get(usize::from(tier))
                 {
                     return Ok(values.get(usize::from(*index)));

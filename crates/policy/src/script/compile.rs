@@ -153,6 +153,65 @@ fn compile_step(
         at_least: by_meter(&written.at_least, text, handle, errors),
         granted: by_meter(&written.granted, text, handle, errors),
     });
+    let CompiledAction { action, said, values } = compile_action(text, handle, quotes, errors)?;
+
+    let expect = text.expect.as_ref().and_then(|expect| compile_expect(expect, handle, errors));
+    let mut headers = Vec::new();
+    for (name, value) in &text.headers {
+        let same = |known: &str| known.eq_ignore_ascii_case(&name.value);
+        match handle.header_names().position(same) {
+            Some(index) => headers.push((index, value.clone())),
+            None => {
+                let help = similar_or_all(&name.value, "headers are", handle.header_names());
+                let message = format!("the API never sends the header `{}`", name.value);
+                errors.push_with_help(ErrorCode::UnknownName, name.span, message, help);
+            }
+        }
+    }
+    let mut remaining = Vec::new();
+    for (limit, amount) in &text.remaining {
+        let named = limit_of(limit, handle, errors);
+        remaining.extend(named.zip(unsigned(amount, measure_of(limit, handle), errors)));
+    }
+
+    let values = values?;
+    let values: Vec<Option<&[u8]>> = values.iter().map(Option::as_deref).collect();
+    let values = handle.with_attributes(&Request { values: &values, costs: &[] }, |request| {
+        request.values.iter().map(|value| value.map(<[u8]>::to_vec)).collect()
+    });
+    (errors.len() == before).then(|| TestStep {
+        line,
+        at: text.at,
+        action,
+        reservation,
+        said,
+        values,
+        costs,
+        times: text.times,
+        expect,
+        status: text.status,
+        headers,
+        remaining,
+        body: text.body.clone(),
+        delay: text.delay,
+    })
+}
+
+/// What a step does, without what it expects.
+struct CompiledAction {
+    action: StepAction,
+    /// How a report of the test names the step.
+    said: String,
+    /// The request's value for each slot. `None` if the request is malformed.
+    values: Option<Vec<Option<Vec<u8>>>>,
+}
+
+fn compile_action(
+    text: &StepText,
+    handle: &Handle,
+    quotes: Quotes,
+    errors: &mut Errors,
+) -> Option<CompiledAction> {
     let (action, said, values) = match &text.action {
         ActionText::Send { send, permit, .. } => {
             let permit = permit.as_ref().map(|permit| permit.value.clone());
@@ -178,6 +237,7 @@ fn compile_step(
             (action, &send.value, compile_send(send, handle, quotes, errors))
         }
     };
+
     let said = match &action {
         StepAction::Send { .. } | StepAction::FollowUp => said.clone(),
         StepAction::Report => format!("report {said}"),
@@ -185,45 +245,7 @@ fn compile_step(
         StepAction::Release(_) => format!("release {said}"),
         StepAction::Adjust { limit, .. } => format!("adjust {}: {said}", without_window(limit)),
     };
-    let expect = text.expect.as_ref().and_then(|expect| compile_expect(expect, handle, errors));
-    let mut headers = Vec::new();
-    for (name, value) in &text.headers {
-        let same = |known: &str| known.eq_ignore_ascii_case(&name.value);
-        match handle.header_names().position(same) {
-            Some(index) => headers.push((index, value.clone())),
-            None => {
-                let help = similar_or_all(&name.value, "headers are", handle.header_names());
-                let message = format!("the API never sends the header `{}`", name.value);
-                errors.push_with_help(ErrorCode::UnknownName, name.span, message, help);
-            }
-        }
-    }
-    let mut remaining = Vec::new();
-    for (limit, amount) in &text.remaining {
-        let named = limit_of(limit, handle, errors);
-        remaining.extend(named.zip(unsigned(amount, measure_of(limit, handle), errors)));
-    }
-    let values = values?;
-    let values: Vec<Option<&[u8]>> = values.iter().map(Option::as_deref).collect();
-    let values = handle.with_attributes(&Request { values: &values, costs: &[] }, |request| {
-        request.values.iter().map(|value| value.map(<[u8]>::to_vec)).collect()
-    });
-    (errors.len() == before).then(|| TestStep {
-        line,
-        at: text.at,
-        action,
-        reservation,
-        said,
-        values,
-        costs,
-        times: text.times,
-        expect,
-        status: text.status,
-        headers,
-        remaining,
-        body: text.body.clone(),
-        delay: text.delay,
-    })
+    Some(CompiledAction { action, said, values })
 }
 
 /// The amount of each meter of the handle, if the step names it.
@@ -356,7 +378,7 @@ fn compile_send(
     let is_descriptor = handle.has_plain_keys() && first.is_some_and(|word| word.contains('='));
     let no_route: &[&str] = if is_descriptor { &["GET", "/"] } else { &[] };
     let mut words = no_route.iter().copied().chain(quotes.words(&text.value));
-    let (Some(method), Some(path)) = (words.next(), words.next()) else {
+    let Some((method, path)) = words.next().zip(words.next()) else {
         let help = "a request is written as \"POST /v1/images team=t1\"";
         errors.push_with_help(ErrorCode::Test, text.span, "no request", help);
         return None;

@@ -2,6 +2,7 @@
 //! time.
 
 pub(crate) mod compile;
+mod error;
 mod grants;
 pub(crate) mod report;
 mod reservations;

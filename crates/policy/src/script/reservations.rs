@@ -11,6 +11,7 @@ use tollkeeper_engine::time::Now;
 use crate::runtime::handle::Handle;
 use crate::text::document::Verb;
 
+use super::error::StepError;
 use super::test::ReservationStep;
 
 #[derive(Default)]
@@ -28,14 +29,14 @@ impl NamedReservations {
         state: &State,
         now: Now,
         details: &mut Details,
-    ) -> Result<Outcome, String> {
+    ) -> Result<Outcome, StepError<'static>> {
         self.receipts.remove(name);
         let command = Command::Reservation { charges: charges.len() as u16, id: None };
         let operands = Operands { charges, step: Some(step), calls: &[] };
         match (state.apply_at(command, operands, now, details), details.receipt.take()) {
-            (Outcome::Refused(refusal), _) => Err(format!("no decision: {refusal}")),
+            (Outcome::Refused(refusal), _) => Err(StepError::RefusedRequest(refusal)),
             (_, Some(Receipt { state: ReservationState::Unknown, .. })) => {
-                Err(format!("{name} has ended"))
+                Err(StepError::EndedReservation(name.to_owned()))
             }
             (outcome, receipt) => {
                 self.receipts.extend(receipt.map(|receipt| (name.to_owned(), receipt)));
@@ -51,9 +52,10 @@ impl NamedReservations {
         handle: &Handle,
         state: &State,
         now: Now,
-    ) -> Result<Outcome, String> {
+    ) -> Result<Outcome, StepError<'static>> {
         let ReservationStep { verb, name, costs, at_least, .. } = step;
-        let id = self.receipts.get(name).ok_or_else(|| format!("nothing called {name}"))?.id;
+        let id =
+            self.receipts.get(name).ok_or_else(|| StepError::UnknownReservation(name.clone()))?.id;
         let amounts = handle.meters().iter().enumerate().filter_map(|(index, meter)| {
             let meter = Meter::named(meter.as_bytes());
             let amount = costs[index]?;

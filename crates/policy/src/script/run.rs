@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use tollkeeper_engine::charge::{Amend, Charge};
-use tollkeeper_engine::decision::{Decision, Reading, Verdict};
+use tollkeeper_engine::decision::{Decision, Reading, Refusal, Verdict};
 use tollkeeper_engine::group::{Command, Details, Operands, Outcome};
 use tollkeeper_engine::key::Seed;
 use tollkeeper_engine::permit::PermitId;
@@ -21,6 +21,7 @@ use crate::runtime::request::Request;
 use crate::runtime::resolve::{ResolveError, Resolved, Scratch};
 use crate::text::words::RuleEffect;
 
+use super::error::StepError;
 use super::grants::TestGrants;
 use super::report::{TestFailure, TestOutcome, TestReport};
 use super::reservations::NamedReservations;
@@ -99,13 +100,13 @@ struct StepContext<'a> {
 }
 
 impl StepContext<'_> {
-    /// Checks these charges, or amends their counters. An error is the engine's refusal.
+    /// Checks these charges, or amends their counters.
     fn apply(
         &self,
         amend: Option<Amend>,
         charges: &[Charge],
         details: &mut Details,
-    ) -> Result<Outcome, String> {
+    ) -> Result<Outcome, Refusal> {
         let operands = Operands { charges, ..Operands::default() };
         let charges = charges.len() as u16;
         let id = None;
@@ -115,7 +116,7 @@ impl StepContext<'_> {
             id,
         });
         match self.state.apply_at(command, operands, self.now, details) {
-            Outcome::Refused(refusal) => Err(refusal.to_string()),
+            Outcome::Refused(refusal) => Err(refusal),
             outcome => Ok(outcome),
         }
     }
@@ -146,14 +147,20 @@ impl Run<'_> {
                 let Some(step) = &step.reservation else { return };
                 return match self.reservations.follow_up(step, self.handle, self.state, now) {
                     Ok(_) => compare.granted(self.handle, &self.reservations),
-                    Err(found) => compare.differs("reservation", found, "an open one".to_owned()),
+                    Err(error) => {
+                        compare.differs("reservation", error.to_string(), "an open one".to_owned())
+                    }
                 };
             }
             StepAction::Report => {
                 for _ in 0..step.times {
                     let reported = self.buffers.report(self.handle, &request, &at);
-                    if let Err(found) = reported {
-                        compare.differs("report", found, "a report that can be counted".to_owned());
+                    if let Err(error) = reported {
+                        compare.differs(
+                            "report",
+                            error.to_string(),
+                            "a report that can be counted".to_owned(),
+                        );
                         return;
                     }
                 }
@@ -179,8 +186,12 @@ impl Run<'_> {
             }
             StepAction::Adjust { limit, amend } => {
                 let adjusted = self.buffers.adjust(self.handle, &request, &at, limit, *amend);
-                if let Err(found) = adjusted {
-                    compare.differs("adjustment", found, "an adjusted counter".to_owned());
+                if let Err(error) = adjusted {
+                    compare.differs(
+                        "adjustment",
+                        error.to_string(),
+                        "an adjusted counter".to_owned(),
+                    );
                 }
                 return;
             }
@@ -203,7 +214,9 @@ impl Run<'_> {
             let reserves = step.reservation.as_ref().zip(Some(&mut self.reservations));
             let sent = match self.buffers.decide(self.handle, request, reserves, at) {
                 Ok(sent) => sent,
-                Err(found) => return compare.differs("decision", found, step.expected()),
+                Err(error) => {
+                    return compare.differs("decision", error.to_string(), step.expected());
+                }
             };
             if let Some(name) = permit_name {
                 match sent.decision.permit {
@@ -291,13 +304,13 @@ impl Buffers {
         handle.resolve(request, context, scratch, charges, limits)
     }
 
-    fn decide(
+    fn decide<'h>(
         &mut self,
-        handle: &Handle,
+        handle: &'h Handle,
         request: &Request<'_>,
         reserves: Option<(&ReservationStep, &mut NamedReservations)>,
         at: &StepContext<'_>,
-    ) -> Result<SentRequest, String> {
+    ) -> Result<SentRequest, StepError<'h>> {
         let mut costs = Vec::new();
         let reserves = reserves.map(|(ReservationStep { name, at_least, .. }, all)| {
             let at_least: Vec<u64> =
@@ -316,7 +329,7 @@ impl Buffers {
                 let decision = Decision::plain(verdict, None, now);
                 return Ok(SentRequest { resolved: Err(error), decision });
             }
-            Err(error) => return Err(format!("no decision: {}", error.describe(handle))),
+            Err(error) => return Err(StepError::UnresolvedRequest { error, handle }),
         };
         let outcome = match (handle.ruled(&resolved, at.now), reserves) {
             (Some(decision), _) => Outcome::Decided(decision),
@@ -329,10 +342,10 @@ impl Buffers {
             (None, None) => {
                 handle.let_wait(MaxDelay::MAX, &mut self.charges, &self.limits);
                 at.apply(None, &self.charges, &mut self.details)
-                    .map_err(|refusal| format!("no decision: {refusal}"))?
+                    .map_err(StepError::RefusedRequest)?
             }
         };
-        let Outcome::Decided(mut decision) = outcome else { return Err("no decision".to_owned()) };
+        let Outcome::Decided(mut decision) = outcome else { return Err(StepError::Undecided) };
         if resolved.has_free {
             handle.show_free(&self.limits, &mut decision, &mut self.details.readings);
         }
@@ -340,32 +353,34 @@ impl Buffers {
     }
 
     /// Charges the limits that count the request as a report.
-    fn report(
+    fn report<'h>(
         &mut self,
-        handle: &Handle,
+        handle: &'h Handle,
         request: &Request<'_>,
         at: &StepContext<'_>,
-    ) -> Result<(), String> {
+    ) -> Result<(), StepError<'h>> {
         let Self { scratch, charges, limits, details, .. } = self;
         charges.clear();
         limits.clear();
         handle
             .resolve_report(None, request, at.context, scratch, charges, limits)
-            .map_err(|error| error.describe(handle).to_string())?;
-        at.apply(Some(Amend::AddCost), charges, details).map(drop)
+            .map_err(|error| StepError::UnresolvedReport { error, handle })?;
+        at.apply(Some(Amend::AddCost), charges, details)
+            .map(drop)
+            .map_err(StepError::RefusedAmendment)
     }
 
     /// Changes the counters that a request has in a limit.
-    fn adjust(
+    fn adjust<'h>(
         &mut self,
-        handle: &Handle,
+        handle: &'h Handle,
         request: &Request<'_>,
         at: &StepContext<'_>,
         limit: &str,
         amend: Amend,
-    ) -> Result<(), String> {
+    ) -> Result<(), StepError<'h>> {
         self.resolve(handle, request, at.context)
-            .map_err(|error| format!("no decision: {}", error.describe(handle)))?;
+            .map_err(|error| StepError::UnresolvedRequest { error, handle })?;
         let named: Vec<u16> =
             self.limits.iter().copied().filter(|index| is_of(handle, *index, limit)).collect();
         let charges: Vec<Charge> = self
@@ -378,8 +393,9 @@ impl Buffers {
             })
             .map(|(charge, _)| *charge)
             .collect();
-        match at.apply(Some(amend), &charges, &mut self.details)? {
-            Outcome::Amended(0) => Err("the request has no counter there".to_owned()),
+        let outcome = at.apply(Some(amend), &charges, &mut self.details);
+        match outcome.map_err(StepError::RefusedAmendment)? {
+            Outcome::Amended(0) => Err(StepError::NoCounter),
             _ => Ok(()),
         }
     }

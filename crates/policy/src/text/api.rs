@@ -71,6 +71,7 @@ pub(super) fn api(entry: &TomlEntry, errors: &mut Errors) -> Option<ApiText> {
         errors.push_with_help(ErrorCode::ReservedName, entry.key.span, message, help);
         return None;
     }
+
     let help = "an API is written as `[api.NAME]`";
     let mut keys = Keys::with_hints(table_or(&entry.node, help, errors)?, HINTS);
     let mut api = ApiText {
@@ -93,6 +94,16 @@ pub(super) fn api(entry: &TomlEntry, errors: &mut Errors) -> Option<ApiText> {
             keys.take("envoy").map(|entry| envoy::envoy(entry, errors)).unwrap_or_default(),
         ),
     };
+
+    read_settings(&mut keys, &mut api, errors);
+    read_rules_and_limits(&mut keys, &mut api, errors);
+    read_reply(&mut keys, &mut api, errors);
+    keys.finish(errors);
+    Some(api)
+}
+
+/// Reads what holds for all limits of an API.
+fn read_settings(keys: &mut Keys<'_>, api: &mut ApiText, errors: &mut Errors) {
     if let Some(entry) = keys.take("tiers") {
         api.tiers = tiers(&entry.node, errors);
     }
@@ -111,6 +122,10 @@ pub(super) fn api(entry: &TomlEntry, errors: &mut Errors) -> Option<ApiText> {
     if let Some(entry) = keys.take("answer") {
         api.answer = limit::answer(&entry.node, errors);
     }
+}
+
+/// Reads classes, rules, limits and meters, and checks the limits against each other.
+fn read_rules_and_limits(keys: &mut Keys<'_>, api: &mut ApiText, errors: &mut Errors) {
     if let Some(entry) = keys.take("class") {
         let help = "each class has a name, as in `class.read = [\"GET *\"]`";
         for entry in entries_or(&entry.node, help, errors) {
@@ -132,13 +147,18 @@ pub(super) fn api(entry: &TomlEntry, errors: &mut Errors) -> Option<ApiText> {
         }
     }
     if let Some(entry) = keys.take("meter") {
-        super::sum::read_sums(&entry.node, &mut api, errors);
+        super::sum::read_sums(&entry.node, api, errors);
     }
+
     super::prepaid::check_balances(&api.limits, errors);
     super::split::join_links(&mut api.limits, errors);
     super::warnings::check_delays(&api.limits, errors);
     super::warnings::check_lockouts(&api.limits, errors);
-    super::warnings::check_kept_names(&api, errors);
+    super::warnings::check_kept_names(api, errors);
+}
+
+/// Reads the headers, texts and bodies of replies.
+fn read_reply(keys: &mut Keys<'_>, api: &mut ApiText, errors: &mut Errors) {
     if let Some(entry) = keys.take("headers") {
         api.headers = reply::headers(&entry.node, errors);
     }
@@ -163,8 +183,6 @@ pub(super) fn api(entry: &TomlEntry, errors: &mut Errors) -> Option<ApiText> {
         }
         keys.finish(errors);
     }
-    keys.finish(errors);
-    Some(api)
 }
 
 /// Reads `log_attrs`: a list of attributes without duplicates.

@@ -60,7 +60,8 @@ fn check_address(attribute: &str, value: &str) -> Result<(), TextProblem> {
     }
     let problem = TextProblem::new(format!("`{value}` is not an IP address or network"));
     if let Some((from, to)) = value.split_once('-')
-        && let (Ok(from), Ok(to)) = (from.trim().parse(), to.trim().parse())
+        && let Ok(from) = from.trim().parse()
+        && let Ok(to) = to.trim().parse()
     {
         return Err(problem.with_help(format!("write [{}]", networks_between(from, to))));
     }

@@ -11,7 +11,7 @@ use crate::maxima::{KEY_ATTRIBUTES_MAX, LIST_ENTRIES_MAX, NESTED_TABLES_MAX};
 use super::amount::{self, Measure, ValueTextError};
 use super::code::ErrorCode;
 use super::document::{LimitText, MatchText};
-use super::error::{Errors, did_you_mean};
+use super::error::{Errors, Span, did_you_mean};
 use super::keys::{
     Hints, Keys, check_name, choice, entries, expected_with_help, integer, status, table_or, text,
     texts, too_many,
@@ -94,15 +94,77 @@ pub(super) fn limit(
         let message = format!("`{}` cannot be the name of a limit: templates use it", name.value);
         errors.push(ErrorCode::ReservedName, name.span, message);
     }
+
     let help = "a limit is a table with a name, as in `orders = { fixed = \"60/min\" }`";
-    let mut keys = Keys::with_hints(table_or(&entry.node, help, errors)?, HINTS);
+    let table = table_or(&entry.node, help, errors)?;
+    let mut keys = Keys::with_hints(table, HINTS);
+    let counting = counting(&mut keys, form, errors);
+    let charging = charging(&mut keys, form, errors);
+    let output = output(&mut keys, errors);
+    let serving = serving(&mut keys, errors);
+    let kind = kind(name, &mut keys, errors);
+    let timing = timing(&mut keys, errors);
+    let payment = prepaid::settings(&mut keys, kind.map(|(kind, _)| kind), errors);
+    keys.finish(errors);
+
+    let (kind, quota_entry) = kind?;
+    check_time_keys(table, kind, charging.charge, errors);
+    check_counter_keys(table, kind, &counting.per, &charging, errors);
+    check_lease_key(table, kind, quota_entry, timing.lease, errors);
+    let quota_context = quota_context(kind, counting.meter.as_ref(), &timing);
+    let quotas = quotas(table, quota_entry, &quota_context, errors)?;
+
+    Some(LimitText {
+        name: name.clone(),
+        on: counting.on,
+        except: counting.except,
+        per: counting.per,
+        kind,
+        quotas,
+        quota_span: quota_entry.node.span,
+        quota_context,
+        tz: timing.tz,
+        anchor: timing.anchor,
+        meter: counting.meter,
+        parts: Vec::new().into(),
+        costs: counting.costs.unwrap_or(ValueTree::Leaf(1)),
+        mode: charging.mode.unwrap_or(Mode::Enforce),
+        charge: charging.charge,
+        reports: charging.reports,
+        clears: charging.clears,
+        unsettled: charging.unsettled,
+        retry_after: timing.retry_after,
+        delay: timing.delay,
+        status: output.status.unwrap_or(429),
+        warn: output.warn,
+        notify: output.notify,
+        keep: output.keep,
+        final_after: output.final_after,
+        keys_max: serving.keys_max,
+        when_unavailable: serving.when_unavailable,
+        skip_missing: serving.skip_missing.unwrap_or(false),
+        answer: serving.answer,
+        otherwise: serving.otherwise,
+        payment,
+    })
+}
+
+/// Settings for which requests a limit counts, by which key and at what cost.
+struct Counting {
+    on: Option<Vec<MatchText>>,
+    except: Vec<MatchText>,
+    per: Vec<Text>,
+    meter: Option<Text>,
+    costs: Option<ValueTree<u64>>,
+}
+
+fn counting(keys: &mut Keys<'_>, form: DescriptorKeys, errors: &mut Errors) -> Counting {
     let on = keys.take("on").map(|entry| matches(&entry.node, form, errors));
     if form == DescriptorKeys::Special {
         warnings::check_on(on.as_deref().unwrap_or_default(), errors);
     }
     let except = keys.take("except").map_or_else(Vec::new, |e| matches(&e.node, form, errors));
-    let per_entry = keys.take("per");
-    let per = per_entry.map_or_else(Vec::new, |entry| per(&entry.node, errors));
+    let per = keys.take("per").map_or_else(Vec::new, |entry| per(&entry.node, errors));
     let meter = keys.take("meter").and_then(|entry| text(&entry.node, errors)).cloned();
     if let Some(meter) = &meter {
         check_name("meter", meter, errors);
@@ -112,29 +174,61 @@ pub(super) fn limit(
         let mut leaf = |node: &TomlNode, errors: &mut Errors| integer(node, 0, UNITS_MAX, errors);
         tree(&entry.node, NESTED_TABLES_MAX, &mut leaf, errors)
     });
-    let mode_entry = keys.take("mode");
-    let mode = mode_entry.and_then(|entry| {
+    Counting { on, except, per, meter, costs }
+}
+
+/// Settings for whether a limit is enforced, and when it takes and returns units.
+struct Charging {
+    mode: Option<Mode>,
+    charge: ChargeOn,
+    reports: Option<Vec<MatchText>>,
+    clears: Option<Vec<MatchText>>,
+    unsettled: Option<Unsettled>,
+}
+
+fn charging(keys: &mut Keys<'_>, form: DescriptorKeys, errors: &mut Errors) -> Charging {
+    let mode = keys.take("mode").and_then(|entry| {
         let known = [("enforce", Mode::Enforce), ("shadow", Mode::Shadow), ("off", Mode::Off)];
         choice(&entry.node, &known, errors)
     });
-    let charge_entry = keys.take("charge");
     let (charge, reports) =
-        charge_entry.map_or_else(Default::default, |e| charge(&e.node, form, errors));
-    let clear_entry = keys.take("clear");
-    let clears = clear_entry.map(|entry| matches(&entry.node, form, errors));
-    let unsettled_entry = keys.take("unsettled");
-    let unsettled = unsettled_entry.and_then(|entry| {
+        keys.take("charge").map_or_else(Default::default, |e| charge(&e.node, form, errors));
+    let clears = keys.take("clear").map(|entry| matches(&entry.node, form, errors));
+    let unsettled = keys.take("unsettled").and_then(|entry| {
         choice(&entry.node, &[("kept", Unsettled::Kept), ("returned", Unsettled::Returned)], errors)
     });
+    Charging { mode, charge, reports, clears, unsettled }
+}
+
+/// Settings for what callers and operators get to see of a limit.
+struct Output {
+    status: Option<u16>,
+    warn: Option<u8>,
+    notify: Vec<u8>,
+    keep: Option<Nanos>,
+    final_after: Option<Nanos>,
+}
+
+fn output(keys: &mut Keys<'_>, errors: &mut Errors) -> Output {
     let status = keys.take("status").and_then(|entry| status(&entry.node, errors));
-    let warn_entry = keys.take("warn");
-    let warn = warn_entry.and_then(|entry| percent(&entry.node, errors));
-    let notify_entry = keys.take("notify");
-    let notify = notify_entry.map_or_else(Vec::new, |entry| notify(&entry.node, errors));
-    let keep_entry = keys.take("keep");
-    let keep = keep_entry.and_then(|entry| keep(&entry.node, errors));
-    let final_entry = keys.take("final_after");
-    let final_after = final_entry.and_then(|entry| final_after(&entry.node, keep, errors));
+    let warn = keys.take("warn").and_then(|entry| percent(&entry.node, errors));
+    let notify = keys.take("notify").map_or_else(Vec::new, |entry| notify(&entry.node, errors));
+    let keep = keys.take("keep").and_then(|entry| keep(&entry.node, errors));
+    let final_after =
+        keys.take("final_after").and_then(|entry| final_after(&entry.node, keep, errors));
+    Output { status, warn, notify, keep, final_after }
+}
+
+/// Settings for where a limit answers from, and what happens if it cannot serve a request.
+struct Serving {
+    keys_max: Option<u64>,
+    when_unavailable: Option<WhenUnavailable>,
+    skip_missing: Option<bool>,
+    answer: Option<(AnswerFrom, Span)>,
+    otherwise: Option<Text>,
+}
+
+fn serving(keys: &mut Keys<'_>, errors: &mut Errors) -> Serving {
     let keys_max =
         keys.take("max_keys").and_then(|entry| integer(&entry.node, 1, UNITS_MAX, errors));
     let when_unavailable = keys.take("when_unavailable").and_then(|entry| {
@@ -149,82 +243,110 @@ pub(super) fn limit(
     let answer =
         keys.take("answer").and_then(|entry| Some((answer(&entry.node, errors)?, entry.node.span)));
     let otherwise = keys.take("otherwise").and_then(|entry| text(&entry.node, errors)).cloned();
-    let kind = kind(name, &mut keys, errors);
-    let align_entry = keys.take("align");
-    let align = align_entry.and_then(|entry| {
+    Serving { keys_max, when_unavailable, skip_missing, answer, otherwise }
+}
+
+/// Settings for when windows begin, and how long blocks, leases and waits last.
+struct Timing {
+    align: Option<Align>,
+    tz: Option<Text>,
+    anchor: Option<Text>,
+    block: Option<Nanos>,
+    lease: Option<Nanos>,
+    retry_after: Option<Nanos>,
+    delay: Option<Nanos>,
+}
+
+fn timing(keys: &mut Keys<'_>, errors: &mut Errors) -> Timing {
+    let align = keys.take("align").and_then(|entry| {
         let known = [("clock", Align::Clock), ("first", Align::First)];
         choice(&entry.node, &known, errors)
     });
-    let tz_entry = keys.take("tz");
-    let tz = tz_entry.and_then(|entry| text(&entry.node, errors)).cloned();
-    let anchor_entry = keys.take("anchor");
-    let anchor = anchor_entry.and_then(|entry| anchor(&entry.node, errors));
-    let block_entry = keys.take("block");
-    let block = block_entry.and_then(|entry| block(&entry.node, errors));
-    let lease_entry = keys.take("lease");
-    let lease = lease_entry.and_then(|entry| read_duration(&entry.node, errors));
-    let retry_entry = keys.take("retry_after");
-    let retry_after = retry_entry.and_then(|entry| read_duration(&entry.node, errors));
-    let delay_entry = keys.take("delay");
-    let delay = delay_entry.and_then(|entry| delay(&entry.node, errors));
-    let payment = prepaid::settings(&mut keys, kind.map(|(kind, _)| kind), errors);
-    keys.finish(errors);
-    let (kind, quota_entry) = kind?;
-    let mut only_for = |entry: Option<&TomlEntry>, fits: bool, message: &str| {
-        if let Some(entry) = entry.filter(|_| !fits) {
-            errors.push(ErrorCode::Misplaced, entry.key.span, message);
-        }
-    };
+    let tz = keys.take("tz").and_then(|entry| text(&entry.node, errors)).cloned();
+    let anchor = keys.take("anchor").and_then(|entry| anchor(&entry.node, errors));
+    let block = keys.take("block").and_then(|entry| block(&entry.node, errors));
+    let lease = keys.take("lease").and_then(|entry| read_duration(&entry.node, errors));
+    let retry_after = keys.take("retry_after").and_then(|entry| read_duration(&entry.node, errors));
+    let delay = keys.take("delay").and_then(|entry| delay(&entry.node, errors));
+    Timing { align, tz, anchor, block, lease, retry_after, delay }
+}
+
+/// Reports a key that the table has although it does not fit.
+fn check_key_fits(table: &TomlTable, key: &str, fits: bool, message: &str, errors: &mut Errors) {
+    if !fits && let Some(entry) = table.find(key) {
+        errors.push(ErrorCode::Misplaced, entry.key.span, message);
+    }
+}
+
+/// Reports the settings about time that such a limit cannot have.
+fn check_time_keys(table: &TomlTable, kind: Kind, charge: ChargeOn, errors: &mut Errors) {
+    let mut only_for = |key, fits, message| check_key_fits(table, key, fits, message, errors);
     only_for(
-        align_entry,
+        "align",
         kind == Kind::Fixed,
         match kind {
             Kind::Bucket => "a bucket has no windows to align",
             _ => "`align` is only for `fixed`",
         },
     );
-    only_for(tz_entry, kind == Kind::Calendar, "`tz` is only for `calendar`");
+    only_for("tz", kind == Kind::Calendar, "`tz` is only for `calendar`");
     only_for(
-        keep_entry,
+        "keep",
         matches!(kind, Kind::Calendar | Kind::Prepaid),
         "`keep` is only for `calendar` and `prepaid`",
     );
-    only_for(final_entry, keep_entry.is_some(), "`final_after` is only for a limit with `keep`");
-    only_for(anchor_entry, kind == Kind::Calendar, "`anchor` is only for `calendar`");
     only_for(
-        block_entry,
+        "final_after",
+        table.find("keep").is_some(),
+        "`final_after` is only for a limit with `keep`",
+    );
+    only_for("anchor", kind == Kind::Calendar, "`anchor` is only for `calendar`");
+    only_for(
+        "block",
         kind == Kind::Sliding,
         "`block` is only for `sliding`, as in `sliding = \"5/10min\", block = \"30min\"`",
     );
-    only_for(lease_entry, kind == Kind::Concurrent, "`lease` is only for `concurrent`");
-    only_for(delay_entry, kind == Kind::Bucket, "`delay` is only for `bucket`");
+    only_for("lease", kind == Kind::Concurrent, "`lease` is only for `concurrent`");
+    only_for("delay", kind == Kind::Bucket, "`delay` is only for `bucket`");
     only_for(
-        delay_entry,
+        "delay",
         charge == ChargeOn::Allow,
         "only a limit with `charge = \"allowed\"` can give requests their turns",
     );
     let waits_on_others = matches!(kind, Kind::Concurrent | Kind::Level | Kind::Prepaid);
     only_for(
-        retry_entry,
+        "retry_after",
         waits_on_others,
         "`retry_after` is only for `concurrent`, `level` and `prepaid`",
     );
+}
+
+/// Reports the settings about counters and their charges that such a limit cannot have.
+fn check_counter_keys(
+    table: &TomlTable,
+    kind: Kind,
+    per: &[Text],
+    charging: &Charging,
+    errors: &mut Errors,
+) {
+    let Charging { charge, unsettled, .. } = *charging;
+    let mut only_for = |key, fits, message| check_key_fits(table, key, fits, message, errors);
     only_for(
-        per_entry.filter(|_| !per.is_empty()),
-        kind != Kind::Cap,
+        "per",
+        kind != Kind::Cap || per.is_empty(),
         "a cap looks at one request alone, and has no `per`",
     );
-    for entry in [warn_entry, notify_entry] {
-        only_for(entry, kind != Kind::Cap, "a cap has no counter that could fill up");
+    for key in ["warn", "notify"] {
+        only_for(key, kind != Kind::Cap, "a cap has no counter that could fill up");
     }
     only_for(
-        clear_entry,
+        "clear",
         !matches!(kind, Kind::Concurrent | Kind::Cap),
         "`clear` is not for `concurrent` and `cap`",
     );
     let charges = !matches!(kind, Kind::Concurrent | Kind::Cap) || charge == ChargeOn::Allow;
     only_for(
-        charge_entry,
+        "charge",
         charges,
         match kind {
             Kind::Concurrent => "permits are only given to requests that are allowed",
@@ -232,15 +354,26 @@ pub(super) fn limit(
         },
     );
     only_for(
-        unsettled_entry,
+        "unsettled",
         !matches!(kind, Kind::Concurrent | Kind::Cap) && charge != ChargeOn::Report,
         "a reservation holds no units of this limit, so it has no `unsettled`",
     );
     only_for(
-        unsettled_entry,
+        "unsettled",
         kind != Kind::Level || unsettled != Some(Unsettled::Kept),
         "a level cannot keep what nobody settles: an upload that died would hold it for ever",
     );
+}
+
+/// Reports a `lease` that is missing or out of range.
+fn check_lease_key(
+    table: &TomlTable,
+    kind: Kind,
+    quota_entry: &TomlEntry,
+    lease: Option<Nanos>,
+    errors: &mut Errors,
+) {
+    let lease_entry = table.find("lease");
     if kind == Kind::Concurrent && lease_entry.is_none() {
         let help = "if its release is lost, a permit ends after the lease: `lease = \"2min\"`";
         errors.push_with_help(
@@ -250,71 +383,54 @@ pub(super) fn limit(
             help,
         );
     }
-    if let (Some(lease), Some(entry)) = (lease, lease_entry)
+    if let Some(lease) = lease
+        && let Some(entry) = lease_entry
         && let Err(error) = check_lease(lease)
     {
         errors.push(ErrorCode::Range, entry.node.span, quota::describe(error));
     }
-    let measure = meter.as_ref().map_or(Measure::Count, |meter| Measure::of(&meter.value));
-    let quota_context = QuotaContext {
+}
+
+fn quota_context(kind: Kind, meter: Option<&Text>, timing: &Timing) -> QuotaContext {
+    let Timing { align, lease, block, .. } = *timing;
+    let measure = meter.map_or(Measure::Count, |meter| Measure::of(&meter.value));
+    QuotaContext {
         kind,
         measure,
         align: align.unwrap_or(Align::Clock),
-        // A missing or wrong lease is reported above. With any valid
+        // A missing or wrong lease has been reported. With any valid
         // one, the quota can still be checked.
         lease: lease.filter(|lease| check_lease(*lease).is_ok()).unwrap_or(Nanos::from_secs(60)),
         block: block.unwrap_or(Nanos::ZERO),
-    };
-    let mut leaf = |node: &TomlNode, errors: &mut Errors| quota(node, &quota_context, errors);
-    let quotas = match kind {
+    }
+}
+
+/// Reads the quotas of a limit, and reports those that do not go with its settings.
+fn quotas(
+    table: &TomlTable,
+    quota_entry: &TomlEntry,
+    context: &QuotaContext,
+    errors: &mut Errors,
+) -> Option<ValueTree<QuotaText>> {
+    let mut leaf = |node: &TomlNode, errors: &mut Errors| quota(node, context, errors);
+    let quotas = match context.kind {
         Kind::Prepaid => prepaid::read(&quota_entry.node, errors)?,
         _ => tree(&quota_entry.node, NESTED_TABLES_MAX, &mut leaf, errors)?,
     };
-    check_unlimited(&quotas, &quota_context, quota_entry, errors);
+    check_unlimited(&quotas, context, quota_entry, errors);
+
     let windows = |leaf: &&QuotaText| match leaf {
         QuotaText::Windows(windows) => windows.len(),
         QuotaText::Unlimited | QuotaText::Blocked | QuotaText::Zero => 1,
     };
     if let Some(entry) =
-        block_entry.filter(|_| quotas.leaves().iter().any(|leaf| windows(leaf) > 1))
+        table.find("block").filter(|_| quotas.leaves().iter().any(|leaf| windows(leaf) > 1))
     {
         let message = "`block` beside several windows";
         let help = "after a block all units are back, so give each window a limit of its own";
         errors.push_with_help(ErrorCode::Misplaced, entry.key.span, message, help);
     }
-    Some(LimitText {
-        name: name.clone(),
-        on,
-        except,
-        per,
-        kind,
-        quotas,
-        quota_span: quota_entry.node.span,
-        quota_context,
-        tz,
-        anchor,
-        meter,
-        parts: Vec::new().into(),
-        costs: costs.unwrap_or(ValueTree::Leaf(1)),
-        mode: mode.unwrap_or(Mode::Enforce),
-        charge,
-        reports,
-        clears,
-        unsettled,
-        retry_after,
-        delay,
-        status: status.unwrap_or(429),
-        warn,
-        notify,
-        keep,
-        final_after,
-        keys_max,
-        when_unavailable,
-        skip_missing: skip_missing.unwrap_or(false),
-        answer,
-        otherwise,
-        payment,
-    })
+    Some(quotas)
 }
 
 /// Reads `answer`, of a limit or of an API.

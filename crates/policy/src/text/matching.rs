@@ -78,7 +78,7 @@ fn condition(
         // A plain key may have any name, and any text as its value.
         if form == DescriptorKeys::Special {
             if !matches!(name, "class" | "route" | "tier") {
-                for value in values.iter() {
+                for value in &values {
                     attribute_value::report(name, value, errors);
                 }
             }

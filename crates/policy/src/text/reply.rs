@@ -7,7 +7,7 @@ use super::document::{FromText, HeaderText, HeadersText, TextsByDenial};
 use super::error::Errors;
 use super::field::Field;
 use super::keys::{Hints, Keys, entries, table_or, text, texts, too_many, unknown};
-use super::presets;
+use super::presets::{self, Preset};
 use super::tree::{Text, TomlEntry, TomlNode, TomlValue};
 use super::words::Pick;
 
@@ -23,6 +23,7 @@ pub(super) fn headers(node: &TomlNode, errors: &mut Errors) -> HeadersText {
     let others =
         Some("a header of your own is `always.NAME`, or `denied.NAME` if only denials have it");
     let mut keys = Keys::with_hints(table, Hints { words: &[], others });
+
     let mut unread = false;
     let preset_text = keys.take("preset").and_then(|entry| text(&entry.node, errors));
     if let Some(text) = preset_text {
@@ -38,6 +39,7 @@ pub(super) fn headers(node: &TomlNode, errors: &mut Errors) -> HeadersText {
         let message = "`reset` needs a preset that shows it";
         errors.push(ErrorCode::Misplaced, entry.key.span, message);
     }
+
     if let Some(entry) = keys.take("from") {
         headers.from = match &entry.node.value {
             TomlValue::Table(roles) if roles.find(BINDING).is_none() => roles
@@ -50,35 +52,9 @@ pub(super) fn headers(node: &TomlNode, errors: &mut Errors) -> HeadersText {
     }
     // Without a preset, templates may name any role.
     if let Some(preset) = headers.preset.filter(|preset| !preset.headers.is_empty()) {
-        let help = || match preset.roles {
-            [] => "this preset shows one limit: `from = \"LIMIT\"`".to_owned(),
-            roles => format!("roles of `{}` are {}", preset.name, roles.join(", ")),
-        };
-        for from in &headers.from {
-            match &from.role {
-                Some(role) if !preset.roles.contains(&role.value.as_str()) => {
-                    let message = format!("unknown role `{}`", role.value);
-                    errors.push_with_help(ErrorCode::UnknownName, role.span, message, help());
-                }
-                _ => {}
-            }
-        }
-        let by_role = headers.from.iter().any(|from| from.role.is_some());
-        if !preset.roles.is_empty()
-            && !by_role
-            && let Some(text) = preset_text
-        {
-            let example = "as in `from = { requests = \"LIMIT\", tokens = \"LIMIT\" }`";
-            let message =
-                format!("the preset `{}` needs `from` with a limit for each role", preset.name);
-            errors.push_with_help(
-                ErrorCode::Misplaced,
-                text.span,
-                message,
-                format!("{}, {example}", help()),
-            );
-        }
+        check_roles(preset, preset_text, &headers.from, errors);
     }
+
     if let Some(text) = reset.and_then(|entry| text(&entry.node, errors)) {
         headers.reset = Field::named(&text.value);
         if headers.reset.is_none() {
@@ -90,6 +66,44 @@ pub(super) fn headers(node: &TomlNode, errors: &mut Errors) -> HeadersText {
     headers.denied = single_headers(keys.take("denied"), errors);
     keys.finish(errors);
     headers
+}
+
+/// Reports roles in `from` that the preset lacks, and a preset with roles that gets none.
+fn check_roles(
+    preset: Preset,
+    preset_text: Option<&Text>,
+    sources: &[FromText],
+    errors: &mut Errors,
+) {
+    let help = || match preset.roles {
+        [] => "this preset shows one limit: `from = \"LIMIT\"`".to_owned(),
+        roles => format!("roles of `{}` are {}", preset.name, roles.join(", ")),
+    };
+    for from in sources {
+        match &from.role {
+            Some(role) if !preset.roles.contains(&role.value.as_str()) => {
+                let message = format!("unknown role `{}`", role.value);
+                errors.push_with_help(ErrorCode::UnknownName, role.span, message, help());
+            }
+            _ => {}
+        }
+    }
+
+    let by_role = sources.iter().any(|from| from.role.is_some());
+    if !preset.roles.is_empty()
+        && !by_role
+        && let Some(text) = preset_text
+    {
+        let example = "as in `from = { requests = \"LIMIT\", tokens = \"LIMIT\" }`";
+        let message =
+            format!("the preset `{}` needs `from` with a limit for each role", preset.name);
+        errors.push_with_help(
+            ErrorCode::Misplaced,
+            text.span,
+            message,
+            format!("{}, {example}", help()),
+        );
+    }
 }
 
 /// Reads `from` or one of its roles: a limit, a list, or `{ binding = … }`.

@@ -14,7 +14,7 @@ use super::keys::{
     Hints, Keys, entries, expected_with_help, integer, table, table_or, text, too_many,
 };
 use super::limit::read_duration;
-use super::tree::{TomlEntry, TomlNode, TomlValue};
+use super::tree::{Text, TomlEntry, TomlNode, TomlValue};
 
 /// When a test starts if it does not say: 2000-01-01T00:00:00Z.
 const TEST_START: UtcTime = UtcTime::from_nanos(946_684_800 * tollkeeper_engine::time::SECOND);
@@ -125,12 +125,7 @@ const STEP_HINTS: Hints = Hints {
 fn step(node: &TomlNode, before: Nanos, errors: &mut Errors) -> Option<StepText> {
     let help = "a step is a table, as in `{ send = \"GET /orders user=u\", expect = \"allow\" }`";
     let mut keys = Keys::with_hints(table_or(node, help, errors)?, STEP_HINTS);
-    let at_entry = keys.take("at");
-    let at = at_entry.and_then(|entry| read_duration(&entry.node, errors)).unwrap_or(before);
-    if let Some(entry) = at_entry.filter(|_| at < before) {
-        let message = "the step is earlier than the one above it";
-        errors.push(ErrorCode::StepOrder, entry.node.span, message);
-    }
+    let at = step_time(&mut keys, before, errors);
     let reservation = reservation(&mut keys, errors);
     let action = match &reservation {
         Some((key, ReservationText { verb, name, .. })) if *verb != Verb::Reserve => {
@@ -144,28 +139,11 @@ fn step(node: &TomlNode, before: Nanos, errors: &mut Errors) -> Option<StepText>
         },
     };
     let reservation = reservation.map(|(_, reservation)| reservation);
+
     let times = keys.take("times").and_then(|e| integer(&e.node, 1, TEST_CHECKS_MAX, errors));
-    let expect = keys.take("expect").and_then(|entry| match entry.node.value {
-        TomlValue::Integer(Some(status)) => {
-            let help = format!("write `expect = \"deny\"`, and `status = {status}` beside it");
-            expected_with_help(&entry.node, "a decision", help, errors);
-            None
-        }
-        _ => text(&entry.node, errors).cloned(),
-    });
+    let expect = expected_decision(&mut keys, errors);
     let status = keys.take("status").and_then(|entry| integer(&entry.node, 100, 599, errors));
-    let mut headers = Vec::new();
-    if let Some(entry) = keys.take("headers") {
-        for entry in listed("headers", &entry.node, errors) {
-            match &entry.node.value {
-                TomlValue::Boolean(false) => headers.push((entry.key.clone(), None)),
-                _ => headers.extend(
-                    text(&entry.node, errors)
-                        .map(|value| (entry.key.clone(), Some(value.value.clone()))),
-                ),
-            }
-        }
-    }
+    let headers = expected_headers(&mut keys, errors);
     let mut remaining = Vec::new();
     if let Some(entry) = keys.take("remaining") {
         let list = listed("limits", &entry.node, errors);
@@ -177,6 +155,7 @@ fn step(node: &TomlNode, before: Nanos, errors: &mut Errors) -> Option<StepText>
     });
     let delay = keys.take("delay").and_then(|entry| read_duration(&entry.node, errors));
     keys.finish(errors);
+
     let sends = matches!(action, Some(ActionText::Send { .. }));
     let reports = matches!(action, Some(ActionText::Report { .. }));
     for (key, given) in [
@@ -193,11 +172,8 @@ fn step(node: &TomlNode, before: Nanos, errors: &mut Errors) -> Option<StepText>
         ("times", times.is_some() && !reports),
     ] {
         if given && !sends && action.is_some() {
-            errors.push(
-                ErrorCode::Misplaced,
-                node.span,
-                format!("`{key}` is only for steps that send a request"),
-            );
+            let message = format!("`{key}` is only for steps that send a request");
+            errors.push(ErrorCode::Misplaced, node.span, message);
         }
     }
     Some(StepText {
@@ -213,6 +189,45 @@ fn step(node: &TomlNode, before: Nanos, errors: &mut Errors) -> Option<StepText>
         body,
         delay,
     })
+}
+
+/// Reads `at`. A step without it has the time of the step before.
+fn step_time(keys: &mut Keys<'_>, before: Nanos, errors: &mut Errors) -> Nanos {
+    let at_entry = keys.take("at");
+    let at = at_entry.and_then(|entry| read_duration(&entry.node, errors)).unwrap_or(before);
+    if let Some(entry) = at_entry.filter(|_| at < before) {
+        let message = "the step is earlier than the one above it";
+        errors.push(ErrorCode::StepOrder, entry.node.span, message);
+    }
+    at
+}
+
+fn expected_decision(keys: &mut Keys<'_>, errors: &mut Errors) -> Option<Text> {
+    keys.take("expect").and_then(|entry| match entry.node.value {
+        TomlValue::Integer(Some(status)) => {
+            let help = format!("write `expect = \"deny\"`, and `status = {status}` beside it");
+            expected_with_help(&entry.node, "a decision", help, errors);
+            None
+        }
+        _ => text(&entry.node, errors).cloned(),
+    })
+}
+
+/// Reads `headers`. A header without a value must be absent from the reply.
+fn expected_headers(keys: &mut Keys<'_>, errors: &mut Errors) -> Vec<(Text, Option<String>)> {
+    let mut headers = Vec::new();
+    if let Some(entry) = keys.take("headers") {
+        for entry in listed("headers", &entry.node, errors) {
+            match &entry.node.value {
+                TomlValue::Boolean(false) => headers.push((entry.key.clone(), None)),
+                _ => headers.extend(
+                    text(&entry.node, errors)
+                        .map(|value| (entry.key.clone(), Some(value.value.clone()))),
+                ),
+            }
+        }
+    }
+    headers
 }
 
 /// The entries of a table in a step, but no more than [`LIST_ENTRIES_MAX`].

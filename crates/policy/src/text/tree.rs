@@ -55,8 +55,8 @@ impl TomlValue {
 pub(crate) struct Text {
     pub(crate) value: String,
     pub(crate) span: Span,
-    /// The location of its first character. `None` if the string has escapes: then a position in the
-    /// value is not the same position in the source.
+    /// The location of its first character. `None` if the string has escapes: then a position in
+    /// the value is not the same position in the source.
     verbatim_at: Option<u32>,
     /// The positions in the value of each LF that is a CRLF in the source.
     crlf_at: Vec<u32>,
@@ -73,7 +73,8 @@ impl Text {
         Self { value: part.to_owned(), ..self.clone() }
     }
 
-    /// The location of a part of the string. If the string has escapes, it is the location of the whole.
+    /// The location of a part of the string. If the string has escapes, it is the location of the
+    /// whole.
     pub(crate) fn span_of(&self, part: core::ops::Range<usize>) -> Span {
         let offset = |at: usize| with_crs(at, &self.crlf_at) as u32;
         match self.verbatim_at {

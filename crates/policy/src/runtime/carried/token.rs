@@ -56,7 +56,10 @@ pub(crate) fn claim(
 ) -> Result<(), Unclear> {
     let Some(token) = jwt(headers)? else { return Ok(()) };
     let mut parts = token.split(|byte| *byte == b'.');
-    let (Some(payload), 1) = (parts.nth(1), parts.count()) else { return Err(Unclear::Unreadable) };
+    let Some(payload) = parts.nth(1) else { return Err(Unclear::Unreadable) };
+    if parts.count() != 1 {
+        return Err(Unclear::Unreadable);
+    }
     buffer.clear();
     let is_read = token.len() <= TOKEN_BYTES_MAX
         && !token.iter().any(u8::is_ascii_whitespace)

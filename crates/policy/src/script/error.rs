@@ -1,0 +1,27 @@
+//! Why a step of a test could not be performed.
+
+use tollkeeper_engine::decision::Refusal;
+
+use crate::runtime::handle::Handle;
+use crate::runtime::resolve::ResolveError;
+
+/// What a step found instead of a result. The report of the test shows it beside what was expected.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum StepError<'h> {
+    #[error("no decision: {}", error.describe(handle))]
+    UnresolvedRequest { error: ResolveError, handle: &'h Handle },
+    #[error("{}", error.describe(handle))]
+    UnresolvedReport { error: ResolveError, handle: &'h Handle },
+    #[error("no decision: {0}")]
+    RefusedRequest(Refusal),
+    #[error("{0}")]
+    RefusedAmendment(Refusal),
+    #[error("no decision")]
+    Undecided,
+    #[error("the request has no counter there")]
+    NoCounter,
+    #[error("nothing called {0}")]
+    UnknownReservation(String),
+    #[error("{0} has ended")]
+    EndedReservation(String),
+}
