@@ -164,8 +164,8 @@ pub(super) struct Frontend {
     pub(super) connections: Arc<Connections>,
     /// The protocols that clients may choose in the handshake of TLS, the best one first.
     pub(super) protocols: &'static [&'static str],
-    /// The last bytes for a client that is turned away. `None`: it is not. It waits for capacity, or
-    /// may still show a token.
+    /// The last bytes for a client that is turned away. `None`: it is not. It waits for capacity,
+    /// or may still show a token.
     pub(super) refuse: Arc<dyn Fn(ConnectionRefusal) -> Option<Vec<u8>> + Send + Sync>,
     /// Runs once on each thread, and returns what serves that thread's connections. Its argument
     /// becomes true when the frontend shuts down.

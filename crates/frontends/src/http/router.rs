@@ -538,7 +538,8 @@ fn percent_decoded(text: &str) -> Vec<u8> {
 mod tests {
     use super::*;
 
-    /// Regression: after one request with a thousand headers, an idle connection kept capacity for them.
+    /// Regression: after one request with a thousand headers, an idle connection kept capacity
+    /// for them.
     #[test]
     fn an_answer_gets_the_empty_map_of_its_request_unless_that_is_large() {
         for (count, is_reused) in [(20, true), (1000, false)] {

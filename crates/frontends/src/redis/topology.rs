@@ -37,7 +37,7 @@ impl Tree {
             Number(number) => reply::integer(out, *number),
             List(trees) => {
                 reply::array(out, trees.len());
-                for tree in trees.iter() {
+                for tree in trees {
                     tree.write(version, out);
                 }
             }

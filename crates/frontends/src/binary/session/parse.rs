@@ -311,8 +311,8 @@ impl Session {
         }
     }
 
-    /// Checks that the connection has capacity for one more tied permit, beside the `queued` ones that
-    /// this read may bring. If it has none, permits that have expired are dropped first.
+    /// Checks that the connection has capacity for one more tied permit, beside the `queued` ones
+    /// that this read may bring. If it has none, permits that have expired are dropped first.
     fn reserve_tied<F: FnMut() -> Now>(
         &mut self,
         queued: usize,

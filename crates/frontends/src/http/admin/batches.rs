@@ -203,7 +203,7 @@ impl OverrideRow {
         let on_top = false;
         let set = SetOverride { api, limit, key, quota, mode, until, span, who, reason, on_top };
         let mut record = override_record(set, now).map_err(RowError)?;
-        for key in record.key.iter_mut() {
+        if let Some(key) = &mut record.key {
             key.sort_unstable();
         }
         Ok(OverrideRecord { layer: layer.unwrap_or_default(), ..record })

@@ -48,7 +48,8 @@ pub(super) async fn explain(port: &AdminPort, request: HttpRequest) -> HttpResul
 }
 
 /// A meter without a cost counts 0, which even a spent limit allows. That is not what people ask about.
-/// So if a limit has no headroom for 1 of such a meter, the explanation is for that cost, and says so.
+/// So if a limit has no headroom for 1 of such a meter, the explanation is for that cost, and
+/// says so.
 pub(super) fn explanation(
     port: &AdminPort,
     request: &HttpRequest,

@@ -49,7 +49,7 @@ pub struct Erased {
     /// The account that was erased along with the key that the query names.
     #[serde(default)]
     pub account: Option<String>,
-    /// How many denial spans of denials, at all nodes together.
+    /// How many denial spans, at all nodes together.
     pub denials: u64,
     /// The nodes that may still have some.
     pub missing: Vec<MissingNode>,

@@ -196,13 +196,13 @@ pub(super) async fn of_customer(
     let first = first_hour(visit, count, step);
     let found = Found::read(visit, &Scope { from: first * HOUR, ..scope }, false).await;
     let Found { mut denial_spans, has_more, missing: nodes } = found.unwrap_or_default();
-    denial_spans.sort_by_key(|denial_span| core::cmp::Reverse(denial_span.last));
+    denial_spans.sort_by_key(|span| core::cmp::Reverse(span.last));
     Ok(html! {
         div #totals .halves hidden[keys.is_empty()] { @for rows in keys.iter().take(CHARTS_MAX) { (totals_chart(rows)) } }
         section #episodes .card hidden[denial_spans.is_empty() && nodes.is_empty()] {
             h3 { "Denials in two weeks" }
             (missing(&nodes))
-            (denials_chart(first, count, step, denial_spans.iter().map(|denial_span| (denial_span.id.hour, denial_span.id.denier, denial_span.count))))
+            (denials_chart(first, count, step, denial_spans.iter().map(|span| (span.id.hour, span.id.denier, span.count))))
             table {
                 thead { tr { th .wide { "By" } th { "From" } th { "To" } th { "Denials" } } }
                 tbody { @for DenialSpan { id, last, count, .. } in denial_spans.iter().take(ROWS_MAX) { tr {
@@ -257,8 +257,8 @@ pub(super) async fn of_all(visit: &Visit<'_>, count: u32, step: u32) -> Page {
     }
     let customers = |api: &str, by: &str| {
         let found = shadows.get(api)?;
-        let theirs = found.denial_spans.iter().filter(|denial_span| denial_span.id.by == by);
-        let count = theirs.map(|denial_span| denial_span.id.subject).collect::<BTreeSet<_>>().len();
+        let theirs = found.denial_spans.iter().filter(|span| span.id.by == by);
+        let count = theirs.map(|span| span.id.subject).collect::<BTreeSet<_>>().len();
         Some(format!("{}{}", if found.has_more { "over " } else { "" }, grouped(count as u64)))
     };
     Ok(html! {

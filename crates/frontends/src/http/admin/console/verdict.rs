@@ -1,5 +1,5 @@
-//! The first sentence about a subject. It says that there is headroom only if the page has looked at
-//! everything that can deny.
+//! The first sentence about a subject. It says that there is headroom only if the page has looked
+//! at everything that can deny.
 
 use maud::{Markup, html};
 use tollkeeper_engine::time::Nanos;

@@ -1,4 +1,4 @@
-//! Lists the denial spans of denials of all nodes, a page at a time.
+//! Lists the denial spans of all nodes, a page at a time.
 
 use hyper::StatusCode;
 use tollkeeper_policy::version_text;
