@@ -1,129 +1,145 @@
-//! A ratchet for four habits that the source should lose. Their counts may only fall.
+//! Three habits that the product's code must not have, and that clippy cannot find. It finds the
+//! others: see `clippy.toml`.
 //!
-//! These are text searches, and rely on rustfmt. To see the places, run
-//! `cargo test --test dialect -- --nocapture`.
-#![allow(clippy::print_stdout, reason = "the places are for people to read")]
+//! These are text searches, and rely on rustfmt. Tests, the simulation and the test kit are free.
 
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-/// All Rust files in these folders count, tests included.
-const FOLDERS: [&str; 5] = ["src", "crates", "protocol", "tests", "benches"];
+/// The crates that are not shipped.
+const FREE_CRATES: [&str; 2] = ["sim", "testkit"];
 
-const FUNCTION_LINES_MAX: usize = 70;
+/// Turns on the lints of `clippy.toml` for the code that a crate ships.
+const LINTS: &str =
+    "#![cfg_attr(not(test), warn(clippy::disallowed_names, clippy::too_many_lines))]";
 
 struct Habit {
-    what: &'static str,
-    instead: &'static str,
-    /// Lower it when you have mended a place. Never raise it.
-    count: usize,
-    /// Returns where the places begin in a text.
+    advice: &'static str,
+    /// Returns where each occurrence begins in a text.
     find: fn(&str) -> Vec<usize>,
+    wrong: &'static [&'static str],
+    right: &'static [&'static str],
 }
 
-const HABITS: [Habit; 4] = [
+const HABITS: [Habit; 3] = [
     Habit {
-        what: "closure parameters called `of` or `it`",
-        instead: "name a parameter for what it is",
-        count: 563,
-        find: vague_parameters,
-    },
-    Habit {
-        what: "functions that pack parameters into a tuple",
-        instead: "pass them one by one, or as a struct",
-        count: 81,
+        advice: "pass parameters one by one, or as a struct",
         find: packed_parameters,
+        wrong: &["fn f((a, b): (u8, u8)) {}", "fn f<F: Fn(u8)>(\n&self,\nc: (&A, u8),\n) {}"],
+        right: &["fn f(a: u8) -> (u8, u8) {}", "fn f(a: &[(u8, u8)], b: impl Fn(u8, u8)) {}"],
     },
     Habit {
-        what: "results whose error is a `String`",
-        instead: "give the error a type",
-        count: 271,
+        advice: "give the error a type",
         find: text_errors,
+        wrong: &[
+            "-> Result<u8, String>",
+            "Result<Vec<(u8, fn() -> u8)>, String>",
+            "Result<\nu8,\nString,\n>",
+        ],
+        right: &["Result<String, Error>", "Result<Map<u8, String>, Error>", "io::Result<String>"],
     },
     Habit {
-        what: "functions of more than 70 lines",
-        instead: "move a step into a function of its own",
-        count: 69,
-        find: long_functions,
+        advice: "give each binding a `let` of its own",
+        find: packed_bindings,
+        wrong: &[
+            "let (a, mut b) = (1, f(2));",
+            "let (a, b): (u8, _) =\n(1, 2);",
+            "let (Some(a), b) = (c, d) else {",
+        ],
+        right: &["let (a, b) = f(1, 2);", "let (a, b) = (c + 1).split();", "let a = (1, 2);"],
     },
 ];
 
 #[test]
-fn the_counts_only_fall() {
-    let (sources, mut findings) = (sources(), Vec::new());
-    for Habit { what, instead, count, find } in HABITS {
-        let mut found = 0;
-        for (path, text) in &sources {
-            for start in find(text) {
-                println!("{}:{}: {what}", path.display(), text[..=start].lines().count());
-                found += 1;
+fn the_product_has_none_of_the_habits() {
+    let sources = sources();
+    assert!(sources.len() > 500, "only {} files were found", sources.len());
+
+    let mut findings = Vec::new();
+    for (path, text) in &sources {
+        for habit in HABITS {
+            for start in (habit.find)(text) {
+                let line = text[..=start].lines().count();
+                findings.push(format!("{}:{line}: {}", path.display(), habit.advice));
             }
-        }
-        if found > count {
-            findings.push(format!("there are {found} {what}, and {count} are allowed; {instead}"));
-        } else if found < count {
-            findings.push(format!("only {found} {what} are left; lower the count in {}", file!()));
         }
     }
     assert!(findings.is_empty(), "\n{}\n", findings.join("\n"));
 }
 
 #[test]
-fn each_habit_is_found_and_nothing_else() {
-    let function =
-        |lines: usize| format!("    fn f() {{\n{}    }}\n", "        {}\n".repeat(lines - 2));
-    let (long, short) = (function(71), format!("    fn g();\n{}", function(70)));
-    let examples: [(&[&str], &[&str]); 4] = [
-        (
-            &["a.map(|of| 1)", "|&it: &u8| 1", "move |sum, (_, mut of)| 1", "let f = |it| {"],
-            &["a.map(|item| it)", "a || it || b", "a | of | b", "|of_all| of.map(|part| 1)"],
-        ),
-        (
-            &["fn f((a, b): (u8, u8)) {}", "fn f<F: Fn(u8)>(\n&self,\nc: (&A, u8),\n) {}"],
-            &["fn f(a: u8) -> (u8, u8) {}", "fn f(a: &[(u8, u8)], b: impl Fn(u8, u8)) {}"],
-        ),
-        (
-            &[
-                "-> Result<u8, String>",
-                "Result<Vec<(u8, fn() -> u8)>, String>",
-                "Result<\nu8,\nString,\n>",
-            ],
-            &["Result<String, Error>", "Result<Map<u8, String>, Error>", "io::Result<String>"],
-        ),
-        (&[&long], &[&short]),
-    ];
-    for (habit, (wrong, right)) in HABITS.iter().zip(examples) {
-        wrong.iter().for_each(|text| assert_eq!((habit.find)(text).len(), 1, "{text}"));
-        right.iter().for_each(|text| assert_eq!((habit.find)(text), [0; 0], "{text}"));
+fn each_crate_of_the_product_turns_on_the_lints() {
+    for root in roots() {
+        assert!(
+            fs::read_to_string(&root).unwrap().contains(LINTS),
+            "{} lacks {LINTS}",
+            root.display()
+        );
     }
 }
 
-/// The files with their texts, in which comments are empty lines.
-fn sources() -> Vec<(PathBuf, String)> {
-    let (mut paths, mut sources) = (FOLDERS.map(PathBuf::from).to_vec(), Vec::new());
-    while let Some(path) = paths.pop() {
-        if path.is_dir() && !path.ends_with("target") {
-            paths.extend(fs::read_dir(&path).unwrap().map(|entry| entry.unwrap().path()));
-        } else if path.extension().is_some_and(|ending| ending == "rs") && !path.ends_with(file!())
-        {
-            let text = fs::read_to_string(&path).unwrap();
-            let lines =
-                text.lines().map(|line| if line.trim().starts_with("//") { "" } else { line });
-            sources.push((path, lines.collect::<Vec<_>>().join("\n")));
+#[test]
+fn each_habit_is_found_and_nothing_else() {
+    for habit in HABITS {
+        for text in habit.wrong {
+            assert_eq!((habit.find)(text).len(), 1, "{text}");
         }
+        for text in habit.right {
+            assert_eq!((habit.find)(text), [0; 0], "{text}");
+        }
+    }
+}
+
+fn roots() -> Vec<PathBuf> {
+    let mut roots = vec![PathBuf::from("src/main.rs"), PathBuf::from("protocol/src/lib.rs")];
+    for entry in fs::read_dir("crates").unwrap() {
+        let folder = entry.unwrap().path();
+        if !FREE_CRATES.iter().any(|name| folder.ends_with(name)) {
+            roots.push(folder.join("src/lib.rs"));
+        }
+    }
+    roots
+}
+
+/// The product's files, each with its text up to its tests. Comments are empty lines.
+fn sources() -> Vec<(PathBuf, String)> {
+    let mut paths = roots();
+    let mut sources = Vec::new();
+    while let Some(path) = paths.pop() {
+        let mut text = String::new();
+        let mut is_for_tests = false;
+        for line in fs::read_to_string(&path).unwrap().lines() {
+            if line.trim().starts_with("//") || line.starts_with("#[") {
+                is_for_tests |= line.starts_with("#[cfg(")
+                    && !line.starts_with("#[cfg(not(")
+                    && ["test", "fuzzing", "table_model"].iter().any(|word| line.contains(word));
+                text.push('\n');
+                continue;
+            }
+
+            match line.split(' ').collect::<Vec<_>>()[..] {
+                [.., "mod", _, "{"] if is_for_tests => break,
+                [.., "mod", name] if !is_for_tests => {
+                    paths.push(module_file(&path, name.trim_end_matches(';')))
+                }
+                _ => {}
+            }
+            is_for_tests = false;
+            text.extend([line, "\n"]);
+        }
+        sources.push((path, text));
     }
     sources.sort();
     sources
 }
 
-fn vague_parameters(text: &str) -> Vec<usize> {
-    let is_vague = |start: &usize| {
-        // As an operator, a bar has a space after it. So has the bar that ends the parameters.
-        let parameters = text[start + 1..].split(['|', '\n']).next().unwrap_or_default();
-        let mut words = parameters.split(|letter: char| !letter.is_alphanumeric() && letter != '_');
-        !parameters.starts_with(' ') && words.any(|word| word == "of" || word == "it")
-    };
-    starts(text, "|").filter(is_vague).collect()
+/// The file of a module that the file `parent` declares.
+fn module_file(parent: &Path, name: &str) -> PathBuf {
+    let is_root = ["lib.rs", "main.rs", "mod.rs"].iter().any(|root| parent.ends_with(root));
+    let module =
+        if is_root { parent.with_file_name(name) } else { parent.with_extension("").join(name) };
+    let file = module.with_extension("rs");
+    if file.exists() { file } else { module.join("mod.rs") }
 }
 
 fn packed_parameters(text: &str) -> Vec<usize> {
@@ -147,15 +163,14 @@ fn text_errors(text: &str) -> Vec<usize> {
     starts(text, "Result<").filter(has_text).collect()
 }
 
-fn long_functions(text: &str) -> Vec<usize> {
-    let is_long = |start: &usize| {
-        let from = text[..*start].rfind('\n').map_or(0, |end| end + 1);
-        let indent = |line: &str| line.len() - line.trim_start().len();
-        let own = indent(&text[from..]);
-        let is_last = |line: &str| indent(line) == own && line.ends_with(['}', ';']);
-        text[from..].lines().position(is_last).is_some_and(|last| last >= FUNCTION_LINES_MAX)
+fn packed_bindings(text: &str) -> Vec<usize> {
+    let is_packed = |start: &usize| {
+        let value = text[*start..].split_once(" =").map_or("", |(_, value)| value.trim_start());
+        // In an expression, these two are operators and no brackets.
+        let value = value.split(';').next().unwrap_or_default().replace(['<', '>'], "");
+        value.starts_with('(') && list(&value).0.len() > 1
     };
-    starts(text, "fn ").filter(is_long).collect()
+    starts(text, "let (").filter(is_packed).collect()
 }
 
 fn starts(text: &str, pattern: &str) -> impl Iterator<Item = usize> {
