@@ -1,4 +1,5 @@
-//! What an adjustment has changed, for its answer.
+//! What an adjustment has changed. An adjustment adds or gives back a number of units that its
+//! caller names, and the answer lists these changes.
 
 use alloc::vec::Vec;
 
@@ -8,13 +9,15 @@ use crate::totals::{Booking, Window};
 /// What an adjustment has changed on one limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Adjusted {
-    /// The [short form](crate::key::Key::short) of its key. Unlike the limit's number, that outlives a restart.
+    /// The [short form](crate::key::Key::short) of the counter's key. Unlike the limit's number, it
+    /// outlives a restart.
     pub key: u64,
     /// By how much the units that count against the quota have changed.
     pub quota: i64,
     /// What was left of the quota afterwards.
     pub remaining: u64,
-    /// Where its totals have the units. `None`: it keeps none, or had no room.
+    /// Where the limit's totals have booked the units. `None`: the limit keeps no totals, or there
+    /// was no memory for them.
     pub total: Option<Booking>,
 }
 
@@ -23,6 +26,7 @@ impl Adjusted {
         for word in [self.key, self.quota.cast_unsigned(), self.remaining] {
             out.extend(word.to_le_bytes());
         }
+
         out.push(self.total.is_some().into());
         if let Some(Booking { window, units, is_carried }) = self.total {
             put_numbers(&window.map_or([0; 2], |window| [window.opens_at, window.ends_at]), out);
@@ -35,6 +39,7 @@ impl Adjusted {
         let key = take_word(bytes)?;
         let quota = take_word(bytes)?.cast_signed();
         let remaining = take_word(bytes)?;
+
         let mut total = None;
         if take_flag(bytes)? {
             let window = Window { opens_at: take_number(bytes)?, ends_at: take_number(bytes)? };

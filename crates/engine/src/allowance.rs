@@ -1,17 +1,19 @@
 //! What may grow while a command is applied.
 //!
-//! Replicas have different amounts of memory, and must still agree. So whoever decides, a single node or a
-//! leader, looks at its memory first, and all that apply the command get what it has found.
+//! Replicas have different amounts of memory, and must still agree. So the node that decides, a
+//! single node or a leader, looks at its memory first. Every node that applies the command gets the
+//! result as an [`Allowance`].
 
-/// Which totals the memory as a whole has room for. The variants are in the order of rising need.
+/// Which totals the memory as a whole has capacity for. The variants are in the order of rising
+/// need.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TotalsHeadroom {
-    /// Those of new customers too.
+    /// Any customer may get a new total.
     #[default]
     Any,
-    /// Those of customers that have totals already, or a recorded account.
+    /// Only customers that have totals already, or a recorded account, may get a new total.
     Known,
-    /// Only those that exist.
+    /// No total may be added. Existing totals still count.
     None,
 }
 
@@ -20,16 +22,18 @@ pub enum TotalsHeadroom {
 pub struct Allowance {
     /// How full the memory is.
     pub totals: TotalsHeadroom,
-    /// The most bytes of the state, of which totals and ids each have a part. 0: no part is nearly full.
+    /// The most bytes of the state, of which totals and ids each have a part. 0: no part is nearly
+    /// full.
     pub max: u64,
     /// Whether the command is for an account that an operator has recorded.
     pub is_for_account: bool,
-    /// Whether nobody can tell that any more, as with the debts of a node.
+    /// Whether it is no longer known if the command is for such an account, as with the debts of a
+    /// node.
     pub may_be_for_account: bool,
 }
 
 impl Allowance {
-    /// No new total.
+    /// An allowance under which no total may be added.
     pub const NONE: Self = Self {
         totals: TotalsHeadroom::None,
         max: 0,
@@ -37,8 +41,8 @@ impl Allowance {
         may_be_for_account: false,
     };
 
-    /// The bytes that fit into so many percent of the maximum. They count twice, because a snapshot may
-    /// need a copy.
+    /// The bytes that fit into `percent` percent of the maximum. Each byte counts twice, because a
+    /// snapshot may need a copy.
     pub const fn part(&self, percent: u64) -> u64 {
         let max = if self.max == 0 { u64::MAX } else { self.max };
         max / 200 * percent

@@ -20,22 +20,23 @@ pub struct PastCharge {
 pub enum Amend {
     /// Adds units. Debt grows to at most one further quota.
     Add(u64),
-    /// The same, with as many units as each charge costs. It empties the counter of a charge with
-    /// [`ChargeOn::Clear`](super::charge::ChargeOn::Clear).
+    /// Like [`Amend::Add`], with as many units as each charge costs. It empties the counter of a
+    /// charge with [`ChargeOn::Clear`](super::charge::ChargeOn::Clear).
     AddCost,
-    /// Adds the whole cost of each charge, if its window by the calendar or the clock is still the one
-    /// of this time. Other counters stay as they are.
+    /// Adds the whole cost of each charge, if its window by the calendar or the clock is still the
+    /// one of this time. Other counters stay as they are.
     Late(WindowTime),
     /// Gives units back, until the counter is fresh. They may have stopped counting since their
     /// charge, so this can admit that many too much.
     GiveBack(u64),
     /// Gives back the units of an earlier charge that still count.
     Refund {
-        /// The most to give back.
+        /// The most units to give back.
         units: u64,
         /// When they were charged.
         charged_at: Timestamp,
-        /// The same as a second of the calendar, if that is known. Then it says which window has them.
+        /// The time of the charge as a second of the calendar, if known. It then decides which
+        /// window has the units.
         charged_on: Option<NonZeroU32>,
     },
     /// Sets the units used. More than the limit counts as the whole limit, except for a level,

@@ -1,15 +1,15 @@
-//! Chains: limits that pay in place of each other. The first *link* that has room for the whole cost
-//! pays it, on all of its windows, and the other links pay nothing.
+//! Chains: limits that pay in place of each other. The first *link* that has capacity for the whole
+//! cost pays it, on all of its windows, and the other links pay nothing.
 //!
 //! | the chain | the link that decides | the others |
 //! | --- | --- | --- |
-//! | has a link with room | the first of those | are on [standby](Effect::Standby) |
-//! | has none | the one that has room soonest | the same |
+//! | has a link with capacity | the first of those | are on [standby](Effect::Standby) |
+//! | has none | the one that has capacity soonest | the same |
 //!
 //! So the rest of the engine sees one limit for each chain, and the wait of a denial is that of the
-//! earliest link. The policy ends a chain where an operator has blocked a link, so every link that comes
-//! here may fall through. Chains that split a cost are [payments](super::payment). They come here only
-//! if a node decides alone, and then one link pays.
+//! earliest link. The policy ends a chain where an operator has blocked a link, so every link that
+//! comes here may fall through. Chains that split a cost are [payments](super::payment). They come
+//! here only if a node decides alone, and then one link pays.
 
 use super::charge::{Charge, ChargeOn, Effect, Link};
 use super::decision::Reading;
@@ -19,7 +19,8 @@ use super::quota::Quota;
 /// The most links of a chain.
 pub const LINKS_MAX: u8 = 3;
 
-/// Which link has paid last in each of the first eight chains of a check, two bits each.
+/// The rank of the link that has paid last in each of the first eight chains of a check. Each rank
+/// takes two bits, and the first chain has the lowest.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Payers(pub u16);
 
@@ -30,7 +31,8 @@ impl Payers {
         Self::among(paying.map(|(charge, _)| charge))
     }
 
-    /// The later links among some charges. The first link stands for a chain that has none of those.
+    /// Takes the last link of each chain among `charges` as its payer. A chain that has no link
+    /// among them gets its first link.
     pub fn among<'c>(charges: impl Iterator<Item = &'c Charge>) -> Self {
         let links = charges.filter_map(|charge| charge.on.link());
         let mut ranks = [0; 8];
@@ -39,15 +41,17 @@ impl Payers {
                 *last = link.rank.max(*last);
             }
         }
+
         Self(ranks.iter().rfold(0, |bits, rank| bits << 2 | u16::from(*rank)))
     }
 
-    /// Whether a refund concerns a charge: it was made, or its chain splits. `None`: it is of a chain after
-    /// the eighth.
+    /// Whether a refund concerns a charge: the charge was made, or its chain splits costs. `None`:
+    /// the chain comes after the eighth, so its payer is not remembered.
     pub fn has(self, charge: &Charge) -> Option<bool> {
         if charge.on.split_chain().is_some() { Some(true) } else { self.is_last(charge) }
     }
 
+    /// Whether a charge is the link that paid last in its chain, or is in no chain.
     fn is_last(self, charge: &Charge) -> Option<bool> {
         let Some(Link { chain, rank, .. }) = charge.on.link() else { return Some(true) };
         Some(self.0.checked_shr(2 * u32::from(chain))? & 3 == u16::from(rank))
@@ -69,8 +73,8 @@ pub fn has_choice(charges: &[Charge]) -> bool {
     charges.len() > 1 && charges.iter().any(|charge| charge.on.link().is_some())
 }
 
-/// Numbers the chains of one request from `first` on, so that it can join others in a check. Returns the
-/// next free number.
+/// Numbers the chains of one request from `first` on, so that it can join others in a check.
+/// Returns the next free number.
 pub fn renumber(charges: &mut [Charge], first: u8) -> u8 {
     let mut next = first;
     for charge in charges {
@@ -82,31 +86,49 @@ pub fn renumber(charges: &mut [Charge], first: u8) -> u8 {
     next
 }
 
-/// Chooses the link that decides for each chain, and puts the others on standby. `readings` are those
-/// before any charge.
+/// Chooses the link that decides for each chain, and puts the others on standby. `readings` are
+/// those before any charge.
 #[inline(never)]
 pub fn choose(charges: &[Charge], readings: &mut [Reading]) {
-    let of = |link| (0..charges.len()).filter(move |index| charges[*index].on.link() == Some(link));
-    let links = || charges.iter().enumerate().filter_map(|(at, own)| Some((at, own.on.link()?)));
-    links().for_each(|(index, _)| readings[index].effect = Effect::Standby);
-    for (first, Link { chain, sharing, .. }) in links() {
-        if links().any(|(index, link)| index < first && link.chain == chain) {
+    for (index, _) in links(charges) {
+        readings[index].effect = Effect::Standby;
+    }
+
+    for (first, Link { chain, sharing, .. }) in links(charges) {
+        let is_chosen = links(charges).any(|(index, link)| index < first && link.chain == chain);
+        if is_chosen {
             continue;
         }
+
+        // A link holds a request back as hard as its hardest window does. The rank breaks ties.
         let mut hardness_of = |link| {
             let hardness = |index: usize| {
                 share_counter(charges, readings, index);
                 let reading = Reading { effect: charges[index].effect, ..readings[index] };
                 Reading { fits: reading.passes(), ..reading }.hardness()
             };
-            Some((of(link).map(hardness).max()?, link.rank))
+            Some((windows_of(charges, link).map(hardness).max()?, link.rank))
         };
         let softest =
             (0..LINKS_MAX).filter_map(|rank| hardness_of(Link { chain, rank, sharing })).min();
-        for index in softest.into_iter().flat_map(|(_, rank)| of(Link { chain, rank, sharing })) {
+        let Some((_, rank)) = softest else { continue };
+
+        for index in windows_of(charges, Link { chain, rank, sharing }) {
             readings[index].effect = charges[index].effect;
         }
     }
+}
+
+/// The index and the link of each charge that is in a chain.
+#[inline]
+fn links(charges: &[Charge]) -> impl Iterator<Item = (usize, Link)> {
+    charges.iter().enumerate().filter_map(|(index, charge)| Some((index, charge.on.link()?)))
+}
+
+/// The indexes of the charges that make up one link.
+#[inline]
+fn windows_of(charges: &[Charge], link: Link) -> impl Iterator<Item = usize> {
+    (0..charges.len()).filter(move |index| charges[*index].on.link() == Some(link))
 }
 
 /// Whether two charges are for one counter, or are links of one chain.
@@ -115,11 +137,11 @@ pub fn are_linked(one: &Charge, other: &Charge) -> bool {
     one.key == other.key || links.is_some_and(|(one, other)| one.chain == other.chain)
 }
 
-/// Whether a charge has no units, and no other link of its chain has any.
+/// Whether the quota of a charge is blocked, and so is that of every other link of its chain.
 #[inline(always)]
-pub fn is_all_blocked(charge: &Charge, all: &[Charge]) -> bool {
+pub fn is_all_blocked(charge: &Charge, charges: &[Charge]) -> bool {
     let is_blocked = |charge: &Charge| matches!(charge.quota, Quota::Blocked(_));
-    is_blocked(charge) && all.iter().filter(|other| are_linked(other, charge)).all(is_blocked)
+    is_blocked(charge) && charges.iter().filter(|other| are_linked(other, charge)).all(is_blocked)
 }
 
 /// Whether two charges are on one counter.
@@ -129,15 +151,20 @@ pub(super) fn have_one_counter(one: &Charge, other: &Charge) -> bool {
         && [one, other].iter().all(|charge| charge.quota.storage() != CounterStorage::None)
 }
 
-/// Lets a link see what earlier chains take from its counter. The parts of one check may share a pool.
+/// Lets a link see what earlier chains take from its counter. The parts of one check may share a
+/// pool.
 fn share_counter(charges: &[Charge], readings: &mut [Reading], index: usize) {
-    let own = &charges[index];
-    let same = || charges.iter().zip(&*readings).filter(|(other, _)| have_one_counter(own, other));
+    let charge = &charges[index];
+    let same =
+        || charges.iter().zip(&*readings).filter(|(other, _)| have_one_counter(charge, other));
     if same().count() > 1 {
-        let taking = same().filter(|(other, read)| other.on == own.on || !read.is_on_standby());
+        let taking =
+            same().filter(|(other, reading)| other.on == charge.on || !reading.is_on_standby());
         let cost = taking.fold(0, |sum, (other, _)| other.cost.saturating_add(sum));
+
         let reading = &mut readings[index];
-        (reading.cost, reading.fits) = (cost, own.quota.fits(reading.fill, cost));
+        reading.cost = cost;
+        reading.fits = charge.quota.fits(reading.fill, cost);
     }
 }
 

@@ -19,7 +19,7 @@ impl LimitId {
     pub const INLINE: Self = Self(0);
 }
 
-/// A place in a [chain](super::chain). The charges of one link are the windows of one limit.
+/// A position in a [chain](super::chain). The charges of one link are the windows of one limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Link {
     /// Tells the chains of one check apart, from 0.
@@ -33,17 +33,17 @@ pub struct Link {
 /// How the links of a chain share a cost. Logs and snapshots have these numbers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Sharing {
-    /// The first link that has room for all of it pays.
+    /// The first link that has capacity for all of it pays.
     #[default]
     Whole = 0,
     /// Each link [pays what it has](super::payment). A balance alone is such a chain of one link.
     Split = 1,
-    /// The same, with the meaning of [`ChargeOn::Debt`].
+    /// Like [`Sharing::Split`], but the cost was used already, as with [`ChargeOn::Debt`].
     SplitDebt = 2,
 }
 
 impl Sharing {
-    /// The one with this number.
+    /// Decodes the number that logs and snapshots store.
     pub fn of_code(code: u8) -> Option<Self> {
         [Self::Whole, Self::Split, Self::SplitDebt].get(usize::from(code)).copied()
     }
@@ -78,9 +78,9 @@ pub enum ChargeOn {
     Debt,
     /// Requests that are allowed, now or once they have waited for [their turn](super::turn).
     Turn(MaxDelay),
-    /// None. It occurs only in a report, which then empties the counter.
+    /// No requests. This occurs only in a report, which then empties the counter.
     Clear,
-    /// Requests that are allowed, if this is the first link of its chain with room for them.
+    /// Requests that are allowed, if this is the first link of its chain with capacity for them.
     Link(Link),
 }
 
@@ -97,7 +97,7 @@ impl ChargeOn {
         matches!(self, Self::Debt | Self::Link(Link { sharing: Sharing::SplitDebt, .. }))
     }
 
-    /// The number of its chain, if that splits costs.
+    /// The number of the charge's chain, if that chain splits costs.
     #[inline]
     pub const fn split_chain(self) -> Option<u8> {
         match self {
@@ -114,7 +114,7 @@ impl ChargeOn {
         matches!(self, Self::Always | Self::Turn(_))
     }
 
-    /// Its place in a chain, if it has one.
+    /// The charge's position in a chain, if it is in one.
     #[inline]
     pub const fn link(self) -> Option<Link> {
         if let Self::Link(link) = self { Some(link) } else { None }
@@ -130,9 +130,9 @@ impl ChargeOn {
 /// One limit's part in a check: which counter, by which quota, how many units.
 #[derive(Clone, Copy, Debug)]
 pub struct Charge {
-    /// Which counter. It means nothing if the quota keeps no counter.
+    /// The key of the counter. It means nothing if the quota keeps no counter.
     pub key: Key,
-    /// By which quota. It comes with each check; the counter only holds what was used.
+    /// The quota to judge by. It comes with each check; the counter only holds what was used.
     pub quota: Quota,
     /// Units to take, `0..=UNITS_MAX`. Zero takes nothing, and is denied only while the counter is
     /// in debt. On a level it always fits.
@@ -146,8 +146,8 @@ pub struct Charge {
 }
 
 impl Charge {
-    /// Stands for a charge in a list until it is written in place. One that is put together
-    /// elsewhere is copied twice.
+    /// A placeholder in a list, to be overwritten in place. A charge that is put together elsewhere
+    /// and then pushed is copied twice.
     pub const BLANK: Self = Self::new(Key::NONE, Quota::Unlimited(Kind::Cap), 0, LimitId::INLINE);
 
     /// A charge of an enforced limit, for allowed requests only.
@@ -159,7 +159,8 @@ impl Charge {
     #[inline]
     pub(super) fn fits(&self, fill: Fill, cost: u64) -> bool {
         self.quota.fits(fill, cost)
-            || matches!(self.on, ChargeOn::Turn(it) if it.wait(&self.quota, fill, cost).is_some())
+            || matches!(self.on, ChargeOn::Turn(max_delay)
+                if max_delay.wait(&self.quota, fill, cost).is_some())
     }
 
     /// The same charge outside its chain, once it is known who pays.
@@ -170,9 +171,10 @@ impl Charge {
 
     /// The same charge, in a chain that shares costs in this way.
     pub fn sharing(self, sharing: Sharing) -> Self {
-        self.on
-            .link()
-            .map_or(self, |link| Self { on: ChargeOn::Link(Link { sharing, ..link }), ..self })
+        match self.on.link() {
+            Some(link) => Self { on: ChargeOn::Link(Link { sharing, ..link }), ..self },
+            None => self,
+        }
     }
 
     /// Whether it is on a prepaid balance.

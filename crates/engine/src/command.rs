@@ -9,68 +9,72 @@ use super::session::{RequestId, SessionError, TextId};
 use super::store::ClearId;
 use super::time::{Nanos, Now};
 
-/// One request.
+/// What the engine performs for one request.
+///
+/// The operands of a command are in the lists of its [group](super::group). Each command takes "the
+/// next" ones: those after the operands of the commands before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Command {
     /// Makes the next charges of the group, all or none.
     Check {
-        /// How many.
+        /// How many of the group's charges it takes.
         charges: u16,
         /// Identifies the request if the client sends it again.
         id: Option<RequestId>,
     },
     /// Amends the counters of the next charges.
     Amend {
-        /// How many.
+        /// How many of the group's charges it takes.
         charges: u16,
-        /// The change.
+        /// The change to make to each counter.
         amend: Amend,
         /// Identifies the request if the client sends it again.
         id: Option<RequestId>,
     },
     /// Takes the next step of the group, with the next charges.
     Reservation {
-        /// How many.
+        /// How many of the group's charges it takes.
         charges: u16,
         /// Identifies the request if the client sends it again.
         id: Option<RequestId>,
     },
-    /// Takes back one allow for the request with this id, because its caller was told otherwise. If there was
-    /// no other, it refunds the next charges, ends the request's permit or reservation, and forgets the id.
+    /// Takes back one allow for the request with this id, because its caller was told otherwise. If
+    /// there was no other, it refunds the next charges, ends the request's permit or reservation,
+    /// and forgets the id.
     Revoke {
-        /// How many.
+        /// How many of the group's charges it takes.
         charges: u16,
-        /// The request.
+        /// The id of the request that was allowed.
         id: TextId,
         /// Whether the log has allowed that try as a repeat.
         is_repeat: bool,
     },
     /// Releases a permit.
     Release(PermitId),
-    /// Releases a permit that was tied to a connection, which has closed. If the client has sent the
-    /// check again, and another answer names the permit too, the permit stays.
+    /// Releases a permit that was tied to a connection, which has closed. If the client has sent
+    /// the check again, and another answer names the permit too, the permit stays.
     Untie {
-        /// The permit.
+        /// The permit that the connection had.
         permit: PermitId,
         /// The id of the check.
         id: RequestId,
     },
     /// Renews a permit, for this long or for as long as it was first given.
     Renew(PermitId, Option<Nanos>),
-    /// Performs the next calls of the group on the store, with nothing between them. They are ignored
-    /// once the store has applied effects.
+    /// Performs the next calls of the group on the store, with nothing between them. They are
+    /// ignored once the store has applied effects.
     Call {
         /// The length of the encoded calls.
         bytes: u32,
-        /// The store's maximum.
+        /// The most bytes that the store may hold.
         bytes_max: u64,
     },
-    /// Asks the leader to evaluate the next bytes of the group as a request of Redis clients. It puts
-    /// [`Command::Effects`] into the log in its place. If it does not, this is ignored.
+    /// Asks the leader to evaluate the next bytes of the group as a request of Redis clients. It
+    /// puts [`Command::Effects`] into the log in its place. If it does not, this is ignored.
     Evaluate {
         /// The length of the request.
         bytes: u32,
-        /// The store's maximum.
+        /// The most bytes that the store may hold.
         bytes_max: u64,
     },
     /// Applies the next bytes of the group as a [record](super::store::effects::Record).
@@ -78,15 +82,16 @@ pub enum Command {
         /// The length of the record.
         bytes: u32,
     },
-    /// Changes what a node may answer from memory, or reports the next charges as admitted.
+    /// Changes what a node may answer from memory, or flushes the next charges, which it has
+    /// admitted.
     Holder {
-        /// How many.
+        /// How many of the group's charges it takes.
         charges: u16,
-        /// Whom it concerns.
+        /// The [holder](super::memory) that sends the command, or that the command is about.
         holder: HolderId,
         /// Its number among the commands of that holder.
         number: u64,
-        /// What happens.
+        /// The change to the ledger.
         step: HolderStep,
     },
     /// Acts on the next bytes of the group, which are [notes](super::totals::Note) about totals.
@@ -122,7 +127,7 @@ impl Command {
         }
     }
 
-    /// Its name in `log inspect`.
+    /// The name under which `log inspect` shows the command.
     pub fn name(&self) -> &'static str {
         match self {
             Self::Check { .. } => "check",
@@ -137,8 +142,8 @@ impl Command {
         }
     }
 
-    /// What to do with a permit once the connection has closed to which it was tied. `id` is that of
-    /// its check.
+    /// The command that gives up a permit whose connection has closed. `id` is the id of the check
+    /// that got the permit.
     pub fn after_close(permit: PermitId, id: Option<RequestId>) -> Self {
         id.map_or(Self::Release(permit), |id| Self::Untie { permit, id })
     }
@@ -149,8 +154,8 @@ impl Command {
 pub enum Outcome {
     /// A check was decided.
     Decided(Decision),
-    /// The request with this id was done before, and nothing was charged twice. If it was a check, it
-    /// was allowed then; its readings are as of now. It has a permit if it still needs one.
+    /// The request with this id was done before, and nothing was charged twice. If it was a check,
+    /// it was allowed then; its readings are as of now. It has a permit if it still needs one.
     Repeated(Decision),
     /// The engine did not decide. Nothing was charged.
     Refused(Refusal),
@@ -164,14 +169,14 @@ pub enum Outcome {
     Renewed(Option<Nanos>),
     /// The lease that the caller asked for is out of range.
     BadLease(QuotaError),
-    /// The store has performed calls or applied effects, and this is its last clear. The replies are in
-    /// [`Outcomes`](super::group::Outcomes).
+    /// The store has performed calls or applied effects, and this is its last clear. The replies
+    /// are in [`Outcomes`](super::group::Outcomes).
     Called(ClearId),
     /// A session with this name was opened.
     Opened(u64),
     /// The request id cannot be used. Nothing was charged.
     BadId(SessionError),
-    /// Nothing was done, because holders must report first. Submit the command again then.
+    /// Nothing was done, because holders must flush first. Submit the command again then.
     Waiting(Recall),
     /// Whether the command of a holder took effect. It does not if it comes twice, or out of order.
     /// Commands for the store that took no effect have this too, and so have notes.

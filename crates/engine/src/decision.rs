@@ -41,6 +41,7 @@ impl Decision {
         for reading in readings.iter_mut() {
             reading.fits = true;
         }
+
         let delay = readings.iter().map(Reading::last_turn).max().unwrap_or_default();
         Self { delay, ..Self::plain(Verdict::Allow, binding(Verdict::Allow, readings), now) }
     }
@@ -137,7 +138,7 @@ impl Reading {
     pub fn retry(&self) -> Retry {
         match (&self.quota, self.fill) {
             _ if self.fits => Retry::Now,
-            // The same as below, but quicker. During an attack, most checks end here.
+            // The same result as `wait`, but quicker. During an attack, most checks end here.
             (Quota::Bucket(bucket), Fill::Bucket { backlog }) if self.cost <= bucket.burst() => {
                 let wait = bucket.fits_after(backlog, self.cost).get();
                 Retry::After(Nanos::new(wait.saturating_sub(self.max_delay.span().get())))
@@ -146,6 +147,7 @@ impl Reading {
         }
     }
 
+    /// The general case of [`Reading::retry`], for a request that does not fit.
     #[cold]
     fn wait(&self) -> Retry {
         if let Quota::Prepaid(_) = self.quota {
@@ -154,6 +156,7 @@ impl Reading {
         if self.cost > self.quota.limit() {
             return Retry::Never;
         }
+
         match (self.quota.fits_after(self.fill, self.cost), self.fill) {
             (Some(span), _) => Retry::After(span),
             (None, Fill::Permits { expires_after, .. }) => Retry::OnOthers(expires_after),
@@ -169,8 +172,8 @@ impl Reading {
         self.max_delay.wait(&self.quota, self.fill, self.cost).unwrap_or_default()
     }
 
-    /// The delay of a request that was charged before and comes again. Its own turn is not known any
-    /// more, so it gets that of the last request in the queue, which is no earlier.
+    /// The delay of a request that was charged before and comes again. Its own turn is not known
+    /// any more, so it gets that of the last request in the queue, which is no earlier.
     pub(super) fn last_turn(&self) -> Nanos {
         if self.max_delay == MaxDelay::NONE || self.effect == Effect::Shadow || self.cost == 0 {
             return Nanos::ZERO;
@@ -208,7 +211,8 @@ impl Reading {
 }
 
 impl Charge {
-    /// The units that it takes if it pays: its cost, or in a split chain its part of that.
+    /// The units that the charge takes if it pays: its cost, or in a split chain its part of the
+    /// cost.
     #[inline(always)]
     pub fn part(&self, reading: &Reading) -> u64 {
         if self.on.split_chain().is_some() { reading.cost.min(self.cost) } else { self.cost }
@@ -234,8 +238,9 @@ fn first_hardest(readings: &[Reading]) -> Option<usize> {
         if reading.effect != Effect::Enforce {
             continue;
         }
+
         let hardness = reading.hardness();
-        if hardest.is_none_or(|(_, known)| hardness > known) {
+        if hardest.is_none_or(|(_, hardness_max)| hardness > hardness_max) {
             hardest = Some((index, hardness));
         }
     }
@@ -250,11 +255,13 @@ fn first_least_share(readings: &[Reading]) -> Option<usize> {
         if reading.effect != Effect::Enforce {
             continue;
         }
+
         let (remaining, limit) = reading.quota.share(&reading.fill);
         let is_less = match least {
             None => true,
-            Some((_, least, of)) => {
-                u128::from(remaining) * u128::from(of) < u128::from(least) * u128::from(limit)
+            Some((_, least_remaining, least_limit)) => {
+                u128::from(remaining) * u128::from(least_limit)
+                    < u128::from(least_remaining) * u128::from(limit)
             }
         };
         if is_less {
@@ -320,11 +327,12 @@ pub enum Refusal {
     /// Caller: the lease of a reservation is too short or too long.
     #[error("the lease must be between 1 ms and 12 hours, but is {found}")]
     BadLease {
-        /// The lease.
+        /// The lease that was asked for.
         found: Nanos,
     },
 }
 
+/// The message of [`Refusal::TableFull`].
 fn lack_of_capacity(limit: Option<LimitId>, keys_max: u64) -> impl fmt::Display {
     let full = if limit.is_some() { "limit" } else { "table" };
     fmt::from_fn(move |f| match keys_max {

@@ -1,5 +1,5 @@
-//! The fields of stored records, in little-endian order. Readers take a field from the front of their
-//! bytes, and return `None` if it is not there.
+//! The fields of stored records, in little-endian order. Readers take a field from the front of
+//! their bytes, and return `None` if it is not there.
 
 use alloc::vec::Vec;
 
@@ -13,7 +13,7 @@ pub(crate) fn put_key(key: Key, out: &mut Vec<u8>) {
 }
 
 pub(crate) fn put_numbers(numbers: &[u32], out: &mut Vec<u8>) {
-    for number in numbers.iter() {
+    for number in numbers {
         out.extend_from_slice(&number.to_le_bytes());
     }
 }
@@ -23,7 +23,11 @@ pub(crate) fn take<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
 }
 
 pub(crate) fn take_flag(bytes: &mut &[u8]) -> Option<bool> {
-    take(bytes).filter(|[byte]| *byte <= 1).map(|[byte]| byte == 1)
+    match take(bytes)? {
+        [0] => Some(false),
+        [1] => Some(true),
+        _ => None,
+    }
 }
 
 pub(crate) fn take_number(bytes: &mut &[u8]) -> Option<u32> {
@@ -42,7 +46,7 @@ pub(crate) fn take_key(bytes: &mut &[u8]) -> Option<Key> {
     Some(Key::from_words([take_word(bytes)?, take_word(bytes)?]))
 }
 
-/// Takes a count, and then so many items.
+/// Takes a count, and then that many items.
 pub(crate) fn take_list<T>(
     bytes: &mut &[u8],
     take_item: impl Fn(&mut &[u8]) -> Option<T>,

@@ -1,8 +1,8 @@
 //! What the fuzz targets of all crates share.
 
-/// Declares the fuzz targets of a crate, and a test for each that runs it on its corpus. A target takes any
-/// bytes, and panics if the code breaks one of its rules. The rules are in files called `fuzz.rs`, beside the
-/// code that they check. `fuzz/README.md` says how to run the targets.
+/// Declares the fuzz targets of a crate, and a test for each that runs it on its corpus. A target
+/// takes any bytes, and panics if the code breaks one of its rules. The rules are in files called
+/// `fuzz.rs`, beside the code that they check. `fuzz/README.md` says how to run the targets.
 #[macro_export]
 macro_rules! fuzz_targets {
     ($($(#[doc = $what:literal])* $name:ident => $law:path;)*) => {
@@ -38,7 +38,7 @@ impl Choices<'_> {
     /// Usually a small number, sometimes one at an edge, sometimes any up to `max`.
     pub fn number(&mut self, max: u64) -> u64 {
         let kind = self.u8();
-        let found = match kind >> 4 {
+        let number = match kind >> 4 {
             0..=7 => u64::from(kind) % 20,
             8 | 9 => u64::from(self.u16()),
             10 => max,
@@ -48,7 +48,7 @@ impl Choices<'_> {
             14 => (1 << (self.u8() & 63)) - 1,
             _ => u64::from_le_bytes(core::array::from_fn(|_| self.u8())),
         };
-        if found > max { found % (max + 1) } else { found }
+        if number > max { number % (max + 1) } else { number }
     }
 
     /// Whether the input has ended.
@@ -64,11 +64,12 @@ impl Choices<'_> {
 pub fn replay(name: &str, target: fn(&[u8])) {
     let folder = format!("../../fuzz/corpus/{name}");
     let files = std::fs::read_dir(&folder).unwrap_or_else(|error| panic!("{folder}: {error}"));
+
     let mut inputs = 0;
     for path in files.map(|file| file.unwrap().path()) {
         let input = std::fs::read(&path).unwrap();
-        let held = std::panic::catch_unwind(|| target(&input));
-        assert!(held.is_ok(), "{name} panicked on {}", path.display());
+        let result = std::panic::catch_unwind(|| target(&input));
+        assert!(result.is_ok(), "{name} panicked on {}", path.display());
         inputs += 1;
     }
     assert!(inputs > 0, "{folder} is empty");

@@ -22,8 +22,9 @@ pub use super::command::{Command, Outcome};
 /// The most commands in one group.
 pub const COMMANDS_MAX: usize = 4096;
 
-/// Places after all commands. A leader states an [`Allowance`] as a refusal at one of them, with its maximum in
-/// place of that of keys. 0.3.0 knows the first two, and no maximum.
+/// Indexes beyond those of all commands. A leader states an [`Allowance`] as a refusal at one of
+/// them, with the allowance's maximum in `keys_max`. Release 0.3.0 knows only the first two, and no
+/// maximum.
 pub const PLACES_OF_ALLOWANCE: [(usize, TotalsHeadroom); 3] = [
     (COMMANDS_MAX, TotalsHeadroom::Known),
     (COMMANDS_MAX + 1, TotalsHeadroom::None),
@@ -44,15 +45,15 @@ pub struct Group {
     pub steps: Vec<Step>,
     /// The bytes of all commands for the store, and of notes.
     pub calls: Vec<u8>,
-    /// Whether its sender wants the outcomes however late they come, because a bill depends on them. This
-    /// is not in the log.
+    /// Whether its sender wants the outcomes however late they come, because a bill depends on
+    /// them. This is not in the log.
     pub is_followed: bool,
 }
 
 /// What a command works on.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Operands<'a> {
-    /// Its charges.
+    /// The command's part of the group's charges.
     pub charges: &'a [Charge],
     /// The step, which every [`Command::Reservation`] must have.
     pub step: Option<&'a Step>,
@@ -82,7 +83,7 @@ pub struct Details {
 /// The outcomes of a group.
 #[derive(Clone, Debug, Default)]
 pub struct Outcomes {
-    /// The time of all of them.
+    /// The time at which all commands were applied.
     pub now: Now,
     /// The outcome of each command.
     pub list: Vec<Outcome>,
@@ -114,28 +115,33 @@ impl Outcomes {
             self.called = take(&mut details.called);
             self.answer = take(&mut details.answer);
         }
-        if details.receipt.is_some() {
-            self.receipts.extend(details.receipt.take().map(|it| (self.list.len(), it)));
+
+        // Few commands have these details. Looking first saves the others a move.
+        if details.receipt.is_some()
+            && let Some(receipt) = details.receipt.take()
+        {
+            self.receipts.push((self.list.len(), receipt));
         }
         if !details.adjusted.is_empty() {
-            self.adjusted
-                .extend(details.adjusted.drain(..).map(|change| (self.list.len(), change)));
+            let index = self.list.len();
+            self.adjusted.extend(details.adjusted.drain(..).map(|change| (index, change)));
         }
+
         self.push(outcome, &details.readings);
     }
 
     /// The decision of a command and its readings, for a caller that changes how they are shown.
-    pub fn decided_mut(&mut self, place: usize) -> Option<(&mut Decision, &mut [Reading])> {
+    pub fn decided_mut(&mut self, index: usize) -> Option<(&mut Decision, &mut [Reading])> {
         let (Outcome::Decided(decision) | Outcome::Repeated(decision)) =
-            self.list.get_mut(place)?
+            self.list.get_mut(index)?
         else {
             return None;
         };
-        let start = place.checked_sub(1).map_or(0, |before| self.ends[before]);
-        Some((decision, self.readings.get_mut(start..*self.ends.get(place)?)?))
+        let start = index.checked_sub(1).map_or(0, |before| self.ends[before]);
+        Some((decision, self.readings.get_mut(start..*self.ends.get(index)?)?))
     }
 
-    /// Makes room for the outcomes of a group.
+    /// Allocates the memory for the outcomes of a group.
     pub(super) fn reserve(&mut self, group: &Group) {
         self.list.reserve(group.commands.len());
         self.ends.reserve(group.commands.len());
@@ -143,14 +149,15 @@ impl Outcomes {
     }
 
     /// The receipt of a command, by its index.
-    pub fn receipt(&self, place: usize) -> Option<&Receipt> {
-        let at = self.receipts.binary_search_by_key(&place, |(place, _)| *place).ok()?;
-        Some(&self.receipts[at].1)
+    pub fn receipt(&self, index: usize) -> Option<&Receipt> {
+        let position = self.receipts.binary_search_by_key(&index, |(command, _)| *command).ok()?;
+        let (_, receipt) = &self.receipts[position];
+        Some(receipt)
     }
 
     /// What an adjustment has changed, by its index.
-    pub fn adjusted(&self, place: usize) -> impl Iterator<Item = &Adjusted> {
-        self.adjusted.iter().filter(move |(at, _)| *at == place).map(|(_, change)| change)
+    pub fn adjusted(&self, index: usize) -> impl Iterator<Item = &Adjusted> {
+        self.adjusted.iter().filter(move |(command, _)| *command == index).map(|(_, change)| change)
     }
 
     /// Adds the outcomes of another group.
@@ -159,16 +166,20 @@ impl Outcomes {
             *self = other;
             return;
         }
-        let before = self.readings.len();
+
+        let commands_before = self.list.len();
+        for (index, receipt) in other.receipts {
+            self.receipts.push((commands_before + index, receipt));
+        }
+        for (index, change) in other.adjusted {
+            self.adjusted.push((commands_before + index, change));
+        }
+
+        let readings_before = self.readings.len();
         self.now = other.now;
-        let moved = |(place, receipt)| (self.list.len() + place, receipt);
-        self.receipts.extend(other.receipts.into_iter().map(moved));
-        self.adjusted.extend(
-            other.adjusted.into_iter().map(|(place, change)| (self.list.len() + place, change)),
-        );
         self.list.extend(other.list);
         self.readings.extend(other.readings);
-        self.ends.extend(other.ends.into_iter().map(|end| before + end));
+        self.ends.extend(other.ends.into_iter().map(|end| readings_before + end));
     }
 
     /// Removes everything and keeps the memory.
@@ -181,10 +192,10 @@ impl Outcomes {
     }
 
     /// The readings of a command's counters, by the command's index.
-    pub fn readings(&self, place: usize) -> &[Reading] {
-        let from = place.checked_sub(1).map_or(Some(0), |before| self.ends.get(before).copied());
-        match (from, self.ends.get(place)) {
-            (Some(from), Some(end)) => &self.readings[from..*end],
+    pub fn readings(&self, index: usize) -> &[Reading] {
+        let start = index.checked_sub(1).map_or(Some(0), |before| self.ends.get(before).copied());
+        match (start, self.ends.get(index)) {
+            (Some(start), Some(end)) => &self.readings[start..*end],
             _ => &[],
         }
     }
@@ -265,12 +276,14 @@ impl Group {
         self.is_followed = false;
     }
 
-    /// Adds a command.
+    /// Adds a command, and copies its operands to the lists of the group.
     #[inline]
     pub fn push(&mut self, command: Command, operands: Operands<'_>) {
         self.commands.push(command);
         self.charges.extend_from_slice(operands.charges);
-        self.steps.extend(operands.step.cloned());
+        if let Some(step) = operands.step {
+            self.steps.push(step.clone());
+        }
         if !operands.calls.is_empty() {
             self.calls.extend_from_slice(operands.calls);
         }
@@ -290,6 +303,7 @@ impl Group {
         let mut charges = &self.charges[..];
         let mut steps = self.steps.iter();
         let mut calls = &self.calls[..];
+
         self.commands.iter().map(move |command| {
             let charges = charges.split_off(..command.charges()).unwrap_or_default();
             let mut operands = Operands { charges, ..Operands::default() };

@@ -10,10 +10,11 @@ pub fn parse<const N: usize>(text: &[u8]) -> Option<[u8; N]> {
     if text.len() != 2 * N {
         return None;
     }
-    let digit = |at: usize| char::from(text[at]).to_digit(16);
+
+    let digit = |index: usize| char::from(text[index]).to_digit(16);
     let mut bytes = [0; N];
-    for (at, byte) in bytes.iter_mut().enumerate() {
-        *byte = (digit(2 * at)? * 16 + digit(2 * at + 1)?) as u8;
+    for (index, byte) in bytes.iter_mut().enumerate() {
+        *byte = (digit(2 * index)? * 16 + digit(2 * index + 1)?) as u8;
     }
     Some(bytes)
 }

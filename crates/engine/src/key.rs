@@ -30,7 +30,7 @@ impl Seed {
 pub struct Key {
     /// The high half decides the order of keys first. It also picks the shard and the home slot.
     pub(super) high: u64,
-    /// The low half.
+    /// The low half, which is also the [short form](Key::short).
     pub(super) low: u64,
 }
 
@@ -43,7 +43,7 @@ impl Key {
         [self.high, self.low]
     }
 
-    /// The half that says nothing about the counter's place in the table. It is enough to tell the
+    /// The half that says nothing about the counter's slot in the table. It is enough to tell the
     /// keys of a limit apart where a collision costs no count.
     #[inline]
     pub const fn short(self) -> u64 {
@@ -179,13 +179,14 @@ fn hash<'a>(seed: &Seed, parts: impl IntoIterator<Item = &'a [u8]>) -> Key {
     let mut len = 0;
     let mut parts = parts.into_iter();
     while let Some(part) = parts.next() {
-        let Some(headroom) = short.get_mut(len..len + 4 + part.len()) else {
+        let Some(target) = short.get_mut(len..len + 4 + part.len()) else {
             return hash_long(seed, &short[..len], part, parts);
         };
-        let (length, headroom) = headroom.split_at_mut(4);
+
+        let (length, content) = target.split_at_mut(4);
         // A part is much shorter than 4 GiB: values have at most a kilobyte.
         length.copy_from_slice(&(part.len() as u32).to_le_bytes());
-        copy_short(headroom, part);
+        copy_short(content, part);
         len += 4 + part.len();
     }
     finish(seed, &short[..len])
@@ -194,9 +195,13 @@ fn hash<'a>(seed: &Seed, parts: impl IntoIterator<Item = &'a [u8]>) -> Key {
 /// Copies a few bytes without a function call. Both slices have the same length.
 #[inline]
 fn copy_short(to: &mut [u8], from: &[u8]) {
-    if let (Some(to), Some(from)) = (to.first_chunk_mut::<8>(), from.first_chunk::<8>()) {
+    if let Some(to) = to.first_chunk_mut::<8>()
+        && let Some(from) = from.first_chunk::<8>()
+    {
         *to = *from;
     }
+
+    // This is 8 if a whole word was copied above, and otherwise 0.
     let done = from.len().min(8) & 8;
     if done == from.len() {
         return;
@@ -210,6 +215,7 @@ fn copy_short(to: &mut [u8], from: &[u8]) {
     }
 }
 
+/// Continues [`hash`] on the heap. `front` is what was written before `part` did not fit.
 #[cold]
 fn hash_long<'a>(
     seed: &Seed,

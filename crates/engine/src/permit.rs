@@ -60,7 +60,7 @@ impl Serial {
         self.word
     }
 
-    /// The permit's number.
+    /// The permit's number, without the count of its shares.
     pub(super) const fn number(self) -> u64 {
         self.word & ((1 << SERIAL_BITS) - 1)
     }
@@ -78,7 +78,7 @@ pub(super) struct PermitSpaces {
 
 impl PermitSpaces {
     pub(super) fn derive(seed: &Seed) -> Self {
-        let space = |of: &str| KeySpace::derive(seed, [&b"permit"[..], of.as_bytes()]);
+        let space = |purpose: &str| KeySpace::derive(seed, [&b"permit"[..], purpose.as_bytes()]);
         Self { tags: space("tag"), shares: space("share") }
     }
 
@@ -92,7 +92,7 @@ impl PermitSpaces {
 
     /// The serial in an id. Returns `None` if the hash is wrong, so no permit ever had this id.
     pub(super) fn serial(&self, id: PermitId) -> Option<Serial> {
-        let word = |at: usize| Some(u64::from_le_bytes(*id.0.get(at..)?.first_chunk()?));
+        let word = |offset: usize| Some(u64::from_le_bytes(*id.0.get(offset..)?.first_chunk()?));
         let serial = Serial { word: word(0)? };
         let tag = word(8)?;
         (self.tag(serial) == tag).then_some(serial)

@@ -61,11 +61,13 @@ impl Sip {
             self.block(u64::from_le_bytes(*block));
         }
         self.block(((bytes.len() as u64) << 56) | tail_word(tail));
+
         self.v2 ^= 0xee;
         for _ in 0..3 {
             self.round();
         }
         let first = self.fold();
+
         self.v1 ^= 0xdd;
         for _ in 0..3 {
             self.round();
@@ -83,6 +85,7 @@ fn tail_word(tail: &[u8]) -> u64 {
         word = u64::from(u32::from_le_bytes(*four));
         rest = more;
     }
+
     let mut shift = 8 * (tail.len() - rest.len());
     for byte in rest {
         word |= u64::from(*byte) << shift;

@@ -60,8 +60,8 @@ impl Nanos {
         self.0
     }
 
-    /// The most that wall time advances in this much cluster time, unless it skips. It is slewed by
-    /// half as much.
+    /// The most that wall time advances in this much cluster time, unless it skips. This allows for
+    /// 0.2 %, which is twice the rate at which wall time is slewed.
     pub const fn on_wall_max(self) -> Self {
         Self(self.0.saturating_add(self.0 / 500))
     }
@@ -126,8 +126,8 @@ pub struct Now {
     pub lead: Lead,
 }
 
-/// How far windows are ahead of wall time, because the clocks of a cluster's machines were set back.
-/// Windows cannot go back with them: they would grant their quotas again.
+/// How far windows are ahead of wall time, because the clocks of a cluster's machines were set
+/// back. Windows cannot go back with them: they would grant their quotas again.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Lead {
     /// Fixed windows run on, this many seconds ahead.
@@ -187,9 +187,10 @@ impl Now {
 
     /// The same moment, with wall time this many seconds behind the windows. No window goes back.
     pub fn with_lead(self, seconds: u32) -> Self {
-        let whole = |at: UtcTime| u32::try_from(at.0 / SECOND).unwrap_or(u32::MAX);
-        let seconds = seconds.min(whole(self.aligned()));
-        let calendar_at = if seconds == 0 { 0 } else { whole(self.calendar()) };
+        let whole_seconds = |at: UtcTime| u32::try_from(at.0 / SECOND).unwrap_or(u32::MAX);
+        let seconds = seconds.min(whole_seconds(self.aligned()));
+        let calendar_at = if seconds == 0 { 0 } else { whole_seconds(self.calendar()) };
+
         let utc = UtcTime(self.aligned().0 - u64::from(seconds) * SECOND);
         Self { utc, lead: Lead { seconds, calendar_at }, ..self }
     }
