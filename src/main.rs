@@ -1,5 +1,7 @@
 //! The program `tollkeeper`. Its commands are in `cli`; all else is in the library (`lib.rs`).
 
+#![cfg_attr(not(test), warn(clippy::disallowed_names, clippy::too_many_lines))]
+
 mod cli;
 
 use std::process::ExitCode;

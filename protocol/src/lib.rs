@@ -1,3 +1,4 @@
+#![cfg_attr(not(test), warn(clippy::disallowed_names, clippy::too_many_lines))]
 #![doc = include_str!("../SPEC.md")]
 #![no_std]
 #![forbid(unsafe_code)]

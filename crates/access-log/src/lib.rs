@@ -15,6 +15,7 @@
 //! | `sorted` | keeps the requests, and sorts them |
 //! | `survey`, `hint` | what to tell the user |
 
+#![cfg_attr(not(test), warn(clippy::disallowed_names, clippy::too_many_lines))]
 // Fuzz builds include the helpers of unit tests, but use only some of them.
 #![cfg_attr(all(fuzzing, not(test)), allow(dead_code, unused_imports, unused_macros))]
 

@@ -29,7 +29,7 @@ use tollkeeper_engine::charge::Charge;
 use tollkeeper_engine::decision::{Decision, Reading};
 use tollkeeper_engine::group::{AppliedGroup, Command, Group, Outcome, Undecided};
 use tollkeeper_engine::memory::{
-    Grant, HolderId, HolderStep, Lease, Pending, REPORT_DELAY_MAX, Recall, Share,
+    FLUSH_DELAY_MAX, Grant, HolderId, HolderStep, Lease, Pending, Recall, Share,
 };
 use tollkeeper_engine::table::Pinned;
 use tollkeeper_engine::time::{Nanos, Now, Timestamp};
@@ -44,7 +44,7 @@ use lease_period::{LeasePeriod, Log};
 const FLUSH_NANOS: u64 = 10_000_000;
 
 /// How often it flushes other units. A flush costs a sync at each node, so it waits for more units.
-const LAZY_FLUSH_NANOS: u64 = REPORT_DELAY_MAX.get() - 2 * FLUSH_NANOS;
+const LAZY_FLUSH_NANOS: u64 = FLUSH_DELAY_MAX.get() - 2 * FLUSH_NANOS;
 
 /// The period of flushes while there is nothing to flush.
 const NEVER: u64 = u64::MAX;
@@ -219,7 +219,7 @@ impl LocalHolder {
     }
 
     /// The units that this node has admitted on a counter, and that its table does not contain yet.
-    pub fn unreported(&self, charge: &Charge) -> u64 {
+    pub fn unflushed(&self, charge: &Charge) -> u64 {
         let units = self.pending.get().map_or(0, |pending| pending.units(charge.key));
         if units == 0 || Share::quota_min(&charge.quota).is_none() {
             return 0;
@@ -399,7 +399,7 @@ impl LocalHolder {
         let ledger = self.host.state().ledger();
         let holder = ledger.holders().iter().find(|holder| holder.id == lease_period.id);
         let number = holder.map(|holder| holder.number);
-        let stamped_at = holder.map_or(applied.time, |holder| holder.reported_at);
+        let stamped_at = holder.map_or(applied.time, |holder| holder.flushed_at);
         // A holder's first command joins, and one for each share follows. After those, the ledger
         // shows which shares were granted.
         if let Some(holder) =

@@ -60,6 +60,7 @@
 //! leader, such a peer can pass on the commit of its successor, which the follower ignores. It can
 //! also send entries with a gap. The follower then hangs up, and the leader begins again.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_names, clippy::too_many_lines))]
 // Fuzz builds include the helpers of unit tests, but use only some of them.
 #![cfg_attr(all(fuzzing, not(test)), allow(dead_code, unused_imports, unused_macros))]
 

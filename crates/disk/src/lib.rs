@@ -10,6 +10,7 @@
 //! file system, with two implementations: `files` for real files, and in tests `faulty`, a disk
 //! that loses, tears and refuses data.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_names, clippy::too_many_lines))]
 // Fuzz builds include the helpers of unit tests, but use only some of them.
 #![cfg_attr(all(fuzzing, not(test)), allow(dead_code, unused_imports, unused_macros))]
 // Mapping a file and asking for a lease need unsafe code. `files` and `removal` explain why it is

@@ -25,7 +25,7 @@ pub const COMMANDS_MAX: usize = 4096;
 /// Indexes beyond those of all commands. A leader states an [`Allowance`] as a refusal at one of
 /// them, with the allowance's maximum in `keys_max`. Release 0.3.0 knows only the first two, and no
 /// maximum.
-pub const PLACES_OF_ALLOWANCE: [(usize, TotalsHeadroom); 3] = [
+pub const ALLOWANCE_INDEXES: [(usize, TotalsHeadroom); 3] = [
     (COMMANDS_MAX, TotalsHeadroom::Known),
     (COMMANDS_MAX + 1, TotalsHeadroom::None),
     (COMMANDS_MAX + 2, TotalsHeadroom::Any),

@@ -7,6 +7,7 @@
 //!
 //! This crate is a part of the program `tollkeeper`, and no public API.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_names, clippy::too_many_lines))]
 // Fuzz builds include the helpers of unit tests, but use only some of them.
 #![cfg_attr(all(fuzzing, not(test)), allow(dead_code, unused_imports, unused_macros))]
 

@@ -30,6 +30,7 @@
 //!
 //! `binary` uses `Decider`, `Requests` and `Round` directly, without a `Batch`, because that is faster.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_names, clippy::too_many_lines))]
 // Fuzz builds include the helpers of unit tests, but use only some of them.
 #![cfg_attr(all(fuzzing, not(test)), allow(dead_code, unused_imports, unused_macros))]
 

@@ -5,6 +5,8 @@
 //! | closed | for each answer, so that each connection keeps a fixed number in flight | when it was sent |
 //! | open | when it is due at a fixed rate, on a connection that has room | when it was due |
 
+#![cfg_attr(not(test), warn(clippy::disallowed_names, clippy::too_many_lines))]
+
 mod binary;
 mod connection;
 mod pacer;

@@ -9,6 +9,8 @@
 //! transfer leadership. Close the admin frontend last so that `/readyz` can report the drain, and save
 //! a last snapshot. A second signal ends the process at once.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_names, clippy::too_many_lines))]
+
 pub mod config;
 
 mod allocator;

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use tollkeeper_engine::store::{Place, StoreEntry, is_cleared};
+use tollkeeper_engine::store::{Location, StoreEntry, is_cleared};
 
 /// The changes that are on their way through the log. A single node has none.
 #[derive(Default)]
 pub(super) struct Ahead {
     /// Each with the link of its record. `None`: the key is deleted.
-    keys: BTreeMap<Place, (u64, Option<StoreEntry>)>,
+    keys: BTreeMap<Location, (u64, Option<StoreEntry>)>,
     /// The link, the database and the prefix of each clear.
     clears: Vec<(u64, u8, Vec<u8>)>,
     /// By how many bytes each record makes the store larger.
@@ -18,13 +18,18 @@ pub(super) struct Ahead {
 
 impl Ahead {
     /// `None`: the key has no change of its own.
-    pub(super) fn get(&self, place: Place) -> Option<Option<&StoreEntry>> {
-        self.keys.get(&place).map(|(_, entry)| entry.as_ref())
+    pub(super) fn get(&self, location: Location) -> Option<Option<&StoreEntry>> {
+        self.keys.get(&location).map(|(_, entry)| entry.as_ref())
     }
 
     /// The changed keys of a page.
-    pub(super) fn page(&self, index: usize) -> impl Iterator<Item = (Place, Option<&StoreEntry>)> {
-        self.keys.range(Place::of_page(index)).map(|(place, (_, entry))| (*place, entry.as_ref()))
+    pub(super) fn page(
+        &self,
+        index: usize,
+    ) -> impl Iterator<Item = (Location, Option<&StoreEntry>)> {
+        self.keys
+            .range(Location::of_page(index))
+            .map(|(location, (_, entry))| (*location, entry.as_ref()))
     }
 
     /// Whether a key of the store is about to be cleared.
@@ -39,8 +44,8 @@ impl Ahead {
         self.growth.iter().map(|(_, bytes)| bytes).sum()
     }
 
-    pub(super) fn put(&mut self, link: u64, place: Place, entry: Option<StoreEntry>) {
-        self.keys.insert(place, (link, entry));
+    pub(super) fn put(&mut self, link: u64, location: Location, entry: Option<StoreEntry>) {
+        self.keys.insert(location, (link, entry));
     }
 
     pub(super) fn clear(&mut self, link: u64, database: u8, prefix: &[u8]) {

@@ -12,7 +12,7 @@ use tollkeeper_engine::store::effects::{
     encode_delete, encode_put, encode_splice, ranges_backwards, shorten_removals,
 };
 use tollkeeper_engine::store::{
-    DATABASES, ITEMS_MAX, Items, Kind, Label, NAME_BYTES_MAX, NEVER, Place, REPEATED_BYTES_MAX,
+    DATABASES, ITEMS_MAX, Items, Kind, Label, Location, NAME_BYTES_MAX, NEVER, REPEATED_BYTES_MAX,
     Repeated, Store, StoreEntry, Value, is_cleared, millis,
 };
 use tollkeeper_engine::time::Now;
@@ -46,7 +46,7 @@ const KEY_BYTES: usize = 512;
 pub struct KeyId(usize);
 
 struct OpenKey {
-    place: Place,
+    location: Location,
     database: u8,
     /// Where its name is in [`Buffers::names`].
     name: Range<usize>,
@@ -70,7 +70,7 @@ pub(super) struct Buffers {
 
 /// A changed key of a finished draft.
 pub(super) struct Change {
-    pub(super) place: Place,
+    pub(super) location: Location,
     /// What it holds. If it is deleted, this has its name and no items.
     pub(super) entry: StoreEntry,
     pub(super) is_deleted: bool,
@@ -178,14 +178,15 @@ impl<'a> Draft<'a> {
     pub fn open_in(&mut self, database: u8, name: &[u8]) -> KeyId {
         self.spend(KEY_STEPS + self.buffers.keys.len() / 8 + name.len() / BYTES_PER_STEP);
         let store = self.state.store();
-        let place = store.place(database, name);
-        if let Some(at) = self.buffers.keys.iter().rposition(|key| key.place == place) {
+        let location = store.location(database, name);
+        if let Some(at) = self.buffers.keys.iter().rposition(|key| key.location == location) {
             self.buffers.keys[at].value.take_if(|value| value.items.is_empty());
             return KeyId(at);
         }
-        let stored = || store.get(place, database, name).filter(|entry| !self.ahead.clears(entry));
+        let stored =
+            || store.get(location, database, name).filter(|entry| !self.ahead.clears(entry));
         let entry =
-            self.ahead.get(place).unwrap_or_else(stored).filter(|entry| self.is_visible(entry));
+            self.ahead.get(location).unwrap_or_else(stored).filter(|entry| self.is_visible(entry));
         let before = entry.map(|entry| (entry.bytes(), entry.expires_at()));
         let value = entry.map(|entry| entry.value().map_err(|old| (old.clone(), entry.clone())));
         let is_long = entry.is_some_and(|entry| !entry.is_short());
@@ -200,7 +201,7 @@ impl<'a> Draft<'a> {
         names.extend_from_slice(name);
         let range = from..names.len();
         keys.push(OpenKey {
-            place,
+            location,
             database,
             name: range,
             value,
@@ -250,9 +251,14 @@ impl<'a> Draft<'a> {
     /// A key as it was before this draft. Unlike opening it, this copies nothing.
     pub(super) fn peek(&self, database: u8, name: &[u8]) -> Option<StoreEntry> {
         let store = self.state.store();
-        let place = store.place(database, name);
-        let stored = || store.get(place, database, name).filter(|entry| !self.ahead.clears(entry));
-        self.ahead.get(place).unwrap_or_else(stored).filter(|entry| self.is_visible(entry)).cloned()
+        let location = store.location(database, name);
+        let stored =
+            || store.get(location, database, name).filter(|entry| !self.ahead.clears(entry));
+        self.ahead
+            .get(location)
+            .unwrap_or_else(stored)
+            .filter(|entry| self.is_visible(entry))
+            .cloned()
     }
 
     fn is_visible(&self, entry: &StoreEntry) -> bool {
@@ -268,8 +274,8 @@ impl<'a> Draft<'a> {
         self.state.store().size_of(database).bytes
     }
 
-    pub(super) fn place(&self, key: KeyId) -> Place {
-        self.buffers.keys[key.0].place
+    pub(super) fn location(&self, key: KeyId) -> Location {
+        self.buffers.keys[key.0].location
     }
 
     /// The value of a key, if it exists.
@@ -428,22 +434,22 @@ impl<'a> Draft<'a> {
         let mut steps = 2;
         let is_shown =
             |entry: &&StoreEntry| entry.database() == self.database && self.is_visible(entry);
-        let mut newer: BTreeMap<Place, Option<&[u8]>> = (self.ahead.page(page))
-            .map(|(place, entry)| (place, entry.filter(is_shown).map(StoreEntry::name)))
+        let mut newer: BTreeMap<Location, Option<&[u8]>> = (self.ahead.page(page))
+            .map(|(location, entry)| (location, entry.filter(is_shown).map(StoreEntry::name)))
             .collect();
         for key in
-            keys.iter().filter(|key| key.place.page() == page && key.database == self.database)
+            keys.iter().filter(|key| key.location.page() == page && key.database == self.database)
         {
             let exists = key.value.as_ref().is_some_and(|value| !value.items.is_empty());
-            newer.insert(key.place, exists.then(|| &names[key.name.clone()]));
+            newer.insert(key.location, exists.then(|| &names[key.name.clone()]));
         }
         let stored = self.state.store().page(page);
         for entry in stored.iter().flat_map(|stored| stored.live(self.now.time)) {
             steps += 4;
-            let place = || self.state.store().place(entry.database(), entry.name());
+            let location = || self.state.store().location(entry.database(), entry.name());
             if is_shown(&entry)
                 && !self.ahead.clears(entry)
-                && (newer.is_empty() || !newer.contains_key(&place()))
+                && (newer.is_empty() || !newer.contains_key(&location()))
             {
                 show(entry.name());
             }
@@ -469,7 +475,7 @@ impl<'a> Draft<'a> {
         let Buffers { keys, names, head, .. } = &mut *self.buffers;
         let is_known = keys.iter().any(|key| key.before.is_some() && key.database != DATABASES);
         for key in keys.drain(..).filter(|key| key.is_changed) {
-            let OpenKey { place, database, name, value, before, splices, .. } = key;
+            let OpenKey { location, database, name, value, before, splices, .. } = key;
             let value = value.filter(|value| !value.items.is_empty());
             let is_deleted = value.is_none();
             let mut value = value.unwrap_or_else(|| Value {
@@ -487,7 +493,7 @@ impl<'a> Draft<'a> {
             let splices =
                 splices.filter(|splices| value.items.size() > splices.len().max(whole_max));
             let entry = StoreEntry::new(database, &names[name], value, head);
-            changes.push(Change { place, entry, is_deleted, before, splices });
+            changes.push(Change { location, entry, is_deleted, before, splices });
         }
         is_known
     }
@@ -526,8 +532,8 @@ impl Change {
     /// Makes the change on a node without a cluster.
     pub(super) fn make(self, store: &mut Store) {
         match self.is_deleted {
-            true => _ = store.take(self.place, self.entry.database(), self.entry.name()),
-            false => store.put(self.place, self.entry),
+            true => _ = store.take(self.location, self.entry.database(), self.entry.name()),
+            false => store.put(self.location, self.entry),
         }
     }
 }

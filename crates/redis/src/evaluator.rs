@@ -269,7 +269,7 @@ impl Evaluator {
             self.watches.note_clear(*database);
         }
         for change in &self.changes {
-            self.watches.note_change(change.place);
+            self.watches.note_change(change.location);
         }
         let Some(chain) = &mut self.chain else {
             for (database, prefix) in clears {
@@ -286,13 +286,13 @@ impl Evaluator {
             self.ahead.clear(chain.next, *database, prefix);
         }
         self.ahead.grow(chain.next, growth);
-        for Change { place, entry, is_deleted, before, splices } in self.changes.drain(..) {
+        for Change { location, entry, is_deleted, before, splices } in self.changes.drain(..) {
             if splices.is_some()
                 && let Some((_, expires_at)) = before
             {
                 chain.valid_until = chain.valid_until.min(expires_at);
             }
-            self.ahead.put(chain.next, place, (!is_deleted).then_some(entry));
+            self.ahead.put(chain.next, location, (!is_deleted).then_some(entry));
         }
         Ok(())
     }

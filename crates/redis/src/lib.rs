@@ -17,6 +17,7 @@
 //! | `evaluator`, `slow` | all requests in one order, and the thread for the long ones |
 //! | `legacy` | keys of format 3, and requests while a cluster has a node of that format |
 
+#![cfg_attr(not(test), warn(clippy::disallowed_names, clippy::too_many_lines))]
 // Fuzz builds include the helpers of unit tests, but use only some of them.
 #![cfg_attr(all(fuzzing, not(test)), allow(dead_code, unused_imports, unused_macros))]
 

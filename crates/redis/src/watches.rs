@@ -5,7 +5,7 @@
 use std::collections::HashMap;
 
 use tollkeeper_engine::store::effects::ALL_DATABASES;
-use tollkeeper_engine::store::{NEVER, Place, millis};
+use tollkeeper_engine::store::{Location, NEVER, millis};
 
 use super::draft::Draft;
 
@@ -22,7 +22,7 @@ struct Watch {
 
 pub(super) struct Watches {
     /// The newer generation comes first.
-    generations: [HashMap<Place, Watch>; 2],
+    generations: [HashMap<Location, Watch>; 2],
     last_version: u64,
 }
 
@@ -35,12 +35,12 @@ impl Watches {
     /// Appends what `EXEC` must carry for a key.
     pub(super) fn watch(&mut self, draft: &mut Draft<'_>, name: &[u8], out: &mut Vec<u8>) {
         let key = draft.open(name);
-        let place = draft.place(key);
+        let location = draft.location(key);
         let value = draft.value(key);
         self.last_version += 1;
         // The rest is renewed, because an earlier `WATCH` may have seen effects that were then lost.
         let watch = Watch {
-            version: self.find(place, draft).map_or(self.last_version, |watch| watch.version),
+            version: self.find(location, draft).map_or(self.last_version, |watch| watch.version),
             database: value.map(|_| draft.database),
             expires_at: value.map_or(NEVER, |value| value.expires_at),
         };
@@ -48,12 +48,12 @@ impl Watches {
             self.generations.swap(0, 1);
             self.generations[0].clear();
         }
-        self.generations[0].insert(place, watch);
-        out.extend([place.0, watch.version].map(u64::to_le_bytes).as_flattened());
+        self.generations[0].insert(location, watch);
+        out.extend([location.0, watch.version].map(u64::to_le_bytes).as_flattened());
     }
 
-    fn find(&self, place: Place, draft: &Draft<'_>) -> Option<Watch> {
-        let watch = self.generations.iter().find_map(|generation| generation.get(&place))?;
+    fn find(&self, location: Location, draft: &Draft<'_>) -> Option<Watch> {
+        let watch = self.generations.iter().find_map(|generation| generation.get(&location))?;
         Some(*watch).filter(|watch| watch.expires_at >= millis(draft.now.time))
     }
 
@@ -61,15 +61,15 @@ impl Watches {
     pub(super) fn hold(&self, watched: &[u8], draft: &Draft<'_>) -> bool {
         let numbers = watched.as_chunks().0.as_chunks().0;
         numbers.iter().map(|pair: &[[u8; 8]; 2]| pair.map(u64::from_le_bytes)).all(
-            |[place, version]| {
-                self.find(Place(place), draft).is_some_and(|watch| watch.version == version)
+            |[location, version]| {
+                self.find(Location(location), draft).is_some_and(|watch| watch.version == version)
             },
         )
     }
 
-    pub(super) fn note_change(&mut self, place: Place) {
+    pub(super) fn note_change(&mut self, location: Location) {
         for generation in self.generations.iter_mut().filter(|generation| !generation.is_empty()) {
-            generation.remove(&place);
+            generation.remove(&location);
         }
     }
 

@@ -274,7 +274,7 @@ pub trait Consensus: Peers {
     }
 
     /// The units that this node has admitted from memory on a counter, and that its table lacks.
-    fn unreported(&self, _: &Charge) -> u64 {
+    fn unflushed(&self, _: &Charge) -> u64 {
         0
     }
 

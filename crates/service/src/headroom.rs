@@ -172,7 +172,7 @@ impl Service {
         let allowance = self.allowance();
         let totals = self.state.totals();
         let head = totals.lock_head();
-        let capacities = head.rooms(&allowance);
+        let capacities = head.memory_by_api(&allowance);
 
         let fullness = |api: &str| match capacities.get(api) {
             None => 0.0,

@@ -99,8 +99,8 @@ impl Consensus for Link {
         self.running().proposals.has_caught_up()
     }
 
-    fn unreported(&self, charge: &Charge) -> u64 {
-        self.running().holder.unreported(charge)
+    fn unflushed(&self, charge: &Charge) -> u64 {
+        self.running().holder.unflushed(charge)
     }
 
     fn takes_late_charges(&self) -> bool {

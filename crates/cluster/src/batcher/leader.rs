@@ -10,7 +10,7 @@ use bytes::Buf;
 use tollkeeper_engine::charge::Charge;
 use tollkeeper_engine::decision::Refusal;
 use tollkeeper_engine::group::{
-    ANY_POLICY, COMMANDS_MAX, Command, Group, Operands, PLACES_OF_ALLOWANCE,
+    ALLOWANCE_INDEXES, ANY_POLICY, COMMANDS_MAX, Command, Group, Operands,
 };
 use tollkeeper_engine::kinds::CounterStorage;
 use tollkeeper_engine::state::State;
@@ -326,7 +326,7 @@ fn state_allowance(state: &State, headroom: &Headroom<'_>, proposed: &mut Propos
     }
 
     if let Some((position, _)) =
-        PLACES_OF_ALLOWANCE.into_iter().find(|(_, totals)| *totals == allowance.totals)
+        ALLOWANCE_INDEXES.into_iter().find(|(_, totals)| *totals == allowance.totals)
     {
         let refusal = Refusal::TableFull { limit: None, keys_max: allowance.max };
         proposed.refused.push((position as u32, refusal));

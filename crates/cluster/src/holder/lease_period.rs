@@ -108,7 +108,7 @@ impl LeasePeriod {
             applied: None,
             is_leaving: false,
         };
-        lease_period.send(&steps, Admitted::default(), HolderStep::Report { seen: 0 }, log);
+        lease_period.send(&steps, Admitted::default(), HolderStep::Flush { seen: 0 }, log);
         lease_period
     }
 
@@ -120,7 +120,7 @@ impl LeasePeriod {
         }
         // Only the last step confirms a closing: the log may have other commands in between.
         for charges in admitted.charges.chunks(CHARGES_MAX) {
-            self.push_step(&mut groups, HolderStep::Report { seen: 0 }, charges);
+            self.push_step(&mut groups, HolderStep::Flush { seen: 0 }, charges);
         }
         self.push_step(&mut groups, last, &[]);
 
@@ -164,7 +164,7 @@ impl LeasePeriod {
             return false;
         }
 
-        self.send(&[], admitted, HolderStep::Report { seen: self.seen }, log);
+        self.send(&[], admitted, HolderStep::Flush { seen: self.seen }, log);
         true
     }
 
@@ -177,7 +177,7 @@ impl LeasePeriod {
     pub(super) fn confirm(&mut self, closing: u64, pending: &Pending, log: Log<'_>) {
         debug_assert!(self.must_confirm(closing), "each closing is confirmed once, in order");
         self.seen = closing;
-        self.send(&[], pending.collect(), HolderStep::Report { seen: closing }, log);
+        self.send(&[], pending.collect(), HolderStep::Flush { seen: closing }, log);
     }
 
     /// Sends lost commands again, or renews the lease by a flush if one is due. `next_after` maps
@@ -192,7 +192,7 @@ impl LeasePeriod {
         match self.flushed_at().filter(|_| self.unapplied.is_empty()) {
             Some(at) if log.now < next_after(at) => return next_after(at),
             Some(_) => {
-                self.send(&[], pending.collect(), HolderStep::Report { seen: self.seen }, log)
+                self.send(&[], pending.collect(), HolderStep::Flush { seen: self.seen }, log)
             }
             None => return log.now + RESEND_NANOS,
         }
@@ -230,13 +230,13 @@ impl LeasePeriod {
             let took = log.now.saturating_sub(batch.sent_at);
             let late_after = log.proposals.timing().scale(LATE_AFTER).as_nanos() as u64;
             if took > late_after {
-                pending.note_late_report();
+                pending.note_late_flush();
             } else {
                 let since_last = batch.sent_at.saturating_sub(self.flushed_at().unwrap_or(0));
                 let since_last = Nanos::new(since_last);
                 let late_after = Nanos::new(late_after);
                 let queue_bytes = log.proposals.pending_bytes_max.load(Ordering::Relaxed) as u64;
-                pending.note_timely_report(&batch.admitted, since_last, late_after, queue_bytes);
+                pending.note_timely_flush(&batch.admitted, since_last, late_after, queue_bytes);
             }
             self.applied = Some(RoundTrip { sent_at: batch.sent_at, took });
         }

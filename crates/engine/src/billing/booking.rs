@@ -194,7 +194,7 @@ impl Totals {
     /// Counts the flush of a holder, a node that answers from memory. The units go to the windows
     /// in which the holder resolved the charges.
     #[inline(never)]
-    pub(crate) fn count_reported(&self, charges: &[Charge], now: Now, allowance: &Allowance) {
+    pub(crate) fn count_flushed(&self, charges: &[Charge], now: Now, allowance: &Allowance) {
         for charge in charges.iter().filter(|charge| self.series_of(charge.limit).is_some()) {
             let units = Units {
                 window: Window::first(charge),
@@ -400,7 +400,7 @@ impl Totals {
             return allowance.totals;
         }
 
-        let by_api = head.rooms(allowance);
+        let by_api = head.memory_by_api(allowance);
         let memory = head.series.get(&series).and_then(|series| by_api.get(&*series.api));
         memory.map_or(TotalsHeadroom::None, |memory| memory.left(allowance.totals))
     }

@@ -142,7 +142,7 @@ impl Totals {
         head.unflushed.retain(|id, _| holders.iter().any(|holder| holder.id == *id));
         for holder in holders {
             let unflushed = head.unflushed.entry(holder.id).or_default();
-            unflushed.note_entry(holder.reported_at, holder.lease.0, now);
+            unflushed.note_entry(holder.flushed_at, holder.lease.0, now);
         }
     }
 
@@ -200,7 +200,7 @@ pub(super) fn note_loss(head: &mut SavedTotals, cause: Cause, second: u32) {
 /// that the calendar has run evenly since.
 fn around_last_flush(holder: &Holder, now: Now) -> Span {
     let lease = holder.lease.0;
-    let silent_for = now.time.since(holder.reported_at);
+    let silent_for = now.time.since(holder.flushed_at);
     let flushed_nanos = now.calendar().as_nanos().saturating_sub(silent_for.get());
     Span {
         from: seconds_of(UtcTime::from_nanos(flushed_nanos.saturating_sub(lease.get()))),

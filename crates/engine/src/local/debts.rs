@@ -216,7 +216,7 @@ impl Local {
             } = command
             {
                 let second = charged_on.map_or(0, NonZeroU32::get);
-                self.in_doubt_request(InDoubtRequest {
+                self.watch_in_doubt(InDoubtRequest {
                     id,
                     charges: charges.to_vec(),
                     at: charged_at,

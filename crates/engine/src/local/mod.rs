@@ -328,7 +328,7 @@ impl Local {
     }
 
     /// Watches for an earlier try of a request.
-    pub fn in_doubt_request(&mut self, request: InDoubtRequest) {
+    pub fn watch_in_doubt(&mut self, request: InDoubtRequest) {
         self.in_doubt.push(request, &mut self.ledger);
     }
 

@@ -22,10 +22,10 @@ const NEW_KEYS_PARTS: u64 = 64;
 const NEW_KEYS_MAX: u64 = 65_536;
 
 /// The longest that a flush waits if it is not [urgent](Journal::is_urgent).
-pub const REPORT_DELAY_MAX: Nanos = Nanos::from_millis(100);
+pub const FLUSH_DELAY_MAX: Nanos = Nanos::from_millis(100);
 
 /// Units that count for less time would lose more than 1 % of their rate by that delay.
-const LASTS_MIN: Nanos = Nanos::new(100 * REPORT_DELAY_MAX.get());
+const LASTS_MIN: Nanos = Nanos::new(100 * FLUSH_DELAY_MAX.get());
 
 /// What a holder may do as of one entry of the log.
 pub struct Grant {
@@ -148,7 +148,7 @@ impl Grant {
         }
 
         journal.is_urgent |= share.lasts < LASTS_MIN
-            || flushable_for <= REPORT_DELAY_MAX.get()
+            || flushable_for <= FLUSH_DELAY_MAX.get()
             || !leaves(margin.saturating_mul(2));
 
         if fill.is_fresh() && charge.cost > 0 {

@@ -65,7 +65,7 @@ pub struct Holder {
     /// The number of its last command.
     pub number: u64,
     /// When its last flush was applied, or its join if it has not flushed yet.
-    pub reported_at: Timestamp,
+    pub flushed_at: Timestamp,
     /// Whether it has sent a flush. Before that it admits nothing.
     has_begun: bool,
     /// The last closing that it has confirmed.
@@ -105,7 +105,7 @@ impl Holder {
 
     /// Whether its lease has ended for certain. Nobody waits for it then.
     pub(super) fn is_silent(&self, now: Timestamp) -> bool {
-        now.since(self.reported_at) >= self.lease.0
+        now.since(self.flushed_at) >= self.lease.0
     }
 }
 
@@ -230,7 +230,7 @@ impl Ledger {
             known.filter(|index| self.holders[*index].number.checked_add(1) == Some(number));
         let is_silent = |index: &usize| {
             let holder = &self.holders[*index];
-            now.time.since(holder.reported_at) >= holder.lease.silence()
+            now.time.since(holder.flushed_at) >= holder.lease.silence()
         };
 
         match (step, in_order) {
@@ -252,7 +252,7 @@ impl Ledger {
                     lease,
                     may_sleep,
                     number,
-                    reported_at: now.time,
+                    flushed_at: now.time,
                     has_begun: false,
                     seen: self.last_closing,
                     shares: BTreeMap::new(),
@@ -263,13 +263,13 @@ impl Ledger {
                 self.grant_share(index, share, margins.bound);
                 return StepOutcome::Done;
             }
-            (HolderStep::Report { seen }, Some(index))
+            (HolderStep::Flush { seen }, Some(index))
                 if charge_all(charges, margins, pinned, now) =>
             {
                 return self.note_flush(index, number, seen, now.time);
             }
             // Units that cannot be charged are written off.
-            (HolderStep::Report { .. }, Some(index)) => self.write_off(index, now),
+            (HolderStep::Flush { .. }, Some(index)) => self.write_off(index, now),
             (HolderStep::Leave, Some(index)) => drop(self.holders.remove(index)),
             (HolderStep::Silent, _) if let Some(index) = known.filter(is_silent) => {
                 self.write_off(index, now)
@@ -300,7 +300,7 @@ impl Ledger {
         let is_first = !holder.has_begun;
         holder.has_begun = true;
         holder.number = number;
-        holder.reported_at = now;
+        holder.flushed_at = now;
 
         if seen > holder.seen {
             holder.seen = seen.min(self.last_closing);

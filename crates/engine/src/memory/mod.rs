@@ -45,7 +45,7 @@ mod write_off;
 #[cfg(all(test, not(table_model)))]
 mod tests;
 
-pub use grant::{Grant, REPORT_DELAY_MAX};
+pub use grant::{FLUSH_DELAY_MAX, Grant};
 pub(super) use guard::{Passage, Taking, Waits};
 pub use ledger::{HOLDERS_MAX, Holder, Ledger, Shortage};
 pub use margins::Margins;

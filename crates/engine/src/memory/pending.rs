@@ -206,7 +206,7 @@ impl Pending {
 
     /// Notes that a flush was late. Checks that use the log wait behind such flushes, so this
     /// halves the limit of the backlog.
-    pub fn note_late_report(&self) {
+    pub fn note_late_flush(&self) {
         let limit = self.backlog_limit.load(Ordering::Relaxed);
         self.backlog_limit.store((limit / 2).max(BACKLOG_MIN), Ordering::Relaxed);
     }
@@ -217,7 +217,7 @@ impl Pending {
     /// Up to the usual limit of the backlog, each admission raises it. Above that only counters do,
     /// and they fade with time. So that part is about what the nodes have lately applied within
     /// `late_after`.
-    pub fn note_timely_report(
+    pub fn note_timely_flush(
         &self,
         admitted: &Admitted,
         since_last: Nanos,
@@ -366,7 +366,7 @@ mod tests {
                 admit(pending, checks.map(|check| check % self.keys));
                 let admitted = pending.collect();
                 pending.free(&admitted);
-                pending.note_timely_report(&admitted, since_last, LATE_AFTER, self.queue_bytes);
+                pending.note_timely_flush(&admitted, since_last, LATE_AFTER, self.queue_bytes);
             }
             backlog_limit(pending)
         }
@@ -391,7 +391,7 @@ mod tests {
     fn less_is_admitted_while_reports_are_late() {
         let pending = Pending::default();
         let late = [(); 5].map(|()| {
-            pending.note_late_report();
+            pending.note_late_flush();
             backlog_limit(&pending)
         });
         assert_eq!(late, [8192, 4096, 2048, 1024, 1024]);

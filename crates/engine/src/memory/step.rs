@@ -37,7 +37,7 @@ pub enum HolderStep {
     /// is refused if the limit's [`Bound`](super::Bound) is reached.
     Hold(Share),
     /// A flush: charges what the holder has admitted.
-    Report {
+    Flush {
         /// The number of the last closing that it knew before it collected its pending units.
         seen: u64,
     },
@@ -62,7 +62,7 @@ impl HolderStep {
         match self {
             Self::Join { .. } => "join",
             Self::Hold(_) => "hold",
-            Self::Report { .. } => "report",
+            Self::Flush { .. } => "report",
             Self::Leave => "leave",
             Self::Silent | Self::Ended => "write-off",
             Self::Recall => "recall",

@@ -50,7 +50,7 @@ impl Cluster {
     fn join(&mut self, node: u64, millis: u64) -> bool {
         let join = HolderStep::Join { node, lease: Lease(Nanos::from_secs(1)), may_sleep: false };
         let hold = HolderStep::Hold(Share::of(LIMIT, [&self.quota]).unwrap());
-        for (number, step) in (1..).zip([join, hold, HolderStep::Report { seen: 0 }]) {
+        for (number, step) in (1..).zip([join, hold, HolderStep::Flush { seen: 0 }]) {
             assert!(self.step((node, number), step, &[], millis));
         }
         self.state.ledger().holders().last().unwrap().shares().count() == 1
@@ -89,7 +89,7 @@ impl Cluster {
         let number = ledger.holders().iter().find(|it| it.node == node).unwrap().number + 1;
         assert!(self.step(
             (node, number),
-            HolderStep::Report { seen: ledger.last_closing() },
+            HolderStep::Flush { seen: ledger.last_closing() },
             &[],
             millis
         ));
@@ -164,7 +164,7 @@ fn the_last_units_wait_until_all_holders_have_reported() {
     let mut cluster = Cluster::new(Quota::sliding(60, MINUTE).unwrap());
     assert_eq!(cluster.check(1, 51, 1), Some(Verdict::Allow));
     assert_eq!(cluster.check(1, 1, 2), None);
-    assert!(cluster.step((1, 4), HolderStep::Report { seen: 1 }, &[cluster.charge(1, 2)], 3));
+    assert!(cluster.step((1, 4), HolderStep::Flush { seen: 1 }, &[cluster.charge(1, 2)], 3));
     // Seven are left, and two holders may have three each.
     assert_eq!([2, 1].map(|cost| cluster.check(1, cost, 4)), [None, Some(Verdict::Allow)]);
     [2, 3].into_iter().for_each(|node| cluster.confirm(node, 5));
@@ -187,7 +187,7 @@ fn the_share_of_a_silent_holder_is_denied_for_a_second() {
 #[test]
 fn reports_count_once_and_in_order() {
     let mut cluster = Cluster::new(Quota::sliding(60, MINUTE).unwrap());
-    let (report, charges) = (HolderStep::Report { seen: 0 }, [cluster.charge(1, 3)]);
+    let (report, charges) = (HolderStep::Flush { seen: 0 }, [cluster.charge(1, 3)]);
     assert_eq!(
         [5, 4, 4, 5].map(|number| cluster.step((1, number), report, &charges, 1)),
         [false, true, false, true]
@@ -272,7 +272,7 @@ fn a_reset_lifts_a_write_off() {
 fn a_report_for_an_unknown_window_is_written_off() {
     let mut cluster = Cluster::new(day(0, 1024));
     let future = Charge { quota: day(9, 1024), ..cluster.charge(1, 2) };
-    assert!(cluster.step((1, 4), HolderStep::Report { seen: 0 }, &[future], 1));
+    assert!(cluster.step((1, 4), HolderStep::Flush { seen: 0 }, &[future], 1));
     assert_eq!((cluster.state.ledger().holders().len(), cluster.remaining(1, 2)), (2, 1020));
 }
 

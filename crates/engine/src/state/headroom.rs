@@ -213,7 +213,8 @@ impl State {
         budget.reserves.count_unused(&self.table());
 
         let head = self.totals.lock_head();
-        let headrooms = head.rooms(&Allowance { max: budget.max(), ..Allowance::default() });
+        let headrooms =
+            head.memory_by_api(&Allowance { max: budget.max(), ..Allowance::default() });
         let unused =
             headrooms.values().map(|headroom| headroom.reserve.saturating_sub(headroom.used)).sum();
         budget.kept_for_totals.store(unused, Ordering::Relaxed);

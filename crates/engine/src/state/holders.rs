@@ -184,7 +184,7 @@ impl State {
         if is_written_off && let Some(lost) = before {
             self.totals.note_write_off(&lost, now, allowance);
         } else if outcome == Outcome::Held(true) {
-            self.totals.count_reported(charges, now, allowance);
+            self.totals.count_flushed(charges, now, allowance);
         }
         outcome
     }

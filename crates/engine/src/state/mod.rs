@@ -32,7 +32,7 @@ use super::charge::Charge;
 use super::command::{Command, Outcome};
 use super::credits::{Credits, SavedCredits};
 use super::decision::{Decision, Refusal, Verdict};
-use super::group::{Details, Group, Operands, Outcomes, PLACES_OF_ALLOWANCE};
+use super::group::{ALLOWANCE_INDEXES, Details, Group, Operands, Outcomes};
 use super::key::Seed;
 use super::memory::{HolderCommand, Ledger, Waits};
 use super::payment::{Payments, has_payment};
@@ -131,7 +131,7 @@ fn lock<L: Lock>(mutex: &L) -> L::Guard<'_> {
 
 /// The allowance that a leader has stated among its refusals.
 fn stated_allowance(refused: &impl Fn(usize) -> Option<Refusal>) -> Allowance {
-    for (index, totals) in PLACES_OF_ALLOWANCE {
+    for (index, totals) in ALLOWANCE_INDEXES {
         if let Some(Refusal::TableFull { keys_max: max, .. }) = refused(index) {
             return Allowance { totals, max, is_for_account: false, may_be_for_account: false };
         }

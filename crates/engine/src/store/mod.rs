@@ -183,9 +183,9 @@ impl Sizes {
 /// Where a key is: its page, and its order in that page. It is a keyed hash of 64 bits, so among
 /// the few keys that are being changed at a time, it stands for the key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Place(pub u64);
+pub struct Location(pub u64);
 
-impl Place {
+impl Location {
     const PAGE_SHIFT: u32 = u64::BITS - PAGES.ilog2();
 
     /// The index of its page.
@@ -300,7 +300,7 @@ impl Store {
                 self.load(StoreEntry::new(database, name, value, scratch));
             }
             Effect::Splice { database, name, mut value, splices } => {
-                let old = self.take(self.place(database, name), database, name);
+                let old = self.take(self.location(database, name), database, name);
                 if let Some(old) = old.filter(|old| old.is_live(now)) {
                     value.items = old.value().map(|old| old.items).unwrap_or_default();
                 }
@@ -308,7 +308,7 @@ impl Store {
                 self.load(StoreEntry::new(database, name, value, scratch));
             }
             Effect::Delete { database, name } => {
-                self.take(self.place(database, name), database, name);
+                self.take(self.location(database, name), database, name);
             }
             Effect::Clear { database, prefix } => {
                 self.clear(database, prefix);
@@ -336,7 +336,7 @@ impl Store {
         let mut live_keys = 0;
         let mut taken_bytes = 0;
         for (index, name) in call.names.into_iter().enumerate().take(count) {
-            let entry = self.take(self.place(0, name), 0, name);
+            let entry = self.take(self.location(0, name), 0, name);
             let Some(entry) = entry.filter(|entry| entry.is_live(now.time)) else { continue };
             live_keys += 1;
             taken_bytes += entry.bytes();
@@ -386,16 +386,16 @@ impl Store {
 
     /// Adds or replaces a key.
     pub fn load(&mut self, entry: StoreEntry) {
-        self.put(self.place(entry.database(), entry.name()), entry);
+        self.put(self.location(entry.database(), entry.name()), entry);
     }
 
     /// Where a key is, or would be.
-    pub fn place(&self, database: u8, name: &[u8]) -> Place {
-        Place(self.key(name).short().wrapping_add(database.into()))
+    pub fn location(&self, database: u8, name: &[u8]) -> Location {
+        Location(self.key(name).short().wrapping_add(database.into()))
     }
 
     /// A key that was not cleared. It may have expired.
-    pub fn get(&self, location: Place, database: u8, name: &[u8]) -> Option<&StoreEntry> {
+    pub fn get(&self, location: Location, database: u8, name: &[u8]) -> Option<&StoreEntry> {
         let entries = &self.pages.get(location.page())?.entries;
         let entry = &entries[location.search(entries, database, name).ok()?];
         (!self.clears.cover(entry)).then_some(entry)
@@ -574,7 +574,7 @@ impl Store {
     }
 
     /// Removes a key. Returns it unless it was cleared.
-    pub fn take(&mut self, location: Place, database: u8, name: &[u8]) -> Option<StoreEntry> {
+    pub fn take(&mut self, location: Location, database: u8, name: &[u8]) -> Option<StoreEntry> {
         let entries = &mut self.pages.get_mut(location.page())?.entries;
         let index = location.search(entries, database, name).ok()?;
         let entry = Arc::make_mut(entries).remove(index);
@@ -585,7 +585,7 @@ impl Store {
     }
 
     /// Like [`Store::load`], for a caller that knows the key's location.
-    pub fn put(&mut self, location: Place, mut entry: StoreEntry) {
+    pub fn put(&mut self, location: Location, mut entry: StoreEntry) {
         self.make_pages();
         entry.order = location.order();
         entry.survived = self.clears.latest;

@@ -54,7 +54,7 @@ impl ApiMemory {
 
 impl SavedTotals {
     /// The memory of each API that keeps totals, by its name.
-    pub fn rooms(&self, allowance: &Allowance) -> BTreeMap<&str, ApiMemory> {
+    pub fn memory_by_api(&self, allowance: &Allowance) -> BTreeMap<&str, ApiMemory> {
         let keeping = self.series.values().filter(|series| series.ended_at.is_none());
         let mut used: BTreeMap<&str, u64> = keeping.map(|series| (&*series.api, 0)).collect();
         let mut of_former_apis = 0;

@@ -331,7 +331,7 @@ fn plain_values<'a>(entries: &[Entry<'a>], handle: &Handle) -> Vec<Option<Cow<'a
     let names = PlainNames::of(&keys);
     let value = |attribute: &str| match attribute {
         DESCRIPTOR => Some(plain_descriptor(keys.iter().copied()).into_bytes().into()),
-        _ => names.place_of(attribute).map(|index| Cow::Borrowed(entries[index].1)),
+        _ => names.position_of(attribute).map(|index| Cow::Borrowed(entries[index].1)),
     };
     handle.slots().iter().map(|slot| value(&slot.name)).collect()
 }

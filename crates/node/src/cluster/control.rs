@@ -110,8 +110,8 @@ impl Consensus for ClusterLink {
         self.node.proposals.has_caught_up()
     }
 
-    fn unreported(&self, charge: &Charge) -> u64 {
-        self.node.holder.unreported(charge)
+    fn unflushed(&self, charge: &Charge) -> u64 {
+        self.node.holder.unflushed(charge)
     }
 
     fn takes_late_charges(&self) -> bool {

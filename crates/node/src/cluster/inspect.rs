@@ -365,7 +365,7 @@ fn is_of_holder(command: &Command) -> bool {
 }
 
 fn is_report(command: &Command) -> bool {
-    matches!(command, Command::Holder { step: HolderStep::Report { .. }, .. })
+    matches!(command, Command::Holder { step: HolderStep::Flush { .. }, .. })
 }
 
 fn outcome_name(command: &Command, outcome: &Outcome) -> &'static str {
@@ -436,7 +436,7 @@ mod tests {
     #[test]
     fn reports_count_once_and_a_check_that_waited_is_no_decision() {
         let check = Command::Check { charges: 1, id: None };
-        let report = of_holder(HolderStep::Report { seen: 0 });
+        let report = of_holder(HolderStep::Flush { seen: 0 });
         let waiting = Outcome::Waiting(Recall { closing: 1, max_delay: Nanos::ZERO });
         let allow = Decision::plain(Verdict::Allow, None, Now::default());
         let (one, three) = ([charge(1, 2)], [charge(1, 5), charge(2, 4), charge(1, 6)]);

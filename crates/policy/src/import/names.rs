@@ -55,7 +55,7 @@ impl<'a> PlainNames<'a> {
     }
 
     /// The index of the entry that an attribute stands for.
-    pub fn place_of(&self, attribute: &str) -> Option<usize> {
+    pub fn position_of(&self, attribute: &str) -> Option<usize> {
         match attribute.strip_prefix(ENTRY).and_then(|number| number.parse::<usize>().ok()) {
             Some(number) => number.checked_sub(1).filter(|position| *position < self.0.len()),
             None => self.0.iter().position(|name| name == attribute),
@@ -64,7 +64,7 @@ impl<'a> PlainNames<'a> {
 
     /// The name from the key of the entry with this index, or else its name by position.
     pub(super) fn name_of(&self, position: usize) -> String {
-        let name = self.0.get(position).filter(|name| self.place_of(name) == Some(position));
+        let name = self.0.get(position).filter(|name| self.position_of(name) == Some(position));
         name.map_or_else(|| entry_name(position), ToString::to_string)
     }
 }
@@ -140,9 +140,9 @@ mod tests {
         let found: Vec<String> = (0..7).map(|position| names.name_of(position)).collect();
         assert_eq!(found, ["path_", "entry_2", "a_b", "entry_4", "entry_5", "path__2", "user"]);
         for (position, name) in found.iter().enumerate() {
-            assert_eq!(names.place_of(name), Some(position));
+            assert_eq!(names.position_of(name), Some(position));
         }
-        assert_eq!(["path", "entry_0", "entry_8"].map(|name| names.place_of(name)), [None; 3]);
+        assert_eq!(["path", "entry_0", "entry_8"].map(|name| names.position_of(name)), [None; 3]);
         assert_eq!(plain_descriptor(["", "a,b", "c/*", "%2C"]), ",a%2Cb,c/%2A,%252C");
     }
 

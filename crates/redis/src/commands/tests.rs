@@ -120,8 +120,8 @@ fn a_hash_changes_as_a_map_does_and_a_small_one_keeps_its_order() {
             }
         };
         bench.check(&line, reply);
-        let place = at.map_or(model.len()..model.len(), |at| at..at + 1);
-        model.splice(place, new.map(|new| (field, new)));
+        let location = at.map_or(model.len()..model.len(), |at| at..at + 1);
+        model.splice(location, new.map(|new| (field, new)));
         is_large |= model.len() > 128;
         if is_large {
             model.sort();

@@ -81,7 +81,7 @@ impl Node {
     /// What `usage` shows of a key: its project, its quota, and what it has used.
     fn shown(&self, name: &str) -> Option<(u8, Option<u64>, u64)> {
         let store = self.state.store();
-        let entry = store.get(store.place(0, name.as_bytes()), 0, name.as_bytes())?;
+        let entry = store.get(store.location(0, name.as_bytes()), 0, name.as_bytes())?;
         let shown = (entry.project(), entry.quota(), entry.used(self.now.time));
         entry.is_live(self.now.time).then_some(shown)
     }

@@ -53,8 +53,8 @@ fn run_as(script: Script<'_>, budget: Budget) -> (String, Fake) {
     result
         .unwrap_or_else(|error| Reply::Error(error.to_string().into()))
         .write(Version::Two, &mut out);
-    let place = format!("script: {}, on @user_script:", script.hash.escape_ascii());
-    let text = out.escape_ascii().to_string().replace("\\r\\n", " ").replace(&place, "@");
+    let location = format!("script: {}, on @user_script:", script.hash.escape_ascii());
+    let text = out.escape_ascii().to_string().replace("\\r\\n", " ").replace(&location, "@");
     (text.replace("\\'", "'").replace("\\\"", "\"").trim_end().to_owned(), world)
 }
 

@@ -392,7 +392,7 @@ impl Answered {
 
         self.undo(logged, local);
         if let Some(in_doubt_request) = self.in_doubt_request(logged) {
-            local.in_doubt_request(in_doubt_request);
+            local.watch_in_doubt(in_doubt_request);
         }
         if let Logged::Charged(given) = logged
             && self.told == Some(Verdict::Allow)

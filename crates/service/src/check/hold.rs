@@ -19,7 +19,7 @@ use crate::observe::denial_log::AdviceTopic;
 use crate::{Service, lock};
 
 use super::batch::Batch;
-use super::places::Waiter;
+use super::hold_slots::Waiter;
 use super::problem::Problem;
 use super::request::{ItemOutcome, ItemStage, ServiceView};
 

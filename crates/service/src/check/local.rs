@@ -329,7 +329,7 @@ impl Service {
         // In this order: the clock has jumped before the node has caught up, and the table has
         // units before they count as flushed.
         let is_early = self.log().is_some_and(|log| !log.has_caught_up());
-        let unflushed = |charge| self.log().map_or(0, |log| log.unreported(charge));
+        let unflushed = |charge| self.log().map_or(0, |log| log.unflushed(charge));
         let unflushed: Vec<u64> = charges.iter().map(unflushed).collect();
         let now = if self.has_jumping_time() { self.now() } else { now };
 

@@ -52,7 +52,7 @@ pub(super) mod batch;
 
 mod hold;
 
-mod places;
+mod hold_slots;
 
 pub(super) mod problem;
 
@@ -80,8 +80,8 @@ use tollkeeper_engine::time::{Nanos, Now};
 
 use super::Service;
 
+use hold_slots::HoldSlots;
 use local::LocalPart;
-use places::HoldSlots;
 use wrong_tokens::WrongTokens;
 
 /// What the service keeps for checks, besides the state.

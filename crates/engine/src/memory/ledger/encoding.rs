@@ -69,7 +69,7 @@ impl HolderStep {
         match *self {
             Self::Join { node, lease, may_sleep } => (1, [node, lease.0.get(), may_sleep.into()]),
             Self::Hold(share) => (2, share.words()),
-            Self::Report { seen } => (3, [seen, 0, 0]),
+            Self::Flush { seen } => (3, [seen, 0, 0]),
             Self::Leave => (4, [0; 3]),
             Self::Silent => (5, [0; 3]),
             Self::Ended => (6, [0; 3]),
@@ -86,7 +86,7 @@ impl HolderStep {
                 Self::Join { node, lease: Lease(Nanos::new(lease)), may_sleep: may_sleep == 1 }
             }
             (2, _) => Self::Hold(Share::from_words(words)?),
-            (3, [seen, 0, 0]) => Self::Report { seen },
+            (3, [seen, 0, 0]) => Self::Flush { seen },
             (4, [0, 0, 0]) => Self::Leave,
             (5, [0, 0, 0]) => Self::Silent,
             (6, [0, 0, 0]) => Self::Ended,
@@ -111,7 +111,7 @@ impl Closing {
 impl Holder {
     fn write(&self, out: &mut Vec<u64>) {
         out.extend([self.id.0, self.node, self.lease.0.get(), self.may_sleep.into(), self.number]);
-        out.extend([self.reported_at.as_nanos(), self.has_begun.into(), self.seen]);
+        out.extend([self.flushed_at.as_nanos(), self.has_begun.into(), self.seen]);
 
         out.push(self.shares.len() as u64);
         for share in self.shares.values() {
@@ -126,7 +126,7 @@ impl Holder {
             lease: Lease(Nanos::new(next()?)),
             may_sleep: next()? != 0,
             number: next()?,
-            reported_at: time(next)?,
+            flushed_at: time(next)?,
             has_begun: next()? != 0,
             seen: next()?,
             shares: list(next, LIMITS_MAX, |next| {

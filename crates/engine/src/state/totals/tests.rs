@@ -6,7 +6,7 @@ use proptest::prelude::*;
 
 use crate::allowance::{Allowance, TotalsHeadroom};
 use crate::charge::{Amend, Charge, LimitId};
-use crate::group::{Command, Details, Group, Operands, Outcome, Outcomes, PLACES_OF_ALLOWANCE};
+use crate::group::{ALLOWANCE_INDEXES, Command, Details, Group, Operands, Outcome, Outcomes};
 use crate::key::{Key, Seed};
 use crate::kinds::{Boundaries, Period};
 use crate::quota::Quota;
@@ -75,7 +75,7 @@ impl Node {
         group.push(command, Operands { charges: &[charge], step, ..Operands::default() });
         let refusal = crate::decision::Refusal::TableFull { limit: None, keys_max: 0 };
         let refused =
-            |place| PLACES_OF_ALLOWANCE.contains(&(place, self.headroom)).then_some(refusal);
+            |place| ALLOWANCE_INDEXES.contains(&(place, self.headroom)).then_some(refusal);
         let mut outcomes = Outcomes::default();
         self.state.apply_group(
             &group,

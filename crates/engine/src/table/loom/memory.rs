@@ -59,7 +59,7 @@ impl Replica {
     fn join(&mut self, node: u64) -> Holder {
         let join = HolderStep::Join { node, lease: Lease(Nanos::from_secs(1)), may_sleep: false };
         for (number, step) in
-            (1..).zip([join, HolderStep::Hold(SHARE), HolderStep::Report { seen: 0 }])
+            (1..).zip([join, HolderStep::Hold(SHARE), HolderStep::Flush { seen: 0 }])
         {
             self.perform(node, number, step, &[]);
         }
@@ -70,7 +70,7 @@ impl Replica {
 
     /// Applies the first report of the first holder after its joining.
     fn apply_report(&mut self, holder: &Holder, seen: u64, admitted: &Admitted) {
-        self.perform(1, 4, HolderStep::Report { seen }, &admitted.charges);
+        self.perform(1, 4, HolderStep::Flush { seen }, &admitted.charges);
         holder.pending.free(admitted);
     }
 

@@ -72,7 +72,7 @@ impl Node {
         let join = HolderStep::Join { node: 1, lease: Lease(MINUTE), may_sleep: false };
         let hold =
             HolderStep::Hold(Share { limit: SHARED, units: 1, lasts: MINUTE, is_paid_late: false });
-        for (number, step) in (1..).zip([join, hold, HolderStep::Report { seen: 0 }]) {
+        for (number, step) in (1..).zip([join, hold, HolderStep::Flush { seen: 0 }]) {
             apply(Command::Holder { charges: 0, holder: HolderId(1), number, step }, &[]);
         }
         let (log_health, contacts_asked) = (LogHealth::Well, AtomicU64::new(0));

@@ -58,7 +58,7 @@ impl Holding {
     fn deliver(&mut self) {
         let (sent_at, _) = self.sent.pop_front().unwrap();
         self.lease_ends_at = sent_at.after(LEASE);
-        self.step(HolderStep::Report { seen: 0 });
+        self.step(HolderStep::Flush { seen: 0 });
     }
 
     fn flush(&mut self) {
