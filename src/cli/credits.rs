@@ -273,7 +273,7 @@ fn customer_text(statement: &CreditStatement) -> String {
     if statement.named { pairs(&statement.key) } else { format!("{HASH}={}", statement.hash) }
 }
 
-/// A row of a table: a name, the books, and two more cells.
+/// A row of a table: a name, the ledger, and two more cells.
 fn row(name: &str, ledger: CreditLedger, more: [&str; 2]) -> [String; 9] {
     [
         name.to_owned(),

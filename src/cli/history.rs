@@ -115,7 +115,7 @@ struct ShadowSum {
 }
 
 impl ListArgs {
-    /// Passes each page of episodes to `take`, and then says what they lack.
+    /// Passes each page of denial spans to `take`, and then says what they lack.
     fn walk(
         &self,
         mut query: HistoryQuery,

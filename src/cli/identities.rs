@@ -218,11 +218,11 @@ fn list(IdentityList { identities, all, next }: &IdentityList) -> String {
     }
     let mut rows = vec![["api", "identity", "account", "tier"].map(str::to_owned)];
     rows.extend(identities.iter().map(|identity| {
-        let identity = match &identity.value {
+        let name = match &identity.value {
             Some(value) => format!("{}={value}", identity.attribute),
             None => format!("{} {}", identity.attribute, identity.hash),
         };
-        [identity.api.clone(), identity, identity.account.clone(), dash(identity.tier.as_ref())]
+        [identity.api.clone(), name, identity.account.clone(), dash(identity.tier.as_ref())]
     }));
     table(&rows, &[]) + &more(identities.len(), *all, next.as_deref())
 }

@@ -137,12 +137,8 @@ fn role(votes: bool) -> &'static str {
 
 fn report(inspected: &Inspected) -> Value {
     let replayed = &inspected.replayed;
-    let position = |position: &Option<Position>| {
-        position
-            .map(|entry| json!({ "index": entry.index, "term": entry.term, "leader": entry.node }))
-    };
-    let terms = replayed.terms.iter().map(|(leader, first, last)| {
-        json!({ "term": leader.term, "leader": leader.leader, "first": first, "last": last })
+    let terms = replayed.terms.iter().map(|(leadership, first, last)| {
+        json!({ "term": leadership.term, "leader": leadership.leader, "first": first, "last": last })
     });
     let members = replayed.members.iter();
     let members = members
@@ -168,22 +164,7 @@ fn report(inspected: &Inspected) -> Value {
         "node": inspected.node,
         "cluster": inspected.cluster,
         "id": inspected.id,
-        "log": {
-            "segments": inspected.segments.0,
-            "bytes": inspected.segments.1,
-            "records": inspected.records,
-            "first": inspected.first,
-            "last": position(&inspected.last),
-            "purged": position(&inspected.purged),
-            "committed": position(&inspected.committed),
-            "vote": inspected.vote.map(|vote| {
-                json!({ "term": vote.term, "node": vote.node, "granted": vote.is_committed })
-            }),
-            "to_be_cut_off": inspected.cut.as_ref().map(|(file, offset, what)| {
-                json!({ "file": file, "offset": offset, "what": what })
-            }),
-            "may_be_short": inspected.may_be_short,
-        },
+        "log": log_report(inspected),
         "from_snapshot": replayed.from.map(|(number, index)| {
             json!({ "number": number, "index": index })
         }),
@@ -205,6 +186,53 @@ fn report(inspected: &Inspected) -> Value {
         report["write_offs"] = inspected.write_offs.into();
     }
     report
+}
+
+/// The files of the log, and where its entries begin and end.
+fn log_report(inspected: &Inspected) -> Value {
+    let position = |position: &Option<Position>| {
+        position
+            .map(|entry| json!({ "index": entry.index, "term": entry.term, "leader": entry.node }))
+    };
+    json!({
+        "segments": inspected.segments.0,
+        "bytes": inspected.segments.1,
+        "records": inspected.records,
+        "first": inspected.first,
+        "last": position(&inspected.last),
+        "purged": position(&inspected.purged),
+        "committed": position(&inspected.committed),
+        "vote": inspected.vote.map(|vote| {
+            json!({ "term": vote.term, "node": vote.node, "granted": vote.is_committed })
+        }),
+        "to_be_cut_off": inspected.cut.as_ref().map(|(file, offset, what)| {
+            json!({ "file": file, "offset": offset, "what": what })
+        }),
+        "may_be_short": inspected.may_be_short,
+    })
+}
+
+/// A table of what the replayed entries have charged to each limit.
+fn limits_text(inspected: &Inspected) -> Vec<String> {
+    let mut lines = Vec::new();
+    let row = |[limit, kind, asked, allowed, units, reported]: [&dyn Display; 6]| {
+        let row = format!("{limit:<32} {kind:<10} {asked:>12} {allowed:>12} {units:>14}");
+        if inspected.has_holders() { format!("{row} {reported:>14}") } else { row }
+    };
+    if !inspected.limits.is_empty() {
+        lines.push(row([&"limit", &"kind", &"asked", &"allowed", &"units", &"reported"]));
+    }
+    for limit in &inspected.limits {
+        lines.push(row([
+            &limit.name,
+            &limit.kind,
+            &limit.asked,
+            &limit.allowed,
+            &limit.units,
+            &limit.reported,
+        ]));
+    }
+    lines
 }
 
 fn as_text(inspected: &Inspected) -> String {
@@ -242,32 +270,16 @@ fn as_text(inspected: &Inspected) -> String {
         some.map(|(name, count)| format!("{count} {name}")).collect::<Vec<_>>().join(" · ")
     });
     lines.push(format!("entries: {entries}\ncommands: {commands}"));
-    for (leader, first, last) in &replayed.terms {
+    for (leadership, first, last) in &replayed.terms {
         lines.push(format!(
             "term {}: node {} led entries {first} to {last}",
-            leader.term, leader.leader
+            leadership.term, leadership.leader
         ));
     }
     for (node, peer, votes) in &replayed.members {
         lines.push(format!("member {node} at {peer}, {}", role(*votes)));
     }
-    let row = |[limit, kind, asked, allowed, units, reported]: [&dyn Display; 6]| {
-        let row = format!("{limit:<32} {kind:<10} {asked:>12} {allowed:>12} {units:>14}");
-        if inspected.has_holders() { format!("{row} {reported:>14}") } else { row }
-    };
-    if !inspected.limits.is_empty() {
-        lines.push(row([&"limit", &"kind", &"asked", &"allowed", &"units", &"reported"]));
-    }
-    for limit in &inspected.limits {
-        lines.push(row([
-            &limit.name,
-            &limit.kind,
-            &limit.asked,
-            &limit.allowed,
-            &limit.units,
-            &limit.reported,
-        ]));
-    }
+    lines.extend(limits_text(inspected));
     if inspected.has_holders() {
         lines.push(holders_text(&inspected.holders, inspected.write_offs));
     }

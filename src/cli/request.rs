@@ -242,29 +242,34 @@ mod tests {
     #[test]
     fn a_target_with_a_space_or_a_leading_slash_is_a_request_and_others_are_classes() {
         let route = |method: &str, path: &str| {
-            Ok(Target::Route { method: method.into(), path: path.into() })
+            Some(Target::Route { method: method.into(), path: path.into() })
         };
-        assert_eq!("POST /v1/images".parse(), route("POST", "/v1/images"));
-        assert_eq!("post  /v1/a b".parse(), route("POST", "/v1/a b"));
-        assert_eq!("/v1/images?x=1".parse(), route("GET", "/v1/images?x=1"));
-        assert_eq!("images_post".parse(), Ok(Target::Class("images_post".into())));
-        assert!("POST v1/images".parse::<Target>().unwrap_err().contains("`v1/images`"));
+        assert_eq!("POST /v1/images".parse().ok(), route("POST", "/v1/images"));
+        assert_eq!("post  /v1/a b".parse().ok(), route("POST", "/v1/a b"));
+        assert_eq!("/v1/images?x=1".parse().ok(), route("GET", "/v1/images?x=1"));
+        assert_eq!("images_post".parse().ok(), Some(Target::Class("images_post".into())));
+        assert!(
+            "POST v1/images".parse::<Target>().unwrap_err().to_string().contains("`v1/images`")
+        );
         assert!(" ".parse::<Target>().is_err());
     }
 
     #[test]
     fn attributes_and_costs_are_split_at_the_first_equals_sign() {
         let attribute = Attribute { name: "team".into(), value: "a=b".into() };
-        assert_eq!("team=a=b".parse(), Ok(attribute));
+        assert_eq!("team=a=b".parse().ok(), Some(attribute));
         assert!("team".parse::<Attribute>().is_err() && "=t".parse::<Attribute>().is_err());
         // Once, a value of `-` made every command wait for standard input.
         for (text, value) in [("team=-", "-"), ("team=@@-", "@-")] {
-            assert_eq!(text.parse(), Ok(Attribute { name: "team".into(), value: value.into() }));
+            assert_eq!(
+                text.parse().ok(),
+                Some(Attribute { name: "team".into(), value: value.into() })
+            );
         }
-        assert_eq!("5".parse(), Ok(Cost { meter: REQUESTS.into(), units: 5 }));
-        assert_eq!("up=0".parse(), Ok(Cost { meter: "up".into(), units: 0 }));
+        assert_eq!("5".parse().ok(), Some(Cost { meter: REQUESTS.into(), units: 5 }));
+        assert_eq!("up=0".parse().ok(), Some(Cost { meter: "up".into(), units: 0 }));
         let megabyte = Cost { meter: "up_bytes".into(), units: 1_000_000 };
-        assert_eq!("up_bytes=1MB".parse(), Ok(megabyte));
+        assert_eq!("up_bytes=1MB".parse().ok(), Some(megabyte));
         for wrong in ["", "-1", "up=", "up=x", "9007199254740993"] {
             assert!(wrong.parse::<Cost>().is_err(), "{wrong}");
         }
@@ -309,22 +314,25 @@ mod tests {
             };
             asked.values(&description).map(|_| ())
         };
-        assert_eq!(values(&["team=t1", "request_id=r"]), Ok(()));
+        values(&["team=t1", "request_id=r"]).unwrap();
         assert_eq!(
-            values(&["taem=t1"]).unwrap_err(),
+            values(&["taem=t1"]).unwrap_err().to_string(),
             "no limit reads the attribute `taem`; did you mean `team`? \
              (the attributes are team, request_id)"
         );
         assert!(values(&["method=GET"]).is_err());
-        assert_eq!(values(&["team=a", "team=b"]).unwrap_err(), "attribute `team` is given twice");
+        assert_eq!(
+            values(&["team=a", "team=b"]).unwrap_err().to_string(),
+            "attribute `team` is given twice"
+        );
 
         let costs = |costs: &[&str]| {
             let costs: Vec<Cost> = costs.iter().map(|text| text.parse().unwrap()).collect();
             check_meters(&costs, &description)
         };
-        assert_eq!(costs(&["3", "up=3"]), Ok(()));
+        costs(&["3", "up=3"]).unwrap();
         assert_eq!(
-            costs(&["down=3"]).unwrap_err(),
+            costs(&["down=3"]).unwrap_err().to_string(),
             "no limit reads the meter `down` (the meters are requests, up)"
         );
         assert!(costs(&["up=3", "up=4"]).is_err());

@@ -259,7 +259,7 @@ impl LocalHolder {
             lease_period.flush_units(pending, self.log());
         }
 
-        let Some(Recall { closing, max_delay }) = recall else {
+        let Some(Recall { closing, wait_max }) = recall else {
             return self.proposals.perform(group, policy, deadline_nanos);
         };
 
@@ -273,7 +273,7 @@ impl LocalHolder {
 
         let now = self.clocks.since_boot();
         let deadline_at = deadline_nanos.map(|nanos| now.saturating_add(nanos));
-        let until = now.saturating_add(max_delay.get()).min(deadline_at.unwrap_or(u64::MAX));
+        let until = now.saturating_add(wait_max.get()).min(deadline_at.unwrap_or(u64::MAX));
         let group = group.clone();
         state.waiting.push(WaitingGroup { closing, until, group, policy, deadline_at, reply });
 

@@ -149,7 +149,7 @@ pub fn lock_empty(path: &Path) -> Result<Directory, DiskError> {
     // If this fails, the folder is found below.
     let _ = remove_unfinished(path);
 
-    let listing_failed = DiskError::io("listing_failed", path.display());
+    let listing_failed = DiskError::io("list", path.display());
     let names = if path.join(EMPTIED).exists() {
         let files = own_files(path).map_err(listing_failed)?;
         files.iter().map(|file| file.display().to_string()).collect()

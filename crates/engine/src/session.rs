@@ -536,7 +536,7 @@ mod tests {
     }
 
     #[test]
-    fn idle_sessions_make_capacity_first() {
+    fn idle_sessions_are_removed_first() {
         let mut sessions = Sessions::new(&Seed::new([1; 16]));
         let names: BTreeSet<u64> = (0..SESSIONS_MAX).map(|_| sessions.open(7, at(1))).collect();
         assert_eq!(names.len(), SESSIONS_MAX);

@@ -254,11 +254,11 @@ impl<S: FnMut(&[u8]) + Unpin> AsyncWrite for Socket<S> {
         context: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let mut headroom = [MaybeUninit::uninit(); JOINED_BYTES_MAX];
+        let mut buffer = [MaybeUninit::uninit(); JOINED_BYTES_MAX];
         match slices {
             [only] => return self.poll_write(context, only),
             [head, body] if head.len() + body.len() <= JOINED_BYTES_MAX => {
-                let mut joined = ReadBuf::uninit(&mut headroom);
+                let mut joined = ReadBuf::uninit(&mut buffer);
                 joined.put_slice(head);
                 joined.put_slice(body);
                 return self.poll_write(context, joined.filled());

@@ -134,7 +134,7 @@ impl AppliedPolicy {
         origin: String,
         files: Vec<(String, String)>,
     ) -> Result<u64, NotApplied> {
-        if service.change_queue().waits_for_capacity() {
+        if service.change_queue().waits_for_disk_space() {
             return Err(NotApplied::NoCapacity(NoCapacity::OnDisk));
         }
         let mut own = lock(&self.own);

@@ -63,7 +63,7 @@ impl ChangeWriter {
                     "the disk of the data directory is full: the node decides from what it has \
                      stored, but refuses operator changes, and cannot save new charges; make room"
                 );
-                service.change_queue().wait_for_capacity();
+                service.change_queue().wait_for_disk_space();
                 writer.on_disk_space = Some(on_disk_space);
             }
             rewritten => rewritten?,

@@ -601,7 +601,7 @@ fn start_savers(
     .map_err(failed("file of operator changes"))?;
     let snapshotter = Snapshotter::start(home, service, config.snapshot_interval)
         .map_err(failed("thread for snapshots"))?;
-    if service.change_queue().waits_for_capacity() {
+    if service.change_queue().waits_for_disk_space() {
         // Its failure shows in the metrics, also while no request arrives.
         drop(service.request_snapshot());
     }
@@ -716,7 +716,7 @@ fn start_pulse(service: &Service) {
     let mut has_ticked = Some(has_ticked);
     let tick = move || {
         while let Some(clock) = clock.upgrade() {
-            clock.beat();
+            clock.tick();
             drop(has_ticked.take());
             std::thread::sleep(TICK_EVERY);
         }

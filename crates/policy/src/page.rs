@@ -265,6 +265,7 @@ fn heads(name: &Text, handle: &Handle) -> Vec<String> {
     names
 }
 
+#[expect(clippy::too_many_lines, reason = "one table, which must name every setting of a limit")]
 pub(super) fn limit<'a>(text: &'a LimitText, handle: &'a Handle) -> PageEntry<'a> {
     // No `..` here: a new setting must not compile until the page shows it.
     let LimitText {

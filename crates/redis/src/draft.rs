@@ -262,10 +262,9 @@ impl<'a> Draft<'a> {
     }
 
     fn is_visible(&self, entry: &StoreEntry) -> bool {
-        let own_database = entry.database();
-        let name = entry.name();
-        let clears =
-            |(database, prefix): &(u8, Vec<u8>)| is_cleared(*database, prefix, own_database, name);
+        let clears = |(database, prefix): &(u8, Vec<u8>)| {
+            is_cleared(*database, prefix, entry.database(), entry.name())
+        };
         entry.is_live(self.now.time) && !self.clears.iter().any(clears)
     }
 

@@ -107,14 +107,16 @@ pub fn general(number: f64, digits: usize) -> String {
         return [sign, &text.to_ascii_lowercase()].concat();
     };
     let exponent: i64 = exponent.parse().unwrap_or(0);
-    let stats = front.replace('.', "");
+    let significand = front.replace('.', "");
     let (whole, fraction, end) = match exponent {
-        -4..0 => ("0", "0".repeat(exponent.unsigned_abs() as usize - 1) + &stats, String::new()),
-        0.. if exponent < stats.len() as i64 => {
-            let (whole, fraction) = stats.split_at(exponent as usize + 1);
+        -4..0 => {
+            ("0", "0".repeat(exponent.unsigned_abs() as usize - 1) + &significand, String::new())
+        }
+        0.. if exponent < significand.len() as i64 => {
+            let (whole, fraction) = significand.split_at(exponent as usize + 1);
             (whole, fraction.to_owned(), String::new())
         }
-        _ => (&stats[..1], stats[1..].to_owned(), format!("e{exponent:+03}")),
+        _ => (&significand[..1], significand[1..].to_owned(), format!("e{exponent:+03}")),
     };
     let fraction = fraction.trim_end_matches('0');
     [sign, whole, if fraction.is_empty() { "" } else { "." }, fraction, &end].concat()

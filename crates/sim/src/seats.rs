@@ -110,7 +110,7 @@ impl Seats {
         let waiting = runtime.block_on(async { newcomer.wait(net, timing) }).unwrap();
         let (peers, invited) = (waiting.peers, waiting.invited);
         runtime.spawn(async move {
-            peers.serve_queries::<StateMachine<FaultyDisk>>(listener).await;
+            peers.serve_peer_requests::<StateMachine<FaultyDisk>>(listener).await;
         });
         self.waiting[node] = Some(Waiting { runtime, invited, taken: None });
     }

@@ -108,7 +108,7 @@ mod tests {
     fn other_code_pages_and_mixed_files_are_refused() {
         for bytes in [&b"a\n\xC8\xE2\xE0\xED"[..], b"\xC3\xBC\nb\xFC", b"a\nb\xFCc\xC3\xBC"] {
             assert_eq!(
-                decode(bytes.into()).unwrap_err(),
+                decode(bytes.into()).unwrap_err().to_string(),
                 "line 2 is not UTF-8; save it as CSV UTF-8"
             );
         }

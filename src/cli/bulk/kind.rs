@@ -75,7 +75,7 @@ pub(in crate::cli) trait Kind {
     /// The records in a row of a file.
     fn read(row: Row<'_>, scope: &Scope) -> Result<Vec<Record>, RecordError>;
 
-    /// Gives `write` each record of the server: its index in the file, and a value for each column.
+    /// Gives `write` each record of the server: the key by which the file is sorted, and a value for each column.
     fn export(
         server: &mut Server<'_>,
         scope: &Scope,

@@ -11,7 +11,7 @@ use std::task::Poll;
 /// The client sends a request when its future is first polled. Each poll goes from the oldest
 /// future to the newest, so requests are sent, and decided, in order.
 pub(super) struct InOrder<F: Future> {
-    indexes: VecDeque<FutureState<F>>,
+    states: VecDeque<FutureState<F>>,
 }
 
 enum FutureState<F: Future> {
@@ -21,33 +21,33 @@ enum FutureState<F: Future> {
 
 impl<F: Future> Default for InOrder<F> {
     fn default() -> Self {
-        Self { indexes: VecDeque::new() }
+        Self { states: VecDeque::new() }
     }
 }
 
 impl<F: Future> InOrder<F> {
     pub(super) fn len(&self) -> usize {
-        self.indexes.len()
+        self.states.len()
     }
 
     pub(super) fn push(&mut self, future: F) {
-        self.indexes.push_back(FutureState::Waiting(Box::pin(future)));
+        self.states.push_back(FutureState::Waiting(Box::pin(future)));
     }
 
     /// The output of the oldest future; `None` if the queue is empty.
     pub(super) async fn next(&mut self) -> Option<F::Output> {
         poll_fn(|context| {
-            for index in &mut self.indexes {
-                if let FutureState::Waiting(future) = index
+            for state in &mut self.states {
+                if let FutureState::Waiting(future) = state
                     && let Poll::Ready(output) = future.as_mut().poll(context)
                 {
-                    *index = FutureState::Done(output);
+                    *state = FutureState::Done(output);
                 }
             }
-            match self.indexes.pop_front() {
+            match self.states.pop_front() {
                 Some(FutureState::Done(output)) => Poll::Ready(Some(output)),
                 Some(waiting) => {
-                    self.indexes.push_front(waiting);
+                    self.states.push_front(waiting);
                     Poll::Pending
                 }
                 None => Poll::Ready(None),

@@ -88,7 +88,7 @@ impl Evaluation {
         // A late request is refused while its caller still waits. So no request takes effect after
         // its caller has given up.
         let now = clock();
-        let max_delay = proposals.timing().forwarded().as_nanos() as u64 / 2;
+        let wait_max = proposals.timing().forwarded().as_nanos() as u64 / 2;
         for (_, since) in self.waiting.iter_mut().rev().take_while(|(_, since)| since.is_none()) {
             *since = Some(now.time);
         }
@@ -96,7 +96,7 @@ impl Evaluation {
         let mut steps = 0;
         let mut bytes = queue.iter().map(Proposal::bytes).sum::<usize>();
         while let Some((mut group, since)) = self.waiting.pop_front() {
-            let is_late = since.is_some_and(|since| now.time.since(since).get() > max_delay);
+            let is_late = since.is_some_and(|since| now.time.since(since).get() > wait_max);
             if !are_all_upgraded || is_late || self.waiting.len() >= QUEUE_MAX {
                 if !are_all_upgraded {
                     group.policy = TOO_NEW;

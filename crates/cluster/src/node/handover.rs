@@ -30,14 +30,14 @@ impl Handover {
     /// Notes that the log has been full for this long, and hands over if waiting is no use.
     pub(super) fn note_full<S: Disk>(&mut self, node: &Arc<ClusterNode<S>>, full_for: Duration) {
         let has_failed = matches!(*node.counts.own_snapshot.borrow(), Some(Err(_)));
-        let max_delay = if has_failed || node.log.lacks_disk() {
+        let wait_max = if has_failed || node.log.lacks_disk() {
             PURGE_TIME
         } else {
             // The log is at its budget, and a snapshot is about to let it shrink.
             node.timing.stall(PURGE_TIME)
         };
 
-        if full_for >= max_delay
+        if full_for >= wait_max
             && node.must_lead().is_ok()
             && self.attempt.as_ref().is_none_or(JoinHandle::is_finished)
         {

@@ -115,7 +115,7 @@ impl Ledger {
                     held = unconfirmed_units;
                 }
                 if held > 0
-                    && let Some(recall) = self.recall(closing, Lease::max_delay, now)
+                    && let Some(recall) = self.recall(closing, Lease::wait_max, now)
                 {
                     passage.recall = Some(recall.and(passage.recall));
                 }
@@ -155,10 +155,10 @@ impl Ledger {
 
     /// The wait for the holders that have yet to confirm a closing. `None`: none is worth waiting
     /// for.
-    fn recall(&self, closing: Closing, max_delay: fn(Lease) -> Nanos, now: Now) -> Option<Recall> {
+    fn recall(&self, closing: Closing, wait_max: fn(Lease) -> Nanos, now: Now) -> Option<Recall> {
         let awaited = self.unconfirmed(closing.number).filter(|holder| !holder.is_silent(now.time));
-        let end = awaited.map(|holder| closing.at.after(max_delay(holder.lease))).max()?;
-        (end > now.time).then(|| Recall { closing: closing.number, max_delay: end.since(now.time) })
+        let end = awaited.map(|holder| closing.at.after(wait_max(holder.lease))).max()?;
+        (end > now.time).then(|| Recall { closing: closing.number, wait_max: end.since(now.time) })
     }
 
     /// Performs an amendment by calling `perform`, and returns its outcome.

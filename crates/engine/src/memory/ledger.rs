@@ -236,7 +236,7 @@ impl Ledger {
         match (step, in_order) {
             (HolderStep::Recall, _) => {
                 self.last_closing += 1;
-                let recall = Recall { closing: self.last_closing, max_delay: self.lease().0 };
+                let recall = Recall { closing: self.last_closing, wait_max: self.lease().0 };
                 return StepOutcome::Recalled(recall);
             }
             (HolderStep::Dismiss, _) => {

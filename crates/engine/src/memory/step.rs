@@ -93,7 +93,7 @@ impl Lease {
     }
 
     /// How long a check waits for the holder to confirm a closing.
-    pub const fn max_delay(self) -> Nanos {
+    pub const fn wait_max(self) -> Nanos {
         self.times(2, 5)
     }
 
@@ -133,7 +133,7 @@ pub struct Recall {
     /// The number of the closing that the holders must confirm.
     pub closing: u64,
     /// After this time the command waits no longer.
-    pub max_delay: Nanos,
+    pub wait_max: Nanos,
 }
 
 impl Recall {
@@ -141,7 +141,7 @@ impl Recall {
     pub fn and(self, other: Option<Self>) -> Self {
         other.map_or(self, |other| Self {
             closing: self.closing.max(other.closing),
-            max_delay: self.max_delay.min(other.max_delay),
+            wait_max: self.wait_max.min(other.wait_max),
         })
     }
 }

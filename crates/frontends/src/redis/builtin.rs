@@ -376,7 +376,7 @@ pub(super) fn database(arguments: Arguments<'_>) -> Result<u8, &'static str> {
     u8::try_from(number)
         .ok()
         .filter(|index| *index < DATABASES)
-        .ok_or("ERR DB index is out index range")
+        .ok_or("ERR DB index is out of range")
 }
 
 fn is_number(text: &[u8]) -> bool {

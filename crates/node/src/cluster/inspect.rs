@@ -312,13 +312,13 @@ impl Found {
             Outcome::Opened(_) => &mut commands.opened,
             Outcome::Called(_) => &mut commands.called,
             Outcome::Refused(_) | Outcome::BadLease(_) | Outcome::BadId(_) => &mut commands.refused,
-            Outcome::Held(true) if is_report(command) => &mut commands.reports,
+            Outcome::Held(true) if is_flush(command) => &mut commands.reports,
             Outcome::Held(false) => &mut commands.ignored,
             Outcome::Waiting(_) if !is_of_holder(command) => &mut commands.waited,
             Outcome::Held(true) | Outcome::Waiting(_) => &mut commands.holding,
             _ => &mut commands.amended,
         } += 1;
-        if is_report(command) && *outcome == Outcome::Held(true) {
+        if is_flush(command) && *outcome == Outcome::Held(true) {
             for charge in charges {
                 let totals = self.limits.entry(charge.limit).or_default();
                 totals.units = totals.units.saturating_add(charge.cost);
@@ -364,7 +364,7 @@ fn is_of_holder(command: &Command) -> bool {
     matches!(command, Command::Holder { .. })
 }
 
-fn is_report(command: &Command) -> bool {
+fn is_flush(command: &Command) -> bool {
     matches!(command, Command::Holder { step: HolderStep::Flush { .. }, .. })
 }
 
@@ -385,7 +385,7 @@ fn outcome_name(command: &Command, outcome: &Outcome) -> &'static str {
 
 /// The limits of a command, with their costs. A report has many counters of a limit, which are added up.
 fn costs(command: &Command, charges: &[Charge]) -> Vec<(LimitId, u64)> {
-    if !is_report(command) {
+    if !is_flush(command) {
         return charges.iter().map(|charge| (charge.limit, charge.cost)).collect();
     }
     let mut sums: BTreeMap<LimitId, u64> = BTreeMap::new();
@@ -437,7 +437,7 @@ mod tests {
     fn reports_count_once_and_a_check_that_waited_is_no_decision() {
         let check = Command::Check { charges: 1, id: None };
         let report = of_holder(HolderStep::Flush { seen: 0 });
-        let waiting = Outcome::Waiting(Recall { closing: 1, max_delay: Nanos::ZERO });
+        let waiting = Outcome::Waiting(Recall { closing: 1, wait_max: Nanos::ZERO });
         let allow = Decision::plain(Verdict::Allow, None, Now::default());
         let (one, three) = ([charge(1, 2)], [charge(1, 5), charge(2, 4), charge(1, 6)]);
         let log: [(Command, Outcome, &[Charge], &str); 7] = [

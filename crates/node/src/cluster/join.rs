@@ -65,7 +65,8 @@ pub(super) async fn join(
     };
     let admin = open_admin(setup, founder)?;
 
-    let served = tokio::spawn(async move { peers.serve_queries::<NodeMachine>(listener).await });
+    let served =
+        tokio::spawn(async move { peers.serve_peer_requests::<NodeMachine>(listener).await });
     let (stop, stopped) = oneshot::channel::<()>();
     let admin = tokio::spawn(admin.serve(async move {
         let _ = stopped.await;

@@ -191,7 +191,7 @@ impl Store {
             ])?;
         }
         transaction.commit()?;
-        while self.bytes()? > self.bounds.bytes / 100 * FILE_PERCENT && self.free_capacity()? {}
+        while self.bytes()? > self.bounds.bytes / 100 * FILE_PERCENT && self.drop_some_spans()? {}
         Ok(())
     }
 
@@ -258,7 +258,7 @@ impl Store {
     }
 
     /// Drops some denial spans. Returns false if there are none.
-    fn free_capacity(&self) -> rusqlite::Result<bool> {
+    fn drop_some_spans(&self) -> rusqlite::Result<bool> {
         let select = "SELECT hour, api FROM shares WHERE rare > 0 ORDER BY rare DESC, hour LIMIT 1";
         let fullest = self
             .database

@@ -181,8 +181,8 @@ impl Clock {
     }
 
     /// Notes that the process runs. Must be called about every 20 ms.
-    pub fn beat(&self) {
-        self.pauses.beat(SystemClock::raw());
+    pub fn tick(&self) {
+        self.pauses.tick(SystemClock::raw());
     }
 
     /// The earliest time at which bytes that were read at `read_at` may have arrived. That is

@@ -26,7 +26,7 @@ pub(super) struct PauseDetector {
 
 impl PauseDetector {
     /// Records a heartbeat. Only one thread may call this.
-    pub(super) fn beat(&self, raw: u64) {
+    pub(super) fn tick(&self, raw: u64) {
         let last = self.last.load(Ordering::Relaxed);
         if last != 0 && raw.saturating_sub(last) > SILENCE_NANOS {
             if !self.interrupts_catching_up(last..raw) {
@@ -37,7 +37,7 @@ impl PauseDetector {
             }
             self.caught_up.store(raw + CATCH_UP_NANOS, Ordering::Release);
         }
-        // Pairs with the load in `waited_nanos`: whoever sees this beat sees the pause before it.
+        // Pairs with the load in `waited_nanos`: whoever sees this tick sees the pause before it.
         self.last.store(raw, Ordering::Release);
     }
 
@@ -81,16 +81,16 @@ mod tests {
     fn what_waited_while_the_process_stood_still_is_old() {
         let detector = PauseDetector::default();
         assert_eq!(detector.waited_nanos(5_000 * MS), 0);
-        for beat in 1..=50 {
-            detector.beat(beat * 20 * MS);
-            assert_eq!(detector.waited_nanos(beat * 20 * MS + 19 * MS), 0);
+        for tick in 1..=50 {
+            detector.tick(tick * 20 * MS);
+            assert_eq!(detector.waited_nanos(tick * 20 * MS + 19 * MS), 0);
         }
-        // The thread that reads runs again before the one that beats, and after it.
+        // The thread that reads runs again before the one that ticks, and after it.
         assert_eq!(detector.waited_nanos(1_600 * MS), 600 * MS);
-        detector.beat(1_601 * MS);
+        detector.tick(1_601 * MS);
         assert_eq!(detector.waited_nanos(1_602 * MS), 602 * MS);
-        for beat in 1..=5 {
-            detector.beat((1_601 + beat * 20) * MS);
+        for tick in 1..=5 {
+            detector.tick((1_601 + tick * 20) * MS);
         }
         assert_eq!(detector.waited_nanos(1_702 * MS), 0);
     }
@@ -98,10 +98,10 @@ mod tests {
     #[test]
     fn a_short_pause_does_not_hide_the_long_one_before_it() {
         let detector = PauseDetector::default();
-        detector.beat(1_000 * MS);
-        detector.beat(1_600 * MS);
+        detector.tick(1_000 * MS);
+        detector.tick(1_600 * MS);
         assert_eq!(detector.waited_nanos(1_750 * MS), 750 * MS);
-        detector.beat(1_751 * MS);
+        detector.tick(1_751 * MS);
         assert_eq!(detector.waited_nanos(1_752 * MS), 752 * MS);
     }
 
@@ -109,10 +109,10 @@ mod tests {
     #[test]
     fn pauses_that_never_end_do_not_add_up() {
         let detector = PauseDetector::default();
-        detector.beat(400 * MS);
+        detector.tick(400 * MS);
         for period in 10..=30 {
-            detector.beat(period * 100 * MS);
-            detector.beat(period * 100 * MS + 20 * MS);
+            detector.tick(period * 100 * MS);
+            detector.tick(period * 100 * MS + 20 * MS);
         }
         assert_eq!(detector.waited_nanos(3_020 * MS), 100 * MS);
     }

@@ -576,7 +576,7 @@ mod tests {
     }
 
     /// Gives every text placeholder this value, and every number the value 7. Limits have no
-    /// stats.
+    /// quantities.
     struct Fixed<'a>(&'a str);
 
     impl PlaceholderValues for Fixed<'_> {

@@ -293,7 +293,7 @@ impl<T> ResolvedTree<T> {
         }
     }
 
-    /// Flattens the tree. `of` converts each value.
+    /// Flattens the tree. `convert` converts each value.
     pub(super) fn values<U>(&self, convert: &mut impl FnMut(&T) -> U) -> Values<U> {
         if let Self::Leaf(value) = self {
             return Values::Same(convert(value));

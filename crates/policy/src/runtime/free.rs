@@ -1,6 +1,6 @@
 //! Free requests: those for which a limit's `cost` is 0.
 //!
-//! Such a request only reads the counter, so that its reply has the usual stats. For the engine
+//! Such a request only reads the counter, so that its reply has the usual quantities. For the engine
 //! that is a charge of 0 units in shadow mode, which takes nothing, makes no counter and never
 //! denies. After the decision, [`Handle::show_free`] gives the reading the mode of its limit.
 

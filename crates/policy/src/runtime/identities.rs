@@ -316,7 +316,7 @@ impl Identities {
         AccountRef::decode(identity_index.accounts.get(hasher.key(value))?)
     }
 
-    /// The value of an account's attribute, and its transition on the identity index with this number.
+    /// The value of an account's attribute, and its transition in the identity index with this number.
     #[inline]
     pub(crate) fn find_with_transition(
         &self,
@@ -325,12 +325,12 @@ impl Identities {
         transitions: u64,
     ) -> (Option<&[u8]>, Option<&[u8]>) {
         let mut key = None;
-        let mut text_on = |identity_index: u64| {
+        let mut text_in = |identity_index: u64| {
             let identity_index = self.identity_indexes.get(self.position(identity_index).ok()?)?;
             let key = *key.get_or_insert_with(|| hasher.key(account));
             AccountRef::decode(identity_index.accounts.get(key)?)?.tier
         };
-        (text_on(hasher.identity_index), text_on(transitions))
+        (text_in(hasher.identity_index), text_in(transitions))
     }
 
     /// Whether any account has a transition.

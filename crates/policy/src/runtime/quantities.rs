@@ -1,4 +1,4 @@
-//! Writes the stats of a limit into headers and bodies.
+//! Writes the quantities of a limit into headers and bodies.
 
 use core::fmt::{self, Write};
 

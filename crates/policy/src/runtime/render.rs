@@ -210,7 +210,7 @@ impl Handle {
     }
 
     /// Writes the reply to a request that could not be decided. A denial has only the headers with
-    /// constant values, and no body: there are no stats to show.
+    /// constant values, and no body: there are no quantities to show.
     pub fn render_unavailable(&self, when_unavailable: WhenUnavailable, out: &mut Rendered) {
         let denied = when_unavailable == WhenUnavailable::Deny;
         out.begin(if denied { self.denial_status } else { 200 });
@@ -343,7 +343,7 @@ impl PlaceholderValues for ReplyValues<'_> {
         match placeholder {
             Placeholder::Limit(which, quantity) => {
                 let Some((limit, reading)) = self.shown(which) else {
-                    // A rule has a name, but no stats.
+                    // A rule has a name, but no quantities.
                     let has_name = (which, quantity) == (ShownLimit::Binding, Quantity::Name);
                     let rule = self.rule.filter(|_| has_name);
                     let rule = rule.and_then(|rule| self.handle.rules.get(usize::from(rule)));

@@ -61,7 +61,7 @@ impl ReplyHeader {
         denied.or(warned).or(self.always.as_ref())?.as_ref()
     }
 
-    /// Its value on a denial without stats, if it is the same for all requests.
+    /// Its value on a denial without quantities, if it is the same for all requests.
     pub(crate) fn constant_on_denial(&self) -> Option<&str> {
         self.on(Verdict::Deny, false).and_then(Template::as_text)
     }

@@ -1,9 +1,9 @@
-//! The stats of a limit that headers and bodies may show: `remaining`, `reset_epoch`, `next_s`.
+//! The quantities of a limit that headers and bodies may show: `remaining`, `reset_epoch`, `next_s`.
 
 use tollkeeper_engine::quota::Kind;
 use tollkeeper_engine::time::Nanos;
 
-/// A stat of one limit.
+/// A quantity of one limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Field {
     /// The burst of a bucket, or the units of a window.
@@ -81,7 +81,7 @@ impl Form {
 }
 
 impl Field {
-    /// The names of all stats.
+    /// The names of all quantities.
     pub(crate) const NAMES: [&str; 26] = [
         "limit",
         "remaining",
@@ -143,7 +143,7 @@ impl Field {
         }
     }
 
-    /// Why limits of this kind never have the stat. `None` if they have it.
+    /// Why limits of this kind never have the quantity. `None` if they have it.
     pub(crate) fn missing_in(self, kind: Kind) -> Option<&'static str> {
         match (self, kind) {
             (Self::Rate(_), Kind::Bucket) => None,

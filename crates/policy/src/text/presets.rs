@@ -38,7 +38,7 @@ pub(crate) enum Piece {
     Field(Field),
     /// The quota or what remains, as an integer of a structured field.
     Integer(Field),
-    /// The stat that `reset` names, or else this one.
+    /// The quantity that `reset` names, or else this one.
     Reset(Field),
     /// The name of the limit.
     Name,
@@ -263,7 +263,7 @@ pub(crate) fn preset(name: &str) -> Option<Preset> {
 }
 
 impl Preset {
-    /// Whether one of its headers can show another stat, named by `reset`.
+    /// Whether one of its headers can show another quantity, named by `reset`.
     pub(crate) fn shows_reset(&self) -> bool {
         let mut pieces = self.headers.iter().flat_map(|header| header.value);
         pieces.any(|piece| matches!(piece, Piece::Reset(_)))

@@ -44,12 +44,12 @@ impl LongDouble {
         let (whole, fraction) = digits.split_once('.').unwrap_or((digits, ""));
         // Wherever bits are lost, the lowest one is set. So no such number is taken for a tie.
         let mut bits = 0_u128;
-        let mut locations = -(fraction.len() as i32);
+        let mut scale = -(fraction.len() as i32);
         for digit in whole.chars().chain(fraction.chars()) {
             let digit = u128::from(digit.to_digit(radix)?);
             match bits >> 120 {
                 0 => bits = bits * u128::from(radix) + digit,
-                _ => (bits, locations) = (bits | u128::from(digit != 0), locations + 1),
+                _ => (bits, scale) = (bits | u128::from(digit != 0), scale + 1),
             }
         }
         let power = parse_power(power).filter(|_| whole.len() + fraction.len() > 0)?;
@@ -57,8 +57,8 @@ impl LongDouble {
             return Some(Self { is_negative, ..Self::ZERO });
         }
         let (bits, exponent) = match radix {
-            16 => (bits, power + 4 * locations),
-            _ => times_power_of_ten(bits, power + locations)?,
+            16 => (bits, power + 4 * scale),
+            _ => times_power_of_ten(bits, power + scale)?,
         };
         let number = Self::rounded(is_negative, bits, exponent);
         (EXPONENT_MIN..=EXPONENT_MAX).contains(&number.exponent).then_some(number)

@@ -121,7 +121,7 @@ impl PendingRequests {
     /// that is followed to its outcome, so this timer must.
     fn set_timer(&mut self, recall: Option<Recall>) {
         let log = self.service.log().filter(|_| self.requests.group.is_followed);
-        let held_back = Duration::from_nanos(recall.map_or(0, |recall| recall.max_delay.get()));
+        let held_back = Duration::from_nanos(recall.map_or(0, |recall| recall.wait_max.get()));
         let longest = log.map(|log| held_back + log.longest_wait());
         let left = self.answer_at.map(|at| at.saturating_sub(uptime(&self.service)));
         let wait = longest.into_iter().chain(left).min();

@@ -29,7 +29,7 @@ pub struct ChangeQueue {
     /// Whether the last write has failed.
     is_failing: AtomicBool,
     /// Whether the node has started on a full disk, and has not been able to write since.
-    waits_for_capacity: AtomicBool,
+    waits_for_disk_space: AtomicBool,
     /// Whether so many counters were set since the last snapshots that no more may be set.
     refuses_counters: AtomicBool,
     /// Every snapshot that a restart may load contains the counters set by changes up to this
@@ -133,20 +133,20 @@ impl ChangeQueue {
     }
 
     /// Refuses all changes until a write succeeds.
-    pub fn wait_for_capacity(&self) {
+    pub fn wait_for_disk_space(&self) {
         self.is_failing.store(true, Ordering::Relaxed);
-        self.waits_for_capacity.store(true, Ordering::Relaxed);
+        self.waits_for_disk_space.store(true, Ordering::Relaxed);
     }
 
     /// Whether the node has started on a full disk, and has not been able to write since.
-    pub fn waits_for_capacity(&self) -> bool {
-        self.waits_for_capacity.load(Ordering::Relaxed)
+    pub fn waits_for_disk_space(&self) -> bool {
+        self.waits_for_disk_space.load(Ordering::Relaxed)
     }
 
     /// Notes whether the whole file of changes could be written.
     pub fn note_write(&self, saved: Result<(), NotSaved>) {
         if saved.is_ok() {
-            self.waits_for_capacity.store(false, Ordering::Relaxed);
+            self.waits_for_disk_space.store(false, Ordering::Relaxed);
         }
         self.is_failing.store(saved.is_err(), Ordering::Relaxed);
     }
@@ -171,7 +171,7 @@ impl ChangeQueue {
     /// See [`NoCapacity`].
     pub fn has_capacity(&self) -> Result<(), NoCapacity> {
         match self.lock() {
-            Some(_) if self.waits_for_capacity() => Err(NoCapacity::OnDisk),
+            Some(_) if self.waits_for_disk_space() => Err(NoCapacity::OnDisk),
             Some(lock) if lock.queue.waiting.len() >= WAITING_MAX => Err(NoCapacity::InQueue),
             _ => Ok(()),
         }
@@ -189,7 +189,7 @@ impl ChangeQueue {
     /// See [`NoCapacity`].
     pub fn lock_to_set_counters(&self) -> Result<Option<ChangeLock<'_>>, NoCapacity> {
         match self.lock() {
-            Some(_) if self.waits_for_capacity() => Err(NoCapacity::OnDisk),
+            Some(_) if self.waits_for_disk_space() => Err(NoCapacity::OnDisk),
             Some(_) if self.refuses_counters.load(Ordering::Relaxed) => Err(NoCapacity::InQueue),
             Some(lock) if lock.queue.waiting.len() >= WAITING_MAX => Err(NoCapacity::InQueue),
             lock => Ok(lock),

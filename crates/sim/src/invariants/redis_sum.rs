@@ -21,7 +21,7 @@ pub(in super::super) fn check(
     now: Timestamp,
     all: &[Addition],
 ) -> Result<(), String> {
-    let stored = store.get(store.place(0, SUM), 0, SUM).map_or(0, |entry| entry.used(now));
+    let stored = store.get(store.location(0, SUM), 0, SUM).map_or(0, |entry| entry.used(now));
     let mut known: Vec<_> = all.iter().filter(|addition| addition.sum.is_some()).collect();
     known.sort_by_key(|addition| addition.sum);
     let mut called_at = 0;

@@ -37,7 +37,7 @@ impl Service {
 /// What a single node cannot save.
 fn disk_alarm(service: &Service) -> Option<&'static str> {
     let changes = service.change_queue();
-    if changes.waits_for_capacity() {
+    if changes.waits_for_disk_space() {
         Some(
             "the disk of the data directory is full, so operator changes are refused, and a restart \
              forgets new charges: make room",
