@@ -6,6 +6,14 @@
 //! for it.
 //!
 //! Callers that have no session choose a text as their id. `text_ids` remembers those.
+//!
+//! For example, if the highest number is 2,000, a repeat of 977 is recognized, and 976 is refused
+//! as stale. A session's *name* is the number that its client sends. Its *owner* stands for whoever
+//! opened it. A *permit* holds units of concurrency limits (`table/permits.rs`). Every `Timestamp`
+//! is cluster time.
+//!
+//! A *chain* is a list of limits that pay in place of each other, and each of them is a *link*
+//! (`chain.rs`).
 
 mod order;
 mod text_ids;
@@ -33,6 +41,9 @@ pub const PERMITS_MAX: usize = 256;
 
 /// The most sessions at the same time.
 pub const SESSIONS_MAX: usize = 10_000;
+
+/// At [`SESSIONS_MAX`], the owner with the most sessions loses one in this many.
+const EVICT_ONE_IN: usize = 8;
 
 /// The most bytes of a session without permits, in trees that are half empty.
 const SESSION_BYTES: u64 = 640;
@@ -77,7 +88,7 @@ impl RequestId {
 }
 
 /// Why a request id cannot be used. The request was not done now. Whether it was done before is
-/// unknown.
+/// unknown. "Caller" or "Operator" before a cause says who can remedy it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SessionError {
     /// Caller: the session does not exist, or was idle for too long.
@@ -184,7 +195,8 @@ struct SessionRecord {
 
 impl SessionRecord {
     fn bytes(&self) -> u64 {
-        // Even the smallest tree allocates space for eleven permits.
+        // Even the smallest tree allocates space for eleven permits. `PERMIT_BYTES` allows for
+        // half-empty nodes, so five more than the first permit cover that space.
         let permits = if self.permits.is_empty() { 0 } else { self.permits.len() as u64 + 5 };
         SESSION_BYTES + permits * PERMIT_BYTES + size_of_val(&*self.payers) as u64
     }
@@ -195,7 +207,7 @@ impl SessionRecord {
     }
 
     /// Moves the window up to `number`. Numbers that leave the window are forgotten.
-    fn reach(&mut self, number: u64) {
+    fn advance_window(&mut self, number: u64) {
         if number <= self.highest {
             return;
         }
@@ -235,7 +247,7 @@ impl SessionRecord {
 
     /// Marks a number that is in the window, or above it, as done.
     fn mark_done(&mut self, number: u64, permit: Option<GivenPermit>) {
-        self.reach(number);
+        self.advance_window(number);
         let (word, bit) = done_bit(number);
         self.done[word] |= 1 << bit;
 
@@ -369,7 +381,7 @@ impl Sessions {
         };
 
         // The loop above has removed the first session of the eighth.
-        for _ in 1..sessions.div_ceil(8) {
+        for _ in 1..sessions.div_ceil(EVICT_ONE_IN) {
             while let Some(first) = self.order.first_of(owner) {
                 if self.remove_or_rerank(first) {
                     break;
@@ -378,8 +390,8 @@ impl Sessions {
         }
     }
 
-    /// Removes a session, or corrects its rank in the order if that is outdated. Returns whether
-    /// it was removed.
+    /// Removes a session, or corrects its rank in the order if that is outdated. `true`: the
+    /// session is gone. `false`: it only moved back, so the caller must pick a session again.
     fn remove_or_rerank(&mut self, name: u64) -> bool {
         let Some(session) = self.sessions.get_mut(&name) else { return true };
         let rank = EvictionRank { remembers: session.highest > 0, used_at: session.used_at, name };

@@ -8,6 +8,16 @@
 //!
 //! A narrow value is the TAT modulo 2^61 ticks, which is 8.1 years. It stands for the one TAT that
 //! is at most [`NARROW_PAST`] ago. So in the first seven years it is simply the TAT.
+//!
+//! For example, at 10 units a second with a burst of 5, a unit comes back in 100 ms. A charge of 3
+//! on a full bucket puts the TAT 300 ms ahead. Another 3 would put it 600 ms ahead, more than the
+//! burst's 500 ms, so they fit only 100 ms later. The table's *horizon* (`table/horizon.rs`) keeps
+//! narrow values readable.
+//!
+//! A *narrow* counter fits its slot's state word, and a *wide* one has memory beside the slot
+//! (`kinds/mod.rs`). A counter is *fresh* if nothing is charged on it, so that it equals a missing
+//! one. *Debt* is usage above the quota. An *overrun* charges units that were used already, even
+//! into debt.
 
 use crate::time::{Nanos, Now, Timestamp};
 
@@ -99,7 +109,7 @@ impl Bucket {
         self.ticks_per_ns == Self::ticks_per_ns_of(cell)
     }
 
-    /// The bucket's generation, as a rate or as a hash.
+    /// The bucket's generation, as a rate if `as_rate`, and otherwise as a hash (`generation.rs`).
     #[inline]
     pub(crate) const fn generation(&self, as_rate: bool) -> Generation {
         if as_rate { self.rate } else { self.hash }
@@ -249,7 +259,7 @@ impl Bucket {
 
     /// The backlog after units were added that nobody could refuse. Debt is at most one burst.
     pub(super) fn with_debt(&self, backlog: u128, units: u64) -> u128 {
-        let deepest = self.ticks(self.burst) * 2;
+        let deepest = self.ticks(self.burst) * u128::from(super::DEBT_FACTOR);
         backlog.max(backlog.saturating_add(self.ticks(units)).min(deepest))
     }
 

@@ -2,6 +2,13 @@
 //!
 //! The engine knows no calendar. Every charge brings the boundaries of the current window and the
 //! end of the next one. The counter holds when its window opened, and the units used in it.
+//!
+//! A charge is *resolved* when a node computes these boundaries for it. `opened`, `opens` and
+//! `ends` are seconds since the epoch (UTC).
+//!
+//! A *narrow* counter fits its slot's state word, and a *wide* one has memory beside the slot
+//! (`kinds/mod.rs`). A counter is *fresh* if nothing is charged on it, so that it equals a missing
+//! one.
 
 use crate::time::{Nanos, Now, SECOND, UtcTime};
 
@@ -79,6 +86,8 @@ const OPENINGS_APART: u64 = 20 * 3600;
 /// opened, up to the year 2225.
 const COUNT_BITS: u32 = 34;
 
+const MINUTE_SECS: u64 = 60;
+
 impl Calendar {
     /// The numbers are in the ranges that `Quota::calendar` checks.
     pub(crate) fn new(units: u64, period: Period, at: Boundaries) -> Self {
@@ -118,7 +127,8 @@ impl Calendar {
         now.calendar() >= utc(self.at.next_ends_at)
     }
 
-    /// Whether the charge was resolved at about `now`, and not before the clock was set.
+    /// Whether the charge was resolved at about `now`, and not before the clock was set. Its first
+    /// window may open up to 60 seconds after `now`.
     pub fn is_for(&self, now: Now) -> bool {
         !self.is_stale(now) && utc(self.at.opens_at.saturating_sub(60)) <= now.calendar()
     }
@@ -193,7 +203,7 @@ impl Calendar {
 
     #[inline]
     pub(super) fn window_narrow(&self, value: u64, now: Now) -> WindowState {
-        let opened = (value >> COUNT_BITS) * 60;
+        let opened = (value >> COUNT_BITS) * MINUTE_SECS;
         let used = value & ((1 << COUNT_BITS) - 1);
         self.window(opened, used, now)
     }
@@ -205,8 +215,8 @@ impl Calendar {
 
     #[inline]
     pub(super) fn narrow(&self, used: u64, opened: u64) -> Option<u64> {
-        let fits = self.is_narrow() && used < 1 << COUNT_BITS && opened.is_multiple_of(60);
-        let minute = opened / 60;
+        let fits = self.is_narrow() && used < 1 << COUNT_BITS && opened.is_multiple_of(MINUTE_SECS);
+        let minute = opened / MINUTE_SECS;
         (fits && minute < 1 << (VALUE_BITS - COUNT_BITS)).then_some((minute << COUNT_BITS) | used)
     }
 
@@ -216,8 +226,8 @@ impl Calendar {
 
     /// Moves a narrow counter to the window at `now`, if its own is later.
     pub(crate) fn narrow_moved_back(value: u64, now: Now) -> u64 {
-        let opened = Self::moved_back((value >> COUNT_BITS) * 60, now);
-        (opened / 60) << COUNT_BITS | value & ((1 << COUNT_BITS) - 1)
+        let opened = Self::moved_back((value >> COUNT_BITS) * MINUTE_SECS, now);
+        (opened / MINUTE_SECS) << COUNT_BITS | value & ((1 << COUNT_BITS) - 1)
     }
 
     /// Moves a wide counter to the window at `now`, if its own is later.
@@ -232,14 +242,14 @@ impl Calendar {
     /// until one opens [`OPENINGS_APART`] later. So if it has opened that long before the next
     /// minute, it counts for the window at `now` and for no later one, in any zone and period.
     fn moved_back(opened: u64, now: Now) -> u64 {
-        let next_minute = (now.calendar().as_nanos() / SECOND / 60 + 1) * 60;
+        let next_minute = (now.calendar().as_nanos() / SECOND / MINUTE_SECS + 1) * MINUTE_SECS;
         if opened < next_minute { opened } else { next_minute.saturating_sub(OPENINGS_APART) }
     }
 
     /// Whether a narrow counter's window has ended at `now` for certain. No window is longer than
     /// `longest`.
     pub(crate) fn narrow_is_fresh(value: u64, longest: Nanos, now: Now) -> bool {
-        Self::is_over((value >> COUNT_BITS) * 60, longest.get(), now)
+        Self::is_over((value >> COUNT_BITS) * MINUTE_SECS, longest.get(), now)
     }
 
     /// Whether a wide counter's window has ended at `now` for certain.

@@ -7,7 +7,7 @@ pub struct Cap {
 }
 
 impl Cap {
-    /// The number is in the range that `Quota::cap` checks.
+    /// `Quota::cap` has checked that `units` is in `1..=UNITS_MAX`.
     pub(crate) const fn new(units: u64) -> Self {
         Self { units }
     }

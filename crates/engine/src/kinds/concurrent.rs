@@ -1,5 +1,8 @@
 //! Concurrency: clients hold at most N units at the same time, by permits. A permit expires unless
 //! the client renews it. So the units of a client that has disappeared become free by themselves.
+//!
+//! An allowed check gets a *permit* for its units, which lasts for the *lease*. This file has only
+//! the quota. `table/permits.rs` keeps the permits.
 
 use crate::time::Nanos;
 
@@ -11,7 +14,8 @@ pub struct Concurrent {
 }
 
 impl Concurrent {
-    /// The caller, `Quota::concurrent`, has checked the numbers.
+    /// The caller, `Quota::concurrent`, has checked that `units` is in `1..=UNITS_MAX` (2^53), and
+    /// `lease` in `WINDOW_MIN..=WINDOW_MAX` (1 ms to 366 days).
     pub(crate) const fn new(units: u64, lease: Nanos) -> Self {
         Self { units, lease_ns: lease.get() }
     }

@@ -4,6 +4,13 @@
 //! the clock, it holds the window's number since the epoch. If the first charge opens a window, it
 //! holds the time of that charge. This takes more bits than a narrow value has, so such counters
 //! are always wide.
+//!
+//! So `opened` is a window's number (its *ordinal*) with `Align::Clock`, and nanoseconds of cluster
+//! time with `Align::First`.
+//!
+//! A *narrow* counter fits its slot's state word, and a *wide* one has memory beside the slot
+//! (`kinds/mod.rs`). A counter is *fresh* if nothing is charged on it, so that it equals a missing
+//! one.
 
 use crate::time::{Nanos, Now};
 
@@ -34,7 +41,8 @@ pub struct Fixed {
 }
 
 impl Fixed {
-    /// The caller, `Quota::fixed`, has checked the numbers.
+    /// The caller, `Quota::fixed`, has checked that `units` is in `1..=UNITS_MAX` or unlimited, and
+    /// `window` in `WINDOW_MIN..=WINDOW_MAX`.
     pub(crate) fn new(units: u64, window: Nanos, align: Align) -> Self {
         let count_bits = Self::count_bits(window.get());
         let is_narrow = align == Align::Clock && (units == UNLIMITED || units < 1 << count_bits);

@@ -16,6 +16,13 @@
 //! hours, of whole minutes up to 53 days, of whole seconds up to 64 hours, and of whole
 //! milliseconds up to 233 s. For other windows, the units used may come out two millionths too
 //! high.
+//!
+//! A *tick* is the fraction of a nanosecond in which a bucket counts time (`bucket.rs`). At one
+//! unit a second, a unit takes 9 × 10^9 ticks, so a = 9, b = 9 and c = 4. An *inline* bucket gets
+//! its quota from the request instead of the policy.
+//!
+//! A *narrow* counter fits its slot's state word, and a *wide* one has memory beside the slot
+//! (`kinds/mod.rs`).
 
 const HASH_BITS: u32 = 24;
 const IS_RATE: u32 = 1 << 31;

@@ -10,7 +10,7 @@ pub struct Level {
 }
 
 impl Level {
-    /// The number is in the range that `Quota::level` checks.
+    /// `Quota::level` has checked that `units` is in `1..=UNITS_MAX` or unlimited.
     pub(crate) const fn new(units: u64) -> Self {
         Self { units }
     }

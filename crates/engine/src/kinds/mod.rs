@@ -8,6 +8,12 @@
 //!
 //! All arithmetic is on integers. A rate is the exact ratio of units to window, not a rounded
 //! interval.
+//!
+//! A [`Fill`] says how much of a counter is used at one time. A bucket is called *full* when
+//! nothing is used. An *amendment* changes a counter outside a check (`amend.rs`).
+//!
+//! A counter is *fresh* if nothing is charged on it, so that it equals a missing one. *Debt* is
+//! usage above the quota. An *overrun* charges units that were used already, even into debt.
 
 mod bucket;
 mod calendar;
@@ -46,6 +52,10 @@ pub const UNLIMITED: u64 = u64::MAX;
 
 /// An overrun takes no counter beyond this many units. That is 128 times the largest quota.
 pub(crate) const USED_MAX: u64 = 1 << 60;
+
+/// An amendment takes a counter to at most this many times its quota: the quota itself, and as much
+/// again in debt. Only an overrun, or setting a level, goes further.
+pub(crate) const DEBT_FACTOR: u64 = 2;
 
 /// A number of units as people and JSON read it: `None` if there is no limit.
 pub fn finite(units: u64) -> Option<u64> {
@@ -381,7 +391,7 @@ impl Quota {
         now: Now,
     ) -> Fill {
         let full = self.limit();
-        let deepest = full.saturating_mul(2);
+        let deepest = full.saturating_mul(DEBT_FACTOR);
         match (self, fill, amend) {
             (_, _, Amend::AddCost) => self.amended(fill, Amend::Add(cost), cost, skipped, now),
             (_, _, Amend::Late(at)) => {
@@ -493,7 +503,7 @@ impl Quota {
     }
 
     /// The fill after a refund of up to `units` of an earlier charge. Only units that still count
-    /// come back. Other requests may have taken the others again.
+    /// come back. Other requests may have taken the units that no longer count.
     ///
     /// If the charge does not know its window, `skipped` is how far wall time has skipped since.
     pub(crate) fn refunded(

@@ -10,6 +10,11 @@
 //!
 //! A *lockout* is a sliding window with a block. The charge that takes the last unit moves all
 //! units to the time at which the block ends, so the counter needs no other state.
+//!
+//! A *block* is a time in which no unit comes back. The counts form a *ring*, in which a sub-window
+//! has three numbers: its `ordinal` since the instance began, its `index` in memory, and its `step`
+//! from the oldest. If the newest ordinal is 100, the oldest is 25, and ordinal 80 has index 4 and
+//! step 55.
 
 use crate::sync::{AtomicU64, Ordering};
 use crate::time::{Nanos, Now, Timestamp};

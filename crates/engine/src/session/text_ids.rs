@@ -5,6 +5,12 @@
 //! the principal with the most ids of checks loses its oldest one: that id is *displaced*. So a
 //! principal's flood shortens only the lifetime of its own ids. The id of an adjustment is never
 //! displaced. A new one is refused instead.
+//!
+//! A *principal* is the identity of a caller. Only its 16-bit hash, the *owner*, is kept.
+//! Principals with equal hashes share a queue, so they can displace each other's ids, but their ids
+//! stay distinct. An *adjustment* changes the used units by a number that a caller has named
+//! (`amend.rs`). A *try* is one sending of a request, and a *repeat* is a try that is allowed
+//! without a charge because an earlier one has paid. Every `Timestamp` is cluster time.
 
 mod saved;
 
@@ -31,6 +37,12 @@ const RESERVE_PERCENT: u64 = 1;
 /// The bytes that an id takes in its two trees.
 const ID_BYTES: u64 = 144;
 
+/// The bytes that are counted for a [`Rare`].
+const RARE_BYTES: u64 = 64;
+
+/// The bytes that are counted for each entry of [`Rare::adjusted`].
+const ADJUSTED_BYTES: u64 = 56;
+
 /// The most ids that one call of [`TextIds::expire`] forgets.
 const EXPIRIES_MAX: usize = 4096;
 
@@ -53,7 +65,7 @@ type Name = [u8; 12];
 pub struct TextId {
     /// A keyed hash of principal, API and text.
     pub name: Name,
-    /// A keyed hash of the request.
+    /// A keyed hash of the request. It tells a repeat from another request with the same text.
     pub request: u32,
     /// For how many seconds it is remembered.
     pub lasts: u32,
@@ -142,7 +154,11 @@ impl Record {
     fn bytes(&self) -> u64 {
         // Fixed numbers, because replicas that other compilers have built must displace the same
         // ids.
-        ID_BYTES + self.rare.as_ref().map_or(0, |rare| 64 + 56 * rare.adjusted.len() as u64)
+        ID_BYTES
+            + self
+                .rare
+                .as_ref()
+                .map_or(0, |rare| RARE_BYTES + ADJUSTED_BYTES * rare.adjusted.len() as u64)
     }
 
     fn hash(&self, name: Name) -> u64 {
@@ -192,7 +208,7 @@ impl From<SavedTextIds> for TextIds {
     fn from(saved: SavedTextIds) -> Self {
         let mut ids = Self::default();
         for (name, record) in saved.records() {
-            ids.enter(*name, record);
+            ids.enqueue(*name, record);
         }
         Self { saved, ..ids }
     }
@@ -330,7 +346,8 @@ impl TextIds {
         });
     }
 
-    /// Takes back one allow. If that was the only one, it forgets the id and returns what was done.
+    /// Takes back one allow: that of a repeat if `is_repeat`, and otherwise that of the first try.
+    /// If that was the only one, it forgets the id and returns what was done.
     ///
     /// # Errors
     /// The id is gone, so nobody knows whether a repeat was allowed.
@@ -344,6 +361,7 @@ impl TextIds {
         let is_revoked =
             !is_repeat || self.saved.get(id.name).is_some_and(|record| record.is_revoked);
 
+        // The charge stays as long as the allow of a repeat or of the first try stands.
         if repeats > 0 || !is_revoked {
             self.change(id, |record| {
                 record.repeats = repeats;
@@ -390,12 +408,12 @@ impl TextIds {
     }
 
     fn insert(&mut self, name: Name, record: Record) {
-        self.enter(name, &record);
+        self.enqueue(name, &record);
         self.saved.insert(name, record);
     }
 
     /// Adds a record to the queues and the sums.
-    fn enter(&mut self, name: Name, record: &Record) {
+    fn enqueue(&mut self, name: Name, record: &Record) {
         let queue = self.queues[record.queue_index()].entry(record.owner).or_default();
         let is_new = queue.by_end.insert((record.ends_at(), name));
         debug_assert!(is_new, "each record is queued once");

@@ -1,7 +1,27 @@
-//! The way that waits: locks all counters of a command in the order of their keys, and then checks,
+//! Locks all counters of a command in the order of their keys, and then checks,
 //! reads or amends them at one time.
 //!
-//! A *link* is one limit of a chain. Only the links that [`chain::choose`] picks pay for a request.
+//! This is *the way that waits* for other threads' locks, and it can decide any check. The faster
+//! ways in `several.rs` and `wide.rs` give up when they meet a lock. `check.rs` chooses the way.
+//!
+//! A charge's cost leads to four amounts. For a cost of 5:
+//!
+//! | amount | meaning | usual limit | charged by reports | allows debt |
+//! | --- | --- | --- | --- | --- |
+//! | `needed` | must be left for the check to pass | 5 | 5 | 1 |
+//! | `taken` | is charged if the check is allowed | 5 | 0 | 0 |
+//! | `owed` | is charged whatever the verdict | 0 | 0 | 5 |
+//!
+//! The fourth, `paid`, is for chains: 5 on the link that [`chain::choose`] picks, 0 on the others.
+//!
+//! Charges and readings are in the caller's order, and `charge_index` and `first` count in it.
+//! Counters are in key order, each once, and `index` counts in that.
+//!
+//! A *chain* is a list of limits that pay in place of each other, and each of them is a *link*
+//! (`chain.rs`). A *share* is the part of a permit that holds units of one concurrency limit
+//! (`permits.rs`). A *fill* says how much of a counter is used at one time (`kinds/mod.rs`). A
+//! *denial* is a limit's verdict. A *refusal* is an error: no verdict was reached, as when the
+//! table is full (`decision.rs`).
 
 use alloc::vec::Vec;
 
@@ -21,6 +41,18 @@ use super::permits::Grant;
 use super::slot::{SlotId, SnapshotTag};
 use super::{Pinned, Stamp};
 
+const _: () = assert!(CHARGES_MAX <= u64::BITS as usize, "a mask has one bit for each charge");
+
+/// Why counters are read without being charged.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ReadPurpose {
+    /// A real check that is expected to be denied. It may remove permits that have expired, and
+    /// convert buckets whose quota has changed.
+    Check,
+    /// A peek, which must change nothing: replicas that answer different peeks must stay equal.
+    Peek,
+}
+
 impl Pinned<'_> {
     /// Locks the counters that exist, and reads all of them at the time after the last lock. So the
     /// waits of all limits begin at the same moment.
@@ -29,27 +61,23 @@ impl Pinned<'_> {
         charges: &[Charge],
         stamp: &mut Stamp<F>,
         readings: &mut Vec<Reading>,
-        catches_up: bool,
+        purpose: ReadPurpose,
     ) -> Result<(), Refusal> {
         readings.clear();
         readings.extend(charges.iter().map(first_reading));
 
-        self.with_all_locked::<CHARGES_MAX, _, _>(
-            charges,
-            stamp,
-            |_, _| false,
-            |counters| {
-                if catches_up {
-                    counters.catch_up();
-                }
-                for index in 0..counters.len() {
-                    let fill = counters.fill(index);
-                    let fits = counters.charge(index).fits(fill, counters.costs[index]);
-                    counters.set_readings(readings, index, fill, fits);
-                }
-                Ok(())
-            },
-        )
+        let never_inserts = |_: &Charge, _| false;
+        self.with_all_locked::<CHARGES_MAX, _, _>(charges, stamp, never_inserts, |counters| {
+            if purpose == ReadPurpose::Check {
+                counters.catch_up();
+            }
+            for index in 0..counters.len() {
+                let fill = counters.fill(index);
+                let fits = counters.charge(index).fits(fill, counters.costs[index]);
+                counters.set_readings(readings, index, fill, fits);
+            }
+            Ok(())
+        })
     }
 
     /// Changes each charge's counter by `amend`. A counter that occurs several times is changed
@@ -103,10 +131,12 @@ impl Pinned<'_> {
             |counters| {
                 counters.catch_up();
                 let skipped = skipped(counters.now);
+                // No limit can deny an amendment.
+                let fits = true;
                 if amend.is_adjustment() {
                     before.extend_from_slice(readings);
                     for index in 0..counters.len() {
-                        counters.set_readings(before, index, counters.fill(index), true);
+                        counters.set_readings(before, index, counters.fill(index), fits);
                     }
                 }
 
@@ -117,7 +147,7 @@ impl Pinned<'_> {
                         Some(_) => counters.change(index, CounterChange::Amend(amend, skipped)),
                         None => counters.fill(index),
                     };
-                    counters.set_readings(readings, index, fill, true);
+                    counters.set_readings(readings, index, fill, fits);
                 }
                 Ok((counters.len(), counters.now))
             },
@@ -138,14 +168,15 @@ impl Pinned<'_> {
         debug_assert_eq!(readings.len(), charges.len(), "each charge has a reading");
 
         let has_choice = chain::has_choice(charges);
-        // A link gets a counter only once it is known to pay, so the others need no capacity.
-        // `payers` has one bit for each charge that is known to pay. Each further round sets at
-        // least one more.
+        // A link gets a counter only once it is known to pay, so links that do not pay need no
+        // capacity. `payers` has one bit for each charge that is known to pay. Each further round
+        // sets at least one more.
         let mut payers = 0_u64;
         let (permit, delay) = loop {
             let is_charged = |charge: &Charge, cost| match charge.on {
-                ChargeOn::Link(_) if has_choice => (0..charges.len()).any(|index| {
-                    payers >> index & 1 == 1 && chain::have_one_counter(&charges[index], charge)
+                ChargeOn::Link(_) if has_choice => (0..charges.len()).any(|charge_index| {
+                    let pays = payers >> charge_index & 1 == 1;
+                    pays && chain::have_one_counter(&charges[charge_index], charge)
                 }),
                 _ => taken(charge, cost) > 0 || owed(charges, charge) > 0,
             };
@@ -156,6 +187,8 @@ impl Pinned<'_> {
             }
         };
 
+        // Callers help growing shards before the check. A permit has inserted further slots, for
+        // its shares, and no thread may help while it holds a lock. So help once more now.
         if permit.is_some() {
             self.help_moves(charges);
         }
@@ -255,7 +288,7 @@ struct LockedCounters<'a, 'g, const N: usize> {
     order: &'a [usize],
     /// Whether several charges are on one counter.
     has_duplicates: bool,
-    /// For each counter, the sum of its charges' costs.
+    /// For each counter, the units that its charges need together: see [`total_cost`].
     costs: &'a [u64; N],
     counters: &'a mut [Option<LockedCounter<'g>>; N],
     snapshot: SnapshotTag,
@@ -282,10 +315,11 @@ impl<'a, 'g, const N: usize> LockedCounters<'a, 'g, N> {
         self.catch_up();
         let absent = if has_choice { self.choose_links(readings) } else { 0 };
 
-        // Read all other counters, and decide.
+        // Read the counters that `choose_links` has not read, and decide.
         let mut allow = readings.iter().all(Reading::passes);
         let mut delay = Nanos::ZERO;
         let mut seen = [(Fill::Stateless, false); N];
+        // Only the first `share_count` entries are read. `INLINE` merely fills the array.
         let mut share_limits = [LimitId::INLINE; N];
         let mut share_count = 0;
         for (index, seen) in seen.iter_mut().enumerate().take(self.len()) {
@@ -348,7 +382,8 @@ impl<'a, 'g, const N: usize> LockedCounters<'a, 'g, N> {
     ) -> Fill {
         let charge = self.charge(index);
         let cost = self.costs[index];
-        match (allow && fits, charge.on) {
+        let is_admitted = allow && fits;
+        match (is_admitted, charge.on) {
             (_, ChargeOn::Debt) => match owed(self.charges, charge) {
                 0 => fill,
                 units => self.change(index, CounterChange::Overrun(units)),
@@ -358,7 +393,7 @@ impl<'a, 'g, const N: usize> LockedCounters<'a, 'g, N> {
                 self.change(index, CounterChange::ChargeAfter(cost, delay))
             }
             (true, _) => match grant {
-                Some(grant) if self.grants_permit(index, true) => self.grant(index, grant),
+                Some(grant) if self.grants_permit(index, fits) => self.grant(index, grant),
                 _ => self.change(index, CounterChange::Charge(cost)),
             },
             (false, ChargeOn::Always) => self.change(index, CounterChange::Saturate(cost)),
@@ -494,6 +529,7 @@ fn charge_to_amend(charge: &Charge, amend: Amend) -> Option<Charge> {
     }
 
     let cost = if matches!(amend, Amend::AddCost | Amend::Late(_)) { charge.cost } else { 0 };
+    // A report comes as `AddCost`. It empties the counters whose charges say `ChargeOn::Clear`.
     let clears = amend == Amend::AddCost && charge.on == ChargeOn::Clear;
     let on = if clears { charge.on } else { ChargeOn::default() };
     Some(Charge { cost, on, ..*charge })
@@ -513,7 +549,7 @@ fn owed(charges: &[Charge], target: &Charge) -> u64 {
 /// everywhere, so that two checks never wait for each other.
 fn first_charges_by_key<'a>(charges: &[Charge], order: &'a mut [usize]) -> &'a [usize] {
     let mut len = 0;
-    for (index, charge) in charges.iter().enumerate() {
+    for (charge_index, charge) in charges.iter().enumerate() {
         if charge.quota.storage() == CounterStorage::None {
             continue;
         }
@@ -525,7 +561,7 @@ fn first_charges_by_key<'a>(charges: &[Charge], order: &'a mut [usize]) -> &'a [
         }
 
         order.copy_within(position..len, position + 1);
-        order[position] = index;
+        order[position] = charge_index;
         len += 1;
     }
 

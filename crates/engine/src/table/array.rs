@@ -4,6 +4,10 @@
 //! vacant slot. A claimed slot stays claimed as long as the array lives. So a search path never
 //! gets shorter, and all inserts of one key meet at the same vacant slot: a key has one slot in an
 //! array, or none. ("Key" means a [`SlotId`] here: the key with the kind of its counter.)
+//!
+//! A slot is *vacant* until an insert *claims* it, *live* while it has a counter, and *dead* once
+//! that is removed (`slot.rs`). A move to the next array *seals* vacant slots against inserts
+//! (`grow.rs`).
 
 use alloc::sync::Arc;
 

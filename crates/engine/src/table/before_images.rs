@@ -23,6 +23,15 @@
 //! This read is relaxed. That is enough: a thread that has seen any change from after the instant
 //! has also seen the lists opened, by the same chain of release and acquire. A thread that has seen
 //! none may charge as if before the instant, and the snapshot waits for it in step 4.
+//!
+//! A *tag* is a number from 1 to 15 that tells a snapshot from earlier ones (`slot.rs`). A *void*
+//! snapshot lacks a before-image, and must be discarded.
+//!
+//! A thread is *in the table* while it holds an epoch guard, as a `Pinned` does (`mod.rs`). A
+//! *cell* holds the four numbers of a wide counter (`cells.rs`), and a *ring* the counts of a
+//! sliding window (`rings.rs`). A *share* is the part of a permit that holds units of one
+//! concurrency limit (`permits.rs`). A `Link` is a record's number plus one, so that zero can mean
+//! none (`shares.rs`).
 
 use alloc::boxed::Box;
 
@@ -33,7 +42,7 @@ use super::Table;
 use super::cells::CellPool;
 use super::pool::{Piece, Pool};
 use super::rings::Rings;
-use super::shares::{Link, Shares};
+use super::shares::{Link, NO_LINK, Shares};
 use super::slot::{Contents, Meta, Payload, SnapshotTag};
 
 /// A shard's before-images for the snapshot that has yet to read this shard. The low half of the
@@ -74,8 +83,8 @@ impl BeforeImageList {
     /// Empties the list, which stays open. Returns the newest image, as [`BeforeImageList::close`].
     pub(super) fn take(&self) -> Link {
         // Checks read this cache line, so write to it only if there is an image.
-        if self.0.load(Ordering::Relaxed) as Link == 0 {
-            return 0;
+        if self.0.load(Ordering::Relaxed) as Link == NO_LINK {
+            return NO_LINK;
         }
         // Acquire as in `close`.
         self.0.fetch_and(!u64::from(Link::MAX), Ordering::AcqRel) as Link

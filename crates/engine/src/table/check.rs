@@ -16,6 +16,16 @@
 //! delays, chains, lockouts, a new counter that is wide or beside others, a bucket whose quota has
 //! changed, a counter that a snapshot has yet to read, and a wide counter or one of several that
 //! another thread has locked.
+//!
+//! A request's *turn* is the time at which it may start, if its limit delays requests instead of
+//! denying them (`turn.rs`).
+//!
+//! A *narrow* counter fits its slot's state word, and a *wide* one has memory beside the slot
+//! (`kinds/mod.rs`). A counter is *fresh* if nothing is charged on it, so that it equals a missing
+//! one. A *chain* is a list of limits that pay in place of each other, and each of them is a *link*
+//! (`chain.rs`). A *fill* says how much of a counter is used at one time (`kinds/mod.rs`). A
+//! *denial* is a limit's verdict. A *refusal* is an error: no verdict was reached, as when the
+//! table is full (`decision.rs`).
 
 use alloc::vec::Vec;
 
@@ -28,6 +38,7 @@ use crate::sync::SpinWait;
 use crate::time::{Nanos, Now};
 use crate::turn::MaxDelay;
 
+use super::all_locked::ReadPurpose;
 use super::shard::{KeySlot, Search, Shard};
 use super::slot::{Payload, Slot, SlotId, Word, WordState};
 use super::{Pinned, Stamp};
@@ -82,11 +93,16 @@ impl Pinned<'_> {
         let Quota::Bucket(bucket) = &charge.quota else { return None };
         // Buckets that delay are left out, so that the others do not pay for copying a maximum
         // delay.
-        let is_plain = matches!(charge.on, ChargeOn::Allow | ChargeOn::Always);
-        if !bucket.is_narrow() || !is_plain || charge.cost == 0 || charge.cost > bucket.burst() {
+        let is_charged_at_once = matches!(charge.on, ChargeOn::Allow | ChargeOn::Always);
+        if !bucket.is_narrow() || !is_charged_at_once {
+            return None;
+        }
+        // A cost of zero must write nothing, and one above the burst could overflow the ticks.
+        if charge.cost == 0 || charge.cost > bucket.burst() {
             return None;
         }
 
+        // The error is dropped, because `check_one_slow` moves the horizon.
         self.table.within_horizon(now).ok()?;
         let shard = self.table.shard(charge.key);
         let (slot, from) = self.existing_narrow(shard, charge)?;
@@ -113,6 +129,7 @@ impl Pinned<'_> {
             return None;
         }
 
+        // The error is dropped, because `check_one_slow` tests both conditions again.
         self.table.within_horizon(now).and(within_window(charge, now)).ok()?;
         let shard = self.table.shard(charge.key);
         if charge.quota.is_wide() {
@@ -268,7 +285,7 @@ impl Pinned<'_> {
         let is_denied = charges.iter().any(|charge| self.surely_denies(charge, stamp.now()))
             && !charges.iter().any(Charge::counts_denials);
         if charges.is_empty() || is_denied {
-            let decision = self.read_all(charges, stamp, readings, true)?;
+            let decision = self.read_all(charges, stamp, readings, ReadPurpose::Check)?;
             if decision.verdict == Verdict::Deny || charges.is_empty() {
                 return Ok(decision);
             }
@@ -330,11 +347,12 @@ impl Pinned<'_> {
         stamp: &mut Stamp<F>,
         readings: &mut Vec<Reading>,
     ) -> Result<Decision, Refusal> {
-        self.read_all(charges, stamp, readings, false)
+        self.read_all(charges, stamp, readings, ReadPurpose::Peek)
     }
 
     /// The charges of a check that may need capacity now, each with its index. This leaves out only
-    /// the links of a chain that would be on standby.
+    /// the links of a chain that would not pay. If the peek fails, the payers are unknown, so no
+    /// charge is left out.
     pub fn needing_capacity<'c>(
         &self,
         charges: &'c [Charge],
@@ -354,21 +372,19 @@ impl Pinned<'_> {
 
     /// Reads all limits as of the same time and decides, without charging.
     ///
-    /// With `catches_up` this is a real check that is going to be denied. It may remove permits
-    /// that have expired, and convert buckets whose quota has changed. Without it this is a peek,
-    /// which must change nothing: replicas that answer different peeks must stay equal.
+    /// `purpose` says whether counters may be brought up to date on the way.
     fn read_all<F: FnMut() -> Now>(
         &self,
         charges: &[Charge],
         stamp: &mut Stamp<F>,
         readings: &mut Vec<Reading>,
-        catches_up: bool,
+        purpose: ReadPurpose,
     ) -> Result<Decision, Refusal> {
         self.table.within_horizon(stamp.now())?;
         within_charges(charges)?;
 
         if !self.read_unlocked(charges, stamp.now(), readings)? {
-            self.read_locked(charges, stamp, readings, catches_up)?;
+            self.read_locked(charges, stamp, readings, purpose)?;
         }
         if chain::has_choice(charges) {
             chain::choose(charges, readings);
@@ -651,10 +667,11 @@ pub(super) fn total_cost(charges: &[Charge], target: &Charge) -> Result<u64, Ref
     let mut cost = 0_u64;
     for charge in charges.iter().filter(shares_counter) {
         let are_links = charge.on.link().is_some() && target.on.link().is_some();
-        if charge.quota != target.quota
-            || charge.effect != target.effect
-            || charge.on != target.on && !are_links
-        {
+        if charge.quota != target.quota || charge.effect != target.effect {
+            return Err(Refusal::UnlikeQuotas);
+        }
+        // Links on one counter may differ in their chain and rank.
+        if charge.on != target.on && !are_links {
             return Err(Refusal::UnlikeQuotas);
         }
         cost = if are_links { target.cost } else { cost.saturating_add(charge.cost) };

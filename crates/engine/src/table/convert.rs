@@ -3,11 +3,22 @@
 //! | the bucket | what it keeps |
 //! | --- | --- |
 //! | of a policy | the units used, also if they are more than the new burst |
-//! | inline, as in redis-cell | the time at which it is full, but at most one full refill from now |
+//! | inline, as in redis-cell | the time at which it is full, at most one full refill from now |
 //!
 //! The second rule also holds for all buckets while a cluster has a member that knows only this
 //! rule. And it holds for a counter that was last charged under it, because its [`Generation`] does
 //! not tell the old rate.
+//!
+//! For example, 30 units are used of 60 a minute, and the quota becomes 120 a minute. By the first
+//! rule 30 stay used, and are back in 15 s. By the second the bucket is still full in 30 s, so 60
+//! count as used.
+//!
+//! An *inline* limit comes with the request instead of the policy. A *backlog* is the time until a
+//! bucket is full, in fractions of a nanosecond called *ticks* (`kinds/bucket.rs`).
+//!
+//! A bucket's *generation* tells by which quota it was last charged (`kinds/generation.rs`). A
+//! *narrow* counter fits its slot's state word, and a *wide* one has memory beside the slot
+//! (`kinds/mod.rs`).
 
 use alloc::collections::BTreeMap;
 
@@ -60,7 +71,8 @@ impl Table {
 
         let mut known = BTreeMap::new();
         for &(limit, bucket) in quotas {
-            let hash = bucket.generation(false);
+            let as_rate = false;
+            let hash = bucket.generation(as_rate);
             known.insert((limit, hash.0), bucket);
         }
 
@@ -111,6 +123,7 @@ impl Pinned<'_> {
         let Quota::Bucket(bucket) = &charge.quota else { return PastQuota::Same };
         let stored = locked.slot.meta().generation();
         let current = self.table.generation(bucket, charge.limit);
+        // A fresh bucket has no past, and one with the hash of this quota was charged by it.
         if locked.payload.is_fresh() || stored == bucket.generation(false) {
             return PastQuota::Same;
         }
@@ -153,8 +166,8 @@ impl Pinned<'_> {
         if converted.is_some() || locked.slot.meta().generation() != generation {
             let stored = self.fill(locked, &charge.quota, 0, now);
             // If the generation is a rate, a cell must get the new ticks even if its backlog stays.
-            // If it is a hash, the cell must not, because replicas that know only version 5 of the
-            // rules leave it as it is.
+            // If it is a hash, the cell must not, because replicas of an older release (version 5
+            // of the rules for applying commands) leave the cell as it is.
             if generation.is_rate() || converted.is_some_and(|fill| fill != stored) {
                 self.write_numbers(locked, &charge.quota, converted.unwrap_or(stored), now);
             }

@@ -1,5 +1,11 @@
 //! How many counters there are, in the table and for each limit, and the caps on these numbers.
 //! Also the lengths of windows, which slots refer to by number.
+//!
+//! A limit's *reserve* is a number of counters that other limits must leave free for it. For
+//! example, the table takes 1,000 counters, and limit A has a reserve of 100 and uses 30. New
+//! counters of limits without a reserve are then refused once the table has 930.
+//!
+//! A counter is *fresh* if nothing is charged on it, so that it equals a missing one.
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
@@ -169,7 +175,8 @@ impl KeyCounts {
             && self.total.keys().saturating_add(more) < self.ample_cap()
     }
 
-    /// Four fifths of the table's cap.
+    /// Four fifths of the table's cap. Up to here no reserve is at risk, because all reserves
+    /// together are at most a fifth.
     fn ample_cap(&self) -> u64 {
         self.total.keys_max() / 5 * 4
     }
@@ -209,14 +216,15 @@ impl KeyCounts {
             return Ok(());
         }
 
-        let is_tight =
+        let is_nearly_full =
             self.total.add().map_err(|keys_max| Refusal::TableFull { limit: None, keys_max })?;
         if let Err(keys_max) = self.limit(limit).add() {
             self.total.remove();
             return Err(Refusal::TableFull { limit: Some(limit), keys_max });
         }
 
-        if is_tight && let Err(refusal) = self.protect_reserves(limit, 0) {
+        // The new counter is counted already, so ask for none more.
+        if is_nearly_full && let Err(refusal) = self.protect_reserves(limit, 0) {
             self.remove(limit);
             return Err(refusal);
         }
@@ -244,6 +252,7 @@ impl KeyCounts {
 /// bits when its counter ends. The list only grows. When it is full, counters with a new length are
 /// wide, and store the length themselves.
 pub(super) struct Windows {
+    /// In nanoseconds. Zero marks an unused entry.
     lengths: [AtomicU64; Self::MAX],
 }
 

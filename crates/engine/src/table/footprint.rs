@@ -3,12 +3,22 @@
 //! A pool keeps the pieces that come back to it until it shrinks, and no other pool can use them.
 //! So each pool has two sizes: what its counters may need, and what it holds. Replicas count the
 //! same need for the same counters. What they hold depends on their past.
+//!
+//! Permits are *charged in advance* in bytes, not in units. If the largest concurrency limit that
+//! has given a permit allows 10, a counter with one permit counts as needing memory for 10.
+//!
+//! A *pool* hands out *pieces* of one size, which it gets from the system in *blocks* (`pool.rs`).
+//! A *narrow* counter fits its slot's state word, and a *wide* one has memory beside the slot
+//! (`kinds/mod.rs`). A *cell* holds the four numbers of a wide counter (`cells.rs`), and a *ring*
+//! the counts of a sliding window (`rings.rs`). A *share* is the part of a permit that holds units
+//! of one concurrency limit (`permits.rs`). A *before-image* is a counter's old value, saved for a
+//! running snapshot (`before_images.rs`).
 
 use core::array::from_fn;
 use core::ops::Add;
 
 use crate::charge::Charge;
-use crate::kinds::{Cell, CounterStorage};
+use crate::kinds::{Cell, CounterStorage, DEBT_FACTOR};
 use crate::quota::Kind;
 use crate::sync::Ordering;
 use crate::time::Now;
@@ -63,7 +73,9 @@ impl Footprint {
     /// counter with permits counts as two keys at least.
     pub(crate) fn key_bytes(kind: Kind, units: u64) -> u64 {
         match kind {
-            Kind::Sliding => SLOT_BYTES + CountWidth::holding(units.saturating_mul(2)).bytes(),
+            Kind::Sliding => {
+                SLOT_BYTES + CountWidth::holding(units.saturating_mul(DEBT_FACTOR)).bytes()
+            }
             Kind::Concurrent => {
                 (Self::COUNTER + Self::shares(units.clamp(1, PERMITS_AHEAD_MAX))).total() / 2
             }
@@ -95,7 +107,7 @@ impl Table {
     /// The bytes that the current counters may need. This is the same on all replicas with these
     /// counters.
     pub fn needed(&self) -> Footprint {
-        self.needed_now() + Footprint::shares(self.permits_paid())
+        self.needed_now() + Footprint::shares(self.unused_permits_ahead())
     }
 
     /// Like [`Table::needed`], without the permits that are charged in advance.
@@ -112,7 +124,7 @@ impl Table {
     }
 
     /// How many permits are charged in advance and not given yet.
-    fn permits_paid(&self) -> u64 {
+    fn unused_permits_ahead(&self) -> u64 {
         let heaps = self.counts.heaps.load(Ordering::Relaxed);
         (heaps * self.permits_ahead()).saturating_sub(self.shares.in_use())
     }
@@ -202,7 +214,7 @@ impl Pinned<'_> {
         }
 
         let is_new = !self.has_counter(charge);
-        let deepest = charge.quota.limit().saturating_mul(2);
+        let deepest = charge.quota.limit().saturating_mul(DEBT_FACTOR);
         let bytes = match (storage, is_new) {
             (CounterStorage::Ring, true) => {
                 Footprint::SLOT + Footprint::ring(CountWidth::holding(deepest))
@@ -215,7 +227,7 @@ impl Pinned<'_> {
                 let ahead = charge.quota.limit().min(PERMITS_AHEAD_MAX);
                 Footprint::COUNTER + Footprint::shares(ahead.max(self.table.permits_ahead()))
             }
-            (CounterStorage::Permits, false) if self.table.permits_paid() == 0 => {
+            (CounterStorage::Permits, false) if self.table.unused_permits_ahead() == 0 => {
                 Footprint::shares(1)
             }
             (_, true) => Footprint::COUNTER,
@@ -234,7 +246,7 @@ impl Pinned<'_> {
     /// The width of the ring that would replace the counter's ring, if that cannot hold `units`
     /// more.
     fn wider_ring(&self, charge: &Charge, units: u64, now: Now) -> Option<CountWidth> {
-        let widest = CountWidth::holding(charge.quota.limit().saturating_mul(2));
+        let widest = CountWidth::holding(charge.quota.limit().saturating_mul(DEBT_FACTOR));
         if widest == CountWidth::Small {
             return None;
         }

@@ -11,6 +11,10 @@
 //!
 //! The next array may itself fill up before the first one has left. It then gets a next one too. So
 //! the arrays form a chain, and every search walks it from the first.
+//!
+//! A slot is *vacant* until an insert *claims* it, *live* while it has a counter, and *dead* once
+//! that is removed (`slot.rs`). A counter is *fresh* if nothing is charged on it, so that it equals
+//! a missing one.
 
 use crate::key::Key;
 use crate::sync::epoch::Guard;

@@ -1,15 +1,18 @@
 //! The heap of a counter's permits: its top, and the units in it. `shares` has its records.
+//!
+//! A *share* is the part of a permit that holds units of one concurrency limit (`permits.rs`). A
+//! `Link` is a record's number plus one, so that zero can mean none (`shares.rs`).
 
 use crate::kinds::{Cell, Fill};
 use crate::time::{Now, Timestamp};
 
-use super::shares::Link;
+use super::shares::{Link, NO_LINK};
 use super::{Pinned, Table};
 
 /// The permits of one counter.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Heap {
-    /// The share that expires first, or 0 if there is none.
+    /// The share that expires first, or [`NO_LINK`] if there is none.
     pub(super) top: Link,
     /// The units of all shares.
     pub(super) held: u64,
@@ -31,7 +34,7 @@ impl Heap {
     }
 
     pub(super) const fn is_empty(self) -> bool {
-        self.top == 0
+        self.top == NO_LINK
     }
 
     /// How many units are held at `now`, and when the first share expires. Does not change the
@@ -49,7 +52,7 @@ impl Heap {
         // first share.
         while let Some(link) = next.or_else(|| pending.pop()) {
             next = None;
-            if link == 0 {
+            if link == NO_LINK {
                 continue;
             }
             let expires_at = shares.expires_at(link);

@@ -1,13 +1,20 @@
 //! The horizon: the time until which the table's narrow buckets can be read.
 //!
-//! A narrow bucket holds only the low bits of the time at which it is full. That is unambiguous as
-//! long as none has been full for more than [`NARROW_PAST`], seven years. The sweep removes them
-//! far sooner, but it guarantees nothing, and time may jump, as after years without power. So the
-//! horizon moves only after a walk that has removed each full bucket for certain.
+//! A token bucket is *full* when all of its units are back, so that it equals a missing counter. A
+//! *narrow* bucket fits its slot's state word, because it holds only the low bits of the time at
+//! which it is full (`kinds/bucket.rs`). That is unambiguous as long as none has been full for more
+//! than [`NARROW_PAST`], seven years. The *sweep* (`sweep.rs`) usually removes full buckets far
+//! sooner, but it skips busy slots, and time may jump, as after years without power. So the horizon
+//! moves only after a *walk*: one pass over all slots that waits for the busy ones, and so misses
+//! no full bucket.
 //!
 //! The sweep takes that walk every four years, while checks go on. Only after a jump must a check
 //! take it, or wait for it. It changes no decision, so each replica moves its horizon when it
 //! likes.
+//!
+//! For example, a new table's horizon is year 7 of cluster time. In year 4 it is `NEAR`. The walk
+//! removes the buckets that were full a day before (`LAG`), and sets the horizon to year 11 less
+//! that day.
 
 use crate::decision::Refusal;
 use crate::kinds::{Bucket, NARROW_PAST};
@@ -26,7 +33,7 @@ const NEAR: Nanos = Nanos::from_secs(3 * 365 * 86_400);
 const LAG: Nanos = Nanos::from_secs(86_400);
 
 pub(super) struct Horizon {
-    /// The first time at which narrow buckets cannot be read.
+    /// The first cluster time at which narrow buckets cannot be read.
     nanos: AtomicU64,
     /// A lock, held by the thread that moves the horizon.
     is_moving: AtomicBool,
@@ -52,8 +59,9 @@ impl Table {
         if now.time < self.horizon.get() { Ok(()) } else { Err(Refusal::HorizonPassed) }
     }
 
-    /// Makes `now` a time at which buckets can be read. The caller must hold no counter's lock, and
-    /// no later change may have a time that is a day earlier.
+    /// Makes `now` a time at which buckets can be read. If `now` has passed the horizon, this walks
+    /// the whole table, so the caller must hold no counter's lock. Every later change of a counter
+    /// must have a time `t > now - LAG`, where `LAG` is one day.
     #[inline]
     pub fn reach(&self, now: Now) {
         if self.within_horizon(now).is_err() {
@@ -68,7 +76,9 @@ impl Table {
         }
     }
 
-    /// Tells a table that was just loaded at which time its counters were saved.
+    /// Tells a table that was just loaded at which time its counters were saved. The caller
+    /// guarantees that all loaded buckets could be read at `time`. So the horizon may advance to
+    /// `time` without a walk.
     pub fn loaded_at(&mut self, time: Timestamp) {
         let horizon = time.max(self.horizon.get());
         self.horizon.nanos.store(horizon.as_nanos(), Ordering::Relaxed);
@@ -104,7 +114,8 @@ impl Table {
 
 impl Pinned<'_> {
     /// Removes the slot's counter if it is a narrow bucket that is full at `time`. Returns `false`
-    /// if another thread is changing or moving it.
+    /// if another thread is changing or moving the counter, so that `for_each_slot` tries the slot
+    /// again. `true`: the slot is done, whether or not its counter was removed.
     fn remove_if_full(&self, slot: &Slot, time: Timestamp) -> bool {
         let word = slot.word();
         if matches!(word.state(), WordState::Locked | WordState::Moving(_)) {

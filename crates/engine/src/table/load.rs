@@ -3,6 +3,12 @@
 //! Every counter is checked first, and refused if it has a value that no counter can have. The caps
 //! on the number of counters do not apply: a key that is in debt stays in the table even if its
 //! limit now has a lower cap.
+//!
+//! A *narrow* counter fits its slot's state word, and a *wide* one has memory beside the slot
+//! (`kinds/mod.rs`). A *cell* holds the four numbers of a wide counter (`cells.rs`), and a *ring*
+//! the counts of a sliding window (`rings.rs`). A *share* is the part of a permit that holds units
+//! of one concurrency limit (`permits.rs`). A bucket's *generation* tells by which quota it was
+//! last charged (`kinds/generation.rs`).
 
 use alloc::boxed::Box;
 use alloc::vec;
@@ -312,6 +318,7 @@ fn validate_narrow(kind: Kind, value: u64, window: Option<Nanos>) -> Result<(), 
 /// The length that counters of calendar years have. It is above [`WINDOW_MAX`].
 const YEAR: Nanos = Period::Year.longest();
 
+/// Refuses a cell whose words its kind cannot have. `Quota::wide` writes them.
 fn validate_cell(kind: Kind, words: Cell) -> Result<(), InvalidCounter> {
     let is_window = |nanos| (WINDOW_MIN.get()..=WINDOW_MAX.get()).contains(&nanos);
     let fits = match (kind, words) {

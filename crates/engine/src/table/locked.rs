@@ -4,11 +4,19 @@
 //! The lock is a bit of the slot's state word. The owner writes the new value and ends the lock by
 //! one store. Other threads spin briefly and then yield the processor. Each function that takes a
 //! [`LockedCounter`] relies on the lock.
+//!
+//! A *narrow* counter fits its slot's state word, and a *wide* one has memory beside the slot
+//! (`kinds/mod.rs`). A counter is *fresh* if nothing is charged on it, so that it equals a missing
+//! one. A *cell* holds the four numbers of a wide counter (`cells.rs`), and a *ring* the counts of
+//! a sliding window (`rings.rs`). A *fill* says how much of a counter is used at one time
+//! (`kinds/mod.rs`). A *before-image* is a counter's old value, saved for a running snapshot
+//! (`before_images.rs`). *Debt* is usage above the quota. An *overrun* charges units that were used
+//! already, even into debt.
 
 use crate::charge::{Amend, Charge, ChargeOn, LimitId, PastCharge};
 use crate::decision::Refusal;
 use crate::key::Key;
-use crate::kinds::{CounterStorage, Fill, USED_MAX};
+use crate::kinds::{CounterStorage, DEBT_FACTOR, Fill, USED_MAX};
 use crate::quota::{Kind, Quota};
 use crate::sync::SpinWait;
 use crate::time::{Nanos, Now};
@@ -339,7 +347,7 @@ impl Pinned<'_> {
 
         let total = existing.map_or(0, |id| rings.at(id).total());
         let headroom = |ceiling: u64| ceiling.saturating_sub(total);
-        let deepest = units.saturating_mul(2);
+        let deepest = units.saturating_mul(DEBT_FACTOR);
         let (added, removed) = match change {
             CounterChange::Charge(cost) | CounterChange::ChargeAfter(cost, _) => (cost, 0),
             CounterChange::Saturate(cost) => (cost.min(headroom(units)), 0),

@@ -8,7 +8,10 @@
 //!
 //! A counter is *narrow* if it fits the state word. Otherwise it is *wide*: the word then refers to
 //! memory beside the slots. Only the thread that has locked the slot touches that memory. A counter
-//! is *fresh* if nothing is charged on it. A fresh counter needs no slot.
+//! is *fresh* if nothing is charged on it. A fresh counter needs no slot. A *share* is the part of
+//! a permit that holds units of one concurrency limit (`permits.rs`). A *denial* is a limit's
+//! verdict. A *refusal* is an error: no verdict was reached, as when the table is full
+//! (`decision.rs`).
 //!
 //! No charge is made before the check is decided, so none is ever undone. To subtract a charge from
 //! a word that other threads have advanced since would admit too much.
@@ -25,16 +28,16 @@
 //!   the owner of a lock loses its processor, the others wait until it runs again.
 //!
 //! Waits are rare. A check of several narrow counters first reads them, and is denied without a
-//! lock if a limit refuses. A thread could also finish the check of a lock's owner instead of
-//! waiting. That is not built: each word would need a reference that must be reclaimed, and no
-//! measurement shows that locks matter.
+//! lock if a limit has too few units left. A thread could also finish the check of a lock's owner
+//! instead of waiting. That is not built: each word would need a reference that must be reclaimed,
+//! and no measurement shows that locks matter.
 //!
 //! | to read, in order | what it owns |
 //! | --- | --- |
 //! | `slot` | one slot: its words, and each state that it can be in |
 //! | `array`, `probe`, `segment` | an array of slots, and how a key is found in it |
 //! | `shard`, `grow` | a shard's arrays, and how counters move to a larger one during checks |
-//! | `check`, `several`, `wide`, `all_locked`, `locked` | the ways to decide a check, and locked counters |
+//! | `check`, `several`, `wide`, `all_locked`, `locked` | the ways to decide a check |
 //! | `convert` | buckets whose quota has changed |
 //! | `prefetch` | how counters get into the processor's cache before their checks |
 //! | `pool`, `cells`, `rings`, `shares`, `heap` | the memory of wide counters |

@@ -8,6 +8,12 @@
 //!
 //! To release a permit, a thread has only the id. It reads the share's slot without a lock, learns
 //! from it which counter to lock, locks that, and then looks again.
+//!
+//! A *permit* lets a request hold units of concurrency limits until it is released, or until its
+//! *lease*, a span of cluster time, runs out. A `Grant` here is a permit under construction, not a
+//! grant of credits.
+//!
+//! A `Link` is a record's number plus one, so that zero can mean none (`shares.rs`).
 
 use crate::charge::{Charge, LimitId};
 use crate::decision::Refusal;

@@ -10,6 +10,8 @@
 //! Checks put pieces on one free list, and take from it first. Each block has a list of its own
 //! too. When a pool shrinks (see `shrink`), free pieces go there, so that it can tell which blocks
 //! are empty, and fill the first ones before the others.
+//!
+//! A thread is *in the table* while it holds an epoch guard, as a `Pinned` does (`mod.rs`).
 
 use alloc::boxed::Box;
 use core::ptr;
@@ -183,6 +185,7 @@ impl<T: Piece> Pool<T> {
             .expect("memory ends long before the numbers of its pieces do");
         if block as u32 != first {
             let relaxed = Ordering::Relaxed;
+            // If this fails, another thread has changed the hint, and its value stays.
             let _ = self.first_open.compare_exchange(first, block as u32, relaxed, relaxed);
         }
 
@@ -217,7 +220,7 @@ impl<T: Piece> Pool<T> {
     fn return_to_block(&self, piece: u32) {
         let (block, _) = locate::<T>(piece);
         self.push(&self.states[block].free, piece);
-        // Release pairs with the acquires in `take_from_block` and `close_empty`: all use of the
+        // Release pairs with the acquires in `count_up` and `close_empty`: all use of the
         // piece comes before them.
         let taken = self.states[block].taken.fetch_sub(1, Ordering::Release);
         debug_assert!(taken != 0 && taken != CLOSED, "the block has counted this piece as taken");
@@ -359,7 +362,7 @@ impl<T: Piece> Shrinkable for Pool<T> {
             state.free.store(0, Ordering::Relaxed);
             let used = state.used.swap(0, Ordering::Relaxed);
             self.used.fetch_sub(used, Ordering::Relaxed);
-            // Release pairs with the acquire in `take_from_block`: the block is seen as a new one.
+            // Release pairs with the acquire in `count_up`: the block is seen as a new one.
             state.taken.store(0, Ordering::Release);
             self.first_open.fetch_min(block as u32, Ordering::Relaxed);
         }
@@ -467,7 +470,8 @@ mod memory {
     /// again.
     pub(super) unsafe fn free<T: Piece>(first: *mut T, pieces: usize) {
         let (_, length) = layout::<T>(pieces);
-        // Safety: `allocate` has left exactly these bytes mapped.
+        // Safety: `allocate` has left exactly these bytes mapped. If the call fails, they only stay
+        // mapped.
         let _ = unsafe { munmap(first.cast(), length) };
     }
 }

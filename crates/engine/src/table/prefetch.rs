@@ -5,6 +5,9 @@
 //! processor overlaps these waits only for counters that are prefetched in one short loop. So a
 //! batch is prefetched in steps of several counters. Requests that are stored first, as in a
 //! cluster, have no batch yet, and are prefetched one by one.
+//!
+//! A *narrow* counter fits its slot's state word, and a *wide* one has memory beside the slot
+//! (`kinds/mod.rs`).
 
 use crate::charge::Charge;
 use crate::key::Key;

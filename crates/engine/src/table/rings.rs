@@ -4,8 +4,12 @@
 //!
 //! Each count takes 16, 32 or 64 bits, as the largest count of the ring needs. So a limit of a few
 //! thousand units takes 184 bytes for each key, and no count is ever cut.
+//!
+//! A *pool* hands out *pieces* of one size, which it gets from the system in *blocks* (`pool.rs`).
+//! *Debt* is usage above the quota. An *overrun* charges units that were used already, even into
+//! debt.
 
-use crate::kinds::{Packed, Ring, Sliding};
+use crate::kinds::{DEBT_FACTOR, Packed, Ring, Sliding};
 use crate::sync::{AtomicU64, Ordering};
 
 use super::pool::{Piece, Pool, Shrinkable};
@@ -131,7 +135,7 @@ impl Rings {
 
     /// A fresh ring for this limit. Debt may reach twice the limit, all of it in one sub-window.
     pub(super) fn take_for(&self, sliding: &Sliding) -> RingId {
-        let id = self.take(CountWidth::holding(sliding.units().saturating_mul(2)));
+        let id = self.take(CountWidth::holding(sliding.units().saturating_mul(DEBT_FACTOR)));
         self.at(id).clear(sliding);
         id
     }

@@ -2,6 +2,13 @@
 //!
 //! The charge has the quota from the time of the reservation, which may be out of date. So these
 //! functions never convert a bucket, as a check would.
+//!
+//! A *reservation* charges an estimate before the real cost is known. If it has charged 100 units
+//! and 70 were used, up to 30 are *refunded*. If 120 were used, 20 are an *overrun*, which is
+//! charged even above the quota.
+//!
+//! A *denial* is a limit's verdict. A *refusal* is an error: no verdict was reached, as when the
+//! table is full (`decision.rs`).
 
 use crate::charge::{Charge, PastCharge};
 use crate::decision::Refusal;

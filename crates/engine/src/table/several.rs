@@ -15,6 +15,10 @@
 //! The check is decided at the time it came with, not at the time of its locks. That admits nothing
 //! too much: if another thread has charged a counter at a later time, the counter looks as full as
 //! it was then, or fuller.
+//!
+//! A *narrow* counter fits its slot's state word, and a *wide* one has memory beside the slot
+//! (`kinds/mod.rs`). A *fill* says how much of a counter is used at one time (`kinds/mod.rs`). *The
+//! way that waits* is the fallback that locks all counters in key order (`all_locked.rs`).
 
 use alloc::vec::Vec;
 
@@ -161,7 +165,10 @@ impl Pinned<'_> {
         writes: &mut PlannedWrites<'g>,
         locked: &mut WideCounters<'g>,
     ) -> Option<Presence> {
-        if within_window(charge, now).is_err() || charge.on == ChargeOn::Debt && charge.cost > 0 {
+        // The way that waits returns this error to the caller.
+        within_window(charge, now).ok()?;
+        let is_charged_even_if_denied = charge.on == ChargeOn::Debt && charge.cost > 0;
+        if is_charged_even_if_denied {
             return None;
         }
 
@@ -171,9 +178,11 @@ impl Pinned<'_> {
             Some((slot, word)) if let Some(from) = word.narrow_live() => {
                 let NarrowCharge { value, fill, fits } =
                     charge.quota.charge_narrow(from.value(), cost, now)?;
-                if !fits && charge.on.goes_on_if_full()
-                    || self.table.is_stale_word(slot, word, charge)
-                {
+                if !fits && charge.on.goes_on_if_full() {
+                    return None;
+                }
+                // A bucket whose quota has changed must be converted under its lock.
+                if self.table.is_stale_word(slot, word, charge) {
                     return None;
                 }
                 read.fill = fill;

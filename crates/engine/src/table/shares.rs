@@ -6,6 +6,11 @@
 //! logarithm of the number of shares. A record belongs to its counter. Only the thread that has
 //! locked the counter touches it, so all reads and writes are relaxed. The exceptions are
 //! [`Shares::counter`] and [`Shares::expires_at`], which other threads read too.
+//!
+//! A record's *right spine* is the path from it along right children, and its *rank* is the number
+//! of records on that path.
+//!
+//! A *share* is the part of a permit that holds units of one concurrency limit (`permits.rs`).
 
 use crate::key::Key;
 use crate::permit::Serial;
@@ -15,8 +20,11 @@ use crate::time::{Nanos, Timestamp};
 use super::pool::{Piece, Pool, Shrinkable};
 use super::slot::SnapshotTag;
 
-/// The number of a record plus one. Zero: none.
+/// The number of a record plus one, or [`NO_LINK`].
 pub(super) type Link = u32;
+
+/// The link to no record: an empty heap or list, or a missing child or parent.
+pub(super) const NO_LINK: Link = 0;
 
 /// The words of one share.
 struct Record([AtomicU64; WORDS]);
@@ -154,12 +162,12 @@ impl Shares {
 
         let moved = |other| if other == link { lower } else { other };
         for child in [self.left(lower), self.right(lower)] {
-            if child != 0 {
+            if child != NO_LINK {
                 self.set_parent(child, lower);
             }
         }
         let parent = self.parent(lower);
-        if parent != 0 {
+        if parent != NO_LINK {
             self.set_children(parent, moved(self.left(parent)), moved(self.right(parent)));
         }
         Some(moved(top))
@@ -211,7 +219,7 @@ impl Shares {
     /// Adds a record to a heap. Returns the heap's new top.
     pub(super) fn push(&self, top: Link, link: Link) -> Link {
         let top = self.merge(top, link);
-        self.set_parent(top, 0);
+        self.set_parent(top, NO_LINK);
         top
     }
 
@@ -219,14 +227,14 @@ impl Shares {
     pub(super) fn remove(&self, top: Link, link: Link) -> Link {
         let parent = self.parent(link);
         let below = self.merge(self.left(link), self.right(link));
-        if below != 0 {
+        if below != NO_LINK {
             self.set_parent(below, parent);
         }
 
         self.store(link, CHILDREN, 0);
         self.set_rank(link, 1);
-        self.set_parent(link, 0);
-        if parent == 0 {
+        self.set_parent(link, NO_LINK);
+        if parent == NO_LINK {
             debug_assert_eq!(top, link, "only the top has no parent");
             return below;
         }
@@ -239,7 +247,7 @@ impl Shares {
 
         // If a rank stays the same, nothing changes above it.
         let mut node = parent;
-        while node != 0 && self.rebalance(node) {
+        while node != NO_LINK && self.rebalance(node) {
             node = self.parent(node);
         }
         top
@@ -254,7 +262,7 @@ impl Shares {
 
     /// Merges two heaps along their right spines, each at most a logarithm of its heap's size.
     fn merge(&self, a: Link, b: Link) -> Link {
-        if a == 0 || b == 0 {
+        if a == NO_LINK || b == NO_LINK {
             // The result is the heap that is not empty, if there is one.
             return a | b;
         }
@@ -262,10 +270,10 @@ impl Shares {
         // Go down, and interleave the two spines by expiry.
         let (top, mut other) = self.earlier_first(a, b);
         let mut node = top;
-        while other != 0 {
+        while other != NO_LINK {
             let right = self.right(node);
             let (first, rest) =
-                if right == 0 { (other, 0) } else { self.earlier_first(right, other) };
+                if right == NO_LINK { (other, NO_LINK) } else { self.earlier_first(right, other) };
             self.set_children(node, self.left(node), first);
             self.set_parent(first, node);
             node = first;
@@ -323,7 +331,7 @@ impl Shares {
 
     /// The number of nodes on the right spine. Zero for no node.
     fn rank(&self, link: Link) -> u64 {
-        if link == 0 { 0 } else { self.load(link, UNITS) >> UNIT_BITS }
+        if link == NO_LINK { 0 } else { self.load(link, UNITS) >> UNIT_BITS }
     }
 
     fn set_rank(&self, link: Link, rank: u64) {
@@ -354,10 +362,12 @@ mod tests {
 
     /// Checks that every node is where it belongs. Returns the rank.
     fn check(shares: &Shares, link: Link) -> u64 {
-        if link == 0 {
+        if link == NO_LINK {
             return 0;
         }
-        for child in [shares.left(link), shares.right(link)].into_iter().filter(|link| *link != 0) {
+        for child in
+            [shares.left(link), shares.right(link)].into_iter().filter(|link| *link != NO_LINK)
+        {
             assert_eq!(shares.parent(child), link);
             assert!(shares.expires_at(child) >= shares.expires_at(link));
         }

@@ -12,6 +12,12 @@
 //!    when all threads that were in the table have left it.
 //!
 //! No decision and no hash depends on where a counter lies, so each replica shrinks by itself.
+//!
+//! A *pool* hands out *pieces* of one size, which it gets from the system in *blocks* (`pool.rs`).
+//! A *cell* holds the four numbers of a wide counter (`cells.rs`), and a *ring* the counts of a
+//! sliding window (`rings.rs`). A *share* is the part of a permit that holds units of one
+//! concurrency limit (`permits.rs`). A thread is *in the table* while it holds an epoch guard, as a
+//! `Pinned` does (`mod.rs`).
 
 use crate::quota::Kind;
 use crate::sync::{PoisonError, epoch};
@@ -32,6 +38,8 @@ impl Table {
         // Arrays that have left their shards are freed only when threads enter and leave.
         epoch::pin().flush();
 
+        // Poison is ignored: the flag is set only after blocks were closed, so it is valid even
+        // after a panic.
         let mut all_left = self.closing.lock().unwrap_or_else(PoisonError::into_inner);
         if all_left.take_if(|flag| have_all_left(flag)).is_some() {
             for pool in self.pools() {
@@ -42,7 +50,8 @@ impl Table {
         }
 
         let [slots, others @ ..] = self.pools();
-        // An array moves to a new one, which may be larger, before its own segments are free.
+        // An array moves to a new one, which may be larger, before its own segments are free. So
+        // keep twice the segments of an average shard.
         let spare_segments = 2 * self.shards[0].pool.in_use() / self.shards.len() as u64;
         slots.choose_blocks(spare_bytes + spare_segments * size_of::<SlotSegment>() as u64);
         for pool in others {

@@ -20,6 +20,13 @@
 //! live --move--> MOVING --> MOVED             live --sweep--> DEAD --charge--> live
 //! CANCELLED --move--> CANCELLED_RETIRED       DEAD --move--> MOVED
 //! ```
+//!
+//! A *narrow* counter fits its slot's state word, and a *wide* one has memory beside the slot
+//! (`kinds/mod.rs`). A counter is *fresh* if nothing is charged on it, so that it equals a missing
+//! one. A *cell* holds the four numbers of a wide counter (`cells.rs`), and a *ring* the counts of
+//! a sliding window (`rings.rs`). A *share* is the part of a permit that holds units of one
+//! concurrency limit (`permits.rs`). A bucket's *generation* tells by which quota it was last
+//! charged (`kinds/generation.rs`).
 
 use crate::charge::{Charge, LimitId};
 use crate::key::Key;

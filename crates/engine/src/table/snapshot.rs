@@ -8,6 +8,15 @@
 //! of arrays, and the arrays are numbered in that order. The walk follows the numbers, and finishes
 //! every move that it meets. So it finds a counter that moves where it was, or where it went, or in
 //! both places with the same value. The loader keeps the first.
+//!
+//! The *walk* is the snapshot's pass over all slots. A slot that has the snapshot's *tag*, a small
+//! number, was saved or inserted after the instant, so the walk skips it.
+//!
+//! A *before-image* is a counter's old value, saved for a running snapshot (`before_images.rs`). A
+//! *share* is the part of a permit that holds units of one concurrency limit (`permits.rs`). A
+//! *narrow* counter fits its slot's state word, and a *wide* one has memory beside the slot
+//! (`kinds/mod.rs`). A counter is *fresh* if nothing is charged on it, so that it equals a missing
+//! one. A thread is *in the table* while it holds an epoch guard, as a `Pinned` does (`mod.rs`).
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -24,7 +33,7 @@ use crate::time::{Nanos, Now, Timestamp};
 use super::array::Array;
 use super::before_images::BeforeImage;
 use super::shard::Shard;
-use super::shares::{Link, Shares};
+use super::shares::{Link, NO_LINK, Shares};
 use super::slot::{Contents, Meta, Payload, Slot, SlotId, SnapshotTag, Word, WordState};
 use super::{Pinned, Table};
 
@@ -407,7 +416,7 @@ impl<T: Deref<Target = Table>> Snapshot<T> {
         self.table.snapshots.set_active(SnapshotTag::NONE);
         for shard in &self.table.shards {
             let mut link = shard.before_images.close();
-            while link != 0 {
+            while link != NO_LINK {
                 let (_, next) = self.table.before_image(link);
                 self.table.free_before_image(link);
                 link = next;
@@ -640,7 +649,7 @@ impl<'a> Walk<'a, '_> {
     /// Reports a list of before-images, and frees them.
     fn visit_before_images(&self, mut link: Link, emit: &mut impl FnMut(FoundIn, &Counter<'_>)) {
         let table = self.pinned.table;
-        while link != 0 {
+        while link != NO_LINK {
             let (BeforeImage { key, meta, payload }, next) = table.before_image(link);
             match meta.contents() {
                 Contents::Share => {

@@ -1,6 +1,13 @@
 //! Sweeping: removes counters that are fresh again, which frees capacity for new keys. No decision
-//! depends on it, since a fresh counter and a missing one mean the same. It also moves what is in
-//! the way of `shrink`.
+//! depends on it, since a fresh counter and a missing one mean the same. It also moves counters out
+//! of the memory that `shrink.rs` wants to give back.
+//!
+//! A *narrow* counter fits its slot's state word, and a *wide* one has memory beside the slot
+//! (`kinds/mod.rs`). A counter is *fresh* if nothing is charged on it, so that it equals a missing
+//! one. A *cell* holds the four numbers of a wide counter (`cells.rs`), and a *ring* the counts of
+//! a sliding window (`rings.rs`). A *share* is the part of a permit that holds units of one
+//! concurrency limit (`permits.rs`). A *before-image* is a counter's old value, saved for a running
+//! snapshot (`before_images.rs`).
 
 use crate::kinds::{Bucket, Calendar, Fixed};
 use crate::quota::Kind;
@@ -81,7 +88,8 @@ impl Table {
     /// Whether an array is much too large, or in the way of `shrink`.
     fn should_replace(&self, shard: &Shard, array: &Array) -> bool {
         let live = shard.live.load(Ordering::Relaxed);
-        // While memory is tight, three slots for each counter are too many already.
+        // While memory is tight, three slots for each counter are too many already. `is_sparse`
+        // allows five, so count only three fifths of the counters.
         let live = if self.is_tight() { live - live / 5 * 2 } else { live };
         // No array is smaller than a segment. To move it again and again would keep its first
         // counters ahead of the sweep for ever.

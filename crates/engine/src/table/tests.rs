@@ -272,8 +272,8 @@ fn eight_threads_on_three_shared_limits_admit_what_one_would() {
     assert_eq!(readings[2].remaining(), 0);
 }
 
-/// A check that comes with an old time is not decided by it once another thread has moved the counter
-/// on. Its charge would count in a later window than its answer says.
+/// A check that comes with an old time is not decided by it once another thread has moved the
+/// counter on. Its charge would count in a later window than its answer says.
 #[test]
 fn a_wide_counter_of_a_later_time_makes_the_check_read_the_clock() {
     let minute = Nanos::from_secs(60);

@@ -38,8 +38,8 @@ fn left_after<const N: usize>(table: &Table, turns: [(Quota, u64); N]) -> [u64; 
     turns.map(|(quota, cost)| check(table, &[charge(1, quota, cost)], SECOND).1.remaining())
 }
 
-/// Units, window and burst; the time that passes first; the cost; whether a second limit is charged, and
-/// whether the table is swept.
+/// Units, window and burst; the time that passes first; the cost; whether a second limit is
+/// charged, and whether the table is swept.
 type Turn = ((u64, u64, u64), u64, u64, bool, bool);
 
 fn turns() -> impl Strategy<Value = (u64, Vec<Turn>)> {
@@ -131,8 +131,8 @@ fn an_overrun_of_an_earlier_quota_counts_in_units() {
     }
 }
 
-/// Rate and burst before and after an edit, units used, units added as debt, the time, and whether the
-/// bucket is an inline one.
+/// Rate and burst before and after an edit, units used, units added as debt, the time, and whether
+/// the bucket is an inline one.
 type Edit = ((u64, u64), (u64, u64), u64, u64, u64, bool);
 
 fn edits() -> impl Strategy<Value = Edit> {
@@ -140,9 +140,9 @@ fn edits() -> impl Strategy<Value = Edit> {
     (quota(), quota(), 0..=1000_u64, 0..=2000_u64, starts(), any::<bool>())
 }
 
-/// An inline bucket, and any under the old rules, is full at the same time as before, but at most one
-/// full refill by the new quota from now. This cut happens once, at the first check by the new quota.
-/// Checks by an unchanged quota never cut debt.
+/// An inline bucket, and any under the old rules, is full at the same time as before, but at most
+/// one full refill by the new quota from now. This cut happens once, at the first check by the new
+/// quota. Checks by an unchanged quota never cut debt.
 pub(super) fn time_is_kept((old, new, used, debt, nanos, is_inline): Edit) -> LawResult {
     let table = table();
     table.set_keeps_units(is_inline);

@@ -23,7 +23,8 @@ use crate::time::{Nanos, Now, SECOND};
 use super::model::{LAST, Lease, ModelCounter, QuotaKind, QuotaSpec, moment, starts};
 use super::snapshots::SnapshotRun;
 
-/// How many cases each law runs for each kind. One run of `.ci/run` finds nearly all bugs of `tests/bugs`.
+/// How many cases each law runs for each kind. One run of `.ci/run` finds nearly all bugs of
+/// `tests/bugs`.
 fn cases() -> u32 {
     tiered(400, 2_000, 20_000)
 }

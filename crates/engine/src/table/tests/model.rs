@@ -20,8 +20,8 @@ pub(super) const YEAR: u64 = 365 * 86_400 * SECOND;
 /// The latest time in any test.
 pub(super) const LAST: u64 = 70 * YEAR;
 
-/// Times to begin at: early ones, those just before a narrow bucket's first horizon and before its value
-/// wraps around, and any up to 30 years.
+/// Times to begin at: early ones, those just before a narrow bucket's first horizon and before its
+/// value wraps around, and any up to 30 years.
 pub(super) fn starts() -> impl Strategy<Value = u64> {
     let before = |end: u64| end - 100 * SECOND..end;
     prop_oneof![1..1000 * SECOND, before(7 * YEAR), before((1 << 61) / 9), 1..30 * YEAR]
