@@ -1,5 +1,7 @@
 //! What an adjustment has changed. An adjustment adds or gives back a number of units that its
 //! caller names, and the answer lists these changes.
+//!
+//! A *total* is what one customer was charged in one window, kept for billing (`totals/mod.rs`).
 
 use alloc::vec::Vec;
 

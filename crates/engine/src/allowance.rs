@@ -3,17 +3,20 @@
 //! Replicas have different amounts of memory, and must still agree. So the node that decides, a
 //! single node or a leader, looks at its memory first. Every node that applies the command gets the
 //! result as an [`Allowance`].
+//!
+//! A *total* is what one customer was charged in one window, kept for billing (`totals/mod.rs`). An
+//! API's *reserve* is memory that only its totals can take (`totals/headroom.rs`).
 
-/// Which totals the memory as a whole has capacity for. The variants are in the order of rising
-/// need.
+/// Which new totals the memory as a whole has capacity for, from the emptiest memory to the
+/// fullest. Within its reserve, an API gets new totals all the same.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TotalsHeadroom {
     /// Any customer may get a new total.
     #[default]
     Any,
-    /// Only customers that have totals already, or a recorded account, may get a new total.
+    /// Beyond the reserves, only customers with totals or a recorded account get a new total.
     Known,
-    /// No total may be added. Existing totals still count.
+    /// No total may be added beyond the reserves. Existing totals still count.
     None,
 }
 
@@ -33,10 +36,13 @@ pub struct Allowance {
 }
 
 impl Allowance {
-    /// An allowance under which no total may be added.
+    /// The value of `max` that sets no maximum.
+    pub(crate) const NO_MAX: u64 = 0;
+
+    /// An allowance with [`TotalsHeadroom::None`], and without a maximum.
     pub const NONE: Self = Self {
         totals: TotalsHeadroom::None,
-        max: 0,
+        max: Self::NO_MAX,
         is_for_account: false,
         may_be_for_account: false,
     };
@@ -44,7 +50,7 @@ impl Allowance {
     /// The bytes that fit into `percent` percent of the maximum. Each byte counts twice, because a
     /// snapshot may need a copy.
     pub const fn part(&self, percent: u64) -> u64 {
-        let max = if self.max == 0 { u64::MAX } else { self.max };
+        let max = if self.max == Self::NO_MAX { u64::MAX } else { self.max };
         max / 200 * percent
     }
 }

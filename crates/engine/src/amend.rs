@@ -26,14 +26,14 @@ pub enum Amend {
     /// Adds the whole cost of each charge, if its window by the calendar or the clock is still the
     /// one of this time. Other counters stay as they are.
     Late(WindowTime),
-    /// Gives units back, until the counter is fresh. They may have stopped counting since their
-    /// charge, so this can admit that many too much.
+    /// Gives units back, until none is used. If the units have stopped counting since their charge,
+    /// this frees other units, and so can admit that many too much.
     GiveBack(u64),
     /// Gives back the units of an earlier charge that still count.
     Refund {
         /// The most units to give back.
         units: u64,
-        /// When they were charged.
+        /// When they were charged, in cluster time.
         charged_at: Timestamp,
         /// The time of the charge as a second of the calendar, if known. It then decides which
         /// window has the units.

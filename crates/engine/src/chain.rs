@@ -10,6 +10,9 @@
 //! earliest link. The policy ends a chain where an operator has blocked a link, so every link that
 //! comes here may fall through. Chains that split a cost are [payments](super::payment). They come
 //! here only if a node decides alone, and then one link pays.
+//!
+//! For example, a plan has 3 units left and its overage limit 50. The plan pays a cost of 2. The
+//! overage limit pays all of a cost of 10, and the plan keeps its 3.
 
 use super::charge::{Charge, ChargeOn, Effect, Link};
 use super::decision::Reading;

@@ -1,4 +1,8 @@
 //! What a check charges: resolved charges, after all rules of the policy have been applied.
+//!
+//! A *chain* is a list of limits, its *links*, that pay in order (`chain.rs`). *Debt* is use beyond
+//! the quota. A *report* states a cost after its request was served. A request's *turn* is the time
+//! at which a bucket that delays it has its units (`turn.rs`).
 
 use super::key::Key;
 use super::kinds::Fill;

@@ -1,4 +1,9 @@
 //! Commands, which are all that changes the state, and the outcome of each.
+//!
+//! A *charge* is one limit's part in a request (`charge.rs`). A *permit* holds units of concurrency
+//! limits (`permit.rs`). The *store* has the keys of Redis clients. A *holder* is a node that
+//! allows checks from memory, up to its *share* of units on each counter, and tells the log later
+//! in a *flush*. See `memory/mod.rs`.
 
 use super::charge::Amend;
 use super::decision::{Decision, Reading, Refusal, Verdict, binding};
@@ -178,8 +183,9 @@ pub enum Outcome {
     BadId(SessionError),
     /// Nothing was done, because holders must flush first. Submit the command again then.
     Waiting(Recall),
-    /// Whether the command of a holder took effect. It does not if it comes twice, or out of order.
-    /// Commands for the store that took no effect have this too, and so have notes.
+    /// `true`: a command of a holder took effect, or notes were taken. `false`: the command was
+    /// ignored, because it came twice or out of order, its holder is gone, or the store did not
+    /// accept it.
     Held(bool),
 }
 

@@ -1,4 +1,12 @@
 //! What the engine answers: decisions, the readings of single limits, and refusals.
+//!
+//! A *denial* is the decision that a request is over its limit. A *refusal* means that nothing was
+//! decided. A *reading* is the state of one limit after a decision. A *share* here is the fraction
+//! of a quota that is left. A *chain* is a list of limits, its *links*, that pay in order
+//! (`chain.rs`).
+//!
+//! The word before the colon in the doc of an error says who can mend it: the caller, the operator,
+//! or this program ("Us").
 
 use core::fmt;
 
@@ -300,12 +308,14 @@ pub enum Refusal {
     },
     /// Caller: only grants and revocations change what a customer has paid for.
     #[error(
-        "a prepaid balance cannot be reset or set; use `tollkeeper credits grant` or `tollkeeper credits revoke`"
+        "a prepaid balance cannot be reset or set; use `tollkeeper credits grant` or \
+         `tollkeeper credits revoke`"
     )]
     BalanceCannotBeSet,
     /// Caller: an adjustment would be debt of a balance that does not exist.
     #[error(
-        "the customer has had no grant, so nothing was charged; use `tollkeeper credits grant` first"
+        "the customer has had no grant, so nothing was charged; \
+         use `tollkeeper credits grant` first"
     )]
     NoGrant,
     /// Us: the check waited too long after it was resolved, and the calendar windows that it knows

@@ -4,6 +4,12 @@
 //! of a connection travel as one group. Every node applies the group when it applies the log
 //! entry. All nodes apply the same groups in the same order at the same times, so their states
 //! stay equal.
+//!
+//! A *step* makes, prolongs, settles or cancels a reservation. The *store* has the keys of Redis
+//! clients. *Notes* are about the totals that are kept for billing (`totals/note.rs`).
+//!
+//! The word before the colon in the doc of an error says who can mend it: the caller, the operator,
+//! or this program ("Us").
 
 use alloc::vec::Vec;
 use core::mem::take;

@@ -7,6 +7,9 @@
 //! With several such buckets a request starts at the latest of its turns, and each is charged as of
 //! that start. Charged at its arrival, a bucket would let requests that another one has held back
 //! start together. All other limits count a request when it arrives.
+//!
+//! For example, an empty bucket refills a unit each second. Three requests of cost 1 that arrive
+//! together wait 1, 2 and 3 s. With a maximum delay of 2 s, the third is denied.
 
 use super::kinds::Fill;
 use super::quota::Quota;

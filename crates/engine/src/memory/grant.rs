@@ -1,4 +1,13 @@
 //! Decides whether a holder may allow a check from memory. It never denies.
+//!
+//! A *holder* is a node that allows checks from memory, up to its *share* of units on each counter,
+//! and tells the log later in a *flush*. Until then the units are *pending*, and listed in a
+//! thread's *journal* (`pending.rs`). A *margin* is the sum of all holders' shares. A *mark* says
+//! that a counter is closed to holders (`marks.rs`). A [`Grant`] is unrelated to a grant of
+//! credits.
+//!
+//! For example, three holders have shares of 100 of a quota of 1,600. Each allows checks while its
+//! table shows at least 300 left, and its own pending units stay within 100.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -97,7 +106,8 @@ impl Grant {
         Some(Decision::plain(verdict, binding(verdict, readings), now))
     }
 
-    /// Admits one charge. Returns how full its counter is at `now`, as far as this node knows.
+    /// Admits one charge. A failed read gives `None`, which leaves the check to the log.
+    /// Returns how full its counter is at `now`, as far as this node knows.
     /// After `None`, the caller must take back what was added to the journal.
     #[inline]
     fn admit_one(
@@ -147,10 +157,12 @@ impl Grant {
             return None;
         }
 
-        journal.is_urgent |= share.lasts < LASTS_MIN
-            || flushable_for <= FLUSH_DELAY_MAX.get()
-            || !leaves(margin.saturating_mul(2));
+        let is_short_lived = share.lasts < LASTS_MIN;
+        let window_ends_soon = flushable_for <= FLUSH_DELAY_MAX.get();
+        let is_near_margin = || !leaves(margin.saturating_mul(2));
+        journal.is_urgent |= is_short_lived || window_ends_soon || is_near_margin();
 
+        // A fresh counter has nothing used, so the table may not have it yet.
         if fill.is_fresh() && charge.cost > 0 {
             // Flushes are never refused, so the table must have capacity for those of all holders.
             let allowance =

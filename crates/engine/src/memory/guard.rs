@@ -9,6 +9,16 @@
 //!
 //! A command that sets a counter or gives units back always closes it and waits. Otherwise it could
 //! overtake the units that it means.
+//!
+//! A *holder* is a node that allows checks from memory, up to its *share* of units on each counter,
+//! and tells the log later in a *flush*. A *closing* tells the holders to stop doing so for one
+//! counter. A holder *confirms* it with its next flush, and a *recall* is the wait for that. A
+//! *margin* is the sum of all holders' shares. A *write-off* counts the share of a lost holder as
+//! spent. See `memory/mod.rs`.
+//!
+//! For example, three holders have shares of 100. A check that leaves 300 units goes on. One that
+//! would leave 250 closes the counter and waits until one holder has confirmed. It is then judged
+//! again, and must leave only 200.
 
 use alloc::vec::Vec;
 
@@ -101,6 +111,8 @@ impl Ledger {
             let leaves = |units: u64| reading.remaining() >= reading.cost.saturating_add(units);
             let concerns = |share: &u64| *share <= margins.share_max(&charge.quota);
 
+            // Close the counter only if the command would leave less than the shares that concern
+            // this quota. The whole margin is no smaller, so it serves as a quick first test.
             let mut held = 0;
             if takes
                 && !leaves(margin.units)
@@ -186,6 +198,8 @@ impl Ledger {
         let lease = self.longest_lease();
         for (charge, before) in shared().zip(before) {
             match (amend, charge.quota) {
+                // The counter is set already. If the table is too full for the mark, the counter
+                // goes on owing, which never allows too much.
                 (Amend::Set(_), _) => _ = margins.mark_paid(charge, pinned, now),
                 (Amend::Refund { units, charged_at, .. }, Quota::Sliding(sliding)) => {
                     let first = sliding.sub_window(charged_at);

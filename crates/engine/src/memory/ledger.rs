@@ -1,4 +1,12 @@
 //! The replicated part of answers from memory: holders, closings and write-offs.
+//!
+//! A *holder* is a node that allows checks from memory, up to its *share* of units on each counter,
+//! and tells the log later in a *flush*. A *closing* tells the holders to stop doing so for one
+//! counter. A *write-off* counts the share of a lost holder as spent. A *margin* is the sum of all
+//! holders' shares. See `memory/mod.rs`.
+//!
+//! A holder joins, takes its shares, and *begins* with its first flush. Each flush renews its
+//! *lease*, the time for which it may answer. In the end it leaves, or is written off.
 
 mod encoding;
 
@@ -312,9 +320,15 @@ impl Ledger {
     }
 
     fn may_join(&self, node: u64, bound: Option<Bound>, now: Timestamp) -> bool {
-        self.holders.len() < HOLDERS_MAX
-            && self.holders.iter().all(|holder| holder.node != node)
-            && !(bound.is_some() && self.is_dismissed(now))
+        if self.holders.len() >= HOLDERS_MAX {
+            return false;
+        }
+        if self.holders.iter().any(|holder| holder.node == node) {
+            return false;
+        }
+
+        // Without a bound, a member runs an older release, and a dismissal does not bar a join.
+        bound.is_none() || !self.is_dismissed(now)
     }
 
     /// Drops the write-offs of a limit. The last one stays without units, see [`WriteOff::units`].

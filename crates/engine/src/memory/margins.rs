@@ -1,4 +1,9 @@
 //! What the holders and write-offs mean for each limit, in a form that all threads read.
+//!
+//! A *holder* is a node that allows checks from memory, up to its *share* of units on each counter,
+//! and tells the log later in a *flush*. A *margin* is the sum of all holders' shares. A
+//! *write-off* counts the share of a lost holder as spent. A counter *owes* those units until the
+//! write-off ends, or a *mark* says that it has paid (`marks.rs`). See `memory/mod.rs`.
 
 use alloc::vec::Vec;
 

@@ -3,6 +3,10 @@
 //! A mark is a bucket in the table, under a key that derives from the counter's. It ends when that
 //! bucket is full. So snapshots, hashes, the sweeper and the cap on memory need to know nothing of
 //! marks. They are counted with the inline limits.
+//!
+//! A *holder* is a node that allows checks from memory, up to its *share* of units on each counter,
+//! and tells the log later in a *flush*. A *write-off* counts the share of a lost holder as spent.
+//! Marks say which counters are closed to holders, and which have paid their write-offs.
 
 use crate::charge::{Charge, LimitId};
 use crate::decision::Refusal;

@@ -3,7 +3,7 @@
 //!
 //! | word | meaning |
 //! | --- | --- |
-//! | holder | a run of a node that answers from memory. It joins through the log, and says what it holds |
+//! | holder | a run of a node that answers from memory. It joins through the log |
 //! | share | what a holder may admit on each counter of a limit before the log has it |
 //! | margin | the shares of all holders together |
 //! | pending | admitted by a holder, and not in its table yet |

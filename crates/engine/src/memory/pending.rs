@@ -11,6 +11,10 @@
 //! 2. A flush is charged to the table before its units are freed.
 //! 3. A check locks its journal before it reads anything. A flush notes the last closing, and then
 //!    takes each journal's lock. So every check has seen that closing, or is in the flush.
+//!
+//! The *share* is the most units that the node may have pending on one counter. A *flush* brings
+//! them to the log. A *closing* stops answers from memory for one counter (`memory/mod.rs`). A
+//! counter is *fresh* if nothing of it is used, so the table may not have it yet.
 
 use alloc::boxed::Box;
 use alloc::vec::Vec;

@@ -1,4 +1,9 @@
 //! What holders tell the log, and the times that they promise to keep.
+//!
+//! A *holder* is a node that allows checks from memory, up to its *share* of units on each counter,
+//! and tells the log later in a *flush*. A *closing* tells the holders to stop doing so for one
+//! counter. A *write-off* counts the share of a lost holder as spent. A *step* is one change to the
+//! replicated list of holders (`ledger.rs`).
 
 use crate::charge::LimitId;
 use crate::time::Nanos;

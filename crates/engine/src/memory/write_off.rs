@@ -4,6 +4,11 @@
 //! A window *holds the units back* for as long as a charge at that time would count. A bucket must
 //! really be charged: if it got the units back after some time, it would admit more than its rate.
 //! So each bucket *pays* at its next use, and gets a mark.
+//!
+//! A *holder* is a node that allows checks from memory, up to its *share* of units on each counter,
+//! and tells the log later in a *flush*. If it is lost before that, nobody knows which counters it
+//! has used, so its share is written off on all. A *mark* (`marks.rs`) keeps a bucket from paying
+//! twice.
 
 use alloc::vec::Vec;
 

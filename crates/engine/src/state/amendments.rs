@@ -1,5 +1,10 @@
 //! Commands that change counters and totals after the fact: reports, adjustments, late charges, and
 //! the revocation of an allow that its caller never got.
+//!
+//! A *report* states a cost after its request was served. An *adjustment* adds or gives back units
+//! that a caller names. A *late charge* brings units that a node has allowed without the log
+//! (`local/mod.rs`). A *total* is what one customer was charged in one window, kept for billing
+//! (`totals/mod.rs`). A *chain* is a list of limits, its *links*, that pay in order (`chain.rs`).
 
 use alloc::vec::Vec;
 use core::num::NonZeroU32;
@@ -233,6 +238,7 @@ impl State {
             pinned.release(given.id, stamp);
         }
         let reservation = lock(&self.reservations).id_of(RequestId::Text(id), done.at);
+        // The outcome is ignored, because the request need not have made a reservation.
         self.take_step(&Step::Cancel(reservation), &[], None, pinned, stamp, details);
         details.receipt = None;
 

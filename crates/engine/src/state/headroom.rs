@@ -2,21 +2,29 @@
 //!
 //! [`State::apply`] never refuses for want of memory, because replicas must agree. Whoever decides
 //! asks [`Headroom::admit`] first: a single node before it applies a command, a leader before it
-//! proposes one. The more a command has to do with customers that are known, the longer it gets
-//! memory:
+//! proposes one. To *admit* here means to find memory for a command, not to allow its request. As
+//! memory fills, new customers are refused first, so that known ones go on:
 //!
-//! | up to this part of the maximum | there is memory for |
-//! | --- | --- |
-//! | [`NEW_PERCENT`] | new counters, new keys of Redis clients, and the totals of new customers |
-//! | [`KNOWN_PERCENT`] | what grows: permits, reservations, wider rings, totals, values of Redis clients; records of operators |
-//! | all | a limit within its reserve, and a store that has next to nothing |
+//! | use up to | constant | there is memory for |
+//! | --- | --- | --- |
+//! | 70 % | [`TIGHT_PERCENT`] | commands without admitting them one by one |
+//! | 80 % | [`NEW_PERCENT`] | new counters, new Redis keys, the totals of new customers |
+//! | 90 % | [`KNOWN_PERCENT`] | growth of counters, totals and Redis values; operators' records |
+//! | 92 % | `MODEST_PERCENT` | counters with few permits; reservations on existing counters |
+//! | 100 % | | whatever is within its reserve |
 //!
-//! What the limits have not taken of their [reserves](super::reserves) is kept back: the first two
-//! thresholds are lower by that amount, as far as it does not fit above them. The same holds for
-//! what the APIs have not taken of their reserves for totals.
+//! A *reserve* is memory that is kept for one use. It is unrelated to a *reservation*, which holds
+//! units of a quota for a caller (`reservation/mod.rs`). The top 8 % are for reserves: 2 % for
+//! sessions with reservations, 2 % for Redis keys, and 4 % for the limits (`reserves.rs`). Unused
+//! reserves of limits beyond those 4 % lower the first four thresholds. So do the APIs' unused
+//! reserves for *totals*, the usage that is kept for billing (`totals/headroom.rs`).
 //!
-//! The count includes the copy that a snapshot may cause, so all outside the table counts twice.
-//! The table of a replica also counts twice: it stays in use while the leader's snapshot is loaded.
+//! All bytes outside the table of counters count twice, because a snapshot may cause a copy. The
+//! table counts twice only on a replica, where it stays in use while the leader's snapshot loads.
+//!
+//! For example, a single node has a maximum of 1,000 MB, a table of 500 MB and 100 MB of sessions.
+//! It uses 500 + 2 * 100 = 700 MB. If the limits have 90 MB of unused reserves, 40 MB fit on top
+//! and 50 MB are kept back. So new counters outside a reserve are refused above 800 - 50 = 750 MB.
 
 use alloc::vec::Vec;
 use core::array::from_fn;
@@ -38,13 +46,19 @@ use crate::time::Now;
 use super::reserves::{Reserve, Reserves};
 use super::{State, lock};
 
+/// How often a byte outside the table counts: once for itself, once for a snapshot's copy.
+const HEAP_COPIES: u64 = 2;
+
+/// How many tables a replica may have: its own, and one that it loads from the leader's snapshot.
+const REPLICA_TABLE_COPIES: u64 = 2;
+
 /// Below this part of the maximum, commands need not be admitted one by one.
 pub const TIGHT_PERCENT: u64 = 70;
 
 /// From this percentage of the maximum on, new keys are refused.
 pub const NEW_PERCENT: u64 = 80;
 
-/// From this percentage on, nothing grows but reserves.
+/// Up to this percentage, existing counters, totals and Redis values may grow.
 pub const KNOWN_PERCENT: u64 = 90;
 
 /// Up to this percentage, a counter with few permits gets another, and known customers get
@@ -64,15 +78,19 @@ const OLD_TOTALS_KNOWN_PERCENT: u64 = 50;
 /// The percentage that the reserves of all limits may take together.
 const RESERVES_PERCENT: u64 = NEW_PERCENT / 2;
 
-/// This percentage lies above all that anything else can take. Reserves that fit into it need not
-/// be kept back.
+/// The percentage that only the reserves of limits can take, so they need not be kept back as far
+/// as they fit into it. The factor counts the two reserves of [`STORE_RESERVE_PERCENT`].
 const RESERVES_ON_TOP_PERCENT: u64 = 100 - MODEST_PERCENT - 2 * STORE_RESERVE_PERCENT;
 
 /// The reserve of reservations with sessions, and that of the keys of Redis clients.
 const STORE_RESERVE_PERCENT: u64 = 2;
 
-/// A snapshot of a single node may keep before-images of the maximum divided by this, on top of it.
+/// A *before-image* is the old value of a counter that changes while a snapshot is written. On a
+/// single node they may take the maximum divided by this, on top of the maximum.
 pub const SNAPSHOT_DIVISOR: u64 = 6;
+
+/// Like [`SNAPSHOT_DIVISOR`], for a replica.
+const REPLICA_SNAPSHOT_DIVISOR: u64 = 2;
 
 /// The maximum, and what counts against it from outside the state. All operations are relaxed: each
 /// number is read by itself.
@@ -113,7 +131,7 @@ impl Budget {
     }
 
     fn table_copies(&self) -> u64 {
-        if self.replica_max().is_some() { 2 } else { 1 }
+        if self.replica_max().is_some() { REPLICA_TABLE_COPIES } else { 1 }
     }
 
     /// Makes the table count twice. `own_max` is the maximum that this replica alone could have.
@@ -133,7 +151,8 @@ impl Budget {
 
     /// How many before-images of `table` a snapshot may keep at a time.
     pub(super) fn before_images_max(&self, table: &Table) -> u64 {
-        let divisor = if self.replica_max().is_some() { 2 } else { SNAPSHOT_DIVISOR };
+        let divisor =
+            if self.replica_max().is_some() { REPLICA_SNAPSHOT_DIVISOR } else { SNAPSHOT_DIVISOR };
         self.max() / divisor / table.before_image_bytes()
     }
 }
@@ -213,10 +232,8 @@ impl State {
         budget.reserves.count_unused(&self.table());
 
         let head = self.totals.lock_head();
-        let headrooms =
-            head.memory_by_api(&Allowance { max: budget.max(), ..Allowance::default() });
-        let unused =
-            headrooms.values().map(|headroom| headroom.reserve.saturating_sub(headroom.used)).sum();
+        let apis = head.memory_by_api(&Allowance { max: budget.max(), ..Allowance::default() });
+        let unused = apis.values().map(|memory| memory.reserve.saturating_sub(memory.used)).sum();
         budget.kept_for_totals.store(unused, Ordering::Relaxed);
     }
 
@@ -261,7 +278,7 @@ impl<'s> Headroom<'s> {
     /// Like [`Headroom::used`], but without the free pieces of pools, which only counters of their
     /// kind can use again.
     pub fn needed(&self) -> u64 {
-        self.table_copies * self.needed.pooled.total() + 2 * self.needed.heap
+        self.table_copies * self.needed.pooled.total() + HEAP_COPIES * self.needed.heap
     }
 
     /// The bytes that make up `percent` percent of the maximum.
@@ -273,7 +290,7 @@ impl<'s> Headroom<'s> {
     pub fn unreserved(&self, percent: u64) -> u64 {
         let unused = self.table_copies * self.state.budget.reserves.unused();
         let kept_back = unused.saturating_sub(self.percent(RESERVES_ON_TOP_PERCENT));
-        let for_totals = 2 * self.state.budget.kept_for_totals.load(Ordering::Relaxed);
+        let for_totals = HEAP_COPIES * self.state.budget.kept_for_totals.load(Ordering::Relaxed);
         self.percent(percent).saturating_sub(kept_back).saturating_sub(for_totals)
     }
 
@@ -285,14 +302,14 @@ impl<'s> Headroom<'s> {
     /// Whether operators may add identities or overrides that take `bytes`.
     pub fn takes_records(&self, bytes: u64) -> bool {
         let records = self.state.budget.records.load(Ordering::Relaxed).saturating_add(bytes);
-        records <= self.percent(RECORDS_PERCENT) / 2
+        records <= self.percent(RECORDS_PERCENT) / HEAP_COPIES
             && self.fits(Demand::of_heap(bytes), self.unreserved(KNOWN_PERCENT))
     }
 
     /// The memory for totals and request ids.
     pub fn allowance(&self) -> Allowance {
         let has_old_rules = self.state.totals.has_old_rules();
-        let totals_bytes = 2 * self.state.totals.bytes();
+        let totals_bytes = HEAP_COPIES * self.state.totals.bytes();
         let used = self.used();
         let fits = |totals_percent, state_percent| {
             used < self.unreserved(state_percent)
@@ -309,7 +326,7 @@ impl<'s> Headroom<'s> {
 
         Allowance {
             totals,
-            max: if has_old_rules { 0 } else { self.max },
+            max: if has_old_rules { Allowance::NO_MAX } else { self.max },
             is_for_account: false,
             may_be_for_account: false,
         }
@@ -325,9 +342,11 @@ impl<'s> Headroom<'s> {
     /// does, and lets values grow for longer.
     pub fn store_bytes_max(&self) -> u64 {
         let store_bytes = self.state.store.bytes();
-        let other_bytes = self.used().saturating_sub(2 * store_bytes);
+        let other_bytes = self.used().saturating_sub(HEAP_COPIES * store_bytes);
         let reserve = self.percent(STORE_RESERVE_PERCENT);
-        let up_to = |percent| self.unreserved(percent).saturating_sub(other_bytes).max(reserve) / 2;
+        let up_to = |percent| {
+            self.unreserved(percent).saturating_sub(other_bytes).max(reserve) / HEAP_COPIES
+        };
 
         let for_new_keys = Store::size_within(up_to(NEW_PERCENT).max(store_bytes));
         // The store gives new keys seven eighths of its maximum.
@@ -337,7 +356,8 @@ impl<'s> Headroom<'s> {
     /// Counts and returns what a command may take. The caller must hold no lock of the state.
     ///
     /// # Errors
-    /// There is no memory for it. Nothing is counted then.
+    /// There is no memory for the command, and its demand is not counted. Counters that it got from
+    /// a reserve still count against that reserve for the life of this `Headroom`.
     pub fn admit(
         &mut self,
         command: Command,
@@ -381,6 +401,8 @@ impl<'s> Headroom<'s> {
             has_new_counter |= is_new_counter;
         }
 
+        // This threshold is only for the bytes outside the table; the counters were judged above. A
+        // command with a new counter gets the lower one, which leaves memory to known keys.
         let percent = if has_new_counter { KNOWN_PERCENT } else { MODEST_PERCENT };
         if shortfall.is_none() && !self.takes_heap(heap, percent) {
             shortfall = Some(Shortfall { limit: None, is_new_counter: false });
@@ -390,13 +412,16 @@ impl<'s> Headroom<'s> {
             return Ok(demand);
         };
 
-        // A refusal may let the request pass. A denial takes no memory, so let it be denied. Only a
-        // check with a new key is tried again without the full limit.
-        let prefers_denial =
-            !is_new_counter || step.is_some() && !charges.iter().any(Charge::counts_denials);
+        // A refusal decides nothing, so the request may be let through although it is over a limit.
+        // A denial takes no memory, so admit a command that will be denied. A check with a new key
+        // needs no such care: it is tried again without the limit that is full.
+        let is_reservation = step.is_some();
+        let denial_charges_nothing = || !charges.iter().any(Charge::counts_denials);
+        let prefers_denial = !is_new_counter || (is_reservation && denial_charges_nothing());
         if prefers_denial && self.is_denied(command, charges, step, pinned, now) {
             return Ok(Demand::default());
         }
+        // A `keys_max` of 0 says that memory is lacking, and no cap on counters was reached.
         Err(Refusal::TableFull { limit, keys_max: 0 })
     }
 
@@ -424,7 +449,7 @@ impl<'s> Headroom<'s> {
     #[inline]
     fn takes_heap(&self, more: Demand, percent: u64) -> bool {
         let stores = self.state.sessions.bytes() + self.state.reservations.bytes();
-        let is_within_reserve = 2 * stores < self.percent(STORE_RESERVE_PERCENT);
+        let is_within_reserve = HEAP_COPIES * stores < self.percent(STORE_RESERVE_PERCENT);
         let bytes_max = if is_within_reserve { self.max } else { self.unreserved(percent) };
         self.fits(more, bytes_max)
     }
@@ -436,7 +461,7 @@ impl<'s> Headroom<'s> {
     /// What counts against the maximum if the state needs these bytes: free pieces and copies count
     /// too.
     fn bytes_of(&self, pooled: Footprint, heap: u64) -> u64 {
-        let copies = (self.table_copies - 1) * pooled.total() + 2 * heap;
+        let copies = (self.table_copies - 1) * pooled.total() + HEAP_COPIES * heap;
         pooled.max(self.held).total().saturating_add(copies)
     }
 
@@ -454,9 +479,10 @@ impl<'s> Headroom<'s> {
 
     /// Whether the charge's counter may take `more` beside the reserves.
     fn lets_grow(&self, more: Demand, charge: &Charge, pinned: &Pinned<'_>, now: Now) -> bool {
-        self.fits(more, self.unreserved(KNOWN_PERCENT))
-            || self.fits(more, self.unreserved(MODEST_PERCENT))
-                && pinned.holds_few_permits(charge, now)
+        if self.fits(more, self.unreserved(KNOWN_PERCENT)) {
+            return true;
+        }
+        self.fits(more, self.unreserved(MODEST_PERCENT)) && pinned.holds_few_permits(charge, now)
     }
 
     /// Whether the charge's limit stays within its reserve with one more counter, and counts that.
@@ -465,8 +491,9 @@ impl<'s> Headroom<'s> {
         let index = self.from_reserves.iter().position(|(other, _)| *other == limit);
         let keys = table.keys_of(limit) + index.map_or(0, |index| self.from_reserves[index].1) + 1;
 
-        // This leaves out the permits that are charged in advance. They multiply when a larger
-        // limit gives its first one, although the counters that exist cannot take them.
+        // Unlike `self.needed`, `needed_now` leaves out the memory that is counted in advance for
+        // permits not given yet. That estimate jumps when a larger concurrency limit gives its
+        // first permit, although the existing counters cannot take that many.
         let pooled = table.needed_now() + self.added + more.pooled;
         let fits = self.bytes_of(pooled, self.needed.heap) <= self.max
             && keys * Footprint::key_bytes(quota.kind(), quota.limit())

@@ -1,5 +1,9 @@
-//! The ledger of the *holders*, the nodes that answer from memory, and the commands that must
-//! respect it. [`crate::memory`] explains the terms.
+//! Applies commands so that they leave the units that other nodes may have allowed already.
+//!
+//! A *holder* is a node that allows checks from memory, up to its *share* of units on each counter,
+//! and tells the log later in a *flush*. A *margin* is the sum of all holders' shares. A
+//! *write-off* counts the share of a lost holder as spent. The *ledger* is the replicated list of
+//! holders and write-offs. See `memory/mod.rs`.
 
 use alloc::boxed::Box;
 use alloc::sync::Arc;
@@ -159,8 +163,8 @@ impl State {
         self.holders.change(|ledger| ledger.write_off_all(now));
     }
 
-    /// Runs `perform`, which is a command of a holder with these charges, and brings the totals up
-    /// to date.
+    /// Runs `perform`, a command of a holder, and updates the billing totals: they note a
+    /// write-off, or count `charges` if the command took effect (`Held(true)`).
     pub(super) fn counting_holder(
         &self,
         holder: HolderId,

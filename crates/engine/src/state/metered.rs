@@ -1,4 +1,8 @@
-//! A store behind a mutex, whose size can be read without it.
+//! Mutexes for the parts of the state outside the table: sessions, reservations, credits and Redis
+//! keys. Each publishes the size of its part, so that `headroom.rs` adds them up without a lock.
+//!
+//! `Lock` is implemented for boxes because `State` boxes its mutexes, to keep them off the cache
+//! lines that checks read.
 
 use alloc::boxed::Box;
 use core::ops::{Deref, DerefMut};
@@ -38,7 +42,8 @@ impl Measured for Store {
     }
 }
 
-/// A mutex, metered or not. A thread that has panicked does not poison it.
+/// A mutex, metered or not. Poison is ignored: a release build aborts on a panic, so no thread
+/// lives to see a half-changed value.
 pub(super) trait Lock {
     type Guard<'a>
     where

@@ -5,8 +5,14 @@
 //! A check may go straight to the table only if it has no id and no [payment](crate::payment), and
 //! [`State::has_margins`] is false.
 //!
-//! A command locks only the stores that it needs, in the order of the fields of [`State`]. No
+//! A command locks only the parts that it needs, in the order of the fields of [`State`]. No
 //! other lock is taken meanwhile but the clock's, so callers may hold theirs.
+//!
+//! The *table* has the counters, and the field `store` the keys of Redis clients. A *holder* is a
+//! node that allows checks from memory, up to its *share* of units on each counter, and tells the
+//! log later in a *flush*. A *total* is what one customer was charged in one window, kept for
+//! billing (`totals/mod.rs`). A *skip* is a jump of wall time (`skips.rs`). A *denial* is the
+//! decision that a request is over its limit. A *refusal* means that nothing was decided.
 
 mod amendments;
 mod denied_debts;
@@ -56,6 +62,9 @@ pub use totals::Finality;
 
 /// How many slots of the table one sweep looks at.
 const SWEEP_SLOTS: usize = 8192;
+
+/// The most calls of [`Table::sweep`] in one sweep.
+const SWEEP_STEPS_MAX: usize = 64;
 
 /// Each pool of the table keeps free memory for new counters: the maximum of the state divided by
 /// this.
@@ -505,6 +514,7 @@ impl State {
         let needs_capacity = |id| match lock(&self.sessions).find(id, now.time) {
             Ok(None) => true,
             Ok(Some(done)) => done.permit.is_some_and(|given| !pinned.holds(given.id, now)),
+            // `apply` below answers an unusable id with `BadId`, which takes no memory.
             Err(_) => false,
         };
 
@@ -581,7 +591,7 @@ impl State {
 
         let mut slots = 0;
         // One step stays within a shard, so small shards take several.
-        for _ in 0..64 {
+        for _ in 0..SWEEP_STEPS_MAX {
             slots += table.sweep(cursor, now, SWEEP_SLOTS - slots);
             if slots >= SWEEP_SLOTS {
                 break;

@@ -1,4 +1,9 @@
 //! Commands with a request id. They take effect once, however often a client sends them.
+//!
+//! The *sessions* remember which ids were done (`session.rs`). A *permit* holds units of
+//! concurrency limits (`permit.rs`). It has one *share* for each of those limits, and ends with its
+//! *lease* unless it is renewed. Its `holders` count the answers that have named it; they are not
+//! the holders of `memory/mod.rs`.
 
 use alloc::vec::Vec;
 
@@ -136,6 +141,7 @@ pub(super) fn untie<F: FnMut() -> Now>(
     id: RequestId,
     stamp: &mut Stamp<F>,
 ) -> u64 {
+    // If the id is no longer usable, no other connection is known to have the permit: release it.
     let done = sessions.find(id, stamp.now().time).ok().flatten();
     let given = done.and_then(|done| done.permit).filter(|given| given.id == permit);
     if let Some(given) = given

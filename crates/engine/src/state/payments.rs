@@ -1,4 +1,11 @@
-//! Commands that have [payments](crate::payment). Each runs under the lock of the credits.
+//! Applies commands that have *payments*: charges that the table of counters cannot decide by
+//! itself, because they are on a prepaid balance or a split chain (`payment/mod.rs`). Each command
+//! runs under the lock of the *credits*, the prepaid balances of all customers.
+//!
+//! A *split chain* is a list of limits, its *links*, each of which pays what it has, in order. For
+//! example, a check costs 10, the plan has 3 left and the balance 50. The plan pays 3 and the
+//! balance 7. The table gets only *plain* charges, with the cost divided: here 3 on the plan. A
+//! refund of 8 goes backwards: 7 to the balance, and 1 to the plan.
 
 use alloc::borrow::Cow;
 use alloc::vec::Vec;
@@ -40,6 +47,8 @@ impl State {
         let mut credits = lock(&self.credits);
         let division = Payments::new(pinned, &mut credits, &self.totals, &Allowance::NONE)
             .divide(charges, now);
+        // Callers only look ahead. If the cost cannot be divided, the check itself reports the
+        // refusal when it is applied.
         division.map_or(Cow::Borrowed(charges), |division| Cow::Owned(division.with_debts()))
     }
 
@@ -65,6 +74,7 @@ impl State {
             }
         }
         let decision = self.peek(&others, pinned, &mut Stamp::at(now), readings)?;
+        // Put the links' readings back in place of the blanks, to answer the whole check.
         Ok(division.show(charges, decision, readings))
     }
 
@@ -79,7 +89,7 @@ impl State {
     ) -> Outcome {
         let Details { readings, allowance, .. } = details;
         let mut credits = lock(&self.credits);
-        // Those who had the lock before must not have had a later time.
+        // Read the clock under the lock, so that no earlier owner of the lock had a later time.
         stamp.renew();
         let checked = Payments::new(pinned, &mut credits, &self.totals, allowance)
             .check(charges, stamp, readings);
@@ -104,9 +114,12 @@ impl State {
         let mut credits = lock(&self.credits);
         let mut payments = Payments::new(pinned, &mut credits, &self.totals, &details.allowance);
 
+        // Each group is the links of one chain, which are amended together.
         let chains = refund_groups(&payment_charges);
         let has_debtor =
             |links: &Vec<Charge>| links.iter().any(|link| payments.can_have_debt(link));
+        // Added units may become debt, so each chain needs a link that can be overdrawn. A blocked
+        // link cannot, nor can the balance of a customer who was never granted credits.
         if matches!(amend, Amend::Add(1..)) && !chains.iter().all(has_debtor) {
             return Err(Refusal::NoGrant);
         }
@@ -130,6 +143,7 @@ impl State {
                 continue;
             }
             let reading = if charge.is_payment() {
+                // The amendment is done, so it cannot be refused if a link is unreadable.
                 payments.read(charge, now).ok()
             } else {
                 other_readings.next()
@@ -153,6 +167,8 @@ impl State {
         let skipped = self.skipped_for(amend, now);
         let by_link =
             links.iter().filter_map(|link| self.totals.units_of(link, amend, skipped, now));
+        // The links are amended in one window. `None` sorts first, so a link that finds the window
+        // wins over one that does not, and a later window over an earlier one.
         let Some(added) = by_link.max_by_key(|added| added.window) else { return Vec::new() };
         let before: Vec<_> = links.iter().map(|link| payments.read(link, now)).collect();
 
@@ -172,11 +188,11 @@ impl State {
                 && let Ok(after) = after
                 && (change.units != 0 || !has_changed)
             {
-                let quota = signed(after.used()) - signed(before.used());
+                let used_change = signed(after.used()) - signed(before.used());
                 let total = change.total.filter(|_| self.totals.is_listed(link.limit));
                 adjusted.push(Adjusted {
                     key: link.key.short(),
-                    quota,
+                    quota: used_change,
                     remaining: after.remaining(),
                     total,
                 });

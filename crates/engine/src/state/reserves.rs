@@ -3,6 +3,9 @@
 //! All reserves together get at most a given number of bytes. If they need more, each gets at most
 //! the same number of bytes for each of its counters. So limits with small counters may keep all
 //! their reserve, and one with large counters cannot take theirs.
+//!
+//! For example, two limits reserve 100 counters each, of 50 and of 500 bytes, and there are 25,000
+//! bytes. The first gets all its 5,000. The second gets 20,000, enough for 40 counters.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;

@@ -5,6 +5,9 @@
 //! *skip* breaks this: wall time makes up for a downtime, follows a step of a clock, or is
 //! repaired. A refund adds the skips since its charge to the age. Where they are not known exactly,
 //! it adds more, and so it may give back nothing, but never gives to a later window.
+//!
+//! For example, a charge is 10 s old by cluster time, and wall time has skipped 60 s since. Its
+//! refund goes to the window that ran 70 s ago.
 
 use alloc::vec::Vec;
 

@@ -1,6 +1,9 @@
 //! A call of a program, as a value and as bytes, and its reply. A *program* is a Redis command or a
 //! well-known limiter's script, built in. Log entries contain these bytes, so the number and the
 //! behaviour of a released program never change.
+//!
+//! The word before the colon in the doc of an error says who can mend it: the caller or the
+//! operator.
 
 use alloc::vec::Vec;
 

@@ -3,6 +3,9 @@
 //!
 //! Effects are true only of the state on which they were evaluated. So each record has a number,
 //! its *link*, and names the link of the record before it. The store refuses any other order.
+//!
+//! The value of a Redis key is a sequence of byte strings, its *items* (`items.rs`). A *splice*
+//! replaces a range of them. A *clear* deletes all keys with a prefix (`clears.rs`).
 
 use alloc::vec::Vec;
 use core::ops::Range;
@@ -22,6 +25,9 @@ const BITMAP: usize = usize::MAX;
 
 /// The bytes of a splice before its content: its start, its count, and the content's length.
 const SPLICE_HEADER_BYTES: usize = 20;
+
+/// The bytes of a record before its effects: two links, `valid_until`, and the effects' length.
+const RECORD_HEADER_BYTES: usize = 28;
 
 /// In a clear, this stands for all databases of clients.
 pub const ALL_DATABASES: u8 = u8::MAX;
@@ -60,7 +66,7 @@ pub struct Record<'a> {
 impl<'a> Record<'a> {
     /// Appends the record's bytes.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        out.reserve(28 + self.effects.len() + self.answer.len());
+        out.reserve(RECORD_HEADER_BYTES + self.effects.len() + self.answer.len());
         for number in [self.after, self.link, self.valid_until as u64] {
             out.extend(number.to_le_bytes());
         }

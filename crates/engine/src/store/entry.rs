@@ -1,5 +1,9 @@
 //! What a key of the store holds, as a value and as bytes. Snapshots and the log contain these
 //! bytes.
+//!
+//! The *store* has the keys of Redis clients. Each value is a sequence of byte strings, its
+//! *items*, which are *packed* one after the other with their lengths (`items.rs`). A *label* is
+//! what operators see of a key (`call.rs`). An *old* value is one of `legacy/format_3.rs`.
 
 use alloc::boxed::Box;
 use alloc::sync::Arc;
@@ -253,6 +257,7 @@ impl StoreEntry {
                 items.partition_point(0..items.len(), |time| parse::<f64>(time) >= start) as u64
             }
             Kind::Hash | Kind::LargeHash => 0,
+            // Each member has two items.
             Kind::LargeSortedSet => items.len() as u64 / 2,
             Kind::List | Kind::Set | Kind::SortedSet => items.len() as u64,
         }

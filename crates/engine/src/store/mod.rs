@@ -18,6 +18,10 @@
 //!
 //! An expired or cleared key counts as a missing one, also for the memory limit. So replicas decide
 //! alike, no matter when each of them sweeps.
+//!
+//! A *record* has the changes of one request, and its *link* is its number in the sequence of
+//! records (`effects.rs`). A *project* is the heading under which operators see a key (`call.rs`).
+//! Expiries are milliseconds of cluster time.
 
 pub mod framing;
 
@@ -347,6 +351,7 @@ impl Store {
             open[index] = OpenKey::new(old, now.time);
         }
 
+        // `u64::MAX` sets no bound: a call that adds nothing runs even in a full store.
         let capacity = if !call.program.adds_keys() {
             u64::MAX
         } else if live_keys == 0 {

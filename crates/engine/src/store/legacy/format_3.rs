@@ -4,6 +4,21 @@
 //! Lua computes with floats, and some replies show every digit. So three programs decide with
 //! floats too. They only add, subtract, multiply, divide, round down and compare, which gives the
 //! same bits on all machines.
+//!
+//! A *program* emulates a Redis command, or the Lua script that a rate-limiting library sends to
+//! Redis. `store/call.rs` lists the arguments of each.
+//!
+//! | programs | library |
+//! | --- | --- |
+//! | `Express*` | rate-limit-redis |
+//! | `Flexible` | rate-limiter-flexible |
+//! | `Fastify*` | @fastify/rate-limit |
+//! | `Throttler` | @nestjs/throttler |
+//! | `FixedWindow`, `MovingWindow*`, `SlidingWindow*` | Python's limits |
+//! | `Traefik`, `Spring` | Traefik, Spring Cloud Gateway |
+//!
+//! A `window` or a `ttl` (time to live) is in milliseconds, except in [`Hits`]. A parameter `now:
+//! i64` is in microseconds of cluster time.
 
 use alloc::collections::VecDeque;
 use alloc::sync::Arc;
@@ -20,6 +35,24 @@ const ENTRY_BYTES: usize = 160;
 
 /// The bytes that a request in a moving window counts.
 const HIT_BYTES: usize = 32;
+
+/// The bytes that a moving window counts besides its entry and its requests.
+const HIT_LIST_BYTES: usize = 160;
+
+/// Stands for a quota that only the client knows.
+const NO_QUOTA: i64 = -1;
+
+/// What `PTTL` replies for a missing key.
+const TTL_NO_KEY: i64 = -2;
+
+/// What `PTTL` replies for a key that never expires.
+const TTL_NO_EXPIRY: i64 = -1;
+
+/// The form of [`Program::MovingWindowRead`] that returns the oldest request's time as text.
+const OLDEST_AS_TEXT: i64 = 0;
+
+/// The form that returns the newest request's time in seconds. Form 1 does so for the oldest.
+const NEWEST_IN_SECONDS: i64 = 2;
 
 /// A value of data format 3.
 #[derive(Clone, Debug, PartialEq)]
@@ -61,7 +94,7 @@ impl OldValue {
         let used = match self {
             Self::Number(number) => *number,
             Self::Bucket { tokens, .. } => {
-                quota.map_or(-1, |quota| quota as i64).saturating_sub(*tokens as i64)
+                quota.map_or(NO_QUOTA, |quota| quota as i64).saturating_sub(*tokens as i64)
             }
             Self::Hits(hits) => hits.current(micros(now)).1,
         };
@@ -70,7 +103,7 @@ impl OldValue {
 
     pub(crate) fn bytes(&self, name: &[u8]) -> u64 {
         let beside = match self {
-            Self::Hits(hits) => ENTRY_BYTES + hits.list.len() * HIT_BYTES,
+            Self::Hits(hits) => HIT_LIST_BYTES + hits.list.len() * HIT_BYTES,
             _ => 0,
         };
         (ENTRY_BYTES + name.len() + beside) as u64
@@ -93,7 +126,7 @@ pub(crate) fn encode(
     out.extend([kind, label.project]);
     put_name(out, name);
     out.extend(expires_at.to_le_bytes());
-    out.extend(label.quota.map_or(-1, |quota| quota as i64).to_le_bytes());
+    out.extend(label.quota.map_or(NO_QUOTA, |quota| quota as i64).to_le_bytes());
     for number in numbers {
         out.extend(number.to_le_bytes());
     }
@@ -175,8 +208,8 @@ impl OpenKey {
     /// `PTTL`: -2 without a key, and -1 without an expiry.
     fn ttl(&self) -> i64 {
         match &self.entry {
-            None => -2,
-            Some(entry) if entry.expires_at == NEVER => -1,
+            None => TTL_NO_KEY,
+            Some(entry) if entry.expires_at == NEVER => TTL_NO_EXPIRY,
             Some(entry) => entry.expires_at - self.now,
         }
     }
@@ -235,8 +268,8 @@ impl OpenKey {
     /// `PEXPIRE` with options. Returns whether the key exists and meets their conditions.
     fn expire_if(&mut self, ttl: i64, options: i64) -> bool {
         let met = match self.ttl() {
-            -2 => return false,
-            -1 => option::NX | option::LT,
+            TTL_NO_KEY => return false,
+            TTL_NO_EXPIRY => option::NX | option::LT,
             old if ttl > old => option::XX | option::GT,
             old if ttl < old => option::XX | option::LT,
             _ => option::XX,
@@ -272,11 +305,11 @@ pub(crate) fn grows(call: &Call<'_>, key: &OpenKey, now: Now) -> bool {
 
     let [quota, seconds, cost, ..] = call.numbers;
     let (gone, used) = hits.current(micros(now.time));
-    let (_, usage) = acquired(used, cost, quota);
+    let (_, usage) = decide_cost(used, cost, quota);
     hits.window != seconds.saturating_mul(SECOND) || gone == 0 && !usage.is_denied
 }
 
-/// Runs a call on its keys. Sets `usage` if the call has a quota.
+/// Runs a call on its keys. Sets `usage` if the call has a quota; a negative one stands for none.
 pub fn run(
     call: &Call<'_>,
     [key, other]: &mut [OpenKey; 2],
@@ -330,7 +363,7 @@ pub fn run(
         (Program::Throttler, numbers) => decided(throttler(key, other, numbers)?),
         (Program::FixedWindow, [seconds, cost, ..]) => fixed_window(key, seconds, cost)?,
         (Program::MovingWindow | Program::SlidingWindow, [quota, _, cost, ..]) if cost > quota => {
-            decided(acquired(0, cost, quota))
+            decided(decide_cost(0, cost, quota))
         }
         (Program::MovingWindow, numbers) => decided(moving_window(key, numbers, time)?),
         (Program::MovingWindowRead, numbers) => read_moving_window(key, numbers, time)?,
@@ -361,13 +394,13 @@ fn float(bits: i64) -> Result<f64, StoreError> {
     (0.0..=FLOAT_MAX).contains(&number).then_some(number.abs()).ok_or(StoreError::OutOfRange)
 }
 
-fn counted(used: i64, quota: i64) -> QuotaUsage {
+fn counter_usage(used: i64, quota: i64) -> QuotaUsage {
     QuotaUsage { used, quota, is_denied: used > quota }
 }
 
 /// The reply of Python's limits to a request for `cost` units, after `before` were used.
-fn acquired(before: i64, cost: i64, quota: i64) -> (StoreReply, QuotaUsage) {
-    let usage = counted(before.saturating_add(cost), quota);
+fn decide_cost(before: i64, cost: i64, quota: i64) -> (StoreReply, QuotaUsage) {
+    let usage = counter_usage(before.saturating_add(cost), quota);
     (StoreReply::One(boolean(!usage.is_denied)), usage)
 }
 
@@ -375,14 +408,15 @@ fn flexible(key: &mut OpenKey, [cost, seconds, quota, ..]: [i64; 5]) -> Decided 
     let window = window(seconds)?;
     let count = key.add(cost)?;
     key.expire_if(window, option::NX);
-    Ok((integers([count, key.ttl()]), counted(count, quota)))
+    Ok((integers([count, key.ttl()]), counter_usage(count, quota)))
 }
 
 fn fastify(key: &mut OpenKey, call: &Call<'_>) -> Decided {
     let [window, quota, renews, doubles, ban] = call.numbers;
     let count = key.add(1)?;
     let denials = count.saturating_sub(quota);
-    let is_new = if call.program == Program::Fastify { count == 1 } else { key.ttl() == -1 };
+    let is_new =
+        if call.program == Program::Fastify { count == 1 } else { key.ttl() == TTL_NO_EXPIRY };
 
     let ttl = if is_new || renews != 0 && denials > 0 {
         key.expire(window)
@@ -395,7 +429,7 @@ fn fastify(key: &mut OpenKey, call: &Call<'_>) -> Decided {
     let banned = (call.program == Program::FastifyBan).then(|| boolean(ban != -1 && denials > ban));
     Ok((
         StoreReply::List([Some(Integer(count)), Some(Integer(ttl)), banned, None]),
-        counted(count, quota),
+        counter_usage(count, quota),
     ))
 }
 
@@ -437,7 +471,7 @@ fn moving_window(key: &mut OpenKey, [quota, seconds, cost, ..]: [i64; 5], now: i
         key.put(OldValue::Hits(Arc::default()));
     }
     let hits = match key.entry.as_mut().map(|entry| &mut entry.value) {
-        None => return Ok(acquired(0, cost, quota)),
+        None => return Ok(decide_cost(0, cost, quota)),
         Some(OldValue::Hits(hits)) => Arc::make_mut(hits),
         Some(_) => return Err(StoreError::WrongType),
     };
@@ -449,7 +483,7 @@ fn moving_window(key: &mut OpenKey, [quota, seconds, cost, ..]: [i64; 5], now: i
         hits.list.shrink_to_fit();
     }
 
-    let (reply, usage) = acquired(before, cost, quota);
+    let (reply, usage) = decide_cost(before, cost, quota);
     if !usage.is_denied {
         if cost > 0 {
             hits.list.push_back([now, hits.total]);
@@ -465,7 +499,8 @@ fn read_moving_window(
     [callers_start, quota, form, ..]: [i64; 5],
     now: i64,
 ) -> Result<StoreReply, StoreError> {
-    let nothing = if form == 0 { StoreReply::One(Null) } else { StoreReply::list(&[]) };
+    let nothing =
+        if form == OLDEST_AS_TEXT { StoreReply::One(Null) } else { StoreReply::list(&[]) };
     let hits = match key.value() {
         None => return Ok(nothing),
         Some(OldValue::Hits(hits)) => hits,
@@ -473,12 +508,16 @@ fn read_moving_window(
     };
 
     let (first, used) = hits.current(now);
-    let hit = if form == 2 { hits.list.back() } else { hits.list.get(first) };
+    let hit = if form == NEWEST_IN_SECONDS { hits.list.back() } else { hits.list.get(first) };
     let Some([at, _]) = hit.filter(|_| used > 0) else { return Ok(nothing) };
 
     // The request is as far from the window's start on the caller's clock as on ours.
     let at = callers_start.saturating_add(at.saturating_sub(now.saturating_sub(hits.window)));
-    let at = if form == 0 { Decimal(at as f64 / SECOND as f64) } else { Integer(at / SECOND) };
+    let at = if form == OLDEST_AS_TEXT {
+        Decimal(at as f64 / SECOND as f64)
+    } else {
+        Integer(at / SECOND)
+    };
     Ok(StoreReply::list(&[at, Integer(used.min(quota))]))
 }
 
@@ -503,7 +542,7 @@ fn sliding_window(
 
     let share = last.number()?.unwrap_or(0) as f64 * last.ttl().max(0) as f64 / window as f64;
     let before = (share.floor() as i64).saturating_add(this.number()?.unwrap_or(0));
-    let (reply, usage) = acquired(before, cost, quota);
+    let (reply, usage) = decide_cost(before, cost, quota);
     if usage.is_denied {
         return Ok((reply, usage));
     }
@@ -534,12 +573,16 @@ fn tokens(key: &OpenKey, burst: f64, refill: impl Fn(i64) -> f64) -> Result<f64,
     }
 }
 
-fn of_bucket(tokens: f64, burst: f64) -> QuotaUsage {
+fn bucket_usage(tokens: f64, burst: f64) -> QuotaUsage {
     QuotaUsage { used: (burst - tokens) as i64, quota: burst as i64, is_denied: false }
 }
 
 /// A request may borrow its token. Traefik then delays it until the token has come.
-fn traefik(key: &mut OpenKey, [rate, burst, delay_max, ttl, _]: [i64; 5], now: i64) -> Decided {
+fn traefik(
+    key: &mut OpenKey,
+    [rate, burst, delay_max, ttl_secs, _]: [i64; 5],
+    now: i64,
+) -> Decided {
     let rate = float(rate)?;
     let burst = float(burst)?;
     let delay_max = float(delay_max)?;
@@ -550,9 +593,9 @@ fn traefik(key: &mut OpenKey, [rate, burst, delay_max, ttl, _]: [i64; 5], now: i
     let tokens = if is_denied { (left + 1.0).min(burst) } else { left };
 
     key.put(OldValue::Bucket { tokens, at: now });
-    key.expire(ttl.saturating_mul(1000));
+    key.expire(ttl_secs.saturating_mul(1000));
     let reply = StoreReply::list(&[ReplyField::True, Decimal(delay), Decimal(tokens)]);
-    Ok((reply, QuotaUsage { is_denied, ..of_bucket(tokens, burst) }))
+    Ok((reply, QuotaUsage { is_denied, ..bucket_usage(tokens, burst) }))
 }
 
 /// Tokens come once in each whole second.
@@ -568,12 +611,12 @@ fn spring(key: &mut OpenKey, [rate, burst, cost, ..]: [i64; 5], now: i64) -> Dec
     let is_denied = available < cost;
     let tokens = if is_denied { available } else { available - cost };
 
-    let ttl = (burst / rate * 2.0) as i64;
-    if ttl > 0 {
+    let ttl_secs = (burst / rate * 2.0) as i64;
+    if ttl_secs > 0 {
         key.put(OldValue::Bucket { tokens, at: now });
-        key.expire(ttl.saturating_mul(1000));
+        key.expire(ttl_secs.saturating_mul(1000));
     }
 
     let reply = integers([(!is_denied).into(), tokens as i64]);
-    Ok((reply, QuotaUsage { is_denied, ..of_bucket(tokens, burst) }))
+    Ok((reply, QuotaUsage { is_denied, ..bucket_usage(tokens, burst) }))
 }
