@@ -11,6 +11,17 @@
 //!
 //! Units for a window that is closed are *carried*: they go to the current one. Only a reservation
 //! stays with its window, whose total is not final until the reservation is gone.
+//!
+//! A *total* is what one key, a *customer*, has used of a limit in one calendar window
+//! (`totals/mod.rs`). A limit with `keep` is *kept*, and its totals form a *series*
+//! (`totals/series.rs`). A *gap* is a time for which a total may be wrong (`totals/gap.rs`). A
+//! *holder* is a node that answers from memory, and later *flushes* its charges to the log
+//! (`totals/unflushed.rs`). Customers are stored in *pages*, and the *head* has all else
+//! (`billing/mod.rs`). The *old rules* are those of 0.3.0 (`totals/legacy/format_5.rs`).
+//!
+//! A window is *closed* once `final_after` has passed since its end. For example, with the default
+//! of 13 hours, a refund for Monday lowers Monday's total until 13:00 on Tuesday, and Tuesday's
+//! total after that.
 
 use alloc::borrow::Cow;
 use alloc::sync::Arc;
@@ -110,8 +121,12 @@ impl Totals {
         allowance: &Allowance,
     ) -> Option<Booking> {
         let is_correction = matches!(amend, Amend::Late(_) | Amend::Refund { .. });
-        if self.series_of(charge.limit).is_none() && (!is_correction || self.has_old_rules()) {
-            return None;
+        if self.series_of(charge.limit).is_none() {
+            // A limit that has lost its `keep` still takes corrections of the totals that it has.
+            let may_correct_unkept = is_correction && !self.has_old_rules();
+            if !may_correct_unkept {
+                return None;
+            }
         }
 
         let added = self.units_of(charge, amend, skipped, at)?;
@@ -223,7 +238,8 @@ impl Totals {
     }
 
     /// What the key of a charge has paid in a window, if it has a total. Refunds for a closed
-    /// window are carried to later ones, and all of those may be for this one.
+    /// window are carried to later ones, and do not say where they came from. So if `window` is
+    /// closed, all refunds carried to later windows count against it.
     pub(crate) fn paid_in(&self, charge: &Charge, window: Window, now: Now) -> Option<u64> {
         let series = self.series_of_total(charge.key, Some(window))?;
         let closed_through =
@@ -266,7 +282,8 @@ impl Totals {
     }
 
     /// Adds units to the total of a charge, and returns where they went, if anywhere. A charge on
-    /// the customer's last total, while its window runs, takes only the lock of the page.
+    /// the customer's last total, while its window runs, takes only the lock of the page, unless a
+    /// snapshot shares that page.
     #[inline(always)]
     pub(crate) fn add(
         &self,
@@ -396,7 +413,8 @@ impl Totals {
         series: SeriesId,
         allowance: &Allowance,
     ) -> TotalsHeadroom {
-        if allowance.max == 0 || has_capacity_everywhere(self.bytes(), allowance) {
+        let is_far_from_full = allowance.max == 0;
+        if is_far_from_full || has_capacity_everywhere(self.bytes(), allowance) {
             return allowance.totals;
         }
 

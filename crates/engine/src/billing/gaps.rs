@@ -1,4 +1,14 @@
 //! Acts on notes, and records where totals may differ from what callers were told.
+//!
+//! A *total* is what one key, a *customer*, has used of a limit in one calendar window
+//! (`totals/mod.rs`). A limit with `keep` is *kept*, and its totals form a *series*
+//! (`totals/series.rs`). A *gap* is a time for which a total may be wrong (`totals/gap.rs`). A
+//! *note* is a statement about totals that travels with a command (`totals/note.rs`). A *holder* is
+//! a node that answers from memory, and later *flushes* its charges to the log
+//! (`totals/unflushed.rs`). The *old rules* are those of 0.3.0 (`totals/legacy/format_5.rs`).
+//!
+//! A holder that is lost is *written off*: the log stops waiting for its flushes. A node is *away*
+//! while it may owe the log for answers that it gave out of contact.
 
 use alloc::vec::Vec;
 
@@ -26,7 +36,7 @@ impl Totals {
     /// Applies one note. [`Note::Account`] changes only the allowance, for the next command.
     pub fn take_note(&self, note: Note<'_>, now: Now, allowance: &mut Allowance) {
         match note {
-            Note::Name { key, shown, name } => self.name(key, shown, name),
+            Note::Name { key, shown, name } => self.set_name(key, shown, name),
             Note::Mark(limit, span) => {
                 let gap = Gap { cause: Cause::Unknown, span };
                 self.note_gap(Concerned::all(limit), gap, now, allowance);
@@ -48,7 +58,8 @@ impl Totals {
         }
     }
 
-    fn name(&self, key: Key, shown: u16, name: &[u8]) {
+    /// Names a customer, if it exists. `shown` has a bit for each part of the key in `name`.
+    fn set_name(&self, key: Key, shown: u16, name: &[u8]) {
         // Each request of a chain brings names for links that have never paid.
         if self.with_customer(key, |_| ()).is_none() {
             return;
@@ -71,7 +82,7 @@ impl Totals {
         if self.with_customer(key, |customer| customer.shown) == Some(None)
             && let Some((shown, name)) = links.iter().find_map(|link| name_of(link.key))
         {
-            self.name(key, shown, &name);
+            self.set_name(key, shown, &name);
         }
     }
 

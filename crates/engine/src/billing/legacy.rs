@@ -1,4 +1,7 @@
 //! Books units as 0.3.0 does. `totals/legacy/format_5.rs` says when, and has the rules.
+//!
+//! A *total* is what one key, a *customer*, has used of a limit in one calendar window
+//! (`totals/mod.rs`).
 
 use crate::allowance::TotalsHeadroom;
 use crate::time::Now;

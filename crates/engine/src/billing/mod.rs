@@ -2,8 +2,15 @@
 //! they may be wrong.
 //!
 //! Customers are spread over *pages*, and the *head* has everything else. The head and each page
-//! have a lock of their own. The head is locked first. A charge whose total exists locks only the
-//! page.
+//! have a lock of their own. The head is locked first. A charge needs only the lock of the page if
+//! it goes to its customer's last total, that window still runs, and no snapshot shares the page.
+//!
+//! A *total* is what one key, a *customer*, has used of a limit in one calendar window
+//! (`totals/mod.rs`). A limit with `keep` is *kept*, and its totals form a *series*
+//! (`totals/series.rs`). A *gap* is a time for which a total may be wrong (`totals/gap.rs`). The
+//! *old rules* are those of 0.3.0 (`totals/legacy/format_5.rs`).
+//!
+//! Times of type `u32` are calendar seconds since the epoch.
 
 mod booking;
 mod gaps;
@@ -29,10 +36,12 @@ pub(crate) use booking::signed;
 
 /// One page is swept of old totals for each second that passes, but at most this many in one call.
 const SWEPT_PAGES_MAX: u32 = 4;
+/// Stands for the series of a limit that is not kept.
+const NOT_KEPT: u64 = 0;
 
 /// The totals of all kept limits. Its atomics are relaxed: each is read by itself.
 pub struct Totals {
-    /// For each limit, the number of its series. 0 if it is not kept.
+    /// For each limit, the number of its series, or [`NOT_KEPT`].
     kept: Box<[AtomicU64]>,
     /// Whether there is any series.
     is_in_use: AtomicBool,
@@ -46,7 +55,7 @@ pub struct Totals {
 impl Totals {
     pub(crate) fn new() -> Self {
         Self {
-            kept: (0..LIMITS_MAX).map(|_| AtomicU64::new(0)).collect(),
+            kept: (0..LIMITS_MAX).map(|_| AtomicU64::new(NOT_KEPT)).collect(),
             is_in_use: AtomicBool::new(false),
             has_old_rules: AtomicBool::new(false),
             bytes: AtomicU64::new(0),
@@ -86,7 +95,7 @@ impl Totals {
     #[inline]
     pub fn series_of(&self, limit: LimitId) -> Option<SeriesId> {
         let id = self.kept.get(usize::from(limit.0))?.load(Ordering::Relaxed);
-        (id != 0).then_some(SeriesId(id))
+        (id != NOT_KEPT).then_some(SeriesId(id))
     }
 
     /// Whether a limit has totals that [exports list](crate::totals::Series::is_listed).
@@ -133,7 +142,7 @@ impl Totals {
     /// same entry.
     pub fn keep(&self, limits: Vec<KeptLimit>, now: u32) {
         let mut head = lock(&self.head);
-        let mut kept = vec![0; LIMITS_MAX];
+        let mut kept = vec![NOT_KEPT; LIMITS_MAX];
         for KeptLimit { limit, id, mut series, charged_since } in limits {
             let earlier = head.series.remove(&id);
             let ended_at = earlier.as_ref().and_then(|earlier| earlier.ended_at);

@@ -1,4 +1,11 @@
 //! The credits of one customer: which grant pays, and which gets a refund.
+//!
+//! A *grant* is one lot of credits (`grant.rs`), and a *draw* is what one grant has paid. An
+//! *overrun* is a cost that was used already, and so cannot be denied. What no grant can pay of it
+//! becomes *debt*. Times are calendar seconds since the epoch.
+//!
+//! For example, grant A has 30 units and expires, and grant B has 100 and does not. A cost of 50
+//! draws 30 from A and 20 from B. A refund of 25 then returns 20 to B and 5 to A.
 
 use alloc::boxed::Box;
 use alloc::vec::Vec;
@@ -164,7 +171,7 @@ impl Balance {
     /// Gives back up to `units` that were paid in `window`, and returns how many it gave back. If
     /// the refund is for a reservation, `reserved` has the draws of that reservation.
     ///
-    /// Each step takes what it can, and leaves the rest to the next one.
+    /// Each stage below gives back what it can, and leaves the rest to the next one.
     pub(super) fn refund(
         &mut self,
         units: u64,
@@ -175,7 +182,7 @@ impl Balance {
         let mut left = units;
 
         // Units that the reservation took from grants that have since ended go back there, and
-        // lapse. Any later step could turn them into live credits.
+        // lapse. Any later stage could turn them into live credits.
         left -= self.return_to_ended_grants(left, reserved, now);
 
         // Debt is the last thing that was charged, so it goes before any other draw.

@@ -1,5 +1,10 @@
 //! Balances and orders as bytes. `docs/internals/formats/disk.md` describes them. Readers take a
 //! record from the front of their bytes, and return `None` if it is not valid.
+//!
+//! A *grant* is one lot of prepaid credits, and a *balance* has the grants of one customer
+//! (`credits/balance.rs`).
+//!
+//! An *order* is a seller's change of credits (`order.rs`).
 
 use alloc::boxed::Box;
 use alloc::vec::Vec;
@@ -17,13 +22,18 @@ use super::balance::{Balance, Draw, WINDOWS_MAX};
 use super::grant::{Grant, Ledger};
 use super::order::{NewGrant, Order};
 
+// The tags that say of which kind an order is.
+const TAG_GRANT: u8 = 1;
+const TAG_REVOKE: u8 = 2;
+const TAG_GIVE_UP: u8 = 3;
+
 impl Order {
     /// Appends the order, which must have passed [`Order::check`].
     pub fn encode(&self, out: &mut Vec<u8>) {
         put_words(&[self.series().0], out);
         match self {
             Self::Grant(grant) => {
-                out.push(1);
+                out.push(TAG_GRANT);
                 put_key(grant.key, out);
                 put_bytes(&grant.name, out);
                 put_bytes(grant.id.as_bytes(), out);
@@ -32,10 +42,10 @@ impl Order {
                 put_bytes(grant.reason.as_bytes(), out);
             }
             Self::Revoke(_, id) => {
-                out.push(2);
+                out.push(TAG_REVOKE);
                 put_bytes(id.as_bytes(), out);
             }
-            Self::GiveUp(_) => out.push(3),
+            Self::GiveUp(_) => out.push(TAG_GIVE_UP),
         }
     }
 
@@ -43,7 +53,7 @@ impl Order {
     pub fn decode(bytes: &mut &[u8]) -> Option<Self> {
         let series = SeriesId(take_word(bytes)?);
         let order = match take(bytes)? {
-            [1] => Self::Grant(NewGrant {
+            [TAG_GRANT] => Self::Grant(NewGrant {
                 series,
                 key: take_key(bytes)?,
                 name: take_bytes(bytes)?.into(),
@@ -53,8 +63,8 @@ impl Order {
                 expires_at: take_optional(bytes)?,
                 reason: take_text(bytes)?,
             }),
-            [2] => Self::Revoke(series, take_text(bytes)?),
-            [3] => Self::GiveUp(series),
+            [TAG_REVOKE] => Self::Revoke(series, take_text(bytes)?),
+            [TAG_GIVE_UP] => Self::GiveUp(series),
             _ => return None,
         };
         order.check().is_ok().then_some(order)

@@ -7,6 +7,10 @@
 //!
 //! An expiry changes nothing that is stored: whoever reads a grant says what time it is. So credits
 //! survive a clock that was ahead for a while.
+//!
+//! A *grant* is one lot of credits, with an id and perhaps an expiry (`grant.rs`). A *series*
+//! identifies the prepaid limit (`totals/series.rs`). A *tombstone* is a balance that only
+//! remembers an id which was revoked before its grant came.
 
 mod grant;
 
@@ -369,7 +373,11 @@ impl LowWatch {
 
     /// Records a fall if the balance has just become low.
     fn look_at(&mut self, key: Key, balance: &mut Balance, now: u32) {
-        if balance.is_low || balance.is_tombstone() || !self.is_low(balance, now) {
+        let has_fallen_before = balance.is_low;
+        if has_fallen_before || balance.is_tombstone() {
+            return;
+        }
+        if !self.is_low(balance, now) {
             return;
         }
         balance.is_low = true;

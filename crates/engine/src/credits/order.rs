@@ -1,4 +1,7 @@
 //! What a seller can do to credits, and what comes of it.
+//!
+//! A *grant* is one lot of prepaid credits, and a *balance* has the grants of one customer
+//! (`credits/balance.rs`).
 
 use alloc::boxed::Box;
 
@@ -65,7 +68,8 @@ pub enum Ordered {
     Expired,
 }
 
-/// Why an [`Order`] was refused. It has changed nothing.
+/// Why an [`Order`] was refused. It has changed nothing. Each variant begins with who can mend it:
+/// the caller that sent the order, or the operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OrderError {
     /// Caller: the id is empty or too long.
@@ -91,12 +95,14 @@ pub enum OrderError {
     OtherExpiry,
     /// Operator: see [`OPEN_GRANTS_MAX`].
     #[error(
-        "a customer may have at most {OPEN_GRANTS_MAX} open grants; revoke one, or wait until one is used up or expires"
+        "a customer may have at most {OPEN_GRANTS_MAX} open grants; revoke one, or wait until \
+         one is used up or expires"
     )]
     TooManyOpen,
     /// Operator: see [`GRANTS_MAX`].
     #[error(
-        "a customer may have at most {GRANTS_MAX} grants that are remembered; one is forgotten 400 days after its expiry or revocation"
+        "a customer may have at most {GRANTS_MAX} grants that are remembered; one is forgotten \
+         400 days after its expiry or revocation"
     )]
     TooManyRemembered,
     /// Caller: the sum would not be exact in JSON.

@@ -1,4 +1,7 @@
 //! All balances at one instant. A clone shares each page and each balance until that changes.
+//!
+//! A *grant* is one lot of prepaid credits, and a *balance* has the grants of one customer
+//! (`credits/balance.rs`).
 
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;

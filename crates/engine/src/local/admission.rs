@@ -1,4 +1,8 @@
 //! What a request has added to private counters, and so what its node owes the log.
+//!
+//! A node that gets no exact decision gives a *local answer*, and counts the units in *private
+//! counters* that no other node sees (`local/mod.rs`). A *chain* is a list of limits, its *links*,
+//! that pay in order, and a *split* chain may divide one cost among them (`payment/mod.rs`).
 
 use alloc::vec::Vec;
 
@@ -6,20 +10,24 @@ use crate::charge::Charge;
 use crate::time::Now;
 use crate::totals::{Span, seconds_of, time_of};
 
+/// The serial number of an admission whose units no private counter has.
+pub(super) const UNCOUNTED: u64 = 0;
+
 /// What one request has added to private counters, or the sum of several.
 #[derive(Clone, Debug)]
 pub struct Admission {
     /// One charge for each counter, whose cost is what was added. The first link of a chain becomes
     /// a plain charge here, and only later links stay links.
     pub(super) charges: Vec<Charge>,
-    /// The first links of those chains, without a cost. They get what no longer fits the later one.
+    /// The first links of the chains in which a later link has paid, without a cost. They get what
+    /// no longer fits the later one.
     pub(super) first_links: Vec<Charge>,
     /// When the last of its requests was admitted.
     pub(super) at: Now,
     /// The second in which the first of its requests came.
     pub(super) since: u32,
     /// Its number among the node's admissions. Private counters that were made later have none of
-    /// its units. 0: no private counter has them.
+    /// its units. [`UNCOUNTED`]: no private counter has them.
     pub(super) serial: u64,
 }
 
@@ -53,7 +61,7 @@ impl Admission {
     /// An admission that no private counter has: the repeat of a request, or the debt of an earlier
     /// run.
     pub fn uncounted(paid: Vec<Charge>, asked: &[Charge], at: Now) -> Self {
-        Self::new(paid, asked.iter().copied(), at, 0)
+        Self::new(paid, asked.iter().copied(), at, UNCOUNTED)
     }
 
     /// Notes that its request came in this second, and has waited since.
@@ -66,7 +74,7 @@ impl Admission {
     pub fn move_to(&mut self, second: u32) {
         self.at.utc = time_of(second);
         self.since = second;
-        self.serial = 0;
+        self.serial = UNCOUNTED;
     }
 
     /// Whether it has no units.

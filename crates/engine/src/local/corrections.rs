@@ -1,4 +1,9 @@
 //! The commands that a node still owes the log for its local answers.
+//!
+//! A node that gets no exact decision gives a *local answer*, and counts the units in *private
+//! counters* that no other node sees (`local/mod.rs`). An *admission* is what a request has added
+//! to private counters (`local/admission.rs`). A *gap* is a time for which a total may be wrong
+//! (`totals/gap.rs`). The *old rules* are those of 0.3.0 (`totals/legacy/format_5.rs`).
 
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
@@ -29,12 +34,12 @@ pub enum Correction {
     /// The span reaches from the request to that charge. It has one charge, or the links of a split
     /// chain.
     Refund(Vec<Charge>, Timestamp, Span),
-    /// The same for a request that may come again with its id, see [`Command::Revoke`]. The charges
-    /// of a reservation have no cost. The flag says whether the try was a repeat.
+    /// Refunds a denied request that may come again with its id, see [`Command::Revoke`]. The
+    /// charges of a reservation have no cost. The flag says whether the try was a repeat.
     Revoke(Vec<Charge>, TextId, Span, bool),
     /// Releases a permit that nobody was told of.
     Release(PermitId),
-    /// Cancels such a reservation, which was asked for with these charges.
+    /// Cancels a reservation that nobody was told of. It was asked for with these charges.
     Cancel(ReservationId, Vec<Charge>, Span),
 }
 
@@ -176,7 +181,10 @@ impl SumId {
         let charges = admission.charges.iter().chain(&admission.first_links);
         let counters =
             charges.map(|charge| (CounterId::of(charge), Window::at(charge, admission.span().to)));
-        Self { counters: counters.collect(), is_counted_privately: admission.serial > 0 }
+        Self {
+            counters: counters.collect(),
+            is_counted_privately: admission.serial != super::admission::UNCOUNTED,
+        }
     }
 }
 
@@ -281,7 +289,8 @@ impl Corrections {
         }
     }
 
-    /// Takes corrections, until they have about `parts_max` commands and charges.
+    /// Takes corrections, until they have about `parts_max` commands and charges. Unless
+    /// `may_charge`, each [`Correction::Charge`] stays queued.
     pub(super) fn take(&mut self, parts_max: usize, may_charge: bool) -> Vec<Correction> {
         let mut taken = Vec::new();
         let mut parts = 0;

@@ -1,4 +1,13 @@
 //! One private counter, and how its units add to those of the table.
+//!
+//! A node that gets no exact decision gives a *local answer*, and counts the units in *private
+//! counters* that no other node sees (`local/mod.rs`). A counter is *fresh* if none of its units
+//! counts any more.
+//!
+//! A *fill* says how full a counter is, and `known` is what the node's table has. *Narrow* and
+//! *wide* are the table's two forms of a counter's numbers. A private counter uses the wide form,
+//! and `fill_narrow(0, now)` is the fill of an unused counter. A counter is *early* if it was
+//! charged before the node had applied a new log entry.
 
 use alloc::boxed::Box;
 

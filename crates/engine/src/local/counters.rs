@@ -1,4 +1,9 @@
 //! All private counters of a node, within their part of its memory.
+//!
+//! A node that gets no exact decision gives a *local answer*, and counts the units in *private
+//! counters* that no other node sees (`local/mod.rs`). An *admission* is what a request has added
+//! to private counters (`local/admission.rs`). A counter is *fresh* if none of its units counts any
+//! more.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;

@@ -2,6 +2,14 @@
 //!
 //! Both have the form of groups. A node that stops stores the groups that it would have sent. While
 //! it runs in debt, it stores only the gaps that its crash would leave.
+//!
+//! A *correction* is a command that makes the table agree with a local answer
+//! (`local/corrections.rs`). A *note* is a statement about totals that travels with a command
+//! (`totals/note.rs`). A *gap* is a time for which a total may be wrong (`totals/gap.rs`).
+//!
+//! A node's *debts* are its corrections and notes. A *group* is a list of commands that go through
+//! the log together. A *payment* here is one group of debts, and has nothing to do with
+//! `payment/mod.rs`.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -167,7 +175,7 @@ impl Local {
             self.in_doubt.note_debts(&mut self.ledger);
         }
         if self.awaited > 0 {
-            // The log may charge such a request at any time.
+            // The log may charge an awaited request at any time.
             for span in self.ledger.owed.values_mut() {
                 span.to = span.to.max(now);
             }
@@ -178,10 +186,12 @@ impl Local {
     /// Takes all debts, for [`Local::resume`] in the next run. Nothing may be awaited or being
     /// paid.
     pub fn take_debts(&mut self, totals: &Totals) -> Vec<Group> {
+        let may_charge = true;
         let mut groups = Vec::new();
         loop {
             let mut group = Group::default();
-            for correction in self.corrections.take(GROUP_PARTS_MAX, true) {
+            for correction in self.corrections.take(GROUP_PARTS_MAX, may_charge) {
+                // The next run may begin at any time, so assume the longest delay.
                 correction.note_delay(u32::MAX, &mut self.ledger);
                 correction.push_to(&mut group, totals);
             }

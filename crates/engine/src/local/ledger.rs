@@ -1,5 +1,12 @@
 //! What a node knows about totals and the log does not: gaps, names, and when it ran into debt. A
 //! *gap* is a span of time for which a total may be wrong.
+//!
+//! A *total* is what one key, a *customer*, has used of a limit in one calendar window
+//! (`totals/mod.rs`). A *note* is a statement about totals that travels with a command
+//! (`totals/note.rs`).
+//!
+//! A node is *in debt* while the log lacks something about the answers that the node gave by itself
+//! (`debts.rs`).
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -41,7 +48,7 @@ impl Ledger {
     pub(super) fn count_lost(&mut self, reason: Uncharged, charges: &[Charge], span: Span) {
         self.stats.count_uncharged(reason, charges);
         let cause = match reason {
-            // Whoever has refused the counter has noted that.
+            // The gap was recorded where the counter was refused.
             Uncharged::NoCapacity => return,
             Uncharged::Retried | Uncharged::UnknownOutcome => Cause::InDoubt,
             _ => Cause::Uncounted,

@@ -17,6 +17,11 @@
 //!
 //! **Time.** Every [`Now`] here has the cluster's wall time, but the node's own monotonic time.
 //! Cluster time jumps when a node catches up, and a bucket would refill by that jump.
+//!
+//! A *chain* is a list of limits, its *links*, that pay in order, and a *split* chain may divide
+//! one cost among them (`payment/mod.rs`). A *total* is what one key, a *customer*, has used of a
+//! limit in one calendar window (`totals/mod.rs`). A *gap* is a time for which a total may be wrong
+//! (`totals/gap.rs`).
 
 mod admission;
 mod corrections;
@@ -113,7 +118,8 @@ pub struct LocalTime {
 pub enum Resolution {
     /// This node's table has its units.
     Charged,
-    /// The log denied it, and so charged only the limits that count denials. The others are owed.
+    /// The log denied it, and so charged only the limits that count denials. The units of its other
+    /// limits are owed.
     Denied(Option<RequestId>),
     /// The log has not charged it. With an id: it may have, and the id will tell.
     Owed(Option<RequestId>),
@@ -321,7 +327,8 @@ impl Local {
         self.ledger.note_debt(charges, asked);
     }
 
-    /// Notes that the node has acted on what the log has made of such a request.
+    /// Notes that the node has acted on what the log has made of a request for which
+    /// [`Local::begin_wait`] was called.
     pub fn end_wait(&mut self) {
         debug_assert!(self.awaited > 0, "a wait must begin before it ends");
         self.awaited = self.awaited.saturating_sub(1);

@@ -1,4 +1,7 @@
 //! What a node counts about its local answers.
+//!
+//! A node that gets no exact decision gives a *local answer*, and counts the units in *private
+//! counters* that no other node sees (`local/mod.rs`).
 
 use crate::charge::Charge;
 use crate::decision::Refusal;

@@ -1,4 +1,16 @@
 //! Decides a check that has payments, together with its other limits: all or none.
+//!
+//! A *chain* is a list of limits, its *links*, that pay in order, and a *split* chain may divide
+//! one cost among them (`payment/mod.rs`). A *grant* is one lot of prepaid credits, and a *balance*
+//! has the grants of one customer (`credits/balance.rs`).
+//!
+//! A *payment* is a charge on a split chain or a balance. The table knows neither, so it gets
+//! *plain* charges in their place. A link that neither pays nor denies is on *standby*. A *debt* is
+//! the cost of an earlier request, which is charged whatever the verdict.
+//!
+//! For example, a plan has 30 units left and a balance 100. For a cost of 50, the table gets a
+//! charge of 30 on the plan. If it allows the check, the balance pays 20. For a cost of 140, the
+//! table gets `DENIAL`, and neither link pays.
 
 use alloc::vec::Vec;
 
@@ -114,6 +126,7 @@ impl Payments<'_> {
         }
 
         let decision = self.pinned.check(&division.plain, &mut Stamp::at(now), readings)?;
+        // Only `readings` is needed here. The binding limit is chosen at the end.
         division.show(charges, decision, readings);
 
         self.draws.clear();
@@ -134,6 +147,7 @@ impl Payments<'_> {
         }
 
         // The readings of payments are from before the check, but the answer shows what is left.
+        // The check is charged by now, so a link that cannot be read keeps its earlier fill.
         for (charge, reading) in charges.iter().zip(&mut *readings) {
             if charge.is_payment()
                 && let Ok(after) = self.read(charge, now)

@@ -2,6 +2,15 @@
 //!
 //! Once a window has ended, its counters are gone. Corrections for it then follow the same rules on
 //! what the links have paid in it.
+//!
+//! A *chain* is a list of limits, its *links*, that pay in order, and a *split* chain may divide
+//! one cost among them (`payment/mod.rs`). An *overrun* is a cost that was used already, and so
+//! cannot be denied. A *total* is what one key, a *customer*, has used of a limit in one calendar
+//! window (`totals/mod.rs`).
+//!
+//! For example, a plan has 30 units left and an unused balance 10. Of an overrun of 50, the plan
+//! pays 30 and the balance 20, half of that as debt. A refund of 25 then returns 20 to the balance
+//! and 5 to the plan.
 
 use alloc::vec::Vec;
 
@@ -143,7 +152,8 @@ impl Payments<'_> {
         }
     }
 
-    /// The counter of a link, while the chain's window runs.
+    /// The counter of a link, while the chain's window runs. It is also `None` if the table refuses
+    /// the read, because a correction must not fail.
     fn counter(&self, link: &Charge, chain: &SplitChain, now: Now) -> Option<Fill> {
         self.read(link, now).ok().filter(|_| chain.is_running(now)).map(|reading| reading.fill)
     }

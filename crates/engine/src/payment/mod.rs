@@ -16,6 +16,10 @@
 //! `check` turns a check into plain charges for the table, and `correction` has overruns and
 //! refunds. All run under the lock of the credits, so no link changes between being read and being
 //! charged. What a link has paid in a window is in its totals, which every link has.
+//!
+//! A *total* is what one key, a *customer*, has used of a limit in one calendar window
+//! (`totals/mod.rs`). A *grant* is one lot of prepaid credits, and a *balance* has the grants of
+//! one customer (`credits/balance.rs`).
 
 mod check;
 mod correction;

@@ -1,4 +1,6 @@
 //! Meters, and amounts of them.
+//!
+//! A *meter* is what a limit counts, such as requests or tokens.
 
 use crate::sip::Sip;
 

@@ -1,6 +1,11 @@
 //! Steps and reservations as 64-bit words, for logs and snapshots.
 //! `docs/internals/formats/cluster.md` and `docs/internals/formats/disk.md` describe them. Readers
 //! return `None` if words are missing, or if a tag, length, cost or quota is invalid.
+//!
+//! A *reservation* charges an estimate, and is *settled* once the cost is known
+//! (`reservation/mod.rs`). A *step* reserves, prolongs, settles or cancels (`reservation/step.rs`).
+//! A *hold* is one limit's part in a reservation (`reservation/hold.rs`). A *draw* is what one
+//! grant of credits has paid (`credits/balance.rs`).
 
 use alloc::vec::Vec;
 
@@ -32,6 +37,12 @@ const IS_RETURNED: u64 = 1 << 55;
 /// The index of the meter is the highest byte of terms.
 const METER_SHIFT: u32 = 56;
 
+// The tags that say of which kind a step is.
+const TAG_RESERVE: u64 = 1;
+const TAG_PROLONG: u64 = 2;
+const TAG_SETTLE: u64 = 3;
+const TAG_CANCEL: u64 = 4;
+
 impl Step {
     /// Writes the step.
     pub fn write(&self, put: &mut Writer<'_>) {
@@ -39,22 +50,22 @@ impl Step {
             |lease: &Option<Nanos>| lease.map_or(NONE, |lease| lease.get().min(NONE - 1));
         match self {
             Self::Reserve { amounts, terms, lease } => {
-                put(&[1, lease_word(lease)]);
+                put(&[TAG_RESERVE, lease_word(lease)]);
                 write_list(put, amounts, write_amount);
                 write_list(put, terms, write_terms);
             }
             Self::Prolong { id, totals, lease } => {
-                put(&[2, lease_word(lease)]);
+                put(&[TAG_PROLONG, lease_word(lease)]);
                 put(&halves(id.0));
                 write_list(put, totals, write_amount);
             }
             Self::Settle { id, amounts } => {
-                put(&[3]);
+                put(&[TAG_SETTLE]);
                 put(&halves(id.0));
                 write_list(put, amounts, write_amount);
             }
             Self::Cancel(id) => {
-                put(&[4]);
+                put(&[TAG_CANCEL]);
                 put(&halves(id.0));
             }
         }
@@ -63,22 +74,22 @@ impl Step {
     /// Reads a step. `charges` is the number of charges in its command.
     pub fn read(next: &mut Reader<'_>, charges: usize) -> Option<Self> {
         Some(match (next()?, charges) {
-            (1, _) => Self::Reserve {
+            (TAG_RESERVE, _) => Self::Reserve {
                 lease: optional(next()?).map(Nanos::new),
                 amounts: read_list(next, METERS_MAX, read_amount)?,
                 terms: read_list(next, charges, read_terms)
                     .filter(|terms| terms.len() == charges)?,
             },
-            (2, 0) => Self::Prolong {
+            (TAG_PROLONG, 0) => Self::Prolong {
                 lease: optional(next()?).map(Nanos::new),
                 id: ReservationId(read_id(next)?),
                 totals: read_list(next, METERS_MAX, read_amount)?,
             },
-            (3, 0) => Self::Settle {
+            (TAG_SETTLE, 0) => Self::Settle {
                 id: ReservationId(read_id(next)?),
                 amounts: read_list(next, METERS_MAX, read_amount)?,
             },
-            (4, 0) => Self::Cancel(ReservationId(read_id(next)?)),
+            (TAG_CANCEL, 0) => Self::Cancel(ReservationId(read_id(next)?)),
             _ => return None,
         })
     }

@@ -1,4 +1,10 @@
 //! What a reservation holds of one limit.
+//!
+//! A *reservation* charges an estimate, and is *settled* once the cost is known
+//! (`reservation/mod.rs`). A *step* reserves, prolongs, settles or cancels (`reservation/step.rs`).
+//! A *meter* is what a limit counts, such as requests or tokens. A *chain* is a list of limits, its
+//! *links*, that pay in order, and a *split* chain may divide one cost among them
+//! (`payment/mod.rs`). A *draw* is what one grant of credits has paid (`credits/balance.rs`).
 
 use alloc::vec::Vec;
 
@@ -16,7 +22,8 @@ use super::step::Terms;
 /// A hold remembers this many of its latest charges. Earlier ones cannot be refunded.
 pub(super) const REFUNDABLE_MAX: usize = 8;
 
-/// A hold remembers this many of the first grants that have paid for it. Those end first.
+/// A hold remembers this many of the first grants that have paid for it. The first grants to pay
+/// are also the first to expire.
 pub(super) const DRAWS_MAX: usize = 2 * OPEN_GRANTS_MAX;
 
 /// One limit's part in a reservation.

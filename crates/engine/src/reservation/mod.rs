@@ -11,6 +11,14 @@
 //! ```
 //!
 //! One thread at a time changes the reservations. Checks run concurrently with it.
+//!
+//! A *step* reserves, prolongs, settles or cancels (`reservation/step.rs`). A *hold* is one limit's
+//! part in a reservation (`reservation/hold.rs`). A *chain* is a list of limits, its *links*, that
+//! pay in order, and a *split* chain may divide one cost among them (`payment/mod.rs`).
+//!
+//! The *lease* is the time until a reservation expires. A *denial* means that a limit lacks the
+//! units, and a *refusal* that the step could not be performed. The `totals` of a prolongation are
+//! its new amounts, and not the totals for billing (`totals/mod.rs`).
 
 mod amount;
 
@@ -245,7 +253,8 @@ impl Reservations {
         let mut holds: Vec<&mut Hold> = new.holds.iter_mut().collect();
         let charges = fitted_charges(&holds, &mut new.amounts, payments, stamp, readings)?;
         if is_full {
-            // A refusal may let the request pass. So limits that are used up still deny it.
+            // A caller that gets a refusal has no decision, and may let the request pass. So if a
+            // limit is used up, the answer is its denial and not the refusal.
             let peeked = payments.peek(&charges, stamp, readings)?;
             if peeked.verdict == Verdict::Deny {
                 return Ok((Outcome::Decided(peeked), None));
@@ -291,11 +300,8 @@ impl Reservations {
             }
 
             let units = units_of_check(charge, reading, verdict);
-            if units == 0
-                && verdict == Verdict::Allow
-                && reading.pays()
-                && charge.on != ChargeOn::Report
-            {
+            let is_empty_estimate = units == 0 && verdict == Verdict::Allow && reading.pays();
+            if is_empty_estimate && charge.on != ChargeOn::Report {
                 // Even an estimate of nothing opens a total, because only this request brings the
                 // customer's name. Totals ignore a change of 0, so one unit is added and taken off.
                 self.changes.extend([(*charge, 1), (*charge, -1)]);
@@ -503,7 +509,7 @@ impl Reservations {
         self.all.clone()
     }
 
-    /// Takes the reservations of `other`, and returns its own. The counts of those that have ended
+    /// Takes the reservations of `other`, and returns its own. The counts of ended reservations
     /// stay.
     pub fn replace(&mut self, other: Self) -> Self {
         core::mem::replace(self, Self { counts: self.counts, ..other })
@@ -694,7 +700,7 @@ impl Reservation {
             }
         }
         for hold in self.holds.iter_mut().filter(|hold| returns(hold) && !hold.is_split()) {
-            // Only an overrun can be refused.
+            // Settling at 0 only refunds, and the table never refuses a refund.
             let _ = hold.settle(0, payments.pinned, stamp);
         }
     }

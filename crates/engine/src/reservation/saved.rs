@@ -3,6 +3,10 @@
 //! A clone shares its pages until one of them changes, so a snapshot begins without a copy. If an
 //! operator sets a counter or the clock, only a note is made. A reservation learns of it when it is
 //! next used or written.
+//!
+//! A *reservation* charges an estimate, and is *settled* once the cost is known
+//! (`reservation/mod.rs`). A *hold* is one limit's part in a reservation (`reservation/hold.rs`). A
+//! *draw* is what one grant of credits has paid (`credits/balance.rs`).
 
 use alloc::borrow::Cow;
 use alloc::collections::BTreeMap;
@@ -247,9 +251,9 @@ fn hash_of(reservation: &Reservation) -> u64 {
 }
 
 fn bytes_of(Reservation { amounts, holds, .. }: &Reservation) -> usize {
-    let weights: usize =
+    let weights_and_draws: usize =
         holds.iter().map(|hold| hold.terms.weights.parts().len() + hold.draws.len()).sum();
-    bytes_with(amounts.len(), holds.len()) + weights * WEIGHT_BYTES
+    bytes_with(amounts.len(), holds.len()) + weights_and_draws * WEIGHT_BYTES
 }
 
 pub(super) const fn bytes_with(amounts: usize, holds: usize) -> usize {

@@ -4,6 +4,11 @@
 //! The costs of a chain's holds add up to what the reservation was charged. Which link gets a
 //! refund does not depend on them: another refund may have emptied the link that has paid for this
 //! reservation.
+//!
+//! A *reservation* charges an estimate, and is *settled* once the cost is known
+//! (`reservation/mod.rs`). A *hold* is one limit's part in a reservation (`reservation/hold.rs`). A
+//! *chain* is a list of limits, its *links*, that pay in order, and a *split* chain may divide one
+//! cost among them (`payment/mod.rs`).
 
 use alloc::vec::Vec;
 

@@ -1,4 +1,10 @@
 //! What clients ask about reservations, and what they are told.
+//!
+//! A *reservation* charges an estimate, and is *settled* once the cost is known
+//! (`reservation/mod.rs`). A *meter* is what a limit counts, such as requests or tokens.
+//!
+//! Each request about a reservation is a *step*. The *lease* is the time until the reservation
+//! expires.
 
 use alloc::vec::Vec;
 use core::fmt;

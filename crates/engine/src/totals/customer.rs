@@ -1,4 +1,10 @@
 //! The totals of one key.
+//!
+//! A *total* is what one key, a *customer*, has used of a limit in one calendar window
+//! (`totals/mod.rs`). A limit with `keep` is *kept*, and its totals form a *series*
+//! (`totals/series.rs`). A *gap* is a time for which a total may be wrong (`totals/gap.rs`).
+//!
+//! Units that correct a closed window are *carried* to the current one (`billing/booking.rs`).
 
 use alloc::boxed::Box;
 use alloc::vec::Vec;

@@ -4,6 +4,12 @@
 //!
 //! What data format 6 has added stands in records of its own, the *additions*. Totals that have
 //! none are stored and hashed as 0.3.0 does it.
+//!
+//! A *total* is what one key, a *customer*, has used of a limit in one calendar window
+//! (`totals/mod.rs`). A limit with `keep` is *kept*, and its totals form a *series*
+//! (`totals/series.rs`). A *gap* is a time for which a total may be wrong (`totals/gap.rs`). A
+//! *note* is a statement about totals that travels with a command (`totals/note.rs`). Customers are
+//! stored in *pages*, and the *head* has all else (`billing/mod.rs`).
 
 use alloc::string::String;
 use alloc::sync::Arc;
@@ -27,27 +33,35 @@ use super::unflushed::{SPANS_MAX, Unflushed};
 use super::window::Window;
 use super::{NAME_BYTES_MAX, PAGES, SavedTotals, page_of};
 
+// The tags that say of which kind a note is.
+const TAG_NAME: u8 = 1;
+const TAG_MARK: u8 = 2;
+const TAG_ERASE: u8 = 3;
+const TAG_GAP: u8 = 4;
+const TAG_ACCOUNT: u8 = 5;
+const TAG_AWAY: u8 = 6;
+
 impl<'a> Note<'a> {
     /// Appends the note: a byte for its kind, and then its fields.
     pub fn encode(&self, out: &mut Vec<u8>) {
         match *self {
             Self::Name { key, shown, name } => {
-                out.push(1);
+                out.push(TAG_NAME);
                 put_key(key, out);
                 out.extend(shown.to_le_bytes());
                 put_bytes(name, out);
             }
             Self::Mark(limit, span) => {
-                out.push(2);
+                out.push(TAG_MARK);
                 out.extend(limit.0.to_le_bytes());
                 put_numbers(&[span.from, span.to], out);
             }
             Self::Erase(key) => {
-                out.push(3);
+                out.push(TAG_ERASE);
                 put_key(key, out);
             }
             Self::Gap(Concerned { limit, total }, gap) => {
-                out.push(4);
+                out.push(TAG_GAP);
                 out.extend(limit.0.to_le_bytes());
                 put_gap(gap, out);
                 out.push(total.is_some().into());
@@ -56,9 +70,9 @@ impl<'a> Note<'a> {
                     put_numbers(&[window.opens_at, window.ends_at], out);
                 }
             }
-            Self::Account => out.push(5),
+            Self::Account => out.push(TAG_ACCOUNT),
             Self::Away(node, since) => {
-                out.push(6);
+                out.push(TAG_AWAY);
                 out.extend(node.to_le_bytes());
                 put_numbers(&[since.unwrap_or(NONE)], out);
             }
@@ -68,14 +82,14 @@ impl<'a> Note<'a> {
     /// Reads a note. A name in it borrows from `bytes`.
     pub fn decode(bytes: &mut &'a [u8]) -> Option<Self> {
         Some(match take(bytes)? {
-            [1] => Self::Name {
+            [TAG_NAME] => Self::Name {
                 key: take_key(bytes)?,
                 shown: u16::from_le_bytes(take(bytes)?),
                 name: take_bytes(bytes)?,
             },
-            [2] => Self::Mark(LimitId(u16::from_le_bytes(take(bytes)?)), take_span(bytes)?),
-            [3] => Self::Erase(take_key(bytes)?),
-            [4] => {
+            [TAG_MARK] => Self::Mark(LimitId(u16::from_le_bytes(take(bytes)?)), take_span(bytes)?),
+            [TAG_ERASE] => Self::Erase(take_key(bytes)?),
+            [TAG_GAP] => {
                 let limit = LimitId(u16::from_le_bytes(take(bytes)?));
                 let gap = take_gap(bytes)?;
                 let total = if take_flag(bytes)? {
@@ -85,8 +99,8 @@ impl<'a> Note<'a> {
                 };
                 Self::Gap(Concerned { limit, total }, gap)
             }
-            [5] => Self::Account,
-            [6] => Self::Away(take_word(bytes)?, take_optional(bytes)?),
+            [TAG_ACCOUNT] => Self::Account,
+            [TAG_AWAY] => Self::Away(take_word(bytes)?, take_optional(bytes)?),
             _ => return None,
         })
     }

@@ -1,4 +1,7 @@
 //! Gaps: times at which totals may differ from what callers were told, each with its cause.
+//!
+//! A *total* is what one key, a *customer*, has used of a limit in one calendar window
+//! (`totals/mod.rs`).
 
 use alloc::vec::Vec;
 
@@ -134,9 +137,10 @@ impl<const MAX: usize> Gaps<MAX> {
         self.0.iter().filter_map(move |gap| gap.within(window))
     }
 
-    /// Adds a gap. If there are too many then, the two nearest of one cause become one.
+    /// Adds a gap. If that makes more than `MAX`, the two nearest of one cause become one.
     pub fn insert(&mut self, Gap { cause, span }: Gap) {
-        // So a list that is too long always has two gaps of one cause.
+        // With `MAX` at least the number of causes, a list that is too long always has two gaps of
+        // one cause.
         const { assert!(MAX >= Cause::ALL.len()) };
 
         // The new gap absorbs its neighbours of the same cause.

@@ -4,6 +4,13 @@
 //! what the others leave, while the memory as a whole is not full. *Strangers* are keys with
 //! neither totals nor a recorded account. They get only a part of either, so that a flood of
 //! made-up keys leaves capacity for the customers of its own API too.
+//!
+//! A *total* is what one key, a *customer*, has used of a limit in one calendar window
+//! (`totals/mod.rs`).
+//!
+//! For example, a state of at most 800 MB has 400 MB for totals. With two APIs, each has a reserve
+//! of 50 MB. While one stays within its reserve, the other may take 350 MB, and gives totals to
+//! strangers until it has 280 MB.
 
 use alloc::collections::BTreeMap;
 
@@ -19,6 +26,8 @@ const RESERVES_DIVISOR: u64 = 4;
 
 /// The part of an API's capacity up to which strangers get totals.
 const STRANGERS_PERCENT: u64 = 80;
+/// No API is near its capacity while totals take less than their memory divided by this.
+const AMPLE_DIVISOR: u64 = 3;
 
 /// The memory of one API's totals, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -78,5 +87,6 @@ impl SavedTotals {
 
 /// Whether every API is far from its capacity, given the bytes that all totals take.
 pub fn has_capacity_everywhere(bytes: u64, allowance: &Allowance) -> bool {
-    allowance.totals == TotalsHeadroom::Any && bytes < allowance.part(TOTALS_PERCENT) / 3
+    allowance.totals == TotalsHeadroom::Any
+        && bytes < allowance.part(TOTALS_PERCENT) / AMPLE_DIVISOR
 }

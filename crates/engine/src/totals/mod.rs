@@ -6,6 +6,9 @@
 //! They are rows of their own, and are never derived from counters. So a reset does not change
 //! them, and they outlive the limit. This module has the data, and `billing/mod.rs` says which
 //! commands change it.
+//!
+//! A *holder* is a node that answers from memory, and later *flushes* its charges to the log
+//! (`totals/unflushed.rs`).
 
 mod customer;
 pub(crate) mod encoding;

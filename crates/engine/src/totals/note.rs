@@ -1,4 +1,7 @@
 //! What a command says about totals, besides units.
+//!
+//! A *total* is what one key, a *customer*, has used of a limit in one calendar window
+//! (`totals/mod.rs`). A *gap* is a time for which a total may be wrong (`totals/gap.rs`).
 
 use crate::charge::{Charge, LimitId};
 use crate::key::Key;

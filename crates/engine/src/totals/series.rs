@@ -1,4 +1,10 @@
 //! A limit that has totals, and the times at which it has missed units.
+//!
+//! A *total* is what one key, a *customer*, has used of a limit in one calendar window
+//! (`totals/mod.rs`). A *gap* is a time for which a total may be wrong (`totals/gap.rs`). A
+//! *stranger* is a key with neither totals nor a recorded account (`totals/headroom.rs`).
+//!
+//! Times are calendar seconds since the epoch.
 
 use alloc::string::String;
 use alloc::vec::Vec;

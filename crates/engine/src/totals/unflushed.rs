@@ -4,6 +4,11 @@
 //! They cannot be computed afterwards: between the holder's last flush and its write-off, the
 //! calendar may skip, stand still or be repaired. So each entry of the log notes its own time for
 //! every holder that could answer by it.
+//!
+//! A *gap* is a time for which a total may be wrong (`totals/gap.rs`).
+//!
+//! A holder may answer for one *lease* after its last flush. It is *written off* when the log stops
+//! waiting for its flushes.
 
 use alloc::vec::Vec;
 

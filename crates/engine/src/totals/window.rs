@@ -1,4 +1,10 @@
 //! The calendar window of a total.
+//!
+//! A *total* is what one key, a *customer*, has used of a limit in one calendar window
+//! (`totals/mod.rs`).
+//!
+//! A charge is *resolved* when the policy makes it from a request. It then knows the window of that
+//! moment and the next one, and no others.
 
 use crate::charge::Charge;
 use crate::quota::Quota;

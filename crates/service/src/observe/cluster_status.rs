@@ -1,4 +1,7 @@
 //! The status of a cluster, as operators see it.
+//!
+//! A *holder* is a node that may answer from memory, within a *share* of a quota. A holder that is
+//! lost is *written off*.
 
 use std::collections::BTreeMap;
 
@@ -27,9 +30,11 @@ pub struct ClusterStatus {
     pub cluster_time_ns: u64,
     /// Wall time, as clients are told it.
     pub wall_time: String,
-    /// The time for calendar windows. While it is ahead of the wall time, those windows stand still.
+    /// The time for calendar windows. While it is ahead of the wall time, those windows stand
+    /// still.
     pub calendar_time: String,
-    /// By how much calendar time is ahead of the clocks of a majority of nodes, if a majority answers.
+    /// By how much calendar time is ahead of the clocks of a majority of nodes, if a majority
+    /// answers.
     pub clock_lead_seconds: Option<f64>,
     /// Size of this node's log.
     pub log_bytes: u64,

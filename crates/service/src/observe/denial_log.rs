@@ -1,5 +1,5 @@
-//! Collects denials and wrong tokens for this node's log lines. In this file, "the log" is that text,
-//! not the log of a cluster.
+//! Collects denials and wrong tokens for this node's log lines. In this file, "the log" is that
+//! text, not the log of a cluster.
 //!
 //! Many checks may be denied each second, so only one denial a second is logged for each limit or
 //! rule. Frontends push events to a queue and format no text; `node` takes them out and writes the
@@ -26,6 +26,8 @@ const VALUE_BYTES_MAX: usize = 128;
 
 /// How many topics of advice come before those of attributes.
 const FIXED_TOPICS: u16 = 6;
+/// The time in [`LastLogged`] before the first line.
+const NEVER: u64 = 0;
 
 /// An event to be logged.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -158,7 +160,7 @@ impl AttributeDenials {
     }
 }
 
-/// For each limit or each rule, the time of its last logged denial. 0 means never.
+/// For each limit or each rule, the time of its last logged denial in nanoseconds, or [`NEVER`].
 struct LastLogged(Box<[AtomicU64]>);
 
 impl LastLogged {
@@ -169,7 +171,7 @@ impl LastLogged {
     fn at(&self, number: u16) -> Option<Timestamp> {
         // Relaxed: the time is read by itself.
         let logged_at = self.0.get(usize::from(number))?.load(Ordering::Relaxed);
-        (logged_at > 0).then(|| Timestamp::from_nanos(logged_at))
+        (logged_at != NEVER).then(|| Timestamp::from_nanos(logged_at))
     }
 
     #[inline]
@@ -177,14 +179,15 @@ impl LastLogged {
         self.is_due_every(SECOND, number, now)
     }
 
-    /// Whether `nanos` have passed since the last line. If so, `now` becomes the time of the last line.
+    /// Whether `nanos` have passed since the last line. If so, `now` becomes the time of the last
+    /// line.
     #[inline]
     fn is_due_every(&self, nanos: u64, number: u16, now: Timestamp) -> bool {
         let Some(logged_at) = self.0.get(usize::from(number)) else { return false };
         // Relaxed: only one thread wins the exchange, and logs. No other memory depends on it.
         let last = logged_at.load(Ordering::Relaxed);
         let now = now.as_nanos().max(1);
-        if last != 0 && now.saturating_sub(last) < nanos {
+        if last != NEVER && now.saturating_sub(last) < nanos {
             return false;
         }
         logged_at.compare_exchange(last, now, Ordering::Relaxed, Ordering::Relaxed).is_ok()

@@ -1,5 +1,5 @@
-//! How a thread that decides requests hands in what it has counted. It takes a tally for a batch, counts
-//! without a lock, and puts the tally back. A collector exchanges it for an empty one.
+//! How a thread that decides requests hands in what it has counted. It takes a tally for a batch,
+//! counts without a lock, and puts the tally back. A collector exchanges it for an empty one.
 
 use std::sync::{Arc, Mutex};
 
@@ -67,8 +67,8 @@ impl<T> Mailboxes<T> {
         TallyHandle { mailbox, tally: None }
     }
 
-    /// Takes the tallies of all threads but those that `may_stay`. A tally that is in use comes with the
-    /// next call.
+    /// Takes the tallies of all threads but those that `may_stay`. A tally that is in use comes
+    /// with the next call.
     pub(super) fn collect(
         &self,
         may_stay: impl Fn(&T) -> bool,

@@ -5,6 +5,10 @@
 //! queued it. So if the queue is full, the subject's next request tries again. A notice's id
 //! depends only on the counter, its limit in units, the share and the window, so receivers can
 //! recognize repeats.
+//!
+//! A *subject* is whoever a counter belongs to.
+//!
+//! A *share* here is a percentage of the quota.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
@@ -93,7 +97,8 @@ impl Notices {
         receiver
     }
 
-    /// How many notices were delivered, how many attempts failed, and how many notices were dropped.
+    /// How many notices were delivered, how many attempts failed, and how many notices were
+    /// dropped.
     pub fn counts(&self) -> [u64; 3] {
         [&self.delivered, &self.failed, &self.dropped].map(|count| count.load(Ordering::Relaxed))
     }
@@ -117,6 +122,7 @@ impl Notices {
     pub fn forget(&self, id: u128) {
         let Some(queue) = self.queue.get() else { return };
         for known in &queue.known[(id >> 64) as usize % SETS] {
+            // The exchange fails for a slot with another id, which must stay.
             let _ = known.compare_exchange(id as u64, 0, Ordering::Relaxed, Ordering::Relaxed);
         }
     }

@@ -33,8 +33,8 @@ impl Service {
         nodes
     }
 
-    /// The `count` keys with the highest usage, among those that `is_selected` accepts. It reads all
-    /// keys, but holds the store's lock only to fetch each page.
+    /// The `count` keys with the highest usage, among those that `is_selected` accepts. It reads
+    /// all keys, but holds the store's lock only to fetch each page.
     pub fn fullest_keys(
         &self,
         count: usize,

@@ -1,5 +1,8 @@
 //! Callers that reach a port and get no decision. Gateways let requests pass then, and mostly say
 //! nothing. So each port counts these callers by cause, for the metrics, the log and the console.
+//!
+//! A *detail* is the text that says what happened to a caller. A *case* is the callers that share
+//! one line, and an *item* is a case for a single detail.
 
 use std::fmt::Display;
 use std::net::IpAddr;
@@ -128,8 +131,8 @@ impl UnservedCause {
                 "raise `--max-connections` or `--max-memory`, or have the clients open fewer"
             }
             (Self::OpenFiles, _) => {
-                "raise the hard limit of open files: `LimitNOFILE` in systemd, `--ulimit nofile` in \
-                 Docker, or `ulimit -Hn`"
+                "raise the hard limit of open files: `LimitNOFILE` in systemd, `--ulimit nofile` \
+                 in Docker, or `ulimit -Hn`"
             }
             (Self::ResetStream, Protocol::Envoy) => {
                 "set `authority` in Envoy's `envoy_grpc` to a host name, send smaller headers, or \
@@ -142,7 +145,8 @@ impl UnservedCause {
             }
             (Self::BadRequest, _) => "correct what the client sends",
             (Self::GivenUp, Protocol::Http | Protocol::Resp) => {
-                "if this is frequent, raise the gateway's `timeout`, or set `--answer-within` below it"
+                "if this is frequent, raise the gateway's `timeout`, or set \
+                 `--answer-within` below it"
             }
             (Self::GivenUp, _) => "if this is frequent, raise the gateway's `timeout`",
             (Self::UnknownCommand, _) => {

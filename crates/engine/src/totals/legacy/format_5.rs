@@ -1,6 +1,11 @@
 //! How 0.3.0 changes totals. A cluster follows these rules until its last node is upgraded, and so
 //! does the replay of its log until then. Nothing here may change, or replicas of the two versions
 //! would differ.
+//!
+//! A *total* is what one key, a *customer*, has used of a limit in one calendar window
+//! (`totals/mod.rs`).
+//!
+//! A *mark* says that a limit's totals may be wrong in every window that the mark touches.
 
 use crate::allowance::TotalsHeadroom;
 use crate::time::Now;

@@ -1,5 +1,9 @@
 //! Finds APIs whose limits deny nothing, because of the gateway or an override. Their checks all
 //! succeed, so nothing else would tell.
+//!
+//! A *report* is what a gateway tells after a request. A *sign* is a match or a report, and a *run*
+//! is the checks since the last sign. For example, after 1,000 checks with 100 reports the usual
+//! run is 10, so an alarm needs a run of 200 checks that has lasted a minute.
 
 use std::collections::BTreeMap;
 
@@ -148,7 +152,7 @@ impl ApiAlarms {
             *run = Run { signs: run.signs, checks_before: checks, checks, ..Run::default() };
         }
 
-        run.is_too_long(checks, matches.sum(), now).then(|| {
+        run.observe(checks, matches.sum(), now).then(|| {
             format!(
                 "requests to `{}` match no limit, so they all pass: give `tollkeeper explain` the \
                  method and the path that the gateway sends",
@@ -177,9 +181,8 @@ impl ApiAlarms {
                 ("is cleared by", "counts good attempts too")
             };
 
-            if run.is_too_long(checks, reports, now)
-                && !(is_charged_elsewhere && limit.counts_reports())
-            {
+            let is_reported_elsewhere = is_charged_elsewhere && limit.counts_reports();
+            if run.observe(checks, reports, now) && !is_reported_elsewhere {
                 sentences.push(format!(
                     "the limit `{}.{}` {needs} reports, but at this node its API has had checks \
                      and no report: unless other nodes get them, it {harm}; have the gateway \
@@ -198,7 +201,7 @@ impl ApiAlarms {
 
 impl Run {
     /// Notes the counts since the start. Returns whether the run is reason for an alarm.
-    fn is_too_long(&mut self, checks: u64, signs: u64, now: u64) -> bool {
+    fn observe(&mut self, checks: u64, signs: u64, now: u64) -> bool {
         if signs != self.signs {
             *self = Self { signs, checks_before: checks, checks, ..Self::default() };
         } else if checks != self.checks {
@@ -239,7 +242,8 @@ fn dropped_costs(api: &Handle, dropping: &[LimitId]) -> Vec<String> {
     sentences
 }
 
-/// The sentence for an API that has limits which can deny, but none with its overrides for all keys.
+/// The sentence for an API that has limits which can deny, but none with its overrides for all
+/// keys.
 fn switched_off(api: &Handle, overrides: &Overrides, now: UtcTime) -> Option<String> {
     // A request reaches the later links of a chain only if the first would deny it.
     let limits = || api.limits().iter().filter(|limit| !limit.is_fallback);
@@ -270,7 +274,7 @@ mod tests {
     /// The first and the last second with an alarm, given the counts of checks and signs at each.
     fn alarm(counts: fn(u64) -> [u64; 2]) -> Option<[u64; 2]> {
         let mut run = Run::default();
-        let is_raised = |now: &u64| run.is_too_long(counts(*now)[0], counts(*now)[1], *now);
+        let is_raised = |now: &u64| run.observe(counts(*now)[0], counts(*now)[1], *now);
         let raised: Vec<u64> = (0..2000).filter(is_raised).collect();
         Some([*raised.first()?, *raised.last()?])
     }

@@ -10,6 +10,8 @@
 //! | of a limit without a watch | one atomic load |
 //! | of a limit with a watch | also a hash of its subject |
 //! | of a watched subject | also a lock, for which it never waits |
+//!
+//! A *subject* is whoever a counter belongs to.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -37,6 +39,8 @@ const PAID_ROUNDS_MIN: u64 = 16;
 
 /// After a check at cost 1, a smaller cost is more likely the price of a request than its tokens.
 const TOKENS_MIN: u64 = 20;
+/// The subject of a slot without a watch.
+const NO_SUBJECT: u64 = 0;
 
 /// What a limit did with a check from a gateway.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,7 +58,7 @@ pub struct GatewayCheck {
 pub(super) struct DroppedCosts {
     /// The [`limit_bit`] of each limit that has a watch.
     limits: AtomicU64,
-    /// The subject in each slot, or 0.
+    /// The subject in each slot, or [`NO_SUBJECT`].
     subjects: [AtomicU64; WATCHES_MAX],
     findings: Mutex<Findings>,
 }
@@ -107,7 +111,7 @@ impl DroppedCosts {
             slot.take_if(|watch| now >= watch.started_at + WATCH_SECONDS_MAX);
             match slot {
                 Some(watch) => limits |= limit_bit(watch.limit),
-                None => subject.store(0, Ordering::Relaxed),
+                None => subject.store(NO_SUBJECT, Ordering::Relaxed),
             }
         }
         self.limits.store(limits, Ordering::Relaxed);
@@ -122,11 +126,12 @@ impl DroppedCosts {
         let subject = hash.wrapping_add(u64::from(check.limit.0)).max(1);
         let slot = (subject % WATCHES_MAX as u64) as usize;
         let watched = self.subjects[slot].load(Ordering::Relaxed);
-        let starts_watch = watched == 0 && check.is_denied_cost();
+        let starts_watch = watched == NO_SUBJECT && check.is_denied_cost();
         if watched != subject && !starts_watch {
             return;
         }
 
+        // A check never waits for this lock. If the lock is taken, the check is not counted.
         let Ok(mut findings) = self.findings.try_lock() else { return };
         let now = findings.looked_at;
         if starts_watch {

@@ -1,4 +1,7 @@
 //! Tells the log and the console that this node answers by itself.
+//!
+//! A node gives these *local answers* when it gets no exact decision (the engine's `local/mod.rs`).
+//! The log here is the node's text output, not the log of a cluster.
 
 use tollkeeper_engine::local::LocalStats;
 
@@ -9,8 +12,8 @@ const LOG_EVERY_SECONDS: u64 = 10;
 const RECENT_SECONDS: u64 = 60;
 
 /// What the log and the console say.
-pub const LOCAL_ANSWERS: &str = "checks get local answers, so a limit may admit more than its quota: \
-                                 look for a lost majority, a slow disk or a full table";
+pub const LOCAL_ANSWERS: &str = "checks get local answers, so a limit may admit more than its \
+                                 quota: look for a lost majority, a slow disk or a full table";
 
 /// What the log and the console have said about local answers. Each pair counts allows and denials,
 /// and times are seconds of uptime.
@@ -23,7 +26,8 @@ pub(super) struct LocalAnswers {
 }
 
 impl LocalAnswers {
-    /// Notes the counts. If a line is due in the log, returns the allows and denials since the last one.
+    /// Notes the counts. If a line is due in the log, returns the allows and denials since the last
+    /// one.
     pub(super) fn look(&mut self, stats: &LocalStats, now: u64) -> Option<[u64; 2]> {
         let counts = [stats.allowed, stats.denied];
         if core::mem::replace(&mut self.seen, counts) != counts {

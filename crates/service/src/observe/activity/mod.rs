@@ -13,6 +13,9 @@
 //!
 //! Each node counts the requests that it has answered, in memory only. When an operator looks, the
 //! node sends the others a [`PeerRequest`], and adds up their answers.
+//!
+//! A *subject* is whoever a counter belongs to. A *holder* is a node that may answer from memory,
+//! within a *share* of a quota. A holder that is lost is *written off*.
 
 mod traffic;
 
@@ -200,8 +203,8 @@ impl Service {
         self.observe.activity.offenders.collect(uptime.get() / SECOND);
     }
 
-    /// Looks for APIs whose limits deny nothing, and returns the warnings that are due in the log. The
-    /// node calls it once a second.
+    /// Looks for APIs whose limits deny nothing, and returns the warnings that are due in the log.
+    /// The node calls it once a second.
     pub fn look_for_api_alarms(&self) -> Vec<String> {
         lock(&self.observe.activity.api_alarms).look(self, self.uptime().get() / SECOND)
     }
@@ -218,8 +221,8 @@ impl Service {
         lock(&self.observe.activity.api_alarms).is_raised(alarm, api)
     }
 
-    /// Looks for local answers. If a line is due in the log, returns the allows and the denials since
-    /// the last one. The node calls it once a second.
+    /// Looks for local answers. If a line is due in the log, returns the allows and the denials
+    /// since the last one. The node calls it once a second.
     pub fn look_for_local_answers(&self) -> Option<[u64; 2]> {
         let stats = self.local_stats();
         let now = self.uptime().get() / SECOND;
@@ -250,11 +253,11 @@ impl Service {
     }
 
     /// What the store of denials of each node says, by its number. `None`: it has not answered.
-    pub async fn ask_histories(&self, request: StoreQuery) -> BTreeMap<u64, Option<HistoryAnswer>> {
-        let own = self.denial_spans().ask(request.clone());
+    pub async fn ask_histories(&self, query: StoreQuery) -> BTreeMap<u64, Option<HistoryAnswer>> {
+        let own = self.denial_spans().ask(query.clone());
         let own = tokio::time::timeout(HISTORY_TIME_MAX, own);
         let (own, others) =
-            tokio::join!(own, self.peers().ask_others(PeerRequest::History(request.into())));
+            tokio::join!(own, self.peers().ask_others(PeerRequest::History(query.into())));
 
         let others = others.unwrap_or_default().into_iter().map(|(node, answer)| match answer {
             Some(Answer::History(answer)) => (node, Some(answer)),

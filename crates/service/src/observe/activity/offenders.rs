@@ -2,6 +2,9 @@
 //!
 //! Each thread that decides requests counts in a tally of its own. Once a second the node collects
 //! the tallies, and adds them to the newest slice of each span of time.
+//!
+//! An *offender* is a key in one of these lists. A *tally* is what one thread has counted
+//! (`observe/mailbox.rs`), and a *slice* is a sixth of the minute, hour or day.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;

@@ -11,6 +11,9 @@
 //!
 //! Limits share the memory evenly. So an attack on one limit does not hide the offenders of
 //! another.
+//!
+//! For example, a key that is not listed is denied once while the floor is 7. It gets the score 8
+//! and the error 7, so it had between 1 and 8 denials.
 
 use core::cmp::Reverse;
 
@@ -96,7 +99,8 @@ pub(super) struct Summary {
     /// them.
     indexes: AHashMap<u64, usize>,
     floors: AHashMap<LimitId, u64>,
-    /// A buffer for [`Summary::trim`]. For each key: its rank within its limit, its score and the limit.
+    /// A buffer for [`Summary::trim`]. For each key: its rank within its limit, its score and the
+    /// limit.
     ranks: Vec<(u16, Reverse<u64>, LimitId)>,
 }
 

@@ -23,7 +23,8 @@ pub struct Rates {
     pub allowed: f32,
     /// Checks that a limit or a rule denied.
     pub denied: f32,
-    /// Checks that got an error, or the answer of `when_unavailable`. A local denial counts as denied.
+    /// Checks that got an error, or the answer of `when_unavailable`. A local denial counts as
+    /// denied.
     pub undecided: f32,
 }
 
@@ -81,8 +82,8 @@ pub struct MemoryUse {
 }
 
 impl MemoryUse {
-    /// The percentage of allowed checks that were answered from memory at these nodes together. `None`
-    /// if they allowed none.
+    /// The percentage of allowed checks that were answered from memory at these nodes together.
+    /// `None` if they allowed none.
     pub fn percent(nodes: impl Iterator<Item = Self>) -> Option<f32> {
         let mut allowed = 0.0;
         let mut from_memory = 0.0;
@@ -101,6 +102,7 @@ type Totals = [u64; 3];
 
 #[derive(Default)]
 struct TrafficSample {
+    /// In nanoseconds.
     uptime: u64,
     all: Totals,
     from_memory: u64,
@@ -195,7 +197,8 @@ impl Traffic {
     }
 }
 
-/// The checks of a limit since the start. What it would have denied in shadow mode counts as denied.
+/// The checks of a limit since the start. What it would have denied in shadow mode counts as
+/// denied.
 fn limit_totals(cells: &Cells, LimitId(id): LimitId) -> Totals {
     let denied = cells.sum(|worker| &worker.limit(id).deny)
         + cells.sum(|worker| &worker.limit(id).shadow_deny);

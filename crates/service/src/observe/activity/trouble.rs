@@ -27,8 +27,8 @@ pub(super) fn trouble(service: &Service) -> Vec<(String, u64)> {
 }
 
 impl Service {
-    /// The node's problems, except for a refused policy and missing attributes. Its status has fields
-    /// of their own for those two.
+    /// The node's problems, except for a refused policy and missing attributes. Its status has
+    /// fields of their own for those two.
     pub fn alarms(&self) -> Vec<String> {
         conditions(self).into_iter().chain(unserved(self).map(|(sentence, _)| sentence)).collect()
     }
@@ -39,16 +39,18 @@ fn disk_alarm(service: &Service) -> Option<&'static str> {
     let changes = service.change_queue();
     if changes.waits_for_disk_space() {
         Some(
-            "the disk of the data directory is full, so operator changes are refused, and a restart \
-             forgets new charges: make room",
+            "the disk of the data directory is full, so operator changes are refused, and a \
+             restart forgets new charges: make room",
         )
     } else if changes.is_failing() {
         Some(
-            "operator changes cannot be saved, so a restart forgets them: see whether the disk is full",
+            "operator changes cannot be saved, so a restart forgets them: see whether the \
+             disk is full",
         )
     } else if service.cells().snapshots.is_failing.load(Ordering::Relaxed) {
         Some(
-            "no snapshot can be saved, so a restart forgets new charges: see whether the disk is full",
+            "no snapshot can be saved, so a restart forgets new charges: see whether the \
+             disk is full",
         )
     } else {
         None
@@ -116,8 +118,8 @@ fn capacity_alarms(service: &Service) -> Vec<String> {
     let usage = table.usage();
     if is_nearly_full(usage.keys, usage.keys_max) {
         alarms.push(format!(
-            "the table has {} of at most {} counters, and has no room for new keys when it is full: \
-             raise `--max-keys`",
+            "the table has {} of at most {} counters, and has no room for new keys when it is \
+             full: raise `--max-keys`",
             usage.keys, usage.keys_max
         ));
     }
@@ -138,8 +140,8 @@ fn capacity_alarms(service: &Service) -> Vec<String> {
         let max = limit.keys_max.unwrap_or(default_limit_keys_max(usage.keys_max));
         if is_nearly_full(keys, max) && full.iter().all(|(id, _)| *id != limit.id) {
             alarms.push(format!(
-                "the limit `{}.{}` has {keys} of at most {max} counters, and has no room for new keys \
-                 when it is full: raise its `max_keys`",
+                "the limit `{}.{}` has {keys} of at most {max} counters, and has no room for new \
+                 keys when it is full: raise its `max_keys`",
                 limit.api, limit.name
             ));
         }

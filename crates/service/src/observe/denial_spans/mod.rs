@@ -2,8 +2,13 @@
 //! without a long pause between them. `docs/guides/history.md` explains it to users.
 //!
 //! Most denials never reach the log, so each node keeps its own. Threads count them in tallies
-//! (`tally.rs`). A thread of `node` collects those into a [`Pending`], writes that to its store, and
-//! answers queries (`query.rs`). No check waits for that thread.
+//! (`tally.rs`). A thread of `node` collects those into a [`Pending`], writes that to its store,
+//! and answers queries (`query.rs`). No check waits for that thread.
+//!
+//! A *subject* is whoever a counter belongs to.
+//!
+//! A *cause* is a limit, a rule or an attribute. The *store* here is the node's SQLite database of
+//! denials.
 
 mod query;
 mod tally;
@@ -58,14 +63,15 @@ pub(crate) struct DenialRecorder {
 }
 
 impl DenialRecorder {
-    /// Counts a denial of a key that this thread has lately denied. Returns false for any other key.
+    /// Counts a denial of a key that this thread has lately denied. Returns false if the caller
+    /// must call [`Self::note_key`] instead. Returns true also if denials are not counted at all.
     #[inline(always)]
     pub(crate) fn note_again(&mut self, hit: Hit) -> bool {
         self.tallies.tally().is_none_or(|tally| tally.count_again(hit).is_ok())
     }
 
-    /// Counts a denial of a key. For the key's first denial, `describe` appends the subject's name and
-    /// returns its hash.
+    /// Counts a denial of a key. For the key's first denial, `describe` appends the subject's name
+    /// and returns its hash.
     pub(crate) fn note_key(
         &mut self,
         hit: Hit,
@@ -115,7 +121,7 @@ pub struct PendingDenialSpan {
 pub struct Sums {
     /// Denials in that hour, whether a span has them or not.
     pub denials: u64,
-    /// Denials that are in no span, for lack of memory.
+    /// Denials that are in no span, because memory or the store was full, or a write failed.
     pub dropped: u64,
 }
 
@@ -153,8 +159,10 @@ impl Pending {
 
     /// What a denial span takes besides its texts.
     const DENIAL_SPAN_BYTES: usize = 256;
+    /// Frequent spans are accepted until all spans take this many times `bytes_max`.
+    const FREQUENT_FACTOR: usize = 2;
 
-    /// An empty collection, for a node whose state may take `budget` bytes.
+    /// An empty collection, for a node whose whole memory budget is `budget` bytes.
     pub fn new(budget: u64) -> Self {
         let bytes_max =
             (budget / Self::BUDGET_DIVISOR).clamp(Self::BYTES_MIN, Self::BYTES_MAX) as usize;
@@ -184,7 +192,8 @@ impl Pending {
         (denial_spans, named)
     }
 
-    /// Remembers the names of a policy's limits, rules and attributes. Tallies have only their numbers.
+    /// Remembers the names of a policy's limits, rules and attributes. Tallies have only their
+    /// numbers.
     fn learn_causes(&mut self, policy: &Policy) {
         if core::mem::replace(&mut self.policy, policy.version()) == policy.version() {
             return;
@@ -225,7 +234,8 @@ impl Pending {
             sums.denials += entry.count;
 
             let is_frequent = entry.finish(sketch);
-            let bytes_max = if is_frequent { 2 * self.bytes_max } else { self.bytes_max };
+            let bytes_max =
+                if is_frequent { Self::FREQUENT_FACTOR * self.bytes_max } else { self.bytes_max };
             if let Some(known) = self.denial_spans.get_mut(&(cause, subject, policy, hour)) {
                 let DenialSpan { id, last, count, .. } = &mut known.denial_span;
                 id.first = id.first.min(second);
@@ -277,7 +287,8 @@ impl DenialSpans {
         }
     }
 
-    /// The queries for the store, without counting denials. Only the first call's receiver gets them.
+    /// The queries for the store, without counting denials. Only the first call's receiver gets
+    /// them.
     pub fn take_queries(&self) -> Receiver<Asked> {
         let (sender, receiver) = sync_channel(QUERIES_MAX);
         self.queries.get_or_init(|| sender);
@@ -287,6 +298,7 @@ impl DenialSpans {
     /// Begins to count denials, and returns the queries for the store.
     pub fn subscribe(&self) -> Receiver<Asked> {
         self.sketch.get_or_init(Sketch::new);
+        // This only gives a first tally to each thread that has none.
         self.mailboxes.collect(|_| true, Tally::new, |_| {});
         self.take_queries()
     }
@@ -326,7 +338,8 @@ impl DenialSpans {
 }
 
 impl Service {
-    /// Adds the tallies of threads to `pending`: all of them, or only those that are filling up.
+    /// Adds the tallies of threads to `pending`: all of them if `takes_all`, or else only the
+    /// tallies that are filling up.
     pub fn collect_denial_spans(&self, pending: &mut Pending, takes_all: bool) {
         let denial_spans = self.denial_spans();
         let Some(sketch) = denial_spans.sketch.get() else { return };

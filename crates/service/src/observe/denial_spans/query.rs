@@ -1,5 +1,10 @@
-//! What a node's store of denials is asked, and what it answers. Nodes send these to each other, so a
-//! change needs a new variant.
+//! What a node's store of denials is asked, and what it answers. Nodes send these to each other, so
+//! a change needs a new variant.
+//!
+//! A *subject* is whoever a counter belongs to.
+//!
+//! A *span* is the denials of one subject by one limit, rule or attribute, without a long pause
+//! (`mod.rs`).
 
 use serde::{Deserialize, Serialize};
 use tollkeeper_policy::name_has;
@@ -157,7 +162,8 @@ pub struct DenialSpanPage {
     pub denial_spans: Vec<DenialSpan>,
     /// Where the next page begins.
     pub next: Option<DenialSpanId>,
-    /// How many denials of the API in those hours are in no span, for lack of memory.
+    /// How many denials of the API in those hours are in no span, because memory or the store was
+    /// full, or a write failed.
     pub dropped: u64,
     /// The second from which on the store has denials.
     pub since: u32,
@@ -179,8 +185,8 @@ pub enum HistoryAnswer {
 }
 
 impl DenialSpanPage {
-    /// Merges the pages of all nodes into one with at most `most` spans. Spans of several nodes that
-    /// continue each other become one.
+    /// Merges the pages of all nodes into one with at most `most` spans. Spans of several nodes
+    /// that continue each other become one.
     pub fn merged(pages: Vec<Self>, most: usize) -> Self {
         let mut merged = Self::default();
         for page in pages {

@@ -35,7 +35,8 @@ const CELLS: usize = 1 << 21;
 /// All cells are halved after this many denials. Keys that came once then leave 4 to 8 in each.
 const HALVED_AFTER: u32 = 2 * CELLS as u32;
 
-/// Counts about how often each key was denied. All accesses are relaxed, and a race may lose a count.
+/// Counts about how often each key was denied. All accesses are relaxed, and a race may lose a
+/// count.
 pub(super) struct Sketch {
     cells: Box<[AtomicU8]>,
     added: AtomicU32,
@@ -57,7 +58,8 @@ impl Sketch {
         raise(id >> 16).min(raise(id >> 40)) >= FREQUENT_DENIALS_MIN
     }
 
-    /// Counts `added` more denials, and halves all cells when there were enough, so that old ones fade.
+    /// Counts `added` more denials, and halves all cells when there were enough, so that old ones
+    /// fade.
     pub(super) fn age(&self, added: u32) {
         if self.added.fetch_add(added, Ordering::Relaxed).saturating_add(added) >= HALVED_AFTER {
             self.added.store(0, Ordering::Relaxed);
@@ -107,7 +109,8 @@ pub(super) struct Entry {
 }
 
 impl Entry {
-    /// Tells the sketch of all denials after the first. Returns whether the key is frequent then.
+    /// Tells the sketch of all denials after the first. Returns whether the key is frequent with
+    /// these denials counted.
     pub(super) fn finish(&self, sketch: &Sketch) -> bool {
         let later = u8::try_from(self.count - 1).unwrap_or(u8::MAX);
         (later > 0 && sketch.add(self.id, later)) || self.is_frequent
@@ -115,7 +118,8 @@ impl Entry {
 }
 
 pub(super) struct Tally {
-    /// A hash table with linear probing, at most half full. A slot has an entry's index plus 1, or 0.
+    /// A hash table with linear probing, at most half full. A slot has an entry's index plus 1, or
+    /// 0.
     index: [u16; SLOTS],
     entries: Vec<Entry>,
     names: Vec<u8>,
@@ -160,7 +164,8 @@ impl Tally {
         Err(slot)
     }
 
-    /// Counts a denial. For a new entry, `describe` appends the name, and returns [`Entry::subject`].
+    /// Counts a denial. For a new entry, `describe` appends the name, and returns
+    /// [`Entry::subject`].
     pub(super) fn count(
         &mut self,
         hit: Hit,
