@@ -10,7 +10,13 @@
 //! | no leader known | keeps its proposals |
 //!
 //! The leader proposes at once if no entry is on its way. What arrives meanwhile goes into the next
-//! entry, so entries grow with the load. `pace` says when that one need not wait.
+//! entry, so entries grow with the load. `pace` says when the next entry need not wait.
+//!
+//! A *proposal* is a group of commands, or an operator's change, on its way into the log
+//! (`proposals.rs`). Proposals *gather* while they wait for others to go into the same entry. A
+//! *fence* is an entry that carries only the time. *Rules* are the number in each entry that says
+//! by which version's behaviour all nodes apply it (`versions.rs`). A *raw* time is a reading of
+//! this node's monotonic clock, in nanoseconds.
 
 mod clock;
 
@@ -46,7 +52,7 @@ use super::log_budget::LogCapacity;
 use super::proposals::Proposals;
 use super::tick::{Tick, after};
 use super::types::{EncodedEntry, LeaderId, NodeId, TypeConfig, since_quorum_ack};
-use super::versions::{CLOCK_RULES, UNITS_RULES};
+use super::versions::{CLOCK_RULES, FIRST_RULES, UNITS_RULES};
 
 #[cfg(any(test, fuzzing))]
 pub(super) use forwarding::forwarded_groups;
@@ -64,6 +70,8 @@ const QUEUE_MAX: usize = 16_384;
 
 /// The most bytes of one frame of forwarded proposals.
 const FRAME_BYTES_MAX: usize = 900 << 10;
+/// An upper bound on the bytes that a frame adds to one proposal.
+const FRAMING_BYTES_MAX: usize = 64;
 
 /// How often the batcher looks for changes that nobody notifies it of: deadlines and the node's
 /// role. An idle one looks at each [slow tick](Tick::slow).
@@ -155,7 +163,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         let mut gathers_until = None;
 
         loop {
-            let is_check = select! {
+            let is_timer_due = select! {
                 () = self.proposals.wake.notified() => false,
                 () = &mut check_timer => true,
                 () = &mut gather_timer, if gathers_until.is_some() => {
@@ -166,22 +174,23 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
             let role = self.role();
             let raw = self.clocks.read().raw;
 
-            if is_check {
+            if is_timer_due {
                 self.proposals.expire(self.has_leader_for_proposals(role));
             }
-            if is_check || is_idle {
-                is_idle = is_check && !was_woken && self.is_idle(role) && log.has_capacity_for(0);
+            if is_timer_due || is_idle {
+                is_idle =
+                    is_timer_due && !was_woken && self.is_idle(role) && log.has_capacity_for(0);
                 check_timer.as_mut().reset(if is_idle {
                     tick.slow()
                 } else {
                     after(CHECK_INTERVAL)
                 });
             }
-            was_woken = !is_check;
+            was_woken = !is_timer_due;
 
             match role {
                 Role::Leader(leader) => {
-                    if self.lead(leader, is_check, raw, &*log).await.is_err() {
+                    if self.lead(leader, is_timer_due, raw, &*log).await.is_err() {
                         break;
                     }
                 }
@@ -209,29 +218,29 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         self.proposals.stop();
     }
 
-    /// Does one round of a leader's work. `is_check` says that the periodic check is due.
+    /// Does one round of a leader's work. `is_timer_due` says that the periodic check is due.
     ///
     /// # Errors
     /// Raft has stopped.
     async fn lead(
         &mut self,
         leader: LeaderId,
-        is_check: bool,
+        is_timer_due: bool,
         raw: u64,
         log: &dyn LogCapacity,
     ) -> Result<(), ()> {
         if self.leading.as_ref().is_none_or(|leading| leading.leader != leader) {
             self.start_leading(leader);
-        } else if is_check {
+        } else if is_timer_due {
             self.correct_clock();
-            self.end_due_reservations();
+            self.request_fence_for_reservations();
             self.announce_rules();
         }
 
         // Proposals that the leader has not taken expire soon, and surely uncharged.
         let mut has_more = false;
         if log.has_capacity_for(0) {
-            self.collect();
+            self.fill_queue();
             has_more = self.evaluate(raw);
         } else {
             self.return_unproposed();
@@ -332,7 +341,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
 
     /// Asks for an entry if a reservation is due. Only entries end reservations, and there may be
     /// none while all nodes deny from their own tables.
-    fn end_due_reservations(&self) {
+    fn request_fence_for_reservations(&self) {
         if self.is_reservation_due(Duration::ZERO) {
             self.counts.fence_due.store(true, Ordering::Relaxed);
         }
@@ -388,7 +397,8 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         let applied = self.proposals.applied().now;
         let raw = self.clocks.read().raw;
         let common = CommonRules::new(&self.raft, &*self.links, &*self.host);
-        // A lead came from an entry with the clock's rules, so all members know those rules then.
+        // Every version knows a fence. The other entries need `CLOCK_RULES`. If windows are ahead
+        // (`applied.lead`), an entry with these rules is applied already, so all members know them.
         if let Some(entry) = clock::correct(&mut leading.stamper, applied, &self.counts, raw)
             && (matches!(entry, Action::Fence)
                 || applied.lead.seconds > 0
@@ -424,7 +434,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
                 .next_to_forward(term, |more| bytes == 0 || bytes + more < FRAME_BYTES_MAX)
             {
                 let proposal = Proposal::new(id, payload);
-                bytes += proposal.bytes() + 64;
+                bytes += proposal.bytes() + FRAMING_BYTES_MAX;
                 last_sequence = last_sequence.max(id.sequence);
                 frame.proposals.push(proposal);
             }
@@ -446,7 +456,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
     }
 
     /// Moves this node's proposals, and those that other nodes forwarded, into the leader's queue.
-    fn collect(&mut self) {
+    fn fill_queue(&mut self) {
         let Some(leading) = &mut self.leading else { return };
         leading.requeue_rejected();
         let term = leading.leader.term;
@@ -503,7 +513,8 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         let Some(leading) = &mut self.leading else { return false };
         let unapplied = leading.unapplied.load(Ordering::Acquire);
         debug_assert!(unapplied <= UNAPPLIED_MAX, "too many entries are on their way");
-        if unapplied >= UNAPPLIED_MAX || leading.awaits_clock && unapplied > 0 {
+        let is_clock_changing = leading.awaits_clock && unapplied > 0;
+        if unapplied >= UNAPPLIED_MAX || is_clock_changing {
             return false;
         }
 
@@ -591,10 +602,10 @@ fn rules_needed<SM: RaftStateMachine<TypeConfig>>(
         Action::Change { change, .. } => {
             let needed = host.rules_of(change);
             // With lower rules than it needs, all nodes refuse the change.
-            common.require(needed).map_or(1, |()| needed)
+            common.require(needed).map_or(FIRST_RULES, |()| needed)
         }
         Action::Groups(groups) => common.of_groups(groups),
-        Action::Fence | Action::Checksum => 1,
+        Action::Fence | Action::Checksum => FIRST_RULES,
         Action::Lead(_) | Action::SetClock(_) => CLOCK_RULES,
     }
 }

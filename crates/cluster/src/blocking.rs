@@ -1,4 +1,6 @@
 //! Runs work that may block, such as disk access, outside the event loop.
+//!
+//! A thread is *repeatable* if it runs a simulation (`runtime.rs`).
 
 use std::io;
 

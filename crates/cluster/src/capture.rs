@@ -1,5 +1,9 @@
 //! Captures a host's state and records for a snapshot, and restores them. Single nodes, Raft,
 //! backups and recovery all do it here.
+//!
+//! The *host* is the program around this crate, which owns the replicated state (`host.rs`). Its
+//! *records* are the policy, overrides, identities and principals. To *capture* is to fix what a
+//! snapshot will contain. The file is written afterwards.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

@@ -6,6 +6,9 @@
 //! and know [`UNITS_RULES`] or later ones: these rules *begin*, and every later entry has them.
 //! Every snapshot shows them too. From then on each member counts as knowing them, also while it is
 //! down, and the transport refuses nodes that do not.
+//!
+//! For example, while two members know rules 8 and one knows rules 7, entries have rules 7. Once
+//! the third is upgraded and all are connected, the next entry begins rules 8.
 
 use openraft::Raft;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -16,7 +19,9 @@ use super::entry::{ProposedGroup, TOO_NEW};
 use super::host::Host;
 use super::links::Links;
 use super::types::{NodeId, TypeConfig};
-use super::versions::{BILLING_RULES, OLDEST_RELEASED_RULES, SKIPS_RULES, UNITS_RULES};
+use super::versions::{
+    BILLING_RULES, FIRST_RULES, OLDEST_RELEASED_RULES, SKIPS_RULES, UNITS_RULES,
+};
 
 /// A member that keeps the cluster from using newer rules.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -43,7 +48,7 @@ pub fn begun_rules(host: &dyn Host) -> u8 {
     } else if state.table().keeps_units() {
         UNITS_RULES
     } else {
-        1
+        FIRST_RULES
     }
 }
 
@@ -80,7 +85,7 @@ impl<'a, SM: RaftStateMachine<TypeConfig>> CommonRules<'a, SM> {
     /// begins them.
     pub(super) fn of_every_entry(&self) -> u8 {
         let are_known = |rules: &u8| self.require(*rules).is_ok();
-        [BILLING_RULES, SKIPS_RULES, UNITS_RULES].into_iter().find(are_known).unwrap_or(1)
+        [BILLING_RULES, SKIPS_RULES, UNITS_RULES].into_iter().find(are_known).unwrap_or(FIRST_RULES)
     }
 
     /// The rules for an entry with these groups. Groups that a member cannot read are marked, and
@@ -100,7 +105,7 @@ impl<'a, SM: RaftStateMachine<TypeConfig>> CommonRules<'a, SM> {
                 group.policy = TOO_NEW;
             }
         }
-        groups.iter().map(ProposedGroup::rules).max().unwrap_or(1)
+        groups.iter().map(ProposedGroup::rules).max().unwrap_or(FIRST_RULES)
     }
 
     /// Finds a member whose rules satisfy `is_meant`. A member counts with the rules that it knew

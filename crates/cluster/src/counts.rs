@@ -1,5 +1,9 @@
 //! What a node counts about its cluster, for metrics and status. Also holds what its tasks tell
 //! each other about clocks and checksums.
+//!
+//! A *proposal* is a group of commands, or an operator's change, on its way into the log
+//! (`proposals.rs`). A *checksum* is an entry at which all nodes hash their tables. A *raw* time is
+//! a reading of this node's monotonic clock, in nanoseconds.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -227,7 +231,7 @@ impl NodeCounts {
     }
 
     /// Whether a checksum was requested since the last call.
-    pub(super) fn checksum_is_due(&self) -> bool {
+    pub(super) fn take_checksum_request(&self) -> bool {
         self.checksum_due.swap(false, Ordering::AcqRel)
     }
 

@@ -6,6 +6,11 @@
 //!
 //! Every node reads an entry, perhaps years after it was written. So the layout depends on no
 //! library, and the meaning of a byte changes only with the format number.
+//!
+//! *Rules* are the number in each entry that says by which version's behaviour all nodes apply it
+//! (`versions.rs`). A group's *mark* says which rules it needs. A *charge* is a cost on one
+//! counter, and an *op* is the byte that gives the kind of a command. The *store* has the keys of
+//! Redis clients, and *totals* are the usage that is kept for billing.
 
 use std::num::NonZeroU32;
 
@@ -116,8 +121,9 @@ pub struct ProposedGroup {
     pub id: ProposalId,
     /// The version of the policy by which the group was resolved.
     pub policy: u64,
-    /// The commands that the leader refused because the table is full: their positions in the
-    /// group, ascending, each with its reason.
+    /// The commands that the leader refused for lack of capacity in the table or in memory: their
+    /// positions in the group, ascending, each with its reason. A last element beyond all commands
+    /// may state the memory for totals (`state_allowance` in `batcher/leader.rs`).
     pub refused: Vec<(u32, Refusal)>,
     /// The commands, as [`encode_group`] writes them.
     pub body: Bytes,
@@ -126,7 +132,7 @@ pub struct ProposedGroup {
 /// The bytes are not a valid entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Malformed {
-    /// Operator: another version wrote the entry, in a format or for rules that this one does not
+    /// Another version wrote the entry, in a format or for rules that this one does not
     /// know.
     #[error(
         "it has format {format} and needs rules {rules}, but this version knows only format \
@@ -282,6 +288,7 @@ pub(super) fn has_only_checks_of_others(entry: &Bytes, node: u64) -> bool {
     }
 
     let mut groups = entry.clone();
+    // An entry that is too short for its header is too short for a group, so the loop ends at once.
     let _ = take(&mut groups, HEADER_BYTES);
     while let Ok(group) = ProposedGroup::decode(&mut groups) {
         if group.id.node == node || skip_checks(&group.body).is_none() {

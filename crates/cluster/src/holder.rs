@@ -6,11 +6,18 @@
 //! *closing* ends answers from memory on some counters, and each holder confirms it with a flush.
 //! `engine::memory` has the rules and the proof.
 //!
-//! | who | does what |
-//! | --- | --- |
-//! | a frontend's thread | allows a check by the grant; submits a group, behind a flush if that concerns it |
-//! | the state machine, after each entry | frees flushed units, renews the grant, confirms closings |
-//! | the task in `node/holding.rs` | joins, flushes in time, and writes off other holders |
+//! A *flush* is a command that charges the journals' units in the log. It also renews the *lease*,
+//! the time for which the grant is valid. The *ledger* is the replicated list of holders. A holder
+//! that vanishes is *written off*: its shares count as spent. The *bound* limits how many shares of
+//! a limit may be held or written off. A *recall* makes a group of commands wait until all holders
+//! have confirmed a closing.
+//!
+//! Times of type `u64` are nanoseconds by `Clocks::since_boot`.
+//!
+//! - A frontend's thread allows a check by the grant. Or it submits a group, after a flush if its
+//!   counters have unflushed units.
+//! - The state machine, after each entry, frees flushed units, renews the grant, confirms closings.
+//! - The task in `node/holding.rs` joins, flushes in time, and writes off other holders.
 //!
 //! The last two run on the thread that keeps up heartbeats. A frontend's thread can lose its
 //! processor while it has its journal or the holder locked, and a busy machine gives it back only
@@ -38,7 +45,7 @@ use super::host::{Clocks, Host};
 use super::proposals::{PENDING_MAX, Proposals};
 use super::timing::Timing;
 use super::tuning::Tuning;
-use lease_period::{LeasePeriod, Log};
+use lease_period::{LeasePeriod, Submitter};
 
 /// While there are urgent units, the holder flushes this often, in nanoseconds.
 const FLUSH_NANOS: u64 = 10_000_000;
@@ -48,6 +55,8 @@ const LAZY_FLUSH_NANOS: u64 = FLUSH_DELAY_MAX.get() - 2 * FLUSH_NANOS;
 
 /// The period of flushes while there is nothing to flush.
 const NEVER: u64 = u64::MAX;
+/// The id in a step that concerns all holders, and so names none.
+pub(super) const NO_HOLDER: HolderId = HolderId(0);
 
 type Answer = Result<AppliedGroup, Undecided>;
 
@@ -166,8 +175,8 @@ impl LocalHolder {
         Self::lease_of(self.timing, self.proposals.tuning())
     }
 
-    fn log(&self) -> Log<'_> {
-        Log {
+    fn submitter(&self) -> Submitter<'_> {
+        Submitter {
             proposals: &self.proposals,
             policy: self.host.policy_version(),
             now: self.clocks.since_boot(),
@@ -214,7 +223,7 @@ impl LocalHolder {
         Some(decision)
     }
 
-    fn holds(&self, leased: &LeasedGrant) -> bool {
+    fn is_lease_valid(&self, leased: &LeasedGrant) -> bool {
         leased.latest_time(self.clocks.since_boot()).is_some()
     }
 
@@ -239,7 +248,7 @@ impl LocalHolder {
         self.grant
             .load()
             .as_ref()
-            .is_some_and(|leased| self.holds(leased) && !leased.grant.shares.is_empty())
+            .is_some_and(|leased| self.is_lease_valid(leased) && !leased.grant.shares.is_empty())
     }
 
     /// Like [`Proposals::perform`]. If the group has waited for a `recall`, it is submitted once
@@ -256,7 +265,7 @@ impl LocalHolder {
             && group.charges.iter().any(|charge| pending.has_units(charge.key))
             && let Some(lease_period) = &mut self.lock().lease_period
         {
-            lease_period.flush_units(pending, self.log());
+            lease_period.flush_units(pending, self.submitter());
         }
 
         let Some(Recall { closing, wait_max }) = recall else {
@@ -267,6 +276,7 @@ impl LocalHolder {
         let (reply, answer) = oneshot::channel();
         let mut state = self.lock();
         if state.waiting.len() >= PENDING_MAX {
+            // This cannot fail, because the receiver `answer` is still here.
             let _ = reply.send(Err(Undecided::Overloaded));
             return answer;
         }
@@ -318,10 +328,11 @@ impl LocalHolder {
     /// here, or has lost its lease. Without a majority it gives up.
     pub async fn recall_all(&self) {
         while !self.host.state().ledger().holders().is_empty() {
-            match self.submit(HolderId(0), HolderStep::Recall).await {
+            match self.submit(NO_HOLDER, HolderStep::Recall).await {
                 Ok(Err(Undecided::Stale)) => {}
                 Ok(Ok(applied)) if let [Outcome::Waiting(recall)] = applied.outcomes.list[..] => {
                     let policy = self.host.policy_version();
+                    // Only the wait matters: an empty group has no outcome.
                     let _ = self.perform(&Group::default(), policy, None, Some(recall)).await;
                     return;
                 }
@@ -354,13 +365,13 @@ impl LocalHolder {
         applied: Now,
         may_collect: impl Fn(&Pending) -> bool,
     ) -> bool {
-        let log = self.log();
+        let submitter = self.submitter();
         let is_bounded = self.host.state().margins().bound().is_some();
         let is_new_bound = core::mem::replace(&mut state.is_bounded, is_bounded) != is_bounded;
-        let is_new_policy = state.policy != log.policy || is_new_bound;
+        let is_new_policy = state.policy != submitter.policy || is_new_bound;
         if is_new_policy {
             let shares = self.host.shares().into_iter();
-            state.policy = log.policy;
+            state.policy = submitter.policy;
             state.shares = shares
                 .map(|share| Share { is_paid_late: share.is_paid_late && is_bounded, ..share })
                 .collect();
@@ -371,27 +382,30 @@ impl LocalHolder {
 
         let had_lease_period = state.lease_period.is_some();
         let is_done = match self.pending.get() {
-            Some(pending) => self.follow(state, pending, applied, log, || may_collect(pending)),
+            Some(pending) => {
+                self.follow_ledger(state, pending, applied, submitter, || may_collect(pending))
+            }
             None => true,
         };
         self.submit_waiting(state, applied);
 
-        if is_new_policy
-            || had_lease_period && state.lease_period.is_none()
-            || state.is_idle && !self.host.state().ledger().holders().is_empty()
-        {
+        let has_period_ended = had_lease_period && state.lease_period.is_none();
+        let must_watch_holders =
+            || state.is_idle && !self.host.state().ledger().holders().is_empty();
+        if is_new_policy || has_period_ended || must_watch_holders() {
             self.wake.notify_one();
         }
         is_done
     }
 
-    /// Brings the lease period and the grant up to the ledger. Returns whether that is done.
-    fn follow(
+    /// Brings the lease period and the grant up to the ledger. Returns `false` if it must empty the
+    /// journals and `may_collect` forbids that. The caller must then call it again.
+    fn follow_ledger(
         &self,
         state: &mut HolderState,
         pending: &Pending,
         applied: Now,
-        log: Log<'_>,
+        submitter: Submitter<'_>,
         may_collect: impl Fn() -> bool,
     ) -> bool {
         let Some(lease_period) = &mut state.lease_period else { return true };
@@ -411,39 +425,43 @@ impl LocalHolder {
         let is_dismissed = ledger.is_dismissed(applied.time);
         drop(ledger);
 
-        lease_period.note_applied(number.unwrap_or_default(), pending, log);
+        lease_period.note_applied(number.unwrap_or_default(), pending, submitter);
         let Some(flushed_at) = lease_period.flushed_at() else { return true };
 
         let is_outdated = lease_period.is_outdated || lease_period.shares != state.shares;
-        if number.is_none() || state.is_stopping || is_dismissed || is_outdated {
+        let is_unlisted = number.is_none();
+        let must_leave = state.is_stopping || is_dismissed || is_outdated;
+        if is_unlisted || must_leave {
             // The grant ends first, so that nothing is admitted after the journals were emptied.
             self.grant.store(None);
             if !may_collect() {
                 return false;
             }
             if number.is_some() {
-                lease_period.leave(pending, log);
+                lease_period.leave(pending, submitter);
             } else if let Some(ended) = state.lease_period.take() {
                 ended.end(pending);
             }
             return true;
         }
 
-        let window_end =
-            self.lease().window_end().max(Nanos::new(FLUSH_NANOS + 2 * lease_period.round_trip()));
+        let window_end = self
+            .lease()
+            .window_end()
+            .max(Nanos::new(FLUSH_NANOS + 2 * lease_period.round_trip_nanos()));
         let margins = self.host.state().margins();
         let shares = lease_period.granted.clone().unwrap_or_default();
         let grant = Grant { applied, margins, shares, window_end };
         let ends_at = flushed_at.saturating_add(self.lease().0.get());
         let ends_by = stamped_at.after(self.lease().0);
-        let leased = LeasedGrant { grant, policy: log.policy, ends_at, ends_by };
+        let leased = LeasedGrant { grant, policy: submitter.policy, ends_at, ends_by };
         self.grant.store((!lease_period.is_leaving()).then(|| Arc::new(leased)));
 
         if lease_period.must_confirm(last_closing) {
             if !may_collect() {
                 return false;
             }
-            lease_period.confirm(last_closing, pending, log);
+            lease_period.confirm(last_closing, pending, submitter);
         }
         true
     }
@@ -451,18 +469,20 @@ impl LocalHolder {
     /// Whether this node is no holder, and could get a share.
     pub(super) fn wants_to_join(&self) -> bool {
         let state = self.lock();
-        state.lease_period.is_none() && !state.is_stopping && self.is_any_left(state.shares.iter())
+        state.lease_period.is_none()
+            && !state.is_stopping
+            && self.is_any_share_left(state.shares.iter())
     }
 
     /// Ends the lease period if a share that it was refused can be had now. The next one asks for
     /// it.
     pub(super) fn ask_again(&self) {
         if let Some(lease_period) = &mut self.lock().lease_period {
-            lease_period.is_outdated |= self.is_any_left(lease_period.refused());
+            lease_period.is_outdated |= self.is_any_share_left(lease_period.refused());
         }
     }
 
-    fn is_any_left<'s>(&self, mut shares: impl Iterator<Item = &'s Share>) -> bool {
+    fn is_any_share_left<'s>(&self, mut shares: impl Iterator<Item = &'s Share>) -> bool {
         let ledger = self.host.state().ledger();
         let bound = self.host.state().margins().bound();
         shares.any(|share| ledger.has_share_left(share.limit, bound))
@@ -485,7 +505,7 @@ impl LocalHolder {
             debug_assert!(state.lease_period.is_none(), "a node has one lease period at a time");
             let join = HolderStep::Join { node, lease, may_sleep };
             state.lease_period =
-                Some(LeasePeriod::begin(id, join, Arc::clone(&state.shares), self.log()));
+                Some(LeasePeriod::begin(id, join, Arc::clone(&state.shares), self.submitter()));
         }
     }
 
@@ -497,7 +517,7 @@ impl LocalHolder {
         if let Some(lease_period) = &mut state.lease_period
             && let Some(pending) = self.pending.get()
         {
-            lease_period.leave(pending, self.log());
+            lease_period.leave(pending, self.submitter());
         }
     }
 
@@ -505,7 +525,7 @@ impl LocalHolder {
     /// That is at most `every` while there are shares or holders.
     pub(super) fn tend(&self, every: Duration) -> Option<Duration> {
         let mut state = self.lock();
-        let log = self.log();
+        let submitter = self.submitter();
         let state = &mut *state;
         let applied = self.proposals.applied();
         self.submit_waiting(state, applied.now);
@@ -513,7 +533,7 @@ impl LocalHolder {
         // All holders flush at multiples of a period in cluster time, so that they can share an
         // entry.
         let cluster_time = applied.now_at(self.clocks.read().raw).unwrap_or_default().time;
-        let offset = cluster_time.as_nanos().wrapping_sub(log.now);
+        let offset = cluster_time.as_nanos().wrapping_sub(submitter.now);
         let next_after = |at: u64, period: u64| {
             let earliest = at + period / 10;
             earliest + period - earliest.wrapping_add(offset) % period
@@ -523,9 +543,9 @@ impl LocalHolder {
         if let Some(lease_period) = &mut state.lease_period
             && let Some(pending) = self.pending.get()
         {
-            if state.flush_at.take_if(|at| *at <= log.now).is_some() {
+            if state.flush_at.take_if(|at| *at <= submitter.now).is_some() {
                 self.flush_nanos.store(NEVER, Ordering::Relaxed);
-                if lease_period.flush_units(pending, log) {
+                if lease_period.flush_units(pending, submitter) {
                     // More units are likely to follow. Their threads need not wake this one.
                     self.flush_nanos.fetch_min(LAZY_FLUSH_NANOS, Ordering::Relaxed);
                 }
@@ -533,18 +553,21 @@ impl LocalHolder {
 
             let period = self.flush_nanos.load(Ordering::Relaxed);
             if period != NEVER {
-                let due_at = next_after(log.now, period);
+                let due_at = next_after(submitter.now, period);
                 state.flush_at = Some(state.flush_at.map_or(due_at, |at| at.min(due_at)));
             }
 
-            let renews_at =
-                lease_period.renew(|at| next_after(at, self.lease().renewal().get()), pending, log);
+            let renews_at = lease_period.renew(
+                |at| next_after(at, self.lease().renewal().get()),
+                pending,
+                submitter,
+            );
             next = [next, state.flush_at, Some(renews_at)].into_iter().flatten().min();
         }
 
         let has_holders = !self.host.state().ledger().holders().is_empty();
         state.is_idle = next.is_none() && !has_holders;
-        let wait = next.map(|at| Duration::from_nanos(at.saturating_sub(log.now)));
+        let wait = next.map(|at| Duration::from_nanos(at.saturating_sub(submitter.now)));
         if has_holders || !state.shares.is_empty() {
             Some(wait.map_or(every, |wait| wait.min(every)))
         } else {

@@ -1,5 +1,9 @@
 //! What a cluster needs from the program around it: the state to which the log is applied, and the
 //! clocks. `node` implements the state; a simulation implements both.
+//!
+//! That program is the *host*. A *change* is an operator's command, in bytes that only the host
+//! understands. A *group* has the commands that one node proposes together (`entry.rs`). A *share*
+//! is the part of a quota that a node may allow from memory (`holder.rs`).
 
 use core::pin::Pin;
 

@@ -47,14 +47,19 @@
 //!
 //! # What openraft leaves to us
 //!
-//! | openraft | here |
-//! | --- | --- |
-//! | It trusts what its peers say. | `peer::claims` checks votes and entries first. A follower takes only commits of the sender's own term. |
-//! | It answers heartbeats while its disk is dead. | `peer::server` falls silent after about a second without a flush, so the node counts as away. |
-//! | It waits for every answer, even in a stream that it has given up. | Each request has a time limit in `peer::raft_network`. |
-//! | It refuses to change the members until a new leader has committed an entry. | `membership` waits for that entry. |
-//! | It can send hints with a conflict, and name the leader that transferred to a candidate. | Our frames have neither, so that all releases understand them. The leader searches for the end of a follower's log, and `wire` works out the transfer from the terms. |
-//! | It stops replicating to a follower that has lost its log. | `peer::runs` tells that node, which must be replaced. |
+//! - **It trusts what its peers say.** `peer::claims` checks votes and entries first. A follower
+//!   takes only commits of the sender's own term.
+//! - **It answers heartbeats while its disk is dead.** `peer::server` falls silent after about a
+//!   second without a sync of the log, so the node counts as away.
+//! - **It waits for every answer, even in a stream that it has given up.** Each request has a time
+//!   limit in `peer::raft_network`.
+//! - **It refuses to change the members until a new leader has committed an entry.** `membership`
+//!   waits for that entry.
+//! - **It can send hints with a conflict, and name the leader that transferred to a candidate.**
+//!   Our frames have neither, so that all releases understand them. The leader searches for the end
+//!   of a follower's log, and `wire` works out the transfer from the terms.
+//! - **It stops replicating to a follower that has lost its log.** `peer::runs` tells that node,
+//!   which must be replaced.
 //!
 //! Releases up to 0.3.0 have an alpha version of openraft, and may be peers during an upgrade. As a
 //! leader, such a peer can pass on the commit of its successor, which the follower ignores. It can

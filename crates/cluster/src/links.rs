@@ -1,4 +1,7 @@
 //! What a node needs to know of its links to the other nodes.
+//!
+//! A *link* carries messages, called *frames*, to one other node (`peer/link.rs`). *Rules* are the
+//! number in each entry that says by which version's behaviour all nodes apply it (`versions.rs`).
 
 use bytes::Bytes;
 

@@ -1,5 +1,9 @@
 //! How large the log may grow, so that it keeps its budget and leaves space on the disk for the
 //! next snapshot.
+//!
+//! The *budget* is the most bytes that the operator allows the log's files, its *segments*. The
+//! *headroom* is the size that the disk allows. For example, with 100 MiB free, a log of 50 MiB and
+//! a next snapshot of 30 MiB, the headroom is 100 + 50 - 30 - 4 (`SPARE_BYTES`) = 116 MiB.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;

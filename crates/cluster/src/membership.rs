@@ -1,4 +1,7 @@
 //! Changes that operators make: adding and removing nodes, and transferring the leadership.
+//!
+//! A new node is first a *learner*, which gets the log but has no vote. Its *seat* is its
+//! `--node-id`, which stays when it gets a new number in Raft (`seats.rs`).
 
 use std::time::Duration;
 
@@ -15,6 +18,8 @@ use super::types::{Member, NodeId, TypeConfig, seat_of};
 /// request. With a vote it counts for the majority, and the others would have to wait for what it
 /// lacks.
 pub const CAUGHT_UP_ENTRIES: u64 = APPEND_ENTRIES_MAX;
+/// Whether Raft keeps a voter that is removed as a learner.
+pub(super) const KEEPS_REMOVED_VOTERS: bool = false;
 
 /// How far a node that was added has caught up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -97,7 +102,8 @@ impl<S: Disk> ClusterNode<S> {
     /// See [`MembershipError`].
     pub async fn add_learner(&self, node: NodeId, member: Member) -> Result<(), MembershipError> {
         self.await_first_commit().await;
-        let added = self.raft.add_learner(node, member, false).await;
+        let awaits_catch_up = false;
+        let added = self.raft.add_learner(node, member, awaits_catch_up).await;
         added.map(drop).map_err(|error| self.refused(error))
     }
 
@@ -132,7 +138,7 @@ impl<S: Disk> ClusterNode<S> {
             ChangeMembers::RemoveVoters(old.into_iter().collect()),
         ]);
         self.await_first_commit().await;
-        let changed = self.raft.change_membership(change, false).await;
+        let changed = self.raft.change_membership(change, KEEPS_REMOVED_VOTERS).await;
         changed.map_err(|error| self.refused(error))?;
 
         logging::info!(node, in_place_of = old, "a node has caught up, and votes");
@@ -158,7 +164,7 @@ impl<S: Disk> ClusterNode<S> {
         self.must_lead()?;
         self.take_shares_back(node).await;
         self.await_first_commit().await;
-        let changed = self.raft.change_membership(change, false).await;
+        let changed = self.raft.change_membership(change, KEEPS_REMOVED_VOTERS).await;
         changed.map(drop).map_err(|error| self.refused(error))
     }
 

@@ -1,5 +1,13 @@
 //! A running node of a cluster. Puts the parts together: Raft, its log, the state machine, the
 //! transport and the batcher. Also holds Raft's settings and the rules for snapshots.
+//!
+//! A *proposal* is a group of commands, or an operator's change, on its way into the log
+//! (`proposals.rs`). The *host* is the program around this crate, which owns the replicated state
+//! (`host.rs`). A *holder* is a node that allows checks from memory, up to its *share* of a quota,
+//! and later tells the log the units in a *flush* (`holder.rs`). *Rules* are the number in each
+//! entry that says by which version's behaviour all nodes apply it (`versions.rs`). A *seat* is the
+//! number with which a node is started. It stays when the node gets a new number in Raft
+//! (`seats.rs`).
 
 mod alarms;
 
@@ -432,7 +440,8 @@ impl<S: Disk> ClusterNode<S> {
 
         // Whoever restarts nodes one by one must not count on a node that has no vote yet.
         let this_node = self.proposals.node();
-        if this_node != seat_of(this_node) && !self.is_voter(this_node) {
+        let has_new_number = this_node != seat_of(this_node);
+        if has_new_number && !self.is_voter(this_node) {
             return Err(NotReady::NoVote);
         }
         Ok(())

@@ -9,6 +9,12 @@
 //! Some connections then always wait for the entry of the others, and each request takes two
 //! entries' time. It is quicker and cheaper to wait until those that were just answered are back:
 //! see [`Gathering`].
+//!
+//! A *proposal* is a group of commands, or an operator's change, on its way into the log
+//! (`proposals.rs`). A *raw* time is a reading of this node's monotonic clock, in nanoseconds.
+//!
+//! For example, an entry answers 32 proposals while 4 others wait. The leader does not count on a
+//! sixteenth of the 32, so it waits until it has 4 + 30 proposals, but for at most 2 ms.
 
 use super::tuning::Tuning;
 

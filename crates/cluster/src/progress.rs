@@ -1,4 +1,8 @@
 //! How long this node has waited for the log, in a form that every thread reads without a lock.
+//!
+//! Frontends learn from it whether a request should wait for the log at all. `proposals.rs` writes
+//! it. The node has *caught up* once it has applied a proposal that it made since its start. A
+//! *raw* time is a reading of this node's monotonic clock, in nanoseconds.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 

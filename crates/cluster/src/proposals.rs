@@ -9,7 +9,7 @@
 //! | the outcome | this node applied the entry | as the outcome says |
 //! | `Stale` | it applied the entry, but another policy was in force | no |
 //! | `Late` | the caller's deadline passed before a leader took the proposal | no |
-//! | `NoQuorum` | it waited for [`Timing::leaderless`], all or part of that time without a leader | no |
+//! | `NoQuorum` | it waited for [`Timing::leaderless`], at least partly without a leader | no |
 //! | `Overloaded` | too much waits here, or at the leader | no |
 //! | `Stopping` | the node stops, and no leader took the proposal | no |
 //! | `Unknown` | a leader took it, and this node cannot know what happened | perhaps |
@@ -27,6 +27,11 @@
 //!
 //! **A followed group** is one whose outcome still matters after its client has had an answer. It
 //! gets no `Unknown` for being late, but waits on in `overdue`.
+//!
+//! A group is *resolved* by a version of the policy: that version has turned its requests into
+//! charges on counters. A forwarded proposal is *in doubt* until this node knows whether it is in
+//! the log. A *raw* time is a reading of this node's monotonic clock, in nanoseconds. All points in
+//! time of type `u64` here are raw.
 
 mod overdue;
 
@@ -190,7 +195,7 @@ struct ProposalsState {
     received: Option<(LogId, u64)>,
     /// When this node last found that no leader takes proposals.
     leaderless_at: Option<u64>,
-    /// Since when every check has found that no leader takes proposals.
+    /// Since when every call of `Proposals::expire` has found that no leader takes proposals.
     leaderless_since: Option<u64>,
     /// When the first proposal that timed out was submitted. An applied proposal clears it.
     failing_since: Option<u64>,
@@ -321,7 +326,8 @@ impl Proposals {
         self.lock().pending.len()
     }
 
-    /// The longest wait of a proposal that was applied since the last call, or that still waits.
+    /// The longest wait, in nanoseconds, of a proposal that was applied since the last call, or
+    /// that still waits.
     pub(super) fn take_longest_wait(&self) -> Option<u64> {
         let raw = self.clocks.read().raw;
         let mut state = self.lock();
@@ -433,8 +439,9 @@ impl Proposals {
         state.gathers.take_if(|wait| pending >= wait.wanted || submitted_at >= wait.until);
         // An entry that is on its way wakes the batcher soon enough.
         let is_entry_open = state.received.map(|(log_id, _)| log_id) > state.applied.log_id;
-        let is_held = (is_entry_open && pending > state.unsent.len() || state.gathers.is_some())
-            && state.pace.holds_back(state.held_bytes);
+        let awaits_entry = is_entry_open && pending > state.unsent.len();
+        let is_held =
+            (awaits_entry || state.gathers.is_some()) && state.pace.holds_back(state.held_bytes);
         drop(state);
         if !is_held {
             self.wake.notify_one();
@@ -675,6 +682,7 @@ impl Proposals {
         outcome: Result<ChangeResult, ChangeRefusal>,
     ) {
         if let Some(Pending { reply: Responder::Change(reply), .. }) = self.take(id) {
+            // The caller may have gone.
             let _ = reply.send(Ok(outcome));
         }
     }

@@ -168,7 +168,8 @@ fn restore_snapshot<S: Disk>(
 
     let Some(purged) = purged else { return Ok(None) };
     let message = format!(
-        "entries up to {purged} are purged and no snapshot covers them, so the log cannot be replayed"
+        "entries up to {purged} are purged and no snapshot covers them, so the log cannot be \
+         replayed"
     );
     Err(io::Error::new(io::ErrorKind::NotFound, message))
 }

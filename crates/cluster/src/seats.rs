@@ -11,6 +11,9 @@
 //! Step 2 fails if the members have changed since before step 1. So no number is committed twice,
 //! only one process can take it, and a learner that is dropped can no longer be taken. After a
 //! crash at any step, a leader begins again with another number, or goes on with step 4.
+//!
+//! A *seat* is the number with which a node is started, and stays when its number in Raft changes.
+//! A *learner* is a member that gets the log, but has no vote.
 
 use std::sync::Weak;
 use std::sync::atomic::Ordering;
@@ -23,7 +26,7 @@ use tollkeeper_disk::InstanceIdentity;
 use tollkeeper_platform::logging;
 
 use super::host::Disk;
-use super::membership::MembershipError;
+use super::membership::{KEEPS_REMOVED_VOTERS, MembershipError};
 use super::node::ClusterNode;
 use super::types::{Flaw, LogId, Member, Membership, NodeId, SEATS, seat_of};
 use super::versions::SKIPS_RULES;
@@ -130,7 +133,8 @@ impl<S: Disk> ClusterNode<S> {
         let unchanged =
             Precondition::LastMembershipLogId { last_membership_log_id: *from.log_id() };
         self.await_first_commit().await;
-        let changed = self.raft.change_membership_if(change, false, [unchanged]).await;
+        let changed =
+            self.raft.change_membership_if(change, KEEPS_REMOVED_VOTERS, [unchanged]).await;
         changed
             .map(drop)
             .map_err(|error| SeatError::Refused(MembershipError::Raft(Box::new(error))))

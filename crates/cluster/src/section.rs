@@ -1,5 +1,9 @@
 //! The section of a snapshot that only `cluster` reads. Every snapshot has it, so each can be
 //! restored as a cluster or as a single node.
+//!
+//! The *meta* is what Raft knows of a snapshot: its last entry and the members. The *records* are
+//! the policy and all else that operators have set (`host.rs`). The *lead* says how far windows are
+//! ahead of wall time after clocks were set back (the engine's `Lead`).
 
 use std::collections::BTreeSet;
 use std::io;

@@ -1,4 +1,7 @@
 //! Tells a log that stays slow from one that has stalled once. Pure.
+//!
+//! A *proposal* is a group of commands, or an operator's change, on its way into the log
+//! (`proposals.rs`). A second is *slow* if a proposal has waited for `slow_wait` or longer in it.
 
 use std::time::Duration;
 

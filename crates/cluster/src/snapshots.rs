@@ -1,4 +1,8 @@
 //! Connects a node's snapshots on disk to the transport, which sends and receives them.
+//!
+//! The *home* is the node's data directory. A snapshot *covers* the entries whose effects it
+//! contains, and the log may then *purge* them, that is, delete them. Its *meta* has the last of
+//! these entries, and the members.
 
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -48,7 +52,9 @@ pub(super) fn first_snapshot<S: Disk>(
     let covered = first.as_ref().and_then(|first| first.meta.last_log_id).map(|last| last.index);
     let purged = log.purged().map(|purged| purged.index);
     let last = log.last().map(|last| last.index);
-    if covered < purged || !unusable.is_empty() && last <= covered {
+    let has_gap = covered < purged;
+    let cannot_replay_unusable = !unusable.is_empty() && last <= covered;
+    if has_gap || cannot_replay_unusable {
         let what = unusable
             .first()
             .map_or("a snapshot is missing".to_owned(), |(_, error)| error.to_string());

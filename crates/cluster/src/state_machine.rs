@@ -1,5 +1,13 @@
 //! Raft's state machine. Applies the entries of the log to this node's state, and answers the
 //! callers whose proposals are in them. Also takes snapshots and restores them.
+//!
+//! A *proposal* is a group of commands, or an operator's change, on its way into the log
+//! (`proposals.rs`). The *host* is the program around this crate, which owns the replicated state
+//! (`host.rs`). *Rules* are the number in each entry that says by which version's behaviour all
+//! nodes apply it (`versions.rs`). A *holder* is a node that allows checks from memory, up to its
+//! *share* of a quota, and later tells the log the units in a *flush* (`holder.rs`). The *bound*
+//! limits the number of shares. A *turn* is the work that this task does before it lets other tasks
+//! have the thread.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -42,6 +50,8 @@ use super::wire;
 
 /// How often a node that must set the clock looks whether its snapshot is finished.
 const COPY_RETRY: Duration = Duration::from_millis(100);
+/// Stands for a snapshot that could not be read or written. No file has this number.
+const NO_SNAPSHOT: SnapshotFile = SnapshotFile { number: 0 };
 
 /// A node's snapshots. They are shared by the tasks that write, send and receive them.
 pub type SharedHome<S> = Arc<Mutex<DataDirectory<S>>>;
@@ -360,7 +370,7 @@ impl<S: Disk> StateMachine<S> {
 
     /// Counts `bytes` that are about to be applied. It first yields to other tasks if this one has
     /// used up its turn.
-    async fn take_turn(&mut self, bytes: usize) {
+    async fn yield_if_due(&mut self, bytes: usize) {
         if self.turn_bytes > self.proposals.tuning().turn_bytes_max && self.holder.is_some() {
             tokio::task::yield_now().await;
             self.turn_bytes = 0;
@@ -377,7 +387,7 @@ impl<S: Disk> StateMachine<S> {
 
         let mut position = 0;
         for proposed in groups {
-            self.take_turn(proposed.bytes()).await;
+            self.yield_if_due(proposed.bytes()).await;
             if proposed.policy == TOO_NEW {
                 self.proposals.answer_group(&proposed.id, Err(Undecided::OlderNode));
                 continue;
@@ -470,7 +480,7 @@ impl<S: Disk> RaftStateMachine<TypeConfig> for StateMachine<S> {
                 && !has_groups(bytes)
                 && let Ok(data) = EntryData::decode(bytes.clone())
             {
-                self.take_turn(bytes.len()).await;
+                self.yield_if_due(bytes.len()).await;
                 self.prepare(entry.log_id.index, data).await?;
             }
 
@@ -541,15 +551,15 @@ impl<S: Disk> RaftStateMachine<TypeConfig> for StateMachine<S> {
         Ok(run_blocking(read).await?.map(|(number, meta)| match meta {
             Ok(meta) => Snapshot { meta, snapshot: SnapshotFile { number } },
             Err(error) => {
-                // Raft would stop with an error, although the state is in memory. No snapshot has
-                // the number 0, so it tries again, and by then `node/damage.rs` has written a new
-                // one.
+                // Raft would stop with an error, although the state is in memory. It cannot send
+                // `NO_SNAPSHOT`, so it tries again, and by then `node/damage.rs` has written a new
+                // snapshot.
                 self.counts.damage.send_replace(Some(DamagedFile {
                     snapshot: Some(number),
                     what: error.to_string(),
                     found_at: self.clocks.read().raw,
                 }));
-                Snapshot { meta: SnapshotMeta::default(), snapshot: SnapshotFile { number: 0 } }
+                Snapshot { meta: SnapshotMeta::default(), snapshot: NO_SNAPSHOT }
             }
         }))
     }
@@ -632,7 +642,7 @@ impl<S: Disk> RaftSnapshotBuilder<TypeConfig> for SnapshotWriter<S> {
                     %error,
                     "the snapshot could not be written; the log is kept until the next one"
                 );
-                Ok(Snapshot { meta: SnapshotMeta::default(), snapshot: SnapshotFile { number: 0 } })
+                Ok(Snapshot { meta: SnapshotMeta::default(), snapshot: NO_SNAPSHOT })
             }
         }
     }

@@ -1,5 +1,7 @@
 //! Groups in a file of their own: a tag, each group's length and bytes as in the log, and a CRC-32C
 //! of all that.
+//!
+//! A *group* has the commands that one node proposes together (`entry.rs`).
 
 use bytes::{Bytes, BytesMut};
 use tollkeeper_engine::group::Group;

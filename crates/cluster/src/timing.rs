@@ -2,6 +2,10 @@
 //!
 //! The setting changes only how long a node waits, never how often it sends: heartbeats and pings
 //! keep to the [tick](super::tick). So nodes with different settings work together.
+//!
+//! A *proposal* is a group of commands, or an operator's change, on its way into the log
+//! (`proposals.rs`). The leader's *lease* is the time after its last message in which followers
+//! elect no other leader. It is not the lease of `holder.rs`.
 
 use std::time::Duration;
 

@@ -2,6 +2,9 @@
 //!
 //! The program always runs with [`Tuning::DEFAULT`]. A simulation has few requests and lasts for
 //! seconds, so it passes smaller numbers, with which it reaches both sides of each threshold.
+//!
+//! `pace.rs` explains when proposals wait for each other. `holder.rs` explains holders, which
+//! answer checks from memory, and their leases, journals and write-offs.
 
 use std::time::Duration;
 

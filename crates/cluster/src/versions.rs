@@ -4,6 +4,12 @@
 //! Whatever older nodes could not apply gets a new row in `VERSIONS`, unless the last row was
 //! never released. The leader writes each entry with the lowest rules that describe it, so that old
 //! nodes can read the log for as long as one of them is a member.
+//!
+//! *Rules* are the number in each entry that says by which version's behaviour all nodes apply it.
+//! A *change* is an operator's command, as the host encodes it. A group of commands states the
+//! rules that it needs in its *mark*: 0 stands for rules 1, and any other mark counts from
+//! `UNMARKED_RULES`. For example, a group with a holder's command needs rules 6, and has the mark
+//! 3.
 
 use tollkeeper_disk::decode_change;
 use tollkeeper_engine::charge::{Amend, Charge, ChargeOn};
@@ -112,6 +118,8 @@ const VERSIONS: &[Version] = &[
     },
 ];
 
+/// The rules that every version knows.
+pub(super) const FIRST_RULES: u8 = FIRST.rules;
 /// The newest rules that this program knows.
 pub const RULES_MAX: u8 = VERSIONS[VERSIONS.len() - 1].rules;
 pub(super) const PROTOCOL_MIN: u16 = FIRST.protocol;

@@ -1,6 +1,11 @@
 //! Connects a node with an empty data directory to other nodes. It has no Raft, so it never votes.
 //! It waits for an invitation, or for a new number on its seat (`seats.rs`). `states` decides what
 //! each message does, and this file reads and writes their bytes.
+//!
+//! A *seat* is the number with which a node is started. It stays when the node gets a new number in
+//! Raft (`seats.rs`). A *ticket* is a number that an empty node hands to a leader. The node takes a
+//! new number only together with its latest ticket. To *found* a cluster is to create it by
+//! `cluster init`.
 
 mod states;
 
@@ -179,10 +184,14 @@ impl WaitingState {
     fn note_lost(&self, peer: NodeId) {
         let node = self.seat;
         self.problem.get_or_init(|| {
-let remedy = if self.takes_new_number { "a leader with --self-replace gives it a new number by itself".to_owned() } else { how_to_replace(node) };
+            let remedy = if self.takes_new_number {
+                "a leader with --self-replace gives it a new number by itself".to_owned()
+            } else {
+                how_to_replace(node)
+            };
             let problem = format!(
-                "node {peer} knows node {node} as a member, but this data directory is empty, so the \
-                 node takes no part; {remedy}. {WITHOUT_MAJORITY}"
+                "node {peer} knows node {node} as a member, but this data directory is empty, so \
+                 the node takes no part; {remedy}. {WITHOUT_MAJORITY}"
             );
             logging::error!("{problem}");
             problem

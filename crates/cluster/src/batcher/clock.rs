@@ -1,4 +1,10 @@
 //! The leader's clock. It stamps entries, and makes the corrections that `clock/majority.rs` finds.
+//!
+//! To *stamp* an entry is to give it the time at which all nodes apply it. Wall time *skips*
+//! forward over time that was missed, and otherwise *slews*: it approaches the majority's clocks
+//! gradually. The *lead* says how far windows are ahead of wall time after clocks were set back
+//! (the engine's `Lead`). A *fence* is an entry that carries only the time. A *raw* time is a
+//! reading of this node's monotonic clock, in nanoseconds.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;

@@ -1,6 +1,10 @@
 //! The requests of Redis clients at the leader. Each is evaluated, and its effects take its place
 //! in the queue. A long one runs on another thread. Later requests wait for it, and nothing else
 //! does.
+//!
+//! To *evaluate* a request is to run it against the *store*, which has the keys of Redis clients.
+//! Its *effects* are the writes and the answer that result, and only they go into the log. *Steps*
+//! measure the work of an evaluation.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -88,7 +92,7 @@ impl Evaluation {
         // A late request is refused while its caller still waits. So no request takes effect after
         // its caller has given up.
         let now = clock();
-        let wait_max = proposals.timing().forwarded().as_nanos() as u64 / 2;
+        let wait_nanos_max = proposals.timing().forwarded().as_nanos() as u64 / 2;
         for (_, since) in self.waiting.iter_mut().rev().take_while(|(_, since)| since.is_none()) {
             *since = Some(now.time);
         }
@@ -96,8 +100,9 @@ impl Evaluation {
         let mut steps = 0;
         let mut bytes = queue.iter().map(Proposal::bytes).sum::<usize>();
         while let Some((mut group, since)) = self.waiting.pop_front() {
-            let is_late = since.is_some_and(|since| now.time.since(since).get() > wait_max);
-            if !are_all_upgraded || is_late || self.waiting.len() >= QUEUE_MAX {
+            let is_late = since.is_some_and(|since| now.time.since(since).get() > wait_nanos_max);
+            let is_overloaded = self.waiting.len() >= QUEUE_MAX;
+            if !are_all_upgraded || is_late || is_overloaded {
                 if !are_all_upgraded {
                     group.policy = TOO_NEW;
                 }

@@ -1,5 +1,8 @@
 //! Proposals on their way from a follower to the leader, and the layout of the frames that carry
 //! them. Frames are never stored, so their layout may change with the protocol between nodes.
+//!
+//! A *proposal* is a group of commands, or an operator's change, on its way into the log
+//! (`proposals.rs`). A *frame* is one message between two nodes.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 

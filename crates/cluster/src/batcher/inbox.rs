@@ -1,5 +1,9 @@
 //! What a node hears from its peers, for the batcher: forwarded proposals, new connections, and the
 //! leader's heartbeats.
+//!
+//! A *proposal* is a group of commands, or an operator's change, on its way into the log
+//! (`proposals.rs`). A *link* carries frames of proposals from one node to another
+//! (`peer/link.rs`). A *raw* time is a reading of this node's monotonic clock, in nanoseconds.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};

@@ -1,5 +1,16 @@
 //! The state of a leader: the proposals that wait in its queue, and the entries that it makes of
 //! them.
+//!
+//! A *proposal* is a group of commands, or an operator's change, on its way into the log
+//! (`proposals.rs`). A *holder* is a node that allows checks from memory, up to its *share* of a
+//! quota, and later tells the log the units in a *flush* (`holder.rs`). *Rules* are the number in
+//! each entry that says by which version's behaviour all nodes apply it (`versions.rs`). A *raw*
+//! time is a reading of this node's monotonic clock, in nanoseconds.
+//!
+//! The leader *refuses* a command if the table or the memory has no capacity for it. Unlike a
+//! denial, that says nothing about a quota. A *demand* is the memory that commands may take, and
+//! the *headroom* is the memory that is left. The *allowance* is the memory for request ids and for
+//! *totals*, the usage that is kept for billing.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -30,7 +41,7 @@ use crate::host::{ChangeRefusal, Host};
 use crate::pace::{GATHER_NANOS_MAX, Gathering, Pace};
 use crate::tuning::Tuning;
 use crate::types::{LeaderId, NodeId};
-use crate::versions::{BILLING_RULES, UNITS_RULES};
+use crate::versions::{BILLING_RULES, FIRST_RULES, UNITS_RULES};
 
 use super::UNAPPLIED_MAX;
 use super::evaluation::Evaluation;
@@ -93,7 +104,7 @@ impl LeaderState {
             awaits_clock: false,
             gathering: Gathering::new(tuning.callers_min),
             flushes_until: None,
-            begun_rules: 1,
+            begun_rules: FIRST_RULES,
             last_groups: 0,
             demands: Default::default(),
             checked: Group::default(),
@@ -139,7 +150,8 @@ impl LeaderState {
         let ProposalId { node, incarnation, .. } = *first.id();
         let known = self.received.get(&node).filter(|known| known.incarnation == incarnation);
         let last = known.map_or(0, |known| known.sequence);
-        if frame.term != self.leader.term || frame.after > last {
+        let follows_gap = frame.after > last;
+        if frame.term != self.leader.term || follows_gap {
             return;
         }
 
@@ -163,6 +175,8 @@ impl LeaderState {
                         "refused a forwarded proposal"
                     );
                 }
+                // The proposal is dropped here too. Only the warning is left out, because it is not
+                // due.
                 Err(_) => {}
             }
         }
@@ -190,7 +204,10 @@ impl LeaderState {
     /// Whether the queue has only flushes, which should wait for those of the other holders. All
     /// holders flush at the same moments, so that one entry can have them all.
     pub(super) fn gathers_flushes(&mut self, state: &State, pace: Pace, raw: u64) -> bool {
-        let is_flush = |proposal: &Proposal| matches!(proposal, Proposal::Group(group) if is_of_holder(&group.body));
+        let is_flush = |proposal: &Proposal| match proposal {
+            Proposal::Group(group) => is_of_holder(&group.body),
+            Proposal::Change(..) => false,
+        };
         let gathers = state.has_margins() && pace.holds_back(0) && !self.queue.is_empty() && {
             let ledger = state.ledger();
             self.queue.len() < ledger.holders().len()
@@ -211,7 +228,7 @@ impl LeaderState {
         if counts.fence_due.swap(false, Ordering::Relaxed) {
             return Some(Action::Fence);
         }
-        if counts.checksum_is_due() {
+        if counts.take_checksum_request() {
             return Some(Action::Checksum);
         }
         if let Some(Proposal::Change(..)) = self.queue.front() {
@@ -260,10 +277,10 @@ impl LeaderState {
             // body.
             bytes += group.bytes();
             commands += count;
-            let is_over = bytes > bytes_max.min(ENTRY_BYTES_MAX)
+            let is_entry_full = bytes > bytes_max.min(ENTRY_BYTES_MAX)
                 || commands > COMMANDS_PER_ENTRY
                 || groups.len() >= GROUPS_MAX;
-            if is_over && !groups.is_empty() {
+            if is_entry_full && !groups.is_empty() {
                 self.queue.push_front(Proposal::Group(group));
                 break;
             }
@@ -308,7 +325,7 @@ fn check(proposal: &Proposal, host: &dyn Host, scratch: &mut Group) -> Result<()
 }
 
 /// The most new counters that entries on their way may bring. The table has not counted them yet.
-const HEADROOM: u64 = (UNAPPLIED_MAX * COMMANDS_PER_ENTRY) as u64;
+const UNCOUNTED_KEYS_MAX: u64 = (UNAPPLIED_MAX * COMMANDS_PER_ENTRY) as u64;
 
 /// An estimate of the memory that a group needs, which saves decoding it. It counts each encoded
 /// byte, and also each command, because equal commands are encoded once.
@@ -351,13 +368,14 @@ fn refuse_without_capacity(
 
     let estimate = proposed.body.len() * DEMAND_OF_BYTE + count * DEMAND_OF_COMMAND;
     let estimate = Demand::of_heap(estimate as u64);
-    if table.surely_has_capacity(HEADROOM) && headroom.has_plenty(estimate) {
+    if table.surely_has_capacity(UNCOUNTED_KEYS_MAX) && headroom.has_plenty(estimate) {
         headroom.add(estimate);
         return estimate;
     }
 
     let mut group = Group::default();
     let mut demand = Demand::default();
+    // All nodes skip a malformed group, so it takes no memory.
     if decode_group(proposed.body.clone(), &mut group).is_err() {
         return demand;
     }

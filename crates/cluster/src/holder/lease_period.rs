@@ -1,5 +1,17 @@
 //! The commands of one holder, from its joining to its leaving. They are numbered, and kept until
 //! this node has applied them. If one of them fails, all are sent again under the same numbers.
+//!
+//! A *holder* is a node that allows checks from memory, up to its *share* of a quota, and later
+//! tells the log the units in a *flush* (`holder.rs`). Until then the units wait in *journals*, in
+//! which the frontends' threads note them. A *step* is what one command of a holder does.
+//!
+//! A holder first sends `Join`, a `Hold` for each share, and an empty `Flush`: with two shares,
+//! these are the commands 1 to 4. Once they are applied, it has a *lease*, the time for which it
+//! may answer from memory. Each further flush renews the lease. A flush also confirms *closings*,
+//! by which the log ends answers from memory on some counters. In the end the holder sends `Leave`,
+//! or it is *written off*: its shares count as spent.
+//!
+//! All times here are nanoseconds by `Clocks::since_boot`.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -29,9 +41,12 @@ const RESEND_NANOS: u64 = 50_000_000;
 /// A flush that takes longer than this is late. The time scales with the election timeout.
 const LATE_AFTER: Duration = Duration::from_millis(200);
 
-/// Where commands go, and when.
+/// Closings are numbered from 1, so a flush with this number confirms none.
+const NO_CLOSING: u64 = 0;
+
+/// What it takes to submit commands to the log.
 #[derive(Clone, Copy)]
-pub(super) struct Log<'a> {
+pub(super) struct Submitter<'a> {
     pub(super) proposals: &'a Proposals,
     /// The version of the policy in force.
     pub(super) policy: u64,
@@ -44,14 +59,15 @@ pub(super) struct LeasePeriod {
     pub(super) id: HolderId,
     /// The shares that the holder has asked for.
     pub(super) shares: Arc<[Share]>,
-    /// The shares that the log has granted, once that is known.
+    /// The shares that the log has granted, once that is known. They are sorted by limit, as the
+    /// engine's `Holder::shares` returns them.
     pub(super) granted: Option<Arc<[Share]>>,
     /// Whether it should make way for a new lease period, which asks for its shares again.
     pub(super) is_outdated: bool,
     /// The number of the last command.
     number: u64,
     /// The last closing that the holder has confirmed.
-    seen: u64,
+    confirmed_closing: u64,
     unapplied: VecDeque<Batch>,
     /// The round trip of the last applied batch. `None` until the joining is applied.
     applied: Option<RoundTrip>,
@@ -64,7 +80,7 @@ struct RoundTrip {
     /// When the batch was first sent.
     sent_at: u64,
     /// Nanoseconds from then until this node applied it.
-    took: u64,
+    took_nanos: u64,
 }
 
 /// Commands that were made together.
@@ -79,9 +95,11 @@ struct Batch {
 }
 
 impl Batch {
-    fn send(&mut self, log: Log<'_>) {
+    fn send(&mut self, submitter: Submitter<'_>) {
+        // The log ignores a holder's command that is out of order. So if the last group takes
+        // effect, all earlier ones have, and only its answer is kept.
         for group in &self.groups {
-            self.answer = Some(log.proposals.perform(group, log.policy, None));
+            self.answer = Some(submitter.proposals.perform(group, submitter.policy, None));
         }
     }
 }
@@ -92,7 +110,7 @@ impl LeasePeriod {
         id: HolderId,
         join: HolderStep,
         shares: Arc<[Share]>,
-        log: Log<'_>,
+        submitter: Submitter<'_>,
     ) -> Self {
         let mut steps = vec![join];
         steps.extend(shares.iter().copied().map(HolderStep::Hold));
@@ -103,30 +121,41 @@ impl LeasePeriod {
             granted: None,
             is_outdated: false,
             number: 0,
-            seen: 0,
+            confirmed_closing: NO_CLOSING,
             unapplied: VecDeque::new(),
             applied: None,
             is_leaving: false,
         };
-        lease_period.send(&steps, Admitted::default(), HolderStep::Flush { seen: 0 }, log);
+        lease_period.send(
+            &steps,
+            Admitted::default(),
+            HolderStep::Flush { seen: NO_CLOSING },
+            submitter,
+        );
         lease_period
     }
 
     /// Sends some steps, then the admissions, and a last step.
-    fn send(&mut self, first: &[HolderStep], admitted: Admitted, last: HolderStep, log: Log<'_>) {
+    fn send(
+        &mut self,
+        first: &[HolderStep],
+        admitted: Admitted,
+        last: HolderStep,
+        submitter: Submitter<'_>,
+    ) {
         let mut groups = vec![Group::default()];
         for step in first {
             self.push_step(&mut groups, *step, &[]);
         }
         // Only the last step confirms a closing: the log may have other commands in between.
         for charges in admitted.charges.chunks(CHARGES_MAX) {
-            self.push_step(&mut groups, HolderStep::Flush { seen: 0 }, charges);
+            self.push_step(&mut groups, HolderStep::Flush { seen: NO_CLOSING }, charges);
         }
         self.push_step(&mut groups, last, &[]);
 
         let mut batch =
-            Batch { groups, number: self.number, admitted, sent_at: log.now, answer: None };
-        batch.send(log);
+            Batch { groups, number: self.number, admitted, sent_at: submitter.now, answer: None };
+        batch.send(submitter);
         self.unapplied.push_back(batch);
     }
 
@@ -155,7 +184,7 @@ impl LeasePeriod {
     }
 
     /// Flushes the units in the journals. Returns whether there were any.
-    pub(super) fn flush_units(&mut self, pending: &Pending, log: Log<'_>) -> bool {
+    pub(super) fn flush_units(&mut self, pending: &Pending, submitter: Submitter<'_>) -> bool {
         if !self.may_flush() {
             return false;
         }
@@ -164,20 +193,20 @@ impl LeasePeriod {
             return false;
         }
 
-        self.send(&[], admitted, HolderStep::Flush { seen: self.seen }, log);
+        self.send(&[], admitted, HolderStep::Flush { seen: self.confirmed_closing }, submitter);
         true
     }
 
     /// Whether the holder has yet to confirm this closing, and can do so now.
     pub(super) fn must_confirm(&self, closing: u64) -> bool {
-        closing > self.seen && self.may_flush()
+        closing > self.confirmed_closing && self.may_flush()
     }
 
     /// Confirms the closings up to this one.
-    pub(super) fn confirm(&mut self, closing: u64, pending: &Pending, log: Log<'_>) {
+    pub(super) fn confirm(&mut self, closing: u64, pending: &Pending, submitter: Submitter<'_>) {
         debug_assert!(self.must_confirm(closing), "each closing is confirmed once, in order");
-        self.seen = closing;
-        self.send(&[], pending.collect(), HolderStep::Flush { seen: closing }, log);
+        self.confirmed_closing = closing;
+        self.send(&[], pending.collect(), HolderStep::Flush { seen: closing }, submitter);
     }
 
     /// Sends lost commands again, or renews the lease by a flush if one is due. `next_after` maps
@@ -186,25 +215,28 @@ impl LeasePeriod {
         &mut self,
         next_after: impl Fn(u64) -> u64,
         pending: &Pending,
-        log: Log<'_>,
+        submitter: Submitter<'_>,
     ) -> u64 {
-        self.send_again(log);
+        self.resend_if_failed(submitter);
         match self.flushed_at().filter(|_| self.unapplied.is_empty()) {
-            Some(at) if log.now < next_after(at) => return next_after(at),
-            Some(_) => {
-                self.send(&[], pending.collect(), HolderStep::Flush { seen: self.seen }, log)
-            }
-            None => return log.now + RESEND_NANOS,
+            Some(at) if submitter.now < next_after(at) => return next_after(at),
+            Some(_) => self.send(
+                &[],
+                pending.collect(),
+                HolderStep::Flush { seen: self.confirmed_closing },
+                submitter,
+            ),
+            None => return submitter.now + RESEND_NANOS,
         }
-        next_after(log.now)
+        next_after(submitter.now)
     }
 
     /// Sends the last flush. Nothing may be admitted any more. It does nothing before the joining
     /// is applied: the node could then not tell a holder that has left from one that never joined.
-    pub(super) fn leave(&mut self, pending: &Pending, log: Log<'_>) {
+    pub(super) fn leave(&mut self, pending: &Pending, submitter: Submitter<'_>) {
         if self.applied.is_some() && !self.is_leaving {
             self.is_leaving = true;
-            self.send(&[], pending.collect(), HolderStep::Leave, log);
+            self.send(&[], pending.collect(), HolderStep::Leave, submitter);
         }
     }
 
@@ -223,41 +255,50 @@ impl LeasePeriod {
         self.is_leaving
     }
 
-    /// Frees the units of the commands up to this number, which the table now contains.
-    pub(super) fn note_applied(&mut self, number: u64, pending: &Pending, log: Log<'_>) {
+    /// Frees the units of the commands up to `number`, which the table now contains. `number` is 0
+    /// if the log does not list this holder: it has not joined yet, or is gone.
+    pub(super) fn note_applied(
+        &mut self,
+        number: u64,
+        pending: &Pending,
+        submitter: Submitter<'_>,
+    ) {
         while let Some(batch) = self.unapplied.pop_front_if(|batch| batch.number <= number) {
             pending.free(&batch.admitted);
-            let took = log.now.saturating_sub(batch.sent_at);
-            let late_after = log.proposals.timing().scale(LATE_AFTER).as_nanos() as u64;
+            let took = submitter.now.saturating_sub(batch.sent_at);
+            let late_after = submitter.proposals.timing().scale(LATE_AFTER).as_nanos() as u64;
             if took > late_after {
                 pending.note_late_flush();
             } else {
                 let since_last = batch.sent_at.saturating_sub(self.flushed_at().unwrap_or(0));
                 let since_last = Nanos::new(since_last);
                 let late_after = Nanos::new(late_after);
-                let queue_bytes = log.proposals.pending_bytes_max.load(Ordering::Relaxed) as u64;
+                let queue_bytes =
+                    submitter.proposals.pending_bytes_max.load(Ordering::Relaxed) as u64;
                 pending.note_timely_flush(&batch.admitted, since_last, late_after, queue_bytes);
             }
-            self.applied = Some(RoundTrip { sent_at: batch.sent_at, took });
+            self.applied = Some(RoundTrip { sent_at: batch.sent_at, took_nanos: took });
         }
 
-        if number > 0 {
-            self.send_again(log);
+        let is_listed = number > 0;
+        if is_listed {
+            self.resend_if_failed(submitter);
         }
     }
 
     /// Sends all unapplied batches again if the oldest one has failed.
-    fn send_again(&mut self, log: Log<'_>) {
+    fn resend_if_failed(&mut self, submitter: Submitter<'_>) {
         let Some(first) = self.unapplied.front_mut() else { return };
         match first.answer.as_mut().map(oneshot::Receiver::try_recv) {
             None | Some(Err(TryRecvError::Empty)) => {}
-            // The batch was applied, and the state machine is about to call `note_applied`.
+            // `Held(true)` says that the batch's last command took effect. The state machine is
+            // about to call `note_applied`, which removes the batch.
             Some(Ok(Ok(applied))) if applied.outcomes.list.last() == Some(&Outcome::Held(true)) => {
                 first.answer = None;
             }
             Some(_) => {
                 for batch in &mut self.unapplied {
-                    batch.send(log);
+                    batch.send(submitter);
                 }
             }
         }
@@ -278,7 +319,7 @@ impl LeasePeriod {
     }
 
     /// How long the last applied flush took, in nanoseconds.
-    pub(super) fn round_trip(&self) -> u64 {
-        self.applied.map_or(0, |round_trip| round_trip.took)
+    pub(super) fn round_trip_nanos(&self) -> u64 {
+        self.applied.map_or(0, |round_trip| round_trip.took_nanos)
     }
 }

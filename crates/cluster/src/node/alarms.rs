@@ -1,5 +1,8 @@
 //! Alarms: what an operator must act on. The log, `cluster status` and the metrics all take them
 //! from here, and `docs/operating/troubleshooting.md` has a row for each.
+//!
+//! A *flaw* is what keeps a member from taking part: it has lost data, or it has a *clone*, a
+//! second process with its number (`peer/runs.rs`).
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -16,8 +19,8 @@ use super::ClusterNode;
 
 /// What to do if no leader can replace a node.
 pub(crate) const WITHOUT_MAJORITY: &str = "That needs a majority of the nodes, with their \
-    data. If most have lost it for good, stop all nodes, and run `tollkeeper cluster recover` at one \
-    that has its data";
+    data. If most have lost it for good, stop all nodes, and run `tollkeeper cluster recover` at \
+    one that has its data";
 
 impl<S: Disk> ClusterNode<S> {
     /// Returns the name of each alarm. A raised alarm also has a text that says what is wrong and
@@ -26,8 +29,8 @@ impl<S: Disk> ClusterNode<S> {
         let disk = self.disk_use();
         let disk_low = disk.free.filter(|_| disk.is_low).map(|free| {
             format!(
-                "the disk has {} MiB left, but the log and snapshots need {} MiB: make room, or lower \
-                 --log-max-bytes",
+                "the disk has {} MiB left, but the log and snapshots need {} MiB: make room, or \
+                 lower --log-max-bytes",
                 free >> 20,
                 disk.free_min() >> 20
             )
@@ -35,8 +38,8 @@ impl<S: Disk> ClusterNode<S> {
 
         let log_full = disk.is_stuck.then(|| {
             format!(
-                "the log has {} MiB and cannot grow, so this node takes no requests: make room on the \
-                 disk, or raise --log-max-bytes",
+                "the log has {} MiB and cannot grow, so this node takes no requests: make room on \
+                 the disk, or raise --log-max-bytes",
                 disk.log >> 20
             )
         });
@@ -123,8 +126,8 @@ impl<S: Disk> ClusterNode<S> {
             && correction.skip_to.is_none();
         is_off.then(|| {
             format!(
-                "the cluster is {} s {way} the clocks of most machines{effect}: check these clocks. If \
-                 they are right, run `tollkeeper cluster clock --repair`",
+                "the cluster is {} s {way} the clocks of most machines{effect}: check these \
+                 clocks. If they are right, run `tollkeeper cluster clock --repair`",
                 cluster_wall.abs_diff(correction.target) / SECOND
             )
         })
@@ -140,7 +143,7 @@ struct FlawedNode {
 fn cloned(FlawedNode { node, flaw }: FlawedNode) -> Option<String> {
     let Flaw::Cloned(address) = flaw else { return None };
     Some(format!(
-        "a clone of node {node} has connected from {address}, and is refused: stop that process, and \
-         delete its data directory"
+        "a clone of node {node} has connected from {address}, and is refused: stop that process, \
+         and delete its data directory"
     ))
 }

@@ -1,4 +1,7 @@
 //! The wall time of the cluster, as operators see it and repair it.
+//!
+//! A *correction* says which wall time the clocks of a majority show. The *lead* says how far
+//! windows are ahead of wall time after clocks were set back (the engine's `Lead`).
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;

@@ -1,12 +1,17 @@
 //! Keeps the log within its budget, and leaves space on the disk for the next snapshot.
 //!
-//! | when | the node |
-//! | --- | --- |
-//! | the log has grown by a step since the last snapshot | takes a snapshot |
-//! | there is a new snapshot | deletes the entries that the previous snapshot covers; a node that was away for a moment still finds the newer ones |
-//! | the log reaches three quarters of its allowed size | deletes all entries that the last snapshot covers |
-//! | the disk is short of space | keeps only its last snapshot |
-//! | the log is full | appends no requests until a snapshot lets it shrink, and [hands over](super::handover) if it leads |
+//! - When the log has grown by a step since the last snapshot, the node takes a snapshot.
+//! - When there is a new snapshot, the node deletes the entries that the previous snapshot covers;
+//!   a node that was away for a moment still finds the newer ones.
+//! - When the log reaches three quarters of its allowed size, the node deletes all entries that the
+//!   last snapshot covers.
+//! - When the disk is short of space, the node keeps only its last snapshot.
+//! - When the log is full, the node appends no requests until a snapshot lets it shrink, and [hands
+//!   over](super::handover) if it leads.
+//!
+//! The *budget* is the size that the operator allows the log (`log_budget.rs`). A *step* is usually
+//! `STEP_BYTES`. To *purge* is to delete entries. Asking Raft for a purge or a snapshot fails only
+//! if Raft has stopped. `ClusterNode::ended` reports that, so the error is ignored here.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -67,6 +72,7 @@ impl<S: Disk> ClusterNode<S> {
             // Files are removed once the purge is on disk, and counted at the next measurement.
             sleep(Tick::SLOW + 2 * MEASURE_INTERVAL).await;
         };
+        // The snapshot is written, so a purge that takes longer is no failure.
         let _ = timeout(PURGE_TIME_MAX, purge).await;
         Ok(())
     }
@@ -146,11 +152,10 @@ pub(super) async fn keep_budget<S: Disk>(
         }
 
         let step = STEP_BYTES.max(disk.snapshot).min(allowed.max(disk.log) / 4);
-        if (is_full || node.bytes_to_replay() >= step)
-            && Some(raft.applied) > last
-            && disk.has_capacity_for_file(disk.snapshot)
-            && pause.is_zero()
-        {
+        let is_due = is_full || node.bytes_to_replay() >= step;
+        let has_new_entries = Some(raft.applied) > last;
+        let may_write = || disk.has_capacity_for_file(disk.snapshot) && pause.is_zero();
+        if is_due && has_new_entries && may_write() {
             // Raft ignores this while it writes a snapshot.
             let _ = node.snapshot().await;
         }

@@ -1,5 +1,8 @@
 //! Verifies the node's snapshots and its log now and then, before a restart or a follower needs
 //! them. The state is in memory, so a new snapshot takes the place of whatever is damaged.
+//!
+//! That replacement is a *mend*. A *segment* is one file of the log. A *purged* entry is deleted
+//! from the log, but its bytes stay until its whole segment is removed.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -105,6 +108,7 @@ impl<S: Disk> ClusterNode<S> {
         let Some(number) = damage.snapshot else { return self.mend_log().await };
         if self.snapshot_at(self.status().applied).await.is_ok() {
             let home = Arc::clone(home);
+            // If the file stays, the next round finds it again.
             let _ = run_blocking(move || lock(&home).remove(number)).await;
         }
     }
@@ -117,6 +121,8 @@ impl<S: Disk> ClusterNode<S> {
             self.log.log.end_segment();
         }
 
+        // A failure, here or below, raises the alarm `snapshot_failed`, or means that Raft has
+        // stopped.
         let _ = self.compact().await;
         if self.raft_status().purged < damaged_until && self.must_lead().is_ok() {
             // A leader keeps the entries that a follower waits for, and cannot send this one.

@@ -1,5 +1,8 @@
 //! A leader whose log is full gives the leadership to a node whose log is not. Its heartbeats go
 //! on, so the others would never elect a new one by themselves.
+//!
+//! The log is *full* if its budget or the disk lets it grow no further (`log_budget.rs`). A *purge*
+//! deletes entries that a snapshot covers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -37,10 +40,8 @@ impl Handover {
             node.timing.stall(PURGE_TIME)
         };
 
-        if full_for >= wait_max
-            && node.must_lead().is_ok()
-            && self.attempt.as_ref().is_none_or(JoinHandle::is_finished)
-        {
+        let should_hand_over = full_for >= wait_max && node.must_lead().is_ok();
+        if should_hand_over && self.attempt.as_ref().is_none_or(JoinHandle::is_finished) {
             self.attempt = Some(tokio::spawn(hand_over(Arc::clone(node))));
         }
     }

@@ -23,6 +23,7 @@ pub(super) async fn keep_heartbeats<S: Disk>(node: Weak<ClusterNode<S>>, tick: T
         let leads = is_own(&votes.get());
 
         if leads {
+            // This fails only if Raft has stopped, which `ClusterNode::ended` reports.
             let _ = node.raft.trigger().heartbeat().await;
         }
         drop(node);

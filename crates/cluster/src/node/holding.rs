@@ -2,6 +2,11 @@
 //!
 //! A holder that is gone without a last flush is *written off*: each counter of its limits counts
 //! one share as spent.
+//!
+//! A *holder* is a node that allows checks from memory, up to its *share* of a quota, and later
+//! tells the log the units in a *flush* (`holder.rs`). The *ledger* is the replicated list of
+//! holders and write-offs. To *dismiss* the holders is to make all of them leave. A *run* lasts
+//! from one start of a node to its end.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -14,7 +19,7 @@ use tollkeeper_platform::logging;
 use tollkeeper_policy::format_time;
 
 use crate::blocking::run_blocking;
-use crate::holder::LocalHolder;
+use crate::holder::{LocalHolder, NO_HOLDER};
 use crate::host::Disk;
 use crate::links::Links;
 use crate::tick::{Tick, after};
@@ -57,7 +62,7 @@ pub(super) async fn keep_holding<S: Disk>(node: Weak<ClusterNode<S>>, incarnatio
         let holder = Arc::clone(&node.holder);
         let look = move || (node.tend_shares(&mut watch, incarnation), watch);
         let looked = if holder.is_free() { Ok(look()) } else { run_blocking(look).await };
-        // That fails only while the node stops.
+        // `run_blocking` fails only while the node stops.
         let Ok((next, kept)) = looked else { return };
         watch = kept;
         select! {
@@ -125,10 +130,13 @@ impl<S: Disk> ClusterNode<S> {
                 if Some(*id) != own_id {
                     steps.push((*id, HolderStep::Ended));
                 }
-            } else if silent_for >= holder.lease.silence().get()
-                && !(holder.may_sleep && members.iter().any(|(member, ..)| member == node))
-            {
-                steps.push((*id, HolderStep::Silent));
+            } else if silent_for >= holder.lease.silence().get() {
+                // A suspended machine may wake up and still take its lease for valid.
+                let may_be_suspended =
+                    holder.may_sleep && members.iter().any(|(member, ..)| member == node);
+                if !may_be_suspended {
+                    steps.push((*id, HolderStep::Silent));
+                }
             }
         }
 
@@ -136,7 +144,8 @@ impl<S: Disk> ClusterNode<S> {
         log_write_offs(&ledger, &mut watch.written_off);
         drop(ledger);
 
-        // What fails is sent again at the next call.
+        // No answer is needed: after a failure the holder is still in the ledger, so the next call
+        // sends the step again.
         for (id, step) in steps {
             drop(self.holder.submit(id, step));
         }
@@ -161,7 +170,7 @@ impl<S: Disk> ClusterNode<S> {
 
         if voters.contains(&self.proposals.node()) && (1..=voters.len() / 2).contains(&remaining())
         {
-            let _ = self.holder.submit(HolderId(0), HolderStep::Dismiss).await;
+            let _ = self.holder.submit(NO_HOLDER, HolderStep::Dismiss).await;
             while remaining() > 0 {
                 sleep(LEAVE_INTERVAL).await;
             }
@@ -178,7 +187,7 @@ impl<S: Disk> ClusterNode<S> {
         }
 
         let left = async {
-            while let Ok(Err(_)) = self.holder.submit(HolderId(0), HolderStep::Dismiss).await {
+            while let Ok(Err(_)) = self.holder.submit(NO_HOLDER, HolderStep::Dismiss).await {
                 sleep(LEAVE_INTERVAL).await;
             }
             while holds() {
@@ -213,8 +222,8 @@ impl<S: Disk> ClusterNode<S> {
             more => format!(", and so do {more} other limits"),
         };
         Some(format!(
-            "after too many write-offs, `{name}` uses the log at {} of {} nodes until {}{others}: find \
-             out why nodes crash. `tollkeeper cluster forgive {name}` ends it sooner",
+            "after too many write-offs, `{name}` uses the log at {} of {} nodes until {}{others}: \
+             find out why nodes crash. `tollkeeper cluster forgive {name}` ends it sooner",
             bound.voters - worst.shares,
             bound.voters,
             format_time(now.after(worst.until.since(now.time)).utc),

@@ -1,5 +1,9 @@
 //! Connects the batcher to the transport: forwarded proposals and peer requests come in, forwarded
 //! proposals go out.
+//!
+//! A *link* carries proposals (`proposals.rs`) to another node, without answers. A *peer request*
+//! gets one answer, which is empty if the request is unknown. The *host* is the program around this
+//! crate (`host.rs`).
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};

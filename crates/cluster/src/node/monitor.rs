@@ -8,6 +8,10 @@
 //! - a leader whose clock runs fast, which gives up the leadership if a majority complains;
 //! - a leader that gets no requests from most nodes, which gives the leadership to a node that can;
 //! - a comparison of the tables, which must be equal at equal log index.
+//!
+//! Asking all members once is a *round*. A *slow tick* comes every 256 ms (`tick.rs`). A *link*
+//! carries forwarded requests to another node (`peer/link.rs`). A *seat* is the number with which a
+//! node is started. It stays when the node gets a new number in Raft (`seats.rs`).
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -297,7 +301,8 @@ impl Monitor {
 
         self.rounds += 1;
         if self.rounds.is_multiple_of(ROUNDS_PER_CHECKSUM) {
-            // Without requests, only these entries tell the sweepers that counters have expired.
+            // Without requests, only a regular entry tells the sweepers that counters have expired.
+            // If the state is too large to hash, a fence does it: an entry with only the time.
             if running.request_hash().is_err() {
                 running.counts.fence_due.store(true, Ordering::Relaxed);
                 running.proposals.wake.notify_one();

@@ -1,4 +1,7 @@
 //! What each node reports about itself. Nodes ask each other for it once a second.
+//!
+//! A *raw* time is a reading of this node's monotonic clock, in nanoseconds. *Cluster time* is the
+//! time that leaders write into entries.
 
 use std::sync::atomic::Ordering;
 

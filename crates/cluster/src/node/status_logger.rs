@@ -1,5 +1,7 @@
 //! Writes a log line for operators whenever one of these changes: who leads, whether this node can
 //! decide requests, which nodes answer, and which alarms are raised.
+//!
+//! All points in time here are nanoseconds by this node's monotonic clock, the *raw* clock.
 
 use std::collections::BTreeMap;
 
@@ -74,8 +76,9 @@ impl StatusLogger {
                 outage.is_logged = true;
                 logging::warn!(
                     why = not_ready.to_string(),
-                    "this node gets no exact decisions: requests get the answer of `when_unavailable`. \
-                     Only if most nodes are lost for good, see `tollkeeper cluster recover`"
+                    "this node gets no exact decisions: requests get the answer of \
+                     `when_unavailable`. Only if most nodes are lost for good, see \
+                     `tollkeeper cluster recover`"
                 );
             }
             (Err(_), Some(_)) => {}

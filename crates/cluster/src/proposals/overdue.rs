@@ -2,6 +2,10 @@
 //!
 //! Their callers have had an answer, and a bill depends on what the log makes of them. They are not
 //! forwarded again. Each ends when this node applies it, or knows that it never will.
+//!
+//! A group of commands is *followed* if its outcome still matters after its client has had an
+//! answer (`proposals.rs`). Sending an outcome fails only if nobody waits for it any more, so that
+//! error is ignored. A *raw* time is a reading of this node's monotonic clock, in nanoseconds.
 
 use std::collections::BTreeMap;
 

@@ -4,6 +4,11 @@
 //! Nothing here is on disk, so a restart leads back to `Empty`, and a command that fails leaves
 //! nothing behind. A cluster *holds* the node for [`HOLD`] after it has invited it or has asked it
 //! as a member. Meanwhile no other cluster gets the node.
+//!
+//! A *seat* is the number with which a node is started. It stays when the node gets a new number in
+//! Raft (`seats.rs`). A *ticket* is a number that an empty node hands to a leader. The node takes a
+//! new number only together with its latest ticket. To *found* a cluster is to create it by
+//! `cluster init`.
 
 use std::time::Duration;
 
@@ -208,7 +213,7 @@ impl EmptyNode {
 
     /// Checks that no other cluster than the sender's holds this node.
     fn expect_free_for(&self, from: Sender) -> Result<(), Refusal> {
-        let is_rival = |holder: &Sender| holder.cluster != from.cluster && holder.holds(from.at);
+        let is_rival = |sender: &Sender| sender.cluster != from.cluster && sender.holds(from.at);
         match (self.claim.filter(is_rival), self.phase) {
             (Some(claim), _) => Err(claim.as_claim()),
             (None, Phase::Invited { by, .. }) if is_rival(&by) => {

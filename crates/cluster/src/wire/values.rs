@@ -43,7 +43,7 @@ pub(super) fn decode<const MAX: usize, T: DeserializeOwned>(
     Ok(value)
 }
 
-/// Encodes a peer request, or its answer. Returns `None` if it is too long.
+/// Encodes a request between hosts (`host.rs`), or its answer. Returns `None` if it is too long.
 pub fn encode_host_message(value: &impl Serialize) -> Option<Bytes> {
     let mut out = BytesMut::new();
     encode::<ASK_ANSWER_BYTES_MAX>("a question", value, &mut out).ok().map(|()| out.freeze())
