@@ -2,6 +2,12 @@
 //! offset. Pure.
 //!
 //! The file of operator changes uses this, and so do the log entries of a cluster.
+//!
+//! An *operator change* is what an operator sets at run time, outside the policy. An *override*
+//! replaces the quota or mode of a limit. An *identity* maps the value of an attribute to an
+//! account. A *principal* is a caller with rights. An *order* changes prepaid credits.
+//! `tollkeeper_policy` has the type of a change. A *format* is the version of the data that decides
+//! which releases can read it (`format.rs`).
 
 use std::io;
 
@@ -25,6 +31,8 @@ use super::pieces::{PIECE_BYTES, Pieces, Sink};
 
 /// The most bytes of one change. The frontends refuse a change well before it has so many.
 pub(super) const CHANGE_BYTES_MAX: usize = 256 << 10;
+const LENGTH_BYTES: usize = size_of::<u32>();
+const KIND_BYTES: usize = size_of::<u16>();
 
 /// The number of each kind of change.
 mod kind {
@@ -40,11 +48,64 @@ mod kind {
     pub(super) const CREDITS: u16 = 10;
 }
 
+/// Why bytes are not an operator change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum DecodeChangeError {
+    /// The change is cut off.
+    #[error("the change is cut off")]
+    CutOff,
+    /// Bytes follow after the end of the change.
+    #[error("bytes follow after the end of the change")]
+    TrailingBytes,
+    /// The kind of change is unknown.
+    #[error("the kind of change is unknown")]
+    UnknownKind,
+    /// A yes-or-no field must be 0 or 1.
+    #[error("a yes-or-no field must be 0 or 1")]
+    InvalidBool,
+    /// A text is not UTF-8.
+    #[error("a text is not UTF-8")]
+    InvalidText,
+    /// A key has too many attributes.
+    #[error("a key has too many attributes")]
+    TooManyAttributes,
+    /// The mode is unknown.
+    #[error("the mode is unknown")]
+    UnknownMode,
+    /// The layer of an override is unknown.
+    #[error("the layer of an override is unknown")]
+    UnknownLayer,
+    /// A batch may change only overrides and identities.
+    #[error("a batch may change only overrides and identities")]
+    NotForBatch,
+    /// A change has too many orders for credits.
+    #[error("a change has too many orders for credits")]
+    TooManyOrders,
+    /// An order for credits is malformed.
+    #[error("an order for credits is malformed")]
+    MalformedOrder,
+    /// A right is unknown.
+    #[error("a right is unknown")]
+    UnknownRight,
+    /// A principal has too many APIs.
+    #[error("a principal has too many APIs")]
+    TooManyApis,
+    /// One request cannot set so many units, or so many counters.
+    #[error("one request cannot set so many units, or so many counters")]
+    CountersOutOfRange,
+    /// The kind of a limit is unknown.
+    #[error("the kind of a limit is unknown")]
+    UnknownLimitKind,
+    /// The numbers of a quota are not allowed.
+    #[error("the numbers of a quota are not allowed")]
+    InvalidQuota,
+}
+
 /// Encodes a change with its kind, for use outside the file of operator changes.
 pub fn encode_change(change: &OperatorChange) -> Vec<u8> {
-    let mut out = vec![0; 2];
+    let mut out = vec![0; KIND_BYTES];
     let kind = put_change(&mut out, change);
-    out[..2].copy_from_slice(&kind.to_le_bytes());
+    out[..KIND_BYTES].copy_from_slice(&kind.to_le_bytes());
     out
 }
 
@@ -56,12 +117,12 @@ pub fn put_framed(out: &mut Vec<u8>, change: &OperatorChange) {
 /// Appends a length, a kind and a payload. `put` adds the payload, and returns its kind.
 fn put_frame(out: &mut Vec<u8>, put: impl FnOnce(&mut Vec<u8>) -> u16) {
     let start = out.len();
-    out.extend_from_slice(&[0; 6]);
+    out.extend_from_slice(&[0; LENGTH_BYTES + KIND_BYTES]);
     let kind = put(out);
 
-    let length = (out.len() - start - 4) as u32;
-    out[start..start + 4].copy_from_slice(&length.to_le_bytes());
-    out[start + 4..start + 6].copy_from_slice(&kind.to_le_bytes());
+    let length = (out.len() - start - LENGTH_BYTES) as u32;
+    out[start..start + LENGTH_BYTES].copy_from_slice(&length.to_le_bytes());
+    out[start + LENGTH_BYTES..][..KIND_BYTES].copy_from_slice(&kind.to_le_bytes());
 }
 
 /// The changes that lead to these records, each as [`put_framed`] has it. None is a batch, so that
@@ -107,8 +168,9 @@ fn flush_if_full(piece: &mut Vec<u8>, sink: Sink<'_>) -> io::Result<()> {
 ///
 /// # Errors
 /// What is wrong with the bytes.
-pub fn decode_change(bytes: &[u8]) -> Result<OperatorChange, &'static str> {
-    let (kind, payload) = bytes.split_first_chunk::<2>().ok_or(CUT_OFF)?;
+pub fn decode_change(bytes: &[u8]) -> Result<OperatorChange, DecodeChangeError> {
+    let (kind, payload) =
+        bytes.split_first_chunk::<KIND_BYTES>().ok_or(DecodeChangeError::CutOff)?;
     read_change(u16::from_le_bytes(*kind), payload)
 }
 
@@ -149,7 +211,8 @@ pub(super) fn put_change(out: &mut Vec<u8>, change: &OperatorChange) -> u16 {
         OperatorChange::SetCounters(set) => {
             let (session, sequence) = match set.id {
                 Some(RequestId::Numbered { session, sequence }) => (session, sequence),
-                // No frontend sets counters with a text as the id.
+                // Sequence number 0 stands for no id. No frontend sets counters with a text as the
+                // id.
                 _ => (0, 0),
             };
             let Now { time, utc, .. } = set.now;
@@ -234,6 +297,7 @@ fn put_override(out: &mut Vec<u8>, record: &OverrideRecord) {
     put_optional(out, record.quota.as_deref().map(str::as_bytes));
 
     let mode = record.mode.and_then(|mode| Mode::ALL.into_iter().position(|known| known == mode));
+    // Modes count from 1, because 0 stands for none.
     out.push(mode.map_or(0, |index| index as u8 + 1));
 
     out.push(record.until.is_some().into());
@@ -289,7 +353,7 @@ fn quota_numbers(quota: &Quota) -> [u64; 5] {
 ///
 /// # Errors
 /// What is wrong with the bytes.
-pub(super) fn read_change(kind: u16, payload: &[u8]) -> Result<OperatorChange, &'static str> {
+pub(super) fn read_change(kind: u16, payload: &[u8]) -> Result<OperatorChange, DecodeChangeError> {
     let mut fields = FieldReader { rest: payload };
     let change = match kind {
         kind::SET_OVERRIDE => OperatorChange::SetOverride(fields.override_record()?),
@@ -319,14 +383,10 @@ pub(super) fn read_change(kind: u16, payload: &[u8]) -> Result<OperatorChange, &
         kind::REMOVE_PRINCIPAL => OperatorChange::RemovePrincipal(fields.text()?.into()),
         kind::CREDITS => OperatorChange::Credits(fields.orders()?),
         kind::BATCH => OperatorChange::Batch(fields.batch()?),
-        _ => return Err("the kind of change is unknown"),
+        _ => return Err(DecodeChangeError::UnknownKind),
     };
 
-    if fields.rest.is_empty() {
-        Ok(change)
-    } else {
-        Err("bytes follow after the end of the change")
-    }
+    if fields.rest.is_empty() { Ok(change) } else { Err(DecodeChangeError::TrailingBytes) }
 }
 
 /// Reads the fields of a change, and returns an error at the end of the bytes.
@@ -334,67 +394,65 @@ struct FieldReader<'a> {
     rest: &'a [u8],
 }
 
-const CUT_OFF: &str = "the change is cut off";
-
 impl<'a> FieldReader<'a> {
-    fn array<const N: usize>(&mut self) -> Result<[u8; N], &'static str> {
-        let (array, rest) = self.rest.split_first_chunk().ok_or(CUT_OFF)?;
+    fn array<const N: usize>(&mut self) -> Result<[u8; N], DecodeChangeError> {
+        let (array, rest) = self.rest.split_first_chunk().ok_or(DecodeChangeError::CutOff)?;
         self.rest = rest;
         Ok(*array)
     }
 
-    fn u8(&mut self) -> Result<u8, &'static str> {
+    fn u8(&mut self) -> Result<u8, DecodeChangeError> {
         self.array::<1>().map(|[byte]| byte)
     }
 
-    fn u64(&mut self) -> Result<u64, &'static str> {
+    fn u64(&mut self) -> Result<u64, DecodeChangeError> {
         self.array().map(u64::from_le_bytes)
     }
 
-    fn bool(&mut self) -> Result<bool, &'static str> {
+    fn bool(&mut self) -> Result<bool, DecodeChangeError> {
         match self.u8()? {
             0 => Ok(false),
             1 => Ok(true),
-            _ => Err("a yes-or-no field must be 0 or 1"),
+            _ => Err(DecodeChangeError::InvalidBool),
         }
     }
 
-    fn bytes(&mut self) -> Result<&'a [u8], &'static str> {
+    fn bytes(&mut self) -> Result<&'a [u8], DecodeChangeError> {
         let length = u32::from_le_bytes(self.array()?);
-        let length = usize::try_from(length).map_err(|_| CUT_OFF)?;
-        let (bytes, rest) = self.rest.split_at_checked(length).ok_or(CUT_OFF)?;
+        let length = usize::try_from(length).map_err(|_| DecodeChangeError::CutOff)?;
+        let (bytes, rest) = self.rest.split_at_checked(length).ok_or(DecodeChangeError::CutOff)?;
         self.rest = rest;
         Ok(bytes)
     }
 
-    fn text(&mut self) -> Result<String, &'static str> {
+    fn text(&mut self) -> Result<String, DecodeChangeError> {
         let text = core::str::from_utf8(self.bytes()?);
-        text.map(str::to_owned).map_err(|_| "a text is not UTF-8")
+        text.map(str::to_owned).map_err(|_| DecodeChangeError::InvalidText)
     }
 
-    fn optional(&mut self) -> Result<Option<String>, &'static str> {
+    fn optional(&mut self) -> Result<Option<String>, DecodeChangeError> {
         if self.bool()? { self.text().map(Some) } else { Ok(None) }
     }
 
-    fn key(&mut self) -> Result<Option<Vec<(String, String)>>, &'static str> {
+    fn key(&mut self) -> Result<Option<Vec<(String, String)>>, DecodeChangeError> {
         if !self.bool()? {
             return Ok(None);
         }
         let parts = usize::from(self.u8()?);
         if parts > KEY_ATTRIBUTES_MAX {
-            return Err("a key has too many attributes");
+            return Err(DecodeChangeError::TooManyAttributes);
         }
         (0..parts).map(|_| Ok((self.text()?, self.text()?))).collect::<Result<_, _>>().map(Some)
     }
 
-    fn override_record(&mut self) -> Result<OverrideRecord, &'static str> {
+    fn override_record(&mut self) -> Result<OverrideRecord, DecodeChangeError> {
         let api = self.text()?;
         let limit = self.text()?;
         let key = self.key()?;
         let quota = self.optional()?;
         let mode = match usize::from(self.u8()?).checked_sub(1) {
             None => None,
-            Some(index) => Some(*Mode::ALL.get(index).ok_or("the mode is unknown")?),
+            Some(index) => Some(*Mode::ALL.get(index).ok_or(DecodeChangeError::UnknownMode)?),
         };
 
         let has_end = self.bool()?;
@@ -408,54 +466,55 @@ impl<'a> FieldReader<'a> {
     }
 
     /// Reads the last field of a change. Layer 0 has no byte.
-    fn layer(&mut self) -> Result<u8, &'static str> {
+    fn layer(&mut self) -> Result<u8, DecodeChangeError> {
         match self.u8() {
             Ok(layer @ 1..=LAYERS_MAX) => Ok(layer),
-            Ok(_) => Err("the layer of an override is unknown"),
+            Ok(_) => Err(DecodeChangeError::UnknownLayer),
             Err(_) => Ok(0),
         }
     }
 
-    fn batch(&mut self) -> Result<Vec<OperatorChange>, &'static str> {
+    fn batch(&mut self) -> Result<Vec<OperatorChange>, DecodeChangeError> {
         let mut changes = Vec::new();
         for _ in 0..u32::from_le_bytes(self.array()?) {
-            let (kind, payload) = self.bytes()?.split_first_chunk::<2>().ok_or(CUT_OFF)?;
+            let (kind, payload) =
+                self.bytes()?.split_first_chunk::<KIND_BYTES>().ok_or(DecodeChangeError::CutOff)?;
             changes.push(match u16::from_le_bytes(*kind) {
                 kind @ kind::SET_OVERRIDE..=kind::REMOVE_IDENTITY => read_change(kind, payload)?,
-                _ => return Err("a batch may change only overrides and identities"),
+                _ => return Err(DecodeChangeError::NotForBatch),
             });
         }
         Ok(changes)
     }
 
-    fn orders(&mut self) -> Result<CreditOrders, &'static str> {
+    fn orders(&mut self) -> Result<CreditOrders, DecodeChangeError> {
         let at = u32::from_le_bytes(self.array()?);
         let count = usize::from(u16::from_le_bytes(self.array()?));
         if count > CreditOrders::MAX {
-            return Err("a change has too many orders for credits");
+            return Err(DecodeChangeError::TooManyOrders);
         }
 
         let mut orders = Vec::new();
         for _ in 0..count {
-            orders.push(Order::decode(&mut self.rest).ok_or("an order for credits is malformed")?);
+            orders.push(Order::decode(&mut self.rest).ok_or(DecodeChangeError::MalformedOrder)?);
         }
         Ok(CreditOrders { at, orders })
     }
 
-    fn principal(&mut self) -> Result<Principal, &'static str> {
+    fn principal(&mut self) -> Result<Principal, DecodeChangeError> {
         let name = self.text()?.into();
         let token = if self.bool()? { Some(self.array()?) } else { None };
-        let rights = Rights::from_bits(self.u8()?).ok_or("a right is unknown")?;
+        let rights = Rights::from_bits(self.u8()?).ok_or(DecodeChangeError::UnknownRight)?;
 
         let count = usize::from(self.u8()?);
         if count > PRINCIPAL_APIS_MAX {
-            return Err("a principal has too many APIs");
+            return Err(DecodeChangeError::TooManyApis);
         }
         let apis = (0..count).map(|_| self.text().map(String::into_boxed_str));
         Ok(Principal { name, token, rights, apis: apis.collect::<Result<_, _>>()? })
     }
 
-    fn counters(&mut self) -> Result<SetCounters, &'static str> {
+    fn counters(&mut self) -> Result<SetCounters, DecodeChangeError> {
         let now = Now::new(Timestamp::from_nanos(self.u64()?), UtcTime::from_nanos(self.u64()?));
         let used = self.u64()?;
         let session = self.u64()?;
@@ -464,20 +523,20 @@ impl<'a> FieldReader<'a> {
 
         let count = usize::from(u16::from_le_bytes(self.array()?));
         if used > UNITS_MAX || !(1..=CHARGES_MAX).contains(&count) {
-            return Err("one request cannot set so many units, or so many counters");
+            return Err(DecodeChangeError::CountersOutOfRange);
         }
         let counters = (0..count).map(|_| self.counter()).collect::<Result<_, _>>()?;
         Ok(SetCounters { now, used, id, counters })
     }
 
-    fn counter(&mut self) -> Result<SetCounter, &'static str> {
+    fn counter(&mut self) -> Result<SetCounter, DecodeChangeError> {
         let key = Key::from_words([self.u64()?, self.u64()?]);
-        let kind = limit_kind(self.u8()?).ok_or("the kind of a limit is unknown")?;
+        let kind = limit_kind(self.u8()?).ok_or(DecodeChangeError::UnknownLimitKind)?;
         let mut numbers = [0; 5];
         for number in &mut numbers {
             *number = self.u64()?;
         }
-        let quota = quota_from(kind, numbers).ok_or("the numbers of a quota are not allowed")?;
+        let quota = quota_from(kind, numbers).ok_or(DecodeChangeError::InvalidQuota)?;
 
         let api = self.text()?.into();
         let limit = self.text()?.into();

@@ -8,6 +8,11 @@
 //! After a power failure the file may end in the middle of a write. Such an *unfinished end* is
 //! ignored, but damage in synced bytes is an error. Records tell the two apart: each says how many
 //! bytes were synced before it was written.
+//!
+//! For example, the record at offset 500 is unreadable. If a later record says that 600 bytes were
+//! synced, the file is damaged. If none says more than 500, the file ends there. A *sync marker* is
+//! a record that only gives this number. The *chain* is a checksum that each record continues from
+//! the one before.
 
 use std::io;
 use std::ops::Deref;
@@ -16,7 +21,7 @@ use std::sync::Arc;
 use tollkeeper_engine::time::{Timestamp, UtcTime};
 use tollkeeper_policy::OperatorChange;
 
-use super::change_codec::{CHANGE_BYTES_MAX, put_change, read_change};
+use super::change_codec::{CHANGE_BYTES_MAX, DecodeChangeError, put_change, read_change};
 use super::encoding::{ByteReader, checksum_mismatch, put_u64s, u32_at};
 use super::format::Format;
 use super::instance::InstanceFile;
@@ -94,7 +99,7 @@ enum RecordError {
     #[error("a sync marker has a payload")]
     MarkerWithPayload,
     #[error("{0}")]
-    MalformedChange(&'static str),
+    MalformedChange(DecodeChangeError),
     #[error("the record has a lower number than the one before")]
     OutOfOrder,
     #[error("the file ends before its first sync marker")]
@@ -139,6 +144,7 @@ impl<B: Deref<Target = [u8]>> VerifiedChanges<B> {
                 let payload = offset + RECORD_HEADER_BYTES;
                 offset = payload + header.payload_bytes;
                 if header.kind != SYNC_MARKER {
+                    // `verify` has decoded these bytes before, so this cannot fail.
                     let change = read_change(header.kind, &self.bytes[payload..offset]).ok()?;
                     let ChangeStamp { number, time, wall } = header.stamp;
                     return Some(ChangeRecord { number, time, wall, change });
@@ -355,6 +361,8 @@ impl<S: Storage> ChangeFile<S> {
 
         // The marker says that these changes are synced. The next sync covers the marker itself.
         open.put_marker();
+        // The changes are safe even if the marker cannot be written, so that is no error. The file
+        // stays closed in that case, and must be rewritten.
         if open.flush().is_ok() {
             self.open = Some(open);
         }
@@ -478,6 +486,7 @@ impl<F: File> OpenFile<F> {
         self.bytes += (RECORD_HEADER_BYTES + payload.len()) as u64;
     }
 
+    /// Writes the buffer to the file, without a sync.
     fn flush(&mut self) -> io::Result<()> {
         self.file.write_all(&self.buffer)?;
         self.buffer.clear();

@@ -4,6 +4,10 @@
 //! A new snapshot is written to a file with a temporary name, synced, read back and verified. Then
 //! the file is renamed and the directory synced. Only after that is the oldest snapshot removed. So
 //! there always is a complete snapshot: the old one or the new one.
+//!
+//! An *instance* is one set of counters with its own id and seed (`instance.rs`). A *format* is the
+//! version of the data that decides which releases can read it (`format.rs`). A snapshot's *number*
+//! names its file in this directory. Its *index* is that of the last log entry that it includes.
 
 use core::fmt;
 use std::io;
@@ -31,6 +35,8 @@ const UNFINISHED: &str = ".tmp";
 /// Ending of the names of snapshots that `--restore previous` has skipped.
 const SET_ASIDE: &str = ".snap.aside";
 
+/// The log index of a snapshot that is kept without regard to a log, as on a single node.
+const NO_LOG_INDEX: u64 = 0;
 /// Number of snapshots that are kept.
 pub const SNAPSHOTS_KEPT: usize = 2;
 
@@ -146,7 +152,7 @@ pub fn lock(path: &Path) -> Result<Directory, DiskError> {
 /// See [`DiskError`]. The directory must have no other files.
 pub fn lock_empty(path: &Path) -> Result<Directory, DiskError> {
     let directory = lock(path)?;
-    // If this fails, the folder is found below.
+    // If this fails, the folder stays, and is left to the check for files below.
     let _ = remove_unfinished(path);
 
     let listing_failed = DiskError::io("list", path.display());
@@ -402,7 +408,7 @@ impl<S: Storage> DataDirectory<S> {
     ) -> Result<WrittenSnapshot, WriteError> {
         let draft = self.draft();
         let written = draft.write(snapshot, pace)?;
-        self.keep_at(&draft, 0)?;
+        self.keep_at(&draft, NO_LOG_INDEX)?;
         Ok(written)
     }
 
@@ -420,7 +426,7 @@ impl<S: Storage> DataDirectory<S> {
         let mut file = self.storage.create(&draft.name())?;
         snapshot.write_upgraded(header, snapshot.cluster(), &mut file)?;
         file.sync()?;
-        self.keep_at(&draft, 0).map(drop)
+        self.keep_at(&draft, NO_LOG_INDEX).map(drop)
     }
 
     /// Begins the next snapshot.
@@ -557,6 +563,7 @@ fn verify_file<S: Storage>(
 ) -> Result<(), WriteError> {
     let sections = read_outline(&storage.read(name)?).map_err(WriteError::Unreadable)?.sections;
     // The pages of a mapped file count as the node's memory, so map it anew for each part.
+    // There are at most 16 parts, and each but the last has at least 16 sections.
     for part in sections.chunks(sections.len().div_ceil(16).max(16)) {
         let bytes = storage.read(name)?;
         for section in part {

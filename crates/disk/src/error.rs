@@ -1,4 +1,7 @@
 //! What can be wrong with a data directory. Each message tells the operator what to do.
+//!
+//! "Operator:" before the description of an error says that the operator must act. An *instance* is
+//! one set of counters with its own id and seed (`instance.rs`).
 
 use core::fmt;
 use std::io;
@@ -147,9 +150,9 @@ const LOST: &str = "The log has lost records that this node had acknowledged, so
 /// What to do with a node of a cluster whose data cannot be trusted. `node` is its number.
 pub fn how_to_replace(node: impl fmt::Display) -> String {
     format!(
-        "replace this node: start it with an empty --data and a --node-id NEW that was never used, and \
-         run `tollkeeper cluster replace {node} NEW` at the leader. With --self-replace, only empty its \
-         --data and start it again"
+        "replace this node: start it with an empty --data and a --node-id NEW that was never used, \
+         and run `tollkeeper cluster replace {node} NEW` at the leader. With --self-replace, only \
+         empty its --data and start it again"
     )
 }
 

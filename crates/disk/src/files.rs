@@ -1,4 +1,6 @@
 //! Real files in a real directory. This is the only file that maps memory.
+//!
+//! "Operator:" before the description of an error says that the operator must act.
 
 use std::fs::{self, OpenOptions, TryLockError};
 use std::io::{self, Write};
@@ -273,7 +275,8 @@ impl MappedFile {
         // same, a signal ends this process.
         let mapped = unsafe { Mmap::map(&file)? };
 
-        // Hints to read ahead. Without them, a file that is not cached is read page by page.
+        // Hints to read ahead. Without them, a file that is not cached is read page by page. That
+        // is only slower, so errors are ignored.
         let _ = mapped.advise(Advice::Sequential);
         let _ = mapped.advise(Advice::WillNeed);
         Ok(Self { mapped: Some(mapped), _file: file })

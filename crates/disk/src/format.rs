@@ -1,13 +1,18 @@
 //! The data formats that this program writes, and what needs the later ones. Pure.
 //!
-//! The release of format 3 reads no later one. A directory has format 3 for as long as that release
-//! can read all of it, so that a node can go back. So nothing may count as format 4 that a cluster
-//! allows beside a node of that release. The same holds for each later format and the release
-//! before it.
+//! The release whose latest format is 3 cannot read later formats. A directory has format 3 for as
+//! long as that release can read all of it, so that a node can go back. So nothing may count as
+//! format 4 that a cluster allows beside a node of that release. The same holds for each later
+//! format and the release before it.
 //!
 //! A snapshot says its format by a [mark](Format::mark) after its records. A version in its header
 //! would make the command `backup` of older releases refuse it, but they read the records only to
 //! restore them.
+//!
+//! *Records* are the overrides, identities and principals that operators have set
+//! (`change_codec.rs`). `layout.rs` explains the other contents of a snapshot. For example, a
+//! directory has format 3 until its first batch of changes is stored. Its file `instance` is raised
+//! to 4 just before that.
 
 use tollkeeper_engine::quota::{Kind, Quota, WINDOW_MAX};
 use tollkeeper_engine::table::{Counter, CounterState};
@@ -129,7 +134,8 @@ impl Format {
         Self::four_if(nanos > WINDOW_MAX.get())
     }
 
-    /// The format that a counter needs. Only a wide one has the length of its window itself.
+    /// The format that a counter needs. Only a wide counter, which is four numbers, has the length
+    /// of its window itself.
     pub(super) fn of_counter(counter: &Counter<'_>) -> Self {
         match (counter.kind, &counter.state) {
             (Kind::Calendar, CounterState::Cell([_, _, longest, _])) => Self::of_window(*longest),

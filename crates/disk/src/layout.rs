@@ -4,6 +4,16 @@
 //! This file has the header, the kinds of sections and the totals. `sections` writes and reads
 //! sections, `records` what is in them. All of it is pure. Decoding uses a length or a count only
 //! after it has compared the checksum that covers it.
+//!
+//! A *narrow* counter is one number, a wide one (a *cell*) is four, and a *ring* has the counts of
+//! a sliding window. A *share* is the part of a permit that one concurrency limit counts. A
+//! *before-image* is the old state of a counter that changed while the snapshot was written.
+//!
+//! Other sections have these parts of `tollkeeper_engine`. A *holder* is a node that answers from
+//! memory (`memory`). A *skip* is a jump of wall time (`state/skips.rs`). A *kept* limit remembers
+//! what each key, a *customer*, has used in each calendar window, and a *gap* is a time for which
+//! that total may be wrong (`totals`). [`Totals`] here is unrelated: it counts the contents of the
+//! file.
 
 mod sections;
 
@@ -112,11 +122,12 @@ pub enum SectionKind {
     KeptLimits = 13,
     /// The totals of kept limits, with a record for each key.
     Customers = 14,
-    /// The links that paid for requests of sessions.
+    /// For requests of sessions, which limit has paid where several can pay in place of each other.
     SessionPayers = 15,
     /// Keys of Redis clients.
     RedisKeys = 16,
-    /// One record with the link of the last effects on those keys.
+    /// One record with the *link*, or serial number, of the last changes to the keys of Redis
+    /// clients.
     RedisLink = 17,
     /// One record with the gaps of kept limits, and what else format 6 has added to them.
     GapsOfLimits = 18,
@@ -233,13 +244,13 @@ pub struct Totals {
 }
 
 impl Totals {
-    /// The least memory that its counters and keys take when they are loaded.
+    /// The fewest bytes of memory that the snapshot's counters and keys take when they are loaded.
     pub const fn memory_min(&self) -> u64 {
         let beside = self.cells * 32 + self.rings * 184 + self.shares * 64 + self.stored * 80;
         self.counters() * 40 + beside
     }
 
-    /// Number of counters and shares.
+    /// Number of counters, shares of permits, and keys of Redis clients.
     pub const fn counters(&self) -> u64 {
         self.narrow + self.cells + self.rings + self.shares + self.stored
     }
@@ -379,7 +390,7 @@ impl SnapshotHeader {
         };
 
         match reader.u32() {
-            // Format 2 left it out.
+            // Format 2 has zeros in place of the version of its keys.
             0 | instance::KEYS_VERSION => Ok((header, checksum)),
             keys => {
                 let what = format!(

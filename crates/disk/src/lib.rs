@@ -63,7 +63,9 @@ mod tests;
 #[cfg(any(test, fuzzing))]
 pub mod fuzzing;
 
-pub use change_codec::{decode_change, encode_change, encode_records, put_framed};
+pub use change_codec::{
+    DecodeChangeError, decode_change, encode_change, encode_records, put_framed,
+};
 pub use change_file::{
     ADDED_BYTES_MAX, ChangeFile, ChangeFileDamage, ChangeRecord, ChangeStamp, VerifiedChanges,
 };

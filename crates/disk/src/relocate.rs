@@ -2,6 +2,8 @@
 //!
 //! No node starts from a directory that has files but no `instance`. So `instance` is moved in
 //! last. After a power failure in between, no node can start with only a part of its state.
+//!
+//! The file `instance` has the id and the seed of the directory's counters (`instance.rs`).
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -22,7 +24,7 @@ pub fn has_instance(data: &Path) -> bool {
 /// that has files, but no lock, is somebody else's.
 ///
 /// # Errors
-/// The operating system's, also for such a folder.
+/// The operating system's, also if the folder is somebody else's.
 pub fn remove_unfinished(data: &Path) -> io::Result<()> {
     let folder = data.join(UNFINISHED_FOLDER);
     if !folder.exists() {

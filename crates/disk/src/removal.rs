@@ -49,6 +49,7 @@ pub(super) fn remove_file(directory: &Path, name: &str) -> io::Result<()> {
     let opened = is_large.then(|| OpenOptions::new().write(true).open(&path));
     fs::remove_file(&path)?;
 
+    // A file that is small, or could not be opened, is left to the system to free at once.
     let Some(Ok(file)) = opened else { return Ok(()) };
     if file.metadata().is_ok_and(|metadata| metadata.nlink() == 0) && may_shorten(&file) {
         let mut waiting = waiting();
@@ -109,7 +110,8 @@ fn has_capacity(file: &File) -> bool {
     disk.f_bavail.saturating_mul(disk.f_frsize) / CAPACITY_FACTOR >= bytes
 }
 
-/// Whether nobody else has this file open, in any process. Linux grants a lease only then.
+/// Whether nobody else has this file open, in any process. Only in that case does Linux grant a
+/// write lease (`F_SETLEASE`), so this takes one and gives it back.
 #[cfg(target_os = "linux")]
 fn is_only_use(file: &File) -> bool {
     const F_SETSIG: libc::c_int = 10;

@@ -1,4 +1,13 @@
 //! Writes a captured state as a snapshot while decisions go on, and loads one.
+//!
+//! The *capture* is the state at one moment. The writer *walks* the table: it reads a few thousand
+//! slots in each *step*, and calls `pace` to pause in between. A *before-image* is the old state of
+//! a counter that changed while the snapshot was written. A *format* is the version of the data
+//! that decides which releases can read it (`format.rs`). `layout.rs` explains what the sections
+//! hold.
+//!
+//! "Operator:" before the description of an error says that the operator must act. "Us:" points to
+//! this program.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -81,7 +90,7 @@ pub struct PendingSnapshot {
     pub now: Now,
     /// The same time on the system's wall clock.
     pub wall: UtcTime,
-    /// What was applied until then.
+    /// The last log entry or operator change in `state`, see [`SnapshotHeader::applied`].
     pub applied: (u64, u64),
     /// Version of the policy in force.
     pub policy: u64,
@@ -325,7 +334,7 @@ impl<F: File> SectionWriter<F> {
         Ok(format)
     }
 
-    /// Writes the totals, and returns the format that they need.
+    /// Writes what the keys of kept limits have used, and returns the format that they need.
     fn put_totals(&mut self, totals: SavedTotals, pace: &mut dyn FnMut()) -> io::Result<Format> {
         if totals.series.is_empty() {
             return Ok(Format::Three);
@@ -491,6 +500,37 @@ impl CounterRecords {
     }
 }
 
+/// A record cannot be loaded, although its checksum matches. The variant names its section.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+enum BadRecord {
+    #[error("the names of a limit are malformed")]
+    Limits,
+    #[error("the holders are malformed")]
+    Holders,
+    #[error("a skip is malformed")]
+    Skips,
+    #[error("a reservation is malformed, or one too many")]
+    Reservations,
+    #[error("a prepaid balance is malformed")]
+    Balances,
+    #[error("the kept limits are malformed")]
+    KeptLimits,
+    #[error("the totals of a key are malformed")]
+    Customers,
+    #[error("the gaps of limits are malformed")]
+    GapsOfLimits,
+    #[error("the gaps of a key are malformed")]
+    GapsOfCustomers,
+    #[error("a request id is malformed")]
+    TextIds,
+    #[error("the owner of ids is malformed")]
+    ForgottenIds,
+    #[error("the link of effects is too high")]
+    RedisLink,
+    #[error("the key is malformed")]
+    RedisKeys,
+}
+
 /// A snapshot of which every byte is verified.
 pub struct VerifiedSnapshot<B> {
     bytes: B,
@@ -528,7 +568,7 @@ impl<B: Deref<Target = [u8]> + Sync> VerifiedSnapshot<B> {
     /// A record is malformed.
     pub fn limits(&self) -> Result<Vec<LimitName>, Damage> {
         let mut limits = Vec::new();
-        self.read_each(SectionKind::Limits, "the names of a limit are malformed", |reader| {
+        self.read_each(SectionKind::Limits, BadRecord::Limits, |reader| {
             limits.push(reader.limit()?);
             Some(())
         })?;
@@ -597,8 +637,8 @@ impl<B: Deref<Target = [u8]> + Sync> VerifiedSnapshot<B> {
     /// force.
     ///
     /// If the policy does not have the limit any more, its counters are kept among those of inline
-    /// limits until they are fresh. No request finds them there. If the limit comes back, requests
-    /// find the counters again, with their debt.
+    /// limits until nothing is charged on them any more. No request finds them there. If the limit
+    /// comes back, requests find the counters again, with their debt.
     ///
     /// # Errors
     /// A record is not valid.
@@ -637,21 +677,20 @@ impl<B: Deref<Target = [u8]> + Sync> VerifiedSnapshot<B> {
 
         let number_of =
             |old: LimitId| limits.get(usize::from(old.0)).copied().unwrap_or(LimitId::INLINE);
-        self.read_each(SectionKind::Holders, "the holders are malformed", |reader| {
+        self.read_each(SectionKind::Holders, BadRecord::Holders, |reader| {
             saved.ledger = Ledger::read(&mut || reader.try_u64())?;
             saved.ledger.renumber(number_of);
             Some(())
         })?;
-        self.read_each(SectionKind::Skips, "a skip is malformed", |reader| {
+        self.read_each(SectionKind::Skips, BadRecord::Skips, |reader| {
             let at = Timestamp::from_nanos(reader.u64());
             let span = Nanos::new(reader.u64());
             saved.skips.push(Skip { at, span });
             Some(())
         })?;
 
-        let malformed = "a reservation is malformed, or one too many";
         let mut records = 0;
-        self.read_each(SectionKind::Reservations, malformed, |reader| {
+        self.read_each(SectionKind::Reservations, BadRecord::Reservations, |reader| {
             let mut reservation = Reservation::read(&mut || reader.try_u64())?;
             reservation.renumber(number_of);
             records += reservation.records();
@@ -663,7 +702,7 @@ impl<B: Deref<Target = [u8]> + Sync> VerifiedSnapshot<B> {
         })?;
 
         self.load_totals(&mut saved.totals)?;
-        self.read_each(SectionKind::Balances, "a prepaid balance is malformed", |reader| {
+        self.read_each(SectionKind::Balances, BadRecord::Balances, |reader| {
             let (key, balance) = Balance::decode(&mut reader.0)?;
             saved.credits.insert(key, balance);
             Some(())
@@ -674,29 +713,29 @@ impl<B: Deref<Target = [u8]> + Sync> VerifiedSnapshot<B> {
 
     /// The order matters: the head replaces all totals, and gaps are added to what is loaded.
     fn load_totals(&self, totals: &mut SavedTotals) -> Result<(), Damage> {
-        self.read_each(SectionKind::KeptLimits, "the kept limits are malformed", |reader| {
+        self.read_each(SectionKind::KeptLimits, BadRecord::KeptLimits, |reader| {
             *totals = SavedTotals::decode_head(&mut reader.0)?;
             Some(())
         })?;
-        self.read_each(SectionKind::Customers, "the totals of a key are malformed", |reader| {
+        self.read_each(SectionKind::Customers, BadRecord::Customers, |reader| {
             let (key, customer) = Customer::decode(&mut reader.0)?;
             totals.insert(key, customer);
             Some(())
         })?;
 
-        self.read_each(SectionKind::GapsOfLimits, "the gaps of limits are malformed", |reader| {
+        self.read_each(SectionKind::GapsOfLimits, BadRecord::GapsOfLimits, |reader| {
             totals.decode_additions(&mut reader.0)
         })?;
-        self.read_each(SectionKind::GapsOfCustomers, "the gaps of a key are malformed", |reader| {
+        self.read_each(SectionKind::GapsOfCustomers, BadRecord::GapsOfCustomers, |reader| {
             totals.decode_additions_of_customer(&mut reader.0)
         })
     }
 
     fn load_text_ids(&self, ids: &mut SavedTextIds) -> Result<(), Damage> {
-        self.read_each(SectionKind::TextIds, "a request id is malformed", |reader| {
+        self.read_each(SectionKind::TextIds, BadRecord::TextIds, |reader| {
             ids.decode(&mut reader.0)
         })?;
-        self.read_each(SectionKind::ForgottenIds, "the owner of ids is malformed", |reader| {
+        self.read_each(SectionKind::ForgottenIds, BadRecord::ForgottenIds, |reader| {
             let owner = reader.u64().try_into().ok()?;
             ids.forgotten_through.insert(owner, Timestamp::from_nanos(reader.u64()));
             Some(())
@@ -704,7 +743,7 @@ impl<B: Deref<Target = [u8]> + Sync> VerifiedSnapshot<B> {
     }
 
     fn load_redis_keys(&self, store: &mut Store) -> Result<(), Damage> {
-        self.read_each(SectionKind::RedisLink, "the link of effects is too high", |reader| {
+        self.read_each(SectionKind::RedisLink, BadRecord::RedisLink, |reader| {
             let link = reader.u64();
             if link > LINK_MAX {
                 return None;
@@ -712,7 +751,7 @@ impl<B: Deref<Target = [u8]> + Sync> VerifiedSnapshot<B> {
             store.load_link(link);
             Some(())
         })?;
-        self.read_each(SectionKind::RedisKeys, "the key is malformed", |reader| {
+        self.read_each(SectionKind::RedisKeys, BadRecord::RedisKeys, |reader| {
             store.load(StoreEntry::decode(&mut reader.0)?);
             Some(())
         })
@@ -746,7 +785,7 @@ impl<B: Deref<Target = [u8]> + Sync> VerifiedSnapshot<B> {
             let mut loader = loader.map_err(|invalid| section.damage(0, invalid.to_string()))?;
             let mut counts = LoadCounts::default();
             section.for_each_counter(&self.bytes, |counter| {
-                let is_new = loader.load(counter).map_err(|invalid| invalid.0)?;
+                let is_new = loader.load(counter)?;
                 if !is_new {
                     return Ok(());
                 }
@@ -772,7 +811,7 @@ impl<B: Deref<Target = [u8]> + Sync> VerifiedSnapshot<B> {
     fn read_each(
         &self,
         kind: SectionKind,
-        what: &'static str,
+        what: BadRecord,
         mut read: impl FnMut(&mut ByteReader<'_>) -> Option<()>,
     ) -> Result<(), Damage> {
         for section in self.sections_of(kind) {

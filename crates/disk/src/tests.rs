@@ -315,8 +315,8 @@ fn files_of_others_are_refused() {
     assert!(error.contains("checksum"), "{error}");
 }
 
-/// Regression: the file of an earlier version was called damaged, and its owner was told to restore it
-/// from a copy.
+/// Regression: the file of an earlier version was called damaged, and its owner was told to restore
+/// it from a copy.
 #[test]
 fn files_of_other_versions_are_not_called_damaged() {
     let disk = FaultyDisk::default();

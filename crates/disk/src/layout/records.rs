@@ -1,12 +1,17 @@
 //! The records in the sections of a snapshot: counters, names of limits, lengths of windows,
 //! sessions, and the permits of sessions.
+//!
+//! A *narrow* counter is one number, a wide one (a *cell*) is four, and a *ring* has the counts of
+//! a sliding window. A *share* is the part of a permit that one concurrency limit counts. A
+//! counter's *detail* is the generation of a bucket's quota, or the number of a window's length
+//! (`table/snapshot.rs` of the engine). A *session* lets a client repeat a request safely.
 
 use tollkeeper_engine::charge::LimitId;
 use tollkeeper_engine::kinds::{Ring, SUB_WINDOWS};
 use tollkeeper_engine::permit::PermitId;
 use tollkeeper_engine::quota::Kind;
 use tollkeeper_engine::session::{GivenPermit, SavedSession};
-use tollkeeper_engine::table::{Counter, CounterState, PermitShare};
+use tollkeeper_engine::table::{Counter, CounterState, InvalidCounter, PermitShare};
 use tollkeeper_engine::time::{Nanos, Timestamp};
 
 use crate::encoding::{ByteReader, put_u64s};
@@ -14,7 +19,27 @@ use crate::encoding::{ByteReader, put_u64s};
 use super::{LimitName, NARROW_BYTES, SectionKind};
 
 const RING_HEAD_BYTES: usize = 40;
+/// Bytes of a ring whose counts all have the smallest width.
+pub(super) const RING_BYTES_MIN: usize = RING_HEAD_BYTES + SUB_WINDOWS * size_of::<u16>();
 const LIMIT_HEAD_BYTES: usize = 10;
+
+/// Why the record of a counter cannot be loaded.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum CounterError {
+    #[error("the kind of a limit is unknown")]
+    UnknownLimitKind,
+    #[error("a sliding window is cut off")]
+    RingCutOff,
+    #[error("the counts of a sliding window must be 2, 4 or 8 bytes wide")]
+    RingWidth,
+    #[error("the counts of a sliding window add up to too much")]
+    RingOverflow,
+    #[error("the section holds no counters")]
+    WrongSection,
+    /// The record is well formed, but the table does not take its values.
+    #[error(transparent)]
+    Invalid(InvalidCounter),
+}
 
 /// The kind of section to which a counter belongs.
 pub(crate) fn section_of(counter: &Counter<'_>) -> SectionKind {
@@ -119,15 +144,15 @@ pub(crate) fn put_session_permits(out: &mut Vec<u8>, session: &SavedSession) -> 
 }
 
 impl ByteReader<'_> {
-    fn kind(&mut self) -> Result<Kind, &'static str> {
-        limit_kind(self.u8()).ok_or("the kind of a limit is unknown")
+    fn kind(&mut self) -> Result<Kind, CounterError> {
+        limit_kind(self.u8()).ok_or(CounterError::UnknownLimitKind)
     }
 
     fn detail(&mut self) -> u32 {
         u32::from(self.u8()) << 24 | self.u32()
     }
 
-    pub(super) fn narrow(&mut self) -> Result<Counter<'static>, &'static str> {
+    pub(super) fn narrow(&mut self) -> Result<Counter<'static>, CounterError> {
         let key = self.key();
         let value = self.u64();
         let limit = LimitId(self.u16());
@@ -135,7 +160,7 @@ impl ByteReader<'_> {
         Ok(Counter { key, kind, limit, detail: self.detail(), state: CounterState::Narrow(value) })
     }
 
-    pub(super) fn cell(&mut self) -> Result<Counter<'static>, &'static str> {
+    pub(super) fn cell(&mut self) -> Result<Counter<'static>, CounterError> {
         let key = self.key();
         let cell = [self.u64(), self.u64(), self.u64(), self.u64()];
         let limit = LimitId(self.u16());
@@ -143,10 +168,9 @@ impl ByteReader<'_> {
         Ok(Counter { key, kind, limit, detail: self.detail(), state: CounterState::Cell(cell) })
     }
 
-    pub(super) fn ring<'r>(&mut self, ring: &'r mut Ring) -> Result<Counter<'r>, &'static str> {
-        const CUT_OFF: &str = "a sliding window is cut off";
+    pub(super) fn ring<'r>(&mut self, ring: &'r mut Ring) -> Result<Counter<'r>, CounterError> {
         if self.0.len() < RING_HEAD_BYTES {
-            return Err(CUT_OFF);
+            return Err(CounterError::RingCutOff);
         }
 
         let key = self.key();
@@ -159,10 +183,10 @@ impl ByteReader<'_> {
         ring.total = 0;
 
         if ![2, 4, 8].contains(&width) {
-            return Err("the counts of a sliding window must be 2, 4 or 8 bytes wide");
+            return Err(CounterError::RingWidth);
         }
         if self.0.len() < SUB_WINDOWS * width {
-            return Err(CUT_OFF);
+            return Err(CounterError::RingCutOff);
         }
 
         for count in &mut ring.counts {
@@ -172,7 +196,7 @@ impl ByteReader<'_> {
                 _ => self.u64(),
             };
             let total = ring.total.checked_add(*count);
-            ring.total = total.ok_or("the counts of a sliding window add up to too much")?;
+            ring.total = total.ok_or(CounterError::RingOverflow)?;
         }
         Ok(Counter { key, kind, limit, detail, state: CounterState::Ring(ring) })
     }

@@ -2,19 +2,25 @@
 //!
 //! Each section header contains a checksum of its payload, and a checksum that continues from the
 //! header before. So the last header verifies the whole file.
+//!
+//! A *section* is a header and a *payload* with records of one kind. The *chain* is the continued
+//! checksum. The *outline* is what the headers say, and the *totals* count the contents of the
+//! file. `layout.rs` explains the kinds of records.
 
+use core::fmt;
 use core::ops::Range;
 use std::borrow::Cow;
 
 use tollkeeper_engine::chain::Payers;
 use tollkeeper_engine::kinds::{Ring, SUB_WINDOWS};
 use tollkeeper_engine::session::{GivenPermit, SavedSession, WINDOW};
-use tollkeeper_engine::table::Counter;
+use tollkeeper_engine::table::{Counter, InvalidCounter};
 use tollkeeper_engine::time::Nanos;
 
 use crate::encoding::{ByteReader, checksum_mismatch, put_u64s, u32_at};
 
 use super::legacy::format_2::{short_record_bytes, widen};
+use super::records::{CounterError, RING_BYTES_MIN};
 use super::{
     Damage, END_BYTES, HEADER_BYTES, SECTION_HEADER_BYTES, SESSION_BYTES, SESSION_PAYERS_BYTES,
     SESSION_PERMIT_BYTES, SectionKind, SnapshotHeader, Totals, WINDOW_BYTES,
@@ -254,7 +260,7 @@ impl Section {
         let fills = |each: usize| each as u64 * records == length;
         let fits = match kind {
             // Rings have different lengths, but none is shorter than this.
-            SectionKind::Rings => records <= length / (40 + 2 * SUB_WINDOWS as u64),
+            SectionKind::Rings => records <= length / RING_BYTES_MIN as u64,
             _ => kind.record_bytes().is_none_or(fills),
         };
         if fits || (is_format_2 && short_record_bytes(kind).is_some_and(fills)) {
@@ -298,7 +304,7 @@ impl Section {
     pub(crate) fn for_each_counter(
         &self,
         bytes: &[u8],
-        mut each: impl FnMut(&Counter<'_>) -> Result<(), &'static str>,
+        mut each: impl FnMut(&Counter<'_>) -> Result<(), InvalidCounter>,
     ) -> Result<(), Damage> {
         let mut ring = Ring { sub_ns: 0, newest: 0, counts: [0; SUB_WINDOWS], total: 0 };
         self.for_each_record(bytes, |reader| {
@@ -307,9 +313,9 @@ impl Section {
                 SectionKind::Cells => reader.cell()?,
                 SectionKind::Shares => reader.share(),
                 SectionKind::Rings => reader.ring(&mut ring)?,
-                _ => return Err("the section holds no counters"),
+                _ => return Err(CounterError::WrongSection),
             };
-            each(&counter)
+            each(&counter).map_err(CounterError::Invalid)
         })
     }
 
@@ -343,16 +349,16 @@ impl Section {
     }
 
     /// Lets `read` take one record after the other, and checks that nothing follows the last one.
-    pub(crate) fn for_each_record(
+    pub(crate) fn for_each_record<E: fmt::Display>(
         &self,
         bytes: &[u8],
-        mut read: impl FnMut(&mut ByteReader<'_>) -> Result<(), &'static str>,
+        mut read: impl FnMut(&mut ByteReader<'_>) -> Result<(), E>,
     ) -> Result<(), Damage> {
         let payload = &bytes[self.payload.clone()];
         let mut reader = ByteReader(payload);
         for _ in 0..self.records {
             let offset = payload.len() - reader.0.len();
-            read(&mut reader).map_err(|what| self.damage(offset, what.to_owned()))?;
+            read(&mut reader).map_err(|error| self.damage(offset, error.to_string()))?;
         }
 
         if reader.0.is_empty() {

@@ -31,7 +31,7 @@ where
     let failed = |source| DiskError::Io { doing: "write", path: path.clone(), source };
     let (log, _) = Log::open(open()?, settings)?;
 
-    // `close` returns the error of a write, so the callbacks need not.
+    // `close` returns the error of a write, so the callbacks can ignore it.
     if let Some(purged) = old.purged() {
         log.purge_to(purged);
     }

@@ -9,6 +9,10 @@
 //!
 //! A reader uses the length in a record header after it has compared the header's own checksum, and
 //! the rest of the record after it has compared the chained checksum.
+//!
+//! A *segment* is one file of the log, and a *record* is one change in it, such as an entry or a
+//! vote (`record.rs`). The *chain* is a checksum that each record continues from the one before.
+//! The *boot id* changes when the machine restarts, which may lose writes that were not synced.
 
 use bytes::Bytes;
 
@@ -100,7 +104,9 @@ pub(super) struct RecordHeader {
     /// Checksum of this record and all records before it.
     pub(super) chain: u32,
     kind: u8,
+    /// The kind of an entry. Otherwise 1 for a committed vote or a truncation that keeps an entry.
     detail: u8,
+    /// Term, node and index, as far as the record has them. `Opened` has its salt first.
     numbers: [u64; 3],
 }
 

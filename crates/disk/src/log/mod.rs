@@ -335,7 +335,7 @@ impl<S: Storage> Log<S> {
     }
 
     /// The size of the log, and how it grows by the records that wait and by `more` bytes. Half a
-    /// segment is added for those that are on their way here.
+    /// segment is added for entries that are about to be appended.
     pub fn size(&self, more: u64) -> LogSize {
         let shared = self.shared.lock();
         let needed = shared.unwritten_bytes + more + self.segment_bytes / 2;

@@ -1,5 +1,8 @@
 //! Reads entries of an open log. The recent ones are in memory; older ones are read from the
 //! segments and verified again.
+//!
+//! A *segment* is one file of the log, and a *record* is one change in it, such as an entry or a
+//! vote (`record.rs`). A scan begins at a *point*, an entry whose location is known (`index.rs`).
 
 use std::io;
 use std::ops::Range;

@@ -1,4 +1,9 @@
 //! Opens a log: reads it, cuts off an unfinished end, and makes sure that the rest is synced.
+//!
+//! A *segment* is one file of the log, and a *record* is one change in it, such as an entry or a
+//! vote (`record.rs`). An *unfinished end* is a last write that was interrupted before its sync
+//! (`replay.rs`). The file `mark` names the last segment and a synced record, so that their loss is
+//! noticed (`layout.rs`).
 
 use std::collections::BTreeMap;
 use std::io;

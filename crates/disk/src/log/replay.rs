@@ -7,6 +7,14 @@
 //! | --- | --- | --- |
 //! | above the last synced | its write did not finish, and nobody relies on it | it is cut off |
 //! | at or below it | acknowledged data is lost | the log is refused |
+//!
+//! For example, record 8 is unreadable. If record 9 says that records up to 7 were synced, both are
+//! cut off. If it says 8, the log is refused.
+//!
+//! A *segment* is one file of the log, and a *record* is one change in it, such as an entry or a
+//! vote (`record.rs`). The *chain* is a checksum that each record continues from the one before.
+//! The file `mark` names the last segment and a synced record, so that their loss is noticed
+//! (`layout.rs`).
 
 use core::ops::Deref;
 use std::collections::VecDeque;

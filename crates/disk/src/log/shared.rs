@@ -1,5 +1,10 @@
 //! The state of an open log that its callers, its readers and its writer share, behind one lock.
 //! Callers put records into a queue, and the writer takes them out in batches.
+//!
+//! A *segment* is one file of the log, and a *record* is one change in it, such as an entry or a
+//! vote (`record.rs`). An *item* of the queue has a record, a callback, or both. Every item is
+//! *urgent* unless it only notes a commit. A batch is *left to the caller* if the thread that
+//! appended it is to write it (`Log::let_caller_write`).
 
 use std::collections::VecDeque;
 use std::io;
@@ -85,7 +90,8 @@ pub(super) struct SharedState<F> {
     pub(super) failure: Option<WriteFailure>,
     /// Whether a thread writes the log. Without one, callers never wait for capacity in the queue.
     pub(super) has_thread: bool,
-    /// The raw time until which small batches are left to the caller, see `Writer::write_timed`.
+    /// Until when small batches are left to the caller, in nanoseconds of `SystemClock::raw`. It is
+    /// 0 unless the disk is known to be quick, see `Writer::write_timed`.
     pub(super) quick_until: u64,
     /// Whether the caller writes the batches that are left to it.
     pub(super) caller_writes: bool,

@@ -1,4 +1,7 @@
 //! The state of a log: its vote, and which entries it has. Pure.
+//!
+//! To *purge* is to drop the oldest entries, which a snapshot has; to *truncate* is to drop the
+//! newest.
 
 use super::record::{Position, Record, Vote};
 

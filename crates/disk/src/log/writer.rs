@@ -1,5 +1,11 @@
 //! Writes the log. The writer takes a batch from the queue, writes it with one write, syncs it with
 //! one sync, and then runs the callbacks.
+//!
+//! A *segment* is one file of the log, and a *record* is one change in it, such as an entry or a
+//! vote (`record.rs`). To *flush* is to write the buffer to the file; only a *sync* makes it
+//! survive a power failure. To *purge* is to drop the oldest entries, which a snapshot has; to
+//! *truncate* is to drop the newest. The file `mark` names the last segment and a synced record, so
+//! that their loss is noticed (`layout.rs`).
 
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -63,7 +69,8 @@ pub struct Writer<S: Storage> {
     pub(super) index_changes: Vec<IndexChange>,
     /// The active segment was written up to here, with records or zeros.
     pub(super) filled: u64,
-    /// The raw time at which [`Durability::Interval`] needs the next sync.
+    /// The time, in nanoseconds of `SystemClock::raw`, at which [`Durability::Interval`] needs the
+    /// next sync.
     pub(super) sync_at: Option<u64>,
     /// A moving average of the time that a batch takes, in nanoseconds.
     pub(super) batch_nanos: u64,
@@ -124,6 +131,7 @@ impl<S: Storage> Writer<S> {
         self.write_batch_for(take);
         let ended = SystemClock::raw();
 
+        // The newest batch counts for a sixteenth of the average.
         self.batch_nanos = (self.batch_nanos * 15 + ended.saturating_sub(began)) / 16;
         let is_quick = self.batch_nanos < QUICK_NANOS_MAX;
         self.shared.lock().quick_until = if is_quick { ended + QUICK_GAP_NANOS_MAX } else { 0 };
@@ -299,10 +307,9 @@ impl<S: Storage> Writer<S> {
         let bytes = self.buffer.len() as u64;
         let offset = self.next.offset - bytes;
         // Pad a short batch with zeros, see `ZEROS_BYTES`.
-        if self.next.offset > self.filled
-            && self.durability == Durability::Always
-            && bytes < ZEROS_BYTES / 4
-        {
+        let reaches_new_blocks = self.next.offset > self.filled;
+        let is_short = bytes < ZEROS_BYTES / 4;
+        if reaches_new_blocks && self.durability == Durability::Always && is_short {
             self.filled = self.next.offset.next_multiple_of(ZEROS_BYTES).min(self.active_bytes);
             self.buffer.resize((self.filled - offset) as usize, 0);
         }

@@ -1,4 +1,5 @@
-//! Tests of formats 3 to 5. A start must never find something of a later format than its directory says.
+//! Tests of formats 3 to 5. A start must never find something of a later format than its directory
+//! says.
 
 use tollkeeper_engine::charge::{Charge, LimitId};
 use tollkeeper_engine::kinds::{Boundaries, Period};
@@ -89,8 +90,8 @@ fn one_identity_more_than_format_3_keeps_needs_format_4() {
     assert_eq!(Format::of_records(&records), Format::Four);
 }
 
-/// Lets each disk operation fail or lose power. `store` is tried twice, as the threads that write do.
-/// `is_stored` says whether a start would find what it stores.
+/// Lets each disk operation fail or lose power. `store` is tried twice, as the threads that write
+/// do. `is_stored` says whether a start would find what it stores.
 fn assert_the_version_comes_first(
     store: impl Fn(&FaultyDisk) -> bool,
     is_stored: impl Fn(&FaultyDisk) -> bool,

@@ -12,7 +12,8 @@ use tollkeeper_cluster::{
     Audit, ChangeRefusal, Host, HostReason, LoadedRecords, RestoreError, SavedRecords, wire,
 };
 use tollkeeper_disk::{
-    Format, InstanceIdentity, LimitName, Pieces, decode_change, encode_records, put_framed,
+    DecodeChangeError, Format, InstanceIdentity, LimitName, Pieces, decode_change, encode_records,
+    put_framed,
 };
 use tollkeeper_engine::charge::{Charge, LimitId};
 use tollkeeper_engine::key::Seed;
@@ -90,7 +91,7 @@ pub(super) enum HostError {
     UnknownChange(u8),
     /// [`decode_change`] has refused an operator change.
     #[error("{0}")]
-    MalformedChange(&'static str),
+    MalformedChange(DecodeChangeError),
     #[error("the policy in the snapshot is incomplete")]
     IncompleteSavedPolicy,
     #[error("a change in the snapshot is incomplete")]
