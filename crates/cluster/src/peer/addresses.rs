@@ -42,7 +42,7 @@ pub struct AddressBook {
 struct Name {
     resolved: watch::Sender<Resolved>,
     is_lookup_running: bool,
-    /// The raw time from which the next lookup may begin.
+    /// When the next lookup may begin, in nanoseconds of `SystemClock::raw`.
     due_at: u64,
 }
 
@@ -160,7 +160,8 @@ impl AddressBook {
 
         let known = before.addresses;
         resolved.send_replace(match addresses {
-            // Servers rotate their answers. That is no change.
+            // DNS servers rotate their answers, so the same addresses in another order are no
+            // change.
             Ok(new)
                 if new.len() == known.len()
                     && new.iter().all(|address| known.contains(address)) =>
@@ -200,6 +201,7 @@ impl AddressBook {
             let resolved = known.resolved.borrow();
             let addresses: Vec<_> = resolved.addresses.iter().map(ToString::to_string).collect();
             if !addresses.is_empty() {
+                // Writing to a `String` cannot fail.
                 let _ = writeln!(text, "{name} {}", addresses.join(" "));
             }
         }

@@ -1,6 +1,10 @@
 //! A firewall or a wrong address may keep this node from connecting to a peer. This node then asks
 //! the peer to connect instead. It sends that request over the link that the peer keeps to it. So
 //! any two nodes can work together if one of them can connect to the other.
+//!
+//! A *link* is the lasting connection over which a node sends its own frames to one peer
+//! (`link.rs`). A *purpose* is what a connection carries, such as heartbeats or snapshots
+//! (`mod.rs`).
 
 use std::collections::BTreeMap;
 use std::io;
@@ -99,6 +103,7 @@ impl Callbacks {
     /// Passes a connection that `peer` has opened to whoever waits for it.
     pub(super) fn hand_over(&self, peer: NodeId, purpose: Purpose, connection: PeerConnection) {
         if let Some(waiter) = lock(&self.waiting).remove(&(peer, purpose)) {
+            // If the waiter has given up, the connection is dropped, which closes it.
             let _ = waiter.send(connection);
         }
     }

@@ -4,6 +4,10 @@
 //!
 //! These checks do not catch a plausible lie. Any peer that is accepted as a node can win an
 //! election and write to the log. Only certificates keep strangers out.
+//!
+//! A *vote* is openraft's pair of a term and the node that leads it or wants to. Leaders are
+//! ordered by their terms first. For example, if entry 10 of term 3 is committed here, a leader may
+//! name entry 12 of term 4 or entry 8 of term 2, but not entry 12 of term 2 or entry 10 of term 4.
 
 use std::io;
 

@@ -1,5 +1,11 @@
 //! A connection that carries frames. It buffers incomplete input and output itself. So a caller may
 //! stop waiting at any time, and the next caller continues at the same byte.
+//!
+//! A *frame* is one message with its kind and length (`wire`). A *slow tick* comes every 256 ms
+//! (`tick.rs`). The node that *uses* a connection sends the requests, and the other one *serves*
+//! it. The names say `dialed` and `accepted` for these roles, even if the serving node has
+//! connected (`callbacks.rs`). A *run* is one process of a node, named by a random *incarnation*
+//! (`runs.rs`).
 
 use core::future::poll_fn;
 use core::pin::{Pin, pin};
@@ -19,7 +25,8 @@ use super::net::{Stream, timed_out};
 use super::{Environment, TransportCounts};
 
 /// The node that uses a connection closes it after this many slow ticks without any input. The
-/// other end sends a ping at each tick. A long election timeout raises this number and the next.
+/// other end sends a ping at each tick. A long election timeout raises this number and
+/// [`SILENT_MAX_ACCEPTED`].
 const SILENT_MAX_DIALED: u32 = 4;
 /// The node that serves a connection waits longer, because the other end may pause between two
 /// uses.
@@ -32,6 +39,11 @@ const DIALED_TICKS_PER_PING: u32 = 4;
 const READ_BYTES: usize = 64 << 10;
 /// No more frames are encoded while this many bytes wait to be written. One frame may exceed it.
 pub(super) const WRITE_BYTES: usize = 256 << 10;
+
+/// An empty output buffer with more capacity than this is freed.
+const KEPT_OUTPUT_BYTES_MAX: usize = 4 * WRITE_BYTES;
+/// The input buffer grows before a read if it has less free capacity than this.
+const SPARE_INPUT_BYTES_MIN: usize = READ_BYTES / 16;
 
 /// A connection to a peer.
 pub(super) struct PeerConnection {
@@ -115,7 +127,7 @@ impl PeerConnection {
         }
 
         // One long frame must not keep its memory for the life of the connection.
-        if self.output.capacity() > 4 * WRITE_BYTES {
+        if self.output.capacity() > KEPT_OUTPUT_BYTES_MAX {
             self.output = BytesMut::new();
         }
         Pin::new(&mut self.stream).poll_flush(cx)
@@ -129,7 +141,7 @@ impl PeerConnection {
                 return Poll::Ready(Ok(Some(frame)));
             }
 
-            if self.input.capacity() - self.input.len() < READ_BYTES / 16 {
+            if self.input.capacity() - self.input.len() < SPARE_INPUT_BYTES_MIN {
                 self.input.reserve(READ_BYTES);
             }
             let read = ready!(self.poll_read(cx))?;
@@ -252,7 +264,7 @@ impl KeepAlive {
         self.silent = 0;
     }
 
-    /// Encodes a ping, if it is this end's turn.
+    /// Encodes a ping, at one call in `ticks_per_ping`.
     ///
     /// # Errors
     /// Nothing has arrived for too long.

@@ -1,5 +1,9 @@
 //! The control connection to each peer. It carries votes, leadership transfers and peer requests.
 //! Each call has one answer, and many calls may be open at a time.
+//!
+//! A *peer request* is a message of another part of the node, whose bytes the transport does not
+//! read (`Peers::ask`). Calls are numbered for each connection, and an answer repeats the number of
+//! its call.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -61,6 +65,7 @@ struct PendingCall {
 
 impl PendingCall {
     fn fail(self, error: &io::Error) {
+        // Sending fails only if the caller has given up, and so needs no answer.
         let _ = self.answer.send(Err(io::Error::new(error.kind(), error.to_string())));
     }
 }
@@ -151,6 +156,7 @@ async fn carry(
                 Some(waiting) => next = Some(waiting),
                 None => return Ok(()),
             },
+            // `false`: wait only for a frame, not for the output to be written.
             event = connection.next_event(false) => {
                 let Event::Frame(frame) = event? else { continue };
                 if frame.kind == FrameKind::Ping {

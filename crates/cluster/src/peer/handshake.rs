@@ -2,6 +2,15 @@
 //! node it is, which protocol versions it speaks, and which node it wants. If anything does not
 //! match, the other node refuses. The reason is only in its log, because whoever connected may be a
 //! stranger.
+//!
+//! The node that connects sends a *hello*, and gets a *welcome* or a *refusal*. If their protocol
+//! version has it, both then send an *introduction*: their run, their last log index, and what they
+//! remember of the other. A *run* is one process of a node, named by a random *incarnation*
+//! (`runs.rs`).
+//!
+//! A *link* is the lasting connection over which a node sends its own frames to one peer
+//! (`link.rs`). *Rules* are the numbered versions of what log entries mean (`versions.rs`). A node
+//! *waits* while it has no data and has not joined a cluster.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -46,8 +55,8 @@ pub struct LocalNode {
     /// Whether this node leads, with a majority. Only then does it confirm a removal.
     pub(crate) leads: AtomicBool,
     /// Whether a seat may be used again. A *seat* is the `--node-id` that a node shares with those
-    /// that replace it. If not, the certificate of a removed node holds only for numbers among the
-    /// `members`.
+    /// that replace it. If seats are not used again, the certificate of a removed node holds only
+    /// for numbers among the `members`.
     pub(crate) reuses_seats: AtomicBool,
     pub(crate) members: Mutex<BTreeSet<NodeId>>,
     /// Whether this node has no data yet. Then it answers every cluster of its name, for every
@@ -115,13 +124,14 @@ async fn dial_or_ask(
     let callbacks = &environment.callbacks;
     let time = environment.timing.greeting();
 
-    // If the peer has a link to this node, it is up. So a failure means that the way is blocked.
+    // If the peer has a link to this node, it is up. So a failure means that only connections from
+    // this node to the peer are blocked.
     let Some(link) = callbacks.link_of(peer.node) else {
         return connect(environment, peer, purpose, UsedBy::Dialer).await;
     };
 
-    // The two ways are tried one after the other. If both connections opened, the second one would
-    // replace the first one at the peer.
+    // Connecting and asking the peer to connect are tried one after the other. If both connections
+    // opened, the second one would replace the first one at the peer.
     if peer.is_blocked.load(Relaxed)
         && let Ok(connection) = callbacks.ask(&link, peer.node, purpose, time).await
     {
@@ -131,6 +141,7 @@ async fn dial_or_ask(
     let dialed = connect(environment, peer, purpose, UsedBy::Dialer).await;
     let called = match dialed {
         Ok(_) => None,
+        // If asking fails too, the caller gets the error in `dialed`.
         Err(_) => callbacks.ask(&link, peer.node, purpose, time).await.ok(),
     };
 
@@ -360,7 +371,8 @@ pub(super) fn check_hello(hello: &Hello, local: &LocalNode) -> Result<u16, Hands
 
     // A connection that this node will use itself must lead to its own cluster.
     let takes_any_cluster = local.is_waiting && hello.used_by == UsedBy::Dialer;
-    if cluster == NO_CLUSTER || (cluster != local_cluster && !takes_any_cluster) {
+    let is_foreign = cluster != local_cluster && !takes_any_cluster;
+    if cluster == NO_CLUSTER || is_foreign {
         return Err(other_cluster(hello, local_cluster));
     }
 
@@ -428,8 +440,9 @@ fn check_release(
     }
 
     let detail = format!(
-        "node {node} runs an older version, but all members have been upgraded: the log needs rules \
-         {needed}, and that node knows only rules {known}. Start it with the version of the others"
+        "node {node} runs an older version, but all members have been upgraded: the log needs \
+         rules {needed}, and that node knows only rules {known}. Start it with the version of the \
+         others"
     );
     Err(HandshakeRefusal { reason: Reason::Version, detail })
 }

@@ -1,6 +1,10 @@
 //! Links carry frames of other parts of the node to one peer, in order, over a connection of their
 //! own. The transport does not look into the frames. If the connection breaks, the queued frames
 //! are lost. The sender is told, and sends them again.
+//!
+//! A *frame* is one message. Each connection of a link gets a new number, and a sender names that
+//! number with each frame. So a frame meant for a broken connection is refused, and cannot follow a
+//! gap on the next one.
 
 use std::collections::VecDeque;
 use std::io;
@@ -135,7 +139,8 @@ impl LinkConnection {
 
 impl Drop for LinkConnection {
     fn drop(&mut self) {
-        logging::debug!(peer = self.peer, way = ?self.way, connection = self.connection, "link down");
+        let connection = self.connection;
+        logging::debug!(peer = self.peer, way = ?self.way, connection, "link down");
         self.handler.on_link_down(self.peer, self.way, self.connection);
     }
 }
@@ -181,7 +186,8 @@ impl Drop for DownOnDrop<'_> {
     }
 }
 
-/// Sends frames until the connection breaks. Resets the backoff once the connection has lasted.
+/// Sends frames until the connection breaks. Resets the backoff once the connection has lasted
+/// until a tick of `KeepAlive`.
 async fn carry(
     environment: &Environment,
     peer: &Arc<Peer>,

@@ -15,6 +15,10 @@
 //! node is at the other end, and whoever has none learns nothing. `wire` defines the bytes. This
 //! module decides nothing. No bytes of a peer cause a panic, or make a buffer larger than the
 //! maxima of `wire`. Every queue has a maximum.
+//!
+//! A *frame* is one message on a connection. A *run* is one process of a node, named by a random
+//! *incarnation* (`runs.rs`). A *clone* of a node is a second process with its number. *Rules* are
+//! the numbered versions of what log entries mean (`versions.rs`).
 
 mod addresses;
 mod callbacks;
@@ -67,6 +71,8 @@ use runs::{HAS_NO_LOG, Runs};
 
 /// The most peers that a node knows.
 pub const PEERS_MAX: usize = 32;
+/// The protocol version of a peer to which this node has not connected yet.
+const NO_VERSION: u16 = 0;
 
 /// The node that has sent a peer request.
 #[derive(Clone, Copy, Debug)]
@@ -165,7 +171,7 @@ struct Environment {
 struct Peer {
     node: NodeId,
     address: RwLock<String>,
-    /// The protocol version of the newest connection that this node opened; 0 before the first.
+    /// The protocol version of the newest connection that this node opened, or [`NO_VERSION`].
     version: AtomicU16,
     /// Why the last connection failed, if an operator must act.
     trouble: Mutex<Option<String>>,
@@ -279,7 +285,8 @@ impl Peers {
         }
     }
 
-    /// Notes the status of a peer: its run, and a committed entry that it has on disk.
+    /// Notes the status of a peer: its run, and the index `kept` of a committed entry that it has
+    /// on disk.
     pub(super) fn note_status(&self, node: NodeId, incarnation: u64, kept: u64) {
         self.0.environment.runs.note_status(node, incarnation, kept);
     }
@@ -304,7 +311,7 @@ impl Peers {
 
         let known = self.0.known.read().unwrap_or_else(PoisonError::into_inner);
         let version = known.get(&node).map(|known| known.peer.version.load(Ordering::Relaxed));
-        version.filter(|version| *version != 0).map(rules_of_protocol)
+        version.filter(|version| *version != NO_VERSION).map(rules_of_protocol)
     }
 
     /// Queues a frame of at most 1 MiB for the link to `node`, over the connection that
@@ -386,7 +393,7 @@ impl Peers {
                 let peer = Arc::new(Peer {
                     node,
                     address: RwLock::new(member.peer.clone()),
-                    version: AtomicU16::new(0),
+                    version: AtomicU16::new(NO_VERSION),
                     trouble: Mutex::default(),
                     is_blocked: AtomicBool::new(false),
                     control,

@@ -1,5 +1,8 @@
 //! The interface to the network, which a simulation can replace, and TCP with TLS behind it. Also
 //! timeouts and backoff.
+//!
+//! A *plain* connection has no TLS. A certificate names a *seat*: the `--node-id` that a node
+//! shares with the nodes that replace it (`handshake.rs`).
 
 use std::io;
 use std::net::SocketAddr;

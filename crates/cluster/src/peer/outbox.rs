@@ -16,6 +16,10 @@
 //! did. Entries that have waited go out together with a new one, so a follower that is quicker than
 //! the others wins that race, and is no longer spare. If the others fail, one entry takes [`DELAY`]
 //! longer.
+//!
+//! For example, node 1 leads and answers a check every millisecond. Node 2 writes each entry first,
+//! which makes a majority of three. Node 3 is spare, and gets about five entries in one request. An
+//! entry with a check that node 3 must answer goes out at once, with all that has waited.
 
 use core::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
@@ -50,6 +54,7 @@ pub(super) struct Outbox<S> {
     held_bytes: usize,
     /// Ends the wait. `None` until a request has waited.
     timer: Option<Pin<Box<Sleep>>>,
+    /// When the wait of `held` ends.
     due_at: Moment,
     /// The leader's commit index, as the last request has it.
     committed: u64,
@@ -93,7 +98,8 @@ impl<S> Outbox<S> {
         self.is_busy && self.commit_sent >= Some(self.concerned)
     }
 
-    /// Adds a request to the one that is held. Returns whether they may wait.
+    /// Adds a request to the one that is held. Returns `true` if the merged request may wait, and
+    /// `false` if it must be sent now.
     fn hold(&mut self, mut request: Request) -> bool {
         debug_assert!(self.held.is_some() || self.held_bytes == 0, "only held entries count");
 
@@ -133,6 +139,7 @@ impl<S> Outbox<S> {
             }
         }
 
+        // In the last fifth of the wait, a new entry takes the held ones along at once.
         let entries_may_wait = self.is_spare
             && self.is_unconcerned()
             && self.held_bytes <= HELD_BYTES_MAX

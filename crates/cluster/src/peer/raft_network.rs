@@ -1,6 +1,11 @@
 //! The network as openraft uses it. [`NetworkFactory`] makes one [`PeerNetwork`] for each peer and
 //! purpose. Log entries go as a stream of AppendEntries requests with many in flight; votes and
 //! transfers go over the control connection.
+//!
+//! A *purpose* is what a connection carries, such as heartbeats or snapshots (`mod.rs`). A
+//! *session* is one stream of requests on a connection, and has nothing to do with the sessions of
+//! clients. A follower *acknowledges* entries by answering that it has them. `runs.rs` remembers
+//! that, to notice a follower that loses them.
 
 use core::pin::Pin;
 use std::collections::VecDeque;
@@ -280,7 +285,9 @@ struct AppendStream<'s, S> {
 /// A request that waits for its answer, with what the answer is checked against.
 struct InFlight {
     vote: Vote,
+    /// The entry before the request's entries.
     prev: Option<LogId>,
+    /// The request's last entry, or `prev` if it has none.
     last: Option<LogId>,
     committed: Option<LogId>,
     /// Whether the peer had acknowledged `prev` when the request was sent.
@@ -446,7 +453,7 @@ where
         );
         self.deadline.as_mut().reset(after(self.time_max));
 
-        let fits = match &result {
+        let matches_request = match &result {
             Ok(matched) => *matched == append.last,
             Err(StreamAppendError::Conflict(log_id)) => Some(*log_id) == append.prev,
             Err(StreamAppendError::HigherVote(vote)) => {
@@ -460,7 +467,7 @@ where
             if let Some(outbox) = &mut self.input {
                 outbox.note_written(last);
             }
-            if fits && result.is_ok() {
+            if matches_request && result.is_ok() {
                 let committed = append.committed.map_or(0, |committed| committed.index);
                 self.runs.note_acknowledged(self.peer, append.vote, last.index, committed);
             }
@@ -471,7 +478,7 @@ where
             self.runs.note_lost(self.peer);
             return Err(invalid_answer("the peer lacks an entry that it has acknowledged"));
         }
-        if fits {
+        if matches_request {
             Ok(result)
         } else {
             Err(invalid_answer("the peer's answer names an entry that was not sent"))
@@ -570,7 +577,7 @@ impl NetSnapshot<TypeConfig> for PeerNetwork {
             let Snapshot { meta, snapshot: file } = snapshot;
 
             // A machine that loses power closes no connection, and a receiver may be silent for
-            // long.
+            // long. So sending also ends when another process answers for the peer.
             let node = peer.map_or(0, |peer| peer.node);
             let restarted = environment.runs.replaced(node, connection.incarnation);
             let answer = tokio::select! {

@@ -7,6 +7,15 @@
 //!
 //! A *run* is one process of a node, from its start to its end. Its random number is its
 //! *incarnation*.
+//!
+//! A *link* is the lasting connection over which a node sends its own frames to one peer
+//! (`link.rs`). A *rival* is a run that connects while this node's link leads to another run with
+//! that node number. It is refused. If the linked run, the *true node*, goes on answering, both are
+//! alive, and the rival is a *clone*.
+//!
+//! In the handshake each end sends an *introduction* (`handshake.rs`). For example, this node
+//! `knows` that a peer had entry 900, but the peer says that it `has` entries up to 700. The peer
+//! is *older* than it was, and the connection is refused.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -21,6 +30,8 @@ use super::{PEERS_MAX, lock};
 /// because it has no vote.
 pub(super) const HAS_NO_LOG: u64 = u64::MAX;
 
+/// The field `clone` of an introduction whose sender knows of no clone.
+const NO_CLONE: u64 = 0;
 /// A member counts as empty once this many of its answers in a row say that it waits to join. A new
 /// member says so for a moment.
 const EMPTY_ANSWERS_MIN: u32 = 3;
@@ -48,7 +59,7 @@ pub(super) struct Runs(Mutex<BTreeMap<NodeId, PeerRecord>>);
 
 #[derive(Default)]
 struct PeerRecord {
-    /// A committed entry that the peer has had on disk.
+    /// The index of a committed entry that the peer has had on disk.
     kept: u64,
     /// The last entry that it has acknowledged to this node, and this node's vote then.
     acknowledged: Option<(Vote, u64)>,
@@ -88,7 +99,7 @@ impl Runs {
         let Some(known) = peers.get(&node) else { return Introduction::default() };
         let clone = match &known.rival {
             Some(rival) if rival.is_clone() => rival.incarnation,
-            _ => 0,
+            _ => NO_CLONE,
         };
         Introduction { knows: known.kept, clone, ..Introduction::default() }
     }
@@ -102,7 +113,7 @@ impl Runs {
         theirs: &Introduction,
         caller: Option<&str>,
     ) -> Result<(), Unfit> {
-        if theirs.clone != 0 && theirs.clone == ours.incarnation {
+        if theirs.clone != NO_CLONE && theirs.clone == ours.incarnation {
             return Err(Unfit::Own(Flaw::Cloned(String::new())));
         }
         if theirs.knows > ours.has {
@@ -132,7 +143,8 @@ impl Runs {
         Err(Unfit::Peer)
     }
 
-    /// Notes to which run the link leads. `None`: it is down, or the peer is too old to say.
+    /// Notes to which run the link leads. `None`: it is down, or the peer runs a version that sends
+    /// no introduction.
     pub(super) fn note_link(&self, node: NodeId, incarnation: Option<u64>) {
         if incarnation.is_none() && !lock(&self.0).contains_key(&node) {
             return;
@@ -147,7 +159,7 @@ impl Runs {
         });
     }
 
-    /// Waits until the link leads to a newer run than `incarnation`.
+    /// Waits until the link leads to another run than `incarnation`.
     pub(super) async fn replaced(&self, node: NodeId, incarnation: Option<u64>) {
         let linked = || lock(&self.0).get(&node).and_then(|known| known.linked);
         // At first, the link may still lead to an earlier run.
@@ -157,7 +169,8 @@ impl Runs {
         }
     }
 
-    /// Notes the status of a peer: its run, and a committed entry that it has on disk.
+    /// Notes the status of a peer: its run, and the index `kept` of a committed entry that it has
+    /// on disk.
     pub(super) fn note_status(&self, node: NodeId, incarnation: u64, kept: u64) {
         self.update(node, |known| {
             known.kept = known.kept.max(kept);
@@ -174,7 +187,8 @@ impl Runs {
         self.update(node, |known| known.empty_answers = known.empty_answers.saturating_add(1));
     }
 
-    /// Notes that a follower has the entries up to `index` on disk, of which some are `committed`.
+    /// Notes that a follower has the entries up to `index` on disk, and that the log is committed
+    /// up to the index `committed`.
     pub(super) fn note_acknowledged(&self, node: NodeId, vote: Vote, index: u64, committed: u64) {
         self.update(node, |known| {
             known.kept = known.kept.max(index.min(committed));
@@ -192,6 +206,7 @@ impl Runs {
     /// enough for a node with its number to be accepted.
     pub(super) fn note_lost(&self, node: NodeId) {
         self.update(node, |known| {
+            // This is above every real index, but a node that waits to join still passes.
             known.kept = HAS_NO_LOG - 1;
             known.is_older = true;
         });

@@ -1,5 +1,10 @@
 //! Accepts connections of peers, and passes what they send to Raft and to the
 //! [`PeerHandler`](super::PeerHandler).
+//!
+//! A *purpose* is what a connection carries, such as heartbeats or snapshots (`mod.rs`). A peer has
+//! one connection for each purpose. A *link* is the lasting connection over which a node sends its
+//! own frames to one peer (`link.rs`). To *call back* is to connect to a peer that has asked for it
+//! (`callbacks.rs`).
 
 mod append_entries;
 
@@ -29,8 +34,10 @@ use super::net::{BoxFuture, Handshake, Listen, within};
 use super::snapshots::{self, RECEIVING_MAX, RECEIVING_WAIT};
 use super::{Environment, PEERS_MAX, Peer, Peers};
 
+/// The number of variants of [`Purpose`].
+const PURPOSES: usize = 5;
 /// The most connections of peers at a time: one for each purpose.
-const CONNECTIONS_MAX: usize = 5 * PEERS_MAX;
+const CONNECTIONS_MAX: usize = PURPOSES * PEERS_MAX;
 /// The most connections that are in the handshake. One more evicts the oldest.
 const HANDSHAKES_MAX: usize = 32;
 /// How long to wait after accepting failed, for instance because there are no more file
@@ -259,6 +266,8 @@ where
             incoming.insert(registered.key, Incoming { number, replace, ended })
         };
         if let Some(old) = old {
+            // Sending fails if the old task has ended already. Nothing is ever sent on `ended`: its
+            // error is the sign that the old task is gone.
             let _ = old.replace.send(());
             let _ = old.ended.await;
         }

@@ -1,6 +1,9 @@
 //! Sends and receives snapshots. A snapshot travels as its length and meta, then chunks, then a
 //! checksum of all bytes. The receiver uses it only after it has verified the whole. An incomplete
 //! snapshot is discarded.
+//!
+//! The *meta* is openraft's description of a snapshot, with its last log entry and the members. To
+//! *install* a snapshot is to replace the node's state by it.
 
 use std::io;
 use std::sync::Arc;
@@ -112,7 +115,7 @@ pub(super) async fn send(
         connection.put(|out| wire::put_numbered(FrameKind::SnapshotChunk, offset, &chunk, out))?;
         offset += chunk.len() as u64;
 
-        // The receiver sends a frame here only if it gives up.
+        // Wait until the chunk is written. The receiver sends a frame here only if it gives up.
         match within(CHUNK_TIME_MAX, connection.next_event(true)).await? {
             Event::Flushed => {}
             Event::Frame(frame) => return outcome(&frame),

@@ -1,5 +1,10 @@
 //! Passes the AppendEntries requests and heartbeats of a leader to Raft, and sends the answers
 //! back.
+//!
+//! An *append* is one AppendEntries request. A *session* is one numbered stream of appends
+//! (`raft_network.rs`), not a session of a client. *Flushed* is openraft's word for entries that
+//! the log has reported as stored. The log has *capacity* while the `PeerHandler` lets it take more
+//! requests of clients.
 
 use std::collections::VecDeque;
 use std::io;
@@ -49,7 +54,8 @@ struct Stall {
     heartbeats: u32,
 }
 
-/// Each append that Raft has yet to answer holds a clone of the server's token.
+/// Each append that Raft has yet to answer holds a clone of the server's token. So appends are
+/// waiting exactly if its reference count is above 1.
 pub(super) type Unanswered = Arc<()>;
 
 const _: () = assert!(APPENDS_BYTES_MAX >= wire::APPEND_BYTES_MAX);
@@ -81,6 +87,8 @@ where
                 session.append(first, &self.unanswered)?;
             }
 
+            // Reading pauses while a new session waits for the old one, while the session is full,
+            // and while its pending appends would fill the log.
             let reads = next.is_none()
                 && session.has_capacity()
                 && (session.pending.is_empty()

@@ -1,4 +1,7 @@
 //! Answers the calls of a peer: votes, leadership transfers and peer requests.
+//!
+//! A *call* is a numbered request with one answer (`peer/control.rs`). Raft answers votes and
+//! transfers. A *peer request* comes from another part of the node, and goes to the `PeerHandler`.
 
 use std::io;
 
@@ -41,31 +44,31 @@ where
 
         loop {
             select! {
-                           frame = connection.frame_if(answering.len() < CALLS_MAX) => {
-                               let frame = frame?;
-                               match frame.kind {
-                                   FrameKind::Ask => {
-                                       let (number, request) = wire::read_numbered(frame.body)?;
-                                       let handler = &self.environment.handler;
-                                       if let Some(reply) = handler.answer_later(&request) {
-                                           let answer = async move { Answer::Reply(number, reply.await) };
-                                           answering.push(Box::pin(answer) as BoxFuture<'_, Answer>);
-                                       } else {
-                                           let caller = Caller { cluster: connection.cluster, node: peer };
-            let reply = handler.answer_peer_request(caller, request);
-                                           put_reply(connection, number, &reply)?;
-                                       }
-                                   }
-                                   FrameKind::Ping => {}
-                                   _ => {
-                                       let local = self.local_raft_state().await?;
-                                       answering.push(self.answer(peer, &local, frame)?);
-                                   }
-                               }
-                           }
-                           Some(answer) = answering.next() => answer.put(connection)?,
-                           () = keep_alive.due() => keep_alive.ping(connection)?,
-                       }
+                frame = connection.frame_if(answering.len() < CALLS_MAX) => {
+                    let frame = frame?;
+                    match frame.kind {
+                        FrameKind::Ask => {
+                            let (number, request) = wire::read_numbered(frame.body)?;
+                            let handler = &self.environment.handler;
+                            if let Some(reply) = handler.answer_later(&request) {
+                                let answer = async move { Answer::Reply(number, reply.await) };
+                                answering.push(Box::pin(answer) as BoxFuture<'_, Answer>);
+                            } else {
+                                let caller = Caller { cluster: connection.cluster, node: peer };
+                                let reply = handler.answer_peer_request(caller, request);
+                                put_reply(connection, number, &reply)?;
+                            }
+                        }
+                        FrameKind::Ping => {}
+                        _ => {
+                            let local = self.local_raft_state().await?;
+                            answering.push(self.answer(peer, &local, frame)?);
+                        }
+                    }
+                }
+                Some(answer) = answering.next() => answer.put(connection)?,
+                () = keep_alive.due() => keep_alive.ping(connection)?,
+            }
         }
     }
 
@@ -82,10 +85,11 @@ where
                 let (number, request) = wire::read_vote(&frame.body, local.vote)?;
                 local.check_vote(peer, &request.vote)?;
 
-                // A node without a vote and entries may have lost them. It helps only to begin a
-                // cluster.
+                // A node without a vote and entries may have lost them. So it votes only for a
+                // candidate with no entry after index 0, as when a cluster begins.
                 let is_empty =
                     local.vote.leader_id.term == 0 && self.environment.handler.last_index() == 0;
+                // The answer names no last entry, and does not grant the vote.
                 let refusal = VoteResponse::new(local.vote, None, false);
                 Box::pin(async move {
                     let candidate_has_log = request.last_log_id.is_some_and(|last| last.index > 0);
