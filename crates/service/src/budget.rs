@@ -6,6 +6,17 @@
 //! [`Headroom`](tollkeeper_engine::state::headroom::Headroom) keeps. Two things lower it while the
 //! node runs: a member of the cluster that has less, and memory that the process holds although
 //! nothing counts it, such as what an allocator cannot give back.
+//!
+//! The *state* is all that requests and operators create. A limit's *reserve* is the capacity for
+//! counters that no other limit can take (`headroom.rs`).
+//!
+//! - A *local* answer is one that this node gives when no exact decision is possible. It counts in
+//!   *private* counters, which no other node knows (`check/local.rs`).
+//! - An *identity* maps a value, such as an API key, to an account. An *override* changes a limit
+//!   for some keys or all. Both are *records*.
+//! - The *store* has the keys of Redis clients, apart from the table of counters (`engine::store`).
+//!
+//! In the doc of an error, `Caller:` or `Operator:` says who must act on it.
 
 pub(super) mod connections;
 
@@ -36,6 +47,9 @@ const THREAD_BYTES: u64 = 300_000;
 /// What Raft takes before it has done anything: nearly all of it is tables for openraft's
 /// histograms.
 const RAFT_BYTES: u64 = 28_000_000;
+
+/// From this part of the state's capacity on, the process's memory is measured often.
+const WATCH_PERCENT: u64 = 50;
 
 /// The least that must be left for the state.
 pub const STATE_BYTES_MIN: u64 = 2_000_000;
@@ -74,6 +88,7 @@ impl Plan {
         let connections = total / 8;
         let buffers = part(24, 1024);
 
+        // `buffers` counts twice: once for clients, and once for the admin port.
         let left = total.saturating_sub(fixed + connections + 2 * buffers);
         // A replica's state counts twice, and that covers its snapshots.
         let state = if is_cluster { left } else { left - left / (SNAPSHOT_DIVISOR + 1) };
@@ -177,6 +192,7 @@ impl Service {
             self.state.budget().count_as_replica(plan.state);
         }
 
+        // If a budget was set before, its plan stays.
         let _ = self.memory.own.set(OwnBudget { plan, source, client_pool, admin_pool });
         self.settle_budget(&lock(&self.memory.known));
     }
@@ -190,6 +206,7 @@ impl Service {
         self.state.budget().set_records(self.record_bytes());
 
         let table = self.state.table();
+        // The old values of counters that have changed while a snapshot is written.
         let before_images = table.before_images_held();
         let connections = client_pool.bytes() + admin_pool.bytes();
         let counted = plan.fixed + connections + before_images + self.state.headroom(&table).used();
@@ -199,7 +216,7 @@ impl Service {
         self.settle_budget(&known);
 
         let headroom = self.state.headroom(&table);
-        headroom.used() >= headroom.unreserved(50)
+        headroom.used() >= headroom.unreserved(WATCH_PERCENT)
     }
 
     /// Whether the process holds memory that nothing counts, so that the state gets less.
@@ -219,7 +236,8 @@ impl Service {
             if let Some(Answer::Budget(budget)) = answer {
                 known.members.insert(node, budget);
             } else if let Some(silent) = known.members.get_mut(&node) {
-                // Otherwise a flood would count for as long as that member is down.
+                // Forget the size of a silent member's table. Otherwise a past flood of keys would
+                // count for as long as that member is down.
                 silent.held = [0; _];
             }
         }

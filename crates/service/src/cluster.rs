@@ -6,6 +6,16 @@
 //! | [`Peers`] | queries about this node and the others | answers that there are no others |
 //! | [`Consensus`] | the log, which decides requests | absent, see `check/way.rs` |
 //! | [`ClusterControl`] | the commands of operators | absent: [`ClusterError::Alone`] |
+//!
+//! A *voter* is a member that counts for a majority. A *learner* only receives the log.
+//!
+//! - A *group* is a list of commands that go to the cluster's log together (`check/consensus.rs`).
+//! - A *holder* is a node that may allow checks *from memory*, within its *share* of a quota. It
+//!   tells the log later, in a *flush* (`engine::memory`).
+//! - A *local* answer is one that this node gives when no exact decision is possible. It counts in
+//!   *private* counters, which no other node knows (`check/local.rs`).
+//!
+//! In the doc of an error, `Caller:` or `Operator:` says who must act on it.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;

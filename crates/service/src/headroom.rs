@@ -3,6 +3,14 @@
 //! Callers can make up keys, so any limit may be flooded. Each limit therefore has a maximum, and a
 //! reserve that no other limit can take. `check/request/no_capacity.rs` says what becomes of a
 //! request that finds no capacity.
+//!
+//! With `--max-keys 1000`, a limit may have 800 counters, and 200 are reserves. With three APIs,
+//! each gets 50, and so do the inline limits. An API with two limits gives each a reserve of 25.
+//!
+//! - An *inline* limit is one that a client defines in its request, outside the policy.
+//! - A *total* is a customer's usage in one window, for billing. Only *kept* limits, those with
+//!   `keep`, have totals (`engine::totals`).
+//! - A *series* stands for one limit in totals and balances.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -42,9 +50,9 @@ pub(crate) fn cap_inline(table: &Table) {
 pub(crate) fn cap_limits(state: &State, policy: &Policy) {
     let table = state.table();
     let keys_max = table.usage().keys_max;
-    let share = default_limit_keys_max(keys_max);
+    let default_keys_max = default_limit_keys_max(keys_max);
     for limit in policy.limits() {
-        table.set_limit_cap(limit.id, limit.keys_max.unwrap_or(share));
+        table.set_limit_cap(limit.id, limit.keys_max.unwrap_or(default_keys_max));
     }
 
     let counting =
@@ -53,7 +61,7 @@ pub(crate) fn cap_limits(state: &State, policy: &Policy) {
     for limit in counting() {
         *limits_per_api.entry(&limit.api).or_default() += 1;
     }
-    let api_reserve = (keys_max - share) / (limits_per_api.len() as u64 + 1);
+    let api_reserve = (keys_max - default_keys_max) / (limits_per_api.len() as u64 + 1);
     let reserve = |limit: &LimitInfo| {
         (
             limit.id,
@@ -239,8 +247,8 @@ impl Service {
                 String::new()
             };
             let text = format!(
-                "the limit `{api}.{name}{dot}{window}` is full with {keys} counters{reserve}, so its \
-                 `when_unavailable` answers for new keys: find out who makes up keys, \
+                "the limit `{api}.{name}{dot}{window}` is full with {keys} counters{reserve}, so \
+                 its `when_unavailable` answers for new keys: find out who makes up keys, \
                  or raise {setting}"
             );
             alarms.push((*id, text));

@@ -11,6 +11,9 @@
 //! Each of them imports only those below it. Beside them stands what they share: the policy in
 //! force (`loaded_policy.rs`), the cluster (`cluster.rs`), the [`budget`] of memory, the capacity
 //! of each limit in the table (`headroom.rs`), and the state for Redis clients (`redis_state.rs`).
+//!
+//! The doc of an error may begin with who must act on it: `Caller:`, `Operator:`, or `Us:` for the
+//! developers.
 
 #![cfg_attr(not(test), warn(clippy::disallowed_names, clippy::too_many_lines))]
 // Fuzz builds include the helpers of unit tests, but use only some of them.
@@ -228,7 +231,8 @@ impl Service {
     }
 }
 
-/// Locks a mutex, also if a thread has panicked with it.
+/// Locks a mutex, also if a thread has panicked with it. In a release build a panic ends the
+/// process, so no poisoned lock is met there.
 pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

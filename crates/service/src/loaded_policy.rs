@@ -1,5 +1,11 @@
 //! The policy in force, together with what operators have changed: overrides, identities and
 //! principals.
+//!
+//! - An *identity* maps a value, such as an API key, to an account. An *override* changes a limit
+//!   for some keys or all. Both are *records*.
+//! - A *principal* is a client that is known by name, with its rights.
+//! - A *handle* is the compiled policy of one API or class. Its *slots* are the attributes that it
+//!   reads.
 
 use std::sync::Arc;
 

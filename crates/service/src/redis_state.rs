@@ -1,6 +1,10 @@
 //! What the service knows about limiters that were written for Redis: how busy each
 //! project is, and where their clients find the nodes. Their counters are in
 //! [`tollkeeper_engine::store`].
+//!
+//! A *project* is one rate-limiting library for Redis.
+//!
+//! The *store* has the keys of Redis clients, apart from the table of counters (`engine::store`).
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};

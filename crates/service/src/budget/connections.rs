@@ -81,6 +81,7 @@ impl Connections {
             Protocol::Envoy => 48,
         };
         let bytes_each = (kibibytes << 10) + if has_tls { TLS_BYTES } else { 0 };
+        // Only the first call counts.
         let _ = self.memory.set((Arc::clone(pool), bytes_each));
     }
 
@@ -108,14 +109,16 @@ impl Connections {
         }
     }
 
-    /// Changes what a connection has borrowed. Returns whether it may keep that, for a buffer of
-    /// `buffer` bytes. It may if it is the only one that borrows.
+    /// Changes what a connection has borrowed, `from` one number of bytes `to` another. Returns
+    /// whether it may keep that, for a buffer of `buffer` bytes. It always may if it is the only
+    /// one that borrows. The change is counted even if the result is false.
     pub fn borrow(&self, from: u64, to: u64, buffer: u64) -> bool {
         let Some((pool, _)) = self.memory.get() else { return true };
-        let others = pool.borrowed.fetch_add(to.wrapping_sub(from), Ordering::Relaxed) - from;
+        let borrowed_by_others =
+            pool.borrowed.fetch_add(to.wrapping_sub(from), Ordering::Relaxed) - from;
         let max =
             if buffer > SHORT_BYTES_MAX { pool.borrowed_max / 4 * 3 } else { pool.borrowed_max };
-        to <= from || others == 0 || others + to <= max
+        to <= from || borrowed_by_others == 0 || borrowed_by_others + to <= max
     }
 
     /// Whether half of what there is to borrow is gone.

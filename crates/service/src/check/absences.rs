@@ -3,6 +3,13 @@
 //! A node that is out of contact may answer by itself, and only its own disk knows. So the leader
 //! notes in the log that it is away. The node takes that back once it has returned and paid. If it
 //! is removed before, all totals get a gap for the time of its absence.
+//!
+//! A node *owes* the log the units that it has allowed without it, and *pays* by sending them
+//! (`debts.rs`).
+//!
+//! - A *total* is a customer's usage in one window, for billing. Only *kept* limits, those with
+//!   `keep`, have totals (`engine::totals`).
+//! - A *gap* marks a span of time for which a total may be wrong.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +20,7 @@ use crate::{Service, lock};
 use super::debts::is_well;
 
 /// How long a node may have been out of contact before the others miss it, in seconds.
-const NOTICED_WITHIN: u32 = 10;
+const NOTICED_WITHIN_SECS: u32 = 10;
 
 impl Service {
     /// Looks which members are away. Call it about once a second.
@@ -40,7 +47,7 @@ impl Service {
         // The rest is the leader's task: nodes that have gone away, and then those that were
         // removed.
         for (node, since) in missed.into_iter().filter(|(node, _)| !away.contains_key(node)) {
-            self.note(Note::Away(node, Some(since.saturating_sub(NOTICED_WITHIN))));
+            self.note(Note::Away(node, Some(since.saturating_sub(NOTICED_WITHIN_SECS))));
         }
         for (node, since) in away.into_iter().filter(|(node, _)| !presence.contains_key(node)) {
             let gap = Gap { cause: Cause::NodeLost, span: Span { from: since.min(now), to: now } };
@@ -53,8 +60,8 @@ impl Service {
         }
     }
 
-    /// The nodes that were absent at the last look and have not returned, each with when that
-    /// began.
+    /// The nodes that were absent at the last look and have not returned, each with the second of
+    /// calendar time at which it was first missed.
     fn missed_twice(&self, presence: &BTreeMap<u64, bool>, now: u32) -> BTreeMap<u64, u32> {
         let mut absent_since = lock(&self.check.absent_since);
         let mut missed = core::mem::take(&mut *absent_since);

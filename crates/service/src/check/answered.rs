@@ -15,7 +15,18 @@
 //!
 //! A permit or a reservation that the log gave is always ended, because nobody was told of it.
 //!
-//! A *gap* marks a span of time for which a total may be wrong. A limit is *kept* if it has totals.
+//! A *gap* marks a span of time for which a total may be wrong.
+//!
+//! - A *total* is a customer's usage in one window, for billing. Only *kept* limits, those with
+//!   `keep`, have totals (`engine::totals`).
+//! - A *local* answer is one that this node gives when no exact decision is possible. It counts in
+//!   *private* counters, which no other node knows (`check/local.rs`).
+//! - A *chain* is a list of limits, its *links*, that pay in place of each other. A *split* chain
+//!   divides one cost among them (`engine/chain.rs`).
+//! - An *amendment* changes counters without a decision: a *report* adds the cost of an answered
+//!   request, an *adjustment* adds or refunds units, and a reset sets them.
+//! - A charge that is a *debt* brings the cost of an earlier request, and counts even in a denial.
+//! - A *permit* is the units that a request occupies in a concurrency limit, until their release.
 
 use tollkeeper_engine::chain::are_linked;
 use tollkeeper_engine::charge::{Amend, Charge, ChargeOn, Effect};
@@ -130,6 +141,7 @@ impl Given<'_> {
             && paying.any(|(other, _)| are_linked(other, charge) && rank(other) > rank(charge))
     }
 
+    /// When the log charged the request, in seconds of calendar time.
     fn second(&self) -> u32 {
         seconds_of(self.now.calendar())
     }
@@ -200,13 +212,13 @@ impl Answered {
         };
 
         if !is_served {
-            // Such a limit keeps the quota of a denial, and no refund leaves that and takes the
-            // total.
+            // A limit that is charged `Always` uses quota for a denial too. No refund can leave
+            // that quota used and still take the units out of the total.
             let is_counted =
                 charge.on == ChargeOn::Always && (may_be_charged || self.is_admitted(charge));
             let is_lost = match logged {
                 Logged::Unknown => true,
-                // Nobody knows whether the first try has fitted such a limit.
+                // Nobody knows whether the first try has fitted a limit in shadow mode.
                 Logged::Repeated => charge.effect == Effect::Shadow,
                 _ => false,
             };
@@ -272,7 +284,8 @@ impl Answered {
         }
     }
 
-    /// What any try that the log has allowed was charged, if the link has paid.
+    /// The refundable charges of enforced limits. Any try that the log has allowed has paid them,
+    /// except for links of a chain that were not needed.
     fn sure_refunds(&self) -> Vec<Charge> {
         let is_sure = |charge: &Charge| is_refundable(charge) && charge.effect == Effect::Enforce;
         self.charges.iter().copied().filter(is_sure).collect()

@@ -3,6 +3,10 @@
 //! They add requests to a [`Batch`], await [`Batch::decide`], and read the outcomes. The binary
 //! frontend polls its connections itself, so it does without a batch, and uses [`Requests`],
 //! [`Decider`] and [`Round`] directly.
+//!
+//! - An *item* is one thing that a client asks for, such as a check (`check/request.rs`).
+//! - A *handle* is the compiled policy of one API or class. Its *slots* are the attributes that it
+//!   reads.
 
 use std::future::poll_fn;
 use std::net::IpAddr;
@@ -241,7 +245,8 @@ fn begin<F: FnMut() -> Now>(
         && matches!(decider.cells.protocol(), Protocol::Http | Protocol::Resp)
         && (0..requests.len()).any(|index| requests.has_fallback(index))
     {
-        // The answer comes after three quarters of the time until this deadline, which is `within`.
+        // The answer comes after three quarters of the time until the deadline. So a deadline at
+        // four thirds of `within` brings the answer after `within`.
         requests.answer_before(round.began_at.after(Nanos::new(within.get() / 3 * 4)));
     }
 

@@ -6,6 +6,17 @@
 //! node then resolves the requests again, from the values that they kept, and submits a new group.
 //!
 //! If a caller is about to give up, the node answers without the log, see `corrections.rs`.
+//!
+//! A group that changes totals is *followed*: this node awaits its outcome even after the callers
+//! have their answers.
+//!
+//! - An *item* is one thing that a client asks for, such as a check (`check/request.rs`).
+//! - A *holder* is a node that may allow checks *from memory*, within its *share* of a quota. It
+//!   tells the log later, in a *flush* (`engine::memory`).
+//! - A *total* is a customer's usage in one window, for billing. Only *kept* limits, those with
+//!   `keep`, have totals (`engine::totals`).
+//! - A *note* tells the totals something other than a charge, such as a customer's name.
+//! - A *permit* is the units that a request occupies in a concurrency limit, until their release.
 
 use core::pin::Pin;
 use core::task::{Context, Poll};
@@ -152,7 +163,7 @@ impl PendingRequests {
         for index in 0..requests.len() {
             let ItemStage::Submitted(number) = requests.items[index].progress else { continue };
             requests.items[index].progress = ItemStage::Rejected(problem);
-            // The next try finds what this one gets.
+            // The client will retry with the same id, and so learns this try's outcome.
             if requests.id(index).is_some() && !requests.is_last_attempt(index) {
                 continue;
             }
@@ -208,11 +219,16 @@ impl Future for PendingRequests {
                 if is_stale && this.requests.has_memory_answers {
                     this.requests.reject_submitted(&this.loaded);
                 }
-                let from = this.requests.outcomes.list.len();
+                let first_outcome = this.requests.outcomes.list.len();
                 this.requests.record_performed(performed);
-                let new_outcomes = &this.requests.outcomes.list[from..];
+                let new_outcomes = &this.requests.outcomes.list[first_outcome..];
                 if new_outcomes.iter().any(|outcome| lacks_capacity(outcome).is_some()) {
-                    go_on_without_capacity(&this.service, &this.loaded, &mut this.requests, from);
+                    go_on_without_capacity(
+                        &this.service,
+                        &this.loaded,
+                        &mut this.requests,
+                        first_outcome,
+                    );
                 }
                 if !this.requests.has_more {
                     break;
@@ -257,14 +273,14 @@ fn go_on_without_capacity(
     service: &Service,
     loaded: &LoadedPolicy,
     requests: &mut Requests,
-    from: usize,
+    first_outcome: usize,
 ) {
     let table = service.state.table();
     let now = service.now();
     let view = ServiceView { loaded, pinned: &table.pin() };
     for index in 0..requests.len() {
         if let ItemStage::Performed(outcome) = requests.items[index].progress
-            && outcome >= from
+            && outcome >= first_outcome
             && let Some(full) = lacks_capacity(&requests.outcomes.list[outcome])
             && requests.go_on_without_capacity(index, full, view, now, service)
         {

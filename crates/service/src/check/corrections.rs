@@ -1,5 +1,11 @@
 //! Reconciles the log with each answer that this node gave without it: at once, or when the
 //! request's outcome comes. `answered.rs` has the rules.
+//!
+//! - An *item* is one thing that a client asks for, such as a check (`check/request.rs`).
+//! - A *group* is a list of commands that go to the cluster's log together (`check/consensus.rs`).
+//! - A *total* is a customer's usage in one window, for billing. Only *kept* limits, those with
+//!   `keep`, have totals (`engine::totals`).
+//! - A *gap* marks a span of time for which a total may be wrong.
 
 use std::sync::Arc;
 
@@ -25,7 +31,7 @@ pub(super) struct Overtaken {
 }
 
 impl Overtaken {
-    /// `asked` is the second in which the requests were sent to the log.
+    /// `asked` is the second of calendar time in which the requests were sent to the log.
     pub(super) fn new(
         service: Arc<Service>,
         mut requests: Vec<(usize, Answered)>,

@@ -1,5 +1,13 @@
 //! Pays what this node owes the log, and hands the rest to its next run. Its *debts* are the
 //! corrections and notes that follow from answers which it gave without the log.
+//!
+//! A *payment* here is one group of debts on its way to the log, and has nothing to do with prepaid
+//! credits. A *run* lasts from a start of the process to its end.
+//!
+//! - A *group* is a list of commands that go to the cluster's log together (`check/consensus.rs`).
+//! - A *total* is a customer's usage in one window, for billing. Only *kept* limits, those with
+//!   `keep`, have totals (`engine::totals`).
+//! - A *note* tells the totals something other than a charge, such as a customer's name.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -66,6 +74,7 @@ impl Service {
             if is_idle(&service.check.local.lock()) {
                 let wake = Arc::clone(&service.check.local.wake);
                 drop(service);
+                // After a wake-up and after a timeout alike, the loop looks again.
                 let _ = timeout(IDLE, wake.notified()).await;
             } else if !service.pay(log).await {
                 sleep(RETRY_AFTER).await;
@@ -73,7 +82,8 @@ impl Service {
         }
     }
 
-    /// Sends one group of corrections. Returns whether it was full, and the log has performed it.
+    /// Sends one group of corrections. Returns true if the next may follow without a pause: this
+    /// group was full, and the log has performed it.
     async fn pay(&self, log: &dyn Consensus) -> bool {
         let Some(payment) = self.next_payment(log) else { return false };
         let is_full = payment.is_full();

@@ -3,6 +3,20 @@
 //! It performs the items that take this node's own table: all of them on a single node, and in a
 //! cluster peeks and those that a rule answers. `way.rs` has the other ways. Their outcomes are
 //! only counted here.
+//!
+//! - An *item* is one thing that a client asks for, such as a check (`check/request.rs`).
+//! - A *charge* is the cost of a request on one counter, with its quota (`engine/charge.rs`).
+//! - A *handle* is the compiled policy of one API or class. Its *slots* are the attributes that it
+//!   reads.
+//! - A *reading* is the state of one counter after a decision. The *binding* limit is the one that
+//!   the answer describes (`engine/decision.rs`).
+//! - A *denial* is a decision that a request may not pass. A *refusal* is no decision: the engine
+//!   could not perform the request.
+//! - A *local* answer is one that this node gives when no exact decision is possible. It counts in
+//!   *private* counters, which no other node knows (`check/local.rs`).
+//! - An *amendment* changes counters without a decision: a *report* adds the cost of an answered
+//!   request, an *adjustment* adds or refunds units, and a reset sets them.
+//! - An *inline* limit is one that a client defines in its request, outside the policy.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -308,7 +322,8 @@ impl Decider {
         let service = &*self.service;
         let loaded = view.loaded;
 
-        // In a cluster, applying the log and `PendingRequests` have done this.
+        // In a cluster, applying the log has noted the refusal, and `PendingRequests` has tried the
+        // item without the full limit.
         if let Problem::Refused(refusal @ Refusal::TableFull { limit, .. }) = problem
             && !service.is_in_cluster()
         {
@@ -403,7 +418,7 @@ impl Decider {
                 if charges.len() != 1 || readings.len() != 1 {
                     return;
                 }
-                // Such handles log no attributes, so the request itself is not needed.
+                // The handle of a `CheckOne` logs no attributes, so an empty request will do.
                 let with_request =
                     &|_, take: &mut dyn FnMut(&Request<'_>)| take(&Request::default());
                 self.cells.check(handle.api_number(), label_of(item, decision.verdict));
@@ -475,7 +490,7 @@ impl Decider {
         };
         for charge in charges {
             self.cells.limit(charge.limit.0).units.add(charge.cost);
-            // A local answer has done this already, and so has a cluster's log.
+            // A local answer resets the private counter itself, and so does a cluster's log.
             if charge.on == ChargeOn::Clear
                 && requests.items[index].local.is_none()
                 && !self.service.is_in_cluster()

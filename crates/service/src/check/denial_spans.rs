@@ -1,4 +1,7 @@
 //! Counts denials for the history of who was denied when.
+//!
+//! `observe/denial_spans` keeps that history. This file gives each denial its cause, and a *name*:
+//! the attributes of the request that may be logged.
 
 use tollkeeper_engine::key::Key;
 use tollkeeper_engine::time::Now;
@@ -10,6 +13,9 @@ use crate::observe::denial_log::Cause;
 use crate::observe::denial_spans::Hit;
 
 use super::decide::{Decider, Denied};
+
+/// Stands for the key of a denial that is counted by its name alone.
+const NO_KEY: u64 = 0;
 
 /// Passes a request to a function.
 type WithOneRequest<'a> = &'a dyn Fn(&mut dyn FnMut(&Request<'_>));
@@ -75,7 +81,7 @@ impl Decider {
         loaded: &LoadedPolicy,
         now: Now,
     ) {
-        self.denial_spans.note_name(hit(cause, 0, loaded, now), &mut |name| {
+        self.denial_spans.note_name(hit(cause, NO_KEY, loaded, now), &mut |name| {
             if handle.logged().next().is_some() {
                 with_request(&mut |request| {
                     handle.write_request_name(request, &loaded.context(now), name)

@@ -1,9 +1,17 @@
 //! Checks that a node without a cluster decides straight on its table, without storing their
 //! requests. They skip [`Requests`](crate::Requests), which takes more time than the decision.
 //!
-//! Such a check is charged, has no id and no deadline, and its answer shows only the decision.
+//! A direct check is charged, has no id or deadline, and its answer shows only the decision.
 //! Whatever else happens to it (a rule answers, a value is missing, memory is tight) charges
 //! nothing here, and the caller takes the general way.
+//!
+//! The *general way* stores the request, and decides it in `decide.rs`.
+//!
+//! - A *charge* is the cost of a request on one counter, with its quota (`engine/charge.rs`).
+//! - A *handle* is the compiled policy of one API or class. Its *slots* are the attributes that it
+//!   reads.
+//! - A *reading* is the state of one counter after a decision. The *binding* limit is the one that
+//!   the answer describes (`engine/decision.rs`).
 
 use core::slice::from_ref;
 

@@ -1,5 +1,11 @@
 //! How the threads of a single node keep to the budget of memory, without a look at it for each
 //! check. In a cluster the leader does that.
+//!
+//! A *look* measures the free memory. While there is plenty, the gate is *open*, and charges pass
+//! untested. Once memory is *tight*, each command is tested, and refused if it does not fit.
+//!
+//! - A *charge* is the cost of a request on one counter, with its quota (`engine/charge.rs`).
+//! - The *allowance* says how much memory totals and request ids may take (`engine::allowance`).
 
 use tollkeeper_engine::allowance::Allowance;
 use tollkeeper_engine::command::Command;
@@ -40,6 +46,7 @@ impl Gate {
         true
     }
 
+    /// Measures the free memory. Returns whether the gate is open.
     #[cold]
     fn look(&mut self, state: &State, pinned: &Pinned<'_>) -> bool {
         let headroom = state.headroom(pinned.table());

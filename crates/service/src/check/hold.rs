@@ -2,6 +2,13 @@
 //!
 //! A gateway that gives up on an answer may let the request pass. So a check is delayed only for as
 //! long as its gateway is known to wait, and otherwise it is denied.
+//!
+//! Each held answer takes one of a limited number of *slots* (`hold_slots.rs`).
+//!
+//! - A limit with a `delay` lets a request wait instead of denying it. The request's *turn* is when
+//!   it may go on (`engine::turn`).
+//! - An *item* is one thing that a client asks for, such as a check (`check/request.rs`).
+//! - A *permit* is the units that a request occupies in a concurrency limit, until their release.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -110,7 +117,7 @@ impl Batch {
         let longest = longest.or(service.check.http_hold_max.get().copied()).unwrap_or_default();
         let may_hold = longest != Nanos::ZERO && !service.is_draining();
         let slot = if may_hold { self.take_slot(&service) } else { None };
-        let is_full = may_hold && slot.is_none();
+        let lacks_slot = may_hold && slot.is_none();
         if slot.is_some() {
             for index in 0..self.len() {
                 self.set_max_delay(index, longest);
@@ -127,9 +134,9 @@ impl Batch {
             let limit = decision.binding.and_then(|at| limits.get(at)).zip(self.handle(index));
             let limit = limit.and_then(|(at, handle)| handle.limits().get(usize::from(*at)));
             if let Some(limit) = limit.filter(|_| decision.verdict == Verdict::Deny)
-                && limit.delay.is_some_and(|delay| delay > longest || is_full)
+                && limit.delay.is_some_and(|delay| delay > longest || lacks_slot)
             {
-                let advice = || hold_advice(&limit.name, is_full);
+                let advice = || hold_advice(&limit.name, lacks_slot);
                 service.denials().advise(AdviceTopic::Hold, decision.now.time, advice);
             }
         }
@@ -156,8 +163,8 @@ impl Batch {
 }
 
 /// Tells operators why a limit with a `delay` has denied a request.
-fn hold_advice(limit: &str, is_full: bool) -> String {
-    let reason = if is_full {
+fn hold_advice(limit: &str, lacks_slot: bool) -> String {
+    let reason = if lacks_slot {
         "the node holds as many answers as it may for this key or its API"
     } else {
         "the gateway is not known to wait that long: raise --http-hold, or Envoy's timeout"

@@ -4,6 +4,9 @@
 //! all but the unused reserves of the others. A key gets another slot only while it has fewer than
 //! its API could still take. So one key gets at most half, the next one half of the rest, and so
 //! on.
+//!
+//! An answer is *held* while its request waits out a `delay` (`hold.rs`). With 512 slots and two
+//! APIs, each has a reserve of 128. One API can take 384: its first key 192, and its second 96.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -2,6 +2,19 @@
 //! or has this node decide. [`engine::local`](tollkeeper_engine::local) has the arithmetic and the
 //! bound, and `corrections.rs` makes the log agree afterwards. Until then, the units that the node
 //! has admitted are in *private counters*, which no other node knows.
+//!
+//! A decision is *exact* if the table has made it, in a cluster by the rules of the log. An
+//! *admission* is the units that one local answer has put into private counters. To *settle* it is
+//! to say whether the log has them, is owed them, or will never get them.
+//!
+//! - An *item* is one thing that a client asks for, such as a check (`check/request.rs`).
+//! - An *amendment* changes counters without a decision: a *report* adds the cost of an answered
+//!   request, an *adjustment* adds or refunds units, and a reset sets them.
+//! - A *holder* is a node that may allow checks *from memory*, within its *share* of a quota. It
+//!   tells the log later, in a *flush* (`engine::memory`).
+//! - A *chain* is a list of limits, its *links*, that pay in place of each other. A *split* chain
+//!   divides one cost among them (`engine/chain.rs`).
+//! - A *payment* is a charge of a split chain or of a prepaid balance (`engine::payment`).
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
@@ -40,7 +53,7 @@ pub(super) struct LocalPart {
     resets: Mutex<Receiver<Charge>>,
     /// The latest time that a single node has used for private counters. Relaxed: the lock orders
     /// its uses.
-    latest: AtomicU64,
+    latest_nanos: AtomicU64,
     /// Wakes the task that sends corrections.
     pub(super) wake: Arc<Notify>,
     /// Wakes whoever notes debts on the disk.
@@ -57,7 +70,7 @@ impl LocalPart {
             local,
             reset,
             resets: Mutex::new(resets),
-            latest: AtomicU64::new(0),
+            latest_nanos: AtomicU64::new(0),
             wake: Arc::default(),
             in_debt: Notify::new(),
             answer_within: OnceLock::new(),
@@ -100,7 +113,7 @@ impl Service {
     /// Gives local answers this much memory, before the ports open.
     pub fn set_private_bytes(&self, bytes_max: u64) {
         *self.check.local.lock() = Local::new(bytes_max);
-        self.check.local.latest.store(0, Ordering::Relaxed);
+        self.check.local.latest_nanos.store(0, Ordering::Relaxed);
     }
 
     /// What this node has answered by itself.
@@ -131,7 +144,7 @@ impl Service {
             self.uptime().get()
         } else {
             let nanos = now.time.as_nanos();
-            self.check.local.latest.fetch_max(nanos, Ordering::Relaxed).max(nanos)
+            self.check.local.latest_nanos.fetch_max(nanos, Ordering::Relaxed).max(nanos)
         };
         Now { time: Timestamp::from_nanos(nanos), ..now }
     }
@@ -161,9 +174,10 @@ impl Service {
             }
         }
 
-        let is_wrong = matches!(fallback, Fallback::Fail(problem) if problem.is_caller_error());
+        let is_caller_error =
+            matches!(fallback, Fallback::Fail(problem) if problem.is_caller_error());
         let is_reconciled = core::mem::replace(&mut requests.items[index].is_reconciled, true);
-        if is_wrong || !requests.is_charged(index) || (is_reconciled && local.is_none()) {
+        if is_caller_error || !requests.is_charged(index) || (is_reconciled && local.is_none()) {
             return (fallback, None);
         }
 
@@ -227,13 +241,14 @@ impl Service {
             return if counts { Fallback::Local } else { Fallback::Fail(problem) };
         }
 
-        // A node cannot count a reservation by itself, so such a payment would be served for
-        // nothing.
+        // A payment that this node cannot count would be served for nothing. That holds for a
+        // reservation, and for an item that the node has already tried to decide.
         let is_unpayable = |charge: &Charge| {
             charge.is_payment()
                 && (item.step.is_some() || !may_decide)
                 && requests.when_unavailable(loaded, index, charge) == WhenUnavailable::Local
         };
+        // The strictest setting among the item's limits wins.
         match settings.max() {
             Some(WhenUnavailable::Deny) => Fallback::Fail(problem),
             _ if charges.iter().any(is_unpayable) => Fallback::Fail(problem),
@@ -284,11 +299,11 @@ impl Service {
         let mut readings = Vec::new();
         let (mut decision, mut admission) = local.decide(&parts, counting, time, &mut readings);
 
-        let is_chosen_again =
+        let repeats_chosen_id =
             is_repeated && !is_reservation && matches!(id, Some(RequestId::Text(_)));
         if is_repeated {
             decision = Decision::allowed_again(now, &mut readings);
-            if is_chosen_again {
+            if repeats_chosen_id {
                 // Another node may have denied the first try, and be about to refund it.
                 let paying = paying_charges(charges, &readings, is_report);
                 admission = Admission::uncounted(paying, charges, time.now);
@@ -303,7 +318,7 @@ impl Service {
             local.count_answer(verdict);
         }
 
-        let outcome = if is_chosen_again {
+        let outcome = if repeats_chosen_id {
             Some(Outcome::Repeated(decision))
         } else if is_report {
             is_final.then_some(Outcome::Amended(parts.len()))

@@ -1,4 +1,7 @@
 //! Why a request got no decision: an error code of the protocol, and a text for people.
+//!
+//! A *denial* is a decision that a request may not pass. A *refusal* is no decision: the engine
+//! could not perform the request.
 
 use tollkeeper_engine::decision::Refusal;
 use tollkeeper_engine::group::Undecided;
@@ -26,7 +29,8 @@ pub enum Problem {
     DeniedInEmergency,
     /// Caller: a refund is meant for the totals of a limit that is off.
     #[error(
-        "the limit is off for this key, so this call has refunded nothing: send it again once the limit is on, with the same request id if it has one"
+        "the limit is off for this key, so this call has refunded nothing: send it again once \
+         the limit is on, with the same request id if it has one"
     )]
     LimitOff,
     /// The node stops while it holds the answer. The request keeps its turn in its buckets.

@@ -1,4 +1,8 @@
 //! Counts the calls of Redis clients.
+//!
+//! A *project* is a rate-limiting library for Redis. A *note* is one piece of the store's answer.
+//!
+//! The *store* has the keys of Redis clients, apart from the table of counters (`engine::store`).
 
 use std::sync::atomic::Ordering;
 

@@ -1,5 +1,11 @@
 //! Gets the answers to requests for the store of Redis clients: from this node's evaluator, or
 //! through the cluster's log.
+//!
+//! A *unit* is a piece of a request that gets one reply, and the *evaluator* runs it. The answer is
+//! a list of *notes*: replies, and facts for metrics and logs. A *clear* deletes all keys, or all
+//! with one prefix, and their memory is freed in steps afterwards.
+//!
+//! The *store* has the keys of Redis clients, apart from the table of counters (`engine::store`).
 
 use std::sync::Arc;
 use std::task::Poll;
@@ -137,6 +143,7 @@ impl Service {
         slow::start(move || {
             let clear = service.evaluate(&mut moved, &|| service.now(), Effort::Full);
             drop(turn);
+            // Sending fails only if the caller no longer waits.
             let _ = sender.send(clear.map(|clear| (clear, moved.answer)));
         });
 

@@ -6,6 +6,22 @@
 //!
 //! An item keeps the values that it was asked with. So the frontend parses bytes once, and if the
 //! policy changes while the item waits for the cluster, the service can resolve it again.
+//!
+//! - A *charge* is the cost of a request on one counter, with its quota (`engine/charge.rs`).
+//! - A *handle* is the compiled policy of one API or class. Its *slots* are the attributes that it
+//!   reads.
+//! - A *part* is one of several requests that an item checks together: all are charged, or none.
+//! - An *amendment* changes counters without a decision: a *report* adds the cost of an answered
+//!   request, an *adjustment* adds or refunds units, and a reset sets them.
+//! - A *reservation* charges an estimate, which is corrected later. A *step* begins, prolongs,
+//!   settles or cancels one (`engine::reservation`).
+//! - A *permit* is the units that a request occupies in a concurrency limit, until their release.
+//! - A *holder* is a node that may allow checks *from memory*, within its *share* of a quota. It
+//!   tells the log later, in a *flush* (`engine::memory`).
+//! - A *local* answer is one that this node gives when no exact decision is possible. It counts in
+//!   *private* counters, which no other node knows (`check/local.rs`).
+//! - A limit with a `delay` lets a request wait instead of denying it. The request's *turn* is when
+//!   it may go on (`engine::turn`).
 
 mod resolve;
 
@@ -431,14 +447,14 @@ impl Requests {
     /// ones. That holds for checks that may be answered from memory, and for those that charge
     /// nothing.
     pub fn may_overtake(&self, state: &State) -> bool {
-        let is_shared = |charge: &Charge| {
+        let suits_memory = |charge: &Charge| {
             charge.quota.storage() == CounterStorage::None
                 || state.has_margin(core::slice::from_ref(charge))
         };
         let may_overtake = |(index, item): (usize, &Item)| {
             matches!(self.command(index), Command::Check { .. })
                 && !matches!(item.operation, Operation::Check { intent: Intent::Peek, .. })
-                && self.charges[item.charges.clone()].iter().all(is_shared)
+                && self.charges[item.charges.clone()].iter().all(suits_memory)
         };
         state.has_margins() && !self.is_empty() && self.items.iter().enumerate().all(may_overtake)
     }

@@ -1,5 +1,13 @@
-//! What lets a caller ask again, or correct a charge later: an id that it has chosen, and the time
-//! of a charge.
+//! Makes retries and late refunds safe. A request with an id that its caller has chosen is charged
+//! once, however often it is sent. A refund with the time of its charge finds that charge's window.
+//!
+//! - An *item* is one thing that a client asks for, such as a check (`check/request.rs`).
+//! - An *amendment* changes counters without a decision: a *report* adds the cost of an answered
+//!   request, an *adjustment* adds or refunds units, and a reset sets them.
+//! - A *total* is a customer's usage in one window, for billing. Only *kept* limits, those with
+//!   `keep`, have totals (`engine::totals`).
+//!
+//! In the doc of an error, `Caller:` or `Operator:` says who must act on it.
 
 use core::num::NonZeroU32;
 
@@ -21,7 +29,7 @@ pub const REQUEST_ID_BYTES_MAX: usize = 255;
 /// How far the clock of a caller may be ahead.
 const AHEAD_MAX: Nanos = Nanos::from_secs(300);
 
-/// No total is kept for longer.
+/// The greatest age of a charge that a refund may name. No total is kept for longer.
 const AGE_MAX: Nanos = Nanos::from_secs(3660 * 86_400);
 
 /// A request id that a caller has chosen.
@@ -42,7 +50,7 @@ pub enum BadChargeTime {
     /// Caller: no total can have that time.
     #[error("the time of the charge is in the future, or more than ten years ago")]
     OutOfRange,
-    /// Operator: a member of the cluster does not know such refunds.
+    /// Operator: a member of the cluster does not know refunds with a time.
     #[error("{}", Undecided::OlderNode.describe())]
     OlderNode,
 }
@@ -53,10 +61,11 @@ impl Service {
         let _ = self.check.id_lifetimes.set(lifetimes);
     }
 
-    /// Gives the last item an id, so that it is charged once. A peek needs none.
+    /// Gives an item an id, so that it is charged once. A peek needs none. `index` must be that of
+    /// the last item, because an error removes all items from `index` on.
     ///
     /// # Errors
-    /// A member of the cluster does not know such ids. The item is withdrawn then.
+    /// A member of the cluster may be too old for ids that callers choose.
     #[inline(never)]
     pub fn identify(
         &self,
@@ -65,6 +74,7 @@ impl Service {
         handle: &Handle,
         chosen: ChosenId<'_>,
     ) -> Result<(), Problem> {
+        // The totals own the flag that says whether a member may still run 0.3.0.
         if self.state.totals().has_old_rules() {
             requests.withdraw(index);
             return Err(Problem::Undecided(Undecided::OlderNode));
@@ -82,6 +92,9 @@ impl Service {
         };
         let lifetimes = self.check.id_lifetimes.get().copied().unwrap_or_default();
         let lasts = if is_adjustment { lifetimes.adjustments } else { lifetimes.requests };
+        // `name`, `request` and `owner` are keyed hashes. `name` identifies the id, and `request`
+        // shows if it is reused for another request. `owner` only chooses the queue in which the id
+        // is kept: principals whose 16 bits collide share a queue, but no ids.
         let chosen = RequestId::Text(TextId {
             name: core::array::from_fn(|position| hash.as_flattened()[position]),
             request: requests.fingerprint(index, handle, space),
@@ -98,7 +111,8 @@ impl Service {
             _ => {}
         }
         requests.items[index].may_forget_id = false;
-        // The caller may act on any answer.
+        // The caller may act on any answer, and never ask again. Without `Attempt::Last`, a node
+        // that answers without the log would leave the charge to a retry.
         requests.set_attempt(index, Attempt::Last);
         Ok(())
     }
@@ -125,6 +139,8 @@ impl Service {
             return Err(BadChargeTime::OlderNode);
         }
 
+        // `charged_at` is in cluster time, by which quotas refill. `charged_on` is the same moment
+        // in seconds of wall time, by which totals are dated.
         let ago = now.calendar() - charged;
         Ok(Amend::Refund {
             units,

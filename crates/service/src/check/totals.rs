@@ -9,6 +9,18 @@
 //! | through the log | follows in the same group |
 //! | from memory | is there already, because the first request takes the log |
 //! | locally | follows the late charge |
+//!
+//! A *direct* check is decided without being stored (`direct.rs`).
+//!
+//! - A *total* is a customer's usage in one window, for billing. Only *kept* limits, those with
+//!   `keep`, have totals (`engine::totals`).
+//! - A *gap* marks a span of time for which a total may be wrong.
+//! - A *note* tells the totals something other than a charge, such as a customer's name.
+//! - An *item* is one thing that a client asks for, such as a check (`check/request.rs`).
+//! - A *chain* is a list of limits, its *links*, that pay in place of each other. A *split* chain
+//!   divides one cost among them (`engine/chain.rs`).
+//! - A charge that is a *debt* brings the cost of an earlier request, and counts even in a denial.
+//! - The *allowance* says how much memory totals and request ids may take (`engine::allowance`).
 
 use tollkeeper_engine::allowance::Allowance;
 use tollkeeper_engine::chain::{are_linked, is_all_blocked};
@@ -29,8 +41,9 @@ use crate::{LoadedPolicy, Service};
 use super::decide::{Charged, Decider, WithRequest};
 use super::request::Requests;
 
-/// The seconds to which a gap is rounded that a mode causes, so that few requests need a note.
-const GAP_STEP: u32 = 60;
+/// A gap that a limit's mode causes is widened to a multiple of this, so that few requests need a
+/// note. A request at second 130 gives the gap from 120 to 179.
+const GAP_STEP_SECS: u32 = 60;
 
 /// Makes the names of one request.
 struct Namer<'a> {
@@ -364,8 +377,8 @@ impl Service {
         concerned: Concerned,
         cause: Cause,
     ) {
-        let from = seconds_of(namer.now.calendar()) / GAP_STEP * GAP_STEP;
-        let gap = Gap { cause, span: Span { from, to: from.saturating_add(GAP_STEP - 1) } };
+        let from = seconds_of(namer.now.calendar()) / GAP_STEP_SECS * GAP_STEP_SECS;
+        let gap = Gap { cause, span: Span { from, to: from.saturating_add(GAP_STEP_SECS - 1) } };
         let totals = self.state.totals();
         if totals.has_gap(concerned, gap) {
             return;

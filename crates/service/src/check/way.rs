@@ -1,18 +1,26 @@
-//! Chooses how a request is answered. [`Chooser::choose`] takes the first row that fits.
+//! Chooses how a request is answered. [`Chooser::choose`] takes the first [`Way`] that fits.
 //!
-//! | [`Way`] | taken when | the answer waits for |
-//! | --- | --- | --- |
-//! | `OwnTable` | the node is in no cluster, or the request changes no counter | nothing |
-//! | `Memory` | this node's shares cover a check without an id to remember or a name to bring, and only checks before it go to the log | nothing |
-//! | `TableDenial` | this node's table is up to date and denies the request, and nothing before it goes to the log | nothing |
-//! | `WithoutLog` | the log has stalled, or is later than the caller can wait, and the request can do without it | nothing |
-//! | `Log` | in all other cases | a majority, and this node's apply |
+//! 1. `OwnTable`: the node is in no cluster, or the request changes no counter.
+//! 2. `Memory`: this node's shares cover a check that has no id to remember and no customer's name
+//!    to bring to the totals, and only checks before it go to the log.
+//! 3. `TableDenial`: this node's table is up to date and denies the request, and nothing before it
+//!    goes to the log.
+//! 4. `WithoutLog`: the log has stalled, or is later than the caller can wait, and the request can
+//!    do without it.
+//! 5. `Log`: in all other cases. Only this answer waits: for a majority, and for this node's apply.
 //!
 //! A request that is too late or too large for the log takes no way, and is rejected.
 //!
 //! `decide.rs` carries out the first way, `local.rs` the one without the log, and `consensus.rs`
-//! the others. On a single node the first row always fits, so no chooser is made there, and plain
+//! the others. On a single node the first way always fits, so no chooser is made there, and plain
 //! checks need not even be stored (`direct.rs`).
+//!
+//! - An *item* is one thing that a client asks for, such as a check (`check/request.rs`).
+//! - A *group* is a list of commands that go to the cluster's log together (`check/consensus.rs`).
+//! - A *holder* is a node that may allow checks *from memory*, within its *share* of a quota. It
+//!   tells the log later, in a *flush* (`engine::memory`).
+//! - A *total* is a customer's usage in one window, for billing. Only *kept* limits, those with
+//!   `keep`, have totals (`engine::totals`).
 
 use tollkeeper_engine::charge::{Amend, CHARGES_MAX, Charge};
 use tollkeeper_engine::decision::{Decision, Reading, Refusal, Verdict};
@@ -106,19 +114,19 @@ impl<'a> Chooser<'a> {
             return Err(Problem::Refused(Refusal::TooManyCharges { found: charges.len() }));
         }
 
-        let is_plain =
+        let is_check_needing_no_id =
             matches!(command, Command::Check { id, .. } if id.is_none() || item.may_forget_id);
         if self.state.has_margin(charges)
             && self.has_only_checks
             && !self.brings_name
-            && is_plain
+            && is_check_needing_no_id
             && let Some(decision) = self.log.allow(charges, self.policy, stamp.now(), readings)
         {
             return Ok(Way::Memory(decision));
         }
 
         if !self.has_logged
-            && (is_plain || matches!(command, Command::Reservation { id: None, .. }))
+            && (is_check_needing_no_id || matches!(command, Command::Reservation { id: None, .. }))
             && !charges.iter().any(Charge::counts_denials)
             && let Ok(decision) = self.state.peek(charges, self.pinned, stamp, readings)
             && decision.verdict == Verdict::Deny

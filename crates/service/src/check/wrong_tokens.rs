@@ -46,6 +46,7 @@ impl WrongTokens {
         let slot = &self.0[slot_of(client)];
         // Relaxed, because no other memory depends on the slot.
         let end = slot.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |end| Some(next(end)));
+        // The update cannot fail, because its closure always returns `Some`.
         Nanos::new(next(end.unwrap_or_default()) - now)
     }
 }

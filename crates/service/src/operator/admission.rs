@@ -2,6 +2,11 @@
 //!
 //! Every change that adds records is admitted here, by the node that was asked, before it is made
 //! or proposed. Applying a change never tests the capacity, because nodes could differ in that.
+//!
+//! An *identity* maps a value, such as an API key, to an account. An *override* changes a limit for
+//! some keys or all. Both are *records*.
+//!
+//! In the doc of an error, `Caller:` or `Operator:` says who must act on it.
 
 use core::ops::AddAssign;
 

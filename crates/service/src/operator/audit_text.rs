@@ -1,4 +1,8 @@
 //! Says in words what an operator changes, for the log. Secrets are left out.
+//!
+//! - An *identity* maps a value, such as an API key, to an account. An *override* changes a limit
+//!   for some keys or all. Both are *records*.
+//! - A *principal* is a client that is known by name, with its rights.
 
 use tollkeeper_policy::{
     ACCOUNT, Account, Identity, OperatorChange, Origin, OverrideRecord, Policy, Principal,

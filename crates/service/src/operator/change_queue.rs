@@ -4,6 +4,8 @@
 //! waits, writes it, syncs once, and then replies to all callers. Thus many changes share one sync.
 //!
 //! Without a data directory nothing is saved, and nobody waits.
+//!
+//! In the doc of an error, `Caller:` or `Operator:` says who must act on it.
 
 use core::pin::Pin;
 use core::task::{Context, Poll};
@@ -212,7 +214,7 @@ impl ChangeQueue {
         self.filled.notify_all();
     }
 
-    /// Says whether requests to set counters are refused for now.
+    /// With `true`, requests to set counters are refused until a call with `false`.
     pub fn refuse_counters(&self, refuse: bool) {
         self.refuses_counters.store(refuse, Ordering::Relaxed);
     }

@@ -1,5 +1,8 @@
 //! The wall time, as operators see it and repair it. A single node keeps its own. In a cluster the
 //! log brings it, and a repair goes through the log too.
+//!
+//! Windows never go back by themselves. If a machine's clock was a day ahead and is set right, they
+//! stay a day ahead. A *repair* sets them back.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -40,14 +43,14 @@ impl Service {
     pub fn clock_alarm(&self) -> Option<String> {
         let now = self.now();
         let wall = wall_now();
-        let ahead = (now.aligned() - wall).get();
-        let behind = (wall - now.utc).get();
-        if !self.follows_own_machine() || ahead.max(behind) <= LEAD_NANOS_MIN {
+        let ahead_nanos = (now.aligned() - wall).get();
+        let behind_nanos = (wall - now.utc).get();
+        if !self.follows_own_machine() || ahead_nanos.max(behind_nanos) <= LEAD_NANOS_MIN {
             return None;
         }
 
-        if behind > ahead {
-            let seconds = behind / SECOND;
+        if behind_nanos > ahead_nanos {
+            let seconds = behind_nanos / SECOND;
             return Some(format!("the system's clock is {seconds} s ahead of this node: check it"));
         }
 
@@ -56,7 +59,7 @@ impl Service {
         Some(format!(
             "windows are {} s ahead of the system's clock{effect}: check that clock. If it is \
              right, run `tollkeeper cluster clock --repair`",
-            ahead / SECOND
+            ahead_nanos / SECOND
         ))
     }
 

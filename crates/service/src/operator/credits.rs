@@ -2,6 +2,10 @@
 //!
 //! The node that is asked first rehearses the orders on a copy of their balances, which shows what
 //! is wrong and how much memory they need. Applying them never fails for lack of memory.
+//!
+//! - A *grant* gives a customer prepaid units. An *order* makes or revokes a grant, or gives up all
+//!   balances of a limit (`engine::credits`).
+//! - A *series* stands for one limit in totals and balances.
 
 use std::time::Duration;
 
@@ -95,7 +99,7 @@ impl Service {
     /// Performs orders that are rehearsed and admitted, and waits until they are on disk.
     ///
     /// # Errors
-    /// Some of them may be in force then. It is safe to send them again.
+    /// Some orders may be in force despite an error. It is safe to send them again.
     pub async fn place_orders(
         &self,
         by: Author,

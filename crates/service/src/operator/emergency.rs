@@ -3,6 +3,8 @@
 //!
 //! These answers are only in memory, and expire by this machine's monotonic clock. There is at most
 //! one for each API.
+//!
+//! In the doc of an error, `Caller:` or `Operator:` says who must act on it.
 
 use std::collections::BTreeMap;
 

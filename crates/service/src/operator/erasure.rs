@@ -1,4 +1,12 @@
 //! Removes a customer's totals, with the names in them.
+//!
+//! A total is *final* once it can be billed, and *open* until then.
+//!
+//! - A *total* is a customer's usage in one window, for billing. Only *kept* limits, those with
+//!   `keep`, have totals (`engine::totals`).
+//! - A *note* tells the totals something other than a charge, such as a customer's name.
+//!
+//! In the doc of an error, `Caller:` or `Operator:` says who must act on it.
 
 use tollkeeper_engine::group::{Command, Details, Group, Undecided};
 use tollkeeper_engine::key::Key;
@@ -52,6 +60,7 @@ impl Service {
             return Err(EraseError::NotFinal(erased.open_units));
         }
 
+        // Each note takes one byte for its kind, and a key.
         for keys in erased.keys.chunks(NOTES_BYTES_MAX / (1 + size_of::<Key>())) {
             let mut notes = Vec::new();
             for key in keys {

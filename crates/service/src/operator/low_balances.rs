@@ -1,7 +1,7 @@
 //! Chooses the node that tells the webhook of a low balance.
 //!
 //! A *fall* is the moment at which a balance becomes low. Every replica finds the same falls, and
-//! the leader sends them. The others keep theirs for a while, in case the leader dies before it has
+//! the leader sends them. Followers keep theirs for a while, in case the leader dies before it has
 //! sent them.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -14,7 +14,7 @@ use tollkeeper_engine::totals::SeriesId;
 use crate::{Service, lock};
 
 /// How long a follower keeps a fall, in seconds.
-const KEPT_FOR: u32 = 30;
+const KEPT_FOR_SECS: u32 = 30;
 
 /// The most falls that wait.
 const WAITING_MAX: usize = 16_384;
@@ -68,7 +68,7 @@ impl Service {
             return Falls::default();
         }
         let is_follower = self.peers().other_leader().is_some();
-        let oldest = self.credits_time().saturating_sub(KEPT_FOR);
+        let oldest = self.credits_time().saturating_sub(KEPT_FOR_SECS);
 
         let mut unsent = lock(&self.operator.low_balances.0);
         let dropped = core::mem::take(&mut unsent.dropped);

@@ -12,6 +12,10 @@
 //! Operators also set emergency answers (`emergency.rs`), repair the clock (`clock_repair.rs`),
 //! forgive write-offs (`write_offs.rs`), and ask for snapshots (`snapshots.rs`). Sellers grant
 //! prepaid credits (`credits.rs`), and hear when those run low (`low_balances.rs`).
+//!
+//! - An *identity* maps a value, such as an API key, to an account. An *override* changes a limit
+//!   for some keys or all. Both are *records*.
+//! - A *principal* is a client that is known by name, with its rights.
 
 pub(super) mod rows;
 

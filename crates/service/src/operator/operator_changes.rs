@@ -4,6 +4,12 @@
 //! copy in force. So a check sees the complete change or nothing of it. Changes wait for each other
 //! at a lock; checks never take it. The copy shares all records that the change leaves alone, and
 //! nothing walks all of them under that lock.
+//!
+//! - An *identity* maps a value, such as an API key, to an account. An *override* changes a limit
+//!   for some keys or all. Both are *records*.
+//! - A *principal* is a client that is known by name, with its rights.
+//!
+//! In the doc of an error, `Caller:` or `Operator:` says who must act on it.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};

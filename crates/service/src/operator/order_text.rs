@@ -1,4 +1,7 @@
 //! Says in words what orders for credits do, for the audit log.
+//!
+//! A *grant* gives a customer prepaid units. An *order* makes or revokes a grant, or gives up all
+//! balances of a limit (`engine::credits`).
 
 use tollkeeper_engine::credits::{Order, Ordered};
 use tollkeeper_engine::totals::time_of;

@@ -1,4 +1,6 @@
 //! Keeps a new policy from leaving prepaid balances without a limit.
+//!
+//! In the doc of an error, `Caller:` or `Operator:` says who must act on it.
 
 use tollkeeper_engine::state::State;
 use tollkeeper_policy::Policy;
@@ -6,9 +8,10 @@ use tollkeeper_policy::Policy;
 /// Operator: a policy has no limit for some balances.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the policy would orphan the prepaid balances of `{api}.{limit}` ({customers} in all). Keep that limit with its \
-     `per` and its meter; if it is only renamed, give the new one `was = \"{limit}\"`, or the `was` that it had. To drop the balances, run \
-     `tollkeeper credits give-up {api}.{limit} --yes` while the old policy is in force"
+    "the policy would orphan the prepaid balances of `{api}.{limit}` ({customers} in all). Keep \
+     that limit with its `per` and its meter; if it is only renamed, give the new one `was = \
+     \"{limit}\"`, or the `was` that it had. To drop the balances, run `tollkeeper credits \
+     give-up {api}.{limit} --yes` while the old policy is in force"
 )]
 pub struct OrphanedBalances {
     api: String,

@@ -1,5 +1,13 @@
 //! Which identities, accounts and overrides a policy accepts. Pure. All nodes of a cluster apply
 //! these rules to the changes in its log, so they must not depend on the node.
+//!
+//! - An *identity* maps a value, such as an API key, to an account. An *override* changes a limit
+//!   for some keys or all. Both are *records*.
+//! - *Format 3* is the data format of an older release, whose nodes may still be in the cluster.
+//! - A *handle* is the compiled policy of one API or class. Its *slots* are the attributes that it
+//!   reads.
+//!
+//! In the doc of an error, `Caller:` or `Operator:` says who must act on it.
 
 use tollkeeper_policy::maxima::{
     ACCOUNT_VALUE_BYTES_MAX, FORMAT_3_IDENTITIES_MAX, FORMAT_3_OVERRIDES_MAX, KEY_ATTRIBUTES_MAX,
@@ -23,8 +31,8 @@ pub enum RecordError {
          `subject.account = [\"{attribute}\", …]`"
     )]
     NoIdentities { api: String, attribute: String },
-    #[error("attribute `{attribute}` does not identify an account in API `{api}`; those that do are \
-         {}{}",
+    #[error("attribute `{attribute}` does not identify an account in API `{api}`; those that \
+        do are {}{}",
         identities.join(", "),
         accounts_clause(account_attributes))]
     NotAnIdentity {

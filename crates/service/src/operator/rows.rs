@@ -1,5 +1,15 @@
 //! Rows: what an operator asks for about one identity, account or override. A [`Plan`] checks rows,
 //! and finds the changes that they need. Pure: it changes nothing.
+//!
+//! A record is *respelled* if it is stored under another spelling of the same value, such as an
+//! address. A row replaces it by one in the usual spelling.
+//!
+//! - An *identity* maps a value, such as an API key, to an account. An *override* changes a limit
+//!   for some keys or all. Both are *records*.
+//! - The *weight* of a change estimates its bytes and work, and bounds the size of a batch.
+//! - *Format 3* is the data format of an older release, whose nodes may still be in the cluster.
+//!
+//! In the doc of an error, `Caller:` or `Operator:` says who must act on it.
 
 mod overrides;
 
@@ -359,6 +369,8 @@ impl<'a> Plan<'a> {
         }
     }
 
+    /// Adds a change. `counters` is how many counters an override concerns, and 0 for other
+    /// records.
     fn push(&mut self, change: OperatorChange, counters: usize) {
         let weight = change.weight(counters);
         self.changes.push((change, weight));
@@ -410,13 +422,13 @@ impl<'a> Plan<'a> {
 
         let respelled =
             as_sent.map(|hash| (identity.api.clone(), identity.attribute.clone(), hash));
-        let identity_effect = self.put(identity);
+        let identity_effect = self.plan_put(identity);
         let was_respelled = match respelled {
             Some((api, attribute, hash)) => self.remove(api, attribute, hash),
             None => false,
         };
         let has_new_tier = match tier_record {
-            Some(record) => self.put(record) != RowEffect::Same,
+            Some(record) => self.plan_put(record) != RowEffect::Same,
             None => false,
         };
 
@@ -425,7 +437,7 @@ impl<'a> Plan<'a> {
         Ok(RowReport { id, account_id, effect, warning })
     }
 
-    fn put(&mut self, identity: Identity) -> RowEffect {
+    fn plan_put(&mut self, identity: Identity) -> RowEffect {
         let Identity { api, attribute, value, account } = &identity;
         let identities = &self.loaded.identities;
         let before = identities.get(api, attribute, value).map(Account::from);

@@ -1,4 +1,6 @@
 //! Snapshots that are asked for. `node` writes them.
+//!
+//! In the doc of an error, `Caller:` or `Operator:` says who must act on it.
 
 use std::ops::Deref;
 

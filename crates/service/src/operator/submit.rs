@@ -6,6 +6,14 @@
 //! | one row that nodes of format 3 understand | as single changes | a line for each change |
 //! | any other single row | as one batch | the same |
 //! | several rows | as small batches, one after the other | the same, or one line with counts |
+//!
+//! - An *identity* maps a value, such as an API key, to an account. An *override* changes a limit
+//!   for some keys or all. Both are *records*.
+//! - A *row* is what an operator asks for about one record (`operator/rows.rs`).
+//! - *Format 3* is the data format of an older release, whose nodes may still be in the cluster.
+//! - The *weight* of a change estimates its bytes and work, and bounds the size of a batch.
+//!
+//! In the doc of an error, `Caller:` or `Operator:` says who must act on it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -88,7 +96,7 @@ impl Service {
     /// Checks rows, and carries them out if all are valid.
     ///
     /// # Errors
-    /// A part of the rows may be in force then. It is safe to send them again.
+    /// Some rows may be in force despite an error. It is safe to send them again.
     pub async fn apply_rows(
         self: &Arc<Self>,
         by: Author,
@@ -206,17 +214,17 @@ impl Service {
     /// Beside older members it is a plain one, if nothing is below it.
     async fn for_members(&self, row: Row) -> Row {
         let Row::SetOverride(record, Layers::Top) = row else { return row };
-        // If this fails, so does the change.
+        // The error is not lost: if the node cannot catch up, the change itself fails too.
         let _ = self.catch_up().await;
         let loaded = self.policy.load();
         let mut plan = Plan::new(&loaded, Keep::All);
-        let is_plain = self.peers().obstacle_to(NewerChange::Override).is_some()
+        let takes_lowest_layer = self.peers().obstacle_to(NewerChange::Override).is_some()
             && plan.add(Row::SetOverride(record.clone(), Layers::All)).is_ok()
             && plan.displaced.is_empty();
-        Row::SetOverride(record, if is_plain { Layers::All } else { Layers::Top })
+        Row::SetOverride(record, if takes_lowest_layer { Layers::All } else { Layers::Top })
     }
 
-    /// Checks that all members know such changes.
+    /// Checks that all members know this kind of change.
     fn require_of_members(&self, change: NewerChange) -> Result<(), RowsError> {
         match self.peers().obstacle_to(change) {
             Some(obstacle) => Err(InvalidChange::OlderMember { obstacle }.into()),

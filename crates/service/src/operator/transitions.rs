@@ -6,6 +6,16 @@
 //! | the running window | at the end of that |
 //! | only earlier windows | at once, but not before the end of the last one that it has used |
 //! | nothing | at once, and no record is needed |
+//!
+//! An account's *anchor* and time *zone* say when its calendar windows begin. Moving them at once
+//! could give it a second quota. A *transition* is the record that prevents that: if the billing
+//! day moves from the 1st to the 15th on 10 May, a used window still runs until 1 June.
+//!
+//! - A *total* is a customer's usage in one window, for billing. Only *kept* limits, those with
+//!   `keep`, have totals (`engine::totals`).
+//! - A *series* stands for one limit in totals and balances.
+//! - A *row* is what an operator asks for about one record (`operator/rows.rs`).
+//! - The *weight* of a change estimates its bytes and work, and bounds the size of a batch.
 
 use std::cell::OnceCell;
 use std::collections::{BTreeSet, HashSet};

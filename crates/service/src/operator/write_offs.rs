@@ -2,6 +2,13 @@
 //! whose backup it was restored.
 //!
 //! A *write-off* counts as spent what a lost node may have admitted from memory without a flush.
+//!
+//! To *forgive* a write-off is to stop counting it.
+//!
+//! A *holder* is a node that may allow checks *from memory*, within its *share* of a quota. It
+//! tells the log later, in a *flush* (`engine::memory`).
+//!
+//! In the doc of an error, `Caller:` or `Operator:` says who must act on it.
 
 use tollkeeper_engine::charge::{Charge, LimitId};
 use tollkeeper_engine::group::{Command, Details, Group, Undecided};

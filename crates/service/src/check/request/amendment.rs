@@ -1,4 +1,14 @@
 //! Finds the limits that a report, an adjustment or a reset means, among those of its request.
+//!
+//! A *fallback* is any link of a chain but the first.
+//!
+//! - An *amendment* changes counters without a decision: a *report* adds the cost of an answered
+//!   request, an *adjustment* adds or refunds units, and a reset sets them.
+//! - A *chain* is a list of limits, its *links*, that pay in place of each other. A *split* chain
+//!   divides one cost among them (`engine/chain.rs`).
+//! - A *total* is a customer's usage in one window, for billing. Only *kept* limits, those with
+//!   `keep`, have totals (`engine::totals`).
+//! - A *gap* marks a span of time for which a total may be wrong.
 
 use core::ops::Range;
 

@@ -1,4 +1,8 @@
 //! What answers and the audit log say about items that change counters.
+//!
+//! - An *item* is one thing that a client asks for, such as a check (`check/request.rs`).
+//! - An *amendment* changes counters without a decision: a *report* adds the cost of an answered
+//!   request, an *adjustment* adds or refunds units, and a reset sets them.
 
 use tollkeeper_engine::adjustment::Adjusted;
 use tollkeeper_engine::charge::Amend;

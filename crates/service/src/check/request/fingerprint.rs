@@ -1,4 +1,7 @@
 //! Tells a repeat from another request with the same id.
+//!
+//! A *repeat* is the same request sent again. The id is remembered with a hash of its request, so
+//! that a different request with that id gets an error (`check/retries.rs`).
 
 use core::num::NonZeroU32;
 

@@ -4,6 +4,20 @@
 //! others. So the item is performed again without that limit, unless the limit says
 //! `when_unavailable = "deny"`. In a cluster that takes a second entry of the log, which any
 //! version can apply. If the limit says `local`, a private counter decides for it first.
+//!
+//! *Capacity* is space for counters, in the table and in memory (`headroom.rs`). It is not quota.
+//!
+//! `index` counts items, `charge_index` counts the charges of all items, and `position` counts
+//! those of one item. If an item has the charges 5..8, position 1 is charge index 6.
+//!
+//! - An *item* is one thing that a client asks for, such as a check (`check/request.rs`).
+//! - A *charge* is the cost of a request on one counter, with its quota (`engine/charge.rs`).
+//! - A *denial* is a decision that a request may not pass. A *refusal* is no decision: the engine
+//!   could not perform the request.
+//! - A *local* answer is one that this node gives when no exact decision is possible. It counts in
+//!   *private* counters, which no other node knows (`check/local.rs`).
+//! - A *chain* is a list of limits, its *links*, that pay in place of each other. A *split* chain
+//!   divides one cost among them (`engine/chain.rs`).
 
 use tollkeeper_engine::charge::{Amend, Charge, Effect, LimitId};
 use tollkeeper_engine::decision::{Reading, Verdict, binding};
@@ -26,7 +40,7 @@ const REPEATS_MAX: u8 = 2;
 #[derive(Clone, Copy)]
 struct LackingCharge {
     /// Its index in [`Requests::charges`].
-    at: usize,
+    charge_index: usize,
     /// Whether its quota would allow its cost.
     fits: bool,
 }
@@ -42,21 +56,22 @@ pub(super) struct PrivateCharges {
 }
 
 impl Requests {
-    /// Handles an item that was refused because a limit is `full`, or with `None` the whole table.
-    /// Returns whether the item is new again, and must be performed once more. That ends, because
-    /// each time either a charge is left out or one of [`REPEATS_MAX`] is used up.
+    /// Handles an item that was refused because `full_limit` is full, or with `None` the whole
+    /// table. Returns true if the item must be performed once more, and false if the refusal
+    /// stands. The repeats end, because each leaves out a charge or uses up one of [`REPEATS_MAX`].
     #[cold]
     pub(crate) fn go_on_without_capacity(
         &mut self,
         index: usize,
-        full: Option<LimitId>,
+        full_limit: Option<LimitId>,
         view: ServiceView<'_>,
         now: Now,
         service: &Service,
     ) -> bool {
         let range = self.items[index].charges.clone();
-        let plain = service.state.plain_charges(&self.charges[range.clone()], view.pinned, now);
-        let mut lacking = self.lacking_capacity(index, &plain, full, view, now);
+        let table_charges =
+            service.state.plain_charges(&self.charges[range.clone()], view.pinned, now);
+        let mut lacking = self.lacking_capacity(index, &table_charges, full_limit, view, now);
         if lacking.is_empty() {
             let item = &mut self.items[index];
             if item.repeats >= REPEATS_MAX {
@@ -68,42 +83,38 @@ impl Requests {
         }
 
         for charge in &lacking {
-            service.refused_keys.note(self.charges[charge.at].limit, now.time);
+            service.refused_keys.note(self.charges[charge.charge_index].limit, now.time);
         }
 
         let Some(handle) = self.handle(view.loaded, index) else { return false };
-        let lacks = |position| lacking.iter().any(|charge| charge.at == range.start + position);
-        let has_others = view
+        let lacks =
+            |position| lacking.iter().any(|charge| charge.charge_index == range.start + position);
+        let has_other_limits = view
             .pinned
             .needing_capacity(&self.charges[range.clone()], now)
             .any(|(position, charge)| !lacks(position) && !is_unlimited(charge));
 
         match self.items[index].operation {
-            Operation::Amend { amend: Amend::AddCost, .. } if has_others => {
+            Operation::Amend { amend: Amend::AddCost, .. } if has_other_limits => {
+                // The verdict does not matter, because a report is never denied.
                 self.admit_privately(index, &lacking, view, now, service);
-                // From the back, so that the indexes of the others stay valid.
-                while let Some(LackingCharge { at, .. }) = lacking.pop() {
+                // From the back, so that the indexes of the remaining charges stay valid.
+                while let Some(LackingCharge { charge_index, .. }) = lacking.pop() {
                     let charges = &mut self.items[index].charges;
-                    self.charges[at..charges.end].rotate_left(1);
+                    self.charges[charge_index..charges.end].rotate_left(1);
                     charges.end -= 1;
                 }
             }
             Operation::Check { .. } | Operation::CheckOne { .. } => {
-                let is_enforced = |at: usize| self.charges[at].effect == Effect::Enforce;
-                // If nothing is left to decide, the answer says that it is not exact.
-                let is_undecided =
-                    lacking.iter().all(|charge| charge.fits && is_enforced(charge.at));
-                // A refund of what such a link has not booked would go to another one.
-                let is_split = lacking.iter().any(|charge| self.charges[charge.at].is_payment());
-                if is_split
-                    || lacking.iter().any(|charge| self.denies_when_full(index, handle, charge.at))
-                    || (is_undecided && !has_others)
-                    || !self.admit_privately(index, &lacking, view, now, service)
-                {
+                if self.refusal_stands(index, handle, &lacking, has_other_limits) {
                     return false;
                 }
-                for LackingCharge { at, fits } in lacking {
-                    let quota = &mut self.charges[at].quota;
+                if self.admit_privately(index, &lacking, view, now, service) == Verdict::Deny {
+                    return false;
+                }
+
+                for LackingCharge { charge_index, fits } in lacking {
+                    let quota = &mut self.charges[charge_index].quota;
                     // A cost that is too much even for a new counter is denied all the same.
                     let kind = quota.kind();
                     *quota = if fits { Quota::Unlimited(kind) } else { Quota::Blocked(kind) };
@@ -116,20 +127,43 @@ impl Requests {
         true
     }
 
+    /// Whether a check must not go on without its `lacking` charges.
+    fn refusal_stands(
+        &self,
+        index: usize,
+        handle: &Handle,
+        lacking: &[LackingCharge],
+        has_other_limits: bool,
+    ) -> bool {
+        // A refund of what a payment's link has not booked would go to another link.
+        if lacking.iter().any(|charge| self.charges[charge.charge_index].is_payment()) {
+            return true;
+        }
+        if lacking.iter().any(|charge| self.denies_when_full(index, handle, charge.charge_index)) {
+            return true;
+        }
+
+        // If no limit is left to decide, the answer must say that it is not exact.
+        let is_undecided = lacking.iter().all(|charge| {
+            charge.fits && self.charges[charge.charge_index].effect == Effect::Enforce
+        });
+        is_undecided && !has_other_limits
+    }
+
     /// Whether an item is denied if its charge at this index in [`Requests::charges`] gets no
     /// counter.
-    fn denies_when_full(&self, index: usize, handle: &Handle, at: usize) -> bool {
-        let limit = self.limit_index(index, at - self.items[index].charges.start);
+    fn denies_when_full(&self, index: usize, handle: &Handle, charge_index: usize) -> bool {
+        let limit = self.limit_index(index, charge_index - self.items[index].charges.start);
         let limit = limit.and_then(|limit| handle.limits().get(usize::from(limit)));
         let setting = limit.map_or(WhenUnavailable::Deny, |limit| limit.when_unavailable);
 
-        let charge = &self.charges[at];
+        let charge = &self.charges[charge_index];
         let is_credit = setting == WhenUnavailable::Local && charge.is_credit();
         charge.effect == Effect::Enforce && (setting == WhenUnavailable::Deny || is_credit)
     }
 
-    /// Counts those of the `lacking` charges privately whose limits say so. Returns whether they
-    /// allow it.
+    /// Counts in private counters each `lacking` charge whose limit says `local`. The verdict is
+    /// that of these counters alone, so it is `Allow` if none was asked.
     fn admit_privately(
         &mut self,
         index: usize,
@@ -137,36 +171,46 @@ impl Requests {
         view: ServiceView<'_>,
         now: Now,
         service: &Service,
-    ) -> bool {
-        let is_private = |at: &usize| {
-            let charge = &self.charges[*at];
+    ) -> Verdict {
+        let is_private = |charge_index: &usize| {
+            let charge = &self.charges[*charge_index];
             Local::can_count(&charge.quota)
                 && self.when_unavailable(view.loaded, index, charge) == WhenUnavailable::Local
         };
         let indexes: Vec<usize> =
-            lacking.iter().map(|charge| charge.at).filter(is_private).collect();
+            lacking.iter().map(|charge| charge.charge_index).filter(is_private).collect();
         let item = &self.items[index];
-        if indexes.is_empty() || item.step.is_some() || lacking.iter().any(|charge| !charge.fits) {
-            return true;
+        let is_reservation = item.step.is_some();
+        if indexes.is_empty() || is_reservation {
+            return Verdict::Allow;
+        }
+        if lacking.iter().any(|charge| !charge.fits) {
+            // The caller deals with a cost that exceeds its quota.
+            return Verdict::Allow;
         }
 
         let is_report = matches!(item.operation, Operation::Amend { .. });
         let counting = if is_report { Counting::Report } else { Counting::Check };
-        let charges: Vec<Charge> = indexes.iter().map(|at| self.charges[*at]).collect();
+        let charges: Vec<Charge> =
+            indexes.iter().map(|charge_index| self.charges[*charge_index]).collect();
         let Some((decision, readings, admission)) =
             service.admit_without_capacity(&charges, counting, view, now)
         else {
-            return false;
+            return Verdict::Deny;
         };
 
-        let readings = indexes.iter().map(|at| at - item.charges.start).zip(readings).collect();
+        let readings = indexes
+            .iter()
+            .map(|charge_index| charge_index - item.charges.start)
+            .zip(readings)
+            .collect();
         self.private.push(PrivateCharges {
             item: index,
             readings,
             delay: decision.delay,
             admission,
         });
-        true
+        Verdict::Allow
     }
 
     /// Whether private counters have admitted charges of an item.
@@ -175,8 +219,8 @@ impl Requests {
         self.private.iter().any(|private| private.item == index)
     }
 
-    /// Puts the readings of private counters into an item's outcome if it is allowed. Returns
-    /// whether it is.
+    /// Puts the readings of private counters into an item's outcome, unless that is a denial.
+    /// Returns false only for a denial: an outcome without a decision, such as a report's, passes.
     pub(crate) fn show_private(&mut self, index: usize, outcome: usize) -> bool {
         let Some((decision, readings)) = self.outcomes.decided_mut(outcome) else { return true };
         if decision.verdict == Verdict::Deny {
@@ -202,12 +246,13 @@ impl Requests {
             .map(|private| private.admission)
     }
 
-    /// The charges of an item that need capacity and have none.
+    /// The charges of an item whose counters do not exist. If all exist, it returns the charges
+    /// that may have needed capacity all the same.
     fn lacking_capacity(
         &self,
         index: usize,
-        plain: &[Charge],
-        full: Option<LimitId>,
+        table_charges: &[Charge],
+        full_limit: Option<LimitId>,
         view: ServiceView<'_>,
         now: Now,
     ) -> Vec<LackingCharge> {
@@ -215,23 +260,25 @@ impl Requests {
         let mut suspected = Vec::new();
         let mut readings = Vec::new();
         let range = self.items[index].charges.clone();
-        for (position, &charge) in view.pinned.needing_capacity(plain, now) {
-            let at = range.start + position;
+        for (position, &charge) in view.pinned.needing_capacity(table_charges, now) {
+            let charge_index = range.start + position;
             let storage = charge.quota.storage();
-            if storage == CounterStorage::None || full.is_some_and(|full| full != charge.limit) {
+            if storage == CounterStorage::None
+                || full_limit.is_some_and(|full_limit| full_limit != charge.limit)
+            {
                 continue;
             }
 
             let peeked = view.pinned.peek(&[charge], &mut Stamp::at(now), &mut readings);
             let Some(reading) = peeked.ok().and(readings.first()) else { continue };
             if !view.pinned.has_counter(&charge) {
-                absent.push(LackingCharge { at, fits: reading.fits });
+                absent.push(LackingCharge { charge_index, fits: reading.fits });
             } else if reading.fill.is_fresh() {
-                // The leader of a cluster may have swept it before this node.
-                suspected.push(LackingCharge { at, fits: reading.fits });
+                // The counter is unused, so a cluster's leader may have removed it already.
+                suspected.push(LackingCharge { charge_index, fits: reading.fits });
             } else if storage == CounterStorage::Permits && reading.fits {
                 // Each permit takes capacity too.
-                suspected.push(LackingCharge { at, fits: true });
+                suspected.push(LackingCharge { charge_index, fits: true });
             }
         }
         if absent.is_empty() { suspected } else { absent }

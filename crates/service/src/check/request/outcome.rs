@@ -1,5 +1,15 @@
 //! The outcomes of items. This file records those from the cluster's log. The frontends read all
 //! outcomes here, and write them in their protocols.
+//!
+//! - An *item* is one thing that a client asks for, such as a check (`check/request.rs`).
+//! - A *part* is one of several requests that an item checks together: all are charged, or none.
+//! - A *group* is a list of commands that go to the cluster's log together (`check/consensus.rs`).
+//! - A *reading* is the state of one counter after a decision. The *binding* limit is the one that
+//!   the answer describes (`engine/decision.rs`).
+//! - A *holder* is a node that may allow checks *from memory*, within its *share* of a quota. It
+//!   tells the log later, in a *flush* (`engine::memory`).
+//! - A *denial* is a decision that a request may not pass. A *refusal* is no decision: the engine
+//!   could not perform the request.
 
 use core::ops::Range;
 

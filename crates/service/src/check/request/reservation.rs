@@ -1,5 +1,11 @@
 //! Items about reservations. A new reservation is a check with a [`Step`] attached. So it is
 //! resolved, counted and answered like any other check.
+//!
+//! A *meter* is a kind of cost, such as tokens.
+//!
+//! - An *item* is one thing that a client asks for, such as a check (`check/request.rs`).
+//! - A *reservation* charges an estimate, which is corrected later. A *step* begins, prolongs,
+//!   settles or cancels one (`engine::reservation`).
 
 use tollkeeper_engine::decision::Refusal;
 use tollkeeper_engine::reservation::{Amount, METERS_MAX, Receipt, Step};

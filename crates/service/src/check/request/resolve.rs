@@ -1,5 +1,15 @@
 //! Resolving: the policy says which limits apply to an item, which counter of each, and how many
 //! units the item costs. The result is the item's charges.
+//!
+//! - An *item* is one thing that a client asks for, such as a check (`check/request.rs`).
+//! - A *charge* is the cost of a request on one counter, with its quota (`engine/charge.rs`).
+//! - A *handle* is the compiled policy of one API or class. Its *slots* are the attributes that it
+//!   reads.
+//! - A *part* is one of several requests that an item checks together: all are charged, or none.
+//! - A *chain* is a list of limits, its *links*, that pay in place of each other. A *split* chain
+//!   divides one cost among them (`engine/chain.rs`).
+//! - A *reservation* charges an estimate, which is corrected later. A *step* begins, prolongs,
+//!   settles or cancels one (`engine::reservation`).
 
 use core::ops::Range;
 

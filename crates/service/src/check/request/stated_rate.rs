@@ -1,5 +1,9 @@
 //! A rate that a request states in place of the policy's. The policy still says which limits apply,
 //! by which keys they count, and when they are charged.
+//!
+//! - An *item* is one thing that a client asks for, such as a check (`check/request.rs`).
+//! - A *part* is one of several requests that an item checks together: all are charged, or none.
+//! - A *charge* is the cost of a request on one counter, with its quota (`engine/charge.rs`).
 
 use tollkeeper_engine::charge::{CHARGES_MAX, Charge};
 use tollkeeper_engine::key::Key;

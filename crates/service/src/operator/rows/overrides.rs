@@ -1,4 +1,12 @@
 //! The changes that rows about overrides need.
+//!
+//! One limit and key can have an override in each of several *layers*. Layer 0 is the ordinary one,
+//! and higher layers are *on top*. A *subject* is an API with a key, whatever the limit. A
+//! *respelled* override has the same key in another spelling.
+//!
+//! - An *identity* maps a value, such as an API key, to an account. An *override* changes a limit
+//!   for some keys or all. Both are *records*.
+//! - A *row* is what an operator asks for about one record (`operator/rows.rs`).
 
 use tollkeeper_engine::time::SECOND;
 use tollkeeper_policy::maxima::LAYERS_MAX;
@@ -62,6 +70,7 @@ impl Plan<'_> {
                         && self.overrides.contains(&id)
                         && !self.overrides.contains(&record.id()) =>
                 {
+                    // An override that no longer fits the policy cannot be set again.
                     if let Ok(counters) = record.counters(policy) {
                         self.push(OperatorChange::SetOverride(record), counters);
                     }
