@@ -137,7 +137,12 @@ fn find(line: &[u8], text: &[u8], has_escapes: bool) -> Option<usize> {
             b' ' => before.last() == Some(&b','),
             _ => false,
         };
-        if !is_part_of_value && (others.is_empty() || line[from..].starts_with(others)) {
+        let follows = match (others, &line[from..]) {
+            ([], _) => true,
+            ([wanted], [next, ..]) => wanted == next,
+            (_, rest) => rest.starts_with(others),
+        };
+        if !is_part_of_value && follows {
             return Some(at);
         }
     }

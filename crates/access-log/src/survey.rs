@@ -21,6 +21,9 @@ const SHOWN_MAX: usize = 10;
 /// The most bytes that are shown of a line or a value.
 const EXCERPT_BYTES_MAX: usize = 120;
 
+/// A fingerprint has the values of so many requests, and the times of all.
+const HASHED_REQUESTS_MAX: u64 = 1000;
+
 /// Any fixed key will do, because a collision only causes a needless warning.
 const FINGERPRINT: ahash::RandomState = ahash::RandomState::with_seeds(1, 2, 3, 4);
 
@@ -197,9 +200,11 @@ impl Survey {
 impl FileSurvey {
     pub(super) fn add_request(&mut self, reading: &Reading, fields: &Fields) {
         self.requests += 1;
-        for value in fields.values() {
-            let so_far = self.fingerprint ^ reading.timing.start.nanos;
-            self.fingerprint = BuildHasher::hash_one(&FINGERPRINT, (so_far, value));
+        self.fingerprint = self.fingerprint.wrapping_add(reading.timing.start.nanos);
+        if self.requests <= HASHED_REQUESTS_MAX {
+            for value in fields.values() {
+                self.fingerprint = BuildHasher::hash_one(&FINGERPRINT, (self.fingerprint, value));
+            }
         }
 
         let known = self.formats.iter().position(|found| found.name == reading.format.name);

@@ -134,6 +134,9 @@ impl TextReader {
             }
         }
 
+        if rest.is_empty() && unnamed.is_empty() {
+            return Ok(fit);
+        }
         pairs(rest, has_escapes, |name, value| put_named(fields, name, &plain(value)));
         if let Some(list) = address_list(unnamed) {
             put_named(fields, UNNAMED.as_bytes(), list);

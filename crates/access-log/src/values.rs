@@ -21,6 +21,9 @@ const BASE64_CHARS_MIN: usize = 16;
 impl AddressKind {
     /// What a value is. Of a list, the last entry counts.
     pub(super) fn of(value: &[u8]) -> Self {
+        if is_ipv4(value) {
+            return Self::Address;
+        }
         match last_hop(value) {
             b"" => Self::Absent,
             hop if is_address(hop) => Self::Address,
@@ -47,6 +50,26 @@ pub(super) fn is_address(value: &[u8]) -> bool {
 /// Whether a value is an address without a port. That of an upstream server has one.
 pub(super) fn is_bare_address(value: &[u8]) -> bool {
     str::from_utf8(value).is_ok_and(|text| text.parse::<std::net::IpAddr>().is_ok())
+}
+
+/// Whether a value is an IPv4 address in its usual spelling. Nearly every line has one, and the
+/// standard library takes much longer to tell.
+fn is_ipv4(value: &[u8]) -> bool {
+    let mut dots = 0;
+    let mut number = None;
+    for byte in value {
+        number = match (*byte, number) {
+            (b'.', Some(..=255)) => {
+                dots += 1;
+                None
+            }
+            (b'0'..=b'9', None | Some(1..=25)) => {
+                Some(number.unwrap_or(0) * 10 + u32::from(byte - b'0'))
+            }
+            _ => return false,
+        };
+    }
+    dots == 3 && matches!(number, Some(..=255))
 }
 
 fn is_hash(value: &[u8]) -> bool {
@@ -98,4 +121,14 @@ fn is_method(word: &[u8]) -> bool {
 pub(super) fn host_of_url(url: &[u8]) -> Option<&[u8]> {
     let rest = url.strip_prefix(b"https://").or(url.strip_prefix(b"http://"))?;
     rest.split(|byte| b"/?".contains(byte)).next()
+}
+
+#[cfg(test)]
+mod tests {
+    proptest::proptest! {
+        #[test]
+        fn ipv4_is_what_the_standard_library_reads(text in "((0|7|25|255|256|01|1000|)\\.){2,4}(0|9|255|260|x|)") {
+            assert_eq!(super::is_ipv4(text.as_bytes()), text.parse::<std::net::Ipv4Addr>().is_ok());
+        }
+    }
 }

@@ -1,6 +1,7 @@
 //! The engine's state during a replay, and the requests that are still running in it.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use crate::config::KEYS_MAX_HIGHEST;
 use crate::engine::charge::{Amend, Charge};
@@ -9,7 +10,7 @@ use crate::engine::group::{Command, Details, Operands, Outcome};
 use crate::engine::key::Seed;
 use crate::engine::permit::PermitId;
 use crate::engine::state::State;
-use crate::engine::table::SweepCursor;
+use crate::engine::table::{Stamp, SweepCursor, Table};
 use crate::engine::time::{Nanos, Now, Timestamp, UtcTime};
 use crate::policy::Handle;
 
@@ -34,6 +35,8 @@ pub(super) struct Call<'c> {
 /// All counters of one replay.
 pub(super) struct Counters {
     state: State,
+    /// The table of `state`. A replay never replaces it.
+    table: Arc<Table>,
     details: Details,
     /// When the log begins, and how far it has come, in nanoseconds since 1970.
     origin: u64,
@@ -46,8 +49,11 @@ pub(super) struct Counters {
 
 impl Counters {
     pub(super) fn new(origin: u64, seed: &Seed) -> Self {
+        let state = State::new(KEYS_MAX_HIGHEST, seed);
+        let table = Arc::clone(&state.table());
         Self {
-            state: State::new(KEYS_MAX_HIGHEST, seed),
+            state,
+            table,
             details: Default::default(),
             origin,
             time: origin,
@@ -70,12 +76,14 @@ impl Counters {
     /// Time never goes back.
     fn move_to(&mut self, time: u64) {
         self.time = self.time.max(time);
-        self.state.table().reach(self.now());
+        self.table.reach(self.now());
     }
 
     fn apply(&mut self, command: Command, charges: &[Charge]) -> Result<Outcome, ReplayError> {
         let operands = Operands { charges, ..Operands::default() };
-        match self.state.apply_at(command, operands, self.now(), &mut self.details) {
+        let mut stamp = Stamp::at(self.now());
+        match self.state.apply(command, operands, &self.table.pin(), &mut stamp, &mut self.details)
+        {
             Outcome::Refused(refusal) => Err(ReplayError::Refused(refusal)),
             outcome => Ok(outcome),
         }
@@ -83,8 +91,7 @@ impl Counters {
 
     /// Begins to load the counters of these charges.
     pub(super) fn prefetch(&self, charges: &[Charge]) {
-        let table = self.state.table();
-        let pinned = table.pin();
+        let pinned = self.table.pin();
         for charge in charges {
             pinned.prefetch(charge.key);
         }
@@ -129,10 +136,9 @@ impl Counters {
 
     /// The units that a counter has in use after this time, if nothing is charged until then.
     pub(super) fn used_after(&self, charge: &Charge, span: Nanos) -> Result<u64, ReplayError> {
-        let table = self.state.table();
         let later = self.now().after(span);
-        table.reach(later);
-        let fill = table.pin().read(charge, later).map_err(ReplayError::Refused)?;
+        self.table.reach(later);
+        let fill = self.table.pin().read(charge, later).map_err(ReplayError::Refused)?;
         Ok(charge.quota.limit() - charge.quota.remaining(fill))
     }
 }

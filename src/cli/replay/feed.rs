@@ -34,11 +34,14 @@ pub(super) fn replay(
     let mut decisions = decisions.map(Decisions::create).transpose()?;
     let bar = progress("deciding", log.survey.requests as usize);
     let mut entries = log.sorted.entries()?;
+    let mut guesser = Guesser::new(log)?;
 
     let mut change = Change::default();
     let mut count = 0_u64;
     while let Some(entry) = entries.next_entry()? {
-        let logged = Logged::new(log, entry);
+        let guessed_starts =
+            if log.survey.coarse > 0 { guesser.starts(&entry)? } else { [entry.start; 2] };
+        let logged = Logged::new(log, entry, guessed_starts);
 
         let denial = runs[0].decide(&logged)?;
         if let Some(old) = runs.get_mut(1) {
@@ -59,20 +62,7 @@ pub(super) fn replay(
     if let Some(Decisions { path, out }) = &mut decisions {
         out.flush().map_err(|error| write_error(path, error))?;
     }
-    if runs[0].needs_guesses() {
-        replay_guesses(log, &mut runs[0])?;
-    }
     Ok(change)
-}
-
-/// Gives all requests to a policy again, with guesses for their real times.
-fn replay_guesses(log: &Log, run: &mut Run<'_>) -> Result<(), ReplayError> {
-    let mut guesser = Guesser::new(log)?;
-    let mut entries = log.sorted.entries()?;
-    while let Some(entry) = entries.next_entry()? {
-        run.decide_again(&Logged::new(log, entry), guesser.starts(&entry)?)?;
-    }
-    Ok(())
 }
 
 /// The file of `--decisions`.

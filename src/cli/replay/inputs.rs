@@ -39,6 +39,8 @@ pub(super) struct Log {
 pub(super) struct Logged<'l> {
     pub(super) entry: Entry<'l>,
     fields: Vec<Option<&'l [u8]>>,
+    /// When it may really have begun, if the log has whole seconds.
+    pub(super) guessed_starts: [u64; 2],
 }
 
 /// What a backup has, or nothing.
@@ -220,10 +222,10 @@ fn help(files: &[String], survey: &Survey) -> String {
 }
 
 impl<'l> Logged<'l> {
-    pub(super) fn new(log: &Log, entry: Entry<'l>) -> Self {
+    pub(super) fn new(log: &Log, entry: Entry<'l>, guessed_starts: [u64; 2]) -> Self {
         let mut fields = Vec::with_capacity(log.wanted.len());
         fields.extend(entry.values());
-        Self { entry, fields }
+        Self { entry, fields, guessed_starts }
     }
 
     /// What the line has for a value, which may be empty. `None` if it has no such field.

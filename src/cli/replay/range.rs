@@ -1,13 +1,10 @@
 //! Estimates how much it matters that a log has its times in whole seconds.
 //!
-//! After the replay, the requests are decided again with two guesses for their real times. A guess
-//! brings at most the requests of two seconds together. So it cannot fill a counter that has always
-//! been less than half full, and a request that has only such counters is skipped.
+//! Each request is also decided at two guesses for its real time, on counters of their own.
 
 use crate::access_log::{Entries, Entry};
 use crate::engine::charge::Charge;
-use crate::engine::decision::{Reading, Verdict};
-use crate::engine::key::Key;
+use crate::engine::decision::Verdict;
 use crate::engine::time::SECOND;
 
 use super::ReplayError;
@@ -16,8 +13,6 @@ use super::inputs::Log;
 
 /// The denials of limits, by the logged times and by both guesses.
 pub(super) struct DenialRange {
-    /// The counters that have been at least half full, and all those of denied requests.
-    busy_keys: ahash::HashSet<Key>,
     denied: u64,
     /// For each guess its counters, and how many requests they have denied.
     guesses: [(Counters, u64); 2],
@@ -25,38 +20,25 @@ pub(super) struct DenialRange {
 
 impl DenialRange {
     pub(super) fn new(counters: [Counters; 2]) -> Self {
-        Self {
-            busy_keys: Default::default(),
-            denied: 0,
-            guesses: counters.map(|counters| (counters, 0)),
+        Self { denied: 0, guesses: counters.map(|counters| (counters, 0)) }
+    }
+
+    pub(super) fn prefetch(&self, charges: &[Charge]) {
+        for (counters, _) in &self.guesses {
+            counters.prefetch(charges);
         }
     }
 
-    /// Notes how a request was decided at its logged time.
-    pub(super) fn observe(&mut self, charges: &[Charge], readings: &[Reading], verdict: Verdict) {
+    /// Decides a request at its two guessed times. `verdict` is the one at its logged time.
+    pub(super) fn check(
+        &mut self,
+        starts: [u64; 2],
+        call: &Call<'_>,
+        verdict: Verdict,
+    ) -> Result<(), ReplayError> {
         self.denied += u64::from(verdict == Verdict::Deny);
-        for (index, charge) in charges.iter().enumerate() {
-            let is_half_full = readings
-                .get(index)
-                .is_none_or(|reading| reading.remaining() <= reading.limit() / 2);
-            if is_half_full || verdict == Verdict::Deny {
-                self.busy_keys.insert(charge.key);
-            }
-        }
-    }
-
-    /// Whether a guess could deny any request.
-    pub(super) fn needs_guesses(&self) -> bool {
-        !self.busy_keys.is_empty()
-    }
-
-    /// Decides a request again, at its two guessed times.
-    pub(super) fn check(&mut self, starts: [u64; 2], call: &Call<'_>) -> Result<(), ReplayError> {
-        if call.charges.iter().chain(call.report).any(|charge| self.busy_keys.contains(&charge.key))
-        {
-            for ((counters, denied), start) in self.guesses.iter_mut().zip(starts) {
-                *denied += u64::from(counters.check(start, call)?.verdict == Verdict::Deny);
-            }
+        for ((counters, denied), start) in self.guesses.iter_mut().zip(starts) {
+            *denied += u64::from(counters.check(start, call)?.verdict == Verdict::Deny);
         }
         Ok(())
     }

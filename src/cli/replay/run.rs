@@ -19,6 +19,9 @@ use super::peaks::{Owner, Peaks, Suggestion};
 use super::range::DenialRange;
 use super::tally::{Cause, Outcome, Tally};
 
+/// The counters of so many customers stay in the processor's cache, and need no prefetching.
+const CACHED_CUSTOMERS_MAX: usize = 2048;
+
 /// The replay of one policy.
 pub(super) struct Run<'p> {
     policy: &'p Policy,
@@ -45,6 +48,7 @@ pub(super) struct Run<'p> {
 #[derive(Default)]
 struct Buffers {
     scratch: Scratch,
+    costs: Vec<u64>,
     charges: Vec<Charge>,
     limits: Vec<u16>,
     report: Vec<Charge>,
@@ -148,10 +152,6 @@ impl<'p> Run<'p> {
         self.range.as_ref()?.bounds(self.tally.denied)
     }
 
-    pub(super) fn needs_guesses(&self) -> bool {
-        self.range.as_ref().is_some_and(DenialRange::needs_guesses)
-    }
-
     pub(super) fn suggestions(&self) -> Vec<Suggestion> {
         self.peaks.as_ref().map_or(Vec::new(), |peaks| peaks.suggestions(self.handle))
     }
@@ -171,48 +171,25 @@ impl<'p> Run<'p> {
 
     /// Returns what denies the request.
     pub(super) fn decide(&mut self, logged: &Logged<'_>) -> Result<Option<Cause>, ReplayError> {
-        let denial = self.with_request(logged, |run, request| {
-            let resolved = run.resolve(request, logged);
-            if let Some(lacks) = run.lack(&resolved, request, logged) {
-                run.incomplete.count(lacks);
-            }
-            run.count(resolved, request, logged)
-        })?;
-        self.tally.finish(logged.entry.start, denial.is_some());
-        Ok(denial)
-    }
-
-    /// Decides a request at other times, only to find the range of denials.
-    pub(super) fn decide_again(
-        &mut self,
-        logged: &Logged<'_>,
-        starts: [u64; 2],
-    ) -> Result<(), ReplayError> {
-        let resolved = self.with_request(logged, |run, request| run.resolve(request, logged));
-        let Buffers { charges, report, .. } = &self.buffers;
-        match &mut self.range {
-            Some(range) if resolved.is_ok_and(|resolved| !resolved.unmatched) => {
-                range.check(starts, &Call { charges, duration: logged.duration(), report })
-            }
-            _ => Ok(()),
-        }
-    }
-
-    /// Gives `take` the request as the policy sees it once it is answered.
-    fn with_request<T>(
-        &mut self,
-        logged: &Logged<'_>,
-        take: impl FnOnce(&mut Self, &Request<'_>) -> T,
-    ) -> T {
         let values: Vec<_> =
             self.slots.iter().map(|index| logged.value_or_default(*index)).collect();
-        let meters = self.meters.iter().zip(self.handle.meters());
-        let costs: Vec<u64> = meters
-            .map(|(parts, meter)| logged.sum(parts).unwrap_or(u64::from(&**meter == REQUESTS)))
-            .collect();
+        let mut costs = std::mem::take(&mut self.buffers.costs);
+        costs.clear();
+        for (parts, meter) in self.meters.iter().zip(self.handle.meters()) {
+            costs.push(logged.sum(parts).unwrap_or(u64::from(&**meter == REQUESTS)));
+        }
 
         let request = Request { values: &values, costs: &costs };
-        self.handle.with_attributes(&request, |answered| take(self, answered))
+        let denial = self.handle.with_attributes(&request, |answered| {
+            let resolved = self.resolve(answered, logged);
+            if let Some(lacks) = self.lack(&resolved, answered, logged) {
+                self.incomplete.count(lacks);
+            }
+            self.count(resolved, answered, logged)
+        })?;
+        self.buffers.costs = costs;
+        self.tally.finish(logged.entry.start, denial.is_some());
+        Ok(denial)
     }
 
     /// The first thing that a limit needs for a request, and that its line lacks.
@@ -346,7 +323,12 @@ impl<'p> Run<'p> {
         logged: &Logged<'_>,
     ) -> Result<Option<Cause>, ReplayError> {
         // The counters are loaded from memory while the customers are looked up.
-        self.counters.prefetch(&self.buffers.charges);
+        if self.tally.customers.len() > CACHED_CUSTOMERS_MAX {
+            self.counters.prefetch(&self.buffers.charges);
+            if let Some(range) = &self.range {
+                range.prefetch(&self.buffers.charges);
+            }
+        }
         self.find_customers(request, logged)?;
 
         let Buffers { charges, limits, report, customers, .. } = &self.buffers;
@@ -355,7 +337,7 @@ impl<'p> Run<'p> {
         let mut decision = self.counters.check(start, &call)?;
         let readings = self.counters.readings();
         if let Some(range) = &mut self.range {
-            range.observe(charges, readings, decision.verdict);
+            range.check(logged.guessed_starts, &call, decision.verdict)?;
         }
         if resolved.has_free {
             self.handle.show_free(limits, &mut decision, readings);
