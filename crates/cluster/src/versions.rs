@@ -8,8 +8,7 @@
 //! *Rules* are the number in each entry that says by which version's behaviour all nodes apply it.
 //! A *change* is an operator's command, as the host encodes it. A group of commands states the
 //! rules that it needs in its *mark*: 0 stands for rules 1, and any other mark counts from
-//! `UNMARKED_RULES`. For example, a group with a holder's command needs rules 6, and has the mark
-//! 3.
+//! `UNMARKED_RULES`. For example, a group that needs rules 6 has the mark 3.
 
 use tollkeeper_disk::decode_change;
 use tollkeeper_engine::charge::{Amend, Charge, ChargeOn};

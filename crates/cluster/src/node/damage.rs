@@ -121,8 +121,7 @@ impl<S: Disk> ClusterNode<S> {
             self.log.log.end_segment();
         }
 
-        // A failure, here or below, raises the alarm `snapshot_failed`, or means that Raft has
-        // stopped.
+        // If compacting fails, the damage stays, and the next round finds it again.
         let _ = self.compact().await;
         if self.raft_status().purged < damaged_until && self.must_lead().is_ok() {
             // A leader keeps the entries that a follower waits for, and cannot send this one.

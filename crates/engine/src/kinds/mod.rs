@@ -54,7 +54,7 @@ pub const UNLIMITED: u64 = u64::MAX;
 pub(crate) const USED_MAX: u64 = 1 << 60;
 
 /// An amendment takes a counter to at most this many times its quota: the quota itself, and as much
-/// again in debt. Only an overrun, or setting a level, goes further.
+/// again in debt. Only an overrun, a late charge, or setting a level goes further.
 pub(crate) const DEBT_FACTOR: u64 = 2;
 
 /// A number of units as people and JSON read it: `None` if there is no limit.

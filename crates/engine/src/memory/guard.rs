@@ -17,8 +17,8 @@
 //! spent. See `memory/mod.rs`.
 //!
 //! For example, three holders have shares of 100. A check that leaves 300 units goes on. One that
-//! would leave 250 closes the counter and waits until one holder has confirmed. It is then judged
-//! again, and must leave only 200.
+//! would leave 250 closes the counter and waits for the holders to confirm. It is then judged
+//! again, and must leave 100 only for each holder that still has not confirmed.
 
 use alloc::vec::Vec;
 

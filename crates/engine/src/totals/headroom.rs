@@ -8,9 +8,9 @@
 //! A *total* is what one key, a *customer*, has used of a limit in one calendar window
 //! (`totals/mod.rs`).
 //!
-//! For example, a state of at most 800 MB has 400 MB for totals. With two APIs, each has a reserve
-//! of 50 MB. While one stays within its reserve, the other may take 350 MB, and gives totals to
-//! strangers until it has 280 MB.
+//! For example, a state of at most 800 MB has 200 MB for totals: they get half, and each byte
+//! counts twice. With two APIs, each has a reserve of 25 MB. While one stays within its reserve,
+//! the other may take 175 MB, and gives totals to strangers until it has 140 MB.
 
 use alloc::collections::BTreeMap;
 

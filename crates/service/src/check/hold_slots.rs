@@ -6,7 +6,8 @@
 //! on.
 //!
 //! An answer is *held* while its request waits out a `delay` (`hold.rs`). With 512 slots and two
-//! APIs, each has a reserve of 128. One API can take 384: its first key 192, and its second 96.
+//! APIs that have a `delay`, each has a reserve of 128. One API can take 384: its first key 192,
+//! and its second 96.
 
 use std::collections::{BTreeMap, BTreeSet};
 

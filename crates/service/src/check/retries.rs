@@ -140,7 +140,7 @@ impl Service {
         }
 
         // `charged_at` is in cluster time, by which quotas refill. `charged_on` is the same moment
-        // in seconds of wall time, by which totals are dated.
+        // in seconds of calendar time, by which totals are dated.
         let ago = now.calendar() - charged;
         Ok(Amend::Refund {
             units,

@@ -1,8 +1,9 @@
 //! The wall time, as operators see it and repair it. A single node keeps its own. In a cluster the
 //! log brings it, and a repair goes through the log too.
 //!
-//! Windows never go back by themselves. If a machine's clock was a day ahead and is set right, they
-//! stay a day ahead. A *repair* sets them back.
+//! Windows never go back by themselves. If a machine's clock was a day ahead and is set right,
+//! fixed windows stay a day ahead, and calendar windows stand still for a day. A *repair* sets
+//! them back.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;

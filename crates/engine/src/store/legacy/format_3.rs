@@ -17,8 +17,8 @@
 //! | `FixedWindow`, `MovingWindow*`, `SlidingWindow*` | Python's limits |
 //! | `Traefik`, `Spring` | Traefik, Spring Cloud Gateway |
 //!
-//! A `window` or a `ttl` (time to live) is in milliseconds, except in [`Hits`]. A parameter `now:
-//! i64` is in microseconds of cluster time.
+//! A `window` or a `ttl` (time to live) is in milliseconds, except in [`Hits`]. A parameter
+//! `now: i64` is in microseconds of cluster time.
 
 use alloc::collections::VecDeque;
 use alloc::sync::Arc;
