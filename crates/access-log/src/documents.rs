@@ -5,7 +5,7 @@
 use serde::de::IgnoredAny;
 
 /// An object whose first field is one of these arrays is an envelope: of Azure, CloudWatch or Google.
-const ENVELOPE_FIELDS: [&str; 3] = ["\"records\"", "\"events\"", "\"entries\""];
+const ENVELOPE_FIELDS: [&str; 4] = ["\"Records\"", "\"records\"", "\"events\"", "\"entries\""];
 
 /// A piece at the start of a text.
 pub(super) struct Piece {
@@ -41,7 +41,7 @@ pub(super) fn begin_file(text: &[u8]) -> bool {
     if let Some(elements) = text.strip_prefix(b"[") {
         return matches!(elements.trim_ascii(), [b'{', ..] | b"]");
     }
-    if envelope_head(text).is_some() {
+    if envelope_head(text).is_some_and(|head| text[head..].trim_ascii_start().starts_with(b"{")) {
         return true;
     }
 

@@ -23,7 +23,7 @@ pub enum LineError {
     /// The file ends within a JSON array.
     #[error("the array is not closed, so the file may be cut off")]
     Array,
-    /// Its line end is missing, or syslog has written it in place of equal lines.
+    /// It has an array of requests, its line end is missing, or syslog has written it in place of equal lines.
     #[error("it stands for several requests")]
     Several,
     /// No field is known as its time.

@@ -101,6 +101,10 @@ impl Fields {
                 continue;
             }
 
+            // Only Logstash has the status in this field. Others have the body.
+            if index == STATUS && !is_status(value) && &*meaning.field == "response" {
+                continue;
+            }
             let rank = if index == STATUS && !is_status(value) { rank + ODD_STATUS } else { rank };
             if rank <= column.rank {
                 column.rank = rank;
@@ -228,6 +232,7 @@ impl Fields {
             let unit = match column {
                 SECONDS if has_date_and_time(text) => continue,
                 SECONDS => SECOND,
+                TIME_TAKEN if text.contains(&b':') => continue,
                 TIME_TAKEN if text.contains(&b'.') => SECOND,
                 MILLIS | TIME_TAKEN => MILLI,
                 MICROS => 1_000,

@@ -389,7 +389,11 @@ pub(super) static FORMATS: &[Format] = &[
         syntax: Syntax::Json,
         is_http: false,
         // Caddy's errors have the fields of a request, which has a line of its own too.
-        message_marks: &["\"http.log.error", "\"http.handlers.", "\"admin.api\""],
+        message_marks: &[
+            "\"logger\":\"http.log.error",
+            "\"logger\":\"http.handlers.",
+            "\"logger\":\"admin.api",
+        ],
         ..PLAIN
     },
     Format {

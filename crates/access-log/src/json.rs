@@ -5,18 +5,25 @@ use std::fmt;
 use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 
 use super::error::LineError;
+use super::names::NAME_BYTES_MAX;
 
 /// Gives `take` the name and the text of each value. Of an array it gets the first, but the lines of
-/// `X-Forwarded-For` are joined. `null` is an empty text.
-pub(super) fn split(line: &[u8], take: &mut dyn FnMut(&[u8], &[u8])) -> Result<(), LineError> {
+/// `X-Forwarded-For` are joined. `null` is an empty text. Returns the names of the arrays of which
+/// elements were left out.
+pub(super) fn split(
+    line: &[u8],
+    take: &mut dyn FnMut(&[u8], &[u8]),
+) -> Result<Vec<Vec<u8>>, LineError> {
     // The lossy conversion is much slower, even for valid text.
     let line = str::from_utf8(line).map_or_else(|_| String::from_utf8_lossy(line), Into::into);
     let mut parser = serde_json::Deserializer::from_str(&line);
-    let mut field = Field { name: Vec::with_capacity(64), take };
-    parser.deserialize_map(&mut field).and_then(|()| parser.end()).map_err(|_| LineError::Json)
+    let mut field = Field { name: Vec::with_capacity(64), take, long_arrays: Vec::new() };
+    parser.deserialize_map(&mut field).and_then(|()| parser.end()).map_err(|_| LineError::Json)?;
+    Ok(field.long_arrays)
 }
 
 struct Field<'t> {
+    long_arrays: Vec<Vec<u8>>,
     name: Vec<u8>,
     take: &'t mut dyn FnMut(&[u8], &[u8]),
 }
@@ -99,7 +106,12 @@ impl<'de> Visitor<'de> for &mut Field<'_> {
             }
             return self.visit_str(&lines.join(","));
         }
-        if values.next_element_seed(self)?.is_some() {
+        if values.next_element_seed(&mut *self)?.is_some()
+            && values.next_element::<IgnoredAny>()?.is_some()
+        {
+            if self.name.len() <= NAME_BYTES_MAX {
+                self.long_arrays.push(self.name.clone());
+            }
             while values.next_element::<IgnoredAny>()?.is_some() {}
         }
         Ok(())

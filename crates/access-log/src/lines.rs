@@ -21,6 +21,7 @@ const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 const TAR_HEADER_BYTES: usize = 512;
 const TAR_MARK: &[u8] = b"\0ustar";
 const TAR_MARK_AT: usize = 256;
+const TAR_TYPE_AT: usize = 156;
 
 /// The lines of a file.
 pub(super) struct Lines<'r> {
@@ -138,7 +139,10 @@ fn without_filler(mut line: &[u8]) -> &[u8] {
         line = line.strip_prefix(BYTE_ORDER_MARK).unwrap_or(line);
         line = &line[line.iter().take_while(|byte| **byte == 0).count()..];
         match line.split_at_checked(TAR_HEADER_BYTES) {
-            Some((header, rest)) if header[TAR_MARK_AT..].starts_with(TAR_MARK) => line = rest,
+            Some((header, rest)) if header[TAR_MARK_AT..].starts_with(TAR_MARK) => {
+                let is_about_next_file = header[TAR_TYPE_AT] == b'x';
+                line = if is_about_next_file { b"" } else { rest };
+            }
             _ => return line,
         }
     }

@@ -6,7 +6,7 @@ use super::error::LineError;
 use super::fields::Fields;
 use super::formats::{FORMATS, Format, Gateway, Syntax};
 use super::json;
-use super::names::{MeaningCache, Names};
+use super::names::{END, MeaningCache, Names, START, TIME};
 use super::pattern::{pairs, unescaped};
 
 /// The formats of one syntax, prepared for the lines of one file.
@@ -55,9 +55,18 @@ impl NamedReader {
         if format.gateway == Gateway::Caddy {
             fields.expect_all_headers();
         }
-        split(self.syntax, line, &mut |name, value| {
+        let long_arrays = split(self.syntax, line, &mut |name, value| {
             cache.with(names, name, format, |meaning| fields.put(meaning, value));
         })?;
+
+        let time_field = [START, END, TIME].into_iter().find_map(|column| fields.field(column));
+        let time_field = time_field.map_or("", |name| name).as_bytes();
+        if long_arrays
+            .iter()
+            .any(|array| matches!(time_field.strip_prefix(&**array), Some([] | [b'.', ..])))
+        {
+            return Err(LineError::Several);
+        }
         Ok(format)
     }
 }
@@ -76,14 +85,14 @@ pub(super) fn syntax_of(line: &[u8]) -> Option<Syntax> {
     }
 }
 
-/// Gives `take` the name and the value of each field.
+/// Gives `take` the name and the value of each field. Returns what [`json::split`] does.
 pub(super) fn split(
     syntax: Syntax,
     line: &[u8],
     take: &mut dyn FnMut(&[u8], &[u8]),
-) -> Result<(), LineError> {
+) -> Result<Vec<Vec<u8>>, LineError> {
     match syntax {
-        Syntax::Json => json::split(line, take)?,
+        Syntax::Json => return json::split(line, take),
         Syntax::Ltsv => {
             for field in line.split(|byte| *byte == b'\t').filter(|field| !field.is_empty()) {
                 let colon = memchr::memchr(b':', field).ok_or(LineError::Format)?;
@@ -92,5 +101,5 @@ pub(super) fn split(
         }
         _ => pairs(line, true, |name, value| take(name, &unescaped(value))),
     }
-    Ok(())
+    Ok(Vec::new())
 }

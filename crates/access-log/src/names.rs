@@ -80,7 +80,7 @@ const PREFIXES: [&str; 8] =
 
 /// The most names of one format whose meaning is remembered, and the most bytes of one.
 const NAMES_MAX: usize = 4096;
-const NAME_BYTES_MAX: usize = 256;
+pub(super) const NAME_BYTES_MAX: usize = 256;
 
 /// What one field gives.
 #[derive(Clone, Default)]

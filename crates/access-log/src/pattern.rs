@@ -176,6 +176,15 @@ impl Pattern {
         self.variables.iter().map(|variable| &*variable.name)
     }
 
+    /// The bytes between the variables, except for spaces.
+    pub(super) fn separators(&self) -> impl Iterator<Item = u8> {
+        self.variables
+            .iter()
+            .flat_map(|variable| &variable.after)
+            .copied()
+            .filter(|byte| *byte != b' ')
+    }
+
     /// Lets the last variable take one word, so that any fields may follow it.
     pub(super) fn end_with_word(&mut self) {
         if let Some(Variable { end: end @ End::Line, .. }) = self.variables.last_mut() {

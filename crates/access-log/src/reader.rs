@@ -197,6 +197,9 @@ impl<'r> FileReader<'r> {
         find_client(fields, &self.options.trusted, &mut self.survey.proxied);
         self.survey.add_request(reading, fields);
         self.file.add_request(reading, fields);
+        if reading.prefix_words >= 2 {
+            self.file.add_service(line);
+        }
 
         let start = reading.timing.start;
         let entry = Entry {

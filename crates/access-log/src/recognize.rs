@@ -19,7 +19,7 @@ use super::options::Options;
 use super::prefix::{Cut, cut, cuts, ends_prefix, is_host};
 use super::table::{Row, Table};
 use super::text::{Fit, TextReader};
-use super::values::{AddressKind, is_bare_address};
+use super::values::{AddressKind, is_bare_address, is_status};
 
 /// The most layouts that are tried first.
 const USUAL_LAYOUTS_MAX: usize = 8;
@@ -137,6 +137,14 @@ impl<'n> Recognizer<'n> {
         }
         let text = line.trim_ascii();
         if is_remark(text) {
+            // The first cell of a row may begin with `#`. An open quote is a comment's.
+            if text.starts_with(b"#")
+                && self.table.as_ref().is_some_and(|table| table.format.syntax == Syntax::Csv)
+                && memchr::memchr_iter(b'"', text).count().is_multiple_of(2)
+                && let Ok(row) = self.read_row(line)
+            {
+                return Ok(row);
+            }
             self.read_header(text);
             return Ok(None);
         }
@@ -177,7 +185,13 @@ impl<'n> Recognizer<'n> {
         }
 
         // Among requests of another format, one word such as `time` does not make a header.
-        let known_columns_min = if self.sampled_requests > 0 { 2 } else { 1 };
+        let known_columns_min = if self.sampled_requests > 0
+            || self.table.as_ref().is_some_and(|table| table.known_columns() > 1)
+        {
+            2
+        } else {
+            1
+        };
         match Table::csv(line, self.names) {
             Some(table) if table.known_columns() >= known_columns_min => {
                 self.table = Some(table);
@@ -217,7 +231,14 @@ impl<'n> Recognizer<'n> {
 
     /// Tries all layouts, and reads the line in the best.
     fn search(&mut self, line: &[u8]) -> Result<Reading, LineError> {
-        let cuts: Vec<Cut<'_>> = cuts(line).collect();
+        let mut cuts: Vec<Cut<'_>> = cuts(line).collect();
+        // After an address and a dash comes the user's name, which the client chooses.
+        if let Some(dash) = cuts
+            .iter()
+            .position(|cut| cut.rest.starts_with(b"- ") && is_bare_address(cut.last_word))
+        {
+            cuts.truncate(dash);
+        }
         if cuts.iter().any(|cut| cut.rest.starts_with(REPEATED)) {
             return Err(LineError::Several);
         }
@@ -225,6 +246,9 @@ impl<'n> Recognizer<'n> {
         let mut best: Option<(Grade, usize, Cut<'_>)> = None;
         let mut first_error = LineError::Format;
         'search: for reader in 0..self.readers.len() {
+            if matches!(&self.readers[reader], LineReader::Text(_, text) if !text.may_fit(line)) {
+                continue;
+            }
             for &cut in &cuts {
                 match self.read_as(reader, cut) {
                     Ok(Reading { grade, .. }) if best.is_none_or(|(best, ..)| grade > best) => {
@@ -300,7 +324,8 @@ impl<'n> Recognizer<'n> {
         let has_only_time = fields.values().flatten().all(<[u8]>::is_empty);
         let is_message =
             has_level_and_text(line) && (has_only_time || memmem::find(line, b"\"msg\"").is_some());
-        is_refused || is_message || has_only_time && self.has_paths
+        let is_answered = fields.get(IP).is_some() && fields.get(STATUS).is_some_and(is_status);
+        is_refused || is_message && !is_answered || has_only_time && self.has_paths
     }
 }
 

@@ -11,6 +11,7 @@ use super::fields::Fields;
 use super::formats::Gateway;
 use super::hint::Hint;
 use super::names::{FORWARDED, IP, METHOD, PATH, SECONDS};
+use super::prefix::cut;
 use super::recognize::Reading;
 use super::text::Fit;
 use super::values::AddressKind;
@@ -87,6 +88,8 @@ pub struct FileSurvey {
     pub formats: Vec<FoundFormat>,
     /// What its lines were wrapped in.
     pub wrappers: Vec<&'static str>,
+    /// The first two services of Compose that have requests in it.
+    pub services: Vec<String>,
     /// The flag to try for lines that cannot be read, or whose address or path was not found.
     pub hint: Option<Hint>,
     /// Files with the same requests have the same fingerprint.
@@ -198,6 +201,17 @@ impl Survey {
 }
 
 impl FileSurvey {
+    /// Notes the service in a line such as `web-1  | …`. Its replicas count as one.
+    pub(super) fn add_service(&mut self, line: &[u8]) {
+        let Some(name) = cut(line, 1).filter(|cut| cut.rest.starts_with(b"| ")) else { return };
+        let name = String::from_utf8_lossy(name.last_word);
+        let name =
+            name.trim_end_matches(|letter: char| letter.is_ascii_digit() || "-_.".contains(letter));
+        if self.services.len() < 2 && self.services.iter().all(|known| known != name) {
+            self.services.push(name.to_owned());
+        }
+    }
+
     pub(super) fn add_request(&mut self, reading: &Reading, fields: &Fields) {
         self.requests += 1;
         self.fingerprint = self.fingerprint.wrapping_add(reading.timing.start.nanos);

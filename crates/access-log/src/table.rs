@@ -14,6 +14,9 @@ use super::prefix::{Cut, cut, cuts, ends_prefix};
 /// The most bytes of a header.
 const HEADER_BYTES_MAX: usize = 64 << 10;
 
+/// The most quotes within one quoted cell of the W3C format.
+const QUOTES_MAX: usize = 64;
+
 /// The columns of the rows since the last header.
 pub(super) struct Table {
     pub(super) format: &'static Format,
@@ -147,9 +150,10 @@ fn read_w3c(line: &[u8], meanings: &[Meaning], fields: &mut Fields) -> Result<Ro
 fn take_w3c_cell<'l>(rest: &mut &'l [u8], separator: u8) -> Option<&'l [u8]> {
     let quoted_end = match **rest {
         [] => return None,
-        [b'"', ..] => memchr::memchr_iter(b'"', rest)
-            .skip(1)
-            .find(|at| rest.get(at + 1).is_none_or(|next| *next == separator)),
+        [b'"', ..] => {
+            let mut quotes = memchr::memchr_iter(b'"', rest).skip(1).take(QUOTES_MAX);
+            quotes.find(|at| rest.get(at + 1).is_none_or(|next| *next == separator))
+        }
         _ => None,
     };
     let (cell, after) = match quoted_end {

@@ -86,6 +86,11 @@ impl TextReader {
         Self { format, pattern, variables, spans: Vec::new(), cache: MeaningCache::default() }
     }
 
+    /// A quick test, which most lines of other formats fail whatever stands before them.
+    pub(super) fn may_fit(&self, line: &[u8]) -> bool {
+        self.pattern.separators().all(|separator| memchr::memchr(separator, line).is_some())
+    }
+
     /// Replaces `fields` with those of a line.
     pub(super) fn read(
         &mut self,

@@ -176,6 +176,10 @@ pub(super) fn duration(text: &[u8], unit: u64) -> Result<Option<u64>, LineError>
         b"s" => exact(SECOND),
         b"ms" => exact(1_000_000),
         b"us" | b"\xc2\xb5s" => exact(1_000),
+        // Go writes `1m2.5s`.
+        [b'm', seconds @ .., b's'] if !seconds.contains(&b'm') => exact(1).and_then(|minutes| {
+            minutes.checked_mul(60 * SECOND)?.checked_add(duration(seconds, SECOND).ok()??)
+        }),
         b"ns" => exact(1),
         _ => {
             let number = str::from_utf8(text).ok().and_then(|text| text.parse::<f64>().ok());

@@ -165,8 +165,8 @@ impl Wrappers {
         let wrapper = JSON_WRAPPERS.iter().find(|wrapper| {
             object.contains_key(wrapper.field)
                 && wrapper.companions.iter().any(|name| object.contains_key(*name))
-                // With this field, an entry of Cloud Logging is a request itself.
-                && !object.contains_key("httpRequest")
+                // With one of these fields, the object is a request itself.
+                && !["httpRequest", "method"].iter().any(|name| object.contains_key(*name))
         })?;
 
         // journald writes a line that is not printable as an array of bytes.

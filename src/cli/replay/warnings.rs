@@ -164,15 +164,19 @@ fn of_copies(log: &Log) -> Vec<String> {
 fn of_mixed_files(log: &Log) -> Vec<String> {
     let mut warnings = Vec::new();
     for (name, file) in log.files.iter().zip(&log.survey.files) {
-        if let [first, others @ ..] = &file.formats[..]
+        let [one, other] = if let [one, other] = &file.services[..] {
+            [one.as_str(), other.as_str()]
+        } else if let [first, others @ ..] = &file.formats[..]
             && let Some(other) = others.iter().find(|other| other.gateway != first.gateway)
         {
-            warnings.push(format!(
-                "{name} has lines of two programs: {} and {}. A request that both have logged \
-                 counts twice.",
-                first.name, other.name
-            ));
-        }
+            [first.name, other.name]
+        } else {
+            continue;
+        };
+        warnings.push(format!(
+            "{name} has lines of two programs: {one} and {other}. A request that both have logged \
+             counts twice."
+        ));
     }
     warnings
 }

@@ -374,6 +374,30 @@ fn the_client_and_the_path_are_found_among_fields_that_look_alike() {
 }
 
 #[test]
+fn what_clients_and_applications_write_hides_no_request() {
+    let json = |more: &str| format!(r#"{{"time":1798358400,"ip":"1.1.1.1","status":200,{more}}}"#);
+    for text in [
+        LINE.replace("- -", "- 9.9.9.9 - x"),
+        "id,time,ip\n#11,1798358400,1.1.1.1".to_owned(),
+        "time,ip,note\n,9.9.9.9,start\n1798358400,1.1.1.1,".to_owned(),
+        json(r#""agent":"admin.api""#),
+        json(r#""level":"info","msg":"call","duration":"1m2.5s""#),
+        json(r#""method":"GET","stream":"stdout","log":"done""#),
+    ] {
+        let (found, _) = of_text(&text, &options());
+        let found: Vec<_> = found.iter().map(|(start, _, values)| (*start, &*values[3])).collect();
+        assert_eq!(found, [(EIGHT, "1.1.1.1")], "{text}");
+    }
+
+    let options = Options { renamed: vec![("time".into(), "calls.at".into())], ..options() };
+    let (_, survey) = of_text(r#"{"calls":[{"at":1798358400},{"at":1798358401}]}"#, &options);
+    assert_eq!(survey.first_unreadable[0].error, LineError::Several);
+
+    let compose = ["web-1", "web-2", "gate-1"].map(|name| format!("{name}  | {LINE}\n")).concat();
+    assert_eq!(of_text(&compose, &self::options()).1.files[0].services, ["web", "gate"]);
+}
+
+#[test]
 fn an_ambiguous_zone_is_refused_unless_the_user_names_one() {
     let line = LINE.replace("08:00:00 +0000", "16:00:00 CST");
     assert_eq!(of_text(&line, &options()).1.first_unreadable[0].error, LineError::Zone);
