@@ -8,7 +8,7 @@
 //! API's *reserve* is memory that only its totals can take (`totals/headroom.rs`).
 
 /// Which new totals the memory as a whole has capacity for, from the emptiest memory to the
-/// fullest. Within its reserve, an API gets new totals all the same.
+/// fullest. Within its reserve, an API gets new totals however full the memory is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TotalsHeadroom {
     /// Any customer may get a new total.

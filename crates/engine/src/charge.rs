@@ -2,7 +2,16 @@
 //!
 //! A *chain* is a list of limits, its *links*, that pay in order (`chain.rs`). *Debt* is use beyond
 //! the quota. A *report* states a cost after its request was served. A request's *turn* is the time
-//! at which a bucket that delays it has its units (`turn.rs`).
+//! at which a bucket that delays it has its units (`turn.rs`). A *level* is a limit whose use goes
+//! up and down and never resets (`kinds/level.rs`).
+//!
+//! Three predicates of a `Charge` sound alike:
+//!
+//! | predicate | the charge is on |
+//! | --- | --- |
+//! | `is_prepaid` | a balance of grants, which is kept in `credits` and not in the table |
+//! | `is_payment` | a balance of grants, or any link of a chain that splits costs |
+//! | `is_credit` | a level in the table that is a link of any chain, and `cost > 0` |
 
 use super::key::Key;
 use super::kinds::Fill;
@@ -34,13 +43,21 @@ pub struct Link {
     pub sharing: Sharing,
 }
 
-/// How the links of a chain share a cost. Logs and snapshots have these numbers.
+/// How the links of a chain share a cost. Logs and snapshots store the discriminants.
+///
+/// For example, the first link has 3 units left and the second 50, and both can have debt:
+///
+/// | sharing | they pay for a cost of 10 | they pay for a cost of 60 |
+/// | --- | --- | --- |
+/// | `Whole` | 0 and 10 | nothing: the check is denied |
+/// | `Split` | 3 and 7 | nothing: the check is denied |
+/// | `SplitDebt` | 3 and 7 | 3 and 57, of which 7 are debt |
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Sharing {
     /// The first link that has capacity for all of it pays.
     #[default]
     Whole = 0,
-    /// Each link [pays what it has](super::payment). A balance alone is such a chain of one link.
+    /// Each link [pays what it has](super::payment). A balance alone is a split chain of one link.
     Split = 1,
     /// Like [`Sharing::Split`], but the cost was used already, as with [`ChargeOn::Debt`].
     SplitDebt = 2,
@@ -67,6 +84,14 @@ pub enum Effect {
 }
 
 /// Which requests a limit is charged for.
+///
+/// In three cases a cost is known only after its request was served:
+///
+/// | case | a check passes if | the cost is charged | debt goes to |
+/// | --- | --- | --- | --- |
+/// | `Report` | `remaining >= max(cost, 1)` | by a later report | this counter |
+/// | `Debt` | `remaining >= 1` | by the check, even if denied | this counter |
+/// | `SplitDebt` | any link has `remaining >= 1` | as for `Debt` | the last link that allows it |
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum ChargeOn {
     /// Requests that are allowed. For a shadow limit: those that it would have allowed.
@@ -75,7 +100,7 @@ pub enum ChargeOn {
     /// Denied requests too, until nothing is left. This never makes debt.
     Always,
     /// Requests that are reported once they were answered, by [`Amend::AddCost`]. A check charges
-    /// nothing, but its cost must be left, and at least one unit.
+    /// nothing, and passes if `remaining >= max(cost, 1)`.
     Report,
     /// All requests, because their cost is what was used already. It is charged whole, also into
     /// debt. A check passes if one unit was left before it.
@@ -84,7 +109,8 @@ pub enum ChargeOn {
     Turn(MaxDelay),
     /// No requests. This occurs only in a report, which then empties the counter.
     Clear,
-    /// Requests that are allowed, if this is the first link of its chain with capacity for them.
+    /// Requests that are allowed, if this is the first link of its chain that the cost fits.
+    /// If the chain splits costs, the link pays its part instead: see `Sharing`.
     Link(Link),
 }
 
@@ -112,7 +138,10 @@ impl ChargeOn {
         }
     }
 
-    /// Whether a cost that does not fit may change the counter all the same.
+    /// Whether a cost that does not fit may still change the counter. The table's fast ways then
+    /// give up, and do not deny the check themselves.
+    ///
+    /// `Debt` is not listed, because they give up on a debt with a cost before they ask this.
     #[inline]
     pub const fn goes_on_if_full(self) -> bool {
         matches!(self, Self::Always | Self::Turn(_))
@@ -139,7 +168,7 @@ pub struct Charge {
     /// The quota to judge by. It comes with each check; the counter only holds what was used.
     pub quota: Quota,
     /// Units to take, `0..=UNITS_MAX`. Zero takes nothing, and is denied only while the counter is
-    /// in debt. On a level it always fits.
+    /// in debt. On a level, zero fits even above the limit, so a client can still read and delete.
     pub cost: u64,
     /// The limit with which the counter is counted.
     pub limit: LimitId,
@@ -167,8 +196,9 @@ impl Charge {
                 if max_delay.wait(&self.quota, fill, cost).is_some())
     }
 
-    /// The same charge outside its chain, once it is known who pays.
-    pub fn apart(self) -> Self {
+    /// The same charge outside its chain, once it is known who pays. A link of a `SplitDebt` chain
+    /// becomes `ChargeOn::Debt`, and any other link `ChargeOn::Allow`.
+    pub fn without_chain(self) -> Self {
         let on = if self.on.is_debt() { ChargeOn::Debt } else { ChargeOn::Allow };
         if self.on.link().is_some() { Self { on, ..self } } else { self }
     }

@@ -241,6 +241,7 @@ pub fn binding(verdict: Verdict, readings: &[Reading]) -> Option<usize> {
 
 /// The first enforced limit among those that hold the request back most.
 fn first_hardest(readings: &[Reading]) -> Option<usize> {
+    // The index of a reading, and its `hardness()`.
     let mut hardest: Option<(usize, (u8, Nanos))> = None;
     for (index, reading) in readings.iter().enumerate() {
         if reading.effect != Effect::Enforce {
@@ -258,6 +259,7 @@ fn first_hardest(readings: &[Reading]) -> Option<usize> {
 /// The first enforced limit among those with the smallest share left. Shares are compared as
 /// fractions, without division.
 fn first_least_share(readings: &[Reading]) -> Option<usize> {
+    // The index of a reading, and the numerator and denominator of the share that it has left.
     let mut least: Option<(usize, u64, u64)> = None;
     for (index, reading) in readings.iter().enumerate() {
         if reading.effect != Effect::Enforce {

@@ -227,7 +227,7 @@ impl SessionRecord {
         }
     }
 
-    /// The lowest number that is still remembered.
+    /// The lowest number that is still remembered. Clients number their requests from 1.
     fn lowest(&self) -> u64 {
         self.highest.saturating_add(1).saturating_sub(WINDOW).max(1)
     }

@@ -103,7 +103,7 @@ impl Credits {
 
         let mut owners = Vec::new();
         for (key, balance) in balances.iter() {
-            credits.count(key, balance);
+            credits.count_and_index(key, balance);
             for grant in &balance.grants {
                 owners.push((credits.hash_of(balance.series, &grant.id), key));
             }
@@ -336,12 +336,12 @@ impl Credits {
     fn insert(&mut self, key: Key, mut balance: Balance, now: u32) {
         debug_assert!(balance.is_consistent());
         self.watch.look_at(key, &mut balance, now);
-        self.count(key, &balance);
+        self.count_and_index(key, &balance);
         self.balances.insert(key, balance);
     }
 
     /// Adds a balance to the sums and to the index by time. [`Credits::remove`] undoes this.
-    fn count(&mut self, key: Key, balance: &Balance) {
+    fn count_and_index(&mut self, key: Key, balance: &Balance) {
         self.bytes += balance.bytes();
         if let Some(due_at) = balance.due_at() {
             self.by_time.insert((due_at, key));

@@ -48,7 +48,7 @@ impl Admission {
         serial: u64,
     ) -> Self {
         for charge in paid.iter_mut().filter(|charge| is_first_link(charge)) {
-            *charge = charge.apart();
+            *charge = charge.without_chain();
         }
 
         let has_fallen_back =

@@ -58,7 +58,7 @@ impl Correction {
         let has_old_rules = totals.has_old_rules();
         let charges: Vec<Charge> = match self {
             Self::Charge(admission, _) if has_old_rules => {
-                admission.charges.iter().map(|charge| charge.apart()).collect()
+                admission.charges.iter().map(|charge| charge.without_chain()).collect()
             }
             Self::Cancel(..) => Vec::new(),
             _ => self.charges(),

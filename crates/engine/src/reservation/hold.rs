@@ -60,7 +60,7 @@ impl Hold {
         self.charge = if self.charge.is_payment() {
             self.charge.sharing(Sharing::Split)
         } else {
-            self.charge.apart()
+            self.charge.without_chain()
         };
     }
 

@@ -266,7 +266,7 @@ impl State {
     }
 
     /// Applies a command under the ledger's lock, so that it leaves what holders may have admitted.
-    /// The command may have to wait for them instead.
+    /// The command may have to wait for the holders instead.
     #[inline(never)]
     fn apply_guarded(
         &self,

@@ -197,8 +197,7 @@ impl State {
         &self.totals
     }
 
-    /// Notes that a command was refused. Its request may pass all the same, and no total has its
-    /// units.
+    /// Notes that a command was refused. Its request may still pass, and no total has its units.
     #[cold]
     pub fn note_refusal(
         &self,
@@ -609,7 +608,8 @@ impl State {
     /// Captures the state of this instant. Returns `None` if another snapshot is being written.
     ///
     /// It first waits for the threads in the table, so the caller must not be in the table, nor
-    /// hold a lock for which such a thread may wait. It can take such a lock in `just_before`.
+    /// hold a lock that a thread in the table may wait for. It can take those locks in
+    /// `just_before`, whose result is returned with the capture.
     pub fn capture<T>(&self, just_before: impl FnOnce() -> T) -> Option<(Capture, T)> {
         let table = self.table.load_full();
         let changes_max = self.budget.before_images_max(&table);

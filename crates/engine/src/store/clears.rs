@@ -16,10 +16,13 @@ use super::call::ClearId;
 use super::effects::ALL_DATABASES;
 use super::entry::StoreEntry;
 
-/// The most clears that are unfinished. The counts of as many finished ones are remembered.
+/// The most clears that are unfinished. Also the most finished ones whose counts are remembered.
 pub(super) const CLEARS_MAX: usize = 256;
 
 /// Whether a clear of `prefix` in the database `cleared` deletes the key `name` in `database`.
+///
+/// Clients have the databases `0..DATABASES`. Number `DATABASES` is the last, and has the texts of
+/// scripts, which a clear of `ALL_DATABASES` keeps.
 pub fn is_cleared(cleared: u8, prefix: &[u8], database: u8, name: &[u8]) -> bool {
     (cleared == database || cleared == ALL_DATABASES && database < DATABASES)
         && name.starts_with(prefix)
@@ -31,12 +34,15 @@ struct Clear {
     database: u8,
     prefix: Arc<[u8]>,
     at: Timestamp,
+    /// How many pages must still be swept. It is at least 1 while the clear is unfinished.
     pages_left: usize,
     /// How many of the keys that it has freed were live when it began.
     deleted: i64,
 }
 
 impl Clear {
+    /// Whether this clear deletes the key. `entry.survived` is the id of the clear that was the
+    /// latest when the key was last written or swept, so a key written after this clear stays.
     fn covers(&self, entry: &StoreEntry) -> bool {
         self.id.is_after(entry.survived)
             && is_cleared(self.database, &self.prefix, entry.database(), entry.name())
@@ -53,7 +59,7 @@ pub(super) struct Clears {
 }
 
 impl Clears {
-    /// Begins a clear that is finished once this many pages were swept.
+    /// Begins a clear that is finished once `pages_left` pages were swept.
     pub(super) fn begin(
         &mut self,
         database: u8,
@@ -75,7 +81,7 @@ impl Clears {
     }
 
     /// Whether a clear has deleted this key.
-    pub(super) fn cover(&self, entry: &StoreEntry) -> bool {
+    pub(super) fn have_deleted(&self, entry: &StoreEntry) -> bool {
         self.unfinished.iter().any(|clear| clear.covers(entry))
     }
 
@@ -84,8 +90,9 @@ impl Clears {
         self.unfinished.iter().any(|clear| clear.prefix.is_empty() && clear.covers(entry))
     }
 
-    /// Counts a key that leaves its page, if a clear has deleted it.
-    pub(super) fn count(&mut self, entry: &StoreEntry) {
+    /// Adds a key that leaves its page to `deleted` of the oldest clear that covers it, unless the
+    /// key had expired when that clear began.
+    pub(super) fn count_if_deleted(&mut self, entry: &StoreEntry) {
         if let Some(first) = self.unfinished.iter_mut().find(|clear| clear.covers(entry))
             && entry.is_live(first.at)
         {
@@ -95,6 +102,8 @@ impl Clears {
 
     /// Notes that the next page was swept.
     pub(super) fn note_page(&mut self) {
+        // Every clear begins with `PAGES` pages left. So clears reach 0 oldest first, and the
+        // second loop removes each before `pages_left` could underflow.
         for clear in &mut self.unfinished {
             clear.pages_left -= 1;
         }
@@ -108,6 +117,10 @@ impl Clears {
         }
     }
 
+    /// How many keys a clear has deleted. `Ready(None)`: the count is forgotten, because
+    /// `CLEARS_MAX` later clears have finished or a snapshot was loaded.
+    ///
+    /// `Pending` registers no waker. The caller asks again while `Store::free_cleared` goes on.
     pub(super) fn deleted_by(&self, id: ClearId) -> Poll<Option<i64>> {
         if self.unfinished.iter().any(|clear| clear.id == id) {
             return Poll::Pending;

@@ -209,6 +209,7 @@ pub fn ranges_backwards(indexes: &[usize]) -> impl Iterator<Item = Range<usize>>
     indexes.chunk_by(|one, next| one + 1 == *next).rev().map(|run| run[0]..run[0] + run.len())
 }
 
+/// Takes one splice: the range of items to replace, and the packed items that replace them.
 fn take_splice<'a>(bytes: &mut &'a [u8]) -> Option<(Range<usize>, &'a [u8])> {
     let mut next = || take(bytes).map(|number| u64::from_le_bytes(number) as usize);
     let start = next()?;

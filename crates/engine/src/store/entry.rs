@@ -351,6 +351,7 @@ fn begin_head(head: &mut Vec<u8>, kind: u8, database: u8, label: Label, name: &[
     let numbers = [label.quota, label.used].into_iter().map_while(|number| number);
 
     head.clear();
+    // There are at most two numbers of 8 bytes each, and `NAME_BYTES_MAX` fits a `u16`.
     head.extend([kind, label.project, database, 8 * numbers.clone().count() as u8]);
     head.extend((name.len() as u16).to_le_bytes());
     for number in numbers {

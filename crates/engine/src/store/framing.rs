@@ -1,5 +1,6 @@
 //! Writes and reads bytes that have their length before them. Entries, effects and requests to the
-//! store are made of these.
+//! store are made of these. An *entry* is a key with its value (`entry.rs`). *Effects* are the
+//! changes that commands and scripts have made, as the log carries them (`effects.rs`).
 
 use alloc::vec::Vec;
 
@@ -29,7 +30,8 @@ pub fn take_bytes<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
     bytes.split_off(..length as usize)
 }
 
-/// Appends a name, after its length in two bytes.
+/// Appends a name, after its length in two bytes. It must have at most `NAME_BYTES_MAX` bytes,
+/// which is `u16::MAX`. The crate `redis` refuses longer names and prefixes.
 pub(super) fn put_name(out: &mut Vec<u8>, name: &[u8]) {
     out.extend((name.len() as u16).to_le_bytes());
     out.extend_from_slice(name);

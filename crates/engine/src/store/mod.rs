@@ -132,7 +132,9 @@ pub struct PageKeys {
 impl PageKeys {
     /// The entries that have neither expired nor been cleared.
     pub fn live(&self, now: Timestamp) -> impl Iterator<Item = &StoreEntry> {
-        self.entries.iter().filter(move |entry| entry.is_live(now) && !self.clears.cover(entry))
+        self.entries
+            .iter()
+            .filter(move |entry| entry.is_live(now) && !self.clears.have_deleted(entry))
     }
 }
 
@@ -180,7 +182,7 @@ impl Sizes {
         if !clears.have_flushed(entry) {
             self.databases[usize::from(entry.database())].remove(entry);
         }
-        clears.count(entry);
+        clears.count_if_deleted(entry);
     }
 }
 
@@ -403,7 +405,7 @@ impl Store {
     pub fn get(&self, location: Location, database: u8, name: &[u8]) -> Option<&StoreEntry> {
         let entries = &self.pages.get(location.page())?.entries;
         let entry = &entries[location.search(entries, database, name).ok()?];
-        (!self.clears.cover(entry)).then_some(entry)
+        (!self.clears.have_deleted(entry)).then_some(entry)
     }
 
     /// The id of the clear that began last, for [`Store::deleted_by`].
@@ -484,7 +486,7 @@ impl Store {
     /// The entries that have neither expired nor been cleared.
     pub fn live(&self, now: Timestamp) -> impl Iterator<Item = &StoreEntry> {
         let entries = self.pages.iter().flat_map(|page| page.entries.iter());
-        entries.filter(move |entry| entry.is_live(now) && !self.clears.cover(entry))
+        entries.filter(move |entry| entry.is_live(now) && !self.clears.have_deleted(entry))
     }
 
     /// A hash of the live entries, by which replicas compare them. 0 if there are none.
@@ -563,7 +565,7 @@ impl Store {
 
         let entries = Arc::make_mut(entries);
         entries.retain_mut(|entry| {
-            let is_kept = entry.is_live(now) && !clears.cover(entry);
+            let is_kept = entry.is_live(now) && !clears.have_deleted(entry);
             if is_kept {
                 *earliest = entry.expires_at.min(*earliest);
                 entry.survived = clears.latest;
@@ -586,7 +588,7 @@ impl Store {
 
         self.sizes.remove(&entry, &mut self.clears);
         Self::retire(&mut self.retired, &entry);
-        (!self.clears.cover(&entry)).then_some(entry)
+        (!self.clears.have_deleted(&entry)).then_some(entry)
     }
 
     /// Like [`Store::load`], for a caller that knows the key's location.

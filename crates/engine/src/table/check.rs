@@ -575,7 +575,7 @@ impl Pinned<'_> {
                 if !slot.meta().can_be_narrow() {
                     return Ok(WriteOutcome::NeedsLock);
                 }
-                self.table.count(shard, charge.limit)?;
+                self.table.count_new_counter(shard, charge.limit)?;
                 slot.swap(Word::DEAD, to)
             }
             Some(live) => {
@@ -586,7 +586,7 @@ impl Pinned<'_> {
                 let Some(meta) = self.table.meta_narrow(charge) else {
                     return Ok(WriteOutcome::NeedsLock);
                 };
-                self.table.count(shard, charge.limit)?;
+                self.table.count_new_counter(shard, charge.limit)?;
                 search.insert(slot, meta, to)
             }
         };

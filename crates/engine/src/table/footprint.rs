@@ -41,9 +41,8 @@ const FIRST_ARRAY_BYTES: u64 = 16 << 10;
 /// time.
 const CELL_BYTES: u64 = size_of::<Cell>() as u64;
 
-/// A counter with permits is charged in advance for as many as the largest concurrency limit
-/// allows, up to this. So the keys of a flood cannot take the permits of known customers by coming
-/// again.
+/// A counter with permits is charged in advance for `min(largest concurrency limit, this)` permits.
+/// So the keys of a flood cannot take the permits of known customers by coming again.
 const PERMITS_AHEAD_MAX: u64 = 32;
 
 const WIDTHS: [CountWidth; 3] = [CountWidth::Small, CountWidth::Medium, CountWidth::Large];

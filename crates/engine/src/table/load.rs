@@ -205,12 +205,12 @@ impl<'t> Loader<'t> {
             }
         }
 
-        self.count(key, limit);
+        self.count_loaded(key, limit);
         true
     }
 
     /// Counts a loaded counter here. The table gets these counts later, see `uncounted`.
-    fn count(&mut self, key: Key, limit: LimitId) {
+    fn count_loaded(&mut self, key: Key, limit: LimitId) {
         let shard = probe::shard(key.high, self.pinned.table.layout.shard_bits);
         if shard != self.shard || self.uncounted >= UNCOUNTED_MAX {
             self.count_live();
@@ -262,7 +262,7 @@ impl<'t> Loader<'t> {
         self.pinned.write_heap(&mut locked, heap);
         self.pinned.unlock(&locked, counter);
         if is_new {
-            self.count(counter, limit);
+            self.count_loaded(counter, limit);
         }
 
         self.next_permit = self.next_permit.max(serial.number() + 1);

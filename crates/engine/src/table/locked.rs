@@ -74,7 +74,7 @@ impl Pinned<'_> {
             match search.locate() {
                 KeySlot::Vacant(slot) => {
                     // Count the counter before it exists, so that no cap is exceeded.
-                    self.table.count(shard, charge.limit)?;
+                    self.table.count_new_counter(shard, charge.limit)?;
                     let meta = self.table.meta(charge);
                     // The new slot is already locked when it is published, so no other thread sees
                     // the fresh counter.
@@ -85,7 +85,7 @@ impl Pinned<'_> {
                 }
                 KeySlot::Found(slot) => match slot.word().state() {
                     WordState::Dead => {
-                        self.table.count(shard, charge.limit)?;
+                        self.table.count_new_counter(shard, charge.limit)?;
                         if slot.swap(Word::DEAD, Word::locked(Payload::FRESH)) {
                             slot.set_limit(charge.limit);
                             return Ok(LockedCounter::new(slot, Payload::FRESH));
@@ -452,13 +452,13 @@ fn try_lock<'g>(search: &mut Search<'g>, slot: &'g Slot) -> Option<LockedCounter
 
 impl Table {
     /// Counts a counter that is about to be inserted.
-    pub(super) fn count(&self, shard: &Shard, limit: LimitId) -> Result<(), Refusal> {
+    pub(super) fn count_new_counter(&self, shard: &Shard, limit: LimitId) -> Result<(), Refusal> {
         self.counts.add(limit)?;
         shard.count_live();
         Ok(())
     }
 
-    /// Takes back [`Table::count`] for a counter that was removed, or not inserted after all.
+    /// Takes back `count_new_counter` for a counter that was removed, or not inserted after all.
     pub(super) fn uncount(&self, shard: &Shard, limit: LimitId) {
         self.counts.remove(limit);
         shard.uncount_live();

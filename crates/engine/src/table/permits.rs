@@ -195,6 +195,7 @@ impl<'t> Pinned<'t> {
             }
         }
 
+        // Each share comes from a charge, and `CHARGES_MAX` fits a `u8`.
         let serial = Serial::new(self.next_serial(), limits.len() as u8);
         Ok(Grant { serial, given: 0, expires_after: Nanos::new(u64::MAX) })
     }

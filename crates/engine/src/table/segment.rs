@@ -18,7 +18,7 @@ pub(super) const SEGMENT_SLOTS: usize = if cfg!(any(test, table_model)) { 4 } el
 
 /// Rounds to a number of slots that fills whole segments. Some arrays become smaller by this and
 /// some larger, so on average they have the intended size. Small arrays are not rounded down, since
-/// a part of a segment matters for them.
+/// a part of a segment is a large part of a small array.
 pub(super) const fn nearest_whole(slots: u32) -> u32 {
     const FEW: u32 = 8 * SEGMENT_SLOTS as u32;
     const HALF: u32 = SEGMENT_SLOTS as u32 / 2;

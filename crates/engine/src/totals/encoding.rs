@@ -337,6 +337,7 @@ fn take_gaps<const MAX: usize>(bytes: &mut &[u8]) -> Option<Gaps<MAX>> {
     take_list(bytes, take_gap).map(Gaps::from_iter)
 }
 
+/// Takes an earlier meter: the second at which it was replaced, and its name.
 fn take_meter(bytes: &mut &[u8]) -> Option<(u32, String)> {
     Some((take_number(bytes)?, take_string(bytes)?))
 }

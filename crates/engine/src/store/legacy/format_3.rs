@@ -138,6 +138,7 @@ pub(crate) fn encode(
     }
 }
 
+/// Takes one key from the front of `bytes`: its name, value, time of expiry and label.
 pub(crate) fn decode<'a>(bytes: &mut &'a [u8]) -> Option<(&'a [u8], OldValue, i64, Label)> {
     let [kind, project] = take(bytes)?;
     let name = take_name(bytes)?;
