@@ -51,7 +51,7 @@ const RAFT_BYTES: u64 = 28_000_000;
 /// From this part of the state's capacity on, the process's memory is measured often.
 const WATCH_PERCENT: u64 = 50;
 
-/// The least that must be left for the state.
+/// The fewest bytes that a budget must give to the state.
 pub const STATE_BYTES_MIN: u64 = 2_000_000;
 
 /// How a budget is divided, in bytes.

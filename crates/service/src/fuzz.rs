@@ -51,6 +51,7 @@ pub struct Kind {
 
 /// A service as if it had just started, with capacity for `keys_max` counters.
 pub fn service(kind: Kind, keys_max: u64) -> Arc<Service> {
+    // For each `Kind`: how often its service was used, and the service.
     type Cache = [Option<(u32, Arc<Service>)>; 4];
     thread_local!(static CACHE: RefCell<Cache> = const { RefCell::new([const { None }; 4]) });
     let index = usize::from(kind.is_clustered) + 2 * usize::from(kind.is_overridden);

@@ -12,6 +12,22 @@
 //! force (`loaded_policy.rs`), the cluster (`cluster.rs`), the [`budget`] of memory, the capacity
 //! of each limit in the table (`headroom.rs`), and the state for Redis clients (`redis_state.rs`).
 //!
+//! | term | meaning | owner |
+//! | --- | --- | --- |
+//! | item | one thing that a client asks for, such as a check | `check/request.rs` |
+//! | charge | a request's cost on one counter, with the quota | `engine::charge` |
+//! | reading | the state of one counter after a decision | `engine::decision` |
+//! | fill | the part of a reading that says how full the counter is | `engine::kinds` |
+//! | permit | the units that a request occupies in a concurrency limit | `engine::session` |
+//! | handle | the compiled policy of an API, or of a *class* of its routes | `policy::Handle` |
+//! | slot | of a handle: an attribute that it reads, such as `ip` | `policy::Handle` |
+//! | meter | a kind of cost, such as tokens | `policy::Handle` |
+//! | number | the id that a limit, API or handle keeps across policies | `policy::Numbers` |
+//! | subject | whoever a counter belongs to | `policy::Subject` |
+//! | tier | an account's plan, such as `pro`, which chooses quotas | `policy::Identities` |
+//! | principal | a client that is known by name, with its rights | `policy::Principal` |
+//! | layer | an override's rank among those of one limit and key | `operator/rows/overrides.rs` |
+//!
 //! The doc of an error may begin with who must act on it: `Caller:`, `Operator:`, or `Us:` for the
 //! developers.
 

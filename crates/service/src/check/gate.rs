@@ -41,14 +41,14 @@ impl Gate {
         }
         match self.charges_left.checked_sub(charges) {
             Some(left) => self.charges_left = left,
-            None => return self.look(state, pinned),
+            None => return self.measure_and_adjust(state, pinned),
         }
         true
     }
 
     /// Measures the free memory. Returns whether the gate is open.
     #[cold]
-    fn look(&mut self, state: &State, pinned: &Pinned<'_>) -> bool {
+    fn measure_and_adjust(&mut self, state: &State, pinned: &Pinned<'_>) -> bool {
         let headroom = state.headroom(pinned.table());
         self.allowance = headroom.allowance();
         self.charges_left = (headroom.percent(1) / CHARGE_BYTES).min(CHARGES_PER_LOOK) as usize;

@@ -154,7 +154,7 @@ impl Batch {
                 break;
             }
             sleep(Duration::from_nanos(delay.min(LOOK_EVERY).get())).await;
-            // A cluster's time can stand still or step back, and the wait must end all the same.
+            // A cluster's time can stand still or step back, so `left` makes `delay` shrink anyway.
             let left = delay.get().saturating_sub(LOOK_EVERY.get());
             delay = turn.since(service.now().time).min(Nanos::new(left));
         }

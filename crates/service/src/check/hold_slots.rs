@@ -69,6 +69,7 @@ impl HoldSlots {
 
     /// How many more slots an API may take.
     fn headroom_of(&self, api: usize, slots_max: u64) -> u64 {
+        // Half of the slots are reserves, divided equally among the APIs that have a `delay`.
         let reserve = slots_max / 2 / self.apis.max(1);
         let others = self.of_api.iter().filter(|(other, _)| **other != api);
         let used: u64 = others.map(|(_, taken)| reserve.min(*taken)).sum();

@@ -334,7 +334,9 @@ impl Service {
         Some((verdict, admission))
     }
 
-    /// Reads this node's table, with what it has admitted from memory and not flushed.
+    /// Reads this node's table, with what it has admitted from memory and not flushed. Returns a
+    /// `Part` for each charge, the time for private counters, and the time at which the table was
+    /// read. `None`: the table cannot be read for these charges.
     fn read_parts(
         &self,
         charges: &[Charge],
@@ -364,7 +366,8 @@ impl Service {
     }
 
     /// Decides the charges of an item for which the table has no capacity, while its other limits
-    /// go on. `None`: they deny it, and nothing was counted.
+    /// go on. Returns the decision, its readings, and what was added to private counters. `None`:
+    /// the charges deny the item or cannot be read, and nothing was counted.
     pub(super) fn admit_without_capacity(
         &self,
         charges: &[Charge],

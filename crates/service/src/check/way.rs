@@ -110,7 +110,7 @@ impl<'a> Chooser<'a> {
             return Err(Problem::Undecided(Undecided::Late));
         }
         if charges.len() > CHARGES_MAX {
-            // Refused here, because no node could apply a log entry with such a command.
+            // Refused here, because no node could apply a command above `CHARGES_MAX`.
             return Err(Problem::Refused(Refusal::TooManyCharges { found: charges.len() }));
         }
 
@@ -153,7 +153,7 @@ impl<'a> Chooser<'a> {
 #[cold]
 fn without_log(log_health: LogHealth, item: &Item, charges: &[Charge]) -> Option<Undecided> {
     let (LogHealth::Late(cause) | LogHealth::Stalled(cause)) = log_health else { return None };
-    // These are units that were used already. Only windows could be charged for them afterwards.
+    // A debt's units were used already. Only windows could be charged with a debt afterwards.
     let is_spent = charges.iter().any(|charge| charge.on.is_debt() && charge.cost > 0);
     let is_stalled = matches!(log_health, LogHealth::Stalled(_));
     let stays_out = match item.operation {

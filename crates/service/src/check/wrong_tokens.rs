@@ -2,8 +2,13 @@
 //! of an address add up. Until they are over, no token from that address is answered, right or
 //! wrong. So silence tells a client nothing, and it gains no time by hanging up.
 //!
-//! Honest clients at the same address wait too, but at most [`PAUSE_MAX`], and only for the first
-//! answer on a connection.
+//! Pauses add up only to `PAUSE_MAX`. So this file does not bound guesses in parallel: each waits
+//! that long at most, and only the port's maximum of connections limits how many wait at once.
+//!
+//! Honest clients at the same address wait too, but only for the first answer on a connection. The
+//! frontends see to that. The binary one pauses at the handshake, the one for Redis when a client
+//! authenticates, and HTTP skips the pause for the right token that it last answered on the
+//! connection (`identify` in `frontends/access.rs`).
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -186,6 +186,7 @@ impl LastLogged {
         let Some(logged_at) = self.0.get(usize::from(number)) else { return false };
         // Relaxed: only one thread wins the exchange, and logs. No other memory depends on it.
         let last = logged_at.load(Ordering::Relaxed);
+        // At least 1, because 0 is `NEVER`.
         let now = now.as_nanos().max(1);
         if last != NEVER && now.saturating_sub(last) < nanos {
             return false;

@@ -70,7 +70,7 @@ impl Service {
     /// Tests whether there is capacity for `growth`.
     ///
     /// # Errors
-    /// Which maximum they would exceed, or that there is no memory for them.
+    /// If `growth` would exceed a maximum, or the memory for records.
     pub fn admit_records(&self, growth: Growth) -> Result<(), ChangeError> {
         let loaded = self.policy.load();
         for (what, count, more, max) in [

@@ -32,7 +32,7 @@ pub struct ChangeQueue {
     is_failing: AtomicBool,
     /// Whether the node has started on a full disk, and has not been able to write since.
     waits_for_disk_space: AtomicBool,
-    /// Whether so many counters were set since the last snapshots that no more may be set.
+    /// Whether setting counters is refused, because too many were set since the last snapshots.
     refuses_counters: AtomicBool,
     /// Every snapshot that a restart may load contains the counters set by changes up to this
     /// number.
@@ -219,7 +219,7 @@ impl ChangeQueue {
         self.refuses_counters.store(refuse, Ordering::Relaxed);
     }
 
-    /// Whether so many counters and orders are in no snapshot yet that more must wait.
+    /// Whether new counters and orders must wait, because too many are in no snapshot yet.
     pub fn waits_for_snapshots(&self) -> bool {
         self.refuses_counters.load(Ordering::Relaxed)
     }

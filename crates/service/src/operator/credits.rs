@@ -88,7 +88,7 @@ impl Service {
     /// Tests whether the balances may grow by `bytes`.
     ///
     /// # Errors
-    /// There is no memory for them.
+    /// There is no memory for `bytes` more.
     pub fn admit_credits(&self, bytes: u64) -> Result<(), ChangeError> {
         self.has_memory_for_records(bytes).map_err(|_| {
             let setting = self.memory_stats().setting();

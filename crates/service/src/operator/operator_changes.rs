@@ -6,8 +6,13 @@
 //! nothing walks all of them under that lock.
 //!
 //! - An *identity* maps a value, such as an API key, to an account. An *override* changes a limit
-//!   for some keys or all. Both are *records*.
+//!   for some keys or all.
 //! - A *principal* is a client that is known by name, with its rights.
+//! - All three are *records* (`OperatorRecords`). But principals have rules and functions of their
+//!   own, so `change_records` and batches cover only the first two.
+//! - *Numbers* are ids that names keep across policies. `Numbers` has those of limits, APIs and
+//!   handles. Counters and clients use them, so all nodes must agree. `RuleNumbers` has only
+//!   indexes in this process's metrics, in which nodes may differ.
 //!
 //! In the doc of an error, `Caller:` or `Operator:` says who must act on it.
 
@@ -173,6 +178,7 @@ pub enum ReplaceError {
 pub struct Reloads {
     succeeded: AtomicU64,
     failed: AtomicU64,
+    /// Why and when the last reload failed. A success clears it.
     last: Mutex<Option<(String, UtcTime)>>,
 }
 
@@ -209,7 +215,7 @@ const FREE_EVERY: Duration = Duration::from_millis(10);
 
 /// Frees a replaced policy with its overrides, on a thread of its own. Otherwise the thread that
 /// uses it last would do so, and let its clients wait.
-fn free(loaded: Arc<LoadedPolicy>) {
+fn drop_in_background(loaded: Arc<LoadedPolicy>) {
     let work = move || {
         while Arc::strong_count(&loaded) > 1 || Arc::strong_count(&loaded.policy) > 1 {
             std::thread::sleep(FREE_EVERY);
@@ -221,6 +227,10 @@ fn free(loaded: Arc<LoadedPolicy>) {
 
 impl Service {
     /// Puts another policy in force.
+    ///
+    /// The caller must serialise reloads: the numbers are copied before `replace` takes the lock,
+    /// so two reloads at once could give one number to two names. A single node holds a lock for
+    /// this in `node/applied_policy.rs`. In a cluster, the log orders the calls of `replace`.
     ///
     /// # Errors
     /// See [`ReplaceError`]. The old policy then stays in force.
@@ -261,10 +271,16 @@ impl Service {
         numbers.assign(&mut policy)?;
         state.rule_numbers.assign(&mut policy);
 
+        // Nothing fails from here on. Tell the state how many counters each limit may have, and at
+        // how many units a prepaid balance is low.
         cap_limits(&self.state, &policy);
         self.state.credits().watch(policy.low_levels());
+
+        // Start the billing totals that the policy asks for. A limit that the old policy had too
+        // may have been charged before its totals begin.
         let old_names: BTreeSet<_> =
             before.policy.limits().iter().map(|limit| (&limit.api, &limit.name)).collect();
+        // Tests may have moved the clock that dates charges away from `now`.
         let kept_from = if self.clock.is_for_tests() { self.now().calendar() } else { now };
         keep_totals(&self.state, &policy, kept_from, |id| {
             policy.limit(id).is_some_and(|limit| old_names.contains(&(&limit.api, &limit.name)))
@@ -289,7 +305,7 @@ impl Service {
 
         self.policy.store(Arc::new(loaded));
         self.reloads().note_success();
-        free(before);
+        drop_in_background(before);
         self.audit().policy_replaced.notify_one();
         Ok(())
     }
@@ -330,6 +346,8 @@ impl Service {
             }
             change => {
                 let result = apply(change)?;
+                // A change outside a batch must suit older nodes too (`record_rules.rs`). It comes
+                // alone, so 0 other records count towards their maxima before it.
                 check_for_older_nodes(&loaded, change, 0).map_err(InvalidChange::NeedsUpgrade)?;
                 result
             }
@@ -360,8 +378,9 @@ impl Service {
         self.policy.store(Arc::new(changed));
     }
 
-    /// The records in force. Also takes the changes that wait to be saved out of the queue, because
-    /// the caller saves everything together.
+    /// Drains the queue of unsaved changes, and returns them with the records in force. The caller
+    /// must save everything together, because nobody else gets these changes any more. To read the
+    /// records without this effect, use `operator_records`.
     pub fn operator_state(&self) -> OperatorState {
         // The locked state prevents other changes of records in between.
         let _state = self.operator.lock();
@@ -399,6 +418,7 @@ impl Service {
         let mut overrides = loaded.overrides().clone();
         let mut work = 0;
         for id in loaded.overrides().records().ended(now) {
+            // An override without counters counts as 1, so that each step stays bounded.
             work += overrides.remove(id, &loaded.policy).unwrap_or_default().max(1);
             if work >= ENDED_PER_STEP {
                 break;
@@ -451,6 +471,8 @@ impl Service {
         principals: Principals,
         change: OperatorChange,
     ) -> Result<PendingSave, ChangeError> {
+        // The only principal may be removed: the ports then admit clients as they did before the
+        // first one was added (`frontends/access.rs`).
         if !principals.is_empty() && !principals.have_admin() {
             return Err(InvalidChange::NoAdminLeft.into());
         }
@@ -512,8 +534,12 @@ fn change_record(
     })
 }
 
-/// The account of an identity, with the tier that is in force for it. The record of an attribute
-/// has its value where others have the tier, so it is returned as it is.
+/// What is recorded under `attribute` and `hash`.
+///
+/// For an identity, such as `api_key`, that is the account with the tier in force: `acme` and
+/// `pro`. The record of an account's tier, under `account`, gives the same. For another attribute
+/// of an account, such as `account:zone`, the field `tier` holds the value: `acme` and
+/// `Europe/Paris`. That record is returned as stored, or the tier would replace the value.
 fn recorded_account(
     policy: &Policy,
     identities: &Identities,

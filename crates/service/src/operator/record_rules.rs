@@ -4,6 +4,7 @@
 //! - An *identity* maps a value, such as an API key, to an account. An *override* changes a limit
 //!   for some keys or all. Both are *records*.
 //! - *Format 3* is the data format of an older release, whose nodes may still be in the cluster.
+//!   They know no tiers of accounts, and have lower maxima of records (`NeedsUpgrade`).
 //! - A *handle* is the compiled policy of one API or class. Its *slots* are the attributes that it
 //!   reads.
 //!

@@ -98,7 +98,7 @@ impl Requests {
         added
     }
 
-    /// A block stops new requests. What earlier ones have used is billed or refunded all the same.
+    /// A block stops only new requests. The usage of earlier requests is still billed or refunded.
     fn count_despite_blocks(
         &mut self,
         index: usize,

@@ -96,7 +96,7 @@ impl Requests {
 
         let text = |readings: Option<&[Reading]>| match (readings, operation) {
             (None, _) => "unknown, because the cluster did not answer".to_owned(),
-            // A client may reset such a counter without its quota.
+            // A client may reset an inline counter without stating its quota.
             (Some(readings), Operation::AmendInline(Amend::Set(0), _)) => {
                 let is_unused = readings.iter().all(|reading| reading.fill.is_fresh());
                 if is_unused { "unused" } else { "used" }.to_owned()

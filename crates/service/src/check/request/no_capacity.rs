@@ -115,7 +115,7 @@ impl Requests {
 
                 for LackingCharge { charge_index, fits } in lacking {
                     let quota = &mut self.charges[charge_index].quota;
-                    // A cost that is too much even for a new counter is denied all the same.
+                    // A cost that would not fit even a new counter is still denied.
                     let kind = quota.kind();
                     *quota = if fits { Quota::Unlimited(kind) } else { Quota::Blocked(kind) };
                 }
@@ -247,7 +247,7 @@ impl Requests {
     }
 
     /// The charges of an item whose counters do not exist. If all exist, it returns the charges
-    /// that may have needed capacity all the same.
+    /// that may still have needed capacity: those on an unused counter, or for a new permit.
     fn lacking_capacity(
         &self,
         index: usize,

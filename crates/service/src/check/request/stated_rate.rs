@@ -40,7 +40,7 @@ impl StatedRate {
 }
 
 /// Gives all charges on one counter the smallest of their quotas. The parts of a check may differ
-/// in their rates or tiers, and the engine would refuse to decide such a check.
+/// in their rates or tiers, and the engine would refuse two quotas for one counter.
 pub(super) fn agree_on_quotas(charges: &mut [Charge]) {
     if charges.len() > CHARGES_MAX {
         return;

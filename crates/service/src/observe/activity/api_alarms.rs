@@ -95,11 +95,11 @@ struct Run {
 
 impl ApiAlarms {
     /// Reads the counts. Returns the sentences that are due in the log.
-    pub(super) fn look(&mut self, service: &Service, now: u64) -> Vec<String> {
+    pub(super) fn update(&mut self, service: &Service, now: u64) -> Vec<String> {
         let before = core::mem::take(&mut self.raised);
         let mut due = Vec::new();
         let loaded = service.policy.load();
-        let dropping = service.observe.activity.dropped_costs.look(now);
+        let dropping = service.observe.activity.dropped_costs.expire_and_list(now);
 
         for api in loaded.policy.handles().iter().filter(|handle| handle.class().is_none()) {
             let off = switched_off(api, loaded.overrides().compiled(), service.now().utc);
@@ -210,6 +210,7 @@ impl Run {
             self.last_at = now;
         }
 
+        // The margin falls from `MARGIN_MAX` to 1 as matches or reports (`signs`) add up.
         let margin = (MARGIN_MAX / signs.max(1)).max(1);
         let usual = (self.checks_before / signs.max(1)).saturating_mul(margin);
         let checks_min = CHECKS_MIN.max(usual.saturating_mul(USUAL_RUNS_MIN));

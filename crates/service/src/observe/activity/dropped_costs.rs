@@ -102,7 +102,7 @@ impl DroppedCosts {
     }
 
     /// Ends old watches and alarms. Returns the limits that have an alarm.
-    pub(super) fn look(&self, now: u64) -> Vec<LimitId> {
+    pub(super) fn expire_and_list(&self, now: u64) -> Vec<LimitId> {
         let mut findings = lock(&self.findings);
         findings.looked_at = now;
 
@@ -123,6 +123,7 @@ impl DroppedCosts {
     /// Starts a watch on a subject, or counts the check in its watch.
     #[cold]
     fn follow(&self, check: GatewayCheck, hash: u64) {
+        // At least 1, because 0 is `NO_SUBJECT`.
         let subject = hash.wrapping_add(u64::from(check.limit.0)).max(1);
         let slot = (subject % WATCHES_MAX as u64) as usize;
         let watched = self.subjects[slot].load(Ordering::Relaxed);
@@ -145,7 +146,7 @@ impl DroppedCosts {
 
         let Some(watch) = &mut findings.watches[slot] else { return };
         if check.cost <= 1 && !check.passed {
-            // The limit has stopped this subject. The next look frees the slot.
+            // The limit has stopped this subject. `expire_and_list` frees the slot.
             findings.watches[slot] = None;
             return;
         }
@@ -210,26 +211,26 @@ mod tests {
 
     #[test]
     fn an_alarm_needs_rounds_after_the_first_denied_cost() {
-        assert!(after(&[0, 600], 5).look(1).is_empty());
-        assert_eq!(after(&[0, 600], 6).look(1), [LIMIT]);
-        assert!(after(&[1, 600], 16).look(1).is_empty());
-        assert_eq!(after(&[1, 600], 17).look(1), [LIMIT]);
-        assert_eq!(after(&[1, 1, 1, 600, 90, 250], 17).look(1), [LIMIT]);
+        assert!(after(&[0, 600], 5).expire_and_list(1).is_empty());
+        assert_eq!(after(&[0, 600], 6).expire_and_list(1), [LIMIT]);
+        assert!(after(&[1, 600], 16).expire_and_list(1).is_empty());
+        assert_eq!(after(&[1, 600], 17).expire_and_list(1), [LIMIT]);
+        assert_eq!(after(&[1, 1, 1, 600, 90, 250], 17).expire_and_list(1), [LIMIT]);
     }
 
     #[test]
     fn requests_with_different_prices_raise_no_alarm() {
         let mixes: [&[u64]; 4] = [&[600], &[1, 10], &[1, 1, 600], &[1, 600, 600]];
         for costs in mixes {
-            assert!(after(costs, 100).look(1).is_empty(), "{costs:?}");
+            assert!(after(costs, 100).expire_and_list(1).is_empty(), "{costs:?}");
         }
     }
 
     #[test]
     fn alarms_and_watches_end() {
         let dropped = after(&[0, 600], 6);
-        assert_eq!(dropped.look(599), [LIMIT]);
-        assert!(dropped.look(600).is_empty());
+        assert_eq!(dropped.expire_and_list(599), [LIMIT]);
+        assert!(dropped.expire_and_list(600).is_empty());
 
         let check = GatewayCheck { limit: LIMIT, cost: 1, passed: true };
         dropped.note(check, || panic!("a limit without a watch needs no hash"));

@@ -1,14 +1,16 @@
-//! Predicts when a counter will run out at its subject's current rate. Pure.
+//! Predicts when a counter will run out at the rate at which it is being used. It reads no clock
+//! and no table: callers pass the time and a *reading*, which is the counter's state.
 //!
 //! Counters have no history, so the rate comes from one of two sources:
 //!
 //! | when | rate |
 //! | --- | --- |
-//! | usage has grown since a reading in the last minute, as by the console | that growth |
+//! | usage has grown since a forecast was asked for in the last minute | that growth |
 //! | otherwise, for fixed and calendar windows | the average since the window opened |
 //!
-//! Either may warn at once. But that a counter lasts is said only after it was watched for a while:
-//! the average of a month says nothing about a customer who began to hammer a minute ago.
+//! Either rate can give `RunsOutNs` as soon as it is known. But for a finite quota, `Lasts` needs
+//! readings that span `WATCH_TIME_MIN`, and until then the answer is `Unknown`: the average of a
+//! month says nothing about a customer who began to hammer a minute ago.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -60,7 +62,12 @@ pub(super) struct Forecasts(HashMap<Key, VecDeque<CounterSample>>);
 
 impl Forecasts {
     /// Records a reading of a counter, and returns its forecast.
-    pub(super) fn look(&mut self, key: Key, reading: &Reading, now: Timestamp) -> Forecast {
+    pub(super) fn record_and_predict(
+        &mut self,
+        key: Key,
+        reading: &Reading,
+        now: Timestamp,
+    ) -> Forecast {
         let Some(remaining) = finite(reading.remaining()) else { return Forecast::Lasts };
         let first =
             self.remember(key, CounterSample { at: now, remaining, limit: reading.limit() });
@@ -70,11 +77,11 @@ impl Forecasts {
         }
 
         let is_watched = first.is_some_and(|first| now.since(first.at) >= WATCH_TIME_MIN);
-        let lasts = if is_watched { Forecast::Lasts } else { Forecast::Unknown };
+        let lasts_or_unknown = if is_watched { Forecast::Lasts } else { Forecast::Unknown };
         let growth = first
             .map(|sample| (sample.remaining.saturating_sub(remaining), now.since(sample.at).get()));
         let rate = growth.filter(|(units, _)| *units >= CHANGE_MIN).or_else(|| average(reading));
-        let Some((units, nanos)) = rate else { return lasts };
+        let Some((units, nanos)) = rate else { return lasts_or_unknown };
 
         let runs_out_after = u128::from(remaining) * u128::from(nanos) / u128::from(units);
         let resets_after = match (reading.fill, reading.quota) {
@@ -83,9 +90,10 @@ impl Forecasts {
             _ => u64::MAX,
         };
         if runs_out_after < u128::from(resets_after) {
+            // At least 1, because 0 means that the counter has run out already.
             Forecast::RunsOutNs((runs_out_after as u64).max(1))
         } else {
-            lasts
+            lasts_or_unknown
         }
     }
 
@@ -93,6 +101,8 @@ impl Forecasts {
     fn remember(&mut self, key: Key, sample: CounterSample) -> Option<CounterSample> {
         let age = |earlier: &CounterSample| sample.at.since(earlier.at);
         if self.0.len() >= WATCHED_MAX && !self.0.contains_key(&key) {
+            // This bounds the memory without an order of eviction. Little is lost: a counter that
+            // is still watched has enough readings again after `WATCH_TIME_MIN`.
             self.0.clear();
         }
 

@@ -28,7 +28,7 @@ pub(super) struct LocalAnswers {
 impl LocalAnswers {
     /// Notes the counts. If a line is due in the log, returns the allows and denials since the last
     /// one.
-    pub(super) fn look(&mut self, stats: &LocalStats, now: u64) -> Option<[u64; 2]> {
+    pub(super) fn update(&mut self, stats: &LocalStats, now: u64) -> Option<[u64; 2]> {
         let counts = [stats.allowed, stats.denied];
         if core::mem::replace(&mut self.seen, counts) != counts {
             self.recent_until = now + RECENT_SECONDS;
@@ -60,7 +60,7 @@ mod tests {
             let seconds = now.clamp(4, 19) - 4;
             let stats =
                 LocalStats { allowed: 100 * seconds, denied: seconds, ..Default::default() };
-            lines.extend(answers.look(&stats, now).map(|counts| (now, counts)));
+            lines.extend(answers.update(&stats, now).map(|counts| (now, counts)));
             assert_eq!(answers.are_recent(now), (5..79).contains(&now), "{now}");
         }
         assert_eq!(lines, [(5, [100, 1]), (15, [1000, 10]), (25, [400, 4])]);

@@ -206,7 +206,7 @@ impl Service {
     /// Looks for APIs whose limits deny nothing, and returns the warnings that are due in the log.
     /// The node calls it once a second.
     pub fn look_for_api_alarms(&self) -> Vec<String> {
-        lock(&self.observe.activity.api_alarms).look(self, self.uptime().get() / SECOND)
+        lock(&self.observe.activity.api_alarms).update(self, self.uptime().get() / SECOND)
     }
 
     /// Notes a check for [`ApiAlarm::DroppedCosts`]. `subject` returns a hash of who is limited. It
@@ -226,7 +226,7 @@ impl Service {
     pub fn look_for_local_answers(&self) -> Option<[u64; 2]> {
         let stats = self.local_stats();
         let now = self.uptime().get() / SECOND;
-        lock(&self.observe.activity.local_answers).look(&stats, now)
+        lock(&self.observe.activity.local_answers).update(&stats, now)
     }
 
     /// Answers a request of another node, or of this node's own console.
@@ -393,7 +393,7 @@ impl Service {
     /// When a counter will run out. Each call also records a sample, from which later calls get the
     /// rate.
     pub fn forecast(&self, key: Key, reading: &Reading, now: Timestamp) -> Forecast {
-        lock(&self.observe.activity.forecasts).look(key, reading, now)
+        lock(&self.observe.activity.forecasts).record_and_predict(key, reading, now)
     }
 }
 

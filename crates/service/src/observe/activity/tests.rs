@@ -217,7 +217,7 @@ fn the_percentage_from_memory_covers_ten_seconds_and_weighs_nodes_by_their_check
 fn a_forecast_follows_the_present_rate_or_else_that_of_the_window() {
     let mut forecasts = Forecasts::default();
     let mut look = |second: u64, used| {
-        forecasts.look(
+        forecasts.record_and_predict(
             Key::NONE,
             &window(used, 3600 - second),
             Timestamp::from_nanos(second * SECOND),

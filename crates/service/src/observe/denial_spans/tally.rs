@@ -192,6 +192,7 @@ impl Tally {
                 is_frequent,
                 name_end,
             });
+            // The new entry's index plus 1. It is at most `ENTRIES_MAX`, which fits 16 bits.
             self.index[slot] = self.entries.len() as u16;
             return;
         }
