@@ -513,6 +513,8 @@ fn encode_command(
         Command::Revoke { id, .. } => (OP_REVOKE, Some(RequestId::Text(id))),
     };
     match id {
+        // A valid command has at most `CHARGES_MAX` charges. `1, 0` is the count of commands in the
+        // record: 1, as a little-endian `u16`.
         None => out.extend_from_slice(&[op, charges.len() as u8, 1, 0]),
         Some(RequestId::Numbered { session, sequence }) => {
             out.extend_from_slice(&[op | WITH_ID, charges.len() as u8, 1, 0]);
@@ -695,7 +697,7 @@ fn template_count(group: &[u8]) -> usize {
 }
 
 /// Whether an encoded group comes from a holder, which is a node that decides checks from memory.
-/// The leader refuses nothing in such a group.
+/// The leader refuses no command of a holder's group.
 pub(super) fn is_of_holder(group: &[u8]) -> bool {
     group.get(BODY_HEADER_BYTES + template_count(group) * TEMPLATE_BYTES) == Some(&OP_HOLDER)
 }

@@ -90,8 +90,8 @@ pub trait Host: Send + Sync + 'static {
         None
     }
 
-    /// Begins to answer such a peer request if that takes a while. `None`: [`Host::answer`] has the
-    /// answer.
+    /// Begins to answer a peer request from `ask_hosts` that is too slow for `answer`. `None`:
+    /// `answer` handles the request.
     fn answer_later(&self, _request: &[u8]) -> Option<Pin<Box<dyn Future<Output = Bytes> + Send>>> {
         None
     }

@@ -1,5 +1,16 @@
 //! A Raft cluster: nodes that decide as one. Only this crate knows openraft.
 //!
+//! | term | meaning | file |
+//! | --- | --- | --- |
+//! | group | the commands that one node proposes together | `entry.rs` |
+//! | change | an operator's command, in bytes that only the host understands | `host.rs` |
+//! | proposal | a group or a change on its way into the log, with an id | `proposals.rs` |
+//! | entry | one element of the Raft log, which can hold many groups | `entry.rs` |
+//! | host | the program around this crate, to whose state entries are applied | `host.rs` |
+//! | rules | an entry's number for the version of behaviour that applies it | `versions.rs` |
+//! | holder | a node that answers checks from memory, within a share of a quota | `holder.rs` |
+//! | seat | a node's `--node-id`, which stays when it gets a new number in Raft | `seats.rs` |
+//!
 //! How one request goes through this crate:
 //!
 //! 1. **Received.** The node that a client asks keeps the request as part of a *proposal*, which

@@ -100,7 +100,7 @@ pub enum NotReady {
     /// No snapshot has freed space in the log.
     #[error("its log is full")]
     LogFull,
-    /// This node has not heard from such a leader lately.
+    /// This node has not heard lately from a leader that has a majority.
     #[error("no leader with a majority can be reached")]
     NoLeader,
     /// This node cannot forward its proposals.

@@ -143,7 +143,8 @@ pub fn replay<S: Disk>(input: ReplayInput<S>) -> io::Result<ReplayReport> {
     Ok(replayed)
 }
 
-/// If the log lacks the first entries, restores the oldest snapshot that covers them.
+/// If the log lacks the first entries, restores the oldest snapshot that covers them. Returns the
+/// snapshot's number and the index of its last entry, or `None` if none was restored.
 fn restore_snapshot<S: Disk>(
     machine: &mut StateMachine<S>,
     home: &SharedHome<S>,

@@ -214,6 +214,8 @@ impl<S: Disk> StateMachine<S> {
         // Each entry sets these flags. Until the next one, they tell a leader that the members were
         // upgraded.
         let table = self.host.state().table();
+        // Format 4 shows that `UNITS_RULES` have begun: buckets keep their used units when a quota
+        // changes. Format 6 shows `BILLING_RULES`, which changed how totals are kept.
         table.set_keeps_units(format >= Some(Format::Four.number()) || table.has_loaded_rates());
         if format >= Some(Format::Six.number()) {
             self.host.state().totals().end_old_rules();
@@ -422,7 +424,7 @@ impl<S: Disk> StateMachine<S> {
     }
 
     /// Does the slow part of an entry on another thread, so that Raft goes on meanwhile.
-    async fn prepare(&mut self, index: u64, data: EntryData) -> io::Result<()> {
+    async fn run_slow_part(&mut self, index: u64, data: EntryData) -> io::Result<()> {
         match data.action {
             Action::Change { change, .. } => {
                 if let Some(slow_part) = self.host.prepare(&change) {
@@ -481,7 +483,7 @@ impl<S: Disk> RaftStateMachine<TypeConfig> for StateMachine<S> {
                 && let Ok(data) = EntryData::decode(bytes.clone())
             {
                 self.yield_if_due(bytes.len()).await;
-                self.prepare(entry.log_id.index, data).await?;
+                self.run_slow_part(entry.log_id.index, data).await?;
             }
 
             self.apply_entry(entry).await?;

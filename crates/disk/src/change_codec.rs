@@ -29,7 +29,7 @@ use super::format::Format;
 use super::layout::limit_kind;
 use super::pieces::{PIECE_BYTES, Pieces, Sink};
 
-/// The most bytes of one change. The frontends refuse a change well before it has so many.
+/// The most bytes of one change. The frontends refuse a change well below this size.
 pub(super) const CHANGE_BYTES_MAX: usize = 256 << 10;
 const LENGTH_BYTES: usize = size_of::<u32>();
 const KIND_BYTES: usize = size_of::<u16>();
@@ -90,7 +90,7 @@ pub enum DecodeChangeError {
     /// A principal has too many APIs.
     #[error("a principal has too many APIs")]
     TooManyApis,
-    /// One request cannot set so many units, or so many counters.
+    /// The units exceed `UNITS_MAX`, or the number of counters is not in `1..=CHARGES_MAX`.
     #[error("one request cannot set so many units, or so many counters")]
     CountersOutOfRange,
     /// The kind of a limit is unknown.
@@ -217,6 +217,7 @@ pub(super) fn put_change(out: &mut Vec<u8>, change: &OperatorChange) -> u16 {
             };
             let Now { time, utc, .. } = set.now;
             put_u64s(out, &[time.as_nanos(), utc.as_nanos(), set.used, session, sequence]);
+            // A valid change has at most `CHARGES_MAX` counters.
             out.extend_from_slice(&(set.counters.len() as u16).to_le_bytes());
             for counter in &set.counters {
                 put_counter(out, counter);
@@ -227,6 +228,7 @@ pub(super) fn put_change(out: &mut Vec<u8>, change: &OperatorChange) -> u16 {
             put_text(out, name.as_bytes());
             out.push(token.is_some().into());
             out.extend_from_slice(token.as_ref().map_or(&[], |token| token));
+            // A valid principal has at most `PRINCIPAL_APIS_MAX` APIs.
             out.extend_from_slice(&[rights.bits(), apis.len() as u8]);
             for api in apis {
                 put_text(out, api.as_bytes());
@@ -282,6 +284,7 @@ fn put_optional(out: &mut Vec<u8>, text: Option<&[u8]>) {
 fn put_key(out: &mut Vec<u8>, key: Option<&[(String, String)]>) {
     out.push(key.is_some().into());
     if let Some(key) = key {
+        // A valid key has at most `KEY_ATTRIBUTES_MAX` attributes.
         out.push(key.len() as u8);
         for (name, value) in key {
             put_text(out, name.as_bytes());

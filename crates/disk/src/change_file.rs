@@ -380,7 +380,7 @@ impl<S: Storage> ChangeFile<S> {
         records: impl Iterator<Item = ChangeRecord>,
     ) -> io::Result<()> {
         self.open = None;
-        self.instance.prepare()?;
+        self.instance.finish_put_off_work()?;
 
         // An earlier attempt may have left a file.
         match self.storage.remove(UNFINISHED) {

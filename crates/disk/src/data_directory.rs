@@ -116,7 +116,7 @@ impl DataDirectory<Directory> {
 
         let home = Self::new(directory.clone(), path, &names, fresh);
         home.instance.put_off(Box::new(move || instance::write(&directory, &fresh.encode())));
-        match home.instance.prepare() {
+        match home.instance.finish_put_off_work() {
             Err(error) if !files::is_full(&error) => {
                 Err(DiskError::io("write", format!("{}/{}", home.path, instance::FILE_NAME))(error))
             }
@@ -502,7 +502,7 @@ impl<S: Storage> Draft<S> {
         snapshot: PendingSnapshot,
         pace: &mut dyn FnMut(),
     ) -> Result<WrittenSnapshot, WriteError> {
-        self.instance.prepare()?;
+        self.instance.finish_put_off_work()?;
 
         let name = self.name();
         let identity = self.instance.identity();

@@ -23,8 +23,8 @@ pub(super) const FILE_NAME: &str = "instance";
 const UNFINISHED: &str = "instance.tmp";
 
 const MAGIC: [u8; 8] = *b"TKINST\r\n";
-/// Version of the way that keys derive from the seed, which formats 3 to 5 share. Snapshots contain
-/// it, because a backup is used without this file.
+/// Version of the way that keys derive from the seed, which all formats from 3 on share. Snapshots
+/// contain it, because a backup is used without this file.
 pub(super) const KEYS_VERSION: u32 = 3;
 /// The highest version of the file that this program reads.
 pub(super) const VERSION_MAX: u32 = Format::LATEST.number();
@@ -77,14 +77,16 @@ pub fn format_id(id: [u8; 16]) -> String {
     format!("{:032x}", u128::from_be_bytes(id))
 }
 
-/// The format version of an instance file, if it is not one that this program reads.
+/// The format version of an instance file, if this program cannot use the directory as it is. That
+/// includes format 2, which must be converted first.
 pub(super) fn other_version(bytes: &[u8]) -> Option<u32> {
     let is_instance = bytes.len() >= 12 && bytes[..8] == MAGIC;
     let known = Format::Three.number()..=VERSION_MAX;
     is_instance.then(|| u32_at(bytes, 8)).filter(|version| !known.contains(version))
 }
 
-/// Work that a full disk has put off, and that gives the directory its file `instance`.
+/// Work that a full disk has put off: writing the file `instance` of a new directory, or converting
+/// a directory of format 2. See `DataDirectory::open_even_if_full`.
 pub(super) type Preparation = Box<dyn Fn() -> io::Result<()> + Send>;
 
 /// Writes the file. The writers of snapshots and of operator changes share it.
@@ -101,7 +103,7 @@ impl<S: Storage> InstanceFile<S> {
         Self { storage, identity, synced: Mutex::default(), preparation: Mutex::default() }
     }
 
-    /// Leaves work to [`InstanceFile::prepare`].
+    /// Leaves work to `finish_put_off_work`.
     pub(super) fn put_off(&self, preparation: Preparation) {
         *self.preparation.lock().unwrap_or_else(PoisonError::into_inner) = Some(preparation);
     }
@@ -111,7 +113,7 @@ impl<S: Storage> InstanceFile<S> {
     ///
     /// # Errors
     /// The operating system's. The next call tries again.
-    pub(super) fn prepare(&self) -> io::Result<()> {
+    pub(super) fn finish_put_off_work(&self) -> io::Result<()> {
         let mut preparation = self.preparation.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(prepare) = &*preparation {
             prepare()?;
@@ -124,12 +126,13 @@ impl<S: Storage> InstanceFile<S> {
         self.identity
     }
 
-    /// Raises the format of the directory, unless it is as high. This must succeed before a start
+    /// Raises the format of the directory to at least `format`. This must succeed before a start
     /// can find anything of that format.
     ///
     /// # Errors
     /// The operating system's. The file is then the old one or the new one.
     pub(super) fn raise_to(&self, format: Format) -> io::Result<()> {
+        // Format 3 is the lowest that this program writes, so there is nothing to raise.
         if format == Format::Three {
             return Ok(());
         }
@@ -170,6 +173,7 @@ impl InstanceIdentity {
         let mut out = [0; BYTES];
         out[..8].copy_from_slice(&MAGIC);
         out[8..12].copy_from_slice(&format.number().to_le_bytes());
+        // Bytes 12..16 and 56..60 are reserved. They stay zero, and only the checksum reads them.
         out[16..32].copy_from_slice(&self.id);
         out[32..48].copy_from_slice(&self.seed);
         out[48..56].copy_from_slice(&self.made_at.as_nanos().to_le_bytes());
@@ -178,7 +182,8 @@ impl InstanceIdentity {
         out
     }
 
-    /// Decodes the file.
+    /// Decodes the file. Format 2 has the same layout, and is accepted for `legacy::format_2`.
+    /// `data_directory` rules it out beforehand, with `other_version`.
     ///
     /// # Errors
     /// See [`IdentityError`].

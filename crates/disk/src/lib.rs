@@ -6,6 +6,16 @@
 //! about requests and knows no frontend; `node` and `cluster` call it. Bytes from a disk never
 //! cause a panic, and no field is used before the checksum that covers it was compared.
 //!
+//! | term | meaning | file |
+//! | --- | --- | --- |
+//! | instance | one set of counters: a single node's, or a whole cluster's | `instance.rs` |
+//! | format | the version of the data, which decides which releases read it | `format.rs` |
+//! | snapshot | a file with the state at one moment | `snapshot.rs` |
+//! | section | a part of a snapshot, with records of one kind | `layout.rs` |
+//! | change | what an operator sets or removes, such as an override | `change_codec.rs` |
+//! | principal | a named caller and its rights | `change_codec.rs` |
+//! | segment | one file of a cluster node's log | `log/mod.rs` |
+//!
 //! Read the files in the order in which they are declared below. `storage` is the interface to the
 //! file system, with two implementations: `files` for real files, and in tests `faulty`, a disk
 //! that loses, tears and refuses data.

@@ -19,8 +19,9 @@ const STEP_BYTES: u64 = 2 << 20;
 /// The pause after a step. With it, space is freed several times as fast as a log can grow.
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// The most files that wait. Further ones are freed at once. The descriptors that a node keeps for
-/// segments beyond the log's budget are enough for these.
+/// The most files that wait. Further ones are freed at once. Each waiting file holds a descriptor.
+/// A cluster node has those to spare: it reserves two for each segment of the log's budget
+/// (`open_files.rs` in the crate `node`).
 const FILES_MAX: usize = 16;
 
 /// Files wait only while their disk has this many times their size free, so no write fails for
@@ -114,12 +115,13 @@ fn has_capacity(file: &File) -> bool {
 /// write lease (`F_SETLEASE`), so this takes one and gives it back.
 #[cfg(target_os = "linux")]
 fn is_only_use(file: &File) -> bool {
+    // Linux's number for the `fcntl` command that chooses the signal of a descriptor.
     const F_SETSIG: libc::c_int = 10;
     let descriptor = std::os::fd::AsRawFd::as_raw_fd(file);
     // Safety: the descriptor is open, and these commands take a number and touch no memory.
     let set = |command, value: libc::c_int| unsafe { libc::fcntl(descriptor, command, value) } == 0;
-    // If somebody opens the file during the lease, a signal comes. The usual one would end the
-    // process.
+    // If somebody opens the file during the lease, a signal comes. The usual one, `SIGIO`, would
+    // end the process, whereas `SIGURG` is ignored by default.
     set(F_SETSIG, libc::SIGURG)
         && set(libc::F_SETLEASE, libc::F_WRLCK)
         && set(libc::F_SETLEASE, libc::F_UNLCK)

@@ -139,7 +139,8 @@ pub(super) fn write<S: Storage>(
 
     out.put_all(SectionKind::Limits, &limits, pace, |out, limit| put_limit(out, limit).into())?;
 
-    // The snapshot has the highest format that any of its records needs.
+    // The snapshot has the highest format that any of its records needs. Format 3 is the lowest, so
+    // a step that returns it needs nothing newer. `Format` says what the later ones add.
     let mut format = Format::Three;
     out.put_each(SectionKind::Windows, snapshot.windows(), pace, |out, window| {
         format = format.max(Format::of_window(window.get()));

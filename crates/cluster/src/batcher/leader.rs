@@ -333,7 +333,8 @@ const DEMAND_OF_BYTE: usize = 32;
 const DEMAND_OF_COMMAND: usize = 1024;
 
 /// Says in a group how much memory there is for totals and request ids, unless that cannot matter.
-/// Its requests are decided all the same.
+/// The allowance is encoded as a refusal at a position that no command has, so it refuses none of
+/// the group's requests.
 fn state_allowance(state: &State, headroom: &Headroom<'_>, proposed: &mut ProposedGroup) {
     proposed.refused.retain(|(position, _)| (*position as usize) < COMMANDS_MAX);
     let allowance = headroom.allowance();

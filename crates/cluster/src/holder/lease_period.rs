@@ -172,6 +172,7 @@ impl LeasePeriod {
         self.number += 1;
         let holder = self.id;
         let number = self.number;
+        // The caller passes at most `CHARGES_MAX` charges.
         let command = Command::Holder { charges: charges.len() as u16, holder, number, step };
         let operands = Operands { charges, ..Operands::default() };
         if let Some(group) = groups.last_mut() {

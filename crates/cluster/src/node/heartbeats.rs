@@ -16,7 +16,8 @@ pub(super) async fn keep_heartbeats<S: Disk>(node: Weak<ClusterNode<S>>, tick: T
     while let Some(node) = node.upgrade() {
         let mut votes = node.raft.watch_vote_progress();
         let this_node = node.proposals.node();
-        // Raft ignores the request if the node no longer leads with this vote.
+        // A committed vote for this node means that it was elected. If it no longer leads with that
+        // vote, Raft ignores the call of `heartbeat` below.
         let is_own = |vote: &Option<Vote>| {
             vote.is_some_and(|vote| vote.committed && vote.leader_id.node_id == this_node)
         };
@@ -29,6 +30,7 @@ pub(super) async fn keep_heartbeats<S: Disk>(node: Weak<ClusterNode<S>>, tick: T
         drop(node);
 
         if leads {
+            // The next heartbeat is due at the next tick, at most `Tick::FAST` from now.
             sleep_until(tick.fast()).await;
         } else if votes.wait_until(is_own).await.is_err() {
             return;

@@ -159,6 +159,7 @@ impl<S> Outbox<S> {
 impl<S: Stream<Item = Request> + Unpin> Stream for Outbox<S> {
     type Item = Request;
 
+    /// `Ready(None)`: `input` has ended, and no request is held back.
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Request>> {
         let this = self.get_mut();
         let has_waited = this.held.is_some();

@@ -301,6 +301,7 @@ where
 {
     type Item = Appended;
 
+    /// `Ready(None)`: no more answers will come, or an earlier item was an error.
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Appended>> {
         let this = self.get_mut();
         if this.is_over {

@@ -61,7 +61,8 @@ pub(super) struct Runs(Mutex<BTreeMap<NodeId, PeerRecord>>);
 struct PeerRecord {
     /// The index of a committed entry that the peer has had on disk.
     kept: u64,
-    /// The last entry that it has acknowledged to this node, and this node's vote then.
+    /// This node's vote at the peer's last acknowledgement, and the index of the acknowledged
+    /// entry.
     acknowledged: Option<(Vote, u64)>,
     /// The run at the other end of this node's link.
     linked: Option<u64>,

@@ -126,8 +126,8 @@ impl SparseIndex {
         self.needs_point = true;
     }
 
-    /// Removes the entries up to this index. At least one entry must be left, see
-    /// [`SparseIndex::clear`].
+    /// Removes the entries up to `index`, if the log has later ones. This keeps the last point, so
+    /// a purge that empties the log must call `clear` instead.
     pub(super) fn purge(&mut self, index: u64) {
         while self.points.get(1).is_some_and(|point| point.index <= index.saturating_add(1)) {
             self.points.pop_front();
@@ -145,7 +145,8 @@ impl SparseIndex {
         self.end
     }
 
-    /// Returns the last point at or before this index, and the index of the next point.
+    /// Returns the last point at or before `index`, and the log index of the next point, which is
+    /// `u64::MAX` if there is none.
     pub(super) fn find(&self, index: u64) -> Option<(IndexPoint, u64)> {
         let after = self.points.partition_point(|point| point.index <= index);
         let point = self.points.get(after.checked_sub(1)?)?;
