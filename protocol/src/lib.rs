@@ -1,5 +1,5 @@
-#![cfg_attr(not(test), warn(clippy::disallowed_names, clippy::too_many_lines))]
 #![doc = include_str!("../SPEC.md")]
+#![cfg_attr(not(test), warn(clippy::disallowed_names, clippy::too_many_lines))]
 #![no_std]
 #![forbid(unsafe_code)]
 

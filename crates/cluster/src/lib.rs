@@ -176,7 +176,7 @@ pub use host::{
 };
 pub use links::Links;
 pub use log_budget::{DiskUse, LogBudget};
-pub use membership::{CAUGHT_UP_ENTRIES, CatchUp, MembershipError, NotLeader, TransferError};
+pub use membership::{CAUGHT_UP_ENTRIES, CatchUp, MembershipError, TransferError};
 pub use node::{
     ClockRepairError, ClusterNode, FoundingError, NodeParts, NodeStatus, NotReady,
     OwnSnapshotError, RaftStatus, TooLargeToHash, ask_hosts,
@@ -188,7 +188,7 @@ pub use section::saved_lead;
 pub use state_machine::{SharedHome, StateMachine, meta_of};
 pub use timing::Timing;
 pub use tuning::Tuning;
-pub use types::{Flaw, Member, NodeId, SnapshotFile, SnapshotMeta, seat_of};
+pub use types::{Flaw, Member, NodeId, NotLeader, SnapshotFile, SnapshotMeta, seat_of};
 pub use waiting::{
     Founding, Invitation, Newcomer, Refusal, Waiting, WaitingState, confirm, invite,
 };

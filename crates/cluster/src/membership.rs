@@ -12,7 +12,7 @@ use tollkeeper_platform::logging;
 
 use super::host::Disk;
 use super::node::{APPEND_ENTRIES_MAX, ClusterNode};
-use super::types::{Member, NodeId, TypeConfig, seat_of};
+use super::types::{Member, NodeId, NotLeader, TypeConfig, seat_of};
 
 /// A learner gets a vote once it lacks at most this many entries, which fit one AppendEntries
 /// request. With a vote it counts for the majority, and the others would have to wait for what it
@@ -31,17 +31,6 @@ pub enum CatchUp {
         /// How many entries it has yet to apply; `None` if it does not answer.
         lag: Option<u64>,
     },
-}
-
-/// This node was asked for something that only the leader can do.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum NotLeader {
-    /// This other node leads.
-    #[error("this node does not lead; ask node {0}")]
-    OtherLeader(NodeId),
-    /// This node knows no leader.
-    #[error("no leader with a majority can be reached, so nothing can be changed")]
-    NoLeader,
 }
 
 /// Why the members were not changed.

@@ -10,6 +10,17 @@ use serde::{Deserialize, Serialize};
 
 use super::runtime::Runtime;
 
+/// This node was asked for something that only the leader can do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NotLeader {
+    /// This other node leads.
+    #[error("this node does not lead; ask node {0}")]
+    OtherLeader(NodeId),
+    /// This node knows no leader.
+    #[error("no leader with a majority can be reached, so nothing can be changed")]
+    NoLeader,
+}
+
 /// The number of a node in its cluster. A number is never used again, even after the node is
 /// removed.
 pub type NodeId = u64;

@@ -478,10 +478,13 @@ async fn run(
         tokio::select! {
             Some((stream, peer, descriptor)) = queued.recv() => {
                 let Ok(stream) = tokio::net::TcpStream::from_std(stream) else { continue };
-                let (entrance, serve) = (Arc::clone(&entrance), Rc::clone(&serve));
-                let (entering, strangers) = (Rc::clone(&entering), Rc::clone(&strangers));
+                let entrance = Arc::clone(&entrance);
+                let serve = Rc::clone(&serve);
+                let entering = Rc::clone(&entering);
+                let strangers = Rc::clone(&strangers);
                 let slot = entering.take(entrance.entering_max, peer.ip());
-                let (mut stopping, stopped) = (stopped.clone(), stopped.clone());
+                let mut stopping = stopped.clone();
+                let stopped = stopped.clone();
                 tasks.spawn_local(async move {
                     let entered = tokio::select! {
                         biased;

@@ -93,7 +93,6 @@ pub use observe::denial_log::{
 };
 pub use observe::notices::{Notice, Notices};
 pub use observe::unserved::{LEFT_EARLY, Unserved, UnservedCause, UnservedLine};
-pub use operator::admission::{CapacityError, Growth};
 pub use operator::audit_text::perhaps;
 pub use operator::change_queue::{
     ChangeBatch, ChangeLock, ChangeQueue, NoCapacity, NotSaved, PendingSave,
@@ -102,6 +101,7 @@ pub use operator::credits::Rehearsal;
 pub use operator::emergency::{Emergencies, EmergencyError};
 pub use operator::erasure::{EraseError, ErasedTotals};
 pub use operator::for_tests::ForTestsError;
+pub use operator::growth::{CapacityError, Growth};
 pub use operator::operator_changes::{
     ChangeError, InvalidChange, OperatorState, PreparedPolicy, Reloads, ReplaceError,
 };

@@ -13,7 +13,7 @@ use tollkeeper_platform::clock::Correction;
 
 use crate::common_rules::OlderMember;
 use crate::host::Disk;
-use crate::membership::NotLeader;
+use crate::types::NotLeader;
 use crate::versions::CLOCK_RULES;
 
 use super::ClusterNode;

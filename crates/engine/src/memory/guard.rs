@@ -23,7 +23,6 @@
 use alloc::vec::Vec;
 
 use crate::charge::{Amend, Charge, Effect, PastCharge};
-use crate::command::Outcome;
 use crate::decision::{Reading, Refusal, Verdict};
 use crate::kinds::{Fill, SUB_WINDOWS};
 use crate::quota::Quota;
@@ -173,25 +172,26 @@ impl Ledger {
         (end > now.time).then(|| Recall { closing: closing.number, wait_max: end.since(now.time) })
     }
 
-    /// Performs an amendment by calling `perform`, and returns its outcome.
+    /// Performs an amendment by calling `perform`, which returns the outcome and whether the
+    /// counters were amended.
     ///
     /// A counter that is set owes nothing for write-offs. A refund to a sliding window also looks
     /// in the sub-windows after that of its charge, where a flush may have put the units.
-    pub(crate) fn amend(
+    pub(crate) fn amend<T>(
         &self,
         charges: &[Charge],
         amend: Amend,
         margins: &Margins,
         pinned: &Pinned<'_>,
         now: Now,
-        perform: impl FnOnce() -> Outcome,
-    ) -> Result<Outcome, Refusal> {
+        perform: impl FnOnce() -> (T, bool),
+    ) -> Result<T, Refusal> {
         let used = |charge: &Charge| pinned.read(charge, now).map(|fill| fill.used().unwrap_or(0));
         let shared = || charges.iter().filter(|charge| margins.of(charge).is_some());
         let before: Vec<u64> = shared().map(used).collect::<Result<_, _>>()?;
 
-        let outcome = perform();
-        if !matches!(outcome, Outcome::Amended(_)) {
+        let (outcome, is_amended) = perform();
+        if !is_amended {
             return Ok(outcome);
         }
 

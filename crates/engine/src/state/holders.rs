@@ -310,7 +310,10 @@ impl State {
         }
 
         if let Command::Amend { amend, .. } = command {
-            let outcome = ledger.amend(charges, amend, &margins, pinned, now, || apply(details))?;
+            let outcome = ledger.amend(charges, amend, &margins, pinned, now, || {
+                let outcome = apply(details);
+                (outcome, matches!(outcome, Outcome::Amended(_)))
+            })?;
             if matches!((amend, outcome), (Amend::Refund { .. }, Outcome::Amended(_))) {
                 // The ledger may have refunded more, so read the counters again.
                 pinned.amend(charges, Amend::Add(0), &mut Stamp::at(now), &mut details.readings)?;

@@ -34,7 +34,7 @@ use crate::quota::Quota;
 use crate::time::{Nanos, Now};
 
 use super::check::{
-    first_reading, needed, reading, taken, total_cost, within_charges, within_window,
+    ReadPurpose, first_reading, needed, reading, taken, total_cost, within_charges, within_window,
 };
 use super::locked::{CounterChange, LockedCounter};
 use super::permits::Grant;
@@ -42,16 +42,6 @@ use super::slot::{SlotId, SnapshotTag};
 use super::{Pinned, Stamp};
 
 const _: () = assert!(CHARGES_MAX <= u64::BITS as usize, "a mask has one bit for each charge");
-
-/// Why counters are read without being charged.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum ReadPurpose {
-    /// A real check that is expected to be denied. It may remove permits that have expired, and
-    /// convert buckets whose quota has changed.
-    Check,
-    /// A peek, which must change nothing: replicas that answer different peeks must stay equal.
-    Peek,
-}
 
 impl Pinned<'_> {
     /// Locks the counters that exist, and reads all of them at the time after the last lock. So the

@@ -38,13 +38,22 @@ use crate::sync::SpinWait;
 use crate::time::{Nanos, Now};
 use crate::turn::MaxDelay;
 
-use super::all_locked::ReadPurpose;
 use super::shard::{KeySlot, Search, Shard};
 use super::slot::{Payload, Slot, SlotId, Word, WordState};
 use super::{Pinned, Stamp};
 
 /// Most checks have no more charges than this.
 const CHARGES_USUAL: usize = 4;
+
+/// Why counters are read without being charged.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ReadPurpose {
+    /// A real check that is expected to be denied. It may remove permits that have expired, and
+    /// convert buckets whose quota has changed.
+    Check,
+    /// A peek, which must change nothing: replicas that answer different peeks must stay equal.
+    Peek,
+}
 
 /// What came of [`Pinned::check_one_swapping`].
 enum SwapOutcome {

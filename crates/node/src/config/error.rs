@@ -13,8 +13,9 @@ use super::defaults::{CLUSTER_NAME_BYTES_MAX, LOG_BYTES_MAX_LOWEST, PORT_NAMES};
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum ConfigError {
-    #[error("{name}: {}", error.to_string().trim_end())]
-    File { name: String, error: Box<toml::de::Error> },
+    /// `message` is the parser's, and shows the line of the file.
+    #[error("{name}: {}", message.trim_end())]
+    File { name: String, message: String },
     #[error("`{setting}` must be {allowed}, but is `{found}`")]
     Value { setting: &'static str, allowed: &'static str, found: String },
     #[error("`{setting}` must be between {min} and {max}, but is {found}")]

@@ -130,7 +130,7 @@ impl RawSettings {
         });
         settings.map_err(|mut error| {
             error.set_input(Some(text));
-            ConfigError::File { name: name.to_owned(), error: Box::new(error) }
+            ConfigError::File { name: name.to_owned(), message: error.to_string() }
         })
     }
 

@@ -16,8 +16,8 @@ use tollkeeper_policy::{ChangeResult, CreditOrders, OperatorChange};
 use crate::observe::audit::Author;
 use crate::{NewerChange, Service};
 
-use super::admission::CapacityError;
 use super::change_queue::NoCapacity;
+use super::growth::CapacityError;
 use super::operator_changes::{ChangeError, InvalidChange, Made};
 use super::order_text::id_of;
 use super::submit::RowsError;

@@ -25,6 +25,8 @@ mod transitions;
 
 pub(super) mod admission;
 
+pub(super) mod growth;
+
 pub(super) mod submit;
 
 pub(super) mod audit_text;

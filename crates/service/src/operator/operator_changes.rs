@@ -31,8 +31,8 @@ use tollkeeper_policy::{
 
 use crate::{LoadedPolicy, NodeReason, Service, cap_limits, keep_totals, lock};
 
-use super::admission::CapacityError;
 use super::change_queue::{ChangeBatch, NoCapacity, PendingSave};
+use super::growth::CapacityError;
 use super::orphans::{OrphanedBalances, check_balances};
 use super::record_rules::{
     NeedsUpgrade, RecordError, api_named, check_for_older_nodes, check_identity, check_override,

@@ -23,7 +23,7 @@ use tollkeeper_policy::{
 
 use crate::LoadedPolicy;
 
-use super::admission::Growth;
+use super::growth::Growth;
 use super::record_rules::{RecordError, check_identity};
 
 /// The most rows in one call.

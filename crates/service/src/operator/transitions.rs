@@ -31,7 +31,7 @@ use tollkeeper_policy::{
 
 use crate::{LoadedPolicy, Service};
 
-use super::admission::Growth;
+use super::growth::Growth;
 
 /// The records that the changes of some rows need.
 #[derive(Default)]
