@@ -287,12 +287,13 @@ impl Replay {
                 gate::check_coverage(&report, self.max_unread, "--max-denied cannot be checked")
             }
             None if self.suggest => {
-                gate::check_coverage(&report, self.max_unread, "nothing is suggested")
+                gate::check_coverage(&report, self.max_unread, "no suggestion is reliable")
             }
             None => Ok(()),
         };
         let denials = self.max_denied.map_or(Ok(()), |most| gate::check_denials(&report, most));
-        if coverage.is_err() {
+        // The JSON always has the same fields. A program tells a failure by the exit code.
+        if coverage.is_err() && !self.json {
             report.policy = None;
             report.suggestions.clear();
         }
