@@ -54,7 +54,7 @@ pub struct Newcomer {
 
 /// A node that waits.
 pub struct Waiting {
-    /// Its transport, which must [serve peer requests](Peers::serve_questions).
+    /// Its transport, which must [serve peer requests](Peers::serve_peer_requests).
     pub peers: Peers,
     /// What the node has heard from peers and operators so far.
     pub state: Arc<WaitingState>,
