@@ -57,8 +57,8 @@ enum SettingsError {
     Token { bytes: usize },
 }
 
-impl std::fmt::Display for SettingsError {
-    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+impl fmt::Display for SettingsError {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Api(api) => write!(
                 out,
@@ -231,7 +231,7 @@ impl Builder {
     /// A setting is wrong, or the certificates cannot be used. A server that is down is no error.
     pub fn build(mut self) -> io::Result<Limiter> {
         let wrong = |why| io::Error::new(io::ErrorKind::InvalidInput, format!("tollkeeper: {why}"));
-        self.validate().map_err(|error| wrong(error.to_string()))?;
+        self.validate().map_err(|error| wrong(format!("{error}")))?;
         let off = std::env::var_os("TOLLKEEPER_OFF").unwrap_or_default();
         let is_off = off == "1" || off == "true";
         if !is_off && !["", "0", "false"].iter().any(|on| off == *on) {
@@ -261,13 +261,13 @@ impl Builder {
         let (api, class) = self.api_and_class();
         let is_name = |name: &str| (1..=NAME_BYTES_MAX).contains(&name.len());
         if !is_name(api) || !class.is_none_or(is_name) {
-            return Err(SettingsError::Api(self.api.to_string()));
+            return Err(SettingsError::Api(self.api.clone()));
         }
         if self.servers.is_empty() {
             return Err(SettingsError::NoServers);
         }
         if let Some(server) = self.servers.iter().find(|server| !is_address(server)) {
-            return Err(SettingsError::Server(server.to_string()));
+            return Err(SettingsError::Server(server.clone()));
         }
         let timeout = self.options.deadline;
         if timeout.is_zero() || timeout > TIMEOUT_MAX {

@@ -189,7 +189,8 @@ async fn decide(
     let description = limiter.description().expect("a server has answered");
     let name = |index: u16| description.limits[usize::from(index)].name.clone();
     let limits = answer.numbers.iter().flat_map(|numbers| &numbers.limits);
-    let remaining: Map<_, _> = limits.map(|of| (name(of.index), json!(of.remaining))).collect();
+    let remaining: Map<_, _> =
+        limits.map(|limit| (name(limit.index), json!(limit.remaining))).collect();
     let retry_nanos = match answer.retry {
         Retry::After(nanos) if !answer.is_allowed() => nanos,
         _ => 0,
