@@ -8,7 +8,7 @@ use std::process::ExitCode;
 use clap::{Args, ValueEnum};
 use tollkeeper_protocol::client::text_file;
 
-use crate::config::{Config, ConfigError, RawSettings};
+use crate::config::{Config, ConfigError, PortAddress, RawSettings, tcp_address};
 use crate::node::{self, Restore};
 
 use super::fail;
@@ -47,16 +47,17 @@ pub(super) struct Serve {
     /// example]
     #[arg(long, value_name = "FILE|DIR", env = "TOLLKEEPER_POLICY")]
     policy: Option<PathBuf>,
-    /// Listen here for the binary protocol [default: 127.0.0.1:7440]
+    /// Listen here for the binary protocol. Like --resp, --http and --rls, it takes IP:PORT, a Unix
+    /// socket as unix:/PATH, or both with a comma between them [default: 127.0.0.1:7440]
     #[arg(long, value_name = "ADDR", env = "TOLLKEEPER_LISTEN")]
-    listen: Option<SocketAddr>,
+    listen: Option<PortAddress>,
     /// Listen here for operators: the console, metrics, health checks and the JSON admin API
     /// [default: 127.0.0.1:7442]
-    #[arg(long, value_name = "ADDR", env = "TOLLKEEPER_ADMIN")]
+    #[arg(long, value_name = "ADDR", env = "TOLLKEEPER_ADMIN", value_parser = tcp_address)]
     admin: Option<SocketAddr>,
     /// Listen here for Redis clients (limiters, CL.THROTTLE, TOLL.CHECK) [default: off]
     #[arg(long, value_name = "ADDR", env = "TOLLKEEPER_RESP")]
-    resp: Option<SocketAddr>,
+    resp: Option<PortAddress>,
     /// File with the password that Redis clients must send [default: no password]
     #[arg(long, value_name = "FILE", env = "TOLLKEEPER_RESP_PASSWORD_FILE")]
     resp_password_file: Option<PathBuf>,
@@ -74,9 +75,9 @@ pub(super) struct Serve {
     resp_scripts: Option<String>,
     /// Listen here for checks over HTTP: JSON, and forward-auth for proxies [default: off]
     #[arg(long, value_name = "ADDR", env = "TOLLKEEPER_HTTP")]
-    http: Option<SocketAddr>,
+    http: Option<PortAddress>,
     /// Proxies that may call /v1/authorize, /v1/report and /v1/rate-limit, as addresses or networks:
-    /// 10.0.0.0/8,::1 [default: none]
+    /// 10.0.0.0/8,::1. Those on a Unix socket always may [default: none]
     #[arg(long, value_name = "LIST", env = "TOLLKEEPER_HTTP_TRUSTED", value_delimiter = ',')]
     http_trusted: Option<Vec<String>>,
     /// Headers in which those proxies send attributes and costs: team=X-Team,cost.tokens=X-Tokens.
@@ -108,7 +109,15 @@ pub(super) struct Serve {
     /// Listen here for Envoy's rate limit service v3 (gRPC), usually on port 8081
     /// [default: off]
     #[arg(long, value_name = "ADDR", env = "TOLLKEEPER_RLS")]
-    rls: Option<SocketAddr>,
+    rls: Option<PortAddress>,
+    /// Permissions of Unix sockets, in octal. Whoever may write to one needs no TLS or certificate
+    /// [default: 660]
+    #[arg(long, value_name = "MODE", env = "TOLLKEEPER_SOCKET_MODE")]
+    socket_mode: Option<String>,
+    /// Group of Unix sockets, by name or number. The server's user must be a member [default: the
+    /// server's group]
+    #[arg(long, value_name = "GROUP", env = "TOLLKEEPER_SOCKET_GROUP")]
+    socket_group: Option<String>,
     /// File with a token of at least 16 characters. Whoever sends it may do everything, at all
     /// ports. Anonymous clients can then change nothing at the admin address.
     /// `tollkeeper principal` makes tokens with fewer rights. An --insecure admin address that the
@@ -179,7 +188,7 @@ pub(super) struct Serve {
     node_id: Option<u64>,
     /// Listen here for the other nodes. They use the address given to `cluster init` or `cluster add`
     /// [default: 127.0.0.1:7441]
-    #[arg(long, value_name = "ADDR", env = "TOLLKEEPER_PEER_LISTEN", help_heading = "Cluster")]
+    #[arg(long, value_name = "ADDR", env = "TOLLKEEPER_PEER_LISTEN", value_parser = tcp_address, help_heading = "Cluster")]
     peer_listen: Option<SocketAddr>,
     /// Whether nodes speak TLS with each other: off, accept or require. `accept` also takes nodes
     /// without TLS, so that a running cluster can move to it, one node after the other [default:
@@ -269,9 +278,9 @@ impl Serve {
         };
         old_names.warn(&text);
         let flags = RawSettings {
-            listen: self.listen,
+            listen: self.listen.clone(),
             admin: self.admin,
-            resp: self.resp,
+            resp: self.resp.clone(),
             resp_password_file: self.resp_password_file.clone(),
             resp_advertise: self.resp_advertise.clone(),
             resp_max_bytes: self.resp_max_bytes.clone(),
@@ -280,7 +289,7 @@ impl Serve {
             resp_scripts: self.resp_scripts.clone(),
             webhook: self.webhook.clone(),
             webhook_secret_file: self.webhook_secret_file.clone(),
-            http: self.http,
+            http: self.http.clone(),
             http_hold: self.http_hold.clone(),
             answer_within: self.answer_within.clone(),
             request_id_ttl: self.request_id_ttl.clone(),
@@ -288,7 +297,9 @@ impl Serve {
             http_trusted: self.http_trusted.clone(),
             http_headers: self.http_headers.clone(),
             allowed_hosts: self.allowed_hosts.clone(),
-            rls: self.rls,
+            rls: self.rls.clone(),
+            socket_mode: self.socket_mode.clone(),
+            socket_group: self.socket_group.clone(),
             admin_token_file: self.admin_token_file.clone(),
             tls: self.tls.clone(),
             insecure: self.insecure.clone(),

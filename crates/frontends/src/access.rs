@@ -15,7 +15,7 @@
 //! bits, and the name of their API.
 
 use std::cell::RefCell;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,6 +26,7 @@ use tollkeeper_policy::{ANONYMOUS, Handle, Principal, Principals, Rights, TokenH
 use tollkeeper_service::{Author, ShownToken, client_number};
 
 use super::connection_slots::ConnectionSlot;
+use super::endpoints::Peer;
 use super::listener::PortAccess;
 use super::reporter::Reporter;
 
@@ -136,7 +137,7 @@ impl Access {
 /// The client of a connection.
 pub struct Client {
     /// Its address, or that of a proxy in between.
-    pub(super) address: SocketAddr,
+    pub(super) address: Peer,
     port_access: Arc<PortAccess>,
     /// The certificate of our CA that it has shown.
     certificate: Option<CertificateDer<'static>>,
@@ -156,7 +157,7 @@ pub struct Client {
 impl Client {
     pub(super) fn new(
         port_access: Arc<PortAccess>,
-        address: SocketAddr,
+        address: Peer,
         certificate: Option<CertificateDer<'static>>,
     ) -> Self {
         let access = Arc::clone(&port_access.nobody);
@@ -182,7 +183,7 @@ impl Client {
     #[cfg(any(test, fuzzing))]
     pub(crate) fn trusted(rights: Rights) -> Self {
         let port_access = PortAccess::new(None, true, rights, Principals::default());
-        Self::new(Arc::new(port_access), ([127, 0, 0, 1], 9).into(), None)
+        Self::new(Arc::new(port_access), Peer::Tcp([127, 0, 0, 1].into()), None)
     }
 
     /// A number for the client's address. All addresses in a /64 network of IPv6 have the same one,
@@ -203,7 +204,9 @@ impl Client {
 
     /// Whether the client has shown neither a certificate nor a token, at a port that needs one.
     pub(super) fn is_stranger(&self) -> bool {
-        !self.port_access.is_open && self.certificate.is_none() && self.token.is_none()
+        !self.port_access.is_open_to(self.address)
+            && self.certificate.is_none()
+            && self.token.is_none()
     }
 
     /// What the client may do now.
@@ -357,7 +360,7 @@ mod tests {
             apis: Box::default(),
         };
         let port_access = PortAccess::new(None, false, Rights::ALL, Principals::default());
-        let client = Client::new(Arc::new(port_access), ([10, 0, 0, 1], 9).into(), None);
+        let client = Client::new(Arc::new(port_access), Peer::Tcp([10, 0, 0, 1].into()), None);
         (RefCell::new(client), Arc::new([principal("a"), principal("b")].into_iter().collect()))
     }
 

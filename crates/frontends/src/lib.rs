@@ -46,6 +46,10 @@ mod access;
 
 mod listener;
 
+mod endpoints;
+
+mod socket_file;
+
 mod connection_slots;
 
 mod departure;
@@ -71,4 +75,6 @@ pub mod fuzzing;
 
 pub use access::Client;
 pub use descriptors::Descriptors;
+pub use endpoints::Endpoints;
 pub use listener::{Listener, PortAccess};
+pub use socket_file::{SocketFile, SocketFileError};

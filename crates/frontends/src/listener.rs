@@ -13,7 +13,7 @@
 use std::future::Future;
 use std::io;
 use std::io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::num::NonZeroUsize;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
@@ -35,6 +35,7 @@ use tollkeeper_service::{ConnectionGuard, Connections, UnservedCause};
 use super::access::{Access, Client};
 use super::connection_slots::ConnectionSlots;
 use super::descriptors::Descriptors;
+use super::endpoints::{Endpoints, Peer};
 use super::head_end::HeadEnd;
 use super::reporter::{NO_MEMORY, Reporter};
 
@@ -74,7 +75,7 @@ pub(super) type ConnectionFuture = Pin<Box<dyn Future<Output = ()>>>;
 pub(super) type ConnectionHandler = Box<dyn Fn(AcceptedConnection) -> ConnectionFuture>;
 
 /// A socket on its way to a thread, the client's address, and its descriptor while it enters.
-type QueuedConnection = (TcpStream, SocketAddr, OwnedSemaphorePermit);
+type QueuedConnection = (TcpStream, Peer, OwnedSemaphorePermit);
 
 /// An open connection, and the client at its other end.
 pub(super) struct AcceptedConnection {
@@ -126,6 +127,11 @@ impl PortAccess {
         files.map(|(file, at)| (file, UtcTime::from_nanos(at.as_nanos() as u64))).collect()
     }
 
+    /// Whether this client needs neither TLS, nor a certificate or a token.
+    pub(super) fn is_open_to(&self, peer: Peer) -> bool {
+        self.is_open || peer == Peer::UnixSocket
+    }
+
     /// Whether any token would be right.
     pub(super) fn takes_tokens(&self, principals: &Principals) -> bool {
         self.own.have_tokens() || principals.have_tokens()
@@ -174,7 +180,7 @@ pub(super) struct Frontend {
 
 /// A frontend with an open port. [`Listener::serve`] starts to accept connections.
 pub struct Listener {
-    listener: TcpListener,
+    endpoints: Endpoints,
     entrance: Arc<Entrance>,
     /// For each thread the connections that it has not taken yet.
     queues: Vec<mpsc::Sender<QueuedConnection>>,
@@ -196,14 +202,14 @@ struct Entrance {
 }
 
 impl Listener {
-    /// Binds `address` and starts `count` threads. On shutdown the open connections have `grace` to
+    /// Starts `count` threads for `endpoints`. On shutdown the open connections have `grace` to
     /// end.
     ///
     /// # Errors
-    /// Those of the operating system, usually that the address is in use.
+    /// The operating system cannot start a thread.
     pub(super) fn open(
         frontend: Frontend,
-        address: SocketAddr,
+        endpoints: Endpoints,
         port_access: Arc<PortAccess>,
         count: NonZeroUsize,
         grace: Duration,
@@ -226,8 +232,7 @@ impl Listener {
             refuse,
         };
         let entrance = Arc::new(entrance);
-        let listener = TcpListener::bind(address)?;
-        listener.set_nonblocking(true)?;
+
         let (stop, stopped) = watch::channel(false);
         let mut queues = Vec::new();
         let mut threads = Vec::new();
@@ -254,23 +259,11 @@ impl Listener {
             }
             queues.push(queue);
         }
-        Ok(Self { listener, entrance, queues, threads, stop })
-    }
-
-    /// The bound address. If the port was given as 0, this has the one that the system chose.
-    ///
-    /// # Errors
-    /// Those of the operating system.
-    pub fn address(&self) -> io::Result<SocketAddr> {
-        self.listener.local_addr()
+        Ok(Self { endpoints, entrance, queues, threads, stop })
     }
 
     /// Accepts connections until `stop` completes. Then waits for the open ones to end.
-    ///
-    /// # Errors
-    /// If the runtime cannot watch the socket.
-    pub async fn serve(self, stop: impl Future<Output = ()>) -> io::Result<()> {
-        let listener = tokio::net::TcpListener::from_std(self.listener)?;
+    pub async fn serve(self, stop: impl Future<Output = ()>) {
         let mut stop = pin!(stop);
         let waits = (self.entrance.refuse)(ConnectionRefusal::Full).is_none();
         let entering = Arc::new(Semaphore::new(self.entrance.port_access.descriptors.entering));
@@ -281,9 +274,7 @@ impl Listener {
                 if waits {
                     self.entrance.connections.has_capacity().await;
                 }
-                let (stream, mut peer) = listener.accept().await?;
-                // On `[::]`, clients of IPv4 would have addresses such as `::ffff:10.0.0.1`.
-                peer.set_ip(peer.ip().to_canonical());
+                let (stream, peer) = self.endpoints.accept().await?;
                 Ok::<_, io::Error>((stream, peer, descriptor.map_err(io::Error::other)?))
             };
             let accepted = tokio::select! {
@@ -306,16 +297,13 @@ impl Listener {
                     continue;
                 }
             };
-            let Ok(stream) = stream.into_std() else { continue };
-            // Frontends write whole replies, so waiting to fill a segment would only delay them.
-            let _ = stream.set_nodelay(true);
             turn += 1;
             // If the thread's queue is full, this waits, and new connections stay in the system's
             // backlog.
             let queue = &self.queues[turn % self.queues.len()];
             let _ = queue.send((stream, peer, descriptor)).await;
         }
-        drop(listener);
+        drop(self.endpoints);
         let _ = self.stop.send(true);
         let join = || {
             for thread in self.threads {
@@ -323,19 +311,18 @@ impl Listener {
             }
         };
         let _ = tokio::task::spawn_blocking(join).await;
-        Ok(())
     }
 }
 
 impl Entrance {
     /// Does the handshake of TLS if the client begins one, and finds out who the client is and
     /// whether there is capacity. Returns `None` if the client was turned away.
-    async fn enter(&self, stream: tokio::net::TcpStream, peer: SocketAddr) -> Option<Entered> {
+    async fn enter(&self, stream: tokio::net::TcpStream, peer: Peer) -> Option<Entered> {
         let reporter = Reporter::new(self.protocol, Arc::clone(&self.connections), peer.ip());
         let stream = match &self.port_access.tls {
             None => Plain(stream),
             // Boxed, because the handshake needs much more memory than what comes after it.
-            Some(tls) => Box::pin(self.shake_hands(tls, stream, &reporter)).await?,
+            Some(tls) => Box::pin(self.shake_hands(tls, stream, peer, &reporter)).await?,
         };
         let mut client =
             Client::new(Arc::clone(&self.port_access), peer, stream.certificate().cloned());
@@ -372,7 +359,7 @@ impl Entrance {
     }
 
     /// Reports a client that has lost its slot to a newer one before it was let in.
-    fn evict(&self, peer: SocketAddr) -> Option<Entered> {
+    fn evict(&self, peer: Peer) -> Option<Entered> {
         let (cause, detail) = match self.entering_max {
             ENTERING_MAX => (UnservedCause::TooManyConnections, "too many clients connect at once"),
             _ => (
@@ -388,6 +375,7 @@ impl Entrance {
         &self,
         tls: &Tls,
         stream: tokio::net::TcpStream,
+        peer: Peer,
         reporter: &Reporter,
     ) -> Option<Stream> {
         let begins = timeout(HANDSHAKE_TIME_MAX, begins_with_tls(&stream)).await;
@@ -410,7 +398,9 @@ impl Entrance {
         let stream = Plain(stream);
         let report = || reporter.report(UnservedCause::NeedsTls, &"a client does not speak TLS");
         match (self.refuse)(ConnectionRefusal::NeedsTls) {
-            Some(message) if !self.port_access.is_open => refuse(stream, &message, report).await,
+            Some(message) if !self.port_access.is_open_to(peer) => {
+                refuse(stream, &message, report).await
+            }
             _ => Some(stream),
         }
     }
@@ -483,13 +473,14 @@ async fn run(
                 let entering = Rc::clone(&entering);
                 let strangers = Rc::clone(&strangers);
                 let slot = entering.take(entrance.entering_max, peer.ip());
+                let is_open = entrance.port_access.is_open_to(peer);
                 let mut stopping = stopped.clone();
                 let stopped = stopped.clone();
                 tasks.spawn_local(async move {
                     let entered = tokio::select! {
                         biased;
                         // A handshake is costly, so none goes on that has lost its slot.
-                        () = slot.taken(), if !entrance.port_access.is_open => entrance.evict(peer),
+                        () = slot.taken(), if !is_open => entrance.evict(peer),
                         entered = entrance.enter(stream, peer) => entered,
                         () = slot.taken() => entrance.evict(peer),
                         // Handshakes do not hold up the shutdown.

@@ -53,14 +53,16 @@ use tollkeeper_engine::key::Seed;
 use tollkeeper_engine::state::State;
 use tollkeeper_engine::time::{Nanos, UtcTime};
 use tollkeeper_frontends::http::{Hosts, admin, api};
-use tollkeeper_frontends::{Listener, binary, envoy, redis};
+use tollkeeper_frontends::{
+    Endpoints, Listener, SocketFile, SocketFileError, binary, envoy, redis,
+};
 use tollkeeper_platform::clock::{self, Clock};
 use tollkeeper_platform::logging;
 use tollkeeper_policy::{self as policy, Policy, Source};
 use tollkeeper_protocol::client::text_file;
 use tollkeeper_service::{LoadedPolicy, Service};
 
-use crate::config::Config;
+use crate::config::{Config, PortAddress};
 
 pub use allocator::Allocator;
 pub use cluster::host::{OPERATOR_CHANGE, PolicySources, PolicyTooLong, ServiceHost};
@@ -112,6 +114,14 @@ pub enum StartError {
         address: SocketAddr,
         /// The operating system's reason.
         source: io::Error,
+    },
+    /// Operator: the node cannot listen on a Unix socket.
+    #[error("cannot listen on unix:{}: {source}", path.display())]
+    Socket {
+        /// The socket's file.
+        path: PathBuf,
+        /// What is wrong with it.
+        source: SocketFileError,
     },
     /// Operator: a policy file cannot be read.
     #[error("cannot read policy {}: {source}", path.display())]
@@ -422,7 +432,7 @@ async fn serve(
 /// Frontends that serve their ports, and that stop together.
 struct RunningFrontends {
     stop: watch::Sender<bool>,
-    tasks: Vec<JoinHandle<io::Result<()>>>,
+    tasks: Vec<JoinHandle<()>>,
 }
 
 impl RunningFrontends {
@@ -469,9 +479,9 @@ impl AdminPort {
         let vitals = Arc::new(admin::Vitals::start(service, Arc::clone(&port_access)));
         vitals.is_replaying.store(cluster.is_some(), Ordering::Release);
 
-        let listener =
-            admin::open(config.admin, port_access, Arc::clone(service), Arc::clone(&vitals), hosts);
-        let (listener, address) = opened("admin", config.admin, listener)?;
+        let (listener, address) = open_port(config, "admin", &config.admin.into(), |endpoints| {
+            admin::open(endpoints, port_access, Arc::clone(service), Arc::clone(&vitals), hosts)
+        })?;
         let frontend = RunningFrontends::start(vec![listener]);
         Ok(Self { frontend, vitals, url: format!("{scheme}://{address}") })
     }
@@ -500,9 +510,10 @@ fn open_frontends(
 ) -> Result<(Vec<Listener>, String), StartError> {
     let config = setup.config;
     let port_access = setup.port_access("binary")?;
-    let binary =
-        binary::open(config.listen, port_access, config.workers, config.drain_grace, service);
-    let (binary, binary_address) = opened("the binary protocol", config.listen, binary)?;
+    let (binary, binary_address) =
+        open_port(config, "the binary protocol", &config.listen, |endpoints| {
+            binary::open(endpoints, port_access, config.workers, config.drain_grace, service)
+        })?;
     let optional_frontends = [
         ("resp", open_redis(setup, service)?),
         ("http", open_http(setup, service)?),
@@ -630,14 +641,15 @@ fn stop_savers(
 fn open_redis(
     setup: &Setup<'_>,
     service: &Arc<Service>,
-) -> Result<Option<(Listener, SocketAddr)>, StartError> {
+) -> Result<Option<(Listener, PortAddress)>, StartError> {
     let config = setup.config;
-    let Some(address) = config.resp else { return Ok(None) };
+    let Some(address) = &config.resp else { return Ok(None) };
     let threads = config.workers;
     let grace = config.drain_grace;
-    let frontend = redis::open(address, setup.port_access("resp")?, threads, grace, service);
-    let (listener, address) = opened("Redis clients", address, frontend)?;
-    redis_nodes::start(config, address, Arc::clone(service));
+    let port_access = setup.port_access("resp")?;
+    let open = |endpoints| redis::open(endpoints, port_access, threads, grace, service);
+    let (listener, address) = open_port(config, "Redis clients", address, open)?;
+    redis_nodes::start(config, address.tcp, Arc::clone(service));
     Ok(Some((listener, address)))
 }
 
@@ -645,11 +657,11 @@ fn open_redis(
 fn open_http(
     setup: &Setup<'_>,
     service: &Arc<Service>,
-) -> Result<Option<(Listener, SocketAddr)>, StartError> {
+) -> Result<Option<(Listener, PortAddress)>, StartError> {
     let config = setup.config;
     let forwarded = api::Forwarded::parse(&config.http_trusted, &config.http_headers);
     let forwarded = forwarded.map_err(|error| StartError::Http(error.to_string()))?;
-    let Some(address) = config.http else { return Ok(None) };
+    let Some(address) = &config.http else { return Ok(None) };
     if let Some(hold) = config.http_hold {
         service.set_http_hold_max(Nanos::from_millis(hold.as_millis() as u64));
     }
@@ -657,33 +669,52 @@ fn open_http(
     let grace = config.drain_grace;
     let port_access = setup.port_access("http")?;
     let hosts = hosts(config)?;
-    let frontend = api::open(address, port_access, threads, grace, forwarded, hosts, service);
-    opened("HTTP", address, frontend).map(Some)
+    let open =
+        |endpoints| api::open(endpoints, port_access, threads, grace, forwarded, hosts, service);
+    open_port(config, "HTTP", address, open).map(Some)
 }
 
 /// Opens the frontend for Envoy, if it has an address.
 fn open_envoy(
     setup: &Setup<'_>,
     service: &Arc<Service>,
-) -> Result<Option<(Listener, SocketAddr)>, StartError> {
+) -> Result<Option<(Listener, PortAddress)>, StartError> {
     let config = setup.config;
-    let Some(address) = config.rls else { return Ok(None) };
+    let Some(address) = &config.rls else { return Ok(None) };
     let threads = config.workers;
     let grace = config.drain_grace;
-    let frontend = envoy::open(address, setup.port_access("rls")?, threads, grace, service);
-    opened("Envoy", address, frontend).map(Some)
+    let port_access = setup.port_access("rls")?;
+    let open = |endpoints| envoy::open(endpoints, port_access, threads, grace, service);
+    open_port(config, "Envoy", address, open).map(Some)
 }
 
-/// Returns a frontend with the address that it has taken: the port may have been 0.
-fn opened(
+/// Listens at `address`, and opens a frontend there. Also returns the address that it has taken: the
+/// port may have been 0.
+fn open_port(
+    config: &Config,
     frontend: &'static str,
-    address: SocketAddr,
-    listener: io::Result<Listener>,
-) -> Result<(Listener, SocketAddr), StartError> {
-    let listen = |source| StartError::Listen { frontend, address, source };
-    let listener = listener.map_err(listen)?;
-    let address = listener.address().map_err(listen)?;
-    Ok((listener, address))
+    address: &PortAddress,
+    open: impl FnOnce(Endpoints) -> io::Result<Listener>,
+) -> Result<(Listener, PortAddress), StartError> {
+    let mut endpoints = Endpoints::default();
+    let mut taken = address.clone();
+    if let Some(address) = address.tcp {
+        let bound = endpoints.bind(address);
+        taken.tcp =
+            Some(bound.map_err(|source| StartError::Listen { frontend, address, source })?);
+    }
+    if let Some(path) = &address.socket {
+        endpoints.attach(open_socket(config, path)?);
+    }
+
+    let listener = open(endpoints)
+        .map_err(|source| StartError::System { what: "threads of a port", source })?;
+    Ok((listener, taken))
+}
+
+fn open_socket(config: &Config, path: &Path) -> Result<SocketFile, StartError> {
+    SocketFile::open(path, config.socket_mode, config.socket_group.as_deref())
+        .map_err(|source| StartError::Socket { path: path.to_owned(), source })
 }
 
 /// Reads the names by which clients may address the HTTP frontends.

@@ -12,11 +12,13 @@ use crate::config::{Config, host_and_port};
 /// delay.
 const ASK_EVERY: Duration = Duration::from_millis(500);
 
-/// Starts to maintain the list. `address` is where this node listens for Redis clients.
-pub(super) fn start(config: &Config, address: SocketAddr, service: Arc<Service>) {
-    let listened =
-        (!address.ip().is_unspecified()).then(|| (address.ip().to_string(), address.port()));
-    let alone = config.cluster.is_none().then(|| (String::new(), address.port()));
+/// Starts to maintain the list. `address` is where this node listens for Redis clients. A node
+/// with only a Unix socket has none, and is not listed unless it advertises one.
+pub(super) fn start(config: &Config, address: Option<SocketAddr>, service: Arc<Service>) {
+    let specific = address.filter(|address| !address.ip().is_unspecified());
+    let listened = specific.map(|address| (address.ip().to_string(), address.port()));
+    let alone =
+        address.filter(|_| config.cluster.is_none()).map(|address| (String::new(), address.port()));
     let number = service.peers().node();
     if let Some((host, port)) = config.resp_advertise.clone().or(listened).or(alone) {
         let _ = service.redis().own.set(RedisNode { number, host, port });
@@ -28,6 +30,7 @@ pub(super) fn start(config: &Config, address: SocketAddr, service: Arc<Service>)
         while !service.is_draining() {
             // This node listens on all its addresses. Clients get the one that its peers use.
             if service.redis().own.get().is_none()
+                && let Some(address) = address
                 && let Ok(status) = service.peers().status().await
                 && let Some(own) = status.nodes.iter().find(|member| member.node == number)
                 && let Some((host, _)) = host_and_port(&own.peer)

@@ -16,7 +16,6 @@ mod connection;
 mod worker;
 
 use std::io;
-use std::net::SocketAddr;
 use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,6 +24,7 @@ use tollkeeper_platform::metrics::cells::Protocol;
 use tollkeeper_protocol::status::Code;
 use tollkeeper_service::Service;
 
+use crate::endpoints::Endpoints;
 use crate::listener::{ConnectionRefusal, Frontend, Listener, PortAccess};
 
 #[cfg(any(test, fuzzing))]
@@ -34,12 +34,12 @@ pub(crate) mod fuzz_codec;
 pub(crate) use session::tests::fuzz;
 pub use session::{Progress, ReplyQueue, Session, Workspace};
 
-/// Binds `address` and starts `count` threads. On shutdown clients have `grace` to leave.
+/// Starts `count` threads for `endpoints`. On shutdown clients have `grace` to leave.
 ///
 /// # Errors
-/// Those of the operating system, usually that the address is in use.
+/// The operating system cannot start a thread.
 pub fn open(
-    address: SocketAddr,
+    endpoints: Endpoints,
     port_access: Arc<PortAccess>,
     count: NonZeroUsize,
     grace: Duration,
@@ -64,7 +64,7 @@ pub fn open(
         refuse: Arc::new(refuse),
         serve: Arc::new(serve),
     };
-    Listener::open(frontend, address, port_access, count, grace)
+    Listener::open(frontend, endpoints, port_access, count, grace)
 }
 
 fn refuse(why: ConnectionRefusal) -> Vec<u8> {

@@ -60,7 +60,6 @@ mod tests;
 pub(crate) mod fuzz;
 
 use std::io;
-use std::net::SocketAddr;
 use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Duration;
@@ -68,6 +67,7 @@ use std::time::Duration;
 use tollkeeper_platform::metrics::cells::Protocol;
 use tollkeeper_service::{Service, SharedDecider};
 
+use crate::endpoints::Endpoints;
 use crate::listener::{ConnectionRefusal, Frontend, Listener, PortAccess};
 
 /// The most bytes of a message. That is 17 times the headers that Envoy accepts from a client, 60
@@ -132,12 +132,12 @@ const ENHANCE_YOUR_CALM: u8 = 11;
 /// HTTP/2's reason for closing a connection that is not secure enough.
 const INADEQUATE_SECURITY: u8 = 12;
 
-/// Binds `address` and starts `count` threads. On shutdown open connections have `grace` to end.
+/// Starts `count` threads for `endpoints`. On shutdown open connections have `grace` to end.
 ///
 /// # Errors
-/// Those of the operating system, usually that the address is in use.
+/// The operating system cannot start a thread.
 pub fn open(
-    address: SocketAddr,
+    endpoints: Endpoints,
     port_access: Arc<PortAccess>,
     count: NonZeroUsize,
     grace: Duration,
@@ -154,7 +154,7 @@ pub fn open(
         refuse: Arc::new(refuse),
         serve: Arc::new(serve),
     };
-    Listener::open(frontend, address, port_access, count, grace)
+    Listener::open(frontend, endpoints, port_access, count, grace)
 }
 
 /// Empty settings, and then GOAWAY with the reason as a number and as text.

@@ -3,7 +3,7 @@
 
 use std::cell::RefCell;
 use std::error::Error;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,6 +19,7 @@ use tollkeeper_service::{Author, Changed, Service, ShownToken, UnservedCause};
 use crate::Client;
 use crate::access::{self, Access, WRONG_TOKEN, bearer_token};
 use crate::connection_slots::ConnectionSlot;
+use crate::endpoints::Peer;
 use crate::listener::ConnectionRefusal;
 use crate::reporter::{Loan, NO_MEMORY};
 use crate::wakes::within;
@@ -89,7 +90,7 @@ pub(super) struct HttpRequest {
     pub(super) head: request::Parts,
     pub(super) body: Bytes,
     /// The client, or the proxy that sends for it.
-    pub(super) peer: SocketAddr,
+    pub(super) peer: Peer,
     /// What the client may do.
     pub(super) access: Arc<Access>,
 }
@@ -340,7 +341,9 @@ where
     }
     let host = host_of(&head)?;
     let route = route?;
-    if route.refuses_pages() {
+    let peer = client.borrow().address;
+    // No browser can reach a Unix socket, and its clients invent a host.
+    if route.refuses_pages() && peer != Peer::UnixSocket {
         port.hosts().check(host, &head.headers)?;
     }
     let access = match route.is_probe {
@@ -350,7 +353,6 @@ where
             identify(port, client, route, &head.headers).await?
         }
     };
-    let peer = client.borrow().address;
     // The socket counts a request of HTTP/1. It cannot tell when those of HTTP/2 end.
     let is_http2 = head.version == Version::HTTP_2;
     let mut loan = if is_http2 { client.borrow().reporter.loan() } else { Loan::default() };
@@ -545,7 +547,7 @@ mod tests {
         for (count, is_reused) in [(20, true), (1000, false)] {
             let named = |request: request::Builder, number| request.header(format!("h{number}"), 1);
             let head = (0..count).fold(Request::builder(), named).body(()).unwrap().into_parts().0;
-            let (body, peer) = (Bytes::new(), ([127, 0, 0, 1], 1).into());
+            let (body, peer) = (Bytes::new(), Peer::Tcp([127, 0, 0, 1].into()));
             let map = HttpRequest { head, body, peer, access: Arc::default() }.take_header_map();
             assert_eq!((map.len(), map.capacity() >= count), (0, is_reused));
         }

@@ -44,7 +44,6 @@ mod answers;
 mod connection;
 
 use std::io;
-use std::net::SocketAddr;
 use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Duration;
@@ -53,6 +52,7 @@ use tollkeeper_platform::metrics::cells::Protocol;
 use tollkeeper_redis::reply;
 use tollkeeper_service::{Service, SharedDecider};
 
+use crate::endpoints::Endpoints;
 use crate::listener::{ConnectionRefusal, Frontend, Listener, PortAccess};
 
 #[cfg(any(test, fuzzing))]
@@ -100,12 +100,12 @@ pub const IDLE_TIME_MAX: Duration = Duration::from_secs(3600);
 /// How long a client may go without reading any byte of its replies.
 pub const STALL_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Binds `address` and starts `count` threads. On shutdown open connections have `grace` to end.
+/// Starts `count` threads for `endpoints`. On shutdown open connections have `grace` to end.
 ///
 /// # Errors
-/// Those of the operating system, usually that the address is in use.
+/// The operating system cannot start a thread.
 pub fn open(
-    address: SocketAddr,
+    endpoints: Endpoints,
     port_access: Arc<PortAccess>,
     count: NonZeroUsize,
     grace: Duration,
@@ -134,5 +134,5 @@ pub fn open(
         refuse: Arc::new(refuse),
         serve: Arc::new(serve),
     };
-    Listener::open(frontend, address, port_access, count, grace)
+    Listener::open(frontend, endpoints, port_access, count, grace)
 }

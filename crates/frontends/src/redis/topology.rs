@@ -6,6 +6,8 @@
 
 use tollkeeper_service::{RedisNode, Service};
 
+use crate::endpoints::Peer;
+
 use super::error::CommandError;
 use super::parse::Arguments;
 use super::queue::ReplyQueue;
@@ -16,6 +18,10 @@ const LAST_SLOT: i64 = 16_383;
 
 /// What `SENTINEL MASTERS` lists. The other commands of Sentinel take any name.
 const MASTER_NAMES: [&str; 2] = ["tollkeeper", "mymaster"];
+
+/// These commands can only name hosts and ports.
+const ONLY_SOCKET: &str = "ERR this node has no TCP address for Redis clients: connect as to a single \
+                           server, or add an address to --resp";
 
 enum Tree {
     Text(String),
@@ -67,12 +73,15 @@ pub(super) fn run(
     }
     let others = nodes.iter().filter(|node| node.number != own);
     let asked = shown(arguments.get(2));
+    let has_only_socket =
+        session.client.address == Peer::UnixSocket && service.redis().own.get().is_none();
     let tree = match (name, &arguments.get(1).to_ascii_uppercase()[..], &nodes[..]) {
         (b"ROLE", ..) => {
             let replicas =
                 others.map(|node| List(vec![text(&node.host), text(node.port), text(0)]));
             List(vec![text("master"), Number(0), List(replicas.collect())])
         }
+        (.., []) if has_only_socket => return queue.push_error(ONLY_SOCKET),
         (.., []) => return queue.push_error("CLUSTERDOWN this node is cut off: ask another one"),
         (b"CLUSTER", b"SLOTS", _) => {
             let node = |node: &RedisNode| {

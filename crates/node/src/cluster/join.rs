@@ -19,7 +19,7 @@ use tollkeeper_policy::{ANONYMOUS, Principal, Principals, Rights};
 use crate::certificates::Setup;
 use crate::config::ClusterConfig;
 use crate::signals::ShutdownSignals;
-use crate::{StartError, hosts, random_bytes};
+use crate::{StartError, hosts, open_port, open_socket, random_bytes};
 
 use super::founding::Founder;
 use super::inviting::JOIN_RETRY;
@@ -63,6 +63,7 @@ pub(super) async fn join(
         identity: new_identity()?,
         created: Arc::clone(&created),
     };
+    try_sockets(setup)?;
     let admin = open_admin(setup, founder)?;
 
     let served =
@@ -123,9 +124,18 @@ fn open_admin(setup: &Setup<'_>, founder: Founder) -> Result<Listener, StartErro
         hosts: hosts(config)?,
         initialize: founder.into_command(),
     };
-    let address = config.admin;
-    admin::open_joining(address, setup.port_access("admin")?, port)
-        .map_err(|source| StartError::Listen { frontend: "admin", address, source })
+    let port_access = setup.port_access("admin")?;
+    let open = |endpoints| admin::open_joining(endpoints, port_access, port);
+    Ok(open_port(config, "admin", &config.admin.into(), open)?.0)
+}
+
+/// The ports for clients open only once the node has joined. A socket that cannot be opened must
+/// not wait until then to end it.
+fn try_sockets(setup: &Setup<'_>) -> Result<(), StartError> {
+    for path in setup.config.ports().filter_map(|port| port.address.socket) {
+        open_socket(setup.config, &path)?;
+    }
+    Ok(())
 }
 
 /// The certificate that `--init-by` names may do all. Other certificates may only look.

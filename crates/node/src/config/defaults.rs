@@ -68,3 +68,6 @@ pub(super) const HISTORY_BYTES_MAX_LOWEST: u64 = 8_000_000;
 
 /// The names of the ports for clients, as `insecure` takes them.
 pub(super) const PORT_NAMES: [&str; 5] = ["binary", "admin", "resp", "http", "rls"];
+
+/// The permissions of Unix sockets: their owner and their group may connect.
+pub(super) const SOCKET_MODE: u32 = 0o660;

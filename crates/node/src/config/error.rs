@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use tollkeeper_engine::time::Nanos;
@@ -51,6 +52,8 @@ pub enum ConfigError {
     ClusterNameLength(usize),
     #[error("`insecure` must name {names}, but has `{0}`", names = PORT_NAMES.join(", "))]
     UnknownPort(String),
+    #[error("`{first}` and `{second}` have the same socket {}: give each its own", path.display())]
+    SharedSocket { first: &'static str, second: &'static str, path: PathBuf },
     #[error("`peer-tls` needs `tls`, the certificates of this node")]
     PeerTlsWithoutTls,
     #[error("`node-id` needs `cluster`, the name of the cluster")]

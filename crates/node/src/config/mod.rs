@@ -1,6 +1,7 @@
 //! The settings of a node, validated. Each comes from the first of these that has it: a flag, a
 //! `TOLLKEEPER_*` environment variable, the config file, the default.
 
+mod address;
 mod defaults;
 mod error;
 mod legacy;
@@ -16,6 +17,7 @@ use std::time::Duration;
 use tollkeeper_engine::session::IdLifetimes;
 use tollkeeper_policy::AllowedScripts;
 
+pub use address::{AddressError, PortAddress, tcp_address};
 pub use defaults::{
     ADMIN, CLUSTER_NAME_BYTES_MAX, CONNECTIONS_MAX, DRAIN_GRACE, ELECTION_TIMEOUT,
     ELECTION_TIMEOUT_MAX, KEYS_MAX, KEYS_MAX_HIGHEST, LISTEN, LOG_BYTES_MAX, LOG_BYTES_MAX_LOWEST,
@@ -31,11 +33,11 @@ pub use raw::{RawSettings, host_and_port};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
     /// Address of the binary frontend.
-    pub listen: SocketAddr,
+    pub listen: PortAddress,
     /// Address of the admin frontend.
     pub admin: SocketAddr,
     /// Address of the Redis frontend. `None`: it is not opened.
-    pub resp: Option<SocketAddr>,
+    pub resp: Option<PortAddress>,
     /// File with the password that Redis clients must give.
     pub resp_password_file: Option<PathBuf>,
     /// The host and port that this node advertises to Redis clients.
@@ -49,7 +51,7 @@ pub struct Config {
     /// The Lua scripts that Redis clients may load and run.
     pub resp_scripts: AllowedScripts,
     /// Address of the HTTP frontend. `None`: it is not opened.
-    pub http: Option<SocketAddr>,
+    pub http: Option<PortAddress>,
     /// Addresses and networks of the proxies that may say, by HTTP headers, where a request came
     /// from.
     pub http_trusted: Vec<String>,
@@ -65,7 +67,11 @@ pub struct Config {
     /// private names.
     pub allowed_hosts: Vec<String>,
     /// Address of the Envoy frontend. `None`: it is not opened.
-    pub rls: Option<SocketAddr>,
+    pub rls: Option<PortAddress>,
+    /// The permissions of the files of Unix sockets.
+    pub socket_mode: u32,
+    /// Their group, by name or number. `None`: the one that a new file gets.
+    pub socket_group: Option<String>,
     /// File with a token that gives all rights, at all ports.
     pub admin_token_file: Option<PathBuf>,
     /// The URL to which the notices of the policy's `notify` are sent.
@@ -270,13 +276,7 @@ impl Config {
         let connections_max =
             flags.max_connections.or(file.max_connections).unwrap_or(CONNECTIONS_MAX);
         raw::in_range("max-connections", connections_max, 1, 1_000_000)?;
-        let workers = match flags.workers.or(file.workers) {
-            None => std::thread::available_parallelism().unwrap_or(NonZeroUsize::MIN),
-            Some(workers) => {
-                raw::in_range("workers", workers as u64, 1, WORKERS_MAX)?;
-                NonZeroUsize::new(workers).unwrap_or(NonZeroUsize::MIN)
-            }
-        };
+        let workers = raw::workers(flags.workers.or(file.workers))?;
         let data = flags.data.or(file.data);
         if cluster.is_some() && data.is_none() {
             return Err(ConfigError::ClusterWithoutData);
@@ -286,7 +286,7 @@ impl Config {
         let resp_scripts = flags.resp_scripts.or(file.resp_scripts);
         let memory_max = flags.max_memory.or(file.max_memory);
         let config = Self {
-            listen: flags.listen.or(file.listen).unwrap_or(LISTEN),
+            listen: flags.listen.or(file.listen).unwrap_or(LISTEN.into()),
             admin: flags.admin.or(file.admin).unwrap_or(ADMIN),
             resp: flags.resp.or(file.resp),
             resp_advertise: resp_advertise.as_deref().map(raw::resp_advertise).transpose()?,
@@ -309,6 +309,8 @@ impl Config {
             http_headers: flags.http_headers.or(file.http_headers).unwrap_or_default(),
             allowed_hosts: flags.allowed_hosts.or(file.allowed_hosts).unwrap_or_default(),
             rls: flags.rls.or(file.rls),
+            socket_mode: raw::socket_mode(flags.socket_mode.or(file.socket_mode))?,
+            socket_group: flags.socket_group.or(file.socket_group),
             admin_token_file: flags.admin_token_file.or(file.admin_token_file),
             tls: flags.tls.or(file.tls),
             insecure: flags.insecure.or(file.insecure).unwrap_or_default(),
@@ -324,6 +326,7 @@ impl Config {
             cluster,
             is_for_tests: false,
         };
+        config.check_sockets()?;
         config.check_ports()?;
         Ok(config)
     }
@@ -333,7 +336,7 @@ impl Config {
     /// # Errors
     /// It could be one that serves real clients.
     pub fn for_tests(self) -> Result<Self, ConfigError> {
-        if self.data.is_some() || self.ports().any(|port| !port.address.ip().is_loopback()) {
+        if self.data.is_some() || self.ports().any(|port| !port.address.is_local()) {
             return Err(ConfigError::UnfitForTests);
         }
         Ok(Self { is_for_tests: true, ..self })
@@ -350,7 +353,7 @@ mod tests {
             RawSettings::parse("f.toml", "max_keys = 5\nlisten = \"127.0.0.1:1\"\n").unwrap();
         let flags = RawSettings { max_keys: Some(7), ..RawSettings::default() };
         let config = Config::resolve(flags, file).unwrap();
-        assert_eq!((config.keys_max, config.listen.port()), (7, 1));
+        assert_eq!((config.keys_max, config.listen.tcp.unwrap().port()), (7, 1));
         assert_eq!(config.admin, ADMIN);
     }
 
@@ -364,9 +367,9 @@ mod tests {
         let config =
             Config::resolve(RawSettings::default(), RawSettings::parse("f.toml", text).unwrap())
                 .unwrap();
-        assert_eq!(config.resp.map(|address| address.port()), Some(6379));
-        assert_eq!(config.http.map(|address| address.port()), Some(7443));
-        assert_eq!(config.rls.map(|address| address.port()), Some(8081));
+        assert_eq!(config.resp.map(|address| address.tcp.unwrap().port()), Some(6379));
+        assert_eq!(config.http.map(|address| address.tcp.unwrap().port()), Some(7443));
+        assert_eq!(config.rls.map(|address| address.tcp.unwrap().port()), Some(8081));
         assert_eq!(config.http_trusted, ["10.0.0.0/8"]);
         assert_eq!(config.http_headers, ["team=X-Team"]);
     }

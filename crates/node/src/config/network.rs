@@ -1,28 +1,34 @@
-//! Which ports the network can reach, and what their clients need. A port on a loopback address
-//! needs nothing. On any other address, clients need TLS and must show who they are, unless the
-//! operator names the port as `insecure`.
+//! Which ports the network can reach, and what their clients need. A loopback address or a Unix
+//! socket needs nothing. On any other address, clients need TLS and must show who they are, unless
+//! the operator names the port as `insecure`.
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::Ipv4Addr;
 
 use super::defaults::PORT_NAMES;
-use super::{Config, ConfigError};
+use super::{Config, ConfigError, PortAddress};
 
 /// A port for clients.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClientPort {
     /// Its name in `insecure`, and in the line that a ready server prints.
     pub name: &'static str,
     /// The setting with its address.
     pub setting: &'static str,
     /// Its address.
-    pub address: SocketAddr,
+    pub address: PortAddress,
 }
 
 impl Config {
     /// The ports for clients that are opened.
     pub fn ports(&self) -> impl Iterator<Item = ClientPort> {
         let settings = ["listen", "admin", "resp", "http", "rls"];
-        let addresses = [Some(self.listen), Some(self.admin), self.resp, self.http, self.rls];
+        let addresses = [
+            Some(self.listen.clone()),
+            Some(self.admin.into()),
+            self.resp.clone(),
+            self.http.clone(),
+            self.rls.clone(),
+        ];
         let ports = PORT_NAMES.into_iter().zip(settings).zip(addresses);
         ports.filter_map(|((name, setting), address)| {
             address.map(|address| ClientPort { name, setting, address })
@@ -33,9 +39,10 @@ impl Config {
     #[must_use]
     pub fn without_ipv6(mut self) -> Self {
         let peers = self.cluster.as_mut().map(|cluster| &mut cluster.peer_listen);
-        let others = [self.resp.as_mut(), self.http.as_mut(), self.rls.as_mut(), peers];
-        let all =
-            [&mut self.listen, &mut self.admin].into_iter().chain(others.into_iter().flatten());
+        let ports =
+            [Some(&mut self.listen), self.resp.as_mut(), self.http.as_mut(), self.rls.as_mut()];
+        let clients = ports.into_iter().filter_map(|port| port?.tcp.as_mut());
+        let all = clients.chain([&mut self.admin]).chain(peers);
         for address in all.filter(|address| address.ip().is_unspecified()) {
             address.set_ip(Ipv4Addr::UNSPECIFIED.into());
         }
@@ -44,14 +51,31 @@ impl Config {
 
     /// Whether clients of a port need neither TLS nor a certificate.
     pub fn is_open(&self, name: &str) -> bool {
-        let is_loopback = |port: ClientPort| port.name == name && port.address.ip().is_loopback();
-        self.insecure.iter().any(|insecure| insecure == name) || self.ports().any(is_loopback)
+        let is_local = |port: ClientPort| port.name == name && port.address.is_local();
+        self.insecure.iter().any(|insecure| insecure == name) || self.ports().any(is_local)
     }
 
     /// Whether the settings name a token or password for a port, so that its clients need no
     /// certificate.
     pub fn takes_secrets(&self, name: &str) -> bool {
         self.admin_token_file.is_some() || name == "resp" && self.resp_password_file.is_some()
+    }
+
+    /// Refuses one path for two ports.
+    pub(super) fn check_sockets(&self) -> Result<(), ConfigError> {
+        for (index, port) in self.ports().enumerate() {
+            let Some(path) = port.address.socket else { continue };
+            let mut earlier = self.ports().take(index);
+            if let Some(other) = earlier.find(|other| other.address.socket.as_ref() == Some(&path))
+            {
+                return Err(ConfigError::SharedSocket {
+                    first: other.setting,
+                    second: port.setting,
+                    path,
+                });
+            }
+        }
+        Ok(())
     }
 
     /// Refuses to open a port to the network without TLS.
@@ -65,7 +89,10 @@ impl Config {
         }
         let exposed: Vec<ClientPort> =
             self.ports().filter(|port| !self.is_open(port.name)).collect();
-        if let Some(&ClientPort { setting, address, .. }) = exposed.first() {
+        if let Some(first) = exposed.first()
+            && let Some(address) = first.address.tcp
+        {
+            let setting = first.setting;
             let ports = exposed.iter().map(|port| port.name).collect();
             let member =
                 self.cluster.as_ref().map(|cluster| (cluster.name.clone(), cluster.node_id));

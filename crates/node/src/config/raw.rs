@@ -1,6 +1,7 @@
 //! The settings as an operator has written them, in flags or in the config file.
 
 use std::net::SocketAddr;
+use std::num::NonZeroUsize;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -13,9 +14,10 @@ use tollkeeper_policy::{
 };
 use toml::de::{DeTable, Deserializer};
 
+use super::address::{PortAddress, only_tcp};
 use super::defaults::{
     ELECTION_TIMEOUT, ELECTION_TIMEOUT_MAX, LOG_BYTES_MAX_LOWEST, SNAPSHOT_INTERVAL_MAX,
-    SNAPSHOT_INTERVAL_MIN,
+    SNAPSHOT_INTERVAL_MIN, SOCKET_MODE, WORKERS_MAX,
 };
 use super::defaults::{
     HISTORY_BYTES_MAX, HISTORY_BYTES_MAX_LOWEST, HISTORY_DAYS, HISTORY_DAYS_MAX,
@@ -29,11 +31,12 @@ use super::size;
 #[serde(deny_unknown_fields)]
 pub struct RawSettings {
     /// Address of the binary frontend.
-    pub listen: Option<SocketAddr>,
+    pub listen: Option<PortAddress>,
     /// Address of the admin frontend.
+    #[serde(default, deserialize_with = "only_tcp")]
     pub admin: Option<SocketAddr>,
     /// Address of the frontend for Redis clients.
-    pub resp: Option<SocketAddr>,
+    pub resp: Option<PortAddress>,
     /// File with the password that Redis clients must give.
     pub resp_password_file: Option<PathBuf>,
     /// The host and port that this node advertises to Redis clients.
@@ -47,7 +50,7 @@ pub struct RawSettings {
     /// The Lua scripts that Redis clients may run: `all`, `none`, or hashes with commas between.
     pub resp_scripts: Option<String>,
     /// Address of the HTTP frontend.
-    pub http: Option<SocketAddr>,
+    pub http: Option<PortAddress>,
     /// Addresses and networks of trusted proxies.
     pub http_trusted: Option<Vec<String>>,
     /// Headers that describe a request, each as `what=Header`.
@@ -63,7 +66,13 @@ pub struct RawSettings {
     /// Names by which HTTP clients may address the server.
     pub allowed_hosts: Option<Vec<String>>,
     /// Address of Envoy's rate limit service.
-    pub rls: Option<SocketAddr>,
+    pub rls: Option<PortAddress>,
+    /// Permissions of Unix sockets, such as `660`.
+    #[serde(default, deserialize_with = "size::text_or_number")]
+    pub socket_mode: Option<String>,
+    /// Their group, by name or number.
+    #[serde(default, deserialize_with = "size::text_or_number")]
+    pub socket_group: Option<String>,
     /// File with the token for operators.
     pub admin_token_file: Option<PathBuf>,
     /// The URL to which the notices of the policy's `notify` are sent.
@@ -94,6 +103,7 @@ pub struct RawSettings {
     /// The node's id.
     pub node_id: Option<u64>,
     /// Address on which the node listens for other nodes.
+    #[serde(default, deserialize_with = "only_tcp")]
     pub peer_listen: Option<SocketAddr>,
     /// Whether nodes speak TLS: `off`, `accept` or `require`.
     pub peer_tls: Option<String>,
@@ -242,6 +252,19 @@ pub fn host_and_port(text: &str) -> Option<(String, u16)> {
     is_host.then(|| host.trim_matches(['[', ']']).to_owned()).zip(port.parse().ok())
 }
 
+/// Parses the permissions of Unix sockets. The owner needs its own to tell whether one is stale.
+pub(super) fn socket_mode(text: Option<String>) -> Result<u32, ConfigError> {
+    let Some(text) = text else { return Ok(SOCKET_MODE) };
+    match u32::from_str_radix(&text, 8) {
+        Ok(mode @ 0o600..=0o777) => Ok(mode),
+        _ => Err(ConfigError::value(
+            "socket-mode",
+            "octal digits from 600 to 777, such as 660",
+            &text,
+        )),
+    }
+}
+
 pub(super) fn resp_advertise(text: &str) -> Result<(String, u16), ConfigError> {
     host_and_port(text).ok_or_else(|| ConfigError::value("resp-advertise", "HOST:PORT", text))
 }
@@ -249,6 +272,14 @@ pub(super) fn resp_advertise(text: &str) -> Result<(String, u16), ConfigError> {
 pub(super) fn resp_bytes_max(text: &str) -> Result<u64, ConfigError> {
     parse_amount("resp_bytes", text)
         .map_err(|_| ConfigError::value("resp-max-bytes", "a size such as 500MB", text))
+}
+
+pub(super) fn workers(count: Option<usize>) -> Result<NonZeroUsize, ConfigError> {
+    let Some(count) = count else {
+        return Ok(std::thread::available_parallelism().unwrap_or(NonZeroUsize::MIN));
+    };
+    in_range("workers", count as u64, 1, WORKERS_MAX)?;
+    Ok(NonZeroUsize::new(count).unwrap_or(NonZeroUsize::MIN))
 }
 
 pub(super) fn history_days(days: Option<u64>) -> Result<u32, ConfigError> {

@@ -22,7 +22,7 @@ pub(super) fn text_or_number<'de, D: Deserializer<'de>>(
     from: D,
 ) -> Result<Option<String>, D::Error> {
     #[derive(Deserialize)]
-    #[serde(untagged, expecting = "expected a size such as \"512MB\", or a number of bytes")]
+    #[serde(untagged, expecting = "expected a text in quotes, or a whole number")]
     enum Written {
         Text(String),
         Number(u64),

@@ -29,7 +29,7 @@ use tokio_rustls::rustls::{
 };
 use tollkeeper_engine::hex;
 
-pub use stream::{Encrypted, Plain, Stream, StreamExt};
+pub use stream::{Encrypted, Plain, Stream, StreamExt, unix_as_tcp};
 pub use tokio_rustls::rustls::pki_types::CertificateDer;
 pub use tollkeeper_protocol::client::tls::{
     CA, CERTIFICATE, Credentials, KEY, connect, explain, provider,

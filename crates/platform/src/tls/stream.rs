@@ -3,11 +3,12 @@
 
 use std::io;
 use std::net::IpAddr;
+use std::os::fd::OwnedFd;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 
 use tokio::io::AsyncWrite;
-use tokio::net::TcpStream;
+use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::TlsStream;
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_util::either::Either;
@@ -16,6 +17,16 @@ pub use Either::{Left as Plain, Right as Encrypted};
 
 /// A connection that is [`Plain`], or [`Encrypted`] and past its handshake.
 pub type Stream = Either<TcpStream, Box<TlsStream<TcpStream>>>;
+
+/// Gives a connection on a Unix socket the type of one over TCP, and takes it out of its runtime. The
+/// system reads, writes and shuts down both with the same calls, so a [`Stream`] need not tell them
+/// apart. Only the calls for IP addresses and for options of TCP return an error.
+///
+/// # Errors
+/// Those of the operating system.
+pub fn unix_as_tcp(stream: UnixStream) -> io::Result<std::net::TcpStream> {
+    Ok(OwnedFd::from(stream.into_std()?).into())
+}
 
 /// What a [`Stream`] can do besides reading and writing.
 pub trait StreamExt {

@@ -1240,7 +1240,7 @@ fn nothing_is_performed_before_a_token_is_answered() {
         apis: Box::default(),
     };
     let port_access = PortAccess::new(None, true, Rights::NONE, [principal].into_iter().collect());
-    let address = ([10, 0, 0, 1], 9).into();
+    let address = crate::endpoints::Peer::Tcp([10, 0, 0, 1].into());
     let mut session = Session::new(Client::new(Arc::new(port_access), address, None));
     let mut workspace = Workspace::new(Decider::new(Protocol::Binary, service()));
     workspace.decider.token_pause(address.ip(), ShownToken::Wrong);

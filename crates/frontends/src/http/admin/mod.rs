@@ -45,7 +45,7 @@ mod vitals;
 pub(crate) mod fuzz;
 
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -58,6 +58,7 @@ use tollkeeper_platform::metrics::export;
 use tollkeeper_policy::{Principals, Rights};
 use tollkeeper_service::{Connections, Service, SharedDecider, ShownToken, TakenSnapshot};
 
+use crate::endpoints::Endpoints;
 use crate::listener::{ConnectionRefusal, Frontend, Listener, PortAccess};
 
 use aside::Aside;
@@ -236,12 +237,12 @@ impl AdminPort {
     }
 }
 
-/// Takes the address.
+/// Starts the thread of the admin port.
 ///
 /// # Errors
-/// The operating system's: mostly that the address is taken.
+/// The operating system cannot start a thread.
 pub fn open(
-    address: SocketAddr,
+    endpoints: Endpoints,
     port_access: Arc<PortAccess>,
     service: Arc<Service>,
     vitals: Arc<Vitals>,
@@ -249,24 +250,24 @@ pub fn open(
 ) -> io::Result<Listener> {
     let connections = Arc::clone(service.connections(Protocol::Admin));
     connections.set_max(CONNECTIONS_MAX.min(port_access.descriptors.max()));
-    listen(address, port_access, AdminPort::new(service, vitals, hosts), connections)
+    listen(endpoints, port_access, AdminPort::new(service, vitals, hosts), connections)
 }
 
-/// Takes the address for a node that has not joined its cluster yet.
+/// Starts the thread of the admin port for a node that has not joined its cluster yet.
 ///
 /// # Errors
-/// The operating system's: mostly that the address is taken.
+/// The operating system cannot start a thread.
 pub fn open_joining(
-    address: SocketAddr,
+    endpoints: Endpoints,
     port_access: Arc<PortAccess>,
     port: JoiningPort,
 ) -> io::Result<Listener> {
     let connections = Connections::new(CONNECTIONS_MAX.min(port_access.descriptors.max()));
-    listen(address, port_access, port, connections)
+    listen(endpoints, port_access, port, connections)
 }
 
 fn listen<P: Port + Send + Sync>(
-    address: SocketAddr,
+    endpoints: Endpoints,
     port_access: Arc<PortAccess>,
     port: P,
     connections: Arc<Connections>,
@@ -280,7 +281,7 @@ fn listen<P: Port + Send + Sync>(
         refuse: Arc::new(|why| if why == ConnectionRefusal::Full { None } else { refuse(why) }),
         serve: Arc::new(move |_| serve(Arc::clone(&port))),
     };
-    Listener::open(frontend, address, port_access, NonZeroUsize::MIN, 2 * MAXIMA.close_time)
+    Listener::open(frontend, endpoints, port_access, NonZeroUsize::MIN, 2 * MAXIMA.close_time)
 }
 
 async fn metrics(port: &AdminPort, _: HttpRequest) -> HttpResult {

@@ -6,7 +6,7 @@
 //! settings name, and no attribute's header ever replaces the client's address.
 
 use std::borrow::Cow;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 
 use hyper::header::{AUTHORIZATION, COOKIE, FORWARDED, HeaderMap, HeaderName, HeaderValue};
 use tollkeeper_engine::quota::UNITS_MAX;
@@ -16,6 +16,7 @@ use tollkeeper_policy::{
 };
 use tollkeeper_service::AdviceTopic;
 
+use crate::endpoints::Peer;
 use crate::http::json::excerpt;
 use crate::http::response::HttpError;
 
@@ -115,8 +116,9 @@ impl Forwarded {
         Ok(forwarded)
     }
 
-    pub(super) fn trusts(&self, peer: SocketAddr) -> bool {
-        self.trusted.contains(peer.ip())
+    /// On a Unix socket, the permissions of its file say whom the operator trusts.
+    pub(super) fn trusts(&self, peer: Peer) -> bool {
+        peer == Peer::UnixSocket || self.trusted.contains(peer.ip())
     }
 
     /// The values of a request, in the order in which the handle expects them.
@@ -124,7 +126,7 @@ impl Forwarded {
         &self,
         handle: &Handle,
         headers: &'h HeaderMap,
-        peer: SocketAddr,
+        peer: Peer,
         advise: Advise<'_>,
     ) -> impl Iterator<Item = Result<Value<'h>, HttpError>> {
         handle.slots().iter().enumerate().map(move |(index, slot)| {
@@ -272,7 +274,7 @@ impl Forwarded {
     }
 
     /// The value of `ip`. If the header is unreadable, the policy says whether that matters.
-    fn address(&self, headers: &HeaderMap, peer: SocketAddr, advise: Advise<'_>) -> Vec<u8> {
+    fn address(&self, headers: &HeaderMap, peer: Peer, advise: Advise<'_>) -> Vec<u8> {
         let name = self.ip.clone().unwrap_or(FORWARDED_FOR);
         if !headers.contains_key(&name) {
             advise(AdviceTopic::NoAddress, &|| {
@@ -299,7 +301,7 @@ impl Forwarded {
     }
 
     /// The client's address, or `None` if it is unreadable. Without the header, the peer is the client.
-    fn client(&self, headers: &HeaderMap, peer: SocketAddr) -> Option<IpAddr> {
+    fn client(&self, headers: &HeaderMap, peer: Peer) -> Option<IpAddr> {
         let name = self.ip.clone().unwrap_or(FORWARDED_FOR);
         let syntax = if name == FORWARDED { HopSyntax::Elements } else { HopSyntax::Addresses };
         let lines = headers.get_all(&name).iter().rev();
@@ -399,7 +401,7 @@ mod tests {
         let trusted: Vec<String> = trusted.iter().map(|text| (*text).to_owned()).collect();
         let lines: Vec<_> = addresses.iter().map(|text| ("x-forwarded-for", *text)).collect();
         let forwarded = Forwarded::parse(&trusted, &[]).unwrap();
-        let found = forwarded.client(&headers(&lines), "10.0.0.1:99".parse().unwrap());
+        let found = forwarded.client(&headers(&lines), Peer::Tcp([10, 0, 0, 1].into()));
         found.map(|address| address.to_string())
     }
 
@@ -481,7 +483,7 @@ mod tests {
         let text = "schema = 1\n[api.a.limit]\nr = { per = ['ip', 'team'], bucket = '9/min' }\n";
         let policy = Policy::compile(&[Source { name: "p", text }], &Seed::new([7; 16])).unwrap();
         let forwarded = Forwarded::parse(&["10.0.0.0/8".to_owned()], &[settings.to_owned()]);
-        let peer = "10.0.0.1:99".parse().unwrap();
+        let peer = Peer::Tcp([10, 0, 0, 1].into());
         let handle = policy.handle_of("a", None).unwrap();
         let (forwarded, headers) = (forwarded.unwrap(), headers(pairs));
         let found: Result<Vec<_>, _> =
@@ -577,7 +579,7 @@ mod tests {
         #[test]
         fn no_header_panics(value in "[ -~]{0,60}") {
             let forwarded = Forwarded::parse(&["1.0.0.0/8".to_owned()], &[]).unwrap();
-            let peer = "10.0.0.1:99".parse().unwrap();
+            let peer = Peer::Tcp([10, 0, 0, 1].into());
             let _ = forwarded.client(&headers(&[("x-forwarded-for", &value)]), peer);
         }
     }

@@ -38,7 +38,7 @@ pub(crate) fn http(input: &[u8]) {
         has_releases: Arc::default(),
     };
     let mut client = Client::trusted(Rights::ALL);
-    client.address = ([10, 0, 0, 1], 9).into();
+    client.address = crate::endpoints::Peer::Tcp([10, 0, 0, 1].into());
     let client = RefCell::new(client);
     let ask = |path: &str, headers: HeaderMap, body: Bytes| {
         let mut request = Request::post(path).body(Full::new(body)).expect("the path is right");

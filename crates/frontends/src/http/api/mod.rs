@@ -13,7 +13,7 @@ mod rate_limit;
 pub(crate) mod fuzz;
 
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -24,6 +24,7 @@ use tollkeeper_platform::metrics::cells::Protocol;
 use tollkeeper_policy::{Principals, Rights};
 use tollkeeper_service::{Service, SharedDecider, ShownToken};
 
+use crate::endpoints::Endpoints;
 use crate::listener::{Frontend, Listener, PortAccess};
 
 use super::admin::health;
@@ -126,13 +127,13 @@ async fn ready(port: &ApiPort, request: HttpRequest) -> HttpResult {
     Ok(health::readiness(&service, true, &request))
 }
 
-/// Takes the address and starts `threads`. `grace` is how long connections have to end once the
+/// Starts `threads` for `endpoints`. `grace` is how long connections have to end once the
 /// frontend closes.
 ///
 /// # Errors
-/// The operating system's: mostly that the address is taken.
+/// The operating system cannot start a thread.
 pub fn open(
-    address: SocketAddr,
+    endpoints: Endpoints,
     port_access: Arc<PortAccess>,
     threads: NonZeroUsize,
     grace: Duration,
@@ -162,5 +163,5 @@ pub fn open(
         refuse: Arc::new(refuse),
         serve: Arc::new(serve_thread),
     };
-    Listener::open(frontend, address, port_access, threads, grace)
+    Listener::open(frontend, endpoints, port_access, threads, grace)
 }

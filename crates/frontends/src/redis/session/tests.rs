@@ -70,8 +70,14 @@ impl TestClient {
         });
         let everybody = if password.is_some() { Rights::NONE } else { Rights::ALL };
         let port_access = PortAccess::new(None, true, everybody, own.collect());
-        let session =
-            Session::new(1, Client::new(Arc::new(port_access), ([127, 0, 0, 1], 9).into(), None));
+        let session = Session::new(
+            1,
+            Client::new(
+                Arc::new(port_access),
+                crate::endpoints::Peer::Tcp([127, 0, 0, 1].into()),
+                None,
+            ),
+        );
         Self {
             service,
             decider,

@@ -1,0 +1,116 @@
+//! Where a port listens, as an operator writes it: `127.0.0.1:6379`, `unix:/run/resp.sock`, or both
+//! with a comma between them.
+
+use std::fmt;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::str::FromStr;
+
+use serde::{Deserialize, Deserializer, de};
+
+/// Where a port for clients listens. It has at least one of the two.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PortAddress {
+    /// Its TCP address.
+    pub tcp: Option<SocketAddr>,
+    /// The path of its Unix socket.
+    pub socket: Option<PathBuf>,
+}
+
+/// Operator: an address cannot be used. The parser of flags or of the file names the setting.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum AddressError {
+    #[error("invalid socket address `{0}`: write IP:PORT, such as 127.0.0.1:7440 or [::1]:7440")]
+    Tcp(String),
+    #[error("`{0}` is a path: write a Unix socket as `unix:{0}`")]
+    BarePath(String),
+    #[error(
+        "a Unix socket needs the absolute path of a file, such as unix:/run/tollkeeper/x.sock, but \
+         is `{0}`"
+    )]
+    Path(String),
+    #[error("a port takes at most one TCP address and one Unix socket, but also has `{0}`")]
+    TooMany(String),
+    #[error("this port needs IP:PORT: only `listen`, `resp`, `http` and `rls` take a Unix socket")]
+    OnlyTcp,
+}
+
+impl PortAddress {
+    /// Whether only this machine can connect.
+    pub fn is_local(&self) -> bool {
+        self.tcp.is_none_or(|address| address.ip().is_loopback())
+    }
+}
+
+impl From<SocketAddr> for PortAddress {
+    fn from(address: SocketAddr) -> Self {
+        Self { tcp: Some(address), socket: None }
+    }
+}
+
+impl FromStr for PortAddress {
+    type Err = AddressError;
+
+    fn from_str(text: &str) -> Result<Self, AddressError> {
+        let mut address = Self { tcp: None, socket: None };
+        for part in text.split(',').map(str::trim) {
+            let is_second = match means_socket(part) {
+                true => address.socket.replace(socket_path(part)?).is_some(),
+                false => address.tcp.replace(tcp_address(part)?).is_some(),
+            };
+            if is_second {
+                return Err(AddressError::TooMany(part.to_owned()));
+            }
+        }
+        Ok(address)
+    }
+}
+
+impl<'de> Deserialize<'de> for PortAddress {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        String::deserialize(deserializer)?.parse().map_err(de::Error::custom)
+    }
+}
+
+/// The TCP address is a word of its own, because scripts read it from the line of a ready server.
+impl fmt::Display for PortAddress {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let tcp = self.tcp.iter().map(SocketAddr::to_string);
+        let socket = self.socket.iter().map(|path| format!("unix:{}", path.display()));
+        out.write_str(&tcp.chain(socket).collect::<Vec<_>>().join(" and "))
+    }
+}
+
+/// Parses the address of a port that takes no Unix socket.
+///
+/// # Errors
+/// It is anything but `IP:PORT`.
+pub fn tcp_address(text: &str) -> Result<SocketAddr, AddressError> {
+    if text.split(',').map(str::trim).any(means_socket) {
+        return Err(AddressError::OnlyTcp);
+    }
+    text.parse().map_err(|_| AddressError::Tcp(text.to_owned()))
+}
+
+/// [`tcp_address`] for the config file.
+pub(super) fn only_tcp<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<SocketAddr>, D::Error> {
+    tcp_address(&String::deserialize(deserializer)?).map(Some).map_err(de::Error::custom)
+}
+
+/// Whether the operator means a Unix socket, even if its form is wrong.
+fn means_socket(text: &str) -> bool {
+    let is_path = text.starts_with(['/', '.', '~', '@']) || text.ends_with(".sock");
+    is_path || text.starts_with("unix:")
+}
+
+fn socket_path(text: &str) -> Result<PathBuf, AddressError> {
+    if text.starts_with('/') {
+        return Err(AddressError::BarePath(text.to_owned()));
+    }
+    let path = text.strip_prefix("unix://").or_else(|| text.strip_prefix("unix:"));
+    let path = path.filter(|path| path.starts_with('/') && !path.ends_with('/'));
+    path.map(PathBuf::from).ok_or_else(|| AddressError::Path(text.to_owned()))
+}
