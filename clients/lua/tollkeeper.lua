@@ -36,10 +36,10 @@
 -- for its end.
 --
 -- Options and their defaults:
---   host         "127.0.0.1"
+--   host         "127.0.0.1", or "unix:/PATH" for a Unix socket, to which `port` and `tls` do not apply
 --   port         7440
---   nodes        none   in place of these two: { { host = "10.0.0.1", port = 7440 }, ... }. A node
---                       without a port is a Unix socket if its host begins with "unix"
+--   nodes        none   in place of these two: { { host = "10.0.0.1", port = 7440 }, ... }. Without a
+--                       port, a host may also be a socket in HAProxy's spelling, such as "unix@a.sock"
 --   tls          none   true, or a table:
 --     name         the node's host: the name that its certificate must have
 --     verify       true. nginx verifies by `lua_ssl_trusted_certificate`. HAProxy's sockets cannot
@@ -65,7 +65,6 @@ local Client = {}
 Client.__index = Client
 
 local byte, char, floor = string.byte, string.char, math.floor
-local unpack = table.unpack or unpack
 
 local HELLO, PREPARE, CHECK, REPORT, ERROR = 0x0001, 0x0004, 0x0010, 0x001A, 0xFFFF
 local RELEASE = 0x0020
@@ -99,6 +98,13 @@ local function u16(n) return char(n % 256, floor(n / 256) % 256) end
 local function u32(n) return char(n % 256, floor(n / 256) % 256, floor(n / 65536) % 256, floor(n / 16777216) % 256) end
 local function u64(n) return u32(n % 4294967296) .. u32(floor(n / 4294967296)) end
 local function name(text) return u8(#text) .. text end
+
+local function u16_at(data, at)
+  local low, high = byte(data, at, at + 1)
+  return low + high * 256
+end
+
+local function u32_at(data, at) return u16_at(data, at) + u16_at(data, at + 2) * 65536 end
 
 -- Reads fields one after the other. An answer that ends within a field is an error.
 local Reader = {}
@@ -276,24 +282,37 @@ end
 ---@return boolean
 local function is_new(socket) return not socket.getreusedtimes or socket:getreusedtimes() == 0 end
 
--- Connects a socket to a node, with TLS if there are options for it.
+---@param host string
+---@return boolean
+local function is_unix(host) return host:sub(1, 6) == "unix:/" end
+
+-- Sockets count their arguments, so a missing port must not be passed as nil.
+local function dial(connect, socket, host, port)
+  if port then return connect(socket, host, port) end
+  return connect(socket, host)
+end
+
+-- Connects a socket to a node. Over TCP it uses TLS, if there are options for that.
 ---@param socket table
 ---@param node { host: string, port: integer? }
 ---@param client table
 ---@return any connected, string? why
 local function open(socket, node, client)
-  local tls = client.tls
-  if node.port and not tls then return socket:connect(node.host, node.port) end
-  local address = { node.host, node.port or (not node.host:find("^unix[:@]") and 7440 or nil) }
-  if not tls then return socket:connect(unpack(address)) end
+  local host, port, tls = node.host, node.port, client.tls
+  if is_unix(host) then
+    -- Only HAProxy's sockets have `connect_ssl`. The system reads `///PATH` as `/PATH`.
+    return socket:connect(socket.connect_ssl and "unix@" .. host:sub(6) or host)
+  end
+  if not (port or host:find("^unix[:@]")) then port = 7440 end
+  if not tls then return dial(socket.connect, socket, host, port) end
   if not socket.sslhandshake then
     if not socket.connect_ssl then return nil, "this host's sockets have no TLS" end
     if tls.verify ~= false or tls.certificate then
       return nil, "this host's sockets can neither verify nor show a certificate"
     end
-    return socket:connect_ssl(unpack(address))
+    return dial(socket.connect_ssl, socket, host, port)
   end
-  local done, why = socket:connect(unpack(address))
+  local done, why = dial(socket.connect, socket, host, port)
   if not done or not is_new(socket) then return done, why end
   if tls.directory then client:renew() end
   if tls.certificate then
@@ -301,7 +320,7 @@ local function open(socket, node, client)
     done, why = socket:setclientcert(tls.certificate, tls.key)
     if not done then return nil, why end
   end
-  return socket:sslhandshake(false, tls.name or node.host, tls.verify ~= false)
+  return socket:sslhandshake(false, tls.name or host, tls.verify ~= false)
 end
 
 function Client:connect(node)
@@ -335,8 +354,7 @@ function Client:call(socket, op, flags, body)
   while true do
     local head, why = socket:receive(16)
     if not head or #head < 16 then return nil, why or "the server closed" end
-    local r = reader(head)
-    local length, op, flags, answers = r:number(4), r:number(2), r:number(2), r:raw(8)
+    local length, op, flags = u32_at(head, 1), u16_at(head, 5), u16_at(head, 7)
     if length < 16 or length > ANSWER_BYTES_MAX then return nil, "a frame of a wrong length" end
     local body = ""
     if length > 16 then
@@ -344,7 +362,7 @@ function Client:call(socket, op, flags, body)
       if not body or #body < length - 16 then return nil, why or "the server closed" end
     end
     -- Ignore other frames: GOAWAY, or a late answer to an earlier request.
-    if answers == id then return op, body, flags end
+    if head:sub(9) == id then return op, body, flags end
     if op == ERROR then return nil, "the server closes: " .. body:sub(17, 272) end
   end
 end
@@ -414,12 +432,21 @@ local function normal_segments(path)
   return segments
 end
 
+-- LuaJIT compiles a plain search, but no pattern.
+---@param text string
+---@param sign string
+---@return string
+local function before(text, sign)
+  local at = text:find(sign, 1, true)
+  return at and text:sub(1, at - 1) or text
+end
+
 -- A path that fits, and matches the same routes. The normal form comes first, or padding such as
 -- `/x/../` would hide the route.
 ---@param target string
 ---@return string
 local function short_path(target)
-  local path = target:match("^[^?#]*")
+  local path = before(before(target, "?"), "#")
   if #path <= VALUE_BYTES_MAX then return path end
   local segments = normal_segments(path)
   for _, bytes_max in ipairs(SEGMENT_BYTES_MAX) do
@@ -489,19 +516,22 @@ end
 
 -- Calls `attempt` with one node after the other, from the current one on. It returns a result, or nil,
 -- the reason and whether to go on.
----@param attempt fun(node: table, index: integer): any, string?, boolean?
+---@param attempt fun(node: table, index: integer, context: any): any, string?, boolean?
 ---@return any result, string? why
-function Client:at_any_node(attempt)
-  local nodes, first, reasons = self.nodes or { self }, self.current, {}
-  for step = 0, #nodes - 1 do
-    local index = (first + step - 1) % #nodes + 1
-    local result, why, again = attempt(nodes[index], index)
+function Client:at_any_node(attempt, context)
+  local nodes, first, reasons = self.nodes, self.current, nil
+  local count = nodes and #nodes or 1
+  for step = 0, count - 1 do
+    local index = (first + step - 1) % count + 1
+    local node = nodes and nodes[index] or self
+    local result, why, again = attempt(node, index, context)
     -- An older node that is cut off from the others fails open. That request may have been charged,
     -- so only later ones go to the next node. After a local answer, that one would grant the limit again.
     local failed = not result or (type(result) == "table" and result.failed_open and not result.is_local)
-    if failed and self.current == index then self.current = index % #nodes + 1 end
+    if failed and self.current == index then self.current = index % count + 1 end
     if result then return result end
-    reasons[#reasons + 1] = (self.nodes and nodes[index].host .. ": " or "") .. tostring(why)
+    reasons = reasons or {}
+    reasons[#reasons + 1] = ((nodes or is_unix(node.host)) and node.host .. ": " or "") .. tostring(why)
     if not again then break end
   end
   return nil, table.concat(reasons, "; ")
@@ -556,22 +586,28 @@ function Client:send_local(request, api, values, cost)
   return answer, why, again and not cannot_decide
 end
 
+-- One try of `send`. It is no closure, because LuaJIT does not compile code that makes one.
+local function try_to_send(node, index, call)
+  local client = call.client
+  local is_early = client.nodes and #client.nodes > 1
+  local answer, why, again, cannot_decide =
+    client:try(node, call.request, call.api, call.values, call.cost, is_early)
+  -- All clients with the same list choose the same node, and so meet in its private counters.
+  if cannot_decide and is_early then call.alone = math.min(index, call.alone or index) end
+  call.may_repeat = again
+  return answer, why, again
+end
+
 -- Connects and sends a check or a report. Returns the answer, or nil and the reason.
 function Client:send(request, api, values, cost)
   if self.alone then
     local answer, why, again = self:send_local(request, api, values, cost)
     if not again then return answer, why end
   end
-  local is_early, alone, may_repeat = self.nodes and #self.nodes > 1, nil, false
-  local answer, why = self:at_any_node(function(node, index)
-    local answer, why, again, cannot_decide = self:try(node, request, api, values, cost, is_early)
-    -- All clients with the same list choose the same node, and so meet in its private counters.
-    if cannot_decide and is_early then alone = math.min(index, alone or index) end
-    may_repeat = again
-    return answer, why, again
-  end)
-  if answer or not (alone and may_repeat) then return answer, why end
-  self.alone, self.looked_at = self.alone or alone, os.time()
+  local call = { client = self, request = request, api = api, values = values, cost = cost }
+  local answer, why = self:at_any_node(try_to_send, call)
+  if answer or not (call.alone and call.may_repeat) then return answer, why end
+  self.alone, self.looked_at = self.alone or call.alone, os.time()
   answer, why = self:send_local(request, api, values, cost)
   return answer, why
 end
