@@ -5,10 +5,8 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"net"
 	"net/http"
 	"os"
-	"strconv"
 	"strings"
 	"time"
 	"unicode/utf8"
@@ -18,8 +16,8 @@ import (
 type Config struct {
 	// API is the name of an API in the policy, or "API/CLASS".
 	API string
-	// Servers has the binary port of one server, or of each node of a cluster, as "HOST:PORT".
-	// The default is 127.0.0.1:7440.
+	// Servers has the binary port of one server, or of each node of a cluster, as "HOST:PORT" or
+	// "unix:/PATH". A Unix socket never has TLS. The default is 127.0.0.1:7440.
 	Servers []string
 	// Attributes tells the middleware about a request. What it returns wins over method, path and
 	// ip. An empty value is left out, because that is what [http.Header.Get] gives for a header
@@ -75,9 +73,8 @@ func (c *Config) complete() error {
 		return errors.New("set Certs or TLS, but not both")
 	}
 	for _, server := range c.Servers {
-		host, port, _ := net.SplitHostPort(server)
-		if number, err := strconv.ParseUint(port, 10, 16); err != nil || number == 0 || strings.ContainsAny(host, " /,") {
-			return fmt.Errorf("a server must be HOST:PORT, but is %q", server)
+		if err := checkAddress(server); err != nil {
+			return err
 		}
 	}
 	// The server of a test takes the place of all others, and needs no credentials.

@@ -65,19 +65,20 @@ func connect(life context.Context, address string, config *Config, secrets *cred
 	return c
 }
 
-func (c *connection) open(address string, config *Config, secrets *credentials) (net.Conn, error) {
+func (c *connection) open(server string, config *Config, secrets *credentials) (net.Conn, error) {
 	deadline := time.Now().Add(max(config.Timeout, time.Second))
 	secure, token := secrets.renewed()
 	if token != "" {
 		deadline = deadline.Add(tokenDelayMax)
 	}
-	plain, err := (&net.Dialer{Deadline: deadline}).DialContext(c.life, "tcp", address)
+	network, address := endpoint(server)
+	plain, err := (&net.Dialer{Deadline: deadline}).DialContext(c.life, network, address)
 	if err != nil {
 		return nil, err
 	}
 	context.AfterFunc(c.life, func() { _ = plain.Close() })
 	socket := plain
-	if secure != nil {
+	if secure != nil && network == "tcp" {
 		settings := secure.Clone()
 		if settings.ServerName == "" {
 			settings.ServerName, _, _ = net.SplitHostPort(address)

@@ -30,7 +30,10 @@ type received struct {
 // newMock starts a node of a cluster, whose policy counts reports and has the slots method, path,
 // team and status.
 func newMock(t *testing.T) *mock {
-	listener := must(net.Listen("tcp", "127.0.0.1:0"))
+	return mockAt(t, must(net.Listen("tcp", "127.0.0.1:0")))
+}
+
+func mockAt(t *testing.T, listener net.Listener) *mock {
 	t.Cleanup(func() { listener.Close() })
 	m := &mock{t: t, listener: listener, requests: make(chan received, 2*callsMax)}
 	hello, prepared := vector(t, "hello_answer"), vector(t, "prepare_answer")

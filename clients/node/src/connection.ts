@@ -37,13 +37,11 @@ export class Connection {
   private missingBytes = 0;
 
   constructor(
-    { host, port }: Address,
+    address: Address,
     tls: ConnectionOptions | undefined,
     private readonly events: Events,
   ) {
-    const name = isIP(host) ? {} : { servername: host };
-    this.socket = tls ? connectTls({ ...name, ...tls, host, port }) : connect(port, host);
-    this.socket.setNoDelay(true).setKeepAlive(true, KEEP_ALIVE_MS).unref();
+    this.socket = open(address, tls).unref();
     this.socket.on("data", (chunk: Buffer) => {
       try {
         this.read(chunk);
@@ -141,4 +139,12 @@ export class Connection {
     if (error) request.receiver.failed(error);
     else request.receiver.answered(frame, flags);
   }
+}
+
+function open(address: Address, tls: ConnectionOptions | undefined): Socket {
+  if ("path" in address) return connect({ path: address.path });
+  const { host, port } = address;
+  const name = isIP(host) ? {} : { servername: host };
+  const socket = tls ? connectTls({ ...name, ...tls, host, port }) : connect(port, host);
+  return socket.setNoDelay(true).setKeepAlive(true, KEEP_ALIVE_MS);
 }

@@ -7,7 +7,10 @@ import { Credentials, TOKEN_BYTES_MAX } from "./credentials";
 export interface ClientOptions {
   /** The name of an API in the policy, or `API/CLASS`. */
   api: string;
-  /** `HOST:PORT` of each node, as a list or with commas between. The default is `127.0.0.1:7440`. */
+  /**
+   * `HOST:PORT` or `unix:/PATH` of each node, as a list or with commas between. A Unix socket never
+   * has TLS. The default is `127.0.0.1:7440`.
+   */
   servers?: string | readonly string[] | undefined;
   /** The longest wait for a decision, with all tries. The default is 2,000. */
   timeoutMs?: number | undefined;
@@ -23,9 +26,16 @@ export interface ClientOptions {
   log?: ((line: string) => void) | undefined;
 }
 
-export interface Address {
+export type Address = TcpAddress | UnixAddress;
+
+export interface TcpAddress {
   host: string;
   port: number;
+  text: string;
+}
+
+export interface UnixAddress {
+  path: string;
   text: string;
 }
 
@@ -38,6 +48,9 @@ export interface Settings {
   allowsWhenUnavailable: boolean;
   log: (line: string) => void;
 }
+
+/** The longest path of a Unix socket. Node may cut off a longer one without an error. */
+const SOCKET_PATH_BYTES_MAX = process.platform === "linux" ? 107 : 103;
 
 const NAMES = [
   "api",
@@ -104,9 +117,18 @@ function isText(value: unknown, bytesMax: number): boolean {
 
 function address(given: string): Address {
   const text = given.trim();
+  const path = /^unix:(?:\/\/)?(\/[^/,\0][^,\0]*)$/.exec(text)?.[1];
+  if (path !== undefined) {
+    const bytes = Buffer.byteLength(path);
+    demand(
+      bytes <= SOCKET_PATH_BYTES_MAX,
+      `the path of a socket may have ${SOCKET_PATH_BYTES_MAX} bytes, but ${path} has ${bytes}`,
+    );
+    return { path, text };
+  }
   const [, ipv6, name, digits] = /^(?:\[([^\]]+)\]|([^\s:/[\]]+)):(\d+)$/.exec(text) ?? [];
   const [host, port] = [ipv6 ?? name, Number(digits)];
   const isValid = host !== undefined && port >= 1 && port <= 65_535;
-  demand(isValid, `a server must be HOST:PORT, but is ${JSON.stringify(given)}`);
+  demand(isValid, `a server must be HOST:PORT or unix:/PATH, but is ${JSON.stringify(given)}`);
   return { host, port, text };
 }

@@ -49,7 +49,7 @@ const USUAL = {
 };
 
 /** `script.check` and so on get each request, and return a frame or nothing. `seen` has them all. */
-export async function mock(t, script = {}) {
+export async function mock(t, script = {}, path = undefined) {
   const seen = Object.fromEntries(Object.keys(Op).map((name) => [name, []]));
   const sockets = [];
   const server = createServer({ noDelay: true }, (socket) => {
@@ -68,12 +68,14 @@ export async function mock(t, script = {}) {
       }
     });
   });
-  await once(server.listen(0, "127.0.0.1"), "listening");
-  t.after(() => {
+  await once(server.listen(path ?? { port: 0, host: "127.0.0.1" }), "listening");
+  const stop = () => {
     server.close();
     for (const socket of sockets) socket.destroy();
-  });
-  return { address: `127.0.0.1:${server.address().port}`, seen, sockets };
+  };
+  t.after(stop);
+  const address = path ? `unix:${path}` : `127.0.0.1:${server.address().port}`;
+  return { address, seen, sockets, stop };
 }
 
 /** A client whose timeout no test reaches, unless it sets another. */

@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
 from . import requests
+from .addresses import Address, parse_address
 from .answers import (
     FAILED_OPEN,
     LOCAL_POSITION,
@@ -35,7 +36,7 @@ from .answers import (
 from .connection import Connection, background, is_untrusted
 from .credentials import Credentials, File
 from .log import UNDECIDED, Log
-from .outage import Address, Outage
+from .outage import Outage
 from .requests import (
     CAN_WAIT,
     CHECK,
@@ -136,9 +137,9 @@ class _Session:
 class AsyncClient:
     """A client for one event loop at a time. It connects at the first request.
 
-    `servers` is `host:port`, or several nodes of a cluster with commas between. A request takes at
-    most `timeout` seconds. With `fail_fast`, requests fail at once while Tollkeeper is down. In all
-    methods, `api` is the name of an API, or `API/CLASS`.
+    `servers` is `host:port` or `unix:/path`, or several nodes of a cluster with commas between. A Unix
+    socket never has TLS. A request takes at most `timeout` seconds. With `fail_fast`, requests fail at
+    once while Tollkeeper is down. In all methods, `api` is the name of an API, or `API/CLASS`.
     """
 
     def __init__(
@@ -154,7 +155,7 @@ class AsyncClient:
     ) -> None:
         if for_tests := server_for_tests():
             servers, tls, token, token_file = for_tests, None, None, None
-        addresses = [_address(server.strip()) for server in servers.split(",")]
+        addresses = [parse_address(server.strip()) for server in servers.split(",")]
         self._addresses, self._nodes = itertools.cycle(addresses), len(addresses)
         # A node that does not answer must leave time for the next one.
         self._timeout, self._try_timeout = timeout, timeout / min(len(addresses), 3)
@@ -696,10 +697,3 @@ def _drop_id(tries: _Tries) -> None:
 def _close_all(connections: list[Connection]) -> None:
     while connections:
         connections.pop().close_from_any_thread()
-
-
-def _address(server: str) -> tuple[str, int]:
-    host, _, port = server.rpartition(":")
-    if not host or not port.isdecimal():
-        raise ValueError(f"a server must be `host:port`, but is `{server}`")
-    return host.strip("[]"), int(port)

@@ -13,6 +13,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, TypeGuard, TypeVar, cast
 
 from . import credentials
+from .addresses import Address
 from .answers import BadAnswer, Reader, Refused
 from .requests import ANSWER, ERROR, GOAWAY, HEADER, HELLO, Request, RequestId, hello
 
@@ -51,7 +52,8 @@ class Connection(asyncio.Protocol):
         self.takes_requests = True
         self.is_closed = False
         self.heard_at = 0.0
-        self.address, self.has_local_answers = ("", 0), False
+        self.address: Address = ("", 0)
+        self.has_local_answers = False
         self._lost_by: Exception | None = None
         self._loop, self._pid = asyncio.get_running_loop(), os.getpid()
         self._call_ids = itertools.count(1)
@@ -67,10 +69,8 @@ class Connection(asyncio.Protocol):
             self.connection_made(writer.transport)
 
     @staticmethod
-    async def open(
-        address: tuple[str, int], tls: ssl.SSLContext | None, token: str | None, flags: int = 0
-    ) -> Connection:
-        _, connection = await asyncio.get_running_loop().create_connection(Connection, *address, ssl=tls)
+    async def open(address: Address, tls: ssl.SSLContext | None, token: str | None, flags: int = 0) -> Connection:
+        connection = await _connect(address, tls)
         try:
             head = hello("tollkeeper-python", token).head
             features = await connection.call(Request(HELLO, lambda reader: reader.number("8xQ"), head, flags=flags))
@@ -209,3 +209,16 @@ class Connection(asyncio.Protocol):
             else:
                 next_at = min(next_at, ends_at)
         self._set_alarm(next_at)
+
+
+async def _connect(address: Address, tls: ssl.SSLContext | None) -> Connection:
+    loop = asyncio.get_running_loop()
+    if not isinstance(address, str):
+        _, connection = await loop.create_connection(Connection, *address, ssl=tls)
+        return connection
+    try:
+        _, connection = await loop.create_unix_connection(Connection, address)
+    except OSError as error:
+        # The system's error does not name the path.
+        raise ConnectionError(f"cannot connect to unix:{address}: {error.strerror or error}") from error
+    return connection

@@ -226,9 +226,12 @@ class Gate:
         self.places = Places()
         addresses = self.new_client()._addresses
         for _ in self._servers.split(","):
-            host, port = next(addresses)
+            address = next(addresses)
+            if isinstance(address, str):
+                continue
+            host, port = address
             if not 0 < port < 2**16 or "/" in host or not host.encode("idna"):
-                raise ValueError(f"a server must be `host:port`, but is `{host}:{port}`")
+                raise ValueError(f"a server must be `host:port` or `unix:/path`, but is `{host}:{port}`")
 
     def new_client(self) -> AsyncClient:
         client = AsyncClient(self._servers, timeout=self._timeout, fail_fast=True)

@@ -3,9 +3,10 @@
 import math
 import time
 
+from . import addresses
 from .connection import Connection
 
-Address = tuple[str, int]
+Address = addresses.Address
 
 
 class Outage:

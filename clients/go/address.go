@@ -1,0 +1,38 @@
+package tollkeeper
+
+// This file reads the address of a server.
+
+import (
+	"fmt"
+	"net"
+	"regexp"
+	"strconv"
+	"strings"
+)
+
+// socketPathBytesMax is the longest path of a Unix socket that Linux takes.
+const socketPathBytesMax = 107
+
+var unixAddress = regexp.MustCompile(`^unix:(?://)?(/[^/,\x00][^,\x00]*)$`)
+
+// endpoint returns the arguments for a dialer. "unix:7440" is a host with its port.
+func endpoint(server string) (network, address string) {
+	if match := unixAddress.FindStringSubmatch(server); match != nil {
+		return "unix", match[1]
+	}
+	return "tcp", server
+}
+
+func checkAddress(server string) error {
+	if network, path := endpoint(server); network == "unix" {
+		if len(path) > socketPathBytesMax {
+			return fmt.Errorf("the path of a socket may have %d bytes, but %q has %d", socketPathBytesMax, path, len(path))
+		}
+		return nil
+	}
+	host, port, _ := net.SplitHostPort(server)
+	if number, err := strconv.ParseUint(port, 10, 16); err != nil || number == 0 || strings.ContainsAny(host, " /,") {
+		return fmt.Errorf("a server must be HOST:PORT or unix:/PATH, but is %q", server)
+	}
+	return nil
+}
