@@ -19,6 +19,7 @@ mod one_node;
 mod outages;
 mod replayed;
 mod three_nodes;
+mod unix;
 mod upstream;
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
@@ -33,6 +34,8 @@ struct Gateway {
     environment: &'static [(&'static str, &'static str)],
     /// Files to copy in addition to those of its folder.
     also: &'static [&'static str],
+    /// A script in its folder that changes the config first.
+    sed_script: Option<&'static str>,
     /// Whether a client sees the headers of an allowed request.
     has_headers_when_allowed: bool,
     /// Whether a client sees a denial's status 503 as it is.
@@ -59,6 +62,7 @@ const USUAL: Gateway = Gateway {
     arguments: &[],
     environment: &[],
     also: &[],
+    sed_script: None,
     has_headers_when_allowed: true,
     passes_on_503: true,
     applies_when_unavailable: false,

@@ -115,7 +115,7 @@ pub(super) fn front_with(
     let files = std::fs::read_dir(format!("{ROOT}/examples/gateways/{}", gateway.folder)).unwrap();
     let files = files.map(|entry| entry.unwrap().path()).filter(|file| file.is_file());
     for file in files.chain(gateway.also.iter().map(|also| Path::new(ROOT).join(also))) {
-        let text = with_ports(&std::fs::read_to_string(&file).unwrap(), &ports)
+        let text = with_ports(&example(gateway, &file), &ports)
             .replace(&format!("/usr/{MODULES}"), &format!("{usr}/{MODULES}"))
             .replace("\nhttp {", TEMPORARY)
             // On a slow machine, Envoy would let requests pass that the server denies too late.
@@ -148,6 +148,18 @@ pub(super) fn front_with(
         }
     });
     front
+}
+
+/// The text of an example's file, after the gateway's script if the file is its config.
+fn example(gateway: &Gateway, file: &Path) -> String {
+    let is_config = file.file_stem().is_some_and(|stem| stem == gateway.program);
+    let Some(script) = gateway.sed_script.filter(|_| is_config) else {
+        return std::fs::read_to_string(file).unwrap();
+    };
+    let script = file.with_file_name(script);
+    let output = Command::new("sed").arg("-f").arg(script).arg(file).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8(output.stdout).unwrap()
 }
 
 /// Replaces the fixed ports of an example by free ones.

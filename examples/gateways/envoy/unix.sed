@@ -1,0 +1,14 @@
+# Changes envoy.yaml so that it asks one node, over a Unix socket. See ../README.md.
+
+s|socket_address: { address: 127\.0\.0\.1, port_value: 8081 }|pipe: { path: /run/tollkeeper/rls.sock }|
+/port_value: 8081/d
+
+# One cluster remains, without health checks and TLS.
+/# Envoy asks the nodes that are ready/,/clusters: \[ready_nodes/d
+s|name: ready_nodes|name: tollkeeper|
+/# One healthy node is enough/,/overprovisioning_factor/d
+/# This check fails at a node that is dead/,/transport_socket: \*tls/d
+/# Until the health check has found/d
+/host_selection_retry/,/PreviousHostsPredicate/d
+1s|a cluster of \(.*\), with the certificates.*|\1.|
+/^# `\.\/run`/d
