@@ -271,6 +271,30 @@ tests:
       - *quiet
       - <<: *firing
         exp_samples: [{labels: '{alertname="TollkeeperPrivateCountersDropped"}', value: 1}]
+  # A link is slow for a moment. Then a node moves to another region.
+  - interval: 1m
+    input_series:
+      - *up
+      - {series: 'tollkeeper_cluster_alarm{job="j",instance="a",alarm="distant_nodes"}', values: 0x3 1 0x5 1x19}
+      - {series: 'tollkeeper_cluster_late_log_seconds{job="j",instance="a"}', values: 0x3 0.21 0x5 0.21x19}
+      - {series: 'tollkeeper_cluster_caller_wait_seconds{job="j",instance="a"}', values: 0x3 0.015 0x5 0.015x19}
+      - {series: 'tollkeeper_cluster_alarm{job="j",instance="busy",alarm="distant_nodes"}', values: 0x30}
+      - {series: 'tollkeeper_cluster_late_log_seconds{job="j",instance="busy"}', values: 0.09x30}
+      - {series: 'tollkeeper_cluster_caller_wait_seconds{job="j",instance="busy"}', values: 0.05x30}
+    promql_expr_test:
+      - *quiet
+      - <<: *firing
+        exp_samples: [{labels: '{alertname="TollkeeperNodesTooFarApart"}', value: 1}]
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: TollkeeperNodesTooFarApart
+        exp_alerts:
+          - exp_labels: {job: j, instance: a, severity: warning}
+            exp_annotations:
+              summary: >-
+                The log takes 210ms at a, but callers wait only 15ms, so their checks get no exact decision. The nodes are far apart.
+                Raise the timeouts as `tollkeeper status` says, give the limits `answer = "memory"`, or run a cluster in each region.
+              runbook_url: docs/operating/outages.md#a-log-that-is-always-late
   # A disk is slow for a moment, and then for good.
   - interval: 1m
     input_series:

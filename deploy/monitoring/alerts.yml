@@ -35,7 +35,7 @@ groups:
         for: 3m
         labels: {severity: critical}
         annotations:
-          summary: Checks of {{ $labels.api }} get no exact decision. Look for a lost majority, a slow disk or a full table.
+          summary: Checks of {{ $labels.api }} get no exact decision. Look for a lost majority, distant nodes, a slow disk or a full table.
           runbook_url: docs/operating/troubleshooting.md#something-is-wrong
       - alert: TollkeeperAnswersLocally
         expr: sum without (decision) (rate(tollkeeper_local_answers_total[2m])) > 0
@@ -50,6 +50,17 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has no room for all keys that it decides by itself, so some get their quota again."
           runbook_url: docs/reference/metrics.md#local-answers
+      - alert: TollkeeperNodesTooFarApart
+        expr: tollkeeper_cluster_late_log_seconds and ignoring (alarm) tollkeeper_cluster_alarm{alarm="distant_nodes"} == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            The log takes {{ $value | humanizeDuration }} at {{ $labels.instance }}, but callers wait only
+            {{ range printf "%s{job=%q,instance=%q}" "tollkeeper_cluster_caller_wait_seconds" $labels.job $labels.instance | query }}{{ value . | humanizeDuration }}{{ end }},
+            so their checks get no exact decision. The nodes are far apart. Raise the timeouts as `tollkeeper status` says,
+            give the limits `answer = "memory"`, or run a cluster in each region.
+          runbook_url: docs/operating/outages.md#a-log-that-is-always-late
       - alert: TollkeeperCommitsSlow
         expr: tollkeeper_cluster_alarm{alarm="slow_commits"} == 1
         for: 1m
@@ -102,7 +113,7 @@ groups:
           summary: After many crashes, a limit of {{ $labels.job }} uses the log and no longer memory. `tollkeeper cluster status` names it.
           runbook_url: docs/operating/answers-from-memory.md#the-most-that-crashes-cost
       - alert: TollkeeperAlarm
-        expr: tollkeeper_cluster_alarm{alarm!~"log_full|diverged|slow_commits|write_offs"} == 1
+        expr: tollkeeper_cluster_alarm{alarm!~"log_full|diverged|distant_nodes|slow_commits|write_offs"} == 1
         for: 1m
         labels: {severity: warning}
         annotations:

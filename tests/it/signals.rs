@@ -18,6 +18,7 @@ use tollkeeper_testkit::{Daemon, Directory, Fleet, PATIENCE, until};
 use crate::frontends::serve_policy;
 use crate::grpc::{self, Call, SHOULD_RATE_LIMIT, descriptor, framed};
 use crate::ports::{assert_told, unserved};
+use crate::wires::{Wire, Wires};
 
 const POLICY: &str = r#"schema = 1
 [api.shop]
@@ -232,6 +233,32 @@ fn a_log_that_stays_slow_raises_an_alarm() {
         (leader.metric(r#"tollkeeper_cluster_alarm{alarm="slow_commits"}"#) == 1).then_some(())
     });
     assert_told(leader, "requests keep waiting over 333 ms for the log");
+}
+
+#[test]
+#[ignore = "slow; .ci/run runs it"]
+fn a_node_that_is_too_far_for_its_callers_says_so_until_it_is_near() {
+    let policy = POLICY.replace("tries = {", "tries = { when_unavailable = 'allow',");
+    let flags = ["--http=127.0.0.1:0", "--election-timeout=1s", "--answer-within=80ms"];
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let mut fleet = Fleet::plan("signals-far", &policy, 3).with_flags(&flags);
+    let wires = Wires::in_front_of(&mut fleet, &runtime);
+    fleet.init(3);
+    let far = (fleet.leader() + 1) % 3;
+    let has_alarm = |node| {
+        check(fleet.node(node), "login", "/orders");
+        fleet.node(node).metric(r#"tollkeeper_cluster_alarm{alarm="distant_nodes"}"#) == 1
+    };
+
+    wires.around(far, Wire::Far);
+    until("the alarm is raised", || has_alarm(far));
+    assert_told(fleet.node(far), "The nodes are far apart");
+    let status = fleet.node(far).admin_command(&["status"]).ok().stdout;
+    assert!(status.contains("ms, but callers wait only"), "{status}");
+    assert!(!has_alarm(fleet.leader()));
+
+    wires.around(far, Wire::Whole);
+    until("the alarm ends", || !has_alarm(far));
 }
 
 #[test]

@@ -22,6 +22,8 @@ pub(crate) enum Wire {
     Stalled,
     /// Connections are closed, and new ones are closed after their greeting.
     Cut,
+    /// Bytes take at least [`FAR_DELAY`] each way.
+    Far,
 }
 
 /// Proxies in front of the nodes' peer addresses. A proxy reads from the greeting which node
@@ -31,6 +33,8 @@ pub(crate) struct Wires([[AtomicU8; NODES]; NODES]);
 /// The position of the connecting node's number in the greeting (see `cluster/wire/handshake.rs`).
 const DIALLER: std::ops::Range<usize> = 40..48;
 const GREETING: usize = 48;
+
+const FAR_DELAY: Duration = Duration::from_millis(60);
 
 impl Wires {
     /// Puts a proxy in front of each node of a fleet that has not started.
@@ -111,6 +115,9 @@ impl Wires {
         let mut buffer = vec![0; 64 << 10];
         loop {
             let read = tokio::time::timeout(LOOK, from_side.read(&mut buffer)).await;
+            if read.is_ok() && self.is(from, to, Wire::Far) {
+                tokio::time::sleep(FAR_DELAY).await;
+            }
             while self.is(from, to, Wire::Stalled) {
                 tokio::time::sleep(LOOK).await;
             }

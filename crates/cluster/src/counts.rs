@@ -5,9 +5,11 @@
 //! (`proposals.rs`). A *checksum* is an entry at which all nodes hash their tables. A *raw* time is
 //! a reading of this node's monotonic clock, in nanoseconds.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use hdrhistogram::Histogram;
 use tokio::sync::watch;
@@ -17,6 +19,7 @@ use tollkeeper_platform::clock::{MajorityClock, SystemClock};
 
 use super::entry::{Action, EntryData};
 use super::host::Clocks;
+use super::late_log::{Average, LateLog};
 use super::pace::Pace;
 use super::slow_commits::SlowCommits;
 use super::tuning::Tuning;
@@ -49,6 +52,12 @@ pub struct NodeCounts {
     pace: Mutex<Pace>,
     /// Whether this node's entries or proposals have lately been slow.
     slow_commits: Mutex<SlowCommits>,
+    /// Whether the log has lately been later than this node's callers.
+    late_log: Mutex<LateLog>,
+    /// How long the callers could wait that were answered without the log.
+    pub(super) missed_waits: Average,
+    /// How long the other nodes took to tell their status, in this round.
+    round_trips: Mutex<BTreeMap<NodeId, Duration>>,
     /// What the nodes reported about their wall clocks.
     majority_clock: Mutex<MajorityClock>,
     /// Whether an operator waits for this node to set the cluster's clock.
@@ -201,6 +210,14 @@ impl NodeCounts {
 
     pub(super) fn pace(&self) -> MutexGuard<'_, Pace> {
         self.pace.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn late_log(&self) -> MutexGuard<'_, LateLog> {
+        self.late_log.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn round_trips(&self) -> MutexGuard<'_, BTreeMap<NodeId, Duration>> {
+        self.round_trips.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn slow_commits(&self) -> MutexGuard<'_, SlowCommits> {

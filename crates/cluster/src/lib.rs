@@ -111,6 +111,8 @@ mod progress;
 
 mod slow_commits;
 
+mod late_log;
+
 mod proposals;
 
 mod batcher;
@@ -174,6 +176,7 @@ pub use host::{
     Audit, ChangeRefusal, Clocks, Host, HostReason, LoadedRecords, RestoreError, SavedRecords,
     SystemClocks,
 };
+pub use late_log::Lateness;
 pub use links::Links;
 pub use log_budget::{DiskUse, LogBudget};
 pub use membership::{CAUGHT_UP_ENTRIES, CatchUp, MembershipError, TransferError};

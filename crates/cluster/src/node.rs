@@ -494,8 +494,10 @@ impl<S: Disk> ClusterNode<S> {
     /// Asks another node for its status. Returns `None` if it does not answer.
     pub(super) async fn ask_status(&self, node: NodeId) -> Option<NodeStatus> {
         let asked_at = self.clocks.read().raw;
-        let answer = self.peers.ask(node, Bytes::from_static(ASK_FULL_STATUS)).await.ok()?;
+        let answer = self.peers.ask(node, Bytes::from_static(ASK_FULL_STATUS)).await;
         let raw = self.clocks.read().raw;
+        self.note_round_trip(node, raw.saturating_sub(asked_at), answer.as_ref().err());
+        let answer = answer.ok()?;
         if answer.is_empty() {
             self.peers.note_empty(node);
         }

@@ -51,6 +51,7 @@ use tollkeeper_policy::ChangeResult;
 
 use super::entry::{CHANGE_BYTES_MAX, GROUP_BYTES_MAX, ProposalId, encode_group};
 use super::host::{ChangeRefusal, Clocks};
+use super::late_log::Average;
 use super::pace::{CallerWait, GATHER_NANOS_MAX, Pace, were_all_in_entry};
 use super::progress::Progress;
 use super::timing::Timing;
@@ -168,6 +169,8 @@ struct Answered {
     count: usize,
     /// When the last of them was first forwarded.
     forwarded_at: Option<u64>,
+    /// When the first of them was submitted.
+    submitted_at: Option<u64>,
 }
 
 struct ProposalsState {
@@ -218,6 +221,8 @@ pub struct Proposals {
     tuning: Tuning,
     state: Mutex<ProposalsState>,
     progress: Progress,
+    /// How long the oldest proposal of each applied entry has waited.
+    pub(super) applied_waits: Average,
     /// Wakes the batcher, when there may be something to forward or to propose.
     pub wake: Notify,
 }
@@ -266,6 +271,7 @@ impl Proposals {
             tuning,
             state: Mutex::new(state),
             progress: Progress::default(),
+            applied_waits: Average::default(),
             wake: Notify::new(),
         }
     }
@@ -700,6 +706,7 @@ impl Proposals {
         self.publish(&mut state);
 
         state.answered.count += 1;
+        state.answered.submitted_at.get_or_insert(pending.submitted_at);
         state.answered.forwarded_at = pending.forwarded.map(|forwarded| forwarded.first_at);
         Some(pending)
     }
@@ -719,7 +726,11 @@ impl Proposals {
         let is_new_term = state.applied.leader().is_none_or(|leader| leader.term < term);
         state.applied.log_id = Some(log_id);
 
-        let Answered { count: answered, forwarded_at } = core::mem::take(&mut state.answered);
+        let Answered { count: answered, forwarded_at, submitted_at } =
+            core::mem::take(&mut state.answered);
+        if let Some(submitted_at) = submitted_at {
+            self.applied_waits.add(raw.saturating_sub(submitted_at));
+        }
         if let Some(forwarded_at) = forwarded_at {
             self.progress.note_caught_up();
             state.pace.note(raw.saturating_sub(forwarded_at));

@@ -37,8 +37,13 @@ pub(super) struct SlowCommits {
 impl SlowCommits {
     /// Notes the longest wait of a second. `None`: there was no proposal.
     pub(super) fn note_second(&mut self, longest: Option<Duration>, timing: Timing) {
-        let is_slow = longest.is_some_and(|wait| wait >= slow_wait(timing));
-        if longest.is_some() {
+        self.note_verdict(longest.map(|wait| wait >= slow_wait(timing)));
+    }
+
+    /// Notes whether a second was slow. `None`: it proves nothing.
+    pub(super) fn note_verdict(&mut self, verdict: Option<bool>) {
+        let is_slow = verdict == Some(true);
+        if verdict.is_some() {
             self.seconds = self.seconds << 1 | u8::from(is_slow);
         }
 

@@ -262,6 +262,9 @@ pub trait Consensus: Peers {
         LogHealth::Well
     }
 
+    /// Notes a request that the log has not decided `within` the time that its caller could wait.
+    fn note_miss(&self, _within: Nanos) {}
+
     /// How long a caller waits at most for a group that a leader has taken.
     fn longest_wait(&self) -> Duration {
         Duration::from_secs(3)

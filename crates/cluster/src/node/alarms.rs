@@ -4,14 +4,16 @@
 //! A *flaw* is what keeps a member from taking part: it has lost data, or it has a *clone*, a
 //! second process with its number (`peer/runs.rs`).
 
+use std::io;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tollkeeper_disk::how_to_replace;
-use tollkeeper_engine::time::SECOND;
+use tollkeeper_engine::time::{Nanos, SECOND};
 use tollkeeper_platform::clock::LEAD_NANOS_MIN;
 
 use crate::host::Disk;
+use crate::late_log::{LateLog, Lateness, LogSecond, needed_round_trip};
 use crate::slow_commits::slow_wait;
 use crate::types::{Flaw, NodeId};
 
@@ -25,7 +27,7 @@ pub(crate) const WITHOUT_MAJORITY: &str = "That needs a majority of the nodes, w
 impl<S: Disk> ClusterNode<S> {
     /// Returns the name of each alarm. A raised alarm also has a text that says what is wrong and
     /// what to do.
-    pub fn alarms(&self) -> [(&'static str, Option<String>); 10] {
+    pub fn alarms(&self) -> [(&'static str, Option<String>); 11] {
         let disk = self.disk_use();
         let disk_low = disk.free.filter(|_| disk.is_low).map(|free| {
             format!(
@@ -62,12 +64,18 @@ impl<S: Disk> ClusterNode<S> {
             )
         });
 
+        let mut lateness = self.lateness();
+        let distant_nodes =
+            lateness.take_if(|late| late.is_from_distance()).map(|late| late.to_string());
+        let slow_commits = slow_commits.or(lateness.map(|late| late.to_string()));
+
         [
             ("disk_low", disk_low),
             ("log_full", log_full),
             ("snapshot_failed", snapshot_failed),
             ("clock", self.clock_alarm()),
             ("diverged", diverged),
+            ("distant_nodes", distant_nodes),
             ("slow_commits", slow_commits),
             ("write_offs", self.write_off_alarm()),
             ("damaged_file", self.damage_alarm()),
@@ -83,6 +91,40 @@ impl<S: Disk> ClusterNode<S> {
         // Without a leader nothing is committed, and the node says that instead.
         let longest = longest.filter(|_| self.leader().is_some());
         self.counts.slow_commits().note_second(longest.map(Duration::from_nanos), self.timing);
+    }
+
+    /// How late the log is, if it keeps taking longer than this node's callers wait.
+    pub fn lateness(&self) -> Option<Lateness> {
+        self.counts.late_log().lateness()
+    }
+
+    /// Notes a request that the log has not decided `within` the time that its caller could wait.
+    pub fn note_miss(&self, within: Nanos) {
+        self.counts.missed_waits.add(within.get());
+    }
+
+    /// Notes how long a request for a node's status took. After a timeout, the node is at least
+    /// that far away.
+    pub(super) fn note_round_trip(&self, node: NodeId, nanos: u64, error: Option<&io::Error>) {
+        if error.is_none_or(|error| error.kind() == io::ErrorKind::TimedOut) {
+            self.counts.round_trips().insert(node, Duration::from_nanos(nanos));
+        }
+    }
+
+    /// Compares the time of the log with that of its callers. Call it once a second, after the
+    /// other nodes were asked for their status.
+    pub(super) fn note_lateness(&self, voters: &[NodeId]) {
+        let log_takes = self.proposals.applied_waits.take();
+        let callers_wait = self.counts.missed_waits.take();
+        let mut round_trips = core::mem::take(&mut *self.counts.round_trips());
+        let Some(leader) = self.leader() else {
+            *self.counts.late_log() = LateLog::default();
+            return;
+        };
+
+        round_trips.insert(self.proposals.node(), Duration::ZERO);
+        let round_trip = needed_round_trip(&round_trips, voters, leader);
+        self.counts.late_log().note_second(LogSecond { log_takes, callers_wait, round_trip });
     }
 
     /// The members that have lost their data, or have a clone.

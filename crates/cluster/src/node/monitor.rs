@@ -287,6 +287,7 @@ impl Monitor {
         }
 
         running.note_waits();
+        running.note_lateness(voters);
         for (alarm, text) in running.alarms() {
             self.logger.note_alarm(raw, alarm, text);
         }

@@ -98,6 +98,10 @@ impl Consensus for ClusterLink {
         self.node.proposals.log_health(within)
     }
 
+    fn note_miss(&self, within: Nanos) {
+        self.node.note_miss(within);
+    }
+
     fn longest_wait(&self) -> Duration {
         self.node.longest_wait()
     }
@@ -225,6 +229,7 @@ impl Peers for ClusterLink {
             lag_entries: own.applied.saturating_sub(status.applied),
             clock_offset_seconds: status.seconds_ahead_of(&own),
         };
+        let lateness = self.node.lateness().unwrap_or_default();
         Some(ClusterStats {
             leads: view.leader == Some(view.node),
             term: view.term,
@@ -250,6 +255,8 @@ impl Peers for ClusterLink {
             snapshot_index: view.snapshot.unwrap_or_default(),
             log_bytes: self.node.disk_use().log,
             clock_lead_seconds: self.node.clock_lead_seconds().unwrap_or_default(),
+            late_log_seconds: lateness.log_takes.as_secs_f64(),
+            caller_wait_seconds: lateness.callers_wait.as_secs_f64(),
             alarms: alarms(&self.node, &self.service)
                 .map(|(name, text)| (name, text.is_some()))
                 .collect(),

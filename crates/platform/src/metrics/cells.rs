@@ -354,6 +354,10 @@ pub struct ClusterStats {
     pub log_bytes: u64,
     /// How far the cluster's windows are ahead of the clocks of most nodes.
     pub clock_lead_seconds: f64,
+    /// How long the log takes, while that is longer than callers wait. Otherwise 0.
+    pub late_log_seconds: f64,
+    /// How long those callers wait for the log. Otherwise 0.
+    pub caller_wait_seconds: f64,
     /// The name of each alarm, and whether it is raised.
     pub alarms: Vec<(&'static str, bool)>,
 }

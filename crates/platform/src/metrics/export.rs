@@ -601,6 +601,14 @@ const CLUSTER_LEAD: Metric = gauge(
     "Seconds by which the cluster's windows are ahead of the clocks of most machines. Above 60, \
      calendar windows stand still: run tollkeeper cluster clock.",
 );
+const CLUSTER_LATE_LOG: Metric = gauge(
+    "tollkeeper_cluster_late_log_seconds",
+    "How long the log takes, while it keeps taking longer than callers wait. Otherwise 0.",
+);
+const CLUSTER_CALLER_WAIT: Metric = gauge(
+    "tollkeeper_cluster_caller_wait_seconds",
+    "How long callers wait for the log, while it keeps taking longer. Otherwise 0.",
+);
 const CLUSTER_ALARM: Metric = gauge(
     "tollkeeper_cluster_alarm",
     "1 while an alarm is raised at this node. tollkeeper cluster status says what to do.",
@@ -914,6 +922,8 @@ fn put_cluster(page: &mut MetricsPage, cluster: &ClusterStats) {
     page.single(&CLUSTER_SNAPSHOT, cluster.snapshot_index);
     page.single(&CLUSTER_LOG, cluster.log_bytes);
     page.single(&CLUSTER_LEAD, cluster.clock_lead_seconds);
+    page.single(&CLUSTER_LATE_LOG, cluster.late_log_seconds);
+    page.single(&CLUSTER_CALLER_WAIT, cluster.caller_wait_seconds);
     page.each(&CLUSTER_ALARM, &cluster.alarms, |&(name, is_raised)| {
         ([("alarm", name)], u64::from(is_raised))
     });

@@ -106,6 +106,7 @@ impl PendingRequests {
         // A quarter of the caller's time is left for a late timer, and for the way back.
         let within =
             requests.gives_up_at.map(|at| Nanos::new(at.since(stamp.now().time).get() / 4 * 3));
+        requests.log_wait_max = within;
         let log_health = log.log_health(within);
         let reply = submit(service, loaded, requests, stamp, log_health)?;
 

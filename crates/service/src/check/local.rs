@@ -177,6 +177,13 @@ impl Service {
         let is_caller_error =
             matches!(fallback, Fallback::Fail(problem) if problem.is_caller_error());
         let is_reconciled = core::mem::replace(&mut requests.items[index].is_reconciled, true);
+        if !is_reconciled
+            && matches!(problem, Problem::Undecided(Undecided::Unknown | Undecided::Slow))
+            && let Some(within) = requests.log_wait_max
+            && let Some(log) = self.log()
+        {
+            log.note_miss(within);
+        }
         if is_caller_error || !requests.is_charged(index) || (is_reconciled && local.is_none()) {
             return (fallback, None);
         }

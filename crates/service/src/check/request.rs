@@ -159,6 +159,8 @@ pub struct Requests {
     before: Vec<(usize, usize)>,
     /// When the first caller gives up that wants an answer before then, with or without the log.
     pub(super) gives_up_at: Option<Timestamp>,
+    /// How long that caller could wait for the log, when the items were submitted.
+    pub(super) log_wait_max: Option<Nanos>,
     /// Ends the wait for the log. It is kept, because moving a timer costs less than making one.
     pub(super) timer: Option<Pin<Box<Sleep>>>,
     /// What private counters have admitted for limits that were full.

@@ -13,7 +13,8 @@ const RECENT_SECONDS: u64 = 60;
 
 /// What the log and the console say.
 pub const LOCAL_ANSWERS: &str = "checks get local answers, so a limit may admit more than its \
-                                 quota: look for a lost majority, a slow disk or a full table";
+                                 quota: look for a lost majority, distant nodes, a slow disk or \
+                                 a full table";
 
 /// What the log and the console have said about local answers. Each pair counts allows and denials,
 /// and times are seconds of uptime.

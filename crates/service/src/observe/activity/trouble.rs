@@ -77,10 +77,10 @@ fn conditions(service: &Service) -> Vec<String> {
     if let Some(problem) = service.peers().problem() {
         alarms.push(format!("gets no exact decisions: {problem}"));
     }
+    alarms.extend(service.peers().alarms());
     if lock(&activity.local_answers).are_recent(uptime) {
         alarms.push(LOCAL_ANSWERS.to_owned());
     }
-    alarms.extend(service.peers().alarms());
     alarms.extend(service.clock_alarm());
     alarms.extend(service.memory_alarm());
     alarms.extend(disk_alarm(service).map(str::to_owned));
