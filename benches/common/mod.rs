@@ -192,7 +192,8 @@ pub(crate) fn pin(process: u32, core: usize) {
 /// Checks of the class `read` of the built-in policy: one bucket, which allows them all.
 pub(crate) fn checks(servers: &[SocketAddr], in_flight: usize, keys: u64) -> LoadPlan {
     let target = Some(LoadTarget { api: "media".into(), class: "read".into() });
-    let (servers, tls, token) = (servers.to_vec(), None, None);
+    let servers = servers.iter().map(ToString::to_string).collect();
+    let (tls, token) = (None, None);
     LoadPlan {
         servers,
         tls,

@@ -105,7 +105,8 @@ impl Bench<'_> {
         let _upstream = configs::start_upstream(&folder, &ports);
         let front = gateway.start(limiter != Limiter::None, &folder, &ports);
         let send = |until, must_be_limited| {
-            let load = LoadPlan { servers: vec![ports.front], until, ..self.load.clone() };
+            let load =
+                LoadPlan { servers: vec![ports.front.to_string()], until, ..self.load.clone() };
             let request = move || http::Request::new(must_be_limited);
             common::send_by(move || {
                 load::run_with(&load, &Default::default(), async |_| Ok(request()))

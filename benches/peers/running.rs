@@ -132,7 +132,8 @@ impl Running {
     /// Sends a load, whose servers and target are replaced. Also returns the CPU time of a check on
     /// all servers together, in microseconds.
     pub(crate) fn send(&self, load: LoadPlan) -> (LoadReport, f64) {
-        let load = LoadPlan { servers: self.addresses.clone(), ..load };
+        let servers = self.addresses.iter().map(ToString::to_string).collect();
+        let load = LoadPlan { servers, ..load };
         let (report, micros) = self.cpu_micros_of(|| match &self.request {
             Request::Binary(class) => {
                 let target = Some(LoadTarget { api: "bench".into(), class: (*class).into() });

@@ -1,7 +1,6 @@
 //! `tollkeeper bench`: sends load over the binary protocol and prints what `load` measured.
 
 use std::io::{IsTerminal, Write};
-use std::net::SocketAddr;
 use std::num::NonZeroU64;
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -31,8 +30,8 @@ struct RateError;
 /// Exits 0, or 2 if any check was answered with an error, or let through without a decision.
 #[derive(Args)]
 pub(super) struct Bench {
-    /// Address of the server's binary protocol. With several (A,B,C), the connections are spread
-    /// over them
+    /// Address of the server's binary protocol: HOST:PORT or unix:/PATH. With several (A,B,C), the
+    /// connections are spread over them
     #[arg(
         long,
         value_delimiter = ',',
@@ -40,7 +39,7 @@ pub(super) struct Bench {
         default_value = "127.0.0.1:7440",
         env = "TOLLKEEPER_SERVER"
     )]
-    server: Vec<SocketAddr>,
+    server: Vec<String>,
     #[command(flatten)]
     tls: TlsArgs,
     #[command(flatten)]
@@ -125,8 +124,7 @@ impl Bench {
         let report = match report {
             Ok(report) => report,
             Err(error) => {
-                let servers: Vec<_> = self.server.iter().map(SocketAddr::to_string).collect();
-                return super::unreachable(&servers.join(" or "), &error);
+                return super::unreachable(&self.server.join(" or "), &error);
             }
         };
         let text = if self.json { self.as_json(&report) } else { self.as_text(&report) };

@@ -30,7 +30,7 @@ pub(super) enum CredentialsError {
 /// The server to ask.
 #[derive(Args, Clone, Default)]
 pub(super) struct ServerArgs {
-    /// Address of the server's binary protocol
+    /// Address of the server's binary protocol: HOST:PORT or unix:/PATH
     #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:7440", env = "TOLLKEEPER_SERVER")]
     server: String,
     #[command(flatten)]

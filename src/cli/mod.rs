@@ -229,10 +229,15 @@ const FAILED: u8 = 2;
 
 /// Prints that a server cannot be reached and what to do about it.
 fn unreachable(server: &str, error: &std::io::Error) -> ExitCode {
-    use std::io::ErrorKind::{ConnectionRefused, TimedOut};
+    use std::io::ErrorKind::{ConnectionRefused, NotFound, PermissionDenied, TimedOut};
+    let is_socket = server.contains("unix:/");
     let message = match error.kind() {
         ConnectionRefused | TimedOut => {
             format!("cannot reach {server}; is `tollkeeper serve` running?")
+        }
+        NotFound if is_socket => format!("cannot find {server}; is `tollkeeper serve` running?"),
+        PermissionDenied if is_socket => {
+            format!("{server}: {error}; see the server's --socket-mode and --socket-group")
         }
         _ => format!("{server}: {error}"),
     };

@@ -81,6 +81,7 @@ mod surface;
 mod texts;
 mod tls;
 mod top;
+mod unix_sockets;
 mod upgrade;
 mod values;
 mod webhook;

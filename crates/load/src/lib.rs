@@ -17,7 +17,6 @@ mod timer;
 
 use std::cell::RefCell;
 use std::io;
-use std::net::SocketAddr;
 use std::num::NonZeroU64;
 use std::pin::pin;
 use std::rc::Rc;
@@ -27,15 +26,16 @@ use std::time::Duration;
 
 use hdrhistogram::Histogram;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
+use tokio::net::{TcpStream, UnixStream};
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{Instant, timeout};
+use tollkeeper_protocol::client::socket_path;
 use tollkeeper_protocol::client::tls::{self, ClientConfig};
 
 use self::binary::BinaryChecks;
 use self::connection::LoadConnection;
 pub use self::connection::{KEY_DIGITS, KEYS_MAX, LoadAnswer, LoadProtocol};
-use tollkeeper_platform::tls::{Encrypted, Plain, Stream};
+use tollkeeper_platform::tls::{Encrypted, Plain, Stream, unix_as_tcp};
 
 use self::pacer::Pacer;
 use self::schedule::Schedule;
@@ -53,9 +53,9 @@ const SILENCE_MAX: Duration = Duration::from_secs(10);
 /// The load to send.
 #[derive(Clone, Debug)]
 pub struct LoadPlan {
-    /// Servers. Connections are spread over them in turn.
-    pub servers: Vec<SocketAddr>,
-    /// Speaks TLS with these settings.
+    /// Servers, as `host:port` or `unix:/path`. Connections are spread over them in turn.
+    pub servers: Vec<String>,
+    /// Speaks TLS with these settings, except on Unix sockets.
     pub tls: Option<Arc<ClientConfig>>,
     /// Shows this token of a principal.
     pub token: Option<String>,
@@ -169,7 +169,7 @@ pub fn run_with<P: LoadProtocol + 'static>(
     LocalSet::new().block_on(&runtime, async {
         let mut timer = PreciseTimer::new()?;
         let mut connections = Vec::new();
-        for (seed, &server) in (0..load.connections as u64).zip(load.servers.iter().cycle()) {
+        for (seed, server) in (0..load.connections as u64).zip(load.servers.iter().cycle()) {
             let mut stream = connect(server, load.tls.as_ref()).await?;
             let protocol = prepare(&mut stream).await?;
             connections.push(LoadConnection::new(stream, protocol, load, seed));
@@ -178,11 +178,17 @@ pub fn run_with<P: LoadProtocol + 'static>(
     })
 }
 
-async fn connect(server: SocketAddr, config: Option<&Arc<ClientConfig>>) -> io::Result<Stream> {
+async fn connect(server: &str, config: Option<&Arc<ClientConfig>>) -> io::Result<Stream> {
+    if let Some(path) = socket_path(server)? {
+        let stream = unix_as_tcp(UnixStream::connect(path).await?)?;
+        return TcpStream::from_std(stream).map(Plain);
+    }
+
     let stream = TcpStream::connect(server).await?;
     stream.set_nodelay(true)?;
     let Some(config) = config else { return Ok(Plain(stream)) };
-    let stream = tls::connect(Arc::clone(config), &server.ip().to_string(), stream).await?;
+    let host = server.rsplit_once(':').map_or(server, |(host, _)| host).trim_matches(['[', ']']);
+    let stream = tls::connect(Arc::clone(config), host, stream).await?;
     Ok(Encrypted(Box::new(stream.into())))
 }
 

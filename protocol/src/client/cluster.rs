@@ -100,9 +100,9 @@ struct Steady {
 }
 
 impl Cluster {
-    /// Connects to the nodes at these addresses (`host:port`), and keeps trying those that do not
-    /// answer now. The deadline in `options` covers all tries of a request together. Call this
-    /// within a tokio runtime.
+    /// Connects to the nodes at these addresses (`host:port` or `unix:/path`), and keeps trying
+    /// those that do not answer now. The deadline in `options` covers all tries of a request
+    /// together. Call this within a tokio runtime.
     ///
     /// # Errors
     /// The error of the last node, if no node accepts this client.

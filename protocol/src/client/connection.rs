@@ -15,6 +15,7 @@ use core::sync::atomic::{AtomicU64, Ordering};
 use core::time::Duration;
 use std::collections::HashMap;
 use std::io::{Error, ErrorKind};
+use std::path::Path;
 use std::sync::{PoisonError, RwLock};
 
 use bytes::{Bytes, BytesMut};
@@ -23,6 +24,7 @@ use tokio::net::TcpStream;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until, timeout};
 
+use super::address::socket_path;
 use super::copy_io;
 use super::error::{ClientError, ServerError};
 use super::options::{Counters, Event, Options, ServerInfo};
@@ -212,9 +214,13 @@ async fn shake_hands(shared: &Shared) -> Result<Connection, ClientError> {
     Ok(Connection { reader, writer, input, in_flight_max: in_flight.clamp(1, IN_FLIGHT_MAX) })
 }
 
-/// Opens the socket, and does the handshake of TLS if the options ask for it.
+/// Opens the socket, and does the handshake of TLS if the options ask for it and the socket is one
+/// of TCP.
 #[cfg_attr(not(feature = "tls"), expect(unused_variables))]
 async fn connect(addr: &str, options: &Options) -> Result<(Reader, Writer), Error> {
+    if let Some(path) = socket_path(addr)? {
+        return connect_unix(path).await;
+    }
     let stream = TcpStream::connect(addr).await?;
     stream.set_nodelay(true)?;
     #[cfg(feature = "tls")]
@@ -227,6 +233,17 @@ async fn connect(addr: &str, options: &Options) -> Result<(Reader, Writer), Erro
     }
     let (reader, writer) = stream.into_split();
     Ok((Box::new(reader), Box::new(writer)))
+}
+
+#[cfg(unix)]
+async fn connect_unix(path: &Path) -> Result<(Reader, Writer), Error> {
+    let (reader, writer) = tokio::net::UnixStream::connect(path).await?.into_split();
+    Ok((Box::new(reader), Box::new(writer)))
+}
+
+#[cfg(not(unix))]
+async fn connect_unix(_: &Path) -> Result<(Reader, Writer), Error> {
+    Err(Error::new(ErrorKind::Unsupported, "this system has no Unix sockets"))
 }
 
 /// Why a connection ended.

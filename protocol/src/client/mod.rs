@@ -10,6 +10,7 @@
 //! With the crate's feature `tls`, [`Options`] also takes certificates for TLS. With the feature
 //! `tower`, the module `tower` has a layer that limits the requests of an HTTP service.
 
+mod address;
 mod answer;
 mod cluster;
 mod connection;
@@ -28,6 +29,7 @@ mod trailers;
 
 mod usage;
 
+pub use address::socket_path;
 pub use answer::{Answer, Numbers, Receipt, Rendered};
 pub use cluster::Cluster;
 pub use error::{ClientError, ServerError};
@@ -77,8 +79,9 @@ pub struct Client {
 }
 
 impl Client {
-    /// Connects to `addr` (`host:port`). If the connection is lost later, the client connects again
-    /// by itself. Call this within a tokio runtime.
+    /// Connects to `addr` (`host:port`, or `unix:/path` for a Unix socket, where TLS is not used). If
+    /// the connection is lost later, the client connects again by itself.
+    /// Call this within a tokio runtime.
     ///
     /// # Errors
     /// [`ClientError::Unreachable`] if nothing answers, [`ClientError::Refused`] if the server

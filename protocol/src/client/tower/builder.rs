@@ -66,7 +66,9 @@ impl fmt::Display for SettingsError {
                  is {api:?}"
             ),
             Self::NoServers => out.write_str("the list of servers is empty"),
-            Self::Server(server) => write!(out, "a server must be HOST:PORT, but is {server:?}"),
+            Self::Server(server) => {
+                write!(out, "a server must be HOST:PORT or unix:/PATH, but is {server:?}")
+            }
             Self::Timeout(timeout) => {
                 write!(out, "the timeout must be above 0 and at most a day, but is {timeout:?}")
             }
@@ -101,8 +103,8 @@ impl Builder {
         }
     }
 
-    /// Sets the binary port (`host:port`) of one server, or of each node of a cluster. The default
-    /// is `127.0.0.1:7440`.
+    /// Sets the binary port (`host:port` or `unix:/path`) of one server, or of each node of a
+    /// cluster. The default is `127.0.0.1:7440`.
     pub fn servers(mut self, servers: impl IntoIterator<Item = impl Into<String>>) -> Self {
         self.servers = servers.into_iter().map(Into::into).collect();
         self
@@ -292,6 +294,9 @@ impl fmt::Debug for Builder {
 }
 
 fn is_address(server: &str) -> bool {
+    if let Ok(Some(_)) = crate::client::socket_path(server) {
+        return !server.contains(',');
+    }
     server.rsplit_once(':').is_some_and(|(host, port)| {
         !host.is_empty()
             && !host.contains(|c: char| c.is_whitespace() || "/,".contains(c))
