@@ -32,7 +32,7 @@ jobs:
           - {name: macos-arm64, runner: macos-15}
     runs-on: ${{ matrix.runner }}
     container: ${{ matrix.container }}
-    timeout-minutes: 60
+    timeout-minutes: 90
     steps:
       - uses: actions/checkout@v5
         with: {persist-credentials: false}
@@ -43,7 +43,14 @@ jobs:
         with: {node-version: 22}
       # Threads race here on the real processor.
       - run: cargo test --locked --package tollkeeper-engine --package tollkeeper-policy
-      - run: cargo build --profile dist --locked
+      - if: runner.os == 'Linux'
+        run: |
+          rustup component add llvm-tools
+          program=$(deploy/build-profiled)
+          install -D "$program" target/dist/tollkeeper
+      # macOS is only for development.
+      - if: runner.os == 'macOS'
+        run: cargo build --profile dist --locked
       - run: tests/transcript target/dist/tollkeeper tests/smoke.md docs/start/tutorial.md
       - run: deploy/tests/first-steps target/dist/tollkeeper
       # A .deb is made where its program runs.

@@ -85,6 +85,8 @@ pub struct Stats {
     pub policy_loaded_at_seconds: f64,
     /// Version of this program.
     pub build_version: &'static str,
+    /// How it was built: `profiled` or `plain`.
+    pub build: &'static str,
     /// Time since the service started.
     pub uptime_seconds: f64,
     /// How far the system's wall clock is ahead of the service's.
@@ -477,7 +479,7 @@ const POLICY_RELOADS: Metric = counter(
 );
 const BUILD_INFO: Metric = gauge(
     "tollkeeper_build_info",
-    "The version of this program, as a label. The value is always 1.",
+    "The version of this program and how it was built, as labels. The value is always 1.",
 );
 const UPTIME: Metric = gauge("tollkeeper_uptime_seconds", "Seconds since this program started.");
 const WALL_OFFSET: Metric = gauge(
@@ -776,7 +778,7 @@ fn put_versions(page: &mut MetricsPage, stats: &Stats) {
     }
     page.single(&POLICY_LOADED, stats.policy_loaded_at_seconds);
     page.begin(&BUILD_INFO);
-    page.line(&BUILD_INFO, &[("version", stats.build_version)], 1);
+    page.line(&BUILD_INFO, &[("version", stats.build_version), ("build", stats.build)], 1);
     page.single(&UPTIME, stats.uptime_seconds);
     page.single(&WALL_OFFSET, stats.wall_offset_seconds);
 }
@@ -967,6 +969,7 @@ mod tests {
             protocols: vec![admin],
             policy_origin: "odd \"name\"\n\\x".into(),
             build_version: "1.2.3",
+            build: "plain",
             cluster: None,
             snapshots: Some(SnapshotStats { age_seconds: Some(2.5), ..Default::default() }),
             ..Stats::default()
@@ -984,7 +987,7 @@ mod tests {
             "tollkeeper_rules_total{api=\"a\",effect=\"deny\",rule=\"#1\"} 4",
             "tollkeeper_missing_attributes_total{api=\"a\",attribute=\"team\"} 3",
             "tollkeeper_keys{api=\"a\",limit=\"x.minute\"} 0",
-            "tollkeeper_build_info{version=\"1.2.3\"} 1",
+            "tollkeeper_build_info{version=\"1.2.3\",build=\"plain\"} 1",
             "tollkeeper_snapshot_age_seconds 2.5",
             "tollkeeper_policy_info{version=\"\",origin=\"odd \\\"name\\\"\\n\\\\x\"} 1",
             "# TYPE tollkeeper_decision_duration_seconds histogram",

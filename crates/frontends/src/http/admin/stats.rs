@@ -19,6 +19,12 @@ use tollkeeper_service::{LoadedPolicy, RedisLimiter, Service, UnservedCause};
 
 use super::vitals::Vitals;
 
+/// `deploy/build-profiled` sets it alike in both of its builds, so that they compile the same code.
+const BUILD: &str = match option_env!("TOLLKEEPER_BUILD") {
+    Some(build) => build,
+    None => "plain",
+};
+
 /// Collects all stats.
 pub(super) fn stats(service: &Service, vitals: &Vitals) -> Stats {
     let stored = service.state().store().size();
@@ -78,6 +84,7 @@ pub(super) fn stats(service: &Service, vitals: &Vitals) -> Stats {
         policy_reloads: [reloads.succeeded(), reloads.failed()],
         policy_loaded_at_seconds: loaded.loaded_at.as_nanos() as f64 / 1e9,
         build_version: env!("CARGO_PKG_VERSION"),
+        build: BUILD,
         uptime_seconds: service.uptime().get() as f64 / 1e9,
         wall_offset_seconds: vitals.wall_offset_nanos() as f64 / 1e9,
         // Those of a cluster's node are among its stats.

@@ -1,0 +1,126 @@
+"""Runs the program for the training, and makes sure that each of its processes writes a profile."""
+
+from __future__ import annotations
+
+import http.client
+import os
+import random
+import socket
+import ssl
+import subprocess
+import time
+from collections.abc import Callable
+from contextlib import closing, suppress
+from functools import cache
+from pathlib import Path
+
+from protocols import TrainingError, expect
+
+WAIT_SECONDS_MAX = 120
+HOST = "127.0.0.1"
+CLIENT_PORTS = ["listen", "resp", "http", "rls"]
+# The system gives none of these to outgoing connections, so they stay free during a restart.
+PORTS = iter(random.sample(range(20_000, 32_000), 1000))
+
+
+def free_port() -> int:
+    for port in PORTS:
+        with suppress(OSError), socket.create_server((HOST, port)):
+            return port
+    raise TrainingError(f"there is no free port on {HOST}")
+
+
+@cache
+def tls_context() -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.load_verify_locations("client/ca.crt")
+    context.load_cert_chain("client/tls.crt", "client/tls.key")
+    return context
+
+
+def retry(attempt: Callable[[], object]) -> None:
+    deadline = time.monotonic() + WAIT_SECONDS_MAX
+    while time.monotonic() < deadline:
+        with suppress(OSError, TrainingError):
+            attempt()
+            return
+        time.sleep(0.1)
+    attempt()
+
+
+class Program:
+    def __init__(self, binary: Path, profiles: Path | None) -> None:
+        self.binary = binary
+        self.profiles = profiles
+
+    def environment(self, name: str) -> dict[str, str]:
+        """With `%m`, the processes of one name add their counts to one file."""
+        kept = {key: value for key, value in os.environ.items() if not key.startswith("TOLLKEEPER_")}
+        return kept | {"LLVM_PROFILE_FILE": f"{self.profiles or Path.cwd()}/{name}.%m.profraw"}
+
+    def expect_profile(self, name: str) -> None:
+        """A process writes its counts only when it exits by itself. A time of 0 marks what was there before it."""
+        if self.profiles:
+            files = [file for file in self.profiles.glob(f"{name}.*") if file.stat().st_size and file.stat().st_mtime]
+            expect(files, f"a profile of {name} in {self.profiles}", "none; is the program instrumented?")
+            os.utime(files[0], (0, 0))
+
+    def run(self, words: str) -> str:
+        command = [str(self.binary), *words.split()]
+        environment = self.environment("commands")
+        done = subprocess.run(command, env=environment, capture_output=True, timeout=WAIT_SECONDS_MAX, check=False)
+        expect(done.returncode == 0, f"`{words}` to succeed", (done.stdout + done.stderr).decode())
+        self.expect_profile("commands")
+        return done.stdout.decode()
+
+
+class Node:
+    """A server with each client port on TCP and on a Unix socket. Its files are in the current directory."""
+
+    process: subprocess.Popen[bytes]
+
+    def __init__(self, program: Program, name: str) -> None:
+        self.program = program
+        self.name = name
+        self.ports = {port: free_port() for port in [*CLIENT_PORTS, "admin", "peer-listen"]}
+
+    def address(self, port: str, transport: str = "tcp") -> str:
+        return f"unix:{Path.cwd()}/{self.name}.{port}" if transport == "unix" else f"{HOST}:{self.ports[port]}"
+
+    def start(self, flags: str) -> None:
+        command = [str(self.program.binary), "serve", f"--data={self.name}", f"--admin={self.address('admin')}"]
+        command += [f"--{port}={self.address(port)},{self.address(port, 'unix')}" for port in CLIENT_PORTS]
+        # Threads add to the same counts without locks, so many workers would lose many of them.
+        command += ["--workers=2", f"--http-trusted={HOST}", "--http-headers=team=X-Team", *flags.split()]
+        with open(f"{self.name}.log", "a") as log:
+            self.process = subprocess.Popen(command, env=self.program.environment(self.name), stdout=log, stderr=log)
+
+    def get(self, path: str) -> None:
+        if self.process.poll() is not None:
+            raise subprocess.CalledProcessError(self.process.returncode, self.name)
+        with closing(http.client.HTTPConnection(HOST, self.ports["admin"], timeout=WAIT_SECONDS_MAX)) as connection:
+            connection.request("GET", path)
+            response = connection.getresponse()
+            expect(response.status == 200, f"200 for {path}", response.read())
+
+    def await_page(self, path: str) -> None:
+        retry(lambda: self.get(path))
+
+    def await_ready(self) -> None:
+        self.await_page("/readyz")
+        retry(lambda: self.connect(CLIENT_PORTS[-1], "unix").close())
+
+    def connect(self, port: str, transport: str) -> socket.socket:
+        if transport == "unix":
+            stream = socket.socket(socket.AF_UNIX)
+            stream.connect(f"{self.name}.{port}")
+            stream.settimeout(WAIT_SECONDS_MAX)
+            return stream
+        stream = socket.create_connection((HOST, self.ports[port]), WAIT_SECONDS_MAX)
+        stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        return tls_context().wrap_socket(stream, server_hostname=HOST) if transport == "tls" else stream
+
+    def await_exit(self) -> None:
+        code = self.process.wait(WAIT_SECONDS_MAX)
+        expect(code == 0, f"{self.name} to exit with 0", code)
+        self.program.expect_profile(self.name)
