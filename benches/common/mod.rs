@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use tollkeeper::load::{self, LoadPlan, LoadReport, LoadTarget, Until};
-use tollkeeper_testkit::{Fleet, reserve, until};
+use tollkeeper_testkit::{Directory, Fleet, reserve, until};
 
 /// Longer than any load takes.
 const LOAD_TIME_MAX: Duration = Duration::from_secs(600);
@@ -47,6 +47,14 @@ impl Arguments {
     pub(crate) fn number(&self, name: &str) -> Option<u64> {
         let text = self.after(name)?;
         Some(text.parse().unwrap_or_else(|_| panic!("{name} needs a number, not {text:?}")))
+    }
+
+    /// The time after `--seconds`, which may have a fraction.
+    pub(crate) fn span(&self) -> Option<Duration> {
+        let text = self.after("--seconds")?;
+        let span = text.parse().ok().and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
+        let span = span.filter(|span| !span.is_zero());
+        Some(span.unwrap_or_else(|| panic!("--seconds needs a number above 0, not {text:?}")))
     }
 
     /// The binaries to measure: first that of `--against`, if any, then that of `--server` or this
@@ -161,6 +169,20 @@ fn thread_nanos(processes: &[u32]) -> BTreeMap<PathBuf, u64> {
     let has_run = nanos.values().any(|nanos| *nanos > 0);
     assert!(has_run || processes.is_empty(), "this kernel has no schedstat");
     nanos
+}
+
+/// How clients reach a server.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Transport {
+    Tcp,
+    Unix,
+}
+
+/// A directory for Unix sockets. The path of the build's own may be too long for them.
+pub(crate) fn socket_directory() -> Directory {
+    let path = PathBuf::from(format!("/tmp/tollkeeper-bench-{}", std::process::id()));
+    fs::create_dir_all(&path).expect("a directory");
+    Directory(path)
 }
 
 /// Free addresses on loopback.

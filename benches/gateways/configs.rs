@@ -3,8 +3,11 @@
 use std::fs;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
-use crate::common::{Server, free_addresses};
+use tollkeeper_testkit::{Directory, run};
+
+use crate::common::{Server, Transport, free_addresses, socket_directory};
 use crate::valkey::TOKEN_BUCKET;
 
 const NGINX: &str = include_str!("../../examples/gateways/nginx/nginx.conf");
@@ -12,13 +15,14 @@ const NGINX_LUA: &str = include_str!("../../examples/gateways/nginx-lua/nginx.co
 const ENVOY: &str = include_str!("../../examples/gateways/envoy/envoy.yaml");
 const LUA_CLIENT: &str = include_str!("../../clients/lua/tollkeeper.lua");
 
+const EXAMPLE_SOCKETS: &str = "/run/tollkeeper";
 const PROXY_PASS: &str = "proxy_pass http://127.0.0.1:9000;";
 
 /// A limiter as people write it with lua-resty-redis.
 const ASK_VALKEY: &str = r#"access_by_lua_block {
     local valkey = require("nginx.redis"):new()
     valkey:set_timeout(1000)
-    assert(valkey:connect("127.0.0.1", VALKEY_PORT))
+    assert(valkey:connect(VALKEY_ADDRESS))
     sha = sha or assert(valkey:script("LOAD", [[SCRIPT]]))
     local allowed, left = unpack(assert(valkey:evalsha(sha, 1, ngx.var.http_x_team, 1000000, 10000)))
     valkey:set_keepalive(60000, 64)
@@ -52,13 +56,39 @@ pub(crate) struct Ports {
     pub(crate) binary: [SocketAddr; 3],
     pub(crate) http: [SocketAddr; 3],
     pub(crate) rls: [SocketAddr; 3],
+    /// Where the Unix sockets of the first node or of the primary are, if the gateway asks there.
+    sockets: Option<Directory>,
 }
 
 impl Ports {
-    pub(crate) fn free() -> Self {
+    pub(crate) fn free(transport: Transport) -> Self {
         let [front, upstream] = free_addresses();
         let [binary, http, rls] = [(); 3].map(|()| free_addresses());
-        Self { front, upstream, binary, http, rls }
+        let sockets = (transport == Transport::Unix).then(socket_directory);
+        Self { front, upstream, binary, http, rls, sockets }
+    }
+
+    /// The path of a port's socket, with the name that it has in the examples.
+    pub(crate) fn socket(&self, port: &str) -> Option<String> {
+        Some(format!("{}/{port}.sock", self.sockets.as_ref()?.0.display()))
+    }
+
+    /// An example as its `unix.sed` changes it, if the gateway asks on a socket.
+    fn on_socket(&self, example: &str, file: &str) -> Option<String> {
+        let sockets = self.sockets.as_ref()?.0.display().to_string();
+        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("examples/gateways").join(example);
+        let config =
+            run(Command::new("sed").args(["-f", "unix.sed", file]).current_dir(folder)).ok().stdout;
+        assert!(config.contains(EXAMPLE_SOCKETS), "{example} has no socket in {EXAMPLE_SOCKETS}");
+        Some(without(&config, &["user "]).replace(EXAMPLE_SOCKETS, &sockets))
+    }
+
+    /// The arguments of `connect` in lua-resty-redis.
+    fn valkey_address(&self) -> String {
+        match self.socket("valkey") {
+            Some(socket) => format!("'unix:{socket}'"),
+            None => format!("'127.0.0.1', {}", self.binary[0].port()),
+        }
     }
 
     /// Puts them in place of those of an example.
@@ -94,14 +124,20 @@ impl Gateway {
         };
         let config = match self {
             Self::Envoy | Self::EnvoyLimitador => {
-                return start_envoy(&self.envoy_config(is_limited), folder, ports);
+                let config = ports.on_socket("envoy", "envoy.yaml");
+                let config = config.unwrap_or_else(|| self.envoy_config(is_limited));
+                return start_envoy(&config, folder, ports);
             }
             Self::Nginx if !is_limited => plain(""),
+            Self::Nginx if let Some(config) = ports.on_socket("nginx", "nginx.conf") => config,
             Self::Nginx => without(NGINX, &["proxy_ssl_"]).replace("https://", "http://"),
+            Self::NginxLua if let Some(config) = ports.on_socket("nginx-lua", "nginx.conf") => {
+                config
+            }
             Self::NginxLua => without(NGINX_LUA, &["lua_ssl_", "tls = "]),
             Self::NginxRedis => plain(
                 &ASK_VALKEY
-                    .replace("VALKEY_PORT", &ports.binary[0].port().to_string())
+                    .replace("VALKEY_ADDRESS", &ports.valkey_address())
                     .replace("SCRIPT", TOKEN_BUCKET),
             ),
         };

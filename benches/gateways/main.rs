@@ -6,6 +6,9 @@
 //! The peer in Envoy is limitador on the same Valkey, and Envoy sends it only the team. Without
 //! limitador, the ratios in Envoy are left out.
 //!
+//! On a Unix socket, a gateway asks only the server on its own machine: one node of the three, or
+//! Valkey's primary. Over TCP, forward-auth and Envoy ask all three nodes.
+//!
 //! ```text
 //! cargo bench --bench gateways [-- --rate 1000] [--seconds 3] [--rounds 3] [--server BINARY] [--valkey PROGRAM]
 //!     [--limitador PROGRAM]
@@ -20,6 +23,9 @@ mod common;
 mod configs;
 mod http;
 #[allow(dead_code, reason = "the other bench needs the rest")]
+#[path = "../peers/program.rs"]
+mod program;
+#[allow(dead_code, reason = "the other bench needs the rest")]
 #[path = "../peers/resp.rs"]
 mod resp;
 #[allow(dead_code, reason = "the other bench needs the rest")]
@@ -32,8 +38,10 @@ use std::time::Duration;
 use tollkeeper::load::{self, LoadPlan, Until};
 use tollkeeper_testkit::{Directory, Fleet};
 
+use common::Transport::{self, Tcp, Unix};
 use common::{Arguments, Server, cpu_micros_of, spread};
 use configs::{Gateway, Ports};
+use program::Program;
 use valkey::Valkey;
 
 const KEYS: u64 = 100_000;
@@ -48,29 +56,41 @@ enum Limiter {
     Cluster(&'static str),
 }
 
-const ROWS: [(&str, Gateway, Limiter); 11] = [
-    ("nginx", Gateway::Nginx, Limiter::None),
-    ("nginx, lua-resty-redis", Gateway::NginxRedis, Limiter::Valkey),
-    ("nginx, Lua, from memory", Gateway::NginxLua, Limiter::Cluster("memory")),
-    ("nginx, Lua, log", Gateway::NginxLua, Limiter::Cluster("log")),
-    ("nginx, forward-auth, from memory", Gateway::Nginx, Limiter::Cluster("memory")),
-    ("nginx, forward-auth, log", Gateway::Nginx, Limiter::Cluster("log")),
-    ("Envoy", Gateway::Envoy, Limiter::None),
-    ("Envoy, limitador", Gateway::EnvoyLimitador, Limiter::Limitador),
-    ("Envoy, one node", Gateway::Envoy, Limiter::OneNode),
-    ("Envoy, from memory", Gateway::Envoy, Limiter::Cluster("memory")),
-    ("Envoy, log", Gateway::Envoy, Limiter::Cluster("log")),
+const ROWS: [(&str, Gateway, Limiter, Transport); 15] = [
+    ("nginx", Gateway::Nginx, Limiter::None, Tcp),
+    ("nginx, lua-resty-redis", Gateway::NginxRedis, Limiter::Valkey, Tcp),
+    ("nginx, lua-resty-redis, Unix socket", Gateway::NginxRedis, Limiter::Valkey, Unix),
+    ("nginx, Lua, from memory", Gateway::NginxLua, Limiter::Cluster("memory"), Tcp),
+    ("nginx, Lua, from memory, Unix socket", Gateway::NginxLua, Limiter::Cluster("memory"), Unix),
+    ("nginx, Lua, log", Gateway::NginxLua, Limiter::Cluster("log"), Tcp),
+    ("nginx, forward-auth, from memory", Gateway::Nginx, Limiter::Cluster("memory"), Tcp),
+    (
+        "nginx, forward-auth, from memory, Unix socket",
+        Gateway::Nginx,
+        Limiter::Cluster("memory"),
+        Unix,
+    ),
+    ("nginx, forward-auth, log", Gateway::Nginx, Limiter::Cluster("log"), Tcp),
+    ("Envoy", Gateway::Envoy, Limiter::None, Tcp),
+    ("Envoy, limitador", Gateway::EnvoyLimitador, Limiter::Limitador, Tcp),
+    ("Envoy, one node", Gateway::Envoy, Limiter::OneNode, Tcp),
+    ("Envoy, from memory", Gateway::Envoy, Limiter::Cluster("memory"), Tcp),
+    ("Envoy, from memory, Unix socket", Gateway::Envoy, Limiter::Cluster("memory"), Unix),
+    ("Envoy, log", Gateway::Envoy, Limiter::Cluster("log"), Tcp),
 ];
 
 /// Where each gateway's rows begin in [`ROWS`]: with the gateway alone, and then with the peer.
 const NGINX: usize = 0;
-const ENVOY: usize = 6;
+const ENVOY: usize = 9;
+
+/// Only nginx has a peer on a Unix socket.
+const PEER_ON_SOCKET: usize = 2;
 
 /// Microseconds for one request: CPU of the gateway, CPU of the limiter, median, 99th percentile.
 type Sample = [f64; 4];
 
 struct Bench<'a> {
-    binary: &'a str,
+    program: Program<'a>,
     valkey: Valkey,
     limitador: Option<&'a str>,
     load: LoadPlan,
@@ -79,26 +99,42 @@ struct Bench<'a> {
 fn main() {
     let Some(arguments) = Arguments::of_bench() else { return };
     let valkey = Valkey::find(arguments.after("--valkey")).expect("there is no Valkey or Redis");
-    let (rate, seconds) = (arguments.number("--rate"), arguments.number("--seconds"));
-    let (rate, seconds) = (rate.unwrap_or(1000), seconds.unwrap_or(3));
+    let rate = arguments.number("--rate").unwrap_or(1000);
+    let span = arguments.span().unwrap_or(Duration::from_secs(3));
     let rounds = arguments.number("--rounds").unwrap_or(3).max(1);
-    println!("{rate} requests a second, {seconds} s, {rounds} rounds, {}\n", valkey.name);
-    let (rate, until) = (NonZeroU64::new(rate), Until::Elapsed(Duration::from_secs(seconds)));
+    let program = Program::probe(arguments.binaries().pop().expect("a binary"));
+    let limitador = arguments.after("--limitador");
+    println!("The measured build is {program}.");
+    if !program.has_sockets {
+        println!("SKIPPED its rows on Unix sockets, because it lacks them.");
+    }
+    if limitador.is_none() {
+        println!("SKIPPED the peer in Envoy: name its program with --limitador.");
+    }
+    println!("{rate} requests a second, {span:?}, {rounds} rounds, {}\n", valkey.name);
+
+    let rate = NonZeroU64::new(rate);
+    let until = Until::Elapsed(span);
     let load = LoadPlan { is_zipf: true, rate, until, ..common::checks(&[], 1, KEYS) };
-    let binary = arguments.binaries().pop().expect("a binary");
-    let bench = Bench { binary, valkey, limitador: arguments.after("--limitador"), load };
-    let round = |_| ROWS.map(|(_, gateway, limiter)| bench.measure(gateway, limiter));
+    let bench = Bench { program, valkey, limitador, load };
+    let round =
+        |_| ROWS.map(|(_, gateway, limiter, transport)| bench.measure(gateway, limiter, transport));
     print(&(0..rounds).map(round).collect::<Vec<_>>());
 }
 
 impl Bench<'_> {
-    fn measure(&self, gateway: Gateway, limiter: Limiter) -> Sample {
-        if limiter == Limiter::Limitador && self.limitador.is_none() {
+    fn measure(&self, gateway: Gateway, limiter: Limiter, transport: Transport) -> Sample {
+        let can_run = match limiter {
+            Limiter::Limitador => self.limitador.is_some(),
+            Limiter::Cluster(_) => transport == Tcp || self.program.has_sockets,
+            _ => true,
+        };
+        if !can_run {
             return [f64::NAN; 4];
         }
         let directory = Directory::new("bench");
         let folder = directory.0.clone();
-        let mut ports = Ports::free();
+        let mut ports = Ports::free(transport);
         let (servers, cluster) = self.start(limiter, &directory, &mut ports);
         let nodes = cluster.iter().flat_map(Fleet::processes);
         let limiters: Vec<u32> = servers.iter().map(Server::id).chain(nodes).collect();
@@ -137,12 +173,13 @@ impl Bench<'_> {
         let servers = match limiter {
             Limiter::None => Vec::new(),
             Limiter::Valkey => {
-                let servers = self.valkey.start(2, &[], &directory.0);
+                let socket = ports.socket("valkey");
+                let servers = self.valkey.start(2, &[], &directory.0, socket.as_deref());
                 ports.binary = [servers[0].address; 3];
                 servers
             }
             Limiter::Limitador => {
-                let mut servers = self.valkey.start(2, &[], &directory.0);
+                let mut servers = self.valkey.start(2, &[], &directory.0, None);
                 let (program, valkey) = (self.limitador.expect("a program"), servers[0].address);
                 servers.push(configs::start_limitador(program, valkey, &directory.0, ports));
                 ports.rls = [ports.rls[0]; 3];
@@ -150,18 +187,30 @@ impl Bench<'_> {
             }
             Limiter::OneNode => {
                 ports.rls = [ports.rls[0]; 3];
-                let serve = [self.binary, "serve", "--listen=127.0.0.1:0", "--admin=127.0.0.1:0"];
+                let serve =
+                    [self.program.path, "serve", "--listen=127.0.0.1:0", "--admin=127.0.0.1:0"];
                 let path = directory.write("policy.toml", &policy);
                 let [http, rls] = [ports.http[0], ports.rls[0]].map(|port| port.to_string());
                 let own = ["--policy", &path, "--http", &http, "--rls", &rls];
                 vec![Server::start([&serve[..], &flags, &own].concat(), ports.rls[0])]
             }
             Limiter::Cluster(_) => {
-                let mut cluster = common::plan_cluster(self.binary, &policy).with_flags(&flags);
+                let mut cluster =
+                    common::plan_cluster(self.program.path, &policy).with_flags(&flags);
                 for (node, environment) in cluster.environment.iter_mut().enumerate() {
-                    environment.push(("TOLLKEEPER_HTTP".into(), ports.http[node].to_string()));
-                    environment.push(("TOLLKEEPER_RLS".into(), ports.rls[node].to_string()));
                     ports.binary[node] = cluster.seats[node].clients;
+                    let frontends = [
+                        ("TOLLKEEPER_LISTEN", "binary", ports.binary[node]),
+                        ("TOLLKEEPER_HTTP", "http", ports.http[node]),
+                        ("TOLLKEEPER_RLS", "rls", ports.rls[node]),
+                    ];
+                    for (variable, port, tcp) in frontends {
+                        let addresses = match ports.socket(port) {
+                            Some(socket) if node == 0 => format!("{tcp},unix:{socket}"),
+                            _ => tcp.to_string(),
+                        };
+                        environment.push((variable.into(), addresses));
+                    }
                 }
                 return (Vec::new(), Some(cluster.started(3)));
             }
@@ -179,24 +228,28 @@ fn print(rounds: &[[Sample; ROWS.len()]]) {
     };
     let cpu = |round: &[Sample], row: usize| added(round, row)[..2].iter().sum::<f64>();
     println!(
-        "| µs added to a request | CPU | of it in the gateway | against the peer | median | 99th percentile |\n\
-         | --- | ---: | ---: | ---: | ---: | ---: |"
+        "| µs added to a request | CPU | of it in the gateway | against the peer on TCP | against it on a Unix socket | median | 99th percentile |\n\
+         | --- | ---: | ---: | ---: | ---: | ---: | ---: |"
     );
-    for (row, (name, _, limiter)) in ROWS.iter().enumerate() {
+    for (row, (name, _, limiter, _)) in ROWS.iter().enumerate() {
         let median =
             |figure: &dyn Fn(&[Sample]) -> f64| spread(rounds.iter().map(|round| figure(round)))[1];
         if *limiter == Limiter::None {
             let [own, _, p50, p99] = [0, 1, 2, 3].map(|column| median(&|round| round[row][column]));
-            println!("| ({name} alone takes) | {own:.0} | {own:.0} | | {p50:.0} | {p99:.0} |");
+            println!("| ({name} alone takes) | {own:.0} | {own:.0} | | | {p50:.0} | {p99:.0} |");
             continue;
         }
         let [own, _, p50, p99] =
             [0, 1, 2, 3].map(|column| median(&|round| added(round, row)[column]));
         let all = median(&|round| cpu(round, row));
-        let ratio = median(&|round| cpu(round, row) / cpu(round, alone(row) + 1));
-        let ratio = if ratio.is_nan() { String::new() } else { format!("{ratio:.2}") };
+        let peers = [Some(alone(row) + 1), (row < ENVOY).then_some(PEER_ON_SOCKET)];
+        let [tcp, unix] = peers.map(|peer| {
+            let ratio =
+                peer.map_or(f64::NAN, |peer| median(&|round| cpu(round, row) / cpu(round, peer)));
+            if ratio.is_nan() { String::new() } else { format!("{ratio:.2}") }
+        });
         if !all.is_nan() {
-            println!("| {name} | {all:.0} | {own:.0} | {ratio} | {p50:.0} | {p99:.0} |");
+            println!("| {name} | {all:.0} | {own:.0} | {tcp} | {unix} | {p50:.0} | {p99:.0} |");
         }
     }
 }

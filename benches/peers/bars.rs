@@ -1,6 +1,6 @@
 //! Draws what each row costs as bars, beside what it waits for before it answers.
 
-use crate::pool::{FULL_CPU, ONE_P50};
+use crate::pool::{FULL_CPU, ONE_P50, headline};
 use crate::stats::{Stats, number};
 use crate::svg::{MARGIN, picture, text};
 
@@ -17,15 +17,15 @@ const ROW_HEIGHT: f64 = 42.0;
 pub(crate) fn draw(stats: &Stats<'_>) -> String {
     let top_of = |place: usize| TOP + ROW_HEIGHT * place as f64;
     let mut body = String::new();
-    for (place, it) in stats.rows().enumerate() {
+    for (place, it) in headline(stats).enumerate() {
         body += &text("name", MARGIN, top_of(place) + 13.0, &it.row.name);
         body += &text("faint", MARGIN, top_of(place) + 29.0, it.row.guarantee.answers);
     }
     for (column, [title, load], x) in PANELS {
         body += &text("name", x, TOP - 28.0, title);
         body += &text("faint", x, TOP - 12.0, load);
-        let longest = stats.rows().filter_map(|it| it.median(column)).fold(0.0, f64::max);
-        for (place, it) in stats.rows().enumerate() {
+        let longest = headline(stats).filter_map(|it| it.median(column)).fold(0.0, f64::max);
+        for (place, it) in headline(stats).enumerate() {
             let Some(figure) = it.median(column) else { continue };
             let (y, width) = (top_of(place) + 7.0, (BAR_WIDTH_MAX * figure / longest).max(1.0));
             let colour = if it.row.is_ours() { "cluster" } else { "theirs" };
@@ -37,5 +37,5 @@ pub(crate) fn draw(stats: &Stats<'_>) -> String {
         }
     }
     let title = "A check, with one request in flight on each connection (shorter is better)";
-    picture(title, top_of(stats.rows().count()) + 4.0, &body)
+    picture(title, top_of(headline(stats).count()) + 4.0, &body)
 }

@@ -6,10 +6,10 @@ use crate::pool;
 use crate::rows::Row;
 use crate::stats::{Measured, Sample, Stats, number, print_table};
 
-pub(crate) const ROWS: &[&str] = &["node", "cluster", "replicas", "wait"];
+pub(crate) const ROWS: &[&str] = &["node", "cluster", "increx-replicas", "increx-wait"];
 
 /// In thousands a second.
-const RATES: [u64; 16] = [1, 2, 5, 10, 15, 20, 30, 40, 60, 80, 120, 160, 240, 320, 480, 640];
+const RATES: [u64; 9] = [1, 5, 10, 20, 40, 80, 160, 320, 640];
 
 pub(crate) const SATURATION: &str = "checks a second at saturation";
 
@@ -24,12 +24,13 @@ pub(crate) fn measure(row: &Row<'_>, span: Duration) -> Sample {
     let saturation = running.send(pool::load(0, span)).0.rate();
     let mut sample = vec![(SATURATION.to_owned(), saturation)];
     for rate in RATES.map(|thousands| thousands * 1000) {
+        if rate as f64 > 1.25 * saturation {
+            break;
+        }
         let (report, _) = running.send(pool::load(rate, span));
         if !report.has_missed_rate {
             let latency = |share: f64| (column(rate, share), pool::micros_at(&report, share));
             sample.extend(SHARES.map(latency));
-        } else if rate as f64 > saturation {
-            break;
         }
     }
     sample

@@ -3,9 +3,14 @@
 //!
 //! | part | load | rows |
 //! | --- | --- | --- |
-//! | `pool` | 1 and 50 connections with one request in flight | `echo`, `node`, `policy`, `valkey`, `cell`, `replicas`, `wait`, `wait-fsync`, `cluster`, `cluster-os`, `memory` |
-//! | `curve` | the same 50 connections at rising rates | `node`, `cluster`, `replicas`, `wait` |
-//! | `pipeline` | 128 in flight, a million keys | `bucket`, `fixed`, `sliding`, `node`, `ping`, `valkey`, `cell` |
+//! | `pool` | 1 and 50 connections with one request in flight | `echo`; ours: `node`, `node-increx`, `node-unix`, `cluster`, `cluster-increx`, `memory`, `memory-unix`; Redis: `increx`, `increx-unix`, `increx-replicas`, `increx-replicas-unix`, `increx-wait`, `increx-fsync`, `cell`; Lua: `replicas` |
+//! | `curve` | the same 50 connections at rising rates | `node`, `cluster`, `increx-replicas`, `increx-wait` |
+//! | `pipeline` | 128 in flight, a million keys | `bucket`, `fixed`, `sliding`, `node`, `ping`, `increx`, `cell` |
+//!
+//! `--rows` can also name our `policy` and `cluster-os`, and Lua's `valkey`, `wait` and `wait-fsync`.
+//!
+//! `INCREX` needs Redis 8.8: the program that `REDIS8` names, or one on the PATH. It counts a fixed
+//! window, which can allow twice the quota around its end. The other rows of `pool` have a bucket.
 //!
 //! One client asks all rows. In each round every row gets new servers, so the rows take turns. The
 //! bench fails if any check is denied, fails, or passes without a decision.
@@ -16,10 +21,10 @@
 //! ```text
 //! cargo bench --bench peers [-- OPTIONS]
 //!   --parts A,B  --rows A,B     only these
-//!   --rounds N  --seconds N     5 rounds (3 for the curve), and 1 second for each load
-//!   --server BINARY             measures BINARY instead of this build
+//!   --rounds N  --seconds N     3 rounds, and 1 second for each load
+//!   --server BINARY             measures BINARY instead of this build, such as a profiled one
 //!   --against BINARY            measures BINARY too, and prints ratios
-//!   --redis-server PROGRAM      instead of valkey-server or redis-server on the PATH
+//!   --redis-server PROGRAM      for Lua, instead of valkey-server or redis-server on the PATH
 //!   --redis-cell MODULE         adds the row `cell`, for which Redis loads libredis_cell.so
 //!   --svg FILE                  draws `pool`
 //!   --curve-svg FILE            draws `curve`
@@ -33,6 +38,7 @@ mod common;
 mod curve;
 mod pipeline;
 mod pool;
+mod program;
 mod rows;
 mod running;
 mod stats;
@@ -48,6 +54,7 @@ mod svg;
 use std::time::Duration;
 
 use common::Arguments;
+use program::Program;
 use rows::Row;
 use stats::Stats;
 use valkey::Valkey;
@@ -60,23 +67,15 @@ fn main() {
         return echo::serve(address).expect("the echo server has failed");
     }
     let parts = chosen(&arguments, "--parts", &PARTS);
-    let ids = chosen(&arguments, "--rows", &[pool::ROWS, pipeline::ROWS].concat());
-    let span = Duration::from_secs(arguments.number("--seconds").unwrap_or(1).max(1));
-    let rounds = |default: u64| arguments.number("--rounds").unwrap_or(default).max(1);
+    let mut ids = chosen(&arguments, "--rows", &[pool::ROWS, pipeline::ROWS].concat());
+    ids.retain(|id| arguments.has("--rows") || !pool::ON_REQUEST.contains(id));
+    let span = arguments.span().unwrap_or(Duration::from_secs(1));
+    let rounds = arguments.number("--rounds").unwrap_or(3).max(1);
+    println!("There are {rounds} rounds, and each load takes {span:?}.");
 
     let valkey = Valkey::find(arguments.after("--redis-server"));
-    match &valkey {
-        Some(valkey) => println!("The peer is {}. Each load takes {span:?}.", valkey.name),
-        None => println!(
-            "SKIPPED the rows of Valkey: neither valkey-server nor redis-server is on the PATH. \
-             Install valkey-server from conda-forge or redis-server from Debian, or name one with \
-             --redis-server."
-        ),
-    }
-    if let Some(binary) = arguments.after("--against") {
-        println!("The binary of --against is {binary}.");
-    }
-    let all = rows::all(&arguments, valkey.as_ref());
+    let redis = Valkey::find_with_increx();
+    let all = all_rows(&arguments, valkey.as_ref().or(redis.as_ref()), redis.as_ref());
     let rows_of = |part: &str, of_part: &[&str]| -> Option<Vec<&Row>> {
         let of_part = of_part.iter().filter(|id| parts.contains(&part) && ids.contains(id));
         let rows = of_part.flat_map(|id| all.iter().filter(move |row| row.id == *id));
@@ -90,20 +89,51 @@ fn main() {
     };
 
     if let Some(rows) = rows_of("pool", pool::ROWS) {
-        let stats = Stats::measure(rows, rounds(5), |row| pool::measure(row, span));
+        let stats = Stats::measure(rows, rounds, |row| pool::measure(row, span));
         pool::print(&stats);
         write("--svg", bars::draw(&stats));
     }
     if let Some(rows) = rows_of("curve", curve::ROWS) {
-        let stats = Stats::measure(rows, rounds(3), |row| curve::measure(row, span));
+        let stats = Stats::measure(rows, rounds, |row| curve::measure(row, span));
         curve::print(&stats);
         write("--curve-svg", lines::draw(&stats));
     }
     // This comes last, because servers that start later inherit the load's core.
     if let Some(rows) = rows_of("pipeline", pipeline::ROWS) {
         common::pin_load(1);
-        pipeline::print(&Stats::measure(rows, rounds(5), |row| pipeline::measure(row, span)));
+        pipeline::print(&Stats::measure(rows, rounds, |row| pipeline::measure(row, span)));
     }
+}
+
+/// All rows that can run. Prints which builds they measure, and what is skipped.
+fn all_rows<'a>(
+    arguments: &'a Arguments,
+    scripted: Option<&'a Valkey>,
+    native: Option<&'a Valkey>,
+) -> Vec<Row<'a>> {
+    let mut all = vec![rows::echo()];
+    for (index, binary) in arguments.binaries().into_iter().rev().enumerate() {
+        let program = Program::probe(binary);
+        let is_against = index > 0;
+        println!("{} is {program}.", if is_against { "--against" } else { "The measured build" });
+        all.extend(rows::ours(&program).into_iter().map(|row| Row { is_against, ..row }));
+    }
+    match scripted {
+        Some(valkey) => all.extend(rows::scripted(valkey, arguments.after("--redis-cell"))),
+        None => println!(
+            "SKIPPED the rows of Valkey: neither valkey-server nor redis-server is on the PATH. \
+             Install valkey-server from conda-forge or redis-server from Debian, or name one with \
+             --redis-server."
+        ),
+    }
+    match native {
+        Some(redis) => all.extend(rows::native(redis)),
+        None => println!(
+            "SKIPPED the rows of Redis' `INCREX`: no server on the PATH has it. Install \
+             redis-server 8.8 from conda-forge, and name its program in REDIS8."
+        ),
+    }
+    all
 }
 
 /// The names after an option, or all that are known.

@@ -10,7 +10,8 @@ use crate::rows::Row;
 use crate::running::Running;
 use crate::stats::{Ratio, Sample, Stats};
 
-pub(crate) const ROWS: &[&str] = &["bucket", "fixed", "sliding", "node", "ping", "valkey", "cell"];
+pub(crate) const ROWS: &[&str] =
+    &["bucket", "fixed", "sliding", "node", "ping", "increx", "valkey", "cell"];
 
 const KEYS: u64 = 1_000_000;
 const IN_FLIGHT: usize = 128;
@@ -32,7 +33,7 @@ const RATIOS: &[Ratio] = &[
 ];
 
 pub(crate) fn measure(row: &Row<'_>, span: Duration) -> Sample {
-    let running = Running::start(&row.setup, &["--workers", "1"]).pin(0);
+    let running = Running::start(row, &["--workers", "1"]).pin(0);
     let load = |until: Until| LoadPlan { until, ..common::checks(&[], IN_FLIGHT, KEYS) };
     let is_quick = row.is_ours() || row.id == "ping";
     let (_, fresh) = running.send(load(if is_quick { WARM_UP } else { WARM_UP_OF_VALKEY }));

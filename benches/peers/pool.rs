@@ -10,21 +10,39 @@ use tollkeeper::load::{LoadPlan, LoadReport, Until};
 use crate::common;
 use crate::rows::Row;
 use crate::running::Running;
-use crate::stats::{Ratio, Sample, Stats, medians, print_table};
+use crate::stats::{Measured, Ratio, Sample, Stats, medians, print_table};
 
+/// Rows that are compared stand together, so that they meet the same noise.
 pub(crate) const ROWS: &[&str] = &[
     "echo",
-    "node",
     "policy",
+    "node",
+    "increx",
+    "node-increx",
     "valkey",
     "cell",
+    "node-unix",
+    "increx-unix",
     "replicas",
+    "memory",
+    "increx-replicas",
+    "memory-unix",
+    "increx-replicas-unix",
+    "increx-fsync",
+    "cluster",
+    "increx-wait",
+    "cluster-increx",
+    "cluster-os",
     "wait",
     "wait-fsync",
-    "cluster",
-    "cluster-os",
-    "memory",
 ];
+
+/// These run only if `--rows` names them.
+pub(crate) const ON_REQUEST: &[&str] = &["policy", "valkey", "cluster-os", "wait", "wait-fsync"];
+
+/// The rows of the README's table and picture.
+const HEADLINE: &[&str] =
+    &["node", "increx", "replicas", "memory", "increx-replicas", "cluster", "increx-wait"];
 
 const KEYS: u64 = 100_000;
 const WARM_UP: Duration = Duration::from_millis(500);
@@ -42,17 +60,25 @@ const STEADY_P99: &str = "5,000 a second: p99 µs";
 const IDLE_CPU: &str = "idle: ms of CPU a second";
 
 const RATIOS: &[Ratio] = &[
-    ("CPU of three nodes, against two replicas with `WAIT 1`", FULL_CPU, "cluster", "wait"),
-    ("CPU with `--fsync os`, against two replicas", FULL_CPU, "cluster-os", "replicas"),
+    ("CPU of one node, against Redis alone", FULL_CPU, "node", "increx"),
+    ("the same on Unix sockets", FULL_CPU, "node-unix", "increx-unix"),
+    ("the same with `INCREX` on both sides", FULL_CPU, "node-increx", "increx"),
+    ("CPU from memory, against two replicas", FULL_CPU, "memory", "increx-replicas"),
+    ("the same on Unix sockets", FULL_CPU, "memory-unix", "increx-replicas-unix"),
+    ("the same at 5,000 a second", STEADY_CPU, "memory", "increx-replicas"),
+    ("the same while idle", IDLE_CPU, "memory", "increx-replicas"),
+    ("CPU on the log, against `WAIT 1`", FULL_CPU, "cluster", "increx-wait"),
+    ("the same with `INCREX` on both sides", FULL_CPU, "cluster-increx", "increx-wait"),
+    ("the same at 5,000 a second", STEADY_CPU, "cluster", "increx-wait"),
+    ("the same with `--fsync os`", FULL_CPU, "cluster-os", "increx-wait"),
+    ("CPU on the log, against `appendfsync always`", FULL_CPU, "cluster", "increx-fsync"),
+    ("CPU from memory, against Lua with two replicas", FULL_CPU, "memory", "replicas"),
     ("CPU of one node, against the echo server", FULL_CPU, "node", "echo"),
-    ("CPU from memory, against two replicas", FULL_CPU, "memory", "replicas"),
-    ("Checks a second from memory, against two replicas", FULL_RATE, "memory", "replicas"),
-    ("Median from memory at 1 connection, against one node", ONE_P50, "memory", "policy"),
 ];
 
 /// Starts a row's servers, and lets them allocate what they need.
 pub(crate) fn start(row: &Row<'_>) -> Running {
-    let running = Running::start(&row.setup, &[]);
+    let running = Running::start(row, &[]);
     running.send(load(0, WARM_UP));
     running
 }
@@ -84,7 +110,7 @@ pub(crate) fn measure(row: &Row<'_>, span: Duration) -> Sample {
         (STEADY_P50, micros_at(&steady, 0.5)),
         (STEADY_P99, micros_at(&steady, 0.99)),
     ];
-    if matches!(row.id, "cluster" | "memory") {
+    if matches!(row.id, "cluster" | "memory" | "increx-replicas") {
         sleep(SETTLING);
         let ((), micros) = running.cpu_micros_of(|| sleep(2 * span));
         sample.push((IDLE_CPU, micros / 1e3 / (2 * span).as_secs_f64()));
@@ -92,16 +118,31 @@ pub(crate) fn measure(row: &Row<'_>, span: Duration) -> Sample {
     sample.into_iter().map(|(column, value)| (column.to_owned(), value)).collect()
 }
 
-pub(crate) fn print(stats: &Stats<'_>) {
-    let headline = [FULL_RATE, FULL_CPU, ONE_P50];
-    let lines = stats.rows().map(|it| {
-        let losses = [it.row.guarantee.failover, it.row.guarantee.power].map(str::to_owned);
-        [medians(it, &headline), losses.into()].concat()
+pub(crate) fn headline<'a>(stats: &'a Stats<'a>) -> impl Iterator<Item = &'a Measured<'a>> {
+    stats.rows().filter(|measured| HEADLINE.contains(&measured.row.id))
+}
+
+fn print_with_losses<'a>(
+    title: &str,
+    columns: &[&str],
+    rows: impl Iterator<Item = &'a Measured<'a>>,
+) {
+    let lines = rows.map(|measured| {
+        let guarantee = measured.row.guarantee;
+        let losses = [guarantee.failover, guarantee.power].map(str::to_owned);
+        [medians(measured, columns), losses.into()].concat()
     });
     let losses = ["a failover can lose", "a power failure of all can lose"];
-    print_table("README.md: How fast it is", &[&headline[..], &losses].concat(), lines);
+    print_table(title, &[columns, &losses].concat(), lines);
+}
+
+pub(crate) fn print(stats: &Stats<'_>) {
+    let full = [FULL_RATE, FULL_CPU, ONE_P50];
+    print_with_losses("README.md: How fast it is", &full, headline(stats));
+    let others = stats.rows().filter(|measured| !HEADLINE.contains(&measured.row.id));
+    print_with_losses("docs/reference/performance.md: Under full load", &full, others);
     let light = [ONE_CPU, STEADY_CPU, STEADY_P50, STEADY_P99, IDLE_CPU];
-    stats.print_ratios("docs/reference/performance.md: Under full load", RATIOS);
+    stats.print_ratios("docs/reference/performance.md: Ratios", RATIOS);
     stats.print_medians("docs/reference/performance.md: Under light load", &light);
-    stats.print_against(&[&headline[..], &light].concat());
+    stats.print_against(&[&full[..], &light].concat());
 }

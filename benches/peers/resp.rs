@@ -21,6 +21,8 @@ pub(crate) struct Check {
     key_at: Option<usize>,
     /// How the reply to each command must begin.
     replies: Vec<&'static str>,
+    /// How the reply to the first command must end.
+    ending: &'static str,
     /// The calls in flight, oldest first.
     calls: VecDeque<u64>,
 }
@@ -29,12 +31,24 @@ impl Check {
     pub(crate) fn new(command: &[&str], allowed: &'static str) -> Self {
         let request = encode(command);
         let key_at = request.find(KEY);
-        Self { request: request.into(), key_at, replies: vec![allowed], calls: VecDeque::new() }
+        Self {
+            request: request.into(),
+            key_at,
+            replies: vec![allowed],
+            ending: "",
+            calls: VecDeque::new(),
+        }
     }
 
     /// A bucket of a million that refills by 10,000 a second: enough for the busiest key.
     pub(crate) fn throttle() -> Self {
         Self::new(&["CL.THROTTLE", KEY, "999999", "600000", "60"], "*5\r\n:0\r\n")
+    }
+
+    /// A fixed window of a million a minute. The reply has the count, and what was added to it.
+    pub(crate) fn increx() -> Self {
+        let command = ["INCREX", KEY, "BYINT", "1", "UBOUND", "1000000", "EX", "60", "ENX"];
+        Self { ending: "\n:1\r\n", ..Self::new(&command, "*2\r\n:") }
     }
 
     /// For the API `a`, whose limit `l` has a counter for each `k`. A check that passes without a
@@ -69,18 +83,25 @@ impl LoadProtocol for Check {
         _: &mut Vec<u8>,
     ) -> io::Result<Option<(LoadAnswer, usize)>> {
         let mut rest = input;
-        for expected in &self.replies {
+        for (index, expected) in self.replies.iter().enumerate() {
             let expected = expected.as_bytes();
             if !rest.starts_with(expected) && !expected.starts_with(rest) {
-                let reply = rest[..rest.len().min(200)].escape_ascii();
-                return Err(io::Error::other(format!("a check was not allowed: {reply}")));
+                return Err(not_allowed(rest));
             }
             let Some(after) = after_reply(rest) else { return Ok(None) };
+            if index == 0 && !rest[..rest.len() - after.len()].ends_with(self.ending.as_bytes()) {
+                return Err(not_allowed(rest));
+            }
             rest = after;
         }
         let call = self.calls.pop_front().ok_or_else(|| io::Error::other("a reply too many"))?;
         Ok(Some((LoadAnswer::Allowed(call), input.len() - rest.len())))
     }
+}
+
+fn not_allowed(reply: &[u8]) -> io::Error {
+    let reply = reply[..reply.len().min(200)].escape_ascii();
+    io::Error::other(format!("a check was not allowed: {reply}"))
 }
 
 /// What follows the first reply. `None` if that is not complete.
@@ -95,6 +116,10 @@ fn after_reply(input: &[u8]) -> Option<&[u8]> {
         [b'$', b'0'..=b'9', ..] => rest.get(length() + 2..),
         _ => Some(rest),
     }
+}
+
+pub(crate) fn has_increx(address: SocketAddr) -> bool {
+    ask(address, &[&["INCREX", "probe", "EX", "60"]], 1) == ["*2"]
 }
 
 /// Sends commands on a new connection, and returns so many lines of their replies.

@@ -1,6 +1,7 @@
 //! The deployments that are compared, and what each guarantees.
 
-use crate::common::Arguments;
+use crate::common::Transport;
+use crate::program::Program;
 use crate::valkey::Valkey;
 
 /// One row of the tables.
@@ -9,45 +10,34 @@ pub(crate) struct Row<'a> {
     pub(crate) id: &'static str,
     pub(crate) name: String,
     pub(crate) setup: Setup<'a>,
+    pub(crate) asks: Asks,
+    pub(crate) transport: Transport,
     pub(crate) guarantee: Guarantee,
     /// Whether it runs the binary of `--against`.
     pub(crate) is_against: bool,
 }
 
+#[derive(Clone)]
 pub(crate) enum Setup<'a> {
     Echo,
-    /// Asked with `CL.THROTTLE`, or for a `class` over the binary protocol.
-    Node {
-        binary: &'a str,
-        class: Option<&'static str>,
-    },
-    Cluster {
-        binary: &'a str,
-        fsync: &'static str,
-    },
-    /// One node with the policy of [`Setup::Memory`], asked with `TOLL.CHECK`.
-    Policy {
-        binary: &'a str,
-    },
-    /// Three nodes with `answer = "memory"`, asked with `TOLL.CHECK`.
-    Memory {
-        binary: &'a str,
-    },
-    Valkey {
-        valkey: &'a Valkey,
-        replicas: usize,
-        flags: Vec<&'a str>,
-        asks: Asks,
-    },
+    Node { binary: &'a str },
+    Cluster { binary: &'a str, fsync: &'static str },
+    Valkey { valkey: &'a Valkey, replicas: usize, flags: Vec<&'a str> },
 }
 
-/// What a check sends to Valkey.
-#[derive(Clone, Copy)]
+/// What a check sends.
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Asks {
     Ping,
     Throttle,
     Script,
     ScriptAndWait,
+    Increx,
+    IncrexAndWait,
+    /// `TOLL.CHECK`, for a policy with `answer = "memory"`.
+    Policy,
+    /// A check of this class, in the binary protocol.
+    Binary(&'static str),
 }
 
 #[derive(Clone, Copy)]
@@ -104,63 +94,118 @@ const MEMORY: Guarantee = Guarantee {
     power: "nothing, but three shares count as spent",
 };
 
-impl Row<'_> {
+const SYNCED: &[&str] = &["--appendonly", "yes", "--appendfsync", "always"];
+
+/// A row's id, its name without that of the program, and its other fields.
+type Line<'a> = (&'static str, &'static str, Setup<'a>, Asks, Guarantee);
+
+impl<'a> Row<'a> {
+    fn new(program: &str, line: Line<'a>) -> Self {
+        let (id, name, setup, asks, guarantee) = line;
+        let name = format!("{program}, {name}");
+        Self { id, name, setup, asks, transport: Transport::Tcp, guarantee, is_against: false }
+    }
+
     pub(crate) fn is_ours(&self) -> bool {
         !matches!(self.setup, Setup::Echo | Setup::Valkey { .. })
     }
+
+    /// The same on a Unix socket, if that is measured too.
+    fn on_socket(&self) -> Option<Self> {
+        let id = match self.id {
+            "node" => "node-unix",
+            "memory" => "memory-unix",
+            "increx" => "increx-unix",
+            "increx-replicas" => "increx-replicas-unix",
+            _ => return None,
+        };
+        let name = format!("{}, Unix socket", self.name);
+        Some(Self { id, name, setup: self.setup.clone(), transport: Transport::Unix, ..*self })
+    }
 }
 
-/// All rows that can run with these arguments.
-pub(crate) fn all<'a>(arguments: &'a Arguments, valkey: Option<&'a Valkey>) -> Vec<Row<'a>> {
-    let (name, setup) = ("echo server".into(), Setup::Echo);
-    let mut rows = vec![Row { id: "echo", name, setup, guarantee: NOTHING, is_against: false }];
-    for (place, binary) in arguments.binaries().into_iter().rev().enumerate() {
-        rows.extend(ours(binary).map(|row| Row { is_against: place > 0, ..row }));
+pub(crate) fn echo() -> Row<'static> {
+    let row = Row::new("", ("echo", "", Setup::Echo, Asks::Throttle, NOTHING));
+    Row { name: "echo server".into(), ..row }
+}
+
+/// The rows that this program of Tollkeeper can run.
+pub(crate) fn ours<'a>(program: &Program<'a>) -> Vec<Row<'a>> {
+    use Asks::{Binary, Increx, Policy, Throttle};
+
+    let binary = program.path;
+    let node = || Setup::Node { binary };
+    let cluster = |fsync: &'static str| Setup::Cluster { binary, fsync };
+    let lines = [
+        ("node", "one node", node(), Throttle, ALONE),
+        ("node-increx", "one node, `INCREX`", node(), Increx, ALONE),
+        ("policy", "one node, `TOLL.CHECK`", node(), Policy, ALONE),
+        ("cluster", "three nodes", cluster("always"), Throttle, CLUSTER),
+        ("cluster-increx", "three nodes, `INCREX`", cluster("always"), Increx, CLUSTER),
+        ("cluster-os", "three nodes, `--fsync os`", cluster("os"), Throttle, CLUSTER_OS),
+        ("memory", "three nodes, `answer = \"memory\"`", cluster("always"), Policy, MEMORY),
+        ("bucket", "binary protocol, one bucket", node(), Binary("bucket"), ALONE),
+        ("fixed", "binary protocol, two fixed windows", node(), Binary("fixed"), ALONE),
+        ("sliding", "binary protocol, one sliding window", node(), Binary("sliding"), ALONE),
+    ];
+    let mut rows = rows_of("Tollkeeper", lines);
+    if !program.has_increx {
+        println!("SKIPPED the rows with `INCREX` for {binary}, which lacks it.");
+        rows.retain(|row| row.asks != Increx);
     }
-    if let Some(valkey) = valkey {
-        rows.extend(theirs(valkey, arguments.after("--redis-cell")));
+    if !program.has_sockets {
+        println!("SKIPPED the rows on Unix sockets for {binary}, which lacks them.");
+        rows.retain(|row| row.transport == Transport::Tcp);
     }
     rows
 }
 
-fn ours(binary: &str) -> [Row<'_>; 8] {
-    let node = |class: Option<&'static str>| Setup::Node { binary, class };
-    let cluster = |fsync: &'static str| Setup::Cluster { binary, fsync };
-    let rows = [
-        ("node", "one node", node(None), ALONE),
-        ("policy", "one node, `TOLL.CHECK`", Setup::Policy { binary }, ALONE),
-        ("cluster", "three nodes", cluster("always"), CLUSTER),
-        ("cluster-os", "three nodes, `--fsync os`", cluster("os"), CLUSTER_OS),
-        ("memory", "three nodes, `answer = \"memory\"`", Setup::Memory { binary }, MEMORY),
-        ("bucket", "binary protocol, one bucket", node(Some("bucket")), ALONE),
-        ("fixed", "binary protocol, two fixed windows", node(Some("fixed")), ALONE),
-        ("sliding", "binary protocol, one sliding window", node(Some("sliding")), ALONE),
+/// The rows that need no `INCREX`. `cell` is the path of redis-cell's module.
+pub(crate) fn scripted<'a>(valkey: &'a Valkey, cell: Option<&'a str>) -> Vec<Row<'a>> {
+    use Asks::{Ping, Script, ScriptAndWait, Throttle};
+
+    let setup =
+        |replicas, flags: &[&'a str]| Setup::Valkey { valkey, replicas, flags: flags.to_vec() };
+    let lines = [
+        ("ping", "answering `PING`", setup(0, &[]), Ping, NOTHING),
+        ("valkey", "Lua, alone", setup(0, &[]), Script, ALONE),
+        ("replicas", "Lua, two replicas", setup(2, &[]), Script, REPLICAS),
+        ("wait", "Lua, two replicas, `WAIT 1`", setup(2, &[]), ScriptAndWait, WAIT),
+        (
+            "wait-fsync",
+            "Lua, `WAIT 1`, `appendfsync always`",
+            setup(2, SYNCED),
+            ScriptAndWait,
+            WAIT_FSYNC,
+        ),
     ];
-    rows.map(|(id, name, setup, guarantee)| {
-        let name = format!("Tollkeeper, {name}");
-        Row { id, name, setup, guarantee, is_against: false }
-    })
+    let cell = cell.map(|module| setup(0, &["--loadmodule", module]));
+    let cell = cell.map(|setup| ("cell", "alone, with redis-cell", setup, Throttle, ALONE));
+    rows_of(&valkey.name, lines.into_iter().chain(cell))
 }
 
-fn theirs<'a>(valkey: &'a Valkey, cell: Option<&'a str>) -> impl Iterator<Item = Row<'a>> {
-    let setup = |replicas: usize, flags: &[&'a str], asks: Asks| Setup::Valkey {
-        valkey,
-        replicas,
-        flags: flags.to_vec(),
-        asks,
-    };
-    let synced = setup(2, &["--appendonly", "yes", "--appendfsync", "always"], Asks::ScriptAndWait);
-    let rows = [
-        ("ping", "answering `PING`", setup(0, &[], Asks::Ping), NOTHING),
-        ("valkey", "alone", setup(0, &[], Asks::Script), ALONE),
-        ("replicas", "two replicas", setup(2, &[], Asks::Script), REPLICAS),
-        ("wait", "two replicas, `WAIT 1`", setup(2, &[], Asks::ScriptAndWait), WAIT),
-        ("wait-fsync", "two replicas, `WAIT 1`, `appendfsync always`", synced, WAIT_FSYNC),
+/// The rows of Redis' own limiter.
+pub(crate) fn native<'a>(valkey: &'a Valkey) -> Vec<Row<'a>> {
+    use Asks::{Increx, IncrexAndWait};
+
+    let setup =
+        |replicas, flags: &[&'a str]| Setup::Valkey { valkey, replicas, flags: flags.to_vec() };
+    let lines = [
+        ("increx", "alone", setup(0, &[]), Increx, ALONE),
+        ("increx-replicas", "two replicas", setup(2, &[]), Increx, REPLICAS),
+        ("increx-wait", "two replicas, `WAIT 1`", setup(2, &[]), IncrexAndWait, WAIT),
+        (
+            "increx-fsync",
+            "`WAIT 1`, `appendfsync always`",
+            setup(2, SYNCED),
+            IncrexAndWait,
+            WAIT_FSYNC,
+        ),
     ];
-    let cell = cell.map(|module| setup(0, &["--loadmodule", module], Asks::Throttle));
-    let cell = cell.map(|setup| ("cell", "alone, with redis-cell", setup, ALONE));
-    rows.into_iter().chain(cell).map(|(id, name, setup, guarantee)| {
-        let name = format!("{}, {name}", valkey.name);
-        Row { id, name, setup, guarantee, is_against: false }
-    })
+    rows_of(&format!("{}, `INCREX`", valkey.name), lines)
+}
+
+fn rows_of<'a>(program: &str, lines: impl IntoIterator<Item = Line<'a>>) -> Vec<Row<'a>> {
+    let rows = lines.into_iter().map(|line| Row::new(program, line));
+    rows.flat_map(|row| row.on_socket().into_iter().chain([row])).collect()
 }

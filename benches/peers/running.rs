@@ -1,14 +1,15 @@
 //! Starts the servers of a row, sends them loads, and reads their CPU time.
 
-use std::net::{SocketAddr, TcpStream};
+use std::net::SocketAddr;
+use std::os::unix::net::UnixStream;
 
 use tollkeeper::load::{self, LoadPlan, LoadReport, LoadTarget};
 use tollkeeper::policy::BUILT_IN;
 use tollkeeper_testkit::{Directory, Fleet, until};
 
-use crate::common::{self, Server};
-use crate::resp::Check;
-use crate::rows::{Asks, Setup};
+use crate::common::{self, Server, Transport};
+use crate::resp::{Check, has_increx};
+use crate::rows::{Asks, Row, Setup};
 use crate::valkey;
 
 /// A class for each kind of limit. With a million keys, none of them denies a check.
@@ -34,9 +35,9 @@ pub(crate) struct Running {
     servers: Vec<Server>,
     cluster: Option<Fleet>,
     /// Where clients connect: all nodes, or the primary.
-    addresses: Vec<SocketAddr>,
+    addresses: Vec<String>,
     request: Request,
-    _directory: Directory,
+    _directories: [Directory; 2],
 }
 
 enum Request {
@@ -47,73 +48,54 @@ enum Request {
 
 impl Running {
     /// `node_flags` are for a single node of Tollkeeper.
-    pub(crate) fn start(setup: &Setup<'_>, node_flags: &[&str]) -> Self {
-        let (servers, request, directory);
-        match *setup {
-            Setup::Cluster { binary, fsync } => {
-                let cluster =
-                    common::plan_cluster(binary, BUILT_IN.text).with_flags(&["--fsync", fsync]);
-                return Self::start_cluster(cluster, Check::throttle());
-            }
-            Setup::Memory { binary } => {
-                let cluster = common::plan_cluster(binary, MEMORY_POLICY);
-                return Self::start_cluster(cluster, Check::by_policy());
-            }
-            Setup::Policy { binary } => {
-                directory = Directory::new("bench");
-                let policy = directory.write("policy.toml", MEMORY_POLICY);
-                let flags = [&["--policy", &policy], node_flags].concat();
-                servers = vec![start_node(binary, None, &flags, &directory)];
-                request = Request::Redis(Check::by_policy());
-            }
-            Setup::Echo => {
-                let [address] = common::free_addresses();
-                let own = std::env::current_exe().expect("our own path").display().to_string();
-                let command = [&own, "--bench", "--echo", &address.to_string()];
-                (servers, directory) =
-                    (vec![Server::start(command, address)], Directory::new("bench"));
-                request = Request::Redis(Check::throttle());
-            }
-            Setup::Node { binary, class } => {
-                directory = Directory::new("bench");
-                servers = vec![start_node(binary, class, node_flags, &directory)];
-                request = class.map_or(Request::Redis(Check::throttle()), Request::Binary);
-            }
-            Setup::Valkey { valkey, replicas, ref flags, asks } => {
-                directory = Directory::new("bench");
-                servers = valkey.start(replicas, flags, &directory.0);
-                request = Request::Redis(match asks {
-                    Asks::Ping => Check::new(&["PING"], "+PONG\r\n"),
-                    Asks::Throttle => Check::throttle(),
-                    Asks::Script => valkey::token_bucket(servers[0].address),
-                    Asks::ScriptAndWait => valkey::token_bucket(servers[0].address).and_wait(),
-                });
-            }
-        }
-        Self {
-            addresses: vec![servers[0].address],
-            servers,
-            cluster: None,
-            request,
-            _directory: directory,
-        }
-    }
+    pub(crate) fn start(row: &Row<'_>, node_flags: &[&str]) -> Self {
+        let directory = Directory::new("bench");
+        let sockets = common::socket_directory();
+        let count = if matches!(row.setup, Setup::Cluster { .. }) { 3 } else { 1 };
+        let mut ports: Vec<Port> =
+            (0..count).map(|_| Port::free(row.transport, &sockets)).collect();
+        let policy = match row.asks {
+            Asks::Policy => MEMORY_POLICY,
+            Asks::Binary(_) => POLICY,
+            _ => BUILT_IN.text,
+        };
 
-    fn start_cluster(mut cluster: Fleet, check: Check) -> Self {
-        let addresses: [SocketAddr; 3] = common::free_addresses();
-        for (environment, address) in cluster.environment.iter_mut().zip(addresses) {
-            environment.push(("TOLLKEEPER_RESP".into(), address.to_string()));
+        let mut servers = Vec::new();
+        let mut cluster = None;
+        match row.setup {
+            Setup::Echo => servers.push(start_echo(ports[0].tcp)),
+            Setup::Node { binary } => {
+                let policy = directory.write("policy.toml", policy);
+                let flags = [&["--policy", &policy], node_flags].concat();
+                servers.push(start_node(binary, row.asks, &flags, &ports[0]));
+            }
+            Setup::Cluster { binary, fsync } => {
+                let mut fleet =
+                    common::plan_cluster(binary, policy).with_flags(&["--fsync", fsync]);
+                for (environment, port) in fleet.environment.iter_mut().zip(&ports) {
+                    environment.push(("TOLLKEEPER_RESP".into(), port.for_server()));
+                }
+                cluster = Some(fleet.started(count));
+            }
+            Setup::Valkey { valkey, replicas, ref flags } => {
+                servers = valkey.start(replicas, flags, &directory.0, ports[0].socket.as_deref());
+                ports[0].tcp = servers[0].address;
+            }
         }
-        cluster.init(3);
-        for address in addresses {
-            until("each node listens", || TcpStream::connect(address).is_ok());
+
+        for socket in ports.iter().filter_map(|port| port.socket.as_ref()) {
+            until("the server listens on its socket", || UnixStream::connect(socket).is_ok());
+        }
+        if row.asks == Asks::Increx {
+            // A new cluster refuses it until it knows the versions of all nodes.
+            until("all serve `INCREX`", || ports.iter().all(|port| has_increx(port.tcp)));
         }
         Self {
-            servers: Vec::new(),
-            cluster: Some(cluster),
-            addresses: addresses.into(),
-            request: Request::Redis(check),
-            _directory: Directory::new("bench"),
+            servers,
+            cluster,
+            addresses: ports.iter().map(Port::for_client).collect(),
+            request: Request::new(row.asks, ports[0].tcp),
+            _directories: [directory, sockets],
         }
     }
 
@@ -156,13 +138,54 @@ impl Running {
     }
 }
 
-/// The server's address is that of the binary protocol if there is a class, and else that for Redis.
-fn start_node(binary: &str, class: Option<&str>, flags: &[&str], directory: &Directory) -> Server {
-    let [address] = common::free_addresses();
-    let text = address.to_string();
-    let ports = match class {
-        Some(_) => ["--listen", &text, "--policy", &directory.write("policy.toml", POLICY)],
-        None => ["--listen", "127.0.0.1:0", "--resp", &text],
+impl Request {
+    fn new(asks: Asks, primary: SocketAddr) -> Self {
+        Self::Redis(match asks {
+            Asks::Binary(class) => return Self::Binary(class),
+            Asks::Ping => Check::new(&["PING"], "+PONG\r\n"),
+            Asks::Throttle => Check::throttle(),
+            Asks::Policy => Check::by_policy(),
+            Asks::Script => valkey::token_bucket(primary),
+            Asks::ScriptAndWait => valkey::token_bucket(primary).and_wait(),
+            Asks::Increx => Check::increx(),
+            Asks::IncrexAndWait => Check::increx().and_wait(),
+        })
+    }
+}
+
+/// Where a server takes checks. The load uses the socket, if there is one.
+struct Port {
+    tcp: SocketAddr,
+    socket: Option<String>,
+}
+
+impl Port {
+    fn free(transport: Transport, sockets: &Directory) -> Self {
+        let [tcp] = common::free_addresses();
+        let socket = format!("{}/{}.sock", sockets.0.display(), tcp.port());
+        Self { tcp, socket: (transport == Transport::Unix).then_some(socket) }
+    }
+
+    fn for_server(&self) -> String {
+        let tcp = self.tcp;
+        self.socket.as_ref().map_or(tcp.to_string(), |socket| format!("{tcp},unix:{socket}"))
+    }
+
+    fn for_client(&self) -> String {
+        self.socket.as_ref().map_or(self.tcp.to_string(), |socket| format!("unix:{socket}"))
+    }
+}
+
+fn start_echo(address: SocketAddr) -> Server {
+    let own = std::env::current_exe().expect("our own path").display().to_string();
+    Server::start([&own, "--bench", "--echo", &address.to_string()], address)
+}
+
+fn start_node(binary: &str, asks: Asks, flags: &[&str], port: &Port) -> Server {
+    let address = port.for_server();
+    let ports: &[&str] = match asks {
+        Asks::Binary(_) => &["--listen", &address],
+        _ => &["--listen", "127.0.0.1:0", "--resp", &address],
     };
-    Server::start([&[binary, "serve", "--admin", "127.0.0.1:0"], &ports, flags].concat(), address)
+    Server::start([&[binary, "serve", "--admin", "127.0.0.1:0"], ports, flags].concat(), port.tcp)
 }

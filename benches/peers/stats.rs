@@ -67,13 +67,18 @@ impl<'a> Stats<'a> {
         print_table(title, columns, self.rows().map(|it| medians(it, columns)));
     }
 
-    /// Leaves out a ratio whose rows were not measured.
+    /// Leaves out a ratio whose rows were not measured. `--against` gets a table of its own.
     pub(crate) fn print_ratios(&self, title: &str, ratios: &[Ratio]) {
-        let row = |id: &str| self.rows().find(|it| it.row.id == id);
-        let lines = ratios.iter().filter_map(|&(name, column, id, base)| {
-            Some(vec![name.to_owned(), row(id)?.ratio(row(base)?, column)?])
-        });
-        print_table(title, &["ratio: median (least to greatest)"], lines);
+        for (title, is_against) in [(title, false), ("The ratios of --against", true)] {
+            let row = |id: &str| {
+                let mut rows = self.0.iter().filter(|measured| measured.row.id == id);
+                rows.find(|Measured { row, .. }| row.is_against == is_against || !row.is_ours())
+            };
+            let lines = ratios.iter().filter_map(|&(name, column, id, base)| {
+                Some(vec![name.to_owned(), row(id)?.ratio(row(base)?, column)?])
+            });
+            print_table(title, &["ratio: median (least to greatest)"], lines);
+        }
     }
 
     /// Prints the figures of `--against`, and how the measured build compares.

@@ -4,6 +4,8 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Command;
 
+use tollkeeper_testkit::Directory;
+
 use crate::common::{self, Server};
 use crate::resp::{self, Check, KEY};
 
@@ -24,6 +26,8 @@ redis.call('EXPIRE', KEYS[1], math.ceil(capacity / rate))
 return {allowed and 1 or 0, math.floor(tokens)}
 ";
 
+const PROGRAMS: [&str; 2] = ["valkey-server", "redis-server"];
+
 pub(crate) struct Valkey {
     program: String,
     /// For example `Valkey 9.1.0` or `Redis 7.0.15`.
@@ -34,9 +38,27 @@ impl Valkey {
     /// The given program, or else `valkey-server` or `redis-server` on the PATH.
     pub(crate) fn find(given: Option<&str>) -> Option<Self> {
         let Some(program) = given else {
-            return ["valkey-server", "redis-server"].into_iter().find_map(Self::at);
+            return PROGRAMS.into_iter().find_map(Self::at);
         };
         Some(Self::at(program).unwrap_or_else(|| panic!("{program} is not Valkey or Redis")))
+    }
+
+    /// The program that `REDIS8` names, or else the first on the PATH that has `INCREX`.
+    pub(crate) fn find_with_increx() -> Option<Self> {
+        if let Some(program) = std::env::var("REDIS8").ok().filter(|name| !name.is_empty()) {
+            let server = Self::find(Some(&program)).filter(Self::has_increx);
+            return Some(server.unwrap_or_else(|| panic!("REDIS8: {program} has no INCREX")));
+        }
+        let path = std::env::var_os("PATH")?;
+        let programs =
+            std::env::split_paths(&path).flat_map(|folder| PROGRAMS.map(|name| folder.join(name)));
+        programs.filter_map(|program| Self::at(program.to_str()?)).find(Self::has_increx)
+    }
+
+    fn has_increx(&self) -> bool {
+        let directory = Directory::new("bench");
+        let servers = self.start(0, &[], &directory.0, None);
+        resp::has_increx(servers[0].address)
     }
 
     fn at(program: &str) -> Option<Self> {
@@ -48,7 +70,14 @@ impl Valkey {
     }
 
     /// Starts a primary, which comes first, and up to two replicas. Waits until these follow it.
-    pub(crate) fn start(&self, replicas: usize, flags: &[&str], directory: &Path) -> Vec<Server> {
+    /// The primary also listens on the Unix `socket`, but replicas use TCP.
+    pub(crate) fn start(
+        &self,
+        replicas: usize,
+        flags: &[&str],
+        directory: &Path,
+        socket: Option<&str>,
+    ) -> Vec<Server> {
         let addresses: [SocketAddr; 3] = common::free_addresses();
         let ports = addresses.map(|address| address.port().to_string());
         let start = |node: usize| {
@@ -61,6 +90,8 @@ impl Valkey {
             command.extend(["--repl-diskless-sync-delay", "0"].iter().chain(flags));
             if node > 0 {
                 command.extend(["--replicaof", "127.0.0.1", &ports[0]]);
+            } else if let Some(socket) = socket {
+                command.extend(["--unixsocket", socket]);
             }
             Server::start(command, addresses[node])
         };

@@ -163,7 +163,9 @@ impl Fleet {
             .current_dir(&self.directory.0)
             .args(["--policy", &self.policy])
             .args(["--node-id", &number.to_string(), "--data", &self.data(node)])
-            .args(["--listen", &seat.clients.to_string(), "--admin", &seat.admin.to_string()])
+            // As a variable, so that `environment` can add a Unix socket.
+            .env("TOLLKEEPER_LISTEN", seat.clients.to_string())
+            .args(["--admin", &seat.admin.to_string()])
             .args(["--peer-listen", &seat.peers.to_string()])
             .args(&self.flags)
             .envs(self.environment[node].iter().map(|(name, value)| (name, value)));
