@@ -16,7 +16,7 @@ from pathlib import Path
 
 from protocols import TrainingError, expect
 
-WAIT_SECONDS_MAX = 120
+WAIT_SECONDS_MAX = 60
 HOST = "127.0.0.1"
 CLIENT_PORTS = ["listen", "resp", "http", "rls"]
 # The system gives none of these to outgoing connections, so they stay free during a restart.
@@ -96,21 +96,22 @@ class Node:
             self.process = subprocess.Popen(command, env=self.program.environment(self.name), stdout=log, stderr=log)
 
     def get(self, path: str) -> None:
-        if self.process.poll() is not None:
-            raise subprocess.CalledProcessError(self.process.returncode, self.name)
         with closing(http.client.HTTPConnection(HOST, self.ports["admin"], timeout=WAIT_SECONDS_MAX)) as connection:
             connection.request("GET", path)
             response = connection.getresponse()
             expect(response.status == 200, f"200 for {path}", response.read())
 
-    def await_page(self, path: str) -> None:
-        retry(lambda: self.get(path))
+    def await_port(self, port: str, transport: str) -> None:
+        retry(lambda: self.connect(port, transport).close())
 
     def await_ready(self) -> None:
-        self.await_page("/readyz")
-        retry(lambda: self.connect(CLIENT_PORTS[-1], "unix").close())
+        for port in CLIENT_PORTS:
+            self.await_port(port, "unix")
+        retry(lambda: self.get("/readyz"))
 
     def connect(self, port: str, transport: str) -> socket.socket:
+        if self.process.poll() is not None:
+            raise subprocess.CalledProcessError(self.process.returncode, self.name)
         if transport == "unix":
             stream = socket.socket(socket.AF_UNIX)
             stream.connect(f"{self.name}.{port}")
