@@ -132,6 +132,8 @@ fn upgrade_cluster(format: u8) {
                 let reply = decided(&fleet, 0, command);
                 assert!(reply.contains("upgrade all nodes"), "{command}: {reply}");
             }
+            let reply = decided(&fleet, 0, "INCREX bounded");
+            assert!(reply.contains("needs version 0.4.0 on all nodes"), "{reply}");
             fleet.assert_tables_are_equal();
         }
     }
@@ -140,6 +142,7 @@ fn upgrade_cluster(format: u8) {
         counts.add(address(&fleet, node));
         assert_usage(fleet.node(node), idle, 3);
     }
+    assert_eq!(decided(&fleet, 0, "INCREX bounded"), ":1 :1");
     assert!(counts.ranges.iter().all(|[least, _]| *least > 5), "{:?}", counts.ranges);
     assert_keys_of_lua(address(&fleet, 1), idle, 3);
     assert_eq!(request(address(&fleet, 0), idle), [Some(4); 4]);

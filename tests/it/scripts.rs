@@ -198,3 +198,19 @@ fn what_working_limiters_cause_is_not_reported() {
     );
     assert_eq!(unserved(&daemon), [""; 0]);
 }
+
+/// StackExchange.Redis subscribes to a channel of its own whenever it connects.
+#[test]
+fn only_the_channels_of_an_application_cause_a_warning() {
+    let daemon = serve(&[]);
+    let own = "__Booksleeve_MasterChanged";
+    for command in ["SUBSCRIBE OWN", "subscribe shop:OWN", "UNSUBSCRIBE OWN", "PUBLISH OWN *"] {
+        assert!(reply(&daemon, "", &command.replace("OWN", own)).starts_with("-ERR unknown"));
+    }
+    assert_eq!(unserved(&daemon), [""; 0]);
+
+    for command in ["SUBSCRIBE jobs", "SUBSCRIBE OWN jobs", "SUBSCRIBE", "PUBLISH jobs OWN"] {
+        assert!(reply(&daemon, "", &command.replace("OWN", own)).starts_with("-ERR unknown"));
+    }
+    assert_eq!(unserved(&daemon), ["resp unknown_command 4"]);
+}

@@ -23,9 +23,9 @@ faults: list[str] = []
 latest: deque[str] = deque(maxlen=int(os.environ.get("HISTORY", "0")))
 
 
-def reference() -> Redis:
+def reference(program: str = "redis-server") -> Redis:
     """A Redis that removes no expired key at a time of its own choice."""
-    redis = Redis("--enable-debug-command", "local")
+    redis = Redis("--enable-debug-command", "local", program=program)
     redis("DEBUG", "SET-ACTIVE-EXPIRE", 0)
     return redis
 
@@ -38,10 +38,14 @@ class Connection:
         self("HELLO", version)
 
     def __call__(self, *words: object) -> Any:
-        texts = [word if isinstance(word, bytes) else str(word).encode() for word in words]
-        self.file.write(b"*%d\r\n" % len(texts) + b"".join(b"$%d\r\n%s\r\n" % (len(of), of) for of in texts))
-        self.file.flush()
+        self.send(words)
         return self.read()
+
+    def send(self, *commands: Sequence[object]) -> None:
+        for words in commands:
+            texts = [word if isinstance(word, bytes) else str(word).encode() for word in words]
+            self.file.write(b"*%d\r\n" % len(texts) + b"".join(b"$%d\r\n%s\r\n" % (len(of), of) for of in texts))
+        self.file.flush()
 
     def read(self) -> Any:
         line = self.file.readline()[:-2]

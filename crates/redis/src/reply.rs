@@ -26,10 +26,14 @@ pub enum Reply {
     Error(Cow<'static, str>),
     /// An integer.
     Integer(i64),
+    /// An array of two integers. It takes no allocation.
+    Integers([i64; 2]),
     /// Any bytes.
     Bulk(Vec<u8>),
     /// A number with a fraction. RESP2 has it as text.
     Double(f64),
+    /// The same for the digits of a number that a double cannot hold.
+    LongDouble(String),
     /// True or false. RESP2 has it as 1 or 0.
     Bool(bool),
     /// An array.
@@ -60,6 +64,11 @@ impl Reply {
             Self::Status(text) => line(out, b'+', text),
             Self::Error(text) => error(out, text),
             Self::Integer(number) => integer(out, *number),
+            Self::Integers([first, second]) => {
+                array(out, 2);
+                integer(out, *first);
+                integer(out, *second);
+            }
             Self::Bulk(bytes) => bulk(out, bytes),
             Self::Double(number) => {
                 let mut write = |text: &[u8]| match is_three {
@@ -71,6 +80,8 @@ impl Reply {
                     None => write(general(*number, 17).as_bytes()),
                 }
             }
+            Self::LongDouble(text) if is_three => line(out, b',', text.as_bytes()),
+            Self::LongDouble(text) => bulk(out, text.as_bytes()),
             Self::Bool(value) if is_three => line(out, b'#', if *value { b"t" } else { b"f" }),
             Self::Bool(value) => integer(out, i64::from(*value)),
             Self::Map(list) => {

@@ -64,6 +64,17 @@ impl<'a> Unit<'a> {
         })
     }
 
+    /// The words of its first command, without an allocation. `None` also if they do not fit.
+    pub(super) fn first_command<'b>(&self, buffer: &'b mut [&'a [u8]]) -> Option<&'b [&'a [u8]]> {
+        let mut bytes = self.commands;
+        let count = usize::from(u16::from_le_bytes(take(&mut bytes)?));
+        let words = buffer.get_mut(..count)?;
+        for word in words.iter_mut() {
+            *word = take_bytes(&mut bytes)?;
+        }
+        (count > 0).then_some(words)
+    }
+
     /// Whether it has one of the [`flag`]s.
     pub fn is(&self, flag: u8) -> bool {
         self.flags & flag != 0

@@ -14,6 +14,9 @@ use super::watches::Watches;
 /// The steps of a command besides its work on keys.
 const COMMAND_STEPS: usize = 40;
 
+/// A single command with at most so many words needs no allocation for them. Each `INCREX` fits.
+const SHORT_WORDS_MAX: usize = 12;
+
 /// Appends the notes about a unit, which end with its reply.
 pub(super) fn run(
     unit: &Unit<'_>,
@@ -22,17 +25,23 @@ pub(super) fn run(
     notes: &mut Vec<u8>,
 ) {
     draft.database = unit.database;
-    let mut run = |words: Vec<&[u8]>, draft: &mut Draft<'_>, watches: &mut Watches| {
+    let mut run = |words: &[&[u8]], draft: &mut Draft<'_>, watches: &mut Watches| {
         draft.project = 0;
         match draft.spend(COMMAND_STEPS) {
-            true => run_command(&words, unit, draft, watches, notes),
+            true => run_command(words, unit, draft, watches, notes),
             false => Some(Reply::Null),
         }
     };
     let reply = if !unit.is(flag::TRANSACTION) {
-        unit.commands().next().map_or(Some(Reply::Null), |words| run(words, draft, watches))
+        match unit.first_command(&mut [&[][..]; SHORT_WORDS_MAX]) {
+            Some(words) => run(words, draft, watches),
+            None => unit
+                .commands()
+                .next()
+                .map_or(Some(Reply::Null), |words| run(&words, draft, watches)),
+        }
     } else if watches.hold(unit.watched, draft) {
-        let all = unit.commands().map(|words| run(words, draft, watches).unwrap_or(Reply::Null));
+        let all = unit.commands().map(|words| run(&words, draft, watches).unwrap_or(Reply::Null));
         Some(Reply::Array(all.collect()))
     } else {
         Some(Reply::NullArray)
@@ -60,8 +69,11 @@ fn run_command(
     }
     let Some(command) = commands::find(words[0]).filter(|command| command.takes(words.len()))
     else {
-        if words[0] != b"watch" {
+        if words[0] == b"script" {
             return Some(scripts::script(words, draft, notes));
+        }
+        if words[0] != b"watch" {
+            return Some(Reply::Error("ERR the leader does not know this command".into()));
         }
         let mut watched = Vec::new();
         for name in words[1..].iter() {

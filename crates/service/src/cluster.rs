@@ -137,7 +137,7 @@ pub type ChangeReply = ClusterFuture<Result<ChangeResult, NodeReason>, Undecided
 /// Resolves to the outcomes of a group once this node has performed it.
 pub type GroupReply = oneshot::Receiver<Result<AppliedGroup, Undecided>>;
 
-/// The kinds of operator changes that some releases do not know.
+/// The kinds of changes that some releases do not know.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NewerChange {
     /// Several changes at once.
@@ -146,6 +146,8 @@ pub enum NewerChange {
     Override,
     /// Orders for prepaid credits.
     Credits,
+    /// Redis' command `INCREX`.
+    Increx,
 }
 
 /// What a node knows about itself and the other nodes. The provided methods answer for a single

@@ -8,9 +8,10 @@ use tollkeeper_engine::store::DATABASES;
 use tollkeeper_engine::time::SECOND;
 use tollkeeper_platform::metrics::cells::Protocol;
 use tollkeeper_policy::Principals;
-use tollkeeper_redis::commands;
+use tollkeeper_redis::commands::{self, Access, Command};
 use tollkeeper_service::{Service, ShownToken, UnservedCause};
 
+use super::catalog::{self, CatalogEntry};
 use super::error::{CommandError, QUOTED_ARGUMENTS_MAX};
 use super::parse::Arguments;
 use super::queue::ReplyQueue;
@@ -55,6 +56,9 @@ pub(super) const COMMANDS: [&str; 24] = [
 
 /// The user of clients that only give a password.
 const DEFAULT_USER: &[u8] = b"default";
+
+/// The channel on which StackExchange.Redis hears of a new master. It may follow a prefix.
+const CONFIG_CHANNEL: &[u8] = b"__Booksleeve_MasterChanged";
 
 const WRONG_PASSWORD: &str = "WRONGPASS invalid username-password pair or user is disabled.";
 
@@ -132,8 +136,10 @@ impl Session {
     /// Reports a command that does not exist here, and returns the error for it.
     pub(super) fn unknown_command(&self, arguments: Arguments<'_>) -> CommandError {
         let name = shown(arguments.get(0));
-        let detail = format_args!("the command `{}` is unknown", name.to_ascii_uppercase());
-        self.client.reporter.report(UnservedCause::UnknownCommand, &detail);
+        if !is_for_config_channel(arguments) {
+            let detail = format_args!("the command `{}` is unknown", name.to_ascii_uppercase());
+            self.client.reporter.report(UnservedCause::UnknownCommand, &detail);
+        }
 
         CommandError::Unknown {
             name,
@@ -301,43 +307,15 @@ impl Session {
         let own = COMMANDS.into_iter().map(|name| (name, -1, [i64::from(name.contains('.')); 3]));
         let keys = |name| if name == "watch" { [1, -1, 1] } else { [0; 3] };
         let own = own.chain(transaction::COMMANDS.map(|(name, arity)| (name, arity, keys(name))));
-        let all =
-            own.chain(commands::all().map(|command| (command.name, command.arity, command.keys)));
-        let version = self.version;
-        match (&arguments.get(1).to_ascii_uppercase()[..], arguments.len()) {
-            // Clients in cluster mode find the keys of a command by this.
-            (b"", 1) => queue.push_encoded(|out| {
-                reply::array(out, all.clone().count());
-                for (name, words, keys) in all {
-                    reply::array(out, 7);
-                    reply::bulk(out, name.as_bytes());
-                    reply::integer(out, words);
-                    reply::array(out, 0);
-                    for at in keys {
-                        reply::integer(out, at);
-                    }
-                    reply::array(out, 0);
-                }
-            }),
-            (b"COUNT", 2) => queue.push_encoded(|out| reply::integer(out, all.count() as i64)),
-            (b"LIST", 2) => queue.push_encoded(|out| {
-                reply::array(out, all.clone().count());
-                for (name, ..) in all {
-                    reply::bulk(out, name.as_bytes());
-                }
-            }),
-            // Clients use these to complete what people type. They also work with empty replies.
-            (b"DOCS", _) => queue.push_encoded(|out| reply::map(out, version, 0)),
-            (b"INFO", count) => queue.push_encoded(|out| {
-                reply::array(out, count - 2);
-                for _ in 2..count {
-                    match version {
-                        Version::Two => out.extend_from_slice(b"*-1\r\n"),
-                        Version::Three => reply::null(out, version),
-                    }
-                }
-            }),
-            _ => queue.push_refusal(&CommandError::unknown_subcommand(arguments)),
+        let own =
+            own.map(|(name, arity, keys)| CatalogEntry { name, arity, keys, access: Access::None });
+        let stored = commands::all().map(|&Command { name, arity, keys, access, .. }| {
+            CatalogEntry { name, arity, keys, access }
+        });
+
+        match catalog::reply(own.chain(stored), arguments) {
+            Ok(reply) => queue.push_encoded(|out| reply.write(self.version, out)),
+            Err(error) => queue.push_refusal(&error),
         }
     }
 
@@ -377,6 +355,17 @@ pub(super) fn database(arguments: Arguments<'_>) -> Result<u8, &'static str> {
         .ok()
         .filter(|index| *index < DATABASES)
         .ok_or("ERR DB index is out of range")
+}
+
+/// Whether a command uses only [`CONFIG_CHANNEL`]. The library sends these by itself and works
+/// without them, so an operator has nothing to mend.
+fn is_for_config_channel(arguments: Arguments<'_>) -> bool {
+    let channels = match (&arguments.get(0).to_ascii_uppercase()[..], arguments.len()) {
+        (b"SUBSCRIBE" | b"UNSUBSCRIBE", count @ 2..) => count - 1,
+        (b"PUBLISH", 3) => 1,
+        _ => return false,
+    };
+    arguments.from(1).take(channels).all(|channel| channel.ends_with(CONFIG_CHANNEL))
 }
 
 fn is_number(text: &[u8]) -> bool {

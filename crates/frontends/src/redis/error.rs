@@ -33,6 +33,10 @@ pub(super) enum CommandError {
     Transaction(#[from] TransactionError),
     #[error(transparent)]
     Script(#[from] ScriptError),
+    #[error(transparent)]
+    Keys(#[from] KeysError),
+    #[error("ERR INCREX needs version 0.4.0 on all nodes: {obstacle}")]
+    OlderNode { obstacle: String },
 }
 
 impl CommandError {
@@ -122,6 +126,19 @@ pub(super) enum ThrottleError {
     OutOfRange { name: &'static str, min: u64, max: u64, found: i64 },
     #[error("ERR {0}")]
     Quota(QuotaError),
+}
+
+/// Why `COMMAND GETKEYS` names no keys.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum KeysError {
+    #[error("ERR Invalid command specified")]
+    UnknownCommand,
+    #[error("ERR The command has no key arguments")]
+    NoKeys,
+    #[error("ERR Invalid number of arguments specified for command")]
+    ArgumentCount,
+    #[error("ERR Invalid arguments specified for command")]
+    KeyCount,
 }
 
 /// Why a transaction does not take a command, or is not performed.

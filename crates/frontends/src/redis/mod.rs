@@ -14,6 +14,7 @@
 //! | `transaction`, `scripts` | commands on keys, `MULTI` and `EVAL`, for [`tollkeeper_redis`] to evaluate |
 //! | `answers` | what that evaluation returns |
 //! | `topology` | `CLUSTER` and `SENTINEL`, by which clients find the other nodes |
+//! | `catalog` | `COMMAND`, which describes the commands |
 //! | `builtin` | Redis' own commands, such as `PING` and `HELLO` |
 //! | `queue` | the replies to one read, in order; writes them once the service has decided |
 
@@ -34,6 +35,8 @@ mod scripts;
 mod transaction;
 
 mod topology;
+
+mod catalog;
 
 mod builtin;
 

@@ -7,7 +7,7 @@ use tollkeeper_policy::Rights;
 use tollkeeper_redis::commands::{self, Access};
 use tollkeeper_redis::request::{Unit, flag, put_command};
 use tollkeeper_redis::watches::WATCH_BYTES;
-use tollkeeper_service::{Batch, Service, UnservedCause};
+use tollkeeper_service::{Batch, NewerChange, Service, UnservedCause};
 
 use super::builtin::{self, ok};
 use super::error::{CommandError, TransactionError};
@@ -118,13 +118,7 @@ impl Session {
                     return false;
                 }
                 Some(command) if command.takes(arguments.len()) => {
-                    put_command(&mut self.transaction.commands, arguments.from(0));
-                    if command.name == "select"
-                        && let Ok(database) = builtin::database(arguments)
-                    {
-                        self.transaction.selected = Some(database);
-                    }
-                    self.queue_or_submit(rights_for(command.access), batch, queue)
+                    self.run_on_keys(command, service, arguments, batch, queue)
                 }
                 Some(_) => Err(CommandError::argument_count(arguments)),
                 None if !is_open || is("quit") || is("reset") => return false,
@@ -142,6 +136,35 @@ impl Session {
             self.transaction.discard();
         }
         true
+    }
+
+    #[inline]
+    fn run_on_keys(
+        &mut self,
+        command: &commands::Command,
+        service: &Service,
+        arguments: Arguments<'_>,
+        batch: &Batch,
+        queue: &mut ReplyQueue,
+    ) -> Result<(), CommandError> {
+        // An older leader takes a command that it does not know for `SCRIPT`, and performs the rest
+        // of its transaction. The totals own the flag that says whether a member may be older.
+        if command.name == commands::INCREX
+            && service.state().totals().has_old_rules()
+            && let Some(obstacle) = service.peers().obstacle_to(NewerChange::Increx)
+        {
+            let error = CommandError::OlderNode { obstacle };
+            self.client.reporter.report(UnservedCause::FailedCommand, &error);
+            return Err(error);
+        }
+
+        put_command(&mut self.transaction.commands, arguments.from(0));
+        if command.name == "select"
+            && let Ok(database) = builtin::database(arguments)
+        {
+            self.transaction.selected = Some(database);
+        }
+        self.queue_or_submit(rights_for(command.access), batch, queue)
     }
 
     fn run_own(

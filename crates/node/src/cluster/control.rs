@@ -212,7 +212,7 @@ impl Peers for ClusterLink {
         let rules = match change {
             NewerChange::Batch => BATCH_RULES,
             NewerChange::Override => OVERRIDE_RULES,
-            NewerChange::Credits => BILLING_RULES,
+            NewerChange::Credits | NewerChange::Increx => BILLING_RULES,
         };
         self.node.all_know(rules).err().map(|older| older.to_string())
     }

@@ -4,6 +4,7 @@
 //! Sums and texts are exact. A text is read with more than 100 bits, and then rounded to 64.
 
 use core::fmt::Write as _;
+use core::ops::Neg;
 
 use crate::draft::Draft;
 
@@ -14,7 +15,10 @@ const TEXT_BYTES_MAX: usize = 5119;
 
 /// The exponents of the largest number and of the smallest one.
 const EXPONENT_MAX: i32 = 16384 - 64;
-const EXPONENT_MIN: i32 = -16445 - 64;
+const EXPONENT_MIN: i32 = LOWEST_BIT - 64;
+
+/// Every number is a multiple of 2 to this power, so the smallest ones have fewer than 64 bits.
+const LOWEST_BIT: i32 = -16445;
 
 /// `mantissa` times 2 to the `exponent`. The mantissa is 0, or has its highest bit set. With an
 /// exponent above [`EXPONENT_MAX`] it is infinite.
@@ -27,6 +31,8 @@ pub(super) struct LongDouble {
 
 impl LongDouble {
     pub(super) const ZERO: Self = Self { is_negative: false, mantissa: 0, exponent: EXPONENT_MIN };
+    pub(super) const MAX: Self =
+        Self { is_negative: false, mantissa: u64::MAX, exponent: EXPONENT_MAX };
 
     /// Reads all of a text as C's `strtold` does. `None` also if it is NaN or out of range.
     pub(super) fn parse(text: &[u8]) -> Option<Self> {
@@ -60,8 +66,12 @@ impl LongDouble {
             16 => (bits, power + 4 * scale),
             _ => times_power_of_ten(bits, power + scale)?,
         };
-        let number = Self::rounded(is_negative, bits, exponent);
-        (EXPONENT_MIN..=EXPONENT_MAX).contains(&number.exponent).then_some(number)
+        let mut number = Self::rounded(is_negative, bits, exponent);
+        if number.exponent.max(exponent) < LOWEST_BIT {
+            let bits = shift_to_nearest(bits, exponent.abs_diff(LOWEST_BIT));
+            number = Self::rounded(is_negative, bits, LOWEST_BIT);
+        }
+        number.is_ordinary().then_some(number)
     }
 
     /// At most the steps of reading a text as a number of any kind.
@@ -104,11 +114,23 @@ impl LongDouble {
         if [self, other, sum].into_iter().any(Self::is_infinite) {
             return Err("ERR increment would produce NaN or Infinity");
         }
-        spend(draft, 60 + (sum.exponent.max(0) as usize / 32).pow(2))?;
-        Ok(sum.text())
+        sum.to_text(draft)
     }
 
-    fn plus(self, other: Self) -> Self {
+    /// The text of a finite number, as Redis stores it.
+    pub(super) fn to_text(self, draft: &mut Draft) -> Checked<String> {
+        spend(draft, 60 + (self.exponent.max(0) as usize / 32).pow(2))?;
+        Ok(self.text())
+    }
+
+    /// Whether it is greater than another number. The two zeros are equal.
+    pub(super) fn exceeds(self, other: Self) -> bool {
+        let difference = self.plus(-other);
+        difference.mantissa != 0 && !difference.is_negative
+    }
+
+    /// The sum. An infinite number counts as a large finite one, so the caller must look for those.
+    pub(super) fn plus(self, other: Self) -> Self {
         let is_larger = (self.exponent, self.mantissa) >= (other.exponent, other.mantissa);
         let (large, small) = if is_larger { (self, other) } else { (other, self) };
         let [one, two] = [large, small].map(|number| u128::from(number.mantissa) << 63);
@@ -146,6 +168,14 @@ impl LongDouble {
         let sign = if self.is_negative && scaled != 0 { "-" } else { "" };
         let point = if fraction.is_empty() { "" } else { "." };
         [sign, if whole.is_empty() { "0" } else { whole }, point, fraction].concat()
+    }
+}
+
+impl Neg for LongDouble {
+    type Output = Self;
+
+    fn neg(self) -> Self {
+        Self { is_negative: !self.is_negative, ..self }
     }
 }
 

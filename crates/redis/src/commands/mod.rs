@@ -1,4 +1,4 @@
-//! Redis' commands on keys, with the replies and errors of Redis 7.0.
+//! Redis' commands on keys, with the replies and errors of Redis 7.0, and `INCREX` of Redis 8.8.
 //!
 //! A command finds all its errors before it changes anything, and in the order in which Redis finds
 //! them. It counts the steps of what it reads before it builds a reply.
@@ -25,6 +25,8 @@ mod arguments;
 mod values;
 
 mod strings;
+
+mod increx;
 
 mod long_double;
 
@@ -53,9 +55,11 @@ use super::draft::Draft;
 use super::reply::Reply;
 
 pub use arguments::integer;
+pub use increx::INCREX;
 
-const GROUPS: [&[Command]; 8] = [
+const GROUPS: [&[Command]; 9] = [
     strings::COMMANDS,
+    increx::COMMANDS,
     keys::COMMANDS,
     hashes::COMMANDS,
     lists::COMMANDS,

@@ -44,14 +44,28 @@ pub(super) const OVERFLOW: &str = "ERR increment or decrement would overflow";
 /// The most bytes of a string in Redis. Ours are shorter, but beyond this the error is the same.
 const REDIS_BYTES_MAX: usize = 512 << 20;
 
-/// What `SET` or `GETEX` does with the expiry.
+/// What `SET`, `GETEX` or `INCREX` does with the expiry.
 #[derive(Clone, Copy, Default)]
-enum Expiry<'a> {
+pub(super) enum Expiry<'a> {
     #[default]
     Unnamed,
     Keep,
     Remove,
     Set(TimeForm, &'a [u8]),
+}
+
+impl Expiry<'_> {
+    /// Its Unix time in milliseconds, if it has one.
+    pub(super) fn expires_at(
+        self,
+        draft: &Draft,
+        words: Words,
+    ) -> Result<Option<i64>, Cow<'static, str>> {
+        let Self::Set(form, time) = self else { return Ok(None) };
+        let time = Some(integer(time)?).filter(|time| *time > 0);
+        let at = time.and_then(|time| form.unix_millis(time, draft.millis()));
+        at.map(Some).ok_or_else(|| invalid_expiry(words))
+    }
 }
 
 /// The options of `SET` and `GETEX`.
@@ -93,14 +107,6 @@ impl<'a> Options<'a> {
             _ => Err(SYNTAX),
         }
     }
-
-    /// The Unix time of the expiry in milliseconds, if they give one.
-    fn expires_at(&self, draft: &Draft, words: Words) -> Result<Option<i64>, Cow<'static, str>> {
-        let Expiry::Set(form, time) = self.expiry else { return Ok(None) };
-        let time = Some(integer(time)?).filter(|time| *time > 0);
-        let at = time.and_then(|time| form.unix_millis(time, draft.millis()));
-        at.map(Some).ok_or_else(|| invalid_expiry(words))
-    }
 }
 
 fn text<'a>(draft: &'a Draft, key: KeyId) -> &'a [u8] {
@@ -108,7 +114,7 @@ fn text<'a>(draft: &'a Draft, key: KeyId) -> &'a [u8] {
 }
 
 /// Sets the text of a string or of a missing key, and keeps the expiry.
-fn update(draft: &mut Draft, key: KeyId, text: &[u8]) {
+pub(super) fn update(draft: &mut Draft, key: KeyId, text: &[u8]) {
     match draft.kind(key) {
         Some(Kind::String) => draft.splice(key, 0..usize::MAX, &[text]),
         _ => replace(draft, key, Kind::String, &[text]),
@@ -160,7 +166,7 @@ fn getex(draft: &mut Draft, words: Words) -> Replied {
     if draft.kind(key).is_none() {
         return Ok(Reply::Null);
     }
-    let at = options.expires_at(draft, words)?;
+    let at = options.expiry.expires_at(draft, words)?;
     let reply = copy(draft, key, 0)?;
     if at.is_some() || matches!(options.expiry, Expiry::Remove) && draft.expires_at(key).is_some() {
         draft.set_expiry(key, at);
@@ -192,7 +198,7 @@ fn setex(draft: &mut Draft, words: Words, form: TimeForm) -> Replied {
 }
 
 fn set_with(draft: &mut Draft, words: Words, text: &[u8], options: &Options) -> Replied {
-    let at = options.expires_at(draft, words)?;
+    let at = options.expiry.expires_at(draft, words)?;
     let (key, old) = match options.replies_old {
         true => {
             let key = open(draft, words[1], Kind::String)?;

@@ -7,6 +7,7 @@ use super::globals::Library;
 use super::machine::{Failure, Lua, Outcome, Value};
 use super::settings::Settings;
 use super::{hash_of, replies};
+use crate::commands::INCREX;
 use crate::reply::{Reply, Version, general};
 
 /// To pass a command and its reply. The command counts its own work.
@@ -45,13 +46,16 @@ pub(super) const REDIS: Library = Library {
 
 /// Performs a command, pushes its reply, and returns whether that is no error.
 fn command(lua: &mut Lua<'_>) -> Result<bool, Failure> {
-    let mut words = Vec::with_capacity(lua.arguments() as usize);
+    let mut words: Vec<Cow<[u8]>> = Vec::with_capacity(lua.arguments() as usize);
     for at in 1..=lua.arguments() {
         words.push(match lua.argument(at) {
             Value::Text(text) => Cow::Borrowed(text),
             Value::Number(number) => {
                 lua.spend(STEPS_PER_NUMBER)?;
-                Cow::Owned(general(number, 17).into_bytes())
+                // The key is written as for other commands, so that they all find it.
+                let is_for_increx = at > 2 && words[0].eq_ignore_ascii_case(INCREX.as_bytes());
+                let text = if is_for_increx { shortest(number) } else { general(number, 17) };
+                Cow::Owned(text.into_bytes())
             }
             _ => {
                 let text = "ERR Lua redis lib command arguments must be strings or integers";
@@ -70,6 +74,18 @@ fn command(lua: &mut Lua<'_>) -> Result<bool, Failure> {
     let reply = lua.with_world(|world| world.call(&words))?;
     replies::push(lua, &reply)?;
     Ok(!matches!(reply, Reply::Error(_)))
+}
+
+/// A number as Redis 8 passes it to a command. With the 17 digits of Redis 7.0, three steps of 0.1
+/// would exceed a bound of 0.3.
+fn shortest(number: f64) -> String {
+    const EXACT_MAX: f64 = (1_u64 << 62) as f64;
+    if number.fract() == 0.0 && number.abs() <= EXACT_MAX {
+        return (number as i64).to_string();
+    }
+
+    let text = number.to_string();
+    if text.ends_with("00000000") { format!("{number:e}") } else { text }
 }
 
 /// Raises an error in the form that a command's error has.

@@ -25,6 +25,14 @@ pub(super) fn push(lua: &mut Lua<'_>, reply: &Reply) -> Result<(), Failure> {
         Reply::Bool(value) => lua.push(Value::Number(u8::from(*value).into())),
         Reply::Double(number) if is_three => push_wrapped(lua, "double", Value::Number(*number)),
         Reply::Double(number) => lua.push(Value::Text(general(*number, 17).as_bytes())),
+        Reply::LongDouble(text) if is_three => {
+            let number = text.parse().unwrap_or(f64::NAN);
+            push_wrapped(lua, "double", Value::Number(number))
+        }
+        Reply::LongDouble(text) => lua.push(Value::Text(text.as_bytes())),
+        Reply::Integers(numbers) => {
+            return push_list(lua, numbers.map(Reply::Integer).iter(), push);
+        }
         Reply::Map(list) if is_three => {
             return push_entries(
                 lua,

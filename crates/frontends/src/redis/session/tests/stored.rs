@@ -44,6 +44,22 @@ fn a_time_in_a_reply_is_on_the_clock_of_the_caller() {
 }
 
 #[test]
+fn increx_counts_up_to_its_bound_and_keeps_its_first_expiry() {
+    let mut client = TestClient::new(None);
+    for (line, expected) in [
+        ("INCREX k BYINT 2 UBOUND 3 EX 600 ENX", "*2 :2 :2 "),
+        ("INCREX k BYINT 2 UBOUND 3 EX 600 ENX", "*2 :2 :0 "),
+        ("INCREX k BYINT 2 UBOUND 3 SATURATE EX 9000 ENX", "*2 :3 :1 "),
+        ("TTL k", ":600 "),
+        ("INCREX money BYFLOAT 2.5", "*2 $3 2.5 $3 2.5 "),
+        ("EVAL \"return redis.call('INCREX', 'f', 'BYFLOAT', 0.1)\" 0", "*2 $3 0.1 $3 0.1 "),
+        ("COMMAND GETKEYS INCREX k BYINT 2", "*1 $1 k "),
+    ] {
+        assert_eq!(client.ask(line).replace("\r\n", " "), expected, "{line}");
+    }
+}
+
+#[test]
 fn what_a_rate_limiter_cannot_do_gets_an_error_that_says_so() {
     let mut client = TestClient::new(None);
     for (line, expected) in [

@@ -1,0 +1,186 @@
+//! `INCREX` of Redis 8.8, which adds to a number within bounds and sets its expiry.
+//!
+//! Errors come in this order: the options and the step from left to right, the bounds, the expiry,
+//! the key's type, and its value.
+
+use std::borrow::Cow;
+
+use tollkeeper_engine::store::Kind;
+
+use crate::draft::{Draft, KeyId};
+use crate::reply::{Decimal, Reply};
+
+use super::arguments::{Keyword, NO_FLOAT, SYNTAX, TimeForm, integer};
+use super::long_double::LongDouble;
+use super::strings::{Expiry, update};
+use super::values::{Checked, open, spend};
+use super::{Access, Command, ONE_KEY, Replied, Words, row};
+
+/// The name of the command.
+pub const INCREX: &str = "increx";
+
+pub(super) const COMMANDS: &[Command] = &[row(INCREX, -2, ONE_KEY, Access::Count, increx)];
+
+const CROSSED_BOUNDS: &str = "ERR LBOUND can't be greater than UBOUND";
+
+/// A result, or an error of Redis that names a part of the command.
+type Parsed<T> = Result<T, Cow<'static, str>>;
+
+/// What is added. Its type is also that of the bounds and of the reply.
+#[derive(Clone, Copy)]
+enum Step {
+    Integer(i64),
+    Float(LongDouble),
+}
+
+#[derive(Default)]
+struct Options<'a> {
+    step: Option<Step>,
+    lower: Option<&'a [u8]>,
+    upper: Option<&'a [u8]>,
+    /// `SATURATE`: a sum beyond a bound becomes that bound, and is not refused.
+    saturates: bool,
+    expiry: Option<Expiry<'a>>,
+    /// `ENX`: a key that has an expiry keeps it.
+    keeps_expiry: bool,
+}
+
+impl<'a> Options<'a> {
+    fn parse(draft: &mut Draft, words: Words<'a>) -> Parsed<Self> {
+        let mut options = Self::default();
+        let mut words = words.iter().copied();
+        while let Some(word) = words.next() {
+            let mut value = || words.next().ok_or(SYNTAX);
+            let persists = matches!(options.expiry, Some(Expiry::Remove));
+            match &*Keyword::of(word) {
+                b"byint" if options.step.is_none() => {
+                    options.step = Some(Step::Integer(named_integer("Increment", value()?)?));
+                }
+                b"byfloat" if options.step.is_none() => {
+                    let step = named_float(draft, "Increment", value()?)?;
+                    if step.is_infinite() {
+                        return Err("ERR BYFLOAT increment cannot be Infinity".into());
+                    }
+                    options.step = Some(Step::Float(step));
+                }
+                b"lbound" if options.lower.is_none() => options.lower = Some(value()?),
+                b"ubound" if options.upper.is_none() => options.upper = Some(value()?),
+                b"saturate" if !options.saturates => options.saturates = true,
+                b"enx" if !options.keeps_expiry && !persists => options.keeps_expiry = true,
+                b"persist" if !options.keeps_expiry => options.name_expiry(Expiry::Remove)?,
+                b"ex" => options.name_expiry(Expiry::Set(TimeForm::Seconds, value()?))?,
+                b"px" => options.name_expiry(Expiry::Set(TimeForm::Millis, value()?))?,
+                b"exat" => options.name_expiry(Expiry::Set(TimeForm::UnixSeconds, value()?))?,
+                b"pxat" => options.name_expiry(Expiry::Set(TimeForm::UnixMillis, value()?))?,
+                _ => return Err(SYNTAX.into()),
+            }
+        }
+        Ok(options)
+    }
+
+    /// Unlike in `SET`, not even the same option may come twice.
+    fn name_expiry(&mut self, expiry: Expiry<'a>) -> Checked {
+        self.expiry.replace(expiry).map_or(Ok(()), |_| Err(SYNTAX))
+    }
+
+    /// The Unix time of the expiry in milliseconds, if they give one.
+    fn expires_at(&self, draft: &Draft, words: Words) -> Parsed<Option<i64>> {
+        match self.expiry {
+            Some(expiry) => expiry.expires_at(draft, words),
+            None if self.keeps_expiry => Err("ERR ENX flag requires an expiration".into()),
+            None => Ok(None),
+        }
+    }
+
+    /// Stores the new number and its expiry. A time that has come deletes the key.
+    fn store(&self, draft: &mut Draft, key: KeyId, text: &[u8], expires_at: Option<i64>) {
+        let is_kept = self.expiry.is_none() || self.keeps_expiry && draft.expires_at(key).is_some();
+        if is_kept {
+            update(draft, key, text);
+        } else if expires_at.is_some_and(|at| at <= draft.millis()) {
+            // A missing key is not created first, which would abort those who watch it.
+            draft.put(key, None);
+        } else {
+            update(draft, key, text);
+            draft.set_expiry(key, expires_at);
+        }
+    }
+}
+
+fn increx(draft: &mut Draft, words: Words) -> Replied {
+    let options = Options::parse(draft, &words[2..])?;
+    match options.step.unwrap_or(Step::Integer(1)) {
+        Step::Integer(step) => add_integer(draft, words, &options, step),
+        Step::Float(step) => add_float(draft, words, &options, step),
+    }
+}
+
+fn add_integer(draft: &mut Draft, words: Words, options: &Options, step: i64) -> Replied {
+    let lower = options.lower.map_or(Ok(i64::MIN), |text| named_integer("LBOUND", text))?;
+    let upper = options.upper.map_or(Ok(i64::MAX), |text| named_integer("UBOUND", text))?;
+    if lower > upper {
+        return Err(CROSSED_BOUNDS.into());
+    }
+    let expires_at = options.expires_at(draft, words)?;
+
+    let key = open(draft, words[1], Kind::String)?;
+    let old = draft.items(key).get(0).map_or(Ok(0), integer)?;
+    let new = old.saturating_add(step).clamp(lower, upper);
+    if old.checked_add(step) != Some(new) && !options.saturates {
+        return Ok(Reply::Integers([old, 0]));
+    }
+
+    let applied = new.checked_sub(old).ok_or("ERR applied increment would overflow")?;
+    options.store(draft, key, &Decimal::of(new), expires_at);
+    Ok(Reply::Integers([new, applied]))
+}
+
+fn add_float(draft: &mut Draft, words: Words, options: &Options, step: LongDouble) -> Replied {
+    let largest = LongDouble::MAX;
+    let lower = options.lower.map_or(Ok(-largest), |text| named_float(draft, "LBOUND", text))?;
+    let upper = options.upper.map_or(Ok(largest), |text| named_float(draft, "UBOUND", text))?;
+    if lower.exceeds(upper) {
+        return Err(CROSSED_BOUNDS.into());
+    }
+    let expires_at = options.expires_at(draft, words)?;
+
+    let key = open(draft, words[1], Kind::String)?;
+    let old = stored_float(draft, key)?;
+    let sum = old.plus(step);
+    let passed_bound = sum.exceeds(upper).then_some(upper).or(lower.exceeds(sum).then_some(lower));
+    if (passed_bound.is_some() || sum.is_infinite()) && !options.saturates {
+        return Ok(float_reply([old.to_text(draft)?, "0".to_owned()]));
+    }
+
+    let new = passed_bound.unwrap_or(sum);
+    let applied = new.plus(-old);
+    if new.is_infinite() || applied.is_infinite() {
+        return Err("ERR applied increment would be Infinity".into());
+    }
+    let new = new.to_text(draft)?;
+    let applied = applied.to_text(draft)?;
+    options.store(draft, key, new.as_bytes(), expires_at);
+    Ok(float_reply([new, applied]))
+}
+
+fn stored_float(draft: &mut Draft, key: KeyId) -> Checked<LongDouble> {
+    spend(draft, draft.items(key).get(0).map_or(0, LongDouble::parse_steps))?;
+    match draft.items(key).get(0).map_or(Some(LongDouble::ZERO), LongDouble::parse) {
+        None => Err(NO_FLOAT),
+        Some(number) if number.is_infinite() => Err("ERR value cannot be Infinity"),
+        Some(number) => Ok(number),
+    }
+}
+
+fn float_reply(texts: [String; 2]) -> Reply {
+    Reply::Array(texts.map(Reply::LongDouble).into())
+}
+
+fn named_integer(name: &str, text: &[u8]) -> Parsed<i64> {
+    integer(text).map_err(|_| format!("ERR {name} is not an integer or out of range").into())
+}
+
+fn named_float(draft: &mut Draft, name: &str, text: &[u8]) -> Parsed<LongDouble> {
+    spend(draft, LongDouble::parse_steps(text))?;
+    LongDouble::parse(text).ok_or_else(|| format!("ERR {name} is not a valid float").into())
+}
