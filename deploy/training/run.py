@@ -43,6 +43,8 @@ CHECKS: dict[type[Client], int] = {
     protocols.Envoy: 8000,
 }
 BINARY_CHECKS = 6000
+# More handshakes would outweigh the checks.
+TLS_CONNECTIONS = 6
 
 
 class Shape(NamedTuple):
@@ -129,13 +131,15 @@ class Deployment:
         for node in self.nodes:
             node.await_ready()
             node.get("/metrics")
+        connections = TLS_CONNECTIONS if transport == "tls" else SHAPES[0].connections
         for protocol, checks in CHECKS.items():
             with ExitStack() as stack:
-                nodes = self.nodes * (SHAPES[0].connections // len(self.nodes))
+                nodes = self.nodes * (connections // len(self.nodes))
                 pool = [stack.enter_context(closing(protocol(node.connect(protocol.port, transport)))) for node in nodes]
                 for shape in SHAPES:
-                    for _ in range(1 + int(checks * scale * shape.share) // (shape.connections * shape.in_flight)):
-                        self.exchange(self.dice.sample(pool, shape.connections), shape.in_flight)
+                    busy = min(connections, shape.connections)
+                    for _ in range(1 + int(checks * scale * shape.share) // (busy * shape.in_flight)):
+                        self.exchange(self.dice.sample(pool, busy), shape.in_flight)
         self.bench(transport, 2 * scale, "--api=bare --class=read --in-flight=1 --zipf")
         self.bench(transport, scale, "--api=shop --class=two --in-flight=1 --zipf")
 
@@ -165,7 +169,7 @@ class Deployment:
         checks = max(200, int(BINARY_CHECKS * scale))
         servers = ",".join(node.address("listen", transport) for node in self.nodes)
         flags += f" --requests={checks} --keys={checks // 100 if is_tight else KEYS}"
-        flags += " --tls=client" if transport == "tls" else ""
+        flags += f" --tls=client --connections={TLS_CONNECTIONS}" if transport == "tls" else ""
         report = json.loads(self.program.run(f"bench --json --server={servers} {flags}"))
         expect(report["allowed"] and bool(report["denied"]) == is_tight, f"other decisions for `{flags}`", report)
 
