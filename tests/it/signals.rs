@@ -243,14 +243,15 @@ fn a_node_that_is_too_far_for_its_callers_says_so_until_it_is_near() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let mut fleet = Fleet::plan("signals-far", &policy, 3).with_flags(&flags);
     let wires = Wires::in_front_of(&mut fleet, &runtime);
+    let far = 2;
+    wires.around(far, Wire::Far);
     fleet.init(3);
-    let far = (fleet.leader() + 1) % 3;
+    fleet.make_leader(0);
     let has_alarm = |node| {
         check(fleet.node(node), "login", "/orders");
         fleet.node(node).metric(r#"tollkeeper_cluster_alarm{alarm="distant_nodes"}"#) == 1
     };
 
-    wires.around(far, Wire::Far);
     until("the alarm is raised", || has_alarm(far));
     assert_told(fleet.node(far), "The nodes are far apart");
     let status = fleet.node(far).admin_command(&["status"]).ok().stdout;

@@ -5,7 +5,9 @@
 //! times are averages. `slow_commits.rs` has the rule by which such seconds raise an alarm.
 //!
 //! The time of the log does not tell distance from overload or a slow disk. The round trip of a
-//! request for a node's status does, because it waits neither for the log nor for a disk.
+//! request for a node's status does, because it waits neither for the log nor for a disk. A busy
+//! machine delays it too, but unevenly. So the *distance* is the shortest recent round trip, and
+//! it rises early only if round trips are steady.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -26,6 +28,12 @@ const ROUND_TRIPS_MAX: u32 = 6;
 
 /// Nodes with a shorter round trip are not far apart.
 const FAR_MIN: Duration = Duration::from_millis(2);
+
+/// The distance is the shortest of at most this many round trips, one for each second.
+const DISTANCE_SECONDS_MAX: usize = 600;
+
+/// Round trips are steady if this many in a row differ by at most an eighth.
+const STEADY_SECONDS: usize = 5;
 
 /// The average of some times, which any thread can add to.
 #[derive(Debug, Default)]
@@ -115,6 +123,8 @@ pub(super) struct LogSecond {
 pub(super) struct LateLog {
     seconds: SlowCommits,
     samples: VecDeque<Lateness>,
+    /// The newest comes first.
+    round_trips: VecDeque<Duration>,
     /// The wait of misses after which no proposal was applied yet.
     unmatched_wait: Option<Duration>,
     seconds_without_miss: u32,
@@ -122,8 +132,24 @@ pub(super) struct LateLog {
 
 impl LateLog {
     pub(super) fn note_second(&mut self, second: LogSecond) {
+        if !second.round_trip.is_zero() {
+            self.note_round_trip(second.round_trip);
+        }
         let is_late = self.judge(second);
         self.seconds.note_verdict(is_late);
+    }
+
+    /// Ends the alarm, because the node says that it has no leader instead.
+    pub(super) fn note_no_leader(&mut self) {
+        *self = Self { round_trips: core::mem::take(&mut self.round_trips), ..Self::default() };
+    }
+
+    fn note_round_trip(&mut self, round_trip: Duration) {
+        self.round_trips.push_front(round_trip);
+        let mut latest = self.round_trips.iter().copied().take(STEADY_SECONDS);
+        let shortest = latest.clone().min().unwrap_or_default();
+        let is_steady = latest.all(|time| time <= shortest + shortest / 8);
+        self.round_trips.truncate(if is_steady { STEADY_SECONDS } else { DISTANCE_SECONDS_MAX });
     }
 
     /// Whether a second is late. `None`: it proves nothing.
@@ -150,7 +176,8 @@ impl LateLog {
         if self.samples.len() == SAMPLES_MAX {
             self.samples.pop_front();
         }
-        self.samples.push_back(Lateness { log_takes, callers_wait, round_trip: second.round_trip });
+        let round_trip = self.round_trips.iter().copied().min().unwrap_or_default();
+        self.samples.push_back(Lateness { log_takes, callers_wait, round_trip });
         Some(true)
     }
 
@@ -159,7 +186,13 @@ impl LateLog {
         self.seconds.is_raised().then(|| Lateness {
             log_takes: self.median(|sample| sample.log_takes),
             callers_wait: self.median(|sample| sample.callers_wait),
-            round_trip: self.median(|sample| sample.round_trip),
+            // The distance may have changed in the first or the last of these seconds.
+            round_trip: self
+                .samples
+                .iter()
+                .map(|sample| sample.round_trip)
+                .max()
+                .unwrap_or_default(),
         })
     }
 
@@ -171,7 +204,7 @@ impl LateLog {
 }
 
 /// The round trip within which this node reaches the leader and a majority. `round_trips` has the
-/// nodes that it reaches, and zero for itself.
+/// nodes that it reaches, and zero for itself. Zero: it has reached no other.
 pub(super) fn needed_round_trip(
     round_trips: &BTreeMap<NodeId, Duration>,
     voters: &[NodeId],
@@ -238,6 +271,18 @@ mod tests {
             assert!(text.starts_with("the log takes 210 ms, but callers wait only 15 ms"));
             // The console cuts longer sentences.
             assert!(text.contains(words) && text.len() < 390, "{text}");
+        }
+    }
+
+    #[test]
+    fn only_steady_round_trips_make_near_nodes_far() {
+        for (millis, is_far) in [([140, 143, 150], true), ([140, 60, 400], false)] {
+            let raised = alarms(|second| match second {
+                0..10 => LogSecond { round_trip: Duration::from_millis(1), ..QUICK },
+                _ => LogSecond { round_trip: Duration::from_millis(millis[second % 3]), ..FAR },
+            });
+            assert_eq!(raised.len(), 186);
+            assert!(raised.values().all(|late| late.is_from_distance() == is_far), "{millis:?}");
         }
     }
 

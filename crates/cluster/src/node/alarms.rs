@@ -13,7 +13,7 @@ use tollkeeper_engine::time::{Nanos, SECOND};
 use tollkeeper_platform::clock::LEAD_NANOS_MIN;
 
 use crate::host::Disk;
-use crate::late_log::{LateLog, Lateness, LogSecond, needed_round_trip};
+use crate::late_log::{Lateness, LogSecond, needed_round_trip};
 use crate::slow_commits::slow_wait;
 use crate::types::{Flaw, NodeId};
 
@@ -67,7 +67,7 @@ impl<S: Disk> ClusterNode<S> {
         let mut lateness = self.lateness();
         let distant_nodes =
             lateness.take_if(|late| late.is_from_distance()).map(|late| late.to_string());
-        let slow_commits = slow_commits.or(lateness.map(|late| late.to_string()));
+        let slow_commits = lateness.map(|late| late.to_string()).or(slow_commits);
 
         [
             ("disk_low", disk_low),
@@ -118,8 +118,7 @@ impl<S: Disk> ClusterNode<S> {
         let callers_wait = self.counts.missed_waits.take();
         let mut round_trips = core::mem::take(&mut *self.counts.round_trips());
         let Some(leader) = self.leader() else {
-            *self.counts.late_log() = LateLog::default();
-            return;
+            return self.counts.late_log().note_no_leader();
         };
 
         round_trips.insert(self.proposals.node(), Duration::ZERO);

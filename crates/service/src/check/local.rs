@@ -179,6 +179,8 @@ impl Service {
         let is_reconciled = core::mem::replace(&mut requests.items[index].is_reconciled, true);
         if !is_reconciled
             && matches!(problem, Problem::Undecided(Undecided::Unknown | Undecided::Slow))
+            // A client without a session can still get exact answers.
+            && !matches!(requests.items[index].operation, Operation::OpenSession { .. })
             && let Some(within) = requests.log_wait_max
             && let Some(log) = self.log()
         {
