@@ -95,11 +95,13 @@ class Node:
         with open(f"{self.name}.log", "a") as log:
             self.process = subprocess.Popen(command, env=self.program.environment(self.name), stdout=log, stderr=log)
 
-    def get(self, path: str) -> None:
+    def get(self, path: str) -> str:
         with closing(http.client.HTTPConnection(HOST, self.ports["admin"], timeout=WAIT_SECONDS_MAX)) as connection:
             connection.request("GET", path)
             response = connection.getresponse()
-            expect(response.status == 200, f"200 for {path}", response.read())
+            page = response.read().decode()
+        expect(response.status == 200, f"200 for {path}", page)
+        return page
 
     def await_port(self, port: str, transport: str) -> None:
         retry(lambda: self.connect(port, transport).close())

@@ -10,6 +10,7 @@ import gzip
 import json
 import os
 import random
+import re
 import signal
 import subprocess
 import sys
@@ -74,6 +75,7 @@ class Deployment:
 
     def __init__(self, program: Program, mode: str) -> None:
         self.program = program
+        self.mode = mode
         self.dice = random.Random(mode)
         self.nodes = [Node(program, f"{mode}-{number}") for number in ([1] if mode == "alone" else [1, 2, 3])]
         Path("policy.toml").write_text(POLICY.replace('"log"', '"memory"') if mode == "memory" else POLICY)
@@ -85,6 +87,7 @@ class Deployment:
             self.admin("snapshot now")
             self.load("unix", scale * 0.6)
             self.load_features(scale)
+            self.expect_mode()
         # SPENT must still be denied after the restart.
         with self.running("tls"):
             self.load("tls", scale * 0.25)
@@ -110,6 +113,12 @@ class Deployment:
                 node.process.terminate()
             for node in self.nodes:
                 node.await_exit()
+
+    def expect_mode(self) -> None:
+        """A node that cannot answer from memory uses the log, and its answers do not show that."""
+        pages = "".join(node.get("/metrics") for node in self.nodes)
+        count = sum(map(int, re.findall(r"tollkeeper_checks_from_memory_total\{.*\} (\d+)", pages)))
+        expect(bool(count) == (self.mode == "memory"), f"the mode {self.mode}", f"{count} answers from memory")
 
     def admin(self, words: str) -> str:
         return self.program.run(f"{words} --admin={self.nodes[0].address('admin')}")
