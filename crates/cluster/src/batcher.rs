@@ -172,7 +172,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
                 }
             };
             let role = self.role();
-            let raw = self.clocks.read().raw;
+            let raw = self.clocks.raw();
 
             if is_timer_due {
                 self.proposals.expire(self.has_leader_for_proposals(role));
@@ -315,7 +315,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
     }
 
     fn is_in_contact_with(&self, leader: NodeId) -> bool {
-        self.inbox.has_heard_leader(self.clocks.read().raw, self.out_of_contact())
+        self.inbox.has_heard_leader(self.clocks.raw(), self.out_of_contact())
             && self.links.is_up(leader)
     }
 
@@ -369,7 +369,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
             common.require(UNITS_RULES).is_ok() || self.host.state().store().links().0 > 0;
 
         let clocks = Arc::clone(&self.clocks);
-        let clock = move || now.after(Nanos::new(clocks.read().raw.saturating_sub(raw)));
+        let clock = move || now.after(Nanos::new(clocks.raw().saturating_sub(raw)));
         leading.evaluation.go_on(
             &self.host,
             &self.proposals,
@@ -380,7 +380,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
     }
 
     fn is_reservation_due(&self, within: Duration) -> bool {
-        let now = self.proposals.applied().now_at(self.clocks.read().raw);
+        let now = self.proposals.applied().now_at(self.clocks.raw());
         let then = now.map(|now| now.after(Nanos::new(within.as_nanos() as u64)));
         then.is_some_and(|then| self.host.state().reservations().is_due(then.time))
     }
@@ -395,7 +395,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         }
 
         let applied = self.proposals.applied().now;
-        let raw = self.clocks.read().raw;
+        let raw = self.clocks.raw();
         let common = CommonRules::new(&self.raft, &*self.links, &*self.host);
         // Every version knows a fence. The other entries need `CLOCK_RULES`. If windows are ahead
         // (`applied.lead`), an entry with these rules is applied already, so all members know them.
@@ -519,7 +519,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         }
 
         let pace = *self.counts.pace();
-        let raw = self.clocks.read().raw;
+        let raw = self.clocks.raw();
         !leading.is_held_back(pace, unapplied, raw)
             && !leading.gathers_flushes(self.host.state(), pace, raw)
     }
@@ -543,13 +543,13 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
 
             let mut action = leading.next_action(&self.counts);
             if action.is_none() && !leading.queue.is_empty() && log.has_capacity_for(0) {
-                let stamp = leading.stamper.now(self.clocks.read().raw);
+                let stamp = leading.stamper.now(self.clocks.raw());
                 let now = self.proposals.applied().now.advanced_to(stamp);
                 action = leading.next_groups(&*self.host, log.entry_bytes_max(), now);
             }
             let Some(mut action) = action else { return Ok(()) };
 
-            let proposed_at = self.clocks.read().raw;
+            let proposed_at = self.clocks.raw();
             let now = leading.stamper.stamp(proposed_at);
             let common = CommonRules::new(&self.raft, &*self.links, &*self.host);
             let needed = rules_needed(&mut action, &common, &*self.host);
@@ -581,7 +581,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
                     let mut rejected = rejected.lock().unwrap_or_else(PoisonError::into_inner);
                     rejected.extend(data.into_proposals());
                 } else if let Ok(Ok(_)) = outcome {
-                    counts.committed(clocks.read().raw.saturating_sub(proposed_at));
+                    counts.committed(clocks.raw().saturating_sub(proposed_at));
                 }
                 // The batcher can now propose another entry, with the rejected proposals first.
                 unapplied.fetch_sub(1, Ordering::AcqRel);

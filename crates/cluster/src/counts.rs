@@ -176,7 +176,7 @@ impl DamageReporter {
     /// Reports that a read from `index` on has found damage. Returns whether the node may still
     /// mend it.
     pub(super) fn report(&mut self, index: u64, what: String) -> bool {
-        let found_at = self.clocks.read().raw;
+        let found_at = self.clocks.raw();
         self.counts.damage.send_replace(Some(DamagedFile { snapshot: None, what, found_at }));
         self.failing.take_if(|(failing, _)| *failing != index);
         let (_, since) = *self.failing.get_or_insert((index, found_at));

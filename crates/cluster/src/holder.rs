@@ -532,7 +532,7 @@ impl LocalHolder {
 
         // All holders flush at multiples of a period in cluster time, so that they can share an
         // entry.
-        let cluster_time = applied.now_at(self.clocks.read().raw).unwrap_or_default().time;
+        let cluster_time = applied.now_at(self.clocks.raw()).unwrap_or_default().time;
         let offset = cluster_time.as_nanos().wrapping_sub(submitter.now);
         let next_after = |at: u64, period: u64| {
             let earliest = at + period / 10;

@@ -176,6 +176,11 @@ pub trait Clocks: Send + Sync + 'static {
     /// it.
     fn read(&self) -> ClockReading;
 
+    /// Reads only the raw clock, in nanoseconds.
+    fn raw(&self) -> u64 {
+        self.read().raw
+    }
+
     /// Nanoseconds by a clock that goes on while the machine is suspended. Leases end by it.
     fn since_boot(&self) -> u64 {
         self.read().raw
@@ -193,6 +198,10 @@ pub struct SystemClocks;
 impl Clocks for SystemClocks {
     fn read(&self) -> ClockReading {
         SystemClock::read()
+    }
+
+    fn raw(&self) -> u64 {
+        SystemClock::raw()
     }
 
     fn since_boot(&self) -> u64 {

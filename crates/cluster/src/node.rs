@@ -403,7 +403,7 @@ impl<S: Disk> ClusterNode<S> {
                 && has_quorum(&self.raft, acked, span);
         }
 
-        if !self.inbox.has_heard_leader(self.clocks.read().raw, span) {
+        if !self.inbox.has_heard_leader(self.clocks.raw(), span) {
             return false;
         }
 
@@ -493,9 +493,9 @@ impl<S: Disk> ClusterNode<S> {
 
     /// Asks another node for its status. Returns `None` if it does not answer.
     pub(super) async fn ask_status(&self, node: NodeId) -> Option<NodeStatus> {
-        let asked_at = self.clocks.read().raw;
+        let asked_at = self.clocks.raw();
         let answer = self.peers.ask(node, Bytes::from_static(ASK_FULL_STATUS)).await;
-        let raw = self.clocks.read().raw;
+        let raw = self.clocks.raw();
         self.note_round_trip(node, raw.saturating_sub(asked_at), answer.as_ref().err());
         let answer = answer.ok()?;
         if answer.is_empty() {
@@ -543,7 +543,7 @@ impl<S: Disk> ClusterNode<S> {
         let metrics = metrics.borrow_watched();
         let leader = (metrics.current_leader?, metrics.current_term);
         let is_heard =
-            self.inbox.has_heard_leader(self.clocks.read().raw, self.timing.out_of_contact());
+            self.inbox.has_heard_leader(self.clocks.raw(), self.timing.out_of_contact());
         is_heard.then_some(leader)
     }
 

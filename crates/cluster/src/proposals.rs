@@ -303,7 +303,7 @@ impl Proposals {
     /// Whether a proposal that is submitted now is likely to be applied, and `within` this time.
     #[inline]
     pub fn log_health(&self, within: Option<Nanos>) -> LogHealth {
-        self.progress.log_health(|| self.clocks.read().raw, within, self.timing)
+        self.progress.log_health(|| self.clocks.raw(), within, self.timing)
     }
 
     /// Whether this node has applied a proposal of this run.
@@ -335,7 +335,7 @@ impl Proposals {
     /// The longest wait, in nanoseconds, of a proposal that was applied since the last call, or
     /// that still waits.
     pub(super) fn take_longest_wait(&self) -> Option<u64> {
-        let raw = self.clocks.read().raw;
+        let raw = self.clocks.raw();
         let mut state = self.lock();
         let oldest = state.pending.values().next().map(|pending| pending.submitted_at);
         oldest.map(|at| raw.saturating_sub(at)).max(state.pace.take_longest())
@@ -414,7 +414,7 @@ impl Proposals {
         bytes_max: usize,
         deadline_nanos: Option<u64>,
     ) {
-        let submitted_at = self.clocks.read().raw;
+        let submitted_at = self.clocks.raw();
         let deadline_at =
             deadline_nanos.map_or(u64::MAX, |nanos| submitted_at.saturating_add(nanos));
 
@@ -482,7 +482,7 @@ impl Proposals {
         term: u64,
         fits: impl Fn(usize) -> bool,
     ) -> Option<(ProposalId, ProposalPayload)> {
-        let now = self.clocks.read().raw;
+        let now = self.clocks.raw();
         let mut state = self.lock();
         let state = &mut *state;
         if state.has_undecided_before(term) {
@@ -560,7 +560,7 @@ impl Proposals {
     /// Answers all proposals that have waited too long. `has_leader` says whether there is a leader
     /// that takes proposals now.
     pub(super) fn expire(&self, has_leader: bool) {
-        let now = self.clocks.read().raw;
+        let now = self.clocks.raw();
         let mut state = self.lock();
         if has_leader {
             state.leaderless_since = None;
@@ -714,13 +714,13 @@ impl Proposals {
     /// Notes that an entry with a time has arrived. If the leader dies now, this node applies it
     /// only after the election, and the time until then must not be lost.
     pub(super) fn note_received(&self, log_id: LogId) {
-        self.lock().received = Some((log_id, self.clocks.read().raw));
+        self.lock().received = Some((log_id, self.clocks.raw()));
     }
 
     /// Notes that this node has applied an entry, and its time if it has one. All proposals in the
     /// entry must be answered before.
     pub(super) fn note_applied(&self, log_id: LogId, now: Option<Now>) {
-        let raw = self.clocks.read().raw;
+        let raw = self.clocks.raw();
         let mut state = self.lock();
         let term = log_id.leader_id.term;
         let is_new_term = state.applied.leader().is_none_or(|leader| leader.term < term);
@@ -759,7 +759,7 @@ impl Proposals {
     /// Notes that a snapshot replaced the state. The entries that it covers may have contained
     /// forwarded proposals, so their outcome is unknown.
     pub(super) fn note_snapshot(&self, log_id: Option<LogId>, now: Now) {
-        let raw = self.clocks.read().raw;
+        let raw = self.clocks.raw();
         let mut state = self.lock();
         state.applied = AppliedState { log_id, now, raw };
         state.overdue.give_up();

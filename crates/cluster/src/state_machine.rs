@@ -50,6 +50,9 @@ use super::wire;
 
 /// How often a node that must set the clock looks whether its snapshot is finished.
 const COPY_RETRY: Duration = Duration::from_millis(100);
+/// Callers are answered together, so that their threads wake once. But no answer waits for groups
+/// of more than this many bytes, which take some tens of microseconds.
+const ANSWER_AFTER_BYTES: usize = 8 << 10;
 /// Stands for a snapshot that could not be read or written. No file has this number.
 const NO_SNAPSHOT: SnapshotFile = SnapshotFile { number: 0 };
 
@@ -370,10 +373,14 @@ impl<S: Disk> StateMachine<S> {
         if self.holder.is_some() { start_blocking(note) } else { note() }
     }
 
+    fn is_turn_over(&self) -> bool {
+        self.turn_bytes > self.proposals.tuning().turn_bytes_max && self.holder.is_some()
+    }
+
     /// Counts `bytes` that are about to be applied. It first yields to other tasks if this one has
     /// used up its turn.
     async fn yield_if_due(&mut self, bytes: usize) {
-        if self.turn_bytes > self.proposals.tuning().turn_bytes_max && self.holder.is_some() {
+        if self.is_turn_over() {
             tokio::task::yield_now().await;
             self.turn_bytes = 0;
         }
@@ -388,19 +395,28 @@ impl<S: Disk> StateMachine<S> {
         let version = host.policy_version();
 
         let mut position = 0;
+        let mut answers = Vec::new();
+        let mut unanswered_bytes = 0;
         for proposed in groups {
+            unanswered_bytes += proposed.bytes();
+            let is_current = proposed.policy == version || proposed.policy == ANY_POLICY;
+            if unanswered_bytes > ANSWER_AFTER_BYTES || self.is_turn_over() || !is_current {
+                self.answer_all(&mut answers);
+                unanswered_bytes = 0;
+            }
+
             self.yield_if_due(proposed.bytes()).await;
             if proposed.policy == TOO_NEW {
                 self.proposals.answer_group(&proposed.id, Err(Undecided::OlderNode));
                 continue;
             }
-            if proposed.policy != version && proposed.policy != ANY_POLICY {
+            if !is_current {
                 self.proposals.answer_stale(&proposed.id, version);
                 continue;
             }
             if let Err(malformed) = decode_group(proposed.body, &mut self.group) {
                 self.log_skipped(log_id, malformed);
-                self.proposals.answer_group(&proposed.id, Err(Undecided::Overloaded));
+                answers.push((proposed.id, Err(Undecided::Overloaded)));
                 continue;
             }
 
@@ -416,11 +432,19 @@ impl<S: Disk> StateMachine<S> {
                 if let Some(audit) = audit {
                     audit.performed(&proposed.id, &self.group, &performed);
                 }
-                self.proposals.answer_group(&proposed.id, Ok(performed));
+                answers.push((proposed.id, Ok(performed)));
             }
             position += self.group.commands.len() as u32;
         }
+        self.answer_all(&mut answers);
         self.counts.applied_commands(position.into());
+    }
+
+    /// Gives callers their answers, in the order of the log.
+    fn answer_all(&self, answers: &mut Vec<(ProposalId, Result<AppliedGroup, Undecided>)>) {
+        for (id, answer) in answers.drain(..) {
+            self.proposals.answer_group(&id, answer);
+        }
     }
 
     /// Does the slow part of an entry on another thread, so that Raft goes on meanwhile.
@@ -559,7 +583,7 @@ impl<S: Disk> RaftStateMachine<TypeConfig> for StateMachine<S> {
                 self.counts.damage.send_replace(Some(DamagedFile {
                     snapshot: Some(number),
                     what: error.to_string(),
-                    found_at: self.clocks.read().raw,
+                    found_at: self.clocks.raw(),
                 }));
                 Snapshot { meta: SnapshotMeta::default(), snapshot: NO_SNAPSHOT }
             }

@@ -173,7 +173,7 @@ impl WaitingState {
     }
 
     fn now(&self) -> Duration {
-        Duration::from_nanos(self.clocks.read().raw)
+        Duration::from_nanos(self.clocks.raw())
     }
 
     fn lock(&self) -> MutexGuard<'_, EmptyNode> {

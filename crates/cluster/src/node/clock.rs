@@ -44,7 +44,7 @@ pub enum ClockRepairError {
 impl<S: Disk> ClusterNode<S> {
     /// The time by this node's log, and what the clocks of a majority say about it.
     pub(super) fn clock(&self) -> Option<(Now, Correction)> {
-        let raw = self.clocks.read().raw;
+        let raw = self.clocks.raw();
         let now = self.proposals.applied().now_at(raw)?;
         Some((now, self.counts.majority_clock().correction(now, raw)?))
     }

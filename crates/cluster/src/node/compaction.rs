@@ -32,6 +32,10 @@ use super::{ClusterNode, OwnSnapshotError};
 /// enough.
 const MEASURE_INTERVAL: Duration = Tick::FAST;
 
+/// A log that grows by no more entries between two measurements counts as idle. Holders of shares
+/// renew their leases also without requests.
+const IDLE_ENTRIES_MAX: u64 = 2;
+
 /// How much the log grows between two snapshots. A node replays this much in less than a second. If
 /// a snapshot is larger, the step grows to its size, so that snapshots write no more than the log
 /// does. But a step is never more than a quarter of the log's allowed or actual size, whichever is
@@ -110,6 +114,7 @@ pub(super) async fn keep_budget<S: Disk>(
     let mut full_for = Duration::ZERO;
     let mut pause = Duration::ZERO;
     let mut seen = None;
+    let mut applied = 0;
     let mut is_idle = false;
     let mut handover = Handover::default();
 
@@ -137,9 +142,11 @@ pub(super) async fn keep_budget<S: Disk>(
         }
 
         let raft = node.raft_status();
-        let progress = Some((raft.applied, raft.snapshot, raft.purged, disk.log));
-        is_idle =
-            core::mem::replace(&mut seen, progress) == progress && !is_full && pause.is_zero();
+        let new_entries = raft.applied.saturating_sub(applied);
+        applied = raft.applied;
+        let progress = Some((raft.snapshot, raft.purged));
+        let is_compacting = core::mem::replace(&mut seen, progress) != progress;
+        is_idle = new_entries <= IDLE_ENTRIES_MAX && !is_compacting && !is_full && pause.is_zero();
         snapshots.note(raft.snapshot);
 
         let RecentSnapshots { last, previous } = snapshots;

@@ -45,7 +45,7 @@ pub(super) async fn keep_files_whole<S: Disk>(node: Weak<ClusterNode<S>>, home: 
         let Some(node) = node.upgrade() else { return };
 
         if is_due {
-            let found_at = node.clocks.read().raw;
+            let found_at = node.clocks.raw();
             let home = Arc::clone(&home);
             let log = Arc::clone(&node.log.log);
             if let Ok(damage @ Some(_)) =
@@ -53,7 +53,7 @@ pub(super) async fn keep_files_whole<S: Disk>(node: Weak<ClusterNode<S>>, home: 
             {
                 node.counts.damage.send_replace(damage);
             }
-            let took = Duration::from_nanos(node.clocks.read().raw.saturating_sub(found_at));
+            let took = Duration::from_nanos(node.clocks.raw().saturating_sub(found_at));
             pause = PAUSE_MIN.max(took * PAUSE_FACTOR);
             continue;
         }
@@ -137,7 +137,7 @@ impl<S: Disk> ClusterNode<S> {
     /// failing.
     pub(super) fn damage_alarm(&self) -> Option<String> {
         let DamagedFile { what, found_at, .. } = self.counts.damage.borrow().clone()?;
-        (self.clocks.read().raw.saturating_sub(found_at) < ALARM_NANOS).then(|| {
+        (self.clocks.raw().saturating_sub(found_at) < ALARM_NANOS).then(|| {
             format!(
                 "{what}. The node writes a new snapshot in its place, and goes on: check its disk"
             )

@@ -100,7 +100,7 @@ impl<S: Disk> ClusterNode<S> {
     }
 
     fn may_join(&self) -> bool {
-        let now = self.proposals.applied().now_at(self.clocks.read().raw).unwrap_or_default().time;
+        let now = self.proposals.applied().now_at(self.clocks.raw()).unwrap_or_default().time;
         let ledger = self.host.state().ledger();
         let node = self.proposals.node();
         let count_for = self.proposals.tuning().losses_count_for;

@@ -156,7 +156,7 @@ impl peer::PeerHandler for MessageHandler {
     }
 
     fn on_heartbeat(&self, committed: u64) {
-        self.inbox.note_heartbeat(self.clocks.read().raw, committed);
+        self.inbox.note_heartbeat(self.clocks.raw(), committed);
     }
 }
 

@@ -135,7 +135,7 @@ impl<S: Disk> ClusterNode<S> {
         let kept = self.proposals.applied().log_id.filter(|applied| Some(*applied) <= flushed);
         self.counts.kept.fetch_max(kept.map_or(0, |kept| kept.index), Ordering::Relaxed);
 
-        let raw = self.clocks.read().raw;
+        let raw = self.clocks.raw();
         if let Some(now) = self.proposals.applied().now_at(raw) {
             self.counts.majority_clock().note_own(now, raw);
         }
@@ -226,7 +226,7 @@ pub(super) async fn monitor<S: Disk>(running: Weak<ClusterNode<S>>, tick: Tick) 
         let readiness = running.readiness();
         is_calm = readiness.is_ok() && running.counts.majority_clock().has_caught_up();
         monitor.logger.note_leader(running.proposals.node(), running.leader_and_term());
-        monitor.logger.note_readiness(running.clocks.read().raw, readiness);
+        monitor.logger.note_readiness(running.clocks.raw(), readiness);
 
         let metrics = running.raft.metrics().borrow_watched().clone();
         let membership = metrics.membership_config.membership();
@@ -278,7 +278,7 @@ impl Monitor {
         let own_status = running.status();
         self.logger.retain_members(|node| others.contains(&node));
         let statuses = running.ask_all(others, voters).await;
-        let raw = running.clocks.read().raw;
+        let raw = running.clocks.raw();
         for node in others {
             self.logger.note_answer(raw, *node, statuses.contains_key(node));
         }

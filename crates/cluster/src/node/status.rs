@@ -75,7 +75,7 @@ impl NodeStatus {
             applied: applied.log_id.map_or(0, |log_id| log_id.index),
             hashed_at,
             hash,
-            keys: host.state().table().usage().keys,
+            keys: host.state().table().keys(),
             fast_clock: counts.fast_clock(),
             clock: Some(ClockReport { system: reading.wall, counted, raw: reading.raw }),
             can_lead: counts.can_lead.load(Ordering::Relaxed),

@@ -745,6 +745,6 @@ impl State {
     pub fn size(&self) -> u64 {
         let stored: u64 = lock(&self.store).size().keys.iter().sum();
         let balances: u64 = lock(&self.credits).customers().values().sum();
-        self.table().usage().keys + stored + balances + lock(&self.reservations).kept()
+        self.table().keys() + stored + balances + lock(&self.reservations).kept()
     }
 }

@@ -320,6 +320,11 @@ impl Table {
         self.counts.keys_max_of(limit)
     }
 
+    /// The number of all counters. Unlike [`Table::usage`], this visits no shard.
+    pub fn keys(&self) -> u64 {
+        self.counts.keys()
+    }
+
     /// How much the table holds.
     pub fn usage(&self) -> TableUsage {
         let guard = epoch::pin();
