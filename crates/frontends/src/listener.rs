@@ -30,7 +30,7 @@ use tollkeeper_engine::time::UtcTime;
 use tollkeeper_platform::metrics::cells::Protocol;
 use tollkeeper_platform::tls::{Plain, Stream, StreamExt, Tls, begins_with_tls, explain};
 use tollkeeper_policy::{Principals, Rights};
-use tollkeeper_service::{ConnectionGuard, Connections, UnservedCause};
+use tollkeeper_service::{ConnectionGuard, Connections, UnservedCause, relay_wakes};
 
 use super::access::{Access, Client};
 use super::connection_slots::ConnectionSlots;
@@ -67,6 +67,9 @@ const CAPACITY_PAUSE: Duration = Duration::from_millis(10);
 /// How long a client that is turned away has to read why. One of HTTP/1 has as long to begin its
 /// request, and then to end its head.
 const REFUSAL_TIME_MAX: Duration = Duration::from_secs(1);
+
+/// A busy thread looks for input and timers after this many polls of tasks. A request may take three.
+const POLLS_PER_LOOK: u32 = 128;
 
 /// Runs until a connection has ended.
 pub(super) type ConnectionFuture = Pin<Box<dyn Future<Output = ()>>>;
@@ -245,6 +248,7 @@ impl Listener {
             let (built, is_built) = std::sync::mpsc::channel();
             threads.push(thread.spawn(move || {
                 let mut builder = runtime::Builder::new_current_thread();
+                builder.event_interval(POLLS_PER_LOOK);
                 let runtime = match builder.enable_all().build_local(LocalOptions::default()) {
                     Ok(runtime) => runtime,
                     Err(error) => return drop(built.send(error)),
@@ -459,6 +463,7 @@ async fn run(
     stopped: watch::Receiver<bool>,
     grace: Duration,
 ) {
+    tokio::task::spawn_local(relay_wakes());
     let serve = Rc::new(serve);
     let mut tasks = JoinSet::new();
     let mut stop = stopped.clone();

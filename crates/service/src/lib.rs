@@ -74,6 +74,7 @@ pub use check::decide::{Decider, WithRequest};
 pub use check::direct::{DirectCheck, DirectChecks, DirectOutcome, DirectRequest};
 pub use check::problem::Problem;
 pub use check::redis_requests::StoreRequest;
+pub use check::relay::relay_wakes;
 pub use check::request::{
     Attempt, Intent, ItemOutcome, LogPosition, PartOutcome, Requests, ServiceView, StatedRate,
 };

@@ -43,6 +43,7 @@ use crate::{GroupReply, LoadedPolicy, Service};
 
 use super::corrections::Overtaken;
 use super::problem::Problem;
+use super::relay::Relayed;
 use super::request::{ItemStage, Operation, Requests, ServiceView};
 use super::way::{Chooser, Way};
 
@@ -82,6 +83,7 @@ pub(super) struct PendingRequests {
     loaded: Arc<LoadedPolicy>,
     pub(super) requests: Requests,
     reply: GroupReply,
+    relayed: Relayed,
     tries: u32,
     /// When the requests were first submitted.
     asked: Now,
@@ -120,6 +122,7 @@ impl PendingRequests {
             loaded: Arc::clone(loaded),
             requests: core::mem::take(requests),
             reply,
+            relayed: Relayed::default(),
             tries: 1,
             asked: stamp.now(),
             answer_at,
@@ -190,7 +193,7 @@ impl Future for PendingRequests {
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let this = &mut *self;
         loop {
-            let Poll::Ready(performed) = Pin::new(&mut this.reply).poll(context) else {
+            let Poll::Ready(performed) = this.relayed.poll(&mut this.reply, context) else {
                 if !this.is_due(context) {
                     return Poll::Pending;
                 }

@@ -46,6 +46,8 @@ pub(super) mod retries;
 
 mod consensus;
 
+pub(super) mod relay;
+
 pub(super) mod round;
 
 pub(super) mod batch;

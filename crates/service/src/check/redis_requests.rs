@@ -7,6 +7,7 @@
 //!
 //! The *store* has the keys of Redis clients, apart from the table of counters (`engine::store`).
 
+use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
@@ -22,6 +23,8 @@ use tollkeeper_redis::request::{Note, Unit};
 use tollkeeper_redis::{known, slow, unit};
 
 use crate::{Consensus, Service, lock};
+
+use super::relay::Relayed;
 
 /// How many times in a row a cluster may ignore a request. It does so if the effects before it were
 /// lost, or if long scripts keep the leader busy.
@@ -171,7 +174,10 @@ impl Service {
         request: &mut StoreRequest,
     ) -> Result<ClearId, Undecided> {
         let perform = async |command, bytes, policy| {
-            let reply = consensus.perform(&Group::for_store(command, bytes), policy, None, None);
+            let mut reply =
+                consensus.perform(&Group::for_store(command, bytes), policy, None, None);
+            let mut relayed = Relayed::default();
+            let reply = poll_fn(|context| relayed.poll(&mut reply, context));
             // The sender is dropped without a reply when the node stops.
             let Outcomes { list, called, answer, .. } =
                 reply.await.unwrap_or(Err(Undecided::Unknown))?.outcomes;

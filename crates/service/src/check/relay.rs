@@ -1,0 +1,128 @@
+//! Wakes a frontend's thread once for all the answers that a log entry has for it.
+//!
+//! The runtime makes a system call for each task that another thread wakes, even if the task's own
+//! thread is awake. So Raft's thread only puts the tasks on a list. The first of them wakes the
+//! thread's *relay*, a task that wakes all others from within.
+
+use std::cell::OnceCell;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, Wake, Waker};
+
+use tokio::sync::Notify;
+
+use crate::lock;
+
+thread_local!(static RELAY: OnceCell<Arc<Relay>> = const { OnceCell::new() });
+
+#[derive(Default)]
+struct Relay {
+    /// The tasks to wake: at most one for each request of this thread that waits for the log.
+    due: Mutex<Vec<Arc<RelayWaker>>>,
+    has_due: Notify,
+}
+
+/// Wakes a task through the relay of its thread.
+struct RelayWaker {
+    relay: Arc<Relay>,
+    task: Waker,
+}
+
+impl Wake for RelayWaker {
+    fn wake(self: Arc<Self>) {
+        let mut due = lock(&self.relay.due);
+        let is_first = due.is_empty();
+        due.push(Arc::clone(&self));
+        drop(due);
+
+        if is_first {
+            self.relay.has_due.notify_one();
+        }
+    }
+}
+
+/// Is the relay of this thread. It must run for as long as the thread serves requests. A thread
+/// without a relay has its tasks woken one by one.
+pub async fn relay_wakes() {
+    let relay = RELAY.with(|relay| Arc::clone(relay.get_or_init(Arc::default)));
+    let mut taken = Vec::new();
+    loop {
+        relay.has_due.notified().await;
+        core::mem::swap(&mut taken, &mut lock(&relay.due));
+        for waker in taken.drain(..) {
+            waker.task.wake_by_ref();
+        }
+    }
+}
+
+/// Polls replies of the log, so that they wake their task through the relay.
+#[derive(Default)]
+pub(super) struct Relayed(Option<Arc<RelayWaker>>);
+
+impl Relayed {
+    pub(super) fn poll<F: Future + Unpin>(
+        &mut self,
+        reply: &mut F,
+        context: &mut Context<'_>,
+    ) -> Poll<F::Output> {
+        let task = context.waker();
+        if !self.0.as_ref().is_some_and(|waker| waker.task.will_wake(task)) {
+            let relay = RELAY.with(|relay| relay.get().cloned());
+            self.0 = relay.map(|relay| Arc::new(RelayWaker { relay, task: task.clone() }));
+        }
+
+        let relayed = self.0.clone().map(Waker::from);
+        Pin::new(reply).poll(&mut Context::from_waker(relayed.as_ref().unwrap_or(task)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use tokio::sync::oneshot;
+
+    use super::*;
+
+    #[derive(Default)]
+    struct Wakes(AtomicUsize);
+
+    impl Wake for Wakes {
+        fn wake(self: Arc<Self>) {
+            self.0.fetch_add(1, Ordering::SeqCst);
+        }
+    }
+
+    fn entries_with_answers() {
+        let [of_relay, of_tasks] = [(); 2].map(|()| Arc::new(Wakes::default()));
+        let wakes = || [&of_relay, &of_tasks].map(|wakes| wakes.0.swap(0, Ordering::SeqCst));
+        let wakers = [&of_relay, &of_tasks].map(|wakes| Waker::from(Arc::clone(wakes)));
+        let [mut in_relay, mut in_task] = wakers.each_ref().map(Context::from_waker);
+        let mut relay = pin!(relay_wakes());
+        assert!(relay.as_mut().poll(&mut in_relay).is_pending());
+
+        for answers in [1, 50, 2] {
+            let mut replies = Vec::new();
+            for answer in 0..answers {
+                let (sender, mut reply) = oneshot::channel();
+                assert!(Relayed::default().poll(&mut reply, &mut in_task).is_pending());
+                sender.send(answer).unwrap();
+                replies.push(reply);
+            }
+            assert_eq!(wakes(), [1, 0]);
+
+            assert!(relay.as_mut().poll(&mut in_relay).is_pending());
+            assert_eq!(wakes(), [0, answers]);
+            for (answer, reply) in replies.iter_mut().enumerate() {
+                assert_eq!(Relayed::default().poll(reply, &mut in_task), Poll::Ready(Ok(answer)));
+            }
+        }
+    }
+
+    /// On a thread of its own, because a thread keeps its relay.
+    #[test]
+    fn any_number_of_answers_wake_the_thread_once_and_each_task_once() {
+        std::thread::spawn(entries_with_answers).join().unwrap();
+    }
+}
