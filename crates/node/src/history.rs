@@ -40,7 +40,7 @@ const RUNNING: &str = "running";
 /// The name of that file after a clean stop. To rename it takes no space on a full disk.
 const STOPPED: &str = "stopped";
 
-/// How often the thread looks for tallies that are filling up.
+/// How often the thread looks for tallies that are filling up, while there are denials.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
 /// How often denials are written. A tally that is in use is collected a moment later, and may wait for
@@ -148,6 +148,7 @@ impl History {
     /// Writes the last denials, and ends the thread.
     pub(super) fn stop(self) {
         self.stops.store(true, Ordering::Release);
+        self.thread.thread().unpark();
         let _ = self.thread.join();
     }
 }
@@ -155,8 +156,13 @@ impl History {
 impl Keeper {
     fn run(mut self, queries: &Receiver<Asked>, stops: &AtomicBool) {
         let mut write_at = 0;
+        let mut may_rest = false;
         while !stops.load(Ordering::Acquire) {
+            if may_rest {
+                self.rest_until(write_at);
+            }
             let asked = queries.recv_timeout(LOOK_EVERY).ok();
+            may_rest = asked.is_none();
             let is_due = asked.is_some() || SystemClock::raw() >= write_at;
             self.service.collect_denial_spans(&mut self.pending, is_due);
             if is_due || self.pending.is_urgent() {
@@ -171,6 +177,14 @@ impl Keeper {
         }
         self.service.collect_denial_spans(&mut self.pending, true);
         self.write();
+    }
+
+    /// Sleeps until a denial or a query comes, or the next look is due for the raw time `write_at`.
+    fn rest_until(&mut self, write_at: u64) {
+        let left = Duration::from_nanos(write_at.saturating_sub(SystemClock::raw()));
+        self.service.denial_spans().rest(left.saturating_sub(LOOK_EVERY));
+        // This learns the names of the policy that has denied, which may soon be replaced.
+        self.service.collect_denial_spans(&mut self.pending, false);
     }
 
     fn write(&mut self) {

@@ -27,6 +27,7 @@ mod memory;
 mod memory_limit;
 mod open_files;
 mod port_access;
+mod pulse;
 mod redis_nodes;
 mod reload;
 mod restore;
@@ -34,6 +35,7 @@ mod signals;
 mod small_file;
 mod snapshotter;
 mod sweeper;
+mod ticks;
 mod watcher;
 mod webhook;
 
@@ -79,9 +81,6 @@ use history::History;
 use restore::Restored;
 use signals::{ShutdownSignals, signals_of};
 use snapshotter::Snapshotter;
-
-/// How often the process tells the clock that it runs.
-const TICK_EVERY: Duration = Duration::from_millis(20);
 
 /// How often the wall clock is slewed towards the system's.
 const SLEW_EVERY: Duration = Duration::from_secs(1);
@@ -539,7 +538,7 @@ fn start_background_tasks(
     applied: Option<Arc<AppliedPolicy>>,
 ) -> Result<Vec<JoinHandle<()>>, StartError> {
     let config = setup.config;
-    start_pulse(service);
+    pulse::start(service);
     let mut tasks = vec![
         tokio::spawn(upkeep(Arc::clone(service), vitals)),
         tokio::spawn(sweeper::run(Arc::clone(service))),
@@ -739,29 +738,10 @@ fn exit_at_once() -> ! {
     std::process::exit(1)
 }
 
-/// Tells the clock that the process runs. It has a thread of its own, because no other work may delay
-/// it: a late tick looks as if the process had stood still.
-fn start_pulse(service: &Service) {
-    let clock = Arc::downgrade(service.clock());
-    let (has_ticked, first_tick) = std::sync::mpsc::channel::<()>();
-    let mut has_ticked = Some(has_ticked);
-    let tick = move || {
-        while let Some(clock) = clock.upgrade() {
-            clock.tick();
-            drop(has_ticked.take());
-            std::thread::sleep(TICK_EVERY);
-        }
-    };
-    // Without the thread, deadlines only count from the read.
-    let _ = std::thread::Builder::new().name("pulse".to_owned()).spawn(tick);
-    // Nobody would notice a pause before the first tick.
-    let _ = first_tick.recv();
-}
-
 /// Regular work: slews the wall clock, takes samples for the admin frontend, logs unserved callers, ends
 /// overrides and emergency answers, and gives free memory back.
 async fn upkeep(service: Arc<Service>, vitals: Arc<admin::Vitals>) {
-    let mut slews = tokio::time::interval(SLEW_EVERY);
+    let mut slews = ticks::every(SLEW_EVERY);
     slews.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         slews.tick().await;

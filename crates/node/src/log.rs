@@ -46,7 +46,7 @@ pub(super) async fn run(service: Arc<Service>) {
 
 /// Writes a line when a limit runs out of capacity, and another each minute while that lasts.
 async fn log_full(service: &Service) {
-    let mut seconds = tokio::time::interval(LOOK_EVERY);
+    let mut seconds = crate::ticks::every(LOOK_EVERY);
     let mut logged_at = HashMap::new();
     loop {
         let now = seconds.tick().await;

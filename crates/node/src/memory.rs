@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{interval, sleep};
+use tokio::time::sleep;
 use tollkeeper_disk::{DataDirectory, Directory};
 use tollkeeper_platform::logging;
 use tollkeeper_service::Service;
@@ -17,7 +17,7 @@ use tollkeeper_service::budget::{Plan, megabytes};
 use crate::config::{Config, KEYS_MAX};
 
 use super::memory_limit::{self, Limit};
-use super::{StartError, allocator};
+use super::{StartError, allocator, ticks};
 
 /// The file in the data directory with a line for each other member: its id, and the bytes that it has
 /// for the state. So a member's budget also holds if it is down when this node starts.
@@ -208,6 +208,7 @@ pub(super) async fn run(service: Arc<Service>, budgets: Option<PathBuf>) {
 }
 
 async fn watch_process(service: &Service) {
+    let mut seconds = ticks::every(LOOK_EVERY);
     loop {
         let look = || service.note_resident(memory_limit::resident().unwrap_or_default());
         let mut is_tight = look();
@@ -216,12 +217,16 @@ async fn watch_process(service: &Service) {
             allocator::give_back(true);
             is_tight = look();
         }
-        sleep(if is_tight { TIGHT_LOOK_EVERY } else { LOOK_EVERY }).await;
+        if is_tight {
+            sleep(TIGHT_LOOK_EVERY).await;
+        } else {
+            seconds.tick().await;
+        }
     }
 }
 
 async fn log_alarm(service: &Service) {
-    let mut seconds = interval(LOOK_EVERY);
+    let mut seconds = ticks::every(LOOK_EVERY);
     let mut quiet_for = 0_u32;
     loop {
         seconds.tick().await;
@@ -235,7 +240,7 @@ async fn log_alarm(service: &Service) {
 
 /// Says once for each policy that the budget is too small for its reserves.
 async fn log_short_reserves(service: &Service) {
-    let mut seconds = interval(LOOK_EVERY);
+    let mut seconds = ticks::every(LOOK_EVERY);
     let mut logged_for = None;
     loop {
         seconds.tick().await;
@@ -256,7 +261,9 @@ async fn log_short_reserves(service: &Service) {
 async fn watch_members(service: &Service, path: Option<PathBuf>) {
     let Some(path) = path else { return };
     let mut saved = read_budgets(&path);
+    let mut seconds = ticks::every(LOOK_EVERY);
     loop {
+        seconds.tick().await;
         if let Some(members) = service.ask_budgets().await.filter(|members| *members != saved) {
             saved.clone_from(&members);
             let path = path.clone();
@@ -265,7 +272,6 @@ async fn watch_members(service: &Service, path: Option<PathBuf>) {
                 logging::warn!(%error, "cannot save how much memory the other nodes have");
             }
         }
-        sleep(LOOK_EVERY).await;
     }
 }
 

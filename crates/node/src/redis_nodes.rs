@@ -27,6 +27,7 @@ pub(super) fn start(config: &Config, address: Option<SocketAddr>, service: Arc<S
         return;
     }
     tokio::spawn(async move {
+        let mut ticks = crate::ticks::every(ASK_EVERY);
         while !service.is_draining() {
             // This node listens on all its addresses. Clients get the one that its peers use.
             if service.redis().own.get().is_none()
@@ -38,7 +39,7 @@ pub(super) fn start(config: &Config, address: Option<SocketAddr>, service: Arc<S
                 let _ = service.redis().own.set(RedisNode { number, host, port: address.port() });
             }
             service.find_redis_nodes().await;
-            tokio::time::sleep(ASK_EVERY).await;
+            ticks.tick().await;
         }
     });
 }

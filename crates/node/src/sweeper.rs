@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{MissedTickBehavior, interval, sleep};
+use tokio::time::sleep;
 use tollkeeper_engine::table::SweepCursor;
 use tollkeeper_service::Service;
 
@@ -16,8 +16,8 @@ const STEP_EVERY: Duration = Duration::from_millis(20);
 const SMALL_STEP_EVERY: Duration = Duration::from_millis(100);
 const SMALL_KEYS_MAX: u64 = 50_000;
 
-/// The same while there is much headroom, and for [`IDLE_AFTER`] steps no request has come and
-/// nothing was removed.
+/// The same while there is much headroom, and for [`IDLE_AFTER`] steps no key was added or
+/// removed.
 const IDLE_STEP_EVERY: Duration = Duration::from_millis(250);
 const IDLE_AFTER: u32 = 10;
 
@@ -34,11 +34,7 @@ const LAG_NANOS: u64 = 1_000_000_000;
 /// Runs until the task is aborted.
 pub(super) async fn run(service: Arc<Service>) {
     let [mut usual, mut small, mut idle] =
-        [STEP_EVERY, SMALL_STEP_EVERY, IDLE_STEP_EVERY].map(|period| {
-            let mut ticks = interval(period);
-            ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
-            ticks
-        });
+        [STEP_EVERY, SMALL_STEP_EVERY, IDLE_STEP_EVERY].map(crate::ticks::every);
     let state = service.state();
     let mut cursor = SweepCursor::default();
     let mut seen = None;
@@ -57,8 +53,12 @@ pub(super) async fn run(service: Arc<Service>) {
             continue;
         }
         let size = state.size();
-        let keys = state.table().usage().keys;
-        let found = Some((service.cells().sum(|worker| &worker.requests), last_entry, size));
+        let keys = state.table().keys();
+        // A tight table, or a full store of Redis clients, refuses new keys. Then only the traffic
+        // shows that they come.
+        let traffic = || (service.cells().sum(|worker| &worker.requests), last_entry);
+        let may_refuse_keys = state.table().is_tight() || size > keys;
+        let found = Some((may_refuse_keys.then(traffic), size));
         let is_same = std::mem::replace(&mut seen, found) == found;
         unchanged = if is_same { unchanged.saturating_add(1) } else { 0 };
         let is_urgent = keys > 0 && !state.table().surely_has_capacity(HEADROOM_KEYS)

@@ -225,8 +225,7 @@ impl Service {
         let now = self.now().time;
         let is_full = |limit: LimitId| self.refused_keys.is_recent(limit, now);
 
-        let usage = table.usage();
-        let is_short_of_memory = table.is_tight() && usage.keys < usage.keys_max / 4 * 3;
+        let is_short_of_memory = table.is_tight() && table.keys() < table.usage().keys_max / 4 * 3;
         let node_setting = if is_short_of_memory {
             self.memory_stats().setting()
         } else {

@@ -106,6 +106,11 @@ impl Deadline {
         }
     }
 
+    /// The time until the deadline.
+    pub(super) fn left(&self, now: Timestamp) -> Duration {
+        Duration::from_nanos(self.expires_at.get().since(now).get())
+    }
+
     /// Wakes the connection if its deadline has passed.
     pub(super) fn check(&self, now: Timestamp) {
         if self.expires_at.get() <= now {

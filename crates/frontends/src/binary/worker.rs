@@ -18,8 +18,12 @@ use crate::listener::{AcceptedConnection, ConnectionHandler};
 use super::connection::{self, Deadline};
 use super::session::{Session, Workspace};
 
-/// How often deadlines are checked. A connection closes at most this long after its deadline.
+/// How often deadlines are checked while one is near. A connection closes at most this long after
+/// its deadline.
 const CHECK_EVERY: Duration = Duration::from_millis(100);
+
+/// How often they are checked otherwise. Only a node that stops sets a shorter deadline than this.
+const CALM_CHECK_EVERY: Duration = Duration::from_secs(1);
 
 /// Room for the start of the largest frame, and for a read of the same size behind it.
 const INPUT_BYTES: usize = 2 * FRAME_BYTES_MAX;
@@ -88,15 +92,19 @@ async fn check_deadlines(
             () = opened.notified(), if is_empty => {}
             _ = ticks.tick(), if !is_empty => {
                 let now = state.borrow_mut().clock.now().time;
+                let mut is_near = is_stopping;
                 deadlines.borrow_mut().retain(|deadline| {
                     deadline.upgrade().is_some_and(|deadline| {
                         deadline.check(now);
-                        true
-                    })
-                });
+                        is_near |= deadline.left(now) < CALM_CHECK_EVERY;
+                        true }) });
+                if !is_near {
+                    ticks.reset_after(CALM_CHECK_EVERY);
+                }
             }
             _ = stopped.wait_for(|stop| *stop), if !is_stopping => {
                 is_stopping = true;
+                ticks.reset();
                 let open = deadlines.borrow();
                 open.iter().filter_map(Weak::upgrade).for_each(|deadline| deadline.wake());
             }

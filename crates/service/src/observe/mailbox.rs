@@ -44,6 +44,12 @@ impl<T> TallyHandle<T> {
         self.tally = lock(&self.mailbox).next.take();
     }
 
+    /// Whether this batch has taken the tally.
+    #[inline]
+    pub(super) fn is_taken(&self) -> bool {
+        self.tally.is_some()
+    }
+
     /// Lets the collector have what a batch has counted.
     #[inline]
     pub(super) fn end_batch(&mut self) {

@@ -10,6 +10,7 @@
 //! A *cause* is a limit, a rule or an attribute. The *store* here is the node's SQLite database of
 //! denials.
 
+mod bell;
 mod query;
 mod tally;
 
@@ -19,6 +20,7 @@ mod tests;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Duration;
 
 use tokio::sync::oneshot;
 use tollkeeper_engine::key::{KeySpace, Seed};
@@ -30,6 +32,7 @@ use crate::{Service, lock};
 use super::denial_log::Cause;
 use super::mailbox::{Mailboxes, TallyHandle};
 
+use bell::Bell;
 pub use query::{
     DenialSpan, DenialSpanId, DenialSpanPage, Denier, HOUR, HistoryAnswer, HourSum, PAUSE_MAX,
     Selection, StoreQuery, Whom,
@@ -49,6 +52,7 @@ pub struct DenialSpans {
     /// Tells which keys are denied often. It is set once the store has started.
     sketch: Arc<OnceLock<Sketch>>,
     queries: OnceLock<SyncSender<Asked>>,
+    bell: Arc<Bell>,
     /// Hashes the names of subjects without a key.
     names: KeySpace,
     failure: Mutex<Option<String>>,
@@ -57,6 +61,7 @@ pub struct DenialSpans {
 /// Counts the denials of one thread.
 pub(crate) struct DenialRecorder {
     tallies: TallyHandle<Tally>,
+    bell: Arc<Bell>,
     sketch: Arc<OnceLock<Sketch>>,
     names: KeySpace,
     name: Vec<u8>,
@@ -101,7 +106,10 @@ impl DenialRecorder {
     /// Lets the store collect what a batch has counted.
     #[inline]
     pub(crate) fn end_batch(&mut self) {
-        self.tallies.end_batch();
+        if self.tallies.is_taken() {
+            self.tallies.end_batch();
+            self.bell.ring();
+        }
     }
 }
 
@@ -272,6 +280,7 @@ impl DenialSpans {
             mailboxes: Default::default(),
             sketch: Default::default(),
             queries: Default::default(),
+            bell: Default::default(),
             names,
             failure: Default::default(),
         }
@@ -282,6 +291,7 @@ impl DenialSpans {
         DenialRecorder {
             tallies: self.mailboxes.open(self.sketch.get().map(|_| Tally::new())),
             sketch: Arc::clone(&self.sketch),
+            bell: Arc::clone(&self.bell),
             names: self.names,
             name: Vec::with_capacity(NAME_BYTES_MAX),
         }
@@ -303,6 +313,12 @@ impl DenialSpans {
         self.take_queries()
     }
 
+    /// Parks the store's thread for at most `time_max`, until there is a denial or a query since the
+    /// last call.
+    pub fn rest(&self, time_max: Duration) {
+        self.bell.wait(time_max);
+    }
+
     /// Why the store does not work. `None`: it does.
     pub fn failure(&self) -> Option<String> {
         lock(&self.failure).clone()
@@ -320,6 +336,7 @@ impl DenialSpans {
             Some(queries) => {
                 // If the queue is full, `reply` is dropped, which ends the wait below.
                 let _ = queries.try_send((query, reply));
+                self.bell.ring();
                 true
             }
             None => false,
