@@ -1,5 +1,9 @@
 //! The loop on one socket. It passes the bytes that it reads to a [`Session`], lets the service
 //! decide, writes the replies, and closes the connection when a deadline passes.
+//!
+//! Connections that are ready together go in step: all read, then all decide, then all write. A
+//! system call leaves the processor's caches and branch predictions cold, so decisions are
+//! cheaper in a row. And a client with many connections wakes once for their replies.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -8,22 +12,22 @@ use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWriteExt, ReadBuf};
-use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
+use tokio::time::{Interval, MissedTickBehavior, interval, sleep, timeout};
 use tollkeeper_platform::tls::{Stream, StreamExt};
 use tollkeeper_service::{Batch, Service, SharedDecider};
 
 use crate::departure::report_if_left;
 use crate::listener::{AcceptedConnection, ConnectionHandler};
 use crate::reporter::{Loan, NO_MEMORY, WAITING_BYTES_PER_BYTE};
-use crate::wakes::when_woken;
+use crate::wakes::{OwnWaker, step_aside};
 
 use super::parse::RedisCommand;
 use super::queue::{KEPT_BYTES, ReplyQueue};
-use super::session::{Progress, Session};
+use super::session::{Progress, Session, Then};
 use super::{
     CHECK_EVERY, COMMAND_BYTES_MAX, COMMAND_TIME_MAX, IDLE_TIME_MAX, REPLY_BYTES_MAX,
     STALL_TIME_MAX, reply,
@@ -37,6 +41,10 @@ const INPUT_BYTES: usize = COMMAND_BYTES_MAX + READ_BYTES;
 
 /// After a read with this many bytes of commands, the other connections of the thread go first.
 const TURN_BYTES: usize = 4096;
+
+/// A connection with more unread bytes has enough to do by itself, and does not go in step with
+/// others.
+const SHORT_BYTES_MAX: usize = 1024;
 
 /// The ids of connections, counted from 1 for the whole process.
 static IDS: AtomicU64 = AtomicU64::new(1);
@@ -71,15 +79,44 @@ struct Connection {
     loan: Loan,
 }
 
-/// The requests of one read, not decided yet.
-struct Parsed {
-    batch: Batch,
-    progress: Progress,
+/// What ends the wait of a connection.
+enum Event {
+    /// This many bytes have arrived. With 0, the client has closed the connection.
+    Read(usize),
+    /// The frontend begins to shut down.
+    Stop,
+    /// It shuts down, and the client has replies to all commands that it had sent.
+    Drained,
+    /// It is time to look at the deadlines.
+    Tick,
+}
+
+/// The rare events of a connection. They have their own waker, so that a request polls neither.
+struct Alarms<'a, S> {
+    waker: OwnWaker,
+    /// `None` once the frontend shuts down.
+    stop: Option<Pin<&'a mut S>>,
+    ticks: Interval,
+}
+
+impl<S: Future<Output = ()>> Alarms<'_, S> {
+    fn poll(&mut self) -> Poll<Event> {
+        let Some(stop) = &mut self.stop else { return Poll::Ready(Event::Drained) };
+        let Some(mut context) = self.waker.take_due() else { return Poll::Pending };
+        if stop.as_mut().poll(&mut context).is_ready() {
+            self.stop = None;
+            return Poll::Ready(Event::Stop);
+        }
+
+        ready!(self.ticks.poll_tick(&mut context));
+        self.waker.set_due();
+        Poll::Ready(Event::Tick)
+    }
 }
 
 /// Returns what serves the connections of a thread.
 pub(super) fn serve(decider: Arc<SharedDecider>, service: Arc<Service>) -> ConnectionHandler {
-    let input = vec![0; INPUT_BYTES].into_boxed_slice();
+    let input = vec![0; READ_BYTES].into_boxed_slice();
     let buffers = Rc::new(RefCell::new(ReadBuffers { input, command: RedisCommand::default() }));
     Box::new(move |accepted| {
         let AcceptedConnection { stream, client, stopped } = accepted;
@@ -102,7 +139,7 @@ pub(super) fn serve(decider: Arc<SharedDecider>, service: Arc<Service>) -> Conne
             let mut stopped = stopped;
             // A socket error ends the connection like a close: no client is left to tell.
             let stop = async move { drop(stopped.wait_for(|stop| *stop).await) };
-            let ended = connection.run(when_woken(stop)).await;
+            let ended = connection.run(stop).await;
             if connection.has_just_decided {
                 let Connection { stream, session, .. } = &mut connection;
                 report_if_left(stream, ended, &session.client.reporter).await;
@@ -113,28 +150,32 @@ pub(super) fn serve(decider: Arc<SharedDecider>, service: Arc<Service>) -> Conne
 
 impl Connection {
     async fn run(&mut self, stop: impl Future<Output = ()>) -> io::Result<()> {
-        let mut stop = pin!(stop);
-        let mut is_stopping = false;
+        let stop = pin!(stop);
         let mut ticks = interval(CHECK_EVERY);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        let mut alarms = Alarms { waker: OwnWaker::new().await, stop: Some(stop), ticks };
         let mut idle = Duration::ZERO;
-        let mut more = false;
         // How long a client has not shown the password that it needs.
         let mut unknown = Duration::ZERO;
         loop {
-            let was_empty = self.unread.is_empty();
-            let parsed = tokio::select! {
-                biased;
-                parsed = poll_fn(|context| self.poll_read(context, more)) => parsed?,
-                // The client has replies to all commands that it had sent.
-                () = std::future::ready(()), if is_stopping => return self.stream.shutdown().await,
-                () = &mut stop, if !is_stopping => {
-                    is_stopping = true;
-                    // The runtime looks for new input before the next read.
-                    tokio::task::yield_now().await;
-                    continue;
+            let event = poll_fn(|context| match self.poll_read(context) {
+                Poll::Ready(read) => Poll::Ready(read.map(Event::Read)),
+                Poll::Pending => alarms.poll().map(Ok),
+            });
+            match event.await? {
+                Event::Read(0) => return Ok(()),
+                Event::Read(arrived) => {
+                    if self.answer_unread().await? == Then::Close {
+                        return Ok(());
+                    }
+                    // The time for a command starts with its first byte.
+                    if self.unread.len() <= arrived {
+                        idle = Duration::ZERO;
+                    }
                 }
-                _ = ticks.tick() => {
+                Event::Stop => {}
+                Event::Drained => return self.stream.shutdown().await,
+                Event::Tick => {
                     idle += CHECK_EVERY;
                     let late = self.password_overdue(&mut unknown);
                     let Some(message) = self.overdue(idle).or(late) else { continue };
@@ -142,25 +183,42 @@ impl Connection {
                     reply::error(&mut self.out, message);
                     return self.send().await;
                 }
-            };
-            let Some(Parsed { mut batch, progress }) = parsed else { return Ok(()) };
-            // The time for a command starts with its first byte.
-            if progress.consumed > 0 || was_empty {
-                idle = Duration::ZERO;
             }
+            if alarms.stop.is_none() {
+                // The runtime looks for new input before the next read.
+                tokio::task::yield_now().await;
+            }
+        }
+    }
 
+    /// Answers all whole commands that were read.
+    #[inline(always)]
+    async fn answer_unread(&mut self) -> io::Result<Then> {
+        let goes_in_step = self.unread.len() <= SHORT_BYTES_MAX;
+        if goes_in_step {
+            step_aside().await;
+        }
+
+        loop {
+            let mut batch = Batch::new(&self.decider);
+            let progress = self.parse(&mut batch);
             self.note_waiting(&batch, progress);
             if !batch.is_empty() {
                 batch.decide().await;
             }
             if self.queue.commands > 0 {
                 let errors = self.write_replies(&batch).await?;
+                // The next connection gets the same buffers, while they are in the cache.
+                drop(batch);
                 self.decider.count_requests(self.queue.commands, errors);
                 if let Some(token) = self.queue.token {
                     let client = self.session.client.address.ip();
                     sleep(self.decider.token_pause(client, token)).await;
                 }
                 self.queue.clear();
+                if goes_in_step && self.out.len() <= KEPT_BYTES {
+                    step_aside().await;
+                }
                 self.send().await?;
             }
 
@@ -168,15 +226,19 @@ impl Connection {
                 self.loan.note(self.unread.len());
             } else if !self.hold(self.session.transaction.bytes()) {
                 reply::error(&mut self.out, &format!("OOM {NO_MEMORY}"));
-                return self.send().await;
+                self.send().await?;
+                return Ok(Then::Close);
             }
             if progress.closes {
-                return timeout(STALL_TIME_MAX, self.stream.shutdown()).await?;
+                timeout(STALL_TIME_MAX, self.stream.shutdown()).await??;
+                return Ok(Then::Close);
             }
-            more = progress.more;
-            if more || is_stopping || progress.consumed >= TURN_BYTES {
+            if progress.more || progress.consumed >= TURN_BYTES {
                 // The other connections of this thread go first.
                 tokio::task::yield_now().await;
+            }
+            if !progress.more {
+                return Ok(Then::Continue);
             }
         }
     }
@@ -246,46 +308,37 @@ impl Connection {
         }
     }
 
-    /// Reads once and parses the commands. If the last call left `more` commands, it parses those
-    /// without a read. Returns `None` if the client has closed the connection.
-    fn poll_read(
-        &mut self,
-        context: &mut Context<'_>,
-        more: bool,
-    ) -> Poll<io::Result<Option<Parsed>>> {
-        let mut buffers = self.buffers.borrow_mut();
-        let ReadBuffers { input, command } = &mut *buffers;
-        let kept = self.unread.len();
-        let mut arrived = kept;
-        if more {
-            input[..kept].copy_from_slice(&self.unread);
+    /// Reads once, adds the bytes to the unread ones, and returns their number.
+    fn poll_read(&mut self, context: &mut Context<'_>) -> Poll<io::Result<usize>> {
+        let input = &mut self.buffers.borrow_mut().input;
+        let headroom = self.loan.read_max(READ_BYTES.min(INPUT_BYTES - self.unread.len()));
+        let mut buffer = ReadBuf::new(&mut input[..headroom]);
+        if Pin::new(&mut self.stream).poll_read(context, &mut buffer)?.is_pending() {
+            self.has_just_decided = false;
+            return Poll::Pending;
+        }
+
+        let arrived = buffer.filled();
+        if !self.is_greeted && !arrived.is_empty() {
+            self.is_greeted = true;
+            self.session.client.reporter.check_greeting(arrived);
+        }
+        self.unread.reserve_exact(arrived.len());
+        self.unread.extend_from_slice(arrived);
+        Poll::Ready(Ok(arrived.len()))
+    }
+
+    /// Parses unread commands into the batch, until the queue of replies is full.
+    fn parse(&mut self, batch: &mut Batch) -> Progress {
+        let Self { session, service, unread, queue, .. } = self;
+        let command = &mut self.buffers.borrow_mut().command;
+        let progress = session.parse(service, unread, command, batch, queue);
+        if unread.capacity() > KEPT_BYTES {
+            *unread = unread[progress.consumed..].to_vec();
         } else {
-            let headroom = self.loan.read_max(READ_BYTES.min(input.len() - kept));
-            let mut buffer = ReadBuf::new(&mut input[kept..][..headroom]);
-            if Pin::new(&mut self.stream).poll_read(context, &mut buffer)?.is_pending() {
-                self.has_just_decided = false;
-                return Poll::Pending;
-            }
-            arrived += buffer.filled().len();
-            if arrived == kept {
-                return Poll::Ready(Ok(None));
-            }
-            input[..kept].copy_from_slice(&self.unread);
-            if !self.is_greeted {
-                self.is_greeted = true;
-                self.session.client.reporter.check_greeting(&input[..arrived]);
-            }
+            unread.drain(..progress.consumed);
         }
-        let mut batch = Batch::new(&self.decider);
-        let service = &*self.service;
-        let input = &input[..arrived];
-        let progress = self.session.parse(service, input, command, &mut batch, &mut self.queue);
-        if self.unread.capacity() > KEPT_BYTES {
-            self.unread = Vec::new();
-        }
-        self.unread.clear();
-        self.unread.extend_from_slice(&input[progress.consumed..]);
-        Poll::Ready(Ok(Some(Parsed { batch, progress })))
+        progress
     }
 
     /// Sends all replies. Fails if the client reads none of them for too long.
