@@ -146,7 +146,6 @@ const CRATES: &[(&str, &str)] = &[
     ("strsim", "crates/policy/src/text/error.rs"),
     ("tempfile", "crates/access-log/src/sorted.rs crates/disk/src/removal.rs"),
     ("tokio_rustls", "crates/platform/src/tls protocol/src/client/tls.rs"),
-    ("tokio_util", "crates/platform/src/tls/stream.rs"),
     // The binary frontend, the commands that are its clients, and the node, which has the
     // protocol's defaults. Servers read the same files with certificates as clients.
     (

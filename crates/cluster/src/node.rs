@@ -542,8 +542,7 @@ impl<S: Disk> ClusterNode<S> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let leader = (metrics.current_leader?, metrics.current_term);
-        let is_heard =
-            self.inbox.has_heard_leader(self.clocks.raw(), self.timing.out_of_contact());
+        let is_heard = self.inbox.has_heard_leader(self.clocks.raw(), self.timing.out_of_contact());
         is_heard.then_some(leader)
     }
 

@@ -7,9 +7,9 @@
 use std::io::{self, ErrorKind};
 use std::time::Duration;
 
-use tokio::io::{AsyncWriteExt, Interest};
+use tokio::io::AsyncWriteExt;
 use tokio::time::timeout;
-use tollkeeper_platform::tls::{Plain, Stream, StreamExt};
+use tollkeeper_platform::tls::{Encrypted, Stream};
 use tollkeeper_service::{LEFT_EARLY, UnservedCause};
 
 use super::reporter::Reporter;
@@ -28,11 +28,11 @@ pub(super) async fn report_if_left(
         matches!(error.kind(), ErrorKind::BrokenPipe | ErrorKind::ConnectionReset)
     };
     // A client that still reads need not wait for the end. TLS would send bytes, and cause a reset.
-    if let Plain(socket) = stream {
-        let _ = socket.shutdown().await;
+    if !matches!(stream, Encrypted(_)) {
+        let _ = stream.shutdown().await;
     }
-    let reset = timeout(RESET_TIME_MAX, stream.socket().ready(Interest::ERROR));
-    if ended.is_err_and(is_reset) || matches!(reset.await, Ok(Ok(_))) {
+    let reset = timeout(RESET_TIME_MAX, stream.failed());
+    if ended.is_err_and(is_reset) || matches!(reset.await, Ok(Ok(()))) {
         reporter.report(UnservedCause::GivenUp, &LEFT_EARLY);
     }
 }

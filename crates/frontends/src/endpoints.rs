@@ -1,12 +1,12 @@
-//! Where a port listens: at a TCP address, on a Unix socket, or both. After `accept`, only their
-//! [`Peer`] tells the connections of the two apart.
+//! Where a port listens: at a TCP address, on a Unix socket, or both.
 
 use std::future::pending;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::os::fd::OwnedFd;
 
-use tokio::net::TcpListener;
-use tollkeeper_platform::tls::unix_as_tcp;
+use tokio::net::{TcpListener, TcpStream};
+use tollkeeper_platform::tls::{Plain, Stream, Unix, UnixConnection};
 
 use super::socket_file::SocketFile;
 
@@ -26,6 +26,14 @@ pub(super) enum Peer {
 }
 
 impl Peer {
+    /// Gives the socket of this peer to the current runtime.
+    pub(super) fn stream(self, socket: OwnedFd) -> io::Result<Stream> {
+        match self {
+            Self::Tcp(_) => TcpStream::from_std(socket.into()).map(Plain),
+            Self::UnixSocket => UnixConnection::new(socket.into()).map(Unix),
+        }
+    }
+
     /// Its address. All clients of Unix sockets count as loopback.
     pub(super) fn ip(self) -> IpAddr {
         match self {
@@ -52,24 +60,24 @@ impl Endpoints {
     }
 
     /// Waits for a connection. It belongs to no runtime yet.
-    pub(super) async fn accept(&self) -> io::Result<(TcpStream, Peer)> {
+    pub(super) async fn accept(&self) -> io::Result<(OwnedFd, Peer)> {
         tokio::select! {
             accepted = self.accept_tcp() => accepted,
             accepted = self.accept_unix() => accepted,
         }
     }
 
-    async fn accept_tcp(&self) -> io::Result<(TcpStream, Peer)> {
+    async fn accept_tcp(&self) -> io::Result<(OwnedFd, Peer)> {
         let Some(listener) = &self.tcp else { return pending().await };
         let (stream, address) = listener.accept().await?;
         // Frontends write whole replies, so waiting to fill a segment would only delay them.
         let _ = stream.set_nodelay(true);
         // On `[::]`, clients of IPv4 would have addresses such as `::ffff:10.0.0.1`.
-        Ok((stream.into_std()?, Peer::Tcp(address.ip().to_canonical())))
+        Ok((stream.into_std()?.into(), Peer::Tcp(address.ip().to_canonical())))
     }
 
-    async fn accept_unix(&self) -> io::Result<(TcpStream, Peer)> {
+    async fn accept_unix(&self) -> io::Result<(OwnedFd, Peer)> {
         let Some(socket) = &self.unix else { return pending().await };
-        Ok((unix_as_tcp(socket.accept().await?)?, Peer::UnixSocket))
+        Ok((socket.accept().await?.into_std()?.into(), Peer::UnixSocket))
     }
 }

@@ -13,8 +13,8 @@
 use std::future::Future;
 use std::io;
 use std::io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};
-use std::net::TcpStream;
 use std::num::NonZeroUsize;
+use std::os::fd::OwnedFd;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -28,7 +28,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tollkeeper_engine::time::UtcTime;
 use tollkeeper_platform::metrics::cells::Protocol;
-use tollkeeper_platform::tls::{Plain, Stream, StreamExt, Tls, begins_with_tls, explain};
+use tollkeeper_platform::tls::{Plain, Stream, Tls, begins_with_tls, explain};
 use tollkeeper_policy::{Principals, Rights};
 use tollkeeper_service::{ConnectionGuard, Connections, UnservedCause, relay_wakes};
 
@@ -78,7 +78,7 @@ pub(super) type ConnectionFuture = Pin<Box<dyn Future<Output = ()>>>;
 pub(super) type ConnectionHandler = Box<dyn Fn(AcceptedConnection) -> ConnectionFuture>;
 
 /// A socket on its way to a thread, the client's address, and its descriptor while it enters.
-type QueuedConnection = (TcpStream, Peer, OwnedSemaphorePermit);
+type QueuedConnection = (OwnedFd, Peer, OwnedSemaphorePermit);
 
 /// An open connection, and the client at its other end.
 pub(super) struct AcceptedConnection {
@@ -321,12 +321,14 @@ impl Listener {
 impl Entrance {
     /// Does the handshake of TLS if the client begins one, and finds out who the client is and
     /// whether there is capacity. Returns `None` if the client was turned away.
-    async fn enter(&self, stream: tokio::net::TcpStream, peer: Peer) -> Option<Entered> {
+    async fn enter(&self, stream: Stream, peer: Peer) -> Option<Entered> {
         let reporter = Reporter::new(self.protocol, Arc::clone(&self.connections), peer.ip());
-        let stream = match &self.port_access.tls {
-            None => Plain(stream),
+        let stream = match (stream, &self.port_access.tls) {
             // Boxed, because the handshake needs much more memory than what comes after it.
-            Some(tls) => Box::pin(self.shake_hands(tls, stream, peer, &reporter)).await?,
+            (Plain(stream), Some(tls)) => {
+                Box::pin(self.shake_hands(tls, stream, &reporter)).await?
+            }
+            (stream, _) => stream,
         };
         let mut client =
             Client::new(Arc::clone(&self.port_access), peer, stream.certificate().cloned());
@@ -379,7 +381,6 @@ impl Entrance {
         &self,
         tls: &Tls,
         stream: tokio::net::TcpStream,
-        peer: Peer,
         reporter: &Reporter,
     ) -> Option<Stream> {
         let begins = timeout(HANDSHAKE_TIME_MAX, begins_with_tls(&stream)).await;
@@ -402,9 +403,7 @@ impl Entrance {
         let stream = Plain(stream);
         let report = || reporter.report(UnservedCause::NeedsTls, &"a client does not speak TLS");
         match (self.refuse)(ConnectionRefusal::NeedsTls) {
-            Some(message) if !self.port_access.is_open_to(peer) => {
-                refuse(stream, &message, report).await
-            }
+            Some(message) if !self.port_access.is_open => refuse(stream, &message, report).await,
             _ => Some(stream),
         }
     }
@@ -472,7 +471,7 @@ async fn run(
     loop {
         tokio::select! {
             Some((stream, peer, descriptor)) = queued.recv() => {
-                let Ok(stream) = tokio::net::TcpStream::from_std(stream) else { continue };
+                let Ok(stream) = peer.stream(stream) else { continue };
                 let entrance = Arc::clone(&entrance);
                 let serve = Rc::clone(&serve);
                 let entering = Rc::clone(&entering);

@@ -35,7 +35,7 @@ use tollkeeper_protocol::client::tls::{self, ClientConfig};
 use self::binary::BinaryChecks;
 use self::connection::LoadConnection;
 pub use self::connection::{KEY_DIGITS, KEYS_MAX, LoadAnswer, LoadProtocol};
-use tollkeeper_platform::tls::{Encrypted, Plain, Stream, unix_as_tcp};
+use tollkeeper_platform::tls::{Encrypted, Plain, Stream, Unix, UnixConnection};
 
 use self::pacer::Pacer;
 use self::schedule::Schedule;
@@ -180,8 +180,8 @@ pub fn run_with<P: LoadProtocol + 'static>(
 
 async fn connect(server: &str, config: Option<&Arc<ClientConfig>>) -> io::Result<Stream> {
     if let Some(path) = socket_path(server)? {
-        let stream = unix_as_tcp(UnixStream::connect(path).await?)?;
-        return TcpStream::from_std(stream).map(Plain);
+        let stream = UnixStream::connect(path).await?.into_std()?;
+        return UnixConnection::new(stream).map(Unix);
     }
 
     let stream = TcpStream::connect(server).await?;

@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::sleep;
-use tollkeeper_platform::tls::{StreamExt, Tls, begins_with_tls};
+use tollkeeper_platform::tls::{Tls, begins_with_tls};
 
 use crate::types::{NodeId, seat_of};
 

@@ -23,7 +23,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep};
 use tollkeeper_engine::time::{Nanos, Timestamp};
 use tollkeeper_platform::clock::SystemClock;
-use tollkeeper_platform::tls::{Stream, StreamExt};
+use tollkeeper_platform::tls::Stream;
 use tollkeeper_protocol::limits::{
     FRAME_MILLIS_MAX, HANDSHAKE_MILLIS_MAX, IDLE_MILLIS_MAX, IN_FLIGHT_MAX, STALL_MILLIS_MAX,
 };

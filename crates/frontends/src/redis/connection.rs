@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWriteExt, ReadBuf};
 use tokio::time::{Interval, MissedTickBehavior, interval, sleep, timeout};
-use tollkeeper_platform::tls::{Stream, StreamExt};
+use tollkeeper_platform::tls::Stream;
 use tollkeeper_service::{Batch, Service, SharedDecider};
 
 use crate::departure::report_if_left;

@@ -6,6 +6,7 @@
 
 pub mod blocking;
 mod stream;
+mod unix;
 
 pub mod issue;
 
@@ -29,11 +30,12 @@ use tokio_rustls::rustls::{
 };
 use tollkeeper_engine::hex;
 
-pub use stream::{Encrypted, Plain, Stream, StreamExt, unix_as_tcp};
+pub use stream::{Encrypted, Plain, Stream, Unix};
 pub use tokio_rustls::rustls::pki_types::CertificateDer;
 pub use tollkeeper_protocol::client::tls::{
     CA, CERTIFICATE, Credentials, KEY, connect, explain, provider,
 };
+pub use unix::UnixConnection;
 
 /// How long to wait for the rest of a client's first bytes. They nearly always come together.
 const PEEK_PAUSE: Duration = Duration::from_millis(10);

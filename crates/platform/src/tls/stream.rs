@@ -1,63 +1,41 @@
-//! A connection with or without TLS, as one type. A frontend's loop is the same for both, and a
-//! plain connection only pays for a comparison at each read and write.
+//! A connection with or without TLS, or on a Unix socket, as one type. A frontend's loop is the
+//! same for all, and only pays for a comparison at each read and write.
 
-use std::io;
+use std::io::{self, IoSlice, Write};
 use std::net::IpAddr;
-use std::os::fd::OwnedFd;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 
-use tokio::io::AsyncWrite;
-use tokio::net::{TcpStream, UnixStream};
+use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
+use tokio::net::TcpStream;
 use tokio_rustls::TlsStream;
 use tokio_rustls::rustls::pki_types::CertificateDer;
-use tokio_util::either::Either;
 
-pub use Either::{Left as Plain, Right as Encrypted};
+use super::unix::UnixConnection;
 
-/// A connection that is [`Plain`], or [`Encrypted`] and past its handshake.
-pub type Stream = Either<TcpStream, Box<TlsStream<TcpStream>>>;
+pub use Stream::{Encrypted, Plain, Unix};
 
-/// Gives a connection on a Unix socket the type of one over TCP, and takes it out of its runtime. The
-/// system reads, writes and shuts down both with the same calls, so a [`Stream`] need not tell them
-/// apart. Only the calls for IP addresses and for options of TCP return an error.
-///
-/// # Errors
-/// Those of the operating system.
-pub fn unix_as_tcp(stream: UnixStream) -> io::Result<std::net::TcpStream> {
-    Ok(OwnedFd::from(stream.into_std()?).into())
+/// An open connection.
+#[derive(Debug)]
+pub enum Stream {
+    /// TCP without TLS.
+    Plain(TcpStream),
+    /// TLS, past its handshake.
+    Encrypted(Box<TlsStream<TcpStream>>),
+    /// A Unix socket, which never has TLS.
+    Unix(UnixConnection),
 }
 
-/// What a [`Stream`] can do besides reading and writing.
-pub trait StreamExt {
+impl Stream {
     /// Writes as much as the socket takes without waiting.
     ///
     /// # Errors
     /// Those of the connection, and `WouldBlock` if it takes nothing now.
-    fn try_write(&mut self, bytes: &[u8]) -> io::Result<usize>;
-
-    /// Whether the socket has taken all that was written. TLS may hold some of it back, until the
-    /// stream is flushed.
-    fn is_flushed(&self) -> bool;
-
-    /// The socket below.
-    fn socket(&self) -> &TcpStream;
-
-    /// The address of this end.
-    ///
-    /// # Errors
-    /// Those of the operating system.
-    fn local_ip(&self) -> io::Result<IpAddr>;
-
-    /// The certificate of our CA that the other end has shown, if any.
-    fn certificate(&self) -> Option<&CertificateDer<'static>>;
-}
-
-impl StreamExt for Stream {
     #[inline]
-    fn try_write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+    pub fn try_write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         match self {
             Plain(stream) => stream.try_write(bytes),
+            Unix(stream) => stream.socket()?.get_ref().write(bytes),
             Encrypted(stream) => {
                 // No task is woken for this write. If TLS holds bytes back, the caller flushes.
                 let mut context = Context::from_waker(Waker::noop());
@@ -69,29 +47,97 @@ impl StreamExt for Stream {
         }
     }
 
+    /// Whether the socket has taken all that was written. TLS may hold some of it back, until the
+    /// stream is flushed.
     #[inline]
-    fn is_flushed(&self) -> bool {
+    pub fn is_flushed(&self) -> bool {
         match self {
-            Plain(_) => true,
+            Plain(_) | Unix(_) => true,
             Encrypted(stream) => !stream.get_ref().1.wants_write(),
         }
     }
 
-    fn socket(&self) -> &TcpStream {
+    /// Waits until the socket has an error, such as a reset by the other end.
+    ///
+    /// # Errors
+    /// The runtime no longer watches the socket.
+    pub async fn failed(&self) -> io::Result<()> {
         match self {
+            Plain(stream) => stream.ready(Interest::ERROR).await.map(drop),
+            Encrypted(stream) => stream.get_ref().0.ready(Interest::ERROR).await.map(drop),
+            Unix(stream) => stream.socket()?.ready(Interest::ERROR).await.map(drop),
+        }
+    }
+
+    /// The IP address of this end, if it has one.
+    pub fn local_ip(&self) -> Option<IpAddr> {
+        let socket = match self {
             Plain(stream) => stream,
             Encrypted(stream) => stream.get_ref().0,
-        }
+            Unix(_) => return None,
+        };
+        Some(socket.local_addr().ok()?.ip().to_canonical())
     }
 
-    fn local_ip(&self) -> io::Result<IpAddr> {
-        Ok(self.socket().local_addr()?.ip().to_canonical())
-    }
-
-    fn certificate(&self) -> Option<&CertificateDer<'static>> {
+    /// The certificate of our CA that the other end has shown, if any.
+    pub fn certificate(&self) -> Option<&CertificateDer<'static>> {
         match self {
-            Plain(_) => None,
+            Plain(_) | Unix(_) => None,
             Encrypted(stream) => stream.get_ref().1.peer_certificates()?.first(),
         }
+    }
+}
+
+/// Calls a method of the connection in a pinned stream.
+macro_rules! forward {
+    ($stream:ident.$method:ident($($argument:ident),*)) => {
+        match $stream.get_mut() {
+            Plain(stream) => Pin::new(stream).$method($($argument),*),
+            Encrypted(stream) => Pin::new(stream).$method($($argument),*),
+            Unix(stream) => Pin::new(stream).$method($($argument),*),
+        }
+    };
+}
+
+impl AsyncRead for Stream {
+    #[inline]
+    fn poll_read(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        forward!(self.poll_read(context, buffer))
+    }
+}
+
+impl AsyncWrite for Stream {
+    #[inline]
+    fn poll_write(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        forward!(self.poll_write(context, bytes))
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        forward!(self.poll_write_vectored(context, slices))
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    #[inline]
+    fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        forward!(self.poll_flush(context))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        forward!(self.poll_shutdown(context))
     }
 }
