@@ -158,7 +158,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
     pub(super) async fn run(mut self, log: Arc<dyn LogCapacity>, tick: Tick) {
         let mut check_timer = pin!(sleep(Duration::ZERO));
         let mut gather_timer = pin!(sleep(Duration::ZERO));
-        let mut was_woken = false;
+
         let mut is_idle = false;
         let mut gathers_until = None;
 
@@ -178,15 +178,13 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
                 self.proposals.expire(self.has_leader_for_proposals(role));
             }
             if is_timer_due || is_idle {
-                is_idle =
-                    is_timer_due && !was_woken && self.is_idle(role) && log.has_capacity_for(0);
+                is_idle = is_timer_due && self.is_idle(role) && log.has_capacity_for(0);
                 check_timer.as_mut().reset(if is_idle {
                     tick.slow()
                 } else {
                     after(CHECK_INTERVAL)
                 });
             }
-            was_woken = !is_timer_due;
 
             match role {
                 Role::Leader(leader) => {
