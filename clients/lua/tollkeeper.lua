@@ -36,10 +36,11 @@
 -- for its end.
 --
 -- Options and their defaults:
---   host         "127.0.0.1", or "unix:/PATH" for a Unix socket, to which `port` and `tls` do not apply
+--   host         "127.0.0.1", or "unix:/PATH" for a Unix socket, to which `port` does not apply
 --   port         7440
 --   nodes        none   in place of these two: { { host = "10.0.0.1", port = 7440 }, ... }. Without a
---                       port, a host may also be a socket in HAProxy's spelling, such as "unix@a.sock"
+--                       port, a host may also be a socket in HAProxy's spelling, such as "unix@a.sock".
+--                       A node with `tls = false` gets no TLS. A Unix socket of Tollkeeper speaks none
 --   tls          none   true, or a table:
 --     name         the node's host: the name that its certificate must have
 --     verify       true. nginx verifies by `lua_ssl_trusted_certificate`. HAProxy's sockets cannot
@@ -292,18 +293,19 @@ local function dial(connect, socket, host, port)
   return connect(socket, host)
 end
 
--- Connects a socket to a node. Over TCP it uses TLS, if there are options for that.
+-- Connects a socket to a node, with TLS if there are options for it. A Unix socket may lead to a tunnel.
 ---@param socket table
----@param node { host: string, port: integer? }
+---@param node { host: string, port: integer?, tls: false? }
 ---@param client table
 ---@return any connected, string? why
 local function open(socket, node, client)
-  local host, port, tls = node.host, node.port, client.tls
+  local host, port, tls = node.host, node.port, node.tls ~= false and client.tls
   if is_unix(host) then
     -- Only HAProxy's sockets have `connect_ssl`. The system reads `///PATH` as `/PATH`.
-    return socket:connect(socket.connect_ssl and "unix@" .. host:sub(6) or host)
+    host, port = socket.connect_ssl and "unix@" .. host:sub(6) or host, nil
+  elseif not (port or host:find("^unix[:@]")) then
+    port = 7440
   end
-  if not (port or host:find("^unix[:@]")) then port = 7440 end
   if not tls then return dial(socket.connect, socket, host, port) end
   if not socket.sslhandshake then
     if not socket.connect_ssl then return nil, "this host's sockets have no TLS" end

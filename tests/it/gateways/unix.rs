@@ -26,15 +26,15 @@ fn the_scripts_put_the_examples_on_a_socket() {
     }
 }
 
-/// The options for TLS stay in the config.
+/// Among other nodes, the options for TLS stay in the config.
 #[test]
 #[ignore = "needs a gateway; .ci/run runs it"]
 fn the_lua_client_takes_a_socket_as_its_host_or_among_its_nodes() {
     let host = "host = 'unix:/run/tollkeeper/binary.sock', unused = {";
     let nodes = "nodes = { { host = 'unix:/run/tollkeeper/missing.sock' }, \
-                 { host = 'unix:///run/tollkeeper/binary.sock' } }, unused = {";
+                 { host = 'unix:///run/tollkeeper/binary.sock', tls = false } }, unused = {";
     for gateway in [NGINX_LUA, HAPROXY] {
-        try_out(&gateway, "host", &[("nodes = {", host)]);
+        try_out(&gateway, "host", &[("nodes = {", host), ("tls = ", "unused_tls = ")]);
         try_out(&gateway, "nodes", &[("nodes = {", nodes)]);
     }
 }
