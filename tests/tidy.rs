@@ -188,7 +188,7 @@ const WORDS: &[(&str, &str, &str, &str)] = &[
         "unsafe unsafe_code",
         "src crates protocol tests benches",
         "crates/engine/src/table crates/disk/src crates/node/src/allocator.rs crates/node/src/signals.rs \
-         crates/redis/src/lua/machine.rs protocol/src/lib.rs tests/tidy.rs",
+         crates/redis/src/lua/machine.rs crates/platform/src/tls/unix.rs protocol/src/lib.rs tests/tidy.rs",
         "write safe code, or a safe function in engine/table or disk",
     ),
     (

@@ -30,7 +30,7 @@ impl UnixConnection {
     /// # Errors
     /// The runtime cannot watch it.
     pub fn new(socket: UnixStream) -> io::Result<Self> {
-        let socket = AsyncFd::with_interest(socket, Interest::READABLE)?;
+        let socket = watch(socket, Interest::READABLE)?;
         Ok(Self { socket: Some(socket), watches_room: false })
     }
 
@@ -63,10 +63,16 @@ impl UnixConnection {
     #[cold]
     fn watch_room(&mut self) -> io::Result<()> {
         let socket = self.socket.take().ok_or(ErrorKind::NotConnected)?.into_inner();
-        self.socket = Some(AsyncFd::new(socket)?);
+        self.socket = Some(watch(socket, Interest::READABLE | Interest::WRITABLE)?);
         self.watches_room = true;
         Ok(())
     }
+}
+
+#[allow(unsafe_code)]
+fn watch(socket: UnixStream, interest: Interest) -> io::Result<AsyncFd<UnixStream>> {
+    // Safety: a `UnixStream` owns its one descriptor, and nothing replaces it in the `AsyncFd`.
+    Ok(unsafe { AsyncFd::register_with_interest(socket, interest) }?)
 }
 
 impl AsyncRead for UnixConnection {
