@@ -174,7 +174,8 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
             let role = self.role();
             let raw = self.clocks.raw();
 
-            if is_timer_due {
+            // An idle batcher may not have noted yet that its leader is gone.
+            if is_timer_due || (is_idle && role == Role::NoLeader) {
                 self.proposals.expire(self.has_leader_for_proposals(role));
             }
             if is_timer_due || is_idle {

@@ -185,6 +185,9 @@ impl Keeper {
         self.service.denial_spans().rest(left.saturating_sub(LOOK_EVERY));
         // This learns the names of the policy that has denied, which may soon be replaced.
         self.service.collect_denial_spans(&mut self.pending, false);
+        if self.pending.is_urgent() {
+            self.write();
+        }
     }
 
     fn write(&mut self) {

@@ -742,6 +742,7 @@ fn exit_at_once() -> ! {
 /// overrides and emergency answers, and gives free memory back.
 async fn upkeep(service: Arc<Service>, vitals: Arc<admin::Vitals>) {
     let mut slews = ticks::every(SLEW_EVERY);
+    // Samples must be a second apart, even if that takes them off the common ticks.
     slews.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         slews.tick().await;

@@ -16,8 +16,8 @@ const STEP_EVERY: Duration = Duration::from_millis(20);
 const SMALL_STEP_EVERY: Duration = Duration::from_millis(100);
 const SMALL_KEYS_MAX: u64 = 50_000;
 
-/// The same while there is much headroom, and for [`IDLE_AFTER`] steps no key was added or
-/// removed.
+/// The same while there is much headroom, and for [`IDLE_AFTER`] steps the number of keys has
+/// stayed the same.
 const IDLE_STEP_EVERY: Duration = Duration::from_millis(250);
 const IDLE_AFTER: u32 = 10;
 
@@ -54,8 +54,8 @@ pub(super) async fn run(service: Arc<Service>) {
         }
         let size = state.size();
         let keys = state.table().keys();
-        // A tight table, or a full store of Redis clients, refuses new keys. Then only the traffic
-        // shows that they come.
+        // A tight table refuses new keys, and so may the other stores. Then only the traffic shows
+        // that they come.
         let traffic = || (service.cells().sum(|worker| &worker.requests), last_entry);
         let may_refuse_keys = state.table().is_tight() || size > keys;
         let found = Some((may_refuse_keys.then(traffic), size));

@@ -28,7 +28,7 @@ use crate::tick::Tick;
 use super::handover::Handover;
 use super::{ClusterNode, OwnSnapshotError};
 
-/// How often a node measures its log and its disk. While they stay the same, each slow tick is
+/// How often a node measures its log and its disk. While the log is idle, each slow tick is
 /// enough.
 const MEASURE_INTERVAL: Duration = Tick::FAST;
 

@@ -97,7 +97,9 @@ async fn check_deadlines(
                     deadline.upgrade().is_some_and(|deadline| {
                         deadline.check(now);
                         is_near |= deadline.left(now) < CALM_CHECK_EVERY;
-                        true }) });
+                        true
+                    })
+                });
                 if !is_near {
                     ticks.reset_after(CALM_CHECK_EVERY);
                 }

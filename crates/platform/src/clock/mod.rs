@@ -180,10 +180,9 @@ impl Clock {
         }
     }
 
-    /// Notes that the process runs. The next call must come within about 20 ms plus `rest`.
-    pub fn tick(&self, rest: core::time::Duration) {
+    /// Notes that the process runs. Must be called about every 20 ms.
+    pub fn tick(&self) {
         self.pauses.tick(SystemClock::raw());
-        self.pauses.set_rest(rest.as_nanos() as u64);
     }
 
     /// The earliest time at which bytes that were read at `read_at` may have arrived. That is

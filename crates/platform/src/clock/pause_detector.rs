@@ -22,15 +22,13 @@ pub(super) struct PauseDetector {
     resumed: AtomicU64,
     /// Until this time the process reads what has waited since `stopped`.
     caught_up: AtomicU64,
-    /// How much later than usual the next heartbeat is planned.
-    rest: AtomicU64,
 }
 
 impl PauseDetector {
     /// Records a heartbeat. Only one thread may call this.
     pub(super) fn tick(&self, raw: u64) {
         let last = self.last.load(Ordering::Relaxed);
-        if last != 0 && raw.saturating_sub(last) > self.silence_max() {
+        if last != 0 && raw.saturating_sub(last) > SILENCE_NANOS {
             if !self.interrupts_catching_up(last..raw) {
                 self.stopped.store(last, Ordering::Relaxed);
                 // This store and the next pair with their loads: whoever sees the end of a pause
@@ -43,27 +41,15 @@ impl PauseDetector {
         self.last.store(raw, Ordering::Release);
     }
 
-    /// Plans the next heartbeat this much later than usual. Call it right after a heartbeat.
-    pub(super) fn set_rest(&self, nanos: u64) {
-        // Pairs with the load in `silence_max`: whoever sees that a rest is over sees the heartbeat
-        // that ended it.
-        self.rest.store(nanos, Ordering::Release);
-    }
-
-    fn silence_max(&self) -> u64 {
-        SILENCE_NANOS + self.rest.load(Ordering::Acquire)
-    }
-
     /// How long bytes that are read at `raw` may have waited because the process was paused.
     pub(super) fn waited_nanos(&self, raw: u64) -> u64 {
-        let silence_max = self.silence_max();
         let last = self.last.load(Ordering::Acquire);
         let since_last = raw.saturating_sub(last);
         if last == 0 {
             return 0;
         }
         // After a pause, this thread may run before the heartbeat thread does.
-        let is_silent = since_last > silence_max;
+        let is_silent = since_last > SILENCE_NANOS;
         if is_silent && !self.interrupts_catching_up(last..raw) {
             return since_last;
         }
@@ -117,19 +103,6 @@ mod tests {
         assert_eq!(detector.waited_nanos(1_750 * MS), 750 * MS);
         detector.tick(1_751 * MS);
         assert_eq!(detector.waited_nanos(1_752 * MS), 752 * MS);
-    }
-
-    #[test]
-    fn a_rest_is_no_pause_and_hides_no_longer_one() {
-        let detector = PauseDetector::default();
-        detector.tick(1_000 * MS);
-        detector.set_rest(230 * MS);
-        assert_eq!(detector.waited_nanos(1_280 * MS), 0);
-        assert_eq!(detector.waited_nanos(1_300 * MS), 300 * MS);
-        detector.tick(1_250 * MS);
-        detector.set_rest(0);
-        assert_eq!(detector.waited_nanos(1_260 * MS), 0);
-        assert_eq!(detector.waited_nanos(1_320 * MS), 70 * MS);
     }
 
     /// A container that exceeds its CPU limit is paused ten times a second.

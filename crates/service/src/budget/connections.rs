@@ -5,7 +5,6 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::thread::Thread;
 
 use tokio::sync::Notify;
 use tollkeeper_platform::metrics::cells::Protocol;
@@ -54,8 +53,6 @@ pub struct Connections {
     memory: OnceLock<(Arc<ConnectionMemory>, u64)>,
     /// Notified when a connection closes.
     ended: Notify,
-    /// The thread that is unparked when a connection opens while there is no other.
-    watcher: OnceLock<Thread>,
     /// The frontend's callers that got no decision.
     pub unserved: Unserved,
 }
@@ -71,7 +68,6 @@ impl Connections {
             max: AtomicU64::new(max),
             memory: OnceLock::new(),
             ended: Notify::new(),
-            watcher: OnceLock::new(),
             unserved: Unserved::default(),
         })
     }
@@ -103,18 +99,7 @@ impl Connections {
             self.uncount();
             return None;
         }
-        if before == 0
-            && let Some(watcher) = self.watcher.get()
-        {
-            watcher.unpark();
-        }
         Some(ConnectionGuard(Arc::clone(self)))
-    }
-
-    /// Has a thread unparked whenever a connection opens while there is no other. Only the first
-    /// call counts.
-    pub fn unpark_at_first(&self, watcher: Thread) {
-        self.watcher.get_or_init(|| watcher);
     }
 
     fn uncount(&self) {
