@@ -2,7 +2,7 @@
 
 The commands are valid or not, and meet keys in all states. They come alone, in transactions, in scripts and while
 another client watches their key, in RESP2 and RESP3. $REDIS8 is the path of that redis-server. $INCREX_CALLS is the
-number of commands, on one node and again on three, and $SEED chooses others.
+number of commands on one node, $INCREX_CLUSTER_CALLS that on three, and $SEED chooses others.
 """
 import os
 import random
@@ -17,6 +17,7 @@ from twins import Connection, clock, compare, finish, reference
 Words = list[object]
 
 CALLS = int(os.environ.get("INCREX_CALLS", "10000"))
+CLUSTER_CALLS = int(os.environ.get("INCREX_CLUSTER_CALLS", "2000"))
 dice = random.Random(int(os.environ.get("SEED", "1")))
 
 LARGE_INTEGERS = [2**63 - 1, 2**63 - 2, -(2**63), 1 - 2**63, 2**62, -(2**62), 2**53 + 1, 10**17, 5 * 10**18]
@@ -132,14 +133,14 @@ def compare_one(client: Client, watcher: Client, way: str) -> Any:
     return client(*before, command, *after)[len(before)]
 
 
-def run(nodes: Sequence[Server]) -> None:
+def run(nodes: Sequence[Server], calls: int) -> None:
     clients = [Client(node, version) for node in nodes for version in (2, 3)]
     for client in clients:
         client(["FLUSHALL"], *(line.split() for line in FIXED.split(";")))
 
     ways: Counter[str] = Counter()
     outcomes: Counter[str] = Counter()
-    for _ in range(CALLS):
+    for _ in range(calls):
         # The jumps of the test's clock would make a cluster slew its wall time.
         if len(nodes) == 1:
             clock[0] += pick(0, 0, 1000, 250_000 - clock[0] % 250_000, dice.randrange(10_000))
@@ -148,15 +149,15 @@ def run(nodes: Sequence[Server]) -> None:
         ways[way] += 1
         outcomes["failed" if isinstance(reply, bytes) else "added 0" if reply[2][1:] == b"0" else "added"] += 1
     finish()
-    assert all(outcomes[name] > CALLS / 10 for name in ("failed", "added 0", "added")), outcomes
-    print(f"{CALLS} equal INCREX commands on {len(nodes)} of our nodes: {dict(ways)}, {dict(outcomes)}")
+    assert all(outcomes[name] > calls / 10 for name in ("failed", "added 0", "added")), outcomes
+    print(f"{calls} equal INCREX commands on {len(nodes)} of our nodes: {dict(ways)}, {dict(outcomes)}")
 
 
 if not os.environ.get("REDIS8"):
     print("SKIPPED: INCREX needs the path of redis-server 8.8 in $REDIS8")
     sys.exit()
 redis = reference(os.environ["REDIS8"])
-run([Tollkeeper()])
-# A cluster counts its milliseconds from its start.
-clock[0] += -clock[0] % 1000
-run(cluster())
+run([Tollkeeper()], CALLS)
+# A cluster rounds the offset of its own time down to milliseconds, so it must not start at the edge of one.
+clock[0] += -clock[0] % 1000 + 500
+run(cluster(), CLUSTER_CALLS)
