@@ -44,6 +44,17 @@ fn exchange(directory: &Directory, socket: &str, request: &str) -> String {
     reply
 }
 
+/// Regression: both ends waited for each other, and the client's retries charged again.
+#[test]
+fn a_long_pipeline_is_answered_although_the_client_reads_only_afterwards() {
+    let directory = directory("pipeline");
+    let _daemon = serve(&directory, "--resp unix:DIR/r").unwrap();
+    let texts = || (0..10_000).map(|number| format!("{number:0200}"));
+    let commands: String = texts().map(|text| format!("ECHO {text}\r\n")).collect();
+    let expected: String = texts().map(|text| format!("$200\r\n{text}\r\n")).collect();
+    assert!(exchange(&directory, "r", &(commands + "QUIT\r\n")) == expected + "+OK\r\n");
+}
+
 #[tokio::test]
 async fn all_protocols_answer_and_a_stop_removes_the_files() {
     let directory = directory("all");

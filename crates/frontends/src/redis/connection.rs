@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use tokio::io::{AsyncRead, AsyncWriteExt, ReadBuf};
+use tokio::io::{AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::time::{Interval, MissedTickBehavior, interval, sleep, timeout};
 use tollkeeper_platform::tls::Stream;
 use tollkeeper_service::{Batch, Service, SharedDecider};
@@ -27,6 +27,7 @@ use crate::wakes::{OwnWaker, step_aside};
 
 use super::parse::RedisCommand;
 use super::queue::{KEPT_BYTES, ReplyQueue};
+use super::read_ahead::ReadAhead;
 use super::session::{Progress, Session, Then};
 use super::{
     CHECK_EVERY, COMMAND_BYTES_MAX, COMMAND_TIME_MAX, IDLE_TIME_MAX, REPLY_BYTES_MAX,
@@ -69,6 +70,7 @@ struct Connection {
     /// Bytes that were read and not parsed: the start of a command, or whole commands that wait for
     /// the replies before them.
     unread: Vec<u8>,
+    ahead: ReadAhead,
     queue: ReplyQueue,
     out: Vec<u8>,
     /// Whether the client's first bytes have arrived.
@@ -124,6 +126,7 @@ pub(super) fn serve(decider: Arc<SharedDecider>, service: Arc<Service>) -> Conne
         session.dialled = stream.local_ip().unwrap_or(session.dialled);
         let mut connection = Connection {
             loan: session.client.reporter.loan(),
+            ahead: ReadAhead::new(session.client.reporter.loan()),
             stream,
             session,
             service: Arc::clone(&service),
@@ -313,7 +316,7 @@ impl Connection {
         let input = &mut self.buffers.borrow_mut().input;
         let headroom = self.loan.read_max(READ_BYTES.min(INPUT_BYTES - self.unread.len()));
         let mut buffer = ReadBuf::new(&mut input[..headroom]);
-        if Pin::new(&mut self.stream).poll_read(context, &mut buffer)?.is_pending() {
+        if self.ahead.poll_read(&mut self.stream, &mut buffer, context)?.is_pending() {
             self.has_just_decided = false;
             return Poll::Pending;
         }
@@ -341,6 +344,19 @@ impl Connection {
         progress
     }
 
+    /// Writes the replies behind the `sent` bytes, or flushes if there are none.
+    fn poll_write(&mut self, sent: usize, context: &mut Context<'_>) -> Poll<io::Result<usize>> {
+        let stream = Pin::new(&mut self.stream);
+        let written = match &self.out[sent..] {
+            [] => stream.poll_flush(context).map_ok(|()| 0),
+            rest => stream.poll_write(context, rest),
+        };
+        if written.is_pending() {
+            self.ahead.fill(&mut self.stream, &mut self.buffers.borrow_mut().input, context)?;
+        }
+        written
+    }
+
     /// Sends all replies. Fails if the client reads none of them for too long.
     async fn send(&mut self) -> io::Result<()> {
         let mut sent = match self.stream.try_write(&self.out) {
@@ -352,13 +368,7 @@ impl Connection {
             self.hold(self.out.capacity() + self.queue.store.answer.capacity())
                 .then_some(())
                 .ok_or(io::ErrorKind::OutOfMemory)?;
-            let rest = &self.out[sent..];
-            let write = async {
-                match rest.is_empty() {
-                    true => self.stream.flush().await.map(|()| 0),
-                    false => self.stream.write(rest).await,
-                }
-            };
+            let write = poll_fn(|context| self.poll_write(sent, context));
             let Ok(written) = timeout(STALL_TIME_MAX, write).await else {
                 self.decider.count_dropped();
                 return Err(io::ErrorKind::TimedOut.into());

@@ -46,6 +46,8 @@ mod answers;
 
 mod connection;
 
+mod read_ahead;
+
 use std::io;
 use std::num::NonZeroUsize;
 use std::sync::Arc;

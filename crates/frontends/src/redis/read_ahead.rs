@@ -1,0 +1,77 @@
+//! Takes a client's further commands off a Unix socket while its replies cannot be sent.
+//!
+//! Many clients write a whole pipeline before they read. Over TCP the system buffers megabytes of
+//! that. A Unix socket holds only about 200 KB, and then both ends would wait for each other.
+
+use std::collections::VecDeque;
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use tokio::io::{AsyncRead, ReadBuf};
+use tollkeeper_platform::tls::{Stream, Unix};
+
+use crate::reporter::Loan;
+
+/// The most bytes that are read ahead.
+const BYTES_MAX: usize = 32 << 20;
+
+/// Input that was read before its turn.
+pub(super) struct ReadAhead {
+    bytes: VecDeque<u8>,
+    loan: Loan,
+}
+
+impl ReadAhead {
+    pub(super) fn new(loan: Loan) -> Self {
+        Self { bytes: VecDeque::new(), loan }
+    }
+
+    /// Takes what has arrived, through `scratch`. Fails if the node has no memory for it.
+    pub(super) fn fill(
+        &mut self,
+        stream: &mut Stream,
+        scratch: &mut [u8],
+        context: &mut Context<'_>,
+    ) -> io::Result<()> {
+        while matches!(stream, Unix(_)) && self.bytes.len() + scratch.len() <= BYTES_MAX {
+            let mut buffer = ReadBuf::new(scratch);
+            let polled = Pin::new(&mut *stream).poll_read(context, &mut buffer)?;
+            if polled.is_pending() || buffer.filled().is_empty() {
+                break;
+            }
+
+            let needed = self.bytes.len() + buffer.filled().len();
+            let capacity = needed.next_power_of_two().max(self.bytes.capacity());
+            if !self.loan.hold(capacity) {
+                return Err(io::ErrorKind::OutOfMemory.into());
+            }
+            self.bytes.reserve_exact(capacity - self.bytes.len());
+            self.bytes.extend(buffer.filled());
+        }
+        Ok(())
+    }
+
+    /// Reads the next input: what was read ahead, or else from the stream.
+    #[inline]
+    pub(super) fn poll_read(
+        &mut self,
+        stream: &mut Stream,
+        buffer: &mut ReadBuf<'_>,
+        context: &mut Context<'_>,
+    ) -> Poll<io::Result<()>> {
+        if self.bytes.is_empty() {
+            return Pin::new(stream).poll_read(context, buffer);
+        }
+
+        let (front, _) = self.bytes.as_slices();
+        let count = front.len().min(buffer.remaining());
+        buffer.put_slice(&front[..count]);
+        self.bytes.drain(..count);
+        if self.bytes.is_empty() {
+            self.bytes = VecDeque::new();
+            self.loan.note(0);
+        }
+        Poll::Ready(Ok(()))
+    }
+}
