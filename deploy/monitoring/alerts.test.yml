@@ -295,6 +295,15 @@ tests:
                 The log takes 210ms at a, but callers wait only 15ms, so their checks get no exact decision. The nodes are far apart.
                 Raise the timeouts as `tollkeeper status` says, give the limits `answer = "memory"`, or run a cluster in each region.
               runbook_url: docs/operating/outages.md#a-log-that-is-always-late
+  # The other nodes are far away for a moment, and then for good.
+  - interval: 1m
+    input_series:
+      - *up
+      - {series: 'tollkeeper_cluster_alarm{alarm="election_timeout"}', values: 0x3 1 0x5 1x19}
+    promql_expr_test:
+      - *quiet
+      - <<: *firing
+        exp_samples: [{labels: '{alertname="TollkeeperElectionTimeoutTooShort"}', value: 1}]
   # A disk is slow for a moment, and then for good.
   - interval: 1m
     input_series:

@@ -61,6 +61,13 @@ groups:
             so their checks get no exact decision. The nodes are far apart. Raise the timeouts as `tollkeeper status` says,
             give the limits `answer = "memory"`, or run a cluster in each region.
           runbook_url: docs/operating/outages.md#a-log-that-is-always-late
+      - alert: TollkeeperElectionTimeoutTooShort
+        expr: tollkeeper_cluster_alarm{alarm="election_timeout"} == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $labels.instance }} is too far from the other nodes to be elected. Raise --election-timeout on all nodes.'
+          runbook_url: docs/operating/troubleshooting.md#alarms
       - alert: TollkeeperCommitsSlow
         expr: tollkeeper_cluster_alarm{alarm="slow_commits"} == 1
         for: 1m
@@ -113,7 +120,7 @@ groups:
           summary: After many crashes, a limit of {{ $labels.job }} uses the log and no longer memory. `tollkeeper cluster status` names it.
           runbook_url: docs/operating/answers-from-memory.md#the-most-that-crashes-cost
       - alert: TollkeeperAlarm
-        expr: tollkeeper_cluster_alarm{alarm!~"log_full|diverged|distant_nodes|slow_commits|write_offs"} == 1
+        expr: tollkeeper_cluster_alarm{alarm!~"log_full|diverged|distant_nodes|election_timeout|slow_commits|write_offs"} == 1
         for: 1m
         labels: {severity: warning}
         annotations:

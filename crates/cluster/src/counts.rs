@@ -21,6 +21,7 @@ use super::entry::{Action, EntryData};
 use super::host::Clocks;
 use super::late_log::{Average, LateLog};
 use super::pace::Pace;
+use super::reach::Reach;
 use super::slow_commits::SlowCommits;
 use super::tuning::Tuning;
 use super::types::{Flaw, NodeId};
@@ -54,6 +55,7 @@ pub struct NodeCounts {
     slow_commits: Mutex<SlowCommits>,
     /// Whether the log has lately been later than this node's callers.
     late_log: Mutex<LateLog>,
+    reach: Mutex<Reach>,
     /// How long the callers could wait that were answered without the log.
     pub(super) missed_waits: Average,
     /// How long the other nodes took to tell their status, in this round.
@@ -214,6 +216,10 @@ impl NodeCounts {
 
     pub(super) fn late_log(&self) -> MutexGuard<'_, LateLog> {
         self.late_log.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn reach(&self) -> MutexGuard<'_, Reach> {
+        self.reach.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn round_trips(&self) -> MutexGuard<'_, BTreeMap<NodeId, Duration>> {

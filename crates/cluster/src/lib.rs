@@ -113,6 +113,8 @@ mod slow_commits;
 
 mod late_log;
 
+mod reach;
+
 mod proposals;
 
 mod batcher;

@@ -14,6 +14,7 @@ use tollkeeper_platform::clock::LEAD_NANOS_MIN;
 
 use crate::host::Disk;
 use crate::late_log::{Lateness, LogSecond, needed_round_trip};
+use crate::links::Links;
 use crate::slow_commits::slow_wait;
 use crate::types::{Flaw, NodeId};
 
@@ -27,7 +28,7 @@ pub(crate) const WITHOUT_MAJORITY: &str = "That needs a majority of the nodes, w
 impl<S: Disk> ClusterNode<S> {
     /// Returns the name of each alarm. A raised alarm also has a text that says what is wrong and
     /// what to do.
-    pub fn alarms(&self) -> [(&'static str, Option<String>); 11] {
+    pub fn alarms(&self) -> [(&'static str, Option<String>); 12] {
         let disk = self.disk_use();
         let disk_low = disk.free.filter(|_| disk.is_low).map(|free| {
             format!(
@@ -58,7 +59,7 @@ impl<S: Disk> ClusterNode<S> {
 
         let slow_commits = self.counts.slow_commits().is_raised().then(|| {
             format!(
-                "requests keep waiting over {} ms for the log, so gateways give up or get local \
+                "requests keep waiting over {} ms for the log, so gateways may give up or get local \
                  answers: check the disks, the network and the load of the nodes",
                 slow_wait(self.timing).as_millis()
             )
@@ -76,6 +77,7 @@ impl<S: Disk> ClusterNode<S> {
             ("clock", self.clock_alarm()),
             ("diverged", diverged),
             ("distant_nodes", distant_nodes),
+            ("election_timeout", self.counts.reach().alarm(self.timing)),
             ("slow_commits", slow_commits),
             ("write_offs", self.write_off_alarm()),
             ("damaged_file", self.damage_alarm()),
@@ -117,11 +119,17 @@ impl<S: Disk> ClusterNode<S> {
         let log_takes = self.proposals.applied_waits.take();
         let callers_wait = self.counts.missed_waits.take();
         let mut round_trips = core::mem::take(&mut *self.counts.round_trips());
+        // A node that is gone lets requests time out too, but loses its link.
+        round_trips.retain(|node, _| self.links.is_up(*node));
+        let this_node = self.proposals.node();
+        round_trips.insert(this_node, Duration::ZERO);
+        let to_majority = needed_round_trip(&round_trips, voters, this_node);
+        self.counts.reach().note_second(to_majority, self.timing);
+
         let Some(leader) = self.leader() else {
             return self.counts.late_log().note_no_leader();
         };
 
-        round_trips.insert(self.proposals.node(), Duration::ZERO);
         let round_trip = needed_round_trip(&round_trips, voters, leader);
         self.counts.late_log().note_second(LogSecond { log_takes, callers_wait, round_trip });
     }

@@ -27,7 +27,8 @@ pub(super) enum InviteError {
     Address { node: NodeId, address: String },
     #[error(
         "node {node} at {address} did not join: {why}; check that it runs with the same --cluster and \
-         with this --node-id, and that it has joined no cluster yet. Then run the same command again"
+         with this --node-id, and that it has joined no cluster yet. Nodes in different regions \
+         need a longer --election-timeout. Then run the same command again"
     )]
     NotAccepted { node: NodeId, address: String, why: io::Error },
     #[error(
