@@ -35,7 +35,6 @@ mod signals;
 mod small_file;
 mod snapshotter;
 mod sweeper;
-mod ticks;
 mod watcher;
 mod webhook;
 
@@ -58,7 +57,7 @@ use tollkeeper_frontends::http::{Hosts, admin, api};
 use tollkeeper_frontends::{
     Endpoints, Listener, SocketFile, SocketFileError, binary, envoy, redis,
 };
-use tollkeeper_platform::clock::{self, Clock};
+use tollkeeper_platform::clock::{self, Clock, ticks};
 use tollkeeper_platform::logging;
 use tollkeeper_policy::{self as policy, Policy, Source};
 use tollkeeper_protocol::client::text_file;

@@ -7,6 +7,7 @@ use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tollkeeper_platform::clock::ticks;
 use tollkeeper_platform::logging;
 use tollkeeper_platform::metrics::cells::Protocol;
 use tollkeeper_policy::{Measure, Policy, diff, format_quota, printable_quoted, version_text};
@@ -46,7 +47,7 @@ pub(super) async fn run(service: Arc<Service>) {
 
 /// Writes a line when a limit runs out of capacity, and another each minute while that lasts.
 async fn log_full(service: &Service) {
-    let mut seconds = crate::ticks::every(LOOK_EVERY);
+    let mut seconds = ticks::every(LOOK_EVERY);
     let mut logged_at = HashMap::new();
     loop {
         let now = seconds.tick().await;

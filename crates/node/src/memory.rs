@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 use tollkeeper_disk::{DataDirectory, Directory};
+use tollkeeper_platform::clock::ticks;
 use tollkeeper_platform::logging;
 use tollkeeper_service::Service;
 use tollkeeper_service::budget::{Plan, megabytes};
@@ -17,7 +18,7 @@ use tollkeeper_service::budget::{Plan, megabytes};
 use crate::config::{Config, KEYS_MAX};
 
 use super::memory_limit::{self, Limit};
-use super::{StartError, allocator, ticks};
+use super::{StartError, allocator};
 
 /// The file in the data directory with a line for each other member: its id, and the bytes that it has
 /// for the state. So a member's budget also holds if it is down when this node starts.

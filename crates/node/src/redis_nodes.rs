@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tollkeeper_platform::clock::ticks;
 use tollkeeper_service::{RedisNode, Service};
 
 use crate::config::{Config, host_and_port};
@@ -27,7 +28,7 @@ pub(super) fn start(config: &Config, address: Option<SocketAddr>, service: Arc<S
         return;
     }
     tokio::spawn(async move {
-        let mut ticks = crate::ticks::every(ASK_EVERY);
+        let mut ticks = ticks::every(ASK_EVERY);
         while !service.is_draining() {
             // This node listens on all its addresses. Clients get the one that its peers use.
             if service.redis().own.get().is_none()

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 use tollkeeper_engine::table::SweepCursor;
+use tollkeeper_platform::clock::ticks;
 use tollkeeper_service::Service;
 
 /// The time between two steps.
@@ -34,7 +35,7 @@ const LAG_NANOS: u64 = 1_000_000_000;
 /// Runs until the task is aborted.
 pub(super) async fn run(service: Arc<Service>) {
     let [mut usual, mut small, mut idle] =
-        [STEP_EVERY, SMALL_STEP_EVERY, IDLE_STEP_EVERY].map(crate::ticks::every);
+        [STEP_EVERY, SMALL_STEP_EVERY, IDLE_STEP_EVERY].map(ticks::every);
     let state = service.state();
     let mut cursor = SweepCursor::default();
     let mut seen = None;

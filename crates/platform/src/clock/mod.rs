@@ -14,6 +14,8 @@ mod pause_detector;
 mod stamp;
 mod watchdog;
 
+pub mod ticks;
+
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
