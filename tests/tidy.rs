@@ -179,9 +179,11 @@ const WORDS: &[(&str, &str, &str, &str)] = &[
     (
         "Instant SystemTime UNIX_EPOCH clock_gettime",
         SOURCE,
-        // Commands and the client measure times for people. Raft has its own clock.
+        // Commands and the client measure times for people. Raft has its own clock. A grid of
+        // timers needs an origin, and tells nobody the time.
         "crates/platform/src/clock/os.rs src/cli crates/load protocol/src/client crates/testkit \
-         crates/cluster/src/types.rs crates/cluster/src/tick.rs crates/cluster/src/runtime.rs",
+         crates/cluster/src/types.rs crates/cluster/src/tick.rs crates/cluster/src/runtime.rs \
+         crates/platform/src/clock/ticks.rs",
         "take the time as an argument; callers get it from `clock::LocalClock`",
     ),
     (
