@@ -62,20 +62,6 @@ pub(super) async fn when_woken<F: Future>(future: F) -> F::Output {
         .await
 }
 
-/// Lets the tasks that are ready run first. Unlike `yield_now`, it does not make the runtime look
-/// for new input, which would be a system call.
-pub(super) async fn step_aside() {
-    let mut has_stepped = false;
-    poll_fn(|context| {
-        if core::mem::replace(&mut has_stepped, true) {
-            return Poll::Ready(());
-        }
-        context.waker().wake_by_ref();
-        Poll::Pending
-    })
-    .await;
-}
-
 /// Like [`timeout`], but a future that is ready at its first poll costs no timer.
 pub(super) async fn within<F: Future>(time_max: Duration, future: F) -> Result<F::Output, Elapsed> {
     let mut future = pin!(future);

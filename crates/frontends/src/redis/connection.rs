@@ -1,9 +1,5 @@
 //! The loop on one socket. It passes the bytes that it reads to a [`Session`], lets the service
 //! decide, writes the replies, and closes the connection when a deadline passes.
-//!
-//! Connections that are ready together go in step: all read, then all decide, then all write. A
-//! system call leaves the processor's caches and branch predictions cold, so decisions are
-//! cheaper in a row. And a client with many connections wakes once for their replies.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -23,8 +19,9 @@ use tollkeeper_service::{Batch, Service, SharedDecider};
 use crate::departure::report_if_left;
 use crate::listener::{AcceptedConnection, ConnectionHandler};
 use crate::reporter::{Loan, NO_MEMORY, WAITING_BYTES_PER_BYTE};
-use crate::wakes::{OwnWaker, step_aside};
+use crate::wakes::OwnWaker;
 
+use super::lockstep::{Lockstep, step_aside};
 use super::parse::RedisCommand;
 use super::queue::{KEPT_BYTES, ReplyQueue};
 use super::read_ahead::ReadAhead;
@@ -67,6 +64,7 @@ struct Connection {
     service: Arc<Service>,
     decider: Arc<SharedDecider>,
     buffers: Rc<RefCell<ReadBuffers>>,
+    lockstep: Rc<Lockstep>,
     /// Bytes that were read and not parsed: the start of a command, or whole commands that wait for
     /// the replies before them.
     unread: Vec<u8>,
@@ -120,6 +118,7 @@ impl<S: Future<Output = ()>> Alarms<'_, S> {
 pub(super) fn serve(decider: Arc<SharedDecider>, service: Arc<Service>) -> ConnectionHandler {
     let input = vec![0; READ_BYTES].into_boxed_slice();
     let buffers = Rc::new(RefCell::new(ReadBuffers { input, command: RedisCommand::default() }));
+    let lockstep = Rc::new(Lockstep::default());
     Box::new(move |accepted| {
         let AcceptedConnection { stream, client, stopped } = accepted;
         let mut session = Session::new(IDS.fetch_add(1, Ordering::Relaxed), client);
@@ -132,6 +131,7 @@ pub(super) fn serve(decider: Arc<SharedDecider>, service: Arc<Service>) -> Conne
             service: Arc::clone(&service),
             decider: Arc::clone(&decider),
             buffers: Rc::clone(&buffers),
+            lockstep: Rc::clone(&lockstep),
             unread: Vec::new(),
             queue: ReplyQueue::default(),
             out: Vec::new(),
@@ -197,10 +197,9 @@ impl Connection {
     /// Answers all whole commands that were read.
     #[inline(always)]
     async fn answer_unread(&mut self) -> io::Result<Then> {
-        let goes_in_step = self.unread.len() <= SHORT_BYTES_MAX;
-        if goes_in_step {
-            step_aside().await;
-        }
+        let goes_in_step = self.unread.len() <= SHORT_BYTES_MAX
+            && self.lockstep.is_worth_trying()
+            && self.lockstep.join().await;
 
         loop {
             let mut batch = Batch::new(&self.decider);

@@ -48,6 +48,8 @@ mod connection;
 
 mod read_ahead;
 
+mod lockstep;
+
 use std::io;
 use std::num::NonZeroUsize;
 use std::sync::Arc;
