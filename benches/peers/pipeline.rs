@@ -44,6 +44,6 @@ pub(crate) fn measure(row: &Row<'_>, span: Duration) -> Sample {
 
 pub(crate) fn print(stats: &Stats<'_>) {
     stats.print_medians("docs/reference/performance.md: With 128 in flight", &[CPU, FRESH]);
-    stats.print_ratios("docs/reference/performance.md: With 128 in flight, second table", RATIOS);
+    stats.print_ratios("Ratios with 128 in flight", RATIOS);
     stats.print_against(&[CPU, FRESH]);
 }

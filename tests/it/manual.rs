@@ -1,5 +1,8 @@
 //! Checks the manual against the program: it has every setting, route, metric and alert, it has no
 //! others, and its links lead somewhere.
+//!
+//! The lists of settings and metrics are generated. With `TOLLKEEPER_TEST_REWRITE=1`, their tests
+//! write them anew.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -16,7 +19,8 @@ const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 
 const SETTINGS: &str = include_str!("../../docs/reference/settings.md");
 
-const METRICS: &str = include_str!("../../docs/reference/metrics.md");
+/// The rest of a page is generated.
+const GENERATED: &str = "<!-- tests/it/manual.rs generates the rest of this page. -->\n\n";
 
 type Names = BTreeSet<String>;
 
@@ -29,6 +33,26 @@ fn assert_same(documented: &Names, real: &Names) {
         missing.is_empty() && extra.is_empty(),
         "the manual lacks {missing:#?}, and the program lacks {extra:#?}"
     );
+}
+
+/// Compares the generated part of a page of the reference, or rewrites it.
+fn assert_generated(name: &str, lines: &[String]) {
+    let path = Path::new(ROOT).join("docs/reference").join(name);
+    let page = fs::read_to_string(&path).unwrap();
+    let (written, generated) = page.split_once(GENERATED).unwrap();
+    if std::env::var_os("TOLLKEEPER_TEST_REWRITE").is_some() {
+        return fs::write(path, format!("{written}{GENERATED}{}\n", lines.join("\n"))).unwrap();
+    }
+    println!("If {name} is outdated, run this test with TOLLKEEPER_TEST_REWRITE=1.");
+    assert_same(&generated.lines().map(str::to_owned).collect(), &lines.iter().cloned().collect());
+}
+
+/// Keeps Markdown from reading a star outside backticks as emphasis.
+fn escaped(text: &str) -> String {
+    let parts = text.split('`').enumerate();
+    let parts =
+        parts.map(|(index, part)| part.replace('*', if index % 2 == 0 { "\\*" } else { "*" }));
+    parts.collect::<Vec<_>>().join("`")
 }
 
 /// The rows of all tables whose first column has this title. The cells have no backticks.
@@ -63,27 +87,28 @@ fn variable(description: &str) -> &str {
 
 #[test]
 fn the_manual_has_the_settings_of_serve() {
-    let (rows, flags) = (rows(SETTINGS, "flag"), flags(&help(&["serve"])));
-    let flag = |row: &[String]| row[0].split(' ').next().unwrap().to_owned();
-    assert_same(
-        &rows.iter().map(|row| format!("{} {}", flag(row), row[1])).collect(),
-        &flags.iter().map(|(flag, text)| format!("{flag} {}", variable(text))).collect(),
-    );
-    for row in &rows {
-        let default = between(&flags[&flag(row)], "[default: ", &[']']).pop();
-        // A default that takes words to say may be said in other words.
-        if let Some(default) = default.filter(|default| !default.contains(' ')) {
-            assert_eq!(row[3], default, "the default of {}", row[0]);
+    let (mut lines, mut config_keys) = (Vec::new(), Names::new());
+    for (flag, text) in flags(&help(&["serve"])) {
+        // The page states these rules once, with their exceptions.
+        let key = flag[2..].replace('-', "_");
+        let is_only_flag = ["restore", "for_tests"].contains(&key.as_str());
+        let usual = format!("TOLLKEEPER_{}", key.to_uppercase());
+        assert_eq!(variable(&text), if is_only_flag { "" } else { &usual });
+        if !is_only_flag && key != "config" {
+            config_keys.insert(key);
         }
-        assert!(row[2].is_empty() || row[2] == flag(row)[2..].replace('-', "_"), "{row:?}");
+
+        let text = text.split(" [env: ").next().unwrap();
+        lines.push(match text.strip_prefix('<').and_then(|text| text.split_once("> ")) {
+            Some((value, meaning)) => format!("- `{flag} {value}`: {}", escaped(meaning)),
+            None => format!("- `{flag}`: {}", escaped(text)),
+        });
     }
+    assert_generated("settings.md", &lines);
 
     let error = RawSettings::parse("f.toml", "unknown = 1").unwrap_err().to_string();
     let keys = error.split_once("expected one of").unwrap().1.split('`').skip(1).step_by(2);
-    assert_same(
-        &rows.iter().map(|row| row[2].clone()).filter(|key| !key.is_empty()).collect(),
-        &keys.map(str::to_owned).collect(),
-    );
+    assert_same(&config_keys, &keys.map(str::to_owned).collect());
 }
 
 #[test]
@@ -99,8 +124,11 @@ fn the_manual_has_the_variables_of_the_other_commands() {
         let help = help(&words.split_whitespace().collect::<Vec<_>>());
         let flags = flags(&help).into_iter().filter(|(_, text)| !variable(text).is_empty());
         real.extend(flags.map(|(flag, text)| format!("{} {flag}", variable(&text))));
-        let list = help.split("\n\n").find(|block| block.starts_with("Commands:"));
-        let names = between(list.unwrap_or_default(), "\n  ", &[' ']).into_iter();
+        let is_list = |block: &&str| {
+            block.lines().next().is_some_and(|title| title.to_lowercase().ends_with("commands:"))
+        };
+        let names =
+            help.split("\n\n").filter(is_list).flat_map(|list| between(list, "\n  ", &[' ']));
         let names = names.filter(|name| !["", "help", "serve"].contains(name));
         commands.extend(names.map(|name| format!("{words} {name}")));
     }
@@ -132,7 +160,8 @@ fn the_manual_has_the_routes_of_both_ports() {
     }
 }
 
-/// Each metric that has a value on a page for Prometheus, as `name type label, label`.
+/// Each metric that has a value on a page for Prometheus, as a line of the reference: its name,
+/// labels and type, and the first sentence of its help.
 fn metrics(page: &str) -> Names {
     let (mut found, mut metric) = (Names::new(), "");
     for line in page.lines().filter(|line| !line.is_empty() && !line.starts_with("# HELP")) {
@@ -143,7 +172,11 @@ fn metrics(page: &str) -> Names {
         let labels = line.split_once('{').map_or("", |(_, labels)| labels).split("\",");
         let labels = labels.filter_map(|label| Some(label.split_once('=')?.0));
         let labels: Vec<&str> = labels.filter(|label| *label != "le").collect();
-        found.insert(format!("{metric} {}", labels.join(", ")));
+        let labels = format!("{{{}}}", labels.join(",")).replace("{}", "");
+        let (name, kind) = metric.split_once(' ').unwrap();
+        let help = between(page, &format!("# HELP {name} "), &['\n'])[0];
+        let meaning = help.split_inclusive(". ").next().unwrap().trim_end();
+        found.insert(format!("- `{name}{labels}` ({kind}): {}", escaped(meaning)));
     }
     found
 }
@@ -168,8 +201,8 @@ fn the_manual_has_all_metrics_with_their_types_and_labels() {
         Some(http::get(fleet.seats[0].admin, "/metrics").body).filter(|it| it.contains("{peer="))
     });
     let real = &metrics(&http::get(alone.admin, "/metrics").body) | &metrics(&of_cluster);
-    let rows = rows(METRICS, "metric");
-    assert_same(&rows.iter().map(|row| row[..3].join(" ")).collect(), &real);
+    let lines = Vec::from_iter(real);
+    assert_generated("metrics.md", &lines);
 
     // The source has also those that need yet another setup.
     let source = include_str!("../../crates/platform/src/metrics/export.rs")
@@ -180,7 +213,10 @@ fn the_manual_has_all_metrics_with_their_types_and_labels() {
         (text.starts_with("tollkeeper_") || text.starts_with("process_")) && !text.contains(' ')
     };
     let names = source.split('"').filter(is_name).map(str::to_owned);
-    assert_same(&rows.iter().map(|row| row[0].clone()).collect(), &names.collect());
+    assert_same(
+        &lines.iter().map(|line| between(line, "`", &['{'])[0].to_owned()).collect(),
+        &names.collect(),
+    );
 }
 
 #[test]
@@ -300,6 +336,24 @@ fn the_first_page_leads_to_all_others_and_none_for_users_is_long() {
         let words = text.split_whitespace().count();
         assert!(words <= WORDS_MAX || page.starts_with("internals/"), "{page} has {words} words");
     }
+}
+
+#[test]
+fn the_manual_stays_short() {
+    let files = text_files();
+    let words = |page: &str| files[page].split_whitespace().count();
+    let is_for_users = |page: &&String| {
+        page.starts_with("docs/") && page.ends_with(".md") && !page.contains("/internals/")
+    };
+    let all: usize = files.keys().filter(is_for_users).map(|page| words(page)).sum();
+    assert!(all <= 45_000, "the pages for users have {all} words");
+
+    let start =
+        ["install", "tutorial", "concepts"].map(|page| words(&format!("docs/start/{page}.md")));
+    assert!(
+        words("README.md") + start.iter().sum::<usize>() <= 4500 && start[2] <= 1500,
+        "{start:?}"
+    );
 }
 
 /// The alerts, messages and packages of 4a8c29b have these links, and those of 7aae892 the listed ones.
