@@ -34,10 +34,14 @@ credits = { per = ["account"], level = 100 }
 
 
 def blocks(page, language):
-    return re.findall(rf"^```{language}\n(.*?)^```", page, re.DOTALL | re.MULTILINE)
+    return re.findall(rf"^```{language}(?: [^\n]*)?\n(.*?)^```", page, re.DOTALL | re.MULTILINE)
 
 
-PRINCIPALS, RECEIVER, FIRST_JOB, SECOND_JOB, SHOW, EXPORT, IMPORT = blocks(GUIDE, "sh")
+PRINCIPALS, RECEIVER, IMPORT = blocks(GUIDE, "sh")
+# These tests start their own server, and grant through the receiver. tests/transcript types the page as it stands.
+_, IDENTITY, _, FIRST_JOB, SECOND_JOB, SHOW, EXPORT = re.findall(r"^\$ (?:until )?(tollkeeper [^;\n]*)", GUIDE, re.MULTILINE)
+EXPORT = EXPORT.replace("$month", f"{YEAR}-11")
+(LOW_NOTICE,) = blocks((ROOT / "docs/reference/credits.md").read_text("utf-8"), "json")
 PAID, REFUNDED = blocks(GUIDE, "json")[0].splitlines()
 
 
@@ -113,6 +117,7 @@ class Selling(unittest.TestCase):
         self.advance(calendar.timegm((YEAR, 11, 20, 0, 0, 0)) - time.time())
 
     def start_receiver(self):
+        self.shell(IDENTITY)
         self.shell(PRINCIPALS)
         _, ready = self.start(RECEIVER.replace("8090", "0"))
         self.receiver = ready.split()[-1]
@@ -147,7 +152,8 @@ class Selling(unittest.TestCase):
         self.assert_books(granted=5000, used=4920, balance=80)
 
         notice = webhook.notices.get(timeout=TIMEOUT)
-        shown = json.loads(blocks(GUIDE, "json")[1])
+        shown = json.loads(LOW_NOTICE)
+        del shown["data"]["hash"]
         self.assertEqual(notice["type"], shown["type"])
         self.assertEqual({name: notice["data"][name] for name in shown["data"]}, shown["data"])
 
@@ -156,7 +162,7 @@ class Selling(unittest.TestCase):
         self.shell(EXPORT, code=1)
         self.advance(12 * 86400)
         self.shell(f"for _ in $(seq 400); do {EXPORT.strip()} && exit; sleep 0.1; done; exit 1")
-        rows = csv.DictReader(self.shell("cat november.csv").splitlines())
+        rows = csv.DictReader(self.shell("cat month.csv").splitlines())
         parts = [(row["key.account"], row["limit"].split(".")[0], int(row["units"])) for row in rows]
         self.assertCountEqual(parts, [("acme", "plan", 1000), ("acme", "credits", 5000), ("acme", "overage", 220)])
 
