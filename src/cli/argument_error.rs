@@ -13,8 +13,12 @@ pub(super) enum ArgumentError {
     Empty,
     #[error("`{0}` is not a path: a path begins with `/`")]
     Path(String),
-    #[error("must have the form name=value")]
+    #[error("must have the form name=value, such as user=ada")]
     NoPair,
+    #[error("a class, or a method and path such as \"GET /\", must come before the attributes")]
+    NoTarget,
+    #[error("a cost is not an attribute: write `--cost {0}`")]
+    CostAsAttribute(String),
     #[error("cannot read the value {0}: {1}")]
     Value(String, io::Error),
     #[error("must have 1 to 255 bytes")]

@@ -124,7 +124,7 @@ impl Bench {
         let report = match report {
             Ok(report) => report,
             Err(error) => {
-                return super::unreachable(&self.server.join(" or "), &error);
+                return super::wrong_address::unreachable_server(&self.server.join(" or "), &error);
             }
         };
         let text = if self.json { self.as_json(&report) } else { self.as_text(&report) };

@@ -10,9 +10,11 @@ use std::time::Duration;
 use clap::Args;
 use tollkeeper_protocol::client::tls::{ClientConfig, Credentials};
 use tollkeeper_protocol::client::{Client, ClientError, OnUnavailable, Options, text_file};
+use tollkeeper_protocol::status::Code;
 
 use super::argument_error::ArgumentError;
 use super::fail;
+use super::wrong_address::{OtherProtocol, unreachable_server};
 
 /// Longest wait for an answer. It is longer than a gateway's, since a person would rather wait than
 /// try again.
@@ -94,6 +96,11 @@ pub(super) enum CommandError {
     /// The caller must act: an argument does not fit the policy.
     BadArgument(ArgumentError),
     Credentials(CredentialsError),
+    /// The caller must act: the address is that of another port.
+    WrongPort {
+        server: String,
+        found: OtherProtocol,
+    },
     /// The client library failed; its error says who must act.
     Client(ClientError),
 }
@@ -110,10 +117,23 @@ impl CommandError {
             Self::BadArgument(error) => fail(&error.to_string()),
             Self::Credentials(error) => fail(&error.to_string()),
             Self::Client(ClientError::Unreachable { addr, source }) => {
-                super::unreachable(addr, source)
+                unreachable_server(addr, source)
             }
-            Self::Client(error) => fail(&super::text::printable(&error.to_string())),
+            Self::WrongPort { server, found } => found.print(server),
+            Self::Client(error) => {
+                fail(&super::text::printable(&format!("{error}{}", advice(error))))
+            }
         }
+    }
+}
+
+/// The end of the message for a name that the policy lacks. The binary protocol does not list names.
+fn advice(error: &ClientError) -> &'static str {
+    let ClientError::Refused(error) = error else { return "" };
+    match error.code {
+        Code::UnknownApi => "; `tollkeeper policy show --running` shows its APIs",
+        Code::UnknownClass => "; give a class, or a method and path such as \"GET /items\"",
+        _ => "",
     }
 }
 
@@ -138,6 +158,12 @@ impl ServerArgs {
             token: self.token.read().map_err(CommandError::Credentials)?,
             ..Options::default()
         };
-        Ok(Client::connect(&*self.server, options).await?)
+        Client::connect(&*self.server, options).await.map_err(|error| match error {
+            ClientError::BadAnswer(error) if error.offset == 0 => CommandError::WrongPort {
+                server: self.server.clone(),
+                found: OtherProtocol::from_length(error.found),
+            },
+            other => other.into(),
+        })
     }
 }

@@ -24,6 +24,7 @@ use crate::tls::{Credentials, KEY, explain, provider};
 
 use super::connection::{TlsArgs, TokenArgs};
 use super::text::duration;
+use super::wrong_address::admin_form;
 use super::{fail, liveness, succeed};
 
 /// Longest wait for a server that shows no sign of life. See [`liveness`].
@@ -227,6 +228,12 @@ fn read(answer: Response, time_max: Duration) -> Result<String, AdminError> {
     }
     // A Tollkeeper server says what is wrong.
     Err(AdminError::Refused(match serde_json::from_str(&text) {
+        // For an unknown path, a port lists those that it has.
+        Ok(ErrorAnswer { error })
+            if status == 404 && error.message.contains("/v1/authorize/{api}") =>
+        {
+            format!("this is the port for checks (--http); {}", admin_form())
+        }
         Ok(ErrorAnswer { error }) => error.message,
         Err(_) => format!("answered {status}; is this the admin address of `tollkeeper serve`?"),
     }))
@@ -243,6 +250,13 @@ fn request_error(error: ureq::Error, time_max: Duration) -> AdminError {
             "no answer within {}; if you asked for a change, it may still be made",
             duration(time_max.as_nanos() as u64)
         )),
+        // ureq does not export the type of this error.
+        ureq::Error::Protocol(why) if why.to_string().starts_with("http parse fail") => {
+            AdminError::Refused(format!(
+                "the answer is not HTTP, so this may be the binary port, --resp or --rls; {}",
+                admin_form()
+            ))
+        }
         ureq::Error::Other(why) => AdminError::Refused(why.to_string()),
         other => AdminError::Refused(other.to_string()),
     }

@@ -10,6 +10,9 @@ mod text;
 
 mod argument_error;
 mod connection;
+mod help;
+mod tips;
+mod wrong_address;
 
 mod redis;
 mod request;
@@ -75,7 +78,7 @@ mod legacy;
 use std::io::Write;
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand};
+use clap::{FromArgMatches, Parser, Subcommand};
 
 /// A rate limiter that enforces published API limits exactly.
 #[derive(Parser)]
@@ -170,9 +173,10 @@ pub(crate) fn run() -> ExitCode {
         Ok(old_names) => old_names,
         Err(error) => return fail(&error.to_string()),
     };
-    let cli = match Cli::try_parse_from(arguments) {
+    let matches = help::parser(&arguments).try_get_matches_from(&arguments);
+    let cli = match matches.and_then(|mut matches| Cli::from_arg_matches_mut(&mut matches)) {
         Ok(cli) => cli,
-        Err(error) => return refuse_arguments(&error),
+        Err(error) => return refuse_arguments(&tips::improve(error, &arguments)),
     };
     match cli.command {
         CliCommand::Serve(serve) => serve.run(old_names),

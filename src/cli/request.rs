@@ -78,6 +78,7 @@ impl std::str::FromStr for Target {
             Some((method, path)) => (method, path.trim_start()),
             None if text.starts_with('/') => ("GET", text),
             None if text.is_empty() => return Err(ArgumentError::Empty),
+            None if text.contains('=') => return Err(ArgumentError::NoTarget),
             None => return Ok(Self::Class(text.to_owned())),
         };
         if !path.starts_with('/') {
@@ -194,7 +195,13 @@ impl RequestArgs {
             .collect();
         for (index, Attribute { name, value }) in self.attributes.iter().enumerate() {
             if !slots.contains(&name.as_str()) {
-                return Err(ArgumentError::unread("attribute", name, &slots));
+                return Err(match parse_amount(name, value) {
+                    Ok(_) if description.meter(name).is_some() => {
+                        ArgumentError::CostAsAttribute(format!("{name}={value}"))
+                    }
+                    Ok(_) if name == "cost" => ArgumentError::CostAsAttribute(value.clone()),
+                    _ => ArgumentError::unread("attribute", name, &slots),
+                });
             }
             if self.attributes[..index].iter().any(|before| before.name == *name) {
                 return Err(ArgumentError::AttributeTwice(name.clone()));

@@ -19,6 +19,8 @@ use super::legacy::{OldNames, warn_of_log_levels};
 enum SettingsError {
     #[error("cannot read config {0}: {1}")]
     Read(PathBuf, std::io::Error),
+    #[error("{0} is a policy, and --config takes the server's settings: write `--policy {0}`")]
+    Policy(PathBuf),
     #[error(transparent)]
     Invalid(#[from] ConfigError),
 }
@@ -273,6 +275,9 @@ impl Serve {
                 let name = path.display().to_string();
                 text = text_file::read(path)
                     .map_err(|error| SettingsError::Read(path.clone(), error))?;
+                if RawSettings::has_key(&text, "api") {
+                    return Err(SettingsError::Policy(path.clone()));
+                }
                 RawSettings::parse(&name, &text)?
             }
         };

@@ -51,6 +51,7 @@ mod log;
 mod manual;
 mod media;
 mod memory;
+mod mistakes;
 mod old_names;
 mod openapi;
 mod operate;

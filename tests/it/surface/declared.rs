@@ -38,7 +38,7 @@ fn read_help(binary: &str, command: &str, found: &mut Surface) {
         match line.len() - text.len() {
             0 if !text.is_empty() => section = line,
             _ if section.starts_with("Example") => continue,
-            2 if section == "Commands:" && first != "help" => {
+            2 if section.to_lowercase().ends_with("commands:") && first != "help" => {
                 read_help(binary, format!("{command} {first}").trim_start(), found);
             }
             2 if section == "Arguments:" => {

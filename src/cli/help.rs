@@ -1,0 +1,107 @@
+//! The two screens of help that a new user sees first: the commands by task, and `serve -h`. Man
+//! pages and completions do not use them.
+
+use std::ffi::OsString;
+
+use clap::{Arg, Command, CommandFactory};
+
+use super::Cli;
+
+/// The commands by task. The word "commands:" follows each heading.
+const GROUPS: &[(&str, &[&str])] = &[
+    ("Basic", &["init", "serve", "check", "status"]),
+    ("Policy", &["policy", "explain", "replay"]),
+    ("Customer and billing", &["identity", "override", "credits", "usage", "history"]),
+    ("Counter", &["peek", "report", "adjust", "set", "reset"]),
+    ("Reservation and permit", &["reserve", "prolong", "settle", "cancel", "renew", "release"]),
+    ("Server and cluster", &["top", "cluster", "cert", "principal", "bench"]),
+    ("Data", &["backup", "restore", "snapshot", "log", "redis"]),
+    ("Help", &["help", "completions", "man"]),
+];
+
+/// The flags that `serve -h` shows, each with one line.
+const COMMON_SETTINGS: &[(&str, &str)] = &[
+    ("config", "TOML file with settings, in place of flags"),
+    ("policy", "The limits to enforce [default: a built-in example]"),
+    ("listen", "IP:PORT for the binary protocol [default: 127.0.0.1:7440]"),
+    ("admin", "IP:PORT for the console, metrics and admin API [default: 127.0.0.1:7442]"),
+    ("resp", "IP:PORT for Redis clients [default: off]"),
+    ("http", "IP:PORT for checks over HTTP [default: off]"),
+    ("http-trusted", "Proxies that may use forward-auth at --http: 10.0.0.0/8,::1"),
+    ("rls", "IP:PORT for Envoy's rate limit service [default: off]"),
+    ("tls", "Speak TLS with the certificates in this directory"),
+    ("data", "Where counters survive a restart [default: none, they are lost]"),
+];
+
+const AFTER_COMMON_SETTINGS: &str = "Example:
+  tollkeeper serve --policy policy.toml --data ./data --http 127.0.0.1:7443
+
+`tollkeeper serve --help` has all settings, including those for clusters, access and memory.";
+
+/// The parser for these arguments. They affect only its help.
+pub(super) fn parser(arguments: &[OsString]) -> Command {
+    let program = Cli::command();
+    let template = overview(&program);
+    let program = program.help_template(template);
+    // Clap cannot hide a flag's environment variable from the short help alone.
+    let help_flag = arguments.iter().find(|word| *word == "-h" || *word == "--help");
+    if help_flag.is_none_or(|flag| flag == "--help") {
+        return program;
+    }
+    program
+        .mut_subcommand("serve", |serve| serve.mut_args(shorten).after_help(AFTER_COMMON_SETTINGS))
+}
+
+fn shorten(flag: Arg) -> Arg {
+    match COMMON_SETTINGS.iter().find(|(name, _)| flag.get_long() == Some(name)) {
+        Some((_, line)) => flag.help(*line).hide_env(true),
+        None => flag.hide(true),
+    }
+}
+
+/// The template of the program's help. Clap itself has only one heading for all commands.
+fn overview(program: &Command) -> String {
+    let header = program.get_styles().get_header();
+    let literal = program.get_styles().get_literal();
+    let mut text = String::from("{about-with-newline}\n{usage-heading} {usage}\n");
+    for (task, names) in GROUPS {
+        text += &format!("\n{header}{task} commands:{header:#}\n");
+        for name in *names {
+            // Clap adds the command `help` only when it parses.
+            let about = program.find_subcommand(name).and_then(Command::get_about);
+            let about = about.map_or("Print the help of a command".into(), ToString::to_string);
+            text += &format!("  {literal}{name:11}{literal:#}  {about}\n");
+        }
+    }
+    text + &format!("\n{header}Options:{header:#}\n{{options}}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_command_is_in_one_group() {
+        let program = Cli::command();
+        let shown = program.get_subcommands().filter(|command| !command.is_hide_set());
+        let mut shown: Vec<_> = shown.map(Command::get_name).chain(["help"]).collect();
+        let mut grouped: Vec<_> = GROUPS.iter().flat_map(|(_, names)| names.to_vec()).collect();
+        shown.sort_unstable();
+        grouped.sort_unstable();
+        assert_eq!(grouped, shown);
+    }
+
+    #[test]
+    fn every_common_setting_is_a_flag_with_that_default() {
+        let program = Cli::command();
+        let serve = program.find_subcommand("serve").unwrap();
+        let default = |text: &str| {
+            Some(text.split_once("[default: ")?.1.split([',', ']']).next()?.to_owned())
+        };
+        for (name, line) in COMMON_SETTINGS {
+            let flag = serve.get_arguments().find(|flag| flag.get_long() == Some(name));
+            let full = flag.expect(name).get_help().unwrap().to_string();
+            assert!(default(line).is_none() || default(line) == default(&full), "{name}");
+        }
+    }
+}

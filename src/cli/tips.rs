@@ -1,0 +1,176 @@
+//! Adds the right form to an error of the argument parser. Clap's own tips go by spelling, and these
+//! go by meaning. They never make a wrong command run.
+
+use std::ffi::OsString;
+use std::net::SocketAddr;
+use std::path::Path;
+
+use clap::error::{ContextKind, ContextValue, ErrorKind};
+use clap::{Command, CommandFactory};
+
+use crate::config::{ADMIN, LISTEN, PEER_LISTEN};
+
+use super::Cli;
+use super::wrong_address::{admin_form, corrected, server_form};
+
+/// Words that other programs use, and what they are called here.
+const SYNONYMS: &[(&[&str], &str)] = &[
+    (&["start", "run", "daemon"], "serve"),
+    (&["validate", "lint"], "policy check"),
+    (&["reload"], "policy apply"),
+    (&["health", "info", "ping"], "status"),
+    (&["version"], "--version"),
+];
+
+/// Flags with which people try to give an address.
+const ADDRESS_FLAGS: &[&str] = &[
+    "--server",
+    "--admin",
+    "--listen",
+    "--host",
+    "--port",
+    "--url",
+    "--addr",
+    "--address",
+    "--bind",
+];
+
+const REQUEST_FORM: &str = "name the API, then the method and path in quotes, then the attributes: \
+                            shop \"GET /items\" user=ada";
+
+/// Replaces clap's tips with a better one, if there is one.
+pub(super) fn improve(mut error: clap::Error, arguments: &[OsString]) -> clap::Error {
+    if let Some(tip) = tip(&error, arguments) {
+        error.remove(ContextKind::SuggestedSubcommand);
+        if error.remove(ContextKind::SuggestedArg).is_some() {
+            // That line repeats clap's guess.
+            error.remove(ContextKind::Usage);
+        }
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
+    }
+    error
+}
+
+fn tip(error: &clap::Error, arguments: &[OsString]) -> Option<String> {
+    let program = Cli::command();
+    let mut command = &program;
+    let mut words = arguments.iter().skip(1).map(|word| word.to_string_lossy()).peekable();
+    while let Some(inner) = words.peek().and_then(|word| command.find_subcommand(&**word)) {
+        command = inner;
+        words.next();
+    }
+    let context = |kind| error.get(kind).map(ToString::to_string);
+    match error.kind() {
+        ErrorKind::InvalidSubcommand if command.get_name() == program.get_name() => {
+            unknown_command(&program, &context(ContextKind::InvalidSubcommand)?)
+        }
+        ErrorKind::InvalidSubcommand if context(ContextKind::SuggestedSubcommand).is_none() => {
+            let shown = command.get_subcommands().filter(|inner| !inner.is_hide_set());
+            let names: Vec<_> = shown.map(Command::get_name).collect();
+            Some(format!("`{}` has the commands {}", command.get_name(), names.join(", ")))
+        }
+        ErrorKind::UnknownArgument => {
+            let word = context(ContextKind::InvalidArg)?;
+            let has_guess = context(ContextKind::SuggestedArg).is_some();
+            let attribute =
+                word.strip_prefix("--").filter(|_| !has_guess && takes(command, "attributes"));
+            let as_attribute =
+                attribute.map(|name| format!("if this is an attribute, write `{name}=VALUE`"));
+            unknown_argument(command, &word).or(as_attribute)
+        }
+        ErrorKind::InvalidValue | ErrorKind::ValueValidation => {
+            let value = context(ContextKind::InvalidValue)?;
+            match context(ContextKind::InvalidArg)?.split_once(' ') {
+                Some((flag, "<ADDR>")) => invalid_address(command, flag, &value),
+                None if takes(command, "target") && value.starts_with('/') => {
+                    Some(REQUEST_FORM.into())
+                }
+                _ => None,
+            }
+        }
+        ErrorKind::MissingRequiredArgument
+            if context(ContextKind::InvalidArg)?.contains("METHOD PATH") =>
+        {
+            Some(match words.find(|word| word.ends_with(".toml")) {
+                Some(file) => format!("to check a policy, run `tollkeeper policy check {file}`"),
+                None => REQUEST_FORM.into(),
+            })
+        }
+        _ => None,
+    }
+}
+
+fn takes(command: &Command, id: &str) -> bool {
+    command.get_arguments().any(|argument| argument.get_id() == id)
+}
+
+fn unknown_command(program: &Command, word: &str) -> Option<String> {
+    if let Some((_, ours)) = SYNONYMS.iter().find(|(others, _)| others.contains(&word)) {
+        return Some(format!("did you mean `tollkeeper {ours}`?"));
+    }
+    let forms: Vec<_> = program
+        .get_subcommands()
+        .filter(|parent| !parent.is_hide_set())
+        .filter(|parent| {
+            parent.get_subcommands().any(|inner| inner.get_name() == word && !inner.is_hide_set())
+        })
+        .map(|parent| format!("`tollkeeper {} {word}`", parent.get_name()))
+        .collect();
+    (!forms.is_empty()).then(|| format!("did you mean {}?", forms.join(" or ")))
+}
+
+fn unknown_argument(command: &Command, word: &str) -> Option<String> {
+    let port = word.rsplit(':').next().and_then(|port| port.parse::<u16>().ok());
+    let is_address = ADDRESS_FLAGS.contains(&word) || (port.is_some() && word.contains(':'));
+    match command.get_name() {
+        "serve" if is_address || port.is_some() => Some(format!(
+            "each protocol has a flag that takes IP:PORT: `--listen {LISTEN}` for the binary one, \
+             --http, --resp for Redis, --rls for Envoy, and --admin"
+        )),
+        "serve" => unknown_setting(word),
+        _ if is_address && takes(command, "admin") => Some(admin_form()),
+        _ if is_address && takes(command, "server") => Some(server_form()),
+        _ if matches!(word, "--policy" | "--file" | "-f") => {
+            let mut names =
+                command.get_positionals().filter_map(|file| file.get_value_names()?.first());
+            names
+                .any(|name| name.contains("FILE"))
+                .then(|| format!("give the file without `{word}`"))
+        }
+        _ => None,
+    }
+}
+
+fn unknown_setting(word: &str) -> Option<String> {
+    Some(match word {
+        "--redis" => "write `--resp IP:PORT` to listen for Redis clients".into(),
+        "--envoy" | "--grpc" => "write `--rls IP:PORT` to listen for Envoy".into(),
+        "--metrics" | "--console" => "`--admin IP:PORT` serves the metrics and the console".into(),
+        _ if word.starts_with('-') => return None,
+        _ if Path::new(word).extension().is_some() => {
+            format!("write `--policy {word}` for a policy, or `--config {word}` for settings")
+        }
+        _ if word.contains('/') || Path::new(word).exists() => {
+            format!("write `--policy {word}` for a policy, or `--data {word}` for the counters")
+        }
+        _ => "each setting needs its flag, such as `--policy FILE`; a list has commas".into(),
+    })
+}
+
+fn invalid_address(command: &Command, flag: &str, value: &str) -> Option<String> {
+    let usual_port = match flag {
+        "--listen" | "--server" => LISTEN.port(),
+        "--peer-listen" => PEER_LISTEN.port(),
+        "--admin" => ADMIN.port(),
+        "--http" => 7443,
+        "--resp" => 6379,
+        "--rls" => 8081,
+        _ => return None,
+    };
+    let meant = corrected(if value.is_empty() { "127.0.0.1" } else { value }, usual_port)?;
+    if command.get_name() != "serve" || meant.parse::<SocketAddr>().is_ok() {
+        return Some(format!("write `{flag} {meant}`"));
+    }
+    let (_, port) = meant.rsplit_once(':')?;
+    Some(format!("a server listens at an IP address, not a name: write `{flag} 127.0.0.1:{port}`"))
+}

@@ -1,0 +1,135 @@
+//! What to say if an address has the wrong form, or belongs to the port of another protocol. All of
+//! this runs only after a command has failed.
+
+use std::io::{self, ErrorKind, Read, Write};
+use std::net::{IpAddr, SocketAddr, TcpStream, ToSocketAddrs};
+use std::os::unix::net::UnixStream;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use tollkeeper_protocol::client::socket_path;
+
+use crate::config::{ADMIN, LISTEN};
+use crate::tls::issue::is_host;
+
+/// Longest wait for each step of asking a silent port whether it speaks the Redis protocol.
+const PROBE_TIME_MAX: Duration = Duration::from_secs(1);
+
+/// The type of the frame with which a server of HTTP/2 begins (RFC 9113, section 6.5).
+const HTTP2_SETTINGS: u8 = 4;
+
+/// What answers at an address that was given for the binary protocol.
+#[derive(Clone, Copy)]
+pub(super) enum OtherProtocol {
+    Http,
+    Grpc,
+    Redis,
+    Unknown,
+}
+
+impl OtherProtocol {
+    /// Recognizes an answer by its first four bytes, which the client has read as a length.
+    pub(super) fn from_length(length: u64) -> Self {
+        match length.to_le_bytes() {
+            [b'H', b'T', b'T', b'P', ..] => Self::Http,
+            [0, _, _, HTTP2_SETTINGS, ..] => Self::Grpc,
+            [b'-', b'A'..=b'Z', ..] => Self::Redis,
+            _ => Self::Unknown,
+        }
+    }
+
+    pub(super) fn print(self, server: &str) -> ExitCode {
+        let found = match self {
+            Self::Http => "speaks HTTP, like the admin port and --http",
+            Self::Grpc => "speaks gRPC, like --rls for Envoy",
+            Self::Redis => "speaks the Redis protocol, like --resp",
+            Self::Unknown => "speaks another protocol",
+        };
+        super::fail(&format!("{server} {found}; {}", server_form()))
+    }
+}
+
+pub(super) fn server_form() -> String {
+    format!("this command needs the binary port (`serve --listen`), by default `--server {LISTEN}`")
+}
+
+pub(super) fn admin_form() -> String {
+    format!("this command needs the admin port (`serve --admin`), by default `--admin {ADMIN}`")
+}
+
+/// Prints why the binary protocol cannot be reached at `server`.
+pub(super) fn unreachable_server(server: &str, error: &io::Error) -> ExitCode {
+    if let Some(meant) = corrected(server, LISTEN.port()).filter(|meant| meant != server) {
+        return super::fail(&format!("`{server}` is not HOST:PORT; write `--server {meant}`"));
+    }
+    match error.kind() {
+        // A Redis port waits for the end of a line, so it does not answer the handshake.
+        ErrorKind::TimedOut | ErrorKind::WouldBlock if speaks_redis(server).unwrap_or(false) => {
+            OtherProtocol::Redis.print(server)
+        }
+        // An error of TLS is of this kind too, but it has a cause.
+        ErrorKind::InvalidData if error.get_ref().is_none() => OtherProtocol::Unknown.print(server),
+        _ => super::unreachable(server, error),
+    }
+}
+
+/// The `HOST:PORT` that a URL, a port alone or a host alone probably means.
+pub(super) fn corrected(text: &str, usual_port: u16) -> Option<String> {
+    if text.starts_with("unix:") || text.starts_with(['/', '.']) || text.ends_with(".sock") {
+        return None;
+    }
+    let text = text.split_once("://").map_or(text, |(_, rest)| rest).split('/').next()?;
+    if text.parse::<SocketAddr>().is_ok() {
+        return Some(text.to_owned());
+    }
+    if let Ok(ip) = text.trim_matches(['[', ']']).parse::<IpAddr>() {
+        return Some(SocketAddr::new(ip, usual_port).to_string());
+    }
+    let (host, port) = match text.split_once(':') {
+        Some((host, port)) => (host, port.parse().ok()?),
+        None if text.bytes().all(|byte| byte.is_ascii_digit()) => ("", text.parse().ok()?),
+        None => (text, usual_port),
+    };
+    let host = if host.is_empty() { "127.0.0.1" } else { host };
+    is_host(host).then(|| format!("{host}:{port}"))
+}
+
+fn speaks_redis(server: &str) -> io::Result<bool> {
+    if let Some(path) = socket_path(server)? {
+        let stream = UnixStream::connect(path)?;
+        stream.set_read_timeout(Some(PROBE_TIME_MAX))?;
+        return answers_ping(stream);
+    }
+    let connect = |address| TcpStream::connect_timeout(&address, PROBE_TIME_MAX).ok();
+    let Some(stream) = server.to_socket_addrs()?.find_map(connect) else { return Ok(false) };
+    stream.set_read_timeout(Some(PROBE_TIME_MAX))?;
+    answers_ping(stream)
+}
+
+fn answers_ping(mut stream: impl Read + Write) -> io::Result<bool> {
+    let mut start = [0; 2];
+    stream.write_all(b"PING\r\n")?;
+    stream.read_exact(&mut start)?;
+    Ok(matches!(start, [b'+' | b'-', b'A'..=b'Z']))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_address_is_corrected_only_if_its_meaning_is_clear() {
+        for (text, meant) in [
+            ("80", "127.0.0.1:80"),
+            (":80", "127.0.0.1:80"),
+            ("::1", "[::1]:7"),
+            ("a.example", "a.example:7"),
+            ("https://[::1]:80/v1", "[::1]:80"),
+        ] {
+            assert_eq!(corrected(text, 7).as_deref(), Some(meant));
+        }
+        for text in ["", "70000", "a:b", "unix:/a", "./a", "a.sock", "redis://u:secret@a:1"] {
+            assert_eq!(corrected(text, 7), None, "{text}");
+        }
+    }
+}

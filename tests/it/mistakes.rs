@@ -1,0 +1,108 @@
+//! The command line leads a new user: its help is short, and a mistake gets the right form.
+
+use tollkeeper_testkit::{Daemon, Directory, command, run};
+
+const BINARY_PORT: &str = "`--server 127.0.0.1:7440`";
+const ADMIN_PORT: &str = "`--admin 127.0.0.1:7442`";
+
+#[track_caller]
+fn refused(line: &str, phrases: &[&str]) {
+    let output = run(&mut command(line.split(' ')));
+    assert_eq!((output.code, output.stdout.as_str()), (2, ""), "{line}");
+    for phrase in phrases {
+        assert!(output.stderr.contains(phrase), "{line}: {phrase:?} is not in {output:?}");
+    }
+}
+
+#[test]
+fn help_groups_the_commands() {
+    for word in ["--help", "-h", "help"] {
+        let help = run(&mut command([word])).ok().stdout;
+        assert!(help.contains("\n\nBasic commands:\n  init  "), "{help}");
+        assert!(help.split("\n\n").all(|block| block.lines().count() <= 8), "{help}");
+    }
+}
+
+#[test]
+fn the_short_help_of_serve_fits_a_screen() {
+    let short = run(&mut command(["serve", "-h"])).ok().stdout;
+    assert!(short.lines().count() <= 24 && short.lines().all(|line| line.len() <= 100), "{short}");
+    assert!(short.contains("--policy <") && short.contains("serve --help"), "{short}");
+    let long = run(&mut command(["serve", "--help"])).ok().stdout;
+    assert!(long.contains("--fsync <") && long.contains("TOLLKEEPER_POLICY"), "{long}");
+}
+
+#[test]
+fn wrong_arguments_get_the_right_form() {
+    for (line, form) in [
+        ("serve policy.toml", "`--policy policy.toml`"),
+        ("serve ./data", "`--data ./data`"),
+        ("serve --http", "`--http 127.0.0.1:7443`"),
+        ("serve --http 7443", "`--http 127.0.0.1:7443`"),
+        ("serve --resp :7000", "`--resp 127.0.0.1:7000`"),
+        ("serve --rls localhost:7000", "`--rls 127.0.0.1:7000`"),
+        ("serve --admin http://[::1]:7000/", "`--admin [::1]:7000`"),
+        ("serve --listen 127.0.0.2", "`--listen 127.0.0.2:7440`"),
+        ("serve --port 7000", "`--listen 127.0.0.1:7440`"),
+        ("serve --redis 7000", "`--resp IP:PORT`"),
+        ("status --server 127.0.0.1:7000", ADMIN_PORT),
+        ("cluster status --server=127.0.0.1:7000", ADMIN_PORT),
+        ("status 127.0.0.1:7000", ADMIN_PORT),
+        ("status --admin http://localhost:7000", "`--admin localhost:7000`"),
+        ("check media / --admin 127.0.0.1:7000", BINARY_PORT),
+        ("check media / --server 7000", "`--server 127.0.0.1:7000`"),
+        ("check media / ada", "name=value, such as"),
+        ("check media / --zzz a", "`zzz=VALUE`"),
+        ("check media GET /a", "in quotes"),
+        ("check media", "in quotes"),
+        ("check media team=a", "before the attributes"),
+        ("explain media team=a", "before the attributes"),
+        ("check policy.toml", "`tollkeeper policy check policy.toml`"),
+        ("policy check --policy a.toml", "without `--policy`"),
+        ("policy zzz", "`policy` has the commands"),
+        ("apply a.toml", "`tollkeeper policy apply`"),
+        ("start", "`tollkeeper serve`"),
+        // Clap's own tips remain.
+        ("serve --polcy a", "'--policy'"),
+        ("check media / --cots 1", "'--cost'"),
+    ] {
+        refused(line, &[form]);
+    }
+}
+
+#[test]
+fn a_policy_given_as_config_gets_its_flag() {
+    let directory = Directory::new("policy-as-config");
+    let policy = directory.write("policy.toml", "schema = 1\n[api.a]\n");
+    refused(&format!("serve --config {policy}"), &[&format!("`--policy {policy}`")]);
+}
+
+#[test]
+fn the_port_of_another_protocol_gets_the_right_port() {
+    let any = "127.0.0.1:0";
+    let daemon = Daemon::start_with(&["--http", any, "--resp", any, "--rls", any]);
+    let [http, resp, rls] = ["http", "resp", "rls"].map(|name| daemon.serves(name));
+    for (port, found) in
+        [(daemon.admin, "admin port"), (http, "HTTP"), (resp, "Redis"), (rls, "gRPC")]
+    {
+        refused(&format!("check media / team=a --server {port}"), &[found, BINARY_PORT]);
+    }
+    refused(&format!("bench --requests 1 --server {}", daemon.admin), &[BINARY_PORT]);
+    for port in [daemon.address, http, resp, rls] {
+        refused(&format!("status --admin {port}"), &[ADMIN_PORT]);
+    }
+}
+
+#[test]
+fn a_name_that_the_policy_lacks_gets_the_right_form() {
+    let daemon = Daemon::start();
+    for (request, form) in [
+        ("media / taem=a", "did you mean `team`?"),
+        ("media / team=a cost=5", "`--cost 5`"),
+        ("media / team=a requests=5", "`--cost requests=5`"),
+        ("media GET team=a", "\"GET /items\""),
+        ("medai / team=a", "`tollkeeper policy show --running`"),
+    ] {
+        refused(&format!("check {request} --server {}", daemon.address), &[form]);
+    }
+}
