@@ -24,7 +24,7 @@ const COMMON_SETTINGS: &[(&str, &str)] = &[
     ("config", "TOML file with settings, in place of flags"),
     ("policy", "The limits to enforce [default: a built-in example]"),
     ("listen", "IP:PORT for the binary protocol [default: 127.0.0.1:7440]"),
-    ("admin", "IP:PORT for the console, metrics and admin API [default: 127.0.0.1:7442]"),
+    ("admin", "IP:PORT for the console and the admin API [default: 127.0.0.1:7442]"),
     ("resp", "IP:PORT for Redis clients [default: off]"),
     ("http", "IP:PORT for checks over HTTP [default: off]"),
     ("http-trusted", "Proxies that may use forward-auth at --http: 10.0.0.0/8,::1"),
