@@ -34,8 +34,8 @@ enum SettingsError {
 /// loses what was charged since the latest snapshot.
 ///
 /// Exits 1 on a second signal, and 2 if it cannot start. A cluster node exits 3 if it cannot write
-/// its log, and 4 if its Raft ends with an error. Its log on
-/// stderr says what to do; the other nodes continue.
+/// its log, 4 if its Raft ends with an error, and 5 if it must be replaced. Its log on stderr says
+/// what to do; the other nodes continue.
 ///
 /// `TOLLKEEPER_LOG` sets the log levels, for example `debug` or `info,openraft=debug`. The Raft library
 /// is silent by default: the node itself logs who leads and which nodes answer.

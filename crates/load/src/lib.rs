@@ -171,7 +171,7 @@ pub fn run_with<P: LoadProtocol + 'static>(
         let mut connections = Vec::new();
         for (seed, server) in (0..load.connections as u64).zip(load.servers.iter().cycle()) {
             let mut stream = connect(server, load.tls.as_ref()).await?;
-            let protocol = prepare(&mut stream).await?;
+            let protocol = timeout(SILENCE_MAX, prepare(&mut stream)).await??;
             connections.push(LoadConnection::new(stream, protocol, load, seed));
         }
         drive(load, progress, connections, async |span| timer.sleep(span).await).await
