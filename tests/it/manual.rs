@@ -43,8 +43,11 @@ fn assert_generated(name: &str, lines: &[String]) {
     if std::env::var_os("TOLLKEEPER_TEST_REWRITE").is_some() {
         return fs::write(path, format!("{written}{GENERATED}{}\n", lines.join("\n"))).unwrap();
     }
-    println!("If {name} is outdated, run this test with TOLLKEEPER_TEST_REWRITE=1.");
-    assert_same(&generated.lines().map(str::to_owned).collect(), &lines.iter().cloned().collect());
+    let difference = generated.lines().zip(lines).find(|(old, new)| old != new);
+    assert!(
+        generated.lines().eq(lines),
+        "rewrite {name} with TOLLKEEPER_TEST_REWRITE=1: {difference:#?}"
+    );
 }
 
 /// Keeps Markdown from reading a star outside backticks as emphasis.
