@@ -97,7 +97,7 @@ class Routes(unittest.TestCase):
         import django
         from django.conf import settings
         from django.http import HttpResponse
-        from django.test import Client
+        from django.test import Client, override_settings
         from django.urls import clear_url_caches, path
 
         from tollkeeper.routes.django import limit
@@ -112,7 +112,9 @@ class Routes(unittest.TestCase):
         class Urls:
             urlpatterns = ()
 
-        settings.configure(ROOT_URLCONF=Urls, ALLOWED_HOSTS=["*"])
+        if not settings.configured:
+            settings.configure()
+        self.enterContext(override_settings(ROOT_URLCONF=Urls, ALLOWED_HOSTS=["*"]))
         django.setup()
         for view in (pay, pay_async):
             self.setUp()

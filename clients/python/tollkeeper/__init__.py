@@ -2,7 +2,7 @@
 
 Use `Client` in threads, and `AsyncClient` in asyncio. Below them, `connection` is one socket.
 `asgi` and `wsgi` are the middleware, and `gate` is what both do with a request.
-`routes` limits single routes of FastAPI, Flask and Django.
+`django` is the middleware for Django's settings. `routes` limits single routes of FastAPI, Flask and Django.
 `requests` and `answers` are the protocol of `SPEC.md`, without I/O. `old_names` serves programs
 that were written against the first client.
 """

@@ -10,6 +10,7 @@ import ssl
 import threading
 import weakref
 from collections.abc import Callable, Coroutine
+from concurrent.futures import Future
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from .client import AsyncClient, AsyncReservation
@@ -95,6 +96,9 @@ class LoopThread:
         self._thread.start()
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
+        return self.submit(work).result()
+
+    def submit(self, work: Coroutine[Any, Any, T]) -> Future[T]:
         async def tracked() -> T:
             return await self.client._spawn(work)
 
@@ -105,7 +109,7 @@ class LoopThread:
         if not running:
             work.close()
             raise RuntimeError("the client is closed, or was created before a fork")
-        return running.result()
+        return running
 
     def call_soon(self, callback: Callable[[], object]) -> None:
         with self._lock:

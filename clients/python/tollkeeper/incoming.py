@@ -135,7 +135,8 @@ def _part(scope: Mapping[str, Any], name: str) -> bytes:
         text = scope.get("QUERY_STRING" if name == "query" else f"HTTP_{name.upper()}", "")
         return wsgi_bytes(scope.get("SERVER_NAME", "") if name == "host" and not text else text)
     if name == "query":
-        return bytes(scope.get("query_string", b""))
+        query = scope.get("query_string", b"")  # Django's async test client has text here.
+        return query.encode() if isinstance(query, str) else bytes(query)
     header = name.encode()
     values = [value for key, value in scope["headers"] if key.lower() == header]
     if name == "host" and not values and scope.get("server"):

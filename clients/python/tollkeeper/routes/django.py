@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import functools
-from collections.abc import Callable
+import weakref
+from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Any
 
 from asgiref.sync import iscoroutinefunction, sync_to_async
@@ -41,13 +43,7 @@ def limit(
     def deny(request: HttpRequest, passage: Passage) -> Any:
         verdict = passage.verdict
         own = on_denied(request, answer) if on_denied and (answer := verdict.answer) is not None else None
-        if own is not None:
-            return _follow(passage, own)
-        denial = HttpResponse(verdict.body, status=verdict.status)
-        del denial["Content-Type"]
-        for name, value in as_text(verdict.headers):
-            denial[name] = value
-        return denial
+        return _denial(request, passage, own)
 
     def decorate(view: View) -> View:
         def limited(request: HttpRequest, *arguments: Any, **named: Any) -> Any:
@@ -55,7 +51,7 @@ def limit(
             if not passage.verdict.passes:
                 return deny(request, passage)
             try:
-                return _follow(passage, view(request, *arguments, **named))
+                return _follow(request, passage, view(request, *arguments, **named))
             except BaseException as error:
                 passage.end(_status_of(error))
                 raise
@@ -75,7 +71,7 @@ def limit(
                 await sync_to_async(admit)()
                 if not admitted[0].verdict.passes:
                     return await sync_to_async(deny)(request, admitted[0])
-                return await sync_to_async(_follow)(admitted[0], await view(request, *arguments, **named))
+                return await sync_to_async(_follow)(request, admitted[0], await view(request, *arguments, **named))
             except BaseException as error:
                 await sync_to_async(end)(_status_of(error))
                 raise
@@ -95,21 +91,51 @@ def _described(request: HttpRequest) -> HTTPRequest:
     return HTTPRequest(scope, request.method or "GET", path, request.META.get("REMOTE_ADDR"), readings)
 
 
-def _follow(passage: Passage, response: Any) -> Any:
+def _denial(request: HttpRequest, passage: Passage, own: Any) -> Any:
+    """The application's own response if it has one, and otherwise the policy's."""
+    if own is not None:
+        return _follow(request, passage, own)
+    passage.check.close()
+    denial = HttpResponse(passage.verdict.body, status=passage.verdict.status)
+    del denial["Content-Type"]
+    for name, value in as_text(passage.verdict.headers):
+        denial[name] = value
+    return denial
+
+
+def _follow(request: HttpRequest, passage: Passage, response: Any) -> Any:
     for name, value in passage.headers_beside(response.headers):
         response[name] = value
-    if not response.streaming:
+    if not (response.streaming and passage.release):
         passage.end(response.status_code)
         return response
     passage.report(response.status_code)
-    close = response.close
-
-    def end_and_close() -> None:
-        passage.end(response.status_code)
-        close()
-
-    response.close = end_and_close
+    passage.check.close()
+    # Django does not close a response that a middleware replaces, or whose caller leaves under ASGI.
+    end = weakref.finalize(response, passage.end, response.status_code)
+    response._resource_closers.append(end)
+    if hasattr(request, "scope"):
+        stream = _stream_async if getattr(response, "is_async", False) else _stream
+        response.streaming_content = stream(response.streaming_content, end)
     return response
+
+
+def _stream(chunks: Iterator[bytes], end: Callable[[], object]) -> Iterator[bytes]:
+    try:
+        yield from chunks
+    finally:
+        end()
+
+
+async def _stream_async(chunks: AsyncIterator[bytes], end: Callable[[], object]) -> AsyncIterator[bytes]:
+    # If the task is cancelled while it sends a chunk, nothing resumes this generator.
+    if task := asyncio.current_task():
+        task.add_done_callback(lambda done: done.cancelled() and end())
+    try:
+        async for chunk in chunks:
+            yield chunk
+    finally:
+        end()
 
 
 def _status_of(error: BaseException) -> int:
