@@ -23,6 +23,8 @@ use super::text::{dash, table};
 /// Why the words of a command name no single identity or account.
 #[derive(Debug, thiserror::Error)]
 enum IdentityArgsError {
+    #[error("name the account too, as in `api_key=KEY account=acme`")]
+    NoAccount,
     #[error("`{0}`: {1}")]
     Word(String, ArgumentError),
     #[error("`{0}` is a second identity; give one at a time")]
@@ -157,6 +159,9 @@ impl IdentityArgs {
 
     fn put(self) -> Result<ExitCode, IdentityArgsError> {
         let (body, more) = self.body(true)?;
+        if !more.is_empty() && body.account.is_none() {
+            return Err(IdentityArgsError::NoAccount);
+        }
         if !more.is_empty() || body.value.as_deref() == Some("") {
             return Ok(self.put_all(body, more));
         }

@@ -64,7 +64,10 @@ fn push_numbers(limit: &LimitReport, denied: bool, line: &mut String) {
         ("on_others", Some(nanos)) => {
             write!(line, " · when others give back, the first at the latest in {}", duration(nanos))
         }
-        ("on_others", None) => write!(line, " · when others give back"),
+        // The binary protocol does not tell a prepaid balance from a level.
+        ("on_others", None) => {
+            write!(line, " · when others give back, or after a grant if it is prepaid")
+        }
         (_, Some(nanos)) => write!(line, " · retry in {}", duration(nanos)),
         (_, None) if limit.limit == Some(0) => write!(line, " · blocked"),
         (_, None) => write!(line, " · never passes at this cost"),

@@ -62,6 +62,7 @@ fn wrong_arguments_get_the_right_form() {
         ("policy zzz", "`policy` has the commands"),
         ("apply a.toml", "`tollkeeper policy apply`"),
         ("start", "`tollkeeper serve`"),
+        ("identity put api_key=k acount=a", "account=acme"),
         // Clap's own tips remain.
         ("serve --polcy a", "'--policy'"),
         ("check media / --cots 1", "'--cost'"),

@@ -6,7 +6,7 @@ use tollkeeper_protocol::status::{Decision, Retry};
 
 use crate::engine::kinds::finite;
 use crate::frontends::http::report::{Binding, CheckReport, ErrorReport, LimitReport};
-use crate::policy::version_text;
+use crate::policy::{ACCOUNT, version_text};
 
 /// The report of an answer.
 pub(super) fn report(answer: &Answer, description: &Description) -> CheckReport {
@@ -83,6 +83,9 @@ pub(super) fn undecided(error: &ServerError, description: &Description) -> Check
     let mut message = error.message.clone();
     if let Some((_, attribute, None)) = &error.attribute {
         message.push_str(&format!(": add {attribute}=VALUE"));
+        if attribute == ACCOUNT {
+            message.push_str(", or record the account of the key with `tollkeeper identity put`");
+        }
     }
     let headers = match decision {
         Decision::Allow => &[][..],
