@@ -172,7 +172,8 @@ def _function(name: str, given: Any, is_async: bool) -> Callable[..., Any] | Non
         raise TypeError(f"`{name}` must be a function of a request or its dotted path, but is {given!r}")
     if iscoroutinefunction(function) == is_async:
         return function
-    return sync_to_async(function) if is_async else async_to_sync(function)
+    adapted: Callable[..., Any] = sync_to_async(function) if is_async else async_to_sync(function)
+    return adapted
 
 
 def _rendered(response: Any) -> Any:
