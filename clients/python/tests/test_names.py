@@ -79,8 +79,6 @@ def names_in(module):
 
 def public_names():
     files = [file for folder in getattr(tollkeeper, "__path__", []) for file in Path(folder).glob("[a-z]*.py")]
-    # Like `routes`, this module needs its framework. No release has had it.
-    files = [file for file in files if file.stem != "django"]
     modules = [tollkeeper, *(importlib.import_module(f"tollkeeper.{file.stem}") for file in files)]
     return {line for module in modules for line in names_in(module)}
 

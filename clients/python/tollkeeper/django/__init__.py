@@ -17,10 +17,10 @@ from django.core.exceptions import ImproperlyConfigured, MiddlewareNotUsed
 from django.http import HttpRequest
 from django.utils.module_loading import import_string
 
-from .gate import DELAYED_MAX, Check, HeldPermit, Verdict
-from .routes.django import _denial, _described, _follow
-from .switches import is_off, server_for_tests
-from .wsgi import Passage, WSGIMiddleware
+from ..gate import DELAYED_MAX, Check, HeldPermit, Verdict
+from ..routes.django import _denial, _described, _follow
+from ..switches import is_off, server_for_tests
+from ..wsgi import Passage, WSGIMiddleware
 
 __all__ = ["Middleware"]
 
