@@ -1,0 +1,181 @@
+"""The middleware for Django's `MIDDLEWARE`, which its test clients pass too. The package's README has an example."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import functools
+import inspect
+import time
+from collections.abc import Callable, Mapping
+from concurrent.futures import Future
+from typing import Any
+
+from asgiref.sync import async_to_sync, iscoroutinefunction, markcoroutinefunction, sync_to_async
+from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured, MiddlewareNotUsed
+from django.http import HttpRequest
+from django.utils.module_loading import import_string
+
+from ..gate import DELAYED_MAX, Check, HeldPermit, Verdict
+from ..routes.django import _denial, _described, _follow
+from ..switches import is_off, server_for_tests
+from ..wsgi import Passage, WSGIMiddleware
+
+__all__ = ["Middleware"]
+
+_FUNCTIONS = ("attributes", "costs", "on_denied")
+_KEYS = [name for name in inspect.signature(WSGIMiddleware).parameters if name != "app"]
+_CALLER_LEFT = 499
+
+
+class Middleware:
+    """Checks each request, under WSGI or ASGI. The setting `TOLLKEEPER` has the arguments of `WSGIMiddleware`.
+
+    Its functions get Django's request. Each may be async, and may be named by its dotted path.
+    """
+
+    sync_capable = async_capable = True
+
+    def __init__(self, get_response: Callable[[HttpRequest], Any]) -> None:
+        self.get_response, self._is_async = get_response, iscoroutinefunction(get_response)
+        try:
+            options = _options()
+            functions = [_function(name, options.pop(name, None), self._is_async) for name in _FUNCTIONS]
+            self._core = _shared_core((server_for_tests(), is_off()), **options)
+        except (ValueError, TypeError, OSError, ImportError) as error:
+            raise ImproperlyConfigured(f"settings.TOLLKEEPER: {error}") from error
+        self._attributes, self._costs, self._on_denied = functions
+        if self._core._gate.is_off:
+            raise MiddlewareNotUsed
+        if self._is_async:
+            markcoroutinefunction(self)
+
+    def __call__(self, request: HttpRequest) -> Any:
+        return self._serve_async(request) if self._is_async else self._serve(request)
+
+    def _serve(self, request: HttpRequest) -> Any:
+        given = self._attributes(request) if self._attributes else None
+        costs = self._costs(request) if self._costs else None
+        passage = self._core._admit(_described(request), given, costs)
+        if not passage.verdict.passes:
+            if self._on_denied and (answer := passage.verdict.answer) is not None:
+                return _denial(request, passage, _rendered(self._on_denied(request, answer)))
+            return _denial(request, passage, None)
+        try:
+            return _follow(request, passage, self.get_response(request))
+        except BaseException:
+            passage.end(500)
+            raise
+
+    async def _serve_async(self, request: HttpRequest) -> Any:
+        given = await self._attributes(request) if self._attributes else None
+        costs = await self._costs(request) if self._costs else None
+        passage = _AsyncPassage(self._core, self._core._gate.begin(_described(request), given, costs))
+        try:
+            await passage.admit()
+            if not passage.verdict.passes:
+                if self._on_denied and (answer := passage.verdict.answer) is not None:
+                    return _denial(
+                        request, passage, await sync_to_async(_rendered)(await self._on_denied(request, answer))
+                    )
+                return _denial(request, passage, None)
+            response = await self.get_response(request)
+            await passage.report_and_wait(response.status_code)
+            return _follow(request, passage, response)
+        except BaseException as error:
+            passage.end(_CALLER_LEFT if isinstance(error, asyncio.CancelledError) else 500)
+            raise
+
+
+class _AsyncPassage(Passage):
+    """A passage whose steps never block.
+
+    Its client runs in the core's thread, because Django may end a request's event loop before the response.
+    """
+
+    def __init__(self, core: WSGIMiddleware, check: Check) -> None:
+        super().__init__(check, Verdict(True, []))
+        self._thread = core._thread()
+        self._max_delayed = DELAYED_MAX if core._max_delayed is None else core._max_delayed
+        # Only the client's thread uses these two.
+        self._permit: HeldPermit | None = None
+        self._has_ended = False
+
+    async def admit(self) -> None:
+        """Checks the request, and waits for its turn. Django cancels this if the caller leaves."""
+        if self.check.is_repeated:
+            return
+        places = self.check.gate.places
+        can_wait = places.take(self._max_delayed)
+        self.release = functools.partial(self._thread.call_soon, self._release)
+        try:
+            # A caller who leaves closes the check, so the other thread needs its own.
+            deciding = self._thread.submit(self._decide(copy.copy(self.check), can_wait))
+            self.verdict = self.check.verdict = await asyncio.shield(asyncio.wrap_future(deciding))
+            while self.verdict.due_at and (left := self.verdict.due_at - time.monotonic()) > 0:
+                await asyncio.sleep(left)
+        finally:
+            if can_wait:
+                places.free()
+        if not self.verdict.permit:
+            self.release = None
+        if self.verdict.wants_report:
+            self.send_report = self._start_report
+
+    async def report_and_wait(self, status: int) -> None:
+        """The caller's next request may go to another process, so the report must have counted by then."""
+        if self.send_report and self.verdict.is_decided:
+            self.send_report = None
+            await asyncio.shield(asyncio.wrap_future(self._start_report(status)))
+
+    async def _decide(self, check: Check, can_wait: bool) -> Verdict:
+        verdict = await check.gate.admit(self._thread.client, check, can_wait=can_wait)
+        if verdict.permit:
+            self._permit = HeldPermit(self._thread.client, verdict.permit)
+            if self._has_ended:
+                self._permit.release()
+        return verdict
+
+    def _release(self) -> None:
+        self._has_ended = True
+        if self._permit:
+            self._permit.release()
+
+    def _start_report(self, status: int) -> Future[None]:
+        client, check = self._thread.client, self.check
+        return self._thread.submit(check.gate.report(client, check.attributes, check.costs, status))
+
+
+def _options() -> dict[str, Any]:
+    options = getattr(settings, "TOLLKEEPER", None)
+    if not isinstance(options, Mapping) or "api" not in options:
+        raise ValueError('it must be a dict that names an API of the policy, such as {"api": "shop"}')
+    for key in options:
+        if key not in _KEYS:
+            raise ValueError(f"{key!r} is none of {', '.join(_KEYS)}")
+    return {key: tuple(value) if isinstance(value, list) else value for key, value in options.items()}
+
+
+@functools.lru_cache(maxsize=8, typed=True)
+def _shared_core(_switches: object, **options: Any) -> WSGIMiddleware:
+    """Each test client makes the middleware anew. They share a connection, and what it knows of an outage."""
+    return WSGIMiddleware(lambda *_: (), **options)
+
+
+def _function(name: str, given: Any, is_async: bool) -> Callable[..., Any] | None:
+    """A plain function may use the database, as `request.user` does, so it must not run on an event loop."""
+    if given is None:
+        return None
+    function: Callable[..., Any] = import_string(given) if isinstance(given, str) else given
+    if not callable(function):
+        raise TypeError(f"`{name}` must be a function of a request or its dotted path, but is {given!r}")
+    if iscoroutinefunction(function) == is_async:
+        return function
+    adapted: Callable[..., Any] = sync_to_async(function) if is_async else async_to_sync(function)
+    return adapted
+
+
+def _rendered(response: Any) -> Any:
+    """Django renders a `TemplateResponse` only if a view returns it."""
+    return response.render() if hasattr(response, "render") else response
