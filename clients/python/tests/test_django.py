@@ -75,7 +75,7 @@ class Sync(unittest.TestCase):
         self.server = self.enterContext(Server(policy))
         self.enterContext(override_settings(ROOT_URLCONF=__name__, ALLOWED_HOSTS=["*"], MIDDLEWARE=[MIDDLEWARE]))
         self.enterContext(mock.patch("tollkeeper.wsgi.LoopThread", self.start_thread))
-        self.addCleanup(importlib.import_module("tollkeeper.django")._shared_core.cache_clear)
+        self.addCleanup(importlib.import_module("tollkeeper.django.middleware")._shared_core.cache_clear)
         self.configure()
 
     def start_thread(self, client):
