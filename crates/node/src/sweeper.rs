@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 use tollkeeper_engine::table::SweepCursor;
+use tollkeeper_engine::time::Now;
 use tollkeeper_platform::clock::ticks;
 use tollkeeper_service::Service;
 
@@ -32,44 +33,71 @@ const HEADROOM_KEYS: u64 = 200_000;
 /// began, and no batch takes this long.
 const LAG_NANOS: u64 = 1_000_000_000;
 
+/// What a step has seen. While that stays the same, no new keys are coming.
+#[derive(Clone, Copy, PartialEq)]
+struct Activity {
+    /// How many things the state holds.
+    size: u64,
+    /// Only while a store may refuse new keys, so that its size does not show that they come.
+    traffic: Option<Traffic>,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+struct Traffic {
+    requests: u64,
+    /// In a cluster, each entry of the log moves this time. So it shows the other nodes' requests.
+    log_time: Option<Now>,
+}
+
+impl Activity {
+    fn observe(service: &Service) -> Self {
+        let table = service.state().table();
+        let size = service.state().size();
+        let has_other_stores = size > table.keys();
+        let traffic = (table.is_tight() || has_other_stores).then(|| Traffic {
+            requests: service.cells().sum(|worker| &worker.requests),
+            log_time: service.is_in_cluster().then(|| service.clock().sweep_time(LAG_NANOS)),
+        });
+        Self { size, traffic }
+    }
+}
+
 /// Runs until the task is aborted.
 pub(super) async fn run(service: Arc<Service>) {
     let [mut usual, mut small, mut idle] =
         [STEP_EVERY, SMALL_STEP_EVERY, IDLE_STEP_EVERY].map(ticks::every);
     let state = service.state();
     let mut cursor = SweepCursor::default();
-    let mut seen = None;
-    let mut unchanged = 0_u32;
+    let mut last_activity = None;
+    let mut unchanged_steps = 0_u32;
     loop {
-        let time = || service.clock().sweep_time(LAG_NANOS);
-        // In a cluster the log ends reservations, and each entry moves the time.
-        let last_entry = service.is_in_cluster().then(time);
-        if last_entry.is_none() {
+        // In a cluster the log moves the time, and ends reservations.
+        let is_alone = !service.is_in_cluster();
+        if is_alone {
             state.note_time(service.clock().now());
             state.expire(&mut service.clock().stamp());
         }
-        state.sweep(&mut cursor, time);
+        state.sweep(&mut cursor, || service.clock().sweep_time(LAG_NANOS));
         if state.free_cleared() {
             sleep(CLEAR_PAUSE).await;
             continue;
         }
-        let size = state.size();
+
+        let activity = Activity::observe(&service);
+        let is_unchanged = last_activity == Some(activity);
+        last_activity = Some(activity);
+        unchanged_steps = if is_unchanged { unchanged_steps.saturating_add(1) } else { 0 };
+
         let keys = state.table().keys();
-        // A tight table refuses new keys, and so may the other stores. Then only the traffic shows
-        // that they come.
-        let traffic = || (service.cells().sum(|worker| &worker.requests), last_entry);
-        let may_refuse_keys = state.table().is_tight() || size > keys;
-        let found = Some((may_refuse_keys.then(traffic), size));
-        let is_same = std::mem::replace(&mut seen, found) == found;
-        unchanged = if is_same { unchanged.saturating_add(1) } else { 0 };
+        let is_idle = unchanged_steps >= IDLE_AFTER;
         let is_urgent = keys > 0 && !state.table().surely_has_capacity(HEADROOM_KEYS)
-            || state.table().is_tight() && unchanged < IDLE_AFTER
+            || state.table().is_tight() && !is_idle
             || state.table().is_shrinking()
-            || last_entry.is_none() && state.reservations().kept() > 0;
+            || is_alone && state.reservations().kept() > 0;
         let ticks = match is_urgent {
-            false if unchanged >= IDLE_AFTER => &mut idle,
+            false if is_idle => &mut idle,
             // The keys of Redis clients have a budget of their own.
-            false if size <= keys && keys <= SMALL_KEYS_MAX => &mut small,
+            false if activity.size <= keys && keys <= SMALL_KEYS_MAX => &mut small,
             _ => &mut usual,
         };
         ticks.tick().await;
