@@ -637,7 +637,8 @@ const SNAPSHOT_BYTES: Metric = gauge(
 const SNAPSHOT_NOTED: Metric = gauge(
     "tollkeeper_snapshot_overlay_slots",
     "Counters that changed before the last snapshot had reached them, so that their old values \
-     were kept in memory. If they are more than half of tollkeeper_keys_max, the snapshot fails.",
+     were kept in memory. If those that wait to be written exceed their part of the memory budget, \
+     the snapshot fails.",
 );
 const RESIDENT: Metric = gauge("process_resident_memory_bytes", "Resident memory size in bytes.");
 const CPU: Metric =
