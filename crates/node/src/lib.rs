@@ -20,13 +20,14 @@ mod change_writer;
 mod clock_steps;
 mod cluster;
 mod debts;
-
 mod history;
 mod log;
 mod memory;
 mod memory_limit;
 mod open_files;
+mod policy_files;
 mod port_access;
+mod ports;
 mod pulse;
 mod redis_nodes;
 mod reload;
@@ -47,28 +48,25 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::signal::unix::SignalKind;
-use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tollkeeper_disk::{DataDirectory, Directory, DiskError, InstanceIdentity};
 use tollkeeper_engine::key::Seed;
 use tollkeeper_engine::state::State;
 use tollkeeper_engine::time::{Nanos, UtcTime};
-use tollkeeper_frontends::http::{Hosts, admin, api};
-use tollkeeper_frontends::{
-    Endpoints, Listener, SocketFile, SocketFileError, binary, envoy, redis,
-};
+use tollkeeper_frontends::SocketFileError;
+use tollkeeper_frontends::http::admin;
 use tollkeeper_platform::clock::{self, Clock, ticks};
 use tollkeeper_platform::logging;
-use tollkeeper_policy::{self as policy, Policy, Source};
 use tollkeeper_protocol::client::text_file;
 use tollkeeper_service::{LoadedPolicy, Service};
 
-use crate::config::{Config, PortAddress};
+use crate::config::Config;
 
 pub use allocator::Allocator;
 pub use cluster::host::{OPERATOR_CHANGE, PolicySources, PolicyTooLong, ServiceHost};
 pub use cluster::inspect::{Commands, EachLine, Inspected, Inspection, LimitTotals, Line, inspect};
 pub use cluster::recover::{NewInstance, Successor, records_of_backup, recover, restore_backup};
+pub use policy_files::{load_policy, read_policy, read_text};
 pub use tollkeeper_cluster::seat_of;
 pub use tollkeeper_disk::Restore;
 
@@ -77,6 +75,7 @@ use certificates::Setup;
 use change_writer::ChangeWriter;
 use cluster::legacy::format_2::{upgrade, upgrade_unless_disk_full};
 use history::History;
+use ports::{AdminPort, RunningFrontends, open_frontends};
 use restore::Restored;
 use signals::{ShutdownSignals, signals_of};
 use snapshotter::Snapshotter;
@@ -87,9 +86,6 @@ const SLEW_EVERY: Duration = Duration::from_secs(1);
 // The default must be the number that the protocol promises to clients.
 const _: () =
     assert!(config::CONNECTIONS_MAX == tollkeeper_protocol::limits::CONNECTIONS_MAX as u64);
-
-/// The maximum size of a policy, in all its files together.
-const POLICY_BYTES_MAX: u64 = policy::maxima::POLICY_BYTES_MAX as u64;
 
 /// Exit code of a cluster's node that cannot write its log.
 pub const EXIT_LOG_FAILED: u8 = 3;
@@ -168,65 +164,6 @@ pub enum StartError {
         /// The operating system's reason.
         source: io::Error,
     },
-}
-
-/// Reads and compiles a policy: one file, or all `*.toml` of a directory in the order of their
-/// names, or the built-in example. Returns it with its origin, for people.
-///
-/// # Errors
-/// If a file cannot be read, or the policy is not valid.
-pub fn load_policy(path: Option<&Path>, seed: &Seed) -> Result<(Policy, String), StartError> {
-    let Some(path) = path else {
-        let origin = format!("built-in example \"{}\"", policy::BUILT_IN.name);
-        let policy = Policy::compile(&[policy::BUILT_IN], seed);
-        return policy
-            .map(|policy| (policy, origin))
-            .map_err(|errors| StartError::Policy(errors.to_string()));
-    };
-    let files = read_policy(path)
-        .map_err(|source| StartError::ReadPolicy { path: path.to_owned(), source })?;
-    let sources: Vec<Source<'_>> = files.iter().map(|(name, text)| Source { name, text }).collect();
-    match Policy::compile(&sources, seed) {
-        Ok(policy) => Ok((policy, path.display().to_string())),
-        Err(errors) => Err(StartError::Policy(errors.to_string())),
-    }
-}
-
-/// Reads the files of a policy. Returns their names and texts.
-pub fn read_policy(path: &Path) -> io::Result<Vec<(String, String)>> {
-    let mut paths = vec![path.to_owned()];
-    if path.is_dir() {
-        paths = std::fs::read_dir(path)?
-            .map(|entry| entry.map(|entry| entry.path()))
-            .collect::<io::Result<Vec<_>>>()?;
-        paths.retain(|path| path.extension().is_some_and(|extension| extension == "toml"));
-        paths.sort_unstable();
-        if paths.is_empty() {
-            return Err(io::Error::other("the directory has no *.toml files"));
-        }
-    }
-    let mut bytes = 0;
-    let read = |path: &PathBuf| {
-        let text = read_text(path)?;
-        bytes += text.len() as u64;
-        if bytes > POLICY_BYTES_MAX {
-            let message = format!("the files may have at most {POLICY_BYTES_MAX} bytes together");
-            return Err(io::Error::other(message));
-        }
-        Ok((path.display().to_string(), text))
-    };
-    paths.iter().map(read).collect()
-}
-
-/// Reads a file, unless it is larger than a policy may be.
-pub fn read_text(path: &Path) -> io::Result<String> {
-    let bytes = std::fs::metadata(path)?.len();
-    if bytes > POLICY_BYTES_MAX {
-        let message =
-            format!("the file may have at most {POLICY_BYTES_MAX} bytes, but has {bytes}");
-        return Err(io::Error::other(message));
-    }
-    std::fs::read_to_string(path)
 }
 
 /// Random bytes from the operating system.
@@ -374,7 +311,7 @@ async fn serve(
     let config = setup.config;
     service.redis().bytes_max.store(config.resp_bytes_max, Ordering::Relaxed);
     service.redis().scripts.get_or_init(|| config.resp_scripts.clone());
-    let admin = AdminPort::start(setup, &service, cluster.as_ref())?;
+    let admin = AdminPort::start(setup, &service)?;
     let cluster = tokio::select! {
         biased;
         started = await_replay(cluster, &admin.vitals) => started?,
@@ -427,64 +364,6 @@ async fn serve(
     Ok(())
 }
 
-/// Frontends that serve their ports, and that stop together.
-struct RunningFrontends {
-    stop: watch::Sender<bool>,
-    tasks: Vec<JoinHandle<()>>,
-}
-
-impl RunningFrontends {
-    fn start(listeners: Vec<Listener>) -> Self {
-        let stop = watch::Sender::new(false);
-        let mut tasks = Vec::new();
-        for listener in listeners {
-            let mut stopped = stop.subscribe();
-            tasks.push(tokio::spawn(listener.serve(async move {
-                let _ = stopped.wait_for(|stop| *stop).await;
-            })));
-        }
-        Self { stop, tasks }
-    }
-
-    fn begin_drain(&self) {
-        let _ = self.stop.send(true);
-    }
-
-    async fn drained(&mut self) {
-        for task in self.tasks.drain(..) {
-            let _ = task.await;
-        }
-    }
-}
-
-/// The admin frontend. It opens first, so that it answers probes while the node replays its log.
-struct AdminPort {
-    frontend: RunningFrontends,
-    vitals: Arc<admin::Vitals>,
-    url: String,
-}
-
-impl AdminPort {
-    fn start(
-        setup: &Setup<'_>,
-        service: &Arc<Service>,
-        cluster: Option<&cluster::Starting>,
-    ) -> Result<Self, StartError> {
-        let config = setup.config;
-        let hosts = hosts(config)?;
-        let port_access = setup.port_access("admin")?;
-        let scheme = if port_access.is_open { "http" } else { "https" };
-        let vitals = Arc::new(admin::Vitals::start(service, Arc::clone(&port_access)));
-        vitals.is_replaying.store(cluster.is_some(), Ordering::Release);
-
-        let (listener, address) = open_port(config, "admin", &config.admin.into(), |endpoints| {
-            admin::open(endpoints, port_access, Arc::clone(service), Arc::clone(&vitals), hosts)
-        })?;
-        let frontend = RunningFrontends::start(vec![listener]);
-        Ok(Self { frontend, vitals, url: format!("{scheme}://{address}") })
-    }
-}
-
 /// Waits until a node of a cluster has replayed its log and has a policy.
 async fn await_replay(
     cluster: Option<cluster::Starting>,
@@ -498,35 +377,6 @@ async fn await_replay(
     // A node that has just joined would tell clients that their APIs do not exist.
     cluster.has_policy().await;
     Ok(Some(cluster))
-}
-
-/// Opens the ports for clients. Also returns the addresses of all ports, for [`ready_line`].
-fn open_frontends(
-    setup: &Setup<'_>,
-    service: &Arc<Service>,
-    admin_url: &str,
-) -> Result<(Vec<Listener>, String), StartError> {
-    let config = setup.config;
-    let port_access = setup.port_access("binary")?;
-    let (binary, binary_address) =
-        open_port(config, "the binary protocol", &config.listen, |endpoints| {
-            binary::open(endpoints, port_access, config.workers, config.drain_grace, service)
-        })?;
-    let optional_frontends = [
-        ("resp", open_redis(setup, service)?),
-        ("http", open_http(setup, service)?),
-        ("rls", open_envoy(setup, service)?),
-    ];
-
-    let mut listeners = vec![binary];
-    let mut addresses = format!("binary {binary_address} · admin {admin_url}");
-    for (name, frontend) in optional_frontends {
-        if let Some((listener, address)) = frontend {
-            listeners.push(listener);
-            addresses.push_str(&format!(" · {name} {address}"));
-        }
-    }
-    Ok((listeners, addresses))
 }
 
 /// Starts the regular work of a node. The caller aborts the tasks once the node has drained.
@@ -633,91 +483,6 @@ fn stop_savers(
     if let Some(history) = history {
         history.stop();
     }
-}
-
-/// Opens the frontend for Redis clients, if it has an address.
-fn open_redis(
-    setup: &Setup<'_>,
-    service: &Arc<Service>,
-) -> Result<Option<(Listener, PortAddress)>, StartError> {
-    let config = setup.config;
-    let Some(address) = &config.resp else { return Ok(None) };
-    let threads = config.workers;
-    let grace = config.drain_grace;
-    let port_access = setup.port_access("resp")?;
-    let open = |endpoints| redis::open(endpoints, port_access, threads, grace, service);
-    let (listener, address) = open_port(config, "Redis clients", address, open)?;
-    redis_nodes::start(config, address.tcp, Arc::clone(service));
-    Ok(Some((listener, address)))
-}
-
-/// Opens the HTTP frontend, if it has an address.
-fn open_http(
-    setup: &Setup<'_>,
-    service: &Arc<Service>,
-) -> Result<Option<(Listener, PortAddress)>, StartError> {
-    let config = setup.config;
-    let forwarded = api::Forwarded::parse(&config.http_trusted, &config.http_headers);
-    let forwarded = forwarded.map_err(|error| StartError::Http(error.to_string()))?;
-    let Some(address) = &config.http else { return Ok(None) };
-    if let Some(hold) = config.http_hold {
-        service.set_http_hold_max(Nanos::from_millis(hold.as_millis() as u64));
-    }
-    let threads = config.workers;
-    let grace = config.drain_grace;
-    let port_access = setup.port_access("http")?;
-    let hosts = hosts(config)?;
-    let open =
-        |endpoints| api::open(endpoints, port_access, threads, grace, forwarded, hosts, service);
-    open_port(config, "HTTP", address, open).map(Some)
-}
-
-/// Opens the frontend for Envoy, if it has an address.
-fn open_envoy(
-    setup: &Setup<'_>,
-    service: &Arc<Service>,
-) -> Result<Option<(Listener, PortAddress)>, StartError> {
-    let config = setup.config;
-    let Some(address) = &config.rls else { return Ok(None) };
-    let threads = config.workers;
-    let grace = config.drain_grace;
-    let port_access = setup.port_access("rls")?;
-    let open = |endpoints| envoy::open(endpoints, port_access, threads, grace, service);
-    open_port(config, "Envoy", address, open).map(Some)
-}
-
-/// Listens at `address`, and opens a frontend there. Also returns the address that it has taken: the
-/// port may have been 0.
-fn open_port(
-    config: &Config,
-    frontend: &'static str,
-    address: &PortAddress,
-    open: impl FnOnce(Endpoints) -> io::Result<Listener>,
-) -> Result<(Listener, PortAddress), StartError> {
-    let mut endpoints = Endpoints::default();
-    let mut taken = address.clone();
-    if let Some(address) = address.tcp {
-        let bound = endpoints.bind(address);
-        taken.tcp =
-            Some(bound.map_err(|source| StartError::Listen { frontend, address, source })?);
-    }
-    if let Some(path) = &address.socket {
-        endpoints.attach(open_socket(config, path)?);
-    }
-
-    let listener = open(endpoints)
-        .map_err(|source| StartError::System { what: "threads of a port", source })?;
-    Ok((listener, taken))
-}
-
-fn open_socket(config: &Config, path: &Path) -> Result<SocketFile, StartError> {
-    SocketFile::open(path, config.socket_mode, config.socket_group.as_deref())
-        .map_err(|source| StartError::Socket { path: path.to_owned(), source })
-}
-
-/// Reads the names by which clients may address the HTTP frontends.
-fn hosts(config: &Config) -> Result<Hosts, StartError> {
-    Hosts::parse(&config.allowed_hosts).map_err(|error| StartError::Http(error.to_string()))
 }
 
 /// Warns if other users can read a file or directory with secrets. It is no error, because

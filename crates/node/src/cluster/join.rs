@@ -18,8 +18,9 @@ use tollkeeper_policy::{ANONYMOUS, Principal, Principals, Rights};
 
 use crate::certificates::Setup;
 use crate::config::ClusterConfig;
+use crate::ports::{hosts, open_port, open_socket};
 use crate::signals::ShutdownSignals;
-use crate::{StartError, hosts, open_port, open_socket, random_bytes};
+use crate::{StartError, random_bytes};
 
 use super::founding::Founder;
 use super::inviting::JOIN_RETRY;

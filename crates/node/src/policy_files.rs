@@ -1,0 +1,71 @@
+//! Reads a policy from its files, and compiles it.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use tollkeeper_engine::key::Seed;
+use tollkeeper_policy::{self as policy, Policy, Source};
+
+use crate::StartError;
+
+/// The maximum size of a policy, in all its files together.
+const POLICY_BYTES_MAX: u64 = policy::maxima::POLICY_BYTES_MAX as u64;
+
+/// Reads and compiles a policy: one file, or all `*.toml` of a directory in the order of their
+/// names, or the built-in example. Returns it with its origin, for people.
+///
+/// # Errors
+/// If a file cannot be read, or the policy is not valid.
+pub fn load_policy(path: Option<&Path>, seed: &Seed) -> Result<(Policy, String), StartError> {
+    let Some(path) = path else {
+        let origin = format!("built-in example \"{}\"", policy::BUILT_IN.name);
+        let policy = Policy::compile(&[policy::BUILT_IN], seed);
+        return policy
+            .map(|policy| (policy, origin))
+            .map_err(|errors| StartError::Policy(errors.to_string()));
+    };
+    let files = read_policy(path)
+        .map_err(|source| StartError::ReadPolicy { path: path.to_owned(), source })?;
+    let sources: Vec<Source<'_>> = files.iter().map(|(name, text)| Source { name, text }).collect();
+    match Policy::compile(&sources, seed) {
+        Ok(policy) => Ok((policy, path.display().to_string())),
+        Err(errors) => Err(StartError::Policy(errors.to_string())),
+    }
+}
+
+/// Reads the files of a policy. Returns their names and texts.
+pub fn read_policy(path: &Path) -> io::Result<Vec<(String, String)>> {
+    let mut paths = vec![path.to_owned()];
+    if path.is_dir() {
+        paths = std::fs::read_dir(path)?
+            .map(|entry| entry.map(|entry| entry.path()))
+            .collect::<io::Result<Vec<_>>>()?;
+        paths.retain(|path| path.extension().is_some_and(|extension| extension == "toml"));
+        paths.sort_unstable();
+        if paths.is_empty() {
+            return Err(io::Error::other("the directory has no *.toml files"));
+        }
+    }
+    let mut bytes = 0;
+    let read = |path: &PathBuf| {
+        let text = read_text(path)?;
+        bytes += text.len() as u64;
+        if bytes > POLICY_BYTES_MAX {
+            let message = format!("the files may have at most {POLICY_BYTES_MAX} bytes together");
+            return Err(io::Error::other(message));
+        }
+        Ok((path.display().to_string(), text))
+    };
+    paths.iter().map(read).collect()
+}
+
+/// Reads a file, unless it is larger than a policy may be.
+pub fn read_text(path: &Path) -> io::Result<String> {
+    let bytes = std::fs::metadata(path)?.len();
+    if bytes > POLICY_BYTES_MAX {
+        let message =
+            format!("the file may have at most {POLICY_BYTES_MAX} bytes, but has {bytes}");
+        return Err(io::Error::other(message));
+    }
+    std::fs::read_to_string(path)
+}

@@ -1,0 +1,185 @@
+//! Opens a node's ports for clients and operators, on TCP or on Unix sockets, and drains them.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tollkeeper_engine::time::Nanos;
+use tollkeeper_frontends::http::{Hosts, admin, api};
+use tollkeeper_frontends::{Endpoints, Listener, SocketFile, binary, envoy, redis};
+use tollkeeper_service::Service;
+
+use crate::certificates::Setup;
+use crate::config::{Config, PortAddress};
+use crate::{StartError, redis_nodes};
+
+/// Frontends that serve their ports, and that stop together.
+pub(crate) struct RunningFrontends {
+    stop: watch::Sender<bool>,
+    tasks: Vec<JoinHandle<()>>,
+}
+
+impl RunningFrontends {
+    pub(crate) fn start(listeners: Vec<Listener>) -> Self {
+        let stop = watch::Sender::new(false);
+        let mut tasks = Vec::new();
+        for listener in listeners {
+            let mut stopped = stop.subscribe();
+            tasks.push(tokio::spawn(listener.serve(async move {
+                let _ = stopped.wait_for(|stop| *stop).await;
+            })));
+        }
+        Self { stop, tasks }
+    }
+
+    pub(crate) fn begin_drain(&self) {
+        let _ = self.stop.send(true);
+    }
+
+    pub(crate) async fn drained(&mut self) {
+        for task in self.tasks.drain(..) {
+            let _ = task.await;
+        }
+    }
+}
+
+/// The admin frontend. It opens first, so that it answers probes while the node replays its log.
+pub(crate) struct AdminPort {
+    pub(crate) frontend: RunningFrontends,
+    pub(crate) vitals: Arc<admin::Vitals>,
+    pub(crate) url: String,
+}
+
+impl AdminPort {
+    pub(crate) fn start(setup: &Setup<'_>, service: &Arc<Service>) -> Result<Self, StartError> {
+        let config = setup.config;
+        let hosts = hosts(config)?;
+        let port_access = setup.port_access("admin")?;
+        let scheme = if port_access.is_open { "http" } else { "https" };
+        let vitals = Arc::new(admin::Vitals::start(service, Arc::clone(&port_access)));
+        vitals.is_replaying.store(config.cluster.is_some(), Ordering::Release);
+
+        let (listener, address) = open_port(config, "admin", &config.admin.into(), |endpoints| {
+            admin::open(endpoints, port_access, Arc::clone(service), Arc::clone(&vitals), hosts)
+        })?;
+        let frontend = RunningFrontends::start(vec![listener]);
+        Ok(Self { frontend, vitals, url: format!("{scheme}://{address}") })
+    }
+}
+
+/// Opens the ports for clients. Also returns the addresses of all ports, for people.
+pub(crate) fn open_frontends(
+    setup: &Setup<'_>,
+    service: &Arc<Service>,
+    admin_url: &str,
+) -> Result<(Vec<Listener>, String), StartError> {
+    let config = setup.config;
+    let port_access = setup.port_access("binary")?;
+    let (binary, binary_address) =
+        open_port(config, "the binary protocol", &config.listen, |endpoints| {
+            binary::open(endpoints, port_access, config.workers, config.drain_grace, service)
+        })?;
+    let optional_frontends = [
+        ("resp", open_redis(setup, service)?),
+        ("http", open_http(setup, service)?),
+        ("rls", open_envoy(setup, service)?),
+    ];
+
+    let mut listeners = vec![binary];
+    let mut addresses = format!("binary {binary_address} · admin {admin_url}");
+    for (name, frontend) in optional_frontends {
+        if let Some((listener, address)) = frontend {
+            listeners.push(listener);
+            addresses.push_str(&format!(" · {name} {address}"));
+        }
+    }
+    Ok((listeners, addresses))
+}
+
+/// Opens the frontend for Redis clients, if it has an address.
+fn open_redis(
+    setup: &Setup<'_>,
+    service: &Arc<Service>,
+) -> Result<Option<(Listener, PortAddress)>, StartError> {
+    let config = setup.config;
+    let Some(address) = &config.resp else { return Ok(None) };
+    let threads = config.workers;
+    let grace = config.drain_grace;
+    let port_access = setup.port_access("resp")?;
+    let open = |endpoints| redis::open(endpoints, port_access, threads, grace, service);
+    let (listener, address) = open_port(config, "Redis clients", address, open)?;
+    redis_nodes::start(config, address.tcp, Arc::clone(service));
+    Ok(Some((listener, address)))
+}
+
+/// Opens the HTTP frontend, if it has an address.
+fn open_http(
+    setup: &Setup<'_>,
+    service: &Arc<Service>,
+) -> Result<Option<(Listener, PortAddress)>, StartError> {
+    let config = setup.config;
+    let forwarded = api::Forwarded::parse(&config.http_trusted, &config.http_headers);
+    let forwarded = forwarded.map_err(|error| StartError::Http(error.to_string()))?;
+    let Some(address) = &config.http else { return Ok(None) };
+    if let Some(hold) = config.http_hold {
+        service.set_http_hold_max(Nanos::from_millis(hold.as_millis() as u64));
+    }
+    let threads = config.workers;
+    let grace = config.drain_grace;
+    let port_access = setup.port_access("http")?;
+    let hosts = hosts(config)?;
+    let open =
+        |endpoints| api::open(endpoints, port_access, threads, grace, forwarded, hosts, service);
+    open_port(config, "HTTP", address, open).map(Some)
+}
+
+/// Opens the frontend for Envoy, if it has an address.
+fn open_envoy(
+    setup: &Setup<'_>,
+    service: &Arc<Service>,
+) -> Result<Option<(Listener, PortAddress)>, StartError> {
+    let config = setup.config;
+    let Some(address) = &config.rls else { return Ok(None) };
+    let threads = config.workers;
+    let grace = config.drain_grace;
+    let port_access = setup.port_access("rls")?;
+    let open = |endpoints| envoy::open(endpoints, port_access, threads, grace, service);
+    open_port(config, "Envoy", address, open).map(Some)
+}
+
+/// Listens at `address`, and opens a frontend there. Also returns the address that it has taken: the
+/// port may have been 0.
+pub(crate) fn open_port(
+    config: &Config,
+    frontend: &'static str,
+    address: &PortAddress,
+    open: impl FnOnce(Endpoints) -> io::Result<Listener>,
+) -> Result<(Listener, PortAddress), StartError> {
+    let mut endpoints = Endpoints::default();
+    let mut taken = address.clone();
+    if let Some(address) = address.tcp {
+        let bound = endpoints.bind(address);
+        taken.tcp =
+            Some(bound.map_err(|source| StartError::Listen { frontend, address, source })?);
+    }
+    if let Some(path) = &address.socket {
+        endpoints.attach(open_socket(config, path)?);
+    }
+
+    let listener = open(endpoints)
+        .map_err(|source| StartError::System { what: "threads of a port", source })?;
+    Ok((listener, taken))
+}
+
+pub(crate) fn open_socket(config: &Config, path: &Path) -> Result<SocketFile, StartError> {
+    SocketFile::open(path, config.socket_mode, config.socket_group.as_deref())
+        .map_err(|source| StartError::Socket { path: path.to_owned(), source })
+}
+
+/// Reads the names by which clients may address the HTTP frontends.
+pub(crate) fn hosts(config: &Config) -> Result<Hosts, StartError> {
+    Hosts::parse(&config.allowed_hosts).map_err(|error| StartError::Http(error.to_string()))
+}
