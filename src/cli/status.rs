@@ -44,7 +44,7 @@ fn as_text(status: &Status) -> String {
          connections  {}{}\n",
         status.version,
         span(status.uptime_seconds),
-        if status.draining { "draining" } else { "serving" },
+        phase(status),
         policy.origin,
         policy.version,
         span(policy.age_seconds),
@@ -96,6 +96,14 @@ fn as_text(status: &Status) -> String {
     text.push_str(&table(&rows, &[4, 5, 6]));
     text.truncate(text.trim_end().len());
     text
+}
+
+fn phase(status: &Status) -> &'static str {
+    match status {
+        Status { draining: true, .. } => "draining",
+        Status { starting: true, .. } => "starting: it takes no checks, and has no policy in force",
+        _ => "serving",
+    }
 }
 
 fn missing(missing: &MissingAttribute) -> String {
@@ -183,6 +191,7 @@ mod tests {
         let status = Status {
             version: "0.1.0".into(),
             uptime_seconds: 192.7,
+            starting: false,
             draining: false,
             policy: PolicyStatus {
                 origin: "built-in example \"media\"".into(),
@@ -238,6 +247,7 @@ api    limit        kind    mode     keys  most  denials
 media  images_post  bucket  enforce    12   800        1
 media  read.day     bucket  enforce     1   800      120";
         assert_eq!(as_text(&status), expected);
+        assert!(as_text(&Status { starting: true, ..status }).contains(" 12 s · starting: "));
     }
 
     #[test]

@@ -1,5 +1,7 @@
 //! A node at a glance: `GET /v1/status`, and what `tollkeeper status` prints.
 
+use std::sync::atomic::Ordering;
+
 use tollkeeper_engine::charge::LimitId;
 use tollkeeper_engine::time::UtcTime;
 use tollkeeper_platform::metrics::cells::Protocol;
@@ -46,6 +48,7 @@ impl Status {
         Self {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             uptime_seconds: service.uptime().get() as f64 / 1e9,
+            starting: !vitals.is_serving.load(Ordering::Relaxed),
             draining: service.is_draining(),
             policy: PolicyStatus {
                 origin: service.policy_origin(),

@@ -9,6 +9,10 @@ pub struct Status {
     pub version: String,
     /// Time since the start.
     pub uptime_seconds: f64,
+    /// Whether its ports for clients are not open yet. A new cluster's node waits for the cluster's
+    /// policy, and has the built-in one until then.
+    #[serde(default)]
+    pub starting: bool,
     /// Whether it is about to stop, and takes no new requests.
     pub draining: bool,
     /// The policy in force.
