@@ -10,6 +10,7 @@ use tollkeeper_testkit::{Daemon, Directory, Output, PATIENCE, Starting, command,
 
 use crate::envoy::image;
 use crate::grpc::{Call, Connection, OK};
+use crate::ports::assert_told;
 
 const POLICY: &str = "schema = 1\n[api.a.limit]\neach = { per = ['ip'], bucket = '1/day' }\n";
 
@@ -53,6 +54,18 @@ fn a_long_pipeline_is_answered_although_the_client_reads_only_afterwards() {
     let commands: String = texts().map(|text| format!("ECHO {text}\r\n")).collect();
     let expected: String = texts().map(|text| format!("$200\r\n{text}\r\n")).collect();
     assert!(exchange(&directory, "r", &(commands + "QUIT\r\n")) == expected + "+OK\r\n");
+}
+
+/// Regression: the log advised a longer timeout.
+#[test]
+#[ignore = "slow; .ci/run runs it"]
+fn a_pipeline_that_is_too_long_is_named_as_the_cause() {
+    let directory = directory("too-long");
+    let daemon = serve(&directory, "--resp unix:DIR/r --max-memory 2GB").unwrap();
+    let commands = format!("ECHO {:01000}\r\n", 0).repeat(50_000);
+    let mut stream = UnixStream::connect(directory.0.join("r")).unwrap();
+    stream.write_all(commands.as_bytes()).unwrap_err();
+    assert_told(&daemon, "runs again in a retry: send shorter pipelines");
 }
 
 #[tokio::test]

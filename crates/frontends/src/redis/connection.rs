@@ -14,7 +14,7 @@ use std::time::Duration;
 use tokio::io::{AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::time::{Interval, MissedTickBehavior, interval, sleep, timeout};
 use tollkeeper_platform::tls::Stream;
-use tollkeeper_service::{Batch, Service, SharedDecider};
+use tollkeeper_service::{Batch, Service, SharedDecider, UnservedCause};
 
 use crate::departure::report_if_left;
 use crate::listener::{AcceptedConnection, ConnectionHandler};
@@ -24,7 +24,7 @@ use crate::wakes::OwnWaker;
 use super::lockstep::{Lockstep, step_aside};
 use super::parse::RedisCommand;
 use super::queue::{KEPT_BYTES, ReplyQueue};
-use super::read_ahead::ReadAhead;
+use super::read_ahead::{ReadAhead, TOO_LONG};
 use super::session::{Progress, Session, Then};
 use super::{
     CHECK_EVERY, COMMAND_BYTES_MAX, COMMAND_TIME_MAX, IDLE_TIME_MAX, REPLY_BYTES_MAX,
@@ -143,8 +143,10 @@ pub(super) fn serve(decider: Arc<SharedDecider>, service: Arc<Service>) -> Conne
             // A socket error ends the connection like a close: no client is left to tell.
             let stop = async move { drop(stopped.wait_for(|stop| *stop).await) };
             let ended = connection.run(stop).await;
-            if connection.has_just_decided {
-                let Connection { stream, session, .. } = &mut connection;
+            let Connection { stream, session, ahead, has_just_decided, .. } = &mut connection;
+            if ahead.is_full(READ_BYTES) {
+                session.client.reporter.report(UnservedCause::BadRequest, &TOO_LONG);
+            } else if *has_just_decided {
                 report_if_left(stream, ended, &session.client.reporter).await;
             }
         })

@@ -152,7 +152,7 @@ pub(super) enum TransactionError {
     Clear,
     #[error(
         "ERR a transaction has at most {COMMANDS_MAX} commands and {TRANSACTION_BYTES_MAX} bytes: \
-         split it"
+         send the commands without MULTI, or split it"
     )]
     TooLong,
     #[error("EXECABORT Transaction discarded because of previous errors.")]

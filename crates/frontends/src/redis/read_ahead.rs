@@ -16,6 +16,10 @@ use crate::reporter::Loan;
 /// The most bytes that are read ahead.
 const BYTES_MAX: usize = 32 << 20;
 
+/// The detail for a client whose connection has ended while no more could be read ahead.
+pub(super) const TOO_LONG: &str = "a client has sent a pipeline of over 32 MiB without reading. \
+    Only its start has run, and runs again in a retry: send shorter pipelines";
+
 /// Input that was read before its turn.
 pub(super) struct ReadAhead {
     bytes: VecDeque<u8>,
@@ -27,6 +31,11 @@ impl ReadAhead {
         Self { bytes: VecDeque::new(), loan }
     }
 
+    /// Whether there is no room for one more read of this size.
+    pub(super) fn is_full(&self, read_bytes: usize) -> bool {
+        self.bytes.len() + read_bytes > BYTES_MAX
+    }
+
     /// Takes what has arrived, through `scratch`. Fails if the node has no memory for it.
     pub(super) fn fill(
         &mut self,
@@ -34,7 +43,7 @@ impl ReadAhead {
         scratch: &mut [u8],
         context: &mut Context<'_>,
     ) -> io::Result<()> {
-        while matches!(stream, Unix(_)) && self.bytes.len() + scratch.len() <= BYTES_MAX {
+        while matches!(stream, Unix(_)) && !self.is_full(scratch.len()) {
             let mut buffer = ReadBuf::new(scratch);
             let polled = Pin::new(&mut *stream).poll_read(context, &mut buffer)?;
             if polled.is_pending() || buffer.filled().is_empty() {
