@@ -1,6 +1,7 @@
 //! `tollkeeper cluster`: creates a cluster, shows its nodes, adds and removes nodes, and changes
 //! the leader.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -18,7 +19,7 @@ use super::backup::report;
 use super::http::AdminClient;
 use super::members::{ASK_EVERY, AddNodeArgs, RemoveNodeArgs, ReplaceNodeArgs, TIME_MAX, member};
 use super::text::{count, dash, dash_if_empty, table};
-use super::{fail, succeed};
+use super::{fail, succeed, warn};
 
 /// Longest wait for the first leader of a new cluster.
 const BEGIN_TIME_MAX: Duration = Duration::from_secs(30);
@@ -267,11 +268,27 @@ impl ClusterCommand {
 }
 
 /// Waits until the node knows a leader. Until then, it would refuse the operator's next command.
+/// If none is elected, that is only a warning: the cluster exists, and must not be created again.
 fn await_leader(ask: &AdminClient) {
     let began = Instant::now();
-    let has_leader = |(status, _): (ClusterStatus, _)| status.leader.is_some();
-    while began.elapsed() < BEGIN_TIME_MAX && !ask.get("/v1/cluster").is_ok_and(has_leader) {
+    let mut alarms = BTreeMap::new();
+    while began.elapsed() < BEGIN_TIME_MAX {
+        match ask.get("/v1/cluster") {
+            Ok((ClusterStatus { leader: Some(_), .. }, _)) => return,
+            Ok((status, _)) => alarms = status.alarms,
+            // The admin port closes for a moment while the node starts its log.
+            Err(_) => {}
+        }
         std::thread::sleep(ASK_EVERY);
+    }
+
+    warn(&format!(
+        "the cluster exists, but has shown no leader within {} s, and serves nobody without one: \
+         see `tollkeeper cluster status`",
+        BEGIN_TIME_MAX.as_secs()
+    ));
+    for (name, text) in alarms {
+        warn(&format!("alarm {name}: {text}"));
     }
 }
 

@@ -230,6 +230,8 @@ fn a_log_that_stays_slow_raises_an_alarm() {
         std::thread::sleep(Duration::from_millis(500));
         follower.signal("CONT");
         waiting.read_exact(&mut [0]).unwrap();
+        // A node that is late by the same time in every second would look far away.
+        std::thread::sleep(Duration::from_millis(200));
         (leader.metric(r#"tollkeeper_cluster_alarm{alarm="slow_commits"}"#) == 1).then_some(())
     });
     assert_told(leader, "requests keep waiting over 333 ms for the log");
@@ -244,7 +246,7 @@ fn a_node_that_is_too_far_for_its_callers_says_so_until_it_is_near() {
     let mut fleet = Fleet::plan("signals-far", &policy, 3).with_flags(&flags);
     let wires = Wires::in_front_of(&mut fleet, &runtime);
     let far = 2;
-    wires.around(far, Wire::Far);
+    wires.around(far, Wire::Far(Duration::from_millis(60)));
     fleet.init(3);
     fleet.make_leader(0);
     let has_alarm = |node| {
@@ -260,6 +262,22 @@ fn a_node_that_is_too_far_for_its_callers_says_so_until_it_is_near() {
 
     wires.around(far, Wire::Whole);
     until("the alarm ends", || !has_alarm(far));
+}
+
+/// Regression: the node closed its admin port before the answer, so the command failed.
+#[test]
+#[ignore = "slow; .ci/run runs it"]
+fn a_cluster_that_is_created_across_regions_is_reported_as_created() {
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let mut fleet = Fleet::plan("signals-init", POLICY, 2).with_flags(&["--election-timeout=3s"]);
+    Wires::in_front_of(&mut fleet, &runtime).around(0, Wire::Far(Duration::from_millis(350)));
+    let _nodes = [0, 1].map(|node| fleet.start(node));
+    until("both wait", || (0..2).all(|node| fleet.status(node).is_some()));
+
+    let [first, second] = [0, 1].map(|node| fleet.member(node));
+    let init = ["cluster", "init", "--member", &first, "--member", &second];
+    let created = fleet.admin_command(0, &init).ok();
+    assert!(created.stdout.starts_with("created cluster"), "{created:?}");
 }
 
 #[test]

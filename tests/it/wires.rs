@@ -1,8 +1,7 @@
 //! Proxies between the nodes of a cluster, which can hold up or cut their connections.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -14,27 +13,25 @@ use tollkeeper_testkit::Fleet;
 pub(crate) const NODES: usize = 3;
 
 /// The state of the connections that one node opens to another.
-#[derive(Clone, Copy, PartialEq, Eq)]
-#[repr(u8)]
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum Wire {
+    #[default]
     Whole,
     /// No bytes are passed on, but the connections stay open.
     Stalled,
     /// Connections are closed, and new ones are closed after their greeting.
     Cut,
-    /// Bytes take at least [`FAR_DELAY`] each way.
-    Far,
+    /// Bytes take at least this long each way.
+    Far(Duration),
 }
 
 /// Proxies in front of the nodes' peer addresses. A proxy reads from the greeting which node
 /// connects.
-pub(crate) struct Wires([[AtomicU8; NODES]; NODES]);
+pub(crate) struct Wires([[Mutex<Wire>; NODES]; NODES]);
 
 /// The position of the connecting node's number in the greeting (see `cluster/wire/handshake.rs`).
 const DIALLER: std::ops::Range<usize> = 40..48;
 const GREETING: usize = 48;
-
-const FAR_DELAY: Duration = Duration::from_millis(60);
 
 impl Wires {
     /// Puts a proxy in front of each node of a fleet that has not started.
@@ -49,11 +46,11 @@ impl Wires {
     }
 
     pub(crate) fn set(&self, from: usize, to: usize, wire: Wire) {
-        self.0[from][to].store(wire as u8, Ordering::SeqCst);
+        *self.0[from][to].lock().unwrap() = wire;
     }
 
-    fn is(&self, from: usize, to: usize, wire: Wire) -> bool {
-        self.0[from][to].load(Ordering::SeqCst) == wire as u8
+    fn get(&self, from: usize, to: usize) -> Wire {
+        *self.0[from][to].lock().unwrap()
     }
 
     /// Sets the state of all connections from and to a node.
@@ -89,7 +86,7 @@ impl Wires {
         near.read_exact(&mut greeting).await?;
         let dialler = u64::from_le_bytes(greeting[DIALLER].try_into().unwrap());
         let from = usize::try_from(dialler).unwrap() - 1;
-        if self.is(from, to, Wire::Cut) {
+        if self.get(from, to) == Wire::Cut {
             return Ok(());
         }
         let mut far = TcpStream::connect(address).await?;
@@ -115,13 +112,15 @@ impl Wires {
         let mut buffer = vec![0; 64 << 10];
         loop {
             let read = tokio::time::timeout(LOOK, from_side.read(&mut buffer)).await;
-            if read.is_ok() && self.is(from, to, Wire::Far) {
-                tokio::time::sleep(FAR_DELAY).await;
+            if read.is_ok()
+                && let Wire::Far(delay) = self.get(from, to)
+            {
+                tokio::time::sleep(delay).await;
             }
-            while self.is(from, to, Wire::Stalled) {
+            while self.get(from, to) == Wire::Stalled {
                 tokio::time::sleep(LOOK).await;
             }
-            if self.is(from, to, Wire::Cut) {
+            if self.get(from, to) == Wire::Cut {
                 return Ok(());
             }
             match read {

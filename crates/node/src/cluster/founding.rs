@@ -54,7 +54,7 @@ pub(super) struct Founder {
     pub(super) state: Arc<WaitingState>,
     /// It is the same for all attempts, because nodes before 0.4.0 join as soon as they are invited.
     pub(super) identity: InstanceIdentity,
-    /// Notified once the file `node` is written.
+    /// Notified once the file `node` is written, and the others were told.
     pub(super) created: Arc<Notify>,
 }
 
@@ -98,8 +98,9 @@ impl Founder {
         let file = NodeFile { identity: self.identity, node, name: name.clone(), members };
         let saved = self.invite_and_save(founding, &others, &file).await;
         if saved.is_ok() {
-            self.created.notify_one();
             confirm(&self.peers, &Vec::from_iter(others.into_keys())).await;
+            // This closes the admin port, so nothing may wait between it and the answer.
+            self.created.notify_one();
         }
         self.peers.retain_members(|_| false);
         saved?;

@@ -28,7 +28,7 @@ pub(super) enum InviteError {
     #[error(
         "node {node} at {address} did not join: {why}; check that it runs with the same --cluster and \
          with this --node-id, and that it has joined no cluster yet. Nodes in different regions \
-         need a longer --election-timeout. Then run the same command again"
+         need an --election-timeout of three round trips. Then run the same command again"
     )]
     NotAccepted { node: NodeId, address: String, why: io::Error },
     #[error(
