@@ -96,7 +96,7 @@ impl fmt::Display for Lateness {
             out,
             "The nodes are far apart, with a round trip of {} ms: raise `--answer-within` or \
              Envoy's `timeout` to {timeout} ms and a client's timeout to {} ms, give the limits \
-             `answer = \"memory\"`, or run a cluster in each region",
+             `answer = \"memory\"`, or run a cluster in each region. Go by the slowest node",
             millis(self.round_trip),
             3 * timeout
         )
@@ -152,6 +152,15 @@ impl LateLog {
         self.round_trips.truncate(if is_steady { STEADY_SECONDS } else { DISTANCE_SECONDS_MAX });
     }
 
+    fn distance(&self) -> Duration {
+        self.round_trips.iter().copied().min().unwrap_or_default()
+    }
+
+    /// The longest wait for the log that the distance explains.
+    pub(super) fn wait_by_distance(&self) -> Duration {
+        ROUND_TRIPS_MAX * self.distance()
+    }
+
     /// Whether a second is late. `None`: it proves nothing.
     fn judge(&mut self, second: LogSecond) -> Option<bool> {
         let earlier_wait = self.unmatched_wait.take();
@@ -176,7 +185,7 @@ impl LateLog {
         if self.samples.len() == SAMPLES_MAX {
             self.samples.pop_front();
         }
-        let round_trip = self.round_trips.iter().copied().min().unwrap_or_default();
+        let round_trip = self.distance();
         self.samples.push_back(Lateness { log_takes, callers_wait, round_trip });
         Some(true)
     }
@@ -219,6 +228,8 @@ pub(super) fn needed_round_trip(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::slow_commits::slow_wait;
+    use crate::timing::Timing;
 
     const FAR: LogSecond = LogSecond {
         log_takes: Some(Duration::from_millis(210)),
@@ -283,6 +294,19 @@ mod tests {
             });
             assert_eq!(raised.len(), 186);
             assert!(raised.values().all(|late| late.is_from_distance() == is_far), "{millis:?}");
+        }
+    }
+
+    /// Regression: `slow_commits` never ended in a healthy cluster across regions.
+    #[test]
+    fn a_wait_that_distance_explains_is_not_slow() {
+        let timing = Timing { election: Duration::from_secs(1), ..Timing::DEFAULT };
+        for (round_trips, slow) in [([150, 152, 160], 900), ([150, 1, 400], 333), ([1; 3], 333)] {
+            let mut log = LateLog::default();
+            for millis in round_trips.repeat(5) {
+                log.note_second(LogSecond { round_trip: Duration::from_millis(millis), ..PATIENT });
+            }
+            assert_eq!(slow_wait(timing, log.wait_by_distance()).as_millis(), slow);
         }
     }
 

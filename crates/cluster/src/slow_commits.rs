@@ -19,10 +19,10 @@ const END_AT: u32 = 2;
 /// The alarm also ends after this many seconds without a slow proposal.
 const QUIET_SECONDS_MAX: u32 = 60;
 
-/// From this wait on, a proposal is slow. Between regions, a round trip may take a third of the
-/// election timeout.
-pub(super) fn slow_wait(timing: Timing) -> Duration {
-    SLOW_MIN.max(timing.election / 3)
+/// From this wait on, a proposal is slow. An operator who raises the election timeout expects longer
+/// waits. `by_distance` is the longest wait that the distance between the nodes explains.
+pub(super) fn slow_wait(timing: Timing, by_distance: Duration) -> Duration {
+    SLOW_MIN.max(timing.election / 3).max(by_distance)
 }
 
 /// The state of the alarm `slow_commits`.
@@ -36,8 +36,8 @@ pub(super) struct SlowCommits {
 
 impl SlowCommits {
     /// Notes the longest wait of a second. `None`: there was no proposal.
-    pub(super) fn note_second(&mut self, longest: Option<Duration>, timing: Timing) {
-        self.note_verdict(longest.map(|wait| wait >= slow_wait(timing)));
+    pub(super) fn note_second(&mut self, longest: Option<Duration>, slow_wait: Duration) {
+        self.note_verdict(longest.map(|wait| wait >= slow_wait));
     }
 
     /// Notes whether a second was slow. `None`: it proves nothing.
@@ -68,8 +68,9 @@ mod tests {
     /// The seconds with the alarm, given the longest wait of each in milliseconds.
     fn raised(millis: fn(u64) -> Option<u64>) -> Vec<u64> {
         let mut commits = SlowCommits::default();
+        let slow = slow_wait(Timing::DEFAULT, Duration::ZERO);
         let is_raised = |second: &u64| {
-            commits.note_second(millis(*second).map(Duration::from_millis), Timing::DEFAULT);
+            commits.note_second(millis(*second).map(Duration::from_millis), slow);
             commits.is_raised()
         };
         (0..300).filter(is_raised).collect()

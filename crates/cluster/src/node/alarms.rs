@@ -57,11 +57,12 @@ impl<S: Disk> ClusterNode<S> {
                 .to_owned()
         });
 
+        let slow_wait = self.slow_wait();
         let slow_commits = self.counts.slow_commits().is_raised().then(|| {
             format!(
                 "requests keep waiting over {} ms for the log, so gateways may give up or get local \
                  answers: check the disks, the network and the load of the nodes",
-                slow_wait(self.timing).as_millis()
+                slow_wait.as_millis()
             )
         });
 
@@ -92,7 +93,12 @@ impl<S: Disk> ClusterNode<S> {
         let longest = commit.max(self.proposals.take_longest_wait());
         // Without a leader nothing is committed, and the node says that instead.
         let longest = longest.filter(|_| self.leader().is_some());
-        self.counts.slow_commits().note_second(longest.map(Duration::from_nanos), self.timing);
+        let slow_wait = self.slow_wait();
+        self.counts.slow_commits().note_second(longest.map(Duration::from_nanos), slow_wait);
+    }
+
+    fn slow_wait(&self) -> Duration {
+        slow_wait(self.timing, self.counts.late_log().wait_by_distance())
     }
 
     /// How late the log is, if it keeps taking longer than this node's callers wait.
