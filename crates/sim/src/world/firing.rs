@@ -193,6 +193,9 @@ impl World {
                 let up = self.up(some);
                 let (running, has_left) = (Arc::clone(&up.running), Arc::clone(&up.has_left));
                 let service = self.buyers.is_some().then(|| Arc::clone(up.host.service()));
+                // The product hands its leadership over. If that fails, requests lose their
+                // outcomes as in a crash, which is no mild fault.
+                let hands_over = self.is_mild;
                 up.spawn(async move {
                     if let Some(service) = service {
                         service.drain();
@@ -201,6 +204,9 @@ impl World {
                         let _ = timeout(Duration::from_secs(1), service.pay_debts()).await;
                         // As the product does, it then stops even if the other holders do not leave.
                         let _ = timeout(Duration::from_secs(2), running.give_up_shares()).await;
+                        if hands_over {
+                            let _ = timeout(Duration::from_secs(2), running.transfer(None)).await;
+                        }
                     } else {
                         running.give_up_shares().await;
                     }
