@@ -220,6 +220,35 @@ fn units_stay_open_until_the_log_has_answered() {
 }
 
 #[test]
+fn the_next_run_pays_what_a_stopped_node_owed_once() {
+    for (customers, stops) in [(1, 1), (3, 2), (2000, 1)] {
+        let mut node = Node::new(64 << 20);
+        node.state = State::new(100_000, &SEED);
+        let day = |customer| charge(customer, daily(5, at(0)), 1);
+        let asks = |customer: u64| customer % 7 + 1;
+        for customer in 0..customers {
+            node.passes(day(customer), asks(customer) as usize, Resolution::Owed(None), at(0));
+        }
+
+        for _ in 0..stops {
+            let stored = node.local.take_debts(node.state.totals());
+            node.local = Local::new(64 << 20);
+            for group in &stored {
+                node.local.resume(group);
+            }
+        }
+        for _ in 0..=customers {
+            node.correct(at(1), None);
+        }
+
+        for customer in 0..customers {
+            let used = node.used(day(customer), at(2));
+            assert_eq!(used, asks(customer).min(5), "a stop keeps all debts");
+        }
+    }
+}
+
+#[test]
 fn a_late_charge_goes_to_its_own_window_or_to_none() {
     let minutely = Quota::fixed(5, MINUTE, Align::Clock).unwrap();
     for (quota, later) in [(minutely, 60), (daily(5, at(0)), DAY), (daily(5, at(0)), 3 * DAY)] {
