@@ -7,10 +7,12 @@
 #![doc = include_str!("../docs/internals/architecture.md")]
 
 pub use tollkeeper_access_log as access_log;
+pub use tollkeeper_admin as admin;
 pub use tollkeeper_cluster as cluster;
 pub use tollkeeper_disk as disk;
 pub use tollkeeper_engine as engine;
 pub use tollkeeper_frontends as frontends;
+pub use tollkeeper_import as import;
 pub use tollkeeper_load as load;
 pub use tollkeeper_node::{self as node, config};
 pub use tollkeeper_platform::{clock, metrics, tls};
@@ -22,11 +24,13 @@ pub use tollkeeper_service as service;
 #[cfg(fuzzing)]
 pub mod fuzzing {
     pub use crate::access_log::fuzzing::*;
+    pub use crate::admin::fuzzing::*;
     pub use crate::cluster::fuzzing::*;
     pub use crate::disk::fuzzing::*;
     pub use crate::engine::table::tests::fuzz::engine;
     pub use crate::frontends::fuzzing::*;
-    pub use crate::policy::fuzz::{import, policy, texts};
+    pub use crate::import::fuzzing::*;
+    pub use crate::policy::fuzz::{policy, texts};
     pub use crate::policy::fuzz_carried as carried;
     pub use crate::redis::fuzzing::*;
 }

@@ -6,7 +6,9 @@ mod cli;
 
 use std::process::ExitCode;
 
-use tollkeeper::{access_log, clock, config, disk, engine, frontends, load, node, policy, tls};
+use tollkeeper::{
+    access_log, admin, clock, config, disk, engine, frontends, import, load, node, policy, tls,
+};
 
 #[global_allocator]
 static ALLOCATOR: node::Allocator = node::Allocator;

@@ -18,9 +18,10 @@ use std::{fs, path::Path};
 const LAYERS: &[&str] = &[
     "engine protocol",
     "policy platform",
-    "redis disk load access-log",
+    "redis disk load access-log import",
     "service cluster",
     "frontends",
+    "admin",
     "node",
     ".",
     "sim testkit",
@@ -47,7 +48,8 @@ const ARROWS: &[(&str, &str)] = &[
     // Commands print the HTTP frontend's answers, and inspect files without a server.
     (
         "src/cli",
-        "cli node frontends::effects frontends::http load access_log disk policy engine clock config tls",
+        "cli node admin frontends::effects frontends::http load access_log import disk policy engine \
+         clock config tls",
     ),
     // The codec does not know the client.
     (
@@ -115,7 +117,7 @@ const CRATES: &[(&str, &str)] = &[
         "crates/engine/src/sync.rs crates/engine/src/table/loom.rs crates/engine/src/table/loom",
     ),
     // The console, and the page of a replay.
-    ("maud", "crates/frontends/src/http/admin/console src/cli/replay/page.rs"),
+    ("maud", "crates/admin/src/console src/cli/replay/page.rs"),
     ("memmap2", "crates/disk/src/files.rs"),
     ("metrics", "crates/platform/src/metrics/export.rs"),
     ("metrics_exporter_prometheus", "crates/platform/src/metrics/export.rs"),
@@ -141,7 +143,7 @@ const CRATES: &[(&str, &str)] = &[
          protocol/src/client/tls.rs",
     ),
     ("rustls_native_certs", "crates/node/src/webhook.rs crates/platform/src/tls"),
-    ("saphyr_parser", "crates/policy/src/import/yaml.rs"),
+    ("saphyr_parser", "crates/import/src/yaml.rs"),
     ("siphasher", "crates/engine/src/sip.rs"),
     ("strsim", "crates/policy/src/text/error.rs"),
     ("tempfile", "crates/access-log/src/sorted.rs crates/disk/src/removal.rs"),
@@ -172,6 +174,7 @@ const PURE: &[(&str, &str)] = &[
     ("crates/engine/src/table/loom.rs", "core::sync std::env"),
     ("crates/engine/src/table/tests", "core::sync std::collections std::thread"),
     ("crates/policy/src", "std::collections std::sync::Arc"),
+    ("crates/import/src", "std::collections std::sync::Arc"),
 ];
 
 /// Forbidden words, where they are searched, where they are allowed, and what to do instead.
@@ -195,7 +198,7 @@ const WORDS: &[(&str, &str, &str, &str)] = &[
     ),
     (
         "async await",
-        "crates/engine/src crates/policy/src",
+        "crates/engine/src crates/policy/src crates/import/src",
         "",
         "return a value, and let the caller wait",
     ),

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use crate::frontends::http::admin::bodies::{
+use crate::admin::bodies::{
     self, ClusterStatus, Compacted, EmergencySet, Forgiven, NewCluster, SetEmergency, Transferred,
 };
 use crate::node;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
-use crate::frontends::http::admin::bodies::{
+use crate::admin::bodies::{
     CreditLedger, CreditList, CreditReceipt, CreditStatement, CreditsGivenUp,
 };
 use crate::policy::HASH;

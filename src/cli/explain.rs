@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use clap::Args;
 use serde_json::{Map, Value, json};
 
-use crate::frontends::http::admin::bodies::{ExplainReport, Forecast, LimitState, UsageReport};
+use crate::admin::bodies::{ExplainReport, Forecast, LimitState, UsageReport};
 use crate::policy::maxima::VALUE_BYTES_MAX;
 
 use super::argument_error::ArgumentError;

@@ -12,9 +12,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use serde_json::{Map, Value, json};
 
-use crate::frontends::http::admin::bodies::{
-    DenialList, DenialRow, Erased, HistoryQuery, MissingNode,
-};
+use crate::admin::bodies::{DenialList, DenialRow, Erased, HistoryQuery, MissingNode};
 
 use super::explain::object;
 use super::http::{AdminClient, AdminError};

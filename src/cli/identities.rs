@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use crate::frontends::http::admin::bodies::{
+use crate::admin::bodies::{
     AccountReport, BatchReport, IdentityList, IdentityRow, NamedIdentity, OF_ACCOUNTS, Recorded,
     Removed,
 };

@@ -8,8 +8,8 @@ use std::process::ExitCode;
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 
+use crate::import::{EnvoyFiles, Overrun};
 use crate::policy::Source;
-use crate::policy::import::{EnvoyFiles, Overrun};
 
 use super::text::count;
 use super::{fail, print_lines};

@@ -8,7 +8,7 @@ use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::{Value, json};
 
-use crate::frontends::http::admin::bodies::{self, ClusterStatus, Node, Promotion, Removed};
+use crate::admin::bodies::{self, ClusterStatus, Node, Promotion, Removed};
 
 use super::http::AdminClient;
 use super::{fail, succeed};

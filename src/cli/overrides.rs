@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use clap::{Args, Subcommand};
 use serde_json::{Map, Value, json};
 
-use crate::frontends::http::admin::bodies::{
+use crate::admin::bodies::{
     NamedOverride, OverrideList, OverrideReport, OverrideSet, Removed, SetOverride,
 };
 

@@ -5,7 +5,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::frontends::http::admin::bodies::{IdentityList, OverrideList};
+use crate::admin::bodies::{IdentityList, OverrideList};
 
 use super::http::{AdminClient, Answer};
 

@@ -10,9 +10,9 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
+use crate::admin::bodies::{PolicyApplied, PolicyFile, PolicyFiles};
 use crate::engine::credits::Balance;
 use crate::engine::key::Seed;
-use crate::frontends::http::admin::bodies::{PolicyApplied, PolicyFile, PolicyFiles};
 use crate::frontends::http::api::header_of;
 use crate::node;
 use crate::policy::{

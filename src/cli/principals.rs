@@ -9,7 +9,7 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 use tollkeeper_protocol::client::text_file;
 
-use crate::frontends::http::admin::bodies::{
+use crate::admin::bodies::{
     PrincipalList, PrincipalReport, PutPrincipal, Recorded, RemovePrincipal, Removed,
 };
 use crate::node;

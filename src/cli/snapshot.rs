@@ -7,10 +7,10 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
+use crate::admin::bodies::SnapshotReport;
 use crate::disk::{
     Damage, Format, LimitName, MappedFile, SectionKind, VERSION, VerifiedSnapshot, format_id,
 };
-use crate::frontends::http::admin::bodies::SnapshotReport;
 
 use super::http::AdminClient;
 use super::{fail, succeed};

@@ -4,10 +4,10 @@ use std::process::ExitCode;
 
 use clap::Args;
 
-use crate::frontends::http::admin::bodies::{
+use crate::admin::bodies::{
     CertificateStatus, CountAndRate, LimitStatus, MissingAttribute, Status, Used,
 };
-use crate::frontends::http::words::bytes;
+use crate::admin::words::bytes;
 use crate::policy::printable;
 use crate::tls::EXPIRY_NOTICE;
 
@@ -172,7 +172,7 @@ fn span(seconds: f64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use crate::frontends::http::admin::bodies::{PolicyStatus, ReloadFailure};
+    use crate::admin::bodies::{PolicyStatus, ReloadFailure};
 
     use super::*;
 

@@ -3,8 +3,8 @@
 
 use std::fmt::Write;
 
+pub(super) use crate::admin::words::duration;
 use crate::frontends::http::report::{CheckReport, LimitReport};
-pub(super) use crate::frontends::http::words::duration;
 pub(super) use crate::policy::printable;
 
 /// An answer in one line: `deny images_post · 0 of 120 left · retry in 1 s · full in 120 s`.

@@ -42,9 +42,9 @@ const STRANGER_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// What a client may do.
 #[derive(Debug, Default)]
-pub(super) struct Access {
+pub struct Access {
     /// Name of the principal. Empty: the client is unknown, and may do nothing.
-    pub(super) name: Arc<str>,
+    pub name: Arc<str>,
     rights: Rights,
     /// The only APIs that it may use. Empty: all.
     apis: Box<[Box<str>]>,
@@ -52,7 +52,7 @@ pub(super) struct Access {
 
 /// Why a client may not do what it asks for.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum AccessError {
+pub enum AccessError {
     #[error("the client must show a certificate or a token: see `tollkeeper principal`")]
     UnknownClient,
     #[error("this needs the right `{needed}`, which `{principal}` lacks")]
@@ -79,7 +79,7 @@ impl Access {
 
     /// Whether the client may do this.
     #[inline]
-    pub(super) fn may(&self, needed: Rights) -> bool {
+    pub fn may(&self, needed: Rights) -> bool {
         self.rights.contains(needed)
     }
 
@@ -89,18 +89,18 @@ impl Access {
     }
 
     /// Whether the client may use every API.
-    pub(super) fn may_use_all(&self) -> bool {
+    pub fn may_use_all(&self) -> bool {
         self.apis.is_empty()
     }
 
     /// Whether the client may use the API of a handle.
     #[inline]
-    pub(super) fn may_use(&self, handle: &Handle) -> bool {
+    pub fn may_use(&self, handle: &Handle) -> bool {
         self.apis.is_empty() || self.apis.iter().any(|api| **api == *handle.api())
     }
 
     /// Checks that the client may do this with the API of a handle.
-    pub(super) fn check(&self, needed: Rights, handle: &Handle) -> Result<(), AccessError> {
+    pub fn check(&self, needed: Rights, handle: &Handle) -> Result<(), AccessError> {
         if !self.may(needed) {
             return Err(self.lacks(needed));
         }
@@ -179,9 +179,8 @@ impl Client {
         }
     }
 
-    /// A client of a port where everybody has these rights.
-    #[cfg(any(test, fuzzing))]
-    pub(crate) fn trusted(rights: Rights) -> Self {
+    /// A client of a port where everybody has these rights, for tests without a socket.
+    pub fn trusted(rights: Rights) -> Self {
         let port_access = PortAccess::new(None, true, rights, Principals::default());
         Self::new(Arc::new(port_access), Peer::Tcp([127, 0, 0, 1].into()), None)
     }

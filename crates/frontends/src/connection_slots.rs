@@ -31,7 +31,7 @@ pub(super) struct ConnectionSlots {
 
 /// The slot of one connection. Dropping it makes room.
 #[derive(Default)]
-pub(super) struct ConnectionSlot {
+pub struct ConnectionSlot {
     /// Whether the server works on a request. Otherwise it waits for the client.
     pub(super) is_working: Cell<bool>,
     /// Whether the answer to the latest request may take long. The connection then stays open until

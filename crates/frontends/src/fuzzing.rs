@@ -1,8 +1,6 @@
 //! The fuzz targets of this crate.
 
 tollkeeper_engine::fuzz_targets! {
-    /// Requests of operators to the admin port.
-    admin => crate::http::admin::fuzz::admin;
     /// Frames of the binary protocol and their contents.
     codec => crate::binary::fuzz_codec::codec;
     /// Calls of Envoy's rate limit service.

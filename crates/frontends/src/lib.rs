@@ -73,8 +73,9 @@ mod wakes;
 #[cfg(any(test, fuzzing))]
 pub mod fuzzing;
 
-pub use access::Client;
+pub use access::{Access, Client};
+pub use connection_slots::ConnectionSlot;
 pub use descriptors::Descriptors;
 pub use endpoints::Endpoints;
-pub use listener::{Listener, PortAccess};
+pub use listener::{ConnectionRefusal, Frontend, Listener, PortAccess};
 pub use socket_file::{SocketFile, SocketFileError};

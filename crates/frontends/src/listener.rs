@@ -81,7 +81,7 @@ pub(super) type ConnectionHandler = Box<dyn Fn(AcceptedConnection) -> Connection
 type QueuedConnection = (OwnedFd, Peer, OwnedSemaphorePermit);
 
 /// An open connection, and the client at its other end.
-pub(super) struct AcceptedConnection {
+pub struct AcceptedConnection {
     pub(super) stream: Stream,
     pub(super) client: Client,
     /// Becomes true when the frontend shuts down. The connection then sends the replies that it
@@ -125,7 +125,7 @@ impl PortAccess {
     }
 
     /// The files with certificates, and when the first certificate in each expires.
-    pub(super) fn certificates(&self) -> Vec<(&'static str, UtcTime)> {
+    pub fn certificates(&self) -> Vec<(&'static str, UtcTime)> {
         let files = self.tls.iter().flat_map(|tls| tls.expirations());
         files.map(|(file, at)| (file, UtcTime::from_nanos(at.as_nanos() as u64))).collect()
     }
@@ -143,7 +143,7 @@ impl PortAccess {
 
 /// Why a client is turned away.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ConnectionRefusal {
+pub enum ConnectionRefusal {
     /// There are too many connections.
     Full,
     /// The client does not speak TLS.
@@ -166,19 +166,19 @@ impl ConnectionRefusal {
 }
 
 /// What the listener must know about a frontend.
-pub(super) struct Frontend {
+pub struct Frontend {
     /// What it speaks. The names of its threads begin with that.
-    pub(super) protocol: Protocol,
+    pub protocol: Protocol,
     /// Its open connections, and the most that it may have.
-    pub(super) connections: Arc<Connections>,
+    pub connections: Arc<Connections>,
     /// The protocols that clients may choose in the handshake of TLS, the best one first.
-    pub(super) protocols: &'static [&'static str],
+    pub protocols: &'static [&'static str],
     /// The last bytes for a client that is turned away. `None`: it is not. It waits for capacity,
     /// or may still show a token.
-    pub(super) refuse: Arc<dyn Fn(ConnectionRefusal) -> Option<Vec<u8>> + Send + Sync>,
+    pub refuse: Arc<dyn Fn(ConnectionRefusal) -> Option<Vec<u8>> + Send + Sync>,
     /// Runs once on each thread, and returns what serves that thread's connections. Its argument
     /// becomes true when the frontend shuts down.
-    pub(super) serve: Arc<dyn Fn(watch::Receiver<bool>) -> ConnectionHandler + Send + Sync>,
+    pub serve: Arc<dyn Fn(watch::Receiver<bool>) -> ConnectionHandler + Send + Sync>,
 }
 
 /// A frontend with an open port. [`Listener::serve`] starts to accept connections.
@@ -210,7 +210,7 @@ impl Listener {
     ///
     /// # Errors
     /// The operating system cannot start a thread.
-    pub(super) fn open(
+    pub fn open(
         frontend: Frontend,
         endpoints: Endpoints,
         port_access: Arc<PortAccess>,

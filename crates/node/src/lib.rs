@@ -49,12 +49,12 @@ use std::time::Duration;
 
 use tokio::signal::unix::SignalKind;
 use tokio::task::JoinHandle;
+use tollkeeper_admin as admin;
 use tollkeeper_disk::{DataDirectory, Directory, DiskError, InstanceIdentity};
 use tollkeeper_engine::key::Seed;
 use tollkeeper_engine::state::State;
 use tollkeeper_engine::time::{Nanos, UtcTime};
 use tollkeeper_frontends::SocketFileError;
-use tollkeeper_frontends::http::admin;
 use tollkeeper_platform::clock::{self, Clock, ticks};
 use tollkeeper_platform::logging;
 use tollkeeper_protocol::client::text_file;

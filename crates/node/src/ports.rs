@@ -7,8 +7,9 @@ use std::sync::atomic::Ordering;
 
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
+use tollkeeper_admin as admin;
 use tollkeeper_engine::time::Nanos;
-use tollkeeper_frontends::http::{Hosts, admin, api};
+use tollkeeper_frontends::http::{Hosts, api};
 use tollkeeper_frontends::{Endpoints, Listener, SocketFile, binary, envoy, redis};
 use tollkeeper_service::Service;
 

@@ -21,7 +21,7 @@ use super::text::quota::{QuotaContext, QuotaText, format_quota};
 use super::text::route::Route;
 use super::{
     Account, Applicability, Context, Handle, Identities, Identity, Mode, OverrideText, Overrides,
-    Policy, Rendered, Request, Scratch, Source, Test, diff, import, parse_time, render_report,
+    Policy, Rendered, Request, Scratch, Source, Test, diff, parse_time, render_report,
 };
 
 const SEED: Seed = Seed::new([7; 16]);
@@ -61,7 +61,7 @@ fn moment(nanos: u64) -> Now {
     Now::new(Timestamp::from_nanos(nanos), utc)
 }
 
-/// A text has errors that can be shown, or it is a policy whose tests run and for which [`World`]
+/// A text has errors that can be shown, or it is a policy whose tests run and for which `World`
 /// holds. After a NUL, the input chooses requests.
 pub fn policy(input: &[u8]) {
     let mut parts = input.splitn(2, |byte| *byte == 0);
@@ -74,18 +74,13 @@ pub fn policy(input: &[u8]) {
     }
 }
 
-/// Imported rules of envoyproxy/ratelimit are a valid policy, unless they are too large for one.
-pub fn import(input: &[u8]) {
-    let Ok(text) = core::str::from_utf8(input) else { return };
-    let Ok(imported) = import::envoy(text, import::Overrun::Deny) else { return };
-    match compile(&imported.policy) {
-        Ok(policy) => World::new(&policy, &imported.policy, &[]).run(),
-        Err(errors) => {
-            let maxima = ["allowed", "more than", "could never", "tables", "matches no"];
-            let is_known = maxima.iter().any(|known| errors.contains(known));
-            assert!(is_known, "what was imported is no policy:\n{errors}\n{}", imported.policy);
-        }
-    }
+/// Checks the laws of requests with the policy in this text.
+///
+/// # Errors
+/// The text is no policy.
+pub fn compile_and_ask(text: &str) -> Result<(), String> {
+    World::new(&compile(text)?, text, &[]).run();
+    Ok(())
 }
 
 /// A policy with a sequence of requests, overrides and identities.
@@ -205,8 +200,8 @@ impl<'a> World<'a> {
         let context = Context {
             now: now.utc,
             calendar: now.utc,
-            identities: Some(&self.identities).filter(|it| it.count() > 0),
-            overrides: Some(&self.overrides).filter(|it| !it.is_empty()),
+            identities: Some(&self.identities).filter(|known| known.count() > 0),
+            overrides: Some(&self.overrides).filter(|known| !known.is_empty()),
         };
         let (scratch, mut rendered) = (&mut self.scratch, Rendered::default());
         let mut charges = Vec::new();
@@ -271,8 +266,8 @@ impl<'a> World<'a> {
         let context = Context {
             now: moment(self.nanos).utc,
             calendar: moment(self.nanos).utc,
-            identities: Some(&self.identities).filter(|it| it.count() > 0),
-            overrides: Some(&self.overrides).filter(|it| !it.is_empty()),
+            identities: Some(&self.identities).filter(|known| known.count() > 0),
+            overrides: Some(&self.overrides).filter(|known| !known.is_empty()),
         };
         let (mut route, scratch) = (RouteBuffers::default(), &mut self.scratch);
         if api.facts(request, &context, &mut route).is_err() {
@@ -497,11 +492,6 @@ mod corpus {
     #[test]
     fn carried() {
         replay("carried", crate::fuzz_carried);
-    }
-
-    #[test]
-    fn import() {
-        replay("import", super::import);
     }
 
     #[test]

@@ -11,9 +11,9 @@
 //! 4. The engine applies all charges of a request or none. That is the decision.
 //! 5. [`Handle::render`] writes the decision as status, headers and body.
 //!
-//! Beside them, `script/` runs the `[[test]]` tables of a policy against the real engine, and
-//! [`import`] turns the rules of other rate limiters into a policy. `runtime/` may import `text/`,
-//! and `compile/` may import both, but never the other way round; `tests/tidy.rs` checks it.
+//! Beside them, `script/` runs the `[[test]]` tables of a policy against the real engine. `runtime/`
+//! may import `text/`, and `compile/` may import both, but never the other way round;
+//! `tests/tidy.rs` checks it.
 //!
 //! This crate is pure. It reads no file, clock or random number, logs nothing and awaits nothing.
 //! No text, request or decision makes it panic. `docs/reference/policy.md` is the reference of the
@@ -37,7 +37,7 @@ mod compile;
 
 mod script;
 
-pub mod import;
+pub mod envoy_names;
 
 // What operators ask for and change while a policy is in force.
 mod allowed_scripts;
@@ -65,7 +65,7 @@ mod proxies;
 mod cookbook;
 #[cfg(any(test, feature = "testing"))]
 mod examples;
-#[cfg(any(test, fuzzing))]
+#[cfg(any(test, fuzzing, feature = "testing"))]
 pub mod fuzz;
 #[cfg(test)]
 mod mistakes;
@@ -73,8 +73,8 @@ mod mistakes;
 mod plans;
 #[cfg(test)]
 mod selling;
-#[cfg(test)]
-mod testing;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
 
 pub use allowed_scripts::AllowedScripts;
 pub use balances::{CustomerError, PrepaidLimit};
@@ -132,6 +132,8 @@ pub use text::attribute::{CARRIERS, Origin};
 pub use text::code::ErrorCode;
 pub use text::document::REQUESTS;
 pub use text::error::{LoadError, LoadErrors, did_you_mean};
+pub use text::keys::is_name;
+pub use text::limit::{HIDDEN_BY_LIMITS, NOT_FOR_LIMITS};
 pub use text::printable::{printable, printable_lines, printable_quoted, printable_toml};
 pub use text::quota::format_quota;
 pub use text::words::{AnswerFrom, Mode, RuleEffect, WhenUnavailable};

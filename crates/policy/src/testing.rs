@@ -1,27 +1,32 @@
-//! Helpers for the unit tests of this folder. `runtime` may not import the compiler, so its tests
+//! Helpers for the unit tests of policies. `runtime` may not import the compiler, so its tests
 //! get it from here.
 
 use tollkeeper_engine::key::Seed;
 
+#[cfg(test)]
 pub(crate) use super::compile::overrides::OverrideText;
-pub(crate) use super::compiled::{BUILT_IN, Policy, Source};
+#[cfg(test)]
+pub(crate) use super::compiled::BUILT_IN;
+pub(crate) use super::compiled::{Policy, Source};
+#[cfg(test)]
 pub(crate) use super::examples::EXAMPLES;
+#[cfg(test)]
 pub(crate) use super::numbers::Numbers;
 
 pub(crate) const SEED: Seed = Seed::new([7; 16]);
 
 /// Compiles sources that have no errors.
-pub(crate) fn compile(sources: &[Source<'_>]) -> Policy {
+pub fn compile(sources: &[Source<'_>]) -> Policy {
     Policy::compile(sources, &SEED).unwrap_or_else(|errors| panic!("{errors}"))
 }
 
 /// Compiles a text that has no errors.
-pub(crate) fn compile_text(text: &str) -> Policy {
+pub fn compile_text(text: &str) -> Policy {
     compile(&[Source { name: "p.toml", text }])
 }
 
 /// The messages of all errors in a text, in its order.
-pub(crate) fn errors_of(text: &str) -> Vec<String> {
+pub fn errors_of(text: &str) -> Vec<String> {
     match Policy::compile(&[Source { name: "p.toml", text }], &SEED) {
         Ok(_) => Vec::new(),
         Err(errors) => errors.iter().map(|error| error.message.clone()).collect(),

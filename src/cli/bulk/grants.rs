@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use serde_json::{Map, Value};
 
+use crate::admin::bodies::{CreditList, CreditRow, CreditStatement, GrantReport};
 use crate::cli::text::count;
 use crate::cli::warn;
-use crate::frontends::http::admin::bodies::{CreditList, CreditRow, CreditStatement, GrantReport};
 use crate::policy::{HASH, parse_time};
 
 use super::key::EVERYBODY;

@@ -4,9 +4,7 @@ use std::collections::{BTreeSet, HashSet};
 
 use serde_json::Value;
 
-use crate::frontends::http::admin::bodies::{
-    IdentityList, IdentityReport, IdentityRow, OF_ACCOUNTS,
-};
+use crate::admin::bodies::{IdentityList, IdentityReport, IdentityRow, OF_ACCOUNTS};
 use crate::policy::ACCOUNT;
 
 use super::kind::{Kind, Record, RecordError, Scope, Surplus, SurplusError, digest, json};

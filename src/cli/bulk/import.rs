@@ -10,10 +10,10 @@ use clap::Args;
 use indicatif::ProgressBar;
 use serde_json::json;
 
+use crate::admin::bodies::BatchGrowth;
 use crate::cli::http::AdminClient;
 use crate::cli::text::count;
 use crate::cli::{fail, print_lines, succeed, warn};
-use crate::frontends::http::admin::bodies::BatchGrowth;
 
 use super::STANDARD;
 use super::columns::{Columns, Renamed, RenamedError};

@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 
 use serde_json::Value;
 
-use crate::frontends::http::admin::bodies::BatchReport;
+use crate::admin::bodies::BatchReport;
 use crate::policy::did_you_mean;
 
 use super::rows::Row;

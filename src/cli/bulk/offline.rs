@@ -6,9 +6,9 @@ use std::path::Path;
 
 use serde::de::DeserializeOwned;
 
+use crate::admin::batches::{self, RowError};
+use crate::admin::bodies::{IdentityRow, OverrideRow};
 use crate::engine::time::UtcTime;
-use crate::frontends::http::admin::batches::{self, RowError};
-use crate::frontends::http::admin::bodies::{IdentityRow, OverrideRow};
 use crate::policy::{self, Account, Handle, Identity, OverrideRecords, Policy};
 
 use super::columns::Columns;

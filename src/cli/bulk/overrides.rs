@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::{Map, Value};
 
-use crate::frontends::http::admin::bodies::{OverrideList, OverrideReport, OverrideRow};
+use crate::admin::bodies::{OverrideList, OverrideReport, OverrideRow};
 use crate::policy::{HASH, Mode, parse_time};
 
 use super::key::{self, EVERYBODY};

@@ -4,7 +4,7 @@
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, HashMap};
 
-use crate::frontends::http::admin::bodies::{BatchGrowth, Effect, RowOutcome};
+use crate::admin::bodies::{BatchGrowth, Effect, RowOutcome};
 
 use super::columns::Columns;
 use super::kind::{Kind, Record, Scope, digest};

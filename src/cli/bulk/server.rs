@@ -6,9 +6,9 @@ use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
+use crate::admin::bodies::{BATCH_BYTES_MAX, BatchGrowth, BatchReport};
 use crate::cli::http::kept::KeptClient;
 use crate::cli::http::{AdminClient, AdminError};
-use crate::frontends::http::admin::bodies::{BATCH_BYTES_MAX, BatchGrowth, BatchReport};
 
 /// The most rows that one request sends or lists.
 const ROWS_MAX: usize = 5_000;

@@ -8,10 +8,10 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use serde_json::json;
 
+use crate::admin::bodies::ClusterStatus;
 use crate::cli::backup::newest_in;
 use crate::cli::succeed;
 use crate::disk::has_instance;
-use crate::frontends::http::admin::bodies::ClusterStatus;
 use crate::node::{self, Successor, seat_of};
 
 use super::pods::{IF_LOST, Pod, Release, Revision, WAITING};

@@ -7,11 +7,11 @@ use std::{fs, io};
 use clap::{ArgAction, Args};
 use serde_json::Value;
 
+use crate::admin::bodies::{ClusterStatus, PolicyFiles};
 use crate::cli::connection::{TlsArgs, TokenArgs};
 use crate::cli::http::{AdminClient, AdminError};
 use crate::cli::members::TIME_MAX;
 use crate::config::{ADMIN, PEER_LISTEN, RawSettings};
-use crate::frontends::http::admin::bodies::{ClusterStatus, PolicyFiles};
 
 use super::ChartError;
 

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use clap::Args;
 use serde_json::json;
 
-use crate::frontends::http::admin::bodies::{GapRow, HistoryQuery, LimitGap, TotalList, TotalRow};
+use crate::admin::bodies::{GapRow, HistoryQuery, LimitGap, TotalList, TotalRow};
 
 use super::printer::{Printer, Row, remark};
 use super::{INCOMPLETE, ListArgs, ListError, PAGE_TIME_MAX};

@@ -2,10 +2,10 @@
 
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 
+use crate::admin::words::{duration, grouped};
+use crate::admin::{Bar, STYLE, bars, figure, prose};
 use crate::cli::text::printable;
 use crate::engine::time::SECOND;
-use crate::frontends::http::admin::{Bar, STYLE, bars, figure, prose};
-use crate::frontends::http::words::{duration, grouped};
 
 use super::peaks::Suggestion;
 use super::report::{Report, Step};

@@ -1,7 +1,7 @@
 //! The result of a replay as text. Its tables are those of the page, too.
 
+use crate::admin::words::grouped;
 use crate::cli::text::{dash, printable, table};
-use crate::frontends::http::words::grouped;
 
 use super::advice::indented;
 use super::gaps::Gap;

@@ -3,9 +3,9 @@
 use std::collections::HashMap;
 
 use crate::access_log::{Oddity, Survey};
+use crate::admin::words::grouped;
 use crate::clock::wall_now;
 use crate::engine::time::{SECOND, UtcTime};
-use crate::frontends::http::words::grouped;
 use crate::policy::{Limit, format_time};
 
 use super::inputs::{Log, STATUS};

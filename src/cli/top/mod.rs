@@ -12,7 +12,7 @@ use clap::Args;
 use console::{Key, Term};
 use serde_json::json;
 
-use crate::frontends::http::admin::bodies::{Lookback, TopQuery, TopReport};
+use crate::admin::bodies::{Lookback, TopQuery, TopReport};
 use crate::policy::HASH;
 
 use super::http::{AdminClient, AdminError};

@@ -2,10 +2,10 @@
 
 use console::{Alignment, Color, measure_text_width, pad_str, style, truncate_str};
 
+use crate::admin::bodies::{LimitLoad, NodeRow, OffenderRow, Rates, TopReport};
+use crate::admin::words::{grouped, rate};
 use crate::cli::cluster::holders_text;
 use crate::cli::text::{printable, table};
-use crate::frontends::http::admin::bodies::{LimitLoad, NodeRow, OffenderRow, Rates, TopReport};
-use crate::frontends::http::words::{grouped, rate};
 
 use super::Query;
 
@@ -229,7 +229,7 @@ fn node(node: &NodeRow) -> [String; 8] {
 
 #[cfg(test)]
 mod tests {
-    use crate::frontends::http::admin::bodies::MemoryReport;
+    use crate::admin::bodies::MemoryReport;
 
     use super::*;
 

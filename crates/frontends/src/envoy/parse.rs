@@ -26,7 +26,7 @@ use tollkeeper_engine::hex;
 use tollkeeper_engine::permit::PermitId;
 use tollkeeper_engine::quota::UNITS_MAX;
 use tollkeeper_engine::time::Now;
-use tollkeeper_policy::import::{
+use tollkeeper_policy::envoy_names::{
     DESCRIPTOR, PlainNames, api_name, attribute_name, is_old_attribute_name, plain_descriptor,
 };
 use tollkeeper_policy::{Context, Handle, Limit, Policy, REQUESTS, Request, RequestPart};

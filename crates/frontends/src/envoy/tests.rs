@@ -18,9 +18,9 @@ use tollkeeper_engine::key::Seed;
 use tollkeeper_engine::table::Stamp;
 use tollkeeper_engine::test_effort::test_effort;
 use tollkeeper_engine::time::{Now, Timestamp, UtcTime};
+use tollkeeper_import::{self as import, Overrun};
 use tollkeeper_platform::clock::Clock;
 use tollkeeper_platform::metrics::cells::Protocol;
-use tollkeeper_policy::import::{self, Overrun};
 use tollkeeper_policy::{Context, Policy, Rights, Source};
 use tollkeeper_service::{Batch, ItemOutcome, LoadedPolicy, Service, SharedDecider};
 

@@ -18,11 +18,12 @@ const SUBJECT_FIELDS: [&str; 4] = ["api", "method", "path", "attributes"];
 
 /// A check as the client wrote it. Peeks, adjustments and explanations have the same fields.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct CheckRequest<'b> {
+pub struct CheckRequest<'b> {
     pub(super) api: Text<'b>,
     pub(super) target: Target<'b>,
     pub(super) attributes: Vec<(Text<'b>, Text<'b>)>,
-    pub(super) costs: Vec<(String, u64)>,
+    /// The units for each meter, by its name.
+    pub costs: Vec<(String, u64)>,
 }
 
 /// Text that may be a part of the body.
@@ -44,24 +45,28 @@ pub(super) enum Target<'b> {
 }
 
 /// A check with its values and costs in the order in which its handle expects them.
-pub(super) struct PreparedCheck<'a> {
-    pub(super) handle: &'a Handle,
+pub struct PreparedCheck<'a> {
+    /// The handle whose slots the values are for.
+    pub handle: &'a Handle,
     pub(super) values: Vec<Option<&'a [u8]>>,
     pub(super) costs: Vec<u64>,
 }
 
 impl PreparedCheck<'_> {
-    pub(super) fn request(&self) -> Request<'_> {
+    /// The request as the policy takes it.
+    pub fn request(&self) -> Request<'_> {
         Request { values: &self.values, costs: &self.costs }
     }
 }
 
 impl<'b> CheckRequest<'b> {
-    pub(super) fn parse(body: &'b [u8]) -> Result<Self, HttpError> {
+    /// Reads a body that has nothing but a check.
+    pub fn parse(body: &'b [u8]) -> Result<Self, HttpError> {
         usual_check::parse(body).map_or_else(|| Self::from_fields(Fields::parse(body)?), Ok)
     }
 
-    pub(super) fn from_fields(mut fields: Fields) -> Result<Self, HttpError> {
+    /// Reads a check from the fields that the caller has not taken.
+    pub fn from_fields(mut fields: Fields) -> Result<Self, HttpError> {
         legacy::rename_costs(&mut fields)?;
         let mut fields = fields.only(&FIELDS)?;
         Ok(Self {
@@ -73,7 +78,7 @@ impl<'b> CheckRequest<'b> {
     }
 
     /// Reads a query about a subject: an API, attributes, and maybe a method or path.
-    pub(super) fn of_subject(fields: Fields) -> Result<Self, HttpError> {
+    pub fn of_subject(fields: Fields) -> Result<Self, HttpError> {
         let mut fields = fields.only(&SUBJECT_FIELDS)?;
         let api = fields.take_needed_text("api")?.into();
         let method = fields.take_text("method")?;
@@ -87,7 +92,7 @@ impl<'b> CheckRequest<'b> {
     }
 
     /// Takes the hash that stands for all attributes, if the request has one.
-    pub(super) fn take_hash(&mut self) -> Result<Option<u64>, HttpError> {
+    pub fn take_hash(&mut self) -> Result<Option<u64>, HttpError> {
         let bad = |message| HttpError::bad_request("BAD_ATTRIBUTE", message);
         let hash = match &self.attributes[..] {
             [(name, hash)] if name == HASH => {
@@ -102,7 +107,7 @@ impl<'b> CheckRequest<'b> {
 
     /// Refuses an attribute that no limit of the handle reads. For queries from people, who
     /// mistype; gateways may send all attributes that they have.
-    pub(super) fn refuse_unknown_attributes(&self, handle: &Handle) -> Result<(), HttpError> {
+    pub fn refuse_unknown_attributes(&self, handle: &Handle) -> Result<(), HttpError> {
         let slots = || handle.slots().iter().filter(|slot| slot.slot_use != SlotUse::Route);
         let known = |name: &str| slots().any(|slot| *slot.name == *name);
         let Some((name, _)) = self.attributes.iter().find(|(name, _)| !known(name)) else {
@@ -120,10 +125,7 @@ impl<'b> CheckRequest<'b> {
 
     /// Finds the handle, and puts values and costs in its order. Attributes that the handle does
     /// not read are left out.
-    pub(super) fn prepare<'a>(
-        &'a self,
-        policy: &'a Policy,
-    ) -> Result<PreparedCheck<'a>, HttpError> {
+    pub fn prepare<'a>(&'a self, policy: &'a Policy) -> Result<PreparedCheck<'a>, HttpError> {
         let handle = self.handle(policy)?;
         let mut values = vec![None; handle.slots().len()];
         for (slot, value) in handle.slots().iter().zip(&mut values) {
@@ -132,7 +134,8 @@ impl<'b> CheckRequest<'b> {
         Ok(PreparedCheck { handle, values, costs: self.costs_of(handle)? })
     }
 
-    pub(super) fn handle<'p>(&self, policy: &'p Policy) -> Result<&'p Handle, HttpError> {
+    /// The handle of its API, or of its class.
+    pub fn handle<'p>(&self, policy: &'p Policy) -> Result<&'p Handle, HttpError> {
         let class = match &self.target {
             Target::Route { .. } | Target::Subject { .. } => None,
             Target::Class(class) => Some(&**class),
@@ -229,7 +232,7 @@ fn attributes<'b>(found: Option<Value>) -> Result<Vec<(Text<'b>, Text<'b>)>, Htt
 
 /// An attribute's value as text: `401`, `401.0` and `"401"` are one value. Returns the value itself
 /// if it cannot be an attribute's.
-pub(super) fn attribute_text(value: Value) -> Result<String, Value> {
+pub fn attribute_text(value: Value) -> Result<String, Value> {
     match value {
         Value::String(text) => Ok(text),
         Value::Bool(flag) => Ok(flag.to_string()),

@@ -28,17 +28,18 @@ pub(super) const ITEMS_MAX: usize = 64;
 const REPORT: HeaderName = HeaderName::from_static("x-toll-report");
 
 /// A port that has checks decided.
-pub(super) trait Decides {
+pub trait Decides {
+    /// The decider of its thread.
     fn decider(&self) -> &Arc<SharedDecider>;
 }
 
 /// Decides a check, and charges it.
-pub(super) async fn check<P: Decides>(port: &P, mut request: HttpRequest) -> HttpResult {
+pub async fn check<P: Decides>(port: &P, mut request: HttpRequest) -> HttpResult {
     decide(port, &mut request, Intent::Charge).await
 }
 
 /// Decides a check, and charges nothing.
-pub(super) async fn peek<P: Decides>(port: &P, mut request: HttpRequest) -> HttpResult {
+pub async fn peek<P: Decides>(port: &P, mut request: HttpRequest) -> HttpResult {
     decide(port, &mut request, Intent::Peek).await
 }
 
@@ -215,7 +216,7 @@ pub(super) async fn report<P: Decides>(port: &P, request: HttpRequest) -> HttpRe
 }
 
 /// Decides amendments, and answers how many counters they changed.
-pub(super) async fn amend(mut batch: Batch, handle: &Handle, items: &[usize]) -> HttpResult {
+pub async fn amend(mut batch: Batch, handle: &Handle, items: &[usize]) -> HttpResult {
     batch.decide().await;
     let mut counters = 0;
     for item in items {

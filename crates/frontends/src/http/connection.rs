@@ -54,30 +54,30 @@ const STREAMS_MAX: u32 = 128;
 const HTTP2_HEAD_BYTES_MAX: u32 = 2 << 20;
 
 /// What the connections of one port may do.
-pub(super) struct Maxima {
+pub struct Maxima {
     /// The most bytes of a request's head.
-    pub(super) head_bytes: usize,
+    pub head_bytes: usize,
     /// The most headers of a request.
-    pub(super) headers: usize,
+    pub headers: usize,
     /// How long a request's head may take. A connection that is idle for so long ends too.
-    pub(super) head_time: Duration,
+    pub head_time: Duration,
     /// How long a connection lives. It still answers the request that it has begun, however long
     /// that takes.
-    pub(super) connection_time: Duration,
+    pub connection_time: Duration,
     /// How long the client may take with that last request and its answer, and the server too if it
     /// stops. Also how long the rest of a refused request is read.
-    pub(super) close_time: Duration,
+    pub close_time: Duration,
     /// After this many requests of a connection, the other connections of its thread go first.
-    pub(super) requests_per_turn: usize,
+    pub requests_per_turn: usize,
     /// Whether clients may speak HTTP/2, which lets one connection send many requests at a time.
-    pub(super) http2: bool,
+    pub http2: bool,
     /// The most connections of a thread. One more takes the slot of another. `None`: only the
     /// listener limits them.
-    pub(super) slots: Option<usize>,
+    pub slots: Option<usize>,
 }
 
 /// The answer to a client that is turned away before its first request is read.
-pub(super) fn refuse(why: ConnectionRefusal) -> Option<Vec<u8>> {
+pub fn refuse(why: ConnectionRefusal) -> Option<Vec<u8>> {
     let status = match why {
         ConnectionRefusal::Full => "503 Service Unavailable",
         ConnectionRefusal::NeedsTls => "400 Bad Request",
@@ -94,7 +94,12 @@ pub(super) fn refuse(why: ConnectionRefusal) -> Option<Vec<u8>> {
 }
 
 /// Returns what serves the connections of one thread.
-pub(super) fn serve<P: Port>(port: Arc<P>) -> ConnectionHandler {
+pub fn serve<P: Port>(port: Arc<P>) -> ConnectionHandler {
+    serve_any(port, &P::MAXIMA)
+}
+
+/// A future is compiled in each crate that polls it. So this function is not generic, and boxes it.
+fn serve_any(port: Arc<dyn AnyPort>, maxima: &'static Maxima) -> ConnectionHandler {
     let slots = Rc::new(ConnectionSlots::default());
     Box::new(move |accepted| {
         let port = Arc::clone(&port);
@@ -104,10 +109,10 @@ pub(super) fn serve<P: Port>(port: Arc<P>) -> ConnectionHandler {
             // A slot must be taken before the port runs out of descriptors.
             let headroom = accepted.client.descriptors_max().saturating_sub(1) as usize;
             let take = |max: usize| slots.take(max.min(headroom), client);
-            let slot = P::MAXIMA.slots.map_or_else(Rc::default, take);
+            let slot = maxima.slots.map_or_else(Rc::default, take);
             tokio::select! {
-                () = connection(accepted, &P::MAXIMA, port.clone(), Rc::clone(&slot)) => {}
-                () = when_woken(slot.taken()) => port.count_dropped(),
+                () = connection(accepted, maxima, port.clone(), Rc::clone(&slot)) => {}
+                () = when_woken(slot.taken()) => port.note_dropped(),
             }
         })
     })

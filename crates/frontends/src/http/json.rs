@@ -15,11 +15,11 @@ const EXCERPT_CHARS_MAX: usize = 64;
 const VALUES_MAX: usize = 16_384;
 
 /// The fields of a JSON object. Handlers take them out one by one.
-pub(super) struct Fields(pub(super) Map<String, Value>);
+pub struct Fields(pub Map<String, Value>);
 
 impl Fields {
     /// Reads a body, which must be an object.
-    pub(super) fn parse(body: &[u8]) -> Result<Self, HttpError> {
+    pub fn parse(body: &[u8]) -> Result<Self, HttpError> {
         match parse(body) {
             Ok(Value::Object(fields)) => Ok(Self(fields)),
             Ok(other) => {
@@ -35,7 +35,7 @@ impl Fields {
     }
 
     /// Refuses fields that are not in `allowed`.
-    pub(super) fn only(self, allowed: &[&str]) -> Result<Self, HttpError> {
+    pub fn only(self, allowed: &[&str]) -> Result<Self, HttpError> {
         match self.0.keys().find(|name| !allowed.contains(&name.as_str())) {
             None => Ok(self),
             Some(unknown) => {
@@ -47,11 +47,13 @@ impl Fields {
         }
     }
 
-    pub(super) fn take(&mut self, name: &str) -> Option<Value> {
+    /// Removes a field.
+    pub fn take(&mut self, name: &str) -> Option<Value> {
         self.0.remove(name)
     }
 
-    pub(super) fn take_text(&mut self, name: &str) -> Result<Option<String>, HttpError> {
+    /// Removes a field that must be a string, if it is there.
+    pub fn take_text(&mut self, name: &str) -> Result<Option<String>, HttpError> {
         match self.take(name) {
             None => Ok(None),
             Some(Value::String(text)) => Ok(Some(text)),
@@ -59,18 +61,19 @@ impl Fields {
         }
     }
 
-    pub(super) fn take_needed_text(&mut self, name: &str) -> Result<String, HttpError> {
+    /// Removes a field that must be there, and be a string.
+    pub fn take_needed_text(&mut self, name: &str) -> Result<String, HttpError> {
         needed(name, self.take_text(name)?)
     }
 }
 
 /// The value of a field that a request must have.
-pub(super) fn needed(name: &str, found: Option<String>) -> Result<String, HttpError> {
+pub fn needed(name: &str, found: Option<String>) -> Result<String, HttpError> {
     found.ok_or_else(|| HttpError::bad_request("BAD_REQUEST", format!("field `{name}` is missing")))
 }
 
 /// The error for a field whose value is not allowed.
-pub(super) fn wrong_field(name: &str, found: &Value, allowed: &str) -> HttpError {
+pub fn wrong_field(name: &str, found: &Value, allowed: &str) -> HttpError {
     let found = excerpt(&found.to_string());
     HttpError::bad_request(
         "BAD_REQUEST",
@@ -79,7 +82,7 @@ pub(super) fn wrong_field(name: &str, found: &Value, allowed: &str) -> HttpError
 }
 
 /// A client's value, short enough for an error message.
-pub(super) fn excerpt(found: &str) -> String {
+pub fn excerpt(found: &str) -> String {
     match found.char_indices().nth(EXCERPT_CHARS_MAX) {
         None => tollkeeper_policy::printable(found).into_owned(),
         Some((end, _)) => format!("{}… ({} bytes)", excerpt(&found[..end]), found.len()),
@@ -87,7 +90,7 @@ pub(super) fn excerpt(found: &str) -> String {
 }
 
 /// How many of these `marks` a text of JSON has outside of its strings.
-pub(super) fn count_marks(bytes: &[u8], marks: &[u8]) -> usize {
+pub fn count_marks(bytes: &[u8], marks: &[u8]) -> usize {
     let mut is_in_string = false;
     let mut is_escaped = false;
     let mut count = 0;

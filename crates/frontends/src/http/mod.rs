@@ -1,5 +1,5 @@
-//! HTTP, on two ports: `api` is for gateways (checks as JSON, and forward-auth), `admin` for
-//! operators, Prometheus and probes.
+//! HTTP, on two ports. `api` is for gateways: checks as JSON, and forward-auth. The crate
+//! `tollkeeper-admin` has the port for operators, Prometheus and probes.
 //!
 //! A port is a table of routes, and the state that their handlers share. Both ports are served by
 //! the same code:
@@ -11,37 +11,35 @@
 //! | `hosts` | refuses requests that a web page may have sent. Pure |
 //! | `response` | writes answers and errors |
 //! | `check_request`, `usual_check`, `json` | read a check from JSON. Pure |
-//! | `legacy` | accepts the routes and fields of the release of format 2. Pure |
+//! | `legacy` | accepts the fields of the release of format 2. Pure |
 //! | `checks` | has checks, reports and adjustments decided |
 //! | `permits` | releases and renews permits |
 //! | `report` | writes the answer to a check as JSON |
-//! | `words` | writes durations, sizes and counts for people. Pure |
+//! | `health` | answers probes |
 
 pub mod api;
 
-pub mod admin;
-
 pub mod report;
 
-pub mod words;
+pub mod health;
 
-mod connection;
+pub mod connection;
 
-mod router;
+pub mod router;
 
 mod hosts;
 
-mod response;
+pub mod response;
 
-mod check_request;
+pub mod check_request;
 
 mod usual_check;
 
-mod json;
+pub mod json;
 
 mod legacy;
 
-mod checks;
+pub mod checks;
 
 mod permits;
 

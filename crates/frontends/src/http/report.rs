@@ -269,7 +269,7 @@ impl CheckReport {
 }
 
 /// When a counter takes the same request again: a word, and the time if there is one.
-pub(super) fn retry_words(reading: &Reading) -> (&'static str, Option<Nanos>) {
+pub fn retry_words(reading: &Reading) -> (&'static str, Option<Nanos>) {
     match reading.retry() {
         Retry::Now => ("now", None),
         Retry::After(span) => ("after", Some(span)),

@@ -8,23 +8,24 @@ use hyper::body::Bytes;
 use hyper::header::{self, HeaderMap, HeaderValue};
 use hyper::{Response, StatusCode};
 use serde::Serialize;
+use tollkeeper_engine::credits::OrderError;
 use tollkeeper_engine::group::Undecided;
 use tollkeeper_engine::session::SessionError;
-use tollkeeper_policy::{Handle, printable, printable_lines};
-use tollkeeper_service::{ChangeError, NotSaved, Problem, RowsError};
+use tollkeeper_policy::{CustomerError, Handle, printable, printable_lines};
+use tollkeeper_service::{ChangeError, ClusterError, NotSaved, Problem, RowsError};
 
 use crate::access::AccessError;
 
 use super::report::{ErrorAnswer, ErrorReport};
 
 /// An answer whose whole body is known.
-pub(super) type HttpResponse = Response<Full<Bytes>>;
+pub type HttpResponse = Response<Full<Bytes>>;
 
 /// What a handler returns.
-pub(super) type HttpResult = Result<HttpResponse, HttpError>;
+pub type HttpResult = Result<HttpResponse, HttpError>;
 
 /// An answer with this content type. No cache may keep it, because the next answer may differ.
-pub(super) fn respond(
+pub fn respond(
     status: StatusCode,
     content_type: &'static str,
     body: impl Into<Bytes>,
@@ -47,7 +48,7 @@ fn respond_in(
 }
 
 /// A value as JSON, with status 200.
-pub(super) fn respond_json(value: &impl Serialize) -> HttpResponse {
+pub fn respond_json(value: &impl Serialize) -> HttpResponse {
     json_with_status(StatusCode::OK, value)
 }
 
@@ -71,21 +72,23 @@ pub(super) fn respond_written(
 
 /// Why a request failed: a status, and a code and message for the client.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct HttpError {
+pub struct HttpError {
     pub(super) status: StatusCode,
-    pub(super) report: ErrorReport,
+    /// What the body says.
+    pub report: ErrorReport,
     /// The methods that the path has, if the request's is not among them.
     allow: Option<String>,
 }
 
 impl HttpError {
-    pub(super) fn new(status: StatusCode, code: &str, message: impl Into<String>) -> Self {
+    /// An error with a code for programs, and a message for people.
+    pub fn new(status: StatusCode, code: &str, message: impl Into<String>) -> Self {
         let report = ErrorReport { code: code.to_owned(), message: message.into() };
         Self { status, report, allow: None }
     }
 
     /// The client must change its request. The code is the binary protocol's if that has one.
-    pub(super) fn bad_request(code: &str, message: impl Into<String>) -> Self {
+    pub fn bad_request(code: &str, message: impl Into<String>) -> Self {
         Self::new(StatusCode::BAD_REQUEST, code, message)
     }
 
@@ -156,6 +159,37 @@ impl From<RowsError> for HttpError {
             RowsError::Undecided(error) => error.into(),
             RowsError::NotSaved(error) => error.into(),
         }
+    }
+}
+
+impl From<ClusterError> for HttpError {
+    fn from(error: ClusterError) -> Self {
+        let alone = "this node belongs to no cluster: start it with `serve --cluster NAME`";
+        match error {
+            ClusterError::Alone => Self::new(StatusCode::CONFLICT, "NO_CLUSTER", alone),
+            ClusterError::Refused(why) => Self::new(StatusCode::CONFLICT, "REFUSED", why),
+        }
+    }
+}
+
+impl From<OrderError> for HttpError {
+    fn from(error: OrderError) -> Self {
+        let code = match error {
+            OrderError::OtherCustomer | OrderError::OtherAmount(_) | OrderError::OtherExpiry => {
+                "ID_CONFLICT"
+            }
+            OrderError::TooManyOpen | OrderError::TooManyRemembered | OrderError::TooManyUnits => {
+                "TOO_MANY_ITEMS"
+            }
+            _ => return Self::bad_request("BAD_REQUEST", error.to_string()),
+        };
+        Self::new(StatusCode::CONFLICT, code, error.to_string())
+    }
+}
+
+impl From<CustomerError> for HttpError {
+    fn from(error: CustomerError) -> Self {
+        Self::bad_request("BAD_REQUEST", error.to_string())
     }
 }
 

@@ -27,7 +27,6 @@ use crate::wakes::within;
 use super::connection::Maxima;
 use super::hosts::{Hosts, host_of};
 use super::json::excerpt;
-use super::legacy;
 use super::response::{HttpError, HttpResponse, HttpResult};
 
 /// The most bytes of a request's body, unless its route has another maximum. A value of 64 KiB fits,
@@ -47,17 +46,24 @@ const CHANGE_BYTES_MAX: usize = 240 * 1024;
 const KEPT_HEADERS_MAX: usize = 48;
 
 /// How long a request's body may take.
-pub(super) const BODY_TIME_MAX: Duration = Duration::from_secs(5);
+pub const BODY_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// The header with the client's token, where `Authorization` belongs to the request that a proxy asks
 /// about.
 const TOKEN: HeaderName = HeaderName::from_static("tollkeeper-token");
 
 /// What a port serves. The implementor is the state that its handlers share.
-pub(super) trait Port: Sized + 'static {
+pub trait Port: Sized + 'static {
+    /// All its routes.
     const ROUTES: &'static [HttpRoute<Self>];
 
+    /// What its connections may do.
     const MAXIMA: Maxima;
+
+    /// The path of the route that answers this path, which an old release may have called otherwise.
+    fn current_path(path: &str) -> &str {
+        path
+    }
 
     /// The principals that are in force.
     fn principals(&self) -> Arc<Principals>;
@@ -86,18 +92,20 @@ pub(super) trait Port: Sized + 'static {
 }
 
 /// A request whose body has been read, if its route takes one.
-pub(super) struct HttpRequest {
-    pub(super) head: request::Parts,
-    pub(super) body: Bytes,
+pub struct HttpRequest {
+    /// Method, path and headers.
+    pub head: request::Parts,
+    /// Empty if the route takes none.
+    pub body: Bytes,
     /// The client, or the proxy that sends for it.
     pub(super) peer: Peer,
     /// What the client may do.
-    pub(super) access: Arc<Access>,
+    pub access: Arc<Access>,
 }
 
 impl HttpRequest {
     /// Checks that the client may do this with the API of a handle.
-    pub(super) fn may(&self, needed: Rights, handle: &Handle) -> Result<(), HttpError> {
+    pub fn may(&self, needed: Rights, handle: &Handle) -> Result<(), HttpError> {
         self.access.check(needed, handle).map_err(HttpError::from)
     }
 
@@ -113,17 +121,17 @@ impl HttpRequest {
     }
 
     /// Who makes the changes that the request asks for.
-    pub(super) fn author(&self) -> Author {
+    pub fn author(&self) -> Author {
         Author { who: Arc::clone(&self.access.name), from: self.peer.ip() }
     }
 
     /// Logs a change that the client has made.
-    pub(super) fn log(&self, service: &Service, what: String, before: String, after: String) {
+    pub fn log(&self, service: &Service, what: String, before: String, after: String) {
         service.audit().push(Changed { by: self.author(), what, before, after });
     }
 
     /// The decoded value of a query parameter. It is empty if the parameter has only a name.
-    pub(super) fn parameter(&self, name: &str) -> Option<Vec<u8>> {
+    pub fn parameter(&self, name: &str) -> Option<Vec<u8>> {
         let pairs = self.head.uri.query().unwrap_or_default().split('&');
         let mut pairs = pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")));
         pairs.find(|(found, _)| *found == name).map(|(_, value)| percent_decoded(value))
@@ -131,7 +139,8 @@ impl HttpRequest {
 }
 
 /// Handles the requests of a route: any async function of the port's state and a request.
-pub(super) trait Handler<P>: Sync {
+pub trait Handler<P>: Sync {
+    /// Answers one request.
     fn call<'p>(
         &'static self,
         port: &'p P,
@@ -150,7 +159,7 @@ impl<P, F: AsyncFn(&P, HttpRequest) -> HttpResult + Sync> Handler<P> for F {
 }
 
 /// One method and path of a port, and who answers them.
-pub(super) struct HttpRoute<P: 'static> {
+pub struct HttpRoute<P: 'static> {
     /// `None` means every method.
     method: Option<&'static str>,
     /// It may end in a parameter, as `/v1/authorize/{api}` does.
@@ -170,7 +179,7 @@ pub(super) struct HttpRoute<P: 'static> {
 
 impl<P> HttpRoute<P> {
     /// A route for GET. It reads no body.
-    pub(super) const fn get(path: &'static str, handler: &'static dyn Handler<P>) -> Self {
+    pub const fn get(path: &'static str, handler: &'static dyn Handler<P>) -> Self {
         Self {
             method: Some("GET"),
             path,
@@ -184,43 +193,43 @@ impl<P> HttpRoute<P> {
     }
 
     /// A route for GET that says whether the node is healthy. Anybody may use it.
-    pub(super) const fn probe(path: &'static str, handler: &'static dyn Handler<P>) -> Self {
+    pub const fn probe(path: &'static str, handler: &'static dyn Handler<P>) -> Self {
         Self { is_probe: true, ..Self::get(path, handler) }
     }
 
     /// A file that is the same at all servers. Anybody may read it.
-    pub(super) const fn file(path: &'static str, handler: &'static dyn Handler<P>) -> Self {
+    pub const fn file(path: &'static str, handler: &'static dyn Handler<P>) -> Self {
         Self::probe(path, handler)
     }
 
     /// A route that takes a JSON body.
-    pub(super) const fn post(path: &'static str, handler: &'static dyn Handler<P>) -> Self {
+    pub const fn post(path: &'static str, handler: &'static dyn Handler<P>) -> Self {
         let body_bytes_max = Some(BODY_BYTES_MAX);
         Self { method: Some("POST"), body_bytes_max, ..Self::get(path, handler) }
     }
 
     /// A route that takes a JSON body and changes the server.
-    pub(super) const fn change(path: &'static str, handler: &'static dyn Handler<P>) -> Self {
+    pub const fn change(path: &'static str, handler: &'static dyn Handler<P>) -> Self {
         Self::post(path, handler).needs(Rights::ADMIN).with_body_bytes_max(CHANGE_BYTES_MAX)
     }
 
     /// A route that takes every method and reads no body.
-    pub(super) const fn any_method(path: &'static str, handler: &'static dyn Handler<P>) -> Self {
+    pub const fn any_method(path: &'static str, handler: &'static dyn Handler<P>) -> Self {
         Self { method: None, ..Self::get(path, handler) }
     }
 
     /// The same route for clients with these rights.
-    pub(super) const fn needs(self, needs: Rights) -> Self {
+    pub const fn needs(self, needs: Rights) -> Self {
         Self { needs, ..self }
     }
 
     /// The same route, with an answer that may take long to send.
-    pub(super) const fn may_take_long(self) -> Self {
+    pub const fn may_take_long(self) -> Self {
         Self { may_take_long: true, ..self }
     }
 
     /// The same route with another maximum for its body.
-    pub(super) const fn with_body_bytes_max(self, bytes: usize) -> Self {
+    pub const fn with_body_bytes_max(self, bytes: usize) -> Self {
         Self { body_bytes_max: Some(bytes), ..self }
     }
 
@@ -256,7 +265,7 @@ const fn before_parameter(path: &str) -> Option<&str> {
 }
 
 /// Answers a request, and counts it.
-pub(super) async fn answer<P, B>(
+pub async fn answer<P, B>(
     port: &P,
     client: &RefCell<Client>,
     slot: &ConnectionSlot,
@@ -271,7 +280,7 @@ where
     let is_grpc = request.version() == Version::HTTP_2
         && (request.headers().get(header::CONTENT_TYPE))
             .is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"));
-    let route = find(P::ROUTES, method.as_str(), legacy::path(request.uri().path()));
+    let route = find(P::ROUTES, method.as_str(), P::current_path(request.uri().path()));
     let is_probe = route.as_ref().is_ok_and(|route| route.is_probe);
     let is_for_proxy = route.as_ref().is_ok_and(|route| route.method.is_none());
     let answered = handle(port, client, slot, route, request).await;

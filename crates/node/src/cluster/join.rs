@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::{Notify, oneshot};
+use tollkeeper_admin::{self as admin, JoiningPort};
 use tollkeeper_cluster::peer::Net;
 use tollkeeper_cluster::{Invitation, Newcomer, StateMachine, SystemClocks, Waiting};
 use tollkeeper_disk::{Directory, InstanceIdentity, has_instance, lock};
 use tollkeeper_frontends::Listener;
-use tollkeeper_frontends::http::admin::{self, JoiningPort};
 use tollkeeper_platform::clock;
 use tollkeeper_platform::logging;
 use tollkeeper_policy::{ANONYMOUS, Principal, Principals, Rights};

@@ -93,7 +93,7 @@ pub enum OverrideError {
     TooManyCounters { limit: String, attribute: String },
 }
 
-#[cfg(any(test, fuzzing))]
+#[cfg(any(test, fuzzing, feature = "testing"))]
 impl crate::Overrides {
     /// Adds an override without a record. Returns the number of its targets.
     pub(crate) fn add(

@@ -37,7 +37,7 @@ impl Test {
     }
 
     /// The number of requests that it sends.
-    #[cfg(any(test, fuzzing))]
+    #[cfg(any(test, fuzzing, feature = "testing"))]
     pub(crate) fn requests(&self) -> u64 {
         self.steps.iter().map(|step| step.times).sum()
     }

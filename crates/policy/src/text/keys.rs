@@ -88,7 +88,7 @@ pub(crate) fn too_many(
 }
 
 /// Whether a text may be the name of an API, a class, a limit, an attribute or a meter.
-pub(crate) fn is_name(text: &str) -> bool {
+pub fn is_name(text: &str) -> bool {
     let first = text.bytes().next();
     text.len() <= NAME_BYTES_MAX
         && first.is_some_and(|byte| byte.is_ascii_alphabetic() || byte == b'_')

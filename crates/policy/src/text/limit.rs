@@ -26,10 +26,10 @@ use super::warnings;
 use super::words::{AnswerFrom, DescriptorKeys, Mode, WhenUnavailable};
 
 /// Words that have another meaning in templates and tests.
-pub(crate) const NOT_FOR_LIMITS: [&str; 5] = ["binding", "attr", "text", "tier", "retry_after"];
+pub const NOT_FOR_LIMITS: [&str; 5] = ["binding", "attr", "text", "tier", "retry_after"];
 
 /// Words that lose their meaning in the templates and texts of an API if a limit is called so.
-pub(crate) const HIDDEN_BY_LIMITS: [&str; 2] = ["from", "never"];
+pub const HIDDEN_BY_LIMITS: [&str; 2] = ["from", "never"];
 
 /// Every kind with its key.
 const KINDS: [(Kind, &str); 8] = [

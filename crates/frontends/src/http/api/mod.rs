@@ -27,9 +27,9 @@ use tollkeeper_service::{Service, SharedDecider, ShownToken};
 use crate::endpoints::Endpoints;
 use crate::listener::{Frontend, Listener, PortAccess};
 
-use super::admin::health;
 use super::checks::{self, Decides};
 use super::connection::{Maxima, refuse, serve};
+use super::health;
 use super::hosts::Hosts;
 use super::permits;
 use super::reservations;

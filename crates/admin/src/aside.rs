@@ -1,0 +1,30 @@
+//! Does long work on another thread, because the admin port's own thread also answers health checks.
+
+use std::sync::Arc;
+
+use hyper::StatusCode;
+use tokio::sync::Mutex;
+use tollkeeper_frontends::http::response::HttpError;
+
+/// One kind of long work. Its requests take turns, so many of them take no more memory and no more
+/// processors than one.
+#[derive(Default)]
+pub(super) struct Aside(Arc<Mutex<()>>);
+
+impl Aside {
+    /// Runs `work` after the work that came before it.
+    pub(super) async fn run<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, HttpError> {
+        let turn = Arc::clone(&self.0).lock_owned().await;
+        let done = tokio::task::spawn_blocking(move || {
+            // The turn lasts until the work ends, also if the client has gone.
+            let _turn = turn;
+            work()
+        });
+        done.await.map_err(|_| {
+            HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "SHUTTING_DOWN", "the node is stopping")
+        })
+    }
+}

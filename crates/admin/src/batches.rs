@@ -1,0 +1,291 @@
+//! Many identities or overrides in one request, for `identity import` and `override import`. A batch
+//! with a wrong row changes nothing, and a dry run says what each row would do.
+
+use std::collections::BTreeSet;
+
+use hyper::StatusCode;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use tollkeeper_engine::time::UtcTime;
+use tollkeeper_frontends::http::json::{count_marks, needed};
+use tollkeeper_frontends::http::response::{HttpError, HttpResult, respond_json};
+use tollkeeper_frontends::http::router::HttpRequest;
+use tollkeeper_policy::{Handle, OverrideRecord, Policy, format_time, short_hash};
+use tollkeeper_service::{
+    Growth, IdentityName, IdentityValue, Layers, LoadedPolicy, ROWS_MAX, Row, RowEffect, RowReport,
+};
+
+use super::AdminPort;
+use super::bodies::{BatchGrowth, BatchReport, Effect, IdentityRow, OverrideRow, RowOutcome};
+use super::bodies::{NamedOverride, SetOverride};
+use super::changes::{override_record, removal, wrong};
+
+/// The most bytes of the error of one row.
+const ERROR_BYTES_MAX: usize = 512;
+
+/// Rows that are checked or applied together.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Batch<T> {
+    pub(super) rows: Vec<T>,
+    #[serde(default)]
+    pub(super) dry_run: bool,
+    /// Asks whether the server has capacity for this much more.
+    pub(super) room_for: Option<BatchGrowth>,
+}
+
+/// A row that has been read.
+enum Read {
+    ForService(Row),
+    /// The service need not see it.
+    Settled(RowOutcome),
+}
+
+/// Reads a row of one kind.
+type Convert<T> = fn(T, &LoadedPolicy, UtcTime) -> Result<Read, HttpError>;
+
+pub(super) async fn identities(port: &AdminPort, request: HttpRequest) -> HttpResult {
+    run(port, request, identity_row, identity_attributes).await
+}
+
+pub(super) async fn overrides(port: &AdminPort, request: HttpRequest) -> HttpResult {
+    run(port, request, override_row, key_attributes).await
+}
+
+/// The attributes that a row of identities may name.
+pub fn identity_attributes(api: &Handle) -> BTreeSet<String> {
+    api.identities().chain(api.account_attributes()).map(str::to_owned).collect()
+}
+
+/// The attributes that the key of an override may name.
+pub fn key_attributes(api: &Handle) -> BTreeSet<String> {
+    let names = api.limits().iter().flat_map(|limit| limit.per());
+    // For `ip/64` the name `ip` is enough.
+    let names = names.flat_map(|name| [&**name, name.split('/').next().unwrap_or(name)]);
+    names.map(str::to_owned).collect()
+}
+
+/// A text that is equal for policies that hash subjects alike.
+pub fn origin(policy: &Policy) -> String {
+    // No identity has an API without a name.
+    short_hash(&policy.identity_hash("", "", b"origin"))
+}
+
+async fn run<T: DeserializeOwned + 'static>(
+    port: &AdminPort,
+    request: HttpRequest,
+    convert: Convert<T>,
+    attributes: fn(&Handle) -> BTreeSet<String>,
+) -> HttpResult {
+    let body = request.body.clone();
+    let now = port.service.now().utc;
+    let loaded = port.service.loaded_full();
+    let batch = off_thread(move || read(&body, convert, &loaded, now)).await??;
+    let mut rows = Vec::new();
+    let mut settled = Vec::new();
+    for row in batch.rows {
+        settled.push(match row {
+            Read::ForService(row) => {
+                rows.push(row);
+                None
+            }
+            Read::Settled(outcome) => Some(outcome),
+        });
+    }
+    let is_readable = settled.iter().flatten().all(|row| row.error.is_none());
+    let report = match !batch.dry_run && is_readable && !rows.is_empty() {
+        true => port.service.apply_rows(request.author(), rows).await?,
+        false => port.service.check_rows(rows).await?,
+    };
+    let mut reported = report.rows.into_iter().map(RowOutcome::from);
+    let rows: Vec<_> =
+        settled.into_iter().filter_map(|outcome| outcome.or_else(|| reported.next())).collect();
+    let mut errors = rows.iter().zip(1..).filter_map(|(row, at)| Some((at, row.error.as_ref()?)));
+    if let Some((at, error)) = errors.next().filter(|_| !batch.dry_run) {
+        return Err(wrong(format!("the batch has changed nothing, because of row {at}: {error}")));
+    }
+    let no_room = batch.room_for.and_then(|growth| port.service.admit_records(growth.into()).err());
+    let loaded = port.service.loaded_full();
+    let of_api =
+        |api: &str| Some((api.to_owned(), attributes(loaded.policy.handle_of(api, None)?)));
+    let report = BatchReport {
+        rows,
+        growth: report.growth.into(),
+        no_room: no_room.map(|error| HttpError::from(error).report.message),
+        origin: origin(&loaded.policy),
+        attributes: loaded.policy.apis().filter_map(of_api).collect(),
+        account_attributes: loaded
+            .policy
+            .handles()
+            .iter()
+            .flat_map(Handle::account_attributes)
+            .map(str::to_owned)
+            .collect(),
+    };
+    off_thread(move || respond_json(&report)).await
+}
+
+/// The thread of this port also answers probes, so it does not read or write a batch.
+pub(super) async fn off_thread<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, HttpError> {
+    let stopping =
+        |_| HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "STOPPING", "the node is stopping");
+    tokio::task::spawn_blocking(work).await.map_err(stopping)
+}
+
+fn read<T: DeserializeOwned>(
+    body: &[u8],
+    convert: Convert<T>,
+    loaded: &LoadedPolicy,
+    now: UtcTime,
+) -> Result<Batch<Read>, HttpError> {
+    let Batch { rows, dry_run, room_for } = parse_batch::<T>(body)?;
+    let refused = |error: HttpError| Read::Settled(RowOutcome::wrong(&error.report.message));
+    let rows = rows.into_iter().map(|row| convert(row, loaded, now).unwrap_or_else(refused));
+    Ok(Batch { rows: rows.collect(), dry_run, room_for })
+}
+
+pub(super) fn parse_batch<T: DeserializeOwned>(body: &[u8]) -> Result<Batch<T>, HttpError> {
+    // Rows take far more memory than their text, so count them first. Each may have a key.
+    if count_marks(body, b"{[") > 2 * ROWS_MAX + 3 {
+        return Err(wrong(format!("a batch may have at most {ROWS_MAX} rows, but has more")));
+    }
+    let unreadable = |error| wrong(short(format!("the body is not a batch: {error}")));
+    let Batch::<T> { rows, dry_run, room_for } =
+        serde_json::from_slice(body).map_err(unreadable)?;
+    if rows.len() > ROWS_MAX {
+        let count = rows.len();
+        return Err(wrong(format!("a batch may have at most {ROWS_MAX} rows, but has {count}")));
+    }
+    Ok(Batch { rows, dry_run, room_for })
+}
+
+fn identity_row(row: IdentityRow, _: &LoadedPolicy, _: UtcTime) -> Result<Read, HttpError> {
+    let IdentityRow { api, attribute, value, hash, account, tier, key_tier, remove } = row;
+    let account = || needed("account", account);
+    let value = match (value, hash) {
+        (Some(_), Some(_)) => return Err(wrong("a row may have `value` or `hash`, but has both")),
+        (Some(value), None) => IdentityValue::Plain(value),
+        (None, Some(hash)) => IdentityValue::Id(hash),
+        (None, None) if attribute.is_some() || key_tier.is_some() => {
+            return Err(wrong("the identity needs a `value` or a `hash`"));
+        }
+        (None, None) if remove => {
+            return Ok(Read::ForService(Row::RemoveAccount { api, account: account()? }));
+        }
+        (None, None) => {
+            let tier = tier.ok_or_else(|| wrong("a row needs an identity, a `tier` or both"))?;
+            return Ok(Read::ForService(Row::PutAccount { api, account: account()?, tier }));
+        }
+    };
+    let name = IdentityName { api, attribute: needed("attribute", attribute)?, value };
+    Ok(Read::ForService(match remove {
+        true => Row::RemoveIdentity(name),
+        false => Row::PutIdentity { name, account: account()?, tier, key_tier },
+    }))
+}
+
+/// What is wrong with a row.
+#[derive(Debug, thiserror::Error)]
+#[error("{}", .0.report.message)]
+pub struct RowError(HttpError);
+
+impl OverrideRow {
+    /// The override that the row sets at this time.
+    ///
+    /// # Errors
+    /// A field is missing or wrong.
+    pub fn into_record(self, now: UtcTime) -> Result<OverrideRecord, RowError> {
+        let Self { api, limit, key, quota, mode, until, who, reason, layer, .. } = self;
+        let span = None;
+        let on_top = false;
+        let set = SetOverride { api, limit, key, quota, mode, until, span, who, reason, on_top };
+        let mut record = override_record(set, now).map_err(RowError)?;
+        if let Some(key) = &mut record.key {
+            key.sort_unstable();
+        }
+        Ok(OverrideRecord { layer: layer.unwrap_or_default(), ..record })
+    }
+}
+
+fn override_row(row: OverrideRow, loaded: &LoadedPolicy, now: UtcTime) -> Result<Read, HttpError> {
+    if let OverrideRow { api, limit, key, who, layer, remove: true, .. } = row {
+        let named = NamedOverride { api, limit, key, who, on_top: false, layer: layer.or(Some(0)) };
+        return Ok(Read::ForService(removal(named, now)?));
+    }
+    let record = row.into_record(now).map_err(wrong)?;
+    Ok(if record.has_ended(now) {
+        Read::Settled(RowOutcome::of(Effect::Ended))
+    } else if is_left_over(&record, loaded) {
+        let id = Some(format!("{:032x}", record.id()));
+        Read::Settled(RowOutcome { id, ..RowOutcome::of(Effect::Unchanged) })
+    } else {
+        Read::ForService(Row::SetOverride(record, Layers::Own))
+    })
+}
+
+/// Whether this very override is stored, though it could not be set so today: it does not fit the
+/// policy any more, or has an address in an unusual spelling. An export has such overrides.
+fn is_left_over(record: &OverrideRecord, loaded: &LoadedPolicy) -> bool {
+    let OverrideRecord { api, limit, key, .. } = record;
+    let says = |record: &OverrideRecord| {
+        (record.quota.clone(), record.mode, record.until.map(format_time), record.reason.clone())
+    };
+    let stored = loaded.overrides().records().get(record.id());
+    stored.is_some_and(|stored| says(&stored.record) == says(record))
+        && (record.counters(&loaded.policy).is_err()
+            || key.as_ref().is_some_and(|key| loaded.policy.usual_key(api, limit, key) != *key))
+}
+
+pub(super) fn short(mut message: String) -> String {
+    if message.len() > ERROR_BYTES_MAX {
+        message.truncate(message.floor_char_boundary(ERROR_BYTES_MAX));
+        message.push('…');
+    }
+    message
+}
+
+impl RowOutcome {
+    pub(super) fn of(effect: Effect) -> Self {
+        Self { effect, id: None, account_id: None, error: None, warning: None }
+    }
+
+    fn wrong(message: &str) -> Self {
+        // A row has the `id` of an identity as its `hash`.
+        let error = Some(short(message.replacen("`id` ", "`hash` ", 1)));
+        Self { error, ..Self::of(Effect::Wrong) }
+    }
+}
+
+impl From<Result<RowReport, tollkeeper_service::RowError>> for RowOutcome {
+    fn from(report: Result<RowReport, tollkeeper_service::RowError>) -> Self {
+        let RowReport { id, account_id, effect, warning } = match report {
+            Ok(report) => report,
+            Err(error) => return Self::wrong(&error.to_string()),
+        };
+        let effect = match effect {
+            RowEffect::New => Effect::Added,
+            RowEffect::Changed => Effect::Changed,
+            RowEffect::Removed => Effect::Removed,
+            RowEffect::Same | RowEffect::Absent => Effect::Unchanged,
+        };
+        Self { effect, id: Some(id), account_id, error: None, warning }
+    }
+}
+
+impl From<Growth> for BatchGrowth {
+    fn from(Growth { identities, accounts, overrides, bytes }: Growth) -> Self {
+        let [identities, accounts, overrides] =
+            [identities, accounts, overrides].map(|count| count.try_into().unwrap_or(u32::MAX));
+        Self { identities, accounts, overrides, bytes }
+    }
+}
+
+impl From<BatchGrowth> for Growth {
+    fn from(BatchGrowth { identities, accounts, overrides, bytes }: BatchGrowth) -> Self {
+        let [identities, accounts, overrides] = [identities, accounts, overrides].map(u64::from);
+        // No sum with what the server has may overflow.
+        Self { identities, accounts, overrides, bytes: bytes.min(u64::MAX / 4) }
+    }
+}

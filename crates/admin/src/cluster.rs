@@ -1,0 +1,237 @@
+//! Routes to manage a cluster: the state of its nodes, its members, and the policy that all of them
+//! use.
+
+use std::time::Duration;
+
+use hyper::StatusCode;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use tokio::time::sleep;
+use tollkeeper_engine::group::Undecided;
+use tollkeeper_frontends::http::json::{Fields, excerpt};
+use tollkeeper_frontends::http::response::{HttpError, HttpResult, respond_json};
+use tollkeeper_frontends::http::router::HttpRequest;
+use tollkeeper_policy::{
+    ChangeResult, WhenUnavailable, format_duration, parse_duration, version_text,
+};
+use tollkeeper_service::{ClusterError, ForgiveError, Promotion};
+
+use crate::legacy;
+
+use super::AdminPort;
+use super::bodies::{
+    Add, Compacted, EmergencySet, Forgive, Forgiven, Node, PolicyFile, PolicyFiles, Removed,
+    SetEmergency, Transfer, Transferred,
+};
+use super::changes::{perhaps, respond_made, wrong};
+
+/// A change of the members is answered with an error after this many seconds without a majority.
+const UNREADY_SECONDS_MAX: u32 = 15;
+
+/// The cluster cannot do what it was asked.
+pub(super) fn refused(message: String) -> HttpError {
+    HttpError::new(StatusCode::CONFLICT, "REFUSED", message)
+}
+
+/// Waits for a change of the members, unless this node is not ready for too long. Raft itself would
+/// wait for a majority without end.
+async fn while_ready<T>(
+    problem: impl Fn() -> Option<String>,
+    change: impl Future<Output = Result<T, ClusterError>>,
+) -> Result<T, HttpError> {
+    let stuck = async {
+        let mut seconds = 0;
+        loop {
+            sleep(Duration::from_secs(1)).await;
+            match problem() {
+                None => seconds = 0,
+                Some(_) if seconds + 1 < UNREADY_SECONDS_MAX => seconds += 1,
+                Some(why) => break why,
+            }
+        }
+    };
+    tokio::select! {
+        changed = change => Ok(changed?),
+        why = stuck => Err(refused(format!(
+            "{why}; the change may still be made later: `tollkeeper cluster status` shows the members"
+        ))),
+    }
+}
+
+/// Reads a body's fields.
+pub(super) fn parse<T: for<'a> Deserialize<'a>>(request: &HttpRequest) -> Result<T, HttpError> {
+    serde_json::from_slice(&request.body).map_err(|error| does_not_fit(&error))
+}
+
+fn does_not_fit(error: &serde_json::Error) -> HttpError {
+    wrong(format!("the body does not fit: {error}"))
+}
+
+pub(super) async fn status(port: &AdminPort, _: HttpRequest) -> HttpResult {
+    Ok(respond_json(&port.service.peers().status().await?))
+}
+
+pub(super) async fn init(port: &AdminPort, _: HttpRequest) -> HttpResult {
+    port.service.cluster_control()?;
+    let message =
+        "the node belongs to a cluster already; `tollkeeper cluster status` shows its members";
+    Err(HttpError::new(StatusCode::CONFLICT, "ALREADY", message))
+}
+
+#[derive(Serialize)]
+struct Added {
+    node: u64,
+    role: &'static str,
+}
+
+#[derive(Serialize)]
+struct Promoted {
+    node: u64,
+    #[serde(flatten)]
+    promotion: Promotion,
+}
+
+impl Node {
+    fn parse(request: &HttpRequest) -> Result<Self, HttpError> {
+        let mut fields = Fields::parse(&request.body)?;
+        legacy::drop_peer(&mut fields);
+        serde_json::from_value(fields.0.into()).map_err(|error| does_not_fit(&error))
+    }
+}
+
+fn log_member(port: &AdminPort, request: &HttpRequest, node: u64, before: &str, after: String) {
+    request.log(&port.service, format!("cluster member {node}"), before.to_owned(), after);
+}
+
+pub(super) async fn add(port: &AdminPort, request: HttpRequest) -> HttpResult {
+    let Add { node, peer } = parse(&request)?;
+    let after = format!("learner at {peer}");
+    let cluster = port.service.cluster_control()?;
+    let node = while_ready(|| cluster.problem(), cluster.add(node, peer)).await?;
+    log_member(port, &request, node, "none", after);
+    Ok(respond_json(&Added { node, role: "learner" }))
+}
+
+pub(super) async fn promote(port: &AdminPort, request: HttpRequest) -> HttpResult {
+    let Node { node } = Node::parse(&request)?;
+    let cluster = port.service.cluster_control()?;
+    let promotion = while_ready(|| cluster.problem(), cluster.promote(node)).await?;
+    if let Promotion::Votes = promotion {
+        log_member(port, &request, node, "learner", "voter".to_owned());
+    }
+    Ok(respond_json(&Promoted { node, promotion }))
+}
+
+pub(super) async fn remove(port: &AdminPort, request: HttpRequest) -> HttpResult {
+    let Node { node } = Node::parse(&request)?;
+    let cluster = port.service.cluster_control()?;
+    while_ready(|| cluster.problem(), cluster.remove(node)).await?;
+    log_member(port, &request, node, "member", "none".to_owned());
+    Ok(respond_json(&Removed { api: None, removed: node, note: None }))
+}
+
+pub(super) async fn transfer(port: &AdminPort, request: HttpRequest) -> HttpResult {
+    let Transfer { node } = parse(&request)?;
+    let leader = port.service.cluster_control()?.transfer(node).await?;
+    let before = "another node".to_owned();
+    let after = format!("node {leader}");
+    request.log(&port.service, "leader of the cluster".to_owned(), before, after);
+    Ok(respond_json(&Transferred { leader }))
+}
+
+pub(super) async fn snapshot(port: &AdminPort, _: HttpRequest) -> HttpResult {
+    let cluster = port.service.cluster_control()?;
+    let log_bytes = || cluster.disk().map(|disk| disk.log_bytes);
+    let log_bytes_before = log_bytes();
+    cluster.snapshot().await?;
+    let answer = Compacted { log_bytes_before, log_bytes: log_bytes() };
+    Ok(respond_json(&legacy::with_snapshot(json!(answer))))
+}
+
+pub(super) async fn repair_clock(port: &AdminPort, request: HttpRequest) -> HttpResult {
+    Ok(respond_json(&port.service.repair_clock(request.author()).await?))
+}
+
+pub(super) async fn request_hash(port: &AdminPort, _: HttpRequest) -> HttpResult {
+    port.service.cluster_control()?.request_hash().await?;
+    Ok(respond_json(&json!({})))
+}
+
+/// Sets what this node answers for an API while it has no majority.
+pub(super) async fn set_emergency(port: &AdminPort, request: HttpRequest) -> HttpResult {
+    port.service.cluster_control()?;
+    let SetEmergency { api, answer, span } = parse(&request)?;
+    let known = [WhenUnavailable::Allow, WhenUnavailable::Deny];
+    let emergency = match (known.into_iter().find(|known| known.name() == answer), span) {
+        (Some(answer), Some(span)) => Some((answer, parse_duration(&span).map_err(wrong)?)),
+        (Some(_), None) => return Err(wrong("say how long it lasts, such as `--for 30min`")),
+        (None, _) if answer == "off" => None,
+        (None, _) => {
+            let found = excerpt(&answer);
+            return Err(wrong(format!("the answer must be allow, deny or off, but is `{found}`")));
+        }
+    };
+    let before = port.service.emergencies().answer(&api).map_or("off", WhenUnavailable::name);
+    port.service.set_emergency(&api, emergency).map_err(wrong)?;
+    let after = match emergency {
+        Some((_, span)) => format!("{answer} for {}", format_duration(span)),
+        None => answer,
+    };
+    let what = format!("emergency answer of {api}");
+    request.log(&port.service, what, before.to_owned(), after.clone());
+    Ok(respond_json(&EmergencySet { api, answer: after }))
+}
+
+/// Forgives all customers the write-offs of a limit.
+pub(super) async fn forgive(port: &AdminPort, request: HttpRequest) -> HttpResult {
+    let Forgive { limit } = parse(&request)?;
+    let write_offs = port.service.forgive(&limit).await.map_err(|error| match error {
+        ForgiveError::NoLimit { .. } => wrong(error.to_string()),
+        ForgiveError::Undecided(undecided) => undecided.into(),
+        ForgiveError::NotSaved(_) => refused(error.to_string()),
+    })?;
+    let what = format!("write-offs of {limit}");
+    request.log(&port.service, what, write_offs.to_string(), "forgiven".to_owned());
+    Ok(respond_json(&Forgiven { limit, write_offs }))
+}
+
+/// Sends the files of the policy in force.
+pub(super) async fn policy(port: &AdminPort, _: HttpRequest) -> HttpResult {
+    let loaded = port.service.loaded();
+    let files =
+        loaded.policy.sources().iter().cloned().map(|(name, text)| PolicyFile { name, text });
+    Ok(respond_json(&PolicyFiles { origin: loaded.origin.clone(), files: files.collect() }))
+}
+
+/// Puts a policy in force on all nodes.
+pub(super) async fn set_policy(port: &AdminPort, request: HttpRequest) -> HttpResult {
+    let PolicyFiles { origin, files } = parse(&request)?;
+    let texts = files.into_iter().map(|file| (file.name, file.text)).collect();
+    let before = version_text(port.service.loaded().policy.version());
+    let log = |after| request.log(&port.service, "policy".to_owned(), before, after);
+    let made = port.service.apply_policy(origin.clone(), texts)?.await;
+    match &made {
+        Ok(Ok(ChangeResult::Policy(after))) => {
+            log(format!("{} from {origin}", version_text(*after)));
+        }
+        Err(Undecided::Unknown) => log(perhaps(&format!("another from {origin}"))),
+        _ => {}
+    }
+    Ok(respond_made(made?.map_err(|error| refused(error.to_string()))?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_change_of_members_may_take_long_but_not_without_a_majority() {
+        let change = || async {
+            sleep(Duration::from_secs(600)).await;
+            Ok(7)
+        };
+        assert_eq!(while_ready(|| None, change()).await.ok(), Some(7));
+        let error = while_ready(|| Some("no majority".to_owned()), change()).await.err().unwrap();
+        assert!(error.report.message.starts_with("no majority; the change may still be made"));
+    }
+}

@@ -1,0 +1,156 @@
+//! An account on the page of a subject: its tier, the form that changes it, and its keys.
+
+use std::sync::Arc;
+
+use maud::{Markup, html};
+use serde_json::json;
+use tollkeeper_frontends::http::json::excerpt;
+use tollkeeper_frontends::http::response::HttpError;
+use tollkeeper_policy::{ACCOUNT, Account, Handle, IdentityIndex, Rights, is_about_accounts};
+use tollkeeper_service::LoadedPolicy;
+
+use crate::bodies::IdentityReport;
+use crate::changes::wrong;
+use crate::words::grouped;
+
+use super::parts::prose;
+use super::{Page, Visit};
+
+/// The most keys that are shown.
+const KEYS_MAX: usize = 50;
+
+/// Nothing leads from an account to its keys, so all identities of the API must be read. Up to so
+/// many, each refresh of the page does that. With more, the operator asks for it.
+const READ_UNASKED_MAX: usize = 20_000;
+
+/// The tier that is recorded for an account.
+pub(super) fn tier(loaded: &LoadedPolicy, api: &Handle, account: &str) -> Option<Box<str>> {
+    let accounts = loaded.policy.identity_hasher(api.api(), ACCOUNT);
+    Account::from(loaded.identities.find(&accounts, account.as_bytes())?).tier
+}
+
+fn identity_indexes<'l>(loaded: &'l LoadedPolicy, api: &str) -> Vec<&'l IdentityIndex> {
+    let mut identity_indexes = loaded.identities.identity_indexes();
+    identity_indexes.retain(|identity_index| {
+        *identity_index.api == *api && !is_about_accounts(&identity_index.attribute)
+    });
+    identity_indexes
+}
+
+/// Like the commands, it shows and changes identities only with the right `admin`.
+pub(super) async fn card(
+    visit: &Visit<'_>,
+    loaded: &LoadedPolicy,
+    api: &Handle,
+    account: &str,
+) -> Page {
+    if !visit.may(Rights::ADMIN) {
+        let text =
+            "With the right `admin`, you see the keys of this account, and can change its tier.";
+        return Ok(html! { p .muted { (prose(text)) } });
+    }
+    let identities: usize = identity_indexes(loaded, api.api())
+        .iter()
+        .map(|identity_index| identity_index.count())
+        .sum();
+    let keys = match identities {
+        ..=READ_UNASKED_MAX => Some(keys(visit, api.api(), account).await?),
+        _ => None,
+    };
+    let tier = tier(loaded, api, account);
+    let is_known = api.tiers().any(|known| Some(known) == tier.as_deref());
+    Ok(html! {
+        // With an id, a form that is half filled in never becomes that of another account.
+        section .card.stack.account id={ "account/" (api.api()) "/" (account) } {
+            div .heading {
+                h3 {
+                    "Account " span .name { (account) } " "
+                    @match &tier {
+                        Some(tier) if is_known => span .tag.good { "tier " (tier) },
+                        Some(tier) => span .tag.bad { "tier " (tier) ", which the policy does not have" },
+                        None => span .tag { "no tier recorded" },
+                    }
+                    @for IdentityReport { attribute, value, .. } in IdentityReport::of_account(loaded, api.api(), account) {
+                        " " span .tag { (attribute) " " (value.unwrap_or_default()) }
+                    }
+                }
+                @if api.tiers().next().is_some() {
+                    details {
+                        summary { "Change tier" }
+                        form .row data-post="v1/identities" data-done="The tier is changed."
+                            data-with=(json!({ "api": api.api(), "account": account })) {
+                            label {
+                                "Tier, for requests that name none"
+                                select name="tier" required {
+                                    @if !is_known { option value="" { "Choose…" } }
+                                    @for other in api.tiers() { option selected[Some(other) == tier.as_deref()] { (other) } }
+                                }
+                            }
+                            button { "Set tier" }
+                        }
+                    }
+                }
+            }
+            @if let Some(keys) = keys { (keys) } @else {
+                form .stack data-post="v1/console" data-with=(json!({ "page": "keys", "api": api.api(), "who": account })) {
+                    div .heading {
+                        span .muted { "To find its keys, this node reads " (grouped(identities as u64)) " identities." }
+                        button .quiet { "Show keys" }
+                    }
+                    output .stack {}
+                }
+            }
+        }
+    })
+}
+
+/// The answer to the button "Show keys".
+pub(super) async fn asked_keys(visit: &Visit<'_>) -> Page {
+    let loaded = visit.port.service.loaded_full();
+    let name = &visit.query.api;
+    let api = loaded.policy.handles().iter().find(|api| api.api() == name);
+    let api = api.ok_or_else(|| wrong(format!("there is no API `{}`", excerpt(name))))?;
+    visit.request.may(Rights::ADMIN, api)?;
+    keys(visit, name, &visit.query.who).await
+}
+
+/// Reads a copy of the identities on another thread, so it holds up neither checks nor changes.
+async fn keys(visit: &Visit<'_>, api: &str, account: &str) -> Result<Markup, HttpError> {
+    let loaded: Arc<LoadedPolicy> = visit.port.service.loaded_full();
+    let api = api.to_owned();
+    let account = account.to_owned();
+    let find = move || {
+        let mut keys = Vec::new();
+        let mut count = 0;
+        for identity_index in identity_indexes(&loaded, &api) {
+            let report = IdentityReport::maker(&loaded, &api, &identity_index.attribute);
+            for (hash, identity) in identity_index
+                .starting_at(0)
+                .filter(|(_, identity)| identity.account == account.as_bytes())
+            {
+                count += 1;
+                keys.extend((count <= KEYS_MAX).then(|| report(&hash, identity)));
+            }
+        }
+        (keys, count)
+    };
+    let (keys, count) = visit.port.searching.run(find).await?;
+    Ok(html! {
+        ul .keys hidden[keys.is_empty()] {
+            @for key in &keys {
+                li {
+                    span .muted { (key.attribute) } " " code { (key.hash) }
+                    @if let Some(tier) = &key.key_tier { " " span .tag { "tier " (tier) } }
+                }
+            }
+        }
+        p .muted {
+            @match count {
+                0 => "No key is recorded for this account.",
+                1 => "1 key. Only its hash is stored.",
+                _ => { (grouped(count as u64)) " keys. Only their hashes are stored." },
+            }
+            @if count > KEYS_MAX { " " code { "tollkeeper identity list" } " shows all." }
+        }
+    })
+}

@@ -1,0 +1,60 @@
+//! The page of the cluster: who leads, and how each node is doing.
+
+use maud::{Markup, html};
+
+use crate::bodies::{NodeRow, TopReport};
+use crate::words::grouped;
+
+use super::Visit;
+use super::parts::{figure, memory, prose, time, trouble};
+
+pub(super) fn page(visit: &Visit<'_>, top: &TopReport) -> Markup {
+    let service = &visit.port.service;
+    let leader = top.nodes.iter().find(|node| node.state == "leader");
+    let leader = leader.map_or("none".to_owned(), |leader| format!("node {}", leader.node));
+    let answering = top.nodes.iter().filter(|node| node.state != "unreachable").count();
+    html! {
+        h1 { "Cluster" }
+        (trouble(top))
+        @if service.is_in_cluster() {
+            dl .card.figures {
+                (figure("plain", "Leader", &leader, ""))
+                (figure("plain", "Nodes up", &answering.to_string(), &format!("of {}", top.nodes.len())))
+                (figure("plain", "Counters", &grouped(service.state().table().usage().keys), ""))
+            }
+            (memory(top))
+            section .card {
+                table {
+                    thead { tr { th .wide { "Node" } @for name in NodeRow::STATS { th { (name) } } } }
+                    tbody { @for node in &top.nodes { (row(node, top)) } }
+                }
+            }
+            p .muted {
+                "As node " (service.peers().node()) " sees it, at " (time(service.now().utc)) " by the cluster's clock. "
+                "Under load, a node may seem behind by the entries of one second."
+            }
+        } @else {
+            p .card.empty {
+                (prose("This node runs alone. To keep counting when a machine dies, start three nodes with `serve --cluster`."))
+            }
+        }
+    }
+}
+
+fn row(node: &NodeRow, top: &TopReport) -> Markup {
+    let holds_shares =
+        top.memory.as_ref().is_some_and(|memory| memory.holders.contains(&node.node));
+    html! {
+        tr {
+            td .wide {
+                strong { "Node " (node.node) } " "
+                span .tag.good[node.state == "leader"].bad[node.state == "unreachable"] { (node.state) }
+                @if holds_shares { " " span .tag { "holds shares" } }
+                p .muted { (node.peer) }
+            }
+            @for (name, stat) in NodeRow::STATS.iter().zip(node.stats()) {
+                td data-label=(name) { (stat) }
+            }
+        }
+    }
+}

@@ -1,0 +1,190 @@
+//! The console: pages for operators, at `/` of the admin address. `docs/operating/console.md` shows
+//! them.
+//!
+//! The browser loads an empty page, which is the same for everybody. Every two seconds,
+//! `console.js` gets the content as HTML from `POST /v1/console`, and updates what has changed.
+//! Forms that change something use the same routes as the commands. So the console has no rights of
+//! its own, and no cookie that another site could use.
+
+mod overview;
+
+mod limits;
+
+mod subject;
+
+mod search;
+
+mod verdict;
+
+mod account;
+mod amounts;
+mod credits;
+
+mod history;
+
+mod redis;
+
+mod policy;
+
+mod cluster;
+
+mod parts;
+
+use hyper::StatusCode;
+use hyper::header::{self, HeaderValue};
+use maud::{DOCTYPE, Markup, html};
+use serde::Deserialize;
+use tollkeeper_frontends::http::json::excerpt;
+use tollkeeper_frontends::http::response::{HttpError, HttpResponse, HttpResult, respond};
+use tollkeeper_frontends::http::router::HttpRequest;
+use tollkeeper_policy::{Rights, printable, printable_lines};
+use tollkeeper_service::observe::activity::Lookback;
+
+use super::AdminPort;
+use super::bodies::{TopQuery, TopReport};
+use super::changes::wrong;
+use super::cluster::parse;
+
+pub use parts::{Bar, bars, figure, prose};
+pub(super) use policy::compare;
+
+/// The style sheet.
+pub const STYLE: &str = include_str!("console.css");
+
+/// The Content-Security-Policy: nothing from other hosts, no inline scripts, and no embedding in a
+/// frame.
+const CONTENT_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src data:; \
+                              connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
+
+/// A toll barrier.
+const ICON: &str = "data:image/svg+xml,<svg xmlns='http://www.w3.org/2000/svg' viewBox='0 0 24 24'>\
+                    <rect width='24' height='24' rx='6' fill='%230f766e'/>\
+                    <path d='M4 7h16v6H4zM6 13h2v6H6zM16 13h2v6h-2z' fill='white'/>\
+                    <path d='m6 12 2-4h2l-2 4zm4 0 2-4h2l-2 4zm4 0 2-4h2l-2 4z' fill='%230f766e'/></svg>";
+
+/// Which page, and the fields of its form.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Query {
+    page: String,
+    span: Lookback,
+    /// How far the overview looks back.
+    period: String,
+    limit: String,
+    filter: String,
+    api: String,
+    /// Attributes as people type them: `team=red tier=pro`.
+    who: String,
+    tier: String,
+    /// A method and a path, or a class.
+    request: String,
+}
+
+/// One request for a page.
+struct Visit<'a> {
+    port: &'a AdminPort,
+    request: &'a HttpRequest,
+    query: Query,
+}
+
+type Page = Result<Markup, HttpError>;
+
+impl Visit<'_> {
+    async fn top(&self) -> Result<TopReport, HttpError> {
+        let Query { span, limit, filter, .. } = &self.query;
+        let query = TopQuery { span: *span, limit: limit.clone(), filter: filter.clone() };
+        TopReport::new(self.port, self.request, &query).await
+    }
+
+    fn may(&self, rights: Rights) -> bool {
+        self.request.access.may(rights)
+    }
+}
+
+pub(super) async fn page(port: &AdminPort, request: HttpRequest) -> HttpResult {
+    let visit = Visit { port, request: &request, query: parse(&request)? };
+    let page = match &*visit.query.page {
+        "overview" => overview::page(&visit, &visit.top().await?).await?,
+        "limits" => limits::page(&visit, &visit.top().await?).await?,
+        "subject" => subject::page(&visit).await?,
+        "keys" => account::asked_keys(&visit).await?,
+        "policy" => return policy::page(&visit).await,
+        "explain" => policy::explain(&visit)?,
+        "cluster" => cluster::page(&visit, &visit.top().await?),
+        other => return Err(wrong(format!("there is no page `{}`", excerpt(other)))),
+    };
+    Ok(respond_html(page))
+}
+
+pub(super) async fn frame(_: &AdminPort, _: HttpRequest) -> HttpResult {
+    Ok(respond_html(html! {
+        (DOCTYPE)
+        html lang="en" {
+            head {
+                meta charset="utf-8";
+                meta name="viewport" content="width=device-width, initial-scale=1";
+                title { "Tollkeeper" }
+                link rel="icon" href=(ICON);
+                link rel="stylesheet" href="console.css";
+                script type="module" src="console.js" {}
+            }
+            body {
+                header .top {
+                    a .brand href="#overview" { img src=(ICON) alt=""; "Tollkeeper" }
+                    nav aria-label="Pages" {
+                        @for page in ["Overview", "Limits", "Subject", "Policy", "Cluster"] {
+                            a href={ "#" (page.to_lowercase()) } { (page) }
+                        }
+                    }
+                    form role="search" data-go="subject" {
+                        input #search type="search" name="who" aria-label="Find a subject"
+                            placeholder="Find a subject" autocomplete="off" autocapitalize="off";
+                        kbd aria-hidden="true" { "/" }
+                    }
+                    button #account .quiet { "Sign in" }
+                }
+                p #failure .notice.bad role="alert" hidden {}
+                main tabindex="-1" { noscript { "The console needs JavaScript. `tollkeeper top` does not." } }
+                p #toast role="status" {}
+                dialog aria-labelledby="sign-in" {
+                    form .stack {
+                        h2 #sign-in { "Sign in" }
+                        p .muted { (parts::prose("Looking needs the right `peek`, changing needs `admin`. This tab keeps the token until you close it.")) }
+                        label { "Token" input type="password" name="token" required; }
+                        div .row { button { "Sign in" } button #cancel .quiet type="button" { "Cancel" } }
+                    }
+                }
+            }
+        }
+    }))
+}
+
+pub(super) async fn style(_: &AdminPort, _: HttpRequest) -> HttpResult {
+    Ok(respond(StatusCode::OK, "text/css; charset=utf-8", STYLE))
+}
+
+pub(super) async fn script(_: &AdminPort, _: HttpRequest) -> HttpResult {
+    Ok(respond(StatusCode::OK, "text/javascript; charset=utf-8", include_str!("console.js")))
+}
+
+/// Shows as escapes what could hide or reorder text on a page. Only `pre` keeps its lines. The JSON
+/// that forms carry keeps its value, so they name the same subject.
+fn printable_html(html: &str) -> String {
+    // Each `<` begins a tag, because those in texts are `&lt;`.
+    let mut parts = html.split("<pre");
+    let mut out = printable(parts.next().unwrap_or_default()).into_owned();
+    for part in parts {
+        let (lines, rest) = part.split_at(part.find("</pre>").unwrap_or(0));
+        out.extend(["<pre", &printable_lines(lines), &printable(rest)]);
+    }
+    out
+}
+
+fn respond_html(markup: Markup) -> HttpResponse {
+    let mut response =
+        respond(StatusCode::OK, "text/html; charset=utf-8", printable_html(&markup.0));
+    response
+        .headers_mut()
+        .insert(header::CONTENT_SECURITY_POLICY, HeaderValue::from_static(CONTENT_POLICY));
+    response
+}

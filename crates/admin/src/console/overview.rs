@@ -1,0 +1,79 @@
+//! The first page: what is wrong, how many checks there are, and who is denied.
+
+use maud::{Markup, html};
+use tollkeeper_service::observe::activity::Rates;
+
+use crate::bodies::TopReport;
+use crate::words::{grouped, rate};
+
+use super::history::{self, PERIODS};
+use super::parts::{figure, memory, offenders, overrides, round_up, trouble};
+use super::{Page, Visit};
+
+/// The most offenders in each list. The page of a limit shows more.
+const OFFENDERS_MAX: usize = 6;
+
+/// The chart spans a multiple of this many seconds. So it grows in steps after a node starts.
+const STEP_SECONDS: usize = 30;
+
+pub(super) async fn page(visit: &Visit<'_>, top: &TopReport) -> Page {
+    let period = PERIODS.into_iter().find(|(name, ..)| *name == visit.query.period);
+    Ok(html! {
+        div .heading {
+            h1 { "Overview" }
+            div .choice role="group" aria-label="Period" {
+                button name="period" value="now" aria-pressed=(period.is_none()) { "Now" }
+                @for (name, words, ..) in PERIODS {
+                    button name="period" value=(name) aria-pressed=(name == visit.query.period) { (words) }
+                }
+            }
+        }
+        (trouble(top))
+        @match period {
+            Some((_, _, count, step)) => (history::of_all(visit, count, step).await?),
+            None => (present(visit, top)),
+        }
+    })
+}
+
+fn present(visit: &Visit<'_>, top: &TopReport) -> Markup {
+    html! {
+        section .card {
+            dl .figures {
+                (figure("good", "Allowed", &rate(top.rates.allowed), "/s"))
+                (figure("bad", "Denied", &rate(top.rates.denied), "/s"))
+                (figure("warn", "Undecided", &rate(top.rates.undecided), "/s"))
+            }
+            (chart(&top.history))
+        }
+        (memory(top))
+        (offenders(visit, top, OFFENDERS_MAX))
+        (overrides(visit, &[], &|_| true))
+    }
+}
+
+/// Checks a second, as a stacked chart of the outcomes.
+fn chart(history: &[Rates]) -> Markup {
+    let seconds = history.len().max(1).next_multiple_of(STEP_SECONDS);
+    let top = round_up(history.iter().map(|rates| rates.total()).fold(0.0, f32::max));
+    let area = |height: fn(Rates) -> f32| {
+        let point = |(x, rates): (usize, &Rates)| {
+            format!("V{:.1}H{}", 100.0 - height(*rates) * 100.0 / top as f32, x + 1)
+        };
+        let from = seconds - history.len();
+        format!("M{from} 100{}V100Z", (from..).zip(history).map(point).collect::<String>())
+    };
+    html! {
+        div .chart {
+            div .y { @for mark in [top, top / 2, 0] { span { (grouped(mark)) } } }
+            svg viewBox={ "0 0 " (seconds) " 100" } preserveAspectRatio="none" role="img"
+                aria-label={ "Checks a second in the last " (seconds) " seconds" } {
+                path .grid d={ "M0 0H" (seconds) "M0 50H" (seconds) "M0 100H" (seconds) } {}
+                path .warn d=(area(Rates::total)) {}
+                path .bad d=(area(|rates| rates.allowed + rates.denied)) {}
+                path .good d=(area(|rates| rates.allowed)) {}
+            }
+            div .x { span { (seconds) " s ago" } span { (seconds / 2) " s ago" } span { "now" } }
+        }
+    }
+}

@@ -1,0 +1,261 @@
+//! What several pages show.
+
+use maud::{Markup, html};
+use serde_json::{Map, Value, json};
+use tollkeeper_engine::time::UtcTime;
+use tollkeeper_policy::{HASH, OverrideId, OverrideRecord, Rights, format_time};
+use tollkeeper_service::observe::activity::Lookback;
+
+use crate::bodies::{NamedOverride, OffenderRow, OverrideReport, TopReport};
+use crate::words::grouped;
+
+use super::Visit;
+use super::amounts::{meter_of, quota_text};
+
+/// The most overrides on a page.
+const OVERRIDES_MAX: usize = 20;
+
+/// A page looks through so many of the newest overrides.
+const OVERRIDES_SEARCHED_MAX: usize = 2000;
+
+/// One of our messages. Text in backticks is shown as code.
+pub fn prose(text: &str) -> Markup {
+    html! {
+        @for (index, part) in text.split('`').enumerate() {
+            @if index % 2 == 0 { (part) } @else { code { (part) } }
+        }
+    }
+}
+
+/// A time. The browser shows it in its own zone.
+pub(super) fn time(at: UtcTime) -> Markup {
+    html! { time datetime=(format_time(at)) {} }
+}
+
+/// A large number with its name.
+pub fn figure(class: &str, name: &str, value: &str, unit: &str) -> Markup {
+    html! { div .(class) { dt { (name) } dd { (value) " " small { (unit) } } } }
+}
+
+/// The stats of answers from memory, if the policy has them.
+pub(super) fn memory(top: &TopReport) -> Markup {
+    html! {
+        @if let Some(memory) = &top.memory {
+            dl #memory .card.figures {
+                (figure("plain", "From memory", &memory.percent_text(), "of allowed"))
+                (figure("plain", "Hold shares", &memory.holders.len().to_string(), &format!("of {} nodes", top.nodes.len())))
+                (figure("plain", "Write-offs", &grouped(memory.write_offs), "so far"))
+            }
+        }
+    }
+}
+
+/// A bar that is filled to `percent`.
+pub(super) fn bar(percent: u64, class: &str) -> Markup {
+    html! { svg .bar.(class) aria-hidden="true" { rect width={ (percent.min(100)) "%" } height="100%" {} } }
+}
+
+/// A bar for a share of a quota. Its colour says how close the quota is to being used up.
+pub(super) fn gauge(percent: u64) -> Markup {
+    bar(
+        percent,
+        match percent {
+            ..80 => "good",
+            80..100 => "warn",
+            _ => "bad",
+        },
+    )
+}
+
+/// Marks a limit that is in shadow mode, or off.
+pub(super) fn mode(mode: &str) -> Markup {
+    html! { @if mode != "enforce" { " " span .tag { (mode) } } }
+}
+
+/// `team=red ip=192.0.2.1`.
+pub(super) fn key_text(key: &Map<String, Value>) -> String {
+    let pairs = key.iter().map(|(name, value)| format!("{name}={}", value.as_str().unwrap_or("?")));
+    pairs.collect::<Vec<_>>().join(" ")
+}
+
+/// Reads attributes as people type them. A word without `=` belongs to the value before it.
+pub(super) fn attributes(text: &str) -> Map<String, Value> {
+    let mut pairs: Vec<(&str, String)> = Vec::new();
+    for word in text.split_whitespace() {
+        match (word.split_once('='), pairs.last_mut()) {
+            (Some((name, value)), _) => pairs.push((name, value.to_owned())),
+            (None, Some((_, value))) => value.extend([" ", word]),
+            (None, None) => pairs.push((word, String::new())),
+        }
+    }
+    pairs.into_iter().map(|(name, value)| (name.to_owned(), value.into())).collect()
+}
+
+/// What is wrong right now.
+pub(super) fn trouble(top: &TopReport) -> Markup {
+    html! {
+        div .stack {
+            @for sentence in &top.trouble { p .notice.bad { (prose(sentence)) "." } }
+            @if top.trouble.is_empty() {
+                p .notice.good {
+                    strong { "Nothing is wrong." } " Every check gets a decision"
+                    @if top.nodes.len() > 1 { ", and all " (top.nodes.len()) " nodes answer" } "."
+                }
+            }
+        }
+    }
+}
+
+/// One entry in a list of offenders.
+pub(super) fn offender(row: &OffenderRow, score: &str, bar: &Markup) -> Markup {
+    html! {
+        li {
+            a href={ "#subject?api=" (row.api) "&who=" (HASH) "=" (row.hash) } title=(row.title()) {
+                span .name { (row.title()) }
+                span .number { (score) }
+                small { (row.limit_title()) }
+                (bar)
+            }
+        }
+    }
+}
+
+/// The two lists of offenders, each with at most `count`.
+pub(super) fn offenders(visit: &Visit<'_>, top: &TopReport, count: usize) -> Markup {
+    let span = visit.query.span;
+    let most = top.denied.first().map_or(1, |row| row.score.max(1));
+    let has_hashes = top.denied.iter().chain(&top.nearest).any(|row| row.name.is_empty());
+    html! {
+        div .heading {
+            h2 { "Offenders" }
+            div .choice role="group" aria-label="Span of time" {
+                @for other in Lookback::ALL {
+                    button name="span" value=(other.name()) aria-pressed=(other == span) { "Last " (other.name()) }
+                }
+            }
+        }
+        div .halves {
+            section #denied .card {
+                h3 { "Denied most" }
+                ol .ranking {
+                    @for row in top.denied.iter().take(count) {
+                        (offender(row, &row.denials(), &bar(row.score.saturating_mul(100) / most, if row.shadow { "shadow" } else { "bad" })))
+                    }
+                }
+                @if top.denied.is_empty() { p .empty { "No key stands out in the last " (span.name()) "." } }
+            }
+            section #nearest .card {
+                h3 { "Nearest to their quota" }
+                ol .ranking {
+                    @for row in top.nearest.iter().take(count) {
+                        (offender(row, &format!("{}%", row.score), &gauge(row.score)))
+                    }
+                }
+                @if top.nearest.is_empty() { p .empty { "No other key has passed half of its quota." } }
+            }
+        }
+        p .muted hidden[!has_hashes] {
+            (prose("A hash stands for a name. You see names if the policy lists their attributes in `log_attrs`, and you have the right `admin`."))
+        }
+    }
+}
+
+/// The overrides for which `is_meant` holds, the newest first. It looks among the newest, and at those
+/// with the `likely` ids.
+pub(super) fn overrides(
+    visit: &Visit<'_>,
+    likely: &[OverrideId],
+    is_meant: &dyn Fn(&OverrideRecord) -> bool,
+) -> Markup {
+    let loaded = visit.port.service.loaded();
+    let now = visit.port.service.now().utc;
+    let records = loaded.overrides().records();
+    let likely = likely.iter().flat_map(|id| records.layers(*id));
+    let mut all: Vec<_> =
+        records.newest_first().take(OVERRIDES_SEARCHED_MAX).chain(likely).collect();
+    all.retain(|set| {
+        visit.may(Rights::ADMIN) && !set.record.has_ended(now) && is_meant(&set.record)
+    });
+    all.sort_unstable_by_key(|set| set.order);
+    all.dedup_by_key(|set| set.order);
+    let may_have_more = all.len() > OVERRIDES_MAX || records.count() > OVERRIDES_SEARCHED_MAX;
+    html! {
+        section .card.overrides hidden[all.is_empty()] {
+            h3 { "Overrides" }
+            @for set in all.iter().rev().take(OVERRIDES_MAX) {
+                @let OverrideReport { api, limit, key, quota, mode, who, reason, problem, .. } = OverrideReport::new(&loaded, set.clone());
+                @let meter = meter_of(&loaded.policy, &format!("{api}.{limit}"));
+                @let quota = quota.map(|written| quota_text(&written, meter));
+                @let whose = key.as_ref().map_or("everybody".to_owned(), key_text);
+                @let fields = json!(NamedOverride { layer: Some(set.record.layer), ..named_override(visit, &api, &limit, key) });
+                // With an id, a refresh never turns the focused button into that of another
+                // override.
+                form .heading id={ (api) "." (limit) "/" (whose) @if set.record.layer > 0 { "/" (set.record.layer) } } data-post="v1/overrides/remove"
+                    data-with=(fields) data-done="The override is removed." {
+                    div {
+                        code { (api) "." (limit) } " for " code { (whose) } ": "
+                        strong { @for what in quota.iter().chain(&mode) { (what) " " } }
+                        @if let Some(until) = set.record.until { "until " (time(until)) }
+                        @if set.record.layer > 0 { " " span .tag { "on top" } }
+                        p .muted { (reason) @if !who.is_empty() { " · set by " (who) } }
+                        @if let Some(problem) = problem { p .text.bad { "It has no effect: " (prose(&problem)) } }
+                    }
+                    button .quiet { "Remove" }
+                }
+            }
+            @if may_have_more { p .muted { code { "tollkeeper override list" } " shows all " (grouped(records.count_at(now) as u64)) "." } }
+        }
+    }
+}
+
+/// What a form sends to name an override. Without a key, it is for everybody.
+pub(super) fn named_override(
+    visit: &Visit<'_>,
+    api: &str,
+    limit: &str,
+    key: Option<Map<String, Value>>,
+) -> NamedOverride {
+    let [api, limit, who] =
+        [api, limit, &visit.request.access.name].map(|name| Some(name.to_owned()));
+    let key = Some(key.map_or("*".into(), Value::Object));
+    NamedOverride { api, limit, key, who, on_top: false, layer: None }
+}
+
+/// One bar of a chart: its parts from the bottom up, each with a class of the style sheet.
+pub struct Bar {
+    /// What it says when it is pointed at.
+    pub title: String,
+    /// The class and the height of each part.
+    pub parts: Vec<(&'static str, u64)>,
+}
+
+/// A chart of bars, with a mark under its first and its last.
+pub fn bars(label: &str, bars: &[Bar], marks: [Markup; 2]) -> Markup {
+    let height = |bar: &Bar| bar.parts.iter().map(|(_, units)| *units as f32).sum();
+    let top = round_up(bars.iter().map(height).fold(0.0, f32::max));
+    let width = bars.len();
+    html! {
+        div .chart.bars {
+            div .y { @for mark in [top, top / 2, 0] { span { (grouped(mark)) } } }
+            svg viewBox={ "0 0 " (width) " 100" } preserveAspectRatio="none" role="img" aria-label=(label) {
+                path .grid d={ "M0 0H" (width) "M0 50H" (width) "M0 100H" (width) } {}
+                @for (x, bar) in bars.iter().enumerate() {
+                    // The highest part is drawn first, and lower ones over it.
+                    @for (count, (class, _)) in bar.parts.iter().enumerate().rev().filter(|(_, (_, units))| *units > 0) {
+                        @let units: f32 = bar.parts[..=count].iter().map(|(_, units)| *units as f32).sum();
+                        path .(class) d=(format!("M{x}.1 100v-{:.1}h.8V100Z", (units * 100.0 / top as f32).max(1.0))) {
+                            title { (bar.title) }
+                        }
+                    }
+                }
+            }
+            div .x { @for mark in marks { span { (mark) } } }
+        }
+    }
+}
+
+/// A round number for the top of a chart, so that its scale rarely changes.
+pub(super) fn round_up(most: f32) -> u64 {
+    let mut round = (1..19).flat_map(|power| [1, 2, 4, 6].map(|digit| digit * 10_u64.pow(power)));
+    round.find(|round| *round as f32 >= most).unwrap_or(u64::MAX)
+}

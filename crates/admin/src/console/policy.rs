@@ -1,0 +1,152 @@
+//! The page of the policy: try a request, read the text in force, and compare it with another.
+
+use std::sync::Arc;
+
+use maud::{Markup, html};
+use serde_json::{Map, Value};
+use tollkeeper_engine::key::Seed;
+use tollkeeper_frontends::Access;
+use tollkeeper_frontends::http::check_request::CheckRequest;
+use tollkeeper_frontends::http::json::Fields;
+use tollkeeper_frontends::http::response::HttpResult;
+use tollkeeper_frontends::http::router::HttpRequest;
+use tollkeeper_policy::{ChangeSort, Policy, Rights, Source, diff, version_text};
+use tollkeeper_service::LoadedPolicy;
+
+use crate::AdminPort;
+use crate::changes::fields;
+use crate::explain::explanation;
+
+use super::amounts::amount;
+use super::parts::{attributes, mode, prose, time};
+use super::verdict::wait;
+use super::{Page, Visit, respond_html};
+
+pub(super) async fn page(visit: &Visit<'_>) -> HttpResult {
+    let loaded = visit.port.service.loaded_full();
+    let access = Arc::clone(&visit.request.access);
+    visit.port.reporting.run(move || respond_html(content(&loaded, &access))).await
+}
+
+fn content(loaded: &LoadedPolicy, access: &Access) -> Markup {
+    let apis = loaded.policy.handles().iter().filter(|handle| handle.class().is_none());
+    let sources = loaded.policy.sources();
+    html! {
+        div .heading {
+            h1 { "Policy" }
+            span .muted { "Version " (version_text(loaded.policy.version())) ", since " (time(loaded.loaded_at)) }
+        }
+        form #explain .card.stack data-post="v1/console" data-with=r#"{"page":"explain"}"# {
+            h3 { "Try a request" }
+            div .row {
+                label .short {
+                    "API"
+                    select name="api" { @for api in apis.filter(|api| access.may_use(api)) { option { (api.api()) } } }
+                }
+                label { "Method and path, or a class" input name="request" required placeholder="GET /search" autocapitalize="off"; }
+                label { "Attributes" input name="who" placeholder="name=value name=value" autocapitalize="off"; }
+                button { "Explain" }
+            }
+            output .stack {}
+        }
+        @if access.may(Rights::ADMIN) {
+            @for (name, text) in sources {
+                section .card.stack {
+                    h3 title=(name) { "In force: " (name.rsplit('/').next().unwrap_or_default()) }
+                    pre tabindex="0" { (text.trim_start_matches('\u{feff}')) }
+                }
+            }
+            form #compare .card.stack data-post="v1/console/diff" {
+                h3 { "Compare with another policy" }
+                textarea name="text" rows="6" required spellcheck="false" aria-label="The other policy"
+                    placeholder="Paste a policy. It is not put in force." {}
+                div .row {
+                    label hidden[sources.len() == 1] { "It replaces" select name="file" { @for (name, _) in sources { option { (name) } } } }
+                    button { "Compare" }
+                }
+                output .stack {}
+            }
+        } @else {
+            p .card.empty { (prose("A policy may name customers, so reading it needs the right `admin`.")) }
+        }
+    }
+}
+
+/// The answer to the form "Try a request".
+pub(super) fn explain(visit: &Visit<'_>) -> Page {
+    let query = &visit.query;
+    let target = match query.request.trim().split_once(' ') {
+        Some((method, path)) => vec![("method", method), ("path", path.trim())],
+        None if query.request.contains('/') => {
+            vec![("method", "GET"), ("path", query.request.trim())]
+        }
+        None => vec![("class", query.request.trim())],
+    };
+    let fields = target.into_iter().chain([("api", &*query.api)]);
+    let mut fields: Map<String, Value> =
+        fields.map(|(name, is)| (name.into(), is.into())).collect();
+    fields.insert("attributes".to_owned(), attributes(&query.who).into());
+    let report =
+        explanation(visit.port, visit.request, &CheckRequest::from_fields(Fields(fields))?)?;
+    let is_allowed = report.decision.as_deref() == Some("allow");
+    Ok(html! {
+        p .notice.good[is_allowed].bad[!is_allowed] {
+            @match (&report.rule, report.limits.iter().find(|limit| limit.binds)) {
+                (Some(rule), _) => strong { "The rule " code { (rule) } " answers." },
+                _ if is_allowed => { strong { "It would pass." } " Nothing was charged." },
+                (_, Some(limit)) if report.decision.is_some() => { strong { "Denied by " (limit.limit) "." } " " (wait(visit, limit)) },
+                _ => strong { "It would get no decision." },
+            }
+        }
+        @if let Some(answer) = report.in_cluster() { p .muted { "In a cluster" (prose(&answer)) "." } }
+        table {
+            thead { tr { th .wide { "Limit" } th { "Cost" } th { "Used" } th { "Left" } } }
+            tbody {
+                @for limit in &report.limits {
+                    tr .muted[!limit.applies && !limit.binds] {
+                        td .wide { span .name { (limit.limit) } (mode(&limit.mode)) " " (prose(&limit.why)) }
+                        @for (name, units) in [("Cost", limit.cost), ("Used", limit.used), ("Left", limit.remaining)] {
+                            td data-label=(name) { @if limit.applies { (units.map_or("–".to_owned(), |units| amount(units, limit))) } }
+                        }
+                    }
+                }
+            }
+        }
+    })
+}
+
+/// The answer to the form "Compare with another policy".
+pub(crate) async fn compare(port: &AdminPort, request: HttpRequest) -> HttpResult {
+    let mut fields = fields(&request, &["file", "text"])?;
+    let file = fields.take_needed_text("file")?;
+    let text = fields.take_needed_text("text")?;
+    let old = Arc::clone(&port.service.loaded().policy);
+    let compare = move || respond_html(changes(&old, Source { name: &file, text: &text }));
+    port.compiling.run(compare).await
+}
+
+fn changes(old: &Policy, new: Source<'_>) -> Markup {
+    let others = old.sources().iter().filter(|(name, _)| name != new.name);
+    let sources: Vec<_> = others.map(|(name, text)| Source { name, text }).chain([new]).collect();
+    let changes = match Policy::compile(&sources, &Seed::new([0; 16])) {
+        Ok(new) => diff(old, &new),
+        Err(errors) => {
+            return html! { p .notice.bad { "This policy has errors." } pre { (errors) } };
+        }
+    };
+    html! {
+        @if changes.is_empty() { p .notice.good { "Callers would notice no difference." } }
+        @for change in &changes {
+            div {
+                @match change.sort {
+                    ChangeSort::Added => span .tag.good { "new" },
+                    ChangeSort::Removed => span .tag.bad { "removed" },
+                    ChangeSort::Changed => span .tag.warn { "changed" },
+                }
+                " " strong { (change.api) ": " (change.what) " " (change.name) }
+                @for detail in &change.details { p { (detail) } }
+                @if let Some(counters) = &change.counters { p .muted { (counters) } }
+            }
+        }
+    }
+}

@@ -1,0 +1,117 @@
+//! The first sentence about a subject. It says that there is headroom only if the page has looked
+//! at everything that can deny.
+
+use maud::{Markup, html};
+use tollkeeper_engine::time::Nanos;
+use tollkeeper_policy::maxima::OVERRIDE_COUNTERS_MAX;
+
+use crate::bodies::{LimitState, UsageReport};
+use crate::words::{duration, grouped};
+
+use super::Visit;
+use super::amounts::quota_of;
+use super::parts::time;
+
+/// Something that may deny the subject, and why the page cannot tell.
+pub(super) struct Unchecked {
+    pub(super) name: String,
+    pub(super) why: String,
+    pub(super) can_deny: bool,
+}
+
+/// `unnamed` gives an attribute that chooses a limit's quota, and that the operator has not named.
+pub(super) fn unchecked<'a>(
+    usage: &UsageReport,
+    unnamed: impl Fn(&LimitState) -> Option<&'a str>,
+) -> Vec<Unchecked> {
+    let entry = |name: String, why: &str| Unchecked { name, why: why.to_owned(), can_deny: true };
+    let why = "denies some requests, by their route or by other attributes";
+    let rules = usage.may_deny.iter().map(|rule| entry(format!("rule {rule}"), why));
+    let limits = usage.limits.iter().filter_map(|limit| {
+        let why = match (limit.fits, unnamed(limit)) {
+            _ if limit.kind == "cap" => "denies requests that are too large".to_owned(),
+            (None, _) => limit.why.clone(),
+            (_, Some(name)) => format!("its quota depends on `{name}`: add {name}=…"),
+            _ => return None,
+        };
+        Some(Unchecked { name: limit.limit.clone(), why, can_deny: limit.mode == "enforce" })
+    });
+    let is_cut = usage.limits.len() >= OVERRIDE_COUNTERS_MAX;
+    let rest =
+        is_cut.then(|| entry("others".to_owned(), "there are too many counters to read all"));
+    rules.chain(limits).chain(rest).collect()
+}
+
+/// `denials` are those of the last hour.
+pub(super) fn verdict(
+    visit: &Visit<'_>,
+    usage: &UsageReport,
+    denials: u64,
+    unchecked: &[Unchecked],
+) -> Markup {
+    let denying =
+        usage.limits.iter().filter(|limit| limit.kind != "cap" && limit.mode == "enforce");
+    // The limit that holds the subject back longest.
+    let denying = denying
+        .filter(|limit| limit.fits == Some(false) && !limit.standby)
+        .max_by_key(|limit| limit.retry_after_ns.unwrap_or(u64::MAX));
+    let may_be_denied = unchecked.iter().any(|entry| entry.can_deny);
+    html! {
+        @if let Some(rule) = &usage.denied_by {
+            p #verdict .notice.bad { strong { "Denied by the rule " (rule) "." } " Waiting does not help." }
+        } @else if let Some(limit) = denying {
+            p #verdict .notice.bad { strong { "Denied by " (limit.limit) "." } " " (wait(visit, limit)) }
+        } @else if denials > 0 {
+            p #verdict .notice.warn {
+                strong { "Denied " @if denials == 1 { "once" } @else { (grouped(denials)) " times" } " in the last hour." }
+                @if may_be_denied { " The page could not check everything: see the list below." }
+                @else { " Right now, each limit has at least one unit left." }
+            }
+        } @else if may_be_denied {
+            p #verdict .notice.warn {
+                strong { "No denial was found," } " but the page could not check everything: see the list below."
+            }
+        } @else if usage.limits.is_empty() {
+            p #verdict .notice.good { strong { "No limit applies." } }
+        } @else if let Some((used_up, payer)) = paying_fallback(usage) {
+            p #verdict .notice.good { strong { "Requests pass." } " " (used_up.limit) " is used up, so " (payer.limit) " pays." }
+        } @else {
+            p #verdict .notice.good {
+                strong { "All limits have room" @if let Some(tier) = &usage.tier { " in the tier " (tier) } "." }
+            }
+        }
+    }
+}
+
+/// A link that has no units left, and the one that pays in its place.
+fn paying_fallback(usage: &UsageReport) -> Option<(&LimitState, &LimitState)> {
+    usage.limits.iter().filter(|limit| limit.standby && limit.fits == Some(false)).find_map(
+        |limit| {
+            let is_next =
+                |next: &&LimitState| next.limit.split('.').next() == limit.otherwise.as_deref();
+            Some((limit, usage.limits.iter().filter(is_next).find(|next| next.pays)?))
+        },
+    )
+}
+
+/// Says when a limit that denies lets the next request pass.
+pub(super) fn wait(visit: &Visit<'_>, limit: &LimitState) -> Markup {
+    // A balance has a quota only if it is blocked.
+    let needs_grant = limit.kind == "prepaid" && limit.quota.is_none();
+    html! {
+        @match (limit.retry.as_deref(), limit.retry_after_ns) {
+            (Some("after"), Some(nanos)) => {
+                "It allows " (quota_of(limit)) ". The next request passes in "
+                (duration(nanos)) ", at " (after(visit, nanos)) "."
+            },
+            _ if needs_grant => "Requests pass again after a grant of credits.",
+            (Some("on_others"), _) => "Requests pass again when some units are given back.",
+            _ => "Waiting does not help.",
+        }
+    }
+}
+
+/// The time after so many nanoseconds.
+pub(super) fn after(visit: &Visit<'_>, nanos: u64) -> Markup {
+    time(visit.port.service.now().utc.after(Nanos::new(nanos)))
+}

@@ -1,0 +1,138 @@
+//! Many grants in one request, for `credits import`. A batch with a wrong row changes nothing, and a dry
+//! run says what each row would do.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use tollkeeper_engine::credits::{Order, Ordered};
+use tollkeeper_frontends::Access;
+use tollkeeper_frontends::http::json::needed;
+use tollkeeper_frontends::http::response::{HttpError, HttpResult, respond_json};
+use tollkeeper_frontends::http::router::HttpRequest;
+use tollkeeper_service::{LoadedPolicy, NotSaved, Rehearsal, Service};
+
+use crate::AdminPort;
+use crate::batches::{Batch, key_attributes, off_thread, origin, parse_batch, short};
+use crate::bodies::{BatchGrowth, BatchReport, CreditRow, Effect, RowOutcome};
+use crate::changes::wrong;
+
+use super::{find_limit, new_grant, warning_of};
+
+pub(crate) async fn batch(port: &AdminPort, request: HttpRequest) -> HttpResult {
+    let body = request.body.clone();
+    let Batch { rows, dry_run, room_for } =
+        off_thread(move || parse_batch::<CreditRow>(&body)).await??;
+    port.service.catch_up_on_credits().await?;
+    let service = Arc::clone(&port.service);
+    let access = Arc::clone(&request.access);
+    let (orders, mut report) = off_thread(move || check(&service, &access, &rows)).await?;
+
+    // An import does not send what is unchanged, so that must be on disk.
+    if port.service.change_queue().is_failing()
+        && report.rows.iter().any(|row| row.effect == Effect::Unchanged)
+    {
+        return Err(NotSaved.into());
+    }
+    if !dry_run {
+        for (index, row) in report.rows.iter().enumerate() {
+            if let Some(error) = &row.error {
+                return Err(wrong(format!(
+                    "the batch has changed nothing, because of row {}: {error}",
+                    index + 1
+                )));
+            }
+        }
+        port.service.admit_credits(report.growth.bytes)?;
+        // Another client may have taken an id since the check.
+        for outcome in port.service.place_orders(request.author(), orders).await? {
+            outcome?;
+        }
+    }
+
+    // No sum with what the server has may overflow.
+    let no_room = room_for
+        .and_then(|growth| port.service.admit_credits(growth.bytes.min(u64::MAX / 4)).err());
+    report.no_room = no_room.map(|error| HttpError::from(error).report.message);
+    off_thread(move || respond_json(&report)).await
+}
+
+/// The orders of rows, and what they would do.
+fn check(service: &Service, access: &Access, rows: &[CreditRow]) -> (Vec<Order>, BatchReport) {
+    let loaded = service.loaded_full();
+    let mut orders: Vec<Order> = Vec::new();
+    let mut ranges = Vec::new();
+    for row in rows {
+        let first = orders.len();
+        let added = add_orders(service, &loaded, access, row, &mut orders);
+        ranges.push(added.map(|()| first..orders.len()));
+    }
+
+    let now = service.credits_time();
+    let rehearsal = service.rehearse_orders(&orders);
+    let mut report = BatchReport {
+        rows: Vec::new(),
+        growth: BatchGrowth { bytes: rehearsal.bytes, ..BatchGrowth::default() },
+        no_room: None,
+        attributes: Default::default(),
+        account_attributes: Default::default(),
+        origin: origin(&loaded.policy),
+    };
+    for (row, range) in rows.iter().zip(ranges) {
+        let outcome = range.and_then(|range| outcome_of(row, &orders, &rehearsal, range, now));
+        report.rows.push(outcome.unwrap_or_else(|error| RowOutcome {
+            error: Some(short(error.report.message)),
+            ..RowOutcome::of(Effect::Wrong)
+        }));
+    }
+    for prepaid in loaded.policy.prepaid_limits().filter(|prepaid| access.may_use(prepaid.api)) {
+        let mut names = key_attributes(prepaid.api);
+        names.extend(prepaid.api.identities().map(str::to_owned));
+        report.attributes.insert(prepaid.api.api().to_owned(), names);
+    }
+    (orders, report)
+}
+
+/// Adds the grant of a row, its revocation, or both.
+fn add_orders(
+    service: &Service,
+    loaded: &LoadedPolicy,
+    access: &Access,
+    row: &CreditRow,
+    orders: &mut Vec<Order>,
+) -> Result<(), HttpError> {
+    let prepaid = find_limit(&loaded.policy, access, row)?;
+    let id = needed("id", row.id.clone())?;
+    let is_revoked = row.revoked == Some(true);
+    if row.amount.is_some() || !is_revoked {
+        orders.push(Order::Grant(new_grant(service, loaded, prepaid, row)?));
+    }
+    if is_revoked {
+        orders.push(Order::Revoke(prepaid.limit.series(), id.into()));
+    }
+    Ok(())
+}
+
+/// What a row does, whose orders are at `range`.
+fn outcome_of(
+    row: &CreditRow,
+    orders: &[Order],
+    rehearsal: &Rehearsal,
+    range: Range<usize>,
+    now: u32,
+) -> Result<RowOutcome, HttpError> {
+    let names = [&row.api, &row.limit, &row.id].map(|name| name.as_deref().unwrap_or_default());
+    let mut outcome = RowOutcome { id: Some(names.join(".")), ..RowOutcome::of(Effect::Unchanged) };
+    let is_new = rehearsal.are_new[range.start];
+    for (order, ordered) in orders[range.clone()].iter().zip(&rehearsal.outcomes[range]) {
+        let ordered = (*ordered)?;
+        if is_new {
+            outcome.effect = Effect::Added;
+        } else if ordered == Ordered::Done {
+            outcome.effect = Effect::Changed;
+        }
+        if let Order::Grant(grant) = order {
+            outcome.warning = warning_of(grant, ordered, now).map(str::to_owned);
+        }
+    }
+    Ok(outcome)
+}

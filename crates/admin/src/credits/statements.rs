@@ -1,0 +1,268 @@
+//! The statements of customers: one, or a page at a time. A cursor works on every node.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use tollkeeper_engine::credits::{Balance, Grant, Ledger, SavedCredits};
+use tollkeeper_engine::hex;
+use tollkeeper_engine::key::{Key, KeySpace};
+use tollkeeper_engine::totals::{Gap, Gaps, PAGES, SeriesId, page_of, time_of};
+use tollkeeper_frontends::Access;
+use tollkeeper_frontends::http::json::excerpt;
+use tollkeeper_frontends::http::response::{HttpResult, respond_json};
+use tollkeeper_frontends::http::router::HttpRequest;
+use tollkeeper_policy::{PrepaidLimit, Rights, format_time, name_attributes};
+use tollkeeper_service::Service;
+
+use crate::AdminPort;
+use crate::bodies::{
+    CreditLedger, CreditList, CreditRow, CreditStatement, GapRow, GrantReport, VoidedId,
+};
+use crate::changes::wrong;
+use crate::lists::{Headroom, text};
+
+use super::{attributes_of, find_limit, hash_in, no_limit, read};
+
+/// The most gaps of a statement. Beyond that, neighbours merge.
+const GAPS_MAX: usize = 32;
+
+/// On a page, a statement, a grant and a gap each count as so many bytes besides their texts.
+const ENTRY_BYTES: usize = 64;
+
+/// Makes statements from the balances of one instant, while charges go on.
+pub(crate) struct Bookkeeper<'s> {
+    service: &'s Service,
+    balances: SavedCredits,
+    reserved: BTreeMap<(Key, u32), u64>,
+    now: u32,
+}
+
+impl<'s> Bookkeeper<'s> {
+    /// This walks all reservations.
+    pub(crate) fn new(service: &'s Service) -> Self {
+        let reservations = service.state().reservations();
+        let saved = reservations.saved();
+        let balances = service.state().credits().balances().clone();
+        drop(reservations);
+        Self { service, balances, reserved: saved.reserved_by_grant(), now: service.credits_time() }
+    }
+
+    /// The statement of a customer. It has only zeros if there was no grant.
+    pub(crate) fn statement(&self, prepaid: PrepaidLimit<'_>, key: Key) -> CreditStatement {
+        let series = prepaid.limit.series();
+        let balance = self.balances.get(key);
+        let name = balance.map(|balance| name_attributes(&balance.name)).unwrap_or_default();
+        let mut grants = Vec::new();
+        for grant in balance.map(Balance::grants).unwrap_or_default() {
+            let reserved = self.reserved.get(&(key, grant.number)).copied().unwrap_or(0);
+            grants.push(grant_report(grant, reserved, self.now));
+        }
+        let reserved =
+            grants.iter().map(|grant| grant.ledger.reserved).fold(0, u64::saturating_add);
+        CreditStatement {
+            api: prepaid.api.api().to_owned(),
+            limit: prepaid.limit.name.to_string(),
+            named: prepaid.key_of(&name) == Ok(key),
+            key: name.into_iter().map(|(attribute, value)| (attribute, value.into())).collect(),
+            hash: format!("{:016x}", series.subject_hash(key)),
+            ledger: credit_ledger(
+                balance.map(|balance| balance.ledger(self.now)).unwrap_or_default(),
+                reserved,
+            ),
+            debt: balance.map_or(0, Balance::debt),
+            grants,
+            gaps: self.gaps(series, key),
+        }
+    }
+
+    /// Also those before the first grant, because a restore may have lost an earlier one.
+    fn gaps(&self, series: SeriesId, key: Key) -> Vec<GapRow> {
+        let totals = self.service.state().totals();
+        let common =
+            totals.lock_head().series.get(&series).map(|series| series.record.gaps.all().to_vec());
+        let mut all = common.unwrap_or_default();
+        totals.with_customer(key, |customer| {
+            for remark in &customer.remarks {
+                all.extend_from_slice(remark.gaps.all());
+            }
+        });
+
+        let mut gaps = all.into_iter().collect::<Gaps<GAPS_MAX>>().all().to_vec();
+        gaps.sort_by_key(|gap| gap.span);
+        gaps.into_iter().map(gap_row).collect()
+    }
+}
+
+/// A grant, and the balance of its customer.
+pub(super) fn find_grant(
+    service: &Service,
+    series: SeriesId,
+    id: &str,
+) -> Option<(GrantReport, i64)> {
+    let now = service.credits_time();
+    let reservations = service.state().reservations();
+    let credits = service.state().credits();
+    let (key, grant) = credits.find(series, id).filter(|(_, grant)| grant.amount > 0)?;
+    let grant = grant.clone();
+    let balance = credits.balances().get(key)?.ledger(now).balance;
+    // A grant that has paid nothing is in no reservation.
+    let saved = (grant.used > 0).then(|| reservations.saved());
+    drop(credits);
+    drop(reservations);
+
+    let reserved =
+        saved.and_then(|saved| saved.reserved_by_grant().get(&(key, grant.number)).copied());
+    Some((grant_report(&grant, reserved.unwrap_or(0), now), balance))
+}
+
+pub(crate) async fn show(port: &AdminPort, request: HttpRequest) -> HttpResult {
+    let row = read(&request, &["api", "limit", "key"])?;
+    port.service.catch_up_on_credits().await?;
+    let service = Arc::clone(&port.service);
+    let access = Arc::clone(&request.access);
+    port.searching.run(move || find_statement(&service, &access, &row)).await?
+}
+
+fn find_statement(service: &Service, access: &Access, row: &CreditRow) -> HttpResult {
+    let loaded = service.loaded_full();
+    let prepaid = find_limit(&loaded.policy, access, row)?;
+    let series = prepaid.limit.series();
+    let attributes = attributes_of(row)?;
+    let bookkeeper = Bookkeeper::new(service);
+    let key = match hash_in(&attributes)? {
+        None => prepaid.customer(attributes, &loaded.identities)?.0,
+        Some(hash) => {
+            let found = bookkeeper.balances.iter().find(|(key, balance)| {
+                series.subject_hash(*key) == hash && balance.series == series
+            });
+            found.ok_or_else(|| wrong(format!("no balance has the hash {hash:016x}")))?.0
+        }
+    };
+    Ok(respond_json(&bookkeeper.statement(prepaid, key)))
+}
+
+/// Which statements a page is asked for.
+struct CreditQuery {
+    api: Option<String>,
+    limit: Option<String>,
+    /// The number of a page of the state in the high half, and a hash of a key in the low one.
+    start: u128,
+    headroom: Headroom,
+}
+
+pub(crate) async fn list(port: &AdminPort, request: HttpRequest) -> HttpResult {
+    let start = match text(&request, "after").filter(|after| !after.is_empty()) {
+        None => 0,
+        Some(after) => hex::parse(after.as_bytes()).map(u128::from_be_bytes).ok_or_else(|| {
+            wrong(format!("`after` must be the `next` of a page, but is `{}`", excerpt(&after)))
+        })?,
+    };
+    let headroom = Headroom::of(&request)?.bounded();
+    let query = CreditQuery {
+        api: text(&request, "api"),
+        limit: text(&request, "limit_name"),
+        start,
+        headroom,
+    };
+    port.service.catch_up_on_credits().await?;
+    let service = Arc::clone(&port.service);
+    let access = Arc::clone(&request.access);
+    port.searching.run(move || find_page(&service, &access, query)).await?
+}
+
+fn find_page(service: &Service, access: &Access, query: CreditQuery) -> HttpResult {
+    let loaded = service.loaded_full();
+    let api = query.api.as_deref();
+    let limit = query.limit.as_deref();
+    if let Some(handle) = api.and_then(|api| loaded.policy.handle_of(api, None)) {
+        access.check(Rights::CREDITS, handle)?;
+    }
+    let mut limits = loaded.policy.prepaid_by_series();
+    limits.retain(|_, prepaid| {
+        access.may_use(prepaid.api)
+            && api.is_none_or(|api| api == prepaid.api.api())
+            && limit.is_none_or(|name| prepaid.limit.is_named(name))
+    });
+    if limits.is_empty() && api.or(limit).is_some() {
+        return Err(no_limit(
+            &loaded.policy,
+            access,
+            &format!("{}.{}", api.unwrap_or("*"), limit.unwrap_or("*")),
+        ));
+    }
+
+    let counts = service.state().credits().customers().clone();
+    let all: u64 = limits.keys().filter_map(|series| counts.get(series)).sum();
+    let page = fill_page(&Bookkeeper::new(service), &limits, query.start, query.headroom);
+    Ok(respond_json(&CreditList { all: all as usize, ..page }))
+}
+
+fn fill_page(
+    bookkeeper: &Bookkeeper<'_>,
+    limits: &BTreeMap<SeriesId, PrepaidLimit<'_>>,
+    start: u128,
+    mut headroom: Headroom,
+) -> CreditList {
+    // Keys are secret, so customers are listed by a hash of them.
+    let ids = KeySpace::derive(bookkeeper.service.state().seed(), [&b"statement"[..]]);
+    let mut list = CreditList::default();
+    for number in (start >> 64) as usize..PAGES {
+        let mut wanted = Vec::new();
+        for (key, balance) in
+            bookkeeper.balances.starting_at(number).take_while(|(key, _)| page_of(*key) == number)
+        {
+            let Some(prepaid) = limits.get(&balance.series) else { continue };
+            let id = ids.key_of_one(key.words().map(u64::to_le_bytes).as_flattened()).short();
+            wanted.push(((number as u128) << 64 | u128::from(id), key, balance, *prepaid));
+        }
+        wanted.sort_unstable_by_key(|(position, ..)| *position);
+
+        for (position, key, balance, prepaid) in
+            wanted.into_iter().filter(|(position, ..)| *position >= start)
+        {
+            let statement = bookkeeper.statement(prepaid, key);
+            let texts: usize =
+                statement.grants.iter().map(|grant| grant.id.len() + grant.reason.len()).sum();
+            let entries = 1 + statement.grants.len() + statement.gaps.len();
+            if !headroom.take(balance.name.len() + texts + entries * ENTRY_BYTES) {
+                return CreditList { next: Some(format!("{position:032x}")), ..list };
+            }
+            if balance.is_tombstone() {
+                let id = statement.grants[0].id.clone();
+                list.voided.push(VoidedId { api: statement.api, limit: statement.limit, id });
+            } else {
+                list.statements.push(statement);
+            }
+        }
+    }
+    list
+}
+
+fn grant_report(grant: &Grant, reserved: u64, now: u32) -> GrantReport {
+    GrantReport {
+        id: grant.id.to_string(),
+        // Another request's refund may have come off this grant.
+        ledger: credit_ledger(grant.ledger(now), reserved.min(grant.used)),
+        granted_at: second_text(grant.granted_at),
+        expires: grant.expires_at.map(second_text),
+        revoked_at: grant.revoked_at.map(second_text),
+        reason: grant.reason.to_string(),
+    }
+}
+
+fn credit_ledger(ledger: Ledger, reserved: u64) -> CreditLedger {
+    let Ledger { granted, used, expired, revoked, balance } = ledger;
+    CreditLedger { granted, used, expired, revoked, balance, reserved }
+}
+
+fn gap_row(gap: Gap) -> GapRow {
+    GapRow {
+        from: second_text(gap.span.from),
+        to: second_text(gap.span.to.saturating_add(1)),
+        cause: gap.cause.name().to_owned(),
+    }
+}
+
+fn second_text(second: u32) -> String {
+    format_time(time_of(second))
+}

@@ -1,0 +1,390 @@
+//! Why a request would be allowed or denied, and what a subject has used of every limit: what
+//! `tollkeeper explain` and `tollkeeper usage` print. Neither charges a counter.
+
+use std::collections::BTreeSet;
+
+use hyper::StatusCode;
+use serde_json::{Map, Value};
+use tollkeeper_engine::charge::{CHARGES_MAX, Charge};
+use tollkeeper_engine::decision::{Reading, Verdict};
+use tollkeeper_engine::kinds::finite;
+use tollkeeper_engine::quota::Quota;
+use tollkeeper_engine::table::Stamp;
+use tollkeeper_engine::time::{Nanos, Now};
+use tollkeeper_engine::turn::MaxDelay;
+use tollkeeper_frontends::http::check_request::CheckRequest;
+use tollkeeper_frontends::http::json::Fields;
+use tollkeeper_frontends::http::report::retry_words;
+use tollkeeper_frontends::http::response::{HttpError, HttpResult, respond_json};
+use tollkeeper_frontends::http::router::HttpRequest;
+use tollkeeper_policy::{
+    Applicability, Explanation, Handle, Limit, LimitExplanation, Override, REQUESTS, Request,
+    Rights, Role, RuleEffect, Scratch, Usage, version_text,
+};
+use tollkeeper_service::LoadedPolicy;
+use tollkeeper_service::observe::activity::Survey;
+
+use super::bodies::{ExplainReport, LimitState, UsageReport};
+use super::top::visible;
+use super::{AdminPort, redis};
+
+/// A server that runs alone explains answers for a cluster of this many nodes.
+const USUAL_NODES: u64 = 3;
+
+impl ExplainReport {
+    /// What people are told about the answer in a cluster, after the words "in a cluster".
+    pub fn in_cluster(&self) -> Option<String> {
+        let why = self.answer_why.as_ref()?;
+        // A node denies by its own table, whatever `answer` says.
+        let is_denied = self.answer.is_some() && self.decision.as_deref() == Some("deny");
+        Some(format!("{}: {why}", if is_denied { ", if it were allowed" } else { "" }))
+    }
+}
+
+/// Explains what would become of a request now.
+pub(super) async fn explain(port: &AdminPort, request: HttpRequest) -> HttpResult {
+    Ok(respond_json(&explanation(port, &request, &CheckRequest::parse(&request.body)?)?))
+}
+
+/// A meter without a cost counts 0, which even a spent limit allows. That is not what people ask about.
+/// So if a limit has no headroom for 1 of such a meter, the explanation is for that cost, and
+/// says so.
+pub(super) fn explanation(
+    port: &AdminPort,
+    request: &HttpRequest,
+    check: &CheckRequest<'_>,
+) -> Result<ExplainReport, HttpError> {
+    let as_given = explanation_as_given(port, request, check)?;
+    let meters = as_given.limits.iter().filter_map(|limit| limit.meter.clone());
+    let mut unnamed: BTreeSet<String> = meters.filter(|meter| meter != REQUESTS).collect();
+    for (meter, _) in &check.costs {
+        unnamed.remove(meter);
+    }
+    // A weighted sum gets its cost from its parts.
+    for limit in as_given.limits.iter().filter(|limit| limit.cost > Some(0)) {
+        if let Some(meter) = &limit.meter {
+            unnamed.remove(meter);
+        }
+    }
+    if unnamed.is_empty() || as_given.decision.as_deref() != Some("allow") {
+        return Ok(as_given);
+    }
+
+    let mut costly = check.clone();
+    costly.costs.extend(unnamed.iter().map(|meter| (meter.clone(), 1)));
+    let mut report = explanation_as_given(port, request, &costly)?;
+    let mut is_any_spent = false;
+    for limit in report.limits.iter_mut().filter(|limit| limit.applies && limit.cost > Some(0)) {
+        if let Some(meter) = limit.meter.as_ref().filter(|meter| unnamed.contains(*meter)) {
+            limit.why.push_str(&format!(" (no cost was given, so this is for {meter}=1)"));
+            is_any_spent |= limit.fits == Some(false);
+        }
+    }
+    Ok(if is_any_spent { report } else { as_given })
+}
+
+fn explanation_as_given(
+    port: &AdminPort,
+    request: &HttpRequest,
+    check: &CheckRequest<'_>,
+) -> Result<ExplainReport, HttpError> {
+    let loaded = port.service.loaded();
+    let prepared = check.prepare(&loaded.policy)?;
+    let handle = prepared.handle;
+    request.may(Rights::PEEK, handle)?;
+    check.refuse_unknown_attributes(handle)?;
+    let now = port.service.now();
+    let context = loaded.context(now);
+    let explained =
+        handle.explain(&prepared.request(), &context, &mut Scratch::default()).map_err(
+            |error| HttpError::bad_request("BAD_ATTRIBUTE", error.describe(handle).to_string()),
+        )?;
+    let charges = charges_of(handle, &explained)?;
+
+    let rule = explained.rule.and_then(|rule| handle.rules().get(usize::from(rule)));
+    let undecided =
+        explained.limits.iter().any(|limit| matches!(limit.part, Applicability::TooCostly));
+    let lacks = |limit: &LimitExplanation| matches!(limit.part, Applicability::Lacks(_));
+    let lacking = explained.limits.iter().position(lacks).filter(|_| rule.is_none());
+    let cluster = port.service.peers().stats();
+    let nodes = cluster.map_or(USUAL_NODES, |cluster| cluster.peers.len() as u64 + 1);
+    let answer = handle.explain_answer(&explained, nodes);
+
+    let mut readings = Vec::new();
+    let state = port.service.state();
+    let mut peeked = state.peek(&charges, &state.table().pin(), &mut Stamp::at(now), &mut readings);
+    if let Ok(decision) = &mut peeked {
+        let charged = explained.limits.iter().filter(|limit| charge_of(limit).is_some());
+        handle.show_free(
+            &charged.map(|limit| limit.limit).collect::<Vec<_>>(),
+            decision,
+            &mut readings,
+        );
+    }
+    let decision = match (rule.map(|rule| rule.effect), &peeked) {
+        (Some(RuleEffect::Deny), _) => Some(Verdict::Deny),
+        (Some(RuleEffect::Bypass), _) => Some(Verdict::Allow),
+        (None, _) if lacking.is_some() => Some(Verdict::Deny),
+        (None, Ok(decision)) if !undecided => Some(decision.verdict),
+        _ => None,
+    };
+    let binding = peeked.ok().and_then(|decision| decision.binding);
+    let binding = binding.filter(|_| rule.is_none() && lacking.is_none());
+    let peek = Peek { now, readings, decision, binding, lacking, is_ruled: rule.is_some() };
+    let limits = peek.limit_states(port, handle, explained.limits);
+
+    Ok(ExplainReport {
+        api: handle.api().to_owned(),
+        decision: decision.map(|verdict| match verdict {
+            Verdict::Allow => "allow".to_owned(),
+            Verdict::Deny => "deny".to_owned(),
+        }),
+        rule: rule.map(|rule| format!("{} {}", rule.effect.name(), rule.title())),
+        tier: explained.tier,
+        account: explained.account,
+        answer: answer.from.map(|from| from.name().to_owned()),
+        answer_why: loaded.policy.names_answer(handle.api()).then_some(answer.why),
+        policy_version: version_text(loaded.policy.version()),
+        limits,
+    })
+}
+
+/// The charges of a request whose caller can wait for its turn.
+fn charges_of(handle: &Handle, explained: &Explanation) -> Result<Vec<Charge>, HttpError> {
+    let charged =
+        explained.limits.iter().filter_map(|limit| Some((charge_of(limit)?, limit.limit)));
+    let (mut charges, indexes): (Vec<Charge>, Vec<u16>) = charged.unzip();
+    handle.let_wait(MaxDelay::MAX, &mut charges, &indexes);
+    if charges.len() > CHARGES_MAX {
+        let found = charges.len();
+        let message = format!("at most {CHARGES_MAX} limits may apply to a request, not {found}");
+        return Err(HttpError::bad_request("TOO_MANY_ITEMS", message));
+    }
+    Ok(charges)
+}
+
+/// What a request would get, found without charging it.
+struct Peek {
+    now: Now,
+    readings: Vec<Reading>,
+    decision: Option<Verdict>,
+    /// The index of the reading that binds.
+    binding: Option<usize>,
+    /// The index of the first limit that denies the request because it lacks an attribute.
+    lacking: Option<usize>,
+    /// Whether a rule answers before any limit is asked.
+    is_ruled: bool,
+}
+
+impl Peek {
+    /// Joins what the policy says about each limit with the reading of its counter.
+    fn limit_states(
+        self,
+        port: &AdminPort,
+        handle: &Handle,
+        explanations: Vec<LimitExplanation>,
+    ) -> Vec<LimitState> {
+        let Self { now, readings, decision, binding, lacking, is_ruled } = self;
+
+        // Only limits with a charge have a reading, in the same order.
+        let mut readings = readings.iter().enumerate();
+        let mut limits = Vec::new();
+        for (index, explained) in explanations.into_iter().enumerate() {
+            let limit = &handle.limits()[usize::from(explained.limit)];
+            let charge = charge_of(&explained);
+            let reading = charge.and_then(|_| readings.next());
+            let reserved = reserved(port, charge);
+            let counter = reading.map(|(_, reading)| reading);
+            let state =
+                LimitState::new(handle, limit, explained.key, explained.overridden, counter);
+            limits.push(LimitState {
+                why: if is_ruled {
+                    "not asked: a rule answers first".to_owned()
+                } else {
+                    why_text(&explained.part, counter)
+                },
+                applies: !is_ruled && reading.is_some(),
+                binds: lacking == Some(index)
+                    || binding.is_some() && reading.map(|(position, _)| position) == binding,
+                cost: counter.map(|reading| reading.cost),
+                pays: decision == Some(Verdict::Allow)
+                    && !is_ruled
+                    && limit.is_link()
+                    && counter.is_some_and(|reading| !reading.is_on_standby()),
+                reserved,
+                written_off: charge.map_or(0, |charge| port.service.written_off(&charge, now)),
+                ..state
+            });
+        }
+        limits
+    }
+}
+
+/// Says why a limit applies or not, and how long it delays the request.
+fn why_text(part: &Applicability, counter: Option<&Reading>) -> String {
+    match counter.map(Reading::turn).filter(|turn| *turn != Nanos::ZERO) {
+        Some(turn) => format!(
+            "{}; delays it by {} ms, or denies a caller that cannot wait",
+            part,
+            turn.get().div_ceil(1_000_000)
+        ),
+        None => part.to_string(),
+    }
+}
+
+fn reserved(port: &AdminPort, charge: Option<Charge>) -> u64 {
+    charge.map_or(0, |charge| port.service.state().reservations().reserved(charge.key))
+}
+
+fn charge_of(explained: &LimitExplanation) -> Option<Charge> {
+    match explained.part {
+        Applicability::Charged(charge) => Some(charge),
+        _ => None,
+    }
+}
+
+/// Reports what a subject has used of every limit.
+pub(super) async fn usage(port: &AdminPort, request: HttpRequest) -> HttpResult {
+    let subject = Fields::parse(&request.body)?;
+    let is_redis = subject.0.get("api").is_some_and(|api| api == redis::API);
+    Ok(respond_json(&match subject.0.get("attributes").unwrap_or(&Map::new().into()) {
+        Value::Object(attributes) if is_redis && redis::is_visible(port, &request) => {
+            redis::usage(port, &request, attributes).await?
+        }
+        _ => usage_report(port, &request, subject).await?,
+    }))
+}
+
+/// Finds the counters of a subject, which the fields name by its attributes or by its hash,
+/// and the [rules that deny it](Handle::denying_rules).
+pub(super) async fn counters<'l>(
+    port: &AdminPort,
+    request: &HttpRequest,
+    loaded: &'l LoadedPolicy,
+    subject: Fields,
+) -> Result<(&'l Handle, Usage, (Option<String>, Vec<String>)), HttpError> {
+    let mut check = CheckRequest::of_subject(subject)?;
+    let hash = check.take_hash()?;
+    let handle = check.handle(&loaded.policy)?;
+    request.may(Rights::PEEK, handle)?;
+    check.refuse_unknown_attributes(handle)?;
+    let context = loaded.context(port.service.now());
+    let Some(hash) = hash else {
+        let prepared = check.prepare(&loaded.policy)?;
+        let usage = handle.usage(&prepared.request(), &context, &mut Scratch::default());
+        return Ok((handle, usage, handle.denying_rules(&prepared.request(), &context)));
+    };
+    let Survey { found, silent } = port.service.find_subject(hash).await;
+    let seen = found.into_iter().filter(|subject| handle.limit(subject.limit()).is_some());
+    let seen: Vec<_> = seen.map(|subject| visible(subject, request)).collect();
+    if seen.is_empty()
+        && let Some(node) = silent.first()
+    {
+        let message = format!("node {node} does not answer, and no other knows this hash");
+        return Err(HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "NO_ANSWER", message));
+    }
+    if seen.is_empty() {
+        let message = format!(
+            "no offender of `{}` has the hash {hash:016x} now: ask by the subject's attributes",
+            handle.api()
+        );
+        return Err(HttpError::bad_request("BAD_ATTRIBUTE", message));
+    }
+    let rules =
+        handle.denying_rules(&Request { values: &handle.values_in(&seen), costs: &[] }, &context);
+    Ok((handle, handle.usage_of(&seen, &context), rules))
+}
+
+pub(super) async fn usage_report(
+    port: &AdminPort,
+    request: &HttpRequest,
+    subject: Fields,
+) -> Result<UsageReport, HttpError> {
+    let loaded = port.service.loaded_full();
+    let (handle, usage, (denied_by, may_deny)) = counters(port, request, &loaded, subject).await?;
+    let now = port.service.now();
+    let mut limits = Vec::new();
+    let mut readings = Vec::new();
+    for found in usage.uses.iter().cloned() {
+        let limit = &handle.limits()[usize::from(found.limit)];
+        // With this cost, the reading also says when the next unit fits.
+        let charge = found.charge.clone().ok().map(|charge| Charge { cost: 1, ..charge });
+        // If the engine refuses there is no reading, and the limit is listed without numbers.
+        let reading = charge.and_then(|charge| port.service.read_counter(charge, now));
+        let forecast = charge
+            .zip(reading)
+            .map(|(charge, reading)| port.service.forecast(charge.key, &reading, now.time));
+        let state = LimitState::new(handle, limit, found.key, found.overridden, reading.as_ref());
+        let written_off = charge.map_or(0, |charge| port.service.written_off(&charge, now));
+        let state = LimitState { reserved: reserved(port, charge), written_off, ..state };
+        let applies = found.charge.is_ok();
+        let (why, needs) = match found.charge {
+            Ok(_) => ("may apply".to_owned(), Vec::new()),
+            Err(unknown) => (unknown.why, unknown.needs),
+        };
+        limits.push(LimitState { applies, why, needs, place: found.place, forecast, ..state });
+        readings.push(reading);
+    }
+    for (state, role) in limits.iter_mut().zip(handle.roles(&usage.uses, &readings)) {
+        state.pays = role == Role::Pays;
+        state.standby = role == Role::Standby;
+    }
+    Ok(UsageReport {
+        api: handle.api().to_owned(),
+        tier: usage.tier,
+        account: usage.account,
+        denied_by,
+        may_deny,
+        policy_version: version_text(loaded.policy.version()),
+        limits,
+    })
+}
+
+impl LimitState {
+    /// What explanations and usage have in common.
+    fn new(
+        handle: &Handle,
+        limit: &Limit,
+        key: Vec<(String, String)>,
+        overridden: Option<Override>,
+        reading: Option<&Reading>,
+    ) -> Self {
+        let used = |reading: &Reading| {
+            reading.fill.used().or_else(|| Some(finite(reading.limit())? - reading.remaining()))
+        };
+        let retry = reading.map(retry_words);
+        Self {
+            limit: limit.full_name(),
+            kind: limit.kind().name().to_owned(),
+            meter: handle.meters().get(usize::from(limit.meter)).map(ToString::to_string),
+            quota: reading
+                .map(|reading| reading.quota)
+                .or_else(|| limit.common_quota())
+                .filter(|quota| !matches!(quota, Quota::Prepaid(_)))
+                .map(|quota| limit.format_quota(&quota)),
+            mode: overridden.and_then(|active| active.mode).unwrap_or(limit.mode).name().to_owned(),
+            applies: false,
+            binds: false,
+            why: String::new(),
+            needs: Vec::new(),
+            place: None,
+            key: key.into_iter().map(|(name, value)| (name, Value::String(value))).collect(),
+            cost: None,
+            reserved: 0,
+            written_off: 0,
+            forecast: None,
+            of: reading.and_then(|reading| finite(reading.limit())),
+            used: reading.and_then(used),
+            remaining: reading.and_then(|reading| finite(reading.remaining())),
+            fits: reading.map(|reading| reading.fits),
+            retry: retry.map(|(word, _)| word.to_owned()),
+            retry_after_ns: retry.and_then(|(_, span)| span).map(Nanos::get),
+            full_ns: reading.and_then(|reading| reading.full_after()).map(Nanos::get),
+            share: limit.share.map(|share| share.units),
+            overridden: overridden.map(|active| active.describe(limit)),
+            otherwise: handle.fallback_of(limit).next().map(|(_, next)| next.name.to_string()),
+            pays: false,
+            standby: reading.is_some_and(Reading::is_on_standby),
+        }
+    }
+}

@@ -1,0 +1,35 @@
+//! Routes by which the tests of an application reset the server and move its clock.
+
+use hyper::StatusCode;
+use serde::Deserialize;
+use serde_json::json;
+use tollkeeper_engine::time::UtcTime;
+use tollkeeper_frontends::http::response::{HttpError, HttpResult, respond_json};
+use tollkeeper_frontends::http::router::HttpRequest;
+use tollkeeper_policy::{format_time, parse_duration};
+use tollkeeper_service::ForTestsError;
+
+use super::AdminPort;
+use super::changes::wrong;
+use super::cluster::parse;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Advance {
+    by: String,
+}
+
+pub(super) async fn reset(port: &AdminPort, _: HttpRequest) -> HttpResult {
+    respond_time(port.service.reset_for_tests())
+}
+
+pub(super) async fn advance(port: &AdminPort, request: HttpRequest) -> HttpResult {
+    let Advance { by } = parse(&request)?;
+    respond_time(port.service.advance_for_tests(parse_duration(&by).map_err(wrong)?))
+}
+
+fn respond_time(now: Result<UtcTime, ForTestsError>) -> HttpResult {
+    let now =
+        now.map_err(|error| HttpError::new(StatusCode::CONFLICT, "REFUSED", error.to_string()))?;
+    Ok(respond_json(&json!({ "now": format_time(now) })))
+}

@@ -1,0 +1,123 @@
+//! Lists the denial spans of all nodes, a page at a time.
+
+use hyper::StatusCode;
+use tollkeeper_frontends::http::response::{HttpError, HttpResult, respond_json};
+use tollkeeper_frontends::http::router::HttpRequest;
+use tollkeeper_policy::version_text;
+use tollkeeper_service::Service;
+use tollkeeper_service::observe::denial_spans::{
+    DenialSpan, DenialSpanId, DenialSpanPage, Denier, HistoryAnswer, HourSum, Selection, StoreQuery,
+};
+
+use crate::AdminPort;
+use crate::bodies::{DenialList, DenialRow, MissingNode};
+use crate::cluster::parse;
+
+use super::{Scope, bad_cursor, time_text};
+use crate::bodies::HistoryQuery;
+
+impl MissingNode {
+    pub(super) fn new(node: u64, answer: Option<HistoryAnswer>) -> Self {
+        let why = match answer {
+            Some(HistoryAnswer::Unavailable(why)) => why,
+            Some(HistoryAnswer::Off) => {
+                "it keeps no denials: that needs --data, and --history-days above 0".to_owned()
+            }
+            _ => "it does not answer, or runs an older version".to_owned(),
+        };
+        Self { node, why }
+    }
+}
+
+fn cursor_text(DenialSpanId { hour, subject, denier, by, policy, first }: &DenialSpanId) -> String {
+    format!("{hour}.{subject}.{}.{policy}.{first}.{by}", *denier as u8)
+}
+
+fn read_cursor(text: &str) -> Option<DenialSpanId> {
+    let [hour, subject, denier, policy, first, by] =
+        text.splitn(6, '.').collect::<Vec<_>>().try_into().ok()?;
+    Some(DenialSpanId {
+        hour: hour.parse().ok()?,
+        subject: subject.parse().ok()?,
+        denier: *Denier::ALL.get(denier.parse::<usize>().ok()?)?,
+        by: by.to_owned(),
+        policy: policy.parse().ok()?,
+        first: first.parse().ok()?,
+    })
+}
+
+pub(crate) async fn denials(port: &AdminPort, request: HttpRequest) -> HttpResult {
+    let query: HistoryQuery = parse(&request)?;
+    if super::selects_totals(&query) {
+        let message =
+            "only totals have `month`, `ended_after` and `limit_name`: use `from` and `to`";
+        return Err(HttpError::bad_request("BAD_REQUEST", message));
+    }
+    let scope = Scope::new(port, &request, &query)?;
+    let start =
+        query.after.as_deref().map(|after| read_cursor(after).ok_or_else(|| bad_cursor(after)));
+    let (page, missing) =
+        find_denial_spans(&port.service, &scope, query.shadow, start.transpose()?).await?;
+    let row = |DenialSpan { id, last, count, name }| DenialRow {
+        key: scope.key(&name),
+        hash: format!("{:016x}", id.subject),
+        by: id.denier,
+        name: id.by,
+        first: time_text(id.first),
+        last: time_text(last),
+        count,
+        policy_version: version_text(id.policy as u64),
+    };
+    Ok(respond_json(&DenialList {
+        denials: page.denial_spans.into_iter().map(row).collect(),
+        attributes: scope.attributes.clone(),
+        dropped: page.dropped,
+        since: time_text(page.since),
+        missing,
+        next: page.next.as_ref().map(cursor_text),
+    }))
+}
+
+/// A page of the denial spans of all nodes that answer, and the other nodes.
+pub(crate) async fn find_denial_spans(
+    service: &Service,
+    scope: &Scope,
+    is_shadow: bool,
+    start: Option<DenialSpanId>,
+) -> Result<(DenialSpanPage, Vec<MissingNode>), HttpError> {
+    let Scope { api, whom, from, to, rows: most, .. } = scope.clone();
+    let selection =
+        Selection { api, whom, is_shadow, from, to, start: start.unwrap_or_default(), most };
+    let mut pages = Vec::new();
+    let mut missing = Vec::new();
+    for (node, answer) in service.ask_histories(StoreQuery::DenialSpans(selection)).await {
+        match answer {
+            Some(HistoryAnswer::DenialSpans(page)) => pages.push(page),
+            other => missing.push(MissingNode::new(node, other)),
+        }
+    }
+    match missing.first() {
+        Some(MissingNode { why, .. }) if pages.is_empty() => {
+            let message = format!("this node cannot say who was denied, because {why}");
+            Err(HttpError::new(StatusCode::CONFLICT, "NO_HISTORY", message))
+        }
+        _ => Ok((DenialSpanPage::merged(pages, most as usize), missing)),
+    }
+}
+
+/// The sums of all nodes from an hour on, over `step` hours each, and the nodes that are missing.
+pub(crate) async fn find_sums(
+    service: &Service,
+    hour: u32,
+    step: u32,
+) -> (Vec<HourSum>, Vec<MissingNode>) {
+    let mut sums = Vec::new();
+    let mut missing = Vec::new();
+    for (node, answer) in service.ask_histories(StoreQuery::Sums(hour, step)).await {
+        match answer {
+            Some(HistoryAnswer::Sums(more)) => sums.extend(more),
+            other => missing.push(MissingNode::new(node, other)),
+        }
+    }
+    (sums, missing)
+}

@@ -1,0 +1,207 @@
+//! Lists totals, a page at a time. A page has all totals of its customers, and its cursor works on every
+//! node.
+
+use std::sync::Arc;
+
+use hyper::StatusCode;
+use tollkeeper_engine::hex;
+use tollkeeper_engine::key::{Key, KeySpace};
+use tollkeeper_engine::totals::{Customer, Gap, PAGES, Total, sorted};
+use tollkeeper_frontends::http::json::excerpt;
+use tollkeeper_frontends::http::response::{HttpError, HttpResult, respond_json};
+use tollkeeper_frontends::http::router::HttpRequest;
+use tollkeeper_service::Service;
+
+use crate::AdminPort;
+use crate::bodies::{GapRow, HistoryQuery, LimitGap, TotalList, TotalRow};
+use crate::changes::wrong;
+use crate::cluster::parse;
+
+use super::close::{Close, Ends};
+use super::{Scope, bad_cursor, time_text};
+
+/// A page ends once its names have so many bytes. JSON may need six times as many, and the commands read
+/// up to 8 MiB.
+const NAME_BYTES_MAX: usize = 512 << 10;
+
+/// A gap counts as so many bytes of a name.
+const GAP_BYTES: usize = 16;
+
+/// Where a page begins.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Cursor {
+    /// With `ended_after`, the latest end that the first page has taken.
+    through: u32,
+    /// The number of a page of the state, and a customer's id.
+    position: (usize, u64),
+}
+
+impl Cursor {
+    fn parse(text: &str) -> Result<Self, HttpError> {
+        let bits =
+            hex::parse(text.as_bytes()).map(u128::from_be_bytes).ok_or_else(|| bad_cursor(text))?;
+        Ok(Self {
+            through: (bits >> 96) as u32,
+            position: ((bits >> 64) as u32 as usize, bits as u64),
+        })
+    }
+
+    fn text(self) -> String {
+        format!("{:08x}{:08x}{:016x}", self.through, self.position.0, self.position.1)
+    }
+}
+
+pub(crate) async fn totals(port: &AdminPort, request: HttpRequest) -> HttpResult {
+    let query: HistoryQuery = parse(&request)?;
+    let scope = Scope::new(port, &request, &query)?;
+    let start = query.after.as_deref().map(Cursor::parse).transpose()?;
+    expect_totals(&port.service, &scope)?;
+    let service = Arc::clone(&port.service);
+    port.searching
+        .run(move || find_totals(&service, &scope, start).map(|list| respond_json(&list)))
+        .await?
+}
+
+/// Refuses a query that no total could ever answer, because an empty list would bill nobody.
+fn expect_totals(service: &Service, scope: &Scope) -> Result<(), HttpError> {
+    let head = service.state().totals().lock_head();
+    if head.series.values().any(|series| scope.has(series)) {
+        return Ok(());
+    }
+    let api = &scope.api;
+    let kept: Vec<&str> = head
+        .series
+        .values()
+        .filter(|series| series.api == *api && series.is_listed())
+        .map(|series| &*series.limit)
+        .collect();
+    Err(wrong(match &scope.limit {
+        Some(name) if !kept.is_empty() => {
+            format!("no limit `{}` keeps totals: choose one of {}", excerpt(name), kept.join(", "))
+        }
+        _ => {
+            format!("no limit of `{api}` keeps totals: give a `calendar` limit `keep = \"400day\"`")
+        }
+    }))
+}
+
+/// The first page of totals, or the one that begins at a cursor.
+pub(crate) fn find_totals(
+    service: &Service,
+    scope: &Scope,
+    start: Option<Cursor>,
+) -> Result<TotalList, HttpError> {
+    let close = Close::new(service, scope, start.map(|start| start.through));
+    let mut cursor = start.unwrap_or_default();
+    if cursor.through > close.final_through {
+        let message = "this node is behind the one that gave the first page: ask again";
+        return Err(HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "NOT_READY", message));
+    }
+    let mut next_ended_after = None;
+    if let Ends::After(second) = scope.ends {
+        cursor.through = start.map_or(close.final_through, |start| start.through);
+        next_ended_after = Some(time_text(cursor.through.max(second)));
+    }
+
+    let (totals, next) = page_of_rows(service, scope, &close, cursor);
+    let away =
+        close.finality.head.away.iter().filter(|(_, since)| {
+            close.last_seconds.values().any(|wanted| **since < wanted.ends_at)
+        });
+    let gaps = close.gaps.into_iter().filter(|_| start.is_none());
+    Ok(TotalList {
+        totals,
+        gaps: gaps.map(|(limit, gap)| LimitGap { limit, gap: gap_row(gap) }).collect(),
+        away: away.map(|(node, since)| (*node, time_text(*since))).collect(),
+        final_at: close.final_at.map(time_text),
+        next_ended_after,
+        expired_before: close.expired_before.map(time_text),
+        attributes: scope.attributes.clone(),
+        next: next.map(Cursor::text),
+    })
+}
+
+/// Some rows from a position on, and the position of the next ones.
+fn page_of_rows(
+    service: &Service,
+    scope: &Scope,
+    close: &Close,
+    start: Cursor,
+) -> (Vec<TotalRow>, Option<Cursor>) {
+    let ids = KeySpace::derive(service.state().seed(), [&b"total"[..]]);
+    let is_wanted = |key: Key, customer: &Customer| {
+        close.last_seconds.contains_key(&customer.series) && scope.is_about(key, customer)
+    };
+    let mut found = Vec::new();
+    let mut bytes = 0;
+    for number in start.position.0..PAGES {
+        let Some(page) = service.state().totals().page(number) else { continue };
+        let with_id = |(key, customer)| (id_of(&ids, key, customer), key, customer);
+        let mut wanted: Vec<_> = sorted(&page, is_wanted).into_iter().map(with_id).collect();
+        wanted.sort_unstable_by_key(|(id, ..)| *id);
+        for (id, key, customer) in
+            wanted.into_iter().filter(|(id, ..)| (number, *id) >= start.position)
+        {
+            if found.len() >= scope.rows as usize || bytes > NAME_BYTES_MAX {
+                return (found, Some(Cursor { position: (number, id), ..start }));
+            }
+            for row in rows(id, key, customer, close, scope) {
+                bytes += customer.name.len() + row.gaps.len() * GAP_BYTES;
+                found.push(row);
+            }
+        }
+    }
+    (found, None)
+}
+
+/// Keys are secret, so customers are listed by a hash of them. One who was erased comes back with another.
+fn id_of(ids: &KeySpace, key: Key, customer: &Customer) -> u64 {
+    let key = key.words().map(u64::to_le_bytes);
+    match customer.generation {
+        0 => ids.key_of_one(key.as_flattened()).short(),
+        generation => ids.key([key.as_flattened(), &generation.to_le_bytes()]).short(),
+    }
+}
+
+fn rows(
+    id: u64,
+    key: Key,
+    customer: &Customer,
+    close: &Close,
+    scope: &Scope,
+) -> impl Iterator<Item = TotalRow> {
+    let head = &close.finality.head;
+    let series = &head.series[&customer.series];
+    let name = scope.key(&customer.name);
+    let is_wanted = |Total { window, .. }: &&Total| {
+        window.ends_at > scope.from
+            && window.opens_at < scope.to
+            && close.last_seconds[&customer.series].has(window.ends_at.saturating_sub(1))
+            && series.keeps(*window, head.reached)
+    };
+    customer.totals.iter().filter(is_wanted).map(move |&Total { window, units }| {
+        let gaps: Vec<GapRow> = customer.gaps(window, series).into_iter().map(gap_row).collect();
+        TotalRow {
+            id: format!("{id:016x}{:08x}{:08x}", window.opens_at, window.ends_at),
+            limit: series.limit.clone(),
+            key: name.clone(),
+            hash: format!("{:016x}", customer.series.subject_hash(key)),
+            from: time_text(window.opens_at),
+            to: time_text(window.ends_at),
+            meter: series.meter_of(window).to_owned(),
+            units,
+            is_final: close.finality.is_final(series, key, window),
+            is_complete: gaps.is_empty(),
+            carried: customer.carried(window),
+            gaps,
+        }
+    })
+}
+
+fn gap_row(Gap { cause, span }: Gap) -> GapRow {
+    GapRow {
+        from: time_text(span.from),
+        to: time_text(span.to.saturating_add(1)),
+        cause: cause.name().to_owned(),
+    }
+}

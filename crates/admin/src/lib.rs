@@ -1,0 +1,348 @@
+//! The port for operators, Prometheus and probes.
+//!
+//! Anybody may ask whether the node is healthy. Whoever may connect may read the stats. All other
+//! routes need a right, and what shows the keys of customers needs the right `admin`, or `credits` for
+//! their statements.
+//!
+//! This crate has the routes, their [`bodies`] and the console. [`tollkeeper_frontends::http`] serves
+//! them, as it does those for gateways. It is a part of the program `tollkeeper`, and no public API.
+
+#![cfg_attr(not(test), warn(clippy::disallowed_names, clippy::too_many_lines))]
+
+pub mod bodies;
+
+pub mod batches;
+
+pub mod words;
+
+mod cluster;
+
+mod joining;
+
+mod changes;
+mod lists;
+
+mod principals;
+
+mod credits;
+
+mod explain;
+
+mod history;
+
+mod aside;
+
+mod status;
+
+mod top;
+
+mod redis;
+
+mod console;
+
+mod stats;
+
+mod for_tests;
+
+mod vitals;
+
+mod legacy;
+
+#[cfg(any(test, fuzzing))]
+mod fuzz;
+
+#[cfg(any(test, fuzzing))]
+pub mod fuzzing;
+
+use std::io;
+use std::net::IpAddr;
+use std::num::NonZeroUsize;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use hyper::body::Bytes;
+use hyper::{Method, StatusCode};
+use tollkeeper_frontends::http::Hosts;
+use tollkeeper_frontends::http::checks::{self, Decides};
+use tollkeeper_frontends::http::connection::{Maxima, refuse, serve};
+use tollkeeper_frontends::http::health::{self, NotReady};
+use tollkeeper_frontends::http::response::{HttpError, HttpResult, respond, respond_json};
+use tollkeeper_frontends::http::router::{BODY_TIME_MAX, HttpRequest, HttpRoute, Port};
+use tollkeeper_frontends::{ConnectionRefusal, Endpoints, Frontend, Listener, PortAccess};
+use tollkeeper_platform::metrics::cells::Protocol;
+use tollkeeper_platform::metrics::export;
+use tollkeeper_policy::{Principals, Rights};
+use tollkeeper_service::{Connections, Service, SharedDecider, ShownToken, TakenSnapshot};
+
+use aside::Aside;
+use bodies::{BATCH_BYTES_MAX, Status};
+pub use console::{Bar, STYLE, bars, figure, prose};
+pub use joining::JoiningPort;
+
+pub use vitals::Vitals;
+
+/// The most connections. One more waits until another ends, which is soon: see [`SLOTS`].
+const CONNECTIONS_MAX: u64 = 256;
+
+/// The most connections that are served. One more takes the slot of one that waits for its client.
+/// With fewer slots, a flood of connections could take a probe's before its request arrives.
+const SLOTS: usize = 240;
+
+const _: () = assert!((SLOTS as u64) < CONNECTIONS_MAX);
+
+/// The most bytes of a body with a policy. An entry of the cluster's log has room for fewer; the
+/// rest is for the escapes of JSON.
+const POLICY_BODY_BYTES_MAX: usize = 1 << 20;
+
+const MAXIMA: Maxima = Maxima {
+    head_bytes: 16 * 1024,
+    headers: 64,
+    head_time: Duration::from_secs(5),
+    // A client that stays gives its slot up soon.
+    connection_time: Duration::from_secs(20),
+    close_time: Duration::from_millis(500),
+    requests_per_turn: 1,
+    http2: false,
+    slots: Some(SLOTS),
+};
+
+// A head and a body that come as slowly as they may must fit into a connection's life.
+const _: () = assert!(
+    MAXIMA.head_time.as_millis() + BODY_TIME_MAX.as_millis() < MAXIMA.connection_time.as_millis()
+);
+
+/// What the handlers share.
+struct AdminPort {
+    service: Arc<Service>,
+    vitals: Arc<Vitals>,
+    decider: Arc<SharedDecider>,
+    hosts: Hosts,
+    /// Compiles pasted policies.
+    compiling: Aside,
+    /// Writes the metrics, the status and the policy's page, which have all limits.
+    reporting: Aside,
+    /// Reads all keys of Redis clients, or all totals.
+    searching: Aside,
+}
+
+impl Port for AdminPort {
+    const ROUTES: &'static [HttpRoute<Self>] = &[
+        HttpRoute::get("/metrics", &metrics),
+        HttpRoute::probe("/livez", &health::live::<Self>),
+        HttpRoute::probe("/readyz", &ready),
+        HttpRoute::probe("/healthz", &ready),
+        HttpRoute::probe("/healthcheck", &ready),
+        HttpRoute::get("/v1/status", &status),
+        HttpRoute::post("/v1/check", &checks::check::<Self>).needs(Rights::CHECK),
+        HttpRoute::post("/v1/peek", &checks::peek::<Self>).needs(Rights::PEEK),
+        HttpRoute::post("/v1/explain", &explain::explain).needs(Rights::PEEK),
+        HttpRoute::post("/v1/usage", &explain::usage).needs(Rights::PEEK),
+        HttpRoute::post("/v1/reset", &changes::reset).needs(Rights::ADJUST),
+        HttpRoute::post("/v1/top", &top::top).needs(Rights::PEEK),
+        HttpRoute::post("/v1/history/totals", &history::totals).needs(Rights::PEEK),
+        HttpRoute::post("/v1/history/denials", &history::denials).needs(Rights::PEEK),
+        HttpRoute::change("/v1/history/erase", &history::erase).may_take_long(),
+        HttpRoute::file("/", &console::frame),
+        HttpRoute::file("/console.css", &console::style),
+        HttpRoute::file("/console.js", &console::script),
+        HttpRoute::post("/v1/console", &console::page).needs(Rights::PEEK),
+        HttpRoute::change("/v1/console/diff", &console::compare)
+            .with_body_bytes_max(POLICY_BODY_BYTES_MAX),
+        HttpRoute::change("/v1/snapshot", &snapshot),
+        HttpRoute::get("/v1/backup", &backup).needs(Rights::ADMIN).may_take_long(),
+        HttpRoute::get("/v1/overrides", &lists::overrides).needs(Rights::ADMIN),
+        HttpRoute::change("/v1/overrides", &changes::set_override),
+        HttpRoute::change("/v1/overrides/batch", &batches::overrides)
+            .with_body_bytes_max(BATCH_BYTES_MAX)
+            .may_take_long(),
+        HttpRoute::change("/v1/overrides/remove", &changes::remove_override),
+        HttpRoute::get("/v1/identities", &lists::identities).needs(Rights::ADMIN),
+        HttpRoute::change("/v1/identities", &changes::put_identity),
+        HttpRoute::change("/v1/identities/find", &changes::find_identity),
+        HttpRoute::change("/v1/identities/batch", &batches::identities)
+            .with_body_bytes_max(BATCH_BYTES_MAX)
+            .may_take_long(),
+        HttpRoute::change("/v1/identities/remove", &changes::remove_identity),
+        HttpRoute::get("/v1/credits", &credits::list).needs(Rights::CREDITS),
+        HttpRoute::post("/v1/credits/show", &credits::show).needs(Rights::CREDITS),
+        HttpRoute::change("/v1/credits/grant", &credits::grant)
+            .needs(Rights::CREDITS)
+            .may_take_long(),
+        HttpRoute::change("/v1/credits/revoke", &credits::revoke)
+            .needs(Rights::CREDITS)
+            .may_take_long(),
+        HttpRoute::change("/v1/credits/batch", &credits::batch)
+            .needs(Rights::CREDITS)
+            .with_body_bytes_max(BATCH_BYTES_MAX)
+            .may_take_long(),
+        HttpRoute::change("/v1/credits/give-up", &credits::give_up).may_take_long(),
+        HttpRoute::get("/v1/principals", &principals::list).needs(Rights::ADMIN),
+        HttpRoute::change("/v1/principals", &principals::put),
+        HttpRoute::change("/v1/principals/remove", &principals::remove),
+        HttpRoute::get("/v1/cluster", &cluster::status),
+        HttpRoute::post("/v1/cluster/init", &cluster::init),
+        HttpRoute::change("/v1/cluster/add", &cluster::add),
+        HttpRoute::change("/v1/cluster/promote", &cluster::promote),
+        HttpRoute::change("/v1/cluster/remove", &cluster::remove),
+        HttpRoute::change("/v1/cluster/transfer", &cluster::transfer),
+        HttpRoute::change("/v1/cluster/snapshot", &cluster::snapshot),
+        HttpRoute::change("/v1/cluster/clock", &cluster::repair_clock),
+        HttpRoute::change("/v1/cluster/hash", &cluster::request_hash),
+        HttpRoute::change("/v1/cluster/emergency", &cluster::set_emergency),
+        HttpRoute::change("/v1/cluster/forgive", &cluster::forgive),
+        HttpRoute::change("/v1/test/reset", &for_tests::reset),
+        HttpRoute::change("/v1/test/advance", &for_tests::advance),
+        HttpRoute::get("/v1/policy", &cluster::policy).needs(Rights::ADMIN),
+        HttpRoute::change("/v1/policy", &cluster::set_policy)
+            .with_body_bytes_max(POLICY_BODY_BYTES_MAX),
+    ];
+
+    const MAXIMA: Maxima = MAXIMA;
+
+    fn current_path(path: &str) -> &str {
+        legacy::path(path)
+    }
+
+    fn principals(&self) -> Arc<Principals> {
+        self.decider.principals()
+    }
+
+    fn token_pause(&self, client: IpAddr, token: ShownToken) -> Duration {
+        self.decider.token_pause(client, token)
+    }
+
+    fn hosts(&self) -> &Hosts {
+        &self.hosts
+    }
+
+    /// Until the log is replayed, the node does not know who may do what.
+    fn check_started(&self) -> Result<(), HttpError> {
+        if !self.vitals.is_replaying.load(Ordering::Acquire) {
+            return Ok(());
+        }
+        Err(HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "STARTING", health::REPLAYING))
+    }
+
+    /// No route for GET may change a counter on this port: no snapshot would follow.
+    fn count_request(&self, method: &Method, _is_probe: bool, is_error: bool) {
+        match *method {
+            Method::GET | Method::HEAD => self.decider.count_probe(is_error),
+            _ => self.decider.count_requests(1, is_error.into()),
+        }
+    }
+}
+
+impl Decides for AdminPort {
+    fn decider(&self) -> &Arc<SharedDecider> {
+        &self.decider
+    }
+}
+
+impl AdminPort {
+    fn new(service: Arc<Service>, vitals: Arc<Vitals>, hosts: Hosts) -> Self {
+        let decider = SharedDecider::new(Protocol::Admin, &service);
+        let compiling = Aside::default();
+        let reporting = Aside::default();
+        let searching = Aside::default();
+        Self { service, vitals, decider, hosts, compiling, reporting, searching }
+    }
+}
+
+/// Starts the thread of the admin port.
+///
+/// # Errors
+/// The operating system cannot start a thread.
+pub fn open(
+    endpoints: Endpoints,
+    port_access: Arc<PortAccess>,
+    service: Arc<Service>,
+    vitals: Arc<Vitals>,
+    hosts: Hosts,
+) -> io::Result<Listener> {
+    let connections = Arc::clone(service.connections(Protocol::Admin));
+    connections.set_max(CONNECTIONS_MAX.min(port_access.descriptors.max()));
+    listen(endpoints, port_access, AdminPort::new(service, vitals, hosts), connections)
+}
+
+/// Starts the thread of the admin port for a node that has not joined its cluster yet.
+///
+/// # Errors
+/// The operating system cannot start a thread.
+pub fn open_joining(
+    endpoints: Endpoints,
+    port_access: Arc<PortAccess>,
+    port: JoiningPort,
+) -> io::Result<Listener> {
+    let connections = Connections::new(CONNECTIONS_MAX.min(port_access.descriptors.max()));
+    listen(endpoints, port_access, port, connections)
+}
+
+fn listen<P: Port + Send + Sync>(
+    endpoints: Endpoints,
+    port_access: Arc<PortAccess>,
+    port: P,
+    connections: Arc<Connections>,
+) -> io::Result<Listener> {
+    let port = Arc::new(port);
+    let frontend = Frontend {
+        protocol: Protocol::Admin,
+        connections,
+        protocols: &["http/1.1"],
+        // To refuse a probe would tell its sender that the node is ill.
+        refuse: Arc::new(|why| if why == ConnectionRefusal::Full { None } else { refuse(why) }),
+        serve: Arc::new(move |_| serve(Arc::clone(&port))),
+    };
+    Listener::open(frontend, endpoints, port_access, NonZeroUsize::MIN, 2 * MAXIMA.close_time)
+}
+
+/// Passes while the node takes requests.
+async fn ready(port: &AdminPort, request: HttpRequest) -> HttpResult {
+    if port.check_started().is_err() {
+        return Ok(health::report("readyz", &[("cluster", Err(NotReady::Replaying))], &request));
+    }
+    Ok(health::readiness(&port.service, port.vitals.is_serving.load(Ordering::Relaxed), &request))
+}
+
+async fn metrics(port: &AdminPort, _: HttpRequest) -> HttpResult {
+    let service = Arc::clone(&port.service);
+    let vitals = Arc::clone(&port.vitals);
+    let page = port.reporting.run(move || export::render(&stats::stats(&service, &vitals))).await?;
+    Ok(respond(StatusCode::OK, export::CONTENT_TYPE, page))
+}
+
+async fn status(port: &AdminPort, _: HttpRequest) -> HttpResult {
+    let service = Arc::clone(&port.service);
+    let vitals = Arc::clone(&port.vitals);
+    port.reporting.run(move || respond_json(&Status::new(&service, &vitals))).await
+}
+
+async fn snapshot(port: &AdminPort, _: HttpRequest) -> HttpResult {
+    Ok(respond_json(&take_snapshot(port).await?.report))
+}
+
+/// Sends a new snapshot, which has the node's whole state.
+async fn backup(port: &AdminPort, request: HttpRequest) -> HttpResult {
+    let taken = take_snapshot(port).await?;
+    let sent = format!("sent with {} bytes", taken.report.bytes);
+    request.log(&port.service, "backup".to_owned(), String::new(), sent);
+    Ok(respond(StatusCode::OK, "application/octet-stream", Bytes::from_owner(taken)))
+}
+
+async fn take_snapshot(port: &AdminPort) -> Result<TakenSnapshot, HttpError> {
+    let Some(reply) = port.service.request_snapshot() else {
+        let message = "there is no data directory: start the daemon with `serve --data DIR`";
+        return Err(HttpError::new(StatusCode::CONFLICT, "NO_DATA", message));
+    };
+    match reply.await {
+        Ok(Ok(taken)) => Ok(taken),
+        Ok(Err(failure)) => {
+            let status = StatusCode::INTERNAL_SERVER_ERROR;
+            Err(HttpError::new(status, "SNAPSHOT_FAILED", failure.to_string()))
+        }
+        Err(_) => {
+            let message = "the node is stopping, and writes its last snapshot";
+            Err(HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "STOPPING", message))
+        }
+    }
+}

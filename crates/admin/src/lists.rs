@@ -1,0 +1,170 @@
+//! Lists identities and overrides, a page at a time. A page costs in proportion to its length.
+//!
+//! Records are in the order of their ids, and a cursor names the first record of the next page. So it
+//! works on every node and after any change, and a record that exists during a whole walk is listed
+//! exactly once.
+
+use std::sync::Arc;
+
+use tollkeeper_engine::group::Undecided;
+use tollkeeper_engine::hex;
+use tollkeeper_frontends::http::json::excerpt;
+use tollkeeper_frontends::http::response::{HttpError, HttpResult, respond_json};
+use tollkeeper_frontends::http::router::HttpRequest;
+use tollkeeper_policy::{IdentityIndex, account_attribute, is_about_accounts};
+use tollkeeper_service::LoadedPolicy;
+
+use super::AdminPort;
+use super::bodies::{IdentityList, IdentityReport, OF_ACCOUNTS, OverrideList, OverrideReport};
+use super::changes::wrong;
+
+/// The most records of a page.
+const LISTED_MAX: usize = 10_000;
+
+/// If the client pages, a page ends once its texts have so many bytes. JSON may need six times as
+/// many, and the commands read up to 8 MiB.
+const TEXT_BYTES_MAX: usize = 768 << 10;
+
+/// What a page still has capacity for.
+pub(super) struct Headroom {
+    records: usize,
+    bytes: usize,
+}
+
+impl Headroom {
+    pub(super) fn of(request: &HttpRequest) -> Result<Self, HttpError> {
+        let Some(limit) = text(request, "limit") else {
+            return Ok(Self { records: LISTED_MAX, bytes: usize::MAX });
+        };
+        let records = limit.parse().ok().filter(|records| (1..=LISTED_MAX).contains(records));
+        let records = records.ok_or_else(|| {
+            wrong(format!(
+                "`limit` must be between 1 and {LISTED_MAX}, but is `{}`",
+                excerpt(&limit)
+            ))
+        })?;
+        Ok(Self { records, bytes: TEXT_BYTES_MAX })
+    }
+
+    /// Bounds the texts also if the client does not page.
+    pub(super) fn bounded(self) -> Self {
+        Self { bytes: TEXT_BYTES_MAX, ..self }
+    }
+
+    /// Takes the capacity for a record, unless the page is full.
+    pub(super) fn take(&mut self, bytes: usize) -> bool {
+        let has_capacity = self.records > 0 && self.bytes > 0;
+        (self.records, self.bytes) =
+            (self.records.saturating_sub(1), self.bytes.saturating_sub(bytes));
+        has_capacity
+    }
+}
+
+pub(super) fn text(request: &HttpRequest, name: &str) -> Option<String> {
+    request.parameter(name).map(|value| String::from_utf8_lossy(&value).into_owned())
+}
+
+/// Reads the cursor in `after`: `N` names and an id, with dots between. The first page has none.
+fn cursor<const N: usize>(request: &HttpRequest) -> Result<([String; N], u128), HttpError> {
+    let Some(after) = text(request, "after").filter(|after| !after.is_empty()) else {
+        return Ok(([const { String::new() }; N], 0));
+    };
+    let mut parts: Vec<String> = after.split('.').map(str::to_owned).collect();
+    let id = parts.pop().and_then(|id| hex::parse(id.as_bytes())).map(u128::from_be_bytes);
+    parts.try_into().ok().zip(id).ok_or_else(|| {
+        wrong(format!("`after` must be the `next` of a page, but is `{}`", excerpt(&after)))
+    })
+}
+
+/// Makes a page on another thread, so that this one goes on answering probes.
+async fn respond<T: serde::Serialize>(
+    port: &AdminPort,
+    page: impl FnOnce(&LoadedPolicy) -> T + Send + 'static,
+) -> HttpResult {
+    let loaded: Arc<LoadedPolicy> = port.service.loaded_full();
+    let answer = tokio::task::spawn_blocking(move || respond_json(&page(&loaded))).await;
+    answer.map_err(|_| Undecided::Stopping.into())
+}
+
+/// Lists overrides that have not ended. `?api=` selects some of those of each page.
+pub(super) async fn overrides(port: &AdminPort, request: HttpRequest) -> HttpResult {
+    let mut headroom = Headroom::of(&request)?;
+    let ([], from) = cursor(&request)?;
+    let api = text(&request, "api");
+    let now = port.service.now().utc;
+    let page = move |loaded: &LoadedPolicy| {
+        let records = loaded.overrides().records();
+        let mut list =
+            OverrideList { overrides: Vec::new(), all: records.count_at(now), next: None };
+        for (id, stored) in records.starting_at(from) {
+            if !headroom.take(stored.record.text_bytes()) {
+                list.next = Some(format!("{id:032x}"));
+                break;
+            }
+            if !stored.record.has_ended(now)
+                && api.as_ref().is_none_or(|api| *api == stored.record.api)
+            {
+                list.overrides.push(OverrideReport::new(loaded, stored));
+            }
+        }
+        list.overrides.sort_unstable_by_key(|report| report.order);
+        list
+    };
+    respond(port, page).await
+}
+
+/// Lists identities. `?api=` and `?attribute=` select some of them, and `?attribute=account` lists
+/// the tiers of accounts instead. `?attribute=account.*` lists their other attributes.
+/// `?value=` is from the release of format 2.
+pub(super) async fn identities(port: &AdminPort, request: HttpRequest) -> HttpResult {
+    let mut headroom = Headroom::of(&request)?;
+    let ([from_api, from_attribute], from) = cursor(&request)?;
+    let api = text(&request, "api");
+    let attribute = text(&request, "attribute");
+    let value = request.parameter("value");
+    let page = move |loaded: &LoadedPolicy| {
+        let mut identity_indexes = loaded.identities.identity_indexes();
+        identity_indexes.retain(|identity_index| {
+            api.as_ref().is_none_or(|api| **api == *identity_index.api)
+                && match attribute.as_deref() {
+                    None => !is_about_accounts(&identity_index.attribute),
+                    Some(OF_ACCOUNTS) => account_attribute(&identity_index.attribute).is_some(),
+                    Some(name) => {
+                        name == account_attribute(&identity_index.attribute)
+                            .unwrap_or(&identity_index.attribute)
+                    }
+                }
+        });
+        if let Some(value) = value {
+            let find = |IdentityIndex { api, attribute, .. }: &IdentityIndex| {
+                let hash = loaded.policy.identity_hash(api, attribute, &value);
+                IdentityReport::find(loaded, api, attribute, &hash)
+            };
+            return IdentityList::of(identity_indexes.into_iter().filter_map(find).collect());
+        }
+        let all = identity_indexes.iter().map(|identity_index| identity_index.count()).sum();
+        let mut list = IdentityList { identities: Vec::new(), all, next: None };
+        for identity_index @ IdentityIndex { api, attribute, .. } in identity_indexes {
+            let from = match (&**api, &**attribute).cmp(&(&from_api, &from_attribute)) {
+                core::cmp::Ordering::Less => continue,
+                core::cmp::Ordering::Equal => from,
+                core::cmp::Ordering::Greater => 0,
+            };
+            let report = IdentityReport::maker(loaded, api, attribute);
+            for (hash @ [_, id @ ..], account) in identity_index.starting_at(from) {
+                if !headroom.take(
+                    api.len()
+                        + attribute.len()
+                        + account.account.len()
+                        + account.tier.map_or(0, <[u8]>::len),
+                ) {
+                    list.next = Some(format!("{api}.{attribute}.{:032x}", u128::from_be_bytes(id)));
+                    return list;
+                }
+                list.identities.push(report(&hash, account));
+            }
+        }
+        list
+    };
+    respond(port, page).await
+}

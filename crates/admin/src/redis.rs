@@ -1,0 +1,134 @@
+//! The keys of Redis clients in `usage`, `top` and the console. They appear as the API `redis`,
+//! with one limit for each project: the limiter that uses the keys, such as express-rate-limit.
+
+use std::sync::Arc;
+
+use serde_json::{Map, Value};
+use tollkeeper_engine::key::Key;
+use tollkeeper_engine::store::StoreEntry;
+use tollkeeper_engine::time::Nanos;
+use tollkeeper_frontends::http::json::excerpt;
+use tollkeeper_frontends::http::response::HttpError;
+use tollkeeper_frontends::http::router::HttpRequest;
+use tollkeeper_policy::{HASH, Rights, Subject, parse_hash, version_text};
+use tollkeeper_service::RedisLimiter;
+use tollkeeper_service::observe::activity::Load;
+
+use super::AdminPort;
+use super::bodies::{LimitLoad, LimitState, OffenderRow, UsageReport};
+
+pub(super) const API: &str = "redis";
+
+/// Shown instead of a quota, because the policy has none for a project.
+pub(super) const QUOTA: &str = "set by its clients";
+
+/// The most keys in a report.
+pub(super) const KEYS_MAX: usize = 20;
+
+/// Whether the client may see the API `redis`. An API of that name in the policy hides it.
+pub(super) fn is_visible(port: &AdminPort, request: &HttpRequest) -> bool {
+    request.access.may_use_all()
+        && request.access.may(Rights::PEEK)
+        && port.service.loaded().policy.handle_of(API, None).is_none()
+}
+
+pub(super) fn name_of(project: RedisLimiter) -> String {
+    format!("{API}.{}", project.name())
+}
+
+pub(super) fn limit_row(port: &AdminPort, project: RedisLimiter, load: Load) -> LimitLoad {
+    let keys = port.service.state().store().size().keys[usize::from(project.number())];
+    LimitLoad { name: name_of(project), quota: QUOTA.into(), mode: "enforce".into(), keys, load }
+}
+
+pub(super) fn offender_row(
+    project: RedisLimiter,
+    subject: &Subject,
+    score: u64,
+    error: u64,
+) -> OffenderRow {
+    let api = API.to_owned();
+    let limit = project.name().to_owned();
+    OffenderRow {
+        api,
+        limit,
+        name: subject.name(),
+        hash: subject.hash_text(),
+        score,
+        error,
+        shadow: false,
+    }
+}
+
+/// The fullest keys that match all given attributes: `project`, `key` and the hash. With the right
+/// `admin`, `key` may be a part of a name.
+pub(super) async fn usage(
+    port: &AdminPort,
+    request: &HttpRequest,
+    attributes: &Map<String, Value>,
+) -> Result<UsageReport, HttpError> {
+    let wrong = |message| HttpError::bad_request("BAD_ATTRIBUTE", message);
+    let mut project = None;
+    let mut part = None;
+    let mut hash = None;
+    for (name, value) in attributes {
+        match (&**name, value.as_str()) {
+            ("project", Some(value)) => project = Some(project_named(value)?),
+            ("key", Some(value)) => part = Some(value.to_owned()),
+            (HASH, Some(value)) => {
+                let parsed = parse_hash(value.as_bytes());
+                hash = Some(parsed.map_err(|error| wrong(error.to_string()))?);
+            }
+            _ => {
+                let name = excerpt(name);
+                return Err(wrong(format!(
+                    "`{API}` takes texts for `project`, `key` and `{HASH}`, not `{name}`"
+                )));
+            }
+        }
+    }
+
+    let is_admin = request.access.may(Rights::ADMIN);
+    let is_meant = move |key: Key, entry: &StoreEntry| {
+        // If a part were enough, a client could guess hidden names letter by letter.
+        let has = |part: &str| match is_admin {
+            true => String::from_utf8_lossy(entry.name()).contains(part),
+            false => entry.name() == part.as_bytes(),
+        };
+        project.is_none_or(|project| project.number() == entry.project())
+            && hash.is_none_or(|hash| hash == key.short())
+            && part.as_deref().is_none_or(has)
+    };
+    let service = Arc::clone(&port.service);
+    let found = port.searching.run(move || service.fullest_keys(KEYS_MAX, is_meant)).await?;
+    let now = port.service.now().time;
+    let state = |(key, entry): (Key, StoreEntry)| {
+        let (name, value) = match is_admin {
+            true => ("key", entry.name().escape_ascii().to_string()),
+            false => (HASH, format!("{:016x}", key.short())),
+        };
+        LimitState {
+            limit: RedisLimiter::of_number(entry.project()).name().to_owned(),
+            kind: API.to_owned(),
+            mode: "enforce".to_owned(),
+            applies: true,
+            key: Map::from_iter([(name.to_owned(), value.into())]),
+            of: entry.quota(),
+            used: Some(entry.used(now)),
+            remaining: entry.quota().map(|quota| quota.saturating_sub(entry.used(now))),
+            full_ns: entry.expires_after(now).map(Nanos::get),
+            ..LimitState::default()
+        }
+    };
+    let limits = found.into_iter().map(state).collect();
+    let policy_version = version_text(port.service.loaded().policy.version());
+    Ok(UsageReport { api: API.to_owned(), policy_version, limits, ..UsageReport::default() })
+}
+
+fn project_named(name: &str) -> Result<RedisLimiter, HttpError> {
+    RedisLimiter::all().find(|limiter| limiter.name() == name).ok_or_else(|| {
+        let known = RedisLimiter::all().map(RedisLimiter::name).collect::<Vec<_>>().join(", ");
+        let message = format!("`project` must be one of {known}, but is `{}`", excerpt(name));
+        HttpError::bad_request("BAD_ATTRIBUTE", message)
+    })
+}

@@ -1,0 +1,342 @@
+//! All nodes at a glance: `POST /v1/top`. The console and `tollkeeper top` both show this report.
+
+use std::collections::BTreeMap;
+
+use tollkeeper_engine::charge::LimitId;
+use tollkeeper_engine::time::Nanos;
+use tollkeeper_frontends::http::json::excerpt;
+use tollkeeper_frontends::http::response::{HttpError, HttpResult, respond_json};
+use tollkeeper_frontends::http::router::HttpRequest;
+use tollkeeper_platform::metrics::cells::Protocol;
+use tollkeeper_policy::{Handle, Limit, Mode, Rights, Subject, format_time};
+use tollkeeper_service::observe::activity::{
+    HISTORY_SECONDS, Load, Lookback, NodeReport, Offender, Ranking, Rates, Survey,
+};
+use tollkeeper_service::{MemberStatus, RedisLimiter, Service, UnservedCause};
+
+use crate::words::{bytes, grouped, rate};
+
+use super::bodies::{LimitLoad, NodeRow, OffenderRow, TopQuery, TopReport};
+use super::changes::wrong;
+use super::cluster::parse;
+use super::{AdminPort, redis};
+
+/// The most limits in a report. A filter finds the others.
+const LIMITS_MAX: usize = 100;
+
+/// The most offenders in each list.
+const OFFENDERS_MAX: usize = 20;
+
+/// The report warns of a certificate this long before it expires.
+const CERTIFICATE_NOTICE: Nanos = Nanos::from_secs(30 * 86_400);
+
+pub(super) async fn top(port: &AdminPort, request: HttpRequest) -> HttpResult {
+    Ok(respond_json(&TopReport::new(port, &request, &parse(&request)?).await?))
+}
+
+/// A subject as the client may see it. Only the right `admin` shows the keys of customers.
+pub(super) fn visible(subject: Subject, request: &HttpRequest) -> Subject {
+    if request.access.may(Rights::ADMIN) { subject } else { subject.without_names() }
+}
+
+/// `API.LIMIT`, with the window if the limit has one.
+pub(super) fn name_of(api: &Handle, limit: &Limit) -> String {
+    format!("{}.{}", api.api(), limit.full_name())
+}
+
+impl TopReport {
+    pub(super) async fn new(
+        port: &AdminPort,
+        request: &HttpRequest,
+        query: &TopQuery,
+    ) -> Result<Self, HttpError> {
+        let service = &port.service;
+        let loaded = port.service.loaded_full();
+        let limits = loaded.policy.api_limits().filter(|(api, _)| request.access.may_use(api));
+        let mut limits: Vec<_> =
+            limits.filter(|(api, limit)| query.takes(&name_of(api, limit))).collect();
+        let is_meant = |project: &RedisLimiter| {
+            redis::is_visible(port, request) && query.takes(&redis::name_of(*project))
+        };
+        let projects: Vec<_> = RedisLimiter::all().filter(is_meant).collect();
+        let only = query.limit_ids(&limits, &projects)?;
+
+        let offenders = |ranking| offenders_of(service, query.span, ranking, &only);
+        let (memory, reports, denied, nearest) = tokio::join!(
+            service.memory_report(&loaded.policy),
+            service.reports(),
+            offenders(Ranking::Denied),
+            offenders(Ranking::Nearest)
+        );
+        let rows = |offenders: &[Offender], score: fn(&Offender) -> u64| {
+            let offenders = offenders.iter().filter(|offender| offender.stands_out());
+            let rows = offenders.filter_map(|offender| {
+                offender_row(service, request, &limits, &projects, offender, score(offender))
+            });
+            rows.take(OFFENDERS_MAX).collect()
+        };
+        let silent = [reports.silent, denied.silent, nearest.silent].concat();
+        let reports = Survey { found: reports.found, silent };
+        let is_denied =
+            |near: &Offender| denied.found.iter().any(|offender| offender.key == near.key);
+        let nearest: Vec<_> = nearest.found.into_iter().filter(|near| !is_denied(near)).collect();
+        let denied = rows(&denied.found, |offender| offender.score);
+        let nearest = rows(&nearest, |offender| offender.percent().into());
+
+        let (rates, history, loads) = add_up(&reports.found);
+        let load_of = |limit: &Limit| loads.get(&limit.id).copied().unwrap_or_default();
+        limits.sort_by_cached_key(|(_, limit)| load_of(limit).urgency());
+        let row = |&(api, limit): &(&Handle, &Limit)| LimitLoad {
+            name: name_of(api, limit),
+            quota: format!("{} {}", limit.kind().name(), limit.quota_range()),
+            mode: limit.mode.name().to_owned(),
+            keys: service.state().table().keys_of(limit.id),
+            load: load_of(limit),
+        };
+        let of_project = |project: &RedisLimiter| {
+            let load = loads.get(&project.limit()).copied().unwrap_or_default();
+            redis::limit_row(port, *project, load)
+        };
+        let mut listed: Vec<_> = projects.iter().map(of_project).collect();
+        listed.retain(|row| only != [None] || row.keys > 0 || row.load != Load::default());
+        let limits_total = listed.len() + limits.len();
+        listed.extend(limits.iter().take(LIMITS_MAX).map(row));
+        listed.sort_by_key(|row| row.load.urgency());
+        listed.truncate(LIMITS_MAX);
+        Ok(Self {
+            trouble: trouble(port, &reports, rates),
+            rates,
+            history,
+            limits: listed,
+            limits_total,
+            denied,
+            nearest,
+            nodes: nodes(port, &reports.found).await,
+            memory,
+        })
+    }
+}
+
+/// The row of an offender, if its limit is among `limits` or `projects`.
+fn offender_row(
+    service: &Service,
+    request: &HttpRequest,
+    limits: &[(&Handle, &Limit)],
+    projects: &[RedisLimiter],
+    offender: &Offender,
+    score: u64,
+) -> Option<OffenderRow> {
+    let subject = visible(offender.subject, request);
+    if let Some(project) = projects.iter().find(|project| project.limit() == subject.limit()) {
+        return Some(redis::offender_row(*project, &subject, score, offender.error));
+    }
+    let (api, limit) = limits.iter().find(|(_, limit)| limit.id == offender.subject.limit())?;
+    Some(OffenderRow::new(api, limit, &subject, score, offender.error, service))
+}
+
+impl TopQuery {
+    /// The limits whose offenders are asked for, of those that the query takes. `None` means all.
+    fn limit_ids(
+        &self,
+        limits: &[(&Handle, &Limit)],
+        projects: &[RedisLimiter],
+    ) -> Result<Vec<Option<LimitId>>, HttpError> {
+        Ok(match (&*self.limit, limits) {
+            ("", _) => vec![None],
+            (_, [_, ..]) => limits.iter().map(|(_, limit)| Some(limit.id)).collect(),
+            _ if let [project] = projects[..] => vec![Some(project.limit())],
+            (name, _) => {
+                let name = excerpt(name);
+                return Err(wrong(format!(
+                    "there is no limit `{name}`: write API.LIMIT, or API.LIMIT.WINDOW"
+                )));
+            }
+        })
+    }
+
+    fn takes(&self, name: &str) -> bool {
+        // A limit without its window means all its windows.
+        let is_window = |rest: &str| rest.starts_with('.') && self.limit.contains('.');
+        let is_meant =
+            name.strip_prefix(&self.limit).is_some_and(|rest| rest.is_empty() || is_window(rest));
+        name.contains(self.filter.trim()) && (self.limit.is_empty() || is_meant)
+    }
+}
+
+/// The offenders of these limits together. `None` stands for all limits.
+async fn offenders_of(
+    service: &Service,
+    span: Lookback,
+    ranking: Ranking,
+    limits: &[Option<LimitId>],
+) -> Survey<Vec<Offender>> {
+    let mut all = Survey { found: Vec::new(), silent: Vec::new() };
+    for limit in limits {
+        let Survey { found, silent } = service.offenders(span, ranking, *limit).await;
+        all.found.extend(found);
+        all.silent.extend(silent);
+    }
+    if limits.len() > 1 {
+        all.found.sort_by_key(|offender| core::cmp::Reverse(offender.score));
+    }
+    all
+}
+
+/// The rates, the history and the loads of all nodes together.
+fn add_up(reports: &BTreeMap<u64, NodeReport>) -> (Rates, Vec<Rates>, BTreeMap<LimitId, Load>) {
+    let mut rates = Rates::default();
+    let mut history = vec![Rates::default(); HISTORY_SECONDS];
+    let mut loads: BTreeMap<LimitId, Load> = BTreeMap::new();
+    for report in reports.values() {
+        rates = rates + Rates::recent(&report.history);
+        for (sum, rates) in history.iter_mut().rev().zip(report.history.iter().rev()) {
+            *sum = *sum + *rates;
+        }
+        for (limit, load) in &report.loads {
+            let sum = loads.entry(LimitId(*limit)).or_default();
+            sum.rates = sum.rates + load.rates;
+            sum.peak_percent = sum.peak_percent.max(load.peak_percent);
+        }
+    }
+    let known = reports.values().map(|report| report.history.len()).max().unwrap_or_default();
+    (rates, history.split_off(HISTORY_SECONDS.saturating_sub(known)), loads)
+}
+
+/// What is wrong right now. A problem that several nodes report appears once.
+fn trouble(
+    port: &AdminPort,
+    reports: &Survey<BTreeMap<u64, NodeReport>>,
+    rates: Rates,
+) -> Vec<String> {
+    let mut all = Vec::new();
+    let mut say = |sentence: String| {
+        if !all.contains(&sentence) {
+            all.push(sentence);
+        }
+    };
+    if rates.undecided > 0.0 {
+        say(format!("{} checks a second get no exact decision", rate(rates.undecided)));
+    }
+    for node in &reports.silent {
+        say(format!("node {node} does not answer, so its checks are missing in these figures"));
+    }
+    let said = || {
+        reports
+            .found
+            .iter()
+            .flat_map(|(node, report)| report.trouble.iter().map(move |problem| (node, problem)))
+    };
+    for (_, (sentence, _)) in said() {
+        let alike = || said().filter(|(_, (other, _))| other == sentence);
+        let nodes: Vec<_> = alike().map(|(node, _)| format!("node {node}")).collect();
+        say(match alike().map(|(_, (_, count))| *count).fold(0, u64::saturating_add) {
+            0 if nodes.len() == reports.found.len() && reports.silent.is_empty() => {
+                sentence.clone()
+            }
+            0 => format!("{}: {sentence}", nodes.join(", ")),
+            count => format!("{sentence} ({} so far)", grouped(count)),
+        });
+    }
+    let own = &port.service.connections(Protocol::Admin).unserved;
+    // Browsers cause the other failures on their way to the console.
+    let recent = own.recent(Protocol::Admin).into_iter();
+    for unserved in recent.filter(|unserved| unserved.cause == UnservedCause::WrongProtocol) {
+        say(unserved.sentence);
+    }
+    let soon = port.service.now().utc.after(CERTIFICATE_NOTICE);
+    for (file, at) in port.vitals.certificates().into_iter().filter(|(_, at)| *at < soon) {
+        say(format!("`{file}` of this node is valid until {}: replace it", format_time(at)));
+    }
+    all
+}
+
+async fn nodes(port: &AdminPort, reports: &BTreeMap<u64, NodeReport>) -> Vec<NodeRow> {
+    let Ok(status) = port.service.peers().status().await else { return Vec::new() };
+    let row = |MemberStatus { node, peer, role, reachable, lag, clock_offset_ms, .. }| {
+        let report = reports.get(&node);
+        let state = match &*role {
+            _ if !reachable && report.is_none() => "unreachable",
+            _ if status.leader == Some(node) => "leader",
+            "voter" => "follower",
+            learner => learner,
+        };
+        let checks = report.map(|report| Rates::recent(&report.history).total());
+        let disk = report.and_then(|report| report.disk);
+        NodeRow { node, peer, state: state.to_owned(), checks, lag, clock_offset_ms, disk }
+    };
+    status.nodes.into_iter().map(row).collect()
+}
+
+impl LimitLoad {
+    /// What the fullest key of the last minute had left, in words.
+    pub fn headroom(&self) -> String {
+        match self.load.peak_percent {
+            _ if self.load.rates.denied > 0.0 => "none".to_owned(),
+            100.. => "none".to_owned(),
+            0 if self.load.rates.allowed == 0.0 => "idle".to_owned(),
+            0 if self.quota == redis::QUOTA => "unknown".to_owned(),
+            0 => "over 50%".to_owned(),
+            peak => format!("{}%", 100 - peak),
+        }
+    }
+}
+
+impl OffenderRow {
+    pub(super) fn new(
+        api: &Handle,
+        limit: &Limit,
+        subject: &Subject,
+        score: u64,
+        error: u64,
+        service: &Service,
+    ) -> Self {
+        let loaded = service.loaded();
+        let shadow =
+            limit.mode_of_key(subject.key(limit), &loaded.context(service.now())) == Mode::Shadow;
+        let known = subject.attributes(limit).map(|(name, value)| format!("{name}={value}"));
+        let name = match limit.per() {
+            [] => "all callers together".to_owned(),
+            _ => known.collect::<Vec<_>>().join(" "),
+        };
+        let api = api.api().to_owned();
+        let limit = limit.full_name();
+        Self { api, limit, name, hash: subject.hash_text(), score, error, shadow }
+    }
+
+    /// `API.LIMIT`, with a mark if the limit only would have denied.
+    pub fn limit_title(&self) -> String {
+        format!("{}.{}{}", self.api, self.limit, if self.shadow { " (shadow)" } else { "" })
+    }
+
+    /// Its name, or else its hash.
+    pub fn title(&self) -> &str {
+        if self.name.is_empty() { &self.hash } else { &self.name }
+    }
+
+    /// Its denials: `1,204`, or `1,190–1,204` if they are not known exactly.
+    pub fn denials(&self) -> String {
+        match self.error {
+            0 => grouped(self.score),
+            error => {
+                format!("{}–{}", grouped(self.score.saturating_sub(error)), grouped(self.score))
+            }
+        }
+    }
+}
+
+impl NodeRow {
+    /// The names of its [stats](Self::stats).
+    pub const STATS: [&str; 5] = ["Checks/s", "Entries behind", "Clock", "Log", "Disk free"];
+
+    /// Its stats in words.
+    pub fn stats(&self) -> [String; 5] {
+        let stats = [
+            self.checks.map(rate),
+            self.lag.map(grouped),
+            self.clock_offset_ms.map(|ms| format!("{:+} ms", ms as i64)),
+            self.disk.map(|disk| bytes(disk.log_bytes)),
+            self.disk.and_then(|disk| disk.free_bytes).map(bytes),
+        ];
+        stats.map(|stat| stat.unwrap_or_else(|| "–".to_owned()))
+    }
+}

@@ -1,0 +1,267 @@
+//! Checks the keys of a rule set, and reads its values as envoyproxy/ratelimit does.
+//!
+//! The result is a tree in one spelling: each table has only its own keys, each of them once, and
+//! none that is null or empty. Booleans are `true` or `false`, and numbers are decimal.
+
+use tollkeeper_policy::did_you_mean;
+
+use super::Note;
+use super::yaml::{YamlEntry, YamlNode, YamlValue};
+
+/// Who reads the keys of a rule set.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Origin {
+    /// envoyproxy/ratelimit reads this very text.
+    File,
+    /// A chart or an operator reads it, and writes the file. Keys may be in camel case, and other
+    /// settings may stand beside `descriptors`.
+    Values,
+}
+
+/// The tables of a rule set.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Table {
+    Root,
+    Descriptor,
+    Rate,
+    Replaced,
+}
+
+impl Table {
+    const ALL: [Self; 4] = [Self::Descriptor, Self::Rate, Self::Root, Self::Replaced];
+
+    fn keys(self) -> &'static [&'static str] {
+        match self {
+            Self::Root => &["domain", "descriptors"],
+            Self::Descriptor => &[
+                "key",
+                "value",
+                "rate_limit",
+                "descriptors",
+                "shadow_mode",
+                "quota_mode",
+                "share_threshold",
+                "detailed_metric",
+                "value_to_metric",
+                "metadata",
+            ],
+            Self::Rate => &["unit", "requests_per_unit", "unlimited", "name", "replaces"],
+            Self::Replaced => &["name"],
+        }
+    }
+
+    fn location(self) -> &'static str {
+        match self {
+            Self::Root => "at the top",
+            Self::Descriptor => "beside `key`",
+            Self::Rate => "in `rate_limit`",
+            Self::Replaced => "in `replaces`",
+        }
+    }
+}
+
+/// Checks a rule set. It may lack `domain`.
+pub(super) fn check(
+    root: &YamlNode,
+    origin: Origin,
+    notes: &mut Vec<Note>,
+) -> Result<YamlNode, Note> {
+    Checker { origin, notes }.table(root, Table::Root)
+}
+
+/// Whether a word is this key, or probably a misspelling of it.
+pub(super) fn resembles(word: &str, key: &str) -> bool {
+    did_you_mean(word, [key]).is_some()
+}
+
+struct Checker<'a> {
+    origin: Origin,
+    notes: &'a mut Vec<Note>,
+}
+
+impl Checker<'_> {
+    /// A value of another type than expected stays as it is, and the conversion refuses it.
+    fn table(&mut self, node: &YamlNode, table: Table) -> Result<YamlNode, Note> {
+        self.table_over(&[], node, table)
+    }
+
+    /// Checks a table that keeps the keys of the tables `below` it, unless it has them itself.
+    fn table_over(
+        &mut self,
+        below: &[&YamlNode],
+        node: &YamlNode,
+        table: Table,
+    ) -> Result<YamlNode, Note> {
+        if !node.is_table() {
+            return Ok(node.clone());
+        }
+        let kept = below.iter().flat_map(|node| node.entries());
+        let kept = kept.map(|entry| YamlEntry { merged_at: Some(entry.line), ..entry });
+        let mut by_key: Vec<(&str, Vec<YamlEntry<'_>>)> = Vec::new();
+        for entry in kept.chain(node.entries()) {
+            let Some(key) = self.key(entry, table)? else { continue };
+            match by_key.iter_mut().find(|(known, _)| *known == key) {
+                Some((_, entries)) => entries.push(entry),
+                None => by_key.push((key, vec![entry])),
+            }
+        }
+        let mut pairs = Vec::new();
+        for (key, entries) in by_key {
+            let Some((last, earlier)) = entries.split_last() else { continue };
+            self.note_overridden(key, earlier, last);
+            let value =
+                if key == "rate_limit" && self.origin == Origin::File && last.node.is_table() {
+                    // The Go library reads a second `rate_limit` into the first, so keys of both hold.
+                    let tables = earlier.rsplit(|entry| !entry.node.is_table()).next();
+                    let below: Vec<_> =
+                        tables.into_iter().flatten().map(|entry| entry.node).collect();
+                    Some(self.table_over(&below, last.node, Table::Rate)?)
+                } else {
+                    self.value(key, last.line, last.node)?
+                };
+            let key = YamlNode::new(last.line, YamlValue::Text(key.to_owned()));
+            pairs.extend(value.map(|value| (key, value)));
+        }
+        let checked = YamlNode::new(node.line, YamlValue::Table(pairs));
+        if table == Table::Rate {
+            let has = |key| checked.find(key).is_some();
+            let unlimited = checked.find("unlimited").and_then(YamlNode::text) == Some("true");
+            if unlimited && has("unit") {
+                let text = "`unlimited` holds, and `unit` is left out; envoyproxy/ratelimit \
+                            refuses a rule with both";
+                self.notes.push(Note::warning(node.line, text));
+            } else if !unlimited && !has("requests_per_unit") {
+                let text = "without `requests_per_unit` the rate is 0, which denies every request";
+                self.notes.push(Note::warning(node.line, text));
+            }
+        }
+        Ok(checked)
+    }
+
+    /// Warns if the `last` entry of a key overrides a value that the same table has written out.
+    fn note_overridden(&mut self, key: &str, earlier: &[YamlEntry<'_>], last: &YamlEntry<'_>) {
+        let differs = |earlier: &YamlEntry<'_>| {
+            earlier.node.text().is_none() || earlier.node.text() != last.node.text()
+        };
+        if !earlier.iter().any(|entry| entry.merged_at.is_none() && differs(entry)) {
+            return;
+        }
+        let text = match last.merged_at {
+            None => format!("a second `{key}` overrides the first, as in envoyproxy/ratelimit"),
+            Some(_) => format!(
+                "`<<` overrides the `{key}` above it, as in envoyproxy/ratelimit; write `<<` first \
+                 if that `{key}` should hold"
+            ),
+        };
+        self.notes.push(Note::warning(last.merged_at.unwrap_or(last.line), text));
+    }
+
+    /// The key that an entry stands for, or `None` if it means nothing here.
+    fn key(&mut self, entry: YamlEntry<'_>, table: Table) -> Result<Option<&'static str>, Note> {
+        let YamlEntry { name, line, .. } = entry;
+        let is_values = self.origin == Origin::Values;
+        let is_meant = |key: &&str| {
+            *key == name || (is_values && key.replace('_', "").eq_ignore_ascii_case(name))
+        };
+        if let Some(key) = table.keys().iter().copied().find(is_meant) {
+            return Ok(Some(key));
+        }
+        let similar = did_you_mean(name, table.keys().iter().copied());
+        // The name of an xDS resource means nothing for requests. Neither do a chart's settings.
+        if table == Table::Root && (name == "name" || (is_values && similar.is_none())) {
+            return Ok(None);
+        }
+        let home = Table::ALL
+            .into_iter()
+            .find(|other| other.keys().iter().copied().any(|key| is_meant(&key)));
+        let Some(home) = home else {
+            let all = Table::ALL.into_iter().flat_map(|table| table.keys()).copied();
+            let help = similar.or_else(|| did_you_mean(name, all)).unwrap_or_else(|| {
+                format!("the keys {} are `{}`", table.location(), table.keys().join("`, `"))
+            });
+            let name: String = name.chars().take(64).collect();
+            let text =
+                format!("unknown key `{name}`, which envoyproxy/ratelimit refuses too; {help}");
+            return Err(Note::warning(line, text));
+        };
+        let text = format!(
+            "`{name}` is left out: envoyproxy/ratelimit ignores it {}, and reads it {}",
+            table.location(),
+            home.location()
+        );
+        let is_label = matches!(name, "name" | "metadata" | "detailed_metric" | "value_to_metric");
+        self.notes.push(if is_label {
+            Note::remark(line, text)
+        } else {
+            Note::warning(line, text)
+        });
+        Ok(None)
+    }
+
+    /// The value of a key in its one spelling, or `None` if it says nothing.
+    fn value(&mut self, key: &str, line: usize, node: &YamlNode) -> Result<Option<YamlNode>, Note> {
+        if node.is_null() || node.text() == Some("") {
+            return Ok(None);
+        }
+        let value = match (key, &node.value) {
+            ("metadata", _) => {
+                let text = "`metadata` is left out: replies to Envoy do not carry it";
+                self.notes.push(Note::remark(line, text));
+                return Ok(None);
+            }
+            ("rate_limit", _) => return self.table(node, Table::Rate).map(Some),
+            ("descriptors" | "replaces", YamlValue::List(items)) => {
+                let table = if key == "replaces" { Table::Replaced } else { Table::Descriptor };
+                let items = items.iter().map(|item| self.table(item, table));
+                YamlValue::List(items.collect::<Result<_, _>>()?)
+            }
+            ("descriptors", YamlValue::Table(pairs)) if pairs.is_empty() => return Ok(None),
+            ("requests_per_unit", YamlValue::Text(text)) => {
+                let number = node.plain().and_then(number).map(|number| number.to_string());
+                if let Some(number) = &number
+                    && text.bytes().all(|byte| byte.is_ascii_digit())
+                    && text.trim_start_matches('0') != number.trim_start_matches('0')
+                {
+                    let text = format!("`{text}` is octal, as in envoyproxy/ratelimit: {number}");
+                    self.notes.push(Note::warning(line, text));
+                }
+                YamlValue::Text(number.unwrap_or_else(|| text.clone()))
+            }
+            ("domain" | "key" | "value" | "name" | "unit", YamlValue::Text(text)) => {
+                if text.contains("{{") || text.contains("${") {
+                    let text =
+                        format!("`{key}` has a placeholder, which is imported as plain text");
+                    self.notes.push(Note::warning(line, text));
+                }
+                YamlValue::Text(text.clone())
+            }
+            (_, YamlValue::Text(text)) => {
+                let flag = match &*text.to_ascii_lowercase() {
+                    "true" | "yes" | "y" | "on" => true,
+                    "false" | "no" | "n" | "off" => false,
+                    _ => return Ok(Some(node.clone())),
+                };
+                if flag && matches!(key, "detailed_metric" | "value_to_metric") {
+                    let why = "metrics are by limit, and show no values of requests";
+                    self.notes.push(Note::remark(line, format!("`{key}` is left out: {why}")));
+                    return Ok(None);
+                }
+                YamlValue::Text(flag.to_string())
+            }
+            _ => node.value.clone(),
+        };
+        Ok(Some(YamlNode::new(node.line, value)))
+    }
+}
+
+/// A whole number of YAML 1.1: `1_000`, `+5`, `0x10`, or `010`, which is octal. Helm writes a
+/// million as `1e+06`.
+fn number(text: &str) -> Option<u32> {
+    let digits = text.trim_start_matches('+').replace('_', "").to_ascii_lowercase();
+    let prefixes = [("0x", 16), ("0o", 8), ("0b", 2), ("0", 8)];
+    let with_base = prefixes
+        .into_iter()
+        .find_map(|(prefix, base)| u32::from_str_radix(digits.strip_prefix(prefix)?, base).ok());
+    let is_whole = |number: &f64| number.fract() == 0.0 && (0.0..=u32::MAX.into()).contains(number);
+    with_base.or_else(|| digits.parse::<f64>().ok().filter(is_whole).map(|number| number as u32))
+}

@@ -1,0 +1,183 @@
+//! Imports several files as one policy, with an API for each domain and the notes at its top.
+
+use core::fmt::Write;
+use std::collections::HashMap;
+
+use tollkeeper_policy::Source;
+use tollkeeper_policy::envoy_names::api_name;
+use tollkeeper_policy::maxima::{HANDLES_MAX, POLICY_BYTES_MAX};
+use tollkeeper_policy::printable;
+
+use super::envoy::{Overrun, import_domain};
+use super::rule_sets::{RuleSet, Search};
+use super::yaml::{YamlNode, YamlValue};
+use super::{Imported, Note};
+
+/// The most notes of each sort at the top of a policy.
+const NOTES_MAX: usize = 100;
+
+/// The most characters of a note there.
+const NOTE_CHARS_MAX: usize = 500;
+
+/// The files of one import. The line of a [`Note`] is counted through all of them.
+pub struct EnvoyFiles<'a> {
+    /// Each file, with the number of lines before it.
+    files: Vec<(usize, Source<'a>)>,
+}
+
+impl<'a> EnvoyFiles<'a> {
+    /// Takes the names and texts of YAML files.
+    pub fn new(sources: &[Source<'a>]) -> Self {
+        let mut lines = 0;
+        let number = |source: &Source<'a>| {
+            let before = lines;
+            // The parser may report the line after the last one.
+            lines += source.text.matches(['\n', '\r']).count() + 2;
+            (before, *source)
+        };
+        Self { files: sources.iter().map(number).collect() }
+    }
+
+    /// Imports all rule sets. Those that name no domain are for `domain`.
+    ///
+    /// # Errors
+    /// The first line that is wrong.
+    pub fn import(&self, overrun: Overrun, domain: Option<&str>) -> Result<Imported, Note> {
+        self.convert(overrun, domain).map_err(|mut error| {
+            let (source, line) = self.location(error.line);
+            // The parser notices a template only in the line after it.
+            let near = || source.text.lines().skip(line.saturating_sub(2)).take(2);
+            if near().any(|line| line.contains("{{")) {
+                error.text += "; if this is a template, import the output of `helm template`";
+            }
+            if near().any(|line| line.contains('\u{a0}')) {
+                error.text += "; this line or the one above has a no-break space (U+00A0), which \
+                               is no space to YAML";
+            }
+            error
+        })
+    }
+
+    /// A note on one line, after its file and line.
+    pub fn describe(&self, note: &Note) -> String {
+        let (Source { name, .. }, line) = self.location(note.line);
+        let colon = if name.is_empty() { "line " } else { ":" };
+        printable(&format!("{name}{colon}{line}: {}", note.text)).into_owned()
+    }
+
+    /// The file that has a line, and the number of the line there.
+    fn location(&self, line: usize) -> (Source<'a>, usize) {
+        let after = self.files.partition_point(|(before, _)| *before < line);
+        let file = self.files.get(after.saturating_sub(1));
+        file.map_or((Source { name: "", text: "" }, line), |(before, source)| {
+            (*source, line - before)
+        })
+    }
+
+    fn convert(&self, overrun: Overrun, domain: Option<&str>) -> Result<Imported, Note> {
+        let mut search = Search::default();
+        for (before, source) in &self.files {
+            let sets = search.sets.len();
+            search.file(source.text, *before)?;
+            if search.sets.len() == sets {
+                search.notes.push(Note::remark(before + 1, "this file has no rule set"));
+            }
+        }
+        let Search { sets, mut notes, .. } = search;
+        if sets.is_empty() {
+            let text = "found no rule set: no document, ConfigMap or value of a chart has `domain` \
+                        and `descriptors`";
+            return Err(Note::warning(1, text));
+        }
+        let mut apis = String::new();
+        let mut drops_costs = false;
+        for (domain, set) in by_domain(sets, domain, &mut notes)? {
+            let node = |value| YamlNode::new(set.line, value);
+            let text = |text: &str| node(YamlValue::Text(text.to_owned()));
+            let root = node(YamlValue::Table(vec![
+                (text("domain"), text(&domain)),
+                (text("descriptors"), node(YamlValue::List(set.descriptors))),
+            ]));
+            let api = import_domain(&root, overrun)?;
+            apis.extend(["\n", &api.policy]);
+            notes.extend(api.notes);
+            drops_costs |= api.drops_costs;
+            if apis.len() > POLICY_BYTES_MAX {
+                let text =
+                    format!("with this domain, the policy has more than {POLICY_BYTES_MAX} bytes");
+                return Err(Note::warning(set.line, text));
+            }
+        }
+        // An anchor has its notes once, however many aliases there are.
+        notes.sort_by(|a, b| (a.line, &a.text).cmp(&(b.line, &b.text)));
+        notes.dedup();
+        let policy = format!("{}schema = 1\n{apis}", self.comments(&notes));
+        Ok(Imported { policy, notes, drops_costs })
+    }
+
+    /// The notes as comments, with the warnings first.
+    fn comments(&self, notes: &[Note]) -> String {
+        let mut out = String::new();
+        for (changes_rule, title) in [
+            (true, "WARNING: rules are left out, or do not mean what they say."),
+            (false, "Notes that change no decision:"),
+        ] {
+            let notes: Vec<_> =
+                notes.iter().filter(|note| note.changes_rule == changes_rule).collect();
+            if notes.is_empty() {
+                continue;
+            }
+            // Writing to a `String` cannot fail.
+            let _ = writeln!(out, "# {title}");
+            for note in notes.iter().take(NOTES_MAX) {
+                let _ = writeln!(out, "#   {:.NOTE_CHARS_MAX$}", self.describe(note));
+            }
+            if notes.len() > NOTES_MAX {
+                let _ = writeln!(out, "#   and {} more", notes.len() - NOTES_MAX);
+            }
+            out.push('\n');
+        }
+        out
+    }
+}
+
+/// Joins the rule sets of each domain.
+fn by_domain(
+    sets: Vec<RuleSet>,
+    default: Option<&str>,
+    notes: &mut Vec<Note>,
+) -> Result<Vec<(String, RuleSet)>, Note> {
+    let mut domains: Vec<(String, RuleSet)> = Vec::new();
+    let mut domain_indexes = HashMap::new();
+    for set in sets {
+        let Some(domain) = set.domain.as_deref().or(default).map(str::to_owned) else {
+            let text = "`domain` is missing; if a chart sets it, name it with `--domain`";
+            return Err(Note::warning(set.line, text));
+        };
+        let api = api_name(&domain);
+        let index = *domain_indexes.entry(api.clone()).or_insert(domains.len());
+        match domains.get_mut(index) {
+            Some((first, _)) if *first != domain => {
+                let text =
+                    format!("the domains `{first}` and `{domain}` would both be the API `{api}`");
+                return Err(Note::warning(set.line, text));
+            }
+            Some((_, first)) => {
+                let text = format!(
+                    "the domain `{domain}` comes again, and its rules are joined, as with \
+                     `MERGE_DOMAIN_CONFIG`"
+                );
+                notes.push(Note::remark(set.line, text));
+                first.descriptors.extend(set.descriptors);
+            }
+            None if index == HANDLES_MAX => {
+                return Err(Note::warning(set.line, format!("more than {HANDLES_MAX} domains")));
+            }
+            None => domains.push((domain, set)),
+        }
+    }
+    Ok(domains)
+}
+
+#[cfg(test)]
+mod tests;

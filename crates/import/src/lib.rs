@@ -1,0 +1,67 @@
+//! Imports the rules of other rate limiters. The result is the text of a policy, and notes on
+//! everything that a policy cannot say.
+//!
+//! This crate is pure. It is a part of the program `tollkeeper`, and no public API.
+
+#![cfg_attr(not(test), warn(clippy::disallowed_names, clippy::too_many_lines))]
+
+mod yaml;
+
+mod checked;
+
+mod rule_sets;
+
+mod envoy;
+
+mod files;
+
+#[cfg(any(test, fuzzing))]
+pub mod fuzzing;
+
+use tollkeeper_policy::Source;
+
+pub use envoy::Overrun;
+pub use files::EnvoyFiles;
+
+/// Imports the rules of envoyproxy/ratelimit in one YAML text.
+///
+/// # Errors
+/// The first line that is wrong.
+pub fn envoy(text: &str, overrun: Overrun) -> Result<Imported, Note> {
+    EnvoyFiles::new(&[Source { name: "", text }]).import(overrun, None)
+}
+
+/// An imported policy.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Imported {
+    /// Its text.
+    pub policy: String,
+    /// What could not be imported, or has another meaning here.
+    pub notes: Vec<Note>,
+    /// Whether one of its limits charges nothing for a cost that does not fit.
+    pub drops_costs: bool,
+}
+
+/// A note about one line of the imported file.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{line}: {text}")]
+pub struct Note {
+    /// Line, from 1. With several files, [`EnvoyFiles::describe`] finds the file and its line.
+    pub line: usize,
+    /// The note, for people.
+    pub text: String,
+    /// Whether a rule is left out, or decides otherwise than it reads.
+    pub changes_rule: bool,
+}
+
+impl Note {
+    /// An error, or a note that a rule is left out or changes its meaning. `--strict` fails on it.
+    fn warning(line: usize, text: impl Into<String>) -> Self {
+        Self { line, text: text.into(), changes_rule: true }
+    }
+
+    /// A note about something that changes no decision.
+    fn remark(line: usize, text: impl Into<String>) -> Self {
+        Self { line, text: text.into(), changes_rule: false }
+    }
+}
