@@ -26,7 +26,7 @@ use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
 use tollkeeper::disk::{
-    DataDirectory, Directory, InstanceIdentity, PendingSnapshot, Restore, WrittenSnapshot, pacer,
+    DataDirectory, InstanceIdentity, PendingSnapshot, Restore, WrittenSnapshot, pacer,
 };
 use tollkeeper::engine::charge::{Charge, LimitId};
 use tollkeeper::engine::key::{KeySpace, Seed};
@@ -143,16 +143,12 @@ fn main() {
     let _ = std::fs::remove_dir_all(&path);
 }
 
-fn open(path: &Path) -> DataDirectory<Directory> {
+fn open(path: &Path) -> DataDirectory {
     let identity = InstanceIdentity { id: [2; 16], seed: SEED, made_at: UtcTime::from_nanos(0) };
     DataDirectory::open(path, identity).expect("a directory")
 }
 
-fn save(
-    home: &mut DataDirectory<Directory>,
-    state: &State,
-    pace: &mut dyn FnMut(),
-) -> WrittenSnapshot {
+fn save(home: &mut DataDirectory, state: &State, pace: &mut dyn FnMut()) -> WrittenSnapshot {
     let (state, now) = state.capture(now).expect("one at a time");
     let (applied, limits, cluster) = Default::default();
     let snapshot =

@@ -84,11 +84,7 @@ const CRATES: &[(&str, &str)] = &[
     // It is unmaintained. To replace it, only one file must change.
     ("bincode", "crates/cluster/src/wire/values.rs"),
     // For payloads with several owners.
-    (
-        "bytes",
-        "crates/disk/src/log crates/node/src/cluster crates/frontends/src/envoy \
-         protocol/src/client",
-    ),
+    ("bytes", "crates/node/src/cluster crates/frontends/src/envoy protocol/src/client"),
     ("clap_complete", "src/cli/manual.rs"),
     ("clap_mangen", "src/cli/manual.rs"),
     ("crossbeam_epoch", "crates/engine/src/sync.rs"),

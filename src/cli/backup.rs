@@ -13,7 +13,7 @@ use clap::Args;
 use serde_json::{Value, json};
 
 use crate::clock::wall_now;
-use crate::disk::{Format, MappedFile, VerifiedSnapshot};
+use crate::disk::{Format, VerifiedSnapshot, map_file};
 use crate::node::{self, NewInstance, Successor};
 use crate::policy::format_time;
 
@@ -154,7 +154,7 @@ impl Backup {
     /// Verifies a downloaded file and renames it. Says what is in it.
     fn finish(&self, file: &File, unfinished: &Path) -> io::Result<String> {
         file.sync_all()?;
-        let verified = VerifiedSnapshot::verify(MappedFile::open(unfinished)?);
+        let verified = VerifiedSnapshot::verify(map_file(unfinished)?);
         let damaged = |damage| io::Error::other(format!("it arrived damaged: {damage}"));
         let verified = verified.map_err(damaged)?;
         let limits = verified.limits().map_err(damaged)?;

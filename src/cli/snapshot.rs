@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::admin::bodies::SnapshotReport;
 use crate::disk::{
-    Damage, Format, LimitName, MappedFile, SectionKind, VERSION, VerifiedSnapshot, format_id,
+    Damage, Format, LimitName, SectionKind, VERSION, VerifiedSnapshot, format_id, map_file,
 };
 
 use super::http::AdminClient;
@@ -71,7 +71,7 @@ impl SnapshotCommand {
 impl Inspect {
     fn run(self) -> ExitCode {
         let name = self.file.display();
-        let bytes = match MappedFile::open(&self.file) {
+        let bytes = match map_file(&self.file) {
             Ok(bytes) => bytes,
             Err(error) => return fail(&format!("cannot read {name}: {error}")),
         };
@@ -103,7 +103,7 @@ fn damaged(damage: &Damage) -> Value {
 }
 
 /// What is in a snapshot, as JSON.
-pub(super) fn report(verified: &VerifiedSnapshot<MappedFile>, limits: &[LimitName]) -> Value {
+pub(super) fn report(verified: &VerifiedSnapshot, limits: &[LimitName]) -> Value {
     let outline = verified.outline();
     let header = outline.header;
     let totals = outline.totals;
@@ -147,7 +147,7 @@ pub(super) fn report(verified: &VerifiedSnapshot<MappedFile>, limits: &[LimitNam
     })
 }
 
-fn balances(verified: &VerifiedSnapshot<MappedFile>) -> u64 {
+fn balances(verified: &VerifiedSnapshot) -> u64 {
     let sections = verified.outline().sections.iter();
     sections
         .filter(|section| section.kind == SectionKind::Balances)
@@ -155,7 +155,7 @@ fn balances(verified: &VerifiedSnapshot<MappedFile>) -> u64 {
         .sum()
 }
 
-fn as_text(verified: &VerifiedSnapshot<MappedFile>, limits: usize) -> String {
+fn as_text(verified: &VerifiedSnapshot, limits: usize) -> String {
     let header = verified.outline().header;
     let totals = verified.outline().totals;
     format!(

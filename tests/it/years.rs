@@ -32,7 +32,7 @@ fn aged(directory: &Directory, policy: &str, age: u64) -> String {
     daemon.terminate();
     assert!(daemon.wait().0.success());
     let path = format!("{data}/000000000001.snap");
-    let young = VerifiedSnapshot::verify(std::fs::read(&path).unwrap()).unwrap();
+    let young = VerifiedSnapshot::verify(std::fs::read(&path).unwrap().into()).unwrap();
     let header = SnapshotHeader { time: Timestamp::from_nanos(age), ..young.outline().header };
     let mut file = std::fs::File::create(&path).unwrap();
     young.write_upgraded(&header, young.cluster(), &mut file).unwrap();

@@ -7,7 +7,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::ops::Deref;
 
 use tollkeeper_disk::{Format, PendingSnapshot, VerifiedSnapshot};
 use tollkeeper_engine::state::Contents;
@@ -94,10 +93,7 @@ impl LoadedSnapshot {
     ///
     /// # Errors
     /// The snapshot is damaged.
-    pub fn load<B>(verified: &VerifiedSnapshot<B>, host: &dyn Host) -> io::Result<Self>
-    where
-        B: Deref<Target = [u8]> + Sync,
-    {
+    pub fn load(verified: &VerifiedSnapshot, host: &dyn Host) -> io::Result<Self> {
         let header = verified.outline().header;
         let (meta, removed, lead, records) = decode_cluster_section(verified.cluster())?;
         // A limit has the same number on all nodes, for as long as the cluster exists.

@@ -8,7 +8,7 @@
 use core::pin::Pin;
 
 use bytes::Bytes;
-use tollkeeper_disk::{LimitName, Pieces, Storage};
+use tollkeeper_disk::{LimitName, Pieces};
 use tollkeeper_engine::charge::{Charge, LimitId};
 use tollkeeper_engine::group::{AppliedGroup, Group};
 use tollkeeper_engine::memory::Share;
@@ -164,11 +164,6 @@ pub struct SavedRecords {
 
 /// The records of a snapshot, in a form that only the host understands.
 pub type LoadedRecords = Box<dyn core::any::Any + Send>;
-
-/// A directory of files that several threads use.
-pub trait Disk: Storage<File: Send + Sync, Bytes: Send + 'static> + Send + Sync + 'static {}
-
-impl<S: Storage<File: Send + Sync, Bytes: Send + 'static> + Send + Sync + 'static> Disk for S {}
 
 /// The clocks of a node: those of the operating system, or simulated ones.
 pub trait Clocks: Send + Sync + 'static {

@@ -10,8 +10,6 @@ use std::time::Duration;
 
 use tollkeeper_disk::log::{Log, LogSize};
 
-use super::host::Disk;
-
 /// Headroom on the disk for small files, and for counters that are created before the next
 /// snapshot.
 const SPARE_BYTES: u64 = 4 << 20;
@@ -94,14 +92,14 @@ pub(super) trait LogCapacity: Send + Sync {
 }
 
 /// A log with its budget.
-pub(super) struct BudgetedLog<S: Disk> {
-    pub(super) log: Arc<Log<S>>,
+pub(super) struct BudgetedLog {
+    pub(super) log: Arc<Log>,
     budget: LogBudget,
     last_measured: Mutex<DiskUse>,
 }
 
-impl<S: Disk> BudgetedLog<S> {
-    pub(super) fn new(log: Arc<Log<S>>, budget: LogBudget) -> Self {
+impl BudgetedLog {
+    pub(super) fn new(log: Arc<Log>, budget: LogBudget) -> Self {
         let new = Self { log, budget, last_measured: Mutex::default() };
         new.measure(0, Duration::ZERO);
         new
@@ -133,7 +131,7 @@ impl<S: Disk> BudgetedLog<S> {
     }
 }
 
-impl<S: Disk> LogCapacity for BudgetedLog<S> {
+impl LogCapacity for BudgetedLog {
     fn has_capacity_for(&self, bytes: usize) -> bool {
         self.disk_use().allows(self.log.size(bytes as u64))
     }

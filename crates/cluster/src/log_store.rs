@@ -9,7 +9,6 @@ use std::sync::Arc;
 use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{EntryPayload, OptionalSend, RaftLogReader};
-use tollkeeper_disk::Storage;
 use tollkeeper_disk::log::{self, Log, Position};
 
 use super::blocking::run_blocking;
@@ -27,13 +26,13 @@ pub(super) const NORMAL: u8 = 1;
 const MEMBERSHIP: u8 = 2;
 
 /// A node's log, as openraft wants it. All clones share one log.
-pub(super) struct LogStore<S: Storage> {
-    log: Arc<Log<S>>,
+pub(super) struct LogStore {
+    log: Arc<Log>,
     proposals: Arc<Proposals>,
     damage: Option<DamageReporter>,
 }
 
-impl<S: Storage> Clone for LogStore<S> {
+impl Clone for LogStore {
     fn clone(&self) -> Self {
         Self {
             log: Arc::clone(&self.log),
@@ -43,13 +42,9 @@ impl<S: Storage> Clone for LogStore<S> {
     }
 }
 
-impl<S> LogStore<S>
-where
-    S: Storage + Send + Sync + 'static,
-    S::File: Send + Sync,
-{
+impl LogStore {
     /// Wraps a log. `proposals` hear when entries arrive.
-    pub(super) fn new(log: Arc<Log<S>>, proposals: Arc<Proposals>) -> Self {
+    pub(super) fn new(log: Arc<Log>, proposals: Arc<Proposals>) -> Self {
         Self { log, proposals, damage: None }
     }
 
@@ -61,7 +56,7 @@ where
     /// Runs work on the log that may wait for the disk.
     async fn run_blocking<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&Log<S>) -> T + Send + 'static,
+        work: impl FnOnce(&Log) -> T + Send + 'static,
     ) -> io::Result<T> {
         let log = Arc::clone(&self.log);
         run_blocking(move || work(&log)).await
@@ -97,11 +92,7 @@ where
     }
 }
 
-impl<S> RaftLogReader<TypeConfig> for LogStore<S>
-where
-    S: Storage + Send + Sync + 'static,
-    S::File: Send + Sync,
-{
+impl RaftLogReader<TypeConfig> for LogStore {
     /// Loads all entries into memory, so it is for short ranges. Long ranges are read as a stream.
     async fn try_get_log_entries<R: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
@@ -145,11 +136,7 @@ where
     }
 }
 
-impl<S> RaftLogStorage<TypeConfig> for LogStore<S>
-where
-    S: Storage + Send + Sync + 'static,
-    S::File: Send + Sync,
-{
+impl RaftLogStorage<TypeConfig> for LogStore {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, io::Error> {

@@ -10,7 +10,6 @@ use openraft::errors::{ClientWriteError, Fatal, RaftError};
 use openraft::{ChangeMembers, RaftMetrics};
 use tollkeeper_platform::logging;
 
-use super::host::Disk;
 use super::node::{APPEND_ENTRIES_MAX, ClusterNode};
 use super::types::{Member, NodeId, NotLeader, TypeConfig, seat_of};
 
@@ -83,7 +82,7 @@ pub enum TransferError {
     Stopped(#[from] Box<Fatal<TypeConfig>>),
 }
 
-impl<S: Disk> ClusterNode<S> {
+impl ClusterNode {
     /// Adds a node as a learner, without waiting until it has caught up. Does nothing if it is a
     /// learner already.
     ///

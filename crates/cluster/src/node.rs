@@ -49,11 +49,11 @@ use super::batcher::{Batcher, Inbox, has_quorum};
 use super::common_rules::{CommonRules, OlderMember, begun_rules};
 use super::counts::{DamageReporter, NodeCounts, OwnSnapshot};
 use super::holder::LocalHolder;
-use super::host::{Clocks, Disk, Host};
+use super::host::{Clocks, Host};
 use super::links::Links;
 use super::log_budget::{BudgetedLog, LogBudget, LogCapacity};
 use super::log_store::LogStore;
-use super::peer::{LocalNode, Net, Peers, SnapshotStore};
+use super::peer::{BoxFuture, LocalNode, Net, Peers, SnapshotStore};
 use super::proposals::Proposals;
 use super::snapshots::{HomeSnapshots, first_snapshot};
 use super::state_machine::{SharedHome, StateMachine};
@@ -92,7 +92,7 @@ const SNAPSHOT_ENTRIES: u64 = 100_000;
 const SNAPSHOT_RETRY: Duration = Duration::from_millis(200);
 
 /// The Raft instance of a node.
-pub(super) type NodeRaft<S> = Raft<TypeConfig, StateMachine<S>>;
+pub(super) type NodeRaft = Raft<TypeConfig, StateMachine>;
 
 /// Why a node cannot decide requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -143,15 +143,15 @@ pub enum OwnSnapshotError {
 }
 
 /// The parts of which a node is made.
-pub struct NodeParts<S: Disk> {
+pub struct NodeParts {
     /// Who this node is.
     pub local: LocalNode,
     /// The address on which it listens for peers.
     pub listen: String,
     /// The data directory with its snapshots.
-    pub home: SharedHome<S>,
+    pub home: SharedHome,
     /// Its Raft log, which is open already.
-    pub log: Arc<tollkeeper_disk::log::Log<S>>,
+    pub log: Arc<tollkeeper_disk::log::Log>,
     /// How large the log may grow.
     pub log_budget: LogBudget,
     /// The state to which the log is applied.
@@ -168,13 +168,13 @@ pub struct NodeParts<S: Disk> {
     pub tuning: Tuning,
 }
 
-impl<S: Disk> NodeParts<S> {
+impl NodeParts {
     /// Makes the node's state machine, and the holder that it tells of applied entries.
     fn state_machine(
         &self,
         proposals: &Arc<Proposals>,
         counts: &Arc<NodeCounts>,
-    ) -> io::Result<(StateMachine<S>, Arc<LocalHolder>)> {
+    ) -> io::Result<(StateMachine, Arc<LocalHolder>)> {
         let holder = Arc::new(LocalHolder::new(
             Arc::clone(&self.host),
             Arc::clone(proposals),
@@ -196,9 +196,9 @@ impl<S: Disk> NodeParts<S> {
 }
 
 /// A running node.
-pub struct ClusterNode<S: Disk> {
+pub struct ClusterNode {
     /// Its Raft instance.
-    pub raft: NodeRaft<S>,
+    pub raft: NodeRaft,
     /// The proposals of this node that wait for their outcome.
     pub proposals: Arc<Proposals>,
     /// Its part in answers from memory.
@@ -209,7 +209,7 @@ pub struct ClusterNode<S: Disk> {
     pub peers: Peers,
     /// How long it waits for other nodes.
     pub timing: Timing,
-    pub(super) log: Arc<BudgetedLog<S>>,
+    pub(super) log: Arc<BudgetedLog>,
     host: Arc<dyn Host>,
     clocks: Arc<dyn Clocks>,
     peer_statuses: Mutex<BTreeMap<NodeId, NodeStatus>>,
@@ -221,12 +221,17 @@ pub struct ClusterNode<S: Disk> {
     pub(super) changing: tokio::sync::Mutex<()>,
 }
 
-impl<S: Disk> ClusterNode<S> {
+impl ClusterNode {
     /// Starts a node. All its tasks run on the tokio runtime of the caller.
     ///
     /// # Errors
     /// Raft does not accept what is on disk, or the address is not free.
-    pub async fn start(parts: NodeParts<S>) -> io::Result<Arc<Self>> {
+    pub fn start(parts: NodeParts) -> BoxFuture<'static, io::Result<Arc<Self>>> {
+        // Without the box, each crate that awaits this would compile all of Raft.
+        Box::pin(Self::start_raft(parts))
+    }
+
+    async fn start_raft(parts: NodeParts) -> io::Result<Arc<Self>> {
         let NodeParts { incarnation, timing, tuning, .. } = parts;
         let node = parts.local.node;
         let counts = Arc::new(NodeCounts::new(&tuning));
@@ -289,7 +294,7 @@ impl<S: Disk> ClusterNode<S> {
     }
 
     /// Starts the batcher, and the tasks that do the node's regular work until it is dropped.
-    fn spawn_tasks(self: &Arc<Self>, home: SharedHome<S>, incarnation: u64) {
+    fn spawn_tasks(self: &Arc<Self>, home: SharedHome, incarnation: u64) {
         let tick = self.peers.tick();
         let batcher = Batcher::new(
             self.raft.clone(),
@@ -310,7 +315,7 @@ impl<S: Disk> ClusterNode<S> {
     }
 
     /// Where this node would put the snapshots that it receives, if `home` were its directory.
-    pub fn snapshot_store(&self, home: SharedHome<S>) -> impl SnapshotStore + use<S> {
+    pub fn snapshot_store(&self, home: SharedHome) -> impl SnapshotStore + use<> {
         HomeSnapshots { home, host: Arc::clone(&self.host), log: Arc::clone(&self.log) }
     }
 

@@ -11,7 +11,7 @@ use tollkeeper_engine::time::Now;
 
 use super::counts::NodeCounts;
 use super::entry::{Action, EntryData};
-use super::host::{Disk, Host, SystemClocks};
+use super::host::{Host, SystemClocks};
 use super::log_store::from_disk;
 use super::proposals::Proposals;
 use super::state_machine::{SharedHome, StateMachine, lock, meta_of};
@@ -23,13 +23,13 @@ use super::types::{self, LogEntry, NodeId};
 const LIST_MAX: usize = 1000;
 
 /// What to replay.
-pub struct ReplayInput<S: Disk> {
+pub struct ReplayInput {
     /// The node whose log it is.
     pub node: NodeId,
     /// Its snapshots. If the first entries are purged, the replay starts from a snapshot.
-    pub home: SharedHome<S>,
+    pub home: SharedHome,
     /// Its log.
-    pub log: ReadOnlyLog<S>,
+    pub log: ReadOnlyLog,
     /// The state to which the log is applied. It must be empty. Its audit receives each group.
     pub host: Arc<dyn Host>,
     /// The last entry to apply. `None` means the last one that the node noted as committed.
@@ -90,7 +90,7 @@ pub struct Term {
 /// # Errors
 /// The remaining entries begin after the last snapshot, a snapshot cannot be read, or an entry
 /// cannot be applied.
-pub fn replay<S: Disk>(input: ReplayInput<S>) -> io::Result<ReplayReport> {
+pub fn replay(input: ReplayInput) -> io::Result<ReplayReport> {
     let ReplayInput { node, home, log, host, to } = input;
     let clocks = Arc::new(SystemClocks);
     let counts: Arc<NodeCounts> = Arc::default();
@@ -145,10 +145,10 @@ pub fn replay<S: Disk>(input: ReplayInput<S>) -> io::Result<ReplayReport> {
 
 /// If the log lacks the first entries, restores the oldest snapshot that covers them. Returns the
 /// snapshot's number and the index of its last entry, or `None` if none was restored.
-fn restore_snapshot<S: Disk>(
-    machine: &mut StateMachine<S>,
-    home: &SharedHome<S>,
-    log: &ReadOnlyLog<S>,
+fn restore_snapshot(
+    machine: &mut StateMachine,
+    home: &SharedHome,
+    log: &ReadOnlyLog,
 ) -> io::Result<Option<(u64, u64)>> {
     // A node that begins with a snapshot has an empty log for a moment, before it records the
     // purge.

@@ -25,7 +25,6 @@ use tokio::time::sleep_until;
 use tollkeeper_disk::InstanceIdentity;
 use tollkeeper_platform::logging;
 
-use super::host::Disk;
 use super::membership::{KEEPS_REMOVED_VOTERS, MembershipError};
 use super::node::ClusterNode;
 use super::types::{Flaw, LogId, Member, Membership, NodeId, SEATS, seat_of};
@@ -55,7 +54,7 @@ pub enum SeatError {
     Refused(MembershipError),
 }
 
-impl<S: Disk> ClusterNode<S> {
+impl ClusterNode {
     /// Makes the empty node on a seat a learner, and returns its new number.
     ///
     /// # Errors
@@ -200,7 +199,7 @@ impl<S: Disk> ClusterNode<S> {
 }
 
 /// Replaces empty nodes whenever this node leads, until it is dropped.
-pub async fn keep_seats<S: Disk>(running: Weak<ClusterNode<S>>, identity: InstanceIdentity) {
+pub async fn keep_seats(running: Weak<ClusterNode>, identity: InstanceIdentity) {
     let Some(peers) = running.upgrade().map(|node| node.peers.clone()) else { return };
     peers.local().reuses_seats.store(true, Ordering::Relaxed);
     let tick = peers.tick();

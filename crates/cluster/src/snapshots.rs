@@ -13,17 +13,17 @@ use tollkeeper_disk::{DiskError, File, VerifiedSnapshot};
 use tollkeeper_platform::logging;
 
 use super::capture::LoadedSnapshot;
-use super::host::{Disk, Host};
+use super::host::Host;
 use super::log_budget::BudgetedLog;
 use super::peer::{IncomingSnapshot, OutgoingSnapshot, SnapshotStore};
 use super::state_machine::{SharedHome, lock, meta_of};
 use super::types::{NodeId, Snapshot, SnapshotFile, SnapshotMeta};
 
 /// The snapshots of a node.
-pub(super) struct HomeSnapshots<S: Disk> {
-    pub(super) home: SharedHome<S>,
+pub(super) struct HomeSnapshots {
+    pub(super) home: SharedHome,
     pub(super) host: Arc<dyn Host>,
-    pub(super) log: Arc<BudgetedLog<S>>,
+    pub(super) log: Arc<BudgetedLog>,
 }
 
 /// Finds the snapshot from which a node starts. If the last one cannot be used, an earlier one does
@@ -31,9 +31,9 @@ pub(super) struct HomeSnapshots<S: Disk> {
 ///
 /// # Errors
 /// The snapshots and the log together lack entries that the node has had.
-pub(super) fn first_snapshot<S: Disk>(
-    home: &SharedHome<S>,
-    log: &Log<S>,
+pub(super) fn first_snapshot(
+    home: &SharedHome,
+    log: &Log,
     node: NodeId,
 ) -> io::Result<Option<Snapshot>> {
     let mut home = lock(home);
@@ -69,15 +69,15 @@ pub(super) fn first_snapshot<S: Disk>(
 }
 
 /// The bytes of a snapshot that is being sent.
-struct Sent<B>(B);
+struct Sent(Bytes);
 
 /// A snapshot that is being received. If it is dropped before its end, its file is forgotten.
-struct Received<S: Disk> {
-    home: SharedHome<S>,
+struct Received {
+    home: SharedHome,
     host: Arc<dyn Host>,
     meta: SnapshotMeta,
     number: u64,
-    file: Option<S::File>,
+    file: Option<Box<dyn File>>,
 }
 
 /// Why a node does not keep a snapshot that it has received whole.
@@ -95,9 +95,9 @@ enum UnusableSnapshot {
     Unreadable(#[from] io::Error),
 }
 
-impl<S: Disk> Received<S> {
+impl Received {
     /// Checks that this node could install the snapshot.
-    fn check(&self, verified: &VerifiedSnapshot<S::Bytes>) -> Result<(), UnusableSnapshot> {
+    fn check(&self, verified: &VerifiedSnapshot) -> Result<(), UnusableSnapshot> {
         let bytes_min = verified.outline().totals.memory_min();
         if self.host.state().budget().replica_max().is_some_and(|max| bytes_min > max) {
             return Err(UnusableSnapshot::TooLarge { bytes_min });
@@ -111,7 +111,7 @@ impl<S: Disk> Received<S> {
     }
 }
 
-impl<S: Disk> SnapshotStore for HomeSnapshots<S> {
+impl SnapshotStore for HomeSnapshots {
     fn read(&self, file: SnapshotFile) -> io::Result<Box<dyn OutgoingSnapshot>> {
         Ok(Box::new(Sent(lock(&self.home).bytes(file.number)?)))
     }
@@ -129,7 +129,7 @@ impl<S: Disk> SnapshotStore for HomeSnapshots<S> {
     }
 }
 
-impl<B: core::ops::Deref<Target = [u8]> + Send> OutgoingSnapshot for Sent<B> {
+impl OutgoingSnapshot for Sent {
     fn length(&self) -> u64 {
         self.0.len() as u64
     }
@@ -141,7 +141,7 @@ impl<B: core::ops::Deref<Target = [u8]> + Send> OutgoingSnapshot for Sent<B> {
     }
 }
 
-impl<S: Disk> IncomingSnapshot for Received<S> {
+impl IncomingSnapshot for Received {
     fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         match &mut self.file {
             Some(file) => file.write_all(bytes),
@@ -167,7 +167,7 @@ impl<S: Disk> IncomingSnapshot for Received<S> {
     }
 }
 
-impl<S: Disk> Drop for Received<S> {
+impl Drop for Received {
     fn drop(&mut self) {
         if self.file.take().is_some() {
             lock(&self.home).forget(self.number);

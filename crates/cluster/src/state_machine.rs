@@ -38,7 +38,7 @@ use super::entry::{
     Action, EntryData, Malformed, ProposalId, ProposedGroup, TOO_NEW, decode_group, has_groups,
 };
 use super::holder::LocalHolder;
-use super::host::{ChangeRefusal, Clocks, Disk, Host};
+use super::host::{ChangeRefusal, Clocks, Host};
 use super::proposals::{Proposals, refusal_at};
 use super::section::decode_cluster_section;
 use super::types::{
@@ -57,21 +57,21 @@ const ANSWER_AFTER_BYTES: usize = 8 << 10;
 const NO_SNAPSHOT: SnapshotFile = SnapshotFile { number: 0 };
 
 /// A node's snapshots. They are shared by the tasks that write, send and receive them.
-pub type SharedHome<S> = Arc<Mutex<DataDirectory<S>>>;
+pub type SharedHome = Arc<Mutex<DataDirectory>>;
 
 /// Locks the snapshots. If a thread panicked with the lock, the next start removes the files that
 /// it left.
-pub(super) fn lock<S: Disk>(home: &SharedHome<S>) -> MutexGuard<'_, DataDirectory<S>> {
+pub(super) fn lock(home: &SharedHome) -> MutexGuard<'_, DataDirectory> {
     home.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The state machine of one node.
-pub struct StateMachine<S: Disk> {
+pub struct StateMachine {
     host: Arc<dyn Host>,
     proposals: Arc<Proposals>,
     counts: Arc<NodeCounts>,
     clocks: Arc<dyn Clocks>,
-    home: SharedHome<S>,
+    home: SharedHome,
     removed: Arc<RemovedNodes>,
     /// `None` while a log is replayed.
     holder: Option<Arc<LocalHolder>>,
@@ -93,14 +93,14 @@ pub struct StateMachine<S: Disk> {
     details: Details,
 }
 
-impl<S: Disk> StateMachine<S> {
+impl StateMachine {
     /// A state machine that has applied nothing.
     pub fn new(
         host: Arc<dyn Host>,
         proposals: Arc<Proposals>,
         counts: Arc<NodeCounts>,
         clocks: Arc<dyn Clocks>,
-        home: SharedHome<S>,
+        home: SharedHome,
         removed: Arc<RemovedNodes>,
     ) -> Self {
         host.state().table().set_keeps_units(false);
@@ -471,7 +471,7 @@ impl<S: Disk> StateMachine<S> {
     }
 
     /// The work of copying the table for the wall time `to`. It fails while a snapshot is written.
-    fn copy_table(&self, now: Now, to: UtcTime) -> impl FnOnce() -> Option<Table> + use<S> {
+    fn copy_table(&self, now: Now, to: UtcTime) -> impl FnOnce() -> Option<Table> + use<> {
         let host = Arc::clone(&self.host);
         move || host.state().table_for_clock(now, to)
     }
@@ -488,9 +488,9 @@ impl<S: Disk> StateMachine<S> {
     }
 }
 
-impl<S: Disk> RaftStateMachine<TypeConfig> for StateMachine<S> {
+impl RaftStateMachine<TypeConfig> for StateMachine {
     type SnapshotData = SnapshotFile;
-    type SnapshotBuilder = SnapshotWriter<S>;
+    type SnapshotBuilder = SnapshotWriter;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, Membership), io::Error> {
         Ok((self.applied, self.membership.clone()))
@@ -612,7 +612,7 @@ fn note_sets(host: &dyn Host, group: &Group) {
 ///
 /// # Errors
 /// The snapshot cannot be read.
-pub fn meta_of<S: Disk>(home: &DataDirectory<S>, number: u64) -> io::Result<SnapshotMeta> {
+pub fn meta_of(home: &DataDirectory, number: u64) -> io::Result<SnapshotMeta> {
     let verified = home.read(number).map_err(|error| io::Error::other(error.without_remedy()))?;
     if verified.cluster().is_empty() {
         // Earlier versions let a cluster's node run alone.
@@ -624,11 +624,7 @@ pub fn meta_of<S: Disk>(home: &DataDirectory<S>, number: u64) -> io::Result<Snap
 }
 
 /// Loads a snapshot of this node completely before it replaces any state.
-fn load_snapshot<S: Disk>(
-    home: &SharedHome<S>,
-    host: &dyn Host,
-    number: u64,
-) -> io::Result<LoadedSnapshot> {
+fn load_snapshot(home: &SharedHome, host: &dyn Host, number: u64) -> io::Result<LoadedSnapshot> {
     let home = lock(home);
     let verified = home.read(number).map_err(io::Error::other)?;
     let path = home.path_of(number);
@@ -639,14 +635,14 @@ fn load_snapshot<S: Disk>(
 }
 
 /// Writes a snapshot whose state is fixed.
-pub struct SnapshotWriter<S: Disk> {
+pub struct SnapshotWriter {
     pending: Option<io::Result<PendingSnapshot>>,
     meta: SnapshotMeta,
-    home: SharedHome<S>,
+    home: SharedHome,
     counts: Arc<NodeCounts>,
 }
 
-impl<S: Disk> RaftSnapshotBuilder<TypeConfig> for SnapshotWriter<S> {
+impl RaftSnapshotBuilder<TypeConfig> for SnapshotWriter {
     type SnapshotData = SnapshotFile;
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
@@ -674,7 +670,7 @@ impl<S: Disk> RaftSnapshotBuilder<TypeConfig> for SnapshotWriter<S> {
     }
 }
 
-impl<S: Disk> SnapshotWriter<S> {
+impl SnapshotWriter {
     async fn write(&mut self) -> io::Result<(u64, Totals)> {
         let pending =
             self.pending.take().ok_or_else(|| io::Error::other("it is written already"))??;

@@ -21,7 +21,10 @@ use tollkeeper_platform::logging;
 
 use super::host::Clocks;
 use super::node::{ASK_STATUS, INVITATION, WITHOUT_MAJORITY};
-use super::peer::{self, BoxFuture, Caller, LinkDirection, LocalNode, NO_CLUSTER, Net, Peers};
+use super::peer::{
+    self, BoxFuture, Caller, LinkDirection, Listen, LocalNode, NO_CLUSTER, Net, Peers,
+};
+use super::state_machine::StateMachine;
 use super::timing::Timing;
 use super::types::{NodeId, SnapshotFile, SnapshotMeta};
 use super::wire::read_text;
@@ -54,7 +57,7 @@ pub struct Newcomer {
 
 /// A node that waits.
 pub struct Waiting {
-    /// Its transport, which must [serve peer requests](Peers::serve_peer_requests).
+    /// Its transport, which must [serve](Waiting::serve).
     pub peers: Peers,
     /// What the node has heard from peers and operators so far.
     pub state: Arc<WaitingState>,
@@ -76,6 +79,14 @@ pub struct WaitingState {
 /// A `cluster init` that runs at this node. If this is dropped before its end, the node is empty
 /// again.
 pub struct Founding<'s>(&'s WaitingState);
+
+impl Waiting {
+    /// Answers the requests of peers until the future is dropped. It is boxed so that only this crate
+    /// compiles the server.
+    pub fn serve(peers: Peers, listener: Box<dyn Listen>) -> BoxFuture<'static, ()> {
+        Box::pin(async move { peers.serve_peer_requests::<StateMachine>(listener).await })
+    }
+}
 
 impl Newcomer {
     /// Makes the transport on which the node waits.

@@ -15,9 +15,9 @@
 //! the one before.
 
 use std::io;
-use std::ops::Deref;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use tollkeeper_engine::time::{Timestamp, UtcTime};
 use tollkeeper_policy::OperatorChange;
 
@@ -107,19 +107,19 @@ enum RecordError {
 }
 
 /// A file of operator changes whose bytes are verified, except for an unfinished end.
-pub struct VerifiedChanges<B> {
-    bytes: B,
+pub struct VerifiedChanges {
+    bytes: Bytes,
     /// Number of bytes that are verified.
     verified: usize,
     last: ChangeStamp,
 }
 
-impl<B: Deref<Target = [u8]>> VerifiedChanges<B> {
+impl VerifiedChanges {
     /// Verifies the file of an instance.
     ///
     /// # Errors
     /// The first damage. An unfinished end is not damage.
-    pub fn verify(bytes: B, instance: [u8; 16]) -> Result<Self, ChangeFileDamage> {
+    pub fn verify(bytes: Bytes, instance: [u8; 16]) -> Result<Self, ChangeFileDamage> {
         let (verified, last) = verify(&bytes, instance)?;
         Ok(Self { bytes, verified, last })
     }
@@ -294,16 +294,16 @@ fn was_synced(bytes: &[u8], offset: usize, file_checksum: u32) -> bool {
 }
 
 /// Writes the file of operator changes.
-pub struct ChangeFile<S: Storage> {
-    storage: Arc<S>,
-    instance: Arc<InstanceFile<S>>,
+pub struct ChangeFile {
+    storage: Arc<dyn Storage>,
+    instance: Arc<InstanceFile>,
     /// `None` if there is no file yet, or if the last write failed. The file must be rewritten
     /// then, because its end may be incomplete.
-    open: Option<OpenFile<S::File>>,
+    open: Option<OpenFile>,
 }
 
-struct OpenFile<F> {
-    file: F,
+struct OpenFile {
+    file: Box<dyn File>,
     /// Bytes that are not written to the file yet.
     buffer: Vec<u8>,
     /// Checksum of the file's header.
@@ -320,8 +320,8 @@ struct OpenFile<F> {
     last: ChangeStamp,
 }
 
-impl<S: Storage> ChangeFile<S> {
-    pub(super) fn new(storage: Arc<S>, instance: Arc<InstanceFile<S>>) -> Self {
+impl ChangeFile {
+    pub(super) fn new(storage: Arc<dyn Storage>, instance: Arc<InstanceFile>) -> Self {
         Self { storage, instance, open: None }
     }
 
@@ -401,7 +401,7 @@ impl<S: Storage> ChangeFile<S> {
         &self,
         stamp: ChangeStamp,
         records: impl Iterator<Item = ChangeRecord>,
-    ) -> io::Result<OpenFile<S::File>> {
+    ) -> io::Result<OpenFile> {
         let mut open = OpenFile::new(self.storage.create(UNFINISHED)?, self.instance.identity().id);
         for record in records {
             self.instance.raise_to(Format::of_change(&record.change))?;
@@ -422,8 +422,8 @@ impl<S: Storage> ChangeFile<S> {
     }
 }
 
-impl<F: File> OpenFile<F> {
-    fn new(file: F, instance: [u8; 16]) -> Self {
+impl OpenFile {
+    fn new(file: Box<dyn File>, instance: [u8; 16]) -> Self {
         let mut buffer = Vec::with_capacity(WRITE_BYTES);
         buffer.extend_from_slice(&MAGIC);
         buffer.extend_from_slice(&VERSION.to_le_bytes());

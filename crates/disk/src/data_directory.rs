@@ -11,9 +11,10 @@
 
 use core::fmt;
 use std::io;
-use std::ops::Deref;
 use std::path::Path;
 use std::sync::Arc;
+
+use bytes::Bytes;
 
 use super::change_file::{self, ChangeFile, VerifiedChanges};
 use super::error::DiskError;
@@ -59,18 +60,18 @@ pub enum Restore {
 
 /// A snapshot that is being written. That takes long, and others can use the data directory
 /// meanwhile.
-pub struct Draft<S: Storage> {
-    instance: Arc<InstanceFile<S>>,
-    storage: Arc<S>,
+pub struct Draft {
+    instance: Arc<InstanceFile>,
+    storage: Arc<dyn Storage>,
     number: u64,
 }
 
 /// The data directory of an instance.
-pub struct DataDirectory<S: Storage> {
-    storage: Arc<S>,
+pub struct DataDirectory {
+    storage: Arc<dyn Storage>,
     /// The path of the directory, for messages.
     path: String,
-    instance: Arc<InstanceFile<S>>,
+    instance: Arc<InstanceFile>,
     /// Numbers of the snapshots, in ascending order.
     numbers: Vec<u64>,
     /// The highest number that a snapshot has ever had.
@@ -80,7 +81,7 @@ pub struct DataDirectory<S: Storage> {
     is_format_2: bool,
 }
 
-impl DataDirectory<Directory> {
+impl DataDirectory {
     /// Opens a directory on disk, see [`DataDirectory::open_storage`].
     ///
     /// # Errors
@@ -171,14 +172,14 @@ pub fn lock_empty(path: &Path) -> Result<Directory, DiskError> {
     }
 }
 
-impl<S: Storage> DataDirectory<S> {
+impl DataDirectory {
     /// Opens the directory of an instance. In an empty directory a new instance begins, with the
     /// identity `fresh`.
     ///
     /// # Errors
     /// See [`DiskError`].
     pub fn open_storage(
-        storage: S,
+        storage: impl Storage,
         path: String,
         fresh: InstanceIdentity,
     ) -> Result<Self, DiskError> {
@@ -191,14 +192,19 @@ impl<S: Storage> DataDirectory<S> {
         Ok(Self::new(storage, path, &names, fresh))
     }
 
-    fn new(storage: S, path: String, names: &[String], identity: InstanceIdentity) -> Self {
+    fn new(
+        storage: impl Storage,
+        path: String,
+        names: &[String],
+        identity: InstanceIdentity,
+    ) -> Self {
         let mut numbers: Vec<u64> =
             names.iter().filter_map(|name| number_in(name, ENDING)).collect();
         numbers.sort_unstable();
         let set_aside = names.iter().filter_map(|name| number_in(name, SET_ASIDE));
         let last_number = numbers.iter().copied().chain(set_aside).max().unwrap_or_default();
 
-        let storage = Arc::new(storage);
+        let storage: Arc<dyn Storage> = Arc::new(storage);
         let instance = Arc::new(InstanceFile::new(Arc::clone(&storage), identity));
         Self { storage, path, instance, numbers, last_number, last_index: 0, is_format_2: false }
     }
@@ -207,7 +213,7 @@ impl<S: Storage> DataDirectory<S> {
     ///
     /// # Errors
     /// See [`DiskError`].
-    pub fn read_changes(&self) -> Result<Option<VerifiedChanges<S::Bytes>>, DiskError> {
+    pub fn read_changes(&self) -> Result<Option<VerifiedChanges>, DiskError> {
         let path = || format!("{}/{}", self.path, change_file::FILE_NAME);
         let bytes = match self.storage.read(change_file::FILE_NAME) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -219,7 +225,7 @@ impl<S: Storage> DataDirectory<S> {
 
     /// Returns a writer for the file of operator changes. It must rewrite the file before it can
     /// append to it.
-    pub fn change_file(&self) -> ChangeFile<S> {
+    pub fn change_file(&self) -> ChangeFile {
         ChangeFile::new(Arc::clone(&self.storage), Arc::clone(&self.instance))
     }
 
@@ -243,10 +249,7 @@ impl<S: Storage> DataDirectory<S> {
     ///
     /// # Errors
     /// See [`DiskError`].
-    pub fn restore(
-        &mut self,
-        which: Restore,
-    ) -> Result<Option<VerifiedSnapshot<S::Bytes>>, DiskError> {
+    pub fn restore(&mut self, which: Restore) -> Result<Option<VerifiedSnapshot>, DiskError> {
         let index = match (which, self.numbers.len()) {
             (Restore::Latest, 0) => return Ok(None),
             (Restore::Latest, count) => count - 1,
@@ -292,7 +295,7 @@ impl<S: Storage> DataDirectory<S> {
     pub fn verifier(
         &self,
         number: u64,
-    ) -> impl FnOnce(&mut dyn FnMut()) -> Result<(), DiskError> + use<S> {
+    ) -> impl FnOnce(&mut dyn FnMut()) -> Result<(), DiskError> + use<> {
         let storage = Arc::clone(&self.storage);
         let path = self.path_of(number);
         move |pace| match verify_file(&*storage, &snapshot_name(number), pace) {
@@ -319,7 +322,7 @@ impl<S: Storage> DataDirectory<S> {
     ///
     /// # Errors
     /// The operating system's.
-    pub fn bytes(&self, number: u64) -> io::Result<S::Bytes> {
+    pub fn bytes(&self, number: u64) -> io::Result<Bytes> {
         self.storage.read(&snapshot_name(number))
     }
 
@@ -328,7 +331,7 @@ impl<S: Storage> DataDirectory<S> {
     ///
     /// # Errors
     /// The operating system's.
-    pub fn receive(&mut self) -> io::Result<(u64, S::File)> {
+    pub fn receive(&mut self) -> io::Result<(u64, Box<dyn File>)> {
         self.last_number += 1;
         let number = self.last_number;
         Ok((number, self.storage.create(&format!("{number:012}{UNFINISHED}"))?))
@@ -343,7 +346,7 @@ impl<S: Storage> DataDirectory<S> {
         &mut self,
         number: u64,
         index: u64,
-        check: impl FnOnce(&VerifiedSnapshot<S::Bytes>) -> Result<(), E>,
+        check: impl FnOnce(&VerifiedSnapshot) -> Result<(), E>,
     ) -> Result<u64, WriteError> {
         let unfinished = format!("{number:012}{UNFINISHED}");
         let verified = self.read_file(number, &unfinished).map_err(invalid_data);
@@ -369,11 +372,11 @@ impl<S: Storage> DataDirectory<S> {
     ///
     /// # Errors
     /// See [`DiskError`].
-    pub fn read(&self, number: u64) -> Result<VerifiedSnapshot<S::Bytes>, DiskError> {
+    pub fn read(&self, number: u64) -> Result<VerifiedSnapshot, DiskError> {
         self.read_file(number, &snapshot_name(number))
     }
 
-    fn read_file(&self, number: u64, name: &str) -> Result<VerifiedSnapshot<S::Bytes>, DiskError> {
+    fn read_file(&self, number: u64, name: &str) -> Result<VerifiedSnapshot, DiskError> {
         let path = self.path_of(number);
         let bytes = self.storage.read(name).map_err(DiskError::io("read", &path))?;
         let verified = VerifiedSnapshot::verify(bytes);
@@ -417,9 +420,9 @@ impl<S: Storage> DataDirectory<S> {
     ///
     /// # Errors
     /// See [`WriteError`].
-    pub fn copy<B: Deref<Target = [u8]> + Sync>(
+    pub fn copy(
         &mut self,
-        snapshot: &VerifiedSnapshot<B>,
+        snapshot: &VerifiedSnapshot,
         header: &SnapshotHeader,
     ) -> Result<(), WriteError> {
         let draft = self.draft();
@@ -430,7 +433,7 @@ impl<S: Storage> DataDirectory<S> {
     }
 
     /// Begins the next snapshot.
-    pub fn draft(&mut self) -> Draft<S> {
+    pub fn draft(&mut self) -> Draft {
         // Even if this attempt fails, no other snapshot gets its number.
         self.last_number += 1;
         Draft {
@@ -448,7 +451,7 @@ impl<S: Storage> DataDirectory<S> {
     ///
     /// # Errors
     /// The operating system's. The snapshot before it stays the last one.
-    pub fn keep_at(&mut self, draft: &Draft<S>, index: u64) -> Result<u64, WriteError> {
+    pub fn keep_at(&mut self, draft: &Draft, index: u64) -> Result<u64, WriteError> {
         let number = match self.last() {
             Some(last) if index < self.last_index => {
                 self.forget(draft.number);
@@ -482,7 +485,7 @@ impl<S: Storage> DataDirectory<S> {
     }
 }
 
-impl<S: Storage> Draft<S> {
+impl Draft {
     /// The number of the snapshot.
     pub fn number(&self) -> u64 {
         self.number
@@ -521,7 +524,7 @@ impl<S: Storage> Draft<S> {
 }
 
 /// Removes unfinished files, and returns the sorted names of those that belong to an instance.
-fn own_names<S: Storage>(storage: &S, path: &str) -> Result<Vec<String>, DiskError> {
+fn own_names(storage: &dyn Storage, path: &str) -> Result<Vec<String>, DiskError> {
     let mut names = storage.names().map_err(DiskError::io("list", path))?;
     names.sort_unstable();
     for name in names.iter().filter(|name| is_unfinished(name)) {
@@ -537,8 +540,8 @@ fn own_names<S: Storage>(storage: &S, path: &str) -> Result<Vec<String>, DiskErr
 
 /// Reads the identity of the instance in a directory with these names. `None` if there are no
 /// names.
-fn read_identity<S: Storage>(
-    storage: &S,
+fn read_identity(
+    storage: &dyn Storage,
     path: &str,
     names: &[String],
 ) -> Result<Option<InstanceIdentity>, DiskError> {
@@ -556,8 +559,8 @@ fn read_identity<S: Storage>(
 }
 
 /// Verifies every byte of a snapshot's file, and calls `pace` after each section.
-fn verify_file<S: Storage>(
-    storage: &S,
+fn verify_file(
+    storage: &dyn Storage,
     name: &str,
     pace: &mut dyn FnMut(),
 ) -> Result<(), WriteError> {

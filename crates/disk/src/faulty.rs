@@ -10,6 +10,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use bytes::Bytes;
+
 use super::storage::{File, Storage};
 
 const SECTOR: usize = 512;
@@ -79,7 +81,7 @@ enum NameChange {
 }
 
 /// An open file.
-pub struct FaultyFile {
+struct FaultyFile {
     disk: FaultyDisk,
     inode: usize,
 }
@@ -223,14 +225,11 @@ impl DiskState {
 }
 
 impl Storage for FaultyDisk {
-    type File = FaultyFile;
-    type Bytes = Vec<u8>;
-
     fn names(&self) -> io::Result<Vec<String>> {
         Ok(self.state().names.keys().cloned().collect())
     }
 
-    fn create(&self, name: &str) -> io::Result<FaultyFile> {
+    fn create(&self, name: &str) -> io::Result<Box<dyn File>> {
         let mut state = self.start_operation()?;
         if state.names.contains_key(name) {
             return Err(io::ErrorKind::AlreadyExists.into());
@@ -238,21 +237,21 @@ impl Storage for FaultyDisk {
         let inode = state.files.len();
         state.files.push(Inode::default());
         state.change(NameChange::Added(name.to_owned(), inode));
-        Ok(FaultyFile { disk: self.clone(), inode })
+        Ok(Box::new(FaultyFile { disk: self.clone(), inode }))
     }
 
-    fn append(&self, name: &str) -> io::Result<FaultyFile> {
+    fn append(&self, name: &str) -> io::Result<Box<dyn File>> {
         let inode = self.start_operation()?.find(name)?;
-        Ok(FaultyFile { disk: self.clone(), inode })
+        Ok(Box::new(FaultyFile { disk: self.clone(), inode }))
     }
 
-    fn open(&self, name: &str) -> io::Result<FaultyFile> {
+    fn open(&self, name: &str) -> io::Result<Box<dyn File>> {
         self.append(name)
     }
 
-    fn read(&self, name: &str) -> io::Result<Vec<u8>> {
+    fn read(&self, name: &str) -> io::Result<Bytes> {
         let state = self.state();
-        Ok(state.files[state.find(name)?].bytes.clone())
+        Ok(state.files[state.find(name)?].bytes.clone().into())
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {

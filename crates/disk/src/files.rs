@@ -4,11 +4,11 @@
 
 use std::fs::{self, OpenOptions, TryLockError};
 use std::io::{self, Write};
-use std::ops::Deref;
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use bytes::Bytes;
 use memmap2::{Advice, Mmap};
 use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
@@ -114,9 +114,6 @@ fn options() -> OpenOptions {
 }
 
 impl Storage for Directory {
-    type File = fs::File;
-    type Bytes = MappedFile;
-
     fn names(&self) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
         if !self.is_locked() && !self.path.exists() {
@@ -128,24 +125,27 @@ impl Storage for Directory {
         Ok(names)
     }
 
-    fn create(&self, name: &str) -> io::Result<fs::File> {
+    fn create(&self, name: &str) -> io::Result<Box<dyn File>> {
         self.ensure_locked()?;
-        options().read(true).write(true).create_new(true).open(self.path.join(name))
+        let file = options().read(true).write(true).create_new(true).open(self.path.join(name))?;
+        Ok(Box::new(file))
     }
 
-    fn append(&self, name: &str) -> io::Result<fs::File> {
+    fn append(&self, name: &str) -> io::Result<Box<dyn File>> {
         self.ensure_locked()?;
-        options().append(true).open(self.path.join(name))
+        let file = options().append(true).open(self.path.join(name))?;
+        Ok(Box::new(file))
     }
 
-    fn open(&self, name: &str) -> io::Result<fs::File> {
+    fn open(&self, name: &str) -> io::Result<Box<dyn File>> {
         self.ensure_locked()?;
-        options().read(true).write(true).open(self.path.join(name))
+        let file = options().read(true).write(true).open(self.path.join(name))?;
+        Ok(Box::new(file))
     }
 
-    fn read(&self, name: &str) -> io::Result<MappedFile> {
+    fn read(&self, name: &str) -> io::Result<Bytes> {
         let path = self.path.join(name);
-        let mapped = MappedFile::open(&path)?;
+        let mapped = map_file(&path)?;
         // If the file was removed while it was being opened, `removal` may have taken it for
         // unused.
         fs::symlink_metadata(path).map(|_| mapped)
@@ -245,48 +245,44 @@ pub fn boot_id() -> io::Result<[u8; 16]> {
 }
 
 /// The content of a file, mapped into memory.
-pub struct MappedFile {
-    /// `None` for an empty file, which cannot be mapped.
-    mapped: Option<Mmap>,
+struct MappedFile {
+    mapped: Mmap,
     /// Tells `removal` that the file is in use. On an overlay file system, a mapping alone does
     /// not.
     _file: fs::File,
 }
 
-impl MappedFile {
-    /// Maps a whole file for reading.
-    ///
-    /// # Errors
-    /// The operating system's.
-    pub fn open(path: &Path) -> io::Result<Self> {
-        let file = fs::File::open(path)?;
-        if file.metadata()?.len() == 0 {
-            return Ok(Self { mapped: None, _file: file });
-        }
-
-        // Safety: nobody changes the mapped bytes. This process writes a file under another name
-        // first. After that, it only appends to it, and the mapping does not cover the appended
-        // part. It does write into segments of the log, but it maps them only while it opens the
-        // log, and unmaps them before it writes. It shortens a removed file only if nobody has it
-        // open. The directory's lock keeps other processes of ours from writing. Other programs
-        // must not write to the directory, and its mode keeps other users away: see
-        // `docs/internals/formats/disk.md`. No kind of mapping could replace this rule, because
-        // even a private one shows later changes of its file. If somebody shortens the file all the
-        // same, a signal ends this process.
-        let mapped = unsafe { Mmap::map(&file)? };
-
-        // Hints to read ahead. Without them, a file that is not cached is read page by page. That
-        // is only slower, so errors are ignored.
-        let _ = mapped.advise(Advice::Sequential);
-        let _ = mapped.advise(Advice::WillNeed);
-        Ok(Self { mapped: Some(mapped), _file: file })
+/// Maps a whole file for reading.
+///
+/// # Errors
+/// The operating system's.
+pub fn map_file(path: &Path) -> io::Result<Bytes> {
+    let file = fs::File::open(path)?;
+    // An empty file cannot be mapped.
+    if file.metadata()?.len() == 0 {
+        return Ok(Bytes::new());
     }
+
+    // Safety: nobody changes the mapped bytes. This process writes a file under another name
+    // first. After that, it only appends to it, and the mapping does not cover the appended
+    // part. It does write into segments of the log, but it maps them only while it opens the
+    // log, and unmaps them before it writes. It shortens a removed file only if nobody has it
+    // open. The directory's lock keeps other processes of ours from writing. Other programs
+    // must not write to the directory, and its mode keeps other users away: see
+    // `docs/internals/formats/disk.md`. No kind of mapping could replace this rule, because
+    // even a private one shows later changes of its file. If somebody shortens the file all the
+    // same, a signal ends this process.
+    let mapped = unsafe { Mmap::map(&file)? };
+
+    // Hints to read ahead. Without them, a file that is not cached is read page by page. That
+    // is only slower, so errors are ignored.
+    let _ = mapped.advise(Advice::Sequential);
+    let _ = mapped.advise(Advice::WillNeed);
+    Ok(Bytes::from_owner(MappedFile { mapped, _file: file }))
 }
 
-impl Deref for MappedFile {
-    type Target = [u8];
-
-    fn deref(&self) -> &[u8] {
-        self.mapped.as_deref().unwrap_or_default()
+impl AsRef<[u8]> for MappedFile {
+    fn as_ref(&self) -> &[u8] {
+        &self.mapped
     }
 }

@@ -40,7 +40,7 @@ pub(crate) fn snapshot(input: &[u8]) {
     if flags & 1 == 0 && bytes.len() >= HEADER_BYTES {
         correct_snapshot(&mut bytes, flags & 2 == 0);
     }
-    let Ok(verified) = VerifiedSnapshot::verify(bytes) else { return };
+    let Ok(verified) = VerifiedSnapshot::verify(bytes.into()) else { return };
     let _ = verified.limits();
     if verified.outline().totals.counters() > 100_000 {
         return;
@@ -120,7 +120,7 @@ pub(crate) fn changes(input: &[u8]) {
         correct_changes(&mut bytes, flags & 4 == 0);
     }
     let instance = core::array::from_fn(|at| bytes.get(16 + at).copied().unwrap_or_default());
-    if let Ok(read) = VerifiedChanges::verify(&bytes[..], instance) {
+    if let Ok(read) = VerifiedChanges::verify(bytes.clone().into(), instance) {
         read.last();
         read.torn();
         read.records().for_each(|record| apply(&record.change));

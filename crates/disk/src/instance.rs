@@ -90,16 +90,16 @@ pub(super) fn other_version(bytes: &[u8]) -> Option<u32> {
 pub(super) type Preparation = Box<dyn Fn() -> io::Result<()> + Send>;
 
 /// Writes the file. The writers of snapshots and of operator changes share it.
-pub(super) struct InstanceFile<S> {
-    storage: Arc<S>,
+pub(super) struct InstanceFile {
+    storage: Arc<dyn Storage>,
     identity: InstanceIdentity,
     /// The file has at least this format, also after a power failure. Locked while it is written.
     synced: Mutex<Format>,
     preparation: Mutex<Option<Preparation>>,
 }
 
-impl<S: Storage> InstanceFile<S> {
-    pub(super) fn new(storage: Arc<S>, identity: InstanceIdentity) -> Self {
+impl InstanceFile {
+    pub(super) fn new(storage: Arc<dyn Storage>, identity: InstanceIdentity) -> Self {
         Self { storage, identity, synced: Mutex::default(), preparation: Mutex::default() }
     }
 
@@ -156,7 +156,7 @@ impl<S: Storage> InstanceFile<S> {
 }
 
 /// Creates or replaces the file in one step.
-pub(super) fn write<S: Storage>(storage: &S, bytes: &[u8]) -> io::Result<()> {
+pub(super) fn write(storage: &dyn Storage, bytes: &[u8]) -> io::Result<()> {
     replace_file(storage, UNFINISHED, FILE_NAME, bytes).inspect_err(|_| {
         // The file may not exist. If it does and this fails, the next attempt tries again.
         let _ = storage.remove(UNFINISHED);

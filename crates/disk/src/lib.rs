@@ -81,7 +81,7 @@ pub use change_file::{
 };
 pub use data_directory::{DataDirectory, Draft, Restore, SNAPSHOTS_KEPT, lock, lock_empty};
 pub use error::{DiskError, how_to_replace};
-pub use files::{Directory, DiskSpace, MappedFile, boot_id, is_full};
+pub use files::{Directory, DiskSpace, boot_id, is_full, map_file};
 pub use format::Format;
 pub use instance::{IdentityError, InstanceIdentity, format_id};
 pub use layout::{

@@ -138,7 +138,7 @@ mod tests {
     use std::io::{Read, Write};
 
     use super::*;
-    use crate::MappedFile;
+    use crate::map_file;
 
     const BYTES: usize = 5 * STEP_BYTES as usize + 1;
 
@@ -160,7 +160,7 @@ mod tests {
         let content = vec![7; BYTES];
         paths.iter().for_each(|path| fs::write(path, &content).unwrap());
         let mut open = File::open(&paths[0]).unwrap();
-        let mapped = MappedFile::open(&paths[1]).unwrap();
+        let mapped = map_file(&paths[1]).unwrap();
         let [link, pointer] = ["link", "pointer"].map(|name| directory.path().join(name));
         fs::hard_link(&paths[2], &link).unwrap();
         std::os::unix::fs::symlink(&link, &pointer).unwrap();

@@ -11,11 +11,11 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
-use std::ops::Deref;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use bytes::Bytes;
 use tollkeeper_engine::charge::LimitId;
 use tollkeeper_engine::credits::{Balance, SavedCredits};
 use tollkeeper_engine::memory::Ledger;
@@ -105,8 +105,8 @@ pub struct PendingSnapshot {
 ///
 /// # Errors
 /// See [`WriteError`]. An incomplete file may be left.
-pub(super) fn write<S: Storage>(
-    storage: &S,
+pub(super) fn write(
+    storage: &dyn Storage,
     name: &str,
     identity: InstanceIdentity,
     number: u64,
@@ -191,14 +191,14 @@ pub struct WrittenSnapshot {
 }
 
 /// Writes sections to a file.
-struct SectionWriter<F: File> {
-    file: F,
+struct SectionWriter {
+    file: Box<dyn File>,
     encoder: Encoder,
     /// Bytes written since the last sync.
     unsynced: u64,
 }
 
-impl<F: File> SectionWriter<F> {
+impl SectionWriter {
     /// Writes the sections of one kind. `encode` returns how many records an item has.
     fn put_all<T>(
         &mut self,
@@ -487,7 +487,7 @@ impl CounterRecords {
     }
 
     /// Writes a section for each kind that has at least this many bytes.
-    fn flush<F: File>(&mut self, bytes_min: usize, out: &mut SectionWriter<F>) -> io::Result<()> {
+    fn flush(&mut self, bytes_min: usize, out: &mut SectionWriter) -> io::Result<()> {
         for (is_before_image, kinds) in
             [(false, &mut self.ordinary), (true, &mut self.before_images)]
         {
@@ -533,8 +533,8 @@ enum BadRecord {
 }
 
 /// A snapshot of which every byte is verified.
-pub struct VerifiedSnapshot<B> {
-    bytes: B,
+pub struct VerifiedSnapshot {
+    bytes: Bytes,
     outline: Outline,
 }
 
@@ -547,12 +547,12 @@ pub struct LoadCounts {
     pub of_unknown_limits: u64,
 }
 
-impl<B: Deref<Target = [u8]> + Sync> VerifiedSnapshot<B> {
+impl VerifiedSnapshot {
     /// Verifies every byte of a snapshot.
     ///
     /// # Errors
     /// The snapshot is damaged. This is usually the first damage in the file.
-    pub fn verify(bytes: B) -> Result<Self, Damage> {
+    pub fn verify(bytes: Bytes) -> Result<Self, Damage> {
         let outline = read_outline(&bytes)?;
         in_parallel(&outline.sections, |section| section.verify(&bytes))?;
         Ok(Self { bytes, outline })

@@ -3,15 +3,14 @@
 //! write only a part of it, or be full.
 
 use std::io::{self, Write};
-use std::ops::Deref;
+
+use bytes::Bytes;
 
 /// A directory of files.
-pub trait Storage {
-    /// An open file.
-    type File: File;
-    /// The content of a file.
-    type Bytes: Deref<Target = [u8]> + Sync;
-
+///
+/// It is used as a trait object. A type parameter would reach up to Raft, which would then be compiled
+/// once for the program and once for the simulation.
+pub trait Storage: Send + Sync + 'static {
     /// Returns the names of all files, in any order.
     ///
     /// # Errors
@@ -22,25 +21,25 @@ pub trait Storage {
     ///
     /// # Errors
     /// The operating system's, or that the name is taken.
-    fn create(&self, name: &str) -> io::Result<Self::File>;
+    fn create(&self, name: &str) -> io::Result<Box<dyn File>>;
 
     /// Opens an existing file to write at its end.
     ///
     /// # Errors
     /// The operating system's.
-    fn append(&self, name: &str) -> io::Result<Self::File>;
+    fn append(&self, name: &str) -> io::Result<Box<dyn File>>;
 
     /// Opens an existing file to read and write at any offset.
     ///
     /// # Errors
     /// The operating system's.
-    fn open(&self, name: &str) -> io::Result<Self::File>;
+    fn open(&self, name: &str) -> io::Result<Box<dyn File>>;
 
     /// Reads a whole file.
     ///
     /// # Errors
     /// The operating system's.
-    fn read(&self, name: &str) -> io::Result<Self::Bytes>;
+    fn read(&self, name: &str) -> io::Result<Bytes>;
 
     /// Renames a file. Replaces the file that has the new name, if there is one.
     ///
@@ -63,7 +62,7 @@ pub trait Storage {
 }
 
 /// An open file. A write may take only a part of the bytes.
-pub trait File: Write {
+pub trait File: Write + Send + Sync {
     /// Syncs the file. After this, the written data survives a power failure.
     ///
     /// # Errors
@@ -124,8 +123,8 @@ pub trait File: Write {
 
 /// Writes a small file in one step: after a power failure it has its old content or the new one.
 /// `unfinished` is the name of the file until it is complete.
-pub(super) fn replace_file<S: Storage>(
-    storage: &S,
+pub(super) fn replace_file(
+    storage: &dyn Storage,
     unfinished: &str,
     name: &str,
     bytes: &[u8],

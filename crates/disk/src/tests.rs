@@ -116,19 +116,19 @@ fn capture(state: &State, now: Now) -> PendingSnapshot {
     PendingSnapshot { state, now, wall, applied: (0, 0), policy: 5, limits, cluster }
 }
 
-fn save<S: Storage>(
-    directory: &mut DataDirectory<S>,
+fn save(
+    directory: &mut DataDirectory,
     state: &State,
     now: Now,
 ) -> Result<WrittenSnapshot, WriteError> {
     directory.write(capture(state, now), &mut std::thread::yield_now)
 }
 
-fn open(disk: &FaultyDisk) -> Result<DataDirectory<FaultyDisk>, DiskError> {
+fn open(disk: &FaultyDisk) -> Result<DataDirectory, DiskError> {
     DataDirectory::open_storage(disk.clone(), "data".to_owned(), identity())
 }
 
-fn load<B: core::ops::Deref<Target = [u8]> + Sync>(verified: &VerifiedSnapshot<B>) -> Table {
+fn load(verified: &VerifiedSnapshot) -> Table {
     let (contents, _) = verified.load(&state(), |limit| Some(limit.id)).unwrap();
     contents.table
 }
@@ -140,7 +140,7 @@ fn snapshot_of(numbers: u64) -> Vec<u8> {
     fill(&state.table(), numbers, time(60));
     let mut directory = open(&disk).unwrap();
     save(&mut directory, &state, time(61)).unwrap();
-    disk.read("000000000001.snap").unwrap()
+    disk.read("000000000001.snap").unwrap().to_vec()
 }
 
 #[test]
@@ -194,7 +194,7 @@ fn a_restart_keeps_the_counters_of_quarters_and_years_to_their_end() {
 #[test]
 fn counters_of_removed_limits_count_as_inline_ones() {
     let bytes = snapshot_of(5);
-    let verified = VerifiedSnapshot::verify(&bytes[..]).unwrap();
+    let verified = VerifiedSnapshot::verify(bytes.into()).unwrap();
     let loaded = verified.load(&state(), |limit| (limit.id.0 == 2).then_some(LimitId(9)));
     let (Contents { table, .. }, loaded) = loaded.unwrap();
     assert_eq!((loaded.counters, loaded.of_unknown_limits), (45, 35));
@@ -418,7 +418,7 @@ fn a_full_disk_keeps_the_old_snapshot_and_short_writes_are_completed() {
 /// new. Never write it again.
 #[test]
 fn a_snapshot_of_version_1_can_always_be_read() {
-    let verified = VerifiedSnapshot::verify(FIXTURE).unwrap();
+    let verified = VerifiedSnapshot::verify(FIXTURE.to_vec().into()).unwrap();
     let header = verified.outline().header;
     assert_eq!((header.number, header.time), (1, time(61).time));
     let limits = verified.limits().unwrap();

@@ -8,7 +8,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use tokio::sync::oneshot;
-use tollkeeper_disk::{ChangeFile, ChangeRecord, ChangeStamp, Directory, is_full};
+use tollkeeper_disk::{ChangeFile, ChangeRecord, ChangeStamp, is_full};
 use tollkeeper_platform::clock;
 use tollkeeper_platform::logging;
 use tollkeeper_policy::OperatorChange;
@@ -38,7 +38,7 @@ impl ChangeWriter {
     /// # Errors
     /// If the file cannot be written for another reason, or the thread cannot be started.
     pub(super) fn start(
-        file: ChangeFile<Directory>,
+        file: ChangeFile,
         service: &Arc<Service>,
         last: u64,
         sets: impl IntoIterator<Item = ChangeRecord>,
@@ -86,7 +86,7 @@ impl ChangeWriter {
 }
 
 struct ChangeSaver {
-    file: ChangeFile<Directory>,
+    file: ChangeFile,
     service: Arc<Service>,
     /// Changes that set counters, and that are not in every snapshot that a restart may load.
     sets: VecDeque<ChangeRecord>,

@@ -83,7 +83,7 @@ const PROPOSE_EVERY: Duration = Duration::from_millis(100);
 /// Resolves once the node has replayed its log.
 pub(super) type Starting = oneshot::Receiver<Result<ClusterThread, StartError>>;
 
-pub(super) type Node = ClusterNode<Directory>;
+pub(super) type Node = ClusterNode;
 
 /// Checks that the data directory of a node that runs alone does not belong to a cluster. The node
 /// would have none of the cluster's counters.
@@ -280,7 +280,7 @@ fn open_log(
     cluster: &ClusterConfig,
     bytes_max: u64,
     cache_bytes: u64,
-) -> Result<Log<Directory>, StartError> {
+) -> Result<Log, StartError> {
     let boot = boot_id().map_err(system("boot id"))?;
     let salt = u64::from_le_bytes(first_half(random_bytes()?));
     let mut settings = Settings::new(identity.id, path.display().to_string(), boot, salt);

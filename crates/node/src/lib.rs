@@ -50,7 +50,7 @@ use std::time::Duration;
 use tokio::signal::unix::SignalKind;
 use tokio::task::JoinHandle;
 use tollkeeper_admin as admin;
-use tollkeeper_disk::{DataDirectory, Directory, DiskError, InstanceIdentity};
+use tollkeeper_disk::{DataDirectory, DiskError, InstanceIdentity};
 use tollkeeper_engine::key::Seed;
 use tollkeeper_engine::state::State;
 use tollkeeper_engine::time::{Nanos, UtcTime};
@@ -302,7 +302,7 @@ fn with_possible_addresses(config: Config) -> Config {
 async fn serve(
     setup: &Setup<'_>,
     service: Arc<Service>,
-    home: Option<(DataDirectory<Directory>, Restored)>,
+    home: Option<(DataDirectory, Restored)>,
     applied: Option<Arc<AppliedPolicy>>,
     cluster: Option<cluster::Starting>,
     shutdown: &mut ShutdownSignals,
@@ -440,7 +440,7 @@ async fn drain_and_leave(
 fn start_savers(
     config: &Config,
     service: &Arc<Service>,
-    home: DataDirectory<Directory>,
+    home: DataDirectory,
     restored: Restored,
 ) -> Result<(Snapshotter, ChangeWriter), StartError> {
     let failed = |what| move |source| StartError::System { what, source };

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::sleep;
-use tollkeeper_disk::{DataDirectory, Directory};
+use tollkeeper_disk::DataDirectory;
 use tollkeeper_platform::clock::ticks;
 use tollkeeper_platform::logging;
 use tollkeeper_service::Service;
@@ -134,10 +134,7 @@ impl Budget {
     ///
     /// # Errors
     /// The system would end the node.
-    pub(super) fn expect_capacity(
-        &self,
-        home: &DataDirectory<Directory>,
-    ) -> Result<(), StartError> {
+    pub(super) fn expect_capacity(&self, home: &DataDirectory) -> Result<(), StartError> {
         let Some(limit) = &self.ceiling else { return Ok(()) };
         let Some(number) = home.last() else { return Ok(()) };
 

@@ -3,7 +3,7 @@
 //! is used twice.
 
 use tollkeeper_cluster::saved_lead;
-use tollkeeper_disk::{ChangeRecord, DataDirectory, Directory, LimitName, Restore};
+use tollkeeper_disk::{ChangeRecord, DataDirectory, LimitName, Restore};
 use tollkeeper_engine::charge::{Amend, Charge};
 use tollkeeper_engine::group::{Command, Details, Operands, Outcome};
 use tollkeeper_engine::key::Seed;
@@ -53,7 +53,7 @@ impl Restored {
 
 /// Restores the state from a data directory, which may be new.
 pub(super) fn restore(
-    home: &mut DataDirectory<Directory>,
+    home: &mut DataDirectory,
     which: Restore,
     policy: &Policy,
     state: &State,
@@ -80,7 +80,7 @@ pub(super) fn restore(
 
 /// Returns `None` if there is no snapshot yet.
 fn load_snapshot(
-    home: &mut DataDirectory<Directory>,
+    home: &mut DataDirectory,
     which: Restore,
     policy: &Policy,
     state: &State,
@@ -123,7 +123,7 @@ fn downtime(saved: Now, then: UtcTime, wall: UtcTime) -> Nanos {
 
 /// Reads the file of operator changes, and sets the counters again that were set after the snapshot.
 fn restore_changes(
-    home: &DataDirectory<Directory>,
+    home: &DataDirectory,
     changed: &mut Restored,
     policy: &Policy,
     state: &State,

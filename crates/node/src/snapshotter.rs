@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 use tollkeeper_cluster::{SnapshotPoint, capture};
-use tollkeeper_disk::{DataDirectory, Directory, SNAPSHOTS_KEPT, pacer};
+use tollkeeper_disk::{DataDirectory, SNAPSHOTS_KEPT, pacer};
 use tollkeeper_engine::time::Now;
 use tollkeeper_platform::clock::{self, SystemClock};
 use tollkeeper_platform::logging;
@@ -48,7 +48,7 @@ impl Snapshotter {
     /// # Errors
     /// If the operating system cannot start a thread.
     pub(super) fn start(
-        home: DataDirectory<Directory>,
+        home: DataDirectory,
         service: &Arc<Service>,
         interval: Duration,
     ) -> std::io::Result<Self> {
@@ -86,7 +86,7 @@ impl Snapshotter {
 }
 
 struct SnapshotSaver {
-    home: DataDirectory<Directory>,
+    home: DataDirectory,
     service: Arc<Service>,
     /// [`activity`] at the last snapshot.
     saved_activity: u64,

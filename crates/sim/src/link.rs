@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 use tollkeeper_cluster::{ClusterNode, Host};
-use tollkeeper_disk::faulty::FaultyDisk;
 use tollkeeper_engine::charge::Charge;
 use tollkeeper_engine::decision::{Decision, Reading};
 use tollkeeper_engine::group::{Group, LogHealth, Undecided};
@@ -19,13 +18,13 @@ use super::history::SharedOracle;
 use super::host::SimHost;
 
 pub(super) struct Link {
-    pub(super) node: Weak<ClusterNode<FaultyDisk>>,
+    pub(super) node: Weak<ClusterNode>,
     pub(super) host: Weak<SimHost>,
     pub(super) oracle: SharedOracle,
 }
 
 impl Link {
-    fn running(&self) -> Arc<ClusterNode<FaultyDisk>> {
+    fn running(&self) -> Arc<ClusterNode> {
         self.node.upgrade().unwrap()
     }
 

@@ -63,7 +63,7 @@ pub(super) struct Node {
 
 /// A node that has power.
 pub(super) struct RunningNode {
-    pub(super) running: Arc<ClusterNode<FaultyDisk>>,
+    pub(super) running: Arc<ClusterNode>,
     pub(super) host: Arc<SimHost>,
     /// Whether its disk has failed. The node must stop then.
     pub(super) has_failed: Arc<AtomicBool>,
@@ -109,7 +109,7 @@ impl Node {
     }
 
     /// Opens its snapshots.
-    pub(super) fn open_home(&self) -> Result<DataDirectory<FaultyDisk>, DiskError> {
+    pub(super) fn open_home(&self) -> Result<DataDirectory, DiskError> {
         DataDirectory::open_storage(self.home.clone(), "home".to_owned(), IDENTITY)
     }
 
@@ -289,7 +289,7 @@ impl RunningNode {
     }
 
     /// Asks the node something that depends on Raft's clock. Outside its runtime, that is the real one.
-    pub(super) fn ask<T>(&self, question: impl FnOnce(&ClusterNode<FaultyDisk>) -> T) -> T {
+    pub(super) fn ask<T>(&self, question: impl FnOnce(&ClusterNode) -> T) -> T {
         let _inside = self.runtime.enter();
         question(&self.running)
     }
@@ -301,7 +301,7 @@ impl RunningNode {
 
 /// Writes the node's log at the speed of a disk, in place of the thread of [`log::Log::open`].
 struct LogWriter {
-    writer: Writer<FaultyDisk>,
+    writer: Writer,
     random: Random,
     node: usize,
     has_failed: Arc<AtomicBool>,

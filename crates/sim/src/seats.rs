@@ -13,10 +13,7 @@ use tokio::runtime::Runtime;
 use tokio::sync::oneshot::Receiver;
 use tokio::sync::oneshot::error::TryRecvError;
 use tollkeeper_cluster::types::{Membership, NodeId, SEATS, seat_of};
-use tollkeeper_cluster::{
-    ClusterNode, Host, Invitation, Newcomer, StateMachine, SystemClocks, keep_seats,
-};
-use tollkeeper_disk::faulty::FaultyDisk;
+use tollkeeper_cluster::{ClusterNode, Host, Invitation, Newcomer, SystemClocks, keep_seats};
 use tollkeeper_engine::group::{AppliedGroup, Command, Group, Undecided};
 use tollkeeper_engine::table::Stamp;
 use tollkeeper_engine::test_effort::tiered;
@@ -109,9 +106,7 @@ impl Seats {
         let listener = runtime.block_on(net.listen(&address(node))).unwrap();
         let waiting = runtime.block_on(async { newcomer.wait(net, timing) }).unwrap();
         let (peers, invited) = (waiting.peers, waiting.invited);
-        runtime.spawn(async move {
-            peers.serve_peer_requests::<StateMachine<FaultyDisk>>(listener).await;
-        });
+        runtime.spawn(tollkeeper_cluster::Waiting::serve(peers, listener));
         self.waiting[node] = Some(Waiting { runtime, invited, taken: None });
     }
 

@@ -33,7 +33,7 @@ impl Drop for TempDirectory {
     }
 }
 
-fn open(recent_bytes: usize) -> (TempDirectory, LogStore<Directory>) {
+fn open(recent_bytes: usize) -> (TempDirectory, LogStore) {
     static COUNT: AtomicU64 = AtomicU64::new(0);
     let number = COUNT.fetch_add(1, Ordering::Relaxed);
     let name = format!("tollkeeper-log-store-{}-{number}", std::process::id());
@@ -122,10 +122,10 @@ struct Stores {
     built: Arc<AtomicU64>,
 }
 
-impl StoreBuilder<TypeConfig, LogStore<Directory>, StateMachine, TempDirectory> for Stores {
+impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDirectory> for Stores {
     async fn build(
         &self,
-    ) -> Result<(TempDirectory, LogStore<Directory>, StateMachine), StorageError<TypeConfig>> {
+    ) -> Result<(TempDirectory, LogStore, StateMachine), StorageError<TypeConfig>> {
         self.built.fetch_add(1, Ordering::Relaxed);
         let (directory, store) = open(self.recent_bytes);
         Ok((directory, store, StateMachine::default()))

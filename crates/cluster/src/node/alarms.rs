@@ -12,7 +12,6 @@ use tollkeeper_disk::how_to_replace;
 use tollkeeper_engine::time::{Nanos, SECOND};
 use tollkeeper_platform::clock::LEAD_NANOS_MIN;
 
-use crate::host::Disk;
 use crate::late_log::{Lateness, LogSecond, needed_round_trip};
 use crate::links::Links;
 use crate::slow_commits::slow_wait;
@@ -25,7 +24,7 @@ pub(crate) const WITHOUT_MAJORITY: &str = "That needs a majority of the nodes, w
     data. If most have lost it for good, stop all nodes, and run `tollkeeper cluster recover` at \
     one that has its data";
 
-impl<S: Disk> ClusterNode<S> {
+impl ClusterNode {
     /// Returns the name of each alarm. A raised alarm also has a text that says what is wrong and
     /// what to do.
     pub fn alarms(&self) -> [(&'static str, Option<String>); 12] {

@@ -12,7 +12,6 @@ use tollkeeper_engine::time::{Now, SECOND};
 use tollkeeper_platform::clock::Correction;
 
 use crate::common_rules::OlderMember;
-use crate::host::Disk;
 use crate::types::NotLeader;
 use crate::versions::CLOCK_RULES;
 
@@ -41,7 +40,7 @@ pub enum ClockRepairError {
     TimedOut,
 }
 
-impl<S: Disk> ClusterNode<S> {
+impl ClusterNode {
     /// The time by this node's log, and what the clocks of a majority say about it.
     pub(super) fn clock(&self) -> Option<(Now, Correction)> {
         let raw = self.clocks.raw();

@@ -20,7 +20,6 @@ use tokio::time::{sleep, sleep_until, timeout};
 
 use crate::blocking::run_blocking;
 use crate::counts::OwnSnapshot;
-use crate::host::Disk;
 use crate::log_budget::{DiskUse, LogCapacity};
 use crate::state_machine::SharedHome;
 use crate::tick::Tick;
@@ -51,7 +50,7 @@ const FAILURE_PAUSE: Duration = Duration::from_secs(5);
 /// How long an operator waits for the log to shrink. A leader keeps entries that it is sending.
 const PURGE_TIME_MAX: Duration = Duration::from_secs(3);
 
-impl<S: Disk> ClusterNode<S> {
+impl ClusterNode {
     /// How this node uses its disk.
     pub fn disk_use(&self) -> DiskUse {
         self.log.disk_use()
@@ -99,11 +98,7 @@ impl RecentSnapshots {
 }
 
 /// Takes snapshots and deletes entries until the node is dropped.
-pub(super) async fn keep_budget<S: Disk>(
-    node: Weak<ClusterNode<S>>,
-    home: SharedHome<S>,
-    tick: Tick,
-) {
+pub(super) async fn keep_budget(node: Weak<ClusterNode>, home: SharedHome, tick: Tick) {
     let Some(mut written) = node.upgrade().map(|node| node.counts.own_snapshot.subscribe()) else {
         return;
     };
@@ -170,7 +165,7 @@ pub(super) async fn keep_budget<S: Disk>(
 }
 
 /// Removes all snapshots but the last, unless the directory is in use.
-async fn drop_older_snapshots<S: Disk>(home: SharedHome<S>) {
+async fn drop_older_snapshots(home: SharedHome) {
     // A snapshot that is being written has the lock, and a handover must not wait for it.
     let _ = run_blocking(move || home.try_lock().map(|mut home| home.keep_only(1)).ok()).await;
 }

@@ -15,7 +15,6 @@ use tollkeeper_platform::logging;
 
 use crate::blocking::run_blocking;
 use crate::counts::DamagedFile;
-use crate::host::Disk;
 use crate::state_machine::{SharedHome, lock};
 
 use super::ClusterNode;
@@ -35,7 +34,7 @@ const ALARM_NANOS: u64 = 3600 * SECOND;
 
 /// Looks for damaged files, and mends those that it or another task finds, until the node is
 /// dropped.
-pub(super) async fn keep_files_whole<S: Disk>(node: Weak<ClusterNode<S>>, home: SharedHome<S>) {
+pub(super) async fn keep_files_whole(node: Weak<ClusterNode>, home: SharedHome) {
     let Some(mut damages) = node.upgrade().map(|node| node.counts.damage.subscribe()) else {
         return;
     };
@@ -68,7 +67,7 @@ pub(super) async fn keep_files_whole<S: Disk>(node: Weak<ClusterNode<S>>, home: 
 }
 
 /// Returns the first damaged file. This blocks.
-fn find_damage<S: Disk>(home: &SharedHome<S>, log: &Log<S>, found_at: u64) -> Option<DamagedFile> {
+fn find_damage(home: &SharedHome, log: &Log, found_at: u64) -> Option<DamagedFile> {
     let numbers = lock(home).numbers().to_vec();
     let mut pace = pacer();
     for number in numbers.into_iter().rev() {
@@ -101,10 +100,10 @@ fn find_damage<S: Disk>(home: &SharedHome<S>, log: &Log<S>, found_at: u64) -> Op
     None
 }
 
-impl<S: Disk> ClusterNode<S> {
+impl ClusterNode {
     /// Writes a new snapshot, and removes the damaged one or the entries that it covers. A failure
     /// has an alarm of its own, and the next round finds the damage again.
-    async fn mend(&self, damage: DamagedFile, home: &SharedHome<S>) {
+    async fn mend(&self, damage: DamagedFile, home: &SharedHome) {
         let Some(number) = damage.snapshot else { return self.mend_log().await };
         if self.snapshot_at(self.status().applied).await.is_ok() {
             let home = Arc::clone(home);

@@ -13,7 +13,6 @@ use tokio::task::JoinHandle;
 use tokio::time::sleep;
 use tollkeeper_platform::logging;
 
-use crate::host::Disk;
 use crate::tick::Tick;
 use crate::types::NodeId;
 
@@ -31,7 +30,7 @@ pub(super) struct Handover {
 
 impl Handover {
     /// Notes that the log has been full for this long, and hands over if waiting is no use.
-    pub(super) fn note_full<S: Disk>(&mut self, node: &Arc<ClusterNode<S>>, full_for: Duration) {
+    pub(super) fn note_full(&mut self, node: &Arc<ClusterNode>, full_for: Duration) {
         let has_failed = matches!(*node.counts.own_snapshot.borrow(), Some(Err(_)));
         let wait_max = if has_failed || node.log.lacks_disk() {
             PURGE_TIME
@@ -48,7 +47,7 @@ impl Handover {
 }
 
 /// Tries once to transfer the leadership. The pause at the end delays the next attempt.
-async fn hand_over<S: Disk>(node: Arc<ClusterNode<S>>) {
+async fn hand_over(node: Arc<ClusterNode>) {
     // The statuses of the last round may be a second old.
     let others = node.raft.voter_ids().filter(|voter| *voter != node.proposals.node());
     let others: Vec<NodeId> = others.collect();

@@ -5,14 +5,13 @@ use std::sync::Weak;
 
 use tokio::time::sleep_until;
 
-use crate::host::Disk;
 use crate::tick::Tick;
 use crate::types::Vote;
 
 use super::ClusterNode;
 
 /// Sends heartbeats whenever this node leads, until the node is dropped.
-pub(super) async fn keep_heartbeats<S: Disk>(node: Weak<ClusterNode<S>>, tick: Tick) {
+pub(super) async fn keep_heartbeats(node: Weak<ClusterNode>, tick: Tick) {
     while let Some(node) = node.upgrade() {
         let mut votes = node.raft.watch_vote_progress();
         let this_node = node.proposals.node();

@@ -20,7 +20,6 @@ use tollkeeper_policy::format_time;
 
 use crate::blocking::run_blocking;
 use crate::holder::{LocalHolder, NO_HOLDER};
-use crate::host::Disk;
 use crate::links::Links;
 use crate::tick::{Tick, after};
 use crate::types::NodeId;
@@ -56,7 +55,7 @@ struct Silence {
 
 /// Tends this node's shares until the node is dropped. `incarnation` is a random number of this
 /// run.
-pub(super) async fn keep_holding<S: Disk>(node: Weak<ClusterNode<S>>, incarnation: u64) {
+pub(super) async fn keep_holding(node: Weak<ClusterNode>, incarnation: u64) {
     let mut watch = Watch::default();
     while let Some(node) = node.upgrade() {
         let holder = Arc::clone(&node.holder);
@@ -72,7 +71,7 @@ pub(super) async fn keep_holding<S: Disk>(node: Weak<ClusterNode<S>>, incarnatio
     }
 }
 
-impl<S: Disk> ClusterNode<S> {
+impl ClusterNode {
     /// Does what is due. Returns how long until it must be called again, unless the task is woken.
     fn tend_shares(&self, watch: &mut Watch, incarnation: u64) -> Option<Duration> {
         let holder = &self.holder;

@@ -28,7 +28,6 @@ use tollkeeper_platform::clock::Watchdog;
 use tollkeeper_platform::logging;
 
 use crate::counts::NodeCounts;
-use crate::host::Disk;
 use crate::links::Links;
 use crate::log_budget::LogCapacity;
 use crate::tick::Tick;
@@ -58,7 +57,7 @@ const CHECKSUM_KEYS_MAX: u64 = 200_000;
 #[error("the state has {0} counters and keys, but at most {CHECKSUM_KEYS_MAX} are hashed")]
 pub struct TooLargeToHash(u64);
 
-impl<S: Disk> ClusterNode<S> {
+impl ClusterNode {
     /// If this node leads, its next entry makes all nodes hash their tables.
     ///
     /// # Errors
@@ -184,7 +183,7 @@ struct RoleChanges {
 }
 
 impl RoleChanges {
-    fn of<S: Disk>(node: &ClusterNode<S>) -> Self {
+    fn of(node: &ClusterNode) -> Self {
         Self { reports: node.raft.server_metrics(), seen: None }
     }
 
@@ -202,7 +201,7 @@ impl RoleChanges {
 }
 
 /// Runs the checks until the node is dropped.
-pub(super) async fn monitor<S: Disk>(running: Weak<ClusterNode<S>>, tick: Tick) {
+pub(super) async fn monitor(running: Weak<ClusterNode>, tick: Tick) {
     let Some(mut changes) = running.upgrade().map(|node| RoleChanges::of(&node)) else {
         return;
     };
@@ -262,9 +261,9 @@ struct Monitor {
 
 impl Monitor {
     /// Asks the other members for their status, and acts on the answers.
-    async fn run_round<S: Disk>(
+    async fn run_round(
         &mut self,
-        running: &ClusterNode<S>,
+        running: &ClusterNode,
         metrics: &RaftMetrics<TypeConfig>,
         voters: &[NodeId],
         others: &[NodeId],

@@ -3,7 +3,6 @@
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 
-use crate::host::Disk;
 use crate::types::{LogId, NodeId};
 
 use super::ClusterNode;
@@ -29,7 +28,7 @@ pub struct RaftStatus {
     pub members: Vec<(NodeId, String, bool)>,
 }
 
-impl<S: Disk> ClusterNode<S> {
+impl ClusterNode {
     /// The state of Raft at this node.
     pub fn raft_status(&self) -> RaftStatus {
         let metrics = self.raft.metrics().borrow_watched().clone();

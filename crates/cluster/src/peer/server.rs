@@ -57,7 +57,7 @@ impl Peers {
 
     /// Like [`Peers::serve`], for a node that has not joined a cluster. It has no Raft, so it only
     /// answers peer requests.
-    pub async fn serve_peer_requests<M>(&self, listener: Box<dyn Listen>)
+    pub(crate) async fn serve_peer_requests<M>(&self, listener: Box<dyn Listen>)
     where
         M: RaftStateMachine<TypeConfig, SnapshotData = SnapshotFile>,
     {

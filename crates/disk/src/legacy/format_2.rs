@@ -19,7 +19,7 @@ use crate::files::{Directory, LOCK, create_directory};
 use crate::instance::{self, FILE_NAME as INSTANCE, InstanceIdentity};
 use crate::relocate::{move_in_from, names, sync};
 use crate::snapshot::VerifiedSnapshot;
-use crate::storage::{File, Storage, number_in};
+use crate::storage::{Storage, number_in};
 
 /// The folder in which the new files are written.
 const NEW_FOLDER: &str = "upgrading";
@@ -103,7 +103,7 @@ impl Upgrade {
             let bytes = self.old.read(name).map_err(failed("read", &path))?;
             let write = |files: &mut UpgradedFiles| -> io::Result<()> {
                 let mut file = new.create(name)?;
-                if let Ok(verified) = VerifiedSnapshot::verify(&*bytes) {
+                if let Ok(verified) = VerifiedSnapshot::verify(bytes.clone()) {
                     let section = cluster(verified.cluster())?;
                     verified.write_upgraded(&verified.outline().header, &section, &mut file)?;
                     files.snapshots += 1;

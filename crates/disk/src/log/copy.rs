@@ -4,7 +4,8 @@ use std::convert::Infallible;
 use std::io;
 
 use crate::error::DiskError;
-use crate::storage::{Storage, replace_file};
+use crate::files::Directory;
+use crate::storage::replace_file;
 
 use super::layout::{MARK_NAME, Mark, Tail, UNFINISHED};
 use super::read_only::ReadOnlyLog;
@@ -16,16 +17,12 @@ use super::{Log, files};
 ///
 /// # Errors
 /// See [`DiskError`].
-pub fn copy<S>(
-    old: &ReadOnlyLog<S>,
-    open: impl Fn() -> Result<S, DiskError>,
+pub fn copy(
+    old: &ReadOnlyLog,
+    open: impl Fn() -> Result<Directory, DiskError>,
     settings: Settings,
     mut convert: impl FnMut(Entry) -> Entry,
-) -> Result<(), DiskError>
-where
-    S: Storage + Send + 'static,
-    S::File: Send + Sync + 'static,
-{
+) -> Result<(), DiskError> {
     let id = settings.id;
     let path = settings.path.clone();
     let failed = |source| DiskError::Io { doing: "write", path: path.clone(), source };

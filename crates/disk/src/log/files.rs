@@ -8,6 +8,8 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
+use bytes::Bytes;
+
 use crate::error::DiskError;
 use crate::storage::{File, Storage, number_in};
 
@@ -16,20 +18,20 @@ use super::layout::{
 };
 
 /// An open segment. The writer and the readers share it.
-pub(super) struct Segment<F> {
+pub(super) struct Segment {
     pub(super) number: u64,
     /// Checksum of the segment header. The checksums of the records continue from it.
     pub(super) header_checksum: u32,
     pub(super) bytes: u64,
-    pub(super) file: F,
+    pub(super) file: Box<dyn File>,
 }
 
 /// The open segments of a log, by their numbers.
-pub(super) type Segments<F> = BTreeMap<u64, Arc<Segment<F>>>;
+pub(super) type Segments = BTreeMap<u64, Arc<Segment>>;
 
 /// Reads the file `mark`, if there is one.
-pub(super) fn read_mark<S: Storage>(
-    storage: &S,
+pub(super) fn read_mark(
+    storage: &dyn Storage,
     names: &[String],
     path: &str,
     id: [u8; 16],
@@ -66,11 +68,11 @@ pub(super) fn take_current(numbers: &mut Vec<u64>) -> Vec<u64> {
 }
 
 /// Reads these segments. Returns each with its number.
-pub(super) fn read_segments<S: Storage>(
-    storage: &S,
+pub(super) fn read_segments(
+    storage: &dyn Storage,
     numbers: Vec<u64>,
     path: &str,
-) -> Result<Vec<(u64, S::Bytes)>, DiskError> {
+) -> Result<Vec<(u64, Bytes)>, DiskError> {
     let mut segments = Vec::with_capacity(numbers.len());
     for number in numbers {
         let name = segment_name(number);
@@ -83,10 +85,10 @@ pub(super) fn read_segments<S: Storage>(
 
 /// Creates a segment and syncs it. The file gets its name last, so every segment has a complete
 /// header.
-pub(super) fn create_segment<S: Storage>(
-    storage: &S,
+pub(super) fn create_segment(
+    storage: &dyn Storage,
     header: &SegmentHeader,
-) -> io::Result<Arc<Segment<S::File>>> {
+) -> io::Result<Arc<Segment>> {
     let name = segment_name(header.number);
     let unfinished = format!("{name}{UNFINISHED}");
     let file = storage.create(&unfinished)?;

@@ -6,7 +6,7 @@ use crc32c::{crc32c, crc32c_append};
 use crate::encoding::{u32_at, u64_at};
 use crate::faulty::FaultyDisk;
 use crate::fuzz::put;
-use crate::storage::{File, Storage};
+use crate::storage::Storage;
 
 use super::layout::{ALIGN, Mark, RECORD_HEADER_BYTES, SEGMENT_HEADER_BYTES, segment_name};
 use super::replay::replay;

@@ -91,8 +91,8 @@ pub use shared::Done;
 pub use writer::Writer;
 
 /// An open log. Readers never wait for a sync.
-pub struct Log<S: Storage> {
-    shared: Arc<SharedLog<S::File>>,
+pub struct Log {
+    shared: Arc<SharedLog>,
     /// The directory, for messages.
     path: String,
     payload_max: usize,
@@ -100,7 +100,7 @@ pub struct Log<S: Storage> {
     /// The thread that writes, if there is one.
     thread: Mutex<Option<JoinHandle<io::Result<()>>>>,
     /// The writer of that thread.
-    writer: Option<Arc<Mutex<Writer<S>>>>,
+    writer: Option<Arc<Mutex<Writer>>>,
 }
 
 /// How much of the disk a log takes.
@@ -123,17 +123,13 @@ enum AppendError {
     WrongIndex(#[from] WrongIndex),
 }
 
-impl<S: Storage> Log<S> {
+impl Log {
     /// Opens a log, or begins a new one in an empty directory, and starts the thread that writes
     /// it.
     ///
     /// # Errors
     /// See [`DiskError`].
-    pub fn open(storage: S, settings: Settings) -> Result<(Self, Recovered), DiskError>
-    where
-        S: Send + 'static,
-        S::File: Send + Sync + 'static,
-    {
+    pub fn open(storage: impl Storage, settings: Settings) -> Result<(Self, Recovered), DiskError> {
         let path = settings.path.clone();
         let (mut log, writer, recovered) = open_without_thread(storage, settings)?;
         log.shared.lock().has_thread = true;
@@ -216,7 +212,7 @@ impl<S: Storage> Log<S> {
     /// caller must call that. Neither later batches nor [`Log::close`] wait for it. If the log's
     /// thread is at work, it gets this batch too.
     #[must_use]
-    pub fn write_here(&self) -> Option<impl FnOnce() + use<S>> {
+    pub fn write_here(&self) -> Option<impl FnOnce() + use<>> {
         let writer = self.writer.as_ref().and_then(|writer| writer.try_lock().ok());
         let mut shared = self.shared.lock();
         if !core::mem::take(&mut shared.is_left_to_caller) {
@@ -417,7 +413,7 @@ impl<S: Storage> Log<S> {
     }
 }
 
-impl<S: Storage> Drop for Log<S> {
+impl Drop for Log {
     fn drop(&mut self) {
         // A caller that wants to know about errors has called `close` before.
         let _ = self.close();
@@ -428,12 +424,12 @@ impl<S: Storage> Drop for Log<S> {
 ///
 /// # Errors
 /// See [`DiskError`]. A damaged log stays as it is, except that unfinished files are removed.
-pub fn open_without_thread<S: Storage>(
-    storage: S,
+pub fn open_without_thread(
+    storage: impl Storage,
     settings: Settings,
-) -> Result<(Log<S>, Writer<S>, Recovered), DiskError> {
+) -> Result<(Log, Writer, Recovered), DiskError> {
     let path = settings.path.clone();
-    let (writer, recovered) = recovery::recover(storage, settings)?;
+    let (writer, recovered) = recovery::recover(Box::new(storage), settings)?;
     let log = Log {
         shared: Arc::clone(&writer.shared),
         path,

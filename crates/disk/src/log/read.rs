@@ -36,8 +36,8 @@ impl Batch {
 }
 
 /// See [`super::Log::read`].
-pub(super) fn read_entries<F: File>(
-    shared: &SharedLog<F>,
+pub(super) fn read_entries(
+    shared: &SharedLog,
     path: &str,
     indices: Range<u64>,
     bytes_max: usize,
@@ -88,11 +88,7 @@ pub(super) fn read_entries<F: File>(
 }
 
 /// See [`super::Log::verify_from`].
-pub(super) fn verify_from<F: File>(
-    shared: &SharedLog<F>,
-    path: &str,
-    index: u64,
-) -> io::Result<Option<u64>> {
+pub(super) fn verify_from(shared: &SharedLog, path: &str, index: u64) -> io::Result<Option<u64>> {
     let state = shared.lock();
     let Some((point, next_point)) = state.index.find(index) else { return Ok(None) };
     let until = next_point.min(state.index.end());
@@ -108,15 +104,16 @@ pub(super) fn verify_from<F: File>(
 
 /// Scans a segment from an index point, and adds the entries with these indices to the batch.
 /// Returns `false` if the batch is full.
-fn read_from_segment<F: File>(
-    segment: &Segment<F>,
+fn read_from_segment(
+    segment: &Segment,
     path: &str,
     point: IndexPoint,
     indices: Range<u64>,
     batch: &mut Batch,
 ) -> io::Result<bool> {
     let mut location = point.location;
-    let mut buffer = ReadBuffer { file: &segment.file, offset: location.offset, bytes: Vec::new() };
+    let mut buffer =
+        ReadBuffer { file: &*segment.file, offset: location.offset, bytes: Vec::new() };
     let mut next_index = point.index;
     while next_index < indices.end {
         let damaged = |what: &str| {
@@ -153,14 +150,14 @@ fn read_from_segment<F: File>(
 }
 
 /// A part of a file in memory, so that small records need no read of their own.
-struct ReadBuffer<'a, F> {
-    file: &'a F,
+struct ReadBuffer<'a> {
+    file: &'a dyn File,
     /// Offset of the buffer in the file.
     offset: u64,
     bytes: Vec<u8>,
 }
 
-impl<F: File> ReadBuffer<'_, F> {
+impl ReadBuffer<'_> {
     /// Returns this many bytes of the file from `offset` on, or `None` if the file ends before.
     fn get(&mut self, offset: u64, length: usize) -> io::Result<Option<&[u8]>> {
         if !self.has_range(offset, length) {

@@ -8,6 +8,8 @@
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
+
 use crate::error::DiskError;
 use crate::storage::Storage;
 
@@ -18,11 +20,11 @@ use super::replay::{Replayed, UnfinishedEnd, replay};
 use super::state::LogState;
 
 /// A log that was read completely. Its segments are in memory, or mapped.
-pub struct ReadOnlyLog<S: Storage> {
+pub struct ReadOnlyLog {
     path: String,
     id: [u8; 16],
     mark: Option<Mark>,
-    segments: Vec<(u64, S::Bytes)>,
+    segments: Vec<(u64, Bytes)>,
     state: LogState,
     /// The entries that were not dropped: their indices, with the numbers of their records.
     entries: BTreeMap<u64, u64>,
@@ -32,13 +34,18 @@ pub struct ReadOnlyLog<S: Storage> {
     tail: Tail,
 }
 
-impl<S: Storage> ReadOnlyLog<S> {
+impl ReadOnlyLog {
     /// Reads the log with this id. `path` names its directory in messages. `boot` is the kernel's
     /// boot id, see [`crate::boot_id`].
     ///
     /// # Errors
     /// See [`DiskError`]. A directory without a log is an error too.
-    pub fn read(storage: &S, path: &str, id: [u8; 16], boot: [u8; 16]) -> Result<Self, DiskError> {
+    pub fn read(
+        storage: &dyn Storage,
+        path: &str,
+        id: [u8; 16],
+        boot: [u8; 16],
+    ) -> Result<Self, DiskError> {
         let names = storage.names().map_err(DiskError::io("list", path))?;
         let mark = read_mark(storage, &names, path, id)?;
         let current = take_current(&mut segment_numbers(&names));

@@ -41,10 +41,10 @@ pub struct Recovered {
 /// # Errors
 /// See [`DiskError`]. If the log is damaged, this removes unfinished files and changes nothing
 /// else.
-pub(super) fn recover<S: Storage>(
-    storage: S,
+pub(super) fn recover(
+    storage: Box<dyn Storage>,
     settings: Settings,
-) -> Result<(Writer<S>, Recovered), DiskError> {
+) -> Result<(Writer, Recovered), DiskError> {
     let path = settings.path.clone();
     let segment_bytes = settings.segment_bytes.max(SEGMENT_BYTES_MIN);
     let settings = Settings { segment_bytes, ..settings };
@@ -54,15 +54,15 @@ pub(super) fn recover<S: Storage>(
         storage.remove(name).map_err(failed("remove", &path, name))?;
     }
 
-    let old_mark = read_mark(&storage, &names, &path, settings.id)?;
+    let old_mark = read_mark(&*storage, &names, &path, settings.id)?;
     let tail = old_mark.map_or(Tail::Complete, |mark| mark.tail(settings.boot));
     let mut numbers = segment_numbers(&names);
     if numbers.is_empty() && old_mark.is_none() {
-        create_first_segment(&storage, &settings)?;
+        create_first_segment(&*storage, &settings)?;
         numbers.push(1);
     }
     let current = take_current(&mut numbers);
-    let segments = read_segments(&storage, current, &path)?;
+    let segments = read_segments(&*storage, current, &path)?;
 
     let mut recent = RecentEntries::new(settings.recent_bytes);
     let mut index = SparseIndex::default();
@@ -79,10 +79,10 @@ pub(super) fn recover<S: Storage>(
     // A file must not change while it is mapped.
     drop(segments);
 
-    let files = open_segments(&storage, &replayed, &sizes, &path)?;
+    let files = open_segments(&*storage, &replayed, &sizes, &path)?;
     let active = Arc::clone(&files[&replayed.last_segment.number]);
     let active_name = segment_name(active.number);
-    repair_end(&storage, &active.file, length, &unsynced, &replayed).map_err(failed(
+    repair_end(&*storage, &*active.file, length, &unsynced, &replayed).map_err(failed(
         "repair",
         &path,
         &active_name,
@@ -108,7 +108,7 @@ fn failed(doing: &'static str, path: &str, name: &str) -> impl FnOnce(io::Error)
     DiskError::io(doing, format!("{path}/{name}"))
 }
 
-fn create_first_segment<S: Storage>(storage: &S, settings: &Settings) -> Result<(), DiskError> {
+fn create_first_segment(storage: &dyn Storage, settings: &Settings) -> Result<(), DiskError> {
     let header = SegmentHeader {
         id: settings.id,
         number: 1,
@@ -122,12 +122,12 @@ fn create_first_segment<S: Storage>(storage: &S, settings: &Settings) -> Result<
 }
 
 /// Opens the segments that were replayed. `sizes` has their bytes, by their numbers.
-fn open_segments<S: Storage>(
-    storage: &S,
+fn open_segments(
+    storage: &dyn Storage,
     replayed: &Replayed,
     sizes: &BTreeMap<u64, u64>,
     path: &str,
-) -> Result<Segments<S::File>, DiskError> {
+) -> Result<Segments, DiskError> {
     let mut segments = BTreeMap::new();
     for &ReplayedSegment { number, header_checksum, .. } in &replayed.segments {
         let name = segment_name(number);
@@ -140,9 +140,9 @@ fn open_segments<S: Storage>(
 
 /// Cuts an unfinished end off the last segment, gives the file its full size, and syncs it.
 /// `length` is its present size, and `unsynced` has the records that are not known to be synced.
-fn repair_end<S: Storage>(
-    storage: &S,
-    file: &S::File,
+fn repair_end(
+    storage: &dyn Storage,
+    file: &dyn File,
     length: u64,
     unsynced: &[u8],
     replayed: &Replayed,
@@ -163,14 +163,14 @@ fn repair_end<S: Storage>(
 }
 
 /// The writer that continues a log. All replayed records must be synced.
-fn new_writer<S: Storage>(
-    storage: S,
+fn new_writer(
+    storage: Box<dyn Storage>,
     settings: Settings,
-    shared: SharedState<S::File>,
-    active: Arc<Segment<S::File>>,
+    shared: SharedState,
+    active: Arc<Segment>,
     replayed: &Replayed,
     tail: Tail,
-) -> Writer<S> {
+) -> Writer {
     let Replayed { state, last_segment, next, .. } = *replayed;
     let last_synced = next.record - 1;
     let mut full: Vec<_> =
@@ -208,7 +208,7 @@ fn new_writer<S: Storage>(
 }
 
 /// Notes in the file `mark` and in a record that the log is open.
-fn write_opened<S: Storage>(writer: &mut Writer<S>, salt: u64) -> io::Result<()> {
+fn write_opened(writer: &mut Writer, salt: u64) -> io::Result<()> {
     writer.write_mark()?;
     writer.encode(&Record::Opened(salt))?;
     writer.flush()?;

@@ -68,7 +68,7 @@ impl WriteFailure {
     }
 }
 
-pub(super) struct SharedState<F> {
+pub(super) struct SharedState {
     /// The state that the log will have once the whole queue is written.
     pub(super) log: LogState,
     /// The last entries, including those in the queue.
@@ -76,7 +76,7 @@ pub(super) struct SharedState<F> {
     /// Where the written entries are.
     pub(super) index: SparseIndex,
     /// All segments, by number.
-    pub(super) segments: Segments<F>,
+    pub(super) segments: Segments,
     queue: VecDeque<QueueItem>,
     queue_bytes: usize,
     /// Bytes of the records in the queue and in the writer's batch.
@@ -105,8 +105,8 @@ pub(super) struct SharedState<F> {
     pub(super) is_closed: bool,
 }
 
-pub(super) struct SharedLog<F> {
-    state: Mutex<SharedState<F>>,
+pub(super) struct SharedLog {
+    state: Mutex<SharedState>,
     /// Wakes the writer when there is something to write.
     work: Condvar,
     /// Wakes callers when there is capacity in the queue.
@@ -122,12 +122,12 @@ pub(super) enum Wakeup {
     Closing,
 }
 
-impl<F> SharedState<F> {
+impl SharedState {
     pub(super) fn new(
         log: LogState,
         recent: RecentEntries,
         index: SparseIndex,
-        segments: Segments<F>,
+        segments: Segments,
     ) -> Self {
         Self {
             log,
@@ -204,17 +204,17 @@ impl<F> SharedState<F> {
     }
 }
 
-impl<F> SharedLog<F> {
-    pub(super) fn new(state: SharedState<F>) -> Arc<Self> {
+impl SharedLog {
+    pub(super) fn new(state: SharedState) -> Arc<Self> {
         Arc::new(Self { state: Mutex::new(state), work: Condvar::new(), capacity: Condvar::new() })
     }
 
-    pub(super) fn lock(&self) -> MutexGuard<'_, SharedState<F>> {
+    pub(super) fn lock(&self) -> MutexGuard<'_, SharedState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Waits for capacity in the queue, and locks.
-    pub(super) fn lock_with_capacity(&self) -> MutexGuard<'_, SharedState<F>> {
+    pub(super) fn lock_with_capacity(&self) -> MutexGuard<'_, SharedState> {
         let state = self.lock();
         self.capacity
             .wait_while(state, |state| state.has_thread && !state.has_capacity())
@@ -231,7 +231,7 @@ impl<F> SharedLog<F> {
 
     /// Waits until there is urgent work or the log is closing, but at most for `timeout`.
     pub(super) fn wait_for_work(&self, timeout: Duration) -> Wakeup {
-        let is_idle = |state: &mut SharedState<F>| state.urgent == 0 && !state.is_closing;
+        let is_idle = |state: &mut SharedState| state.urgent == 0 && !state.is_closing;
         let waited = self.work.wait_timeout_while(self.lock(), timeout, is_idle);
         let (state, _) = waited.unwrap_or_else(PoisonError::into_inner);
         if state.urgent == 0 && state.is_closing { Wakeup::Closing } else { Wakeup::Work }

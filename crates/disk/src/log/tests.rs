@@ -12,7 +12,7 @@ use proptest::prelude::*;
 use tollkeeper_engine::test_effort::tiered;
 
 use crate::faulty::{Fault, FaultyDisk};
-use crate::storage::{File, Storage};
+use crate::storage::Storage;
 use crate::{Directory, DiskError};
 
 use super::layout::{Location, SEGMENT_HEADER_BYTES, SegmentHeader, segment_name};
@@ -85,7 +85,7 @@ impl Model {
 }
 
 /// Compares what readers see of a log with the model.
-fn compare(log: &Log<FaultyDisk>, model: &Model) -> Result<(), String> {
+fn compare(log: &Log, model: &Model) -> Result<(), String> {
     let found = (log.vote(), log.purged(), log.committed(), log.first(), log.last());
     let first = model.entries.keys().next().copied();
     let expected = (model.vote, model.purged, model.committed, first, model.last());
@@ -101,8 +101,8 @@ fn compare(log: &Log<FaultyDisk>, model: &Model) -> Result<(), String> {
 
 /// An open log, with the model after each record.
 pub(super) struct Run {
-    pub(super) log: Log<FaultyDisk>,
-    writer: Writer<FaultyDisk>,
+    pub(super) log: Log,
+    writer: Writer,
     pub(super) states: Vec<Model>,
     /// Index of the last acknowledged state.
     acknowledged: Arc<AtomicUsize>,
@@ -476,7 +476,7 @@ fn an_invalid_request_is_refused_and_others_go_on() {
 fn copy(disk: &FaultyDisk, change: impl Fn(&str, Vec<u8>) -> Option<Vec<u8>>) -> FaultyDisk {
     let copy = FaultyDisk::default();
     for name in disk.names().unwrap() {
-        if let Some(bytes) = change(&name, disk.read(&name).unwrap()) {
+        if let Some(bytes) = change(&name, disk.read(&name).unwrap().to_vec()) {
             copy.create(&name).unwrap().write_all_at(&bytes, 0).unwrap();
         }
     }
@@ -620,8 +620,9 @@ fn no_flipped_bit_changes_a_record() {
         run.perform(&Op::Append(4, 300));
         run.perform(&Op::Write);
     }
-    let mut segments: Vec<(u64, Vec<u8>)> =
-        (1..=4).map(|number| (number, disk.read(&segment_name(number)).unwrap())).collect();
+    let mut segments: Vec<(u64, Vec<u8>)> = (1..=4)
+        .map(|number| (number, disk.read(&segment_name(number)).unwrap().to_vec()))
+        .collect();
     let mut expected = Vec::new();
     let whole = replay("log", ID, None, &segments, |_, record, _| expected.push(record.clone()));
     let whole = whole.unwrap();

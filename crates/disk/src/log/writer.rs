@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use tollkeeper_platform::clock::SystemClock;
 
-use crate::storage::{File, Storage, replace_file};
+use crate::storage::{Storage, replace_file};
 
 use super::files::{Segment, create_segment};
 use super::layout::{
@@ -41,16 +41,16 @@ const QUICK_GAP_NANOS_MAX: u64 = 5_000_000;
 const ZEROS_BYTES: u64 = 64 << 10;
 
 /// Writes a log. Its owner decides when: a thread, or a test step by step.
-pub struct Writer<S: Storage> {
-    pub(super) storage: S,
-    pub(super) shared: Arc<SharedLog<S::File>>,
+pub struct Writer {
+    pub(super) storage: Box<dyn Storage>,
+    pub(super) shared: Arc<SharedLog>,
     pub(super) durability: Durability,
     pub(super) segment_bytes: u64,
     pub(super) on_failure: Option<OnFailure>,
     /// The content of the file `mark`.
     pub(super) mark: Mark,
     /// The last segment, to which records are written.
-    pub(super) active: Arc<Segment<S::File>>,
+    pub(super) active: Arc<Segment>,
     /// Bytes of the active segment.
     pub(super) active_bytes: u64,
     /// Where the next record goes.
@@ -85,7 +85,7 @@ pub(super) enum IndexChange {
     Purge(LogState),
 }
 
-impl<S: Storage> Writer<S> {
+impl Writer {
     /// Writes batches until the log is closed.
     pub(super) fn run(writer: &Mutex<Self>) -> io::Result<()> {
         let lock = || writer.lock().unwrap_or_else(PoisonError::into_inner);
@@ -358,7 +358,7 @@ impl<S: Storage> Writer<S> {
             chain: self.next.chain,
             state: self.state,
         };
-        let active = create_segment(&self.storage, &header)?;
+        let active = create_segment(&*self.storage, &header)?;
 
         self.full.push((self.active.number, self.highest_index.take()));
         let mut shared = self.shared.lock();
@@ -379,7 +379,7 @@ impl<S: Storage> Writer<S> {
         self.mark.segment = self.active.number;
         self.mark.last_synced = self.last_synced;
         let unfinished = format!("{MARK_NAME}{UNFINISHED}");
-        replace_file(&self.storage, &unfinished, MARK_NAME, &self.mark.encode())
+        replace_file(&*self.storage, &unfinished, MARK_NAME, &self.mark.encode())
     }
 
     /// Removes the segments at the start of the log whose entries are all purged. The purge must be

@@ -22,7 +22,7 @@ use crate::faulty::{Fault, FaultyDisk};
 use crate::instance::InstanceFile;
 use crate::layout::verify;
 use crate::snapshot::VerifiedSnapshot;
-use crate::storage::{File, Storage};
+use crate::storage::Storage;
 
 use super::{START_UTC, identity, open, snapshot_of, time};
 
@@ -157,14 +157,14 @@ fn stamp(number: u64) -> ChangeStamp {
     ChangeStamp { number, time, wall }
 }
 
-fn file(disk: &FaultyDisk) -> ChangeFile<FaultyDisk> {
+fn file(disk: &FaultyDisk) -> ChangeFile {
     let disk = Arc::new(disk.clone());
-    ChangeFile::new(Arc::clone(&disk), Arc::new(InstanceFile::new(disk, identity())))
+    ChangeFile::new(disk.clone(), Arc::new(InstanceFile::new(disk, identity())))
 }
 
 fn read(bytes: Vec<u8>) -> Result<Vec<ChangeRecord>, String> {
-    let read =
-        VerifiedChanges::verify(bytes, identity().id).map_err(|damage| damage.to_string())?;
+    let read = VerifiedChanges::verify(bytes.into(), identity().id)
+        .map_err(|damage| damage.to_string())?;
     Ok(read.records().collect())
 }
 
@@ -194,7 +194,7 @@ proptest! {
     ) {
         let _ = read_change(kind, &bytes);
         let _ = read(bytes.clone());
-        prop_assert!(VerifiedSnapshot::verify(&bytes[..]).is_err());
+        prop_assert!(VerifiedSnapshot::verify(bytes.clone().into()).is_err());
         static SNAPSHOT: std::sync::LazyLock<Vec<u8>> =
             std::sync::LazyLock::new(|| snapshot_of(3));
         for good in [FIXTURE, &SNAPSHOT] {
@@ -238,7 +238,7 @@ fn sample() -> Vec<u8> {
     file.add(&[numbered(2), numbered(3)]).unwrap();
     file.add(&[numbered(4)]).unwrap();
     file.add(&[numbered(5)]).unwrap();
-    disk.read(NAME).unwrap()
+    disk.read(NAME).unwrap().to_vec()
 }
 
 #[test]
@@ -276,7 +276,7 @@ fn an_unfinished_end_is_ignored_but_a_file_without_a_marker_is_refused() {
     assert_eq!(found_before, 5);
     let mut other = identity().id;
     other[0] ^= 1;
-    let error = VerifiedChanges::verify(bytes, other).err().unwrap();
+    let error = VerifiedChanges::verify(bytes.into(), other).err().unwrap();
     assert!(error.to_string().contains("another instance"), "{error}");
 }
 
@@ -310,9 +310,8 @@ fn add_batches(disk: &FaultyDisk) -> (u64, u64) {
             (0..1 + round % 3).map(|more| numbered(number + 1 + more)).collect();
         number += batch.len() as u64;
         let added = file.is_open() && round % 4 != 3 && file.add(&batch).is_ok();
-        let rewritten = |file: &mut ChangeFile<FaultyDisk>| {
-            file.rewrite(stamp(number), (1..=number).map(numbered)).is_ok()
-        };
+        let rewritten =
+            |file: &mut ChangeFile| file.rewrite(stamp(number), (1..=number).map(numbered)).is_ok();
         // The thread that writes changes also tries again, a second later.
         if added || rewritten(&mut file) || rewritten(&mut file) {
             kept = number;
@@ -371,14 +370,17 @@ fn a_full_disk_loses_no_acknowledged_change_and_short_writes_are_completed() {
     whole.write_short();
     let (kept, all) = add_batches(&whole);
     assert_eq!(kept, all);
-    assert_eq!(read(whole.after_power_failure(1).read(NAME).unwrap()).unwrap().len() as u64, all);
+    assert_eq!(
+        read(whole.after_power_failure(1).read(NAME).unwrap().to_vec()).unwrap().len() as u64,
+        all
+    );
     for bytes in (0..16_000).step_by(97) {
         let disk = FaultyDisk::default();
         disk.set_fault(Fault::Full { bytes });
         let (kept, _) = add_batches(&disk);
         disk.set_fault(Fault::None);
         let left = disk.after_power_failure(bytes as u64).read(NAME);
-        let found = left.map_or(0, |bytes| read(bytes).unwrap().len() as u64);
+        let found = left.map_or(0, |bytes| read(bytes.to_vec()).unwrap().len() as u64);
         assert!(found >= kept, "{found} of {kept} with {bytes} bytes");
     }
 }
@@ -398,7 +400,7 @@ fn the_file_is_long_once_more_was_added_than_it_had_before() {
     assert!((1 << 20..2 << 20).contains(&added) && bytes == added + 40 + 64, "{bytes}, {added}");
     file.rewrite(stamp(number), [numbered(number)].into_iter()).unwrap();
     assert!(!file.is_long());
-    assert_eq!(read(disk.read(NAME).unwrap()), Ok(vec![numbered(number)]));
+    assert_eq!(read(disk.read(NAME).unwrap().to_vec()), Ok(vec![numbered(number)]));
 }
 
 /// One change of each kind.
@@ -463,7 +465,7 @@ fn fixture() -> Vec<u8> {
     let mut file = file(&disk);
     file.rewrite(stamp(2), records[..2].iter().cloned()).unwrap();
     file.add(&records[2..]).unwrap();
-    disk.read(NAME).unwrap()
+    disk.read(NAME).unwrap().to_vec()
 }
 
 /// `cargo test --lib -- --ignored writes_the_changes_fixture` wrote the fixture when the

@@ -14,7 +14,7 @@ use tollkeeper_cluster::{
     NotLeader, OwnSnapshot, OwnSnapshotError, SeatError, SharedHome, TooLargeToHash, TransferError,
     ask_hosts, confirm, seat_of,
 };
-use tollkeeper_disk::{Directory, encode_change};
+use tollkeeper_disk::encode_change;
 use tollkeeper_engine::charge::Charge;
 use tollkeeper_engine::decision::{Decision, Reading};
 use tollkeeper_engine::group::{Group, LogHealth, Undecided};
@@ -40,7 +40,7 @@ pub(super) fn connect(
     service: &Arc<Service>,
     thread: &ClusterThread,
     host: &Arc<ServiceHost>,
-    home: SharedHome<Directory>,
+    home: SharedHome,
     self_replaces: bool,
 ) {
     let node = Arc::clone(&thread.node);
@@ -396,7 +396,7 @@ impl ClusterControl for ClusterLink {
 /// Returns what takes a snapshot of this node.
 fn request_snapshot(
     node: Arc<Node>,
-    home: SharedHome<Directory>,
+    home: SharedHome,
     runtime: tokio::runtime::Handle,
 ) -> RequestSnapshot {
     Box::new(move || {
@@ -411,10 +411,7 @@ fn request_snapshot(
     })
 }
 
-async fn take_snapshot(
-    node: &Node,
-    home: SharedHome<Directory>,
-) -> Result<TakenSnapshot, SnapshotFailure> {
+async fn take_snapshot(node: &Node, home: SharedHome) -> Result<TakenSnapshot, SnapshotFailure> {
     let began = SystemClock::raw();
     let OwnSnapshot { number, totals, .. } = node
         .snapshot_now()

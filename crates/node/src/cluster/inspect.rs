@@ -157,8 +157,8 @@ pub struct LimitTotals {
 /// The files of a cluster's node that is not running. Its data directory is locked.
 pub(super) struct StoppedNode {
     pub(super) joined: NodeFile,
-    pub(super) home: SharedHome<Directory>,
-    pub(super) log: ReadOnlyLog<Directory>,
+    pub(super) home: SharedHome,
+    pub(super) log: ReadOnlyLog,
     /// Locks the log.
     pub(super) lock: Directory,
 }

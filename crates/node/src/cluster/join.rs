@@ -9,8 +9,8 @@ use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
 use tollkeeper_admin::{self as admin, JoiningPort};
 use tollkeeper_cluster::peer::Net;
-use tollkeeper_cluster::{Invitation, Newcomer, StateMachine, SystemClocks, Waiting};
-use tollkeeper_disk::{Directory, InstanceIdentity, has_instance, lock};
+use tollkeeper_cluster::{Invitation, Newcomer, SystemClocks, Waiting};
+use tollkeeper_disk::{InstanceIdentity, has_instance, lock};
 use tollkeeper_frontends::Listener;
 use tollkeeper_platform::clock;
 use tollkeeper_platform::logging;
@@ -30,8 +30,6 @@ use super::{expect_unused, first_half, system, timing};
 
 /// Time for the last answers to reach the operator and the peers before the ports close.
 const LAST_ANSWER_TIME: Duration = Duration::from_millis(100);
-
-type NodeMachine = StateMachine<Directory>;
 
 /// Waits until the node has its file `node`, and returns that. Returns `None` if a signal came first.
 pub(super) async fn join(
@@ -67,8 +65,7 @@ pub(super) async fn join(
     try_sockets(setup)?;
     let admin = open_admin(setup, founder)?;
 
-    let served =
-        tokio::spawn(async move { peers.serve_peer_requests::<NodeMachine>(listener).await });
+    let served = tokio::spawn(Waiting::serve(peers, listener));
     let (stop, stopped) = oneshot::channel::<()>();
     let admin = tokio::spawn(admin.serve(async move {
         let _ = stopped.await;

@@ -15,9 +15,9 @@ use tollkeeper_cluster::{
     Host, LoadedSnapshot, ReplayInput, SnapshotPoint, capture, replay, seat_of,
 };
 use tollkeeper_disk::{
-    self as disk, ChangeRecord, ChangeStamp, DataDirectory, InstanceIdentity, MappedFile,
-    SnapshotHeader, UNFINISHED_FOLDER, VerifiedSnapshot, format_id, has_instance, has_log, lock,
-    lock_empty, move_in, move_own_files, remove_unfinished,
+    self as disk, ChangeRecord, ChangeStamp, DataDirectory, InstanceIdentity, SnapshotHeader,
+    UNFINISHED_FOLDER, VerifiedSnapshot, format_id, has_instance, has_log, lock, lock_empty,
+    map_file, move_in, move_own_files, remove_unfinished,
 };
 use tollkeeper_engine::key::Seed;
 use tollkeeper_engine::time::{Lead, Now, UtcTime};
@@ -122,16 +122,13 @@ fn refusal(backup: &Path, why: impl Display) -> StartError {
     StartError::Refused(format!("{}: {why}", backup.display()))
 }
 
-fn verify_backup(backup: &Path) -> Result<VerifiedSnapshot<MappedFile>, StartError> {
-    let bytes = MappedFile::open(backup).map_err(|error| refusal(backup, error))?;
+fn verify_backup(backup: &Path) -> Result<VerifiedSnapshot, StartError> {
+    let bytes = map_file(backup).map_err(|error| refusal(backup, error))?;
     VerifiedSnapshot::verify(bytes).map_err(|damage| refusal(backup, format!("damaged: {damage}")))
 }
 
 /// Loads a backup that has a policy.
-fn load_backup(
-    backup: &Path,
-    verified: &VerifiedSnapshot<MappedFile>,
-) -> Result<LoadedState, StartError> {
+fn load_backup(backup: &Path, verified: &VerifiedSnapshot) -> Result<LoadedState, StartError> {
     let header @ SnapshotHeader { instance: id, seed, wall, .. } = verified.outline().header;
     let host = empty_host(InstanceIdentity { id, seed, made_at: wall })?;
     let load = || {
@@ -141,7 +138,7 @@ fn load_backup(
         let section = upgrade_section(verified.cluster(), seed)?;
         let mut bytes = Vec::new();
         verified.write_upgraded(&header, &section, &mut bytes)?;
-        let upgraded = VerifiedSnapshot::verify(bytes);
+        let upgraded = VerifiedSnapshot::verify(bytes.into());
         let upgraded = upgraded.map_err(|damage| io::Error::other(damage.to_string()))?;
         LoadedSnapshot::load(&upgraded, &host)
     };
@@ -157,7 +154,7 @@ fn load_backup(
 /// permits and sessions, but neither the policy nor overrides and identities.
 fn prepare_without_policy(
     data: &Path,
-    snapshot: &VerifiedSnapshot<MappedFile>,
+    snapshot: &VerifiedSnapshot,
 ) -> Result<NewInstance, StartError> {
     let old = snapshot.outline().header;
     let today = clock::wall_now();

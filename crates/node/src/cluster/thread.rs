@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tollkeeper_cluster::{ClusterNode, Flaw, Host, Member, NodeId, NodeParts};
-use tollkeeper_disk::{Directory, DiskError, how_to_replace};
+use tollkeeper_disk::{DiskError, how_to_replace};
 use tollkeeper_platform::logging;
 
 use crate::{EXIT_RAFT_ENDED, EXIT_REPLACE, StartError};
@@ -46,7 +46,7 @@ pub(crate) struct ClusterThread {
 
 impl ClusterThread {
     pub(super) fn start(
-        parts: NodeParts<Directory>,
+        parts: NodeParts,
         members: BTreeMap<NodeId, Member>,
     ) -> Result<Self, StartError> {
         let asked = Arc::clone(&parts.log);

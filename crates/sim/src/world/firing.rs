@@ -248,7 +248,7 @@ impl World {
     }
 
     /// Lets all running nodes do something in a while.
-    fn soon_at_all<F>(&self, work: fn(Arc<ClusterNode<faulty::FaultyDisk>>) -> F)
+    fn soon_at_all<F>(&self, work: fn(Arc<ClusterNode>) -> F)
     where
         F: Future<Output = ()> + Send + 'static,
     {
