@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 
 use crate::clock::wall_now;
 use crate::disk::{Format, VerifiedSnapshot, map_file};
+use crate::engine::cold_sort::ColdSort;
 use crate::node::{self, NewInstance, Successor};
 use crate::policy::format_time;
 
@@ -185,7 +186,7 @@ fn dated(directory: &Path, ending: &str) -> io::Result<Vec<PathBuf>> {
             paths.push(directory.join(name));
         }
     }
-    paths.sort_unstable();
+    paths.cold_sort();
     Ok(paths)
 }
 

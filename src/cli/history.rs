@@ -13,6 +13,7 @@ use clap::{Args, Subcommand};
 use serde_json::{Map, Value, json};
 
 use crate::admin::bodies::{DenialList, DenialRow, Erased, HistoryQuery, MissingNode};
+use crate::engine::cold_sort::ColdSort;
 
 use super::explain::object;
 use super::http::{AdminClient, AdminError};
@@ -123,7 +124,7 @@ impl ListArgs {
         loop {
             let (mut page, _): (DenialList, _) =
                 self.customer.node.post_within("/v1/history/denials", &query, PAGE_TIME_MAX)?;
-            page.denials.sort_by(|one, other| one.first.cmp(&other.first));
+            page.denials.cold_sort_by(|one, other| one.first.cmp(&other.first));
             take(&page.attributes, page.denials)?;
             page.missing.retain(|node| !missing.contains(node));
             missing.extend(page.missing);
@@ -184,7 +185,7 @@ impl ListArgs {
         printer.print(&columns, Vec::new())?;
         for (limit, customers) in limits {
             let mut customers: Vec<_> = customers.into_iter().collect();
-            customers.sort_by_key(|(_, sum)| core::cmp::Reverse(sum.requests));
+            customers.cold_sort_by_key(|(_, sum)| core::cmp::Reverse(sum.requests));
             let requests = count(customers.iter().map(|(_, sum)| sum.requests).sum(), "request");
             let summary = format!(
                 "{limit} would have denied {requests} of {}",

@@ -8,6 +8,7 @@ use std::process::ExitCode;
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 
+use crate::engine::cold_sort::ColdSort;
 use crate::import::{EnvoyFiles, Overrun};
 use crate::policy::Source;
 
@@ -100,7 +101,7 @@ fn files_of(path: &Path) -> io::Result<Vec<PathBuf>> {
     let paths = std::fs::read_dir(path)?.map(|entry| Ok(entry?.path()));
     let mut paths = paths.collect::<io::Result<Vec<_>>>()?;
     paths.retain(|path| path.extension().is_some_and(|end| end == "yaml" || end == "yml"));
-    paths.sort_unstable();
+    paths.cold_sort();
     match paths.is_empty() {
         true => Err(io::Error::other("the directory has no *.yaml or *.yml files")),
         false => Ok(paths),

@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::net::IpAddr;
 
+use tollkeeper_engine::cold_sort::ColdSort;
 use tollkeeper_policy::{TrustedProxies, UNKNOWN_ADDRESS, parse_address};
 
 use super::fields::Fields;
@@ -27,7 +28,7 @@ impl Proxied {
     /// The addresses that have sent them, the busiest first.
     pub fn proxies(&self) -> Vec<IpAddr> {
         let mut proxies: Vec<IpAddr> = self.proxies.keys().copied().collect();
-        proxies.sort_unstable_by_key(|proxy| (Reverse(self.proxies[proxy]), *proxy));
+        proxies.cold_sort_by_key(|proxy| (Reverse(self.proxies[proxy]), *proxy));
         proxies
     }
 

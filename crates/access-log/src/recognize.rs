@@ -9,6 +9,8 @@ use std::collections::BTreeSet;
 
 use memchr::memmem;
 
+use tollkeeper_engine::cold_sort::ColdSort;
+
 use super::error::LineError;
 use super::fields::{Fields, Timing};
 use super::formats::{FORMATS, Format, GIVEN, Gateway, Syntax};
@@ -118,7 +120,7 @@ impl<'n> Recognizer<'n> {
             }
         }
 
-        grades.sort_unstable();
+        grades.cold_sort();
         self.usual_grade = grades.get(grades.len() / 2).copied().unwrap_or(BEST_GRADE);
         self.sampled_requests = grades.len();
         self.takes_first_address = first_addresses.len() * 2 > grades.len()

@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use tollkeeper_engine::cold_sort::ColdSort;
 use tollkeeper_engine::group::Undecided;
 use tollkeeper_engine::hex;
 use tollkeeper_frontends::http::json::excerpt;
@@ -107,7 +108,7 @@ pub(super) async fn overrides(port: &AdminPort, request: HttpRequest) -> HttpRes
                 list.overrides.push(OverrideReport::new(loaded, stored));
             }
         }
-        list.overrides.sort_unstable_by_key(|report| report.order);
+        list.overrides.cold_sort_by_key(|report| report.order);
         list
     };
     respond(port, page).await

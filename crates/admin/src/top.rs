@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use tollkeeper_engine::charge::LimitId;
+use tollkeeper_engine::cold_sort::ColdSort;
 use tollkeeper_engine::time::Nanos;
 use tollkeeper_frontends::http::json::excerpt;
 use tollkeeper_frontends::http::response::{HttpError, HttpResult, respond_json};
@@ -101,7 +102,7 @@ impl TopReport {
         listed.retain(|row| only != [None] || row.keys > 0 || row.load != Load::default());
         let limits_total = listed.len() + limits.len();
         listed.extend(limits.iter().take(LIMITS_MAX).map(row));
-        listed.sort_by_key(|row| row.load.urgency());
+        listed.cold_sort_by_key(|row| row.load.urgency());
         listed.truncate(LIMITS_MAX);
         Ok(Self {
             trouble: trouble(port, &reports, rates),
@@ -177,7 +178,7 @@ async fn offenders_of(
         all.silent.extend(silent);
     }
     if limits.len() > 1 {
-        all.found.sort_by_key(|offender| core::cmp::Reverse(offender.score));
+        all.found.cold_sort_by_key(|offender| core::cmp::Reverse(offender.score));
     }
     all
 }

@@ -15,6 +15,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use tollkeeper_engine::cold_sort::ColdSort;
 
 use super::change_file::{self, ChangeFile, VerifiedChanges};
 use super::error::DiskError;
@@ -200,7 +201,7 @@ impl DataDirectory {
     ) -> Self {
         let mut numbers: Vec<u64> =
             names.iter().filter_map(|name| number_in(name, ENDING)).collect();
-        numbers.sort_unstable();
+        numbers.cold_sort();
         let set_aside = names.iter().filter_map(|name| number_in(name, SET_ASIDE));
         let last_number = numbers.iter().copied().chain(set_aside).max().unwrap_or_default();
 
@@ -526,7 +527,7 @@ impl Draft {
 /// Removes unfinished files, and returns the sorted names of those that belong to an instance.
 fn own_names(storage: &dyn Storage, path: &str) -> Result<Vec<String>, DiskError> {
     let mut names = storage.names().map_err(DiskError::io("list", path))?;
-    names.sort_unstable();
+    names.cold_sort();
     for name in names.iter().filter(|name| is_unfinished(name)) {
         storage.remove(name).map_err(DiskError::io("remove", format!("{path}/{name}")))?;
     }

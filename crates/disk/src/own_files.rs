@@ -4,6 +4,8 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use tollkeeper_engine::cold_sort::ColdSort;
+
 use super::files::{LOCK, create_directory};
 use super::instance::FILE_NAME as INSTANCE;
 use super::relocate::{names, sync};
@@ -86,7 +88,7 @@ pub(super) fn own_files(data: &Path) -> io::Result<Vec<PathBuf>> {
     }
 
     // `false` sorts before `true`.
-    files.sort_by_key(|file| (file != Path::new(INSTANCE), file == Path::new(NODE)));
+    files.cold_sort_by_key(|file| (file != Path::new(INSTANCE), file == Path::new(NODE)));
     Ok(files)
 }
 

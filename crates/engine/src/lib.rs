@@ -83,6 +83,8 @@ pub mod local;
 
 pub mod hex;
 
+pub mod cold_sort;
+
 #[cfg(any(test, feature = "testing"))]
 pub mod test_effort;
 

@@ -10,6 +10,7 @@ mod quota_mode;
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
+use tollkeeper_engine::cold_sort::ColdSort;
 use tollkeeper_policy::envoy_names::{
     DESCRIPTOR, PlainNames, api_name, attribute_name, entry_name, plain_descriptor,
 };
@@ -68,7 +69,7 @@ pub(super) fn import_domain(root: &YamlNode, overrun: Overrun) -> Result<Importe
         import.rules.iter().any(|rule| matches!(rule.rate, ImportedRate::Fixed(1.., _)));
     let drops_costs = has_counters && overrun == Overrun::Deny;
     let policy = import.write(&domain, overrun)?;
-    import.notes.sort_by_key(|note| note.line);
+    import.notes.cold_sort_by_key(|note| note.line);
     Ok(Imported { policy, notes: import.notes, drops_costs })
 }
 

@@ -3,6 +3,7 @@
 use core::fmt::Write;
 use std::collections::HashMap;
 
+use tollkeeper_engine::cold_sort::ColdSort;
 use tollkeeper_policy::Source;
 use tollkeeper_policy::envoy_names::api_name;
 use tollkeeper_policy::maxima::{HANDLES_MAX, POLICY_BYTES_MAX};
@@ -109,7 +110,7 @@ impl<'a> EnvoyFiles<'a> {
             }
         }
         // An anchor has its notes once, however many aliases there are.
-        notes.sort_by(|a, b| (a.line, &a.text).cmp(&(b.line, &b.text)));
+        notes.cold_sort_by(|a, b| (a.line, &a.text).cmp(&(b.line, &b.text)));
         notes.dedup();
         let policy = format!("{}schema = 1\n{apis}", self.comments(&notes));
         Ok(Imported { policy, notes, drops_costs })

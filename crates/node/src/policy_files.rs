@@ -3,6 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use tollkeeper_engine::cold_sort::ColdSort;
 use tollkeeper_engine::key::Seed;
 use tollkeeper_policy::{self as policy, Policy, Source};
 
@@ -41,7 +42,7 @@ pub fn read_policy(path: &Path) -> io::Result<Vec<(String, String)>> {
             .map(|entry| entry.map(|entry| entry.path()))
             .collect::<io::Result<Vec<_>>>()?;
         paths.retain(|path| path.extension().is_some_and(|extension| extension == "toml"));
-        paths.sort_unstable();
+        paths.cold_sort();
         if paths.is_empty() {
             return Err(io::Error::other("the directory has no *.toml files"));
         }

@@ -1,5 +1,7 @@
 //! Which Lua scripts of Redis clients a node accepts.
 
+use tollkeeper_engine::cold_sort::ColdSort;
+
 /// The SHA-1 hash of a script, in lower-case hexadecimal digits.
 type Hash = [u8; 40];
 
@@ -22,7 +24,7 @@ impl AllowedScripts {
             "none" => Vec::new(),
             list => list.split(',').map(|part| hash(part.trim())).collect::<Result<_, _>>()?,
         };
-        listed.sort_unstable();
+        listed.cold_sort();
         Ok(Self { listed: Some(listed.into()) })
     }
 

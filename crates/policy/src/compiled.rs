@@ -3,6 +3,7 @@
 use alloc::borrow::Cow;
 
 use tollkeeper_engine::charge::LimitId;
+use tollkeeper_engine::cold_sort::ColdSort;
 use tollkeeper_engine::key::Seed;
 use tollkeeper_engine::kinds::Bucket;
 use tollkeeper_engine::memory::Share;
@@ -184,7 +185,7 @@ impl Policy {
                 *value = lossy_text(&entry);
             }
         }
-        key.sort_unstable();
+        key.cold_sort();
         key
     }
 
@@ -250,7 +251,7 @@ impl Policy {
     pub fn shares(&self) -> Vec<Share> {
         let mut shares: Vec<Share> =
             self.api_limits().filter_map(|(_, limit)| limit.share).collect();
-        shares.sort_unstable_by_key(|share| share.limit.0);
+        shares.cold_sort_by_key(|share| share.limit.0);
         shares
     }
 

@@ -5,6 +5,7 @@ mod balances;
 use core::fmt;
 use std::collections::{BTreeSet, HashMap, VecDeque};
 
+use tollkeeper_engine::cold_sort::ColdSort;
 use tollkeeper_engine::quota::Kind;
 
 use super::compiled::Policy;
@@ -127,7 +128,7 @@ pub fn diff(old: &Policy, new: &Policy) -> Vec<Change> {
     let old_pages = Page::all(old);
     let new_pages = Page::all(new);
     let mut apis: Vec<&str> = old_pages.iter().chain(&new_pages).map(|page| page.api).collect();
-    apis.sort_unstable();
+    apis.cold_sort();
     apis.dedup();
     let mut changes = Vec::new();
     for api in apis {
@@ -201,7 +202,7 @@ fn compare(
 
     let classes = short_classes(old);
     let mut gone: Vec<usize> = unpaired.into_values().flatten().collect();
-    gone.sort_unstable();
+    gone.cold_sort();
     for entry in gone.into_iter().map(|index| &old[index]) {
         let counter_effect = counter_effect(&entry.windows, &[]);
         let details = phrases(entry, &classes);

@@ -7,6 +7,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use tollkeeper_engine::charge::LimitId;
+use tollkeeper_engine::cold_sort::ColdSort;
 use tollkeeper_engine::quota::Kind;
 
 use super::compiled::Policy;
@@ -153,9 +154,9 @@ impl Numbers {
         let mut limits: Vec<_> = self.limits.iter().collect();
         let mut apis: Vec<_> = self.apis.iter().collect();
         let mut handles: Vec<_> = self.handles.iter().collect();
-        limits.sort_unstable_by_key(|(_, number)| **number);
-        apis.sort_unstable_by_key(|(_, number)| **number);
-        handles.sort_unstable_by_key(|(_, number)| **number);
+        limits.cold_sort_by_key(|(_, number)| **number);
+        apis.cold_sort_by_key(|(_, number)| **number);
+        handles.cold_sort_by_key(|(_, number)| **number);
         let limits = limits
             .into_iter()
             .map(|(name, (number, kind))| NumberedName::Limit(name.clone(), *number, *kind));

@@ -5,6 +5,7 @@
 //! is handled here.
 
 use tollkeeper_engine::charge::ChargeOn;
+use tollkeeper_engine::cold_sort::ColdSort;
 use tollkeeper_engine::quota::{Align, Kind};
 use tollkeeper_engine::reservation::{Unsettled, Weight};
 use tollkeeper_engine::time::Nanos;
@@ -451,7 +452,7 @@ fn by_window(
 fn matches(entries: &[MatchText]) -> Vec<String> {
     let clause = |(key, alternatives): &(Text, Vec<Text>)| {
         let mut alternatives = values(alternatives);
-        alternatives.sort_unstable();
+        alternatives.cold_sort();
         match key.value.as_str() {
             name if alternatives.is_empty() => format!("no {name}"),
             "route" => alternatives.join("|"),
@@ -466,7 +467,7 @@ fn matches(entries: &[MatchText]) -> Vec<String> {
         MatchText::Route(route) => route.route.text().to_owned(),
         MatchText::All(all) => {
             let mut clauses: Vec<String> = all.iter().map(clause).collect();
-            clauses.sort_unstable();
+            clauses.cold_sort();
             clauses.join(" and ")
         }
     };

@@ -8,6 +8,7 @@ use clap::Args;
 use serde_json::json;
 
 use crate::cli::succeed;
+use crate::engine::cold_sort::ColdSort;
 use crate::node::seat_of;
 
 use super::pods::{Pod, Release, Revision};
@@ -161,7 +162,7 @@ fn close(old: &Revision, seat: u64, closed: &[u64]) -> Result<(), ChartError> {
     // Those that are down go first. Otherwise they could be half of the voters that remain.
     let mut leaving: Vec<_> = status.nodes.iter().filter(|member| is_closed(member.node)).collect();
     leaving.retain(|member| !member.reachable || seat_of(member.node) == seat);
-    leaving.sort_by_key(|member| member.reachable);
+    leaving.cold_sort_by_key(|member| member.reachable);
     for member in leaving {
         leader.post("/v1/cluster/remove", &json!({ "node": member.node }))?;
         succeed(&format!("removed node {}", member.node));

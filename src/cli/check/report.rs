@@ -4,6 +4,7 @@ use tollkeeper_protocol::client::{Answer, Description, ServerError};
 use tollkeeper_protocol::response::{LimitNumbers, NO_TIME};
 use tollkeeper_protocol::status::{Decision, Retry};
 
+use crate::engine::cold_sort::ColdSort;
 use crate::engine::kinds::finite;
 use crate::frontends::http::report::{Binding, CheckReport, ErrorReport, LimitReport};
 use crate::policy::{ACCOUNT, version_text};
@@ -42,7 +43,7 @@ pub(super) fn report(answer: &Answer, description: &Description) -> CheckReport 
     let lossy = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let numbers = answer.numbers.iter().flat_map(|numbers| &numbers.limits);
     let mut limits: Vec<LimitReport> = numbers.filter_map(limit).collect();
-    limits.sort_unstable_by(|a, b| (&a.name, &a.window).cmp(&(&b.name, &b.window)));
+    limits.cold_sort_by(|a, b| (&a.name, &a.window).cmp(&(&b.name, &b.window)));
     let rendered = answer.rendered.as_ref();
     CheckReport {
         decision: word(answer.decision),

@@ -8,6 +8,7 @@ use std::time::Duration;
 use indicatif::ProgressBar;
 
 use crate::cli::text::count;
+use crate::engine::cold_sort::ColdSort;
 
 use super::error::Error;
 use super::layout::Layout;
@@ -119,7 +120,7 @@ impl Copier {
             let mut names: Vec<Vec<u8>> = page.collect();
             // With a pattern, Redis does not say how many keys it has looked at.
             self.bar.inc(if pattern == b"*" { names.len() } else { SCAN_COUNT } as u64);
-            names.sort_unstable();
+            names.cold_sort();
             names.dedup();
             let mut keys: Vec<Key<'_>> = names.iter().map(|name| Key { database, name }).collect();
             keys.retain(|key| !self.tally.is_finished(*key));

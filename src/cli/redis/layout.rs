@@ -6,6 +6,8 @@
 use std::collections::{HashSet, VecDeque};
 use std::ops::RangeInclusive;
 
+use crate::engine::cold_sort::ColdSort;
+
 use super::client::{Client, Route};
 use super::error::Error;
 use super::server::Dialer;
@@ -159,7 +161,7 @@ impl Layout {
         }
 
         for claims in &mut layout.claims {
-            claims.sort();
+            claims.cold_sort();
         }
         layout
     }

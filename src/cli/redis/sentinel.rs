@@ -1,5 +1,7 @@
 //! Asks a Sentinel for its master.
 
+use crate::engine::cold_sort::ColdSort;
+
 use super::client::{Client, Reply};
 use super::error::Error;
 use super::server::{Dialer, Server};
@@ -56,6 +58,6 @@ fn names_of_masters(sentinel: &mut Client) -> Result<Vec<String>, Error> {
         let name = name.ok_or_else(|| sentinel.unfit("a master of this Sentinel has no name"))?;
         names.push(name[1].clone());
     }
-    names.sort();
+    names.cold_sort();
     Ok(names)
 }

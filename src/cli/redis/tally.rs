@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::hash::{BuildHasher, RandomState};
 
+use crate::engine::cold_sort::ColdSort;
+
 use super::error::Error;
 
 /// The most keys of one import. Each takes 20 to 40 bytes of memory.
@@ -98,7 +100,7 @@ impl Tally {
     /// A line for each key that was not copied, sorted.
     pub(super) fn failures(&self) -> Vec<&str> {
         let mut failures: Vec<&str> = self.failures.values().map(String::as_str).collect();
-        failures.sort_unstable();
+        failures.cold_sort();
         failures
     }
 

@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use crate::engine::cold_sort::ColdSort;
+
 use super::ReplayError;
 
 /// The most files and directories of one replay.
@@ -20,7 +22,7 @@ pub(super) fn find(arguments: &[PathBuf]) -> Result<Vec<PathBuf>, ReplayError> {
             files.push(path.clone());
         }
     }
-    files.sort();
+    files.cold_sort();
 
     let mut seen = BTreeSet::new();
     for path in &files {

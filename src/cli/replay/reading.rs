@@ -6,6 +6,7 @@ use serde_json::{Map, Value, json};
 
 use crate::access_log::{Entry, FileSurvey, FoundFormat};
 use crate::cli::text::printable;
+use crate::engine::cold_sort::ColdSort;
 use crate::engine::time::UtcTime;
 use crate::policy::{Handle, REQUESTS, format_time};
 
@@ -32,7 +33,7 @@ pub(super) fn formats(log: &Log) -> Vec<String> {
         };
         lines.push(printable(&line).into_owned());
     }
-    lines.sort();
+    lines.cold_sort();
     lines
 }
 
@@ -75,7 +76,7 @@ impl<'l> FirstLines<'l> {
         while let Some(entry) = entries.next_entry()? {
             requests.push(((entry.source, entry.line), values(log, handle, &entry)));
         }
-        requests.sort_by_key(|(line, _)| *line);
+        requests.cold_sort_by_key(|(line, _)| *line);
         Ok(Self { log, requests })
     }
 

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 use serde_json::{Map, Value};
 
+use crate::engine::cold_sort::ColdSort;
 use crate::engine::time::{SECOND, UtcTime};
 use crate::policy::{Handle, Origin, format_time, name_attributes};
 
@@ -207,7 +208,7 @@ impl Run<'_> {
             .iter()
             .map(|(endpoint, requests)| (Reverse(*requests), endpoint))
             .collect();
-        all.sort_unstable();
+        all.cold_sort();
         let rows = all.into_iter().take(ENDPOINTS_MAX);
         rows.map(|(Reverse(requests), endpoint)| EndpointRow {
             endpoint: String::from_utf8_lossy(endpoint).into_owned(),
@@ -256,7 +257,7 @@ fn rows(runs: &[Run<'_>]) -> (Vec<CauseRow>, Vec<CustomerRow>) {
         }
     }
     let mut customers: Vec<CustomerRow> = customers.into_values().collect();
-    customers.sort_by_key(|row| {
+    customers.cold_sort_by_key(|row| {
         Reverse(row.denied.abs_diff(row.denied_before.unwrap_or(0)) + row.would_deny)
     });
     (causes.into_values().collect(), customers)
@@ -272,7 +273,7 @@ fn gaps_and_advice(log: &Log, runs: &[Run<'_>]) -> (Vec<Gap>, Vec<String>) {
         fields.extend(gaps::fields_for(run, &found));
         gaps.extend(found);
     }
-    fields.sort();
+    fields.cold_sort();
     fields.dedup();
 
     if fields.is_empty() && runs[0].range().is_none() {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use maud::{Markup, html};
 use serde_json::{Map, Value};
+use tollkeeper_engine::cold_sort::ColdSort;
 use tollkeeper_engine::time::{SECOND, UtcTime};
 use tollkeeper_engine::totals::seconds_of;
 use tollkeeper_frontends::http::response::HttpError;
@@ -188,12 +189,12 @@ pub(super) async fn of_customer(
         visit.port.searching.run(move || find_totals(&service, &of_totals, None)).await??.totals;
     let mut keys: Vec<_> =
         totals.chunk_by(|one, next| (&one.limit, &one.hash) == (&next.limit, &next.hash)).collect();
-    keys.sort_by_key(|rows| (&rows[0].limit, &rows[0].hash));
+    keys.cold_sort_by_key(|rows| (&rows[0].limit, &rows[0].hash));
     let (_, _, count, step) = PERIODS[1];
     let first = first_hour(visit, count, step);
     let found = Found::read(visit, &Scope { from: first * HOUR, ..scope }, false).await;
     let Found { mut denial_spans, has_more, missing: nodes } = found.unwrap_or_default();
-    denial_spans.sort_by_key(|span| core::cmp::Reverse(span.last));
+    denial_spans.cold_sort_by_key(|span| core::cmp::Reverse(span.last));
     Ok(html! {
         div #totals .halves hidden[keys.is_empty()] { @for rows in keys.iter().take(CHARTS_MAX) { (totals_chart(rows)) } }
         section #episodes .card hidden[denial_spans.is_empty() && nodes.is_empty()] {
@@ -236,7 +237,7 @@ pub(super) async fn of_all(visit: &Visit<'_>, count: u32, step: u32) -> Page {
     let denied = total(false);
     let shadow = total(true);
     let mut causes: Vec<_> = causes.into_iter().collect();
-    causes.sort_by_key(|(_, denials)| core::cmp::Reverse(*denials));
+    causes.cold_sort_by_key(|(_, denials)| core::cmp::Reverse(*denials));
     causes.truncate(ROWS_MAX);
     let mut shadows: BTreeMap<&str, Found> = BTreeMap::new();
     for ((api, ..), _) in causes.iter().filter(|((_, denier, _), _)| *denier == Denier::Shadow) {

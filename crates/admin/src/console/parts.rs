@@ -2,6 +2,7 @@
 
 use maud::{Markup, html};
 use serde_json::{Map, Value, json};
+use tollkeeper_engine::cold_sort::ColdSort;
 use tollkeeper_engine::time::UtcTime;
 use tollkeeper_policy::{HASH, OverrideId, OverrideRecord, Rights, format_time};
 use tollkeeper_service::observe::activity::Lookback;
@@ -176,7 +177,7 @@ pub(super) fn overrides(
     all.retain(|set| {
         visit.may(Rights::ADMIN) && !set.record.has_ended(now) && is_meant(&set.record)
     });
-    all.sort_unstable_by_key(|set| set.order);
+    all.cold_sort_by_key(|set| set.order);
     all.dedup_by_key(|set| set.order);
     let may_have_more = all.len() > OVERRIDES_MAX || records.count() > OVERRIDES_SEARCHED_MAX;
     html! {

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::{Map, Value};
 use tollkeeper_engine::charge::Charge;
+use tollkeeper_engine::cold_sort::ColdSort;
 use tollkeeper_frontends::http::check_request::CheckRequest;
 use tollkeeper_frontends::http::json::Fields;
 use tollkeeper_policy::{
@@ -122,7 +123,7 @@ pub(super) async fn search<'a>(
         let (signs, offenders) = search.look(api, &typed).unwrap_or_default();
         guesses.push(Guess { api, typed, signs, offenders });
     }
-    guesses.sort_by_key(|guess| core::cmp::Reverse(guess.signs));
+    guesses.cold_sort_by_key(|guess| core::cmp::Reverse(guess.signs));
     guesses
 }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use tollkeeper_engine::cold_sort::ColdSort;
 use tollkeeper_engine::credits::{Balance, Grant, Ledger, SavedCredits};
 use tollkeeper_engine::hex;
 use tollkeeper_engine::key::{Key, KeySpace};
@@ -88,7 +89,7 @@ impl<'s> Bookkeeper<'s> {
         });
 
         let mut gaps = all.into_iter().collect::<Gaps<GAPS_MAX>>().all().to_vec();
-        gaps.sort_by_key(|gap| gap.span);
+        gaps.cold_sort_by_key(|gap| gap.span);
         gaps.into_iter().map(gap_row).collect()
     }
 }
@@ -215,7 +216,7 @@ fn fill_page(
             let id = ids.key_of_one(key.words().map(u64::to_le_bytes).as_flattened()).short();
             wanted.push(((number as u128) << 64 | u128::from(id), key, balance, *prepaid));
         }
-        wanted.sort_unstable_by_key(|(position, ..)| *position);
+        wanted.cold_sort_by_key(|(position, ..)| *position);
 
         for (position, key, balance, prepaid) in
             wanted.into_iter().filter(|(position, ..)| *position >= start)

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use hyper::StatusCode;
+use tollkeeper_engine::cold_sort::ColdSort;
 use tollkeeper_engine::hex;
 use tollkeeper_engine::key::{Key, KeySpace};
 use tollkeeper_engine::totals::{Customer, Gap, PAGES, Total, sorted};
@@ -138,7 +139,7 @@ fn page_of_rows(
         let Some(page) = service.state().totals().page(number) else { continue };
         let with_id = |(key, customer)| (id_of(&ids, key, customer), key, customer);
         let mut wanted: Vec<_> = sorted(&page, is_wanted).into_iter().map(with_id).collect();
-        wanted.sort_unstable_by_key(|(id, ..)| *id);
+        wanted.cold_sort_by_key(|(id, ..)| *id);
         for (id, key, customer) in
             wanted.into_iter().filter(|(id, ..)| (number, *id) >= start.position)
         {

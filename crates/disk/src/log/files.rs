@@ -9,6 +9,7 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use tollkeeper_engine::cold_sort::ColdSort;
 
 use crate::error::DiskError;
 use crate::storage::{File, Storage, number_in};
@@ -56,7 +57,7 @@ pub(super) fn read_mark(
 pub(super) fn segment_numbers(names: &[String]) -> Vec<u64> {
     let numbers = names.iter().filter_map(|name| number_in(name, SEGMENT_ENDING));
     let mut numbers: Vec<u64> = numbers.collect();
-    numbers.sort_unstable();
+    numbers.cold_sort();
     numbers
 }
 

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use tollkeeper_engine::chain::LINKS_MAX;
 use tollkeeper_engine::charge::CHARGES_MAX;
+use tollkeeper_engine::cold_sort::ColdSort;
 use tollkeeper_engine::quota::Kind;
 
 use crate::fingerprint::Fingerprint;
@@ -127,7 +128,7 @@ impl Compiler<'_> {
             Some(index as u16)
         });
         let mut shown: Vec<u16> = reply.attributes().chain(logged).collect();
-        shown.sort_unstable();
+        shown.cold_sort();
         shown.dedup();
         let router = Arc::new(core::mem::take(&mut self.routes).into_router());
         let shared = CommonToHandles { router, reply: Arc::new(reply), shown, rules };
@@ -584,7 +585,7 @@ fn drop_known_conditions(limit: &mut Limit, known: &BitSet) {
 fn meters(limits: &[&ApiLimit]) -> Vec<Box<str>> {
     let mut meters: Vec<&str> = limits.iter().map(|compiled| compiled.meter.as_str()).collect();
     meters.extend(limits.iter().flat_map(|known| &known.limit.parts).map(|part| &*part.name));
-    meters.sort_unstable_by_key(|meter| (*meter != REQUESTS, *meter));
+    meters.cold_sort_by_key(|meter| (*meter != REQUESTS, *meter));
     meters.dedup();
     meters.into_iter().map(Box::from).collect()
 }

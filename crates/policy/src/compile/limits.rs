@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, HashSet};
 
 use tollkeeper_engine::charge::{ChargeOn, LimitId};
+use tollkeeper_engine::cold_sort::ColdSort;
 use tollkeeper_engine::key::LimitSpace;
 use tollkeeper_engine::kinds::{Period, UNLIMITED};
 use tollkeeper_engine::memory::Share;
@@ -534,7 +535,7 @@ impl<'a> Compiler<'a> {
         if names.is_empty() {
             names = self.classes.clone();
         }
-        names.sort_unstable();
+        names.cold_sort();
         names.dedup();
         let find = |name: &str| self.classes.binary_search(&name).ok();
         names

@@ -22,6 +22,7 @@ mod values;
 use std::sync::Arc;
 
 use tollkeeper_engine::charge::ChargeOn;
+use tollkeeper_engine::cold_sort::ColdSort;
 use tollkeeper_engine::key::Seed;
 
 use crate::compiled::{Policy, Source};
@@ -82,7 +83,7 @@ impl Policy {
         if has_allowed_length(sources, &mut errors) {
             let Document { mut apis, tests } = read(sources, &mut errors);
             // Sorted by name, so that the order in the text does not matter.
-            apis.sort_by(|a, b| a.name.value.cmp(&b.name.value));
+            apis.cold_sort_by(|a, b| a.name.value.cmp(&b.name.value));
             for pair in apis.windows(2).filter(|pair| pair[0].name.value == pair[1].name.value) {
                 let message = format!("API `{}` is defined twice", pair[1].name.value);
                 errors.push(ErrorCode::Duplicate, pair[1].name.span, message);
@@ -327,7 +328,7 @@ impl<'a> Compiler<'a> {
     fn read_classes(&mut self) {
         let text = self.text;
         let mut classes: Vec<_> = text.classes.iter().collect();
-        classes.sort_unstable_by(|a, b| a.name.value.cmp(&b.name.value));
+        classes.cold_sort_by(|a, b| a.name.value.cmp(&b.name.value));
         for class in classes {
             self.classes.push(&class.name.value);
             self.routes.add_list(&class.routes, &mut self.budget.steps, self.errors);
@@ -344,7 +345,7 @@ impl<'a> Compiler<'a> {
         };
         self.limit_texts =
             self.text.limits.iter().map(|limit| (limit, names_others(limit))).collect();
-        self.limit_texts.sort_unstable_by(|(a, _), (b, _)| a.name.value.cmp(&b.name.value));
+        self.limit_texts.cold_sort_by(|(a, _), (b, _)| a.name.value.cmp(&b.name.value));
     }
 
     fn read_rules(&mut self) {

@@ -1,5 +1,6 @@
 //! Compiles the templates of replies: headers, texts and bodies.
 
+use tollkeeper_engine::cold_sort::ColdSort;
 use tollkeeper_engine::quota::Kind;
 
 use crate::maxima::{HEADERS_MAX, STATIC_HEADERS_MAX};
@@ -268,7 +269,7 @@ fn source(from: &FromText, names: &Names<'_>, errors: &mut Errors) -> LimitCandi
     }
     if from.pick == Pick::Binding {
         // Ties go to the first name.
-        limits.sort_unstable();
+        limits.cold_sort();
     }
     LimitCandidates { pick: from.pick, limits }
 }

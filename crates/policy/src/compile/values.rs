@@ -4,6 +4,8 @@ use core::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use tollkeeper_engine::cold_sort::ColdSort;
+
 use crate::maxima::VALUES_MAX;
 use crate::runtime::address::IpNetwork;
 use crate::runtime::router::RouteSetId;
@@ -209,7 +211,7 @@ impl<'a> Compiler<'a> {
             }
             entries.extend(value.map(|value| (normal.into_bytes(), value)));
         }
-        entries.sort_unstable_by(|(a, _), (b, _)| a.cmp(b));
+        entries.cold_sort_by(|(a, _), (b, _)| a.cmp(b));
         let is_address = self.is_address(&branch.at.value);
         Some(ResolvedTree::Attribute { attribute, is_address, entries, other })
     }
@@ -353,7 +355,7 @@ impl<U> Flat<U> {
                         None => exact.push((value.as_slice().into(), next)),
                     }
                 }
-                begins.sort_unstable_by_key(|(begin, _): &(Box<[u8]>, Next)| Reverse(begin.len()));
+                begins.cold_sort_by_key(|(begin, _): &(Box<[u8]>, Next)| Reverse(begin.len()));
                 let other = rest.unwrap_or(Next::Nothing);
                 let entries = exact.into();
                 let begins = begins.into();

@@ -5,6 +5,8 @@
 
 use std::sync::Arc;
 
+use tollkeeper_engine::cold_sort::ColdSort;
+
 use crate::text::value_tree::OTHERS;
 
 use super::request::Facts;
@@ -32,7 +34,7 @@ impl Entries {
     /// The names of all entries, sorted, but with `*` last.
     pub(crate) fn all(&self) -> Vec<&[u8]> {
         let mut names: Vec<&[u8]> = self.names.all().iter().map(|name| &**name).collect();
-        names.sort_unstable_by_key(|name| (*name == OTHERS.as_bytes(), *name));
+        names.cold_sort_by_key(|name| (*name == OTHERS.as_bytes(), *name));
         names.dedup();
         names
     }

@@ -11,6 +11,7 @@
 
 use std::sync::Arc;
 
+use tollkeeper_engine::cold_sort::ColdSort;
 use tollkeeper_engine::hex;
 use tollkeeper_engine::key::{KeySpace, Seed};
 
@@ -408,9 +409,8 @@ impl Identities {
     /// All identities and accounts, sorted by API and attribute.
     pub fn identity_indexes(&self) -> Vec<&IdentityIndex> {
         let mut identity_indexes: Vec<&IdentityIndex> = self.identity_indexes.iter().collect();
-        identity_indexes.sort_unstable_by_key(|identity_index| {
-            (&identity_index.api, &identity_index.attribute)
-        });
+        identity_indexes
+            .cold_sort_by_key(|identity_index| (&identity_index.api, &identity_index.attribute));
         identity_indexes
     }
 

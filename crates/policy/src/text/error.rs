@@ -6,6 +6,7 @@
 use core::fmt;
 
 use annotate_snippets::{AnnotationKind, Level, Origin, Renderer, Snippet};
+use tollkeeper_engine::cold_sort::ColdSort;
 
 use super::code::ErrorCode;
 use super::printable::{printable, printable_lines};
@@ -221,7 +222,7 @@ impl Errors {
         }
         let sources: Vec<(String, String)> =
             sources.map(|(name, text)| (name.to_owned(), text.to_owned())).collect();
-        list.sort_by_key(|(span, ..)| (span.source, span.start, span.end));
+        list.cold_sort_by_key(|(span, ..)| (span.source, span.start, span.end));
         list.dedup();
         let errors = list
             .into_iter()

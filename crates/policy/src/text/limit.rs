@@ -1,6 +1,7 @@
 //! Reads `limit.NAME`: its kind, its quota and its settings.
 
 use tollkeeper_engine::charge::ChargeOn;
+use tollkeeper_engine::cold_sort::ColdSort;
 use tollkeeper_engine::quota::{Align, Kind, UNITS_MAX, WINDOW_MAX, WINDOW_MIN, check_lease};
 use tollkeeper_engine::reservation::Unsettled;
 use tollkeeper_engine::time::Nanos;
@@ -712,7 +713,7 @@ fn notify(node: &TomlNode, errors: &mut Errors) -> Vec<u8> {
         _ => percent(node, errors),
     };
     let mut shares: Vec<u8> = nodes.iter().filter_map(share).collect();
-    shares.sort_unstable();
+    shares.cold_sort();
     shares.dedup();
     shares
 }

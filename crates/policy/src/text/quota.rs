@@ -3,6 +3,7 @@
 use core::fmt;
 use core::ops::Range;
 
+use tollkeeper_engine::cold_sort::ColdSort;
 use tollkeeper_engine::kinds::{Boundaries, Bucket, Period, UNLIMITED};
 use tollkeeper_engine::quota::{Align, Kind, Quota, QuotaError, UNITS_MAX};
 use tollkeeper_engine::time::{Nanos, SECOND};
@@ -350,7 +351,7 @@ fn in_order<T: fmt::Display>(
     length: impl Fn(&T) -> u64,
     units: impl Fn(&T) -> u64,
 ) -> Result<Vec<(T, Range<usize>)>, ValueTextError> {
-    rates.sort_by_key(|(rate, _)| length(rate));
+    rates.cold_sort_by_key(|(rate, _)| length(rate));
     for pair in rates.windows(2) {
         let (short, _) = &pair[0];
         let (long, at) = &pair[1];

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use tollkeeper_engine::cold_sort::ColdSort;
 use tollkeeper_engine::reservation::Weight;
 
 use crate::maxima::{METERS_MAX, NESTED_TABLES_MAX};
@@ -79,7 +80,7 @@ fn read_parts(sum: &TomlEntry, sums: &[TomlEntry], errors: &mut Errors) -> Optio
             parts.push(PartText { meter: entry.key.clone(), weights });
         }
     }
-    parts.sort_by(|a, b| a.meter.value.cmp(&b.meter.value));
+    parts.cold_sort_by(|a, b| a.meter.value.cmp(&b.meter.value));
     Some(parts.into())
 }
 

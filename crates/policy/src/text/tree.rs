@@ -2,6 +2,7 @@
 //!
 //! Only this file uses the crate `toml`.
 
+use tollkeeper_engine::cold_sort::ColdSort;
 use toml::de::{DeTable, DeValue};
 
 use super::code::ErrorCode;
@@ -131,7 +132,7 @@ pub(crate) fn read(source: usize, text: &str, errors: &mut Errors) -> Option<Tom
         take_apart(table.into_inner());
         if with_lf.is_empty() { crlf_at.clear() } else { problems = with_lf }
     }
-    problems.sort_by_key(|problem| problem.span().map_or(0, |range| range.start));
+    problems.cold_sort_by_key(|problem| problem.span().map_or(0, |range| range.start));
     let mut reported_to = None;
     for problem in problems {
         let range = problem.span().unwrap_or(0..0);
@@ -270,7 +271,7 @@ fn values_within(table: &TomlTable) -> Vec<Span> {
             _ => spans.push(entry.node.span),
         }
     }
-    spans.sort_unstable_by_key(|span| span.start);
+    spans.cold_sort_by_key(|span| span.start);
     spans
 }
 
@@ -288,7 +289,7 @@ impl Reader<'_> {
                 node: self.node(value.get_ref(), value.span()),
             })
             .collect();
-        entries.sort_unstable_by_key(|entry| entry.key.span.start);
+        entries.cold_sort_by_key(|entry| entry.key.span.start);
         TomlTable { entries }
     }
 

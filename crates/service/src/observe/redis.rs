@@ -1,5 +1,6 @@
 //! Finds the nodes that Redis clients can use, and their fullest keys.
 
+use tollkeeper_engine::cold_sort::ColdSort;
 use tollkeeper_engine::key::Key;
 use tollkeeper_engine::store::{DATABASES, PAGES, Store, StoreEntry};
 use tollkeeper_redis::known;
@@ -29,7 +30,7 @@ impl Service {
         }
 
         let leader = peers.other_leader();
-        nodes.sort_by_key(|node| (Some(node.number) != leader, node.number != peers.node()));
+        nodes.cold_sort_by_key(|node| (Some(node.number) != leader, node.number != peers.node()));
         nodes
     }
 

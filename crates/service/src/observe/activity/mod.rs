@@ -42,6 +42,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tollkeeper_engine::charge::LimitId;
+use tollkeeper_engine::cold_sort::ColdSort;
 use tollkeeper_engine::decision::Reading;
 use tollkeeper_engine::key::Key;
 use tollkeeper_engine::time::{SECOND, Timestamp};
@@ -276,7 +277,7 @@ impl Service {
             *peak = percent.max(*peak);
         }
         let mut loads: Vec<_> = loads.into_iter().collect();
-        loads.sort_unstable_by_key(|(_, load)| load.urgency());
+        loads.cold_sort_by_key(|(_, load)| load.urgency());
 
         let mut trouble = trouble::trouble(self);
         if trouble.len() > SENTENCES_MAX {
@@ -325,7 +326,7 @@ impl Service {
     pub fn holders_and_write_offs(&self) -> (Vec<u64>, u64) {
         let ledger = self.state.ledger();
         let mut nodes: Vec<u64> = ledger.holders().iter().map(|holder| holder.node).collect();
-        nodes.sort_unstable();
+        nodes.cold_sort();
         (nodes, ledger.written_off())
     }
 

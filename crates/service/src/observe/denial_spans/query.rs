@@ -7,6 +7,7 @@
 //! (`mod.rs`).
 
 use serde::{Deserialize, Serialize};
+use tollkeeper_engine::cold_sort::ColdSort;
 use tollkeeper_policy::name_has;
 
 /// A pause of more than this many seconds between two denials ends a span.
@@ -195,7 +196,7 @@ impl DenialSpanPage {
             merged.dropped = merged.dropped.saturating_add(page.dropped);
             merged.since = merged.since.max(page.since);
         }
-        merged.denial_spans.sort_unstable_by(|one, other| one.id.cmp(&other.id));
+        merged.denial_spans.cold_sort_by(|one, other| one.id.cmp(&other.id));
 
         if let Some(next) = &mut merged.next {
             // Move all parts of a span to the next page, unless that would leave this one empty.
