@@ -124,6 +124,8 @@ pub mod entry;
 
 pub mod stored_groups;
 
+pub mod change;
+
 pub mod versions;
 
 mod links;

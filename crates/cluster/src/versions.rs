@@ -6,18 +6,18 @@
 //! nodes can read the log for as long as one of them is a member.
 //!
 //! *Rules* are the number in each entry that says by which version's behaviour all nodes apply it.
-//! A *change* is an operator's command, as the host encodes it. A group of commands states the
-//! rules that it needs in its *mark*: 0 stands for rules 1, and any other mark counts from
-//! `UNMARKED_RULES`. For example, a group that needs rules 6 has the mark 3.
+//! A group of commands states the rules that it needs in its *mark*: 0 stands for rules 1, and any
+//! other mark counts from `UNMARKED_RULES`. For example, a group that needs rules 6 has the mark 3.
 
-use tollkeeper_disk::decode_change;
 use tollkeeper_engine::charge::{Amend, Charge, ChargeOn};
 use tollkeeper_engine::group::{Command, Group};
 use tollkeeper_engine::memory::HolderStep;
-use tollkeeper_engine::quota::Quota;
 use tollkeeper_engine::reservation::Step;
 use tollkeeper_engine::session::RequestId;
+use tollkeeper_policy::maxima::LANGUAGE_MAX;
 use tollkeeper_policy::{OperatorChange, Rights};
+
+use super::change::Change;
 
 /// What is new in one version.
 struct Version {
@@ -26,10 +26,10 @@ struct Version {
     /// Its protocol version, from which its peers learn all the rest. The way in which keys derive
     /// from the seed is part of it: nodes with different keys would count on different counters.
     protocol: u16,
-    /// A new policy language: its number, and its bit in the first byte of a change.
-    language: Option<(u8, u8)>,
-    /// Whether a change needs this version, apart from its language.
-    change: fn(&[u8]) -> bool,
+    /// The newest policy language that it knows.
+    language: u8,
+    /// Whether an operator change needs this version.
+    change: fn(&OperatorChange) -> bool,
     /// Whether a command needs this version.
     command: fn(&Command) -> bool,
     /// Whether a charge needs this version.
@@ -41,7 +41,7 @@ struct Version {
 const FIRST: Version = Version {
     rules: 1,
     protocol: 2,
-    language: None,
+    language: 1,
     change: |_| false,
     command: |_| false,
     charge: |_| false,
@@ -51,18 +51,12 @@ const FIRST: Version = Version {
 /// All versions, the oldest first.
 const VERSIONS: &[Version] = &[
     FIRST,
-    Version {
-        rules: 2,
-        protocol: CALLBACK_PROTOCOL,
-        language: Some((2, 0x80)),
-        change: |change| !matches!(change, [] | [1..=3, ..]),
-        ..FIRST
-    },
-    Version { rules: CLOCK_RULES, protocol: 4, ..FIRST },
+    Version { rules: 2, protocol: CALLBACK_PROTOCOL, language: 2, ..FIRST },
+    Version { rules: CLOCK_RULES, protocol: 4, language: 2, ..FIRST },
     Version {
         rules: 4,
         protocol: 5,
-        language: Some((3, 0x40)),
+        language: 3,
         command: |command| match command {
             Command::Amend { amend, .. } => matches!(amend, Amend::Refund { .. }),
             _ => matches!(command, Command::Call { .. } | Command::Reservation { .. }),
@@ -70,25 +64,29 @@ const VERSIONS: &[Version] = &[
         charge: |charge| charge.on == ChargeOn::Debt,
         ..FIRST
     },
-    Version { rules: 5, protocol: 6, language: Some((4, 0x20)), ..FIRST },
+    Version { rules: 5, protocol: 6, language: 4, ..FIRST },
     Version {
         rules: 6,
         protocol: 7,
-        language: Some((5, 0x10)),
-        change: |change| is_batch(change) || gives_scripts(change) || has_long_period(change),
+        language: 5,
+        change: |change| {
+            matches!(change, OperatorChange::Batch(_))
+                || change.gives(Rights::SCRIPTS)
+                || change.has_long_period()
+        },
         command: |command| {
             matches!(
                 command,
                 Command::Holder { .. } | Command::Evaluate { .. } | Command::Effects { .. }
             )
         },
-        charge: |charge| matches!(charge.on, ChargeOn::Turn(_)) || is_long(&charge.quota),
+        charge: |charge| matches!(charge.on, ChargeOn::Turn(_)) || charge.quota.has_long_period(),
         ..FIRST
     },
     Version {
         rules: SKIPS_RULES,
         protocol: INTRODUCTION_PROTOCOL,
-        language: Some((6, 0x08)),
+        language: 6,
         command: |command| match command {
             Command::Holder { step: HolderStep::Hold(share), .. } => share.is_paid_late,
             Command::Holder { step, .. } => matches!(step, HolderStep::Forgive(_)),
@@ -98,15 +96,17 @@ const VERSIONS: &[Version] = &[
             ),
         },
         charge: |charge| matches!(charge.on, ChargeOn::Clear | ChargeOn::Link(_)),
-        change: has_layer,
+        change: OperatorChange::has_layer,
         ..FIRST
     },
     // Nodes send new notes and late charges on links only once these rules have begun.
     Version {
         rules: BILLING_RULES,
         protocol: 9,
-        language: Some((7, 0x04)),
-        change: concerns_credits,
+        language: 7,
+        change: |change| {
+            matches!(change, OperatorChange::Credits(_)) || change.gives(Rights::CREDITS)
+        },
         step: Step::has_weights,
         command: |command| match command {
             Command::Revoke { .. }
@@ -116,6 +116,11 @@ const VERSIONS: &[Version] = &[
         charge: Charge::is_payment,
     },
 ];
+
+const _: () = assert!(
+    VERSIONS[VERSIONS.len() - 1].language == LANGUAGE_MAX,
+    "a new policy language needs a new version"
+);
 
 /// The rules that every version knows.
 pub(super) const FIRST_RULES: u8 = FIRST.rules;
@@ -158,56 +163,6 @@ pub const BATCH_RULES: u8 = 6;
 /// check it.
 pub const OVERRIDE_RULES: u8 = 7;
 
-/// Whether an encoded change is a batch of operator changes.
-fn is_batch(change: &[u8]) -> bool {
-    change.starts_with(&[2, 8, 0])
-}
-
-/// Whether an encoded change has a principal with the bit of the right `scripts`.
-fn gives_scripts(change: &[u8]) -> bool {
-    change.starts_with(&[2, 6, 0])
-        && matches!(decode_change(&change[1..]), Ok(OperatorChange::PutPrincipal(principal))
-            if principal.rights.written().contains(Rights::SCRIPTS))
-}
-
-/// Whether an encoded change has orders for credits, or a principal with the bit of the right
-/// `credits`.
-fn concerns_credits(change: &[u8]) -> bool {
-    match change {
-        [2, 10, 0, ..] => true,
-        [2, 6, 0, ..] => {
-            matches!(decode_change(&change[1..]), Ok(OperatorChange::PutPrincipal(principal))
-            if principal.rights.written().contains(Rights::CREDITS))
-        }
-        _ => false,
-    }
-}
-
-/// Whether an encoded change concerns an override that is on top of another.
-fn has_layer(change: &[u8]) -> bool {
-    let [2, 1 | 2 | 8, 0, ..] = change else { return false };
-    decode_change(&change[1..]).is_ok_and(|change| change.has_layer())
-}
-
-/// Whether a quota is for a calendar quarter or year.
-fn is_long(quota: &Quota) -> bool {
-    matches!(quota, Quota::Calendar(calendar) if calendar.period().is_long())
-}
-
-/// Whether an encoded change sets an override or a counter for a calendar quarter or year.
-fn has_long_period(change: &[u8]) -> bool {
-    let [2, 1 | 5, 0, ..] = change else { return false };
-    match decode_change(&change[1..]) {
-        Ok(OperatorChange::SetOverride(record)) => {
-            record.quota.is_some_and(|text| text.contains("quarter") || text.contains("year"))
-        }
-        Ok(OperatorChange::SetCounters(set)) => {
-            set.counters.iter().any(|counter| is_long(&counter.quota))
-        }
-        _ => false,
-    }
-}
-
 /// The last rules that have nothing new for groups. The mark of a group counts from here.
 const UNMARKED_RULES: u8 = 3;
 
@@ -221,22 +176,21 @@ pub fn rules_of_protocol(protocol: u16) -> u8 {
     newest(|version| version.protocol <= protocol)
 }
 
-/// The rules that an encoded change needs.
-pub fn rules_of_change(change: &[u8]) -> u8 {
-    let has_bit = |(_, bit): (u8, u8)| change.first().is_some_and(|first| first & bit != 0);
-    newest(|version| version.language.is_some_and(has_bit) || (version.change)(change))
+/// The rules that an encoded [`Change`] needs.
+pub fn rules_of_change(bytes: &[u8]) -> u8 {
+    match Change::decode(bytes) {
+        Ok(Change::Policy(policy)) => rules_of_language(policy.language),
+        Ok(Change::Operator(change)) => newest(|version| (version.change)(&change)),
+        // Nodes refuse it under any rules.
+        Err(_) => FIRST_RULES,
+    }
 }
 
-/// The bit that the first byte of a change has if its policy needs this language; 0 for the first.
-pub fn language_bit(language: u8) -> u8 {
-    let mut languages = VERSIONS.iter().filter_map(|version| version.language);
-    languages.rfind(|(number, _)| *number <= language).map_or(0, |(_, bit)| bit)
-}
-
-/// The first byte of a change, without the bit of its language.
-pub fn kind_of_change(first: u8) -> u8 {
-    let languages = VERSIONS.iter().filter_map(|version| version.language);
-    languages.fold(first, |kind, (_, bit)| kind & !bit)
+/// The rules that a policy in this language needs. They are above [`RULES_MAX`] if this program does
+/// not know the language.
+pub fn rules_of_language(language: u8) -> u8 {
+    let oldest = VERSIONS.iter().find(|version| version.language >= language);
+    oldest.map_or(RULES_MAX + 1, |version| version.rules)
 }
 
 /// The mark in the header of a group, which says what rules it needs.
@@ -245,7 +199,8 @@ pub(super) fn mark_of(group: &Group) -> u8 {
     let is_plain_check = |command: &Command| {
         matches!(command, Command::Check { id: None | Some(RequestId::Numbered { .. }), .. })
     };
-    let is_plain_charge = |charge: &Charge| charge.on == ChargeOn::Allow && !is_long(&charge.quota);
+    let is_plain_charge =
+        |charge: &Charge| charge.on == ChargeOn::Allow && !charge.quota.has_long_period();
     if group.commands.iter().all(is_plain_check) && group.charges.iter().all(is_plain_charge) {
         return 0;
     }
@@ -265,40 +220,48 @@ pub(super) fn rules_of_mark(mark: u8) -> u8 {
 
 #[cfg(test)]
 mod tests {
-    use tollkeeper_disk::encode_change;
     use tollkeeper_engine::charge::LimitId;
     use tollkeeper_engine::key::Key;
     use tollkeeper_engine::kinds::{Boundaries, Period};
+    use tollkeeper_engine::quota::Quota;
     use tollkeeper_engine::time::{Now, Timestamp, UtcTime};
-    use tollkeeper_policy::{OverrideRecord, Principal, SetCounter, SetCounters};
+    use tollkeeper_policy::{CreditOrders, OverrideRecord, Principal, SetCounter, SetCounters};
 
     use super::*;
+
+    fn rules(change: OperatorChange) -> u8 {
+        rules_of_change(&Change::encode_operator(&change))
+    }
 
     #[test]
     fn each_version_follows_the_one_before() {
         for [old, new] in VERSIONS.array_windows() {
             assert!(new.rules == old.rules + 1 && new.protocol > old.protocol, "{}", new.rules);
-        }
-        for (language, bit) in VERSIONS.iter().filter_map(|version| version.language) {
-            assert_eq!((language_bit(language), kind_of_change(bit | 3)), (bit, 3));
+            assert!(new.language >= old.language, "{}", new.rules);
         }
     }
 
     #[test]
-    fn only_scripts_without_admin_need_new_rules() {
+    fn no_entry_of_this_version_has_the_rules_for_a_later_language() {
+        for language in LANGUAGE_MAX + 1..=u8::MAX {
+            assert!(rules_of_change(&[4, 1, language]) > RULES_MAX, "{language}");
+        }
+    }
+
+    #[test]
+    fn only_new_rights_without_admin_need_new_rules() {
         let rules = |rights| {
             let (name, rights) = ("a".into(), Rights::parse(rights).unwrap());
             let principal = Principal { name, token: Some([0xFF; 32]), rights, apis: [].into() };
-            let change = encode_change(&OperatorChange::PutPrincipal(principal));
-            rules_of_change(&[&[2], &change[..]].concat())
+            rules(OperatorChange::PutPrincipal(principal))
         };
         let rights = ["all", "admin,scripts", "check,inline", "scripts", "check,inline,scripts"];
         assert_eq!(rights.map(rules), [1, 1, 1, 6, 6]);
+        assert_eq!(["admin,credits", "credits"].map(rules), [1, 8]);
     }
 
     #[test]
     fn quarters_and_years_need_new_rules() {
-        let rules = |change| rules_of_change(&[&[2], &encode_change(&change)[..]].concat());
         let (key, set_at) = (Key::from_words([1, 2]), UtcTime::from_nanos(1));
         let names = ["day", "week", "month", "quarter", "year"];
         for ((period, name), needed) in Period::ALL.into_iter().zip(names).zip([1, 1, 1, 6, 6]) {
@@ -338,11 +301,17 @@ mod tests {
     /// Logs and running nodes have these numbers.
     #[test]
     fn released_numbers_stay() {
-        assert_eq!([2, 3, 4, 5, 6, 7].map(rules_of_protocol), [1, 2, 3, 4, 5, 6]);
-        assert_eq!([1, 2, 3, 4].map(language_bit), [0, 0x80, 0x40, 0x20]);
-        let firsts = [1, 2, 3, 0x81, 0x83, 0x41, 0x43, 0x21, 0x23];
-        assert_eq!(firsts.map(|first| rules_of_change(&[first])), [1, 1, 1, 2, 2, 4, 4, 5, 5]);
-        assert_eq!([7, 8].map(|kind| rules_of_change(&[2, kind, 0])), [1, BATCH_RULES]);
+        assert_eq!([2, 3, 4, 5, 6, 7, 8, 9].map(rules_of_protocol), [1, 2, 3, 4, 5, 6, 7, 8]);
+        for firsts in [[1, 129, 65, 33, 17, 9, 5], [3, 131, 67, 35, 19, 11, 7]] {
+            assert_eq!(firsts.map(|first| rules_of_change(&[first])), [1, 2, 4, 5, 6, 7, 8]);
+        }
+        let changes = [
+            OperatorChange::RemovePrincipal("a".into()),
+            OperatorChange::Batch(Vec::new()),
+            OperatorChange::SetOverride(OverrideRecord { layer: 1, ..OverrideRecord::default() }),
+            OperatorChange::Credits(CreditOrders { at: 0, orders: Vec::new() }),
+        ];
+        assert_eq!(changes.map(rules), [1, 6, 7, 8]);
         assert_eq!([0, 1, 2, 3].map(rules_of_mark), [1, 4, 5, 6]);
         let mark = |command| mark_of(&Group { commands: vec![command], ..Group::default() });
         assert_eq!(mark(Command::Check { charges: 0, id: None }), 0);

@@ -230,6 +230,11 @@ impl DataDirectory {
         ChangeFile::new(Arc::clone(&self.storage), Arc::clone(&self.instance))
     }
 
+    /// The file with the directory's format, for whoever stores a file of their own there.
+    pub fn instance_file(&self) -> Arc<InstanceFile> {
+        Arc::clone(&self.instance)
+    }
+
     /// The identity of the instance.
     pub fn identity(&self) -> InstanceIdentity {
         self.instance.identity()

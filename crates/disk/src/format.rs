@@ -14,12 +14,11 @@
 //! directory has format 3 until its first batch of changes is stored. Its file `instance` is raised
 //! to 4 just before that.
 
-use tollkeeper_engine::quota::{Kind, Quota, WINDOW_MAX};
+use tollkeeper_engine::quota::{Kind, WINDOW_MAX};
 use tollkeeper_engine::table::{Counter, CounterState};
-use tollkeeper_policy::maxima::FORMAT_3_IDENTITIES_MAX;
+use tollkeeper_policy::maxima::{FORMAT_3_IDENTITIES_MAX, LANGUAGE_MAX};
 use tollkeeper_policy::{
-    OperatorChange, OperatorRecords, OverrideRecord, Principal, Rights, account_attribute,
-    is_transition,
+    OperatorChange, OperatorRecords, Principal, Rights, account_attribute, is_transition,
 };
 
 /// A data format. Each has all that the one before it has.
@@ -36,7 +35,16 @@ pub enum Format {
     /// What the release of format 5 would call damaged, or misread: gaps, carried units, request
     /// ids of callers, prepaid credits, and a change of a billing day.
     Six,
+    /// What the release of format 6 could not compile: a policy in language 8. This program knows no
+    /// such language, and so does not read this format.
+    Seven,
 }
+
+const _: () = assert!(
+    Format::of_language(LANGUAGE_MAX).number() <= Format::LATEST.number(),
+    "a new policy language needs a new data format"
+);
+const _: () = assert!(LANGUAGE_MAX <= 8, "`Format::of_language` lacks a language");
 
 impl Format {
     /// The latest format that this program reads.
@@ -49,6 +57,7 @@ impl Format {
             Self::Four => 4,
             Self::Five => 5,
             Self::Six => 6,
+            Self::Seven => 7,
         }
     }
 
@@ -61,6 +70,7 @@ impl Format {
             Self::Four => &[6, 0, 0, 0, 8, 0, 0, 0, 0, 0],
             Self::Five => &[6, 0, 0, 0, 9, 0, 5, 0, 0, 0],
             Self::Six => &[6, 0, 0, 0, 9, 0, 6, 0, 0, 0],
+            Self::Seven => &[6, 0, 0, 0, 9, 0, 7, 0, 0, 0],
         }
     }
 
@@ -77,6 +87,15 @@ impl Format {
     /// Format 4 if something is new, else format 3.
     pub const fn four_if(is_new: bool) -> Self {
         if is_new { Self::Four } else { Self::Three }
+    }
+
+    /// The format that a stored policy in this [language](tollkeeper_policy::Policy::language) needs.
+    pub const fn of_language(language: u8) -> Self {
+        match language {
+            // Releases store these in any format.
+            ..=7 => Self::Three,
+            8.. => Self::Seven,
+        }
     }
 
     /// The format that a change needs.
@@ -96,9 +115,8 @@ impl Format {
             OperatorChange::PutIdentity(_) | OperatorChange::RemoveIdentity { .. } => {
                 Self::four_if(change.is_of_account())
             }
-            OperatorChange::SetOverride(record) => Self::four_if(names_long_period(record)),
-            OperatorChange::SetCounters(set) => {
-                Self::four_if(set.counters.iter().any(|counter| has_long_period(&counter.quota)))
+            OperatorChange::SetOverride(_) | OperatorChange::SetCounters(_) => {
+                Self::four_if(change.has_long_period())
             }
             OperatorChange::RemoveOverride { .. } | OperatorChange::RemovePrincipal(_) => {
                 Self::Three
@@ -125,7 +143,7 @@ impl Format {
             identities.accounts() > 0
                 || identities.count() > FORMAT_3_IDENTITIES_MAX
                 || principals.iter().any(has_scripts)
-                || overrides.oldest_first().any(|stored| names_long_period(&stored.record)),
+                || overrides.oldest_first().any(|stored| stored.record.has_long_period()),
         )
     }
 
@@ -151,14 +169,6 @@ fn puts_transition(change: &OperatorChange) -> bool {
 fn puts_account_attribute(change: &OperatorChange) -> bool {
     let OperatorChange::PutIdentity(put) = change else { return false };
     account_attribute(&put.attribute).is_some()
-}
-
-fn has_long_period(quota: &Quota) -> bool {
-    matches!(quota, Quota::Calendar(calendar) if calendar.period().is_long())
-}
-
-fn names_long_period(record: &OverrideRecord) -> bool {
-    record.quota.as_ref().is_some_and(|text| text.contains("quarter") || text.contains("year"))
 }
 
 fn has_credits(principal: &Principal) -> bool {

@@ -89,8 +89,8 @@ pub(super) fn other_version(bytes: &[u8]) -> Option<u32> {
 /// a directory of format 2. See `DataDirectory::open_even_if_full`.
 pub(super) type Preparation = Box<dyn Fn() -> io::Result<()> + Send>;
 
-/// Writes the file. The writers of snapshots and of operator changes share it.
-pub(super) struct InstanceFile {
+/// Writes the file `instance`. The writers of snapshots, operator changes and policies share it.
+pub struct InstanceFile {
     storage: Arc<dyn Storage>,
     identity: InstanceIdentity,
     /// The file has at least this format, also after a power failure. Locked while it is written.
@@ -126,6 +126,18 @@ impl InstanceFile {
         self.identity
     }
 
+    /// Raises the format of the directory for a policy in this language, before that is stored.
+    ///
+    /// # Errors
+    /// The operating system's. The policy must not be stored then.
+    pub fn raise_for_language(&self, language: u8) -> io::Result<()> {
+        let format = Format::of_language(language);
+        if format > Format::Three {
+            self.finish_put_off_work()?;
+        }
+        self.raise_to(format)
+    }
+
     /// Raises the format of the directory to at least `format`. This must succeed before a start
     /// can find anything of that format.
     ///
@@ -140,9 +152,8 @@ impl InstanceFile {
         let mut synced = self.synced.lock().unwrap_or_else(PoisonError::into_inner);
         if *synced < format {
             let found = self.storage.read(FILE_NAME)?;
-            let is_high_enough = [Format::Four, Format::Five, Format::Six]
-                .into_iter()
-                .any(|other| other >= format && *found == self.identity.encode_as(other));
+            let is_whole = InstanceIdentity::decode(&found) == Ok(self.identity);
+            let is_high_enough = is_whole && u32_at(&found, 8) >= format.number();
             if is_high_enough {
                 // An earlier attempt may have ended right after its rename.
                 self.storage.sync_names()?;

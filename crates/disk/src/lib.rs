@@ -83,7 +83,7 @@ pub use data_directory::{DataDirectory, Draft, Restore, SNAPSHOTS_KEPT, lock, lo
 pub use error::{DiskError, how_to_replace};
 pub use files::{Directory, DiskSpace, boot_id, is_full, map_file};
 pub use format::Format;
-pub use instance::{IdentityError, InstanceIdentity, format_id};
+pub use instance::{IdentityError, InstanceFile, InstanceIdentity, format_id};
 pub use layout::{
     Damage, LimitName, Outline, Section, SectionKind, SnapshotHeader, Totals, VERSION, verify,
 };

@@ -6,6 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
+use tollkeeper_disk::InstanceFile;
 use tollkeeper_engine::group::Undecided;
 use tollkeeper_engine::key::Seed;
 use tollkeeper_platform::clock;
@@ -22,6 +23,8 @@ const FILE_NAME: &str = "applied-policy";
 /// Says which policy is in force: that of the files, or an applied one.
 pub(super) struct AppliedPolicy {
     file: Option<PathBuf>,
+    /// Has the format of the data directory.
+    instance: Option<Arc<InstanceFile>>,
     /// The version of the node's own files, and whether a policy was applied over them. It is locked while
     /// the policy in force changes.
     own: Mutex<(u64, bool)>,
@@ -71,12 +74,13 @@ impl AppliedPolicy {
     /// Replaces the node's `own` policy and its origin by one that was applied over just that one.
     pub(super) fn open(
         data: Option<&Path>,
+        instance: Option<Arc<InstanceFile>>,
         own: &mut (Policy, String),
         seed: &Seed,
     ) -> Result<Self, StartError> {
         let file = data.map(|data| data.join(FILE_NAME));
         let version = own.0.version();
-        let applied = Self { file, own: Mutex::new((version, false)) };
+        let applied = Self { file, instance, own: Mutex::new((version, false)) };
         let Some(path) = applied.file.as_ref().filter(|path| path.exists()) else {
             return Ok(applied);
         };
@@ -142,7 +146,12 @@ impl AppliedPolicy {
         let version = policy.version();
         let origin = format!("{origin}, by `policy apply`");
         check_balances(service.state(), &policy).map_err(ReplaceError::from)?;
+        let language = policy.language();
         let prepared = service.prepare_policy(policy)?;
+
+        if let Some(instance) = &self.instance {
+            instance.raise_for_language(language)?;
+        }
         self.save(Some(Saved {
             over: own.0,
             policy: PolicySources { origin: origin.clone(), texts: files },
@@ -150,11 +159,7 @@ impl AppliedPolicy {
         if let Err(error) = service.replace(prepared, origin, clock::wall_now(), service.numbers())
         {
             // A first grant has come meanwhile. The next start needs the policy that stays in force.
-            let loaded = service.loaded();
-            let policy = PolicySources {
-                origin: loaded.origin.clone(),
-                texts: loaded.policy.sources().to_vec(),
-            };
+            let policy = PolicySources::of(&service.loaded());
             self.save(own.1.then_some(Saved { over: own.0, policy }))?;
             return Err(error.into());
         }

@@ -41,7 +41,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::signal::unix::SignalKind;
 use tokio::sync::oneshot;
+use tollkeeper_cluster::change::PolicyStep;
 use tollkeeper_cluster::peer::{LocalNode, Tcp};
+use tollkeeper_cluster::versions::rules_of_language;
 use tollkeeper_cluster::{
     ChangeRefusal, ClusterNode, Host, LogBudget, NodeParts, OlderMember, SharedHome, SystemClocks,
     Timing, Tuning,
@@ -67,7 +69,7 @@ use super::certificates::Setup;
 use super::signals::{ShutdownSignals, signals_of};
 use super::{EXIT_LOG_FAILED, StartError, load_policy, random_bytes, serve};
 
-use host::{PolicySources, PolicyTooLong, ServiceHost, for_language};
+use host::{PolicySources, PolicyTooLong, ServiceHost};
 use join::join;
 use node_file::NodeFile;
 use retirement::{Retirement, start_again, until_retired};
@@ -210,7 +212,7 @@ fn start_member(
     setup.memory.enforce(config, &service);
     let log_cache = setup.memory.plan.log_cache;
     let policy = first_policy(config.policy.as_deref())?;
-    policy.to_change().map_err(|error| StartError::Policy(error.to_string()))?;
+    policy.check_length().map_err(|error| StartError::Policy(error.to_string()))?;
     let addresses = Arc::new(address_file::open(data));
     let net = Arc::new(Tcp { addresses, ..setup.peer_network(cluster) });
     let data = data.to_owned();
@@ -366,19 +368,13 @@ async fn put_in_force(
     host: &ServiceHost,
     policy: PolicySources,
 ) -> Result<Result<ChangeResult, PolicyRefusal>, Undecided> {
-    let change = match policy.to_change() {
-        Ok(change) => change,
-        Err(too_long) => return Ok(Err(PolicyRefusal::TooLong(too_long))),
-    };
     let stopped = |_| Undecided::Stopping;
     let service = Arc::clone(&host.service);
-    let compile = move || service.compile_policy(&policy.texts).map(|policy| policy.language());
-    let compiled = tokio::task::spawn_blocking(compile);
-    let language = match compiled.await.map_err(stopped)? {
-        Ok(language) => language,
-        Err(errors) => return Ok(Err(PolicyRefusal::Invalid(errors))),
+    let compiled = tokio::task::spawn_blocking(move || changes_for(&service, &policy));
+    let [announcement, change] = match compiled.await.map_err(stopped)? {
+        Ok(changes) => changes,
+        Err(refusal) => return Ok(Err(refusal)),
     };
-    let [announcement, change] = for_language(language, &change);
     if let Err(older) = node.is_known_to_all(&announcement) {
         return Ok(Err(PolicyRefusal::OlderMember(older)));
     }
@@ -398,6 +394,15 @@ async fn put_in_force(
     Ok(result.map_err(PolicyRefusal::NotApplied))
 }
 
+/// Compiles a policy. Returns its announcement, and the change that puts it in force.
+fn changes_for(service: &Service, policy: &PolicySources) -> Result<[Bytes; 2], PolicyRefusal> {
+    policy.check_length().map_err(PolicyRefusal::TooLong)?;
+    let compiled = service.compile_policy(&policy.texts).map_err(PolicyRefusal::Invalid)?;
+
+    let encode = |step| policy.to_change(step, compiled.language()).map_err(PolicyRefusal::TooLong);
+    Ok([encode(PolicyStep::Announce)?, encode(PolicyStep::Enforce)?])
+}
+
 async fn propose(
     node: &Node,
     change: Bytes,
@@ -411,17 +416,15 @@ async fn propose(
 async fn propose_first_policy(node: Arc<Node>, host: Arc<ServiceHost>, policy: PolicySources) {
     let seed = Seed::new(host.identity().seed);
     let mut sources = Some(policy.clone());
-    let mut announcement = None;
+    let mut language = 1;
     let mut told = None;
     while !host.has_policy() {
         if node.raft.is_leader() && node.proposals.applied().now.time.as_nanos() > 0 {
             if let Some(sources) = sources.take() {
                 let compile = move || sources.compile(&seed).map_or(1, |policy| policy.language());
-                let language = tokio::task::spawn_blocking(compile).await.unwrap_or(1);
-                announcement = for_language(language, &Bytes::new()).into_iter().next();
+                language = tokio::task::spawn_blocking(compile).await.unwrap_or(1);
             }
-            let known =
-                || announcement.as_ref().map_or(Ok(()), |change| node.is_known_to_all(change));
+            let known = || node.all_know(rules_of_language(language));
             if let Err(older) = known() {
                 let why = older.to_string();
                 if told.as_ref() != Some(&why) {

@@ -63,7 +63,7 @@ use tollkeeper_service::{LoadedPolicy, Service};
 use crate::config::Config;
 
 pub use allocator::Allocator;
-pub use cluster::host::{OPERATOR_CHANGE, PolicySources, PolicyTooLong, ServiceHost};
+pub use cluster::host::{PolicySources, PolicyTooLong, ServiceHost};
 pub use cluster::inspect::{Commands, EachLine, Inspected, Inspection, LimitTotals, Line, inspect};
 pub use cluster::recover::{NewInstance, Successor, records_of_backup, recover, restore_backup};
 pub use policy_files::{load_policy, read_policy, read_text};
@@ -228,7 +228,8 @@ fn run_alone(setup: &Setup<'_>, restore: Restore, ready: fn(&str)) -> Result<(),
     let identity = home.as_ref().map_or(fresh, DataDirectory::identity);
     let seed = Seed::new(identity.seed);
     let mut own = load_policy(config.policy.as_deref(), &seed)?;
-    let applied = Arc::new(AppliedPolicy::open(config.data.as_deref(), &mut own, &seed)?);
+    let instance = home.as_ref().map(DataDirectory::instance_file);
+    let applied = Arc::new(AppliedPolicy::open(config.data.as_deref(), instance, &mut own, &seed)?);
     let (policy, origin) = own;
 
     if let Some(home) = &home {

@@ -88,11 +88,15 @@ impl Policy {
     /// `notify`, and with routes of which only the paths say which comes first. Version 3 has
     /// `unsettled` and `charge = "debt"`. Version 4 has `envoy`, and takes some names and settings
     /// that are errors up to version 3. Version 5 has `answer`, `delay` and more. Version 6 has
-    /// `local`, `clear`, `keep`, `bearer`, `ietf-12`, `otherwise` and attributes of accounts.
+    /// `local`, `clear`, `keep`, `bearer`, `ietf-12`, `otherwise` and attributes of accounts. Version 7
+    /// has `final_after`, weighted sums, `split` and `prepaid`.
     pub fn language(&self) -> u8 {
         let limits = self.handles.iter().flat_map(|handle| handle.limits());
         let calendars = limits.filter_map(|limit| Some(limit.calendar.as_ref()?.language()));
-        self.tests.iter().map(|test| test.language).chain(calendars).fold(self.language, u8::max)
+        let tests = self.tests.iter().map(|test| test.language);
+        let language = tests.chain(calendars).fold(self.language, u8::max);
+        debug_assert!(language <= crate::maxima::LANGUAGE_MAX);
+        language
     }
 
     /// The names and texts from which it was compiled.

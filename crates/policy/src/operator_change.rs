@@ -12,7 +12,7 @@ use tollkeeper_engine::time::Now;
 use super::compiled::Policy;
 use super::maxima::FORMAT_3_OVERRIDES_MAX;
 use super::override_records::{OverrideRecord, OverrideRecords, layer_id, override_id};
-use super::principals::{Principal, Principals};
+use super::principals::{Principal, Principals, Rights};
 use super::runtime::identities::{Account, Identities, Identity, is_about_accounts};
 
 /// A change that an operator made.
@@ -124,6 +124,22 @@ impl OperatorChange {
     /// The changes of a batch, or else this one.
     pub fn parts(&self) -> &[Self] {
         if let Self::Batch(changes) = self { changes } else { core::slice::from_ref(self) }
+    }
+
+    /// Whether it stores a principal with the bit of this right.
+    pub fn gives(&self, right: Rights) -> bool {
+        matches!(self, Self::PutPrincipal(principal) if principal.rights.written().contains(right))
+    }
+
+    /// Whether it sets an override or a counter for a calendar quarter or year.
+    pub fn has_long_period(&self) -> bool {
+        self.parts().iter().any(|part| match part {
+            Self::SetOverride(record) => record.has_long_period(),
+            Self::SetCounters(set) => {
+                set.counters.iter().any(|counter| counter.quota.has_long_period())
+            }
+            _ => false,
+        })
     }
 
     /// Whether it sets or removes an override that is on top.

@@ -3,6 +3,7 @@
 //! Clones share their data, and no change or search walks all of them: see `runtime/trie.rs`.
 
 use tollkeeper_engine::key::{KeySpace, Seed};
+use tollkeeper_engine::kinds::Period;
 use tollkeeper_engine::time::UtcTime;
 
 use super::compile::overrides::{OverrideError, OverrideText, is_called};
@@ -11,6 +12,7 @@ use super::maxima::LAYERS_MAX;
 use super::runtime::key::KeyPart;
 use super::runtime::overrides::Target;
 use super::runtime::trie::Trie;
+use super::text::quota::periods_in;
 use super::text::words::Mode;
 
 /// An override as an operator set it.
@@ -75,6 +77,12 @@ impl OverrideRecord {
             && self
                 .targets(policy)
                 .is_ok_and(|all| all.iter().any(|target| target.network.is_some()))
+    }
+
+    /// Whether its quota has a calendar quarter or year.
+    pub fn has_long_period(&self) -> bool {
+        let periods = self.quota.as_deref().map(periods_in).unwrap_or_default();
+        periods.into_iter().any(Period::is_long)
     }
 
     /// What its author probably does not mean.

@@ -9,17 +9,17 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use bytes::Buf;
+use tollkeeper_cluster::change::{Change, PolicyStep};
 use tollkeeper_cluster::entry::ProposalId;
 use tollkeeper_cluster::{
     Audit, ChangeRefusal, Host, HostReason, LoadedRecords, RestoreError, SavedRecords,
 };
-use tollkeeper_disk::encode_change;
 use tollkeeper_engine::charge::{Amend, Charge};
 use tollkeeper_engine::group::{AppliedGroup, Command, Group, Outcome};
 use tollkeeper_engine::memory::{Bound, Share};
 use tollkeeper_engine::state;
 use tollkeeper_engine::time::Now;
-use tollkeeper_node::{OPERATOR_CHANGE, PolicySources, ServiceHost};
+use tollkeeper_node::{PolicySources, ServiceHost};
 use tollkeeper_policy::{Account, ChangeResult, Identity, OperatorChange};
 use tollkeeper_service::Service;
 
@@ -105,12 +105,12 @@ impl SimHost {
         );
         let texts = vec![("sim.toml".to_owned(), text)];
         let policy = PolicySources { origin: number.to_string(), texts };
-        self.real.change(&policy.to_change().unwrap(), now).unwrap();
+        self.real.change(&policy.to_change(PolicyStep::Enforce, 1).unwrap(), now).unwrap();
         let account = Account { account: format!("account {number}").into(), tier: None };
         let (api, attribute, value) = ("sim".into(), "key".into(), number.to_le_bytes().into());
         let change = OperatorChange::PutIdentity(Identity { api, attribute, value, account });
-        let change = encode_change(&change.with_hashed_identity(self.state().seed()));
-        self.real.change(&[&[OPERATOR_CHANGE], &change[..]].concat(), now).unwrap();
+        let change = Change::encode_operator(&change.with_hashed_identity(self.state().seed()));
+        self.real.change(&change, now).unwrap();
         self.hash_records();
     }
 

@@ -1,11 +1,10 @@
 //! Simulated customers of a split chain with a balance. Each sends a request or an order again, to any
 //! node, until it is answered. So it knows what it has used and bought.
 
-use bytes::Bytes;
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 use tollkeeper_cluster::ChangeRefusal;
-use tollkeeper_disk::encode_change;
+use tollkeeper_cluster::change::Change;
 use tollkeeper_engine::charge::Charge;
 use tollkeeper_engine::credits::{NewGrant, Order};
 use tollkeeper_engine::decision::Verdict;
@@ -13,7 +12,6 @@ use tollkeeper_engine::group::{Command, Group, Outcome, Outcomes, Undecided};
 use tollkeeper_engine::reservation::ReservationId;
 use tollkeeper_engine::session::RequestId;
 use tollkeeper_engine::time::Now;
-use tollkeeper_node::OPERATOR_CHANGE;
 use tollkeeper_policy::{ChangeResult, CreditOrders, OperatorChange};
 
 use super::clients::{Answer, Tally};
@@ -242,7 +240,6 @@ impl Subscriber {
 fn place(world: &World, node: usize, order: Order) -> Reply {
     // The order gets the time of its entry.
     let orders = CreditOrders { at: 0, orders: vec![order] };
-    let mut change = vec![OPERATOR_CHANGE];
-    change.extend(encode_change(&OperatorChange::Credits(orders)));
-    Reply::Order(world.up(node).running.proposals.change(Bytes::from(change)))
+    let change = Change::encode_operator(&OperatorChange::Credits(orders));
+    Reply::Order(world.up(node).running.proposals.change(change))
 }

@@ -1,4 +1,4 @@
-//! Tests of formats 3 to 5. A start must never find something of a later format than its directory
+//! Tests of the formats from 3 on. A start must never find something of a later format than its directory
 //! says.
 
 use tollkeeper_engine::charge::{Charge, LimitId};
@@ -79,6 +79,22 @@ fn a_skip_of_wall_time_needs_format_5_and_format_4_does_not_undo_that() {
     assert_eq!(after.saved.skips.all(), [Skip { at: later.time, span: later.utc - time(2).utc }]);
     save(&mut directory, &state_with(9, Period::Year), later).unwrap();
     assert_eq!(version(&disk, "instance"), Some(5));
+}
+
+#[test]
+fn only_a_policy_in_a_language_after_those_of_format_6_raises_the_version() {
+    for (language, expected) in [(1, 3), (7, 3), (8, 7)] {
+        let disk = FaultyDisk::default();
+        open(&disk).unwrap().instance_file().raise_for_language(language).unwrap();
+        assert_eq!(version(&disk, "instance"), Some(expected));
+        assert_eq!(open(&disk).is_ok(), u32::from(expected) <= Format::LATEST.number());
+
+        let records = crate::encode_records(OperatorRecords::default());
+        let (records, format) =
+            records.at_least(Format::of_language(language)).marked(Format::Three);
+        assert_eq!(format.number(), u32::from(expected));
+        assert_eq!(Format::marked_in(&records.to_vec()).unwrap_or(3), format.number());
+    }
 }
 
 #[test]

@@ -110,6 +110,12 @@ pub enum Quota {
 }
 
 impl Quota {
+    /// Whether it is for a calendar quarter or year, which the release of format 3 does not know.
+    #[inline]
+    pub fn has_long_period(&self) -> bool {
+        matches!(self, Self::Calendar(calendar) if calendar.period().is_long())
+    }
+
     /// A token bucket that holds `burst` units and refills `units` per `window`.
     ///
     /// # Errors

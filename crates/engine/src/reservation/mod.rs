@@ -543,8 +543,7 @@ impl Reservation {
     /// Whether one of its limits is a calendar quarter or year.
     pub fn has_long_period(&self) -> bool {
         let mut quotas = self.holds.iter().map(|hold| &hold.charge.quota);
-        quotas
-            .any(|quota| matches!(quota, Quota::Calendar(calendar) if calendar.period().is_long()))
+        quotas.any(|quota| quota.has_long_period())
     }
 
     /// Whether one of its limits charges a weighted sum.

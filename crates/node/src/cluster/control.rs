@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
+use tollkeeper_cluster::change::Change;
 use tollkeeper_cluster::versions::{BATCH_RULES, BILLING_RULES, OVERRIDE_RULES};
 use tollkeeper_cluster::{
     CAUGHT_UP_ENTRIES, CatchUp, ClockRepairError, Member, MembershipError, NodeId, NodeStatus,
     NotLeader, OwnSnapshot, OwnSnapshotError, SeatError, SharedHome, TooLargeToHash, TransferError,
     ask_hosts, confirm, seat_of,
 };
-use tollkeeper_disk::encode_change;
 use tollkeeper_engine::charge::Charge;
 use tollkeeper_engine::decision::{Decision, Reading};
 use tollkeeper_engine::group::{Group, LogHealth, Undecided};
@@ -31,7 +31,7 @@ use tollkeeper_service::{
     RequestSnapshot, Service, SnapshotFailure, SnapshotReport, TakenSnapshot,
 };
 
-use super::host::{OPERATOR_CHANGE, PolicySources, ServiceHost};
+use super::host::{PolicySources, ServiceHost};
 use super::inviting::{self, InviteError, expect_memory, invite_all};
 use super::{ClusterThread, Node, put_in_force};
 
@@ -298,9 +298,7 @@ impl Peers for ClusterLink {
 
 impl ClusterControl for ClusterLink {
     fn apply_change(&self, change: &OperatorChange) -> ChangeReply {
-        let mut bytes = vec![OPERATOR_CHANGE];
-        bytes.extend_from_slice(&encode_change(change));
-        self.change(bytes.into())
+        self.change(Change::encode_operator(change))
     }
 
     fn apply_policy(&self, origin: String, texts: Vec<(String, String)>) -> ChangeReply {

@@ -6,8 +6,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use bytes::{Buf, BufMut, Bytes};
+use tollkeeper_cluster::change::{Change, PolicyChange, PolicyStep, UnreadableChange};
 use tollkeeper_cluster::entry::CHANGE_BYTES_MAX;
-use tollkeeper_cluster::versions::{kind_of_change, language_bit, rules_of_change};
+use tollkeeper_cluster::versions::rules_of_change;
 use tollkeeper_cluster::{
     Audit, ChangeRefusal, Host, HostReason, LoadedRecords, RestoreError, SavedRecords, wire,
 };
@@ -32,16 +33,6 @@ use tollkeeper_service::observe::activity::{Answer, HISTORY_TIME_MAX, PeerReques
 use tollkeeper_service::{LoadedPolicy, PreparedPolicy, ReplaceError, Service, lock};
 
 use crate::{StartError, load_policy};
-
-/// First byte of a change that replaces the policy. The files follow, see [`PolicySources`].
-pub(super) const POLICY_CHANGE: u8 = 1;
-
-/// First byte of an operator change. What follows is encoded by `disk`.
-pub const OPERATOR_CHANGE: u8 = 2;
-
-/// First byte of a change that announces a policy. The files follow. It changes nothing, but every
-/// node compiles the policy while it still decides by the old one.
-const POLICY_AHEAD: u8 = 3;
 
 /// Lets the cluster's log change the service.
 pub struct ServiceHost {
@@ -83,12 +74,8 @@ struct SavedPolicy {
 /// Why the bytes of a change or of a snapshot cannot be put in force.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum HostError {
-    #[error("the change is empty")]
-    EmptyChange,
-    #[error("the change is incomplete")]
-    IncompleteChange,
-    #[error("unknown kind of change: {0}")]
-    UnknownChange(u8),
+    #[error(transparent)]
+    UnreadableChange(#[from] UnreadableChange),
     /// [`decode_change`] has refused an operator change.
     #[error("{0}")]
     MalformedChange(DecodeChangeError),
@@ -151,11 +138,7 @@ impl ServiceHost {
 
     /// The files of the policy in force, once the log has brought one.
     fn sources(&self) -> Option<PolicySources> {
-        let loaded = self.has_policy().then(|| self.service.loaded())?;
-        Some(PolicySources {
-            origin: loaded.origin.clone(),
-            texts: loaded.policy.sources().to_vec(),
-        })
+        self.has_policy().then(|| PolicySources::of(&self.service.loaded()))
     }
 
     /// The numbers for the next policy. They begin with the first policy of the log, because each
@@ -179,7 +162,7 @@ impl ServiceHost {
         }
     }
 
-    /// Announces a policy, see [`POLICY_AHEAD`].
+    /// Announces a policy, see [`PolicyStep::Announce`].
     fn announce(&self, sources: PolicySources) -> ChangeResult {
         let version = sources.version();
         // One at a time. Any other is compiled when its change comes.
@@ -264,33 +247,25 @@ impl<'a> SavedState<'a> {
     }
 }
 
-pub(super) fn decode_logged(mut bytes: &[u8]) -> Result<LoggedChange, HostError> {
-    match bytes.try_get_u8() {
-        Ok(OPERATOR_CHANGE) => {
-            decode_change(bytes).map(LoggedChange::Operator).map_err(HostError::MalformedChange)
+pub(super) fn decode_logged(bytes: &[u8]) -> Result<LoggedChange, HostError> {
+    match Change::decode(bytes)? {
+        Change::Operator(change) => Ok(LoggedChange::Operator(change)),
+        Change::Policy(PolicyChange { step, mut files, .. }) => {
+            let sources = PolicySources::decode(&mut files).ok_or(UnreadableChange::Incomplete)?;
+            Ok(match step {
+                PolicyStep::Announce => LoggedChange::Announcement(sources),
+                PolicyStep::Enforce => LoggedChange::Policy(sources),
+            })
         }
-        Ok(kind) => {
-            let of_sources = match kind_of_change(kind) {
-                POLICY_CHANGE => LoggedChange::Policy,
-                POLICY_AHEAD => LoggedChange::Announcement,
-                _ => return Err(HostError::UnknownChange(kind)),
-            };
-            let sources = PolicySources::decode(&mut bytes).ok_or(HostError::IncompleteChange)?;
-            Ok(of_sources(sources))
-        }
-        Err(_) => Err(HostError::EmptyChange),
     }
 }
 
-/// Makes the announcement of a policy, and the change that puts it in force. `language` is that of the
-/// policy, and `change` comes from [`PolicySources::to_change`].
-pub(super) fn for_language(language: u8, change: &Bytes) -> [Bytes; 2] {
-    let newer = language_bit(language);
-    [POLICY_AHEAD, POLICY_CHANGE]
-        .map(|kind| [&[kind | newer][..], change.get(1..).unwrap_or_default()].concat().into())
-}
-
 impl PolicySources {
+    /// The files of a policy that is in force.
+    pub(crate) fn of(loaded: &LoadedPolicy) -> Self {
+        Self { origin: loaded.origin.clone(), texts: loaded.policy.sources().to_vec() }
+    }
+
     /// The version that the policy has if it compiles.
     pub(crate) fn version(&self) -> u64 {
         Policy::version_of(self.texts.iter().map(|(_, text)| text.as_str()))
@@ -313,17 +288,23 @@ impl PolicySources {
         Ok(PreparedPolicy::new(policy, numbers, &overrides)?)
     }
 
-    /// Encodes the change that puts this policy in force.
+    /// Encodes a change with this policy, which needs `language`.
     ///
     /// # Errors
     /// If the policy is too large for a log entry.
-    pub fn to_change(&self) -> Result<Bytes, PolicyTooLong> {
-        let mut out = vec![POLICY_CHANGE];
-        self.encode(&mut out);
-        if out.len() > CHANGE_BYTES_MAX {
-            return Err(PolicyTooLong { bytes: out.len() });
+    pub fn to_change(&self, step: PolicyStep, language: u8) -> Result<Bytes, PolicyTooLong> {
+        let mut files = Vec::new();
+        self.encode(&mut files);
+        let change = PolicyChange { step, language, files: &files }.encode();
+        if change.len() > CHANGE_BYTES_MAX {
+            return Err(PolicyTooLong { bytes: change.len() });
         }
-        Ok(out.into())
+        Ok(change)
+    }
+
+    /// Refuses a policy that fits no log entry, whatever its language. This does not compile it.
+    pub(super) fn check_length(&self) -> Result<(), PolicyTooLong> {
+        self.to_change(PolicyStep::Enforce, 1).map(drop)
     }
 
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
@@ -479,9 +460,11 @@ impl Host for ServiceHost {
     }
 
     fn prepare(&self, change: &Bytes) -> Option<Box<dyn FnOnce() + Send>> {
-        let mut bytes = &change[..];
-        let is_policy = bytes.try_get_u8().is_ok_and(|kind| kind_of_change(kind) == POLICY_CHANGE);
-        let sources = is_policy.then(|| PolicySources::decode(&mut bytes)).flatten()?;
+        let PolicyChange { step, mut files, .. } = PolicyChange::decode(change).ok()?;
+        if step == PolicyStep::Announce {
+            return None;
+        }
+        let sources = PolicySources::decode(&mut files)?;
         Some(Box::new(self.compile_ahead(sources)))
     }
 
@@ -515,13 +498,16 @@ impl Host for ServiceHost {
     }
 
     fn save_records(&self) -> SavedRecords {
-        let policy = self.service.loaded().policy.version();
-        let sources = self.sources();
+        let loaded = self.service.loaded_full();
+        let policy = loaded.policy.version();
+        let sources = self.has_policy().then(|| PolicySources::of(&loaded));
         let numbers = self.service.numbers();
         let records = self.service.operator_records();
         let bytes = match sources {
             Some(sources) => {
-                encode_records(records).after(sources.encode_with(&numbers, [].into_iter()))
+                let format = Format::of_language(loaded.policy.language());
+                let head = sources.encode_with(&numbers, [].into_iter());
+                encode_records(records).after(head).at_least(format)
             }
             None => Pieces::default().after(vec![0]),
         };
@@ -576,7 +562,7 @@ mod tests {
     fn a_policy_too_long_for_the_log_is_refused_with_a_reason() {
         let sources = |bytes: usize| {
             let texts = vec![("p.toml".to_owned(), "#".repeat(bytes))];
-            PolicySources { origin: "a test".to_owned(), texts }.to_change()
+            PolicySources { origin: "a test".to_owned(), texts }.check_length()
         };
         assert!(sources(CHANGE_BYTES_MAX - 100).is_ok());
         let why = sources(CHANGE_BYTES_MAX).unwrap_err().to_string();
@@ -600,7 +586,8 @@ mod tests {
             let texts = vec![("p.toml".to_owned(), text)];
             let sources = PolicySources { origin: "a test".to_owned(), texts };
             let language = sources.compile(&Seed::new([7; 16])).unwrap().language();
-            let changes = for_language(language, &sources.to_change().unwrap());
+            let changes = [PolicyStep::Announce, PolicyStep::Enforce]
+                .map(|step| sources.to_change(step, language).unwrap());
             assert_eq!(changes.clone().map(|change| change[0]), kinds);
             let [ahead, change] = changes.map(|change| decode_logged(&change).unwrap());
             assert!(matches!(ahead, LoggedChange::Announcement(it) if it == sources));

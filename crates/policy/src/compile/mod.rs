@@ -100,16 +100,16 @@ impl Policy {
                 policy.language = policy.language.max(4);
             }
             if apis.iter().any(ApiText::names_answer) {
-                policy.language = 5;
+                policy.language = policy.language.max(5);
             }
             if apis.iter().any(|api| !api.attributes.is_empty()) {
                 policy.language = policy.language.max(5);
             }
             if apis.iter().any(needs_language_6) {
-                policy.language = 6;
+                policy.language = policy.language.max(6);
             }
             if apis.iter().flat_map(|api| &api.limits).any(needs_language_7) {
-                policy.language = 7;
+                policy.language = policy.language.max(7);
             }
             policy.index_handles();
             if errors.len() == 0 {
@@ -292,7 +292,7 @@ impl<'a> Compiler<'a> {
             policy.language = policy.language.max(3);
         }
         if self.text.limits.iter().any(|limit| limit.delay.is_some()) {
-            policy.language = 5;
+            policy.language = policy.language.max(5);
         }
         if self.routes.router().names_head {
             policy.language = policy.language.max(5);

@@ -306,6 +306,15 @@ pub(crate) fn period_name(period: Period) -> &'static str {
     PERIODS.iter().find(|(_, known)| *known == period).map_or("month", |(name, _)| name)
 }
 
+/// The periods of a quota whose limit is not known. There are none unless it is a calendar quota.
+pub(crate) fn periods_in(text: &str) -> Vec<Period> {
+    let mut measures =
+        [Measure::Count, Measure::Bytes, Measure::Seconds, Measure::Millis].into_iter();
+    let rates =
+        measures.find_map(|measure| list(text, |reader| CalendarRate::read(reader, measure)).ok());
+    rates.into_iter().flatten().map(|(rate, _)| rate.period).collect()
+}
+
 /// Units per calendar period.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct CalendarRate {
@@ -418,6 +427,27 @@ mod tests {
     fn context(kind: Kind, measure: Measure) -> QuotaContext {
         let (lease, block) = (Nanos::from_secs(60), Nanos::ZERO);
         QuotaContext { kind, measure, align: Align::Clock, lease, block }
+    }
+
+    proptest! {
+        /// Releases search the text for these words, and all nodes must agree on the rules of a change.
+        #[test]
+        fn a_valid_quota_has_a_long_period_if_it_has_such_a_word(
+            rates in prop::collection::vec(
+                "(0|7|1,000|9_999|5k|2 ?GB|3min|90s|unlimited)(/| / | per )(hour|day|month|quarter|year)s?",
+                1..3,
+            ),
+        ) {
+            let text = rates.join(", ");
+            let is_long = periods_in(&text).into_iter().any(Period::is_long);
+            for kind in [Kind::Calendar, Kind::Fixed, Kind::Bucket, Kind::Level] {
+                for measure in [Measure::Count, Measure::Bytes, Measure::Seconds, Measure::Millis] {
+                    if context(kind, measure).read(&text).is_ok() {
+                        prop_assert_eq!(is_long, text.contains("quarter") || text.contains("year"));
+                    }
+                }
+            }
+        }
     }
 
     fn windows(kind: Kind, text: &str) -> Result<Vec<Window>, ValueTextError> {

@@ -6,19 +6,18 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 
+use tollkeeper_cluster::change::Change;
 use tollkeeper_cluster::entry::Action;
 use tollkeeper_cluster::legacy::format_2;
 use tollkeeper_disk::log::{self, ReadOnlyLog, SEGMENT_BYTES, Settings};
 use tollkeeper_disk::{
-    DataDirectory, OLD_FOLDER, Restore, Upgrade, UpgradedFiles, boot_id, encode_change,
-    finish_upgrade, has_instance, lock,
+    DataDirectory, OLD_FOLDER, Restore, Upgrade, UpgradedFiles, boot_id, finish_upgrade,
+    has_instance, lock,
 };
 use tollkeeper_engine::key::Seed;
 use tollkeeper_platform::logging;
 
-use crate::cluster::host::{
-    LoggedChange, OPERATOR_CHANGE, PolicySources, SavedState, decode_logged,
-};
+use crate::cluster::host::{LoggedChange, PolicySources, SavedState, decode_logged};
 use crate::cluster::node_file::NodeFile;
 use crate::cluster::{LOG, system};
 use crate::config::LOG_BYTES_MAX_LOWEST;
@@ -137,8 +136,7 @@ fn convert_log(data: &Path, upgrade: &Upgrade) -> Result<u64, StartError> {
             }
             Action::Change { change, .. } => match decode_logged(change) {
                 Ok(LoggedChange::Operator(old)) => {
-                    let new = encode_change(&old.with_hashed_identity(&seed));
-                    *change = [&[OPERATOR_CHANGE], &new[..]].concat().into();
+                    *change = Change::encode_operator(&old.with_hashed_identity(&seed));
                 }
                 Ok(LoggedChange::Policy(sources)) if is_replayed => {
                     policies.note_policy(&sources, &seed);

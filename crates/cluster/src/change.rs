@@ -1,0 +1,160 @@
+//! The bytes of a *change*: an operator's command in the log. Pure.
+//! `docs/internals/formats/cluster.md` has the layout.
+
+use bytes::Bytes;
+use tollkeeper_disk::{DecodeChangeError, decode_change, encode_change};
+use tollkeeper_policy::OperatorChange;
+
+use super::legacy::language_bits;
+
+/// The first byte of an operator change.
+const OPERATOR: u8 = 2;
+
+/// The first byte of a policy whose step and language follow, with a byte each. No release up to
+/// 0.4.0 takes it for a change that it knows.
+const NUMBERED_POLICY: u8 = 4;
+
+/// A decoded change.
+#[derive(Debug)]
+pub enum Change<'a> {
+    /// A new policy.
+    Policy(PolicyChange<'a>),
+    /// Anything else that operators change.
+    Operator(OperatorChange),
+}
+
+/// A step on the way to a new policy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PolicyChange<'a> {
+    /// What nodes do with the policy.
+    pub step: PolicyStep,
+    /// The [language](tollkeeper_policy::Policy::language) that it needs.
+    pub language: u8,
+    /// Its files, as the host encodes them.
+    pub files: &'a [u8],
+}
+
+/// What nodes do with a policy. The log has these numbers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PolicyStep {
+    /// They compile it, while they still decide by the old one.
+    Announce = 3,
+    /// They put it in force.
+    Enforce = 1,
+}
+
+/// Why bytes are not a change.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages explain the variants")]
+pub enum UnreadableChange {
+    #[error("the change is empty")]
+    Empty,
+    #[error("the change is incomplete")]
+    Incomplete,
+    #[error("unknown kind of change: {0}")]
+    UnknownKind(u8),
+    #[error("{0}")]
+    Malformed(DecodeChangeError),
+}
+
+impl<'a> Change<'a> {
+    /// Decodes a change of any release.
+    ///
+    /// # Errors
+    /// See [`UnreadableChange`].
+    pub fn decode(bytes: &'a [u8]) -> Result<Self, UnreadableChange> {
+        match bytes {
+            [OPERATOR, rest @ ..] => {
+                decode_change(rest).map(Self::Operator).map_err(UnreadableChange::Malformed)
+            }
+            _ => PolicyChange::decode(bytes).map(Self::Policy),
+        }
+    }
+
+    /// Encodes an operator change.
+    pub fn encode_operator(change: &OperatorChange) -> Bytes {
+        [&[OPERATOR], &encode_change(change)[..]].concat().into()
+    }
+}
+
+impl<'a> PolicyChange<'a> {
+    /// Decodes a change that must be of a policy.
+    ///
+    /// # Errors
+    /// See [`UnreadableChange`].
+    pub fn decode(bytes: &'a [u8]) -> Result<Self, UnreadableChange> {
+        match *bytes {
+            [] => Err(UnreadableChange::Empty),
+            [NUMBERED_POLICY, step, language, ref files @ ..] => {
+                if language <= language_bits::LAST_LANGUAGE {
+                    return Err(UnreadableChange::UnknownKind(NUMBERED_POLICY));
+                }
+                Ok(Self { step: PolicyStep::decode(step)?, language, files })
+            }
+            [NUMBERED_POLICY, ..] => Err(UnreadableChange::Incomplete),
+            [first, ref files @ ..] => {
+                let step = PolicyStep::decode(language_bits::without_bits(first))?;
+                Ok(Self { step, language: language_bits::language_in(first), files })
+            }
+        }
+    }
+
+    /// Encodes it so that each release which knows the language can read it.
+    pub fn encode(&self) -> Bytes {
+        let step = self.step as u8;
+        let mut bytes = match language_bits::bit_of(self.language) {
+            Some(bit) => vec![step | bit],
+            None => vec![NUMBERED_POLICY, step, self.language],
+        };
+        bytes.extend_from_slice(self.files);
+        bytes.into()
+    }
+}
+
+impl PolicyStep {
+    fn decode(byte: u8) -> Result<Self, UnreadableChange> {
+        let mut steps = [Self::Announce, Self::Enforce].into_iter();
+        steps.find(|step| *step as u8 == byte).ok_or(UnreadableChange::UnknownKind(byte))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_language_comes_back_as_it_was_written() {
+        for language in 1..=u8::MAX {
+            for step in [PolicyStep::Announce, PolicyStep::Enforce] {
+                let change = PolicyChange { step, language, files: b"files" };
+                assert_eq!(PolicyChange::decode(&change.encode()).unwrap(), change);
+            }
+        }
+    }
+
+    #[test]
+    fn released_languages_keep_their_byte_and_later_ones_have_a_number() {
+        let bytes = |step, language| PolicyChange { step, language, files: &[] }.encode().to_vec();
+        let released =
+            |step| (1..=7).flat_map(|language| bytes(step, language)).collect::<Vec<_>>();
+        assert_eq!(released(PolicyStep::Enforce), [1, 129, 65, 33, 17, 9, 5]);
+        assert_eq!(released(PolicyStep::Announce), [3, 131, 67, 35, 19, 11, 7]);
+        assert_eq!(bytes(PolicyStep::Enforce, 8), [4, 1, 8]);
+        assert_eq!(bytes(PolicyStep::Announce, 200), [4, 3, 200]);
+    }
+
+    /// Releases would refuse such a change, so this version must not apply it.
+    #[test]
+    fn a_released_language_with_a_number_is_refused() {
+        for language in 0..=7 {
+            assert!(Change::decode(&[4, 1, language]).is_err(), "{language}");
+        }
+    }
+
+    #[test]
+    fn other_bytes_are_refused() {
+        for bytes in [&[][..], &[0], &[2], &[4], &[4, 1], &[4, 2, 8], &[4, 129, 8], &[130]] {
+            assert!(Change::decode(bytes).is_err(), "{bytes:?}");
+        }
+    }
+}
