@@ -1,15 +1,17 @@
 #!/usr/bin/env python3
-"""Usage: instructions.py BINARY...
+"""Usage: instructions.py [--case NAME]... [--profiles DIR] BINARY...
 
-Prints the user instructions that a check costs each binary: of one limit, plain and over TLS; of
-a bucket and a window, of two windows, and of a sliding window; and of one limit in a cluster, for
-its three nodes together. Then, on a node that keeps denials: of a denial, and of a calendar window
-without and with `keep`. It needs valgrind.
-Callgrind counts a short run and a long one, and the difference leaves out the start and the new
-counters. The first binary is the client of all.
+Prints the user instructions that a check costs each binary, and their ratio to those of the first. CASES
+has the protocols and the kinds of limits. In a cluster, the three nodes count together. It needs valgrind.
+
+Callgrind counts only after a short run has made the counters. The first binary is the client of the
+binary protocol for all. Timed work counts too, so a busy machine raises the figures, and most those of a
+cluster. --profiles keeps callgrind's files, which show where the instructions go.
 """
 
+import argparse
 import re
+import shutil
 import socket
 import subprocess
 import sys
@@ -19,7 +21,8 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import NamedTuple
 
-SHORT, LONG = 100_000, 500_000
+from frontend_clients import Client, envoy, forward_auth, json_check, redis
+
 INIT_TRIES_MAX = 100
 
 POLICY = """schema = 1
@@ -47,7 +50,16 @@ class Case(NamedTuple):
     nodes: int = 1
     has_data: bool = False
     policy: str = POLICY
+    checks: int = 400_000
+    connections: int = 4
+    in_flight: int = 128
+    port: str = "binary"
+    client: Client | None = None
 
+
+SCRIPT = "local count = redis.call('INCR', KEYS[1]); redis.call('EXPIRE', KEYS[1], 999); return count + 0"
+TOLL_CHECK = redis("TOLL.CHECK", "shop", "GET", "/", "team", "TEAM")
+FROM_MEMORY = POLICY.replace("[api.shop]", '[api.shop]\nanswer = "memory"').replace("1/s", "9999/s")
 
 CASES = [
     Case("plain"),
@@ -59,6 +71,16 @@ CASES = [
     Case("denied", "denied", has_data=True),
     Case("calendar", "calendar", has_data=True),
     Case("kept", "calendar", has_data=True, policy=POLICY.replace("calendar = \"", 'keep = "35day", calendar = "')),
+    Case("one by one", checks=5000, connections=1, in_flight=1),
+    Case("entry", nodes=3, has_data=True, checks=1000, connections=1, in_flight=1),
+    Case("memory", nodes=3, has_data=True, policy=FROM_MEMORY),
+    Case("TOLL.CHECK", checks=5000, port="resp", client=TOLL_CHECK),
+    Case("CL.THROTTLE", checks=5000, port="resp", client=redis("CL.THROTTLE", "TEAM", "99999", "1", "1")),
+    Case("INCREX", checks=5000, port="resp", client=redis("INCREX", "TEAM")),
+    Case("Lua", checks=5000, port="resp", client=redis("EVAL", SCRIPT, "1", "TEAM")),
+    Case("JSON", checks=5000, port="http", client=json_check),
+    Case("forward-auth", checks=5000, port="http", client=forward_auth),
+    Case("Envoy", checks=5000, port="rls", client=envoy),
 ]
 
 
@@ -77,52 +99,94 @@ def begin_cluster(client: str, admin: str, peers: list[str]) -> None:
     sys.exit("the cluster did not begin")
 
 
-def count(server: str, client: str, folder: str, checks: int, case: Case) -> int:
-    """The instructions of the servers that answer so many checks."""
+def serve_flags(case: Case, node: int, peer: str, run: str) -> list[str]:
+    flags = ["--workers=1", "--listen=127.0.0.1:0", "--policy=policy.toml"]
+    flags += ["--tls=node"] if case.tls else []
+    flags += [f"--data={run}/{node}"] if case.has_data else []
+    flags += [f"--{case.port}=127.0.0.1:0"] if case.client else []
+    flags += ["--http-trusted=127.0.0.1", "--http-headers=team=X-Team"] if case.port == "http" else []
+    if case.nodes > 1:
+        flags += ["--cluster=bench", f"--node-id={node}", f"--peer-listen={peer}"]
+        # Under callgrind the log is so slow that nodes would give local answers.
+        flags += ["--election-timeout=2s"]
+    return flags
+
+
+def send(case: Case, client: str, folder: str, ports: list[str], checks: int) -> None:
+    if case.client:
+        case.client(int(ports[0]), checks)
+        return
+    servers = ",".join(f"127.0.0.1:{port}" for port in ports[: case.connections])
+    bench = [client, "bench", f"--server={servers}", f"--requests={checks}", "--api=shop", f"--class={case.limits}"]
+    bench += [f"--keys={min(1000, case.checks // 50)}", f"--connections={case.connections}"]
+    bench += [f"--in-flight={case.in_flight}", *(["--tls=client"] if case.tls else [])]
+    subprocess.run(bench, cwd=folder, check=True, stdout=subprocess.DEVNULL)
+
+
+def tell_callgrind(processes: list[subprocess.Popen[str]], *command: str) -> None:
+    for process in processes:
+        subprocess.run(["vgdb", f"--pid={process.pid}", *command], check=True, capture_output=True)
+
+
+def profile(server: str, client: str, folder: str, run: str, case: Case) -> list[Path]:
+    """Runs a case in the folder `run`, and returns callgrind's file for each node."""
     admins, peers = ([free_address() for _ in range(case.nodes)] for _ in range(2))
-    with tempfile.TemporaryDirectory(dir=folder) as run:
-        with ExitStack() as stack:
-            processes: list[subprocess.Popen[str]] = []
-            for node, (admin, peer) in enumerate(zip(admins, peers, strict=True), 1):
-                serve = ["valgrind", "--tool=callgrind", f"--callgrind-out-file={run}/{node}.out"]
-                serve += [server, "serve", "--workers=1", "--listen=127.0.0.1:0"]
-                serve += [f"--admin={admin}", "--policy=policy.toml"]
-                serve += ["--tls=node"] if case.tls else []
-                serve += [f"--data={run}/{node}"] if case.has_data else []
-                if case.nodes > 1:
-                    serve += ["--cluster=bench", f"--node-id={node}"]
-                    # Under callgrind the log is so slow that nodes would give local answers.
-                    serve += [f"--peer-listen={peer}", "--election-timeout=2s"]
-                process = subprocess.Popen(
-                    serve, cwd=folder, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True
-                )
-                processes.append(stack.enter_context(process))
-                stack.callback(process.terminate)
-            if case.nodes > 1:
-                begin_cluster(client, admins[0], peers)
-            lines = "".join(it.stdout.readline() for it in processes if it.stdout)
-            addresses = re.findall(r" binary (\S+)", lines)
-            if len(addresses) < case.nodes:
-                sys.exit(f"{server} did not start")
-            bench = [client, "bench", f"--server={','.join(addresses)}", f"--requests={checks}"]
-            bench += ["--api=shop", f"--class={case.limits}", "--keys=1000", "--connections=4"]
-            bench += ["--in-flight=128", *(["--tls=client"] if case.tls else [])]
-            subprocess.run(bench, cwd=folder, check=True, stdout=subprocess.DEVNULL)
-        total = re.compile(r"^(?:totals|summary): (\d+)", re.MULTILINE)
-        return sum(int(total.findall(out.read_text())[0]) for out in Path(run).glob("*.out"))
+    with ExitStack() as stack:
+        processes: list[subprocess.Popen[str]] = []
+        for node, (admin, peer) in enumerate(zip(admins, peers, strict=True), 1):
+            serve = ["valgrind", "--tool=callgrind", f"--callgrind-out-file={run}/{node}.out"]
+            serve += [server, "serve", f"--admin={admin}", *serve_flags(case, node, peer, run)]
+            process = subprocess.Popen(serve, cwd=folder, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True)
+            processes.append(stack.enter_context(process))
+            stack.callback(process.terminate)
+        if case.nodes > 1:
+            begin_cluster(client, admins[0], peers)
+
+        lines = "".join(process.stdout.readline() for process in processes if process.stdout)
+        ports = re.findall(rf" {case.port} \S+:(\d+)", lines)
+        if len(ports) < case.nodes:
+            sys.exit(f"{server} did not start")
+
+        send(case, client, folder, ports, case.checks // 4)
+        tell_callgrind(processes, "zero")
+        send(case, client, folder, ports, case.checks)
+        tell_callgrind(processes, "dump")
+    return [Path(run, f"{node}.out.1") for node in range(1, case.nodes + 1)]
+
+
+def instructions(file: Path) -> int:
+    return int(re.findall(r"^totals: (\d+)", file.read_text(), re.MULTILINE)[0])
+
+
+def compare(case: Case, binaries: list[str], folder: str, profiles: Path | None) -> None:
+    Path(folder, "policy.toml").write_text(case.policy)
+    costs = []
+    for number, binary in enumerate(binaries, 1):
+        with tempfile.TemporaryDirectory(dir=folder) as run:
+            files = profile(binary, binaries[0], folder, run, case)
+            costs.append(sum(map(instructions, files)) / case.checks)
+            if profiles:
+                profiles.mkdir(parents=True, exist_ok=True)
+                for file in files:
+                    shutil.copy(file, profiles / f"{case.name}-binary-{number}-node-{file.stem}")
+        print(f"{case.name:12} {costs[-1]:7.0f} {costs[-1] / costs[0]:6.3f} {binary}", flush=True)
 
 
 def main() -> None:
-    binaries = [str(Path(name).resolve()) for name in sys.argv[1:]] or sys.exit(__doc__)
+    parser = argparse.ArgumentParser(usage=__doc__)
+    parser.add_argument("--case", action="append", choices=[case.name for case in CASES])
+    parser.add_argument("--profiles", type=Path)
+    parser.add_argument("binaries", nargs="+", type=Path)
+    options = parser.parse_args()
+    binaries = [str(path.resolve()) for path in options.binaries]
+
     with tempfile.TemporaryDirectory() as folder:
         for arguments in ["ca", "node 127.0.0.1", "client client"]:
             cert = [binaries[0], "cert", *arguments.split()]
             subprocess.run(cert, cwd=folder, check=True, stdout=subprocess.DEVNULL)
         for case in CASES:
-            Path(folder, "policy.toml").write_text(case.policy)
-            for binary in binaries:
-                short, long = (count(binary, binaries[0], folder, n, case) for n in (SHORT, LONG))
-                print(f"{case.name:10} {(long - short) / (LONG - SHORT):6.0f} {binary}", flush=True)
+            if not options.case or case.name in options.case:
+                compare(case, binaries, folder, options.profiles)
 
 
 if __name__ == "__main__":
