@@ -1,11 +1,11 @@
 //! The bytes of a *change*: an operator's command in the log. Pure.
 //! `docs/internals/formats/cluster.md` has the layout.
 
+mod legacy;
+
 use bytes::Bytes;
 use tollkeeper_disk::{DecodeChangeError, decode_change, encode_change};
 use tollkeeper_policy::OperatorChange;
-
-use super::legacy::language_bits;
 
 /// The first byte of an operator change.
 const OPERATOR: u8 = 2;
@@ -86,15 +86,15 @@ impl<'a> PolicyChange<'a> {
         match *bytes {
             [] => Err(UnreadableChange::Empty),
             [NUMBERED_POLICY, step, language, ref files @ ..] => {
-                if language <= language_bits::LAST_LANGUAGE {
+                if language <= legacy::LAST_LANGUAGE {
                     return Err(UnreadableChange::UnknownKind(NUMBERED_POLICY));
                 }
                 Ok(Self { step: PolicyStep::decode(step)?, language, files })
             }
             [NUMBERED_POLICY, ..] => Err(UnreadableChange::Incomplete),
             [first, ref files @ ..] => {
-                let step = PolicyStep::decode(language_bits::without_bits(first))?;
-                Ok(Self { step, language: language_bits::language_in(first), files })
+                let step = PolicyStep::decode(legacy::without_bits(first))?;
+                Ok(Self { step, language: legacy::language_in(first), files })
             }
         }
     }
@@ -102,7 +102,7 @@ impl<'a> PolicyChange<'a> {
     /// Encodes it so that each release which knows the language can read it.
     pub fn encode(&self) -> Bytes {
         let step = self.step as u8;
-        let mut bytes = match language_bits::bit_of(self.language) {
+        let mut bytes = match legacy::bit_of(self.language) {
             Some(bit) => vec![step | bit],
             None => vec![NUMBERED_POLICY, step, self.language],
         };

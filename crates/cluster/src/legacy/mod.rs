@@ -1,5 +1,3 @@
 //! What only the logs and the snapshots of old releases need.
 
 pub mod format_2;
-
-pub(crate) mod language_bits;
