@@ -232,19 +232,19 @@ fn one_node_down_blocks_no_feature() {
 }
 
 #[test]
-#[ignore = "needs the program of a release; .ci/run runs it"]
+#[ignore = "needs the program of a release; .ci/long runs it"]
 fn beside_format_3_a_cluster_takes_exactly_what_that_release_knows() {
     takes_exactly_what_is_known(3);
 }
 
 #[test]
-#[ignore = "needs the program of a release; .ci/run runs it"]
+#[ignore = "needs the program of a release; .ci/long runs it"]
 fn beside_format_4_a_cluster_takes_exactly_what_that_release_knows() {
     takes_exactly_what_is_known(4);
 }
 
 #[test]
-#[ignore = "needs the program of a release; .ci/run runs it"]
+#[ignore = "needs the program of a release; .ci/long runs it"]
 fn beside_format_5_a_cluster_refuses_plans_and_says_what_to_do() {
     let Some(old) = binary_of_format(5) else { return };
     let fleet = start_beside("features-5", &old);
@@ -264,6 +264,19 @@ fn beside_format_5_a_cluster_refuses_plans_and_says_what_to_do() {
             });
         }
     }
+}
+
+/// The release leads, so it must read each change as this build has written it.
+#[test]
+#[ignore = "needs the program of a release; .ci/run runs it"]
+fn beside_format_6_a_cluster_takes_all_that_this_release_knows() {
+    let Some(old) = binary_of_format(6) else { return };
+    let fleet = start_beside("features-6", &old);
+    assert_table_is_true(&fleet, &old, 6);
+    await_format(&fleet, 6);
+    fleet.make_leader(2);
+    assert_takes_up_to(&fleet, 6);
+    fleet.assert_tables_are_equal();
 }
 
 /// The older node is up, then down, then upgraded and down. At last another older node is to be added.

@@ -1,5 +1,5 @@
 //! A release opens whole a directory of this build, or refuses it by its version and changes nothing.
-//! 406ee3e reads data format 3, 4a8c29b format 4, and 7aae892 format 5.
+//! 406ee3e reads data format 3, 4a8c29b format 4, 7aae892 format 5, and 18acff6 format 6.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -132,7 +132,7 @@ fn the_version_rises_only_with_what_406ee3e_cannot_read() {
 }
 
 #[test]
-#[ignore = "needs the program of a release; .ci/run runs it"]
+#[ignore = "needs the program of a release; .ci/long runs it"]
 fn format_3_takes_backups_and_opens_all_or_refuses_by_the_version() {
     let Some(old) = binary_of_format(3) else { return };
     for (case, format) in CASES {
@@ -158,15 +158,21 @@ fn format_3_takes_backups_and_opens_all_or_refuses_by_the_version() {
 }
 
 #[test]
-#[ignore = "needs the program of a release; .ci/run runs it"]
+#[ignore = "needs the program of a release; .ci/long runs it"]
 fn format_4_takes_backups_restores_them_and_opens_all() {
     assert_opens_all(4);
 }
 
 #[test]
-#[ignore = "needs the program of a release; .ci/run runs it"]
+#[ignore = "needs the program of a release; .ci/long runs it"]
 fn format_5_takes_backups_restores_them_and_opens_all() {
     assert_opens_all(5);
+}
+
+#[test]
+#[ignore = "needs the program of a release; .ci/run runs it"]
+fn format_6_takes_backups_restores_them_and_opens_all() {
+    assert_opens_all(6);
 }
 
 fn assert_opens_all(format: u8) {
@@ -183,7 +189,7 @@ fn assert_opens_all(format: u8) {
 }
 
 #[test]
-#[ignore = "needs the program of a release; .ci/run runs it"]
+#[ignore = "needs the program of a release; .ci/long runs it"]
 fn format_4_refuses_totals_by_the_version_and_changes_nothing() {
     let Some(old) = binary_of_format(4) else { return };
     let Stored { directory, data, backup } = store("going-back-totals", CASES[0].0, binary());

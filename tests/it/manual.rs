@@ -359,7 +359,7 @@ fn the_manual_stays_short() {
     );
 }
 
-/// The alerts, messages and packages of 4a8c29b have these links, and those of 7aae892 the listed ones.
+/// The alerts, messages and packages of 4a8c29b have these links, and later releases the listed ones.
 #[test]
 fn the_links_of_releases_still_lead_somewhere() {
     let links = "cluster.md#alarms cluster.md#clocks cluster.md#something-is-wrong cluster.md#status \
@@ -368,7 +368,10 @@ fn the_links_of_releases_still_lead_somewhere() {
         node.md#counters-of-redis-clients node.md#reservations node.md#the-budget openapi.json \
         policy.md#errors policy.md#notices policy.md#reports redis-commands.md redis-scripts.md \
         reservations.md";
-    let listed = include_str!("../fixtures/releases/7aae892/links.txt");
+    let listed = concat!(
+        include_str!("../fixtures/releases/7aae892/links.txt"),
+        include_str!("../fixtures/releases/18acff6/links.txt")
+    );
     for link in links.split(' ').chain(listed.lines()) {
         assert!(leads_somewhere("docs/README.md", link), "{link}");
     }

@@ -106,6 +106,7 @@ fn strangers_at_a_peer_port_learn_nothing_and_change_nothing() {
 /// Each node is restarted twice, once to accept TLS and once to require it, and the cluster goes on
 /// counting.
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn a_running_cluster_moves_to_tls_node_by_node() {
     let _turn = turn();
     let made = Certificates::new("peer-tls-move");

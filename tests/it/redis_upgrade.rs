@@ -29,39 +29,51 @@ const COST: i64 = 5000;
 const LONG: usize = 40_000;
 
 #[test]
-#[ignore = "needs the program of a release; .ci/run runs it"]
+#[ignore = "needs the program of a release; .ci/long runs it"]
 fn a_single_node_keeps_the_counts_of_format_3() {
     upgrade_single_node(3);
 }
 
 #[test]
-#[ignore = "needs the program of a release; .ci/run runs it"]
+#[ignore = "needs the program of a release; .ci/long runs it"]
 fn a_single_node_keeps_the_counts_of_format_4() {
     upgrade_single_node(4);
 }
 
 #[test]
-#[ignore = "needs the program of a release; .ci/run runs it"]
+#[ignore = "needs the program of a release; .ci/long runs it"]
 fn a_single_node_keeps_the_counts_of_format_5() {
     upgrade_single_node(5);
 }
 
 #[test]
 #[ignore = "needs the program of a release; .ci/run runs it"]
+fn a_single_node_keeps_the_counts_of_format_6() {
+    upgrade_single_node(6);
+}
+
+#[test]
+#[ignore = "needs the program of a release; .ci/long runs it"]
 fn a_cluster_of_format_3_keeps_its_counts_and_switches_with_its_last_node() {
     upgrade_cluster(3);
 }
 
 #[test]
-#[ignore = "needs the program of a release; .ci/run runs it"]
+#[ignore = "needs the program of a release; .ci/long runs it"]
 fn a_cluster_of_format_4_keeps_its_counts_and_runs_lua_throughout() {
     upgrade_cluster(4);
 }
 
 #[test]
-#[ignore = "needs the program of a release; .ci/run runs it"]
+#[ignore = "needs the program of a release; .ci/long runs it"]
 fn a_cluster_of_format_5_keeps_its_counts_and_runs_lua_throughout() {
     upgrade_cluster(5);
+}
+
+#[test]
+#[ignore = "needs the program of a release; .ci/run runs it"]
+fn a_cluster_of_format_6_keeps_its_counts_and_runs_lua_throughout() {
+    upgrade_cluster(6);
 }
 
 fn upgrade_single_node(format: u8) {
@@ -132,8 +144,12 @@ fn upgrade_cluster(format: u8) {
                 let reply = decided(&fleet, 0, command);
                 assert!(reply.contains("upgrade all nodes"), "{command}: {reply}");
             }
-            let reply = decided(&fleet, 0, "INCREX bounded");
-            assert!(reply.contains("needs version 0.4.0 on all nodes"), "{reply}");
+            if format > 5 {
+                assert_eq!(decided(&fleet, 0, "INCREX mixed"), ":1 :1");
+            } else {
+                let reply = decided(&fleet, 0, "INCREX bounded");
+                assert!(reply.contains("needs version 0.4.0 on all nodes"), "{reply}");
+            }
             fleet.assert_tables_are_equal();
         }
     }

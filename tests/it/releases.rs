@@ -1,9 +1,10 @@
 //! What a release has stored opens, whole. `tests/fixtures/releases` has data directories and
-//! backups of each release. `scenario`, `format_4` and `format_5` say what is in them, and `record` how
+//! backups of each release. `scenario` and the modules `format_*` say what is in them, and `record` how
 //! they are made.
 
 mod format_4;
 mod format_5;
+mod format_6;
 mod history;
 mod record;
 mod scenario;
@@ -22,6 +23,7 @@ use tollkeeper_testkit::{
     run, share, skipped,
 };
 
+use crate::test_effort::tiered;
 use crate::webhook;
 
 use scenario::{ROUNDS, assert_counters, assert_round, policy};
@@ -31,10 +33,12 @@ const FIRST: &str = "4ba7ea8";
 const SECOND: &str = "406ee3e";
 const THIRD: &str = "4a8c29b";
 const FOURTH: &str = "7aae892";
+const FIFTH: &str = "18acff6";
 const RESP: [&str; 2] = ["--resp", "127.0.0.1:0"];
 
 /// Each release, and its data format.
-pub(crate) const RELEASES: [(&str, u8); 4] = [(FIRST, 2), (SECOND, 3), (THIRD, 4), (FOURTH, 5)];
+pub(crate) const RELEASES: [(&str, u8); 5] =
+    [(FIRST, 2), (SECOND, 3), (THIRD, 4), (FOURTH, 5), (FIFTH, 6)];
 
 /// The binary of the release that has this data format. `TOLLKEEPER_TEST_FORMAT_3` is the path of that
 /// of format 3, and so on. Without the variable, this prints that the test is skipped.
@@ -96,6 +100,15 @@ impl Stored {
         if self.format > 4 {
             format_5::assert_values(daemon, &self.given[place]);
         }
+        if self.format > 5 {
+            format_6::assert_rounds(daemon, "values", &self.given[place]);
+        }
+        if self.given[place]["before_skip"].is_object() {
+            match self.format {
+                5 => format_5::assert_once(daemon, "values after the skip, in format 5 only"),
+                _ => format_6::run_once(binary(), daemon, "values after the skip"),
+            }
+        }
     }
 
     /// Compares what the permits and reservations of a place give back. That ends them.
@@ -105,6 +118,9 @@ impl Stored {
         }
         if self.format > 4 {
             format_5::assert_ends(daemon, &self.given[place]);
+        }
+        if self.format > 5 {
+            format_6::assert_rounds(daemon, "end", &self.given[place]);
         }
     }
 
@@ -129,6 +145,9 @@ impl Stored {
         if self.format > 4 {
             format_5::assert_once(&daemon, "values late");
             format_5::assert_rounds(&daemon, "values of the directory", &self.given["single"]);
+        }
+        if self.format > 5 {
+            format_6::run_once(binary(), &daemon, "values late");
         }
         daemon
     }
@@ -162,7 +181,13 @@ impl Stored {
             let given = &self.given["cluster"];
             assert_eq!(members(&fleet), given["members"]);
             format_5::assert_rounds(fleet.node(2), "values of the directory", given);
-            format_5::assert_once(fleet.node(2), "values of the cluster");
+            match self.format > 5 && given["had_outage"] == true {
+                true => format_6::run_once(binary(), fleet.node(2), "values after the outage"),
+                false => format_5::assert_once(fleet.node(2), "values of the cluster"),
+            }
+        }
+        if self.format > 5 {
+            format_6::assert_debt_is_paid(&fleet);
         }
         self.assert_ends(fleet.node(1), "cluster");
         let leader = fleet.leader();
@@ -248,7 +273,9 @@ fn inspect(data: &str, more: &[&str]) -> Value {
 
 #[test]
 fn a_single_node_of_each_release_opens_whole() {
-    for (release, _) in RELEASES {
+    // The first release needs an upgrade, and the last one has all kinds of state.
+    let [first, .., last] = RELEASES;
+    for (release, _) in tiered(vec![first, last], RELEASES.to_vec(), RELEASES.to_vec()) {
         let stored = Stored::of(release, "single");
         let log = stored.assert_single_node().log();
         assert_eq!(log.contains("upgraded the data directory from format 2"), release == FIRST);
@@ -275,6 +302,8 @@ fn backups_and_snapshots_of_each_release_are_restored() {
         (THIRD, "cluster.backup", "cluster"),
         (FOURTH, "single.backup", "single"),
         (FOURTH, "cluster.backup", "cluster"),
+        (FIFTH, "single.backup", "single"),
+        (FIFTH, "cluster.backup", "cluster"),
     ];
     for (release, file, place) in files {
         let stored = Stored::of(release, "restore");
@@ -286,7 +315,7 @@ fn backups_and_snapshots_of_each_release_are_restored() {
 
 #[test]
 fn the_notices_that_a_release_could_not_deliver_are_delivered() {
-    for release in [THIRD, FOURTH] {
+    for release in [THIRD, FOURTH, FIFTH] {
         let stored = Stored::of(release, "notices");
         let mut serve = stored.serve_command("single");
         let receiver = add_webhook(&mut serve, &stored.directory);
@@ -294,6 +323,10 @@ fn the_notices_that_a_release_could_not_deliver_are_delivered() {
         for _ in ROUNDS {
             let notice = webhook::receive(&receiver, 200);
             assert_eq!([&notice["data"]["percent"], &notice["data"]["remaining"]], [80, 15]);
+        }
+        if stored.format > 5 {
+            let notice = webhook::receive(&receiver, 200);
+            assert_eq!([&notice["data"]["low"], &notice["data"]["balance"]], [10, 6]);
         }
     }
 }

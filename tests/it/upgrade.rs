@@ -1,5 +1,6 @@
 //! A release and this build in one cluster.
 
+mod credits;
 mod load;
 mod plans;
 
@@ -11,30 +12,37 @@ use crate::releases::binary_of_format;
 use crate::traffic::{POLICY, Traffic, used};
 use crate::years::{BUCKETS, call};
 
+use credits::Customer;
 use load::{Load, RedisPorts};
 
 #[test]
-#[ignore = "needs the program of a release; .ci/run runs it"]
+#[ignore = "needs the program of a release; .ci/long runs it"]
 fn a_cluster_of_format_3_is_upgraded_node_by_node_and_back() {
     upgrade_and_go_back(3);
 }
 
 #[test]
-#[ignore = "needs the program of a release; .ci/run runs it"]
+#[ignore = "needs the program of a release; .ci/long runs it"]
 fn a_cluster_of_format_4_is_upgraded_node_by_node_and_back() {
     upgrade_and_go_back(4);
 }
 
 #[test]
-#[ignore = "needs the program of a release; .ci/run runs it"]
+#[ignore = "needs the program of a release; .ci/long runs it"]
 fn a_cluster_of_format_5_is_upgraded_node_by_node_and_back() {
     upgrade_and_go_back(5);
+}
+
+#[test]
+#[ignore = "needs the program of a release; .ci/run runs it"]
+fn a_cluster_of_format_6_is_upgraded_node_by_node_and_back() {
+    upgrade_and_go_back(6);
 }
 
 /// Under load, two nodes are upgraded and go back, and then all three are upgraded. Both builds lead,
 /// and read each other's snapshots and logs. Buckets change their quota meanwhile: with a node of format
 /// 3, all nodes convert them by the old rule. From format 5 on, the traffic is billed by [`plans`], and
-/// operators change them at each step.
+/// operators change them at each step. From format 6 on, a [`Customer`] buys and uses credits.
 fn upgrade_and_go_back(format: u8) {
     let Some(old) = binary_of_format(format) else { return };
     let plans = if format > 4 { plans::POLICY } else { "" };
@@ -52,6 +60,7 @@ fn upgrade_and_go_back(format: u8) {
     let converted = if format == 3 { (false, 0) } else { (true, 4880) };
     let mut users = (0..).map(|number| format!("u{number}"));
     let mut steps = 0;
+    let mut credits = Customer::default();
     for (binary, nodes) in [(binary(), 2), (&old, 2), (binary(), 3)] {
         for node in 0..nodes {
             fleet.admin_command(node, &["cluster", "snapshot"]).ok();
@@ -68,6 +77,9 @@ fn upgrade_and_go_back(format: u8) {
             if format > 4 {
                 steps += 1;
                 plans::change(&fleet, steps, &policy);
+            }
+            if format > 5 {
+                credits.take_step(&fleet, node);
             }
             load.iter().for_each(|load| load.await_more(&fleet));
             if (node, nodes) == (1, 3) {
@@ -88,15 +100,21 @@ fn upgrade_and_go_back(format: u8) {
 }
 
 #[test]
-#[ignore = "needs the program of a release; .ci/run runs it"]
+#[ignore = "needs the program of a release; .ci/long runs it"]
 fn a_cluster_that_mixes_format_4_with_this_build_has_equal_hashes_under_load() {
     compare_hashes(4);
 }
 
 #[test]
-#[ignore = "needs the program of a release; .ci/run runs it"]
+#[ignore = "needs the program of a release; .ci/long runs it"]
 fn a_cluster_that_mixes_format_5_with_this_build_has_equal_hashes_under_load() {
     compare_hashes(5);
+}
+
+#[test]
+#[ignore = "needs the program of a release; .ci/run runs it"]
+fn a_cluster_that_mixes_format_6_with_this_build_has_equal_hashes_under_load() {
+    compare_hashes(6);
 }
 
 /// Each build leads while the nodes compare their hashes. Before that all nodes are killed, so that shares
@@ -147,13 +165,23 @@ fn compare_hashes(format: u8) {
     }
 }
 
-/// A pod may lose its volume during an upgrade. The empty node runs one build, and the leader the other.
+#[test]
+#[ignore = "needs the program of a release; .ci/long runs it"]
+fn an_empty_node_replaces_itself_in_a_cluster_that_mixes_format_5_with_this_build() {
+    replace_empty_node(5);
+}
+
 #[test]
 #[ignore = "needs the program of a release; .ci/run runs it"]
-fn an_empty_node_replaces_itself_in_a_cluster_that_mixes_format_5_with_this_build() {
-    let Some(old) = binary_of_format(5) else { return };
+fn an_empty_node_replaces_itself_in_a_cluster_that_mixes_format_6_with_this_build() {
+    replace_empty_node(6);
+}
+
+/// A pod may lose its volume during an upgrade. The empty node runs one build, and the leader the other.
+fn replace_empty_node(format: u8) {
+    let Some(old) = binary_of_format(format) else { return };
     for [others, empty] in [[&old, binary()], [binary(), &old]] {
-        let mut fleet = Fleet::plan("upgrade-seats", POLICY, 3).patient();
+        let mut fleet = Fleet::plan(&format!("upgrade-seats-{format}"), POLICY, 3).patient();
         fleet.binaries = [others, others, empty].map(str::to_owned).to_vec();
         fleet.flags.push("--self-replace".to_owned());
         fleet.init(3);

@@ -2,7 +2,7 @@
 //! [`super::RELEASES`], name its binary by its data format, and run:
 //!
 //! ```sh
-//! TOLLKEEPER_TEST_FORMAT_5=BINARY TOLLKEEPER_TEST_RECORD=COMMIT cargo test --test it releases::record::what_a_release -- --ignored
+//! TOLLKEEPER_TEST_FORMAT_6=BINARY TOLLKEEPER_TEST_RECORD=COMMIT cargo test --test it releases::record::what_a_release -- --ignored
 //! ```
 //!
 //! Fixtures are recorded with a clock that is decades ahead. No time passes for a server whose clock
@@ -18,13 +18,13 @@ use tollkeeper_testkit::{
 };
 
 use super::format_4::{self, SHARE};
-use super::format_5;
 use super::scenario::{ROUNDS, Release, policy};
 use super::steps::Steps;
 use super::{
     FIXTURES, RESP, Stored, add_webhook, binary_of_format, files, fleet_of, format_of, history,
     members,
 };
+use super::{format_5, format_6};
 
 /// By how many seconds the clock is ahead while fixtures are recorded.
 const AHEAD: i64 = 20_000 * 86_400;
@@ -39,7 +39,7 @@ const BUSY: u64 = 1_000_000;
 #[ignore = "needs the program of a release; .ci/run runs it"]
 fn what_a_release_stores_today_opens_whole() {
     let fixture = std::env::var("TOLLKEEPER_TEST_RECORD").ok();
-    for format in fixture.as_deref().map_or(vec![3, 4, 5], |release| vec![format_of(release)]) {
+    for format in fixture.as_deref().map_or(vec![3, 4, 5, 6], |release| vec![format_of(release)]) {
         let Some(binary) = binary_of_format(format) else { continue };
         let recording = Recording::new(Release { binary, format }, "recorded");
         let recording = Recording { is_fixture: fixture.is_some(), ..recording };
@@ -55,15 +55,21 @@ fn what_a_release_stores_today_opens_whole() {
 }
 
 #[test]
-#[ignore = "needs the program of a release; .ci/run runs it"]
+#[ignore = "needs the program of a release; .ci/long runs it"]
 fn a_single_node_goes_back_to_format_4_with_every_kind_of_state() {
     go_back(4);
 }
 
 #[test]
-#[ignore = "needs the program of a release; .ci/run runs it"]
+#[ignore = "needs the program of a release; .ci/long runs it"]
 fn a_single_node_goes_back_to_format_5_with_every_kind_of_state() {
     go_back(5);
+}
+
+#[test]
+#[ignore = "needs the program of a release; .ci/run runs it"]
+fn a_single_node_goes_back_to_format_6_with_every_kind_of_state() {
+    go_back(6);
 }
 
 /// This build stores all that a release knows. The release opens the directory, and restores the backup.
@@ -151,6 +157,7 @@ impl Recording {
         let mut given = json!({});
         if self.has_skip() {
             given["before_skip"] = format_5::store_before_skip(&daemon);
+            self.store_of_format_6(&daemon, "store before the skip");
             set_clock(AHEAD);
             format_5::store_after_skip(&daemon, &given["before_skip"]);
         }
@@ -170,7 +177,7 @@ impl Recording {
     fn end_single_node(&self, daemon: &Daemon, given: &mut Value) {
         let Self { release, out, .. } = self;
         // This build would store the time without a kept limit as a gap, in format 6.
-        if release.format < 5 || release.binary != binary() {
+        if release.format != 5 || release.binary != binary() {
             out.write("policy.toml", &self.last_policy());
             daemon.signal("HUP");
             until("the API is gone", || daemon.ask(&["peek", "retired", "/", "user=u"]).code == 2);
@@ -189,9 +196,11 @@ impl Recording {
             format_5::store_late(&release.binary, daemon);
             self.apply_policy(daemon);
         }
+        self.store_of_format_6(daemon, "store late");
+        let low_balances = usize::from(release.format > 5);
         until("the notices are saved", || {
             let notices = fs::read_to_string(out.0.join("single/notices.jsonl"));
-            notices.is_ok_and(|notices| notices.lines().count() == ROUNDS.len())
+            notices.is_ok_and(|notices| notices.lines().count() == ROUNDS.len() + low_balances)
         });
         fs::remove_file(out.0.join("secret")).unwrap();
     }
@@ -215,6 +224,14 @@ impl Recording {
         daemon.ask(&["check", "more", "/few", "user=third"]);
         format_4::charge_fast_limits(daemon, "last", SHARE + 1);
         format_4::charge_fast_limits(daemon, "near", 252 * SHARE);
+        self.store_of_format_6(daemon, "store last");
+    }
+
+    /// Runs the steps below a heading of `format_6.txt`, if the release knows them.
+    fn store_of_format_6(&self, daemon: &Daemon, heading: &str) {
+        if self.release.format > 5 {
+            format_6::run_once(&self.release.binary, daemon, heading);
+        }
     }
 
     fn fleet(&self) -> (std::net::UdpSocket, Fleet) {
@@ -263,7 +280,10 @@ impl Recording {
         self.back_up(fleet.node(1), "cluster.backup");
         (0..3).for_each(|node| fleet.await_caught_up(node, 1));
         given["members"] = members(&fleet);
-        (0..3).for_each(|node| fleet.kill(node));
+        match release.format {
+            ..=5 => (0..3).for_each(|node| fleet.kill(node)),
+            _ => format_6::stop_in_debt(&mut fleet),
+        }
         for node in 0..3 {
             keep(fleet.data(node).as_ref(), &out.0.join(format!("node-{}", node + 1)));
         }
@@ -281,8 +301,15 @@ impl Recording {
         let whole = policy(self.release.format);
         // The downtime would write off all holders.
         fleet.directory.write("policy.toml", &whole.replace("answer = \"memory\"", ""));
+        // The ids of this first run are soon forgotten. Releases before format 6 ignore the variable.
+        let variables = fleet.environment.clone();
+        for of_node in &mut fleet.environment {
+            of_node.push(("TOLLKEEPER_REQUEST_ID_TTL".to_owned(), "1s".to_owned()));
+        }
         fleet.init(3);
+        fleet.environment = variables;
         let before = format_5::store_before_skip(fleet.node(0));
+        self.store_of_format_6(fleet.node(0), "store before the skip");
         fleet.stop_all();
         (0..fleet.seats.len()).for_each(|node| _ = fleet.set_clock(node, AHEAD));
         fleet.restart(&[0, 1, 2]);

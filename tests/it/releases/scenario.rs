@@ -11,7 +11,7 @@ use tollkeeper_protocol::client::{Answer, CheckArgs};
 use tollkeeper_protocol::request::RequestId;
 use tollkeeper_testkit::{Daemon, PATIENCE, command_of, connect, run};
 
-use super::{format_4, format_5};
+use super::{format_4, format_5, format_6};
 
 const POLICY: &str = include_str!("../../fixtures/releases/policy.toml");
 pub(super) const ROUNDS: [&str; 2] = ["ada", "bob"];
@@ -30,7 +30,11 @@ pub(super) fn policy(format: u8) -> String {
     match format {
         ..=3 => POLICY.to_owned(),
         4 => [POLICY, format_4::POLICY].concat(),
-        _ => [POLICY, format_5::POLICY, format_4::POLICY, format_5::RETIRED_LIMIT].concat(),
+        5 => [POLICY, format_5::POLICY, format_4::POLICY, format_5::RETIRED_LIMIT].concat(),
+        _ => {
+            [POLICY, format_6::POLICY, format_5::POLICY, format_4::POLICY, format_5::RETIRED_LIMIT]
+                .concat()
+        }
     }
 }
 
@@ -92,6 +96,9 @@ impl Release {
         }
         if self.format > 4 {
             given["paid"] = format_5::store_round(&self.binary, daemon, round, session);
+        }
+        if self.format > 5 {
+            given["sold"] = format_6::store_round(&self.binary, daemon, round);
         }
         given
     }

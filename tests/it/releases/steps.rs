@@ -1,4 +1,4 @@
-//! Runs the steps of `format_4.txt` and `format_5.txt`. A line is a verb and its words, and perhaps `=>`
+//! Runs the steps of the files `format_*.txt`. A line is a verb and its words, and perhaps `=>`
 //! and what must come of it. Apostrophes enclose a word with spaces.
 //!
 //! | verb | sends | after `=>` |

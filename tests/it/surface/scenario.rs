@@ -22,10 +22,10 @@ const TIMED: &str = "alarms clock_lead_seconds forecast hashes state_hash state_
                      committed purged purged_index problem";
 
 /// Fields whose values are words that programs compare.
-const ENUMERATED: &str = "by change code counters decision kind mode retry role what";
+const ENUMERATED: &str = "by change code counters decision kind mode outcome retry role what";
 
 /// Labels whose values are not the program's own words.
-const FREE_LABELS: &str = "api attribute le limit node origin peer rule version";
+const FREE_LABELS: &str = "api attribute build le limit node origin peer rule version";
 
 /// Runs all steps. Returns what they showed, and the steps that were refused. `known` has paths to
 /// try, besides those that the program lists.
@@ -44,6 +44,7 @@ pub(super) fn observe(binary: &str, known: &Surface) -> (Surface, String) {
     directory.write("overrides.csv", "limit,account,quota\nshop.orders,a9,50/day\n");
     directory.write("wrong.csv", "limit,account,api_key\n,,k\n");
     directory.write("foreign.csv", "api_key,customer,note\nk10,a10,new\n,a11,no key\n");
+    directory.write("grants.csv", "limit,account,id,amount\nsold.credits,s2,g8,10\n");
     directory.write("access.csv", &file("access.csv"));
     let format = write_newest_policy(binary, &directory);
     let mut user = User {
@@ -60,6 +61,9 @@ pub(super) fn observe(binary: &str, known: &Surface) -> (Surface, String) {
     if format > 4 {
         user.steps(&section("offline 5"));
     }
+    if format > 5 {
+        user.steps(&section("offline 6"));
+    }
     user.try_settings();
     user.use_node(known);
     user.use_cluster_of_one();
@@ -74,7 +78,7 @@ pub(super) fn observe(binary: &str, known: &Surface) -> (Surface, String) {
 fn write_newest_policy(binary: &str, directory: &Directory) -> u8 {
     let mut policy = file("policy.toml");
     let mut format = 3;
-    for next in [4, 5] {
+    for next in [4, 5, 6] {
         let longer = policy.clone() + &file(&format!("format-{next}.toml"));
         let check = ["policy", "check", &directory.write("newest.toml", &longer)];
         if run(&mut command_of(binary, check)).code != 0 {
@@ -151,6 +155,11 @@ impl User<'_> {
             self.steps(&section("node 5"));
             self.use_node_for_tests(node.serves("resp"));
         }
+        if self.format > 5 {
+            self.use_credits();
+            let now = tollkeeper::policy::format_time(tollkeeper::clock::wall_now());
+            self.steps(&section("ids").replace("$now", &now).repeat(2));
+        }
         self.try_token_variable();
         self.inspect_snapshots();
 
@@ -161,7 +170,19 @@ impl User<'_> {
         self.await_answer("admin GET /v1/status", |it| it["policy"]["last_error"].is_object());
         self.steps("status |");
         self.read_metrics();
+        if self.format > 5 {
+            self.steps(&section("no credits"));
+        }
         self.steps(&section("principals"));
+    }
+
+    /// The steps turn a kept limit off. Its gap may reach the totals a moment later.
+    fn use_credits(&mut self) {
+        self.steps(&section("credits"));
+        let totals = r#"admin POST /v1/history/totals {"api":"sold"}"#;
+        for step in [totals, "history totals | sold account=s3"] {
+            self.await_answer(step, |answer| answer.to_string().contains(r#""cause":"off""#));
+        }
     }
 
     /// Uses a second node, which imports the keys from the first one's Redis port.
@@ -256,6 +277,9 @@ impl User<'_> {
         if self.format > 4 {
             self.steps(&section("plans"));
             self.await_top(&["/denied/0"]);
+        }
+        if self.format > 5 {
+            self.use_credits();
         }
         self.await_top(&["/history/0", "/nodes/0/checks", "/nodes/0/disk", "/memory/percent"]);
         self.read_metrics();

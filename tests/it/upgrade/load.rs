@@ -54,12 +54,19 @@ pool  = { calendar = "1000000000/year", keep = "400day" }
 login = { on = "/login", per = ["user"], sliding = "3/2s", block = "1s", clear = { status = "2*" } }
 "#;
 
+/// What needs data format 6: a second chain for the same requests.
+const SPLIT: &str = r#"
+part = { on = "/plan", per = ["user"], calendar = "40/day", keep = "35day", split = true, otherwise = "more" }
+more = { per = ["user"], calendar = "1000000/day", keep = "35day" }
+"#;
+
 /// The APIs of the load, with all that a data format has. From format 5 on, calendars keep totals.
 pub(super) fn policy(format: u8) -> String {
     match format {
         ..=3 => String::new(),
         4 => POLICY.to_owned(),
-        _ => POLICY.replace(", calendar =", ", keep = '400day', calendar =") + PLANS,
+        5 => POLICY.replace(", calendar =", ", keep = '400day', calendar =") + PLANS,
+        _ => policy(5) + SPLIT + super::credits::POLICY,
     }
 }
 

@@ -1,0 +1,71 @@
+//! A customer who buys and uses credits during an upgrade. It needs data format 6.
+
+use serde_json::Value;
+use tollkeeper_testkit::Fleet;
+
+pub(super) const POLICY: &str = r#"
+[api.sold.limit]
+plan = { per = ["account"], calendar = "10/year", split = true, otherwise = "credits" }
+credits = { per = ["account"], prepaid = true }
+"#;
+
+const INCLUDED: u64 = 10;
+const GRANT: u64 = 100;
+const ESTIMATE: u64 = 50;
+const COST: u64 = 30;
+
+/// Has a reservation open whenever a node changes its build.
+#[derive(Default)]
+pub(super) struct Customer {
+    steps: u64,
+    reservation: Option<String>,
+}
+
+impl Customer {
+    /// Settles the last step's reservation at this node, buys credits, and reserves again. Then all nodes
+    /// must have the balance that the customer expects.
+    pub(super) fn take_step(&mut self, fleet: &Fleet, node: usize) {
+        if let Some(id) = self.reservation.take() {
+            assert_eq!(self.reserve(fleet, node), id, "a repeat gets the same reservation");
+            ask(fleet, node, &format!("settle {id} --cost {COST}"));
+        }
+
+        self.steps += 1;
+        operate(
+            fleet,
+            node,
+            &format!("credits grant sold.credits account=a {GRANT} --id {}", self.steps),
+        );
+        self.reservation = Some(self.reserve(fleet, node));
+
+        let balance = INCLUDED + self.steps * GRANT - (self.steps - 1) * COST - ESTIMATE;
+        for node in 0..3 {
+            let statement = operate(fleet, node, "credits show sold.credits account=a");
+            assert_eq!(statement["balance"], balance, "{statement}");
+        }
+    }
+
+    fn reserve(&self, fleet: &Fleet, node: usize) -> String {
+        let options = format!("--cost {ESTIMATE} --lease 1h --request-id {}", self.steps);
+        let answer = ask(fleet, node, &format!("reserve sold / account=a {options}"));
+        answer["reservation"]["id"].as_str().unwrap().to_owned()
+    }
+}
+
+/// Sends a command to the binary port until it succeeds. All of these may be repeated.
+fn ask(fleet: &Fleet, node: usize, command: &str) -> Value {
+    let words: Vec<&str> = command.split(' ').chain(["--json"]).collect();
+    fleet.until(command, |fleet| {
+        let output = fleet.node(node).ask(&words);
+        (output.code == 0).then(|| output.json().remove(0))
+    })
+}
+
+/// The same for the admin port.
+fn operate(fleet: &Fleet, node: usize, command: &str) -> Value {
+    let words: Vec<&str> = command.split(' ').chain(["--json"]).collect();
+    fleet.until(command, |fleet| {
+        let output = fleet.admin_command(node, &words);
+        (output.code == 0).then(|| output.json().remove(0))
+    })
+}
