@@ -3,6 +3,7 @@
 use tollkeeper_engine::decision::Verdict;
 use tollkeeper_engine::group::{Command, Details, Operands, Outcome};
 use tollkeeper_engine::state::State;
+use tollkeeper_engine::test_effort::tiered;
 use tollkeeper_engine::time::{Now, Timestamp, UtcTime};
 
 use super::testing::{SEED, compile_text};
@@ -227,15 +228,15 @@ fn chains_that_could_not_be_exact_are_refused() {
     }
 }
 
-/// The percentage of its requests that the last tenant loses in ten minutes.
-fn loss_of_last(text: &str, rates: &[f64]) -> f64 {
+/// The percentage of its requests that the last tenant loses in so many seconds.
+fn loss_of_last(text: &str, rates: &[f64], duration: f64) -> f64 {
     let (mut shop, mut seed, mut seconds, mut answers) = (Shop::new(text), 7_u64, 0.0, Vec::new());
     let mut random = || {
         seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         ((seed >> 11) + 1) as f64 / (1_u64 << 53) as f64
     };
     let all: f64 = rates.iter().sum();
-    while seconds < 600.0 {
+    while seconds < duration {
         seconds -= random().ln() / all;
         let (nanos, mut left) = ((seconds * 1e9) as u64, random() * all);
         shop.now = Now::new(Timestamp::from_nanos(nanos), UtcTime::from_nanos(nanos));
@@ -256,9 +257,12 @@ fn loss_of_last(text: &str, rates: &[f64]) -> f64 {
 fn a_small_tenant_is_never_denied_beside_a_large_one() {
     let shared = "schema = 1\n[api.shop]\nlog_attrs = ['tenant']\nlimit.all = { bucket = '100/s burst 1000' }";
     let rates = [500.0, 100.0, 60.0, 10.0, 5.0, 2.0];
-    assert_eq!(loss_of_last(recipes()[2], &rates), 0.0);
-    let loss = loss_of_last(shared, &rates);
-    assert!(PAGE.contains(&format!("loses {loss:.0} % of")), "{loss}");
+    let seconds = tiered(20.0, 600.0, 600.0);
+    assert_eq!(loss_of_last(recipes()[2], &rates, seconds), 0.0);
+    let loss = loss_of_last(shared, &rates, seconds);
+    assert!(loss > 50.0, "{loss}");
+    // The page has the figure of ten minutes.
+    assert!(seconds < 600.0 || PAGE.contains(&format!("loses {loss:.0} % of")), "{loss}");
 }
 
 #[test]

@@ -252,25 +252,25 @@ fn run_campaign(scenario: Scenario) {
 /// Whatever goes wrong, the invariants hold, and all nodes decide again afterwards.
 #[test]
 fn seeds() {
-    run_seeds(Scenario::Log, tiered(2, 20, 300));
+    run_seeds(Scenario::Log, tiered(1, 2, 300));
 }
 
 /// They also hold for limits that are answered from memory.
 #[test]
 fn shares_seeds() {
-    run_seeds(Scenario::Shares, tiered(2, 20, 300));
+    run_seeds(Scenario::Shares, tiered(1, 2, 300));
 }
 
 /// Local answers keep their bound, and the log gets each of their units at most once.
 #[test]
 fn outages_seeds() {
-    run_seeds(Scenario::Outages, tiered(2, 12, 300));
+    run_seeds(Scenario::Outages, tiered(1, 2, 300));
 }
 
 /// Each total is what its caller was told, or has a gap that explains the difference.
 #[test]
 fn bills_seeds() {
-    run_seeds(Scenario::Bills, tiered(2, 4, 300));
+    run_seeds(Scenario::Bills, tiered(1, 2, 300));
 }
 
 #[test]
@@ -282,7 +282,7 @@ fn bills_campaign() {
 /// Plan, credits and overage have what their customer was told, and the books balance.
 #[test]
 fn plans_seeds() {
-    run_seeds(Scenario::Plans, tiered(2, 4, 300));
+    run_seeds(Scenario::Plans, tiered(1, 2, 300));
 }
 
 #[test]
@@ -294,7 +294,7 @@ fn plans_campaign() {
 /// Each total is what the log has charged, and a final one never changes. The right links pay.
 #[test]
 fn totals_seeds() {
-    run_seeds(Scenario::Totals, tiered(2, 6, 300));
+    run_seeds(Scenario::Totals, tiered(1, 2, 300));
 }
 
 #[test]

@@ -6,7 +6,7 @@ use tollkeeper_cluster::versions::{PROTOCOL_MAX, RULES_MAX, rules_of_protocol};
 use tollkeeper_cluster::{Host, begun_rules};
 use tollkeeper_engine::group::{Command, Group, Undecided};
 use tollkeeper_engine::reservation::{ReservationId, Step};
-use tollkeeper_engine::test_effort::test_effort;
+use tollkeeper_engine::test_effort::tiered;
 
 use super::clients::policy_change;
 use super::host::policy_needing;
@@ -19,7 +19,7 @@ const ANSWER_TICKS: u64 = 400;
 /// A change that is new in this version is refused at first, and made once all nodes are upgraded.
 #[test]
 fn an_old_node_never_gets_a_change_that_it_does_not_know() {
-    for seed in 1..=test_effort(4, 200) {
+    for seed in 1..=tiered(1, 4, 200) {
         let mut random = Random::new(seed);
         let mut cluster = Majority::start_with(seed, &[true; 3]);
         let mut versions = (0..).map(|serial| policy_needing(RULES_MAX, serial));

@@ -708,7 +708,7 @@ pub(super) fn ops() -> impl Strategy<Value = Vec<Op>> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 300, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig::with_cases(tiered(60, 300, 300)))]
 
     /// Performs random steps, with memory for few entries or for none, and reopens the log at a
     /// random step. Every read must return what the model has.

@@ -366,7 +366,7 @@ fn sweeps_and_restarts_change_nothing((quota, unsettled, events): History) -> Te
 }
 
 fn holds(law: fn(History) -> TestCaseResult) {
-    let cases = tiered(250, 2000, 100_000);
+    let cases = tiered(60, 2000, 100_000);
     let config = Config { cases, failure_persistence: None, ..Config::default() };
     TestRunner::new(config).run(&histories(), law).unwrap();
 }

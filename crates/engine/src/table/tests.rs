@@ -18,6 +18,7 @@ use core::sync::atomic::{AtomicU64, Ordering};
 use crate::charge::{CHARGES_MAX, Charge, ChargeOn, LimitId, Link};
 use crate::decision::{Refusal, Verdict};
 use crate::quota::{Align, Quota};
+use crate::test_effort::tiered;
 use crate::time::{Nanos, Now, SECOND};
 
 use super::{Stamp, SweepCursor, Table};
@@ -204,27 +205,27 @@ fn growth_and_shrinking_keep_every_counter() {
     assert_eq!(readings[0].remaining(), 0);
 }
 
-/// Runs `check` a million times on eight threads. Their clock ticks at every check. Then checks
+/// Runs `check` on eight threads for a second of their clock, which ticks at every check. Then checks
 /// until nothing is left at the last tick. Returns how many checks passed, and the last time.
 fn storm(check: impl Fn(Now) -> bool + Sync) -> (u64, Now) {
-    const CHECKS: u64 = 1_000_000;
+    let checks: u64 = tiered(200_000, 1_000_000, 1_000_000);
     let (clock, passed) = (AtomicU64::new(1), AtomicU64::new(0));
     std::thread::scope(|scope| {
         for _ in 0..8 {
             scope.spawn(|| {
                 loop {
-                    let nanos = clock.fetch_add(1, Ordering::Relaxed);
-                    if nanos > CHECKS {
+                    let tick = clock.fetch_add(1, Ordering::Relaxed);
+                    if tick > checks {
                         return;
                     }
-                    if check(moment(nanos * 1000)) {
+                    if check(moment(tick * (SECOND / checks))) {
                         passed.fetch_add(1, Ordering::Relaxed);
                     }
                 }
             });
         }
     });
-    let end = moment(CHECKS * 1000);
+    let end = moment(SECOND);
     while check(end) {
         passed.fetch_add(1, Ordering::Relaxed);
     }

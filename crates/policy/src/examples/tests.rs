@@ -2,6 +2,7 @@
 //! changes by one.
 
 use tollkeeper_engine::key::Seed;
+use tollkeeper_engine::test_effort::tiered;
 
 use super::EXAMPLES;
 use crate::{Policy, Source, TestReport, render_report};
@@ -61,7 +62,8 @@ struct Changes {
 
 #[test]
 fn the_tests_of_an_example_notice_every_changed_number() {
-    for (Source { name, text }, expected) in EXAMPLES.into_iter().zip(CHANGES) {
+    let examples = tiered(2, EXAMPLES.len(), EXAMPLES.len());
+    for (Source { name, text }, expected) in EXAMPLES.into_iter().zip(CHANGES).take(examples) {
         let tests_at = text.find("[[test]]").unwrap();
         let mut changes = Changes::default();
         for range in numbers(&text[..tests_at]) {

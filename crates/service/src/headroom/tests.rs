@@ -7,6 +7,7 @@ use proptest::prelude::*;
 use tollkeeper_engine::charge::Amend;
 use tollkeeper_engine::decision::Verdict;
 use tollkeeper_engine::key::Seed;
+use tollkeeper_engine::test_effort::tiered;
 use tollkeeper_engine::time::UtcTime;
 use tollkeeper_platform::clock::Clock;
 use tollkeeper_platform::metrics::cells::Protocol;
@@ -87,7 +88,7 @@ const KINDS: [&str; 5] = [
 ];
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(64))]
+    #![proptest_config(ProptestConfig::with_cases(tiered(12, 64, 64)))]
 
     /// The model: a limit counts its first keys, and has no opinion on others unless it denies them.
     #[test]

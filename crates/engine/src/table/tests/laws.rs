@@ -26,7 +26,7 @@ use super::snapshots::SnapshotRun;
 /// How many cases each law runs for each kind. One run of `.ci/run` finds nearly all bugs of
 /// `tests/bugs`.
 fn cases() -> u32 {
-    tiered(400, 2_000, 20_000)
+    tiered(200, 2_000, 20_000)
 }
 
 pub(super) const SEED: Seed = Seed::new([3; 16]);

@@ -19,6 +19,7 @@ use crate::table::{
     Counter, CounterState, FoundIn, InvalidCounter, Loader, PermitShare, Pinned, Snapshot, Stamp,
     SweepCursor, Table, WalkProgress,
 };
+use crate::test_effort::tiered;
 use crate::time::{Nanos, SECOND};
 
 use super::laws::{LawResult, SEED, key};
@@ -153,7 +154,7 @@ fn a_snapshot_splits_no_check_and_keeps_their_order() {
             });
         }
         let mut before = 0;
-        for _ in 0..40 {
+        for _ in 0..tiered(6, 40, 40) {
             while done.load(Ordering::Relaxed) < before + 500 {
                 std::thread::yield_now();
             }

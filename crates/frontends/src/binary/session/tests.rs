@@ -20,6 +20,7 @@ use tollkeeper_engine::charge::{Charge, LimitId};
 use tollkeeper_engine::decision::Verdict;
 use tollkeeper_engine::key::Seed;
 use tollkeeper_engine::quota::Quota;
+use tollkeeper_engine::test_effort::tiered;
 use tollkeeper_engine::time::{Nanos, UtcTime};
 use tollkeeper_platform::clock::Clock;
 use tollkeeper_platform::metrics::cells::Protocol;
@@ -464,7 +465,7 @@ fn cut_at<'a>(bytes: &'a [u8], cuts: &[u16]) -> Vec<&'a [u8]> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 128, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig::with_cases(tiered(24, 128, 128)))]
 
     #[test]
     fn random_bytes_get_valid_replies_or_a_close(
@@ -570,7 +571,7 @@ fn comparable(request: TestRequest) -> TestRequest {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 128, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig::with_cases(tiered(24, 128, 128)))]
 
     #[test]
     fn a_cluster_answers_like_a_single_node(
@@ -791,7 +792,7 @@ fn check_tied(client: &mut TestClient, id: RequestId) -> (bool, Vec<u64>, Option
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 256, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig::with_cases(tiered(48, 256, 256)))]
 
     /// However often a check is sent, and whichever connection closes: a check that is allowed holds
     /// a permit until the last of its connections has closed, no more permits are held than the

@@ -7,7 +7,7 @@ use tollkeeper_engine::charge::{Charge, Effect};
 use tollkeeper_engine::key::Seed;
 use tollkeeper_engine::kinds::Fill;
 use tollkeeper_engine::quota::{Align, Quota};
-use tollkeeper_engine::test_effort::test_effort;
+use tollkeeper_engine::test_effort::{test_effort, tiered};
 use tollkeeper_engine::time::{Nanos, Now};
 use tollkeeper_platform::metrics::cells::{Cells, OutcomeLabel, Protocol};
 use tollkeeper_policy::{BUILT_IN, Context, Policy, Request};
@@ -127,7 +127,7 @@ proptest! {
 #[allow(clippy::print_stdout, reason = "its figures are worth reading")]
 fn the_top_20_of_ten_million_keys_are_found_in_8_mb() {
     let (mut node, mut truth, mut bytes) = (Node::new(), [0_u64; 100], 0);
-    let (denials, mut keys) = (test_effort(2_000_000, 100_000_000), zipf(10_000_000, 1));
+    let (denials, mut keys) = (tiered(500_000, 2_000_000, 100_000_000), zipf(10_000_000, 1));
     // These seconds fill every slice of every span.
     let seconds = (0..144).map(|step| step * 600).chain(86_400..86_470).collect::<Vec<_>>();
     for second in &seconds {

@@ -1,5 +1,6 @@
 //! Plain checks have ways of their own. Nobody can tell them from the general way.
 
+use tollkeeper_engine::test_effort::tiered;
 use tollkeeper_platform::metrics::cells::OutcomeLabel;
 use tollkeeper_service::LogEvent;
 
@@ -120,7 +121,7 @@ fn run(reads: &[Read], keys_max: u64, deadline: Option<u64>) -> (Vec<u8>, Vec<u6
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 128, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig::with_cases(tiered(24, 128, 128)))]
 
     /// A check with a deadline takes the general way.
     #[test]
