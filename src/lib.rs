@@ -15,7 +15,7 @@ pub use tollkeeper_frontends as frontends;
 pub use tollkeeper_import as import;
 pub use tollkeeper_load as load;
 pub use tollkeeper_node::{self as node, config};
-pub use tollkeeper_platform::{clock, metrics, tls};
+pub use tollkeeper_platform::{build, clock, metrics, tls};
 pub use tollkeeper_policy as policy;
 pub use tollkeeper_redis as redis;
 pub use tollkeeper_service as service;

@@ -7,7 +7,8 @@ mod cli;
 use std::process::ExitCode;
 
 use tollkeeper::{
-    access_log, admin, clock, config, disk, engine, frontends, import, load, node, policy, tls,
+    access_log, admin, build, clock, config, disk, engine, frontends, import, load, node, policy,
+    tls,
 };
 
 #[global_allocator]

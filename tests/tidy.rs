@@ -49,7 +49,7 @@ const ARROWS: &[(&str, &str)] = &[
     (
         "src/cli",
         "cli node admin frontends::effects frontends::http load access_log import disk policy engine \
-         clock config tls",
+         build clock config tls",
     ),
     // The codec does not know the client.
     (
@@ -344,7 +344,11 @@ fn findings(files: &Files) -> Vec<String> {
         if !is_declared(path, files) {
             find(1, "no `mod` leads here; declare it where it belongs, or delete it");
         }
-        for (line, text) in code(text) {
+        // Few files have any of these, so only those are searched line by line.
+        let words = WORDS.iter().filter(|(_, searched, ..)| lies_in(path, searched));
+        let words = words.flat_map(|(words, ..)| words.split(' '));
+        let is_suspect = words.chain(TEST_SWITCHES).any(|word| text.contains(word));
+        for (line, text) in code(text).take_while(|_| is_suspect) {
             let words = text.split(|c| !is_word(c));
             words.filter_map(|word| banned(path, word)).for_each(|what| find(line, &what));
             if has_test_switch(path, text) {
@@ -491,7 +495,8 @@ fn impure_import(path: &str, name: &str) -> Option<String> {
 }
 
 fn misplaced_dependency(path: &str, name: &str) -> Option<String> {
-    let (name, places) = CRATES.iter().find(|(row, _)| begins(name, row))?;
+    let first = name.split("::").next()?;
+    let (name, places) = CRATES.iter().find(|(row, _)| *row == first)?;
     let is_mentioned = places.split(' ').any(|place| package_of(place) == package_of(path));
     (lies_in(path, SOURCE) && is_mentioned && !lies_in(path, places))
         .then(|| format!("crate `{name}`; convert to our types in {places}"))

@@ -11,6 +11,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
 
 use super::connection::{TlsArgs, TokenArgs};
+use crate::build;
 use crate::load::{self, LoadPlan, LoadProgress, LoadReport, LoadTarget, Until};
 
 /// A `--rate` that the load generator cannot keep.
@@ -149,6 +150,7 @@ impl Bench {
                 "p99.9": report.latency_at(0.999),
                 "max": report.latency.max(),
             },
+            "build": build::KIND,
         });
         if let Some(rate) = self.rate {
             object["rate"] = json!(rate);
@@ -164,7 +166,8 @@ impl Bench {
             "{} answers in {:.2} s · {:.0} a second\n\
              {} allowed · {} denied · {} errors\n\
              latency p50 {} · p99 {} · p99.9 {} · max {}\n\
-             {} connections · {} in flight on each · {} keys",
+             {} connections · {} in flight on each · {} keys\n\
+             this client: {}",
             report.answers(),
             report.elapsed.as_secs_f64(),
             report.rate(),
@@ -178,6 +181,7 @@ impl Bench {
             self.connections,
             self.in_flight,
             self.keys,
+            build::DESCRIPTION,
         );
         let Some(rate) = self.rate else { return text };
         let reached = if report.has_missed_rate { "was NOT reached" } else { "was reached" };

@@ -7,6 +7,7 @@ use tollkeeper_engine::charge::LimitId;
 use tollkeeper_engine::local::{LocalStats, Uncharged};
 use tollkeeper_engine::reservation::RECORDS_MAX;
 use tollkeeper_engine::time::{SECOND, UtcTime};
+use tollkeeper_platform::build;
 use tollkeeper_platform::metrics::cells::{OutcomeLabel, Protocol};
 use tollkeeper_platform::metrics::export::{
     ApiStats, INLINE, LimitStats, LocalAnswerStats, MissingStats, ProtocolStats, RuleStats,
@@ -18,12 +19,6 @@ use tollkeeper_service::observe::activity::ApiAlarm;
 use tollkeeper_service::{LoadedPolicy, RedisLimiter, Service, UnservedCause};
 
 use super::vitals::Vitals;
-
-/// `deploy/build-profiled` sets it alike in both of its builds, so that they compile the same code.
-const BUILD: &str = match option_env!("TOLLKEEPER_BUILD") {
-    Some(build) => build,
-    None => "plain",
-};
 
 /// Collects all stats.
 pub(super) fn stats(service: &Service, vitals: &Vitals) -> Stats {
@@ -84,7 +79,7 @@ pub(super) fn stats(service: &Service, vitals: &Vitals) -> Stats {
         policy_reloads: [reloads.succeeded(), reloads.failed()],
         policy_loaded_at_seconds: loaded.loaded_at.as_nanos() as f64 / 1e9,
         build_version: env!("CARGO_PKG_VERSION"),
-        build: BUILD,
+        build: build::KIND,
         uptime_seconds: service.uptime().get() as f64 / 1e9,
         wall_offset_seconds: vitals.wall_offset_nanos() as f64 / 1e9,
         // Those of a cluster's node are among its stats.

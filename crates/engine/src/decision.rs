@@ -99,6 +99,7 @@ impl Reading {
     }
 
     /// Units that can still be charged now.
+    #[inline]
     pub fn remaining(&self) -> u64 {
         self.quota.remaining(self.fill)
     }
@@ -196,6 +197,7 @@ impl Reading {
 
     /// How long until the whole quota is available again. `None`: time alone does not bring it
     /// back.
+    #[inline]
     pub fn full_after(&self) -> Option<Nanos> {
         self.quota.full_after(self.fill)
     }

@@ -116,6 +116,7 @@ impl Outcomes {
     }
 
     /// Adds the outcome of the next command, and takes its details.
+    #[inline]
     pub fn push_applied(&mut self, outcome: Outcome, details: &mut Details) {
         if let Outcome::Called(_) = outcome {
             self.called = take(&mut details.called);
@@ -155,6 +156,7 @@ impl Outcomes {
     }
 
     /// The receipt of a command, by its index.
+    #[inline]
     pub fn receipt(&self, index: usize) -> Option<&Receipt> {
         let position = self.receipts.binary_search_by_key(&index, |(command, _)| *command).ok()?;
         let (_, receipt) = &self.receipts[position];
@@ -198,6 +200,7 @@ impl Outcomes {
     }
 
     /// The readings of a command's counters, by the command's index.
+    #[inline]
     pub fn readings(&self, index: usize) -> &[Reading] {
         let start = index.checked_sub(1).map_or(Some(0), |before| self.ends.get(before).copied());
         match (start, self.ends.get(index)) {

@@ -180,6 +180,7 @@ impl Now {
     }
 
     /// This time, moved on to a leader's stamp. It never goes back, and keeps its lead.
+    #[inline]
     pub fn advanced_to(self, stamp: Self) -> Self {
         let utc = self.utc.after(stamp.aligned() - self.aligned());
         Self { time: self.time.max(stamp.time), utc, ..self }

@@ -410,11 +410,12 @@ fn start_background_tasks(
 /// The line with which a node tells people that it serves.
 fn ready_line(setup: &Setup<'_>, service: &Service, addresses: &str) -> String {
     format!(
-        "tollkeeper {} ready · {addresses} · policy: {} · at most {} keys and {}",
+        "tollkeeper {} ready · {addresses} · policy: {} · at most {} keys and {} · {}",
         env!("CARGO_PKG_VERSION"),
         service.policy_origin(),
         setup.config.keys_max,
         setup.memory.describe(),
+        tollkeeper_platform::build::DESCRIPTION,
     )
 }
 

@@ -7,6 +7,8 @@ pub mod clock;
 
 pub mod tls;
 
+pub mod build;
+
 pub mod metrics;
 
 pub mod logging;

@@ -41,6 +41,7 @@ impl RedisLimiter {
 
     /// The project with this number. An unknown number, from a later version, gives the first
     /// project.
+    #[inline]
     pub fn of_number(number: u8) -> Self {
         Self::all().nth(number.into()).unwrap_or_default()
     }

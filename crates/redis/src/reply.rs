@@ -216,6 +216,7 @@ pub fn integer(out: &mut Vec<u8>, number: i64) {
 }
 
 /// Writes a bulk string.
+#[inline]
 pub fn bulk(out: &mut Vec<u8>, bytes: &[u8]) {
     head(out, b'$', bytes.len());
     out.extend_from_slice(bytes);
@@ -232,11 +233,13 @@ pub fn joined(out: &mut Vec<u8>, parts: &[&str]) {
 }
 
 /// Begins an array. The caller then writes its elements.
+#[inline]
 pub fn array(out: &mut Vec<u8>, length: usize) {
     head(out, b'*', length);
 }
 
 /// Begins a map. The caller then writes each name and its value. In RESP2 this is an array.
+#[inline]
 pub fn map(out: &mut Vec<u8>, version: Version, pairs: usize) {
     match version {
         Version::Two => head(out, b'*', pairs * 2),
@@ -245,6 +248,7 @@ pub fn map(out: &mut Vec<u8>, version: Version, pairs: usize) {
 }
 
 /// Writes that there is no value.
+#[inline]
 pub fn null(out: &mut Vec<u8>, version: Version) {
     out.extend_from_slice(match version {
         Version::Two => b"$-1\r\n",

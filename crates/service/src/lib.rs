@@ -238,6 +238,7 @@ impl Service {
     }
 
     /// Whether [`Service::drain`] was called.
+    #[inline]
     pub fn is_draining(&self) -> bool {
         self.draining.load(Ordering::Acquire)
     }

@@ -59,7 +59,7 @@ mod copy;
 #[cfg(test)]
 mod tests;
 
-#[cfg(test)]
+#[cfg(all(test, feature = "oracle"))]
 mod oracle;
 
 #[cfg(any(test, fuzzing))]

@@ -249,6 +249,7 @@ impl Quota {
 
     /// The quota in a fixed layout, for logs: a code and three words. Equal quotas have equal
     /// words.
+    #[inline]
     pub fn words(&self) -> (u8, [u64; 3]) {
         let pair = |low: u32, high: u32| u64::from(low) | u64::from(high) << 32;
         match *self {

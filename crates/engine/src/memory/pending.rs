@@ -119,6 +119,7 @@ impl Default for Pending {
 }
 
 impl Padded {
+    #[inline]
     fn lock(&self) -> MutexGuard<'_, Admitted> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }

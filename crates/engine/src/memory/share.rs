@@ -93,6 +93,7 @@ fn lasts(quota: &Quota) -> Option<Nanos> {
 }
 
 /// The time in which the whole quota comes back, and for how long a unit counts at most.
+#[inline]
 fn lengths(quota: &Quota) -> Option<(Nanos, Nanos)> {
     let (length, lasts) = match quota {
         Quota::Bucket(bucket) => (bucket.refills_in(), bucket.refills_in()),

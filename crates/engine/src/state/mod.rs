@@ -182,6 +182,7 @@ impl State {
     }
 
     /// Locks the keys of Redis clients, to read them.
+    #[inline]
     pub fn store(&self) -> impl Deref<Target = Store> {
         lock(&self.store)
     }

@@ -387,6 +387,7 @@ impl Store {
     }
 
     /// Notes that nothing is changed at an earlier time any more.
+    #[inline]
     pub fn advance(&mut self, now: Timestamp) {
         self.latest = self.latest.max(now);
     }
@@ -397,6 +398,7 @@ impl Store {
     }
 
     /// Where a key is, or would be.
+    #[inline]
     pub fn location(&self, database: u8, name: &[u8]) -> Location {
         Location(self.key(name).short().wrapping_add(database.into()))
     }

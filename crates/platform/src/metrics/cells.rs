@@ -189,6 +189,7 @@ impl Worker {
     }
 
     /// How many of an API's allowed checks were answered from memory.
+    #[inline]
     pub fn memory_answers(&self, api: usize) -> &Cell {
         &self.from_memory[api.min(APIS_MAX - 1)]
     }
@@ -212,6 +213,7 @@ impl Worker {
 
     /// Adds the durations of `requests` that were answered together after `nanos`. Each counts with
     /// the whole time, because that is how long its client waited.
+    #[inline]
     pub fn duration(&self, nanos: u64, requests: u64) {
         let bucket = DURATION_BOUNDS.partition_point(|&bound| bound < nanos);
         self.durations[bucket].add(requests);

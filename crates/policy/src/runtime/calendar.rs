@@ -96,7 +96,7 @@ impl CalendarCache {
     }
 
     /// The window at this index, if it was found for the same values.
-    #[inline]
+    #[inline(always)]
     fn known(&self, index: usize, spec: u64, zone: &[u8], anchor: &[u8]) -> Option<Boundaries> {
         let found = self.found.get(index)?.as_ref()?;
         let same = found.spec == spec && bytes_equal(&found.zone, zone);

@@ -39,6 +39,7 @@ impl Rendered {
     }
 
     /// The values, in the order of [`Handle::header_names`]. `None` means to leave out the header.
+    #[inline]
     pub fn headers(&self) -> impl ExactSizeIterator<Item = Option<&str>> {
         self.ends.iter().enumerate().map(|(index, (end, present))| {
             let start = index.checked_sub(1).map_or(0, |before| self.ends[before].0);

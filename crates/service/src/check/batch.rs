@@ -49,6 +49,7 @@ impl SharedDecider {
         Arc::new(Self(Mutex::new(Inner { decider, clock, spare: Vec::new() })))
     }
 
+    #[inline]
     fn lock(&self) -> MutexGuard<'_, Inner> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -87,6 +88,7 @@ impl SharedDecider {
     }
 
     /// Counts answered requests, and how many of them were answered with an error.
+    #[inline]
     pub fn count_requests(&self, requests: u64, errors: u64) {
         let inner = self.lock();
         inner.decider.cells.requests.add(requests);
@@ -118,12 +120,14 @@ pub struct Batch {
 impl Deref for Batch {
     type Target = Requests;
 
+    #[inline]
     fn deref(&self) -> &Requests {
         self.requests.as_deref().expect("the batch is not being dropped")
     }
 }
 
 impl DerefMut for Batch {
+    #[inline]
     fn deref_mut(&mut self) -> &mut Requests {
         self.requests.get_or_insert_default()
     }

@@ -393,6 +393,7 @@ impl Requests {
     }
 
     /// If this node has decided an item by itself: why there was no exact decision.
+    #[inline]
     pub fn local_problem(&self, index: usize) -> Option<Problem> {
         let item = self.items.get(index)?;
         item.local.filter(|_| matches!(item.progress, ItemStage::Counted(_)))
@@ -400,6 +401,7 @@ impl Requests {
 
     /// As [`Requests::local_problem`], but only if the node has allowed the item. Frontends mark
     /// that as they mark an item that failed open.
+    #[inline]
     pub fn local_allow(&self, index: usize) -> Option<Problem> {
         let problem = self.local_problem(index)?;
         let ItemOutcome::Decided { decision, .. } = self.outcome(index) else { return None };

@@ -175,6 +175,7 @@ pub(super) fn takes_own_table(log: Option<&dyn Consensus>, item: &Item) -> bool 
 }
 
 /// Whether an operation with this many charges may change a counter.
+#[inline]
 fn changes_counters(operation: &Operation, charges: usize) -> bool {
     match operation {
         Operation::CheckOne { .. } => true,

@@ -164,6 +164,7 @@ impl Requests {
     }
 
     /// Where the cluster's log decided an item. `None` if the log did not decide it.
+    #[inline]
     pub fn log_position(&self, index: usize) -> Option<LogPosition> {
         let ItemStage::Counted(outcome) = self.items.get(index)?.progress else { return None };
         let logged = self.logged.iter().find(|logged| logged.outcomes.contains(&outcome))?;
@@ -172,6 +173,7 @@ impl Requests {
     }
 
     /// The outcome of an item.
+    #[inline]
     pub fn outcome(&self, index: usize) -> ItemOutcome<'_> {
         let Some(item) = self.items.get(index) else { return ItemOutcome::Pending };
         let outcome = match item.progress {
@@ -232,6 +234,7 @@ impl Requests {
     }
 
     /// The counters by which an item was decided.
+    #[inline]
     pub fn readings(&self, index: usize) -> &[Reading] {
         match self.items.get(index).map(|item| item.progress) {
             Some(ItemStage::Counted(outcome)) => self.outcomes.readings(outcome),

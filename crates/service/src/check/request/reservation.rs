@@ -48,6 +48,7 @@ impl Requests {
     }
 
     /// The receipt of an item. `None` if it reserved nothing: it was denied, or no limit decided.
+    #[inline]
     pub fn receipt(&self, index: usize) -> Option<&Receipt> {
         let ItemStage::Counted(outcome) = self.items.get(index)?.progress else { return None };
         self.outcomes.receipt(outcome)
