@@ -15,10 +15,10 @@ jobs:
       - uses: actions/checkout@v5
         # The releases are built from their commits.
         with: {persist-credentials: false, fetch-depth: 0}
-      - run: rustup toolchain install 1.95 --profile default && rustup default 1.95
-      - name: Let the checks download tools and make namespaces
-        run: sudo apt-get update && sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
+      - uses: ./.github/actions/tools
       - run: .ci/run
+        env:
+          TOLLKEEPER_CI_STRICT: 1
 
   platform:
     strategy:

@@ -1,0 +1,21 @@
+name: Tools for the checks
+description: Installs what .ci/run and .ci/long cannot get by themselves. They install the rest, some of it with sudo.
+runs:
+  using: composite
+  steps:
+    - shell: bash
+      run: rustup toolchain install 1.95 --profile default && rustup default 1.95
+    - uses: actions/setup-python@v6
+      with: {python-version: "3.11"}
+    - uses: actions/setup-node@v5
+      with: {node-version: 20}
+    # For the programs of conda-forge, such as Caddy, Traefik, Valkey and Helm.
+    - uses: mamba-org/setup-micromamba@v2
+      with: {init-shell: none}
+    - name: Let the checks download packages and make namespaces
+      shell: bash
+      run: |
+        sudo apt-get update
+        sudo apt-get install -y --no-install-recommends dpkg-dev iproute2
+        sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
+        python -m pip install pyyaml
