@@ -10,7 +10,6 @@ use serde_json::{Value, json};
 use crate::admin::bodies::{
     CreditLedger, CreditList, CreditReceipt, CreditStatement, CreditsGivenUp,
 };
-use crate::engine::cold_sort::ColdSort;
 use crate::policy::HASH;
 
 use super::bulk::{ExportArgs, Grants, ImportArgs};
@@ -344,7 +343,7 @@ fn list_text(list: CreditList) -> String {
             [limit.as_str(), gaps.as_str()],
         ));
     }
-    rows.cold_sort();
+    rows.sort_unstable();
     rows.insert(0, heading("customer", ["limit", "gaps"]));
     table(&rows, &NUMBERS) + &more(list.statements.len(), list.all, list.next.as_deref())
 }

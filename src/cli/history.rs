@@ -185,7 +185,7 @@ impl ListArgs {
         printer.print(&columns, Vec::new())?;
         for (limit, customers) in limits {
             let mut customers: Vec<_> = customers.into_iter().collect();
-            customers.cold_sort_by_key(|(_, sum)| core::cmp::Reverse(sum.requests));
+            customers.sort_by_key(|(_, sum)| core::cmp::Reverse(sum.requests));
             let requests = count(customers.iter().map(|(_, sum)| sum.requests).sum(), "request");
             let summary = format!(
                 "{limit} would have denied {requests} of {}",

@@ -6,7 +6,6 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::admin::bodies::{IdentityList, OverrideList};
-use crate::engine::cold_sort::ColdSort;
 
 use super::http::{AdminClient, Answer};
 
@@ -75,7 +74,7 @@ impl Page for OverrideList {
     }
 
     fn finish(&mut self) {
-        self.overrides.cold_sort_by_key(|report| report.order);
+        self.overrides.sort_by_key(|report| report.order);
     }
 }
 

@@ -6,7 +6,6 @@ use std::collections::BTreeSet;
 use hyper::StatusCode;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use tollkeeper_engine::cold_sort::ColdSort;
 use tollkeeper_engine::time::UtcTime;
 use tollkeeper_frontends::http::json::{count_marks, needed};
 use tollkeeper_frontends::http::response::{HttpError, HttpResult, respond_json};
@@ -204,7 +203,7 @@ impl OverrideRow {
         let set = SetOverride { api, limit, key, quota, mode, until, span, who, reason, on_top };
         let mut record = override_record(set, now).map_err(RowError)?;
         if let Some(key) = &mut record.key {
-            key.cold_sort();
+            key.sort_unstable();
         }
         Ok(OverrideRecord { layer: layer.unwrap_or_default(), ..record })
     }

@@ -208,7 +208,7 @@ impl Run<'_> {
             .iter()
             .map(|(endpoint, requests)| (Reverse(*requests), endpoint))
             .collect();
-        all.cold_sort();
+        all.sort_unstable();
         let rows = all.into_iter().take(ENDPOINTS_MAX);
         rows.map(|(Reverse(requests), endpoint)| EndpointRow {
             endpoint: String::from_utf8_lossy(endpoint).into_owned(),
@@ -257,7 +257,7 @@ fn rows(runs: &[Run<'_>]) -> (Vec<CauseRow>, Vec<CustomerRow>) {
         }
     }
     let mut customers: Vec<CustomerRow> = customers.into_values().collect();
-    customers.cold_sort_by_key(|row| {
+    customers.sort_by_key(|row| {
         Reverse(row.denied.abs_diff(row.denied_before.unwrap_or(0)) + row.would_deny)
     });
     (causes.into_values().collect(), customers)

@@ -21,7 +21,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tollkeeper_engine::cold_sort::ColdSort;
 use tollkeeper_engine::time::UtcTime;
 use tollkeeper_policy::maxima::PRINCIPALS_MAX;
 use tollkeeper_policy::{
@@ -500,14 +499,14 @@ fn change_record(
     Ok(match change {
         OperatorChange::SetOverride(record) => {
             if let Some(key) = &mut record.key {
-                key.cold_sort();
+                key.sort_unstable();
             }
             check_override(record)?;
             ChangeResult::OverrideSet(overrides.get_or_insert_with(copy).set(record, policy)?)
         }
         OperatorChange::RemoveOverride { api, limit, key, layer, .. } => {
             if let Some(key) = key {
-                key.cold_sort();
+                key.sort_unstable();
             }
             let id = layer_id(override_id(api, limit, key.as_deref()), *layer);
             let removed = overrides.get_or_insert_with(copy).remove(id, policy);

@@ -8,7 +8,6 @@
 //!   for some keys or all. Both are *records*.
 //! - A *row* is what an operator asks for about one record (`operator/rows.rs`).
 
-use tollkeeper_engine::cold_sort::ColdSort;
 use tollkeeper_engine::time::SECOND;
 use tollkeeper_policy::maxima::LAYERS_MAX;
 use tollkeeper_policy::{
@@ -27,7 +26,7 @@ impl Plan<'_> {
         let id = override_id(&record.api, &record.limit, record.key.as_deref());
         let mut layers: Vec<_> = index.records().layers(id).chain(index.respelled(id)).collect();
         layers.retain(|stored| !stored.record.has_ended(record.set_at));
-        layers.cold_sort_by_key(|stored| stored.order);
+        layers.sort_unstable_by_key(|stored| stored.order);
         layers
     }
 
