@@ -89,11 +89,14 @@ impl<'a> PolicyChange<'a> {
                 if language <= legacy::LAST_LANGUAGE {
                     return Err(UnreadableChange::UnknownKind(NUMBERED_POLICY));
                 }
-                Ok(Self { step: PolicyStep::decode(step)?, language, files })
+                let step = PolicyStep::decode(step)
+                    .ok_or(UnreadableChange::UnknownKind(NUMBERED_POLICY))?;
+                Ok(Self { step, language, files })
             }
             [NUMBERED_POLICY, ..] => Err(UnreadableChange::Incomplete),
             [first, ref files @ ..] => {
-                let step = PolicyStep::decode(legacy::without_bits(first))?;
+                let step = PolicyStep::decode(legacy::without_bits(first))
+                    .ok_or(UnreadableChange::UnknownKind(first))?;
                 Ok(Self { step, language: legacy::language_in(first), files })
             }
         }
@@ -112,9 +115,8 @@ impl<'a> PolicyChange<'a> {
 }
 
 impl PolicyStep {
-    fn decode(byte: u8) -> Result<Self, UnreadableChange> {
-        let mut steps = [Self::Announce, Self::Enforce].into_iter();
-        steps.find(|step| *step as u8 == byte).ok_or(UnreadableChange::UnknownKind(byte))
+    fn decode(byte: u8) -> Option<Self> {
+        [Self::Announce, Self::Enforce].into_iter().find(|step| *step as u8 == byte)
     }
 }
 
