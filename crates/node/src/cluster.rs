@@ -85,8 +85,6 @@ const PROPOSE_EVERY: Duration = Duration::from_millis(100);
 /// Resolves once the node has replayed its log.
 pub(super) type Starting = oneshot::Receiver<Result<ClusterThread, StartError>>;
 
-pub(super) type Node = ClusterNode;
-
 /// Checks that the data directory of a node that runs alone does not belong to a cluster. The node
 /// would have none of the cluster's counters.
 pub(super) fn expect_alone(data: &Path) -> Result<(), StartError> {
@@ -364,7 +362,7 @@ enum PolicyRefusal {
 /// it first, and proposes nothing if it has errors, or does not fit the smallest member. Then it announces the policy, and all nodes
 /// compile it while they go on. This one does so again, and so knows how long the others take.
 async fn put_in_force(
-    node: &Node,
+    node: &ClusterNode,
     host: &ServiceHost,
     policy: PolicySources,
 ) -> Result<Result<ChangeResult, PolicyRefusal>, Undecided> {
@@ -404,7 +402,7 @@ fn changes_for(service: &Service, policy: &PolicySources) -> Result<[Bytes; 2], 
 }
 
 async fn propose(
-    node: &Node,
+    node: &ClusterNode,
     change: Bytes,
 ) -> Result<Result<ChangeResult, ChangeRefusal>, Undecided> {
     node.proposals.change(change).await.unwrap_or(Err(Undecided::Unknown))
@@ -413,7 +411,11 @@ async fn propose(
 /// Writes the first policy to the log, if this node leads and the log has none.
 ///
 /// A policy in a newer language waits until all members are connected and know that language.
-async fn propose_first_policy(node: Arc<Node>, host: Arc<ServiceHost>, policy: PolicySources) {
+async fn propose_first_policy(
+    node: Arc<ClusterNode>,
+    host: Arc<ServiceHost>,
+    policy: PolicySources,
+) {
     let seed = Seed::new(host.identity().seed);
     let mut sources = Some(policy.clone());
     let mut language = 1;

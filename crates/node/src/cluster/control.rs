@@ -11,9 +11,9 @@ use tokio::sync::oneshot;
 use tollkeeper_cluster::change::Change;
 use tollkeeper_cluster::versions::{BATCH_RULES, BILLING_RULES, OVERRIDE_RULES};
 use tollkeeper_cluster::{
-    CAUGHT_UP_ENTRIES, CatchUp, ClockRepairError, Member, MembershipError, NodeId, NodeStatus,
-    NotLeader, OwnSnapshot, OwnSnapshotError, SeatError, SharedHome, TooLargeToHash, TransferError,
-    ask_hosts, confirm, seat_of,
+    CAUGHT_UP_ENTRIES, CatchUp, ClockRepairError, ClusterNode, Member, MembershipError, NodeId,
+    NodeStatus, NotLeader, OwnSnapshot, OwnSnapshotError, SeatError, SharedHome, TooLargeToHash,
+    TransferError, ask_hosts, confirm, seat_of,
 };
 use tollkeeper_engine::charge::Charge;
 use tollkeeper_engine::decision::{Decision, Reading};
@@ -33,7 +33,7 @@ use tollkeeper_service::{
 
 use super::host::{PolicySources, ServiceHost};
 use super::inviting::{self, InviteError, expect_memory, invite_all};
-use super::{ClusterThread, Node, put_in_force};
+use super::{ClusterThread, put_in_force};
 
 /// Makes the service decide, change and save its state through the cluster.
 pub(super) fn connect(
@@ -54,7 +54,7 @@ pub(super) fn connect(
 
 /// Sends the service's groups to the log, and runs its peer requests and commands for the cluster.
 struct ClusterLink {
-    node: Arc<Node>,
+    node: Arc<ClusterNode>,
     service: Arc<Service>,
     host: Arc<ServiceHost>,
     runtime: tokio::runtime::Handle,
@@ -174,7 +174,7 @@ impl ClusterLink {
     }
 
     /// Runs `work` with the node on the cluster's thread.
-    fn on_cluster_thread<T, F>(&self, work: impl FnOnce(Arc<Node>) -> F) -> ClusterFuture<T>
+    fn on_cluster_thread<T, F>(&self, work: impl FnOnce(Arc<ClusterNode>) -> F) -> ClusterFuture<T>
     where
         T: Send + 'static,
         F: Future<Output = Result<T, CommandError>> + Send + 'static,
@@ -393,7 +393,7 @@ impl ClusterControl for ClusterLink {
 
 /// Returns what takes a snapshot of this node.
 fn request_snapshot(
-    node: Arc<Node>,
+    node: Arc<ClusterNode>,
     home: SharedHome,
     runtime: tokio::runtime::Handle,
 ) -> RequestSnapshot {
@@ -409,7 +409,10 @@ fn request_snapshot(
     })
 }
 
-async fn take_snapshot(node: &Node, home: SharedHome) -> Result<TakenSnapshot, SnapshotFailure> {
+async fn take_snapshot(
+    node: &ClusterNode,
+    home: SharedHome,
+) -> Result<TakenSnapshot, SnapshotFailure> {
     let began = SystemClock::raw();
     let OwnSnapshot { number, totals, .. } = node
         .snapshot_now()
@@ -434,12 +437,15 @@ async fn take_snapshot(node: &Node, home: SharedHome) -> Result<TakenSnapshot, S
 }
 
 /// The name of each alarm, and its text if it is raised.
-fn alarms(node: &Node, service: &Service) -> impl Iterator<Item = (&'static str, Option<String>)> {
+fn alarms(
+    node: &ClusterNode,
+    service: &Service,
+) -> impl Iterator<Item = (&'static str, Option<String>)> {
     node.alarms().into_iter().chain([("emergency", service.emergencies().describe())])
 }
 
 /// The status of the cluster, as this node sees it.
-fn status(node: &Node, service: &Service, problem: Option<String>) -> ClusterStatus {
+fn status(node: &ClusterNode, service: &Service, problem: Option<String>) -> ClusterStatus {
     let own = node.status();
     let others = node.peer_statuses();
     let view = node.raft_status();

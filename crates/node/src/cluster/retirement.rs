@@ -12,6 +12,7 @@ use std::time::Duration;
 use std::{env, fs, io, process};
 
 use tokio::time::sleep;
+use tollkeeper_cluster::ClusterNode;
 use tollkeeper_cluster::seat_of;
 use tollkeeper_disk::{
     DiskError, NODE, delete_own_files, lock, mark_emptied, move_own_files, sync,
@@ -21,7 +22,7 @@ use tollkeeper_platform::logging;
 use crate::{EXIT_REPLACE, StartError};
 
 use super::node_file::NodeFile;
-use super::{Node, system};
+use super::system;
 
 /// The file `node` has this name from a removal until the data is deleted.
 const REMOVED: &str = "removed";
@@ -46,7 +47,7 @@ pub(super) enum Retirement {
 }
 
 /// Waits until a running node must give up its number.
-pub(super) async fn until_retired(node: Arc<Node>) -> Retirement {
+pub(super) async fn until_retired(node: Arc<ClusterNode>) -> Retirement {
     let is_forgotten = async {
         sleep(FIRST_ENTRY_TIME_MAX).await;
         let status = node.raft_status();

@@ -13,7 +13,7 @@ use tollkeeper_platform::logging;
 use crate::{EXIT_RAFT_ENDED, EXIT_REPLACE, StartError};
 
 use super::event_loop::EventLoop;
-use super::{Node, system};
+use super::system;
 
 /// How long a stopping leader waits for another node to take over. It does not grow with the election
 /// timeout, because the process must exit in time.
@@ -36,7 +36,7 @@ const POLICY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The thread that runs Raft and the connections to other nodes.
 pub(crate) struct ClusterThread {
-    pub(super) node: Arc<Node>,
+    pub(super) node: Arc<ClusterNode>,
     pub(super) runtime: tokio::runtime::Handle,
     host: Arc<dyn Host>,
     stop: watch::Sender<bool>,
