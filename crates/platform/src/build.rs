@@ -13,6 +13,6 @@ pub const KIND: &str = match option_env!("TOLLKEEPER_BUILD") {
 
 /// What to tell people who may judge the program by its speed.
 pub const DESCRIPTION: &str = match IS_UNOPTIMIZED {
-    true => "unoptimized build (`cargo build --release` makes a much faster one)",
+    true => "unoptimized build (`cargo install --locked --path .` makes the fast one)",
     false => "optimized build",
 };

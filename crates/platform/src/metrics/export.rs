@@ -85,7 +85,7 @@ pub struct Stats {
     pub policy_loaded_at_seconds: f64,
     /// Version of this program.
     pub build_version: &'static str,
-    /// How it was built: `profiled` or `plain`.
+    /// How it was built: `profiled`, `plain` or `unoptimized`.
     pub build: &'static str,
     /// Time since the service started.
     pub uptime_seconds: f64,
