@@ -280,11 +280,13 @@ impl Client {
         true
     }
 
-    /// A refund makes all holders report first.
+    /// A refund makes all holders report first, and closes its counter for many seconds. So only one of the
+    /// two users gets refunds. Otherwise all counters could be closed or full at once.
     async fn check_from_memory(&self) -> bool {
         let args = self.request(&FAST_PATHS, 3);
         let answer = self.cluster.check(&self.fast, &args).await.unwrap();
-        if answer.is_from_memory() && self.turn.is_multiple_of(17) {
+        let is_first_user = (self.turn / FAST_PATHS.len()).is_multiple_of(2);
+        if answer.is_from_memory() && is_first_user && self.turn.is_multiple_of(7) {
             let args = args.charged_at(answer.provenance.cluster_nanos);
             self.cluster.adjust(&self.fast, &args, None, -1).await.unwrap();
         }
