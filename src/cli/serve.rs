@@ -177,8 +177,8 @@ pub(super) struct Serve {
     /// Maximum number of connections to each of --listen, --resp, --http and --rls [default: 10000]
     #[arg(long, value_name = "N", env = "TOLLKEEPER_MAX_CONNECTIONS")]
     max_connections: Option<u64>,
-    /// Threads for each of --listen, --resp, --http and --rls [default: one per processor, or
-    /// fewer with little memory]
+    /// Maximum number of threads for each of --listen, --resp, --http and --rls [default: one per
+    /// processor, or fewer with little memory]
     #[arg(long, value_name = "N", env = "TOLLKEEPER_WORKERS")]
     workers: Option<usize>,
     /// Join the cluster of this name, whose nodes enforce limits together. Needs --node-id and

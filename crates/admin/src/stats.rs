@@ -209,6 +209,7 @@ fn protocol_stats(service: &Service, protocol: Protocol) -> ProtocolStats {
             .into(),
         connections: connections.open(),
         connections_max: connections.max(),
+        workers: connections.workers(),
         durations: cells.durations(protocol),
         duration_nanos: cells.sum_of(protocol, |worker| &worker.duration_sum),
     }

@@ -16,16 +16,15 @@
 
 use std::cell::RefCell;
 use std::net::IpAddr;
-use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::oneshot;
 use tokio::time::sleep;
 use tollkeeper_platform::tls::{CertificateDer, digest, name_matcher};
 use tollkeeper_policy::{ANONYMOUS, Handle, Principal, Principals, Rights, TokenHash};
 use tollkeeper_service::{Author, ShownToken, client_number};
 
-use super::connection_slots::ConnectionSlot;
 use super::endpoints::Peer;
 use super::listener::PortAccess;
 use super::reporter::Reporter;
@@ -144,9 +143,8 @@ pub struct Client {
     token: Option<TokenHash>,
     /// The last valid token for which `identify` has returned. Requests with it skip the pause.
     answered: Option<TokenHash>,
-    /// Its slot among the strangers' connections, which a newer one may take. `None`: it is not a
-    /// stranger.
-    pub(super) slot: Option<Rc<ConnectionSlot>>,
+    /// Dropping it frees the client's slot among its worker's strangers. `None`: it has none.
+    pub(super) stranger_slot: Option<oneshot::Sender<()>>,
     /// Reports that it gets no decision.
     pub(super) reporter: Reporter,
     access: Arc<Access>,
@@ -163,7 +161,6 @@ impl Client {
         let access = Arc::clone(&port_access.nobody);
         let token = None;
         let answered = None;
-        let slot = None;
         let found_by = None;
         let reporter = Reporter::default();
         Self {
@@ -172,7 +169,7 @@ impl Client {
             certificate,
             token,
             answered,
-            slot,
+            stranger_slot: None,
             reporter,
             access,
             found_by,
@@ -206,6 +203,11 @@ impl Client {
         !self.port_access.is_open_to(self.address)
             && self.certificate.is_none()
             && self.token.is_none()
+    }
+
+    /// Whether its connection may go to another worker. A stranger stays where it has its slot.
+    pub(super) fn may_move(&self) -> bool {
+        self.stranger_slot.is_none()
     }
 
     /// What the client may do now.
@@ -274,7 +276,7 @@ impl Client {
         }
         let is_right = self.access(principals).is_known();
         if is_right {
-            self.slot = None;
+            self.stranger_slot = None;
         } else {
             self.token = before;
             self.found_by = None;

@@ -22,7 +22,7 @@ struct Caller {
     address: IpAddr,
     /// Whether it speaks another protocol. All its later errors follow from that, and do not count.
     is_foreign: AtomicBool,
-    /// The bytes of all its [`Loan`]s. Only its own thread touches this.
+    /// The bytes of all its [`Loan`]s. One thread at a time touches this.
     buffers: AtomicU64,
 }
 

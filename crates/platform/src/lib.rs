@@ -9,6 +9,8 @@ pub mod tls;
 
 pub mod build;
 
+pub mod idle_cores;
+
 pub mod metrics;
 
 pub mod logging;

@@ -1,10 +1,10 @@
-//! The loop on one socket. It passes the bytes that it reads to a [`Session`], writes the replies,
+//! The loop on one socket. It passes the bytes that it reads to a `Session`, writes the replies,
 //! and closes the connection when a deadline passes. It knows no rule of rate limiting.
 //!
 //! | frames of one read | are answered by |
 //! | --- | --- |
-//! | on a node without a cluster | [`Session::handle_bytes`] |
-//! | in a cluster | [`Session::parse_frames`], then [`Session::write_replies`] |
+//! | on a node without a cluster | `Session::handle_bytes` |
+//! | in a cluster | `Session::parse_frames`, then `Session::write_replies` |
 //!
 //! In a cluster, the connection waits between the two calls if a frame may change a counter,
 //! because only the cluster's log changes counters. But checks of limits that are answered from memory
@@ -15,7 +15,8 @@ use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::io;
 use std::pin::{Pin, pin};
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
@@ -28,12 +29,15 @@ use tollkeeper_protocol::limits::{
     FRAME_MILLIS_MAX, HANDSHAKE_MILLIS_MAX, IDLE_MILLIS_MAX, IN_FLIGHT_MAX, STALL_MILLIS_MAX,
 };
 use tollkeeper_protocol::status::Code;
-use tollkeeper_service::{PendingSave, Round, UnservedCause};
+use tollkeeper_service::{PendingSave, Round, Service, UnservedCause};
 
+use crate::Client;
 use crate::departure::report_if_left;
+use crate::listener::Placement;
 use crate::reporter::{Loan, NO_MEMORY, WAITING_BYTES_PER_BYTE};
 
-use super::session::{Progress, ReplyQueue, Session};
+use super::open_session::OpenSession;
+use super::session::{Progress, ReplyQueue};
 use super::worker::WorkerState;
 
 /// How long a connection stays open after GOAWAY. Requests that the client sent before it read the
@@ -52,6 +56,7 @@ const LONG_WAIT: Nanos = Nanos::from_millis(5);
 
 /// What a connection waits for, and until when. The worker checks all deadlines of its thread now
 /// and then, so no read or write needs a timer of its own.
+#[derive(Clone)]
 pub(super) struct Deadline {
     expires_at: Cell<Timestamp>,
     waits_for: Cell<WaitsFor>,
@@ -74,7 +79,7 @@ enum WaitsFor {
 }
 
 impl Deadline {
-    pub(super) fn new(now: Timestamp) -> Rc<Self> {
+    fn new(now: Timestamp) -> Self {
         let deadline = Self {
             expires_at: Cell::new(now),
             waits_for: Cell::new(WaitsFor::Hello),
@@ -82,7 +87,7 @@ impl Deadline {
             waker: RefCell::new(None),
         };
         deadline.restart(WaitsFor::Hello, now);
-        Rc::new(deadline)
+        deadline
     }
 
     /// Starts to wait for something, with all the time that it may take.
@@ -134,9 +139,32 @@ impl Deadline {
     }
 }
 
-struct Connection {
+/// All that a connection knows while it owes no reply. It takes that along to another worker.
+pub(super) struct Remembered {
+    session: OpenSession,
+    deadline: Deadline,
+    /// The start of a frame.
+    unread: Vec<u8>,
+}
+
+impl Remembered {
+    pub(super) fn new(client: Client, service: Arc<Service>, now: Timestamp) -> Self {
+        let session = OpenSession::new(client, service);
+        Self { session, deadline: Deadline::new(now), unread: Vec::new() }
+    }
+}
+
+/// Why a worker is done with a connection.
+enum End {
+    Closed,
+    Moves,
+}
+
+/// A connection on one worker.
+pub(super) struct Connection {
     stream: Stream,
-    session: Session,
+    placement: Placement,
+    session: OpenSession,
     deadline: Rc<Deadline>,
     state: Rc<RefCell<WorkerState>>,
     /// Bytes that were read and not parsed: the start of a frame, or whole frames that wait for the
@@ -188,36 +216,32 @@ enum Order {
     Behind,
 }
 
-/// Serves a connection until either side closes it.
-pub(super) async fn run(
-    stream: Stream,
-    session: Session,
-    deadline: Rc<Deadline>,
-    state: Rc<RefCell<WorkerState>>,
-) {
-    let mut connection = Connection::new(stream, session, deadline, state);
-    // A socket error ends the connection like a close: no client is left to tell.
-    let ended = poll_fn(|context| connection.poll(context)).await;
-    if connection.may_have_lost_decision() {
-        connection.end_session();
-        report_if_left(&mut connection.stream, ended, connection.session.reporter()).await;
-    }
-}
-
-impl Drop for Connection {
-    fn drop(&mut self) {
-        self.end_session();
-    }
-}
-
 impl Connection {
-    fn end_session(&mut self) {
-        // The state is free: only a connection that is being polled borrows it, and a thread polls
-        // one at a time.
-        if let Ok(mut state) = self.state.try_borrow_mut() {
-            let state = &mut *state;
-            self.session.end(&state.workspace.decider, &mut state.clock.stamp());
+    /// Serves the connection until either side closes it. Returns it if it is to go to another worker.
+    pub(super) async fn run(mut self) -> Option<(Stream, Remembered)> {
+        let ended = poll_fn(|context| self.poll(context)).await;
+        if let Ok(End::Moves) = ended {
+            let Self { stream, session, deadline, unread, .. } = self;
+            let deadline = Rc::unwrap_or_clone(deadline);
+            return Some((stream, Remembered { session, deadline, unread }));
         }
+
+        // A socket error ends the connection like a close: no client is left to tell.
+        if self.may_have_lost_decision() {
+            self.session.release_permits();
+            report_if_left(&mut self.stream, ended.map(drop), self.session.reporter()).await;
+        }
+        None
+    }
+
+    pub(super) fn deadline(&self) -> Weak<Deadline> {
+        Rc::downgrade(&self.deadline)
+    }
+
+    /// Whether the connection takes no more input here, because it belongs to another worker.
+    #[inline]
+    fn should_move(&self) -> bool {
+        self.placement.should_move() && !self.has_unread_frames && self.session.may_move()
     }
 
     /// Whether the connection has ended while checks waited, or right after their replies.
@@ -226,19 +250,20 @@ impl Connection {
             || self.has_just_replied && self.state.borrow().workspace.queue.has_checks()
     }
 
-    fn new(
+    pub(super) fn new(
         stream: Stream,
-        session: Session,
-        deadline: Rc<Deadline>,
+        placement: Placement,
+        Remembered { session, deadline, unread }: Remembered,
         state: Rc<RefCell<WorkerState>>,
     ) -> Self {
         Self {
             loans: [session.loan(), session.loan()],
             stream,
+            placement,
             session,
-            deadline,
+            deadline: Rc::new(deadline),
             state,
-            unread: Vec::new(),
+            unread,
             has_unread_frames: false,
             arrived_at: Timestamp::default(),
             is_busy: false,
@@ -252,7 +277,7 @@ impl Connection {
         }
     }
 
-    fn poll(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+    fn poll(&mut self, context: &mut Context<'_>) -> Poll<io::Result<End>> {
         let polled = self.poll_steps(context);
         if polled.is_pending() {
             self.has_just_replied = false;
@@ -281,7 +306,7 @@ impl Connection {
         Err(io::ErrorKind::OutOfMemory.into())
     }
 
-    fn poll_steps(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+    fn poll_steps(&mut self, context: &mut Context<'_>) -> Poll<io::Result<End>> {
         loop {
             if self.deadline.has_expired.replace(false) {
                 self.expire()?;
@@ -312,13 +337,15 @@ impl Connection {
                     return Poll::Pending;
                 }
             } else if self.closes {
-                return Pin::new(&mut self.stream).poll_shutdown(context);
+                return Pin::new(&mut self.stream).poll_shutdown(context).map_ok(|()| End::Closed);
+            } else if self.should_move() {
+                return Poll::Ready(Ok(End::Moves));
             }
             ready!(self.poll_read(context))?;
             if self.is_busy {
                 // The other connections of this thread go first. After a plain wake, the runtime
                 // would poll this one many times before it looks for their input.
-                return pin!(tokio::task::yield_now()).poll(context).map(Ok);
+                ready!(pin!(tokio::task::yield_now()).poll(context));
             }
         }
     }
@@ -486,6 +513,7 @@ impl Connection {
         self.waiting.last().is_some_and(|last| last.order == Order::Any)
             && self.waiting.len() < WAITING_MAX
             && frames.sum::<usize>() < IN_FLIGHT_MAX
+            && !self.should_move()
             // GOAWAY comes after the replies, because the connection closes soon after it.
             && !self.state.borrow().workspace.decider.service.is_draining()
     }
@@ -596,7 +624,6 @@ mod tests {
     use tollkeeper_service::fuzz::{Kind, service};
 
     use super::*;
-    use crate::Client;
 
     /// More than the buffers of two sockets.
     const LONG: usize = 16 << 20;
@@ -620,9 +647,9 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let stream = tollkeeper_platform::tls::Plain(listener.accept().await.unwrap().0);
-        let deadline = Deadline::new(state.borrow_mut().clock.now().time);
-        let session = Session::new(Client::trusted(Rights::ALL));
-        let mut connection = Connection::new(stream, session, Rc::clone(&deadline), state);
+        let remembered = state.borrow_mut().begin(Client::trusted(Rights::ALL));
+        let mut connection = Connection::new(stream, Placement::default(), remembered, state);
+        let deadline = Rc::clone(&connection.deadline);
         let (version_min, version_max) = (1, 1);
         let (credential_scheme, credential) = (0, &b""[..]);
         let hello =

@@ -11,6 +11,8 @@ mod session;
 
 mod convert;
 
+mod open_session;
+
 mod connection;
 
 mod worker;

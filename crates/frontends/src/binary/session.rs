@@ -37,7 +37,7 @@ use tollkeeper_protocol::limits::{
 use tollkeeper_protocol::response::{ErrorAnswer, LimitNumbers};
 use tollkeeper_protocol::status::Code;
 use tollkeeper_protocol::{Envelope, next_frame};
-use tollkeeper_service::{Decider, LoadedPolicy, PendingSave, Round, ServiceView, UnservedCause};
+use tollkeeper_service::{Service, Decider, LoadedPolicy, PendingSave, Round, ServiceView, UnservedCause};
 
 use crate::Client;
 use crate::reporter::{Loan, Reporter};
@@ -409,13 +409,22 @@ impl Session {
     }
 
     /// Releases the permits that are tied to the connection. The caller has closed it.
-    pub fn end<F: FnMut() -> Now>(&mut self, decider: &Decider, stamp: &mut Stamp<F>) {
-        if self.tied.is_empty() {
+    pub fn end<F: FnMut() -> Now>(&mut self, service: &Service, stamp: &mut Stamp<F>) {
+        if !self.has_tied_permits() {
             return;
         }
         let tied = self.tied.drain(..);
         let commands = tied.map(|TiedPermit { permit, id }| Command::after_close(permit, id));
-        decider.service.perform_without_reply(commands.collect(), stamp);
+        service.perform_without_reply(commands.collect(), stamp);
+    }
+
+    pub(super) fn has_tied_permits(&self) -> bool {
+        !self.tied.is_empty()
+    }
+
+    /// Whether the connection may go to another worker.
+    pub(super) fn may_move(&self) -> bool {
+        self.stage == Stage::Open && self.client.may_move()
     }
 
     /// Closes the connection with an error that belongs to no request.

@@ -10,13 +10,15 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{MissedTickBehavior, interval};
 use tollkeeper_platform::clock::LocalClock;
 use tollkeeper_platform::metrics::cells::Protocol;
+use tollkeeper_platform::tls::Stream;
 use tollkeeper_protocol::limits::FRAME_BYTES_MAX;
 use tollkeeper_service::{Decider, Service};
 
-use crate::listener::{AcceptedConnection, ConnectionHandler};
+use crate::Client;
+use crate::listener::{AcceptedConnection, ConnectionFuture, ConnectionHandler, Move, Placement};
 
-use super::connection::{self, Deadline};
-use super::session::{Session, Workspace};
+use super::connection::{Connection, Deadline, Remembered};
+use super::session::Workspace;
 
 /// How often deadlines are checked while one is near. A connection closes at most this long after
 /// its deadline.
@@ -49,6 +51,12 @@ impl WorkerState {
         }
     }
 
+    /// What a new connection begins with.
+    pub(super) fn begin(&mut self, client: Client) -> Remembered {
+        let service = Arc::clone(&self.workspace.decider.service);
+        Remembered::new(client, service, self.clock.now().time)
+    }
+
     /// How long clients have to leave on shutdown. GOAWAY tells them.
     pub(super) fn grace_millis(&self) -> u32 {
         u32::try_from(self.grace.as_millis()).unwrap_or(u32::MAX)
@@ -60,19 +68,42 @@ pub(super) fn serve(
     service: Arc<Service>,
     grace: Duration,
     stopped: watch::Receiver<bool>,
-) -> ConnectionHandler {
+) -> Box<dyn ConnectionHandler> {
     let state = Rc::new(RefCell::new(WorkerState::new(service, grace)));
     let deadlines = Rc::new(RefCell::new(Vec::new()));
     let opened = Rc::new(Notify::new());
     let checks =
         check_deadlines(Rc::clone(&state), Rc::clone(&deadlines), Rc::clone(&opened), stopped);
     tokio::task::spawn_local(checks);
-    Box::new(move |AcceptedConnection { stream, client, .. }| {
-        let deadline = Deadline::new(state.borrow_mut().clock.now().time);
-        deadlines.borrow_mut().push(Rc::downgrade(&deadline));
-        opened.notify_one();
-        Box::pin(connection::run(stream, Session::new(client), deadline, Rc::clone(&state)))
-    })
+    Box::new(Handler { state, deadlines, opened })
+}
+
+struct Handler {
+    state: Rc<RefCell<WorkerState>>,
+    deadlines: Rc<RefCell<Vec<Weak<Deadline>>>>,
+    opened: Rc<Notify>,
+}
+
+impl ConnectionHandler for Handler {
+    fn serve(&self, accepted: AcceptedConnection) -> ConnectionFuture {
+        let remembered = self.state.borrow_mut().begin(accepted.client);
+        self.resume(accepted.stream, accepted.placement, remembered)
+    }
+}
+
+impl Handler {
+    fn resume(&self, stream: Stream, placement: Placement, remembered: Remembered) -> ConnectionFuture {
+        let connection = Connection::new(stream, placement, remembered, Rc::clone(&self.state));
+        self.deadlines.borrow_mut().push(connection.deadline());
+        self.opened.notify_one();
+
+        Box::pin(async move {
+            let (stream, remembered) = connection.run().await?;
+            Some(Move::new(stream, |next: &Self, stream, placement| {
+                next.resume(stream, placement, remembered)
+            }))
+        })
+    }
 }
 
 /// Wakes each connection whose deadline has passed. On shutdown it wakes all of them once, so that

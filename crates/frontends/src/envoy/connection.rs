@@ -31,7 +31,7 @@ use tollkeeper_service::{SharedDecider, UnservedCause};
 use crate::Client;
 use crate::access::{self, Access, WRONG_TOKEN, bearer_token, lifetime_over};
 use crate::frame_scanner::FrameScanner;
-use crate::listener::{AcceptedConnection, ConnectionHandler};
+use crate::listener::{AcceptedConnection, ConnectionHandler, staying};
 use crate::reporter::{Loan, NO_MEMORY};
 use crate::socket::Socket;
 use crate::wakes::{OwnWaker, when_woken, within};
@@ -59,12 +59,16 @@ static NEXT_ID: AtomicU64 = AtomicU64::new(1);
 
 /// Returns the handler for the connections of a thread. Each connection lives for `lifetime`, give
 /// or take a tenth.
-pub(super) fn serve(decider: Arc<SharedDecider>, lifetime: Duration) -> ConnectionHandler {
+pub(super) fn serve(decider: Arc<SharedDecider>, lifetime: Duration) -> Box<dyn ConnectionHandler> {
     let hasher = RandomState::new();
-    Box::new(move |accepted| {
+    staying(move |accepted| {
         let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
         let lifetime = spread(lifetime, hasher.hash_one(id));
-        Box::pin(run(accepted, Arc::clone(&decider), lifetime))
+        let decider = Arc::clone(&decider);
+        Box::pin(async move {
+            run(accepted, decider, lifetime).await;
+            None
+        })
     })
 }
 
@@ -125,7 +129,7 @@ impl ConnectionState {
 
 /// Serves a connection until it ends, its lifetime is over, or the frontend shuts down.
 async fn run(accepted: AcceptedConnection, decider: Arc<SharedDecider>, lifetime: Duration) {
-    let AcceptedConnection { stream, client, mut stopped } = accepted;
+    let AcceptedConnection { stream, client, mut stopped, .. } = accepted;
     let state = Rc::new(ConnectionState {
         decider,
         client: RefCell::new(client),

@@ -24,7 +24,7 @@ use tollkeeper_service::{LEFT_EARLY, UnservedCause};
 use crate::Client;
 use crate::access::lifetime_over;
 use crate::connection_slots::{ConnectionSlot, ConnectionSlots};
-use crate::listener::{AcceptedConnection, ConnectionHandler, ConnectionRefusal};
+use crate::listener::{AcceptedConnection, ConnectionHandler, ConnectionRefusal, staying};
 use crate::reporter::Reporter;
 use crate::socket::Socket;
 use crate::wakes::when_woken;
@@ -94,14 +94,14 @@ pub fn refuse(why: ConnectionRefusal) -> Option<Vec<u8>> {
 }
 
 /// Returns what serves the connections of one thread.
-pub fn serve<P: Port>(port: Arc<P>) -> ConnectionHandler {
+pub fn serve<P: Port>(port: Arc<P>) -> Box<dyn ConnectionHandler> {
     serve_any(port, &P::MAXIMA)
 }
 
 /// A future is compiled in each crate that polls it. So this function is not generic, and boxes it.
-fn serve_any(port: Arc<dyn AnyPort>, maxima: &'static Maxima) -> ConnectionHandler {
+fn serve_any(port: Arc<dyn AnyPort>, maxima: &'static Maxima) -> Box<dyn ConnectionHandler> {
     let slots = Rc::new(ConnectionSlots::default());
-    Box::new(move |accepted| {
+    staying(move |accepted| {
         let port = Arc::clone(&port);
         let slots = Rc::clone(&slots);
         Box::pin(async move {
@@ -114,6 +114,7 @@ fn serve_any(port: Arc<dyn AnyPort>, maxima: &'static Maxima) -> ConnectionHandl
                 () = connection(accepted, maxima, port.clone(), Rc::clone(&slot)) => {}
                 () = when_woken(slot.taken()) => port.note_dropped(),
             }
+            None
         })
     })
 }
@@ -151,7 +152,7 @@ async fn connection(
     port: Arc<dyn AnyPort>,
     slot: Rc<ConnectionSlot>,
 ) {
-    let AcceptedConnection { stream, client, mut stopped } = accepted;
+    let AcceptedConnection { stream, client, mut stopped, .. } = accepted;
     let reporter = client.reporter.clone();
     let client = Rc::new(RefCell::new(client));
     let builder = builder_for(maxima);
@@ -356,7 +357,7 @@ mod tests {
         stream.readable().await.unwrap();
         tokio::time::pause();
         let (_stop, stopped) = watch::channel(false);
-        serve(Arc::clone(port))(AcceptedConnection::trusted(stream, stopped)).await;
+        serve(Arc::clone(port)).serve(AcceptedConnection::trusted(stream, stopped)).await;
         let mut answers = String::new();
         client.read_to_string(&mut answers).await.unwrap();
         answers.matches("done").count()

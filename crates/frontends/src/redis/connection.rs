@@ -12,12 +12,13 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use tokio::io::{AsyncWrite, AsyncWriteExt, ReadBuf};
+use tokio::sync::watch;
 use tokio::time::{Interval, MissedTickBehavior, interval, sleep, timeout};
 use tollkeeper_platform::tls::Stream;
 use tollkeeper_service::{Batch, Service, SharedDecider, UnservedCause};
 
 use crate::departure::report_if_left;
-use crate::listener::{AcceptedConnection, ConnectionHandler};
+use crate::listener::{AcceptedConnection, ConnectionFuture, ConnectionHandler, Move, Placement};
 use crate::reporter::{Loan, NO_MEMORY, WAITING_BYTES_PER_BYTE};
 use crate::wakes::OwnWaker;
 
@@ -60,6 +61,7 @@ struct ReadBuffers {
 
 struct Connection {
     stream: Stream,
+    placement: Placement,
     session: Session,
     service: Arc<Service>,
     decider: Arc<SharedDecider>,
@@ -114,47 +116,103 @@ impl<S: Future<Output = ()>> Alarms<'_, S> {
     }
 }
 
+/// Why a worker is done with a connection.
+enum End {
+    Closed,
+    Moves,
+}
+
+/// All that a connection knows while it owes no reply. It takes that along to another worker.
+struct Remembered {
+    session: Session,
+    unread: Vec<u8>,
+    ahead: ReadAhead,
+    loan: Loan,
+    is_greeted: bool,
+    stopped: watch::Receiver<bool>,
+}
+
+/// What the connections of a thread share.
+struct Handler {
+    service: Arc<Service>,
+    decider: Arc<SharedDecider>,
+    buffers: Rc<RefCell<ReadBuffers>>,
+    lockstep: Rc<Lockstep>,
+}
+
 /// Returns what serves the connections of a thread.
-pub(super) fn serve(decider: Arc<SharedDecider>, service: Arc<Service>) -> ConnectionHandler {
+pub(super) fn serve(decider: Arc<SharedDecider>, service: Arc<Service>) -> Box<dyn ConnectionHandler> {
     let input = vec![0; READ_BYTES].into_boxed_slice();
     let buffers = Rc::new(RefCell::new(ReadBuffers { input, command: RedisCommand::default() }));
-    let lockstep = Rc::new(Lockstep::default());
-    Box::new(move |accepted| {
-        let AcceptedConnection { stream, client, stopped } = accepted;
+    Box::new(Handler { service, decider, buffers, lockstep: Rc::default() })
+}
+
+impl ConnectionHandler for Handler {
+    fn serve(&self, accepted: AcceptedConnection) -> ConnectionFuture {
+        let AcceptedConnection { stream, client, stopped, placement } = accepted;
         let mut session = Session::new(IDS.fetch_add(1, Ordering::Relaxed), client);
         session.dialled = stream.local_ip().unwrap_or(session.dialled);
-        let mut connection = Connection {
+        let remembered = Remembered {
             loan: session.client.reporter.loan(),
             ahead: ReadAhead::new(session.client.reporter.loan()),
-            stream,
             session,
-            service: Arc::clone(&service),
-            decider: Arc::clone(&decider),
-            buffers: Rc::clone(&buffers),
-            lockstep: Rc::clone(&lockstep),
             unread: Vec::new(),
+            is_greeted: false,
+            stopped,
+        };
+        self.resume(stream, placement, remembered)
+    }
+}
+
+impl Handler {
+    fn resume(&self, stream: Stream, placement: Placement, remembered: Remembered) -> ConnectionFuture {
+        let Remembered { session, unread, ahead, loan, is_greeted, mut stopped } = remembered;
+        let mut connection = Connection {
+            stream,
+            placement,
+            session,
+            service: Arc::clone(&self.service),
+            decider: Arc::clone(&self.decider),
+            buffers: Rc::clone(&self.buffers),
+            lockstep: Rc::clone(&self.lockstep),
+            unread,
+            ahead,
             queue: ReplyQueue::default(),
             out: Vec::new(),
-            is_greeted: false,
+            is_greeted,
             has_just_decided: false,
+            loan,
         };
         Box::pin(async move {
-            let mut stopped = stopped;
-            // A socket error ends the connection like a close: no client is left to tell.
-            let stop = async move { drop(stopped.wait_for(|stop| *stop).await) };
+            let stop = async { drop(stopped.wait_for(|stop| *stop).await) };
             let ended = connection.run(stop).await;
-            let Connection { stream, session, ahead, has_just_decided, .. } = &mut connection;
-            if ahead.is_full(READ_BYTES) {
-                session.client.reporter.report(UnservedCause::BadRequest, &TOO_LONG);
-            } else if *has_just_decided {
-                report_if_left(stream, ended, &session.client.reporter).await;
+            if let Ok(End::Moves) = ended {
+                return Some(connection.into_move(stopped));
             }
+            // A socket error ends the connection like a close: no client is left to tell.
+            connection.report_end(ended.map(drop)).await;
+            None
         })
-    })
+    }
 }
 
 impl Connection {
-    async fn run(&mut self, stop: impl Future<Output = ()>) -> io::Result<()> {
+    fn into_move(self, stopped: watch::Receiver<bool>) -> Move {
+        let Self { stream, session, unread, ahead, loan, is_greeted, .. } = self;
+        let remembered = Remembered { session, unread, ahead, loan, is_greeted, stopped };
+        Move::new(stream, |next: &Handler, stream, placement| next.resume(stream, placement, remembered))
+    }
+
+    async fn report_end(&mut self, ended: io::Result<()>) {
+        let reporter = &self.session.client.reporter;
+        if self.ahead.is_full(READ_BYTES) {
+            reporter.report(UnservedCause::BadRequest, &TOO_LONG);
+        } else if self.has_just_decided {
+            report_if_left(&mut self.stream, ended, reporter).await;
+        }
+    }
+
+    async fn run(&mut self, stop: impl Future<Output = ()>) -> io::Result<End> {
         let stop = pin!(stop);
         let mut ticks = interval(CHECK_EVERY);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
@@ -168,25 +226,28 @@ impl Connection {
                 Poll::Pending => alarms.poll().map(Ok),
             });
             match event.await? {
-                Event::Read(0) => return Ok(()),
+                Event::Read(0) => return Ok(End::Closed),
                 Event::Read(arrived) => {
                     if self.answer_unread().await? == Then::Close {
-                        return Ok(());
+                        return Ok(End::Closed);
                     }
                     // The time for a command starts with its first byte.
                     if self.unread.len() <= arrived {
                         idle = Duration::ZERO;
+                        if self.placement.should_move() && self.session.may_move() {
+                            return Ok(End::Moves);
+                        }
                     }
                 }
                 Event::Stop => {}
-                Event::Drained => return self.stream.shutdown().await,
+                Event::Drained => return self.stream.shutdown().await.map(|()| End::Closed),
                 Event::Tick => {
                     idle += CHECK_EVERY;
                     let late = self.password_overdue(&mut unknown);
                     let Some(message) = self.overdue(idle).or(late) else { continue };
                     self.decider.count_dropped();
                     reply::error(&mut self.out, message);
-                    return self.send().await;
+                    return self.send().await.map(|()| End::Closed);
                 }
             }
             if alarms.stop.is_none() {
@@ -388,7 +449,6 @@ impl Connection {
 mod tests {
     use tokio::io::AsyncReadExt;
     use tokio::net::{TcpListener, TcpStream};
-    use tokio::sync::watch;
     use tollkeeper_platform::metrics::cells::Protocol;
     use tollkeeper_service::fuzz::{self, Kind};
 
@@ -409,7 +469,7 @@ mod tests {
                      FLUSHDB\r\nINCR 2\r\nFLUSHALL\r\nEXISTS 1 2 3\r\nQUIT\r\n";
         client.write_all(commands.as_bytes()).await.unwrap();
         let mut replies = String::new();
-        tokio::join!(serve(accepted), client.read_to_string(&mut replies)).1.unwrap();
+        tokio::join!(serve.serve(accepted), client.read_to_string(&mut replies)).1.unwrap();
         let last: Vec<_> = replies.lines().skip(3000).collect();
         assert_eq!(last, [":1111", ":1", ":2", "+OK", ":1", "+OK", ":0", "+OK"]);
     }
@@ -426,7 +486,7 @@ mod tests {
         let (stream, _) = listener.accept().await.unwrap();
         client.write_all("PING\r\n".repeat(PINGS).as_bytes()).await.unwrap();
         let (_stop, stopped) = watch::channel(true);
-        serve(AcceptedConnection::trusted(stream, stopped)).await;
+        serve.serve(AcceptedConnection::trusted(stream, stopped)).await;
         let mut replies = String::new();
         client.read_to_string(&mut replies).await.unwrap();
         assert_eq!(replies, "+PONG\r\n".repeat(PINGS));

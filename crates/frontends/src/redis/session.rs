@@ -75,6 +75,12 @@ impl Session {
         }
     }
 
+    /// Whether the connection may go to another worker. Its time for a password would begin again
+    /// there, and its queue of replies has the count of a long `DEL`.
+    pub(super) fn may_move(&self) -> bool {
+        self.client.may_move() && self.client.last_access().is_known() && self.keys_left == 0
+    }
+
     /// Sets everything back to how it was when the client connected.
     pub(super) fn reset(&mut self) {
         self.client.forget_token();

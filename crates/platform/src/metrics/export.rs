@@ -223,6 +223,8 @@ pub struct ProtocolStats {
     pub connections: u64,
     /// The most connections that may be open at one time.
     pub connections_max: u64,
+    /// The threads that serve connections now.
+    pub workers: u64,
     /// Requests in each bucket of the histogram: one for each of [`DURATION_BOUNDS`], and one for
     /// longer durations.
     pub durations: [u64; DURATION_BOUNDS.len() + 1],
@@ -452,6 +454,10 @@ const CONNECTIONS_MAX: Metric = gauge(
     "tollkeeper_connections_max",
     "The most connections that may be open at one time, by protocol. --max-connections sets it for \
      all but admin.",
+);
+const WORKERS: Metric = gauge(
+    "tollkeeper_workers",
+    "Threads in use, by protocol. For binary and resp it follows the load, from 1 to --workers.",
 );
 const CONNECTIONS_DROPPED: Metric = counter(
     "tollkeeper_connections_dropped_total",
@@ -747,6 +753,7 @@ fn put_requests(page: &mut MetricsPage, stats: &Stats) {
     page.each(&CERTIFICATES, &stats.certificates, |(file, at)| ([("file", *file)], *at));
     page.each(&CONNECTIONS, protocols, |row| labelled(row, row.connections));
     page.each(&CONNECTIONS_MAX, protocols, |row| labelled(row, row.connections_max));
+    page.each(&WORKERS, protocols, |row| labelled(row, row.workers));
     page.single(&CONNECTIONS_DROPPED, stats.connections_dropped);
     page.begin(&NOTICES);
     for (outcome, count) in ["delivered", "failed", "dropped"].into_iter().zip(stats.notices) {

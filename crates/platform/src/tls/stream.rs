@@ -3,6 +3,7 @@
 
 use std::io::{self, IoSlice, Write};
 use std::net::IpAddr;
+use std::os::fd::AsFd;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 
@@ -67,6 +68,24 @@ impl Stream {
             Encrypted(stream) => stream.get_ref().0.ready(Interest::ERROR).await.map(drop),
             Unix(stream) => stream.socket()?.ready(Interest::ERROR).await.map(drop),
         }
+    }
+
+    /// Lets the current runtime watch the socket, in place of the one that has done so. For a moment
+    /// this takes a second file descriptor.
+    ///
+    /// # Errors
+    /// Those of the operating system. The stream still works then, through its old runtime.
+    pub fn change_runtime(&mut self) -> io::Result<()> {
+        let socket = match self {
+            Plain(stream) => stream,
+            Encrypted(stream) => stream.get_mut().0,
+            Unix(stream) => {
+                *stream = UnixConnection::new(stream.socket()?.get_ref().try_clone()?)?;
+                return Ok(());
+            }
+        };
+        *socket = TcpStream::from_std(socket.as_fd().try_clone_to_owned()?.into())?;
+        Ok(())
     }
 
     /// The IP address of this end, if it has one.

@@ -49,6 +49,7 @@ impl ConnectionMemory {
 pub struct Connections {
     open: AtomicU64,
     max: AtomicU64,
+    workers: AtomicU64,
     /// Where their memory is counted, and the bytes of each. Unset: there is no budget.
     memory: OnceLock<(Arc<ConnectionMemory>, u64)>,
     /// Notified when a connection closes.
@@ -66,6 +67,7 @@ impl Connections {
         Arc::new(Self {
             open: AtomicU64::new(0),
             max: AtomicU64::new(max),
+            workers: AtomicU64::new(0),
             memory: OnceLock::new(),
             ended: Notify::new(),
             unserved: Unserved::default(),
@@ -151,6 +153,16 @@ impl Connections {
     /// Sets the maximum, before the port opens.
     pub fn set_max(&self, max: u64) {
         self.max.store(max, Ordering::Relaxed);
+    }
+
+    /// How many threads serve the connections now.
+    pub fn workers(&self) -> u64 {
+        self.workers.load(Ordering::Relaxed)
+    }
+
+    /// Notes how many threads serve the connections now.
+    pub fn set_workers(&self, count: u64) {
+        self.workers.store(count, Ordering::Relaxed);
     }
 
     /// The number of open connections.

@@ -6,6 +6,9 @@ pub(crate) mod fuzz;
 #[cfg(test)]
 mod delays;
 #[cfg(test)]
+#[cfg(test)]
+mod moves;
+
 mod plain;
 #[cfg(test)]
 mod reservations;
@@ -125,7 +128,7 @@ impl TestClient {
     /// Closes the connection, as its `Drop` does.
     fn close(&mut self) {
         let stamp = &mut Stamp::new(self.clock());
-        self.session.end(&self.workspace.decider, stamp);
+        self.session.end(&self.workspace.decider.service, stamp);
         self.session = Session::new(Client::trusted(Rights::ALL.without(Rights::ADMIN)));
         self.send(&hello());
     }

@@ -49,11 +49,10 @@ async fn open(
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
     client.write_all(bytes).await.unwrap();
-    let stream = Plain(listener.accept().await.unwrap().0);
+    let stream = listener.accept().await.unwrap().0;
     let (stop, stopped) = watch::channel(false);
     let serve = connection::serve(service.decider.clone(), lifetime);
-    let trusted = crate::Client::trusted(Rights::ALL);
-    spawn_local(serve(AcceptedConnection { stream, client: trusted, stopped }));
+    spawn_local(serve.serve(AcceptedConnection::trusted(stream, stopped)));
     (client, stop)
 }
 

@@ -1,0 +1,33 @@
+//! A connection that goes from worker to worker.
+
+use super::*;
+use crate::listener::tests::{TRANSPORTS, replies_while_moving};
+
+#[tokio::test]
+async fn a_move_loses_no_request_and_no_tied_permit() {
+    let level = InlineQuota::Level { units: 700 };
+    let mut requests = hello();
+    let mut expected = Vec::new();
+    for count in 1..=1500 {
+        inline_check(CONCURRENT, true, 2 * count, &mut requests);
+        inline_check(level, false, 2 * count + 1, &mut requests);
+        expected.extend([Ok(count <= 9), Ok(count <= 700)]);
+    }
+
+    for transport in TRANSPORTS {
+        for is_clustered in [false, true] {
+            let service = service();
+            let _log = is_clustered.then(|| Log::decides_for(&service));
+            let ask = async || {
+                let service = Arc::clone(&service);
+                let replies = replies_while_moving(Protocol::Binary, transport, service, &requests).await;
+                let (_, hello_bytes) = next_frame(&replies, ANSWER_BYTES_MAX).unwrap().unwrap();
+                allowed_or_code(&replies[hello_bytes..])
+            };
+            assert!(ask().await == expected, "{transport:?} {is_clustered}");
+
+            // The end of the connection has released the permits.
+            assert_eq!(ask().await.iter().filter(|it| **it == Ok(true)).count(), 9);
+        }
+    }
+}

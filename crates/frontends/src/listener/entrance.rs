@@ -1,0 +1,224 @@
+//! Lets the clients of a port in, or turns them away.
+//!
+//! A connection counts towards the maximum only once its client has done the handshake of TLS.
+//! Until then it can lose its slot to newer ones. So can a stranger: a client that has shown
+//! neither a certificate nor a token, at a port where it must. Strangers only get a few of the
+//! connections. So neither keeps anybody out, however many they are.
+//!
+//! Every socket holds one of the port's [`Descriptors`](crate::Descriptors): first one for those that enter, and then
+//! one for connections. So a port that is full can still tell clients why it turns them away.
+
+use std::io;
+use std::io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};
+use std::num::NonZeroUsize;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::{sleep, timeout};
+use tollkeeper_platform::metrics::cells::Protocol;
+use tollkeeper_platform::tls::{Plain, Stream, Tls, begins_with_tls, explain};
+use tollkeeper_service::{ConnectionGuard, Connections, UnservedCause};
+
+use crate::access::Client;
+use crate::endpoints::Peer;
+use crate::head_end::HeadEnd;
+use crate::reporter::{NO_MEMORY, Reporter};
+
+use super::{ConnectionRefusal, Frontend, PortAccess};
+
+/// The most connections of one thread that wait for their client's handshake, or for capacity. One
+/// more takes the slot of an older one.
+const ENTERING_MAX: usize = 256;
+
+/// However little memory there is, a thread does this many handshakes at a time.
+const HANDSHAKES_MIN: usize = 32;
+
+/// The most strangers of one thread, and the share of all connections that they may have: one of so
+/// many. One more takes the slot of an older one.
+const STRANGERS_MAX: u64 = 256;
+const STRANGERS_SHARE: u64 = 4;
+
+/// How long a client may take for its first byte, and then for the handshake of TLS.
+const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// How often a connection that has done its handshake looks for capacity.
+const CAPACITY_PAUSE: Duration = Duration::from_millis(10);
+
+/// How long a client that is turned away has to read why. One of HTTP/1 has as long to begin its
+/// request, and then to end its head.
+const REFUSAL_TIME_MAX: Duration = Duration::from_secs(1);
+
+/// What all workers of a port need to let a client in.
+pub(super) struct Entrance {
+    protocol: Protocol,
+    pub(super) port_access: Arc<PortAccess>,
+    pub(super) connections: Arc<Connections>,
+    /// The most strangers of one thread.
+    pub(super) strangers_max: usize,
+    /// The most connections of one thread that wait for their handshake, or for capacity.
+    pub(super) entering_max: usize,
+    protocols: &'static [&'static str],
+    pub(super) refuse: Arc<dyn Fn(ConnectionRefusal) -> Option<Vec<u8>> + Send + Sync>,
+}
+
+impl Entrance {
+    /// The entrance of a port with `count` workers.
+    pub(super) fn new(frontend: Frontend, port_access: Arc<PortAccess>, count: NonZeroUsize) -> Self {
+        let Frontend { protocol, connections, protocols, refuse, .. } = frontend;
+        let strangers_max = connections.max() / STRANGERS_SHARE / count.get() as u64;
+        let strangers_max = strangers_max.clamp(1, STRANGERS_MAX) as usize;
+        // Half of the descriptors stay for the newer connections that take these slots.
+        let entering_max = (port_access.descriptors.entering / 2 / count).clamp(1, ENTERING_MAX);
+        let handshakes_max = (connections.handshakes_max() / count).max(HANDSHAKES_MIN);
+        let has_tls = port_access.tls.is_some();
+        let entering_max = if has_tls { entering_max.min(handshakes_max) } else { entering_max };
+        Self {
+            protocol,
+            port_access,
+            connections,
+            strangers_max,
+            entering_max,
+            protocols,
+            refuse,
+        }
+    }
+
+    /// Does the handshake of TLS if the client begins one, and finds out who the client is and
+    /// whether there is capacity. Returns `None` if the client was turned away.
+    pub(super) async fn enter(&self, stream: Stream, peer: Peer) -> Option<Entered> {
+        let reporter = Reporter::new(self.protocol, Arc::clone(&self.connections), peer.ip());
+        let stream = match (stream, &self.port_access.tls) {
+            // Boxed, because the handshake needs much more memory than what comes after it.
+            (Plain(stream), Some(tls)) => {
+                Box::pin(self.shake_hands(tls, stream, &reporter)).await?
+            }
+            (stream, _) => stream,
+        };
+        let mut client =
+            Client::new(Arc::clone(&self.port_access), peer, stream.certificate().cloned());
+        if client.is_stranger()
+            && let Some(message) = (self.refuse)(ConnectionRefusal::NeedsCertificate)
+        {
+            let report =
+                || reporter.report(UnservedCause::NotAllowed, &"a client has no certificate");
+            return refuse(stream, &message, report).await;
+        }
+        loop {
+            let descriptor = self.port_access.descriptors.take();
+            let (cause, detail) = match descriptor.map(|held| (held, self.connections.admit())) {
+                Some((descriptor, Some(guard))) => {
+                    client.reporter = reporter;
+                    return Some(Entered { stream, client, guards: (descriptor, guard) });
+                }
+                Some((_, None)) if self.connections.open() < self.connections.max() => {
+                    (UnservedCause::TooManyConnections, NO_MEMORY)
+                }
+                Some((_, None)) => {
+                    (UnservedCause::TooManyConnections, ConnectionRefusal::Full.message())
+                }
+                None => {
+                    (UnservedCause::OpenFiles, "the limit of open files allows no more connections")
+                }
+            };
+            if let Some(message) = (self.refuse)(ConnectionRefusal::Full) {
+                reporter.report(cause, &detail);
+                return refuse(stream, &message, || {}).await;
+            }
+            sleep(CAPACITY_PAUSE).await;
+        }
+    }
+
+    /// Reports a client that has lost its slot to a newer one before it was let in.
+    pub(super) fn evict(&self, peer: Peer) -> Option<Entered> {
+        let (cause, detail) = match self.entering_max {
+            ENTERING_MAX => (UnservedCause::TooManyConnections, "too many clients connect at once"),
+            _ => (
+                UnservedCause::OpenFiles,
+                "more clients connect at once than open files or memory allow",
+            ),
+        };
+        self.connections.unserved.note(cause, Some(peer.ip()), &detail);
+        None
+    }
+
+    async fn shake_hands(
+        &self,
+        tls: &Tls,
+        stream: tokio::net::TcpStream,
+        reporter: &Reporter,
+    ) -> Option<Stream> {
+        let begins = timeout(HANDSHAKE_TIME_MAX, begins_with_tls(&stream)).await;
+        if matches!(begins, Ok(Ok(true))) {
+            let accept = tls.accept(stream, self.protocols);
+            let accepted = timeout(HANDSHAKE_TIME_MAX, accept).await;
+            let late = io::Error::new(io::ErrorKind::TimedOut, "the client did not finish it");
+            let accepted = accepted.unwrap_or(Err(late)).map_err(explain);
+            let report = |why: io::Error| match why.kind() {
+                // It has merely left. One that refuses our certificate says so first.
+                UnexpectedEof | ConnectionReset | ConnectionAborted | BrokenPipe => {}
+                _ => {
+                    let detail = format_args!("TLS failed with a client: {why}");
+                    reporter.report(UnservedCause::TlsHandshake, &detail);
+                }
+            };
+            return accepted.map_err(report).ok();
+        }
+        // A client that has sent nothing yet may also be one that keeps a connection in reserve.
+        let stream = Plain(stream);
+        let report = || reporter.report(UnservedCause::NeedsTls, &"a client does not speak TLS");
+        match (self.refuse)(ConnectionRefusal::NeedsTls) {
+            Some(message) if !self.port_access.is_open => refuse(stream, &message, report).await,
+            _ => Some(stream),
+        }
+    }
+}
+
+/// A client that was let in.
+pub(super) struct Entered {
+    pub(super) stream: Stream,
+    pub(super) client: Client,
+    pub(super) guards: Guards,
+}
+
+/// The descriptor of a connection, and its slot among the connections of its port.
+pub(super) type Guards = (OwnedSemaphorePermit, ConnectionGuard);
+
+/// Tells a client why it is turned away, and closes the connection. Calls `report` if the client has
+/// sent anything. One that only connects is a probe.
+async fn refuse<T>(mut stream: Stream, message: &[u8], report: impl FnOnce()) -> Option<T> {
+    let has_sent = message.starts_with(b"HTTP/1") && discard_head(&mut stream).await;
+    let tell = async {
+        // A client that has left may still have sent something.
+        let _ = stream.write_all(message).await;
+        let _ = stream.shutdown().await;
+        if has_sent || stream.read(&mut [0; 1]).await? > 0 {
+            report();
+        }
+        // If bytes of the client were left unread, it would only see a reset connection.
+        while stream.read(&mut [0; 1024]).await? > 0 {}
+        Ok::<_, io::Error>(())
+    };
+    let _ = timeout(REFUSAL_TIME_MAX, tell).await;
+    None
+}
+
+/// Waits for a head of HTTP/1, see [`HeadEnd`]. Returns whether the client has sent anything.
+async fn discard_head(stream: &mut Stream) -> bool {
+    let mut head_end = HeadEnd::default();
+    let mut bytes = [0; 1024];
+    let first = timeout(REFUSAL_TIME_MAX, stream.read(&mut bytes)).await;
+    let Ok(Ok(count @ 1..)) = first else { return false };
+    head_end.scan(&bytes[..count]);
+    let rest = async {
+        while !head_end.has_arrived()
+            && let Ok(count @ 1..) = stream.read(&mut bytes).await
+        {
+            head_end.scan(&bytes[..count]);
+        }
+    };
+    let _ = timeout(REFUSAL_TIME_MAX, rest).await;
+    true
+}
+

@@ -1,0 +1,57 @@
+//! Measures the load of a port's workers. Their runtimes count their time anyway, so a request pays
+//! nothing for this.
+
+use std::num::NonZeroUsize;
+use std::time::Duration;
+
+use tokio::runtime::RuntimeMetrics;
+use tollkeeper_platform::clock::SystemClock;
+use tollkeeper_platform::idle_cores::IdleCores;
+
+use super::balancer::{BUSY, Load};
+
+/// Workers take the last processor only if so much of one is idle. Otherwise the gateway or the rest of
+/// the node needs it, and one more worker would make all of them wait.
+const IDLE_CORES_MIN: f64 = 0.3;
+
+/// Measures from one call to the next.
+pub(super) struct LoadMeter {
+    /// The runtime of each worker, and how long it had worked at the last call.
+    runtimes: Vec<(RuntimeMetrics, Duration)>,
+    /// The raw time of the last call.
+    measured_at: u64,
+    cores: usize,
+    idle_cores: IdleCores,
+}
+
+impl LoadMeter {
+    pub(super) fn new(runtimes: Vec<RuntimeMetrics>) -> Self {
+        Self {
+            runtimes: runtimes.into_iter().map(|runtime| (runtime, Duration::ZERO)).collect(),
+            measured_at: SystemClock::raw(),
+            cores: std::thread::available_parallelism().map_or(1, NonZeroUsize::get),
+            idle_cores: IdleCores::default(),
+        }
+    }
+
+    pub(super) fn measure(&mut self) -> Load {
+        let now = SystemClock::raw();
+        let passed = Duration::from_nanos(now.saturating_sub(self.measured_at).max(1));
+        self.measured_at = now;
+
+        let mut worked = Vec::new();
+        for (runtime, before) in &mut self.runtimes {
+            let total = runtime.worker_total_busy_duration(0);
+            worked.push(total.saturating_sub(*before).div_duration_f64(passed));
+            *before = total;
+        }
+
+        let mut workers_max = usize::MAX;
+        if worked.iter().all(|worked| *worked < BUSY) {
+            self.idle_cores = IdleCores::default();
+        } else if self.idle_cores.measure().is_some_and(|idle| idle < IDLE_CORES_MIN) {
+            workers_max = self.cores - 1;
+        }
+        Load { worked, workers_max }
+    }
+}

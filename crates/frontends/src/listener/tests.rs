@@ -1,0 +1,213 @@
+//! Real workers and sockets, with a load or moves that the test dictates.
+
+use std::cell::RefCell;
+use std::net::SocketAddr;
+use std::sync::Mutex;
+
+use proptest::prelude::RngCore;
+use proptest::test_runner::{RngAlgorithm, TestRng};
+use tempfile::TempDir;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tollkeeper_platform::clock::SystemClock;
+use tollkeeper_platform::tls::issue::{self, CertificateHolder, Validity};
+use tollkeeper_platform::tls::{NodeName, Plain, Stream, Unix, UnixConnection, peer_name};
+use tollkeeper_service::Service;
+use tollkeeper_service::fuzz::{Kind, service};
+
+use super::*;
+use crate::{SocketFile, binary, redis};
+
+const WORKERS: usize = 4;
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum Transport {
+    Tcp,
+    Tls,
+    Unix,
+}
+
+pub(crate) const TRANSPORTS: [Transport; 3] = [Transport::Tcp, Transport::Tls, Transport::Unix];
+
+/// The clients' side of a port.
+struct Port {
+    protocol: Protocol,
+    transport: Transport,
+    service: Arc<Service>,
+    address: SocketAddr,
+    folder: TempDir,
+    tls: Option<Arc<Tls>>,
+}
+
+/// The certificates of a node, with which it can connect to itself.
+fn certificates(folder: &TempDir) -> Arc<Tls> {
+    let validity = Validity { now: Duration::from_nanos(SystemClock::read().wall), days: 1 };
+    let ca = issue::ca(validity).unwrap();
+    let load = |name: String, node| {
+        let own = issue::certificate(&CertificateHolder::Server(&[name]), validity, &ca.key).unwrap();
+        for (file, text) in [("ca.crt", &ca.certificate), ("tls.crt", &own.certificate), ("tls.key", &own.key)] {
+            std::fs::write(folder.path().join(file), text).unwrap();
+        }
+        Tls::load(folder.path(), node).unwrap()
+    };
+    let name = peer_name(&load("any".into(), None).credentials().ca[0], "c", 1);
+    Arc::new(load(name, Some(NodeName { cluster: "c".into(), number: 1 })))
+}
+
+impl Port {
+    fn open(protocol: Protocol, transport: Transport, service: Arc<Service>) -> (Self, Listener) {
+        let folder = TempDir::new().unwrap();
+        let mut endpoints = Endpoints::default();
+        let address = endpoints.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        endpoints.attach(SocketFile::open(&folder.path().join("s"), 0o600, None).unwrap());
+        let tls = (transport == Transport::Tls).then(|| certificates(&folder));
+        let access = PortAccess::new(tls.clone(), true, Rights::ALL, Principals::default());
+
+        let open = if protocol == Protocol::Resp { redis::open } else { binary::open };
+        let count = NonZeroUsize::new(WORKERS).unwrap();
+        let listener = open(endpoints, Arc::new(access), count, Duration::from_secs(60), &service);
+        (Self { protocol, transport, service, address, folder, tls }, listener.unwrap())
+    }
+
+    async fn connect(&self) -> Stream {
+        if self.transport == Transport::Unix {
+            let stream = tokio::net::UnixStream::connect(self.folder.path().join("s")).await;
+            return Unix(UnixConnection::new(stream.unwrap().into_std().unwrap()).unwrap());
+        }
+        let stream = TcpStream::connect(self.address).await.unwrap();
+        stream.set_nodelay(true).unwrap();
+        match &self.tls {
+            Some(tls) => tls.connect_to_node(1, stream).await.unwrap(),
+            None => Plain(stream),
+        }
+    }
+
+    /// How many requests each worker has answered.
+    fn requests(&self) -> Vec<u64> {
+        let counts = RefCell::new(Vec::new());
+        self.service.cells().sum_of(self.protocol, |worker| {
+            counts.borrow_mut().push(worker.requests.get());
+            &worker.requests
+        });
+        counts.into_inner()
+    }
+
+    /// How many workers have answered a request since they had these counts.
+    fn workers_since(&self, before: &[u64]) -> usize {
+        let before = before.iter().chain(std::iter::repeat(&0));
+        self.requests().iter().zip(before).filter(|(now, before)| now > before).count()
+    }
+}
+
+/// Sends `requests` in random pieces while the connection's lane changes its worker all the time.
+/// Returns all that comes back.
+pub(crate) async fn replies_while_moving(
+    protocol: Protocol,
+    transport: Transport,
+    service: Arc<Service>,
+    requests: &[u8],
+) -> Vec<u8> {
+    let (port, mut listener) = Port::open(protocol, transport, service);
+    listener.follows_load = false;
+    let lanes = listener.balancer.lanes().to_vec();
+    let mut random = TestRng::deterministic_rng(RngAlgorithm::default());
+    let mut replies = Vec::with_capacity(1 << 20);
+
+    let before = port.requests();
+    let client = async {
+        let mut stream = port.connect().await;
+        for mut part in requests.chunks(2000) {
+            while !part.is_empty() {
+                let length = part.len().min(1 + random.next_u32() as usize % 400);
+                stream.write_all(part.split_off(..length).unwrap()).await.unwrap();
+                let worker = random.next_u32() as usize % WORKERS;
+                lanes.iter().for_each(|lane| lane.give_to(worker));
+            }
+            stream.flush().await.unwrap();
+            // A part may get no reply. But a slow server must see each worker.
+            let patience = if port.workers_since(&before) < WORKERS { 10 * STEP } else { STEP / 50 };
+            // It goes on when a reply begins, so moves meet requests at every stage.
+            let _ = tokio::time::timeout(patience, stream.read_buf(&mut replies)).await;
+        }
+        stream.shutdown().await.unwrap();
+        // TLS takes an end without its own last message for an error.
+        let _ = stream.read_to_end(&mut replies).await;
+    };
+    listener.serve(client).await;
+    assert_eq!(port.workers_since(&before), WORKERS, "{transport:?}");
+    assert_eq!(port.service.connections(protocol).open(), 0);
+    replies
+}
+
+#[tokio::test]
+async fn a_redis_client_notices_no_move() {
+    let mut requests = "SELECT 3\r\nCLIENT SETNAME ada\r\n".to_owned();
+    let mut expected = "+OK\r\n+OK\r\n".to_owned();
+    for count in 1..=2000 {
+        requests += "INCR a\r\nWATCH a\r\nMULTI\r\nINCR b\r\nDECR c\r\nEXEC\r\nCLIENT GETNAME\r\n";
+        expected += &format!(
+            ":{count}\r\n+OK\r\n+OK\r\n+QUEUED\r\n+QUEUED\r\n*2\r\n:{count}\r\n:-{count}\r\n$3\r\nada\r\n"
+        );
+    }
+    // So long a command is performed in parts.
+    requests += &format!("*9003\r\n$3\r\nDEL\r\n$1\r\na\r\n{}$1\r\nb\r\n", "$1\r\nx\r\n".repeat(9000));
+    expected += ":2\r\n";
+
+    for transport in TRANSPORTS {
+        let service = service(Kind::default(), 100);
+        let replies = replies_while_moving(Protocol::Resp, transport, service, requests.as_bytes()).await;
+        assert!(replies == expected.as_bytes(), "{transport:?}");
+    }
+}
+
+/// How many workers serve a pool, once each connection has had a request to move after.
+async fn workers_of(port: &Port, pool: &mut [Stream]) -> usize {
+    let mut before = Vec::new();
+    for _ in 0..2 {
+        before = port.requests();
+        for stream in &mut *pool {
+            stream.write_all(b"PING\r\n").await.unwrap();
+            stream.read_exact(&mut [0; b"+PONG\r\n".len()]).await.unwrap();
+        }
+    }
+    port.workers_since(&before)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pool_that_connected_in_quiet_follows_the_load() {
+    // While this runs, time passes only when the test says so.
+    let (_holds_time, held) = std::sync::mpsc::channel::<()>();
+    tokio::task::spawn_blocking(move || held.recv());
+
+    for transport in TRANSPORTS {
+        let (port, mut listener) = Port::open(Protocol::Resp, transport, service(Kind::default(), 100));
+        let demand = Arc::new(Mutex::new(0.0));
+        let (signal, lanes) = (Arc::clone(&demand), listener.balancer.lanes().to_vec());
+        listener.measure_load = Box::new(move || {
+            let mut worked = vec![0.0; WORKERS];
+            for lane in &lanes {
+                worked[lane.worker()] += *signal.lock().unwrap() / WORKERS as f64;
+            }
+            Load { worked, workers_max: WORKERS }
+        });
+
+        let client = async {
+            let mut pool = Vec::new();
+            for _ in 0..12 {
+                pool.push(port.connect().await);
+            }
+            for (load, seconds, workers) in [(0.7, 0, 1), (1.2, 1, 2), (3.0, 1, 4), (1.5, 0, 4), (0.3, 3, 1)] {
+                *demand.lock().unwrap() = load;
+                for step in 1..=40 {
+                    tokio::time::advance(STEP + Duration::from_millis(1)).await;
+                    let found = workers_of(&port, &mut pool).await;
+                    let shown = port.service.connections(Protocol::Resp).workers() as usize;
+                    if step * STEP >= Duration::from_secs(seconds) {
+                        assert_eq!([found, shown], [workers; 2], "{transport:?} {load} {step}");
+                    }
+                }
+            }
+        };
+        listener.serve(client).await;
+    }
+}
