@@ -95,8 +95,8 @@ pub struct Draft<'a> {
     /// The time at which it began. Keys expire by this.
     pub now: Now,
     clock: &'a dyn Fn() -> Now,
-    /// The most bytes of all texts of scripts.
-    pub(super) script_bytes_max: u64,
+    /// Works out the store's maximum, of which the texts of scripts may take a part.
+    pub(super) store_bytes_max: &'a dyn Fn() -> u64,
     pub(super) sizes: Sizes,
     /// The database in which it opens keys.
     pub database: u8,
@@ -134,7 +134,7 @@ impl<'a> Draft<'a> {
             offset,
             now,
             clock,
-            script_bytes_max: 0,
+            store_bytes_max: &|| 0,
             sizes: Sizes::DEFAULT,
             database: 0,
             project: 0,

@@ -12,8 +12,8 @@ use super::draft::{Buffers, Change, Draft, VALUE_BYTES_MAX};
 use super::known;
 use super::request::Unit;
 use super::sizes::Sizes;
+use super::unit;
 use super::watches::Watches;
-use super::{scripts, unit};
 
 /// The most bytes of a unit's reply and effects together in a cluster, where they must fit an entry of
 /// the log. On a single node it is [`BYTES_MAX`].
@@ -59,7 +59,7 @@ struct Demand {
 
 impl Demand {
     #[inline(always)]
-    fn new(changes: &[Change], is_known: bool, bytes_max: u64) -> Self {
+    fn new(changes: &[Change], is_known: bool, bytes_max: &dyn Fn() -> u64) -> Self {
         let mut growth = 0;
         let mut has_new_key = false;
         for Change { entry, before, is_deleted, .. } in changes {
@@ -72,6 +72,8 @@ impl Demand {
         }
 
         let growth = u64::try_from(growth).unwrap_or(0);
+        // It takes long to work the maximum out, and most commands only change a number.
+        let bytes_max = if growth > 0 { bytes_max() } else { u64::MAX };
         let capacity = match (has_new_key, is_known) {
             (true, false) => bytes_for_new_keys(bytes_max),
             (false, _) if growth <= SLIGHT_BYTES => bytes_max.saturating_add(bytes_max / 16),
@@ -139,7 +141,7 @@ impl Evaluator {
         &mut self,
         state: &State,
         request: &[u8],
-        bytes_max: u64,
+        bytes_max: &dyn Fn() -> u64,
         clock: &dyn Fn() -> Now,
         effort: Effort,
         out: &mut Vec<u8>,
@@ -177,7 +179,7 @@ impl Evaluator {
         &mut self,
         state: &State,
         request: &[u8],
-        bytes_max: u64,
+        bytes_max: &dyn Fn() -> u64,
         clock: &dyn Fn() -> Now,
         effort: Effort,
         answer: &mut Vec<u8>,
@@ -191,7 +193,7 @@ impl Evaluator {
             self.latest = now.time;
             let budget = if effort == Effort::Quick { Budget::quick() } else { Budget::full() };
             let mut draft = Draft::new(state, &self.ahead, &mut self.buffers, now, clock, budget);
-            draft.script_bytes_max = scripts::bytes_max(bytes_max);
+            draft.store_bytes_max = bytes_max;
             draft.sizes = self.sizes;
             let from = answer.len();
             unit::run(&unit, &mut draft, &mut self.watches, answer);
@@ -234,7 +236,7 @@ impl Evaluator {
         state: &State,
         clears: &[(u8, Vec<u8>)],
         is_known: bool,
-        bytes_max: u64,
+        bytes_max: &dyn Fn() -> u64,
         answer_bytes: usize,
     ) -> Result<(), Refusal> {
         let is_leader = self.chain.is_some();
@@ -262,7 +264,7 @@ impl Evaluator {
         let fits = growth == 0 || store.is_below(capacity.saturating_sub(self.ahead.growth()));
         if !fits {
             effects.truncate(from);
-            return Err(Refusal::Full(bytes_max));
+            return Err(Refusal::Full(bytes_max()));
         }
 
         for (database, _) in clears {

@@ -210,6 +210,9 @@ fn line(out: &mut Vec<u8>, kind: u8, text: &[u8]) {
 
 /// Writes an integer.
 pub fn integer(out: &mut Vec<u8>, number: i64) {
+    if let Ok(digit @ 0..10) = u8::try_from(number) {
+        return out.extend_from_slice(&[b':', b'0' + digit, b'\r', b'\n']);
+    }
     out.push(b':');
     out.extend_from_slice(&Decimal::of(number));
     out.extend_from_slice(b"\r\n");

@@ -124,10 +124,10 @@ fn find(hash: &[u8], draft: &mut Draft<'_>) -> Option<StoreEntry> {
 
 /// Keeps a script for some time, unless it is new and there is no room for it.
 fn keep(script: Script<'_>, stored: Option<&StoreEntry>, span: i64, draft: &mut Draft<'_>) -> bool {
-    let bytes_max = draft.script_bytes_max / if span == SENT_MILLIS { 2 } else { 1 };
+    let room = || bytes_max((draft.store_bytes_max)()) / if span == SENT_MILLIS { 2 } else { 1 };
     match stored {
         Some(stored) if stored.expires_at() > millis(draft.now.time) + span / 2 => return true,
-        None if draft.bytes_of(DATABASES) + script.text.len() as u64 > bytes_max => return false,
+        None if draft.bytes_of(DATABASES) + script.text.len() as u64 > room() => return false,
         _ => {}
     }
     let key = draft.open_in(DATABASES, script.hash);
@@ -154,7 +154,7 @@ pub(super) fn script(words: &[&[u8]], draft: &mut Draft<'_>, notes: &mut Vec<u8>
             }
             let message = format!(
                 "OOM all scripts may take {} bytes: send SCRIPT FLUSH",
-                draft.script_bytes_max
+                bytes_max((draft.store_bytes_max)())
             );
             refused(hash, message, notes)
         }

@@ -164,7 +164,7 @@ fn evaluate(
         }
     };
 
-    let steps = evaluator.evaluate(state, &group.calls, bytes_max, now, effort, &mut record)?;
+    let steps = evaluator.evaluate(state, &group.calls, &|| bytes_max, now, effort, &mut record)?;
     set_command(proposed, Command::Effects { bytes: record.len() as u32 }, record);
     Some(steps)
 }

@@ -68,7 +68,14 @@ impl Node {
 
     fn evaluate(&mut self, request: &[u8], now: Now, effort: Effort) -> Option<Vec<u8>> {
         let mut out = Vec::new();
-        self.evaluator.evaluate(&self.state, request, self.bytes_max, &|| now, effort, &mut out)?;
+        self.evaluator.evaluate(
+            &self.state,
+            request,
+            &|| self.bytes_max,
+            &|| now,
+            effort,
+            &mut out,
+        )?;
         Some(out)
     }
 
@@ -279,7 +286,7 @@ fn each_call_of_time_gets_another_microsecond() {
     let request = [unit(add, b""), unit(&[add; 2].join(";"), b""), unit(add, b"")].concat();
     let (nanos, mut answer) = (core::cell::Cell::new(0), Vec::new());
     let now = || at(0).after(Nanos::new(nanos.replace(nanos.get() + 1)));
-    node.evaluator.evaluate(&node.state, &request, u64::MAX, &now, Effort::Quick, &mut answer);
+    node.evaluator.evaluate(&node.state, &request, &|| u64::MAX, &now, Effort::Quick, &mut answer);
     assert_eq!(replies(&answer), ":2\r\n*2\r\n:2\r\n:2\r\n:2\r\n");
 }
 

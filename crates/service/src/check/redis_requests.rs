@@ -133,7 +133,10 @@ impl Service {
         request: &mut StoreRequest,
         now: &dyn Fn() -> Now,
     ) -> Result<ClearId, Undecided> {
-        let turn = self.redis.turn.read().await;
+        let turn = match self.redis.turn.try_read() {
+            Ok(turn) => turn,
+            Err(_) => self.redis.turn.read().await,
+        };
         if let Some(clear) = self.evaluate(request, now, Effort::Quick) {
             return Ok(clear);
         }
@@ -162,7 +165,7 @@ impl Service {
         effort: Effort,
     ) -> Option<ClearId> {
         let units = &request.units[request.answered..];
-        let bytes_max = self.redis_bytes_max();
+        let bytes_max = &|| self.redis_bytes_max();
         let mut evaluator = lock(&self.redis.evaluator);
         evaluator.evaluate(&self.state, units, bytes_max, now, effort, &mut request.answer)?;
         Some(self.state.store().last_clear())
