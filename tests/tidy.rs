@@ -179,10 +179,10 @@ const WORDS: &[(&str, &str, &str, &str)] = &[
         "Instant SystemTime UNIX_EPOCH clock_gettime",
         SOURCE,
         // Commands and the client measure times for people. Raft has its own clock. A grid of
-        // timers needs an origin, and tells nobody the time.
+        // timers needs an origin, and tells nobody the time. The header `date` converts a time that it is given.
         "crates/platform/src/clock/os.rs src/cli crates/load protocol/src/client crates/testkit \
          crates/cluster/src/types.rs crates/cluster/src/tick.rs crates/cluster/src/runtime.rs \
-         crates/platform/src/clock/ticks.rs",
+         crates/platform/src/clock/ticks.rs crates/frontends/src/http/date.rs",
         "take the time as an argument; callers get it from `clock::LocalClock`",
     ),
     (

@@ -3,10 +3,10 @@
 use std::cell::RefCell;
 use std::sync::Arc;
 
-use http_body_util::Full;
 use hyper::Request;
 use hyper::body::Bytes;
 use tollkeeper_frontends::http::Hosts;
+use tollkeeper_frontends::http::request::RequestBody;
 use tollkeeper_frontends::http::router::answer;
 use tollkeeper_frontends::{Client, ConnectionSlot, PortAccess};
 use tollkeeper_policy::{Principals, Rights};
@@ -56,15 +56,22 @@ pub(crate) fn admin(input: &[u8]) {
         let request = match core::str::from_utf8(body) {
             Ok(query) if index >= POSTED || *path >= 240 => {
                 let request = Request::get(format!("{}?{query}", PATHS[index]));
-                request.header("host", "localhost").body(Full::default())
+                request.header("host", "localhost").body(Bytes::new())
             }
             _ => Request::post(PATHS[index])
                 .header("host", "localhost")
                 .header("content-type", "application/json")
-                .body(Full::new(Bytes::copy_from_slice(body))),
+                .body(Bytes::copy_from_slice(body)),
         };
         // The query may have bytes that no client can send.
         let Ok(request) = request else { continue };
-        wait(answer(&port, &client, &ConnectionSlot::default(), request));
+        let (head, body) = request.into_parts();
+        wait(answer(
+            &port,
+            &client,
+            &ConnectionSlot::default(),
+            head.into(),
+            RequestBody::Whole(body),
+        ));
     }
 }

@@ -41,6 +41,7 @@ impl Port for JoiningPort {
         HttpRoute::probe("/readyz", &not_ready),
         HttpRoute::probe("/healthz", &not_ready),
         HttpRoute::probe("/healthcheck", &not_ready),
+        HttpRoute::probe("/leaderz", &not_ready),
         HttpRoute::get("/v1/cluster", &status),
         HttpRoute::change("/v1/cluster/init", &init),
         HttpRoute::any_method("/v1/{path}", &not_joined),

@@ -104,6 +104,7 @@ const MAXIMA: Maxima = Maxima {
     close_time: Duration::from_millis(500),
     requests_per_turn: 1,
     http2: false,
+    short_way: false,
     slots: Some(SLOTS),
 };
 
@@ -133,6 +134,7 @@ impl Port for AdminPort {
         HttpRoute::probe("/readyz", &ready),
         HttpRoute::probe("/healthz", &ready),
         HttpRoute::probe("/healthcheck", &ready),
+        HttpRoute::probe("/leaderz", &leads),
         HttpRoute::get("/v1/status", &status),
         HttpRoute::post("/v1/check", &checks::check::<Self>).needs(Rights::CHECK),
         HttpRoute::post("/v1/peek", &checks::peek::<Self>).needs(Rights::PEEK),
@@ -302,6 +304,14 @@ async fn ready(port: &AdminPort, request: HttpRequest) -> HttpResult {
         return Ok(health::report("readyz", &[("cluster", Err(NotReady::Replaying))], &request));
     }
     Ok(health::readiness(&port.service, port.vitals.is_serving.load(Ordering::Relaxed), &request))
+}
+
+/// Passes while the node takes requests, and no other one leads.
+async fn leads(port: &AdminPort, request: HttpRequest) -> HttpResult {
+    if port.check_started().is_err() {
+        return ready(port, request).await;
+    }
+    Ok(health::leadership(&port.service, port.vitals.is_serving.load(Ordering::Relaxed), &request))
 }
 
 async fn metrics(port: &AdminPort, _: HttpRequest) -> HttpResult {

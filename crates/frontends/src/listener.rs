@@ -204,7 +204,16 @@ impl Listener {
 
         let mut meter = LoadMeter::new(runtimes);
         let measure_load = Box::new(move || meter.measure());
-        Ok(Self { endpoints, entrance, queues, threads, balancer, follows_load, measure_load, stop })
+        Ok(Self {
+            endpoints,
+            entrance,
+            queues,
+            threads,
+            balancer,
+            follows_load,
+            measure_load,
+            stop,
+        })
     }
 
     /// Accepts connections until `stop` completes. Then waits for the open ones to end.
@@ -251,7 +260,13 @@ impl Listener {
     }
 
     /// Puts a new connection into the lane whose `turn` it is.
-    async fn deal(&self, turn: usize, socket: OwnedFd, peer: Peer, descriptor: OwnedSemaphorePermit) {
+    async fn deal(
+        &self,
+        turn: usize,
+        socket: OwnedFd,
+        peer: Peer,
+        descriptor: OwnedSemaphorePermit,
+    ) {
         let lane = Arc::clone(&self.balancer.lanes()[turn]);
         let access = &self.entrance.port_access;
         // Handshakes and strangers use all workers, because each has its part of the slots for them.

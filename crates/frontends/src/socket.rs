@@ -43,6 +43,8 @@ const JOINED_BYTES_MAX: usize = 2048;
 pub(super) struct Socket<S> {
     stream: Stream,
     on_read: S,
+    /// Bytes that have been read, and that the next reads get again.
+    put_back: Vec<u8>,
     stall_max: Duration,
     /// Runs while a write waits for the client.
     stall: Option<Pin<Box<Sleep>>>,
@@ -119,6 +121,7 @@ impl<S: FnMut(&[u8]) + Unpin> Socket<S> {
         Self {
             stream,
             on_read,
+            put_back: Vec::new(),
             stall_max,
             stall: None,
             unanswered: 0,
@@ -138,6 +141,20 @@ impl<S: FnMut(&[u8]) + Unpin> Socket<S> {
         let linger =
             Linger { time_max, is_wanted, bytes_left: LINGER_BYTES_MAX, end: None, is_shut: false };
         Self { linger: Some(linger), ..self }
+    }
+
+    /// Lets the next reader begin with these bytes, which are the start of a request.
+    pub(super) fn put_back(&mut self, bytes: &[u8]) {
+        self.put_back = bytes.to_vec();
+        self.head_end = HeadEnd::default();
+        self.head_end.scan(bytes);
+    }
+
+    #[cold]
+    fn read_again(&mut self, buffer: &mut ReadBuf<'_>) {
+        let (now, later) = self.put_back.split_at(self.put_back.len().min(buffer.remaining()));
+        buffer.put_slice(now);
+        self.put_back = later.to_vec();
     }
 
     fn note_received(&mut self, bytes: &[u8]) {
@@ -207,6 +224,11 @@ impl<S: FnMut(&[u8]) + Unpin> AsyncRead for Socket<S> {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        if !self.put_back.is_empty() {
+            self.read_again(buffer);
+            return Poll::Ready(Ok(()));
+        }
+
         let before = buffer.filled().len();
         let polled = Pin::new(&mut self.stream).poll_read(context, buffer);
         if let Poll::Ready(Ok(())) = polled {

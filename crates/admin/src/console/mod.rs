@@ -31,7 +31,6 @@ mod cluster;
 mod parts;
 
 use hyper::StatusCode;
-use hyper::header::{self, HeaderValue};
 use maud::{DOCTYPE, Markup, html};
 use serde::Deserialize;
 use tollkeeper_frontends::http::json::excerpt;
@@ -183,8 +182,6 @@ fn printable_html(html: &str) -> String {
 fn respond_html(markup: Markup) -> HttpResponse {
     let mut response =
         respond(StatusCode::OK, "text/html; charset=utf-8", printable_html(&markup.0));
-    response
-        .headers_mut()
-        .insert(header::CONTENT_SECURITY_POLICY, HeaderValue::from_static(CONTENT_POLICY));
+    response.headers.push("content-security-policy", CONTENT_POLICY);
     response
 }

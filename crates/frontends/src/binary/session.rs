@@ -37,7 +37,9 @@ use tollkeeper_protocol::limits::{
 use tollkeeper_protocol::response::{ErrorAnswer, LimitNumbers};
 use tollkeeper_protocol::status::Code;
 use tollkeeper_protocol::{Envelope, next_frame};
-use tollkeeper_service::{Service, Decider, LoadedPolicy, PendingSave, Round, ServiceView, UnservedCause};
+use tollkeeper_service::{
+    Decider, LoadedPolicy, PendingSave, Round, Service, ServiceView, UnservedCause,
+};
 
 use crate::Client;
 use crate::reporter::{Loan, Reporter};

@@ -92,7 +92,12 @@ impl ConnectionHandler for Handler {
 }
 
 impl Handler {
-    fn resume(&self, stream: Stream, placement: Placement, remembered: Remembered) -> ConnectionFuture {
+    fn resume(
+        &self,
+        stream: Stream,
+        placement: Placement,
+        remembered: Remembered,
+    ) -> ConnectionFuture {
         let connection = Connection::new(stream, placement, remembered, Rc::clone(&self.state));
         self.deadlines.borrow_mut().push(connection.deadline());
         self.opened.notify_one();

@@ -20,6 +20,9 @@ const SERVICE: &str = "envoy.service.ratelimit.v3.RateLimitService";
 /// Serves whenever the node answers at all, like `/livez`.
 const LIVENESS: &str = "liveness";
 
+/// Serves while the node is ready and no other one leads, like `/leaderz`.
+const LEADER: &str = "leader";
+
 pub(super) const CHECK: &str = "/grpc.health.v1.Health/Check";
 pub(super) const WATCH: &str = "/grpc.health.v1.Health/Watch";
 
@@ -32,7 +35,7 @@ pub(super) fn parse(body: &[u8]) -> Result<String, CallError> {
 pub(super) fn check(decider: &Arc<SharedDecider>, body: &[u8]) -> Result<Vec<u8>, CallError> {
     match status(decider, &parse(body)?) {
         Health::ServiceUnknown => {
-            let message = format!("`service` must be empty, {SERVICE} or {LIVENESS}");
+            let message = format!("`service` must be empty, {SERVICE}, {LIVENESS} or {LEADER}");
             Err(CallError::new(Code::NotFound, message))
         }
         status => Ok(encode(status)),
@@ -73,10 +76,13 @@ fn encode(status: Health) -> Vec<u8> {
 }
 
 fn status(decider: &Arc<SharedDecider>, service: &str) -> Health {
-    match service {
-        LIVENESS => Health::Serving,
-        "" | SERVICE if decider.with(|decider| decider.service.is_ready()) => Health::Serving,
-        "" | SERVICE => Health::NotServing,
-        _ => Health::ServiceUnknown,
-    }
+    let is_ready = || decider.with(|decider| decider.service.is_ready());
+    let follows = || decider.with(|decider| decider.service.peers().other_leader().is_some());
+    let is_serving = match service {
+        LIVENESS => true,
+        "" | SERVICE => is_ready(),
+        LEADER => is_ready() && !follows(),
+        _ => return Health::ServiceUnknown,
+    };
+    if is_serving { Health::Serving } else { Health::NotServing }
 }

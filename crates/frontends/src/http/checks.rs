@@ -4,7 +4,6 @@
 use std::sync::Arc;
 
 use hyper::StatusCode;
-use hyper::header::{HeaderName, HeaderValue};
 use serde_json::{Value, json};
 use tollkeeper_engine::quota::UNITS_MAX;
 use tollkeeper_engine::time::UtcTime;
@@ -25,7 +24,7 @@ use super::{legacy, usual_check};
 pub(super) const ITEMS_MAX: usize = 64;
 
 /// Header that asks the gateway for a report once the request is answered.
-const REPORT: HeaderName = HeaderName::from_static("x-toll-report");
+const REPORT: &str = "x-toll-report";
 
 /// A port that has checks decided.
 pub trait Decides {
@@ -34,16 +33,16 @@ pub trait Decides {
 }
 
 /// Decides a check, and charges it.
-pub async fn check<P: Decides>(port: &P, mut request: HttpRequest) -> HttpResult {
-    decide(port, &mut request, Intent::Charge).await
+pub async fn check<P: Decides>(port: &P, request: HttpRequest) -> HttpResult {
+    decide(port, &request, Intent::Charge).await
 }
 
 /// Decides a check, and charges nothing.
-pub async fn peek<P: Decides>(port: &P, mut request: HttpRequest) -> HttpResult {
-    decide(port, &mut request, Intent::Peek).await
+pub async fn peek<P: Decides>(port: &P, request: HttpRequest) -> HttpResult {
+    decide(port, &request, Intent::Peek).await
 }
 
-async fn decide(port: &impl Decides, request: &mut HttpRequest, intent: Intent) -> HttpResult {
+async fn decide(port: &impl Decides, request: &HttpRequest, intent: Intent) -> HttpResult {
     check_ready(port, request)?;
     let (check, options) = parse(&request.body)?;
     let can_wait = options.can_wait;
@@ -56,7 +55,7 @@ async fn decide(port: &impl Decides, request: &mut HttpRequest, intent: Intent) 
     let mut report = CheckReport::new(&batch, index)?;
     // An answer that was held has no delay left.
     report.delay_ms.take_if(|_| !can_wait);
-    let mut response = respond_written(request.take_header_map(), StatusCode::OK, report.to_json());
+    let mut response = respond_written(StatusCode::OK, report.to_json());
     if intent == Intent::Charge {
         ask_for_report(&mut response, batch.handle(index));
     }
@@ -131,7 +130,7 @@ pub(super) fn identify(
 /// Tells the gateway that some limit of the handle waits for a report.
 pub(super) fn ask_for_report(response: &mut HttpResponse, handle: Option<&Handle>) {
     if handle.is_some_and(Handle::counts_reports) {
-        response.headers_mut().insert(REPORT, HeaderValue::from_static("true"));
+        response.headers.set(REPORT, "true");
     }
 }
 

@@ -23,6 +23,8 @@ pub enum NotReady {
     PortsClosed,
     #[error("the node is draining")]
     Draining,
+    #[error("node {leader} leads")]
+    Follows { leader: u64 },
     #[error(transparent)]
     Cluster(ReadinessError),
 }
@@ -37,6 +39,21 @@ pub async fn live<P>(_: &P, request: HttpRequest) -> HttpResult {
 
 /// The answer to `/readyz` of a node that has started. `is_serving`: the ports for clients are open.
 pub fn readiness(service: &Service, is_serving: bool, request: &HttpRequest) -> HttpResponse {
+    report("readyz", &ready_checks(service, is_serving), request)
+}
+
+/// The answer to `/leaderz`, which passes at a node that is ready and forwards no checks.
+pub fn leadership(service: &Service, is_serving: bool, request: &HttpRequest) -> HttpResponse {
+    let leader = match service.peers().other_leader() {
+        Some(leader) => Err(NotReady::Follows { leader }),
+        None => Ok("no other node leads".to_owned()),
+    };
+    let mut checks = ready_checks(service, is_serving);
+    checks.push(("leader", leader));
+    report("leaderz", &checks, request)
+}
+
+fn ready_checks(service: &Service, is_serving: bool) -> Vec<Check<'static>> {
     let policy = Ok(service.policy_origin());
     let serving = match service.is_draining() {
         false if !is_serving => Err(NotReady::PortsClosed),
@@ -48,8 +65,7 @@ pub fn readiness(service: &Service, is_serving: bool, request: &HttpRequest) -> 
         .readiness()
         .map(|readiness| ("cluster", readiness.map_err(NotReady::Cluster)));
     let checks = [("policy", policy), ("serving", serving)];
-    let checks: Vec<Check<'_>> = checks.into_iter().chain(cluster).collect();
-    report("readyz", &checks, request)
+    checks.into_iter().chain(cluster).collect()
 }
 
 /// Answers 200 if all checks pass, else 503. The body has a line for each check if one fails, or if

@@ -5,11 +5,11 @@
 
 use std::net::Ipv4Addr;
 
-use hyper::header::{HOST, HeaderMap, ORIGIN};
-use hyper::http::request;
 use hyper::{StatusCode, Version};
 
+use super::headers::{Headers, text_of};
 use super::json::excerpt;
+use super::request::Head;
 use super::response::HttpError;
 
 /// The most names in the settings.
@@ -56,10 +56,11 @@ impl Hosts {
     }
 
     /// Refuses a request that a web page may have sent. `host` is what [`host_of`] returned.
-    pub(super) fn check(&self, host: Option<&str>, headers: &HeaderMap) -> Result<(), HttpError> {
+    pub(super) fn check(&self, host: Option<&[u8]>, headers: &Headers) -> Result<(), HttpError> {
         let forbidden = |message| HttpError::new(StatusCode::FORBIDDEN, "FORBIDDEN", message);
         // Every browser sends a host.
         let Some(host) = host else { return Ok(()) };
+        let host = &*String::from_utf8_lossy(host);
         if !self.is_allowed(host) {
             let found = excerpt(host);
             let name = excerpt(name_of(host));
@@ -68,8 +69,8 @@ impl Hosts {
                  is a name of this server, start the daemon with --allowed-hosts {name}"
             )));
         }
-        let Some(origin) = headers.get(ORIGIN) else { return Ok(()) };
-        let origin = origin.to_str().unwrap_or("?");
+        let Some(origin) = headers.get("origin") else { return Ok(()) };
+        let origin = text_of(origin).unwrap_or("?");
         let page = origin.split_once("://").map_or("", |(_, page)| page);
         if page.eq_ignore_ascii_case(host) || self.has(page) {
             return Ok(());
@@ -101,15 +102,18 @@ impl Hosts {
 
 /// The host that a request names, perhaps with a port. HTTP/1.1 demands exactly one `Host`: if there
 /// are two, a proxy may have checked one of them, and the server would use the other.
-pub(super) fn host_of(head: &request::Parts) -> Result<Option<&str>, HttpError> {
-    let mut lines = head.headers.get_all(HOST).iter();
+pub(super) fn host_of(head: &Head) -> Result<Option<&[u8]>, HttpError> {
+    let mut lines = head.headers.all("host");
     let found = match (lines.next(), lines.next()) {
         (None, _) if head.version == Version::HTTP_11 => "none",
         (Some(_), Some(_)) => "several",
-        (Some(line), None) if line.to_str().is_err() => "an unreadable one",
+        (Some(line), None) if !line.is_ascii() => "an unreadable one",
         (line, _) => {
-            let named = line.and_then(|line| line.to_str().ok());
-            return Ok(head.uri.authority().map(|authority| authority.as_str()).or(named));
+            return Ok(head
+                .uri
+                .authority()
+                .map(|authority| authority.as_str().as_bytes())
+                .or(line));
         }
     };
     let message = format!("the request must have one header `host`, but has {found}");
@@ -134,9 +138,9 @@ mod tests {
             headers.iter().fold(Request::post("/v1/overrides"), |request, (name, value)| {
                 request.header(*name, *value)
             });
-        let (head, ()) = request.body(()).unwrap().into_parts();
+        let head = Box::<Head>::from(request.body(()).unwrap().into_parts().0);
         let checked = host_of(&head).and_then(|host| hosts.check(host, &head.headers));
-        checked.map_or_else(|error| error.into_response().status().as_u16(), |()| 200)
+        checked.map_or_else(|error| error.status.as_u16(), |()| 200)
     }
 
     #[test]

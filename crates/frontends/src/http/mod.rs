@@ -7,6 +7,8 @@
 //! | file | what it does |
 //! | --- | --- |
 //! | `connection` | speaks HTTP with one client, and holds it to maxima and deadlines |
+//! | `short_way`, `usual_request` | read and answer what gateways usually send over HTTP/1.1 |
+//! | `general_way` | has hyper read and answer all else |
 //! | `router` | finds a request's route, checks that the client may use it, reads the body |
 //! | `hosts` | refuses requests that a web page may have sent. Pure |
 //! | `response` | writes answers and errors |
@@ -24,6 +26,22 @@ pub mod report;
 pub mod health;
 
 pub mod connection;
+
+mod maxima;
+
+mod exchange;
+
+mod short_way;
+
+mod usual_request;
+
+mod date;
+
+mod general_way;
+
+pub mod request;
+
+pub mod headers;
 
 pub mod router;
 

@@ -3,10 +3,8 @@
 
 use std::borrow::Cow;
 
-use http_body_util::Full;
+use hyper::StatusCode;
 use hyper::body::Bytes;
-use hyper::header::{self, HeaderMap, HeaderValue};
-use hyper::{Response, StatusCode};
 use serde::Serialize;
 use tollkeeper_engine::credits::OrderError;
 use tollkeeper_engine::group::Undecided;
@@ -16,10 +14,30 @@ use tollkeeper_service::{ChangeError, ClusterError, NotSaved, Problem, RowsError
 
 use crate::access::AccessError;
 
+use super::headers::Headers;
 use super::report::{ErrorAnswer, ErrorReport};
 
 /// An answer whose whole body is known.
-pub type HttpResponse = Response<Full<Bytes>>;
+#[derive(Debug)]
+pub struct HttpResponse {
+    pub(super) status: StatusCode,
+    /// The connection adds the length and the date.
+    pub headers: Headers,
+    pub(super) body: Bytes,
+}
+
+impl HttpResponse {
+    /// Makes this the last response of its connection in HTTP/1.
+    pub(super) fn close_connection(&mut self) {
+        self.headers.set("connection", "close");
+    }
+
+    pub(super) fn closes_connection(&self) -> bool {
+        let mut options =
+            self.headers.all("connection").flat_map(|line| line.split(|byte| *byte == b','));
+        options.any(|option| option.trim_ascii().eq_ignore_ascii_case(b"close"))
+    }
+}
 
 /// What a handler returns.
 pub type HttpResult = Result<HttpResponse, HttpError>;
@@ -30,21 +48,10 @@ pub fn respond(
     content_type: &'static str,
     body: impl Into<Bytes>,
 ) -> HttpResponse {
-    respond_in(HeaderMap::new(), status, content_type, body.into())
-}
-
-fn respond_in(
-    mut headers: HeaderMap,
-    status: StatusCode,
-    content_type: &'static str,
-    body: Bytes,
-) -> HttpResponse {
-    let mut response = Response::new(Full::new(body));
-    *response.status_mut() = status;
-    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
-    headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
-    *response.headers_mut() = headers;
-    response
+    let mut headers = Headers::default();
+    headers.push("content-type", content_type);
+    headers.push("cache-control", "no-store");
+    HttpResponse { status, headers, body: body.into() }
 }
 
 /// A value as JSON, with status 200.
@@ -54,20 +61,16 @@ pub fn respond_json(value: &impl Serialize) -> HttpResponse {
 
 fn json_with_status(status: StatusCode, value: &impl Serialize) -> HttpResponse {
     // Only text, numbers and lists of them are ever written, and those cannot fail.
-    respond_written(HeaderMap::new(), status, serde_json::to_string(value).unwrap_or_default())
+    respond_written(status, serde_json::to_string(value).unwrap_or_default())
 }
 
-/// An answer whose JSON is written already. Its own headers are added to `headers`.
-pub(super) fn respond_written(
-    headers: HeaderMap,
-    status: StatusCode,
-    mut json: String,
-) -> HttpResponse {
+/// An answer whose JSON is written already.
+pub(super) fn respond_written(status: StatusCode, mut json: String) -> HttpResponse {
     // People read it in a terminal, too. The escapes do not change its value.
     if let Cow::Owned(escaped) = printable(&json) {
         json = escaped;
     }
-    respond_in(headers, status, "application/json", json.into())
+    respond(status, "application/json", json)
 }
 
 /// Why a request failed: a status, and a code and message for the client.
@@ -125,8 +128,8 @@ impl HttpError {
         // The console and other programs show the message as it is.
         self.report.message = printable_lines(&self.report.message);
         let mut response = json_with_status(self.status, &ErrorAnswer { error: self.report });
-        if let Some(Ok(allow)) = self.allow.map(HeaderValue::try_from) {
-            response.headers_mut().insert(header::ALLOW, allow);
+        if let Some(allow) = self.allow {
+            response.headers.push("allow", allow);
         }
         response
     }

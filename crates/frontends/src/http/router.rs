@@ -3,16 +3,15 @@
 
 use std::cell::RefCell;
 use std::error::Error;
+use std::fmt::Display;
 use std::net::IpAddr;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
 use http_body_util::{BodyExt, LengthLimitError, Limited};
-use hyper::body::{Body, Buf, Bytes};
-use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
-use hyper::http::request;
-use hyper::{Method, Request, StatusCode, Version};
+use hyper::body::{Body, Buf, Bytes, Incoming};
+use hyper::{Method, StatusCode, Version};
 use tollkeeper_policy::{Handle, Principals, Rights};
 use tollkeeper_service::{Author, Changed, Service, ShownToken, UnservedCause};
 
@@ -24,9 +23,11 @@ use crate::listener::ConnectionRefusal;
 use crate::reporter::{Loan, NO_MEMORY};
 use crate::wakes::within;
 
-use super::connection::Maxima;
+use super::headers::{Headers, text_of};
 use super::hosts::{Hosts, host_of};
 use super::json::excerpt;
+use super::maxima::Maxima;
+use super::request::{Head, RequestBody};
 use super::response::{HttpError, HttpResponse, HttpResult};
 
 /// The most bytes of a request's body, unless its route has another maximum. A value of 64 KiB fits,
@@ -42,15 +43,12 @@ const STREAM_BYTES: usize = 4096;
 /// The same for a change. What it stores must fit into a record of 256 KiB.
 const CHANGE_BYTES_MAX: usize = 240 * 1024;
 
-/// A connection keeps no capacity for more headers than this, because no loan counts that memory.
-const KEPT_HEADERS_MAX: usize = 48;
-
 /// How long a request's body may take.
 pub const BODY_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// The header with the client's token, where `Authorization` belongs to the request that a proxy asks
 /// about.
-const TOKEN: HeaderName = HeaderName::from_static("tollkeeper-token");
+const TOKEN: &str = "tollkeeper-token";
 
 /// What a port serves. The implementor is the state that its handlers share.
 pub trait Port: Sized + 'static {
@@ -94,7 +92,7 @@ pub trait Port: Sized + 'static {
 /// A request whose body has been read, if its route takes one.
 pub struct HttpRequest {
     /// Method, path and headers.
-    pub head: request::Parts,
+    pub head: Box<Head>,
     /// Empty if the route takes none.
     pub body: Bytes,
     /// The client, or the proxy that sends for it.
@@ -107,17 +105,6 @@ impl HttpRequest {
     /// Checks that the client may do this with the API of a handle.
     pub fn may(&self, needed: Rights, handle: &Handle) -> Result<(), HttpError> {
         self.access.check(needed, handle).map_err(HttpError::from)
-    }
-
-    /// Takes the headers away, and returns an empty map for those of the answer. hyper keeps an answer's
-    /// map for the next request of HTTP/1, so one map can serve the whole connection.
-    pub(super) fn take_header_map(&mut self) -> HeaderMap {
-        let mut headers = std::mem::take(&mut self.head.headers);
-        if self.head.version == Version::HTTP_2 || headers.capacity() > KEPT_HEADERS_MAX {
-            return HeaderMap::new();
-        }
-        headers.clear();
-        headers
     }
 
     /// Who makes the changes that the request asks for.
@@ -265,25 +252,23 @@ const fn before_parameter(path: &str) -> Option<&str> {
 }
 
 /// Answers a request, and counts it.
-pub async fn answer<P, B>(
+pub async fn answer<P: Port>(
     port: &P,
     client: &RefCell<Client>,
     slot: &ConnectionSlot,
-    request: Request<B>,
-) -> HttpResponse
-where
-    P: Port,
-    B: Body,
-    B::Error: Into<Box<dyn Error + Send + Sync>>,
-{
-    let method = request.method().clone();
-    let is_grpc = request.version() == Version::HTTP_2
-        && (request.headers().get(header::CONTENT_TYPE))
-            .is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"));
-    let route = find(P::ROUTES, method.as_str(), P::current_path(request.uri().path()));
+    head: Box<Head>,
+    body: RequestBody,
+) -> HttpResponse {
+    let method = head.method.clone();
+    let is_grpc = head.version == Version::HTTP_2
+        && head
+            .headers
+            .get("content-type")
+            .is_some_and(|value| value.starts_with(b"application/grpc"));
+    let route = route_of::<P>(&head);
     let is_probe = route.as_ref().is_ok_and(|route| route.is_probe);
     let is_for_proxy = route.as_ref().is_ok_and(|route| route.method.is_none());
-    let answered = handle(port, client, slot, route, request).await;
+    let answered = handle(port, client, slot, route, head, body).await;
     match &answered {
         Err(error) if is_grpc && error.status == StatusCode::NOT_FOUND => {
             client.borrow().reporter.report(UnservedCause::WrongProtocol, &"a client speaks gRPC");
@@ -297,6 +282,15 @@ where
         true => without_advice(error).into_response(),
         false => error.into_response(),
     })
+}
+
+/// Whether the route of a request takes a body.
+pub(super) fn reads_body<P: Port>(head: &Head) -> bool {
+    route_of::<P>(head).is_ok_and(|route| route.body_bytes_max.is_some())
+}
+
+fn route_of<P: Port>(head: &Head) -> Result<&'static HttpRoute<P>, HttpError> {
+    find(P::ROUTES, head.method.as_str(), P::current_path(head.uri.path()))
 }
 
 /// An error as a proxy's client may see it: without flags, rights, addresses or names of APIs. The
@@ -332,19 +326,14 @@ fn report(client: &Client, error: &HttpError) {
     client.reporter.report_request(cause, message);
 }
 
-async fn handle<P, B>(
+async fn handle<P: Port>(
     port: &P,
     client: &RefCell<Client>,
     slot: &ConnectionSlot,
     route: Result<&HttpRoute<P>, HttpError>,
-    request: Request<B>,
-) -> HttpResult
-where
-    P: Port,
-    B: Body,
-    B::Error: Into<Box<dyn Error + Send + Sync>>,
-{
-    let (head, body) = request.into_parts();
+    head: Box<Head>,
+    body: RequestBody,
+) -> HttpResult {
     if head.version == Version::HTTP_2 {
         check_size(&head.headers, &P::MAXIMA)?;
     }
@@ -365,12 +354,19 @@ where
     // The socket counts a request of HTTP/1. It cannot tell when those of HTTP/2 end.
     let is_http2 = head.version == Version::HTTP_2;
     let mut loan = if is_http2 { client.borrow().reporter.loan() } else { Loan::default() };
-    let body = match route.body_bytes_max {
-        None => Bytes::new(),
-        Some(bytes_max) => {
-            expect_json(&head.headers)?;
+    if route.body_bytes_max.is_some() {
+        expect_json(&head.headers)?;
+    }
+    let body = match (route.body_bytes_max, body) {
+        (None, _) => Bytes::new(),
+        (Some(bytes_max), RequestBody::Whole(body)) if body.len() > bytes_max => {
+            return Err(too_large(bytes_max, body.len()));
+        }
+        (Some(_), RequestBody::Whole(body)) => body,
+        (Some(bytes_max), RequestBody::Coming(body)) => {
             let head_bytes = if is_http2 { STREAM_BYTES + size_of_head(&head.headers) } else { 0 };
-            read_body(body, bytes_max, |bytes| loan.hold(head_bytes + 2 * bytes)).await?
+            // Boxed, so that other requests do not reserve this memory.
+            Box::pin(read_body(body, bytes_max, |bytes| loan.hold(head_bytes + 2 * bytes))).await?
         }
     };
     slot.is_working.set(true);
@@ -379,17 +375,17 @@ where
     let closes = !is_http2 && body.len() > LONG_BODY_BYTES && client.borrow().reporter.is_short();
     let mut response = route.handler.call(port, HttpRequest { head, body, peer, access }).await?;
     if closes {
-        response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+        response.close_connection();
     }
     Ok(response)
 }
 
-fn size_of_head(headers: &HeaderMap) -> usize {
-    headers.iter().map(|(name, value)| name.as_str().len() + value.len()).sum()
+fn size_of_head(headers: &Headers) -> usize {
+    headers.iter().map(|(name, value)| name.len() + value.len()).sum()
 }
 
 /// Holds the headers of HTTP/2 to their maximum of bytes, as hyper does with those of HTTP/1.
-fn check_size(headers: &HeaderMap, maxima: &Maxima) -> Result<(), HttpError> {
+fn check_size(headers: &Headers, maxima: &Maxima) -> Result<(), HttpError> {
     let bytes = size_of_head(headers);
     if bytes <= maxima.head_bytes {
         return Ok(());
@@ -404,13 +400,11 @@ async fn identify<P: Port>(
     port: &P,
     client: &RefCell<Client>,
     route: &HttpRoute<P>,
-    headers: &HeaderMap,
+    headers: &Headers,
 ) -> Result<Arc<Access>, HttpError> {
     let token = match route.method {
-        None => headers.get(TOKEN).map(HeaderValue::as_bytes),
-        Some(_) => {
-            headers.get(header::AUTHORIZATION).and_then(|value| bearer_token(value.as_bytes()))
-        }
+        None => headers.get(TOKEN),
+        Some(_) => headers.get("authorization").and_then(bearer_token),
     };
     let principals = port.principals();
     let pause = |client, token| port.token_pause(client, token);
@@ -478,12 +472,12 @@ fn find<'r, P>(
 /// Refuses bodies that are not declared as JSON. A web page can make a browser send a form to any
 /// address, but JSON only to servers that agree. Without this rule, any page that somebody opens
 /// could charge counters, if the browser can reach this port.
-fn expect_json(headers: &HeaderMap) -> Result<(), HttpError> {
-    let found = headers.get(header::CONTENT_TYPE);
-    if found.is_some_and(|found| found == "application/json") {
+fn expect_json(headers: &Headers) -> Result<(), HttpError> {
+    let found = headers.get("content-type");
+    if found.is_some_and(|found| found == b"application/json") {
         return Ok(());
     }
-    let found = found.map(|value| value.to_str().unwrap_or("?"));
+    let found = found.map(|value| text_of(value).unwrap_or("?"));
     let essence = found.and_then(|found| found.split(';').next()).unwrap_or_default().trim();
     if essence.eq_ignore_ascii_case("application/json") {
         return Ok(());
@@ -495,22 +489,14 @@ fn expect_json(headers: &HeaderMap) -> Result<(), HttpError> {
 
 /// Reads a body, within its maximum length and time. If the client announces a body that is too
 /// long, reads none of it. `has_memory` says whether so many bytes may be kept.
-async fn read_body<B>(
-    body: B,
+async fn read_body(
+    body: Incoming,
     bytes_max: usize,
     mut has_memory: impl FnMut(usize) -> bool,
-) -> Result<Bytes, HttpError>
-where
-    B: Body,
-    B::Error: Into<Box<dyn Error + Send + Sync>>,
-{
-    let too_large = |found: &str| {
-        let message = format!("the body must have at most {bytes_max} bytes, but has {found}");
-        HttpError::new(StatusCode::PAYLOAD_TOO_LARGE, "TOO_LARGE", message)
-    };
+) -> Result<Bytes, HttpError> {
     let announced = body.size_hint().lower();
     if announced > bytes_max as u64 {
-        return Err(too_large(&announced.to_string()));
+        return Err(too_large(bytes_max, announced));
     }
     let read = async {
         let mut body = pin!(Limited::new(body, bytes_max));
@@ -528,7 +514,7 @@ where
         Ok(Ok(None)) => {
             Err(HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "OVERLOADED", NO_MEMORY.to_owned()))
         }
-        Ok(Err(error)) if error.is::<LengthLimitError>() => Err(too_large("more")),
+        Ok(Err(error)) if error.is::<LengthLimitError>() => Err(too_large(bytes_max, "more")),
         Ok(Err(_)) => {
             let message = "the body is incomplete, or its chunks are malformed";
             Err(HttpError::bad_request("BAD_REQUEST", message))
@@ -540,25 +526,12 @@ where
     }
 }
 
+fn too_large(bytes_max: usize, found: impl Display) -> HttpError {
+    let message = format!("the body must have at most {bytes_max} bytes, but has {found}");
+    HttpError::new(StatusCode::PAYLOAD_TOO_LARGE, "TOO_LARGE", message)
+}
+
 /// Decodes `%XX`, and `+` as a space. A `%` without two hex digits after it stays as it is.
 fn percent_decoded(text: &str) -> Vec<u8> {
     percent_encoding::percent_decode_str(&text.replace('+', " ")).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Regression: after one request with a thousand headers, an idle connection kept capacity
-    /// for them.
-    #[test]
-    fn an_answer_gets_the_empty_map_of_its_request_unless_that_is_large() {
-        for (count, is_reused) in [(20, true), (1000, false)] {
-            let named = |request: request::Builder, number| request.header(format!("h{number}"), 1);
-            let head = (0..count).fold(Request::builder(), named).body(()).unwrap().into_parts().0;
-            let (body, peer) = (Bytes::new(), Peer::Tcp([127, 0, 0, 1].into()));
-            let map = HttpRequest { head, body, peer, access: Arc::default() }.take_header_map();
-            assert_eq!((map.len(), map.capacity() >= count), (0, is_reused));
-        }
-    }
 }

@@ -65,7 +65,11 @@ pub(super) struct Entrance {
 
 impl Entrance {
     /// The entrance of a port with `count` workers.
-    pub(super) fn new(frontend: Frontend, port_access: Arc<PortAccess>, count: NonZeroUsize) -> Self {
+    pub(super) fn new(
+        frontend: Frontend,
+        port_access: Arc<PortAccess>,
+        count: NonZeroUsize,
+    ) -> Self {
         let Frontend { protocol, connections, protocols, refuse, .. } = frontend;
         let strangers_max = connections.max() / STRANGERS_SHARE / count.get() as u64;
         let strangers_max = strangers_max.clamp(1, STRANGERS_MAX) as usize;
@@ -74,15 +78,7 @@ impl Entrance {
         let handshakes_max = (connections.handshakes_max() / count).max(HANDSHAKES_MIN);
         let has_tls = port_access.tls.is_some();
         let entering_max = if has_tls { entering_max.min(handshakes_max) } else { entering_max };
-        Self {
-            protocol,
-            port_access,
-            connections,
-            strangers_max,
-            entering_max,
-            protocols,
-            refuse,
-        }
+        Self { protocol, port_access, connections, strangers_max, entering_max, protocols, refuse }
     }
 
     /// Does the handshake of TLS if the client begins one, and finds out who the client is and
@@ -221,4 +217,3 @@ async fn discard_head(stream: &mut Stream) -> bool {
     let _ = timeout(REFUSAL_TIME_MAX, rest).await;
     true
 }
-

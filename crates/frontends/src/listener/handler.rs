@@ -59,7 +59,11 @@ impl Move {
         Self { stream, resume }
     }
 
-    pub(super) fn resume(self, handler: &dyn ConnectionHandler, placement: Placement) -> ConnectionFuture {
+    pub(super) fn resume(
+        self,
+        handler: &dyn ConnectionHandler,
+        placement: Placement,
+    ) -> ConnectionFuture {
         (self.resume)(handler, self.stream, placement)
     }
 }

@@ -35,7 +35,7 @@ impl Lane {
 
 /// Tells a connection when its [`Lane`] has another worker. The default never does.
 #[derive(Clone, Default)]
-pub struct Placement {
+pub(crate) struct Placement {
     pub(super) lane: Arc<Lane>,
     /// The index of the worker on which the connection runs.
     pub(super) worker: usize,

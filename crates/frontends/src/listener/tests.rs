@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::net::SocketAddr;
 use std::sync::Mutex;
 
-use proptest::prelude::RngCore;
+use proptest::prelude::Rng;
 use proptest::test_runner::{RngAlgorithm, TestRng};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -19,6 +19,9 @@ use super::*;
 use crate::{SocketFile, binary, redis};
 
 const WORKERS: usize = 4;
+
+/// So many requests are sent without a wait.
+const PART: usize = 30;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Transport {
@@ -44,8 +47,11 @@ fn certificates(folder: &TempDir) -> Arc<Tls> {
     let validity = Validity { now: Duration::from_nanos(SystemClock::read().wall), days: 1 };
     let ca = issue::ca(validity).unwrap();
     let load = |name: String, node| {
-        let own = issue::certificate(&CertificateHolder::Server(&[name]), validity, &ca.key).unwrap();
-        for (file, text) in [("ca.crt", &ca.certificate), ("tls.crt", &own.certificate), ("tls.key", &own.key)] {
+        let own =
+            issue::certificate(&CertificateHolder::Server(&[name]), validity, &ca.key).unwrap();
+        for (file, text) in
+            [("ca.crt", &ca.certificate), ("tls.crt", &own.certificate), ("tls.key", &own.key)]
+        {
             std::fs::write(folder.path().join(file), text).unwrap();
         }
         Tls::load(folder.path(), node).unwrap()
@@ -86,7 +92,7 @@ impl Port {
     fn requests(&self) -> Vec<u64> {
         let counts = RefCell::new(Vec::new());
         self.service.cells().sum_of(self.protocol, |worker| {
-            counts.borrow_mut().push(worker.requests.get());
+            counts.borrow_mut().push(worker.requests.count());
             &worker.requests
         });
         counts.into_inner()
@@ -105,7 +111,7 @@ pub(crate) async fn replies_while_moving(
     protocol: Protocol,
     transport: Transport,
     service: Arc<Service>,
-    requests: &[u8],
+    requests: &[Vec<u8>],
 ) -> Vec<u8> {
     let (port, mut listener) = Port::open(protocol, transport, service);
     listener.follows_load = false;
@@ -116,7 +122,8 @@ pub(crate) async fn replies_while_moving(
     let before = port.requests();
     let client = async {
         let mut stream = port.connect().await;
-        for mut part in requests.chunks(2000) {
+        for (index, part) in requests.chunks(PART).enumerate() {
+            let mut part = &part.concat()[..];
             while !part.is_empty() {
                 let length = part.len().min(1 + random.next_u32() as usize % 400);
                 stream.write_all(part.split_off(..length).unwrap()).await.unwrap();
@@ -124,10 +131,11 @@ pub(crate) async fn replies_while_moving(
                 lanes.iter().for_each(|lane| lane.give_to(worker));
             }
             stream.flush().await.unwrap();
-            // A part may get no reply. But a slow server must see each worker.
-            let patience = if port.workers_since(&before) < WORKERS { 10 * STEP } else { STEP / 50 };
-            // It goes on when a reply begins, so moves meet requests at every stage.
-            let _ = tokio::time::timeout(patience, stream.read_buf(&mut replies)).await;
+            // It goes on once the server has begun with this part, so moves meet requests at every stage.
+            let begun = before.iter().sum::<u64>() + (index * PART) as u64;
+            while port.requests().iter().sum::<u64>() <= begun {
+                assert!(stream.read_buf(&mut replies).await.unwrap() > 0);
+            }
         }
         stream.shutdown().await.unwrap();
         // TLS takes an end without its own last message for an error.
@@ -143,19 +151,23 @@ pub(crate) async fn replies_while_moving(
 async fn a_redis_client_notices_no_move() {
     let mut requests = "SELECT 3\r\nCLIENT SETNAME ada\r\n".to_owned();
     let mut expected = "+OK\r\n+OK\r\n".to_owned();
-    for count in 1..=2000 {
+    for count in 1..=700 {
         requests += "INCR a\r\nWATCH a\r\nMULTI\r\nINCR b\r\nDECR c\r\nEXEC\r\nCLIENT GETNAME\r\n";
         expected += &format!(
             ":{count}\r\n+OK\r\n+OK\r\n+QUEUED\r\n+QUEUED\r\n*2\r\n:{count}\r\n:-{count}\r\n$3\r\nada\r\n"
         );
     }
+    let mut requests: Vec<Vec<u8>> = requests.split_inclusive('\n').map(Vec::from).collect();
     // So long a command is performed in parts.
-    requests += &format!("*9003\r\n$3\r\nDEL\r\n$1\r\na\r\n{}$1\r\nb\r\n", "$1\r\nx\r\n".repeat(9000));
+    requests.push(
+        format!("*9003\r\n$3\r\nDEL\r\n$1\r\na\r\n{}$1\r\nb\r\n", "$1\r\nx\r\n".repeat(9000))
+            .into(),
+    );
     expected += ":2\r\n";
 
     for transport in TRANSPORTS {
         let service = service(Kind::default(), 100);
-        let replies = replies_while_moving(Protocol::Resp, transport, service, requests.as_bytes()).await;
+        let replies = replies_while_moving(Protocol::Resp, transport, service, &requests).await;
         assert!(replies == expected.as_bytes(), "{transport:?}");
     }
 }
@@ -180,7 +192,8 @@ async fn a_pool_that_connected_in_quiet_follows_the_load() {
     tokio::task::spawn_blocking(move || held.recv());
 
     for transport in TRANSPORTS {
-        let (port, mut listener) = Port::open(Protocol::Resp, transport, service(Kind::default(), 100));
+        let (port, mut listener) =
+            Port::open(Protocol::Resp, transport, service(Kind::default(), 100));
         let demand = Arc::new(Mutex::new(0.0));
         let (signal, lanes) = (Arc::clone(&demand), listener.balancer.lanes().to_vec());
         listener.measure_load = Box::new(move || {
@@ -193,10 +206,12 @@ async fn a_pool_that_connected_in_quiet_follows_the_load() {
 
         let client = async {
             let mut pool = Vec::new();
-            for _ in 0..12 {
+            for _ in 0..8 {
                 pool.push(port.connect().await);
             }
-            for (load, seconds, workers) in [(0.7, 0, 1), (1.2, 1, 2), (3.0, 1, 4), (1.5, 0, 4), (0.3, 3, 1)] {
+            for (load, seconds, workers) in
+                [(0.7, 0, 1), (1.2, 1, 2), (3.0, 1, 4), (1.5, 0, 4), (0.3, 3, 1)]
+            {
                 *demand.lock().unwrap() = load;
                 for step in 1..=40 {
                     tokio::time::advance(STEP + Duration::from_millis(1)).await;

@@ -126,7 +126,8 @@ impl Worker {
         let worker = Rc::clone(self);
         match arrival {
             Arrival::New(connection) => {
-                let slot = self.entering.take(self.setup.entrance.entering_max, connection.peer.ip());
+                let slot =
+                    self.entering.take(self.setup.entrance.entering_max, connection.peer.ip());
                 tasks.spawn_local(worker.serve_new(connection, slot));
             }
             Arrival::Moved(moved, lane, guards) => {

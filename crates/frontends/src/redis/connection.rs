@@ -141,7 +141,10 @@ struct Handler {
 }
 
 /// Returns what serves the connections of a thread.
-pub(super) fn serve(decider: Arc<SharedDecider>, service: Arc<Service>) -> Box<dyn ConnectionHandler> {
+pub(super) fn serve(
+    decider: Arc<SharedDecider>,
+    service: Arc<Service>,
+) -> Box<dyn ConnectionHandler> {
     let input = vec![0; READ_BYTES].into_boxed_slice();
     let buffers = Rc::new(RefCell::new(ReadBuffers { input, command: RedisCommand::default() }));
     Box::new(Handler { service, decider, buffers, lockstep: Rc::default() })
@@ -165,7 +168,12 @@ impl ConnectionHandler for Handler {
 }
 
 impl Handler {
-    fn resume(&self, stream: Stream, placement: Placement, remembered: Remembered) -> ConnectionFuture {
+    fn resume(
+        &self,
+        stream: Stream,
+        placement: Placement,
+        remembered: Remembered,
+    ) -> ConnectionFuture {
         let Remembered { session, unread, ahead, loan, is_greeted, mut stopped } = remembered;
         let mut connection = Connection {
             stream,
@@ -200,7 +208,9 @@ impl Connection {
     fn into_move(self, stopped: watch::Receiver<bool>) -> Move {
         let Self { stream, session, unread, ahead, loan, is_greeted, .. } = self;
         let remembered = Remembered { session, unread, ahead, loan, is_greeted, stopped };
-        Move::new(stream, |next: &Handler, stream, placement| next.resume(stream, placement, remembered))
+        Move::new(stream, |next: &Handler, stream, placement| {
+            next.resume(stream, placement, remembered)
+        })
     }
 
     async fn report_end(&mut self, ended: io::Result<()>) {

@@ -6,9 +6,8 @@ pub(crate) mod fuzz;
 #[cfg(test)]
 mod delays;
 #[cfg(test)]
-#[cfg(test)]
 mod moves;
-
+#[cfg(test)]
 mod plain;
 #[cfg(test)]
 mod reservations;

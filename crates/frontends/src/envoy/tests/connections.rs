@@ -14,8 +14,6 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, LocalSet, spawn_local, yield_now};
 use tollkeeper_engine::time::Nanos;
-use tollkeeper_platform::tls::Plain;
-use tollkeeper_policy::Rights;
 
 use super::super::grpc::{Code, decode, frame, unframe};
 use super::super::proto::{HealthCheckRequest, HealthCheckResponse, RateLimitResponse};

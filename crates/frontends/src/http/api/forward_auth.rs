@@ -5,13 +5,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use hyper::StatusCode;
-use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
+use hyper::body::Bytes;
 use tollkeeper_engine::decision::{Decision, Verdict};
 use tollkeeper_engine::quota::Kind;
 use tollkeeper_policy::{Handle, Identities, Policy, Rendered, Request, Rights, SlotUse};
 use tollkeeper_service::{AdviceTopic, Batch, Intent, ItemOutcome, Problem};
 
 use crate::http::checks::{amend, ask_for_report, check_ready, wants_ready};
+use crate::http::headers::Headers;
 use crate::http::json::excerpt;
 use crate::http::permits::permit_id;
 use crate::http::response::{HttpError, HttpResponse, HttpResult};
@@ -22,10 +23,13 @@ use super::forwarded::{Advise, Value};
 use super::nginx::Nginx;
 
 /// Header with the id of the permit that an allowed request holds.
-const PERMIT: HeaderName = HeaderName::from_static("x-toll-permit");
+const PERMIT: &str = "x-toll-permit";
 
 /// Header with the code of the error that prevented a decision, so that `when_unavailable` answers.
-const ERROR: HeaderName = HeaderName::from_static("x-toll-error");
+const ERROR: &str = "x-toll-error";
+
+/// The headers that say where a response ends.
+const FRAMING: [&str; 2] = ["content-length", "transfer-encoding"];
 
 /// A request as a proxy's headers describe it.
 pub(super) struct ForwardedRequest<'p, 'r> {
@@ -36,12 +40,13 @@ pub(super) struct ForwardedRequest<'p, 'r> {
     pub(super) error: Option<HttpError>,
 }
 
-pub(super) async fn authorize(port: &ApiPort, mut request: HttpRequest) -> HttpResult {
+pub(super) async fn authorize(port: &ApiPort, request: HttpRequest) -> HttpResult {
     check_ready(port, &request)?;
     let mut batch = Batch::new(&port.decider);
     let loaded = Arc::clone(batch.loaded());
-    let for_nginx = parameters(&request).strip_suffix("/nginx");
-    let api = for_nginx.unwrap_or(parameters(&request));
+    let named = parameters(&request);
+    let for_nginx = named.strip_suffix("/nginx");
+    let api = for_nginx.unwrap_or(named);
     let ForwardedRequest { handle, values, costs, error } =
         read(port, &request, &loaded.policy, api, None, true)?;
     let nginx = for_nginx.map(|_| Nginx::read(&request)).transpose()?;
@@ -78,42 +83,39 @@ pub(super) async fn authorize(port: &ApiPort, mut request: HttpRequest) -> HttpR
         let status = StatusCode::INTERNAL_SERVER_ERROR;
         return Err(HttpError::new(status, "INTERNAL", "the request was not decided"));
     }
-    let mut response = HttpResponse::new(rendered.body().unwrap_or_default().to_owned().into());
     let status = StatusCode::from_u16(rendered.status());
     let status = status.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-    *response.status_mut() = status_for_proxy(&request, status, decision);
-    let headers = response.headers_mut();
-    *headers = request.take_header_map();
-    append_headers(headers, handle, &rendered);
+    let mut response = HttpResponse {
+        status: status_for_proxy(&request, status, decision),
+        headers: Headers::default(),
+        body: rendered
+            .body()
+            .map_or_else(Bytes::new, |body| Bytes::copy_from_slice(body.as_bytes())),
+    };
+    append_headers(port, &mut response.headers, handle, &rendered);
     if let Some(content_type) = rendered.content_type() {
-        headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
+        response.headers.set("content-type", content_type);
     }
-    append_own_headers(headers, decision, problem);
+    append_own_headers(&mut response.headers, decision, problem);
     ask_for_report(&mut response, Some(handle));
     let advise: Advise<'_> = &|topic, text| advise(port, topic, text);
     match nginx {
-        Some(nginx) if response.status() == StatusCode::OK => {
+        Some(nginx) if response.status == StatusCode::OK => {
             nginx.allow(handle, &rendered, &mut response, advise);
         }
-        Some(_) => *response.status_mut() = Nginx::denial_status(status, advise),
-        None if response.status() == StatusCode::OK => {}
+        Some(_) => response.status = Nginx::denial_status(status, advise),
+        None if response.status == StatusCode::OK => {}
         None => advise_on_permits(port, handle, &batch.outcome(index)),
     }
     Ok(response)
 }
 
-fn append_own_headers(
-    headers: &mut HeaderMap,
-    decision: Option<Decision>,
-    problem: Option<Problem>,
-) {
-    if let Some(permit) = decision.and_then(|decision| decision.permit)
-        && let Ok(permit) = HeaderValue::from_str(&permit.id.to_string())
-    {
-        headers.insert(PERMIT, permit);
+fn append_own_headers(headers: &mut Headers, decision: Option<Decision>, problem: Option<Problem>) {
+    if let Some(permit) = decision.and_then(|decision| decision.permit) {
+        headers.set(PERMIT, permit.id.to_string());
     }
     if let Some(problem) = problem {
-        headers.insert(ERROR, HeaderValue::from_static(problem.code()));
+        headers.set(ERROR, problem.code());
     }
 }
 
@@ -159,14 +161,18 @@ fn status_for_proxy(
     }
 }
 
-fn append_headers(headers: &mut HeaderMap, handle: &Handle, rendered: &Rendered) {
+/// Adds the policy's headers, whose names its compiler has checked.
+fn append_headers(port: &ApiPort, headers: &mut Headers, handle: &Handle, rendered: &Rendered) {
     for (name, value) in handle.headers(rendered) {
-        // The policy's compiler has checked names and values. But a value may contain a client's
-        // attribute, which may have bytes that no header can carry: that header is left out.
-        if let Ok(name) = name.parse::<HeaderName>()
-            && let Ok(value) = HeaderValue::from_str(value)
-        {
-            headers.append(name, value);
+        if FRAMING.iter().any(|framing| name.eq_ignore_ascii_case(framing)) {
+            let text = || {
+                format!(
+                    "the policy's header `{name}` is left out, because the server sets the length"
+                )
+            };
+            advise(port, AdviceTopic::Reply, &text);
+        } else {
+            headers.push(name, value);
         }
     }
 }
@@ -184,9 +190,10 @@ fn refuse(
     let mut rendered = Rendered::default();
     let mut response = error.into_response();
     handle.render_misfit(request, identities, &mut rendered);
-    let mut headers = HeaderMap::new();
-    append_headers(&mut headers, handle, &rendered);
-    response.headers_mut().extend(headers);
+    for (name, _) in handle.headers(&rendered) {
+        response.headers.remove(name);
+    }
+    append_headers(port, &mut response.headers, handle, &rendered);
     response
 }
 

@@ -8,7 +8,7 @@
 use std::borrow::Cow;
 use std::net::IpAddr;
 
-use hyper::header::{AUTHORIZATION, COOKIE, FORWARDED, HeaderMap, HeaderName, HeaderValue};
+use hyper::header::HeaderName;
 use tollkeeper_engine::quota::UNITS_MAX;
 use tollkeeper_policy::{
     CARRIERS, Handle, HopSyntax, ProxyNetworkError, REQUESTS, SlotUse, TrustedProxies,
@@ -17,6 +17,7 @@ use tollkeeper_policy::{
 use tollkeeper_service::AdviceTopic;
 
 use crate::endpoints::Peer;
+use crate::http::headers::{Headers, text_of};
 use crate::http::json::excerpt;
 use crate::http::response::HttpError;
 
@@ -26,15 +27,10 @@ const ENTRIES_MAX: usize = 256;
 /// What the settings call the cost of a request. Other meters are `cost.METER`.
 const COST: &str = "cost";
 
-const METHOD: [HeaderName; 2] =
-    [HeaderName::from_static("x-forwarded-method"), HeaderName::from_static("x-original-method")];
-const URI: [HeaderName; 3] = [
-    HeaderName::from_static("x-forwarded-uri"),
-    HeaderName::from_static("x-original-uri"),
-    HeaderName::from_static("x-original-url"),
-];
-const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
-const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
+const METHOD: [&str; 2] = ["x-forwarded-method", "x-original-method"];
+const URI: [&str; 3] = ["x-forwarded-uri", "x-original-uri", "x-original-url"];
+const FORWARDED_FOR: &str = "x-forwarded-for";
+const FORWARDED_HOST: &str = "x-forwarded-host";
 
 /// Takes advice for the operator. The text is made only if it is logged.
 pub(super) type Advise<'a> = &'a dyn Fn(AdviceTopic, &dyn Fn() -> String);
@@ -46,11 +42,11 @@ pub(super) type Value<'h> = Option<Cow<'h, [u8]>>;
 #[derive(Clone, Debug, Default)]
 pub struct Forwarded {
     trusted: TrustedProxies,
-    method: Option<HeaderName>,
-    uri: Option<HeaderName>,
+    method: Option<String>,
+    uri: Option<String>,
     /// The header with the client's address, if it is not `X-Forwarded-For`.
-    ip: Option<HeaderName>,
-    attributes: Vec<(String, HeaderName)>,
+    ip: Option<String>,
+    attributes: Vec<(String, String)>,
     /// `X-Toll-` if each other attribute has a header whose name is this and its own.
     prefix: Option<String>,
 }
@@ -92,7 +88,7 @@ impl Forwarded {
         let mut forwarded = Self { trusted, ..Self::default() };
         let name = |text: &str| {
             let name = text.trim().parse::<HeaderName>().ok();
-            name.filter(|name| !name.as_str().contains('*'))
+            name.map(|name| name.to_string()).filter(|name| !name.contains('*'))
         };
         for entry in headers {
             if let Some(prefix) = entry.trim().strip_suffix("-*").and_then(name)
@@ -125,7 +121,7 @@ impl Forwarded {
     pub(super) fn values<'h>(
         &self,
         handle: &Handle,
-        headers: &'h HeaderMap,
+        headers: &'h Headers,
         peer: Peer,
         advise: Advise<'_>,
     ) -> impl Iterator<Item = Result<Value<'h>, HttpError>> {
@@ -142,7 +138,7 @@ impl Forwarded {
                 // A client could send such a header, and choose another value than it carries.
                 _ if handle.origin(index).is_some() => None,
                 (_, name) if slot.is_carrier() => self.carrier(name, headers),
-                (_, name) => self.header(name, headers)?.map(|value| value.as_bytes().into()),
+                (_, name) => self.header(name, headers)?.map(Cow::Borrowed),
             })
         })
     }
@@ -151,11 +147,11 @@ impl Forwarded {
     pub(super) fn uri<'h>(
         &self,
         handle: &Handle,
-        headers: &'h HeaderMap,
+        headers: &'h Headers,
     ) -> Result<Option<&'h [u8]>, HttpError> {
         let is_sent = match &self.uri {
-            Some(name) => headers.contains_key(name),
-            None => URI.iter().any(|name| headers.contains_key(name)),
+            Some(name) => headers.get(name).is_some(),
+            None => URI.iter().any(|name| headers.get(name).is_some()),
         };
         let same = |a: &[u8], b: &[u8]| is_same_target(handle, a, b);
         is_sent.then(|| self.needed("uri", headers, &self.uri, &URI, same)).transpose()
@@ -163,11 +159,11 @@ impl Forwarded {
 
     /// All lines of the header with the cookies, the host or the token. The policy decides whether
     /// they agree.
-    fn carrier<'h>(&self, name: &str, headers: &'h HeaderMap) -> Value<'h> {
+    fn carrier<'h>(&self, name: &str, headers: &'h Headers) -> Value<'h> {
         let (usual, separator) = carrier_header(name)?;
         let named = self.attributes.iter().find(|(known, _)| known == name);
-        let lines = headers.get_all(named.map_or(&usual, |(_, header)| header));
-        let lines = lines.into_iter().map(|line| Cow::Borrowed(line.as_bytes()));
+        let lines = headers.all(named.map_or(usual, |(_, header)| header));
+        let lines = lines.map(Cow::Borrowed);
         lines.reduce(|mut all, line| {
             all.to_mut().push(separator);
             all.to_mut().extend_from_slice(&line);
@@ -181,15 +177,16 @@ impl Forwarded {
     fn needed<'h>(
         &self,
         what: &str,
-        headers: &'h HeaderMap,
-        named: &Option<HeaderName>,
-        usual: &[HeaderName],
+        headers: &'h Headers,
+        named: &Option<String>,
+        usual: &[&str],
         means_the_same: impl Fn(&[u8], &[u8]) -> bool,
     ) -> Result<&'h [u8], HttpError> {
+        let named = named.as_deref();
         let names = named.as_ref().map_or(usual, core::slice::from_ref);
-        let mut found: Option<(&HeaderName, &[u8])> = None;
+        let mut found: Option<(&str, &[u8])> = None;
         for name in names {
-            let Some(value) = single(headers, name)?.map(HeaderValue::as_bytes) else { continue };
+            let Some(value) = single(headers, name)? else { continue };
             match found {
                 Some((first, known)) if known != value && !means_the_same(known, value) => {
                     let message = format!(
@@ -205,7 +202,6 @@ impl Forwarded {
         if let Some((_, value)) = found {
             return Ok(value);
         }
-        let names: Vec<&str> = names.iter().map(HeaderName::as_str).collect();
         let names = names.join(", ");
         let message =
             format!("the request's {what} is missing; send it in one of the headers {names}");
@@ -216,7 +212,7 @@ impl Forwarded {
     pub(super) fn how_to_send(&self, attribute: &str) -> String {
         let named = self.attributes.iter().find(|(known, _)| known == attribute);
         let header = match (named, &self.prefix) {
-            (Some((_, header)), _) => capitalized(header.as_str()),
+            (Some((_, header)), _) => capitalized(header),
             (None, Some(prefix)) => capitalized(&with_prefix(prefix, attribute)),
             (None, None) => {
                 let header = header_of(attribute);
@@ -230,27 +226,20 @@ impl Forwarded {
     }
 
     /// The value of the header that the settings name for an attribute or a cost.
-    fn header<'h>(
-        &self,
-        name: &str,
-        headers: &'h HeaderMap,
-    ) -> Result<Option<&'h HeaderValue>, HttpError> {
+    fn header<'h>(&self, name: &str, headers: &'h Headers) -> Result<Option<&'h [u8]>, HttpError> {
         if let Some((_, header)) = self.attributes.iter().find(|(known, _)| known == name) {
             return single(headers, header);
         }
         let Some(prefix) = &self.prefix else { return Ok(None) };
         // To search the names costs less than to build the one that is wanted.
-        let header = headers.keys().find(|header| is_with_prefix(header.as_str(), prefix, name));
-        header.map_or(Ok(None), |header| single(headers, header))
+        let length = prefix.len() + name.len();
+        let values = headers.all_where(length, |header| is_with_prefix(header, prefix, name));
+        only(values, || with_prefix(prefix, name).to_ascii_lowercase())
     }
 
     /// The costs of a request, in the order in which the handle expects them. Empty if no header has
     /// one. A meter without a header then has its default: 1 for `requests`, 0 for any other.
-    pub(super) fn costs(
-        &self,
-        handle: &Handle,
-        headers: &HeaderMap,
-    ) -> Result<Vec<u64>, HttpError> {
+    pub(super) fn costs(&self, handle: &Handle, headers: &Headers) -> Result<Vec<u64>, HttpError> {
         let mut costs = Vec::new();
         for (index, meter) in handle.meters().iter().enumerate() {
             let name = match &**meter {
@@ -258,9 +247,9 @@ impl Forwarded {
                 meter => [COST, ".", meter].concat().into(),
             };
             let Some(value) = self.header(&name, headers)? else { continue };
-            let cost = value.to_str().ok().and_then(|text| text.trim().parse().ok());
+            let cost = text_of(value).and_then(|text| text.trim().parse().ok());
             let Some(cost) = cost.filter(|cost| *cost <= UNITS_MAX) else {
-                let found = excerpt(&String::from_utf8_lossy(value.as_bytes()));
+                let found = excerpt(&String::from_utf8_lossy(value));
                 let allowed = format!("a whole number from 0 to {UNITS_MAX}");
                 let message = format!("the cost of `{meter}` must be {allowed}, but is `{found}`");
                 return Err(HttpError::bad_request("BAD_COST", message));
@@ -274,14 +263,14 @@ impl Forwarded {
     }
 
     /// The value of `ip`. If the header is unreadable, the policy says whether that matters.
-    fn address(&self, headers: &HeaderMap, peer: Peer, advise: Advise<'_>) -> Vec<u8> {
-        let name = self.ip.clone().unwrap_or(FORWARDED_FOR);
-        if !headers.contains_key(&name) {
+    fn address(&self, headers: &Headers, peer: Peer, advise: Advise<'_>) -> Vec<u8> {
+        let name = self.ip.as_deref().unwrap_or(FORWARDED_FOR);
+        if headers.get(name).is_none() {
             advise(AdviceTopic::NoAddress, &|| {
                 format!(
                     "a request lacks the header `{}`, so all such clients count as the proxy {}: have \
                  the proxy set it, or name another with --http-headers ip=HEADER",
-                    capitalized(name.as_str()),
+                    capitalized(name),
                     peer.ip()
                 )
             });
@@ -291,7 +280,7 @@ impl Forwarded {
                 format!(
                     "the header `{}` has an entry that is not an address: have the proxy {} append \
                  its client's address",
-                    capitalized(name.as_str()),
+                    capitalized(name),
                     peer.ip()
                 )
             });
@@ -301,11 +290,11 @@ impl Forwarded {
     }
 
     /// The client's address, or `None` if it is unreadable. Without the header, the peer is the client.
-    fn client(&self, headers: &HeaderMap, peer: Peer) -> Option<IpAddr> {
-        let name = self.ip.clone().unwrap_or(FORWARDED_FOR);
-        let syntax = if name == FORWARDED { HopSyntax::Elements } else { HopSyntax::Addresses };
-        let lines = headers.get_all(&name).iter().rev();
-        self.trusted.client(peer.ip(), lines.flat_map(|line| syntax.hops(line.as_bytes())))
+    fn client(&self, headers: &Headers, peer: Peer) -> Option<IpAddr> {
+        let name = self.ip.as_deref().unwrap_or(FORWARDED_FOR);
+        let syntax = if name == "forwarded" { HopSyntax::Elements } else { HopSyntax::Addresses };
+        let lines = headers.all(name).rev();
+        self.trusted.client(peer.ip(), lines.flat_map(|line| syntax.hops(line)))
     }
 }
 
@@ -317,11 +306,11 @@ fn is_same_target(handle: &Handle, a: &[u8], b: &[u8]) -> bool {
 }
 
 /// The usual header with a part of the request, and what joins its lines. The query is in the URI.
-fn carrier_header(carrier: &str) -> Option<(HeaderName, u8)> {
+fn carrier_header(carrier: &str) -> Option<(&'static str, u8)> {
     match carrier {
-        "@cookie" => Some((COOKIE, b';')),
+        "@cookie" => Some(("cookie", b';')),
         "@host" => Some((FORWARDED_HOST, b',')),
-        "@authorization" => Some((AUTHORIZATION, b',')),
+        "@authorization" => Some(("authorization", b',')),
         _ => None,
     }
 }
@@ -329,12 +318,10 @@ fn carrier_header(carrier: &str) -> Option<(HeaderName, u8)> {
 /// The usual header for an attribute, for people: `X-Toll-Team`.
 pub fn header_of(attribute: &str) -> String {
     match attribute {
-        _ if CARRIERS.contains(&attribute) => capitalized(
-            carrier_header(attribute)
-                .as_ref()
-                .map_or("x-forwarded-uri", |(name, ..)| name.as_str()),
-        ),
-        "ip" => capitalized(FORWARDED_FOR.as_str()),
+        _ if CARRIERS.contains(&attribute) => {
+            capitalized(carrier_header(attribute).map_or("x-forwarded-uri", |(name, ..)| name))
+        }
+        "ip" => capitalized(FORWARDED_FOR),
         _ => capitalized(&with_prefix("x-toll-", attribute)),
     }
 }
@@ -343,16 +330,14 @@ fn with_prefix(prefix: &str, name: &str) -> String {
     format!("{prefix}{}", name.replace(['_', '.'], "-"))
 }
 
-/// Whether a header's name is what [`with_prefix`] gives, in lower case.
-fn is_with_prefix(header: &str, prefix: &str, name: &str) -> bool {
+/// Whether a header's name is what [`with_prefix`] gives, in any case.
+fn is_with_prefix(header: &[u8], prefix: &str, name: &str) -> bool {
     let in_header = |byte: u8| match byte {
         b'_' | b'.' => b'-',
         _ => byte.to_ascii_lowercase(),
     };
-    header.len() == prefix.len() + name.len()
-        && header
-            .strip_prefix(prefix)
-            .is_some_and(|end| end.bytes().eq(name.bytes().map(in_header)))
+    let wanted = prefix.bytes().chain(name.bytes().map(in_header));
+    header.iter().map(u8::to_ascii_lowercase).eq(wanted)
 }
 
 fn capitalized(header: &str) -> String {
@@ -365,18 +350,24 @@ fn capitalized(header: &str) -> String {
 
 /// The value of a header. A header that appears twice is an error, because nobody can know which
 /// one the proxy set.
-fn single<'h>(
-    headers: &'h HeaderMap,
-    name: &HeaderName,
-) -> Result<Option<&'h HeaderValue>, HttpError> {
-    let mut values = headers.get_all(name).iter();
-    match (values.next(), values.next()) {
-        (value, None) => Ok(value),
-        _ => {
-            let message = format!("header `{name}` must appear once, but appears several times");
-            Err(HttpError::bad_request("BAD_ATTRIBUTE", message))
-        }
-    }
+#[inline]
+fn single<'h>(headers: &'h Headers, name: &str) -> Result<Option<&'h [u8]>, HttpError> {
+    only(headers.all(name), || name.to_owned())
+}
+
+#[inline]
+fn only<'h>(
+    mut values: impl Iterator<Item = &'h [u8]>,
+    name: impl FnOnce() -> String,
+) -> Result<Option<&'h [u8]>, HttpError> {
+    let Some(value) = values.next() else { return Ok(None) };
+    if values.next().is_some() { Err(repeated(&name())) } else { Ok(Some(value)) }
+}
+
+#[cold]
+fn repeated(name: &str) -> HttpError {
+    let message = format!("header `{name}` must appear once, but appears several times");
+    HttpError::bad_request("BAD_ATTRIBUTE", message)
 }
 
 #[cfg(test)]
@@ -387,14 +378,10 @@ mod tests {
 
     use super::*;
 
-    fn headers(pairs: &[(&str, &str)]) -> HeaderMap {
-        let pair = |(name, value): &(&str, &str)| {
-            (name.parse::<HeaderName>().unwrap(), value.parse::<HeaderValue>().unwrap())
-        };
-        pairs.iter().map(pair).fold(HeaderMap::new(), |mut all, (name, value)| {
-            all.append(name, value);
-            all
-        })
+    fn headers(pairs: &[(&str, &str)]) -> Headers {
+        let mut all = Headers::default();
+        pairs.iter().for_each(|(name, value)| all.push(name, value));
+        all
     }
 
     fn client(trusted: &[&str], addresses: &[&str]) -> Option<String> {
@@ -516,7 +503,7 @@ mod tests {
     #[test]
     fn a_header_that_appears_twice_is_refused() {
         let twice = headers(&[("x-toll-team", "a"), ("x-toll-team", "b")]);
-        let error = single(&twice, &"x-toll-team".parse().unwrap()).unwrap_err();
+        let error = single(&twice, "x-toll-team").unwrap_err();
         assert_eq!(
             error.report.message,
             "header `x-toll-team` must appear once, but appears several times"
@@ -572,8 +559,8 @@ mod tests {
             header in "[xy]-[ab_.-]{1,2}",
         ) {
             let told = with_prefix("x-", &name).to_ascii_lowercase();
-            prop_assert!(is_with_prefix(&told, "x-", &name));
-            prop_assert_eq!(is_with_prefix(&header, "x-", &name), header == told);
+            prop_assert!(is_with_prefix(told.as_bytes(), "x-", &name));
+            prop_assert_eq!(is_with_prefix(header.as_bytes(), "x-", &name), header == told);
         }
 
         #[test]

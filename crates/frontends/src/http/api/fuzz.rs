@@ -3,7 +3,6 @@
 use std::cell::RefCell;
 use std::sync::Arc;
 
-use http_body_util::Full;
 use hyper::body::Bytes;
 use hyper::header::{HOST, HeaderMap, HeaderName, HeaderValue};
 use hyper::{Request, StatusCode};
@@ -15,6 +14,7 @@ use tollkeeper_service::fuzz::{Kind, service, wait};
 use crate::Client;
 use crate::connection_slots::ConnectionSlot;
 use crate::http::hosts::Hosts;
+use crate::http::request::RequestBody;
 use crate::http::router::answer;
 
 use super::{ApiPort, Forwarded};
@@ -41,11 +41,13 @@ pub(crate) fn http(input: &[u8]) {
     client.address = crate::endpoints::Peer::Tcp([10, 0, 0, 1].into());
     let client = RefCell::new(client);
     let ask = |path: &str, headers: HeaderMap, body: Bytes| {
-        let mut request = Request::post(path).body(Full::new(body)).expect("the path is right");
+        let mut request =
+            Request::post(path).body(RequestBody::Whole(body)).expect("the path is right");
         *request.headers_mut() = headers;
         request.headers_mut().entry(HOST).or_insert(HeaderValue::from_static("localhost"));
-        let response = wait(answer(&port, &client, &ConnectionSlot::default(), request));
-        assert_ne!(response.status(), StatusCode::NOT_FOUND, "{path}");
+        let (head, body) = request.into_parts();
+        let response = wait(answer(&port, &client, &ConnectionSlot::default(), head.into(), body));
+        assert_ne!(response.status, StatusCode::NOT_FOUND, "{path}");
     };
     let paths = ["/v1/check", "/v1/peek", "/v1/batch", "/v1/adjust", "/v1/release", "/v1/report"];
     let of_leases = ["/v1/reserve", "/v1/prolong", "/v1/settle", "/v1/cancel", "/v1/renew"];

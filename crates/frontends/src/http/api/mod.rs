@@ -12,6 +12,9 @@ mod rate_limit;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fuzz;
 
+#[cfg(test)]
+mod tests;
+
 use std::io;
 use std::net::IpAddr;
 use std::num::NonZeroUsize;
@@ -70,13 +73,14 @@ impl Port for ApiPort {
         HttpRoute::any_method("/v1/rate-limit/{api}", &rate_limit::rate_limit).needs(Rights::CHECK),
         HttpRoute::probe("/livez", &health::live::<Self>),
         HttpRoute::probe("/readyz", &ready),
+        HttpRoute::probe("/leaderz", &leads),
     ];
 
     const MAXIMA: Maxima = Maxima {
         // Room for a few values of the greatest length.
         head_bytes: 256 * 1024,
         // Proxies pass on all headers that they were given: nginx up to 1,000, and its own. Above 100,
-        // hyper makes two allocations for each request, but does not fill them.
+        // hyper allocates room for all with each request. The short way does not.
         headers: 1100,
         // Gateways keep idle connections for their next request.
         head_time: Duration::from_secs(120),
@@ -84,6 +88,7 @@ impl Port for ApiPort {
         close_time: Duration::from_secs(2),
         requests_per_turn: 32,
         http2: true,
+        short_way: true,
         slots: None,
     };
 
@@ -125,6 +130,11 @@ async fn release(port: &ApiPort, request: HttpRequest) -> HttpResult {
 async fn ready(port: &ApiPort, request: HttpRequest) -> HttpResult {
     let service = port.decider.with(|decider| Arc::clone(&decider.service));
     Ok(health::readiness(&service, true, &request))
+}
+
+async fn leads(port: &ApiPort, request: HttpRequest) -> HttpResult {
+    let service = port.decider.with(|decider| Arc::clone(&decider.service));
+    Ok(health::leadership(&service, true, &request))
 }
 
 /// Starts `threads` for `endpoints`. `grace` is how long connections have to end once the

@@ -3,21 +3,21 @@
 //! it on to a named location.
 
 use hyper::StatusCode;
-use hyper::header::{HeaderName, HeaderValue};
 use tollkeeper_policy::{Handle, Rendered};
 use tollkeeper_service::AdviceTopic;
 
+use crate::http::headers::is_valid_value;
 use crate::http::response::{HttpError, HttpResponse};
 use crate::http::router::HttpRequest;
 
 use super::forwarded::Advise;
 
-const REDIRECT: HeaderName = HeaderName::from_static("x-accel-redirect");
+const REDIRECT: &str = "x-accel-redirect";
 
 /// What nginx says about its config.
 pub(super) struct Nginx {
     /// The named location for requests that pass.
-    location: HeaderValue,
+    location: Vec<u8>,
     /// The headers that this location adds to its response, with commas between.
     headers: Vec<u8>,
 }
@@ -25,7 +25,7 @@ pub(super) struct Nginx {
 impl Nginx {
     pub(super) fn read(request: &HttpRequest) -> Result<Self, HttpError> {
         let location = request.parameter("then").filter(|name| name.starts_with(b"@"));
-        let location = location.and_then(|name| HeaderValue::from_bytes(&name).ok());
+        let location = location.filter(|name| is_valid_value(name));
         let message = "the parameter `then` must be a named location, such as `@app`";
         let location = location.ok_or_else(|| HttpError::bad_request("BAD_REQUEST", message))?;
         Ok(Self { location, headers: request.parameter("headers").unwrap_or_default() })
@@ -52,7 +52,7 @@ impl Nginx {
                 )
             });
         }
-        response.headers_mut().insert(REDIRECT, self.location);
+        response.headers.set(REDIRECT, self.location);
     }
 
     /// The status of a denial. nginx takes three of them for a failure of the node.

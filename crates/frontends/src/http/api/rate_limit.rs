@@ -1,7 +1,5 @@
 //! `/v1/rate-limit/API`: a customer's own limits, for a proxy to pass on. It charges nothing.
 
-use hyper::header::{CACHE_CONTROL, HeaderValue};
-
 use crate::http::response::{HttpError, HttpResult, respond_json};
 use crate::http::router::HttpRequest;
 use crate::own_limits::own_limits;
@@ -26,9 +24,7 @@ pub(super) async fn rate_limit(port: &ApiPort, request: HttpRequest) -> HttpResu
             values[path] = port.forwarded.uri(handle, &request.head.headers).map_err(refusal)?;
         }
     }
-    let mut response = respond_json(&own_limits(&service, &loaded, handle, &values));
-    response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
-    Ok(response)
+    Ok(respond_json(&own_limits(&service, &loaded, handle, &values)))
 }
 
 /// The proxy passes an error on to the customer, so it must have no advice for the operator.

@@ -6,11 +6,13 @@ use crate::listener::tests::{TRANSPORTS, replies_while_moving};
 #[tokio::test]
 async fn a_move_loses_no_request_and_no_tied_permit() {
     let level = InlineQuota::Level { units: 700 };
-    let mut requests = hello();
+    let mut requests = vec![hello()];
     let mut expected = Vec::new();
     for count in 1..=1500 {
-        inline_check(CONCURRENT, true, 2 * count, &mut requests);
-        inline_check(level, false, 2 * count + 1, &mut requests);
+        let [mut tied, mut plain] = [Vec::new(), Vec::new()];
+        inline_check(CONCURRENT, true, 2 * count, &mut tied);
+        inline_check(level, false, 2 * count + 1, &mut plain);
+        requests.extend([tied, plain]);
         expected.extend([Ok(count <= 9), Ok(count <= 700)]);
     }
 
@@ -20,7 +22,8 @@ async fn a_move_loses_no_request_and_no_tied_permit() {
             let _log = is_clustered.then(|| Log::decides_for(&service));
             let ask = async || {
                 let service = Arc::clone(&service);
-                let replies = replies_while_moving(Protocol::Binary, transport, service, &requests).await;
+                let replies =
+                    replies_while_moving(Protocol::Binary, transport, service, &requests).await;
                 let (_, hello_bytes) = next_frame(&replies, ANSWER_BYTES_MAX).unwrap().unwrap();
                 allowed_or_code(&replies[hello_bytes..])
             };

@@ -1,0 +1,152 @@
+//! The headers of a request or a response, as a plain list. A handler asks for a few of the many that
+//! a proxy passes on, so to search them costs far less than to hash them all. Pure.
+
+use std::ops::Range;
+
+use hyper::header::{HeaderMap, HeaderName, HeaderValue};
+
+/// Room for the headers of a usual response.
+const USUAL_BYTES: usize = 256;
+const USUAL_LINES: usize = 8;
+
+/// Headers in their order. Names are compared without regard to case.
+#[derive(Debug, Default)]
+pub struct Headers {
+    text: Vec<u8>,
+    lines: Vec<Line>,
+}
+
+/// Where one header is in the text.
+#[derive(Debug)]
+struct Line {
+    name: Range<usize>,
+    value: Range<usize>,
+}
+
+impl Headers {
+    /// Copies the headers that were parsed from `head`.
+    pub(super) fn parsed(head: &[u8], parsed: &[httparse::Header<'_>]) -> Self {
+        let place = |part: &[u8]| match part.first().and_then(|first| head.element_offset(first)) {
+            Some(start) => start..start + part.len(),
+            None => 0..0,
+        };
+        let lines = parsed
+            .iter()
+            .map(|header| Line { name: place(header.name.as_bytes()), value: place(header.value) });
+        Self { text: head.to_vec(), lines: lines.collect() }
+    }
+
+    /// All names and values.
+    pub(super) fn iter(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+        self.lines.iter().map(|line| (self.at(&line.name), self.at(&line.value)))
+    }
+
+    /// The values of all headers with this name.
+    #[inline]
+    pub(super) fn all<'h>(&'h self, name: &str) -> impl DoubleEndedIterator<Item = &'h [u8]> {
+        self.all_where(name.len(), |found| is_same_name(found, name.as_bytes()))
+    }
+
+    /// The values of all headers whose names have this length, and pass a test.
+    #[inline]
+    pub(super) fn all_where(
+        &self,
+        length: usize,
+        is_wanted: impl Fn(&[u8]) -> bool,
+    ) -> impl DoubleEndedIterator<Item = &[u8]> {
+        let is_wanted = move |Line { name, .. }: &&Line| {
+            name.end - name.start == length && is_wanted(self.at(name))
+        };
+        self.lines.iter().filter(is_wanted).map(|line| self.at(&line.value))
+    }
+
+    /// The value of the first header with this name.
+    #[inline]
+    pub(super) fn get(&self, name: &str) -> Option<&[u8]> {
+        self.all(name).next()
+    }
+
+    /// Adds a header with a valid name. It is left out if its value has a byte that no header can
+    /// carry, as a client's attribute may.
+    pub fn push(&mut self, name: &str, value: impl AsRef<[u8]>) {
+        let value = value.as_ref();
+        if is_valid_value(value) {
+            self.push_valid(name, value);
+        }
+    }
+
+    /// Like [`Headers::push`], in place of all headers with this name.
+    pub(super) fn set(&mut self, name: &str, value: impl AsRef<[u8]>) {
+        self.remove(name);
+        self.push(name, value);
+    }
+
+    pub(super) fn remove(&mut self, name: &str) {
+        self.lines
+            .retain(|line| !self.text[line.name.clone()].eq_ignore_ascii_case(name.as_bytes()));
+    }
+
+    fn push_valid(&mut self, name: &str, value: &[u8]) {
+        if self.lines.capacity() == 0 {
+            self.text = Vec::with_capacity(USUAL_BYTES);
+            self.lines = Vec::with_capacity(USUAL_LINES);
+        }
+
+        let start = self.text.len();
+        let middle = start + name.len();
+        self.text.extend(name.bytes().map(|byte| byte.to_ascii_lowercase()));
+        self.text.extend_from_slice(value);
+        self.lines.push(Line { name: start..middle, value: middle..self.text.len() });
+    }
+
+    #[inline]
+    fn at(&self, place: &Range<usize>) -> &[u8] {
+        &self.text[place.clone()]
+    }
+
+    /// Adds these headers to hyper's.
+    pub(super) fn append_to(&self, map: &mut HeaderMap) {
+        for (name, value) in self.iter() {
+            if let (Ok(name), Ok(value)) =
+                (HeaderName::from_bytes(name), HeaderValue::from_bytes(value))
+            {
+                map.append(name, value);
+            }
+        }
+    }
+}
+
+impl From<&HeaderMap> for Headers {
+    fn from(map: &HeaderMap) -> Self {
+        let bytes = map.iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
+        let mut headers =
+            Self { text: Vec::with_capacity(bytes), lines: Vec::with_capacity(map.len()) };
+        for (name, value) in map {
+            headers.push_valid(name.as_str(), value.as_bytes());
+        }
+        headers
+    }
+}
+
+/// Compares two names of the same length without regard to case, eight bytes at a time.
+#[inline]
+fn is_same_name(one: &[u8], other: &[u8]) -> bool {
+    let lower = |word: &[u8; 8]| word.map(|byte| byte.to_ascii_lowercase());
+    let (Some(one_end), Some(other_end)) = (one.last_chunk(), other.last_chunk()) else {
+        return one.eq_ignore_ascii_case(other);
+    };
+    let mut words = one.as_chunks().0.iter().zip(other.as_chunks().0);
+    lower(one_end) == lower(other_end) && words.all(|(one, other)| lower(one) == lower(other))
+}
+
+/// Whether a header can have this value. A line break would begin another header.
+pub(super) fn is_valid_value(value: &[u8]) -> bool {
+    // Without an early exit, the compiler checks many bytes at once.
+    value.iter().fold(true, |all, byte| all & (!byte.is_ascii_control() | (*byte == b'\t')))
+}
+
+/// A value as text, if it has only ASCII.
+#[inline]
+pub(super) fn text_of(value: &[u8]) -> Option<&str> {
+    str::from_utf8(value).ok().filter(|text| text.is_ascii())
+}

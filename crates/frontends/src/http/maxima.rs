@@ -1,0 +1,28 @@
+//! The limits of size and time at a port.
+
+use std::time::Duration;
+
+/// What the connections of one port may do.
+pub struct Maxima {
+    /// The most bytes of a request's head.
+    pub head_bytes: usize,
+    /// The most headers of a request.
+    pub headers: usize,
+    /// How long a request's head may take. A connection that is idle for so long ends too.
+    pub head_time: Duration,
+    /// How long a connection lives. It still answers the request that it has begun, however long
+    /// that takes.
+    pub connection_time: Duration,
+    /// How long the client may take with that last request and its answer, and the server too if it
+    /// stops. Also how long the rest of a refused request is read.
+    pub close_time: Duration,
+    /// After this many requests of a connection, the other connections of its thread go first.
+    pub requests_per_turn: usize,
+    /// Whether clients may speak HTTP/2, which lets one connection send many requests at a time.
+    pub http2: bool,
+    /// Whether usual requests take the short way. The port must allow the size of all those.
+    pub short_way: bool,
+    /// The most connections of a thread. One more takes the slot of another. `None`: only the
+    /// listener limits them.
+    pub slots: Option<usize>,
+}

@@ -1,0 +1,120 @@
+//! Reads the usual request of HTTP/1.1, and writes its response. It has no errors: all that is wrong or
+//! rare is [`Parsed::Unusual`], and hyper answers it. Pure.
+
+use std::mem::MaybeUninit;
+
+use httparse::{Header, Status};
+use hyper::body::Bytes;
+use hyper::{Method, StatusCode, Uri, Version};
+
+use super::headers::Headers;
+use super::request::Head;
+use super::response::HttpResponse;
+
+/// The most bytes of a usual request, with its body.
+pub(super) const BYTES_MAX: usize = 16 << 10;
+
+/// The most headers of a usual request.
+pub(super) const HEADERS_MAX: usize = 100;
+
+/// What the input of a connection begins with.
+pub(super) enum Parsed {
+    /// A usual request of so many bytes.
+    Whole {
+        head: Box<Head>,
+        body: Bytes,
+        bytes: usize,
+    },
+    /// A part of a head.
+    PartOfHead,
+    /// The head of a usual request, without all of its body.
+    WithoutBody(Box<Head>),
+    Unusual,
+}
+
+#[inline]
+pub(super) fn parse(input: &[u8]) -> Parsed {
+    let mut room = [const { MaybeUninit::uninit() }; HEADERS_MAX];
+    let mut request = httparse::Request::new(&mut []);
+    let head_bytes = match request.parse_with_uninit_headers(input, &mut room) {
+        Ok(Status::Complete(bytes)) => bytes,
+        Ok(Status::Partial) => return Parsed::PartOfHead,
+        Err(_) => return Parsed::Unusual,
+    };
+
+    let (Some(method), Some(target), Some(1)) = (request.method, request.path, request.version)
+    else {
+        return Parsed::Unusual;
+    };
+    // Their responses have rules of their own.
+    if matches!(method, "HEAD" | "CONNECT") {
+        return Parsed::Unusual;
+    }
+    let Some(body_bytes) = body_bytes(request.headers) else { return Parsed::Unusual };
+    let Ok(method) = Method::from_bytes(method.as_bytes()) else { return Parsed::Unusual };
+    let Ok(uri) = Uri::try_from(target) else { return Parsed::Unusual };
+
+    let (text, rest) = input.split_at(head_bytes);
+    let headers = Headers::parsed(text, request.headers);
+    let head = Box::new(Head { method, uri, version: Version::HTTP_11, headers });
+    match rest.get(..body_bytes) {
+        Some([]) => Parsed::Whole { head, body: Bytes::new(), bytes: head_bytes },
+        Some(body) => Parsed::Whole {
+            head,
+            body: Bytes::copy_from_slice(body),
+            bytes: head_bytes + body_bytes,
+        },
+        None => Parsed::WithoutBody(head),
+    }
+}
+
+/// The length of the body. `None`: the headers say more about the body or the connection than one
+/// plain length, and that the connection stays.
+fn body_bytes(headers: &[Header<'_>]) -> Option<usize> {
+    let mut length = None;
+    for Header { name, value } in headers {
+        let is = |known: &str| name.eq_ignore_ascii_case(known);
+        if is("content-length") {
+            if length.is_some() || !value.iter().all(u8::is_ascii_digit) {
+                return None;
+            }
+            length = Some(str::from_utf8(value).ok()?.parse().ok()?);
+        }
+        let may_close = is("connection") && !value.eq_ignore_ascii_case(b"keep-alive");
+        if may_close || is("transfer-encoding") || is("expect") || is("upgrade") {
+            return None;
+        }
+    }
+    Some(length.unwrap_or(0)).filter(|bytes| *bytes <= BYTES_MAX)
+}
+
+/// Appends a response to `out`. `date` is for a response that has none.
+pub(super) fn write(response: &HttpResponse, date: &str, out: &mut Vec<u8>) {
+    let HttpResponse { status, headers, body } = response;
+    if *status == StatusCode::OK {
+        out.extend_from_slice(b"HTTP/1.1 200 OK\r\n");
+    } else {
+        let reason = status.canonical_reason().unwrap_or("<none>");
+        for part in ["HTTP/1.1 ", status.as_str(), " ", reason, "\r\n"] {
+            out.extend_from_slice(part.as_bytes());
+        }
+    }
+
+    for (name, value) in headers.iter() {
+        write_header(name, value, out);
+    }
+    write_header(b"content-length", itoa::Buffer::new().format(body.len()).as_bytes(), out);
+    if headers.get("date").is_none() {
+        write_header(b"date", date.as_bytes(), out);
+    }
+    out.extend_from_slice(b"\r\n");
+    out.extend_from_slice(body);
+}
+
+#[inline(always)]
+fn write_header(name: &[u8], value: &[u8], out: &mut Vec<u8>) {
+    out.extend_from_slice(name);
+    out.extend_from_slice(b": ");
+    out.extend_from_slice(value);
+    out.extend_from_slice(b"\r\n");
+}
