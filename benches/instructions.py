@@ -1,12 +1,15 @@
 #!/usr/bin/env python3
-"""Usage: instructions.py [--case NAME]... [--profiles DIR] BINARY...
+"""Usage: instructions.py [--case NAME]... [--profiles DIR] [--guard] BINARY...
 
 Prints the user instructions that a check costs each binary, and their ratio to those of the first. CASES
 has the protocols and the kinds of limits. In a cluster, the three nodes count together. It needs valgrind.
 
 Callgrind counts only after a short run has made the counters. The first binary is the client of the
-binary protocol for all. Timed work counts too, so a busy machine raises the figures, and most those of a
-cluster. --profiles keeps callgrind's files, which show where the instructions go.
+binary protocol for all. Timed work would make the figures depend on the machine. So the main thread, which
+sweeps the table, does not count, and what the others take in an idle span of the same length is subtracted.
+--profiles keeps callgrind's files, which show where the instructions go.
+
+--guard runs the lone checks that docs/internals/measurements.md records, and fails if one takes a tenth more.
 """
 
 import argparse
@@ -24,6 +27,9 @@ from typing import NamedTuple
 from frontend_clients import Client, envoy, forward_auth, json_check, redis
 
 INIT_TRIES_MAX = 100
+RISE_MAX = 1.1
+MAIN_THREAD = "-01"
+MEASUREMENTS = Path(__file__).resolve().parent.parent / "docs/internals/measurements.md"
 
 POLICY = """schema = 1
 [api.shop]
@@ -55,6 +61,11 @@ class Case(NamedTuple):
     in_flight: int = 128
     port: str = "binary"
     client: Client | None = None
+
+    @property
+    def is_lone(self) -> bool:
+        """Whether one node gets one check at a time, as from a pool."""
+        return self.nodes == 1 and (self.client is not None or self.in_flight == 1)
 
 
 SCRIPT = "local count = redis.call('INCR', KEYS[1]); redis.call('EXPIRE', KEYS[1], 999); return count + 0"
@@ -129,12 +140,15 @@ def tell_callgrind(processes: list[subprocess.Popen[str]], *command: str) -> Non
 
 
 def profile(server: str, client: str, folder: str, run: str, case: Case) -> list[Path]:
-    """Runs a case in the folder `run`, and returns callgrind's file for each node."""
+    """Runs a case in the folder `run`, and returns callgrind's file for each thread that counts.
+
+    Beside each is one with `out.2` in its name, of an idle span of the same length.
+    """
     admins, peers = ([free_address() for _ in range(case.nodes)] for _ in range(2))
     with ExitStack() as stack:
         processes: list[subprocess.Popen[str]] = []
         for node, (admin, peer) in enumerate(zip(admins, peers, strict=True), 1):
-            serve = ["valgrind", "--tool=callgrind", f"--callgrind-out-file={run}/{node}.out"]
+            serve = ["valgrind", "--tool=callgrind", "--separate-threads=yes", f"--callgrind-out-file={run}/{node}.out"]
             serve += [server, "serve", f"--admin={admin}", *serve_flags(case, node, peer, run)]
             process = subprocess.Popen(serve, cwd=folder, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True)
             processes.append(stack.enter_context(process))
@@ -149,44 +163,65 @@ def profile(server: str, client: str, folder: str, run: str, case: Case) -> list
 
         send(case, client, folder, ports, case.checks // 4)
         tell_callgrind(processes, "zero")
+        began = time.monotonic()
         send(case, client, folder, ports, case.checks)
+        took = time.monotonic() - began
         tell_callgrind(processes, "dump")
-    return [Path(run, f"{node}.out.1") for node in range(1, case.nodes + 1)]
+        time.sleep(took)
+        tell_callgrind(processes, "dump")
+    return [file for file in Path(run).glob("*.out.1-*") if not file.name.endswith(MAIN_THREAD)]
 
 
 def instructions(file: Path) -> int:
     return int(re.findall(r"^totals: (\d+)", file.read_text(), re.MULTILINE)[0])
 
 
-def compare(case: Case, binaries: list[str], folder: str, profiles: Path | None) -> None:
+def compare(case: Case, binaries: list[str], folder: str, profiles: Path | None) -> list[float]:
     Path(folder, "policy.toml").write_text(case.policy)
     costs = []
     for number, binary in enumerate(binaries, 1):
         with tempfile.TemporaryDirectory(dir=folder) as run:
             files = profile(binary, binaries[0], folder, run, case)
-            costs.append(sum(map(instructions, files)) / case.checks)
+            idle = sum(instructions(file.with_name(file.name.replace("out.1", "out.2"))) for file in files)
+            costs.append((sum(map(instructions, files)) - idle) / case.checks)
             if profiles:
                 profiles.mkdir(parents=True, exist_ok=True)
                 for file in files:
-                    shutil.copy(file, profiles / f"{case.name}-binary-{number}-node-{file.stem}")
+                    shutil.copy(file, profiles / f"{case.name}-binary-{number}-node-{file.name}")
         print(f"{case.name:12} {costs[-1]:7.0f} {costs[-1] / costs[0]:6.3f} {binary}", flush=True)
+    return costs
+
+
+def recorded(case: Case) -> int:
+    row = re.search(rf"^\| `{re.escape(case.name)}` \|.*\| ([\d,]+) \|$", MEASUREMENTS.read_text(), re.MULTILINE)
+    if not row:
+        sys.exit(f"{MEASUREMENTS.name} records no count for `{case.name}`")
+    return int(row[1].replace(",", ""))
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(usage=__doc__)
     parser.add_argument("--case", action="append", choices=[case.name for case in CASES])
     parser.add_argument("--profiles", type=Path)
+    parser.add_argument("--guard", action="store_true")
     parser.add_argument("binaries", nargs="+", type=Path)
     options = parser.parse_args()
     binaries = [str(path.resolve()) for path in options.binaries]
+    cases = [case for case in CASES if not options.case or case.name in options.case]
+    if options.guard:
+        cases = [case for case in cases if case.is_lone]
+        if not cases:
+            sys.exit("--guard needs a case with lone checks")
 
     with tempfile.TemporaryDirectory() as folder:
         for arguments in ["ca", "node 127.0.0.1", "client client"]:
             cert = [binaries[0], "cert", *arguments.split()]
             subprocess.run(cert, cwd=folder, check=True, stdout=subprocess.DEVNULL)
-        for case in CASES:
-            if not options.case or case.name in options.case:
-                compare(case, binaries, folder, options.profiles)
+        costs = {case: max(compare(case, binaries, folder, options.profiles)) for case in cases}
+
+    risen = [case for case in cases if options.guard and costs[case] >= RISE_MAX * recorded(case)]
+    if risen:
+        sys.exit("\n".join(f"{case.name} has risen from {recorded(case)} to {costs[case]:.0f}" for case in risen))
 
 
 if __name__ == "__main__":
