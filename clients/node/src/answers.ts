@@ -3,6 +3,7 @@
 import { Flag, Reader } from "./wire";
 
 const LAYOUT_DETAIL = 4;
+const LEADER_DETAIL = 6;
 const FROM_MEMORY = 0xffff_ffff;
 const LOCAL = 0xffff_fffe;
 const NO_BODY = 0xffff_ffff;
@@ -21,7 +22,8 @@ export const MAXIMA: Maxima = { frameBytes: 65_536, inFlight: 256, valueBytes: 1
 
 export interface Hello {
   instance: string;
-  isInCluster: boolean;
+  /** Its number in the cluster, or 0 outside one. */
+  node: number;
   hasLocalAnswers: boolean;
   maxima: Maxima;
 }
@@ -73,6 +75,7 @@ export interface Verdict {
   unmatched: boolean;
   failedOpen: boolean;
   isLocal: boolean;
+  isFromMemory: boolean;
   /** The log of a cluster has counted it, or a node has in its memory. */
   isCounted: boolean;
   policyVersion: number;
@@ -101,6 +104,8 @@ export interface Failure {
   message: string;
   /** The handle that takes the place of a stale one. */
   handle: Handle | undefined;
+  /** The node that NOT_LEADER names. */
+  leader: number | undefined;
 }
 
 export function hello(body: Reader): Hello {
@@ -109,7 +114,7 @@ export function hello(body: Reader): Hello {
   const hasLocalAnswers = (body.u32() & 1) === 1;
   body.skip(4);
   const instance = body.bytes(16).toString("hex");
-  const isInCluster = body.u64() !== 0;
+  const node = body.u64();
   body.name();
   body.name();
   const sent = new Map(body.list(body.u16(), () => [body.u16(), body.u64()] as const));
@@ -119,7 +124,7 @@ export function hello(body: Reader): Hello {
     inFlight: smaller(5, MAXIMA.inFlight),
     valueBytes: smaller(14, MAXIMA.valueBytes),
   };
-  return { instance, isInCluster, hasLocalAnswers, maxima };
+  return { instance, node, hasLocalAnswers, maxima };
 }
 
 export function handle(body: Reader): Handle {
@@ -178,6 +183,7 @@ export function verdict(body: Reader, flags: number, handle: Handle): Verdict {
     unmatched: (flags & Flag.unmatched) !== 0,
     failedOpen: (flags & Flag.failedOpen) !== 0,
     isLocal: position === LOCAL,
+    isFromMemory: position === FROM_MEMORY,
     isCounted,
     policyVersion,
     binding,
@@ -249,7 +255,13 @@ export function failure(body: Reader): Failure {
   const message = `${body.text()} (error 0x${code.toString(16).padStart(4, "0")})`;
   const detail = body.bytes(body.u32());
   const hasHandle = detailKind === LAYOUT_DETAIL && detail.length > 0;
-  return { code, closes, message, handle: hasHandle ? handle(new Reader(detail)) : undefined };
+  return {
+    code,
+    closes,
+    message,
+    handle: hasHandle ? handle(new Reader(detail)) : undefined,
+    leader: detailKind === LEADER_DETAIL ? new Reader(detail).u64() : undefined,
+  };
 }
 
 function numbers(body: Reader, handle: Handle): Limit[] {

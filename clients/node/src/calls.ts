@@ -3,7 +3,9 @@
 // The last quarter of a call's time is for a last try, which a node may answer by itself.
 
 import * as answers from "./answers";
+import type { Receiver } from "./connection";
 import { cannotDecide, Code, type ErrorKind, kindOf, messageOf, TollkeeperError } from "./errors";
+import { Preference } from "./leader";
 import { Log } from "./log";
 import { type Link, Nodes, type Session } from "./nodes";
 import * as requests from "./requests";
@@ -74,6 +76,7 @@ interface Call {
 export class Calls {
   readonly log: Log;
   readonly nodes: Nodes;
+  private readonly preference: Preference;
   /** All calls without an answer, and those of them that are to be sent, the oldest first. */
   private readonly waiting = new Slots<Call>();
   private unsent = new Set<Call>();
@@ -87,6 +90,7 @@ export class Calls {
 
   constructor(readonly settings: Settings) {
     this.log = new Log(settings.api, settings.log);
+    this.preference = new Preference(settings);
     this.nodes = new Nodes(settings, {
       unreadable: (reason) => {
         const text = "cannot read the certificates or the token, so the old ones stay";
@@ -269,7 +273,7 @@ export class Calls {
       if (op === Op.set) requests.reset(out, values, stamp, limitIndex);
       else requests.check(out, values, stamp);
     };
-    link.connection.send(op, flags, write, {
+    const receiver: Receiver = {
       answered: (body, found) => {
         if (!isDecision(question)) {
           this.succeed(call, op === Op.usage ? answers.usage(body) : answers.reported(body));
@@ -285,22 +289,57 @@ export class Calls {
       failed: (failure) => {
         this.handleFailure(call, link, failure);
       },
-    });
+    };
+    if (link.isLocal || !this.preference.takeTurn(op, link.node.address, call.sentAt)) {
+      link.connection.send(op, flags, write, receiver);
+      return;
+    }
+    const sendAgain = (): void => {
+      link.connection.send(op, flags, write, receiver);
+    };
+    const wrapped = this.followingLeader(call, link, receiver, sendAgain);
+    link.connection.send(op, flags | Flag.noForward, write, wrapped);
+  }
+
+  /** Wraps the receiver of a try with NO_FORWARD, so that NOT_LEADER does not end the try. */
+  private followingLeader(call: Call, link: Link, to: Receiver, sendAgain: () => void): Receiver {
+    return {
+      answered: (body, flags) => {
+        this.preference.confirm();
+        to.answered(body, flags);
+      },
+      failed: (failure) => {
+        if (failure.leader === undefined || call.link !== link || call.key === 0) {
+          to.failed(failure);
+          return;
+        }
+        sendAgain();
+        this.preference.backOff();
+        void this.nodes.follow(link, failure.leader);
+      },
+    };
+  }
+
+  /** Gives up a try and its node. After a move to the leader, that node is no longer in use. */
+  private leave(call: Call, link: Link, reason: string): void {
+    if (call.link === link && !link.isLocal) this.sendLater(call);
+    this.nodes.leave(link, reason);
   }
 
   private handleVerdict(call: Call, link: Link, verdict: answers.Verdict): void {
+    this.preference.note(verdict);
     if (call.key === 0) {
       this.giveBack(call, link, verdict);
       return;
     }
     const { failedOpen, isCounted, isLocal } = verdict;
     const isFinal = isCounted || isLocal || link.isLocal;
-    const isUndecided = failedOpen && !isFinal && link.hello.isInCluster;
+    const isUndecided = failedOpen && !isFinal && link.hello.node !== 0;
     // A later try may still be charged, so an earlier one ends the call only if it was charged.
     if (call.link && call.link !== link && (isUndecided || !verdict.allowed)) return;
     if (isUndecided) {
       link.node.refusedAt = performance.now();
-      this.nodes.leave(link, "the node has no quorum");
+      this.leave(call, link, "the node has no quorum");
       return;
     }
     if (link.isLocal && isCounted) this.nodes.regain(link);
@@ -330,7 +369,7 @@ export class Calls {
     } else if (code === Code.unknownSession) {
       const isOfLink = call.session === link.session;
       call.session = undefined;
-      if (isOfLink) this.nodes.leave(link, message);
+      if (isOfLink) this.leave(call, link, message);
       else this.send(call, link, performance.now());
     } else if (ELSEWHERE.includes(code) && !(link.isLocal && cannotDecide(code))) {
       this.sendLater(call);
@@ -431,10 +470,13 @@ export class Calls {
         continue;
       }
       if (now - call.startedAt >= timeoutMs * EXACT_PART) nodes.takeLocal(now);
-      if (now - call.sentAt >= nodes.tryMs && !call.link?.isLocal) {
-        nodes.leave(call.link, "no answer");
+      const { link } = call;
+      if (!link || link.isLocal) continue;
+      if (now - call.sentAt >= nodes.tryMs || link.connection.isClosed) {
+        this.leave(call, link, "no answer");
       }
     }
+    this.sendUnsent();
   }
 }
 

@@ -8,6 +8,7 @@
 import * as answers from "./answers";
 import { Connection } from "./connection";
 import { cannotDecide, Code, kindOf, messageOf } from "./errors";
+import { findLeader } from "./leader";
 import * as requests from "./requests";
 import type { Address, Settings } from "./settings";
 import { Flag, Op, type Reader, type Writer } from "./wire";
@@ -46,6 +47,12 @@ interface Node {
   refusedAt: number;
   isOpening: boolean;
   isStopping: boolean;
+}
+
+/** A change from a link that works to the node with the number `leader`. */
+interface Move {
+  from: Link;
+  leader: number;
 }
 
 export interface Events {
@@ -141,6 +148,14 @@ export class Nodes {
     if (!this.isExact && !node.isOpening) this.open(node, performance.now());
   }
 
+  /** Takes the leader in place of `from`, if it is near. Calls in flight end where they are. */
+  async follow(from: Link, leader: number): Promise<void> {
+    const address = await findLeader(this.settings, from.node.address, leader);
+    const node = this.nodes.find((each) => each.address === address);
+    if (!node || node.isOpening || node.isStopping) return;
+    if (this.link === from && !this.isClosed) this.open(node, performance.now(), { from, leader });
+  }
+
   /** Stops sending calls to the node of `link`. */
   leave(link: Link | undefined, reason: string): void {
     if (!link || link !== this.link) return;
@@ -177,8 +192,8 @@ export class Nodes {
   };
 
   /** Sends HELLO if the connection is new, then PREPARE and SESSION. */
-  private open(node: Node, now: number): void {
-    this.current = node;
+  private open(node: Node, now: number, move?: Move): void {
+    if (!move) this.current = node;
     node.triedAt = now;
     node.isOpening = true;
     let connection: Connection;
@@ -194,7 +209,9 @@ export class Nodes {
     const prepare = (hello: answers.Hello): void => {
       const answered = (body: Reader): void => {
         this.handle = answers.handle(body);
-        this.openSession(node, connection, hello);
+        // Behind a balancer, each connection may lead to another node.
+        const replaced = hello.node === move?.leader ? move.from : undefined;
+        this.openSession(node, connection, hello, replaced);
       };
       connection.send(Op.prepare, 0, this.writePrepare, { answered, failed });
     };
@@ -211,10 +228,15 @@ export class Nodes {
     connection.send(Op.hello, Flag.retries | Flag.subjects, writeHello, { answered, failed });
   }
 
-  private openSession(node: Node, connection: Connection, hello: answers.Hello): void {
+  private openSession(
+    node: Node,
+    connection: Connection,
+    hello: answers.Hello,
+    replaced: Link | undefined,
+  ): void {
     const take = (session: Session | undefined): void => {
       node.isOpening = false;
-      if (this.isExact || node.isStopping) return;
+      if ((this.isExact && this.link !== replaced) || node.isStopping) return;
       this.current = node;
       this.take({ node, isLocal: false, connection, hello, session });
     };

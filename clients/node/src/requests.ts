@@ -33,6 +33,10 @@ export function hello(out: Writer, client: string, token: string | undefined): v
   out.u8(token === undefined ? 0 : 1).bytes(token ?? "");
 }
 
+export function ping(out: Writer): void {
+  out.bytes("");
+}
+
 export function prepare(out: Writer, api: string, className: string): void {
   out.name(api).name(className);
 }

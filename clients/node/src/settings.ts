@@ -12,6 +12,8 @@ export interface ClientOptions {
    * has TLS. The default is `127.0.0.1:7440`.
    */
   servers?: string | readonly string[] | undefined;
+  /** Whether calls move to the leader while their answers come from the log. The default is true. */
+  preferLeader?: boolean | undefined;
   /** The longest wait for a decision, with all tries. The default is 2,000. */
   timeoutMs?: number | undefined;
   /** A principal's token. */
@@ -43,6 +45,7 @@ export interface Settings {
   api: string;
   className: string;
   servers: Address[];
+  prefersLeader: boolean;
   timeoutMs: number;
   credentials: Credentials;
   allowsWhenUnavailable: boolean;
@@ -55,6 +58,7 @@ const SOCKET_PATH_BYTES_MAX = process.platform === "linux" ? 107 : 103;
 const NAMES = [
   "api",
   "servers",
+  "preferLeader",
   "timeoutMs",
   "token",
   "tokenFile",
@@ -76,6 +80,8 @@ export function settle(options: ClientOptions): Settings {
 
   const list = typeof servers === "string" ? servers.split(",") : servers;
   demand(list.length > 0, "servers must have an address");
+  const { preferLeader = true } = options;
+  demand(typeof preferLeader === "boolean", "preferLeader must be true or false");
   const isTime = Number.isFinite(timeoutMs) && timeoutMs >= 1 && timeoutMs <= 3_600_000;
   demand(isTime, "timeoutMs must be a number between 1 and 3,600,000");
   demand(
@@ -98,6 +104,7 @@ export function settle(options: ClientOptions): Settings {
     api,
     className,
     servers: forTests ? [address(forTests)] : addresses,
+    prefersLeader: preferLeader,
     timeoutMs,
     credentials: forTests
       ? new Credentials(undefined, undefined, undefined)

@@ -7,6 +7,7 @@ const TWO_32 = 2 ** 32;
 
 export const Op = {
   hello: 0x0001,
+  ping: 0x0002,
   prepare: 0x0004,
   check: 0x0010,
   peek: 0x0012,
@@ -31,6 +32,7 @@ export const Flag = {
   rendered: 0x0002,
   deadline: 0x0004,
   requestId: 0x0008,
+  noForward: 0x0080,
   mayForgetId: 0x1000,
   canWait: 0x2000,
   longValues: 0x4000,

@@ -14,6 +14,7 @@ const client = new Client({
   timeoutMs: env.APP_TIMEOUT_MS ? Number(env.APP_TIMEOUT_MS) : undefined,
   token: env.APP_TOKEN || undefined,
   tokenFile: env.APP_TOKEN_FILE || undefined,
+  preferLeader: env.APP_PREFER_LEADER === "0" ? false : undefined,
   tls: env.APP_CERTS || undefined,
   whenUnavailable: env.APP_WHEN_UNAVAILABLE || undefined,
 });
