@@ -8,8 +8,11 @@ import (
 	"time"
 )
 
-// localPosition marks a local answer.
-const localPosition = 0xFFFF_FFFE
+// These positions mark a local answer, and one from memory.
+const (
+	localPosition  = 0xFFFF_FFFE
+	memoryPosition = 0xFFFF_FFFF
+)
 
 // reader reads fields. After the end of its bytes it gives zeros, and err reports the damage.
 type reader struct {
@@ -92,9 +95,18 @@ func (f frame) failure(op uint16) error {
 	return &ServerError{Code: code, Message: message}
 }
 
+// readLeader returns the number of the node that a NOT_LEADER names.
+func readLeader(f frame) uint64 {
+	r := reader{b: f.body}
+	r.take(16)
+	r.text()
+	r.take(4)
+	return r.uint(8)
+}
+
 // greeting is the answer to HELLO.
 type greeting struct {
-	inCluster       bool
+	node            uint64 // 0 outside a cluster
 	hasLocalAnswers bool
 	inFlight        int
 }
@@ -105,7 +117,7 @@ func readGreeting(f frame) (greeting, error) {
 	r.take(6)
 	g := greeting{hasLocalAnswers: r.uint(8)&1 != 0, inFlight: inFlightMax}
 	r.take(16)
-	g.inCluster = r.uint(8) != 0
+	g.node = r.uint(8)
 	r.name()
 	r.name()
 	for range r.uint(2) {
@@ -171,7 +183,9 @@ func readDecision(f frame, h *handle) (Decision, error) {
 	if binding := r.uint(2); binding != 0xFFFF {
 		d.Binding = limitName(binding)
 	}
-	d.Local = r.uint(4) == localPosition
+	position := r.uint(4)
+	d.Local = position == localPosition
+	d.fromMemory = position == memoryPosition
 	d.policy, d.logIndex = r.uint(8), r.uint(8)
 	r.take(8)
 	if d.Allowed {

@@ -67,6 +67,7 @@ type Decision struct {
 
 	policy, logIndex uint64
 	unmatched        bool
+	fromMemory       bool
 }
 
 // Limit has the numbers of one limit after a decision. [math.MaxInt64] stands for unlimited.
@@ -88,6 +89,7 @@ type Client struct {
 	secrets  *credentials
 	target   string // the servers and the API, without a class
 
+	preference preference
 	handle     atomic.Pointer[handle]     // nil until a server has answered
 	refreshing atomic.Bool                // set while the handle is renewed in the background
 	current    atomic.Int32               // the node in use
@@ -197,9 +199,10 @@ func (c *Client) decide(ctx context.Context, q question) (Decision, error) {
 		if d, err = readDecision(answer, h); err != nil {
 			return err
 		}
-		if d.FailedOpen && d.logIndex == 0 && !d.Local && k.local == nil && k.connection.inCluster {
+		if d.FailedOpen && d.logIndex == 0 && !d.Local && k.local == nil && k.connection.node != 0 {
 			return errFailedOpen // Another node may have a quorum.
 		}
+		c.preference.note(&d)
 		if d.logIndex != 0 {
 			c.endLocal(k.local)
 		}
@@ -264,7 +267,7 @@ func (c *Client) ask(k *call, q *question, late func(frame, *handle), read func(
 		}
 		id.mayForget = false
 		asked := h
-		answer, err := k.exchange(request, func(answer frame) {
+		answer, err := k.exchangeAskingLeader(request, func(answer frame) {
 			if late != nil {
 				late(answer, asked)
 			}

@@ -44,6 +44,9 @@ type Config struct {
 	WhenUnavailable Fallback
 	// Logger gets the warnings. The default is [slog.Default].
 	Logger *slog.Logger
+	// IgnoreLeader makes the client stay with one node while that answers. By default it moves to the
+	// leader while its answers come from the log, unless the node in use is much nearer.
+	IgnoreLeader bool
 }
 
 // Fallback says what happens to a request without a decision.

@@ -45,6 +45,7 @@ const (
 	codeTableFull      = 0x0203
 	codeOverloaded     = 0x0204
 	codeNoQuorum       = 0x0206
+	codeNotLeader      = 0x0207
 	codeInternal       = 0x0301
 )
 

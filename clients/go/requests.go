@@ -14,6 +14,7 @@ import (
 
 const (
 	opHello   = 0x0001
+	opPing    = 0x0002
 	opPrepare = 0x0004
 	opCheck   = 0x0010
 	opPeek    = 0x0012
@@ -35,6 +36,7 @@ const (
 	flagRendered    = 0x0002
 	flagDeadline    = 0x0004
 	flagRequestID   = 0x0008
+	flagNoForward   = 0x0080
 	flagMayForgetID = 0x1000
 	flagCanWait     = 0x2000
 	flagLongValues  = 0x4000
@@ -85,6 +87,10 @@ func helloFrame(client, token string) frame {
 	b := appendName([]byte("TOLL\x01\x00\x01\x00"), client)
 	scheme := byte(min(len(token), 1))
 	return frame{op: opHello, flags: flagRetries, body: appendBytes(append(b, scheme), token)}
+}
+
+func pingFrame() frame {
+	return frame{op: opPing, body: appendBytes(nil, "")}
 }
 
 func prepareFrame(name string) frame {

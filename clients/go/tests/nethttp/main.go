@@ -26,6 +26,7 @@ func main() {
 		Timeout:         millis(os.Getenv("APP_TIMEOUT_MS")),
 		Token:           os.Getenv("APP_TOKEN"),
 		TokenFile:       os.Getenv("APP_TOKEN_FILE"),
+		IgnoreLeader:    os.Getenv("APP_PREFER_LEADER") == "0",
 		OnDenied:        captcha,
 		Certs:           os.Getenv("APP_CERTS"),
 		WhenUnavailable: tollkeeper.Fallback(os.Getenv("APP_WHEN_UNAVAILABLE")),
