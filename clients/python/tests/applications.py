@@ -19,6 +19,8 @@ CLIENT = {
     "token_file": os.environ.get("APP_TOKEN_FILE"),
     "tls": tollkeeper.certificates(CERTS) if CERTS else None,
 }
+if os.environ.get("APP_PREFER_LEADER") == "0":
+    CLIENT["prefer_leader"] = False
 SETTINGS = {
     **CLIENT,
     "api": API,

@@ -51,6 +51,7 @@ class ASGIMiddleware:
         log: logging.Logger | None = None,
         token_file: File | None = None,
         on_denied: Callable[[HTTPRequest, Answer], Any] | None = None,
+        prefer_leader: bool = True,
     ) -> None:
         self.app, self._attributes, self._costs, self._on_denied = app, attributes, costs, on_denied
         root = getattr(app, "root_path", "")
@@ -59,7 +60,9 @@ class ASGIMiddleware:
         self._wrong_settings: Exception | None = None
         try:
             functions = {"attributes": attributes, "costs": costs, "on_denied": on_denied}
-            self._gate = Gate(api, servers, timeout, token, tls, when_unavailable, log, functions, token_file)
+            self._gate = Gate(
+                api, servers, timeout, token, tls, when_unavailable, log, functions, token_file, prefer_leader
+            )
         except (ValueError, TypeError, OSError) as error:
             # Starlette builds its middleware in the lifespan call. A server would take an exception
             # there for a lack of lifespan support, and start all the same.

@@ -45,9 +45,17 @@ class Client:
         fail_fast: bool = False,
         log: logging.Logger | None = None,
         token_file: File | None = None,
+        prefer_leader: bool = True,
     ) -> None:
         self._inner = AsyncClient(
-            servers, timeout=timeout, tls=tls, token=token, fail_fast=fail_fast, log=log, token_file=token_file
+            servers,
+            timeout=timeout,
+            tls=tls,
+            token=token,
+            fail_fast=fail_fast,
+            log=log,
+            token_file=token_file,
+            prefer_leader=prefer_leader,
         )
         self._thread = LoopThread(self._inner)
         # At exit the client stays open, because the application's own exit handlers may use it.

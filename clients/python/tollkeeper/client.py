@@ -35,6 +35,7 @@ from .answers import (
 )
 from .connection import Connection, background, is_untrusted
 from .credentials import Credentials, File
+from .leader import Preference
 from .log import UNDECIDED, Log
 from .outage import Outage
 from .requests import (
@@ -43,6 +44,7 @@ from .requests import (
     CHECK_INLINE,
     LAST_TRY,
     MAY_FORGET_ID,
+    NO_FORWARD,
     RESERVE,
     Amounts,
     Attributes,
@@ -140,6 +142,7 @@ class AsyncClient:
     `servers` is `host:port` or `unix:/path`, or several nodes of a cluster with commas between. A Unix
     socket never has TLS. A request takes at most `timeout` seconds. With `fail_fast`, requests fail at
     once while Tollkeeper is down. In all methods, `api` is the name of an API, or `API/CLASS`.
+    With `prefer_leader`, requests move to the leader while their answers come from the log.
     """
 
     def __init__(
@@ -152,6 +155,7 @@ class AsyncClient:
         fail_fast: bool = False,
         log: logging.Logger | None = None,
         token_file: File | None = None,
+        prefer_leader: bool = True,
     ) -> None:
         if for_tests := server_for_tests():
             servers, tls, token, token_file = for_tests, None, None, None
@@ -162,6 +166,7 @@ class AsyncClient:
         self._credentials, self._fail_fast, self._log = Credentials(tls, token, token_file), fail_fast, Log(log)
         self._handles: dict[str, Handle] = {}
         self._outage = Outage(addresses, timeout)
+        self._preference = Preference(addresses, is_on=prefer_leader)
         self._probe_timer: asyncio.TimerHandle | None = None
         self._kept_alive_at = self._answered_at = 0.0
         self._connections: list[Connection] = []
@@ -439,10 +444,15 @@ class AsyncClient:
                 hints = MAY_FORGET_ID
         handle = self._handles.get(api or "")
         late = functools.partial(self._handle_late, tries, handle) if request.op in _TAKES_LEASE else None
-        sent = connection.send(request, tries.id, left, hints, now + left, late)
+        asks_leader = not tries.is_last and self._preference.take_turn(request.op, connection.address, now)
+        sent = connection.send(request, tries.id, left, hints | NO_FORWARD if asks_leader else hints, now + left, late)
         before, tries.may_be_performed, tries.is_spent = tries.may_be_performed, True, tries.is_last
         try:
             frame = await sent
+            if asks_leader and (leader := self._preference.handle_reply(frame)):
+                self._chore("follow", functools.partial(self._follow, connection, leader))
+                sent = connection.send(request, tries.id, left, hints, now + left, late)
+                frame = await sent
             result = request.answer(frame)
         except Refused as refused:
             tries.may_be_performed = before or refused.code in IN_DOUBT or not isinstance(refused.code, Code)
@@ -463,6 +473,8 @@ class AsyncClient:
             self._outage.note_refusal(connection)
             connection.retire()
             raise _FailedOpen(result)
+        if request.op in _TAKES_LEASE:
+            self._preference.note(frame)
         if request.op != requests.PREPARE:
             self._answered_at = connection.heard_at
         # A new policy can keep the handle valid, and still change what to do without a decision.
@@ -524,6 +536,22 @@ class AsyncClient:
         if self._connection:
             self._connection.retire()
         self._connection = connection
+
+    async def _follow(self, old: Connection, leader: int) -> None:
+        """Moves to the leader if it is near, unless requests fail over meanwhile. Those in flight end on `old`."""
+        address = await self._preference.find(leader, old.address, self._credentials)
+        if not address:
+            return
+        connection = await self._open(address)
+        # Behind a balancer, each connection may lead to another node.
+        if connection.node != leader or self._connection is not old or not old.takes_requests:
+            connection.close()
+            return
+        self._connection = connection
+        old.retire()
+        # If the leader fails, the node after it is next.
+        while next(self._addresses) != address:
+            pass
 
     async def _connect_local(self) -> None:
         if node := self._outage.node:

@@ -54,6 +54,7 @@ class Connection(asyncio.Protocol):
         self.heard_at = 0.0
         self.address: Address = ("", 0)
         self.has_local_answers = False
+        self.node = 0
         self._lost_by: Exception | None = None
         self._loop, self._pid = asyncio.get_running_loop(), os.getpid()
         self._call_ids = itertools.count(1)
@@ -73,7 +74,8 @@ class Connection(asyncio.Protocol):
         connection = await _connect(address, tls)
         try:
             head = hello("tollkeeper-python", token).head
-            features = await connection.call(Request(HELLO, lambda reader: reader.number("8xQ"), head, flags=flags))
+            greeting = Request(HELLO, lambda reader: reader.take("8xQ16xQ"), head, flags=flags)
+            features, connection.node = await connection.call(greeting)
             connection.address, connection.has_local_answers = address, bool(features & LOCAL_ANSWERS)
         except BaseException as error:
             connection.close()

@@ -194,6 +194,7 @@ class Gate:
         log: logging.Logger | None,
         functions: Mapping[str, object],
         token_file: File | None = None,
+        prefer_leader: bool = True,
     ) -> None:
         names = api.split("/") if isinstance(api, str) else []
         if not 1 <= len(names) <= 2 or not all(0 < len(name.encode()) <= NAME_BYTES_MAX for name in names):
@@ -216,6 +217,7 @@ class Gate:
         context = tls if tls is None or isinstance(tls, ssl.SSLContext) else certificates(os.fspath(tls))
         self._credentials = Credentials(context, token, token_file)
         self._timeout, self._log = timeout, Log(log)
+        self._prefer_leader = prefer_leader
         self.is_off = is_off()
         if self.is_off:
             self._log.once("off", f"{OFF} is set, so every request to `{api}` passes without a check")
@@ -234,7 +236,7 @@ class Gate:
                 raise ValueError(f"a server must be `host:port` or `unix:/path`, but is `{host}:{port}`")
 
     def new_client(self) -> AsyncClient:
-        client = AsyncClient(self._servers, timeout=self._timeout, fail_fast=True)
+        client = AsyncClient(self._servers, timeout=self._timeout, fail_fast=True, prefer_leader=self._prefer_leader)
         client._handles, client._log, client._credentials = self._handles, self._log, self._credentials
         return client
 

@@ -457,6 +457,7 @@ class Client(blocking.Client):
     def __init__(
         self, servers: str = ..., *, timeout: float = ..., tls: ssl.SSLContext | None = ..., token: str | None = ...,
         fail_fast: bool = ..., log: logging.Logger | None = ..., token_file: File | None = ...,
+        prefer_leader: bool = ...,
     ) -> None: ...  # fmt: skip
     @overload
     def __init__(self, host: str, port: int, client: str = ..., timeout: float | None = ...) -> None: ...

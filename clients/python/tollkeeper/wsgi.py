@@ -61,6 +61,7 @@ class WSGIMiddleware:
         max_delayed: int | None = None,
         token_file: File | None = None,
         on_denied: Callable[[HTTPRequest, Answer], Any] | None = None,
+        prefer_leader: bool = True,
     ) -> None:
         if max_delayed is not None and (type(max_delayed) is not int or max_delayed < 0):
             raise ValueError(f"`max_delayed` must be a whole number from 0, but is {max_delayed!r}")
@@ -70,7 +71,9 @@ class WSGIMiddleware:
             if inspect.iscoroutinefunction(function):
                 raise TypeError(f"`{name}` cannot be async in a WSGI application")
         self.app, self._attributes, self._costs, self._on_denied = app, attributes, costs, on_denied
-        self._gate = Gate(api, servers, timeout, token, tls, when_unavailable, log, functions, token_file)
+        self._gate = Gate(
+            api, servers, timeout, token, tls, when_unavailable, log, functions, token_file, prefer_leader
+        )
         self._threads: dict[int, LoopThread] = {}
 
     def __call__(self, environ: Environ, start_response: StartResponse) -> Iterable[bytes]:
