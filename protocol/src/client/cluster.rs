@@ -10,6 +10,7 @@
 //! If no node can decide exactly, one of them decides by itself: see the module `outage`.
 
 mod ids;
+mod leader;
 
 use alloc::string::String;
 use alloc::sync::Arc;
@@ -33,6 +34,7 @@ use crate::reservation::{ReservationId, Step};
 use crate::response::{ErrorAnswer, ReleaseAnswer, RenewAnswer, SetAnswer};
 use crate::status::Code;
 use ids::{IdGuard, Ids, NextId};
+use leader::Preference;
 use outage::Outage;
 
 /// The shortest wait for the answer to one try, if that much time is left.
@@ -73,15 +75,18 @@ mod outage;
 mod steady;
 
 /// Connections to all nodes of a cluster. Clones share them. Requests go to one node as long as it
-/// answers, and then to the next one.
+/// answers, and then to the next one. While their answers come from the log they move to the
+/// leader, unless the node in use is much nearer or has a Unix socket. See
+/// [`ignore_leader`](Self::ignore_leader).
 #[derive(Clone, Debug)]
 pub struct Cluster(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
     nodes: Vec<Client>,
-    /// Index of the node that answered last.
+    /// Index of the node in use.
     preferred: AtomicUsize,
+    preference: Preference,
     ids: Ids,
     deadline: Duration,
     pause: Duration,
@@ -151,10 +156,11 @@ impl Cluster {
         let preferred = AtomicUsize::new(preferred);
         let ids = Ids::default();
         let outage = Outage::new(nodes.len()).into();
-        Self(Arc::new(Inner { nodes, preferred, ids, deadline, pause, outage, steady }))
+        let preference = Preference::new(nodes.len());
+        Self(Arc::new(Inner { nodes, preferred, preference, ids, deadline, pause, outage, steady }))
     }
 
-    /// What the node that answered last sent in the handshake.
+    /// What the node in use sent in the handshake.
     pub fn server(&self) -> Arc<ServerInfo> {
         self.preferred().server()
     }
@@ -256,9 +262,20 @@ impl Cluster {
         args: CheckArgs,
         decision_request: DecisionRequest,
     ) -> Result<Answer, ClientError> {
-        let answer = node.decide_or_fail(handle, &args, decision_request).await?;
-        let is_logged = answer.provenance.log_index != 0;
         let is_last = args.hints.contains(Flags::LAST_TRY);
+        let is_peek = matches!(decision_request, DecisionRequest::Check(Intent::Peek));
+        let mut outcome = None;
+        if !is_last && !is_peek && self.0.preference.take_turn(node) {
+            let args = args.clone().no_forward();
+            let asked = node.decide_or_fail(handle, &args, decision_request).await;
+            outcome = self.answer_or_follow(asked);
+        }
+        let answer = match outcome {
+            Some(outcome) => outcome?,
+            None => node.decide_or_fail(handle, &args, decision_request).await?,
+        };
+        self.0.preference.note(&answer);
+        let is_logged = answer.provenance.log_index != 0;
         if is_last && is_logged {
             self.end_outage();
         }
@@ -298,8 +315,24 @@ impl Cluster {
         form: Form,
     ) -> Result<Answer, ClientError> {
         once!(self, self.until(None), |node, _within, taken| {
-            node.check_inline_once(limits, form, taken.id())
+            self.try_inline_at(node, limits, form, taken.id())
         })
+    }
+
+    async fn try_inline_at(
+        &self,
+        node: &Client,
+        limits: &[InlineLimit<'_>],
+        form: Form,
+        id: RequestId,
+    ) -> Result<Answer, ClientError> {
+        let send = |flags| node.decide_inline(limits, form, Intent::Charge, Some(id), flags);
+        if self.0.preference.take_turn(node)
+            && let Some(outcome) = self.answer_or_follow(send(Flags::NO_FORWARD).await)
+        {
+            return outcome;
+        }
+        send(Flags::default()).await.inspect(|answer| self.0.preference.note(answer))
     }
 
     /// Like [`Client::set`]. It is performed once, however often it is sent.
@@ -452,7 +485,10 @@ impl<'c> Tries<'c> {
         let error = match outcome.unwrap_or(Err(ClientError::TimedOut { after })) {
             Err(error) if may_try_again(&error) => error,
             outcome => {
-                self.cluster.prefer(self.index());
+                // An answer to a first try must not undo a move to the leader.
+                if self.failed_tries > 0 {
+                    self.cluster.prefer(self.index());
+                }
                 return Some(outcome);
             }
         };

@@ -94,6 +94,17 @@ impl Shared {
         server.clone().expect("a client exists only after its first handshake")
     }
 
+    /// The number that the node gave in the last handshake, if there was one.
+    pub(super) fn node(&self) -> Option<u64> {
+        let server = self.server.read().unwrap_or_else(PoisonError::into_inner);
+        server.as_ref().map(|server| server.node)
+    }
+
+    /// The options for one more connection to this node, which reports no events.
+    pub(super) fn quiet_options(&self) -> Option<Options> {
+        Some(Options { on_event: None, ..self.secrets.renewed().ok()? })
+    }
+
     fn instance(&self) -> Option<[u8; 16]> {
         let server = self.server.read().unwrap_or_else(PoisonError::into_inner);
         server.as_ref().map(|server| server.instance)

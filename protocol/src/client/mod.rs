@@ -324,7 +324,7 @@ impl Client {
         limits: &[InlineLimit<'_>],
         form: Form,
     ) -> Result<Answer, ClientError> {
-        self.decide_inline(limits, form, Intent::Charge, None).await
+        self.decide_inline(limits, form, Intent::Charge, None, Flags::default()).await
     }
 
     /// Like [`check_inline`](Self::check_inline), with a request id from
@@ -338,7 +338,7 @@ impl Client {
         form: Form,
         id: RequestId,
     ) -> Result<Answer, ClientError> {
-        self.decide_inline(limits, form, Intent::Charge, Some(id)).await
+        self.decide_inline(limits, form, Intent::Charge, Some(id), Flags::default()).await
     }
 
     /// Like [`check_inline`](Self::check_inline), but charges nothing.
@@ -350,7 +350,7 @@ impl Client {
         limits: &[InlineLimit<'_>],
         form: Form,
     ) -> Result<Answer, ClientError> {
-        self.decide_inline(limits, form, Intent::Peek, None).await
+        self.decide_inline(limits, form, Intent::Peek, None, Flags::default()).await
     }
 
     async fn decide_inline(
@@ -359,10 +359,11 @@ impl Client {
         form: Form,
         intent: Intent,
         id: Option<RequestId>,
+        flags: Flags,
     ) -> Result<Answer, ClientError> {
         let limits = List::from(limits);
         let tied = false;
-        let no_forward = false;
+        let no_forward = flags.contains(Flags::NO_FORWARD);
         let deadline_nanos = None;
         let check = CheckInline { intent, form, tied, no_forward, id, deadline_nanos, limits };
         let frame = self.call(&Request::CheckInline(check), None).await?;

@@ -36,6 +36,7 @@ type OnDenied = Box<dyn Fn(&Parts, &Decided) -> Option<Response<Bytes>> + Send +
 pub struct Builder {
     pub(super) api: String,
     pub(super) servers: Vec<String>,
+    pub(super) prefers_leader: bool,
     pub(super) options: Options,
     pub(super) when_unavailable: WhenUnavailable,
     pub(super) attributes: Extract<Vec<u8>>,
@@ -85,6 +86,7 @@ impl Builder {
         Self {
             api,
             servers: alloc::vec!["127.0.0.1:7440".into()],
+            prefers_leader: true,
             options: Options {
                 deadline: TIMEOUT_DEFAULT,
                 backoff_max: PROBE_PAUSE,
@@ -107,6 +109,13 @@ impl Builder {
     /// cluster. The default is `127.0.0.1:7440`.
     pub fn servers(mut self, servers: impl IntoIterator<Item = impl Into<String>>) -> Self {
         self.servers = servers.into_iter().map(Into::into).collect();
+        self
+    }
+
+    /// Stays with one node as long as it answers. By default, requests move to the leader while
+    /// their answers come from the log.
+    pub fn ignore_leader(mut self) -> Self {
+        self.prefers_leader = false;
         self
     }
 

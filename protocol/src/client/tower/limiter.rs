@@ -207,7 +207,9 @@ impl fmt::Debug for Limiter {
 impl Shared {
     pub(super) fn cluster(&self) -> &Cluster {
         self.cluster.get_or_init(|| {
-            Cluster::start(&self.settings.servers, &self.settings.options, &self.files)
+            let cluster =
+                Cluster::start(&self.settings.servers, &self.settings.options, &self.files);
+            if self.settings.prefers_leader { cluster } else { cluster.ignore_leader() }
         })
     }
 

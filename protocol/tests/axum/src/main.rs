@@ -71,6 +71,9 @@ fn limiter() -> Result<Limiter, Box<dyn Error>> {
     if let Ok(file) = var("APP_TOKEN_FILE") {
         builder = builder.token_file(file);
     }
+    if var("APP_PREFER_LEADER").as_deref() == Ok("0") {
+        builder = builder.ignore_leader();
+    }
     if let Ok(directory) = var("APP_CERTS") {
         builder = builder.certs(directory);
     }

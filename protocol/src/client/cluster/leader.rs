@@ -1,0 +1,133 @@
+//! Moves the requests of a [`Cluster`] to the leader while their answers come from the log. No
+//! request waits for that, and no connection closes. The rule is in `clients/BEHAVIOUR.md`.
+
+use core::sync::atomic::Ordering::Relaxed;
+use core::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
+use core::time::Duration;
+
+use tokio::time::{Instant, timeout};
+
+use super::Cluster;
+use crate::client::address::socket_path;
+use crate::client::{Answer, Client, ClientError};
+
+/// How many answers must come from the log, with none from memory between them.
+const LOG_ANSWERS_MIN: u32 = 16;
+/// The pause between two checks with NO_FORWARD doubles with each NOT_LEADER.
+const ASK_PAUSE_MILLIS_MIN: u64 = 1_000;
+const ASK_PAUSE_MILLIS_MAX: u64 = 32_000;
+const SEARCH_MAX: Duration = Duration::from_secs(2);
+const PINGS: usize = 5;
+/// The leader is near if its round trip is at most twice that of the node in use, plus this.
+const NEAR_MARGIN: Duration = Duration::from_millis(2);
+
+/// Says when to ask the node in use whether it leads. All accesses are `Relaxed`, because a stale
+/// value only shifts one question.
+#[derive(Debug)]
+pub(super) struct Preference {
+    is_on: AtomicBool,
+    log_answers: AtomicU32,
+    started_at: Instant,
+    /// This counts from `started_at`.
+    ask_at_millis: AtomicU64,
+    pause_millis: AtomicU64,
+}
+
+impl Preference {
+    pub(super) fn new(nodes: usize) -> Self {
+        Self {
+            is_on: AtomicBool::new(nodes > 1),
+            log_answers: AtomicU32::new(0),
+            started_at: Instant::now(),
+            ask_at_millis: AtomicU64::new(0),
+            pause_millis: AtomicU64::new(ASK_PAUSE_MILLIS_MIN),
+        }
+    }
+
+    pub(super) fn note(&self, answer: &Answer) {
+        let count = self.log_answers.load(Relaxed);
+        if answer.is_from_memory() && count > 0 {
+            self.log_answers.store(0, Relaxed);
+        } else if answer.provenance.log_index != 0 && count < LOG_ANSWERS_MIN {
+            self.log_answers.fetch_add(1, Relaxed);
+        }
+    }
+
+    /// Whether this request gets NO_FORWARD. That is true for one after each pause.
+    pub(super) fn take_turn(&self, node: &Client) -> bool {
+        if !self.is_on.load(Relaxed) || self.log_answers.load(Relaxed) < LOG_ANSWERS_MIN {
+            return false;
+        }
+        let now = self.now_millis();
+        let ask_at = self.ask_at_millis.load(Relaxed);
+        let next = now + ASK_PAUSE_MILLIS_MIN;
+        now >= ask_at
+            && self.ask_at_millis.compare_exchange(ask_at, next, Relaxed, Relaxed).is_ok()
+            && matches!(socket_path(node.addr()), Ok(None))
+    }
+
+    fn back_off(&self) {
+        let pause = (2 * self.pause_millis.load(Relaxed)).min(ASK_PAUSE_MILLIS_MAX);
+        self.pause_millis.store(pause, Relaxed);
+        self.ask_at_millis.store(self.now_millis() + pause, Relaxed);
+    }
+
+    fn now_millis(&self) -> u64 {
+        self.started_at.elapsed().as_millis() as u64
+    }
+}
+
+impl Cluster {
+    /// Turns the preference for the leader off, also for all clones. Requests then stay with one
+    /// node as long as it answers.
+    #[must_use]
+    pub fn ignore_leader(self) -> Self {
+        self.0.preference.is_on.store(false, Relaxed);
+        self
+    }
+
+    /// Takes the outcome of a request with NO_FORWARD. After NOT_LEADER it starts the search for
+    /// the leader and returns `None`. The caller then sends the request again without the flag.
+    pub(super) fn answer_or_follow(
+        &self,
+        outcome: Result<Answer, ClientError>,
+    ) -> Option<Result<Answer, ClientError>> {
+        let leader = match &outcome {
+            Ok(_) => {
+                self.0.preference.pause_millis.store(ASK_PAUSE_MILLIS_MIN, Relaxed);
+                None
+            }
+            Err(ClientError::Refused(error)) => error.leader,
+            Err(_) => None,
+        };
+        let Some(leader) = leader else { return Some(outcome) };
+        self.0.preference.back_off();
+        tokio::spawn(timeout(SEARCH_MAX, self.clone().follow(leader)));
+        None
+    }
+
+    /// Moves to the leader if it is in the list and near, unless requests fail over meanwhile.
+    async fn follow(self, leader: u64) -> Option<()> {
+        let nodes = &self.0.nodes;
+        let from = self.0.preferred.load(Relaxed);
+        let to = nodes.iter().position(|node| node.shared.node() == Some(leader))?;
+        // The connection for requests must work too.
+        nodes[to].ping().await.ok()?;
+        let (own, other) = tokio::join!(round_trip(&nodes[from]), round_trip(&nodes[to]));
+        if other? > 2 * own? + NEAR_MARGIN {
+            return None;
+        }
+        self.0.preferred.compare_exchange(from, to, Relaxed, Relaxed).ok().map(drop)
+    }
+}
+
+/// The shortest round trip to a node. This opens a connection of its own, because on a busy one a
+/// PING waits for the log.
+async fn round_trip(node: &Client) -> Option<Duration> {
+    let client = Client::connect(node.addr(), node.shared.quiet_options()?).await.ok()?;
+    let mut shortest = SEARCH_MAX;
+    for _ in 0..PINGS {
+        shortest = shortest.min(client.ping().await.ok()?);
+    }
+    Some(shortest)
+}
