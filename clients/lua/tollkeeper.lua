@@ -29,6 +29,10 @@
 -- if it was surely not counted. If no node decides exactly, the first one that says so is asked for a
 -- local answer. Later requests go straight there, and one check in each second tries another node first.
 --
+-- While its answers come from the log, the client moves to the leader, by the rule in clients/BEHAVIOUR.md.
+-- It stays with a much nearer node, and with a Unix socket. The search runs in a timer of nginx or a task
+-- of HAProxy, and asks one node after the other with the usual `timeout`. Other hosts have no preference.
+--
 -- The protocol takes values of up to 1,024 bytes. A longer one, such as a token, is sent as its two ends
 -- with a checksum of the whole between them, so it has a counter of its own. That is not the counter
 -- which the same value has over HTTP, and a rule that names the whole value does not match. A path loses
@@ -57,6 +61,7 @@
 --   token        none   from `tollkeeper principal add`, if the server asks for one
 --   token_file   none   a file with that token, which is read like `directory`
 --   fail_open    true   see above
+--   prefer_leader true  whether to move to the leader
 --
 -- This client never calculates with the 64-bit numbers `layout` and `call id`. It keeps them as strings, so it works with
 -- Lua 5.1.
@@ -68,7 +73,8 @@ Client.__index = Client
 local byte, char, floor = string.byte, string.char, math.floor
 
 local HELLO, PREPARE, CHECK, REPORT, ERROR = 0x0001, 0x0004, 0x0010, 0x001A, 0xFFFF
-local RELEASE = 0x0020
+local PING, RELEASE = 0x0002, 0x0020
+local NO_FORWARD, NOT_LEADER = 0x0080, 0x0207
 local ANSWER, RENDERED, DEADLINE, LONG_VALUES = 0x8000, 0x0002, 0x0004, 0x4000
 local LAST_TRY, RETRIES = 0x8000, 0x8000
 local UNKNOWN_HANDLE, STALE_HANDLE, BAD_ATTRIBUTE, TABLE_FULL = 0x010A, 0x010B, 0x010C, 0x0203
@@ -86,6 +92,13 @@ local VALUE_BYTES_MAX, PART_BYTES_MAX = 1024, 8192
 local END_BYTES = 496
 -- The longest segment that a long path keeps: the first of these with which the path fits.
 local SEGMENT_BYTES_MAX = { VALUE_BYTES_MAX, 512, 128, 32 }
+-- How many answers must come from the log, with none from memory between them, before a check has NO_FORWARD.
+local LOG_ANSWERS_MIN = 16
+-- The seconds between two such checks double with each NOT_LEADER.
+local ASK_PAUSE_MIN, ASK_PAUSE_MAX = 1, 32
+local PINGS = 5
+-- The leader is near if its round trip is at most twice that of the node in use, plus these seconds.
+local NEAR_MARGIN = 0.002
 
 -- Little-endian numbers.
 
@@ -260,6 +273,10 @@ function tollkeeper.new(options)
     token_file = options.token_file,
     seconds = options.seconds,
     fail_open = options.fail_open ~= false,
+    prefer_leader = options.prefer_leader ~= false and #(options.nodes or {}) > 1 and (ngx or core) ~= nil,
+    log_answers = 0,
+    ask_at = 0,
+    ask_pause = ASK_PAUSE_MIN,
     handles = {},
     calls = 0,
   }, Client)
@@ -288,14 +305,16 @@ local function is_new(socket) return not socket.getreusedtimes or socket:getreus
 local function is_unix(host) return host:sub(1, 6) == "unix:/" end
 
 -- Sockets count their arguments, so a missing port must not be passed as nil.
-local function dial(connect, socket, host, port)
+local function dial(connect, socket, host, port, pool)
+  if pool and port then return connect(socket, host, port, pool) end
+  if pool then return connect(socket, host, pool) end
   if port then return connect(socket, host, port) end
   return connect(socket, host)
 end
 
 -- Connects a socket to a node, with TLS if there are options for it. A Unix socket may lead to a tunnel.
 ---@param socket table
----@param node { host: string, port: integer?, tls: false? }
+---@param node { host: string, port: integer?, tls: false?, pool: table? }
 ---@param client table
 ---@return any connected, string? why
 local function open(socket, node, client)
@@ -306,7 +325,7 @@ local function open(socket, node, client)
   elseif not (port or host:find("^unix[:@]")) then
     port = 7440
   end
-  if not tls then return dial(socket.connect, socket, host, port) end
+  if not tls then return dial(socket.connect, socket, host, port, node.pool) end
   if not socket.sslhandshake then
     if not socket.connect_ssl then return nil, "this host's sockets have no TLS" end
     if tls.verify ~= false or tls.certificate then
@@ -314,7 +333,7 @@ local function open(socket, node, client)
     end
     return dial(socket.connect_ssl, socket, host, port)
   end
-  local done, why = dial(socket.connect, socket, host, port)
+  local done, why = dial(socket.connect, socket, host, port, node.pool)
   if not done or not is_new(socket) then return done, why end
   if tls.directory then client:renew() end
   if tls.certificate then
@@ -325,6 +344,7 @@ local function open(socket, node, client)
   return socket:sslhandshake(false, tls.name or host, tls.verify ~= false)
 end
 
+-- Returns a socket, or nil and the reason. For a new connection, the third result is the node's number.
 function Client:connect(node)
   node = node or self.nodes and self.nodes[self.current] or self
   local socket = self.socket()
@@ -343,6 +363,7 @@ function Client:connect(node)
       socket:close()
       return nil, body or "the server refused HELLO"
     end
+    return socket, nil, body:sub(33, 40)
   end
   return socket
 end
@@ -475,6 +496,101 @@ local function body_of(handle, values, cost, deadline)
   return u32(handle.number) .. u32(presence) .. handle.layout .. costs_of(handle, cost, deadline) .. given
 end
 
+-- The preference for the leader.
+
+---@return number
+local function seconds_now()
+  if ngx then
+    ngx.update_time()
+    return ngx.now()
+  end
+  local now = core.now()
+  return now.sec + now.usec / 1e6
+end
+
+-- The shortest round trip to a node, if it answers and has the number `wanted`, which may be nil.
+---@param client table
+---@param node table
+---@param wanted string?
+---@return number? seconds
+local function round_trip(client, node, wanted)
+  -- Only a new connection tells the node's number, so this names a pool of nginx that stays empty.
+  local pool = ngx and { pool = "tollkeeper-search" }
+  local socket, _, number = client:connect { host = node.host, port = node.port, tls = node.tls, pool = pool }
+  if not socket then return nil end
+  local shortest = (not wanted or number == wanted) and math.huge or nil
+  for _ = 1, PINGS do
+    if not shortest then break end
+    local sent_at = seconds_now()
+    local is_answered = client:call(socket, PING, 0, u16(0)) == PING + ANSWER
+    shortest = is_answered and math.min(shortest, seconds_now() - sent_at) or nil
+  end
+  socket:close()
+  return shortest
+end
+
+-- Moves to the leader if it is in the list and near, unless requests fail over meanwhile.
+---@param client table
+---@param leader string
+local function follow(client, leader)
+  local from = client.current
+  local own = round_trip(client, client.nodes[from])
+  if not own then return end
+  for index, node in ipairs(client.nodes) do
+    local other = index ~= from and round_trip(client, node, leader)
+    if other and other <= 2 * own + NEAR_MARGIN then
+      if client.current == from and not client.alone then client.current = index end
+      return
+    end
+  end
+end
+
+-- Whether this check gets NO_FORWARD. That is true for one after each pause.
+---@param client table
+---@return boolean
+local function take_turn(client)
+  if not client.prefer_leader or client.alone or client.log_answers < LOG_ANSWERS_MIN then return false end
+  -- LuaJIT does not compile `os.time`.
+  local now = ngx and ngx.now() or seconds_now()
+  if now < client.ask_at then return false end
+  client.ask_at = now + ASK_PAUSE_MIN
+  local host = client.nodes[client.current].host
+  return not (is_unix(host) or host:find("^unix@"))
+end
+
+-- Like `Client:call`, with NO_FORWARD. After NOT_LEADER it starts the search, and calls again without the flag.
+---@param client table
+---@param socket table
+---@param request integer
+---@param wanted integer
+---@param asked string
+---@return integer? op, string body, integer? flags
+local function call_asking_leader(client, socket, request, wanted, asked)
+  local op, body, flags = client:call(socket, request, wanted + NO_FORWARD, asked)
+  if op == request + ANSWER then client.ask_pause = ASK_PAUSE_MIN end
+  if op ~= ERROR or u16_at(body, 1) ~= NOT_LEADER then return op, body, flags end
+  client.ask_pause = math.min(2 * client.ask_pause, ASK_PAUSE_MAX)
+  client.ask_at = seconds_now() + client.ask_pause
+  local r = reader(body)
+  r:skip(16)
+  r:counted()
+  r:skip(4)
+  local leader = r:raw(8)
+  local function search() follow(client, leader) end
+  if ngx then ngx.timer.at(0, search) else core.register_task(search) end
+  return client:call(socket, request, wanted, asked)
+end
+
+---@param client table
+---@param answer table
+local function note_source(client, answer)
+  if answer.from_memory then
+    client.log_answers = 0
+  elseif answer.is_counted then
+    client.log_answers = client.log_answers + 1
+  end
+end
+
 -- Sends a check or a report on a connection. Returns the answer (to a report just `true`), or nil and
 -- the reason; then whether the connection can still be used, whether to try another node, and whether
 -- this one cannot decide exactly. Unless `is_early`, this is the request's last try.
@@ -490,10 +606,14 @@ function Client:ask(socket, request, api, values, cost, is_early)
     local asked = body_of(handle, values, cost, request == CHECK and u64(floor(self.timeout * 1e6)) or "")
     local wanted = (request == CHECK and RENDERED + DEADLINE or 0) + (is_early and 0 or LAST_TRY)
       + (#asked > VALUE_BYTES_MAX and LONG_VALUES or 0)
-    local op, body, flags = self:call(socket, request, wanted, asked)
+    local call = request == CHECK and is_early and take_turn(self) and call_asking_leader or self.call
+    local op, body, flags = call(self, socket, request, wanted, asked)
     if not op then return nil, body, false, request == CHECK and is_early end
     if op == request + ANSWER then
-      return request == REPORT or read_answer(handle, flags, reader(body)), nil, true
+      if request == REPORT then return true, nil, true end
+      local answer = read_answer(handle, flags, reader(body))
+      note_source(self, answer)
+      return answer, nil, true
     end
     local r = reader(body)
     local code, closes = r:number(2), r:number(1) % 2 == 1
