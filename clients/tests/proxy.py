@@ -86,13 +86,22 @@ class Relay:
             sink.shutdown(socket.SHUT_RDWR)
 
 
+class UnixPort:
+    def __init__(self, path):
+        self.socket = socket.socket(socket.AF_UNIX)
+        self.socket.bind(str(path))
+
+    def __str__(self):
+        return f"unix:{self.socket.getsockname()}"
+
+
 class Cut(Exception):
     """A hook raises this to end the connection."""
 
 
 class Proxy:
-    def __init__(self, server):
-        self.server, self.address = server, Port()
+    def __init__(self, server, unix_path=None):
+        self.server, self.address = server, UnixPort(unix_path) if unix_path else Port()
         self.connections = 0
         # The connections that have carried a check.
         self.checking = set()
@@ -118,7 +127,8 @@ class Proxy:
                 client.close()
                 continue
             for end in (client, server):
-                end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                if end.family != socket.AF_UNIX:
+                    end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             link = (client, server, threading.Lock())
             for direction in (self.requests, self.answers):
                 threading.Thread(target=self.carry, args=(direction, link), daemon=True).start()

@@ -23,7 +23,10 @@ FRAMEWORKS = {
     "go": ["net-http"],
     "python": ["fastapi", "flask", "django"],
     "rust": ["axum"],
+    "lua": ["nginx", "haproxy"],
 }
+# BEHAVIOUR.md holds for these. A scenario that also suits Lua says so.
+WITH_MIDDLEWARE = ("node", "go", "python", "rust")
 LANGUAGE = {framework: language for language, own in FRAMEWORKS.items() for framework in own}
 WSGI = ("flask", "django")
 # Without its cache of bytecode, which is under $CLIENTS_WORK, a Python application takes seconds to start.
@@ -49,7 +52,7 @@ class Scenario:
     languages: tuple
 
 
-def scenario(shared=False, client_only=False, languages=tuple(FRAMEWORKS)):
+def scenario(shared=False, client_only=False, languages=WITH_MIDDLEWARE):
     """Registers a function of a stage. What it returns is printed.
 
     The `shared` scenarios of a topic take turns on one stage. For those that are `client_only`, one
@@ -240,6 +243,10 @@ class App(Process):
         self.targets = targets
         addresses = ",".join(str(getattr(target, "address", target)) for target in targets)
         settings = {"servers": addresses, "api": "shop", "timeout_ms": PATIENCE * 1000} | settings
+        if LANGUAGE[stage.framework] == "lua":
+            # Gateways cannot choose a free port.
+            self.given_port = Port()
+            settings["port"] = self.given_port.number
         variables = {f"APP_{name.upper()}": str(value) for name, value in settings.items() if value is not None}
         self.spawn([script(LANGUAGE[stage.framework]), stage.framework], variables)
         listening = self.printed(r"listening (\d+)\s")
@@ -286,14 +293,15 @@ class Stage:
     def server(self, policy=POLICY, flags=()):
         return Server(self, policy, flags).start()
 
-    def cluster(self, relay=None):
+    def cluster(self, relay=None, more_flags=()):
         """`relay` makes of a node's peer port the way by which the other nodes reach it."""
         nodes, members = [], []
         for number in (1, 2, 3):
             peer = Port()
             flags = ["--cluster", "shop", "--node-id", number, "--peer-listen", peer, "--data", "data"]
-            nodes.append(Server(self, flags=[*flags, "--fsync", "os", "--log-max-bytes", "128MiB"]))
+            nodes.append(Server(self, flags=[*flags, "--fsync", "os", "--log-max-bytes", "128MiB", *more_flags]))
             nodes[-1].name, nodes[-1].peer = f"node {number}", peer
+            nodes[-1].number = number
             nodes[-1].way_in = relay(peer) if relay else peer
             nodes[-1].launch()
             members += ["--member", f"{number}={nodes[-1].way_in}"]

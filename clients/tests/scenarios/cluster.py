@@ -54,7 +54,8 @@ def used(node, user, api, path="/many"):
 
 def ends_under_load(stage, leading, ending, api="strict"):
     nodes = stage.cluster()
-    app, user = stage.app(*nodes, api=api), new_user()
+    # A client that prefers the leader would leave the follower before it ends.
+    app, user = stage.app(*nodes, api=api, prefer_leader=int(leading)), new_user()
     victim, waits, done = give_role(app, nodes, leading), [], threading.Event()
 
     def visit(number):
@@ -181,7 +182,7 @@ def without_a_majority_one_node_keeps_the_limits(stage):
 @scenario(client_only=True)
 def with_one_node_cut_off_answers_stay_exact(stage):
     nodes = stage.cluster(Relay)
-    app, user = stage.app(*nodes), new_user()
+    app, user = stage.app(*nodes, prefer_leader=0), new_user()
     cut = give_role(app, nodes, leading=False)
     cut.way_in.flowing.clear()
     gets_exactly_its_quota(app, user)
