@@ -156,6 +156,7 @@ impl Gateway {
             "- name: tollkeeper",
             "- name: ready_nodes",
             "- name: live_nodes",
+            "- name: leader",
         ];
         let config = without(ENVOY, if is_limited { &["transport_socket:"] } else { &limiting });
         match self {

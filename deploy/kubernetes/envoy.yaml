@@ -49,7 +49,7 @@ data:
                       envoy_grpc: { cluster_name: tollkeeper }
                       retry_policy:
                         retry_on: connect-failure,refused-stream,reset
-                        num_retries: 2
+                        num_retries: 5
                         # `max_interval` is also the timeout of each try. Slow calls must not be repeated.
                         retry_back_off: { base_interval: 0.001s, max_interval: 60s }
                         host_selection_retry_max_attempts: 5
@@ -57,25 +57,34 @@ data:
                         - name: envoy.retry_host_predicates.previous_hosts
                           typed_config:
                             "@type": type.googleapis.com/envoy.extensions.retry.host.previous_hosts.v3.PreviousHostsPredicate
+                        # After three tries, go on from the leader to the ready nodes.
+                        retry_priority:
+                          name: envoy.retry_priorities.previous_priorities
+                          typed_config:
+                            "@type": type.googleapis.com/envoy.extensions.retry.priority.previous_priorities.v3.PreviousPrioritiesConfig
+                            update_frequency: 3
               - name: envoy.filters.http.router
                 typed_config:
                   "@type": type.googleapis.com/envoy.extensions.filters.http.router.v3.Router
       clusters:
-      # Envoy asks the pods that are ready. If none is, it asks one that is alive, which decides by itself.
+      # Envoy asks the leader, or else a pod that is ready, or else one that is alive, which decides by itself.
       - name: tollkeeper
         lb_policy: CLUSTER_PROVIDED
+        # By default, Envoy repeats only three calls at a time, and the others fail.
+        circuit_breakers: { thresholds: [{ max_retries: 1024 }] }
         cluster_type:
           name: envoy.clusters.aggregate
           typed_config:
             "@type": type.googleapis.com/envoy.extensions.clusters.aggregate.v3.ClusterConfig
-            clusters: [ready_nodes, live_nodes]
+            clusters: [leader, ready_nodes, live_nodes]
       - name: ready_nodes
         type: STRICT_DNS
         dns_refresh_rate: 1s
         ignore_health_on_host_removal: true
         connect_timeout: 1s
-        # Without this, Envoy would ask pods whose ports are closed once most of them are.
-        common_lb_config: &no_panic { healthy_panic_threshold: { value: 0 } }
+        # Without this, Envoy would ask pods whose ports are closed once most of them are, and would act on
+        # a change of health up to a second late.
+        common_lb_config: &no_panic { healthy_panic_threshold: { value: 0 }, update_merge_window: 0s }
         typed_extension_protocol_options: &http2
           envoy.extensions.upstreams.http.v3.HttpProtocolOptions:
             "@type": type.googleapis.com/envoy.extensions.upstreams.http.v3.HttpProtocolOptions
@@ -88,7 +97,7 @@ data:
           - lb_endpoints:
             - endpoint: { address: { socket_address: { address: tollkeeper-nodes, port_value: 8081 } } }
         health_checks:
-        - { grpc_health_check: {}, interval: 0.25s, no_traffic_interval: 0.25s, timeout: 0.5s, unhealthy_threshold: 1, healthy_threshold: 1 }
+        - { grpc_health_check: {}, interval: 0.25s, no_traffic_interval: 0.25s, timeout: 0.2s, unhealthy_threshold: 1, healthy_threshold: 1 }
         transport_socket: &tls
           name: envoy.transport_sockets.tls
           typed_config:
@@ -111,6 +120,18 @@ data:
         load_assignment: *nodes
         health_checks:
         - { grpc_health_check: { service_name: liveness }, interval: 0.25s, no_traffic_interval: 0.25s, timeout: 0.5s, unhealthy_threshold: 1, healthy_threshold: 1 }
+        transport_socket: *tls
+      - name: leader
+        type: STRICT_DNS
+        dns_refresh_rate: 1s
+        ignore_health_on_host_removal: true
+        connect_timeout: 1s
+        common_lb_config: *no_panic
+        typed_extension_protocol_options: *http2
+        load_assignment: *nodes
+        # All calls fail at a leader that stands still, so this check is quick. A false alarm only spreads the calls.
+        health_checks:
+        - { grpc_health_check: { service_name: leader }, interval: 0.1s, no_traffic_interval: 0.1s, timeout: 0.1s, unhealthy_threshold: 1, healthy_threshold: 1 }
         transport_socket: *tls
       - name: backend
         type: STRICT_DNS

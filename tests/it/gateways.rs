@@ -52,6 +52,8 @@ struct Gateway {
     reports: bool,
     /// Whether it releases the permits of requests with `X-Team`.
     releases: bool,
+    /// Whether it finds the leader with a health check.
+    probes_for_leader: bool,
 }
 
 /// What most gateways have in common.
@@ -71,6 +73,7 @@ const USUAL: Gateway = Gateway {
     sends_address: true,
     reports: true,
     releases: true,
+    probes_for_leader: false,
 };
 
 const ENVOY: Gateway = Gateway {
@@ -80,6 +83,7 @@ const ENVOY: Gateway = Gateway {
     passes_on_503: false,
     status_without_team: 429,
     sends_address: false,
+    probes_for_leader: true,
     ..USUAL
 };
 
@@ -116,6 +120,7 @@ const HAPROXY: Gateway = Gateway {
     arguments: &["-f", "haproxy.cfg", "-db"],
     also: &["clients/lua/tollkeeper.lua"],
     applies_when_unavailable: true,
+    probes_for_leader: true,
     ..USUAL
 };
 

@@ -129,7 +129,7 @@ static_resources:
                   # Until the health check has found a dead node, ask another one.
                   retry_policy:
                     retry_on: connect-failure,refused-stream,reset
-                    num_retries: 2
+                    num_retries: 5
                     # Envoy takes `max_interval` as the timeout of each try too. If it were shorter than
                     # `timeout`, Envoy would repeat slow calls, and they would be charged twice.
                     retry_back_off: { base_interval: 0.001s, max_interval: 60s }
@@ -138,18 +138,26 @@ static_resources:
                     - name: envoy.retry_host_predicates.previous_hosts
                       typed_config:
                         "@type": type.googleapis.com/envoy.extensions.retry.host.previous_hosts.v3.PreviousHostsPredicate
+                    # After three tries, go on from the leader to the ready nodes.
+                    retry_priority:
+                      name: envoy.retry_priorities.previous_priorities
+                      typed_config:
+                        "@type": type.googleapis.com/envoy.extensions.retry.priority.previous_priorities.v3.PreviousPrioritiesConfig
+                        update_frequency: 3
           - name: envoy.filters.http.router
             typed_config:
               "@type": type.googleapis.com/envoy.extensions.filters.http.router.v3.Router
   clusters:
-  # Envoy asks the nodes that are ready. If none is, it asks one that is alive, which decides by itself.
+  # Envoy asks the leader, or else a node that is ready, or else one that is alive, which decides by itself.
   - name: tollkeeper
     lb_policy: CLUSTER_PROVIDED
+    # By default, Envoy repeats only three calls at a time, and the others fail.
+    circuit_breakers: { thresholds: [{ max_retries: 1024 }] }
     cluster_type:
       name: envoy.clusters.aggregate
       typed_config:
         "@type": type.googleapis.com/envoy.extensions.clusters.aggregate.v3.ClusterConfig
-        clusters: [ready_nodes, live_nodes]
+        clusters: [leader, ready_nodes, live_nodes]
   - name: ready_nodes
     connect_timeout: 1s
     typed_extension_protocol_options: &http2
@@ -170,9 +178,11 @@ static_resources:
     - grpc_health_check: {}
       interval: 0.25s
       no_traffic_interval: 0.25s
-      timeout: 0.5s
+      timeout: 0.2s
       unhealthy_threshold: 1
       healthy_threshold: 1
+    # By default, a change of health may take a second to have an effect.
+    common_lb_config: &at_once { update_merge_window: 0s }
     transport_socket: &tls
       name: envoy.transport_sockets.tls
       typed_config:
@@ -190,12 +200,27 @@ static_resources:
     connect_timeout: 1s
     typed_extension_protocol_options: *http2
     load_assignment: *nodes
+    common_lb_config: *at_once
     # This check fails only at a node that does not answer. If it fails at all, Envoy asks them all.
     health_checks:
     - grpc_health_check: { service_name: liveness }
       interval: 0.25s
       no_traffic_interval: 0.25s
       timeout: 0.5s
+      unhealthy_threshold: 1
+      healthy_threshold: 1
+    transport_socket: *tls
+  - name: leader
+    connect_timeout: 1s
+    typed_extension_protocol_options: *http2
+    load_assignment: *nodes
+    common_lb_config: *at_once
+    # All calls fail at a leader that stands still, so this check is quick. A false alarm only spreads the calls.
+    health_checks:
+    - grpc_health_check: { service_name: leader }
+      interval: 0.1s
+      no_traffic_interval: 0.1s
+      timeout: 0.1s
       unhealthy_threshold: 1
       healthy_threshold: 1
     transport_socket: *tls

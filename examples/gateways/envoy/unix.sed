@@ -4,11 +4,13 @@ s|socket_address: { address: 127\.0\.0\.1, port_value: 8081 }|pipe: { path: /run
 /port_value: 8081/d
 
 # One cluster remains, without health checks and TLS.
-/# Envoy asks the nodes that are ready/,/clusters: \[ready_nodes/d
+/# Envoy asks the leader/,/clusters: \[leader/d
 s|name: ready_nodes|name: tollkeeper|
 /# One healthy node is enough/,/overprovisioning_factor/d
 /# This check fails at a node that is dead/,/transport_socket: \*tls/d
+/- name: leader/,/transport_socket: \*tls/d
 /# Until the health check has found/d
-/host_selection_retry/,/PreviousHostsPredicate/d
+/host_selection_retry/,/update_frequency/d
+s|num_retries: 5|num_retries: 2|
 1s|a cluster of \(.*\), with the certificates.*|\1.|
 /^# `\.\/run`/d

@@ -15,6 +15,17 @@ core.register_task(function()
   while not client:warm("media") do core.msleep(1000) end
 end)
 
+-- Checks begin at the leader. While the client takes local answers, it looks for a working node by itself.
+core.register_task(function()
+  while true do
+    core.msleep(500)
+    for index, node in ipairs(client.nodes or {}) do
+      local probe = core.backends.leader.servers[node.host:match("node%-%d+")]
+      if probe and probe:get_stats().status == "UP" and not client.alone then client.current = index end
+    end
+  end
+end)
+
 -- All lines of a header. HAProxy counts them from 0.
 local function joined(lines)
   return lines and table.concat(lines, ",", 0, #lines)

@@ -107,9 +107,11 @@ fn with_three_nodes() {
     laws.nothing_passes_over_the_quota();
     laws.odd_teams_are_counted(10 * quota);
     laws.a_failed_post_is_sent_once();
+    laws.checks_follow_the_leader(&fleet);
     for round in 0..2 {
         kill_next(&mut fleet);
         assert_eq!(laws.passing("spent", 60), 0, "with {:?}", fleet.running());
         spend(&format!("fresh-{round}"), quota);
+        laws.checks_reach_the_leader(&fleet);
     }
 }

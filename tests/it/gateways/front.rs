@@ -119,7 +119,10 @@ pub(super) fn front_with(
             .replace(&format!("/usr/{MODULES}"), &format!("{usr}/{MODULES}"))
             .replace("\nhttp {", TEMPORARY)
             // On a slow machine, Envoy would let requests pass that the server denies too late.
-            .replace("timeout: 0.25s", "timeout: 20s");
+            .replace("timeout: 0.25s", "timeout: 20s")
+            // It would also take healthy nodes for sick ones.
+            .replace("timeout: 0.1s", "timeout: 0.5s")
+            .replace("timeout: 0.2s", "timeout: 0.5s");
         let text = changes.iter().fold(text, |text, (old, new)| text.replace(old, new));
         folder.write(file.file_name().unwrap().to_str().unwrap(), &text);
     }

@@ -3,7 +3,7 @@
 
 use std::net::SocketAddr;
 
-use tollkeeper_testkit::{Fleet, http, turn, until};
+use tollkeeper_testkit::{Fleet, eventually, http, turn, until};
 
 use super::Gateway;
 use super::front::{ask, front, installed};
@@ -40,6 +40,9 @@ pub(super) fn try_out(gateway: &Gateway) {
     laws.nothing_passes_over_the_quota();
     laws.odd_teams_are_counted(QUOTA);
     laws.a_failed_post_is_sent_once();
+    if gateway.probes_for_leader {
+        laws.checks_follow_the_leader(&fleet);
+    }
     for round in 0..2 {
         let (half, fresh) = (format!("half-{round}"), format!("fresh-{round}"));
         assert_eq!(laws.passing(&half, QUOTA / 2), QUOTA / 2);
@@ -47,6 +50,9 @@ pub(super) fn try_out(gateway: &Gateway) {
         assert_eq!(laws.passing("spent", 60), 0, "with {:?}", fleet.running());
         assert_eq!(laws.passing(&half, QUOTA), QUOTA / 2, "with {:?}", fleet.running());
         assert_eq!(laws.passing(&fresh, QUOTA + 3), QUOTA, "with {:?}", fleet.running());
+        if gateway.probes_for_leader {
+            laws.checks_reach_the_leader(&fleet);
+        }
     }
     if gateway.reports {
         failed_logins_lock_out(front.address, "after");
@@ -104,6 +110,33 @@ impl Laws {
             let passed = self.upstream.take().len();
             assert!(passed <= most, "{passed} for a team of {}", odd::describe(&team));
         }
+    }
+
+    /// The old leader still answers, so only the probe can make the gateway leave it.
+    pub(super) fn checks_follow_the_leader(&self, fleet: &Fleet) {
+        self.checks_reach_the_leader(fleet);
+        fleet.make_leader((fleet.leader() + 1) % 3);
+        self.checks_reach_the_leader(fleet);
+    }
+
+    /// Waits until the leader gets a whole series of checks, and the other nodes get none.
+    pub(super) fn checks_reach_the_leader(&self, fleet: &Fleet) {
+        const SERIES: u64 = 20;
+        let checks = |node| fleet.node(node).metric_sum("tollkeeper_checks_total");
+        let total = || fleet.running().into_iter().map(checks).sum::<u64>();
+        eventually(|| {
+            let leader = fleet.leader();
+            let before = (checks(leader), total());
+            for _ in 0..SERIES {
+                Post::default().send(self.front, b"led");
+            }
+            let (at_leader, at_all) = (checks(leader) - before.0, total() - before.1);
+            if at_leader >= SERIES && at_leader == at_all {
+                return Ok(());
+            }
+            Err(format!("the leader got {at_leader} of {at_all} checks"))
+        });
+        self.upstream.take();
     }
 
     /// The request before it leaves a connection to the upstream server open. Proxies are most willing to
