@@ -269,8 +269,10 @@ impl Listener {
     ) {
         let lane = Arc::clone(&self.balancer.lanes()[turn]);
         let access = &self.entrance.port_access;
-        // Handshakes and strangers use all workers, because each has its part of the slots for them.
-        let enters_at_once = access.tls.is_none() && access.is_open_to(peer);
+        let is_alone =
+            descriptor.semaphore().available_permits() + 1 == access.descriptors.entering;
+        // Handshakes, strangers and bursts use all workers, because each has its part of the slots for them.
+        let enters_at_once = is_alone && access.tls.is_none() && access.is_open_to(peer);
         let worker = if enters_at_once { lane.worker() } else { turn };
 
         // If the queue is full, this waits, and new connections stay in the system's backlog.

@@ -392,10 +392,10 @@ impl Fleet {
         })
     }
 
-    /// A client of the whole cluster.
+    /// A client of the whole cluster. It stays with a follower, so that tests use forwarding too.
     pub async fn cluster_client(&self, deadline: Duration) -> Cluster {
         let addresses = self.seats.iter().map(|seat| seat.clients.to_string());
-        Cluster::connect(addresses, options(deadline)).await.unwrap()
+        Cluster::connect(addresses, options(deadline)).await.unwrap().ignore_leader()
     }
 
     /// A client of one node.

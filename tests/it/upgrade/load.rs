@@ -153,7 +153,8 @@ impl Load {
             let work = CLIENTS[place];
             let seats = fleet.seats.iter().cycle().skip(place).take(fleet.seats.len());
             let addresses = seats.map(|seat| seat.clients.to_string());
-            let cluster = runtime.block_on(Cluster::connect(addresses, patient())).unwrap();
+            let cluster =
+                runtime.block_on(Cluster::connect(addresses, patient())).unwrap().ignore_leader();
             let prepare = |api| runtime.block_on(cluster.prepare(api, None)).unwrap();
             let [kinds, fast] = ["kinds", "fast"].map(prepare);
             let plans = (format > 4).then(|| prepare("plans"));

@@ -238,7 +238,7 @@ impl Connection {
         Rc::downgrade(&self.deadline)
     }
 
-    /// Whether the connection takes no more input here, because it belongs to another worker.
+    /// Whether the connection goes to another worker, if it owes no reply.
     #[inline]
     fn should_move(&self) -> bool {
         self.placement.should_move() && !self.has_unread_frames && self.session.may_move()
@@ -513,7 +513,6 @@ impl Connection {
         self.waiting.last().is_some_and(|last| last.order == Order::Any)
             && self.waiting.len() < WAITING_MAX
             && frames.sum::<usize>() < IN_FLIGHT_MAX
-            && !self.should_move()
             // GOAWAY comes after the replies, because the connection closes soon after it.
             && !self.state.borrow().workspace.decider.service.is_draining()
     }

@@ -157,7 +157,6 @@ pub(super) struct TextStruct(Vec<u8>);
 
 impl TextStruct {
     /// Adds a field whose value is text.
-    #[inline(always)]
     pub(super) fn put(&mut self, name: &str, text: &str) {
         let delimited = |length: usize| 1 + length_delimiter_len(length) + length;
         let value = delimited(text.len());

@@ -36,6 +36,11 @@ impl Headers {
         Self { text: head.to_vec(), lines: lines.collect() }
     }
 
+    /// The memory that they take.
+    pub(super) fn bytes(&self) -> usize {
+        self.text.len() + size_of_val(&self.lines[..])
+    }
+
     /// All names and values.
     pub(super) fn iter(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
         self.lines.iter().map(|line| (self.at(&line.name), self.at(&line.value)))
@@ -54,10 +59,10 @@ impl Headers {
         length: usize,
         is_wanted: impl Fn(&[u8]) -> bool,
     ) -> impl DoubleEndedIterator<Item = &[u8]> {
-        let is_wanted = move |Line { name, .. }: &&Line| {
-            name.end - name.start == length && is_wanted(self.at(name))
-        };
-        self.lines.iter().filter(is_wanted).map(|line| self.at(&line.value))
+        let has_length = move |line: &&Line| line.name.end - line.name.start == length;
+        let wanted =
+            self.lines.iter().filter(has_length).filter(move |line| is_wanted(self.at(&line.name)));
+        wanted.map(|line| self.at(&line.value))
     }
 
     /// The value of the first header with this name.
@@ -128,15 +133,10 @@ impl From<&HeaderMap> for Headers {
     }
 }
 
-/// Compares two names of the same length without regard to case, eight bytes at a time.
-#[inline]
+/// It is not inlined, so that the search through the lengths stays a short loop.
+#[inline(never)]
 fn is_same_name(one: &[u8], other: &[u8]) -> bool {
-    let lower = |word: &[u8; 8]| word.map(|byte| byte.to_ascii_lowercase());
-    let (Some(one_end), Some(other_end)) = (one.last_chunk(), other.last_chunk()) else {
-        return one.eq_ignore_ascii_case(other);
-    };
-    let mut words = one.as_chunks().0.iter().zip(other.as_chunks().0);
-    lower(one_end) == lower(other_end) && words.all(|(one, other)| lower(one) == lower(other))
+    one.eq_ignore_ascii_case(other)
 }
 
 /// Whether a header can have this value. A line break would begin another header.

@@ -37,6 +37,9 @@ const BODY_BYTES_MAX: usize = 512 * 1024;
 /// A longer body makes the buffer of its connection grow.
 const LONG_BODY_BYTES: usize = 7 * 1024;
 
+/// A shorter head is part of what each connection counts.
+const LONG_HEAD_BYTES: usize = 8 * 1024;
+
 /// What a request of HTTP/2 takes besides its text, while it waits.
 const STREAM_BYTES: usize = 4096;
 
@@ -337,6 +340,7 @@ async fn handle<P: Port>(
     if head.version == Version::HTTP_2 {
         check_size(&head.headers, &P::MAXIMA)?;
     }
+    let _head_loan = borrow_for_head(&head, client)?;
     let host = host_of(&head)?;
     let route = route?;
     let peer = client.borrow().address;
@@ -378,6 +382,19 @@ async fn handle<P: Port>(
         response.close_connection();
     }
     Ok(response)
+}
+
+/// Counts the memory of a long head, which is a copy of what the connection has read.
+fn borrow_for_head(head: &Head, client: &RefCell<Client>) -> Result<Option<Loan>, HttpError> {
+    if head.headers.bytes() <= LONG_HEAD_BYTES {
+        return Ok(None);
+    }
+    let mut loan = client.borrow().reporter.loan();
+    if loan.hold(head.headers.bytes()) { Ok(Some(loan)) } else { Err(no_memory()) }
+}
+
+fn no_memory() -> HttpError {
+    HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "OVERLOADED", NO_MEMORY)
 }
 
 fn size_of_head(headers: &Headers) -> usize {
@@ -511,9 +528,7 @@ async fn read_body(
     };
     match within(BODY_TIME_MAX, read).await {
         Ok(Ok(Some(body))) => Ok(body.into()),
-        Ok(Ok(None)) => {
-            Err(HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "OVERLOADED", NO_MEMORY.to_owned()))
-        }
+        Ok(Ok(None)) => Err(no_memory()),
         Ok(Err(error)) if error.is::<LengthLimitError>() => Err(too_large(bytes_max, "more")),
         Ok(Err(_)) => {
             let message = "the body is incomplete, or its chunks are malformed";

@@ -57,7 +57,7 @@ impl<'c, S: FnMut(&[u8]) + Unpin> ShortWay<'c, S> {
     pub(super) async fn serve(mut self, requests_per_turn: usize) -> Result<End, Failure> {
         let exchange = self.exchange;
         let mut later_reads = 0;
-        while poll_fn(|context| self.poll_next_request(context)).await? {
+        while poll_fn(|context| self.poll_next_request(context)).await {
             let mut answer = match usual_request::parse(&self.input[self.unread.clone()]) {
                 Parsed::Whole { head, body, bytes } => {
                     self.unread.start += bytes;
@@ -70,7 +70,7 @@ impl<'c, S: FnMut(&[u8]) + Unpin> ShortWay<'c, S> {
                 }
                 Parsed::WithoutBody(_) | Parsed::PartOfHead => {
                     later_reads += 1;
-                    if later_reads > LATER_READS_MAX || !self.read_more().await? {
+                    if later_reads > LATER_READS_MAX || !self.read_more().await {
                         return Ok(self.give_up());
                     }
                     continue;
@@ -97,7 +97,8 @@ impl<'c, S: FnMut(&[u8]) + Unpin> ShortWay<'c, S> {
             }
         }
 
-        self.socket.shutdown().await?;
+        // It fails if the client has reset the connection, which it may do between requests.
+        let _ = self.socket.shutdown().await;
         Ok(End::Closed)
     }
 
@@ -107,24 +108,25 @@ impl<'c, S: FnMut(&[u8]) + Unpin> ShortWay<'c, S> {
     }
 
     /// Waits for the first byte of a request. `false`: the connection ends instead.
-    fn poll_next_request(&mut self, context: &mut Context<'_>) -> Poll<io::Result<bool>> {
+    fn poll_next_request(&mut self, context: &mut Context<'_>) -> Poll<bool> {
         if !self.unread.is_empty() {
-            return Poll::Ready(Ok(true));
+            return Poll::Ready(true);
         }
         let read = self.poll_read(context);
         self.exchange.is_idle.set(read.is_pending());
         if read.is_pending() && self.exchange.is_closing.get() {
-            return Poll::Ready(Ok(false));
+            return Poll::Ready(false);
         }
-        read
+        read.map(|read| read.unwrap_or(false))
     }
 
     /// Whether more of a request has come in time, and had room.
-    async fn read_more(&mut self) -> io::Result<bool> {
+    async fn read_more(&mut self) -> bool {
         if self.unread.len() == self.input.len() {
-            return Ok(false);
+            return false;
         }
-        within(READ_TIME_MAX, poll_fn(|context| self.poll_read(context))).await.unwrap_or(Ok(false))
+        let read = within(READ_TIME_MAX, poll_fn(|context| self.poll_read(context))).await;
+        matches!(read, Ok(Ok(true)))
     }
 
     /// Waits for the response, unless the client leaves. One that has left already is not charged.

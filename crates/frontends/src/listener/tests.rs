@@ -215,6 +215,7 @@ async fn a_pool_that_connected_in_quiet_follows_the_load() {
                 *demand.lock().unwrap() = load;
                 for step in 1..=40 {
                     tokio::time::advance(STEP + Duration::from_millis(1)).await;
+                    tokio::task::yield_now().await;
                     let found = workers_of(&port, &mut pool).await;
                     let shown = port.service.connections(Protocol::Resp).workers() as usize;
                     if step * STEP >= Duration::from_secs(seconds) {
