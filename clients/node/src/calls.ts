@@ -18,6 +18,8 @@ const WAITING_MAX = 10_000;
 const TRIES_MAX = 1000;
 /** The part of its timeout in which a call tries for an exact answer. */
 const EXACT_PART = 3 / 4;
+/** After a move to the leader, calls wait for at most this part of the timeout. */
+const DRAIN_PART_MAX = 1 / 8;
 const TICK_MS_MAX = 25;
 /** A timer that is later than this shows that the process stood still. */
 const STALL_MS = 100;
@@ -73,6 +75,13 @@ interface Call {
   kept: Uint8Array | undefined;
 }
 
+/** After a move to the leader, the calls in `held` wait for those `ahead` at the old node. */
+interface Drain {
+  ahead: Set<Call>;
+  held: Call[];
+  endsAt: number;
+}
+
 export class Calls {
   readonly log: Log;
   readonly nodes: Nodes;
@@ -80,6 +89,7 @@ export class Calls {
   /** All calls without an answer, and those of them that are to be sent, the oldest first. */
   private readonly waiting = new Slots<Call>();
   private unsent = new Set<Call>();
+  private drain: Drain | undefined;
   private answeredAt = -Infinity;
   private isDown = false;
   private isClosed = false;
@@ -101,7 +111,11 @@ export class Calls {
         this.isDown = false;
         this.sendUnsent();
       },
+      moving: () => {
+        this.beginDrain();
+      },
       lost: () => {
+        this.endDrain();
         this.unsent = new Set();
         for (const call of this.waiting.values().sort((a, b) => a.startedAt - b.startedAt)) {
           // A last try is never sent again.
@@ -191,6 +205,18 @@ export class Calls {
     });
   }
 
+  private beginDrain(): void {
+    this.endDrain();
+    const ahead = new Set(this.waiting.values().filter((call) => goesFirst(call.request)));
+    const endsAt = performance.now() + this.settings.timeoutMs * DRAIN_PART_MAX;
+    if (ahead.size > 0) this.drain = { ahead, held: [], endsAt };
+  }
+
+  private endDrain(): void {
+    for (const call of this.drain?.held ?? []) if (call.key !== 0) this.sendLater(call);
+    this.drain = undefined;
+  }
+
   private sendLater(call: Call): void {
     call.link = undefined;
     this.unsent.add(call);
@@ -209,6 +235,11 @@ export class Calls {
 
   private send(call: Call, link: Link, now: number): void {
     const { request } = call;
+    if (this.drain && !goesFirst(request)) {
+      call.link = undefined;
+      this.drain.held.push(call);
+      return;
+    }
     call.link = link;
     call.sentAt = now;
     call.tries += 1;
@@ -424,6 +455,7 @@ export class Calls {
     this.waiting.delete(call.key);
     call.key = 0;
     if (this.unsent.size > 0) this.unsent.delete(call);
+    if (this.drain?.ahead.delete(call) && this.drain.ahead.size === 0) this.endDrain();
     if (this.isClosed && this.waiting.size === 0) for (const wake of this.onIdle.splice(0)) wake();
   }
 
@@ -458,6 +490,7 @@ export class Calls {
   private expire(now: number): void {
     const { nodes } = this;
     const { timeoutMs } = this.settings;
+    if (this.drain && now >= this.drain.endsAt) this.endDrain();
     for (const call of this.waiting.values()) {
       if (call.key === 0) continue;
       if (now - call.startedAt >= timeoutMs) {
@@ -482,6 +515,11 @@ export class Calls {
 
 function isDecision({ op }: Call["request"]): boolean {
   return op === Op.check || op === Op.peek || op === Op.reserve;
+}
+
+/** Whether it is a report, or about a permit or a reservation. Others must not overtake these. */
+function goesFirst(request: Call["request"]): boolean {
+  return request.op === Op.report || !("lookup" in request);
 }
 
 /** The place of a limit in a handle. A limit with one window needs only its name. */

@@ -57,13 +57,15 @@ export class Preference {
   }
 }
 
-/** The leader's address, if it is in the list and near. */
+/** The leader's address, if it is in the list and near. `probes` has the open connections. */
 export async function findLeader(
   settings: Settings,
   inUse: Address,
   leader: number,
+  probes: Set<Connection>,
 ): Promise<Address | undefined> {
-  const outcomes = await Promise.allSettled(settings.servers.map((to) => measure(settings, to)));
+  const measuring = settings.servers.map((to) => measure(settings, to, probes));
+  const outcomes = await Promise.allSettled(measuring);
   const distances = outcomes.flatMap((each) => (each.status === "fulfilled" ? [each.value] : []));
   const own = distances.find(({ address }) => address === inUse);
   if (!own) return undefined;
@@ -72,7 +74,11 @@ export async function findLeader(
 }
 
 /** Opens a connection of its own, because on a busy one a PING waits for the log. */
-async function measure({ credentials }: Settings, address: Address): Promise<Distance> {
+async function measure(
+  { credentials }: Settings,
+  address: Address,
+  probes: Set<Connection>,
+): Promise<Distance> {
   let fail: (error: Error) => void = () => undefined;
   const end = (): void => {
     connection.close("the measurement has ended");
@@ -81,6 +87,7 @@ async function measure({ credentials }: Settings, address: Address): Promise<Dis
   const call = (op: number, write: (out: Writer) => void): Promise<Reader> =>
     new Promise((answered, reject) => {
       fail = reject;
+      if (connection.isClosed) end();
       connection.send(op, 0, write, { answered, failed: end });
       connection.flush();
     });
@@ -88,6 +95,7 @@ async function measure({ credentials }: Settings, address: Address): Promise<Dis
   credentials.renew();
   const connection = new Connection(address, credentials.tls, { stopping: end, closed: end });
   const timer = setTimeout(end, SEARCH_MS_MAX).unref();
+  probes.add(connection);
   try {
     const greeting = await call(Op.hello, (out) => {
       requests.hello(out, "tollkeeper-node", credentials.token);
@@ -100,6 +108,7 @@ async function measure({ credentials }: Settings, address: Address): Promise<Dis
     }
     return { address, node: answers.hello(greeting).node, roundTripMs };
   } finally {
+    probes.delete(connection);
     clearTimeout(timer);
     end();
   }

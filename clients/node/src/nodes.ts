@@ -57,6 +57,8 @@ interface Move {
 
 export interface Events {
   found(): void;
+  /** The leader is about to replace a node that works. */
+  moving(): void;
   lost(): void;
   refused(reason: string): void;
   unreadable(reason: string): void;
@@ -83,6 +85,8 @@ export class Nodes {
   private readonly failed = new Set<Node>();
   private distrust: string | undefined;
   private isClosed = false;
+  /** The connections of the search for the leader. */
+  private readonly probes = new Set<Connection>();
   private refreshing: Connection | undefined;
 
   constructor(
@@ -150,10 +154,17 @@ export class Nodes {
 
   /** Takes the leader in place of `from`, if it is near. Calls in flight end where they are. */
   async follow(from: Link, leader: number): Promise<void> {
-    const address = await findLeader(this.settings, from.node.address, leader);
+    const address = await findLeader(this.settings, from.node.address, leader, this.probes);
     const node = this.nodes.find((each) => each.address === address);
     if (!node || node.isOpening || node.isStopping) return;
-    if (this.link === from && !this.isClosed) this.open(node, performance.now(), { from, leader });
+    if (this.link !== from || this.isClosed) return;
+
+    const now = performance.now();
+    this.open(node, now, { from, leader });
+    // An idle client has no ticks, and a connection that hangs would keep the process alive.
+    setTimeout(() => {
+      if (node.isOpening && node.triedAt === now) node.connection?.close("no answer");
+    }, this.patienceMs).unref();
   }
 
   /** Stops sending calls to the node of `link`. */
@@ -184,6 +195,7 @@ export class Nodes {
 
   close(): void {
     this.isClosed = true;
+    for (const probe of this.probes) probe.close("the client is closed");
     for (const node of this.nodes) node.connection?.close("the client is closed");
   }
 
@@ -237,6 +249,7 @@ export class Nodes {
     const take = (session: Session | undefined): void => {
       node.isOpening = false;
       if ((this.isExact && this.link !== replaced) || node.isStopping) return;
+      if (this.isExact) this.events.moving();
       this.current = node;
       this.take({ node, isLocal: false, connection, hello, session });
     };
