@@ -90,6 +90,7 @@ type Client struct {
 	target   string // the servers and the API, without a class
 
 	preference preference
+	drain      drain
 	handle     atomic.Pointer[handle]     // nil until a server has answered
 	refreshing atomic.Bool                // set while the handle is renewed in the background
 	current    atomic.Int32               // the node in use
@@ -240,6 +241,9 @@ func (c *Client) ask(k *call, q *question, late func(frame, *handle), read func(
 	var mayBeCharged bool
 	defer func() { c.sessions.free(id) }()
 	once := func() (err error) {
+		if err = k.awaitDrain(q.op); err != nil {
+			return err
+		}
 		if h == nil {
 			if h, err = k.prepare(); err != nil {
 				h = nil

@@ -152,8 +152,10 @@ func (c *Client) giveBack(d Decision) {
 func (c *Client) errand(failure kind, do func(*call) error) {
 	queued, sent := context.WithCancel(context.Background())
 	c.errands.Add(1)
+	tracked := c.drain.track()
 	go func() {
 		defer c.errands.Add(-1)
+		defer tracked.Done()
 		defer sent()
 		if err := do(&call{client: c, ctx: context.Background(), evenIfDown: failure == notReleased, sent: sent}); err != nil {
 			c.log.warn(failure, err)

@@ -1,7 +1,7 @@
 package tollkeeper
 
-// This file moves calls to the leader while their answers come from the log. No call waits for that.
-// The rule is in clients/BEHAVIOUR.md.
+// This file moves calls to the leader while their answers come from the log. No call waits for
+// the search. The rule is in clients/BEHAVIOUR.md.
 
 import (
 	"context"
@@ -118,7 +118,7 @@ func (c *Client) move(from, to int, leader uint64) {
 	})
 	// Behind a balancer, each connection may lead to another node.
 	if err == nil && k.connection.node == leader && c.local.Load() == nil {
-		c.current.CompareAndSwap(int32(from), int32(to))
+		c.switchAndDrain(from, to)
 	}
 }
 
