@@ -67,6 +67,8 @@ LOCAL_PROBE_PERIOD = 1.0
 TOKEN_DELAY = 2.5
 # An answer from memory is no use of the session. So after this many seconds, a check goes through the log.
 KEEP_ALIVE = 120.0
+# After a move to the leader, requests wait for at most this part of the timeout.
+DRAIN_PART_MAX = 1 / 8
 DETAILS = NUMBERS | RENDERED
 
 # After these errors, the request may have been performed.
@@ -80,6 +82,8 @@ CANNOT_DECIDE = {Code.NO_QUORUM, Code.OVERLOADED, Code.UNKNOWN_OUTCOME}
 
 _TAKES_LEASE = (CHECK, CHECK_INLINE, RESERVE)
 _DECISIONS = (CHECK, requests.PEEK, RESERVE)
+# After a move to the leader, other requests must not overtake these.
+_GO_FIRST = (requests.REPORT, requests.RELEASE, requests.SETTLE, requests.CANCEL)
 # A node that is alone answers these.
 _TAKES_LAST_TRY = (*_DECISIONS, requests.REPORT, requests.PREPARE, requests.USAGE)
 _POSITION, _POLICY_VERSION, _LOG_INDEX = slice(20, 24), slice(24, 32), slice(32, 40)  # In the frame of a decision.
@@ -181,6 +185,7 @@ class AsyncClient:
         self._connection: Connection | None = None
         self._session: _Session | None = None
         self._down: Exception | None = None  # Why requests fail at once.
+        self._drain: asyncio.Task[Exception | None] | None = None  # The move that requests wait for.
         self._waiting = 0
         self._in_flight = asyncio.Semaphore(IN_FLIGHT_MAX)
         self._tasks: set[asyncio.Task[Any]] = set()
@@ -354,6 +359,8 @@ class AsyncClient:
                     connection = None
                     name, connect = ("local", self._connect_local) if tries.is_last else ("connect", self._connect)
                     await _finish(self._chore(name, connect), ends_at)
+                elif self._drain and request.op not in _GO_FIRST and not tries.is_last:
+                    await _finish(self._drain, ends_at)
                 elif needs_id and (not self._session or self._session.is_full()):
                     await _finish(self._chore("session", self._open_session), ends_at)
                 else:
@@ -552,6 +559,13 @@ class AsyncClient:
         # If the leader fails, the node after it is next.
         while next(self._addresses) != address:
             pass
+
+        if ahead := old.in_flight(_GO_FIRST):
+            self._drain = asyncio.current_task()
+            try:
+                await asyncio.wait(ahead, timeout=self._timeout * DRAIN_PART_MAX)
+            finally:
+                self._drain = None
 
     async def _connect_local(self) -> None:
         if node := self._outage.node:

@@ -58,7 +58,7 @@ class Connection(asyncio.Protocol):
         self._lost_by: Exception | None = None
         self._loop, self._pid = asyncio.get_running_loop(), os.getpid()
         self._call_ids = itertools.count(1)
-        self._waiting: dict[int, tuple[asyncio.Future[bytes], float, Late | None]] = {}
+        self._waiting: dict[int, tuple[asyncio.Future[bytes], float, Late | None, int]] = {}
         self._unsent: list[bytes] = []
         self._unread = bytearray()
         # One timer serves all requests. It is set for the earliest of their deadlines.
@@ -107,16 +107,20 @@ class Connection(asyncio.Protocol):
         if len(self._unsent) == 1:
             self._loop.call_soon(self._write)
         answer = self._loop.create_future()
-        self._waiting[call_id] = answer, ends_at, late
+        self._waiting[call_id] = answer, ends_at, late, request.op
         if ends_at < self._alarm_at:
             self._set_alarm(ends_at)
         return answer
+
+    def in_flight(self, ops: tuple[int, ...]) -> list[asyncio.Future[bytes]]:
+        """The answers that have not come yet to requests with these ops."""
+        return [answer for answer, _, _, op in self._waiting.values() if op in ops]
 
     def retire(self) -> None:
         """Takes no new requests, and closes when no answer is of use any more."""
         self.takes_requests = False
         self._closes_at = min(self._closes_at, time.monotonic() + LINGER)
-        if all(answer.done() and not late for answer, _, late in self._waiting.values()):
+        if all(answer.done() and not late for answer, _, late, _ in self._waiting.values()):
             self.close()
         elif self._alarm_at == math.inf:
             self._set_alarm(self._closes_at)
@@ -130,7 +134,7 @@ class Connection(asyncio.Protocol):
             self._alarm.cancel()
         self._watch.cancel()
         self._transport.abort()
-        for answer, _, _ in self._waiting.values():
+        for answer, *_ in self._waiting.values():
             if not answer.done():
                 answer.set_exception(ConnectionError(f"the connection ended: {why}"))
         self._waiting.clear()
@@ -175,7 +179,7 @@ class Connection(asyncio.Protocol):
         elif op == ERROR and call_id == 0:
             raise Refused(Reader(frame[HEADER.size :], 0))
         elif waiting := self._waiting.pop(call_id, None):
-            answer, _, late = waiting
+            answer, _, late, _ = waiting
             if not answer.done():
                 answer.set_result(frame)
             elif late:
@@ -203,7 +207,7 @@ class Connection(asyncio.Protocol):
         now, next_at = time.monotonic(), self._closes_at
         if now >= self._closes_at:
             return self.close("no answer came")
-        for answer, ends_at, _ in self._waiting.values():
+        for answer, ends_at, *_ in self._waiting.values():
             if answer.done():
                 continue
             if ends_at <= now:
