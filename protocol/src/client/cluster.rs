@@ -9,6 +9,7 @@
 //!
 //! If no node can decide exactly, one of them decides by itself: see the module `outage`.
 
+mod drain;
 mod ids;
 mod leader;
 
@@ -33,6 +34,7 @@ use crate::request::{Form, InlineLimit, Intent, RequestId};
 use crate::reservation::{ReservationId, Step};
 use crate::response::{ErrorAnswer, ReleaseAnswer, RenewAnswer, SetAnswer};
 use crate::status::Code;
+use drain::Drain;
 use ids::{IdGuard, Ids, NextId};
 use leader::Preference;
 use outage::Outage;
@@ -87,6 +89,7 @@ struct Inner {
     /// Index of the node in use.
     preferred: AtomicUsize,
     preference: Preference,
+    drain: Drain,
     ids: Ids,
     deadline: Duration,
     pause: Duration,
@@ -157,7 +160,17 @@ impl Cluster {
         let ids = Ids::default();
         let outage = Outage::new(nodes.len()).into();
         let preference = Preference::new(nodes.len());
-        Self(Arc::new(Inner { nodes, preferred, preference, ids, deadline, pause, outage, steady }))
+        Self(Arc::new(Inner {
+            nodes,
+            preferred,
+            preference,
+            drain: Drain::default(),
+            ids,
+            deadline,
+            pause,
+            outage,
+            steady,
+        }))
     }
 
     /// What the node in use sent in the handshake.
@@ -264,6 +277,9 @@ impl Cluster {
     ) -> Result<Answer, ClientError> {
         let is_last = args.hints.contains(Flags::LAST_TRY);
         let is_peek = matches!(decision_request, DecisionRequest::Check(Intent::Peek));
+        if !is_last {
+            self.0.drain.wait().await;
+        }
         let mut outcome = None;
         if !is_last && !is_peek && self.0.preference.take_turn(node) {
             let args = args.clone().no_forward();
@@ -326,6 +342,7 @@ impl Cluster {
         form: Form,
         id: RequestId,
     ) -> Result<Answer, ClientError> {
+        self.0.drain.wait().await;
         let send = |flags| node.decide_inline(limits, form, Intent::Charge, Some(id), flags);
         if self.0.preference.take_turn(node)
             && let Some(outcome) = self.answer_or_follow(send(Flags::NO_FORWARD).await)
@@ -372,6 +389,7 @@ impl Cluster {
     /// # Errors
     /// Those of [`Client::release`].
     pub async fn release(&self, permit: PermitId) -> Result<ReleaseAnswer, ClientError> {
+        let _tracked = self.0.drain.track();
         let mut tries = self.tries(self.until(None));
         at_any_node!(tries, |node, _within| node.release(permit))
     }
@@ -394,7 +412,8 @@ impl Cluster {
     }
 
     fn tries(&self, until: Instant) -> Tries<'_> {
-        let first = self.0.preferred.load(Ordering::Relaxed);
+        // This pairs with `Release` in `follow`, so a check that sees the move also sees the drain.
+        let first = self.0.preferred.load(Ordering::Acquire);
         Tries {
             cluster: self,
             until,

@@ -1,7 +1,7 @@
 //! Moves the requests of a [`Cluster`] to the leader while their answers come from the log. No
-//! request waits for that, and no connection closes. The rule is in `clients/BEHAVIOUR.md`.
+//! request waits for the search, and no connection closes. The rule is in `clients/BEHAVIOUR.md`.
 
-use core::sync::atomic::Ordering::Relaxed;
+use core::sync::atomic::Ordering::{Relaxed, Release};
 use core::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 use core::time::Duration;
 
@@ -17,6 +17,8 @@ const LOG_ANSWERS_MIN: u32 = 16;
 const ASK_PAUSE_MILLIS_MIN: u64 = 1_000;
 const ASK_PAUSE_MILLIS_MAX: u64 = 32_000;
 const SEARCH_MAX: Duration = Duration::from_secs(2);
+/// After a move, checks wait for at most the deadline divided by this.
+const DRAIN_MAX_DIVISOR: u32 = 8;
 const PINGS: usize = 5;
 /// The leader is near if its round trip is at most twice that of the node in use, plus this.
 const NEAR_MARGIN: Duration = Duration::from_millis(2);
@@ -102,22 +104,27 @@ impl Cluster {
         };
         let Some(leader) = leader else { return Some(outcome) };
         self.0.preference.back_off();
-        tokio::spawn(timeout(SEARCH_MAX, self.clone().follow(leader)));
+        tokio::spawn(self.clone().follow(leader));
         None
     }
 
     /// Moves to the leader if it is in the list and near, unless requests fail over meanwhile.
-    async fn follow(self, leader: u64) -> Option<()> {
-        let nodes = &self.0.nodes;
+    async fn follow(self, leader: u64) {
         let from = self.0.preferred.load(Relaxed);
+        let Ok(Some(to)) = timeout(SEARCH_MAX, self.find(from, leader)).await else { return };
+        // This pairs with `Acquire` in `tries`.
+        let switch = || self.0.preferred.compare_exchange(from, to, Release, Relaxed).is_ok();
+        self.0.drain.run(self.0.deadline / DRAIN_MAX_DIVISOR, switch).await;
+    }
+
+    /// The leader's index, if it is in the list and near.
+    async fn find(&self, from: usize, leader: u64) -> Option<usize> {
+        let nodes = &self.0.nodes;
         let to = nodes.iter().position(|node| node.shared.node() == Some(leader))?;
         // The connection for requests must work too.
         nodes[to].ping().await.ok()?;
         let (own, other) = tokio::join!(round_trip(&nodes[from]), round_trip(&nodes[to]));
-        if other? > 2 * own? + NEAR_MARGIN {
-            return None;
-        }
-        self.0.preferred.compare_exchange(from, to, Relaxed, Relaxed).ok().map(drop)
+        (other? <= 2 * own? + NEAR_MARGIN).then_some(to)
     }
 }
 

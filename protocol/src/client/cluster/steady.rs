@@ -60,6 +60,7 @@ impl Cluster {
         handle: &Handle,
         args: &CheckArgs,
     ) -> Result<SetAnswer, ClientError> {
+        let _tracked = self.0.drain.track();
         let call = |node: &'c Client, args: CheckArgs, _| async move {
             node.report(handle, &args, args.id).await
         };
@@ -72,6 +73,7 @@ impl Cluster {
         &self,
         permit: PermitId,
     ) -> impl Future<Output = bool> + use<> {
+        let tracked = self.0.drain.track();
         let (reply, answered) = oneshot::channel();
         let mut frame = Vec::new();
         if (Release { permit, reply: Reply::Wanted }).encode(Envelope::Call(0), &mut frame).is_ok()
@@ -82,6 +84,7 @@ impl Cluster {
         }
         let (_, within) = self.tries(Instant::now() + self.0.deadline).begin();
         async move {
+            let _tracked = tracked;
             let Ok(Ok(Ok(frame))) = timeout(within, answered).await else { return false };
             matches!(response(&frame), Ok(Response::Release(_)))
         }

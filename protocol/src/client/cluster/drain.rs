@@ -1,0 +1,51 @@
+//! Keeps checks at the leader from overtaking the reports and releases that began before the move.
+
+use core::mem;
+use core::sync::atomic::AtomicBool;
+use core::sync::atomic::Ordering::Relaxed;
+use core::time::Duration;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use tokio::sync::{RwLock, watch};
+use tokio::time::timeout;
+
+#[derive(Debug, Default)]
+pub(super) struct Drain {
+    /// Has a receiver for each running report or release that began after the last move.
+    running: Mutex<watch::Sender<()>>,
+    /// Locked for writing while checks must wait.
+    gate: RwLock<()>,
+    /// Spares checks the lock. The change of the node in use publishes it.
+    is_shut: AtomicBool,
+}
+
+impl Drain {
+    /// A report or a release calls this before it chooses its node, and keeps the result until it
+    /// has ended.
+    pub(super) fn track(&self) -> watch::Receiver<()> {
+        self.running().subscribe()
+    }
+
+    /// A check calls this after it has chosen its node.
+    pub(super) async fn wait(&self) {
+        if self.is_shut.load(Relaxed) {
+            drop(self.gate.read().await);
+        }
+    }
+
+    /// Calls `switch`, which says whether it has changed the node in use. If so, checks wait until
+    /// the earlier reports and releases have ended.
+    pub(super) async fn run(&self, wait_max: Duration, switch: impl FnOnce() -> bool) {
+        let _shut = self.gate.write().await;
+        self.is_shut.store(true, Relaxed);
+        if switch() {
+            let earlier = mem::take(&mut *self.running());
+            let _ = timeout(wait_max, earlier.closed()).await;
+        }
+        self.is_shut.store(false, Relaxed);
+    }
+
+    fn running(&self) -> MutexGuard<'_, watch::Sender<()>> {
+        self.running.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
