@@ -105,6 +105,8 @@ class Proxy:
         self.connections = 0
         # The connections that have carried a check.
         self.checking = set()
+        # For each connection of a client, the one to the server.
+        self.upstream: dict[socket.socket, socket.socket] = {}
         # How often the client has sent each op.
         self.sent = Counter()
         # While this is cleared, answers wait in the proxy.
@@ -129,6 +131,7 @@ class Proxy:
             for end in (client, server):
                 if end.family != socket.AF_UNIX:
                     end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            self.upstream[client] = server
             link = (client, server, threading.Lock())
             for direction in (self.requests, self.answers):
                 threading.Thread(target=self.carry, args=(direction, link), daemon=True).start()
@@ -175,3 +178,27 @@ class Proxy:
 
         self.on_answer = spoil
         return happened
+
+
+class HeldRequest:
+    """Keeps the next request with this op in a proxy. Others pass it, but no check of `user` does."""
+
+    def __init__(self, proxy: Proxy, request_op: int, user: str) -> None:
+        self.proxy, self.op, self.user = proxy, request_op, user.encode()
+        self.frame: bytes | None = None
+        self.lock = threading.Lock()
+        proxy.on_request = self.handle_request
+
+    def handle_request(self, frame: bytearray) -> None:
+        if op(frame) == self.op and self.frame is None:
+            self.frame = bytes(frame)
+            frame.clear()
+        elif op(frame) == CHECK and self.user in frame:
+            self.deliver()
+
+    def deliver(self) -> None:
+        with self.lock:
+            if self.frame:
+                (client,) = self.proxy.checking
+                self.proxy.upstream[client].sendall(self.frame)
+                self.frame = b""

@@ -5,11 +5,11 @@ import math
 import socket
 import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 
-from caller import Caller, equal, until
-from proxy import ANSWER, CHECK, Proxy, op
-from stage import FRAMEWORKS, new_user, scenario
+from caller import FOREVER, PATIENCE, Caller, Response, equal, until
+from proxy import ANSWER, CHECK, RELEASE, REPORT, HeldRequest, Proxy, op
+from stage import FRAMEWORKS, App, Stage, new_user, scenario
 
 from scenarios.cluster import CALLERS, leads, used
 
@@ -21,6 +21,11 @@ FAR_SECONDS = 0.1
 STEADY = ("--election-timeout", "500ms")
 # This leaves time for the scenarios that run beside a load.
 CALLER_PAUSE_SECONDS = 0.005
+# A request that takes this long is taken to wait. On a slow machine that can hide a fault, but not invent one.
+WAITING_SECONDS = 0.5
+# With this timeout, the wait after a move does not end by itself.
+LONG_TIMEOUT_MS = 8 * PATIENCE * 1000
+USER = {"user": "the-one-who-returns"}
 
 
 def hand_over(nodes, to):
@@ -190,6 +195,72 @@ def a_check_in_flight_ends_at_the_old_node(stage):
 @scenario(client_only=True)
 def a_check_in_flight_fails_over_if_the_old_node_fails(stage):
     equal(repeats_after_a_move(stage, lambda connection, _: connection.shutdown(socket.SHUT_RDWR)), 1)
+
+
+def ask_just_after_a_move(app: App, new: Proxy, held: HeldRequest, line: str) -> Response:
+    """Makes the client move, and gives a request of USER the time to overtake the one that is held."""
+    until("the request is held", lambda: held.frame)
+    with ThreadPoolExecutor() as pool:
+        others = []
+
+        def has_moved() -> bool:
+            others.append(pool.submit(check, app, new_user()))
+            return bool(wait(others, WAITING_SECONDS).not_done or new.sent[CHECK])
+
+        until("the client has moved", has_moved)
+        response = pool.submit(app.ask, line, USER)
+        wait([response], WAITING_SECONDS)
+        held.deliver()
+        for other in others:
+            other.result()
+        return response.result()
+
+
+# In Python, the fifth response itself waits for the answer to its report.
+@scenario(client_only=True, languages=("node", "go", "rust"))
+def a_check_does_not_overtake_a_report(stage: Stage) -> None:
+    nodes = led_by_the_last(stage)
+    old, new = Proxy(nodes[0]), Proxy(nodes[2])
+    app = stage.app(old, new, timeout_ms=LONG_TIMEOUT_MS)
+    for remaining in (5, 4, 3, 2):
+        app.ask("POST /login", USER, status=401).passed(remaining, 401)
+    nodes[2].until_used(4, "login", USER)
+
+    held = HeldRequest(old, REPORT, USER["user"])
+    app.ask("POST /login", USER, status=401).passed(1, 401)
+    ask_just_after_a_move(app, new, held, "POST /login").denied()
+    until_at_the_leader(nodes, lambda: check(app, new_user()))
+    equal(app.warnings(), [])
+
+
+@scenario(client_only=True)
+def a_check_does_not_overtake_a_release(stage: Stage) -> None:
+    nodes = led_by_the_last(stage)
+    old, new = Proxy(nodes[0]), Proxy(nodes[2])
+    app = stage.app(old, new, timeout_ms=LONG_TIMEOUT_MS)
+    with app.begin("GET /job", USER, stream_ms=FOREVER) as holder:
+        equal(holder.head().status, 200)
+        held = HeldRequest(old, RELEASE, USER["user"])
+        check(app, USER, "/job")
+        equal(ask_just_after_a_move(app, new, held, "GET /job").status, 200)
+    until_at_the_leader(nodes, lambda: check(app, new_user()))
+    equal(app.warnings(), [])
+
+
+@scenario(client_only=True)
+def neither_constant_reports_nor_a_lost_release_stop_the_move(stage: Stage) -> None:
+    nodes = led_by_the_last(stage)
+    old = Proxy(nodes[0])
+    app = stage.app(old, nodes[2])
+    held = HeldRequest(old, RELEASE, USER["user"])
+    check(app, USER, "/job")
+    until("the release is held", lambda: held.frame)
+
+    with load(app, new_user()) as waits:
+        until_at_the_leader(nodes, lambda: check(app, new_user()))
+    # Checks wait for an eighth of the timeout. The release fails over only after half of it.
+    assert max(waits) < 0.4 * PATIENCE, max(waits)
+    equal(app.warnings(), [])
 
 
 def searches_in_vain(stage, nodes, proxies):
