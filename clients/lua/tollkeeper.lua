@@ -32,6 +32,7 @@
 -- While its answers come from the log, the client moves to the leader, by the rule in clients/BEHAVIOUR.md.
 -- It stays with a much nearer node, and with a Unix socket. The search runs in a timer of nginx or a task
 -- of HAProxy, and asks one node after the other with the usual `timeout`. Other hosts have no preference.
+-- Calls that run at the same time have their own connections and no order, so none waits after a move.
 --
 -- The protocol takes values of up to 1,024 bytes. A longer one, such as a token, is sent as its two ends
 -- with a checksum of the whole between them, so it has a counter of its own. That is not the counter
