@@ -93,7 +93,8 @@ async fn not_joined(port: &JoiningPort, _: HttpRequest) -> HttpResult {
 
 async fn not_ready(port: &JoiningPort, request: HttpRequest) -> HttpResult {
     let checks = [("cluster", Err(health::NotReady::NotJoined { why: port.why_not_joined() }))];
-    Ok(health::report("readyz", &checks, &request))
+    let name = if request.head.uri.path() == "/leaderz" { "leaderz" } else { "readyz" };
+    Ok(health::report(name, &checks, &request))
 }
 
 #[derive(Serialize)]

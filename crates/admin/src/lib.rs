@@ -309,7 +309,7 @@ async fn ready(port: &AdminPort, request: HttpRequest) -> HttpResult {
 /// Passes while the node takes requests, and no other one leads.
 async fn leads(port: &AdminPort, request: HttpRequest) -> HttpResult {
     if port.check_started().is_err() {
-        return ready(port, request).await;
+        return Ok(health::report("leaderz", &[("cluster", Err(NotReady::Replaying))], &request));
     }
     Ok(health::leadership(&port.service, port.vitals.is_serving.load(Ordering::Relaxed), &request))
 }

@@ -44,12 +44,10 @@ pub fn readiness(service: &Service, is_serving: bool, request: &HttpRequest) -> 
 
 /// The answer to `/leaderz`, which passes at a node that is ready and forwards no checks.
 pub fn leadership(service: &Service, is_serving: bool, request: &HttpRequest) -> HttpResponse {
-    let leader = match service.peers().other_leader() {
-        Some(leader) => Err(NotReady::Follows { leader }),
-        None => Ok("no other node leads".to_owned()),
-    };
     let mut checks = ready_checks(service, is_serving);
-    checks.push(("leader", leader));
+    if let Some(leader) = service.peers().other_leader() {
+        checks.push(("leader", Err(NotReady::Follows { leader })));
+    }
     report("leaderz", &checks, request)
 }
 
