@@ -1,12 +1,16 @@
-//! A watch channel for Raft. It wakes its receivers in the order in which they began to wait.
-//! Tokio's wakes them in random order, so a simulation could not repeat a run.
+//! A watch channel for Raft. It wakes its receivers in the order in which they first waited. Tokio's
+//! wakes them in random order, so a simulation could not repeat a run.
+//!
+//! Raft begins and gives up about a hundred waits for each entry. So a receiver stays on the list
+//! between its waits, and each of them only sets a flag.
 
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+use std::future::poll_fn;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
+use std::task::{Poll, Waker};
 
 use openraft::async_runtime::watch::{self, RecvError, SendError, WatchReceiver, WatchSender};
 use openraft::{OptionalSend, OptionalSync};
-use tokio::sync::Notify;
 
 /// The channel type, for openraft.
 pub struct Watch;
@@ -17,7 +21,26 @@ struct Shared<T> {
     version: AtomicU64,
     senders: AtomicUsize,
     receivers: AtomicUsize,
-    news: Notify,
+    /// One for each receiver that has waited.
+    listeners: Mutex<Vec<Arc<Listener>>>,
+}
+
+/// The task in which a receiver has last waited.
+struct Listener {
+    waker: Waker,
+    /// SeqCst, like `version` and `senders`: either the sender sees the flag, or the receiver the change.
+    is_waiting: AtomicBool,
+}
+
+/// Ends a wait when its future is dropped.
+struct Waiting<'r, T>(&'r mut Receiver<T>);
+
+impl<T> Drop for Waiting<'_, T> {
+    fn drop(&mut self) {
+        if let Some(listener) = &self.0.listener {
+            listener.is_waiting.store(false, Ordering::Relaxed);
+        }
+    }
 }
 
 /// Sets the value.
@@ -28,6 +51,7 @@ pub struct Receiver<T> {
     shared: Arc<Shared<T>>,
     /// The version of the value that this receiver has seen.
     seen: u64,
+    listener: Option<Arc<Listener>>,
 }
 
 impl<T> Shared<T> {
@@ -37,7 +61,53 @@ impl<T> Shared<T> {
 
     fn receiver(self: &Arc<Self>, seen: u64) -> Receiver<T> {
         self.receivers.fetch_add(1, Ordering::AcqRel);
-        Receiver { shared: Arc::clone(self), seen }
+        Receiver { shared: Arc::clone(self), seen, listener: None }
+    }
+
+    fn listeners(&self) -> MutexGuard<'_, Vec<Arc<Listener>>> {
+        self.listeners.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn wake_all(&self) {
+        for listener in self.listeners().iter() {
+            if listener.is_waiting.swap(false, Ordering::SeqCst) {
+                listener.waker.wake_by_ref();
+            }
+        }
+    }
+}
+
+impl<T> Receiver<T> {
+    fn poll_changed(&mut self, waker: &Waker) -> Poll<Result<(), RecvError>> {
+        // It waits before it looks, so it misses no change.
+        match &self.listener {
+            Some(listener) if listener.waker.will_wake(waker) => {
+                listener.is_waiting.store(true, Ordering::SeqCst)
+            }
+            _ => self.listen(waker),
+        }
+
+        // The last value comes before the end of the channel.
+        let is_closed = self.shared.senders.load(Ordering::SeqCst) == 0;
+        let version = self.shared.version.load(Ordering::SeqCst);
+        if core::mem::replace(&mut self.seen, version) != version {
+            return Poll::Ready(Ok(()));
+        }
+        if is_closed { Poll::Ready(Err(RecvError(()))) } else { Poll::Pending }
+    }
+
+    fn listen(&mut self, waker: &Waker) {
+        self.stop_listening();
+        let listener =
+            Arc::new(Listener { waker: waker.clone(), is_waiting: AtomicBool::new(true) });
+        self.shared.listeners().push(Arc::clone(&listener));
+        self.listener = Some(listener);
+    }
+
+    fn stop_listening(&mut self) {
+        if let Some(own) = self.listener.take() {
+            self.shared.listeners().retain(|listener| !Arc::ptr_eq(listener, &own));
+        }
     }
 }
 
@@ -52,7 +122,7 @@ impl watch::Watch for Watch {
             version: AtomicU64::new(0),
             senders: AtomicUsize::new(1),
             receivers: AtomicUsize::new(0),
-            news: Notify::new(),
+            listeners: Mutex::default(),
         });
         let receiver = shared.receiver(0);
         (Sender(shared), receiver)
@@ -68,8 +138,8 @@ impl<T> Clone for Sender<T> {
 
 impl<T> Drop for Sender<T> {
     fn drop(&mut self) {
-        if self.0.senders.fetch_sub(1, Ordering::AcqRel) == 1 {
-            self.0.news.notify_waiters();
+        if self.0.senders.fetch_sub(1, Ordering::SeqCst) == 1 {
+            self.0.wake_all();
         }
     }
 }
@@ -90,11 +160,11 @@ impl<T: OptionalSend + OptionalSync> WatchSender<Watch, T> for Sender<T> {
         let mut value = self.0.value.write().unwrap_or_else(PoisonError::into_inner);
         let is_modified = modify(&mut value);
         if is_modified {
-            self.0.version.fetch_add(1, Ordering::AcqRel);
+            self.0.version.fetch_add(1, Ordering::SeqCst);
         }
         drop(value);
         if is_modified {
-            self.0.news.notify_waiters();
+            self.0.wake_all();
         }
         is_modified
     }
@@ -116,25 +186,15 @@ impl<T> Clone for Receiver<T> {
 
 impl<T> Drop for Receiver<T> {
     fn drop(&mut self) {
+        self.stop_listening();
         self.shared.receivers.fetch_sub(1, Ordering::AcqRel);
     }
 }
 
 impl<T: OptionalSend + OptionalSync> WatchReceiver<Watch, T> for Receiver<T> {
     async fn changed(&mut self) -> Result<(), RecvError> {
-        loop {
-            // Registers for changes before it looks at the version, so it misses none.
-            let news = self.shared.news.notified();
-            let version = self.shared.version.load(Ordering::Acquire);
-            if version != self.seen {
-                self.seen = version;
-                return Ok(());
-            }
-            if self.shared.senders.load(Ordering::Acquire) == 0 {
-                return Err(RecvError(()));
-            }
-            news.await;
-        }
+        let waiting = Waiting(self);
+        poll_fn(|context| waiting.0.poll_changed(context.waker())).await
     }
 
     fn borrow_watched(&self) -> RwLockReadGuard<'_, T> {
@@ -146,5 +206,46 @@ impl<T: OptionalSend + OptionalSync> WatchReceiver<Watch, T> for Receiver<T> {
         // The value changes only under the lock that is held here, so the version belongs to it.
         self.seen = self.shared.version.load(Ordering::Acquire);
         value
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+    use std::task::{Context, Wake};
+
+    use super::*;
+
+    #[derive(Default)]
+    struct Wakes(AtomicUsize);
+
+    impl Wake for Wakes {
+        fn wake(self: Arc<Self>) {
+            self.0.fetch_add(1, Ordering::SeqCst);
+        }
+    }
+
+    #[test]
+    fn only_the_task_that_waits_now_is_woken() {
+        let (sender, mut receiver) = <Watch as watch::Watch>::channel(0);
+        let tasks = [(); 2].map(|()| Arc::new(Wakes::default()));
+        let wakers = tasks.clone().map(Waker::from);
+        let wakes = || tasks.each_ref().map(|task| task.0.swap(0, Ordering::SeqCst));
+        let [mut first, mut second] = wakers.each_ref().map(Context::from_waker);
+
+        assert!(pin!(receiver.changed()).poll(&mut first).is_pending());
+        sender.send(1).unwrap();
+        assert_eq!(wakes(), [0, 0]);
+        assert!(pin!(receiver.changed()).poll(&mut first).is_ready());
+
+        let mut changed = Box::pin(receiver.changed());
+        assert!(changed.as_mut().poll(&mut second).is_pending());
+        sender.send(2).unwrap();
+        drop(sender);
+        assert_eq!(wakes(), [0, 1]);
+        assert!(matches!(changed.as_mut().poll(&mut second), Poll::Ready(Ok(()))));
+        drop(changed);
+        assert!(matches!(pin!(receiver.changed()).poll(&mut second), Poll::Ready(Err(_))));
+        assert_eq!(receiver.shared.listeners().len(), 1);
     }
 }
