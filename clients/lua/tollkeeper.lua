@@ -25,8 +25,8 @@
 -- `report` and `release` return whether they succeeded, and if not, why.
 --
 -- With several nodes, the client stays with one until it fails, and then tries each other one once.
--- A check that got no answer is sent again, so it may be counted twice. A report is sent again only
--- if it was surely not counted. If no node decides exactly, the first one that says so is asked for a
+-- Checks and reports then have request ids, so the log counts each once. A lost answer from memory may
+-- count twice. If no node decides exactly, the first one that says so is asked for a
 -- local answer. Later requests go straight there, and one check in each second tries another node first.
 --
 -- While its answers come from the log, the client moves to the leader, by the rule in clients/BEHAVIOUR.md.
@@ -75,6 +75,7 @@ local byte, char, floor = string.byte, string.char, math.floor
 
 local HELLO, PREPARE, CHECK, REPORT, ERROR = 0x0001, 0x0004, 0x0010, 0x001A, 0xFFFF
 local PING, RELEASE = 0x0002, 0x0020
+local SESSION, REQUEST_ID, MAY_FORGET_ID, UNKNOWN_SESSION = 0x0028, 0x0008, 0x1000, 0x0111
 local NO_FORWARD, NOT_LEADER = 0x0080, 0x0207
 local ANSWER, RENDERED, DEADLINE, LONG_VALUES = 0x8000, 0x0002, 0x0004, 0x4000
 local LAST_TRY, RETRIES = 0x8000, 0x8000
@@ -100,6 +101,10 @@ local ASK_PAUSE_MIN, ASK_PAUSE_MAX = 1, 32
 local PINGS = 5
 -- The leader is near if its round trip is at most twice that of the node in use, plus these seconds.
 local NEAR_MARGIN = 0.002
+-- A node says after this part of a deadline that it cannot decide.
+local EXACT_PART = 0.75
+-- The seconds without SESSION if the log is too slow for one, but answers come from memory.
+local SESSION_PAUSE = 10
 
 -- Little-endian numbers.
 
@@ -279,6 +284,8 @@ function tollkeeper.new(options)
     ask_at = 0,
     ask_pause = ASK_PAUSE_MIN,
     handles = {},
+    sessions = {},
+    open_at = 0,
     calls = 0,
   }, Client)
   local why = client:renew_certificate() or client:renew_token()
@@ -345,11 +352,16 @@ local function open(socket, node, client)
   return socket:sslhandshake(false, tls.name or host, tls.verify ~= false)
 end
 
+---@param client table
+---@param socket table
+---@param ms number
+local function set_timeout(client, socket, ms) socket:settimeout(client.seconds and ms / 1000 or ms) end
+
 -- Returns a socket, or nil and the reason. For a new connection, the third result is the node's number.
 function Client:connect(node)
   node = node or self.nodes and self.nodes[self.current] or self
   local socket = self.socket()
-  socket:settimeout(self.seconds and self.timeout / 1000 or self.timeout)
+  set_timeout(self, socket, self.timeout)
   local connected, why = open(socket, node, self)
   if not connected then
     socket:close()
@@ -364,6 +376,8 @@ function Client:connect(node)
       socket:close()
       return nil, body or "the server refused HELLO"
     end
+    local instance = body:sub(17, 32)
+    if instance ~= self.instance then self.instance, self.sessions = instance, {} end
     return socket, nil, body:sub(33, 40)
   end
   return socket
@@ -399,15 +413,15 @@ function Client:prepare(socket, api)
   return handle
 end
 
--- The costs with their count. The deadline, which may be empty, stands between these.
-local function costs_of(handle, cost, deadline)
+-- The costs with their count. The `stamp` stands between these: the deadline and the request id, if any.
+local function costs_of(handle, cost, stamp)
   if type(cost) == "number" then cost = { requests = cost } end
-  if not cost then return u8(0) .. deadline end
+  if not cost then return u8(0) .. stamp end
   local costs = {}
   for index, meter in ipairs(handle.meters) do
     costs[index] = u64(cost[meter] or (meter == "requests" and 1 or 0))
   end
-  return u8(#costs) .. deadline .. table.concat(costs)
+  return u8(#costs) .. stamp .. table.concat(costs)
 end
 
 -- 26 digits that stand for a text: two polynomial hashes, exact in Lua 5.1's numbers. Whoever makes
@@ -484,7 +498,7 @@ local function short_path(target)
 end
 
 -- The body of a check or a report.
-local function body_of(handle, values, cost, deadline)
+local function body_of(handle, values, cost, stamp)
   local presence, given = 0, ""
   for index, slot in ipairs(handle.slots) do
     local value = values[slot]
@@ -494,7 +508,60 @@ local function body_of(handle, values, cost, deadline)
       presence, given = presence + 2 ^ (index - 1), given .. u16(#value) .. value
     end
   end
-  return u32(handle.number) .. u32(presence) .. handle.layout .. costs_of(handle, cost, deadline) .. given
+  return u32(handle.number) .. u32(presence) .. handle.layout .. costs_of(handle, cost, stamp) .. given
+end
+
+-- Request ids. All tries of a check or a report share one `call`. It has the `id`, and `may_be_charged`
+-- once the outcome of a try is unknown.
+
+-- Gives a call the next id of a session, and puts the session into the client's list. HAProxy can
+-- interrupt Lua anywhere, so the caller must have the session to itself until then.
+--
+-- The session is dropped if this id would push an unfinished call out of the server's window. So a slow
+-- call keeps a valid id, and an aborted one blocks nothing.
+---@param client table
+---@param session table
+---@param call table
+---@return boolean
+local function take_id(client, session, call)
+  local sequence = session.sequence + 1
+  local slot = sequence % session.window + 1
+  if session.unfinished[slot] then return false end
+  session.sequence, session.unfinished[slot] = sequence, true
+  call.id, call.session, call.slot = session.number .. u64(sequence), session, slot
+  table.insert(client.sessions, session)
+  return true
+end
+
+-- Gives a call an id, and opens a session if it must. A server that offers this client no sessions gets
+-- no id. If the node fails, returns why, and whether it runs but cannot decide.
+---@param client table
+---@param socket table
+---@param call table
+---@return string? why, boolean? cannot_decide
+local function identify(client, socket, call)
+  -- A worker of nginx must not use a session that it has inherited.
+  local pid = ngx and ngx.worker.pid()
+  local session = table.remove(client.sessions)
+  if session and session.pid == pid and take_id(client, session, call) then return end
+  if session then return identify(client, socket, call) end
+  if os.time() < client.open_at then return end
+
+  -- On a new connection the node has just answered HELLO, but knows no deadline. So the client keeps it.
+  local is_greeted = is_new(socket)
+  if is_greeted then set_timeout(client, socket, math.ceil(EXACT_PART * client.timeout)) end
+  local op, body = client:call(socket, SESSION, 0, "")
+  if not op then return body, is_greeted end
+  set_timeout(client, socket, client.timeout)
+
+  local r = reader(body)
+  if op == SESSION + ANSWER then
+    take_id(client, { number = r:raw(8), window = r:number(4), sequence = 0, unfinished = {}, pid = pid }, call)
+    return
+  end
+  local code = r:number(2)
+  r:skip(14)
+  if TRY_ANOTHER[code] or CANNOT_DECIDE[code] then return r:counted(), CANNOT_DECIDE[code] end
 end
 
 -- The preference for the leader.
@@ -595,21 +662,35 @@ end
 -- Sends a check or a report on a connection. Returns the answer (to a report just `true`), or nil and
 -- the reason; then whether the connection can still be used, whether to try another node, and whether
 -- this one cannot decide exactly. Unless `is_early`, this is the request's last try.
-function Client:ask(socket, request, api, values, cost, is_early)
+function Client:ask(socket, request, api, values, cost, is_early, call)
   -- The first release has no argument `request`.
   if type(request) == "string" then return self:ask(socket, CHECK, request, api, values) end
-  for _ = 1, 2 do
+  call = call or {}
+  -- Both the handle and the session may need to be replaced.
+  for _ = 1, 3 do
     local handle, why = self.handles[api]
     if not handle then
       handle, why = self:prepare(socket, api)
       if not handle then return nil, why, false, true end
     end
-    local asked = body_of(handle, values, cost, request == CHECK and u64(floor(self.timeout * 1e6)) or "")
+    if is_early and not call.id then
+      local no_session, cannot_decide = identify(self, socket, call)
+      if no_session then return nil, no_session, false, true, cannot_decide end
+    end
+
+    local id = (is_early or call.may_be_charged) and call.id
+    local may_repeat = is_early and (request == CHECK or id ~= nil)
+    local deadline = request == CHECK and u64(floor(self.timeout * 1e6)) or ""
+    local asked = body_of(handle, values, cost, deadline .. (id or ""))
     local wanted = (request == CHECK and RENDERED + DEADLINE or 0) + (is_early and 0 or LAST_TRY)
       + (#asked > VALUE_BYTES_MAX and LONG_VALUES or 0)
-    local call = request == CHECK and is_early and take_turn(self) and call_asking_leader or self.call
-    local op, body, flags = call(self, socket, request, wanted, asked)
-    if not op then return nil, body, false, request == CHECK and is_early end
+      + (id and REQUEST_ID or 0) + (id and request == CHECK and not call.may_be_charged and MAY_FORGET_ID or 0)
+    local exchange = request == CHECK and is_early and take_turn(self) and call_asking_leader or self.call
+    local op, body, flags = exchange(self, socket, request, wanted, asked)
+    if not op then
+      call.may_be_charged = true
+      return nil, body, false, may_repeat
+    end
     if op == request + ANSWER then
       if request == REPORT then return true, nil, true end
       local answer = read_answer(handle, flags, reader(body))
@@ -623,18 +704,23 @@ function Client:ask(socket, request, api, values, cost, is_early)
     if code == UNKNOWN_HANDLE or code == STALE_HANDLE then
       -- The policy has changed, and nothing was charged. Prepare the handle again.
       self.handles[api] = nil
+    elseif code == UNKNOWN_SESSION then
+      -- The other sessions have been idle for longer.
+      self.sessions, call.id = {}, nil
+    elseif code == UNKNOWN_OUTCOME then
+      call.may_be_charged = true
+      return nil, message, not closes, may_repeat, true
     elseif code == BAD_ATTRIBUTE or code == TOO_LARGE then
       -- Not `when_unavailable`: nobody must evade a limit by leaving out an attribute, or by sending
       -- a value that the server does not take.
       local answer = { allowed = false, status = 400, headers = handle.static, failed = message }
       return answer, nil, not closes
     else
-      local again = TRY_ANOTHER[code] or (code == UNKNOWN_OUTCOME and request == CHECK and is_early)
-      return nil, message, not closes, again, CANNOT_DECIDE[code]
+      return nil, message, not closes, TRY_ANOTHER[code], CANNOT_DECIDE[code]
     end
     if closes then return nil, message, false, true end
   end
-  return nil, "the policy changes too often", true
+  return nil, "the policy or the session changes too often", true
 end
 
 -- Calls `attempt` with one node after the other, from the current one on. It returns a result, or nil,
@@ -689,20 +775,18 @@ function Client:try(node, ...)
 end
 
 -- Sends a request to the node `self.alone`, which gives local answers until some node decides exactly.
----@param request integer
----@param api string
----@param values table
----@param cost number|table|nil
+---@param call table
 ---@return any answer, string? why, boolean? again
-function Client:send_local(request, api, values, cost)
+function Client:send_local(call)
+  local request, api, values, cost = call.request, call.api, call.values, call.cost
   local alone, answer, why, again, cannot_decide = self.alone
   if request == CHECK and os.time() ~= self.looked_at then
     self.looked_at = os.time()
     repeat self.current = self.current % #self.nodes + 1 until self.current ~= alone
-    answer = self:try(self.nodes[self.current], request, api, values, cost, true)
+    answer = self:try(self.nodes[self.current], request, api, values, cost, true, call)
   end
   if not answer then
-    answer, why, again, cannot_decide = self:try(self.nodes[alone], request, api, values, cost)
+    answer, why, again, cannot_decide = self:try(self.nodes[alone], request, api, values, cost, false, call)
     if type(answer) == "table" and answer.is_counted then self.current = alone end
   end
   if type(answer) == "table" and answer.is_counted or not (answer or cannot_decide) then self.alone = nil end
@@ -714,24 +798,33 @@ local function try_to_send(node, index, call)
   local client = call.client
   local is_early = client.nodes and #client.nodes > 1
   local answer, why, again, cannot_decide =
-    client:try(node, call.request, call.api, call.values, call.cost, is_early)
+    client:try(node, call.request, call.api, call.values, call.cost, is_early, call)
   -- All clients with the same list choose the same node, and so meet in its private counters.
   if cannot_decide and is_early then call.alone = math.min(index, call.alone or index) end
   call.may_repeat = again
   return answer, why, again
 end
 
--- Connects and sends a check or a report. Returns the answer, or nil and the reason.
-function Client:send(request, api, values, cost)
+---@param call table
+---@return any answer, string? why
+function Client:make_tries(call)
   if self.alone then
-    local answer, why, again = self:send_local(request, api, values, cost)
+    local answer, why, again = self:send_local(call)
     if not again then return answer, why end
   end
-  local call = { client = self, request = request, api = api, values = values, cost = cost }
   local answer, why = self:at_any_node(try_to_send, call)
   if answer or not (call.alone and call.may_repeat) then return answer, why end
   self.alone, self.looked_at = self.alone or call.alone, os.time()
-  answer, why = self:send_local(request, api, values, cost)
+  answer, why = self:send_local(call)
+  if not call.id and type(answer) == "table" and answer.from_memory then self.open_at = os.time() + SESSION_PAUSE end
+  return answer, why
+end
+
+-- Connects and sends a check or a report. Returns the answer, or nil and the reason.
+function Client:send(request, api, values, cost)
+  local call = { client = self, request = request, api = api, values = values, cost = cost }
+  local answer, why = self:make_tries(call)
+  if call.session then call.session.unfinished[call.slot] = false end
   return answer, why
 end
 

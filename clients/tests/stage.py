@@ -27,6 +27,7 @@ FRAMEWORKS = {
 }
 # BEHAVIOUR.md holds for these. A scenario that also suits Lua says so.
 WITH_MIDDLEWARE = ("node", "go", "python", "rust")
+WITH_LUA = tuple(FRAMEWORKS)
 LANGUAGE = {framework: language for language, own in FRAMEWORKS.items() for framework in own}
 WSGI = ("flask", "django")
 # Without its cache of bytecode, which is under $CLIENTS_WORK, a Python application takes seconds to start.

@@ -1,4 +1,5 @@
--- The application of the scenarios, in nginx or HAProxy. It only checks, and knows only the attribute `user`.
+-- The application of the scenarios, in nginx or HAProxy. It knows only the attribute `user`.
+-- It checks each request, and reports those to /login as failed.
 
 local tollkeeper = require "tollkeeper"
 
@@ -29,7 +30,12 @@ end
 ---@param attributes string
 ---@return integer status, table<string, string> headers
 local function check(path, attributes)
-  local answer = client:check(API, { method = "GET", path = path, user = attributes:match('"user": "(.-)"') })
+  local values = { method = "GET", path = path, user = attributes:match('"user": "(.-)"') }
+  local answer = client:check(API, values)
+  if answer.report and path == "/login" then
+    values.status = 401
+    assert(client:report(API, values))
+  end
   if answer.failed then io.stderr:write("tollkeeper: ", answer.failed, "\n") end
   local headers = { ["Content-Length"] = "2", ["X-App"] = answer.allowed and "1" or nil }
   for _, header in ipairs(answer.headers) do headers[header[1]] = header[2] end

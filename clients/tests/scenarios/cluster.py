@@ -7,7 +7,7 @@ import time
 
 from caller import Caller, equal, together, until
 from proxy import CHECK, Proxy, Relay, failed_open, op
-from stage import new_user, scenario
+from stage import WITH_LUA, new_user, scenario
 
 CALLERS = 8
 # How many requests are answered before a node ends, and how many after it.
@@ -81,7 +81,7 @@ def ends_under_load(stage, leading, ending, api="strict"):
     return f"{len(waits)} requests, each counted once; the longest wait was {max(waits) * 1000:.0f} ms"
 
 
-@scenario(client_only=True)
+@scenario(client_only=True, languages=WITH_LUA)
 def the_leader_in_use_is_killed_under_load(stage):
     return ends_under_load(stage, True, signal.SIGKILL)
 
@@ -190,7 +190,7 @@ def with_one_node_cut_off_answers_stay_exact(stage):
     equal(app.warnings("local answer|failed open|without"), [])
 
 
-@scenario(client_only=True)
+@scenario(client_only=True, languages=WITH_LUA)
 def answers_come_from_memory_and_are_counted(stage):
     nodes = stage.cluster()
     app, user, sent = stage.app(*nodes, api="quick"), new_user(), []

@@ -9,11 +9,10 @@ from concurrent.futures import ThreadPoolExecutor, wait
 
 from caller import FOREVER, PATIENCE, Caller, Response, equal, until
 from proxy import ANSWER, CHECK, RELEASE, REPORT, HeldRequest, Proxy, op
-from stage import FRAMEWORKS, App, Stage, new_user, scenario
+from stage import WITH_LUA, App, Stage, new_user, scenario
 
 from scenarios.cluster import CALLERS, leads, used
 
-WITH_LUA = tuple(FRAMEWORKS)
 # A client asks for the leader after this many answers from the log.
 LOG_ANSWERS = 16
 FAR_SECONDS = 0.1
@@ -114,7 +113,7 @@ def a_hand_over_is_followed_under_load(stage):
     return follows_under_load(stage, change)
 
 
-@scenario(client_only=True)
+@scenario(client_only=True, languages=WITH_LUA)
 def the_successor_of_a_killed_leader_is_followed_under_load(stage):
     def change(nodes):
         nodes[2].kill()

@@ -171,16 +171,18 @@ fn without_log(log_health: LogHealth, item: &Item, charges: &[Charge]) -> Option
 /// cluster have the same counters because nothing but the log changes them.
 #[inline(always)]
 pub(super) fn takes_own_table(log: Option<&dyn Consensus>, item: &Item) -> bool {
-    log.is_none() || !changes_counters(&item.operation, item.charges.len())
+    log.is_none() || !changes_counters(item)
 }
 
-/// Whether an operation with this many charges may change a counter.
+/// Whether an item may change a counter, or what the log remembers of an id.
 #[inline]
-fn changes_counters(operation: &Operation, charges: usize) -> bool {
-    match operation {
+fn changes_counters(item: &Item) -> bool {
+    let charges = item.charges.len();
+    match &item.operation {
         Operation::CheckOne { .. } => true,
         Operation::Check { resolved: Some(resolved), intent, .. } => {
-            intent.charges() && resolved.rule.is_none() && (charges > 0 || intent.id().is_some())
+            let needs_id = intent.id().is_some() && !item.may_forget_id;
+            intent.charges() && resolved.rule.is_none() && (charges > 0 || needs_id)
         }
         Operation::Check { resolved: None, .. } => false,
         Operation::CheckInline(intent) => *intent != Intent::Peek,
