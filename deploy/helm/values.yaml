@@ -19,6 +19,10 @@ initBy: ""
 # Whether a pod that has lost its volume comes back by itself, while the others have a majority.
 selfReplace: true
 
+# When the leader answers Redis' commands and scripts: committed, or early. Early replies are as quick as
+# those of Redis, and a failover may lose the last 100 ms of them.
+redisReply: committed
+
 # The text of the policy: --set-file policy=shop.toml. Without it, a new cluster has the built-in
 # example. An install puts it in force, also over kept volumes. An upgrade or a rollback does so if this
 # value changes.

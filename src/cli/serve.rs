@@ -229,6 +229,10 @@ pub(super) struct Serve {
     /// stands still [default: after-silence]
     #[arg(long, value_name = "WHEN", env = "TOLLKEEPER_WRITE_OFF", help_heading = "Cluster")]
     write_off: Option<String>,
+    /// When the leader answers Redis' commands and scripts: `committed`, or `early`, with which a
+    /// failover may lose the last 100 ms of them. Set it at all nodes [default: committed]
+    #[arg(long, value_name = "WHEN", env = "TOLLKEEPER_REDIS_REPLY", help_heading = "Cluster")]
+    redis_reply: Option<String>,
     /// Let a node that starts with an empty --data come back by itself, with the same --node-id, while
     /// the others have a majority. A node that is removed deletes its data, and waits to be added
     /// again. One whose log is damaged sets it aside, and comes back too. Set it at all nodes
@@ -324,6 +328,7 @@ impl Serve {
             keep_log: self.keep_log.then_some(true),
             election_timeout: self.election_timeout.clone(),
             write_off: self.write_off.clone(),
+            redis_reply: self.redis_reply.clone(),
             self_replace: self.self_replace.then_some(true),
             init_by: self.init_by.clone(),
         };

@@ -30,6 +30,7 @@ mod credits;
 mod delay;
 mod disks;
 mod drain;
+mod early_replies;
 mod envoy;
 mod envoy_cluster;
 mod envoy_maxima;

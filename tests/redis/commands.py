@@ -9,7 +9,7 @@ import random
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from servers import Server, Tollkeeper, cluster
+from servers import Server, Tollkeeper, cluster, early_cluster
 from twins import Connection, clock, compare, finish, reference
 
 CALLS = int(os.environ.get("CALLS", "10000"))
@@ -204,3 +204,5 @@ run([Tollkeeper()], CALLS)
 # A cluster counts its milliseconds from its start.
 clock[0] += -clock[0] % 1000
 run(cluster(), CALLS // 5)
+clock[0] += -clock[0] % 1000
+run(early_cluster(), CALLS // 5)

@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Any
 
-from servers import Server, Tollkeeper, cluster
+from servers import Server, Tollkeeper, cluster, early_cluster
 from twins import Connection, clock, compare, finish, reference
 
 Words = list[object]
@@ -161,3 +161,5 @@ run([Tollkeeper()], CALLS)
 # A cluster rounds the offset of its own time down to milliseconds, so it must not start at the edge of one.
 clock[0] += -clock[0] % 1000 + 500
 run(cluster(), CLUSTER_CALLS)
+clock[0] += -clock[0] % 1000 + 500
+run(early_cluster(), CLUSTER_CALLS)

@@ -29,7 +29,7 @@ from multiprocessing.pool import ThreadPool
 from pathlib import Path
 from typing import Any
 
-from servers import HERE, HOME, Redis, Tollkeeper, cluster, spawn, tollkeeper
+from servers import HERE, HOME, Redis, Tollkeeper, cluster, early_cluster, spawn, tollkeeper
 
 # Seconds. Nothing refills in a long window, and a run almost never meets the end of one.
 LONG, SHORT = 1_000_000, 2
@@ -151,7 +151,8 @@ signal.signal(signal.SIGALRM, lambda *_: sys.exit("a caller hangs"))
 signal.alarm(600)
 # A busy machine must not start an election.
 SERVERS = {"Redis": [Redis().port], "one node": [Tollkeeper().port],
-           "three nodes": [node.port for node in cluster("--election-timeout", "2s")]}
+           "three nodes": [node.port for node in cluster("--election-timeout", "2s")],
+           "early replies": [node.port for node in early_cluster("--election-timeout", "2s")[:2]]}
 SANE: Seen = {"denies before the expiry": True, "allowed at once": 40, "denies afterwards": True,
               "allows after the expiry": [True, True]}
 verdicts: Counter[str] = Counter()

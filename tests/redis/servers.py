@@ -119,6 +119,13 @@ def cluster(*more):
     return nodes
 
 
+def early_cluster(*more):
+    """A cluster with early replies, the leader first."""
+    nodes = cluster("--redis-reply", "early", *more)
+    port = nodes[0]("SENTINEL", "GET-MASTER-ADDR-BY-NAME", "tollkeeper")[1]
+    return sorted(nodes, key=lambda node: f"${node.port}" != port)
+
+
 def scripts():
     """The known scripts that are installed, or that hashes.py has saved: their rows and texts."""
     files = [*HOME.glob("scripts/*"), *HOME.glob("py/lib/*/*/limits/**/*.lua"), *HOME.glob("py/bin/traefik")]

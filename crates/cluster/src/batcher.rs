@@ -27,6 +27,7 @@ mod forwarding;
 mod inbox;
 
 mod leader;
+mod offers;
 
 use std::collections::VecDeque;
 use std::pin::pin;
@@ -40,11 +41,12 @@ use openraft::errors::ClientWriteError;
 use openraft::impls::ProgressResponder;
 use openraft::storage::RaftStateMachine;
 use tokio::time::sleep;
-use tollkeeper_engine::time::Nanos;
+use tollkeeper_engine::time::{Nanos, Now};
 use tollkeeper_platform::clock::Stamper;
 
 use super::common_rules::{CommonRules, begun_rules};
 use super::counts::NodeCounts;
+use super::early::EarlyReplies;
 use super::entry::{Action, EntryData};
 use super::host::{Clocks, Host};
 use super::links::Links;
@@ -103,6 +105,7 @@ pub struct Batcher<SM: RaftStateMachine<TypeConfig>> {
     host: Arc<dyn Host>,
     clocks: Arc<dyn Clocks>,
     counts: Arc<NodeCounts>,
+    early: Option<Arc<EarlyReplies>>,
     /// Set while this node leads. It stays while the leader has no majority, because the leader may
     /// go on in the same term.
     leading: Option<LeaderState>,
@@ -148,6 +151,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
             host,
             clocks,
             counts,
+            early: None,
             leading: None,
             elected: Election::default(),
             forwarding: None,
@@ -180,10 +184,11 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
             }
             if is_timer_due || is_idle {
                 is_idle = is_timer_due && self.is_idle(role) && log.has_capacity_for(0);
-                check_timer.as_mut().reset(if is_idle {
-                    tick.slow()
-                } else {
-                    after(CHECK_INTERVAL)
+                check_timer.as_mut().reset(match is_idle {
+                    // An offer lasts for two ticks.
+                    true if self.early.is_some() && self.leading.is_some() => tick.fast(),
+                    true => tick.slow(),
+                    false => after(CHECK_INTERVAL),
                 });
             }
 
@@ -206,7 +211,9 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
                 Role::UnreadyLeader | Role::NoLeader => self.return_unproposed(),
             }
 
-            let until = self.gathers_until(raw);
+            self.renew_offer(|| matches!(role, Role::Leader(_)) && log.has_capacity_for(0));
+
+            let until = self.gathers_until(raw, role);
             if core::mem::replace(&mut gathers_until, until) != until
                 && let Some(until) = until
             {
@@ -240,9 +247,11 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         let mut has_more = false;
         if log.has_capacity_for(0) {
             self.fill_queue();
+            self.queue_gathered();
             has_more = self.evaluate(raw);
         } else {
             self.return_unproposed();
+            self.queue_gathered();
         }
 
         self.propose(log).await?;
@@ -264,14 +273,16 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
 
     /// The first raw time after `raw` at which proposals stop waiting for others to share their
     /// entry.
-    fn gathers_until(&self, raw: u64) -> Option<u64> {
+    fn gathers_until(&self, raw: u64, role: Role) -> Option<u64> {
         let at_leader = self
             .leading
             .as_ref()
             .and_then(|leading| leading.gathering.until().or(leading.flushes_until))
             .filter(|until| *until > raw);
         let at_callers = self.proposals.gathers_until(raw);
-        at_leader.into_iter().chain(at_callers).min()
+        let early = self.early.as_ref().filter(|_| matches!(role, Role::Leader(_)));
+        let at_workers = early.and_then(|early| early.due_in()).map(|nanos| raw + nanos);
+        at_leader.into_iter().chain(at_callers).chain(at_workers).min()
     }
 
     fn role(&self) -> Role {
@@ -333,7 +344,11 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
 
         self.forwarding = None;
         let tuning = self.proposals.tuning();
-        self.leading = stamper.map(|stamper| LeaderState::new(leader, stamper, tuning));
+        self.leading =
+            stamper.map(|stamper| LeaderState::new(leader, stamper, tuning, self.early.clone()));
+        if let (Some(early), Some(_)) = (&self.early, &self.leading) {
+            early.begin(leader.term);
+        }
         self.proposals.requeue(leader.term);
         self.correct_clock();
     }
@@ -357,7 +372,10 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
 
     /// Evaluates requests of Redis clients. Returns whether it should go on soon.
     fn evaluate(&mut self, raw: u64) -> bool {
-        let Some(leading) = self.leading.as_mut().filter(|leading| !leading.evaluation.is_idle())
+        let Some(leading) = self
+            .leading
+            .as_mut()
+            .filter(|leading| !leading.evaluation.is_idle() && !leading.is_backdating)
         else {
             return false;
         };
@@ -494,13 +512,16 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
     /// Takes this node's own proposals back out of the leader's queue. They are in no entry, so
     /// they were not charged. If no majority answers soon, their callers are told so.
     fn return_unproposed(&mut self) {
+        let keeps_records = self.has_backlog();
         let Some(leading) = &mut self.leading else { return };
         leading.requeue_rejected();
 
         let node = self.proposals.node();
         let (mut returned, forwarded) = core::mem::take(&mut leading.queue)
             .into_iter()
-            .partition::<VecDeque<Proposal>, _>(|proposal| proposal.id().node == node);
+            .partition::<VecDeque<Proposal>, _>(|proposal| {
+                proposal.id().node == node && !(keeps_records && proposal.is_for_store())
+            });
         leading.queue = forwarded;
 
         returned.extend(leading.evaluation.take_of(node));
@@ -509,11 +530,12 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
 
     /// Whether the next entry need not wait, neither for earlier entries nor for more proposals.
     fn may_propose(&mut self) -> bool {
+        let unapplied_max = if self.has_backlog() { 1 } else { UNAPPLIED_MAX };
         let Some(leading) = &mut self.leading else { return false };
         let unapplied = leading.unapplied.load(Ordering::Acquire);
         debug_assert!(unapplied <= UNAPPLIED_MAX, "too many entries are on their way");
         let is_clock_changing = leading.awaits_clock && unapplied > 0;
-        if unapplied >= UNAPPLIED_MAX || is_clock_changing {
+        if unapplied >= unapplied_max || is_clock_changing {
             return false;
         }
 
@@ -521,6 +543,49 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         let raw = self.clocks.raw();
         !leading.is_held_back(pace, unapplied, raw)
             && !leading.gathers_flushes(self.host.state(), pace, raw)
+    }
+
+    /// What the entry that is made at the raw time `raw` does, and its stamp.
+    fn next_entry(&mut self, log: &dyn LogCapacity, raw: u64) -> Option<(Action, Now)> {
+        let has_backlog = self.has_backlog();
+        let leading = self.leading.as_mut()?;
+        if core::mem::take(&mut leading.awaits_clock) {
+            // The log says whether the clock was set: Raft may have rejected the entry.
+            let applied = self.proposals.applied();
+            leading.stamper = Stamper::begin(applied.now, applied.raw);
+        }
+        let stamp = leading.stamper.now(raw);
+        let now = || self.proposals.applied().now.advanced_to(stamp);
+
+        let latest = self.early.as_ref().and_then(|early| early.latest_stamp(stamp.time));
+        if core::mem::replace(&mut leading.is_backdating, latest.is_some()) && latest.is_none() {
+            self.proposals.wake.notify_one();
+        }
+        if has_backlog {
+            leading.requeue_rejected();
+        }
+        if let Some(latest) = latest {
+            // A check must not be decided at a time before it was asked. And all nodes take their
+            // time from the last entry, so a fence follows.
+            self.counts.fence_due.store(true, Ordering::Relaxed);
+            leading.queue_gathered(&self.proposals);
+            let records = leading.next_records(&*self.host, log.entry_bytes_max(), now())?;
+            return Some((records, leading.stamper.stamp_by(raw, latest)));
+        }
+
+        let action = match leading.next_action(&self.counts) {
+            Some(action) => action,
+            None if leading.queue.is_empty() => return None,
+            None if log.has_capacity_for(0) => {
+                leading.next_groups(&*self.host, log.entry_bytes_max(), now())?
+            }
+            // A full log has half a segment to spare, and no more records come.
+            None if has_backlog => {
+                leading.next_records(&*self.host, log.entry_bytes_max(), now())?
+            }
+            None => return None,
+        };
+        Some((action, leading.stamper.stamp(raw)))
     }
 
     /// Proposes entries until the queue is empty or [`UNAPPLIED_MAX`] entries are on their way.
@@ -532,24 +597,10 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
             if !self.may_propose() {
                 return Ok(());
             }
+            let proposed_at = self.clocks.raw();
+            let Some((mut action, now)) = self.next_entry(log, proposed_at) else { return Ok(()) };
             let Some(leading) = &mut self.leading else { return Ok(()) };
 
-            if core::mem::take(&mut leading.awaits_clock) {
-                // The log says whether the clock was set: Raft may have rejected the entry.
-                let applied = self.proposals.applied();
-                leading.stamper = Stamper::begin(applied.now, applied.raw);
-            }
-
-            let mut action = leading.next_action(&self.counts);
-            if action.is_none() && !leading.queue.is_empty() && log.has_capacity_for(0) {
-                let stamp = leading.stamper.now(self.clocks.raw());
-                let now = self.proposals.applied().now.advanced_to(stamp);
-                action = leading.next_groups(&*self.host, log.entry_bytes_max(), now);
-            }
-            let Some(mut action) = action else { return Ok(()) };
-
-            let proposed_at = self.clocks.raw();
-            let now = leading.stamper.stamp(proposed_at);
             let common = CommonRules::new(&self.raft, &*self.links, &*self.host);
             let needed = rules_needed(&mut action, &common, &*self.host);
             let rules = leading.keep_rules(needed.max(common.of_every_entry()));

@@ -47,6 +47,7 @@
 //! often.
 //!
 //! A limit with `answer = "memory"` skips all of this while it is far from its quota: see `holder`.
+//! With `--redis-reply early`, the leader answers its own Redis clients before step 3: see `early`.
 //!
 //! `node` puts the parts together, and keeps the log within its `log_budget`.
 //! `versions` has what each version of a node knows, and `common_rules` what all members do.
@@ -117,6 +118,8 @@ mod reach;
 
 mod proposals;
 
+mod early;
+
 mod batcher;
 mod holder;
 
@@ -174,6 +177,7 @@ pub use batcher::{Batcher, Inbox};
 pub use capture::{LoadedSnapshot, SnapshotPoint, capture};
 pub use common_rules::{OlderMember, begun_rules};
 pub use counts::{Durations, NodeCounts, OwnSnapshot};
+pub use early::{EarlyCounts, EarlyReplies};
 pub use entry::ProposalId;
 pub use holder::LocalHolder;
 pub use host::{

@@ -150,6 +150,9 @@ impl ClusterNode {
         };
 
         self.must_lead()?;
+        if node == self.proposals.node() {
+            self.drain_early_replies().await;
+        }
         self.take_shares_back(node).await;
         self.await_first_commit().await;
         let changed = self.raft.change_membership(change, KEEPS_REMOVED_VOTERS).await;
@@ -210,6 +213,7 @@ impl ClusterNode {
             to => to.or_else(|| self.successor()).ok_or(TransferError::NoSuccessor)?,
         };
 
+        self.drain_early_replies().await;
         self.raft.trigger().transfer_leader(to).await.map_err(Box::new)?;
         let wait = self.raft.wait(Some(self.timing.transfer()));
         let is_transferred = |metrics: &RaftMetrics<TypeConfig>| {
@@ -218,6 +222,15 @@ impl ClusterNode {
         let transferred = wait.metrics(is_transferred, "another node leads").await;
         let leader = transferred.ok().and_then(|metrics| metrics.current_leader);
         leader.ok_or(TransferError::TimedOut { to, within: self.timing.transfer() })
+    }
+
+    /// A successor does not wait for this leader's lease, and may take over even after a transfer has
+    /// timed out. So early replies end for the whole term.
+    async fn drain_early_replies(&self) {
+        if let Some(early) = &self.early {
+            let term = self.raft.metrics().borrow_watched().current_term;
+            early.drain(term).await;
+        }
     }
 
     /// The voter that can take over soonest: it answers, and has most of the log.

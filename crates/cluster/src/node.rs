@@ -48,6 +48,7 @@ use tollkeeper_platform::clock::ClockReport;
 use super::batcher::{Batcher, Inbox, has_quorum};
 use super::common_rules::{CommonRules, OlderMember, begun_rules};
 use super::counts::{DamageReporter, NodeCounts, OwnSnapshot};
+use super::early::EarlyReplies;
 use super::holder::LocalHolder;
 use super::host::{Clocks, Host};
 use super::links::Links;
@@ -166,14 +167,23 @@ pub struct NodeParts {
     pub timing: Timing,
     /// When it batches, yields and forgets.
     pub tuning: Tuning,
+    /// Whether it gives early replies while it leads.
+    pub replies_early: bool,
 }
 
 impl NodeParts {
+    fn early_replies(&self, proposals: &Arc<Proposals>) -> Option<Arc<EarlyReplies>> {
+        let host = Arc::clone(&self.host);
+        let clocks = Arc::clone(&self.clocks);
+        self.replies_early.then(|| Arc::new(EarlyReplies::new(host, clocks, Arc::clone(proposals))))
+    }
+
     /// Makes the node's state machine, and the holder that it tells of applied entries.
     fn state_machine(
         &self,
         proposals: &Arc<Proposals>,
         counts: &Arc<NodeCounts>,
+        early: Option<Arc<EarlyReplies>>,
     ) -> io::Result<(StateMachine, Arc<LocalHolder>)> {
         let holder = Arc::new(LocalHolder::new(
             Arc::clone(&self.host),
@@ -191,7 +201,7 @@ impl NodeParts {
         );
 
         let first = first_snapshot(&self.home, &self.log, self.local.node)?;
-        Ok((machine.for_node(Arc::clone(&holder), first), holder))
+        Ok((machine.for_node(Arc::clone(&holder), early, first), holder))
     }
 }
 
@@ -203,6 +213,8 @@ pub struct ClusterNode {
     pub proposals: Arc<Proposals>,
     /// Its part in answers from memory.
     pub holder: Arc<LocalHolder>,
+    /// Its part in early replies, if it gives them.
+    pub early: Option<Arc<EarlyReplies>>,
     /// What it counts for metrics and status.
     pub counts: Arc<NodeCounts>,
     /// Its connections to the other nodes.
@@ -237,7 +249,8 @@ impl ClusterNode {
         let counts = Arc::new(NodeCounts::new(&tuning));
         let proposals =
             Arc::new(Proposals::new(node, incarnation, Arc::clone(&parts.clocks), timing, tuning));
-        let (machine, holder) = parts.state_machine(&proposals, &counts)?;
+        let early = parts.early_replies(&proposals);
+        let (machine, holder) = parts.state_machine(&proposals, &counts, early.clone())?;
 
         let NodeParts { mut local, listen, home, log, log_budget, host, clocks, net, .. } = parts;
         local.incarnation = incarnation;
@@ -273,6 +286,7 @@ impl ClusterNode {
             raft,
             proposals,
             holder,
+            early,
             counts,
             peers,
             timing,
@@ -304,7 +318,8 @@ impl ClusterNode {
             Arc::clone(&self.host),
             Arc::clone(&self.clocks),
             Arc::clone(&self.counts),
-        );
+        )
+        .with_early_replies(self.early.clone());
         tokio::spawn(batcher.run(Arc::clone(&self.log) as Arc<dyn LogCapacity>, tick));
 
         tokio::spawn(keep_heartbeats(Arc::downgrade(self), tick));

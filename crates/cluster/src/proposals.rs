@@ -285,6 +285,14 @@ impl Proposals {
         self.node
     }
 
+    /// An id for a group that the leader makes itself, and for which nobody waits here.
+    pub(super) fn new_id(&self) -> ProposalId {
+        let mut state = self.lock();
+        let sequence = state.next_sequence;
+        state.next_sequence += 1;
+        ProposalId { node: self.node, incarnation: self.incarnation, sequence }
+    }
+
     /// How long this node waits for others.
     pub(super) fn timing(&self) -> Timing {
         self.timing

@@ -34,6 +34,7 @@ use super::blocking::{run_blocking, start_blocking};
 use super::capture::{LoadedSnapshot, SnapshotPoint, capture};
 use super::common_rules::begun_rules;
 use super::counts::{DamagedFile, NodeCounts, OwnSnapshot};
+use super::early::EarlyReplies;
 use super::entry::{
     Action, EntryData, Malformed, ProposalId, ProposedGroup, TOO_NEW, decode_group, has_groups,
 };
@@ -75,6 +76,9 @@ pub struct StateMachine {
     removed: Arc<RemovedNodes>,
     /// `None` while a log is replayed.
     holder: Option<Arc<LocalHolder>>,
+    early: Option<Arc<EarlyReplies>>,
+    /// How many requests of Redis clients in the present entry have come through followers.
+    forwarded_for_store: u64,
     /// Whether the holder could not take note of the last entry without waiting.
     is_holder_behind: bool,
     /// The snapshot from which the node starts.
@@ -114,6 +118,8 @@ impl StateMachine {
             home,
             removed,
             holder: None,
+            early: None,
+            forwarded_for_store: 0,
             is_holder_behind: false,
             first: None,
             applied: None,
@@ -129,9 +135,15 @@ impl StateMachine {
 
     /// Prepares the state machine for a running node, which starts from the snapshot `first`. The
     /// holder is told of each entry that may concern it.
-    pub(super) fn for_node(self, holder: Arc<LocalHolder>, first: Option<Snapshot>) -> Self {
+    pub(super) fn for_node(
+        self,
+        holder: Arc<LocalHolder>,
+        early: Option<Arc<EarlyReplies>>,
+        first: Option<Snapshot>,
+    ) -> Self {
         Self {
             holder: Some(holder),
+            early,
             first: first.map(|first| (first.meta, first.snapshot)),
             ..self
         }
@@ -173,6 +185,12 @@ impl StateMachine {
         };
 
         self.applied = Some(log_id);
+        if let Some(early) = &self.early {
+            early.note_applied(
+                log_id.leader_id.term,
+                core::mem::take(&mut self.forwarded_for_store),
+            );
+        }
         self.proposals.note_applied(log_id, now);
         Ok(())
     }
@@ -230,6 +248,9 @@ impl StateMachine {
         self.removed.send_replace(removed);
 
         self.note_time();
+        if let Some(early) = &self.early {
+            early.note_snapshot();
+        }
         self.proposals.note_snapshot(self.applied, self.now);
         self.tell_holder();
         Ok(())
@@ -419,6 +440,9 @@ impl StateMachine {
                 answers.push((proposed.id, Err(Undecided::Overloaded)));
                 continue;
             }
+
+            let is_forwarded = proposed.id.node != log_id.leader_id.node_id;
+            self.forwarded_for_store += u64::from(is_forwarded && proposed.policy == ANY_POLICY);
 
             let audit = host.audit();
             let needs_outcomes = audit.is_some() || self.proposals.is_awaited(&proposed.id);

@@ -85,6 +85,11 @@ impl Timing {
         self.stall(Duration::from_secs(1))
     }
 
+    /// The longest span of early replies that a failover may lose.
+    pub const fn early_loss(self) -> Duration {
+        self.scale(Duration::from_millis(100))
+    }
+
     /// How long another node may take to become the leader after a transfer. The others elect one
     /// of themselves if it does not.
     pub const fn transfer(self) -> Duration {

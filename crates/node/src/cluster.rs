@@ -236,6 +236,7 @@ fn start_member(
             net,
             incarnation: u64::from_le_bytes(first_half(random_bytes()?)),
             timing: timing(&cluster),
+            replies_early: cluster.replies_early,
             tuning: Tuning::DEFAULT,
         };
         let thread = ClusterThread::start(parts, joined.members)?;

@@ -13,6 +13,8 @@ pub(super) struct Ahead {
     clears: Vec<(u64, u8, Vec<u8>)>,
     /// By how many bytes each record makes the store larger.
     growth: Vec<(u64, u64)>,
+    /// The sum of those bytes.
+    growth_bytes: u64,
     applied: u64,
 }
 
@@ -41,7 +43,7 @@ impl Ahead {
 
     /// The bytes that the store is about to gain.
     pub(super) fn growth(&self) -> u64 {
-        self.growth.iter().map(|(_, bytes)| bytes).sum()
+        self.growth_bytes
     }
 
     pub(super) fn put(&mut self, link: u64, location: Location, entry: Option<StoreEntry>) {
@@ -56,6 +58,7 @@ impl Ahead {
     }
 
     pub(super) fn grow(&mut self, link: u64, bytes: u64) {
+        self.growth_bytes += bytes;
         match self.growth.last_mut() {
             Some((last, sum)) if *last == link => *sum += bytes,
             _ if bytes > 0 => self.growth.push((link, bytes)),
@@ -69,6 +72,7 @@ impl Ahead {
             self.keys.retain(|_, (changed_in, _)| *changed_in > link);
             self.clears.retain(|(changed_in, ..)| *changed_in > link);
             self.growth.retain(|(changed_in, _)| *changed_in > link);
+            self.growth_bytes = self.growth.iter().map(|(_, bytes)| bytes).sum();
         }
     }
 }

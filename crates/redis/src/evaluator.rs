@@ -33,6 +33,8 @@ const SLIGHT_BYTES: u64 = 32;
 pub enum Effort {
     /// Units are evaluated for as long as each fits [`Budget::quick`].
     Quick,
+    /// Like `Quick`, up to a unit that clears keys, whose reply only the log can give.
+    Early,
     /// Only the first unit is evaluated, with [`Budget::full`].
     Full,
 }
@@ -47,6 +49,8 @@ struct Chain {
     first: u64,
     effects: Vec<u8>,
     valid_until: i64,
+    /// Whether a client may have seen effects before they were applied.
+    has_replied_early: bool,
 }
 
 /// What the changes of a unit ask of the store's memory, in bytes.
@@ -122,7 +126,14 @@ impl Evaluator {
 
     /// For a leader that has applied all entries of earlier terms.
     pub fn leading(term: u64) -> Self {
-        let chain = Chain { last: 0, next: 0, first: 0, effects: Vec::new(), valid_until: NEVER };
+        let chain = Chain {
+            last: 0,
+            next: 0,
+            first: 0,
+            effects: Vec::new(),
+            valid_until: NEVER,
+            has_replied_early: false,
+        };
         Self { chain: Some(chain), watches: Watches::new(term), ..Self::alone() }
     }
 
@@ -136,7 +147,7 @@ impl Evaluator {
     /// Appends the answer to `out`, or on a leader the [`Record`] with it.
     ///
     /// Returns the steps that it took. `None`: nothing was done, because the first unit needs
-    /// [`Effort::Full`].
+    /// more effort.
     pub fn evaluate(
         &mut self,
         state: &State,
@@ -146,9 +157,32 @@ impl Evaluator {
         effort: Effort,
         out: &mut Vec<u8>,
     ) -> Option<u64> {
-        let Some(chain) = &mut self.chain else {
+        if self.chain.is_none() {
             return self.evaluate_units(state, request, bytes_max, clock, effort, out);
-        };
+        }
+        let mut answer = Vec::new();
+        let (steps, record) =
+            self.next_record(state, request, bytes_max, clock, effort, &mut answer)?;
+        Record { answer: &answer, ..record }.encode(out);
+        Some(steps)
+    }
+
+    /// Like [`Evaluator::evaluate`] on a leader, but appends the answer to `answer`, and returns a record
+    /// without it.
+    pub fn next_record(
+        &mut self,
+        state: &State,
+        request: &[u8],
+        bytes_max: &dyn Fn() -> u64,
+        clock: &dyn Fn() -> Now,
+        effort: Effort,
+        answer: &mut Vec<u8>,
+    ) -> Option<(u64, Record<'_>)> {
+        let chain = self.chain.as_mut()?;
+        chain.has_replied_early |= effort == Effort::Early;
+        chain.effects.clear();
+        chain.effects.shrink_to(ANSWER_BYTES);
+
         let (applied, refused) = state.store().links();
         if chain.last == 0 || refused >= chain.first {
             // All records behind a refused one are refused too, and their requests come again.
@@ -156,23 +190,23 @@ impl Evaluator {
             chain.last = applied;
             chain.first = chain.next;
             self.ahead = Ahead::default();
+            if chain.has_replied_early {
+                self.watches.end_all();
+            }
         }
         self.ahead.note_applied(applied);
-        let mut answer = Vec::new();
         let mut steps = 0;
         // The first record of a cluster is empty. Calls of older nodes may change keys until it is applied.
         if applied > 0 {
-            steps = self.evaluate_units(state, request, bytes_max, clock, effort, &mut answer)?;
+            steps = self.evaluate_units(state, request, bytes_max, clock, effort, answer)?;
         }
         let chain = self.chain.as_mut()?;
-        let effects = core::mem::take(&mut chain.effects);
         let valid_until = core::mem::replace(&mut chain.valid_until, NEVER);
         let after = chain.last;
         let link = chain.next;
-        Record { after, link, valid_until, effects: &effects, answer: &answer }.encode(out);
         chain.last = if applied > 0 { link } else { 0 };
         chain.next = link + 1;
-        Some(steps)
+        Some((steps, Record { after, link, valid_until, effects: &chain.effects, answer: &[] }))
     }
 
     fn evaluate_units(
@@ -191,7 +225,7 @@ impl Evaluator {
             let now = clock();
             let now = now.after(self.latest.since(now.time));
             self.latest = now.time;
-            let budget = if effort == Effort::Quick { Budget::quick() } else { Budget::full() };
+            let budget = if effort == Effort::Full { Budget::full() } else { Budget::quick() };
             let mut draft = Draft::new(state, &self.ahead, &mut self.buffers, now, clock, budget);
             draft.store_bytes_max = bytes_max;
             draft.sizes = self.sizes;
@@ -199,11 +233,12 @@ impl Evaluator {
             unit::run(&unit, &mut draft, &mut self.watches, answer);
             steps += draft.budget.spent();
             let largest = draft.largest.take();
+            let is_too_long = effort != Effort::Full && draft.budget.exceeded().is_some();
+            if is_too_long || effort == Effort::Early && !draft.clears.is_empty() {
+                answer.truncate(from);
+                return (from > begin).then_some(steps);
+            }
             let done = match draft.budget.exceeded() {
-                Some(_) if effort == Effort::Quick => {
-                    answer.truncate(from);
-                    return (from > begin).then_some(steps);
-                }
                 Some(part) => Err(Refusal::Exceeded(part, draft.budget.describe(part))),
                 None => {
                     let is_known = draft.finish(&mut self.changes);

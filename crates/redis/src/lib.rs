@@ -52,6 +52,8 @@ pub mod unit;
 
 pub mod evaluator;
 
+pub mod early;
+
 pub mod slow;
 
 pub mod legacy;

@@ -67,6 +67,11 @@ impl Watches {
         )
     }
 
+    /// Lets all transactions abort, because their clients may have read effects that are lost.
+    pub(super) fn end_all(&mut self) {
+        self.generations = Default::default();
+    }
+
     pub(super) fn note_change(&mut self, location: Location) {
         for generation in self.generations.iter_mut().filter(|generation| !generation.is_empty()) {
             generation.remove(&location);

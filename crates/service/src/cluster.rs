@@ -34,6 +34,7 @@ use tollkeeper_engine::table::Pinned;
 use tollkeeper_engine::time::{Nanos, Now, UtcTime};
 use tollkeeper_platform::metrics::cells::ClusterStats;
 use tollkeeper_policy::{ChangeResult, OperatorChange};
+use tollkeeper_redis::early::EarlyStore;
 
 use super::observe::activity::{Answer, DiskReport, PeerRequest};
 use super::{Author, ClusterStatus, Service};
@@ -252,6 +253,11 @@ pub trait Consensus: Peers {
 
     /// Begins to load what [`Consensus::allow`] will read besides the counters.
     fn prefetch(&self, _: &[Charge], _: &Pinned<'_>) {}
+
+    /// This node's early replies, if it gives them.
+    fn early(&self) -> Option<&dyn EarlyStore> {
+        None
+    }
 
     /// Sends a group to the log. Nobody needs its outcomes.
     fn perform_without_reply(&self, group: &Group, policy: u64);

@@ -72,6 +72,7 @@ pub use check::InlineSpaces;
 pub use check::batch::{Batch, SharedDecider};
 pub use check::decide::{Decider, WithRequest};
 pub use check::direct::{DirectCheck, DirectChecks, DirectOutcome, DirectRequest};
+pub use check::early_replies::Unconfirmed;
 pub use check::problem::Problem;
 pub use check::redis_requests::StoreRequest;
 pub use check::relay::relay_wakes;
@@ -118,6 +119,7 @@ pub use operator::snapshots::{
 pub use operator::submit::{RowMade, RowsError};
 pub use operator::write_offs::ForgiveError;
 pub use redis_state::{RedisNode, RedisState};
+pub use tollkeeper_redis::early::EarlyStore;
 pub use tollkeeper_redis::projects::RedisLimiter;
 
 /// The running limiter, which all frontends share. Each folder keeps its own part private, and has

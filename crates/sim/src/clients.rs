@@ -86,6 +86,9 @@ pub(super) struct Tally {
     pub(super) with_gaps: u64,
     /// Requests that a later link of a chain has paid.
     pub(super) fallbacks: u64,
+    /// Early replies, and writes that were lost after theirs.
+    pub(super) early: u64,
+    pub(super) lost: u64,
     /// The sum of all prepaid balances.
     pub(super) ledger: Ledger,
 }

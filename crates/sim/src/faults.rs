@@ -67,6 +67,14 @@ pub(super) enum Fault {
     DiskHangs,
     /// A node loses power, and is cut off when it starts again.
     StartsAlone,
+    /// The leader stands still, but not long enough for an election.
+    Stutter,
+    /// The leader transfers its leadership.
+    HandOver,
+    /// The leader stops in order, and starts again.
+    StopLeader,
+    /// The leader's disk has no room, and its log is full.
+    LogFull,
 }
 
 /// How bad a run with shares gets.
@@ -123,6 +131,10 @@ impl Weather {
 /// The faults that only runs with shares have.
 pub(super) const OF_HOLDERS: [Fault; 5] =
     [Fault::CrashHolder, Fault::Deaf, Fault::Asleep, Fault::Alone, Fault::Restart];
+
+/// The faults that only runs with early replies have. By itself, none may lose a write.
+pub(super) const OF_EARLY_REPLIES: [Fault; 4] =
+    [Fault::Stutter, Fault::HandOver, Fault::StopLeader, Fault::LogFull];
 
 /// The faults that only runs with outages have.
 pub(super) const OF_OUTAGES: [Fault; 3] = [Fault::Flap, Fault::DiskHangs, Fault::StartsAlone];

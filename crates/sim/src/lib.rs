@@ -19,6 +19,8 @@
 //!
 //! A run *with plans* has `subscribers`, who use a split chain and buy credits for it.
 //!
+//! A run *with early replies* has `writers`, which are connections of Redis clients.
+//!
 //! `seats` has runs of its own, in which a node loses its disk and replaces itself.
 //!
 //! ```text
@@ -66,3 +68,4 @@ mod timeouts;
 mod tuning;
 mod versions;
 mod world;
+mod writers;

@@ -6,12 +6,13 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use tokio::sync::oneshot;
-use tollkeeper_cluster::{ClusterNode, Host};
+use tollkeeper_cluster::{ClusterNode, EarlyReplies, Host};
 use tollkeeper_engine::charge::Charge;
 use tollkeeper_engine::decision::{Decision, Reading};
-use tollkeeper_engine::group::{Group, LogHealth, Undecided};
+use tollkeeper_engine::group::{ANY_POLICY, Group, LogHealth, Undecided};
 use tollkeeper_engine::memory::Recall;
 use tollkeeper_engine::time::{Nanos, Now, UtcTime};
+use tollkeeper_redis::early::{Confirming, Due, EarlyStore, Fate, Ticket};
 use tollkeeper_service::{Consensus, GroupReply, Peers};
 
 use super::history::SharedOracle;
@@ -19,8 +20,26 @@ use super::host::SimHost;
 
 pub(super) struct Link {
     pub(super) node: Weak<ClusterNode>,
+    pub(super) early: Option<WeakEarly>,
     pub(super) host: Weak<SimHost>,
     pub(super) oracle: SharedOracle,
+}
+
+/// The service must not keep its node alive.
+pub(super) struct WeakEarly(pub(super) Weak<EarlyReplies>);
+
+impl EarlyStore for WeakEarly {
+    fn evaluate(&self, units: &[u8], most: &dyn Fn() -> u64, answer: &mut Vec<u8>) -> Option<Due> {
+        self.0.upgrade().unwrap().evaluate(units, most, answer)
+    }
+
+    fn fate(&self, ticket: Ticket) -> Option<Fate> {
+        self.0.upgrade().unwrap().fate(ticket)
+    }
+
+    fn confirm(&self, ticket: Ticket) -> Confirming<'_> {
+        Box::pin(async move { self.0.upgrade().unwrap().confirm(ticket).await })
+    }
 }
 
 impl Link {
@@ -30,6 +49,9 @@ impl Link {
 
     /// The number by which the simulation knows a version of the policy.
     fn number(&self, version: u64) -> u64 {
+        if version == ANY_POLICY {
+            return version;
+        }
         let host = self.host.upgrade().unwrap();
         if host.service().loaded().policy.version() == version { host.policy_version() } else { 0 }
     }
@@ -78,6 +100,10 @@ impl Consensus for Link {
 
     fn perform_without_reply(&self, group: &Group, policy: u64) {
         self.running().proposals.perform_unheard(group, self.number(policy));
+    }
+
+    fn early(&self) -> Option<&dyn EarlyStore> {
+        Some(self.early.as_ref()?)
     }
 
     fn count_shortcuts(&self, _: u64) {}

@@ -1,8 +1,10 @@
 //! A simulated node, with its disks, its clocks, and a single-threaded runtime whose time only the
 //! world advances.
 
+use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use tollkeeper_cluster::peer::LocalNode;
@@ -23,7 +25,7 @@ use super::history::SharedOracle;
 use super::host::SimHost;
 use super::invariants::same_state::State;
 use super::limits::{CLUSTER, IDENTITY};
-use super::link::Link;
+use super::link::{Link, WeakEarly};
 use super::network::{Network, address};
 use super::random::Random;
 use super::tuning::SMALL;
@@ -49,6 +51,7 @@ pub(super) struct Node {
     /// The highest protocol version that it knows, if it runs a version between that and this one.
     pub(super) protocol: Option<u16>,
     pub(super) timing: Timing,
+    pub(super) replies_early: bool,
     /// `None` keeps the whole log, as `--keep-log` does.
     pub(super) log_bytes_max: Option<u64>,
     pub(super) up: Option<RunningNode>,
@@ -98,6 +101,7 @@ impl Node {
             is_old: false,
             protocol: None,
             timing: Timing::DEFAULT,
+            replies_early: false,
             log_bytes_max: Some(16 * SEGMENT_BYTES),
             up: None,
             paused_until: None,
@@ -171,6 +175,7 @@ impl Node {
             incarnation: self.random.next(),
             timing: self.timing,
             tuning: SMALL,
+            replies_early: self.replies_early,
         };
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_time()
@@ -191,6 +196,7 @@ impl Node {
         let (node, service) = (Arc::downgrade(&running), host.service());
         service.join_log(Arc::new(Link {
             node,
+            early: running.early.as_ref().map(|early| WeakEarly(Arc::downgrade(early))),
             host: Arc::downgrade(&host),
             oracle: Arc::clone(oracle),
         }));
@@ -292,6 +298,12 @@ impl RunningNode {
     pub(super) fn ask<T>(&self, question: impl FnOnce(&ClusterNode) -> T) -> T {
         let _inside = self.runtime.enter();
         question(&self.running)
+    }
+
+    /// Polls a future as a worker of this node would, at a time when Raft's thread does not run.
+    pub(super) fn poll<T>(&self, work: Pin<&mut dyn Future<Output = T>>) -> Poll<T> {
+        self.lend_clock();
+        self.ask(|_| work.poll(&mut Context::from_waker(Waker::noop())))
     }
 
     pub(super) fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {

@@ -11,7 +11,7 @@ use tollkeeper_engine::group::{Command, Group};
 use tollkeeper_engine::test_effort::tiered;
 
 use super::clock::TrueTime;
-use super::faults::{ALL, Fault, OF_HOLDERS, OF_OUTAGES, Planned};
+use super::faults::{ALL, Fault, OF_EARLY_REPLIES, OF_HOLDERS, OF_OUTAGES, Planned};
 use super::history::{Oracle, SharedOracle};
 use super::limits::FIRST_POLICY;
 use super::network::Network;
@@ -68,6 +68,8 @@ struct Campaign {
     finals: u64,
     with_gaps: u64,
     fallbacks: u64,
+    early: u64,
+    lost: u64,
     ledger: Ledger,
 }
 
@@ -120,6 +122,8 @@ impl Campaign {
         self.finals += report.tally.finals;
         self.with_gaps += report.tally.with_gaps;
         self.fallbacks += report.tally.fallbacks;
+        self.early += report.tally.early;
+        self.lost += report.tally.lost;
         self.ledger = self.ledger + report.tally.ledger;
         for (fault, times) in &report.fired {
             *self.fired.entry(*fault).or_default() += times;
@@ -154,6 +158,7 @@ impl Campaign {
                 Scenario::Totals => "totals_seeds",
                 Scenario::Bills => "bills_seeds",
                 Scenario::Plans => "plans_seeds",
+                Scenario::Early => "early_seeds",
                 _ => "seeds",
             };
             let seed = first.split(':').next().unwrap_or_default().trim_start_matches("seed ");
@@ -180,6 +185,12 @@ impl Campaign {
         let Self {
             allowed, from_memory, waited, written_off, local, charged_late, dropped, ..
         } = self;
+        if matches!(scenario, Scenario::Early) {
+            println!("{} early replies, {} lost writes", self.early, self.lost);
+            return assert!(
+                self.lost > 0 && OF_EARLY_REPLIES.iter().all(|it| fired.contains_key(it))
+            );
+        }
         if matches!(scenario, Scenario::Plans) {
             let ledger = self.ledger;
             println!("{allowed} checks were allowed; all balances together have {ledger:?}");
@@ -264,6 +275,18 @@ fn seeds() {
 #[test]
 fn shares_seeds() {
     run_seeds(Scenario::Shares, tiered(1, 2, 300));
+}
+
+/// Early replies lose only the last writes of a leader that fails.
+#[test]
+fn early_seeds() {
+    run_seeds(Scenario::Early, tiered(1, 3, 300));
+}
+
+#[test]
+#[ignore = "a campaign: see .ci/long"]
+fn early_campaign() {
+    run_campaign(Scenario::Early);
 }
 
 /// Local answers keep their bound, and the log gets each of their units at most once.

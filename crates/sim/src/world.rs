@@ -6,6 +6,7 @@ mod firing;
 mod ledger;
 mod outages;
 mod selling;
+mod writing;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -24,6 +25,7 @@ use super::clock::{DRIFT_PPM_MAX, TICK_NANOS, TrueTime, first_time};
 use super::customers::Customers;
 use super::faults::{Fault, Planned, Weather, plan};
 use super::history::{Oracle, SharedOracle};
+use super::invariants::early_replies::Write;
 use super::invariants::{
     all_or_none, lost_charges, over_admission, recovery, redis_sum, request_ids, reservations,
 };
@@ -35,6 +37,7 @@ use super::plans::{self, Plan};
 use super::random::Random;
 use super::subscribers::Subscriber;
 use super::tuning::SMALL;
+use super::writers::Writer;
 use firing::FaultEnd;
 
 /// The tick at which faults end.
@@ -80,7 +83,10 @@ pub(super) struct World {
     buyers: Option<Buyers>,
     /// Only a run with plans has these.
     subscribers: Vec<Subscriber>,
-    /// Whether its faults must leave no gap.
+    /// Only a run with early replies has these.
+    writers: Vec<Writer>,
+    pub(super) writes: Vec<Write>,
+    /// Whether its faults must leave no gap, and lose no write.
     is_mild: bool,
     /// How far the time of its leaders was from the true one.
     skew: tollkeeper_engine::time::Nanos,
@@ -157,6 +163,8 @@ impl World {
             payers: Vec::new(),
             buyers: None,
             subscribers: Vec::new(),
+            writers: Vec::new(),
+            writes: Vec::new(),
             is_mild: false,
             skew: Default::default(),
             policy: FIRST_POLICY,
@@ -260,7 +268,7 @@ impl World {
         self.nodes[node].down_until = self.tick + down;
     }
 
-    fn leader(&self) -> Option<usize> {
+    pub(super) fn leader(&self) -> Option<usize> {
         let leads = |node: &&Node| {
             node.paused_until.is_none()
                 && node.up.as_ref().is_some_and(|up| up.running.raft.is_leader())
@@ -296,6 +304,9 @@ impl World {
             subscriber.step(self, asks);
         }
         self.subscribers = subscribers;
+        let mut writers = core::mem::take(&mut self.writers);
+        writers.iter_mut().for_each(|writer| writer.step(self, asks));
+        self.writers = writers;
     }
 
     /// Advances everything by one millisecond.
@@ -485,6 +496,7 @@ impl World {
             && self.tick < until
             && (recovery::settles(&self.applied(), waiting(clients)).is_err()
                 || self.has_open_reservations()
+                || !self.writers.iter().all(Writer::is_done)
                 || !self.payers.iter().all(Payer::is_done)
                 || !self.subscribers.iter().all(Subscriber::is_done)
                 || self.callers.as_ref().is_some_and(|callers| !callers.is_done())
@@ -505,6 +517,9 @@ impl World {
         } else {
             self.check_all(clients)
         }?;
+        if !self.writers.is_empty() {
+            self.check_writes()?;
+        }
         self.weather.map_or(Ok(()), |weather| self.check_shares(weather))?;
         self.check_replay()
     }
@@ -548,6 +563,8 @@ pub(super) enum Scenario {
     Bills,
     /// A split chain with a prepaid balance.
     Plans,
+    /// Early replies to Redis clients, beside limits on the log.
+    Early,
 }
 
 /// Runs a seed on this thread.
@@ -555,7 +572,7 @@ pub(super) fn run(seed: u64, scenario: Scenario, is_verbose: bool) -> Report {
     super::random::seed_thread(seed);
     let mut world = World::new(seed, is_verbose);
     let count = match scenario {
-        Scenario::Shares => 1,
+        Scenario::Shares | Scenario::Early => 1,
         Scenario::Outages | Scenario::Totals | Scenario::Bills | Scenario::Plans => 0,
         _ => CLIENTS,
     };
@@ -566,6 +583,7 @@ pub(super) fn run(seed: u64, scenario: Scenario, is_verbose: bool) -> Report {
         Scenario::Outages => world.add_callers(seed),
         Scenario::Totals => world.add_payers(seed),
         Scenario::Bills => world.add_buyers(seed),
+        Scenario::Early => world.add_writers(seed),
         Scenario::Plans => world.add_subscribers(seed),
     }
     let mut clients: Vec<Client> =

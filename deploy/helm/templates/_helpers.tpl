@@ -94,6 +94,7 @@ createCluster: {{ dig "createCluster" true $given }}
 initBy: {{ dig "initBy" "" $given | quote }}
 openshift: {{ dig "openshift" false $given }}
 selfReplace: {{ dig "selfReplace" true $given }}
+redisReply: {{ dig "redisReply" "committed" $given | quote }}
 backup: {{ mergeOverwrite (dict "claim" "" "schedule" "17 * * * *" "keep" 48) (dig "backup" dict $given) | toJson }}
 restore: {{ mergeOverwrite (dict "claim" "" "file" "") (dig "restore" dict $given) | toJson }}
 {{- end }}

@@ -68,6 +68,11 @@ spec:
         {{- if $values.selfReplace }}
         - --self-replace
         {{- end }}
+        {{- if eq $values.redisReply "early" }}
+        - --redis-reply=early
+        {{- else if ne $values.redisReply "committed" }}
+        {{- fail "redisReply must be committed or early" }}
+        {{- end }}
         {{- end }}
         {{- if .Values.policy }}
         - --policy=/etc/tollkeeper/policy.toml

@@ -116,8 +116,14 @@ impl Target {
         Ok(None)
     }
 
+    /// Returns the replies once no failover can undo them. If one may have, the server hangs up.
     fn call_all(&mut self, commands: &[Command<'_>]) -> Result<Vec<Reply>, Error> {
-        self.0.call_all(commands).map_err(|error| Error::Target(error.into()))
+        let mut confirmed = || {
+            let replies = self.0.call_all(commands)?;
+            self.0.call(&[b"WAIT", b"1", b"0"])?;
+            Ok(replies)
+        };
+        confirmed().map_err(|error: Error| Error::Target(error.into()))
     }
 }
 

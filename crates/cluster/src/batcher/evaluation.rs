@@ -8,16 +8,19 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::BytesMut;
 use tokio::sync::oneshot;
-use tollkeeper_engine::group::{Command, Group};
+use tollkeeper_engine::group::{ANY_POLICY, Command, Group};
 use tollkeeper_engine::state::State;
+use tollkeeper_engine::store::effects::Record;
 use tollkeeper_engine::time::{Now, Timestamp};
 use tollkeeper_redis::Sizes;
 use tollkeeper_redis::evaluator::{ANSWER_STEPS, Effort, Evaluator};
 
 use crate::blocking::start_slow;
+use crate::early::{EarlyReplies, SharedEvaluator};
 use crate::entry::{ProposedGroup, TOO_NEW, decode_group, encode_group};
 use crate::host::Host;
 use crate::proposals::Proposals;
@@ -33,16 +36,24 @@ const QUEUED_BYTES_MAX: usize = 4 << 20;
 pub(super) struct Evaluation {
     /// The requests in order, each with the time at which [`Evaluation::go_on`] first saw it.
     waiting: VecDeque<(ProposedGroup, Option<Timestamp>)>,
-    /// `None` while a long request has the evaluator on another thread.
-    evaluator: Option<Box<Evaluator>>,
-    /// Brings the evaluator back from that thread, with the effects of the request.
-    slow_result: Option<oneshot::Receiver<(Box<Evaluator>, ProposedGroup)>>,
+    pub(super) shared: Arc<SharedEvaluator>,
+    early: Option<Arc<EarlyReplies>>,
+    /// Brings the evaluator back from the thread for long requests.
+    slow_result: Option<oneshot::Receiver<(Box<Evaluator>, Evaluated)>>,
+}
+
+/// A request, and its encoded record.
+struct Evaluated {
+    group: ProposedGroup,
+    record: Vec<u8>,
 }
 
 impl Evaluation {
-    pub(super) fn new(term: u64, sizes: Sizes) -> Self {
+    pub(super) fn new(term: u64, sizes: Sizes, early: Option<Arc<EarlyReplies>>) -> Self {
         let evaluator = Some(Box::new(Evaluator::leading(term).with_sizes(sizes)));
-        Self { waiting: VecDeque::new(), evaluator, slow_result: None }
+        let shared =
+            Arc::new(SharedEvaluator { evaluator: evaluator.into(), is_wanted: false.into() });
+        Self { waiting: VecDeque::new(), shared, early, slow_result: None }
     }
 
     pub(super) fn is_idle(&self) -> bool {
@@ -58,23 +69,57 @@ impl Evaluation {
         let (taken, others): (VecDeque<_>, _) =
             self.waiting.drain(..).partition(|(group, _)| group.id.node == node);
         self.waiting = others;
+        self.shared.is_wanted.store(false, Ordering::Relaxed);
         taken.into_iter().map(|(group, _)| Proposal::Group(group))
     }
 
     /// Queues the effects of the long request, if the other thread has finished it.
-    fn collect_slow_result(&mut self, queue: &mut VecDeque<Proposal>) {
-        if let Some((evaluator, group)) =
+    fn collect_slow_result(
+        &mut self,
+        here: &mut Option<Box<Evaluator>>,
+        queue: &mut VecDeque<Proposal>,
+    ) {
+        if let Some((evaluator, request)) =
             self.slow_result.as_mut().and_then(|slow_result| slow_result.try_recv().ok())
         {
-            self.evaluator = Some(evaluator);
+            *here = Some(evaluator);
             self.slow_result = None;
-            queue.push_back(Proposal::Group(group));
+            queue.push_back(self.finish(request));
         }
-
         debug_assert!(
-            self.evaluator.is_some() != self.slow_result.is_some(),
+            here.is_some() != self.slow_result.is_some(),
             "the evaluator is either here or on the other thread"
         );
+    }
+
+    /// Replaces a request by its record.
+    fn finish(&self, Evaluated { mut group, record }: Evaluated) -> Proposal {
+        if let Some(decoded) = Record::decode(&record) {
+            if let Some(early) = &self.early {
+                early.note(&decoded);
+            }
+            set_command(&mut group, Command::Effects { bytes: record.len() as u32 }, record);
+        }
+        Proposal::Group(group)
+    }
+
+    /// The records of workers. They must follow all records in the queue.
+    pub(super) fn take_gathered(&self, proposals: &Proposals) -> Vec<Proposal> {
+        let gathered = self.early.iter().flat_map(|early| early.take_gathered());
+        let groups = gathered.map(|gathered| {
+            let mut record = Vec::new();
+            gathered.record().encode(&mut record);
+            let id = proposals.new_id();
+            let mut group = ProposedGroup {
+                id,
+                policy: ANY_POLICY,
+                refused: Vec::new(),
+                body: Default::default(),
+            };
+            set_command(&mut group, Command::Effects { bytes: record.len() as u32 }, record);
+            Proposal::Group(group)
+        });
+        groups.collect()
     }
 
     /// Evaluates some requests, and appends them to the queue. Returns whether it should go on
@@ -87,7 +132,13 @@ impl Evaluation {
         are_all_upgraded: bool,
         queue: &mut VecDeque<Proposal>,
     ) -> bool {
-        self.collect_slow_result(queue);
+        let shared = Arc::clone(&self.shared);
+        shared.is_wanted.store(true, Ordering::SeqCst);
+        // The worker that has it wakes the batcher.
+        let Ok(mut here) = shared.evaluator.try_lock() else { return false };
+        shared.is_wanted.store(false, Ordering::Relaxed);
+        queue.extend(self.take_gathered(proposals));
+        self.collect_slow_result(&mut here, queue);
 
         // A late request is refused while its caller still waits. So no request takes effect after
         // its caller has given up.
@@ -112,18 +163,20 @@ impl Evaluation {
             }
 
             let may_begin = steps < ANSWER_STEPS && bytes < QUEUED_BYTES_MAX;
-            let Some(mut evaluator) = self.evaluator.take_if(|_| may_begin) else {
+            let Some(mut evaluator) = here.take_if(|_| may_begin) else {
                 self.waiting.push_front((group, since));
                 break;
             };
 
+            let mut request = Evaluated { group, record: Vec::new() };
             if let Some(steps_taken) =
-                evaluate(&mut evaluator, host.state(), &mut group, &clock, Effort::Quick)
+                evaluate(&mut evaluator, host.state(), &mut request, &clock, Effort::Quick)
             {
                 steps += steps_taken;
-                bytes += group.bytes();
-                queue.push_back(Proposal::Group(group));
-                self.evaluator = Some(evaluator);
+                let proposal = self.finish(request);
+                bytes += proposal.bytes();
+                queue.push_back(proposal);
+                *here = Some(evaluator);
                 continue;
             }
 
@@ -133,9 +186,9 @@ impl Evaluation {
             self.slow_result = Some(slow_result);
             let clock = clock.clone();
             start_slow(move || {
-                evaluate(&mut evaluator, host.state(), &mut group, &clock, Effort::Full);
+                evaluate(&mut evaluator, host.state(), &mut request, &clock, Effort::Full);
                 // Nobody listens if the term is over.
-                let _ = sender.send((evaluator, group));
+                let _ = sender.send((evaluator, request));
                 proposals.wake.notify_one();
             });
         }
@@ -144,17 +197,16 @@ impl Evaluation {
     }
 }
 
-/// Replaces a request by its effects, and returns how many steps that took. Returns `None` if the
+/// Gives a request its record, and returns how many steps that took. Returns `None` if the
 /// request needs more than this effort.
 fn evaluate(
     evaluator: &mut Evaluator,
     state: &State,
-    proposed: &mut ProposedGroup,
+    Evaluated { group: proposed, record }: &mut Evaluated,
     now: &dyn Fn() -> Now,
     effort: Effort,
 ) -> Option<u64> {
     let mut group = Group::default();
-    let mut record = Vec::new();
     let bytes_max = match (decode_group(proposed.body.clone(), &mut group), &group.commands[..]) {
         (Ok(()), [Command::Evaluate { bytes_max, .. }]) => *bytes_max,
         // No node sends anything else, and it must not be applied under any policy.
@@ -164,9 +216,7 @@ fn evaluate(
         }
     };
 
-    let steps = evaluator.evaluate(state, &group.calls, &|| bytes_max, now, effort, &mut record)?;
-    set_command(proposed, Command::Effects { bytes: record.len() as u32 }, record);
-    Some(steps)
+    evaluator.evaluate(state, &group.calls, &|| bytes_max, now, effort, record)
 }
 
 /// Replaces the body of a group by a single command for the Redis store.

@@ -39,6 +39,11 @@ impl Proposal {
         }
     }
 
+    /// Whether it concerns only the keys of Redis clients.
+    pub(super) fn is_for_store(&self) -> bool {
+        matches!(self, Self::Group(group) if group.policy == tollkeeper_engine::group::ANY_POLICY)
+    }
+
     pub(super) fn bytes(&self) -> usize {
         match self {
             Self::Group(group) => group.bytes(),

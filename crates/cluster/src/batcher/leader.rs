@@ -33,12 +33,14 @@ use tollkeeper_platform::clock::Stamper;
 use tollkeeper_platform::logging;
 
 use crate::counts::NodeCounts;
+use crate::early::{Confirmation, EarlyReplies};
 use crate::entry::{
     Action, CHANGE_BYTES_MAX, COMMANDS_PER_ENTRY, ENTRY_BYTES_MAX, GROUPS_MAX, HEADER_BYTES,
     Malformed, ProposalId, ProposedGroup, TOO_NEW, decode_group, has_other_window, is_of_holder,
 };
 use crate::host::{ChangeRefusal, Host};
 use crate::pace::{GATHER_NANOS_MAX, Gathering, Pace};
+use crate::proposals::Proposals;
 use crate::tuning::Tuning;
 use crate::types::{LeaderId, NodeId};
 use crate::versions::{BILLING_RULES, FIRST_RULES, UNITS_RULES};
@@ -58,6 +60,10 @@ pub(super) struct LeaderState {
     pub(super) queue: VecDeque<Proposal>,
     /// Requests of Redis clients, which go into the queue once they are evaluated.
     pub(super) evaluation: Evaluation,
+    pub(super) confirmation: Confirmation,
+    /// Whether entries get early stamps, and have only records. Nothing is evaluated then, so that
+    /// the other proposals soon have their turn.
+    pub(super) is_backdating: bool,
     /// What each other node has forwarded so far.
     received: AHashMap<NodeId, Received>,
     /// Entries that are proposed and not applied.
@@ -91,12 +97,19 @@ struct Received {
 }
 
 impl LeaderState {
-    pub(super) fn new(leader: LeaderId, stamper: Stamper, tuning: &Tuning) -> Self {
+    pub(super) fn new(
+        leader: LeaderId,
+        stamper: Stamper,
+        tuning: &Tuning,
+        early: Option<Arc<EarlyReplies>>,
+    ) -> Self {
         Self {
             leader,
             stamper,
             queue: VecDeque::new(),
-            evaluation: Evaluation::new(leader.term, tuning.redis),
+            evaluation: Evaluation::new(leader.term, tuning.redis, early),
+            confirmation: Confirmation::default(),
+            is_backdating: false,
             received: AHashMap::new(),
             unapplied: Arc::default(),
             rejected: Arc::default(),
@@ -128,6 +141,15 @@ impl LeaderState {
             Proposal::Group(group) if group.policy == ANY_POLICY => self.evaluation.push(group),
             proposal => self.queue.push_back(proposal),
         }
+    }
+
+    /// Queues the records of workers behind the other records, and before what came after those.
+    pub(super) fn queue_gathered(&mut self, proposals: &Proposals) {
+        self.requeue_rejected();
+        let behind = self.queue.iter().rposition(Proposal::is_for_store).map_or(0, |last| last + 1);
+        let later = self.queue.split_off(behind);
+        self.queue.extend(self.evaluation.take_gathered(proposals));
+        self.queue.extend(later);
     }
 
     /// Puts rejected proposals back at the front of the queue, in their order.
@@ -236,6 +258,20 @@ impl LeaderState {
             return Some(Action::Change { id, change });
         }
         None
+    }
+
+    /// Like [`LeaderState::next_groups`], with nothing but the records of Redis clients.
+    pub(super) fn next_records(
+        &mut self,
+        host: &dyn Host,
+        bytes_max: usize,
+        now: Now,
+    ) -> Option<Action> {
+        let (records, others) = self.queue.drain(..).partition(Proposal::is_for_store);
+        self.queue = records;
+        let action = self.next_groups(host, bytes_max, now);
+        self.queue.extend::<VecDeque<_>>(others);
+        action
     }
 
     /// The requests for the next entry, which is applied at about `now`. It has at most

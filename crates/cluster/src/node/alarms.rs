@@ -27,7 +27,7 @@ pub(crate) const WITHOUT_MAJORITY: &str = "That needs a majority of the nodes, w
 impl ClusterNode {
     /// Returns the name of each alarm. A raised alarm also has a text that says what is wrong and
     /// what to do.
-    pub fn alarms(&self) -> [(&'static str, Option<String>); 12] {
+    pub fn alarms(&self) -> [(&'static str, Option<String>); 13] {
         let disk = self.disk_use();
         let disk_low = disk.free.filter(|_| disk.is_low).map(|free| {
             format!(
@@ -71,6 +71,7 @@ impl ClusterNode {
         let slow_commits = lateness.map(|late| late.to_string()).or(slow_commits);
 
         [
+            ("no_early_replies", self.early.as_ref().and_then(|early| early.alarm())),
             ("disk_low", disk_low),
             ("log_full", log_full),
             ("snapshot_failed", snapshot_failed),

@@ -140,6 +140,18 @@ impl ClusterNode {
         }
     }
 
+    /// Gives up a term in which the log has refused effects that have had early replies.
+    async fn check_early_replies(&self) {
+        if self.early.as_ref().is_some_and(|early| early.must_resign()) && self.must_lead().is_ok()
+        {
+            let error = self.transfer(None).await.err().map(|error| error.to_string());
+            logging::error!(
+                error,
+                "the log has refused early replies, so this node transfers the leadership"
+            );
+        }
+    }
+
     /// Transfers the leadership if a majority finds that this leader's clock runs fast. Cluster
     /// time follows that clock, so all limits would refill too fast.
     async fn check_complaints(&self, metrics: &RaftMetrics<TypeConfig>, voters: &[NodeId]) {
@@ -298,6 +310,7 @@ impl Monitor {
             logging::warn!(why, to, error, "this node cannot serve, and transfers the leadership");
         }
         running.check_complaints(metrics, voters).await;
+        running.check_early_replies().await;
 
         self.rounds += 1;
         if self.rounds.is_multiple_of(ROUNDS_PER_CHECKSUM) {

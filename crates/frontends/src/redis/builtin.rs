@@ -91,12 +91,7 @@ impl Session {
                 self.transaction.unwatch();
                 ok(queue);
             }
-            // Each reply has waited for a majority already.
-            b"WAIT" if count == 3 => {
-                queue.push_encoded(|out| {
-                    reply::integer(out, service.redis_nodes().len() as i64 / 2)
-                });
-            }
+            b"WAIT" if count == 3 => queue.push_wait(service, arguments),
             b"CLIENT" if count >= 2 => self.client(arguments, queue),
             b"COMMAND" => self.command(arguments, queue),
             b"CONFIG" if count >= 2 => self.config(arguments, queue),

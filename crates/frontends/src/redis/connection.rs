@@ -27,6 +27,7 @@ use super::parse::RedisCommand;
 use super::queue::{KEPT_BYTES, ReplyQueue};
 use super::read_ahead::{ReadAhead, TOO_LONG};
 use super::session::{Progress, Session, Then};
+use super::wait::{MaybeLost, Wait};
 use super::{
     CHECK_EVERY, COMMAND_BYTES_MAX, COMMAND_TIME_MAX, IDLE_TIME_MAX, REPLY_BYTES_MAX,
     STALL_TIME_MAX, reply,
@@ -127,6 +128,7 @@ struct Remembered {
     session: Session,
     unread: Vec<u8>,
     ahead: ReadAhead,
+    queue: ReplyQueue,
     loan: Loan,
     is_greeted: bool,
     stopped: watch::Receiver<bool>,
@@ -160,6 +162,7 @@ impl ConnectionHandler for Handler {
             ahead: ReadAhead::new(session.client.reporter.loan()),
             session,
             unread: Vec::new(),
+            queue: ReplyQueue::default(),
             is_greeted: false,
             stopped,
         };
@@ -174,7 +177,8 @@ impl Handler {
         placement: Placement,
         remembered: Remembered,
     ) -> ConnectionFuture {
-        let Remembered { session, unread, ahead, loan, is_greeted, mut stopped } = remembered;
+        let Remembered { session, unread, ahead, queue, loan, is_greeted, mut stopped } =
+            remembered;
         let mut connection = Connection {
             stream,
             placement,
@@ -185,7 +189,7 @@ impl Handler {
             lockstep: Rc::clone(&self.lockstep),
             unread,
             ahead,
-            queue: ReplyQueue::default(),
+            queue,
             out: Vec::new(),
             is_greeted,
             has_just_decided: false,
@@ -206,8 +210,8 @@ impl Handler {
 
 impl Connection {
     fn into_move(self, stopped: watch::Receiver<bool>) -> Move {
-        let Self { stream, session, unread, ahead, loan, is_greeted, .. } = self;
-        let remembered = Remembered { session, unread, ahead, loan, is_greeted, stopped };
+        let Self { stream, session, unread, ahead, queue, loan, is_greeted, .. } = self;
+        let remembered = Remembered { session, unread, ahead, queue, loan, is_greeted, stopped };
         Move::new(stream, |next: &Handler, stream, placement| {
             next.resume(stream, placement, remembered)
         })
@@ -276,7 +280,7 @@ impl Connection {
 
         loop {
             let mut batch = Batch::new(&self.decider);
-            let progress = self.parse(&mut batch);
+            let mut progress = self.parse(&mut batch);
             self.note_waiting(&batch, progress);
             if !batch.is_empty() {
                 batch.decide().await;
@@ -289,6 +293,10 @@ impl Connection {
                 if let Some(token) = self.queue.token {
                     let client = self.session.client.address.ip();
                     sleep(self.decider.token_pause(client, token)).await;
+                }
+                if let Some(wait) = self.queue.wait.take() {
+                    // Boxed, so that other commands do not reserve this memory.
+                    progress.closes |= Box::pin(self.wait(wait)).await == Then::Close;
                 }
                 self.queue.clear();
                 if goes_in_step && self.out.len() <= KEPT_BYTES {
@@ -314,6 +322,17 @@ impl Connection {
             }
             if !progress.more {
                 return Ok(Then::Continue);
+            }
+        }
+    }
+
+    async fn wait(&mut self, wait: Wait) -> Then {
+        match wait.answer(&self.service, self.queue.store.unconfirmed, &mut self.out).await {
+            Ok(()) => Then::Continue,
+            Err(MaybeLost) => {
+                let detail = "`WAIT` has closed a connection whose early replies may be lost";
+                self.session.client.reporter.report(UnservedCause::FailedCommand, &detail);
+                Then::Close
             }
         }
     }

@@ -38,6 +38,8 @@ mod topology;
 
 mod catalog;
 
+mod wait;
+
 mod builtin;
 
 mod session;

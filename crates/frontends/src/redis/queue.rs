@@ -5,11 +5,13 @@ use tollkeeper_engine::decision::{Refusal, Verdict};
 use tollkeeper_engine::time::Nanos;
 use tollkeeper_policy::Rendered;
 use tollkeeper_redis::request::Note;
-use tollkeeper_service::{Batch, ItemOutcome, Problem, ShownToken, StoreRequest};
+use tollkeeper_service::{Batch, ItemOutcome, Problem, Service, ShownToken, StoreRequest};
 
 use super::error::{CommandError, OutcomeError};
+use super::parse::Arguments;
 use super::reply::{self, Version};
 use super::reservation::write_receipt;
+use super::wait::{Wait, write_confirmed};
 use super::{CHECKS_MAX, COMMANDS_MAX, REPLY_BYTES_MAX, check, throttle};
 
 /// The most capacity that each buffer of a connection keeps. One that grew larger is freed.
@@ -27,6 +29,8 @@ pub(super) struct ReplyQueue {
     pub(super) store: StoreRequest,
     /// Whether the next command depends on what came of the last one.
     pub(super) ends_here: bool,
+    /// The last command, if it is a `WAIT` that may have to wait.
+    pub(super) wait: Option<Wait>,
     /// How many commands are answered.
     pub(super) commands: u64,
     /// How many of the encoded and written replies are errors.
@@ -81,6 +85,7 @@ impl ReplyQueue {
     /// Whether the replies must be sent before more commands are parsed.
     pub(super) fn is_full(&self) -> bool {
         self.token.is_some()
+            || self.wait.is_some()
             || self.ends_here
             || self.store.units.len() >= REPLY_BYTES_MAX
             || self.checks >= CHECKS_MAX
@@ -100,6 +105,18 @@ impl ReplyQueue {
         match self.replies.last_mut() {
             Some(QueuedReply::Encoded(end)) => *end = self.encoded.len(),
             _ => self.replies.push(QueuedReply::Encoded(self.encoded.len())),
+        }
+    }
+
+    /// Adds the reply to a `WAIT`.
+    pub(super) fn push_wait(&mut self, service: &Service, arguments: Arguments<'_>) {
+        if !service.replies_early() {
+            // Each reply has waited for a majority already.
+            return self.push_encoded(|out| write_confirmed(service, out));
+        }
+        match Wait::parse(arguments) {
+            Ok(wait) => self.wait = Some(wait),
+            Err(message) => self.push_error(message),
         }
     }
 

@@ -76,9 +76,9 @@ impl Session {
     }
 
     /// Whether the connection may go to another worker. Its time for a password would begin again
-    /// there, and its queue of replies has the count of a long `DEL`.
+    /// there.
     pub(super) fn may_move(&self) -> bool {
-        self.client.may_move() && self.client.last_access().is_known() && self.keys_left == 0
+        self.client.may_move() && self.client.last_access().is_known()
     }
 
     /// Sets everything back to how it was when the client connected.

@@ -27,8 +27,8 @@ use tollkeeper_policy::{ChangeResult, OperatorChange, format_time, version_text}
 use tollkeeper_service::observe::activity::{Answer, DiskReport, HISTORY_TIME_MAX, PeerRequest};
 use tollkeeper_service::{
     ChangeReply, ClusterControl, ClusterCounts, ClusterError, ClusterFuture, ClusterStatus,
-    Consensus, GroupReply, MemberStatus, NewerChange, NodeReason, Peers, Promotion, ReadinessError,
-    RequestSnapshot, Service, SnapshotFailure, SnapshotReport, TakenSnapshot,
+    Consensus, EarlyStore, GroupReply, MemberStatus, NewerChange, NodeReason, Peers, Promotion,
+    ReadinessError, RequestSnapshot, Service, SnapshotFailure, SnapshotReport, TakenSnapshot,
 };
 
 use super::host::{PolicySources, ServiceHost};
@@ -84,6 +84,10 @@ impl Consensus for ClusterLink {
 
     fn prefetch(&self, charges: &[Charge], pinned: &Pinned<'_>) {
         self.node.holder.prefetch(charges, pinned);
+    }
+
+    fn early(&self) -> Option<&dyn EarlyStore> {
+        Some(self.node.early.as_deref()?)
     }
 
     fn perform_without_reply(&self, group: &Group, policy: u64) {
@@ -230,6 +234,7 @@ impl Peers for ClusterLink {
             clock_offset_seconds: status.seconds_ahead_of(&own),
         };
         let lateness = self.node.lateness().unwrap_or_default();
+        let early = self.node.early.as_ref().map(|early| early.counts()).unwrap_or_default();
         Some(ClusterStats {
             leads: view.leader == Some(view.node),
             term: view.term,
@@ -244,6 +249,8 @@ impl Peers for ClusterLink {
             forwarded: load(&counts.forwarded),
             resubmitted: load(&counts.resubmitted),
             shortcut_denials: load(&counts.shortcut_denials),
+            early_replies: early.replies,
+            early_replies_lost: early.lost,
             holders: holders.len() as u64,
             answers_from_memory: self.node.holder.is_answering(),
             write_offs,

@@ -123,6 +123,12 @@ impl ClusterThread {
         }
     }
 
+    async fn stop_early_replies(&self) {
+        if let Some(early) = self.node.early.clone() {
+            let _ = self.runtime.spawn(async move { early.stop().await }).await;
+        }
+    }
+
     /// Reports what this node has answered from memory, and gives up its shares.
     async fn give_up_shares(&self) {
         let node = Arc::clone(&self.node);
@@ -137,7 +143,7 @@ impl ClusterThread {
     pub(crate) async fn leave(&self) {
         let node = Arc::clone(&self.node);
         let leave = async {
-            self.give_up_shares().await;
+            tokio::join!(self.stop_early_replies(), self.give_up_shares());
             self.transfer_leadership().await;
             if node.bytes_to_replay() >= REPLAY_BYTES_MIN {
                 let snapshot = async move { node.snapshot_at(node.status().applied).await };

@@ -127,6 +127,8 @@ pub struct ClusterConfig {
     pub election_timeout: Duration,
     /// When the share of a silent node counts as spent.
     pub write_off: WriteOff,
+    /// Whether the leader answers Redis clients before the log has committed their writes.
+    pub replies_early: bool,
     /// Whether a node that has lost its data comes back by itself.
     pub self_replaces: bool,
     /// The name of the certificate that may create a cluster on the node while it is empty.
@@ -210,6 +212,13 @@ impl ClusterConfig {
     fn resolve(flags: &RawSettings, file: &RawSettings) -> Result<Option<Self>, ConfigError> {
         let text =
             |flags: &Option<String>, file: &Option<String>| flags.clone().or_else(|| file.clone());
+        let replies_early = match text(&flags.redis_reply, &file.redis_reply).as_deref() {
+            None | Some("committed") => false,
+            Some("early") => true,
+            Some(found) => {
+                return Err(ConfigError::value("redis-reply", "committed or early", found));
+            }
+        };
         let name = text(&flags.cluster, &file.cluster);
         let node_id = flags.node_id.or(file.node_id);
         let Some(name) = name else {
@@ -252,6 +261,7 @@ impl ClusterConfig {
             log_bytes_max,
             election_timeout,
             write_off,
+            replies_early,
             self_replaces: flags.self_replace.or(file.self_replace).unwrap_or_default(),
             init_by: text(&flags.init_by, &file.init_by).map(raw::init_by).transpose()?,
         }))

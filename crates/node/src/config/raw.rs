@@ -117,6 +117,8 @@ pub struct RawSettings {
     pub election_timeout: Option<String>,
     /// When the share of a silent node counts as spent: `after-silence` or `on-restart`.
     pub write_off: Option<String>,
+    /// When the leader answers Redis clients: `committed` or `early`.
+    pub redis_reply: Option<String>,
     /// Whether a node that has lost its data comes back by itself.
     pub self_replace: Option<bool>,
     /// The name of the certificate that may create a cluster on an empty node.

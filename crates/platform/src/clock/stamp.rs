@@ -103,7 +103,18 @@ impl Stamper {
 
     /// The stamp for the next entry. Each one is later than the one before.
     pub fn stamp(&mut self, raw: u64) -> Now {
+        self.stamp_at(self.base.now(raw))
+    }
+
+    /// Like [`Stamper::stamp`], for an entry that must not be later than `latest`. It gets the
+    /// earliest possible stamp if an entry before it has been later.
+    pub fn stamp_by(&mut self, raw: u64, latest: Timestamp) -> Now {
         let now = self.base.now(raw);
+        let utc = now.utc.as_nanos().saturating_sub(now.time.since(latest).get());
+        self.stamp_at(Now::new(now.time.min(latest), UtcTime::from_nanos(utc)))
+    }
+
+    fn stamp_at(&mut self, now: Now) -> Now {
         let after_last = self.last.time.as_nanos().saturating_add(STAMPS_APART_NANOS);
         self.last =
             Now::new(now.time.max(Timestamp::from_nanos(after_last)), now.utc.max(self.last.utc));

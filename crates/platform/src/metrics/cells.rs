@@ -334,6 +334,10 @@ pub struct ClusterStats {
     pub resubmitted: u64,
     /// Checks that this node has denied by its own counters, without a log entry.
     pub shortcut_denials: u64,
+    /// Requests of Redis clients that it has answered before the log had them.
+    pub early_replies: u64,
+    /// Those of them whose effects are lost, or may be.
+    pub early_replies_lost: u64,
     /// Nodes that hold shares.
     pub holders: u64,
     /// Whether this node answers from memory now.

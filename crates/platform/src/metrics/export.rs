@@ -545,6 +545,14 @@ const CLUSTER_FORWARDED: Metric = counter(
     "tollkeeper_cluster_forwarded_total",
     "Groups of requests that this node has forwarded to the leader.",
 );
+const CLUSTER_EARLY_REPLIES: Metric = counter(
+    "tollkeeper_cluster_early_replies_total",
+    "Requests of Redis clients that got an early reply. Commands that arrive together count once.",
+);
+const CLUSTER_EARLY_REPLIES_LOST: Metric = counter(
+    "tollkeeper_cluster_early_replies_lost_total",
+    "Early replies whose effects may be lost. A leader that is killed cannot count them.",
+);
 const CLUSTER_RESUBMITTED: Metric = counter(
     "tollkeeper_cluster_resubmitted_total",
     "Log entries that this node has proposed again, because Raft had not accepted them. A few at a \
@@ -910,6 +918,8 @@ fn put_cluster(page: &mut MetricsPage, cluster: &ClusterStats) {
     page.single(&CLUSTER_FORWARDED, cluster.forwarded);
     page.single(&CLUSTER_RESUBMITTED, cluster.resubmitted);
     page.single(&CLUSTER_SHORTCUTS, cluster.shortcut_denials);
+    page.single(&CLUSTER_EARLY_REPLIES, cluster.early_replies);
+    page.single(&CLUSTER_EARLY_REPLIES_LOST, cluster.early_replies_lost);
     page.single(&CLUSTER_HOLDERS, cluster.holders);
     page.single(&CLUSTER_FROM_MEMORY, u64::from(cluster.answers_from_memory));
     page.single(&CLUSTER_WRITE_OFFS, cluster.write_offs);

@@ -68,6 +68,8 @@ mod redis;
 
 pub(super) mod redis_requests;
 
+pub(super) mod early_replies;
+
 pub(super) mod wrong_tokens;
 
 use std::collections::BTreeMap;

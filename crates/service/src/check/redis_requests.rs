@@ -17,6 +17,7 @@ use tokio::time::sleep;
 use tollkeeper_engine::group::{ANY_POLICY, Command, Group, Outcome, Outcomes, Undecided};
 use tollkeeper_engine::store::{ClearId, StoreReply};
 use tollkeeper_engine::time::Now;
+use tollkeeper_redis::early::{Due, Fate};
 use tollkeeper_redis::evaluator::Effort;
 use tollkeeper_redis::legacy::format_3_calls::Format3Calls;
 use tollkeeper_redis::request::{Note, Unit};
@@ -24,6 +25,7 @@ use tollkeeper_redis::{known, slow, unit};
 
 use crate::{Consensus, Service, lock};
 
+use super::early_replies::{Unconfirmed, confirm};
 use super::relay::Relayed;
 
 /// How many times in a row a cluster may ignore a request. It does so if the effects before it were
@@ -44,6 +46,8 @@ pub struct StoreRequest {
     pub units: Vec<u8>,
     /// The [notes](Note) about them.
     pub answer: Vec<u8>,
+    /// The early replies that its connection has had.
+    pub unconfirmed: Unconfirmed,
     /// Where the units begin that have no reply yet.
     answered: usize,
 }
@@ -78,7 +82,7 @@ impl Service {
             None => self.ask_evaluator(request, now).await,
         };
 
-        let StoreRequest { units, answer, answered } = request;
+        let StoreRequest { units, answer, answered, .. } = request;
         let mut rest = &units[*answered..];
         let clear = match asked {
             Ok(clear) => clear,
@@ -172,6 +176,32 @@ impl Service {
     }
 
     async fn ask_cluster(
+        &self,
+        consensus: &dyn Consensus,
+        request: &mut StoreRequest,
+    ) -> Result<ClearId, Undecided> {
+        if let Some(store) = consensus.early() {
+            let units = &request.units[request.answered..];
+            match store.evaluate(units, &|| self.redis_bytes_max(), &mut request.answer) {
+                Some(Due::Now(ticket)) => request.unconfirmed.add(ticket, store),
+                Some(Due::AfterCommit(ticket)) => {
+                    if confirm(store, ticket, consensus.longest_wait()).await
+                        != Some(Fate::Committed)
+                    {
+                        request.answer.clear();
+                        return Err(Undecided::Unknown);
+                    }
+                }
+                None => request.answer.clear(),
+            }
+            if !request.answer.is_empty() {
+                return Ok(self.state.store().last_clear());
+            }
+        }
+        self.ask_log(consensus, request).await
+    }
+
+    async fn ask_log(
         &self,
         consensus: &dyn Consensus,
         request: &mut StoreRequest,

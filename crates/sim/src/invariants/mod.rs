@@ -4,6 +4,7 @@
 pub(super) mod all_or_none;
 pub(super) mod chains;
 pub(super) mod cluster_time;
+pub(super) mod early_replies;
 pub(super) mod ledger;
 pub(super) mod local_answers;
 pub(super) mod lost_charges;

@@ -28,6 +28,7 @@ pub(super) enum FaultEnd {
     /// A node is cut off again, until this tick.
     Flap(usize, u64),
     Hang(usize),
+    Full(usize),
 }
 
 impl World {
@@ -43,6 +44,7 @@ impl World {
                 FaultEnd::Cut(from, to) => self.network.mend(from, to),
                 FaultEnd::Reset(from, to) => self.network.reset(from, to),
                 FaultEnd::Flap(some, until) => self.split(|node| node == some, until),
+                FaultEnd::Full(node) => self.nodes[node].is_full.store(false, Ordering::Relaxed),
                 FaultEnd::Hang(node) => self.nodes[node].hangs.store(false, Ordering::Relaxed),
             }
         }
@@ -216,6 +218,10 @@ impl World {
             Fault::Flap | Fault::DiskHangs | Fault::StartsAlone => {
                 self.begin_outage(fault, some, &mut random)
             }
+            Fault::Stutter | Fault::HandOver | Fault::StopLeader | Fault::LogFull => {
+                let Some(leader) = self.leader() else { return false };
+                self.trouble_leader(fault, leader, &mut random);
+            }
             Fault::Away => {
                 // Meanwhile the others take snapshots and purge their logs.
                 self.crash(some, random.between(900, 1500));
@@ -223,6 +229,27 @@ impl World {
             }
         }
         true
+    }
+
+    fn trouble_leader(&mut self, fault: Fault, leader: usize, random: &mut Random) {
+        let up = self.up(leader);
+        let (running, has_left) = (Arc::clone(&up.running), Arc::clone(&up.has_left));
+        match fault {
+            // Beyond 300 ms, Raft rejects entries until a majority has answered again.
+            Fault::Stutter => {
+                self.nodes[leader].paused_until = Some(self.tick + random.between(50, 360))
+            }
+            Fault::HandOver => up.spawn(async move { _ = running.transfer(None).await }),
+            Fault::StopLeader => up.spawn(async move {
+                running.early.as_ref().unwrap().stop().await;
+                let _ = running.transfer(None).await;
+                has_left.store(true, Ordering::Relaxed);
+            }),
+            _ => {
+                self.nodes[leader].is_full.store(true, Ordering::Relaxed);
+                self.ends.push((self.tick + random.between(400, 900), FaultEnd::Full(leader)));
+            }
+        }
     }
 
     fn begin_outage(&mut self, fault: Fault, some: usize, random: &mut Random) {
@@ -293,6 +320,7 @@ impl World {
         for node in &mut self.nodes {
             node.paused_until = None;
             node.down_until = 0;
+            node.is_full.store(false, Ordering::Relaxed);
             node.hangs.store(false, Ordering::Relaxed);
             node.log.set_fault(faulty::Fault::None);
             node.home.set_fault(faulty::Fault::None);
@@ -317,6 +345,7 @@ impl World {
         demand(!plans(&cuts) || traffic.held > 0, "no cut held anything up");
         demand(!plans(&[Fault::Reset]) || traffic.broken > 0, "no connection broke");
         demand(self.tally.allowed > 0 && self.tally.denied > 0, "nothing was decided");
+        demand(self.writers.is_empty() || self.tally.early > 0, "no reply was early");
         missing
     }
 }

@@ -1,0 +1,405 @@
+//! [Early replies](tollkeeper_redis::early) to the commands and scripts of Redis clients.
+//!
+//! 1. In each round, the batcher of a leader makes an [`Offer`]: the evaluator, the time, and until
+//!    when a majority's confirmation holds.
+//! 2. A worker evaluates a request, adds its effects to the `backlog`, and replies.
+//! 3. After [`GATHER_TIME`], the batcher takes what has gathered, as one record.
+//! 4. The state machine says which records are applied. If an entry of a later term comes first, the
+//!    rest is lost.
+//!
+//! Without an offer, or with a backlog that is too old or too long, a request goes through the log as
+//! usual. While there is a backlog, the batcher drops no record, has one entry on its way at a time so
+//! that none overtakes one that Raft rejects, and makes no stamp that would void a record.
+//!
+//! There are two locks. Raft's thread only tries the one of the evaluator. Nobody holds the other for
+//! longer than to copy the effects of a request.
+
+mod backlog;
+mod confirmation;
+mod detours;
+
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::sync::Notify;
+use tokio::time::timeout;
+use tollkeeper_engine::store::effects::Record;
+use tollkeeper_engine::store::millis;
+use tollkeeper_engine::time::{Nanos, Now, Timestamp};
+use tollkeeper_platform::logging;
+use tollkeeper_redis::early::{Confirming, Due, EarlyStore, Fate, Ticket};
+use tollkeeper_redis::evaluator::{Effort, Evaluator};
+
+use super::host::{Clocks, Host};
+use super::proposals::Proposals;
+
+use backlog::Backlog;
+use detours::Detours;
+
+pub(super) use backlog::Gathered;
+pub(super) use confirmation::{Confirmation, Readings};
+
+/// How long effects wait for others to share their record, unless somebody waits for them.
+const GATHER_TIME: Duration = Duration::from_millis(10);
+
+/// Each stamp is a nanosecond after the one before, so none may come this close to the end of a record.
+const STAMP_MARGIN: Nanos = Nanos::new(10_000);
+
+/// The most terms whose losses a node remembers. All tickets of earlier terms may be lost.
+const LOSSES_MAX: usize = 1024;
+
+/// The evaluator of one term, which workers and the batcher use in turns.
+pub(super) struct SharedEvaluator {
+    /// `None` while a long request has it on another thread.
+    pub(super) evaluator: Mutex<Option<Box<Evaluator>>>,
+    /// Whether the batcher has found it locked. Workers then leave it alone, and wake the batcher.
+    pub(super) is_wanted: AtomicBool,
+}
+
+/// Lets workers reply early.
+#[derive(Clone)]
+pub(super) struct Offer {
+    pub(super) shared: Arc<SharedEvaluator>,
+    /// The leader's time at the raw time `raw`.
+    pub(super) now: Now,
+    pub(super) raw: u64,
+    /// The time since boot until which no other node can lead.
+    pub(super) until: u64,
+}
+
+/// A term in which this node leads, until it applies an entry of a later one.
+struct Term {
+    number: u64,
+    backlog: Backlog,
+    offer: Option<Offer>,
+    /// Whether it gets no more offers.
+    is_closed: bool,
+    /// Whether somebody waits for what has gathered.
+    is_awaited: bool,
+}
+
+/// How many requests have had early replies. Commands that arrive together are one request.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct EarlyCounts {
+    /// All of them.
+    pub replies: u64,
+    /// Those whose effects are lost, or may be.
+    pub lost: u64,
+}
+
+#[derive(Default)]
+struct EarlyState {
+    term: Option<Term>,
+    /// For each term that has lost effects, the last ticket that is committed.
+    losses: VecDeque<Ticket>,
+    /// The last term that has left `losses`.
+    forgotten_term: u64,
+    /// The present term, if apply has refused a sound record in it.
+    broken_term: Option<u64>,
+    /// Terms up to this one get no offers, even if they have not begun yet.
+    closed_term: u64,
+    counts: EarlyCounts,
+    detours: Detours,
+}
+
+/// A node's part in early replies.
+pub struct EarlyReplies {
+    host: Arc<dyn Host>,
+    clocks: Arc<dyn Clocks>,
+    proposals: Arc<Proposals>,
+    /// The longest span of replies that a failover may lose.
+    loss_nanos_max: u64,
+    state: Mutex<EarlyState>,
+    /// Notified when records are applied or lost.
+    progress: Notify,
+}
+
+impl EarlyStore for EarlyReplies {
+    fn evaluate(
+        &self,
+        units: &[u8],
+        bytes_max: &dyn Fn() -> u64,
+        answer: &mut Vec<u8>,
+    ) -> Option<Due> {
+        let (term, offer) = {
+            let state = self.lock();
+            let term = state
+                .term
+                .as_ref()
+                .filter(|term| self.may_reply(term, self.clocks.since_boot()))?;
+            (term.number, term.offer.clone()?)
+        };
+        let SharedEvaluator { evaluator, is_wanted } = &*offer.shared;
+        if is_wanted.load(Ordering::Relaxed) {
+            return None;
+        }
+
+        let clock = || offer.now.after(Nanos::new(self.clocks.raw().saturating_sub(offer.raw)));
+        let mut evaluator = evaluator.lock().unwrap_or_else(PoisonError::into_inner);
+        let evaluated = evaluator.as_mut().and_then(|evaluator| {
+            evaluator.next_record(
+                self.host.state(),
+                units,
+                bytes_max,
+                &clock,
+                Effort::Early,
+                answer,
+            )
+        });
+        // The evaluator stays locked, so that records gather in the order of their links.
+        let due = evaluated.and_then(|(_, record)| self.gather(term, &record));
+        drop(evaluator);
+
+        // If this misses the flag, the batcher's own timer wakes it.
+        if is_wanted.load(Ordering::SeqCst) {
+            self.proposals.wake.notify_one();
+        }
+        due
+    }
+
+    fn fate(&self, ticket: Ticket) -> Option<Fate> {
+        let state = self.lock();
+        if let Some(term) = state.term.as_ref().filter(|term| term.number == ticket.term) {
+            return (ticket.link <= term.backlog.last_applied()).then_some(Fate::Committed);
+        }
+        let is_behind = |last: &Ticket| last.term == ticket.term && last.link < ticket.link;
+        let may_be_lost = ticket.term <= state.forgotten_term || state.losses.iter().any(is_behind);
+        Some(if may_be_lost { Fate::MaybeLost } else { Fate::Committed })
+    }
+
+    fn confirm(&self, ticket: Ticket) -> Confirming<'_> {
+        Box::pin(self.wait_for(move || self.fate(ticket)))
+    }
+}
+
+// For workers.
+impl EarlyReplies {
+    fn gather(&self, number: u64, record: &Record<'_>) -> Option<Due> {
+        let mut state = self.lock();
+        let EarlyState { term, counts, .. } = &mut *state;
+        let term = term.as_mut().filter(|term| term.number == number)?;
+        // The thread may have stood still since it took the offer.
+        let now = self.clocks.since_boot();
+        let is_first = term.backlog.gathers_since().is_none();
+        let ticket = Ticket { term: number, link: record.link };
+
+        let due = if term.is_closed {
+            // Through the log, the request reaches the next leader.
+            term.backlog.void(record, now);
+            None
+        } else if !term.backlog.gather(record, now) {
+            None
+        } else if self.may_reply(term, now) {
+            term.backlog.count_reply();
+            counts.replies += 1;
+            Some(Due::Now(ticket))
+        } else {
+            Some(Due::AfterCommit(ticket))
+        };
+        drop(state);
+
+        if is_first {
+            self.proposals.wake.notify_one();
+        }
+        due
+    }
+
+    fn may_reply(&self, term: &Term, since_boot: u64) -> bool {
+        term.offer.as_ref().is_some_and(|offer| since_boot < offer.until)
+            && term.backlog.is_within(self.loss_nanos_max, since_boot)
+    }
+
+    /// Sends what has gathered to the log, and waits until `look` finds something.
+    async fn wait_for<T>(&self, look: impl Fn() -> Option<T>) -> T {
+        loop {
+            let progress = self.progress.notified();
+            if let Some(found) = look() {
+                return found;
+            }
+            let was_awaited = self.with_term(|term| core::mem::replace(&mut term.is_awaited, true));
+            if was_awaited == Some(false) {
+                self.proposals.wake.notify_one();
+            }
+            progress.await;
+        }
+    }
+}
+
+// For the node.
+impl EarlyReplies {
+    pub(super) fn new(
+        host: Arc<dyn Host>,
+        clocks: Arc<dyn Clocks>,
+        proposals: Arc<Proposals>,
+    ) -> Self {
+        let loss_nanos_max = proposals.timing().early_loss().as_nanos() as u64;
+        Self {
+            host,
+            clocks,
+            proposals,
+            loss_nanos_max,
+            state: Mutex::default(),
+            progress: Notify::new(),
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, EarlyState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn with_term<T>(&self, work: impl FnOnce(&mut Term) -> T) -> Option<T> {
+        self.lock().term.as_mut().map(work)
+    }
+
+    /// What this run of the node has counted.
+    pub fn counts(&self) -> EarlyCounts {
+        self.lock().counts
+    }
+
+    /// Why most commands get no early reply, and what to do, for operators.
+    pub(super) fn alarm(&self) -> Option<String> {
+        let mut state = self.lock();
+        let is_closed = state.term.as_ref().is_some_and(|term| term.is_closed);
+        if state.broken_term.is_some() || is_closed && state.closed_term < u64::MAX {
+            let text = "early replies have ended for this term: if this node still \
+                        leads, run `tollkeeper cluster transfer`";
+            return Some(text.to_owned());
+        }
+        let percent = state.detours.percent(self.clocks.raw())?;
+        Some(format!(
+            "{percent} % of Redis' commands come through followers, and so get no early reply: \
+             let clients find the leader in Sentinel or cluster mode, or balancers by /leaderz"
+        ))
+    }
+
+    /// Ends early replies up to `term`, and gives the log a bounded time to commit their effects.
+    pub(super) async fn drain(&self, term: u64) {
+        let closed_term = self.lock().closed_term.max(term);
+        self.lock().closed_term = closed_term;
+        self.with_term(|term| {
+            term.is_closed = true;
+            term.offer = None;
+        });
+        let drained = self.wait_for(|| (!self.has_backlog()).then_some(()));
+        if timeout(self.proposals.timing().transfer(), drained).await.is_err() {
+            logging::warn!("the log has not committed early replies in time: they may be lost");
+        }
+    }
+
+    /// Ends early replies for good, and gives the log a bounded time to commit their effects.
+    pub async fn stop(&self) {
+        self.drain(u64::MAX).await;
+    }
+
+    /// Whether this node must give up its term.
+    pub(super) fn must_resign(&self) -> bool {
+        self.lock().broken_term.is_some()
+    }
+
+    /// Notes an applied entry of the term `number`, with so many requests that followers have forwarded.
+    pub(super) fn note_applied(&self, number: u64, forwarded: u64) {
+        let (applied, refused) = self.host.state().store().links();
+        let mut state = self.lock();
+        state.detours.note(applied, forwarded, self.clocks.raw());
+
+        state.broken_term.take_if(|broken| *broken < number);
+        let Some(term) = &mut state.term else { return };
+        // A later leader uses the links of lost records again, so its entries prove nothing.
+        if term.number != number {
+            state.end_term();
+        } else if !term.backlog.note_applied(applied, refused) {
+            state.broken_term = Some(number);
+            state.end_term();
+        }
+        drop(state);
+        self.progress.notify_waiters();
+    }
+
+    /// Notes that a snapshot has replaced the state. It does not say which records it has.
+    pub(super) fn note_snapshot(&self) {
+        self.lock().end_term();
+        self.progress.notify_waiters();
+    }
+}
+
+// For the batcher.
+impl EarlyReplies {
+    /// Begins a term, once this node has applied its first entry.
+    pub(super) fn begin(&self, number: u64) {
+        let backlog = Backlog::new(self.host.state().store().links().0);
+        let mut state = self.lock();
+        state.end_term();
+        let is_closed = number <= state.closed_term;
+        state.term = Some(Term { number, backlog, offer: None, is_closed, is_awaited: false });
+    }
+
+    /// Replaces the last offer.
+    pub(super) fn offer(&self, offer: Option<Offer>) {
+        // The first record of a cluster has no answer.
+        self.with_term(|term| {
+            term.offer = offer.filter(|_| !term.is_closed && term.backlog.last_applied() > 0)
+        });
+    }
+
+    pub(super) fn has_backlog(&self) -> bool {
+        self.with_term(|term| !term.backlog.is_empty()) == Some(true)
+    }
+
+    /// In how many nanoseconds the batcher must take what has gathered. `None`: nothing has.
+    pub(super) fn due_in(&self) -> Option<u64> {
+        self.with_term(|term| {
+            let until = term.backlog.gathers_since()? + GATHER_TIME.as_nanos() as u64;
+            Some(if term.is_awaited { 0 } else { until.saturating_sub(self.clocks.since_boot()) })
+        })?
+    }
+
+    pub(super) fn take_gathered(&self) -> Vec<Gathered> {
+        let taken = self.with_term(|term| {
+            term.is_awaited = false;
+            term.backlog.take_gathered()
+        });
+        taken.unwrap_or_default()
+    }
+
+    /// Notes a record that the batcher has evaluated, while no worker can.
+    pub(super) fn note(&self, record: &Record<'_>) {
+        self.with_term(|term| {
+            if !term.is_closed {
+                term.backlog.note(record, self.clocks.since_boot());
+            }
+        });
+    }
+
+    /// Announces a stamp. Returns an earlier time if that one would void a record.
+    pub(super) fn latest_stamp(&self, now: Timestamp) -> Option<Timestamp> {
+        let now = now.after(STAMP_MARGIN);
+        let latest = self.with_term(|term| term.backlog.stamp(millis(now)))?;
+        (latest < millis(now))
+            .then(|| Timestamp::default().after(Nanos::from_millis(latest as u64)))
+    }
+}
+
+impl EarlyState {
+    fn end_term(&mut self) {
+        let Some(Term { number, backlog, .. }) = self.term.take() else { return };
+        if backlog.is_empty() {
+            return;
+        }
+
+        if self.losses.len() == LOSSES_MAX {
+            self.forgotten_term = self.losses.pop_front().map_or(0, |oldest| oldest.term);
+        }
+        self.losses.push_back(Ticket { term: number, link: backlog.last_applied() });
+        let requests = backlog.replies();
+        self.counts.lost += requests;
+        if requests > 0 {
+            logging::warn!(
+                term = number,
+                requests,
+                "the last early replies of this leader may be lost"
+            );
+        }
+    }
+}

@@ -1,0 +1,244 @@
+//! The [records](Record) that a leader has evaluated and not applied. It reads no clock: times are
+//! nanoseconds since the machine has booted, unless they are milliseconds of cluster time.
+//!
+//! A record is *sound* if every node will accept it: it follows the last sound one, and no entry has a
+//! stamp after its `valid_until`. The leader keeps it so. Only sound records get early replies.
+
+use std::collections::VecDeque;
+
+use tollkeeper_engine::store::NEVER;
+use tollkeeper_engine::store::effects::Record;
+
+/// Replies are early only while the backlog has fewer bytes.
+const BYTES_MAX: usize = 1 << 20;
+
+/// What a request counts besides its effects. So the backlog is bounded although reads have none.
+const REQUEST_BYTES: usize = 16;
+
+/// Requests share a record of up to about this size. Workers wait for the store while it is applied.
+const SHARED_BYTES_MAX: usize = 16 << 10;
+
+/// A record without an answer, in which the effects of workers gather.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Gathered {
+    after: u64,
+    link: u64,
+    valid_until: i64,
+    effects: Vec<u8>,
+}
+
+impl Gathered {
+    pub(crate) fn record(&self) -> Record<'_> {
+        let Self { after, link, valid_until, ref effects } = *self;
+        Record { after, link, valid_until, effects, answer: &[] }
+    }
+}
+
+/// What is remembered of a sound record until it is applied.
+struct Unapplied {
+    link: u64,
+    valid_until: i64,
+    /// When its first request was evaluated.
+    began_at: u64,
+    bytes: usize,
+    /// How many of its requests have had early replies.
+    replies: u64,
+}
+
+/// The records of one term.
+pub(super) struct Backlog {
+    /// The records of workers that the batcher has not taken.
+    gathered: Vec<Gathered>,
+    /// When the first of them was begun.
+    gathers_since: u64,
+    unapplied: VecDeque<Unapplied>,
+    bytes: usize,
+    last_sound: u64,
+    last_applied: u64,
+    /// The millisecond of the latest stamp.
+    stamped_at: i64,
+}
+
+impl Backlog {
+    /// For a store whose last record has the link `applied`.
+    pub(super) fn new(applied: u64) -> Self {
+        Self {
+            gathered: Vec::new(),
+            gathers_since: 0,
+            unapplied: VecDeque::new(),
+            bytes: 0,
+            last_sound: applied,
+            last_applied: applied,
+            stamped_at: 0,
+        }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.unapplied.is_empty()
+    }
+
+    /// The link of the last record that this node has applied.
+    pub(super) fn last_applied(&self) -> u64 {
+        self.last_applied
+    }
+
+    /// How many early replies a failover would lose.
+    pub(super) fn replies(&self) -> u64 {
+        self.unapplied.iter().map(|record| record.replies).sum()
+    }
+
+    /// Whether a reply at `now` keeps the loss within `span_nanos`, and within [`BYTES_MAX`].
+    pub(super) fn is_within(&self, span_nanos: u64, now: u64) -> bool {
+        let is_young = |oldest: &Unapplied| now < oldest.began_at + span_nanos;
+        self.bytes < BYTES_MAX && self.unapplied.front().is_none_or(is_young)
+    }
+
+    pub(super) fn gathers_since(&self) -> Option<u64> {
+        (!self.gathered.is_empty()).then_some(self.gathers_since)
+    }
+
+    pub(super) fn take_gathered(&mut self) -> Vec<Gathered> {
+        core::mem::take(&mut self.gathered)
+    }
+
+    /// Adds the record of a worker. `false`: it is not sound, and its effects will never be applied.
+    pub(super) fn gather(&mut self, record: &Record<'_>, now: u64) -> bool {
+        let Record { after, link, valid_until, effects, .. } = *record;
+        if !self.is_sound(record) {
+            self.void(record, now);
+            return false;
+        }
+
+        let bytes = REQUEST_BYTES + effects.len();
+        match (self.gathered.last_mut(), self.unapplied.back_mut()) {
+            (Some(shared), Some(last))
+                if shared.link == after && last.bytes + bytes <= SHARED_BYTES_MAX =>
+            {
+                shared.link = link;
+                shared.valid_until = shared.valid_until.min(valid_until);
+                shared.effects.extend_from_slice(effects);
+                last.link = link;
+                last.valid_until = shared.valid_until;
+                last.bytes += bytes;
+                self.bytes += bytes;
+                self.last_sound = link;
+            }
+            _ => {
+                self.push(record, now);
+                self.note(record, now);
+            }
+        }
+        true
+    }
+
+    /// Adds a record that all nodes refuse, in place of this one. The evaluator then forgets its effects.
+    pub(super) fn void(&mut self, record: &Record<'_>, now: u64) {
+        self.push(&Record { valid_until: i64::MIN, effects: &[], ..*record }, now);
+    }
+
+    fn push(&mut self, record: &Record<'_>, now: u64) {
+        if self.gathered.is_empty() {
+            self.gathers_since = now;
+        }
+        let Record { after, link, valid_until, effects, .. } = *record;
+        self.gathered.push(Gathered { after, link, valid_until, effects: effects.to_vec() });
+    }
+
+    /// Notes that the last gathered request has had its reply.
+    pub(super) fn count_reply(&mut self) {
+        if let Some(last) = self.unapplied.back_mut() {
+            last.replies += 1;
+        }
+    }
+
+    /// Notes a record that goes to the log by itself. Later ones depend on it.
+    pub(super) fn note(&mut self, record: &Record<'_>, now: u64) {
+        if self.is_sound(record) {
+            let Record { link, valid_until, effects, answer, .. } = *record;
+            let bytes = REQUEST_BYTES + effects.len() + answer.len();
+            self.unapplied.push_back(Unapplied {
+                link,
+                valid_until,
+                began_at: now,
+                bytes,
+                replies: 0,
+            });
+            self.bytes += bytes;
+            self.last_sound = link;
+        }
+    }
+
+    fn is_sound(&self, record: &Record<'_>) -> bool {
+        record.after == self.last_sound && record.valid_until >= self.stamped_at
+    }
+
+    /// The millisecond for the next stamp: `now`, or an earlier one that keeps all records sound.
+    pub(super) fn stamp(&mut self, now: i64) -> i64 {
+        let valid_until = self.unapplied.iter().map(|record| record.valid_until).min();
+        let millis = now.min(valid_until.unwrap_or(NEVER));
+        self.stamped_at = self.stamped_at.max(millis);
+        millis
+    }
+
+    /// Takes the links that the store has last applied and refused. `false`: it has refused a sound
+    /// record, so all that are left are lost.
+    pub(super) fn note_applied(&mut self, applied: u64, refused: u64) -> bool {
+        while let Some(record) = self.unapplied.pop_front_if(|record| record.link <= applied) {
+            self.bytes -= record.bytes;
+        }
+        self.last_applied = applied;
+        self.last_sound = self.last_sound.max(applied);
+        self.unapplied.front().is_none_or(|next| next.link > refused)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn record(after: u64, link: u64, valid_until: i64, effects: &[u8]) -> Record<'_> {
+        Record { after, link, valid_until, effects, answer: &[] }
+    }
+
+    #[test]
+    fn requests_share_a_record_that_holds_the_stamps_back() {
+        let mut backlog = Backlog::new(7);
+        assert!(backlog.gather(&record(7, 8, 50, b"a"), 1000));
+        assert!(backlog.gather(&record(8, 9, NEVER, b"b"), 1090));
+        assert_eq!(backlog.take_gathered()[0].record(), record(7, 9, 50, b"ab"));
+        assert_eq!([1099, 1100].map(|now| backlog.is_within(100, now)), [true, false]);
+        assert_eq!([40, 900].map(|now| backlog.stamp(now)), [40, 50]);
+
+        assert!(backlog.note_applied(9, 0) && backlog.is_within(100, 5000));
+        assert_eq!(backlog.stamp(900), 900);
+    }
+
+    /// A worker stands still during an evaluation, and meanwhile its key expires.
+    #[test]
+    fn a_record_that_a_stamp_has_overtaken_is_given_up_with_all_behind_it() {
+        let mut backlog = Backlog::new(7);
+        assert!(backlog.gather(&record(7, 8, NEVER, b"a"), 0));
+        backlog.stamp(51);
+        assert!(!backlog.gather(&record(8, 9, 50, b"b"), 0));
+        assert!(!backlog.gather(&record(9, 10, NEVER, b"c"), 0));
+        let effects: Vec<_> =
+            backlog.take_gathered().into_iter().flat_map(|it| it.effects).collect();
+        assert_eq!(effects, b"a");
+
+        assert!(backlog.note_applied(8, 9));
+        assert!(backlog.gather(&record(8, 11, NEVER, b"d"), 0));
+        assert!(backlog.note_applied(8, 10));
+        assert!(!backlog.note_applied(8, 11));
+    }
+
+    #[test]
+    fn its_bytes_have_a_maximum() {
+        let mut backlog = Backlog::new(0);
+        let fitting = (0..).take_while(|after| {
+            backlog.gather(&record(*after, after + 1, NEVER, &[0; 1008]), 0)
+                && backlog.is_within(1, 0)
+        });
+        assert_eq!(fitting.count(), 1023);
+        assert_eq!(backlog.take_gathered().len(), 64);
+    }
+}

@@ -1,0 +1,58 @@
+//! When a majority has last confirmed the leader, by the clock that goes on while the machine is
+//! suspended. Raft knows that only by a clock that stands still then. Pure.
+
+use crate::tick::Moment;
+
+/// Both clocks at one time. `since_boot` is read first.
+#[derive(Clone, Copy)]
+pub(crate) struct Readings {
+    pub(crate) since_boot: u64,
+    pub(crate) moment: Moment,
+}
+
+/// Counts forward from readings before the confirmation. A suspend can only make that seem older.
+#[derive(Default)]
+pub(crate) struct Confirmation {
+    before: Option<Readings>,
+    /// They take the place of `before` once a confirmation is later.
+    next: Option<Readings>,
+}
+
+impl Confirmation {
+    /// The earliest time since boot at which `confirmed_at` may have been. `None`: it is not known.
+    pub(crate) fn since_boot(&mut self, confirmed_at: Moment, now: Readings) -> Option<u64> {
+        if self.next.is_none_or(|next| next.moment <= confirmed_at) {
+            self.before = self.next.replace(now);
+        }
+        let before = self.before?;
+        Some(
+            before.since_boot
+                + confirmed_at.checked_duration_since(before.moment)?.as_nanos() as u64,
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn a_suspend_does_not_make_a_confirmation_new() {
+        let origin = Moment::now();
+        let at = |nanos| origin + Duration::from_nanos(nanos);
+        let mut confirmation = Confirmation::default();
+        let mut ask = |confirmed, awake, suspended: u64| {
+            confirmation.since_boot(
+                at(confirmed),
+                Readings { since_boot: awake + suspended, moment: at(awake) },
+            )
+        };
+        assert_eq!(ask(5, 10, 0), None);
+        assert_eq!(ask(15, 20, 0), Some(15));
+        assert_eq!(ask(25, 30, 1000), Some(25));
+        assert_eq!(ask(25, 40, 1000), Some(25));
+        assert_eq!(ask(45, 50, 1000), Some(1045));
+    }
+}

@@ -1,0 +1,55 @@
+//! Notices that most requests of Redis clients come through followers, and so get no early reply.
+//! Each node sees that in the log. Pure.
+
+use tollkeeper_engine::time::SECOND;
+
+/// Requests are counted in spans of this length.
+const SPAN_NANOS: u64 = 10 * SECOND;
+
+/// Fewer requests are those of an operator, or of a failover.
+const REQUESTS_MIN: u64 = 1000;
+
+#[derive(Clone, Copy, Default)]
+struct Counts {
+    all: u64,
+    forwarded: u64,
+}
+
+#[derive(Default)]
+pub(super) struct Detours {
+    /// The number of the present span.
+    span: u64,
+    present: Counts,
+    before: Counts,
+    /// The store's last link. Each request takes one.
+    link: Option<u64>,
+}
+
+impl Detours {
+    /// Counts an entry that has brought the store to `link`, with so many requests of followers.
+    pub(super) fn note(&mut self, link: u64, forwarded: u64, raw: u64) {
+        self.advance(raw);
+        if let Some(before) = self.link.replace(link) {
+            let all = link.saturating_sub(before);
+            self.present.all += all;
+            self.present.forwarded += forwarded.min(all);
+        }
+    }
+
+    /// The percentage that has lately come through followers, if that is most.
+    pub(super) fn percent(&mut self, raw: u64) -> Option<u64> {
+        self.advance(raw);
+        let all = self.before.all + self.present.all;
+        let forwarded = self.before.forwarded + self.present.forwarded;
+        (all >= REQUESTS_MIN && 2 * forwarded > all).then(|| 100 * forwarded / all)
+    }
+
+    fn advance(&mut self, raw: u64) {
+        let span = raw / SPAN_NANOS;
+        if span > self.span {
+            let ended = core::mem::take(&mut self.present);
+            self.before = if span == self.span + 1 { ended } else { Counts::default() };
+            self.span = span;
+        }
+    }
+}

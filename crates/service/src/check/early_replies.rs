@@ -1,0 +1,56 @@
+//! A connection's side of [early replies](tollkeeper_redis::early).
+
+use std::future::poll_fn;
+use std::time::Duration;
+
+use tokio::time::timeout;
+use tollkeeper_redis::early::{EarlyStore, Fate, Ticket};
+
+use crate::Service;
+
+use super::relay::Relayed;
+
+/// Stands for all early replies that a connection has had.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Unconfirmed(Option<Ticket>);
+
+impl Unconfirmed {
+    /// A ticket covers only its own term, so one of an earlier term stays unless it is committed.
+    pub(super) fn add(&mut self, ticket: Ticket, store: &dyn EarlyStore) {
+        let is_covered =
+            |last: Ticket| last.term == ticket.term || store.fate(last) == Some(Fate::Committed);
+        if self.0.is_none_or(is_covered) {
+            self.0 = Some(ticket);
+        }
+    }
+}
+
+impl Service {
+    /// Whether this node gives early replies while it leads.
+    pub fn replies_early(&self) -> bool {
+        self.early_store().is_some()
+    }
+
+    #[inline]
+    pub(super) fn early_store(&self) -> Option<&dyn EarlyStore> {
+        self.log()?.early()
+    }
+
+    /// Waits for the fate of a connection's early replies. `None`: it was not known `within` this time.
+    pub async fn confirm(&self, replies: Unconfirmed, within: Duration) -> Option<Fate> {
+        match self.early_store().zip(replies.0) {
+            Some((store, ticket)) => confirm(store, ticket, within).await,
+            None => Some(Fate::Committed),
+        }
+    }
+}
+
+pub(super) async fn confirm(
+    store: &dyn EarlyStore,
+    ticket: Ticket,
+    within: Duration,
+) -> Option<Fate> {
+    let mut confirming = store.confirm(ticket);
+    let mut relayed = Relayed::default();
+    timeout(within, poll_fn(|context| relayed.poll(&mut confirming, context))).await.ok()
+}

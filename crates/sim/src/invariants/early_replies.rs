@@ -1,0 +1,75 @@
+//! What early replies may lose: the last writes of a leader, within a bounded span. Each write appends its
+//! number to a list and hears the length, so the final list says which replies have held.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The promised 100 ms, by a clock that may be slow.
+const LOSS_NANOS_MAX: u64 = 100_200_000;
+
+/// A write, as its caller knows it.
+#[derive(Clone, Copy, Debug)]
+pub(in super::super) struct Write {
+    pub(in super::super) called_at: u64,
+    pub(in super::super) heard: Heard,
+    /// Whether a `WAIT` has confirmed it.
+    pub(in super::super) is_confirmed: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(in super::super) enum Heard {
+    Nothing,
+    /// An error that says that it was not performed, or a transaction that has aborted.
+    Refusal,
+    /// The length of the list, when, and the term if the node that was asked has led.
+    Length {
+        length: usize,
+        at: u64,
+        leader: Option<u64>,
+    },
+}
+
+/// Returns how many writes are lost. `may_lose` says whether the leader of a term has failed.
+pub(in super::super) fn check(
+    writes: &[Write],
+    list: &[usize],
+    may_lose: impl Fn(u64) -> bool,
+) -> Result<u64, String> {
+    let kept: BTreeSet<usize> = list.iter().copied().collect();
+    if kept.len() < list.len() {
+        return Err("a write was applied twice".to_owned());
+    }
+
+    let mut lost = Vec::new();
+    // For each term, the greatest length that has held, and the time of the first reply.
+    let (mut longest, mut first_reply) = (BTreeMap::new(), BTreeMap::new());
+    for (number, write) in writes.iter().enumerate() {
+        match (write.heard, kept.contains(&number)) {
+            (Heard::Nothing, _) | (Heard::Refusal, false) => {}
+            (Heard::Length { length, at, leader }, true)
+                if list.get(length - 1) == Some(&number) =>
+            {
+                longest.entry(leader).and_modify(|it| *it = length.max(*it)).or_insert(length);
+                first_reply.entry(leader).or_insert(at);
+            }
+            (_, true) => return Err(format!("the list contradicts a reply: {write:?}")),
+            _ if write.is_confirmed => return Err(format!("a confirmed write is lost: {write:?}")),
+            (Heard::Length { length, at, leader: Some(term) }, _) if may_lose(term) => {
+                lost.push((term, length, at, write));
+            }
+            _ => return Err(format!("a write is lost although no leader has failed: {write:?}")),
+        }
+    }
+
+    for &(term, length, at, write) in &lost {
+        if longest.get(&Some(term)) >= Some(&length) {
+            return Err(format!("a lost write is not among the last of its leader: {write:?}"));
+        }
+        if lost.iter().any(|other| other.0 == term && other.2 + LOSS_NANOS_MAX < at) {
+            return Err(format!("the lost writes span more than the bound: {write:?}"));
+        }
+        if first_reply.range(Some(term + 1)..).any(|(_, at)| *at < write.called_at) {
+            return Err(format!("a leader has replied after its successor: {write:?}"));
+        }
+    }
+    Ok(lost.len() as u64)
+}

@@ -1,0 +1,262 @@
+//! Three real nodes with `--redis-reply early`, judged by what callers were told. Each write appends its own
+//! number to a list and hears the length, so the final list says which replies have held.
+
+use std::collections::BTreeSet;
+use std::io::{BufRead, BufReader, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::thread::{scope, sleep};
+use std::time::{Duration, Instant};
+
+use tollkeeper_testkit::{Fleet, PATIENCE, turn};
+
+use crate::traffic::POLICY;
+
+/// With the election timeout of 600 ms, which keeps a busy machine from holding elections.
+const LOSS_MAX: Duration = Duration::from_millis(400);
+
+const EARLY: &str = "tollkeeper_cluster_early_replies_total";
+const LOST: &str = "tollkeeper_cluster_early_replies_lost_total";
+
+/// Also changes a key of 40 KB that is about to expire.
+const SCRIPT: &str = "\
+    if redis.call('exists', 'large') == 0 and ARGV[1] % 20 == 0 then \
+        redis.call('rpush', 'large', string.rep('.', 40000)) redis.call('pexpire', 'large', 50) \
+    elseif redis.call('exists', 'large') == 1 then redis.call('rpush', 'large', ARGV[1]) end \
+    redis.call('incr', 'length') return redis.call('rpush', 'writes', ARGV[1])";
+
+struct Connection(BufReader<TcpStream>);
+
+impl Connection {
+    fn to(address: SocketAddr) -> Self {
+        let stream = TcpStream::connect(address).unwrap();
+        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        Self(BufReader::new(stream))
+    }
+
+    /// The first line of the reply. It is empty if the connection has ended.
+    fn ask(&mut self, command: &str) -> String {
+        let _ = self.0.get_mut().write_all(format!("{command}\r\n").as_bytes());
+        self.line()
+    }
+
+    fn line(&mut self) -> String {
+        let mut line = String::new();
+        let _ = self.0.read_line(&mut line);
+        line.trim_end().to_owned()
+    }
+}
+
+#[derive(Debug)]
+struct Told {
+    number: usize,
+    length: usize,
+    /// The reply was made between these two.
+    sent_at: Instant,
+    heard_at: Instant,
+    is_confirmed: bool,
+}
+
+fn plan(name: &str) -> Fleet {
+    let flags = ["--resp=127.0.0.1:0", "--redis-reply=early", "--election-timeout=600ms"];
+    Fleet::plan(name, POLICY, 3).with_flags(&flags)
+}
+
+fn port(fleet: &Fleet, node: usize) -> SocketAddr {
+    fleet.node(node).serves("resp")
+}
+
+/// Waits until the leader replies early, and returns it with a connection.
+fn early_leader(fleet: &Fleet) -> (usize, Connection) {
+    fleet.await_ready();
+    fleet.until("an early reply", |fleet| {
+        let leader = fleet.leader();
+        let (before, mut connection) =
+            (fleet.node(leader).metric(EARLY), Connection::to(port(fleet, leader)));
+        connection.ask("INCR probe");
+        (fleet.node(leader).metric(EARLY) > before).then_some((leader, connection))
+    })
+}
+
+/// Writes until `stops`, or until its connection ends. After `wait_every` writes it sends `WAIT`.
+fn write(
+    address: SocketAddr,
+    wait_every: usize,
+    numbers: &AtomicUsize,
+    stops: &AtomicBool,
+) -> Vec<Told> {
+    let (mut connection, mut told) = (Connection::to(address), Vec::new());
+    while !stops.load(Ordering::Relaxed) {
+        let (number, sent_at) = (numbers.fetch_add(1, Ordering::Relaxed), Instant::now());
+        let reply = connection.ask(&format!("EVAL \"{SCRIPT}\" 0 {number}"));
+        match reply.strip_prefix(':') {
+            Some(length) => {
+                let length = length.parse().unwrap();
+                told.push(Told {
+                    number,
+                    length,
+                    sent_at,
+                    heard_at: Instant::now(),
+                    is_confirmed: false,
+                });
+            }
+            None if reply.is_empty() => break,
+            None => assert!(reply.starts_with("-CLUSTERDOWN"), "{reply}"),
+        }
+        if told.len() % wait_every == 0 && connection.ask("WAIT 1 100") == ":1" {
+            told.iter_mut().for_each(|write| write.is_confirmed = true);
+        }
+        sleep(Duration::from_millis(2));
+    }
+    told
+}
+
+/// Lets a fault hit the leader under load, and returns how many writes are lost.
+fn lost_in(fleet: &mut Fleet, fault: impl FnOnce(&mut Fleet, usize)) -> usize {
+    let (leader, mut connection) = early_leader(fleet);
+    assert_eq!(connection.ask("FLUSHALL"), "+OK");
+    let (numbers, stops) = (&AtomicUsize::new(0), &AtomicBool::new(false));
+    let writers = [(leader, usize::MAX), (leader, usize::MAX), (leader, 7), ((leader + 1) % 3, 1)];
+    let told: Vec<Told> = scope(|scope| {
+        let threads = writers.map(|(node, wait_every)| {
+            let address = port(fleet, node);
+            scope.spawn(move || write(address, wait_every, numbers, stops))
+        });
+        let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
+            fleet.until("some writes", |_| (numbers.load(Ordering::Relaxed) > 200).then_some(()));
+            fault(fleet, leader);
+            fleet.await_ready();
+        }));
+        stops.store(true, Ordering::Relaxed);
+        result.unwrap();
+        threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect()
+    });
+
+    let (_, mut connection) = early_leader(fleet);
+    let length: usize = connection.ask("LRANGE writes 0 -1")[1..].parse().unwrap();
+    let list: Vec<usize> =
+        (0..length).map(|_| (connection.line(), connection.line()).1.parse().unwrap()).collect();
+    assert_eq!(
+        connection.ask("INCRBY length 0"),
+        format!(":{length}"),
+        "a script is applied in part"
+    );
+    let kept = BTreeSet::from_iter(&list);
+    assert_eq!(kept.len(), length, "a write is applied twice");
+
+    let (held, lost): (Vec<_>, Vec<_>) = told.iter().partition(|it| kept.contains(&it.number));
+    assert!(held.iter().all(|it| list[it.length - 1] == it.number));
+    for write in &lost {
+        assert!(!write.is_confirmed, "{write:?}");
+        assert!(lost.iter().all(|other| write.sent_at < other.heard_at + LOSS_MAX), "{write:?}");
+        // Only the next leader gives its position to another write.
+        let is_earlier = |other: &&&Told| lost.iter().any(|last| other.heard_at < last.sent_at);
+        assert!(
+            held.iter().filter(is_earlier).all(|other| other.length < write.length),
+            "{write:?}"
+        );
+    }
+    lost.len()
+}
+
+fn others(leader: usize) -> [usize; 2] {
+    [(leader + 1) % 3, (leader + 2) % 3]
+}
+
+/// Pauses the leader until the others have elected another one.
+fn depose(fleet: &Fleet, leader: usize) {
+    fleet.node(leader).pause();
+    let leads = |node| fleet.status(node).is_some_and(|status| status["state"] == "leader");
+    fleet.until("an election", |_| others(leader).into_iter().find(|node| leads(*node)));
+    fleet.node(leader).signal("CONT");
+}
+
+#[test]
+#[ignore = "holds several elections; .ci/run runs it"]
+fn nothing_is_lost_in_a_short_pause_a_transfer_or_an_orderly_restart() {
+    let _turn = turn();
+    let fleet = &mut plan("early-orderly").started(3);
+    let stutter = |fleet: &mut Fleet, leader| {
+        for _ in 0..5 {
+            fleet.node(leader).pause();
+            sleep(Duration::from_millis(150));
+            fleet.node(leader).signal("CONT");
+            sleep(Duration::from_millis(150));
+        }
+    };
+    assert_eq!(lost_in(fleet, stutter), 0);
+    assert_eq!(lost_in(fleet, |fleet, leader| fleet.make_leader(others(leader)[1])), 0);
+    let restart = |fleet: &mut Fleet, leader| {
+        fleet.stop(leader);
+        fleet.restart(&[leader]);
+    };
+    assert_eq!(lost_in(fleet, restart), 0);
+    fleet.assert_tables_are_equal();
+}
+
+#[test]
+#[ignore = "holds several elections; .ci/run runs it"]
+fn a_leader_that_fails_loses_only_its_last_writes() {
+    let _turn = turn();
+    let fleet = &mut plan("early-faults").started(3);
+    lost_in(fleet, |fleet, leader| {
+        fleet.kill(leader);
+        fleet.restart(&[leader]);
+    });
+    lost_in(fleet, |fleet, leader| depose(fleet, leader));
+    // The leader is alone for longer than the bound, and the others never get its last entries.
+    lost_in(fleet, |fleet, leader| {
+        others(leader).into_iter().for_each(|node| fleet.kill(node));
+        sleep(3 * LOSS_MAX);
+        fleet.kill(leader);
+        fleet.restart(&others(leader));
+        fleet.restart(&[leader]);
+    });
+    fleet.assert_tables_are_equal();
+}
+
+#[test]
+#[ignore = "holds an election; .ci/run runs it"]
+fn wait_keeps_its_timeout_and_hangs_up_after_a_loss() {
+    let _turn = turn();
+    let fleet = &mut plan("early-wait").started(3);
+    let lose_a_write = |_| {
+        let (leader, mut connection) = early_leader(fleet);
+        assert_eq!(connection.ask("WAIT 1 -1"), "-ERR timeout is negative");
+        fleet.until("the others are known", |_| (connection.ask("WAIT 1 0") == ":1").then_some(()));
+        others(leader).into_iter().for_each(|node| fleet.kill(node));
+
+        // On a busy machine, the leader's lease may be over by now.
+        let was_early = connection.ask("INCR lost") == ":1";
+        assert!(!was_early || connection.ask("WAIT 1 20") == ":0");
+        fleet.node(leader).pause();
+        fleet.restart(&others(leader));
+        depose(fleet, leader);
+        was_early.then_some((leader, connection))
+    };
+    let (leader, mut connection) = (0..5).find_map(lose_a_write).unwrap();
+
+    // Its later writes, even early ones, do not make up for the lost one.
+    fleet.await_ready();
+    fleet.make_leader(leader);
+    early_leader(fleet);
+    assert_eq!(connection.ask("INCR lost"), ":1");
+    assert_eq!(connection.ask("WAIT 1 0"), "");
+    assert_eq!(fleet.node(leader).metric(LOST), 1);
+}
+
+#[test]
+#[ignore = "takes seconds; .ci/run runs it"]
+fn status_says_that_most_commands_come_through_followers() {
+    let _turn = turn();
+    let fleet = plan("early-detours").started(3);
+    let follower = others(early_leader(&fleet).0)[0];
+    let mut pool: Vec<_> = (0..50).map(|_| Connection::to(port(&fleet, follower))).collect();
+    for _ in 0..30 {
+        pool.iter_mut().for_each(|it| it.0.get_mut().write_all(b"INCR a\r\n").unwrap());
+        assert!(pool.iter_mut().all(|it| it.line().starts_with(':')));
+    }
+    for node in 0..3 {
+        assert!(fleet.await_alarm(node, "no_early_replies").contains("through followers"));
+    }
+}
