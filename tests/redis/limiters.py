@@ -29,7 +29,16 @@ from multiprocessing.pool import ThreadPool
 from pathlib import Path
 from typing import Any
 
-from servers import HERE, HOME, Redis, Tollkeeper, cluster, early_cluster, spawn, tollkeeper
+from servers import (
+    HERE,
+    HOME,
+    Redis,
+    Tollkeeper,
+    cluster,
+    early_cluster,
+    spawn,
+    tollkeeper,
+)
 
 # Seconds. Nothing refills in a long window, and a run almost never meets the end of one.
 LONG, SHORT = 1_000_000, 2

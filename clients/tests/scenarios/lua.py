@@ -3,7 +3,17 @@
 import threading
 
 from caller import Caller, equal, until
-from proxy import CHECK, NO_QUORUM, REPORT, SESSION, UNKNOWN_OUTCOME, Cut, Proxy, error, op
+from proxy import (
+    CHECK,
+    NO_QUORUM,
+    REPORT,
+    SESSION,
+    UNKNOWN_OUTCOME,
+    Cut,
+    Proxy,
+    error,
+    op,
+)
 from stage import Stage, new_user, scenario
 
 from scenarios.cluster import TIMEOUT_MS, gets_exactly_its_quota, used
