@@ -346,7 +346,9 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         let tuning = self.proposals.tuning();
         self.leading =
             stamper.map(|stamper| LeaderState::new(leader, stamper, tuning, self.early.clone()));
-        if let (Some(early), Some(_)) = (&self.early, &self.leading) {
+        if let Some(early) = &self.early
+            && self.leading.is_some()
+        {
             early.begin(leader.term);
         }
         self.proposals.requeue(leader.term);

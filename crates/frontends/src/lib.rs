@@ -79,3 +79,7 @@ pub use descriptors::Descriptors;
 pub use endpoints::Endpoints;
 pub use listener::{ConnectionRefusal, Frontend, Listener, PortAccess};
 pub use socket_file::{SocketFile, SocketFileError};
+
+// The listener knows no frontend, but its tests move real connections.
+#[cfg(test)]
+use {binary::open as open_binary, redis::open as open_redis};

@@ -60,7 +60,8 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
     /// Queues the records of workers if they are due, or if an entry is made anyway. They go before the
     /// other proposals, so that a backup has all that was answered before it was asked for.
     pub(super) fn queue_gathered(&mut self) {
-        let (Some(early), Some(leading)) = (&self.early, &mut self.leading) else { return };
+        let Some(early) = &self.early else { return };
+        let Some(leading) = &mut self.leading else { return };
         if early.due_in().is_some_and(|nanos| nanos == 0 || !leading.queue.is_empty()) {
             leading.queue_gathered(&self.proposals);
         }

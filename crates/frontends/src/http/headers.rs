@@ -112,8 +112,8 @@ impl Headers {
     /// Adds these headers to hyper's.
     pub(super) fn append_to(&self, map: &mut HeaderMap) {
         for (name, value) in self.iter() {
-            if let (Ok(name), Ok(value)) =
-                (HeaderName::from_bytes(name), HeaderValue::from_bytes(value))
+            if let Ok(name) = HeaderName::from_bytes(name)
+                && let Ok(value) = HeaderValue::from_bytes(value)
             {
                 map.append(name, value);
             }

@@ -42,7 +42,8 @@ pub(super) fn parse(input: &[u8]) -> Parsed {
         Err(_) => return Parsed::Unusual,
     };
 
-    let (Some(method), Some(target), Some(1)) = (request.method, request.path, request.version)
+    let httparse::Request { method: Some(method), path: Some(target), version: Some(1), .. } =
+        request
     else {
         return Parsed::Unusual;
     };

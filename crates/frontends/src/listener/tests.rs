@@ -16,7 +16,7 @@ use tollkeeper_service::Service;
 use tollkeeper_service::fuzz::{Kind, service};
 
 use super::*;
-use crate::{SocketFile, binary, redis};
+use crate::{SocketFile, open_binary, open_redis};
 
 const WORKERS: usize = 4;
 
@@ -69,7 +69,7 @@ impl Port {
         let tls = (transport == Transport::Tls).then(|| certificates(&folder));
         let access = PortAccess::new(tls.clone(), true, Rights::ALL, Principals::default());
 
-        let open = if protocol == Protocol::Resp { redis::open } else { binary::open };
+        let open = if protocol == Protocol::Resp { open_redis } else { open_binary };
         let count = NonZeroUsize::new(WORKERS).unwrap();
         let listener = open(endpoints, Arc::new(access), count, Duration::from_secs(60), &service);
         (Self { protocol, transport, service, address, folder, tls }, listener.unwrap())
