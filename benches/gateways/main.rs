@@ -7,7 +7,7 @@
 //! limitador, the ratios in Envoy are left out.
 //!
 //! On a Unix socket, a gateway asks only the server on its own machine: one node of the three, or
-//! Valkey's primary. Over TCP, forward-auth and Envoy ask all three nodes.
+//! Valkey's primary. Over TCP, forward-auth asks all three nodes, and Envoy prefers the leader.
 //!
 //! ```text
 //! cargo bench --bench gateways [-- --rate 1000] [--seconds 3] [--rounds 3] [--server BINARY] [--valkey PROGRAM]
