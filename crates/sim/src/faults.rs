@@ -67,7 +67,7 @@ pub(super) enum Fault {
     DiskHangs,
     /// A node loses power, and is cut off when it starts again.
     StartsAlone,
-    /// The leader stands still, but not long enough for an election.
+    /// The leader stands still, for less time than its followers wait.
     Stutter,
     /// The leader transfers its leadership.
     HandOver,
@@ -132,7 +132,7 @@ impl Weather {
 pub(super) const OF_HOLDERS: [Fault; 5] =
     [Fault::CrashHolder, Fault::Deaf, Fault::Asleep, Fault::Alone, Fault::Restart];
 
-/// The faults that only runs with early replies have. By itself, none may lose a write.
+/// The faults that only runs with early replies have. None may lose a write while the lease holds.
 pub(super) const OF_EARLY_REPLIES: [Fault; 4] =
     [Fault::Stutter, Fault::HandOver, Fault::StopLeader, Fault::LogFull];
 

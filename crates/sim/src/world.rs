@@ -86,6 +86,8 @@ pub(super) struct World {
     /// Only a run with early replies has these.
     writers: Vec<Writer>,
     pub(super) writes: Vec<Write>,
+    /// The term of a leader that has stood still until its lease was over, unless it has led again since.
+    lapsed_term: Option<u64>,
     /// Whether its faults must leave no gap, and lose no write.
     is_mild: bool,
     /// How far the time of its leaders was from the true one.
@@ -165,6 +167,7 @@ impl World {
             subscribers: Vec::new(),
             writers: Vec::new(),
             writes: Vec::new(),
+            lapsed_term: None,
             is_mild: false,
             skew: Default::default(),
             policy: FIRST_POLICY,

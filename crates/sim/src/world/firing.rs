@@ -14,6 +14,10 @@ use crate::random::Random;
 
 use super::World;
 
+/// What a busy leader has left of its lease of 300 ms. After a longer pause it may fall silent, so that
+/// the others elect a new one.
+const LEASE_TICKS_LEFT: u64 = 280;
+
 /// A fault that had no effect is triggered again after this many ticks.
 const RETRY_AFTER: u64 = 300;
 
@@ -232,12 +236,16 @@ impl World {
     }
 
     fn trouble_leader(&mut self, fault: Fault, leader: usize, random: &mut Random) {
+        let term = self.up(leader).running.proposals.applied().leader().map(|leader| leader.term);
+        self.lapsed_term.take_if(|lapsed| Some(*lapsed) == term);
+
         let up = self.up(leader);
         let (running, has_left) = (Arc::clone(&up.running), Arc::clone(&up.has_left));
         match fault {
-            // Beyond 300 ms, Raft rejects entries until a majority has answered again.
             Fault::Stutter => {
-                self.nodes[leader].paused_until = Some(self.tick + random.between(50, 360))
+                let ticks = random.between(50, 360);
+                self.nodes[leader].paused_until = Some(self.tick + ticks);
+                self.lapsed_term = term.filter(|_| ticks > LEASE_TICKS_LEFT);
             }
             Fault::HandOver => up.spawn(async move { _ = running.transfer(None).await }),
             Fault::StopLeader => up.spawn(async move {

@@ -14,7 +14,7 @@ const WRITERS: usize = 6;
 const WRITES_ARRIVE: u64 = 400;
 
 impl World {
-    /// In every third run no leader fails, so nothing may be lost.
+    /// In every third run no leader fails, so nothing may be lost, unless a pause outlasts the lease.
     pub(super) fn add_writers(&mut self, seed: u64) {
         self.nodes.iter_mut().for_each(|node| node.replies_early = true);
         self.writers = (0..WRITERS).map(|_| Writer::new(self.random.fork())).collect();
@@ -55,7 +55,8 @@ impl World {
             .map(|it| str::from_utf8(it).unwrap().parse().unwrap())
             .collect();
 
-        let may_lose = |term| !self.is_mild && term < last_term;
+        let has_failed = |term| !self.is_mild || self.lapsed_term == Some(term);
+        let may_lose = |term| has_failed(term) && term < last_term;
         self.tally.lost = early_replies::check(&self.writes, &list, may_lose)?;
         Ok(())
     }
