@@ -48,7 +48,8 @@ data:
                     grpc_service:
                       envoy_grpc: { cluster_name: tollkeeper }
                       retry_policy:
-                        retry_on: connect-failure,refused-stream,reset
+                        # `reset` would repeat calls that a dying node may have charged already.
+                        retry_on: connect-failure,refused-stream,reset-before-request
                         num_retries: 5
                         # `max_interval` is also the timeout of each try. Slow calls must not be repeated.
                         retry_back_off: { base_interval: 0.001s, max_interval: 60s }

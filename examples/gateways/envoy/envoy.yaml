@@ -128,7 +128,8 @@ static_resources:
                   envoy_grpc: { cluster_name: tollkeeper }
                   # Until the health check has found a dead node, ask another one.
                   retry_policy:
-                    retry_on: connect-failure,refused-stream,reset
+                    # `reset` would repeat calls that a dying node may have charged already.
+                    retry_on: connect-failure,refused-stream,reset-before-request
                     num_retries: 5
                     # Envoy takes `max_interval` as the timeout of each try too. If it were shorter than
                     # `timeout`, Envoy would repeat slow calls, and they would be charged twice.
