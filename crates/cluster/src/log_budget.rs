@@ -89,6 +89,9 @@ pub(super) trait LogCapacity: Send + Sync {
 
     /// The index of its last entry, or 0.
     fn last_index(&self) -> u64;
+
+    /// See [`Log::keeps_stalling`].
+    fn keeps_stalling(&self) -> bool;
 }
 
 /// A log with its budget.
@@ -138,6 +141,10 @@ impl LogCapacity for BudgetedLog {
 
     fn entry_bytes_max(&self) -> usize {
         self.log.payload_max()
+    }
+
+    fn keeps_stalling(&self) -> bool {
+        self.log.keeps_stalling()
     }
 
     fn last_index(&self) -> u64 {

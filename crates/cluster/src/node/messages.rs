@@ -147,6 +147,10 @@ impl peer::PeerHandler for MessageHandler {
         bytes <= queue_bytes_max(&*self.host) && self.log.has_capacity_for(bytes)
     }
 
+    fn keeps_stalling(&self) -> bool {
+        self.log.keeps_stalling()
+    }
+
     fn last_index(&self) -> u64 {
         self.log.last_index().max(self.proposals.applied().log_id.map_or(0, |last| last.index))
     }

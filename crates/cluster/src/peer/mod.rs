@@ -130,6 +130,11 @@ pub trait PeerHandler: Send + Sync + 'static {
         true
     }
 
+    /// Whether this node's disk has lately stalled more than once.
+    fn keeps_stalling(&self) -> bool {
+        false
+    }
+
     /// The index of the last entry that this node has, in its log or in its snapshot.
     fn last_index(&self) -> u64 {
         HAS_NO_LOG

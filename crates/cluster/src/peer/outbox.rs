@@ -15,7 +15,7 @@
 //! nothing that the leader's would allow. It is spare if a majority had its last entry before it
 //! did. Entries that have waited go out together with a new one, so a follower that is quicker than
 //! the others wins that race, and is no longer spare. If the others fail, one entry takes [`DELAY`]
-//! longer.
+//! longer. No follower is spare while the leader's own disk keeps stalling.
 //!
 //! For example, node 1 leads and answers a check every millisecond. Node 2 writes each entry first,
 //! which makes a majority of three. Node 3 is spare, and gets about five entries in one request. An
@@ -92,6 +92,11 @@ impl<S> Outbox<S> {
     /// Notes that the follower has written the entries up to this one.
     pub(super) fn note_written(&mut self, last: LogId) {
         self.is_spare = last.index <= self.committed;
+    }
+
+    /// Notes that the follower is not spare, because the leader's own disk may be late.
+    pub(super) fn note_needed(&mut self) {
+        self.is_spare = false;
     }
 
     fn is_unconcerned(&self) -> bool {
@@ -216,8 +221,12 @@ mod tests {
         let mut body = BytesMut::new();
         encode_group(&Group { commands: vec![command], ..Group::default() }, &mut body);
         let proposal = ProposalId { node, incarnation: 1, sequence: index };
-        let group =
-            ProposedGroup { id: proposal, policy: 1, refused: Vec::new(), body: body.freeze() };
+        let group = ProposedGroup {
+            id: proposal,
+            policy: 1,
+            refused: Vec::new(),
+            body: body.freeze(),
+        };
         let data = EntryData { now: Now::default(), rules: 1, action: Action::Groups(vec![group]) };
         LogEntry { log_id: id(index), payload: EntryPayload::Normal(EncodedEntry(data.encode())) }
     }

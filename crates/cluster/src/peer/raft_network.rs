@@ -245,6 +245,7 @@ impl NetStreamAppend<TypeConfig> for PeerNetwork {
                 peer,
                 dialer,
                 runs: &self.environment.runs,
+                handler: &*self.environment.handler,
                 input: Some(Outbox::new(input, peer)),
                 partly_sent: None,
                 next: 0,
@@ -267,6 +268,7 @@ struct AppendStream<'s, S> {
     peer: NodeId,
     dialer: &'s mut Dialer,
     runs: &'s Runs,
+    handler: &'s dyn super::PeerHandler,
     /// `None` once the input has ended.
     input: Option<Outbox<S>>,
     /// A request that did not fit into one frame: the entries that are yet to be sent.
@@ -467,6 +469,9 @@ where
         if had_entries && let Some(last) = append.last {
             if let Some(outbox) = &mut self.input {
                 outbox.note_written(last);
+                if self.handler.keeps_stalling() {
+                    outbox.note_needed();
+                }
             }
             if matches_request && result.is_ok() {
                 let committed = append.committed.map_or(0, |committed| committed.index);

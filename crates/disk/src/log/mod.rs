@@ -47,6 +47,7 @@ mod settings;
 mod index;
 
 mod shared;
+mod speed;
 
 mod read;
 
@@ -206,6 +207,11 @@ impl Log {
     /// Whether a batch waits for [`Log::write_here`].
     pub fn is_left_to_caller(&self) -> bool {
         self.shared.lock().is_left_to_caller
+    }
+
+    /// Whether the disk has lately stalled more than once.
+    pub fn keeps_stalling(&self) -> bool {
+        self.shared.lock().keeps_stalling
     }
 
     /// Writes the next batch on this thread, and returns what runs its remaining callbacks. The

@@ -203,7 +203,7 @@ fn new_writer(
         index_changes: Vec::new(),
         filled: 0,
         sync_at: None,
-        batch_nanos: 0,
+        speed: Default::default(),
     }
 }
 

@@ -93,6 +93,8 @@ pub(super) struct SharedState {
     /// Until when small batches are left to the caller, in nanoseconds of `SystemClock::raw`. It is
     /// 0 unless the disk is known to be quick, see `Writer::write_timed`.
     pub(super) quick_until: u64,
+    /// See `DiskSpeed::keeps_stalling`.
+    pub(super) keeps_stalling: bool,
     /// Whether the caller writes the batches that are left to it.
     pub(super) caller_writes: bool,
     /// Whether a batch is left to the caller now.
@@ -143,6 +145,7 @@ impl SharedState {
             failure: None,
             has_thread: false,
             quick_until: 0,
+            keeps_stalling: false,
             caller_writes: false,
             is_left_to_caller: false,
             ends_segment: false,

@@ -23,13 +23,11 @@ use super::layout::{
 use super::record::Record;
 use super::settings::{Durability, OnFailure, PAYLOAD_BYTES_MAX};
 use super::shared::{QueueItem, SharedLog, Wakeup, WriteFailure};
+use super::speed::DiskSpeed;
 use super::state::LogState;
 
 /// Records that nobody waits for are written after this time at the latest.
 const IDLE_MAX: Duration = Duration::from_secs(1);
-
-/// A disk is quick if a batch takes less than this on average, in nanoseconds.
-const QUICK_NANOS_MAX: u64 = 1_000_000;
 
 /// A batch is left to the caller only this soon after the one before, in nanoseconds. A rare batch
 /// is cheaper for the log's thread, because a caller that writes needs another thread to watch it.
@@ -72,8 +70,7 @@ pub struct Writer {
     /// The time, in nanoseconds of `SystemClock::raw`, at which [`Durability::Interval`] needs the
     /// next sync.
     pub(super) sync_at: Option<u64>,
-    /// A moving average of the time that a batch takes, in nanoseconds.
-    pub(super) batch_nanos: u64,
+    pub(super) speed: DiskSpeed,
 }
 
 /// A change to the index of written entries.
@@ -131,10 +128,11 @@ impl Writer {
         self.write_batch_for(take);
         let ended = SystemClock::raw();
 
-        // The newest batch counts for a sixteenth of the average.
-        self.batch_nanos = (self.batch_nanos * 15 + ended.saturating_sub(began)) / 16;
-        let is_quick = self.batch_nanos < QUICK_NANOS_MAX;
-        self.shared.lock().quick_until = if is_quick { ended + QUICK_GAP_NANOS_MAX } else { 0 };
+        self.speed.note(began..ended);
+        let mut shared = self.shared.lock();
+        shared.keeps_stalling = self.speed.keeps_stalling(ended);
+        shared.quick_until =
+            if self.speed.is_quick(ended) { ended + QUICK_GAP_NANOS_MAX } else { 0 };
     }
 
     /// Writes the next batch, syncs it if a caller waits for that, and runs the callbacks.
