@@ -84,6 +84,7 @@ CASES = [
     Case("kept", "calendar", has_data=True, policy=POLICY.replace("calendar = \"", 'keep = "35day", calendar = "')),
     Case("one by one", checks=5000, connections=1, in_flight=1),
     Case("entry", nodes=3, has_data=True, checks=1000, connections=1, in_flight=1),
+    Case("pool", nodes=3, has_data=True, checks=20_000, connections=50, in_flight=1),
     Case("memory", nodes=3, has_data=True, policy=FROM_MEMORY),
     Case("TOLL.CHECK", checks=5000, port="resp", client=TOLL_CHECK),
     Case("CL.THROTTLE", checks=5000, port="resp", client=redis("CL.THROTTLE", "TEAM", "99999", "1", "1")),

@@ -30,11 +30,14 @@ mod leader;
 mod offers;
 
 use std::collections::VecDeque;
+use std::future::poll_fn;
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
+use futures_util::StreamExt;
 use openraft::Raft;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::ClientWriteError;
@@ -59,7 +62,7 @@ use super::versions::{CLOCK_RULES, FIRST_RULES, UNITS_RULES};
 #[cfg(any(test, fuzzing))]
 pub(super) use forwarding::forwarded_groups;
 use forwarding::{ForwardFrame, Proposal};
-use leader::LeaderState;
+use leader::{EntryEnd, LeaderState};
 
 pub use inbox::Inbox;
 
@@ -160,6 +163,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
 
     /// Runs until Raft stops.
     pub(super) async fn run(mut self, log: Arc<dyn LogCapacity>, tick: Tick) {
+        let proposals = Arc::clone(&self.proposals);
         let mut check_timer = pin!(sleep(Duration::ZERO));
         let mut gather_timer = pin!(sleep(Duration::ZERO));
 
@@ -168,7 +172,8 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
 
         loop {
             let is_timer_due = select! {
-                () = self.proposals.wake.notified() => false,
+                () = poll_fn(|context| self.poll_entries(context)) => false,
+                () = proposals.wake.notified() => false,
                 () = &mut check_timer => true,
                 () = &mut gather_timer, if gathers_until.is_some() => {
                     gathers_until = None;
@@ -487,7 +492,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         {
             // No check for duplicates: `Proposals` hands out each proposal once, or again after it
             // was returned.
-            leading.push(Proposal::new(id, payload));
+            leading.push_own(Proposal::new(id, payload));
         }
 
         if leading.queue.len() >= QUEUE_MAX {
@@ -534,7 +539,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
     fn may_propose(&mut self) -> bool {
         let unapplied_max = if self.has_backlog() { 1 } else { UNAPPLIED_MAX };
         let Some(leading) = &mut self.leading else { return false };
-        let unapplied = leading.unapplied.load(Ordering::Acquire);
+        let unapplied = leading.unapplied.len();
         debug_assert!(unapplied <= UNAPPLIED_MAX, "too many entries are on their way");
         let is_clock_changing = leading.awaits_clock && unapplied > 0;
         if unapplied >= unapplied_max || is_clock_changing {
@@ -613,33 +618,41 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
             let (responder, done) = ProgressResponder::complete_only();
             let write = self.raft.write(EncodedEntry(bytes));
             let write = write.with_leader(leading.leader).responder(responder);
-            leading.unapplied.fetch_add(1, Ordering::AcqRel);
             if write.await.is_err() {
                 return Err(());
             }
 
-            // If the leadership ends before this task does, nobody reads the list of rejected ones.
-            let unapplied = Arc::clone(&leading.unapplied);
-            let rejected = Arc::clone(&leading.rejected);
-            let proposals = Arc::clone(&self.proposals);
-            let counts = Arc::clone(&self.counts);
-            let clocks = Arc::clone(&self.clocks);
-            tokio::spawn(async move {
-                let outcome = done.await;
-                if let Ok(Err(ClientWriteError::ForwardToLeader(_))) = outcome {
-                    // Raft did not append the entry. If this node still leads, it tries again.
-                    sleep(RETRY_AFTER).await;
-                    counts.resubmitted.fetch_add(1, Ordering::Relaxed);
-                    let mut rejected = rejected.lock().unwrap_or_else(PoisonError::into_inner);
-                    rejected.extend(data.into_proposals());
-                } else if let Ok(Ok(_)) = outcome {
-                    counts.committed(clocks.raw().saturating_sub(proposed_at));
+            leading.unapplied.push(Box::pin(async move {
+                match done.await {
+                    Ok(Ok(_)) => EntryEnd::Applied { proposed_at },
+                    Ok(Err(ClientWriteError::ForwardToLeader(_))) => {
+                        sleep(RETRY_AFTER).await;
+                        EntryEnd::Rejected(data.into_proposals())
+                    }
+                    _ => EntryEnd::Unknown,
                 }
-                // The batcher can now propose another entry, with the rejected proposals first.
-                unapplied.fetch_sub(1, Ordering::AcqRel);
-                proposals.wake.notify_one();
-            });
+            }));
         }
+    }
+
+    /// Takes note of the entries that have ended. Ready if there were any.
+    fn poll_entries(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        let Some(leading) = &mut self.leading else { return Poll::Pending };
+        let mut any = Poll::Pending;
+        while let Poll::Ready(Some(end)) = leading.unapplied.poll_next_unpin(context) {
+            any = Poll::Ready(());
+            match end {
+                EntryEnd::Applied { proposed_at } => {
+                    self.counts.committed(self.clocks.raw().saturating_sub(proposed_at));
+                }
+                EntryEnd::Rejected(proposals) => {
+                    self.counts.resubmitted.fetch_add(1, Ordering::Relaxed);
+                    leading.rejected.extend(proposals);
+                }
+                EntryEnd::Unknown => {}
+            }
+        }
+        any
     }
 }
 

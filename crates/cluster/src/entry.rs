@@ -127,6 +127,8 @@ pub struct ProposedGroup {
     pub refused: Vec<(u32, Refusal)>,
     /// The commands, as [`encode_group`] writes them.
     pub body: Bytes,
+    /// How many callers wait for it, as far as the leader knows. This is not in the log.
+    pub callers: usize,
 }
 
 /// The bytes are not a valid entry.
@@ -410,7 +412,7 @@ impl ProposedGroup {
             (position, Refusal::TableFull { limit, keys_max: records.get_u64_le() })
         });
         let refused = refused.collect();
-        Ok(Self { id, policy, refused, body: take(bytes, body_bytes)? })
+        Ok(Self { id, policy, refused, body: take(bytes, body_bytes)?, callers: 1 })
     }
 }
 

@@ -33,13 +33,16 @@
 //! the log. A *raw* time is a reading of this node's monotonic clock, in nanoseconds. All points in
 //! time of type `u64` here are raw.
 
+mod bundle;
+mod callers;
 mod overdue;
+mod pending;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use tokio::sync::{Notify, oneshot};
 use tollkeeper_engine::charge::CHARGES_MAX;
 use tollkeeper_engine::decision::Refusal;
@@ -49,7 +52,7 @@ use tollkeeper_engine::group::{
 use tollkeeper_engine::time::{Nanos, Now, UtcTime};
 use tollkeeper_policy::ChangeResult;
 
-use super::entry::{CHANGE_BYTES_MAX, GROUP_BYTES_MAX, ProposalId, encode_group};
+use super::entry::{CHANGE_BYTES_MAX, CHARGE_BYTES, GROUP_BYTES_MAX, ProposalId};
 use super::host::{ChangeRefusal, Clocks};
 use super::late_log::Average;
 use super::pace::{CallerWait, GATHER_NANOS_MAX, Pace, were_all_in_entry};
@@ -58,13 +61,19 @@ use super::timing::Timing;
 use super::tuning::Tuning;
 use super::types::{LeaderId, LogId};
 
+use bundle::{Bundle, BundleKind};
+use callers::{Caller, Callers};
 use overdue::Overdue;
+use pending::{Forwarded, Pending, Responder};
+
+pub(super) use bundle::BUNDLE_PARTS_MAX;
+pub(super) use pending::ProposalPayload;
 
 /// While there is a leader, an operator's change waits this many times as long for its outcome as a
 /// check does. A slow disk or a large change may hold it up, and no gateway waits for it.
 const CHANGE_TIMEOUT_FACTOR: u64 = 20;
 
-/// The most proposals that wait at one node. More are refused at once.
+/// The most callers that wait at one node. More are refused at once.
 pub(super) const PENDING_MAX: usize = 16_384;
 
 /// The most bytes of proposals that wait at one node.
@@ -94,75 +103,6 @@ impl AppliedState {
     }
 }
 
-/// What a caller submits to the log.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum ProposalPayload {
-    /// A group of commands.
-    Group {
-        /// The version of the policy by which it was resolved.
-        policy: u64,
-        /// The encoded group.
-        body: Bytes,
-    },
-    /// A change of the policy, of overrides or of identities.
-    Change(Bytes),
-}
-
-impl ProposalPayload {
-    /// Whether it is a request of Redis clients. A probe needs no policy either, but has no
-    /// command.
-    fn is_for_store(&self) -> bool {
-        matches!(self, Self::Group { policy: ANY_POLICY, body } if !body.starts_with(&[0; 4]))
-    }
-
-    fn bytes(&self) -> usize {
-        match self {
-            Self::Group { body, .. } => body.len(),
-            Self::Change(change) => change.len(),
-        }
-    }
-}
-
-/// How to answer the caller.
-enum Responder {
-    Group(oneshot::Sender<Result<AppliedGroup, Undecided>>),
-    /// See [`Group::is_followed`].
-    Followed(oneshot::Sender<Result<AppliedGroup, Undecided>>),
-    Change(oneshot::Sender<Result<Result<ChangeResult, ChangeRefusal>, Undecided>>),
-    /// The caller does not wait for an answer.
-    None,
-}
-
-impl Responder {
-    fn refuse(self, reason: Undecided) {
-        // The caller may have gone.
-        match self {
-            Self::Group(reply) | Self::Followed(reply) => _ = reply.send(Err(reason)),
-            Self::Change(reply) => _ = reply.send(Err(reason)),
-            Self::None => {}
-        }
-    }
-}
-
-/// A proposal that waits for its outcome. Its times are those of the raw clock.
-struct Pending {
-    payload: ProposalPayload,
-    reply: Responder,
-    submitted_at: u64,
-    /// After this time, the proposal is not forwarded any more.
-    deadline_at: u64,
-    forwarded: Option<Forwarded>,
-}
-
-/// A leader has taken the proposal, or may have.
-#[derive(Clone, Copy)]
-struct Forwarded {
-    /// The term of the last leader to which it was forwarded.
-    term: u64,
-    /// When it was forwarded first.
-    first_at: u64,
-}
-
 /// The proposals of this node that one entry has answered.
 #[derive(Default)]
 struct Answered {
@@ -178,6 +118,9 @@ struct ProposalsState {
     /// By sequence number.
     pending: BTreeMap<u64, Pending>,
     pending_bytes: usize,
+    pending_callers: usize,
+    /// The checks that will be the next pending proposal.
+    bundle: Bundle,
     overdue: Overdue,
     /// The sequence number of the last proposal that was applied in time.
     last_applied: u64,
@@ -246,6 +189,8 @@ impl Proposals {
             next_sequence: 1,
             pending: BTreeMap::new(),
             pending_bytes: 0,
+            pending_callers: 0,
+            bundle: Bundle::default(),
             overdue: Overdue::default(),
             last_applied: 0,
             watched_from: 0,
@@ -328,16 +273,16 @@ impl Proposals {
         let oldest = unseen.find(|(_, pending)| !pending.payload.is_for_store());
         state.watched_from = oldest.map_or(state.next_sequence, |(sequence, _)| *sequence);
 
-        let oldest = oldest.map(|(_, pending)| pending.submitted_at);
+        let oldest = oldest.map(|(_, pending)| pending.submitted_at).or(state.bundle.opened_at);
         let waits = [oldest, state.failing_since, state.leaderless_since];
         let since = waits.into_iter().flatten().min();
         // A wait in which there was no leader is blamed on that, until it ends.
         self.progress.note_wait(since, state.leaderless_at < since);
     }
 
-    /// How many proposals wait for their outcome.
+    /// How many callers wait for their outcome.
     pub fn waiting(&self) -> usize {
-        self.lock().pending.len()
+        self.lock().waiting()
     }
 
     /// The longest wait, in nanoseconds, of a proposal that was applied since the last call, or
@@ -370,34 +315,40 @@ impl Proposals {
         policy: u64,
         deadline_nanos: Option<u64>,
     ) {
-        let reply =
-            if group.is_followed { Responder::Followed(reply) } else { Responder::Group(reply) };
-        self.submit_group(group, policy, reply, deadline_nanos);
+        let now = self.clocks.raw();
+        let deadline_at = deadline_nanos.map_or(u64::MAX, |nanos| now.saturating_add(nanos));
+        let caller = Caller { reply, commands: group.commands.len(), deadline_at };
+        let Some(kind) = BundleKind::of(group, policy) else {
+            let reply = Responder::of_group(Callers(vec![caller]), group.is_followed);
+            return self.submit_group(group, policy, reply);
+        };
+
+        let bytes = group.charges.len() * CHARGE_BYTES;
+        let mut state = self.lock();
+        if let Some(reason) = self.obstacle(&state, bytes) {
+            return Callers(vec![caller]).answer(Err(reason));
+        }
+        if !state.bundle.takes(group, kind, now) {
+            state.close_bundle();
+        }
+        state.bundle.join(group, kind, caller, now);
+        self.announce(state, bytes, now);
     }
 
     /// Like [`Proposals::perform`], but nobody waits for the outcome. The group must have no
     /// charges, so that it means the same under every policy.
     pub fn perform_unheard(&self, group: &Group, policy: u64) {
-        self.submit_group(group, policy, Responder::None, None);
+        self.submit_group(group, policy, Responder::None);
     }
 
-    fn submit_group(
-        &self,
-        group: &Group,
-        policy: u64,
-        reply: Responder,
-        deadline_nanos: Option<u64>,
-    ) {
+    fn submit_group(&self, group: &Group, policy: u64, reply: Responder) {
         // All nodes would skip a group that exceeds these limits.
         let is_too_long = |command: &Command| command.charges() > CHARGES_MAX;
         if group.commands.len() > COMMANDS_MAX || group.commands.iter().any(is_too_long) {
             return reply.refuse(Undecided::Overloaded);
         }
 
-        let mut body = BytesMut::new();
-        encode_group(group, &mut body);
-        let payload = ProposalPayload::Group { policy, body: body.freeze() };
-        self.submit(payload, reply, GROUP_BYTES_MAX, deadline_nanos);
+        self.submit(ProposalPayload::of_group(group, policy), reply, GROUP_BYTES_MAX);
     }
 
     /// Submits a change of the policy, of overrides or of identities.
@@ -406,46 +357,40 @@ impl Proposals {
         change: Bytes,
     ) -> oneshot::Receiver<Result<Result<ChangeResult, ChangeRefusal>, Undecided>> {
         let (reply, answer) = oneshot::channel();
-        self.submit(
-            ProposalPayload::Change(change),
-            Responder::Change(reply),
-            CHANGE_BYTES_MAX,
-            None,
-        );
+        self.submit(ProposalPayload::Change(change), Responder::Change(reply), CHANGE_BYTES_MAX);
         answer
     }
 
-    fn submit(
-        &self,
-        payload: ProposalPayload,
-        reply: Responder,
-        bytes_max: usize,
-        deadline_nanos: Option<u64>,
-    ) {
-        let submitted_at = self.clocks.raw();
-        let deadline_at =
-            deadline_nanos.map_or(u64::MAX, |nanos| submitted_at.saturating_add(nanos));
-
-        let mut state = self.lock();
+    fn submit(&self, payload: ProposalPayload, reply: Responder, bytes_max: usize) {
+        let now = self.clocks.raw();
         let bytes = payload.bytes();
-        let is_full = state.pending.len() >= PENDING_MAX
-            || state.pending_bytes + bytes > self.pending_bytes_max.load(Ordering::Relaxed);
-        if state.is_stopping {
-            return reply.refuse(Undecided::Stopping);
+        let mut state = self.lock();
+        if let Some(reason) = self.obstacle(&state, bytes) {
+            return reply.refuse(reason);
         }
-        if is_full || bytes > bytes_max {
+        if bytes > bytes_max {
             return reply.refuse(Undecided::Overloaded);
         }
 
-        let sequence = state.next_sequence;
-        state.next_sequence += 1;
-        state.pending_bytes += bytes;
-        let pending = Pending { payload, reply, submitted_at, deadline_at, forwarded: None };
-        state.pending.insert(sequence, pending);
-        state.unsent.push_back(sequence);
-        state.held_bytes += bytes;
+        state.close_bundle();
+        state.push(Pending::new(payload, reply, now));
+        self.announce(state, bytes, now);
+    }
 
-        let pending = state.pending.len();
+    /// Why no further caller may submit so many bytes.
+    fn obstacle(&self, state: &ProposalsState, bytes: usize) -> Option<Undecided> {
+        if state.is_stopping {
+            return Some(Undecided::Stopping);
+        }
+        let is_full = state.waiting() >= PENDING_MAX
+            || state.pending_bytes + bytes > self.pending_bytes_max.load(Ordering::Relaxed);
+        is_full.then_some(Undecided::Overloaded)
+    }
+
+    /// Wakes the batcher for what a caller has just submitted, unless that should wait for more.
+    fn announce(&self, mut state: MutexGuard<'_, ProposalsState>, bytes: usize, submitted_at: u64) {
+        state.held_bytes += bytes;
+        let pending = state.waiting();
         if pending == 1 {
             self.publish(&mut state);
         }
@@ -453,7 +398,7 @@ impl Proposals {
         state.gathers.take_if(|wait| pending >= wait.wanted || submitted_at >= wait.until);
         // An entry that is on its way wakes the batcher soon enough.
         let is_entry_open = state.received.map(|(log_id, _)| log_id) > state.applied.log_id;
-        let awaits_entry = is_entry_open && pending > state.unsent.len();
+        let awaits_entry = is_entry_open && state.pending.len() > state.unsent.len();
         let is_held =
             (awaits_entry || state.gathers.is_some()) && state.pace.holds_back(state.held_bytes);
         drop(state);
@@ -466,7 +411,7 @@ impl Proposals {
     /// `raw` or earlier, the wait ends here.
     pub(super) fn gathers_until(&self, raw: u64) -> Option<u64> {
         let mut state = self.lock();
-        if state.gathers.take_if(|wait| wait.until <= raw).is_some() && !state.unsent.is_empty() {
+        if state.gathers.take_if(|wait| wait.until <= raw).is_some() && state.has_unsent() {
             self.wake.notify_one();
         }
         state.gathers.map(|wait| wait.until)
@@ -475,7 +420,7 @@ impl Proposals {
     /// Notes that this node has written entries. The leader makes the next one as soon as it hears
     /// of that, so this is the moment to forward what waits.
     pub(super) fn note_written(&self) {
-        if !self.lock().unsent.is_empty() {
+        if self.lock().has_unsent() {
             self.wake.notify_one();
         }
     }
@@ -497,14 +442,14 @@ impl Proposals {
             return None;
         }
 
+        state.close_bundle();
         while let Some(&sequence) = state.unsent.front() {
             let Some(pending) = state.pending.get_mut(&sequence) else {
                 state.unsent.pop_front();
                 continue;
             };
             if now >= pending.deadline_at && pending.forwarded.is_none() {
-                state.unsent.pop_front();
-                state.refuse(sequence, Undecided::Late);
+                state.end_late(sequence, now);
                 continue;
             }
             if !fits(pending.payload.bytes()) {
@@ -577,6 +522,7 @@ impl Proposals {
             state.leaderless_since.get_or_insert(now);
         }
 
+        state.close_bundle();
         let mut expired = Vec::new();
         let leaderless_max = self.timing.leaderless().as_nanos() as u64;
         let forwarded_max = self.timing.forwarded().as_nanos() as u64;
@@ -601,9 +547,11 @@ impl Proposals {
         }
 
         for (sequence, reason, submitted_at) in expired {
-            if reason != Undecided::Late {
-                state.failing_since.get_or_insert(submitted_at);
+            if reason == Undecided::Late {
+                state.end_late(sequence, now);
+                continue;
             }
+            state.failing_since.get_or_insert(submitted_at);
             match state.remove(sequence) {
                 Some(Pending {
                     reply: Responder::Followed(reply),
@@ -635,6 +583,7 @@ impl Proposals {
     pub(super) fn stop(&self) {
         let mut state = self.lock();
         state.is_stopping = true;
+        state.close_bundle();
         state.overdue.give_up();
 
         for (_, pending) in core::mem::take(&mut state.pending) {
@@ -643,6 +592,7 @@ impl Proposals {
             pending.reply.refuse(reason);
         }
         state.pending_bytes = 0;
+        state.pending_callers = 0;
     }
 
     /// Whether a proposal is of this run of this node and still pending.
@@ -661,7 +611,9 @@ impl Proposals {
     /// Answers the caller of a group that this node has applied. Ignores the groups of other nodes.
     pub(super) fn answer_group(&self, id: &ProposalId, outcome: Result<AppliedGroup, Undecided>) {
         match self.take(id).map(|pending| pending.reply) {
-            Some(Responder::Group(reply) | Responder::Followed(reply)) => _ = reply.send(outcome),
+            Some(Responder::Group(callers) | Responder::Followed(callers)) => {
+                callers.answer(outcome)
+            }
             None if self.is_own(id) => self.lock().overdue.answer(id.sequence, outcome),
             _ => {}
         }
@@ -680,7 +632,6 @@ impl Proposals {
                     ProposalPayload::Group { policy, body },
                     Responder::None,
                     GROUP_BYTES_MAX,
-                    None,
                 );
             }
             Some(pending) => pending.reply.refuse(Undecided::Stale),
@@ -713,7 +664,7 @@ impl Proposals {
         state.last_applied = id.sequence;
         self.publish(&mut state);
 
-        state.answered.count += 1;
+        state.answered.count += pending.reply.callers();
         state.answered.submitted_at.get_or_insert(pending.submitted_at);
         state.answered.forwarded_at = pending.forwarded.map(|forwarded| forwarded.first_at);
         Some(pending)
@@ -744,7 +695,7 @@ impl Proposals {
             state.pace.note(raw.saturating_sub(forwarded_at));
         }
 
-        let pending = state.pending.len();
+        let pending = state.waiting();
         let awaits_callers =
             answered >= self.tuning.gathered_min && were_all_in_entry(pending, answered);
         let wait = CallerWait { wanted: pending + answered, until: raw + GATHER_NANOS_MAX / 2 };
@@ -759,7 +710,7 @@ impl Proposals {
         if is_new_term {
             state.requeue_if(|forwarded_in| forwarded_in < term);
         }
-        if is_new_term || !state.unsent.is_empty() || state.gathers.is_some() {
+        if is_new_term || state.has_unsent() || state.gathers.is_some() {
             self.wake.notify_one();
         }
     }
@@ -785,9 +736,49 @@ impl Proposals {
 }
 
 impl ProposalsState {
+    fn waiting(&self) -> usize {
+        self.pending_callers + self.bundle.callers.0.len()
+    }
+
+    fn has_unsent(&self) -> bool {
+        !self.unsent.is_empty() || self.bundle.opened_at.is_some()
+    }
+
+    /// Makes a pending proposal of the open bundle, unless it is empty.
+    fn close_bundle(&mut self) {
+        let Some(opened_at) = self.bundle.opened_at.take() else { return };
+        let Bundle { kind, group, callers, .. } = &mut self.bundle;
+        let payload = ProposalPayload::of_group(group, kind.policy);
+        let reply = Responder::of_group(core::mem::take(callers), kind.is_followed);
+        group.clear();
+        self.push(Pending::new(payload, reply, opened_at));
+    }
+
+    /// Gives a new proposal its sequence number.
+    fn push(&mut self, pending: Pending) {
+        self.next_sequence += pending.reply.callers() as u64;
+        let sequence = self.next_sequence - 1;
+        self.insert(sequence, pending);
+        self.unsent.push_back(sequence);
+    }
+
+    fn insert(&mut self, sequence: u64, pending: Pending) {
+        self.pending_bytes += pending.payload.bytes();
+        self.pending_callers += pending.reply.callers();
+        self.pending.insert(sequence, pending);
+    }
+
+    /// See [`Pending::end_late`].
+    fn end_late(&mut self, sequence: u64, now: u64) {
+        if let Some(rest) = self.remove(sequence).and_then(|pending| pending.end_late(now)) {
+            self.insert(sequence, rest);
+        }
+    }
+
     fn remove(&mut self, sequence: u64) -> Option<Pending> {
         let pending = self.pending.remove(&sequence)?;
         self.pending_bytes -= pending.payload.bytes();
+        self.pending_callers -= pending.reply.callers();
         debug_assert!(
             !self.pending.is_empty() || self.pending_bytes == 0,
             "bytes are counted for no proposal"

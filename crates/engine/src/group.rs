@@ -13,6 +13,7 @@
 
 use alloc::vec::Vec;
 use core::mem::take;
+use core::ops::Range;
 
 use super::adjustment::Adjusted;
 use super::allowance::{Allowance, TotalsHeadroom};
@@ -268,6 +269,26 @@ pub struct AppliedGroup {
     pub index: u64,
     /// How many commands of the entry came before it.
     pub position: u32,
+}
+
+impl AppliedGroup {
+    /// What some checks of the group would have got as a group of their own.
+    pub fn part(&self, checks: Range<usize>) -> Self {
+        let all = &self.outcomes;
+        let position = self.position + checks.start as u32;
+        let first_reading = checks.start.checked_sub(1).map_or(0, |before| all.ends[before]);
+        let ends = &all.ends[checks.clone()];
+        let readings = first_reading..ends.last().copied().unwrap_or(first_reading);
+
+        let outcomes = Outcomes {
+            now: all.now,
+            list: all.list[checks].to_vec(),
+            readings: all.readings[readings].to_vec(),
+            ends: ends.iter().map(|end| end - first_reading).collect(),
+            ..Outcomes::default()
+        };
+        Self { outcomes, index: self.index, position }
+    }
 }
 
 impl Group {

@@ -236,9 +236,10 @@ fn a_leader_changes_the_members_right_after_its_election() {
 fn other_tasks_run_while_a_large_entry_is_applied() {
     const GROUPS: u64 = 16;
     let mut cluster = Majority::start_with(1, &[false; 3]);
-    let checks = |first| (first..first + 32).map(|key| charge(Plan::Fixed, key, 1)).collect();
+    // Smaller groups would share a proposal.
+    let checks = |first| (first..first + 33).map(|key| charge(Plan::Fixed, key, 1)).collect();
     let submit = |number| {
-        let group = group(CHECK, checks(32 * number));
+        let group = group(CHECK, checks(33 * number));
         cluster.up(0).running.proposals.perform(&group, FIRST_POLICY, None)
     };
     let answers: Vec<_> = (0..GROUPS).map(submit).collect();

@@ -200,7 +200,7 @@ fn proposal(node: NodeId, sequence: u64) -> ProposalId {
 
 fn unreadable_group(id: ProposalId) -> ProposedGroup {
     let body = Bytes::from_static(b"no commands");
-    ProposedGroup { id, policy: FIRST_POLICY, refused: Vec::new(), body }
+    ProposedGroup { id, policy: FIRST_POLICY, refused: Vec::new(), body, callers: 1 }
 }
 
 /// One such entry once ended all nodes, and ended them again at each start.

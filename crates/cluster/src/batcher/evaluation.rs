@@ -115,6 +115,7 @@ impl Evaluation {
                 policy: ANY_POLICY,
                 refused: Vec::new(),
                 body: Default::default(),
+                callers: 1,
             };
             set_command(&mut group, Command::Effects { bytes: record.len() as u32 }, record);
             Proposal::Group(group)

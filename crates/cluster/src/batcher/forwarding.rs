@@ -33,9 +33,16 @@ impl Proposal {
     pub(super) fn new(id: ProposalId, payload: ProposalPayload) -> Self {
         match payload {
             ProposalPayload::Group { policy, body } => {
-                Self::Group(ProposedGroup { id, policy, refused: Vec::new(), body })
+                Self::Group(ProposedGroup { id, policy, refused: Vec::new(), body, callers: 1 })
             }
             ProposalPayload::Change(change) => Self::Change(id, change),
+        }
+    }
+
+    pub(super) fn callers(&self) -> usize {
+        match self {
+            Self::Group(group) => group.callers,
+            Self::Change(..) => 1,
         }
     }
 

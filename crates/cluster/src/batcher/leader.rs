@@ -13,11 +13,12 @@
 //! *totals*, the usage that is kept for billing.
 
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use ahash::AHashMap;
 use bytes::Buf;
+use futures_util::stream::FuturesUnordered;
 use tollkeeper_engine::charge::Charge;
 use tollkeeper_engine::decision::Refusal;
 use tollkeeper_engine::group::{
@@ -40,7 +41,8 @@ use crate::entry::{
 };
 use crate::host::{ChangeRefusal, Host};
 use crate::pace::{GATHER_NANOS_MAX, Gathering, Pace};
-use crate::proposals::Proposals;
+use crate::peer::BoxFuture;
+use crate::proposals::{BUNDLE_PARTS_MAX, Proposals};
 use crate::tuning::Tuning;
 use crate::types::{LeaderId, NodeId};
 use crate::versions::{BILLING_RULES, FIRST_RULES, UNITS_RULES};
@@ -66,10 +68,12 @@ pub(super) struct LeaderState {
     pub(super) is_backdating: bool,
     /// What each other node has forwarded so far.
     received: AHashMap<NodeId, Received>,
+    /// The sequence number of the last proposal of this node.
+    own_sequence: u64,
     /// Entries that are proposed and not applied.
-    pub(super) unapplied: Arc<AtomicUsize>,
+    pub(super) unapplied: FuturesUnordered<BoxFuture<'static, EntryEnd>>,
     /// Proposals of entries that Raft did not append. They are proposed again.
-    pub(super) rejected: Arc<Mutex<Vec<Proposal>>>,
+    pub(super) rejected: Vec<Proposal>,
     /// An entry about the time that goes before all others. The first one is a *fence*, an entry
     /// that carries only the time.
     pub(super) clock_entry: Option<Action>,
@@ -81,12 +85,22 @@ pub(super) struct LeaderState {
     pub(super) flushes_until: Option<u64>,
     /// The rules that its entries have begun. They may not be applied yet.
     begun_rules: u8,
-    /// The number of groups in the last entry, until `gathering` has been told of them.
-    last_groups: usize,
+    /// The number of callers in the last entry, until `gathering` has been told of them.
+    last_callers: usize,
     /// The memory that the last entries may take once they are applied, the newest first.
     demands: [Demand; UNAPPLIED_MAX],
     /// Memory for checking forwarded groups.
     checked: Group,
+}
+
+/// What has become of a proposed entry.
+pub(super) enum EntryEnd {
+    /// It was proposed at this raw time.
+    Applied { proposed_at: u64 },
+    /// Raft did not append it. If this node still leads, it tries again.
+    Rejected(Vec<Proposal>),
+    /// The next leader decides, or Raft has stopped.
+    Unknown,
 }
 
 /// The last proposal that a node forwarded.
@@ -111,14 +125,15 @@ impl LeaderState {
             confirmation: Confirmation::default(),
             is_backdating: false,
             received: AHashMap::new(),
-            unapplied: Arc::default(),
-            rejected: Arc::default(),
+            own_sequence: 0,
+            unapplied: FuturesUnordered::new(),
+            rejected: Vec::new(),
             clock_entry: Some(Action::Fence),
             awaits_clock: false,
             gathering: Gathering::new(tuning.callers_min),
             flushes_until: None,
             begun_rules: FIRST_RULES,
-            last_groups: 0,
+            last_callers: 0,
             demands: Default::default(),
             checked: Group::default(),
         }
@@ -134,11 +149,24 @@ impl LeaderState {
         rules
     }
 
-    /// Queues a proposal that this leader has not had before.
+    /// Queues a proposal of this node.
+    pub(super) fn push_own(&mut self, proposal: Proposal) {
+        let before = core::mem::replace(&mut self.own_sequence, proposal.id().sequence);
+        self.push(proposal, before);
+    }
+
+    /// Queues a proposal that this leader has not had yet. `before` is the sequence number of the
+    /// last one from its node, or 0.
     #[inline]
-    pub(super) fn push(&mut self, proposal: Proposal) {
+    fn push(&mut self, proposal: Proposal, before: u64) {
         match proposal {
             Proposal::Group(group) if group.policy == ANY_POLICY => self.evaluation.push(group),
+            Proposal::Group(mut group) if before > 0 => {
+                // Each caller has used up a number (`proposals/bundle.rs`).
+                let numbers = group.id.sequence.saturating_sub(before);
+                group.callers = numbers.clamp(1, BUNDLE_PARTS_MAX as u64) as usize;
+                self.queue.push_back(Proposal::Group(group));
+            }
             proposal => self.queue.push_back(proposal),
         }
     }
@@ -154,9 +182,7 @@ impl LeaderState {
 
     /// Puts rejected proposals back at the front of the queue, in their order.
     pub(super) fn requeue_rejected(&mut self) {
-        let rejected =
-            core::mem::take(&mut *self.rejected.lock().unwrap_or_else(PoisonError::into_inner));
-        for proposal in rejected.into_iter().rev() {
+        for proposal in self.rejected.drain(..).rev() {
             self.queue.push_front(proposal);
         }
     }
@@ -186,10 +212,10 @@ impl LeaderState {
             if sequence <= last.sequence {
                 continue;
             }
-            last.sequence = sequence;
+            let before = core::mem::replace(&mut last.sequence, sequence);
 
             match check(&proposal, host, &mut self.checked) {
-                Ok(()) => self.push(proposal),
+                Ok(()) => self.push(proposal, before),
                 Err(invalid) if counts.malformed.is_due() => {
                     logging::warn!(
                         peer = node,
@@ -216,11 +242,12 @@ impl LeaderState {
             return is_short && pace.holds_back(0);
         }
 
-        if self.last_groups > 0 && pace.holds_back(0) {
-            self.gathering.begin(self.queue.len(), self.last_groups, raw);
+        let waiting = self.queue.iter().map(Proposal::callers).sum();
+        if self.last_callers > 0 && pace.holds_back(0) {
+            self.gathering.begin(waiting, self.last_callers, raw);
         }
-        self.last_groups = 0;
-        self.gathering.goes_on(self.queue.len(), is_short, raw)
+        self.last_callers = 0;
+        self.gathering.goes_on(waiting, is_short, raw)
     }
 
     /// Whether the queue has only flushes, which should wait for those of the other holders. All
@@ -285,7 +312,7 @@ impl LeaderState {
     ) -> Option<Action> {
         let table = host.state().table();
         let mut headroom = host.state().headroom(&table);
-        for unapplied in self.demands.iter().take(self.unapplied.load(Ordering::Acquire)) {
+        for unapplied in self.demands.iter().take(self.unapplied.len()) {
             headroom.add(*unapplied);
         }
 
@@ -325,7 +352,7 @@ impl LeaderState {
             groups.push(group);
         }
 
-        self.last_groups = groups.len();
+        self.last_callers = groups.iter().map(|group| group.callers).sum();
         if groups.is_empty() {
             return None;
         }

@@ -126,7 +126,7 @@ fn data() -> impl Strategy<Value = EntryData> {
         let refused = refused.into_iter().map(|(place, limit)| {
             (place, Refusal::TableFull { limit: limit.map(LimitId), keys_max: 9 })
         });
-        ProposedGroup { id, policy, refused: refused.collect(), body: encoded(&group) }
+        ProposedGroup { id, policy, refused: refused.collect(), body: encoded(&group), callers: 1 }
     });
     let action = prop_oneof![
         prop::collection::vec(proposed, 0..5).prop_map(Action::Groups),
@@ -223,7 +223,8 @@ fn the_bytes_of_format_1_never_change() {
         ..Group::default()
     };
     let id = ProposalId { node: 1, incarnation: 2, sequence: 3 };
-    let proposed = ProposedGroup { id, policy: 5, refused: Vec::new(), body: encoded(&group) };
+    let proposed =
+        ProposedGroup { id, policy: 5, refused: Vec::new(), body: encoded(&group), callers: 1 };
     let now = Now::new(Timestamp::from_nanos(6), UtcTime::from_nanos(7));
     let bytes = EntryData { now, rules: 1, action: Action::Groups(vec![proposed]) }.encode();
     let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();

@@ -226,6 +226,7 @@ mod tests {
             policy: 1,
             refused: Vec::new(),
             body: body.freeze(),
+            callers: 1,
         };
         let data = EntryData { now: Now::default(), rules: 1, action: Action::Groups(vec![group]) };
         LogEntry { log_id: id(index), payload: EntryPayload::Normal(EncodedEntry(data.encode())) }

@@ -4,21 +4,19 @@
 //! forwarded again. Each ends when this node applies it, or knows that it never will.
 //!
 //! A group of commands is *followed* if its outcome still matters after its client has had an
-//! answer (`proposals.rs`). Sending an outcome fails only if nobody waits for it any more, so that
-//! error is ignored. A *raw* time is a reading of this node's monotonic clock, in nanoseconds.
+//! answer (`proposals.rs`). A *raw* time is a reading of this node's monotonic clock, in nanoseconds.
 
 use std::collections::BTreeMap;
 
-use tokio::sync::oneshot::Sender;
 use tollkeeper_engine::group::{AppliedGroup, Undecided};
+
+use super::callers::Callers;
 
 /// The most overdue groups. Any further one is answered with `Unknown`.
 const OVERDUE_MAX: usize = 16_384;
 
-type Reply = Sender<Result<AppliedGroup, Undecided>>;
-
 struct Followed {
-    reply: Reply,
+    callers: Callers,
     /// The term of the last leader to which it was forwarded.
     term: u64,
     /// The raw time at which this node found that it has applied a later proposal of its own.
@@ -30,11 +28,11 @@ struct Followed {
 pub(super) struct Overdue(BTreeMap<u64, Followed>);
 
 impl Overdue {
-    pub(super) fn push(&mut self, sequence: u64, term: u64, reply: Reply) {
-        if self.0.len() < OVERDUE_MAX && !reply.is_closed() {
-            self.0.insert(sequence, Followed { reply, term, passed_at: None });
+    pub(super) fn push(&mut self, sequence: u64, term: u64, callers: Callers) {
+        if self.0.len() < OVERDUE_MAX && !callers.have_all_gone() {
+            self.0.insert(sequence, Followed { callers, term, passed_at: None });
         } else {
-            let _ = reply.send(Err(Undecided::Unknown));
+            callers.answer(Err(Undecided::Unknown));
         }
     }
 
@@ -44,7 +42,7 @@ impl Overdue {
 
     pub(super) fn answer(&mut self, sequence: u64, outcome: Result<AppliedGroup, Undecided>) {
         if let Some(followed) = self.0.remove(&sequence) {
-            let _ = followed.reply.send(outcome);
+            followed.callers.answer(outcome);
         }
     }
 
@@ -73,7 +71,7 @@ impl Overdue {
 
     fn end_if(&mut self, reason: Undecided, is_over: impl Fn(&Followed) -> bool) {
         for (_, followed) in self.0.extract_if(.., |_, followed| is_over(followed)) {
-            let _ = followed.reply.send(Err(reason));
+            followed.callers.answer(Err(reason));
         }
     }
 }

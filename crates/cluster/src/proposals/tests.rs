@@ -2,10 +2,12 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use proptest::prelude::*;
 use tollkeeper_engine::charge::{Charge, LimitId};
-use tollkeeper_engine::key::Key;
+use tollkeeper_engine::key::{Key, Seed};
 use tollkeeper_engine::permit::PermitId;
 use tollkeeper_engine::quota::Quota;
+use tollkeeper_engine::state::State;
 use tollkeeper_engine::time::{Nanos, Timestamp, UtcTime};
 use tollkeeper_platform::clock::ClockReading;
 
@@ -246,4 +248,103 @@ fn a_proposal_that_waited_for_a_leader_is_not_answered_as_overloaded() {
     proposals.expire(true);
     assert_eq!(before.try_recv().unwrap().unwrap_err(), Undecided::NoQuorum);
     assert_eq!(after.try_recv().unwrap().unwrap_err(), Undecided::Overloaded);
+}
+
+/// What one caller submits in the law below.
+#[derive(Clone, Debug)]
+struct Call {
+    checks: u64,
+    has_other_command: bool,
+    policy: u64,
+    deadline: Option<u64>,
+    then_expires: bool,
+}
+
+fn calls() -> impl Strategy<Value = Vec<Call>> {
+    let rare = || proptest::bool::weighted(0.05);
+    let fields = (1..12_u64, rare(), rare(), proptest::option::of(0..200_u64), rare());
+    let call =
+        fields.prop_map(|(checks, has_other_command, is_old, deadline, then_expires)| Call {
+            checks,
+            has_other_command,
+            policy: if is_old { 4 } else { 5 },
+            deadline,
+            then_expires,
+        });
+    proptest::collection::vec(call, 1..100)
+}
+
+/// Checks on one or two counters. Their outcomes depend on all checks before them.
+fn group_of(call: &Call) -> Group {
+    let quota = Quota::bucket(1, Nanos::from_secs(60), 2000).unwrap();
+    let mut checks = if call.has_other_command { group() } else { Group::default() };
+    for cost in 1..=call.checks {
+        let charges = [1, 2]
+            .map(|key| Charge::new(Key::from_words([key, key]), quota, cost, LimitId::INLINE));
+        let count = 1 + cost as u16 % 2;
+        checks.commands.push(Command::Check { charges: count, id: None });
+        checks.charges.extend(&charges[..count.into()]);
+    }
+    checks
+}
+
+/// Applies groups as if one entry had them all, and policy 5 were in force.
+fn new_log() -> impl FnMut(&Group, u64) -> Result<AppliedGroup, Undecided> {
+    let state = State::new(1000, &Seed::new([7; 16]));
+    let mut position = 0;
+    move |group, policy| {
+        if policy != 5 {
+            return Err(Undecided::Stale);
+        }
+        let mut applied = AppliedGroup { position, ..AppliedGroup::default() };
+        state.apply_group(
+            group,
+            now(1).unwrap(),
+            |_| None,
+            Some(&mut applied.outcomes),
+            &mut Default::default(),
+        );
+        position += group.commands.len() as u32;
+        Ok(applied)
+    }
+}
+
+proptest! {
+    #[test]
+    fn callers_are_told_the_same_as_if_each_had_its_own_proposal(calls in calls()) {
+        let (proposals, clock) = new_proposals();
+        let mut answers = Vec::new();
+        for call in &calls {
+            answers.push(proposals.perform(&group_of(call), call.policy, call.deadline));
+            clock.0.fetch_add(1, Ordering::Relaxed);
+            if call.then_expires {
+                proposals.expire(false);
+            }
+        }
+
+        let mut log = new_log();
+        while let Some((id, ProposalPayload::Group { policy, body })) = proposals.next_to_forward(1, |_| true) {
+            let mut group = Group::default();
+            decode_group(body, &mut group).unwrap();
+            proposals.answer_group(&id, log(&group, policy));
+        }
+        prop_assert_eq!(proposals.waiting(), 0);
+
+        let mut model = new_log();
+        for (at, call) in calls.iter().enumerate() {
+            let is_late = call.deadline.is_some_and(|nanos| at + nanos as usize <= calls.len());
+            let expected = if is_late { Err(Undecided::Late) } else { model(&group_of(call), call.policy) };
+            prop_assert_eq!(format!("{:?}", answers[at].try_recv().unwrap()), format!("{expected:?}"));
+        }
+    }
+}
+
+#[test]
+fn the_checks_of_a_pool_are_one_proposal_whose_number_counts_them() {
+    let (proposals, _) = new_proposals();
+    let commands = vec![Command::Check { charges: 1, id: None }];
+    let check = Group { commands, charges: vec![charge()], ..Group::default() };
+    let _answers: Vec<_> = (0..300).map(|_| proposals.perform(&check, 5, None)).collect();
+    assert_eq!(proposals.waiting(), 300);
+    assert_eq!(forwarded(&proposals, 1), [256, 300]);
 }

@@ -1,0 +1,64 @@
+//! The callers who wait for the outcomes of one group. Sending an answer fails only if its caller has
+//! gone, so that error is ignored.
+
+use tokio::sync::oneshot;
+use tollkeeper_engine::group::{AppliedGroup, Group, Undecided};
+
+/// Somebody who waits for the outcomes of some commands.
+pub(super) struct Caller {
+    pub(super) reply: oneshot::Sender<Result<AppliedGroup, Undecided>>,
+    /// How many commands of the group are this caller's.
+    pub(super) commands: usize,
+    /// After this raw time, they are not forwarded any more.
+    pub(super) deadline_at: u64,
+}
+
+/// The callers of a group, in the order of their commands. A [bundle](super::bundle) has several.
+#[derive(Default)]
+pub(super) struct Callers(pub(super) Vec<Caller>);
+
+impl Callers {
+    /// The earliest deadline.
+    pub(super) fn deadline_at(&self) -> u64 {
+        self.0.iter().map(|caller| caller.deadline_at).min().unwrap_or(u64::MAX)
+    }
+
+    pub(super) fn have_all_gone(&self) -> bool {
+        self.0.iter().all(|caller| caller.reply.is_closed())
+    }
+
+    /// Gives each caller the outcomes of its own commands.
+    pub(super) fn answer(mut self, answer: Result<AppliedGroup, Undecided>) {
+        if self.0.len() == 1 {
+            let _ = self.0.remove(0).reply.send(answer);
+            return;
+        }
+
+        let mut first = 0;
+        for Caller { reply, commands, .. } in self.0 {
+            let _ = reply.send(match &answer {
+                Ok(applied) => Ok(applied.part(first..first + commands)),
+                Err(reason) => Err(*reason),
+            });
+            first += commands;
+        }
+    }
+
+    /// Answers the callers whose deadline has passed. Returns the commands of the others.
+    pub(super) fn end_late(&mut self, group: &Group, now: u64) -> Group {
+        let mut rest = Group::default();
+        let mut commands = group.iter();
+        for caller in &self.0 {
+            for (command, operands) in commands.by_ref().take(caller.commands) {
+                if now < caller.deadline_at {
+                    rest.push(command, operands);
+                }
+            }
+        }
+
+        for late in self.0.extract_if(.., |caller| now >= caller.deadline_at) {
+            let _ = late.reply.send(Err(Undecided::Late));
+        }
+        rest
+    }
+}

@@ -1,0 +1,126 @@
+//! One proposal that waits for its outcome.
+
+use bytes::{Bytes, BytesMut};
+use tokio::sync::oneshot;
+use tollkeeper_engine::group::{ANY_POLICY, Group, Undecided};
+use tollkeeper_policy::ChangeResult;
+
+use crate::entry::{decode_group, encode_group};
+use crate::host::ChangeRefusal;
+
+use super::callers::Callers;
+
+/// What a caller submits to the log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum ProposalPayload {
+    /// A group of commands.
+    Group {
+        /// The version of the policy by which it was resolved.
+        policy: u64,
+        /// The encoded group.
+        body: Bytes,
+    },
+    /// A change of the policy, of overrides or of identities.
+    Change(Bytes),
+}
+
+impl ProposalPayload {
+    pub(super) fn of_group(group: &Group, policy: u64) -> Self {
+        let mut body = BytesMut::new();
+        encode_group(group, &mut body);
+        Self::Group { policy, body: body.freeze() }
+    }
+
+    /// Whether it is a request of Redis clients. A probe needs no policy either, but has no
+    /// command.
+    pub(super) fn is_for_store(&self) -> bool {
+        matches!(self, Self::Group { policy: ANY_POLICY, body } if !body.starts_with(&[0; 4]))
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        match self {
+            Self::Group { body, .. } => body.len(),
+            Self::Change(change) => change.len(),
+        }
+    }
+}
+
+/// How to answer the caller.
+pub(super) enum Responder {
+    Group(Callers),
+    /// See [`Group::is_followed`].
+    Followed(Callers),
+    Change(oneshot::Sender<Result<Result<ChangeResult, ChangeRefusal>, Undecided>>),
+    /// The caller does not wait for an answer.
+    None,
+}
+
+impl Responder {
+    pub(super) fn of_group(callers: Callers, is_followed: bool) -> Self {
+        if is_followed { Self::Followed(callers) } else { Self::Group(callers) }
+    }
+
+    /// How many submissions it stands for.
+    pub(super) fn callers(&self) -> usize {
+        match self {
+            Self::Group(callers) | Self::Followed(callers) => callers.0.len(),
+            Self::Change(_) | Self::None => 1,
+        }
+    }
+
+    pub(super) fn refuse(self, reason: Undecided) {
+        // The caller may have gone.
+        match self {
+            Self::Group(callers) | Self::Followed(callers) => callers.answer(Err(reason)),
+            Self::Change(reply) => _ = reply.send(Err(reason)),
+            Self::None => {}
+        }
+    }
+}
+
+/// A proposal that waits for its outcome. Its times are those of the raw clock.
+pub(super) struct Pending {
+    pub(super) payload: ProposalPayload,
+    pub(super) reply: Responder,
+    pub(super) submitted_at: u64,
+    /// The earliest deadline of its callers.
+    pub(super) deadline_at: u64,
+    pub(super) forwarded: Option<Forwarded>,
+}
+
+/// A leader has taken the proposal, or may have.
+#[derive(Clone, Copy)]
+pub(super) struct Forwarded {
+    /// The term of the last leader to which it was forwarded.
+    pub(super) term: u64,
+    /// When it was forwarded first.
+    pub(super) first_at: u64,
+}
+
+impl Pending {
+    pub(super) fn new(payload: ProposalPayload, reply: Responder, submitted_at: u64) -> Self {
+        let deadline_at = match &reply {
+            Responder::Group(callers) | Responder::Followed(callers) => callers.deadline_at(),
+            Responder::Change(_) | Responder::None => u64::MAX,
+        };
+        Self { payload, reply, submitted_at, deadline_at, forwarded: None }
+    }
+
+    /// Answers the callers whose deadline has passed. Returns the proposal of the others, if any.
+    #[cold]
+    pub(super) fn end_late(mut self, now: u64) -> Option<Self> {
+        debug_assert!(self.forwarded.is_none(), "a leader may have the late commands");
+        let mut group = Group::default();
+        if let Responder::Group(callers) | Responder::Followed(callers) = &mut self.reply
+            && callers.0.iter().any(|caller| now < caller.deadline_at)
+            && let ProposalPayload::Group { policy, body } = self.payload
+            && decode_group(body, &mut group).is_ok()
+        {
+            let payload = ProposalPayload::of_group(&callers.end_late(&group, now), policy);
+            return Some(Self::new(payload, self.reply, self.submitted_at));
+        }
+
+        self.reply.refuse(Undecided::Late);
+        None
+    }
+}
