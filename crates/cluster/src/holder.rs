@@ -557,11 +557,9 @@ impl LocalHolder {
                 state.flush_at = Some(state.flush_at.map_or(due_at, |at| at.min(due_at)));
             }
 
-            let renews_at = lease_period.renew(
-                |at| next_after(at, self.lease().renewal().get()),
-                pending,
-                submitter,
-            );
+            let renewal = lease_period.renewal(self.lease(), submitter.now);
+            let renews_at =
+                lease_period.renew(|at| next_after(at, renewal.get()), pending, submitter);
             next = [next, state.flush_at, Some(renews_at)].into_iter().flatten().min();
         }
 

@@ -1,16 +1,12 @@
 //! Tells the clock that the process runs, so that deadlines count the time for which it stood
 //! still. This has a thread of its own, because a tick that other work delays would look like a
-//! pause. It does not rest while no client is connected: one may connect during a pause, and its
+//! pause. It does not stop while no client is connected: one may connect during a pause, and its
 //! expired check would be charged.
 
 use std::sync::{Arc, mpsc};
 use std::thread;
-use std::time::Duration;
 
 use tollkeeper_service::Service;
-
-/// How often the process tells the clock that it runs.
-const TICK_EVERY: Duration = Duration::from_millis(20);
 
 /// Starts the thread, and waits for its first tick. Nobody would notice a pause before that.
 pub(super) fn start(service: &Service) {
@@ -20,9 +16,9 @@ pub(super) fn start(service: &Service) {
 
     let tick = move || {
         while let Some(clock) = clock.upgrade() {
-            clock.tick();
+            let until_next = clock.tick();
             drop(has_ticked.take());
-            thread::sleep(TICK_EVERY);
+            thread::sleep(until_next);
         }
     };
     // Without the thread, deadlines only count from the read.

@@ -22,7 +22,7 @@ use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 use tollkeeper_engine::charge::{CHARGES_MAX, Charge};
 use tollkeeper_engine::group::{AppliedGroup, Command, Group, Operands, Outcome, Undecided};
-use tollkeeper_engine::memory::{Admitted, HolderId, HolderStep, Pending, Share};
+use tollkeeper_engine::memory::{Admitted, HolderId, HolderStep, Lease, Pending, Share};
 use tollkeeper_engine::time::Nanos;
 
 use crate::proposals::Proposals;
@@ -72,6 +72,8 @@ pub(super) struct LeasePeriod {
     /// The round trip of the last applied batch. `None` until the joining is applied.
     applied: Option<RoundTrip>,
     is_leaving: bool,
+    /// When it last sent units, or else began.
+    used_at: u64,
 }
 
 /// The way of a batch through the log.
@@ -125,6 +127,7 @@ impl LeasePeriod {
             unapplied: VecDeque::new(),
             applied: None,
             is_leaving: false,
+            used_at: submitter.now,
         };
         lease_period.send(
             &steps,
@@ -143,6 +146,10 @@ impl LeasePeriod {
         last: HolderStep,
         submitter: Submitter<'_>,
     ) {
+        if !admitted.is_empty() {
+            self.used_at = submitter.now;
+        }
+
         let mut groups = vec![Group::default()];
         for step in first {
             self.push_step(&mut groups, *step, &[]);
@@ -208,6 +215,13 @@ impl LeasePeriod {
         debug_assert!(self.must_confirm(closing), "each closing is confirmed once, in order");
         self.confirmed_closing = closing;
         self.send(&[], pending.collect(), HolderStep::Flush { seen: closing }, submitter);
+    }
+
+    /// How often the lease is renewed. With a slow log, it could end between the rarer renewals.
+    pub(super) fn renewal(&self, lease: Lease, now: u64) -> Nanos {
+        let is_idle = now >= self.used_at + lease.idle_after().get();
+        let is_log_quick = self.round_trip_nanos() < lease.renewal().get() / 4;
+        if is_idle && is_log_quick { lease.idle_renewal() } else { lease.renewal() }
     }
 
     /// Sends lost commands again, or renews the lease by a flush if one is due. `next_after` maps

@@ -31,7 +31,7 @@ use crate::counts::NodeCounts;
 use crate::links::Links;
 use crate::log_budget::LogCapacity;
 use crate::tick::Tick;
-use crate::types::{NodeId, TypeConfig, seat_of};
+use crate::types::{LogId, NodeId, TypeConfig, seat_of};
 
 use super::ClusterNode;
 use super::handover::successor;
@@ -257,6 +257,12 @@ pub(super) async fn monitor(running: Weak<ClusterNode>, tick: Tick) {
             continue;
         }
 
+        let applied = running.proposals.applied().log_id;
+        let is_idle = is_calm && monitor.well_at == applied;
+        monitor.well_at = None;
+        if is_idle && metrics.state == ServerState::Follower {
+            continue;
+        }
         monitor.run_round(&running, &metrics, &voters, &others).await;
     }
 }
@@ -267,6 +273,9 @@ struct Monitor {
     rounds: u64,
     /// The rounds in a row in which this node has led, but could not serve.
     unserved_rounds: u64,
+    /// The last applied entry, if the last round has found nothing wrong. A follower that applies
+    /// nothing more skips the next round.
+    well_at: Option<LogId>,
     watchdog: Watchdog,
     logger: StatusLogger,
 }
@@ -299,7 +308,11 @@ impl Monitor {
 
         running.note_waits();
         running.note_lateness(voters);
-        for (alarm, text) in running.alarms() {
+        let alarms = running.alarms();
+        let is_well =
+            statuses.len() == others.len() && alarms.iter().all(|(_, text)| text.is_none());
+        self.well_at = applied.log_id.filter(|_| is_well);
+        for (alarm, text) in alarms {
             self.logger.note_alarm(raw, alarm, text);
         }
 

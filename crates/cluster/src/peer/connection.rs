@@ -13,27 +13,28 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
 use tokio::io::{AsyncReadExt, AsyncWrite};
 use tokio::time::{Sleep, sleep_until};
 
-use crate::tick::Tick;
+use crate::tick::{Moment, Tick};
 use crate::wire::{self, Frame, FrameKind, WireError};
 
 use super::net::{Stream, timed_out};
 use super::{Environment, TransportCounts};
 
-/// The node that uses a connection closes it after this many slow ticks without any input. The
-/// other end sends a ping at each tick. A long election timeout raises this number and
-/// [`SILENT_MAX_ACCEPTED`].
+/// The node that uses a connection closes it after this many slow ticks without any input. A long
+/// election timeout raises this number and [`SILENT_MAX_ACCEPTED`].
 const SILENT_MAX_DIALED: u32 = 4;
 /// The node that serves a connection waits longer, because the other end may pause between two
 /// uses.
 const SILENT_MAX_ACCEPTED: u32 = 20;
-/// The node that uses a connection sends one ping in this many slow ticks. That is enough, because
-/// the other end waits longer.
-const DIALED_TICKS_PER_PING: u32 = 4;
+/// How often the node that serves a connection sends a ping.
+const ACCEPTED_PING_EVERY: Duration = Tick::SLOW.saturating_mul(2);
+/// How often the node that uses it does. That is enough, because the other end waits longer.
+const DIALED_PING_EVERY: Duration = Tick::SLOW.saturating_mul(8);
 
 /// How many bytes one read asks for. The rest of a longer frame is read at once.
 const READ_BYTES: usize = 64 << 10;
@@ -224,9 +225,9 @@ pub(super) enum Event {
 pub(super) struct KeepAlive {
     tick: Tick,
     next: Pin<Box<Sleep>>,
-    /// The slow ticks since a ping was last due.
-    ticks: u32,
-    ticks_per_ping: u32,
+    ping_every: Duration,
+    /// When the next ping is due. All connections keep to one grid, so the peer wakes once for them.
+    ping_at: Moment,
     /// The slow ticks in a row in which nothing has arrived.
     silent: u32,
     silent_max: u32,
@@ -236,7 +237,7 @@ impl KeepAlive {
     /// For the node that uses the connection.
     pub(super) fn dialed(environment: &Environment) -> Self {
         let silent_max = environment.timing.stall_ticks(SILENT_MAX_DIALED, Tick::SLOW);
-        Self { ticks_per_ping: DIALED_TICKS_PER_PING, silent_max, ..Self::accepted(environment) }
+        Self { ping_every: DIALED_PING_EVERY, silent_max, ..Self::accepted(environment) }
     }
 
     /// For the node that serves the connection.
@@ -244,7 +245,14 @@ impl KeepAlive {
         let Environment { tick, timing, .. } = *environment;
         let next = Box::pin(sleep_until(tick.slow()));
         let silent_max = timing.stall_ticks(SILENT_MAX_ACCEPTED, Tick::SLOW);
-        Self { tick, next, ticks: 0, ticks_per_ping: 1, silent: 0, silent_max }
+        Self {
+            tick,
+            next,
+            ping_every: ACCEPTED_PING_EVERY,
+            ping_at: tick.slow(),
+            silent: 0,
+            silent_max,
+        }
     }
 
     /// Waits for the next slow tick, at which the caller must call [`KeepAlive::ping`].
@@ -264,7 +272,7 @@ impl KeepAlive {
         self.silent = 0;
     }
 
-    /// Encodes a ping, at one call in `ticks_per_ping`.
+    /// Encodes a ping, if one is due.
     ///
     /// # Errors
     /// Nothing has arrived for too long.
@@ -274,9 +282,12 @@ impl KeepAlive {
             return Err(timed_out(Tick::SLOW * self.silent_max));
         }
 
-        self.ticks = (self.ticks + 1) % self.ticks_per_ping;
+        if Moment::now() < self.ping_at {
+            return Ok(());
+        }
+        self.ping_at = self.tick.next(self.ping_every);
         // While the peer does not read, one ping in the buffer is enough.
-        if self.ticks == 0 && connection.is_flushed() {
+        if connection.is_flushed() {
             connection.put(|out| wire::put_empty(FrameKind::Ping, out))?;
         }
         Ok(())

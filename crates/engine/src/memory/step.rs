@@ -87,9 +87,20 @@ impl Lease {
         Nanos::new((self.0.get() / denominator).saturating_mul(numerator))
     }
 
-    /// How often an idle holder sends an empty flush, to renew its lease.
+    /// How often a holder sends a flush at least, to renew its lease.
     pub const fn renewal(self) -> Nanos {
         self.times(1, 4)
+    }
+
+    /// The same once it has flushed no units for [`Lease::idle_after`]. Each flush costs all nodes
+    /// a sync.
+    pub const fn idle_renewal(self) -> Nanos {
+        self.times(3, 4)
+    }
+
+    /// See [`Lease::idle_renewal`].
+    pub const fn idle_after(self) -> Nanos {
+        self.times(3, 1)
     }
 
     /// Shortly before a window ends, checks use the log. A flush would put them into the next one.

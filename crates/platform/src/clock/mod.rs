@@ -18,6 +18,7 @@ pub mod ticks;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use tollkeeper_engine::table::Stamp;
 use tollkeeper_engine::time::{Nanos, Now, SECOND, Timestamp, UtcTime};
@@ -182,9 +183,9 @@ impl Clock {
         }
     }
 
-    /// Notes that the process runs. Must be called about every 20 ms.
-    pub fn tick(&self) {
-        self.pauses.tick(SystemClock::raw());
+    /// Notes that the process runs. Returns how long until it must be called again.
+    pub fn tick(&self) -> Duration {
+        Duration::from_nanos(self.pauses.tick(SystemClock::raw()))
     }
 
     /// The earliest time at which bytes that were read at `read_at` may have arrived. That is
