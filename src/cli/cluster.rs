@@ -357,6 +357,11 @@ fn as_text(status: &ClusterStatus, admin: &str) -> String {
         out.push_str(&table(&rows, &[3, 4, 5]));
         out.push_str(&format!("{}\n", holders_text(&status.holders, status.write_offs)));
     }
+    let early = status.nodes.iter().filter(|member| member.replies_early == Some(true));
+    let early: Vec<String> = early.map(|member| member.node.to_string()).collect();
+    if !early.is_empty() {
+        out.push_str(&format!("nodes with early replies to Redis clients: {}\n", early.join(", ")));
+    }
     let [log, budget, free] =
         [Some(status.log_bytes), status.log_bytes_max, status.disk_free_bytes].map(size);
     out.push_str(&format!("log {log} · budget {budget} · free on disk {free}\n"));

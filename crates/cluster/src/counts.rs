@@ -73,6 +73,8 @@ pub struct NodeCounts {
     fast_clock: AtomicU64,
     /// Whether this node could serve as the leader.
     pub(super) can_lead: AtomicBool,
+    /// Whether it gives early replies while it leads.
+    pub(super) replies_early: AtomicBool,
     /// Whether this node hears from a leader, but cannot send it requests.
     pub(super) cannot_forward: AtomicBool,
     /// Whether this node ever found that another node's table differs from its own.

@@ -34,6 +34,7 @@ mod raft_status;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -250,6 +251,7 @@ impl ClusterNode {
         let proposals =
             Arc::new(Proposals::new(node, incarnation, Arc::clone(&parts.clocks), timing, tuning));
         let early = parts.early_replies(&proposals);
+        counts.replies_early.store(early.is_some(), Ordering::Relaxed);
         let (machine, holder) = parts.state_machine(&proposals, &counts, early.clone())?;
 
         let NodeParts { mut local, listen, home, log, log_budget, host, clocks, net, .. } = parts;

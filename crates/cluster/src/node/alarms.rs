@@ -5,6 +5,7 @@
 //! second process with its number (`peer/runs.rs`).
 
 use std::io;
+use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -71,7 +72,7 @@ impl ClusterNode {
         let slow_commits = lateness.map(|late| late.to_string()).or(slow_commits);
 
         [
-            ("no_early_replies", self.early.as_ref().and_then(|early| early.alarm())),
+            ("no_early_replies", self.early_alarm()),
             ("disk_low", disk_low),
             ("log_full", log_full),
             ("snapshot_failed", snapshot_failed),
@@ -85,6 +86,22 @@ impl ClusterNode {
             ("replace_node", self.flaws().find_map(|flawed| self.lost_data(flawed))),
             ("cloned_node", self.flaws().find_map(cloned)),
         ]
+    }
+
+    /// Why Redis clients get no early replies, although this node was told to give them.
+    fn early_alarm(&self) -> Option<String> {
+        let early = self.early.as_ref()?;
+        let lacks_flag = |leader: &NodeId| {
+            let statuses = self.peer_statuses.lock().unwrap_or_else(PoisonError::into_inner);
+            statuses.get(leader).is_some_and(|status| !status.replies_early)
+        };
+        match self.leader().filter(lacks_flag) {
+            Some(leader) => Some(format!(
+                "node {leader} leads without `--redis-reply early`, so all replies wait for the \
+                 log: set it at all nodes"
+            )),
+            None => early.alarm(),
+        }
     }
 
     /// Notes how long this node has waited for the log. Call it once a second.

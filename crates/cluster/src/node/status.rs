@@ -33,6 +33,8 @@ pub struct NodeStatus {
     pub can_lead: bool,
     /// Whether it hears from a leader, but cannot send it requests.
     pub cannot_forward: bool,
+    /// Whether it gives early replies while it leads.
+    pub replies_early: bool,
     /// The random number of its present run. Older versions give 0 for this and for `kept`.
     pub incarnation: u64,
     /// The index of a committed entry that it has on disk.
@@ -51,6 +53,7 @@ pub(crate) const INVITATION: u8 = 2;
 // The bits in the word of flags.
 const CAN_LEAD: u64 = 1;
 const CANNOT_FORWARD: u64 = 2;
+const REPLIES_EARLY: u64 = 4;
 
 impl NodeStatus {
     /// This node's status now.
@@ -80,6 +83,7 @@ impl NodeStatus {
             clock: Some(ClockReport { system: reading.wall, counted, raw: reading.raw }),
             can_lead: counts.can_lead.load(Ordering::Relaxed),
             cannot_forward: counts.cannot_forward.load(Ordering::Relaxed),
+            replies_early: counts.replies_early.load(Ordering::Relaxed),
             incarnation: proposals.incarnation(),
             kept: counts.kept.load(Ordering::Relaxed),
         }
@@ -98,7 +102,8 @@ impl NodeStatus {
             out.put_u64_le(clock.counted.unwrap_or_default());
             let can_lead = if self.can_lead { CAN_LEAD } else { 0 };
             let cannot_forward = if self.cannot_forward { CANNOT_FORWARD } else { 0 };
-            out.put_u64_le(can_lead | cannot_forward);
+            let replies_early = if self.replies_early { REPLIES_EARLY } else { 0 };
+            out.put_u64_le(can_lead | cannot_forward | replies_early);
             out.put_u64_le(self.incarnation);
             out.put_u64_le(self.kept);
         }
@@ -127,6 +132,7 @@ impl NodeStatus {
         status.can_lead = flags & CAN_LEAD != 0;
         status.cannot_forward = flags & CANNOT_FORWARD != 0;
 
+        status.replies_early = flags & REPLIES_EARLY != 0;
         status.incarnation = next_word().unwrap_or_default();
         status.kept = next_word().unwrap_or_default();
         Some(status)

@@ -466,12 +466,13 @@ fn status(node: &ClusterNode, service: &Service, problem: Option<String>) -> Clu
             role: if *is_voter { "voter" } else { "learner" }.to_owned(),
             reachable: known.is_some(),
             applied: known.map(|known| known.applied),
-            lag: known.map(|known| view.applied.saturating_sub(known.applied)),
+            lag: known.map(|known| own.applied.saturating_sub(known.applied)),
             state_hash: hashed.map(|known| format!("{:016x}", known.hash)),
             state_hash_at: hashed.map(|known| known.hashed_at),
             clock_offset_ms: known.map(|known| known.seconds_ahead_of(&own) * 1e3),
             keys: known.map(|known| known.keys),
             holds_shares: holders.contains(id),
+            replies_early: known.map(|known| known.replies_early),
         }
     };
     let counts = &node.counts;

@@ -547,7 +547,8 @@ const CLUSTER_FORWARDED: Metric = counter(
 );
 const CLUSTER_EARLY_REPLIES: Metric = counter(
     "tollkeeper_cluster_early_replies_total",
-    "Requests of Redis clients that got an early reply. Commands that arrive together count once.",
+    "Requests of Redis clients that got an early reply. Commands that arrive together count once. \
+     DEL and UNLINK count too, although they then wait for the log.",
 );
 const CLUSTER_EARLY_REPLIES_LOST: Metric = counter(
     "tollkeeper_cluster_early_replies_lost_total",

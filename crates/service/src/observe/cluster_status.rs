@@ -86,6 +86,8 @@ pub struct MemberStatus {
     pub keys: Option<u64>,
     /// Whether it holds shares, so that it may answer from memory.
     pub holds_shares: bool,
+    /// Whether it runs with `--redis-reply early`.
+    pub replies_early: Option<bool>,
 }
 
 /// What a node has counted of its cluster since it started.
