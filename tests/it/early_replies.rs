@@ -8,9 +8,12 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::{scope, sleep};
 use std::time::{Duration, Instant};
 
+use tokio::runtime::Builder;
 use tollkeeper_testkit::{Fleet, PATIENCE, turn};
 
+use crate::hung_disks;
 use crate::traffic::POLICY;
+use crate::wires::{Wire, Wires};
 
 /// With the election timeout of 600 ms, which keeps a busy machine from holding elections.
 const LOSS_MAX: Duration = Duration::from_millis(400);
@@ -163,11 +166,15 @@ fn others(leader: usize) -> [usize; 2] {
     [(leader + 1) % 3, (leader + 2) % 3]
 }
 
+fn await_successor(fleet: &Fleet, leader: usize) {
+    let leads = |node| fleet.status(node).is_some_and(|status| status["state"] == "leader");
+    fleet.until("an election", |_| others(leader).into_iter().find(|node| leads(*node)));
+}
+
 /// Pauses the leader until the others have elected another one.
 fn depose(fleet: &Fleet, leader: usize) {
     fleet.node(leader).pause();
-    let leads = |node| fleet.status(node).is_some_and(|status| status["state"] == "leader");
-    fleet.until("an election", |_| others(leader).into_iter().find(|node| leads(*node)));
+    await_successor(fleet, leader);
     fleet.node(leader).signal("CONT");
 }
 
@@ -213,6 +220,85 @@ fn a_leader_that_fails_loses_only_its_last_writes() {
         fleet.restart(&[leader]);
     });
     fleet.assert_tables_are_equal();
+}
+
+#[test]
+#[ignore = "holds several elections; .ci/run runs it"]
+fn a_leader_that_is_cut_off_loses_only_its_last_writes() {
+    let _turn = turn();
+    let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let fleet = &mut plan("early-partitions");
+    let wires = Wires::in_front_of(fleet, &runtime);
+    fleet.init(3);
+    let lost = [Wire::Stalled, Wire::Cut].map(|wire| {
+        lost_in(fleet, |fleet, leader| {
+            wires.around(leader, wire);
+            await_successor(fleet, leader);
+            wires.around(leader, Wire::Whole);
+        })
+    });
+    assert_ne!(lost, [0, 0], "no reply was early");
+    fleet.assert_tables_are_equal();
+}
+
+#[test]
+#[ignore = "holds several elections; .ci/run runs it"]
+fn hung_disks_lose_only_the_last_writes() {
+    let _turn = turn();
+    let fleet = &mut plan("early-hung");
+    hung_disks::prepare(fleet);
+    fleet.init(3);
+    for count in [1, 3] {
+        lost_in(fleet, |fleet, leader| {
+            let hung = (leader..leader + count).map(|node| node % 3);
+            hung.clone().for_each(|node| hung_disks::hang(fleet, node));
+            sleep(4 * LOSS_MAX);
+            hung.clone().for_each(|node| fleet.kill(node));
+            hung.clone().for_each(|node| hung_disks::free(fleet, node));
+            fleet.restart(&Vec::from_iter(hung));
+        });
+    }
+    fleet.assert_tables_are_equal();
+}
+
+#[test]
+#[ignore = "fills a log; .ci/run runs it"]
+fn a_leader_with_a_full_log_loses_nothing() {
+    let _turn = turn();
+    let fleet = &mut plan("early-full");
+    if !fleet.small_disks(190) {
+        return;
+    }
+    fleet.init(3);
+    let fill = |fleet: &mut Fleet, leader| {
+        fleet.fill_disk(leader);
+        let mut filler = Connection::to(port(fleet, leader));
+        fleet.until("its log is full", |fleet| {
+            let fills = |_| {
+                filler.ask("EVAL \"return redis.call('set', 'f', ('.'):rep(40000))\" 0") == "+OK"
+            };
+            let is_refused = !(0..100).all(fills);
+            let has_alarm = fleet.status(leader)?["alarms"].get("log_full").is_some();
+            (is_refused && has_alarm).then_some(())
+        });
+        await_successor(fleet, leader);
+        fleet.clear_disk(leader);
+    };
+    assert_eq!(lost_in(fleet, fill), 0);
+}
+
+#[test]
+#[ignore = "holds an election; .ci/run runs it"]
+fn status_names_a_leader_that_lacks_the_setting() {
+    let mut fleet =
+        Fleet::plan("early-mixed", POLICY, 3).with_flags(&["--resp=127.0.0.1:0"]).patient();
+    fleet.environment[1].push(("TOLLKEEPER_REDIS_REPLY".to_owned(), "early".to_owned()));
+    fleet.init(3);
+    fleet.make_leader(0);
+    assert!(fleet.await_alarm(1, "no_early_replies").contains("node 1 leads without"));
+    fleet.until("the setting is known", |fleet| {
+        (fleet.status(0)?["nodes"][1]["replies_early"] == true).then_some(())
+    });
 }
 
 #[test]

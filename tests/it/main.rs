@@ -42,6 +42,7 @@ mod gateways;
 mod going_back;
 mod history;
 mod hostile;
+mod hung_disks;
 mod java;
 mod join;
 mod large_policy;

@@ -1,15 +1,15 @@
 //! Three nodes whose clocks, links and disks the test controls.
 
 use std::net::SocketAddr;
-use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
 use tokio::runtime::{Builder, Runtime};
-use tollkeeper_testkit::{FAKETIME, Fleet, command, eventually, http, reserve, run};
+use tollkeeper_testkit::{Fleet, command, eventually, http, reserve, run};
 
 use super::callers::{Clock, POLICY};
+use crate::hung_disks;
 use crate::wires::{NODES, Wires};
 
 pub(super) struct Site {
@@ -33,18 +33,11 @@ impl Site {
         let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let wires = Wires::in_front_of(&mut fleet, &runtime);
 
-        let source = fleet.directory.write("disk.c", include_str!("../../fixtures/hung-disk.c"));
-        let library = format!("{source}.so");
-        run(Command::new("cc").args(["-shared", "-fPIC", "-o", &library, &source])).ok();
+        hung_disks::prepare(&mut fleet);
 
         let http = reserve(NODES);
         for (node, address) in http.iter().enumerate() {
-            let switch = disk_switch(&fleet, node);
-            fleet.environment[node].extend([
-                ("LD_PRELOAD".to_owned(), format!("{FAKETIME}:{library}")),
-                ("HUNG_DISK".to_owned(), switch),
-                ("TOLLKEEPER_HTTP".to_owned(), address.to_string()),
-            ]);
+            fleet.environment[node].push(("TOLLKEEPER_HTTP".to_owned(), address.to_string()));
         }
         fleet.init(NODES);
         Some(Self {
@@ -78,11 +71,11 @@ impl Site {
     }
 
     pub(super) fn hang_disk(&self, node: usize) {
-        std::fs::write(disk_switch(&self.fleet, node), "").unwrap();
+        hung_disks::hang(&self.fleet, node);
     }
 
     pub(super) fn free_disk(&self, node: usize) {
-        std::fs::remove_file(disk_switch(&self.fleet, node)).unwrap();
+        hung_disks::free(&self.fleet, node);
     }
 
     /// Waits until no running node has anything left to tell the log.
@@ -119,9 +112,4 @@ pub(super) fn restore(fleet: &mut Fleet, backup: &str) {
     fleet.await_ready();
     fleet.join(1);
     fleet.join(2);
-}
-
-/// The disk of a node hangs while this file exists.
-fn disk_switch(fleet: &Fleet, node: usize) -> String {
-    format!("{}.hangs", fleet.data(node))
 }
