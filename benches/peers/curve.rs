@@ -6,7 +6,7 @@ use crate::pool;
 use crate::rows::Row;
 use crate::stats::{Measured, Sample, Stats, number, print_table};
 
-pub(crate) const ROWS: &[&str] = &["node", "cluster", "increx-replicas", "increx-wait"];
+pub(crate) const ROWS: &[&str] = &["node", "cluster", "increx-replicas", "increx-fsync"];
 
 /// In thousands a second.
 const RATES: [u64; 9] = [1, 5, 10, 20, 40, 80, 160, 320, 640];

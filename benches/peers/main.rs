@@ -3,9 +3,9 @@
 //!
 //! | part | load | rows |
 //! | --- | --- | --- |
-//! | `pool` | 1 and 50 connections with one request in flight | `echo`; ours: `node`, `node-increx`, `node-unix`, `cluster`, `cluster-increx`, `memory`, `memory-unix`; Redis: `increx`, `increx-unix`, `increx-replicas`, `increx-replicas-unix`, `increx-wait`, `increx-fsync`, `cell`; Lua: `replicas` |
-//! | `curve` | the same 50 connections at rising rates | `node`, `cluster`, `increx-replicas`, `increx-wait` |
-//! | `pipeline` | 128 in flight, a million keys | `bucket`, `fixed`, `sliding`, `node`, `ping`, `increx`, `cell` |
+//! | `pool` | 1 and 50 connections with one request in flight | `echo`; ours: `node`, `node-increx`, `node-unix`, `cluster`, `spread`, `cluster-increx`, `early`, `early-lua`, `memory`, `memory-unix`; Redis: `increx`, `increx-unix`, `increx-replicas`, `increx-replicas-unix`, `increx-wait`, `increx-fsync`, `cell`; Lua: `replicas` |
+//! | `curve` | the same 50 connections at rising rates | `node`, `cluster`, `increx-replicas`, `increx-fsync` |
+//! | `pipeline` | 128 in flight, a million keys | `bucket`, `fixed`, `sliding`, `node`, `cluster-bucket`, `ping`, `increx`, `increx-replicas`, `cell` |
 //!
 //! `--rows` can also name our `policy` and `cluster-os`, and Lua's `valkey`, `wait` and `wait-fsync`.
 //!

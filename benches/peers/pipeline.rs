@@ -1,5 +1,5 @@
 //! What a check costs when TCP costs next to nothing: 128 in flight on each connection, and a
-//! million random keys. The server has core 0 and one worker, and the load core 1.
+//! million random keys. All servers of a row share core 0, and the load has core 1.
 
 use std::time::Duration;
 
@@ -8,10 +8,23 @@ use tollkeeper::load::{LoadPlan, Until};
 use crate::common;
 use crate::rows::Row;
 use crate::running::Running;
-use crate::stats::{Ratio, Sample, Stats};
+use crate::stats::{Ratio, Sample, Stats, medians, print_table};
 
-pub(crate) const ROWS: &[&str] =
-    &["bucket", "fixed", "sliding", "node", "ping", "increx", "valkey", "cell"];
+pub(crate) const ROWS: &[&str] = &[
+    "bucket",
+    "fixed",
+    "sliding",
+    "node",
+    "ping",
+    "increx",
+    "cluster-bucket",
+    "increx-replicas",
+    "valkey",
+    "cell",
+];
+
+/// The rows of the README's table.
+const HEADLINE: &[&str] = &["bucket", "increx", "cluster-bucket", "increx-replicas"];
 
 const KEYS: u64 = 1_000_000;
 const IN_FLIGHT: usize = 128;
@@ -22,6 +35,7 @@ const WARM_UP: Until = Until::Requests(4 * KEYS);
 /// Valkey's script would take most of a minute for as many.
 const WARM_UP_OF_VALKEY: Until = Until::Elapsed(Duration::from_secs(1));
 
+const RATE: &str = "checks a second";
 const CPU: &str = "ns of CPU a check";
 const FRESH: &str = "the same on a fresh server";
 
@@ -37,12 +51,18 @@ pub(crate) fn measure(row: &Row<'_>, span: Duration) -> Sample {
     let load = |until: Until| LoadPlan { until, ..common::checks(&[], IN_FLIGHT, KEYS) };
     let is_quick = row.is_ours() || row.id == "ping";
     let (_, fresh) = running.send(load(if is_quick { WARM_UP } else { WARM_UP_OF_VALKEY }));
-    let (_, micros) = running.send(load(Until::Elapsed(span)));
+    let (report, micros) = running.send(load(Until::Elapsed(span)));
     let fresh = is_quick.then(|| (FRESH.into(), fresh * 1e3));
-    [(CPU.into(), micros * 1e3)].into_iter().chain(fresh).collect()
+    [(RATE.into(), report.rate()), (CPU.into(), micros * 1e3)].into_iter().chain(fresh).collect()
 }
 
 pub(crate) fn print(stats: &Stats<'_>) {
+    let headline = stats.rows().filter(|measured| HEADLINE.contains(&measured.row.id));
+    print_table(
+        "README.md: With 128 in flight",
+        &[RATE],
+        headline.map(|row| medians(row, &[RATE])),
+    );
     stats.print_medians("docs/reference/performance.md: With 128 in flight", &[CPU, FRESH]);
     stats.print_ratios("Ratios with 128 in flight", RATIOS);
     stats.print_against(&[CPU, FRESH]);

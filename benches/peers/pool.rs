@@ -23,14 +23,17 @@ pub(crate) const ROWS: &[&str] = &[
     "cell",
     "node-unix",
     "increx-unix",
+    "early-lua",
     "replicas",
     "memory",
+    "early",
     "increx-replicas",
     "memory-unix",
     "increx-replicas-unix",
-    "increx-fsync",
     "cluster",
+    "increx-fsync",
     "increx-wait",
+    "spread",
     "cluster-increx",
     "cluster-os",
     "wait",
@@ -42,7 +45,7 @@ pub(crate) const ON_REQUEST: &[&str] = &["policy", "valkey", "cluster-os", "wait
 
 /// The rows of the README's table and picture.
 const HEADLINE: &[&str] =
-    &["node", "increx", "replicas", "memory", "increx-replicas", "cluster", "increx-wait"];
+    &["node", "increx", "memory", "early", "increx-replicas", "cluster", "increx-fsync"];
 
 const KEYS: u64 = 100_000;
 const WARM_UP: Duration = Duration::from_millis(500);
@@ -52,6 +55,7 @@ const SETTLING: Duration = Duration::from_secs(1);
 
 const FULL_RATE: &str = "50 connections: checks a second";
 pub(crate) const FULL_CPU: &str = "50 connections: µs of CPU a check";
+const FULL_P99: &str = "50 connections: p99 µs";
 pub(crate) const ONE_P50: &str = "1 connection: median µs";
 const ONE_CPU: &str = "1 connection: µs of CPU a check";
 const STEADY_CPU: &str = "5,000 a second: µs of CPU a check";
@@ -67,6 +71,8 @@ const RATIOS: &[Ratio] = &[
     ("CPU from memory, on Unix sockets", FULL_CPU, "memory-unix", "increx-replicas-unix"),
     ("CPU from memory, at 5,000 a second", STEADY_CPU, "memory", "increx-replicas"),
     ("CPU from memory, while idle", IDLE_CPU, "memory", "increx-replicas"),
+    ("CPU with early replies, against two replicas", FULL_CPU, "early", "increx-replicas"),
+    ("CPU with early replies, in Lua", FULL_CPU, "early-lua", "replicas"),
     ("CPU on the log, against `WAIT 1`", FULL_CPU, "cluster", "increx-wait"),
     ("CPU on the log, with `INCREX` on both sides", FULL_CPU, "cluster-increx", "increx-wait"),
     ("CPU on the log, at 5,000 a second", STEADY_CPU, "cluster", "increx-wait"),
@@ -104,6 +110,7 @@ pub(crate) fn measure(row: &Row<'_>, span: Duration) -> Sample {
     let mut sample = vec![
         (FULL_RATE, full.rate()),
         (FULL_CPU, full_cpu),
+        (FULL_P99, micros_at(&full, 0.99)),
         (ONE_P50, micros_at(&one, 0.5)),
         (ONE_CPU, one_cpu),
         (STEADY_CPU, steady_cpu),
@@ -137,7 +144,7 @@ fn print_with_losses<'a>(
 }
 
 pub(crate) fn print(stats: &Stats<'_>) {
-    let full = [FULL_RATE, FULL_CPU, ONE_P50];
+    let full = [FULL_RATE, FULL_CPU, FULL_P99, ONE_P50];
     print_with_losses("README.md: How fast it is", &full, headline(stats));
     let others = stats.rows().filter(|measured| !HEADLINE.contains(&measured.row.id));
     print_with_losses("docs/reference/performance.md: Under full load", &full, others);

@@ -12,6 +12,7 @@ pub(crate) struct Program<'a> {
     labels: String,
     pub(crate) has_increx: bool,
     pub(crate) has_sockets: bool,
+    pub(crate) has_early_replies: bool,
 }
 
 impl<'a> Program<'a> {
@@ -28,6 +29,7 @@ impl<'a> Program<'a> {
             path,
             labels: labels.expect("the metric of the build").to_owned(),
             has_increx: resp::has_increx(resp),
+            has_early_replies: help.contains("--redis-reply"),
             has_sockets: help.contains("--socket-mode"),
         }
     }

@@ -21,7 +21,7 @@ pub(crate) struct Row<'a> {
 pub(crate) enum Setup<'a> {
     Echo,
     Node { binary: &'a str },
-    Cluster { binary: &'a str, fsync: &'static str },
+    Cluster { binary: &'a str, flag: &'static str },
     Valkey { valkey: &'a Valkey, replicas: usize, flags: Vec<&'a str> },
 }
 
@@ -94,6 +94,15 @@ const MEMORY: Guarantee = Guarantee {
     power: "nothing, but three shares count as spent",
 };
 
+const EARLY: Guarantee = Guarantee {
+    answers: "answers before a follower has the charge",
+    failover: "the last 100 ms",
+    power: "the last 100 ms",
+};
+
+const ALWAYS_SYNCS: &str = "--fsync=always";
+const REPLIES_EARLY: &str = "--redis-reply=early";
+
 const SYNCED: &[&str] = &["--appendonly", "yes", "--appendfsync", "always"];
 
 /// A row's id, its name without that of the program, and its other fields.
@@ -131,19 +140,29 @@ pub(crate) fn echo() -> Row<'static> {
 
 /// The rows that this program of Tollkeeper can run.
 pub(crate) fn ours<'a>(program: &Program<'a>) -> Vec<Row<'a>> {
-    use Asks::{Binary, Increx, Policy, Throttle};
+    use Asks::{Binary, Increx, Policy, Script, Throttle};
 
     let binary = program.path;
     let node = || Setup::Node { binary };
-    let cluster = |fsync: &'static str| Setup::Cluster { binary, fsync };
+    let cluster = |flag: &'static str| Setup::Cluster { binary, flag };
     let lines = [
         ("node", "one node", node(), Throttle, ALONE),
         ("node-increx", "one node, `INCREX`", node(), Increx, ALONE),
         ("policy", "one node, `TOLL.CHECK`", node(), Policy, ALONE),
-        ("cluster", "three nodes", cluster("always"), Throttle, CLUSTER),
-        ("cluster-increx", "three nodes, `INCREX`", cluster("always"), Increx, CLUSTER),
-        ("cluster-os", "three nodes, `--fsync os`", cluster("os"), Throttle, CLUSTER_OS),
-        ("memory", "three nodes, `answer = \"memory\"`", cluster("always"), Policy, MEMORY),
+        ("cluster", "three nodes", cluster(ALWAYS_SYNCS), Throttle, CLUSTER),
+        ("cluster-increx", "three nodes, `INCREX`", cluster(ALWAYS_SYNCS), Increx, CLUSTER),
+        ("spread", "three nodes, all of them asked", cluster(ALWAYS_SYNCS), Throttle, CLUSTER),
+        ("early", "three nodes, `INCREX`, early replies", cluster(REPLIES_EARLY), Increx, EARLY),
+        ("early-lua", "three nodes, Lua, early replies", cluster(REPLIES_EARLY), Script, EARLY),
+        (
+            "cluster-bucket",
+            "binary protocol, one bucket, three nodes",
+            cluster(ALWAYS_SYNCS),
+            Binary("bucket"),
+            CLUSTER,
+        ),
+        ("cluster-os", "three nodes, `--fsync os`", cluster("--fsync=os"), Throttle, CLUSTER_OS),
+        ("memory", "three nodes, `answer = \"memory\"`", cluster(ALWAYS_SYNCS), Policy, MEMORY),
         ("bucket", "binary protocol, one bucket", node(), Binary("bucket"), ALONE),
         ("fixed", "binary protocol, two fixed windows", node(), Binary("fixed"), ALONE),
         ("sliding", "binary protocol, one sliding window", node(), Binary("sliding"), ALONE),
@@ -152,6 +171,10 @@ pub(crate) fn ours<'a>(program: &Program<'a>) -> Vec<Row<'a>> {
     if !program.has_increx {
         println!("SKIPPED the rows with `INCREX` for {binary}, which lacks it.");
         rows.retain(|row| row.asks != Increx);
+    }
+    if !program.has_early_replies {
+        println!("SKIPPED the rows with early replies for {binary}, which lacks them.");
+        rows.retain(|row| !matches!(row.setup, Setup::Cluster { flag: REPLIES_EARLY, .. }));
     }
     if !program.has_sockets {
         println!("SKIPPED the rows on Unix sockets for {binary}, which lacks them.");

@@ -34,7 +34,7 @@ limit.l = { per = ["k"], bucket = "600000/min burst 1000000" }
 pub(crate) struct Running {
     servers: Vec<Server>,
     cluster: Option<Fleet>,
-    /// Where clients connect: all nodes, or the primary.
+    /// Where clients connect: the leader or the primary, and in the row `spread` all nodes.
     addresses: Vec<String>,
     request: Request,
     _directories: [Directory; 2],
@@ -69,13 +69,20 @@ impl Running {
                 let flags = [&["--policy", &policy], node_flags].concat();
                 servers.push(start_node(binary, row.asks, &flags, &ports[0]));
             }
-            Setup::Cluster { binary, fsync } => {
-                let mut fleet =
-                    common::plan_cluster(binary, policy).with_flags(&["--fsync", fsync]);
+            Setup::Cluster { binary, flag } => {
+                let mut fleet = common::plan_cluster(binary, policy).with_flags(&[flag]);
                 for (environment, port) in fleet.environment.iter_mut().zip(&ports) {
                     environment.push(("TOLLKEEPER_RESP".into(), port.for_server()));
                 }
-                cluster = Some(fleet.started(count));
+                fleet.init(count);
+                let leader = fleet.leader();
+                if row.id != "spread" {
+                    ports = vec![ports.remove(leader)];
+                }
+                if let Asks::Binary(_) = row.asks {
+                    ports[0].tcp = fleet.addresses()[leader];
+                }
+                cluster = Some(fleet);
             }
             Setup::Valkey { valkey, replicas, ref flags } => {
                 servers = valkey.start(replicas, flags, &directory.0, ports[0].socket.as_deref());
@@ -86,7 +93,7 @@ impl Running {
         for socket in ports.iter().filter_map(|port| port.socket.as_ref()) {
             until("the server listens on its socket", || UnixStream::connect(socket).is_ok());
         }
-        if row.asks == Asks::Increx {
+        if row.is_ours() && matches!(row.asks, Asks::Increx | Asks::Script) {
             // A new cluster refuses it until it knows the versions of all nodes.
             until("all serve `INCREX`", || ports.iter().all(|port| has_increx(port.tcp)));
         }
