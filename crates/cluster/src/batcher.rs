@@ -70,7 +70,7 @@ pub use inbox::Inbox;
 /// always have work. More would make entries smaller, and each entry has a high fixed cost.
 const UNAPPLIED_MAX: usize = 3;
 
-/// A leader with this many proposals in its queue takes no more. One full inbox may come on top.
+/// A leader with this many callers in its queue takes no more. One full inbox may come on top.
 const QUEUE_MAX: usize = 16_384;
 
 /// The most bytes of one frame of forwarded proposals.
@@ -180,6 +180,8 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
                     false
                 }
             };
+            // Another branch may have won, although an entry has ended too.
+            let _ = poll_fn(|context| Poll::Ready(self.poll_entries(context))).await;
             let role = self.role();
             let raw = self.clocks.raw();
 
@@ -487,15 +489,16 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
 
         // If the queue is full, this node's proposals stay in `Proposals` until they expire.
         // Forwarded ones stay in the inbox, which then stops the links.
-        while leading.queue.len() < QUEUE_MAX
+        let mut callers = leading.queued_callers();
+        while callers < QUEUE_MAX
             && let Some((id, payload)) = self.proposals.next_to_forward(term, |_| true)
         {
             // No check for duplicates: `Proposals` hands out each proposal once, or again after it
             // was returned.
-            leading.push_own(Proposal::new(id, payload));
+            callers += leading.push_own(Proposal::new(id, payload));
         }
 
-        if leading.queue.len() >= QUEUE_MAX {
+        if callers >= QUEUE_MAX {
             return;
         }
 

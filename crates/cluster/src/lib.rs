@@ -14,7 +14,8 @@
 //! How one request goes through this crate:
 //!
 //! 1. **Received.** The node that a client asks keeps the request as part of a *proposal*, which
-//!    has an id (`proposals`). One proposal holds all requests of one read of the client's socket.
+//!    has an id (`proposals`). One proposal holds all requests of one read of the client's socket,
+//!    or the checks of several clients (`proposals::bundle`).
 //! 2. **To the leader.** A follower forwards the proposal to the leader (`batcher`, `peer`).
 //! 3. **Into an entry.** The leader puts all waiting proposals into one log entry (`entry`), stamps
 //!    the time on it, and proposes it to Raft.

@@ -149,10 +149,16 @@ impl LeaderState {
         rules
     }
 
-    /// Queues a proposal of this node.
-    pub(super) fn push_own(&mut self, proposal: Proposal) {
+    pub(super) fn queued_callers(&self) -> usize {
+        self.queue.iter().map(Proposal::callers).sum()
+    }
+
+    /// Queues a proposal of this node, and returns by how many callers the queue has grown.
+    pub(super) fn push_own(&mut self, proposal: Proposal) -> usize {
+        let queued = self.queue.len();
         let before = core::mem::replace(&mut self.own_sequence, proposal.id().sequence);
         self.push(proposal, before);
+        self.queue.get(queued).map_or(0, Proposal::callers)
     }
 
     /// Queues a proposal that this leader has not had yet. `before` is the sequence number of the
@@ -242,7 +248,7 @@ impl LeaderState {
             return is_short && pace.holds_back(0);
         }
 
-        let waiting = self.queue.iter().map(Proposal::callers).sum();
+        let waiting = self.queued_callers();
         if self.last_callers > 0 && pace.holds_back(0) {
             self.gathering.begin(waiting, self.last_callers, raw);
         }

@@ -104,7 +104,7 @@ impl ClusterNode {
         }
     }
 
-    /// Notes how long this node has waited for the log. Call it once a second.
+    /// Notes how long this node has waited for the log. Call it in each round.
     pub(super) fn note_waits(&self) {
         let commit = self.counts.pace().take_longest();
         let longest = commit.max(self.proposals.take_longest_wait());
@@ -136,7 +136,7 @@ impl ClusterNode {
         }
     }
 
-    /// Compares the time of the log with that of its callers. Call it once a second, after the
+    /// Compares the time of the log with that of its callers. Call it in each round, after the
     /// other nodes were asked for their status.
     pub(super) fn note_lateness(&self, voters: &[NodeId]) {
         let log_takes = self.proposals.applied_waits.take();

@@ -9,7 +9,8 @@
 //! - a leader that gets no requests from most nodes, which gives the leadership to a node that can;
 //! - a comparison of the tables, which must be equal at equal log index.
 //!
-//! Asking all members once is a *round*. A *slow tick* comes every 256 ms (`tick.rs`). A *link*
+//! Asking all members once is a *round*. An idle follower skips every other one.
+//! A *slow tick* comes every 256 ms (`tick.rs`). A *link*
 //! carries forwarded requests to another node (`peer/link.rs`). A *seat* is the number with which a
 //! node is started. It stays when the node gets a new number in Raft (`seats.rs`).
 
@@ -260,7 +261,9 @@ pub(super) async fn monitor(running: Weak<ClusterNode>, tick: Tick) {
         let applied = running.proposals.applied().log_id;
         let is_idle = is_calm && monitor.well_at == applied;
         monitor.well_at = None;
-        if is_idle && metrics.state == ServerState::Follower {
+        // Reports of clocks count for three seconds, so the round after a skipped one must be quick.
+        let is_round_quick = running.timing.ask() < STATUS_INTERVAL / 2;
+        if is_idle && is_round_quick && metrics.state == ServerState::Follower {
             continue;
         }
         monitor.run_round(&running, &metrics, &voters, &others).await;

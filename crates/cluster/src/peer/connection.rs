@@ -236,7 +236,8 @@ pub(super) struct KeepAlive {
 impl KeepAlive {
     /// For the node that uses the connection.
     pub(super) fn dialed(environment: &Environment) -> Self {
-        let silent_max = environment.timing.stall_ticks(SILENT_MAX_DIALED, Tick::SLOW);
+        // One tick between two pings is silent anyway.
+        let silent_max = environment.timing.stall_ticks(SILENT_MAX_DIALED, Tick::SLOW) + 1;
         Self { ping_every: DIALED_PING_EVERY, silent_max, ..Self::accepted(environment) }
     }
 

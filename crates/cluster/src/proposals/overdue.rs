@@ -12,7 +12,7 @@ use tollkeeper_engine::group::{AppliedGroup, Undecided};
 
 use super::callers::Callers;
 
-/// The most overdue groups. Any further one is answered with `Unknown`.
+/// Once so many callers are overdue, any further group is answered with `Unknown`.
 const OVERDUE_MAX: usize = 16_384;
 
 struct Followed {
@@ -25,23 +25,28 @@ struct Followed {
 
 /// The overdue groups, by sequence number.
 #[derive(Default)]
-pub(super) struct Overdue(BTreeMap<u64, Followed>);
+pub(super) struct Overdue {
+    groups: BTreeMap<u64, Followed>,
+    callers: usize,
+}
 
 impl Overdue {
     pub(super) fn push(&mut self, sequence: u64, term: u64, callers: Callers) {
-        if self.0.len() < OVERDUE_MAX && !callers.have_all_gone() {
-            self.0.insert(sequence, Followed { callers, term, passed_at: None });
+        if self.callers < OVERDUE_MAX && !callers.have_all_gone() {
+            self.callers += callers.0.len();
+            self.groups.insert(sequence, Followed { callers, term, passed_at: None });
         } else {
             callers.answer(Err(Undecided::Unknown));
         }
     }
 
     pub(super) fn has(&self, sequence: u64) -> bool {
-        self.0.contains_key(&sequence)
+        self.groups.contains_key(&sequence)
     }
 
     pub(super) fn answer(&mut self, sequence: u64, outcome: Result<AppliedGroup, Undecided>) {
-        if let Some(followed) = self.0.remove(&sequence) {
+        if let Some(followed) = self.groups.remove(&sequence) {
+            self.callers -= followed.callers.0.len();
             followed.callers.answer(outcome);
         }
     }
@@ -56,7 +61,7 @@ impl Overdue {
     /// order, so these groups are lost. The wait allows for an entry that the leader has to propose
     /// twice.
     pub(super) fn end_passed(&mut self, applied: u64, now: u64, wait: u64) {
-        for (_, followed) in self.0.range_mut(..applied) {
+        for (_, followed) in self.groups.range_mut(..applied) {
             followed.passed_at.get_or_insert(now);
         }
         self.end_if(Undecided::Overloaded, |followed| {
@@ -70,7 +75,8 @@ impl Overdue {
     }
 
     fn end_if(&mut self, reason: Undecided, is_over: impl Fn(&Followed) -> bool) {
-        for (_, followed) in self.0.extract_if(.., |_, followed| is_over(followed)) {
+        for (_, followed) in self.groups.extract_if(.., |_, followed| is_over(followed)) {
+            self.callers -= followed.callers.0.len();
             followed.callers.answer(Err(reason));
         }
     }

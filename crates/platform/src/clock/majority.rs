@@ -25,7 +25,7 @@ const BELIEVED_NANOS_MAX: u64 = 600 * SECOND;
 /// How long NTP has to correct such clocks. After that they are believed.
 const DOUBT_NANOS: u64 = 30 * SECOND;
 
-/// An older report is ignored. Nodes report once a second.
+/// An older report is ignored. Nodes report every second or two.
 const REPORT_NANOS_MAX: u64 = 3 * SECOND;
 
 /// What a node has said about the time, in nanoseconds since 1970.

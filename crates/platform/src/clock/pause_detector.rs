@@ -7,8 +7,16 @@
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The process has a heartbeat every 20 ms. It counts as paused if there was none for this long.
+/// How often the process has a heartbeat.
+const BEAT_NANOS: u64 = 20_000_000;
+
+/// It counts as paused if there was none for this long.
 const SILENCE_NANOS: u64 = 60_000_000;
+
+/// Once no request with a deadline has come for [`REST_AFTER_NANOS`], each heartbeat vouches for this
+/// much of the future. That part of a pause may go unnoticed, but no request looks older for it.
+const REST_NANOS: u64 = 80_000_000;
+const REST_AFTER_NANOS: u64 = 3_000_000_000;
 
 /// For this long after a pause, the process may still read requests that arrived during it.
 const CATCH_UP_NANOS: u64 = 100_000_000;
@@ -17,6 +25,8 @@ const CATCH_UP_NANOS: u64 = 100_000_000;
 #[derive(Debug, Default)]
 pub(super) struct PauseDetector {
     last: AtomicU64,
+    /// The last heartbeat before a request with a deadline, or else the first one.
+    needed_at: AtomicU64,
     /// The start and the end of the last pause.
     stopped: AtomicU64,
     resumed: AtomicU64,
@@ -25,10 +35,12 @@ pub(super) struct PauseDetector {
 }
 
 impl PauseDetector {
-    /// Records a heartbeat. Only one thread may call this.
-    pub(super) fn tick(&self, raw: u64) {
+    /// Records a heartbeat, and returns the nanoseconds until the next. Only one thread may call this.
+    pub(super) fn tick(&self, raw: u64) -> u64 {
         let last = self.last.load(Ordering::Relaxed);
-        if last != 0 && raw.saturating_sub(last) > SILENCE_NANOS {
+        if last == 0 {
+            self.needed_at.store(raw, Ordering::Relaxed);
+        } else if raw.saturating_sub(last) > SILENCE_NANOS {
             if !self.interrupts_catching_up(last..raw) {
                 self.stopped.store(last, Ordering::Relaxed);
                 // This store and the next pair with their loads: whoever sees the end of a pause
@@ -37,8 +49,12 @@ impl PauseDetector {
             }
             self.caught_up.store(raw + CATCH_UP_NANOS, Ordering::Release);
         }
+
+        let rests = raw > self.needed_at.load(Ordering::Relaxed) + REST_AFTER_NANOS;
+        let rest = if rests { REST_NANOS } else { 0 };
         // Pairs with the load in `waited_nanos`: whoever sees this tick sees the pause before it.
-        self.last.store(raw, Ordering::Release);
+        self.last.store(raw + rest, Ordering::Release);
+        rest + BEAT_NANOS
     }
 
     /// How long bytes that are read at `raw` may have waited because the process was paused.
@@ -48,6 +64,11 @@ impl PauseDetector {
         if last == 0 {
             return 0;
         }
+        // Looking first keeps the threads from writing for each request.
+        if self.needed_at.load(Ordering::Relaxed) < last {
+            self.needed_at.store(last, Ordering::Relaxed);
+        }
+
         // After a pause, this thread may run before the heartbeat thread does.
         let is_silent = since_last > SILENCE_NANOS;
         if is_silent && !self.interrupts_catching_up(last..raw) {
@@ -93,6 +114,19 @@ mod tests {
             detector.tick((1_601 + tick * 20) * MS);
         }
         assert_eq!(detector.waited_nanos(1_702 * MS), 0);
+    }
+
+    #[test]
+    fn the_heartbeat_rests_without_deadlines_and_still_notices_a_pause() {
+        let detector = PauseDetector::default();
+        let mut raw = MS;
+        while raw < 4_000 * MS {
+            raw += detector.tick(raw);
+        }
+        assert_eq!(detector.tick(raw), 100 * MS);
+        assert_eq!(detector.waited_nanos(raw + 140 * MS), 0);
+        assert_eq!(detector.waited_nanos(raw + 141 * MS), 61 * MS);
+        assert_eq!(detector.tick(raw + 142 * MS), 20 * MS);
     }
 
     #[test]

@@ -530,8 +530,8 @@ const CLUSTER_ENTRIES: Metric = counter(
 );
 const CLUSTER_GROUPS: Metric = counter(
     "tollkeeper_cluster_groups_total",
-    "Groups of requests in the log entries that this node has proposed. Divided by \
-     tollkeeper_cluster_entries_total, it says how many share an entry.",
+    "Groups of requests in the log entries that this node has proposed. The checks of several \
+     connections may be one group, so tollkeeper_cluster_commands_total says more about the load.",
 );
 const CLUSTER_ENTRY_BYTES: Metric = counter(
     "tollkeeper_cluster_entry_bytes_total",

@@ -301,7 +301,7 @@ struct AppendSession {
     pending: VecDeque<PendingAppend>,
     pending_bytes: usize,
     /// The answer to a request that only brought a commit. The leader does not wait for it, so it
-    /// goes with the next answer or ping. It has the request's sequence number, and the entry up to
+    /// goes with the next answer or slow tick. It has the request's sequence number, and the entry up to
     /// which the logs match.
     held: Option<(Sequence, Option<LogId>)>,
 }
