@@ -18,7 +18,7 @@ use super::http::{ABSENT, AdminClient};
 use super::overrides::pairs;
 use super::pages::{Page, Paging, more};
 use super::request::Attribute;
-use super::text::{count, table};
+use super::text::{count, printable, table};
 use super::{fail, warn};
 
 /// Longest wait for a server that shows no sign of life.
@@ -248,6 +248,7 @@ impl Page for CreditList {
         self.voided.extend(page.voided);
         self.all = page.all;
         self.next = page.next;
+        self.warning = page.warning;
     }
 }
 
@@ -298,8 +299,11 @@ const NUMBERS: [usize; 6] = [1, 2, 3, 4, 5, 6];
 
 fn statement_text(statement: &CreditStatement) -> String {
     let CreditStatement { api, limit, ledger, debt, .. } = statement;
-    let mut text =
-        format!("{api}.{limit} · {} · balance {}\n", customer_text(statement), ledger.balance);
+    let mut text = format!(
+        "{api}.{limit} · {} · balance {}\n",
+        printable(&customer_text(statement)),
+        ledger.balance
+    );
     let mut rows = vec![heading("grant", ["expires", "reason"])];
     for grant in &statement.grants {
         rows.push(row(
@@ -330,6 +334,9 @@ fn statement_text(statement: &CreditStatement) -> String {
 }
 
 fn list_text(list: CreditList) -> String {
+    if let Some(warning) = &list.warning {
+        warn(&format!("warning: {warning}"));
+    }
     if list.statements.is_empty() {
         return "no balances".to_owned();
     }

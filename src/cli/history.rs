@@ -18,7 +18,7 @@ use crate::engine::cold_sort::ColdSort;
 use super::explain::object;
 use super::http::{AdminClient, AdminError};
 use super::request::Attribute;
-use super::text::count;
+use super::text::{count, printable};
 use super::{FAILED, fail, print_lines};
 
 use printer::{Printer, Row, remark};
@@ -244,13 +244,18 @@ impl CustomerArgs {
 fn describe(erased: Erased) -> (String, u8) {
     let totals = count(erased.totals as u64, "total");
     let mut text = format!("erased {totals} and {} of denials", count(erased.denials, "episode"));
-    text.extend(erased.account.map(|account| format!(", with those of the account {account}")));
+    text.extend(
+        erased
+            .account
+            .map(|account| format!(", with those of the account {}", printable(&account))),
+    );
     if erased.units_not_final > 0 {
         let units = count(erased.units_not_final, "unit");
         text += &format!(
             "\ndropped {units} that no final row had, and that will not be billed or credited"
         );
     }
+    text += "\nidentities, overrides and prepaid balances keep the name";
     text += "\nbackups still have the totals, and so do a cluster's snapshots and log until they are replaced";
     for MissingNode { node, why } in &erased.missing {
         text += &format!("\nnode {node} may still have denials, because {why}: run this again");

@@ -76,6 +76,7 @@ mod reservations;
 mod runbook;
 mod scripts;
 mod seats;
+mod sellers;
 mod signals;
 mod snapshot;
 mod spent;

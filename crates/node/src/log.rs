@@ -126,6 +126,9 @@ async fn log_policies(service: &Arc<Service>) {
         log_warnings(policy);
     }
     loop {
+        if let Some(warning) = service.storage_warning() {
+            logging::warn!("{warning}");
+        }
         service.audit().policy_replaced.notified().await;
         let new = Arc::clone(&service.loaded().policy);
         let old = policy.replace(Arc::clone(&new)).unwrap_or_else(|| Arc::clone(&new));

@@ -2,6 +2,7 @@
 //!
 //! Clones share their data, and no change or search walks all of them: see `runtime/trie.rs`.
 
+use tollkeeper_engine::charge::LimitId;
 use tollkeeper_engine::key::{KeySpace, Seed};
 use tollkeeper_engine::kinds::Period;
 use tollkeeper_engine::time::UtcTime;
@@ -85,10 +86,40 @@ impl OverrideRecord {
         periods.into_iter().any(Period::is_long)
     }
 
-    /// What its author probably does not mean.
-    pub fn warning(&self, policy: &Policy) -> Option<String> {
-        let warnings = [self.star_warning(policy), self.billing_warning(policy)];
+    /// What its author probably does not mean. `earlier` are the overrides of the same limit and key.
+    pub fn warning(&self, policy: &Policy, earlier: &[StoredOverride]) -> Option<String> {
+        let warnings = [
+            self.star_warning(policy),
+            self.billing_warning(policy),
+            self.chain_warning(policy, earlier),
+        ];
         warnings.into_iter().flatten().reduce(|first, second| format!("{first}; {second}"))
+    }
+
+    /// Warns of a lower quota for a link whose next links cost the customer money.
+    fn chain_warning(&self, policy: &Policy, earlier: &[StoredOverride]) -> Option<String> {
+        let api = policy.handle_of(&self.api, None)?;
+        (0..).zip(api.limits()).find_map(|(index, limit)| {
+            let (_, next) = api.fallback_of(limit).next()?;
+            api.limits().iter().find(|later| later.is_billed() && api.reaches(&[index], later))?;
+
+            let of_policy = limit.quotas.all().iter().flatten().map(|quota| quota.limit());
+            let of_overrides = earlier.iter().filter_map(|stored| stored.record.units_of(limit.id, policy));
+            let may_be_lower = self.units_of(limit.id, policy)? < of_policy.chain(of_overrides).max()?;
+            may_be_lower.then(|| {
+                format!(
+                    "a lower quota of `{}` slows nobody: what exceeds it goes to `{}`, and the customer \
+                     pays. To slow a customer, override a limit outside the chain, or set `block`",
+                    limit.name, next.name
+                )
+            })
+        })
+    }
+
+    /// The units of the quota that it gives a limit, unless it blocks.
+    fn units_of(&self, limit: LimitId, policy: &Policy) -> Option<u64> {
+        let target = self.targets(policy).ok()?.into_iter().find(|target| target.limit == limit)?;
+        target.value.quota.filter(|_| !target.value.blocks).map(|quota| quota.limit())
     }
 
     /// Warns of a mode that lets requests pass which no total counts.

@@ -96,6 +96,9 @@ impl Kind for Grants {
                 ];
                 write(0, &texts.map(Value::from));
             }
+            if let Some(warning) = page.warning.filter(|_| page.next.is_none()) {
+                warn(&format!("warning: {warning}"));
+            }
             page.next
         });
         if unnamed > 0 {

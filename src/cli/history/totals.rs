@@ -40,6 +40,7 @@ impl TotalsArgs {
 fn print(list: &ListArgs, mut query: HistoryQuery) -> Result<u8, ListError> {
     let mut printer = Printer::new(list, COLUMNS);
     let mut gaps = Vec::new();
+    let mut warnings = Vec::new();
     let mut final_at = None;
     let mut expired_before = None;
     let (next_time, away) = loop {
@@ -51,11 +52,15 @@ fn print(list: &ListArgs, mut query: HistoryQuery) -> Result<u8, ListError> {
         expired_before = page.expired_before.or(expired_before);
         query.after = page.next;
         if query.after.is_none() {
+            warnings.extend(page.warnings);
             break (page.next_ended_after, page.away);
         }
     };
 
     printer.finish("no totals");
+    for warning in warnings {
+        remark(&format!("warning: {warning}"));
+    }
     for LimitGap { limit, gap: GapRow { from, to, cause } } in gaps {
         remark(&format!(
             "{limit} has a gap from {from} to {to} ({cause}): customers without a row may have been served"

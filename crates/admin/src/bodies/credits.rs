@@ -126,6 +126,9 @@ pub struct CreditList {
     pub all: usize,
     /// The cursor of the next page.
     pub next: Option<String>,
+    /// What a seller must know about all of them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
 }
 
 /// The balances of a limit are dropped.

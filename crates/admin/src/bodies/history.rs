@@ -176,6 +176,9 @@ pub struct TotalList {
     /// If `ended_after` reaches back further than `keep`: rows that ended before this time are gone.
     #[serde(default)]
     pub expired_before: Option<String>,
+    /// Why a bill from these totals may lack units that no gap shows.
+    #[serde(default)]
+    pub warnings: Vec<String>,
     /// The attributes that `log_attrs` lists.
     pub attributes: Vec<String>,
     /// Where the next page begins.

@@ -19,7 +19,7 @@ use crate::explain::explanation;
 
 use super::amounts::amount;
 use super::parts::{attributes, mode, prose, time};
-use super::verdict::wait;
+use super::verdict::{chain, wait};
 use super::{Page, Visit, respond_html};
 
 pub(super) async fn page(visit: &Visit<'_>) -> HttpResult {
@@ -94,7 +94,7 @@ pub(super) fn explain(visit: &Visit<'_>) -> Page {
             @match (&report.rule, report.limits.iter().find(|limit| limit.binds)) {
                 (Some(rule), _) => strong { "The rule " code { (rule) } " answers." },
                 _ if is_allowed => { strong { "It would pass." } " Nothing was charged." },
-                (_, Some(limit)) if report.decision.is_some() => { strong { "Denied by " (limit.limit) "." } " " (wait(visit, limit)) },
+                (_, Some(limit)) if report.decision.is_some() => { strong { "Denied by " (limit.limit) "." } " " (wait(visit, limit)) (chain(&report.limits, limit)) },
                 _ => strong { "It would get no decision." },
             }
         }

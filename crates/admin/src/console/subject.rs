@@ -462,6 +462,12 @@ fn forms(
             @if visit.may(Rights::ADMIN) {
                 details {
                     summary { @if is_balance { "Block" } @else { "Override" } }
+                    @if let Some(next) = counter.otherwise.as_ref().filter(|_| !is_balance) {
+                        p .text.warn {
+                            "A lower quota slows nobody: what exceeds it goes to " (next) ". To slow this customer, "
+                            "override a limit outside the chain, or enter " code { "block" } "."
+                        }
+                    }
                     form .row data-post="v1/overrides" data-with=(set) data-done="The override is in force." {
                         @if is_balance {
                             input type="hidden" name="quota" value="block";

@@ -9,7 +9,7 @@ use crate::bodies::{LimitState, UsageReport};
 use crate::words::{duration, grouped};
 
 use super::Visit;
-use super::amounts::quota_of;
+use super::amounts::{amount, quota_of};
 use super::parts::time;
 
 /// Something that may deny the subject, and why the page cannot tell.
@@ -56,16 +56,19 @@ pub(super) fn verdict(
         .filter(|limit| limit.fits == Some(false) && !limit.standby)
         .max_by_key(|limit| limit.retry_after_ns.unwrap_or(u64::MAX));
     let may_be_denied = unchecked.iter().any(|entry| entry.can_deny);
+    let payer =
+        usage.limits.iter().find(|limit| limit.pays && links_of(&usage.limits, limit).len() > 1);
     html! {
         @if let Some(rule) = &usage.denied_by {
             p #verdict .notice.bad { strong { "Denied by the rule " (rule) "." } " Waiting does not help." }
         } @else if let Some(limit) = denying {
-            p #verdict .notice.bad { strong { "Denied by " (limit.limit) "." } " " (wait(visit, limit)) }
+            p #verdict .notice.bad { strong { "Denied by " (limit.limit) "." } " " (wait(visit, limit)) (chain(&usage.limits, limit)) }
         } @else if denials > 0 {
             p #verdict .notice.warn {
                 strong { "Denied " @if denials == 1 { "once" } @else { (grouped(denials)) " times" } " in the last hour." }
+                @if let Some(payer) = payer { (chain(&usage.limits, payer)) }
                 @if may_be_denied { " The page could not check everything: see the list below." }
-                @else { " Right now, each limit has at least one unit left." }
+                @else if payer.is_none() { " Right now, each limit has at least one unit left." }
             }
         } @else if may_be_denied {
             p #verdict .notice.warn {
@@ -81,6 +84,37 @@ pub(super) fn verdict(
             }
         }
     }
+}
+
+/// Says what each link of a limit's chain has left. An operator who sees only one may raise the wrong one.
+pub(super) fn chain(limits: &[LimitState], limit: &LimitState) -> Markup {
+    let links = links_of(limits, limit);
+    html! {
+        @if links.len() > 1 {
+            " Left in the chain:"
+            @for (index, link) in links.iter().enumerate() {
+                @if index > 0 { ";" } " " (link.limit) " "
+                (link.remaining.map_or("unlimited".to_owned(), |left| amount(left, link)))
+            }
+            "."
+        }
+    }
+}
+
+/// The links of the longest chain that has this limit, in their order.
+fn links_of<'a>(limits: &'a [LimitState], limit: &LimitState) -> Vec<&'a LimitState> {
+    let read = || limits.iter().filter(|state| state.fits.is_some());
+    // Of several windows, the one with the least left decides.
+    let next = |link: &&LimitState| {
+        let name = link.otherwise.as_deref()?;
+        let windows = read().filter(|state| state.limit.split('.').next() == Some(name));
+        windows.min_by_key(|state| {
+            (!core::ptr::eq(*state, limit), state.remaining.unwrap_or(u64::MAX))
+        })
+    };
+    let chains = read().map(|first| Vec::from_iter(core::iter::successors(Some(first), next)));
+    let with_limit = chains.filter(|links| links.iter().any(|link| core::ptr::eq(*link, limit)));
+    with_limit.max_by_key(Vec::len).unwrap_or_default()
 }
 
 /// A link that has no units left, and the one that pays in its place.

@@ -49,6 +49,10 @@ pub(crate) async fn batch(port: &AdminPort, request: HttpRequest) -> HttpResult 
         }
     }
 
+    if let Some(row) = report.rows.iter_mut().find(|row| row.warning.is_none()) {
+        row.warning = port.service.storage_warning().map(str::to_owned);
+    }
+
     // No sum with what the server has may overflow.
     let no_room = room_for
         .and_then(|growth| port.service.admit_credits(growth.bytes.min(u64::MAX / 4)).err());

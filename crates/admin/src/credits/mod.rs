@@ -49,7 +49,9 @@ pub(super) async fn grant(port: &AdminPort, request: HttpRequest) -> HttpResult 
             format!("this grant was made before, so nothing has changed; the balance is {balance}"),
         ),
     };
-    receipt.warning = warning_of(&new, ordered, port.service.credits_time()).map(str::to_owned);
+    if let Some(warning) = warning_of(&new, ordered, port.service.credits_time()) {
+        receipt.warning = Some(warning.to_owned());
+    }
     Ok(respond_json(&CreditReceipt { outcome: outcome.to_owned(), message, ..receipt }))
 }
 
@@ -118,7 +120,7 @@ async fn receipt_of(
     Ok(CreditReceipt {
         outcome: String::new(),
         message: String::new(),
-        warning: None,
+        warning: port.service.storage_warning().map(str::to_owned),
         balance,
         grant,
     })

@@ -195,7 +195,8 @@ fn find_page(service: &Service, access: &Access, query: CreditQuery) -> HttpResu
     let counts = service.state().credits().customers().clone();
     let all: u64 = limits.keys().filter_map(|series| counts.get(series)).sum();
     let page = fill_page(&Bookkeeper::new(service), &limits, query.start, query.headroom);
-    Ok(respond_json(&CreditList { all: all as usize, ..page }))
+    let warning = service.storage_warning().map(str::to_owned);
+    Ok(respond_json(&CreditList { all: all as usize, warning, ..page }))
 }
 
 fn fill_page(

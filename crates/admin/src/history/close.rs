@@ -106,6 +106,15 @@ impl Close {
         }
         Self { finality, last_seconds, final_through, final_at, gaps, expired_before }
     }
+
+    /// Since when none of the limits keeps totals, if the query reaches beyond that.
+    pub(super) fn ended_at(&self) -> Option<u32> {
+        let mut last = 0;
+        for id in self.last_seconds.keys() {
+            last = last.max(self.finality.head.series.get(id)?.ended_at?);
+        }
+        self.last_seconds.values().any(|wanted| last < wanted.ends_at).then_some(last)
+    }
 }
 
 impl<'a> Selection<'a> {

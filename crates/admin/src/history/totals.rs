@@ -105,6 +105,17 @@ pub(crate) fn find_totals(
     }
 
     let (totals, next) = page_of_rows(service, scope, &close, cursor);
+    let mut warnings = Vec::from_iter(service.storage_warning().map(str::to_owned));
+    if let Some(ended_at) = close.ended_at() {
+        let message = ended_text(&close, scope, ended_at);
+        let is_empty = start.is_none() && totals.is_empty();
+        let is_later = close.last_seconds.values().all(|wanted| ended_at <= wanted.opens_at);
+        if is_empty && is_later && matches!(scope.ends, Ends::In(_)) {
+            return Err(wrong(message));
+        }
+        warnings.push(message);
+    }
+
     let away =
         close.finality.head.away.iter().filter(|(_, since)| {
             close.last_seconds.values().any(|wanted| **since < wanted.ends_at)
@@ -117,9 +128,28 @@ pub(crate) fn find_totals(
         final_at: close.final_at.map(time_text),
         next_ended_after,
         expired_before: close.expired_before.map(time_text),
+        warnings,
         attributes: scope.attributes.clone(),
         next: next.map(Cursor::text),
     })
+}
+
+/// Says that the policy no longer has the limits that were asked for, and which it has.
+fn ended_text(close: &Close, scope: &Scope, ended_at: u32) -> String {
+    let of_api = close.finality.head.series.values().filter(|series| series.api == scope.api);
+    let running = of_api.filter(|series| series.is_listed() && series.ended_at.is_none());
+    let mut names: Vec<&str> = running.map(|series| &*series.limit).collect();
+    names.sort_unstable();
+    let help = if names.is_empty() {
+        String::new()
+    } else {
+        format!("; these do now: {}", names.join(", "))
+    };
+    format!(
+        "`{}` has kept no totals since {}, when it was renamed, removed or lost its `keep`{help}",
+        scope.limit.as_ref().unwrap_or(&scope.api),
+        time_text(ended_at),
+    )
 }
 
 /// Some rows from a position on, and the position of the next ones.

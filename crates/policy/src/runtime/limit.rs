@@ -181,6 +181,11 @@ impl Limit {
         self.charge_on == ChargeOn::Debt
     }
 
+    /// Whether its units are money: it keeps totals for an invoice, or is a prepaid balance.
+    pub fn is_billed(&self) -> bool {
+        self.listed_keep().is_some() || self.kind() == Kind::Prepaid
+    }
+
     /// Whether it is part of a chain. A balance alone is a chain of one link.
     pub fn is_link(&self) -> bool {
         self.otherwise.is_some() || self.is_fallback || self.is_split

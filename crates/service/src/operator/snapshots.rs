@@ -66,6 +66,18 @@ impl Service {
         self.operator.snapshots.get().is_some()
     }
 
+    /// Says that a restart forgets money, if it does. With `--for-tests`, the operator wants that.
+    pub fn storage_warning(&self) -> Option<&'static str> {
+        if self.saves_snapshots() || self.is_in_cluster() || self.clock.is_for_tests() {
+            return None;
+        }
+        let has_money = self.loaded().policy.api_limits().any(|(_, limit)| limit.is_billed());
+        has_money.then_some(
+            "totals and credits are only in memory, so a restart forgets them: start the server \
+             with `--data DIR`",
+        )
+    }
+
     /// Asks for a snapshot now. `None`: the node has no data directory.
     pub fn request_snapshot(&self) -> Option<SnapshotReply> {
         self.operator.snapshots.get().map(|request| request())

@@ -53,7 +53,7 @@ fn disk_alarm(service: &Service) -> Option<&'static str> {
              disk is full",
         )
     } else {
-        None
+        service.storage_warning()
     }
 }
 

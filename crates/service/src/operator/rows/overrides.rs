@@ -48,7 +48,7 @@ impl Plan<'_> {
         let counters = record.counters(policy)?;
 
         let id = record.id();
-        let warning = record.warning(policy);
+        let warning = record.warning(policy, &others);
         let who = record.who.clone();
         let is_lowest = record.layer == 0;
         if layers == Layers::All {
