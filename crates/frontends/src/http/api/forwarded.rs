@@ -26,6 +26,8 @@ const ENTRIES_MAX: usize = 256;
 
 /// What the settings call the cost of a request. Other meters are `cost.METER`.
 const COST: &str = "cost";
+/// The same, spelled like the other meters.
+const COST_OF_REQUESTS: &str = "cost.requests";
 
 const METHOD: [&str; 2] = ["x-forwarded-method", "x-original-method"];
 const URI: [&str; 3] = ["x-forwarded-uri", "x-original-uri", "x-original-url"];
@@ -240,9 +242,11 @@ impl Forwarded {
     /// The costs of a request, in the order in which the handle expects them. Empty if no header has
     /// one. A meter without a header then has its default: 1 for `requests`, 0 for any other.
     pub(super) fn costs(&self, handle: &Handle, headers: &Headers) -> Result<Vec<u64>, HttpError> {
+        let names = |name: &str| self.attributes.iter().any(|(known, _)| known == name);
         let mut costs = Vec::new();
         for (index, meter) in handle.meters().iter().enumerate() {
             let name = match &**meter {
+                REQUESTS if names(COST_OF_REQUESTS) && !names(COST) => COST_OF_REQUESTS.into(),
                 REQUESTS => Cow::Borrowed(COST),
                 meter => [COST, ".", meter].concat().into(),
             };
@@ -459,6 +463,9 @@ mod tests {
         assert_eq!(costs(&both), Ok(vec![1, 101, 7]));
         // The settings name another header for tokens.
         assert_eq!(costs(&[("x-toll-cost-tokens", "9")]), Ok(vec![]));
+        // Regression: this spelling was accepted, and each request then cost 1.
+        let spelled = Forwarded::parse(&[], &["cost.requests=X-C".to_owned()]).unwrap();
+        assert_eq!(spelled.costs(handle, &headers(&[("x-c", "7")])).ok(), Some(vec![7, 0, 0]));
         for wrong in ["", "-1", "1.5", "9007199254740993"] {
             let error = costs(&[("x-toll-cost", wrong)]).unwrap_err();
             assert!(error.contains("`requests` must be a whole number"), "{error}");
