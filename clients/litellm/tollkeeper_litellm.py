@@ -144,7 +144,11 @@ def call_of(data: Data) -> Call | None:
 
 async def end(call: Call, used: dict[str, int] | None) -> None:
     try:
-        await (call.reservation.cancel() if used is None else call.reservation.settle(used))
+        state = await (call.reservation.cancel() if used is None else call.reservation.settle(used))
+        if used and state == tollkeeper.State.UNKNOWN:
+            log.warning("call %r at %s was settled before, or the server has forgotten it", call.id, used)
+    except tollkeeper.Unavailable as error:
+        log.warning("cannot settle call %r at %s yet, so the client keeps trying: %s", call.id, used, error)
     except tollkeeper.Error as error:
         log.error("cannot settle call %r at %s, so its lease will end it: %s", call.id, used, error)
 

@@ -52,6 +52,7 @@ from .requests import (
     Request,
     RequestId,
 )
+from .settlements import Settlement, Settlements
 from .switches import server_for_tests
 
 WAITING_MAX = 10_000
@@ -175,11 +176,14 @@ class AsyncClient:
         self._kept_alive_at = self._answered_at = 0.0
         self._connections: list[Connection] = []
         weakref.finalize(self, _close_all, self._connections).atexit = False
+        self._settlements = Settlements(self._log)
         self._start_on(None)
 
     def _start_on(self, loop: asyncio.AbstractEventLoop | None) -> None:
         """Forgets all that belongs to another event loop, or to the parent of this process."""
         _close_all(self._connections)
+        self._settlements.give_up_all("the client has moved to another event loop")
+        self._settlements = Settlements(self._log)
         self._loop = loop
         self._outage.node = self._outage.connection = self._probe_timer = None
         self._connection: Connection | None = None
@@ -198,9 +202,11 @@ class AsyncClient:
         await self.close()
 
     async def close(self) -> None:
-        """Waits for settlements that are on their way, and closes the connection."""
+        """Waits for settlements for at most the timeout, logs those that are left, and closes the connection."""
         if self._loop is asyncio.get_running_loop():
+            ends_at = time.monotonic() + self._timeout
             await asyncio.gather(*self._tasks, return_exceptions=True)
+            await self._settlements.close(ends_at)
             self._down = None
             self._outage.end()
             for chore in self._chores.values():
@@ -208,6 +214,7 @@ class AsyncClient:
             for connection in self._connections:
                 connection.close()
             await asyncio.gather(*self._chores.values(), asyncio.sleep(0), return_exceptions=True)
+        self._settlements.give_up_all("the client is closed")
         _close_all(self._connections)
 
     async def check(self, api: str, attributes: Attributes, costs: Amounts = {}, *, can_wait: bool = False) -> Answer:
@@ -251,6 +258,8 @@ class AsyncClient:
             raise
         if not answer:
             raise Denied(answer)
+        if answer.reservation:
+            self._log.unknown_meters([*costs, *at_least], answer.granted)
         return AsyncReservation(self, answer, costs)
 
     async def report(self, api: str, attributes: Attributes, costs: Amounts = {}) -> int:
@@ -291,6 +300,19 @@ class AsyncClient:
 
     async def _call(self, request: Request[T]) -> T:
         return await self._ask(None, lambda _: request)
+
+    async def _settle(self, settlement: Settlement) -> Receipt:
+        """Sends a settlement for its caller. If no answer comes, it raises and keeps the settlement."""
+        try:
+            receipt = await self._call(settlement.request)
+        except Unavailable as error:
+            self._settlements.keep(settlement, lambda request: self._perform(None, lambda _: request), error)
+            raise
+        except asyncio.CancelledError:
+            self._settlements.give_up(settlement, "the event loop has ended")
+            raise
+        self._settlements.forget(settlement)
+        return receipt
 
     async def _ask(self, api: str | None, request: Callable[[Any], Request[T]]) -> T:
         """Performs a request of the application, and logs if it gets no decision."""
@@ -666,13 +688,14 @@ class AsyncReservation:
 
     If a `with` block calls neither, it cancels on an exception, and otherwise charges the estimate.
     If no limit applies, everything is granted and the methods send nothing.
+    If `settle` or `cancel` raises `Unavailable`, the client keeps trying in the background.
     """
 
     def __init__(self, client: AsyncClient, answer: Answer, costs: Amounts) -> None:
         self.answer = answer
         self.granted = {**costs, **answer.granted}
         self._client = client
-        self._ending: Request[Receipt] | None = None
+        self._ending: Settlement | None = None
 
     async def __aenter__(self) -> AsyncReservation:
         return self
@@ -691,6 +714,7 @@ class AsyncReservation:
         """Starts the lease again, and asks for new totals. Returns whether they are granted."""
         granted = dict(totals)
         if held := self.answer.reservation:
+            self._client._log.unknown_meters([*totals, *at_least], self.answer.granted)
             request = requests.prolong(held.id, self._limited(totals), at_least, lease)
             receipt = await self._client._call(request)
             if receipt.state != State.OPEN:
@@ -701,18 +725,24 @@ class AsyncReservation:
 
     async def settle(self, costs: Amounts = {}) -> State:
         """Charges the real costs. A meter that is not named costs what was reserved."""
-        return await self._end(lambda id: requests.settle(id, self._limited(costs)))
+        return await self._end(lambda id: self._settlement(id, costs))
 
     async def cancel(self) -> State:
         """Gives all units back."""
-        return await self._end(requests.cancel)
+        return await self._end(lambda id: Settlement(requests.cancel(id), f"cancel {id.hex()}"))
 
-    async def _end(self, request: Callable[[bytes], Request[Receipt]]) -> State:
+    async def _end(self, settlement: Callable[[bytes], Settlement]) -> State:
         if not self.answer.reservation:
             return State.CLOSED
-        self._ending = self._ending or request(self.answer.reservation.id)
-        receipt = await asyncio.shield(self._client._spawn(self._client._call(self._ending)))
+        self._ending = self._ending or settlement(self.answer.reservation.id)
+        receipt = await asyncio.shield(self._client._spawn(self._client._settle(self._ending)))
         return receipt.state
+
+    def _settlement(self, id: bytes, costs: Amounts) -> Settlement:
+        self._client._log.unknown_meters(costs, self.answer.granted)
+        costs = self._limited(costs)
+        text = "".join(f" --cost {meter}={cost}" for meter, cost in costs.items())
+        return Settlement(requests.settle(id, costs), f"settle {id.hex()}{text}")
 
     def _limited(self, costs: Amounts) -> Amounts:
         return {meter: cost for meter, cost in costs.items() if meter in self.answer.granted}

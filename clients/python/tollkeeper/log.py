@@ -4,10 +4,12 @@ import asyncio
 import logging
 import math
 import time
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 
 # Each kind of warning gets one line in this many seconds.
 PERIOD = 10.0
+UNKNOWN_METERS_MAX = 64
 UNDECIDED, FAILED_OPEN = "undecided", "failed open"
 
 
@@ -25,6 +27,21 @@ class Log:
         self._kinds: dict[str, _Kind] = {}
         self._owes_last_line = False
         self.said_once: set[str] = set()
+        self._unknown_meters: set[str] = set()
+
+    def always(self, text: str) -> None:
+        self._logger.warning("tollkeeper: %s", _printable(text))
+
+    def unknown_meters(self, named: Iterable[str], known: Collection[str]) -> None:
+        """Logs each meter that a reservation does not have, once for each set of known meters."""
+        for meter in named:
+            if meter in known or len(self._unknown_meters) >= UNKNOWN_METERS_MAX:
+                continue
+            text = f"the meter `{meter}` is not charged, because the reservation has only: {', '.join(known)}"
+            if text not in self._unknown_meters:
+                self._unknown_meters.add(text)
+                is_last = len(self._unknown_meters) == UNKNOWN_METERS_MAX
+                self.always(f"{text}; further unknown meters are not logged" if is_last else text)
 
     def once(self, name: str, text: str) -> None:
         """Logs a mistake of the setup, which would recur with each request. Any thread may call it."""

@@ -1,0 +1,111 @@
+"""Keeps the settlements and cancellations that got no answer, and sends them again, one at a time.
+
+A repeat never charges twice, because the server ends a reservation only once.
+"""
+
+import asyncio
+import atexit
+import os
+import time
+import weakref
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+
+from .answers import Error, Receipt, Refused, State
+from .connection import background
+from .log import Log
+from .requests import Request
+
+PENDING_MAX = 10_000
+# The longest life of a reservation, and the time for a late settlement. Only the server knows when a lease ends.
+PENDING_SECONDS_MAX = 12 * 3600 + 600
+PAUSE = 0.25
+
+
+@dataclass(eq=False)
+class Settlement:
+    request: Request[Receipt]
+    text: str  # What an operator needs to make up for it.
+    began_at: float = field(default_factory=time.monotonic)
+
+
+Send = Callable[[Request[Receipt]], Awaitable[Receipt]]
+
+
+class Settlements:
+    def __init__(self, log: Log) -> None:
+        self._log = log
+        self._pid = os.getpid()
+        self._pending: dict[Settlement, None] = {}  # The next to send is first.
+        self._task: asyncio.Task[None] | None = None
+
+    def keep(self, settlement: Settlement, send: Send, why: Error) -> None:
+        if settlement not in self._pending and len(self._pending) >= PENDING_MAX:
+            self.give_up(settlement, f"{PENDING_MAX} settlements are pending already")
+            return
+        self._log.warn("settlement", f"a settlement got no answer, so the client keeps trying: {why}")
+        self._pending[settlement] = None
+        _IN_USE.add(self)
+        if not self._task or self._task.done():
+            self._task = background(self._send_all(send))
+
+    def forget(self, settlement: Settlement) -> None:
+        self._pending.pop(settlement, None)
+
+    def give_up(self, settlement: Settlement, reason: str) -> None:
+        self.forget(settlement)
+        self._log.always(f"gave up on `{settlement.text}`: {reason}")
+
+    def give_up_all(self, reason: str) -> None:
+        # After a fork, the parent still sends them.
+        if self._pid == os.getpid():
+            for settlement in list(self._pending):
+                self.give_up(settlement, reason)
+
+    async def close(self, ends_at: float) -> None:
+        if task := self._task:
+            if self._pending:
+                await asyncio.wait([task], timeout=ends_at - time.monotonic())
+            self.give_up_all("the client is closed")
+            task.cancel()
+            await asyncio.wait([task])
+
+    async def _send_all(self, send: Send) -> None:
+        try:
+            while self._pending:
+                await asyncio.sleep(PAUSE)
+                while self._pending and await self._send_next(send):
+                    pass
+        finally:
+            self.give_up_all("the event loop has ended")
+
+    async def _send_next(self, send: Send) -> bool:
+        """Returns whether to go on without a pause."""
+        settlement = next(iter(self._pending))
+        if time.monotonic() - settlement.began_at >= PENDING_SECONDS_MAX:
+            self.give_up(settlement, "no server answered in time")
+            return True
+
+        # It goes to the end, so that one which always fails does not hold up the others.
+        self._pending[settlement] = self._pending.pop(settlement)
+        try:
+            receipt = await send(settlement.request)
+        except Refused as refused:
+            self.give_up(settlement, str(refused))
+            return True
+        except Error:
+            return False
+
+        if receipt.state == State.UNKNOWN and settlement in self._pending:
+            self.give_up(settlement, "either an earlier try has counted, or the server has forgotten the reservation")
+        self.forget(settlement)
+        return True
+
+
+_IN_USE: weakref.WeakSet[Settlements] = weakref.WeakSet()
+
+
+@atexit.register
+def _give_up_at_exit() -> None:
+    for settlements in list(_IN_USE):
+        settlements.give_up_all("the process ends")
