@@ -10,6 +10,7 @@ import { Log } from "./log";
 import { type Link, Nodes, type Session } from "./nodes";
 import * as requests from "./requests";
 import type { Settings } from "./settings";
+import { Settlements } from "./settlements";
 import { Slots } from "./slots";
 import { amount, type Amounts, bind, type Lookup } from "./values";
 import { Flag, Op, type Reader, type Writer } from "./wire";
@@ -85,6 +86,7 @@ interface Drain {
 export class Calls {
   readonly log: Log;
   readonly nodes: Nodes;
+  readonly settlements: Settlements;
   private readonly preference: Preference;
   /** All calls without an answer, and those of them that are to be sent, the oldest first. */
   private readonly waiting = new Slots<Call>();
@@ -100,6 +102,7 @@ export class Calls {
 
   constructor(readonly settings: Settings) {
     this.log = new Log(settings.api, settings.log);
+    this.settlements = new Settlements(this.log);
     this.preference = new Preference(settings);
     this.nodes = new Nodes(settings, {
       unreadable: (reason) => {
@@ -158,10 +161,15 @@ export class Calls {
     return this.start(change);
   }
 
-  /** Takes no new calls, and waits for the others, each until its deadline at most. */
+  /**
+   * Gives pending settlements one more timeout. Then it takes no new calls, and waits for the
+   * others, each until its deadline at most.
+   */
   async close(): Promise<void> {
+    if (!this.settlements.isEmpty) await this.settlements.wait(this.settings.timeoutMs);
     this.isClosed = true;
     if (this.waiting.size > 0) await new Promise<void>((resolve) => this.onIdle.push(resolve));
+    this.settlements.close();
     this.nodes.close();
     this.sleep();
     this.log.close();

@@ -51,6 +51,7 @@ export class Client {
     const verdict = await this.calls.decide(asked);
     const decided = this.decision(verdict);
     if (verdict.allowed) decided.reservation = new Reservation(this.calls, verdict, asked.costs);
+    decided.reservation?.logUnknownMeters(asked.costs, reserve.atLeast);
     return decided;
   }
 
@@ -72,7 +73,7 @@ export class Client {
     return this.calls.usage(lookupIn(attributes));
   }
 
-  /** Waits for the calls that are under way, and ends the connections. */
+  /** Waits for calls and pending settlements, logs those that are left, and ends the connections. */
   close(): Promise<void> {
     return this.calls.close();
   }

@@ -3,6 +3,7 @@
 import * as answers from "./answers";
 import type { Calls } from "./calls";
 import * as requests from "./requests";
+import { isUnanswered, type Settlement } from "./settlements";
 import { amount, type Amounts, lease } from "./values";
 import { Op, type Reader } from "./wire";
 
@@ -44,6 +45,9 @@ export interface ReserveOptions {
 /**
  * Units that are set aside until their real cost is known. If no limit applied, the server keeps
  * nothing: then everything is granted, and the methods send nothing.
+ *
+ * If `settle` or `cancel` rejects as `unavailable`, the client keeps trying in the background. Only
+ * the first of them counts: a later call repeats it.
  */
 export class Reservation {
   /** The total that is reserved of each meter. */
@@ -51,6 +55,7 @@ export class Reservation {
   /** The length of the lease when it was granted or last prolonged. */
   expiresAfterMs: number;
   private readonly id: Uint8Array | undefined;
+  private ending: Settlement | undefined;
 
   /** @internal */
   constructor(
@@ -67,6 +72,7 @@ export class Reservation {
 
   /** Starts the lease again, and asks for higher totals. `open` means that `granted` has them. */
   async prolong(totals?: Amounts, options?: ReserveOptions): Promise<answers.ReservationState> {
+    this.logUnknownMeters(totals, options?.atLeast);
     const leaseMs = lease(options?.leaseMs);
     const amounts = this.amounts(totals).map((total) => ({
       ...total,
@@ -84,6 +90,7 @@ export class Reservation {
 
   /** Ends the reservation with the real costs. A meter that is not named costs what it reserved. */
   async settle(costs?: Amounts): Promise<answers.ReservationState> {
+    this.logUnknownMeters(costs);
     return this.end(Op.settle, this.amounts(costs));
   }
 
@@ -92,9 +99,35 @@ export class Reservation {
     return this.end(Op.cancel);
   }
 
+  /** @internal */
+  logUnknownMeters(costs: Amounts | undefined, atLeast?: Amounts): void {
+    if (!this.id) return;
+    const known = Object.keys(this.granted);
+    for (const meter of Object.keys({ ...costs, ...atLeast })) {
+      if (!known.includes(meter)) this.calls.log.unknownMeter(meter, known);
+    }
+  }
+
   private async end(op: number, amounts?: requests.Amount[]): Promise<answers.ReservationState> {
-    if (!this.id) return "closed";
-    return (await change(this.calls, op, answers.changed, this.id, undefined, amounts)).state;
+    const { calls, id } = this;
+    if (!id) return "closed";
+
+    const verb = amounts ? "settle" : "cancel";
+    const costs = (amounts ?? []).map((cost) => ` --cost ${cost.meter}=${cost.amount}`);
+    const isFirst = !this.ending;
+    this.ending ??= {
+      send: async () => (await change(calls, op, answers.changed, id, undefined, amounts)).state,
+      text: `${verb} ${Buffer.from(id).toString("hex")}${costs.join("")}`,
+      beganAt: performance.now(),
+    };
+
+    try {
+      return await calls.settlements.send(this.ending);
+    } catch (error) {
+      // A refusal has changed nothing, so the caller may end the reservation in another way.
+      if (isFirst && !isUnanswered(error)) this.ending = undefined;
+      throw error;
+    }
   }
 
   private amounts(given: Amounts | undefined): requests.Amount[] {

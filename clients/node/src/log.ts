@@ -1,6 +1,7 @@
 // Writes warnings: the first of a kind at once, and then one in 10 seconds, with a count.
 
 const QUIET_MS = 10_000;
+const UNKNOWN_METERS_MAX = 64;
 
 type Kind =
   | "passed"
@@ -10,6 +11,7 @@ type Kind =
   | "invalid"
   | "permit"
   | "report"
+  | "settlement"
   | "header"
   | "credentials";
 
@@ -21,6 +23,7 @@ export class Log {
   private readonly quiet = new Map<Kind, { count: number; message: string }>();
   /** The mistakes of the setup that were written. They would recur with each request. */
   readonly toldOnce = new Set<"proxy" | "twice" | "off">();
+  private readonly toldMeters = new Set<string>();
   private hasToldOutage = false;
   private hasDecisions = true;
 
@@ -52,6 +55,20 @@ export class Log {
   once(kind: "proxy" | "twice" | "off", message: string): void {
     if (!this.toldOnce.has(kind)) this.write(message);
     this.toldOnce.add(kind);
+  }
+
+  always(message: string): void {
+    this.write(message);
+  }
+
+  /** Says once for each meter that a reservation does not have it. */
+  unknownMeter(meter: string, known: readonly string[]): void {
+    if (this.toldMeters.has(meter) || this.toldMeters.size >= UNKNOWN_METERS_MAX) return;
+    this.toldMeters.add(meter);
+    const isLast = this.toldMeters.size === UNKNOWN_METERS_MAX;
+    const more = isLast ? "; further unknown meters are not logged" : "";
+    const reason = `the reservation has only: ${known.join(", ")}`;
+    this.write(`the meter \`${meter}\` is not charged, because ${reason}${more}`);
   }
 
   /** Notes that a request got a decision. */
