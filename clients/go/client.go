@@ -20,7 +20,7 @@ import (
 type Attributes map[string]string
 
 // Costs has units for each meter. A request costs 1 of the meter "requests" and 0 of the others,
-// unless they are named. Meters that the policy does not read are ignored.
+// unless they are named. Meters that the policy does not read are ignored. A reservation logs them.
 type Costs map[string]int64
 
 // Option changes a check or a peek.
@@ -89,6 +89,8 @@ type Client struct {
 	secrets  *credentials
 	target   string // the servers and the API, without a class
 
+	settlements settlements
+
 	preference preference
 	drain      drain
 	handle     atomic.Pointer[handle]     // nil until a server has answered
@@ -119,6 +121,7 @@ func New(config Config) (*Client, error) {
 	c := &Client{config: config, isOff: isOff, log: warnings{logger: config.Logger, api: config.API}, secrets: secrets}
 	c.target = strings.Join(config.Servers, ",") + " " + api
 	secrets.log = &c.log
+	c.settlements.client = c
 	c.life, c.end = context.WithCancelCause(context.Background())
 	for _, address := range config.Servers {
 		c.nodes = append(c.nodes, &node{address: address})
@@ -130,12 +133,15 @@ func New(config Config) (*Client, error) {
 }
 
 // Close ends the client's connections. Before that it waits, for at most the timeout, for the
-// releases and reports that the middleware has begun. Later calls fail with [ErrUnavailable].
+// releases and reports that the middleware has begun, and for pending settlements. It logs each
+// settlement that is left. Later calls fail with [ErrUnavailable].
 func (c *Client) Close() error {
-	for deadline := time.Now().Add(c.config.Timeout); c.errands.Load() > 0 && time.Now().Before(deadline); {
+	deadline := time.Now().Add(c.config.Timeout)
+	for (c.errands.Load() > 0 || !c.settlements.isEmpty()) && time.Now().Before(deadline) {
 		time.Sleep(time.Millisecond)
 	}
 	c.end(errClosed)
+	c.settlements.close()
 	c.log.flush()
 	return nil
 }
@@ -225,6 +231,9 @@ func (c *Client) decide(ctx context.Context, q question) (Decision, error) {
 	}
 	kept = d.held()
 	c.adopt(d)
+	if d.Reservation != nil {
+		c.log.unknownMeters(q.Estimate, d.Reservation.meters)
+	}
 	return d, nil
 }
 

@@ -4,6 +4,8 @@ package tollkeeper
 
 import (
 	"context"
+	"fmt"
+	"sync/atomic"
 	"time"
 )
 
@@ -50,6 +52,10 @@ type Estimate struct {
 
 // Reservation has units that are set aside. An allowed request can lack one, for example if no limit
 // applies. The methods of a nil Reservation send nothing and succeed.
+//
+// If Settle or Cancel fails with [ErrUnavailable], or its context ends, the client keeps trying in
+// the background until [Client.Close]. Only the first of them counts: a later call repeats it. So a
+// deferred Cancel is safe.
 type Reservation struct {
 	ID [16]byte
 	// Lease and Granted are those of the decision. A [Receipt] has the later ones.
@@ -58,6 +64,7 @@ type Reservation struct {
 
 	client *Client
 	meters []string
+	ending *atomic.Pointer[settlement] // copies of a Reservation share it
 }
 
 // Receipt says what has become of a reservation.
@@ -85,24 +92,54 @@ func (r *Reservation) Prolong(ctx context.Context, totals Estimate) (Receipt, er
 	if r == nil {
 		return Receipt{State: Open, Lease: totals.Lease, Granted: totals.Costs}, nil
 	}
-	return r.followUp(ctx, opProlong, totals)
+	r.client.log.unknownMeters(totals, r.meters)
+	return r.send(&call{client: r.client, ctx: ctx}, opProlong, totals)
 }
 
 // Settle ends the reservation with the real costs. A meter that is not named costs what was reserved.
 func (r *Reservation) Settle(ctx context.Context, costs Costs) (Receipt, error) {
-	return r.followUp(ctx, opSettle, Estimate{Costs: costs})
+	return r.end(ctx, opSettle, Estimate{Costs: costs})
 }
 
 // Cancel ends the reservation, and gives its units back.
 func (r *Reservation) Cancel(ctx context.Context) (Receipt, error) {
-	return r.followUp(ctx, opCancel, Estimate{})
+	return r.end(ctx, opCancel, Estimate{})
 }
 
-func (r *Reservation) followUp(ctx context.Context, op uint16, e Estimate) (Receipt, error) {
+func (r *Reservation) end(ctx context.Context, op uint16, e Estimate) (Receipt, error) {
 	if r == nil {
 		return Receipt{State: Closed}, nil
 	}
-	return r.send(&call{client: r.client, ctx: ctx}, op, e)
+	r.client.log.unknownMeters(e, r.meters)
+	request, named, err := followUpFrame(op, r.ID, r.meters, e)
+	if err != nil {
+		return Receipt{}, err
+	}
+
+	own := &settlement{request: request, text: r.describe(op, named, e.Costs), beganAt: time.Now()}
+	first := r.ending.Load()
+	for first == nil {
+		r.ending.CompareAndSwap(nil, own)
+		first = r.ending.Load()
+	}
+
+	receipt, err := r.client.settlements.send(ctx, first)
+	if err != nil && !isUnanswered(err) {
+		// A refusal has changed nothing, so the caller may end the reservation in another way.
+		r.ending.CompareAndSwap(own, nil)
+	}
+	return receipt, err
+}
+
+func (r *Reservation) describe(op uint16, meters []string, costs Costs) string {
+	if op == opCancel {
+		return fmt.Sprintf("cancel %x", r.ID)
+	}
+	text := fmt.Sprintf("settle %x", r.ID)
+	for _, meter := range meters {
+		text += fmt.Sprintf(" --cost %s=%d", meter, costs[meter])
+	}
+	return text
 }
 
 func (r *Reservation) send(k *call, op uint16, e Estimate) (Receipt, error) {
@@ -130,6 +167,7 @@ func (c *Client) adopt(d Decision) {
 	}
 	if d.Reservation != nil {
 		d.Reservation.client = c
+		d.Reservation.ending = new(atomic.Pointer[settlement])
 	}
 }
 

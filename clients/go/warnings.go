@@ -2,6 +2,8 @@ package tollkeeper
 
 import (
 	"log/slog"
+	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -9,6 +11,8 @@ import (
 
 // warnEvery is the least time between two lines of one kind.
 const warnEvery = 10 * time.Second
+
+const unknownMetersMax = 64
 
 // kind is a kind of warning, and its message.
 type kind string
@@ -26,6 +30,7 @@ const (
 	notRenewed    kind = "tollkeeper: a permit could not be renewed"
 	notReleased   kind = "tollkeeper: a permit or a reservation could not be given back"
 	notReported   kind = "tollkeeper: a report could not be sent"
+	notSettled    kind = "tollkeeper: a settlement got no answer, so the client keeps trying"
 )
 
 // warnings logs the first failure of each kind at once, and then counts them for a line in warnEvery.
@@ -39,6 +44,7 @@ type warnings struct {
 
 	mu      sync.Mutex
 	tallies map[kind]*tally
+	meters  []string // the unknown meters that were logged
 }
 
 // tally has the failures since the last line of a kind.
@@ -68,6 +74,31 @@ func (w *warnings) once(said *atomic.Bool, message string, details ...any) {
 	if !said.Swap(true) {
 		w.log().Warn("tollkeeper: "+message, details...)
 	}
+}
+
+// unknownMeters says once for each meter that a reservation does not have it.
+func (w *warnings) unknownMeters(e Estimate, known []string) {
+	for _, costs := range []Costs{e.Costs, e.AtLeast} {
+		for meter := range costs {
+			if !slices.Contains(known, meter) {
+				w.unknownMeter(meter, known)
+			}
+		}
+	}
+}
+
+func (w *warnings) unknownMeter(meter string, known []string) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if len(w.meters) >= unknownMetersMax || slices.Contains(w.meters, meter) {
+		return
+	}
+	w.meters = append(w.meters, meter)
+	message := "tollkeeper: a meter is not charged, because the reservation has only: " + strings.Join(known, ", ")
+	if len(w.meters) == unknownMetersMax {
+		message += "; further unknown meters are not logged"
+	}
+	w.log().Warn(message, "meter", meter)
 }
 
 func (w *warnings) tick(k kind, t *tally) {
