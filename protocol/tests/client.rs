@@ -1099,6 +1099,44 @@ async fn a_dropped_reservation_is_settled_or_cancelled_even_if_the_connection_br
     }
 }
 
+#[test]
+fn a_settlement_is_reported_if_its_time_or_its_runtime_ends() {
+    for (hours, why) in [(12, "the client has stopped"), (13, "no server answered in time")] {
+        let (sender, events) = std::sync::mpsc::channel();
+        let on_event: Arc<OnEvent> = Arc::new(move |event| {
+            if let Event::NotSettled { reason, .. } = event {
+                sender.send(reason.clone()).unwrap();
+            }
+        });
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        runtime.block_on(async {
+            let (listener, addr) = listen().await;
+            let backoff_max = Duration::from_secs(600);
+            let options = Options { on_event: Some(on_event), backoff_max, ..patient() };
+            let (client, mut peer) =
+                tokio::join!(Client::connect(addr, options), Peer::accept(&listener, 256, 1));
+            let client = client.unwrap();
+            let prepared = peer.prepare(1, &[], WhenUnavailable::Allow);
+            let handle = tokio::join!(client.prepare("media", None), prepared).0.unwrap();
+            let args = CheckArgs::new();
+            let (answer, ()) = tokio::join!(client.reserve(&handle, &args), async {
+                let asked = peer.next().await.unwrap();
+                peer.answer(&asked, &reserved()).await;
+            });
+            let mut reservation = answer.unwrap().1.unwrap();
+            reservation.note("requests", 7);
+
+            tokio::time::pause();
+            reservation.settle().await.unwrap_err();
+            tokio::time::sleep(Duration::from_secs(hours * 3600)).await;
+        });
+        drop(runtime);
+
+        let expected = format!("gave up on `settle {RESERVATION} --cost requests=7`: {why}");
+        assert_eq!(events.try_iter().collect::<Vec<_>>(), [expected]);
+    }
+}
+
 /// A gateway drops the future of a request if its caller hangs up.
 #[tokio::test]
 async fn a_reservation_that_nobody_waits_for_is_cancelled() {

@@ -191,6 +191,11 @@ impl Cluster {
         &self.0.nodes[self.0.preferred.load(Ordering::Relaxed)]
     }
 
+    /// The state that exists once for the whole client. The first node has it.
+    pub(super) fn shared(&self) -> &Shared {
+        &self.0.nodes[0].shared
+    }
+
     fn prefer(&self, node: usize) {
         self.0.preferred.store(node, Ordering::Relaxed);
     }
@@ -237,7 +242,7 @@ impl Cluster {
         let task = tokio::spawn(async move {
             let outcome = cluster.ask(&handle, &args, DecisionRequest::Reserve).await;
             let answer = cluster.preferred().or_fallback(&handle, outcome)?;
-            Ok(Reservation::guard(answer, cluster))
+            Ok(Reservation::guard(answer, cluster, args.meters()))
         });
         task.await.map_err(|_| ClientError::Closed)?
     }

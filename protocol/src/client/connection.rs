@@ -7,6 +7,8 @@
 //! or cancels it, unless the request has a request id.
 
 use alloc::boxed::Box;
+use alloc::collections::BTreeMap;
+use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -61,6 +63,11 @@ pub(super) struct Command {
 /// given up. Only who sends all tries of a request knows whether to give that back.
 pub(super) type Grants = mpsc::Sender<Bytes>;
 
+/// Most settlements that wait for another try.
+pub(super) const PENDING_MAX: usize = 10_000;
+/// Most reports of meters that a reservation does not have.
+const UNKNOWN_METERS_MAX: usize = 64;
+
 /// What the driver and the clients share.
 #[derive(Debug)]
 pub(super) struct Shared {
@@ -68,6 +75,12 @@ pub(super) struct Shared {
     pub(super) options: Options,
     /// The flags of HELLO.
     pub(super) hello: Flags,
+    /// A place for each settlement that waits for another try.
+    pub(super) pending_places: tokio::sync::Semaphore,
+    /// Held by the one of them that is being sent.
+    pub(super) pending_turn: tokio::sync::Mutex<()>,
+    /// The messages about unknown meters that were reported.
+    unknown_meters: std::sync::Mutex<Vec<String>>,
     secrets: Secrets,
     server: RwLock<Option<Arc<ServerInfo>>>,
     failed_open: AtomicU64,
@@ -82,6 +95,9 @@ impl Shared {
             secrets: Secrets::new(files, options.clone()),
             options,
             hello,
+            pending_places: tokio::sync::Semaphore::new(PENDING_MAX),
+            pending_turn: tokio::sync::Mutex::default(),
+            unknown_meters: std::sync::Mutex::default(),
             server: RwLock::new(None),
             failed_open: AtomicU64::new(0),
             failed_closed: AtomicU64::new(0),
@@ -127,7 +143,29 @@ impl Shared {
     pub(super) fn emit(&self, event: &Event) {
         if let Some(on_event) = &self.options.on_event {
             on_event(event);
+        } else if let Some(line) = event.billing_line() {
+            // Unlike `eprintln!`, this does not panic if standard error is closed.
+            _ = std::io::Write::write_all(&mut std::io::stderr(), (line + "\n").as_bytes());
         }
+    }
+
+    pub(super) fn report_unknown_meter(&self, meter: &str, granted: &BTreeMap<String, u64>) {
+        let known = granted.keys().map(String::as_str).collect::<Vec<_>>().join(", ");
+        let mut message = format!(
+            "the meter `{meter}` is not charged, because the reservation has only: {known}"
+        );
+
+        let mut reported = self.unknown_meters.lock().unwrap_or_else(PoisonError::into_inner);
+        if reported.len() >= UNKNOWN_METERS_MAX || reported.contains(&message) {
+            return;
+        }
+        reported.push(message.clone());
+        if reported.len() == UNKNOWN_METERS_MAX {
+            message += "; further unknown meters are not logged";
+        }
+        drop(reported);
+
+        self.emit(&Event::UnknownMeter { meter: meter.into(), message });
     }
 
     pub(super) fn failed_open_by_server(&self) {

@@ -367,6 +367,11 @@ impl CheckArgs {
         Ok(values)
     }
 
+    /// The meters that have a cost or a minimum.
+    pub(super) fn meters(&self) -> impl Iterator<Item = &str> {
+        self.costs.iter().chain(&self.at_least).map(|(meter, _)| meter.as_ref())
+    }
+
     /// The costs in the order of the meters of `description`.
     pub(super) fn costs_for(&self, description: &Description) -> Vec<u64> {
         if self.costs.is_empty() {

@@ -20,6 +20,7 @@ mod options;
 mod reservation;
 mod secrets;
 mod session;
+mod settlement;
 pub mod text_file;
 #[cfg(feature = "tls")]
 pub mod tls;
@@ -186,7 +187,7 @@ impl Client {
         args: &CheckArgs,
     ) -> Result<(Answer, Option<Reservation>), ClientError> {
         let answer = self.decide(handle, args, DecisionRequest::Reserve).await?;
-        Ok(Reservation::guard(answer, Cluster::of_one(self.clone())))
+        Ok(Reservation::guard(answer, Cluster::of_one(self.clone()), args.meters()))
     }
 
     /// Prolongs, settles or cancels a reservation by its id. It is safe to do so twice.

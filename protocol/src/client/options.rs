@@ -1,5 +1,6 @@
 //! The client's options, events and counters, and what it knows about the server.
 
+use alloc::format;
 use alloc::string::String;
 use alloc::sync::Arc;
 use core::fmt;
@@ -51,7 +52,8 @@ pub struct Options {
     pub tls: Option<Arc<super::tls::ClientConfig>>,
     /// The token of the principal that the client is, if the server asks for one.
     pub token: Option<String>,
-    /// Called for each event, on the task where it happens. So it must return quickly.
+    /// Called for each event, on the task where it happens. So it must return quickly. Without
+    /// it, [`Event::NotSettled`] and [`Event::UnknownMeter`] go to standard error.
     pub on_event: Option<Arc<OnEvent>>,
 }
 
@@ -109,7 +111,8 @@ pub enum Event {
         /// The handle's API.
         api: String,
     },
-    /// The client could not settle or cancel a reservation that was dropped. It ends with its lease.
+    /// The client has given up settling or cancelling a reservation. Unless a try has counted, it
+    /// ends with its lease.
     NotSettled {
         /// Its id.
         reservation: ReservationId,
@@ -131,6 +134,33 @@ pub enum Event {
         /// Why.
         reason: String,
     },
+    /// A settlement or a cancellation got no answer, so the client keeps trying.
+    SettlementDelayed {
+        /// The id of its reservation.
+        reservation: ReservationId,
+        /// Why.
+        reason: String,
+    },
+    /// A meter is not charged, because a reservation does not have it. This comes once for each
+    /// meter and set of known meters, and at most 64 times.
+    UnknownMeter {
+        /// Its name.
+        meter: String,
+        /// For people. It names the known meters.
+        message: String,
+    },
+}
+
+impl Event {
+    /// The line for an event that may make a bill wrong. Such a line is never left out.
+    pub(super) fn billing_line(&self) -> Option<String> {
+        match self {
+            Self::NotSettled { reason: text, .. } | Self::UnknownMeter { message: text, .. } => {
+                Some(format!("tollkeeper: {}", text.replace(char::is_control, "\u{fffd}")))
+            }
+            _ => None,
+        }
+    }
 }
 
 /// The counters of a client.

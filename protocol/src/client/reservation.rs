@@ -1,20 +1,20 @@
 //! A guard that ends its reservation when it is dropped, so that no code path can leave it open.
 
 use alloc::collections::BTreeMap;
-use alloc::string::{String, ToString};
-use alloc::vec::Vec;
+use alloc::string::String;
 use core::time::Duration;
 
 use tokio::runtime;
 
-use super::{Answer, ClientError, Cluster, Event, Receipt, lease_nanos};
-use crate::reservation::{ReservationId, Step, Total, Usage};
+use super::settlement::{Settlement, settle_or_cancel};
+use super::{Answer, ClientError, Cluster, Receipt, lease_nanos};
+use crate::reservation::{ReservationId, Step, Total};
 use crate::status::ReservationState;
 
 /// An open reservation. If it is dropped, a task settles it with the usage that was
-/// [noted](Self::note), or cancels it if none was. If that task fails, the client reports
-/// [`Event::NotSettled`]. The task needs the runtime, so [`settle`](Self::settle) before the
-/// program ends.
+/// [noted](Self::note), or cancels it if none was. The task keeps trying during an outage. If it
+/// gives up, the client reports [`NotSettled`](super::Event::NotSettled). The task needs the
+/// runtime, so [`settle`](Self::settle) before the program ends.
 ///
 /// ```no_run
 /// # use tollkeeper_protocol::client::{CheckArgs, ClientError, Cluster, Handle};
@@ -45,9 +45,17 @@ pub struct Reservation {
 }
 
 impl Reservation {
-    /// Pairs an answer with the guard of its reservation, if it has one.
-    pub(super) fn guard(answer: Answer, cluster: Cluster) -> (Answer, Option<Self>) {
+    /// Pairs an answer with the guard of its reservation, if it has one. `named` are the meters
+    /// of the request.
+    pub(super) fn guard<'m>(
+        answer: Answer,
+        cluster: Cluster,
+        named: impl Iterator<Item = &'m str>,
+    ) -> (Answer, Option<Self>) {
         let guard = answer.receipt.clone().map(|receipt| {
+            for meter in named.filter(|meter| !receipt.granted.contains_key(*meter)) {
+                cluster.shared().report_unknown_meter(meter, &receipt.granted);
+            }
             let runtime = runtime::Handle::current();
             Self { cluster, runtime, receipt, used: None, ends_on_drop: true }
         });
@@ -62,13 +70,16 @@ impl Reservation {
     /// Adds to the units of a meter that the request has used. This sends nothing. Once any usage
     /// is noted, a meter without a note costs what was reserved.
     ///
-    /// A meter that the handle does not have is ignored, because no limit counts it.
+    /// A meter that the handle does not have is not charged, because no limit counts it. The
+    /// client reports it as [`UnknownMeter`](super::Event::UnknownMeter).
     pub fn note(&mut self, meter: &str, units: u64) {
         let used = self.used.get_or_insert_default();
         if let Some(total) = used.get_mut(meter) {
             *total = total.saturating_add(units);
         } else if self.receipt.granted.contains_key(meter) {
             used.insert(meter.into(), units);
+        } else {
+            self.cluster.shared().report_unknown_meter(meter, &self.receipt.granted);
         }
     }
 
@@ -92,7 +103,7 @@ impl Reservation {
     /// reserved. The state is `Unknown` if the answer to an earlier try was lost.
     ///
     /// # Errors
-    /// Those of [`Client::follow_up`](super::Client::follow_up). A task then tries once more, as
+    /// Those of [`Client::follow_up`](super::Client::follow_up). A task then keeps trying, as
     /// after a drop.
     pub async fn settle(mut self) -> Result<ReservationState, ClientError> {
         self.used.get_or_insert_default();
@@ -126,24 +137,7 @@ impl Drop for Reservation {
         if !self.ends_on_drop {
             return;
         }
-        let cluster = self.cluster.clone();
-        let reservation = self.receipt.id;
-        let used = self.used.take();
-        self.runtime.spawn(async move {
-            if let Err(error) = settle_or_cancel(&cluster, reservation, used.as_ref()).await {
-                let event = Event::NotSettled { reservation, reason: error.to_string() };
-                cluster.preferred().shared.emit(&event);
-            }
-        });
+        let settlement = Settlement::new(self.cluster.clone(), self.receipt.id, self.used.take());
+        self.runtime.spawn(settlement.deliver());
     }
-}
-
-async fn settle_or_cancel(
-    cluster: &Cluster,
-    id: ReservationId,
-    used: Option<&BTreeMap<String, u64>>,
-) -> Result<Receipt, ClientError> {
-    let Some(used) = used else { return cluster.follow_up(id, Step::Cancel).await };
-    let used: Vec<_> = used.iter().map(|(meter, &amount)| Usage { meter, amount }).collect();
-    cluster.follow_up(id, Step::Settle(used[..].into())).await
 }

@@ -4,6 +4,7 @@ use alloc::borrow::Cow;
 use alloc::boxed::Box;
 use alloc::format;
 use alloc::string::String;
+use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::convert::Infallible;
 use core::error::Error;
@@ -41,7 +42,7 @@ pub struct Builder {
     pub(super) when_unavailable: WhenUnavailable,
     pub(super) attributes: Extract<Vec<u8>>,
     pub(super) costs: Extract<u64>,
-    pub(super) log: Box<dyn Fn(&str) + Send + Sync>,
+    pub(super) log: Arc<dyn Fn(&str) + Send + Sync>,
     pub(super) on_denied: OnDenied,
     token_file: Option<PathBuf>,
     #[cfg(feature = "tls")]
@@ -97,7 +98,7 @@ impl Builder {
             attributes: Box::new(|_| Ok(Vec::new())),
             costs: Box::new(|_| Ok(Vec::new())),
             // Unlike `eprintln!`, this does not panic if standard error is closed.
-            log: Box::new(|line| _ = io::stderr().write_all(format!("{line}\n").as_bytes())),
+            log: Arc::new(|line| _ = io::stderr().write_all(format!("{line}\n").as_bytes())),
             on_denied: Box::new(|_, _| None),
             token_file: None,
             #[cfg(feature = "tls")]
@@ -216,7 +217,7 @@ impl Builder {
 
     /// Speaks TLS with these settings.
     #[cfg(feature = "tls")]
-    pub fn tls(mut self, config: alloc::sync::Arc<crate::client::tls::ClientConfig>) -> Self {
+    pub fn tls(mut self, config: Arc<crate::client::tls::ClientConfig>) -> Self {
         self.options.tls = Some(config);
         self.certs = None;
         self
@@ -231,7 +232,7 @@ impl Builder {
 
     /// Sends warnings to this function in place of standard error. It must return quickly.
     pub fn log(mut self, log: impl Fn(&str) + Send + Sync + 'static) -> Self {
-        self.log = Box::new(log);
+        self.log = Arc::new(log);
         self
     }
 

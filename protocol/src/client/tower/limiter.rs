@@ -3,6 +3,7 @@
 use alloc::format;
 use alloc::string::String;
 use alloc::sync::{Arc, Weak};
+use alloc::vec::Vec;
 use core::fmt;
 use core::sync::atomic::{AtomicBool, Ordering};
 use core::time::Duration;
@@ -69,7 +70,7 @@ impl Limiter {
     pub(super) fn new(mut settings: Builder, files: SecretFiles, is_off: bool) -> Self {
         let shared = Arc::new_cyclic(|shared: &Weak<Shared>| Shared {
             settings: {
-                settings.options.on_event = Some(log_events(shared.clone()));
+                settings.options.on_event = Some(log_events(shared.clone(), &settings));
                 settings
             },
             files,
@@ -159,6 +160,10 @@ impl Limiter {
             let (grants, granted) = mpsc::channel(1);
             args.grants = Some(grants);
             args.ignores_unknown_slots = true;
+            let named: Vec<String> = match decision_request {
+                DecisionRequest::Reserve => args.meters().map(String::from).collect(),
+                _ => Vec::new(),
+            };
             let is_hasty = args.deadline.is_some_and(|own| own < shared.settings.options.deadline);
             let outcome = shared
                 .health
@@ -169,7 +174,7 @@ impl Limiter {
             if !is_over && !outcome.as_ref().is_ok_and(has_grant) {
                 tokio::spawn(shared.clone().give_back(granted));
             }
-            outcome.map(|answer| shared.guard(answer))
+            outcome.map(|answer| shared.guard(answer, &named))
         });
         task.await.map_err(|_| ClientError::Closed)?
     }
@@ -187,13 +192,24 @@ impl Limiter {
     }
 }
 
-fn log_events(shared: Weak<Shared>) -> Arc<OnEvent> {
+fn log_events(shared: Weak<Shared>, settings: &Builder) -> Arc<OnEvent> {
+    // A settlement can outlive the limiter.
+    let log = settings.log.clone();
     Arc::new(move |event| {
-        if let Event::SecretsNotRead { reason } = event
-            && let Some(shared) = shared.upgrade()
-        {
-            let text = "cannot read the certificates or the token, so the old ones stay";
-            shared.warn(Warning::Secrets, format!("{text}: {reason}"));
+        if let Some(line) = event.billing_line() {
+            log(&line);
+        }
+        let Some(shared) = shared.upgrade() else { return };
+        match event {
+            Event::SecretsNotRead { reason } => {
+                let text = "cannot read the certificates or the token, so the old ones stay";
+                shared.warn(Warning::Secrets, format!("{text}: {reason}"));
+            }
+            Event::SettlementDelayed { reason, .. } => {
+                let text = "a settlement got no answer, so the client keeps trying";
+                shared.warn(Warning::Settlement, format!("{text}: {reason}"));
+            }
+            _ => {}
         }
     })
 }
@@ -295,8 +311,13 @@ impl Shared {
         Ok(handle)
     }
 
-    fn guard(self: Arc<Self>, answer: Answer) -> (Answer, Option<HeldPermit>, Option<Reservation>) {
-        let (answer, reservation) = Reservation::guard(answer, self.cluster().clone());
+    fn guard(
+        self: Arc<Self>,
+        answer: Answer,
+        named: &[String],
+    ) -> (Answer, Option<HeldPermit>, Option<Reservation>) {
+        let named = named.iter().map(String::as_str);
+        let (answer, reservation) = Reservation::guard(answer, self.cluster().clone(), named);
         let permit = answer.permit.map(|permit| HeldPermit::new(self, permit));
         (answer, permit, reservation)
     }
@@ -305,7 +326,7 @@ impl Shared {
     async fn give_back(self: Arc<Self>, mut granted: mpsc::Receiver<Bytes>) {
         while let Some(frame) = granted.recv().await {
             if let Ok(answer) = answer(&frame, None) {
-                drop(self.clone().guard(answer));
+                drop(self.clone().guard(answer, &[]));
             }
         }
     }

@@ -21,6 +21,7 @@ pub(super) enum Warning {
     Header,
     Secrets,
     Permit,
+    Settlement,
     Report,
 }
 

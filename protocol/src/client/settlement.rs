@@ -1,0 +1,112 @@
+//! Sends a settlement or a cancellation until a server answers, and reports it if none does.
+//!
+//! A repeat never charges twice, because the server ends a reservation only once.
+
+use alloc::collections::BTreeMap;
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+use core::time::Duration;
+
+use tokio::time::{sleep, timeout};
+
+use super::connection::PENDING_MAX;
+use super::{ClientError, Cluster, Event, Receipt};
+use crate::limits::RESERVATION_NANOS_MAX;
+use crate::reservation::{ReservationId, Step, Usage};
+use crate::status::ReservationState;
+
+/// The longest life of a reservation, and the time for a late settlement. Only the server knows
+/// when a lease ends.
+const PENDING_TIME_MAX: Duration =
+    Duration::from_nanos(RESERVATION_NANOS_MAX).saturating_add(Duration::from_secs(600));
+const PAUSE: Duration = Duration::from_millis(250);
+const GONE: &str = "either an earlier try has counted, or the server has forgotten the reservation";
+
+/// A settlement that no caller waits for. It reports its failure when it is dropped, because a
+/// runtime that stops drops its tasks.
+pub(super) struct Settlement {
+    cluster: Cluster,
+    id: ReservationId,
+    /// The units by meter. `None` means to cancel.
+    used: Option<BTreeMap<String, u64>>,
+    failure: Option<String>,
+}
+
+impl Settlement {
+    pub(super) fn new(
+        cluster: Cluster,
+        id: ReservationId,
+        used: Option<BTreeMap<String, u64>>,
+    ) -> Self {
+        Self { cluster, id, used, failure: Some(ClientError::Closed.to_string()) }
+    }
+
+    pub(super) async fn deliver(mut self) {
+        self.failure = match self.send().await {
+            Err(error) if is_unanswered(&error) => timeout(PENDING_TIME_MAX, self.retry(&error))
+                .await
+                .unwrap_or_else(|_| Some("no server answered in time".into())),
+            // Several late answers can name one reservation, and each is cancelled.
+            Ok(_) if self.used.is_none() => None,
+            outcome => failure_in(outcome),
+        };
+    }
+
+    /// Returns why it gave up, if it did.
+    async fn retry(&self, why: &ClientError) -> Option<String> {
+        let shared = self.cluster.shared();
+        let Ok(_place) = shared.pending_places.try_acquire() else {
+            return Some(format!("{PENDING_MAX} settlements are pending already"));
+        };
+        shared.emit(&Event::SettlementDelayed { reservation: self.id, reason: why.to_string() });
+
+        loop {
+            // The lock is fair, so one that always fails does not hold up the others.
+            let _turn = shared.pending_turn.lock().await;
+            match self.send().await {
+                Err(error) if is_unanswered(&error) => sleep(PAUSE).await,
+                outcome => return failure_in(outcome),
+            }
+        }
+    }
+
+    async fn send(&self) -> Result<Receipt, ClientError> {
+        settle_or_cancel(&self.cluster, self.id, self.used.as_ref()).await
+    }
+}
+
+impl Drop for Settlement {
+    fn drop(&mut self) {
+        let Some(failure) = &self.failure else { return };
+        let verb = if self.used.is_some() { "settle" } else { "cancel" };
+        let mut text = format!("{verb} {}", self.id);
+        for (meter, units) in self.used.iter().flatten() {
+            text += &format!(" --cost {meter}={units}");
+        }
+
+        let reason = format!("gave up on `{text}`: {failure}");
+        self.cluster.shared().emit(&Event::NotSettled { reservation: self.id, reason });
+    }
+}
+
+pub(super) async fn settle_or_cancel(
+    cluster: &Cluster,
+    id: ReservationId,
+    used: Option<&BTreeMap<String, u64>>,
+) -> Result<Receipt, ClientError> {
+    let Some(used) = used else { return cluster.follow_up(id, Step::Cancel).await };
+    let used: Vec<_> = used.iter().map(|(meter, &amount)| Usage { meter, amount }).collect();
+    cluster.follow_up(id, Step::Settle(used[..].into())).await
+}
+
+fn is_unanswered(error: &ClientError) -> bool {
+    error.is_unavailable() && !matches!(error, ClientError::Closed)
+}
+
+fn failure_in(outcome: Result<Receipt, ClientError>) -> Option<String> {
+    match outcome {
+        Ok(receipt) => (receipt.state == ReservationState::Unknown).then(|| GONE.into()),
+        Err(error) => Some(error.to_string()),
+    }
+}
