@@ -5,10 +5,10 @@ pub(crate) const MARGIN: f64 = 12.0;
 
 const STYLE: &str = "
 svg { --paper: #fff; --ink: #1f2328; --faint: #59636e; --grid: #d8dee4; --theirs: #9aa4af;
-  --node: #0969da; --cluster: #0f766e; --increx-replicas: #6e7781; --increx-wait: #c2570c }
+  --node: #0969da; --cluster: #0f766e; --increx-replicas: #6e7781; --increx-fsync: #c2570c }
 @media (prefers-color-scheme: dark) {
   svg { --paper: #0d1117; --ink: #f0f6fc; --faint: #9198a1; --grid: #30363d; --theirs: #59636e;
-    --node: #58a6ff; --cluster: #2dd4bf; --increx-replicas: #9198a1; --increx-wait: #f0883e }
+    --node: #58a6ff; --cluster: #2dd4bf; --increx-replicas: #9198a1; --increx-fsync: #f0883e }
 }
 text { font: 13px system-ui, -apple-system, 'Segoe UI', sans-serif; fill: var(--ink) }
 .title { font-weight: 600; font-size: 15px }
