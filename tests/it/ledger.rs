@@ -22,5 +22,7 @@ mod plans;
 
 mod weights;
 
+mod wrong_clock;
+
 pub(crate) use callers::{Callers, Clock, POLICY, Work};
 pub(crate) use totals::Totals;

@@ -69,8 +69,8 @@ impl Admission {
         self.since = self.since.min(second);
     }
 
-    /// Makes the log charge it to the windows of a later second. Its private units stay in the
-    /// earlier ones.
+    /// Makes the log charge it to the windows of another second. Its private units stay in the
+    /// first ones.
     pub fn move_to(&mut self, second: u32) {
         self.at.utc = time_of(second);
         self.since = second;

@@ -28,6 +28,7 @@ use crate::totals::{Note, Span, Window, seconds_of};
 use super::admission::{Admission, is_first_link};
 use super::corrections::Correction;
 use super::in_doubt::InDoubtRequest;
+use super::ledger::TRUSTED_LEAD_MAX;
 use super::stats::Uncharged;
 use super::{Local, Resolution};
 
@@ -73,9 +74,17 @@ impl Local {
             quota => Some(quota),
         };
 
-        for correction in self.corrections.take(GROUP_PARTS_MAX, may_charge) {
+        let second = seconds_of(now.calendar());
+        self.ledger.check_machine(second);
+        for mut correction in self.corrections.take(GROUP_PARTS_MAX, may_charge) {
+            // Only a wrong clock dates an answer so far ahead. Its window may not have opened yet.
+            if let Correction::Charge(admission, _) = &mut correction
+                && admission.span().to.saturating_sub(second) > TRUSTED_LEAD_MAX
+            {
+                admission.move_to(second);
+            }
             if correction.charges().iter().all(|charge| current_quota(charge).is_some()) {
-                correction.note_delay(seconds_of(now.calendar()), &mut self.ledger);
+                correction.note_delay(second, &mut self.ledger);
                 correction.push_to(&mut payment.group, totals);
                 self.units_sent += correction.owed_units();
                 payment.corrections.push(correction);
@@ -147,6 +156,12 @@ impl Local {
             }
         };
         correction.give_up(reason, &mut self.ledger);
+    }
+
+    /// Notes an answer that the machine's clock has moved from the start of `span` to its end, and
+    /// so to another window. The next payment checks that clock against the cluster's.
+    pub fn note_dated_by_machine(&mut self, charges: &[Charge], span: Span) {
+        self.ledger.note_dated_by_machine(charges, span);
     }
 
     /// Queues encoded notes for the log.

@@ -24,6 +24,10 @@ const NAMES_MAX: usize = 16_384;
 /// The most gaps of single customers that wait. Further ones concern all customers of their limits.
 const GAPS_MAX: usize = 16_384;
 
+/// How far a machine's clock may be ahead of a node that has caught up, in seconds. A clock that is
+/// further ahead may be wrong.
+pub const TRUSTED_LEAD_MAX: u32 = 300;
+
 /// The stats, and the notes that wait for the log.
 #[derive(Default)]
 pub(super) struct Ledger {
@@ -31,6 +35,9 @@ pub(super) struct Ledger {
     /// For each calendar limit, the times of all that the node has owed since it last owed nothing.
     pub(super) owed: BTreeMap<LimitId, Span>,
     gaps: BTreeMap<(Concerned, Cause), Span>,
+    /// The totals that are right only if the machine's clock is. Each span leads from the node's own
+    /// time to that clock's.
+    dated_by_machine: BTreeMap<Concerned, Span>,
     /// The names of customers whose totals have none, with the parts that they show.
     names: BTreeMap<Key, (u16, Vec<u8>)>,
     /// The latest [`Note::Away`] for each node.
@@ -63,6 +70,31 @@ impl Ledger {
             // The log refuses a charge once both of its windows are over.
             let total = Window::at(charge, gap.span.to).map(|window| (charge.key, window));
             self.owe(Note::Gap(Concerned { limit: charge.limit, total }, gap));
+        }
+    }
+
+    pub(super) fn note_dated_by_machine(&mut self, charges: &[Charge], span: Span) {
+        for charge in in_calendar(charges) {
+            for second in [span.from, span.to] {
+                let has_capacity = self.dated_by_machine.len() < GAPS_MAX;
+                let concerned = if has_capacity {
+                    Concerned::by(charge, second)
+                } else {
+                    Concerned::all(charge.limit)
+                };
+                widen(&mut self.dated_by_machine, concerned, span);
+            }
+        }
+    }
+
+    /// Leaves gaps if the cluster's second `now` shows that the machine's clock was wrong.
+    pub(super) fn check_machine(&mut self, now: u32) {
+        for (concerned, Span { from, to }) in core::mem::take(&mut self.dated_by_machine) {
+            let has_opened = concerned.total.is_none_or(|(_, window)| window.opens_at <= now);
+            if has_opened && to.saturating_sub(now) > TRUSTED_LEAD_MAX {
+                let span = Span { from: from.min(now), to: now };
+                self.owe(Note::Gap(concerned, Gap { cause: Cause::InDoubt, span }));
+            }
         }
     }
 
@@ -100,7 +132,10 @@ impl Ledger {
     }
 
     pub(super) fn has_notes(&self) -> bool {
-        self.has_gaps() || !self.names.is_empty() || !self.away.is_empty()
+        self.has_gaps()
+            || !self.names.is_empty()
+            || !self.away.is_empty()
+            || !self.dated_by_machine.is_empty()
     }
 
     /// Encodes gaps into `notes` and forgets them, until `notes` is full.

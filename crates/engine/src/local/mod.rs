@@ -56,6 +56,7 @@ pub use admission::Admission;
 pub use corrections::Correction;
 pub use debts::Payment;
 pub use in_doubt::InDoubtRequest;
+pub use ledger::TRUSTED_LEAD_MAX;
 pub use stats::{LocalStats, Uncharged};
 
 /// An estimate of the memory that one remembered request id takes.

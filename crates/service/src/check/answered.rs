@@ -34,7 +34,7 @@ use tollkeeper_engine::decision::{Decision, Reading, Verdict};
 use tollkeeper_engine::group::{Command, Outcome, Outcomes, Undecided};
 use tollkeeper_engine::kinds::CounterStorage;
 use tollkeeper_engine::local::{
-    Admission, Correction, InDoubtRequest, Local, Resolution, Uncharged,
+    Admission, Correction, InDoubtRequest, Local, Resolution, TRUSTED_LEAD_MAX, Uncharged,
 };
 use tollkeeper_engine::reservation::ReservationId;
 use tollkeeper_engine::session::RequestId;
@@ -44,10 +44,6 @@ use tollkeeper_engine::totals::{Cause, Gap, Span, Window, is_billed, seconds_of}
 use crate::{Consensus, LoadedPolicy, Service};
 
 use super::request::Requests;
-
-/// How far a machine's clock may be ahead of a node that has caught up, in seconds. A clock that is
-/// further ahead may be wrong.
-const TRUSTED_LEAD_MAX: u32 = 300;
 
 /// A request whose caller got an answer that is not the log's.
 pub(super) struct Answered {
@@ -64,6 +60,8 @@ pub(super) struct Answered {
     pub(super) span: Span,
     /// The second of the answer by the machine's clock, if that is later and could not be followed.
     by_machine: Option<u32>,
+    /// The second by the node's own time, if the machine's clock has moved it to another window.
+    by_node: Option<u32>,
     /// See [`InDoubtRequest::at`].
     in_doubt_since: Timestamp,
     /// The notes that name its totals.
@@ -177,10 +175,11 @@ impl Answered {
             return;
         }
 
-        if windows_at(by_machine).ne(windows_at(by_node))
-            && let Some(admission) = &mut self.admission
-        {
-            admission.move_to(by_machine);
+        if windows_at(by_machine).ne(windows_at(by_node)) {
+            self.by_node = Some(by_node);
+            if let Some(admission) = &mut self.admission {
+                admission.move_to(by_machine);
+            }
         }
         self.span = Span::at(by_machine);
     }
@@ -402,6 +401,9 @@ impl Answered {
     pub(super) fn reconcile(mut self, logged: Logged<'_>, local: &mut Local, now: Now) {
         let has_gaps = self.note_gaps(logged, local, now);
         let mut needs_names = has_gaps || self.told != Some(Verdict::Deny);
+        if let Some(from) = self.by_node.filter(|_| needs_names) {
+            local.note_dated_by_machine(&self.kept, Span { from, to: self.span.to });
+        }
 
         self.undo(logged, local);
         if let Some(in_doubt_request) = self.in_doubt_request(logged) {
@@ -465,6 +467,7 @@ impl Service {
             is_last: requests.is_last_attempt(index),
             span: Span::at(seconds_of(now.calendar())),
             by_machine: None,
+            by_node: None,
             in_doubt_since: match command.id() {
                 Some(RequestId::Numbered { .. }) => self.clock.sweep_time(0).time,
                 _ => now.time,

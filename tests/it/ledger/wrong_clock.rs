@@ -1,0 +1,44 @@
+//! A node that starts alone dates its answers by its machine's clock, which may be wrong.
+
+use std::time::Duration;
+
+use serde_json::json;
+use tollkeeper_testkit::http;
+
+use super::site::Site;
+use super::totals::Totals;
+use crate::wires::{NODES, Wire};
+
+const DAY: i64 = 86_400;
+
+/// Regression: the units were billed on the next day, and today's row lacked them without a gap.
+#[test]
+#[ignore = "takes seconds; .ci/run runs it"]
+fn a_clock_that_is_a_day_ahead_moves_no_units_to_tomorrow() {
+    let Some(mut site) = Site::start("ledger-clock", Duration::from_millis(500)) else { return };
+    let noon = (site.clock.now().as_second() / DAY + 2) * DAY + DAY / 2;
+    site.skip_to(jiff::Timestamp::from_second(noon).unwrap());
+    let node = (site.fleet.leader() + 1) % NODES;
+    let address = site.http[node];
+    let check = || {
+        let body = json!({ "api": "bill", "method": "GET", "path": "/local", "attributes": { "account": "ada" } });
+        assert_eq!(http::post(address, "/v1/check", &body.to_string()).json()["decision"], "allow");
+    };
+    check();
+    site.await_no_debts();
+    site.fleet.admin_command(node, &["cluster", "snapshot"]).ok();
+
+    site.fleet.stop(node);
+    site.wires.around(node, Wire::Cut);
+    site.fleet.set_clock(node, site.clock.ahead_seconds + DAY);
+    site.fleet.restart(&[node]);
+    (0..5).for_each(|_| check());
+    site.wires.around(node, Wire::Whole);
+
+    let rows = site.fleet.until("all units are billed", |fleet| {
+        let rows = Totals::read(fleet.seats[node].admin).rows;
+        (rows.iter().map(|row| row.units).sum::<i64>() >= 6).then_some(rows)
+    });
+    assert_eq!((rows.len(), rows[0].units), (1, 6), "{rows:?}");
+    assert!(rows[0].gaps.iter().any(|gap| gap.cause == "in_doubt"), "{rows:?}");
+}
