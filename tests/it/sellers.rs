@@ -14,7 +14,7 @@ limit.overage = { per = ['account'], calendar = '5000/month', keep = '400day' }
 
 fn serve(directory: &Directory, flags: &[&str]) -> Daemon {
     let policy = directory.write("policy.toml", POLICY);
-    Daemon::start_with(&[&["--listen=127.0.0.1:0", "--policy", &policy], flags].concat())
+    Daemon::start_with(&[&["--policy", &policy], flags].concat())
 }
 
 fn operate(daemon: &Daemon, line: &str) -> Output {
