@@ -67,5 +67,6 @@ mod tests;
 mod timeouts;
 mod tuning;
 mod versions;
+mod woken_leader;
 mod world;
 mod writers;

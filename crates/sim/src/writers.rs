@@ -20,10 +20,11 @@ use super::world::World;
 pub(super) const LIST: &[u8] = b"writes";
 
 /// Also keeps a large key that expires soon. Each pair of keys agrees unless a script was applied in part.
+/// The key must exceed 512 bytes, or the log gets all of it instead of its changes.
 const SCRIPT: &str = "for i = 1, tonumber(ARGV[3]) do end
     local size = tonumber(redis.call('get', 'size') or 0)
     if redis.call('llen', 'large') ~= size then return redis.error_reply('ERR applied in part') end
-    redis.call('rpush', 'large', ARGV[1] .. string.rep('.', 90), ARGV[1])
+    redis.call('rpush', 'large', ARGV[1] .. string.rep('.', 200), ARGV[1])
     if size > 8 then redis.call('ltrim', 'large', 2, -1) else size = size + 2 end
     redis.call('set', 'size', size, 'px', ARGV[2])
     redis.call('pexpire', 'large', ARGV[2])

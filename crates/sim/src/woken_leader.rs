@@ -1,0 +1,39 @@
+//! After a pause, a worker may run before Raft's thread does. The campaigns always run Raft first.
+
+use std::pin::pin;
+use std::sync::Arc;
+
+use tollkeeper_redis::request::{Unit, put_command};
+use tollkeeper_service::StoreRequest;
+
+use super::strangers::Majority;
+
+/// Whether a write gets its reply before any other task of the node has run.
+fn replies_at_once(cluster: &Majority, node: usize) -> bool {
+    let mut commands = Vec::new();
+    put_command(&mut commands, [&b"incr"[..], b"count"].into_iter());
+    let mut request = StoreRequest::default();
+    Unit { flags: 0, database: 0, watched: b"", commands: &commands }.encode(&mut request.units);
+
+    let service = Arc::clone(cluster.up(node).host.service());
+    let ask = async { service.ask_store(&mut request, &|| service.now()).await };
+    cluster.up(node).poll(pin!(ask)).is_ready()
+}
+
+#[test]
+fn a_leader_that_has_slept_through_an_election_gives_no_early_reply() {
+    let mut cluster = Majority::start_prepared(1, 3, |node| node.replies_early = true);
+    let leader = (0..3).find(|node| cluster.up(*node).running.raft.is_leader()).unwrap();
+    let was_early = (0..10).any(|_| {
+        let is_early = replies_at_once(&cluster, leader);
+        cluster.run(300);
+        is_early
+    });
+    assert!(was_early);
+
+    let sleeper = cluster.nodes[leader].up.take();
+    cluster.run(2000);
+    assert!(cluster.nodes.iter().flat_map(|node| &node.up).any(|up| up.running.raft.is_leader()));
+    cluster.nodes[leader].up = sleeper;
+    assert!(!replies_at_once(&cluster, leader), "it replies after its successor");
+}
