@@ -18,7 +18,7 @@ use super::fail;
 use super::http::{ABSENT, AdminClient};
 use super::pages::{Paging, more};
 use super::request::Attribute;
-use super::text::{dash, table};
+use super::text::{dash, printable, table};
 
 /// Why the words of a command name no single identity or account.
 #[derive(Debug, thiserror::Error)]
@@ -168,7 +168,7 @@ impl IdentityArgs {
         let answer = self.node.post("/v1/identities", &body);
         Ok(self.node.show(answer, |Recorded::<AccountReport> { api, before, note }| {
             let was = before.map(|before| match body.value {
-                Some(_) => format!("; the account was {}", before.account),
+                Some(_) => format!("; the account was {}", printable(&before.account)),
                 None => format!("; the tier was {}", before.tier.unwrap_or_default()),
             });
             let was = was.unwrap_or_default();
