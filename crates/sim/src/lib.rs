@@ -46,6 +46,7 @@ mod clients;
 
 mod clock;
 mod customers;
+mod early_leaders;
 mod faults;
 mod history;
 mod host;
@@ -67,6 +68,5 @@ mod tests;
 mod timeouts;
 mod tuning;
 mod versions;
-mod woken_leader;
 mod world;
 mod writers;

@@ -39,6 +39,12 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
     }
 
     fn offer(&mut self) -> Option<Offer> {
+        // A rival of the same election may still depose this leader. One failover would then lose twice.
+        let contested_nanos = self.proposals.timing().election.as_nanos() as u64;
+        if self.clocks.raw() < self.elected.ready_at + contested_nanos {
+            return None;
+        }
+
         let leading = self.leading.as_mut().filter(|leading| !leading.is_backdating)?;
         let readings = Readings { since_boot: self.clocks.since_boot(), moment: Moment::now() };
         let confirmed_at = if self.raft.voter_ids().count() == 1 {

@@ -1,4 +1,4 @@
-//! After a pause, a worker may run before Raft's thread does. The campaigns always run Raft first.
+//! Moments in which a leader must not reply early, and which the campaigns seldom or never reach.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -20,6 +20,7 @@ fn replies_at_once(cluster: &Majority, node: usize) -> bool {
     cluster.up(node).poll(pin!(ask)).is_ready()
 }
 
+/// After a pause, a worker may run before Raft's thread does.
 #[test]
 fn a_leader_that_has_slept_through_an_election_gives_no_early_reply() {
     let mut cluster = Majority::start_prepared(1, 3, |node| node.replies_early = true);
@@ -36,4 +37,22 @@ fn a_leader_that_has_slept_through_an_election_gives_no_early_reply() {
     assert!(cluster.nodes.iter().flat_map(|node| &node.up).any(|up| up.running.raft.is_leader()));
     cluster.nodes[leader].up = sleeper;
     assert!(!replies_at_once(&cluster, leader), "it replies after its successor");
+}
+
+/// Regression: a rival with a slow disk deposed the winner after 30 ms, so one failover lost twice.
+#[test]
+fn a_new_leader_gives_no_early_reply_for_an_election_timeout() {
+    let mut cluster = Majority::start_prepared(1, 3, |node| node.replies_early = true);
+    let old = (0..3).find(|node| cluster.up(*node).running.raft.is_leader()).unwrap();
+    cluster.nodes[old].crash(&cluster.network);
+    let new = (0..3000).find_map(|_| {
+        cluster.run(1);
+        (0..3).find(|node| *node != old && cluster.up(*node).running.raft.is_leader())
+    });
+
+    let early_after = (10..1000).step_by(10).find(|_| {
+        cluster.run(10);
+        replies_at_once(&cluster, new.unwrap())
+    });
+    assert!(early_after >= Some(150), "{early_after:?}");
 }
