@@ -11,7 +11,7 @@ use super::strangers::Majority;
 /// Whether a write gets its reply before any other task of the node has run.
 fn replies_at_once(cluster: &Majority, node: usize) -> bool {
     let mut commands = Vec::new();
-    put_command(&mut commands, [&b"incr"[..], b"count"].into_iter());
+    put_command(&mut commands, [&b"incr"[..], b"count"]);
     let mut request = StoreRequest::default();
     Unit { flags: 0, database: 0, watched: b"", commands: &commands }.encode(&mut request.units);
 
