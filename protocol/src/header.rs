@@ -92,7 +92,8 @@ impl Op {
             Self::PEEK_INLINE => CHECK,
             Self::RESERVE => CHECK.union(CHARGE).union(Flags::RENDERED).without(Flags::TIED),
             Self::SET | Self::SET_INLINE | Self::REPORT => CHANGE,
-            Self::ADJUST | Self::ADJUST_INLINE => CHANGE.union(Flags::CHARGED_AT),
+            Self::ADJUST => CHANGE.union(Flags::CHARGED_AT).union(Flags::ONLY),
+            Self::ADJUST_INLINE => CHANGE.union(Flags::CHARGED_AT),
             Self::PROLONG | Self::SETTLE | Self::CANCEL => Flags::NO_REPLY,
             Self::BATCH | Self::RELEASE | Self::RENEW => Flags::NO_REPLY,
             _ => Flags(0),
@@ -166,6 +167,9 @@ impl Flags {
     pub const CHARGED_AT: Self = Self(1 << 8);
     /// Request: a [`Trailer`](crate::trailer::Trailer) follows the body. Only for frames.
     pub const TRAILER: Self = Self(1 << 9);
+    /// Request: an ADJUST concerns only the link that it names, and not the rest of its split chain.
+    /// Add it to the encoded request with [`set_in`](Self::set_in).
+    pub const ONLY: Self = Self(1 << 10);
     /// Request: the server may answer a CHECK from memory, and then ignores its request id. Servers
     /// that do not know this flag ignore it.
     pub const MAY_FORGET_ID: Self = Self(1 << 12);
@@ -229,7 +233,7 @@ impl Flags {
     }
 
     /// Sets these bits in the encoded frame or batch item with which `message` begins. This is for
-    /// hints such as [`CAN_WAIT`](Self::CAN_WAIT), which do not change the body.
+    /// flags such as [`CAN_WAIT`](Self::CAN_WAIT), which do not change the body.
     pub fn set_in(self, message: &mut [u8]) {
         for (byte, bits) in message.iter_mut().skip(6).zip(self.0.to_le_bytes()) {
             *byte |= bits;

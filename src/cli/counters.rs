@@ -61,6 +61,9 @@ pub(super) struct Adjust {
     id: IdArg,
     #[command(flatten)]
     limit: LimitArg,
+    /// Change the link that --limit names alone, and not its split chain from there on
+    #[arg(long, requires = "limit")]
+    only: bool,
 }
 
 /// Sets how many units of the limits of a request are used.
@@ -127,7 +130,10 @@ impl ReportArgs {
 impl Adjust {
     pub(super) fn run(self) -> ExitCode {
         block_on(async {
-            let prepared = self.request.prepare(&Costs::none()).await?;
+            let mut prepared = self.request.prepare(&Costs::none()).await?;
+            if self.only {
+                prepared.args = prepared.args.only();
+            }
             let plain = prepared.args.clone();
             let trailer = Trailer { charged_wall_nanos: self.charged_at, ..self.id.trailer() };
             let prepared = prepared.with_trailer(trailer);

@@ -51,7 +51,10 @@ enum Action {
     Denials(ListArgs),
     /// Show how many customers and requests limits in shadow mode would have denied, and which
     Shadow(ListArgs),
-    /// Erase a customer's totals and denials. Backups, and the log until it is purged, still have them
+    /// Erase a customer's totals and denials, and the name in their balances
+    ///
+    /// Balances also lose the reasons of their grants, and keep their units and the grants' ids.
+    /// Backups, and the log until it is purged, still have everything.
     Erase {
         #[command(flatten)]
         customer: CustomerArgs,
@@ -255,7 +258,16 @@ fn describe(erased: Erased) -> (String, u8) {
             "\ndropped {units} that no final row had, and that will not be billed or credited"
         );
     }
-    text += "\nidentities, overrides and prepaid balances keep the name";
+    match erased.balances {
+        Some(0) => {}
+        Some(balances) => {
+            let balances = count(balances as u64, "balance");
+            text += &format!("\nremoved the name and the grants' reasons from {balances}");
+            text += "; units and grant ids stay";
+        }
+        None => text += "\nbalances keep the name: run this again once all nodes are upgraded",
+    }
+    text += "\nidentities and overrides keep the name";
     text += "\nbackups still have the totals, and so do a cluster's snapshots and log until they are replaced";
     for MissingNode { node, why } in &erased.missing {
         text += &format!("\nnode {node} may still have denials, because {why}: run this again");

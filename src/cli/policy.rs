@@ -21,11 +21,11 @@ use crate::policy::{
     printable, printable_lines, printable_toml, version_text,
 };
 
-use super::http::AdminClient;
+use super::http::{AdminClient, Answer};
 use super::import::ImportEnvoy;
 use super::legacy::with_diff_fields;
 use super::text::table;
-use super::{FAILED, fail};
+use super::{FAILED, fail, warn};
 
 /// Longest wait for a node that shows no sign of life. To compile the policy may take longer.
 const APPLY_TIME_MAX: Duration = Duration::from_secs(20);
@@ -570,7 +570,11 @@ fn apply(path: &Path, is_strict: bool, node: &AdminClient) -> ExitCode {
     drop(policy);
     let files = files.into_iter().map(|(name, text)| PolicyFile { name, text }).collect();
     let body = PolicyFiles { origin: path.display().to_string(), files };
-    node.show(node.post_within("/v1/policy", &body, APPLY_TIME_MAX), |PolicyApplied { version }| {
+    let answer: Answer<PolicyApplied> = node.post_within("/v1/policy", &body, APPLY_TIME_MAX);
+    if let Ok((PolicyApplied { warning: Some(warning), .. }, _)) = &answer {
+        warn(warning);
+    }
+    node.show(answer, |PolicyApplied { version, .. }| {
         format!("policy {version} is in force at all nodes that the leader can reach")
     })
 }

@@ -20,8 +20,8 @@ use crate::legacy;
 
 use super::AdminPort;
 use super::bodies::{
-    Add, Compacted, EmergencySet, Forgive, Forgiven, Node, PolicyFile, PolicyFiles, Removed,
-    SetEmergency, Transfer, Transferred,
+    Add, Compacted, EmergencySet, Forgive, Forgiven, Node, PolicyApplied, PolicyFile, PolicyFiles,
+    Removed, SetEmergency, Transfer, Transferred,
 };
 use super::changes::{perhaps, respond_made, wrong};
 
@@ -217,7 +217,11 @@ pub(super) async fn set_policy(port: &AdminPort, request: HttpRequest) -> HttpRe
         Err(Undecided::Unknown) => log(perhaps(&format!("another from {origin}"))),
         _ => {}
     }
-    Ok(respond_made(made?.map_err(|error| refused(error.to_string()))?))
+
+    let made = made?.map_err(|error| refused(error.to_string()))?;
+    let ChangeResult::Policy(version) = made else { return Ok(respond_made(made)) };
+    let warning = port.service.storage_warning().map(str::to_owned);
+    Ok(respond_json(&PolicyApplied { version: version_text(version), warning }))
 }
 
 #[cfg(test)]

@@ -233,7 +233,10 @@ fn why_text(part: &Applicability, counter: Option<&Reading>) -> String {
 }
 
 fn reserved(port: &AdminPort, charge: Option<Charge>) -> u64 {
-    charge.map_or(0, |charge| port.service.state().reservations().reserved(charge.key))
+    let Some(charge) = charge else { return 0 };
+    let state = port.service.state();
+    let charged = state.reservations().reserved(charge.key);
+    charged.saturating_add(state.held(&charge, &state.table().pin(), port.service.now()))
 }
 
 fn charge_of(explained: &LimitExplanation) -> Option<Charge> {

@@ -20,7 +20,7 @@ use super::host::Host;
 use super::links::Links;
 use super::types::{NodeId, TypeConfig};
 use super::versions::{
-    BILLING_RULES, FIRST_RULES, OLDEST_RELEASED_RULES, SKIPS_RULES, UNITS_RULES,
+    BILLING_RULES, FIRST_RULES, HOLDS_RULES, OLDEST_RELEASED_RULES, SKIPS_RULES, UNITS_RULES,
 };
 
 /// A member that keeps the cluster from using newer rules.
@@ -41,7 +41,9 @@ pub enum OlderMember {
 pub fn begun_rules(host: &dyn Host) -> u8 {
     let state = host.state();
     let has_skips = !state.skips().all().is_empty();
-    if !state.totals().has_old_rules() {
+    if state.have_holds_begun() {
+        HOLDS_RULES
+    } else if !state.totals().has_old_rules() {
         BILLING_RULES
     } else if has_skips {
         SKIPS_RULES
@@ -85,7 +87,10 @@ impl<'a, SM: RaftStateMachine<TypeConfig>> CommonRules<'a, SM> {
     /// begins them.
     pub(super) fn of_every_entry(&self) -> u8 {
         let are_known = |rules: &u8| self.require(*rules).is_ok();
-        [BILLING_RULES, SKIPS_RULES, UNITS_RULES].into_iter().find(are_known).unwrap_or(FIRST_RULES)
+        [HOLDS_RULES, BILLING_RULES, SKIPS_RULES, UNITS_RULES]
+            .into_iter()
+            .find(are_known)
+            .unwrap_or(FIRST_RULES)
     }
 
     /// The rules for an entry with these groups. Groups that a member cannot read are marked, and

@@ -46,7 +46,7 @@ use super::types::{
     ApplyResponse, EncodedEntry, LogEntry, LogId, Membership, REMOVED_NODES_MAX, RemovedNodes,
     Snapshot, SnapshotFile, SnapshotMeta, TypeConfig,
 };
-use super::versions::{BILLING_RULES, SKIPS_RULES, UNITS_RULES};
+use super::versions::{BILLING_RULES, HOLDS_RULES, SKIPS_RULES, UNITS_RULES};
 use super::wire;
 
 /// How often a node that must set the clock looks whether its snapshot is finished.
@@ -110,6 +110,7 @@ impl StateMachine {
         host.state().table().set_keeps_units(false);
         host.state().set_bound(None);
         host.state().totals().follow_old_rules();
+        host.state().set_holds_begun(false);
         Self {
             host,
             proposals,
@@ -236,10 +237,13 @@ impl StateMachine {
         // upgraded.
         let table = self.host.state().table();
         // Format 4 shows that `UNITS_RULES` have begun: buckets keep their used units when a quota
-        // changes. Format 6 shows `BILLING_RULES`, which changed how totals are kept.
+        // changes. Format 6 shows `BILLING_RULES`, and format 7 `HOLDS_RULES`.
         table.set_keeps_units(format >= Some(Format::Four.number()) || table.has_loaded_rates());
         if format >= Some(Format::Six.number()) {
             self.host.state().totals().end_old_rules();
+        }
+        if format >= Some(Format::Seven.number()) {
+            self.host.state().set_holds_begun(true);
         }
 
         self.applied = meta.last_log_id;
@@ -288,6 +292,9 @@ impl StateMachine {
         state.table().set_keeps_units(rules >= UNITS_RULES);
         if rules >= BILLING_RULES {
             state.totals().end_old_rules();
+        }
+        if rules >= HOLDS_RULES {
+            state.set_holds_begun(true);
         }
         if has_skips {
             state.begin_skips(self.now.time)
@@ -562,7 +569,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
         // Its format lets the snapshot show that these rules have begun, whatever else is in it.
         let format = match begun_rules(&*self.host) {
-            BILLING_RULES.. => Format::Six,
+            HOLDS_RULES.. => Format::Seven,
+            BILLING_RULES => Format::Six,
             rules => Format::four_if(rules >= UNITS_RULES),
         };
         let pending = Some(capture(&*self.host, || (point, ())).map(|pending| PendingSnapshot {

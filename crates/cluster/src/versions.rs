@@ -115,6 +115,7 @@ const VERSIONS: &[Version] = &[
         },
         charge: Charge::is_payment,
     },
+    Version { rules: HOLDS_RULES, protocol: 10, language: 8, ..FIRST },
 ];
 
 const _: () = assert!(
@@ -154,6 +155,10 @@ pub(super) const SKIPS_RULES: u8 = 7;
 /// From these rules on, totals are kept as `engine::totals` describes it, and not as 0.3.0 kept
 /// them. Any entry may change a total, so all have these rules once every member knows them.
 pub const BILLING_RULES: u8 = 8;
+
+/// From these rules on, reservations make holds. No command shows that, so all entries have these
+/// rules once every member knows them.
+pub const HOLDS_RULES: u8 = 9;
 
 /// The rules that a batch of operator changes needs.
 pub const BATCH_RULES: u8 = 6;

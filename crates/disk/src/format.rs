@@ -35,8 +35,8 @@ pub enum Format {
     /// What the release of format 5 would call damaged, or misread: gaps, carried units, request
     /// ids of callers, prepaid credits, and a change of a billing day.
     Six,
-    /// What the release of format 6 could not compile: a policy in language 8. This program knows no
-    /// such language, and so does not read this format.
+    /// What the release of format 6 would call damaged, or could not compile: holds, the origins of
+    /// units, the ages of grants, the paid debts of sessions, and a policy in language 8.
     Seven,
 }
 
@@ -48,7 +48,7 @@ const _: () = assert!(LANGUAGE_MAX <= 8, "`Format::of_language` lacks a language
 
 impl Format {
     /// The latest format that this program reads.
-    pub const LATEST: Self = Self::Six;
+    pub const LATEST: Self = Self::Seven;
 
     /// Its version in the file `instance`.
     pub const fn number(self) -> u32 {

@@ -139,12 +139,22 @@ pub enum SectionKind {
     ForgottenIds = 21,
     /// Prepaid credits, with a record for each balance.
     Balances = 22,
+    /// Reservations that have holds.
+    HoldingReservations = 23,
+    /// Holds, with a record for each customer.
+    Holds = 24,
+    /// Which units of totals are estimated, and which windows the carried ones correct.
+    Origins = 25,
+    /// Since when grants are used up, with a record for each balance.
+    GrantAges = 26,
+    /// For denied requests of sessions, whether their debt was charged.
+    SessionDebts = 27,
     /// The last section, with the [`Totals`] of the snapshot.
     End = 255,
 }
 
 impl SectionKind {
-    const ALL: [Self; 23] = [
+    const ALL: [Self; 28] = [
         Self::Limits,
         Self::Windows,
         Self::Narrow,
@@ -167,6 +177,11 @@ impl SectionKind {
         Self::TextIds,
         Self::ForgottenIds,
         Self::Balances,
+        Self::HoldingReservations,
+        Self::Holds,
+        Self::Origins,
+        Self::GrantAges,
+        Self::SessionDebts,
         Self::End,
     ];
 
@@ -195,6 +210,11 @@ impl SectionKind {
             Self::TextIds => "request ids",
             Self::ForgottenIds => "forgotten request ids",
             Self::Balances => "prepaid balances",
+            Self::HoldingReservations => "reservations with holds",
+            Self::Holds => "holds",
+            Self::Origins => "origins of units",
+            Self::GrantAges => "ages of grants",
+            Self::SessionDebts => "debts of sessions",
             Self::End => "end",
         }
     }
@@ -212,6 +232,8 @@ impl SectionKind {
             Self::SessionPayers => Some(SESSION_PAYERS_BYTES),
             Self::Holders | Self::RedisKeys | Self::KeptLimits | Self::Customers => None,
             Self::GapsOfLimits | Self::GapsOfCustomers | Self::TextIds | Self::Balances => None,
+            Self::HoldingReservations | Self::Holds | Self::Origins | Self::GrantAges => None,
+            Self::SessionDebts => Some(size_of::<u64>() + WINDOW as usize / 8),
             Self::Skips | Self::ForgottenIds => Some(2 * size_of::<u64>()),
             Self::RedisLink => Some(size_of::<u64>()),
             Self::End => Some(END_BYTES),

@@ -18,6 +18,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tollkeeper_engine::charge::LimitId;
 use tollkeeper_engine::credits::{Balance, SavedCredits};
+use tollkeeper_engine::holds::SavedHolds;
 use tollkeeper_engine::memory::Ledger;
 use tollkeeper_engine::quota::Kind;
 use tollkeeper_engine::reservation::{RECORDS_MAX, Reservation, SavedReservations};
@@ -148,6 +149,7 @@ pub(super) fn write(
     })?;
     format = format.max(out.put_sessions(&saved.sessions, pace)?);
     format = format.max(out.put_reservations(&saved.reservations, pace)?);
+    format = format.max(out.put_holds(&saved, pace)?);
     format = format.max(out.put_holders_and_skips(&saved, pace)?);
 
     format = format.max(out.put_counters(&mut snapshot, pace)?);
@@ -250,23 +252,45 @@ impl SectionWriter {
             put_u64s(out, &[session.name]);
             out.extend(session.payers.iter().flat_map(|payers| payers.0.to_le_bytes()));
         })?;
+
+        let debts = sessions
+            .iter()
+            .filter_map(|session| Some((session.name, session.paid_debts.as_deref()?)));
+        self.put_each(SectionKind::SessionDebts, debts, pace, |out, (name, paid_debts)| {
+            format = Format::Seven;
+            put_u64s(out, &[name]);
+            put_u64s(out, paid_debts);
+        })?;
         Ok(format)
     }
 
-    /// Writes the reservations, and returns the format that they need.
+    /// Writes the reservations without holds, and returns the format that they need.
     fn put_reservations(
         &mut self,
         reservations: &SavedReservations,
         pace: &mut dyn FnMut(),
     ) -> io::Result<Format> {
         let mut format = Format::Three;
-        self.put_each(SectionKind::Reservations, reservations.iter(), pace, |out, reservation| {
+        let charged = reservations.iter().filter(|reservation| !reservation.has_holds());
+        self.put_each(SectionKind::Reservations, charged, pace, |out, reservation| {
             format = format.max(Format::four_if(reservation.has_long_period()));
             if reservation.has_weights() || reservation.has_payments() {
                 format = format.max(Format::Six);
             }
             reservation.write(&mut |words| put_u64s(out, words));
         })?;
+        Ok(format)
+    }
+
+    /// Writes the holds with their reservations, and returns the format that they need.
+    fn put_holds(&mut self, saved: &Saved, pace: &mut dyn FnMut()) -> io::Result<Format> {
+        let mut format = Format::Three;
+        let holding = saved.reservations.iter().filter(|reservation| reservation.has_holds());
+        self.put_each(SectionKind::HoldingReservations, holding, pace, |out, reservation| {
+            format = Format::Seven;
+            reservation.write(&mut |words| put_u64s(out, words));
+        })?;
+        self.put_each(SectionKind::Holds, saved.holds.iter(), pace, SavedHolds::encode)?;
         Ok(format)
     }
 
@@ -353,7 +377,7 @@ impl SectionWriter {
         let mut customers =
             pages.flat_map(|page| sorted(page, |_, customer| customer.has_additions())).peekable();
         let has_unlisted = totals.series.values().any(|series| !series.is_listed());
-        let format = if head.is_some() || has_unlisted || customers.peek().is_some() {
+        let mut format = if head.is_some() || has_unlisted || customers.peek().is_some() {
             Format::Six
         } else {
             Format::Five
@@ -364,6 +388,13 @@ impl SectionWriter {
         })?;
         self.put_each(SectionKind::GapsOfCustomers, customers, pace, |out, (key, customer)| {
             customer.encode_additions(key, out);
+        })?;
+
+        let pages = totals.pages.values();
+        let customers = pages.flat_map(|page| sorted(page, |_, customer| customer.has_origins()));
+        self.put_each(SectionKind::Origins, customers, pace, |out, (key, customer)| {
+            format = Format::Seven;
+            customer.encode_origins(key, out);
         })?;
         Ok(format)
     }
@@ -379,7 +410,15 @@ impl SectionWriter {
             balance.encode(key, out);
         })?;
         let has_prepaid = limits.iter().any(|limit| limit.kind == Kind::Prepaid);
-        Ok(if has_prepaid || !credits.is_empty() { Format::Six } else { Format::Three })
+        let mut format =
+            if has_prepaid || !credits.is_empty() { Format::Six } else { Format::Three };
+
+        let with_ages = credits.iter().filter(|(_, balance)| balance.has_ages());
+        self.put_each(SectionKind::GrantAges, with_ages, pace, |out, (key, balance)| {
+            format = Format::Seven;
+            balance.encode_ages(key, out);
+        })?;
+        Ok(format)
     }
 
     /// Writes the request ids of callers, and returns the format that they need.
@@ -508,6 +547,10 @@ enum BadRecord {
     Limits,
     #[error("the holders are malformed")]
     Holders,
+    #[error("a customer's holds are malformed")]
+    Holds,
+    #[error("the debts of a session are malformed")]
+    SessionDebts,
     #[error("a skip is malformed")]
     Skips,
     #[error("a reservation is malformed, or one too many")]
@@ -577,7 +620,7 @@ impl VerifiedSnapshot {
     }
 
     /// The sessions, with the permits that were given to their requests.
-    fn sessions(&self) -> Vec<SavedSession> {
+    fn sessions(&self) -> Result<Vec<SavedSession>, Damage> {
         let mut permits: BTreeMap<u64, Vec<(u64, GivenPermit)>> = BTreeMap::new();
         for section in self.sections_of(SectionKind::SessionPermits) {
             for ([session, sequence], permit) in section.session_permits(&self.bytes) {
@@ -589,14 +632,21 @@ impl VerifiedSnapshot {
         let mut payers: BTreeMap<_, _> =
             sections.flat_map(|section| section.session_payers(&self.bytes)).collect();
 
+        let mut paid_debts = BTreeMap::new();
+        self.read_each(SectionKind::SessionDebts, BadRecord::SessionDebts, |reader| {
+            paid_debts.insert(reader.u64(), Box::new(core::array::from_fn(|_| reader.u64())));
+            Some(())
+        })?;
+
         let sections = self.sections_of(SectionKind::Sessions);
         let mut sessions: Vec<SavedSession> =
             sections.flat_map(|section| section.sessions(&self.bytes)).collect();
         for session in &mut sessions {
             session.permits = permits.remove(&session.name).unwrap_or_default();
             session.payers = payers.remove(&session.name).unwrap_or_default();
+            session.paid_debts = paid_debts.remove(&session.name);
         }
-        sessions
+        Ok(sessions)
     }
 
     /// Writes the snapshot in today's format, with this header and this section of the cluster.
@@ -674,7 +724,7 @@ impl VerifiedSnapshot {
         let SnapshotHeader { next_permit, sessions_opened, .. } = self.outline.header;
         saved.next_permit = next_permit;
         saved.sessions_opened = sessions_opened;
-        saved.sessions = self.sessions();
+        saved.sessions = self.sessions()?;
 
         let number_of =
             |old: LimitId| limits.get(usize::from(old.0)).copied().unwrap_or(LimitId::INLINE);
@@ -690,26 +740,44 @@ impl VerifiedSnapshot {
             Some(())
         })?;
 
-        let mut records = 0;
-        self.read_each(SectionKind::Reservations, BadRecord::Reservations, |reader| {
-            let mut reservation = Reservation::read(&mut || reader.try_u64())?;
-            reservation.renumber(number_of);
-            records += reservation.records();
-            if records > RECORDS_MAX {
-                return None;
-            }
-            saved.reservations.push(Arc::new(reservation));
-            Some(())
-        })?;
-
+        self.load_reservations(saved, number_of)?;
         self.load_totals(&mut saved.totals)?;
         self.read_each(SectionKind::Balances, BadRecord::Balances, |reader| {
             let (key, balance) = Balance::decode(&mut reader.0)?;
             saved.credits.insert(key, balance);
             Some(())
         })?;
+        self.read_each(SectionKind::GrantAges, BadRecord::Balances, |reader| {
+            saved.credits.decode_ages(&mut reader.0)
+        })?;
         self.load_text_ids(&mut saved.text_ids)?;
         self.load_redis_keys(&mut saved.store)
+    }
+
+    fn load_reservations(
+        &self,
+        saved: &mut Saved,
+        number_of: impl Fn(LimitId) -> LimitId,
+    ) -> Result<(), Damage> {
+        let mut records = 0;
+        for kind in [SectionKind::Reservations, SectionKind::HoldingReservations] {
+            self.read_each(kind, BadRecord::Reservations, |reader| {
+                let mut reservation = match kind {
+                    SectionKind::Reservations => Reservation::read(&mut || reader.try_u64())?,
+                    _ => Reservation::read_with_holds(&mut || reader.try_u64())?,
+                };
+                reservation.renumber(&number_of);
+                records += reservation.records();
+                if records > RECORDS_MAX {
+                    return None;
+                }
+                saved.reservations.push(Arc::new(reservation));
+                Some(())
+            })?;
+        }
+        self.read_each(SectionKind::Holds, BadRecord::Holds, |reader| {
+            saved.holds.decode(&mut reader.0)
+        })
     }
 
     /// The order matters: the head replaces all totals, and gaps are added to what is loaded.
@@ -729,6 +797,9 @@ impl VerifiedSnapshot {
         })?;
         self.read_each(SectionKind::GapsOfCustomers, BadRecord::GapsOfCustomers, |reader| {
             totals.decode_additions_of_customer(&mut reader.0)
+        })?;
+        self.read_each(SectionKind::Origins, BadRecord::Customers, |reader| {
+            totals.decode_origins_of_customer(&mut reader.0)
         })
     }
 

@@ -54,6 +54,12 @@ impl Payers {
         if charge.on.split_chain().is_some() { Some(true) } else { self.is_last(charge) }
     }
 
+    /// Whether a charge is known to be a link after the last one that has paid in its chain.
+    pub fn ends_before(self, charge: &Charge) -> bool {
+        let Some(Link { chain, rank, .. }) = charge.on.link() else { return false };
+        self.0.checked_shr(2 * u32::from(chain)).is_some_and(|ranks| ranks & 3 < u16::from(rank))
+    }
+
     /// Whether a charge is the link that paid last in its chain, or is in no chain.
     fn is_last(self, charge: &Charge) -> Option<bool> {
         let Some(Link { chain, rank, .. }) = charge.on.link() else { return Some(true) };

@@ -11,7 +11,7 @@
 use core::fmt;
 
 use super::charge::{Charge, Effect, LimitId};
-use super::kinds::{Fill, NextUnit};
+use super::kinds::{Fill, NextUnit, USED_MAX};
 use super::permit::Permit;
 use super::quota::Quota;
 use super::time::{Nanos, Now};
@@ -107,6 +107,17 @@ impl Reading {
     /// The units that count against the quota.
     pub fn used(&self) -> u64 {
         self.fill.used().unwrap_or_else(|| self.limit().saturating_sub(self.remaining()))
+    }
+
+    /// Counts [held](crate::holds) units of a window or a balance as used.
+    #[inline]
+    pub fn count_as_used(&mut self, held: u64) {
+        if held > 0
+            && let Fill::Window { used, .. } | Fill::Level { used } = &mut self.fill
+        {
+            *used = used.saturating_add(held).min(USED_MAX);
+            self.fits = self.quota.fits(self.fill, self.cost);
+        }
     }
 
     /// Whether more than half of the quota is used. Every check asks, so this does not divide.

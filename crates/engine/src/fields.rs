@@ -18,6 +18,12 @@ pub(crate) fn put_numbers(numbers: &[u32], out: &mut Vec<u8>) {
     }
 }
 
+pub(crate) fn put_words(words: &[u64], out: &mut Vec<u8>) {
+    for word in words {
+        out.extend_from_slice(&word.to_le_bytes());
+    }
+}
+
 pub(crate) fn take<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
     bytes.split_off(..N)?.try_into().ok()
 }

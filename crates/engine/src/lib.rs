@@ -65,6 +65,8 @@ mod billing;
 
 #[cfg(not(table_model))]
 pub mod credits;
+#[cfg(not(table_model))]
+pub mod holds;
 
 #[cfg(not(table_model))]
 pub mod payment;

@@ -18,6 +18,7 @@
 mod order;
 mod text_ids;
 
+use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
@@ -177,6 +178,8 @@ pub struct SavedSession {
     /// The payers of each number, at the number modulo [`WINDOW`]. Empty while only first links
     /// have paid.
     pub payers: Vec<Payers>,
+    /// Like `done`, for the denied requests whose debt was charged. `None`: there was none yet.
+    pub paid_debts: Option<Box<[u64; (WINDOW / 64) as usize]>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -189,6 +192,8 @@ struct SessionRecord {
     permits: BTreeMap<u64, GivenPermit>,
     /// See [`SavedSession::payers`].
     payers: Vec<Payers>,
+    /// See [`SavedSession::paid_debts`].
+    paid_debts: Option<Box<[u64; (WINDOW / 64) as usize]>>,
     /// The rank under which [`Order`] lists the session. It may be outdated.
     rank: EvictionRank,
 }
@@ -198,12 +203,16 @@ impl SessionRecord {
         // Even the smallest tree allocates space for eleven permits. `PERMIT_BYTES` allows for
         // half-empty nodes, so five more than the first permit cover that space.
         let permits = if self.permits.is_empty() { 0 } else { self.permits.len() as u64 + 5 };
-        SESSION_BYTES + permits * PERMIT_BYTES + size_of_val(&*self.payers) as u64
+        let lists = size_of_val(&*self.payers) + self.paid_debts.as_deref().map_or(0, size_of_val);
+        SESSION_BYTES + permits * PERMIT_BYTES + lists as u64
     }
 
     fn forget(&mut self, number: u64) {
         let (word, bit) = done_bit(number);
         self.done[word] &= !(1 << bit);
+        if let Some(paid_debts) = &mut self.paid_debts {
+            paid_debts[word] &= !(1 << bit);
+        }
     }
 
     /// Moves the window up to `number`. Numbers that leave the window are forgotten.
@@ -214,6 +223,7 @@ impl SessionRecord {
 
         if number - self.highest >= WINDOW {
             self.done = [0; _];
+            self.paid_debts = None;
         } else {
             for number in self.highest + 1..=number {
                 self.forget(number);
@@ -303,6 +313,7 @@ impl Sessions {
             done: session.done,
             permits: session.permits.iter().map(|(&number, &permit)| (number, permit)).collect(),
             payers: session.payers.clone(),
+            paid_debts: session.paid_debts.clone(),
         });
         (self.opened, saved.collect())
     }
@@ -317,14 +328,16 @@ impl Sessions {
     }
 
     fn insert(&mut self, saved: SavedSession) {
-        let SavedSession { name, owner, highest, used_at, done, permits, payers } = saved;
+        let SavedSession { name, owner, highest, used_at, done, permits, payers, paid_debts } =
+            saved;
         let permits = permits.into_iter().take(PERMITS_MAX).collect();
         let rank = EvictionRank { remembers: highest > 0, used_at, name };
 
         // A snapshot that another node has sent may have a name twice.
         self.remove(name);
         self.order.insert(owner, rank);
-        let session = SessionRecord { owner, highest, done, used_at, permits, payers, rank };
+        let session =
+            SessionRecord { owner, highest, done, used_at, permits, payers, paid_debts, rank };
         self.bytes += session.bytes();
         self.sessions.insert(name, session);
     }
@@ -354,6 +367,7 @@ impl Sessions {
             done: [0; _],
             permits: Vec::new(),
             payers: Vec::new(),
+            paid_debts: None,
         });
         name
     }
@@ -452,6 +466,25 @@ impl Sessions {
             }
             RequestId::Text(id) => self.text_ids.mark_done(id, permit),
         }
+    }
+
+    /// Remembers that a denied request was charged its debt. Call [`Sessions::find`] for it first.
+    pub fn note_paid_debt(&mut self, session: u64, sequence: u64) {
+        let Some(session) = self.sessions.get_mut(&session) else { return };
+        let (word, bit) = done_bit(sequence);
+        self.bytes -= session.bytes();
+        session.advance_window(sequence);
+        session.paid_debts.get_or_insert_default()[word] |= 1 << bit;
+        self.bytes += session.bytes();
+    }
+
+    /// Whether an earlier try of a request was denied, and charged its debt. Call
+    /// [`Sessions::find`] for it first.
+    pub fn has_paid_debt(&self, session: u64, sequence: u64) -> bool {
+        let Some(session) = self.sessions.get(&session) else { return false };
+        let (word, bit) = done_bit(sequence);
+        sequence <= session.highest
+            && session.paid_debts.as_ref().is_some_and(|paid| paid[word] >> bit & 1 == 1)
     }
 
     /// Notes that a request was allowed again.

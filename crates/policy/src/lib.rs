@@ -116,7 +116,7 @@ pub use runtime::name::{NAME_VALUE_BYTES_MAX, name_attributes, name_has};
 pub use runtime::overrides::{Override, Overrides};
 pub use runtime::render::{Rendered, Requester};
 pub use runtime::request::{Request, ValueProblem};
-pub use runtime::reserve::follow_up_amounts;
+pub use runtime::reserve::{Price, follow_up_amounts};
 pub use runtime::resolve::{Lack, RequestPart, ResolveError, Resolved, Scratch};
 pub use runtime::roles::Role;
 pub use runtime::running::{AttributeChange, RunningWindow};

@@ -6,7 +6,7 @@ use tollkeeper_engine::charge::CHARGES_MAX;
 pub const POLICY_BYTES_MAX: usize = 1 << 20;
 
 /// The newest [language](crate::Policy::language) that this program knows.
-pub const LANGUAGE_MAX: u8 = 7;
+pub const LANGUAGE_MAX: u8 = 8;
 
 /// Steps that compiling a policy may take. `compile/budget.rs` counts them.
 pub const STEPS_MAX: u64 = 10_000_000;

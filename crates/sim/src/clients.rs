@@ -91,6 +91,10 @@ pub(super) struct Tally {
     pub(super) lost: u64,
     /// The sum of all prepaid balances.
     pub(super) ledger: Ledger,
+    /// Answers after which a subscriber's bill was judged.
+    pub(super) judged: u64,
+    /// Units that fitted no link of a split chain.
+    pub(super) overdrawn: u64,
 }
 
 impl Client {

@@ -21,6 +21,7 @@ use super::invariants::totals::Billed;
 use super::invariants::turns::Turns;
 use super::invariants::votes::Votes;
 use super::limits::Limit;
+use super::subscribers::LogTimes;
 
 /// FNV-1a over words.
 #[derive(Clone, Copy, Debug)]
@@ -106,6 +107,7 @@ pub(super) struct Oracle {
     /// Whether the callers' ledger judges the run. Only then do nodes keep their debts on disk.
     pub(super) has_buyers: bool,
     pub(super) has_subscribers: bool,
+    pub(super) log_times: LogTimes,
     pub(super) totals: Billed,
     pub(super) chains: Chains,
     pub(super) restores: u64,
@@ -141,6 +143,7 @@ impl Oracle {
             has_payers: false,
             has_buyers: false,
             has_subscribers: false,
+            log_times: LogTimes::default(),
             totals: Billed::default(),
             chains: Chains::default(),
             restores: 0,

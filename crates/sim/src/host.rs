@@ -96,7 +96,7 @@ impl SimHost {
             "schema = 1\n[api.sim]\nsubject.account = ['key']\n\
              limit.of_{number} = {{ per = ['account'], level = 1 }}\n{}",
             match self.has_callers {
-                true if self.has_subscribers => super::subscribers::POLICY.to_owned(),
+                true if self.has_subscribers => super::tariff::policy(number),
                 true if self.has_buyers => super::buyers::POLICY.to_owned(),
                 true if self.has_payers => payers::policy(number),
                 true => callers::POLICY.to_owned(),
@@ -183,6 +183,7 @@ impl Host for SimHost {
 
     fn change(&self, mut change: &[u8], now: Now) -> Result<ChangeResult, ChangeRefusal> {
         if self.is_order(change) {
+            self.oracle.lock().unwrap().log_times.note_order(change, now);
             return self.real.change(change, now);
         }
         if self.is_old && self.rules_of(change) > 1 {
@@ -260,6 +261,9 @@ impl Audit for SimHost {
         let mut oracle = self.oracle.lock().unwrap();
         let held = oracle.performed_once.performed(self.node, id, performed.index);
         oracle.require(held);
+        if self.has_subscribers {
+            oracle.log_times.note_group(group, &performed.outcomes, self.policy_version());
+        }
         if self.has_buyers {
             return;
         }

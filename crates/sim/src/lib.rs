@@ -17,7 +17,8 @@
 //!
 //! A run *with totals* has `payers` in their place, whose limits have `keep` or are links of a chain.
 //!
-//! A run *with plans* has `subscribers`, who use a split chain and buy credits for it.
+//! A run *with plans* has `subscribers`, who use a split chain and buy credits for it. A calculator
+//! that is never told an estimate judges their bills after each answer.
 //!
 //! A run *with early replies* has `writers`, which are connections of Redis clients.
 //!
@@ -64,6 +65,7 @@ mod situations;
 mod strangers;
 mod streams;
 mod subscribers;
+mod tariff;
 mod tests;
 mod timeouts;
 mod tuning;

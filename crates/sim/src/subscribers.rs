@@ -1,5 +1,7 @@
 //! Simulated customers of a split chain with a balance. Each sends a request or an order again, to any
-//! node, until it is answered. So it knows what it has used and bought.
+//! node, until it is answered. So it knows what it has used and bought, and in which order.
+
+use std::collections::BTreeMap;
 
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
@@ -9,25 +11,21 @@ use tollkeeper_engine::charge::Charge;
 use tollkeeper_engine::credits::{NewGrant, Order};
 use tollkeeper_engine::decision::Verdict;
 use tollkeeper_engine::group::{Command, Group, Outcome, Outcomes, Undecided};
-use tollkeeper_engine::reservation::ReservationId;
+use tollkeeper_engine::reservation::{
+    self, Amount, Meter, Receipt, ReservationId, ReservationState, Step, Unsettled,
+};
 use tollkeeper_engine::session::RequestId;
 use tollkeeper_engine::time::Now;
+use tollkeeper_engine::totals::seconds_of;
 use tollkeeper_policy::{ChangeResult, CreditOrders, OperatorChange};
 
-use super::clients::{Answer, Tally};
+use super::clients::Answer;
+use super::invariants::calculator::{Quotas, Terms};
 use super::invariants::price_list::{Purchases, amount_of};
-use super::payers::{charges_of, conclusion, reserve};
+use super::payers::{charges_of, conclusion};
 use super::random::Random;
+use super::tariff::{MODELS, Model, PRICE_MAX, Product, TIERS, price};
 use super::world::World;
-
-pub(super) const POLICY: &str = "
-[api.till.limit]
-plan    = { per = ['user'], calendar = '30/day', keep = '9day', when_unavailable = 'deny', otherwise = 'credits', split = true }
-credits = { per = ['user'], prepaid = true, keep = '9day', when_unavailable = 'deny', otherwise = 'overage', low = 9 }
-overage = { per = ['user'], calendar = '90/day', keep = '9day', when_unavailable = 'deny' }
-";
-
-const LINKS: u16 = 3;
 
 /// A subscriber's orders have so few numbers that they repeat.
 const ORDERS: u64 = 8;
@@ -35,12 +33,59 @@ const ORDERS: u64 = 8;
 /// More than all links together ever have.
 const UNPAYABLE: u64 = 1000;
 
+const OPEN_CALLS_MAX: usize = 6;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Habit {
+    /// Stays within the plan, and upgrades when that is used up.
+    Modest,
+    /// Never estimates too little, changes its product or revokes. So its bound of debt is tight.
+    Careful,
+    /// Does everything.
+    Restless,
+}
+
+/// When the log has performed requests. The answer to a repeat does not say that.
+#[derive(Default)]
+pub(super) struct LogTimes {
+    /// By session and sequence.
+    admissions: BTreeMap<(u64, u64), Admission>,
+    /// The second in which each change came first.
+    orders: BTreeMap<Vec<u8>, u32>,
+}
+
+#[derive(Clone, Copy)]
+struct Admission {
+    second: u32,
+    policy: u64,
+}
+
+impl LogTimes {
+    pub(super) fn note_group(&mut self, group: &Group, outcomes: &Outcomes, policy: u64) {
+        if let [Command::Check { id, .. } | Command::Reservation { id, .. }] = group.commands[..]
+            && let Some(RequestId::Numbered { session, sequence }) = id
+            && let Outcome::Decided(decision) = outcomes.list[0]
+            && decision.verdict == Verdict::Allow
+        {
+            let second = seconds_of(outcomes.now.calendar());
+            self.admissions.entry((session, sequence)).or_insert(Admission { second, policy });
+        }
+    }
+
+    pub(super) fn note_order(&mut self, change: &[u8], now: Now) {
+        self.orders.entry(change.to_vec()).or_insert(seconds_of(now.calendar()));
+    }
+}
+
 #[derive(Clone, Copy, Debug)]
 enum Request {
     OpenSession,
     Check(u64),
-    Reserve(u64),
-    /// Settles at this cost, or cancels if it is 0.
+    Reserve {
+        estimate: u64,
+        used: u64,
+    },
+    /// Settles with this amount, or cancels if it is 0.
     Conclude(ReservationId, u64),
     /// These two have the number of an order.
     Grant(u64),
@@ -49,7 +94,8 @@ enum Request {
 
 enum Reply {
     Group(Answer),
-    Order(oneshot::Receiver<Result<Result<ChangeResult, ChangeRefusal>, Undecided>>),
+    /// The change, and its answer.
+    Order(Vec<u8>, oneshot::Receiver<Result<Result<ChangeResult, ChangeRefusal>, Undecided>>),
 }
 
 struct Attempt {
@@ -63,27 +109,44 @@ pub(super) struct Subscriber {
     pub(super) number: usize,
     random: Random,
     /// Some grants expire around this second.
-    midnight: u32,
+    pub(super) midnight: u32,
+    habit: Habit,
+    product: Product,
+    /// The real costs of the calls that were admitted, by day. Open calls count too.
+    spent: BTreeMap<usize, u64>,
     last_id: Option<RequestId>,
     unanswered: Option<Request>,
     attempt: Option<Attempt>,
     next_at: u64,
-    reservations: Vec<ReservationId>,
+    /// Each with the amount that its call will use.
+    reservations: Vec<(ReservationId, u64)>,
     pub(super) purchases: Purchases,
 }
 
 impl Subscriber {
-    pub(super) fn new(number: usize, random: Random, midnight: u32) -> Self {
+    pub(super) fn new(number: usize, mut random: Random, midnight: u32) -> Self {
+        let habit = match number {
+            0 => Habit::Modest,
+            1 | 2 => Habit::Careful,
+            _ => Habit::Restless,
+        };
+        let is_prepaid = habit == Habit::Careful && random.in_thousand(500);
+        let model = if is_prepaid { Model::Prepaid } else { Model::Small };
+        let mut purchases = Purchases::default();
+        purchases.stays_within_plan = habit == Habit::Modest;
         Self {
             number,
             random,
             midnight,
+            habit,
+            product: Product { tier: 0, model },
+            spent: BTreeMap::new(),
             last_id: None,
             unanswered: Some(Request::Grant(0)),
             attempt: None,
             next_at: 500,
             reservations: Vec::new(),
-            purchases: Purchases { is_steady: number.is_multiple_of(3), ..Purchases::default() },
+            purchases,
         }
     }
 
@@ -114,31 +177,59 @@ impl Subscriber {
     fn choose(&mut self) -> Option<Request> {
         let Some(id) = &mut self.last_id else { return Some(Request::OpenSession) };
         *id = id.following();
-        let is_steady = self.purchases.is_steady;
-        if is_steady && !self.reservations.is_empty() {
+        if self.reservations.len() == OPEN_CALLS_MAX {
             return self.conclude();
+        }
+        if self.habit == Habit::Restless {
+            self.product.model = self.random.pick(&MODELS).unwrap();
+            if self.random.in_thousand(100) {
+                self.product.tier = self.random.below(TIERS.len() as u64) as usize;
+            }
         }
 
         match self.random.below(16) {
-            0..=2 if is_steady => Some(Request::Grant(0)),
             0 | 1 => Some(Request::Grant(self.random.below(ORDERS))),
-            2 => Some(Request::Revoke(self.random.below(ORDERS))),
+            2 if self.habit != Habit::Careful => Some(Request::Revoke(self.random.below(ORDERS))),
             3 => Some(Request::Check(UNPAYABLE)),
-            4..=6 => Some(Request::Check(self.random.between(1, 9))),
-            7..=11 => Some(Request::Reserve(self.random.between(1, 16))),
+            4..=6 => Some(Request::Check(self.choose_amount(7))),
+            7..=12 => {
+                let is_cancelled = self.random.in_thousand(200);
+                let used = if is_cancelled { 0 } else { self.choose_amount(12) };
+                let least = if self.habit == Habit::Careful { used } else { 0 };
+                let wild = self.random.between(least, 60);
+                let estimate = self.random.pick(&[least, used, 2 * used, wild]).unwrap();
+                Some(Request::Reserve { estimate, used })
+            }
             _ => self.conclude(),
         }
     }
 
+    /// What a call uses. A modest subscriber makes sure that the plan has it at any price.
+    fn choose_amount(&mut self, most: u64) -> u64 {
+        let amount = self.random.between(1, most);
+        if self.habit != Habit::Modest {
+            return amount;
+        }
+        let spent = self.spent.values().next_back().unwrap_or(&0);
+        let affordable = (TIERS[self.product.tier] - spent) / PRICE_MAX;
+        if affordable == 0 && self.product.tier + 1 < TIERS.len() {
+            self.product.tier += 1;
+        }
+        amount.min(affordable)
+    }
+
     fn conclude(&mut self) -> Option<Request> {
         self.random.shuffle(&mut self.reservations);
-        let id = self.reservations.pop()?;
-        Some(Request::Conclude(id, self.random.below(18).saturating_sub(2)))
+        self.reservations.pop().map(|(id, used)| Request::Conclude(id, used))
     }
 
     fn send(&self, request: Request, world: &World, node: usize, now: Now) -> Reply {
         let service = world.up(node).host.service();
-        let links = charges_of(service, "/", self.number, now);
+        let links = charges_of(service, &self.product.path(), self.number, now);
+        let charges = links.len() as u16;
+        let each = links[0].cost;
+        let costing =
+            |amount| links.iter().map(move |link| Charge { cost: amount * each, ..*link });
         let loaded = service.loaded();
         let series = loaded.policy.prepaid_limits().next().unwrap().limit.series();
 
@@ -147,14 +238,16 @@ impl Subscriber {
             Request::OpenSession => {
                 group.commands.push(Command::Open { owner: self.number as u64 })
             }
-            Request::Check(cost) => {
-                group.charges.extend(links.into_iter().map(|link| Charge { cost, ..link }));
-                group.commands.push(Command::Check { charges: LINKS, id: self.last_id });
+            Request::Check(amount) => {
+                group.charges.extend(costing(amount));
+                group.commands.push(Command::Check { charges, id: self.last_id });
             }
-            Request::Reserve(cost) => {
-                group.charges.extend(links.into_iter().map(|link| Charge { cost, ..link }));
-                group.commands.push(Command::Reservation { charges: LINKS, id: self.last_id });
-                group.steps.push(reserve(cost, LINKS.into()));
+            Request::Reserve { estimate, .. } => {
+                let amounts = vec![Amount::exactly(Meter(1), estimate)];
+                let terms = vec![reservation::Terms::plain(0, each, Unsettled::Kept); links.len()];
+                group.charges.extend(costing(estimate));
+                group.commands.push(Command::Reservation { charges, id: self.last_id });
+                group.steps.push(Step::Reserve { amounts, terms, lease: None });
             }
             Request::Conclude(id, used) => {
                 group.commands.push(Command::Reservation { charges: 0, id: None });
@@ -168,7 +261,7 @@ impl Subscriber {
                     id: self.id_of(order),
                     amount: amount_of(order),
                     used: 0,
-                    expires_at: (order % 2 == 1).then_some(self.midnight - 1 + order as u32 / 2),
+                    expires_at: self.expiry_of(order),
                     reason: Box::default(),
                 };
                 return place(world, node, Order::Grant(grant));
@@ -184,29 +277,38 @@ impl Subscriber {
         format!("{}-{order}", self.number).into()
     }
 
+    /// Every second order is a trial.
+    fn expiry_of(&self, order: u64) -> Option<u32> {
+        (order % 2 == 1).then_some(self.midnight - 1 + order as u32 / 2)
+    }
+
     fn poll(&mut self, world: &mut World, mut attempt: Attempt) {
         let polled = match &mut attempt.reply {
             Reply::Group(answer) => answer.try_recv().map(|answer| {
                 if let Ok(performed) = answer {
                     world.decided(attempt.node, attempt.called_at);
-                    self.handle_outcomes(&performed.outcomes, &mut world.tally);
+                    self.handle_outcomes(&performed.outcomes, world);
                 }
             }),
-            Reply::Order(answer) => answer.try_recv().map(|answer| {
+            Reply::Order(change, answer) => answer.try_recv().map(|answer| {
                 if let Ok(Ok(result)) = answer {
-                    self.handle_receipt(&result, world);
+                    self.handle_receipt(change, &result, world);
                 }
             }),
         };
-        if polled == Err(TryRecvError::Empty) && world.boot(attempt.node) == attempt.boot {
+        let is_same_boot = world.boot(attempt.node) == attempt.boot;
+        if polled == Err(TryRecvError::Empty) && is_same_boot {
             self.attempt = Some(attempt);
             return;
+        }
+        if self.unanswered.is_none() && is_same_boot && world.expects_holds() {
+            world.check_step(self, attempt.node);
         }
         world.tally.unknown += u64::from(self.unanswered.is_some());
         self.next_at = world.tick + self.random.between(1, 30);
     }
 
-    fn handle_outcomes(&mut self, outcomes: &Outcomes, tally: &mut Tally) {
+    fn handle_outcomes(&mut self, outcomes: &Outcomes, world: &mut World) {
         let request = self.unanswered.take().unwrap();
         match (request, outcomes.list[0], outcomes.receipt(0)) {
             (_, Outcome::Opened(session), _) => {
@@ -214,22 +316,62 @@ impl Subscriber {
             }
             (_, Outcome::Refused(_), _) => self.unanswered = Some(request),
             (_, Outcome::Decided(decision), _) if decision.verdict == Verdict::Deny => {
-                tally.denied += 1;
+                world.tally.denied += 1;
             }
-            (Request::Check(cost @ ..UNPAYABLE), Outcome::Decided(_) | Outcome::Repeated(_), _) => {
-                tally.allowed += 1;
-                self.purchases.used += cost;
+            (Request::Check(used @ ..UNPAYABLE), Outcome::Decided(_) | Outcome::Repeated(_), _) => {
+                let terms = self.admit(used, world);
+                self.purchases.book(terms, used);
             }
-            (Request::Reserve(_), _, Some(receipt)) => self.reservations.push(receipt.id),
-            (Request::Conclude(_, used), Outcome::FollowedUp, _) => self.purchases.used += used,
+            (Request::Reserve { estimate, used }, _, Some(receipt)) => {
+                let terms = self.admit(used, world);
+                self.purchases.reserve(receipt.id, terms, estimate);
+                self.reservations.push((receipt.id, used));
+            }
+            (Request::Conclude(id, used), Outcome::FollowedUp, Some(receipt)) => {
+                let today = self.day_of(seconds_of(outcomes.now.calendar()));
+                let is_late = self.purchases.calculator.open[&id].quotas.day < today;
+                world.tally.charged_late += u64::from(is_late && used > 0);
+                self.handle_conclusion(receipt, used, world);
+            }
             (_, outcome, _) => panic!("{request:?} was answered {outcome:?}"),
         }
     }
 
-    fn handle_receipt(&mut self, result: &ChangeResult, world: &World) {
+    fn day_of(&self, second: u32) -> usize {
+        usize::from(second >= self.midnight)
+    }
+
+    /// Counts the call that was just allowed, and returns its terms by the tariff.
+    fn admit(&mut self, used: u64, world: &mut World) -> Terms {
+        let Some(RequestId::Numbered { session, sequence }) = self.last_id else { unreachable!() };
+        let Admission { second, policy } =
+            world.oracle.lock().unwrap().log_times.admissions[&(session, sequence)];
+        let day = self.day_of(second);
+        *self.spent.entry(day).or_default() += used * price(policy);
+        world.tally.allowed += 1;
+
+        let included = self.product.included(policy);
+        let quotas = Quotas { day, included, ceiling: self.product.ceiling() };
+        Terms { quotas, price: price(policy), second }
+    }
+
+    fn handle_conclusion(&mut self, receipt: &Receipt, used: u64, world: &World) {
+        let paid = self.purchases.conclude(receipt.id, used);
+        let parts = [paid.plan, paid.credits, paid.overage].into_iter().filter(|units| *units > 0);
+        let is_right = parts.eq(receipt.paid.iter().map(|link| link.units));
+        // The answer to a repeat names no links.
+        if !is_right && receipt.state == ReservationState::Closed && world.expects_holds() {
+            world.oracle.lock().unwrap().require(Err(format!("{receipt:?} should have {paid:?}")));
+        }
+    }
+
+    fn handle_receipt(&mut self, change: &[u8], result: &ChangeResult, world: &World) {
         let ChangeResult::Credits(outcomes) = result else { panic!("an order got {result:?}") };
         let held = match (self.unanswered.take(), outcomes[0]) {
-            (Some(Request::Grant(order)), Ok(ordered)) => self.purchases.grant(order, ordered),
+            (Some(Request::Grant(order)), Ok(ordered)) => {
+                let second = world.oracle.lock().unwrap().log_times.orders[change];
+                self.purchases.grant(order, ordered, self.expiry_of(order), second)
+            }
             (Some(Request::Revoke(order)), Ok(ordered)) => self.purchases.revoke(order, ordered),
             (request, outcome) => panic!("{request:?} was answered {outcome:?}"),
         };
@@ -241,5 +383,5 @@ fn place(world: &World, node: usize, order: Order) -> Reply {
     // The order gets the time of its entry.
     let orders = CreditOrders { at: 0, orders: vec![order] };
     let change = Change::encode_operator(&OperatorChange::Credits(orders));
-    Reply::Order(world.up(node).running.proposals.change(change))
+    Reply::Order(change.to_vec(), world.up(node).running.proposals.change(change))
 }

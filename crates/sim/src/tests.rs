@@ -13,6 +13,7 @@ use tollkeeper_engine::test_effort::tiered;
 use super::clock::TrueTime;
 use super::faults::{ALL, Fault, OF_EARLY_REPLIES, OF_HOLDERS, OF_OUTAGES, Planned};
 use super::history::{Oracle, SharedOracle};
+use super::invariants::price_list::BROKEN_LAW;
 use super::limits::FIRST_POLICY;
 use super::network::Network;
 use super::node::{Node, id, member};
@@ -71,6 +72,8 @@ struct Campaign {
     early: u64,
     lost: u64,
     ledger: Ledger,
+    judged: u64,
+    overdrawn: u64,
 }
 
 impl Campaign {
@@ -124,6 +127,8 @@ impl Campaign {
         self.fallbacks += report.tally.fallbacks;
         self.early += report.tally.early;
         self.lost += report.tally.lost;
+        self.judged += report.tally.judged;
+        self.overdrawn += report.tally.overdrawn;
         self.ledger = self.ledger + report.tally.ledger;
         for (fault, times) in &report.fired {
             *self.fired.entry(*fault).or_default() += times;
@@ -192,8 +197,11 @@ impl Campaign {
             );
         }
         if matches!(scenario, Scenario::Plans) {
-            let ledger = self.ledger;
-            println!("{allowed} checks were allowed; all balances together have {ledger:?}");
+            let Self { ledger, judged, overdrawn, .. } = *self;
+            println!("{allowed} calls were allowed; all balances together have {ledger:?}");
+            println!("{judged} bills were judged; {overdrawn} units fitted no link");
+            println!("{charged_late} calls were settled for an earlier day");
+            assert!(judged > *allowed && overdrawn > 0 && *charged_late > 0);
             return assert!(
                 ledger.used > 0 && ledger.expired > 0 && ledger.revoked > 0 && *unknown > 0
             );
@@ -307,7 +315,7 @@ fn bills_campaign() {
     run_campaign(Scenario::Bills);
 }
 
-/// Plan, credits and overage have what their customer was told, and the books balance.
+/// No estimate changes a bill, debt keeps its bound, and the books balance.
 #[test]
 fn plans_seeds() {
     run_seeds(Scenario::Plans, tiered(1, 2, 300));
@@ -317,6 +325,14 @@ fn plans_seeds() {
 #[ignore = "takes long; .ci/long runs it"]
 fn plans_campaign() {
     run_campaign(Scenario::Plans);
+}
+
+/// The judge notices the old rules, even if it looks only after all reservations have ended.
+#[test]
+fn plans_without_holds_break_the_law() {
+    let report = run_on_own_thread(3, Scenario::PlansWithoutHolds, false);
+    let is_noticed = matches!(&report.verdict, Verdict::Violated(why) if why.contains(BROKEN_LAW));
+    assert!(is_noticed, "{}", summary(&report));
 }
 
 /// Each total is what the log has charged, and a final one never changes. The right links pay.

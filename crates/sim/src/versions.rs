@@ -87,8 +87,10 @@ fn an_old_node_never_gets_a_reservation() {
 /// The place of the node that is older, or down.
 const THIRD: usize = 2;
 
-/// The protocol versions of the releases of formats 3 to 5, and that of this one.
-const PROTOCOLS: [u16; 4] = [5, 7, 8, PROTOCOL_MAX];
+pub(super) const PROTOCOL_BEFORE_HOLDS: u16 = 9;
+
+/// The protocol versions of the releases of formats 3 to 6, and that of this one.
+const PROTOCOLS: [u16; 5] = [5, 7, 8, PROTOCOL_BEFORE_HOLDS, PROTOCOL_MAX];
 
 /// The highest rules for which the first two nodes take a change. Each node must foresee what the log does.
 fn highest_taken(cluster: &mut Majority, serials: &mut RangeFrom<u64>) -> u8 {

@@ -37,6 +37,7 @@ use super::plans::{self, Plan};
 use super::random::Random;
 use super::subscribers::Subscriber;
 use super::tuning::SMALL;
+use super::versions::PROTOCOL_BEFORE_HOLDS;
 use super::writers::Writer;
 use firing::FaultEnd;
 
@@ -301,12 +302,7 @@ impl World {
         let mut payers = core::mem::take(&mut self.payers);
         payers.iter_mut().for_each(|payer| payer.step(self, asks));
         self.payers = payers;
-
-        let mut subscribers = core::mem::take(&mut self.subscribers);
-        for subscriber in &mut subscribers {
-            subscriber.step(self, asks);
-        }
-        self.subscribers = subscribers;
+        self.step_subscribers(asks);
         let mut writers = core::mem::take(&mut self.writers);
         writers.iter_mut().for_each(|writer| writer.step(self, asks));
         self.writers = writers;
@@ -566,6 +562,8 @@ pub(super) enum Scenario {
     Bills,
     /// A split chain with a prepaid balance.
     Plans,
+    /// The same with a member that knows no holds, so that they never begin.
+    PlansWithoutHolds,
     /// Early replies to Redis clients, beside limits on the log.
     Early,
 }
@@ -576,7 +574,8 @@ pub(super) fn run(seed: u64, scenario: Scenario, is_verbose: bool) -> Report {
     let mut world = World::new(seed, is_verbose);
     let count = match scenario {
         Scenario::Shares | Scenario::Early => 1,
-        Scenario::Outages | Scenario::Totals | Scenario::Bills | Scenario::Plans => 0,
+        Scenario::Outages | Scenario::Totals | Scenario::Bills => 0,
+        Scenario::Plans | Scenario::PlansWithoutHolds => 0,
         _ => CLIENTS,
     };
     match scenario {
@@ -588,6 +587,10 @@ pub(super) fn run(seed: u64, scenario: Scenario, is_verbose: bool) -> Report {
         Scenario::Bills => world.add_buyers(seed),
         Scenario::Early => world.add_writers(seed),
         Scenario::Plans => world.add_subscribers(seed),
+        Scenario::PlansWithoutHolds => {
+            world.add_subscribers(seed);
+            world.nodes[0].protocol = Some(PROTOCOL_BEFORE_HOLDS);
+        }
     }
     let mut clients: Vec<Client> =
         (0..count).map(|number| Client::new(number, world.random.fork())).collect();

@@ -209,6 +209,7 @@ pub struct CheckArgs {
     at_least: Amounts,
     pub(super) lease: Option<Duration>,
     pub(super) charged_at: Option<u64>,
+    pub(super) only: bool,
     pub(super) trailers: Option<Arc<super::Trailers>>,
     /// Whether a value for a slot that the handle does not have is left out, and is no error.
     pub(super) ignores_unknown_slots: bool,
@@ -313,6 +314,14 @@ impl CheckArgs {
     /// Without it, units that have already refilled are refunded a second time.
     pub fn charged_at(mut self, cluster_nanos: u64) -> Self {
         self.charged_at = Some(cluster_nanos);
+        self
+    }
+
+    /// For `adjust` with a limit: changes that link alone, and not its split chain from there on.
+    /// To refund one call, adjust each link by what it has paid. Without a limit, the server answers
+    /// `BAD_LIMIT`.
+    pub fn only(mut self) -> Self {
+        self.only = true;
         self
     }
 

@@ -518,6 +518,9 @@ impl Client {
         let mut frame = Vec::new();
         request.encode(Envelope::Call(0), &mut frame)?;
         args.hints.set_in(&mut frame);
+        if args.only && matches!(request, Request::Adjust(_)) {
+            Flags::ONLY.set_in(&mut frame);
+        }
         let frame =
             Self::with_trailers(args, frame, |frame| self.exchange(frame, None, None)).await?;
         match response(&frame)? {

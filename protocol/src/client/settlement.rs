@@ -85,7 +85,7 @@ impl Drop for Settlement {
             text += &format!(" --cost {meter}={units}");
         }
 
-        let reason = format!("gave up on `{text}`: {failure}");
+        let reason = format!("stopped sending `{text}`, which may have counted: {failure}");
         self.cluster.shared().emit(&Event::NotSettled { reservation: self.id, reason });
     }
 }

@@ -10,7 +10,7 @@ use crate::cli::{print_lines, text};
 use super::ListArgs;
 
 /// In CSV these columns come last, so that the others are where programs for 0.3.0 expect them.
-const LAST_COLUMNS: [&str; 2] = ["carried", "gaps"];
+const LAST_COLUMNS: [&str; 3] = ["carried", "gaps", "estimated"];
 
 /// One row of a list: a customer, and the values of the other columns.
 pub(super) struct Row<const N: usize> {

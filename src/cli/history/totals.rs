@@ -6,12 +6,24 @@ use clap::Args;
 use serde_json::json;
 
 use crate::admin::bodies::{GapRow, HistoryQuery, LimitGap, TotalList, TotalRow};
+use crate::cli::text::count;
 
 use super::printer::{Printer, Row, remark};
 use super::{INCOMPLETE, ListArgs, ListError, PAGE_TIME_MAX};
 
-const COLUMNS: [&str; 10] =
-    ["limit", "from", "to", "units", "meter", "final", "complete", "id", "carried", "gaps"];
+const COLUMNS: [&str; 11] = [
+    "limit",
+    "from",
+    "to",
+    "units",
+    "meter",
+    "final",
+    "complete",
+    "id",
+    "carried",
+    "gaps",
+    "estimated",
+];
 
 #[derive(Args)]
 pub(super) struct TotalsArgs {
@@ -41,11 +53,13 @@ fn print(list: &ListArgs, mut query: HistoryQuery) -> Result<u8, ListError> {
     let mut printer = Printer::new(list, COLUMNS);
     let mut gaps = Vec::new();
     let mut warnings = Vec::new();
+    let mut estimated_rows = 0;
     let mut final_at = None;
     let mut expired_before = None;
     let (next_time, away) = loop {
         let (page, _): (TotalList, _) =
             list.customer.node.post_within("/v1/history/totals", &query, PAGE_TIME_MAX)?;
+        estimated_rows += page.totals.iter().filter(|total| total.estimated > 0).count();
         printer.print(&page.attributes, page.totals.into_iter().map(row).collect())?;
         gaps.extend(page.gaps);
         final_at = final_at.or(page.final_at);
@@ -60,6 +74,14 @@ fn print(list: &ListArgs, mut query: HistoryQuery) -> Result<u8, ListError> {
     printer.finish("no totals");
     for warning in warnings {
         remark(&format!("warning: {warning}"));
+    }
+    // Scripts that poll with `--ended-after --json` take each new remark for an alarm.
+    let is_polled = query.ended_after.is_some() && list.customer.node.json;
+    if estimated_rows > 0 && !is_polled {
+        let rows = count(estimated_rows as u64, "row");
+        remark(&format!(
+            "reservations that nobody settled count at their estimates in {rows}: see `estimated`"
+        ));
     }
     for LimitGap { limit, gap: GapRow { from, to, cause } } in gaps {
         remark(&format!(
@@ -82,7 +104,7 @@ fn print(list: &ListArgs, mut query: HistoryQuery) -> Result<u8, ListError> {
     Ok(INCOMPLETE)
 }
 
-fn row(total: TotalRow) -> Row<10> {
+fn row(total: TotalRow) -> Row<11> {
     let values = [
         total.limit.into(),
         total.from.into(),
@@ -94,6 +116,7 @@ fn row(total: TotalRow) -> Row<10> {
         total.id.into(),
         total.carried.into(),
         json!(total.gaps),
+        total.estimated.into(),
     ];
     Row { key: total.key, hash: total.hash, values }
 }

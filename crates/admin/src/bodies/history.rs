@@ -46,6 +46,10 @@ pub struct Erased {
     /// The units of those that were not final.
     #[serde(default)]
     pub units_not_final: u64,
+    /// How many balances have lost the name and their grants' reasons. `None`: a node is too old
+    /// for that, so they keep both.
+    #[serde(default)]
+    pub balances: Option<usize>,
     /// The account that was erased along with the key that the query names.
     #[serde(default)]
     pub account: Option<String>,
@@ -133,6 +137,9 @@ pub struct TotalRow {
     /// When its units may differ from what callers were told.
     #[serde(default)]
     pub gaps: Vec<GapRow>,
+    /// The part of its units that was reserved, and that nobody settled.
+    #[serde(default)]
+    pub estimated: i64,
 }
 
 /// A time in which totals may lack units, or have too many.

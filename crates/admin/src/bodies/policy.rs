@@ -27,4 +27,7 @@ pub struct PolicyFile {
 pub struct PolicyApplied {
     /// 16 hexadecimal digits.
     pub version: String,
+    /// Says that a restart forgets the policy's totals and credits, if it does.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
 }

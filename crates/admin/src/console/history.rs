@@ -60,6 +60,7 @@ fn totals_chart(rows: &[TotalRow]) -> Markup {
     let mut shown: Vec<Bar> =
         (0..count).map(|_| Bar { title: String::new(), parts: Vec::new() }).collect();
     let mut sum = 0_i64;
+    let mut estimated = 0_i64;
     let mut gaps = Vec::new();
     // Months differ in length, so windows are counted back by the average one.
     let step = if (27..33).contains(&(length / 24 / HOUR)) { 2_629_746 } else { length };
@@ -68,9 +69,13 @@ fn totals_chart(rows: &[TotalRow]) -> Markup {
             as usize;
         let Some(bar) = count.checked_sub(ago + 1).map(|index| &mut shown[index]) else { continue };
         sum = sum.saturating_add(row.units);
+        estimated = estimated.saturating_add(row.estimated);
         gaps.extend(&row.gaps);
         bar.title =
             format!("{}: {} {}", day_of(second_of(&row.from)), signed(row.units), row.meter);
+        if row.estimated > 0 {
+            bar.title += &format!(", {} of them estimated", signed(row.estimated));
+        }
         bar.parts
             .push((if row.is_complete { "good" } else { "warn" }, row.units.max(0).unsigned_abs()));
     }
@@ -84,6 +89,9 @@ fn totals_chart(rows: &[TotalRow]) -> Markup {
                 span .muted { (signed(sum)) " " (last.meter) }
             }
             (bars(&format!("Totals of {}", last.limit), &shown, [mark(first), mark(opens_at)]))
+            @if estimated > 0 {
+                p .muted { "Estimated: " (signed(estimated)) ", from reservations that nobody settled." }
+            }
             p .muted hidden[gaps.is_empty()] { "Yellow totals have gaps, in which they may differ from what was served." }
             table hidden[gaps.is_empty()] {
                 thead { tr { th .wide { "Cause" } th .bound { "From" } th .bound { "To" } } }

@@ -89,30 +89,47 @@ pub(super) fn verdict(
 /// Says what each link of a limit's chain has left. An operator who sees only one may raise the wrong one.
 pub(super) fn chain(limits: &[LimitState], limit: &LimitState) -> Markup {
     let links = links_of(limits, limit);
+    // A subject's usage omits the limits that cannot apply to it.
+    let absent = links.last().and_then(|link| link.otherwise.as_deref());
     html! {
-        @if links.len() > 1 {
+        @if links.len() > 1 || absent.is_some() {
             " Left in the chain:"
             @for (index, link) in links.iter().enumerate() {
-                @if index > 0 { ";" } " " (link.limit) " "
-                (link.remaining.map_or("unlimited".to_owned(), |left| amount(left, link)))
+                @if index > 0 { ";" } " " (link.limit) " " (left_in(link))
             }
+            @if let Some(name) = absent { "; " (name) " (does not apply)" }
             "."
         }
     }
 }
 
+/// What a link has left, or why it cannot pay.
+fn left_in(link: &LimitState) -> String {
+    let mut quotas = link.overridden.iter().chain(&link.quota);
+    if link.mode == "off" {
+        "(off)".to_owned()
+    } else if quotas.any(|text| text.starts_with("block")) {
+        "(blocked)".to_owned()
+    } else if link.fits.is_none() {
+        format!("({})", link.why)
+    } else {
+        link.remaining.map_or("unlimited".to_owned(), |left| amount(left, link))
+    }
+}
+
 /// The links of the longest chain that has this limit, in their order.
 fn links_of<'a>(limits: &'a [LimitState], limit: &LimitState) -> Vec<&'a LimitState> {
-    let read = || limits.iter().filter(|state| state.fits.is_some());
     // Of several windows, the one with the least left decides.
     let next = |link: &&LimitState| {
         let name = link.otherwise.as_deref()?;
-        let windows = read().filter(|state| state.limit.split('.').next() == Some(name));
+        let windows = limits.iter().filter(|state| state.limit.split('.').next() == Some(name));
         windows.min_by_key(|state| {
-            (!core::ptr::eq(*state, limit), state.remaining.unwrap_or(u64::MAX))
+            let left = state.remaining.unwrap_or(u64::MAX);
+            (!core::ptr::eq(*state, limit), state.fits.is_none(), left)
         })
     };
-    let chains = read().map(|first| Vec::from_iter(core::iter::successors(Some(first), next)));
+    let read = limits.iter().filter(|state| state.fits.is_some());
+    let chains = read.map(|first| Vec::from_iter(core::iter::successors(Some(first), next)));
     let with_limit = chains.filter(|links| links.iter().any(|link| core::ptr::eq(*link, limit)));
     with_limit.max_by_key(Vec::len).unwrap_or_default()
 }

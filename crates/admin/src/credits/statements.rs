@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tollkeeper_engine::cold_sort::ColdSort;
-use tollkeeper_engine::credits::{Balance, Grant, Ledger, SavedCredits};
+use tollkeeper_engine::credits::{Balance, Grant, Ledger};
 use tollkeeper_engine::hex;
 use tollkeeper_engine::key::{Key, KeySpace};
+use tollkeeper_engine::payment::Statement;
 use tollkeeper_engine::totals::{Gap, Gaps, PAGES, SeriesId, page_of, time_of};
 use tollkeeper_frontends::Access;
 use tollkeeper_frontends::http::json::excerpt;
@@ -30,36 +31,46 @@ const GAPS_MAX: usize = 32;
 /// On a page, a statement, a grant and a gap each count as so many bytes besides their texts.
 const ENTRY_BYTES: usize = 64;
 
-/// Makes statements from the balances of one instant, while charges go on.
+/// Makes statements while charges go on.
 pub(crate) struct Bookkeeper<'s> {
     service: &'s Service,
-    balances: SavedCredits,
-    reserved: BTreeMap<(Key, u32), u64>,
+    /// What reservations from before holds have taken from each grant.
+    charged: BTreeMap<(Key, u32), u64>,
     now: u32,
 }
 
 impl<'s> Bookkeeper<'s> {
-    /// This walks all reservations.
     pub(crate) fn new(service: &'s Service) -> Self {
-        let reservations = service.state().reservations();
-        let saved = reservations.saved();
-        let balances = service.state().credits().balances().clone();
-        drop(reservations);
-        Self { service, balances, reserved: saved.reserved_by_grant(), now: service.credits_time() }
+        let charged = service.state().reservations().drawing_on_grants();
+        let charged = charged.map(|saved| saved.reserved_by_grant()).unwrap_or_default();
+        Self { service, charged, now: service.credits_time() }
+    }
+
+    fn read(&self, series: SeriesId, key: Key) -> Option<Statement> {
+        self.service.state().statement(series, key, self.service.now())
+    }
+
+    fn report(&self, key: Key, grant: &Grant, statement: &Statement) -> GrantReport {
+        let charged = self.charged.get(&(key, grant.number)).copied().unwrap_or(0);
+        let held = statement.held.iter().find(|draw| draw.grant == grant.number);
+        grant_report(grant, charged.saturating_add(held.map_or(0, |draw| draw.units)), self.now)
     }
 
     /// The statement of a customer. It has only zeros if there was no grant.
     pub(crate) fn statement(&self, prepaid: PrepaidLimit<'_>, key: Key) -> CreditStatement {
         let series = prepaid.limit.series();
-        let balance = self.balances.get(key);
+        let statement = self.read(series, key);
+        let balance = statement.as_ref().map(|statement| &*statement.balance);
         let name = balance.map(|balance| name_attributes(&balance.name)).unwrap_or_default();
+
         let mut grants = Vec::new();
-        for grant in balance.map(Balance::grants).unwrap_or_default() {
-            let reserved = self.reserved.get(&(key, grant.number)).copied().unwrap_or(0);
-            grants.push(grant_report(grant, reserved, self.now));
+        let mut reserved = 0;
+        if let Some(statement) = &statement {
+            let all = statement.balance.grants().iter();
+            grants.extend(all.map(|grant| self.report(key, grant, statement)));
+            let by_grant = grants.iter().map(|grant| grant.ledger.reserved);
+            reserved = by_grant.fold(statement.held_debt, u64::saturating_add);
         }
-        let reserved =
-            grants.iter().map(|grant| grant.ledger.reserved).fold(0, u64::saturating_add);
         CreditStatement {
             api: prepaid.api.api().to_owned(),
             limit: prepaid.limit.name.to_string(),
@@ -100,20 +111,13 @@ pub(super) fn find_grant(
     series: SeriesId,
     id: &str,
 ) -> Option<(GrantReport, i64)> {
-    let now = service.credits_time();
-    let reservations = service.state().reservations();
-    let credits = service.state().credits();
-    let (key, grant) = credits.find(series, id).filter(|(_, grant)| grant.amount > 0)?;
-    let grant = grant.clone();
-    let balance = credits.balances().get(key)?.ledger(now).balance;
-    // A grant that has paid nothing is in no reservation.
-    let saved = (grant.used > 0).then(|| reservations.saved());
-    drop(credits);
-    drop(reservations);
-
-    let reserved =
-        saved.and_then(|saved| saved.reserved_by_grant().get(&(key, grant.number)).copied());
-    Some((grant_report(&grant, reserved.unwrap_or(0), now), balance))
+    let (key, _) = service.state().credits().find(series, id)?;
+    let bookkeeper = Bookkeeper::new(service);
+    let statement = bookkeeper.read(series, key)?;
+    let grant =
+        statement.balance.grants().iter().rfind(|grant| *grant.id == *id && grant.amount > 0)?;
+    let balance = statement.balance.ledger(bookkeeper.now).balance;
+    Some((bookkeeper.report(key, grant, &statement), balance))
 }
 
 pub(crate) async fn show(port: &AdminPort, request: HttpRequest) -> HttpResult {
@@ -133,7 +137,8 @@ fn find_statement(service: &Service, access: &Access, row: &CreditRow) -> HttpRe
     let key = match hash_in(&attributes)? {
         None => prepaid.customer(attributes, &loaded.identities)?.0,
         Some(hash) => {
-            let found = bookkeeper.balances.iter().find(|(key, balance)| {
+            let balances = service.state().credits().balances();
+            let found = balances.iter().find(|(key, balance)| {
                 series.subject_hash(*key) == hash && balance.series == series
             });
             found.ok_or_else(|| wrong(format!("no balance has the hash {hash:016x}")))?.0
@@ -207,11 +212,12 @@ fn fill_page(
 ) -> CreditList {
     // Keys are secret, so customers are listed by a hash of them.
     let ids = KeySpace::derive(bookkeeper.service.state().seed(), [&b"statement"[..]]);
+    let balances = bookkeeper.service.state().credits().balances();
     let mut list = CreditList::default();
     for number in (start >> 64) as usize..PAGES {
         let mut wanted = Vec::new();
         for (key, balance) in
-            bookkeeper.balances.starting_at(number).take_while(|(key, _)| page_of(*key) == number)
+            balances.starting_at(number).take_while(|(key, _)| page_of(*key) == number)
         {
             let Some(prepaid) = limits.get(&balance.series) else { continue };
             let id = ids.key_of_one(key.words().map(u64::to_le_bytes).as_flattened()).short();
@@ -230,7 +236,7 @@ fn fill_page(
                 return CreditList { next: Some(format!("{position:032x}")), ..list };
             }
             if balance.is_tombstone() {
-                let id = statement.grants[0].id.clone();
+                let id = balance.grants()[0].id.to_string();
                 list.voided.push(VoidedId { api: statement.api, limit: statement.limit, id });
             } else {
                 list.statements.push(statement);

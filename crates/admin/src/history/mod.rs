@@ -267,7 +267,8 @@ fn bad_cursor(after: &str) -> HttpError {
     wrong(format!("`after` must be the `next` of a page, but is `{}`", excerpt(after)))
 }
 
-/// Erases a customer from the totals, and from the denials of all nodes.
+/// Erases a customer from the totals, and from the denials of all nodes. Their balances lose the
+/// name, and keep the units.
 pub(super) async fn erase(port: &AdminPort, request: HttpRequest) -> HttpResult {
     let query: HistoryQuery = parse(&request)?;
     let loaded = port.service.loaded_full();
@@ -310,6 +311,7 @@ pub(super) async fn erase(port: &AdminPort, request: HttpRequest) -> HttpResult 
     let mut erased = Erased {
         totals,
         units_not_final: found.open_units,
+        balances: found.balances,
         account,
         denials: 0,
         missing: Vec::new(),

@@ -54,13 +54,33 @@ impl Cursor {
 
 pub(crate) async fn totals(port: &AdminPort, request: HttpRequest) -> HttpResult {
     let query: HistoryQuery = parse(&request)?;
-    let scope = Scope::new(port, &request, &query)?;
+    let mut scope = Scope::new(port, &request, &query)?;
+    let renamed = follow_renaming(&port.service, &mut scope);
     let start = query.after.as_deref().map(Cursor::parse).transpose()?;
     expect_totals(&port.service, &scope)?;
     let service = Arc::clone(&port.service);
-    port.searching
-        .run(move || find_totals(&service, &scope, start).map(|list| respond_json(&list)))
-        .await?
+    let search = move || {
+        let mut list = find_totals(&service, &scope, start)?;
+        list.warnings.extend(renamed);
+        Ok(respond_json(&list))
+    };
+    port.searching.run(search).await?
+}
+
+/// Replaces the old name of a balance, whose totals have moved to the new one. Returns a warning
+/// if it has.
+fn follow_renaming(service: &Service, scope: &mut Scope) -> Option<String> {
+    let loaded = service.loaded();
+    let old_name = scope.limit.as_deref()?;
+    let name = loaded.policy.renamed_balance(&scope.api, old_name)?;
+    // Another limit may have totals under that name.
+    if service.state().totals().lock_head().series.values().any(|series| scope.has(series)) {
+        return None;
+    }
+
+    let warning = format!("`{old_name}` was renamed, so these are the totals of `{name}`");
+    scope.limit = Some(name.to_owned());
+    Some(warning)
 }
 
 /// Refuses a query that no total could ever answer, because an empty list would bill nobody.
@@ -224,6 +244,8 @@ fn rows(
             is_final: close.finality.is_final(series, key, window),
             is_complete: gaps.is_empty(),
             carried: customer.carried(window),
+            // A refund does not say which units it means.
+            estimated: customer.estimated(window).min(units.max(0)),
             gaps,
         }
     })

@@ -251,6 +251,7 @@ impl ByteReader<'_> {
             done,
             permits: Vec::new(),
             payers: Vec::new(),
+            paid_debts: None,
         }
     }
 

@@ -7,6 +7,7 @@
 //! | late charge, flush of a holder | its cost | that of the admission |
 //! | refund | as it says, even below zero | that of the charge |
 //! | step of a reservation | the difference | the reservation's first |
+//! | settlement of a hold | what the link pays | the reservation's first |
 //! | set, clear, write-off | none | |
 //!
 //! Units for a window that is closed are *carried*: they go to the current one. Only a reservation
@@ -33,6 +34,7 @@ use crate::decision::{Decision, Reading};
 use crate::key::Key;
 use crate::kinds::Boundaries;
 use crate::quota::Quota;
+use crate::sync::Ordering;
 use crate::time::{Nanos, Now, SECOND, Timestamp};
 use crate::totals::{
     Booking, Cause, Customer, Gap, SavedTotals, SeriesId, Span, Window, has_capacity_everywhere,
@@ -237,19 +239,20 @@ impl Totals {
         charge.quota.limit().saturating_sub(used.unwrap_or(0).max(0).unsigned_abs())
     }
 
-    /// What the key of a charge has paid in a window, if it has a total. Refunds for a closed
-    /// window are carried to later ones, and do not say where they came from. So if `window` is
-    /// closed, all refunds carried to later windows count against it.
+    /// What the key of a charge has paid in a window, if it has a total. The refunds that 0.4.0
+    /// has carried to later windows do not say where they came from. So if `window` is closed, they
+    /// all count against it.
     pub(crate) fn paid_in(&self, charge: &Charge, window: Window, now: Now) -> Option<u64> {
         let series = self.series_of_total(charge.key, Some(window))?;
         let closed_through =
             lock(&self.head).series.get(&series)?.closed_through(seconds_of(now.calendar()));
 
         self.with_customer(charge.key, |customer| {
-            let mut paid = customer.units(window)?.saturating_sub(customer.carried(window));
+            let mut paid = customer.paid_in(window)?;
             if window.ends_at <= closed_through {
                 for later in customer.remarks.iter().filter(|remark| remark.window > window) {
-                    paid = paid.saturating_add(later.carried.min(0));
+                    let untraced = later.carried.saturating_sub(later.origins.traced);
+                    paid = paid.saturating_add(untraced.min(0));
                 }
             }
             Some(paid.max(0).unsigned_abs())
@@ -347,12 +350,19 @@ impl Totals {
         self.change(&mut head, key, |customer| {
             let customer = customer.as_mut()?;
             customer.book(booking);
+            if booking.is_carried && self.traces_corrections.load(Ordering::Relaxed) {
+                customer.trace(booking, added.window);
+            }
             if let Some(window) = window {
                 customer.note_charge(window, at);
             }
             Some(())
         })?;
         Some(booking)
+    }
+
+    pub(super) fn has_totals(&self, key: Key) -> bool {
+        self.with_customer(key, |customer| customer.totals.is_empty()) == Some(false)
     }
 
     /// The series of a total, if that exists.
@@ -377,7 +387,7 @@ impl Totals {
         }
 
         // A stranger has neither totals nor an account that an operator has recorded.
-        let is_new_customer = has_total.is_none();
+        let is_new_customer = !self.has_totals(key);
         let is_stranger = is_new_customer && !allowance.is_for_account;
         let needed = if is_stranger { TotalsHeadroom::Any } else { TotalsHeadroom::Known };
         let has_capacity = self.headroom_of(head, series, allowance) <= needed;
@@ -407,7 +417,7 @@ impl Totals {
     }
 
     /// Which new totals still fit into the memory for the API of a series.
-    fn headroom_of(
+    pub(super) fn headroom_of(
         &self,
         head: &SavedTotals,
         series: SeriesId,

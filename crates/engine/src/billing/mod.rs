@@ -15,6 +15,7 @@
 mod booking;
 mod gaps;
 mod legacy;
+mod reserved;
 
 use alloc::boxed::Box;
 use alloc::sync::Arc;
@@ -46,6 +47,8 @@ pub struct Totals {
     /// Whether there is any series.
     is_in_use: AtomicBool,
     has_old_rules: AtomicBool,
+    /// Whether carried units record their window. That begins with holds.
+    traces_corrections: AtomicBool,
     bytes: AtomicU64,
     /// Everything but the customers. Its own field `pages` stays empty.
     head: Box<Mutex<SavedTotals>>,
@@ -58,6 +61,7 @@ impl Totals {
             kept: (0..LIMITS_MAX).map(|_| AtomicU64::new(NOT_KEPT)).collect(),
             is_in_use: AtomicBool::new(false),
             has_old_rules: AtomicBool::new(false),
+            traces_corrections: AtomicBool::new(true),
             bytes: AtomicU64::new(0),
             head: Box::default(),
             pages: Box::new([const { Mutex::new(None) }; PAGES]),
@@ -84,6 +88,10 @@ impl Totals {
     /// Ends the rules of 0.3.0 for good. All nodes of a cluster must do so at the same entry.
     pub fn end_old_rules(&self) {
         self.has_old_rules.store(false, Ordering::Relaxed);
+    }
+
+    pub(crate) fn set_tracing(&self, traces_corrections: bool) {
+        self.traces_corrections.store(traces_corrections, Ordering::Relaxed);
     }
 
     /// An upper bound of the memory of all totals. It is the same on all machines.
@@ -132,10 +140,12 @@ impl Totals {
         self.lock_page(page_of(key)).as_ref()?.get(&key).map(look)
     }
 
-    /// Whether a customer has a name with these parts.
+    /// Whether a customer has a name with these parts. One without totals may be removed at any
+    /// time, so its name does not count.
     #[inline]
     pub fn is_named(&self, key: Key, shown: u16) -> bool {
-        self.with_customer(key, |customer| customer.shown) == Some(Some(shown))
+        let name = self.with_customer(key, |customer| customer.totals.first().and(customer.shown));
+        name == Some(Some(shown))
     }
 
     /// Keeps these limits from `now` on, and no others. All nodes of a cluster must do that at the
@@ -213,9 +223,10 @@ impl Totals {
         }
     }
 
-    /// Notes the time, and removes some totals that are no longer kept.
+    /// Notes the time, and removes some totals that are no longer kept. `is_held` says whether a
+    /// key is a link of an open hold.
     #[inline(never)]
-    pub(crate) fn reach(&self, now: Now) {
+    pub(crate) fn reach(&self, now: Now, is_held: &dyn Fn(Key) -> bool) {
         let mut head = lock(&self.head);
         let now = seconds_of(now.calendar());
         let pages_to_sweep = now.saturating_sub(head.reached).min(SWEPT_PAGES_MAX);
@@ -225,7 +236,7 @@ impl Totals {
         head.reached = now;
 
         for _ in 0..pages_to_sweep {
-            self.sweep(&mut head);
+            self.sweep(&mut head, is_held);
             head.next_page = (head.next_page + 1) % PAGES as u32;
             if head.next_page == 0 {
                 forget_old_series(&mut head, now);
@@ -234,8 +245,8 @@ impl Totals {
     }
 
     /// Removes the totals that are no longer kept from the page whose turn it is, and the customers
-    /// that have none left.
-    fn sweep(&self, head: &mut SavedTotals) {
+    /// that have none left. The settlement of a hold needs its customer's name and last two totals.
+    fn sweep(&self, head: &mut SavedTotals, is_held: &dyn Fn(Key) -> bool) {
         let is_due = |customer: &Customer| {
             let oldest = customer.totals.first();
             oldest.is_none_or(|total| total.window.ends_at < oldest_end(head, customer))
@@ -245,10 +256,14 @@ impl Totals {
         let Some(page) = page.as_mut().filter(|page| page.values().any(is_due)) else { return };
 
         let page = Arc::make_mut(page);
-        page.retain(|_, customer| {
+        page.retain(|key, customer| {
             let before = customer.bytes();
-            customer.forget_before(oldest_end(head, customer));
-            let after = if customer.totals.is_empty() { 0 } else { customer.bytes() };
+            let is_held = is_held(*key);
+            let needed = customer.totals.iter().rev().take(if is_held { 2 } else { 0 });
+            let ends = needed.map(|total| total.window.ends_at);
+            customer.forget_before(ends.fold(oldest_end(head, customer), u32::min));
+
+            let after = if customer.totals.is_empty() && !is_held { 0 } else { customer.bytes() };
             self.count_bytes(head, customer.series, -(before - after).cast_signed());
             after > 0
         });

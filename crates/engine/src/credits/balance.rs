@@ -11,12 +11,17 @@ use alloc::boxed::Box;
 use alloc::vec::Vec;
 
 use crate::kinds::USED_MAX;
+use crate::quota::UNITS_MAX;
 use crate::totals::{SeriesId, Total, Window};
 
-use super::grant::{Grant, Ledger};
+use super::grant::{Grant, Ledger, REFUNDABLE_FOR, REMEMBERED_FOR};
+use super::index::GrantIndex;
 
 /// A balance remembers what it has paid in this many windows. No reservation is older.
 pub(super) const WINDOWS_MAX: usize = 2;
+
+/// A grant that is used up is forgotten after this many seconds.
+const USED_UP_KEPT_FOR: u32 = REFUNDABLE_FOR + REMEMBERED_FOR;
 
 /// Units that one grant has paid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,14 +55,18 @@ pub struct Balance {
     pub(super) tidied_at: u32,
     /// Whether a notice has said that the balance is low, and no grant has lifted it since.
     pub(super) is_low: bool,
+    /// The earliest second at which a grant may be forgotten for being used up. No charge or
+    /// refund makes that earlier, so they need not tell the index by time.
+    pub(super) review_at: Option<u32>,
+    pub(super) index: GrantIndex,
 }
 
 impl Balance {
     /// The memory of a balance and its entries in the indexes, without its name and its grants.
-    pub const BYTES: u64 = 368;
+    pub const BYTES: u64 = 448;
 
     /// The memory of a grant and its entries in the indexes, without its id and its reason.
-    pub const GRANT_BYTES: u64 = 208;
+    pub const GRANT_BYTES: u64 = 240;
 
     pub(super) fn new(series: SeriesId, name: Box<[u8]>) -> Self {
         Self {
@@ -71,6 +80,8 @@ impl Balance {
             forgotten: Ledger::default(),
             tidied_at: 0,
             is_low: false,
+            review_at: None,
+            index: GrantIndex::default(),
         }
     }
 
@@ -102,10 +113,26 @@ impl Balance {
             .fold(self.forgotten + self.ledger_of_debt(), |sum, grant| sum + grant.ledger(now))
     }
 
-    /// The sum of the grants that have not ended. Answers show it as the quota and its use.
+    /// The sum of the grants that are neither expired nor revoked. Answers show it as the quota and
+    /// its use.
+    #[inline]
     pub fn running(&self, now: u32) -> Ledger {
-        let running = self.grants.iter().filter(|grant| !grant.has_ended(now));
-        running.fold(self.ledger_of_debt(), |sum, grant| sum + grant.ledger(now))
+        let left = self.payers(now).map(Grant::unused).fold(0, u64::saturating_add).min(USED_MAX);
+        let granted = self.index.granted(now).min(UNITS_MAX).max(left);
+        let balance = left.cast_signed() - self.debt.cast_signed();
+        Ledger { granted, used: granted - left + self.debt, balance, ..Ledger::default() }
+    }
+
+    /// The grants that can pay for what was asked at `second`, in the order in which they expire,
+    /// and among equals the oldest first.
+    #[inline]
+    pub(crate) fn payers(&self, second: u32) -> impl Iterator<Item = &Grant> {
+        self.index.payers(second).map(|position| &self.grants[position])
+    }
+
+    /// The last expiry of a grant up to `second`, or 0.
+    pub(crate) fn lapsed_until(&self, second: u32) -> u32 {
+        self.index.lapsed_until(second)
     }
 
     fn ledger_of_debt(&self) -> Ledger {
@@ -142,98 +169,72 @@ impl Balance {
         self.grants.reserve_exact(1);
         self.grants.push(Grant { number, used, ..grant });
         push_draw(&mut self.draws, Draw { grant: number, units: used });
+        self.reindex();
 
-        let mut drawn = Vec::new();
-        self.spend(debt, now, &mut drawn);
-        debug_assert!(debt == 0 || self.debt > 0 || !drawn.is_empty(), "debt is paid or stays");
+        // Each open grant may add a draw, and a check must not allocate.
+        self.draws.reserve_exact(self.payers(now).count());
+        self.spend(debt, now, |_, _| {});
     }
 
-    /// Takes units from the grants in the order in which they expire, and among equals from the
-    /// oldest. Appends to `drawn` what each has paid. The rest becomes debt.
-    pub(super) fn spend(&mut self, mut units: u64, now: u32, drawn: &mut Vec<Draw>) {
+    /// Takes units from the [payers](Balance::payers) of `asked_at`, and passes each to `has_paid`
+    /// with its part. The rest becomes debt.
+    #[inline]
+    pub(super) fn spend(
+        &mut self,
+        mut units: u64,
+        asked_at: u32,
+        mut has_paid: impl FnMut(&mut Grant, Draw),
+    ) {
         while units > 0 {
-            let open = self.grants.iter_mut().filter(|grant| grant.left(now) > 0);
-            let Some(grant) = open.min_by_key(|grant| grant.expires_at.unwrap_or(u32::MAX)) else {
-                break;
-            };
+            let Some(position) = self.index.payers(asked_at).next() else { break };
+            let grant = &mut self.grants[position];
             debug_assert!(grant.revoked_at.is_none(), "a revoked grant pays nothing");
 
-            let draw = Draw { grant: grant.number, units: units.min(grant.left(now)) };
+            let draw = Draw { grant: grant.number, units: units.min(grant.unused()) };
             grant.used += draw.units;
             units -= draw.units;
             push_draw(&mut self.draws, draw);
-            push_draw(drawn, draw);
+            has_paid(grant, draw);
+            if grant.unused() == 0 {
+                self.index.remove_first_payer(asked_at);
+            }
         }
-
         self.debt = self.debt.saturating_add(units).min(USED_MAX);
     }
 
-    /// Gives back up to `units` that were paid in `window`, and returns how many it gave back. If
-    /// the refund is for a reservation, `reserved` has the draws of that reservation.
-    ///
-    /// Each stage below gives back what it can, and leaves the rest to the next one.
-    pub(super) fn refund(
-        &mut self,
-        units: u64,
-        window: Option<Window>,
-        reserved: &mut [Draw],
-        now: u32,
-    ) -> u64 {
-        let mut left = units;
-
-        // Units that the reservation took from grants that have since ended go back there, and
-        // lapse. Any later stage could turn them into live credits.
-        left -= self.return_to_ended_grants(left, reserved, now);
-
-        // Debt is the last thing that was charged, so it goes before any other draw.
-        let forgiven = left.min(self.debt);
-        self.debt -= forgiven;
-        left -= forgiven;
-
-        // The reservation's other units were live credits that were only set aside. They must not
-        // lapse with an ended grant that has paid for another request.
-        if !reserved.is_empty() {
-            left -= self.undo_draws(left, 0, |grant| !grant.has_ended(now));
-        }
-
-        // The newest draws may belong to later windows. Skip them to reach those of `window`.
-        let paid_later = window.map_or(0, |window| self.paid_after(window));
-        left -= self.undo_draws(left, paid_later, |_| true);
+    /// Gives back up to `units`, and returns how many it gave back. `paid_later` is what the
+    /// balance has paid since the end of their window.
+    pub(super) fn refund(&mut self, units: u64, paid_later: u64, now: u32) -> u64 {
+        // Debt is the last thing that was charged, so it goes before any draw.
+        let mut left = units - self.forgive(units);
+        left -= self.undo_draws(left, paid_later, now, |_| true);
 
         // If that was not enough, the skipped draws give the rest.
-        left -= self.undo_draws(left, 0, |_| true);
-
+        left -= self.undo_draws(left, 0, now, |_| true);
         debug_assert!(left == 0 || self.draws.is_empty(), "a short refund undoes all draws");
         units - left
     }
 
-    /// Undoes up to `units` of a reservation's draws on grants that have ended, the latest first.
-    /// Takes them off `reserved` too, and returns how many they were.
-    fn return_to_ended_grants(&mut self, units: u64, reserved: &mut [Draw], now: u32) -> u64 {
-        let mut left = units;
-        for reserved_draw in reserved.iter_mut().rev() {
-            let wanted = left.min(reserved_draw.units);
-            let lapsed = self.undo_draws(wanted, 0, |grant| {
-                grant.number == reserved_draw.grant && grant.has_ended(now)
-            });
-            reserved_draw.units -= lapsed;
-            left -= lapsed;
-        }
-        units - left
+    /// Lowers the debt by up to `units`, and returns by how many.
+    pub(super) fn forgive(&mut self, units: u64) -> u64 {
+        let forgiven = units.min(self.debt);
+        self.debt -= forgiven;
+        forgiven
     }
 
     /// What the balance has paid in the windows after this one.
-    fn paid_after(&self, window: Window) -> u64 {
+    pub(crate) fn paid_after(&self, window: Window) -> u64 {
         let later = self.paid.iter().filter(|paid| paid.window > window);
         later.map(|paid| paid.units.max(0).unsigned_abs()).sum()
     }
 
     /// Undoes up to `units` of the draws on the chosen grants, the latest first, and returns how
     /// many units it has undone. The latest `units_to_skip` stay, whichever grants have paid them.
-    fn undo_draws(
+    pub(super) fn undo_draws(
         &mut self,
         units: u64,
         mut units_to_skip: u64,
+        now: u32,
         is_chosen: impl Fn(&Grant) -> bool,
     ) -> u64 {
         let mut left = units;
@@ -250,11 +251,17 @@ impl Balance {
                 let returned = left.min(draw.units - skipped);
                 draw.units -= returned;
                 grant.used -= returned;
+                if returned > 0 && !grant.is_long_used_up(now) {
+                    grant.used_up_at = None;
+                }
                 left -= returned;
             }
         }
 
         self.draws.retain(|draw| draw.units > 0);
+        if left < units {
+            self.reindex();
+        }
         units - left
     }
 
@@ -279,19 +286,51 @@ impl Balance {
     pub(super) fn due_at(&self) -> Option<u32> {
         let expiries = self.grants.iter().filter_map(|grant| grant.expires_at);
         let coming = expiries.filter(|expires_at| *expires_at > self.tidied_at);
-        coming.chain(self.grants.iter().filter_map(Grant::forgotten_at)).min()
+        coming.chain(self.grants.iter().filter_map(Grant::forgotten_at)).chain(self.review_at).min()
+    }
+
+    /// Dates the grants that are used up and have no date for that, and sets `review_at`.
+    pub(super) fn review(&mut self, now: u32) {
+        for grant in self.grants.iter_mut().filter(|grant| grant.unused() == 0) {
+            grant.used_up_at.get_or_insert(now);
+        }
+        let earliest = self.grants.iter().map(|grant| grant.used_up_at.unwrap_or(now)).min();
+        self.review_at = earliest.and_then(|since| since.checked_add(USED_UP_KEPT_FOR));
+    }
+
+    /// Call it after any change of the grants but a charge.
+    pub(super) fn reindex(&mut self) {
+        self.index = GrantIndex::of(&self.grants);
+    }
+
+    /// The balance as it would be if these grants had paid, and `debt` were left.
+    pub(crate) fn after(&self, draws: &[Draw], debt: u64) -> Self {
+        let mut after = self.clone();
+        for draw in draws {
+            if let Ok(index) = self.grants.binary_search_by_key(&draw.grant, |grant| grant.number) {
+                after.grants[index].used += draw.units;
+                push_draw(&mut after.draws, *draw);
+            }
+        }
+        after.debt = self.debt.saturating_add(debt).min(USED_MAX);
+        after.reindex();
+        after
     }
 
     /// Removes and returns the grants that ended long ago.
     pub(super) fn tidy(&mut self, now: u32) -> Vec<Grant> {
         self.tidied_at = now;
-        let is_old = |grant: &mut Grant| grant.forgotten_at().is_some_and(|at| at <= now);
+        let is_old = |grant: &mut Grant| {
+            grant.forgotten_at().is_some_and(|at| at <= now)
+                || grant.used_up_at.is_some_and(|at| now.saturating_sub(at) >= USED_UP_KEPT_FOR)
+        };
         let old: Vec<Grant> = self.grants.extract_if(.., is_old).collect();
 
         for grant in &old {
             self.forgotten = self.forgotten + grant.ledger(now);
-            self.draws.retain(|draw| draw.grant != grant.number);
         }
+        self.draws.retain(|draw| old.binary_search_by_key(&draw.grant, |old| old.number).is_err());
+        self.reindex();
         self.grants.shrink_to_fit();
         old
     }
@@ -315,7 +354,7 @@ impl Balance {
 }
 
 /// Appends a draw, or merges it into the last one if both are on the same grant.
-fn push_draw(draws: &mut Vec<Draw>, draw: Draw) {
+pub(super) fn push_draw(draws: &mut Vec<Draw>, draw: Draw) {
     if draw.units == 0 {
         return;
     }

@@ -10,8 +10,8 @@ use alloc::boxed::Box;
 use alloc::vec::Vec;
 
 use crate::fields::{
-    NONE, put_key, put_numbers, take, take_flag, take_key, take_list, take_number, take_optional,
-    take_word,
+    NONE, put_key, put_numbers, put_words, take, take_flag, take_key, take_list, take_number,
+    take_optional, take_word,
 };
 use crate::key::Key;
 use crate::quota::UNITS_MAX;
@@ -20,6 +20,7 @@ use crate::totals::{SeriesId, Total};
 
 use super::balance::{Balance, Draw, WINDOWS_MAX};
 use super::grant::{Grant, Ledger};
+use super::index::GrantIndex;
 use super::order::{NewGrant, Order};
 
 // The tags that say of which kind an order is.
@@ -115,18 +116,39 @@ impl Balance {
                 Some(Draw { grant: take_number(bytes)?, units: take_word(bytes)? })
             })?,
             paid: take_list(bytes, take_paid).filter(|paid| paid.len() <= WINDOWS_MAX)?,
+            review_at: None,
+            index: GrantIndex::default(),
         };
 
         balance.grants.shrink_to_fit();
         balance.draws.shrink_to_fit();
         balance.paid.shrink_to_fit();
+        balance.reindex();
         balance.is_consistent().then_some((key, balance))
     }
-}
 
-fn put_words(words: &[u64], out: &mut Vec<u8>) {
-    for word in words {
-        out.extend_from_slice(&word.to_le_bytes());
+    /// Whether it has anything that data format 6 cannot store.
+    pub fn has_ages(&self) -> bool {
+        self.review_at.is_some() || self.grants.iter().any(|grant| grant.used_up_at.is_some())
+    }
+
+    /// Appends since when each grant is used up, and when that is looked at next.
+    pub fn encode_ages(&self, key: Key, out: &mut Vec<u8>) {
+        put_key(key, out);
+        put_numbers(&[self.review_at.unwrap_or(NONE)], out);
+        for grant in &self.grants {
+            put_numbers(&[grant.used_up_at.unwrap_or(NONE)], out);
+        }
+    }
+
+    /// Reads what [`Balance::encode_ages`] has written after the key.
+    pub(super) fn decode_ages(&mut self, bytes: &mut &[u8]) -> Option<()> {
+        self.review_at = take_optional(bytes)?;
+        for grant in &mut self.grants {
+            grant.used_up_at = take_optional(bytes)?;
+        }
+        self.reindex();
+        Some(())
     }
 }
 
@@ -148,6 +170,7 @@ fn take_grant(bytes: &mut &[u8]) -> Option<Grant> {
         granted_at: take_number(bytes)?,
         expires_at: take_optional(bytes)?,
         revoked_at: take_optional(bytes)?,
+        used_up_at: None,
     })
 }
 

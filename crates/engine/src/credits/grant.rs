@@ -6,6 +6,9 @@ use core::ops::Add;
 /// An id is remembered for this many seconds after its grant has ended.
 pub const REMEMBERED_FOR: u32 = 400 * 86_400;
 
+/// A grant ends once it has been used up for this many seconds.
+pub(super) const REFUNDABLE_FOR: u32 = 400 * 86_400;
+
 /// Credits that a customer has got at one time. Times are seconds since the epoch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Grant {
@@ -17,7 +20,7 @@ pub struct Grant {
     pub number: u32,
     /// The granted units. Zero means that the id was revoked before any grant had it.
     pub amount: u64,
-    /// What it has paid, less refunds. That includes what open reservations hold.
+    /// What it has paid, less refunds.
     pub used: u64,
     /// When the order for the grant was accepted.
     pub granted_at: u32,
@@ -25,6 +28,8 @@ pub struct Grant {
     pub expires_at: Option<u32>,
     /// When the grant was revoked. A grant that has expired cannot be revoked any more.
     pub revoked_at: Option<u32>,
+    /// Since when it has had nothing left.
+    pub used_up_at: Option<u32>,
 }
 
 /// What has become of granted units: granted = used + expired + revoked + balance.
@@ -43,20 +48,31 @@ pub struct Ledger {
 }
 
 impl Grant {
-    /// Whether the grant has expired or is revoked. A grant that is used up has not ended, because
-    /// a refund may fill it again.
+    /// Whether the grant has expired, is revoked, or was used up long ago. Until then, a refund
+    /// may fill it again.
     pub fn has_ended(&self, now: u32) -> bool {
-        self.revoked_at.is_some() || self.expires_at.is_some_and(|expires_at| expires_at <= now)
+        self.revoked_at.is_some()
+            || self.expires_at.is_some_and(|expires_at| expires_at <= now)
+            || self.is_long_used_up(now)
+    }
+
+    pub(super) fn is_long_used_up(&self, now: u32) -> bool {
+        self.used_up_at.is_some_and(|since| since.saturating_add(REFUNDABLE_FOR) <= now)
+    }
+
+    /// The units that it has not paid, whether or not it still may.
+    pub(crate) fn unused(&self) -> u64 {
+        self.amount - self.used
     }
 
     /// What it can still pay.
     pub fn left(&self, now: u32) -> u64 {
-        if self.has_ended(now) { 0 } else { self.amount - self.used }
+        if self.has_ended(now) { 0 } else { self.unused() }
     }
 
     /// What has become of the grant's units by `now`: its line in a statement.
     pub fn ledger(&self, now: u32) -> Ledger {
-        let unused = self.amount - self.used;
+        let unused = self.unused();
         let ledger = Ledger { granted: self.amount, used: self.used, ..Ledger::default() };
         match self.revoked_at {
             Some(_) => Ledger { revoked: unused, ..ledger },
@@ -65,8 +81,8 @@ impl Grant {
         }
     }
 
-    /// When the grant's id may be used again. An order that arrived after its own expiry may be
-    /// repeated too, so for it the time counts from its arrival.
+    /// When the id may be used again after an expiry or a revocation. An order that arrived after
+    /// its own expiry may be repeated too, so for it the time counts from its arrival.
     pub(super) fn forgotten_at(&self) -> Option<u32> {
         let ends_at = self.revoked_at.or(self.expires_at)?;
         Some(ends_at.max(self.granted_at).saturating_add(REMEMBERED_FOR))

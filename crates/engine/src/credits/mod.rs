@@ -14,24 +14,36 @@
 
 mod grant;
 
+mod index;
+
 mod balance;
 
 mod order;
 
 mod saved;
 
+mod low;
+
+mod books;
+
 mod encoding;
+
+mod legacy;
 
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::sync::Arc;
 use alloc::vec::Vec;
 
+use crate::holds::CustomerId;
 use crate::key::{Key, KeySpace, Seed};
 use crate::quota::UNITS_MAX;
-use crate::totals::{SeriesId, Window};
+use crate::totals::SeriesId;
 
 pub use balance::{Balance, Draw};
+pub(crate) use books::{Books, Transfer};
 pub use grant::{Grant, Ledger, REMEMBERED_FOR};
+pub use low::{Fall, Falls};
 pub use order::{
     GRANTS_MAX, NewGrant, OPEN_GRANTS_MAX, Order, OrderError, Ordered, TEXT_BYTES_MAX,
 };
@@ -40,12 +52,10 @@ pub use saved::SavedCredits;
 /// The most balances that one call of [`Credits::tidy`] looks at.
 const TIDIED_MAX: usize = 1024;
 
-/// The most balances that wait for [`Credits::take_falls`].
-const FALLS_MAX: usize = 16_384;
-
-/// The balances of an instance. Times are seconds of the calendar.
+/// The balances of an instance, with the indexes for orders. Times are seconds of the calendar.
 pub struct Credits {
-    balances: SavedCredits,
+    /// Payments use them without the indexes.
+    books: Arc<Books>,
     ids: KeySpace,
     /// For the hash of each id, the key of its balance.
     owners: BTreeMap<Key, Key>,
@@ -54,51 +64,18 @@ pub struct Credits {
     /// How many customers each limit has. No count is 0.
     customers: BTreeMap<SeriesId, u64>,
     bytes: u64,
-    watch: LowWatch,
-}
-
-/// A balance that has fallen to the level at which its limit counts it as low.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Fall {
-    /// The limit.
-    pub series: SeriesId,
-    /// The customer.
-    pub key: Key,
-    /// How many grants the customer has had. No two falls of a key have the same number.
-    pub grants: u32,
-    /// The units that were left after the fall.
-    pub balance: i64,
-    /// The second of the fall.
-    pub at: u32,
-}
-
-/// The falls since somebody last took them. Each replica finds the same ones.
-#[derive(Debug, Default)]
-pub struct Falls {
-    /// The falls, the oldest first.
-    pub all: Vec<Fall>,
-    /// How many further falls did not fit into the list.
-    pub dropped: u64,
-}
-
-/// Notices when balances become low.
-#[derive(Default)]
-struct LowWatch {
-    levels: BTreeMap<SeriesId, u64>,
-    falls: Falls,
 }
 
 impl Credits {
     /// The balances of a snapshot. The hashes of ids derive from `seed`.
     pub fn new(seed: &Seed, balances: SavedCredits) -> Self {
         let mut credits = Self {
-            balances: SavedCredits::default(),
+            books: Arc::new(Books::new()),
             ids: KeySpace::derive(seed, [&b"grant"[..]]),
             owners: BTreeMap::new(),
             by_time: BTreeSet::new(),
             customers: BTreeMap::new(),
             bytes: 0,
-            watch: LowWatch::default(),
         };
 
         let mut owners = Vec::new();
@@ -108,18 +85,31 @@ impl Credits {
                 owners.push((credits.hash_of(balance.series, &grant.id), key));
             }
         }
-        Self { balances, owners: owners.into_iter().collect(), ..credits }
+        credits.books.restore(balances);
+        Self { owners: owners.into_iter().collect(), ..credits }
     }
 
-    /// All balances. To walk them, clone this and unlock the credits.
-    pub fn balances(&self) -> &SavedCredits {
-        &self.balances
+    pub(crate) fn books(&self) -> Arc<Books> {
+        Arc::clone(&self.books)
+    }
+
+    /// All balances. It copies none of them.
+    pub fn balances(&self) -> SavedCredits {
+        if self.bytes == 0 { SavedCredits::default() } else { self.books.saved() }
+    }
+
+    /// The balance of a key. Drop it soon: while it is held, a charge has to copy it.
+    pub fn balance(&self, key: Key) -> Option<Arc<Balance>> {
+        self.books.with_balance(key, Arc::clone)
     }
 
     /// The grant with an id, and the key of its balance.
-    pub fn find(&self, series: SeriesId, id: &str) -> Option<(Key, &Grant)> {
+    pub fn find(&self, series: SeriesId, id: &str) -> Option<(Key, Grant)> {
         let key = *self.owners.get(&self.hash_of(series, id))?;
-        Some((key, self.balances.get(key)?.grants.iter().rfind(|grant| *grant.id == *id)?))
+        let grant = self.books.with_balance(key, |balance| {
+            balance.grants.iter().rfind(|grant| *grant.id == *id).cloned()
+        })??;
+        Some((key, grant))
     }
 
     /// The limits that have balances, and how many.
@@ -135,12 +125,12 @@ impl Credits {
     /// Sets the level at which the balances of each limit are low. All nodes of a cluster must do
     /// that at the same entry.
     pub fn watch(&mut self, levels: BTreeMap<SeriesId, u64>) {
-        self.watch.levels = levels;
+        self.books.watch.set_levels(levels);
     }
 
     /// Takes the balances that have fallen to their levels.
     pub fn take_falls(&mut self) -> Falls {
-        core::mem::take(&mut self.watch.falls)
+        core::mem::take(&mut self.books.watch.falls())
     }
 
     /// Says what [`Credits::perform`] would return, and changes nothing.
@@ -174,16 +164,16 @@ impl Credits {
 
     /// Checks that a new grant keeps its customer within the maxima.
     fn check_capacity(&self, new: &NewGrant, now: u32) -> Result<(), OrderError> {
-        let Some(balance) = self.balances.get(new.key) else { return Ok(()) };
+        let Some(balance) = self.balance(new.key) else { return Ok(()) };
         let is_open =
             new.used < new.amount && new.expires_at.is_none_or(|expires_at| now < expires_at);
-        let open_grants = balance.grants.iter().filter(|grant| grant.left(now) > 0).count();
+        let open_grants = balance.payers(now).count();
 
         if is_open && open_grants >= OPEN_GRANTS_MAX {
             Err(OrderError::TooManyOpen)
-        } else if balance.grants.len() >= GRANTS_MAX {
-            Err(OrderError::TooManyRemembered)
-        } else if balance.running(now).granted > UNITS_MAX - new.amount {
+        } else if !self.books.holds.have_begun() {
+            legacy::check_capacity(&balance, new.amount, now)
+        } else if balance.running(now).balance > (UNITS_MAX - new.amount).cast_signed() {
             Err(OrderError::TooManyUnits)
         } else {
             Ok(())
@@ -220,7 +210,7 @@ impl Credits {
                 self.add(key, Balance::new(series, name), grant, now);
             }
             Order::Revoke(series, id) => self.revoke(*series, id, now),
-            Order::GiveUp(series) => self.give_up(*series),
+            Order::GiveUp(series) => self.give_up(*series, now),
         }
     }
 
@@ -228,11 +218,20 @@ impl Credits {
     fn add(&mut self, key: Key, empty: Balance, grant: Grant, now: u32) {
         debug_assert!(self.find(empty.series, &grant.id).is_none(), "an id is granted only once");
 
-        let mut balance = self.remove(key).unwrap_or(empty);
-        self.owners.insert(self.hash_of(balance.series, &grant.id), key);
-        balance.add(grant, now);
-        balance.is_low &= self.watch.is_low(&balance, now);
-        self.insert(key, balance, now);
+        self.owners.insert(self.hash_of(empty.series, &grant.id), key);
+        self.change(empty.series, key, now, |credits, known| {
+            let mut balance = match known {
+                // A customer who was erased has come back.
+                Some(known) if known.name.is_empty() && credits.books.holds.have_begun() => {
+                    Balance { name: empty.name, ..known }
+                }
+                Some(known) => known,
+                None => empty,
+            };
+            balance.add(grant, now);
+            balance.is_low &= credits.books.watch.is_low(&balance, now);
+            Some(balance)
+        });
     }
 
     fn revoke(&mut self, series: SeriesId, id: &str, now: u32) {
@@ -245,59 +244,43 @@ impl Credits {
             return;
         };
 
-        let mut balance = self.remove(key).expect("it was just found");
-        for grant in &mut balance.grants {
-            if *grant.id == *id && !grant.has_ended(now) {
-                grant.revoked_at = Some(now);
+        self.change(series, key, now, |_, balance| {
+            let mut balance = balance?;
+            for grant in &mut balance.grants {
+                if *grant.id == *id && !grant.has_ended(now) {
+                    grant.revoked_at = Some(now);
+                }
             }
-        }
-        self.insert(key, balance, now);
+            balance.reindex();
+            Some(balance)
+        });
     }
 
-    fn give_up(&mut self, series: SeriesId) {
-        let balances = self.balances.iter().filter(|(_, balance)| balance.series == series);
-        let keys: Vec<Key> = balances.map(|(key, _)| key).collect();
+    fn give_up(&mut self, series: SeriesId, now: u32) {
+        let balances = self.balances();
+        let given_up = balances.iter().filter(|(_, balance)| balance.series == series);
+        let keys: Vec<Key> = given_up.map(|(key, _)| key).collect();
+        drop(balances);
+
         for key in keys {
-            let balance = self.remove(key).expect("it was just listed");
-            self.forget_ids(series, &balance.grants);
+            self.change(series, key, now, |credits, balance| {
+                credits.forget_ids(series, &balance?.grants);
+                None
+            });
         }
     }
 
-    /// Takes units from a balance, also into debt, and adds to `drawn` which grants have paid.
-    pub(crate) fn spend(
-        &mut self,
-        key: Key,
-        units: u64,
-        window: Option<Window>,
-        now: u32,
-        drawn: &mut Vec<Draw>,
-    ) {
-        let Some(balance) = self.balances.get_mut(key) else { return };
-        balance.spend(units, now, drawn);
-        if let Some(window) = window {
-            balance.note_paid(window, units.cast_signed());
-        }
-        self.watch.look_at(key, balance, now);
-        debug_assert!(balance.is_consistent());
-    }
-
-    /// Gives up to `units` back to a balance, and returns how many. `reserved` has the draws of the
-    /// reservation whose refund this is.
-    pub(crate) fn refund(
-        &mut self,
-        key: Key,
-        units: u64,
-        window: Option<Window>,
-        now: u32,
-        reserved: &mut [Draw],
-    ) -> u64 {
-        let Some(balance) = self.balances.get_mut(key) else { return 0 };
-        let returned = balance.refund(units, window, reserved, now);
-        if let Some(window) = window {
-            balance.note_paid(window, -returned.cast_signed());
-        }
-        debug_assert!(balance.is_consistent());
-        returned
+    /// Removes a customer's name, and the reasons of the grants. The units stay, because they are
+    /// the customer's money. So do the ids, or a repeated order would be granted again.
+    pub(crate) fn erase(&mut self, key: Key, now: u32) {
+        let Some(series) = self.series_of(key) else { return };
+        self.change(series, key, now, |_, balance| {
+            let mut balance = Balance { name: Box::default(), ..balance? };
+            for grant in &mut balance.grants {
+                grant.reason = Box::default();
+            }
+            Some(balance)
+        });
     }
 
     /// Notices expiries, and forgets grants that ended long ago. It may leave some for the next
@@ -308,19 +291,25 @@ impl Credits {
                 return;
             };
 
-            let mut balance = self.remove(key).expect("only a balance that exists is due");
-            let old = balance.tidy(now);
-            self.forget_ids(balance.series, &old);
-            if !balance.grants.is_empty() || balance.debt > 0 {
-                self.insert(key, balance, now);
-            }
+            let series = self.series_of(key).expect("only a balance that exists is due");
+            self.change(series, key, now, |credits, balance| {
+                let mut balance = balance?;
+                // Only a customer who has had a grant can have debt, so that is never forgotten.
+                let stays = !balance.is_tombstone() && credits.books.holds.have_begun();
+                credits.forget_ids(series, &balance.tidy(now));
+                (stays || !balance.grants.is_empty() || balance.debt > 0).then_some(balance)
+            });
         }
     }
 
-    /// Takes the balances of `other`, and returns its own. The levels stay.
+    /// Takes the balances of `other`, and returns its own indexes. The levels and holds stay.
     pub(crate) fn replace(&mut self, other: Self) -> Self {
-        let watch = core::mem::take(&mut self.watch);
-        core::mem::replace(self, Self { watch, ..other })
+        self.books.restore(other.balances());
+        core::mem::replace(self, Self { books: self.books(), ..other })
+    }
+
+    fn series_of(&self, key: Key) -> Option<SeriesId> {
+        self.books.with_balance(key, |balance| balance.series)
     }
 
     fn hash_of(&self, series: SeriesId, id: &str) -> Key {
@@ -333,14 +322,32 @@ impl Credits {
         }
     }
 
-    fn insert(&mut self, key: Key, mut balance: Balance, now: u32) {
-        debug_assert!(balance.is_consistent());
-        self.watch.look_at(key, &mut balance, now);
-        self.count_and_index(key, &balance);
-        self.balances.insert(key, balance);
+    /// Changes, adds or removes a balance between two of its customer's payments.
+    fn change(
+        &mut self,
+        series: SeriesId,
+        key: Key,
+        now: u32,
+        change: impl FnOnce(&mut Self, Option<Balance>) -> Option<Balance>,
+    ) {
+        let books = self.books();
+        let _customer = books.holds.lock_one(CustomerId::of(series, key));
+        books.replace(key, |old| {
+            if let Some(old) = &old {
+                self.uncount(key, old);
+            }
+
+            let mut new = change(self, old)?;
+            if books.holds.have_begun() {
+                new.review(now);
+            }
+            books.watch.look_at(key, &mut new, now);
+            self.count_and_index(key, &new);
+            Some(new)
+        });
     }
 
-    /// Adds a balance to the sums and to the index by time. [`Credits::remove`] undoes this.
+    /// Adds a balance to the sums and to the index by time. [`Credits::uncount`] undoes this.
     fn count_and_index(&mut self, key: Key, balance: &Balance) {
         self.bytes += balance.bytes();
         if let Some(due_at) = balance.due_at() {
@@ -351,8 +358,7 @@ impl Credits {
         }
     }
 
-    fn remove(&mut self, key: Key) -> Option<Balance> {
-        let balance = self.balances.remove(key)?;
+    fn uncount(&mut self, key: Key, balance: &Balance) {
         self.bytes -= balance.bytes();
         if let Some(due_at) = balance.due_at() {
             self.by_time.remove(&(due_at, key));
@@ -361,37 +367,5 @@ impl Credits {
             self.customers.entry(balance.series).and_modify(|count| *count -= 1);
             self.customers.retain(|_, count| *count > 0);
         }
-        Some(balance)
-    }
-}
-
-impl LowWatch {
-    fn is_low(&self, balance: &Balance, now: u32) -> bool {
-        let level = self.levels.get(&balance.series);
-        level.is_some_and(|level| balance.running(now).balance <= level.cast_signed())
-    }
-
-    /// Records a fall if the balance has just become low.
-    fn look_at(&mut self, key: Key, balance: &mut Balance, now: u32) {
-        let has_fallen_before = balance.is_low;
-        if has_fallen_before || balance.is_tombstone() {
-            return;
-        }
-        if !self.is_low(balance, now) {
-            return;
-        }
-        balance.is_low = true;
-
-        if self.falls.all.len() == FALLS_MAX {
-            self.falls.dropped += 1;
-            return;
-        }
-        self.falls.all.push(Fall {
-            series: balance.series,
-            key,
-            grants: balance.next_number,
-            balance: balance.running(now).balance,
-            at: now,
-        });
     }
 }

@@ -14,7 +14,7 @@ use super::balance::Balance;
 /// The most grants of a customer that have something left.
 pub const OPEN_GRANTS_MAX: usize = 100;
 
-/// The most grants of a customer that are remembered.
+/// The most grants of a customer that are remembered, while a member of the cluster runs 0.4.0.
 pub const GRANTS_MAX: usize = 10_000;
 
 /// The most bytes of a grant's id, and of its reason.
@@ -101,12 +101,12 @@ pub enum OrderError {
     TooManyOpen,
     /// Operator: see [`GRANTS_MAX`].
     #[error(
-        "a customer may have at most {GRANTS_MAX} grants that are remembered; one is forgotten \
-         400 days after its expiry or revocation"
+        "a customer may have at most {GRANTS_MAX} grants that are remembered, until all \
+         nodes are upgraded"
     )]
     TooManyRemembered,
     /// Caller: the sum would not be exact in JSON.
-    #[error("a customer's grants that have not ended may add up to at most {UNITS_MAX}")]
+    #[error("a customer's credits may add up to at most {UNITS_MAX}")]
     TooManyUnits,
 }
 

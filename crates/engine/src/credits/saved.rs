@@ -7,19 +7,20 @@ use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
+use crate::fields::take_key;
 use crate::key::Key;
 use crate::sip::Sip;
 use crate::totals::page_of;
 
 use super::balance::Balance;
 
-type Page = BTreeMap<Key, Arc<Balance>>;
+pub(super) type Page = BTreeMap<Key, Arc<Balance>>;
 
 /// The balances of all prepaid limits.
 #[derive(Clone, Debug, Default)]
 pub struct SavedCredits {
     /// The pages by their numbers. No page is empty.
-    pages: BTreeMap<usize, Arc<Page>>,
+    pub(super) pages: BTreeMap<usize, Arc<Page>>,
 }
 
 impl SavedCredits {
@@ -49,17 +50,11 @@ impl SavedCredits {
         Arc::make_mut(self.pages.entry(page_of(key)).or_default()).insert(key, Arc::new(balance));
     }
 
-    pub(super) fn get_mut(&mut self, key: Key) -> Option<&mut Balance> {
-        Arc::make_mut(self.pages.get_mut(&page_of(key))?).get_mut(&key).map(Arc::make_mut)
-    }
-
-    pub(super) fn remove(&mut self, key: Key) -> Option<Balance> {
+    /// Reads the [ages](Balance::encode_ages) of a balance that was inserted before.
+    pub fn decode_ages(&mut self, bytes: &mut &[u8]) -> Option<()> {
+        let key = take_key(bytes)?;
         let page = Arc::make_mut(self.pages.get_mut(&page_of(key))?);
-        let balance = page.remove(&key)?;
-        if page.is_empty() {
-            self.pages.remove(&page_of(key));
-        }
-        Some(Arc::unwrap_or_clone(balance))
+        Arc::make_mut(page.get_mut(&key)?).decode_ages(bytes)
     }
 
     /// A hash by which replicas compare their balances. Zero if there are none.
@@ -70,6 +65,9 @@ impl SavedCredits {
         for (key, balance) in self.iter() {
             bytes.clear();
             balance.encode(key, &mut bytes);
+            if balance.has_ages() {
+                balance.encode_ages(key, &mut bytes);
+            }
             sum = sum.wrapping_add(sip.hash(&bytes).0);
         }
         sum

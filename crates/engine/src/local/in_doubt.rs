@@ -72,7 +72,7 @@ impl InDoubtRequest {
         let mut paid = Vec::new();
         for charge in &self.charges {
             let has_paid = done.payers.has(charge);
-            if has_paid == Some(true) {
+            if has_paid == Some(true) && !done.payers.ends_before(charge) {
                 paid.push(*charge);
             }
 

@@ -1,185 +1,29 @@
-//! A plan, credits and overage, against a model that moves one unit at a time.
+//! A plan, credits and overage. `laws` has generated histories, and this file has examples.
 
+mod laws;
+mod legacy;
+mod legacy_model;
 mod model;
 mod shop;
 
 use alloc::vec::Vec;
 
-use proptest::prelude::*;
-
-use crate::charge::{Amend, Sharing};
+use crate::allowance::Allowance;
+use crate::charge::{Amend, LimitId, Sharing};
 use crate::command::{Command, Outcome};
 use crate::credits::{OPEN_GRANTS_MAX, OrderError, Ordered, REMEMBERED_FOR};
 use crate::decision::{Refusal, Retry};
-use crate::quota::{Kind, Quota};
-use crate::reservation::{ReservationId, Step};
-use crate::test_effort::tiered;
+use crate::holds::CustomerId;
+use crate::quota::{Kind, Quota, UNITS_MAX};
+use crate::reservation::{LATE_MAX, LIFE_MAX, Step};
+use crate::session::RequestId;
 use crate::time::Nanos;
+use crate::totals::{Note, PAGES, Window};
 
-use model::{Held, Model};
-use shop::{DAY, MIDNIGHT, Shop};
+use shop::{DAY, MIDNIGHT, Shop, key};
 
 const PLAN: u64 = 60;
 const OVERAGE: u64 = 50;
-
-#[derive(Clone, Copy, Debug)]
-enum Event {
-    Check(u64),
-    Debt(u64),
-    Refund(u64),
-    Reserve {
-        most: u64,
-        least: u64,
-    },
-    Prolong(usize, u64),
-    Settle(usize, u64),
-    Cancel(usize),
-    /// Its amount and expiry follow from its number, so the same number again is a repeat.
-    Grant(u32),
-    Revoke(u32),
-    Pass(u32),
-    Restart,
-}
-
-fn request() -> impl Strategy<Value = Event> {
-    prop_oneof![
-        2 => (0..40_u64).prop_map(Event::Check),
-        4 => (0..70_u64, 0..140_u64).prop_map(|(most, least)| Event::Reserve { most, least: least.min(most) }),
-        1 => (0..9_usize, 0..30_u64).prop_map(|(which, more)| Event::Prolong(which, more)),
-        3 => (0..9_usize, 0..60_u64).prop_map(|(which, used)| Event::Settle(which, used)),
-        1 => (0..9_usize).prop_map(Event::Cancel),
-    ]
-}
-
-fn event() -> impl Strategy<Value = Event> {
-    prop_oneof![
-        14 => request(),
-        1 => (0..30_u64).prop_map(Event::Debt),
-        2 => (1..40_u64).prop_map(Event::Refund),
-        4 => (0..9_u32).prop_map(Event::Grant),
-        1 => (0..9_u32).prop_map(Event::Revoke),
-        3 => (0..30_u32).prop_map(Event::Pass),
-        1 => Just(Event::Restart),
-    ]
-}
-
-/// The state and the model, side by side.
-struct Trial {
-    shop: Shop,
-    model: Model,
-    open: Vec<(ReservationId, Held)>,
-    /// The units that callers were told they have used.
-    told: u64,
-}
-
-impl Trial {
-    /// `quotas` are those of the plan and the overage. Without both, the balance is alone.
-    fn new(quotas: [u64; 2]) -> Self {
-        let shop = Shop::new(quotas);
-        Self { model: Model::new(quotas, shop.second()), shop, open: Vec::new(), told: 0 }
-    }
-
-    fn perform(&mut self, event: Event) {
-        let Self { shop, model, open, told } = self;
-        match event {
-            Event::Check(cost) => {
-                let parts = shop.check(cost);
-                assert_eq!(parts, model.check(cost));
-                *told += parts.map_or(0, |_| cost);
-            }
-            Event::Debt(cost) => assert_eq!(shop.report_debt(cost), model.report_debt(cost)),
-            Event::Refund(units) => {
-                let reserved: u64 = open.iter().map(|(_, held)| held.units).sum();
-                let units = units.min(model.paid_today().saturating_sub(reserved));
-                shop.amend(Amend::GiveBack(units));
-                model.refund(units);
-            }
-            Event::Reserve { most, least } => {
-                let receipt = shop.reserve(most, least);
-                let held = model.reserve(most, least);
-                assert_eq!(receipt.map(|(_, units)| units), held.as_ref().map(|held| held.units));
-                open.extend(receipt.map(|(id, _)| id).zip(held));
-            }
-            Event::Prolong(..) | Event::Settle(..) | Event::Cancel(_) if open.is_empty() => {}
-            Event::Prolong(which, more) => {
-                let which = which % open.len();
-                let (id, held) = &mut open[which];
-                assert_eq!(shop.prolong(*id, held.units + more), model.prolong(held, more));
-            }
-            Event::Settle(which, used) => {
-                let (id, held) = open.remove(which % open.len());
-                shop.settle(id, used);
-                model.settle(held, used);
-                *told += used;
-            }
-            Event::Cancel(which) => {
-                let (id, held) = open.remove(which % open.len());
-                shop.follow_up(&Step::Cancel(id));
-                model.settle(held, 0);
-            }
-            Event::Grant(number) => {
-                let amount = 10 + 7 * u64::from(number);
-                let expires_at = (number % 3 > 0).then_some(MIDNIGHT + 70 - 25 * (number % 5));
-                assert_eq!(
-                    shop.grant(number, amount, expires_at),
-                    Ok(model.grant(number, amount, expires_at))
-                );
-            }
-            Event::Revoke(number) => assert_eq!(shop.revoke(number), model.revoke(number)),
-            Event::Pass(seconds) => {
-                shop.pass(seconds);
-                model.now += seconds;
-            }
-            Event::Restart => shop.restart(),
-        }
-        self.compare();
-    }
-
-    fn compare(&self) {
-        assert_eq!(self.shop.totals(), self.model.paid);
-        assert_eq!(self.shop.statement(), self.model.statement());
-
-        let ledger = self.shop.ledger();
-        assert_eq!(
-            ledger.granted as i64,
-            (ledger.used + ledger.expired + ledger.revoked) as i64 + ledger.balance
-        );
-        assert_eq!(ledger.used, self.model.paid[0][1] + self.model.paid[1][1]);
-    }
-}
-
-proptest! {
-    #![proptest_config(ProptestConfig::with_cases(tiered(200, 1000, 30_000)))]
-
-    #[test]
-    fn payments_and_books_equal_the_model_after_each_step(
-        quotas in prop::sample::select(&[[PLAN, OVERAGE], [PLAN, 0], [0, OVERAGE], [0, 0]]),
-        events in prop::collection::vec(event(), 1..70),
-    ) {
-        let mut trial = Trial::new(quotas);
-        for event in events {
-            trial.perform(event);
-        }
-    }
-
-    #[test]
-    fn no_estimate_and_no_order_decides_the_bill(
-        requests in prop::collection::vec(request(), 1..25),
-        late in prop::collection::vec((0..9_usize, 0..30_u64), 25),
-        pause in prop::sample::select(&[0, 100]),
-    ) {
-        let mut trial = Trial::new([PLAN, OVERAGE]);
-        let settlements = late.into_iter().map(|(which, used)| Event::Settle(which, used));
-        let grants = [Event::Grant(0), Event::Grant(3)];
-        for event in grants.into_iter().chain(requests).chain([Event::Pass(pause)]).chain(settlements) {
-            trial.perform(event);
-        }
-
-        let plan = trial.told.min(PLAN);
-        let credits = (trial.told - plan).min(10 + 31);
-        prop_assert_eq!(trial.shop.totals(), [[plan, credits, trial.told - plan - credits], [0; 3]]);
-    }
-}
 
 #[test]
 fn a_denial_says_whether_the_next_window_or_a_grant_helps() {
@@ -293,7 +137,8 @@ fn an_id_names_one_grant_until_it_is_forgotten() {
     shop.pass(REMEMBERED_FOR);
     assert_eq!(shop.grant(1, 30, Some(MIDNIGHT)), Ok(Ordered::Repeated));
     shop.pass(DAY);
-    assert_eq!(shop.state.credits().bytes(), 0);
+    assert_eq!(shop.statement(), (Vec::new(), 0));
+    assert_eq!(shop.ledger().expired, 30);
     assert_eq!(shop.grant(1, 31, None), Ok(Ordered::Done));
 }
 
@@ -336,6 +181,8 @@ fn a_damaged_balance_is_refused_or_works() {
     shop.grant(2, 9, Some(MIDNIGHT)).unwrap();
     shop.check(20);
     let bytes = shop.encoded_balances();
+    let mut ages = &bytes[..];
+    crate::credits::Balance::decode(&mut ages).unwrap();
     for place in 0..bytes.len() {
         let mut damaged = bytes.clone();
         damaged[place] ^= 0xff;
@@ -345,6 +192,192 @@ fn a_damaged_balance_is_refused_or_works() {
         let _ = shop.grant(3, 5, None);
         shop.amend(Amend::GiveBack(70));
         shop.pass(REMEMBERED_FOR + DAY);
-        assert!(crate::credits::Balance::decode(&mut &bytes[..place]).is_none());
+        let is_whole = crate::credits::Balance::decode(&mut &bytes[..place]).is_some();
+        assert_eq!(is_whole, place >= bytes.len() - ages.len());
     }
+}
+
+const TODAY: Window = Window { opens_at: MIDNIGHT - DAY, ends_at: MIDNIGHT };
+
+#[test]
+fn an_unsettled_estimate_is_booked_once_no_settlement_can_come() {
+    let mut shop = Shop::new([PLAN, OVERAGE]);
+    shop.reserve(70, 70).unwrap();
+    shop.check(5).unwrap();
+    shop.pass((LIFE_MAX.as_secs_ceil() + LATE_MAX.as_secs_ceil()) as u32 - 1);
+    assert_eq!(shop.totals()[0], [5, 0, 0]);
+
+    shop.pass(1);
+    assert_eq!(shop.totals(), [[60, 0, 15], [0; 3]]);
+    let estimated = [0, 2].map(|rank| {
+        shop.state.totals().with_customer(key(rank), |customer| customer.estimated(TODAY))
+    });
+    assert_eq!(estimated, [Some(55), Some(15)]);
+}
+
+#[test]
+fn a_settlement_needs_no_room_and_finds_the_name() {
+    let mut shop = Shop::new([PLAN, OVERAGE]);
+    let (id, _) = shop.reserve(0, 0).unwrap();
+    let name = Note::Name { key: key(0), shown: 1, name: b"acme" };
+    shop.state.totals().take_note(name, shop.now, &mut Allowance::default());
+    shop.state.table().set_limit_cap(LimitId(3), 0);
+    shop.details.allowance = Allowance::NONE;
+    shop.pass(4);
+    for _ in 0..PAGES {
+        // Each step of the clock sweeps some pages.
+        shop.state.expire(&mut crate::table::Stamp::at(shop.now.after(Nanos::from_secs(4))));
+        shop.pass(0);
+    }
+
+    shop.settle(id, 100);
+    assert_eq!(shop.totals()[0], [60, 0, 40]);
+    assert_eq!(shop.check(11), None);
+    let name = shop.state.totals().with_customer(key(2), |customer| customer.name.to_vec());
+    assert_eq!(name.unwrap(), b"acme");
+}
+
+#[test]
+fn a_settlement_is_booked_after_the_policy_has_lost_its_links() {
+    let mut shop = Shop::new([PLAN, OVERAGE]);
+    let (id, _) = shop.reserve(1, 1).unwrap();
+    shop.state.totals().keep(Vec::new(), shop.second());
+    shop.settle(id, 100);
+    assert_eq!(shop.totals()[0], [60, 0, 40]);
+}
+
+#[test]
+fn a_settlement_leaves_a_gap_if_its_balance_was_given_up() {
+    let mut shop = Shop::new([0, 0]);
+    shop.grant(1, 30, None).unwrap();
+    let (id, _) = shop.reserve(9, 9).unwrap();
+    shop.state.credits().perform(&crate::credits::Order::GiveUp(shop::CREDITS), 0).unwrap();
+    shop.settle(id, 9);
+    let gaps = shop.state.totals().with_customer(key(1), |customer| customer.own_gaps(TODAY).len());
+    assert_eq!(gaps, Some(1));
+}
+
+#[test]
+fn holds_with_equal_terms_stay_one_sum() {
+    let mut shop = Shop::new([0, OVERAGE]);
+    for _ in 0..50 {
+        shop.quotas[0] = 500;
+        shop.reserve(1, 1).unwrap();
+        shop.quotas[0] = 1000;
+        shop.check(1).unwrap();
+        shop.pass(1);
+    }
+    let (capture, ()) = shop.state.capture(|| ()).unwrap();
+    let sums: Vec<_> = capture.saved.holds.iter().flat_map(|(_, holds)| holds.sums()).collect();
+    assert_eq!(sums.iter().map(|sum| sum.units()).collect::<Vec<_>>(), [50]);
+}
+
+#[test]
+fn a_reservation_from_before_holds_ends_beside_a_hold() {
+    let mut shop = Shop::new([PLAN, OVERAGE]);
+    shop.grant(1, 30, None).unwrap();
+    shop.state.set_holds_begun(false);
+    let (charged, _) = shop.reserve(80, 80).unwrap();
+    shop.state.set_holds_begun(true);
+    let (held, units) = shop.reserve(99, 1).unwrap();
+    assert_eq!((units, shop.totals()[0]), (60, [60, 20, 0]));
+    assert!(!shop.prolong(charged, 81));
+
+    shop.restart();
+    shop.settle(charged, 10);
+    shop.settle(held, 55);
+    assert_eq!(shop.totals()[0], [60, 5, 0]);
+}
+
+/// Regression: both refunds counted against the second day, so the plan got the second one.
+#[test]
+fn refunds_for_two_closed_windows_each_reach_their_last_link() {
+    let mut shop = Shop::new([PLAN, OVERAGE]);
+    for _ in 0..2 {
+        shop.check(80).unwrap();
+        shop.now = shop.now.after(Nanos::from_secs(DAY.into()));
+    }
+    for (day, rank) in [(0, 2), (1, 2), (0, 0)] {
+        let charged_on = core::num::NonZeroU32::new(MIDNIGHT - 60 + day * DAY);
+        shop.amend(Amend::Refund { units: 20, charged_at: Default::default(), charged_on });
+        let changed: Vec<u64> = shop.details.adjusted.iter().map(|link| link.key).collect();
+        assert_eq!(changed, [key(rank).short()]);
+    }
+}
+
+/// Regression: the refund came off the overage of earlier requests, and the credits were gone.
+#[test]
+fn a_check_that_is_taken_back_returns_to_the_links_that_paid() {
+    let mut shop = Shop::new([PLAN, OVERAGE]);
+    shop.check(90).unwrap();
+    shop.grant(1, 10, None).unwrap();
+    assert_eq!(shop.check(15), Some([0, 10, 5]));
+
+    let mut refunds = shop.links(15);
+    super::refund_by_link(&mut refunds, &shop.links(15), &shop.details.readings);
+    for group in super::refund_groups(&refunds) {
+        let amend = Amend::GiveBack(group[0].cost);
+        shop.apply(Command::Amend { charges: 1, amend, id: None }, &group, None);
+    }
+    assert_eq!((shop.totals()[0], shop.ledger().balance), ([60, 0, 30], 10));
+}
+
+/// Regression: a client that lost the denial sent the check again, and paid its debt twice.
+#[test]
+fn each_number_of_a_session_pays_its_denied_debt_once() {
+    let mut shop = Shop::new([PLAN, 0]);
+    shop.check(PLAN).unwrap();
+    shop.sharing = Sharing::SplitDebt;
+    let Outcome::Opened(session) = shop.apply(Command::Open { owner: 1 }, &[], None) else {
+        panic!("no session")
+    };
+    for (sequence, total) in [(1, 65), (1, 65), (3, 70), (1026, 75), (1025, 80), (3, 80)] {
+        let id = Some(RequestId::Numbered { session, sequence });
+        shop.apply(Command::Check { charges: 3, id }, &shop.links(5), None);
+        assert_eq!(shop.totals()[0][0], total);
+        shop.restart();
+    }
+}
+
+#[test]
+fn used_up_grants_stop_no_order_and_are_forgotten_in_the_end() {
+    let mut shop = Shop::new([0, 0]);
+    for number in 0..3 {
+        assert_eq!(shop.grant(number, UNITS_MAX, None), Ok(Ordered::Done));
+        shop.check(UNITS_MAX).unwrap();
+    }
+    shop.pass(2 * REMEMBERED_FOR - 1);
+    assert_eq!(shop.grant(2, UNITS_MAX, None), Ok(Ordered::Repeated));
+    shop.pass(1);
+    assert_eq!(shop.statement(), (Vec::new(), 0));
+
+    shop.amend(Amend::Add(7));
+    assert_eq!(shop.ledger().balance, -7, "the balance knows that it had a grant");
+}
+
+#[test]
+fn a_hold_counts_in_a_statement_but_sends_no_notice() {
+    let mut shop = Shop::new([PLAN, 0]);
+    shop.state.credits().watch([(shop::CREDITS, 10)].into());
+    shop.grant(1, 30, None).unwrap();
+    let (id, _) = shop.reserve(85, 85).unwrap();
+    let statement = shop.state.statement(shop::CREDITS, key(1), shop.now).unwrap();
+    assert_eq!((statement.balance.ledger(shop.second()).balance, statement.held[0].units), (5, 25));
+
+    shop.follow_up(&Step::Cancel(id));
+    assert_eq!(shop.state.credits().take_falls().all, []);
+}
+
+#[test]
+fn a_paid_check_waits_neither_for_orders_nor_for_other_customers() {
+    let shop = Shop::new([0, 0]);
+    shop.grant(1, 30, None).unwrap();
+    let orders = shop.state.credits();
+    let books = orders.books();
+    let _other = books.holds.lock_one(CustomerId(u64::MAX));
+
+    let operands = crate::group::Operands { charges: &shop.links(7), ..Default::default() };
+    let check = Command::Check { charges: 3, id: None };
+    shop.state.apply_at(check, operands, shop.now, &mut Default::default());
+    assert_eq!(shop.totals()[0], [0, 7, 0]);
 }

@@ -4,21 +4,23 @@
 //!
 //! A *reservation* charges an estimate, and is *settled* once the cost is known
 //! (`reservation/mod.rs`). A *step* reserves, prolongs, settles or cancels (`reservation/step.rs`).
-//! A *hold* is one limit's part in a reservation (`reservation/hold.rs`). A *draw* is what one
+//! A *part* is one limit's share of a reservation (`reservation/part.rs`). A *draw* is what one
 //! grant of credits has paid (`credits/balance.rs`).
 
 use alloc::vec::Vec;
 
 use crate::charge::{CHARGES_MAX, Charge, ChargeOn, Effect, LimitId, Link, PastCharge, Sharing};
 use crate::credits::Draw;
+use crate::holds::{CustomerId, HoldId};
 use crate::key::Key;
 use crate::permit::PermitId;
 use crate::quota::{Quota, UNITS_MAX};
 use crate::time::{Nanos, Timestamp};
 
-use super::Reservation;
 use super::amount::{Amount, Meter};
-use super::hold::{DRAWS_MAX, Hold, REFUNDABLE_MAX};
+use super::hold::Hold;
+use super::part::{DRAWS_MAX, Part, REFUNDABLE_MAX};
+use super::record::Reservation;
 use super::step::{METERS_MAX, ReservationId, Step, Terms, Unsettled};
 use super::weights::{Weight, WeightedPart, Weights};
 
@@ -96,17 +98,26 @@ impl Step {
 }
 
 impl Reservation {
-    /// Writes the reservation.
+    /// Writes the reservation, and then its holds if it has any.
     pub fn write(&self, put: &mut Writer<'_>) {
         put(&halves(self.id.0));
         put(&[self.began_at.as_nanos(), self.due_at.as_nanos(), self.lease.get()]);
         put(&[self.has_expired.into()]);
         write_list(put, self.permit.as_slice(), |put, permit| put(&halves(permit.0)));
         write_list(put, &self.amounts, write_amount);
-        write_list(put, &self.holds, write_hold);
+        write_list(put, &self.parts, write_part);
+        if self.has_holds() {
+            write_list(put, &self.holds, write_hold);
+        }
     }
 
-    /// Reads a reservation.
+    /// Reads a reservation that has holds.
+    pub fn read_with_holds(next: &mut Reader<'_>) -> Option<Self> {
+        let reservation = Self::read(next)?;
+        Some(Self { holds: read_list(next, CHARGES_MAX, read_hold)?, ..reservation })
+    }
+
+    /// Reads a reservation that has no holds.
     pub fn read(next: &mut Reader<'_>) -> Option<Self> {
         Some(Self {
             id: ReservationId(read_id(next)?),
@@ -116,13 +127,31 @@ impl Reservation {
             has_expired: next()? != 0,
             permit: read_list(next, 1, read_id)?.pop().map(PermitId),
             amounts: read_list(next, METERS_MAX, read_amount)?,
-            holds: read_list(next, CHARGES_MAX, read_hold)?,
+            parts: read_list(next, CHARGES_MAX, read_part)?,
+            holds: Vec::new(),
             notes_seen: 0,
         })
     }
 }
 
-fn write_hold(put: &mut Writer<'_>, Hold { charge, terms, refundable, draws }: &Hold) {
+fn write_hold(put: &mut Writer<'_>, hold: &Hold) {
+    put(&[hold.id.customer.0, hold.id.number]);
+    put(&[hold.reserved_at.into(), hold.is_sure_of_totals.into()]);
+    write_terms(put, &hold.terms);
+    write_list(put, &hold.links, write_charge);
+}
+
+fn read_hold(next: &mut Reader<'_>) -> Option<Hold> {
+    Some(Hold {
+        id: HoldId { customer: CustomerId(next()?), number: next()? },
+        reserved_at: next()?.try_into().ok()?,
+        is_sure_of_totals: next()? != 0,
+        terms: read_terms(next)?,
+        links: read_list(next, CHARGES_MAX, read_charge)?,
+    })
+}
+
+fn write_charge(put: &mut Writer<'_>, charge: &Charge) {
     let (code, quota) = charge.quota.words();
     let [limit_low, limit_high] = charge.limit.0.to_le_bytes();
     let shadow = charge.effect == Effect::Shadow;
@@ -138,6 +167,10 @@ fn write_hold(put: &mut Writer<'_>, Hold { charge, terms, refundable, draws }: &
     put(&charge.key.words());
     put(&quota);
     put(&[charge.cost]);
+}
+
+fn write_part(put: &mut Writer<'_>, Part { charge, terms, refundable, draws }: &Part) {
+    write_charge(put, charge);
     write_terms(put, terms);
     write_list(put, refundable, |put, past| {
         put(&[past.units, past.at.as_nanos(), past.window.unwrap_or(NONE)]);
@@ -147,7 +180,7 @@ fn write_hold(put: &mut Writer<'_>, Hold { charge, terms, refundable, draws }: &
     }
 }
 
-fn read_hold(next: &mut Reader<'_>) -> Option<Hold> {
+fn read_charge(next: &mut Reader<'_>) -> Option<Charge> {
     let [limit_low, limit_high, code, shadow, always, queues, position, chain] =
         next()?.to_le_bytes();
     let on = if position > 0 {
@@ -159,14 +192,18 @@ fn read_hold(next: &mut Reader<'_>) -> Option<Hold> {
     } else {
         ChargeOn::Allow
     };
-    let charge = Charge {
+    Some(Charge {
         key: Key::from_words([next()?, next()?]),
         quota: Quota::from_words(code, [next()?, next()?, next()?])?,
         cost: units(next()?)?,
         limit: LimitId(u16::from_le_bytes([limit_low, limit_high])),
         effect: if shadow == 0 { Effect::Enforce } else { Effect::Shadow },
         on,
-    };
+    })
+}
+
+fn read_part(next: &mut Reader<'_>) -> Option<Part> {
+    let charge = read_charge(next)?;
 
     let terms = read_terms(next)?;
     let refundable = read_list(next, REFUNDABLE_MAX, |next| {
@@ -176,7 +213,7 @@ fn read_hold(next: &mut Reader<'_>) -> Option<Hold> {
     })?;
     let draws =
         if charge.is_prepaid() { read_list(next, DRAWS_MAX, read_draw)? } else { Vec::new() };
-    Some(Hold { charge, terms, refundable, draws })
+    Some(Part { charge, terms, refundable, draws })
 }
 
 fn read_draw(next: &mut Reader<'_>) -> Option<Draw> {
@@ -198,7 +235,7 @@ fn write_terms(put: &mut Writer<'_>, terms: &Terms) {
         put(&[word]);
     } else {
         put(&[word | HAS_WEIGHTS]);
-        write_list(put, terms.weights.parts(), write_part);
+        write_list(put, terms.weights.parts(), write_weight);
     }
 }
 
@@ -210,7 +247,7 @@ fn read_terms(next: &mut Reader<'_>) -> Option<Terms> {
     let mut terms = Terms::plain(meter, each, unsettled);
 
     if word & HAS_WEIGHTS != 0 {
-        let parts = read_list(next, METERS_MAX, read_part)?;
+        let parts = read_list(next, METERS_MAX, read_weight)?;
         terms.weights = Weights::new(parts.clone());
         if parts.is_empty() || terms.weights.parts() != parts.as_slice() {
             return None;
@@ -219,11 +256,11 @@ fn read_terms(next: &mut Reader<'_>) -> Option<Terms> {
     Some(terms)
 }
 
-fn write_part(put: &mut Writer<'_>, part: &WeightedPart) {
+fn write_weight(put: &mut Writer<'_>, part: &WeightedPart) {
     put(&[u64::from(part.meter), part.weight.0]);
 }
 
-fn read_part(next: &mut Reader<'_>) -> Option<WeightedPart> {
+fn read_weight(next: &mut Reader<'_>) -> Option<WeightedPart> {
     Some(WeightedPart { meter: u8::try_from(next()?).ok()?, weight: Weight(next()?) })
 }
 

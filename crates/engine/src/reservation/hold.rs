@@ -1,186 +1,116 @@
-//! What a reservation holds of one limit.
-//!
-//! A *reservation* charges an estimate, and is *settled* once the cost is known
-//! (`reservation/mod.rs`). A *step* reserves, prolongs, settles or cancels (`reservation/step.rs`).
-//! A *meter* is what a limit counts, such as requests or tokens. A *chain* is a list of limits, its
-//! *links*, that pay in order, and a *split* chain may divide one cost among them
-//! (`payment/mod.rs`). A *draw* is what one grant of credits has paid (`credits/balance.rs`).
+//! A reservation's side of its [hold](crate::holds) on one split chain or balance.
 
 use alloc::vec::Vec;
 
-use crate::charge::{Charge, ChargeOn, Effect, PastCharge, Sharing};
-use crate::credits::{Draw, OPEN_GRANTS_MAX};
-use crate::decision::{Reading, Refusal};
-use crate::kinds::{CounterStorage, Fill};
-use crate::quota::{Quota, UNITS_MAX};
-use crate::table::{Pinned, Stamp};
-use crate::time::{Now, Timestamp};
+use crate::allowance::Allowance;
+use crate::charge::{Charge, Effect};
+use crate::holds::{CustomerId, HoldId, HoldTerms, Links};
+use crate::payment::{Payments, SplitChain};
+use crate::time::Now;
+use crate::totals::seconds_of;
 
 use super::amount::Amount;
-use super::step::Terms;
+use super::step::{PaidLink, Terms};
 
-/// A hold remembers this many of its latest charges. Earlier ones cannot be refunded.
-pub(super) const REFUNDABLE_MAX: usize = 8;
-
-/// A hold remembers this many of the first grants that have paid for it. The first grants to pay
-/// are also the first to expire.
-pub(super) const DRAWS_MAX: usize = 2 * OPEN_GRANTS_MAX;
-
-/// One limit's part in a reservation.
+/// Its customer must be locked for each step.
 #[derive(Clone, Debug)]
 pub(super) struct Hold {
-    /// The counter and its quota. The cost is what the reservation has been charged so far.
-    pub(super) charge: Charge,
+    pub(super) id: HoldId,
+    /// The links with the quotas that they had at first. Their costs are 0.
+    pub(super) links: Vec<Charge>,
     pub(super) terms: Terms,
-    /// The charges from which units may come back, the oldest first.
-    pub(super) refundable: Vec<PastCharge>,
-    /// On a balance, the grants that have paid.
-    pub(super) draws: Vec<Draw>,
+    pub(super) reserved_at: u32,
+    /// Whether there was memory for the links' totals. The settlement then needs none: it frees
+    /// more than they take.
+    pub(super) is_sure_of_totals: bool,
 }
 
 impl Hold {
-    /// A hold that has not been charged yet.
-    pub(super) fn new(charge: &Charge, terms: Terms) -> Self {
-        Self {
-            charge: Charge { cost: 0, ..*charge },
-            terms,
-            refundable: Vec::new(),
-            draws: Vec::new(),
+    /// Holds the units of these amounts, which must be free.
+    pub(super) fn open(
+        customer: CustomerId,
+        links: Links,
+        terms: Terms,
+        amounts: &[Amount],
+        payments: &mut Payments<'_>,
+        now: Now,
+    ) -> Self {
+        let reserved_at = seconds_of(now.calendar());
+        let expiries = links.iter().filter(|link| link.is_prepaid()).filter_map(|link| {
+            payments.books.with_balance(link.key, |balance| balance.lapsed_until(reserved_at))
+        });
+        let lapsed_until = expiries.max().unwrap_or(0);
+
+        let held = HoldTerms { links: links.clone(), reserved_at, lapsed_until };
+        let units = terms.units(amounts);
+        let number = payments.customers.change(customer, |holds| holds.add(held, units));
+
+        let is_sure_of_totals = payments.totals.admit_hold(&links, &payments.allowance);
+        let id = HoldId { customer, number };
+        Self { id, links: links.to_vec(), terms, reserved_at, is_sure_of_totals }
+    }
+
+    /// The most units that it could hold, if it now holds those of `amounts`.
+    pub(super) fn units_max(&self, amounts: &[Amount], payments: &Payments<'_>, now: Now) -> u64 {
+        if self.links.iter().any(|link| link.effect == Effect::Shadow) {
+            return u64::MAX;
         }
+        let links = self.current_links(payments);
+        payments.free(&self.chain(&links), now).saturating_add(self.terms.units(amounts))
     }
 
-    /// Whether it is a link of a split chain, which is settled as a whole.
-    pub(super) fn is_split(&self) -> bool {
-        self.charge.on.split_chain().is_some()
+    pub(super) fn resize(&self, units: u64, payments: &mut Payments<'_>) {
+        payments.customers.change(self.id.customer, |holds| holds.resize(self.id.number, units));
     }
 
-    /// Makes all later steps stay with this link, if its chain does not split. A balance is then a
-    /// split chain of one link.
-    pub(super) fn leave_chain(&mut self) {
-        self.charge = if self.charge.is_payment() {
-            self.charge.sharing(Sharing::Split)
-        } else {
-            self.charge.without_chain()
-        };
-    }
+    /// Drops the hold, and books `units` on its terms. Returns the links that have paid, each with
+    /// its part as its cost.
+    pub(super) fn close(&self, units: u64, payments: &mut Payments<'_>, now: Now) -> Links {
+        let mut links = self.current_links(payments);
+        payments.customers.change(self.id.customer, |holds| holds.remove(self.id.number));
 
-    /// Remembers the grants that have paid for the hold, unless it has cost nothing.
-    pub(super) fn keep_draws(&mut self, mut draws: Vec<Draw>) {
-        draws.truncate(if self.charge.cost == 0 { 0 } else { DRAWS_MAX });
-        self.draws = draws;
-    }
+        let allowance = payments.allowance;
+        payments.allowance = if self.is_sure_of_totals { Allowance::default() } else { allowance };
+        payments.allowance.may_be_for_account = true;
+        let changes = payments.book_served(&self.chain(&links), units, now);
+        payments.allowance = allowance;
 
-    /// Whether later steps need the hold. They do not for concurrency limits, unlimited quotas,
-    /// limits that are charged by report, shadow limits that would have denied the reservation, and
-    /// links that do not pay, unless their chain splits.
-    pub(super) fn is_needed_later(&self, reading: &Reading) -> bool {
-        if self.is_split() {
-            return true;
+        for (link, change) in links.iter_mut().zip(changes) {
+            link.cost = change.units.unsigned_abs();
         }
-        reading.pays()
-            && self.charge.on != ChargeOn::Report
-            && !matches!(self.charge.quota, Quota::Concurrent(_) | Quota::Unlimited(_))
+        links.retain(|link| link.cost > 0);
+        links
     }
 
-    /// What the limit charges for these amounts.
-    pub(super) fn units(&self, amounts: &[Amount]) -> u64 {
-        let amount = self.terms.amount(amounts, |wanted| wanted.amount);
-        amount.saturating_mul(self.terms.each).min(UNITS_MAX)
+    /// Closes it with the cost of these amounts.
+    pub(super) fn settle(
+        &self,
+        amounts: &[Amount],
+        payments: &mut Payments<'_>,
+        now: Now,
+    ) -> impl Iterator<Item = PaidLink> {
+        let is_running = self.chain(&self.links).is_running(now);
+        self.close(self.terms.units(amounts), payments, now).into_iter().map(move |link| {
+            let reading = payments.read(&link, now).ok().filter(|_| is_running);
+            PaidLink { limit: link.limit, key: link.key, units: link.cost, reading }
+        })
     }
 
-    /// The charge that brings the hold up to these amounts.
-    pub(super) fn missing_charge(&self, amounts: &[Amount]) -> Charge {
-        Charge { cost: self.units(amounts).saturating_sub(self.charge.cost), ..self.charge }
-    }
-
-    /// The largest amount of its meter that the limit has left. `u64::MAX` if it takes any.
-    pub(super) fn amount_max(&self, reading: &Reading) -> u64 {
-        self.amount_within(reading.remaining())
-    }
-
-    fn amount_within(&self, available: u64) -> u64 {
-        let amount_max = available.saturating_add(self.charge.cost).checked_div(self.terms.each);
-        amount_max.filter(|_| self.charge.effect == Effect::Enforce).unwrap_or(u64::MAX)
-    }
-
-    /// Lowers the amounts to the largest that cost at most `available` units more than the hold has
-    /// been charged, but not below what the client needs. A shadow limit lowers nothing.
-    pub(super) fn fit_units(&self, amounts: &mut [Amount], available: u64) {
-        self.fit(amounts, self.amount_within(available));
-    }
-
-    /// Lowers the amount of the limit's meter to `amount_max`, but not below what the client needs.
-    pub(super) fn fit(&self, amounts: &mut [Amount], amount_max: u64) {
-        if !self.terms.weights.is_empty() {
-            self.terms.weights.fit(amounts, amount_max);
-        } else if let Some(wanted) = amounts.get_mut(usize::from(self.terms.meter)) {
-            wanted.amount = wanted.amount.min(amount_max.max(wanted.at_least));
-        }
-    }
-
-    /// Records a charge of an allowed check. A cap has no counter, so nothing is recorded for it,
-    /// and each step compares the whole total with the cap.
-    pub(super) fn note(&mut self, units: u64, reading: &Reading, at: Timestamp) {
-        if self.charge.is_payment() {
-            if reading.pays() {
-                self.charge.cost += reading.cost.min(units);
-            }
-            return;
-        }
-        if units == 0 || !reading.pays() || reading.quota.storage() == CounterStorage::None {
-            return;
-        }
-        self.charge.cost += units;
-
-        // Charges that stop counting at the same time share one entry.
-        let window = match reading.fill {
-            Fill::Window { opened, .. } => Some(opened),
-            _ => None,
-        };
-        let counts_alike = |last: &PastCharge| match &reading.quota {
-            Quota::Bucket(_) => last.at == at,
-            Quota::Sliding(sliding) => sliding.sub_window(last.at) == sliding.sub_window(at),
-            _ => last.window == window,
-        };
-        match self.refundable.last_mut() {
-            Some(last) if counts_alike(last) => last.units += units,
-            _ => {
-                if self.refundable.len() == REFUNDABLE_MAX {
-                    self.refundable.remove(0);
-                }
-                self.refundable.reserve_exact(1);
-                self.refundable.push(PastCharge { units, at, window });
+    /// The links, with the larger quotas that bookings have passed to the hold.
+    fn current_links(&self, payments: &Payments<'_>) -> Links {
+        let mut links = Links::from_slice(&self.links);
+        if let Some(holds) = payments.customers.get(self.id.customer)
+            && let Some(terms) = holds.terms_of(self.id.number)
+        {
+            for (link, held) in links.iter_mut().zip(&terms.links) {
+                link.quota = held.quota;
             }
         }
-        debug_assert!(self.refundable.len() <= REFUNDABLE_MAX, "a snapshot can hold the charges");
+        links
     }
 
-    /// Refunds or charges, so that the hold has cost `units` in all.
-    ///
-    /// # Errors
-    /// The table has no capacity for the counter. The hold is unchanged then.
-    pub(super) fn settle<F: FnMut() -> Now>(
-        &mut self,
-        units: u64,
-        pinned: &Pinned<'_>,
-        stamp: &mut Stamp<F>,
-    ) -> Result<(), Refusal> {
-        if units > self.charge.cost {
-            pinned.overrun(&self.charge, units - self.charge.cost, stamp)?;
-        }
-
-        // A stream uses its units in the order of the charges, so refunds begin with the latest.
-        let mut unused = self.charge.cost.saturating_sub(units);
-        for past in self.refundable.iter_mut().rev() {
-            let units = unused.min(past.units);
-            if units > 0 {
-                pinned.refund(&self.charge, units, *past, stamp);
-            }
-            past.units -= units;
-            unused -= units;
-        }
-
-        self.charge.cost = units;
-        Ok(())
+    fn chain<'l>(&self, links: &'l [Charge]) -> SplitChain<'l> {
+        let customer = Some(self.id.customer);
+        SplitChain { customer, ..SplitChain::reserved(links, self.reserved_at) }
     }
 }

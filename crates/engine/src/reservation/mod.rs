@@ -1,9 +1,10 @@
-//! Reservations: units that are charged by an estimate, and corrected once the cost is known.
+//! Reservations: units that are set aside by an estimate, and settled once the cost is known.
 //! `docs/guides/reservations.md` explains them to users.
 //!
-//! Reserved units are ordinary charges in the table, so checks know nothing about reservations.
-//! This module remembers who was charged what and when. The table decides how much of that still
-//! counts.
+//! | the limit | reserving | settling | file |
+//! | --- | --- | --- | --- |
+//! | a split chain or a balance | holds the estimate | books the cost | `hold.rs` |
+//! | any other | charges the estimate | charges or refunds the difference | `part.rs` |
 //!
 //! ```text
 //!  reserve ─> open ── settle or cancel ───────────────────────────> gone
@@ -12,10 +13,7 @@
 //!
 //! One thread at a time changes the reservations. Checks run concurrently with it.
 //!
-//! A *step* reserves, prolongs, settles or cancels (`reservation/step.rs`). A *hold* is one limit's
-//! part in a reservation (`reservation/hold.rs`). A *chain* is a list of limits, its *links*, that
-//! pay in order, and a *split* chain may divide one cost among them (`payment/mod.rs`).
-//!
+//! A *step* reserves, prolongs, settles or cancels (`reservation/step.rs`).
 //! The *lease* is the time until a reservation expires. A *denial* means that a limit lacks the
 //! units, and a *refusal* that the step could not be performed. The `totals` of a prolongation are
 //! its new amounts, and not the totals for billing (`totals/mod.rs`).
@@ -26,9 +24,15 @@ mod weights;
 
 mod step;
 
+mod part;
+
 mod hold;
 
-mod split;
+mod legacy;
+
+mod fit;
+
+mod record;
 
 mod saved;
 
@@ -37,28 +41,31 @@ mod encoding;
 #[cfg(all(test, not(table_model)))]
 mod tests;
 
-use alloc::collections::BTreeSet;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use super::chain::LINKS_MAX;
-use super::charge::{Charge, ChargeOn, LimitId, Link};
+use super::charge::{Charge, ChargeOn};
 use super::command::{Outcome, allowed_before};
 use super::decision::{Decision, Reading, Refusal, Verdict};
+use super::holds::{CustomerHolds, CustomerId};
 use super::key::{Key, KeySpace, Seed};
-use super::payment::Payments;
-use super::permit::PermitId;
-use super::quota::{Quota, UNITS_MAX, WINDOW_MIN};
+use super::payment::{Payments, customer_of};
+use super::quota::{Quota, WINDOW_MIN};
 use super::session::{RequestId, Sessions};
 use super::table::{Pinned, Stamp};
 use super::time::{Nanos, Now, Timestamp};
 use super::totals::units_of_check;
 
 pub use amount::{Amount, Meter};
-use hold::Hold;
+use fit::{charge, fit_chains, fitted_charges};
+use part::Part;
+pub use record::Reservation;
+use record::is_calendar;
 pub use saved::SavedReservations;
-use split::HeldChain;
-pub use step::{METERS_MAX, Receipt, ReservationId, ReservationState, Step, Terms, Unsettled};
+pub use step::{
+    METERS_MAX, PaidLink, Receipt, ReservationId, ReservationState, Step, Terms, Unsettled,
+};
 pub use weights::{Weight, WeightedPart, Weights};
 
 /// The lease if the client does not ask for one.
@@ -88,22 +95,6 @@ pub struct Reservations {
     changes: Vec<(Charge, i64)>,
 }
 
-/// One reservation, open or expired.
-#[derive(Clone, Debug)]
-pub struct Reservation {
-    id: ReservationId,
-    began_at: Timestamp,
-    /// When it expires or, if it has expired, when it is forgotten.
-    due_at: Timestamp,
-    lease: Nanos,
-    has_expired: bool,
-    permit: Option<PermitId>,
-    amounts: Vec<Amount>,
-    holds: Vec<Hold>,
-    /// How many notes of [`SavedReservations`] it has learned of. Snapshots do not have this.
-    notes_seen: u64,
-}
-
 /// How many reservations there are and how they have ended, for operators.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReservationCounts {
@@ -122,6 +113,24 @@ pub struct ReservationCounts {
 /// The outcome of a step. There is no receipt if the step is refused, or if a new reservation is
 /// denied or has no charges.
 type Answer = (Outcome, Option<Receipt>);
+
+/// A reservation that is not decided yet. It has a part for each charge that was `asked`.
+struct Wanted<'c> {
+    reservation: Reservation,
+    asked: &'c [Charge],
+    /// The customer of each payment, by its key. They are locked.
+    customers: Vec<(Key, CustomerId)>,
+}
+
+impl<'c> Wanted<'c> {
+    fn lock(reservation: Reservation, asked: &'c [Charge], payments: &mut Payments<'_>) -> Self {
+        let links = asked.iter().filter(|charge| charge.is_payment());
+        let customers: Vec<_> =
+            links.map(|link| (link.key, customer_of(link, payments.totals))).collect();
+        payments.lock(customers.iter().map(|(_, customer)| *customer));
+        Self { reservation, asked, customers }
+    }
+}
 
 impl Reservations {
     /// No reservations yet. Their ids derive from `seed`.
@@ -168,7 +177,7 @@ impl Reservations {
                 Ok((Outcome::Decided(allowed_before(stamp.now(), None, &[])), None))
             }
             Step::Reserve { amounts, terms, lease } => {
-                let wanted = Reservation {
+                let reservation = Reservation {
                     // It gets its id if it is allowed.
                     id: ReservationId([0; 16]),
                     began_at: stamp.now().time,
@@ -177,9 +186,11 @@ impl Reservations {
                     has_expired: false,
                     permit: None,
                     amounts: amounts.clone(),
-                    holds: new_holds(charges, terms).collect(),
+                    parts: new_parts(charges, terms).collect(),
+                    holds: Vec::new(),
                     notes_seen: 0,
                 };
+                let wanted = Wanted::lock(reservation, charges, payments);
                 match once {
                     Some((request, sessions)) => {
                         self.reserve_once(wanted, request, sessions, payments, stamp, readings)
@@ -208,15 +219,15 @@ impl Reservations {
     ) -> Vec<Charge> {
         match step {
             Step::Reserve { amounts, terms, .. } => {
-                new_holds(charges, terms).map(|hold| hold.missing_charge(amounts)).collect()
+                new_parts(charges, terms).map(|part| part.missing_charge(amounts)).collect()
             }
             Step::Prolong { id, totals, .. }
                 if let Some(reservation) =
                     self.all.find(*id).filter(|reservation| !reservation.has_expired)
                     && let Ok(amounts) = reservation.amounts_with(totals) =>
             {
-                let single = reservation.holds.iter().filter(|hold| !hold.is_split());
-                let charges = single.map(|hold| hold.missing_charge(&amounts));
+                let single = reservation.parts.iter().filter(|part| !part.is_split());
+                let charges = single.map(|part| part.missing_charge(&amounts));
                 let may_grow = |charge: &Charge| {
                     charge.cost > 0 && !pinned.is_outdated(charge, &mut Stamp::at(now))
                 };
@@ -239,19 +250,27 @@ impl Reservations {
         ReservationId(encoding::joined(key.words()))
     }
 
-    /// Charges the estimate of `new`. If all limits allow it, gives `new` an id and stores it.
+    /// Sets an estimate aside. If all limits allow it, gives the reservation an id and stores it.
     fn reserve<F: FnMut() -> Now>(
         &mut self,
-        mut new: Reservation,
+        Wanted { reservation: mut new, asked, customers }: Wanted<'_>,
         request: Option<RequestId>,
         payments: &mut Payments<'_>,
         stamp: &mut Stamp<F>,
         readings: &mut Vec<Reading>,
     ) -> Result<Answer, Refusal> {
-        let is_full = self.all.sums.records + new.records() > RECORDS_MAX;
-        fit_chains(&new.holds, &mut new.amounts, payments, stamp.now());
-        let mut holds: Vec<&mut Hold> = new.holds.iter_mut().collect();
-        let charges = fitted_charges(&holds, &mut new.amounts, payments, stamp, readings)?;
+        let makes_holds = payments.books.holds.have_begun();
+        let is_full = self.all.sums.records + new.records() > RECORDS_MAX
+            || payments.customers.iter().any(CustomerHolds::is_full);
+        fit_chains(asked, &new.parts, &mut new.amounts, payments, stamp.now());
+        let mut parts: Vec<&mut Part> = new.parts.iter_mut().collect();
+        let mut charges = fitted_charges(&parts, &mut new.amounts, payments, stamp, readings)?;
+        if makes_holds {
+            ask_for_one_unit(&mut charges, asked, &parts);
+        } else {
+            payments.draws = Some(BTreeMap::new());
+        }
+
         if is_full {
             // A caller that gets a refusal has no decision, and may let the request pass. So if a
             // limit is used up, the answer is its denial and not the refusal.
@@ -262,20 +281,25 @@ impl Reservations {
             return Err(Refusal::TooManyReservations);
         }
 
-        let decision = charge(&mut holds, &charges, payments, stamp, readings)?;
-        self.note_reserved(&charges, readings, decision.verdict);
+        let decision = charge(&mut parts, &charges, payments, stamp, readings)?;
+        for (charge, reading) in charges.iter().zip(&*readings) {
+            if is_calendar(charge) && !(makes_holds && charge.is_payment()) {
+                self.note_reserved(charge, reading, decision.verdict);
+            }
+        }
         if decision.verdict == Verdict::Deny {
             return Ok((Outcome::Decided(decision), None));
         }
 
-        let mut readings = readings.iter();
-        new.holds
-            .retain(|hold| readings.next().is_some_and(|reading| hold.is_needed_later(reading)));
-        new.holds.shrink_to_fit();
-        for hold in &mut new.holds {
-            hold.leave_chain();
-            hold.keep_draws(payments.take_draws(hold.charge.key));
+        new.keep_needed_parts(readings);
+        if !makes_holds {
+            let positions = 0..new.parts.len();
+            legacy::keep_draws(&mut new.parts, positions, payments);
+        } else if !customers.is_empty() {
+            new.open_holds(&customers, payments, stamp.now());
+            payments.read_again(&charges, stamp.now(), readings);
         }
+        new.parts.shrink_to_fit();
 
         // A denial takes no serial number, because a node may deny without the log.
         // No request has the sequence number 0.
@@ -292,35 +316,30 @@ impl Reservations {
         Ok((Outcome::Decided(Decision { permit: None, ..decision }), Some(receipt)))
     }
 
-    /// Notes for the totals what a new reservation has charged on calendar limits.
-    fn note_reserved(&mut self, charges: &[Charge], readings: &[Reading], verdict: Verdict) {
-        for (charge, reading) in charges.iter().zip(readings) {
-            if !is_calendar(charge) {
-                continue;
-            }
-
-            let units = units_of_check(charge, reading, verdict);
-            let is_empty_estimate = units == 0 && verdict == Verdict::Allow && reading.pays();
-            if is_empty_estimate && charge.on != ChargeOn::Report {
-                // Even an estimate of nothing opens a total, because only this request brings the
-                // customer's name. Totals ignore a change of 0, so one unit is added and taken off.
-                self.changes.extend([(*charge, 1), (*charge, -1)]);
-            } else {
-                self.changes.push((*charge, units as i64));
-            }
+    /// Notes for the totals what a new reservation has charged on a calendar limit.
+    fn note_reserved(&mut self, charge: &Charge, reading: &Reading, verdict: Verdict) {
+        let units = units_of_check(charge, reading, verdict);
+        let is_empty_estimate = units == 0 && verdict == Verdict::Allow && reading.pays();
+        if is_empty_estimate && charge.on != ChargeOn::Report {
+            // Even an estimate of nothing opens a total, because only this request brings the
+            // customer's name. Totals ignore a change of 0, so one unit is added and taken off.
+            self.changes.extend([(*charge, 1), (*charge, -1)]);
+        } else {
+            self.changes.push((*charge, units as i64));
         }
     }
 
     /// Reserves, unless this request did so before. A denial is not remembered.
     fn reserve_once<F: FnMut() -> Now>(
         &mut self,
-        new: Reservation,
+        wanted: Wanted<'_>,
         request: RequestId,
         sessions: &mut Sessions,
         payments: &mut Payments<'_>,
         stamp: &mut Stamp<F>,
         readings: &mut Vec<Reading>,
     ) -> Result<Answer, Refusal> {
+        let new = &wanted.reservation;
         match sessions.find(request, new.began_at) {
             Err(error) => Ok((Outcome::BadId(error), None)),
             Ok(Some(done)) => {
@@ -329,7 +348,7 @@ impl Reservations {
                 let known = known.ok_or(Refusal::ReservationEnded)?;
 
                 let charges: Vec<_> =
-                    new.holds.iter().map(|hold| hold.missing_charge(&known.amounts)).collect();
+                    new.parts.iter().map(|part| part.missing_charge(&known.amounts)).collect();
                 let now = payments.peek(&charges, stamp, readings)?.now;
                 for reading in readings.iter_mut() {
                     reading.fits = true;
@@ -341,12 +360,12 @@ impl Reservations {
                 Ok((Outcome::Repeated(allowed_before(now, None, readings)), Some(receipt)))
             }
             Ok(None) => {
-                let charges: Vec<Charge> = new.holds.iter().map(|hold| hold.charge).collect();
+                let charges = wanted.asked;
                 let (outcome, receipt) =
-                    self.reserve(new, Some(request), payments, stamp, readings)?;
+                    self.reserve(wanted, Some(request), payments, stamp, readings)?;
                 if receipt.is_some() {
                     sessions.mark_done(request, None);
-                    sessions.note_payers(request, &charges, readings);
+                    sessions.note_payers(request, charges, readings);
                 }
                 Ok((outcome, receipt))
             }
@@ -363,6 +382,7 @@ impl Reservations {
     ) -> Result<Receipt, Refusal> {
         let Some(mut taken) = self.remove(id) else { return Ok(unknown(id)) };
         let reservation = Arc::make_mut(&mut taken);
+        reservation.lock_customers(payments);
         let state = if reservation.has_expired {
             Ok(ReservationState::Expired)
         } else {
@@ -391,21 +411,29 @@ impl Reservations {
         let Some(mut taken) = self.remove(id) else { return Ok(unknown(id)) };
         let reservation = Arc::make_mut(&mut taken);
 
+        reservation.lock_customers(payments);
+        let mut paid = Vec::new();
         match used {
             Some(used) => {
                 let settle =
                     |reservation: &mut Reservation| reservation.settle(used, payments, stamp);
-                if let Err(refusal) = reservation.track_changes(&mut self.changes, settle) {
-                    self.insert(taken);
-                    return Err(refusal);
+                match reservation.track_changes(&mut self.changes, settle) {
+                    Ok(links) => paid = links,
+                    Err(refusal) => {
+                        self.insert(taken);
+                        return Err(refusal);
+                    }
                 }
             }
             None => {
                 // A limit that counts denied requests counts cancelled ones too.
-                let returns = |hold: &Hold| hold.charge.on != ChargeOn::Always;
+                let returns = |part: &Part| part.charge.on != ChargeOn::Always;
                 reservation.track_changes(&mut self.changes, |reservation| {
                     reservation.give_back(returns, payments, stamp)
                 });
+                for hold in &reservation.holds {
+                    hold.close(0, payments, stamp.now());
+                }
                 for reserved in &mut reservation.amounts {
                     reserved.amount = 0;
                 }
@@ -415,13 +443,14 @@ impl Reservations {
 
         // An expired reservation was counted when it expired.
         if reservation.has_expired {
-            return Ok(reservation.receipt(ReservationState::Expired, stamp.now()));
+            let receipt = reservation.receipt(ReservationState::Expired, stamp.now());
+            return Ok(Receipt { paid, ..receipt });
         }
         match used {
             Some(_) => self.counts.settled += 1,
             None => self.counts.cancelled += 1,
         }
-        Ok(reservation.receipt(ReservationState::Closed, stamp.now()))
+        Ok(Receipt { paid, ..reservation.receipt(ReservationState::Closed, stamp.now()) })
     }
 
     /// Whether `expire` has work to do.
@@ -442,16 +471,25 @@ impl Reservations {
             let Some(mut due) = first.map(|(_, id)| *id).and_then(|id| self.remove(id)) else {
                 return;
             };
+            due.lock_customers(payments);
             if due.has_expired {
                 // The time for a late settlement is over too, so the reservation stays removed.
+                if payments.books.holds.have_begun() {
+                    due.end_unsettled(payments, stamp.now());
+                }
                 continue;
             }
 
             let expired = Arc::make_mut(&mut due);
-            let returns = |hold: &Hold| hold.terms.unsettled == Unsettled::Returned;
+            let returns = |part: &Part| part.terms.unsettled == Unsettled::Returned;
             expired.track_changes(&mut self.changes, |expired| {
                 expired.give_back(returns, payments, stamp)
             });
+            for hold in &expired.holds {
+                if hold.terms.unsettled == Unsettled::Returned {
+                    hold.resize(0, payments);
+                }
+            }
             expired.release_permit(payments.pinned, stamp);
 
             expired.has_expired = true;
@@ -480,6 +518,16 @@ impl Reservations {
         self.all.reserved(key)
     }
 
+    /// All reservations, if any of them was charged on a balance. See `legacy.rs`.
+    pub fn drawing_on_grants(&self) -> Option<SavedReservations> {
+        (self.all.sums.with_payments > 0).then(|| self.saved())
+    }
+
+    /// Whether a key is a link of an open hold.
+    pub fn is_held(&self, key: Key) -> bool {
+        self.all.is_held(key)
+    }
+
     /// How many reservations there are now, and how the earlier ones have ended.
     pub fn counts(&self) -> ReservationCounts {
         ReservationCounts {
@@ -495,8 +543,8 @@ impl Reservations {
     }
 
     /// What one more reservation adds to [`Reservations::bytes`], if its pages exist.
-    pub const fn bytes_of_new(amounts: usize, holds: usize) -> u64 {
-        saved::bytes_with(amounts, holds) as u64
+    pub const fn bytes_of_new(amounts: usize, parts: usize) -> u64 {
+        saved::bytes_with(amounts, parts) as u64
     }
 
     /// The number of reservations, open or expired.
@@ -534,271 +582,23 @@ impl Reservations {
     }
 }
 
-impl Reservation {
-    /// How much of [`RECORDS_MAX`] it takes.
-    pub fn records(&self) -> usize {
-        1 + self.holds.len()
-    }
-
-    /// Whether one of its limits is a calendar quarter or year.
-    pub fn has_long_period(&self) -> bool {
-        let mut quotas = self.holds.iter().map(|hold| &hold.charge.quota);
-        quotas.any(|quota| quota.has_long_period())
-    }
-
-    /// Whether one of its limits charges a weighted sum.
-    pub fn has_weights(&self) -> bool {
-        self.holds.iter().any(|hold| !hold.terms.weights.is_empty())
-    }
-
-    /// Whether it holds units of a split chain or a balance.
-    pub fn has_payments(&self) -> bool {
-        self.holds.iter().any(Hold::is_split)
-    }
-
-    /// Gives its limits the numbers that they have in another policy.
-    pub fn renumber(&mut self, number_of: impl Fn(LimitId) -> LimitId) {
-        for hold in &mut self.holds {
-            hold.charge.limit = number_of(hold.charge.limit);
-        }
-    }
-
-    /// Runs `step`, and adds to `changes` by how much the cost of each calendar limit has changed.
-    fn track_changes<T>(
-        &mut self,
-        changes: &mut Vec<(Charge, i64)>,
-        step: impl FnOnce(&mut Self) -> T,
-    ) -> T {
-        let first = changes.len();
-        changes.extend(self.calendar_charges().map(|charge| (*charge, 0)));
-        let result = step(self);
-        for ((before, units), after) in changes[first..].iter_mut().zip(self.calendar_charges()) {
-            *units = after.cost as i64 - before.cost as i64;
-        }
-        result
-    }
-
-    /// The charges on calendar limits. Split chains are left out, because they book their own
-    /// totals.
-    fn calendar_charges(&self) -> impl Iterator<Item = &Charge> {
-        self.holds
-            .iter()
-            .map(|hold| &hold.charge)
-            .filter(|charge| is_calendar(charge) && !charge.is_payment())
-    }
-
-    /// Returns its amounts, with those in `named` replaced.
-    fn amounts_with(&self, named: &[Amount]) -> Result<Vec<Amount>, Refusal> {
-        let mut amounts = self.amounts.clone();
-        for new in named {
-            let known = amounts.iter_mut().find(|known| known.meter == new.meter);
-            let known = known.ok_or(Refusal::UnknownMeter)?;
-            *known = Amount { amount: new.amount.min(UNITS_MAX), ..*new };
-        }
-        Ok(amounts)
-    }
-
-    /// Raises the amounts to new totals, and charges the difference.
-    fn raise<F: FnMut() -> Now>(
-        &mut self,
-        totals: &[Amount],
-        payments: &mut Payments<'_>,
-        stamp: &mut Stamp<F>,
-    ) -> Result<ReservationState, Refusal> {
-        let mut amounts = self.amounts_with(totals)?;
-        for (new, old) in amounts.iter_mut().zip(&self.amounts) {
-            new.amount = new.amount.max(old.amount);
-            new.at_least = new.at_least.max(old.amount);
-        }
-
-        let now = stamp.now();
-        fit_chains(&self.holds, &mut amounts, payments, now);
-        let lacks_units = |chain: HeldChain| {
-            chain.first(&self.holds).units(&amounts) > chain.units_max(&self.holds, payments, now)
-        };
-        if HeldChain::all(&self.holds).any(lacks_units) {
-            return Ok(ReservationState::Denied);
-        }
-
-        let grows =
-            |hold: &&mut Hold| !hold.is_split() && hold.units(&amounts) > hold.units(&self.amounts);
-        let mut holds: Vec<&mut Hold> = self.holds.iter_mut().filter(grows).collect();
-        // An outdated charge could reduce a bucket's debt, or open a window again.
-        if holds.iter().any(|hold| payments.pinned.is_outdated(&hold.charge, stamp)) {
-            return Ok(ReservationState::Denied);
-        }
-
-        let readings = &mut Vec::new();
-        let mut charges = fitted_charges(&holds, &mut amounts, payments, stamp, readings)?;
-        // This is no new request, so a denial is not charged.
-        for charge in &mut charges {
-            charge.on = ChargeOn::Allow;
-        }
-        if charge(&mut holds, &charges, payments, stamp, readings)?.verdict == Verdict::Deny {
-            return Ok(ReservationState::Denied);
-        }
-
-        self.amounts = amounts;
-        self.settle_chains(payments, stamp.now());
-        Ok(ReservationState::Open)
-    }
-
-    /// Replaces the estimate by what was used, and charges or refunds the difference on each limit.
-    fn settle<F: FnMut() -> Now>(
-        &mut self,
-        used: &[Amount],
-        payments: &mut Payments<'_>,
-        stamp: &mut Stamp<F>,
-    ) -> Result<(), Refusal> {
-        let mut amounts = self.amounts_with(used)?;
-        for hold in self.holds.iter_mut().filter(|hold| !hold.terms.weights.is_empty()) {
-            hold.terms.choose_sum_or_parts(&mut amounts, used);
-        }
-
-        for hold in self.holds.iter_mut().filter(|hold| !hold.is_split()) {
-            hold.settle(hold.units(&amounts), payments.pinned, stamp)?;
-        }
-        self.amounts = amounts;
-        self.settle_chains(payments, stamp.now());
-        Ok(())
-    }
-
-    /// Charges or refunds each split chain, so that it has paid for the reservation's amounts.
-    fn settle_chains(&mut self, payments: &mut Payments<'_>, now: Now) {
-        for chain in HeldChain::all(&self.holds) {
-            let units = chain.first(&self.holds).units(&self.amounts);
-            chain.settle(&mut self.holds, units, payments, now);
-        }
-    }
-
-    /// Begins a lease. The permit lasts as long.
-    fn renew<F: FnMut() -> Now>(
-        &mut self,
-        lease: Option<Nanos>,
-        pinned: &Pinned<'_>,
-        stamp: &mut Stamp<F>,
-    ) {
-        let lease = lease.unwrap_or(self.lease);
-        if let Some(permit) = self.permit {
-            // This cannot be refused: each lease of a reservation is valid for a permit too.
-            let _ = pinned.renew(permit, Some(lease), stamp);
-        }
-        self.due_at = stamp.now().time.after(lease).min(self.began_at.after(LIFE_MAX));
-    }
-
-    /// Refunds all units of the holds that `returns` chooses.
-    fn give_back<F: FnMut() -> Now>(
-        &mut self,
-        returns: impl Fn(&Hold) -> bool,
-        payments: &mut Payments<'_>,
-        stamp: &mut Stamp<F>,
-    ) {
-        for chain in HeldChain::all(&self.holds) {
-            if returns(chain.first(&self.holds)) {
-                chain.settle(&mut self.holds, 0, payments, stamp.now());
-            }
-        }
-        for hold in self.holds.iter_mut().filter(|hold| returns(hold) && !hold.is_split()) {
-            // Settling at 0 only refunds, and the table never refuses a refund.
-            let _ = hold.settle(0, payments.pinned, stamp);
-        }
-    }
-
-    fn release_permit<F: FnMut() -> Now>(&mut self, pinned: &Pinned<'_>, stamp: &mut Stamp<F>) {
-        if let Some(permit) = self.permit.take() {
-            pinned.release(permit, stamp);
-        }
-    }
-
-    fn receipt(&self, state: ReservationState, now: Now) -> Receipt {
-        let is_open = matches!(state, ReservationState::Open | ReservationState::Denied);
-        Receipt {
-            id: self.id,
-            state,
-            granted: self.amounts.iter().map(|granted| (granted.meter, granted.amount)).collect(),
-            expires_after: if is_open { self.due_at.since(now.time) } else { Nanos::ZERO },
-        }
-    }
+/// An uncharged part for each charge of a new reservation.
+fn new_parts(charges: &[Charge], terms: &[Terms]) -> impl Iterator<Item = Part> {
+    charges.iter().zip(terms).map(|(charge, terms)| Part::new(charge, terms.clone()))
 }
 
-/// An uncharged hold for each charge of a new reservation.
-fn new_holds(charges: &[Charge], terms: &[Terms]) -> impl Iterator<Item = Hold> {
-    charges.iter().zip(terms).map(|(charge, terms)| Hold::new(charge, terms.clone()))
-}
-
-fn is_calendar(charge: &Charge) -> bool {
-    matches!(charge.quota, Quota::Calendar(_) | Quota::Prepaid(_))
+/// Keeps an estimate of 0 from passing where nothing could pay its settlement. A payment needs a
+/// free unit, and so does a blocked limit if the policy has `asked` for one. Neither is charged it.
+fn ask_for_one_unit(charges: &mut [Charge], asked: &[Charge], parts: &[&mut Part]) {
+    for ((charge, asked), part) in charges.iter_mut().zip(asked).zip(parts) {
+        let is_blocked = matches!(charge.quota, Quota::Blocked(_)) && asked.cost > 0;
+        if part.terms.each > 0 && (charge.is_payment() || is_blocked) {
+            charge.cost = charge.cost.max(1);
+        }
+    }
 }
 
 fn unknown(id: ReservationId) -> Receipt {
     let state = ReservationState::Unknown;
-    Receipt { id, state, granted: Vec::new(), expires_after: Nanos::ZERO }
-}
-
-/// Lowers the amounts to what the split chains have left, as far as the client allows it.
-fn fit_chains(holds: &[Hold], amounts: &mut [Amount], payments: &Payments<'_>, now: Now) {
-    if amounts.iter().any(|wanted| wanted.at_least < wanted.amount) {
-        for chain in HeldChain::all(holds) {
-            chain.fit(holds, amounts, payments, now);
-        }
-    }
-}
-
-/// Lowers the amounts to what the limits outside split chains have left, as far as the client
-/// allows it. Returns the charges for the resulting amounts.
-fn fitted_charges<F: FnMut() -> Now>(
-    holds: &[&mut Hold],
-    amounts: &mut [Amount],
-    payments: &mut Payments<'_>,
-    stamp: &mut Stamp<F>,
-    readings: &mut Vec<Reading>,
-) -> Result<Vec<Charge>, Refusal> {
-    if amounts.iter().any(|wanted| wanted.at_least < wanted.amount) {
-        payments.peek(&missing_charges(holds, amounts), stamp, readings)?;
-        for (hold, reading) in holds.iter().zip(&*readings) {
-            if hold.is_split() {
-                continue;
-            }
-            match hold.charge.on.link().and_then(|link| chain_amount_max(link, holds, readings)) {
-                Some(amount_max) => hold.fit(amounts, amount_max),
-                None => hold.fit_units(amounts, reading.remaining()),
-            }
-        }
-    }
-    Ok(missing_charges(holds, amounts))
-}
-
-fn missing_charges(holds: &[&mut Hold], amounts: &[Amount]) -> Vec<Charge> {
-    holds.iter().map(|hold| hold.missing_charge(amounts)).collect()
-}
-
-/// The largest amount that the chain of `link` can pay without splitting. A chain has as much as
-/// its fullest link, and a link as much as its emptiest window.
-fn chain_amount_max(link: Link, holds: &[&mut Hold], readings: &[Reading]) -> Option<u64> {
-    let mut chain_max = None;
-    for rank in 0..LINKS_MAX {
-        let on = ChargeOn::Link(Link { rank, ..link });
-        let windows =
-            holds.iter().zip(readings).filter(|(hold, _)| !hold.is_split() && hold.charge.on == on);
-        let link_max = windows.map(|(hold, reading)| hold.amount_max(reading)).min();
-        chain_max = chain_max.max(link_max);
-    }
-    chain_max
-}
-
-/// Charges all holds, or none of them.
-fn charge<F: FnMut() -> Now>(
-    holds: &mut [&mut Hold],
-    charges: &[Charge],
-    payments: &mut Payments<'_>,
-    stamp: &mut Stamp<F>,
-    readings: &mut Vec<Reading>,
-) -> Result<Decision, Refusal> {
-    let decision = payments.check(charges, stamp, readings)?;
-    if decision.verdict == Verdict::Allow {
-        for ((hold, charge), reading) in holds.iter_mut().zip(charges).zip(readings) {
-            hold.note(charge.cost, reading, decision.now.time);
-        }
-    }
-    Ok(decision)
+    Receipt { id, state, granted: Vec::new(), expires_after: Nanos::ZERO, paid: Vec::new() }
 }

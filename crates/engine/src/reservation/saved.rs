@@ -5,19 +5,21 @@
 //! next used or written.
 //!
 //! A *reservation* charges an estimate, and is *settled* once the cost is known
-//! (`reservation/mod.rs`). A *hold* is one limit's part in a reservation (`reservation/hold.rs`). A
+//! (`reservation/mod.rs`). A *part* is one limit's share of a reservation (`reservation/part.rs`). A
 //! *draw* is what one grant of credits has paid (`credits/balance.rs`).
 
 use alloc::borrow::Cow;
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
 
+use crate::charge::Charge;
 use crate::key::Key;
 use crate::time::Timestamp;
 use crate::totals::Window;
 
+use super::record::Reservation;
 use super::step::ReservationId;
-use super::{LATE_MAX, Reservation, encoding};
+use super::{LATE_MAX, encoding};
 
 /// How many pages a map has at most. A page is copied in some microseconds.
 const PAGES: u16 = 4096;
@@ -28,10 +30,13 @@ const RESERVATION_BYTES: usize = 320;
 /// The most bytes of one amount of a reservation.
 const AMOUNT_BYTES: usize = 32;
 
-/// The most bytes of one hold, with all the charges that it may come to remember.
-const HOLD_BYTES: usize = 512;
+/// The most bytes of one part, with all the charges that it may come to remember.
+const PART_BYTES: usize = 512;
 
-/// The most bytes of one weight of a hold, and of one of its draws.
+/// The most bytes of a hold with a sum of its own. Each of its links counts as a part besides.
+const HOLD_BYTES: usize = 1024;
+
+/// The most bytes of one weight of a part, and of one of its draws.
 const WEIGHT_BYTES: usize = 32;
 
 /// The bytes that a page takes as soon as it has one entry.
@@ -44,7 +49,7 @@ type Pages<K, V> = BTreeMap<u16, Arc<BTreeMap<K, V>>>;
 #[derive(Clone, Default)]
 pub struct SavedReservations {
     by_id: Pages<ReservationId, Arc<Reservation>>,
-    counters: Pages<Key, HeldCounter>,
+    counters: Pages<Key, ReservedCounter>,
     /// How often an operator has set a counter or the clock.
     notes: u64,
     /// The number of the last note about the clock.
@@ -52,10 +57,12 @@ pub struct SavedReservations {
     pub(super) sums: Sums,
 }
 
-/// A counter on which reservations have holds.
+/// A key on which reservations have parts or holds.
 #[derive(Clone, Copy, Default)]
-struct HeldCounter {
-    holds: u64,
+struct ReservedCounter {
+    /// How many reservations have it among their limits, and how many as a link of a hold.
+    uses: u32,
+    holds: u32,
     /// The units of the open reservations.
     reserved: u128,
     /// The number of the last note that an operator has set this counter.
@@ -67,6 +74,7 @@ struct HeldCounter {
 pub(super) struct Sums {
     pub(super) kept: u64,
     pub(super) open: u64,
+    pub(super) with_payments: u64,
     pub(super) records: usize,
     pub(super) hash: u64,
     bytes: usize,
@@ -78,17 +86,18 @@ impl SavedReservations {
         self.take(new.id);
         Arc::make_mut(&mut new).notes_seen = self.notes;
 
-        for hold in &new.holds {
-            let key = hold.charge.key;
+        for (position, &Charge { key, cost, .. }) in new.charges().enumerate() {
             let page = Arc::make_mut(self.counters.entry(page_of_key(key)).or_default());
             let counter = page.entry(key).or_default();
-            counter.holds += 1;
+            counter.uses += 1;
+            counter.holds += u32::from(position >= new.parts.len());
             if !new.has_expired {
-                counter.reserved += u128::from(hold.charge.cost);
+                counter.reserved += u128::from(cost);
             }
         }
 
         self.sums.kept += 1;
+        self.sums.with_payments += u64::from(new.has_payments());
         if !new.has_expired {
             self.sums.open += 1;
         }
@@ -119,22 +128,22 @@ impl SavedReservations {
             } else {
                 reservation.due_at.after(LATE_MAX)
             };
-            let charges = reservation.holds.iter().map(|hold| &hold.charge);
+            let charges = reservation.charges();
             charges.filter_map(move |charge| Some((charge.key, Window::first(charge)?, gone_at)))
         })
     }
 
-    /// What open reservations hold of each grant, by the key of its balance and its number. It
-    /// walks them all.
+    /// What the open reservations of `legacy.rs` have taken from each grant, by the key of its
+    /// balance and its number. It walks all reservations.
     pub fn reserved_by_grant(&self) -> BTreeMap<(Key, u32), u64> {
         let mut reserved = BTreeMap::new();
-        for hold in self
+        for part in self
             .unnoted()
             .filter(|reservation| !reservation.has_expired)
-            .flat_map(|reservation| &reservation.holds)
+            .flat_map(|reservation| &reservation.parts)
         {
-            for draw in &hold.draws {
-                let units: &mut u64 = reserved.entry((hold.charge.key, draw.grant)).or_default();
+            for draw in &part.draws {
+                let units: &mut u64 = reserved.entry((part.charge.key, draw.grant)).or_default();
                 *units = units.saturating_add(draw.units);
             }
         }
@@ -160,20 +169,21 @@ impl SavedReservations {
             self.apply_notes(Arc::make_mut(&mut old));
         }
 
-        for hold in &old.holds {
-            let key = hold.charge.key;
+        for (position, &Charge { key, cost, .. }) in old.charges().enumerate() {
             let Some(counter) = self.counter_mut(key) else { continue };
-            counter.holds -= 1;
+            counter.uses -= 1;
+            counter.holds -= u32::from(position >= old.parts.len());
             if !old.has_expired {
-                counter.reserved -= u128::from(hold.charge.cost);
+                counter.reserved -= u128::from(cost);
             }
-            if counter.holds == 0 {
-                debug_assert_eq!(counter.reserved, 0, "only holds reserve units");
+            if counter.uses == 0 {
+                debug_assert_eq!(counter.reserved, 0, "only parts reserve units");
                 remove(&mut self.counters, page_of_key(key), &key);
             }
         }
 
         self.sums.kept -= 1;
+        self.sums.with_payments -= u64::from(old.has_payments());
         if !old.has_expired {
             self.sums.open -= 1;
         }
@@ -200,29 +210,33 @@ impl SavedReservations {
         self.counter(key).map_or(0, |counter| counter.reserved.try_into().unwrap_or(u64::MAX))
     }
 
+    pub(super) fn is_held(&self, key: Key) -> bool {
+        self.counter(key).is_some_and(|counter| counter.holds > 0)
+    }
+
     pub(super) fn bytes(&self) -> u64 {
         (self.sums.bytes + (self.by_id.len() + self.counters.len()) * PAGE_BYTES) as u64
     }
 
     /// Drops the charges that cannot be refunded since an operator has set a counter or the clock.
     fn apply_notes(&self, reservation: &mut Reservation) {
-        for hold in &mut reservation.holds {
+        for part in &mut reservation.parts {
             if self
-                .counter(hold.charge.key)
+                .counter(part.charge.key)
                 .is_some_and(|counter| counter.note > reservation.notes_seen)
             {
-                hold.refundable.clear();
+                part.refundable.clear();
             } else if self.clock_note > reservation.notes_seen {
-                hold.refundable.retain(|past| past.window.is_none());
+                part.refundable.retain(|past| past.window.is_none());
             }
         }
     }
 
-    fn counter(&self, key: Key) -> Option<&HeldCounter> {
+    fn counter(&self, key: Key) -> Option<&ReservedCounter> {
         self.counters.get(&page_of_key(key))?.get(&key)
     }
 
-    fn counter_mut(&mut self, key: Key) -> Option<&mut HeldCounter> {
+    fn counter_mut(&mut self, key: Key) -> Option<&mut ReservedCounter> {
         Arc::make_mut(self.counters.get_mut(&page_of_key(key))?).get_mut(&key)
     }
 }
@@ -250,12 +264,17 @@ fn hash_of(reservation: &Reservation) -> u64 {
     encoding::halves(reservation.id.0)[0].wrapping_mul(reservation.due_at.as_nanos() | 1)
 }
 
-fn bytes_of(Reservation { amounts, holds, .. }: &Reservation) -> usize {
+fn bytes_of(Reservation { amounts, parts, holds, .. }: &Reservation) -> usize {
     let weights_and_draws: usize =
-        holds.iter().map(|hold| hold.terms.weights.parts().len() + hold.draws.len()).sum();
-    bytes_with(amounts.len(), holds.len()) + weights_and_draws * WEIGHT_BYTES
+        parts.iter().map(|part| part.terms.weights.parts().len() + part.draws.len()).sum();
+    let mut bytes = bytes_with(amounts.len(), parts.len()) + weights_and_draws * WEIGHT_BYTES;
+    for hold in holds {
+        bytes += HOLD_BYTES + hold.links.len() * PART_BYTES;
+        bytes += hold.terms.weights.parts().len() * WEIGHT_BYTES;
+    }
+    bytes
 }
 
-pub(super) const fn bytes_with(amounts: usize, holds: usize) -> usize {
-    RESERVATION_BYTES + amounts * AMOUNT_BYTES + holds * HOLD_BYTES
+pub(super) const fn bytes_with(amounts: usize, parts: usize) -> usize {
+    RESERVATION_BYTES + amounts * AMOUNT_BYTES + parts * PART_BYTES
 }

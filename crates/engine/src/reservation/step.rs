@@ -9,7 +9,11 @@
 use alloc::vec::Vec;
 use core::fmt;
 
+use crate::charge::LimitId;
+use crate::decision::Reading;
 use crate::hex;
+use crate::key::Key;
+use crate::quota::UNITS_MAX;
 use crate::time::Nanos;
 
 use super::amount::{Amount, Meter};
@@ -93,6 +97,20 @@ impl Terms {
         }
     }
 
+    /// Lowers the amount of the limit's meter to `amount_max`, but not below what the client needs.
+    pub(super) fn fit(&self, amounts: &mut [Amount], amount_max: u64) {
+        if !self.weights.is_empty() {
+            self.weights.fit(amounts, amount_max);
+        } else if let Some(wanted) = amounts.get_mut(usize::from(self.meter)) {
+            wanted.amount = wanted.amount.min(amount_max.max(wanted.at_least));
+        }
+    }
+
+    /// What the limit charges for these amounts.
+    pub(super) fn units(&self, amounts: &[Amount]) -> u64 {
+        self.amount(amounts, |wanted| wanted.amount).saturating_mul(self.each).min(UNITS_MAX)
+    }
+
     /// The amount of the limit's meter. `pick` chooses the number that counts in each amount.
     pub fn amount(&self, amounts: &[Amount], pick: impl Fn(&Amount) -> u64) -> u64 {
         if self.weights.is_empty() {
@@ -105,7 +123,7 @@ impl Terms {
 /// A step in the life of a reservation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Charges an estimate on all limits, or on none.
+    /// Sets an estimate aside on all limits, or on none.
     Reserve {
         /// The estimate, for every meter that later steps may name.
         amounts: Vec<Amount>,
@@ -153,6 +171,21 @@ pub struct Receipt {
     pub granted: Vec<(Meter, u64)>,
     /// Time until the expiry. Zero unless the reservation is still open.
     pub expires_after: Nanos,
+    /// After a settlement, the links of split chains and the balances that have paid for it.
+    pub paid: Vec<PaidLink>,
+}
+
+/// What one link has paid for a settlement.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PaidLink {
+    /// The link.
+    pub limit: LimitId,
+    /// The customer's key there.
+    pub key: Key,
+    /// Its part of the cost.
+    pub units: u64,
+    /// All that is booked on it now. `None`: the reservation's window has ended.
+    pub reading: Option<Reading>,
 }
 
 impl Receipt {

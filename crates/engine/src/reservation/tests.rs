@@ -8,7 +8,7 @@ use alloc::vec;
 use proptest::prelude::*;
 use proptest::test_runner::{Config, TestCaseResult, TestRunner};
 
-use crate::charge::Amend;
+use crate::charge::{Amend, LimitId};
 use crate::group::{Command, Details, Group, Operands, Outcomes};
 use crate::kinds::{Boundaries, Period};
 use crate::quota::{Align, Quota};
@@ -482,7 +482,7 @@ fn an_operator_changes_no_reservation_until_it_is_used_or_saved() {
         }
         assert_eq!(node.reading(0).fill.used(), Some(50));
         assert_eq!(node.state.reservations().reserved(node.charges[0].key), 49);
-        assert_eq!(before.iter().filter(|of| of.holds[0].refundable.len() == 1).count(), 50);
+        assert_eq!(before.iter().filter(|of| of.parts[0].refundable.len() == 1).count(), 50);
     }
 }
 

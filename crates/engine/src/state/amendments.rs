@@ -167,7 +167,9 @@ impl State {
             let mut excess = 0;
             for payer in charges.iter().filter(is_later_link) {
                 let left = self.left_for(payer, admitted, pinned, now)?;
-                excess = excess.max(payer.cost.saturating_sub(left));
+                let window = Window::at(payer, seconds_of(admitted.calendar));
+                let free = left.saturating_sub(self.held_in(payer, window, pinned, now));
+                excess = excess.max(payer.cost.saturating_sub(free));
                 if rank == 0 && Window::first(charge).is_none() {
                     // A quota of 0 has no windows of its own.
                     charge.quota = payer.quota;
@@ -242,7 +244,11 @@ impl State {
         self.take_step(&Step::Cancel(reservation), &[], None, pinned, stamp, details);
         details.receipt = None;
 
-        for paid in &refund_groups(charges) {
+        let mut reached = charges.to_vec();
+        if self.have_holds_begun() {
+            reached.retain(|charge| !done.payers.ends_before(charge));
+        }
+        for paid in &refund_groups(&reached) {
             if done.payers.has(&paid[0]) != Some(true) {
                 continue;
             }

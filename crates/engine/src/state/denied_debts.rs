@@ -1,6 +1,6 @@
 //! A limit with `charge = "debt"` takes its cost even from a check that is denied. That check is
-//! decided anew if it comes again, but its debt must be charged once. So the debt has a request id
-//! of its own.
+//! decided anew if it comes again, but its debt must be charged once. So a session remembers
+//! that, and the debt of a request with a text id has an id of its own.
 
 use alloc::borrow::Cow;
 
@@ -15,9 +15,7 @@ pub(super) fn unpaid<'c>(
     sessions: &Sessions,
 ) -> Cow<'c, [Charge]> {
     let mut unpaid = Cow::Borrowed(charges);
-    if let Some(debt) = id_of_debt(charges, id)
-        && let Ok(Some(_)) = sessions.text_ids.peek(debt)
-    {
+    if charges.iter().any(is_debt) && is_paid(id, sessions) {
         for charge in unpaid.to_mut().iter_mut().filter(|charge| is_debt(charge)) {
             charge.cost = 0;
         }
@@ -27,24 +25,32 @@ pub(super) fn unpaid<'c>(
 
 /// Remembers that a denied try has paid the debt among these charges.
 pub(super) fn note_denial(charges: &[Charge], id: RequestId, sessions: &mut Sessions) {
-    if let Some(debt) = id_of_debt(charges, id) {
-        sessions.mark_done(RequestId::Text(debt), None);
+    if !charges.iter().any(is_debt) {
+        return;
+    }
+    match id {
+        RequestId::Text(id) => sessions.mark_done(RequestId::Text(id_of_debt(id)), None),
+        RequestId::Numbered { session, sequence } => sessions.note_paid_debt(session, sequence),
     }
 }
 
-/// The id under which the debt of a request is remembered. `None`: the request has no debt, or no
-/// text id.
+fn is_paid(id: RequestId, sessions: &Sessions) -> bool {
+    match id {
+        RequestId::Text(id) => matches!(sessions.text_ids.peek(id_of_debt(id)), Ok(Some(_))),
+        RequestId::Numbered { session, sequence } => sessions.has_paid_debt(session, sequence),
+    }
+}
+
+/// The id under which the debt of a request is remembered.
 ///
 /// A caller may use the id of a denied request for another request, so the name depends on the
 /// request too.
-#[inline]
-fn id_of_debt(charges: &[Charge], id: RequestId) -> Option<TextId> {
-    let RequestId::Text(mut id) = id else { return None };
+fn id_of_debt(mut id: TextId) -> TextId {
     id.name[4] ^= 1;
     for (byte, request_byte) in id.name.iter_mut().zip(id.request.to_le_bytes()) {
         *byte ^= request_byte;
     }
-    charges.iter().any(is_debt).then_some(id)
+    id
 }
 
 fn is_debt(charge: &Charge) -> bool {

@@ -36,12 +36,13 @@ use core::ops::{Deref, DerefMut};
 use super::allowance::Allowance;
 use super::charge::Charge;
 use super::command::{Command, Outcome};
-use super::credits::{Credits, SavedCredits};
+use super::credits::{Books, Credits, SavedCredits};
 use super::decision::{Decision, Refusal, Verdict};
 use super::group::{ALLOWANCE_INDEXES, Details, Group, Operands, Outcomes};
+use super::holds::SavedHolds;
 use super::key::Seed;
 use super::memory::{HolderCommand, Ledger, Waits};
-use super::payment::{Payments, has_payment};
+use super::payment::has_payment;
 use super::reservation::{Reservations, SavedReservations, Step};
 use super::session::{
     Done, IdStats, RequestId, SavedSession, SavedTextIds, SessionError, Sessions, TextId,
@@ -51,7 +52,7 @@ use super::store::{Call, Store};
 use super::sync::{ArcSwap, Mutex, SwapGuard};
 use super::table::{Lookahead, Pinned, PreparedSnapshot, Snapshot, Stamp, SweepCursor, Table};
 use super::time::{Nanos, Now, Timestamp, UtcTime};
-use super::totals::{Cause, Concerned, Gap, SavedTotals, Span, is_billed, seconds_of};
+use super::totals::{Cause, Concerned, Gap, Note, SavedTotals, Span, is_billed, seconds_of};
 use headroom::Budget;
 use holders::Holders;
 use metered::{Lock, Metered, MeteredGuard};
@@ -88,6 +89,8 @@ pub struct State {
     sessions: Box<Metered<Sessions>>,
     reservations: Box<Metered<Reservations>>,
     credits: Box<Metered<Credits>>,
+    /// The balances of `credits`, and the holds. They are locked by customer.
+    books: Arc<Books>,
     store: Box<Metered<Store>>,
     skips: Box<Mutex<Skips>>,
     totals: Totals,
@@ -107,6 +110,8 @@ pub struct Saved {
     pub reservations: SavedReservations,
     /// The prepaid balances.
     pub credits: SavedCredits,
+    /// What the reservations hold of split chains and balances.
+    pub holds: SavedHolds,
     /// The keys of Redis clients.
     pub store: Store,
     /// The nodes that answer from memory.
@@ -151,6 +156,7 @@ fn stated_allowance(refused: &impl Fn(usize) -> Option<Refusal>) -> Allowance {
 impl State {
     /// An empty state with capacity for `keys_max` counters. All keys and ids derive from `seed`.
     pub fn new(keys_max: u64, seed: &Seed) -> Self {
+        let credits = Credits::new(seed, SavedCredits::default());
         Self {
             seed: *seed,
             table: ArcSwap::from_pointee(Table::new(keys_max, seed)),
@@ -158,7 +164,8 @@ impl State {
             holders: Holders::new(),
             sessions: Box::new(Metered::new(Sessions::new(seed))),
             reservations: Box::new(Metered::new(Reservations::new(seed))),
-            credits: Box::new(Metered::new(Credits::new(seed, SavedCredits::default()))),
+            books: credits.books(),
+            credits: Box::new(Metered::new(credits)),
             store: Box::new(Metered::new(Store::new(seed))),
             skips: Box::default(),
             totals: Totals::new(),
@@ -359,11 +366,24 @@ impl State {
                 })
             }
             Command::Notes { .. } => {
-                self.totals.take_notes(calls, stamp.now(), allowance);
+                self.take_notes(calls, stamp.now(), allowance);
                 Outcome::Held(true)
             }
             Command::Open { owner } => {
                 Outcome::Opened(lock(&self.sessions).open(owner, stamp.now().time))
+            }
+        }
+    }
+
+    /// Applies the encoded notes of a command, up to the first that is not valid.
+    #[inline(never)]
+    fn take_notes(&self, mut notes: &[u8], now: Now, allowance: &mut Allowance) {
+        while let Some(note) = Note::decode(&mut notes) {
+            self.totals.take_note(note, now, allowance);
+            if let Note::Erase(key) = note
+                && self.have_holds_begun()
+            {
+                lock(&self.credits).erase(key, seconds_of(now.calendar()));
             }
         }
     }
@@ -397,14 +417,17 @@ impl State {
         let Details { readings, allowance, .. } = details;
         let (mut sessions, done) = self.begin_once(id, stamp.now(), allowance)?;
         let charges = &denied_debts::unpaid(charges, id, &sessions);
-        let mut credits = lock(&self.credits);
-        let payments = &mut Payments::new(pinned, &mut credits, &self.totals, allowance);
-
+        let payments = &mut self.payments(pinned, allowance);
+        if has_payment(charges) {
+            payments.lock_payers(charges);
+            stamp.renew();
+        }
         let outcome = once::check(payments, &mut sessions, charges, id, done, stamp, readings);
         match &outcome {
             Outcome::Repeated(_) => sessions.note_repeat(id),
             Outcome::Decided(decision) if done.is_none() => {
-                if decision.verdict == Verdict::Deny {
+                let remembers_debt = matches!(id, RequestId::Text(_)) || self.have_holds_begun();
+                if decision.verdict == Verdict::Deny && remembers_debt {
                     denied_debts::note_denial(charges, id, &mut sessions);
                 }
                 if self.totals.is_in_use() {
@@ -438,8 +461,7 @@ impl State {
         let once = id.zip(sessions.as_deref_mut());
 
         let mut reservations = lock(&self.reservations);
-        let mut credits = lock(&self.credits);
-        let payments = &mut Payments::new(pinned, &mut credits, &self.totals, allowance);
+        let payments = &mut self.payments(pinned, allowance);
         let charges = &self.totals.in_current_windows(charges, stamp.now());
         let (outcome, receipt) =
             reservations.perform(step, charges, once, payments, stamp, readings);
@@ -557,20 +579,16 @@ impl State {
         if reservations.is_due(stamp.now().time) {
             let table = self.table();
             let pinned = table.pin();
-            let mut credits = lock(&self.credits);
-            reservations.expire(
-                &mut Payments::new(&pinned, &mut credits, &self.totals, &Allowance::NONE),
-                stamp,
-            );
+            reservations.expire(&mut self.payments(&pinned, &Allowance::NONE), stamp);
             self.totals.count_reserved(reservations.take_changes(), stamp.now(), &Allowance::NONE);
+        }
+        if self.totals.is_in_use() {
+            self.totals.reach(stamp.now(), &|key| reservations.is_held(key));
         }
         drop(reservations);
 
         if self.credits.bytes() > 0 {
             lock(&self.credits).tidy(seconds_of(stamp.now().calendar()));
-        }
-        if self.totals.is_in_use() {
-            self.totals.reach(stamp.now());
         }
     }
 
@@ -623,7 +641,8 @@ impl State {
         let sessions = lock(&self.sessions);
         let reservations = lock(&self.reservations);
         let locked_credits = lock(&self.credits);
-        let credits = locked_credits.balances().clone();
+        let (holds, _locked_customers) = self.books.holds.lock_all();
+        let credits = locked_credits.balances();
 
         let counters = prepared.begin(changes_max);
         let next_permit = counters.next_permit();
@@ -642,6 +661,7 @@ impl State {
             text_ids,
             reservations,
             credits,
+            holds,
             store,
             ledger,
             skips,
@@ -659,6 +679,7 @@ impl State {
             text_ids: SavedTextIds::default(),
             reservations: SavedReservations::default(),
             credits: SavedCredits::default(),
+            holds: SavedHolds::default(),
             store: Store::new(&self.seed),
             ledger: Ledger::default(),
             skips: Skips::default(),
@@ -676,6 +697,7 @@ impl State {
             text_ids,
             reservations,
             credits,
+            holds,
             store,
             ledger,
             skips,
@@ -700,6 +722,7 @@ impl State {
         let _sessions = core::mem::replace(&mut *lock(&self.sessions), restored);
         let _reservations = lock(&self.reservations).replace(reservations);
         let _credits = lock(&self.credits).replace(credits);
+        self.books.holds.restore(holds);
         let _store = core::mem::replace(&mut *lock(&self.store), store);
     }
 
@@ -735,10 +758,12 @@ impl State {
         let ids = lock(&self.sessions).text_ids.hash();
         let others = holders ^ ids ^ lock(&self.reservations).hash();
         let totals = self.totals.saved();
-        let credits = lock(&self.credits).balances().clone();
+        let credits = lock(&self.credits).balances();
+        let (holds, _) = self.books.holds.lock_all();
 
         Some(move || {
-            counters.wrapping_add(store.hash(now.time)) ^ others ^ totals.hash() ^ credits.hash()
+            let money = totals.hash() ^ credits.hash() ^ holds.hash();
+            counters.wrapping_add(store.hash(now.time)) ^ others ^ money
         })
     }
 

@@ -1,6 +1,6 @@
 //! Applies commands that have *payments*: charges that the table of counters cannot decide by
 //! itself, because they are on a prepaid balance or a split chain (`payment/mod.rs`). Each command
-//! runs under the lock of the *credits*, the prepaid balances of all customers.
+//! locks only its own customers.
 //!
 //! A *split chain* is a list of limits, its *links*, each of which pays what it has, in order. For
 //! example, a check costs 10, the plan has 3 left and the balance 50. The plan pays 3 and the
@@ -14,27 +14,86 @@ use core::ops::DerefMut;
 use crate::adjustment::Adjusted;
 use crate::allowance::Allowance;
 use crate::billing::signed;
-use crate::charge::{Amend, Charge};
+use crate::charge::{Amend, CHARGES_MAX, Charge};
 use crate::command::Outcome;
 use crate::credits::Credits;
 use crate::decision::{Decision, Reading, Refusal};
 use crate::group::Details;
+use crate::holds::CustomerId;
+use crate::key::Key;
 use crate::kinds::CounterStorage;
-use crate::payment::{Payments, SplitChain, has_payment, refund_groups};
+use crate::payment::{
+    Division, Payments, Purpose, SplitChain, Statement, customer_of, has_payment, refund_groups,
+};
 use crate::quota::Kind;
 use crate::table::{Pinned, Stamp};
 use crate::time::Now;
+use crate::totals::{SeriesId, Window};
 
 use super::{State, lock};
 
 impl State {
-    /// Locks the prepaid balances. A cluster changes them only as it applies its log.
+    /// Locks the prepaid balances for orders. A cluster changes them only as it applies its log.
     pub fn credits(&self) -> impl DerefMut<Target = Credits> {
         lock(&self.credits)
     }
 
-    /// The charges that the table would get for a check now, at the same indexes. The caller must
-    /// not hold the credits.
+    /// Whether reservations make [holds](crate::holds). In a cluster they begin once all members
+    /// know them, together with all else that data format 7 stores.
+    #[inline]
+    pub fn have_holds_begun(&self) -> bool {
+        self.books.holds.have_begun()
+    }
+
+    /// Sets [`State::have_holds_begun`]. All nodes of a cluster must do that at the same entry.
+    pub fn set_holds_begun(&self, have_begun: bool) {
+        self.books.holds.set_begun(have_begun);
+        self.totals.set_tracing(have_begun);
+    }
+
+    /// What open holds would take from a link that a new request could otherwise have.
+    pub fn held(&self, link: &Charge, pinned: &Pinned<'_>, now: Now) -> u64 {
+        if self.totals.series_of(link.limit).is_none() {
+            return 0;
+        }
+        let customer = customer_of(link, &self.totals);
+        self.payments_of(customer, pinned).held(now).of(link.key, now)
+    }
+
+    /// What open holds would take from a calendar link in a window, which may have ended.
+    pub(super) fn held_in(
+        &self,
+        link: &Charge,
+        window: Option<Window>,
+        pinned: &Pinned<'_>,
+        now: Now,
+    ) -> u64 {
+        let held = self.payments_of(customer_of(link, &self.totals), pinned).held(now);
+        held.within(link, &SplitChain::new(&[], window), now)
+    }
+
+    /// The statement of a balance, if its key has had a grant.
+    pub fn statement(&self, series: SeriesId, key: Key, now: Now) -> Option<Statement> {
+        self.payments_of(CustomerId::of(series, key), &self.table().pin()).statement(key, now)
+    }
+
+    #[inline]
+    pub(super) fn payments<'a>(
+        &'a self,
+        pinned: &'a Pinned<'a>,
+        allowance: &Allowance,
+    ) -> Payments<'a> {
+        Payments::new(pinned, &self.books, &self.totals, allowance)
+    }
+
+    /// Locks one customer for reading.
+    fn payments_of<'a>(&'a self, customer: CustomerId, pinned: &'a Pinned<'a>) -> Payments<'a> {
+        let mut payments = self.payments(pinned, &Allowance::NONE);
+        payments.lock(core::iter::once(customer));
+        payments
+    }
+
+    /// The charges that the table would get for a check now, at the same indexes.
     pub fn plain_charges<'c>(
         &self,
         charges: &'c [Charge],
@@ -44,12 +103,11 @@ impl State {
         if !has_payment(charges) {
             return Cow::Borrowed(charges);
         }
-        let mut credits = lock(&self.credits);
-        let division = Payments::new(pinned, &mut credits, &self.totals, &Allowance::NONE)
-            .divide(charges, now);
+        let mut payments = self.payments(pinned, &Allowance::NONE);
+        payments.lock_payers(charges);
         // Callers only look ahead. If the cost cannot be divided, the check itself reports the
         // refusal when it is applied.
-        division.map_or(Cow::Borrowed(charges), |division| Cow::Owned(division.with_debts()))
+        payments.plain_charges(charges, now).map_or(Cow::Borrowed(charges), Cow::Owned)
     }
 
     /// [`State::peek`] for a check with payments.
@@ -61,21 +119,17 @@ impl State {
         now: Now,
         readings: &mut Vec<Reading>,
     ) -> Result<Decision, Refusal> {
-        let mut credits = lock(&self.credits);
-        let division = Payments::new(pinned, &mut credits, &self.totals, &Allowance::NONE)
-            .divide(charges, now)?;
-        drop(credits);
+        let mut division = Division::default();
+        let mut payments = self.payments(pinned, &Allowance::NONE);
+        payments.lock_payers(charges);
+        payments.divide(charges, Purpose::Peek, now, &mut division)?;
+        // The other limits may need the ledger, whose lock comes first.
+        drop(payments);
 
-        // The links are judged already. Another thread may have charged them since.
-        let mut others = division.plain.clone();
-        for (plain, charge) in others.iter_mut().zip(charges) {
-            if charge.is_payment() && plain.quota.storage() != CounterStorage::None {
-                *plain = Charge::BLANK;
-            }
-        }
-        let decision = self.peek(&others, pinned, &mut Stamp::at(now), readings)?;
-        // Put the links' readings back in place of the blanks, to answer the whole check.
-        Ok(division.show(charges, decision, readings))
+        let mut decision = self.peek(&division.plain, pinned, &mut Stamp::at(now), readings)?;
+        division.show(charges, readings);
+        division.bind(&mut decision, charges, readings);
+        Ok(decision)
     }
 
     /// Decides a check without an id.
@@ -88,11 +142,10 @@ impl State {
         details: &mut Details,
     ) -> Outcome {
         let Details { readings, allowance, .. } = details;
-        let mut credits = lock(&self.credits);
+        let mut payments = self.payments(pinned, allowance);
+        payments.lock_payers(charges);
         // Read the clock under the lock, so that no earlier owner of the lock had a later time.
-        stamp.renew();
-        let checked = Payments::new(pinned, &mut credits, &self.totals, allowance)
-            .check(charges, stamp, readings);
+        let checked = payments.decide(charges, Purpose::Check, stamp.renew(), readings);
         if let Ok(decision) = &checked {
             self.totals.count_check(charges, readings, decision, allowance);
         }
@@ -109,10 +162,13 @@ impl State {
         now: Now,
         details: &mut Details,
     ) -> Result<usize, Refusal> {
+        if charges.len() > CHARGES_MAX {
+            return Err(Refusal::TooManyCharges { found: charges.len() });
+        }
         let (payment_charges, others): (Vec<Charge>, Vec<Charge>) =
             charges.iter().partition(|charge| charge.is_payment());
-        let mut credits = lock(&self.credits);
-        let mut payments = Payments::new(pinned, &mut credits, &self.totals, &details.allowance);
+        let mut payments = self.payments(pinned, &details.allowance);
+        payments.lock_payers(charges);
 
         // Each group is the links of one chain, which are amended together.
         let chains = refund_groups(&payment_charges);
@@ -122,6 +178,10 @@ impl State {
         // link cannot, nor can the balance of a customer who was never granted credits.
         if matches!(amend, Amend::Add(1..)) && !chains.iter().all(has_debtor) {
             return Err(Refusal::NoGrant);
+        }
+
+        for links in chains.iter().filter(|_| amend == Amend::AddCost) {
+            payments.make_counters(&SplitChain::running(links, now), links[0].cost, now)?;
         }
 
         // The other charges go first, because only they can be refused.
@@ -144,7 +204,7 @@ impl State {
             }
             let reading = if charge.is_payment() {
                 // The amendment is done, so it cannot be refused if a link is unreadable.
-                payments.read(charge, now).ok()
+                payments.read_with_holds(charge, now).ok()
             } else {
                 other_readings.next()
             };
@@ -172,23 +232,27 @@ impl State {
         let Some(added) = by_link.max_by_key(|added| added.window) else { return Vec::new() };
         let before: Vec<_> = links.iter().map(|link| payments.read(link, now)).collect();
 
-        let mut chain = SplitChain::new(links, added.window);
+        let chain = SplitChain::new(&links, added.window);
         let units = added.units.unsigned_abs();
         let changes = if added.units < 0 {
-            payments.refund(&mut chain, units, now)
+            payments.refund(&chain, units, now)
+        } else if amend == Amend::AddCost {
+            payments.book_served(&chain, units, now)
         } else {
-            payments.overrun(&mut chain, units, now)
+            payments.book(&chain, units, now)
         };
 
         let has_changed = changes.iter().any(|change| change.units != 0);
+        let held = payments.held(now);
         let mut adjusted = Vec::new();
         for ((link, before), change) in chain.links.iter().zip(before).zip(changes) {
             let after = payments.read(link, now);
             if let Ok(before) = before
-                && let Ok(after) = after
+                && let Ok(mut after) = after
                 && (change.units != 0 || !has_changed)
             {
                 let used_change = signed(after.used()) - signed(before.used());
+                after.count_as_used(held.of(link.key, now));
                 let total = change.total.filter(|_| self.totals.is_listed(link.limit));
                 adjusted.push(Adjusted {
                     key: link.key.short(),

@@ -65,6 +65,16 @@ pub(super) enum CounterChange {
 impl Pinned<'_> {
     /// Locks the charge's counter. Inserts a fresh one if there is none.
     pub(super) fn lock(&self, charge: &Charge) -> Result<LockedCounter<'_>, Refusal> {
+        self.lock_counting(charge, |shard| self.table.count_new_counter(shard, charge.limit))
+    }
+
+    /// Like [`Pinned::lock`]. `count_new` counts a counter before it is inserted, or refuses it.
+    #[inline(always)]
+    pub(super) fn lock_counting<E>(
+        &self,
+        charge: &Charge,
+        count_new: impl Fn(&Shard) -> Result<(), E>,
+    ) -> Result<LockedCounter<'_>, E> {
         let shard = self.table.shard(charge.key);
         let mut search: Search<'_> =
             shard.search(SlotId::of(charge), self.table.layout, &self.guard);
@@ -74,7 +84,7 @@ impl Pinned<'_> {
             match search.locate() {
                 KeySlot::Vacant(slot) => {
                     // Count the counter before it exists, so that no cap is exceeded.
-                    self.table.count_new_counter(shard, charge.limit)?;
+                    count_new(shard)?;
                     let meta = self.table.meta(charge);
                     // The new slot is already locked when it is published, so no other thread sees
                     // the fresh counter.
@@ -85,7 +95,7 @@ impl Pinned<'_> {
                 }
                 KeySlot::Found(slot) => match slot.word().state() {
                     WordState::Dead => {
-                        self.table.count_new_counter(shard, charge.limit)?;
+                        count_new(shard)?;
                         if slot.swap(Word::DEAD, Word::locked(Payload::FRESH)) {
                             slot.set_limit(charge.limit);
                             return Ok(LockedCounter::new(slot, Payload::FRESH));

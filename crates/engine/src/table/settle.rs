@@ -10,6 +10,8 @@
 //! A *denial* is a limit's verdict. A *refusal* is an error: no verdict was reached, as when the
 //! table is full (`decision.rs`).
 
+use core::convert::Infallible;
+
 use crate::charge::{Charge, PastCharge};
 use crate::decision::Refusal;
 use crate::kinds::CounterStorage;
@@ -56,6 +58,21 @@ impl Pinned<'_> {
             self.correct(locked, charge, CounterChange::Overrun(units), stamp.renew());
         }
         Ok(())
+    }
+
+    /// Like [`Pinned::overrun`], for a link of a split chain. It makes the counter even beyond the
+    /// caps, because without one the link would pay for everything.
+    pub fn overrun_beyond_caps(&self, charge: &Charge, units: u64, now: Now) {
+        self.table.reach(now);
+        if has_units(charge) {
+            self.help_moves(core::slice::from_ref(charge));
+            let Ok(locked) = self.lock_counting(charge, |shard| {
+                self.table.counts.restore(charge.limit, 1);
+                shard.count_live();
+                Ok::<_, Infallible>(())
+            });
+            self.correct(locked, charge, CounterChange::Overrun(units), now);
+        }
     }
 
     /// Whether a check must not use the charge any more: its calendar windows are not the current

@@ -25,6 +25,7 @@ const GAPS_MAX: usize = 16;
 // Replicas refuse totals by these sizes, so they must not depend on a compiler.
 const REMARK_BYTES: usize = 40;
 const GAP_BYTES: usize = 12;
+const ORIGINS_BYTES: usize = 24;
 
 /// What one key was charged in one window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,6 +45,19 @@ pub struct Remark {
     pub carried: i64,
     /// The gaps that concern only this customer.
     pub gaps: Gaps<GAPS_MAX>,
+    /// Where its units came from and went to.
+    pub origins: Origins,
+}
+
+/// What data format 7 has added to a [`Remark`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Origins {
+    /// The units that were booked for reservations which nobody settled.
+    pub estimated: i64,
+    /// The corrections of this window that were carried to later ones.
+    pub carried_out: i64,
+    /// The part of `carried` whose window is known. 0.4.0 did not record it.
+    pub traced: i64,
 }
 
 /// Where totals have put some units.
@@ -104,7 +118,9 @@ impl Customer {
     pub fn bytes(&self) -> u64 {
         let totals = self.totals.len().next_multiple_of(GROWTH) as u64;
         let gaps: usize = self.remarks.iter().map(|remark| 2 * remark.gaps.all().len() + 2).sum();
-        let remarks = self.remarks.len() * REMARK_BYTES + gaps * GAP_BYTES;
+        let origins = self.remarks.iter().filter(|remark| remark.origins != Origins::default());
+        let remarks =
+            self.remarks.len() * REMARK_BYTES + gaps * GAP_BYTES + origins.count() * ORIGINS_BYTES;
         Self::BYTES + (self.name.len() + remarks) as u64 + totals * Self::TOTAL_BYTES
     }
 
@@ -116,6 +132,24 @@ impl Customer {
     /// The part of a window's units that corrects earlier windows.
     pub fn carried(&self, window: Window) -> i64 {
         self.remark(window).map_or(0, |remark| remark.carried)
+    }
+
+    /// How many of a window's units are estimates that nobody settled.
+    pub fn estimated(&self, window: Window) -> i64 {
+        self.remark(window).map_or(0, |remark| remark.origins.estimated)
+    }
+
+    /// What was used in a window, with its corrections wherever they were booked.
+    pub(crate) fn paid_in(&self, window: Window) -> Option<i64> {
+        let carried_out = self.remark(window).map_or(0, |remark| remark.origins.carried_out);
+        Some(self.units(window)?.saturating_sub(self.carried(window)).saturating_add(carried_out))
+    }
+
+    /// The same for all windows after this one.
+    pub(crate) fn paid_after(&self, window: Window) -> u64 {
+        let later = self.totals.iter().filter(|total| total.window > window);
+        let paid = later.filter_map(|total| self.paid_in(total.window));
+        paid.fold(0, |sum, units| sum.saturating_add_signed(units.max(0)))
     }
 
     /// The gaps of a window that concern only this customer.
@@ -144,7 +178,8 @@ impl Customer {
         let searched = self.remarks.binary_search_by_key(&window, |remark| remark.window);
         if let Err(index) = searched {
             let mut remarks = core::mem::take(&mut self.remarks).into_vec();
-            remarks.insert(index, Remark { window, carried: 0, gaps: Gaps::default() });
+            let origins = Origins::default();
+            remarks.insert(index, Remark { window, carried: 0, gaps: Gaps::default(), origins });
             self.remarks = remarks.into();
         }
 
@@ -200,6 +235,26 @@ impl Customer {
         if is_carried {
             let remark = self.remark_mut(window);
             remark.carried = remark.carried.saturating_add(units);
+        }
+    }
+
+    /// Notes that these units of a total are an estimate.
+    pub(crate) fn note_estimate(&mut self, window: Window, units: i64) {
+        if self.find(window).is_ok() {
+            let origins = &mut self.remark_mut(window).origins;
+            origins.estimated = origins.estimated.saturating_add(units);
+        }
+    }
+
+    /// Notes which window a carried booking corrects.
+    pub(crate) fn trace(&mut self, booking: Booking, corrected: Option<Window>) {
+        let Some(window) = booking.window else { return };
+        let origins = &mut self.remark_mut(window).origins;
+        origins.traced = origins.traced.saturating_add(booking.units);
+
+        if let Some(corrected) = corrected.filter(|corrected| self.find(*corrected).is_ok()) {
+            let origins = &mut self.remark_mut(corrected).origins;
+            origins.carried_out = origins.carried_out.saturating_add(booking.units);
         }
     }
 

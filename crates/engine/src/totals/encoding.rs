@@ -17,14 +17,14 @@ use alloc::vec::Vec;
 
 use crate::charge::LimitId;
 use crate::fields::{
-    NONE, put_key, put_numbers, take, take_flag, take_key, take_list, take_number, take_optional,
-    take_word,
+    NONE, put_key, put_numbers, put_words, take, take_flag, take_key, take_list, take_number,
+    take_optional, take_word,
 };
 use crate::key::Key;
 use crate::memory::HolderId;
 use crate::time::Timestamp;
 
-use super::customer::{Customer, Remark, Total};
+use super::customer::{Customer, Origins, Remark, Total};
 use super::gap::{Cause, Gap, Gaps, Span};
 use super::legacy::MARKS_MAX;
 use super::note::{Concerned, Note};
@@ -197,6 +197,20 @@ impl SavedTotals {
         customer.remarks = take_list(bytes, take_remark)?.into();
         customer.remarks.is_sorted_by(|earlier, later| earlier.window < later.window).then_some(())
     }
+
+    /// Reads the origins of a customer whose additions were read before.
+    pub fn decode_origins_of_customer(&mut self, bytes: &mut &[u8]) -> Option<()> {
+        let key = take_key(bytes)?;
+        let customer = Arc::make_mut(self.pages.get_mut(&page_of(key))?).get_mut(&key)?;
+        for remark in &mut customer.remarks {
+            remark.origins = Origins {
+                estimated: take_word(bytes)?.cast_signed(),
+                carried_out: take_word(bytes)?.cast_signed(),
+                traced: take_word(bytes)?.cast_signed(),
+            };
+        }
+        Some(())
+    }
 }
 
 impl Series {
@@ -267,11 +281,25 @@ impl Customer {
         self.generation > 0 || !self.remarks.is_empty()
     }
 
+    /// Whether the customer has anything that data format 6 cannot store.
+    pub fn has_origins(&self) -> bool {
+        self.remarks.iter().any(|remark| remark.origins != Origins::default())
+    }
+
+    /// Appends the origins of each remark.
+    pub fn encode_origins(&self, key: Key, out: &mut Vec<u8>) {
+        put_key(key, out);
+        for remark in &self.remarks {
+            let Origins { estimated, carried_out, traced } = remark.origins;
+            put_words(&[estimated, carried_out, traced].map(i64::cast_unsigned), out);
+        }
+    }
+
     /// Appends the customer's generation and remarks.
     pub fn encode_additions(&self, key: Key, out: &mut Vec<u8>) {
         put_key(key, out);
         put_numbers(&[self.generation, self.remarks.len() as u32], out);
-        for Remark { window, carried, gaps } in &self.remarks {
+        for Remark { window, carried, gaps, .. } in &self.remarks {
             put_numbers(&[window.opens_at, window.ends_at], out);
             out.extend(carried.to_le_bytes());
             put_gaps(gaps.all(), out);
@@ -350,6 +378,7 @@ fn take_remark(bytes: &mut &[u8]) -> Option<Remark> {
     Some(Remark {
         window: take_window(bytes)?,
         carried: take_word(bytes)?.cast_signed(),
+        origins: Origins::default(),
         gaps: take_gaps(bytes)?,
     })
 }

@@ -33,7 +33,7 @@ use crate::memory::HolderId;
 use crate::sip::Sip;
 use crate::time::{SECOND, UtcTime};
 
-pub use customer::{Booking, Customer, Remark, Total};
+pub use customer::{Booking, Customer, Origins, Remark, Total};
 pub use gap::{Cause, Gap, Gaps, Span};
 pub use headroom::{ApiMemory, has_capacity_everywhere};
 pub use note::{Concerned, Note};
@@ -167,6 +167,9 @@ impl SavedTotals {
             sum = sum.wrapping_add(hash_of(&|out| customer.encode(*key, out)));
             if customer.has_additions() {
                 sum = sum.wrapping_add(hash_of(&|out| customer.encode_additions(*key, out)));
+            }
+            if customer.has_origins() {
+                sum = sum.wrapping_add(hash_of(&|out| customer.encode_origins(*key, out)));
             }
         }
         if self.has_additions() {

@@ -232,11 +232,13 @@ pub async fn amend(mut batch: Batch, handle: &Handle, items: &[usize]) -> HttpRe
 }
 
 /// Changes what was charged, `by` more units or, if the number is negative, by less. This counts for
-/// all limits of the request, or for the one that `limit` names.
+/// all limits of the request, or for the one that `limit` names. A link of a split chain stands for
+/// the chain from there on, unless `only` is set.
 pub(super) async fn adjust<P: Decides>(port: &P, request: HttpRequest) -> HttpResult {
     let mut fields = Fields::parse(&request.body)?;
     legacy::rename_units(&mut fields)?;
     let name = fields.take_text("limit")?;
+    let is_alone = take_only(&mut fields, name.as_deref())?;
     let by = fields.take("by").unwrap_or_default();
     let Some(by) = by.as_i64().filter(|units| units.unsigned_abs() <= UNITS_MAX) else {
         let allowed = format!("a whole number from -{UNITS_MAX} to {UNITS_MAX}");
@@ -273,8 +275,20 @@ pub(super) async fn adjust<P: Decides>(port: &P, request: HttpRequest) -> HttpRe
     })?;
     let item = batch.amend(handle, &part, limits[0], change, None);
     batch.set_windows(item, limits.len() as u8);
+    if is_alone {
+        batch.set_only(item);
+    }
     identify(&mut batch, &request, handle, id.as_deref())?;
     amend(batch, handle, &[item]).await
+}
+
+fn take_only(fields: &mut Fields, limit: Option<&str>) -> Result<bool, HttpError> {
+    let is_set = flag(fields, "only")?;
+    if is_set && limit.is_none() {
+        let message = "`only` needs `limit`: name the link to adjust";
+        return Err(HttpError::bad_request("BAD_LIMIT", message));
+    }
+    Ok(is_set)
 }
 
 fn take_charged_at(fields: &mut Fields) -> Result<Option<UtcTime>, HttpError> {

@@ -86,7 +86,13 @@ async fn follow_up(port: &impl Decides, step: Step, named: &[(String, u64)]) -> 
     batch.decide().await;
     match batch.outcome(index) {
         ItemOutcome::Reservation(receipt) => {
-            Ok(respond_json(&shown(receipt, named.iter().map(|(name, _)| &**name))))
+            let mut answer = shown(receipt, named.iter().map(|(name, _)| &**name));
+            for link in &receipt.paid {
+                if let Some(limit) = batch.loaded().policy.limit(link.limit) {
+                    answer["paid"][&*limit.name] = link.units.into();
+                }
+            }
+            Ok(respond_json(&answer))
         }
         other => Err(not_changed(&other)),
     }

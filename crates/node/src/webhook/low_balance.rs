@@ -11,7 +11,7 @@ pub(super) fn body(service: &Service, fall: &Fall) -> Option<Value> {
     let loaded = service.loaded();
     let prepaid =
         loaded.policy.prepaid_limits().find(|prepaid| prepaid.limit.series() == fall.series)?;
-    let name = name_attributes(&service.state().credits().balances().get(fall.key)?.name);
+    let name = name_attributes(&service.state().credits().balance(fall.key)?.name);
     let attributes: Map<String, Value> =
         name.into_iter().map(|(name, value)| (name, value.into())).collect();
     Some(json!({

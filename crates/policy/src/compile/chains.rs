@@ -85,13 +85,13 @@ impl Compiler<'_> {
 
     /// Reports settings that a link cannot have.
     fn check_link(&mut self, text: &LimitText) {
-        let is_split_debt = text.payment.is_split && text.charge == ChargeOn::Debt;
+        let is_booked_later = text.payment.is_split && text.charge.is_afterwards();
         let why = match () {
             () if text.kind == Kind::Concurrent => "it is of the kind `concurrent`",
             () if text.kind == Kind::Cap => "it is a `cap`",
             () if text.delay.is_some() => "it has `delay`",
             () if text.quota_context.block != Nanos::ZERO => "it has `block`",
-            () if text.charge != ChargeOn::Allow && !is_split_debt => {
+            () if text.charge != ChargeOn::Allow && !is_booked_later => {
                 "it does not have `charge = \"allowed\"`"
             }
             () if text.mode == Mode::Shadow => "it is in shadow mode",

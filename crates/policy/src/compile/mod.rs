@@ -111,6 +111,9 @@ impl Policy {
             if apis.iter().flat_map(|api| &api.limits).any(needs_language_7) {
                 policy.language = policy.language.max(7);
             }
+            if apis.iter().flat_map(|api| &api.limits).any(needs_language_8) {
+                policy.language = policy.language.max(8);
+            }
             policy.index_handles();
             if errors.len() == 0 {
                 let lines: Vec<Lines<'_>> = sources.iter().map(Lines::of).collect();
@@ -126,6 +129,13 @@ impl Policy {
         }
         policy.warnings = errors.finish(sources.iter().map(|source| (source.name, source.text)))?;
         Ok(policy)
+    }
+
+    /// The name of the balance that has `old_name` in `was`.
+    pub fn renamed_balance(&self, api: &str, old_name: &str) -> Option<&str> {
+        let api = self.texts.iter().find(|text| text.name.value == api)?;
+        let limit = api.limits.iter().find(|limit| limit.key_name() == old_name)?;
+        Some(limit.name.value.as_str()).filter(|name| *name != old_name)
     }
 
     /// The version of a policy with these texts: a hash that is the same on every machine.
@@ -162,6 +172,10 @@ fn needs_language_7(limit: &LimitText) -> bool {
         || !limit.parts.is_empty()
         || limit.is_payment()
         || limit.payment.names_split
+}
+
+fn needs_language_8(limit: &LimitText) -> bool {
+    limit.is_payment() && limit.charge == ChargeOn::Report
 }
 
 fn has_allowed_length(sources: &[Source<'_>], errors: &mut Errors) -> bool {

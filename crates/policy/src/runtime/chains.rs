@@ -142,6 +142,34 @@ impl Handle {
         Ok(has_free)
     }
 
+    /// Gives a report the later links of the split chains that count it. Such a link has one window.
+    #[inline(never)]
+    pub(super) fn append_reported_links(
+        &self,
+        facts: &Facts<'_>,
+        context: &Context<'_>,
+        cache: &mut RequestCache<'_>,
+        own: &mut OwnCharges<'_>,
+    ) -> Result<(), ResolveError> {
+        for head in 0..own.count {
+            let cost = own.charge(head).cost;
+            let mut next = self.limits[own.limit(head)].is_split().then_some(head);
+            for rank in 0..LINKS_MAX {
+                let Some(position) = next else { break };
+                let limit = &self.limits[own.limit(position)];
+                let charge = own.charge(position);
+                charge.cost = cost;
+                charge.on =
+                    ChargeOn::Link(Link { chain: head as u8, rank, sharing: Sharing::SplitDebt });
+                if limit.is_blocked(charge, facts, context) {
+                    break;
+                }
+                next = self.append_fallback(limit, facts, context, cache, own)?.next();
+            }
+        }
+        Ok(())
+    }
+
     /// Appends the charges of the link after `limit`, and returns their positions.
     fn append_fallback(
         &self,

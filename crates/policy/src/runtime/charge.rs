@@ -270,7 +270,9 @@ impl Limit {
             let charge = if is_free { None } else { self.charge(facts, context, cache)? };
             return Ok(charge.map(|charge| Charge { cost: 0, on: ChargeOn::Clear, ..charge }));
         }
+        // A later link of a chain gets its part from the first.
         let counts = self.charge_on == ChargeOn::Report
+            && !self.is_fallback
             && self.reports.as_ref().is_none_or(|reports| reports.holds(facts))
             && !self.is_free_for(facts);
         let charge = if counts { self.charge(facts, context, cache)? } else { None };

@@ -35,9 +35,9 @@ impl Limit {
         self.keep.filter(|keep| whole_seconds(*keep) != UNLISTED_KEEP)
     }
 
-    /// How the links of its chain share a cost.
+    /// How the links of its chain share a cost. If reports pay, a check brings a debt of 0.
     pub(super) fn sharing(&self) -> Sharing {
-        match (self.is_split, self.makes_debt()) {
+        match (self.is_split, self.charge_on.is_afterwards()) {
             (false, _) => Sharing::Whole,
             (true, false) => Sharing::Split,
             (true, true) => Sharing::SplitDebt,

@@ -5,6 +5,7 @@
 //! cost is then divided by the amount.
 
 use tollkeeper_engine::charge::{Charge, ChargeOn, Sharing};
+use tollkeeper_engine::quota::{Quota, UNITS_MAX};
 use tollkeeper_engine::reservation::{self, Amount, Meter, Step, Terms, WeightedPart, Weights};
 use tollkeeper_engine::time::Nanos;
 use tollkeeper_engine::turn::MaxDelay;
@@ -14,9 +15,30 @@ use crate::text::document::REQUESTS;
 
 use super::charge::Context;
 use super::handle::Handle;
+use super::limit::Limit;
 use super::request::Request;
+use super::resolve::Scratch;
 
 const _: () = assert!(METERS_MAX <= reservation::METERS_MAX);
+
+/// What a reservation must know of one limit, and cannot read from its charge.
+#[derive(Default)]
+pub struct Price {
+    weights: Weights,
+    /// The units for each unit of the meter, if the charge does not show them.
+    each: Option<u64>,
+    /// Whether the limit says `block`, and not just a quota of 0.
+    is_blocked: bool,
+}
+
+/// Whether a [`Price`] has more than weights. A check costs nothing on a chain that counts reports,
+/// but a reservation holds its estimate there.
+fn depends_on_route(limit: &Limit, charge: &Charge) -> bool {
+    if limit.counts_reports() {
+        return limit.is_split();
+    }
+    limit.keep.is_some() && matches!(charge.quota, Quota::Blocked(_))
+}
 
 /// The amounts of a prolongation or a settlement. A meter that is not in `at_least` is granted whole
 /// or not at all.
@@ -64,37 +86,61 @@ impl Handle {
         (Step::Reserve { amounts, terms: Vec::new(), lease }, costs)
     }
 
-    /// The weights at which the limit with this index charges a request.
-    pub fn weights(&self, limit: u16, request: &Request<'_>, context: &Context<'_>) -> Weights {
+    /// The price of a request at the limit with this index, which has made `charge` of it.
+    pub fn price(
+        &self,
+        limit: u16,
+        charge: &Charge,
+        request: &Request<'_>,
+        context: &Context<'_>,
+    ) -> Price {
+        let limit = &self.limits[usize::from(limit)];
         let facts = self.subject_facts(request, context);
-        let parts = self.limits[usize::from(limit)].parts.iter();
+        let parts = limit.parts.iter();
         let parts =
             parts.map(|part| WeightedPart { meter: part.meter as u8, weight: part.weight(&facts) });
-        Weights::new(parts.collect())
+        let mut price = Price { weights: Weights::new(parts.collect()), ..Price::default() };
+
+        if depends_on_route(limit, charge) {
+            let mut scratch = Scratch::default();
+            let facts = self.facts(request, context, &mut scratch.route).unwrap_or(facts);
+            price.each = Some(limit.costs.find(&facts).ok().flatten().copied().unwrap_or(1));
+            price.is_blocked = limit.is_blocked(charge, &facts, context);
+        }
+        price
     }
 
     /// Completes the step from the resolved request. Each charge then costs the least that the
     /// client accepts. So if the table denies these charges, it would deny the reservation too.
     ///
-    /// `weights_at` gives the [`Handle::weights`] for a position in `limits`. Only sums need it.
+    /// `price_at` gives the [`Handle::price`] for a position in `limits`. Few limits need it.
     pub fn complete_reservation(
         &self,
         step: &mut Step,
         charges: &mut [Charge],
         limits: &[u16],
-        weights_at: impl Fn(usize) -> Weights,
+        price_at: impl Fn(usize, &Charge) -> Price,
     ) {
         let Step::Reserve { amounts, terms, .. } = step else { return };
         terms.clear();
         for (position, (charge, limit)) in charges.iter_mut().zip(limits).enumerate() {
             let limit = &self.limits[usize::from(*limit)];
-            let mut new = Terms::plain(limit.meter as u8, 0, limit.unsettled);
-            if limit.has_weights() {
-                new.weights = weights_at(position);
+            let needs_price = limit.has_weights() || depends_on_route(limit, charge);
+            let Price { weights, each, is_blocked } =
+                if needs_price { price_at(position, charge) } else { Price::default() };
+            let mut new = Terms { weights, ..Terms::plain(limit.meter as u8, 0, limit.unsettled) };
+            let resolved_amount = new.amount(amounts, |wanted| wanted.amount.max(1));
+            new.each = each.unwrap_or(charge.cost / resolved_amount.max(1));
+            let least = new.amount(amounts, |wanted| wanted.at_least);
+            charge.cost = new.each.saturating_mul(least).min(UNITS_MAX);
+
+            // Even an estimate of 0 needs a limit that could pay its settlement.
+            let is_empty_link = limit.is_link() && matches!(charge.quota, Quota::Blocked(_));
+            if new.each > 0 && (charge.is_payment() || is_empty_link || is_blocked) {
+                charge.cost = charge.cost.max(1);
             }
-            new.each = charge.cost / new.amount(amounts, |wanted| wanted.amount.max(1)).max(1);
-            charge.cost = new.each * new.amount(amounts, |wanted| wanted.at_least);
             terms.push(new);
+
             // An estimate has not been used yet, so it must fit.
             if charge.on == ChargeOn::Debt {
                 charge.on = ChargeOn::Allow;

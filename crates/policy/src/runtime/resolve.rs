@@ -417,13 +417,18 @@ impl Handle {
             }
         }
 
-        if self.has_chains && matches!(purpose, Purpose::Check(_)) {
-            let own = OwnCharges { count: charges.len() - charges_at, charges, limits };
-            resolved.has_free |=
-                self.append_links(&facts, context, &mut cache, own).inspect_err(|_| {
-                    charges.truncate(charges_at);
-                    limits.truncate(limits_at);
-                })?;
+        if self.has_chains {
+            let mut own = OwnCharges { count: charges.len() - charges_at, charges, limits };
+            let appended = match purpose {
+                Purpose::Check(_) => self.append_links(&facts, context, &mut cache, own),
+                Purpose::Report(_) => self
+                    .append_reported_links(&facts, context, &mut cache, &mut own)
+                    .map(|()| false),
+            };
+            resolved.has_free |= appended.inspect_err(|_| {
+                charges.truncate(charges_at);
+                limits.truncate(limits_at);
+            })?;
         }
         resolved.count = charges.len() - charges_at;
         Ok(resolved)

@@ -19,6 +19,7 @@ use super::entries::Entries;
 use super::handle::Handle;
 use super::key::KeyPart;
 use super::limit::Limit;
+use super::name::name_attributes;
 use super::request::{Facts, Request};
 use super::resolve::Scratch;
 use super::usage::{CounterUsage, UnknownCounter, Usage};
@@ -61,6 +62,33 @@ impl Subject {
             *to = *byte;
         }
         subject
+    }
+
+    /// The owner of a key, by the name that its totals have.
+    pub fn of_customer(limit: &Limit, key: Key, name: &[u8]) -> Self {
+        let attributes = name_attributes(name);
+        let mut subject =
+            Self { limit: limit.id.0, hash: limit.subject_words(key), ..Self::default() };
+        let mut at = 0;
+        for wanted in &limit.per_names {
+            let wanted = wanted.split('/').next();
+            let found =
+                attributes.iter().find(|(attribute, _)| attribute.split('/').next() == wanted);
+            at = subject.put_value(at, found.map_or(&[], |(_, value)| value.as_bytes()));
+        }
+        subject
+    }
+
+    /// Writes a value at an offset if it fits, and returns the offset of the next one.
+    #[inline]
+    fn put_value(&mut self, at: usize, value: &[u8]) -> usize {
+        let values = self.values.as_flattened_mut();
+        let Some([length, bytes @ ..]) = values.get_mut(at..=at + value.len()) else {
+            return at + 1;
+        };
+        *length = value.len() as u8;
+        bytes.copy_from_slice(value);
+        at + 1 + value.len()
     }
 
     /// The name that [`Subject::of_name`] has kept, in printable characters.
@@ -138,7 +166,6 @@ impl Handle {
             let is_overridden = overridden.is_some_and(|found| found.quota.is_some());
             subject.quota = (!is_overridden).then(|| charge.quota.words());
         }
-        let values = subject.values.as_flattened_mut();
         let mut at = 0;
         for part in &limit.per {
             let slot = part.slot().filter(|slot| self.logged.contains(slot));
@@ -147,13 +174,7 @@ impl Handle {
                 _ => slot.and_then(|slot| facts.value(slot)).unwrap_or_default(),
             };
             let mut text = [0; TEXT_BYTES];
-            let value = part.spelled(value, &mut text);
-            if let Some([length, bytes @ ..]) = values.get_mut(at..=at + value.len()) {
-                *length = value.len() as u8;
-                bytes.copy_from_slice(value);
-                at += value.len();
-            }
-            at += 1;
+            at = subject.put_value(at, part.spelled(value, &mut text));
         }
         subject
     }

@@ -14,7 +14,7 @@ use crate::text::document::{ActionText, IdentityText, REQUESTS, StepText, TestTe
 use crate::text::error::{Errors, did_you_mean, similar_or_all};
 use crate::text::tree::{Text, TomlNode, TomlValue};
 
-use super::test::{Expected, GrantStep, ReservationStep, StepAction, Test, TestStep};
+use super::test::{AdjustStep, Expected, GrantStep, ReservationStep, StepAction, Test, TestStep};
 use super::words::Quotes;
 
 /// A source with the ends of its lines. A policy may have thousands of steps, and each has a line.
@@ -86,8 +86,17 @@ pub(crate) fn compile(
         start: text.start,
         identities,
         steps,
-        language: if quotes == Quotes::Text { 1 } else { 5 },
+        language: language(text, quotes),
     })
+}
+
+/// The version of the policy language that a test needs.
+fn language(text: &TestText, quotes: Quotes) -> u8 {
+    let mut actions = text.steps.iter().map(|step| &step.action);
+    if actions.any(|action| matches!(action, ActionText::Adjust { only: Some(_), .. })) {
+        return 8;
+    }
+    if quotes == Quotes::Text { 1 } else { 5 }
 }
 
 /// Records an identity of a test, with the tier and the attributes of its account.
@@ -230,10 +239,11 @@ fn compile_action(
             let action = StepAction::Grant(GrantStep { limit, amount, expires: *expires });
             (action, &send.value, compile_send(send, handle, quotes, errors))
         }
-        ActionText::Adjust { limit, send, by } => {
-            let amend = amendment(limit, by, handle, errors);
+        ActionText::Adjust { limit, send, by, only } => {
+            let amend = amendment(limit, by, handle, errors).unwrap_or(Amend::Add(0));
             let limit = limit_of(limit, handle, errors).unwrap_or_default();
-            let action = StepAction::Adjust { limit, amend: amend.unwrap_or(Amend::Add(0)) };
+            let is_alone = *only == Some(true);
+            let action = StepAction::Adjust(AdjustStep { limit, amend, is_alone });
             (action, &send.value, compile_send(send, handle, quotes, errors))
         }
     };
@@ -243,7 +253,7 @@ fn compile_action(
         StepAction::Report => format!("report {said}"),
         StepAction::Grant(_) => format!("grant {said}"),
         StepAction::Release(_) => format!("release {said}"),
-        StepAction::Adjust { limit, .. } => format!("adjust {}: {said}", without_window(limit)),
+        StepAction::Adjust(step) => format!("adjust {}: {said}", without_window(&step.limit)),
     };
     Some(CompiledAction { action, said, values })
 }

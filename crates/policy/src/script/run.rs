@@ -7,6 +7,7 @@ use tollkeeper_engine::decision::{Decision, Reading, Refusal, Verdict};
 use tollkeeper_engine::group::{Command, Details, Operands, Outcome};
 use tollkeeper_engine::key::Seed;
 use tollkeeper_engine::permit::PermitId;
+use tollkeeper_engine::quota::Quota;
 use tollkeeper_engine::state::State;
 use tollkeeper_engine::table::Stamp;
 use tollkeeper_engine::time::{Nanos, Now, Timestamp};
@@ -25,7 +26,7 @@ use super::error::StepError;
 use super::grants::TestGrants;
 use super::report::{TestFailure, TestOutcome, TestReport};
 use super::reservations::NamedReservations;
-use super::test::{Expected, ReservationStep, StepAction, Test, TestStep};
+use super::test::{AdjustStep, Expected, ReservationStep, StepAction, Test, TestStep};
 
 /// The most counters in the table of one test.
 const KEYS_MAX: u64 = 1 << 20;
@@ -184,8 +185,8 @@ impl Run<'_> {
                 }
                 return;
             }
-            StepAction::Adjust { limit, amend } => {
-                let adjusted = self.buffers.adjust(self.handle, &request, &at, limit, *amend);
+            StepAction::Adjust(adjustment) => {
+                let adjusted = self.buffers.adjust(self.handle, &request, &at, adjustment);
                 if let Err(error) = adjusted {
                     compare.differs(
                         "adjustment",
@@ -334,9 +335,10 @@ impl Buffers {
         let outcome = match (handle.ruled(&resolved, at.now), reserves) {
             (Some(decision), _) => Outcome::Decided(decision),
             (None, Some((name, mut step, all))) => {
-                let weights_at =
-                    |position: usize| handle.weights(self.limits[position], request, at.context);
-                handle.complete_reservation(&mut step, &mut self.charges, &self.limits, weights_at);
+                let price_at = |position: usize, charge: &Charge| {
+                    handle.price(self.limits[position], charge, request, at.context)
+                };
+                handle.complete_reservation(&mut step, &mut self.charges, &self.limits, price_at);
                 all.perform(name, &step, &self.charges, at.state, at.now, &mut self.details)?
             }
             (None, None) => {
@@ -376,28 +378,66 @@ impl Buffers {
         handle: &'h Handle,
         request: &Request<'_>,
         at: &StepContext<'_>,
-        limit: &str,
-        amend: Amend,
+        step: &AdjustStep,
     ) -> Result<(), StepError<'h>> {
-        self.resolve(handle, request, at.context)
-            .map_err(|error| StepError::UnresolvedRequest { error, handle })?;
-        let named: Vec<u16> =
-            self.limits.iter().copied().filter(|index| is_of(handle, *index, limit)).collect();
-        let charges: Vec<Charge> = self
-            .charges
-            .iter()
-            .zip(&self.limits)
-            .filter(|(_, index)| {
-                let link = &handle.limits()[usize::from(**index)];
-                named.contains(*index) || link.is_split() && handle.reaches(&named, link)
-            })
-            .map(|(charge, _)| *charge)
-            .collect();
-        let outcome = at.apply(Some(amend), &charges, &mut self.details);
+        let charges = match step.is_alone {
+            true => self.charges_of_link(handle, request, at.context, &step.limit),
+            false => self.charges_from_link(handle, request, at.context, &step.limit),
+        };
+        let charges = charges.map_err(|error| StepError::UnresolvedRequest { error, handle })?;
+        let outcome = at.apply(Some(step.amend), &charges, &mut self.details);
         match outcome.map_err(StepError::RefusedAmendment)? {
             Outcome::Amended(0) => Err(StepError::NoCounter),
             _ => Ok(()),
         }
+    }
+
+    /// The charges of a limit, and of the later links of its split chain.
+    fn charges_from_link(
+        &mut self,
+        handle: &Handle,
+        request: &Request<'_>,
+        context: &Context<'_>,
+        limit: &str,
+    ) -> Result<Vec<Charge>, ResolveError> {
+        self.resolve(handle, request, context)?;
+        let named: Vec<u16> =
+            self.limits.iter().copied().filter(|index| is_of(handle, *index, limit)).collect();
+        let reached = self.charges.iter().zip(&self.limits).filter(|(_, index)| {
+            let link = &handle.limits()[usize::from(**index)];
+            named.contains(*index) || link.is_split() && handle.reaches(&named, link)
+        });
+        Ok(reached.map(|(charge, _)| *charge).collect())
+    }
+
+    /// The charges of one limit, even if it is blocked or the request's chain ends before it.
+    fn charges_of_link(
+        &mut self,
+        handle: &Handle,
+        request: &Request<'_>,
+        context: &Context<'_>,
+        limit: &str,
+    ) -> Result<Vec<Charge>, ResolveError> {
+        let Self { scratch, charges, limits, .. } = self;
+        charges.clear();
+        limits.clear();
+        let indexes = 0..handle.limits().len() as u16;
+        let named: Vec<u16> = indexes.filter(|index| is_of(handle, *index, limit)).collect();
+        handle.resolve_named(&named, request, context, scratch, charges, limits)?;
+
+        let mut own = Vec::new();
+        for (charge, index) in charges.iter().zip(&*limits) {
+            if !named.contains(index) {
+                continue;
+            }
+            let mut quota = charge.quota;
+            if let Quota::Blocked(_) = quota {
+                let link = &handle.limits()[usize::from(*index)];
+                quota = handle.counting_quota(link, request, context, scratch).unwrap_or(quota);
+            }
+            own.push(Charge { quota, ..*charge });
+        }
+        Ok(own)
     }
 
     /// Units that are left in a limit that the last request was checked on.

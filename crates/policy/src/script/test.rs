@@ -88,9 +88,17 @@ pub(super) enum StepAction {
     /// Releases the permit with this name.
     Release(String),
     /// Changes the counter that the request has in a limit, or in one of its windows.
-    Adjust { limit: String, amend: Amend },
+    Adjust(AdjustStep),
     /// Gives credits to the customer of the request.
     Grant(GrantStep),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct AdjustStep {
+    pub(super) limit: String,
+    pub(super) amend: Amend,
+    /// Whether later links of the limit's split chain stay as they are.
+    pub(super) is_alone: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -270,3 +270,31 @@ fn quotes_always_delimit_carriers_and_declared_attributes() {
         assert_eq!(report.failed(), 0, "{}", render_report(&report));
     }
 }
+
+#[test]
+fn only_adjusts_one_link_and_needs_language_8() {
+    let text = r#"schema = 1
+[api.a.limit]
+plan = { per = ["user"], calendar = "10/month", split = true, otherwise = "extra" }
+extra = { per = ["user"], calendar = "20/month" }
+[[test]]
+api = "a"
+steps = [
+  { send = "GET / user=u", cost = 15 },
+  { adjust = "plan", send = "GET / user=u", by = -3, only = true },
+  { adjust = "extra", send = "GET / user=u", by = -1, only = true },
+  { send = "GET / user=u", remaining = { plan = 2, extra = 16 } },
+]
+"#;
+    let report = run(text);
+    assert_eq!(report.failed(), 0, "{}", render_report(&report));
+    assert_eq!(compile_text(text).language(), 8);
+
+    let unset = text.replace("only = true", "only = false");
+    assert_eq!(run(&unset).failed(), 1);
+    assert_eq!(compile_text(&unset).language(), 8);
+    assert_eq!(compile_text(&text.replace(", only = true", "")).language(), 7);
+
+    let misplaced = problems(&text.replace("cost = 15", "only = true"));
+    assert!(misplaced[0].contains("`only` needs `adjust`"), "{misplaced:?}");
+}

@@ -309,7 +309,7 @@ pub(crate) enum ActionText {
     /// Releases the permit with this name.
     Release(Text),
     /// Changes the counter that the request has in this limit.
-    Adjust { limit: Text, send: Text, by: TomlNode },
+    Adjust { limit: Text, send: Text, by: TomlNode, only: Option<bool> },
     /// Gives credits to the customer of the request.
     Grant { limit: Text, send: Text, amount: TomlNode, expires: Option<Nanos> },
 }

@@ -100,10 +100,10 @@ fn is_attribute(part: &Text) -> bool {
 
 fn check_settings(limit: &LimitText, errors: &mut Errors) {
     const LOW: &str = "it has no quota to take a percentage of; `low = 100` sends a notice";
-    let has_other_charge = !matches!(limit.charge, ChargeOn::Allow | ChargeOn::Debt);
+    let has_other_charge = limit.charge != ChargeOn::Allow && !limit.charge.is_afterwards();
     let refused = [
         (limit.mode == Mode::Shadow, "be in shadow mode", "try it with `grant` in a policy test"),
-        (has_other_charge, "have this `charge`", "write \"allowed\" or \"debt\""),
+        (has_other_charge, "have this `charge`", "a denied request must cost no credits"),
         (!limit.notify.is_empty(), "have `notify`", LOW),
         (limit.warn.is_some(), "have `warn`", LOW),
         (limit.clears.is_some(), "have `clear`", "only `tollkeeper credits grant` fills it"),

@@ -288,6 +288,19 @@ fn grant(entry: &TomlEntry, keys: &mut Keys<'_>, errors: &mut Errors) -> Option<
     })
 }
 
+/// Reads `only`, which restricts an adjustment to one link of a split chain.
+fn only(keys: &mut Keys<'_>, adjusts: bool, errors: &mut Errors) -> Option<bool> {
+    let entry = keys.take("only")?;
+    if !adjusts {
+        errors.push(ErrorCode::Misplaced, entry.key.span, "`only` needs `adjust`");
+    }
+    let TomlValue::Boolean(is_set) = entry.node.value else {
+        expected_with_help(&entry.node, "a boolean", "write `only = true`", errors);
+        return None;
+    };
+    Some(is_set)
+}
+
 /// Reads what the step does.
 fn action(node: &TomlNode, keys: &mut Keys<'_>, errors: &mut Errors) -> Option<ActionText> {
     let send = keys.take("send");
@@ -297,6 +310,7 @@ fn action(node: &TomlNode, keys: &mut Keys<'_>, errors: &mut Errors) -> Option<A
     let release = keys.take("release").and_then(|entry| text(&entry.node, errors)).cloned();
     let adjust = keys.take("adjust").and_then(|entry| text(&entry.node, errors)).cloned();
     let by = keys.take("by");
+    let only = only(keys, adjust.is_some(), errors);
     if let Some(report) = report
         && (send.is_some() || release.is_some() || adjust.is_some())
     {
@@ -336,7 +350,7 @@ fn action(node: &TomlNode, keys: &mut Keys<'_>, errors: &mut Errors) -> Option<A
             );
             return None;
         };
-        return Some(ActionText::Adjust { limit, send, by: by.node.clone() });
+        return Some(ActionText::Adjust { limit, send, by: by.node.clone(), only });
     }
     if let Some(by) = by {
         errors.push(ErrorCode::Misplaced, by.key.span, "`by` is only for `adjust`");

@@ -10,7 +10,7 @@ use tollkeeper_engine::quota::{Kind, Quota};
 use tollkeeper_engine::reservation::Unsettled;
 
 use super::code::ErrorCode;
-use super::document::LimitText;
+use super::document::{LimitText, MatchText};
 use super::error::Errors;
 use super::prepaid;
 use super::quota::QuotaText;
@@ -21,7 +21,8 @@ use super::value_tree::ValueTree;
 #[derive(Clone, PartialEq)]
 struct ChainTerms {
     window: ChainWindow,
-    makes_debt: bool,
+    /// When the chain is charged. Its first link alone says which reports count.
+    charge: ChargeOn,
     unsettled: Unsettled,
 }
 
@@ -126,7 +127,7 @@ fn terms_of(links: &[&LimitText], errors: &mut Errors) -> Option<ChainTerms> {
     let window = links.iter().copied().find_map(ChainWindow::of_limit);
     let terms = ChainTerms {
         window: window.unwrap_or(ChainWindow::MONTH_IN_UTC),
-        makes_debt: head.charge == ChargeOn::Debt,
+        charge: if head.charge.is_afterwards() { head.charge } else { ChargeOn::Allow },
         unsettled: links.iter().find_map(|link| link.unsettled).unwrap_or(Unsettled::Kept),
     };
     for link in links {
@@ -154,8 +155,10 @@ fn check_link(link: &LimitText, head: &LimitText, terms: &ChainTerms, errors: &m
         ("it has another `cost`", SAME)
     } else if link.unsettled.is_some_and(|unsettled| unsettled != terms.unsettled) {
         ("it has another `unsettled`", "write it once: it holds for the whole chain")
-    } else if link.charge == ChargeOn::Debt && !terms.makes_debt {
+    } else if link.charge == ChargeOn::Debt && terms.charge != ChargeOn::Debt {
         ("it makes debt, and the first link does not", "move `charge` to the first link")
+    } else if link.charge == ChargeOn::Report && !has_same_reports(link, head) {
+        ("it counts other reports than the first link", "write `charge` once, on the first link")
     } else if is_calendar && link.clears.is_some() {
         ("it has `clear`", "remove `clear`: a report must not erase what a link has paid")
     } else {
@@ -166,6 +169,33 @@ fn check_link(link: &LimitText, head: &LimitText, terms: &ChainTerms, errors: &m
         link.name.value, head.name.value
     );
     errors.push_with_help(ErrorCode::Misplaced, link.name.span, message, help);
+}
+
+/// Whether a link that counts reports only repeats what the first link says.
+fn has_same_reports(link: &LimitText, head: &LimitText) -> bool {
+    if link.name.value == head.name.value {
+        return true;
+    }
+    match (&link.reports, &head.reports) {
+        (None, None) => head.charge == ChargeOn::Report,
+        (Some(own), Some(first)) => {
+            own.len() == first.len()
+                && own.iter().zip(first).all(|(own, first)| {
+                    table_of(own).is_some_and(|table| Some(table) == table_of(first))
+                })
+        }
+        _ => false,
+    }
+}
+
+/// The values that a table allows for each of its keys. `None`: it is a route or a class.
+fn table_of(entry: &MatchText) -> Option<BTreeMap<&str, BTreeSet<&str>>> {
+    let MatchText::All(keys) = entry else { return None };
+    let mut table = BTreeMap::new();
+    for (key, values) in keys {
+        table.insert(&*key.value, values.iter().map(|text| &*text.value).collect());
+    }
+    Some(table)
 }
 
 /// Whether two costs have the same entries, in any order.
@@ -189,8 +219,8 @@ fn are_same_costs(one: &ValueTree<u64>, other: &ValueTree<u64>) -> bool {
 fn inherit(link: &mut LimitText, terms: ChainTerms) {
     link.payment.is_split = true;
     link.unsettled = Some(terms.unsettled);
-    if terms.makes_debt && link.charge == ChargeOn::Allow {
-        link.charge = ChargeOn::Debt;
+    if link.charge == ChargeOn::Allow {
+        link.charge = terms.charge;
     }
     if link.kind == Kind::Prepaid {
         let span = link.name.span;

@@ -36,6 +36,7 @@ use tollkeeper_engine::kinds::CounterStorage;
 use tollkeeper_engine::local::{
     Admission, Correction, InDoubtRequest, Local, Resolution, TRUSTED_LEAD_MAX, Uncharged,
 };
+use tollkeeper_engine::payment::refund_by_link;
 use tollkeeper_engine::reservation::ReservationId;
 use tollkeeper_engine::session::RequestId;
 use tollkeeper_engine::time::{Now, Timestamp};
@@ -49,7 +50,7 @@ use super::request::Requests;
 pub(super) struct Answered {
     command: Command,
     charges: Vec<Charge>,
-    /// The charges whose limits keep totals, and that have a cost or are adjusted.
+    /// The charges whose limits keep totals, and that have a cost, or are adjusted or reserved.
     pub(super) kept: Vec<Charge>,
     /// The verdict that the caller got. `None`: it got an error.
     told: Option<Verdict>,
@@ -123,7 +124,7 @@ impl Given<'_> {
     /// Those of the request's charges whose units the log has taken.
     fn paid(&self, charges: &[Charge]) -> Vec<Charge> {
         let is_paid = |(position, charge): &(usize, &Charge)| {
-            // A split chain pays, and is refunded, as a whole.
+            // A split chain pays as a whole.
             let pays = self.readings.get(*position).is_some_and(Reading::pays)
                 || charge.on.split_chain().is_some();
             self.decision.is_none() || charge.on.is_debt() || (pays && is_charged_by_checks(charge))
@@ -135,7 +136,9 @@ impl Given<'_> {
     fn goes_beyond(&self, charge: &Charge, charges: &[Charge]) -> bool {
         let rank = |charge: &Charge| charge.on.link().map(|link| link.rank);
         let mut paying = charges.iter().zip(self.readings).filter(|(_, reading)| reading.pays());
-        charge.is_payment()
+        // The answer to a report names no link, so any may pay.
+        self.decision.is_some()
+            && charge.is_payment()
             && paying.any(|(other, _)| are_linked(other, charge) && rank(other) > rank(charge))
     }
 
@@ -260,7 +263,12 @@ impl Answered {
             _ if self.is_reservation() => {
                 self.kept.iter().map(|charge| Charge { cost: 0, ..*charge }).collect()
             }
-            Some(given) => given.paid(&self.charges).into_iter().filter(is_refundable).collect(),
+            Some(given) => {
+                let mut paid = given.paid(&self.charges);
+                paid.retain(is_refundable);
+                refund_by_link(&mut paid, &self.charges, given.readings);
+                paid
+            }
             None => self.sure_refunds(),
         };
 
@@ -337,10 +345,11 @@ impl Answered {
             }
         }
 
-        let refunded: Vec<Charge> = paid
+        let mut refunded: Vec<Charge> = paid
             .into_iter()
             .filter(|charge| moved.contains(&charge.key) && has_units(charge))
             .collect();
+        refund_by_link(&mut refunded, &self.charges, given.readings);
         for refund in Correction::refunds(&refunded, given.now.time, self.span_until(given)) {
             local.correct(refund);
         }
@@ -449,10 +458,12 @@ impl Service {
         let totals = self.state.totals();
         let command = requests.command(index);
         let charges = requests.operands(index).charges.to_vec();
-        let is_adjustment =
-            matches!(command, Command::Amend { amend, .. } if amend.is_adjustment());
+        let has_other_cost = match command {
+            Command::Amend { amend, .. } => amend.is_adjustment(),
+            _ => matches!(command, Command::Reservation { .. }),
+        };
         let is_kept = |charge: &Charge| {
-            totals.series_of(charge.limit).is_some() && (charge.cost > 0 || is_adjustment)
+            totals.series_of(charge.limit).is_some() && (charge.cost > 0 || has_other_cost)
         };
 
         let mut names = Vec::new();

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use tollkeeper_engine::decision::Refusal;
 use tollkeeper_engine::group::{Details, Group, Outcomes, Undecided};
 use tollkeeper_engine::local::{Correction, Resolution, Uncharged};
+use tollkeeper_engine::payment::refund_by_link;
 use tollkeeper_engine::session::RequestId;
 use tollkeeper_engine::time::Now;
 use tollkeeper_engine::totals::{Cause, Concerned, Gap, Note, Span, seconds_of};
@@ -132,6 +133,14 @@ impl Service {
                 let gap = Gap { cause: Cause::InDoubt, span };
                 self.note(Note::Gap(Concerned::by(charge, span.to), gap));
             }
+        }
+
+        if !requests.is_repeated(index) {
+            refund_by_link(
+                &mut refunds,
+                requests.operands(index).charges,
+                requests.readings(index),
+            );
         }
 
         let corrections = match requests.id(index) {

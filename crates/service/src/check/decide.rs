@@ -27,6 +27,7 @@ use tollkeeper_engine::charge::{Amend, Charge, ChargeOn, Effect, LimitId};
 use tollkeeper_engine::decision::{Decision, Reading, Refusal, Verdict};
 use tollkeeper_engine::group::{self, Details, Undecided};
 use tollkeeper_engine::key::Key;
+use tollkeeper_engine::kinds::CounterStorage;
 use tollkeeper_engine::table::Stamp;
 use tollkeeper_engine::time::Now;
 use tollkeeper_platform::metrics::cells::{self, Protocol, Worker};
@@ -463,6 +464,11 @@ impl Decider {
             (Operation::Amend { amend: Amend::AddCost, .. }, group::Outcome::Amended(_)) => {
                 self.count_report(requests, index, readings, loaded);
             }
+            (Operation::FollowUp, _) => {
+                if let Some(receipt) = requests.outcomes.receipt(outcome) {
+                    self.service.notify_of_settlement(receipt, loaded);
+                }
+            }
             (_, group::Outcome::Amended(_)) => {
                 self.log_change(requests, index, Some(outcome), loaded);
             }
@@ -489,7 +495,10 @@ impl Decider {
             requests.with_request(index, Some(position), take);
         };
         for charge in charges {
-            self.cells.limit(charge.limit.0).units.add(charge.cost);
+            // The first link of a chain stands for all of them.
+            if charge.on.link().is_none_or(|link| link.rank == 0) {
+                self.cells.limit(charge.limit.0).units.add(charge.cost);
+            }
             // A local answer resets the private counter itself, and so does a cluster's log.
             if charge.on == ChargeOn::Clear
                 && requests.items[index].local.is_none()
@@ -503,7 +512,13 @@ impl Decider {
         self.cells.reports(handle.api_number()).add(1);
 
         let now = requests.log_position(index).map_or_else(|| self.service.now(), |at| at.now);
-        for (position, (charge, reading)) in charges.iter().zip(readings).enumerate() {
+        // The engine's report has readings only for counters, and a local one for all charges.
+        let has_all = readings.len() == charges.len();
+        let read = charges
+            .iter()
+            .enumerate()
+            .filter(|(_, charge)| has_all || charge.quota.storage() != CounterStorage::None);
+        for ((position, charge), reading) in read.zip(readings) {
             // A report is never denied.
             let reading = Reading { fits: true, ..*reading };
             let source = ChargeSource { with_request, position };
@@ -555,7 +570,8 @@ impl Decider {
         if handle.notifies()
             && let Some(limit) = handle.limit(charge.limit)
         {
-            self.service.notices().note(&limit.notify, charge, reading, now, &subject);
+            let booked = self.service.booked_reading(limit, charge, reading, now);
+            self.service.notices().note(&limit.notify, charge, &booked, now, &subject);
         }
     }
 

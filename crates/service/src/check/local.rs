@@ -369,7 +369,11 @@ impl Service {
             let fill = charge.quota.with_units(known.fill, units, now);
             // Only the reading of a balance has its units.
             let charge = Charge { quota: known.quota, ..*charge };
-            Part { charge, known: Reading { fill, ..known }, is_waived: false }
+            let mut known = Reading { fill, ..known };
+            if charge.is_payment() && !charge.is_prepaid() {
+                known.count_as_used(self.state.held(&charge, view.pinned, now));
+            }
+            Part { charge, known, is_waived: false }
         });
         Some((parts.collect(), LocalTime { now: self.own_time(now), is_early }, now))
     }

@@ -35,6 +35,7 @@ pub(super) mod direct;
 mod local;
 
 mod answered;
+mod booked_notices;
 
 mod corrections;
 
@@ -136,7 +137,12 @@ impl Service {
         let table = self.state.table();
         let mut readings = Vec::new();
         let _ = self.state.peek(&[charge], &table.pin(), &mut Stamp::at(now), &mut readings);
-        readings.pop()
+        let mut reading = readings.pop()?;
+        if !charge.is_payment() {
+            // It may be a link that is read outside its chain.
+            reading.count_as_used(self.state.held(&charge, &table.pin(), now));
+        }
+        Some(reading)
     }
 }
 

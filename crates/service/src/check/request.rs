@@ -229,8 +229,16 @@ pub(super) enum Operation {
     /// Check limits that the caller brought along.
     CheckInline(Intent),
     /// Amend the counters of a part: all of them, or only those of `windows` windows of a limit,
-    /// from the one with this index on.
-    Amend { part: usize, limit: Option<u16>, windows: u8, amend: Amend, id: Option<RequestId> },
+    /// from the one with this index on. With `is_alone`, later links of its split chain stay as
+    /// they are.
+    Amend {
+        part: usize,
+        limit: Option<u16>,
+        windows: u8,
+        is_alone: bool,
+        amend: Amend,
+        id: Option<RequestId>,
+    },
     /// Amend the counter of a limit that the caller brought along.
     AmendInline(Amend, Option<RequestId>),
     /// Prolong, settle or cancel a reservation.
@@ -571,7 +579,7 @@ impl Requests {
     ) -> usize {
         let part = self.store(handle, &part.request, part.limits);
         self.parts[part].is_report = amend == Amend::AddCost;
-        self.push(Operation::Amend { part, limit, windows: 1, amend, id })
+        self.push(Operation::Amend { part, limit, windows: 1, is_alone: false, amend, id })
     }
 
     /// Replaces an adjustment by another one of the same counters.
@@ -586,6 +594,14 @@ impl Requests {
     pub fn set_windows(&mut self, index: usize, count: u8) {
         if let Operation::Amend { windows, .. } = &mut self.items[index].operation {
             *windows = count;
+        }
+    }
+
+    /// Lets an adjustment concern only the link that it names, and not the rest of its split chain.
+    /// The item must not be resolved yet.
+    pub fn set_only(&mut self, index: usize) {
+        if let Operation::Amend { is_alone, .. } = &mut self.items[index].operation {
+            *is_alone = true;
         }
     }
 

@@ -84,8 +84,9 @@ impl Requests {
         let charges = self.operands(index).charges.iter().enumerate();
         charges.filter_map(move |(position, charge)| {
             let limit = handle.limit(charge.limit).filter(|limit| limit.keep.is_some())?;
-            // The debt of a denied check goes to a link on standby.
-            let is_on_standby = !charge.on.is_debt()
+            // A settlement, and the debt of a denied check, may go to a link on standby.
+            let may_pay_later = charge.on.is_debt() || (charge.is_payment() && !costs_as_charged);
+            let is_on_standby = !may_pay_later
                 && self.readings(index).get(position).is_some_and(Reading::is_on_standby);
             let may_add = (charge.cost > 0 || !costs_as_charged) && !is_on_standby;
             (may_add && !totals.is_named(charge.key, limit.shown))

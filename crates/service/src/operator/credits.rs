@@ -67,9 +67,9 @@ impl Service {
             let customer = if let Order::Grant(grant) = order { Some(grant.key) } else { None };
             for key in owner.into_iter().chain(customer) {
                 if touched.get(key).is_none()
-                    && let Some(balance) = credits.balances().get(key)
+                    && let Some(balance) = credits.balance(key)
                 {
-                    touched.insert(key, balance.clone());
+                    touched.insert(key, (*balance).clone());
                 }
             }
         }

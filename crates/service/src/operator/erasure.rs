@@ -1,4 +1,4 @@
-//! Removes a customer's totals, with the names in them.
+//! Removes a customer's totals, and the names in them and in the customer's balances.
 //!
 //! A total is *final* once it can be billed, and *open* until then.
 //!
@@ -10,7 +10,7 @@
 
 use tollkeeper_engine::group::{Command, Details, Group, Undecided};
 use tollkeeper_engine::key::Key;
-use tollkeeper_engine::totals::{NOTES_BYTES_MAX, Note, PAGES};
+use tollkeeper_engine::totals::{NOTES_BYTES_MAX, Note, PAGES, page_of};
 
 use crate::observe::denial_spans::Whom;
 use crate::{Service, SnapshotFailure};
@@ -36,6 +36,8 @@ pub struct ErasedTotals {
     pub totals: usize,
     /// The units of the totals that were not final. A refund counts by its size.
     pub open_units: u64,
+    /// How many balances have lost the name. `None`: a member of the cluster cannot do that yet.
+    pub balances: Option<usize>,
     keys: Vec<Key>,
 }
 
@@ -80,6 +82,8 @@ impl Service {
     async fn find_totals(&self, api: &str, whom: &Whom) -> ErasedTotals {
         let finality = self.finality();
         let mut erased = ErasedTotals::default();
+        let balances = self.state.credits().balances();
+        let mut own_balances = 0;
         for number in 0..PAGES {
             for (key, customer) in
                 self.state.totals().page(number).iter().flat_map(|page| page.iter())
@@ -99,8 +103,19 @@ impl Service {
                     erased.keys.push(*key);
                 }
             }
+
+            let page = balances.starting_at(number).take_while(|(key, _)| page_of(*key) == number);
+            for (key, balance) in page {
+                if finality.head.series.get(&balance.series).is_some_and(|series| series.api == api)
+                    && whom.has(balance.series.subject_hash(key), &balance.name)
+                {
+                    own_balances += 1;
+                    erased.keys.push(key);
+                }
+            }
             tokio::task::yield_now().await;
         }
+        erased.balances = self.state.have_holds_begun().then_some(own_balances);
         erased
     }
 

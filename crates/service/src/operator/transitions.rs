@@ -170,7 +170,8 @@ impl<'a> PastUsage<'a> {
 
     fn end_of_key(&self, charge: &Charge, running: Boundaries) -> Option<u32> {
         let reading = self.service.read_counter(*charge, self.now);
-        if reading.is_some_and(|reading| reading.fill.used() > Some(0)) {
+        let is_held = self.service.state.reservations().is_held(charge.key);
+        if is_held || reading.is_some_and(|reading| reading.fill.used() > Some(0)) {
             return Some(running.ends_at);
         }
 

@@ -2,6 +2,7 @@
 //! history afterwards.
 
 pub(super) mod all_or_none;
+pub(super) mod calculator;
 pub(super) mod chains;
 pub(super) mod cluster_time;
 pub(super) mod early_replies;

@@ -88,7 +88,7 @@ impl World {
     }
 
     /// Makes a fault happen, if it can happen now.
-    fn fire(&mut self, fault: Fault) -> bool {
+    pub(super) fn fire(&mut self, fault: Fault) -> bool {
         let mut random = self.random.fork();
         let Some(some) = self.random_running_node(&mut random) else { return false };
         let count = self.nodes.len();

@@ -3,15 +3,22 @@
 use tollkeeper_cluster::Host;
 use tollkeeper_engine::totals::{Window, seconds_of};
 
-use crate::invariants::price_list::Parts;
+use crate::faults::Fault;
+use crate::invariants::calculator::Parts;
+use crate::invariants::price_list::Bill;
 use crate::invariants::totals::WrongTotal;
+use crate::node::RunningNode;
 use crate::payers::charges_of;
 use crate::subscribers::Subscriber;
+use crate::tariff::Product;
 
 use super::World;
 use super::ledger::{DAY, row};
 
 const SUBSCRIBERS: usize = 6;
+
+/// The ticks between two changes of the price.
+const PRICE_LASTS: u64 = 700;
 
 impl World {
     /// Adds subscribers in place of buyers, with the same faults and the same midnight.
@@ -26,34 +33,67 @@ impl World {
         }
     }
 
-    /// Compares the totals of both days, and the books, with what the subscribers were told.
+    pub(super) fn step_subscribers(&mut self, asks: bool) {
+        let mut subscribers = core::mem::take(&mut self.subscribers);
+        if asks && !subscribers.is_empty() && self.tick.is_multiple_of(PRICE_LASTS) {
+            self.fire(Fault::Policy);
+        }
+        for subscriber in &mut subscribers {
+            subscriber.step(self, asks);
+        }
+        self.subscribers = subscribers;
+    }
+
+    /// Whether all nodes run this version. Otherwise totals have the estimates of open calls.
+    pub(crate) fn expects_holds(&self) -> bool {
+        self.nodes.iter().all(|node| node.protocol.is_none())
+    }
+
+    /// Judges a subscriber's bill at the node that has just answered it.
+    pub(crate) fn check_step(&mut self, subscriber: &Subscriber, node: usize) {
+        let Some(up) = &self.nodes[node].up else { return };
+        let held = bill_of(subscriber, up).and_then(|bill| subscriber.purchases.check(&bill));
+        self.oracle.lock().unwrap().require(held.map_err(|wrong| wrong.0));
+        self.tally.judged += 1;
+    }
+
+    /// Judges all bills, once all reservations have ended.
     pub(super) fn check_plans(&mut self) -> Result<(), WrongTotal> {
         if !self.subscribers.iter().all(Subscriber::is_done) {
             return Err(WrongTotal("a subscriber gets no answer".to_owned()));
         }
-        let midnight = seconds_of(self.wall()) / DAY * DAY;
-        let windows =
-            [midnight - DAY, midnight].map(|opens_at| Window { opens_at, ends_at: opens_at + DAY });
         let running = self.nodes.iter().flat_map(|node| &node.up);
         let up = running.max_by_key(|up| up.running.proposals.applied().log_id).unwrap();
-        let state = up.host.state();
-        let now = up.running.proposals.applied().now;
 
         for subscriber in &self.subscribers {
-            let links = charges_of(up.host.service(), "/", subscriber.number, now);
-            let days = windows.map(|window| Parts {
-                plan: row(state.totals(), &[links[0]], &[window]).units,
-                credits: row(state.totals(), &[links[1]], &[window]).units,
-                overage: row(state.totals(), &[links[2]], &[window]).units,
-            });
-            let balance = state.credits().balances().get(links[1].key).cloned();
-            let balance = balance.ok_or_else(|| WrongTotal("a balance is lost".to_owned()))?;
-            let included = links[0].quota.limit().cast_signed();
-            let second = seconds_of(now.calendar());
-            subscriber.purchases.check(&days, included, &balance, second)?;
-
-            self.tally.ledger = self.tally.ledger + balance.ledger(second);
+            let bill = bill_of(subscriber, up)?;
+            subscriber.purchases.check(&bill)?;
+            self.tally.ledger = self.tally.ledger + bill.shown;
+            self.tally.overdrawn += subscriber.purchases.calculator.overdrawn;
         }
         Ok(())
     }
+}
+
+fn bill_of(subscriber: &Subscriber, up: &RunningNode) -> Result<Bill, WrongTotal> {
+    let state = up.host.state();
+    let now = up.running.proposals.applied().now;
+    let second = seconds_of(now.calendar());
+    let links = charges_of(up.host.service(), &Product::default().path(), subscriber.number, now);
+
+    let total = |link: usize, opens_at: u32| {
+        let window = Window { opens_at, ends_at: opens_at + DAY };
+        u64::try_from(row(state.totals(), &[links[link]], &[window]).units)
+            .map_err(|_| WrongTotal("a link has refunded more than it has paid".to_owned()))
+    };
+    let parts =
+        |day| Ok(Parts { plan: total(0, day)?, credits: total(1, day)?, overage: total(2, day)? });
+    let days = [parts(subscriber.midnight - DAY)?, parts(subscriber.midnight)?];
+
+    let lost = || WrongTotal("a balance is lost".to_owned());
+    let balance = state.credits().balance(links[1].key).ok_or_else(lost)?;
+    let series = state.totals().series_of(links[1].limit).ok_or_else(lost)?;
+    let statement = state.statement(series, links[1].key, now).ok_or_else(lost)?;
+    let held = statement.held.iter().map(|draw| draw.units).sum::<u64>() + statement.held_debt;
+    Ok(Bill { second, days, balance, shown: statement.balance.ledger(second), held })
 }

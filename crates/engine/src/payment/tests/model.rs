@@ -1,219 +1,141 @@
-//! The rules of split chains and balances, for one unit at a time.
+//! The rules of split chains, balances and holds, for one unit at a time.
 
+use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
-use crate::credits::{Ledger, Ordered};
+pub(super) const PLAN: u8 = 0;
+pub(super) const CREDITS: u8 = 1;
+pub(super) const OVERAGE: u8 = 2;
+pub(super) const OTHER_PLAN: u8 = 3;
 
-use super::shop::MIDNIGHT;
+/// One number for each of the four links.
+pub(super) type ByLink = [u64; 4];
 
-const CREDITS: usize = 1;
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct Terms {
+    /// Each link with its quota.
+    pub(super) links: Vec<(u8, u64)>,
+    pub(super) day: usize,
+    /// Grants that expired up to this second do not pay.
+    pub(super) lapsed_until: u32,
+}
 
+#[derive(Clone)]
+pub(super) struct Grant {
+    pub(super) amount: u64,
+    pub(super) used: u64,
+    pub(super) expires_at: u32,
+    pub(super) is_revoked: bool,
+}
+
+#[derive(Clone, Default)]
 pub(super) struct Model {
-    pub(super) now: u32,
-    quotas: [u64; 3],
-    /// For both days, what each link has paid.
-    pub(super) paid: [[u64; 3]; 2],
-    grants: Vec<Grant>,
-    void: Vec<u32>,
+    pub(super) totals: [ByLink; 2],
+    pub(super) grants: Vec<Grant>,
     /// The grant that has paid each unit, the latest last.
     spent: Vec<usize>,
-    debt: u64,
+    pub(super) debt: u64,
+    /// The terms and the estimate of each hold, the oldest first.
+    pub(super) holds: BTreeMap<usize, (Terms, u64)>,
+    /// All units that ever fitted no link.
+    pub(super) overdrawn: u64,
 }
 
-struct Grant {
-    id: u32,
-    amount: u64,
-    expires_at: u32,
-    is_revoked: bool,
-}
-
-/// An open reservation.
-#[derive(Default)]
-pub(super) struct Held {
-    pub(super) units: u64,
-    day: usize,
-    grants: Vec<usize>,
-    has_credits: bool,
+impl Grant {
+    fn left(&self, terms: &Terms) -> u64 {
+        let pays = !self.is_revoked && self.expires_at > terms.lapsed_until;
+        if pays { self.amount - self.used } else { 0 }
+    }
 }
 
 impl Model {
-    pub(super) fn new([plan, overage]: [u64; 2], now: u32) -> Self {
-        Self {
-            now,
-            quotas: [plan, 0, overage],
-            paid: [[0; 3]; 2],
-            grants: Vec::new(),
-            void: Vec::new(),
-            spent: Vec::new(),
-            debt: 0,
-        }
-    }
-
-    fn today(&self) -> Held {
-        Held { day: usize::from(self.now >= MIDNIGHT), ..Held::default() }
-    }
-
-    pub(super) fn paid_today(&self) -> u64 {
-        self.paid[self.today().day].iter().sum()
-    }
-
-    fn has_ended(&self, grant: usize) -> bool {
-        self.grants[grant].is_revoked || self.grants[grant].expires_at <= self.now
-    }
-
-    fn used(&self, grant: usize) -> u64 {
-        self.spent.iter().filter(|payer| **payer == grant).count() as u64
-    }
-
-    fn left_of(&self, grant: usize) -> u64 {
-        if self.has_ended(grant) { 0 } else { self.grants[grant].amount - self.used(grant) }
-    }
-
-    fn left(&self, link: usize, day: usize) -> u64 {
+    fn room(&self, terms: &Terms, (link, quota): (u8, u64)) -> u64 {
         match link {
-            CREDITS => (0..self.grants.len()).map(|grant| self.left_of(grant)).sum(),
-            _ => self.quotas[link].saturating_sub(self.paid[day][link]),
+            CREDITS => self.grants.iter().map(|grant| grant.left(terms)).sum(),
+            _ => quota.saturating_sub(self.totals[terms.day][usize::from(link)]),
         }
     }
 
-    fn available(&self, day: usize) -> u64 {
-        (0..3).map(|link| self.left(link, day)).sum()
-    }
-
-    fn spend_credit(&mut self) -> Option<usize> {
-        let open = (0..self.grants.len()).filter(|grant| self.left_of(*grant) > 0);
-        let payer = open.min_by_key(|grant| (self.grants[*grant].expires_at, *grant));
-        self.spent.extend(payer);
-        self.debt += u64::from(payer.is_none());
-        payer
-    }
-
-    fn charge(&mut self, held: &mut Held, units: u64) -> [u64; 3] {
-        let debtor = (0..3)
-            .rfind(|link| self.quotas[*link] > 0 || *link == CREDITS && !self.grants.is_empty());
-        let mut parts = [0; 3];
-        for _ in 0..units {
-            let Some(link) = (0..3).find(|link| self.left(*link, held.day) > 0).or(debtor) else {
-                break;
-            };
-            if link == CREDITS {
-                held.grants.extend(self.spend_credit());
-                held.has_credits = true;
-            }
-            self.paid[held.day][link] += 1;
-            parts[link] += 1;
-        }
-        held.units += units;
-        parts
-    }
-
-    fn give_back(&mut self, held: &mut Held, units: u64) {
-        for _ in 0..units {
-            let link = (0..3).rfind(|link| self.paid[held.day][*link] > 0).unwrap();
-            self.paid[held.day][link] -= 1;
-            if link == CREDITS {
-                self.return_credit(held);
+    /// What each link would have left after all holds were booked.
+    pub(super) fn free(&self, terms: &Terms) -> Vec<u64> {
+        let mut trial = Self { holds: BTreeMap::new(), ..self.clone() };
+        for (number, (terms, estimate)) in &self.holds {
+            match trial.holds.values_mut().find(|(known, _)| known == terms) {
+                Some((_, sum)) => *sum += estimate,
+                None => drop(trial.holds.insert(*number, (terms.clone(), *estimate))),
             }
         }
-    }
-
-    fn return_credit(&mut self, held: &mut Held) {
-        let lapsing =
-            held.grants.iter().rposition(|grant| self.has_ended(*grant) && self.used(*grant) > 0);
-        let place = match lapsing.map(|place| held.grants.remove(place)) {
-            Some(grant) => self.spent.iter().rposition(|payer| *payer == grant),
-            None if self.debt > 0 => return self.debt -= 1,
-            None => {
-                self.spent.iter().rposition(|payer| held.has_credits && !self.has_ended(*payer))
-            }
-        };
-        let last = self.spent.len() - 1;
-        let later = if held.day == 0 { self.paid[1][CREDITS] as usize } else { 0 };
-        self.spent.remove(place.or(last.checked_sub(later)).unwrap_or(last));
-    }
-
-    pub(super) fn check(&mut self, cost: u64) -> Option<[u64; 3]> {
-        (cost <= self.available(self.today().day)).then(|| self.charge(&mut self.today(), cost))
-    }
-
-    pub(super) fn report_debt(&mut self, cost: u64) -> bool {
-        let passes = self.available(self.today().day) > 0;
-        self.charge(&mut self.today(), cost);
-        passes
-    }
-
-    pub(super) fn refund(&mut self, units: u64) {
-        self.give_back(&mut self.today(), units);
-    }
-
-    pub(super) fn reserve(&mut self, most: u64, least: u64) -> Option<Held> {
-        let mut held = self.today();
-        let units = Some(most.min(self.available(held.day))).filter(|units| *units >= least)?;
-        self.charge(&mut held, units);
-        Some(held)
-    }
-
-    pub(super) fn prolong(&mut self, held: &mut Held, more: u64) -> bool {
-        let fits = more <= self.available(held.day);
-        self.charge(held, if fits { more } else { 0 });
-        fits
-    }
-
-    pub(super) fn settle(&mut self, mut held: Held, used: u64) {
-        let reserved = held.units;
-        self.charge(&mut held, used.saturating_sub(reserved));
-        self.give_back(&mut held, reserved.saturating_sub(used));
-    }
-
-    pub(super) fn grant(&mut self, id: u32, amount: u64, expires_at: Option<u32>) -> Ordered {
-        if self.void.contains(&id) {
-            return Ordered::Void;
+        while let Some((_, (terms, sum))) = trial.holds.pop_first() {
+            trial.book(&terms, sum);
         }
-        if self.grants.iter().any(|grant| grant.id == id) {
-            return Ordered::Repeated;
-        }
-        self.grants.push(Grant {
-            id,
-            amount,
-            expires_at: expires_at.unwrap_or(u32::MAX),
-            is_revoked: false,
+        terms.links.iter().map(|link| trial.room(terms, *link)).collect()
+    }
+
+    pub(super) fn passes(&self, terms: &Terms, cost: u64) -> bool {
+        let is_in_debt = terms.links.iter().any(|&(link, quota)| match link {
+            CREDITS => self.debt > 0,
+            _ => quota > 0 && self.totals[terms.day][usize::from(link)] > quota,
         });
-        for _ in 0..core::mem::take(&mut self.debt) {
-            self.spend_credit();
-        }
-        Ordered::Done
+        self.free(terms).iter().sum::<u64>() >= cost.max(is_in_debt.into())
     }
 
-    pub(super) fn revoke(&mut self, id: u32) -> Ordered {
-        match self.grants.iter_mut().find(|grant| grant.id == id) {
-            None => {
-                self.void.push(id);
-                Ordered::UnknownId
+    /// Says what each link has paid. It reads no estimate.
+    pub(super) fn book(&mut self, terms: &Terms, cost: u64) -> ByLink {
+        let mut paid = [0; 4];
+        for _ in 0..cost {
+            let mut links = terms.links.iter().copied();
+            let with_room = links.clone().find(|link| self.room(terms, *link) > 0);
+            let debtor = links
+                .rfind(|&(link, quota)| quota > 0 || link == CREDITS && !self.grants.is_empty());
+            self.overdrawn += u64::from(with_room.is_none());
+
+            let Some((link, quota)) = with_room.or(debtor) else { break };
+            match link {
+                CREDITS => self.spend_credit(terms),
+                _ => self.pass_on_quota(link, terms.day, quota),
             }
-            Some(grant) if grant.is_revoked => Ordered::Repeated,
-            Some(grant) if grant.expires_at <= self.now => Ordered::Expired,
+            self.totals[terms.day][usize::from(link)] += 1;
+            paid[usize::from(link)] += 1;
+        }
+        paid
+    }
+
+    fn spend_credit(&mut self, terms: &Terms) {
+        let open = (0..self.grants.len()).filter(|grant| self.grants[*grant].left(terms) > 0);
+        match open.min_by_key(|grant| self.grants[*grant].expires_at) {
             Some(grant) => {
-                grant.is_revoked = true;
-                Ordered::Done
+                self.grants[grant].used += 1;
+                self.spent.push(grant);
+            }
+            None => self.debt += 1,
+        }
+    }
+
+    fn pass_on_quota(&mut self, link: u8, day: usize, quota: u64) {
+        let used = self.totals[day][usize::from(link)];
+        for (terms, _) in self.holds.values_mut().filter(|(terms, _)| terms.day == day) {
+            for (_, own) in
+                terms.links.iter_mut().filter(|(known, own)| *known == link && used < *own)
+            {
+                *own = quota.max(*own);
             }
         }
     }
 
-    /// The books of each grant, and the debt.
-    pub(super) fn statement(&self) -> (Vec<Ledger>, u64) {
-        let mut lines = Vec::new();
-        for (index, grant) in self.grants.iter().enumerate() {
-            let used = self.used(index);
-            let lapsed = grant.amount - used - self.left_of(index);
-            let revoked = if grant.is_revoked { lapsed } else { 0 };
-            lines.push(Ledger {
-                granted: grant.amount,
-                used,
-                expired: lapsed - revoked,
-                revoked,
-                balance: self.left_of(index) as i64,
-            });
+    pub(super) fn grant(&mut self, amount: u64, expires_at: u32) {
+        let used = self.debt.min(amount);
+        self.debt -= used;
+        self.spent.extend((0..used).map(|_| self.grants.len()));
+        self.grants.push(Grant { amount, used, expires_at, is_revoked: false });
+    }
+
+    pub(super) fn refund(&mut self, link: u8, day: usize, units: u64) {
+        self.totals[day][usize::from(link)] -= units;
+        for _ in (0..units).filter(|_| link == CREDITS) {
+            match self.debt {
+                0 => self.grants[self.spent.pop().unwrap()].used -= 1,
+                _ => self.debt -= 1,
+            }
         }
-        (lines, self.debt)
     }
 }

@@ -10,6 +10,7 @@ use crate::credits::{
 };
 use crate::decision::{Retry, Verdict};
 use crate::group::{Command, Details, Operands, Outcome};
+use crate::holds::SavedHolds;
 use crate::key::{Key, Seed};
 use crate::kinds::{Boundaries, Period};
 use crate::quota::{Kind, Quota};
@@ -25,25 +26,26 @@ use crate::totals::{KeptLimit, Series, SeriesId, UNLISTED_KEEP, Window, seconds_
 pub(super) const DAY: u32 = 86_400;
 pub(super) const MIDNIGHT: u32 = 20_000 * DAY;
 pub(super) const CREDITS: SeriesId = SeriesId(2);
-const TOKENS: Meter = Meter(1);
+pub(super) const TOKENS: Meter = Meter(1);
 
 pub(super) struct Shop {
     pub(super) state: State,
     pub(super) sharing: Sharing,
-    now: Now,
-    quotas: [u64; 2],
-    details: Details,
+    pub(super) now: Now,
+    pub(super) quotas: [u64; 2],
+    pub(super) details: Details,
 }
 
-fn key(rank: u8) -> Key {
-    Key::from_words([u64::from(rank + 1) << 56; 2])
+/// As under a policy, a key is the hash of its customer, masked by its limit's series.
+pub(super) fn key(rank: u8) -> Key {
+    Key::from_words([u64::from(rank + 1) << 56, 0xacbe ^ u64::from(rank + 1)])
 }
 
 impl Shop {
     pub(super) fn new(quotas: [u64; 2]) -> Self {
         let state = State::new(99, &Seed::new([7; 16]));
         let series = Series { keep: UNLISTED_KEEP, ..Series::default() };
-        let kept = (1..=3).map(|number| KeptLimit {
+        let kept = (1..=4).map(|number| KeptLimit {
             limit: LimitId(number),
             id: SeriesId(number.into()),
             series: series.clone(),
@@ -93,7 +95,7 @@ impl Shop {
     }
 
     /// Decides a check, and compares that with a peek before it.
-    fn passes(&mut self, links: &[Charge]) -> bool {
+    pub(super) fn passes(&mut self, links: &[Charge]) -> bool {
         let peeked = self.state.peek(
             links,
             &self.state.table().pin(),
@@ -101,7 +103,7 @@ impl Shop {
             &mut Vec::new(),
         );
         let Outcome::Decided(decision) =
-            self.apply(Command::Check { charges: 3, id: None }, links, None)
+            self.apply(Command::Check { charges: links.len() as u16, id: None }, links, None)
         else {
             panic!("no decision")
         };
@@ -198,6 +200,7 @@ impl Shop {
         let mut bytes = Vec::new();
         for (key, balance) in self.state.credits().balances().iter() {
             balance.encode(key, &mut bytes);
+            balance.encode_ages(key, &mut bytes);
         }
         bytes
     }
@@ -206,11 +209,12 @@ impl Shop {
         let mut all = SavedCredits::default();
         while let Some((key, balance)) = Balance::decode(&mut bytes) {
             all.insert(key, balance);
+            all.decode_ages(&mut bytes);
         }
         self.state.credits().replace(Credits::new(self.state.seed(), all));
     }
 
-    /// Passes balances and reservations through their bytes.
+    /// Passes balances, holds and reservations through their bytes.
     pub(super) fn restart(&self) {
         let (capture, ()) = self.state.capture(|| ()).unwrap();
         drop(capture.counters);
@@ -220,9 +224,20 @@ impl Shop {
             let mut words = Vec::new();
             reservation.write(&mut |some| words.extend_from_slice(some));
             let mut words = words.into_iter();
-            reservations.push(Arc::new(Reservation::read(&mut || words.next()).unwrap()));
+            let read = if reservation.has_holds() {
+                Reservation::read_with_holds
+            } else {
+                Reservation::read
+            };
+            reservations.push(Arc::new(read(&mut || words.next()).unwrap()));
         }
         saved.reservations = reservations;
+
+        for customer in core::mem::take(&mut saved.holds).iter() {
+            let mut bytes = Vec::new();
+            SavedHolds::encode(&mut bytes, customer);
+            saved.holds.decode(&mut &bytes[..]).unwrap();
+        }
 
         let table = self.state.table_for_clock(self.now, self.now.utc).unwrap();
         self.state.restore(Contents { table, saved });
@@ -252,7 +267,7 @@ impl Shop {
     /// The books of each grant, and the debt.
     pub(super) fn statement(&self) -> (Vec<Ledger>, u64) {
         let credits = self.state.credits();
-        let Some(balance) = credits.balances().get(key(1)) else { return (Vec::new(), 0) };
+        let Some(balance) = credits.balance(key(1)) else { return (Vec::new(), 0) };
         (balance.grants().iter().map(|grant| grant.ledger(self.second())).collect(), balance.debt())
     }
 }

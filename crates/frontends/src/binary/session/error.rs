@@ -47,6 +47,8 @@ pub(super) enum RequestError {
     TooManyTied,
     /// The time in a trailer does not fit its request.
     ChargeTime(BadChargeTime),
+    /// An ADJUST has the flag ONLY, but names no limit.
+    OnlyWithoutLimit,
 }
 
 impl RequestError {
@@ -60,7 +62,7 @@ impl RequestError {
             Self::StaleHandle(_) => Code::StaleHandle,
             Self::TooManyCosts { .. } | Self::TooManyMinimums { .. } => Code::BadCost,
             Self::Problem(_, problem) => convert::problem_code(problem),
-            Self::Quota(_) => Code::BadLimit,
+            Self::Quota(_) | Self::OnlyWithoutLimit => Code::BadLimit,
             Self::Forbidden(_) | Self::OtherApi => Code::Forbidden,
             Self::NotLeader(_) => Code::NotLeader,
             Self::TooManyTied => Code::Overloaded,
@@ -101,6 +103,9 @@ impl RequestError {
                 encode(&ErrorAnswer::new(code, "HELLO must be sent once, as the first frame"))
             }
             Self::ChargeTime(error) => encode(&ErrorAnswer::new(code, &error.to_string())),
+            Self::OnlyWithoutLimit => {
+                encode(&ErrorAnswer::new(code, "ONLY needs a `limit`: name the link to adjust"))
+            }
             Self::Leaving => encode(&ErrorAnswer::new(code, STOPPING)),
             Self::UnknownHandle(number) => {
                 let message = format!("there is no handle {number}: send PREPARE to get one");

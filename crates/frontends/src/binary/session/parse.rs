@@ -398,9 +398,18 @@ impl<F: FnMut() -> Now> Context<'_, F> {
                 let handle = self.allowed_handle(access, adjust.handle, adjust.layout)?;
                 let id = adjust.id.map(convert::request_id);
                 let amend = convert::amend(adjust.units, adjust.charged_at);
-                with_values(handle, &adjust.values, |values| {
+                let is_alone = message.flags.contains(Flags::ONLY);
+                if is_alone && adjust.limit.is_none() {
+                    return Err(RequestError::OnlyWithoutLimit);
+                }
+
+                let at = with_values(handle, &adjust.values, |values| {
                     requests.amend(handle, &part(values), adjust.limit, amend, id)
-                })?
+                })?;
+                if is_alone {
+                    requests.set_only(at);
+                }
+                at
             }
             Request::Report(report) => {
                 let handle = self.allowed_handle(access, report.handle, report.layout)?;

@@ -35,7 +35,8 @@ impl Requests {
         context: &Context<'_>,
         scratch: &mut Scratch,
     ) -> Result<(), Problem> {
-        let Operation::Amend { amend, limit, windows, part, .. } = self.items[index].operation
+        let Operation::Amend { amend, limit, windows, is_alone, part, .. } =
+            self.items[index].operation
         else {
             return Ok(());
         };
@@ -46,7 +47,8 @@ impl Requests {
         }
 
         // For a link of a split chain, only that chain was resolved.
-        if let Some(named) = named.filter(|_| !is_for_split_chain(handle, amend, limit)) {
+        let is_for_chain = !is_alone && is_for_split_chain(handle, amend, limit);
+        if let Some(named) = named.filter(|_| !is_for_chain) {
             let first = limits.iter().position(|index| named.contains(index)).unwrap_or(0);
             let count = limits[first..].iter().take_while(|index| named.contains(index)).count();
             let from = self.items[index].charges.start + first;
@@ -170,7 +172,8 @@ fn is_for_split_chain(handle: &Handle, amend: Amend, named: Option<u16>) -> bool
 
 fn is_left_out(charge: &Charge, amend: Amend) -> bool {
     let is_fallback = charge.on.link().is_some_and(|link| link.rank > 0);
-    is_fallback && !(amend.is_adjustment() && charge.on.split_chain().is_some())
+    let is_divided = amend.is_adjustment() || amend == Amend::AddCost;
+    is_fallback && !(is_divided && charge.on.split_chain().is_some())
 }
 
 fn is_refund(amend: Amend) -> bool {

@@ -4,8 +4,8 @@
 //! that a different request with that id gets an error (`check/retries.rs`).
 //!
 //! The hash covers the class, whether the item is a step of a reservation, the amendment and its
-//! limit, the attributes that the handle reads, and the costs above 0. It omits quotas, the time of
-//! arrival, and all other attributes.
+//! limit, `only` if it is set, the attributes that the handle reads, and the costs above 0. It
+//! omits quotas, the time of arrival, and all other attributes.
 //!
 //! It must stay the same across releases, because the cluster's log and snapshots store it in
 //! `TextId`. Otherwise a repeat after an upgrade would be taken for a different request.
@@ -29,11 +29,14 @@ impl Requests {
 
         let item = &self.items[index];
         add("class", handle.class().unwrap_or_default(), &[item.step.is_some().into()]);
-        if let Operation::Amend { amend, limit, windows, .. } = item.operation {
+        if let Operation::Amend { amend, limit, windows, is_alone, .. } = item.operation {
             // A limit has an entry in `handle.limits()` for each of its windows. The amendment
             // covers `windows` entries from `limit` on, or all limits if `limit` is `None`.
             let limit = limit.and_then(|limit| handle.limits().get(usize::from(limit)));
             add("limit", &limit.map(Limit::full_name).unwrap_or_default(), &windows.to_le_bytes());
+            if is_alone {
+                add("only", "", &[]);
+            }
             // A tag names the operation, so its variants with and without a time share one.
             // `charged_on` is the calendar second of the refunded charge, or 0. `charged_at` is
             // omitted: it is derived from the clock, and may differ in a repeat.

@@ -86,6 +86,11 @@ impl Requests {
             service.refused_keys.note(self.charges[charge.charge_index].limit, now.time);
         }
 
+        // Without one link of a payment, another would pay in its place.
+        if lacking.iter().any(|charge| self.charges[charge.charge_index].is_payment()) {
+            return false;
+        }
+
         let Some(handle) = self.handle(view.loaded, index) else { return false };
         let lacks =
             |position| lacking.iter().any(|charge| charge.charge_index == range.start + position);
@@ -135,10 +140,6 @@ impl Requests {
         lacking: &[LackingCharge],
         has_other_limits: bool,
     ) -> bool {
-        // A refund of what a payment's link has not booked would go to another link.
-        if lacking.iter().any(|charge| self.charges[charge.charge_index].is_payment()) {
-            return true;
-        }
         if lacking.iter().any(|charge| self.denies_when_full(index, handle, charge.charge_index)) {
             return true;
         }

@@ -15,11 +15,10 @@ use core::ops::Range;
 
 use tollkeeper_engine::chain;
 use tollkeeper_engine::charge::Charge;
-use tollkeeper_engine::reservation::Weights;
 use tollkeeper_engine::table::Pinned;
 use tollkeeper_engine::time::Now;
 use tollkeeper_engine::turn::MaxDelay;
-use tollkeeper_policy::{Context, Handle, Request, ResolveError, Resolved, Scratch};
+use tollkeeper_policy::{Context, Handle, Price, Request, ResolveError, Resolved, Scratch};
 
 use crate::{LoadedPolicy, Problem};
 
@@ -142,18 +141,18 @@ impl Requests {
     ) {
         let charges = &mut self.charges[first_charge..];
         let limits = &self.limits[resolved.limits()];
-        let weights_at = |position: usize| {
+        let price_at = |position: usize, charge: &_| {
             let at = resolved.limits().start + position;
             let part = self.parts[parts.clone()].iter().find(
                 |part| matches!(part.resolved, Some(Ok(part)) if part.limits().contains(&at)),
             );
-            let Some(part) = part else { return Weights::default() };
+            let Some(part) = part else { return Price::default() };
             with_values(&self.text, &self.values[part.values.clone()], |values| {
-                handle.weights(limits[position], &Request { values, costs: &[] }, context)
+                handle.price(limits[position], charge, &Request { values, costs: &[] }, context)
             })
         };
 
-        handle.complete_reservation(&mut self.steps[step as usize], charges, limits, weights_at);
+        handle.complete_reservation(&mut self.steps[step as usize], charges, limits, price_at);
     }
 
     /// Resolves the parts of an item one after the other, so that their charges lie side by side.

@@ -1,0 +1,69 @@
+//! What totals do for reservations, besides counting their units.
+
+use crate::allowance::{Allowance, TotalsHeadroom};
+use crate::charge::Charge;
+use crate::key::Key;
+use crate::time::Now;
+use crate::totals::{Cause, Concerned, Customer, Gap, SeriesId, Span, Window, seconds_of};
+
+use super::booking::{TotalName, signed};
+use super::{Totals, lock};
+
+impl Totals {
+    /// Says whether there is memory for the totals that the settlement of a new hold may need.
+    ///
+    /// Only the reservation brings the customer's name. So if no link knows the customer, the first
+    /// gets one without totals, which no export shows.
+    pub(crate) fn admit_hold(&self, links: &[Charge], allowance: &Allowance) -> bool {
+        let Some(first) = links.first() else { return false };
+        let Some(series) = self.series_of(first.limit) else { return false };
+        let is_known = links.iter().any(|link| self.has_totals(link.key));
+        let is_stranger = !is_known && !allowance.is_for_account;
+        let needed = if is_stranger { TotalsHeadroom::Any } else { TotalsHeadroom::Known };
+
+        // All links belong to one API, and so have the same memory.
+        let mut head = lock(&self.head);
+        let has_capacity = self.headroom_of(&head, series, allowance) <= needed;
+        if has_capacity && !is_known {
+            let generation = head.series.get(&series).map_or(0, |series| series.record.erasures);
+            self.change(&mut head, first.key, |customer| {
+                customer.get_or_insert_with(|| Customer::new(series, generation));
+            });
+        }
+        has_capacity
+    }
+
+    /// Creates a total in a series that no limit of the policy leads to.
+    pub(crate) fn open_in(
+        &self,
+        series: SeriesId,
+        key: Key,
+        window: Window,
+        now: Now,
+        allowance: &Allowance,
+    ) {
+        let name = TotalName { series, key, window };
+        let used = Span::at(seconds_of(now.calendar()));
+        self.open(&mut lock(&self.head), name, used, now, allowance);
+    }
+
+    /// Notes that the cost of a reservation's charge, which its total has, was never settled.
+    pub(crate) fn note_estimate(&self, charge: &Charge) {
+        let Some(window) = Window::first(charge) else { return };
+        if charge.cost > 0 && self.has_totals(charge.key) {
+            self.change(&mut lock(&self.head), charge.key, |customer| {
+                if let Some(customer) = customer {
+                    customer.note_estimate(window, signed(charge.cost));
+                }
+            });
+        }
+    }
+
+    /// Leaves a gap for units that were settled on a quota of 0, which has no window to count them.
+    pub(crate) fn note_uncounted(&self, charge: &Charge, span: Span, now: Now) {
+        let window = self.with_customer(charge.key, |customer| customer.window_at(span.from));
+        let total = window.flatten().map(|window| (charge.key, window));
+        let gap = Gap { cause: Cause::Uncounted, span };
+        self.note_gap(Concerned { limit: charge.limit, total }, gap, now, &Allowance::NONE);
+    }
+}

@@ -1,0 +1,93 @@
+//! What a check must know of a balance's grants, so that it never walks the past ones. The index
+//! follows from the grants, and is not stored.
+
+use alloc::vec::Vec;
+
+use super::grant::Grant;
+
+/// Stands for the expiry of a grant that has none.
+const NEVER: u32 = u32::MAX;
+
+/// Revoked grants are left out of both lists.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct GrantIndex {
+    /// The grants with unused units, in the order in which they pay.
+    unused: Vec<Payer>,
+    /// Each second at which grants expire, the earliest first.
+    expiries: Vec<Expiry>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Payer {
+    expires_at: u32,
+    /// Its position among the balance's grants.
+    position: u32,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Expiry {
+    at: u32,
+    /// The amounts of all grants that expire then or later.
+    granted: u64,
+}
+
+impl GrantIndex {
+    pub(super) fn of(grants: &[Grant]) -> Self {
+        let mut payers = Vec::with_capacity(grants.len());
+        for (position, grant) in (0..).zip(grants).filter(|(_, grant)| grant.revoked_at.is_none()) {
+            payers.push(Payer { expires_at: grant.expires_at.unwrap_or(NEVER), position });
+        }
+        payers.sort();
+
+        let mut expiries = Vec::new();
+        let mut granted = 0_u64;
+        for same in payers.chunk_by(|one, other| one.expires_at == other.expires_at).rev() {
+            let amounts = same.iter().map(|payer| grants[payer.position as usize].amount);
+            granted = amounts.fold(granted, u64::saturating_add);
+            expiries.push(Expiry { at: same[0].expires_at, granted });
+        }
+        expiries.reverse();
+        expiries.shrink_to_fit();
+
+        payers.retain(|payer| {
+            let grant = &grants[payer.position as usize];
+            grant.used < grant.amount && grant.used_up_at.is_none()
+        });
+        payers.shrink_to_fit();
+        Self { unused: payers, expiries }
+    }
+
+    /// The positions of the grants that can pay for what was asked at `second`, in order.
+    #[inline]
+    pub(super) fn payers(&self, second: u32) -> impl Iterator<Item = usize> {
+        self.unused[self.first_payer(second)..].iter().map(|payer| payer.position as usize)
+    }
+
+    /// Removes the first of [`GrantIndex::payers`], which is used up.
+    pub(super) fn remove_first_payer(&mut self, second: u32) {
+        self.unused.remove(self.first_payer(second));
+    }
+
+    /// The amounts of the grants that have not expired at `second`.
+    #[inline]
+    pub(super) fn granted(&self, second: u32) -> u64 {
+        self.expiries.get(self.past_expiries(second)).map_or(0, |expiry| expiry.granted)
+    }
+
+    /// The last expiry up to `second`, or 0.
+    pub(super) fn lapsed_until(&self, second: u32) -> u32 {
+        self.expiries[..self.past_expiries(second)].last().map_or(0, |expiry| expiry.at)
+    }
+
+    /// Searches from the back, because few grants are open.
+    #[inline]
+    fn first_payer(&self, second: u32) -> usize {
+        let last_expired = self.unused.iter().rposition(|payer| payer.expires_at <= second);
+        last_expired.map_or(0, |position| position + 1)
+    }
+
+    #[inline]
+    fn past_expiries(&self, second: u32) -> usize {
+        self.expiries.partition_point(|expiry| expiry.at <= second)
+    }
+}

@@ -1,0 +1,173 @@
+//! Payments before holds have begun. A node must apply such entries as 0.4.0 does.
+
+use alloc::vec::Vec;
+
+use proptest::prelude::*;
+
+use crate::charge::Amend;
+use crate::reservation::{ReservationId, Step};
+use crate::test_effort::tiered;
+
+use super::legacy_model::{Held, Model};
+use super::shop::{MIDNIGHT, Shop};
+use super::{OVERAGE, PLAN};
+
+#[derive(Clone, Copy, Debug)]
+enum Event {
+    Check(u64),
+    Debt(u64),
+    Refund(u64),
+    Reserve {
+        most: u64,
+        least: u64,
+    },
+    Prolong(usize, u64),
+    Settle(usize, u64),
+    Cancel(usize),
+    /// Its amount and expiry follow from its number, so the same number again is a repeat.
+    Grant(u32),
+    Revoke(u32),
+    Pass(u32),
+    Restart,
+}
+
+fn request() -> impl Strategy<Value = Event> {
+    prop_oneof![
+        2 => (0..40_u64).prop_map(Event::Check),
+        4 => (0..70_u64, 0..140_u64).prop_map(|(most, least)| Event::Reserve { most, least: least.min(most) }),
+        1 => (0..9_usize, 0..30_u64).prop_map(|(which, more)| Event::Prolong(which, more)),
+        3 => (0..9_usize, 0..60_u64).prop_map(|(which, used)| Event::Settle(which, used)),
+        1 => (0..9_usize).prop_map(Event::Cancel),
+    ]
+}
+
+fn event() -> impl Strategy<Value = Event> {
+    prop_oneof![
+        14 => request(),
+        1 => (0..30_u64).prop_map(Event::Debt),
+        2 => (1..40_u64).prop_map(Event::Refund),
+        4 => (0..9_u32).prop_map(Event::Grant),
+        1 => (0..9_u32).prop_map(Event::Revoke),
+        3 => (0..30_u32).prop_map(Event::Pass),
+        1 => Just(Event::Restart),
+    ]
+}
+
+/// The state and the model, side by side.
+struct Trial {
+    shop: Shop,
+    model: Model,
+    open: Vec<(ReservationId, Held)>,
+    /// The units that callers were told they have used.
+    told: u64,
+}
+
+impl Trial {
+    /// `quotas` are those of the plan and the overage. Without both, the balance is alone.
+    fn new(quotas: [u64; 2]) -> Self {
+        let shop = Shop::new(quotas);
+        shop.state.set_holds_begun(false);
+        Self { model: Model::new(quotas, shop.second()), shop, open: Vec::new(), told: 0 }
+    }
+
+    fn perform(&mut self, event: Event) {
+        let Self { shop, model, open, told } = self;
+        match event {
+            Event::Check(cost) => {
+                let parts = shop.check(cost);
+                assert_eq!(parts, model.check(cost));
+                *told += parts.map_or(0, |_| cost);
+            }
+            Event::Debt(cost) => assert_eq!(shop.report_debt(cost), model.report_debt(cost)),
+            Event::Refund(units) => {
+                let reserved: u64 = open.iter().map(|(_, held)| held.units).sum();
+                let units = units.min(model.paid_today().saturating_sub(reserved));
+                shop.amend(Amend::GiveBack(units));
+                model.refund(units);
+            }
+            Event::Reserve { most, least } => {
+                let receipt = shop.reserve(most, least);
+                let held = model.reserve(most, least);
+                assert_eq!(receipt.map(|(_, units)| units), held.as_ref().map(|held| held.units));
+                open.extend(receipt.map(|(id, _)| id).zip(held));
+            }
+            Event::Prolong(..) | Event::Settle(..) | Event::Cancel(_) if open.is_empty() => {}
+            Event::Prolong(which, more) => {
+                let which = which % open.len();
+                let (id, held) = &mut open[which];
+                assert_eq!(shop.prolong(*id, held.units + more), model.prolong(held, more));
+            }
+            Event::Settle(which, used) => {
+                let (id, held) = open.remove(which % open.len());
+                shop.settle(id, used);
+                model.settle(held, used);
+                *told += used;
+            }
+            Event::Cancel(which) => {
+                let (id, held) = open.remove(which % open.len());
+                shop.follow_up(&Step::Cancel(id));
+                model.settle(held, 0);
+            }
+            Event::Grant(number) => {
+                let amount = 10 + 7 * u64::from(number);
+                let expires_at = (number % 3 > 0).then_some(MIDNIGHT + 70 - 25 * (number % 5));
+                assert_eq!(
+                    shop.grant(number, amount, expires_at),
+                    Ok(model.grant(number, amount, expires_at))
+                );
+            }
+            Event::Revoke(number) => assert_eq!(shop.revoke(number), model.revoke(number)),
+            Event::Pass(seconds) => {
+                shop.pass(seconds);
+                model.now += seconds;
+            }
+            Event::Restart => shop.restart(),
+        }
+        self.compare();
+    }
+
+    fn compare(&self) {
+        assert_eq!(self.shop.totals(), self.model.paid);
+        assert_eq!(self.shop.statement(), self.model.statement());
+
+        let ledger = self.shop.ledger();
+        assert_eq!(
+            ledger.granted as i64,
+            (ledger.used + ledger.expired + ledger.revoked) as i64 + ledger.balance
+        );
+        assert_eq!(ledger.used, self.model.paid[0][1] + self.model.paid[1][1]);
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(tiered(200, 1000, 30_000)))]
+
+    #[test]
+    fn payments_and_books_equal_the_model_after_each_step(
+        quotas in prop::sample::select(&[[PLAN, OVERAGE], [PLAN, 0], [0, OVERAGE], [0, 0]]),
+        events in prop::collection::vec(event(), 1..70),
+    ) {
+        let mut trial = Trial::new(quotas);
+        for event in events {
+            trial.perform(event);
+        }
+    }
+
+    #[test]
+    fn no_estimate_and_no_order_decides_the_bill(
+        requests in prop::collection::vec(request(), 1..25),
+        late in prop::collection::vec((0..9_usize, 0..30_u64), 25),
+        pause in prop::sample::select(&[0, 100]),
+    ) {
+        let mut trial = Trial::new([PLAN, OVERAGE]);
+        let settlements = late.into_iter().map(|(which, used)| Event::Settle(which, used));
+        let grants = [Event::Grant(0), Event::Grant(3)];
+        for event in grants.into_iter().chain(requests).chain([Event::Pass(pause)]).chain(settlements) {
+            trial.perform(event);
+        }
+
+        let plan = trial.told.min(PLAN);
+        let credits = (trial.told - plan).min(10 + 31);
+        prop_assert_eq!(trial.shop.totals(), [[plan, credits, trial.told - plan - credits], [0; 3]]);
+    }
+}

@@ -1,0 +1,96 @@
+//! Lowers an estimate to what the limits have left, and charges it.
+
+use alloc::vec::Vec;
+
+use crate::chain::LINKS_MAX;
+use crate::charge::{Charge, ChargeOn, Link};
+use crate::decision::{Decision, Reading, Refusal, Verdict};
+use crate::payment::{Payments, Purpose, SplitChain, has_payment, split_chains};
+use crate::table::Stamp;
+use crate::time::Now;
+use crate::totals::seconds_of;
+
+use super::amount::Amount;
+use super::part::Part;
+
+/// Lowers the amounts of a new reservation to the free units of its split chains, as far as the
+/// client allows it. It has a part for each of its charges.
+pub(super) fn fit_chains(
+    charges: &[Charge],
+    parts: &[Part],
+    amounts: &mut [Amount],
+    payments: &Payments<'_>,
+    now: Now,
+) {
+    if amounts.iter().any(|wanted| wanted.at_least < wanted.amount) {
+        for positions in split_chains(charges) {
+            let links = positions.pick(charges);
+            let chain = SplitChain::reserved(&links, seconds_of(now.calendar()));
+            parts[positions.first()].fit_units(amounts, payments.free(&chain, now));
+        }
+    }
+}
+
+/// Lowers the amounts to what the limits outside split chains have left, as far as the client
+/// allows it. Returns the charges for the resulting amounts.
+pub(super) fn fitted_charges<F: FnMut() -> Now>(
+    parts: &[&mut Part],
+    amounts: &mut [Amount],
+    payments: &mut Payments<'_>,
+    stamp: &mut Stamp<F>,
+    readings: &mut Vec<Reading>,
+) -> Result<Vec<Charge>, Refusal> {
+    if amounts.iter().any(|wanted| wanted.at_least < wanted.amount) {
+        payments.peek(&missing_charges(parts, amounts), stamp, readings)?;
+        for (part, reading) in parts.iter().zip(&*readings) {
+            if part.is_split() {
+                continue;
+            }
+            match part.charge.on.link().and_then(|link| chain_amount_max(link, parts, readings)) {
+                Some(amount_max) => part.terms.fit(amounts, amount_max),
+                None => part.fit_units(amounts, reading.remaining()),
+            }
+        }
+    }
+    Ok(missing_charges(parts, amounts))
+}
+
+fn missing_charges(parts: &[&mut Part], amounts: &[Amount]) -> Vec<Charge> {
+    parts.iter().map(|part| part.missing_charge(amounts)).collect()
+}
+
+/// The largest amount that the chain of `link` can pay without splitting. A chain has as much as
+/// its fullest link, and a link as much as its emptiest window.
+fn chain_amount_max(link: Link, parts: &[&mut Part], readings: &[Reading]) -> Option<u64> {
+    let mut chain_max = None;
+    for rank in 0..LINKS_MAX {
+        let on = ChargeOn::Link(Link { rank, ..link });
+        let windows =
+            parts.iter().zip(readings).filter(|(part, _)| !part.is_split() && part.charge.on == on);
+        let link_max = windows.map(|(part, reading)| part.amount_max(reading)).min();
+        chain_max = chain_max.max(link_max);
+    }
+    chain_max
+}
+
+/// Charges all parts, or none of them. Those that will become holds are only decided.
+pub(super) fn charge<F: FnMut() -> Now>(
+    parts: &mut [&mut Part],
+    charges: &[Charge],
+    payments: &mut Payments<'_>,
+    stamp: &mut Stamp<F>,
+    readings: &mut Vec<Reading>,
+) -> Result<Decision, Refusal> {
+    let decision = if has_payment(charges) && payments.books.holds.have_begun() {
+        payments.decide(charges, Purpose::Hold, stamp.now(), readings)?
+    } else {
+        payments.check(charges, stamp, readings)?
+    };
+
+    if decision.verdict == Verdict::Allow {
+        for ((part, charge), reading) in parts.iter_mut().zip(charges).zip(readings) {
+            part.note(charge.cost, reading, decision.now.time);
+        }
+    }
+    Ok(decision)
+}

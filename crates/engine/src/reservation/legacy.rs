@@ -1,0 +1,124 @@
+//! Split chains under the rules of data format 6: a reservation is charged its estimate, and the
+//! rest is refunded. Reservations are made so until
+//! [holds have begun](crate::state::State::have_holds_begun), and those end so too.
+//!
+//! Each link has a part, and their costs add up to what the chain was charged. Which link gets a
+//! refund does not depend on them.
+
+use alloc::vec::Vec;
+
+use crate::charge::Charge;
+use crate::holds::Links;
+use crate::payment::{Payments, Positions, SplitChain, split_chains};
+use crate::time::Now;
+use crate::totals::seconds_of;
+
+use super::amount::Amount;
+use super::part::Part;
+
+/// The parts of one split chain.
+pub(super) struct ChargedChain {
+    positions: Positions,
+    links: Links,
+}
+
+impl ChargedChain {
+    pub(super) fn all(parts: &[Part]) -> Vec<Self> {
+        if !parts.iter().any(Part::is_split) {
+            return Vec::new();
+        }
+        let charges: Vec<Charge> = parts.iter().map(|part| part.charge).collect();
+        let chains = split_chains(&charges);
+        chains.map(|positions| Self { positions, links: positions.pick(&charges) }).collect()
+    }
+
+    /// The part of its first link. All links have the same terms.
+    pub(super) fn first<'p>(&self, parts: &'p [Part]) -> &'p Part {
+        &parts[self.positions.first()]
+    }
+
+    /// Refunds or charges, so that the chain has cost `units` in all.
+    pub(super) fn settle(
+        self,
+        parts: &mut [Part],
+        units: u64,
+        payments: &mut Payments<'_>,
+        now: Now,
+    ) {
+        let own = self.positions.map(|position| &parts[position]);
+        payments.draws = Some(own.map(|part| (part.charge.key, part.draws.clone())).collect());
+
+        let charged = self.charged();
+        if units > charged {
+            let changes = payments.book(&self.chain(now), units - charged, now);
+            for (position, change) in self.positions.zip(changes) {
+                parts[position].charge.cost += change.units.unsigned_abs();
+            }
+        } else {
+            payments.refund(&self.chain(now), charged - units, now);
+            let mut rest = units;
+            for position in self.positions {
+                let cost = &mut parts[position].charge.cost;
+                *cost = rest.min(*cost);
+                rest -= *cost;
+            }
+            debug_assert_eq!(rest, 0, "the parts add up to the settled units");
+        }
+        keep_draws(parts, self.positions, payments);
+    }
+
+    /// The most units that the reservation could have in all.
+    fn units_max(&self, payments: &Payments<'_>, now: Now) -> u64 {
+        payments.free(&self.chain(now), now).saturating_add(self.charged())
+    }
+
+    fn charged(&self) -> u64 {
+        self.links.iter().map(|link| link.cost).sum()
+    }
+
+    fn chain(&self, now: Now) -> SplitChain<'_> {
+        SplitChain::reserved(&self.links, seconds_of(now.calendar()))
+    }
+}
+
+/// Lowers the amounts of a prolongation to what the chains have, as far as the client allows it.
+/// Returns whether they fit then.
+pub(super) fn fit(
+    parts: &[Part],
+    amounts: &mut [Amount],
+    payments: &Payments<'_>,
+    now: Now,
+) -> bool {
+    let chains = ChargedChain::all(parts);
+    for chain in &chains {
+        let first = chain.first(parts);
+        first.fit_units(amounts, chain.units_max(payments, now) - first.charge.cost);
+    }
+    chains.iter().all(|chain| chain.first(parts).units(amounts) <= chain.units_max(payments, now))
+}
+
+/// Charges or refunds each chain, so that it has paid for these amounts.
+pub(super) fn settle(
+    parts: &mut [Part],
+    amounts: &[Amount],
+    payments: &mut Payments<'_>,
+    now: Now,
+) {
+    for chain in ChargedChain::all(parts) {
+        let units = chain.first(parts).units(amounts);
+        chain.settle(parts, units, payments, now);
+    }
+}
+
+/// Moves the draws that `payments` has collected to the parts at these positions.
+pub(super) fn keep_draws(
+    parts: &mut [Part],
+    positions: impl Iterator<Item = usize>,
+    payments: &mut Payments<'_>,
+) {
+    let mut draws = payments.draws.take().unwrap_or_default();
+    for position in positions {
+        let part = &mut parts[position];
+        part.keep_draws(draws.remove(&part.charge.key).unwrap_or_default());
+    }
+}

@@ -1,0 +1,340 @@
+//! One reservation, and what each step does to its parts and holds.
+
+use alloc::vec::Vec;
+
+use crate::charge::{Charge, ChargeOn, LimitId};
+use crate::decision::{Reading, Refusal, Verdict};
+use crate::holds::CustomerId;
+use crate::key::Key;
+use crate::payment::{Payments, customer_of, split_chains};
+use crate::permit::PermitId;
+use crate::quota::{Quota, UNITS_MAX};
+use crate::table::{Pinned, Stamp};
+use crate::time::{Nanos, Now, Timestamp};
+use crate::totals::{Span, seconds_of};
+
+use super::LIFE_MAX;
+use super::amount::Amount;
+use super::fit::{charge, fitted_charges};
+use super::hold::Hold;
+use super::legacy::{self, ChargedChain};
+use super::part::Part;
+use super::step::{PaidLink, Receipt, ReservationId, ReservationState, Unsettled};
+
+/// One reservation, open or expired.
+#[derive(Clone, Debug)]
+pub struct Reservation {
+    pub(super) id: ReservationId,
+    pub(super) began_at: Timestamp,
+    /// When it expires or, if it has expired, when it is forgotten.
+    pub(super) due_at: Timestamp,
+    pub(super) lease: Nanos,
+    pub(super) has_expired: bool,
+    pub(super) permit: Option<PermitId>,
+    pub(super) amounts: Vec<Amount>,
+    pub(super) parts: Vec<Part>,
+    pub(super) holds: Vec<Hold>,
+    /// How many notes of `SavedReservations` it has learned of. Snapshots do not have this.
+    pub(super) notes_seen: u64,
+}
+
+impl Reservation {
+    /// How much of [`RECORDS_MAX`](super::RECORDS_MAX) it takes.
+    pub fn records(&self) -> usize {
+        1 + self.charges().count()
+    }
+
+    /// The charge of each of its limits.
+    pub(super) fn charges(&self) -> impl Iterator<Item = &Charge> {
+        self.parts.iter().map(|part| &part.charge).chain(self.held_links())
+    }
+
+    pub(super) fn held_links(&self) -> impl Iterator<Item = &Charge> {
+        self.holds.iter().flat_map(|hold| &hold.links)
+    }
+
+    /// Whether it has holds, which need data format 7.
+    pub fn has_holds(&self) -> bool {
+        !self.holds.is_empty()
+    }
+
+    /// Locks the customers whose links a step may read or change.
+    pub(super) fn lock_customers(&self, payments: &mut Payments<'_>) {
+        let totals = payments.totals;
+        let charged = self.parts.iter().filter(|part| part.charge.is_payment());
+        let charged = charged.map(|part| customer_of(&part.charge, totals));
+        payments.lock(charged.chain(self.holds.iter().map(|hold| hold.id.customer)));
+    }
+
+    /// Drops the parts that later steps do not need. `readings` are those of its allowed check.
+    pub(super) fn keep_needed_parts(&mut self, readings: &mut [Reading]) {
+        let mut readings = readings.iter_mut();
+        self.parts.retain_mut(|part| {
+            let Some(reading) = readings.next() else { return false };
+            if part.charge.is_payment() {
+                // An estimate of 0 has asked for one unit.
+                reading.cost = reading.cost.min(part.units(&self.amounts));
+            }
+            let is_needed = part.is_needed_later(reading);
+            part.leave_chain();
+            is_needed
+        });
+    }
+
+    /// Turns the parts of its split chains into holds. `customers` has the customer of each link.
+    pub(super) fn open_holds(
+        &mut self,
+        customers: &[(Key, CustomerId)],
+        payments: &mut Payments<'_>,
+        now: Now,
+    ) {
+        let parts: Vec<Part> = self.parts.extract_if(.., |part| part.is_split()).collect();
+        let links: Vec<Charge> =
+            parts.iter().map(|part| Charge { cost: 0, ..part.charge }).collect();
+        for positions in split_chains(&links) {
+            let Part { charge, terms, .. } = parts[positions.first()].clone();
+            let found = customers.iter().find(|(key, _)| *key == charge.key);
+            let &(_, customer) = found.expect("each link has a customer");
+            let links = positions.pick(&links);
+            self.holds.push(Hold::open(customer, links, terms, &self.amounts, payments, now));
+        }
+        self.holds.shrink_to_fit();
+    }
+
+    /// Whether one of its limits is a calendar quarter or year.
+    pub fn has_long_period(&self) -> bool {
+        let mut quotas = self.parts.iter().map(|part| &part.charge.quota);
+        quotas.any(|quota| quota.has_long_period())
+    }
+
+    /// Whether one of its limits charges a weighted sum.
+    pub fn has_weights(&self) -> bool {
+        self.parts.iter().any(|part| !part.terms.weights.is_empty())
+    }
+
+    /// Whether it was charged on a split chain or a balance.
+    pub fn has_payments(&self) -> bool {
+        self.parts.iter().any(Part::is_split)
+    }
+
+    /// Gives its limits the numbers that they have in another policy.
+    pub fn renumber(&mut self, number_of: impl Fn(LimitId) -> LimitId) {
+        for part in &mut self.parts {
+            part.charge.limit = number_of(part.charge.limit);
+        }
+        for link in self.holds.iter_mut().flat_map(|hold| &mut hold.links) {
+            link.limit = number_of(link.limit);
+        }
+    }
+
+    /// Runs `step`, and adds to `changes` by how much the cost of each calendar limit has changed.
+    pub(super) fn track_changes<T>(
+        &mut self,
+        changes: &mut Vec<(Charge, i64)>,
+        step: impl FnOnce(&mut Self) -> T,
+    ) -> T {
+        let first = changes.len();
+        changes.extend(self.calendar_charges().map(|charge| (*charge, 0)));
+        let result = step(self);
+        for ((before, units), after) in changes[first..].iter_mut().zip(self.calendar_charges()) {
+            *units = after.cost as i64 - before.cost as i64;
+        }
+        result
+    }
+
+    /// The charges on calendar limits. Split chains are left out, because they book their own
+    /// totals.
+    fn calendar_charges(&self) -> impl Iterator<Item = &Charge> {
+        self.parts
+            .iter()
+            .map(|part| &part.charge)
+            .filter(|charge| is_calendar(charge) && !charge.is_payment())
+    }
+
+    /// Returns its amounts, with those in `named` replaced.
+    pub(super) fn amounts_with(&self, named: &[Amount]) -> Result<Vec<Amount>, Refusal> {
+        let mut amounts = self.amounts.clone();
+        for new in named {
+            let known = amounts.iter_mut().find(|known| known.meter == new.meter);
+            let known = known.ok_or(Refusal::UnknownMeter)?;
+            *known = Amount { amount: new.amount.min(UNITS_MAX), ..*new };
+        }
+        Ok(amounts)
+    }
+
+    /// Raises the amounts to new totals, and charges the difference.
+    pub(super) fn raise<F: FnMut() -> Now>(
+        &mut self,
+        totals: &[Amount],
+        payments: &mut Payments<'_>,
+        stamp: &mut Stamp<F>,
+    ) -> Result<ReservationState, Refusal> {
+        let mut amounts = self.amounts_with(totals)?;
+        for (new, old) in amounts.iter_mut().zip(&self.amounts) {
+            new.amount = new.amount.max(old.amount);
+            new.at_least = new.at_least.max(old.amount);
+        }
+
+        let now = stamp.now();
+        if !legacy::fit(&self.parts, &mut amounts, payments, now)
+            || !self.fit_holds(&mut amounts, payments, now)
+        {
+            return Ok(ReservationState::Denied);
+        }
+
+        let grows =
+            |part: &&mut Part| !part.is_split() && part.units(&amounts) > part.units(&self.amounts);
+        let mut parts: Vec<&mut Part> = self.parts.iter_mut().filter(grows).collect();
+        // An outdated charge could reduce a bucket's debt, or open a window again.
+        if parts.iter().any(|part| payments.pinned.is_outdated(&part.charge, stamp)) {
+            return Ok(ReservationState::Denied);
+        }
+
+        let readings = &mut Vec::new();
+        let mut charges = fitted_charges(&parts, &mut amounts, payments, stamp, readings)?;
+        // This is no new request, so a denial is not charged.
+        for charge in &mut charges {
+            charge.on = ChargeOn::Allow;
+        }
+        if charge(&mut parts, &charges, payments, stamp, readings)?.verdict == Verdict::Deny {
+            return Ok(ReservationState::Denied);
+        }
+
+        self.amounts = amounts;
+        legacy::settle(&mut self.parts, &self.amounts, payments, stamp.now());
+        for hold in &self.holds {
+            hold.resize(hold.terms.units(&self.amounts), payments);
+        }
+        Ok(ReservationState::Open)
+    }
+
+    /// Replaces the estimate by what was used, and returns who has paid for the holds.
+    pub(super) fn settle<F: FnMut() -> Now>(
+        &mut self,
+        used: &[Amount],
+        payments: &mut Payments<'_>,
+        stamp: &mut Stamp<F>,
+    ) -> Result<Vec<PaidLink>, Refusal> {
+        let mut amounts = self.amounts_with(used)?;
+        let held = self.holds.iter_mut().map(|hold| &mut hold.terms);
+        let all_terms = self.parts.iter_mut().map(|part| &mut part.terms).chain(held);
+        for terms in all_terms.filter(|terms| !terms.weights.is_empty()) {
+            terms.choose_sum_or_parts(&mut amounts, used);
+        }
+
+        for part in self.parts.iter_mut().filter(|part| !part.is_split()) {
+            part.settle(part.units(&amounts), payments.pinned, stamp)?;
+        }
+        self.amounts = amounts;
+        let now = stamp.now();
+        legacy::settle(&mut self.parts, &self.amounts, payments, now);
+        if payments.books.holds.have_begun() {
+            self.note_uncounted(payments, now);
+        }
+
+        let mut paid = Vec::new();
+        for hold in &self.holds {
+            paid.extend(hold.settle(&self.amounts, payments, now));
+        }
+        Ok(paid)
+    }
+
+    /// Lowers new amounts to what the holds can grow to, as far as the client allows it. Returns
+    /// whether they fit then.
+    fn fit_holds(&self, amounts: &mut [Amount], payments: &Payments<'_>, now: Now) -> bool {
+        let maxima: Vec<u64> =
+            self.holds.iter().map(|hold| hold.units_max(&self.amounts, payments, now)).collect();
+        for (hold, units_max) in self.holds.iter().zip(&maxima) {
+            hold.terms.fit(amounts, units_max / hold.terms.each.max(1));
+        }
+        self.holds
+            .iter()
+            .zip(maxima)
+            .all(|(hold, units_max)| hold.terms.units(amounts) <= units_max)
+    }
+
+    /// Leaves a gap for each limit with a quota of 0 on which units were settled.
+    fn note_uncounted(&self, payments: &Payments<'_>, now: Now) {
+        let to = seconds_of(now.calendar());
+        let from = to.saturating_sub(now.time.since(self.began_at).as_secs_ceil() as u32);
+        for Part { charge, .. } in &self.parts {
+            if matches!(charge.quota, Quota::Blocked(_)) && charge.cost > 0 {
+                payments.totals.note_uncounted(charge, Span { from, to }, now);
+            }
+        }
+    }
+
+    /// Ends it once no settlement can come. What is kept of its estimate stands as its cost.
+    pub(super) fn end_unsettled(&self, payments: &mut Payments<'_>, now: Now) {
+        for part in &self.parts {
+            payments.totals.note_estimate(&part.charge);
+        }
+        for hold in &self.holds {
+            let units = match hold.terms.unsettled {
+                Unsettled::Kept => hold.terms.units(&self.amounts),
+                Unsettled::Returned => 0,
+            };
+            for link in hold.close(units, payments, now) {
+                payments.totals.note_estimate(&link);
+            }
+        }
+    }
+
+    /// Begins a lease. The permit lasts as long.
+    pub(super) fn renew<F: FnMut() -> Now>(
+        &mut self,
+        lease: Option<Nanos>,
+        pinned: &Pinned<'_>,
+        stamp: &mut Stamp<F>,
+    ) {
+        let lease = lease.unwrap_or(self.lease);
+        if let Some(permit) = self.permit {
+            // This cannot be refused: each lease of a reservation is valid for a permit too.
+            let _ = pinned.renew(permit, Some(lease), stamp);
+        }
+        self.due_at = stamp.now().time.after(lease).min(self.began_at.after(LIFE_MAX));
+    }
+
+    /// Refunds all units of the parts that `returns` chooses.
+    pub(super) fn give_back<F: FnMut() -> Now>(
+        &mut self,
+        returns: impl Fn(&Part) -> bool,
+        payments: &mut Payments<'_>,
+        stamp: &mut Stamp<F>,
+    ) {
+        for chain in ChargedChain::all(&self.parts) {
+            if returns(chain.first(&self.parts)) {
+                chain.settle(&mut self.parts, 0, payments, stamp.now());
+            }
+        }
+        for part in self.parts.iter_mut().filter(|part| returns(part) && !part.is_split()) {
+            // Settling at 0 only refunds, and the table never refuses a refund.
+            let _ = part.settle(0, payments.pinned, stamp);
+        }
+    }
+
+    pub(super) fn release_permit<F: FnMut() -> Now>(
+        &mut self,
+        pinned: &Pinned<'_>,
+        stamp: &mut Stamp<F>,
+    ) {
+        if let Some(permit) = self.permit.take() {
+            pinned.release(permit, stamp);
+        }
+    }
+
+    pub(super) fn receipt(&self, state: ReservationState, now: Now) -> Receipt {
+        let is_open = matches!(state, ReservationState::Open | ReservationState::Denied);
+        Receipt {
+            id: self.id,
+            state,
+            granted: self.amounts.iter().map(|granted| (granted.meter, granted.amount)).collect(),
+            expires_after: if is_open { self.due_at.since(now.time) } else { Nanos::ZERO },
+            paid: Vec::new(),
+        }
+    }
+}
+
+pub(super) fn is_calendar(charge: &Charge) -> bool {
+    matches!(charge.quota, Quota::Calendar(_) | Quota::Prepaid(_))
+}
