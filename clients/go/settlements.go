@@ -147,7 +147,8 @@ func (s *settlements) close() {
 }
 
 func (s *settlements) giveUp(one *settlement, why error) {
-	s.client.log.log().Warn("tollkeeper: gave up on `"+one.text+"`", "reason", why.Error())
+	message := "tollkeeper: stopped sending `" + one.text + "`, which may have counted"
+	s.client.log.log().Warn(message, "reason", why.Error())
 }
 
 // isUnanswered includes a cancelled context: the work has its cost even if its caller has left.

@@ -30,7 +30,7 @@ func TestCloseDeliversASettlement(t *testing.T) {
 	closed := start(func() (bool, error) { return true, c.Close() })
 	m.answer(m.expect(opSettle), "settle_answer")
 	must(closed())
-	equal(t, log.count("gave up"), 0)
+	equal(t, log.count("stopped sending"), 0)
 }
 
 func TestCancelDoesNotOvertakeASettlement(t *testing.T) {

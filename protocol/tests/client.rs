@@ -1132,7 +1132,9 @@ fn a_settlement_is_reported_if_its_time_or_its_runtime_ends() {
         });
         drop(runtime);
 
-        let expected = format!("gave up on `settle {RESERVATION} --cost requests=7`: {why}");
+        let expected = format!(
+            "stopped sending `settle {RESERVATION} --cost requests=7`, which may have counted: {why}"
+        );
         assert_eq!(events.try_iter().collect::<Vec<_>>(), [expected]);
     }
 }

@@ -105,7 +105,7 @@ export class Settlements {
 
   private giveUp(settlement: Settlement, reason: string): void {
     this.pending.delete(settlement);
-    this.log.always(`gave up on \`${settlement.text}\`: ${reason}`);
+    this.log.always(`stopped sending \`${settlement.text}\`, which may have counted: ${reason}`);
   }
 
   private readonly handleExit = (): void => {

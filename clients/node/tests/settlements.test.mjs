@@ -9,7 +9,8 @@ import { clientOf, clock, error, mock, until, vector } from "./mock.mjs";
 
 const INTERNAL = 0x0301;
 const BAD_COST = 0x010e;
-const GAVE_UP = "gave up on `settle 2a000000000000005d1c07e9b3f8a641 --cost requests=7`: ";
+const GAVE_UP =
+  "stopped sending `settle 2a000000000000005d1c07e9b3f8a641 --cost requests=7`, which may have counted: ";
 
 const reasons = (client) => client.lines.flatMap((line) => line.split(GAVE_UP).slice(1));
 

@@ -13,7 +13,9 @@ from tollkeeper.requests import ANSWER, CANCEL, RESERVE, SETTLE
 from .mock import PATIENCE, Mock, error, frame, until
 from .test_vectors import vector
 
-GAVE_UP = "tollkeeper: gave up on `settle 2a000000000000005d1c07e9b3f8a641 --cost requests=7`: "
+GAVE_UP = (
+    "tollkeeper: stopped sending `settle 2a000000000000005d1c07e9b3f8a641 --cost requests=7`, which may have counted: "
+)
 BLOCKING = "client = tollkeeper.Client(sys.argv[1], timeout=1); client.reserve('media', {}, {}).settle({'requests': 7})"
 ASYNC = """
 async def main():
@@ -41,7 +43,7 @@ class Settlements(unittest.IsolatedAsyncioTestCase):
         return reservation
 
     def reasons(self):
-        return [line.removeprefix(GAVE_UP) for line in self.lines if "gave up" in line]
+        return [line.removeprefix(GAVE_UP) for line in self.lines if "stopped sending" in line]
 
     async def test_no_cancel_overtakes_it_and_closing_delivers_it(self):
         reservation = await self.fail_to_settle()

@@ -35,6 +35,11 @@ class Vectors(unittest.TestCase):
         call_id = HEADER.unpack_from(expected)[3]
         self.assertEqual(request.frame(call_id, once, deadline).hex(), expected.hex(), name)
 
+    def test_only_is_bit_10_of_an_adjustment(self) -> None:
+        for charged_at, flags in (None, 0x0400), (5, 0x0500):
+            request = requests.adjust(MEDIA, TEAM, -1, "images_post", charged_at, only=True)
+            self.assertEqual(HEADER.unpack_from(request.frame(1, None, None))[2], flags)
+
     def test_requests(self) -> None:
         self.same("hello", requests.hello("myproxy/1.4", None))
         self.same("prepare_class", requests.prepare("media/images_post"))

@@ -267,15 +267,25 @@ class AsyncClient:
         return await self._ask(api, lambda handle: requests.report(handle, attributes, costs))
 
     async def adjust(
-        self, api: str, attributes: Attributes, units: int, *, limit: str | None = None, charged: Answer | None = None
+        self,
+        api: str,
+        attributes: Attributes,
+        units: int,
+        *,
+        limit: str | None = None,
+        charged: Answer | None = None,
+        only: bool = False,
     ) -> int:
         """Charges more units, or refunds if `units` is negative. Returns how many counters it found.
 
         For a refund, pass the answer that charged the units as `charged`. Otherwise units that have
         already refilled are refunded a second time.
+
+        A `limit` that is a link of a split chain stands for the chain from there on. With `only`, it
+        stands for that link alone.
         """
         at = None if charged is None else charged.cluster_time_ns
-        return await self._ask(api, lambda handle: requests.adjust(handle, attributes, units, limit, at))
+        return await self._ask(api, lambda handle: requests.adjust(handle, attributes, units, limit, at, only))
 
     async def set_used(self, api: str, attributes: Attributes, used: int, *, limit: str | None = None) -> int:
         """Sets the used units of one limit or of all. Returns how many counters it set."""

@@ -15,6 +15,7 @@ CHECK, CHECK_INLINE, PEEK, SET, ADJUST, REPORT, USAGE = 0x10, 0x11, 0x12, 0x14, 
 RELEASE, RENEW, SETTLE, RESERVE, PROLONG, CANCEL, SESSION = 0x20, 0x21, 0x22, 0x25, 0x26, 0x27, 0x28
 ANSWER, ERROR = 0x8000, 0xFFFF
 DEADLINE, REQUEST_ID, CHARGED_AT, MAY_FORGET_ID, CAN_WAIT = 0x0004, 0x0008, 0x0100, 0x1000, 0x2000
+ONLY = 0x0400
 LAST_TRY = RETRIES = 0x8000
 SUBJECTS = 0x4000
 NO_FORWARD = 0x0080
@@ -155,13 +156,14 @@ def set_used(handle: Handle, attributes: Attributes, used: int, limit: str | Non
 
 
 def adjust(
-    handle: Handle, attributes: Attributes, units: int, limit: str | None, charged_at: int | None
+    handle: Handle, attributes: Attributes, units: int, limit: str | None, charged_at: int | None, only: bool = False
 ) -> Request[int]:
     head, values = _subject(handle, attributes)
     head += _pack("qH", units, _index(handle, limit))
+    flags = ONLY if only else 0
     if charged_at is None:
-        return Request(ADJUST, _counters, head, values)
-    return Request(ADJUST, _counters, head, _pack("Q", charged_at) + values, CHARGED_AT)
+        return Request(ADJUST, _counters, head, values, flags)
+    return Request(ADJUST, _counters, head, _pack("Q", charged_at) + values, flags | CHARGED_AT)
 
 
 def release(permit: bytes) -> Request[bool]:

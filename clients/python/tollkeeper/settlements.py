@@ -54,7 +54,7 @@ class Settlements:
 
     def give_up(self, settlement: Settlement, reason: str) -> None:
         self.forget(settlement)
-        self._log.always(f"gave up on `{settlement.text}`: {reason}")
+        self._log.always(f"stopped sending `{settlement.text}`, which may have counted: {reason}")
 
     def give_up_all(self, reason: str) -> None:
         # After a fork, the parent still sends them.

@@ -69,7 +69,7 @@ def a_settlement_whose_answers_are_lost_is_charged_once(stage):
     proxy.on_answer = lambda frame: error(frame, UNKNOWN_OUTCOME) if op(frame) == ANSWER | SETTLE else frame
     user = fail_to_end(app, proxy, SETTLE, settle={"tokens": 450})
     proxy.on_answer = lambda frame: frame
-    app.until_warned("gave up on `settle [0-9a-f]{32} --cost tokens=450`.*an earlier try has counted")
+    app.until_warned("stopped sending `settle [0-9a-f]{32} --cost tokens=450`, which may have counted.*an earlier try")
     equal(server.used("tokens", user), 450)
 
 
