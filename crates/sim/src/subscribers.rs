@@ -62,13 +62,15 @@ struct Admission {
 
 impl LogTimes {
     pub(super) fn note_group(&mut self, group: &Group, outcomes: &Outcomes, policy: u64) {
-        if let [Command::Check { id, .. } | Command::Reservation { id, .. }] = group.commands[..]
-            && let Some(RequestId::Numbered { session, sequence }) = id
-            && let Outcome::Decided(decision) = outcomes.list[0]
-            && decision.verdict == Verdict::Allow
-        {
-            let second = seconds_of(outcomes.now.calendar());
-            self.admissions.entry((session, sequence)).or_insert(Admission { second, policy });
+        let second = seconds_of(outcomes.now.calendar());
+        for (command, outcome) in group.commands.iter().zip(&outcomes.list) {
+            if let Command::Check { id, .. } | Command::Reservation { id, .. } = *command
+                && let Some(RequestId::Numbered { session, sequence }) = id
+                && let Outcome::Decided(decision) = outcome
+                && decision.verdict == Verdict::Allow
+            {
+                self.admissions.entry((session, sequence)).or_insert(Admission { second, policy });
+            }
         }
     }
 
@@ -229,7 +231,7 @@ impl Subscriber {
         let charges = links.len() as u16;
         let each = links[0].cost;
         let costing =
-            |amount| links.iter().map(move |link| Charge { cost: amount * each, ..*link });
+            |amount: u64| links.iter().map(move |link| Charge { cost: amount * each, ..*link });
         let loaded = service.loaded();
         let series = loaded.policy.prepaid_limits().next().unwrap().limit.series();
 

@@ -86,8 +86,9 @@ fn bill_of(subscriber: &Subscriber, up: &RunningNode) -> Result<Bill, WrongTotal
         u64::try_from(row(state.totals(), &[links[link]], &[window]).units)
             .map_err(|_| WrongTotal("a link has refunded more than it has paid".to_owned()))
     };
-    let parts =
-        |day| Ok(Parts { plan: total(0, day)?, credits: total(1, day)?, overage: total(2, day)? });
+    let parts = |day| -> Result<Parts, WrongTotal> {
+        Ok(Parts { plan: total(0, day)?, credits: total(1, day)?, overage: total(2, day)? })
+    };
     let days = [parts(subscriber.midnight - DAY)?, parts(subscriber.midnight)?];
 
     let lost = || WrongTotal("a balance is lost".to_owned());
