@@ -3,12 +3,14 @@
 //! Traefik before 3.7.6 drops an answer that comes while it still sends the head, if it may retry. It
 //! then makes up an empty 200, which forward-auth takes for an allowed request.
 
-/// Scans received bytes for the first empty line.
+/// Scans received bytes for the first empty line after an answer.
 #[derive(Default)]
 pub(super) struct HeadEnd {
     /// The last bytes so far. An end may begin in them.
     last: [u8; 2],
     has_arrived: bool,
+    /// Whether the server has sent an answer since the last bytes.
+    is_answered: bool,
 }
 
 impl HeadEnd {
@@ -17,12 +19,23 @@ impl HeadEnd {
         self.has_arrived
     }
 
+    /// Lets the next bytes begin another head. If none come, any further head was pipelined, and is
+    /// not waited for.
+    pub(super) fn note_answer(&mut self) {
+        self.is_answered = true;
+    }
+
     /// Takes the next bytes.
     pub(super) fn scan(&mut self, bytes: &[u8]) {
-        self.has_arrived |= bytes.ends_with(b"\r\n\r\n");
-        if self.has_arrived {
+        if std::mem::take(&mut self.is_answered) {
+            self.has_arrived = false;
+        }
+        if bytes.ends_with(b"\r\n\r\n") {
+            self.has_arrived = true;
+            self.last = [0; 2];
             return;
         }
+
         // An empty line may have a carriage return too. No other valid line is as short.
         let is_end = |[first, second, third]: [u8; 3]| {
             (third == b'\n') & ((second == b'\n') | (first == b'\n'))
@@ -32,7 +45,8 @@ impl HeadEnd {
             self.last = [self.last[1], *byte];
         }
         // Without an early exit, the compiler checks many bytes at once.
-        self.has_arrived |= bytes.array_windows().fold(false, |any, three| any | is_end(*three));
+        self.has_arrived = self.has_arrived
+            || bytes.array_windows().fold(false, |any, three| any | is_end(*three));
         self.last = bytes.last_chunk().copied().unwrap_or(self.last);
     }
 }
@@ -40,6 +54,15 @@ impl HeadEnd {
 #[cfg(test)]
 mod tests {
     use super::HeadEnd;
+
+    #[test]
+    fn a_head_that_begins_after_an_answer_is_waited_for() {
+        let mut end = HeadEnd::default();
+        end.scan(b"POST / HTTP/1.1\r\n\r\na body\n\n");
+        end.note_answer();
+        end.scan(b"GET / HTTP/1.1\r\n");
+        assert!(!end.has_arrived());
+    }
 
     #[test]
     fn the_end_arrives_with_the_last_byte_of_the_head_however_the_bytes_are_cut() {

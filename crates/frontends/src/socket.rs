@@ -185,7 +185,7 @@ impl<S: FnMut(&[u8]) + Unpin> Socket<S> {
     fn note_sent(&mut self, bytes: &[u8]) {
         let answered = std::mem::take(&mut self.unanswered);
         if self.sent.is_none() {
-            self.head_end = HeadEnd::default();
+            self.head_end.note_answer();
             self.kept = self.kept.max(answered).min(KEPT_BYTES_MAX);
         }
         self.loan.note(self.kept);

@@ -171,6 +171,19 @@ proptest! {
     }
 }
 
+/// Regression: the refusal waited two seconds for the end of a head that had long arrived.
+#[test]
+fn a_pipelined_head_with_too_many_headers_is_refused_at_once() {
+    let crowded = USUAL.replace("Host", &format!("{}Host", "h: 1\r\n".repeat(1200)));
+    let bytes = format!("{USUAL}{crowded}").into_bytes();
+    for way in WAYS {
+        for unsent in 0..6 {
+            let pieces: [&[u8]; 2] = bytes.split_at(bytes.len() - unsent).into();
+            assert!(answers(way, &pieces, 2).0.contains(" 431 "), "{unsent}");
+        }
+    }
+}
+
 #[test]
 fn a_usual_request_may_be_split_at_each_byte() {
     assert!(matches!(usual_request::parse(USUAL.as_bytes()), Parsed::Whole { .. }));
