@@ -1,6 +1,6 @@
 //! Judges totals by the callers' ledger: what callers were told, noted outside the server.
 //!
-//! To cross more than 50 windows under all faults, run `.ci/long ledger`.
+//! To cross more than 50 windows under all faults, and for a year of a business, run `.ci/long ledger`.
 
 mod model;
 
@@ -19,6 +19,10 @@ mod ids;
 mod price_list;
 
 mod plans;
+
+mod calculator;
+
+mod year;
 
 mod weights;
 

@@ -1,7 +1,7 @@
 //! A cluster sells a plan while its leaders die. Each link must have what the price list says.
 //!
-//! That law holds only while a customer's grants do not change. So each customer gets all grants before
-//! its first call, and new customers keep coming.
+//! Parallel callers cannot tell whether a grant or a settlement came first. So each customer gets all
+//! grants before its first call, and new customers keep coming.
 #![allow(clippy::print_stdout, reason = "the figures are for people to read")]
 
 use std::collections::BTreeMap;
@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use tollkeeper_testkit::{Fleet, eventually, reserve, until};
 
 use super::callers::Reply;
-use super::price_list::{INCLUDED, Parts, policy};
+use super::price_list::{INCLUDED, Parts, balance_of, policy};
 use super::site::{back_up, restore};
 use crate::chaos::Random;
 
@@ -232,10 +232,6 @@ impl Shop {
             ledger.values().map(|parts| parts.overage).sum::<i64>(),
         );
     }
-}
-
-fn balance_of(account: &str) -> Value {
-    json!({ "api": "bill", "limit": "credits", "key": { "account": account } })
 }
 
 fn grants_of(account: &str) -> [Value; 3] {

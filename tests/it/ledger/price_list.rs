@@ -3,10 +3,13 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
+use serde_json::{Value, json};
+
 use super::callers::Clock;
-use super::totals::Totals;
+use super::totals::{Row, Totals};
 
 pub(super) const INCLUDED: i64 = 1000;
+pub(super) const CEILING: i64 = 1_000_000;
 
 /// What each link has paid for one customer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -21,15 +24,18 @@ impl Parts {
     pub(super) fn read(admin: SocketAddr) -> BTreeMap<String, Self> {
         let mut all: BTreeMap<String, Self> = BTreeMap::new();
         for row in Totals::read(admin).rows {
-            let parts = all.entry(row.customer().to_owned()).or_default();
-            match row.limit.split('.').next() {
-                Some("plan") => parts.plan += row.units,
-                Some("credits") => parts.credits += row.units,
-                Some("overage") => parts.overage += row.units,
-                _ => panic!("no link has {row:?}"),
-            }
+            all.entry(row.customer().to_owned()).or_default().add(&row);
         }
         all
+    }
+
+    pub(super) fn add(&mut self, row: &Row) {
+        match row.limit.split('.').next() {
+            Some("plan") => self.plan += row.units,
+            Some("credits") => self.credits += row.units,
+            Some("overage") => self.overage += row.units,
+            _ => panic!("no link has {row:?}"),
+        }
     }
 }
 
@@ -46,7 +52,11 @@ meter.price = {{ input = 1, output = 6, cached = 0.1 }}
 [api.bill.limit]
 plan    = {{ {link}, calendar = '{INCLUDED}/day', {anchor}, split = true, otherwise = 'credits' }}
 credits = {{ {link}, prepaid = true, otherwise = 'overage' }}
-overage = {{ {link}, calendar = '1000000/day', {anchor} }}
+overage = {{ {link}, calendar = '{CEILING}/day', {anchor} }}
 "
     )
+}
+
+pub(super) fn balance_of(account: &str) -> Value {
+    json!({ "api": "bill", "limit": "credits", "key": { "account": account } })
 }

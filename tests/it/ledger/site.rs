@@ -26,9 +26,14 @@ pub(super) struct Site {
 impl Site {
     /// Returns `None` if the test must be skipped.
     pub(super) fn start(name: &str, election_timeout: Duration) -> Option<Self> {
-        let mut fleet = Fleet::plan(name, &format!("schema = 1{POLICY}"), NODES)
-            .with_flags(&["--answer-within=300ms"])
-            .with_flags(&[&format!("--election-timeout={}ms", election_timeout.as_millis())]);
+        let fleet = Fleet::plan(name, &format!("schema = 1{POLICY}"), NODES);
+        Self::of(fleet.with_flags(&["--answer-within=300ms"]), election_timeout)
+    }
+
+    /// The same for a planned fleet with its own policy and flags.
+    pub(super) fn of(fleet: Fleet, election_timeout: Duration) -> Option<Self> {
+        let mut fleet =
+            fleet.with_flags(&[&format!("--election-timeout={}ms", election_timeout.as_millis())]);
         fleet.fake_clocks().then_some(())?;
         let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let wires = Wires::in_front_of(&mut fleet, &runtime);

@@ -28,6 +28,8 @@ pub(super) struct Row {
     pub(super) units: i64,
     #[serde(default)]
     pub(super) carried: i64,
+    #[serde(default)]
+    pub(super) estimated: i64,
     #[serde(rename = "final")]
     pub(super) is_final: bool,
     complete: bool,

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 use tollkeeper_testkit::{Daemon, Directory, http};
 
-use super::price_list::{Parts, policy};
+use super::price_list::{CEILING, Parts, policy};
 use crate::frontends::{ClientPorts, serve_policy};
 use crate::grpc::{Client, Descriptor, Number, OK, descriptor};
 use crate::redis_upgrade::ask;
@@ -43,7 +43,7 @@ fn a_reservation_keeps_its_weights_after_a_new_policy_and_a_restart() {
     assert!(status.success(), "{log}");
 
     let daemon = serve_policy(&path, &["--data", &data]);
-    assert_parts(&daemon, "ada", CHARGED);
+    assert_held(&daemon, "ada", CHARGED);
     run(&daemon, &format!("settle {id} --cost output=150"));
     assert_parts(&daemon, "ada", REFUNDED);
     run(&daemon, "check bill / account=ada --cost output=1");
@@ -135,7 +135,7 @@ fn over_redis(daemon: &Daemon) {
     grant(daemon, "reserved");
     let reply = ask(daemon.resp(), &format!("TOLL.RESERVE {request} account reserved"));
     let id = reply.split(' ').skip_while(|word| *word != "id").nth(1).expect(&reply);
-    assert_parts(daemon, "reserved", CHARGED);
+    assert_held(daemon, "reserved", CHARGED);
     ask(daemon.resp(), &format!("TOLL.SETTLE {id} @cost.output 150"));
     assert_parts(daemon, "reserved", REFUNDED);
 }
@@ -183,4 +183,15 @@ fn grant(daemon: &Daemon, account: &str) {
 #[track_caller]
 fn assert_parts(daemon: &Daemon, account: &str, expected: Parts) {
     assert_eq!(Parts::read(daemon.admin).get(account), Some(&expected), "{account}");
+}
+
+/// A hold makes no total, but counts against what is left. These parts must reach the overage.
+#[track_caller]
+fn assert_held(daemon: &Daemon, account: &str, expected: Parts) {
+    assert_eq!(Parts::read(daemon.admin).get(account), None, "{account}");
+    // An answer lists the links that would pay, and booking ignores holds. This cost reaches them all.
+    let answer = run(daemon, &format!("peek bill / account={account} --cost input=2000"));
+    let limits = answer["limits"].as_array().unwrap();
+    let overage = limits.iter().find(|limit| limit["name"] == "overage").unwrap();
+    assert_eq!(overage["remaining"], CEILING - expected.overage, "{answer}");
 }
