@@ -90,7 +90,7 @@ const OF_FORMAT_5: &[Use] = &[
     Command("cluster forgive shop.plan"),
 ];
 
-/// What is new in the release of format 6. No policy may follow the grant, whose balance it would orphan.
+/// What is new in the release of format 6. Each policy after the grant must keep its balance.
 const OF_FORMAT_6: &[Use] = &[
     Policy("limit.more = { per = [], calendar = '9/day', keep = '9day', final_after = '1h' }"),
     Policy(
@@ -106,9 +106,20 @@ const OF_FORMAT_6: &[Use] = &[
     Command("principal add payments --rights credits --certificate"),
 ];
 
+/// What is new in the release of format 7.
+const OF_FORMAT_7: &[Use] = &[
+    Policy("limit.credits = { per = ['account'], prepaid = true, charge = { status = '2*' } }"),
+    Policy("limit.credits = { per = ['account'], prepaid = true, charge = 'reported' }"),
+    Policy(
+        "limit.credits = { per = ['account'], prepaid = true }\n\
+         limit.more = { calendar = '9/day', split = true, otherwise = 'rest', charge.status = '2*' }\n\
+         limit.rest = { calendar = '9/day' }",
+    ),
+];
+
 /// The features by the data format of the release that has brought them.
-const FEATURES: [(u8, &[Use]); 4] =
-    [(3, OF_FORMAT_3), (4, OF_FORMAT_4), (5, OF_FORMAT_5), (6, OF_FORMAT_6)];
+const FEATURES: [(u8, &[Use]); 5] =
+    [(3, OF_FORMAT_3), (4, OF_FORMAT_4), (5, OF_FORMAT_5), (6, OF_FORMAT_6), (7, OF_FORMAT_7)];
 
 impl Use {
     /// Uses the feature at a node.
@@ -150,7 +161,7 @@ fn start_beside(name: &str, third: &str) -> Fleet {
 }
 
 /// Waits until the log has begun the rules of a format. Then a snapshot has that format.
-fn await_format(fleet: &Fleet, format: u8) {
+pub(crate) fn await_format(fleet: &Fleet, format: u8) {
     for node in [0, 1] {
         fleet.until("a snapshot has the format", |fleet| {
             let path = fleet.directory.0.join("backup").display().to_string();
@@ -224,9 +235,9 @@ fn assert_third_follows(fleet: &mut Fleet) {
 #[ignore = "slow; .ci/run runs it"]
 fn one_node_down_blocks_no_feature() {
     let mut fleet = start_beside("features-down", binary());
-    await_format(&fleet, 6);
+    await_format(&fleet, 7);
     restart_without_third(&mut fleet);
-    assert_takes_up_to(&fleet, 6);
+    assert_takes_up_to(&fleet, 7);
     fleet.at_leader(&["cluster", "clock", "--repair"]).ok();
     assert_third_follows(&mut fleet);
 }
@@ -253,30 +264,42 @@ fn beside_format_5_a_cluster_refuses_plans_and_says_what_to_do() {
 
     for leader in [0, 2] {
         fleet.make_leader(leader);
-        for feature in OF_FORMAT_6 {
-            // An election may be the first reason for a refusal.
-            eventually(|| {
-                let refused = feature.at(&fleet, 0);
-                assert_eq!(refused.code, 2, "{feature:?}: {refused:?}");
-                let is_clear =
-                    refused.stderr.contains("older version") && refused.stderr.contains("upgrade");
-                if is_clear { Ok(()) } else { Err((feature, refused)) }
-            });
-        }
+        assert_asks_for_upgrade(&fleet, OF_FORMAT_6);
+    }
+}
+
+fn assert_asks_for_upgrade(fleet: &Fleet, features: &[Use]) {
+    for feature in features {
+        // An election may be the first reason for a refusal.
+        eventually(|| {
+            let refused = feature.at(fleet, 0);
+            assert_eq!(refused.code, 2, "{feature:?}: {refused:?}");
+            let is_clear =
+                refused.stderr.contains("older version") && refused.stderr.contains("upgrade");
+            if is_clear { Ok(()) } else { Err((feature, refused)) }
+        });
     }
 }
 
 /// The release leads, so it must read each change as this build has written it.
 #[test]
 #[ignore = "needs the program of a release; .ci/run runs it"]
-fn beside_format_6_a_cluster_takes_all_that_this_release_knows() {
+fn beside_format_6_a_cluster_takes_exactly_what_that_release_knows() {
     let Some(old) = binary_of_format(6) else { return };
-    let fleet = start_beside("features-6", &old);
+    let mut fleet = start_beside("features-6", &old);
     assert_table_is_true(&fleet, &old, 6);
     await_format(&fleet, 6);
     fleet.make_leader(2);
     assert_takes_up_to(&fleet, 6);
     fleet.assert_tables_are_equal();
+
+    fleet.make_leader(0);
+    assert_asks_for_upgrade(&fleet, OF_FORMAT_7);
+    upgrade_third(&mut fleet);
+    for &feature in OF_FORMAT_7 {
+        take(&fleet, 0, feature);
+    }
+    assert_cannot_join(&mut fleet, old);
 }
 
 /// The older node is up, then down, then upgraded and down. At last another older node is to be added.
@@ -293,14 +316,21 @@ fn takes_exactly_what_is_known(format: u8) {
         assert_takes_up_to(&fleet, format);
     }
 
+    upgrade_third(&mut fleet);
+    fleet.kill(2);
+    fleet.await_ready();
+    assert_takes_up_to(&fleet, 7);
+    assert_cannot_join(&mut fleet, old);
+}
+
+fn upgrade_third(fleet: &mut Fleet) {
     fleet.stop(2);
     binary().clone_into(&mut fleet.binaries[2]);
     fleet.restart(&[2]);
-    await_format(&fleet, 6);
-    fleet.kill(2);
-    fleet.await_ready();
-    assert_takes_up_to(&fleet, 6);
+    await_format(fleet, 7);
+}
 
+fn assert_cannot_join(fleet: &mut Fleet, old: String) {
     fleet.binaries[3] = old;
     let _waiting = fleet.start(3);
     let refused = fleet.at_leader(&["cluster", "add", &fleet.member(3)]);

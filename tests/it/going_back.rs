@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fs;
 
 use tollkeeper_testkit::http::post;
-use tollkeeper_testkit::{Daemon, Directory, Starting, binary, command_of, run};
+use tollkeeper_testkit::{Daemon, Directory, Output, Starting, binary, command_of, run};
 
 use crate::redis_upgrade::ask;
 use crate::releases::binary_of_format;
@@ -25,6 +25,13 @@ const LONG_PERIODS: &str = r#"
 limit.calls = { per = ["user"], calendar = "9/year" }
 [api.quarterly]
 limit.calls = { per = ["user"], calendar = "9/quarter" }
+"#;
+
+/// A split chain, which the release of format 6 knows.
+const SOLD: &str = r#"
+[api.sold.limit]
+plan = { per = ["user"], calendar = "9/month", split = true, otherwise = "credits" }
+credits = { per = ["user"], prepaid = true }
 "#;
 
 /// What is stored, and then the version of `instance`.
@@ -191,16 +198,33 @@ fn assert_opens_all(format: u8) {
 #[test]
 #[ignore = "needs the program of a release; .ci/long runs it"]
 fn format_4_refuses_totals_by_the_version_and_changes_nothing() {
-    let Some(old) = binary_of_format(4) else { return };
-    let Stored { directory, data, backup } = store("going-back-totals", CASES[0].0, binary());
-    let kept = directory.write("kept.toml", &POLICY.replace("per =", "keep = '9day', per ="));
-    let daemon = serve(binary(), &data, &kept, &[]).unwrap();
-    daemon.ask(&["check", "shop", "GET /", "key=k2"]);
+    let kept = POLICY.replace("per =", "keep = '9day', per =");
+    assert_refuses(4, &kept, |daemon| daemon.ask(&["check", "shop", "GET /", "key=k2"]));
+}
+
+#[test]
+#[ignore = "needs the program of a release; .ci/run runs it"]
+fn format_6_refuses_holds_and_grants_by_the_version_and_changes_nothing() {
+    let sold = format!("{POLICY}{SOLD}");
+    assert_refuses(6, &sold, |daemon| daemon.ask(&["reserve", "sold", "/", "user=ann"]).ok());
+    let grant = ["credits", "grant", "sold.credits", "user=ann", "5", "--id", "order-1"];
+    assert_refuses(6, &sold, |daemon| daemon.admin_command(&grant).ok());
+}
+
+/// Under the policy, `change` stores something in the format after this one.
+fn assert_refuses(format: u8, policy: &str, change: impl Fn(&Daemon) -> Output) {
+    let Some(old) = binary_of_format(format) else { return };
+    let name = format!("going-back-refused-{format}");
+    let Stored { directory, data, backup } = store(&name, CASES[0].0, binary());
+    let daemon = serve(binary(), &data, &directory.write("next.toml", policy), &[]).unwrap();
+    change(&daemon);
     daemon.admin_command(&["backup", &backup]).ok();
     stop(daemon);
-    let (policy, before) = (directory.write("old.toml", POLICY), files(&data));
-    let log = serve(&old, &data, &policy, &[]).err().unwrap();
-    assert!(log.contains("has format version 5") && files(&data) == before, "{log}");
+
+    let before = files(&data);
+    let log = serve(&old, &data, &directory.write("old.toml", POLICY), &[]).err().unwrap();
+    assert!(log.contains(&format!("has format version {}", format + 1)), "{log}");
+    assert!(files(&data) == before, "{log}");
     let restored = directory.0.join("restored").display().to_string();
     assert_eq!(run(&mut command_of(&old, ["restore", &backup, "--data", &restored])).code, 2);
 }

@@ -61,6 +61,8 @@ struct Stored {
     given: Value,
     /// The program that opens a single node.
     server: String,
+    /// Whether it has grants, and reservations on split chains.
+    has_credits: bool,
 }
 
 impl Stored {
@@ -74,7 +76,7 @@ impl Stored {
         copy(from, &directory.0);
         directory.write("policy.toml", &policy(format));
         let given = serde_json::from_slice(&fs::read(from.join("given.json")).unwrap()).unwrap();
-        Self { directory, format, given, server: binary().to_owned() }
+        Self { directory, format, given, server: binary().to_owned(), has_credits: format > 5 }
     }
 
     fn path(&self, name: &str) -> String {
@@ -100,6 +102,9 @@ impl Stored {
         if self.format > 4 {
             format_5::assert_values(daemon, &self.given[place]);
         }
+        if self.has_credits {
+            format_6::assert_rounds(daemon, "values credits", &self.given[place]);
+        }
         if self.format > 5 {
             format_6::assert_rounds(daemon, "values", &self.given[place]);
         }
@@ -118,6 +123,9 @@ impl Stored {
         }
         if self.format > 4 {
             format_5::assert_ends(daemon, &self.given[place]);
+        }
+        if self.has_credits {
+            format_6::assert_rounds(daemon, "end credits", &self.given[place]);
         }
         if self.format > 5 {
             format_6::assert_rounds(daemon, "end", &self.given[place]);
@@ -145,6 +153,9 @@ impl Stored {
         if self.format > 4 {
             format_5::assert_once(&daemon, "values late");
             format_5::assert_rounds(&daemon, "values of the directory", &self.given["single"]);
+        }
+        if self.has_credits {
+            format_6::run_once(binary(), &daemon, "values late credits");
         }
         if self.format > 5 {
             format_6::run_once(binary(), &daemon, "values late");

@@ -1,6 +1,7 @@
 //! A release and this build in one cluster.
 
 mod credits;
+mod holds;
 mod load;
 mod plans;
 

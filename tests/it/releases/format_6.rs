@@ -17,7 +17,17 @@ const OWED: u64 = 13;
 
 /// Stores a round with the program `client`, and returns the ids that the server gave out.
 pub(super) fn store_round(client: &str, daemon: &Daemon, round: &str) -> Value {
-    Steps { format: 6, client, daemon, round }.run("store", &json!({}))
+    let steps = Steps { format: 6, client, daemon, round };
+    let mut given = json!({});
+    if stores_credits(client) {
+        given = steps.run("store credits", &given);
+    }
+    steps.run("store", &given)
+}
+
+/// Whether a program stores grants, and reservations on split chains, in format 6.
+pub(super) fn stores_credits(program: &str) -> bool {
+    program != binary()
 }
 
 /// Runs the steps below a heading that belongs to no round.

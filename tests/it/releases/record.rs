@@ -68,18 +68,19 @@ fn a_single_node_goes_back_to_format_5_with_every_kind_of_state() {
 
 #[test]
 #[ignore = "needs the program of a release; .ci/run runs it"]
-fn a_single_node_goes_back_to_format_6_with_every_kind_of_state() {
+fn a_single_node_goes_back_to_format_6_with_all_but_grants_and_holds() {
     go_back(6);
 }
 
-/// This build stores all that a release knows. The release opens the directory, and restores the backup.
+/// This build stores all that it can in a release's format. The release opens the directory, and restores
+/// the backup.
 fn go_back(format: u8) {
     let Some(old) = binary_of_format(format) else { return };
     let release = Release { binary: binary().to_owned(), format };
     let recording = Recording::new(release, &format!("going-back-{format}"));
     recording.finish(&json!({ "single": recording.single_node() }));
     let stored = Stored::copy(&recording.out.0, format, &format!("gone-back-{format}"));
-    let stored = Stored { server: old, ..stored };
+    let stored = Stored { server: old, has_credits: recording.has_credits(), ..stored };
     stored.assert_ends(&stored.assert_single_node(), "single");
     stored.assert_backup("single.backup", "single");
 }
@@ -123,6 +124,10 @@ impl Recording {
     /// The policy without its last API.
     fn last_policy(&self) -> String {
         policy(self.release.format).split_once("[api.retired]").unwrap().0.to_owned()
+    }
+
+    fn has_credits(&self) -> bool {
+        self.release.format > 5 && format_6::stores_credits(&self.release.binary)
     }
 
     fn has_skip(&self) -> bool {
@@ -196,8 +201,10 @@ impl Recording {
             format_5::store_late(&release.binary, daemon);
             self.apply_policy(daemon);
         }
-        self.store_of_format_6(daemon, "store late");
-        let low_balances = usize::from(release.format > 5);
+        if self.has_credits() {
+            self.store_of_format_6(daemon, "store late credits");
+        }
+        let low_balances = usize::from(self.has_credits());
         until("the notices are saved", || {
             let notices = fs::read_to_string(out.0.join("single/notices.jsonl"));
             notices.is_ok_and(|notices| notices.lines().count() == ROUNDS.len() + low_balances)
@@ -224,7 +231,9 @@ impl Recording {
         daemon.ask(&["check", "more", "/few", "user=third"]);
         format_4::charge_fast_limits(daemon, "last", SHARE + 1);
         format_4::charge_fast_limits(daemon, "near", 252 * SHARE);
-        self.store_of_format_6(daemon, "store last");
+        if self.has_credits() {
+            self.store_of_format_6(daemon, "store last credits");
+        }
     }
 
     /// Runs the steps below a heading of `format_6.txt`, if the release knows them.

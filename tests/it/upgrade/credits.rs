@@ -1,7 +1,7 @@
 //! A customer who buys and uses credits during an upgrade. It needs data format 6.
 
 use serde_json::Value;
-use tollkeeper_testkit::Fleet;
+use tollkeeper_testkit::{Daemon, Fleet, Output, eventually};
 
 pub(super) const POLICY: &str = r#"
 [api.sold.limit]
@@ -27,45 +27,44 @@ impl Customer {
     pub(super) fn take_step(&mut self, fleet: &Fleet, node: usize) {
         if let Some(id) = self.reservation.take() {
             assert_eq!(self.reserve(fleet, node), id, "a repeat gets the same reservation");
-            ask(fleet, node, &format!("settle {id} --cost {COST}"));
+            ask(fleet.node(node), &format!("settle {id} --cost {COST}"));
         }
 
         self.steps += 1;
         operate(
-            fleet,
-            node,
+            fleet.node(node),
             &format!("credits grant sold.credits account=a {GRANT} --id {}", self.steps),
         );
         self.reservation = Some(self.reserve(fleet, node));
 
         let balance = INCLUDED + self.steps * GRANT - (self.steps - 1) * COST - ESTIMATE;
         for node in 0..3 {
-            let statement = operate(fleet, node, "credits show sold.credits account=a");
+            let statement = operate(fleet.node(node), "credits show sold.credits account=a");
             assert_eq!(statement["balance"], balance, "{statement}");
         }
     }
 
     fn reserve(&self, fleet: &Fleet, node: usize) -> String {
         let options = format!("--cost {ESTIMATE} --lease 1h --request-id {}", self.steps);
-        let answer = ask(fleet, node, &format!("reserve sold / account=a {options}"));
+        let answer = ask(fleet.node(node), &format!("reserve sold / account=a {options}"));
         answer["reservation"]["id"].as_str().unwrap().to_owned()
     }
 }
 
 /// Sends a command to the binary port until it succeeds. All of these may be repeated.
-fn ask(fleet: &Fleet, node: usize, command: &str) -> Value {
-    let words: Vec<&str> = command.split(' ').chain(["--json"]).collect();
-    fleet.until(command, |fleet| {
-        let output = fleet.node(node).ask(&words);
-        (output.code == 0).then(|| output.json().remove(0))
-    })
+pub(super) fn ask(node: &Daemon, command: &str) -> Value {
+    repeat(command, |words| node.ask(words))
 }
 
 /// The same for the admin port.
-fn operate(fleet: &Fleet, node: usize, command: &str) -> Value {
+pub(super) fn operate(node: &Daemon, command: &str) -> Value {
+    repeat(command, |words| node.admin_command(words))
+}
+
+fn repeat(command: &str, send: impl Fn(&[&str]) -> Output) -> Value {
     let words: Vec<&str> = command.split(' ').chain(["--json"]).collect();
-    fleet.until(command, |fleet| {
-        let output = fleet.admin_command(node, &words);
-        (output.code == 0).then(|| output.json().remove(0))
+    eventually(|| {
+        let output = send(&words);
+        if output.code == 0 { Ok(output.json().remove(0)) } else { Err((command, output)) }
     })
 }

@@ -5,17 +5,20 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
+use jiff::Timestamp;
+use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 use tollkeeper_protocol::client::{
-    CheckArgs, Client as NodeClient, ClientError, Cluster, Handle, Options,
+    CheckArgs, Client as NodeClient, ClientError, Cluster, Handle, Options, Reservation,
 };
 use tollkeeper_protocol::reservation::Total;
 use tollkeeper_protocol::status::Code;
-use tollkeeper_testkit::{Fleet, code, patient, reserve};
+use tollkeeper_testkit::{Fleet, Seat, code, http, patient, reserve};
 
+use crate::chaos::Random;
 use crate::redis_upgrade::ask_all;
 
 /// The APIs of the load. They need data format 4.
@@ -54,10 +57,16 @@ pool  = { calendar = "1000000000/year", keep = "400day" }
 login = { on = "/login", per = ["user"], sliding = "3/2s", block = "1s", clear = { status = "2*" } }
 "#;
 
-/// What needs data format 6: a second chain for the same requests.
+/// What needs data format 6: a second chain for the same requests, and balances.
 const SPLIT: &str = r#"
 part = { on = "/plan", per = ["user"], calendar = "40/day", keep = "35day", split = true, otherwise = "more" }
 more = { per = ["user"], calendar = "1000000/day", keep = "35day" }
+
+trial  = { on = "/chain", per = ["user"], calendar = "10/day", keep = "35day", split = true, otherwise = "chain" }
+chain  = { per = ["user"], prepaid = true, keep = "35day", low = 3, otherwise = "extra" }
+extra  = { per = ["user"], calendar = "10/day", keep = "35day" }
+wallet = { on = "/wallet", per = ["user"], prepaid = true, keep = "35day", unsettled = "returned" }
+tab    = { on = "/tab", per = ["user"], prepaid = true, keep = "35day", charge = "debt" }
 "#;
 
 /// The APIs of the load, with all that a data format has. From format 5 on, calendars keep totals.
@@ -75,6 +84,12 @@ const PATHS: [&str; 10] = [
 ];
 const FAST_PATHS: [&str; 4] = ["bucket", "sliding", "fixed", "calendar"];
 const REFUNDED_PATHS: [&str; 5] = ["fixed", "bucket", "sliding", "first", "calendar"];
+
+/// Each has the name of its path.
+const BALANCES: [&str; 3] = ["chain", "wallet", "tab"];
+
+/// How many things a customer with credits does in a turn.
+const PURCHASE_STEPS: usize = 12;
 
 /// Changes a key of each type. Some expire, and the hash and the sorted set become large.
 const SCRIPT: &str = "local count = redis.call('INCR', KEYS[1])
@@ -102,10 +117,27 @@ enum Work {
     Scripts,
     /// This needs data format 5.
     Plans,
+    /// This needs data format 6.
+    Credits,
+}
+
+impl Work {
+    /// A turn with credits has many more commands than the others.
+    fn turns_to_await(self) -> u64 {
+        if matches!(self, Self::Credits) { BALANCES.len() as u64 } else { 10 }
+    }
+
+    fn is_known_to(self, format: u8) -> bool {
+        match self {
+            Self::Plans => format > 4,
+            Self::Credits => format > 5,
+            _ => true,
+        }
+    }
 }
 
 /// The clients go to the nodes in turns, so each node gets checks to answer from memory.
-const CLIENTS: [Work; 9] = [
+const CLIENTS: [Work; 10] = [
     Work::Memory,
     Work::Memory,
     Work::Memory,
@@ -115,6 +147,7 @@ const CLIENTS: [Work; 9] = [
     Work::Reservations,
     Work::Scripts,
     Work::Plans,
+    Work::Credits,
 ];
 
 /// The addresses of the nodes' Redis ports, which stay when a node restarts.
@@ -159,9 +192,8 @@ impl Load {
             let [kinds, fast] = ["kinds", "fast"].map(prepare);
             let plans = (format > 4).then(|| prepare("plans"));
             let (redis, late) = (redis.clone(), VecDeque::new());
-            let first_node = fleet.seats[0].clients;
-            let mut client =
-                Client { cluster, kinds, fast, plans, first_node, redis, turn: 0, late };
+            let seats = fleet.seats.clone();
+            let mut client = Client { cluster, kinds, fast, plans, seats, redis, turn: 0, late };
             let done: Arc<AtomicU64> = Arc::default();
             let count = Arc::clone(&done);
             let task = runtime.spawn(async move {
@@ -172,7 +204,7 @@ impl Load {
             });
             Running { work, done, task }
         };
-        let is_known = |place: &usize| format > 4 || !matches!(CLIENTS[*place], Work::Plans);
+        let is_known = |place: &usize| CLIENTS[*place].is_known_to(format);
         let clients = (0..CLIENTS.len()).filter(is_known).map(start).collect();
         Self { clients, _runtime: runtime }
     }
@@ -184,7 +216,7 @@ impl Load {
         for (client, before) in self.clients.iter().zip(before) {
             fleet.until(&format!("{:?} go on", client.work), |_| {
                 assert!(!client.task.is_finished(), "{:?} have failed", client.work);
-                (done(client) >= before + 10).then_some(())
+                (done(client) >= before + client.work.turns_to_await()).then_some(())
             });
         }
     }
@@ -195,7 +227,7 @@ struct Client {
     kinds: Handle,
     fast: Handle,
     plans: Option<Handle>,
-    first_node: SocketAddr,
+    seats: Vec<Seat>,
     redis: RedisPorts,
     turn: usize,
     /// Refunds that are not sent yet, the oldest first.
@@ -214,6 +246,7 @@ impl Client {
             Work::Memory => self.check_from_memory().await,
             Work::Scripts => self.run_script().await,
             Work::Plans => self.use_plans().await,
+            Work::Credits => self.use_credits().await,
         }
     }
 
@@ -261,24 +294,19 @@ impl Client {
         true
     }
 
-    /// The reservations are settled, cancelled and left to expire in turns.
     async fn reserve(&self) -> bool {
-        let args = self.request(&["all", "bucket"], 2).lease(Duration::from_millis(500));
-        let (_, reservation) = match self.cluster.reserve(&self.kinds, &args).await {
-            // The first answer was lost with its node, and the lease ended before the next try.
-            Err(error) if code(&error) == Some(Code::ReservationEnded) => return false,
-            outcome => outcome.unwrap(),
-        };
-        let Some(mut reservation) = reservation else { return false };
-        let total = Total { meter: "requests", amount: 4, at_least: 3 };
-        reservation.prolong(&[total], None).await.unwrap();
-        reservation.note("requests", self.turn as u64 % 7);
-        match self.turn % 3 {
-            0 => _ = reservation.settle().await.unwrap(),
-            1 => _ = reservation.cancel().await.unwrap(),
-            _ => _ = reservation.detach(),
-        }
+        let args = self.request(&["all", "bucket"], 2);
+        let Some(reservation) = self.reserve_briefly(&self.kinds, args).await else { return false };
+        finish(reservation, self.turn as u64).await;
         true
+    }
+
+    async fn reserve_briefly(&self, api: &Handle, args: CheckArgs) -> Option<Reservation> {
+        match self.cluster.reserve(api, &args.lease(Duration::from_millis(500))).await {
+            // The first answer was lost with its node, and the lease ended before the next try.
+            Err(error) if code(&error) == Some(Code::ReservationEnded) => None,
+            outcome => outcome.unwrap().1,
+        }
     }
 
     /// A refund makes all holders report first, and closes its counter for many seconds. So only one of the
@@ -313,9 +341,57 @@ impl Client {
         answer.is_allowed() && !answer.failed_open
     }
 
+    /// Small grants are used up, expire and are revoked, among checks, refunds and open reservations. Overruns
+    /// and the balance `tab` make debts. A customer stays for three turns of each balance.
+    async fn use_credits(&self) -> bool {
+        let plans = self.plans.as_ref().unwrap();
+        let mut random = Random(self.turn as u64);
+        let balance = BALANCES[self.turn % BALANCES.len()];
+        let user = format!("buyer-{}", self.turn / (3 * BALANCES.len()));
+        let order = json!({ "api": "plans", "limit": balance, "id": self.turn.to_string() });
+        let is_granted = self.grant(order.clone(), &user).await;
+
+        let mut open = Vec::new();
+        for _ in 0..PURCHASE_STEPS {
+            let args = CheckArgs::new().value("method", "GET").value("path", format!("/{balance}"));
+            let args = args.value("user", user.clone()).cost("requests", 3 * random.below(4));
+            match random.below(12) {
+                0..4 => _ = self.cluster.check(plans, &args).await.unwrap(),
+                4..6 => _ = self.cluster.adjust(plans, &args, None, -4).await.unwrap(),
+                6 => _ = self.post("/v1/credits/revoke", order.clone()).await,
+                _ => open.extend(self.reserve_briefly(plans, args).await),
+            }
+        }
+        for reservation in open {
+            finish(reservation, random.below(21)).await;
+        }
+        is_granted
+    }
+
+    /// Every second grant expires within a second.
+    async fn grant(&self, mut order: Value, user: &str) -> bool {
+        order["key"] = json!({ "user": user });
+        order["amount"] = json!(15);
+        if self.turn.is_multiple_of(2) {
+            let now = Timestamp::try_from(SystemTime::now()).unwrap();
+            let expires = Timestamp::from_second(now.as_second() + 1).unwrap();
+            order["expires"] = json!(expires.to_string());
+        }
+        self.post("/v1/credits/grant", order).await
+    }
+
+    /// Returns whether an admin port has taken the request. Its node may be down.
+    async fn post(&self, route: &'static str, body: Value) -> bool {
+        let admin = self.seats[self.turn / 2 % self.seats.len()].admin;
+        let headers = ["content-type: application/json"];
+        let ask = move || http::ask(admin, "POST", route, &headers, &body.to_string());
+        tokio::task::spawn_blocking(ask).await.unwrap().is_ok_and(|answer| answer.status == 200)
+    }
+
     /// Only the client of one node can report.
     async fn report(&self, args: &CheckArgs) -> Result<(), ClientError> {
-        let node = NodeClient::connect(self.first_node.to_string(), Options::default()).await?;
+        let node =
+            NodeClient::connect(self.seats[0].clients.to_string(), Options::default()).await?;
         node.report(&node.prepare("plans", None).await?, args, None).await?;
         Ok(())
     }
@@ -325,5 +401,17 @@ impl Client {
         let ask = move || ask_all(address, &[&["EVAL", SCRIPT, "1", "{load}"]]);
         let Some(reply) = tokio::task::spawn_blocking(ask).await.unwrap() else { return false };
         reply.starts_with(':')
+    }
+}
+
+/// Prolongs a reservation. Then it is settled, cancelled or left to expire, in turns.
+async fn finish(mut reservation: Reservation, turn: u64) {
+    let total = Total { meter: "requests", amount: 4, at_least: 3 };
+    reservation.prolong(&[total], None).await.unwrap();
+    reservation.note("requests", turn % 7);
+    match turn % 3 {
+        0 => _ = reservation.settle().await.unwrap(),
+        1 => _ = reservation.cancel().await.unwrap(),
+        _ => _ = reservation.detach(),
     }
 }
