@@ -1,5 +1,7 @@
 //! A seller is told of what would cost them, or their customers, money.
 
+mod holds;
+
 use serde_json::{Value, json};
 use tollkeeper_protocol::client::{CheckArgs, Client};
 use tollkeeper_testkit::{Daemon, Directory, Output, eventually, http, patient};

@@ -6,7 +6,8 @@ use std::collections::BTreeSet;
 use hyper::StatusCode;
 use serde_json::{Map, Value};
 use tollkeeper_engine::charge::{CHARGES_MAX, Charge};
-use tollkeeper_engine::decision::{Reading, Verdict};
+use tollkeeper_engine::cold_sort::ColdSort;
+use tollkeeper_engine::decision::{Decision, Reading, Refusal, Verdict};
 use tollkeeper_engine::kinds::finite;
 use tollkeeper_engine::quota::Quota;
 use tollkeeper_engine::table::Stamp;
@@ -111,8 +112,7 @@ fn explanation_as_given(
     let answer = handle.explain_answer(&explained, nodes);
 
     let mut readings = Vec::new();
-    let state = port.service.state();
-    let mut peeked = state.peek(&charges, &state.table().pin(), &mut Stamp::at(now), &mut readings);
+    let mut peeked = peek_by_rank(port, &charges, now, &mut readings);
     if let Ok(decision) = &mut peeked {
         let charged = explained.limits.iter().filter(|limit| charge_of(limit).is_some());
         handle.show_free(
@@ -230,6 +230,26 @@ fn why_text(part: &Applicability, counter: Option<&Reading>) -> String {
         ),
         None => part.to_string(),
     }
+}
+
+/// Peeks at charges that are in the order of their names. The engine needs links in the order in
+/// which they pay.
+fn peek_by_rank(
+    port: &AdminPort,
+    charges: &[Charge],
+    now: Now,
+    readings: &mut Vec<Reading>,
+) -> Result<Decision, Refusal> {
+    let mut positions: Vec<usize> = (0..charges.len()).collect();
+    positions.cold_sort_by_key(|at| (charges[*at].on.link().map_or(0, |link| link.rank), *at));
+    let ranked: Vec<Charge> = positions.iter().map(|at| charges[*at]).collect();
+
+    let state = port.service.state();
+    let decision = state.peek(&ranked, &state.table().pin(), &mut Stamp::at(now), readings)?;
+    for (at, reading) in positions.iter().zip(readings.clone()) {
+        readings[*at] = reading;
+    }
+    Ok(Decision { binding: decision.binding.map(|binding| positions[binding]), ..decision })
 }
 
 fn reserved(port: &AdminPort, charge: Option<Charge>) -> u64 {

@@ -103,7 +103,7 @@ impl Kind for Grants {
         });
         if unnamed > 0 {
             warn(&format!(
-                "the file has only a hash of {}, which no other instance can import: `log_attrs` did not list their attributes",
+                "the file has only a hash of {}, which no other instance can import: `log_attrs` did not list their attributes, or they were erased",
                 count(unnamed, "customer")
             ));
         }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use tollkeeper_engine::reservation::HeldTotal;
 use tollkeeper_engine::state::Finality;
 use tollkeeper_engine::totals::{Cause, Gap, Series, SeriesId, Span, Window, time_of};
 use tollkeeper_frontends::http::json::excerpt;
@@ -209,16 +210,24 @@ fn longest_window(series: &Series) -> u32 {
 
 /// The totals of a scope that wait for reservations.
 fn held_totals(service: &Service, finality: &Finality, scope: &Scope) -> Vec<Held> {
-    let mut held = Vec::new();
-    for (key, window, until) in finality.held() {
-        service.state().totals().with_customer(key, |customer| {
-            if finality.head.series.get(&customer.series).is_some_and(|series| scope.has(series))
-                && scope.is_about(key, customer)
-            {
-                let last_second = window.ends_at.saturating_sub(1);
-                held.push(Held { series: customer.series, last_second, until });
-            }
+    let totals = service.state().totals();
+    // A link that has not paid yet lacks the customer's name, so the other links speak for it.
+    let mut is_wanted: BTreeMap<u64, bool> = BTreeMap::new();
+    for (HeldTotal { key, .. }, _) in finality.held() {
+        totals.with_customer(key, |customer| {
+            let hash = customer.series.subject_hash(key);
+            *is_wanted.entry(hash).or_default() |= scope.is_about(key, customer);
         });
+    }
+
+    let mut held = Vec::new();
+    for (HeldTotal { key, window, series }, until) in finality.held() {
+        if let Some(series) = totals.with_customer(key, |customer| customer.series).or(series)
+            && finality.head.series.get(&series).is_some_and(|series| scope.has(series))
+            && is_wanted.get(&series.subject_hash(key)) != Some(&false)
+        {
+            held.push(Held { series, last_second: window.ends_at.saturating_sub(1), until });
+        }
     }
     held
 }

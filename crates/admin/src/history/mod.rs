@@ -299,7 +299,7 @@ pub(super) async fn erase(port: &AdminPort, request: HttpRequest) -> HttpResult 
 
     let found = port.service.erase_totals(&query.api, &whom, query.only_if_final).await;
     let found = found.map_err(|error| match error {
-        EraseError::NotFinal(_) => {
+        EraseError::NotFinal(_) | EraseError::Held => {
             HttpError::new(StatusCode::CONFLICT, "NOT_FINAL", error.to_string())
         }
         _ => HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "NOT_ERASED", error.to_string()),

@@ -66,6 +66,11 @@ impl CustomerId {
         Self(series.subject_hash(key))
     }
 
+    /// The series of one of its keys.
+    pub(crate) fn series_of(self, key: Key) -> SeriesId {
+        SeriesId(key.short() ^ self.0)
+    }
+
     /// Pages are in the order of their customers.
     fn page(self) -> usize {
         (self.0 >> (u64::BITS - PAGES.ilog2())) as usize

@@ -192,14 +192,13 @@ impl Local {
         readings.clear();
         for part @ Part { charge, known, .. } in parts {
             let fill = if part.is_counted() { self.counters.read(part, time) } else { known.fill };
-            // A report is never denied, but goes to a link that has something left.
-            let takes_any = counting == Counting::Report && !charge.is_payment();
-            let fits = part.is_waived || takes_any || charge.fits(fill, known.cost);
+            let fits =
+                part.is_waived || counting == Counting::Report || charge.fits(fill, known.cost);
             readings.push(Reading { fill, fits, ..*known });
         }
         choose_links(parts, readings);
 
-        let passes = counting == Counting::Report || readings.iter().all(Reading::passes);
+        let passes = readings.iter().all(Reading::passes);
         let turns = parts.iter().zip(&*readings).filter(|(part, _)| passes && !part.is_waived);
         let delay = turns.map(|(_, reading)| reading.turn()).max().unwrap_or_default();
 

@@ -19,7 +19,7 @@ use crate::kinds::Fill;
 use crate::quota::{Kind, Quota, UNITS_MAX};
 use crate::table::Stamp;
 use crate::time::Now;
-use crate::totals::{Booking, Cause, Concerned, Gap, SeriesId, Span, Window, seconds_of};
+use crate::totals::{Booking, Cause, Concerned, Gap, Span, Window, seconds_of};
 
 use super::Payments;
 use super::chains::SplitChain;
@@ -206,7 +206,7 @@ impl Payments<'_> {
         if let Some((customer, window)) = chain.customer.zip(chain.window)
             && self.totals.series_of(link.limit).is_none()
         {
-            let series = SeriesId(link.key.short() ^ customer.0);
+            let series = customer.series_of(link.key);
             self.totals.open_in(series, link.key, window, now, &self.allowance);
         }
 

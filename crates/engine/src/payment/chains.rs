@@ -2,7 +2,7 @@
 
 use alloc::vec::Vec;
 
-use crate::charge::{CHARGES_MAX, Charge, ChargeOn, Link, Sharing};
+use crate::charge::{CHARGES_MAX, Charge, ChargeOn, Effect, Link, Sharing};
 use crate::decision::Reading;
 use crate::holds::{CustomerId, Links};
 use crate::time::Now;
@@ -110,6 +110,18 @@ pub(crate) fn split_chains(charges: &[Charge]) -> impl Iterator<Item = Positions
         seen.0 |= links.0;
         Some(links)
     })
+}
+
+/// Lets one link pay the whole cost in each split chain that has a link in shadow mode. Until
+/// [holds have begun](crate::state::State::have_holds_begun), a member would enforce that link.
+pub fn unsplit_shadowed(charges: &mut [Charge]) {
+    for position in 0..charges.len() {
+        let Charge { on, effect, .. } = charges[position];
+        let Some(chain) = on.split_chain().filter(|_| effect == Effect::Shadow) else { continue };
+        for link in charges.iter_mut().filter(|link| link.on.split_chain() == Some(chain)) {
+            *link = link.sharing(Sharing::Whole);
+        }
+    }
 }
 
 /// Divides charges into what can be refunded by itself: whole split chains, and single charges.

@@ -5,7 +5,7 @@
 
 use alloc::vec::Vec;
 
-use crate::charge::{Charge, Effect};
+use crate::charge::Charge;
 use crate::decision::{Decision, Reading, Refusal, Verdict};
 use crate::holds::LargerQuota;
 use crate::kinds::Fill;
@@ -153,8 +153,8 @@ impl Payments<'_> {
             for (position, change) in positions.zip(changes) {
                 if decision.verdict == Verdict::Allow && change.units > 0 {
                     let cost = change.units.unsigned_abs();
-                    readings[position] =
-                        Reading { cost, fits: true, effect: Effect::Enforce, ..readings[position] };
+                    let effect = charges[position].effect;
+                    readings[position] = Reading { cost, fits: true, effect, ..readings[position] };
                 }
             }
         }

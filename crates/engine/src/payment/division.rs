@@ -133,7 +133,7 @@ impl LinkPart {
             return None;
         }
         if !self.reading.fits {
-            return Some(DENIAL);
+            return (!self.reading.passes()).then_some(DENIAL);
         }
         let is_counted = purpose == Purpose::Check && self.paid > 0 && !self.is_balance();
         is_counted.then_some(Charge { cost, on: ChargeOn::Allow, ..*charge })
@@ -266,7 +266,9 @@ impl Payments<'_> {
         // A debt is booked whatever the verdict, so its check only asks whether anything is free.
         let cost = if head.on.is_debt() { 1 } else { head.cost };
         let free = links.iter().fold(0, |sum, link| link.free.saturating_add(sum));
-        if free < cost || (free == 0 && links.iter().any(|link| self.is_in_debt(link))) {
+        let is_short = free < cost || (free == 0 && links.iter().any(|link| self.is_in_debt(link)));
+        let ends_in_shadow = links.last().is_some_and(|link| link.reading.effect == Effect::Shadow);
+        if is_short && !ends_in_shadow {
             return deny(links, cost.max(1));
         }
 
@@ -291,7 +293,16 @@ impl Payments<'_> {
             }
         }
 
-        if unpaid > 0 {
+        if let [.., shadow] = links
+            && ends_in_shadow
+            && (unpaid > 0 || cost == 0)
+        {
+            // A link in shadow mode is asked for all the rest. A check passes even if that does
+            // not fit, and then does not pay it. A hold is settled whatever its estimate was.
+            shadow.reading.cost = core::mem::take(&mut shadow.paid) + unpaid;
+            shadow.reading.fits = cost == 0 || purpose == Purpose::Hold;
+            shadow.reading.effect = Effect::Shadow;
+        } else if unpaid > 0 {
             // Only an earlier part of the same check, with other links, can have taken the units.
             deny(links, cost);
         } else if cost == 0 {

@@ -45,7 +45,7 @@ use crate::totals::{SeriesId, seconds_of};
 use crate::turn::MaxDelay;
 
 pub(crate) use chains::{Positions, SplitChain, split_chains};
-pub use chains::{has_payment, refund_by_link, refund_groups};
+pub use chains::{has_payment, refund_by_link, refund_groups, unsplit_shadowed};
 pub(crate) use division::{Division, Purpose};
 pub use held::Statement;
 

@@ -257,6 +257,21 @@ fn a_settlement_leaves_a_gap_if_its_balance_was_given_up() {
     assert_eq!(gaps, Some(1));
 }
 
+/// Regression: the chain stopped splitting, so the estimate chose the link that paid.
+#[test]
+fn a_link_in_shadow_mode_denies_nothing_and_pays_last() {
+    for estimate in [1, 70, 500] {
+        let mut shop = Shop::new([PLAN, OVERAGE]);
+        shop.overage = crate::charge::Effect::Shadow;
+        shop.grant(1, 30, None).unwrap();
+        let (id, granted) = shop.reserve(estimate, 1).unwrap();
+        assert_eq!((granted, shop.check(65)), (estimate, Some([60, 5, 0])));
+        shop.settle(id, 20);
+        assert_eq!([99, 9].map(|cost| shop.check(cost).unwrap()), [[0, 5, 0], [0, 0, 9]]);
+        assert_eq!(shop.totals()[0], [60, 30, 9]);
+    }
+}
+
 #[test]
 fn holds_with_equal_terms_stay_one_sum() {
     let mut shop = Shop::new([0, OVERAGE]);

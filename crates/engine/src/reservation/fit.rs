@@ -3,7 +3,7 @@
 use alloc::vec::Vec;
 
 use crate::chain::LINKS_MAX;
-use crate::charge::{Charge, ChargeOn, Link};
+use crate::charge::{Charge, ChargeOn, Effect, Link};
 use crate::decision::{Decision, Reading, Refusal, Verdict};
 use crate::payment::{Payments, Purpose, SplitChain, has_payment, split_chains};
 use crate::table::Stamp;
@@ -25,6 +25,9 @@ pub(super) fn fit_chains(
     if amounts.iter().any(|wanted| wanted.at_least < wanted.amount) {
         for positions in split_chains(charges) {
             let links = positions.pick(charges);
+            if links.iter().any(|link| link.effect == Effect::Shadow) {
+                continue;
+            }
             let chain = SplitChain::reserved(&links, seconds_of(now.calendar()));
             parts[positions.first()].fit_units(amounts, payments.free(&chain, now));
         }

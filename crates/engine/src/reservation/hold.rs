@@ -92,7 +92,8 @@ impl Hold {
         let is_running = self.chain(&self.links).is_running(now);
         self.close(self.terms.units(amounts), payments, now).into_iter().map(move |link| {
             let reading = payments.read(&link, now).ok().filter(|_| is_running);
-            PaidLink { limit: link.limit, key: link.key, units: link.cost, reading }
+            let series = self.id.customer.series_of(link.key);
+            PaidLink { limit: link.limit, series, key: link.key, units: link.cost, reading }
         })
     }
 

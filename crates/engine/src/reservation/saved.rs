@@ -15,7 +15,7 @@ use alloc::sync::Arc;
 use crate::charge::Charge;
 use crate::key::Key;
 use crate::time::Timestamp;
-use crate::totals::Window;
+use crate::totals::{SeriesId, Window};
 
 use super::record::Reservation;
 use super::step::ReservationId;
@@ -55,6 +55,17 @@ pub struct SavedReservations {
     /// The number of the last note about the clock.
     clock_note: u64,
     pub(super) sums: Sums,
+}
+
+/// A total that waits for a reservation.
+#[derive(Clone, Copy)]
+pub struct HeldTotal {
+    /// Its customer.
+    pub key: Key,
+    /// Its window.
+    pub window: Window,
+    /// Its series, if it is for a link of a hold. Such a total may not exist yet.
+    pub series: Option<SeriesId>,
 }
 
 /// A key on which reservations have parts or holds.
@@ -119,17 +130,33 @@ impl SavedReservations {
         })
     }
 
-    /// The keys and windows of the totals that reservations can still change, each with the cluster
-    /// time at which its reservation is gone unless it is prolonged.
-    pub fn held_totals(&self) -> impl Iterator<Item = (Key, Window, Timestamp)> {
+    /// The totals that reservations can still change or create, each with the cluster time at which
+    /// its reservation is gone unless it is prolonged.
+    pub fn held_totals(&self) -> impl Iterator<Item = (HeldTotal, Timestamp)> {
         self.unnoted().flat_map(|reservation| {
             let gone_at = if reservation.has_expired {
                 reservation.due_at
             } else {
                 reservation.due_at.after(LATE_MAX)
             };
-            let charges = reservation.charges();
-            charges.filter_map(move |charge| Some((charge.key, Window::first(charge)?, gone_at)))
+            let charged = reservation.parts.iter().filter_map(|part| {
+                Some(HeldTotal {
+                    key: part.charge.key,
+                    window: Window::first(&part.charge)?,
+                    series: None,
+                })
+            });
+            let held = reservation.holds.iter().flat_map(|hold| {
+                let window = hold.links.iter().find_map(Window::first);
+                hold.links.iter().filter_map(move |&Charge { key, .. }| {
+                    Some(HeldTotal {
+                        key,
+                        window: window?,
+                        series: Some(hold.id.customer.series_of(key)),
+                    })
+                })
+            });
+            charged.chain(held).map(move |total| (total, gone_at))
         })
     }
 

@@ -15,6 +15,7 @@ use crate::hex;
 use crate::key::Key;
 use crate::quota::UNITS_MAX;
 use crate::time::Nanos;
+use crate::totals::SeriesId;
 
 use super::amount::{Amount, Meter};
 use super::weights::{WeightedPart, Weights};
@@ -180,6 +181,8 @@ pub struct Receipt {
 pub struct PaidLink {
     /// The link.
     pub limit: LimitId,
+    /// Its series, which outlives a change of its name.
+    pub series: SeriesId,
     /// The customer's key there.
     pub key: Key,
     /// Its part of the cost.

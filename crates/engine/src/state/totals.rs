@@ -7,6 +7,7 @@
 use alloc::collections::BTreeMap;
 
 use crate::key::Key;
+use crate::reservation::HeldTotal;
 use crate::state::State;
 use crate::time::Now;
 use crate::totals::{SavedTotals, Series, Window, seconds_of};
@@ -18,7 +19,7 @@ pub struct Finality {
     pub head: SavedTotals,
     /// The totals of ended windows that reservations can change, each with the second at which the
     /// last of those reservations is gone.
-    held: BTreeMap<(Key, Window), u32>,
+    held: BTreeMap<(Key, Window), (HeldTotal, u32)>,
 }
 
 impl State {
@@ -28,11 +29,12 @@ impl State {
         let reservations = self.reservations().saved();
 
         let mut held = BTreeMap::new();
-        for (key, window, gone_at) in reservations.held_totals() {
+        for (total @ HeldTotal { key, window, .. }, gone_at) in reservations.held_totals() {
             if window.ends_at <= head.reached {
                 let second = seconds_of(now.calendar())
                     .saturating_add(gone_at.since(now.time).as_secs_ceil() as u32);
-                let latest = held.entry((key, window)).or_insert(second);
+                let (known, latest) = held.entry((key, window)).or_insert((total, second));
+                known.series = known.series.or(total.series);
                 *latest = second.max(*latest);
             }
         }
@@ -49,8 +51,8 @@ impl Finality {
 
     /// The totals that wait for reservations, each with the second at which its wait ends at the
     /// latest, unless a reservation is prolonged.
-    pub fn held(&self) -> impl Iterator<Item = (Key, Window, u32)> {
-        self.held.iter().map(|(&(key, window), &until)| (key, window, until))
+    pub fn held(&self) -> impl Iterator<Item = (HeldTotal, u32)> {
+        self.held.values().copied()
     }
 }
 

@@ -88,8 +88,13 @@ async fn follow_up(port: &impl Decides, step: Step, named: &[(String, u64)]) -> 
         ItemOutcome::Reservation(receipt) => {
             let mut answer = shown(receipt, named.iter().map(|(name, _)| &**name));
             for link in &receipt.paid {
-                if let Some(limit) = batch.loaded().policy.limit(link.limit) {
-                    answer["paid"][&*limit.name] = link.units.into();
+                // The policy may have lost the link since, but the totals know its name.
+                if let Some(series) =
+                    batch.service().state().totals().lock_head().series.get(&link.series)
+                {
+                    let name =
+                        series.limit.split_once('.').map_or(&*series.limit, |(name, _window)| name);
+                    answer["paid"][name] = link.units.into();
                 }
             }
             Ok(respond_json(&answer))

@@ -3,7 +3,8 @@
 //!
 //! A chain ends before a link that is for other requests, is off, has no value in its tables, or needs
 //! an attribute that the request lacks. Nobody gains by leaving such an attribute out. It ends after a
-//! link that is blocked, and after one for which the request is free.
+//! link that is blocked, and after one for which the request is free. A split chain also ends after a
+//! link in shadow mode.
 
 use core::ops::Range;
 
@@ -36,13 +37,10 @@ impl OwnCharges<'_> {
         &mut self.charges[first + position]
     }
 
-    /// Makes a chain split, unless one of its links is in shadow mode or free.
+    /// Makes a chain split.
     fn split(&mut self, chain: u8, sharing: Sharing) {
         let first = self.charges.len() - self.count;
         let own = &mut self.charges[first..];
-        if own.iter().any(|charge| is_in_chain(charge, chain) && charge.effect == Effect::Shadow) {
-            return;
-        }
         for charge in own.iter_mut().filter(|charge| is_in_chain(charge, chain)) {
             *charge = charge.sharing(sharing);
         }
@@ -119,6 +117,7 @@ impl Handle {
                 |position: &usize| self.limits[own.limit(*position)].number != head.number;
             let mut windows = from..(from..heads).find(is_other).unwrap_or(heads);
             from = windows.end;
+            let mut splits = head.is_split();
             for rank in (0..LINKS_MAX).filter(|_| head.is_link()) {
                 let mut next = None;
                 let mut is_last = false;
@@ -128,13 +127,15 @@ impl Handle {
                     charge.on = ChargeOn::Link(Link { chain, rank, sharing: Sharing::Whole });
                     let is_free = limit.is_free(charge.effect, charge.cost);
                     is_last |= is_free || limit.is_blocked(charge, facts, context);
+                    is_last |= splits && charge.effect == Effect::Shadow;
+                    splits &= !is_free;
                     next = Some(limit);
                     has_free = has_free || is_free;
                 }
                 let Some(limit) = next.filter(|_| !is_last) else { break };
                 windows = self.append_fallback(limit, facts, context, cache, &mut own)?;
             }
-            if head.is_split() {
+            if splits {
                 own.split(chain, head.sharing());
             }
             chain = chain.saturating_add(head.is_link().into());
@@ -161,7 +162,7 @@ impl Handle {
                 charge.cost = cost;
                 charge.on =
                     ChargeOn::Link(Link { chain: head as u8, rank, sharing: Sharing::SplitDebt });
-                if limit.is_blocked(charge, facts, context) {
+                if charge.effect == Effect::Shadow || limit.is_blocked(charge, facts, context) {
                     break;
                 }
                 next = self.append_fallback(limit, facts, context, cache, own)?.next();

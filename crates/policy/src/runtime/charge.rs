@@ -275,8 +275,21 @@ impl Limit {
             && !self.is_fallback
             && self.reports.as_ref().is_none_or(|reports| reports.holds(facts))
             && !self.is_free_for(facts);
+        if !counts && let Some(slot) = self.lack_in_report(facts) {
+            return Err(ChargeError::Value((slot, ValueProblem::Missing)));
+        }
+
         let charge = if counts { self.charge(facts, context, cache)? } else { None };
         charge.map(|charge| Ok(Charge { cost: self.cost(facts)?, ..charge })).transpose()
+    }
+
+    /// A slot that a report needs to say whether a chain pays, if the report has none of those.
+    /// Without it, every call would be free.
+    fn lack_in_report(&self, facts: &Facts<'_>) -> Option<u16> {
+        let may_pay = self.is_split && !self.is_fallback && self.is_for(facts);
+        let reports = self.reports.as_ref().filter(|_| may_pay && !self.is_free_for(facts))?;
+        let has_none = reports.attributes().all(|slot| facts.value(slot).is_none());
+        reports.attributes().next().filter(|_| has_none)
     }
 
     /// The override for a request. If a value of its key is missing, only one for all keys counts.

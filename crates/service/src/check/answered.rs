@@ -136,9 +136,7 @@ impl Given<'_> {
     fn goes_beyond(&self, charge: &Charge, charges: &[Charge]) -> bool {
         let rank = |charge: &Charge| charge.on.link().map(|link| link.rank);
         let mut paying = charges.iter().zip(self.readings).filter(|(_, reading)| reading.pays());
-        // The answer to a report names no link, so any may pay.
-        self.decision.is_some()
-            && charge.is_payment()
+        charge.is_payment()
             && paying.any(|(other, _)| are_linked(other, charge) && rank(other) > rank(charge))
     }
 

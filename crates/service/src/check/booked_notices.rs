@@ -31,7 +31,7 @@ impl Service {
     /// Queues the notices that a settlement has made due. It brings no attributes, so the customer
     /// has the name that the totals have.
     pub(super) fn notify_of_settlement(&self, receipt: &Receipt, loaded: &LoadedPolicy) {
-        for &PaidLink { limit: id, key, units, reading } in &receipt.paid {
+        for &PaidLink { limit: id, key, units, reading, .. } in &receipt.paid {
             let Some(reading) = reading.filter(|reading| reading.effect == Effect::Enforce) else {
                 continue;
             };

@@ -32,6 +32,7 @@ use tollkeeper_engine::group::{
     COMMANDS_MAX, Command, Details, Group, LogHealth, Operands, Outcome, Undecided,
 };
 use tollkeeper_engine::memory::Recall;
+use tollkeeper_engine::payment::unsplit_shadowed;
 use tollkeeper_engine::quota::Quota;
 use tollkeeper_engine::session::RequestId;
 use tollkeeper_engine::state::Totals;
@@ -399,6 +400,10 @@ fn submit<F: FnMut() -> Now>(
                 deadline = requests.items[index].deadline.into_iter().chain(deadline).min();
                 if chooser.brings_name {
                     requests.introduce(index, loaded, totals, stamp.now(), &mut group, &mut names);
+                }
+                if !service.state.have_holds_begun() {
+                    let charges = requests.items[index].charges.clone();
+                    unsplit_shadowed(&mut requests.charges[charges]);
                 }
                 group.push(command, requests.operands(index));
                 ItemStage::Submitted(group.commands.len() - 1)

@@ -27,6 +27,7 @@ use tollkeeper_engine::group::{Outcome, Undecided};
 use tollkeeper_engine::local::{
     Admission, Counting, Local, LocalStats, LocalTime, Part, Resolution, Uncharged,
 };
+use tollkeeper_engine::payment::has_payment;
 use tollkeeper_engine::session::{RequestId, SessionError};
 use tollkeeper_engine::table::Stamp;
 use tollkeeper_engine::time::{Nanos, Now, Timestamp};
@@ -246,15 +247,20 @@ impl Service {
             charges.iter().map(|charge| requests.when_unavailable(loaded, index, charge));
         let may_decide = item.local.is_none();
         if is_report {
-            let counts = may_decide && settings.any(|setting| setting == WhenUnavailable::Local);
+            // Only the log can divide a payment. The caller gets an error, and can send it again.
+            let counts = may_decide
+                && !has_payment(charges)
+                && settings.any(|setting| setting == WhenUnavailable::Local);
             return if counts { Fallback::Local } else { Fallback::Fail(problem) };
         }
 
         // A payment that this node cannot count would be served for nothing. That holds for a
-        // reservation, and for an item that the node has already tried to decide.
+        // reservation, a chain that counts reports, and an item that the node has already tried.
         let is_unpayable = |charge: &Charge| {
+            let is_reported =
+                handle.limit(charge.limit).is_some_and(|limit| limit.counts_reports());
             charge.is_payment()
-                && (item.step.is_some() || !may_decide)
+                && (item.step.is_some() || is_reported || !may_decide)
                 && requests.when_unavailable(loaded, index, charge) == WhenUnavailable::Local
         };
         // The strictest setting among the item's limits wins.

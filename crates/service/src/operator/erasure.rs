@@ -24,6 +24,9 @@ pub enum EraseError {
     /// Caller: the customer has totals that nobody can have billed yet.
     #[error("{0} units are not final yet, so nothing was erased")]
     NotFinal(u64),
+    /// Caller: a settlement would make a total that has no name.
+    #[error("a reservation can still be settled, so nothing was erased")]
+    Held,
     /// Operator: the totals are gone from memory, but the snapshots still have them.
     #[error("the totals are erased, but a restart would bring them back: {0}")]
     NotSaved(SnapshotFailure),
@@ -60,6 +63,9 @@ impl Service {
         let erased = self.find_totals(api, whom).await;
         if only_if_final && erased.open_units > 0 {
             return Err(EraseError::NotFinal(erased.open_units));
+        }
+        if only_if_final && erased.keys.iter().any(|key| self.state.reservations().is_held(*key)) {
+            return Err(EraseError::Held);
         }
 
         // Each note takes one byte for its kind, and a key.

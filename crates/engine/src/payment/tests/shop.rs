@@ -4,7 +4,7 @@ use alloc::string::ToString;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use crate::charge::{Amend, Charge, ChargeOn, LimitId, Link, Sharing};
+use crate::charge::{Amend, Charge, ChargeOn, Effect, LimitId, Link, Sharing};
 use crate::credits::{
     Balance, Credits, Ledger, NewGrant, Order, OrderError, Ordered, SavedCredits,
 };
@@ -31,6 +31,7 @@ pub(super) const TOKENS: Meter = Meter(1);
 pub(super) struct Shop {
     pub(super) state: State,
     pub(super) sharing: Sharing,
+    pub(super) overage: Effect,
     pub(super) now: Now,
     pub(super) quotas: [u64; 2],
     pub(super) details: Details,
@@ -53,7 +54,14 @@ impl Shop {
         });
         state.totals().keep(kept.collect(), 0);
         let now = Now::new(Timestamp::from_nanos(1), time_of(MIDNIGHT - 60));
-        Self { state, sharing: Sharing::Split, now, quotas, details: Details::default() }
+        Self {
+            state,
+            sharing: Sharing::Split,
+            overage: Effect::Enforce,
+            now,
+            quotas,
+            details: Details::default(),
+        }
     }
 
     pub(super) fn second(&self) -> u32 {
@@ -81,6 +89,7 @@ impl Shop {
                 ..Charge::new(key(rank), quota, cost, LimitId(u16::from(rank) + 1))
             });
         }
+        links[2].effect = self.overage;
         links
     }
 
