@@ -21,6 +21,7 @@ import sys
 import tempfile
 import time
 from contextlib import ExitStack
+from datetime import date, timedelta
 from pathlib import Path
 from typing import NamedTuple
 
@@ -48,6 +49,22 @@ limit.denied = { on = "denied", per = ["team"], bucket = "1/day" }
 limit.calendar = { on = "calendar", per = ["team"], calendar = "100000/day" }
 """
 
+# The plan is used up by the first check, so credits pay.
+SELLING = """schema = 1
+[api.shop]
+class.one = ["GET *"]
+limit.plan = { per = ["team"], calendar = "1/month", keep = "35day", split = true, otherwise = "credits" }
+limit.credits = { per = ["team"], prepaid = true, low = 100, keep = "35day", otherwise = "overage" }
+limit.overage = { per = ["team"], calendar = "1000/month", keep = "35day" }
+"""
+
+
+class Customer(NamedTuple):
+    """The only customer of a case, who has one open grant."""
+
+    past_grants: int = 1
+    holds: int = 0
+
 
 class Case(NamedTuple):
     name: str
@@ -61,6 +78,7 @@ class Case(NamedTuple):
     in_flight: int = 128
     port: str = "binary"
     client: Client | None = None
+    customer: Customer | None = None
 
     @property
     def is_lone(self) -> bool:
@@ -82,6 +100,11 @@ CASES = [
     Case("denied", "denied", has_data=True),
     Case("calendar", "calendar", has_data=True),
     Case("kept", "calendar", has_data=True, policy=POLICY.replace("calendar = \"", 'keep = "35day", calendar = "')),
+    Case("paid", policy=SELLING, checks=20_000, customer=Customer()),
+    Case("9000 grants", policy=SELLING, checks=20_000, customer=Customer(past_grants=9000)),
+    Case("1 hold", policy=SELLING, checks=20_000, customer=Customer(holds=1)),
+    Case("1000 holds", policy=SELLING, checks=20_000, customer=Customer(holds=1000)),
+    Case("paid alone", policy=SELLING, checks=5000, connections=1, in_flight=1, customer=Customer()),
     Case("one by one", checks=5000, connections=1, in_flight=1),
     Case("entry", nodes=3, has_data=True, checks=1000, connections=1, in_flight=1),
     Case("pool", nodes=3, has_data=True, checks=20_000, connections=50, in_flight=1),
@@ -130,9 +153,26 @@ def send(case: Case, client: str, folder: str, ports: list[str], checks: int) ->
         return
     servers = ",".join(f"127.0.0.1:{port}" for port in ports[: case.connections])
     bench = [client, "bench", f"--server={servers}", f"--requests={checks}", "--api=shop", f"--class={case.limits}"]
-    bench += [f"--keys={min(1000, case.checks // 50)}", f"--connections={case.connections}"]
+    keys = 1 if case.customer else min(1000, case.checks // 50)
+    bench += [f"--keys={keys}", f"--connections={case.connections}"]
     bench += [f"--in-flight={case.in_flight}", *(["--tls=client"] if case.tls else [])]
     subprocess.run(bench, cwd=folder, check=True, stdout=subprocess.DEVNULL)
+
+
+def open_account(customer: Customer, client: str, run: str, admin: str, port: str) -> None:
+    """Gives the first key of `bench` its grants and holds. Past grants are used up and expired in turns."""
+    team = "00000000"
+    rows = ["limit,team,id,amount,used,expires"]
+    for number in range(customer.past_grants):
+        fate = f"50,{date(2000, 1, 1) + timedelta(number)}" if number % 2 else "100,"
+        rows.append(f"shop.credits,{team},past-{number},100,{fate}")
+    rows.append(f"shop.credits,{team},open,1000000000,0,")
+    Path(run, "grants.csv").write_text("\n".join(rows))
+
+    commands = [["credits", "import", "grants.csv", f"--admin={admin}"]]
+    commands += [["reserve", "shop", "one", f"team={team}", f"--server=127.0.0.1:{port}"]] * customer.holds
+    for command in commands:
+        subprocess.run([client, *command], cwd=run, check=True, stdout=subprocess.DEVNULL)
 
 
 def tell_callgrind(processes: list[subprocess.Popen[str]], *command: str) -> None:
@@ -150,6 +190,7 @@ def profile(server: str, client: str, folder: str, run: str, case: Case) -> list
         processes: list[subprocess.Popen[str]] = []
         for node, (admin, peer) in enumerate(zip(admins, peers, strict=True), 1):
             serve = ["valgrind", "--tool=callgrind", "--separate-threads=yes", f"--callgrind-out-file={run}/{node}.out"]
+            serve += ["--instr-atstart=no"] if case.customer else []
             serve += [server, "serve", f"--admin={admin}", *serve_flags(case, node, peer, run)]
             process = subprocess.Popen(serve, cwd=folder, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True)
             processes.append(stack.enter_context(process))
@@ -162,6 +203,9 @@ def profile(server: str, client: str, folder: str, run: str, case: Case) -> list
         if len(ports) < case.nodes:
             sys.exit(f"{server} did not start")
 
+        if case.customer:
+            open_account(case.customer, client, run, admins[0], ports[0])
+            tell_callgrind(processes, "instrumentation", "on")
         send(case, client, folder, ports, case.checks // 4)
         tell_callgrind(processes, "zero")
         began = time.monotonic()
