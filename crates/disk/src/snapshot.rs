@@ -290,7 +290,9 @@ impl SectionWriter {
             format = Format::Seven;
             reservation.write(&mut |words| put_u64s(out, words));
         })?;
-        self.put_each(SectionKind::Holds, saved.holds.iter(), pace, SavedHolds::encode)?;
+        self.put_each(SectionKind::Holds, saved.holds.iter(), pace, |out, (customer, holds)| {
+            SavedHolds::encode(customer, holds, out);
+        })?;
         Ok(format)
     }
 

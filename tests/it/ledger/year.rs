@@ -245,7 +245,7 @@ impl Business {
         for seat in &self.site.fleet.seats {
             eventually(|| {
                 let open = Totals::read(seat.admin).rows.into_iter().find(|row| !row.is_final);
-                open.map_or(Ok(()), Err)
+                open.map(Box::new).map_or(Ok(()), Err)
             });
         }
         self.close_night();

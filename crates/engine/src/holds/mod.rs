@@ -196,7 +196,7 @@ impl SavedHolds {
     }
 
     /// Appends the record that a snapshot has for one customer.
-    pub fn encode(out: &mut Vec<u8>, (customer, holds): (&CustomerId, &CustomerHolds)) {
+    pub fn encode(customer: &CustomerId, holds: &CustomerHolds, out: &mut Vec<u8>) {
         out.extend(customer.0.to_le_bytes());
         holds.encode(out);
     }
@@ -215,9 +215,9 @@ impl SavedHolds {
         let sip = Sip::new([0; 16]);
         let mut bytes = Vec::new();
         let mut sum = 0_u64;
-        for customer in self.iter() {
+        for (customer, holds) in self.iter() {
             bytes.clear();
-            Self::encode(&mut bytes, customer);
+            Self::encode(customer, holds, &mut bytes);
             sum = sum.wrapping_add(sip.hash(&bytes).0);
         }
         sum

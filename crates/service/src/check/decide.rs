@@ -464,10 +464,8 @@ impl Decider {
             (Operation::Amend { amend: Amend::AddCost, .. }, group::Outcome::Amended(_)) => {
                 self.count_report(requests, index, readings, loaded);
             }
-            (Operation::FollowUp, _) => {
-                if let Some(receipt) = requests.outcomes.receipt(outcome) {
-                    self.service.notify_of_settlement(receipt, loaded);
-                }
+            (Operation::FollowUp, _) if let Some(receipt) = requests.outcomes.receipt(outcome) => {
+                self.service.notify_of_settlement(receipt, loaded);
             }
             (_, group::Outcome::Amended(_)) => {
                 self.log_change(requests, index, Some(outcome), loaded);

@@ -242,9 +242,9 @@ impl Shop {
         }
         saved.reservations = reservations;
 
-        for customer in core::mem::take(&mut saved.holds).iter() {
+        for (customer, holds) in core::mem::take(&mut saved.holds).iter() {
             let mut bytes = Vec::new();
-            SavedHolds::encode(&mut bytes, customer);
+            SavedHolds::encode(customer, holds, &mut bytes);
             saved.holds.decode(&mut &bytes[..]).unwrap();
         }
 
