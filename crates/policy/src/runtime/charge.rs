@@ -244,21 +244,8 @@ impl Limit {
     }
 
     /// The charge for a report of a request that was answered. `None` if the limit does not count
-    /// the report.
+    /// the report. It ignores `on` and `except`, since a caller may name the limit.
     pub(crate) fn reported_charge(
-        &self,
-        facts: &Facts<'_>,
-        context: &Context<'_>,
-        cache: &mut RequestCache<'_>,
-    ) -> Result<Option<Charge>, ChargeError> {
-        match self.applies(facts) {
-            true => self.named_reported_charge(facts, context, cache),
-            false => Ok(None),
-        }
-    }
-
-    /// The same for a limit that the caller named. It may be for other requests.
-    pub(crate) fn named_reported_charge(
         &self,
         facts: &Facts<'_>,
         context: &Context<'_>,
@@ -275,21 +262,30 @@ impl Limit {
             && !self.is_fallback
             && self.reports.as_ref().is_none_or(|reports| reports.holds(facts))
             && !self.is_free_for(facts);
-        if !counts && let Some(slot) = self.lack_in_report(facts) {
-            return Err(ChargeError::Value((slot, ValueProblem::Missing)));
-        }
-
         let charge = if counts { self.charge(facts, context, cache)? } else { None };
         charge.map(|charge| Ok(Charge { cost: self.cost(facts)?, ..charge })).transpose()
     }
 
-    /// A slot that a report needs to say whether a chain pays, if the report has none of those.
-    /// Without it, every call would be free.
-    fn lack_in_report(&self, facts: &Facts<'_>) -> Option<u16> {
-        let may_pay = self.is_split && !self.is_fallback && self.is_for(facts);
-        let reports = self.reports.as_ref().filter(|_| may_pay && !self.is_free_for(facts))?;
+    /// What keeps a report from saying whether its call is billed, given that the limit has not
+    /// counted it. Without this error, a gateway's mistake would make every call free. `status` is
+    /// the slot of that attribute.
+    pub(super) fn flaw_of_report(&self, facts: &Facts<'_>, status: Option<u16>) -> Option<BadSlot> {
+        let bills = (self.is_split || self.keep.is_some()) && !self.is_fallback;
+        let reports = self.reports.as_ref().filter(|_| bills)?;
+        if !self.is_for(facts) || self.is_free_for(facts) || reports.holds(facts) {
+            return None;
+        }
+
+        if let Some(slot) = status.filter(|slot| reports.expects_number(*slot)) {
+            return match facts.value(slot) {
+                None | Some([]) => Some((slot, ValueProblem::Missing)),
+                Some(value) if value.iter().all(u8::is_ascii_digit) => None,
+                Some(_) => Some((slot, ValueProblem::Invalid)),
+            };
+        }
         let has_none = reports.attributes().all(|slot| facts.value(slot).is_none());
-        reports.attributes().next().filter(|_| has_none)
+        let slot = reports.attributes().next().filter(|_| has_none && self.is_split)?;
+        Some((slot, ValueProblem::Missing))
     }
 
     /// The override for a request. If a value of its key is missing, only one for all keys counts.

@@ -84,6 +84,14 @@ impl Pattern {
         if text.contains('*') { Self::parse(text) } else { Self::Equal(text.as_bytes().into()) }
     }
 
+    fn is_number(&self) -> bool {
+        match self {
+            Self::Equal(text) => text.iter().all(u8::is_ascii_digit),
+            Self::Glob(pieces) => pieces.iter().flatten().all(u8::is_ascii_digit),
+            Self::Net(_) => false,
+        }
+    }
+
     #[inline]
     pub(crate) fn holds(&self, value: &[u8]) -> bool {
         match self {
@@ -203,6 +211,15 @@ impl Matcher {
             | Clause::Lacks(slot) => Some(*slot),
             _ => None,
         })
+    }
+
+    /// Whether it compares the attribute in a slot, and only with numbers such as `200` or `2*`.
+    pub(crate) fn expects_number(&self, slot: u16) -> bool {
+        let patterns = self.tests().flat_map(|test| match test {
+            Clause::Attribute(own, patterns) if *own == slot => &patterns[..],
+            _ => &[],
+        });
+        patterns.map(Pattern::is_number).reduce(|all, one| all && one) == Some(true)
     }
 
     /// Whether it reads the customer's tier.

@@ -394,10 +394,8 @@ impl Handle {
                     continue;
                 }
                 Purpose::Check(_) => limit.checked_charge(&facts, context, &mut cache),
-                Purpose::Report(Some(_)) => {
-                    limit.named_reported_charge(&facts, context, &mut cache)
-                }
-                Purpose::Report(None) => limit.reported_charge(&facts, context, &mut cache),
+                Purpose::Report(None) if !limit.applies(&facts) => Ok(None),
+                Purpose::Report(_) => self.reported_charge(limit, &facts, context, &mut cache),
             };
             match charge {
                 Ok(Some(charge)) => {
@@ -432,6 +430,22 @@ impl Handle {
         }
         resolved.count = charges.len() - charges_at;
         Ok(resolved)
+    }
+
+    /// Like [`Limit::reported_charge`], but a report must not be free by mistake.
+    fn reported_charge(
+        &self,
+        limit: &Limit,
+        facts: &Facts<'_>,
+        context: &Context<'_>,
+        cache: &mut RequestCache<'_>,
+    ) -> Result<Option<Charge>, ChargeError> {
+        let charge = limit.reported_charge(facts, context, cache)?;
+        if charge.is_some() || limit.reports.is_none() {
+            return Ok(charge);
+        }
+        let status = self.slot("status").map(|slot| slot as u16);
+        limit.flaw_of_report(facts, status).map_or(Ok(None), |flaw| Err(ChargeError::Value(flaw)))
     }
 
     /// Joins several requests of this handle into one check. Their charges must be next to each
