@@ -189,8 +189,7 @@ fn assert_parts(daemon: &Daemon, account: &str, expected: Parts) {
 #[track_caller]
 fn assert_held(daemon: &Daemon, account: &str, expected: Parts) {
     assert_eq!(Parts::read(daemon.admin).get(account), None, "{account}");
-    // An answer lists the links that would pay, and booking ignores holds. This cost reaches them all.
-    let answer = run(daemon, &format!("peek bill / account={account} --cost input=2000"));
+    let answer = run(daemon, &format!("peek bill / account={account} --cost input=1"));
     let limits = answer["limits"].as_array().unwrap();
     let overage = limits.iter().find(|limit| limit["name"] == "overage").unwrap();
     assert_eq!(overage["remaining"], CEILING - expected.overage, "{answer}");

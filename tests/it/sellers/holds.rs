@@ -1,5 +1,7 @@
 //! What a seller sees of calls whose cost comes later.
 
+use tollkeeper_testkit::Fleet;
+
 use super::*;
 
 fn serve_text(directory: &Directory, policy: &str) -> Daemon {
@@ -109,4 +111,75 @@ fn an_estimate_of_zero_passes_no_block_on_a_kept_limit() {
         operate(&daemon, "override set shop.plan account=acme block").ok();
         assert_eq!(reserve(&daemon, json!({ "cost": 0 })), Value::Null);
     }
+}
+
+fn check(daemon: &Daemon, cost: u64) -> Value {
+    json_of(post(daemon, "/v1/check", json!({ "cost": cost })))
+}
+
+#[test]
+fn a_plan_that_holds_fill_pays_but_does_not_bind() {
+    let directory = Directory::new("holds-binding");
+    let daemon = serve_text(&directory, POLICY);
+    reserve(&daemon, json!({ "cost": 4000 }));
+    let answer = check(&daemon, 10);
+    assert_eq!(answer["binding"]["name"], "overage");
+    assert_eq!(answer["paid_by"], json!(["plan"]));
+
+    let said = spend(&daemon, "10").ok().stdout;
+    assert!(said.contains("1980 of 5000 left"), "{said}");
+}
+
+#[test]
+fn a_link_in_shadow_mode_that_pays_nothing_is_no_payer_and_has_a_gap_only_if_asked() {
+    let directory = Directory::new("holds-shadow");
+    let daemon = serve_text(&directory, POLICY);
+    let rows = || operate(&daemon, "history totals shop --json").ok().json();
+    operate(&daemon, "override set shop.overage account=acme shadow").ok();
+    reserve(&daemon, json!({ "cost": 9000 }));
+    assert_eq!(check(&daemon, 10)["paid_by"], json!(["plan"]));
+    assert!(rows().iter().all(|row| row["complete"] == true));
+
+    assert_eq!(check(&daemon, 7000)["paid_by"], json!(["plan"]));
+    assert!(rows().iter().all(|row| row["complete"] == false));
+}
+
+#[test]
+fn a_report_without_a_numeric_status_is_not_free() {
+    let directory = Directory::new("holds-status");
+    let chain = POLICY.replace("split", "charge.status = '2*', split");
+    let alone = "schema = 1\n[api.shop.limit.plan]\nper = ['account']\ncalendar = '9/month'
+keep = '90day'\ncharge.status = ['2*', '304']";
+    for policy in [&chain, alone] {
+        let daemon = serve_text(&directory, policy);
+        let report =
+            |status: &[&str]| daemon.ask(&[&["report", "shop", "/", "account=a"], status].concat());
+        for status in [&[][..], &["status="], &["status=OK"], &["status=$status"]] {
+            let refused = report(status);
+            assert!(refused.code == 2 && refused.stderr.contains("status"), "{status:?}");
+        }
+        report(&["status=503"]).ok();
+        report(&["status=200"]).ok();
+        assert_eq!(totals(&daemon), [1, 0, 0]);
+    }
+}
+
+#[test]
+fn a_debt_says_what_it_has_paid_with_and_without_a_majority() {
+    let policy = POLICY.replace("split", "charge = 'debt', split");
+    let mut fleet = Fleet::plan("holds-debt", &policy, 2)
+        .with_flags(&["--http=127.0.0.1:0"])
+        .patient()
+        .started(2);
+    let paid = |answer: &Value| {
+        let limits = answer["limits"].as_array().unwrap();
+        limits.iter().filter_map(|limit| limit["paid"].as_u64()).sum::<u64>()
+    };
+    assert_eq!(paid(&check(fleet.node(0), 0)), 0);
+    assert_eq!(paid(&check(fleet.node(0), 30)), 30);
+
+    fleet.kill(1);
+    let answer = check(fleet.node(0), 120);
+    assert_eq!((paid(&answer), &answer["local"]), (120, &json!(true)));
+    assert!(!answer.to_string().contains("nothing was charged"), "{answer}");
 }

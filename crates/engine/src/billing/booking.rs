@@ -29,12 +29,13 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use crate::allowance::{Allowance, TotalsHeadroom};
-use crate::charge::{Amend, Charge};
+use crate::chain::are_linked;
+use crate::charge::{Amend, Charge, ChargeOn, Link, Sharing};
 use crate::decision::{Decision, Reading};
+use crate::holds::Links;
 use crate::key::Key;
 use crate::kinds::Boundaries;
 use crate::quota::Quota;
-use crate::sync::Ordering;
 use crate::time::{Nanos, Now, SECOND, Timestamp};
 use crate::totals::{
     Booking, Cause, Customer, Gap, SavedTotals, SeriesId, Span, Window, has_capacity_everywhere,
@@ -105,10 +106,49 @@ impl Totals {
     ) {
         let Decision { verdict, now, .. } = *decision;
         for (charge, reading) in charges.iter().zip(readings) {
-            if is_billed(charge, verdict) || self.has_old_rules() {
-                self.count_charge(charge, units_of_check(charge, reading, verdict), now, allowance);
+            let units = units_of_check(charge, reading, verdict);
+            if units == 0 || !(is_billed(charge, verdict) || self.has_old_rules()) {
+                continue;
+            }
+            if self.is_new_link(charge) {
+                self.count_new_link(charge, charges, units, now, allowance);
+            } else {
+                self.count_charge(charge, units, now, allowance);
             }
         }
+    }
+
+    /// Whether a charge is a later link of a split chain, and has paid nothing for its customer.
+    #[inline]
+    fn is_new_link(&self, charge: &Charge) -> bool {
+        matches!(charge.on, ChargeOn::Link(Link { rank: 1.., sharing: Sharing::Split, .. }))
+            && self.has_format_7()
+            && self.with_customer(charge.key, |_| ()).is_none()
+    }
+
+    /// Whether a check need not bring the name for this charge, because another link has it. Most
+    /// customers never reach the later links of their chain.
+    pub fn inherits_name(&self, charge: &Charge, charges: &[Charge], shown: u16) -> bool {
+        let mut links = charges.iter().filter(|other| are_linked(other, charge));
+        self.is_new_link(charge) && links.any(|link| self.is_named(link.key, shown))
+    }
+
+    /// Counts the first units of a link. Whoever has totals on another link is no stranger.
+    #[cold]
+    fn count_new_link(
+        &self,
+        charge: &Charge,
+        charges: &[Charge],
+        units: u64,
+        now: Now,
+        allowance: &Allowance,
+    ) {
+        let links: Links =
+            charges.iter().filter(|other| are_linked(other, charge)).copied().collect();
+        let mut allowance = *allowance;
+        allowance.is_for_account |= links.iter().any(|link| self.has_totals(link.key));
+        self.count_charge(charge, units, now, &allowance);
+        self.copy_name(charge.key, &links);
     }
 
     /// Counts an amendment. `skipped` is how far wall time has skipped since the charge of a
@@ -350,7 +390,7 @@ impl Totals {
         self.change(&mut head, key, |customer| {
             let customer = customer.as_mut()?;
             customer.book(booking);
-            if booking.is_carried && self.traces_corrections.load(Ordering::Relaxed) {
+            if booking.is_carried && self.has_format_7() {
                 customer.trace(booking, added.window);
             }
             if let Some(window) = window {

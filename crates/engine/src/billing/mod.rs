@@ -47,8 +47,7 @@ pub struct Totals {
     /// Whether there is any series.
     is_in_use: AtomicBool,
     has_old_rules: AtomicBool,
-    /// Whether carried units record their window. That begins with holds.
-    traces_corrections: AtomicBool,
+    has_format_7: AtomicBool,
     bytes: AtomicU64,
     /// Everything but the customers. Its own field `pages` stays empty.
     head: Box<Mutex<SavedTotals>>,
@@ -61,7 +60,7 @@ impl Totals {
             kept: (0..LIMITS_MAX).map(|_| AtomicU64::new(NOT_KEPT)).collect(),
             is_in_use: AtomicBool::new(false),
             has_old_rules: AtomicBool::new(false),
-            traces_corrections: AtomicBool::new(true),
+            has_format_7: AtomicBool::new(true),
             bytes: AtomicU64::new(0),
             head: Box::default(),
             pages: Box::new([const { Mutex::new(None) }; PAGES]),
@@ -90,8 +89,14 @@ impl Totals {
         self.has_old_rules.store(false, Ordering::Relaxed);
     }
 
-    pub(crate) fn set_tracing(&self, traces_corrections: bool) {
-        self.traces_corrections.store(traces_corrections, Ordering::Relaxed);
+    /// The same as [`State::have_holds_begun`](crate::state::State::have_holds_begun).
+    #[inline]
+    pub fn has_format_7(&self) -> bool {
+        self.has_format_7.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_format_7(&self, has_format_7: bool) {
+        self.has_format_7.store(has_format_7, Ordering::Relaxed);
     }
 
     /// An upper bound of the memory of all totals. It is the same on all machines.

@@ -151,7 +151,8 @@ impl Payments<'_> {
             let links = positions.pick(charges);
             let changes = self.book(&SplitChain::running(&links, now), links[0].cost, now);
             for (position, change) in positions.zip(changes) {
-                if decision.verdict == Verdict::Allow && change.units > 0 {
+                let is_shown = change.units > 0 || readings[position].pays();
+                if decision.verdict == Verdict::Allow && is_shown {
                     let cost = change.units.unsigned_abs();
                     let effect = charges[position].effect;
                     readings[position] = Reading { cost, fits: true, effect, ..readings[position] };

@@ -12,7 +12,7 @@ use alloc::vec::Vec;
 use smallvec::SmallVec;
 
 use crate::charge::{CHARGES_MAX, Charge, ChargeOn, Effect};
-use crate::decision::{Decision, Reading, Refusal, binding};
+use crate::decision::{Decision, Reading, Refusal, Verdict, binding};
 use crate::kinds::Cap;
 use crate::quota::{Kind, Quota};
 use crate::time::Now;
@@ -86,8 +86,8 @@ impl Division {
         }
     }
 
-    /// Chooses the binding limit. Of the paying links of a chain, only the last can bind: a link
-    /// that the check has emptied holds nobody back while a later one pays.
+    /// Chooses the binding limit. Of a split chain, only the last link that the request reaches can
+    /// bind: one that is emptied or held holds nobody back while a later one has units.
     #[inline]
     pub(crate) fn bind(
         &self,
@@ -95,25 +95,34 @@ impl Division {
         charges: &[Charge],
         readings: &mut [Reading],
     ) {
-        let mut emptied = Positions::default();
-        let mut payer: Option<usize> = None;
-        for link in self.links.iter().filter(|link| readings[link.position].pays()) {
-            let chain = charges[link.position].on.split_chain();
-            if let Some(earlier) = payer.replace(link.position)
-                && chain.is_some()
-                && charges[earlier].on.split_chain() == chain
-            {
-                emptied.insert(earlier);
+        // These links change between deciding and standby, only for the comparison.
+        let mut switched = Positions::default();
+        let mut bound_chain = None;
+        for link in self.links.iter().rev() {
+            let charge = &charges[link.position];
+            let pays = readings[link.position].pays();
+            let is_claimed = link.claimed > 0 && decision.verdict == Verdict::Allow;
+            let chain = charge.on.split_chain();
+            if chain.is_some() && (pays || is_claimed) {
+                let binds = core::mem::replace(&mut bound_chain, chain) != chain;
+                if binds == readings[link.position].is_on_standby() {
+                    switched.insert(link.position);
+                }
             }
         }
 
-        for position in emptied {
-            readings[position].effect = Effect::Standby;
-        }
+        switch_standby(switched, charges, readings);
         decision.binding = binding(decision.verdict, readings);
-        for position in emptied {
-            readings[position].effect = charges[position].effect;
-        }
+        switch_standby(switched, charges, readings);
+    }
+}
+
+#[inline]
+fn switch_standby(positions: Positions, charges: &[Charge], readings: &mut [Reading]) {
+    for position in positions {
+        let reading = &mut readings[position];
+        reading.effect =
+            if reading.is_on_standby() { charges[position].effect } else { Effect::Standby };
     }
 }
 
@@ -281,7 +290,7 @@ impl Payments<'_> {
             unpaid -= paid;
 
             link.reading.cost = if paid > 0 { paid } else { cost };
-            link.reading.fits = paid > 0 || (link.reading.fits && cost <= link.free);
+            link.reading.fits = paid > 0 || claimed > 0 || (link.reading.fits && cost <= link.free);
             if paid == 0 {
                 link.reading.effect = Effect::Standby;
             }

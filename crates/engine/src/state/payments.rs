@@ -48,7 +48,7 @@ impl State {
     /// Sets [`State::have_holds_begun`]. All nodes of a cluster must do that at the same entry.
     pub fn set_holds_begun(&self, have_begun: bool) {
         self.books.holds.set_begun(have_begun);
-        self.totals.set_tracing(have_begun);
+        self.totals.set_format_7(have_begun);
     }
 
     /// What open holds would take from a link that a new request could otherwise have.

@@ -120,6 +120,12 @@ impl ErrorReport {
         let message = problem.describe(handle, |_| "send it in `attributes`".to_owned());
         Self { code: problem.code().to_owned(), message }
     }
+
+    /// The same for a check that this node has allowed by itself, and so has counted.
+    fn local(problem: Problem, handle: &Handle) -> Self {
+        let Self { code, message } = Self::new(problem, handle);
+        Self { code, message: message.replace("nothing was charged", "this node decided alone") }
+    }
 }
 
 /// Appends fields of a struct as JSON, each with a comma after it. Their names need no escapes, and
@@ -207,7 +213,7 @@ impl CheckReport {
             content_type: rendered.content_type().map(str::to_owned),
             body: rendered.body().map(str::to_owned),
             policy_version: version_text(batch.loaded().policy.version()),
-            error: batch.local_allow(index).map(|problem| ErrorReport::new(problem, handle)),
+            error: batch.local_allow(index).map(|problem| ErrorReport::local(problem, handle)),
             from_memory: batch.is_from_memory(index),
             local: batch.local_problem(index).is_some(),
             permit_expires_after_ms: None,

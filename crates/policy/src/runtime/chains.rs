@@ -53,6 +53,14 @@ impl OwnCharges<'_> {
     }
 }
 
+impl Limit {
+    /// Whether this is a link that has paid for an allowed request. In a split chain, a link in
+    /// shadow mode that lacks the units has not.
+    pub(super) fn has_paid_as_link(&self, reading: &Reading) -> bool {
+        self.is_link() && if self.is_split() { reading.pays() } else { !reading.is_on_standby() }
+    }
+}
+
 fn is_in_chain(charge: &Charge, chain: u8) -> bool {
     charge.on.link().is_some_and(|link| link.chain == chain)
 }
@@ -89,7 +97,7 @@ impl Handle {
             if self.has_chains && decision.verdict == Verdict::Allow { limits.len() } else { 0 };
         let payer = move |position: usize| {
             let limit = self.limits.get(usize::from(limits[position]))?;
-            let has_paid = limit.is_link() && !readings.get(position)?.is_on_standby();
+            let has_paid = limit.has_paid_as_link(readings.get(position)?);
             (has_paid && !self.has_later_payer(position, limits, readings)).then_some(&*limit.name)
         };
         (0..count).filter_map(move |position| {

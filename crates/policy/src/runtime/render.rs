@@ -274,7 +274,7 @@ impl<'a> ReplyValues<'a> {
                             !self.handle.has_later_payer(*position, self.limits, self.readings)
                         })
                         .map(|(_, link)| link)
-                        .filter(|(limit, reading)| limit.is_link() && !reading.is_on_standby())
+                        .filter(|(limit, reading)| limit.has_paid_as_link(reading))
                 };
                 binding_one(links()).or_else(|| links().next())
             }

@@ -313,6 +313,7 @@ impl Service {
         }
         let mut readings = Vec::new();
         let (mut decision, mut admission) = local.decide(&parts, counting, time, &mut readings);
+        show_whole_costs(&parts, &mut readings);
 
         let repeats_chosen_id =
             is_repeated && !is_reservation && matches!(id, Some(RequestId::Text(_)));
@@ -445,6 +446,15 @@ fn paying_charges(charges: &[Charge], readings: &[Reading], is_report: bool) -> 
         }
     }
     paying
+}
+
+/// Lets the paying links of split chains show what they pay, and not what [`as_whole`] has asked.
+fn show_whole_costs(parts: &[Part], readings: &mut [Reading]) {
+    for (part, reading) in parts.iter().zip(readings) {
+        if part.charge.on.split_chain().is_some() && reading.pays() {
+            reading.cost = if part.is_waived { 0 } else { part.charge.cost };
+        }
+    }
 }
 
 /// The link of a chain, for a node that decides alone: one link pays the whole cost, and a debt

@@ -94,13 +94,18 @@ impl Requests {
         })
     }
 
-    /// Whether an item may add to a total that has no name.
+    /// Whether an item may add to a total that has no name, and gets none from its chain.
     #[inline]
     pub(super) fn lacks_name(&self, index: usize, loaded: &LoadedPolicy, totals: &Totals) -> bool {
         totals.is_in_use()
             && self.is_charged(index)
             && self.handle(loaded, index).is_some_and(|handle| {
-                handle.keeps() && self.unnamed(index, handle, totals).next().is_some()
+                let charges = self.operands(index).charges;
+                let is_plain_check = self.is_check(index) && self.items[index].step.is_none();
+                handle.keeps()
+                    && self.unnamed(index, handle, totals).any(|(_, charge, limit)| {
+                        !(is_plain_check && totals.inherits_name(charge, charges, limit.shown))
+                    })
             })
     }
 
@@ -299,7 +304,7 @@ impl Decider {
 #[inline]
 fn is_beyond_shadow(charge: &Charge, reading: &Reading) -> bool {
     !reading.fits
-        && charge.effect == Effect::Shadow
+        && reading.effect == Effect::Shadow
         && charge.cost > 0
         && !charge.on.is_afterwards()
 }

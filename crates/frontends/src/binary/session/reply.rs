@@ -458,11 +458,14 @@ impl<F: FnMut() -> Now> Context<'_, F> {
         take: impl FnOnce(ReplyBody<'_>),
     ) {
         self.numbers.clear();
-        // A client would take a link on standby for one that was charged, or that denies.
+        // A client would take a link on standby for one that was charged, or that denies. But it
+        // looks for the numbers of the binding limit, which is on standby if holds fill a plan.
         let readings = requests.readings(at).iter().enumerate();
-        let readings = readings.filter(|(_, reading)| !reading.is_on_standby());
         let indexed = readings
-            .filter_map(|(index, reading)| Some((requests.limit_index(at, index)?, reading)));
+            .filter_map(|(index, reading)| Some((requests.limit_index(at, index)?, reading)))
+            .filter(|(index, reading)| {
+                !reading.is_on_standby() || (reading.fits && answer.terse.binding == Some(*index))
+            });
         self.numbers.extend(indexed.map(|(index, reading)| convert::numbers(index, reading)));
         let numbers = form
             .numbers
