@@ -77,7 +77,7 @@ fn pair(name: &str, more: &[&str]) -> Fleet {
 }
 
 /// Kills the second node, and returns the first once it answers at once.
-fn leave_alone(fleet: &mut Fleet) -> &Daemon {
+pub(crate) fn leave_alone(fleet: &mut Fleet) -> &Daemon {
     fleet.kill(1);
     let node = fleet.node(0);
     until("the node answers at once", || {
@@ -88,7 +88,7 @@ fn leave_alone(fleet: &mut Fleet) -> &Daemon {
     node
 }
 
-fn await_no_debts(node: &Daemon) {
+pub(crate) fn await_no_debts(node: &Daemon) {
     until("all units are charged", || node.metric("tollkeeper_local_units_open") == 0);
 }
 

@@ -9,7 +9,7 @@
 //! So the rest of the engine sees one limit for each chain, and the wait of a denial is that of the
 //! earliest link. The policy ends a chain where an operator has blocked a link, so every link that
 //! comes here may fall through. Chains that split a cost are [payments](super::payment). They come
-//! here only if a node decides alone, and then one link pays.
+//! here only if a node decides alone (`local/links.rs`).
 //!
 //! For example, a plan has 3 units left and its overage limit 50. The plan pays a cost of 2. The
 //! overage limit pays all of a cost of 10, and the plan keeps its 3.

@@ -183,3 +183,26 @@ fn a_debt_says_what_it_has_paid_with_and_without_a_majority() {
     assert_eq!((paid(&answer), &answer["local"]), (120, &json!(true)));
     assert!(!answer.to_string().contains("nothing was charged"), "{answer}");
 }
+
+/// Regression: a high estimate made a local answer overage, and so did a cost above the plan's rest.
+#[test]
+fn local_answers_are_billed_by_the_price_list_whatever_is_held() {
+    let fleet = Fleet::plan("holds-local", POLICY, 2).with_flags(&["--http=127.0.0.1:0"]);
+    let mut fleet = fleet.patient().started(2);
+    let id =
+        eventually(|| match reserve(fleet.node(0), json!({ "cost": 4000, "request_id": "r" })) {
+            Value::Null => Err("no reservation"),
+            id => Ok(id),
+        });
+
+    let alone = crate::outages::leave_alone(&mut fleet);
+    assert_eq!(check(alone, 900)["paid_by"], json!(["plan"]));
+    assert_eq!(check(alone, 300)["paid_by"], json!(["overage"]));
+    assert_eq!(check(alone, 801)["decision"], "deny");
+
+    fleet.restart(&[1]);
+    fleet.await_ready();
+    crate::outages::await_no_debts(fleet.node(0));
+    assert_eq!(settle(fleet.node(0), id, 20), json!({ "overage": 20 }));
+    assert_eq!(totals(fleet.node(0)), [1000, 0, 220]);
+}

@@ -30,6 +30,7 @@ mod counters;
 mod debts;
 mod in_doubt;
 mod ledger;
+mod links;
 mod stats;
 
 #[cfg(test)]
@@ -38,7 +39,6 @@ mod tests;
 use alloc::collections::{BTreeSet, VecDeque};
 use alloc::vec::Vec;
 
-use crate::chain;
 use crate::charge::{Amend, Charge, ChargeOn};
 use crate::decision::{Decision, Reading, Verdict, binding};
 use crate::kinds::{CounterStorage, Fill};
@@ -91,6 +91,9 @@ pub struct Part {
     pub known: Reading,
     /// Whether the limit allows every request that gets no exact decision.
     pub is_waived: bool,
+    /// For a link of a split chain, the units that are [held](crate::holds) besides `known`. It is
+    /// `None` until holds have begun, and then one link pays the whole cost.
+    pub held: Option<u64>,
 }
 
 /// What a local answer counts.
@@ -139,7 +142,7 @@ impl Part {
     /// The same part, as if the table had no units for it.
     fn with_fresh_counter(&self, now: Now) -> Self {
         let fill = self.charge.quota.fill_narrow(0, now);
-        Self { known: Reading { fill, ..self.known }, ..*self }
+        Self { known: Reading { fill, ..self.known }, held: self.held.and(Some(0)), ..*self }
     }
 }
 
@@ -179,24 +182,24 @@ impl Local {
     ) -> (Decision, Admission) {
         // The table of a node that has just started may be days old.
         let fresh = |part: &Part| part.with_fresh_counter(time.now);
-        let early: Option<Vec<Part>> = time.is_early.then(|| parts.iter().map(fresh).collect());
-        let parts = early.as_deref().unwrap_or(parts);
+        let parts: &mut [Part] =
+            &mut if time.is_early { parts.iter().map(fresh).collect() } else { parts.to_vec() };
 
         // The log never gets a clear afterwards. It would also erase the attempts that came later.
-        for part in parts {
+        for part in &*parts {
             if counting == Counting::Report && part.charge.on == ChargeOn::Clear {
                 self.reset(&[part.charge]);
             }
         }
 
         readings.clear();
-        for part @ Part { charge, known, .. } in parts {
+        for part @ Part { charge, known, .. } in &*parts {
             let fill = if part.is_counted() { self.counters.read(part, time) } else { known.fill };
             let fits =
                 part.is_waived || counting == Counting::Report || charge.fits(fill, known.cost);
             readings.push(Reading { fill, fits, ..*known });
         }
-        choose_links(parts, readings);
+        links::choose(parts, readings);
 
         let passes = readings.iter().all(Reading::passes);
         let turns = parts.iter().zip(&*readings).filter(|(part, _)| passes && !part.is_waived);
@@ -205,6 +208,7 @@ impl Local {
         self.serial += 1;
         let paid = self.charge_counters(parts, counting, passes.then_some(delay), time, readings);
         self.counters.free_capacity(time.now);
+        links::show_holds(parts, readings);
 
         let verdict = if passes { Verdict::Allow } else { Verdict::Deny };
         let decision = Decision::plain(verdict, binding(verdict, readings), time.now);
@@ -392,21 +396,6 @@ impl Local {
         let (counters, dropped) = self.counters.size();
         let open = u64::try_from(self.corrections.units() + self.units_sent).unwrap_or(u64::MAX);
         LocalStats { open, counters, dropped, ..self.ledger.stats }
-    }
-}
-
-/// Chooses the links of chains. A level cannot be counted alone, and bought units must not be spent
-/// twice. So a level or a balance that would pay denies the request.
-fn choose_links(parts: &[Part], readings: &mut [Reading]) {
-    if parts.iter().all(|part| part.charge.on.link().is_none()) {
-        return;
-    }
-
-    chain::choose(&parts.iter().map(|part| part.charge).collect::<Vec<_>>(), readings);
-    for (part, reading) in parts.iter().zip(readings) {
-        let is_bought = part.charge.is_credit() || part.charge.is_prepaid() && reading.cost > 0;
-        let spends = is_bought && !reading.is_on_standby();
-        reading.fits = part.is_waived || reading.fits && !spends;
     }
 }
 

@@ -72,6 +72,7 @@ impl Node {
             charge: *charge,
             known: *known,
             is_waived: false,
+            held: None,
         };
         let parts: Vec<Part> = charges.iter().zip(&readings).map(part).collect();
         let (decision, admission) = self.local.decide(&parts, counting, time, &mut readings);

@@ -72,7 +72,7 @@ impl Held {
     }
 
     /// The held units of a link that a booking on this chain would miss.
-    pub(crate) fn within(&self, link: &Charge, chain: &SplitChain<'_>, now: Now) -> u64 {
+    fn within(&self, link: &Charge, chain: &SplitChain<'_>, now: Now) -> u64 {
         if link.is_prepaid() {
             let second = chain.asked_at(now);
             return self.sum(link.key, |source| source != Source::Debt && source.counts_at(second));

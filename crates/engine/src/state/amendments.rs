@@ -167,9 +167,13 @@ impl State {
             let mut excess = 0;
             for payer in charges.iter().filter(is_later_link) {
                 let left = self.left_for(payer, admitted, pinned, now)?;
-                let window = Window::at(payer, seconds_of(admitted.calendar));
-                let free = left.saturating_sub(self.held_in(payer, window, pinned, now));
-                excess = excess.max(payer.cost.saturating_sub(free));
+                let beyond = payer.cost.saturating_sub(left);
+                if charge.on.split_chain().is_none() {
+                    // The payers are the windows of one link.
+                    excess = beyond.max(excess);
+                } else if rank == 0 || payer.on == charge.on {
+                    excess = beyond.saturating_add(excess);
+                }
                 if rank == 0 && Window::first(charge).is_none() {
                     // A quota of 0 has no windows of its own.
                     charge.quota = payer.quota;

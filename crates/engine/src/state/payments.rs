@@ -28,7 +28,7 @@ use crate::payment::{
 use crate::quota::Kind;
 use crate::table::{Pinned, Stamp};
 use crate::time::Now;
-use crate::totals::{SeriesId, Window};
+use crate::totals::SeriesId;
 
 use super::{State, lock};
 
@@ -58,18 +58,6 @@ impl State {
         }
         let customer = customer_of(link, &self.totals);
         self.payments_of(customer, pinned).held(now).of(link.key, now)
-    }
-
-    /// What open holds would take from a calendar link in a window, which may have ended.
-    pub(super) fn held_in(
-        &self,
-        link: &Charge,
-        window: Option<Window>,
-        pinned: &Pinned<'_>,
-        now: Now,
-    ) -> u64 {
-        let held = self.payments_of(customer_of(link, &self.totals), pinned).held(now);
-        held.within(link, &SplitChain::new(&[], window), now)
     }
 
     /// The statement of a balance, if its key has had a grant.

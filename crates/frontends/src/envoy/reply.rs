@@ -87,6 +87,7 @@ pub(super) fn write(
         permit = decision.and_then(|decision| decision.permit).map(|permit| permit.id);
         texts = Some(metadata(batch, index, handle, verdict, decision, &rendered));
         error = problem.map(|problem| describe(problem, handle));
+        error = error.map(|text| if decision.is_some() { Problem::as_local(&text) } else { text });
     }
     if let Some(error) = error.as_ref().or(flaw.as_ref()) {
         texts.get_or_insert_default().put("error", error);
@@ -221,7 +222,9 @@ fn part_status(batch: &Batch, index: usize, part: usize, handle: &Handle) -> Des
         PartOutcome::Decided { rule: Some(RuleEffect::Bypass), .. } => {
             DescriptorStatus { limit_remaining: u32::MAX, ..ok() }
         }
-        PartOutcome::Decided { readings, limits, rule: None } => status(handle, limits, readings),
+        PartOutcome::Decided { readings, limits, rule: None } => {
+            status(handle, limits, readings, binding_among(readings, batch.outcome(index)))
+        }
         PartOutcome::Undecided => match batch.outcome(index) {
             ItemOutcome::FailedOpen(_) => ok(),
             _ => over_limit(),
@@ -229,12 +232,24 @@ fn part_status(batch: &Batch, index: usize, part: usize, handle: &Handle) -> Des
     }
 }
 
-/// The status of a descriptor. It shows the limit that binds.
-fn status(handle: &Handle, limits: &[u16], readings: &[Reading]) -> DescriptorStatus {
+/// Which of one descriptor's readings binds the whole check, if any does. In a split chain, only the
+/// decision knows that.
+fn binding_among(own: &[Reading], check: ItemOutcome<'_>) -> Option<usize> {
+    let ItemOutcome::Decided { decision, readings, .. } = check else { return None };
+    own.element_offset(readings.get(decision.binding?)?)
+}
+
+/// The status of a descriptor. It shows the limit that binds, which may be `known`.
+fn status(
+    handle: &Handle,
+    limits: &[u16],
+    readings: &[Reading],
+    known: Option<usize>,
+) -> DescriptorStatus {
     let passes = readings.iter().all(Reading::passes);
     let verdict = if passes { Verdict::Allow } else { Verdict::Deny };
     // A limit in shadow mode never binds. If there are no others, the first is shown.
-    let index = binding(verdict, readings).unwrap_or(0);
+    let index = known.or_else(|| binding(verdict, readings)).unwrap_or(0);
     let Some(reading) = readings.get(index) else { return ok() };
     let Some(limit) = limits.get(index) else {
         return ok();

@@ -124,7 +124,7 @@ impl ErrorReport {
     /// The same for a check that this node has allowed by itself, and so has counted.
     fn local(problem: Problem, handle: &Handle) -> Self {
         let Self { code, message } = Self::new(problem, handle);
-        Self { code, message: message.replace("nothing was charged", "this node decided alone") }
+        Self { code, message: Problem::as_local(&message) }
     }
 }
 

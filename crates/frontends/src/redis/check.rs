@@ -282,7 +282,10 @@ pub(super) fn write<'a>(
     out.extend_from_slice(b"$5\r\nerror\r\n");
     let describe =
         |problem: Problem| format!("{} {}", problem.code(), problem.describe(handle, how_to_send));
-    write_text(out, version, problem.map(describe));
+    let is_local = || batch.local_allow(index).is_some();
+    let error =
+        problem.map(describe).map(|text| if is_local() { Problem::as_local(&text) } else { text });
+    write_text(out, version, error);
 
     optional.write(handle, version, out);
     Ok(())

@@ -21,9 +21,11 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use tokio::sync::Notify;
+use tollkeeper_engine::chain::are_linked;
 use tollkeeper_engine::charge::{Amend, Charge, Sharing};
 use tollkeeper_engine::decision::{Decision, Reading, Verdict};
 use tollkeeper_engine::group::{Outcome, Undecided};
+use tollkeeper_engine::kinds::Fill;
 use tollkeeper_engine::local::{
     Admission, Counting, Local, LocalStats, LocalTime, Part, Resolution, Uncharged,
 };
@@ -313,7 +315,6 @@ impl Service {
         }
         let mut readings = Vec::new();
         let (mut decision, mut admission) = local.decide(&parts, counting, time, &mut readings);
-        show_whole_costs(&parts, &mut readings);
 
         let repeats_chosen_id =
             is_repeated && !is_reservation && matches!(id, Some(RequestId::Text(_)));
@@ -373,14 +374,16 @@ impl Service {
         self.state.peek(&wholes, view.pinned, &mut Stamp::at(now), &mut readings).ok()?;
 
         let parts = charges.iter().zip(readings).zip(unflushed).map(|((charge, known), units)| {
-            let fill = charge.quota.with_units(known.fill, units, now);
+            let mut fill = charge.quota.with_units(known.fill, units, now);
             // Only the reading of a balance has its units.
             let charge = Charge { quota: known.quota, ..*charge };
-            let mut known = Reading { fill, ..known };
-            if charge.is_payment() && !charge.is_prepaid() {
-                known.count_as_used(self.state.held(&charge, view.pinned, now));
+            let has_holds = charge.on.split_chain().is_some() && self.state.have_holds_begun();
+            let held = has_holds.then(|| self.state.held(&charge, view.pinned, now));
+            if let Fill::Level { used } = &mut fill {
+                // A balance was read with its holds.
+                *used = used.saturating_sub(held.unwrap_or(0));
             }
-            Part { charge, known, is_waived: false }
+            Part { charge, known: Reading { fill, ..known }, is_waived: false, held }
         });
         Some((parts.collect(), LocalTime { now: self.own_time(now), is_early }, now))
     }
@@ -433,32 +436,23 @@ impl Service {
     }
 }
 
-/// The charges whose counters an allowed check or a report takes units from. Balances are left out.
+/// The charges whose counters an allowed check or a report takes units from, each with the units
+/// that it pays. Balances are left out.
 fn paying_charges(charges: &[Charge], readings: &[Reading], is_report: bool) -> Vec<Charge> {
+    let payers = || charges.iter().zip(readings).filter(|(_, reading)| reading.pays());
     let mut paying = Vec::new();
-    for (charge, reading) in charges.iter().zip(readings) {
-        if reading.pays()
-            && charge.cost > 0
-            && !charge.is_prepaid()
-            && (is_report || is_charged_by_checks(charge))
-        {
-            paying.push(*charge);
+    for (charge, reading) in payers() {
+        if charge.cost > 0 && !charge.is_prepaid() && (is_report || is_charged_by_checks(charge)) {
+            let is_divided = payers().filter(|(other, _)| are_linked(other, charge)).count() > 1;
+            let cost = if is_divided { charge.part(reading) } else { charge.cost };
+            paying.push(Charge { cost, ..*charge });
         }
     }
     paying
 }
 
-/// Lets the paying links of split chains show what they pay, and not what [`as_whole`] has asked.
-fn show_whole_costs(parts: &[Part], readings: &mut [Reading]) {
-    for (part, reading) in parts.iter().zip(readings) {
-        if part.charge.on.split_chain().is_some() && reading.pays() {
-            reading.cost = if part.is_waived { 0 } else { part.charge.cost };
-        }
-    }
-}
-
-/// The link of a chain, for a node that decides alone: one link pays the whole cost, and a debt
-/// needs a unit.
+/// The link of a chain, as a node that decides alone reads it: each link is asked for the whole
+/// cost, and for a debt only for a unit.
 fn as_whole(charge: &Charge) -> Charge {
     let cost = match charge.on.split_chain() {
         Some(_) if charge.on.is_debt() => 1,

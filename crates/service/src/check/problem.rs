@@ -117,6 +117,11 @@ impl Problem {
         format!("{text}: {}", how_to_send(missing))
     }
 
+    /// Corrects the text of a problem for a check that this node has allowed and counted by itself.
+    pub fn as_local(text: &str) -> String {
+        text.replace("nothing was charged", "this node decided alone")
+    }
+
     /// Whether the request itself is wrong, as with a cost that is too large. The client must send
     /// another request, and gets an error instead of a denial.
     pub fn is_caller_error(&self) -> bool {

@@ -1,0 +1,119 @@
+//! Which links of a chain pay in a local answer (`local/mod.rs`).
+//!
+//! A level cannot be counted alone, and bought units must not be spent twice. So a level or a
+//! balance that would pay denies the request. Otherwise the rules are those of the log: a split
+//! chain divides the cost, and [holds](crate::holds) decide who passes, but never who pays.
+
+use alloc::vec::Vec;
+
+use crate::chain;
+use crate::charge::{Charge, Effect};
+use crate::decision::Reading;
+use crate::payment::{Positions, split_chains};
+
+use super::Part;
+
+/// Puts the links that neither pay nor deny on standby. A link that pays a part of the cost gets
+/// that as the cost of its charge. The fills of `readings` have no held units.
+pub(super) fn choose(parts: &mut [Part], readings: &mut [Reading]) {
+    if parts.iter().all(|part| part.charge.on.link().is_none()) {
+        return;
+    }
+
+    let charges: Vec<Charge> = parts.iter().map(|part| part.charge).collect();
+    let mut with_holds = readings.to_vec();
+    for (part, reading) in parts.iter().zip(&mut with_holds).filter(|(part, _)| !part.is_waived) {
+        reading.count_as_used(part.held.unwrap_or(0));
+    }
+    chain::choose(&charges, &mut with_holds);
+    for ((part, chosen), reading) in parts.iter().zip(with_holds).zip(&mut *readings) {
+        let is_bought = part.charge.is_credit() || part.charge.is_prepaid() && chosen.cost > 0;
+        let spends = is_bought && !chosen.is_on_standby();
+        let fits = part.is_waived || chosen.fits && !spends;
+        *reading = Reading { fill: reading.fill, fits, ..chosen };
+    }
+
+    for links in split_chains(&charges) {
+        let head = parts[links.first()];
+        if head.held.is_some() && !head.is_waived {
+            divide(links, parts, readings);
+        }
+        for position in links {
+            if readings[position].pays() {
+                let paid = if head.is_waived { 0 } else { parts[position].charge.cost };
+                readings[position].cost = paid;
+            }
+        }
+    }
+}
+
+/// Divides the cost of a split chain, for which one link was chosen. That choice stands if nothing
+/// is to be divided.
+fn divide(links: Positions, parts: &mut [Part], readings: &mut [Reading]) {
+    let head = parts[links.first()].charge;
+    let mut rest = head.cost;
+    let mut payers: Vec<(usize, u64)> = Vec::new();
+    let mut needed_balance = None;
+    for position in links {
+        let units = rest.min(left_on(position, parts, readings));
+        if units > 0 && parts[position].charge.is_prepaid() {
+            needed_balance = Some(position);
+            break;
+        }
+        payers.extend((units > 0).then_some((position, units)));
+        rest -= units;
+    }
+
+    // Private units push holds on to later links, so only the sums say what is free.
+    let left =
+        links.map(|position| left_on(position, parts, readings)).fold(0, u64::saturating_add);
+    let free = links.filter_map(|position| parts[position].held).fold(left, u64::saturating_sub);
+    let is_shadowed = links.last().is_some_and(|last| parts[last].charge.effect == Effect::Shadow);
+    let is_denied = links.into_iter().any(|position| !readings[position].passes());
+    let passes = if let Some((_, last)) = payers.last_mut().filter(|_| head.on.is_debt()) {
+        // A debt is booked whatever the verdict.
+        *last += rest;
+        is_shadowed || free > 0
+    } else if let Some(balance) = needed_balance {
+        payers = vec![(balance, head.cost)];
+        false
+    } else if head.cost > 0 && rest == 0 && (is_shadowed || free >= head.cost) {
+        true
+    } else if head.cost == 0 || head.on.is_debt() || is_shadowed || is_denied {
+        return;
+    } else {
+        payers = vec![(links.first(), head.cost)];
+        false
+    };
+
+    for position in links {
+        readings[position].effect = Effect::Standby;
+    }
+    for &(position, units) in &payers {
+        if payers.len() > 1 {
+            readings[position].cost = units;
+        }
+        parts[position].charge.cost = units;
+        readings[position].effect = parts[position].charge.effect;
+        readings[position].fits = passes;
+    }
+}
+
+/// What a link can still pay. Earlier chains of the same check may be for the same customer.
+fn left_on(position: usize, parts: &[Part], readings: &[Reading]) -> u64 {
+    let earlier = parts[..position].iter().zip(readings);
+    earlier
+        .filter(|(part, reading)| part.charge.key == parts[position].charge.key && reading.pays())
+        .fold(readings[position].remaining(), |left, (part, _)| {
+            left.saturating_sub(part.charge.cost)
+        })
+}
+
+/// Counts held units as used in the readings of a decided request.
+pub(super) fn show_holds(parts: &[Part], readings: &mut [Reading]) {
+    for (part, reading) in parts.iter().zip(readings) {
+        let fits = reading.fits;
+        reading.count_as_used(part.held.unwrap_or(0));
+        reading.fits = fits;
+    }
+}
