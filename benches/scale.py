@@ -157,12 +157,12 @@ class Node:
 
 
 @contextmanager
-def servers(binary: str, count: int) -> Iterator[list[Node]]:
+def servers(binary: str, count: int, policy: str = POLICY) -> Iterator[list[Node]]:
     """Starts a single node or a cluster. Nodes that the caller appends end with the others."""
     nodes: list[Node] = []
     with tempfile.TemporaryDirectory(dir=".") as name:
         directory = Path(name).resolve()
-        (directory / "policy.toml").write_text(POLICY)
+        (directory / "policy.toml").write_text(policy)
         try:
             for number in range(1, count + 1):
                 nodes.append(Node(binary, directory, number, in_cluster=count > 1))
