@@ -5,12 +5,12 @@ mod close;
 mod denials;
 mod totals;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use hyper::StatusCode;
 use serde_json::{Map, Value};
 use tollkeeper_engine::key::Key;
-use tollkeeper_engine::totals::{Customer, Series, seconds_of, time_of};
+use tollkeeper_engine::totals::{Customer, PAGES, Series, SeriesId, page_of, seconds_of, time_of};
 use tollkeeper_frontends::http::check_request::attribute_text;
 use tollkeeper_frontends::http::json::excerpt;
 use tollkeeper_frontends::http::response::{HttpError, HttpResult, respond_json};
@@ -97,6 +97,28 @@ impl Scope {
                 .is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
         };
         series.api == self.api && series.is_listed() && self.limit.as_ref().is_none_or(is_named)
+    }
+
+    /// The numbers of the pages that may have its customers of these limits.
+    fn pages(
+        &self,
+        loaded: &LoadedPolicy,
+        limits: impl Iterator<Item = SeriesId>,
+    ) -> BTreeSet<usize> {
+        let keys = self.keys(loaded).unwrap_or_default();
+        match limits.map(|series| keys.get(&series)).collect::<Option<Vec<_>>>() {
+            Some(keys) => keys.into_iter().flatten().copied().map(page_of).collect(),
+            None => (0..PAGES).collect(),
+        }
+    }
+
+    /// Its customer's keys at the limits where they are known.
+    fn keys(&self, loaded: &LoadedPolicy) -> Option<BTreeMap<SeriesId, Vec<Key>>> {
+        let api = loaded.policy.handle_of(&self.api, None)?;
+        let names = &self.whom.as_ref()?.attributes;
+        let request = Request { values: &values_of(api, names.first()?), costs: &[] };
+        let context = Context { identities: Some(&loaded.identities), ..Context::default() };
+        Some(api.keys_of(&request, &context, names))
     }
 
     /// Whether it asks for a customer.

@@ -7,7 +7,7 @@ use hyper::StatusCode;
 use tollkeeper_engine::cold_sort::ColdSort;
 use tollkeeper_engine::hex;
 use tollkeeper_engine::key::{Key, KeySpace};
-use tollkeeper_engine::totals::{Customer, Gap, PAGES, Total, sorted};
+use tollkeeper_engine::totals::{Customer, Gap, SeriesId, Total, sorted};
 use tollkeeper_frontends::http::json::excerpt;
 use tollkeeper_frontends::http::response::{HttpError, HttpResult, respond_json};
 use tollkeeper_frontends::http::router::HttpRequest;
@@ -185,7 +185,10 @@ fn page_of_rows(
     };
     let mut found = Vec::new();
     let mut bytes = 0;
-    for number in start.position.0..PAGES {
+    let has_customers = |id: &SeriesId| close.finality.head.series[id].bytes > 0;
+    let limits = close.last_seconds.keys().copied().filter(has_customers);
+    let pages = scope.pages(&service.loaded(), limits);
+    for &number in pages.range(start.position.0..) {
         let Some(page) = service.state().totals().page(number) else { continue };
         let with_id = |(key, customer)| (id_of(&ids, key, customer), key, customer);
         let mut wanted: Vec<_> = sorted(&page, is_wanted).into_iter().map(with_id).collect();

@@ -3,13 +3,14 @@
 //! The table knows keys only as hashes. A [`Subject`] has enough to show a counter to an operator,
 //! and to find it again. It keeps only the values of attributes that `log_attrs` lists.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use tollkeeper_engine::charge::{Charge, LimitId};
 use tollkeeper_engine::hex;
 use tollkeeper_engine::key::{Key, ValuesHash};
 use tollkeeper_engine::quota::{Kind, Quota};
+use tollkeeper_engine::totals::SeriesId;
 
 use crate::text::words::Mode;
 
@@ -191,6 +192,39 @@ impl Handle {
     /// attributes.
     pub fn hashes_of(&self, request: &Request<'_>, context: &Context<'_>) -> BTreeSet<u64> {
         self.with_attributes(request, |request| self.hashes_by_values(request, context))
+    }
+
+    /// The keys that the subject with these attributes can have at each limit with totals.
+    ///
+    /// A key is also the subject's if it has all attributes of one of `names`. If those are only
+    /// a part of a limit's `per`, they fit any number of keys, and the limit is left out.
+    pub fn keys_of(
+        &self,
+        request: &Request<'_>,
+        context: &Context<'_>,
+        names: &[Vec<(String, String)>],
+    ) -> BTreeMap<SeriesId, Vec<Key>> {
+        self.with_attributes(request, |request| {
+            let facts = self.subject_facts(request, context);
+            let hash_at = |limit: &Limit| Some(limit.space.hash_in(limit.key(&facts)?).words());
+            let hashes: BTreeSet<_> = self.limits.iter().filter_map(hash_at).collect();
+
+            let mut keys = BTreeMap::new();
+            for limit in self.limits.iter().filter(|limit| limit.keep.is_some()) {
+                let is_part =
+                    |attribute: &str| limit.per_names.iter().any(|own| **own == *attribute);
+                let mut fitting =
+                    names.iter().filter(|name| name.iter().all(|part| is_part(&part.0)));
+                if limit.per.iter().all(|part| part.entries().is_none())
+                    && fitting.all(|name| name.len() == limit.per.len() && hash_at(limit).is_some())
+                {
+                    let own =
+                        hashes.iter().map(|hash| limit.space.key(ValuesHash::from_words(*hash)));
+                    keys.insert(limit.series(), own.collect());
+                }
+            }
+            keys
+        })
     }
 
     fn hashes_by_values(&self, request: &Request<'_>, context: &Context<'_>) -> BTreeSet<u64> {
