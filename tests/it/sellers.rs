@@ -1,6 +1,7 @@
 //! A seller is told of what would cost them, or their customers, money.
 
 mod holds;
+mod many;
 
 use serde_json::{Value, json};
 use tollkeeper_protocol::client::{CheckArgs, Client};

@@ -69,6 +69,8 @@ pub struct NodeCounts {
     checksum_due: AtomicBool,
     /// Whether the leader should write an entry only so that time goes on.
     pub(super) fence_due: AtomicBool,
+    /// Whether the state has more to expire, which takes further entries of any kind.
+    pub(super) expiry_due: AtomicBool,
     /// The term of the leader whose clock runs fast, as this node finds; 0 if it finds none.
     fast_clock: AtomicU64,
     /// Whether this node could serve as the leader.

@@ -168,6 +168,8 @@ mod counts;
 
 mod blocking;
 
+mod hashing;
+
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fuzz;
 

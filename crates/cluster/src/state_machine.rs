@@ -11,6 +11,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -30,7 +31,7 @@ use tollkeeper_platform::clock::SystemClock;
 use tollkeeper_platform::logging;
 use tollkeeper_policy::ChangeResult;
 
-use super::blocking::{run_blocking, start_blocking};
+use super::blocking::run_blocking;
 use super::capture::{LoadedSnapshot, SnapshotPoint, capture};
 use super::common_rules::begun_rules;
 use super::counts::{DamagedFile, NodeCounts, OwnSnapshot};
@@ -38,13 +39,14 @@ use super::early::EarlyReplies;
 use super::entry::{
     Action, EntryData, Malformed, ProposalId, ProposedGroup, TOO_NEW, decode_group, has_groups,
 };
+use super::hashing::Hashing;
 use super::holder::LocalHolder;
 use super::host::{ChangeRefusal, Clocks, Host};
 use super::proposals::{Proposals, refusal_at};
 use super::section::decode_cluster_section;
 use super::types::{
-    ApplyResponse, EncodedEntry, LogEntry, LogId, Membership, REMOVED_NODES_MAX, RemovedNodes,
-    Snapshot, SnapshotFile, SnapshotMeta, TypeConfig,
+    ApplyResponse, EncodedEntry, LogEntry, LogId, Membership, NodeId, REMOVED_NODES_MAX,
+    RemovedNodes, Snapshot, SnapshotFile, SnapshotMeta, TypeConfig,
 };
 use super::versions::{BILLING_RULES, HOLDS_RULES, SKIPS_RULES, UNITS_RULES};
 use super::wire;
@@ -54,6 +56,8 @@ const COPY_RETRY: Duration = Duration::from_millis(100);
 /// Callers are answered together, so that their threads wake once. But no answer waits for groups
 /// of more than this many bytes, which take some tens of microseconds.
 const ANSWER_AFTER_BYTES: usize = 8 << 10;
+/// A full step of expiries counts as this many bytes of a turn.
+const EXPIRY_BYTES: usize = 16 << 10;
 /// Stands for a snapshot that could not be read or written. No file has this number.
 const NO_SNAPSHOT: SnapshotFile = SnapshotFile { number: 0 };
 
@@ -90,6 +94,7 @@ pub struct StateMachine {
     now: Now,
     /// The table for the next entry, which sets the clock.
     next_table: Option<Box<Table>>,
+    hashing: Option<Hashing>,
     /// The bytes that were applied since other tasks last had the thread.
     turn_bytes: usize,
     // Scratch space, which saves allocations for each group.
@@ -128,6 +133,7 @@ impl StateMachine {
             bound: None,
             now: Now::default(),
             next_table: None,
+            hashing: None,
             turn_bytes: 0,
             group: Group::default(),
             details: Details::default(),
@@ -224,14 +230,14 @@ impl StateMachine {
     /// # Errors
     /// The snapshot cannot be read or used.
     pub(super) fn restore_snapshot(&mut self, meta: &SnapshotMeta, number: u64) -> io::Result<()> {
-        let loaded = load_snapshot(&self.home, &*self.host, number)?;
-        self.replace_state(meta, loaded)
+        let restored = restore(&self.home, &*self.host, number)?;
+        self.follow_snapshot(meta, restored);
+        Ok(())
     }
 
-    fn replace_state(&mut self, meta: &SnapshotMeta, loaded: LoadedSnapshot) -> io::Result<()> {
-        let removed = loaded.removed.clone();
-        let format = loaded.format;
-        self.now = loaded.restore(&*self.host)?;
+    fn follow_snapshot(&mut self, meta: &SnapshotMeta, restored: Restored) {
+        let Restored { now, removed, format } = restored;
+        self.now = now;
 
         // Each entry sets these flags. Until the next one, they tell a leader that the members were
         // upgraded.
@@ -257,7 +263,6 @@ impl StateMachine {
         }
         self.proposals.note_snapshot(self.applied, self.now);
         self.tell_holder();
-        Ok(())
     }
 
     /// Tells the holder of the last entry. If that would block, `await_holder` does it later.
@@ -335,7 +340,7 @@ impl StateMachine {
         // The table for another clock has been copied already, so that entry must change no
         // counter.
         if !matches!(data.action, Action::SetClock(_)) {
-            state.expire(&mut Stamp::at(now));
+            self.expire(now);
         }
 
         match data.action {
@@ -388,17 +393,30 @@ impl StateMachine {
     }
 
     /// Hashes the state at this entry, so that the nodes can compare theirs.
-    fn hash_state(&self, log_id: LogId) {
+    fn hash_state(&mut self, log_id: LogId) {
         // There is no hash while a snapshot is written. That is not a difference.
-        let Some(finish) = self.host.state().begin_hash(self.now) else { return };
+        let Some(hash) = self.host.state().begin_hash(self.now) else { return };
         let counts = Arc::clone(&self.counts);
-        let note = move || match finish() {
-            0 => {}
-            hash => counts.note_checksum(log_id.index, hash),
+        let note = move |hash| {
+            if let Some(hash @ 1..) = hash {
+                counts.note_checksum(log_id.index, hash);
+            }
         };
 
         // A replay needs the hash before its next entry.
-        if self.holder.is_some() { start_blocking(note) } else { note() }
+        if self.holder.is_none() {
+            return note(hash.finish(|| true));
+        }
+        self.hashing = Some(Hashing::start(hash, note));
+    }
+
+    /// Ends what is due at the time of an entry. If much is, further entries must follow.
+    fn expire(&mut self, now: Now) {
+        if self.host.state().expire(&mut Stamp::at(now)) {
+            self.turn_bytes += EXPIRY_BYTES;
+            self.counts.expiry_due.store(true, Ordering::Relaxed);
+            self.proposals.wake.notify_one();
+        }
     }
 
     fn is_turn_over(&self) -> bool {
@@ -557,6 +575,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     /// Fixes the state that the snapshot will have. Raft calls this between two entries, so the
     /// snapshot is exact at one index.
     async fn get_snapshot_builder(&mut self) -> Self::SnapshotBuilder {
+        if let Some(hashing) = self.hashing.take() {
+            hashing.give_way().await;
+        }
+
         let meta =
             SnapshotMeta { last_log_id: self.applied, last_membership: self.membership.clone() };
         let point = SnapshotPoint {
@@ -590,9 +612,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     ) -> Result<(), io::Error> {
         let home = Arc::clone(&self.home);
         let host = Arc::clone(&self.host);
-        let load = move || load_snapshot(&home, &*host, snapshot.number);
-        let loaded = run_blocking(load).await??;
-        self.replace_state(meta, loaded)?;
+        let restored = run_blocking(move || restore(&home, &*host, snapshot.number)).await??;
+        self.follow_snapshot(meta, restored);
         self.await_holder().await
     }
 
@@ -655,15 +676,27 @@ pub fn meta_of(home: &DataDirectory, number: u64) -> io::Result<SnapshotMeta> {
     decode_cluster_section(verified.cluster()).map(|(meta, ..)| meta)
 }
 
-/// Loads a snapshot of this node completely before it replaces any state.
-fn load_snapshot(home: &SharedHome, host: &dyn Host, number: u64) -> io::Result<LoadedSnapshot> {
+/// What a state machine needs of the snapshot that has replaced its state.
+struct Restored {
+    now: Now,
+    removed: BTreeSet<NodeId>,
+    format: Option<u32>,
+}
+
+/// Loads a snapshot of this node completely, and then replaces the state by it.
+fn restore(home: &SharedHome, host: &dyn Host, number: u64) -> io::Result<Restored> {
     let home = lock(home);
     let verified = home.read(number).map_err(io::Error::other)?;
     let path = home.path_of(number);
     drop(home);
 
     let loaded = LoadedSnapshot::load(&verified, host);
-    loaded.map_err(|error| io::Error::other(format!("{path}: {error}")))
+    let loaded = loaded.map_err(|error| io::Error::other(format!("{path}: {error}")))?;
+    Ok(Restored {
+        removed: loaded.removed.clone(),
+        format: loaded.format,
+        now: loaded.restore(host)?,
+    })
 }
 
 /// Writes a snapshot whose state is fixed.

@@ -115,7 +115,13 @@ const VERSIONS: &[Version] = &[
         },
         charge: Charge::is_payment,
     },
-    Version { rules: HOLDS_RULES, protocol: 10, language: 8, ..FIRST },
+    Version {
+        rules: HOLDS_RULES,
+        protocol: 10,
+        language: 8,
+        change: OperatorChange::gives_up_in_steps,
+        ..FIRST
+    },
 ];
 
 const _: () = assert!(

@@ -50,6 +50,8 @@ pub mod table;
 pub mod memory;
 pub mod store;
 
+pub mod page;
+
 pub mod allowance;
 
 pub mod adjustment;

@@ -23,7 +23,7 @@ const SMALL_KEYS_MAX: u64 = 50_000;
 const IDLE_STEP_EVERY: Duration = Duration::from_millis(250);
 const IDLE_AFTER: u32 = 10;
 
-/// The pause between two steps that free cleared keys of Redis clients.
+/// The pause between two steps that free cleared keys of Redis clients, or expire many grants.
 const CLEAR_PAUSE: Duration = Duration::from_millis(1);
 
 /// The table has much headroom if any limit can take this many more counters.
@@ -75,10 +75,10 @@ pub(super) async fn run(service: Arc<Service>) {
         let is_alone = !service.is_in_cluster();
         if is_alone {
             state.note_time(service.clock().now());
-            state.expire(&mut service.clock().stamp());
         }
+        let has_more_to_expire = is_alone && state.expire(&mut service.clock().stamp());
         state.sweep(&mut cursor, || service.clock().sweep_time(LAG_NANOS));
-        if state.free_cleared() {
+        if state.free_cleared() || has_more_to_expire {
             sleep(CLEAR_PAUSE).await;
             continue;
         }

@@ -209,9 +209,10 @@ impl Courier {
         }
     }
 
-    /// Takes only as many as the outbox can hold, because no request brings a dropped one back.
+    /// Leaves room in the outbox for other notices, which would displace these. No request brings a
+    /// dropped one back.
     fn add_low_balances(&mut self) {
-        let falls = self.service.take_low_balances(NOTICES_MAX.saturating_sub(self.outbox.len()));
+        let falls = self.service.take_low_balances(self.outbox.room_for_backlog());
         if falls.dropped > 0 {
             self.note_dropped("too many balances were low at once", falls.dropped, None);
         }

@@ -93,6 +93,12 @@ pub fn batches(
 }
 
 impl OperatorChange {
+    /// Whether it gives up some of a limit's balances, which 0.4.0 cannot.
+    pub fn gives_up_in_steps(&self) -> bool {
+        let Self::Credits(credits) = self else { return false };
+        credits.orders.iter().any(|order| matches!(order, Order::GiveUpSome(..)))
+    }
+
     /// What a change of a record costs, if it concerns so many counters. It is more than the number
     /// of its bytes, and 160 stand for about the work of one identity.
     pub fn weight(&self, counters: usize) -> usize {

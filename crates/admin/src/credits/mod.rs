@@ -89,7 +89,10 @@ pub(super) async fn give_up(port: &AdminPort, request: HttpRequest) -> HttpResul
     port.service.catch_up_on_credits().await?;
     let series = find_limit(&port.service.loaded().policy, &request.access, &row)?.limit.series();
     let customers = port.service.state().credits().customers().get(&series).copied().unwrap_or(0);
-    place_order(port, &request, Order::GiveUp(series)).await?;
+    let service = Arc::clone(&port.service);
+    for order in off_thread(move || service.orders_to_give_up(series)).await? {
+        place_order(port, &request, order).await?;
+    }
     Ok(respond_json(&CreditsGivenUp { customers }))
 }
 

@@ -290,7 +290,8 @@ impl LeaderState {
             let Some(Proposal::Change(id, change)) = self.queue.pop_front() else { return None };
             return Some(Action::Change { id, change });
         }
-        None
+        let is_idle = self.queue.is_empty() && self.unapplied.is_empty();
+        (is_idle && counts.expiry_due.swap(false, Ordering::Relaxed)).then_some(Action::Fence)
     }
 
     /// Like [`LeaderState::next_groups`], with nothing but the records of Redis clients.

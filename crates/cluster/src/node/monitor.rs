@@ -50,12 +50,21 @@ const ROUNDS_PER_CHECKSUM: u64 = 30;
 /// up.
 const UNSERVED_ROUNDS_MAX: u64 = 2;
 
-/// A larger state is not hashed, because all nodes stop applying entries meanwhile.
+/// For each so many keys of the state, the leader leaves out one hash, but at most 19 in a row.
+const KEYS_PER_PAUSE: u64 = 1_000_000;
+const PAUSES_MAX: u64 = 19;
+
+/// So many bytes of totals take about as long to hash as one key.
+const TOTALS_BYTES_PER_KEY: u64 = 256;
+
+/// Nodes of 0.4.0 apply no entry while they hash. So a larger state is not hashed until they are gone.
 const CHECKSUM_KEYS_MAX: u64 = 200_000;
 
 /// The state is too large to be hashed.
 #[derive(Debug, thiserror::Error)]
-#[error("the state has {0} counters and keys, but at most {CHECKSUM_KEYS_MAX} are hashed")]
+#[error(
+    "the state has {0} counters and keys, but at most {CHECKSUM_KEYS_MAX} are hashed until all nodes are upgraded"
+)]
 pub struct TooLargeToHash(u64);
 
 impl ClusterNode {
@@ -65,13 +74,19 @@ impl ClusterNode {
     /// See [`TooLargeToHash`].
     pub fn request_hash(&self) -> Result<(), TooLargeToHash> {
         let size = self.host.state().size();
-        if size > CHECKSUM_KEYS_MAX {
+        if size > CHECKSUM_KEYS_MAX && !self.host.state().have_holds_begun() {
             return Err(TooLargeToHash(size));
         }
 
         self.counts.request_checksum();
         self.proposals.wake.notify_one();
         Ok(())
+    }
+
+    fn rounds_per_checksum(&self) -> u64 {
+        let state = self.host.state();
+        let keys = state.size() + state.totals().bytes() / TOTALS_BYTES_PER_KEY;
+        ROUNDS_PER_CHECKSUM * (1 + PAUSES_MAX.min(keys / KEYS_PER_PAUSE))
     }
 
     /// Keeps a link to each other member, so that requests can go to any new leader at once. Drops
@@ -331,8 +346,9 @@ impl Monitor {
         self.rounds += 1;
         if self.rounds.is_multiple_of(ROUNDS_PER_CHECKSUM) {
             // Without requests, only a regular entry tells the sweepers that counters have expired.
-            // If the state is too large to hash, a fence does it: an entry with only the time.
-            if running.request_hash().is_err() {
+            // If the state is not hashed, a fence does it: an entry with only the time.
+            let is_due = self.rounds.is_multiple_of(running.rounds_per_checksum());
+            if !is_due || running.request_hash().is_err() {
                 running.counts.fence_due.store(true, Ordering::Relaxed);
                 running.proposals.wake.notify_one();
             }

@@ -25,7 +25,6 @@
 //! total after that.
 
 use alloc::borrow::Cow;
-use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use crate::allowance::{Allowance, TotalsHeadroom};
@@ -74,7 +73,7 @@ impl Totals {
     #[inline(never)]
     pub fn count_again(&self, key: Key, units: u64, now: u32, shown: u16) -> bool {
         let mut page = self.lock_page(page_of(key));
-        if let Some(customer) = page.as_mut().and_then(|page| Arc::get_mut(page)?.get_mut(&key))
+        if let Some(customer) = page.as_mut().and_then(|page| page.get_mut(&key))
             && customer.shown == Some(shown)
             && let Some(last) = customer.totals.last_mut().filter(|last| last.window.has(now))
         {
@@ -325,8 +324,7 @@ impl Totals {
     }
 
     /// Adds units to the total of a charge, and returns where they went, if anywhere. A charge on
-    /// the customer's last total, while its window runs, takes only the lock of the page, unless a
-    /// snapshot shares that page.
+    /// the customer's last total, while its window runs, takes only the lock of the page.
     #[inline(always)]
     pub(crate) fn add(
         &self,
@@ -338,8 +336,7 @@ impl Totals {
         let Units { window, units, .. } = added;
         if units > 0
             && let mut page = self.lock_page(page_of(charge.key))
-            && let Some(customer) =
-                page.as_mut().and_then(|page| Arc::get_mut(page)?.get_mut(&charge.key))
+            && let Some(customer) = page.as_mut().and_then(|page| page.get_mut(&charge.key))
             && let Some(last) = customer.totals.last_mut()
             && Some(last.window) == window
             && seconds_of(now.calendar()) < last.window.ends_at

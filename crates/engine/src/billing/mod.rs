@@ -3,7 +3,7 @@
 //!
 //! Customers are spread over *pages*, and the *head* has everything else. The head and each page
 //! have a lock of their own. The head is locked first. A charge needs only the lock of the page if
-//! it goes to its customer's last total, that window still runs, and no snapshot shares the page.
+//! it goes to its customer's last total, and that window still runs.
 //!
 //! A *total* is what one key, a *customer*, has used of a limit in one calendar window
 //! (`totals/mod.rs`). A limit with `keep` is *kept*, and its totals form a *series*
@@ -18,7 +18,6 @@ mod legacy;
 mod reserved;
 
 use alloc::boxed::Box;
-use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::ops::Deref;
 
@@ -51,7 +50,7 @@ pub struct Totals {
     bytes: AtomicU64,
     /// Everything but the customers. Its own field `pages` stays empty.
     head: Box<Mutex<SavedTotals>>,
-    pages: Box<[Mutex<Option<Arc<Page>>>; PAGES]>,
+    pages: Box<[Mutex<Option<Page>>; PAGES]>,
 }
 
 impl Totals {
@@ -120,12 +119,12 @@ impl Totals {
     }
 
     #[inline]
-    fn lock_page(&self, number: usize) -> MutexGuard<'_, Option<Arc<Page>>> {
+    fn lock_page(&self, number: usize) -> MutexGuard<'_, Option<Page>> {
         lock(&self.pages[number % PAGES])
     }
 
-    /// A page as it is now. Drop it soon: while it is held, a change has to copy the page.
-    pub fn page(&self, number: usize) -> Option<Arc<Page>> {
+    /// A page as it is now. Drop it soon: while it is held, a change has to copy its customer.
+    pub fn page(&self, number: usize) -> Option<Page> {
         self.lock_page(number).clone()
     }
 
@@ -205,7 +204,7 @@ impl Totals {
         change: impl FnOnce(&mut Option<Customer>) -> T,
     ) -> T {
         let mut page = self.lock_page(page_of(key));
-        let page = Arc::make_mut(page.get_or_insert_default());
+        let page = page.get_or_insert_default();
         let mut customer = page.remove(&key);
         let before = customer.as_ref().map(|customer| (customer.series, customer.bytes()));
 
@@ -260,7 +259,7 @@ impl Totals {
         // Look before changing, so that a page that a snapshot shares is not copied for nothing.
         let Some(page) = page.as_mut().filter(|page| page.values().any(is_due)) else { return };
 
-        let page = Arc::make_mut(page);
+        let page = page.entries_mut();
         page.retain(|key, customer| {
             let before = customer.bytes();
             let is_held = is_held(*key);

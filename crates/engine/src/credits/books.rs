@@ -19,7 +19,7 @@ use super::saved::{Page, SavedCredits};
 
 pub(crate) struct Books {
     pub(crate) holds: Holds,
-    pages: Box<[Mutex<Option<Arc<Page>>>; PAGES]>,
+    pages: Box<[Mutex<Option<Page>>; PAGES]>,
     pub(super) watch: LowWatch,
 }
 
@@ -87,7 +87,7 @@ impl Books {
     #[inline]
     fn change<T>(&self, key: Key, change: impl FnOnce(&mut Balance) -> T) -> Option<T> {
         let mut page = self.lock_page(page_of(key));
-        let balance = Arc::make_mut(Arc::make_mut(page.as_mut()?).get_mut(&key)?);
+        let balance = Arc::make_mut(page.as_mut()?.get_mut(&key)?);
         let result = change(balance);
         debug_assert!(balance.is_consistent());
         Some(result)
@@ -100,7 +100,7 @@ impl Books {
         replace: impl FnOnce(Option<Balance>) -> Option<Balance>,
     ) {
         let mut page = self.lock_page(page_of(key));
-        let balances = Arc::make_mut(page.get_or_insert_default());
+        let balances = page.get_or_insert_default();
         if let Some(new) = replace(balances.remove(&key).map(Arc::unwrap_or_clone)) {
             debug_assert!(new.is_consistent());
             balances.insert(key, Arc::new(new));
@@ -123,7 +123,7 @@ impl Books {
     }
 
     #[inline]
-    fn lock_page(&self, number: usize) -> MutexGuard<'_, Option<Arc<Page>>> {
+    fn lock_page(&self, number: usize) -> MutexGuard<'_, Option<Page>> {
         self.pages[number].lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -27,6 +27,7 @@ use super::order::{NewGrant, Order};
 const TAG_GRANT: u8 = 1;
 const TAG_REVOKE: u8 = 2;
 const TAG_GIVE_UP: u8 = 3;
+const TAG_GIVE_UP_SOME: u8 = 4;
 
 impl Order {
     /// Appends the order, which must have passed [`Order::check`].
@@ -47,6 +48,13 @@ impl Order {
                 put_bytes(id.as_bytes(), out);
             }
             Self::GiveUp(_) => out.push(TAG_GIVE_UP),
+            Self::GiveUpSome(_, keys) => {
+                out.push(TAG_GIVE_UP_SOME);
+                put_numbers(&[keys.len() as u32], out);
+                for key in keys {
+                    put_key(*key, out);
+                }
+            }
         }
     }
 
@@ -66,6 +74,7 @@ impl Order {
             }),
             [TAG_REVOKE] => Self::Revoke(series, take_text(bytes)?),
             [TAG_GIVE_UP] => Self::GiveUp(series),
+            [TAG_GIVE_UP_SOME] => Self::GiveUpSome(series, take_list(bytes, take_key)?),
             _ => return None,
         };
         order.check().is_ok().then_some(order)

@@ -5,13 +5,13 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use crate::key::Key;
-use crate::sync::{ArcSwap, Mutex, MutexGuard, PoisonError};
+use crate::sync::{ArcSwap, AtomicU64, Mutex, MutexGuard, Ordering, PoisonError};
 use crate::totals::SeriesId;
 
 use super::balance::Balance;
 
-/// The most falls that wait to be taken.
-const FALLS_MAX: usize = 16_384;
+/// So many falls can wait to be taken, and one more for each grant.
+pub(super) const SPARE_FALLS: usize = 16_384;
 
 /// A balance that has fallen to the level at which its limit counts it as low.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,11 +41,17 @@ pub struct Falls {
 pub(super) struct LowWatch {
     levels: ArcSwap<BTreeMap<SeriesId, u64>>,
     falls: Mutex<Falls>,
+    /// Relaxed: it is read by itself.
+    falls_max: AtomicU64,
 }
 
 impl LowWatch {
     pub(super) fn set_levels(&self, levels: BTreeMap<SeriesId, u64>) {
         self.levels.store(Arc::new(levels));
+    }
+
+    pub(super) fn set_falls_max(&self, falls_max: usize) {
+        self.falls_max.store(falls_max as u64, Ordering::Relaxed);
     }
 
     pub(super) fn falls(&self) -> MutexGuard<'_, Falls> {
@@ -66,7 +72,7 @@ impl LowWatch {
 
         balance.is_low = true;
         let mut falls = self.falls();
-        if falls.all.len() == FALLS_MAX {
+        if falls.all.len() >= SPARE_FALLS.max(self.falls_max.load(Ordering::Relaxed) as usize) {
             falls.dropped += 1;
             return;
         }

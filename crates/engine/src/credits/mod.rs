@@ -50,7 +50,7 @@ pub use order::{
 pub use saved::SavedCredits;
 
 /// The most balances that one call of [`Credits::tidy`] looks at.
-const TIDIED_MAX: usize = 1024;
+const TIDIED_MAX: usize = 64;
 
 /// The balances of an instance, with the indexes for orders. Times are seconds of the calendar.
 pub struct Credits {
@@ -128,6 +128,11 @@ impl Credits {
         self.books.watch.set_levels(levels);
     }
 
+    /// The most falls that may wait for their notices. All grants can expire at once.
+    pub fn falls_max(&self) -> usize {
+        low::SPARE_FALLS + self.owners.len()
+    }
+
     /// Takes the balances that have fallen to their levels.
     pub fn take_falls(&mut self) -> Falls {
         core::mem::take(&mut self.books.watch.falls())
@@ -158,7 +163,7 @@ impl Credits {
                 Some((_, known)) if known.has_ended(now) => Ordered::Expired,
                 Some(_) => Ordered::Done,
             }),
-            Order::GiveUp(_) => Ok(Ordered::Done),
+            Order::GiveUp(_) | Order::GiveUpSome(..) => Ok(Ordered::Done),
         }
     }
 
@@ -210,7 +215,11 @@ impl Credits {
                 self.add(key, Balance::new(series, name), grant, now);
             }
             Order::Revoke(series, id) => self.revoke(*series, id, now),
-            Order::GiveUp(series) => self.give_up(*series, now),
+            Order::GiveUp(series) => {
+                let keys = self.balances().keys_of(*series);
+                self.give_up(*series, &keys, now);
+            }
+            Order::GiveUpSome(series, keys) => self.give_up(*series, keys, now),
         }
     }
 
@@ -256,13 +265,11 @@ impl Credits {
         });
     }
 
-    fn give_up(&mut self, series: SeriesId, now: u32) {
-        let balances = self.balances();
-        let given_up = balances.iter().filter(|(_, balance)| balance.series == series);
-        let keys: Vec<Key> = given_up.map(|(key, _)| key).collect();
-        drop(balances);
-
-        for key in keys {
+    fn give_up(&mut self, series: SeriesId, keys: &[Key], now: u32) {
+        for &key in keys {
+            if self.series_of(key) != Some(series) {
+                continue;
+            }
             self.change(series, key, now, |credits, balance| {
                 credits.forget_ids(series, &balance?.grants);
                 None
@@ -283,12 +290,14 @@ impl Credits {
         });
     }
 
-    /// Notices expiries, and forgets grants that ended long ago. It may leave some for the next
-    /// call.
-    pub(crate) fn tidy(&mut self, now: u32) {
-        for _ in 0..TIDIED_MAX {
+    /// Notices expiries, and forgets grants that ended long ago. Returns whether it may have left
+    /// some for the next call.
+    pub(crate) fn tidy(&mut self, now: u32) -> bool {
+        let tidied_max =
+            if self.books.holds.have_begun() { TIDIED_MAX } else { legacy::TIDIED_MAX };
+        for _ in 0..tidied_max {
             let Some(&(_, key)) = self.by_time.first().filter(|(due_at, _)| *due_at <= now) else {
-                return;
+                return false;
             };
 
             let series = self.series_of(key).expect("only a balance that exists is due");
@@ -300,6 +309,7 @@ impl Credits {
                 (stays || !balance.grants.is_empty() || balance.debt > 0).then_some(balance)
             });
         }
+        true
     }
 
     /// Takes the balances of `other`, and returns its own indexes. The levels and holds stay.
@@ -331,6 +341,7 @@ impl Credits {
         change: impl FnOnce(&mut Self, Option<Balance>) -> Option<Balance>,
     ) {
         let books = self.books();
+        books.watch.set_falls_max(self.falls_max());
         let _customer = books.holds.lock_one(CustomerId::of(series, key));
         books.replace(key, |old| {
             if let Some(old) = &old {
@@ -363,9 +374,13 @@ impl Credits {
         if let Some(due_at) = balance.due_at() {
             self.by_time.remove(&(due_at, key));
         }
-        if !balance.is_tombstone() {
-            self.customers.entry(balance.series).and_modify(|count| *count -= 1);
-            self.customers.retain(|_, count| *count > 0);
+        if !balance.is_tombstone()
+            && let Some(count) = self.customers.get_mut(&balance.series)
+        {
+            *count -= 1;
+            if *count == 0 {
+                self.customers.remove(&balance.series);
+            }
         }
     }
 }

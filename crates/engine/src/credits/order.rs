@@ -4,6 +4,7 @@
 //! (`credits/balance.rs`).
 
 use alloc::boxed::Box;
+use alloc::vec::Vec;
 
 use crate::key::Key;
 use crate::quota::UNITS_MAX;
@@ -29,6 +30,8 @@ pub enum Order {
     Revoke(SeriesId, Box<str>),
     /// Drops all balances and ids of a limit.
     GiveUp(SeriesId),
+    /// The same for the balances of these keys alone, so that many can be dropped in steps.
+    GiveUpSome(SeriesId, Vec<Key>),
 }
 
 /// A grant as it is ordered.
@@ -116,7 +119,8 @@ impl Order {
         match self {
             Self::Grant(NewGrant { series, .. })
             | Self::Revoke(series, _)
-            | Self::GiveUp(series) => *series,
+            | Self::GiveUp(series)
+            | Self::GiveUpSome(series, _) => *series,
         }
     }
 
@@ -125,7 +129,7 @@ impl Order {
         let texts = match self {
             Self::Grant(grant) => grant.name.len() + grant.id.len() + grant.reason.len(),
             Self::Revoke(_, id) => id.len(),
-            Self::GiveUp(_) => return 0,
+            Self::GiveUp(_) | Self::GiveUpSome(..) => return 0,
         };
         Balance::BYTES + Balance::GRANT_BYTES + texts as u64
     }

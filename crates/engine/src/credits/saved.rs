@@ -1,4 +1,4 @@
-//! All balances at one instant. A clone shares each page and each balance until that changes.
+//! All balances at one instant. A clone shares each balance until that changes.
 //!
 //! A *grant* is one lot of prepaid credits, and a *balance* has the grants of one customer
 //! (`credits/balance.rs`).
@@ -10,17 +10,17 @@ use alloc::vec::Vec;
 use crate::fields::take_key;
 use crate::key::Key;
 use crate::sip::Sip;
-use crate::totals::page_of;
+use crate::totals::{SeriesId, page_of};
 
 use super::balance::Balance;
 
-pub(super) type Page = BTreeMap<Key, Arc<Balance>>;
+pub(super) type Page = crate::page::Page<BTreeMap<Key, Arc<Balance>>>;
 
 /// The balances of all prepaid limits.
 #[derive(Clone, Debug, Default)]
 pub struct SavedCredits {
     /// The pages by their numbers. No page is empty.
-    pub(super) pages: BTreeMap<usize, Arc<Page>>,
+    pub(super) pages: BTreeMap<usize, Page>,
 }
 
 impl SavedCredits {
@@ -42,18 +42,23 @@ impl SavedCredits {
     /// The balances from the [page](page_of) with this number on, in the order of their keys.
     pub fn starting_at(&self, number: usize) -> impl Iterator<Item = (Key, &Balance)> {
         let pages = self.pages.range(number..);
-        pages.flat_map(|(_, page)| page.iter()).map(|(key, balance)| (*key, &**balance))
+        pages.flat_map(|(_, page)| page.sorted()).map(|(key, balance)| (*key, &**balance))
     }
 
-    /// Sets the balance of a key. This copies the page if a clone shares it.
+    /// The keys of one limit's balances. It reads those of all limits.
+    pub fn keys_of(&self, series: SeriesId) -> Vec<Key> {
+        self.iter().filter(|(_, balance)| balance.series == series).map(|(key, _)| key).collect()
+    }
+
+    /// Sets the balance of a key.
     pub fn insert(&mut self, key: Key, balance: Balance) {
-        Arc::make_mut(self.pages.entry(page_of(key)).or_default()).insert(key, Arc::new(balance));
+        self.pages.entry(page_of(key)).or_default().insert(key, Arc::new(balance));
     }
 
     /// Reads the [ages](Balance::encode_ages) of a balance that was inserted before.
     pub fn decode_ages(&mut self, bytes: &mut &[u8]) -> Option<()> {
         let key = take_key(bytes)?;
-        let page = Arc::make_mut(self.pages.get_mut(&page_of(key))?);
+        let page = self.pages.get_mut(&page_of(key))?;
         Arc::make_mut(page.get_mut(&key)?).decode_ages(bytes)
     }
 

@@ -8,7 +8,6 @@ mod sum;
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
-use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use smallvec::SmallVec;
@@ -25,8 +24,8 @@ pub(crate) use sum::{HoldTerms, LargerQuota, Links};
 /// Customers are spread over this many pages, each with its own lock.
 const PAGES: usize = 1024;
 
-/// A snapshot shares a page until that changes. `None` is an empty one.
-type Page = Option<Arc<BTreeMap<CustomerId, CustomerHolds>>>;
+/// `None` is an empty page.
+type Page = Option<crate::page::Page<BTreeMap<CustomerId, CustomerHolds>>>;
 
 /// The hash of a customer's attributes. The links of a split chain have the same `per`, so it is
 /// the same at all of them, and at all chains that share a link.
@@ -159,8 +158,11 @@ impl<'h> LockedCustomers<'h> {
     ) -> T {
         let position = self.position_of(customer);
         let (_, page) = &mut self.pages[position];
-        let customers = Arc::make_mut(page.get_or_insert_default());
-        let holds = customers.entry(customer).or_default();
+        let customers = page.get_or_insert_default();
+        if customers.get(&customer).is_none() {
+            customers.insert(customer, CustomerHolds::default());
+        }
+        let holds = customers.get_mut(&customer).expect("it was just added");
         let result = change(holds);
 
         if holds.sums().is_empty() {
@@ -192,7 +194,7 @@ impl<'h> LockedCustomers<'h> {
 impl SavedHolds {
     /// The customers who have holds, in the order of their ids.
     pub fn iter(&self) -> impl Iterator<Item = (&CustomerId, &CustomerHolds)> {
-        self.pages.values().flatten().flat_map(|page| page.iter())
+        self.pages.values().flatten().flat_map(|page| page.sorted())
     }
 
     /// Appends the record that a snapshot has for one customer.
@@ -206,7 +208,7 @@ impl SavedHolds {
         let customer = CustomerId(take_word(bytes)?);
         let holds = CustomerHolds::decode(bytes)?;
         let page = self.pages.entry(customer.page()).or_default();
-        Arc::make_mut(page.get_or_insert_default()).insert(customer, holds);
+        page.get_or_insert_default().insert(customer, holds);
         Some(())
     }
 

@@ -16,6 +16,7 @@
 
 mod amendments;
 mod denied_debts;
+mod hash;
 pub mod headroom;
 mod holders;
 mod metered;
@@ -58,6 +59,7 @@ use holders::Holders;
 use metered::{Lock, Metered, MeteredGuard};
 
 pub use super::billing::Totals;
+pub use hash::PendingHash;
 pub use skips::{Skip, Skips};
 pub use totals::Finality;
 
@@ -567,8 +569,8 @@ impl State {
     }
 
     /// Ends write-offs, request ids, reservations and totals that are due. It may leave some for
-    /// the next call.
-    pub fn expire<F: FnMut() -> Now>(&self, stamp: &mut Stamp<F>) {
+    /// the next call, and returns whether grants are among those: their notices should not wait.
+    pub fn expire<F: FnMut() -> Now>(&self, stamp: &mut Stamp<F>) -> bool {
         self.table().reach(stamp.now());
         self.holders.expire(stamp.now());
         if self.sessions.bytes() > 0 {
@@ -587,9 +589,7 @@ impl State {
         }
         drop(reservations);
 
-        if self.credits.bytes() > 0 {
-            lock(&self.credits).tidy(seconds_of(stamp.now().calendar()));
-        }
+        self.credits.bytes() > 0 && lock(&self.credits).tidy(seconds_of(stamp.now().calendar()))
     }
 
     /// Frees some counters and keys that equal fresh ones, which changes no decision. `time`
@@ -742,29 +742,6 @@ impl State {
     fn replace_table(&self, table: Table) {
         table.copy_settings(&self.table());
         self.table.store(Arc::new(table));
-    }
-
-    /// A hash by which replicas compare their states. Returns `None` while a snapshot is written.
-    /// The rules of [`Table::hash`] apply.
-    pub fn hash(&self, now: Now) -> Option<u64> {
-        self.begin_hash(now).map(|finish| finish())
-    }
-
-    /// Begins [`State::hash`]. The result finishes it, on any thread and while the state changes.
-    pub fn begin_hash(&self, now: Now) -> Option<impl FnOnce() -> u64 + Send + use<>> {
-        let counters = self.table().hash(now)?;
-        let store = lock(&self.store).clone();
-        let holders = self.ledger().hash() ^ self.skips().hash();
-        let ids = lock(&self.sessions).text_ids.hash();
-        let others = holders ^ ids ^ lock(&self.reservations).hash();
-        let totals = self.totals.saved();
-        let credits = lock(&self.credits).balances();
-        let (holds, _) = self.books.holds.lock_all();
-
-        Some(move || {
-            let money = totals.hash() ^ credits.hash() ^ holds.hash();
-            counters.wrapping_add(store.hash(now.time)) ^ others ^ money
-        })
     }
 
     /// How many counters, keys, balances and reservations [`State::hash`] reads.

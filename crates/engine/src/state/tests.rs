@@ -47,10 +47,69 @@ fn the_hash_covers_live_keys_of_redis_clients_also_after_the_clock_is_set() {
 fn a_hash_that_is_finished_later_is_that_of_its_beginning() {
     let state = State::new(9, &SEED);
     set_key(&state, b"a");
-    let (finish, hash) = (state.begin_hash(at(0)).unwrap(), state.hash(at(0)));
+    let hash = state.hash(at(0));
+    let pending = state.begin_hash(at(0)).unwrap();
     set_key(&state, b"b");
+    assert_eq!(pending.finish(|| true), hash);
     assert_ne!(state.hash(at(0)), hash);
-    assert_eq!(Some(finish()), hash);
+}
+
+/// Between the steps of one hash, counters change, the table grows, and the sweep moves them.
+#[test]
+fn a_hash_ignores_later_changes_and_notices_one_unit_among_many_counters() {
+    let count = crate::test_effort::test_effort(10_000, 3_000_000);
+    let state = State::new(200_000 + 2 * count, &SEED);
+    let add = |number: u64| {
+        let key = Key::from_words([number.wrapping_mul(0x9E37_79B9_7F4A_7C15); 2]);
+        let charges = &[Charge::new(key, Quota::level(999).unwrap(), 1, LimitId(1))];
+        state.table().pin().check(charges, &mut Stamp::at(at(0)), &mut Vec::new()).unwrap();
+    };
+    (0..count).for_each(add);
+    let hash = state.hash(at(0)).unwrap();
+    add(count / 2);
+    let changed = state.hash(at(0)).unwrap();
+    assert_ne!(changed, hash);
+
+    let mut cursor = SweepCursor::default();
+    let mut later = (0..count).flat_map(|number| [number, count + number]);
+    let pending = state.begin_hash(at(0)).unwrap();
+    let meanwhile = || {
+        later.by_ref().take(2000).for_each(add);
+        state.sweep(&mut cursor, || at(0));
+        true
+    };
+    assert_eq!(pending.finish(meanwhile), Some(changed));
+
+    assert_eq!(state.begin_hash(at(0)).unwrap().finish(|| false), None);
+    assert!(state.capture(|| ()).is_some());
+}
+
+#[test]
+fn a_mass_expiry_takes_small_steps_and_loses_no_fall() {
+    use crate::credits::{NewGrant, Order};
+
+    const CUSTOMERS: u64 = 17_000;
+    let state = State::new(9, &SEED);
+    let series = crate::totals::SeriesId(1);
+    state.credits().watch([(series, 0)].into());
+    for number in 0..CUSTOMERS {
+        let grant = NewGrant {
+            series,
+            key: Key::from_words([number.reverse_bits(); 2]),
+            name: Box::default(),
+            id: format!("{number}").into(),
+            amount: 5,
+            used: 0,
+            expires_at: Some(9),
+            reason: Box::default(),
+        };
+        state.credits().perform(&Order::Grant(grant), 1).unwrap();
+    }
+
+    let steps = (0..).take_while(|_| state.expire(&mut Stamp::at(at(10_000)))).count();
+    assert!(steps as u64 > CUSTOMERS / 100);
+    let falls = state.credits().take_falls();
+    assert_eq!((falls.all.len() as u64, falls.dropped), (CUSTOMERS, 0));
 }
 
 /// Only the counters of the table counted. With few of them and a million keys of Redis clients, all

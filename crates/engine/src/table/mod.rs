@@ -83,6 +83,8 @@ mod shares;
 mod shrink;
 mod slot;
 mod snapshot;
+
+mod hash;
 mod stack_vec;
 mod sweep;
 mod wide;

@@ -82,21 +82,9 @@ pub struct PermitShare {
 }
 
 impl Table {
-    /// A hash of all counters that are not fresh at `now`. Equal counters give equal hashes,
-    /// wherever they are in the table, so replicas can compare what they have. The caller must not
-    /// have entered the table, and no other thread may change it meanwhile. Returns `None` if a
-    /// snapshot is in progress.
-    pub fn hash(&self, now: Now) -> Option<u64> {
-        let mut sum = 0_u64;
-        // A sum, since counters come in no fixed order.
-        self.for_each_in_use(now, &mut |counter, _| {
-            sum = sum.wrapping_add(counter.hash(now));
-        })?;
-        Some(sum)
-    }
-
     /// Calls `visit` with each counter that is not fresh at `now`, and the length of its window.
-    /// Returns `None` if a snapshot is in progress. The rules of [`Table::hash`] apply.
+    /// Returns `None` if a snapshot is in progress. The caller must not have entered the table,
+    /// and no other thread may change it meanwhile.
     pub(super) fn for_each_in_use(
         &self,
         now: Now,
@@ -125,7 +113,7 @@ impl Table {
 const SLOTS_PER_STEP: usize = 65_536;
 
 impl Counter<'_> {
-    fn is_fresh(&self, window: Nanos, now: Now) -> bool {
+    pub(super) fn is_fresh(&self, window: Nanos, now: Now) -> bool {
         use CounterState::{Cell, Narrow, PermitShare, Ring};
         match (self.state, self.kind) {
             (Narrow(value), Kind::Bucket) => Bucket::narrow_is_fresh(value, now),
@@ -142,52 +130,6 @@ impl Counter<'_> {
             }
             (PermitShare(share), _) => share.expires_at <= now.time,
         }
-    }
-
-    /// A hash of what the counter holds at `now`. It is not secret, and not good enough for hash
-    /// tables: it only shows whether replicas differ.
-    fn hash(&self, now: Now) -> u64 {
-        let mut mixer = Mixer::new();
-        let [high, low] = self.key.words();
-        mixer.add(high).add(low).add(self.kind as u64).add(self.limit.0.into());
-        match self.state {
-            CounterState::Narrow(value) => {
-                mixer.add(value);
-            }
-            CounterState::Cell(cell) => {
-                for word in cell {
-                    mixer.add(word);
-                }
-            }
-            CounterState::Ring(ring) => {
-                let (weighted, units) = ring.live(now);
-                mixer.add(weighted).add(units);
-            }
-            CounterState::PermitShare(share) => {
-                mixer.add(share.serial).add(share.units).add(share.expires_at.as_nanos());
-            }
-        }
-        mixer.end()
-    }
-}
-
-/// Hashes word by word, by multiplying and folding (Steele and Vigna, the mixer of SplitMix64).
-struct Mixer(u64);
-
-impl Mixer {
-    const fn new() -> Self {
-        Self(0x9E37_79B9_7F4A_7C15)
-    }
-
-    fn add(&mut self, word: u64) -> &mut Self {
-        let mixed = (self.0 ^ word).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        self.0 = (mixed ^ mixed >> 29).wrapping_add(0x9E37_79B9_7F4A_7C15);
-        self
-    }
-
-    fn end(&self) -> u64 {
-        let mixed = (self.0 ^ self.0 >> 30).wrapping_mul(0x94D0_49BB_1331_11EB);
-        (mixed ^ mixed >> 31) | 1
     }
 }
 
@@ -336,6 +278,11 @@ impl<T: Deref<Target = Table>> Snapshot<T> {
     /// The number that the next permit had when the snapshot began.
     pub(crate) fn next_permit(&self) -> u64 {
         self.next_permit
+    }
+
+    /// The index of the shard that [`Snapshot::walk`] reads next.
+    pub(super) fn shard(&self) -> usize {
+        self.shard
     }
 
     /// How many before-images there are so far.

@@ -12,7 +12,6 @@
 //! stored in *pages*, and the *head* has all else (`billing/mod.rs`).
 
 use alloc::string::String;
-use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use crate::charge::LimitId;
@@ -192,7 +191,7 @@ impl SavedTotals {
     /// Reads the additions of a customer that was inserted before.
     pub fn decode_additions_of_customer(&mut self, bytes: &mut &[u8]) -> Option<()> {
         let key = take_key(bytes)?;
-        let customer = Arc::make_mut(self.pages.get_mut(&page_of(key))?).get_mut(&key)?;
+        let customer = self.pages.get_mut(&page_of(key))?.get_mut(&key)?;
         customer.generation = take_number(bytes)?;
         customer.remarks = take_list(bytes, take_remark)?.into();
         customer.remarks.is_sorted_by(|earlier, later| earlier.window < later.window).then_some(())
@@ -201,7 +200,7 @@ impl SavedTotals {
     /// Reads the origins of a customer whose additions were read before.
     pub fn decode_origins_of_customer(&mut self, bytes: &mut &[u8]) -> Option<()> {
         let key = take_key(bytes)?;
-        let customer = Arc::make_mut(self.pages.get_mut(&page_of(key))?).get_mut(&key)?;
+        let customer = self.pages.get_mut(&page_of(key))?.get_mut(&key)?;
         for remark in &mut customer.remarks {
             remark.origins = Origins {
                 estimated: take_word(bytes)?.cast_signed(),

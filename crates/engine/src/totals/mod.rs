@@ -21,7 +21,6 @@ mod unflushed;
 mod window;
 
 use alloc::collections::BTreeMap;
-use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::hash::{BuildHasherDefault, Hasher};
 use std::collections::HashMap;
@@ -55,11 +54,11 @@ pub const NAME_BYTES_MAX: usize = 6144;
 /// A group takes no more notes once they have this many bytes.
 pub const NOTES_BYTES_MAX: usize = 64 << 10;
 
-/// Customers are spread over this many pages. A snapshot shares each page until it changes.
+/// Customers are spread over this many [pages](crate::page).
 pub const PAGES: usize = 1024;
 
 /// The customers whose keys begin alike.
-pub type Page = HashMap<Key, Customer, BuildHasherDefault<LastWord>>;
+pub type Page = crate::page::Page<HashMap<Key, Customer, BuildHasherDefault<LastWord>>>;
 
 /// Takes the last word of a key as its hash. Keys are secret hashes already.
 #[derive(Default)]
@@ -135,13 +134,13 @@ pub struct SavedTotals {
     /// When each holder may have admitted units that it has not flushed.
     pub unflushed: BTreeMap<HolderId, Unflushed>,
     /// The pages that have customers, by their numbers.
-    pub pages: BTreeMap<usize, Arc<Page>>,
+    pub pages: BTreeMap<usize, Page>,
 }
 
 impl SavedTotals {
     /// Adds a customer of a snapshot.
     pub fn insert(&mut self, key: Key, customer: Customer) {
-        Arc::make_mut(self.pages.entry(page_of(key)).or_default()).insert(key, customer);
+        self.pages.entry(page_of(key)).or_default().insert(key, customer);
     }
 
     /// All customers, in the order of their keys.

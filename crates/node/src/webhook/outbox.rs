@@ -64,6 +64,12 @@ impl Outbox {
         self.attempts.len() + self.waiting.iter().map(VecDeque::len).sum::<usize>()
     }
 
+    /// How many messages may come from a list in which they can also wait.
+    pub(super) fn room_for_backlog(&self) -> usize {
+        let untried = self.waiting[0].len();
+        (NOTICES_MAX / 2).saturating_sub(untried).min(NOTICES_MAX.saturating_sub(self.len()))
+    }
+
     /// All messages, also those that are being sent.
     pub(super) fn messages(&self) -> impl Iterator<Item = &Message> {
         let waiting = self.waiting.iter().rev().flatten().map(|(_, message)| message);

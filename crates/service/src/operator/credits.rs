@@ -10,7 +10,7 @@
 use std::time::Duration;
 
 use tollkeeper_engine::credits::{Credits, Order, OrderError, Ordered, SavedCredits};
-use tollkeeper_engine::totals::seconds_of;
+use tollkeeper_engine::totals::{SeriesId, seconds_of};
 use tollkeeper_policy::{ChangeResult, CreditOrders, OperatorChange};
 
 use crate::observe::audit::Author;
@@ -29,6 +29,9 @@ const CHANGE_BYTES: u64 = 192 << 10;
 /// While too many orders are in no snapshot yet, further ones wait in pauses of this length.
 const SNAPSHOT_PAUSE: Duration = Duration::from_millis(50);
 const SNAPSHOT_PAUSES_MAX: usize = 6000;
+
+/// The most balances that one order gives up, since checks wait meanwhile.
+const GIVEN_UP_MAX: usize = 500;
 
 /// What orders would do.
 #[derive(Clone, Debug, Default)]
@@ -83,6 +86,17 @@ impl Service {
             rehearsal.outcomes.push(copy.perform(order, now));
         }
         Rehearsal { bytes: copy.bytes().saturating_sub(before), ..rehearsal }
+    }
+
+    /// The orders that drop all balances of a limit, each for a change of its own. It reads all
+    /// balances.
+    pub fn orders_to_give_up(&self, series: SeriesId) -> Vec<Order> {
+        let balances = self.state.credits().balances();
+        if balances.iter().nth(GIVEN_UP_MAX).is_none() || !self.state.have_holds_begun() {
+            return vec![Order::GiveUp(series)];
+        }
+        let keys = balances.keys_of(series);
+        keys.chunks(GIVEN_UP_MAX).map(|keys| Order::GiveUpSome(series, keys.to_vec())).collect()
     }
 
     /// Tests whether the balances may grow by `bytes`.

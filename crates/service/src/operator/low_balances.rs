@@ -16,9 +16,6 @@ use crate::{Service, lock};
 /// How long a follower keeps a fall, in seconds.
 const KEPT_FOR_SECS: u32 = 30;
 
-/// The most falls that wait.
-const WAITING_MAX: usize = 16_384;
-
 /// The falls that this node has not sent. Its lock comes after that of the credits.
 #[derive(Default)]
 pub(super) struct LowBalances(Mutex<UnsentFalls>);
@@ -26,35 +23,35 @@ pub(super) struct LowBalances(Mutex<UnsentFalls>);
 #[derive(Default)]
 struct UnsentFalls {
     falls: VecDeque<Fall>,
+    /// How many of the first falls this node has had as the leader. The followers may have
+    /// forgotten them, so it sends them also after it has lost the lead.
+    own: usize,
     dropped: u64,
 }
 
 impl LowBalances {
     /// Takes the falls that the credits have found.
     pub(super) fn collect(&self, credits: &mut Credits) {
-        self.add(credits.take_falls());
+        self.add(credits.take_falls(), credits.falls_max());
     }
 
     /// Takes only the falls of balances that are still low. In an import, a customer's first grant
     /// may be used up and the next one full.
     pub(super) fn collect_lasting(&self, credits: &mut Credits, levels: &BTreeMap<SeriesId, u64>) {
         let mut falls = credits.take_falls();
-        falls.all.retain(|fall| {
-            match (credits.balances().get(fall.key), levels.get(&fall.series)) {
-                (Some(balance), Some(level)) => {
-                    balance.running(fall.at).balance <= level.cast_signed()
-                }
-                _ => false,
-            }
+        falls.all.retain(|fall| match (credits.balance(fall.key), levels.get(&fall.series)) {
+            (Some(balance), Some(level)) => balance.running(fall.at).balance <= level.cast_signed(),
+            _ => false,
         });
-        self.add(falls);
+        self.add(falls, credits.falls_max());
     }
 
-    fn add(&self, falls: Falls) {
+    fn add(&self, falls: Falls, falls_max: usize) {
         let mut unsent = lock(&self.0);
         unsent.falls.extend(falls.all);
-        let surplus = unsent.falls.len().saturating_sub(WAITING_MAX);
+        let surplus = unsent.falls.len().saturating_sub(falls_max);
         unsent.falls.drain(..surplus);
+        unsent.own = unsent.own.saturating_sub(surplus);
         unsent.dropped += falls.dropped + surplus as u64;
     }
 }
@@ -72,13 +69,21 @@ impl Service {
 
         let mut unsent = lock(&self.operator.low_balances.0);
         let dropped = core::mem::take(&mut unsent.dropped);
+        let UnsentFalls { falls, own, .. } = &mut *unsent;
         if is_follower {
-            unsent.falls.retain(|fall| fall.at >= oldest);
-            return Falls::default();
+            let old = falls.range(*own..).take_while(|fall| fall.at < oldest).count();
+            falls.drain(*own..*own + old);
+        } else {
+            *own = falls.len();
         }
-        let count = unsent.falls.len().min(count_max);
-        let all = unsent.falls.drain(..count).collect();
-        Falls { all, dropped }
+
+        let count = count_max.min(*own);
+        *own -= count;
+        let all = falls.drain(..count).collect();
+        if falls.is_empty() {
+            falls.shrink_to_fit();
+        }
+        Falls { all, dropped: if is_follower { 0 } else { dropped } }
     }
 
     /// The id of a fall's notice. It is the same at all nodes, and does not show the key.

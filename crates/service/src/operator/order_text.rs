@@ -18,7 +18,7 @@ pub(super) fn id_of(order: &Order) -> &str {
     match order {
         Order::Grant(grant) => &grant.id,
         Order::Revoke(_, id) => id,
-        Order::GiveUp(_) => "",
+        Order::GiveUp(_) | Order::GiveUpSome(..) => "",
     }
 }
 
@@ -45,6 +45,7 @@ pub(super) fn describe_orders(service: &Service, change: &CreditOrders) -> Strin
             }
             Order::Revoke(..) => format!("revocation of {id}"),
             Order::GiveUp(_) => "all balances given up".to_owned(),
+            Order::GiveUpSome(_, keys) => format!("{} balances given up", keys.len()),
         };
 
         let outcome = service.state.credits().peek(order, change.at);

@@ -8,12 +8,12 @@
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
-use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use crate::adjustment::Adjusted;
 use crate::chain::Payers;
 use crate::fields::{put_numbers, take, take_flag, take_list, take_number, take_word};
+use crate::page::Page;
 use crate::permit::PermitId;
 use crate::session::GivenPermit;
 use crate::time::Timestamp;
@@ -24,7 +24,7 @@ use super::{Name, Rare, Record, TextId};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SavedTextIds {
     /// The records, grouped by the first byte of their names. No page is empty.
-    pages: BTreeMap<u8, Arc<BTreeMap<Name, Record>>>,
+    pages: BTreeMap<u8, Page<BTreeMap<Name, Record>>>,
     /// For each owner, when the latest check was done whose id is forgotten.
     pub forgotten_through: BTreeMap<u16, Timestamp>,
 }
@@ -35,11 +35,11 @@ impl SavedTextIds {
     }
 
     pub(super) fn insert(&mut self, name: Name, record: Record) {
-        Arc::make_mut(self.pages.entry(name[0]).or_default()).insert(name, record);
+        self.pages.entry(name[0]).or_default().insert(name, record);
     }
 
     pub(super) fn remove(&mut self, name: Name) -> Option<Record> {
-        let page = Arc::make_mut(self.pages.get_mut(&name[0])?);
+        let page = self.pages.get_mut(&name[0])?;
         let record = page.remove(&name);
         if page.is_empty() {
             self.pages.remove(&name[0]);
@@ -48,7 +48,7 @@ impl SavedTextIds {
     }
 
     pub(super) fn records(&self) -> impl Iterator<Item = (&Name, &Record)> {
-        self.pages.values().flat_map(|page| page.iter())
+        self.pages.values().flat_map(Page::sorted)
     }
 
     /// For each id, a function that appends it.
