@@ -197,7 +197,7 @@ fn local_answers_are_billed_by_the_price_list_whatever_is_held() {
 
     let alone = crate::outages::leave_alone(&mut fleet);
     assert_eq!(check(alone, 900)["paid_by"], json!(["plan"]));
-    assert_eq!(check(alone, 300)["paid_by"], json!(["overage"]));
+    assert_eq!(check(alone, 300)["binding"]["name"], "overage");
     assert_eq!(check(alone, 801)["decision"], "deny");
 
     fleet.restart(&[1]);

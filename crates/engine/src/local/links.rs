@@ -8,7 +8,7 @@ use alloc::vec::Vec;
 
 use crate::chain;
 use crate::charge::{Charge, Effect};
-use crate::decision::Reading;
+use crate::decision::{self, Reading, Verdict};
 use crate::payment::{Positions, split_chains};
 
 use super::Part;
@@ -107,6 +107,21 @@ fn left_on(position: usize, parts: &[Part], readings: &[Reading]) -> u64 {
         .fold(readings[position].remaining(), |left, (part, _)| {
             left.saturating_sub(part.charge.cost)
         })
+}
+
+/// The binding limit. Of the paying links of a split chain, only the last can be that.
+pub(super) fn binding(verdict: Verdict, parts: &[Part], readings: &[Reading]) -> Option<usize> {
+    let mut candidates = readings.to_vec();
+    for (position, part) in parts.iter().enumerate() {
+        let chain = part.charge.on.split_chain();
+        let mut later = parts.iter().zip(readings).skip(position + 1);
+        if chain.is_some()
+            && later.any(|(next, reading)| next.charge.on.split_chain() == chain && reading.pays())
+        {
+            candidates[position].effect = Effect::Standby;
+        }
+    }
+    decision::binding(verdict, &candidates)
 }
 
 /// Counts held units as used in the readings of a decided request.

@@ -40,7 +40,7 @@ use alloc::collections::{BTreeSet, VecDeque};
 use alloc::vec::Vec;
 
 use crate::charge::{Amend, Charge, ChargeOn};
-use crate::decision::{Decision, Reading, Verdict, binding};
+use crate::decision::{Decision, Reading, Verdict};
 use crate::kinds::{CounterStorage, Fill};
 use crate::quota::Quota;
 use crate::session::{Done, RequestId};
@@ -211,7 +211,7 @@ impl Local {
         links::show_holds(parts, readings);
 
         let verdict = if passes { Verdict::Allow } else { Verdict::Deny };
-        let decision = Decision::plain(verdict, binding(verdict, readings), time.now);
+        let decision = Decision::plain(verdict, links::binding(verdict, parts, readings), time.now);
         let admission =
             Admission::new(paid, parts.iter().map(|part| part.charge), time.now, self.serial);
         (Decision { delay, ..decision }, admission)
