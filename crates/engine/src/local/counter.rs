@@ -11,7 +11,7 @@
 
 use alloc::boxed::Box;
 
-use crate::charge::{Charge, PastCharge};
+use crate::charge::{Charge, ChargeOn, PastCharge};
 use crate::kinds::{Cell, Fill, Packed, Sliding};
 use crate::quota::Quota;
 use crate::sync::AtomicU64;
@@ -30,6 +30,9 @@ pub(super) struct Counter {
     /// Its numbers, unless it has a ring.
     cell: Cell,
     ring: Option<Box<[AtomicU64; RING_WORDS]>>,
+    /// For a bucket with a delay: the backlog that the last turn has left, with that of the table.
+    /// The table and `cell` both refill, so their sum alone would give the same turn twice.
+    queue: Option<Cell>,
     /// When it was last charged.
     charged: LocalTime,
     /// The serial number of the admission that made it.
@@ -49,7 +52,7 @@ impl Counter {
             }
             _ => (quota.wide(quota.fill_narrow(0, time.now), time.now), None),
         };
-        Self { quota, cell, ring, charged: time, serial, uses: 1 }
+        Self { quota, cell, ring, queue: None, charged: time, serial, uses: 1 }
     }
 
     /// An estimate of the memory that it takes in a map whose nodes are half full.
@@ -69,7 +72,15 @@ impl Counter {
             Some((ring, _)) => ring.is_fresh(now),
             // Only the next request brings the calendar by which to judge an early counter.
             None if self.charged.is_early && self.age(now) < longest_window(&self.quota) => false,
-            None => self.quota.fill_wide(self.cell, now).is_fresh(),
+            None => self.quota.fill_wide(self.cell, now).is_fresh() && self.queued(now) == 0,
+        }
+    }
+
+    /// The backlog behind which the next request must wait, whatever the table has.
+    fn queued(&self, now: Now) -> u128 {
+        match self.queue.map(|queue| self.quota.fill_wide(queue, now)) {
+            Some(Fill::Bucket { backlog }) => backlog,
+            _ => 0,
         }
     }
 
@@ -85,9 +96,11 @@ impl Counter {
             && let Quota::Bucket(bucket) = &quota
             && past != bucket
         {
-            let Fill::Bucket { backlog } = old.fill_wide(self.cell, now) else { return };
-            let fill = Fill::Bucket { backlog: bucket.keeping_units(past, backlog) };
-            self.cell = quota.wide(fill, now);
+            for cell in core::iter::once(&mut self.cell).chain(&mut self.queue) {
+                let Fill::Bucket { backlog } = old.fill_wide(*cell, now) else { return };
+                let fill = Fill::Bucket { backlog: bucket.keeping_units(past, backlog) };
+                *cell = quota.wide(fill, now);
+            }
         } else if self.charged.is_early
             && let Some(opening) = quota.window_at(now.into())
             && Some(opening) != old.window_at(self.charged.now.into())
@@ -110,7 +123,7 @@ impl Counter {
 
         match (known.fill, self.quota.fill_wide(self.cell, now)) {
             (Fill::Bucket { backlog: known }, Fill::Bucket { backlog }) => {
-                Fill::Bucket { backlog: backlog.saturating_add(known) }
+                Fill::Bucket { backlog: backlog.saturating_add(known).max(self.queued(now)) }
             }
             (Fill::Window { used: 0, .. }, private) => private,
             (
@@ -126,7 +139,7 @@ impl Counter {
     }
 
     /// Adds what lies between two fills, which both include the table's units.
-    pub(super) fn add(&mut self, before: Fill, after: Fill, time: LocalTime) {
+    pub(super) fn add(&mut self, on: ChargeOn, before: Fill, after: Fill, time: LocalTime) {
         let now = time.now;
         let used_before = before.used();
         let used = after.used();
@@ -145,6 +158,10 @@ impl Counter {
             return;
         }
 
+        if matches!(on, ChargeOn::Turn(_)) || self.queued(now) > 0 {
+            self.queue = Some(self.quota.wide(after, now));
+        }
+
         let fill = match (self.quota.fill_wide(self.cell, now), before, after) {
             (
                 Fill::Bucket { backlog },
@@ -154,6 +171,15 @@ impl Counter {
             (private, ..) => self.quota.charged(private, units),
         };
         self.cell = self.quota.wide(fill, now);
+    }
+
+    /// Frees the turn of a charge that was added at `at`, because its request will not start.
+    pub(super) fn free_turn(&mut self, charge: &Charge, at: Now, now: Now) {
+        let Some(queue) = &mut self.queue else { return };
+        let past = PastCharge { units: charge.cost, at: at.time, window: None };
+        let fill = self.quota.fill_wide(*queue, now);
+        let fill = self.quota.refunded(fill, charge.cost, past, Nanos::ZERO, now);
+        *queue = self.quota.wide(fill, now);
     }
 
     /// Removes what still counts of a charge that was added at `at`.

@@ -92,16 +92,13 @@ impl Counters {
             self.bytes += counter.bytes();
             counter
         });
-        counter.add(before, after, time);
+        counter.add(part.charge.on, before, after, time);
         counter.read(part, time.now)
     }
 
-    /// Removes the units of an admission, unless its counter was dropped or reset since.
-    pub(super) fn take_back(&mut self, charge: &Charge, at: Now, serial: u64, now: Now) {
-        let counter = self.by_id.get_mut(&CounterId::of(charge));
-        if let Some(counter) = counter.filter(|counter| counter.serial <= serial) {
-            counter.take_back(charge, at, now);
-        }
+    /// The counter that has the units of an admission, unless it was dropped or reset since.
+    pub(super) fn of_admission(&mut self, charge: &Charge, serial: u64) -> Option<&mut Counter> {
+        self.by_id.get_mut(&CounterId::of(charge)).filter(|counter| counter.serial <= serial)
     }
 
     pub(super) fn remove(&mut self, id: CounterId) {

@@ -307,7 +307,12 @@ impl Local {
         // What is not owed leaves the private counters: the table has it, or it was withdrawn.
         let Admission { charges, at, serial, .. } = admission;
         for charge in &charges {
-            self.counters.take_back(charge, at, serial, now);
+            if let Some(counter) = self.counters.of_admission(charge, serial) {
+                counter.take_back(charge, at, now);
+                if resolution == Resolution::Withdrawn {
+                    counter.free_turn(charge, at, now);
+                }
+            }
             if resolution != Resolution::Withdrawn {
                 self.ledger.stats.charged = self.ledger.stats.charged.saturating_add(charge.cost);
             }

@@ -343,3 +343,55 @@ fn a_new_rate_keeps_the_units_of_a_private_bucket() {
         [20, 50, 10].map(|units| node.passes(bucket(units), 99, Resolution::Owed(None), at(0)));
     assert_eq!(passes, [20, 30, 0]);
 }
+
+/// A request on `bucket = "10/s burst 3", delay = "1s"`.
+fn waiting() -> Charge {
+    let second = Nanos::from_secs(1);
+    let on = ChargeOn::Turn(MaxDelay::of(second));
+    Charge { on, ..charge(0, Quota::bucket(10, second, 3).unwrap(), 1) }
+}
+
+/// Regression: a private unit came back while its request still waited behind the table's queue. So
+/// all requests that came during that wait got the same turn.
+#[test]
+fn local_turns_follow_those_of_the_table_one_by_one() {
+    let mut node = Node::new(1 << 20);
+    (0..10).for_each(|_| _ = node.exact(&[waiting()], at(0)));
+    for tenth in 0..30 {
+        let time = LocalTime { now: at_nanos(tenth * SECOND / 10), is_early: false };
+        node.local.sweep(time.now);
+        let (.., withdrawn) = node.decide(&[waiting()], Counting::Check, time);
+        node.local.settle(withdrawn, Resolution::Withdrawn, time.now);
+        let (decision, ..) = node.decide(&[waiting()], Counting::Check, time);
+        assert_eq!(decision.delay, Nanos::from_millis(800), "request {tenth}");
+    }
+}
+
+proptest! {
+    /// Whatever the log does meanwhile, the requests that a node admits start within the bucket.
+    #[test]
+    fn local_starts_keep_to_the_bucket(
+        steps in prop::collection::vec((0..SECOND / 8, 0..6_u8), 1..120),
+    ) {
+        let (mut node, mut nanos, mut starts) = (Node::new(1 << 20), 0, Vec::new());
+        for (gap, kind) in steps {
+            nanos += gap;
+            let time = LocalTime { now: at_nanos(nanos), is_early: false };
+            node.local.sweep(time.now);
+            if kind == 0 {
+                (0..5).for_each(|_| _ = node.exact(&[waiting()], time.now));
+            }
+            let (decision, _, admission) = node.decide(&[waiting()], Counting::Check, time);
+            starts.extend((decision.verdict == Verdict::Allow).then(|| nanos + decision.delay.get()));
+            if kind == 1 && node.exact(&[waiting()], time.now).0.verdict == Verdict::Allow {
+                node.local.settle(admission, Resolution::Charged, time.now);
+            }
+        }
+        prop_assert!(starts.is_sorted());
+        let mut full_at = 0;
+        for start in starts {
+            full_at = start.max(full_at) + SECOND / 10;
+            prop_assert!(full_at - start <= 3 * SECOND / 10);
+        }
+    }
+}
