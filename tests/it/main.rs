@@ -54,6 +54,7 @@ mod manual;
 mod media;
 mod memory;
 mod mistakes;
+mod numbers;
 mod old_names;
 mod openapi;
 mod operate;

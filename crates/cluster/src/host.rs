@@ -26,8 +26,8 @@ pub trait Host: Send + Sync + 'static {
     /// The counters and all else that the commands in the log change.
     fn state(&self) -> &State;
 
-    /// The version of the policy in force. A group that was resolved by another version is not
-    /// performed, but answered as stale.
+    /// The version of the policy in force, together with its numbers. A group that was resolved by
+    /// another version is not performed, but answered as stale.
     fn policy_version(&self) -> u64;
 
     /// The shares of the limits that the policy in force answers from memory, in the order of their

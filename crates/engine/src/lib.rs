@@ -38,6 +38,8 @@ pub mod turn;
 
 pub mod charge;
 
+pub mod numbering;
+
 pub mod permit;
 
 pub mod decision;

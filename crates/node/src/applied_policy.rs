@@ -147,7 +147,7 @@ impl AppliedPolicy {
         let origin = format!("{origin}, by `policy apply`");
         check_balances(service.state(), &policy).map_err(ReplaceError::from)?;
         let language = policy.language();
-        let prepared = service.prepare_policy(policy)?;
+        let prepared = service.prepare_policy(policy, service.numbers())?;
 
         if let Some(instance) = &self.instance {
             instance.raise_for_language(language)?;

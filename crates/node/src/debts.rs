@@ -109,7 +109,7 @@ impl DebtsFile {
         if !self.note(at_risk.clone()).await && !self.write(Vec::new()).await {
             // The next start may find the same debts, so this run must not pay them.
             self.service.take_debts();
-            self.service.resume_debts(&Service::debts_after_loss(&at_risk));
+            self.service.resume_debts(&self.service.debts_after_loss(&at_risk));
         }
     }
 
@@ -125,7 +125,7 @@ impl DebtsFile {
         let since = head.away.into_values().fold(head.reached.min(written).min(now), u32::min);
         let loaded = self.service.loaded();
         let limits = loaded.policy.limits().iter();
-        Service::debts_after_loss(
+        self.service.debts_after_loss(
             &limits.map(|limit| (limit.id, Span { from: since, to: now })).collect(),
         )
     }
@@ -172,7 +172,7 @@ impl DebtsFile {
         for span in at_risk.values_mut() {
             span.to = span.to.saturating_add(AHEAD);
         }
-        let gaps = (!at_risk.is_empty()).then(|| Service::debts_after_loss(&at_risk));
+        let gaps = (!at_risk.is_empty()).then(|| self.service.debts_after_loss(&at_risk));
         let is_written = self.write(gaps.into_iter().collect()).await;
         if is_written {
             self.noted = at_risk;

@@ -7,6 +7,7 @@ use tollkeeper_engine::cold_sort::ColdSort;
 use tollkeeper_engine::key::Seed;
 use tollkeeper_engine::kinds::Bucket;
 use tollkeeper_engine::memory::Share;
+use tollkeeper_engine::numbering::Numbering;
 use tollkeeper_engine::quota::{Kind, Quota};
 
 use super::compile::overrides::is_called;
@@ -45,10 +46,11 @@ pub struct Policy {
     pub(super) seed: Seed,
     /// Sorted by name: each API, and then its classes.
     pub(super) handles: Vec<Handle>,
-    /// For each handle number, from 1, the index of the handle; [`NO_HANDLE`] if there is none.
+    /// For each [place](Handle::place_of), the index of the handle; [`NO_HANDLE`] if there is none.
     pub(super) handle_indexes: Vec<u16>,
     /// Sorted by name.
     pub(super) limits: Vec<LimitInfo>,
+    pub(super) numbering: Numbering,
     pub(super) tests: Vec<Test>,
     pub(super) warnings: Vec<LoadError>,
     /// The APIs as they are written, sorted by name. Requests do not need them, but people do.
@@ -81,6 +83,17 @@ impl Policy {
     /// A hash of the texts, the same on every machine. It is never 0.
     pub fn version(&self) -> u64 {
         self.version
+    }
+
+    /// The version as commands in a cluster's log state it. It differs if the same texts come back
+    /// with other numbers.
+    pub fn log_version(&self) -> u64 {
+        self.version ^ u64::from(self.numbering.edition.0)
+    }
+
+    /// Which numbers of its limits have belonged to other limits.
+    pub fn numbering(&self) -> &Numbering {
+        &self.numbering
     }
 
     /// The version of the policy language that the texts need. Servers that know only version 1 refuse
@@ -206,16 +219,16 @@ impl Policy {
     /// The handle with this number.
     #[inline]
     pub fn handle(&self, number: u32) -> Option<&Handle> {
-        let index = *self.handle_indexes.get((number as usize).checked_sub(1)?)?;
-        self.handles.get(usize::from(index))
+        let index = *self.handle_indexes.get(Handle::place_of(number))?;
+        self.handles.get(usize::from(index)).filter(|handle| handle.number == number)
     }
 
     /// Indexes the handles by their numbers.
     pub(super) fn index_handles(&mut self) {
-        let last = self.handles.iter().map(|handle| handle.number as usize).max();
+        let last = self.handles.iter().map(|handle| Handle::place_of(handle.number) + 1).max();
         self.handle_indexes = vec![NO_HANDLE; last.unwrap_or_default()];
         for (index, handle) in self.handles.iter().enumerate() {
-            self.handle_indexes[handle.number as usize - 1] = index as u16;
+            self.handle_indexes[Handle::place_of(handle.number)] = index as u16;
         }
     }
 

@@ -86,7 +86,7 @@ pub use diff::{Change, ChangeSort, CounterEffect, diff, render_changes};
 #[cfg(any(test, feature = "testing"))]
 pub use examples::EXAMPLES;
 pub use legacy::names::WindowChange;
-pub use numbers::{NumberedName, Numbers, OutOfNumbers, RuleNumbers};
+pub use numbers::{LimitNumber, NumberedName, Numbers, OutOfNumbers, RuleNumbers};
 pub use operator_change::{
     ChangeResult, CreditOrders, OperatorChange, OperatorRecords, SetCounter, SetCounters, batches,
 };

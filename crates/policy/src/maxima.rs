@@ -17,8 +17,11 @@ pub const LIMITS_MAX: usize = tollkeeper_engine::table::LIMITS_MAX - 1;
 /// Handles of a policy: one for each API, and one for each class.
 pub const HANDLES_MAX: usize = 1024;
 
-/// Numbers of handles in the life of an instance, also for handles that are gone.
+/// Numbers of handles that an instance can remember, also for handles that are gone.
 pub const HANDLE_NUMBERS_MAX: usize = 1 << 16;
+
+/// APIs with metrics of their own. Any further ones share theirs.
+pub const COUNTED_APIS_MAX: usize = 255;
 
 /// Bytes of a name: of an API, a class, a limit, an attribute or a meter.
 pub const NAME_BYTES_MAX: usize = 64;
@@ -38,8 +41,7 @@ pub const VALUES_MAX: usize = 8192;
 /// Rules of one API.
 pub const RULES_MAX: usize = 1024;
 
-/// Indexes of rules and attributes in metrics, also for those that are gone. When they run out, new
-/// ones share the last one.
+/// Indexes of rules and attributes in metrics. Any further ones share the last.
 pub const RULE_NUMBERS_MAX: usize = 4096;
 
 /// Recorded identities, and also accounts with a tier.

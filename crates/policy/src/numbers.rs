@@ -1,76 +1,197 @@
 //! Gives limits, APIs and handles numbers that stay the same when the policy changes.
 //!
-//! Counters, metrics and clients use these numbers. A name keeps its number for as long as the
-//! instance exists, so an edit of the policy does not mix up its counters.
+//! Counters, metrics and clients use these numbers. A name keeps its number while it is in the
+//! policy, and afterwards until numbers get scarce. `docs/internals/lifetimes.md` says why it is
+//! safe to use them again.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
 use tollkeeper_engine::charge::LimitId;
 use tollkeeper_engine::cold_sort::ColdSort;
+use tollkeeper_engine::numbering::{Edition, Numbering};
 use tollkeeper_engine::quota::Kind;
 
-use super::compiled::Policy;
-use super::maxima::{HANDLE_NUMBERS_MAX, LIMITS_MAX, RULE_NUMBERS_MAX};
-use super::runtime::handle::Rule;
+use super::compiled::{LimitInfo, Policy};
+use super::maxima::{
+    COUNTED_APIS_MAX, HANDLE_NUMBERS_MAX, HANDLES_MAX, LIMITS_MAX, RULE_NUMBERS_MAX,
+};
+use super::runtime::handle::{Handle, Rule};
 
-/// The numbers of all names. They are given in the order in which names first appear, and are never
-/// reused.
+/// With more names of handles than this, those that are gone are forgotten.
+const HANDLE_NAMES_MAX: usize = 2 * HANDLES_MAX;
+
+/// The numbers of all names. They are given in the order in which names first appear.
 #[derive(Clone, Debug, Default)]
 pub struct Numbers {
-    /// By API, limit and window. Numbers begin at 1. The kind is the last one that the limit had.
-    limits: HashMap<[Box<str>; 3], (u16, Kind)>,
+    /// By API, limit and window. Numbers begin at 1, and none is left out.
+    limits: HashMap<[Box<str>; 3], LimitNumber>,
     /// By API. Numbers begin at 0.
     apis: HashMap<Box<str>, u16>,
-    /// By API and class. Numbers begin at 1.
+    /// By API and class. Numbers begin at 1. Clients keep them, so none is used twice.
     handles: HashMap<(Box<str>, Option<Box<str>>), u32>,
+    edition: Edition,
 }
 
-/// Operator: too many names were used since the instance exists.
+/// What is remembered of a limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LimitNumber {
+    /// Its number.
+    pub id: LimitId,
+    /// The last kind that it had.
+    pub kind: Kind,
+    /// When it took the number from another limit, or 0.
+    pub reused_in: Edition,
+    /// The last edition that has replaced a policy with this limit.
+    pub seen_in: Edition,
+}
+
+impl LimitNumber {
+    /// A number that no other limit has had.
+    pub const fn new(id: LimitId, kind: Kind) -> Self {
+        Self { id, kind, reused_in: Edition(0), seen_in: Edition(0) }
+    }
+}
+
+/// Operator: the new names of a policy cannot get numbers now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "policies since the start have used more than {max} names of {what}, and each name \
-     keeps its number; restart the server to load this policy"
-)]
-pub struct OutOfNumbers {
-    /// What has no numbers left.
-    pub what: &'static str,
-    /// How many there are.
-    pub max: usize,
+pub enum OutOfNumbers {
+    /// A member of the cluster may not know how to use numbers again.
+    #[error(
+        "this cluster's policies have used more than {max} names of {what}: upgrade all nodes to \
+         version 0.5.0, which forgets old names"
+    )]
+    NeedsUpgrade {
+        /// What has no numbers left.
+        what: &'static str,
+        /// How many there are.
+        max: usize,
+    },
+    /// Too many limits that the policy removes can still be charged.
+    #[error(
+        "this policy's limits and the old ones that are still in use are more than {LIMITS_MAX}: \
+         first apply a policy that only removes the old ones, and let their reservations end"
+    )]
+    InUse,
+    /// All 32 bits are used up.
+    #[error("the numbers of policies or of their APIs and classes have reached {}", u32::MAX)]
+    Exhausted,
+}
+
+fn name_of(limit: &LimitInfo) -> [Box<str>; 3] {
+    [limit.api.clone(), limit.name.clone(), limit.window.clone()]
 }
 
 impl Numbers {
+    /// If numbers are scarce, begins an edition for the policy that follows `before`, and forgets
+    /// old names for it. The limits in `held` keep their numbers. [`Numbers::assign`] must follow.
+    ///
+    /// # Errors
+    /// As [`Numbers::assign`].
+    pub fn make_room(
+        &mut self,
+        policy: &Policy,
+        before: &Policy,
+        held: &BTreeSet<LimitId>,
+    ) -> Result<(), OutOfNumbers> {
+        let is_new = |limit: &&LimitInfo| !self.limits.contains_key(&name_of(limit));
+        let new: Vec<&LimitInfo> = policy.limits.iter().filter(is_new).collect();
+        if self.edition == Edition(0) && !self.are_scarce(policy, new.len()) {
+            return Ok(());
+        }
+
+        self.edition = Edition(self.edition.0.checked_add(1).ok_or(OutOfNumbers::Exhausted)?);
+        let in_force: HashSet<LimitId> = before.limits.iter().map(|limit| limit.id).collect();
+        for number in self.limits.values_mut().filter(|number| in_force.contains(&number.id)) {
+            number.seen_in = self.edition;
+        }
+
+        self.forget_apis_and_handles(policy);
+        let unused = LIMITS_MAX.saturating_sub(self.limits.len());
+        self.reuse_for(new.get(unused..).unwrap_or_default(), policy, held)
+    }
+
+    /// Whether names that a policy lacks take up numbers that will soon be needed. For limits that
+    /// begins early, so that the editions tell which were removed first.
+    fn are_scarce(&self, policy: &Policy, new_limits: usize) -> bool {
+        let new_apis = policy.apis().filter(|api| !self.apis.contains_key(*api)).count();
+        self.limits.len() + new_limits > policy.limits.len().max(LIMITS_MAX / 2)
+            || self.apis.len() + new_apis > policy.apis().count().max(COUNTED_APIS_MAX)
+            || self.handles.len() > HANDLE_NAMES_MAX
+    }
+
+    fn forget_apis_and_handles(&mut self, policy: &Policy) {
+        let names: HashSet<_> =
+            policy.handles.iter().map(|handle| (handle.api(), handle.class())).collect();
+        // An API that shares its metrics gets another chance of its own.
+        self.apis.retain(|api, number| {
+            names.contains(&(api, None)) && usize::from(*number) < COUNTED_APIS_MAX
+        });
+
+        if self.handles.len() > HANDLE_NAMES_MAX {
+            let last = self.last_handle();
+            self.handles.retain(|(api, class), number| {
+                *number == last || names.contains(&(api, class.as_deref()))
+            });
+            self.handles.shrink_to_fit();
+        }
+    }
+
+    fn last_handle(&self) -> u32 {
+        self.handles.values().copied().max().unwrap_or(0)
+    }
+
+    /// Gives new limits the numbers of those that were removed first.
+    fn reuse_for(
+        &mut self,
+        new: &[&LimitInfo],
+        policy: &Policy,
+        held: &BTreeSet<LimitId>,
+    ) -> Result<(), OutOfNumbers> {
+        let known = policy.limits.iter().filter_map(|limit| self.limits.get(&name_of(limit)));
+        let staying: HashSet<LimitId> = known.map(|number| number.id).collect();
+        let is_free = |number: &LimitNumber| {
+            // A request that is being decided must not reach the totals of another limit.
+            let may_be_billed = number.seen_in == self.edition
+                && matches!(number.kind, Kind::Calendar | Kind::Prepaid);
+            !may_be_billed && !staying.contains(&number.id) && !held.contains(&number.id)
+        };
+        let mut free: Vec<LimitNumber> = self.limits.values().copied().filter(is_free).collect();
+        free.cold_sort_by_key(|number| (number.seen_in, number.id));
+
+        let oldest = free.get(..new.len()).ok_or(OutOfNumbers::InUse)?;
+        let taken: BTreeSet<LimitId> = oldest.iter().map(|number| number.id).collect();
+        self.limits.retain(|_, number| !taken.contains(&number.id));
+        for (limit, id) in new.iter().zip(taken) {
+            let number =
+                LimitNumber { reused_in: self.edition, ..LimitNumber::new(id, limit.kind) };
+            self.limits.insert(name_of(limit), number);
+        }
+        Ok(())
+    }
+
     /// Gives everything in `policy` the number of its name. New names get new numbers.
     ///
     /// # Errors
     /// If there are no numbers left. Then both `self` and `policy` are half done, and the caller
     /// must drop them.
     pub fn assign(&mut self, policy: &mut Policy) -> Result<(), OutOfNumbers> {
-        let apis = &mut self.apis;
         // By the number that a limit had before, which its copies in the handles still have.
         let mut renumbered = vec![LimitId::INLINE; usize::from(u16::MAX) + 1];
         for limit in &mut policy.limits {
-            let before = limit.id;
-            let name = [limit.api.clone(), limit.name.clone(), limit.window.clone()];
-            let next = self.limits.len() + 1;
-            let (number, kind) = self.limits.entry(name).or_insert((next as u16, limit.kind));
-            *kind = limit.kind;
-            limit.id = LimitId(*number);
-            renumbered[usize::from(before.0)] = limit.id;
-            let number = *number;
-            if next > LIMITS_MAX && usize::from(number) == next {
-                return Err(OutOfNumbers { what: "limits", max: LIMITS_MAX });
+            let next = LimitNumber::new(LimitId(self.limits.len() as u16 + 1), limit.kind);
+            let number = self.limits.entry(name_of(limit)).or_insert(next);
+            if usize::from(number.id.0) > LIMITS_MAX {
+                return Err(OutOfNumbers::NeedsUpgrade { what: "limits", max: LIMITS_MAX });
             }
+            number.kind = limit.kind;
+            renumbered[usize::from(limit.id.0)] = number.id;
+            limit.id = number.id;
         }
+
+        self.assign_apis(policy);
+        self.assign_handles(policy)?;
         for handle in &mut policy.handles {
-            let next = self.handles.len() + 1;
-            let name = (handle.api.clone(), handle.class.clone());
-            handle.number = *self.handles.entry(name).or_insert(next as u32);
-            if next > HANDLE_NUMBERS_MAX && handle.number as usize == next {
-                return Err(OutOfNumbers { what: "APIs and classes", max: HANDLE_NUMBERS_MAX });
-            }
-            let next = apis.len() as u16;
-            handle.api_number = *apis.entry(handle.api.clone()).or_insert(next);
             for limit in &mut handle.limits {
                 limit.id = renumbered[usize::from(limit.id.0)];
                 if let Some(share) = &mut limit.share {
@@ -85,13 +206,51 @@ impl Numbers {
             }
         }
         policy.index_handles();
+
+        let reused = self.limits.values().filter(|number| number.reused_in > Edition(0));
+        let reused_in = Arc::new(reused.map(|number| (number.id, number.reused_in)).collect());
+        policy.numbering = Numbering { edition: self.edition, reused_in };
         Ok(())
     }
 
-    /// Every limit that ever had a number, with its last kind, and the names of API, limit and
-    /// window. In no particular order.
+    fn assign_apis(&mut self, policy: &mut Policy) {
+        let used: HashSet<u16> = self.apis.values().copied().collect();
+        let mut free = (0..u16::MAX).filter(|number| !used.contains(number));
+        for handle in &mut policy.handles {
+            let number = self.apis.entry(handle.api.clone());
+            handle.api_number = *number.or_insert_with(|| free.next().unwrap_or(u16::MAX));
+        }
+    }
+
+    fn assign_handles(&mut self, policy: &mut Policy) -> Result<(), OutOfNumbers> {
+        let used: HashSet<usize> = self.handles.values().copied().map(Handle::place_of).collect();
+        let later = (self.last_handle()..=u32::MAX).skip(1);
+        let mut free = later.filter(|number| !used.contains(&Handle::place_of(*number)));
+        for handle in &mut policy.handles {
+            let name = (handle.api.clone(), handle.class.clone());
+            handle.number = match self.handles.get(&name) {
+                Some(number) => *number,
+                None if self.handles.len() >= HANDLE_NUMBERS_MAX => {
+                    let what = "APIs and classes";
+                    return Err(OutOfNumbers::NeedsUpgrade { what, max: HANDLE_NUMBERS_MAX });
+                }
+                None => free.next().ok_or(OutOfNumbers::Exhausted)?,
+            };
+            self.handles.insert(name, handle.number);
+        }
+        Ok(())
+    }
+
+    /// The numbers of APIs that had another one, or none, in `before`.
+    pub fn new_apis(&self, before: &Self) -> impl Iterator<Item = usize> {
+        let new = self.apis.iter().filter(|(api, number)| before.apis.get(*api) != Some(number));
+        new.map(|(_, number)| usize::from(*number))
+    }
+
+    /// Every limit that has a number, with its last kind, and the names of API, limit and window.
+    /// In no particular order.
     pub fn limits(&self) -> impl Iterator<Item = (LimitId, Kind, &[Box<str>; 3])> {
-        self.limits.iter().map(|(names, (number, kind))| (LimitId(*number), *kind, names))
+        self.limits.iter().map(|(names, number)| (number.id, number.kind, names))
     }
 }
 
@@ -106,13 +265,28 @@ const ATTRIBUTE: &str = "attribute";
 impl RuleNumbers {
     /// Gives every rule the index that it had before: the rule of the same API and effect with the
     /// same code, or with the same position if it has no code. Attributes have indexes by API and
-    /// name. When the indexes run out, all new names share the last one.
-    pub fn assign(&mut self, policy: &mut Policy) {
+    /// name. When the indexes run out, all new names share the last one. Returns the indexes that
+    /// new names have got for themselves.
+    pub fn assign(&mut self, policy: &mut Policy) -> Vec<u16> {
+        let shared = (RULE_NUMBERS_MAX - 1) as u16;
+        let known: HashSet<u16> = self.0.values().copied().collect();
+        let mut free = (0..shared).filter(|number| !known.contains(number));
+        let mut needed = HashSet::new();
+        let mut number_of = |api: &str, effect, title| {
+            let name = (Box::from(api), effect, title);
+            let Some(number) = self.0.get(&name).copied().or_else(|| free.next()) else {
+                return shared;
+            };
+            self.0.insert(name, number);
+            needed.insert(number);
+            number
+        };
+
         let mut of_apis: HashMap<Box<str>, Arc<[Rule]>> = HashMap::new();
         for handle in policy.handles.iter_mut().filter(|handle| !handle.rules.is_empty()) {
             let rules = of_apis.entry(handle.api.clone()).or_insert_with(|| {
                 let numbered = |rule: &Rule| {
-                    let number = self.of(&handle.api, rule.effect.name(), rule.title());
+                    let number = number_of(&handle.api, rule.effect.name(), rule.title());
                     Rule { number, ..rule.clone() }
                 };
                 handle.rules.iter().map(numbered).collect()
@@ -121,50 +295,48 @@ impl RuleNumbers {
         }
         for handle in &mut policy.handles {
             for slot in &mut handle.slots {
-                slot.number = self.of(&handle.api, ATTRIBUTE, slot.name.to_string());
+                slot.number = number_of(&handle.api, ATTRIBUTE, slot.name.to_string());
             }
         }
-    }
 
-    fn of(&mut self, api: &str, effect: &'static str, title: String) -> u16 {
-        let next = self.0.len();
-        let name = (Box::from(api), effect, title);
-        match self.0.get(&name) {
-            Some(number) => *number,
-            None if next + 1 < RULE_NUMBERS_MAX => *self.0.entry(name).or_insert(next as u16),
-            None => (RULE_NUMBERS_MAX - 1) as u16,
+        // Only the next policy gets these indexes, because threads may still be counting by them.
+        if self.0.len() > RULE_NUMBERS_MAX / 2 {
+            self.0.retain(|_, number| needed.contains(number));
         }
+        needed.difference(&known).copied().collect()
     }
 }
 
 /// One name and its number, for snapshots and other nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NumberedName {
-    /// A limit: API, limit and window, and its last kind.
-    Limit([Box<str>; 3], u16, Kind),
+    /// A limit: API, limit and window.
+    Limit([Box<str>; 3], LimitNumber),
     /// An API.
     Api(Box<str>, u16),
     /// A handle: API and class.
     Handle(Box<str>, Option<Box<str>>, u32),
+    /// The edition of all numbers, unless that is 0.
+    Edition(Edition),
 }
 
 impl Numbers {
-    /// Every name that ever had a number, ordered by number.
+    /// Every name that has a number, ordered by number.
     pub fn all(&self) -> Vec<NumberedName> {
         let mut limits: Vec<_> = self.limits.iter().collect();
         let mut apis: Vec<_> = self.apis.iter().collect();
         let mut handles: Vec<_> = self.handles.iter().collect();
-        limits.cold_sort_by_key(|(_, number)| **number);
+        limits.cold_sort_by_key(|(_, number)| number.id);
         apis.cold_sort_by_key(|(_, number)| **number);
         handles.cold_sort_by_key(|(_, number)| **number);
-        let limits = limits
-            .into_iter()
-            .map(|(name, (number, kind))| NumberedName::Limit(name.clone(), *number, *kind));
+        let limits =
+            limits.into_iter().map(|(name, number)| NumberedName::Limit(name.clone(), *number));
         let apis = apis.into_iter().map(|(name, number)| NumberedName::Api(name.clone(), *number));
         let handles = handles.into_iter().map(|((api, class), number)| {
             NumberedName::Handle(api.clone(), class.clone(), *number)
         });
-        limits.chain(apis).chain(handles).collect()
+        let edition = (self.edition > Edition(0)).then_some(NumberedName::Edition(self.edition));
+        edition.into_iter().chain(limits).chain(apis).chain(handles).collect()
     }
 
     /// Restores what [`Numbers::all`] returned.
@@ -172,9 +344,8 @@ impl Numbers {
         let mut numbers = Self::default();
         for numbered in all {
             match numbered {
-                NumberedName::Limit(name, number, kind) => {
-                    numbers.limits.insert(name, (number, kind));
-                }
+                NumberedName::Edition(edition) => numbers.edition = edition,
+                NumberedName::Limit(name, number) => _ = numbers.limits.insert(name, number),
                 NumberedName::Api(name, number) => _ = numbers.apis.insert(name, number),
                 NumberedName::Handle(api, class, number) => {
                     numbers.handles.insert((api, class), number);
@@ -189,7 +360,6 @@ impl Numbers {
 mod tests {
     use super::*;
 
-    use crate::runtime::handle::Handle;
     use crate::testing::compile_text;
 
     fn policy(text: &str) -> Policy {
@@ -254,10 +424,9 @@ mod tests {
             let rules: Vec<String> = (0..1000).map(rule).collect();
             let found = numbered(&mut numbers, &format!("deny = [{}]", rules.join(", ")));
             let last = (RULE_NUMBERS_MAX - 1) as u16;
-            assert!(found.iter().all(|(_, number)| *number <= last));
-            assert_eq!(found[999].1 == last, round == 4, "{:?}", found[999]);
+            let own = found.iter().map(|(_, number)| *number).filter(|number| *number < last);
+            assert_eq!(own.collect::<HashSet<_>>().len(), 1000, "round {round}");
         }
-        assert_eq!(numbered(&mut numbers, first)[0].1, 0);
     }
 
     #[test]
@@ -301,7 +470,50 @@ mod tests {
     }
 
     #[test]
-    fn numbers_run_out() {
+    fn handles_get_new_numbers_for_ever_and_old_ones_find_nothing() {
+        let text = |api: &str| {
+            policy(&format!("api.a.limit.l.bucket = '1/s'\napi.{api}.limit.l.bucket = '1/s'"))
+        };
+        let name = |number| if number == 1 { "a".into() } else { format!("old{number}").into() };
+        let last = HANDLE_NUMBERS_MAX as u32;
+        let mut numbers =
+            Numbers::of((1..=last).map(|number| NumberedName::Handle(name(number), None, number)));
+        let mut next = text("b");
+        numbers.make_room(&next, &text("c"), &BTreeSet::new()).unwrap();
+        numbers.assign(&mut next).unwrap();
+        let apis = [0, 1, 2, last + 1, last + 2].map(|number| next.handle(number).map(Handle::api));
+        assert_eq!(apis, [None, Some("a"), None, None, Some("b")]);
+        assert_eq!(numbers.handles.len(), 3);
+    }
+
+    #[test]
+    fn the_limit_that_was_removed_first_loses_its_number_unless_it_can_be_charged() {
+        let text = |name: &str| policy(&format!("api.m.limit.{name}.fixed = '1/s'"));
+        let mut numbers = Numbers::of((1..=LIMITS_MAX as u16).map(|id| {
+            let name = ["gone".into(), id.to_string().into(), "".into()];
+            NumberedName::Limit(name, LimitNumber::new(LimitId(id), Kind::Fixed))
+        }));
+        let held_from = |first| (first..=LIMITS_MAX as u16).map(LimitId).collect();
+        let mut before = text("first");
+        let mut versions = HashSet::new();
+        for (name, id) in [("a", 2), ("b", 3), ("a", 2), ("c", 1), ("d", 3), ("b", 2)] {
+            let mut next = text(name);
+            numbers = Numbers::of(numbers.all());
+            numbers.make_room(&next, &before, &held_from(4)).unwrap();
+            numbers.assign(&mut next).unwrap();
+            assert_eq!(next.limits[0].id, LimitId(id), "{name}");
+            assert!(versions.insert(next.log_version()));
+            before = next;
+        }
+
+        let mut billed = policy("api.m.limit.e.calendar = '1/day'");
+        numbers.make_room(&billed, &before, &held_from(2)).unwrap();
+        numbers.assign(&mut billed).unwrap();
+        assert_eq!(numbers.make_room(&text("f"), &billed, &held_from(2)), Err(OutOfNumbers::InUse));
+    }
+
+    #[test]
+    fn numbers_run_out_unless_room_is_made() {
         let mut numbers = Numbers::default();
         for round in 0..=LIMITS_MAX / 512 {
             let names = (0..512)

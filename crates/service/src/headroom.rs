@@ -152,6 +152,12 @@ impl RefusedKeys {
         }
     }
 
+    pub(super) fn restart(&self, limit: LimitId) {
+        if let Some(refusals) = self.0.get(usize::from(limit.0)) {
+            refusals.count.store(0, Ordering::Relaxed);
+        }
+    }
+
     fn is_recent(&self, limit: LimitId, now: Timestamp) -> bool {
         self.0.get(usize::from(limit.0)).is_some_and(|Refusals { count, last_at }| {
             let last_at = Timestamp::from_nanos(last_at.load(Ordering::Relaxed));

@@ -10,7 +10,7 @@
 use std::sync::Arc;
 
 use tollkeeper_engine::time::{Now, UtcTime};
-use tollkeeper_policy::{Context, Identities, OverrideIndex, Policy, Principals};
+use tollkeeper_policy::{Context, Handle, Identities, OverrideIndex, Policy, Principals};
 
 /// A loaded policy with its overrides, identities and principals: everything by which requests are
 /// resolved. It never changes. Operator changes put a new one in force.
@@ -28,7 +28,7 @@ pub struct LoadedPolicy {
     pub principals: Arc<Principals>,
     /// Limits that an operator has changed for some keys.
     overrides: OverrideIndex,
-    /// For each handle, by number from 1, whether an override changes any of its limits. Empty if
+    /// For each handle, by its place, whether an override changes any of its limits. Empty if
     /// there are no overrides.
     overridden: Vec<bool>,
 }
@@ -53,11 +53,11 @@ impl LoadedPolicy {
         self.overridden.clear();
         if !overrides.is_empty() {
             let handles = self.policy.handles();
-            let last = handles.iter().map(|handle| handle.number() as usize).max();
+            let last = handles.iter().map(|handle| Handle::place_of(handle.number()) + 1).max();
             self.overridden.resize(last.unwrap_or_default(), false);
             for handle in handles {
                 let touched = handle.limits().iter().any(|limit| overrides.touches(limit.id));
-                self.overridden[handle.number() as usize - 1] = touched;
+                self.overridden[Handle::place_of(handle.number())] = touched;
             }
         }
         self.overrides = index;
@@ -85,8 +85,7 @@ impl LoadedPolicy {
     /// on the key.
     #[inline]
     pub fn is_overridden(&self, number: u32) -> bool {
-        let index = (number as usize).wrapping_sub(1);
-        self.overridden.get(index).copied().unwrap_or(false)
+        self.overridden.get(Handle::place_of(number)).copied().unwrap_or(false)
     }
 
     /// Whether there are any overrides. Overrides may expire, so resolving then needs the time.

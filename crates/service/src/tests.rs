@@ -105,14 +105,15 @@ impl Log {
             evaluator.evaluate(state, &group.calls, &|| bytes_max, &now, Effort::Full, &mut record);
             group = Group::for_store(Command::Effects { bytes: record.len() as u32 }, record);
         }
-        let performed = if [service.policy.load().policy.version(), ANY_POLICY].contains(&policy) {
-            let (mut outcomes, now) = (Outcomes::default(), service.clock.sweep_time(0));
-            let details = &mut Details::default();
-            service.state.apply_group(&group, now, |_| None, Some(&mut outcomes), details);
-            Ok(AppliedGroup { outcomes, index: 7, position: 0 })
-        } else {
-            Err(Undecided::Stale)
-        };
+        let performed =
+            if [service.policy.load().policy.log_version(), ANY_POLICY].contains(&policy) {
+                let (mut outcomes, now) = (Outcomes::default(), service.clock.sweep_time(0));
+                let details = &mut Details::default();
+                service.state.apply_group(&group, now, |_| None, Some(&mut outcomes), details);
+                Ok(AppliedGroup { outcomes, index: 7, position: 0 })
+            } else {
+                Err(Undecided::Stale)
+            };
         if let Some(reply) = reply {
             // The caller may have disconnected.
             let _ = reply.send(performed);

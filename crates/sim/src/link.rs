@@ -53,7 +53,11 @@ impl Link {
             return version;
         }
         let host = self.host.upgrade().unwrap();
-        if host.service().loaded().policy.version() == version { host.policy_version() } else { 0 }
+        if host.service().loaded().policy.log_version() == version {
+            host.policy_version()
+        } else {
+            0
+        }
     }
 }
 

@@ -253,7 +253,7 @@ impl Node {
         up.lend_clock();
         let service = Arc::clone(up.host.service());
         let is_orderly = up.has_left.load(Ordering::Relaxed);
-        let gaps = Service::debts_after_loss(&service.totals_at_risk());
+        let gaps = service.debts_after_loss(&service.totals_at_risk());
         drop(up);
         self.debts =
             stored_groups::encode(&if is_orderly { service.take_debts() } else { vec![gaps] });

@@ -1,5 +1,5 @@
 //! What a longer election timeout is for: machines that stall, and nodes that are far apart. Also how
-//! long a leader with a full disk keeps the others waiting.
+//! long a leader with a full disk keeps the others waiting, and whose silence costs a write-off.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use tollkeeper_cluster::{Host, Timing};
 use tollkeeper_engine::group::Group;
+use tollkeeper_engine::test_effort::tiered;
 
 use super::clock::{TICK_NANOS, TrueTime};
 use super::history::{Oracle, SharedOracle};
@@ -29,11 +30,15 @@ struct Cluster {
 impl Cluster {
     /// Begins a cluster with these election timeouts and this delay each way, in milliseconds.
     fn begin(seed: u64, elections: [u64; 3], delay: u64) -> Self {
+        Self::judged_by(Oracle::new(3, false), seed, elections, delay)
+    }
+
+    fn judged_by(oracle: Oracle, seed: u64, elections: [u64; 3], delay: u64) -> Self {
         super::random::seed_thread(seed);
         let mut random = Random::new(seed);
         let network = Network::new(3, random.fork());
         network.set_latency(delay, delay + 1);
-        let (now, oracle) = (TrueTime::default(), Arc::new(Mutex::new(Oracle::new(3, false))));
+        let (now, oracle) = (TrueTime::default(), Arc::new(Mutex::new(oracle)));
         let start = |(number, election)| {
             let mut node = Node::new(number, random.fork(), 0);
             node.timing = Timing { election: Duration::from_millis(election), ..Timing::DEFAULT };
@@ -167,4 +172,37 @@ fn a_leader_with_a_full_disk_is_replaced_as_soon_as_a_dead_one() {
     }
     let longest = waits.into_iter().max().unwrap();
     assert!((100..=600).contains(&longest), "{longest} ms");
+}
+
+/// A step of 5 s is twice the silence after which a simulated holder is written off.
+#[test]
+fn a_leader_that_dies_while_all_clocks_step_costs_one_write_off() {
+    for seed in 1..=tiered(2, 4, 200) {
+        let mut random = Random::new(seed);
+        let mut oracle = Oracle::new(3, false);
+        oracle.has_shares = true;
+        let mut cluster = Cluster::judged_by(oracle, seed, [150; 3], 1);
+        let (leader, _) = cluster.settle();
+        let ledger = |cluster: &Cluster| cluster.up((leader + 1) % 3).host.state().ledger().clone();
+        cluster.wait_for("holders", |cluster| (ledger(cluster).holders().len() == 3).then_some(()));
+
+        let step = if seed % 2 == 0 { 5_000_000_000 } else { -5_000_000_000 };
+        let steps_at = [(); 3].map(|()| random.below(1000));
+        let starts_at = 501 + random.below(3500);
+        for tick in 0..starts_at + 3500 {
+            for node in (0..3).filter(|node| steps_at[*node] == tick) {
+                cluster.nodes[node].wall_offset.fetch_add(step, Ordering::Relaxed);
+            }
+            let Cluster { nodes, network, now, oracle, .. } = &mut cluster;
+            if tick == 500 {
+                nodes[leader].crash(network);
+            } else if tick == starts_at {
+                nodes[leader].start(network, now, oracle).unwrap();
+            }
+            cluster.step(None);
+        }
+
+        let lost: Vec<u64> = ledger(&cluster).losses().iter().map(|(node, _)| *node).collect();
+        assert_eq!((lost, ledger(&cluster).holders().len()), (vec![id(leader)], 3), "seed {seed}");
+    }
 }

@@ -7,6 +7,7 @@
 use alloc::vec::Vec;
 
 use crate::charge::Charge;
+use crate::numbering::{Edition, Numbering};
 use crate::time::Now;
 use crate::totals::{Span, seconds_of, time_of};
 
@@ -75,6 +76,12 @@ impl Admission {
         self.at.utc = time_of(second);
         self.since = second;
         self.serial = UNCOUNTED;
+    }
+
+    /// See [`Numbering::renumber`].
+    pub fn renumber(&mut self, numbering: &Numbering, since: Edition) {
+        numbering.renumber(&mut self.charges, since);
+        numbering.renumber(&mut self.first_links, since);
     }
 
     /// Whether it has no units.

@@ -12,6 +12,7 @@ use core::num::NonZeroU32;
 use crate::charge::{Amend, Charge};
 use crate::command::Command;
 use crate::group::{Group, Operands};
+use crate::numbering::{Edition, Numbering};
 use crate::payment::refund_groups;
 use crate::permit::PermitId;
 use crate::reservation::{LATE_MAX, ReservationId, Step};
@@ -100,6 +101,16 @@ impl Correction {
                 charges.clone()
             }
             Self::Release(_) => Vec::new(),
+        }
+    }
+
+    pub(super) fn renumber(&mut self, numbering: &Numbering, since: Edition) {
+        match self {
+            Self::Charge(admission, _) => admission.renumber(numbering, since),
+            Self::Refund(charges, ..) | Self::Revoke(charges, ..) | Self::Cancel(_, charges, _) => {
+                numbering.renumber(charges, since);
+            }
+            Self::Release(_) => {}
         }
     }
 
@@ -220,6 +231,12 @@ impl Corrections {
             "exactly the stored corrections are counted"
         );
         self.bytes == 0
+    }
+
+    pub(super) fn renumber(&mut self, numbering: &Numbering, since: Edition) {
+        for correction in self.sums.values_mut().chain(&mut self.with_id).chain(&mut self.others) {
+            correction.renumber(numbering, since);
+        }
     }
 
     /// The units that wait to be sent.

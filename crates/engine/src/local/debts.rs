@@ -19,14 +19,16 @@ use crate::charge::{Amend, Charge, LimitId};
 use crate::command::{Command, Outcome};
 use crate::group::{Group, Operands, Outcomes, Undecided};
 use crate::kinds::Boundaries;
+use crate::numbering::Edition;
 use crate::quota::Quota;
 use crate::reservation::Step;
 use crate::state::Totals;
 use crate::time::{Lead, Now, SECOND, Timestamp};
-use crate::totals::{Note, Span, Window, seconds_of};
+use crate::totals::{Span, Window, seconds_of};
 
 use super::admission::{Admission, is_first_link};
 use super::corrections::Correction;
+use super::editions::stored_edition;
 use super::in_doubt::InDoubtRequest;
 use super::ledger::TRUSTED_LEAD_MAX;
 use super::stats::Uncharged;
@@ -41,6 +43,7 @@ pub struct Payment {
     /// The commands of the corrections in their order, and then one with notes.
     pub group: Group,
     corrections: Vec<Correction>,
+    edition: Edition,
 }
 
 impl Payment {
@@ -63,7 +66,7 @@ impl Local {
         now: Now,
         window_of: impl Fn(LimitId) -> Option<Boundaries>,
     ) -> Payment {
-        let mut payment = Payment::default();
+        let mut payment = Payment { edition: self.edition, ..Payment::default() };
 
         // The quota of a charge, moved on to the present window. `None`: that window is unknown.
         let current_quota = |charge: &Charge| match charge.quota {
@@ -104,6 +107,7 @@ impl Local {
 
     fn push_notes(&mut self, totals: &Totals, group: &mut Group) {
         let mut notes = Vec::new();
+        self.mark_returned_limits(totals);
         self.ledger.take_gaps(totals, &mut notes);
         // A name needs the total that its charge makes.
         if self.corrections.is_empty() && self.awaited == 0 {
@@ -120,14 +124,15 @@ impl Local {
         now: Now,
     ) {
         self.is_paying = false;
-        for (index, correction) in payment.corrections.into_iter().enumerate() {
+        for (index, mut correction) in payment.corrections.into_iter().enumerate() {
+            correction.renumber(&self.numbering, payment.edition);
             let outcome = outcomes
                 .and_then(|outcomes| outcomes.list.get(index).copied().ok_or(Undecided::Unknown));
             self.note_outcome(correction, outcome, now);
         }
 
         if outcomes.is_err() {
-            self.owe_notes(&payment.group.calls);
+            self.owe_notes_of(&payment.group.calls, payment.edition);
         }
     }
 
@@ -165,10 +170,8 @@ impl Local {
     }
 
     /// Queues encoded notes for the log.
-    pub fn owe_notes(&mut self, mut notes: &[u8]) {
-        while let Some(note) = Note::decode(&mut notes) {
-            self.ledger.owe(note);
-        }
+    pub fn owe_notes(&mut self, notes: &[u8]) {
+        self.owe_notes_of(notes, self.edition);
     }
 
     /// Whether an answered request or a payment waits for its outcome.
@@ -226,13 +229,19 @@ impl Local {
             if group.commands.is_empty() {
                 return groups;
             }
+            self.push_edition(&mut group);
             groups.push(group);
         }
     }
 
     /// Takes over a group that an earlier run has stored.
     pub fn resume(&mut self, group: &Group) {
-        self.owe_notes(&group.calls);
+        let edition = stored_edition(group);
+        self.edition = self.edition.max(edition);
+        let mut group = group.clone();
+        self.numbering.renumber(&mut group.charges, edition);
+
+        self.owe_notes_of(&group.calls, edition);
         for (command, Operands { charges, step, .. }) in group.iter() {
             if let Command::Amend {
                 amend: Amend::Refund { charged_at, charged_on, .. },

@@ -17,6 +17,7 @@ use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
 use crate::charge::Charge;
+use crate::numbering::{Edition, Numbering};
 use crate::session::{Done, RequestId};
 use crate::time::{Nanos, Now, Timestamp};
 use crate::totals::{Cause, Gap, Span, Window, seconds_of};
@@ -128,6 +129,12 @@ impl InDoubtRequests {
     pub(super) fn note_debts(&self, ledger: &mut Ledger) {
         for Watched { request, .. } in self.by_id.values() {
             ledger.note_debt(&request.charges, request.span());
+        }
+    }
+
+    pub(super) fn renumber(&mut self, numbering: &Numbering, since: Edition) {
+        for Watched { request, .. } in self.by_id.values_mut() {
+            numbering.renumber(&mut request.charges, since);
         }
     }
 

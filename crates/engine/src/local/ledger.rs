@@ -13,6 +13,7 @@ use alloc::vec::Vec;
 
 use crate::charge::{Charge, LimitId};
 use crate::key::Key;
+use crate::numbering::{Edition, Numbering};
 use crate::state::Totals;
 use crate::totals::{Cause, Concerned, Gap, NOTES_BYTES_MAX, Note, Span, Window};
 
@@ -124,6 +125,20 @@ impl Ledger {
             }
             Note::Away(node, since) => _ = self.away.insert(node, since),
             Note::Name { .. } | Note::Erase(_) | Note::Account => {}
+        }
+    }
+
+    pub(super) fn renumber(&mut self, numbering: &Numbering, since: Edition) {
+        let current =
+            |old: Concerned| Concerned { limit: numbering.current(old.limit, since), ..old };
+        for (limit, span) in core::mem::take(&mut self.owed) {
+            widen(&mut self.owed, numbering.current(limit, since), span);
+        }
+        for ((concerned, cause), span) in core::mem::take(&mut self.gaps) {
+            widen(&mut self.gaps, (current(concerned), cause), span);
+        }
+        for (concerned, span) in core::mem::take(&mut self.dated_by_machine) {
+            widen(&mut self.dated_by_machine, current(concerned), span);
         }
     }
 

@@ -28,6 +28,7 @@ mod corrections;
 mod counter;
 mod counters;
 mod debts;
+mod editions;
 mod in_doubt;
 mod ledger;
 mod links;
@@ -42,6 +43,7 @@ use alloc::vec::Vec;
 use crate::charge::{Amend, Charge, ChargeOn};
 use crate::decision::{Decision, Reading, Verdict};
 use crate::kinds::{CounterStorage, Fill};
+use crate::numbering::{Edition, Numbering};
 use crate::quota::Quota;
 use crate::session::{Done, RequestId};
 use crate::time::{Nanos, Now};
@@ -80,6 +82,10 @@ pub struct Local {
     /// How many answered requests wait for what the log makes of them.
     awaited: usize,
     is_paying: bool,
+    /// That of the policy in force.
+    numbering: Numbering,
+    /// The edition of all debts. After a start, it may be ahead of the policy in force.
+    edition: Edition,
 }
 
 /// One limit's part in a local answer.
@@ -161,6 +167,8 @@ impl Local {
             ledger: Ledger::default(),
             awaited: 0,
             is_paying: false,
+            numbering: Numbering::default(),
+            edition: Edition::default(),
         }
     }
 

@@ -12,6 +12,7 @@ use crate::quota::Align;
 use crate::state::State;
 use crate::table::Stamp;
 use crate::time::{SECOND, Timestamp, UtcTime};
+use crate::totals::{Cause, KeptLimit, Series, SeriesId};
 use crate::turn::MaxDelay;
 
 const SEED: Seed = Seed::new([7; 16]);
@@ -342,6 +343,74 @@ fn a_new_rate_keeps_the_units_of_a_private_bucket() {
     let passes =
         [20, 50, 10].map(|units| node.passes(bucket(units), 99, Resolution::Owed(None), at(0)));
     assert_eq!(passes, [20, 30, 0]);
+}
+
+/// Lets limits 1 and 2 keep their totals in these series.
+fn keep(node: &Node, series: [u64; 2]) {
+    let kept = (1..).zip(series).map(|(limit, id)| KeptLimit {
+        limit: LimitId(limit),
+        id: SeriesId(id),
+        series: Series { keep: 40 * DAY as u32, ..Series::default() },
+        charged_since: None,
+    });
+    node.state.totals().keep(kept.collect(), START as u32);
+}
+
+/// The first edition, in which this number has passed to another limit.
+fn reusing(limit: u16) -> Numbering {
+    let reused_in = alloc::sync::Arc::new([(LimitId(limit), Edition(1))].into());
+    Numbering { edition: Edition(1), reused_in }
+}
+
+#[test]
+fn no_debt_reaches_the_limit_that_has_since_got_its_number() {
+    for place in ["queue", "log", "disk"] {
+        let mut node = Node::new(1 << 20);
+        let on = |limit, key| Charge { limit: LimitId(limit), ..charge(key, daily(5, at(0)), 1) };
+        let restart = |node: &mut Node| {
+            let stored = node.local.take_debts(node.state.totals());
+            node.local = Local::new(1 << 20);
+            node.local.follow(&reusing(1));
+            stored.iter().for_each(|group| node.local.resume(group));
+        };
+        keep(&node, [10, 20]);
+        node.passes(on(1, 0), 1, Resolution::Owed(None), at(0));
+        node.passes(on(1, 1), 1, Resolution::Uncharged(Uncharged::Dropped), at(0));
+        node.passes(on(2, 2), 1, Resolution::Owed(None), at(0));
+
+        match place {
+            "queue" => node.local.follow(&reusing(1)),
+            "disk" => restart(&mut node),
+            _ => {
+                let payment = node.local.pay(node.state.totals(), true, at(1), |_| None);
+                node.local.follow(&reusing(1));
+                node.local.note_paid(payment, Err(Undecided::Stale), at(1));
+            }
+        }
+        keep(&node, [30, 20]);
+        node.passes(on(1, 3), 1, Resolution::Owed(None), at(1));
+        restart(&mut node);
+        node.correct(at(2), None);
+
+        let totals = node.state.totals();
+        let series = [0, 1, 2, 3].map(|at| totals.with_customer(key(at), |found| found.series.0));
+        assert_eq!(series, [None, None, Some(20), Some(30)], "{place}");
+        assert_eq!(totals.head().series[&SeriesId(30)].record.gaps.all(), [], "{place}");
+    }
+}
+
+#[test]
+fn debts_leave_a_gap_on_a_limit_that_has_lost_its_number_and_is_back() {
+    let mut node = Node::new(1 << 20);
+    keep(&node, [10, 20]);
+    node.passes(charge(0, daily(5, at(0)), 1), 1, Resolution::Owed(None), at(500));
+    keep(&node, [30, 20]);
+    keep(&node, [10, 20]);
+    node.local.follow(&reusing(1));
+    node.correct(at(501), None);
+
+    let gap = Gap { cause: Cause::InDoubt, span: Span::at(START as u32 + 500) };
+    assert!(node.state.totals().head().series[&SeriesId(10)].record.gaps.all().contains(&gap));
 }
 
 /// A request on `bucket = "10/s burst 3", delay = "1s"`.

@@ -45,7 +45,7 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use super::charge::{Charge, ChargeOn};
+use super::charge::{Charge, ChargeOn, LimitId};
 use super::command::{Outcome, allowed_before};
 use super::decision::{Decision, Reading, Refusal, Verdict};
 use super::holds::{CustomerHolds, CustomerId};
@@ -566,6 +566,11 @@ impl Reservations {
     /// A hash by which replicas compare which reservations they have. Zero if there are none.
     pub fn hash(&self) -> u64 {
         self.all.sums.hash
+    }
+
+    /// The limits of all reservations that are kept.
+    pub fn limits(&self) -> impl Iterator<Item = LimitId> {
+        self.all.limits()
     }
 
     fn insert(&mut self, new: Arc<Reservation>) {

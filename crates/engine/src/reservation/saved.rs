@@ -11,8 +11,9 @@
 use alloc::borrow::Cow;
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
+use alloc::vec::Vec;
 
-use crate::charge::Charge;
+use crate::charge::{Charge, LimitId};
 use crate::key::Key;
 use crate::time::Timestamp;
 use crate::totals::{SeriesId, Window};
@@ -50,6 +51,8 @@ type Pages<K, V> = BTreeMap<u16, Arc<BTreeMap<K, V>>>;
 pub struct SavedReservations {
     by_id: Pages<ReservationId, Arc<Reservation>>,
     counters: Pages<Key, ReservedCounter>,
+    /// For each number of a limit, how many parts and links have it.
+    uses_of_limits: Vec<u32>,
     /// How often an operator has set a counter or the clock.
     notes: u64,
     /// The number of the last note about the clock.
@@ -97,7 +100,8 @@ impl SavedReservations {
         self.take(new.id);
         Arc::make_mut(&mut new).notes_seen = self.notes;
 
-        for (position, &Charge { key, cost, .. }) in new.charges().enumerate() {
+        for (position, &Charge { key, cost, limit, .. }) in new.charges().enumerate() {
+            *self.uses_of(limit) += 1;
             let page = Arc::make_mut(self.counters.entry(page_of_key(key)).or_default());
             let counter = page.entry(key).or_default();
             counter.uses += 1;
@@ -196,7 +200,8 @@ impl SavedReservations {
             self.apply_notes(Arc::make_mut(&mut old));
         }
 
-        for (position, &Charge { key, cost, .. }) in old.charges().enumerate() {
+        for (position, &Charge { key, cost, limit, .. }) in old.charges().enumerate() {
+            *self.uses_of(limit) -= 1;
             let Some(counter) = self.counter_mut(key) else { continue };
             counter.uses -= 1;
             counter.holds -= u32::from(position >= old.parts.len());
@@ -257,6 +262,19 @@ impl SavedReservations {
                 part.refundable.retain(|past| past.window.is_none());
             }
         }
+    }
+
+    pub(super) fn limits(&self) -> impl Iterator<Item = LimitId> {
+        let uses = (0..=u16::MAX).zip(&self.uses_of_limits);
+        uses.filter(|(_, uses)| **uses > 0).map(|(number, _)| LimitId(number))
+    }
+
+    fn uses_of(&mut self, limit: LimitId) -> &mut u32 {
+        let index = usize::from(limit.0);
+        if index >= self.uses_of_limits.len() {
+            self.uses_of_limits.resize(index + 1, 0);
+        }
+        &mut self.uses_of_limits[index]
     }
 
     fn counter(&self, key: Key) -> Option<&ReservedCounter> {

@@ -16,6 +16,7 @@ use super::{State, lock};
 pub struct PendingHash {
     now: Now,
     counters: Snapshot<Arc<Table>>,
+    hashes_limits: bool,
     store: Store,
     totals: SavedTotals,
     credits: SavedCredits,
@@ -36,6 +37,7 @@ impl State {
         let table = self.table.load_full();
         table.reach(now);
         let changes_max = self.budget.before_images_max(&table);
+        let hashes_limits = table.hashes_limits();
         let counters = PreparedSnapshot::take(table)?.begin(changes_max);
 
         let store = lock(&self.store).clone();
@@ -45,7 +47,7 @@ impl State {
         let totals = self.totals.saved();
         let credits = lock(&self.credits).balances();
         let (holds, _) = self.books.holds.lock_all();
-        Some(PendingHash { now, counters, store, totals, credits, holds, others })
+        Some(PendingHash { now, counters, hashes_limits, store, totals, credits, holds, others })
     }
 }
 
@@ -53,7 +55,7 @@ impl PendingHash {
     /// Computes the hash. It often calls `goes_on` while it reads the counters, and drops that
     /// once a snapshot can begin. `None`: it has said no, or too many counters changed meanwhile.
     pub fn finish(self, mut goes_on: impl FnMut() -> bool) -> Option<u64> {
-        let counters = self.counters.hash(self.now, &mut goes_on)?;
+        let counters = self.counters.hash(self.now, self.hashes_limits, &mut goes_on)?;
         drop(goes_on);
 
         let money = self.totals.hash() ^ self.credits.hash() ^ self.holds.hash();

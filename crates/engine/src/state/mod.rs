@@ -20,6 +20,7 @@ mod hash;
 pub mod headroom;
 mod holders;
 mod metered;
+mod numbers;
 mod once;
 mod payments;
 pub mod reserves;

@@ -47,6 +47,7 @@ impl State {
 
     /// Sets [`State::have_holds_begun`]. All nodes of a cluster must do that at the same entry.
     pub fn set_holds_begun(&self, have_begun: bool) {
+        self.table().set_hashes_limits(!have_begun);
         self.books.holds.set_begun(have_begun);
         self.totals.set_format_7(have_begun);
     }

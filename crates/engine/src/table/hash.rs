@@ -4,6 +4,7 @@
 use alloc::collections::BTreeSet;
 use core::ops::Deref;
 
+use crate::charge::LimitId;
 use crate::sync::SpinWait;
 use crate::time::{Nanos, Now};
 
@@ -18,14 +19,19 @@ impl Table {
     /// table. Returns `None` if a snapshot is in progress.
     pub fn hash(&self, now: Now) -> Option<u64> {
         self.reach(now);
-        PreparedSnapshot::take(self)?.begin(u64::MAX).hash(now, &mut || true)
+        PreparedSnapshot::take(self)?.begin(u64::MAX).hash(now, self.hashes_limits(), &mut || true)
     }
 }
 
 impl<T: Deref<Target = Table>> Snapshot<T> {
     /// [`Table::hash`] as of the snapshot's instant. It calls `goes_on` before each step. `None`:
     /// that has said no, or the snapshot has become void.
-    pub(crate) fn hash(mut self, now: Now, goes_on: &mut dyn FnMut() -> bool) -> Option<u64> {
+    pub(crate) fn hash(
+        mut self,
+        now: Now,
+        hashes_limits: bool,
+        goes_on: &mut dyn FnMut() -> bool,
+    ) -> Option<u64> {
         let mut backoff = SpinWait::new();
         while !self.can_walk() {
             goes_on().then_some(())?;
@@ -49,7 +55,8 @@ impl<T: Deref<Target = Table>> Snapshot<T> {
                 };
                 let window = windows.get(counter.detail as usize).copied().unwrap_or(Nanos::ZERO);
                 if is_new && !counter.is_fresh(window, now) {
-                    sum = sum.wrapping_add(counter.hash(now));
+                    let limit = if hashes_limits { counter.limit } else { LimitId::INLINE };
+                    sum = sum.wrapping_add(Counter { limit, ..*counter }.hash(now));
                 }
             });
             if progress.ok()? == WalkProgress::Complete {

@@ -63,6 +63,7 @@ mod cells;
 mod check;
 mod convert;
 mod count;
+mod disown;
 mod footprint;
 mod grow;
 mod heap;
@@ -153,6 +154,8 @@ pub struct Table {
     horizon: Horizon,
     /// See [`Table::set_keeps_units`].
     keeps_units: AtomicBool,
+    /// See [`Table::set_hashes_limits`].
+    hashes_limits: AtomicBool,
     /// See [`Table::has_loaded_rates`].
     has_loaded_rates: AtomicBool,
     /// While `shrink` has closed blocks: a flag that tells whether all threads have left the table
@@ -250,6 +253,7 @@ impl Table {
             next_permit: AtomicU64::new(1),
             horizon: Horizon::new(),
             keeps_units: AtomicBool::new(true),
+            hashes_limits: AtomicBool::new(false),
             has_loaded_rates: AtomicBool::new(false),
             closing: Mutex::new(None),
         }
@@ -289,6 +293,7 @@ impl Table {
     /// caller enforces the caps, and whether buckets keep units.
     pub(super) fn copy_settings(&self, other: &Self) {
         self.set_keeps_units(other.keeps_units());
+        self.set_hashes_limits(other.hashes_limits());
         self.counts.copy_caps(&other.counts);
     }
 

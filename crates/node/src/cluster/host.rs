@@ -19,15 +19,16 @@ use tollkeeper_disk::{
 use tollkeeper_engine::charge::{Charge, LimitId};
 use tollkeeper_engine::key::Seed;
 use tollkeeper_engine::memory::Share;
+use tollkeeper_engine::numbering::Edition;
 use tollkeeper_engine::quota::Kind;
 use tollkeeper_engine::state::State;
 use tollkeeper_engine::time::{Now, Timestamp};
 use tollkeeper_engine::totals::seconds_of;
 use tollkeeper_platform::clock::{self, Clock};
-use tollkeeper_policy::maxima::{HANDLE_NUMBERS_MAX, LIMITS_MAX};
+use tollkeeper_policy::maxima::LIMITS_MAX;
 use tollkeeper_policy::{
-    ChangeResult, LoadErrors, NumberedName, Numbers, OperatorChange, OperatorRecords, OutOfNumbers,
-    Policy, Source,
+    ChangeResult, LimitNumber, LoadErrors, NumberedName, Numbers, OperatorChange, OperatorRecords,
+    OutOfNumbers, Policy, Source,
 };
 use tollkeeper_service::observe::activity::{Answer, HISTORY_TIME_MAX, PeerRequest};
 use tollkeeper_service::{LoadedPolicy, PreparedPolicy, ReplaceError, Service, lock};
@@ -155,10 +156,14 @@ impl ServiceHost {
         let is_in_force = self.sources().as_ref() == Some(&sources);
         move || {
             let mut compiled = lock(&compiled);
-            if !is_in_force && compiled.as_ref().is_none_or(|(known, _)| *known != sources) {
-                let policy = sources.prepare(&service, numbers);
-                *compiled = Some((sources, policy));
+            if is_in_force {
+                return;
             }
+            let policy = match take_compiled(&mut compiled, &sources) {
+                Some(ahead) => ahead.and_then(|policy| Ok(service.prepare_again(policy, numbers)?)),
+                None => sources.prepare(&service, numbers),
+            };
+            *compiled = Some((sources, policy));
         }
     }
 
@@ -175,8 +180,8 @@ impl ServiceHost {
 
     /// The policy, if it was compiled ahead. Otherwise compiles it now.
     fn compiled(&self, sources: &PolicySources) -> Result<PreparedPolicy, HostError> {
-        let ahead = lock(&self.compiled).take_if(|(known, _)| known == sources);
-        ahead.map_or_else(|| sources.prepare(&self.service, self.numbers()), |(_, policy)| policy)
+        let ahead = take_compiled(&mut lock(&self.compiled), sources);
+        ahead.unwrap_or_else(|| sources.prepare(&self.service, self.numbers()))
     }
 
     fn take_policy(
@@ -205,6 +210,16 @@ impl ServiceHost {
         let policy = PreparedPolicy::restoring(policy, numbers.clone(), records)?;
         Ok(Some(SavedPolicy { policy, sources, numbers }))
     }
+}
+
+/// What these files were compiled to. A lack of numbers does not count: each node has looked at
+/// another moment, and all must judge the change by the state at its entry.
+fn take_compiled(
+    compiled: &mut Option<Compiled>,
+    sources: &PolicySources,
+) -> Option<Result<PreparedPolicy, HostError>> {
+    let (_, policy) = compiled.take_if(|(known, _)| known == sources)?;
+    Some(policy).filter(|policy| !matches!(policy, Err(HostError::OutOfNumbers(_))))
 }
 
 /// The bytes of [`Host::save_records`] as values.
@@ -284,8 +299,7 @@ impl PolicySources {
     /// Compiles the policy, and the overrides of a service for it.
     fn prepare(&self, service: &Service, numbers: Numbers) -> Result<PreparedPolicy, HostError> {
         let policy = self.compile(service.state().seed())?;
-        let overrides = service.loaded().overrides().records().clone();
-        Ok(PreparedPolicy::new(policy, numbers, &overrides)?)
+        Ok(service.prepare_policy(policy, numbers)?)
     }
 
     /// Encodes a change with this policy, which needs `language`.
@@ -357,13 +371,22 @@ fn put_numbers(out: &mut Vec<u8>, numbers: &Numbers) {
     out.put_u32_le(all.len() as u32);
     for numbered in all {
         match numbered {
-            NumberedName::Limit(names, number, kind) => {
-                out.put_u8(1);
+            NumberedName::Edition(edition) => {
+                out.put_u8(5);
+                out.put_u32_le(edition.0);
+            }
+            NumberedName::Limit(names, number) => {
+                let has_editions = number != LimitNumber::new(number.id, number.kind);
+                out.put_u8(if has_editions { 6 } else { 1 });
                 for name in &names {
                     put_text(out, name);
                 }
-                out.put_u8(kind as u8);
-                out.put_u32_le(number.into());
+                out.put_u8(number.kind as u8);
+                out.put_u32_le(number.id.0.into());
+                if has_editions {
+                    out.put_u32_le(number.reused_in.0);
+                    out.put_u32_le(number.seen_in.0);
+                }
             }
             NumberedName::Api(name, number) => {
                 out.put_u8(2);
@@ -392,19 +415,25 @@ fn numbers(bytes: &mut &[u8]) -> Option<Numbers> {
     for _ in 0..count {
         let name = |bytes: &mut &[u8]| text(bytes).map(String::into_boxed_str);
         let numbered = match bytes.try_get_u8().ok()? {
-            1 => {
+            tag @ (1 | 6) => {
                 let names = [name(bytes)?, name(bytes)?, name(bytes)?];
                 let kind = Kind::of_code(bytes.try_get_u8().ok()?)?;
-                let number = number(bytes, LIMITS_MAX)?;
-                NumberedName::Limit(names, number.try_into().ok()?, kind)
+                let id = LimitId(number(bytes, LIMITS_MAX)?.try_into().ok()?);
+                let mut number = LimitNumber::new(id, kind);
+                if tag == 6 {
+                    number.reused_in = Edition(bytes.try_get_u32_le().ok()?);
+                    number.seen_in = Edition(bytes.try_get_u32_le().ok()?);
+                }
+                NumberedName::Limit(names, number)
             }
             2 => NumberedName::Api(name(bytes)?, bytes.try_get_u32_le().ok()?.try_into().ok()?),
             kind @ (3 | 4) => {
                 let api = name(bytes)?;
                 let class = name(bytes)?;
                 let class = (kind == 3).then_some(class);
-                NumberedName::Handle(api, class, number(bytes, HANDLE_NUMBERS_MAX)?)
+                NumberedName::Handle(api, class, number(bytes, usize::MAX)?)
             }
+            5 => NumberedName::Edition(Edition(bytes.try_get_u32_le().ok()?)),
             _ => return None,
         };
         all.push(numbered);
@@ -412,7 +441,7 @@ fn numbers(bytes: &mut &[u8]) -> Option<Numbers> {
     Some(Numbers::of(all))
 }
 
-/// The names of all limits that ever had a number, as snapshots store them.
+/// The names of all limits that have a number, as snapshots store them.
 pub(super) fn limit_names(numbers: &Numbers) -> Vec<LimitName> {
     let name_of = |(id, kind, names): (LimitId, Kind, &[Box<str>; 3])| {
         let [api, name, window] = names.each_ref().map(ToString::to_string);
@@ -436,7 +465,7 @@ impl Host for ServiceHost {
 
     fn policy_version(&self) -> u64 {
         // Until the log brings a policy, no request may be resolved.
-        if self.has_policy() { self.service.loaded().policy.version() } else { 0 }
+        if self.has_policy() { self.service.loaded().policy.log_version() } else { 0 }
     }
 
     fn shares(&self) -> Vec<Share> {
@@ -476,7 +505,7 @@ impl Host for ServiceHost {
         match decode_logged(change).map_err(unreadable_change)? {
             LoggedChange::Announcement(sources) => Ok(self.announce(sources)),
             LoggedChange::Policy(sources) if self.sources().as_ref() == Some(&sources) => {
-                Ok(ChangeResult::Policy(self.policy_version()))
+                Ok(ChangeResult::Policy(sources.version()))
             }
             LoggedChange::Policy(sources) => {
                 let policy = self.compiled(&sources).map_err(invalid_change)?;
@@ -505,7 +534,10 @@ impl Host for ServiceHost {
         let records = self.service.operator_records();
         let bytes = match sources {
             Some(sources) => {
-                let format = Format::of_language(loaded.policy.language());
+                let format = match loaded.policy.numbering().edition {
+                    Edition(0) => Format::of_language(loaded.policy.language()),
+                    _ => Format::Seven,
+                };
                 let head = sources.encode_with(&numbers, [].into_iter());
                 encode_records(records).after(head).at_least(format)
             }

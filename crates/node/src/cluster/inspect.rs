@@ -16,6 +16,7 @@ use tollkeeper_engine::charge::{Charge, LimitId};
 use tollkeeper_engine::decision::Verdict;
 use tollkeeper_engine::group::{AppliedGroup, Command, Group, Operands, Outcome};
 use tollkeeper_engine::memory::HolderStep;
+use tollkeeper_engine::numbering::Edition;
 use tollkeeper_service::Service;
 
 use crate::StartError;
@@ -233,20 +234,12 @@ pub fn inspect(data: &Path, inspection: Inspection) -> Result<Inspected, StartEr
     let plan = ReplayInput { node, home, log, host, to };
     inspected.replayed = replay(plan).map_err(system("the log"))?;
 
-    let names = names_of(&service);
-    let Found { commands, limits, .. } =
+    let mut found =
         core::mem::take(&mut *auditor.found.lock().unwrap_or_else(PoisonError::into_inner));
-    inspected.commands = commands;
-    inspected.limits = limits
-        .into_iter()
-        .map(|(limit, Totals { asked, allowed, units, reported })| {
-            let (name, kind) = names.get(&limit).map_or_else(
-                || (unnamed(limit), ""),
-                |limit| (full_name(limit), limit.kind.name()),
-            );
-            LimitTotals { name, kind, asked, allowed, units, reported }
-        })
-        .collect();
+    found.follow_policy(&service);
+    found.finish_limits(|_| true);
+    inspected.commands = found.commands;
+    inspected.limits = found.finished;
     inspected.keys = service.state().table().usage().keys;
     inspected.keys += service.state().store().live(inspected.replayed.now.time).count() as u64;
     inspected.policy = service.loaded().policy.version();
@@ -259,7 +252,12 @@ pub fn inspect(data: &Path, inspection: Inspection) -> Result<Inspected, StartEr
 struct Found {
     commands: Commands,
     limits: BTreeMap<LimitId, Totals>,
+    /// The limits whose numbers have passed to others.
+    finished: Vec<LimitTotals>,
     names: BTreeMap<LimitId, LimitName>,
+    /// The version and the edition of the policy that `names` belong to.
+    version: u64,
+    edition: Edition,
     each: Option<EachLine>,
 }
 
@@ -279,19 +277,13 @@ struct Auditor {
 impl Audit for Auditor {
     fn performed(&self, _: &ProposalId, group: &Group, performed: &AppliedGroup) {
         let mut found = self.found.lock().unwrap_or_else(PoisonError::into_inner);
+        found.follow_policy(&self.service);
         let applied = group.iter().zip(&performed.outcomes.list).enumerate();
         for (offset, ((ref command, Operands { charges, .. }), outcome)) in applied {
             found.note(command, outcome, charges);
             if let Some(mut each) = found.each.take() {
                 let position = performed.position + offset as u32;
-                each(found.line(
-                    &self.service,
-                    performed.index,
-                    position,
-                    command,
-                    outcome,
-                    charges,
-                ));
+                each(found.line(performed.index, position, command, outcome, charges));
                 found.each = Some(each);
             }
         }
@@ -299,6 +291,27 @@ impl Audit for Auditor {
 }
 
 impl Found {
+    /// Reads the names again if the log has brought a new policy.
+    fn follow_policy(&mut self, service: &Service) {
+        let policy = &service.loaded().policy;
+        if self.version != policy.log_version() {
+            let since = self.edition;
+            self.finish_limits(|limit| policy.numbering().is_reused(limit, since));
+            self.names = names_of(service);
+            self.version = policy.log_version();
+            self.edition = policy.numbering().edition;
+        }
+    }
+
+    fn finish_limits(&mut self, is_meant: impl Fn(LimitId) -> bool) {
+        let limits: Vec<_> = self.limits.extract_if(.., |limit, _| is_meant(*limit)).collect();
+        for (limit, Totals { asked, allowed, units, reported }) in limits {
+            let name = self.name(limit);
+            let kind = self.names.get(&limit).map_or("", |limit| limit.kind.name());
+            self.finished.push(LimitTotals { name, kind, asked, allowed, units, reported });
+        }
+    }
+
     fn note(&mut self, command: &Command, outcome: &Outcome, charges: &[Charge]) {
         let commands = &mut self.commands;
         let is_allowed = matches!(outcome, Outcome::Decided(decision)
@@ -337,8 +350,7 @@ impl Found {
     }
 
     fn line(
-        &mut self,
-        service: &Service,
+        &self,
         index: u64,
         position: u32,
         command: &Command,
@@ -346,16 +358,12 @@ impl Found {
         charges: &[Charge],
     ) -> Line {
         let costs = costs(command, charges).into_iter();
-        let charges = costs.map(|(limit, cost)| (self.name(service, limit), cost)).collect();
+        let charges = costs.map(|(limit, cost)| (self.name(limit), cost)).collect();
         let outcome = outcome_name(command, outcome);
         Line { index, position, command: command.name(), outcome, charges }
     }
 
-    fn name(&mut self, service: &Service, limit: LimitId) -> String {
-        if limit != LimitId::INLINE && !self.names.contains_key(&limit) {
-            // The log has brought a new policy since the names were read.
-            self.names = names_of(service);
-        }
+    fn name(&self, limit: LimitId) -> String {
         self.names.get(&limit).map_or_else(|| unnamed(limit), full_name)
     }
 }

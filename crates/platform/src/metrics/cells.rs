@@ -6,7 +6,7 @@
 //! asks for them.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 /// The most APIs that have counts of their own. Any further ones share the last.
 pub const APIS_MAX: usize = 256;
@@ -246,6 +246,8 @@ pub struct SnapshotCells {
 #[derive(Default)]
 pub struct Cells {
     workers: Mutex<Vec<Arc<Worker>>>,
+    /// What was counted under a number before it passed to another name.
+    earlier: OnceLock<Worker>,
     /// Counts of snapshots.
     pub snapshots: SnapshotCells,
 }
@@ -265,7 +267,35 @@ impl Cells {
 
     /// The total of a count over all threads.
     pub fn sum(&self, cell: impl Fn(&Worker) -> &Cell) -> u64 {
-        self.sum_where(|_| true, cell)
+        let earlier = self.earlier.get().map_or(0, |earlier| cell(earlier).count());
+        self.sum_where(|_| true, cell).saturating_sub(earlier)
+    }
+
+    /// Lets a total begin at zero again. Only one thread at a time may restart totals.
+    pub fn restart(&self, cell: impl Fn(&Worker) -> &Cell) {
+        if let count @ 1.. = self.sum(&cell) {
+            cell(self.earlier.get_or_init(|| Worker::new(Protocol::Admin))).add(count);
+        }
+    }
+
+    /// Restarts all totals of a limit.
+    pub fn restart_limit(&self, limit: u16) {
+        self.restart(|worker| &worker.limit(limit).allow);
+        self.restart(|worker| &worker.limit(limit).denied_elsewhere);
+        self.restart(|worker| &worker.limit(limit).deny);
+        self.restart(|worker| &worker.limit(limit).shadow_deny);
+        self.restart(|worker| &worker.limit(limit).units);
+    }
+
+    /// Restarts all totals of an API, unless it shares them.
+    pub fn restart_api(&self, api: usize) {
+        if api < APIS_MAX - 1 {
+            for outcome in OutcomeLabel::ALL {
+                self.restart(|worker| &worker.checks[api][outcome as usize]);
+            }
+            self.restart(|worker| worker.memory_answers(api));
+            self.restart(|worker| worker.reports(api));
+        }
     }
 
     /// The total of a count over the threads of one protocol.

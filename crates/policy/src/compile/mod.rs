@@ -75,6 +75,7 @@ impl Policy {
             seed: *seed,
             handles: Vec::new(),
             handle_indexes: Vec::new(),
+            numbering: Default::default(),
             limits: Vec::new(),
             tests: Vec::new(),
             warnings: Vec::new(),

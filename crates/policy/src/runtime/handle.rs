@@ -211,6 +211,12 @@ impl Handle {
         usize::from(self.api_number)
     }
 
+    /// Where tables have the handle with this number. No two handles of a policy share a place.
+    #[inline]
+    pub fn place_of(number: u32) -> usize {
+        number.wrapping_sub(1) as usize % crate::maxima::HANDLE_NUMBERS_MAX
+    }
+
     /// A hash of everything that callers address by position. While it is the same, slots, meters,
     /// limits and headers keep their positions, and callers still know whether to send reports.
     pub fn layout(&self) -> u64 {

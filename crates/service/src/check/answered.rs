@@ -36,6 +36,7 @@ use tollkeeper_engine::kinds::CounterStorage;
 use tollkeeper_engine::local::{
     Admission, Correction, InDoubtRequest, Local, Resolution, TRUSTED_LEAD_MAX, Uncharged,
 };
+use tollkeeper_engine::numbering::{Edition, Numbering};
 use tollkeeper_engine::payment::refund_by_link;
 use tollkeeper_engine::reservation::ReservationId;
 use tollkeeper_engine::session::RequestId;
@@ -49,6 +50,8 @@ use super::request::Requests;
 /// A request whose caller got an answer that is not the log's.
 pub(super) struct Answered {
     command: Command,
+    /// The edition of the numbers in its charges.
+    edition: Edition,
     charges: Vec<Charge>,
     /// The charges whose limits keep totals, and that have a cost, or are adjusted or reserved.
     pub(super) kept: Vec<Charge>,
@@ -147,6 +150,16 @@ impl Given<'_> {
 }
 
 impl Answered {
+    /// Gives its charges the numbers that their limits have now.
+    pub(super) fn renumber(&mut self, numbering: &Numbering) {
+        numbering.renumber(&mut self.charges, self.edition);
+        numbering.renumber(&mut self.kept, self.edition);
+        if let Some(admission) = &mut self.admission {
+            admission.renumber(numbering, self.edition);
+        }
+        self.edition = numbering.edition;
+    }
+
     fn is_reservation(&self) -> bool {
         matches!(self.command, Command::Reservation { .. })
     }
@@ -406,6 +419,7 @@ impl Answered {
 
     /// Queues all that makes the log agree with the answer.
     pub(super) fn reconcile(mut self, logged: Logged<'_>, local: &mut Local, now: Now) {
+        self.renumber(local.numbering());
         let has_gaps = self.note_gaps(logged, local, now);
         let mut needs_names = has_gaps || self.told != Some(Verdict::Deny);
         if let Some(from) = self.by_node.filter(|_| needs_names) {
@@ -469,6 +483,7 @@ impl Service {
 
         let mut answered = Answered {
             command,
+            edition: loaded.policy.numbering().edition,
             kept: charges.iter().copied().filter(is_kept).collect(),
             charges,
             told,

@@ -64,7 +64,8 @@ impl Service {
     ) {
         if let Some(consensus) = self.log() {
             let group = Group { commands, ..Group::default() };
-            return consensus.perform_without_reply(&group, self.policy.load().policy.version());
+            return consensus
+                .perform_without_reply(&group, self.policy.load().policy.log_version());
         }
 
         let table = self.state.table();
@@ -360,7 +361,7 @@ fn submit<F: FnMut() -> Now>(
     log_health: LogHealth,
 ) -> Option<GroupReply> {
     let consensus = service.log()?;
-    let version = loaded.policy.version();
+    let version = loaded.policy.log_version();
     let table = service.state.table();
     let pinned = table.pin();
     let mut chooser = Chooser::new(consensus, &service.state, &pinned, version, log_health);

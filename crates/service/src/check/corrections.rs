@@ -12,6 +12,7 @@ use std::sync::Arc;
 use tollkeeper_engine::decision::Refusal;
 use tollkeeper_engine::group::{Details, Group, Outcomes, Undecided};
 use tollkeeper_engine::local::{Correction, Resolution, Uncharged};
+use tollkeeper_engine::numbering::Edition;
 use tollkeeper_engine::payment::refund_by_link;
 use tollkeeper_engine::session::RequestId;
 use tollkeeper_engine::time::Now;
@@ -38,9 +39,10 @@ impl Overtaken {
         mut requests: Vec<(usize, Answered)>,
         asked: u32,
     ) -> Self {
-        let mut local = service.check.local.lock();
+        let mut local = service.lock_debts();
         for (_, request) in &mut requests {
             request.span.from = request.span.from.min(asked);
+            request.renumber(local.numbering());
             local.begin_wait(&request.kept, request.span);
         }
         drop(local);
@@ -56,7 +58,7 @@ impl Overtaken {
 
     fn reconcile(&mut self, outcomes: Result<&Outcomes, Undecided>) {
         let Self { service, requests } = self;
-        let mut local = service.check.local.lock();
+        let mut local = service.lock_debts();
         let now = service.own_time(service.now());
         for (number, request) in requests.drain(..) {
             request.reconcile(Logged::of(outcomes, number), &mut local, now);
@@ -77,7 +79,7 @@ impl Drop for Overtaken {
 impl Service {
     /// Acts on the answer to an item that is not on its way through the log.
     pub(super) fn settle(&self, mut answered: Answered, problem: Problem, now: Now) {
-        let mut local = self.check.local.lock();
+        let mut local = self.lock_debts();
         let now = self.own_time(now);
         if let Problem::Refused(Refusal::TableFull { limit: full, .. }) = problem {
             // Whoever has refused the counter has noted its gap.
@@ -112,7 +114,8 @@ impl Service {
 
     /// Takes a check out of the totals. It was allowed at the time `charged`, and is denied after
     /// all.
-    pub(super) fn unbill(&self, requests: &Requests, index: usize, charged: Now) {
+    pub(super) fn unbill(&self, requests: &Requests, index: usize, edition: Edition, charged: Now) {
+        let loaded = self.loaded();
         let totals = self.state.totals();
         let span = Span::at(seconds_of(charged.calendar()));
         let is_exact = requests.local_problem(index).is_none();
@@ -121,7 +124,7 @@ impl Service {
         for (charge, reading) in
             requests.operands(index).charges.iter().zip(requests.readings(index))
         {
-            if totals.series_of(charge.limit).is_none()
+            if totals.series_of(loaded.policy.numbering().current(charge.limit, edition)).is_none()
                 || (!reading.pays() && charge.on.split_chain().is_none())
                 || charge.on.is_afterwards()
             {
@@ -151,7 +154,7 @@ impl Service {
         };
         if self.is_in_cluster() {
             for correction in corrections {
-                self.check.local.lock().correct(correction);
+                self.lock_debts().correct(correction);
             }
             return self.check.local.announce_debt();
         }

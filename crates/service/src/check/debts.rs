@@ -10,7 +10,7 @@
 //! - A *note* tells the totals something other than a charge, such as a customer's name.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, MutexGuard, Weak};
 use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
@@ -53,11 +53,18 @@ pub(super) fn is_well(log: &dyn Consensus) -> bool {
 }
 
 impl Service {
+    /// Locks what this node owes, with the numbers that limits have now.
+    pub(super) fn lock_debts(&self) -> MutexGuard<'_, Local> {
+        let mut local = self.check.local.lock();
+        local.follow(self.loaded().policy.numbering());
+        local
+    }
+
     /// Acts on a note about totals: at once on a single node, and else as soon as the log takes it.
     #[cold]
     pub(super) fn note(&self, note: Note<'_>) {
         if self.is_in_cluster() {
-            self.check.local.lock().owe(note);
+            self.lock_debts().owe(note);
             self.check.local.announce_debt();
         } else {
             self.state.totals().take_note(note, self.now(), &mut self.allowance());
@@ -85,9 +92,10 @@ impl Service {
     /// Sends one group of corrections. Returns true if the next may follow without a pause: this
     /// group was full, and the log has performed it.
     async fn pay(&self, log: &dyn Consensus) -> bool {
+        // This comes first, so that the log refuses the payment if the policy changes meanwhile.
+        let version = self.loaded().policy.log_version();
         let Some(payment) = self.next_payment(log) else { return false };
         let is_full = payment.is_full();
-        let version = self.loaded().policy.version();
         let reply = (!payment.group.commands.is_empty())
             .then(|| log.perform(&payment.group, version, None, None));
         let mut paying = Paying { service: self, payment: Some(payment) };
@@ -107,7 +115,7 @@ impl Service {
             limit.window_for_all(now.calendar())
         };
 
-        let mut local = self.check.local.lock();
+        let mut local = self.lock_debts();
         local.resolve_in_doubt(|id| self.state.done(id), is_well, self.own_time(now));
         if !is_well {
             return None;
@@ -122,13 +130,13 @@ impl Service {
 
     /// For each kept limit, when its totals would be wrong if this node were lost now.
     pub fn totals_at_risk(&self) -> BTreeMap<LimitId, Span> {
-        let mut at_risk = self.check.local.lock().at_risk(seconds_of(self.now().calendar()));
+        let mut at_risk = self.lock_debts().at_risk(seconds_of(self.now().calendar()));
         at_risk.retain(|limit, _| self.state.totals().series_of(*limit).is_some());
         at_risk
     }
 
     /// What the next run owes if this one is lost with these totals at risk.
-    pub fn debts_after_loss(at_risk: &BTreeMap<LimitId, Span>) -> Group {
+    pub fn debts_after_loss(&self, at_risk: &BTreeMap<LimitId, Span>) -> Group {
         let mut notes = Vec::new();
         for (&limit, &span) in at_risk {
             Note::Gap(Concerned::all(limit), Gap { cause: Cause::NodeLost, span })
@@ -136,6 +144,7 @@ impl Service {
         }
         let mut group = Group::default();
         group.push_notes(&notes);
+        self.lock_debts().push_edition(&mut group);
         group
     }
 
@@ -154,15 +163,15 @@ impl Service {
     /// Takes all debts, for the next run. [`Service::keep_correcting`] must have ended.
     pub fn take_debts(&self) -> Vec<Group> {
         let at_risk = self.totals_at_risk();
-        let mut local = self.check.local.lock();
-        let lost =
-            (local.awaits_log() && !at_risk.is_empty()).then(|| Self::debts_after_loss(&at_risk));
+        let gaps = self.debts_after_loss(&at_risk);
+        let mut local = self.lock_debts();
+        let lost = (local.awaits_log() && !at_risk.is_empty()).then_some(gaps);
         local.take_debts(self.state.totals()).into_iter().chain(lost).collect()
     }
 
     /// Takes over debts of an earlier run.
     pub fn resume_debts(&self, debts: &Group) {
-        self.check.local.lock().resume(debts);
+        self.lock_debts().resume(debts);
         self.check.local.announce_debt();
     }
 }

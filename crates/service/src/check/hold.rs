@@ -105,7 +105,7 @@ impl Batch {
                 && decision.delay != Nanos::ZERO
             {
                 permits.extend(decision.permit.map(|permit| permit.id));
-                service.unbill(self, index, decision.now);
+                service.unbill(self, index, self.loaded().policy.numbering().edition, decision.now);
                 self.items[index].progress = ItemStage::Failed(Problem::StoppedHolding);
             }
         }

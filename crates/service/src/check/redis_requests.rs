@@ -228,7 +228,7 @@ impl Service {
             let performed = if has_older_node && self.state.store().links().0 == 0 {
                 let calls = Format3Calls::new(rest);
                 let command = Command::Call { bytes: calls.bytes.len() as u32, bytes_max };
-                let policy = self.policy.load().policy.version();
+                let policy = self.policy.load().policy.log_version();
                 perform(command, calls.bytes.clone(), policy).await.map(
                     |(clear, called, mut answer)| {
                         calls.answer(&called, &mut answer);

@@ -131,7 +131,7 @@ impl Service {
             self.state.apply_group(&group, self.now(), |_| None, None, &mut Details::default());
             return Ok(());
         };
-        let performed = log.perform(&group, self.loaded().policy.version(), None, None);
+        let performed = log.perform(&group, self.loaded().policy.log_version(), None, None);
         performed.await.unwrap_or(Err(Undecided::Unknown)).map(drop).map_err(EraseError::Undecided)
     }
 

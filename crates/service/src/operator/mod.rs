@@ -33,6 +33,8 @@ pub(super) mod audit_text;
 
 pub(super) mod operator_changes;
 
+mod reuse;
+
 pub(super) mod change_queue;
 
 pub(super) mod credits;

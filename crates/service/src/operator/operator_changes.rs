@@ -83,6 +83,16 @@ impl PreparedPolicy {
         Ok(Self { restored, ..Self::new(policy, numbers, &overrides)? })
     }
 
+    /// Takes other numbers. Compiled overrides name limits by number, so they may be compiled again.
+    fn renumber(&mut self, numbers: &mut Numbers) -> Result<(), OutOfNumbers> {
+        let prepared_ids: Vec<_> = self.policy.limits().iter().map(|limit| limit.id).collect();
+        numbers.assign(&mut self.policy)?;
+        if !self.policy.limits().iter().map(|limit| limit.id).eq(prepared_ids) {
+            self.overrides = OverrideIndex::new(self.overrides.records(), &self.policy);
+        }
+        Ok(())
+    }
+
     /// The version of the policy.
     pub fn version(&self) -> u64 {
         self.policy.version()
@@ -235,16 +245,38 @@ impl Service {
     /// # Errors
     /// See [`ReplaceError`]. The old policy then stays in force.
     pub fn reload(&self, policy: Policy, origin: String, now: UtcTime) -> Result<(), ReplaceError> {
-        self.replace(self.prepare_policy(policy)?, origin, now, self.numbers())
+        self.replace(self.prepare_policy(policy, self.numbers())?, origin, now, self.numbers())
     }
 
-    /// The slow part of [`Service::reload`], which changes nothing.
+    /// The slow part of [`Service::reload`], which changes no decision.
     ///
     /// # Errors
     /// As [`Service::reload`].
-    pub fn prepare_policy(&self, policy: Policy) -> Result<PreparedPolicy, OutOfNumbers> {
+    pub fn prepare_policy(
+        &self,
+        policy: Policy,
+        mut numbers: Numbers,
+    ) -> Result<PreparedPolicy, OutOfNumbers> {
         let overrides = self.policy.load().overrides().records().clone();
-        PreparedPolicy::new(policy, self.numbers(), &overrides)
+        self.make_room(&mut numbers, &policy)?;
+        let prepared = PreparedPolicy::new(policy, numbers, &overrides)?;
+        self.disown_counters(&prepared.policy);
+        Ok(prepared)
+    }
+
+    /// Repeats as much of [`Service::prepare_policy`] as is needed if other numbers are free now.
+    ///
+    /// # Errors
+    /// As [`Service::reload`].
+    pub fn prepare_again(
+        &self,
+        mut prepared: PreparedPolicy,
+        mut numbers: Numbers,
+    ) -> Result<PreparedPolicy, OutOfNumbers> {
+        self.make_room(&mut numbers, &prepared.policy)?;
+        prepared.renumber(&mut numbers)?;
+        self.disown_counters(&prepared.policy);
+        Ok(prepared)
     }
 
     /// As [`Service::reload`], but names get their numbers from `numbers`, so that all nodes of a
@@ -255,24 +287,32 @@ impl Service {
     /// As [`Service::reload`].
     pub fn replace(
         &self,
-        PreparedPolicy { mut policy, mut overrides, restored }: PreparedPolicy,
+        mut prepared: PreparedPolicy,
         origin: String,
         now: UtcTime,
         mut numbers: Numbers,
     ) -> Result<(), ReplaceError> {
         let mut state = self.operator.lock();
-        // A snapshot brings its own balances.
-        if restored.is_none() {
-            check_balances(&self.state, &policy)?;
+        // A snapshot brings its own balances and numbers.
+        if prepared.restored.is_none() {
+            check_balances(&self.state, &prepared.policy)?;
+            self.make_room(&mut numbers, &prepared.policy)?;
+        }
+        prepared.renumber(&mut numbers)?;
+
+        // Nothing fails from here on.
+        let PreparedPolicy { mut policy, mut overrides, restored } = prepared;
+        let before = self.policy.load_full();
+        self.forget_old_limits(&policy);
+        for api in numbers.new_apis(&state.numbers) {
+            self.cells().restart_api(api);
+        }
+        for rule in state.rule_numbers.assign(&mut policy) {
+            self.cells().restart(|worker| worker.rule(rule));
         }
 
-        let before = self.policy.load_full();
-        let prepared_ids: Vec<_> = policy.limits().iter().map(|limit| limit.id).collect();
-        numbers.assign(&mut policy)?;
-        state.rule_numbers.assign(&mut policy);
-
-        // Nothing fails from here on. Tell the state how many counters each limit may have, and at
-        // how many units a prepaid balance is low.
+        // Tell the state how many counters each limit may have, and at how many units a prepaid
+        // balance is low.
         cap_limits(&self.state, &policy);
         self.state.credits().watch(policy.low_levels());
 
@@ -286,11 +326,6 @@ impl Service {
             policy.limit(id).is_some_and(|limit| old_names.contains(&(&limit.api, &limit.name)))
         });
         state.numbers = numbers;
-
-        // Compiled overrides name limits by number.
-        if !policy.limits().iter().map(|limit| limit.id).eq(prepared_ids) {
-            overrides = OverrideIndex::new(overrides.records(), &policy);
-        }
 
         let mut loaded = LoadedPolicy::new(policy, origin, now);
         if let Some((identities, principals)) = restored {
@@ -310,7 +345,7 @@ impl Service {
         Ok(())
     }
 
-    /// The numbers of all limits, APIs and handles that were named since the start.
+    /// The numbers of all limits, APIs and handles that are remembered.
     pub fn numbers(&self) -> Numbers {
         self.operator.lock().numbers.clone()
     }

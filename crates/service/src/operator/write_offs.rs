@@ -92,6 +92,6 @@ impl Service {
             let help = guess.unwrap_or_else(|| "write API.LIMIT, such as `shop.search`".to_owned());
             return Err(ForgiveError::NoLimit { name: name.chars().take(128).collect(), help });
         }
-        Ok((policy.version(), windows))
+        Ok((policy.log_version(), windows))
     }
 }

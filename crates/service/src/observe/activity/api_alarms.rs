@@ -202,7 +202,8 @@ impl ApiAlarms {
 impl Run {
     /// Notes the counts since the start. Returns whether the run is reason for an alarm.
     fn observe(&mut self, checks: u64, signs: u64, now: u64) -> bool {
-        if signs != self.signs {
+        // A count falls when its number passes to another name.
+        if signs != self.signs || checks < self.checks {
             *self = Self { signs, checks_before: checks, checks, ..Self::default() };
         } else if checks != self.checks {
             self.checks = checks;

@@ -192,6 +192,13 @@ impl Service {
         self.observe.activity.offenders.recorder()
     }
 
+    /// Removes the offenders of some limits from all lists.
+    pub(crate) fn forget_offenders(&self, is_gone: &dyn Fn(LimitId) -> bool) {
+        let offenders = &self.observe.activity.offenders;
+        offenders.collect(self.uptime().get() / SECOND);
+        offenders.forget(is_gone);
+    }
+
     /// Takes samples, and collects offenders. The node calls it once a second.
     pub fn observe(&self) {
         let uptime = self.uptime();

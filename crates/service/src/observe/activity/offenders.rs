@@ -148,6 +148,15 @@ impl Offenders {
         }
     }
 
+    /// Removes the offenders of some limits.
+    pub(super) fn forget(&self, is_gone: &dyn Fn(LimitId) -> bool) {
+        for mut slices in self.spans.iter().map(lock) {
+            for summary in slices.iter_mut().flat_map(|slice| &mut slice.summaries) {
+                summary.forget(is_gone);
+            }
+        }
+    }
+
     pub(super) fn summary(&self, span: Lookback, ranking: Ranking) -> Summary {
         let mut all = Summary::new(ranking);
         for slice in lock(&self.spans[span as usize]).iter() {

@@ -126,6 +126,16 @@ impl Summary {
         summary
     }
 
+    /// Removes the offenders of some limits.
+    pub(super) fn forget(&mut self, is_gone: &dyn Fn(LimitId) -> bool) {
+        self.floors.retain(|limit, _| !is_gone(*limit));
+        let before = self.offenders.len();
+        self.offenders.retain(|offender| !is_gone(offender.subject.limit()));
+        if self.offenders.len() < before {
+            self.indexes = self.offenders.iter().map(|offender| offender.key).zip(0..).collect();
+        }
+    }
+
     pub(super) fn offenders(&self) -> &[Offender] {
         &self.offenders
     }

@@ -203,7 +203,7 @@ impl Pending {
     /// Remembers the names of a policy's limits, rules and attributes. Tallies have only their
     /// numbers.
     fn learn_causes(&mut self, policy: &Policy) {
-        if core::mem::replace(&mut self.policy, policy.version()) == policy.version() {
+        if core::mem::replace(&mut self.policy, policy.log_version()) == policy.log_version() {
             return;
         }
 

@@ -1,0 +1,72 @@
+//! Keeps a node's debts away from the limits that have since got their numbers (`numbering.rs`).
+//! A node that was cut off or stopped may have missed any number of policies.
+
+use crate::charge::LimitId;
+use crate::command::Command;
+use crate::group::{Group, Operands};
+use crate::numbering::{Edition, Numbering};
+use crate::state::Totals;
+use crate::totals::{Cause, Concerned, Gap, Note};
+
+use super::Local;
+
+impl Local {
+    /// Brings all debts up to the policy in force. Call it before debts are added or taken.
+    pub fn follow(&mut self, numbering: &Numbering) {
+        if numbering.edition == self.numbering.edition {
+            return;
+        }
+
+        self.corrections.renumber(numbering, self.edition);
+        self.in_doubt.renumber(numbering, self.edition);
+        self.ledger.renumber(numbering, self.edition);
+        self.numbering = numbering.clone();
+        self.edition = self.edition.max(numbering.edition);
+    }
+
+    /// The numbering that new debts must have.
+    pub fn numbering(&self) -> &Numbering {
+        &self.numbering
+    }
+
+    /// Adds the edition to a group that is to be stored. No debt opens a session, so that command
+    /// can stand for it.
+    pub fn push_edition(&self, group: &mut Group) {
+        if self.edition != Edition::default() {
+            group.push(Command::Open { owner: self.edition.0.into() }, Operands::default());
+        }
+    }
+
+    /// Queues encoded notes of an edition for the log.
+    pub(super) fn owe_notes_of(&mut self, mut notes: &[u8], edition: Edition) {
+        while let Some(mut note) = Note::decode(&mut notes) {
+            if let Note::Mark(limit, _) | Note::Gap(Concerned { limit, .. }, _) = &mut note {
+                *limit = self.numbering.current(*limit, edition);
+            }
+            self.ledger.owe(note);
+        }
+    }
+
+    /// A limit that has lost its number may be back under another, which its debts do not find. So
+    /// each limit that may be such a one gets a gap for the time of those debts.
+    pub(super) fn mark_returned_limits(&mut self, totals: &Totals) {
+        let Some(span) = self.ledger.owed.remove(&LimitId::INLINE) else { return };
+        let head = totals.lock_head();
+        for limit in self.numbering.reused(Edition::default()) {
+            let series = totals.series_of(limit).and_then(|id| head.series.get(&id));
+            let mut gaps = series.iter().flat_map(|series| series.record.gaps.all());
+            if gaps.any(|gap| gap.cause == Cause::NotKept) {
+                let gap = Gap { cause: Cause::InDoubt, span };
+                self.ledger.owe(Note::Gap(Concerned::all(limit), gap));
+            }
+        }
+    }
+}
+
+/// The edition that [`Local::push_edition`] has added to a group.
+pub(super) fn stored_edition(group: &Group) -> Edition {
+    match group.commands.last() {
+        Some(&Command::Open { owner }) => Edition(owner.try_into().unwrap_or_default()),
+        _ => Edition::default(),
+    }
+}

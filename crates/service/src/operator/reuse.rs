@@ -1,0 +1,48 @@
+//! Passes the numbers of removed limits and APIs to new ones, which inherit nothing with them.
+//! `docs/internals/lifetimes.md` lists all that has such numbers.
+
+use tollkeeper_platform::metrics::cells::APIS_MAX;
+use tollkeeper_policy::maxima::COUNTED_APIS_MAX;
+use tollkeeper_policy::{Numbers, OutOfNumbers, Policy};
+
+use crate::Service;
+
+const _: () = assert!(COUNTED_APIS_MAX == APIS_MAX - 1);
+
+impl Service {
+    /// Makes room in `numbers` for the next policy, unless a member of the cluster would not.
+    pub(super) fn make_room(
+        &self,
+        numbers: &mut Numbers,
+        next: &Policy,
+    ) -> Result<(), OutOfNumbers> {
+        if !self.state.have_holds_begun() {
+            return Ok(());
+        }
+        numbers.make_room(next, &self.loaded().policy, &self.state.held_limits())
+    }
+
+    /// Keeps old counters from counting against the caps of the next policy's limits. This may read
+    /// the whole table.
+    pub(super) fn disown_counters(&self, next: &Policy) {
+        let since = self.loaded().policy.numbering().edition;
+        self.state.table().disown(next.numbering().reused(since));
+    }
+
+    /// Forgets the write-offs, metrics and offenders of the limits whose numbers the next policy has
+    /// taken.
+    pub(super) fn forget_old_limits(&self, next: &Policy) {
+        let since = self.loaded().policy.numbering().edition;
+        let numbering = next.numbering();
+        if numbering.reused(since).next().is_none() {
+            return;
+        }
+
+        self.state.drop_write_offs(numbering, since);
+        self.forget_offenders(&|limit| numbering.is_reused(limit, since));
+        for limit in numbering.reused(since) {
+            self.cells().restart_limit(limit.0);
+            self.refused_keys.restart(limit);
+        }
+    }
+}

@@ -1,0 +1,102 @@
+//! Policies whose limits come and go, until new ones get the numbers of old ones.
+
+use serde_json::{Value, json};
+use tollkeeper_testkit::{Daemon, Fleet, avoid_midnight, http};
+
+use crate::releases::binary_of_format;
+
+/// A policy with these lines, and with as many more limits as `ballast` says, which nobody uses.
+fn policy(lines: &[&str], ballast: std::ops::Range<usize>) -> String {
+    let unused = |at| format!("api.z{}.limit.l{at}.bucket = '1/s'\n", at / 50);
+    format!("schema = 1\n{}\n{}", lines.join("\n"), ballast.map(unused).collect::<String>())
+}
+
+fn apply(node: &Daemon, text: &str) -> Result<(), String> {
+    let body = json!({ "origin": "p.toml", "files": [{ "name": "p.toml", "text": text }] });
+    let answer = http::post(node.admin, "/v1/policy", &body.to_string());
+    if answer.status == 200 { Ok(()) } else { Err(answer.body) }
+}
+
+fn ask(node: &Daemon, path: &str, api: &str, user: &str, cost: u64) -> Value {
+    let mut body = json!({ "api": api, "method": "GET", "path": "/", "cost": cost });
+    body["attributes"] = json!({ "user": user });
+    if path == "/v1/reserve" {
+        body["lease_ms"] = json!(3_600_000);
+    }
+    let answer = http::post(node.serves("http"), path, &body.to_string()).json();
+    assert!(answer["error"].is_null(), "{answer}");
+    answer
+}
+
+fn allows(node: &Daemon, api: &str, user: &str, cost: u64) -> bool {
+    ask(node, "/v1/check", api, user, cost)["decision"] == "allow"
+}
+
+fn billed(node: &Daemon, api: &str) -> Vec<i64> {
+    let page = http::post(node.admin, "/v1/history/totals", &json!({ "api": api }).to_string());
+    let rows = page.json()["totals"].as_array().cloned().expect(&page.body);
+    rows.iter().map(|row| row["units"].as_i64().unwrap()).collect()
+}
+
+const SEATS: &str = "api.seats.limit.l = { per = ['user'], level = '5' }";
+const HELD: &str = "api.held.limit.l = { per = ['user'], calendar = '99/day', keep = '40day' }";
+const NEW: &str = "api.new.limit.l = { per = ['user'], calendar = '9/day', keep = '40day', \
+                   max_keys = 2, when_unavailable = 'deny' }";
+
+/// Regression: after 4,095 names of limits, a cluster refused new ones for good.
+#[test]
+#[ignore = "slow; .ci/run runs it"]
+fn a_new_limit_inherits_nothing_with_its_number() {
+    avoid_midnight();
+    let fleet = Fleet::plan("numbers", &policy(&[SEATS, HELD], 0..0), 3).patient();
+    let mut fleet = fleet.with_flags(&["--http", "127.0.0.1:0"]).started(3);
+    let leader = fleet.leader();
+    let away = (leader + 1) % 3;
+    fleet.stop(away);
+
+    let node = fleet.node(leader);
+    assert!(["a", "b", "c"].iter().all(|user| allows(node, "seats", user, 4)));
+    let reservation = ask(node, "/v1/reserve", "held", "a", 1)["reservation"]["id"].take();
+    apply(node, &policy(&[], 0..4093)).unwrap();
+    let refusal = apply(node, &policy(&[NEW], 0..4094)).unwrap_err();
+    assert!(refusal.contains("let their reservations end"), "{refusal}");
+
+    // It gets the number of `seats`.
+    apply(node, &policy(&[NEW], 0..0)).unwrap();
+    assert!(allows(node, "new", "a", 2));
+    assert_eq!(node.metric_sum("tollkeeper_units_total"), 2);
+    assert_eq!(node.metric_sum("tollkeeper_checks_total"), 1);
+    let settlement = json!({ "reservation": reservation, "cost": 7 }).to_string();
+    assert_eq!(http::post(node.serves("http"), "/v1/settle", &settlement).status, 200);
+    assert_eq!([billed(node, "held"), billed(node, "new")], [[7], [2]]);
+
+    // One node reads the numbers from a snapshot, and one from the log.
+    assert_eq!(node.admin_command(&["snapshot"]).code, 0);
+    fleet.stop(leader);
+    fleet.restart(&[leader, away]);
+    fleet.await_ready();
+    let node = fleet.node(away);
+    apply(node, &policy(&[NEW, SEATS], 0..0)).unwrap();
+    assert_eq!([2, 1].map(|cost| allows(node, "seats", "a", cost)), [false, true]);
+    assert!(allows(node, "new", "a", 3));
+    assert_eq!(billed(node, "new"), [5]);
+    fleet.assert_tables_are_equal();
+}
+
+#[test]
+#[ignore = "slow; .ci/run runs it"]
+fn a_cluster_that_has_run_out_takes_new_limits_once_it_is_upgraded() {
+    let Some(old) = binary_of_format(6) else { return };
+    let mut fleet = Fleet::plan("numbers-upgrade", &policy(&[], 0..4095), 3).patient();
+    let new = std::mem::replace(&mut fleet.binaries[2], old);
+    fleet.init(3);
+    let next = policy(&[NEW], 0..0);
+    let refusal = apply(fleet.node(0), &next).unwrap_err();
+    assert!(refusal.contains("upgrade all nodes"), "{refusal}");
+
+    fleet.stop(2);
+    fleet.binaries[2] = new;
+    fleet.restart(&[2]);
+    fleet.until("the policy is taken", |fleet| apply(fleet.node(2), &next).ok());
+    fleet.assert_tables_are_equal();
+}
