@@ -1,8 +1,13 @@
 //! Connects openraft to the log on disk, [`tollkeeper_disk::log`]: it translates between openraft's
 //! types and those of the log.
+//!
+//! openraft collects the entries that it will apply by their number, whatever their size. So it gets
+//! them without their data, and the state machine reads that in parts, with [`LogStore::complete`].
+//! Only `limited_get_log_entries` returns data, and openraft replicates nothing else.
 
 use core::fmt::Debug;
 use core::ops::{Bound, RangeBounds};
+use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 
@@ -26,31 +31,47 @@ pub(super) const NORMAL: u8 = 1;
 const MEMBERSHIP: u8 = 2;
 
 /// A node's log, as openraft wants it. All clones share one log.
+#[derive(Clone)]
 pub(super) struct LogStore {
     log: Arc<Log>,
     proposals: Arc<Proposals>,
     damage: Option<DamageReporter>,
-}
-
-impl Clone for LogStore {
-    fn clone(&self) -> Self {
-        Self {
-            log: Arc::clone(&self.log),
-            proposals: Arc::clone(&self.proposals),
-            damage: self.damage.clone(),
-        }
-    }
+    defers_data: bool,
 }
 
 impl LogStore {
     /// Wraps a log. `proposals` hear when entries arrive.
     pub(super) fn new(log: Arc<Log>, proposals: Arc<Proposals>) -> Self {
-        Self { log, proposals, damage: None }
+        Self { log, proposals, damage: None, defers_data: false }
     }
 
     /// The same log, which survives a damaged entry that it reads for a follower.
     pub(super) fn reporting_damage(self, damage: DamageReporter) -> Self {
         Self { damage: Some(damage), ..self }
+    }
+
+    /// The same log, for a state machine that calls [`LogStore::complete`].
+    pub(super) fn deferring_data(self) -> Self {
+        Self { defers_data: true, ..self }
+    }
+
+    /// Returns an entry with its data. It may read the next `following` entries into `ahead`, so
+    /// these must be committed, and be asked for next.
+    ///
+    /// # Errors
+    /// The log cannot be read, or does not have this entry.
+    pub(super) async fn complete(
+        &self,
+        id: LogId,
+        following: usize,
+        ahead: &mut VecDeque<LogEntry>,
+    ) -> io::Result<LogEntry> {
+        if ahead.is_empty() {
+            let end = id.index.saturating_add(1 + following as u64);
+            *ahead = self.read_some(id.index, end, READ_BYTES_MAX).await?.into();
+        }
+        let entry = ahead.pop_front().filter(|entry| entry.log_id == id);
+        entry.ok_or_else(|| io::Error::other(format!("the log lacks the committed entry {id}")))
     }
 
     /// Runs work on the log that may wait for the disk.
@@ -81,7 +102,17 @@ impl LogStore {
     ) -> impl Stream<Item = io::Result<LogEntry>> + Send + 'static {
         let store = self.clone();
         let parts = stream::try_unfold((store, from), move |(store, from)| async move {
-            let entries = store.read_some(from, to, READ_BYTES_MAX).await?;
+            if from >= to {
+                return Ok(None);
+            }
+            let mut entries = store.read_some(from, to, READ_BYTES_MAX).await?;
+            for entry in &mut entries {
+                if store.defers_data
+                    && let EntryPayload::Normal(data) = &mut entry.payload
+                {
+                    *data = EncodedEntry(bytes::Bytes::new());
+                }
+            }
             let next = entries.last().map(|entry| entry.log_id.index.saturating_add(1));
             Ok::<_, io::Error>(next.map(|next| {
                 let entries = stream::iter(entries.into_iter().map(Ok::<_, io::Error>));
@@ -93,13 +124,12 @@ impl LogStore {
 }
 
 impl RaftLogReader<TypeConfig> for LogStore {
-    /// Loads all entries into memory, so it is for short ranges. Long ranges are read as a stream.
     async fn try_get_log_entries<R: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: R,
     ) -> Result<Vec<LogEntry>, io::Error> {
         let (from, to) = indices(&range);
-        self.read_some(from, to, usize::MAX).await
+        self.read_stream(from, to).try_collect().await
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {

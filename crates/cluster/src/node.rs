@@ -259,7 +259,9 @@ impl ClusterNode {
         let config = Arc::new(config(timing).map_err(io::Error::other)?);
         let log = Arc::new(BudgetedLog::new(log, log_budget));
         let store = LogStore::new(Arc::clone(&log.log), Arc::clone(&proposals))
-            .reporting_damage(DamageReporter::new(Arc::clone(&counts), Arc::clone(&clocks)));
+            .reporting_damage(DamageReporter::new(Arc::clone(&counts), Arc::clone(&clocks)))
+            .deferring_data();
+        let machine = machine.reading_from(store.clone());
 
         let inbox: Arc<Inbox> = Arc::default();
         let connections: Arc<Mutex<HashMap<NodeId, u64>>> = Arc::default();

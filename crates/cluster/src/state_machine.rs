@@ -10,6 +10,7 @@
 //! have the thread.
 
 use std::collections::BTreeSet;
+use std::collections::VecDeque;
 use std::io;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -42,6 +43,7 @@ use super::entry::{
 use super::hashing::Hashing;
 use super::holder::LocalHolder;
 use super::host::{ChangeRefusal, Clocks, Host};
+use super::log_store::LogStore;
 use super::proposals::{Proposals, refusal_at};
 use super::section::decode_cluster_section;
 use super::types::{
@@ -81,6 +83,8 @@ pub struct StateMachine {
     /// `None` while a log is replayed.
     holder: Option<Arc<LocalHolder>>,
     early: Option<Arc<EarlyReplies>>,
+    /// Has the data of the entries that Raft applies. `None` while a log is replayed.
+    log: Option<LogStore>,
     /// How many requests of Redis clients in the present entry have come through followers.
     forwarded_for_store: u64,
     /// Whether the holder could not take note of the last entry without waiting.
@@ -125,6 +129,7 @@ impl StateMachine {
             removed,
             holder: None,
             early: None,
+            log: None,
             forwarded_for_store: 0,
             is_holder_behind: false,
             first: None,
@@ -154,6 +159,11 @@ impl StateMachine {
             first: first.map(|first| (first.meta, first.snapshot)),
             ..self
         }
+    }
+
+    /// Lets it read the data of entries from a log that [defers it](LogStore::deferring_data).
+    pub(super) fn reading_from(self, log: LogStore) -> Self {
+        Self { log: Some(log), ..self }
     }
 
     /// The last applied entry.
@@ -550,7 +560,12 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         Strm: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
         self.turn_bytes = 0;
-        while let Some((entry, responder)) = entries.try_next().await? {
+        let mut ahead = VecDeque::new();
+        while let Some((mut entry, responder)) = entries.try_next().await? {
+            if let Some(log) = &self.log {
+                let following = entries.size_hint().0;
+                entry = log.complete(entry.log_id, following, &mut ahead).await?;
+            }
             if let EntryPayload::Normal(EncodedEntry(bytes)) = &entry.payload
                 && !has_groups(bytes)
                 && let Ok(data) = EntryData::decode(bytes.clone())
