@@ -107,3 +107,22 @@ fn the_smallest_budget_holds_also_while_its_node_is_down() {
     let added = fleet.admin_command(fleet.leader(), &["cluster", "add", &member]);
     assert!(added.stderr.contains("start it again with a higher --max-memory"), "{}", added.stderr);
 }
+
+/// Regression: the answer was 400, and called the batch malformed.
+#[test]
+fn a_valid_batch_that_finds_no_buffer_gets_503() {
+    let daemon = Daemon::start_with(&["--workers", "1", "--max-memory", "32M"]);
+    let body = format!("{{\"rows\": []{}}}", " ".repeat(600_000));
+    let unfinished = format!(
+        "POST /v1/overrides/batch HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\n\
+         content-length: 1000000\r\n\r\n{body}{}",
+        " ".repeat(390_000)
+    );
+    until("a batch finds no buffer", || {
+        let mut other = TcpStream::connect(daemon.admin).unwrap();
+        other.write_all(unfinished.as_bytes()).unwrap();
+        let answer = http::post(daemon.admin, "/v1/overrides/batch", &body);
+        assert!([200, 503].contains(&answer.status), "{answer:?}");
+        answer.status == 503
+    });
+}

@@ -335,3 +335,15 @@ fn all_nodes_have_an_import_after_a_restart_and_so_has_one_that_joins() {
         import(&fleet.directory, joined, "identity", expected[0].as_bytes(), &["--replace"]);
     assert_eq!(again.ok().stdout.trim_end(), summary([0, 0, 0, 1_500]));
 }
+
+#[test]
+fn a_line_has_a_maximum() {
+    let shop = Shop::start("long-line");
+    let cells = format!("{},", "k".repeat(100_000)).repeat(11);
+    for file in
+        [format!("api_key,account\n{cells}\n"), format!("{}\n", json!({ "api_key": cells }))]
+    {
+        let refused = shop.import("identity", file, &[]);
+        assert!(refused.stderr.contains("the line is longer than 1 MiB"), "{refused:?}");
+    }
+}

@@ -35,6 +35,10 @@ const HEAD_REFUSAL: &[u8] = b"HTTP/1.1 431";
 /// The most that the library keeps of the buffer in which it has read a long head of HTTP/1.
 const KEPT_BYTES_MAX: usize = 256 << 10;
 
+/// A buffer up to this size is never refused once it has a whole head of HTTP/1. Otherwise the
+/// library would drop the connection, and not tell the client that its body finds no memory.
+const FIRST_READ_BYTES_MAX: usize = 12 << 10;
+
 /// An answer up to this length is written in one piece. A copy costs less than the kernel's longer way
 /// for several pieces.
 const JOINED_BYTES_MAX: usize = 2048;
@@ -236,7 +240,9 @@ impl<S: FnMut(&[u8]) + Unpin> AsyncRead for Socket<S> {
             self.unanswered += buffer.filled().len() - before;
             // A buffer that grows has capacity for up to twice as much.
             let bytes = self.kept.max(self.unanswered + self.unanswered / 2);
-            if !self.loan.hold(bytes) {
+            if bytes <= FIRST_READ_BYTES_MAX && self.head_end.has_arrived() {
+                self.loan.note(bytes);
+            } else if !self.loan.hold(bytes) {
                 return Poll::Ready(Err(io::ErrorKind::OutOfMemory.into()));
             }
         }

@@ -12,6 +12,9 @@ const SEPARATORS: [u8; 4] = *b"|\t;,";
 /// The most bytes of a cell. A key has at most 64 KiB.
 const CELL_BYTES_MAX: usize = 128 << 10;
 
+/// The most bytes of a record, and of a line of JSON.
+pub(super) const LINE_BYTES_MAX: usize = 1 << 20;
+
 /// The most cells of a record: the columns of a spreadsheet.
 const CELLS_MAX: usize = 16_384;
 
@@ -22,6 +25,8 @@ pub(super) enum CsvError {
     Unclosed,
     #[error("a cell is longer than 128 KiB")]
     LongCell,
+    #[error("the line is longer than 1 MiB")]
+    LongLine,
     #[error("the line has more columns than a spreadsheet can have")]
     TooManyCells,
 }
@@ -87,6 +92,7 @@ impl<'t> Records<'t> {
 
     fn cells(&mut self) -> Result<Vec<String>, CsvError> {
         let mut cells = Vec::new();
+        let bytes_before = self.rest.len();
         while cells.len() < CELLS_MAX {
             // A quote counts only as the first character of its cell.
             let is_padding = |c| matches!(c, ' ' | '\t' | '\u{feff}') && c != self.separator;
@@ -104,6 +110,10 @@ impl<'t> Records<'t> {
                 result = self.reader.read_field(&[], &mut []).0;
             }
             self.rest = rest;
+            if bytes_before - rest.len() - usize::from(raw.ends_with(['\r', '\n'])) > LINE_BYTES_MAX
+            {
+                return Err(CsvError::LongLine);
+            }
             cells.push(String::from_utf8_lossy(&self.cell[..written]).into_owned());
             match result {
                 ReadFieldResult::Field { record_end: false } => {}

@@ -8,7 +8,7 @@ use serde_json::Value;
 use crate::policy::{is_null, is_placeholder};
 
 use super::columns::{Column, Columns, HeaderError};
-use super::csv::{CsvError, Record, Records};
+use super::csv::{CsvError, LINE_BYTES_MAX, Record, Records};
 use super::problems::Problems;
 use super::{cell, key};
 
@@ -160,6 +160,9 @@ impl Columns {
     }
 
     fn json_cells(&self, line: &str) -> Result<Vec<(&str, String)>, CellError> {
+        if line.len() > LINE_BYTES_MAX {
+            return Err(CsvError::LongLine.into());
+        }
         let mut parser = serde_json::Deserializer::from_str(line);
         let fields = parser.deserialize_map(Fields).and_then(|all| parser.end().map(|()| all));
         // serde's own message may repeat a value.

@@ -4,6 +4,7 @@
 use std::cell::RefCell;
 use std::error::Error;
 use std::fmt::Display;
+use std::io;
 use std::net::IpAddr;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -530,6 +531,7 @@ async fn read_body(
         Ok(Ok(Some(body))) => Ok(body.into()),
         Ok(Ok(None)) => Err(no_memory()),
         Ok(Err(error)) if error.is::<LengthLimitError>() => Err(too_large(bytes_max, "more")),
+        Ok(Err(error)) if is_out_of_memory(&*error) => Err(no_memory()),
         Ok(Err(_)) => {
             let message = "the body is incomplete, or its chunks are malformed";
             Err(HttpError::bad_request("BAD_REQUEST", message))
@@ -539,6 +541,14 @@ async fn read_body(
             Err(HttpError::new(StatusCode::REQUEST_TIMEOUT, "TIMED_OUT", message))
         }
     }
+}
+
+/// Whether a read has failed because the socket found no memory for its buffer.
+fn is_out_of_memory(error: &(dyn Error + 'static)) -> bool {
+    let causes = std::iter::successors(Some(error), |error| (*error).source());
+    causes
+        .filter_map(|cause| cause.downcast_ref::<io::Error>())
+        .any(|cause| cause.kind() == io::ErrorKind::OutOfMemory)
 }
 
 fn too_large(bytes_max: usize, found: impl Display) -> HttpError {
